@@ -20,12 +20,12 @@ var (
 	holdEnd = understudy.NewTimer("hold-end")
 )
 
-// A seat is released unless its holder pays in time.
+// A seat is freed unless its holder pays in time.
 func ExampleTimer() {
-	released := make(chan string)
-	release := func(ctx context.Context, seat string) error {
+	freed := make(chan string)
+	free := func(ctx context.Context, seat string) error {
 		holds.Delete(ctx, seat)
-		released <- seat // only for this example: a handler must not block
+		freed <- seat // only for this example: a handler must not block
 		return nil
 	}
 	hold := func(_ any, ctx context.Context, _ *testpb.PingRequest) (*testpb.PingResponse, error) {
@@ -39,13 +39,13 @@ func ExampleTimer() {
 	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping", hold))
 	g := group{etcd: memory.NewStore(),
 		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
-	stop := g.joinWith("alone", replica.Tables(holds, holdEnd.Handle(release)))
+	stop := g.joinWith("alone", replica.Tables(holds, holdEnd.Handle(free)))
 	conn := g.dial()
 	defer stop()
 	defer conn.Close()
 
 	_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), new(testpb.PingRequest))
 	must(err)
-	fmt.Println("released", <-released)
-	// Output: released 1B
+	fmt.Println("freed", <-freed)
+	// Output: freed 1B
 }

@@ -14,7 +14,7 @@ import (
 var ErrTimeout = turn.ErrTimeout
 
 // RetryOnChange returns an error with which a unary handler waits for a change, as in a long poll.
-// The call is rolled back and releases its keys. The handler runs again when a row that it has
+// The call is rolled back and frees its keys. The handler runs again when a row that it has
 // read, or a range that it has scanned, has changed. It may also run again for other reasons, such
 // as a failover.
 //

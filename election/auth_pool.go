@@ -44,14 +44,14 @@ func (c *clientAuth) authenticator() *authenticator {
 			break
 		}
 	}
-	if c.client.Ctx().Err() == nil { // otherwise release may have run
+	if c.client.Ctx().Err() == nil { // otherwise forget may have run
 		authClients.open[c] = a
 	}
 	return a
 }
 
-// release forgets a closed client.
-func (c *clientAuth) release() {
+// forget removes a closed client.
+func (c *clientAuth) forget() {
 	authClients.Lock()
 	defer authClients.Unlock()
 	delete(authClients.open, c)

@@ -60,17 +60,17 @@ func (c *EtcdConn) SetEndpoints(endpoints []string) error {
 	if err != nil {
 		return err
 	}
-	c.client.Swap(client).release()
+	c.client.Swap(client).unref()
 	return nil
 }
 
-// Close releases the client, and closes it if c was its last user. It is idempotent.
+// Close stops using the client, and closes it if c was its last user. It is idempotent.
 func (c *EtcdConn) Close() error {
 	sharedClients.Lock()
 	defer sharedClients.Unlock()
 	if !c.closed {
 		c.closed = true
-		c.client.Load().release()
+		c.client.Load().unref()
 	}
 	return nil
 }
@@ -91,8 +91,8 @@ func acquireClient(endpoints []string, a account) (*sharedClient, error) {
 	return c, nil
 }
 
-// release requires sharedClients.
-func (c *sharedClient) release() {
+// unref requires sharedClients.
+func (c *sharedClient) unref() {
 	c.users--
 	if c.users == 0 {
 		delete(sharedClients.open, c.account)

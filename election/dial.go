@@ -74,6 +74,6 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	}
 	redial.client = client
 	auth.client = client
-	context.AfterFunc(client.Ctx(), auth.release)
+	context.AfterFunc(client.Ctx(), auth.forget)
 	return client, nil
 }

@@ -214,7 +214,7 @@ func (b *Backup) advance() error {
 	if !b.started && !without(r121Executed) {
 		return nil
 	}
-	return b.release()
+	return b.appendReady()
 }
 
 func (b *Backup) diverge(k OrderNum) error {
@@ -224,7 +224,7 @@ func (b *Backup) diverge(k OrderNum) error {
 	return &DivergedError{b.diverged}
 }
 
-func (b *Backup) release() error {
+func (b *Backup) appendReady() error {
 	if b.diverged != 0 {
 		return &DivergedError{b.diverged}
 	}

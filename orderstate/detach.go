@@ -186,7 +186,7 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 // CanReply reports whether a reply that depends on the entries up to k may be sent to session n.
 // Every required backup must have the session attached or hold those entries, and all session
 // openings, effect results and forwarded requests among them must be stable. Check again after
-// Acknowledge, Release and Attach.
+// Acknowledge, Remove and Attach.
 func (p *Primary) CanReply(n Session, k OrderNum) bool {
 	if len(p.effects) > 0 && p.effects[0] <= k && !without(n2Replies) {
 		return false

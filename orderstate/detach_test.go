@@ -154,8 +154,8 @@ func TestDetachedSessionReplyWaitsForBackupAck(t *testing.T) {
 	if p.CanReply(1, k+1) {
 		t.Error("CanReply = true for an entry that S2 has not acknowledged")
 	}
-	if changes := p.Release("S2"); !changes.Replies || !p.CanReply(1, k+1) || len(p.DetachedAt(1)) > 0 {
-		t.Error("reply still waits for a released backup")
+	if changes := p.Remove("S2"); !changes.Replies || !p.CanReply(1, k+1) || len(p.DetachedAt(1)) > 0 {
+		t.Error("reply still waits for a removed backup")
 	}
 	must(t, p.Valid())
 }

@@ -384,8 +384,8 @@ func (p *Primary) Exempt(r Replica) Changes {
 	return Changes{Ready: wasReady != p.ReadyToServe()}
 }
 
-// Release stops requiring acknowledgements from r. First remove r from the in-sync set in etcd.
-func (p *Primary) Release(r Replica) Changes {
+// Remove stops requiring acknowledgements from r. First remove r from the in-sync set in etcd.
+func (p *Primary) Remove(r Replica) Changes {
 	if _, ok := p.members[r]; !ok {
 		return Changes{}
 	}

@@ -176,7 +176,7 @@ func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) 
 	if err := b.adopt(b.h.epochs); err != nil {
 		return nil, nil, err
 	}
-	if err := b.release(); err != nil {
+	if err := b.appendReady(); err != nil {
 		return nil, nil, err
 	}
 	p, err := NewPrimary(b.h, t.epoch, b.stable, sorted(maps.Keys(t.inSync)), pendingSourceOrderMax)

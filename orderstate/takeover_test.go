@@ -123,9 +123,9 @@ func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	if np.ReadyToServe() || changes != (Changes{}) {
 		t.Error("ready or changed before S4 acknowledged")
 	}
-	changes = np.Clone().Release("S4")
+	changes = np.Clone().Remove("S4")
 	if !changes.Ready {
-		t.Error("Release of the last pending peer did not set Changes.Ready")
+		t.Error("Remove of the last pending peer did not set Changes.Ready")
 	}
 	changes, err = np.Acknowledge("S4", 2, 1)
 	must(t, err)

@@ -185,7 +185,7 @@ func (w *world) evict(name, target, _ string) error {
 		if _, member := r.primary.Acknowledged(out); !member {
 			return nil
 		}
-		if changes := r.primary.Release(out); changes.Stable {
+		if changes := r.primary.Remove(out); changes.Stable {
 			w.logf("%s: stable up to %d", name, r.primary.Stable())
 		}
 		w.sendRequired(r)

@@ -379,7 +379,7 @@ func TestInvalidMultiplexedCallClosesStream(t *testing.T) {
 
 // A client makes calls without reading the replies, until flow control blocks the replica's sends.
 // The replica must free the queued replies, also if the client has half-closed the stream.
-func TestUnreadSessionStreamReleasesMemory(t *testing.T) {
+func TestUnreadSessionStreamFreesMemory(t *testing.T) {
 	t.Parallel()
 	t.Run("open", func(t *testing.T) { testUnreadSessionStream(t, false) })
 	t.Run("closed", func(t *testing.T) { testUnreadSessionStream(t, true) })

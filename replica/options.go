@@ -35,7 +35,7 @@ type Snapshotter interface {
 	// between turns and blocks execution on that replica, which is a backup if possible. write may
 	// run concurrently with later turns, so it must not read data that they modify. A transfer
 	// fails if the two produce no output for 5 minutes. write is not called if the snapshot is
-	// abandoned, so do not rely on it to release a lock.
+	// abandoned, so do not rely on it to free a lock.
 	Snapshot() (write func(io.Writer) error, err error)
 	// Restore replaces the state with a snapshot that has been received in full. No turn runs
 	// concurrently, but on a former primary a read-only streaming handler may.

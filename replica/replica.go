@@ -201,7 +201,7 @@ func (r *Replica) Reattach(ctx context.Context, without ...string) error {
 // If ctx is already done, the replica stops immediately, even if a graceful stop has begun, and the
 // group fails over as after a crash.
 //
-// Stop is idempotent. Before Serve, it releases the replica's resources and makes Serve return nil.
+// Stop is idempotent. Before Serve, it frees the replica's resources and makes Serve return nil.
 //
 // If ctx has a deadline, a running turn, its side effects and unary calls of unreplicated services
 // may take until 2 s before it. Without one, they are abandoned after about a second.

@@ -338,7 +338,7 @@ func TestReplicatedInterceptorsRunOnAllReplicas(t *testing.T) {
 }
 
 // A failed Serve closes both listeners and the etcd client. TestMain checks for leaked goroutines.
-func TestFailedServeReleasesResources(t *testing.T) {
+func TestFailedServeFreesResources(t *testing.T) {
 	t.Parallel()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -138,12 +138,12 @@ type PassiveStatus struct {
 // the log. See [WithShard].
 type ShardStatus struct {
 	Owned     int // served by this group
-	Released  int // handed to another group, but still stored here
+	Ceded     int // handed to another group, but still stored here
 	Receiving int // being copied from another group
 	Suspended int // owned before the group was restored or recovered; they await an operator
-	// ReleasedFor is the longest time for which this replica has had one of the released slots.
+	// CededFor is the longest time for which this replica has had one of the ceded slots.
 	// Calls for such a slot wait until a mover has installed it in the other group.
-	ReleasedFor time.Duration
+	CededFor time.Duration
 }
 
 // MigrationStatus is the progress of an understudy.Migration, as far as the replica has executed

@@ -316,9 +316,9 @@ func TestServeReturnsImmediatelyAfterEarlyStop(t *testing.T) {
 	})
 }
 
-// Stop releases a replica's resources even if Serve was never called. TestMain detects any
+// Stop frees a replica's resources even if Serve was never called. TestMain detects any
 // goroutines that it leaks.
-func TestStopWithoutServeReleasesResources(t *testing.T) {
+func TestStopWithoutServeFreesResources(t *testing.T) {
 	t.Parallel()
 	peers, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -199,8 +199,8 @@ func (ch *channel) HasSession(s turn.Session) bool { return ch.client.HasSession
 // Reserve implements turn.Channel.
 func (ch *channel) Reserve(s turn.Session, seqNum uint64) { ch.client.Reserve(s.Nonce, seqNum) }
 
-// Release implements turn.Channel.
-func (ch *channel) Release(s turn.Session, seqNum uint64) { ch.client.Release(s.Nonce, seqNum) }
+// Unreserve implements turn.Channel.
+func (ch *channel) Unreserve(s turn.Session, seqNum uint64) { ch.client.Unreserve(s.Nonce, seqNum) }
 
 // Deliver implements turn.Channel. The client's queue of one-way calls pipelines and retries them.
 func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket, resend turn.ResendFunc) []turn.EffectResult {

@@ -107,19 +107,19 @@ func (c *serviceConn) invokeOneWay(
 	detached := metadata.NewOutgoingContext(context.WithoutCancel(ctx), md)
 
 	dispatched := make(chan struct{})
-	release := sync.OnceFunc(func() { close(dispatched) })
+	markDispatched := sync.OnceFunc(func() { close(dispatched) })
 	call := &client.OneWay{Size: len(r.Message) + metadataSize(md)}
 	call.Send = func() {
 		err := statusExited(method) // reported only if an interceptor calls runtime.Goexit
 		defer func() {
 			c.finishOneWay(call, method, err)
-			release()
+			markDispatched()
 		}()
 		ctx, cancel := context.WithCancel(detached)
 		defer cancel()
 		defer context.AfterFunc(c.lifecycle.ctx, cancel)()
 		err = c.invoke(ctx, method, req, new(emptypb.Empty), conn, invoker, opts,
-			caller{oneWay: call, queued: release})
+			caller{oneWay: call, queued: markDispatched})
 	}
 	if err := c.prepareOneWay(ctx, call, &r); err != nil {
 		return err

@@ -31,7 +31,7 @@ func (r *redials) handleDisconnect(addr string, connect func()) {
 	first := r.pending[addr]
 	if first != nil && time.Since(first.start) < redialTimeout {
 		if len(first.waiters) == 0 {
-			time.AfterFunc(redialTimeout, func() { r.release(first) })
+			time.AfterFunc(redialTimeout, func() { r.wake(first) })
 		}
 		first.waiters = append(first.waiters, connect)
 		r.mu.Unlock()
@@ -46,18 +46,18 @@ func (r *redials) handleDisconnect(addr string, connect func()) {
 	connect()
 }
 
-// handleConnect releases the connections that are waiting to redial addr.
+// handleConnect wakes the connections that are waiting to redial addr.
 func (r *redials) handleConnect(addr string) {
 	r.mu.Lock()
 	first := r.pending[addr]
 	delete(r.pending, addr)
 	r.mu.Unlock()
 	if first != nil {
-		r.release(first)
+		r.wake(first)
 	}
 }
 
-func (r *redials) release(first *redial) {
+func (r *redials) wake(first *redial) {
 	r.mu.Lock()
 	later := first.waiters
 	first.waiters = nil

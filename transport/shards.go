@@ -247,7 +247,7 @@ func (c *serviceConn) watchShards() {
 	}
 }
 
-// addHint records that a group has released a slot, unless the map has changed since the call was
+// addHint records that a group has ceded a slot, unless the map has changed since the call was
 // routed with seen, or a later move is known.
 func (c *serviceConn) addHint(seen *routingTable, slot int, to string, generation uint64) {
 	c.mu.Lock()

@@ -63,7 +63,7 @@ type sharedWatch struct {
 	newest election.State
 }
 
-// acquire returns the store for a target, dialing it if necessary, and a Closer that releases it.
+// acquire returns the store for a target, dialing it if necessary, and a Closer that frees it.
 // A store logs to the logger of the ClientConn that dialed it.
 func (p *stores) acquire(
 	t locator.Target, creds locator.Credentials, log *logs.Logger,
@@ -81,7 +81,7 @@ func (p *stores) acquire(
 		p.open[key] = s
 	}
 	s.users++
-	return s, closer(sync.OnceValue(s.release)), nil
+	return s, closer(sync.OnceValue(s.unref)), nil
 }
 
 type closer func() error
@@ -113,8 +113,8 @@ func (s *store) WatchError() error {
 	return nil
 }
 
-// release drops one reference, and closes the client with the last one.
-func (s *store) release() error {
+// unref drops one reference, and closes the client with the last one.
+func (s *store) unref() error {
 	s.pool.mu.Lock()
 	s.users--
 	last := s.users == 0

@@ -26,7 +26,7 @@ func (d *dialCounter) stores(below func() election.Election) *stores {
 	}}
 }
 
-// Users with the same target and credentials share a client until the last one releases it.
+// Users with the same target and credentials share a client until the last one frees it.
 func TestConnectionsShareEtcdClient(t *testing.T) {
 	t.Parallel()
 	d := &dialCounter{}
@@ -53,7 +53,7 @@ func TestConnectionsShareEtcdClient(t *testing.T) {
 			}
 		}
 		if opened, closed := d.opened.Load(), d.closed.Load(); opened != want.opened || closed != want.closed {
-			t.Errorf("after %d releases: opened %d, closed %d; want %+v", i+1, opened, closed, want)
+			t.Errorf("after %d frees: opened %d, closed %d; want %+v", i+1, opened, closed, want)
 		}
 	}
 	_, other, _ := all.acquire(targets[0], locator.Credentials{Username: "other", Password: "else"}, nil)
@@ -137,7 +137,7 @@ func TestWatchersShareOneWatch(t *testing.T) {
 	})
 }
 
-// Concurrent users acquire, watch and release one store. Run with the race detector.
+// Concurrent users acquire, watch and free one store. Run with the race detector.
 func TestStorePoolIsSafeForConcurrentUse(t *testing.T) {
 	t.Parallel()
 	d := &dialCounter{}

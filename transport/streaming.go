@@ -313,7 +313,7 @@ func (s *streamingCall) statusOf(err error) error {
 	return s.c.statusOf(s.ctx, err)
 }
 
-// end runs the finish callbacks and releases the context. It must be called once.
+// end runs the finish callbacks and frees the context. It must be called once.
 func (s *streamingCall) end(err error) {
 	if s.timeout != nil {
 		s.timeout.Stop()

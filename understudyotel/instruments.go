@@ -95,7 +95,7 @@ var replicaMetrics = []metricDef[replica.Status]{
 	{"understudy.replica.slots.suspended", gauge, "{slot}", "Slots that await an operator after a restore.",
 		ofShard(func(s replica.ShardStatus) int64 { return int64(s.Suspended) })},
 	{"understudy.replica.slots.move_age", durationGauge, "s", "Age of the oldest unfinished move out of the group.",
-		ofShard(func(s replica.ShardStatus) int64 { return int64(s.ReleasedFor) })},
+		ofShard(func(s replica.ShardStatus) int64 { return int64(s.CededFor) })},
 	{"understudy.replica.timers.pending", gauge, "{timer}", "Timers and TTLs that have yet to fire, at the primary.",
 		scalar(func(s replica.Status) int64 { return int64(s.Timers.Pending) })},
 	{"understudy.replica.timers.lag", durationGauge, "s", "Time for which the oldest due timer has waited.",

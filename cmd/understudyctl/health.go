@@ -87,7 +87,7 @@ func describeSlow(m replica.SlowMember) string {
 	return fmt.Sprintf("%s is slow: a round trip from the primary takes %v; check its network and CPU", m.Name, took)
 }
 
-// stuckMoveTimeout is how long a slot may be released before its group counts as degraded. The
+// stuckMoveTimeout is how long a slot may be ceded before its group counts as degraded. The
 // alert UnderstudySlotUnavailable has the same threshold.
 const stuckMoveTimeout = 10 * time.Second
 
@@ -96,9 +96,9 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 	if shard == nil {
 		return
 	}
-	if shard.ReleasedFor > stuckMoveTimeout {
+	if shard.CededFor > stuckMoveTimeout {
 		s.addProblem(fmt.Sprintf("a move of %d slots has not finished in %v; see understudyctl shards list",
-			shard.Released, shard.ReleasedFor.Round(time.Second)))
+			shard.Ceded, shard.CededFor.Round(time.Second)))
 	}
 	if shard.Suspended > 0 {
 		s.addProblem(fmt.Sprintf("%d slots are suspended after a restore or recovery; see understudyctl shards adopt",

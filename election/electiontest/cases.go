@@ -419,13 +419,13 @@ func inSyncIncarnations(t *testing.T, h *harness) {
 
 func unknownCreate(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
-	release := n.HoldNext()
+	resume := n.HoldNext()
 	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantUnknown(t, "Create", err)
 	if s := n.read(); !s.Group.IsZero() {
-		t.Fatalf("group exists before the transaction was released: %+v", s)
+		t.Fatalf("group exists before the transaction was resumed: %+v", s)
 	}
-	release()
+	resume()
 	s := n.read()
 	if s.Group != testGroup || s.Primary != n.me {
 		t.Errorf("state after the delayed Create = %+v, want the new group", s)
@@ -440,11 +440,11 @@ func unknownElect(t *testing.T, h *harness) {
 	c := nodes[2]
 
 	// The delayed transaction commits, and Read shows the result.
-	release := b.HoldNext()
+	resume := b.HoldNext()
 	_, err := b.Elect(h.ctx, b.self, first, false)
 	wantUnknown(t, "Elect", err)
 	wantPrimary(t, b.read(), nodes[0].me, first)
-	release()
+	resume()
 	s := b.read()
 	if s.Primary != b.me || s.Epoch <= first {
 		t.Fatalf("state after the delayed Elect = %+v, want primary b in a new epoch", s)
@@ -455,11 +455,11 @@ func unknownElect(t *testing.T, h *harness) {
 
 	// The delayed transaction loses to a retry.
 	second := s.Epoch
-	release = c.HoldNext()
+	resume = c.HoldNext()
 	_, err = c.Elect(h.ctx, c.self, second, false)
 	wantUnknown(t, "Elect", err)
 	third := c.elect(second)
-	release()
+	resume()
 	wantPrimary(t, c.read(), c.me, third)
 }
 
@@ -471,30 +471,30 @@ func unknownAdd(t *testing.T, h *harness) {
 	b := h.node(t, "b", 2)
 	c := h.node(t, "c", 3)
 
-	release := a.HoldNext()
+	resume := a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
-	release()
+	resume()
 	wantInSync(t, a.read(), a.me, b.me)
 	a.remove(epoch, b.me)
 
-	release = a.HoldNext()
+	resume = a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
 	wantInSync(t, a.read(), a.me)
 	a.remove(epoch, b.me)
-	release()
+	resume()
 	wantInSync(t, a.read(), a.me)
 
-	release = a.HoldNext()
+	resume = a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
 	a.add(epoch, c.me) // any change invalidates the delayed transaction
-	release()
+	resume()
 	wantInSync(t, a.read(), a.me, c.me)
 
 	// A new epoch also invalidates the delayed transaction.
-	release = a.HoldNext()
+	resume = a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
 	second := c.elect(epoch)
-	release()
+	resume()
 	s := a.read()
 	wantPrimary(t, s, c.me, second)
 	wantInSync(t, s, c.me)
@@ -505,13 +505,13 @@ func unknownAddOfOldIncarnation(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
 	a := nodes[0]
 	b := h.node(t, "b", 2)
-	release := a.HoldNext()
+	resume := a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
 	if err := b.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
 	h.node(t, "b", 3)
-	release()
+	resume()
 	wantInSync(t, a.read(), a.me)
 }
 
@@ -520,17 +520,17 @@ func unknownRemove(t *testing.T, h *harness) {
 	a := nodes[0]
 	b := nodes[1]
 
-	release := a.HoldNext()
+	resume := a.HoldNext()
 	wantUnknown(t, "RemoveInSync", a.RemoveInSync(h.ctx, epoch, b.me))
 	wantInSync(t, a.read(), a.me, b.me)
-	release()
+	resume()
 	wantInSync(t, a.read(), a.me)
 	a.add(epoch, b.me)
 
-	release = a.HoldNext()
+	resume = a.HoldNext()
 	wantUnknown(t, "RemoveInSync", a.RemoveInSync(h.ctx, epoch, b.me))
 	a.add(epoch, b.me) // even a no-op invalidates the delayed removal
-	release()
+	resume()
 	wantInSync(t, a.read(), a.me, b.me)
 }
 
@@ -538,11 +538,11 @@ func unknownOfAnotherKind(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	a := nodes[0]
 	b := nodes[1]
-	release := b.HoldNext()
+	resume := b.HoldNext()
 	_, err := b.Elect(h.ctx, b.self, epoch, false)
 	wantUnknown(t, "Elect", err)
 	wantErr(t, "Skip", a.Skip(h.ctx, "call-7-0123abcd", false), nil) // writes the same value again
-	release()
+	resume()
 	wantPrimary(t, a.read(), a.me, epoch)
 }
 
@@ -551,11 +551,11 @@ func unknownReplace(t *testing.T, h *harness) {
 	a := nodes[0]
 	b := h.node(t, "b", 2)
 	wantErr(t, "Close", a.self.Close(h.ctx), nil)
-	release := b.HoldNext()
+	resume := b.HoldNext()
 	_, err := b.Create(h.ctx, election.Group{ID: 7}.Replacing(testGroup.ID, testGroup), b.self)
 	wantUnknown(t, "Create", err)
 	h.node(t, "a", a.me.Incarnation)
-	release()
+	resume()
 	wantPrimary(t, b.read(), a.me, epoch)
 }
 
@@ -565,21 +565,21 @@ func unknownRegister(t *testing.T, h *harness) {
 	m := member("a", 1)
 	c := h.ShortLeaseClient(t, group)
 	before := read(t, h.ctx, other)
-	release := c.HoldNext()
+	resume := c.HoldNext()
 	_, err := c.Register(h.ctx, replica(m), election.Member{})
 	wantUnknown(t, "Register", err)
-	release()
+	resume()
 	if after := read(t, h.ctx, other); after.Revision == before.Revision {
 		t.Error("the delayed registration did not commit")
 	}
 	await(t, h.ctx, other, "its expiry", alive(m, false))
 
 	c = h.Client(t, group)
-	release = c.HoldNext()
+	resume = c.HoldNext()
 	_, err = c.Register(h.ctx, replica(m), election.Member{})
 	wantUnknown(t, "Register", err)
 	n := h.nodeAt(t, c, "a", 1)
-	release()
+	resume()
 	n.create() // succeeds only if the delayed registration did not replace n's lease
 }
 

@@ -37,9 +37,9 @@ type Client interface {
 	// Partition blocks all traffic until Heal. Operations block and leases expire.
 	Partition()
 	Heal()
-	// HoldNext delays the next transaction, whose caller receives an unknown outcome. release
+	// HoldNext delays the next transaction, whose caller receives an unknown outcome. resume
 	// delivers the transaction and waits until the store has processed it.
-	HoldNext() (release func())
+	HoldNext() (resume func())
 }
 
 const (

@@ -184,20 +184,20 @@ func unknownHandover(t *testing.T, h *harness) {
 	a := nodes[0]
 	b := nodes[1]
 
-	release := a.HoldNext()
+	resume := a.HoldNext()
 	_, err := a.Handover(h.ctx, a.read(), b.me, 7, false, election.Group{})
 	wantUnknown(t, "Handover", err)
 	wantPrimary(t, a.read(), a.me, epoch)
 	a.add(epoch, a.me)
-	release()
+	resume()
 	s := a.read()
 	wantFirst(t, s, a.me, epoch, 0)
 	wantInSync(t, s, a.me, b.me, nodes[2].me)
 
-	release = a.HoldNext()
+	resume = a.HoldNext()
 	_, err = a.Handover(h.ctx, a.read(), b.me, 7, false, election.Group{})
 	wantUnknown(t, "Handover", err)
-	release()
+	resume()
 	wantErr(t, "AddInSync after a handover", a.AddInSync(h.ctx, epoch, a.me), election.ErrDeposed)
 	s = a.read()
 	wantFirst(t, s, b.me, s.Epoch, 7)
@@ -207,10 +207,10 @@ func unknownHandover(t *testing.T, h *harness) {
 	wantInSync(t, s, a.me, b.me, nodes[2].me)
 
 	// An election also invalidates a delayed handover.
-	release = b.HoldNext()
+	resume = b.HoldNext()
 	_, err = b.Handover(h.ctx, s, a.me, 8, false, election.Group{})
 	wantUnknown(t, "Handover", err)
 	next := nodes[2].elect(s.Epoch)
-	release()
+	resume()
 	wantFirst(t, a.read(), nodes[2].me, next, 0)
 }

@@ -68,7 +68,7 @@ func shardMap(t *testing.T, h *harness) {
 func delayedShardMap(t *testing.T, h *harness) {
 	a := h.node(t, "a", 1)
 	b := h.node(t, "b", 2)
-	release := a.HoldNext()
+	resume := a.HoldNext()
 	if err := a.SetShardMap(h.ctx, largestShardMap(1)); !election.IsUnknown(err) {
 		t.Fatalf("delayed SetShardMap = %v, want an unknown outcome", err)
 	}
@@ -76,7 +76,7 @@ func delayedShardMap(t *testing.T, h *harness) {
 	if err := b.SetShardMap(h.ctx, want); err != nil {
 		t.Fatal(err)
 	}
-	release()
+	resume()
 	wantShardMap(t, b.read(), want)
 }
 

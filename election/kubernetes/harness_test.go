@@ -207,10 +207,10 @@ func (c *client) takeRequests() (requests []string) {
 func (c *client) Partition() { c.partition.set(true) }
 func (c *client) Heal()      { c.partition.set(false) }
 
-func (c *client) HoldNext() (release func()) { return c.hold(http.MethodPut) }
+func (c *client) HoldNext() (resume func()) { return c.hold(http.MethodPut) }
 
-// hold fails the next request with the given method. release waits for it, and then delivers it.
-func (c *client) hold(method string) (release func()) {
+// hold fails the next request with the given method. resume waits for it, and then delivers it.
+func (c *client) hold(method string) (resume func()) {
 	held := make(chan *http.Request, 1)
 	c.setIntercept(func(req *http.Request) (*http.Response, error) {
 		if req.Method != method {

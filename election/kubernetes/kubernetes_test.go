@@ -64,12 +64,12 @@ func TestIdempotentTransactionInvalidatesDelayedOne(t *testing.T) {
 	run(t, func(t *testing.T, e *env) {
 		const entry = "call-7-0123abcd"
 		a, _, _ := e.bootstrap(longTTL)
-		release := a.HoldNext()
+		resume := a.HoldNext()
 		if err := a.Skip(e.ctx, entry, true); !election.IsUnknown(err) {
 			t.Fatalf("Skip = %v, want an unknown outcome", err)
 		}
 		e.check(a.Skip(e.ctx, entry, false))
-		release()
+		resume()
 		if s := a.read(); s.Skipped != nil {
 			t.Errorf("Skipped = %q, want none", s.Skipped)
 		}
@@ -80,7 +80,7 @@ func TestDelayedWriteDoesNotRestoreDeletedRecord(t *testing.T) {
 	for _, recreate := range []bool{false, true} {
 		run(t, func(t *testing.T, e *env) {
 			a, b, epoch := e.bootstrap(longTTL)
-			release := b.HoldNext()
+			resume := b.HoldNext()
 			if _, err := b.Elect(e.ctx, b.self, epoch, false); !election.IsUnknown(err) {
 				t.Fatalf("Elect = %v, want an unknown outcome", err)
 			}
@@ -88,7 +88,7 @@ func TestDelayedWriteDoesNotRestoreDeletedRecord(t *testing.T) {
 			if recreate {
 				e.check(a.create(e.ctx))
 			}
-			release()
+			resume()
 			if s := a.read(); !s.Group.IsZero() || s.Epoch != 0 {
 				t.Errorf("recreate=%v: the delayed write restored %+v", recreate, s)
 			}
@@ -100,11 +100,11 @@ func TestDelayedWriteDoesNotRestoreDeletedRecord(t *testing.T) {
 func TestDelayedCreationKeepsRecord(t *testing.T) {
 	run(t, func(t *testing.T, e *env) {
 		c := e.client("g", longTTL)
-		release := c.hold(http.MethodPatch)
+		resume := c.hold(http.MethodPatch)
 		e.check(c.create(e.ctx))
 		a, _, _ := e.bootstrap(longTTL)
 		before := a.read()
-		release()
+		resume()
 		if after := a.read(); !reflect.DeepEqual(after, before) {
 			t.Errorf("after a delayed creation: %+v, want %+v", after, before)
 		}
@@ -116,7 +116,7 @@ func TestLeaseIsOnlyAHeartbeat(t *testing.T) {
 	run(t, func(t *testing.T, e *env) {
 		a := e.node("g", "a", longTTL)
 		b := e.client("g", longTTL)
-		release := b.hold(http.MethodPatch)
+		resume := b.hold(http.MethodPatch)
 		self, err := b.Register(e.ctx, testReplica("b", 1), election.Member{})
 		e.check(err)
 		if owners := a.lease("b").OwnerReferences; len(owners) != 1 || owners[0].UID != a.configMap().UID {
@@ -126,7 +126,7 @@ func TestLeaseIsOnlyAHeartbeat(t *testing.T) {
 		if a.lease("b").UID != "" {
 			t.Error("Close left the Lease")
 		}
-		release()
+		resume()
 		if _, registered := a.read().Replica("b"); registered || a.lease("b").UID == "" {
 			t.Errorf("registered = %v, want a Lease without a registration", registered)
 		}
@@ -475,7 +475,7 @@ func TestMalformedKeys(t *testing.T) {
 			{recordKey, "", false},
 			{recordKey, `{"group":{"id":"0"}}`, false},
 			{replicaPrefix + "c", good[replicaPrefix+"a"], true},
-			{"added-by-a-later-release", "{", true},
+			{"added-by-a-later-resume", "{", true},
 		} {
 			a.edit(func(o *configMap) { o.Data = maps.Clone(good); o.Data[test.key] = test.value })
 			_, err := b.Elect(e.ctx, b.self, epoch, false)

@@ -35,9 +35,9 @@ type observation struct {
 // a change.
 func (g *group) observeInterval() time.Duration { return g.heartbeatInterval() * 3 / 2 }
 
-// startMonitor runs the handle's monitor at least until release is called. self is the name of the
+// startMonitor runs the handle's monitor at least until stop is called. self is the name of the
 // caller's registration, or empty.
-func (g *group) startMonitor(self string) (release func()) {
+func (g *group) startMonitor(self string) (stop func()) {
 	m := &g.monitor
 	m.mu.Lock()
 	defer m.mu.Unlock()

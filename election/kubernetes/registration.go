@@ -65,10 +65,10 @@ func (g *group) Register(
 		return nil, err
 	}
 	ctx, reg.stop = context.WithCancel(context.Background())
-	release := g.startMonitor(replica.Name)
+	stop := g.startMonitor(replica.Name)
 	go func() {
 		defer close(reg.stopped)
-		defer release()
+		defer stop()
 		reg.run(ctx)
 	}()
 	return reg, nil

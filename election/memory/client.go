@@ -62,8 +62,8 @@ func (c *Client) setPartitioned(partitioned bool) {
 }
 
 // HoldNext delays the client's next transaction. Its caller immediately receives an unknown
-// outcome, and the transaction reaches the store when release is called.
-func (c *Client) HoldNext() (release func()) {
+// outcome, and the transaction reaches the store when resume is called.
+func (c *Client) HoldNext() (resume func()) {
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()
 	c.holding = true
@@ -203,7 +203,7 @@ func (c *Client) do(ctx context.Context, transaction string, f func(*group) erro
 		return err
 	}
 	var result error
-	late := false // f is deferred until the test releases it
+	late := false // f is deferred until the test resumes it
 	if err := c.transmit(ctx, func() {
 		late = transaction != "" && c.holding
 		if late {

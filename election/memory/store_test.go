@@ -292,13 +292,13 @@ func TestElectFailsAfterGroupIDIsDeleted(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		release := b.HoldNext()
+		resume := b.HoldNext()
 		_, err = b.Elect(t.Context(), second, epoch, false)
 		if !election.IsUnknown(err) {
 			t.Fatal(err)
 		}
 		store.Delete("g", "id")
-		release()
+		resume()
 		if m, now, err := a.Primary(t.Context()); m != member("a") || now != epoch || err != nil {
 			t.Errorf("Primary = %v, %d, %v; want a in the original epoch", m, now, err)
 		}

@@ -20,7 +20,7 @@ type Account struct {
 // SubAccount returns an account that also charges a.
 func SubAccount(a *Account) Account { return Account{parent: a} }
 
-// Add charges bytes, or releases them if negative. It does nothing on a nil Account.
+// Add charges bytes, or frees them if negative. It does nothing on a nil Account.
 func (a *Account) Add(bytes int) {
 	for ; a != nil && bytes != 0; a = a.parent {
 		a.bytes.Add(int64(bytes))

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	segmentSize      = 64 << 20 // a queue releases disk space in units of this size
+	segmentSize      = 64 << 20 // a queue frees disk space in units of this size
 	recordHeaderSize = 8        // length and checksum
 )
 

@@ -120,7 +120,7 @@ func (s *Spool) freeMemory() {
 	s.memory = nil
 }
 
-// Close releases the spool's memory and file.
+// Close frees the spool's memory and file.
 func (s *Spool) Close() error {
 	s.freeMemory()
 	if s.file == nil {

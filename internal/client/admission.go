@@ -71,7 +71,7 @@ func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissio
 		if (skipsQueue || len(s.admissionQueue) == 0) && s.hasCapacity(size, kind) {
 			return until
 		}
-		t.release()
+		t.leave()
 		*t = waiter{s, make(chan struct{}, 1)}
 		s.admissionQueue = append(s.admissionQueue, t.wake)
 	}
@@ -87,8 +87,8 @@ func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissio
 	return until
 }
 
-// release removes the waiter from the queue and wakes the next call.
-func (t *waiter) release() {
+// leave removes the waiter from the queue and wakes the next call.
+func (t *waiter) leave() {
 	if s := t.session; s != nil {
 		s.admissionQueue = slices.DeleteFunc(s.admissionQueue, func(c chan struct{}) bool { return c == t.wake })
 		s.wakeNext()
@@ -181,5 +181,5 @@ func (cl *Client) diagnose() string {
 func (cl *Client) cancelAdmission(p *waiter) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
-	p.release()
+	p.leave()
 }

@@ -44,7 +44,7 @@ func TestCallWaitsUnsentWhileSessionIsFull(t *testing.T) {
 }
 
 // A small call does not overtake a larger one. The first queued call asks the primary which
-// requests all replicas hold, so that the client can release them.
+// requests all replicas hold, so that the client can leave them.
 func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

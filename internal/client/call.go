@@ -127,7 +127,7 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		return nil, admissionWait{ready: wake, changed: s.ended, full: true}, nil
 	}
 	if r.MayMove && !readOnly && s.frames.isPinned() {
-		p.release()
+		p.leave()
 		*p = waiter{}
 		until, err = cl.divert(r)
 		return nil, until, err
@@ -140,7 +140,7 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 	if until.full {
 		return nil, until, nil
 	}
-	p.release()
+	p.leave()
 	if r.SeqNum != 0 && r.SeqNum < s.frames.next() {
 		return nil, until, errorf(ProtocolViolation,
 			"understudy: nested call: seqNum %d was already used in this session", r.SeqNum)

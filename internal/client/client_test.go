@@ -246,7 +246,7 @@ func TestReplyAfterDataLossIsDropped(t *testing.T) {
 	}
 }
 
-// BenchmarkFrames measures queuing, batching, marshalling and releasing a frame, by batch size.
+// BenchmarkFrames measures queuing, batching, marshalling and freeing a frame, by batch size.
 func BenchmarkFrames(b *testing.B) {
 	for _, batchSize := range []int{1, 8, 64} {
 		b.Run(fmt.Sprint(batchSize), func(b *testing.B) {

@@ -18,7 +18,7 @@ const (
 	frameOverhead = 256
 )
 
-// retained is a request that may have to be resent. It is released once every in-sync replica holds
+// retained is a request that may have to be resent. It is dropped once every in-sync replica holds
 // it or it can no longer be executed, depending on how its call ended:
 //
 //	accepted   when its orderNum is stable
@@ -26,7 +26,7 @@ const (
 //	abandoned  when the primary has settled it, or when a later request whose low-water
 //	           mark covers it is stable
 type retained struct {
-	frame      *pb.Frame // nil once released
+	frame      *pb.Frame // nil once dropped
 	call       *call     // nil once the call has ended or, for a stream input, once it is ordered
 	lowWater   uint64    // frames.lowWater when this request was created
 	order      orderstate.OrderNum
@@ -45,7 +45,7 @@ type frames struct {
 	maxBytes int
 	// accepted holds answered requests that a backup may still lack, lowest orderNum first.
 	accepted byOrder
-	// abandoned holds requests whose call ended with an unknown outcome, until they are released.
+	// abandoned holds requests whose call ended with an unknown outcome, until they are dropped.
 	abandoned []*retained
 	// unreported is the size of the replies that replicas keep for calls not yet reported as
 	// completed. belowLowWater is the part that the next request's low-water mark will free.
@@ -94,7 +94,7 @@ func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	return r
 }
 
-// from returns the entries from seqNum on, including released ones.
+// from returns the entries from seqNum on, including dropped ones.
 func (f *frames) from(seqNum uint64) []*retained {
 	return f.list[min(max(seqNum, f.base)-f.base, uint64(len(f.list))):]
 }
@@ -136,7 +136,7 @@ func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.
 	case outcome == endAbandoned:
 		f.abandoned = append(f.abandoned, r)
 	case outcome == endRejected || order == 0:
-		f.release(r)
+		f.drop(r)
 	default:
 		heap.Push(&f.accepted, r)
 	}
@@ -184,23 +184,23 @@ func (f *frames) takeCompleted() *pb.CompletedCalls {
 	return f.completed()
 }
 
-// sweep releases the requests that the stable point has made unnecessary.
+// sweep drops the requests that the stable point has made unnecessary.
 func (f *frames) sweep(stable orderstate.OrderNum) {
 	for len(f.accepted) > 0 && f.accepted[0].order <= stable {
 		r := heap.Pop(&f.accepted).(*retained)
 		f.settled = max(f.settled, r.lowWater)
-		f.release(r)
+		f.drop(r)
 	}
-	f.releaseAbandoned(func(seqNum uint64) bool { return seqNum <= f.settled })
+	f.dropAbandoned(func(seqNum uint64) bool { return seqNum <= f.settled })
 }
 
-// releaseAbandoned releases the abandoned requests that are settled, and returns their seqNums.
-func (f *frames) releaseAbandoned(isSettled func(seqNum uint64) bool) (released []uint64) {
+// dropAbandoned drops the abandoned requests that are settled, and returns their seqNums.
+func (f *frames) dropAbandoned(isSettled func(seqNum uint64) bool) (dropped []uint64) {
 	kept := f.abandoned[:0]
 	for _, r := range f.abandoned {
 		if isSettled(r.frame.SeqNum) {
-			released = append(released, r.frame.SeqNum)
-			f.release(r)
+			dropped = append(dropped, r.frame.SeqNum)
+			f.drop(r)
 		} else {
 			kept = append(kept, r)
 		}
@@ -208,10 +208,10 @@ func (f *frames) releaseAbandoned(isSettled func(seqNum uint64) bool) (released 
 	clear(f.abandoned[len(kept):])
 	f.abandoned = kept
 	f.trim()
-	return released
+	return dropped
 }
 
-// trim removes the released requests from the start of the list.
+// trim removes the dropped requests from the start of the list.
 func (f *frames) trim() {
 	n := 0
 	for n < len(f.list) && f.list[n].frame == nil {
@@ -222,7 +222,7 @@ func (f *frames) trim() {
 	f.base += uint64(n)
 }
 
-func (f *frames) release(r *retained) {
+func (f *frames) drop(r *retained) {
 	f.bytes -= r.size()
 	r.frame = nil
 }

@@ -11,7 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
+func TestFramesAreDroppedWhenNoLongerNeeded(t *testing.T) {
 	t.Parallel()
 	const none = 0
 	for _, tt := range []struct {
@@ -38,11 +38,11 @@ func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
 		{"abandoned", func(f *frames, r []*retained) { f.end(r[0], endAbandoned, none, 99) }, "[1 2 3 4] 1"},
 		{"abandoned, not settled", func(f *frames, r []*retained) {
 			f.end(r[1], endAbandoned, none, 0)
-			f.releaseAbandoned(func(q uint64) bool { return q != 2 })
+			f.dropAbandoned(func(q uint64) bool { return q != 2 })
 		}, "[1 2 3 4] 0"},
 		{"abandoned, settled", func(f *frames, r []*retained) {
 			f.end(r[1], endAbandoned, none, 0)
-			f.releaseAbandoned(func(uint64) bool { return true })
+			f.dropAbandoned(func(uint64) bool { return true })
 		}, "[1 3 4] 0"},
 		{"abandoned, covered by an accepted request", func(f *frames, r []*retained) {
 			f.end(r[0], endAbandoned, none, 0)
@@ -112,7 +112,7 @@ func TestFrameAccountingUnderRandomOperations(t *testing.T) {
 					t.Fatalf("seqNum %d is in flight, but the low-water mark is %d", f.base+uint64(i), f.lowWater)
 				}
 				if r.frame == nil {
-					t.Fatalf("seqNum %d was released while in flight", f.base+uint64(i))
+					t.Fatalf("seqNum %d was dropped while in flight", f.base+uint64(i))
 				}
 			}
 			if r.frame != nil {
@@ -190,7 +190,7 @@ func TestFramesAreBounded(t *testing.T) {
 	}
 	f.end(big, endRejected, 0, 0)
 	if !f.fits(maxRetained / 2) {
-		t.Error("buffer is still full after its only frame was released")
+		t.Error("buffer is still full after its only frame was dropped")
 	}
 }
 

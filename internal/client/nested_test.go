@@ -66,7 +66,7 @@ func TestNestedCallOmitsHeldUpTo(t *testing.T) {
 }
 
 // Calls enter the session in the order of their reservations, with the low-water marks of their
-// tickets. A call that is released unsent does not block them.
+// tickets. A call that is canceled unsent does not block them.
 func TestNestedCallsEnterInTicketOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cl, _ := newOpenClient(t)
@@ -90,7 +90,7 @@ func TestNestedCallsEnterInTicketOrder(t *testing.T) {
 				t.Fatalf("call %d overtook call 5", seqNum)
 			}
 		}
-		cl.Release(at.Nonce, 5)
+		cl.Unreserve(at.Nonce, 5)
 		for range 2 {
 			if h := <-sent; h.SeqNum-h.Outstanding != 3 {
 				t.Errorf("call %d has the low-water mark %d, want 3", h.SeqNum, h.SeqNum-h.Outstanding)

@@ -222,7 +222,7 @@ func (cl *Client) drainOneWay(ctx context.Context) bool {
 	return cl.awaitOneWay(ctx, func() bool { return len(q.calls) == 0 || q.calls[0].number > last })
 }
 
-// awaitOneWay reports whether done became true before ctx ended. It releases mu while it waits.
+// awaitOneWay reports whether done became true before ctx ended. It unlocks mu while it waits.
 func (cl *Client) awaitOneWay(ctx context.Context, done func() bool) bool {
 	q := &cl.oneWay
 	for !done() {
@@ -372,7 +372,7 @@ func (c *call) resolveExpired() verdict {
 	return v
 }
 
-// awaitOutcome returns the verdict on a call of a session that has ended. It releases mu while it
+// awaitOutcome returns the verdict on a call of a session that has ended. It unlocks mu while it
 // waits for the next session.
 func (s *session) awaitOutcome(seqNum uint64) verdict {
 	cl := s.client
@@ -397,7 +397,7 @@ func (s *session) awaitOutcome(seqNum uint64) verdict {
 	return verdictAccept
 }
 
-// awaitSignal releases mu until c is ready. It returns false if the Client is closed.
+// awaitSignal unlocks mu until c is ready. It returns false if the Client is closed.
 func (cl *Client) awaitSignal(c <-chan struct{}) bool {
 	cl.mu.Unlock()
 	defer cl.mu.Lock()

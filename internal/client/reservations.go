@@ -19,15 +19,16 @@ type reservation struct {
 type reservations []*reservation
 
 // Reserve makes the calls of later reservations wait until the call with this seqNum has begun, or
-// Release is called. nonce identifies the session.
+// Unreserve is called. nonce identifies the session.
 func (cl *Client) Reserve(nonce orderstate.Nonce, seqNum uint64) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	cl.reserved = append(cl.reserved, &reservation{nonce: nonce, seqNum: seqNum, wake: make(chan struct{}, 1)})
 }
 
-// Release removes a reservation, if it exists. Call it when the call has ended or will not be made.
-func (cl *Client) Release(nonce orderstate.Nonce, seqNum uint64) {
+// Unreserve removes a reservation, if it exists. Call it when the call has ended or will not be
+// made.
+func (cl *Client) Unreserve(nonce orderstate.Nonce, seqNum uint64) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	if i := cl.reserved.index(nonce, seqNum); i >= 0 {

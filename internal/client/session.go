@@ -92,7 +92,7 @@ func (s *session) announce(run orderstate.Announcement) error {
 	return nil
 }
 
-// advance releases frames and rechecks the replies that await delivery. Call it whenever the stable
+// advance drops frames and rechecks the replies that await delivery. Call it whenever the stable
 // orderNum, the known order entries or the acknowledgements may have changed.
 func (s *session) advance() {
 	notify(s.closing)
@@ -268,10 +268,10 @@ func (s *session) endRequest(r *retained, outcome callOutcome, order orderstate.
 	s.scheduleReport()
 }
 
-// settle releases the abandoned requests among calls (the settlement rule).
+// settle drops the abandoned requests among calls (the settlement rule).
 func (s *session) settle(calls *pb.CompletedCalls) {
 	isSettled := func(seqNum uint64) bool { return wire.IsCompleted(calls, seqNum) }
-	for _, seqNum := range s.frames.releaseAbandoned(isSettled) {
+	for _, seqNum := range s.frames.dropAbandoned(isSettled) {
 		s.discardAtBackups(seqNum)
 	}
 	s.wakeNext()

@@ -315,19 +315,19 @@ func (s *session) adopt(number, token uint64) {
 
 // epochUpdate is the validated epoch information in a message from a replica.
 type epochUpdate struct {
-	epoch    orderstate.Epoch // 0 if the message announces no epoch
-	primary  election.Member  // of that epoch
-	fence    int64            // in-sync revision that the primary read after its election
-	start    *pb.EpochStart
-	earlier  []orderstate.Start
-	set      *pb.RequiredSet
-	required []orderstate.Replica
+	epoch     orderstate.Epoch // 0 if the message announces no epoch
+	primary   election.Member  // of that epoch
+	electedAt int64            // in-sync revision that the primary read after its election
+	start     *pb.EpochStart
+	earlier   []orderstate.Start
+	set       *pb.RequiredSet
+	required  []orderstate.Replica
 }
 
 func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.RequiredSet) (n epochUpdate, err error) {
 	if newEpoch != nil {
 		n.epoch = orderstate.Epoch(newEpoch.Epoch)
-		n.fence = newEpoch.InSyncRevision
+		n.electedAt = newEpoch.InSyncRevision
 		n.primary = election.Member{Name: newEpoch.Primary, Incarnation: newEpoch.Incarnation}
 		if n.epoch == 0 || n.primary.Validate() != nil {
 			return n, malformed("invalid NewEpoch: epoch %d, primary %q", n.epoch, newEpoch.Primary)
@@ -362,7 +362,7 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 func (s *session) applyUpdate(n epochUpdate) error {
 	cl := s.client
 	if n.epoch != 0 {
-		version := storeguard.Version{Group: cl.group.id, Epoch: uint64(n.epoch), InSyncRevision: n.fence}
+		version := storeguard.Version{Group: cl.group.id, Epoch: uint64(n.epoch), InSyncRevision: n.electedAt}
 		if err := cl.group.guard.CheckElection(version); err != nil {
 			return err
 		}

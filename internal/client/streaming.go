@@ -229,7 +229,7 @@ func (st *Stream) unnumbered(part pb.StreamMessageType, message []byte) []byte {
 	return in.Wrap(message)
 }
 
-// sendUnlocked sends the results of prepareNext. It releases the lock meanwhile.
+// sendUnlocked sends the results of prepareNext. It unlocks mu meanwhile.
 func (st *Stream) sendUnlocked(c Carrier, message, last []byte) error {
 	st.client.mu.Unlock()
 	defer st.client.mu.Lock()
@@ -251,7 +251,7 @@ func (st *Stream) Send(ctx context.Context, message []byte) error {
 	defer func() {
 		st.client.mu.Lock()
 		defer st.client.mu.Unlock()
-		p.release()
+		p.leave()
 	}()
 	for {
 		until, err := st.trySend(&p, message)
@@ -293,7 +293,7 @@ func (st *Stream) trySend(p *waiter, message []byte) (until admissionWait, err e
 			break
 		}
 		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, wire.WindowCost(len(message)))
-		p.release()
+		p.leave()
 		*p = waiter{}
 	}
 	st.client.mu.Unlock()
@@ -342,7 +342,7 @@ func (st *Stream) sendControl(part pb.StreamMessageType) {
 	defer st.Flush()
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
-	defer p.release()
+	defer p.leave()
 	for err := error(nil); err == nil && !st.ended && s.endErr == nil; {
 		until := p.acquire(s, 0, kindPoisonInput) // like any control input, it ignores suspected calls
 		if !until.full {

@@ -306,7 +306,7 @@ func TestOrderedCreditsAreDiscarded(t *testing.T) {
 }
 
 // A Send that is blocked by a full retry buffer keeps asking the primary which requests all
-// replicas hold, so that the client can release them.
+// replicas hold, so that the client can free them.
 func TestBlockedSendRepeatsOrderRequest(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

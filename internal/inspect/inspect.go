@@ -87,7 +87,7 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 			size += len(key) + len(value)
 		}
 	}
-	// The rows of a suspended or released slot can be read, but their absence proves nothing.
+	// The rows of a suspended or ceded slot can be read, but their absence proves nothing.
 	if r := (tables.Row{Table: req.GetTable(), Key: string(req.GetKey())}); r.Key != "" && len(resp.Rows) == 0 &&
 		!r.IsIn(rows.Owned) {
 		return nil, status.Errorf(codes.FailedPrecondition,

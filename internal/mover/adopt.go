@@ -227,7 +227,7 @@ func (m *Mover) PlanAdopt(ctx context.Context, group string) (Adoption, error) {
 	a := Adoption{Adopt: l.Unowned(group), Drop: outdated, layout: l}
 	for _, id := range a.Adopt {
 		state := g.Slots[id].GetState()
-		if state != pb.SlotState_SLOT_STATE_SUSPENDED && state != pb.SlotState_SLOT_STATE_RELEASED {
+		if state != pb.SlotState_SLOT_STATE_SUSPENDED && state != pb.SlotState_SLOT_STATE_CEDED {
 			a.Empty++
 		}
 	}

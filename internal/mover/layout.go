@@ -215,7 +215,7 @@ func (l *Layout) Holder(id int) string {
 		return ""
 	case record == nil, !l.Map.IsZero() && slices.Contains(l.drained, record.GetTo()):
 		return l.Map.Owner(id)
-	case record.GetState() == pb.SlotState_SLOT_STATE_RELEASED,
+	case record.GetState() == pb.SlotState_SLOT_STATE_CEDED,
 		record.GetState() == pb.SlotState_SLOT_STATE_UNSPECIFIED && record.GetTo() != "":
 		return record.GetTo()
 	default:
@@ -236,12 +236,12 @@ func (l *Layout) isClaimed(id int) bool {
 	return slices.ContainsFunc(l.Groups, func(g *Group) bool {
 		s := g.Slots[id]
 		return s.GetState() == pb.SlotState_SLOT_STATE_OWNED ||
-			s.GetState() == pb.SlotState_SLOT_STATE_RELEASED && !l.wasInstalled(g, s) &&
+			s.GetState() == pb.SlotState_SLOT_STATE_CEDED && !l.wasInstalled(g, s) &&
 				!slices.Contains(l.drained, s.GetTo())
 	})
 }
 
-// isStranded reports whether a slot that g has released belongs to g again. That happens if g was
+// isStranded reports whether a slot that g has ceded belongs to g again. That happens if g was
 // restored to a time during a move that was later reversed, and g then has the only copy.
 func (l *Layout) isStranded(g *Group, id int) bool { return l.Holder(id) == g.Name }
 
@@ -269,7 +269,7 @@ func (l *Layout) Unowned(group string) (slots []int) {
 // Interrupted returns the moves that have begun and not ended. Their mover may still be running.
 func (l *Layout) Interrupted() (moves []Move) {
 	for _, g := range l.Groups {
-		for _, id := range g.In(pb.SlotState_SLOT_STATE_RELEASED) {
+		for _, id := range g.In(pb.SlotState_SLOT_STATE_CEDED) {
 			if !l.isStranded(g, id) {
 				moves = addMove(moves, g, g.Slots[id].GetTo(), id)
 			}

@@ -4,7 +4,7 @@
 // names the generation that it expects. It may therefore crash at any point, or run concurrently
 // with another Mover. Any later operation first completes the moves that were interrupted.
 //
-// A move takes four steps. The source releases the slots, the target installs their data, the map
+// A move takes four steps. The source cedes the slots, the target installs their data, the map
 // is updated, and the source drops the data. It never goes back, because a timeout does not prove
 // that the target has not installed the slots.
 package mover
@@ -34,7 +34,7 @@ const (
 	maxBatchBytes = 1 << 20
 	maxBatchSlots = 64
 	// requestTimeout limits one attempt of a request. It is short, because the calls of a batch
-	// queue while its release waits for running handlers. See also callExclusive.
+	// queue while CedeSlots waits for running handlers. See also callExclusive.
 	requestTimeout = 2 * time.Second
 	// scanTimeout limits an attempt that reads all rows, and the transfer of one chunk.
 	scanTimeout = 10 * time.Second
@@ -175,14 +175,14 @@ func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, e
 	return moved, nil
 }
 
-// moveBatch moves slots that the source owns or, if released is set, has already released.
-func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool) error {
+// moveBatch moves slots that the source owns or, if ceded is set, has already ceded.
+func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) error {
 	from := l.Group(b.From)
 	to := l.Group(b.To)
 	slots := make([]*pb.Slot, len(b.Slots))
 	for i, id := range b.Slots {
 		slots[i] = &pb.Slot{Id: uint32(id), Generation: from.Slots[id].GetGeneration()}
-		if released {
+		if ceded {
 			continue
 		}
 		// A target that has seen the generation would report the slot as installed without storing
@@ -192,9 +192,9 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 			return fmt.Errorf("%s has a later record of slot %d than its owner %s: %w", b.To, id, b.From, errConflict)
 		}
 	}
-	if !released {
-		if err := m.release(ctx, b, slots, from.footprint(b.Slots)); err != nil {
-			return fmt.Errorf("release slots: %w", err)
+	if !ceded {
+		if err := m.cede(ctx, b, slots, from.footprint(b.Slots)); err != nil {
+			return fmt.Errorf("cede slots: %w", err)
 		}
 	}
 	// A target that was replaced has forgotten that it installed a slot and passed it on.
@@ -213,9 +213,9 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, released bool)
 	return m.drop(ctx, b.From, slots)
 }
 
-// release makes the source stop serving slots, unless the target's schema or its state quota rules
+// cede makes the source stop serving slots, unless the target's schema or its state quota rules
 // out their rows. It reads both again, because they may change during a long operation.
-func (m *Mover) release(ctx context.Context, b Move, slots []*pb.Slot, footprint uint64) error {
+func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot, footprint uint64) error {
 	var target *pb.GetShardResponse
 	if err := m.call(ctx, b.To, requestTimeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
 		target, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: b.To}, grpc.MaxCallRecvMsgSize(maxChunkSize))
@@ -227,13 +227,13 @@ func (m *Mover) release(ctx context.Context, b Move, slots []*pb.Slot, footprint
 		return err
 	}
 	return m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
-		_, err := admin.ReleaseSlots(ctx,
-			&pb.ReleaseSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema()})
+		_, err := admin.CedeSlots(ctx,
+			&pb.CedeSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema()})
 		return err
 	})
 }
 
-// install makes the target the owner of released slots, and updates the map.
+// install makes the target the owner of ceded slots, and updates the map.
 func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot) error {
 	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) }); err != nil {
 		return fmt.Errorf("copy slots from %s to %s, which are unavailable until a mover completes this: %w",
@@ -253,7 +253,7 @@ func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error 
 	})
 }
 
-// transfer makes one attempt to pass the data of released slots to the target.
+// transfer makes one attempt to pass the data of ceded slots to the target.
 func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

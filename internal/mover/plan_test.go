@@ -12,7 +12,7 @@ import (
 const (
 	dropped   = pb.SlotState_SLOT_STATE_UNSPECIFIED
 	owned     = pb.SlotState_SLOT_STATE_OWNED
-	released  = pb.SlotState_SLOT_STATE_RELEASED
+	ceded     = pb.SlotState_SLOT_STATE_CEDED
 	receiving = pb.SlotState_SLOT_STATE_RECEIVING
 	suspended = pb.SlotState_SLOT_STATE_SUSPENDED
 )
@@ -78,7 +78,7 @@ func TestBatchesAreBounded(t *testing.T) {
 func TestOnlyTheLastHolderMayAdoptASlot(t *testing.T) {
 	record := func(generation uint64, state pb.SlotState) *pb.Slot {
 		s := &pb.Slot{Generation: generation, State: state}
-		if state == released || state == dropped {
+		if state == ceded || state == dropped {
 			s.To = "s.1"
 		}
 		return s
@@ -87,13 +87,13 @@ func TestOnlyTheLastHolderMayAdoptASlot(t *testing.T) {
 		a, b *pb.Slot
 		want string
 	}{
-		"replaced":               {nil, nil, "s.0"},
-		"restored":               {record(1, suspended), nil, "s.0"},
-		"restored after a move":  {record(1, suspended), record(2, owned), ""},
-		"both restored":          {record(1, suspended), record(2, suspended), "s.1"},
-		"target replaced":        {record(2, dropped), nil, "s.1"},
-		"moving":                 {record(2, released), record(2, receiving), ""},
-		"released, target empty": {record(2, released), nil, ""},
+		"replaced":              {nil, nil, "s.0"},
+		"restored":              {record(1, suspended), nil, "s.0"},
+		"restored after a move": {record(1, suspended), record(2, owned), ""},
+		"both restored":         {record(1, suspended), record(2, suspended), "s.1"},
+		"target replaced":       {record(2, dropped), nil, "s.1"},
+		"moving":                {record(2, ceded), record(2, receiving), ""},
+		"ceded, target empty":   {record(2, ceded), nil, ""},
 	} {
 		l := newLayout(4096, 0)
 		l.Groups[0].Slots[0], l.Groups[1].Slots[0] = c.a, c.b

@@ -273,7 +273,7 @@ func (w *Watch) observe(r record, old []byte, before record) bool {
 	return true
 }
 
-// unlockAndNotify releases s.mu, and notifies the Watches that the writes have affected.
+// unlockAndNotify unlocks s.mu, and notifies the Watches that the writes have affected.
 func (s *DB) unlockAndNotify() {
 	due := s.watches.due
 	changes := make([]int, len(due))

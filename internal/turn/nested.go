@@ -68,10 +68,10 @@ type Channel interface {
 	Open(ctx context.Context) (Session, error)
 	// HasSession reports whether s is still the channel's session.
 	HasSession(s Session) bool
-	// Reserve makes calls with later reservations wait until this one was sent or released.
+	// Reserve makes calls with later reservations wait until this one was sent or canceled.
 	Reserve(s Session, seqNum uint64)
-	// Release cancels a reservation, if it exists.
-	Release(s Session, seqNum uint64)
+	// Unreserve cancels a reservation, if it exists.
+	Unreserve(s Session, seqNum uint64)
 	// Deliver sends calls[i] with tickets[i], to be executed in that order, and waits for all
 	// results. The results are meaningless if the channel or its connection was closed meanwhile.
 	Deliver(calls []*pb.OneWayCall, tickets []Ticket, resend ResendFunc) []EffectResult

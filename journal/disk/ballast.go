@@ -11,8 +11,8 @@ import (
 // ballast is a file that reserves disk space. It is deleted when a write finds the disk full, so
 // that the write can be retried instead of failing the journal.
 type ballast struct {
-	dir      directory // accessed directly, without the disk-full handling that wrapFS adds
-	released atomic.Bool
+	dir   directory // accessed directly, without the disk-full handling that wrapFS adds
+	freed atomic.Bool
 }
 
 const (
@@ -20,10 +20,10 @@ const (
 	ballastSize = 64 << 20
 )
 
-// wrapFS returns a file system that releases the ballast when the disk is full.
+// wrapFS returns a file system that frees the ballast when the disk is full.
 func (b *ballast) wrapFS() vfs.FS {
 	return vfs.OnDiskFull(b.dir.fs, func() {
-		b.released.Store(true)
+		b.freed.Store(true)
 		_ = b.dir.fs.Remove(b.dir.join(ballastName))
 	})
 }
@@ -36,7 +36,7 @@ func (b *ballast) reserve() error {
 		err = errors.Join(f.Preallocate(0, ballastSize), f.Close())
 	}
 	full := errors.Is(err, syscall.ENOSPC)
-	b.released.Store(full)
+	b.freed.Store(full)
 	if full || errors.Is(err, syscall.EOPNOTSUPP) {
 		_ = b.dir.fs.Remove(b.dir.join(ballastName))
 		return nil
@@ -47,7 +47,7 @@ func (b *ballast) reserve() error {
 // restore recreates a deleted ballast file after a journal update, which may have freed disk space.
 // change is the update's error; restore does nothing unless it is nil.
 func (b *ballast) restore(change error) {
-	if change == nil && b.released.Load() {
+	if change == nil && b.freed.Load() {
 		_ = b.reserve() // on failure, the next call of restore tries again
 	}
 }

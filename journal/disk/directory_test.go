@@ -125,7 +125,7 @@ func TestInspectChangesNothing(t *testing.T) {
 }
 
 // The injected ENOSPC lasts until the ballast is deleted.
-func TestFullDiskReleasesBallastUntilCheckpoint(t *testing.T) {
+func TestFullDiskFreesBallastUntilCheckpoint(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	ballast := mem.PathJoin(testDir, ballastName)

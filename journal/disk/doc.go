@@ -11,7 +11,7 @@
 //	checkpoints/  the checkpoint
 //	DURABLE       the highest durable record number, at most 50 ms behind
 //	EXECUTING     the entry that the replica is executing, to detect crash loops; never synced
-//	BALLAST       reserved space that is released when the disk is full
+//	BALLAST       reserved space that is freed when the disk is full
 //	corrupt-…/    files that were quarantined after corruption; never read again
 //	ahead-…/      a journal with entries that the group does not have; see [Journal.SetAside]
 //
@@ -19,7 +19,7 @@
 // The group repairs such a replica only if an intact one takes part in the recovery.
 //
 // With cgo and glibc, importing the package fixes the process's M_MMAP_THRESHOLD (see mallopt(3))
-// at its initial 128 KiB, so that the memory of Pebble's freed buffers is released.
+// at its initial 128 KiB, so that the memory of Pebble's freed buffers returns to the system.
 //
 // An open journal fails when its directory, or a file that it needs, is deleted, renamed, replaced,
 // unmounted or overwritten. It checks the files that it has written before it reports records as

@@ -94,7 +94,7 @@ func (g *guard) addExisting(path string) error {
 	}
 	e := &expectation{info: info}
 	g.put(path, e)
-	if filepath.Base(path) == lockName { // closing any descriptor of the file would release the lock
+	if filepath.Base(path) == lockName { // closing any descriptor of the file would free the lock
 		return nil
 	}
 	f, err := os.Open(path)

@@ -122,7 +122,7 @@ func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 // Full reports whether the disk filled up and the journal is using its 64 MiB reserve. Committing a
 // checkpoint compacts the log and restores the reserve if possible. If the reserve runs out first,
 // the journal fails.
-func (j *Journal) Full() bool { return j.ballast.released.Load() }
+func (j *Journal) Full() bool { return j.ballast.freed.Load() }
 
 // start starts the background goroutines, which Close stops.
 func (j *Journal) start() {

@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// lockTimeout is how long Open waits for an exiting process to release the lock.
+// lockTimeout is how long Open waits for an exiting process to free the lock.
 const lockTimeout = 5 * time.Second
 
 const (

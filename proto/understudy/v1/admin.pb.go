@@ -1879,7 +1879,7 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
-	"\x18SetEtcdEndpointsResponse2\xf3\r\n" +
+	"\x18SetEtcdEndpointsResponse2\xea\r\n" +
 	"\x05Admin\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12`\n" +
 	"\x0fSetNeverPrimary\x12%.understudy.v1.SetNeverPrimaryRequest\x1a&.understudy.v1.SetNeverPrimaryResponse\x12E\n" +
@@ -1897,8 +1897,8 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\vDeadLetters\x12!.understudy.v1.DeadLettersRequest\x1a\".understudy.v1.DeadLettersResponse0\x01\x12K\n" +
 	"\bGetShard\x12\x1e.understudy.v1.GetShardRequest\x1a\x1f.understudy.v1.GetShardResponse\x12Q\n" +
 	"\n" +
-	"AdoptSlots\x12 .understudy.v1.AdoptSlotsRequest\x1a!.understudy.v1.AdoptSlotsResponse\x12W\n" +
-	"\fReleaseSlots\x12\".understudy.v1.ReleaseSlotsRequest\x1a#.understudy.v1.ReleaseSlotsResponse\x12V\n" +
+	"AdoptSlots\x12 .understudy.v1.AdoptSlotsRequest\x1a!.understudy.v1.AdoptSlotsResponse\x12N\n" +
+	"\tCedeSlots\x12\x1f.understudy.v1.CedeSlotsRequest\x1a .understudy.v1.CedeSlotsResponse\x12V\n" +
 	"\vExportSlots\x12!.understudy.v1.ExportSlotsRequest\x1a\".understudy.v1.ExportSlotsResponse0\x01\x12Y\n" +
 	"\fInstallSlots\x12\".understudy.v1.InstallSlotsRequest\x1a#.understudy.v1.InstallSlotsResponse(\x01\x12N\n" +
 	"\tDropSlots\x12\x1f.understudy.v1.DropSlotsRequest\x1a .understudy.v1.DropSlotsResponse\x12X\n" +
@@ -1955,7 +1955,7 @@ var file_understudy_v1_admin_proto_goTypes = []any{
 	(*DeadLettersRequest)(nil),        // 34: understudy.v1.DeadLettersRequest
 	(*GetShardRequest)(nil),           // 35: understudy.v1.GetShardRequest
 	(*AdoptSlotsRequest)(nil),         // 36: understudy.v1.AdoptSlotsRequest
-	(*ReleaseSlotsRequest)(nil),       // 37: understudy.v1.ReleaseSlotsRequest
+	(*CedeSlotsRequest)(nil),          // 37: understudy.v1.CedeSlotsRequest
 	(*ExportSlotsRequest)(nil),        // 38: understudy.v1.ExportSlotsRequest
 	(*InstallSlotsRequest)(nil),       // 39: understudy.v1.InstallSlotsRequest
 	(*DropSlotsRequest)(nil),          // 40: understudy.v1.DropSlotsRequest
@@ -1964,7 +1964,7 @@ var file_understudy_v1_admin_proto_goTypes = []any{
 	(*DeadLettersResponse)(nil),       // 43: understudy.v1.DeadLettersResponse
 	(*GetShardResponse)(nil),          // 44: understudy.v1.GetShardResponse
 	(*AdoptSlotsResponse)(nil),        // 45: understudy.v1.AdoptSlotsResponse
-	(*ReleaseSlotsResponse)(nil),      // 46: understudy.v1.ReleaseSlotsResponse
+	(*CedeSlotsResponse)(nil),         // 46: understudy.v1.CedeSlotsResponse
 	(*ExportSlotsResponse)(nil),       // 47: understudy.v1.ExportSlotsResponse
 	(*InstallSlotsResponse)(nil),      // 48: understudy.v1.InstallSlotsResponse
 	(*DropSlotsResponse)(nil),         // 49: understudy.v1.DropSlotsResponse
@@ -1995,7 +1995,7 @@ var file_understudy_v1_admin_proto_depIdxs = []int32{
 	34, // 21: understudy.v1.Admin.DeadLetters:input_type -> understudy.v1.DeadLettersRequest
 	35, // 22: understudy.v1.Admin.GetShard:input_type -> understudy.v1.GetShardRequest
 	36, // 23: understudy.v1.Admin.AdoptSlots:input_type -> understudy.v1.AdoptSlotsRequest
-	37, // 24: understudy.v1.Admin.ReleaseSlots:input_type -> understudy.v1.ReleaseSlotsRequest
+	37, // 24: understudy.v1.Admin.CedeSlots:input_type -> understudy.v1.CedeSlotsRequest
 	38, // 25: understudy.v1.Admin.ExportSlots:input_type -> understudy.v1.ExportSlotsRequest
 	39, // 26: understudy.v1.Admin.InstallSlots:input_type -> understudy.v1.InstallSlotsRequest
 	40, // 27: understudy.v1.Admin.DropSlots:input_type -> understudy.v1.DropSlotsRequest
@@ -2016,7 +2016,7 @@ var file_understudy_v1_admin_proto_depIdxs = []int32{
 	43, // 42: understudy.v1.Admin.DeadLetters:output_type -> understudy.v1.DeadLettersResponse
 	44, // 43: understudy.v1.Admin.GetShard:output_type -> understudy.v1.GetShardResponse
 	45, // 44: understudy.v1.Admin.AdoptSlots:output_type -> understudy.v1.AdoptSlotsResponse
-	46, // 45: understudy.v1.Admin.ReleaseSlots:output_type -> understudy.v1.ReleaseSlotsResponse
+	46, // 45: understudy.v1.Admin.CedeSlots:output_type -> understudy.v1.CedeSlotsResponse
 	47, // 46: understudy.v1.Admin.ExportSlots:output_type -> understudy.v1.ExportSlotsResponse
 	48, // 47: understudy.v1.Admin.InstallSlots:output_type -> understudy.v1.InstallSlotsResponse
 	49, // 48: understudy.v1.Admin.DropSlots:output_type -> understudy.v1.DropSlotsResponse

@@ -35,7 +35,7 @@ const (
 	Admin_DeadLetters_FullMethodName      = "/understudy.v1.Admin/DeadLetters"
 	Admin_GetShard_FullMethodName         = "/understudy.v1.Admin/GetShard"
 	Admin_AdoptSlots_FullMethodName       = "/understudy.v1.Admin/AdoptSlots"
-	Admin_ReleaseSlots_FullMethodName     = "/understudy.v1.Admin/ReleaseSlots"
+	Admin_CedeSlots_FullMethodName        = "/understudy.v1.Admin/CedeSlots"
 	Admin_ExportSlots_FullMethodName      = "/understudy.v1.Admin/ExportSlots"
 	Admin_InstallSlots_FullMethodName     = "/understudy.v1.Admin/InstallSlots"
 	Admin_DropSlots_FullMethodName        = "/understudy.v1.Admin/DropSlots"
@@ -87,10 +87,10 @@ type AdminClient interface {
 	// other group owns them. An unsharded group becomes the first shard by adopting all slots.
 	AdoptSlots(ctx context.Context, in *AdoptSlotsRequest, opts ...grpc.CallOption) (*AdoptSlotsResponse, error)
 	// Waits for the running calls of slots and for their one-way calls in flight, aborts their
-	// streams, and stops serving them. It releases all or none.
+	// streams, and stops serving them. It cedes all or none.
 	// ABORTED means that a slot is in another state or generation.
-	ReleaseSlots(ctx context.Context, in *ReleaseSlotsRequest, opts ...grpc.CallOption) (*ReleaseSlotsResponse, error)
-	// Streams the rows, timers and idempotency records of released slots, or returns ABORTED.
+	CedeSlots(ctx context.Context, in *CedeSlotsRequest, opts ...grpc.CallOption) (*CedeSlotsResponse, error)
+	// Streams the rows, timers and idempotency records of ceded slots, or returns ABORTED.
 	ExportSlots(ctx context.Context, in *ExportSlotsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSlotsResponse], error)
 	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
 	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
@@ -292,10 +292,10 @@ func (c *adminClient) AdoptSlots(ctx context.Context, in *AdoptSlotsRequest, opt
 	return out, nil
 }
 
-func (c *adminClient) ReleaseSlots(ctx context.Context, in *ReleaseSlotsRequest, opts ...grpc.CallOption) (*ReleaseSlotsResponse, error) {
+func (c *adminClient) CedeSlots(ctx context.Context, in *CedeSlotsRequest, opts ...grpc.CallOption) (*CedeSlotsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReleaseSlotsResponse)
-	err := c.cc.Invoke(ctx, Admin_ReleaseSlots_FullMethodName, in, out, cOpts...)
+	out := new(CedeSlotsResponse)
+	err := c.cc.Invoke(ctx, Admin_CedeSlots_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -402,10 +402,10 @@ type AdminServer interface {
 	// other group owns them. An unsharded group becomes the first shard by adopting all slots.
 	AdoptSlots(context.Context, *AdoptSlotsRequest) (*AdoptSlotsResponse, error)
 	// Waits for the running calls of slots and for their one-way calls in flight, aborts their
-	// streams, and stops serving them. It releases all or none.
+	// streams, and stops serving them. It cedes all or none.
 	// ABORTED means that a slot is in another state or generation.
-	ReleaseSlots(context.Context, *ReleaseSlotsRequest) (*ReleaseSlotsResponse, error)
-	// Streams the rows, timers and idempotency records of released slots, or returns ABORTED.
+	CedeSlots(context.Context, *CedeSlotsRequest) (*CedeSlotsResponse, error)
+	// Streams the rows, timers and idempotency records of ceded slots, or returns ABORTED.
 	ExportSlots(*ExportSlotsRequest, grpc.ServerStreamingServer[ExportSlotsResponse]) error
 	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
 	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
@@ -474,8 +474,8 @@ func (UnimplementedAdminServer) GetShard(context.Context, *GetShardRequest) (*Ge
 func (UnimplementedAdminServer) AdoptSlots(context.Context, *AdoptSlotsRequest) (*AdoptSlotsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AdoptSlots not implemented")
 }
-func (UnimplementedAdminServer) ReleaseSlots(context.Context, *ReleaseSlotsRequest) (*ReleaseSlotsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReleaseSlots not implemented")
+func (UnimplementedAdminServer) CedeSlots(context.Context, *CedeSlotsRequest) (*CedeSlotsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CedeSlots not implemented")
 }
 func (UnimplementedAdminServer) ExportSlots(*ExportSlotsRequest, grpc.ServerStreamingServer[ExportSlotsResponse]) error {
 	return status.Error(codes.Unimplemented, "method ExportSlots not implemented")
@@ -773,20 +773,20 @@ func _Admin_AdoptSlots_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_ReleaseSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReleaseSlotsRequest)
+func _Admin_CedeSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CedeSlotsRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(AdminServer).ReleaseSlots(ctx, in)
+		return srv.(AdminServer).CedeSlots(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Admin_ReleaseSlots_FullMethodName,
+		FullMethod: Admin_CedeSlots_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).ReleaseSlots(ctx, req.(*ReleaseSlotsRequest))
+		return srv.(AdminServer).CedeSlots(ctx, req.(*CedeSlotsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -894,8 +894,8 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_AdoptSlots_Handler,
 		},
 		{
-			MethodName: "ReleaseSlots",
-			Handler:    _Admin_ReleaseSlots_Handler,
+			MethodName: "CedeSlots",
+			Handler:    _Admin_CedeSlots_Handler,
 		},
 		{
 			MethodName: "DropSlots",

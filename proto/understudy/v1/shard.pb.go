@@ -31,8 +31,8 @@ const (
 	SlotState_SLOT_STATE_UNSPECIFIED SlotState = 0
 	// The group serves the slot.
 	SlotState_SLOT_STATE_OWNED SlotState = 1
-	// The group keeps the slot's data, unchanged, for the group that it was released to.
-	SlotState_SLOT_STATE_RELEASED SlotState = 2
+	// The group keeps the slot's data, unchanged, for the group that it was ceded to.
+	SlotState_SLOT_STATE_CEDED SlotState = 2
 	// The group has part of the slot's data. The move is not complete.
 	SlotState_SLOT_STATE_RECEIVING SlotState = 3
 	// The group owned the slot before it was replaced, restored or recovered by force. Its data may
@@ -45,14 +45,14 @@ var (
 	SlotState_name = map[int32]string{
 		0: "SLOT_STATE_UNSPECIFIED",
 		1: "SLOT_STATE_OWNED",
-		2: "SLOT_STATE_RELEASED",
+		2: "SLOT_STATE_CEDED",
 		3: "SLOT_STATE_RECEIVING",
 		4: "SLOT_STATE_SUSPENDED",
 	}
 	SlotState_value = map[string]int32{
 		"SLOT_STATE_UNSPECIFIED": 0,
 		"SLOT_STATE_OWNED":       1,
-		"SLOT_STATE_RELEASED":    2,
+		"SLOT_STATE_CEDED":       2,
 		"SLOT_STATE_RECEIVING":   3,
 		"SLOT_STATE_SUSPENDED":   4,
 	}
@@ -93,7 +93,7 @@ type Slot struct {
 	// Increases with each move or adoption. A group keeps it after the slot has left.
 	Generation uint64    `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
 	State      SlotState `protobuf:"varint,3,opt,name=state,proto3,enum=understudy.v1.SlotState" json:"state,omitempty"`
-	// The name of the group to which this one released the slot. It remains after the drop, as a
+	// The name of the group to which this one ceded the slot. It remains after the drop, as a
 	// hint for clients.
 	To            string `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -434,7 +434,7 @@ func (*AdoptSlotsResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_shard_proto_rawDescGZIP(), []int{4}
 }
 
-type ReleaseSlotsRequest struct {
+type CedeSlotsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// Each generation is that of the move: the one at which the group owns the slot, plus one.
@@ -447,20 +447,20 @@ type ReleaseSlotsRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReleaseSlotsRequest) Reset() {
-	*x = ReleaseSlotsRequest{}
+func (x *CedeSlotsRequest) Reset() {
+	*x = CedeSlotsRequest{}
 	mi := &file_understudy_v1_shard_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReleaseSlotsRequest) String() string {
+func (x *CedeSlotsRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReleaseSlotsRequest) ProtoMessage() {}
+func (*CedeSlotsRequest) ProtoMessage() {}
 
-func (x *ReleaseSlotsRequest) ProtoReflect() protoreflect.Message {
+func (x *CedeSlotsRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_shard_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -472,59 +472,59 @@ func (x *ReleaseSlotsRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReleaseSlotsRequest.ProtoReflect.Descriptor instead.
-func (*ReleaseSlotsRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use CedeSlotsRequest.ProtoReflect.Descriptor instead.
+func (*CedeSlotsRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_shard_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *ReleaseSlotsRequest) GetGroup() string {
+func (x *CedeSlotsRequest) GetGroup() string {
 	if x != nil {
 		return x.Group
 	}
 	return ""
 }
 
-func (x *ReleaseSlotsRequest) GetSlots() []*Slot {
+func (x *CedeSlotsRequest) GetSlots() []*Slot {
 	if x != nil {
 		return x.Slots
 	}
 	return nil
 }
 
-func (x *ReleaseSlotsRequest) GetTo() string {
+func (x *CedeSlotsRequest) GetTo() string {
 	if x != nil {
 		return x.To
 	}
 	return ""
 }
 
-func (x *ReleaseSlotsRequest) GetToSchema() *Schema {
+func (x *CedeSlotsRequest) GetToSchema() *Schema {
 	if x != nil {
 		return x.ToSchema
 	}
 	return nil
 }
 
-type ReleaseSlotsResponse struct {
+type CedeSlotsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ReleaseSlotsResponse) Reset() {
-	*x = ReleaseSlotsResponse{}
+func (x *CedeSlotsResponse) Reset() {
+	*x = CedeSlotsResponse{}
 	mi := &file_understudy_v1_shard_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ReleaseSlotsResponse) String() string {
+func (x *CedeSlotsResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ReleaseSlotsResponse) ProtoMessage() {}
+func (*CedeSlotsResponse) ProtoMessage() {}
 
-func (x *ReleaseSlotsResponse) ProtoReflect() protoreflect.Message {
+func (x *CedeSlotsResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_shard_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -536,15 +536,15 @@ func (x *ReleaseSlotsResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ReleaseSlotsResponse.ProtoReflect.Descriptor instead.
-func (*ReleaseSlotsResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use CedeSlotsResponse.ProtoReflect.Descriptor instead.
+func (*CedeSlotsResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_shard_proto_rawDescGZIP(), []int{6}
 }
 
 type ExportSlotsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The slots must be released at these generations, all to the same group.
+	// The slots must be ceded at these generations, all to the same group.
 	Slots         []*Slot `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -811,7 +811,7 @@ func (*InstallSlotsResponse) Descriptor() ([]byte, []int) {
 type DropSlotsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// A slot is skipped unless it is released or suspended at this generation. If `to` is set, a slot
+	// A slot is skipped unless it is ceded or suspended at this generation. If `to` is set, a slot
 	// that is being received is dropped too, and its record then names that group.
 	Slots         []*Slot `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1014,13 +1014,13 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x11AdoptSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\x14\n" +
-	"\x12AdoptSlotsResponse\"\x9a\x01\n" +
-	"\x13ReleaseSlotsRequest\x12\x14\n" +
+	"\x12AdoptSlotsResponse\"\x97\x01\n" +
+	"\x10CedeSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\tR\x02to\x122\n" +
-	"\tto_schema\x18\x04 \x01(\v2\x15.understudy.v1.SchemaR\btoSchema\"\x16\n" +
-	"\x14ReleaseSlotsResponse\"U\n" +
+	"\tto_schema\x18\x04 \x01(\v2\x15.understudy.v1.SchemaR\btoSchema\"\x13\n" +
+	"\x11CedeSlotsResponse\"U\n" +
 	"\x12ExportSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"E\n" +
@@ -1042,11 +1042,11 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x11DropSlotsResponse\"*\n" +
 	"\x12PauseOutboxRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"\x15\n" +
-	"\x13PauseOutboxResponse*\x8a\x01\n" +
+	"\x13PauseOutboxResponse*\x87\x01\n" +
 	"\tSlotState\x12\x1a\n" +
 	"\x16SLOT_STATE_UNSPECIFIED\x10\x00\x12\x14\n" +
-	"\x10SLOT_STATE_OWNED\x10\x01\x12\x17\n" +
-	"\x13SLOT_STATE_RELEASED\x10\x02\x12\x18\n" +
+	"\x10SLOT_STATE_OWNED\x10\x01\x12\x14\n" +
+	"\x10SLOT_STATE_CEDED\x10\x02\x12\x18\n" +
 	"\x14SLOT_STATE_RECEIVING\x10\x03\x12\x18\n" +
 	"\x14SLOT_STATE_SUSPENDED\x10\x04BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
@@ -1071,8 +1071,8 @@ var file_understudy_v1_shard_proto_goTypes = []any{
 	(*GetShardResponse)(nil),     // 3: understudy.v1.GetShardResponse
 	(*AdoptSlotsRequest)(nil),    // 4: understudy.v1.AdoptSlotsRequest
 	(*AdoptSlotsResponse)(nil),   // 5: understudy.v1.AdoptSlotsResponse
-	(*ReleaseSlotsRequest)(nil),  // 6: understudy.v1.ReleaseSlotsRequest
-	(*ReleaseSlotsResponse)(nil), // 7: understudy.v1.ReleaseSlotsResponse
+	(*CedeSlotsRequest)(nil),     // 6: understudy.v1.CedeSlotsRequest
+	(*CedeSlotsResponse)(nil),    // 7: understudy.v1.CedeSlotsResponse
 	(*ExportSlotsRequest)(nil),   // 8: understudy.v1.ExportSlotsRequest
 	(*ExportSlotsResponse)(nil),  // 9: understudy.v1.ExportSlotsResponse
 	(*SlotChunk)(nil),            // 10: understudy.v1.SlotChunk
@@ -1089,8 +1089,8 @@ var file_understudy_v1_shard_proto_depIdxs = []int32{
 	1,  // 1: understudy.v1.GetShardResponse.slots:type_name -> understudy.v1.Slot
 	17, // 2: understudy.v1.GetShardResponse.schema:type_name -> understudy.v1.Schema
 	1,  // 3: understudy.v1.AdoptSlotsRequest.slots:type_name -> understudy.v1.Slot
-	1,  // 4: understudy.v1.ReleaseSlotsRequest.slots:type_name -> understudy.v1.Slot
-	17, // 5: understudy.v1.ReleaseSlotsRequest.to_schema:type_name -> understudy.v1.Schema
+	1,  // 4: understudy.v1.CedeSlotsRequest.slots:type_name -> understudy.v1.Slot
+	17, // 5: understudy.v1.CedeSlotsRequest.to_schema:type_name -> understudy.v1.Schema
 	1,  // 6: understudy.v1.ExportSlotsRequest.slots:type_name -> understudy.v1.Slot
 	10, // 7: understudy.v1.ExportSlotsResponse.chunk:type_name -> understudy.v1.SlotChunk
 	1,  // 8: understudy.v1.SlotChunk.slots:type_name -> understudy.v1.Slot

@@ -744,10 +744,10 @@ func (x *PassiveStatus) GetCheckpoint() uint64 {
 type ShardStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Owned         int64                  `protobuf:"varint,1,opt,name=owned,proto3" json:"owned,omitempty"`
-	Released      int64                  `protobuf:"varint,2,opt,name=released,proto3" json:"released,omitempty"`
+	Ceded         int64                  `protobuf:"varint,2,opt,name=ceded,proto3" json:"ceded,omitempty"`
 	Receiving     int64                  `protobuf:"varint,3,opt,name=receiving,proto3" json:"receiving,omitempty"`
 	Suspended     int64                  `protobuf:"varint,4,opt,name=suspended,proto3" json:"suspended,omitempty"`
-	ReleasedFor   *durationpb.Duration   `protobuf:"bytes,5,opt,name=released_for,json=releasedFor,proto3" json:"released_for,omitempty"`
+	CededFor      *durationpb.Duration   `protobuf:"bytes,5,opt,name=ceded_for,json=cededFor,proto3" json:"ceded_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -789,9 +789,9 @@ func (x *ShardStatus) GetOwned() int64 {
 	return 0
 }
 
-func (x *ShardStatus) GetReleased() int64 {
+func (x *ShardStatus) GetCeded() int64 {
 	if x != nil {
-		return x.Released
+		return x.Ceded
 	}
 	return 0
 }
@@ -810,9 +810,9 @@ func (x *ShardStatus) GetSuspended() int64 {
 	return 0
 }
 
-func (x *ShardStatus) GetReleasedFor() *durationpb.Duration {
+func (x *ShardStatus) GetCededFor() *durationpb.Duration {
 	if x != nil {
-		return x.ReleasedFor
+		return x.CededFor
 	}
 	return nil
 }
@@ -2011,13 +2011,13 @@ const file_understudy_v1_status_proto_rawDesc = "" +
 	"blocked_by\x18\x02 \x01(\tR\tblockedBy\x12\x1e\n" +
 	"\n" +
 	"checkpoint\x18\x03 \x01(\x04R\n" +
-	"checkpoint\"\xb9\x01\n" +
+	"checkpoint\"\xad\x01\n" +
 	"\vShardStatus\x12\x14\n" +
-	"\x05owned\x18\x01 \x01(\x03R\x05owned\x12\x1a\n" +
-	"\breleased\x18\x02 \x01(\x03R\breleased\x12\x1c\n" +
+	"\x05owned\x18\x01 \x01(\x03R\x05owned\x12\x14\n" +
+	"\x05ceded\x18\x02 \x01(\x03R\x05ceded\x12\x1c\n" +
 	"\treceiving\x18\x03 \x01(\x03R\treceiving\x12\x1c\n" +
-	"\tsuspended\x18\x04 \x01(\x03R\tsuspended\x12<\n" +
-	"\freleased_for\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\vreleasedFor\"\x8c\x01\n" +
+	"\tsuspended\x18\x04 \x01(\x03R\tsuspended\x126\n" +
+	"\tceded_for\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\bcededFor\"\x8c\x01\n" +
 	"\x0eTransferStatus\x12\x14\n" +
 	"\x05phase\x18\x01 \x01(\tR\x05phase\x12)\n" +
 	"\x10checkpoint_bytes\x18\x02 \x01(\x03R\x0fcheckpointBytes\x12\x1f\n" +
@@ -2189,7 +2189,7 @@ var file_understudy_v1_status_proto_depIdxs = []int32{
 	23, // 20: understudy.v1.CertificateStatus.not_after:type_name -> google.protobuf.Timestamp
 	22, // 21: understudy.v1.SlowMember.latency:type_name -> google.protobuf.Duration
 	22, // 22: understudy.v1.PassiveStatus.behind:type_name -> google.protobuf.Duration
-	22, // 23: understudy.v1.ShardStatus.released_for:type_name -> google.protobuf.Duration
+	22, // 23: understudy.v1.ShardStatus.ceded_for:type_name -> google.protobuf.Duration
 	23, // 24: understudy.v1.Failover.suspected_at:type_name -> google.protobuf.Timestamp
 	23, // 25: understudy.v1.Failover.elected_at:type_name -> google.protobuf.Timestamp
 	23, // 26: understudy.v1.Failover.serving_at:type_name -> google.protobuf.Timestamp

@@ -47,7 +47,7 @@ func (s *server) checkGroup(group string) error {
 }
 
 // member returns the current member, or an error unless the replica runs in the named group.
-func (s *server) member(group string) (*member.Member, error) {
+func (s *server) member(group string) (*member.State, error) {
 	if err := s.checkGroup(group); err != nil {
 		return nil, err
 	}

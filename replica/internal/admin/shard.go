@@ -38,15 +38,15 @@ func (s *server) AdoptSlots(ctx context.Context, req *pb.AdoptSlotsRequest) (*pb
 	return new(pb.AdoptSlotsResponse), s.atShard(ctx, req.GetGroup(), adopt)
 }
 
-// ReleaseSlots implements pb.AdminServer.
-func (s *server) ReleaseSlots(ctx context.Context, req *pb.ReleaseSlotsRequest) (*pb.ReleaseSlotsResponse, error) {
+// CedeSlots implements pb.AdminServer.
+func (s *server) CedeSlots(ctx context.Context, req *pb.CedeSlotsRequest) (*pb.CedeSlotsResponse, error) {
 	if err := election.ValidName(req.GetTo()); err != nil {
-		return nil, status.Errorf(codes.InvalidArgument, "understudy: release slots: %v", err)
+		return nil, status.Errorf(codes.InvalidArgument, "understudy: cede slots: %v", err)
 	}
-	release := func(ctx context.Context, shard *move.Shard) error {
-		return shard.Release(ctx, req.GetSlots(), req.GetTo(), req.GetToSchema())
+	cede := func(ctx context.Context, shard *move.Shard) error {
+		return shard.Cede(ctx, req.GetSlots(), req.GetTo(), req.GetToSchema())
 	}
-	return new(pb.ReleaseSlotsResponse), s.atShard(ctx, req.GetGroup(), release)
+	return new(pb.CedeSlotsResponse), s.atShard(ctx, req.GetGroup(), cede)
 }
 
 // ExportSlots implements pb.AdminServer.

@@ -11,7 +11,7 @@
 // to the replica's memory.
 //
 // A share shrinks when other users arrive. Calls end by themselves, but streams and sessions do
-// not, so the ledger evicts those, from the largest user first.
+// not, so the ledger ends those, from the largest user first.
 //
 // The queueing delay of a call is the time for which it waits before it starts. Pushback is the
 // time for which a rejected caller should wait before it retries (gRFC A6).

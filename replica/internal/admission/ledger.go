@@ -153,7 +153,7 @@ func (a *Account) FitsReply(size int) bool {
 		a.usage(m.MaxCallerLimit(), m.ClientBytes(), own).Fits(size)
 }
 
-// A Charge is memory that its owner must release. The zero value is empty.
+// A Charge is memory that its owner must free. The zero value is empty.
 type Charge struct {
 	to    *budget.Account
 	bytes int
@@ -161,7 +161,7 @@ type Charge struct {
 
 // Set replaces c with a charge of bytes to an account.
 func (c *Charge) Set(to *budget.Account, bytes int) {
-	c.Release()
+	c.Free()
 	*c = Charge{to, bytes}
 	to.Add(bytes)
 }
@@ -169,8 +169,8 @@ func (c *Charge) Set(to *budget.Account, bytes int) {
 // Bytes returns the size of c.
 func (c *Charge) Bytes() int { return c.bytes }
 
-// Release empties c.
-func (c *Charge) Release() {
+// Free empties c.
+func (c *Charge) Free() {
 	c.to.Add(-c.bytes)
 	*c = Charge{}
 }
@@ -189,13 +189,13 @@ func (l *Ledger) Arrive(size int, conn func() User) (c Charge, err error) {
 	return c, err
 }
 
-// Hold registers a stream or a session for eviction, until release is called. evict begins to end
+// Hold registers a stream or a session with the ledger, until free is called. end begins to close
 // it, and returns the bytes that this will free, or 0 if this replica cannot end it. Only Reclaim
-// calls evict, possibly during or just after release.
-func (a *Account) Hold(evict func() (freed int)) (release func()) {
+// calls end, possibly during or just after free.
+func (a *Account) Hold(end func() (freed int)) (free func()) {
 	a.ledger.mu.Lock()
 	defer a.ledger.mu.Unlock()
-	e := a.holdings.PushBack(evict)
+	e := a.holdings.PushBack(end)
 	return func() {
 		a.ledger.mu.Lock()
 		defer a.ledger.mu.Unlock()
@@ -260,9 +260,9 @@ func (l *Ledger) IsOverrun() bool {
 }
 
 // Reclaim must be called periodically. If the reserve is in use, or a much smaller user has been
-// rejected, it reduces the largest users to their shares, but not below an equal part. It evicts
+// rejected, it reduces the largest users to their shares, but not below an equal part. It ends
 // their newest holdings first, and returns the first user that has lost any.
-func (l *Ledger) Reclaim() (largest Balance, evicted int) {
+func (l *Ledger) Reclaim() (largest Balance, ended int) {
 	l.seen.Store(int64(l.Memory.CallerBytes()))
 	all, total := l.census()
 	capacity := l.Memory.MaxCallerLimit()
@@ -277,21 +277,21 @@ func (l *Ledger) Reclaim() (largest Balance, evicted int) {
 		}
 		a := b.account
 		lasting := a.Streams.Bytes() + a.Sessions.Bytes() + a.Replies.Bytes() + a.Queues.Bytes()
-		freed, n := a.evict(lasting - max(a.usage(capacity, total, b.Bytes).Share(), equalPart))
-		if evicted == 0 {
+		freed, n := a.endHoldings(lasting - max(a.usage(capacity, total, b.Bytes).Share(), equalPart))
+		if ended == 0 {
 			largest = b
 		}
 		total = total - freed
-		evicted = evicted + n
+		ended = ended + n
 		if n > 0 {
 			wanted = 0
 		}
 	}
-	return largest, evicted
+	return largest, ended
 }
 
-// evict ends holdings until they amount to excess bytes. It returns their size and number.
-func (a *Account) evict(excess int) (freed, n int) {
+// endHoldings ends holdings until they amount to excess bytes. It returns their size and number.
+func (a *Account) endHoldings(excess int) (freed, n int) {
 	if excess <= 0 {
 		return 0, 0
 	}

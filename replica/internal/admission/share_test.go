@@ -37,10 +37,10 @@ func TestReclaimSparesUsersWithoutContention(t *testing.T) {
 	a.Hold(func() int { return limit })
 	_ = a.Admit(1) // its own rejection is no reason
 	if _, n := l.Reclaim(); n != 0 {
-		t.Error("evicted the only user although the reserve is free")
+		t.Error("ended the only user although the reserve is free")
 	}
 	_ = l.AccountOf("ada", 0, nil).Admit(limit / 4)
 	if b, n := l.Reclaim(); n != 1 || b.User != a.User {
-		t.Errorf("evicted %d holdings of %v after a smaller user was rejected, want 1 of noisy", n, b.User)
+		t.Errorf("ended %d holdings of %v after a smaller user was rejected, want 1 of noisy", n, b.User)
 	}
 }

@@ -108,8 +108,8 @@ func (f *Forwarder) Begin(r Request) (c *Call, err error) {
 	return c, nil
 }
 
-// End releases the call's session.
-func (c *Call) End() { c.f.pool.release(c.conn) }
+// End frees the call's session.
+func (c *Call) End() { c.f.pool.free(c.conn) }
 
 // verifyInterval is how long after a verification of its credentials a call may be retried without
 // another. It lets the server's interceptors see a call only once during an ordinary failover.

@@ -87,8 +87,8 @@ func (p *pool) find(owner string) *conn {
 	return nil
 }
 
-// release undoes acquire.
-func (p *pool) release(c *conn) {
+// free undoes acquire.
+func (p *pool) free(c *conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	c.calls--

@@ -18,7 +18,7 @@ func TestBackoffSucceedsAlthoughSlowCallsOverlap(t *testing.T) {
 				r := &Request{Keys: []string{fmt.Sprint(i)}}
 				_ = table.Acquire(t.Context(), r)
 				time.Sleep(3 * time.Second)
-				table.Release(r)
+				table.Free(r)
 			}()
 		}
 		synctest.Wait()
@@ -30,7 +30,7 @@ func TestBackoffSucceedsAlthoughSlowCallsOverlap(t *testing.T) {
 		if held, _ := table.Len(); held != 1 || time.Since(began) > 30*time.Second {
 			t.Errorf("acquired all keys after %v, with %d holders", time.Since(began), held)
 		}
-		table.Release(all)
+		table.Free(all)
 		time.Sleep(2 * time.Minute)
 	})
 }

@@ -86,7 +86,7 @@ func (s *scheduler) bottleneck(r *Request) resource {
 	return resource{keyResource, busiest}
 }
 
-// rank ranks a request that has to wait for res. It releases t.mu while it calls the policy.
+// rank ranks a request that has to wait for res. It unlocks t.mu while it calls the policy.
 func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	t.s.arrivals++
 	r.arrival = time.Since(t.created)
@@ -162,7 +162,7 @@ func (s *scheduler) depart(r *Request, o admission.Outcome) {
 
 // await blocks until the wait of r ends, which closes ended. It returns ctx.Err() or an
 // *admission.Error unless r has been granted its resource. The caller must hold t.mu, which await
-// releases.
+// unlocks.
 func (t *Table) await(ctx context.Context, r *Request, ended <-chan struct{}) error {
 	var expired <-chan time.Time
 	var started uint64

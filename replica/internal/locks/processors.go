@@ -12,11 +12,11 @@ import (
 
 // Go's scheduler has no priorities, and gives each runnable goroutine up to 10 ms. Heartbeats and
 // acknowledgements therefore stay on time only if few handlers are runnable, so a handler needs a
-// ticket to run. The library cannot see whether a handler computes or blocks. While requests wait,
-// it watches for an idle processor instead, and then stops counting the oldest ticket.
+// token to run. The library cannot see whether a handler computes or blocks. While requests wait,
+// it watches for an idle processor instead, and then stops counting the oldest token.
 //
 // A processor also idles while the operating system has preempted a thread that holds a mutex. All
-// handlers that were started meanwhile would then run at once, so the number of uncounted tickets
+// handlers that were started meanwhile would then run at once, so the number of uncounted tokens
 // may grow only gradually.
 
 const (
@@ -27,7 +27,7 @@ const (
 
 	// idleYield is the time within which two yields return only if nothing else is runnable.
 	idleYield = 100 * time.Microsecond
-	// growthInterval is the idle time after which 1 + 1/32 more tickets may go uncounted. A yield
+	// growthInterval is the idle time after which 1 + 1/32 more tokens may go uncounted. A yield
 	// that takes as long reduces their number.
 	growthInterval = time.Millisecond
 	// minStallTimeout is how long requests wait while no handler ends and no processor is idle. The
@@ -35,39 +35,39 @@ const (
 	minStallTimeout = time.Second
 )
 
-// A Ticket permits a handler to run. The zero value is none.
-type Ticket uint64
+// A Token permits a handler to run. The zero value is none.
+type Token uint64
 
 // UnlimitedCredit is the initial credit of a Table.
 const UnlimitedCredit = math.MaxInt
 
-// processors is the part of the scheduler that issues tickets.
+// processors is the part of the scheduler that issues tokens.
 type processors struct {
 	free    int // the capacity, less the cost of running; may be negative
-	running []ticketCost
-	last    Ticket
+	running []tokenCost
+	last    Token
 	stops   uint64
 	probing bool
 	barrier func() // see SetBarrier
 
-	uncounted, maxUncounted int // tickets that are no longer in running
+	uncounted, maxUncounted int // tokens that are no longer in running
 
 	credit int // see SetCredit
 }
 
-type ticketCost struct {
-	ticket Ticket
-	cost   int
+type tokenCost struct {
+	token Token
+	cost  int
 }
 
-func (p *processors) issue(brief bool) Ticket {
+func (p *processors) issue(brief bool) Token {
 	cost := fullCost
 	if brief {
 		cost = briefCost
 	}
 	p.last++
 	p.free = p.free - cost
-	p.running = append(p.running, ticketCost{p.last, cost})
+	p.running = append(p.running, tokenCost{p.last, cost})
 	return p.last
 }
 
@@ -76,9 +76,9 @@ func (p *processors) remove(i int) {
 	p.running = slices.Delete(p.running, i, i+1)
 }
 
-// TryStart returns a ticket if that requires no waiting, and otherwise 0. brief says that the
+// TryStart returns a token if that requires no waiting, and otherwise 0. brief says that the
 // handler is expected to return at once, and usesCredit that it adds an entry to the log.
-func (t *Table) TryStart(brief, usesCredit bool) Ticket {
+func (t *Table) TryStart(brief, usesCredit bool) Token {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.s.free <= 0 || usesCredit && t.s.credit <= 0 { // a line exists only while its resource is exhausted
@@ -92,7 +92,7 @@ func (t *Table) TryStart(brief, usesCredit bool) Ticket {
 
 // Start is like TryStart, but waits. r describes the call, and must not be one that holds keys.
 // The error is ctx.Err() or an *admission.Error.
-func (t *Table) Start(ctx context.Context, r *Request, brief, usesCredit bool) (Ticket, error) {
+func (t *Table) Start(ctx context.Context, r *Request, brief, usesCredit bool) (Token, error) {
 	r.brief = brief
 	if usesCredit {
 		if err := t.awaitTurn(ctx, r, resource{kind: creditResource}); err != nil {
@@ -100,7 +100,7 @@ func (t *Table) Start(ctx context.Context, r *Request, brief, usesCredit bool) (
 		}
 	}
 	err := t.awaitTurn(ctx, r, resource{kind: processorResource})
-	return r.ticket, err
+	return r.token, err
 }
 
 // awaitTurn waits until dispatchLines has granted res to r.
@@ -125,20 +125,20 @@ func (t *Table) awaitTurn(ctx context.Context, r *Request, res resource) error {
 	return t.await(ctx, r, ended)
 }
 
-// grant gives r credit or a ticket, if there is any.
+// grant gives r credit or a token, if there is any.
 func (s *scheduler) grant(r *Request, res resource) bool {
 	switch {
 	case res.kind == creditResource && s.credit > 0:
 		s.credit--
 	case res.kind == processorResource && s.free > 0:
-		r.ticket = s.issue(r.brief)
+		r.token = s.issue(r.brief)
 	default:
 		return false
 	}
 	return true
 }
 
-// dispatchLines passes the available credit and tickets to the requests that wait for them.
+// dispatchLines passes the available credit and tokens to the requests that wait for them.
 func (s *scheduler) dispatchLines() {
 	for _, res := range [...]resource{{kind: creditResource}, {kind: processorResource}} {
 		for l := s.lines[res]; l != nil && l.Len() > 0 && s.grant(l.First().Value, res); {
@@ -149,25 +149,25 @@ func (s *scheduler) dispatchLines() {
 	}
 }
 
-// Stop returns a ticket.
-func (t *Table) Stop(ticket Ticket) {
+// Stop returns a token.
+func (t *Table) Stop(token Token) {
 	t.mu.Lock()
 	defer t.dispatchAndUnlock()
-	t.s.stop(ticket)
+	t.s.stop(token)
 }
 
-// Return is like Stop for a ticket that was not used, and also returns the credit for it.
-func (t *Table) Return(ticket Ticket) {
+// Return is like Stop for a token that was not used, and also returns the credit for it.
+func (t *Table) Return(token Token) {
 	t.mu.Lock()
 	defer t.dispatchAndUnlock()
-	t.s.stop(ticket)
+	t.s.stop(token)
 	if t.s.credit < UnlimitedCredit {
 		t.s.credit++
 	}
 }
 
-func (p *processors) stop(ticket Ticket) {
-	if i := slices.IndexFunc(p.running, func(c ticketCost) bool { return c.ticket == ticket }); i >= 0 {
+func (p *processors) stop(token Token) {
+	if i := slices.IndexFunc(p.running, func(c tokenCost) bool { return c.token == token }); i >= 0 {
 		p.remove(i)
 		p.stops++
 	} else {
@@ -183,14 +183,14 @@ func (t *Table) SetCredit(n int) {
 }
 
 // SetBarrier sets a function that waits for the mutexes that a request needs between getting its
-// ticket and running its handler. A request that waits for those does not count as blocked.
+// token and running its handler. A request that waits for those does not count as blocked.
 func (t *Table) SetBarrier(f func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.s.barrier = f
 }
 
-// probe stops counting the handlers that seem to be blocked, until no request waits for a ticket.
+// probe stops counting the handlers that seem to be blocked, until no request waits for a token.
 // It does not spin: a yield either takes long, or lets a request start.
 func (t *Table) probe(barrier func()) {
 	var stops uint64

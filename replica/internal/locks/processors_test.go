@@ -11,21 +11,21 @@ import (
 	"time"
 )
 
-func TestTicketsAreLimitedByProcessors(t *testing.T) {
+func TestTokensAreLimitedByProcessors(t *testing.T) {
 	for brief, perProcessor := range map[bool]int{false: 2, true: processorCapacity} {
 		table := New(Config{})
-		last := Ticket(0)
+		last := Token(0)
 		n := 0
-		for ticket := table.TryStart(brief, true); ticket != 0; ticket = table.TryStart(brief, true) {
-			last = ticket
+		for token := table.TryStart(brief, true); token != 0; token = table.TryStart(brief, true) {
+			last = token
 			n++
 		}
 		if want := perProcessor * runtime.GOMAXPROCS(0); n != want {
-			t.Errorf("brief = %v: got %d tickets, want %d", brief, n, want)
+			t.Errorf("brief = %v: got %d tokens, want %d", brief, n, want)
 		}
 		table.Stop(last)
 		if table.TryStart(brief, true) == 0 {
-			t.Error("a returned ticket is not issued again")
+			t.Error("a returned token is not issued again")
 		}
 	}
 }
@@ -37,9 +37,9 @@ func TestBlockedHandlersRunConcurrently(t *testing.T) {
 		var handlers sync.WaitGroup
 		for range 100 * runtime.GOMAXPROCS(0) {
 			handlers.Go(func() {
-				ticket, _ := table.Start(t.Context(), new(Request), false, true)
+				token, _ := table.Start(t.Context(), new(Request), false, true)
 				time.Sleep(time.Second)
-				table.Stop(ticket)
+				table.Stop(token)
 			})
 		}
 		handlers.Wait()
@@ -77,9 +77,9 @@ func TestOneProcessor(t *testing.T) {
 		var all sync.WaitGroup
 		for range handlers {
 			all.Go(func() {
-				ticket, _ := table.Start(t.Context(), new(Request), false, true)
+				token, _ := table.Start(t.Context(), new(Request), false, true)
 				handler()
-				table.Stop(ticket)
+				table.Stop(token)
 			})
 		}
 		all.Wait()
@@ -129,7 +129,7 @@ func TestSheddingWakesEveryLimitedMethod(t *testing.T) {
 				r := &Request{Keys: hot, Call: new(Call)}
 				enqueue(r, func() { holder = r })
 			}
-			table.Release(holder)
+			table.Free(holder)
 			time.Sleep(time.Second)
 		}
 		if passed != 2 {
@@ -142,9 +142,9 @@ func TestReadIsShedWhileProcessorsAreBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		table := New(Config{})
 		table.s.probing = true // the handlers seem to compute
-		var last Ticket
-		for ticket := table.TryStart(false, false); ticket != 0; ticket = table.TryStart(false, false) {
-			last = ticket
+		var last Token
+		for token := table.TryStart(false, false); token != 0; token = table.TryStart(false, false) {
+			last = token
 		}
 		read := func(c *Call) error {
 			c.Expires = time.Now().Add(time.Second)

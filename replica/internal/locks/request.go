@@ -31,7 +31,7 @@ type Request struct {
 	line      *line         // nil unless it waits in one
 	place     *admission.Waiter[*Request]
 	brief     bool // see Table.Start
-	ticket    Ticket
+	token     Token
 }
 
 type state int

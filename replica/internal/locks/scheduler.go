@@ -8,16 +8,16 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
-// scheduler is the state of a Table. A release examines only the waiters that it may unblock, so a
-// long queue for one key does not slow down the others.
+// scheduler is the state of a Table. Freeing keys examines only the waiters that it may unblock, so
+// a long queue for one key does not slow down the others.
 type scheduler struct {
-	root    node             // of the empty key
-	nodes   map[string]*node // of the other keys that cover a key with a holder or a waiter
-	spare   []*node          // unused, so that a call need not allocate
-	holders int
-	waiters int      // the requests in state awaitingKeys
-	fences  []*fence // in order of arrival
-	limits  map[string]*limit
+	root      node             // of the empty key
+	nodes     map[string]*node // of the other keys that cover a key with a holder or a waiter
+	spare     []*node          // unused, so that a call need not allocate
+	holders   int
+	waiters   int         // the requests in state awaitingKeys
+	slotLocks []*slotLock // in order of arrival
+	limits    map[string]*limit
 
 	arrivals uint64
 	lines    map[resource]*line // those that are not empty
@@ -104,7 +104,7 @@ func newScheduler(limits map[string]int) scheduler {
 
 // keysAvailable reports whether no holder or better-ranked waiter is at, above or below r's keys.
 func (s *scheduler) keysAvailable(r *Request) bool {
-	blocked := len(s.fences) > 0 && s.isFenced(r)
+	blocked := len(s.slotLocks) > 0 && s.isSlotLocked(r)
 	s.visit(r.keys(), func(n *node, isOwn bool) {
 		blocked = blocked || n.holder != nil || n.waiters.precedes(r) ||
 			isOwn && (n.heldWithin > 0 || n.waitersWithin.precedes(r))
@@ -185,7 +185,7 @@ func (s *scheduler) hold(r *Request) {
 	})
 }
 
-func (s *scheduler) release(r *Request) {
+func (s *scheduler) freeKeys(r *Request) {
 	if r.state != holding {
 		return
 	}
@@ -197,8 +197,8 @@ func (s *scheduler) release(r *Request) {
 			n.holder = nil
 		}
 	})
-	if len(s.fences) > 0 {
-		s.leaveFences(r)
+	if len(s.slotLocks) > 0 {
+		s.leaveSlotLocks(r)
 	}
 	s.returnPermit(r)
 	s.markSuccessors(r)

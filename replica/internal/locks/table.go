@@ -8,7 +8,7 @@
 // arrival time plus a bounded penalty, and no call overtakes a better-ranked waiter with which it
 // conflicts, so no call starves. A call that waits for its method's limit reserves no keys.
 //
-// A call also needs a [Ticket] for a processor, and waits for that. At each of these waits, package
+// A call also needs a [Token] for a processor, and waits for that. At each of these waits, package
 // admission decides its fair place among the calls of other users, and whether it is shed.
 package locks
 
@@ -85,14 +85,14 @@ func (t *Table) Acquire(ctx context.Context, r *Request) error {
 	}
 	err := t.await(ctx, r, ended)
 	if err == nil && ctx.Err() != nil {
-		t.Release(r)
+		t.Free(r)
 		return ctx.Err()
 	}
 	return err
 }
 
 // AcquireFunc returns true if r acquires its keys immediately. Otherwise it queues r, and the
-// Release or Cancel that passes the keys to r calls granted, possibly before AcquireFunc has
+// Free or Cancel that passes the keys to r calls granted, possibly before AcquireFunc has
 // returned. granted may use the table but must not block. r.Call must be nil.
 func (t *Table) AcquireFunc(r *Request, granted func()) bool {
 	if t.TryAcquire(r) {
@@ -122,11 +122,11 @@ func (t *Table) Cancel(r *Request) bool {
 	return t.s.withdraw(r, admission.Canceled)
 }
 
-// Release frees r's keys. It has no effect if r does not hold them.
-func (t *Table) Release(r *Request) {
+// Free unlocks r's keys. It has no effect if r does not hold them.
+func (t *Table) Free(r *Request) {
 	t.mu.Lock()
 	defer t.dispatchAndUnlock()
-	t.s.release(r)
+	t.s.freeKeys(r)
 }
 
 func (t *Table) dispatchAndUnlock() {
@@ -151,15 +151,15 @@ func (t *Table) Len() (held, waiting int) {
 	return t.s.holders, waiting
 }
 
-// IsAwaited reports whether r holds keys, slots or a permit for which another request or a fence
-// waits.
+// IsAwaited reports whether r holds keys, slots or a permit for which another request or a slot
+// lock waits.
 func (t *Table) IsAwaited(r *Request) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if r.state != holding {
 		return false
 	}
-	awaited := t.s.isFenced(r) || r.hasPermit && len(t.s.limits[r.Method].waiters) > 0
+	awaited := t.s.isSlotLocked(r) || r.hasPermit && len(t.s.limits[r.Method].waiters) > 0
 	t.s.visit(r.keys(), func(n *node, isOwn bool) {
 		awaited = awaited || len(n.waiters) > 0 || isOwn && len(n.waitersWithin) > 0
 	})
@@ -218,7 +218,7 @@ func (t *Table) Blocked() []Blocked {
 
 // Blockers returns the holders that r waits for, directly or through better-ranked waiters. It
 // returns nil unless r is waiting. For a limit it includes all holders of a permit, although the
-// release of any one of them may suffice.
+// freeing of any one of them may suffice.
 func (t *Table) Blockers(r *Request) []*Request {
 	t.mu.Lock()
 	defer t.mu.Unlock()

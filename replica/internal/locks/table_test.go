@@ -42,9 +42,9 @@ func TestWaitersAreNotOvertaken(t *testing.T) {
 		if got := table.Blocked(); len(got) != 1 || got[0].Key != "a" || got[0].Holder != "holder" {
 			t.Errorf("Blocked() = %v, want key a and its holder", got)
 		}
-		table.Release(a)
+		table.Free(a)
 		checkHolders(t, table, wide)
-		table.Release(wide)
+		table.Free(wide)
 		checkHolders(t, table, b)
 	}
 }
@@ -57,16 +57,16 @@ func TestKeyConflictsAboveAndBelow(t *testing.T) {
 	whole := request(table, "m", "a")
 	late := request(table, "m", "a/3")
 	checkHolders(t, table, one, two, similar) // later calls below a cannot starve it
-	table.Release(two)
+	table.Free(two)
 	if got := table.Blockers(late); !slices.Equal(got, []*Request{one}) {
 		t.Errorf("Blockers() = %v, want the holder of a/1", got)
 	}
 	if got := table.Blocked(); len(got) != 1 || got[0].Key != "a/1" || got[0].Waiters != 1 {
 		t.Errorf("Blocked() = %v, want key a/1 and one waiter", got)
 	}
-	table.Release(one)
+	table.Free(one)
 	checkHolders(t, table, whole, similar)
-	table.Release(whole)
+	table.Free(whole)
 	checkHolders(t, table, late, similar)
 }
 
@@ -76,10 +76,10 @@ func TestLimitReservesNoKeysAndDoesNotStarve(t *testing.T) {
 	second := request(table, "limited", "b")
 	other := request(table, "m", "b")
 	checkHolders(t, table, first, other)
-	table.Release(first)
+	table.Free(first)
 	request(table, "limited", "c")
 	request(table, "m", "b")
-	table.Release(other)
+	table.Free(other)
 	checkHolders(t, table, second)
 	if !table.TryAcquire(&Request{Method: "limited", Keys: []string{"d"}, Ordered: true}) {
 		t.Error("the limit blocked a request that is already in the log")
@@ -92,7 +92,7 @@ func TestBusyKeyDoesNotUseUpLimit(t *testing.T) {
 	b := request(table, "m", "b")
 	_ = request(table, "m", "a")
 	c := request(table, "m", "c")
-	table.Release(b)
+	table.Free(b)
 	checkHolders(t, table, a, c)
 }
 
@@ -109,7 +109,7 @@ func TestPenaltyIsBounded(t *testing.T) {
 		time.Sleep(2 * MaxPenalty)
 		for _, r := range []*Request{holder, early, low, request(table, "high", "a")} {
 			checkHolders(t, table, r)
-			table.Release(r)
+			table.Free(r)
 		}
 	})
 }
@@ -159,7 +159,7 @@ func TestRandomOperations(t *testing.T) {
 		for step := 0; step < 10_000 || len(live) > 0; step++ {
 			if i := random.IntN(24); i < len(live) {
 				if !table.Cancel(live[i]) {
-					table.Release(live[i])
+					table.Free(live[i])
 				}
 				live = slices.Delete(live, i, i+1)
 			} else if step < 10_000 {

@@ -32,7 +32,7 @@ func (w *world) isConfirmed(i uint8) bool {
 	return w.tracker(i).lease.ConfirmedFor(w.elapsed(w.now)) > 0
 }
 
-// serve does all that primary i may do for its client. See pendingOutput.release.
+// serve does all that primary i may do for its client. See pendingOutput.checkSend.
 func (w *world) serve(i uint8) {
 	r := &w.replicas[i]
 	if w.isRefuted(i) {

@@ -152,7 +152,7 @@ func (c *Caller) closeTicket(id CallID) {
 	s := t.session
 	s.open = slices.DeleteFunc(s.open, func(other *ticket) bool { return other == t })
 	if s.link != nil && !t.sent {
-		s.link.channel.Release(s.Session, t.seqNum)
+		s.link.channel.Unreserve(s.Session, t.seqNum)
 	}
 }
 

@@ -208,7 +208,7 @@ func (s *Sender) send(
 	ctx context.Context, e *turn.Effect, info turn.EffectInfo, g grant,
 ) (turn.EffectResult, error) {
 	t := g.tickets[0]
-	defer t.Channel.Release(t.Session, t.SeqNum)
+	defer t.Channel.Unreserve(t.Session, t.SeqNum)
 	if disabled(ruleStable) {
 		g.loggedBy = 0
 	}
@@ -238,7 +238,7 @@ func (s *Sender) update(f func() error) error {
 	return f()
 }
 
-// append logs and applies u. It must be called within update, and releases caller.mu meanwhile.
+// append logs and applies u. It must be called within update, and unlocks caller.mu meanwhile.
 func (s *Sender) append(u *pb.CallerUpdate) (orderstate.OrderNum, error) {
 	s.caller.mu.Unlock()
 	k, err := s.cfg.Log.Append(s.ctx, u)

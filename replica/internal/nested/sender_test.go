@@ -94,7 +94,7 @@ func (p *fakePrimary) Reserve(_ turn.Session, seqNum uint64) {
 	p.reserved = append(p.reserved, seqNum)
 }
 
-func (p *fakePrimary) Release(_ turn.Session, seqNum uint64) {
+func (p *fakePrimary) Unreserve(_ turn.Session, seqNum uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.reserved = slices.DeleteFunc(p.reserved, func(n uint64) bool { return n == seqNum })

@@ -28,7 +28,7 @@ type incarnation struct {
 	log     *logs.Logger
 	machine *executor.Machine
 	memory  *budget.Budget
-	m       *member.Member
+	m       *member.State
 	guard   *poisonGuard
 	stuck   atomic.Pointer[string] // why the watchdog fails readiness, or nil
 

@@ -147,7 +147,7 @@ func (n *Node) current() *incarnation {
 func (n *Node) Group() string { return n.group }
 
 // Member returns the member of the current incarnation, or nil before Serve has started one.
-func (n *Node) Member() *member.Member {
+func (n *Node) Member() *member.State {
 	if in := n.current(); in != nil {
 		return in.m
 	}

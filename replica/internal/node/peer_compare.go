@@ -258,7 +258,7 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 
 // hashAt samples the state of a paused backup at the requested entry, and resumes execution.
 func (p *peerServer) hashAt(
-	ctx context.Context, m *member.Member, pause *member.Resync, req *pb.HashStateRequest,
+	ctx context.Context, m *member.State, pause *member.Resync, req *pb.HashStateRequest,
 ) (sums [][]byte, sample executor.Sample, _ error) {
 	reads, err := p.n.app.NewReadCalls(req.GetCalls())
 	if err != nil {

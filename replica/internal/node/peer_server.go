@@ -37,7 +37,7 @@ func newPeerServer(n *Node) *grpc.Server {
 }
 
 // memberOf returns the current member, and an error unless it belongs to group.
-func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
+func (p *peerServer) memberOf(group uint64) (*member.State, error) {
 	in := p.n.current()
 	if in == nil {
 		return nil, ErrNotRunning

@@ -208,7 +208,7 @@ func (p *primaryLoop) resolveHandover(err error) error {
 			p.primary.Handover.Abort()
 			return err
 		}
-		// This no-op write fences the handover: after it, the delayed transaction cannot commit.
+		// This no-op write cancels the handover: after it, the delayed transaction cannot commit.
 		if err = p.addInSync(p.in.self); err == nil {
 			p.primary.Handover.Abort()
 			return fmt.Errorf("replica: handover was not committed: %w", unknown)

@@ -38,7 +38,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	}
 	defer close(n.stopped)
 	defer n.log.Flush(member.PollInterval)
-	defer n.release()
+	defer n.closeResources()
 	defer lis.Close()
 
 	var err error

@@ -24,7 +24,7 @@ func (n *Node) Stop(ctx context.Context) error {
 	n.mu.Unlock()
 	if !serving {
 		if !stoppedEarly {
-			n.release()
+			n.closeResources()
 			close(n.stopped)
 		}
 		return nil
@@ -71,8 +71,8 @@ func (n *Node) awaitSuccessor(in *incarnation) {
 
 const successorTimeout = 10 * time.Second
 
-// release closes the peer listener and the etcd client that the node owns.
-func (n *Node) release() {
+// closeResources closes the peer listener and the etcd client that the node owns.
+func (n *Node) closeResources() {
 	if n.config.PeerListener != nil {
 		_ = n.config.PeerListener.Close()
 	}

@@ -57,7 +57,7 @@ func (s *Staged) Detach() *Staged {
 	return detached
 }
 
-// Close releases the checkpoint, unless it was committed or detached.
+// Close frees the checkpoint, unless it was committed or detached.
 func (s *Staged) Close() (err error) {
 	if s.data != nil {
 		err = s.data.Close()

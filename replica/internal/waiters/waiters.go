@@ -7,8 +7,8 @@
 // Waiters that have read the same rows form a queue. A commit wakes one of them for each row that
 // it makes differ from what they have read, so one job wakes one worker, and the worker that takes
 // the job wakes nobody. While the rows still differ, a timer wakes more. All waiters of a read-only
-// method wake at once, because none of them can undo the change. test/model/modelcheck/waiters is a model
-// of these rules.
+// method wake at once, because none of them can undo the change. test/model/modelcheck/waiters is a
+// model of these rules.
 package waiters
 
 import (
@@ -227,7 +227,7 @@ func (c *Client) remove(id uint64) {
 		if w := waiters[id]; w != nil {
 			w.leaveQueue()
 			delete(waiters, id)
-			w.charge.Release()
+			w.charge.Free()
 		}
 	}
 }

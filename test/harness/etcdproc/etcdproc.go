@@ -208,8 +208,8 @@ func (s *Server) kill() {
 	}
 }
 
-// build compiles test/harness/cmd/etcd once per test process and returns the binary's path. The binary is
-// kept in the user's cache directory, so that later runs skip linking.
+// build compiles test/harness/cmd/etcd once per test process and returns the binary's path. The
+// binary is kept in the user's cache directory, so that later runs skip linking.
 var build = sync.OnceValues(func() (string, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {

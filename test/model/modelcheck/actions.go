@@ -502,7 +502,7 @@ func (w *world) deliver(from, to int8) {
 	case attachRequest:
 		if r := w.r(to); r.primary != nil {
 			r.primary.Attach(replicaName(from), p.session)
-			w.releaseReplies(to)
+			w.sendReplies(to)
 		}
 	}
 }

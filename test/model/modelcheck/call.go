@@ -142,7 +142,7 @@ func (w *world) serve(j int8, i int) {
 		o.OrderNum++ // the reply must also wait for the next entry, the side effect's result
 	}
 	r.replies = append(r.replies, pendingReply{j, m.SeqNum, o.OrderNum, p.k})
-	w.releaseReplies(to)
+	w.sendReplies(to)
 }
 
 // clock returns a timestamp for primary i that differs between epochs.
@@ -158,9 +158,9 @@ func (r *replica) turnOf(id orderstate.MessageID) orderNum {
 	}) + 1)
 }
 
-// releaseReplies sends the pending replies that are no longer blocked (FIG. 8). It drops those
+// sendReplies sends the pending replies that are no longer blocked (FIG. 8). It drops those
 // whose RPC has ended.
-func (w *world) releaseReplies(i int8) {
+func (w *world) sendReplies(i int8) {
 	canReply := func(o pendingReply) bool {
 		p := w.replicas[i].primary
 		return o.orderNum <= p.Last() && p.CanReply(sessionOf(o.source), o.orderNum) && w.isDurable(i, o.orderNum)
@@ -270,7 +270,7 @@ func (w *world) acceptReplies(j int8) {
 			c.done = true
 			c.epoch = c.waiting.Epoch
 			c.orderNum = c.waiting.OrderNum
-			w.releaseReplyEarly(j, i)
+			w.sendReplyEarly(j, i)
 			c.waiting = orderstate.Reply{}
 			if w.scope.Reads > 0 {
 				w.g().accepted = max(w.record.accepted, c.orderNum)
@@ -444,7 +444,7 @@ func (w *world) receiveAck(i, from int8, p *packet) {
 // the stable point or the set of replicas that must acknowledge entries changes.
 func (w *world) advance(i int8) {
 	w.startServing(i)
-	w.releaseReplies(i)
+	w.sendReplies(i)
 }
 
 // isForwarding reports whether client j is a replica's session for stock clients.

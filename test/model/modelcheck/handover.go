@@ -101,7 +101,7 @@ func (w *world) resolveHandover(i int8) {
 	}
 	r.serving = true
 	r.handover = handover{}
-	w.releaseReplies(i)
+	w.sendReplies(i)
 }
 
 // demoteIfSucceeded demotes a primary with a pending handover when it sees the newer epoch e.

@@ -153,7 +153,7 @@ func (w *world) connectSource(i, j int8) {
 // evict removes replica out from the in-sync set in etcd, and then from the required set.
 func (w *world) evict(i, out int8) {
 	if w.isRecovering(out) && without(d5) { // deliberate bug: leave the restarted replica in the in-sync set
-		w.release(i, out)
+		w.remove(i, out)
 		return
 	}
 	if w.alive(out) && !w.isRecovering(out) {
@@ -163,7 +163,7 @@ func (w *world) evict(i, out int8) {
 		w.g().inSync &^= 1 << out
 		w.g().offer = offer{} // an in-sync change invalidates a pending handover
 	} else if w.alive(out) && w.replicas[i].primary != nil {
-		w.release(i, out)
+		w.remove(i, out)
 		return
 	}
 	switch {
@@ -174,7 +174,7 @@ func (w *world) evict(i, out int8) {
 	case w.alive(out):
 		w.end(out, gone)
 	}
-	w.release(i, out)
+	w.remove(i, out)
 }
 
 // isolate partitions replica n from all other nodes.
@@ -200,11 +200,11 @@ func (w *world) restore(n int8) {
 	}
 }
 
-func (w *world) release(i, out int8) {
+func (w *world) remove(i, out int8) {
 	r := w.r(i)
 	switch {
 	case r.primary != nil:
-		r.primary.Release(replicaName(out))
+		r.primary.Remove(replicaName(out))
 		if !without(r1bPushed) {
 			w.sendRequired(i)
 		}

@@ -308,9 +308,9 @@ func (w *world) checkPiggyback(i int8, o pendingReply, r run) {
 	}
 }
 
-// releaseReplyEarly injects a bug for mutation testing: the calling group lets the called group
+// sendReplyEarly injects a bug for mutation testing: the calling group lets the called group
 // discard the reply to a nested call before the caller has replicated that result.
-func (w *world) releaseReplyEarly(j int8, i int) {
+func (w *world) sendReplyEarly(j int8, i int) {
 	if s := w.sources[j]; w.isGroupClient(j) && without(n4) && w.replicas[s.primaryID].primary != nil {
 		w.r(s.primaryID).primary.Classify(s.calls[i].message.MessageID, s.calls[i].message.SeqNum)
 	}

@@ -42,7 +42,7 @@ var lifecyclePatches = []patch{
 		{membership + "/floor.go", "// Only a backup with a recent message",
 			`if MUTANT && p.IsJoining() { responsive++ }`}}},
 	{"lifecycle: membership: a retained member stays required", model, inScope("floor"), []edit{
-		{membership + "/floor.go", "r.merge(tr.order.Exempt(p.ID))", `if MUTANT { tr.order.Release(p.ID) }`}}},
+		{membership + "/floor.go", "r.merge(tr.order.Exempt(p.ID))", `if MUTANT { tr.order.Remove(p.ID) }`}}},
 	{"lifecycle: membership: a takeover retains a silent peer", model, inScope("floor"), []edit{
 		{membership + "/floor.go", "answered := ps.count(", `if MUTANT && waiting != nil { return false }`}}},
 	{"lifecycle: membership: a joiner catches up before it is added", model, inScope("floor"), []edit{

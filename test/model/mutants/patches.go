@@ -65,7 +65,7 @@ var patches = []patch{
 			`if MUTANT && t.keys == nil { t.lock.Keys = []string{"unused"} }`}}},
 	{"keys: a parked turn keeps its keys", scenario, blocksOnlyItsKeys, []edit{
 		{executor + "/effect.go", "m.steps.park(t, summary)",
-			`if MUTANT && t.held.keys { t.held.keys = false; m.app.locks.Release(&t.lock) }`}}},
+			`if MUTANT && t.held.keys { t.held.keys = false; m.app.locks.Free(&t.lock) }`}}},
 	{"keys: a result names its turn", scenario, blocksOnlyItsKeys, []edit{
 		{executor + "/turn_steps.go", "switch t := st.open[k]; {",
 			`if MUTANT && st.open[k] != nil { k = st.sorted()[0].entry.OrderNum }`}}},

@@ -9,7 +9,7 @@ const (
 
 	ownerServes  = "TestSlotsAreServedOnlyByTheirOwner"
 	earlierMoves = "TestSlotsIgnoreCallsOfEarlierMoves"
-	releaseWaits = "TestSlotsReleaseWaitsOnlyForItsTurns/Run"
+	cedeWaits    = "TestSlotsCedeWaitsOnlyForItsTurns/Run"
 )
 
 func init() { patches = append(patches, slotPatches...) }
@@ -18,13 +18,13 @@ func init() { patches = append(patches, slotPatches...) }
 var slotPatches = []patch{
 	{"shards: M1 one root", scenario, "TestSlotsRequireOneRoot", []edit{
 		{"internal/slot/slot.go", "if Root(key) != Root(keys[0]) {", `if MUTANT { break }`}}},
-	{"shards: M2 ownership: it is checked in the turn, not on arrival", scenario, releaseWaits, []edit{
+	{"shards: M2 ownership: it is checked in the turn, not on arrival", scenario, cedeWaits, []edit{
 		{executor + "/turn.go", "if t.isInput() {\n\t\tt.bindInput()", `if MUTANT { t.owned = m.app.owned() }`},
 		{executor + "/turn.go", "t.owned = t.m.app.owned()", `if !MUTANT {`},
 		{executor + "/turn.go", "t.moved = t.m.app.checkSlot(", `}`}}},
 	{"shards: M2 ownership: reads check it", scenario, ownerServes, []edit{
 		{"internal/tables/tx.go", "tx.view = view", `if MUTANT { owned = nil }`}}},
-	{"shards: M2 ownership: timers check it", scenario, "TestSlotsReleasedDataIsFrozen", []edit{
+	{"shards: M2 ownership: timers check it", scenario, "TestSlotsCededDataIsFrozen", []edit{
 		{"internal/tables/builtin.go", "return owned == nil || IsGroupTable(", `if MUTANT { return true }`}}},
 	{"shards: M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{
 		{"internal/tables/tx.go", "tx := s.Begin(keys)", `if MUTANT { owned = nil }`}}},
@@ -37,13 +37,13 @@ var slotPatches = []patch{
 			{"replica/internal/core/frontend/unary.go", "m.Stats.Duplicates.Add(1)",
 				`if err := m.Executor.App().CheckOwner(method, payload); MUTANT && err != nil {
 				return result{}, err }`}}},
-	{"shards: M5 durable move: Release waits for parked turns", scenario, releaseWaits, []edit{
-		{moves, "lift, err := sh.app.Locks().Fence(", `if MUTANT { return f() }`}}},
-	{"shards: M5 durable move: Release aborts streams", scenario, "TestSlotsReleaseAbortsItsStreams", []edit{
+	{"shards: M5 durable move: Cede waits for parked turns", scenario, cedeWaits, []edit{
+		{moves, "unlock, err := sh.app.Locks().LockSlots(", `if MUTANT { return f() }`}}},
+	{"shards: M5 durable move: Cede aborts streams", scenario, "TestSlotsCedeAbortsItsStreams", []edit{
 		{moves, "if err := sh.pr.AbortMovingStreams(", `if MUTANT {} else`}}},
-	{"shards: M5 durable move: Release is stable", scenario, "TestSlotsCallsWaitForTheBackups/release", []edit{
+	{"shards: M5 durable move: Cede is stable", scenario, "TestSlotsCallsWaitForTheBackups/cede", []edit{
 		{moves, "return sh.pr.AwaitStable(ctx, sh.m.LastShardUpdate())",
-			`if MUTANT && sh.app.ShardStatus().Released > 0 { return nil }`}}},
+			`if MUTANT && sh.app.ShardStatus().Ceded > 0 { return nil }`}}},
 	{"shards: M5 durable move: Install is stable", scenario, "TestSlotsCallsWaitForTheBackups/install", []edit{
 		{installs, "if _, err := in.proceed(ctx, installed);",
 			`if MUTANT { _, err := in.proceed(ctx, installed); return err }`}}},
@@ -79,7 +79,7 @@ var slotPatches = []patch{
 	{"shards: M5 durable move: one Install call at a time writes a slot", scenario,
 		"TestSlotsInstallIsAllOrNothing", []edit{
 			{installs, "if in.app.Slots().Get(", `if MUTANT { break }`}}},
-	{"shards: M6 generations: Release checks them", scenario, earlierMoves, []edit{
+	{"shards: M6 generations: Cede checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase have.State == slots.Owned && isNext:", `isNext = isNext || MUTANT`}}},
 	{"shards: M6 generations: Install checks them", scenario, earlierMoves, []edit{
 		{installs, "switch {\n\t\tcase want.GetTo() != in.group:",

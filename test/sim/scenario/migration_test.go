@@ -381,11 +381,11 @@ func TestMigrationKeepsSlotsFromMoving(t *testing.T) {
 
 		// The migration starts in the source, and later in the target, in the middle of a move.
 		moving := slotsOf("shared", 2)
-		mustSucceed(t, a.releaseTo(b, moving))
+		mustSucceed(t, a.cedeTo(b, moving))
 		oldRows := a.export(moving)
 		deployOK(t, a.Cluster, g.v(2, nil), 1, 2, 0)
 		awaitMigration(t, a.Cluster, 1, isDone)
-		_, err := a.admin().ReleaseSlots(t.Context(), &pb.ReleaseSlotsRequest{Group: a.name, Slots: slotsOf("key3", 2),
+		_, err := a.admin().CedeSlots(t.Context(), &pb.CedeSlotsRequest{Group: a.name, Slots: slotsOf("key3", 2),
 			To: b.name, ToSchema: b.get().GetSchema()})
 		wantOutcome(t, err, `migration "to-cents" is not done in both groups`)
 		wantStatus(t, b.install(a.export(moving)), codes.Unavailable)

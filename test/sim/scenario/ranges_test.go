@@ -272,7 +272,7 @@ func TestIndexFollowsItsSlot(t *testing.T) {
 		a.want(rangesRun, "stays", "stays/1=2", "")
 		a.want(rangesEverything, "", "sorted", "123")
 
-		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+		mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 		_, err := a.call(time.Second, rangesEverything, "", "sorted")
 		wantStatus(t, err, codes.Unavailable)
 		a.want(rangesGet, "stays", "sorted", "2")
@@ -327,7 +327,7 @@ func TestScanAcrossShardsYieldsEachRowOnceInOrder(t *testing.T) {
 				c.Drain()
 			case 21: // the scan meets a slot that no group serves
 				b.TakeKeys("k07")
-				b.releaseKey("k07", c)
+				b.cedeKey("k07", c)
 				moving.Go(func() {
 					time.Sleep(2 * time.Second)
 					c.TakeKeys("k07")

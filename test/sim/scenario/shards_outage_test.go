@@ -64,7 +64,7 @@ func TestShardsUnusedShardIsReachableWhileTheStoreIsDown(t *testing.T) {
 		"during a move to a new shard": func(g *rowGroup, _, b shard) shard {
 			c := g.addShard("c")
 			c.TakeKeys("c")
-			install := b.releaseKey("b", c)
+			install := b.cedeKey("b", c)
 			time.Sleep(time.Second)
 			g.Store().SetDown(true)
 			install()

@@ -96,7 +96,7 @@ func TestShardsFireOverdueTimersInOrder(t *testing.T) {
 		a.want(rowsRun, "k", "timer:add:1", "")
 		time.Sleep(80 * time.Millisecond)
 		a.want(rowsRun, "k", "timer:add:2", "")
-		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+		mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 		chunk := a.export(slotsOf("k", 2))[0]
 		chunk.Last = false
 		finish := b.beginInstall(chunk)
@@ -129,7 +129,7 @@ func TestShardsMoveASlotWithSlowHandlers(t *testing.T) {
 	})
 }
 
-func TestShardsExplainAReleaseThatTimesOut(t *testing.T) {
+func TestShardsExplainACedeThatTimesOut(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, _, b shard) {
 		g.want(rowsRun, "a/1", "timer:hold", "")
 		time.Sleep(time.Second)
@@ -196,9 +196,9 @@ func TestShardsAdoptionClearsHints(t *testing.T) {
 }
 
 func TestShardsNeverAdoptAPartialCopy(t *testing.T) {
-	// receiveHalf leaves the slot of k released by a, and b with some of its rows.
+	// receiveHalf leaves the slot of k ceded by a, and b with some of its rows.
 	receiveHalf := func(a, b shard) (install func() error) {
-		a.releaseKey("k", b)
+		a.cedeKey("k", b)
 		moving := slotsOf("k", a.recordOf("k").GetGeneration())
 		chunks := a.export(moving)
 		finish := b.beginInstall(chunks[:2]...)
@@ -242,7 +242,7 @@ func TestShardsNeverAdoptAPartialCopy(t *testing.T) {
 func TestShardsKeepTheOnlyCopyOfARestoredSlot(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		g.want(rowsRun, "a", "add:1", "1")
-		a.releaseKey("a", b)
+		a.cedeKey("a", b)
 		restore := a.save()
 		a.TakeKeys("a") // completes the move, and reverses it
 		restore()
@@ -256,7 +256,7 @@ func TestShardsKeepTheOnlyCopyOfARestoredSlot(t *testing.T) {
 func TestShardsDoNotRepeatAMoveWhileTheOwnerIsSilent(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		c := g.addShard("c")
-		a.releaseKey("a", b)
+		a.cedeKey("a", b)
 		restore := a.save()
 		c.TakeKeys("a")
 		restore()

@@ -248,7 +248,7 @@ func TestShardsRejectAScanWithAnOldMap(t *testing.T) {
 
 func TestShardsRejectAScanThatWouldSkipSlots(t *testing.T) {
 	for name, disturb := range map[string]func(scanGroup){
-		"released":  func(g scanGroup) { g.releaseKey("b", g.other) },
+		"ceded":     func(g scanGroup) { g.cedeKey("b", g.other) },
 		"suspended": func(g scanGroup) { g.save()() },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -286,7 +286,7 @@ func TestShardsTimerScansWhatItsCallNamed(t *testing.T) {
 		g.InitShards()
 		_, err := scan(t.Context(), g.conn, "Later", "", transport.CallGroup(g.name))
 		mustSucceed(t, err)
-		g.releaseKey("b", g.other)
+		g.cedeKey("b", g.other)
 		time.Sleep(2 * time.Minute)
 		g.wantRow("") // the timer waits for the move
 		g.other.TakeKeys("b")
@@ -300,7 +300,7 @@ func TestShardsFirstMoveWaitsForATimerOfTheWholeService(t *testing.T) {
 		_, err := scan(t.Context(), g.conn, "Later", "")
 		mustSucceed(t, err)
 		g.InitShards()
-		wantStatus(t, g.releaseTo(g.other, slotsOf("b", g.get().GetSlots()[0].GetGeneration()+1)),
+		wantStatus(t, g.cedeTo(g.other, slotsOf("b", g.get().GetSlots()[0].GetGeneration()+1)),
 			codes.FailedPrecondition)
 		time.Sleep(2 * time.Minute)
 		g.other.TakeKeys("b")
@@ -367,7 +367,7 @@ func TestShardsScanThatFailsAfterASideEffectHasAnUnknownOutcome(t *testing.T) {
 				wantCode(t, method, err, code)
 			}
 		}
-		g.releaseKey("b", g.other)
+		g.cedeKey("b", g.other)
 		want(t.Context(), codes.Unknown)
 		want(withIdempotencyKey(t.Context(), "1"), codes.Unavailable) // the side effect keeps its key
 		g.other.TakeKeys("b")

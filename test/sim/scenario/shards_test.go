@@ -119,22 +119,22 @@ func TestShardsCallStaysWithItsGroupUntilItAnswers(t *testing.T) {
 	})
 }
 
-// releaseKey begins to move a key's slot, like a mover that then crashes.
-func (s shard) releaseKey(key string, to shard) (finish func()) {
+// cedeKey begins to move a key's slot, like a mover that then crashes.
+func (s shard) cedeKey(key string, to shard) (finish func()) {
 	s.t.Helper()
 	i := slices.IndexFunc(s.get().GetSlots(), func(r *pb.Slot) bool { return r.GetId() == uint32(slot.Of(key)) })
 	moving := slotsOf(key, s.get().GetSlots()[i].GetGeneration()+1)
-	mustSucceed(s.t, s.releaseTo(to, moving))
+	mustSucceed(s.t, s.cedeTo(to, moving))
 	return func() { mustSucceed(s.t, to.install(s.export(moving))) }
 }
 
 func TestShardsCallsFollowAMoveThatTheMapLacks(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		g.want(rowsRun, "a", "add:1", "1")
-		install := a.releaseKey("a", b)
+		install := a.cedeKey("a", b)
 		err := g.conn.Invoke(t.Context(), rowsRun, &rowScript{Name: "add:lost", Oneofs: []string{"a"}}, new(script))
 		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "was not executed") {
-			t.Errorf("a call for the released slot: %v", err)
+			t.Errorf("a call for the ceded slot: %v", err)
 		}
 		g.want(rowsRun, "b", "add:1", "1")
 		wait := g.start(rowsRun, "a", "add:2", "12")
@@ -189,7 +189,7 @@ func TestShardsClientWaitsForInit(t *testing.T) {
 func TestShardsResendTheMessagesOfAMovedStream(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		open := g.open(g.conn, rowsEdit, "a").send("add:1").want("1")
-		install := a.releaseKey("a", b)
+		install := a.cedeKey("a", b)
 		open.wantCode(codes.Aborted)
 		edit := g.open(g.conn, rowsEdit, "a").send("add:2").send("add:3")
 		query := g.open(g.conn, rowsQuery, "a").send("")
@@ -307,14 +307,14 @@ func TestShardsNestedCallIsResentToTheGroupOfItsTicket(t *testing.T) {
 func TestShardsNestedCallGetsANewTicketAfterMoved(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		front := g.newRelay()
-		install := a.releaseKey("a", b)
+		install := a.cedeKey("a", b)
 		_, err := front.call(time.Minute, relayRun, "a", "add:lost")
 		wantStatus(t, err, codes.Unavailable)
 		wait := front.start(relayRun, "a/1", "add:1", "1")
 		front.want(relayPost, "a/2", "add:1", "")
 		front.want(relayPost, "b", "add:1", "")
 		time.Sleep(100 * time.Millisecond)
-		g.want(rowsGet, "b", "", "1") // the call for the released slot does not block the outbox
+		g.want(rowsGet, "b", "", "1") // the call for the ceded slot does not block the outbox
 		front.Kill(0)
 		g.Network().Kill("front0")
 		time.Sleep(time.Second)
@@ -342,7 +342,7 @@ func TestShardsKeepTheOrderOfTheOutboxPerSlot(t *testing.T) {
 		from := b
 		to := shard{g, "test"}
 		for i := range 8 {
-			install := from.releaseKey("a", to)
+			install := from.cedeKey("a", to)
 			front.want(relayPost, "a", "add:first", "")
 			time.Sleep(time.Second + time.Duration(i)*13*time.Millisecond) // until the backoff is longest
 			install()
@@ -388,7 +388,7 @@ func TestShardsTolerateConcurrentMovers(t *testing.T) {
 		c := g.addShard("c")
 		stop := g.keepAdding("a", "b", "k1", "k2")
 		defer stop()
-		a.releaseKey("a", b)
+		a.cedeKey("a", b)
 		var movers sync.WaitGroup
 		for i := range 2 {
 			movers.Go(func() { g.Balance(c.Cluster) })

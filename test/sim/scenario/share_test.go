@@ -230,7 +230,7 @@ func TestPrincipalGainsNothingFromManySessions(t *testing.T) {
 	}
 }
 
-func TestStreamsOfTheLargestPrincipalAreEvicted(t *testing.T) {
+func TestStreamsOfTheLargestPrincipalAreAborted(t *testing.T) {
 	t.Parallel()
 	withShares(t, func(g *shareGroup) {
 		fill := func(user string) (streams []grpc.ClientStream) {
@@ -259,7 +259,7 @@ func TestStreamsOfTheLargestPrincipalAreEvicted(t *testing.T) {
 		}
 		for _, stream := range []grpc.ClientStream{largest[0], second[len(second)-1]} {
 			if err := end(stream); err != nil {
-				g.t.Errorf("another stream was evicted: %v", err)
+				g.t.Errorf("another stream was aborted: %v", err)
 			}
 		}
 	})
@@ -340,7 +340,7 @@ func TestLargeStockRequestAtThePrimary(t *testing.T) {
 	})
 }
 
-func TestBurstOfUnreadStreamsIsEvictedAtOnce(t *testing.T) {
+func TestBurstOfUnreadStreamsIsAbortedAtOnce(t *testing.T) {
 	t.Parallel()
 	withShares(t, func(g *shareGroup) {
 		conn := g.DialStock("noisy", []int{1}, smallWindow)

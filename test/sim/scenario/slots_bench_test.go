@@ -39,7 +39,7 @@ func BenchmarkSlotPause(b *testing.B) {
 			}
 		})
 		began := time.Now()
-		mustSucceed(b, from.releaseTo(to, slots))
+		mustSucceed(b, from.cedeTo(to, slots))
 		mustSucceed(b, to.install(from.export(slots)))
 		pauses = append(pauses, time.Since(began))
 		mustSucceed(b, from.drop(slots))

@@ -69,7 +69,7 @@ func TestSlotsSurviveFaultAfterEachStep(t *testing.T) {
 				k := slotsOf("k", 2)
 				tc.fault(a)
 				a.wantOnce("id", "k", "add:1 timer:add:2", "1")
-				mustSucceed(t, a.releaseTo(b, k))
+				mustSucceed(t, a.cedeTo(b, k))
 				tc.fault(a)
 				a.wantMoved("k")
 				mustSucceed(t, b.install(a.export(k)))
@@ -102,14 +102,14 @@ func (s shard) isolateBackup() (links []simnet.Link) {
 
 func TestSlotsCallsWaitForTheBackups(t *testing.T) {
 	const beforeEviction = 50 * time.Millisecond
-	t.Run("release", func(t *testing.T) {
+	t.Run("cede", func(t *testing.T) {
 		withShards(t, func(t *testing.T, a, b shard) {
 			admin := a.admin()
 			a.isolateBackup()
 			for _, call := range []func(context.Context) error{
 				func(ctx context.Context) error {
-					_, err := admin.ReleaseSlots(ctx,
-						&pb.ReleaseSlotsRequest{Group: a.name, Slots: slotsOf("k", 2), To: b.name})
+					_, err := admin.CedeSlots(ctx,
+						&pb.CedeSlotsRequest{Group: a.name, Slots: slotsOf("k", 2), To: b.name})
 					return err
 				},
 				func(ctx context.Context) error {
@@ -132,7 +132,7 @@ func TestSlotsCallsWaitForTheBackups(t *testing.T) {
 	})
 	t.Run("install", func(t *testing.T) {
 		withShards(t, func(t *testing.T, a, b shard) {
-			mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+			mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 			chunks := a.export(slotsOf("k", 2))
 			finish := b.beginInstall()
 			b.isolateBackup()

@@ -104,16 +104,16 @@ func (s shard) adopt(slots []*pb.Slot) error {
 	return err
 }
 
-func (s shard) releaseWithin(timeout time.Duration, slots []*pb.Slot, to shard) error {
+func (s shard) cedeWithin(timeout time.Duration, slots []*pb.Slot, to shard) error {
 	admin := s.admin()
 	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
 	defer cancel()
-	_, err := admin.ReleaseSlots(ctx, &pb.ReleaseSlotsRequest{Group: s.name, Slots: slots, To: to.name})
+	_, err := admin.CedeSlots(ctx, &pb.CedeSlotsRequest{Group: s.name, Slots: slots, To: to.name})
 	return err
 }
 
-func (s shard) releaseTo(to shard, slots []*pb.Slot) error {
-	return s.releaseWithin(time.Minute, slots, to)
+func (s shard) cedeTo(to shard, slots []*pb.Slot) error {
+	return s.cedeWithin(time.Minute, slots, to)
 }
 
 func (s shard) export(slots []*pb.Slot) (chunks []*pb.SlotChunk) {
@@ -157,7 +157,7 @@ func (s shard) drop(slots []*pb.Slot) error {
 // moveTo performs a whole move, and returns its chunks.
 func (s shard) moveTo(to shard, slots []*pb.Slot) []*pb.SlotChunk {
 	s.t.Helper()
-	mustSucceed(s.t, s.releaseTo(to, slots))
+	mustSucceed(s.t, s.cedeTo(to, slots))
 	chunks := s.export(slots)
 	mustSucceed(s.t, to.install(chunks))
 	mustSucceed(s.t, s.drop(slots))
@@ -209,11 +209,11 @@ func TestSlotsAreServedOnlyByTheirOwner(t *testing.T) {
 		b.wantMoved("k") // a new shard owns nothing
 		a.want(rowsRun, "k,k/2", "add:1", "11")
 		a.want(rowsRun, "other", "add:o", "o")
-		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+		mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 		a.wantMoved("k")
 		b.wantMoved("k")
-		if s := a.Replica(0).Status().Shard; s.Owned != slot.Count-1 || s.Released != 1 || s.ReleasedFor == 0 {
-			t.Errorf("status after the release: %+v", s)
+		if s := a.Replica(0).Status().Shard; s.Owned != slot.Count-1 || s.Ceded != 1 || s.CededFor == 0 {
+			t.Errorf("status after CedeSlots: %+v", s)
 		}
 		mustSucceed(t, b.install(a.export(slotsOf("k", 2))))
 		b.want(rowsPrimary, "k,k/2", "add:2", "1212")
@@ -254,7 +254,7 @@ func TestSlotsRequireOneRoot(t *testing.T) {
 func TestSlotsLimitKeylessCalls(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		a.want(rowsAll, "k,stays", "add:1", "11")
-		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+		mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 		scan := func(s shard, ops string) error {
 			return s.conn.Invoke(t.Context(), rowsAll, &rowScript{Name: ops}, new(script), transport.CallGroup(s.name))
 		}
@@ -273,18 +273,18 @@ func TestSlotsLimitKeylessCalls(t *testing.T) {
 	})
 }
 
-func TestSlotsReleaseWaitsOnlyForItsTurns(t *testing.T) {
+func TestSlotsCedeWaitsOnlyForItsTurns(t *testing.T) {
 	for _, method := range []string{rowsRun, rowsPrimary, rowsAll} {
 		t.Run(method[len("/test.Rows/"):], func(t *testing.T) {
 			withShards(t, func(t *testing.T, a, b shard) {
 				parked := a.start(method, "k/1", "hold add:1", "1")
-				wantStatus(t, a.releaseWithin(time.Second, slotsOf("k", 2), b), codes.DeadlineExceeded)
+				wantStatus(t, a.cedeWithin(time.Second, slotsOf("k", 2), b), codes.DeadlineExceeded)
 				if method != rowsAll {
-					a.want(rowsRun, "k/2", "add:2", "2") // a failed release leaves the slot in service
+					a.want(rowsRun, "k/2", "add:2", "2") // a failed CedeSlots leaves the slot in service
 				}
-				released := make(chan error, 1)
+				ceded := make(chan error, 1)
 				late := make(chan error, 1)
-				go func() { released <- a.releaseTo(b, slotsOf("k", 2)) }()
+				go func() { ceded <- a.cedeTo(b, slotsOf("k", 2)) }()
 				time.Sleep(100 * time.Millisecond)
 				go func() {
 					_, err := a.call(time.Minute, rowsRun, "k/3", "add:3")
@@ -295,14 +295,14 @@ func TestSlotsReleaseWaitsOnlyForItsTurns(t *testing.T) {
 					a.moveTo(b, slotsOf("other", 2))
 				}
 				time.Sleep(100 * time.Millisecond)
-				if len(released)+len(late) > 0 {
-					t.Error("the release, or a call after it, has overtaken the parked turn")
+				if len(ceded)+len(late) > 0 {
+					t.Error("CedeSlots, or a call after it, has overtaken the parked turn")
 				}
 				a.release()
 				parked()
-				mustSucceed(t, <-released)
+				mustSucceed(t, <-ceded)
 				if err := <-late; !isMoved(err) {
-					t.Errorf("a call that waited behind the release returned %v", err)
+					t.Errorf("a call that waited behind CedeSlots returned %v", err)
 				}
 				mustSucceed(t, b.install(a.export(slotsOf("k", 2))))
 				b.want(rowsGet, "k/1,k/3", "", "1")
@@ -312,7 +312,7 @@ func TestSlotsReleaseWaitsOnlyForItsTurns(t *testing.T) {
 	}
 }
 
-func TestSlotsReleaseAbortsItsStreams(t *testing.T) {
+func TestSlotsCedeAbortsItsStreams(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		edit := a.open(a.conn, rowsEdit, "k").send("add:1").want("1")
 		watch := a.open(a.conn, rowsWatch, "k").want("1")
@@ -331,7 +331,7 @@ func TestSlotsReleaseAbortsItsStreams(t *testing.T) {
 func TestSlotsTimersFireOnceAtTheOwner(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		a.want(rowsRun, "k", "timer:add:1 timer:add:2", "")
-		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+		mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 		time.Sleep(time.Second) // the timers are due, but nobody owns them
 		mustSucceed(t, b.install(a.export(slotsOf("k", 2))))
 		time.Sleep(time.Second)
@@ -348,14 +348,14 @@ func TestSlotsTimersFireOnceAtTheOwner(t *testing.T) {
 	})
 }
 
-func TestSlotsReleasedDataIsFrozen(t *testing.T) {
+func TestSlotsCededDataIsFrozen(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		a.want(rowsRun, "k", "timer:add:1", "")
-		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+		mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 		before := a.export(slotsOf("k", 2))
 		time.Sleep(time.Second)
 		if after := a.export(slotsOf("k", 2)); string(after[0].GetData()) != string(before[0].GetData()) {
-			t.Error("the data of a released slot has changed")
+			t.Error("the data of a ceded slot has changed")
 		}
 		mustSucceed(t, a.adopt(slotsOf("k", 3))) // as if b were lost for good
 		time.Sleep(time.Second)
@@ -396,13 +396,13 @@ func TestSlotsIgnoreCallsOfEarlierMoves(t *testing.T) {
 		b.moveTo(a, slotsOf("k", 3))
 		mustSucceed(t, b.install(first))
 		b.wantMoved("k")
-		wantStatus(t, a.releaseTo(b, slotsOf("k", 2)), codes.Aborted)
-		wantStatus(t, a.releaseTo(b, slotsOf("other,k", 2)), codes.Aborted)
-		a.want(rowsGet, "other", "", "") // a batch is released entirely or not at all
+		wantStatus(t, a.cedeTo(b, slotsOf("k", 2)), codes.Aborted)
+		wantStatus(t, a.cedeTo(b, slotsOf("other,k", 2)), codes.Aborted)
+		a.want(rowsGet, "other", "", "") // a batch is ceded entirely or not at all
 		for range 2 {
-			mustSucceed(t, a.releaseTo(b, slotsOf("k", 4)))
+			mustSucceed(t, a.cedeTo(b, slotsOf("k", 4)))
 		}
-		wantStatus(t, a.releaseTo(shard{name: "test.c"}, slotsOf("k", 4)), codes.Aborted)
+		wantStatus(t, a.cedeTo(shard{name: "test.c"}, slotsOf("k", 4)), codes.Aborted)
 		mustSucceed(t, a.drop(slotsOf("k", 2)))
 		mustSucceed(t, b.install(a.export(slotsOf("k", 4))))
 		b.want(rowsGet, "k", "", "12")
@@ -421,10 +421,10 @@ func TestSlotsInstallIsAllOrNothing(t *testing.T) {
 		a.fill()
 		size := a.get().GetSizes()[slot.Of("k")]
 		a.want(rowsRun, "k", "timer:add:1", "")
-		mustSucceed(t, a.releaseTo(b, slotsOf("k", 2)))
+		mustSucceed(t, a.cedeTo(b, slotsOf("k", 2)))
 		chunks := a.export(slotsOf("k", 2))
 		last := len(chunks) - 1
-		wantStatus(t, a.install(chunks), codes.InvalidArgument) // released to another group
+		wantStatus(t, a.install(chunks), codes.InvalidArgument) // ceded to another group
 		for _, invalid := range [][]*pb.SlotChunk{
 			chunks[:last], chunks[1:], {chunks[0], chunks[last]},
 			{chunks[0], {Index: 1, Data: []byte("\x0a\x01x"), Last: true}},
@@ -461,7 +461,7 @@ func TestSlotsFirstShardKeepsItsData(t *testing.T) {
 				fmt.Sprint([]string{rowsGet, rowsPost, rowsPrimary, rowsRun}, []string{rowsAll}) {
 			t.Errorf("GetShard lists %q and %q", s.GetMultiKeyMethods(), s.GetKeylessMethods())
 		}
-		wantStatus(t, first.releaseTo(b, slotsOf("k", 1)), codes.FailedPrecondition)
+		wantStatus(t, first.cedeTo(b, slotsOf("k", 1)), codes.FailedPrecondition)
 		wantStatus(t, first.adopt(slotsOf("k", 1)), codes.FailedPrecondition)
 		first.want(rowsRun, "k,x", "timer:add:1", "")
 		wantStatus(t, first.adopt(allSlots(1)), codes.FailedPrecondition) // the timer could not move

@@ -71,7 +71,7 @@ func drawOp(rng *rand.Rand) op {
 		return election.Member{Name: string(rune('a' + rng.IntN(3))), Incarnation: 1 + rng.Uint64N(5)/4}
 	}
 	kinds := []string{"register", "register", "close", "create", "elect", "elect", "elect", "add", "add", "add",
-		"remove", "hold", "release"}
+		"remove", "hold", "resume"}
 	o := op{kind: kinds[rng.IntN(len(kinds))], member: draw(), slot: rng.IntN(4), ofSlot: rng.IntN(2) == 0}
 	if rng.IntN(2) == 0 {
 		o.displaces = draw()
@@ -84,13 +84,13 @@ func drawOp(rng *rand.Rand) op {
 
 // A backend is one of the implementations under comparison.
 type backend struct {
-	name     string
-	client   electiontest.Client
-	slots    [4]election.Registration
-	epochs   []uint64
-	releases []func()
-	holding  bool
-	results  []string
+	name    string
+	client  electiontest.Client
+	slots   [4]election.Registration
+	epochs  []uint64
+	resumes []func()
+	holding bool
+	results []string
 }
 
 // do applies o and records the result and the group's state, with epochs numbered consecutively.
@@ -178,13 +178,13 @@ func (b *backend) apply(t *testing.T, ctx context.Context, o op) string {
 			return "skipped"
 		}
 		b.holding = true
-		b.releases = append(b.releases, b.client.HoldNext())
+		b.resumes = append(b.resumes, b.client.HoldNext())
 		return "ok"
 	default:
-		for _, release := range b.releases {
-			release()
+		for _, resume := range b.resumes {
+			resume()
 		}
-		b.releases = nil
+		b.resumes = nil
 		b.holding = false
 		return "ok"
 	}

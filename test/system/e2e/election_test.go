@@ -79,9 +79,9 @@ func newEtcdElection(t *testing.T, addr, group string, ttl time.Duration) *etcdE
 	}
 }
 
-func (e *etcdElection) Partition()                 { e.link.Stall() }
-func (e *etcdElection) Heal()                      { e.link.Resume() }
-func (e *etcdElection) HoldNext() (release func()) { return e.kv.holdNext() }
+func (e *etcdElection) Partition()                { e.link.Stall() }
+func (e *etcdElection) Heal()                     { e.link.Resume() }
+func (e *etcdElection) HoldNext() (resume func()) { return e.kv.holdNext() }
 
 // holdingKV delays a transaction, as a slow network or server would.
 type holdingKV struct {
@@ -92,7 +92,7 @@ type holdingKV struct {
 	held    []clientv3.Txn
 }
 
-func (kv *holdingKV) holdNext() (release func()) {
+func (kv *holdingKV) holdNext() (resume func()) {
 	kv.mu.Lock()
 	defer kv.mu.Unlock()
 	kv.holding = true

@@ -48,8 +48,8 @@ func TestProcedures(t *testing.T) {
 	backup := filepath.Join(t.TempDir(), "backup")
 	c.want(0, "saved bank.s1.*saved bank.s2", "shards save bank "+backup)
 
-	t.Log("a mover has crashed after the release")
-	c.release("bank.s1", "bob", "bank.s2")
+	t.Log("a mover has crashed after the source has ceded the slot")
+	c.cede("bank.s1", "bob", "bank.s2")
 	c.want(4, "moving 1 slots .* from bank.s1 to bank.s2", "shards list bank")
 	c.want(1, "must be available", "shards save bank "+backup+"2")
 	c.want(0, "moved 1 slots", "shards move bank")
@@ -101,8 +101,8 @@ func TestProcedures(t *testing.T) {
 	wantRow(methodGet, "bob", "", "newer")
 }
 
-// release performs only the first step of a move.
-func (c *cluster) release(group, key, to string) {
+// cede performs only the first step of a move.
+func (c *cluster) cede(group, key, to string) {
 	s := c.read(group)
 	primary, _ := s.Locate(s.Primary)
 	conn, err := grpc.NewClient(primary.PeerAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -113,7 +113,7 @@ func (c *cluster) release(group, key, to string) {
 	c.must(err)
 	for _, s := range info.GetSlots() {
 		if s.GetId() == uint32(slot.Of(key)) {
-			_, err = admin.ReleaseSlots(c.t.Context(), &pb.ReleaseSlotsRequest{Group: group, To: to,
+			_, err = admin.CedeSlots(c.t.Context(), &pb.CedeSlotsRequest{Group: group, To: to,
 				Slots: []*pb.Slot{{Id: s.GetId(), Generation: s.GetGeneration() + 1}}})
 			c.must(err)
 		}

@@ -139,8 +139,8 @@ function timelineItem(event) {
     el('div', {}, title, el('small', {}, detail)), el('time', { datetime: event.At }, clockTime(event.At)));
 }
 
-function slotSummary({ Owned, Released, Receiving }) {
-  return [`${number(Owned)} slots`, Released && `${number(Released)} leaving`,
+function slotSummary({ Owned, Ceded, Receiving }) {
+  return [`${number(Owned)} slots`, Ceded && `${number(Ceded)} leaving`,
     Receiving && `${number(Receiving)} arriving`].filter(Boolean).join(', ');
 }
 

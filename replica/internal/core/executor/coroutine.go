@@ -114,7 +114,7 @@ func (s *scheduler) runBody(c *coroutine, f func()) {
 			return
 		}
 		if s.turns.acquire(context.Background()) == nil {
-			defer s.turns.release()
+			defer s.turns.free()
 			c.onExit(false)
 			c.done = true
 			s.afterLateExit()

@@ -44,7 +44,7 @@ func TestUnmanagedGoroutinesCannotBlockTurn(t *testing.T) {
 			if err := turns.acquire(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			defer turns.release()
+			defer turns.free()
 			f()
 			cs.runAll()
 		}

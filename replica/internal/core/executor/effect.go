@@ -272,7 +272,7 @@ func (t *Turn) chargeResults() {
 	t.effects.charged = size
 }
 
-func (t *Turn) releaseResults() {
+func (t *Turn) freeResults() {
 	if fx := t.effects; fx != nil {
 		if fx.account != nil {
 			fx.account.Parked.Add(-fx.charged)

@@ -149,8 +149,8 @@ func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
 		if err := t.start(ctx, true); err != nil || t.tryLock() {
 			return err
 		}
-		t.m.app.locks.Return(t.ticket)
-		t.ticket = 0
+		t.m.app.locks.Return(t.token)
+		t.token = 0
 	}
 	var caller metadata.MD
 	if t.tryLock() { // it may still wait for readers

@@ -133,22 +133,22 @@ func (m *Machine) LockState(ctx context.Context) error {
 	}
 	err := m.app.steps.acquire(ctx)
 	if err != nil {
-		m.app.turns.release()
+		m.app.turns.free()
 	}
 	return err
 }
 
 // UnlockState ends the access granted by LockState.
 func (m *Machine) UnlockState() {
-	m.app.steps.release()
-	m.app.turns.release()
+	m.app.steps.free()
+	m.app.turns.free()
 }
 
 // Visible returns the highest entry whose changes a read can have seen, or 0 after a Restore.
 func (m *Machine) Visible() orderstate.OrderNum { return orderstate.OrderNum(m.visible.highest.Load()) }
 
 // AcquireRead waits for shared access to the state, or until ctx is done. A read of tables never
-// waits. The caller must pass slot to ReleaseRead. The error may be a DeadlockError.
+// waits. The caller must pass slot to EndRead. The error may be a DeadlockError.
 func (m *Machine) AcquireRead(ctx context.Context, i *Invocation) (slot int, err error) {
 	if m.HasTables() {
 		return 0, nil
@@ -160,14 +160,14 @@ func (m *Machine) AcquireRead(ctx context.Context, i *Invocation) (slot int, err
 	return slot, err
 }
 
-// ReleaseRead ends the access granted by AcquireRead.
-func (m *Machine) ReleaseRead(slot int) {
+// EndRead ends the access granted by AcquireRead.
+func (m *Machine) EndRead(slot int) {
 	if !m.HasTables() {
-		m.app.turns.releaseRead(slot)
+		m.app.turns.endRead(slot)
 	}
 }
 
-// Read runs a read-only method between AcquireRead and ReleaseRead, at a time given in Unix
+// Read runs a read-only method between AcquireRead and EndRead, at a time given in Unix
 // microseconds. The handler's context derives from rpc. reply is filled in, but not logged. It
 // depends on the highest step that the handler can see, which may be above Executed. If the method
 // has keys, only the steps that may have written them count. The result is nil unless reply

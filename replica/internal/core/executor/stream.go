@@ -35,7 +35,7 @@ type Stream struct {
 
 	account *admission.Account // of the caller; constant
 	charge  admission.Charge   // for all but the queues; guarded by streams.mu
-	release func()             // ends the registration for eviction
+	free    func()             // ends the registration with the ledger
 
 	in         inbox
 	request    []queued // the single request of a server-streaming call, retained for checkpoints

@@ -38,7 +38,7 @@ func (in *inbox) take() queued {
 	switch {
 	case len(in.queue) > 1:
 		in.queue = in.queue[1:]
-	case cap(in.queue) > 1: // release the array after a burst
+	case cap(in.queue) > 1: // free the array after a burst
 		in.queue = nil
 	default:
 		in.queue = in.queue[:0]

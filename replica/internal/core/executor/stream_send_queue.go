@@ -93,7 +93,7 @@ func (out *sendQueue) discardUpTo(upTo uint64) {
 	switch {
 	case n < len(out.outputs):
 		out.outputs = out.outputs[n:]
-	case cap(out.outputs) > maxIdleCapacity: // release the array after a burst
+	case cap(out.outputs) > maxIdleCapacity: // free the array after a burst
 		out.outputs = nil
 	default:
 		out.outputs = out.outputs[:0]

@@ -24,7 +24,7 @@ type streams struct {
 
 	mu        sync.Mutex // guards the fields below
 	calls     map[orderstate.Session]sessionStreams
-	evicted   []orderstate.MessageID    // see TakeEvicted
+	overShare []orderstate.MessageID    // see TakeOverShare
 	byKey     map[string]*streamRuntime // the keys with running handlers
 	onBarrier map[*func()]struct{}      // callbacks for the next checkpoint barrier
 }
@@ -64,12 +64,12 @@ func (ss *streams) put(st *Stream) {
 	st.in.account = account
 	account.Add(st.in.size)
 	st.out.setAccount(account)
-	st.release = st.account.Hold(func() int { return ss.evict(st) })
+	st.free = st.account.Hold(func() int { return ss.reclaim(st) })
 }
 
 // chargeState updates the charge for the StreamState of a handler that has blocked. Measuring takes
 // time in proportion to the state, so it is skipped until the state may have grown by an eighth.
-// Only the primary evicts, by an entry of the log, so the replicas need not agree on the charge.
+// Only the primary aborts, by an entry of the log, so the replicas need not agree on the charge.
 func chargeState(c *coroutine) {
 	const bytesPerRun = 256
 	st, ok := c.owner.(*Stream)
@@ -95,29 +95,29 @@ func chargeState(c *coroutine) {
 
 // discharge undoes the charges of put. The caller must hold streams.mu.
 func (st *Stream) discharge() {
-	st.release()
-	st.charge.Release()
+	st.free()
+	st.charge.Free()
 	st.out.setAccount(nil)
 }
 
-// evict makes the primary abort a running stream, and returns how many bytes that will free.
-func (ss *streams) evict(st *Stream) int {
+// reclaim makes the primary abort a running stream, and returns how many bytes that will free.
+func (ss *streams) reclaim(st *Stream) int {
 	if !ss.m.isLeading() || !st.isRunning() {
 		return 0
 	}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	ss.evicted = append(ss.evicted, st.ID)
+	ss.overShare = append(ss.overShare, st.ID)
 	return st.charge.Bytes() + st.out.queuedBytes()
 }
 
-// TakeEvicted returns the streams that the primary must abort because their callers hold too much
+// TakeOverShare returns the streams that the primary must abort because their callers hold too much
 // memory.
-func (m *Machine) TakeEvicted() (calls []orderstate.MessageID) {
+func (m *Machine) TakeOverShare() (calls []orderstate.MessageID) {
 	m.streams.mu.Lock()
 	defer m.streams.mu.Unlock()
-	calls = m.streams.evicted
-	m.streams.evicted = nil
+	calls = m.streams.overShare
+	m.streams.overShare = nil
 	return calls
 }
 
@@ -287,8 +287,8 @@ func (ss *streams) reset() {
 	clear(ss.byKey)
 }
 
-// ErrEvicted ends a stream or a session whose memory other users need.
-var ErrEvicted = status.Error(codes.ResourceExhausted, "understudy: evicted: the caller holds more than its share "+
+// ErrOverShare ends a stream or a session whose memory other users need.
+var ErrOverShare = status.Error(codes.ResourceExhausted, "understudy: the caller holds more than its share "+
 	"of memory; open fewer streams and connections, read their messages, or raise replica.WithMemoryLimit")
 
 // abortError returns the status of a stream that control entry o aborts.
@@ -297,7 +297,7 @@ func abortError(o orderstate.OrderInfo) error {
 	case o.Kind == orderstate.Expire:
 		return status.Error(codes.Canceled, "understudy: client session has ended")
 	case o.Digest == uint64(orderstate.OverShare):
-		return ErrEvicted
+		return ErrOverShare
 	case o.Digest == uint64(orderstate.SlotMoves):
 		return errSlotMoved
 	case o.Digest == uint64(orderstate.ReplicaJoins):

@@ -643,7 +643,7 @@ func TestUnaryHandlerCannotSendOnStream(t *testing.T) {
 	}
 }
 
-func TestFinishedCoroutinesAreReleased(t *testing.T) {
+func TestFinishedCoroutinesAreFreed(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(_ *chatState, stream grpc.ServerStream) error {
 		for {

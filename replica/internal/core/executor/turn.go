@@ -54,7 +54,7 @@ type Turn struct {
 	lock    locks.Request
 	held    heldLocks
 	waited  time.Duration
-	ticket  locks.Ticket
+	token   locks.Token
 	epoch   context.Context // as given to Lock
 	arrival Arrival
 	call    *locks.Call   // nil unless the turn is a new request that has had to wait
@@ -93,7 +93,7 @@ const (
 	scopeState              // a state that the service manages itself, and the streams
 )
 
-// heldLocks records what Unlock must release.
+// heldLocks records what Unlock must free.
 type heldLocks struct{ keys, state bool }
 
 var noMethod string
@@ -288,18 +288,18 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.beginGrowth()
 }
 
-// Unlock releases whatever the turn holds.
+// Unlock frees whatever the turn holds.
 func (t *Turn) Unlock() {
 	t.m.leaveStep(&t.step)
 	if t.held.state {
-		t.m.app.turns.release()
+		t.m.app.turns.free()
 	}
 	t.stop()
 	if t.call != nil && t.entry.OrderNum != 0 && t.method != nil {
 		t.method.observeRunTime(t.m.app.clock() - t.started)
 	}
 	if t.held.keys {
-		t.m.app.locks.Release(&t.lock)
+		t.m.app.locks.Free(&t.lock)
 	}
 	t.held = heldLocks{}
 }
@@ -462,12 +462,12 @@ func (t *Turn) finish() {
 		m.streams.current = m.streams.idle
 		m.visible.mark(t.step.orderNum, nil)
 	}
-	t.releaseResults()
+	t.freeResults()
 	t.endGrowth()
 	m.steps.finish(t, t.summarize(false))
 	m.leaveStep(&t.step)
 	if t.entry.Kind == orderstate.Barrier && m.app.steps.acquire(context.Background()) == nil {
-		defer m.app.steps.release()
+		defer m.app.steps.free()
 		m.streams.notifyBarrier()
 	}
 }

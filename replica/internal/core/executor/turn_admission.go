@@ -87,14 +87,14 @@ func (t *Turn) IsRepeat() bool {
 
 // start waits until the turn's handler may use a processor. An entry that is in the log goes first.
 func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
-	if t.method == nil || t.scope == scopeNone || t.ticket != 0 {
+	if t.method == nil || t.scope == scopeNone || t.token != 0 {
 		return nil
 	}
 	table := t.m.app.locks
 	brief := t.method.cost.IsFast()
 	ordered := t.fromLog || t.entry.OrderNum != 0
-	t.ticket = table.TryStart(brief, usesCredit)
-	if t.ticket != 0 {
+	t.token = table.TryStart(brief, usesCredit)
+	if t.token != 0 {
 		return nil
 	}
 	r := &locks.Request{Method: t.method.Name, Keys: t.lock.Keys, Ordered: ordered}
@@ -103,16 +103,16 @@ func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
 		r.Call = t.call
 	}
 	return t.wait(ctx, func(ctx context.Context) error {
-		t.ticket, err = table.Start(ctx, r, brief, usesCredit)
+		t.token, err = table.Start(ctx, r, brief, usesCredit)
 		return err
 	})
 }
 
 // stop undoes start. It is idempotent.
 func (t *Turn) stop() {
-	if t.ticket != 0 {
-		t.m.app.locks.Stop(t.ticket)
-		t.ticket = 0
+	if t.token != 0 {
+		t.m.app.locks.Stop(t.token)
+		t.token = 0
 	}
 }
 
@@ -133,7 +133,7 @@ func (t *Turn) wait(ctx context.Context, acquire func(context.Context) error) er
 type Reader struct {
 	app    *App
 	method *Method
-	ticket locks.Ticket
+	token  locks.Token
 	began  time.Duration
 	waited bool
 }
@@ -143,11 +143,11 @@ type Reader struct {
 func (m *Machine) StartRead(ctx context.Context, i *Invocation, from Arrival) (r Reader, err error) {
 	a := m.app
 	brief := i.Method.cost.IsFast()
-	r = Reader{app: a, method: i.Method, ticket: a.locks.TryStart(brief, false)}
-	r.waited = r.ticket == 0
+	r = Reader{app: a, method: i.Method, token: a.locks.TryStart(brief, false)}
+	r.waited = r.token == 0
 	if r.waited {
 		request := &locks.Request{Method: i.Method.Name, Call: a.describeCall(ctx, i.Method, i.Caller, from)}
-		r.ticket, err = a.locks.Start(ctx, request, brief, false)
+		r.token, err = a.locks.Start(ctx, request, brief, false)
 	}
 	r.began = a.clock()
 	return r, err
@@ -156,7 +156,7 @@ func (m *Machine) StartRead(ctx context.Context, i *Invocation, from Arrival) (r
 // Stop records that the handler has returned.
 func (r Reader) Stop() {
 	took := r.app.clock() - r.began
-	r.app.locks.Stop(r.ticket)
+	r.app.locks.Stop(r.token)
 	r.method.cost.Observe(took)
 	if r.waited {
 		r.method.observeRunTime(took)

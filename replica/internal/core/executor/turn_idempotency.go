@@ -126,7 +126,7 @@ func (t *Turn) storeReply() {
 }
 
 // replayReply makes a stored reply the turn's. It keeps the turn's own place in the log, so it is
-// released no earlier than the original.
+// sent no earlier than the original.
 func (t *Turn) replayReply(row *idempotency.Row) error {
 	switch {
 	case !row.Matches(t.idempotent):

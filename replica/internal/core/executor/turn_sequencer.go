@@ -26,18 +26,18 @@ func (s *sequencer) acquire(ctx context.Context) error {
 	if w == nil {
 		return nil
 	}
-	return s.wait(ctx, w, s.release)
+	return s.wait(ctx, w, s.free)
 }
 
-func (s *sequencer) release() {
+func (s *sequencer) free() {
 	s.method.Store(nil)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.queue.release()
+	s.queue.free()
 }
 
 // acquireRead waits for shared access behind any queued turns, or until ctx is done. The caller
-// must pass slot to releaseRead.
+// must pass slot to endRead.
 func (s *sequencer) acquireRead(ctx context.Context, method *string) (slot int, err error) {
 	s.mu.Lock()
 	slot, w := s.queue.acquireRead(method)
@@ -45,7 +45,7 @@ func (s *sequencer) acquireRead(ctx context.Context, method *string) (slot int, 
 	if w == nil {
 		return slot, nil
 	}
-	err = s.wait(ctx, w, func() { s.releaseRead(w.slot) })
+	err = s.wait(ctx, w, func() { s.endRead(w.slot) })
 	return w.slot, err
 }
 
@@ -59,14 +59,14 @@ func (s *sequencer) tryAcquireRead(method *string) (slot int, ok bool) {
 	return s.queue.addReader(method), true
 }
 
-func (s *sequencer) releaseRead(slot int) {
+func (s *sequencer) endRead(slot int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.queue.releaseRead(slot)
+	s.queue.endRead(slot)
 }
 
 // wait blocks until w is granted access or ctx is done.
-func (s *sequencer) wait(ctx context.Context, w *waiter, release func()) error {
+func (s *sequencer) wait(ctx context.Context, w *waiter, free func()) error {
 	select {
 	case <-w.granted:
 		return nil
@@ -76,7 +76,7 @@ func (s *sequencer) wait(ctx context.Context, w *waiter, release func()) error {
 	removed := s.queue.remove(w)
 	s.mu.Unlock()
 	if !removed { // the grant raced with the cancellation
-		release()
+		free()
 	}
 	return ctx.Err()
 }
@@ -86,7 +86,7 @@ type queue struct {
 	busy    bool // the turn is held
 	readers int  // number of active readers
 	slots   []readerSlot
-	free    []int     // indexes of unused slots
+	unused  []int     // indexes of unused slots
 	polls   uint64    // number of calls to slow
 	waiting list.List // of *waiter
 }
@@ -113,7 +113,7 @@ func (q *queue) acquire() *waiter {
 	return nil
 }
 
-func (q *queue) release() {
+func (q *queue) free() {
 	q.busy = false
 	q.grant()
 }
@@ -128,9 +128,9 @@ func (q *queue) acquireRead(method *string) (slot int, w *waiter) {
 
 func (q *queue) addReader(method *string) (slot int) {
 	q.readers++
-	if n := len(q.free); n > 0 {
-		slot = q.free[n-1]
-		q.free = q.free[:n-1]
+	if n := len(q.unused); n > 0 {
+		slot = q.unused[n-1]
+		q.unused = q.unused[:n-1]
 	} else {
 		slot = len(q.slots)
 		q.slots = append(q.slots, readerSlot{})
@@ -139,10 +139,10 @@ func (q *queue) addReader(method *string) (slot int) {
 	return slot
 }
 
-func (q *queue) releaseRead(slot int) {
+func (q *queue) endRead(slot int) {
 	q.readers--
 	q.slots[slot].method = nil
-	q.free = append(q.free, slot)
+	q.unused = append(q.unused, slot)
 	q.grant()
 }
 

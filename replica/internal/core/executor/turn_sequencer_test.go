@@ -21,12 +21,12 @@ func TestSequencerIsFIFO(t *testing.T) {
 			go func() {
 				if s.acquire(context.Background()) == nil {
 					got = append(got, i)
-					s.release()
+					s.free()
 				}
 			}()
 			synctest.Wait() // until the goroutine is queued
 		}
-		s.release()
+		s.free()
 		synctest.Wait()
 		for i, n := range got {
 			if i != n {
@@ -55,11 +55,11 @@ func TestCanceledWaiterDoesNotBlockSequencer(t *testing.T) {
 		if err := <-canceled; !errors.Is(err, context.Canceled) {
 			t.Fatalf("canceled acquire = %v, want context.Canceled", err)
 		}
-		s.release()
+		s.free()
 		if err := <-granted; err != nil {
 			t.Fatal(err)
 		}
-		s.release()
+		s.free()
 		// The turn must not leak when a grant races with a cancellation.
 		for range 100 {
 			_ = s.acquire(t.Context())
@@ -67,18 +67,18 @@ func TestCanceledWaiterDoesNotBlockSequencer(t *testing.T) {
 			done := make(chan struct{})
 			go func() {
 				if s.acquire(ctx) == nil {
-					s.release()
+					s.free()
 				}
 				close(done)
 			}()
 			synctest.Wait()
 			go cancel()
-			s.release()
+			s.free()
 			<-done
 			if err := s.acquire(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			s.release()
+			s.free()
 		}
 	})
 }
@@ -99,7 +99,7 @@ func TestWatchReportsSlowMethod(t *testing.T) {
 		_ = s.acquire(t.Context())
 		s.setExecuting(&name)
 		f()
-		s.release()
+		s.free()
 	}
 	turn(func() {
 		poll("first poll during a turn", "")
@@ -119,7 +119,7 @@ func BenchmarkTurnUncontended(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		_ = s.acquire(ctx)
-		s.release()
+		s.free()
 	}
 }
 
@@ -161,7 +161,7 @@ func TestReadsRunConcurrentlyBetweenTurns(t *testing.T) {
 			}
 			return err
 		}
-		endRead := func() { s.releaseRead(<-slots) }
+		endRead := func() { s.endRead(<-slots) }
 		try(bg, "read 1", read)
 		try(bg, "read 2", read)
 		expect("read 1", "read 2")
@@ -180,12 +180,12 @@ func TestReadsRunConcurrentlyBetweenTurns(t *testing.T) {
 		expect()
 		endRead()
 		expect("turn 2")
-		s.release()
+		s.free()
 		expect("read 4", "read 5")
 		endRead()
 		expect()
 		endRead()
 		expect("turn 3")
-		s.release()
+		s.free()
 	})
 }

@@ -31,7 +31,7 @@ func (m *Machine) enterStep(ctx context.Context, method *string) (step, error) {
 func (m *Machine) leaveStep(s *step) {
 	if s.running {
 		s.running = false
-		m.app.steps.releaseRead(s.slot)
+		m.app.steps.endRead(s.slot)
 	}
 }
 

@@ -96,11 +96,11 @@ func TestFastStepsRunOnDispatchingGoroutine(t *testing.T) {
 
 func TestReadDependsOnStepsAboveExecuted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		release := make(chan struct{})
-		defer close(release)
+		free := make(chan struct{})
+		defer close(free)
 		m := newKeyedMachine(t, func(_ context.Context, key string) error {
 			if key == "slow" {
-				<-release
+				<-free
 			}
 			return nil
 		})

@@ -51,7 +51,7 @@ func EndStream(stream grpc.ServerStream, err error) error {
 
 // pushBack returns err. If that is an *admission.Error, pushBack counts it, and passes its pushback
 // to setTrailer. m may be nil.
-func pushBack(m *member.Member, err error, setTrailer func(metadata.MD)) error {
+func pushBack(m *member.State, err error, setTrailer func(metadata.MD)) error {
 	e, ok := errors.AsType[*admission.Error](err)
 	if !ok {
 		return err

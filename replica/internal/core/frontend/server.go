@@ -88,7 +88,7 @@ type Server struct {
 
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
-	member              atomic.Pointer[member.Member]               // nil until SetMember
+	member              atomic.Pointer[member.State]                // nil until SetMember
 	onlyInterceptor     atomic.Bool                                 // the unary chain has no interceptor of the user's
 	codecForced         atomic.Bool                                 // by grpc.ForceServerCodec
 	unreplicatedCalls   atomic.Int64                                // unary calls in progress
@@ -106,7 +106,7 @@ func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{})
 }
 
 // SetMember directs new calls and sessions to the member of a new incarnation.
-func (s *Server) SetMember(m *member.Member) {
+func (s *Server) SetMember(m *member.State) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.member.Store(m)
@@ -115,7 +115,7 @@ func (s *Server) SetMember(m *member.Member) {
 }
 
 // awaitState waits for a member that has a state to which a session can attach.
-func (s *Server) awaitState(ctx context.Context) (*member.Member, error) {
+func (s *Server) awaitState(ctx context.Context) (*member.State, error) {
 	for ctx.Err() == nil {
 		s.mu.Lock()
 		m := s.member.Load()

@@ -31,7 +31,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err != nil {
 		return err
 	}
-	defer arrival.Release()
+	defer arrival.Free()
 	if err := s.authenticateStream(ctx, cancel); err != nil {
 		return err
 	}
@@ -50,7 +50,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if orderstate.Nonce(hello.GetNonce()).IsForwarding() != s.config.forwarded {
 		return errWrongListener
 	}
-	arrival.Release()
+	arrival.Free()
 	cs, err := m.NewClientStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
 	if err != nil {
 		return err
@@ -112,7 +112,7 @@ func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 
 // checkFirst validates the first message of a session stream. It checks the protocol version first,
 // because the meaning of the other fields depends on it.
-func checkFirst(m *member.Member, first *pb.AttachRequest) error {
+func checkFirst(m *member.State, first *pb.AttachRequest) error {
 	hello := first.GetHello()
 	if hello != nil {
 		if err := m.CheckProtocol("the client", hello.GetProtocol()); err != nil {
@@ -133,7 +133,7 @@ func checkFirst(m *member.Member, first *pb.AttachRequest) error {
 
 // receive processes the client's messages until the stream ends.
 func receive(
-	m *member.Member, cs *member.ClientStream, calls *muxServer,
+	m *member.State, cs *member.ClientStream, calls *muxServer,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
 	defer calls.runner.close()

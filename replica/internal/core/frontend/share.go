@@ -84,10 +84,10 @@ func (s *Server) arriveStock(rpc context.Context) error {
 	return err
 }
 
-// endArrival releases the charge of arriveStock, if ctx is the RPC's or is derived from it.
+// endArrival frees the charge of arriveStock, if ctx is the RPC's or is derived from it.
 func (s *Server) endArrival(ctx context.Context) {
 	if charge, ok := s.arrivals.LoadAndDelete(originalContext(ctx).Done()); ok {
-		charge.(*admission.Charge).Release()
+		charge.(*admission.Charge).Free()
 	}
 }
 

@@ -111,7 +111,7 @@ func (s *Server) serveStockUnary(
 	if c.arrival, err = s.arrive(rpc, c.size); err != nil {
 		return nil, err
 	}
-	defer c.arrived.Do(c.arrival.Release)
+	defer c.arrived.Do(c.arrival.Free)
 	if err := s.admitStock(rpc, c.conn); err != nil {
 		return nil, err
 	}
@@ -130,7 +130,7 @@ type stockCall struct {
 	size       int // the memory that the call holds, in bytes
 	conn       admission.User
 	arrival    admission.Charge // of Server.arrive
-	arrived    sync.Once        // releases arrival
+	arrived    sync.Once        // frees arrival
 	compared   atomic.Bool      // like the flag of a call
 	chain      grpc.UnaryServerInterceptor
 	invocation executor.Invocation
@@ -157,7 +157,7 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.arrived.Do(c.arrival.Release)
+	c.arrived.Do(c.arrival.Free)
 	account := c.server.stockAccount(c.conn, r.Principal)
 	if err := account.Admit(c.size); err != nil {
 		return nil, stockRejection(ctx, err)

@@ -48,12 +48,12 @@ func (s *Server) readLocally(ctx context.Context, call *forward.Call, i executor
 	return i.Method.DecodeReply(&reply)
 }
 
-func runRead(ctx context.Context, m *member.Member, i *executor.Invocation, reply *replies.Reply) error {
+func runRead(ctx context.Context, m *member.State, i *executor.Invocation, reply *replies.Reply) error {
 	slot, err := m.Executor.AcquireRead(ctx, i)
 	if err != nil {
 		return err
 	}
-	defer m.Executor.ReleaseRead(slot)
+	defer m.Executor.EndRead(slot)
 	reader, err := m.Executor.StartRead(ctx, i, executor.Arrival{At: m.Clock(), Sheddable: true})
 	if err != nil {
 		return err

@@ -40,9 +40,9 @@ type stockStream struct {
 	cancel   context.CancelCauseFunc
 	received bool // RecvMsg was called
 
-	account        *admission.Account // of the caller
-	held           atomic.Int64       // see charge
-	releaseRequest func()             // ends the charge for the latest request; may be nil
+	account     *admission.Account // of the caller
+	held        atomic.Int64       // see charge
+	freeRequest func()             // ends the charge for the latest request; may be nil
 }
 
 // serveStockStream is the innermost link of a stock client's streaming call.
@@ -74,7 +74,7 @@ func (s *Server) serveStockStream(m *executor.Method, chain grpc.ServerStream) e
 	defer c.cancel(nil)
 	defer context.AfterFunc(draining, func() { c.cancel(forward.ErrStopping) })()
 	defer c.account.Hold(func() int {
-		c.cancel(executor.ErrEvicted)
+		c.cancel(executor.ErrOverShare)
 		return size + int(c.held.Load())
 	})()
 	if local {
@@ -121,8 +121,8 @@ func (c *stockStream) RecvMsg(v any) error {
 // receive reads a request into v. It charges a large one until the next request of a client stream,
 // or else until the call ends. Without interceptors it does so before the request is decoded.
 func (c *stockStream) receive(v any) (err error) {
-	if c.method.ClientStreams && c.releaseRequest != nil {
-		c.releaseRequest()
+	if c.method.ClientStreams && c.freeRequest != nil {
+		c.freeRequest()
 	}
 	var raw wire.Raw
 	wrapped := grpcprobe.IsWrapped(c.ServerStream)
@@ -139,9 +139,9 @@ func (c *stockStream) receive(v any) (err error) {
 	size += len(raw.Bytes)
 	if err == nil && size > admission.Overhead {
 		if err = c.account.AdmitInput(size); err == nil {
-			release := sync.OnceFunc(c.charge(size))
-			stop := context.AfterFunc(c.ctx, release)
-			c.releaseRequest = func() { stop(); release() }
+			free := sync.OnceFunc(c.charge(size))
+			stop := context.AfterFunc(c.ctx, free)
+			c.freeRequest = func() { stop(); free() }
 		}
 	}
 	if err != nil || wrapped {
@@ -151,7 +151,7 @@ func (c *stockStream) receive(v any) (err error) {
 }
 
 // charge charges size bytes to the caller until the result is called.
-func (c *stockStream) charge(size int) (release func()) {
+func (c *stockStream) charge(size int) (free func()) {
 	c.held.Add(int64(size))
 	c.account.Streams.Add(size)
 	if m := c.server.member.Load(); m != nil {
@@ -190,8 +190,8 @@ func (c *stockStream) forward() error {
 		return err
 	case <-c.ctx.Done():
 	}
-	if errors.Is(context.Cause(c.ctx), executor.ErrEvicted) { // a client that is not reading blocks copyReplies
-		return executor.ErrEvicted
+	if errors.Is(context.Cause(c.ctx), executor.ErrOverShare) { // a client that is not reading blocks copyReplies
+		return executor.ErrOverShare
 	}
 	return <-done
 }
@@ -240,9 +240,9 @@ func (c *stockStream) copyRequests(primary grpc.ClientStream) error {
 		}
 		size := proto.Size(protocodec.MessageOf(request))
 		sent += wire.WindowCost(size)
-		release := c.charge(stockCopies * min(sent, sendSize(size)))
+		free := c.charge(stockCopies * min(sent, sendSize(size)))
 		err := primary.SendMsg(request)
-		release()
+		free()
 		if err != nil {
 			return nil // copyReplies receives the status
 		}

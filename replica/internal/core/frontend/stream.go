@@ -113,7 +113,7 @@ func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamSer
 type serverStream struct {
 	grpc.ServerStream
 	server *Server
-	m      *member.Member // nil before the first incarnation
+	m      *member.State // nil before the first incarnation
 	method *executor.Method
 	header wire.Header       // of the RPC's metadata
 	chain  grpc.ServerStream // this stream as wrapped by the interceptors
@@ -236,8 +236,8 @@ func (c *serverStream) finish(err error) error {
 		}
 		return err
 	}
-	if c.member != nil && errors.Is(context.Cause(c.member.Ctx), executor.ErrEvicted) {
-		err = executor.ErrEvicted
+	if c.member != nil && errors.Is(context.Cause(c.member.Ctx), executor.ErrOverShare) {
+		err = executor.ErrOverShare
 	} else if err != nil && c.isOver() { // the client resumes the call at the next primary
 		err = member.ErrNotPrimary
 	}
@@ -515,7 +515,7 @@ func (c *serverStream) RecvMsg(v any) error {
 
 // read reads an input from gRPC, and admits it.
 func (c *serverStream) read() error {
-	c.releaseInput()
+	c.freeInput()
 	if err := c.readInput(); err != nil {
 		return err
 	}
@@ -557,7 +557,7 @@ func (c *serverStream) readInput() error {
 }
 
 // chargeInput charges what a message holds outside the log and the queues, before it is decoded. h
-// identifies its input. The charge lasts until releaseInput or the end of the RPC.
+// identifies its input. The charge lasts until freeInput or the end of the RPC.
 func (c *serverStream) chargeInput(h *wire.Header, message []byte) error {
 	size, err := c.server.expansion(c.method, message)
 	if c.method.ReadOnly && len(message) > admission.Overhead/2 {
@@ -572,8 +572,8 @@ func (c *serverStream) chargeInput(h *wire.Header, message []byte) error {
 	return err
 }
 
-// releaseInput ends the charges of chargeInput.
-func (c *serverStream) releaseInput() {
+// freeInput ends the charges of chargeInput.
+func (c *serverStream) freeInput() {
 	if c.charged > 0 {
 		c.member.Charge(-c.charged)
 		c.charged = 0
@@ -745,18 +745,18 @@ func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Outp
 	}
 }
 
-// release waits until an output may be sent, and builds its header. It requires the send lock.
-func (c *serverStream) release(ctx context.Context, o *executor.Output) error {
+// hold waits until an output may be sent, and builds its header. It requires the send lock.
+func (c *serverStream) hold(ctx context.Context, o *executor.Output) error {
 	c.out.streamed = wire.StreamFields{Type: o.Type, Number: o.Number, Accepted: o.Inputs, Received: o.Received,
 		WindowCost: uint64(o.WindowCost()), Resumable: c.resumes.Load()}
 	c.out.header = wire.Header{OrderNum: o.OrderNum, StreamFields: &c.out.streamed}
-	return c.member.Release(ctx, &c.out.header, o.OtherSession)
+	return c.member.Hold(ctx, &c.out.header, o.OtherSession)
 }
 
 // send sends an output. User messages and the header pass through the interceptors. It requires the
 // send lock.
 func (c *serverStream) send(ctx context.Context, o *executor.Output) (err error) {
-	if err := c.release(ctx, o); err != nil {
+	if err := c.hold(ctx, o); err != nil {
 		return err
 	}
 	out := &c.out
@@ -887,7 +887,7 @@ func (c *serverStream) write() error {
 
 // sendEnd sets the trailer and returns the handler's final status. It requires the send lock.
 func (c *serverStream) sendEnd(ctx context.Context, end *executor.Output) error {
-	if err := c.release(ctx, end); err != nil {
+	if err := c.hold(ctx, end); err != nil {
 		return err
 	}
 	c.endSent = true

@@ -13,7 +13,7 @@ import (
 // one goroutine read the RPC at all times, so that neither direction blocks the other. It is safe
 // for concurrent use.
 type readQueue struct {
-	charge func(bytes int) // constant; releases the bytes if they are negative
+	charge func(bytes int) // constant; frees the bytes if they are negative
 
 	mu      sync.Mutex // guards the fields below
 	changed sync.Cond

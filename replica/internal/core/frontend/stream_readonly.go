@@ -22,7 +22,7 @@ import (
 )
 
 // readOnlyStream is the handler's end of a read-only streaming call. The handler runs only at the
-// primary, concurrently with other handlers, and need not be deterministic. Each output is released
+// primary, concurrently with other handlers, and need not be deterministic. Each output is held
 // like the reply of a read-only unary call.
 type readOnlyStream struct {
 	grpc.ServerStream // as wrapped by the interceptors
@@ -129,7 +129,7 @@ func (c *serverStream) queueInput() error {
 
 // recvReadOnly is RecvMsg for a read-only call.
 func (c *serverStream) recvReadOnly(v any) error {
-	c.releaseInput()
+	c.freeInput()
 	if err := c.sendCredit(); err != nil { // for what an interceptor has read ahead
 		return err
 	}

@@ -27,7 +27,7 @@ import (
 
 // A unary call takes these steps at the primary:
 //
-//	decode → admit → the user's interceptors → authorize → order → execute → release → encode
+//	decode → admit → the user's interceptors → authorize → order → execute → hold → encode
 //
 // A repeated attempt takes the same steps, with the logged reply in place of order and execute.
 
@@ -40,8 +40,8 @@ type carrier interface {
 	size(ctx context.Context, request int) int
 	// decode fills in c.header.
 	decode(ctx context.Context, c *call) error
-	// release waits until it is safe to send the reply to the client, and completes c.replyHeader.
-	release(ctx context.Context, c *call) error
+	// hold waits until it is safe to send the reply to the client, and completes c.replyHeader.
+	hold(ctx context.Context, c *call) error
 	// encode returns the trailer that carries c.replyHeader, if any.
 	encode(c *call) metadata.MD
 }
@@ -133,21 +133,21 @@ func (c *call) isRejectedEarly() bool {
 
 // serveExpanding charges a request's expansion while it is being decoded, which precedes admission.
 // size and tooLarge are the results of Server.expansion.
-func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int, tooLarge error) (any, error) {
+func (c *call) serveExpanding(ctx context.Context, m *member.State, size int, tooLarge error) (any, error) {
 	if err := c.readHeader(ctx); err != nil {
 		return nil, err
 	}
 	if m == nil {
 		return c.respond(ctx, m, result{}, member.ErrNotPrimary)
 	}
-	release, known, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
+	free, known, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
 	if err != nil {
 		if len(c.invocation.Caller[wire.IdempotencyKey]) > 0 && !c.invocation.Method.ReadOnly {
 			err = c.ambiguous(err)
 		}
 		return c.respond(ctx, m, result{}, err)
 	}
-	defer release()
+	defer free()
 	if tooLarge != nil {
 		if known { // a primary with a higher limit has ordered it; the client would retry ResourceExhausted
 			tooLarge = errRepeatDenied(status.Error(codes.FailedPrecondition, status.Convert(tooLarge).Message()))
@@ -157,7 +157,7 @@ func (c *call) serveExpanding(ctx context.Context, m *member.Member, size int, t
 	c.setFlag(expands)
 	return c.invocation.Method.Invoke(ctx, c.invocation.Message,
 		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-			release()
+			free()
 			return runChain(ctx, req, info, handler)
 		})
 }
@@ -229,7 +229,7 @@ func (s *Server) serveAttempt(ctx context.Context, c *call, req any, next grpc.U
 
 // checkRejection returns the error of an attempt that has an idempotency key and was not ordered.
 // It replaces the library's ResourceExhausted if another attempt may be executed.
-func (c *call) checkRejection(m *member.Member, err error) error {
+func (c *call) checkRejection(m *member.State, err error) error {
 	if _, ok := errors.AsType[*admission.Error](err); !ok && c.req.Admitted() { // it may be an interceptor's
 		return err
 	}
@@ -252,7 +252,7 @@ func (c *call) ambiguous(err error) error {
 //
 // If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is
 // lost.
-func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc.UnaryHandler) (result, error) {
+func (c *call) process(ctx context.Context, m *member.State, req any, next grpc.UnaryHandler) (result, error) {
 	method := c.invocation.Method
 	payload := c.request
 	switch {
@@ -295,7 +295,7 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 // repeat waits for the logged reply of a request that was ordered, at the given order number if
 // that is known, and passes the reply through the interceptors.
 func (c *call) repeat(
-	ctx context.Context, m *member.Member, at orderstate.OrderNum, req any, next grpc.UnaryHandler,
+	ctx context.Context, m *member.State, at orderstate.OrderNum, req any, next grpc.UnaryHandler,
 ) (result, error) {
 	logged := m.Executor.AwaitReply(ctx, c.req.MessageID, at)
 	switch {
@@ -444,7 +444,7 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 	}()
 	t.Invoke(ctx, &c.invocation, reply)
 	if reply.WaitMs > 0 {
-		return c.wait(reply, t.Attempt()), nil // before the turn releases its keys
+		return c.wait(reply, t.Attempt()), nil // before the turn frees its keys
 	}
 	return reply, nil
 }
@@ -486,17 +486,17 @@ func (c *call) readOrdered(ctx context.Context) (*replies.Reply, error) {
 	return reply, nil
 }
 
-// respond releases the reply (FIG. 8) or rejects the attempt, and sets the protocol's trailer.
-func (c *call) respond(ctx context.Context, m *member.Member, res result, err error) (any, error) {
+// respond sends the reply (FIG. 8) or rejects the attempt, and sets the protocol's trailer.
+func (c *call) respond(ctx context.Context, m *member.State, res result, err error) (any, error) {
 	if res.reply == nil {
 		err = c.reject(ctx, m, err)
 	} else {
 		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err))),
 			Moved: res.reply.Moved, Retryable: res.reply.Retryable, WaitMs: res.reply.WaitMs,
 			LoggedKiB: loggedKiB(res.reply)}
-		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
+		if holdErr := c.carrier.hold(ctx, c); holdErr != nil {
 			res.value = nil
-			err = c.reject(ctx, m, releaseErr)
+			err = c.reject(ctx, m, holdErr)
 		}
 	}
 	if err := grpc.SetTrailer(ctx, c.carrier.encode(c)); err != nil {
@@ -515,7 +515,7 @@ func loggedKiB(r *replies.Reply) uint16 {
 }
 
 // reject puts the reason and the current epoch into the reply header, and returns the call's error.
-func (c *call) reject(ctx context.Context, m *member.Member, err error) error {
+func (c *call) reject(ctx context.Context, m *member.State, err error) error {
 	c.replyHeader = wire.Header{}
 	if e, ok := errors.AsType[*admission.Error](err); ok {
 		c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_PUSHBACK

@@ -27,7 +27,7 @@ func (localCarrier) size(context.Context, int) int { return 0 }
 func (localCarrier) decode(context.Context, *call) error { return nil }
 func (localCarrier) encode(*call) metadata.MD            { return nil }
 
-func (localCarrier) release(ctx context.Context, c *call) error {
+func (localCarrier) hold(ctx context.Context, c *call) error {
 	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader, member.RPC{}) // grants no multiplexing
 }
 
@@ -59,7 +59,7 @@ func (s *Server) ServeLocal(ctx context.Context, method string, request []byte, 
 	}
 }
 
-// CloseLocal releases the idle goroutines of ServeLocal.
+// CloseLocal frees the idle goroutines of ServeLocal.
 func (s *Server) CloseLocal() { s.localWorkers.Close() }
 
 // localCall is an attempt that ServeLocal serves. It is also its own grpc.ServerTransportStream,

@@ -36,9 +36,9 @@ func (c muxCarrier) config() *Config { return &c.server.config }
 
 func (muxCarrier) size(ctx context.Context, request int) int { return rpcSize(ctx) + request }
 
-func (muxCarrier) decode(context.Context, *call) error  { return nil }
-func (muxCarrier) release(context.Context, *call) error { return nil }
-func (muxCarrier) encode(*call) metadata.MD             { return nil }
+func (muxCarrier) decode(context.Context, *call) error { return nil }
+func (muxCarrier) hold(context.Context, *call) error   { return nil }
+func (muxCarrier) encode(*call) metadata.MD            { return nil }
 
 // captureChain saves the server's interceptor chain for multiplexed calls. gRPC exposes the chain
 // only to a method handler, and a grant implies that one has run.

@@ -64,7 +64,7 @@ type batch struct {
 
 func newBatchRunner(out corker) *batchRunner { return &batchRunner{out: out} }
 
-// close releases the idle goroutines. Calls that were added are still served.
+// close frees the idle goroutines. Calls that were added are still served.
 func (r *batchRunner) close() { r.workers.Close() }
 
 // add starts or queues calls. It does not block.

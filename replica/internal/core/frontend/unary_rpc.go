@@ -47,7 +47,7 @@ func readHeader(ctx context.Context, method string, h *wire.Header) error {
 	return nil
 }
 
-func (r rpcCarrier) release(ctx context.Context, c *call) error {
+func (r rpcCarrier) hold(ctx context.Context, c *call) error {
 	conn, _ := peer.FromContext(ctx)
 	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader,
 		member.RPC{Method: c.invocation.Method.Name, Conn: conn, Arrived: r.arrived})
@@ -77,7 +77,7 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 		if err == nil {
 			err = dec(&c.raw)
 		}
-		arrival.Release()
+		arrival.Free()
 		if err != nil {
 			return nil, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 		}

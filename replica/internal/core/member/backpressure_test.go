@@ -93,7 +93,7 @@ func TestLogQuotaIsPerUser(t *testing.T) {
 		if err := m.primary().awaitLogSpace(t.Context(), m.clients.ownAccount(2)); err != nil {
 			t.Errorf("awaitLogSpace for another user: %v", err)
 		}
-		m.clients.releaseLog(m.primary().state.Last())
+		m.clients.freeLog(m.primary().state.Last())
 		if noisy.Log.Bytes() != 0 {
 			t.Errorf("%d bytes are charged after compaction", noisy.Log.Bytes())
 		}

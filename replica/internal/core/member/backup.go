@@ -20,7 +20,7 @@ import (
 // is, connected to this replica. A takeover by this replica waits for the attached sessions.
 // Replies to all other sessions wait for this replica's acknowledgement instead.
 type backup struct {
-	m          *Member
+	m          *State
 	state      *orderstate.Backup
 	start      *pb.EpochStart // of the acknowledged epoch, once known
 	inSync     bool
@@ -46,7 +46,7 @@ func (bk *backup) wasInSync() bool              { return bk.inSync }
 func (*backup) peers() membership.Peers         { return nil }
 func (bk *backup) asBackup() *backup            { return bk }
 
-func newBackup(m *Member, b *orderstate.Backup, start *pb.EpochStart) *backup {
+func newBackup(m *State, b *orderstate.Backup, start *pb.EpochStart) *backup {
 	return &backup{
 		m: m, state: b, start: start, missing: make(chan struct{}, 1),
 		penalties: map[orderstate.Session]*fetchPenalty{},

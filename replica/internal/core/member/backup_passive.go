@@ -103,7 +103,7 @@ func (s *standby) isDue(b *orderstate.Backup) bool {
 // RefreshDue reports whether this passive backup should fetch a checkpoint now, and returns the
 // donor and the request. cooledDown means that the pause after the previous transfer is over. The
 // replica named avoid is the donor of last resort.
-func (m *Member) RefreshDue(
+func (m *State) RefreshDue(
 	cooledDown bool, avoid string,
 ) (donor election.Replica, req *pb.FetchCheckpointRequest, due bool) {
 	s := m.standby
@@ -128,7 +128,7 @@ func (m *Member) RefreshDue(
 
 // beginRoutineRefresh reports whether a refresh that is not urgent may start now. If Restore is
 // slow, warm backups take turns, and spend at most half of their time in it.
-func (m *Member) beginRoutineRefresh() bool {
+func (m *State) beginRoutineRefresh() bool {
 	s := m.standby
 	took := m.Executor.RestoreTime()
 	switch {
@@ -142,7 +142,7 @@ func (m *Member) beginRoutineRefresh() bool {
 }
 
 // refreshDonor prefers a semi-active backup, because a snapshot blocks calls at the primary.
-func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
+func (m *State) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	best := 0
 	for _, other := range m.view.InSync {
 		r, hasAddress := m.view.Locate(other)
@@ -166,7 +166,7 @@ func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 
 // ReportRefreshBlocked records the method whose open streams keep a peer from sending this passive
 // backup a checkpoint. It fails once the log is half full; the caller's retry aborts the streams.
-func (m *Member) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method string) error {
+func (m *State) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.standby.blockedBy = method
@@ -178,7 +178,7 @@ func (m *Member) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method str
 
 // AdoptCheckpoint replaces the backup's checkpoint once the new one is stable, so that no later
 // epoch can replace its entries. It takes ownership of state only on success.
-func (m *Member) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate.OrderNum, in orderstate.Epoch) error {
+func (m *State) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate.OrderNum, in orderstate.Epoch) error {
 	s := m.standby
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -210,7 +210,7 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state Staged, at orderstat
 
 // BeginRestore returns the checkpoint to restore now, or nil, and the group's secret. A cold backup
 // restores only to become primary. Only the goroutine that calls Replay may call it.
-func (m *Member) BeginRestore() (state Staged, secret []byte) {
+func (m *State) BeginRestore() (state Staged, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.standby
@@ -225,7 +225,7 @@ func (m *Member) BeginRestore() (state Staged, secret []byte) {
 }
 
 // EndRestore records that the service has restored the checkpoint.
-func (m *Member) EndRestore(took time.Duration) {
+func (m *State) EndRestore(took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.standby
@@ -250,7 +250,7 @@ func (s *standby) closeSuperseded() {
 }
 
 // HasLastCopy reports whether no other replica is known to have the state.
-func (m *Member) HasLastCopy() bool {
+func (m *State) HasLastCopy() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.backup() != nil {
@@ -259,8 +259,8 @@ func (m *Member) HasLastCopy() bool {
 	return !m.role.peers().HasMembers()
 }
 
-// CloseCheckpoint releases an unrestored checkpoint, which must have no remaining readers.
-func (m *Member) CloseCheckpoint() {
+// CloseCheckpoint frees an unrestored checkpoint, which must have no remaining readers.
+func (m *State) CloseCheckpoint() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if s := m.standby; s.needsRestore() {

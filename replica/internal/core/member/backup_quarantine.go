@@ -38,10 +38,10 @@ func (q *Quarantine) Clear() { q.Use((*verify.Quarantine).Clear) }
 var ErrQuarantined = errors.New("replica: quarantined after a mismatch")
 
 // Quarantined reports whether the replica is barred from becoming primary. It does not take mu.
-func (m *Member) Quarantined() bool { return m.Quarantine.Evidence().IsQuarantined() }
+func (m *State) Quarantined() bool { return m.Quarantine.Evidence().IsQuarantined() }
 
 // quarantineChanged notifies the journal, the primary and all waiters.
-func (m *Member) quarantineChanged() {
+func (m *State) quarantineChanged() {
 	m.saveQuarantine(false)
 	m.upstream.scheduleAck()
 	m.notify(changes{state: true})
@@ -49,7 +49,7 @@ func (m *Member) quarantineChanged() {
 
 // SuspendQuarantine lets the replica become primary until resume is called. If it starts serving
 // in the meantime, the quarantine ends.
-func (m *Member) SuspendQuarantine() (resume func()) {
+func (m *State) SuspendQuarantine() (resume func()) {
 	count := func(n int) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -62,7 +62,7 @@ func (m *Member) SuspendQuarantine() (resume func()) {
 
 // AwaitEligible waits until the replica is not quarantined, acknowledges an epoch above e, or ctx
 // ends.
-func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
+func (m *State) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_ = m.await(ctx, func() bool { return !m.Quarantined() || m.role.epoch() > e })
@@ -70,7 +70,7 @@ func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 
 // saveQuarantine appends the recorded mismatches to the journal if they have changed, or if there
 // are any and repeat is set. It returns the number of the record, or 0 if it appended none.
-func (m *Member) saveQuarantine(repeat bool) uint64 {
+func (m *State) saveQuarantine(repeat bool) uint64 {
 	e := m.Quarantine.Evidence()
 	if m.role.history() == nil {
 		return 0
@@ -82,7 +82,7 @@ func (m *Member) saveQuarantine(repeat bool) uint64 {
 
 // RetainQuarantine appends the recorded mismatches to the journal again and waits until they are
 // durable. It must precede the commit of a checkpoint, which drops earlier records.
-func (m *Member) RetainQuarantine(ctx context.Context) error {
+func (m *State) RetainQuarantine(ctx context.Context) error {
 	m.mu.Lock()
 	number := m.saveQuarantine(true)
 	m.mu.Unlock()
@@ -90,7 +90,7 @@ func (m *Member) RetainQuarantine(ctx context.Context) error {
 }
 
 // LoadQuarantine restores the mismatches saved in a journal.
-func (m *Member) LoadQuarantine(log *wal.Log) {
+func (m *State) LoadQuarantine(log *wal.Log) {
 	saved := log.Quarantine
 	checkpoint := noLimit
 	if log.Base != nil {

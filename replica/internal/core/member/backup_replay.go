@@ -8,7 +8,7 @@ import (
 // Replay executes a batch of entries that another primary has ordered, or waits until there is work
 // or the incarnation ends. A single goroutine calls it in a loop. If Replay returns false, or a
 // handler exits the goroutine, the executor has started another goroutine to continue the loop.
-func (m *Member) Replay() bool {
+func (m *State) Replay() bool {
 	m.mu.Lock()
 	begun := m.standby != nil && m.Executor.IsStateLocked()
 	m.taken = m.takeEntries(m.taken, executor.MaxBatch, begun)
@@ -33,7 +33,7 @@ func (m *Member) Replay() bool {
 // takeEntries appends executable entries to turns, up to a length of capacity. A primary takes only
 // entries of earlier epochs. An idle passive backup takes entries only if begun is set, which means
 // that a parked turn needs them before a checkpoint can be restored.
-func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
+func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
 	var next func() (orderstate.Ordered, orderstate.Message, bool)
 	switch role := m.role.(type) {
 	case *backup:
@@ -74,7 +74,7 @@ func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) [
 }
 
 // finishReplay updates the member after the steps of a batch have started. It acquires mu.
-func (m *Member) finishReplay(turns []executor.Entry) {
+func (m *State) finishReplay(turns []executor.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, t := range turns {
@@ -96,7 +96,7 @@ func (m *Member) finishReplay(turns []executor.Entry) {
 }
 
 // forgetSession drops what the member keeps for a session that has expired.
-func (m *Member) forgetSession(s orderstate.Session) {
+func (m *State) forgetSession(s orderstate.Session) {
 	m.clients.known[s].discharge()
 	delete(m.clients.known, s)
 	delete(m.clients.openStreams, s)

@@ -18,7 +18,7 @@ import (
 )
 
 // newReplayBackup returns a backup with one full batch of ordered requests for handler.
-func newReplayBackup(t *testing.T, handler func(m *Member)) *Member {
+func newReplayBackup(t *testing.T, handler func(m *State)) *State {
 	t.Helper()
 	m, app := newTestMember(t, "a", clock.System())
 	makeBackup(t, m)
@@ -48,7 +48,7 @@ func newReplayBackup(t *testing.T, handler func(m *Member)) *Member {
 }
 
 // startReplay calls Replay in a new goroutine until the incarnation ends.
-func startReplay(m *Member) *sync.WaitGroup {
+func startReplay(m *State) *sync.WaitGroup {
 	var running sync.WaitGroup
 	running.Go(func() {
 		for m.ctx.Err() == nil {
@@ -59,7 +59,7 @@ func startReplay(m *Member) *sync.WaitGroup {
 }
 
 // checkExecuted checks that exactly the first n requests were executed and have logged replies.
-func checkExecuted(t *testing.T, m *Member, n int) {
+func checkExecuted(t *testing.T, m *State, n int) {
 	t.Helper()
 	noWait, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -79,7 +79,7 @@ func TestReplayEndsWithItsIncarnation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
-		m := newReplayBackup(t, func(m *Member) {
+		m := newReplayBackup(t, func(m *State) {
 			calls++
 			if calls == 3 {
 				m.end(errTestDone)
@@ -96,7 +96,7 @@ func TestReplayEndsWithItsIncarnation(t *testing.T) {
 func TestBlockedReplayReturnsWhenIncarnationEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		m := newReplayBackup(t, func(*Member) { t.Error("unexpected handler call") })
+		m := newReplayBackup(t, func(*State) { t.Error("unexpected handler call") })
 		if err := m.Executor.LockState(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -115,7 +115,7 @@ func TestReplayYieldsDuringLongBatch(t *testing.T) {
 	t.Parallel()
 	for _, each := range []time.Duration{4 * time.Millisecond, time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			m := newReplayBackup(t, func(*Member) { time.Sleep(each) })
+			m := newReplayBackup(t, func(*State) { time.Sleep(each) })
 			running := startReplay(m)
 			synctest.Wait()
 			began := time.Now()
@@ -147,7 +147,7 @@ func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const newest = executor.MaxBatch + 2
 		var adoptErr error
-		m := newReplayBackup(t, func(m *Member) {
+		m := newReplayBackup(t, func(m *State) {
 			m.mu.Lock()
 			(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
 				MessageID: orderstate.MessageID{Session: 1, SeqNum: newest - 1}, Digest: newest,

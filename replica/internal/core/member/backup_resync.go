@@ -34,23 +34,23 @@ var (
 )
 
 // AwaitMismatch waits until this backup has an unresolved mismatch and a primary that serves.
-func (m *Member) AwaitMismatch(ctx context.Context) error {
+func (m *State) AwaitMismatch(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.await(ctx, m.needsResync)
 }
 
-func (m *Member) needsResync() bool {
+func (m *State) needsResync() bool {
 	return m.canPause() && m.Quarantine.Pending()
 }
 
-func (m *Member) canPause() bool {
+func (m *State) canPause() bool {
 	return m.backup() != nil && m.backup().resync == nil && m.upstream != nil && m.upstream.serving
 }
 
 // Pause pauses execution for a comparison that the primary of epoch e has requested, and returns
 // the last entry that was started. The caller may call Inspect, and must call End.
-func (m *Member) Pause(ctx context.Context, e orderstate.Epoch) (*Resync, orderstate.OrderNum, error) {
+func (m *State) Pause(ctx context.Context, e orderstate.Epoch) (*Resync, orderstate.OrderNum, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.standby != nil {
@@ -71,7 +71,7 @@ func (m *Member) Pause(ctx context.Context, e orderstate.Epoch) (*Resync, orders
 // BeginResync begins to resolve a mismatch. It pauses execution only if the state must be replaced.
 // Otherwise the caller requests a comparison, for which the primary calls Pause. The caller must
 // call End on the result.
-func (m *Member) BeginResync() (*Resync, error) {
+func (m *State) BeginResync() (*Resync, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	primary, ok := m.view.Locate(m.knownPrimary)
@@ -197,7 +197,7 @@ func (r *Resync) End() {
 }
 
 // Inspect calls f while holding the turn, in epoch e and with at least entry k executed.
-func (m *Member) Inspect(ctx context.Context, e orderstate.Epoch, k orderstate.OrderNum, f func() error) error {
+func (m *State) Inspect(ctx context.Context, e orderstate.Epoch, k orderstate.OrderNum, f func() error) error {
 	if err := m.awaitExecuted(ctx, e, k); err != nil {
 		return err
 	}

@@ -19,7 +19,7 @@ import (
 type Upstream struct {
 	Primary election.Replica
 	Hello   *pb.ReplicateHello
-	m       *Member
+	m       *State
 	ctx     context.Context // ends with Close
 	end     context.CancelCauseFunc
 
@@ -59,7 +59,7 @@ type Upstream struct {
 	fetched      map[orderstate.MessageID]bool // requests fetched in the previous round
 }
 
-func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
+func newUpstream(m *State, cancelStream context.CancelCauseFunc) *Upstream {
 	ctx, end := context.WithCancelCause(m.ctx)
 	return &Upstream{
 		m: m, backup: m.backup(), replayDue: make(chan struct{}, 1), cancel: cancelStream, lastRecv: m.runTime(),
@@ -70,7 +70,7 @@ func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
 }
 
 // NewUpstream prepares a stream to the known primary. The caller must call Close on the result.
-func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, error) {
+func (m *State) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r, ok := m.view.Locate(m.knownPrimary)
@@ -264,7 +264,7 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 
 // UpdateInSync updates and returns this backup's in-sync status from a view of the store. The
 // primary may have added the backup and failed before notifying it.
-func (m *Member) UpdateInSync(view election.State) bool {
+func (m *State) UpdateInSync(view election.State) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	bk := m.backup()
@@ -276,13 +276,13 @@ func (m *Member) UpdateInSync(view election.State) bool {
 
 // Fetch receives missing requests from another replica.
 type Fetch struct {
-	m         *Member
+	m         *State
 	assembler messageAssembler
 	bytes     int
 }
 
 // NewFetch returns a Fetch for ids, and the request to send.
-func NewFetch(m *Member, ids []orderstate.MessageID) (*Fetch, *pb.FetchRequest) {
+func NewFetch(m *State, ids []orderstate.MessageID) (*Fetch, *pb.FetchRequest) {
 	req := &pb.FetchRequest{Group: m.group}
 	for _, id := range ids {
 		req.Messages = append(req.Messages, &pb.MessageID{Session: uint64(id.Session), SeqNum: uint64(id.SeqNum)})

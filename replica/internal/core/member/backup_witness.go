@@ -13,7 +13,7 @@ import (
 // A Suspicion is a backup's evidence that one primary has failed. It is discarded when a message
 // arrives from the primary. Its fields are guarded by the member's mu.
 type Suspicion struct {
-	m       *Member
+	m       *State
 	primary election.Member
 	began   time.Duration
 	clients int // number of clients that a takeover would affect
@@ -29,7 +29,7 @@ type Suspicion struct {
 
 // Suspect returns the evidence collected so far that a primary has failed, or starts collecting. It
 // drops outdated confirmations from clients, so call it before each attempt to campaign.
-func (m *Member) Suspect(primary election.Member) *Suspicion {
+func (m *State) Suspect(primary election.Member) *Suspicion {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.suspicion
@@ -174,7 +174,7 @@ func (s *Suspicion) WithdrawalDue() bool {
 }
 
 // AwaitPrimaryChange waits until the primary of view is replaced or unregistered, or ctx ends.
-func (m *Member) AwaitPrimaryChange(ctx context.Context, view election.State) {
+func (m *State) AwaitPrimaryChange(ctx context.Context, view election.State) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_ = m.await(ctx, func() bool {

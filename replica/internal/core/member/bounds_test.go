@@ -14,7 +14,7 @@ import (
 )
 
 // addSessions gives a backup the given number of sessions, and returns their streams.
-func addSessions(t testing.TB, m *Member, sessions int) []*ClientStream {
+func addSessions(t testing.TB, m *State, sessions int) []*ClientStream {
 	t.Helper()
 	var states []orderstate.SessionState
 	var all []*ClientStream

@@ -61,15 +61,15 @@ const (
 )
 
 // Captured is a snapshot that Capture has taken. The caller must call Write, even if only to
-// discard the output, so that the service can release its snapshot.
+// discard the output, so that the service can free its snapshot.
 type Captured struct {
 	*executor.Snapshot
-	m       *Member
+	m       *State
 	confirm Confirmation
 }
 
 // Capture takes a snapshot between two turns.
-func (m *Member) Capture(ctx context.Context, o CaptureOptions) (*Captured, error) {
+func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error) {
 	m.mu.Lock()
 	o.AtLeast = max(o.AtLeast, m.prefix.end()) // the log cannot describe the sessions before that
 	m.mu.Unlock()
@@ -120,7 +120,7 @@ func (m *Member) Capture(ctx context.Context, o CaptureOptions) (*Captured, erro
 }
 
 // awaitCapturable waits until the replica has executed the entries that o requires. It acquires mu.
-func (m *Member) awaitCapturable(ctx context.Context, o CaptureOptions) error {
+func (m *State) awaitCapturable(ctx context.Context, o CaptureOptions) error {
 	if !o.AnyEpoch {
 		return m.awaitExecuted(ctx, o.Epoch, o.AtLeast)
 	}
@@ -134,7 +134,7 @@ func (m *Member) awaitCapturable(ctx context.Context, o CaptureOptions) error {
 }
 
 // captureLocked takes the snapshot. The caller must hold the state lock, but not mu.
-func (m *Member) captureLocked(o CaptureOptions) (*Captured, error) {
+func (m *State) captureLocked(o CaptureOptions) (*Captured, error) {
 	past, err := m.capturedProtocolState(o)
 	if err != nil {
 		return nil, err
@@ -146,7 +146,7 @@ func (m *Member) captureLocked(o CaptureOptions) (*Captured, error) {
 	return &Captured{snapshot, m, o.Confirm}, nil
 }
 
-func (m *Member) capturedProtocolState(o CaptureOptions) (executor.ProtocolState, error) {
+func (m *State) capturedProtocolState(o CaptureOptions) (executor.ProtocolState, error) {
 	switch {
 	case m.ctx.Err() != nil:
 		return executor.ProtocolState{}, context.Cause(m.ctx)
@@ -198,7 +198,7 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 }
 
 // DonorOptions records a peer's request for a checkpoint, and returns the options to capture it.
-func (m *Member) DonorOptions(req *pb.FetchCheckpointRequest) CaptureOptions {
+func (m *State) DonorOptions(req *pb.FetchCheckpointRequest) CaptureOptions {
 	m.recordSnapshotRequest(req)
 	o := CaptureOptions{AtLeast: orderstate.OrderNum(req.GetExecutedAtLeast()), Epoch: orderstate.Epoch(req.GetEpoch()),
 		Streams: AbortStreams, Confirm: ConfirmOtherBuild}
@@ -223,7 +223,7 @@ func inEpoch(r role, e orderstate.Epoch) bool {
 }
 
 // awaitExecuted waits until this replica has executed entry minimum in epoch e. It acquires mu.
-func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum orderstate.OrderNum) error {
+func (m *State) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	err := m.awaitProgress(ctx, func() bool {
@@ -236,7 +236,7 @@ func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum 
 }
 
 // addBlockedSnapshots adjusts the number of snapshots that wait for streams. It acquires mu.
-func (m *Member) addBlockedSnapshots(n int) {
+func (m *State) addBlockedSnapshots(n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.blockedSnapshots += n
@@ -244,7 +244,7 @@ func (m *Member) addBlockedSnapshots(n int) {
 
 // protocolState is like executedProtocolState, but fails outside epoch e and for a quarantined
 // state. It acquires mu.
-func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
+func (m *State) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !inEpoch(m.role, e) || m.refusesWrites && m.servingPrimary() == nil { // it may have drained its streams
@@ -258,7 +258,7 @@ func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, erro
 
 // executedProtocolState returns the protocol state as of the last executed entry. The caller must
 // hold the state lock and mu.
-func (m *Member) executedProtocolState() executor.ProtocolState {
+func (m *State) executedProtocolState() executor.ProtocolState {
 	h := m.role.history()
 	executed := m.Executor.Executed()
 	past := executor.ProtocolState{

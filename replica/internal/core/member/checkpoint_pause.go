@@ -10,7 +10,7 @@ func (cm *common) isPaused() bool { return cm.Executor.InSnapshotOrRestore() }
 
 // RequestCheckpoint reports whether this replica may write a routine journal checkpoint now. If so,
 // the caller must call EndCheckpoint afterwards. If not, it must try again after PollInterval.
-func (m *Member) RequestCheckpoint() bool {
+func (m *State) RequestCheckpoint() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
@@ -22,7 +22,7 @@ func (m *Member) RequestCheckpoint() bool {
 }
 
 // EndCheckpoint lets another replica write its checkpoint.
-func (m *Member) EndCheckpoint() {
+func (m *State) EndCheckpoint() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.checkpointing = false
@@ -33,7 +33,7 @@ func (m *Member) EndCheckpoint() {
 
 // requestPause requests the primary's permission to pause, and reports whether it has been granted.
 // The request expires unless it is repeated or the pause begins.
-func (m *Member) requestPause() bool {
+func (m *State) requestPause() bool {
 	bk := m.backup()
 	u := m.upstream
 	now := m.Clock()

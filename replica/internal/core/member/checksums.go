@@ -71,7 +71,7 @@ func (cm *common) releases() (all []*pb.Release) {
 
 // checksumsFrom returns the first entry whose checksum this backup requests from its primary. It
 // returns 0 for a backup without a journal that executes at once, which never replays later.
-func (m *Member) checksumsFrom() uint64 {
+func (m *State) checksumsFrom() uint64 {
 	if m.standby == nil && !m.Journal.Enabled() {
 		return 0
 	}
@@ -105,7 +105,7 @@ func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
 
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
 // differ. The executor calls it at the end of the entry's step, without the mutex.
-func (m *Member) Verify(r verify.Result) {
+func (m *State) Verify(r verify.Result) {
 	if !m.shouldVerify(r.OrderNum) && r.Defect == "" {
 		return
 	}
@@ -139,7 +139,7 @@ func (m *Member) Verify(r verify.Result) {
 }
 
 // AwaitQuarantine waits until the replica is quarantined.
-func (m *Member) AwaitQuarantine(ctx context.Context) error {
+func (m *State) AwaitQuarantine(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.await(ctx, m.Quarantined)
@@ -147,7 +147,7 @@ func (m *Member) AwaitQuarantine(ctx context.Context) error {
 
 // primaryWillCompare reports whether this backup follows the primary that accepted entry k, and so
 // will receive the entry's digest.
-func (m *Member) primaryWillCompare(k orderstate.OrderNum) bool {
+func (m *State) primaryWillCompare(k orderstate.OrderNum) bool {
 	bk := m.backup()
 	return bk != nil && !bk.replaysEarly && bk.start != nil && uint64(k) >= bk.start.GetFirstOrderNum()
 }
@@ -155,7 +155,7 @@ func (m *Member) primaryWillCompare(k orderstate.OrderNum) bool {
 // ReplayBeforeCampaign starts to replay the entries that another release accepted, and reports
 // whether that is still in progress. An election removes other replicas from the in-sync set, and
 // those may run the only code that can replay the log.
-func (m *Member) ReplayBeforeCampaign() (pending bool) {
+func (m *State) ReplayBeforeCampaign() (pending bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	bk := m.backup()
@@ -182,7 +182,7 @@ func (bk *backup) replayEarly() {
 // awaitSuccessorReplay lets a passive successor replay its log before this primary stops. After a
 // mismatch the successor can then still fetch the primary's state. It leaves half of the time until
 // ctx's deadline for the handover.
-func (m *Member) awaitSuccessorReplay(ctx context.Context) {
+func (m *State) awaitSuccessorReplay(ctx context.Context) {
 	m.mu.Lock()
 	pr := m.servingPrimary()
 	passive := false

@@ -17,7 +17,7 @@ import (
 
 // clients tracks the client streams and sessions of this replica.
 type clients struct {
-	m          *Member
+	m          *State
 	attached   map[*ClientStream]struct{}
 	bySession  map[orderstate.Session]*ClientStream
 	forwarding map[orderstate.Session]struct{}      // the forwarding sessions in bySession
@@ -33,7 +33,7 @@ type clients struct {
 	openings       chan struct{}                          // semaphore that limits concurrent session opens
 }
 
-func newClients(m *Member) clients {
+func newClients(m *State) clients {
 	return clients{
 		m: m, attached: map[*ClientStream]struct{}{}, bySession: map[orderstate.Session]*ClientStream{},
 		absent: map[orderstate.Session]time.Duration{}, known: map[orderstate.Session]*sessionInfo{},
@@ -45,7 +45,7 @@ func newClients(m *Member) clients {
 
 // ClientStream is the replica's end of a client's session stream.
 type ClientStream struct {
-	m *Member
+	m *State
 
 	nonce       orderstate.Nonce
 	callerEpoch uint64 // the client's own epoch if it is a replicated group, otherwise 0
@@ -190,8 +190,8 @@ type sessionInfo struct {
 	charge     admission.Charge   // of bytes to payer
 	frames     admission.Charge   // see chargeFrames
 	bytes      int
-	releases   []func()      // end the registrations for eviction
-	evictAt    time.Duration // see clients.evict; on the run clock
+	frees      []func()      // end the registrations with the ledger
+	reclaimAt  time.Duration // see clients.reclaimSession; on the run clock
 
 	// streamRPCs lists the RPCs of the session's streaming calls, oldest first.
 	streamRPCs  []*streamRPC
@@ -251,7 +251,7 @@ func (cl *clients) pruneAbandoned(s orderstate.Session) []orderstate.SeqNum {
 
 // AnnounceSlowHandler sends clients the name of the method that is blocking calls, or "" if none
 // is. A client enforces its own deadlines, so it needs the name before a call fails.
-func (m *Member) AnnounceSlowHandler(method string) {
+func (m *State) AnnounceSlowHandler(method string) {
 	method = strings.ToValidUTF8(method, "?")
 	m.mu.Lock()
 	defer m.mu.Unlock()

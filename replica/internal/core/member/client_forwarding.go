@@ -79,7 +79,7 @@ var ErrNoLocalRead = status.Error(codes.Unavailable, "understudy: this read need
 	"server's interceptors; this replica is passive or not ready; retry at another replica")
 
 // CanReadLocally reports whether this replica is ready and executes the log.
-func (m *Member) CanReadLocally() bool {
+func (m *State) CanReadLocally() bool {
 	notReady, _ := m.NotReadyReason()
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -88,7 +88,7 @@ func (m *Member) CanReadLocally() bool {
 
 // A LocalRead is a linearizable read on this replica, which need not be the primary.
 type LocalRead struct {
-	Member    *Member
+	Member    *State
 	ReadIndex func(context.Context) (*pb.Acknowledgement, error) // calls the primary's ExecutedReadIndex
 }
 
@@ -154,7 +154,7 @@ func (r LocalRead) advance(ctx context.Context) (orderstate.OrderNum, error) {
 }
 
 // learnReadIndex advances the stable point to index, and reports whether that was possible.
-func (m *Member) learnReadIndex(index *pb.Acknowledgement) bool {
+func (m *State) learnReadIndex(index *pb.Acknowledgement) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k := orderstate.OrderNum(index.GetOrderNum())
@@ -169,7 +169,7 @@ func (m *Member) learnReadIndex(index *pb.Acknowledgement) bool {
 }
 
 // stablePoint returns the stable point of a primary or an executing backup, and otherwise 0.
-func (m *Member) stablePoint() orderstate.OrderNum {
+func (m *State) stablePoint() orderstate.OrderNum {
 	if pr := m.primary(); pr != nil {
 		return pr.state.Stable()
 	}

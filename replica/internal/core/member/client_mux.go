@@ -56,7 +56,7 @@ func (r MuxReply) output() pendingOutput {
 	return r.Request.output(orderstate.OrderNum(r.Reply.OrderNum))
 }
 
-// heldReplies are the replies to multiplexed calls that may not be released yet. They need no
+// heldReplies are the replies to multiplexed calls that may not be sent yet. They need no
 // goroutines: notify queues each one as soon as it may be.
 type heldReplies struct {
 	list     []heldReply
@@ -71,7 +71,7 @@ type heldReply struct {
 	to  *ClientStream
 }
 
-// Reply queues r now, or as soon as it may be released. It does not block, and queues nothing once
+// Reply queues r now, or as soon as it may be sent. It does not block, and queues nothing once
 // ctx has ended.
 func (cs *ClientStream) Reply(ctx context.Context, r MuxReply) {
 	r.size = sizeOfReply(r.Reply)
@@ -92,8 +92,8 @@ func (cs *ClientStream) Reply(ctx context.Context, r MuxReply) {
 	}
 }
 
-// releaseHeld queues the held replies that may now be released, and drops those of closed streams.
-func (m *Member) releaseHeld() {
+// sendHeld queues the held replies that may now be sent, and drops those of closed streams.
+func (m *State) sendHeld() {
 	h := &m.held
 	needAcks := false
 	h.list = slices.DeleteFunc(h.list, func(r heldReply) bool {
@@ -116,14 +116,14 @@ func (m *Member) releaseHeld() {
 }
 
 // isLeasePending reports whether this replica is the primary, but must renew its lease to reply.
-func (m *Member) isLeasePending() bool {
-	return errors.Is(pendingOutput{Primary: m.primary()}.release(muxBatch), errPending)
+func (m *State) isLeasePending() bool {
+	return errors.Is(pendingOutput{Primary: m.primary()}.checkSend(muxBatch), errPending)
 }
 
 func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
 	var decision error
 	if r.Request.primary != nil && r.Reply.OrderNum > 0 && !cs.closed {
-		decision = r.output().release(muxReply)
+		decision = r.output().checkSend(muxReply)
 	}
 	if errors.Is(decision, errPending) {
 		r.Request.acquire()
@@ -135,7 +135,7 @@ func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
 
 // finishCall queues the reply, or a rejection if decision is not nil.
 func (cs *ClientStream) finishCall(ctx context.Context, r MuxReply, decision error) {
-	r.Request.release()
+	r.Request.free()
 	if cs.closed || ctx.Err() != nil { // send nothing after a cancellation, which may have caused the reply's error
 		return
 	}
@@ -202,9 +202,9 @@ func sizeOfReply(r *pb.Reply) int {
 	return size
 }
 
-// releaseBatch adds the epoch and the lease to a batch of replies, and returns the order entries to
-// send with them. If this replica is no longer the primary, it rejects the calls instead.
-func (cs *ClientStream) releaseBatch(out *pb.AttachResponse, decision error) (r orderstate.Run) {
+// completeBatch adds the epoch and the lease to a batch of replies, and returns the order entries
+// to send with them. If this replica is no longer the primary, it rejects the calls instead.
+func (cs *ClientStream) completeBatch(out *pb.AttachResponse, decision error) (r orderstate.Run) {
 	pr := cs.m.primary()
 	if decision != nil {
 		for i, r := range out.Replies.Replies {

@@ -11,7 +11,7 @@ import (
 // must retry it. The waiting call may hold a stream or a quota that the predecessor needs.
 const predecessorTimeout = time.Second
 
-// awaitPredecessor waits until a request has been ordered, or can no longer be. It releases mu
+// awaitPredecessor waits until a request has been ordered, or can no longer be. It unlocks mu
 // while it waits.
 func (pr *Primary) awaitPredecessor(ctx context.Context, id orderstate.MessageID) error {
 	if pr.state.Classify(id, 0) != orderstate.Fresh {

@@ -22,24 +22,24 @@ func (r *Request) output(k orderstate.OrderNum) pendingOutput {
 	return pendingOutput{r.primary, r.Session, k, r.stable, r.SeqNum == 0}
 }
 
-// releaseKind identifies the point at which an output is checked.
-type releaseKind uint8
+// outputKind identifies the point at which an output is checked.
+type outputKind uint8
 
 const (
-	rpcReply releaseKind = iota
-	muxReply             // before it is queued
-	muxBatch             // the queued replies, when they are sent
+	rpcReply outputKind = iota
+	muxReply            // before it is queued
+	muxBatch            // the queued replies, when they are sent
 	streamOutput
 	readOnlyOutput // of a read-only streaming call
 )
 
-// errPending is returned by release for an output that may be released later.
-var errPending = errors.New("replica: the reply cannot be released yet to the client")
+// errPending is returned by checkSend for an output that may be sent later.
+var errPending = errors.New("replica: the reply cannot be sent yet to the client")
 
-// release decides whether an output may be sent to its client now. Every reply and stream output
+// checkSend decides whether an output may be sent to its client now. Every reply and stream output
 // passes through it. It returns nil, errPending, or the rejection to send instead. The caller must
 // hold the member's mutex.
-func (o pendingOutput) release(kind releaseKind) error {
+func (o pendingOutput) checkSend(kind outputKind) error {
 	switch {
 	case o.Primary == nil || o.isOver():
 		return ErrNotPrimary
@@ -92,11 +92,11 @@ func (o pendingOutput) isReplicated() bool {
 		(!o.stable || p.Stable() >= o.k || !o.needsStable && !o.mayLackAcks(o.k) && p.Attached(o.session))
 }
 
-// awaitRelease blocks until the output may be sent to the client (nil) or must be rejected (an
+// awaitSendable blocks until the output may be sent to the client (nil) or must be rejected (an
 // error). During the wait, req counts against its user's share. It is nil for a stream output.
-func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *Request) (decision error) {
+func (o pendingOutput) awaitSendable(ctx context.Context, kind outputKind, req *Request) (decision error) {
 	decided := func() bool {
-		decision = o.release(kind)
+		decision = o.checkSend(kind)
 		return !errors.Is(decision, errPending)
 	}
 	if decided() {
@@ -113,22 +113,22 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 
 // awaitCopies waits for the local journal and the backups until done is true. It requests no
 // acknowledgements from the backups until needsBackups is true.
-func (m *Member) awaitCopies(ctx context.Context, done, needsBackups func() bool) error {
+func (m *State) awaitCopies(ctx context.Context, done, needsBackups func() bool) error {
 	if err := m.awaitDisk(ctx, func() bool { return done() || needsBackups() }); err != nil {
 		return err
 	}
 	return m.awaitReplication(ctx, done)
 }
 
-// Reply waits until the reply may be released, and adds to h the lease and the order entries after
+// Reply waits until the reply may be sent, and adds to h the lease and the order entries after
 // heldUpTo (first loop of FIG. 8). The order number and status code must already be set. Reply
 // waits while the lease is expired, and fails if the primary is deposed.
 func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wire.Header, rpc RPC) error {
 	pr := r.primary
 	m := r.primary.m
 	m.mu.Lock()
-	err := r.output(h.OrderNum).awaitRelease(ctx, rpcReply, r)
-	r.release()
+	err := r.output(h.OrderNum).awaitSendable(ctx, rpcReply, r)
+	r.free()
 	if err != nil {
 		m.mu.Unlock()
 		return err

@@ -88,7 +88,7 @@ func (cs *ClientStream) takeReplies() (more bool) {
 	if q.size == 0 {
 		return false
 	}
-	decision := pendingOutput{Primary: cs.m.primary()}.release(muxBatch)
+	decision := pendingOutput{Primary: cs.m.primary()}.checkSend(muxBatch)
 	if errors.Is(decision, errPending) {
 		cs.awaitLease()
 		return false
@@ -118,7 +118,7 @@ func (cs *ClientStream) takeReplies() (more bool) {
 	if len(batch) > 0 {
 		cs.chargeReplies(-size)
 		out.Replies = &pb.Replies{Replies: batch}
-		if run := cs.releaseBatch(out, decision); run.Count > 0 {
+		if run := cs.completeBatch(out, decision); run.Count > 0 {
 			cs.announce(run)
 		}
 	}
@@ -128,7 +128,7 @@ func (cs *ClientStream) takeReplies() (more bool) {
 	return q.size > 0
 }
 
-// awaitLease makes releaseHeld wake the stream's sender once the lease is renewed or lost.
+// awaitLease makes sendHeld wake the stream's sender once the lease is renewed or lost.
 func (cs *ClientStream) awaitLease() {
 	h := &cs.m.held
 	if h.needLease == nil {
@@ -138,7 +138,7 @@ func (cs *ClientStream) awaitLease() {
 }
 
 // checkReader ends the stream if its queue is full and the client has stopped reading. A client
-// that is still reading is not evicted, because that would discard the replies.
+// that is still reading is not expired, because that would discard the replies.
 func (cs *ClientStream) checkReader() {
 	q := &cs.replies
 	now := cs.m.runTime()
@@ -148,7 +148,7 @@ func (cs *ClientStream) checkReader() {
 	case q.polled:
 		q.polledAt = now
 		if info := cs.m.clients.known[cs.session]; info != nil {
-			info.evictAt = 0
+			info.reclaimAt = 0
 		}
 	case now-q.polledAt > cs.m.Timeouts().ClientAck():
 		cs.out.cancel(cs.errNotReading())

@@ -19,9 +19,9 @@ import (
 )
 
 // Request tracks a call or a stream message at the primary, from admission until its reply is
-// released. The steps are Admit, TakeTurn, EndTurn and Reply.
+// sent. The steps are Admit, TakeTurn, EndTurn and Reply.
 type Request struct {
-	// Admit sets the ID of Message. The caller sets the rest with Member.Message before TakeTurn. A
+	// Admit sets the ID of Message. The caller sets the rest with State.Message before TakeTurn. A
 	// seqNum of 0 marks a read-only request.
 	orderstate.Message
 
@@ -50,7 +50,7 @@ const (
 // have passed wire.CheckRequest, and is rejected unless it names this primary's epoch. Admit
 // returns the order number of a duplicate request, whose reply is logged, or 0 for a new request.
 // claimed is the principal that the request names, or "".
-func (m *Member) Admit(
+func (m *State) Admit(
 	ctx context.Context, r *Request, h *wire.Header, claimed string, bytes int,
 ) (before orderstate.OrderNum, err error) {
 	received := time.Duration(0)
@@ -63,7 +63,7 @@ func (m *Member) Admit(
 		r.MessageID = id
 		r.AnsweredUpTo = answeredUpTo
 	}
-	r.release() // an interceptor may repeat the call
+	r.free() // an interceptor may repeat the call
 	r.received = received
 	r.bytes = uint32(bytes)
 	r.connection = h.Connection
@@ -76,7 +76,7 @@ func (m *Member) Admit(
 	if h.After != 0 {
 		previous := orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum - orderstate.SeqNum(h.After)}
 		if err := pr.awaitPredecessor(ctx, previous); err != nil {
-			r.release()
+			r.free()
 			return 0, err
 		}
 	}
@@ -85,7 +85,7 @@ func (m *Member) Admit(
 		err = verdictError(v)
 	}
 	if err != nil {
-		r.release()
+		r.free()
 		return 0, err
 	}
 	if r.primary != pr { // avoid a write that races with a running handler
@@ -97,11 +97,11 @@ func (m *Member) Admit(
 	return before, nil
 }
 
-// Reserve charges bytes that a call needs before Admit, and rejects it as Admit would. release is
+// Reserve charges bytes that a call needs before Admit, and rejects it as Admit would. free is
 // idempotent. known reports whether another attempt of the call may be executed.
-func (m *Member) Reserve(
+func (m *State) Reserve(
 	ctx context.Context, h *wire.Header, claimed string, bytes int,
-) (release func(), known bool, err error) {
+) (free func(), known bool, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r := &Request{bytes: uint32(bytes)}
@@ -113,13 +113,13 @@ func (m *Member) Reserve(
 	return func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		r.release()
+		r.free()
 	}, r.SeqNum != 0 && pr.isKnown(r), nil
 }
 
 // enter checks the request's epoch and token, charges it to its user, waits until the
 // primary is serving, and applies the order entries that the client reflects (FIG. 9).
-func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed string) (*Primary, error) {
+func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed string) (*Primary, error) {
 	if m.primary() == nil && m.takeover() == nil || h.DestEpoch != m.role.epoch() {
 		return nil, ErrNotPrimary
 	}
@@ -141,7 +141,7 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header, claimed 
 		})
 		pr = m.servingPrimary()
 		if err != nil || pr == nil || h.DestEpoch != pr.state.Epoch() {
-			r.release()
+			r.free()
 			return nil, WaitError(ctx)
 		}
 	}
@@ -283,7 +283,7 @@ func (r *Request) awaitKeyQuota(ctx, waiting context.Context, full admission.Wai
 
 // MayRepeat reports whether another attempt with the idempotency key of a rejected unary request
 // may be executed. It does so for any key of an unverified principal, whose keys are private.
-func (m *Member) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
+func (m *State) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
 	a := r.account.Load()
 	return a != nil && (a.Principal() != claimed || m.Executor.NewTurn(&orderstate.Message{Body: body}).IsRepeat())
 }
@@ -365,7 +365,7 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		t.Begin(o)
 		pr.m.clients.chargeLog(r.account.Load(), o.OrderNum, r.Size)
 		if !pr.m.Executor.HasTables() { // with tables a session can have many open turns, which outlast the log
-			r.release() // now charged to the log
+			r.free() // now charged to the log
 		}
 		if ch.Push { // always set if the session is detached at a backup
 			pr.Backups.sendToDetached(r.MessageID)
@@ -386,12 +386,12 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	return nil
 }
 
-// EndTurn releases the turn. It must be called however the handler ends.
+// EndTurn frees the turn. It must be called however the handler ends.
 func (r *Request) EndTurn(t *executor.Turn) {
 	pr := r.primary
 	m := r.primary.m
 	m.mu.Lock()
-	r.release()
+	r.free()
 	m.finishTurn()
 	pr.finishArrival(r.MessageID)
 	m.mu.Unlock()
@@ -409,7 +409,7 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *repli
 	} else if err != nil {
 		return nil, status.FromContextError(err).Err()
 	}
-	defer m.Executor.ReleaseRead(slot)
+	defer m.Executor.EndRead(slot)
 	reader, err := m.Executor.StartRead(ctx, i, r.arrival())
 	if isShed(err) {
 		return nil, err
@@ -437,7 +437,7 @@ func (r *Request) Drop() (dropped bool) {
 	m := r.primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r.release()
+	r.free()
 	if r.stage == requestPending {
 		r.stage = requestDropped
 		pr.finishArrival(r.MessageID)
@@ -455,12 +455,12 @@ func (r *Request) IsOrdered() bool {
 	return r.stage == requestOrdered
 }
 
-// Reject releases the quota of a rejected request, and returns the epoch to report to the client.
-func (m *Member) Reject(r *Request) orderstate.Epoch {
+// Reject frees the quota of a rejected request, and returns the epoch to report to the client.
+func (m *State) Reject(r *Request) orderstate.Epoch {
 	m.Stats.Rejected.Add(1)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r.release()
+	r.free()
 	return m.role.epoch()
 }
 

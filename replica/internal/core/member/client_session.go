@@ -17,7 +17,7 @@ import (
 
 // NewClientStream returns the state for a session stream whose first message was hello. The
 // stream comes from host, and holds the given bytes.
-func (m *Member) NewClientStream(
+func (m *State) NewClientStream(
 	hello *pb.Hello, host admission.User, bytes int, cancelStream context.CancelCauseFunc,
 ) (*ClientStream, error) {
 	if g := hello.GetGroup(); g != 0 && g != m.group {
@@ -149,8 +149,8 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 	if !cl.m.role.history().Known(cs.session) {
 		return errSessionLost("understudy: session %d expired before it was established", cs.session)
 	}
-	if pr := cl.m.primary(); pr != nil && pr.evicted[cs.session] {
-		return executor.ErrEvicted
+	if pr := cl.m.primary(); pr != nil && pr.overShare[cs.session] {
+		return executor.ErrOverShare
 	}
 	token := cl.token(cs.session, cs.nonce)
 	if err := cl.known[cs.session].fenceCaller(cs); err != nil {
@@ -207,7 +207,7 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 		Level:       pb.Level(cl.m.level() + 1),
 		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),
 		MaxWaiting: uint64(cl.m.Memory.Limit() / 8), Methods: cl.m.Release.GetMethods(),
-		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.fence),
+		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.electedAt),
 	}
 	switch role := cl.m.role.(type) {
 	case *Primary:
@@ -262,9 +262,9 @@ func (cs *ClientStream) Detach() {
 	delete(cl.attached, cs)
 	delete(cl.blocked, cs)
 	cs.closed = true
-	cs.charge.Release()
+	cs.charge.Free()
 	cs.waiters.Close()
-	m.releaseHeld()
+	m.sendHeld()
 	cl.partial -= cs.partial
 	cs.partial = 0
 	m.clients.updateBudget()

@@ -85,8 +85,8 @@ func (r *Request) acquire() {
 	}
 }
 
-// release undoes acquire. It is idempotent.
-func (r *Request) release() {
+// free undoes acquire. It is idempotent.
+func (r *Request) free() {
 	if r.charged {
 		r.charged = false
 		r.account.Load().Calls.Add(-int(r.bytes))
@@ -104,7 +104,7 @@ func (r *Request) Verified(principal string, isNew bool) error {
 	defer m.mu.Unlock()
 	a := m.clients.verify(r.Session, principal)
 	charged := r.charged
-	r.release()
+	r.free()
 	r.account.Store(a)
 	if isNew && r.stage == requestPending {
 		if err := m.clients.admitCall(r, a); err != nil {
@@ -134,7 +134,7 @@ func (r *Request) chargeKeys(keys []string) error {
 	if err := r.account.Load().Admit(nodes * lockNodeBytes); err != nil {
 		return err
 	}
-	r.release()
+	r.free()
 	r.bytes += uint32(nodes * lockNodeBytes)
 	r.acquire()
 	return nil
@@ -146,7 +146,7 @@ type loggedRequest struct {
 	charge   admission.Charge
 }
 
-// chargeLog charges the request of entry k to a until releaseLog. It skips a short log, for which
+// chargeLog charges the request of entry k to a until freeLog. It skips a short log, for which
 // no call waits.
 func (cl *clients) chargeLog(a *admission.Account, k orderstate.OrderNum, size int) {
 	if memory := cl.m.Memory; memory.Log.Bytes()+size > memory.Limit()/64 {
@@ -156,17 +156,17 @@ func (cl *clients) chargeLog(a *admission.Account, k orderstate.OrderNum, size i
 	}
 }
 
-// releaseLog releases the charges for the entries up to k.
-func (cl *clients) releaseLog(k orderstate.OrderNum) {
+// freeLog frees the charges for the entries up to k.
+func (cl *clients) freeLog(k orderstate.OrderNum) {
 	for len(cl.logged) > 0 && cl.logged[0].orderNum <= k {
-		cl.logged[0].charge.Release()
+		cl.logged[0].charge.Free()
 		cl.logged = cl.logged[1:]
 	}
 }
 
 // verify records that a call of session s comes from principal, and returns that one's account.
 // A session's only principal pays for it in place of the host, if it has room. The host pays for a
-// shared session, so that the eviction of one principal does not end the calls of the others.
+// shared session, so that reclaiming from one principal does not end the calls of the others.
 func (cl *clients) verify(s orderstate.Session, principal string) *admission.Account {
 	ledger := cl.m.Executor.Ledger
 	info := cl.known[s]
@@ -202,7 +202,7 @@ func (cs *ClientStream) admit() error {
 // chargeSession makes session s take over the charge of its stream. The charge lasts until the
 // session expires, so that a client gains nothing by reconnecting.
 func (cl *clients) chargeSession(s orderstate.Session, cs *ClientStream) {
-	cs.charge.Release()
+	cs.charge.Free()
 	info := cl.info(s, cs.nonce)
 	payer := info.payer
 	info.bytes = cs.bytes
@@ -221,8 +221,8 @@ func (cl *clients) setPayer(s orderstate.Session, info *sessionInfo, a *admissio
 		cs.out.setAccount(&info.reader().Queues)
 	}
 	if !info.forwarding {
-		evict := func() int { return cl.evict(s, info) }
-		info.releases = []func(){a.Hold(evict), info.own.Hold(evict)}
+		end := func() int { return cl.reclaimSession(s, info) }
+		info.frees = []func(){a.Hold(end), info.own.Hold(end)}
 	}
 }
 
@@ -239,10 +239,10 @@ func (s *sessionInfo) discharge() {
 	if s == nil {
 		return
 	}
-	s.charge.Release()
-	s.frames.Release()
-	for _, release := range s.releases {
-		release()
+	s.charge.Free()
+	s.frames.Free()
+	for _, free := range s.frees {
+		free()
 	}
 }
 
@@ -257,22 +257,22 @@ func (cs *ClientStream) backlogLimit() int {
 	return max(a.BacklogLimit()-max(a.Queues.Bytes()-cs.out.size, 0), admission.Overhead)
 }
 
-// evict makes the primary expire a session, and returns how many bytes that will free. The calls in
-// progress would end with Unknown, so the client first gets time to read and acknowledge: evict
-// acts only if it is called again after Set.ClientAck.
-func (cl *clients) evict(s orderstate.Session, info *sessionInfo) (freed int) {
+// reclaimSession makes the primary expire a session, and returns how many bytes that will free. The
+// calls in progress would end with Unknown, so the client first gets time to read and acknowledge:
+// reclaimSession acts only if it is called again after Set.ClientAck.
+func (cl *clients) reclaimSession(s orderstate.Session, info *sessionInfo) (freed int) {
 	pr := cl.m.servingPrimary()
 	cs := cl.bySession[s]
 	if pr == nil {
 		return 0
 	}
 	switch now, grace := cl.m.runTime(), cl.m.Timeouts().ClientAck(); {
-	case info.evictAt == 0 || now > info.evictAt+2*grace:
-		info.evictAt = now + grace
-	case now >= info.evictAt:
-		pr.evicted[s] = true
+	case info.reclaimAt == 0 || now > info.reclaimAt+2*grace:
+		info.reclaimAt = now + grace
+	case now >= info.reclaimAt:
+		pr.overShare[s] = true
 		if cs != nil {
-			cs.out.cancel(executor.ErrEvicted)
+			cs.out.cancel(executor.ErrOverShare)
 		}
 	}
 	freed = info.bytes + cl.m.Executor.ReplyBytes(s)
@@ -285,7 +285,7 @@ func (cl *clients) evict(s orderstate.Session, info *sessionInfo) (freed int) {
 // isOverdue reports whether a session that has been disconnected for d must expire. That happens
 // early if its user's sessions leave little of the share for new ones.
 func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
-	if t := pr.m.Timeouts(); d > t.Session() || pr.evicted[s] {
+	if t := pr.m.Timeouts(); d > t.Session() || pr.overShare[s] {
 		return true
 	} else if d <= t.ClientAck() {
 		return false
@@ -294,10 +294,10 @@ func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
 	return info != nil && info.payer != nil && info.payer.Sessions.Bytes() > info.payer.Usage().Share()/2
 }
 
-// ReclaimEarly evicts without waiting for the next periodic round if streams have outgrown the
+// ReclaimEarly reclaims without waiting for the next periodic round if streams have outgrown the
 // memory limit since the last one. A stream grows after it is admitted, when its client is not
 // reading.
-func (m *Member) ReclaimEarly() {
+func (m *State) ReclaimEarly() {
 	if m.Executor.Ledger.IsOverrun() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -305,8 +305,8 @@ func (m *Member) ReclaimEarly() {
 	}
 }
 
-// reclaim evicts streams and sessions of the largest users if others need their memory.
-func (m *Member) reclaim() {
+// reclaim ends streams and sessions of the largest users if others need their memory.
+func (m *State) reclaim() {
 	for s, info := range m.clients.known { // a passive backup executes no expiry, and a failover can lose a session
 		if m.clients.bySession[s] == nil && !m.role.history().Known(s) {
 			m.forgetSession(s)
@@ -315,7 +315,7 @@ func (m *Member) reclaim() {
 		}
 	}
 	if b, n := m.Executor.Ledger.Reclaim(); n > 0 {
-		m.logThrottled(slog.LevelWarn, "evicting streams or sessions of a user that exceeds its share of memory",
+		m.logThrottled(slog.LevelWarn, "ending streams or sessions of a user that exceeds its share of memory",
 			"kind", b.User.Kind.String(), "user", b.User.Name, "bytes", b.Bytes, "count", n)
 	}
 }

@@ -212,7 +212,7 @@ func (cs *ClientStream) sendNewEpoch() {
 		return // the Welcome message will include the epoch
 	}
 	m := cs.m
-	cs.out.enqueue().NewEpoch = newEpochToProto(m.role.epoch(), m.Self, m.fence)
+	cs.out.enqueue().NewEpoch = newEpochToProto(m.role.epoch(), m.Self, m.electedAt)
 }
 
 // sendEpochStart sends the client the epoch's first order number and required set.
@@ -324,7 +324,7 @@ func (cs *ClientStream) dropQueuedRuns() {
 }
 
 // AttachedSessions returns the number of sessions that have a stream to this replica.
-func (m *Member) AttachedSessions() int {
+func (m *State) AttachedSessions() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return len(m.clients.bySession)
@@ -332,7 +332,7 @@ func (m *Member) AttachedSessions() int {
 
 // SendPeriodicUpdates sends non-urgent acknowledgements to the sessions whose number modulo parts
 // is part. Updating all sessions at once would delay calls.
-func (m *Member) SendPeriodicUpdates(part, parts orderstate.Session) {
+func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {

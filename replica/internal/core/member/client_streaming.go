@@ -15,13 +15,13 @@ import (
 )
 
 // StreamingCall is the primary's state for one RPC that carries a streaming call. Each message from
-// the client is a Request, and each output is released like a reply.
+// the client is a Request, and each output is held like a reply.
 type StreamingCall struct {
-	Ctx    context.Context      // ends with the primary role, or when the RPC is displaced or evicted
+	Ctx    context.Context      // ends with the primary role, or when the RPC is displaced or aborted
 	Call   orderstate.MessageID // the request that opened the call
 	Number uint64               // increases with each admitted RPC
 
-	m        *Member
+	m        *State
 	pr       *Primary
 	rpc      *streamRPC
 	heldUpTo orderstate.OrderNum // the client has, or was sent, the order up to this entry
@@ -33,18 +33,18 @@ type StreamingCall struct {
 	charge  admission.Charge   // of bytes to account
 	bytes   int
 	sending atomic.Int64 // see ChargeSend
-	release func()       // ends the registration for eviction; may be nil
+	free    func()       // ends the registration with the ledger; may be nil
 }
 
 // AdmitStream waits until the primary is serving, and admits the RPC of a new or resumed streaming
 // call. h is the header from the RPC's metadata. The RPC holds the given bytes.
-func (m *Member) AdmitStream(ctx context.Context, h *wire.Header, bytes int) (*StreamingCall, error) {
+func (m *State) AdmitStream(ctx context.Context, h *wire.Header, bytes int) (*StreamingCall, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r := Request{bytes: uint32(bytes), stable: h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable}
 	r.MessageID, r.AnsweredUpTo = h.Request()
 	pr, err := r.enter(ctx, m, h, "")
-	r.release()
+	r.free()
 	if err != nil {
 		return nil, err
 	}
@@ -88,9 +88,9 @@ func (s *StreamingCall) Verify(principal string) error {
 		s.account = a
 		s.charge.Set(&a.Streams, s.bytes)
 	}
-	if s.Call.SeqNum == 0 { // the executor evicts the other calls
-		s.release = s.account.Hold(func() int {
-			s.rpc.cancel(executor.ErrEvicted)
+	if s.Call.SeqNum == 0 { // the executor aborts the other calls
+		s.free = s.account.Hold(func() int {
+			s.rpc.cancel(executor.ErrOverShare)
 			return s.bytes + int(s.sending.Load())
 		})
 	}
@@ -100,7 +100,7 @@ func (s *StreamingCall) Verify(principal string) error {
 // Account returns the account of the call's user. Verify must have returned.
 func (s *StreamingCall) Account() *admission.Account { return s.account }
 
-// AdmitInput is like Member.Admit for an input of the call.
+// AdmitInput is like State.Admit for an input of the call.
 func (s *StreamingCall) AdmitInput(
 	ctx context.Context, r *Request, h *wire.Header, bytes int,
 ) (before orderstate.OrderNum, err error) {
@@ -128,7 +128,7 @@ func (s *StreamingCall) Grow(h *wire.Header, bytes int) error {
 	return nil
 }
 
-// Charge is like Grow, but does not check the share. It releases bytes if they are negative.
+// Charge is like Grow, but does not check the share. It frees bytes if they are negative.
 func (s *StreamingCall) Charge(bytes int) {
 	s.m.mu.Lock()
 	if s.Ctx.Err() == nil {
@@ -144,7 +144,7 @@ func (s *StreamingCall) add(bytes int) {
 	s.charge.Set(&s.account.Streams, s.bytes)
 }
 
-// ChargeSend charges the bytes that a send holds while the client is not reading, or releases them
+// ChargeSend charges the bytes that a send holds while the client is not reading, or frees them
 // if negative.
 func (s *StreamingCall) ChargeSend(bytes int) {
 	s.sending.Add(int64(bytes))
@@ -158,9 +158,9 @@ func (s *StreamingCall) Close() {
 	defer s.m.mu.Unlock()
 	s.info.streamRPCs = slices.DeleteFunc(s.info.streamRPCs, func(other *streamRPC) bool { return other == s.rpc })
 	s.rpc.cancel(nil)
-	s.charge.Release()
-	if s.release != nil {
-		s.release()
+	s.charge.Free()
+	if s.free != nil {
+		s.free()
 	}
 }
 
@@ -171,13 +171,13 @@ func (s *StreamingCall) SetHeldUpTo(upTo orderstate.OrderNum) {
 	s.heldUpTo = max(s.heldUpTo, upTo)
 }
 
-// Release waits until an output may be sent and completes its header, like Request.Reply. The lease
+// Hold waits until an output may be sent and completes its header, like Request.Reply. The lease
 // is relative to the client's newest tick. otherSession marks an output caused by another session's
 // request: backups do not acknowledge that to this client, so at Stable it waits to be stable.
 //
 // An output of a read-only call depends on all entries ordered so far. It also waits while the
 // session is detached at a backup, because a takeover there would not wait for the client.
-func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSession bool) error {
+func (s *StreamingCall) Hold(ctx context.Context, h *wire.Header, otherSession bool) error {
 	pr := s.pr
 	m := s.m
 	if s.Call.SeqNum == 0 {
@@ -193,7 +193,7 @@ func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSessio
 	}
 	k := h.OrderNum
 	output := pendingOutput{pr, s.Call.Session, k, s.stable, otherSession || kind == readOnlyOutput}
-	if err := output.awaitRelease(ctx, kind, nil); err != nil {
+	if err := output.awaitSendable(ctx, kind, nil); err != nil {
 		m.mu.Unlock()
 		return err
 	}

@@ -37,7 +37,7 @@ func TestStreamBuffersCountAgainstTheShare(t *testing.T) {
 		t.Helper()
 		r := &Request{MidStream: true, bytes: uint32(len(message))}
 		r.account.Store(m.clients.ownAccount(s))
-		defer r.release()
+		defer r.free()
 		if err := m.clients.admit(r, nil, ""); want == codes.OK && err != nil {
 			t.Error(err)
 		} else if want != codes.OK {

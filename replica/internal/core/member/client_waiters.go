@@ -24,7 +24,7 @@ func (r *Request) Wait(id uint64, a waiters.Attempt) error {
 }
 
 // OrderResume implements the callback of executor.Machine.
-func (m *Member) OrderResume(t *executor.Turn, due executor.DueFunc) error {
+func (m *State) OrderResume(t *executor.Turn, due executor.DueFunc) error {
 	pr := m.ServingPrimary()
 	if pr == nil {
 		return ErrNotPrimary

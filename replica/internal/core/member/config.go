@@ -26,7 +26,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// Config is the immutable configuration of a Member.
+// Config is the immutable configuration of a State.
 type Config struct {
 	Self            election.Member
 	ProcessID       uint64                     // shared by all incarnations of this process
@@ -87,7 +87,7 @@ type Stats struct {
 	FirstMismatch atomic.Pointer[verify.Mismatch] // nil if there was none
 }
 
-// common holds the configuration and the group identity that all parts of a Member share.
+// common holds the configuration and the group identity that all parts of a State share.
 type common struct {
 	Config
 	ctx context.Context // ends with the incarnation

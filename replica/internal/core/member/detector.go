@@ -4,7 +4,7 @@ import "time"
 
 // Tick must be called at least once per heartbeat interval; a longer gap counts as a pause of this
 // process. It also renews the lease of a primary that has no backups to do so.
-func (m *Member) Tick() {
+func (m *State) Tick() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
@@ -50,14 +50,14 @@ func (cm *common) runTimeAt(now time.Duration) time.Duration {
 }
 
 // RunTime reads a clock that stops while this process is paused.
-func (m *Member) RunTime() time.Duration {
+func (m *State) RunTime() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.runTime()
 }
 
 // PreVoteTimeout returns how long to wait for a peer's response to a pre-vote.
-func (m *Member) PreVoteTimeout() time.Duration {
+func (m *State) PreVoteTimeout() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	rtt := m.rtt

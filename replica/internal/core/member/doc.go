@@ -1,6 +1,6 @@
 // Package member holds the protocol state of a replica under a single private mutex.
 //
-// A [Member] has one role at a time: joining, backup, taking over or primary. Packages frontend and
+// A [State] has one role at a time: joining, backup, taking over or primary. Packages frontend and
 // node drive it: they pass in the messages and etcd updates that they receive, and it returns the
 // messages to send. It starts no goroutines. Each exported method is atomic unless it is documented
 // to wait.
@@ -29,16 +29,16 @@
 //
 // # A call
 //
-// [Member.Admit] tells a new request from a repeated one, and [Request.TakeTurn] locks its keys and
+// [State.Admit] tells a new request from a repeated one, and [Request.TakeTurn] locks its keys and
 // orders it (client_request.go). The entry travels to the backups (primary_backups.go), which log
 // and execute it (backup_upstream.go, backup_replay.go). [Request.Reply] holds the reply until the
 // call's level allows it to be sent (client_reply.go).
 //
 // # The lock
 //
-// Code that modifies the state describes the change to Member.notify, which wakes the waiters.
+// Code that modifies the state describes the change to State.notify, which wakes the waiters.
 //
 // The mutex, mu, is never held during a network send, a handler or a store request. The executor's
 // turn (the exclusive right to run a handler) is acquired before mu. Unexported methods require mu
-// unless documented otherwise, and release it while they wait. A panic may leave mu locked.
+// unless documented otherwise, and unlock it while they wait. A panic may leave mu locked.
 package member

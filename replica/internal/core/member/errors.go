@@ -60,7 +60,7 @@ var (
 )
 
 // PostponedError answers a request that is not ordered; see executor.Turn.Postponed. Unlike a
-// rejection, the reply must be released.
+// rejection, the reply must be sent.
 type PostponedError struct{ Reply *replies.Reply }
 
 func (e PostponedError) Error() string { return e.Reply.Err().Error() }

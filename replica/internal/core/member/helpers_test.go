@@ -38,7 +38,7 @@ func (stateless) Snapshot() (func(io.Writer) error, error) {
 func (stateless) Restore(io.Reader) error { return nil }
 
 // newTestMember returns a member without a state, and its application.
-func newTestMember(t testing.TB, name string, c clock.Clock) (*Member, *executor.App) {
+func newTestMember(t testing.TB, name string, c clock.Clock) (*State, *executor.App) {
 	t.Helper()
 	log := logs.New(nil)
 	budget := budget.New(memory)
@@ -58,7 +58,7 @@ func newTestMember(t testing.TB, name string, c clock.Clock) (*Member, *executor
 var errTestDone = errors.New("test finished")
 
 // newTestBackup returns a backup in epoch 1, with session 1 open.
-func newTestBackup(t testing.TB) *Member {
+func newTestBackup(t testing.TB) *State {
 	t.Helper()
 	m, _ := newTestMember(t, "a", clock.System())
 	makeBackup(t, m)
@@ -66,7 +66,7 @@ func newTestBackup(t testing.TB) *Member {
 }
 
 // makeBackup turns m into a backup in epoch 1, with session 1 open.
-func makeBackup(t testing.TB, m *Member) {
+func makeBackup(t testing.TB, m *State) {
 	t.Helper()
 	h, err := orderstate.NewHistory(1, 0, nil, []orderstate.SessionState{{Session: 1}})
 	if err != nil {
@@ -84,7 +84,7 @@ func makeBackup(t testing.TB, m *Member) {
 
 // newTestPrimary returns a serving primary with one required backup, named "backup". The test must
 // supply that backup's acknowledgements.
-func newTestPrimary(t testing.TB) *Member {
+func newTestPrimary(t testing.TB) *State {
 	t.Helper()
 	m, _ := newTestMember(t, "primary", clock.System())
 	h, err := orderstate.NewHistory(0, 0, nil, nil)
@@ -102,7 +102,7 @@ func newTestPrimary(t testing.TB) *Member {
 }
 
 // addBackupStream connects a peer to the primary m, at the stage Empty, Required or InSync.
-func addBackupStream(m *Member, name string, s membership.Stage, cancelStream context.CancelCauseFunc) *BackupStream {
+func addBackupStream(m *State, name string, s membership.Stage, cancelStream context.CancelCauseFunc) *BackupStream {
 	pr := m.primary()
 	b := pr.Backups
 	if s == membership.InSync {
@@ -146,10 +146,10 @@ func run(t *executor.Turn, o orderstate.OrderInfo) {
 }
 
 // skip executes o like a control entry, so a request runs no handler.
-func (m *Member) skip(o orderstate.OrderInfo) { run(m.Executor.NewControlTurn(o.Kind), o) }
+func (m *State) skip(o orderstate.OrderInfo) { run(m.Executor.NewControlTurn(o.Kind), o) }
 
 // executeControl is like skip at the primary. The caller must hold mu.
-func (m *Member) executeControl(o orderstate.OrderInfo) {
+func (m *State) executeControl(o orderstate.OrderInfo) {
 	if o.Kind == orderstate.Expire {
 		m.forgetSession(o.Session)
 	}

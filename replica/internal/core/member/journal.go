@@ -12,7 +12,7 @@ import (
 )
 
 // startBackupJournal records that the journal already holds the backup's initial state.
-func (m *Member) startBackupJournal(b *orderstate.Backup) {
+func (m *State) startBackupJournal(b *orderstate.Backup) {
 	m.Journal.StartAt(b.History(), m.Executor.Checksums.Last())
 	if p := m.prefix; p != nil {
 		m.Journal.AddPrefix(p.after, p.size)
@@ -24,7 +24,7 @@ func (m *Member) startBackupJournal(b *orderstate.Backup) {
 
 // scheduleJournal writes new entries now or later. alone means that this is a primary without
 // backups, whose unwritten entries would be lost with the process.
-func (m *Member) scheduleJournal(alone bool) {
+func (m *State) scheduleJournal(alone bool) {
 	h := m.role.history()
 	switch unwritten := m.Journal.HasUnwritten(h); {
 	case unwritten && (alone || m.Journal.IsUrgent(h)):
@@ -35,14 +35,14 @@ func (m *Member) scheduleJournal(alone bool) {
 }
 
 // flushJournal writes the unwritten entries now, or as soon as the record in flight is durable.
-func (m *Member) flushJournal() {
+func (m *State) flushJournal() {
 	if h := m.role.history(); m.Journal.Flush(h) {
 		m.writeRecord(h)
 	}
 }
 
 // writeRecord writes as many entries as fit in one record.
-func (m *Member) writeRecord(h *orderstate.History) {
+func (m *State) writeRecord(h *orderstate.History) {
 	w := m.Journal
 	b := w.Next(h)
 	if w.HasNewEpoch(h) {
@@ -67,29 +67,29 @@ func (m *Member) writeRecord(h *orderstate.History) {
 }
 
 // hasUnwrittenChecksums reports whether there are new checksums of written entries.
-func (m *Member) hasUnwrittenChecksums() bool {
+func (m *State) hasUnwrittenChecksums() bool {
 	return m.Journal.LacksChecksums() && m.Journal.Checksummed() < m.Executor.Checksums.Last()
 }
 
 // writeChecksums writes the checksums that were not known when their entries were written.
-func (m *Member) writeChecksums() {
+func (m *State) writeChecksums() {
 	for w := m.Journal; m.hasUnwrittenChecksums(); {
 		w.WriteChecksums(m.nextChecksums(w.Checksummed(), w.Written()))
 	}
 }
 
 // writeExceeds reports whether a record has been in flight for longer than limit at the time now.
-func (m *Member) writeExceeds(now, limit time.Duration) bool {
+func (m *State) writeExceeds(now, limit time.Duration) bool {
 	return m.writeBegan != 0 && now-m.writeBegan > limit
 }
 
 // diskLatency returns how long journal writes have recently taken, or 0 if that is unknown.
-func (m *Member) diskLatency(now time.Duration) time.Duration {
+func (m *State) diskLatency(now time.Duration) time.Duration {
 	return m.writes.Value(now-cmp.Or(m.writeBegan, now), now)
 }
 
 // SetDurable records that the journal is durable up to record upTo, and acknowledges its entries.
-func (m *Member) SetDurable(upTo uint64) {
+func (m *State) SetDurable(upTo uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	before := m.Journal.Durable()
@@ -131,10 +131,10 @@ func (m *Member) SetDurable(upTo uint64) {
 
 // JournalDue returns a channel that is signalled when there is non-urgent data to write. The caller
 // may delay FlushJournal to batch it.
-func (m *Member) JournalDue() <-chan struct{} { return m.signals.journal }
+func (m *State) JournalDue() <-chan struct{} { return m.signals.journal }
 
 // FlushJournal writes pending entries, checksums and the stable point.
-func (m *Member) FlushJournal() {
+func (m *State) FlushJournal() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ctx.Err() == nil {
@@ -146,7 +146,7 @@ func (m *Member) FlushJournal() {
 
 // CheckDiskStall reports whether a journal write has stalled. It ends the incarnation of a primary
 // whose disk keeps falling behind: a handover would block calls until that disk has caught up.
-func (m *Member) CheckDiskStall() (stalled bool) {
+func (m *State) CheckDiskStall() (stalled bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
@@ -157,12 +157,12 @@ func (m *Member) CheckDiskStall() (stalled bool) {
 }
 
 // isDiskStalled reports whether a write has timed out, and may still complete.
-func (m *Member) isDiskStalled() bool {
+func (m *State) isDiskStalled() bool {
 	return (!m.journalFailed || m.diskHangs) && m.writeExceeds(m.runTime(), m.Timeouts().Stall())
 }
 
 // CheckpointDue returns the end of the journal, and whether the journal needs a new checkpoint.
-func (m *Member) CheckpointDue() (wal.Position, bool) {
+func (m *State) CheckpointDue() (wal.Position, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	w := m.Journal
@@ -170,7 +170,7 @@ func (m *Member) CheckpointDue() (wal.Position, bool) {
 }
 
 // JournalHas reports whether the journal's log contains entry k, and can be read.
-func (m *Member) JournalHas(k orderstate.OrderNum) bool {
+func (m *State) JournalHas(k orderstate.OrderNum) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return !m.journalFailed && m.Journal.Has(k)
@@ -179,7 +179,7 @@ func (m *Member) JournalHas(k orderstate.OrderNum) bool {
 // CheckpointOptions returns the options to capture a checkpoint that replaces the journal up to at.
 // Streaming calls are aborted only if the journal is full. It returns false on a passive backup and
 // for a quarantined state.
-func (m *Member) CheckpointOptions(at wal.Position) (o CaptureOptions, ok bool) {
+func (m *State) CheckpointOptions(at wal.Position) (o CaptureOptions, ok bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	o = CaptureOptions{AtLeast: at.Last, Epoch: m.role.epoch(), Confirm: ConfirmOutput}
@@ -191,42 +191,42 @@ func (m *Member) CheckpointOptions(at wal.Position) (o CaptureOptions, ok bool) 
 
 // IsStable reports whether entry k is known to be stable (committed). A checkpoint may contain only
 // stable entries, because a later epoch can replace the others.
-func (m *Member) IsStable(k orderstate.OrderNum) bool {
+func (m *State) IsStable(k orderstate.OrderNum) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.role.stable() >= k
 }
 
 // NeedsCheckpoint returns false if a newer checkpoint or a resync has superseded position at.
-func (m *Member) NeedsCheckpoint(at wal.Position) bool {
+func (m *State) NeedsCheckpoint(at wal.Position) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return !m.Journal.IsSuperseded(at)
 }
 
 // RecordCheckpoint records that a checkpoint has replaced the journal up to the given position.
-func (m *Member) RecordCheckpoint(at wal.Position) {
+func (m *State) RecordCheckpoint(at wal.Position) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.Journal.SetCheckpoint(at)
 }
 
 // SetCheckpointSize records the size in bytes of the latest checkpoint that was saved or installed.
-func (m *Member) SetCheckpointSize(size int64) {
+func (m *State) SetCheckpointSize(size int64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.Journal.SetCheckpointSize(size)
 }
 
 // MaxLogAge returns the age of the log at which a checkpoint is due. See wal.Writer.MaxAge.
-func (m *Member) MaxLogAge(cost time.Duration) time.Duration {
+func (m *State) MaxLogAge(cost time.Duration) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.Journal.MaxAge(cost)
 }
 
 // HasLog reports whether there are entries after the journal's checkpoint.
-func (m *Member) HasLog() bool {
+func (m *State) HasLog() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	h := m.role.history()

@@ -17,7 +17,7 @@ var errJournalFailed = &RejectedError{pb.RejectReason_REJECT_REASON_UNDER_REPLIC
 // SetJournalFailed records that the journal has failed. The replica keeps its state, but orders no
 // more requests and does not campaign. Clients retry their writes, because they expect a failover,
 // unless refuse is set.
-func (m *Member) SetJournalFailed(refuse bool) {
+func (m *State) SetJournalFailed(refuse bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.diskHangs = false
@@ -26,7 +26,7 @@ func (m *Member) SetJournalFailed(refuse bool) {
 
 // SetDiskHung is like SetJournalFailed with refuse set, but only until the stalled write completes.
 // It reports whether the write is still stalled, and does nothing otherwise.
-func (m *Member) SetDiskHung() bool {
+func (m *State) SetDiskHung() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !m.isDiskStalled() {
@@ -39,7 +39,7 @@ func (m *Member) SetDiskHung() bool {
 	return true
 }
 
-func (m *Member) setJournalFailed(failed, refuse bool) {
+func (m *State) setJournalFailed(failed, refuse bool) {
 	m.journalFailed = failed
 	m.refusesWrites = refuse
 	m.upstream.scheduleAck()
@@ -47,14 +47,14 @@ func (m *Member) setJournalFailed(failed, refuse bool) {
 }
 
 // HasJournalFailed reports whether the journal has failed, or its disk hangs.
-func (m *Member) HasJournalFailed() bool {
+func (m *State) HasJournalFailed() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.journalFailed
 }
 
 // LeavePrimary closes the replication stream, if there is one.
-func (m *Member) LeavePrimary(cause error) {
+func (m *State) LeavePrimary(cause error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.upstream != nil {
@@ -66,7 +66,7 @@ var errNotLastCopy = errors.New("this replica is not a serving primary")
 
 // ExecuteLastCopy executes the whole log of a replica that refuses writes because of its journal,
 // even if it is passive. It fails for any other replica, and if the state is quarantined.
-func (m *Member) ExecuteLastCopy(ctx context.Context) error {
+func (m *State) ExecuteLastCopy(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	h := m.role.history()
@@ -90,7 +90,7 @@ var errAbortedStreams = errors.New("replica: the disk responds again, but a snap
 // AbortStreamsOfLastCopy aborts the streams of a replica that refuses writes because of its
 // journal, and fails for any other. No primary orders these aborts, so the state no longer matches
 // the log, and the incarnation ends if its disk responds again.
-func (m *Member) AbortStreamsOfLastCopy() error {
+func (m *State) AbortStreamsOfLastCopy() error {
 	m.mu.Lock()
 	if !m.refusesWrites {
 		m.mu.Unlock()

@@ -38,7 +38,7 @@ func (w *fakeJournal) Append(parts ...[]byte) uint64 {
 }
 
 // load rebuilds a backup's log from the records.
-func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
+func (w *fakeJournal) load(t *testing.T, m *State) *orderstate.Backup {
 	t.Helper()
 	h, err := orderstate.NewHistory(0, 0, nil, nil)
 	if err != nil {
@@ -77,7 +77,7 @@ func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 }
 
 // addJournal gives m a fakeJournal and a key for authenticating order entries.
-func addJournal(m *Member) *fakeJournal {
+func addJournal(m *State) *fakeJournal {
 	w := new(fakeJournal)
 	m.Journal = wal.NewWriter(w, memory)
 	m.seal = wire.NewSeal(make([]byte, secretSize))
@@ -85,7 +85,7 @@ func addJournal(m *Member) *fakeJournal {
 }
 
 // orderTestCalls opens a session at the primary and orders four calls, one of them large.
-func orderTestCalls(t *testing.T, m *Member) {
+func orderTestCalls(t *testing.T, m *State) {
 	t.Helper()
 	m.mu.Lock()
 	defer m.mu.Unlock()

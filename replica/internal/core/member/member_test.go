@@ -83,7 +83,7 @@ type scriptedGroup struct {
 // scriptedReplica is a member with both ends of its replication stream.
 type scriptedReplica struct {
 	name     string
-	m        *Member
+	m        *State
 	up       *Upstream
 	stream   *BackupStream
 	buffered []*pb.ReplicateResponse // received before the snapshot was restored

@@ -13,7 +13,7 @@ import (
 )
 
 // useFakeClock makes the member's clock follow synctest's fake time.
-func useFakeClock(m *Member) {
+func useFakeClock(m *State) {
 	began := time.Now()
 	m.Clock = func() time.Duration { return time.Since(began) }
 }
@@ -32,7 +32,7 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 			return bs
 		}
 		m.mu.Lock()
-		m.notify(changes{Changes: pr.state.Release("backup")})
+		m.notify(changes{Changes: pr.state.Remove("backup")})
 		slow := addBackup("slow")
 		dead := addBackup("dead")
 		pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())
@@ -200,7 +200,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	}
 }
 
-func (r *Request) admit(m *Member, h *wire.Header, bytes int) (before orderstate.OrderNum, err error) {
+func (r *Request) admit(m *State, h *wire.Header, bytes int) (before orderstate.OrderNum, err error) {
 	return m.Admit(context.Background(), r, h, "", bytes)
 }
 

@@ -13,7 +13,7 @@ import (
 )
 
 // newBackloggedPrimary returns a primary with unacknowledged entries, and their session's stream.
-func newBackloggedPrimary(t testing.TB, entries int) (*Member, *ClientStream) {
+func newBackloggedPrimary(t testing.TB, entries int) (*State, *ClientStream) {
 	t.Helper()
 	m := newTestPrimary(t)
 	m.seal = wire.NewSeal(make([]byte, secretSize))
@@ -32,7 +32,7 @@ func newBackloggedPrimary(t testing.TB, entries int) (*Member, *ClientStream) {
 	return m, cs
 }
 
-func orderMore(m *Member, s orderstate.Session, first orderstate.SeqNum, n int) {
+func orderMore(m *State, s orderstate.Session, first orderstate.SeqNum, n int) {
 	for q := first; q < first+orderstate.SeqNum(n); q++ {
 		m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: s, SeqNum: q},
 			Digest: uint64(q)},
@@ -41,7 +41,7 @@ func orderMore(m *Member, s orderstate.Session, first orderstate.SeqNum, n int) 
 }
 
 // replyHeader returns the header of the reply to entry k, for a client that holds no entries.
-func replyHeader(t testing.TB, m *Member, cs *ClientStream, k orderstate.OrderNum) *wire.Header {
+func replyHeader(t testing.TB, m *State, cs *ClientStream, k orderstate.OrderNum) *wire.Header {
 	t.Helper()
 	r := &Request{primary: m.primary()}
 	r.account.Store(m.clients.ownAccount(0))

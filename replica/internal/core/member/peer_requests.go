@@ -16,14 +16,14 @@ import (
 
 // CheckGroup returns an error unless this replica has the state of the given group. It must succeed
 // before a request of a peer is served.
-func (m *Member) CheckGroup(group uint64) error {
+func (m *State) CheckGroup(group uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.checkGroup(group)
 }
 
 // PreVoteRequest builds the request that asks a peer whether it can reach the primary of epoch.
-func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
+func (m *State) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return &pb.PreVoteRequest{Group: m.group, Epoch: epoch, StoreVersion: m.storeVersion(),
@@ -33,7 +33,7 @@ func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 // LeaveRequest returns the primary of a backup, and the request that announces the backup's stop to
 // it. The request is nil for any other replica. connected reports whether the backup has a stream
 // to the primary.
-func (m *Member) LeaveRequest() (primary election.Replica, req *pb.PreVoteRequest, connected bool) {
+func (m *State) LeaveRequest() (primary election.Replica, req *pb.PreVoteRequest, connected bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	primary, ok := m.view.Locate(m.knownPrimary)
@@ -45,7 +45,7 @@ func (m *Member) LeaveRequest() (primary election.Replica, req *pb.PreVoteReques
 }
 
 // PreVote reports whether this replica is, or is connected to, the primary of the requested epoch.
-func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
+func (m *State) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	// If an elected member has stopped, the next takeover needs the journals of its peers too.
@@ -91,7 +91,7 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 // Prepare acknowledges a new epoch, which fences the old primary, and returns this backup's order
 // entries in chunks. If the sender was elected from stale etcd data, Prepare returns only the
 // newest known store version.
-func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) {
+func (m *State) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) {
 	elected := req.GetNewEpoch()
 	e := orderstate.Epoch(elected.GetEpoch())
 	seen := storeguard.Version{Group: m.group, Epoch: uint64(e), InSyncRevision: elected.GetInSyncRevision()}
@@ -119,7 +119,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 	}
 	m.knownPrimary = election.Member{Name: elected.GetPrimary(), Incarnation: elected.GetIncarnation()}
 	m.contact.ObservePrimary(false, false)
-	m.fence = elected.GetInSyncRevision()
+	m.electedAt = elected.GetInSyncRevision()
 	bk.start = nil
 	starts := wire.StartsToProto(bk.state.History().Starts())
 	runs, err := bk.m.seal.CloseAll(bk.state.History(), known)
@@ -159,7 +159,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 }
 
 // FetchMessage returns a logged request in chunks, or nil if it is not in the log (¶47).
-func (m *Member) FetchMessage(id *pb.MessageID) []*pb.LoggedMessage {
+func (m *State) FetchMessage(id *pb.MessageID) []*pb.LoggedMessage {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	logged, ok := m.role.history().Lookup(orderstate.MessageID{

@@ -30,7 +30,7 @@ type Primary struct {
 	Handover *Handover
 	Forced   bool // election.Group.Forced may be set; guarded by mu once ClearForced can run
 
-	m     *Member
+	m     *State
 	state *orderstate.Primary
 	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
@@ -38,7 +38,7 @@ type Primary struct {
 	load              loadState
 	blocked           blockedClients
 	lease             lease.Lease
-	confirmationUsers int // unreleased calls of KeepConfirmed
+	confirmationUsers int // unfinished calls of KeepConfirmed
 
 	serving      bool                   // calls may be ordered
 	served       bool                   // it has started serving in this epoch
@@ -56,7 +56,7 @@ type Primary struct {
 	// arriving holds the admitted, unexecuted requests. The channel is nil unless a retry waits.
 	arriving      map[orderstate.MessageID]chan struct{}
 	stableWaiters map[*ClientStream]struct{}  // clients waiting for the stable point to advance
-	evicted       map[orderstate.Session]bool // the sessions that must expire at once
+	overShare     map[orderstate.Session]bool // the sessions that must expire at once
 
 	caughtUp     CatchUp             // complete once it is serving
 	stalledAt    orderstate.OrderNum // the last executed entry when the stall timer (stalledSince) was reset
@@ -75,7 +75,7 @@ type CatchUp struct {
 }
 
 // newPrimary switches the member to the primary role.
-func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers membership.Peers) *Primary {
+func newPrimary(m *State, p *orderstate.Primary, tail *orderstate.Tail, peers membership.Peers) *Primary {
 	pr := &Primary{
 		Epoch: p.Epoch(), m: m, state: p, tail: tail, lease: lease.New(m.Timeouts(), m.Clock()),
 		steady: clock.NewSteady(m.readTime, m.Clock), push: make(chan struct{}, 1), unsent: make(chan struct{}, 1),
@@ -85,7 +85,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers m
 			Protocol: m.protocol(), FailureTimeoutNs: int64(m.Timeouts().Failure()),
 		},
 		arriving: map[orderstate.MessageID]chan struct{}{}, stableWaiters: map[*ClientStream]struct{}{},
-		successors: map[orderstate.MessageID]chan struct{}{}, evicted: map[orderstate.Session]bool{},
+		successors: map[orderstate.MessageID]chan struct{}{}, overShare: map[orderstate.Session]bool{},
 		caughtUp: CatchUp{Turns: m.prefix.remaining() + tail.Len(), Replay: -m.Executor.TurnTime()},
 	}
 	pr.load = loadState{meter: load.NewMeter(m.Clock()), batch: map[orderstate.Session]struct{}{}}
@@ -254,7 +254,7 @@ func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, e
 	}
 	if ordered && o.Kind == orderstate.Expire {
 		m.forgetSession(o.Session)
-		delete(pr.evicted, o.Session)
+		delete(pr.overShare, o.Session)
 	}
 	m.notify(changes{Changes: orderstate.Changes{Push: push}})
 	return ordered, nil
@@ -296,7 +296,7 @@ func (pr *Primary) broadcastRequired() {
 var errReplyQuota = errors.New("replica: the session has too many unacknowledged replies")
 
 // Bootstrap makes this replica the first primary of a group that it has just created.
-func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epoch) (*Primary, error) {
+func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoch) (*Primary, error) {
 	origin := m.Executor.Origin()
 	history, err := orderstate.NewHistory(origin.Executed, origin.LastTime, nil, origin.Sessions)
 	if err != nil {
@@ -324,7 +324,7 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 	m.group = group.ID
 	m.secret = secret
 	m.seal = wire.NewSeal(secret)
-	m.fence = int64(e)
+	m.electedAt = int64(e)
 	return newPrimary(m, primary, nil, membership.Peers{}), nil
 }
 

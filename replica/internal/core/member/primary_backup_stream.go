@@ -49,7 +49,7 @@ type BackupStream struct {
 // AcceptBackup registers a replication stream at the primary. During a takeover, or while a
 // joiner's former incarnation is still in-sync, it waits briefly and returns nil, nil. The caller
 // must then send a heartbeat and retry.
-func (m *Member) AcceptBackup(
+func (m *State) AcceptBackup(
 	ctx context.Context, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc,
 ) (*BackupStream, error) {
 	m.mu.Lock()
@@ -316,7 +316,7 @@ func (bs *BackupStream) Close() {
 
 // AwaitSuccessor waits for a connected joiner if no backup is in-sync. It reports whether this
 // primary remains the last in-sync replica. From now on the primary never evicts its last backup.
-func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
+func (m *State) AwaitSuccessor(ctx context.Context) (last bool) {
 	m.awaitSuccessorReplay(ctx)
 	m.mu.Lock()
 	defer m.mu.Unlock()

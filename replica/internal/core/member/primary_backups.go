@@ -17,7 +17,7 @@ type Backups struct {
 	Departures chan struct{} // capacity 1; signalled when a member should be evicted promptly
 	RelayDue   chan struct{} // capacity 1; signalled when requests wait to be relayed in a batch
 
-	m       *Member
+	m       *State
 	pr      *Primary
 	tracker *membership.Tracker
 	streams []*BackupStream // one for each peer that has a stream
@@ -48,7 +48,7 @@ func (b *Backups) streamOf(p *membership.Peer) *BackupStream {
 }
 
 // wakeBackups makes every backup stream send its next message immediately.
-func (m *Member) wakeBackups() {
+func (m *State) wakeBackups() {
 	if pr := m.primary(); pr != nil {
 		for _, bs := range pr.Backups.streams {
 			signal(bs.out.wake)

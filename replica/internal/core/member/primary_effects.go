@@ -11,7 +11,7 @@ import (
 )
 
 // AwaitEffect implements executor.EffectLog.
-func (m *Member) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
+func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
@@ -45,7 +45,7 @@ func (cm *common) effectWaitError(ctx context.Context) error {
 }
 
 // OrderCommand implements executor.EffectLog.
-func (m *Member) OrderCommand(
+func (m *State) OrderCommand(
 	ctx context.Context, s orderstate.Session, payload []byte, apply func(orderstate.OrderNum),
 ) error {
 	m.mu.Lock()
@@ -76,7 +76,7 @@ func (pr *Primary) orderCommand(payload []byte, now int64) (orderstate.OrderInfo
 }
 
 // AwaitLogSpace implements executor.EffectLog.
-func (m *Member) AwaitLogSpace(ctx context.Context) {
+func (m *State) AwaitLogSpace(ctx context.Context) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
@@ -85,14 +85,14 @@ func (m *Member) AwaitLogSpace(ctx context.Context) {
 }
 
 // EffectQuota implements executor.EffectLog.
-func (m *Member) EffectQuota() int {
+func (m *State) EffectQuota() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.Memory.LogLimit() / 2
 }
 
 // Now implements executor.EffectLog.
-func (m *Member) Now() int64 {
+func (m *State) Now() int64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
@@ -102,7 +102,7 @@ func (m *Member) Now() int64 {
 }
 
 // Group implements executor.EffectLog.
-func (m *Member) Group() uint64 { return m.group }
+func (m *State) Group() uint64 { return m.group }
 
 // expedite makes the entries up to k stable as soon as possible: the next SendNull sends their
 // messages too. Backups would otherwise wait for the clients, which batch their copies.

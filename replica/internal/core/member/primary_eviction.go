@@ -122,7 +122,7 @@ func (b *Backups) FinishEviction(failed FailedMember) {
 }
 
 // MarkEvictionUnknown records that an attempt to evict a member had an unknown outcome.
-func (m *Member) MarkEvictionUnknown(other election.Member) {
+func (m *State) MarkEvictionUnknown(other election.Member) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.role.peers().Get(other).SetEvictionUnknown(true)
@@ -220,7 +220,7 @@ func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
 }
 
 // updateCredit limits new calls to the pace of the slowest backup, or lifts that limit.
-func (m *Member) updateCredit() {
+func (m *State) updateCredit() {
 	calls := math.MaxInt
 	limited := false
 	if pr := m.primary(); pr != nil {

@@ -10,11 +10,11 @@ import (
 )
 
 // floor returns the minimum size of the in-sync set.
-func (m *Member) floor() membership.Floor {
+func (m *State) floor() membership.Floor {
 	return membership.Floor{MinInSync: m.minInSync, Stopping: m.stopping, JournalsMayLag: m.journalsMayLag}
 }
 
-func (m *Member) markStopping() {
+func (m *State) markStopping() {
 	m.stopping = true
 	m.notify(changes{state: true})
 }
@@ -104,7 +104,7 @@ func (pr *Primary) isEstablished(s orderstate.Session) bool {
 }
 
 // recordSnapshotRequest records when a joiner requested the primary's snapshot. It takes mu.
-func (m *Member) recordSnapshotRequest(req *pb.FetchCheckpointRequest) {
+func (m *State) recordSnapshotRequest(req *pb.FetchCheckpointRequest) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	joiner := election.Member{Name: req.GetReplica(), Incarnation: req.GetIncarnation()}

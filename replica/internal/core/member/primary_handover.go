@@ -118,7 +118,7 @@ func (h *Handover) CheckProtocolUpgrade(protocol uint32) error {
 }
 
 // ServingPrimary returns the primary role, or nil unless this replica is serving as primary.
-func (m *Member) ServingPrimary() *Primary {
+func (m *State) ServingPrimary() *Primary {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.servingPrimary()
@@ -132,7 +132,7 @@ func (b *Backups) successor(h membership.Handover) (*membership.Peer, error) {
 // activeClients returns the connected clients that have recently shown that they are running. The
 // stream of a client whose host has failed can stay open indefinitely. A forwarding session belongs
 // to a replica, which pings the successor instead.
-func (m *Member) activeClients() (active []orderstate.Session) {
+func (m *State) activeClients() (active []orderstate.Session) {
 	now := m.Clock()
 	for s, cs := range m.clients.bySession {
 		if !cs.nonce.IsForwarding() && now-max(cs.activeAt, cs.lastFrameAt, cs.ticks.at) <= m.Timeouts().Session() {
@@ -143,7 +143,7 @@ func (m *Member) activeClients() (active []orderstate.Session) {
 }
 
 // lastResort describes the handover of a primary that is about to stop.
-func (m *Member) lastResort(pings membership.Pings) membership.Handover {
+func (m *State) lastResort(pings membership.Pings) membership.Handover {
 	return membership.Handover{Clients: m.activeClients(), Pings: pings, MustLeave: true}
 }
 
@@ -265,7 +265,7 @@ func (h *Handover) stepDown() {
 	}
 	m.role = f
 	pr.serving = false
-	pr.lease.Release()
+	pr.lease.Resign()
 	pr.Backups.tracker.Stop()
 	for _, p := range pr.peers() {
 		pr.Backups.closeStream(p, errNewEpoch)
@@ -280,7 +280,7 @@ func (h *Handover) stepDown() {
 
 // PrepareToSucceed makes a backup that a member has pinged for a handover report all connected
 // clients as attached. The primary would otherwise take a fetchPenalty for a network fault.
-func (m *Member) PrepareToSucceed() {
+func (m *State) PrepareToSucceed() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if bk := m.backup(); bk != nil {

@@ -141,9 +141,9 @@ func (pr *Primary) SleepIfSteady() bool {
 	return true
 }
 
-// KeepConfirmed makes the primary read the store frequently until release is called. Call it before
+// KeepConfirmed makes the primary read the store frequently until stop is called. Call it before
 // changing the group's record for a reason other than the state of a peer.
-func (pr *Primary) KeepConfirmed() (release func()) {
+func (pr *Primary) KeepConfirmed() (stop func()) {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	pr.confirmationUsers++

@@ -25,7 +25,7 @@ func newExpiredGroup(t *testing.T) (*scriptedGroup, *Primary) {
 	g := &scriptedGroup{t: t, now: time.Second, out: new(strings.Builder), all: map[string]*scriptedReplica{}}
 	g.run("bootstrap a, join b, send b, restore b, ack b, add b, join c, send c, restore c, ack c, add c, advance 1m")
 	pr := g.primary.m.primary()
-	pr.lease.Release()
+	pr.lease.Resign()
 	return g, pr
 }
 

@@ -20,7 +20,7 @@ type loadState struct {
 	batch map[orderstate.Session]struct{} // reused by countBatch
 
 	// Backups acknowledge the entries in (collectAfter, collectUpTo] to the primary only. No reply
-	// that depends on one of them was released before the range included it.
+	// that depends on one of them was sent before the range included it.
 	collectAfter, collectUpTo orderstate.OrderNum
 }
 

@@ -22,7 +22,7 @@ import (
 // resources. A request has its own check, which also charges its caller; see Request.classify.
 
 // Member returns the member whose role pr is.
-func (pr *Primary) Member() *Member { return pr.m }
+func (pr *Primary) Member() *State { return pr.m }
 
 // AwaitWritable waits until this primary has a lease, no peer needs time to catch up, and the log
 // has space. It returns a status error as soon as CheckWritable would, or if the log stays full.
@@ -44,7 +44,7 @@ func (pr *Primary) AwaitWritable(ctx context.Context) error {
 	if err := pr.awaitLogSpace(ctx, nil); err != nil {
 		return err
 	}
-	return pr.checkWritable() // the wait has released mu
+	return pr.checkWritable() // the wait has unlocked mu
 }
 
 // CheckWritable returns a status error if this primary refuses writes: it is not serving, its

@@ -36,10 +36,10 @@ func (b *Backups) updateQuorum() {
 	}
 }
 
-// entryRange bounds the entries that a client's released replies depend on.
+// entryRange bounds the entries that a client's sent replies depend on.
 type entryRange struct{ first, last orderstate.OrderNum }
 
-// followQuorum is called when a reply that depends on entry k is released. If the client may have
+// followQuorum is called when a reply that depends on entry k is sent. If the client may have
 // to wait for the slowest disk, it will be sent the quorum point. cs may be nil.
 func (b *Backups) followQuorum(cs *ClientStream, k orderstate.OrderNum) {
 	if cs == nil || k <= b.tracker.Quorum() || !b.tracker.SkipsSlowestDisk(b.m.floor()) {

@@ -43,7 +43,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		_, waiting := r.aborting.Load(id)
 		return waiting
 	}
-	due.Evicted = slices.DeleteFunc(m.Executor.TakeEvicted(), isAborting)
+	due.Evicted = slices.DeleteFunc(m.Executor.TakeOverShare(), isAborting)
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
 		for _, q := range calls {
 			if id := (orderstate.MessageID{Session: s, SeqNum: q}); !isAborting(id) {

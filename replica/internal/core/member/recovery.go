@@ -26,7 +26,7 @@ type Recovery struct {
 	// Prefix is nil if the whole log is in memory. Otherwise the caller must run its Feed method.
 	Prefix *Prefix
 
-	m      *Member
+	m      *State
 	group  uint64
 	backup *orderstate.Backup
 	past   executor.ProtocolState
@@ -46,7 +46,7 @@ type Recovery struct {
 // NewRecovery begins a recovery at the journal's checkpoint. m must have no state yet. Call
 // ReplayRecord for each later record and then Start, or discard the Recovery.
 func NewRecovery(
-	m *Member, group uint64, secret []byte, past executor.ProtocolState, view election.State,
+	m *State, group uint64, secret []byte, past executor.ProtocolState, view election.State,
 ) (*Recovery, error) {
 	history, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
 	if err != nil {
@@ -184,7 +184,7 @@ func (rec *Recovery) Start(later Staged) {
 	m.role = bk
 	m.group = rec.group
 	m.knownPrimary = rec.view.Primary
-	m.fence = rec.view.InSyncRevision
+	m.electedAt = rec.view.InSyncRevision
 	m.applyGroupRecord(rec.view.Group) // clients can attach now, and need the protocol version
 	m.prefix = rec.Prefix
 	m.startBackupJournal(rec.backup)
@@ -249,7 +249,7 @@ func (bk *backup) mayLackWrites(behind bool) bool {
 
 // ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.
 // It returns the other missing replicas for which the recovery still waits.
-func (m *Member) ForceRecover(name string) (missing []string, err error) {
+func (m *State) ForceRecover(name string) (missing []string, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p := m.unobtainableProof(); !p.IsZero() { // the operator has not consented to that loss
@@ -269,7 +269,7 @@ func (m *Member) ForceRecover(name string) (missing []string, err error) {
 }
 
 // MissingJournals returns the replicas for which a takeover waits until ForceRecover names them.
-func (m *Member) MissingJournals() []string {
+func (m *State) MissingJournals() []string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if t := m.takeover(); t != nil {
@@ -353,7 +353,7 @@ func (t *Takeover) peerWait(peer election.Member) lifecycle.PeerWait {
 
 // MarkForced records that the takeover in progress, if any, continues only with an operator's
 // consent.
-func (m *Member) MarkForced() {
+func (m *State) MarkForced() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if t := m.takeover(); t != nil {

@@ -22,7 +22,7 @@ func (rec *Recovery) requireConsent() {
 
 // AcceptReplay lets the replica replay another version's log, and reports whether it was waiting
 // for that consent.
-func (m *Member) AcceptReplay() (required bool) {
+func (m *State) AcceptReplay() (required bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.Quarantine.Use(func(q *verify.Quarantine) { required = q.Consent() })

@@ -24,7 +24,7 @@ const recoveryEpoch = math.MaxInt64
 // them back; otherwise it would perform their side effects again.
 type GroupRecovery struct {
 	executor.EffectLog
-	m       *Member
+	m       *State
 	log     *Recovery
 	journal *wal.Writer
 

@@ -14,7 +14,7 @@ import (
 // stable, so the protocol treats them like a part of the checkpoint. The replica reads them from
 // the journal a second time while it executes them.
 type Prefix struct {
-	m           *Member
+	m           *State
 	seal        *wire.Seal
 	after, last orderstate.OrderNum // the checkpoint's last entry, and the prefix's
 	size        int                 // of the requests, in bytes
@@ -151,7 +151,7 @@ func (p *Prefix) checkpointBefore(h *orderstate.History) orderstate.OrderNum {
 }
 
 // dropPrefix discards the prefix of a passive backup that has adopted a newer checkpoint.
-func (m *Member) dropPrefix() {
+func (m *State) dropPrefix() {
 	if m.prefix != nil {
 		close(m.prefix.dropped)
 		m.prefix = nil

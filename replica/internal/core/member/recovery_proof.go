@@ -18,13 +18,13 @@ func logOf(h *orderstate.History) lifecycle.Log {
 
 // Rollback returns the inputs of the rollback proof rule. They are zero unless this replica is the
 // primary or is taking over.
-func (m *Member) Rollback() lifecycle.Rollback {
+func (m *State) Rollback() lifecycle.Rollback {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.rollback()
 }
 
-func (m *Member) rollback() lifecycle.Rollback {
+func (m *State) rollback() lifecycle.Rollback {
 	switch role := m.role.(type) {
 	case *Primary:
 		return lifecycle.Rollback{View: m.view, Epoch: uint64(role.Epoch), Log: logOf(role.history())}
@@ -41,14 +41,14 @@ func (m *Member) rollback() lifecycle.Rollback {
 }
 
 // lacksStableEntries reports whether a proof keeps this elected replica from serving.
-func (m *Member) lacksStableEntries() bool {
+func (m *State) lacksStableEntries() bool {
 	action, _ := m.rollback().Next()
 	return action != lifecycle.Proceed
 }
 
 // AwaitProof waits until a proof keeps this elected replica from serving, and returns the inputs of
 // the decision. It fails only if ctx or the incarnation ends.
-func (m *Member) AwaitProof(ctx context.Context) (lifecycle.Rollback, error) {
+func (m *State) AwaitProof(ctx context.Context) (lifecycle.Rollback, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.await(ctx, m.lacksStableEntries); err != nil {
@@ -59,14 +59,14 @@ func (m *Member) AwaitProof(ctx context.Context) (lifecycle.Rollback, error) {
 
 // AwaitsOperator reports whether a proof has stopped the group, and this replica cannot expect the
 // missing entries from a peer.
-func (m *Member) AwaitsOperator() bool {
+func (m *State) AwaitsOperator() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return !m.unobtainableProof().IsZero()
 }
 
 // unobtainableProof returns the proof behind AwaitsOperator, or the zero value.
-func (m *Member) unobtainableProof() record.Proof {
+func (m *State) unobtainableProof() record.Proof {
 	if !m.lacksStableEntries() {
 		return record.Proof{}
 	}

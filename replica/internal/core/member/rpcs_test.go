@@ -56,10 +56,10 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 
 // newShareTest returns a primary with sessions 1 to n, and a function that admits a read with a
 // claimed principal and a size.
-func newShareTest(t *testing.T, n byte) (*Member, func(orderstate.Session, string, int) (*Request, error)) {
+func newShareTest(t *testing.T, n byte) (*State, func(orderstate.Session, string, int) (*Request, error)) {
 	m := newTestPrimary(t)
 	m.seal = wire.NewSeal(make([]byte, secretSize))
-	m.primary().state.Release("backup")
+	m.primary().state.Remove("backup")
 	for i := range n {
 		m.primary().state.Open(orderstate.Nonce{1, i}, 1, nil, m.primary().now())
 	}

@@ -41,7 +41,7 @@ func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
 	})
 }
 
-// mergeSchema adds this release to the schema record. It releases mu meanwhile.
+// mergeSchema adds this release to the schema record. It unlocks mu meanwhile.
 func (pr *Primary) mergeSchema() error {
 	pr.m.mu.Unlock()
 	err := pr.m.Executor.MergeSchema(pr.Ctx, pr.m.Executor.App().Release())

@@ -17,7 +17,7 @@ import (
 
 // sessionTest is a primary without backups, whose sessions are large so that few fill its memory.
 type sessionTest struct {
-	*Member
+	*State
 	t      *testing.T
 	nonces byte
 }
@@ -25,8 +25,8 @@ type sessionTest struct {
 func newSessionTest(t *testing.T) *sessionTest {
 	m := newTestPrimary(t)
 	m.seal = wire.NewSeal(make([]byte, secretSize))
-	m.primary().state.Release("backup")
-	return &sessionTest{Member: m, t: t}
+	m.primary().state.Remove("backup")
+	return &sessionTest{State: m, t: t}
 }
 
 func (m *sessionTest) open(host string) (*ClientStream, error) {
@@ -60,7 +60,7 @@ func (m *sessionTest) tick() {
 	}
 }
 
-func TestSessionsOfTheLargestHostAreEvicted(t *testing.T) {
+func TestSessionsOfTheLargestHostAreExpired(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newSessionTest(t)
 		largest := m.fill("noisy")
@@ -78,7 +78,7 @@ func TestSessionsOfTheLargestHostAreEvicted(t *testing.T) {
 			t.Error("want only the newest sessions of the largest host to have expired")
 		}
 		if n := m.Executor.Ledger.Account(admission.User{Name: "ada"}).Bytes() / (memory / 256); n <= before+1 {
-			t.Errorf("the newcomer had %d sessions, and has %d after the eviction", before, n)
+			t.Errorf("the newcomer had %d sessions, and has %d after the expiry", before, n)
 		}
 	})
 }
@@ -144,7 +144,7 @@ func TestSessionWaiterIgnoresUnrelatedEvents(t *testing.T) {
 }
 
 // A gateway uses one session for many principals.
-func TestSharedSessionIsNotEvictedWithOnePrincipal(t *testing.T) {
+func TestSharedSessionIsNotExpiredWithOnePrincipal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newSessionTest(t)
 		gateway, _ := m.open("gateway")
@@ -158,7 +158,7 @@ func TestSharedSessionIsNotEvictedWithOnePrincipal(t *testing.T) {
 			m.tick()
 		}
 		if !m.role.history().Known(gateway.session) {
-			t.Error("the session was evicted")
+			t.Error("the session was expired")
 		}
 	})
 }

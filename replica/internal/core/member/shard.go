@@ -24,7 +24,7 @@ func (pr *Primary) RetentionTime() int64 {
 }
 
 // suspendSlots suspends the group's slots after a forced recovery, whose log may lack a move. It
-// releases mu meanwhile.
+// unlocks mu meanwhile.
 func (pr *Primary) suspendSlots(ctx context.Context) error {
 	pr.m.mu.Unlock()
 	n, err := pr.m.Executor.SuspendSlots(ctx)
@@ -78,7 +78,7 @@ func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {
 
 // NeedsSync reports whether the journal must be synced before SetDurable(upTo), although it is
 // asynchronous. A power failure that undid a move would leave a slot with two owners or none.
-func (m *Member) NeedsSync(upTo uint64) bool {
+func (m *State) NeedsSync(upTo uint64) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.Journal.TakeSync(upTo)

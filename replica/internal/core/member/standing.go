@@ -10,13 +10,13 @@ import (
 )
 
 // Standing returns the conditions that currently limit this replica's roles.
-func (m *Member) Standing() membership.Standing {
+func (m *State) Standing() membership.Standing {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.standing()
 }
 
-func (m *Member) standing() membership.Standing {
+func (m *State) standing() membership.Standing {
 	s := membership.Quarantined.If(m.Quarantined()) |
 		membership.NeverPrimary.If(m.NeverPrimary.Load()) |
 		membership.JournalFailed.If(m.journalFailed) |
@@ -33,7 +33,7 @@ func (m *Member) standing() membership.Standing {
 }
 
 // SetNeverPrimary sets or clears the never-primary mark, and reports it to the primary.
-func (m *Member) SetNeverPrimary(never bool) {
+func (m *State) SetNeverPrimary(never bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.NeverPrimary.Store(never)
@@ -42,7 +42,7 @@ func (m *Member) SetNeverPrimary(never bool) {
 
 // fault completes the sentence "The replica is ..." with the reason why it cannot serve without an
 // operator. It returns "" if there is none. A serving primary can have one.
-func (m *Member) fault() string {
+func (m *State) fault() string {
 	if p := m.unobtainableProof(); !p.IsZero() {
 		return describeProof(p)
 	}
@@ -57,7 +57,7 @@ func (m *Member) fault() string {
 
 // AnnounceFault sends clients the replica's fault if it has one, or if it had one at the previous
 // call. It returns the fault for the next call.
-func (m *Member) AnnounceFault(previous string) string {
+func (m *State) AnnounceFault(previous string) string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	fault := m.fault()
@@ -71,7 +71,7 @@ func (m *Member) AnnounceFault(previous string) string {
 
 // faultError returns the error for a client that gets no stream from a replica with a fault. It
 // returns nil if the replica has none, or is a primary that serves despite it.
-func (m *Member) faultError() error {
+func (m *State) faultError() error {
 	if pr := m.servingPrimary(); pr != nil && !pr.refuted {
 		return nil
 	}

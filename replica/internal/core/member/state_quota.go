@@ -15,7 +15,7 @@ import (
 // that the state still fits when they return. The timeline takes their quotas to the next primary.
 
 // SetStateQuota changes this replica's own state quota, in bytes.
-func (m *Member) SetStateQuota(bytes int) {
+func (m *State) SetStateQuota(bytes int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ownQuota != bytes {
@@ -25,7 +25,7 @@ func (m *Member) SetStateQuota(bytes int) {
 }
 
 // updateStateQuota must follow each change of a replica's quota or of the expected replicas.
-func (m *Member) updateStateQuota() {
+func (m *State) updateStateQuota() {
 	if pr := m.primary(); pr != nil {
 		pr.recordStateQuotas()
 	}
@@ -72,7 +72,7 @@ func (pr *Primary) recordStateQuotas() {
 
 // checkJoinerFits returns an error if the sender of hello is a joiner that cannot hold the state.
 // One with this primary's quota can, and the deletions that make room may need a second replica.
-func (m *Member) checkJoinerFits(hello *pb.ReplicateHello) error {
+func (m *State) checkJoinerFits(hello *pb.ReplicateHello) error {
 	limit := int(min(hello.GetStateQuota(), math.MaxInt))
 	if !hello.GetJoining() || limit == 0 || limit >= m.ownQuota {
 		return nil

@@ -66,7 +66,7 @@ const (
 	TransferAdmitting
 )
 
-func (m *Member) transferStatus() *Transfer {
+func (m *State) transferStatus() *Transfer {
 	u := m.upstream
 	bk := m.backup()
 	if u == nil || !u.connected || m.role.wasInSync() {
@@ -100,7 +100,7 @@ func (pr *Primary) risks() (risks []string) {
 }
 
 // Status returns the member's current status.
-func (m *Member) Status() Status {
+func (m *State) Status() Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := Status{
@@ -152,11 +152,11 @@ func (m *Member) Status() Status {
 }
 
 // Context returns a context that ends with the incarnation.
-func (m *Member) Context() context.Context { return m.ctx }
+func (m *State) Context() context.Context { return m.ctx }
 
 // AwaitState waits until this replica has a state that clients may attach to. The state of a
 // group that is being recovered does not count, nor does that of a joiner with a backlog.
-func (m *Member) AwaitState(ctx context.Context) error {
+func (m *State) AwaitState(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.await(ctx, func() bool {
@@ -167,7 +167,7 @@ func (m *Member) AwaitState(ctx context.Context) error {
 
 // NotReadyReason returns why this replica can neither serve nor take over, or "" if this replica
 // is ready. joins reports that it has no state, or is restarting without having been in-sync.
-func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
+func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {

@@ -7,7 +7,7 @@ import (
 )
 
 // RecordStoreRead records the result of a read of the store that began at start.
-func (m *Member) RecordStoreRead(start time.Duration, err error) {
+func (m *State) RecordStoreRead(start time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	before := m.contact
@@ -25,26 +25,26 @@ func (m *Member) RecordStoreRead(start time.Duration, err error) {
 }
 
 // StoreCheckDue reports whether a backup should read the store. The primary has its own reads.
-func (m *Member) StoreCheckDue() bool {
+func (m *State) StoreCheckDue() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.primary() == nil && m.contact.IsReadDue(m.Clock())
 }
 
 // ShouldReplacePrimary reports whether the primary counts as failed although it responds.
-func (m *Member) ShouldReplacePrimary() bool {
+func (m *State) ShouldReplacePrimary() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.shouldReplacePrimary()
 }
 
-func (m *Member) shouldReplacePrimary() bool {
+func (m *State) shouldReplacePrimary() bool {
 	return m.contact.IsPrimaryStranded() &&
 		m.contact.ShouldReplacePrimary(m.Timeouts(), m.clients.countBlocked(m.knownPrimary.Incarnation) > 0)
 }
 
 // degradedReason returns why the group may be unable to change its members, or "".
-func (m *Member) degradedReason() string {
+func (m *State) degradedReason() string {
 	switch {
 	case m.storeErr != nil:
 		return m.storeErr.Error()
@@ -57,7 +57,7 @@ func (m *Member) degradedReason() string {
 }
 
 // isServing reports whether this replica is, or follows, a primary that may reply.
-func (m *Member) isServing() bool {
+func (m *State) isServing() bool {
 	if pr := m.primary(); pr != nil {
 		return pr.lease.IsValid(m.Clock())
 	}

@@ -43,7 +43,7 @@ func (cm *common) recoverStoreVersion(group uint64, v *pb.StoreVersion) {
 
 // Fence is like storeguard.Store.Fence, but returns only when the fence is in the journal. The old
 // store could otherwise elect this replica after a restart.
-func (m *Member) Fence(ctx context.Context, generation int64) (previous int64, err error) {
+func (m *State) Fence(ctx context.Context, generation int64) (previous int64, err error) {
 	previous = m.Store.Fence(generation)
 	if generation == 0 {
 		return previous, nil
@@ -56,7 +56,7 @@ func (m *Member) Fence(ctx context.Context, generation int64) (previous int64, e
 }
 
 // appendStoreVersion returns the number of the new record, or 0 if the member journals no state.
-func (m *Member) appendStoreVersion() (number uint64, err error) {
+func (m *State) appendStoreVersion() (number uint64, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.role.history() != nil {
@@ -103,7 +103,7 @@ func (cm *common) abandonStaleElection(peer election.Member, m *pb.StoreVersion)
 }
 
 // StoreIsStale reports whether the latest view of the store was rejected.
-func (m *Member) StoreIsStale() bool {
+func (m *State) StoreIsStale() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.storeErr != nil
@@ -114,7 +114,7 @@ func (m *Member) StoreIsStale() bool {
 func (pr *Primary) Claim() (c storeguard.Claim, members []election.Member) {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
-	c = storeguard.Claim{Epoch: uint64(pr.Epoch), InSyncRevision: pr.m.fence}
+	c = storeguard.Claim{Epoch: uint64(pr.Epoch), InSyncRevision: pr.m.electedAt}
 	byName := pr.peers().Electable()
 	byName[pr.m.Self.Name] = pr.m.Self
 	c.InSync = slices.Collect(maps.Values(byName))

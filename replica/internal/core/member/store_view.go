@@ -14,7 +14,7 @@ import (
 )
 
 // ObserveView applies a view of the store. If the view is stale, it records only the error.
-func (m *Member) ObserveView(view election.State) {
+func (m *State) ObserveView(view election.State) {
 	m.mu.Lock()
 	before := m.storeErr
 	m.storeErr = view.StoreError
@@ -53,7 +53,7 @@ func isOlder(view, current election.State) bool {
 }
 
 // View returns the newest accepted view of the store.
-func (m *Member) View() election.State {
+func (m *State) View() election.State {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.view
@@ -61,7 +61,7 @@ func (m *Member) View() election.State {
 
 // UpdateCandidate sets the inputs of c that describe this replica. It returns an error if the
 // replica is incompatible with the group.
-func (m *Member) UpdateCandidate(c *lifecycle.Candidate) error {
+func (m *State) UpdateCandidate(c *lifecycle.Candidate) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	c.Acknowledged = m.knownPrimary
@@ -82,7 +82,7 @@ func (m *Member) UpdateCandidate(c *lifecycle.Candidate) error {
 
 // checkCompatible returns an error if the group was replaced or this replica cannot join it. Once
 // the replica has joined, its version is not checked again, even if the primary changes.
-func (m *Member) checkCompatible() error {
+func (m *State) checkCompatible() error {
 	switch g := m.view.Group; {
 	case g.IsZero(), g.Reserved:
 		return nil
@@ -103,7 +103,7 @@ func VersionsCompatible(one, other string) bool {
 }
 
 // Registered returns the registration of the given incarnation, if it has one.
-func (m *Member) Registered(other election.Member) (election.Replica, bool) {
+func (m *State) Registered(other election.Member) (election.Replica, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return registered(m.view, other)
@@ -116,7 +116,7 @@ func registered(view election.State, other election.Member) (election.Replica, b
 
 // FindPrimary waits until the store names a registered primary, and records it. It returns
 // immediately if the member has a state.
-func (m *Member) FindPrimary() error {
+func (m *State) FindPrimary() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.role != (joining{}) {
@@ -128,7 +128,7 @@ func (m *Member) FindPrimary() error {
 		}
 		if _, ok := registered(m.view, m.view.Primary); ok && m.view.Primary != m.Self {
 			m.knownPrimary = m.view.Primary
-			m.fence = m.view.InSyncRevision
+			m.electedAt = m.view.InSyncRevision
 			return nil
 		}
 		if !warned && m.view.Group.Reserved {
@@ -145,7 +145,7 @@ func (m *Member) FindPrimary() error {
 }
 
 // Identity returns the ID and the secret of the member's group, or zero values before it joins.
-func (m *Member) Identity() (group uint64, secret []byte) {
+func (m *State) Identity() (group uint64, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.group, m.secret
@@ -153,7 +153,7 @@ func (m *Member) Identity() (group uint64, secret []byte) {
 
 // IfDown calls f with the member's lock held if the group old is down and this replica has none of
 // its state. Otherwise it returns an error.
-func (m *Member) IfDown(old uint64, f func() error) error {
+func (m *State) IfDown(old uint64, f func() error) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
@@ -174,7 +174,7 @@ func (m *Member) IfDown(old uint64, f func() error) error {
 
 // AwaitEpoch waits until this replica has answered the Prepare of epoch e or a later one. It
 // returns false if ctx ends first.
-func (m *Member) AwaitEpoch(ctx context.Context, e orderstate.Epoch) bool {
+func (m *State) AwaitEpoch(ctx context.Context, e orderstate.Epoch) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.await(ctx, func() bool { return m.role.epoch() >= e }) == nil
@@ -182,7 +182,7 @@ func (m *Member) AwaitEpoch(ctx context.Context, e orderstate.Epoch) bool {
 
 // AwaitPrimary is like AwaitEpoch for the epoch of view. If no Prepare arrives, it still switches
 // to the view's primary, which rejects the replication stream if this replica was evicted.
-func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
+func (m *State) AwaitPrimary(ctx context.Context, view election.State) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	e := orderstate.Epoch(view.Epoch)
@@ -190,7 +190,7 @@ func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
 	if m.ctx.Err() == nil && m.role.epoch() < e {
 		m.contact.ObservePrimary(false, false)
 		m.knownPrimary = view.Primary
-		m.fence = view.InSyncRevision
+		m.electedAt = view.InSyncRevision
 	}
 }
 

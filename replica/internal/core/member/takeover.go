@@ -23,7 +23,7 @@ type Takeover struct {
 	// These statistics are valid once the takeover is complete.
 	PeersAnswered, SessionsAwaited, SessionsTimedOut int
 
-	m         *Member
+	m         *State
 	former    *backup // holds the log
 	election  Election
 	state     *orderstate.Takeover
@@ -49,7 +49,7 @@ type Election struct {
 }
 
 // takeover returns the takeover in progress, or nil.
-func (m *Member) takeover() *Takeover {
+func (m *State) takeover() *Takeover {
 	t, _ := m.role.(*Takeover)
 	return t
 }
@@ -90,7 +90,7 @@ func (t *Takeover) markAnswered(s orderstate.Session) {
 
 // BeginTakeover announces the new epoch to the clients, which fences the old primary (the takeover
 // prepare rule). It returns the peers to which the caller must send Prepare.
-func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error) {
+func (m *State) BeginTakeover(e Election) (*Takeover, []election.Member, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	bk := m.backup()
@@ -117,7 +117,7 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	}
 	m.role = t
 	m.knownPrimary = m.Self
-	m.fence = e.View.InSyncRevision
+	m.electedAt = e.View.InSyncRevision
 	m.suspicion = nil
 	m.contact.ObservePrimary(false, false)
 	for cs := range m.clients.attached {

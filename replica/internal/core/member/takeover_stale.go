@@ -42,7 +42,7 @@ type Staleness struct {
 
 // IsRecovering reports whether the replica has loaded its journal and has not yet caught up with a
 // primary.
-func (m *Member) IsRecovering() bool {
+func (m *State) IsRecovering() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	bk := m.backup()
@@ -134,7 +134,7 @@ func (t *Takeover) checkCollected() error {
 }
 
 // LastDurable returns the last entry that the journal has reported as durable.
-func (m *Member) LastDurable() orderstate.OrderNum {
+func (m *State) LastDurable() orderstate.OrderNum {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.Journal.Durable().Last

@@ -28,7 +28,7 @@ func (g *groupTime) set(t time.Time) {
 }
 
 // readTime returns the group's time, and warns when the wall clock starts to differ from it.
-func (m *Member) readTime() time.Time {
+func (m *State) readTime() time.Time {
 	now, skew := m.time.Now()
 	isSkewed := skew != 0 && m.time.isKnown
 	if isSkewed && !m.time.isSkewed {
@@ -40,14 +40,14 @@ func (m *Member) readTime() time.Time {
 
 // ObserveTime returns the group's time for a report. Unlike GroupTime and Now, it does not raise
 // the timestamps of later entries, so a primary may call it before it has determined the time.
-func (m *Member) ObserveTime() time.Time {
+func (m *State) ObserveTime() time.Time {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.readTime()
 }
 
 // GroupTime returns the time for a read-only handler.
-func (m *Member) GroupTime() time.Time {
+func (m *State) GroupTime() time.Time {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
@@ -68,7 +68,7 @@ func (pr *Primary) sendTime(resp *pb.ReplicateResponse) {
 }
 
 // receiveTime is the backup's side of sendTime.
-func (m *Member) receiveTime(resp *pb.ReplicateResponse) {
+func (m *State) receiveTime(resp *pb.ReplicateResponse) {
 	if resp.GetTime() == 0 {
 		return
 	}
@@ -86,7 +86,7 @@ func (m *Member) receiveTime(resp *pb.ReplicateResponse) {
 }
 
 // recordWall records the wall clock in a peer's message, if it has one.
-func (m *Member) recordWall(p *membership.Peer, wall int64) {
+func (m *State) recordWall(p *membership.Peer, wall int64) {
 	if p != nil && wall != 0 {
 		m.time.peers[p] = m.time.Reading(time.UnixMicro(wall))
 	}
@@ -132,7 +132,7 @@ func (pr *Primary) walls() (walls []clock.Reading) {
 }
 
 // adjustTime polls the wall clocks, and follows them at once if the group has no time to continue.
-// It releases mu while it orders a step.
+// It unlocks mu while it orders a step.
 func (pr *Primary) adjustTime(ctx context.Context) error {
 	m := pr.m
 	now := m.readTime()

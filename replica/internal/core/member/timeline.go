@@ -51,7 +51,7 @@ func (t *Timeline) adopt(v *pb.Timeline) {
 }
 
 // receiveTimeline adopts the primary's version, which may be nil, and the quotas in it.
-func (m *Member) receiveTimeline(v *pb.Timeline) {
+func (m *State) receiveTimeline(v *pb.Timeline) {
 	if v == nil {
 		return
 	}
@@ -95,14 +95,14 @@ func (t *Timeline) setExpected(names []string) {
 		&pb.Timeline{Events: old.GetEvents(), Expected: slices.Compact(names), StateQuotas: old.GetStateQuotas()})
 }
 
-func (m *Member) recordEvent(e *pb.Event) {
+func (m *State) recordEvent(e *pb.Event) {
 	e.At = timestamppb.Now()
 	e.Epoch = uint64(m.role.epoch())
 	m.Timeline.add(e)
 }
 
 // RecordEviction adds an eviction during a takeover to the timeline.
-func (m *Member) RecordEviction(evicted election.Member, cause error) {
+func (m *State) RecordEviction(evicted election.Member, cause error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	// After a restart of the whole group, the timeline does not have the name yet.
@@ -110,7 +110,7 @@ func (m *Member) RecordEviction(evicted election.Member, cause error) {
 	m.recordEviction(evicted, cause)
 }
 
-func (m *Member) recordEviction(evicted election.Member, cause error) {
+func (m *State) recordEviction(evicted election.Member, cause error) {
 	reason := strings.TrimPrefix(fmt.Sprint(cause), "replica: ")
 	m.recordEvent(&pb.Event{Kind: EventEviction, Replica: evicted.Name, Reason: reason})
 }
@@ -131,7 +131,7 @@ func (pr *Primary) RecordStart(e *pb.Event, suspected time.Time) {
 }
 
 // Forget makes this primary remove a replica that is not in-sync from the expected ones.
-func (m *Member) Forget(name string) error {
+func (m *State) Forget(name string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.servingPrimary()

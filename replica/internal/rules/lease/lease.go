@@ -72,8 +72,8 @@ func (l *Lease) Confirm(start time.Duration) {
 	l.expiry = max(l.expiry, start+l.timeouts.Lease())
 }
 
-// Release gives up the lease of a primary that has handed over.
-func (l *Lease) Release() {
+// Resign gives up the lease of a primary that has handed over.
+func (l *Lease) Resign() {
 	l.expiry = 0
 	l.confirmedUntil = 0
 	l.trustedUntil = 0

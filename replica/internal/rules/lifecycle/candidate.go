@@ -72,7 +72,7 @@ const (
 	Rejoin
 	// Pause means to wait briefly before the next attempt.
 	Pause
-	// AwaitPromotion is like Pause for a quarantined backup, which only an operator can release.
+	// AwaitPromotion is like Pause for a quarantined backup, which only an operator can promote.
 	AwaitPromotion
 	// Abstain means that the pre-vote has failed.
 	Abstain

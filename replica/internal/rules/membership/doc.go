@@ -24,7 +24,7 @@
 //
 // Otherwise all failed members are retained: they stay in-sync and required. New calls are then
 // refused, and nothing that a retained member lacks becomes stable. It thus stays fit for election,
-// like an eligible leader replica in Kafka's KIP-966. Evicting it would release replies with too
+// like an eligible leader replica in Kafka's KIP-966. Evicting it would allow replies with too
 // few copies. A takeover retains a peer that does not answer, and an election retains the former
 // primary, by the same calculation: [Floor.MustRetain].
 //

@@ -173,7 +173,7 @@ func (tr *Tracker) remove(p *Peer, r *Result) {
 		tr.stopThrottle(p, r)
 		r.add(Expel, p, nil)
 	}
-	r.merge(tr.order.Release(p.ID))
+	r.merge(tr.order.Remove(p.ID))
 	r.Peers = true
 }
 

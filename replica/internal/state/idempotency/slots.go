@@ -77,8 +77,8 @@ func (t *Table) Import(rows []*Row, k orderstate.OrderNum) {
 	t.insert(t.positionOf(k), rows...)
 }
 
-// DeleteSlots removes the rows of slots. The number of rows determines evictions, so it must be
-// called by the entry that follows the last executed one.
+// DeleteSlots removes the rows of slots. The number of rows determines which rows expire, so it
+// must be called by the entry that follows the last executed one.
 func (t *Table) DeleteSlots(slots *slot.Set) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -8,7 +8,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
-// Rows move back and forth between two tables that also evict rows and drop replies.
+// Rows move back and forth between two tables that also expire rows and drop replies.
 func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 1))
 	groups := [2]*replica{newReplica(40), newReplica(40)}

@@ -4,12 +4,12 @@
 // concurrent turns finish in a different order on each. Three rules ensure that:
 //
 //   - Calls with the same key never overlap. The executor locks [Call.LockKey].
-//   - A row is visible at once, but takes part in eviction only in log order. A lookup of a row
-//     that is old enough to be evicted first waits for all earlier entries.
+//   - A row is visible at once, but takes part in expiry only in log order. A lookup of a row
+//     that is old enough to be expired first waits for all earlier entries.
 //   - Only the primary checks the quota, before it orders a call.
 //
 // Replies can differ between releases, so their sizes never decide whether a key is known. Rows are
-// evicted by age and number, from the largest principals first.
+// expired by age and number, from the largest principals first.
 // The limit on bytes only drops the replies of old rows.
 //
 // All times are the executor's retention time, which no step of a wall clock can advance.
@@ -30,14 +30,14 @@ import (
 
 // These limits are part of the protocol: replicas with different values would diverge.
 const (
-	minRetention    = 2 * time.Minute
-	maxRetention    = 24 * time.Hour
-	maxBytes        = 64 << 20
-	maxRows         = 100_000 // unless more are younger than minRetention
-	evictionBatches = 16      // rows beyond maxRows are evicted after each such part of it
-	maxReply        = 64 << 10
-	rowOverhead     = 160 // bytes charged for a row in addition to its reply
-	trimmedPerRow   = 16  // see quota.TrimRecords
+	minRetention  = 2 * time.Minute
+	maxRetention  = 24 * time.Hour
+	maxBytes      = 64 << 20
+	maxRows       = 100_000 // unless more are younger than minRetention
+	expiryBatches = 16      // rows beyond maxRows are expired after each such part of it
+	maxReply      = 64 << 10
+	rowOverhead   = 160 // bytes charged for a row in addition to its reply
+	trimmedPerRow = 16  // see quota.TrimRecords
 )
 
 // A Row records an executed call. It is immutable.
@@ -74,11 +74,11 @@ type Table struct {
 	sharded bool
 	byID    map[rowKey]*Row
 	rows    []*Row // in log order
-	settled int    // rows[:settled] take part in eviction; no row can be inserted among them
+	settled int    // rows[:settled] take part in expiry; no row can be inserted among them
 	bytes   int    // size of rows[:settled]
 	trimmed int    // rows[:trimmed] have no replies
 
-	// The quota covers rows[aged:], which are too young to be evicted. It is not replicated.
+	// The quota covers rows[aged:], which are too young to be expired. It is not replicated.
 	aged       int
 	youngBytes int
 	young      map[uint64]int // bytes by principal
@@ -201,7 +201,7 @@ func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
 	switch {
 	case r == nil || r.isOlder(maxRetention, o.Time):
 		return nil
-	case r.isOlder(minRetention, o.Time): // an earlier entry that is still running may evict it
+	case r.isOlder(minRetention, o.Time): // an earlier entry that is still running may expire it
 		t.log.AwaitExecuted(o.OrderNum - 1)
 		return t.find(c)
 	}
@@ -257,7 +257,7 @@ func (t *Table) charge(r *Row, sign int) {
 	}
 }
 
-// settle performs the evictions that the rows of executed entries cause. The result depends only
+// settle performs the expiries that the rows of executed entries cause. The result depends only
 // on those rows, and not on when it is called.
 func (t *Table) settle() {
 	executed := t.log.Executed()
@@ -267,22 +267,22 @@ func (t *Table) settle() {
 		t.bytes += t.rows[t.settled].size()
 		t.settled++
 		for t.rows[0].isOlder(maxRetention, now) {
-			t.evictOldest()
+			t.expireOldest()
 		}
 		for n := 0; trims && n < trimmedPerRow && t.rows[0].isOlder(minRetention, now); n++ {
-			t.evictOldest()
+			t.expireOldest()
 		}
-		if t.settled > t.maxRows && t.settled%max(t.maxRows/evictionBatches, 1) == 0 {
-			t.evictFromLargest(now)
+		if t.settled > t.maxRows && t.settled%max(t.maxRows/expiryBatches, 1) == 0 {
+			t.expireFromLargest(now)
 		}
 		t.dropReplies(now)
 		t.size.Store(int64(t.bytes))
 	}
 }
 
-// evictFromLargest reduces the principals with the most rows to a common level, at which all
-// together have maxRows. It evicts their oldest rows, but none that must be kept.
-func (t *Table) evictFromLargest(now int64) {
+// expireFromLargest reduces the principals with the most rows to a common level, at which all
+// together have maxRows. It expires their oldest rows, but none that must be kept.
+func (t *Table) expireFromLargest(now int64) {
 	counts := map[uint64]int{}
 	for _, r := range t.rows[:t.settled] {
 		counts[r.principal]++
@@ -298,12 +298,12 @@ func (t *Table) evictFromLargest(now int64) {
 	}
 	excess := t.settled - t.maxRows // level is rounded down, to 0 if there are many principals
 	t.deleteSettled(func(r *Row) bool {
-		evict := excess > 0 && r.isOlder(minRetention, now) && counts[r.principal] > level
-		if evict {
+		expire := excess > 0 && r.isOlder(minRetention, now) && counts[r.principal] > level
+		if expire {
 			counts[r.principal]--
 			excess--
 		}
-		return evict
+		return expire
 	})
 }
 
@@ -358,7 +358,7 @@ func (t *Table) dropReplies(now int64) {
 	}
 }
 
-func (t *Table) evictOldest() {
+func (t *Table) expireOldest() {
 	if t.aged == 0 {
 		t.age()
 	}

@@ -107,7 +107,7 @@ func TestRetention(t *testing.T) {
 		{1, 0, false}, {2, 0, false}, {3, minRetention, false},
 		{1, minRetention, true}, // kept although the table is over its limit
 		{4, time.Hour, false},
-		{1, time.Hour, false}, // evicted for space
+		{1, time.Hour, false}, // expired for space
 		{4, time.Hour + maxRetention, true},
 		{4, time.Hour + maxRetention + time.Second, false},
 	} {
@@ -165,7 +165,7 @@ func TestMalformedCheckpoint(t *testing.T) {
 }
 
 // Releases can store different replies, but must agree on whether a call runs again.
-func TestReplySizesDoNotAffectEviction(t *testing.T) {
+func TestReplySizesDoNotAffectExpiry(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
 	small := newReplica(8)
 	large := newReplica(8)

@@ -72,7 +72,7 @@ func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
 	}, nil
 }
 
-// chargeAll charges all replies if sign is 1, and releases them if it is -1.
+// chargeAll charges all replies if sign is 1, and frees them if it is -1.
 func (l *Log) chargeAll(sign int) {
 	for _, s := range l.sessions {
 		for _, r := range s.replies {

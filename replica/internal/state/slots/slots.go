@@ -18,7 +18,7 @@ import (
 const (
 	Absent    = pb.SlotState_SLOT_STATE_UNSPECIFIED
 	Owned     = pb.SlotState_SLOT_STATE_OWNED
-	Released  = pb.SlotState_SLOT_STATE_RELEASED
+	Ceded     = pb.SlotState_SLOT_STATE_CEDED
 	Receiving = pb.SlotState_SLOT_STATE_RECEIVING
 	Suspended = pb.SlotState_SLOT_STATE_SUSPENDED
 )
@@ -118,8 +118,8 @@ func (t *Table) Suspensions() (changed []*pb.Slot) {
 
 // Status summarizes the slots of a group.
 type Status struct {
-	Owned, Released, Receiving, Suspended int
-	ReleasedFor                           time.Duration // the longest time since a release
+	Owned, Ceded, Receiving, Suspended int
+	CededFor                           time.Duration // the longest time since a slot was ceded
 }
 
 // Status returns nil unless the service is sharded.
@@ -135,9 +135,9 @@ func (t *Table) Status() *Status {
 		switch r := &t.records[i]; r.State {
 		case Owned:
 			s.Owned++
-		case Released:
-			s.Released = s.Released + 1
-			s.ReleasedFor = max(s.ReleasedFor, now-r.at)
+		case Ceded:
+			s.Ceded = s.Ceded + 1
+			s.CededFor = max(s.CededFor, now-r.at)
 		case Receiving:
 			s.Receiving++
 		case Suspended:

@@ -128,7 +128,7 @@ func resolve(
 	if err != nil {
 		return 0, err
 	}
-	defer m.App().Locks().Release(lock)
+	defer m.App().Locks().Free(lock)
 	if !selects(row) || !bytes.Equal(m.Rows().Get(row.Table, row.Key), row.Value) {
 		return 0, nil
 	}

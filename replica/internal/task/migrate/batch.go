@@ -38,7 +38,7 @@ type convertError struct{ error }
 
 // batch is a step of a migration that has not been proposed yet.
 type batch struct {
-	m       *member.Member
+	m       *member.State
 	app     *executor.App
 	backoff *locks.Backoff
 	update  *pb.SchemaUpdate
@@ -77,7 +77,7 @@ func (b *batch) lock(ctx context.Context, keys []string) (ok bool, err error) {
 
 func (b *batch) unlock() {
 	for _, r := range b.held {
-		b.app.Locks().Release(r)
+		b.app.Locks().Free(r)
 	}
 }
 
@@ -89,7 +89,7 @@ func (b *batch) isFull(buffered int) bool {
 
 // convertRows converts the rows that follow the cursor, until the batch is full or a root is busy.
 //
-// It includes released and suspended slots, which a group may yet serve. It skips those that are
+// It includes ceded and suspended slots, which a group may yet serve. It skips those that are
 // being received: the start of the migration has failed that installation.
 func (b *batch) convertRows(ctx context.Context) error {
 	progress := b.update.GetMigration()

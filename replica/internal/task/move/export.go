@@ -22,10 +22,10 @@ func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.Slot
 	var write func()
 	err := sh.lockSlots(ctx, list, func() (err error) {
 		w.chunk.Slots, err = sh.plan(list, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
-			if have.State != slots.Released || have.Generation != want.GetGeneration() {
+			if have.State != slots.Ceded || have.Generation != want.GetGeneration() {
 				return nil, errSlotState(codes.Aborted, "export", want, have)
 			}
-			return withState(want, slots.Released, have.To), nil
+			return withState(want, slots.Ceded, have.To), nil
 		})
 		if err = cmp.Or(sh.checkSharded(), err); err == nil {
 			set, _ := parseSlots(list)

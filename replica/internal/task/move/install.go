@@ -75,7 +75,7 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err err
 			have.Generation == want.GetGeneration() && have.State != slots.Receiving
 		switch {
 		case want.GetTo() != in.group:
-			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was released to %q, not to %q",
+			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was ceded to %q, not to %q",
 				want.GetId(), want.GetTo(), in.group)
 		case isRepeated:
 			return nil, nil

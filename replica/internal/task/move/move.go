@@ -1,7 +1,7 @@
 // Package move changes a group's slots at the primary, when an operator's command requests it.
 // admin.proto documents the calls, and package mover decides which to make.
 //
-// A slot moves in four calls. The source releases it (move.go) and exports its data (export.go).
+// A slot moves in four calls. The source cedes it (move.go) and exports its data (export.go).
 // The target installs that data, which makes it the owner (install.go). The source then drops its
 // copy.
 //
@@ -65,11 +65,11 @@ func (sh *Shard) lockSlots(ctx context.Context, list []*pb.Slot, f func() error)
 	if err != nil {
 		return err
 	}
-	lift, err := sh.app.Locks().Fence(ctx, set)
+	unlock, err := sh.app.Locks().LockSlots(ctx, set)
 	if err != nil {
 		return err
 	}
-	defer lift()
+	defer unlock()
 	return f()
 }
 
@@ -241,17 +241,17 @@ func timerRemedy(row tables.Row) string {
 	return fmt.Sprintf("wait until the timer %q in %s has fired", row.Key, row.Table)
 }
 
-// Release implements Admin.ReleaseSlots.
-func (sh *Shard) Release(ctx context.Context, list []*pb.Slot, to string, target *pb.Schema) error {
+// Cede implements Admin.CedeSlots.
+func (sh *Shard) Cede(ctx context.Context, list []*pb.Slot, to string, target *pb.Schema) error {
 	if to == sh.group {
-		return status.Error(codes.InvalidArgument, "understudy: a group cannot release slots to itself")
+		return status.Error(codes.InvalidArgument, "understudy: a group cannot cede slots to itself")
 	}
 	var refusal error
 	check := func() error {
 		if target != nil {
 			refusal = checkMove(codes.FailedPrecondition, sh.pr.SharedSchema(), target)
 		}
-		return sh.checkRelease()
+		return sh.checkCede()
 	}
 	set, err := parseSlots(list)
 	if err != nil {
@@ -270,17 +270,17 @@ func (sh *Shard) Release(ctx context.Context, list []*pb.Slot, to string, target
 		isNext := want.GetGeneration() > 0 && have.Generation == want.GetGeneration()-1
 		switch {
 		case have.State == slots.Owned && isNext:
-			return withState(want, slots.Released, to), refusal
-		case have.State == slots.Released && have.Generation == want.GetGeneration() && have.To == to:
+			return withState(want, slots.Ceded, to), refusal
+		case have.State == slots.Ceded && have.Generation == want.GetGeneration() && have.To == to:
 			return nil, nil
 		}
-		return nil, errSlotState(codes.Aborted, "release", want, have)
+		return nil, errSlotState(codes.Aborted, "cede", want, have)
 	})
 }
 
-// checkRelease returns an error if the group is not a shard, or has all slots and a timer that
+// checkCede returns an error if the group is not a shard, or has all slots and a timer that
 // needs them all. Every scan of that timer would fail.
-func (sh *Shard) checkRelease() error {
+func (sh *Shard) checkCede() error {
 	if err := sh.checkSharded(); err != nil || sh.m.Rows().Owned().Len() < slot.Count {
 		return err
 	}
@@ -307,7 +307,7 @@ func (sh *Shard) Drop(ctx context.Context, list []*pb.Slot) error {
 	return sh.update(ctx, list, sh.checkSharded, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		switch {
 		case have.Generation != want.GetGeneration():
-		case have.State == slots.Released, have.State == slots.Suspended:
+		case have.State == slots.Ceded, have.State == slots.Suspended:
 			return withState(want, slots.Absent, have.To), nil
 		case have.State == slots.Receiving && want.GetTo() != "":
 			return withState(want, slots.Absent, want.GetTo()), nil

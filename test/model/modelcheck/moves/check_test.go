@@ -41,8 +41,8 @@ var (
 var mutants = map[mutant]bounds{
 	checkOnArrival: oneMove, readAnywhere: oneMove, fireAnywhere: withTimer,
 	movedNotLogged: oneMove, ownershipFirst: oneMove, acceptOldEpoch: oneMove, followMap: oneMove,
-	releaseParked: oneMove, releaseUnstable: oneMove, installUnstable: oneMove, timersStay: withTimer,
-	mixEpochs: oneMove, releaseAny: roundTrip, installAny: withTimer, dropAny: withTimer, forgetOnDrop: withTimer,
+	cedeParked: oneMove, cedeUnstable: oneMove, installUnstable: oneMove, timersStay: withTimer,
+	mixEpochs: oneMove, cedeAny: roundTrip, installAny: withTimer, dropAny: withTimer, forgetOnDrop: withTimer,
 	takeBack: oneMove, recordsStay: idempotent, recordMoved: idempotent,
 }
 

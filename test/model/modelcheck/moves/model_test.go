@@ -6,17 +6,17 @@ type mutant string
 const (
 	checkOnArrival  mutant = "M2 ownership is checked on arrival, not in the turn"
 	readAnywhere    mutant = "M2 reads do not check ownership"
-	fireAnywhere    mutant = "M2 timers fire in a released slot"
+	fireAnywhere    mutant = "M2 timers fire in a ceded slot"
 	movedNotLogged  mutant = "M3 Moved is a rejection, not a logged reply"
 	ownershipFirst  mutant = "M3 ownership is checked before duplicates"
 	acceptOldEpoch  mutant = "M3 requests of an older epoch are accepted"
 	followMap       mutant = "M4 an unanswered call follows the map"
-	releaseParked   mutant = "M5 Release does not wait for parked turns"
-	releaseUnstable mutant = "M5 the data is exported before Release is stable"
+	cedeParked      mutant = "M5 Cede does not wait for parked turns"
+	cedeUnstable    mutant = "M5 the data is exported before Cede is stable"
 	installUnstable mutant = "M5 Drop follows an Install that is not stable"
 	timersStay      mutant = "M5 timers do not move"
 	mixEpochs       mutant = "M5 Install trusts chunks that an earlier primary received"
-	releaseAny      mutant = "M6 Release ignores the generation"
+	cedeAny         mutant = "M6 Cede ignores the generation"
 	installAny      mutant = "M6 Install ignores the generation"
 	dropAny         mutant = "M6 Drop ignores the generation"
 	forgetOnDrop    mutant = "M6 Drop forgets the generation"
@@ -37,7 +37,7 @@ type bounds struct {
 const (
 	absent = iota
 	owned
-	released
+	ceded
 	receiving
 )
 
@@ -111,7 +111,7 @@ func (m model) violation(s *state) string {
 					runs++
 				}
 			}
-			serves := g.state == owned || g.state == released && m.mutant == readAnywhere
+			serves := g.state == owned || g.state == ceded && m.mutant == readAnywhere
 			if serves && c.accepted && g.data.writes[i] == 0 {
 				return "an accepted write is missing where the slot is served"
 			}
@@ -159,7 +159,7 @@ func (m model) successors(s state, emit emitter) {
 			emit(n, false)
 		}
 		n = s
-		if p.state == released && m.mutant == takeBack {
+		if p.state == ceded && m.mutant == takeBack {
 			n.primary[g].state = owned
 			emit(n, true)
 		}
@@ -172,7 +172,7 @@ func (m model) successors(s state, emit emitter) {
 		m.reply(s, i, emit)
 	}
 	for move := uint8(1); move <= min(m.moves, s.installed+1); move++ {
-		m.release(s, move, emit)
+		m.cede(s, move, emit)
 		m.install(s, move, emit)
 	}
 }
@@ -253,20 +253,20 @@ func (m model) reply(s state, i int, emit emitter) {
 	emit(s, false)
 }
 
-// release performs the source's part of a move.
-func (m model) release(s state, move uint8, emit emitter) {
+// cede performs the source's part of a move.
+func (m model) cede(s state, move uint8, emit emitter) {
 	from := (move - 1) % 2
 	p := s.primary[from]
 	seen := s.stable[from]
-	busy := (isParked(p.attempts[0]) || isParked(p.attempts[1])) && m.mutant != releaseParked
-	if n := s; p.state == owned && !busy && (p.generation == move-1 || m.mutant == releaseAny) {
-		n.primary[from].state, n.primary[from].generation = released, move
+	busy := (isParked(p.attempts[0]) || isParked(p.attempts[1])) && m.mutant != cedeParked
+	if n := s; p.state == owned && !busy && (p.generation == move-1 || m.mutant == cedeAny) {
+		n.primary[from].state, n.primary[from].generation = ceded, move
 		emit(n, false)
 	}
-	if m.mutant == releaseUnstable {
+	if m.mutant == cedeUnstable {
 		seen = p
 	}
-	if n := s; seen.state == released && seen.generation == move && !s.exported[move] {
+	if n := s; seen.state == ceded && seen.generation == move && !s.exported[move] {
 		n.exported[move] = true
 		n.export[move] = seen.data
 		n.export[move].timer = seen.data.timer && m.mutant != timersStay
@@ -275,7 +275,7 @@ func (m model) release(s state, move uint8, emit emitter) {
 		}
 		emit(n, false)
 	}
-	if n := s; s.installed >= move && p.state == released && (p.generation == move || m.mutant == dropAny) {
+	if n := s; s.installed >= move && p.state == ceded && (p.generation == move || m.mutant == dropAny) {
 		n.primary[from].state, n.primary[from].data = absent, (data{})
 		if m.mutant == forgetOnDrop {
 			n.primary[from].generation = 0
@@ -291,7 +291,7 @@ func (m model) install(s state, move uint8, emit emitter) {
 	p := s.primary[to]
 	seen := s.stable[to]
 	// A mover may die with its copy, so only the source's data guarantees progress.
-	optional := source.state != released || source.generation != move
+	optional := source.state != ceded || source.generation != move
 	isNew := move > p.generation || move == p.generation && p.state == receiving || m.mutant == installAny
 	if n := s; s.exported[move] && isNew && p.state != owned {
 		n.primary[to].state, n.primary[to].generation, n.primary[to].data = receiving, move, s.export[move]

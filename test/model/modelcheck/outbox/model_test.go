@@ -6,7 +6,7 @@ type mutant string
 
 const (
 	sendUnstable  mutant = "a ticket is sent before it is stable"
-	issueAnywhere mutant = "a released slot's calls get tickets"
+	issueAnywhere mutant = "a ceded slot's calls get tickets"
 	ignorePause   mutant = "calls get tickets during a pause"
 	ignoreTickets mutant = "a pause does not wait for open tickets"
 	rowsStay      mutant = "the rows do not move"
@@ -21,7 +21,7 @@ type row struct{ generation, position uint8 }
 
 // group is the replicated state of a shard.
 type group struct {
-	owned, released      bool
+	owned, ceded         bool
 	generation, position uint8
 	posted               uint8 // the state of the service, which moves with the slot
 	rows                 [calls]row
@@ -176,16 +176,16 @@ func (m model) move(s state, g int, yield func(state, bool)) {
 	n := s
 	if q := &n.primary[g]; p.owned && p.generation < m.moves && s.pause[g] == drained {
 		q.owned = false
-		q.released = true
+		q.ceded = true
 		q.generation = p.generation + 1
 		yield(n, true)
 	}
 	from := s.stable[1-g]
 	n = s
-	if from.released && from.generation > p.generation {
+	if from.ceded && from.generation > p.generation {
 		q := &n.primary[g]
 		q.owned = true
-		q.released = false
+		q.ceded = false
 		q.generation = from.generation
 		q.posted = from.posted
 		q.rows = from.rows

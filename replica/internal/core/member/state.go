@@ -16,8 +16,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// Member is the protocol state of one incarnation of a replica. It is safe for concurrent use.
-type Member struct {
+// State is the protocol state of one incarnation of a replica. It is safe for concurrent use.
+type State struct {
 	*common
 	mu      sync.Mutex
 	standby *standby // nil unless the replica is passive
@@ -32,7 +32,7 @@ type Member struct {
 	rtt time.Duration // round-trip time to the primary
 
 	knownPrimary election.Member // of the acknowledged epoch
-	fence        int64           // in-sync revision that the primary read after its election
+	electedAt    int64           // in-sync revision that the primary read after its election
 	upstream     *Upstream       // to the primary; nil without one
 
 	readIndex orderstate.OrderNum // the highest result of LocalRead.ReadIndex
@@ -56,12 +56,12 @@ type Member struct {
 }
 
 // New returns a member without a state. ctx spans the incarnation, and end must cancel it.
-func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
+func New(ctx context.Context, end context.CancelCauseFunc, c Config) *State {
 	c.Quarantine = cmp.Or(c.Quarantine, new(Quarantine))
 	c.Timeline = cmp.Or(c.Timeline, new(Timeline))
 	c.Journal = cmp.Or(c.Journal, new(wal.Writer))
 	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
-	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
+	m := &State{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
 	m.replay.Build = c.Build
 	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1),
 		journal: make(chan struct{}, 1)}
@@ -74,7 +74,7 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 }
 
 // Close flushes the journal and stops the member. The incarnation's context must have ended.
-func (m *Member) Close() {
+func (m *State) Close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for h := m.role.history(); m.Journal.HasUnwritten(h); { // the next incarnation reads the journal
@@ -110,7 +110,7 @@ type signals struct {
 }
 
 // notify schedules the writes and messages that follow from a change, and wakes the waiters.
-func (m *Member) notify(ch changes) {
+func (m *State) notify(ch changes) {
 	pr := m.primary()
 	if m.Journal.Enabled() && m.ctx.Err() == nil {
 		m.scheduleJournal(pr != nil && !pr.peers().HasMembers())
@@ -155,7 +155,7 @@ func (m *Member) notify(ch changes) {
 		m.signals.replicated = nil
 	}
 	if len(m.held.list)+len(m.held.needLease) > 0 && (ch.Stable || ch.Ready || ch.Replies || ch.acked || ch.state) {
-		m.releaseHeld()
+		m.sendHeld()
 	}
 	if ch.state {
 		close(m.signals.changed)
@@ -168,7 +168,7 @@ func (m *Member) notify(ch changes) {
 
 // compactLog drops the entries that are executed, stable and not needed by a joiner. It keeps
 // entries that are not in the journal yet, which can be stable while this replica is joining.
-func (m *Member) compactLog() {
+func (m *State) compactLog() {
 	executed := m.Executor.Executed()
 	if m.Journal.Enabled() {
 		executed = min(executed, m.Journal.Written())
@@ -180,14 +180,14 @@ func (m *Member) compactLog() {
 		pr.state.Compact(min(executed, pr.Backups.tracker.CompactionLimit()))
 	}
 	if h := m.role.history(); h != nil {
-		m.clients.releaseLog(h.CompactedTo())
+		m.clients.freeLog(h.CompactedTo())
 		m.compactChecksums(min(h.CompactedTo(), m.stateOrderNum(m.standby))) // a prefix may be unexecuted
 	}
 }
 
-// await releases mu until cond is true, or until ctx or the incarnation ends. It re-evaluates cond
+// await unlocks mu until cond is true, or until ctx or the incarnation ends. It re-evaluates cond
 // only when changes.state is signalled.
-func (m *Member) await(ctx context.Context, cond func() bool) error {
+func (m *State) await(ctx context.Context, cond func() bool) error {
 	for !cond() {
 		if err := m.awaitSignal(ctx, m.signals.changed, nil); err != nil {
 			return err
@@ -198,7 +198,7 @@ func (m *Member) await(ctx context.Context, cond func() bool) error {
 
 // awaitProgress is like await, but also wakes when execution or replication advances. It asks the
 // backups to acknowledge immediately.
-func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
+func (m *State) awaitProgress(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
 	}
@@ -210,7 +210,7 @@ func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
 
 // awaitReplication is like awaitProgress for a condition that does not depend on execution. Many
 // calls can wait at once, and every step would otherwise wake them all.
-func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
+func (m *State) awaitReplication(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
 	}
@@ -230,7 +230,7 @@ func (m *Member) awaitReplication(ctx context.Context, cond func() bool) error {
 
 // requestCopies flushes the journal and, if acks is set, wakes the senders that request the
 // backups' acknowledgements. It omits what the next SendNull does anyway.
-func (m *Member) requestCopies(acks bool) {
+func (m *State) requestCopies(acks bool) {
 	pr := m.primary()
 	if acks && pr != nil && pr.Backups.expedited < pr.state.Last() && !pr.collectsAcks() {
 		m.wakeBackups()
@@ -241,7 +241,7 @@ func (m *Member) requestCopies(acks bool) {
 }
 
 // awaitDisk is like awaitProgress, but only flushes the journal and requests no acknowledgements.
-func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
+func (m *State) awaitDisk(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
 	}
@@ -256,15 +256,15 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	return nil
 }
 
-// awaitChange releases mu until signals.changed is signalled or the timeout expires.
-func (m *Member) awaitChange(ctx context.Context, timeout time.Duration) error {
+// awaitChange unlocks mu until signals.changed is signalled or the timeout expires.
+func (m *State) awaitChange(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return m.awaitSignal(ctx, m.signals.changed, nil)
 }
 
-// awaitSignal releases mu until either channel is signalled, or until ctx or the incarnation ends.
-func (m *Member) awaitSignal(ctx context.Context, one, other <-chan struct{}) error {
+// awaitSignal unlocks mu until either channel is signalled, or until ctx or the incarnation ends.
+func (m *State) awaitSignal(ctx context.Context, one, other <-chan struct{}) error {
 	m.mu.Unlock()
 	select {
 	case <-one:
@@ -327,13 +327,13 @@ func (stopped) peers() membership.Peers { return nil }
 func (stopped) asBackup() *backup       { return nil }
 
 // primary returns the primary role, or nil.
-func (m *Member) primary() *Primary {
+func (m *State) primary() *Primary {
 	pr, _ := m.role.(*Primary)
 	return pr
 }
 
 // servingPrimary returns the primary role if it is accepting calls, or nil.
-func (m *Member) servingPrimary() *Primary {
+func (m *State) servingPrimary() *Primary {
 	if pr := m.primary(); pr != nil && pr.serving {
 		return pr
 	}
@@ -341,19 +341,19 @@ func (m *Member) servingPrimary() *Primary {
 }
 
 // backup returns the backup role, or nil.
-func (m *Member) backup() *backup {
+func (m *State) backup() *backup {
 	bk, _ := m.role.(*backup)
 	return bk
 }
 
 // NotifyExecuted wakes the goroutines that wait for entries to be executed.
-func (m *Member) NotifyExecuted() {
+func (m *State) NotifyExecuted() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.notifyExecuted()
 }
 
-func (m *Member) notifyExecuted() {
+func (m *State) notifyExecuted() {
 	bk := m.backup()
 	if bk != nil {
 		bk.compareDigests()
@@ -363,7 +363,7 @@ func (m *Member) notifyExecuted() {
 }
 
 // finishTurn records that a turn that this replica ordered has ended.
-func (m *Member) finishTurn() {
+func (m *State) finishTurn() {
 	m.Stats.Turns.Add(1)
 	m.notifyExecuted()
 }

@@ -8,23 +8,24 @@ import (
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
-// startFence requests a fence for the slots of keys. The channel receives its lift function.
-func startFence(ctx context.Context, table *Table, keys ...string) chan func() {
+// startSlotLock requests a slot lock for the slots of keys. The channel receives its unlock
+// function.
+func startSlotLock(ctx context.Context, table *Table, keys ...string) chan func() {
 	set := new(slot.Set)
 	granted := make(chan func(), 1)
 	for _, key := range keys {
 		set.Add(slot.Of(key))
 	}
 	go func() {
-		if lift, err := table.Fence(ctx, set); err == nil {
-			granted <- lift
+		if unlock, err := table.LockSlots(ctx, set); err == nil {
+			granted <- unlock
 		}
 	}()
 	synctest.Wait()
 	return granted
 }
 
-func TestFenceDelaysOnlyItsSlots(t *testing.T) {
+func TestSlotLockDelaysOnlyItsSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		table := New(Config{})
 		acquire := func(keys ...string) *Request {
@@ -33,43 +34,43 @@ func TestFenceDelaysOnlyItsSlots(t *testing.T) {
 			return r
 		}
 		holder := acquire("a/1", "a/2")
-		first := startFence(t.Context(), table, "a")
-		overlapping := startFence(t.Context(), table, "a", "c")
+		first := startSlotLock(t.Context(), table, "a")
+		overlapping := startSlotLock(t.Context(), table, "a", "c")
 		late := acquire("a/3")
 		other := acquire("b")
-		(<-startFence(t.Context(), table, "d"))()
+		(<-startSlotLock(t.Context(), table, "d"))()
 		if len(first) > 0 || late.state == holding || other.state != holding {
-			t.Fatal("the fence must wait for the holder, and delay only its own slot")
+			t.Fatal("the slot lock must wait for the holder, and delay only its own slot")
 		}
-		table.Release(holder)
-		lift := <-first
+		table.Free(holder)
+		unlock := <-first
 		synctest.Wait()
 		if len(overlapping) > 0 {
-			t.Fatal("overlapping fences are held at once")
+			t.Fatal("overlapping slot locks are held at once")
 		}
-		lift()
+		unlock()
 		(<-overlapping)()
 		if late.state != holding {
 			t.Fatal("the waiter did not resume")
 		}
 
-		table.Release(other)
-		startFence(t.Context(), table, "a")
+		table.Free(other)
+		startSlotLock(t.Context(), table, "a")
 		keyless := acquire()
-		table.Release(late)
+		table.Free(late)
 		if keyless.state == holding {
-			t.Fatal("a keyless request passed a fence")
+			t.Fatal("a keyless request passed a slot lock")
 		}
 	})
 }
 
-func TestCanceledFenceResumesWaiters(t *testing.T) {
+func TestCanceledSlotLockResumesWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		table := New(Config{})
 		waiter := &Request{Keys: []string{"a/2"}}
 		table.TryAcquire(&Request{Keys: []string{"a/1"}})
 		ctx, cancel := context.WithCancel(t.Context())
-		startFence(ctx, table, "a")
+		startSlotLock(ctx, table, "a")
 		table.AcquireFunc(waiter, func() {})
 		cancel()
 		synctest.Wait()
