@@ -381,7 +381,7 @@ func TestQuotaRefusesAMoveBeforehand(t *testing.T) {
 		g.wantQuotaError(rowsRun, "a", "add:x")
 		move := func() error { return g.newMover().Run(t.Context(), mover.To("test.b", []int{int(slot.Of("a"))})) }
 		wantOutcome(t, move(), "left of its state quota")
-		if s := primaryStatus(a.Cluster).Shard; s.Released > 0 {
+		if s := primaryStatus(a.Cluster).Shard; s.Ceded > 0 {
 			t.Errorf("the source has released slots: %+v", s)
 		}
 		setStateQuota(t, b.Cluster, 2*smallQuota, 0, 1)
