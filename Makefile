@@ -9,7 +9,6 @@ MODULES := $(PUBLIC_MODULES) examples test bench tools
 
 # go tool builds each pinned tool on first use and caches it.
 export BUF       = go tool -modfile=tools/buf.mod buf
-export BENCHSTAT = go tool -modfile=tools/go.mod benchstat
 STATICCHECK      = $$(go -C $(CURDIR)/tools tool -n staticcheck)
 GOVULNCHECK      = $$(go -C $(CURDIR)/tools tool -modfile=vuln.mod -n govulncheck)
 
@@ -36,7 +35,7 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	@for m in $(filter-out .,$(PUBLIC_MODULES)); do \
 		(cd $$m && $(GOTEST) $(RACE) -count=1 ./...); \
 	done
-	@cd test && $(GOTEST) $(RACE) -count=1 -run '^TestPrimaryKilled$$' ./system/e2e
+	@cd test && $(GOTEST) $(RACE) -count=1 ./system/failover
 
 check: ## run everything that CI runs (30 minutes with an empty cache); needs a C compiler
 	@.ci/run

@@ -7,4 +7,3 @@
 
 cd test
 $GOTEST -count=1 ./sim/... ./model/... ./arch/...
-UNDERSTUDY_LOAD=flapping $GOTEST -run Reads ./sim/scenario

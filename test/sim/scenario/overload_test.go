@@ -501,21 +501,23 @@ func TestShedStreamsAndNestedCallsHaveNoEffect(t *testing.T) {
 }
 
 func TestReadsAndWokenCallsSucceedOnOverloadedKey(t *testing.T) {
-	withChores(t, func(g *choreGroup) {
-		noisy := g.caller("ada", false, time.Minute)
-		waiters := noisy.sibling()
-		readers := noisy.sibling()
-		for range 10 {
-			g.calls.Go(func() { waiters.call(choreTake, "hot", 4*choreCapacity) })
-		}
-		time.Sleep(100 * time.Millisecond)
-		noisy.flood()
-		for range 10 {
-			readers.call(choreRead, "hot", 0)
-		}
-		g.wantExecuted(noisy)
-		waiters.wantSuccess(time.Minute)
-		readers.wantSuccess(100 * time.Millisecond)
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		withChores(t, func(g *choreGroup) {
+			noisy := g.caller("ada", false, time.Minute)
+			waiters := noisy.sibling()
+			readers := noisy.sibling()
+			for range 10 {
+				g.calls.Go(func() { waiters.call(choreTake, "hot", 4*choreCapacity) })
+			}
+			time.Sleep(100 * time.Millisecond)
+			noisy.flood()
+			for range 10 {
+				readers.call(choreRead, "hot", 0)
+			}
+			g.wantExecuted(noisy)
+			waiters.wantSuccess(time.Minute)
+			readers.wantSuccess(100 * time.Millisecond)
+		}, mode)
 	})
 }
 

@@ -39,51 +39,60 @@ func (l *load) startReads(host string, pause time.Duration) (stop func()) {
 
 // Only the primary executes reads. They are not ordered, logged or sent to backups.
 func TestReadsAreNotOrdered(t *testing.T) {
-	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
-		conn := c.Dial("client")
-		if n, err := add(t.Context(), conn, "x"); n != 1 || err != nil {
-			t.Fatalf("add() = %d, %v; want 1", n, err)
-		}
-		c.AwaitExecuted()
-		time.Sleep(time.Second)
-		executed := c.Replica(0).Status().Executed
-		writes := c.Network().Writes()
-		for range 20 {
-			began := time.Now()
-			if n, err := get(t.Context(), conn); n != 1 || err != nil {
-				t.Errorf("get() = %d, %v; want 1", n, err)
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+			c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
+				understudytest.Logger(verbose), mode)
+			conn := c.Dial("client")
+			if n, err := add(t.Context(), conn, "x"); n != 1 || err != nil {
+				t.Fatalf("add() = %d, %v; want 1", n, err)
 			}
-			if took := time.Since(began); took > 2*time.Millisecond {
-				t.Errorf("a read took %v, want at most 2ms", took)
+			c.AwaitExecuted()
+			time.Sleep(time.Second)
+			executed := c.Replica(0).Status().Executed
+			writes := c.Network().Writes()
+			for range 20 {
+				began := time.Now()
+				if n, err := get(t.Context(), conn); n != 1 || err != nil {
+					t.Errorf("get() = %d, %v; want 1", n, err)
+				}
+				if took := time.Since(began); took > 2*time.Millisecond {
+					t.Errorf("a read took %v, want at most 2ms", took)
+				}
 			}
-		}
-		if now := c.Replica(0).Status().Executed; now != executed {
-			t.Errorf("reads added %d log entries, want 0", now-executed)
-		}
-		for _, link := range []simnet.Link{{From: "client", To: "replica1"}, {From: "client", To: "replica2"}} {
-			if n := c.Network().Writes()[link] - writes[link]; n > 0 {
-				t.Errorf("got %d writes on %v, want 0", n, link)
+			if now := c.Replica(0).Status().Executed; now != executed {
+				t.Errorf("reads added %d log entries, want 0", now-executed)
 			}
-		}
+			for _, link := range []simnet.Link{{From: "client", To: "replica1"}, {From: "client", To: "replica2"}} {
+				if n := c.Network().Writes()[link] - writes[link]; n > 0 {
+					t.Errorf("got %d writes on %v, want 0", n, link)
+				}
+			}
+		})
 	})
 }
 
 // Several clients read and write while the primary crashes at varying messages.
 func TestReadsAreLinearizableThroughFailovers(t *testing.T) {
-	forEachLevel(t, 8, func(t *testing.T, level understudy.Level, k int) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
-		l := startLoad(t, c, 2, 300*time.Microsecond)
-		stop := []func(){l.startReads("client0", 210*time.Microsecond), l.startReads("reader", 190*time.Microsecond)}
-		time.Sleep(10 * time.Millisecond)
-		c.KillWhen(0, simnet.Link{From: "replica0", To: "reader"},
-			c.Network().Writes()[simnet.Link{From: "replica0", To: "reader"}]+1+k, k%2 == 0)
-		time.Sleep(30 * time.Millisecond)
-		c.Reap(0)
-		for _, stop := range stop {
-			stop()
-		}
-		l.settle(allExcept(3, 0))
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		forEachLevel(t, 8, func(t *testing.T, level understudy.Level, k int) {
+			c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
+				understudytest.Logger(verbose), mode)
+			l := startLoad(t, c, 2, 300*time.Microsecond)
+			stop := []func(){
+				l.startReads("client0", 210*time.Microsecond),
+				l.startReads("reader", 190*time.Microsecond),
+			}
+			time.Sleep(10 * time.Millisecond)
+			c.KillWhen(0, simnet.Link{From: "replica0", To: "reader"},
+				c.Network().Writes()[simnet.Link{From: "replica0", To: "reader"}]+1+k, k%2 == 0)
+			time.Sleep(30 * time.Millisecond)
+			c.Reap(0)
+			for _, stop := range stop {
+				stop()
+			}
+			l.settle(allExcept(3, 0))
+		})
 	})
 }
 
@@ -106,24 +115,27 @@ func hostOf(i int) string { return [...]string{"replica0", "replica1", "replica2
 // A reader reaches only the old primary, which is unaware that it was deposed. The new primary must
 // not serve until the old lease has expired, or the reader would see stale data.
 func TestDeposedPrimaryServesNoStaleReads(t *testing.T) {
-	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
-		c.SetMinInSync(1)
-		l := startLoad(t, c, 2, 7*time.Millisecond)
-		stop := l.startReads("reader", 3*time.Millisecond)
-		time.Sleep(50*time.Millisecond + time.Duration(k)*170*time.Microsecond)
-		if k%2 == 1 { // reset the reader's streams to the backups, which shortens the takeover's wait
-			healLink(c, "reader", hostOf(1))
-			healLink(c, "reader", hostOf(2))
-		}
-		isolateWithPrimary(c, "reader", 3)
-		time.Sleep(3500 * time.Millisecond)
-		for i := range 3 {
-			healLink(c, "reader", hostOf(i))
-		}
-		stop()
-		c.Kill(0)
-		l.settle(allExcept(3, 0))
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
+			c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
+				understudytest.Logger(verbose), mode)
+			c.SetMinInSync(1)
+			l := startLoad(t, c, 2, 7*time.Millisecond)
+			stop := l.startReads("reader", 3*time.Millisecond)
+			time.Sleep(50*time.Millisecond + time.Duration(k)*170*time.Microsecond)
+			if k%2 == 1 { // reset the reader's streams to the backups, which shortens the takeover's wait
+				healLink(c, "reader", hostOf(1))
+				healLink(c, "reader", hostOf(2))
+			}
+			isolateWithPrimary(c, "reader", 3)
+			time.Sleep(3500 * time.Millisecond)
+			for i := range 3 {
+				healLink(c, "reader", hostOf(i))
+			}
+			stop()
+			c.Kill(0)
+			l.settle(allExcept(3, 0))
+		})
 	})
 }
 
@@ -131,24 +143,27 @@ func TestDeposedPrimaryServesNoStaleReads(t *testing.T) {
 // The old primary must therefore replicate that session's reads like writes, or they could be
 // stale.
 func TestDetachedSessionGetsNoStaleReads(t *testing.T) {
-	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
-		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
-		l := startLoad(t, c, 2, 7*time.Millisecond)
-		stop := l.startReads("reader", 3*time.Millisecond)
-		time.Sleep(20 * time.Millisecond)
-		healLink(c, "reader", "replica1") // resets their connections
-		partition(c, "reader", "replica1")
-		time.Sleep(300*time.Millisecond + time.Duration(k)*170*time.Microsecond)
-		if d := c.Replica(0).Status().Detached; d != 1 {
-			t.Errorf("got %d detached sessions, want 1", d)
-		}
-		isolateWithPrimary(c, "reader", 2)
-		time.Sleep(3500 * time.Millisecond)
-		healLink(c, "reader", "replica0")
-		healLink(c, "reader", "replica1")
-		stop()
-		c.Kill(0)
-		l.settle([]int{1})
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
+			c := understudytest.New(t, 2, registerLedger, understudytest.Level(level),
+				understudytest.Logger(verbose), mode)
+			l := startLoad(t, c, 2, 7*time.Millisecond)
+			stop := l.startReads("reader", 3*time.Millisecond)
+			time.Sleep(20 * time.Millisecond)
+			healLink(c, "reader", "replica1") // resets their connections
+			partition(c, "reader", "replica1")
+			time.Sleep(300*time.Millisecond + time.Duration(k)*170*time.Microsecond)
+			if d := c.Replica(0).Status().Detached; d != 1 {
+				t.Errorf("got %d detached sessions, want 1", d)
+			}
+			isolateWithPrimary(c, "reader", 2)
+			time.Sleep(3500 * time.Millisecond)
+			healLink(c, "reader", "replica0")
+			healLink(c, "reader", "replica1")
+			stop()
+			c.Kill(0)
+			l.settle([]int{1})
+		})
 	})
 }
 
@@ -176,20 +191,22 @@ func (s *torn) Restore(io.Reader) error { return nil }
 
 // A read-only method never overlaps with an ordered handler.
 func TestReadsSeeNoPartialWrites(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			state := &torn{}
-			s.RegisterService(&counterDesc, state)
-			return state
-		})
-		l := startLoad(t, c, 2, 100*time.Microsecond)
-		conn := c.Dial("reader")
-		for range 100 {
-			if n, err := get(t.Context(), conn); n != 0 || err != nil {
-				t.Fatalf("get() = %d, %v; want 0 partially applied writes", n, err)
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		synctest.Test(t, func(t *testing.T) {
+			c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				state := &torn{}
+				s.RegisterService(&counterDesc, state)
+				return state
+			}, mode)
+			l := startLoad(t, c, 2, 100*time.Microsecond)
+			conn := c.Dial("reader")
+			for range 100 {
+				if n, err := get(t.Context(), conn); n != 0 || err != nil {
+					t.Fatalf("get() = %d, %v; want 0 partially applied writes", n, err)
+				}
+				time.Sleep(130 * time.Microsecond)
 			}
-			time.Sleep(130 * time.Microsecond)
-		}
-		l.finish()
+			l.finish()
+		})
 	})
 }

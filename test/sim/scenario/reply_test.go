@@ -137,30 +137,33 @@ func TestReadEndsWithItsCall(t *testing.T) {
 
 // A slow read-only handler is logged with its method and the number of calls waiting for it.
 func TestSlowReadsAreLogged(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		log := &logRecorder{}
-		c := newReflected(t, 2, registerHooked(func(h *hooked) {
-			h.onRead = func(context.Context) { time.Sleep(4 * time.Second) }
-		}), log.option())
-		reader := c.Dial("reader")
-		writer := c.Dial("writer")
-		read := make(chan error, 1)
-		go func() {
-			_, err := get(t.Context(), reader)
-			read <- err
-		}()
-		time.Sleep(time.Second)
-		if _, err := add(t.Context(), writer, "x"); err != nil {
-			t.Error(err)
-		}
-		if err := <-read; err != nil {
-			t.Error(err)
-		}
-		log.want(t, "level=WARN", "slow read-only handler", "/test.Counter/Get", "waiting=1")
-		lines := len(log.lines("slow read-only handler"))
-		time.Sleep(5 * time.Second)
-		if n := len(log.lines("slow read-only handler")); n != lines || n > 4 {
-			t.Errorf("got %d warnings during the read and %d in total, want the same number and at most 4", lines, n)
-		}
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		synctest.Test(t, func(t *testing.T) {
+			log := &logRecorder{}
+			c := newReflected(t, 2, registerHooked(func(h *hooked) {
+				h.onRead = func(context.Context) { time.Sleep(4 * time.Second) }
+			}), log.option(), mode)
+			reader := c.Dial("reader")
+			writer := c.Dial("writer")
+			read := make(chan error, 1)
+			go func() {
+				_, err := get(t.Context(), reader)
+				read <- err
+			}()
+			time.Sleep(time.Second)
+			if _, err := add(t.Context(), writer, "x"); err != nil {
+				t.Error(err)
+			}
+			if err := <-read; err != nil {
+				t.Error(err)
+			}
+			log.want(t, "level=WARN", "slow read-only handler", "/test.Counter/Get", "waiting=1")
+			lines := len(log.lines("slow read-only handler"))
+			time.Sleep(5 * time.Second)
+			if n := len(log.lines("slow read-only handler")); n != lines || n > 4 {
+				t.Errorf("got %d warnings during the read and %d in total, want the same number and at most 4",
+					lines, n)
+			}
+		})
 	})
 }

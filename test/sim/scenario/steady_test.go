@@ -27,21 +27,24 @@ func (r *primaryReads) option() understudytest.Option {
 }
 
 func TestSteadyPrimaryReadsStoreRarely(t *testing.T) {
-	for replicas, want := range map[int]int64{1: 240, 2: 30, 3: 30} {
-		var reads primaryReads
-		runDrill(t, replicas, func(t *testing.T, d drill) {
-			time.Sleep(time.Second)
-			before := reads.Load()
-			for range 600 {
-				time.Sleep(100 * time.Millisecond)
-				d.wantDegraded(false)
-			}
-			if got := reads.Load() - before; got < want-1 || got > want+1 {
-				t.Errorf("the primary of %d replicas read the store %d times in a minute, want %d", replicas, got, want)
-			}
-			d.wantUndisturbed(100 * time.Millisecond)
-		}, reads.option())
-	}
+	forEachLoad(t, func(t *testing.T, mode understudytest.Option) {
+		for replicas, want := range map[int]int64{1: 240, 2: 30, 3: 30} {
+			var reads primaryReads
+			runDrill(t, replicas, func(t *testing.T, d drill) {
+				time.Sleep(time.Second)
+				before := reads.Load()
+				for range 600 {
+					time.Sleep(100 * time.Millisecond)
+					d.wantDegraded(false)
+				}
+				if got := reads.Load() - before; got < want-1 || got > want+1 {
+					t.Errorf("the primary of %d replicas read the store %d times in a minute, want %d",
+						replicas, got, want)
+				}
+				d.wantUndisturbed(100 * time.Millisecond)
+			}, reads.option(), mode)
+		}
+	})
 }
 
 // At any time between two routine reads, the primary reads the store before it evicts a backup, and

@@ -9,8 +9,8 @@ import (
 
 // TestRepeats runs seeds twice and compares the traces, because a failing seed must be
 // reproducible. The Go scheduler orders events within one virtual instant, so runs occasionally
-// diverge. The race detector randomizes scheduling and only half of the seeds repeat, so the
-// Makefile runs this test separately without it. Seeds with streaming calls are skipped: their
+// diverge. The race detector randomizes scheduling and only half of the seeds repeat, so this
+// test is only built without it. Seeds with streaming calls are skipped: their
 // handlers have their own goroutines, and only a quarter of them repeat.
 func TestRepeats(t *testing.T) {
 	if *seeds > 0 || *seed > 0 {

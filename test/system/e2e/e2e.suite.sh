@@ -2,4 +2,4 @@
 # Duration: 4 minutes
 # Needs: Go
 
-go -C test test -count=1 -timeout 30m ./system/e2e
+go -C test test -count=1 -timeout 30m ./system/e2e ./system/failover

@@ -53,30 +53,6 @@ func threeUnderLoad(t *testing.T, l understudy.Level) (c *cluster.Cluster, x, y 
 	return c, x, y
 }
 
-// Repeatedly killing the primary under load causes no failed, lost or duplicated calls.
-func TestPrimaryKilled(t *testing.T) {
-	atEachLevel(t, func(t *testing.T, l understudy.Level) {
-		const kills = 3
-		c, x, y := threeUnderLoad(t, l)
-		var at [kills]time.Duration
-		for i := range kills {
-			p := c.Primary()
-			epoch := p.Epoch()
-			at[i] = p.Kill()
-			c.AwaitPrimary(epoch)
-			x.Await(20)
-			y.Await(20)
-			c.Sleep(time.Second)
-			p.Start()
-			c.AwaitInSync("a", "b", "c")
-		}
-		r := c.Finish().NoneFailed()
-		for i := range at {
-			r.MaxLatency(fmt.Sprintf("kill %d", i+1), at[i], at[i]+time.Second)
-		}
-	})
-}
-
 // A suspended primary is replaced and later rejoins as a new incarnation. Its late replies are
 // rejected even by a client that can reach no other replica.
 //
