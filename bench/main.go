@@ -1,146 +1,120 @@
 // Command bench measures the cost of replication relative to plain gRPC and to Raft libraries.
 //
-//	go -C bench run .
+//	go -C bench run .                   # lists the benchmarks
+//	go -C bench run . NAME [flags]      # runs one; -h lists its flags
 //
-// starts an embedded etcd and, for each system, server and client processes. Callers run in a
-// closed loop. Short measurement windows alternate between plain gRPC and the other systems, so
-// that changes in machine speed cancel out of the ratios.
+// README.md describes the method. Each package imports only those below it:
 //
-// README.md describes the method and the subcommands: defaults, readme, quick, streams, revisions,
-// peers, passive, keys, collections, stock, nested, disks, scale, idle, ycsb, failover, hung,
-// joins, restart, overload, soak and breakdown. To add a system, extend the systems table in
-// system.go.
+//	workload   One file for each benchmark.
+//	measure    Compares systems with plain gRPC in alternating windows.
+//	report     Writes tables, plots and RESULTS.md.
+//	fleet      Starts the processes of one system, injects faults and checks the states.
+//	client     The process that generates load.
+//	system     The server processes: plain gRPC, Understudy, and one file for each peer.
+//	control    The commands that a fleet sends to its processes.
+//	meter      Measures one process, and describes the machine.
+//
+// To add a benchmark, add a file to package workload and a row to the table below. To add a system,
+// extend [system.All]. The directories slowdisk and soak hold commands of their own.
 package main
 
 import (
-	"context"
-	"errors"
-	"flag"
+	"cmp"
 	"fmt"
 	"io"
 	"os"
-	"os/signal"
-	"slices"
-	"syscall"
+	"text/tabwriter"
 	"time"
+
+	"github.com/understudy-rpc/understudy/bench/client"
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/system"
+	"github.com/understudy-rpc/understudy/bench/workload"
 )
 
-func main() { os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr)) }
+// A benchmark is a name that make bench accepts.
+type benchmark struct {
+	name          string
+	description   string
+	duration      time.Duration // with the default flags, on two cores
+	prerequisites string        // other than Go
+	run           cli.Command
+}
 
-// dispatch runs the subcommand in args. It returns the exit code, which is 2 for invalid arguments.
-func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
-	name := ""
-	if len(args) > 0 {
-		name = args[0]
+var benchmarks = []benchmark{
+	{"bench", "The Go benchmarks, and then calls", 2 * time.Minute, "", workload.MicroAndCalls},
+	{"breakdown", "The cost per call by category, from the profiles of calls", time.Second, "profiles",
+		workload.Breakdown},
+	{"calls", "Each level against plain gRPC, at 1, 16 and 64 callers", 2 * time.Minute, "", workload.Calls},
+	{"collections", "Waiting calls, timers and indexes", 3 * time.Minute, "3 GB of memory", workload.Collections},
+	{"compare", "The Go benchmarks against BASE=<commit>, with benchstat", 5 * time.Minute, "git, bash",
+		workload.CompareMicro},
+	{"defaults", "The default configuration against hashicorp/raft", 9 * time.Minute, "", workload.Defaults},
+	{"disks", "The systems that write to disk", 4 * time.Minute, "", workload.Disks},
+	{"failover", "Failover after SIGKILL and SIGSTOP, beside other systems", 22 * time.Minute, "", workload.Failover},
+	{"idle", "The CPU use of 1 and 50 idle groups against BASE=<commit>", 2 * time.Minute, "git", workload.Idle},
+	{"joins", "How restarted replicas rejoin", 4 * time.Minute, "Linux", workload.Joins},
+	{"keys", "Tables, keys and primary-only handlers", 2 * time.Minute, "", workload.Keys},
+	{"nested", "Nested calls against two Raft groups", 3 * time.Minute, "", workload.Nested},
+	{"overload", "Goodput at up to three times the capacity", 4 * time.Minute, "", workload.Overload},
+	{"passive", "Passive against semi-active backups", 2 * time.Minute, "", workload.Passive},
+	{"peers", "All in-memory systems by load, delay and group size", 14 * time.Minute, "", workload.Peers},
+	{"readme", "The README's table and plot, from FIGURES=<file> or defaults", 9 * time.Minute, "", workload.Readme},
+	{"restart", "A restart of all replicas with the longest log", time.Minute, "Linux", workload.Restart},
+	{"revisions", "Fails if calls cost more than at BASE=<commit>", 4 * time.Minute, "git", workload.Revisions},
+	{"scale", "Sessions, groups, state size and message size", 6 * time.Minute, "", workload.Scale},
+	{"shards", "The pause of a move, the cost of routing, the memory per shard", time.Minute, "bash", workload.Shards},
+	{"stock", "A stock client's CPU per call and failover pause", 2 * time.Minute, "", workload.Stock},
+	{"streams", "Streaming calls against plain gRPC", 4 * time.Minute, "", workload.Streams},
+	{"ycsb", "YCSB A and B beside hashicorp/raft and etcd", 11 * time.Minute, "", workload.YCSB},
+}
+
+// children are the commands that other programs start: the processes of the benchmarks, and the
+// measurement of the drill hung.
+var children = map[string]cli.Command{
+	"server":      system.ServerMain,
+	"client":      client.Main,
+	"job-replica": workload.JobReplica,
+	"idle-etcd":   workload.IdleEtcd,
+	"hung":        workload.Hung,
+}
+
+func main() { os.Exit(dispatch(os.Args[1:], os.Stdout, os.Stderr)) }
+
+// dispatch runs the command in args. It returns the exit code, which is 2 for invalid arguments.
+func dispatch(args []string, out, errOut io.Writer) int {
+	if len(args) == 0 || args[0] == "-h" {
+		return cli.ExitCode(list(out), errOut)
 	}
-	var err error
-	switch name {
-	case "server":
-		var cfg serverConfig
-		if cfg, err = parseServer(args[1:], errOut); err == nil {
-			err = serverMain(cfg, in, out, errOut)
-		}
-	case "client":
-		var cfg clientConfig
-		if cfg, err = parseClient(args[1:], errOut); err == nil {
-			err = clientMain(cfg, in, out)
-		}
-	case "breakdown":
-		var cfg breakdownConfig
-		if cfg, err = parseBreakdown(args[1:], errOut); err == nil {
-			err = breakdownMain(cfg, out)
-		}
-	case "defaults":
-		err = defaultsMain(args[1:], out, errOut)
-	case "restart":
-		err = restartMain(args[1:], out, errOut)
-	case "readme":
-		err = readmeMain(args[1:], in, errOut)
-	case "quick":
-		err = quickMain(args[1:], out, errOut)
-	case "keys":
-		err = keysMain(args[1:], out, errOut)
-	case "collections":
-		err = collectionsMain(args[1:], out, errOut)
-	case "job-replica":
-		err = jobReplicaMain(args[1:], in, out, errOut)
-	case "stock":
-		err = stockMain(args[1:], out, errOut)
-	case "overload":
-		err = overloadMain(args[1:], out, errOut)
-	case "streams":
-		err = streamsMain(args[1:], out, errOut)
-	case "scale":
-		err = scaleMain(args[1:], errOut)
-	case "revisions":
-		err = revisionsMain(args[1:], out, errOut)
-	case "ycsb":
-		err = ycsbMain(args[1:], out, errOut)
-	case "idle":
-		err = idleMain(args[1:], out, errOut)
-	case "idle-etcd":
-		err = idleEtcdMain(in, out)
-	case "failover":
-		err = failoverMain(args[1:], errOut)
-	case "hung":
-		err = hungMain(args[1:], out, errOut)
-	case "joins":
-		err = joinsMain(args[1:], errOut)
-	case "soak":
-		err = soakMain(args[1:], out, errOut)
-	case "soak-replica":
-		err = soakReplicaMain(args[1:], in, out, errOut)
-	default:
-		if i := slices.IndexFunc(suites, func(c suite) bool { return c.name == name }); i >= 0 {
-			err = suiteMain(suites[i], args[1:], errOut)
-			break
-		}
-		var cfg config
-		if cfg, err = parseBench(args, errOut); err == nil {
-			err = benchMain(cfg, out, errOut)
-		}
-	}
-	var bad *usageError
-	switch {
-	case err == nil, errors.Is(err, flag.ErrHelp):
-		return 0
-	case errors.As(err, &bad): // already printed
+	run := find(args[0])
+	if run == nil {
+		fmt.Fprintf(errOut, "bench: unknown benchmark %q; make bench lists the names\n", args[0])
 		return 2
 	}
-	fmt.Fprintln(errOut, err)
-	return 1
+	return cli.ExitCode(run(args[1:], out, errOut), errOut)
 }
 
-// benchMain runs the default benchmark and prints its report.
-func benchMain(cfg config, out, errOut io.Writer) error {
-	ctx, cancel := interruptible(cfg.limit())
-	defer cancel()
-	r, err := measure(ctx, cfg, errOut)
-	if err != nil {
-		return err
+// find returns the command with the given name, or nil if there is none.
+func find(name string) cli.Command {
+	for _, b := range benchmarks {
+		if b.name == name {
+			return b.run
+		}
 	}
-	if cfg.JSON {
-		return r.writeJSON(out)
-	}
-	return r.writeText(out)
+	return children[name]
 }
 
-// interruptible returns a context that is canceled on SIGINT or SIGTERM, or after limit.
-func interruptible(limit time.Duration) (context.Context, context.CancelFunc) {
-	ctx, restore := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, errors.New("benchmark timed out"))
-	return ctx, func() {
-		cancel()
-		restore()
+// list prints the table of benchmarks.
+func list(out io.Writer) error {
+	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(w, "NAME\tDURATION\tPREREQUISITES\tDESCRIPTION")
+	for _, b := range benchmarks {
+		duration := fmt.Sprintf("%.0f min", b.duration.Minutes())
+		if b.duration < time.Minute {
+			duration = fmt.Sprintf("%.0f s", b.duration.Seconds())
+		}
+		fmt.Fprintf(w, "%s\t%s\t%s\t%s\n", b.name, duration, cmp.Or(b.prerequisites, "-"), b.description)
 	}
-}
-
-// measure runs the benchmark described by cfg.
-func measure(ctx context.Context, cfg config, progress io.Writer) (*report, error) {
-	b := &bench{cfg: cfg, progress: progress, report: report{Config: cfg, Machine: thisMachine()}}
-	err := b.run(ctx)
-	if err != nil && ctx.Err() != nil {
-		err = errors.Join(context.Cause(ctx), err)
-	}
-	return &b.report, err
+	fmt.Fprintln(w, "\nRun one with make bench NAME=x. BENCHFLAGS=-h lists its flags.")
+	return w.Flush()
 }

@@ -1,0 +1,118 @@
+package control
+
+import (
+	"time"
+)
+
+// GroupStatus is a server's view of its group.
+type GroupStatus struct {
+	IsLeader bool `json:"leads"`
+	// Epoch is the Understudy epoch or the Raft term.
+	Epoch uint64 `json:"epoch"`
+	// Members is the size of the in-sync set or the Raft cluster, as reported by the leader.
+	Members int `json:"members"`
+	// Events counts log lines and errors, any of which invalidates the current measurement.
+	Events uint64 `json:"events"`
+	// Ready reports whether an Understudy replica is in-sync and connected to its primary.
+	Ready bool `json:"ready"`
+	// Ordered is the order number up to which an Understudy replica has all entries and requests.
+	Ordered uint64 `json:"holds"`
+	// Executed is the last order number that an Understudy replica has executed.
+	Executed uint64 `json:"executed"`
+	// MemoryUsed is the fraction of its memory limit that an Understudy replica uses.
+	MemoryUsed float64 `json:"memory_used"`
+	// Rejections and Evictions are totals of an Understudy replica.
+	Rejections uint64 `json:"rejections"`
+	Evictions  uint64 `json:"evictions"`
+}
+
+// State summarizes the executed calls, so that servers can be compared.
+type State struct {
+	Adds uint64 `json:"adds"` // number of executed calls
+	Sum  int64  `json:"sum"`  // sum of their deltas
+	// History is a running hash of the calls, which detects differences in execution order.
+	History uint64 `json:"history"`
+}
+
+// LoadReport holds the client's measurements for one window.
+type LoadReport struct {
+	Calls   int           `json:"calls"`
+	Sum     int64         `json:"sum"` // sum of the calls' deltas
+	Elapsed time.Duration `json:"elapsed"`
+	P50     time.Duration `json:"p50"`
+	P99     time.Duration `json:"p99"`
+	Max     time.Duration `json:"max"`
+}
+
+// ServerReport holds a server's addresses, status and state summary.
+type ServerReport struct {
+	Addr     string      `json:"addr"`
+	PeerAddr string      `json:"peer_addr,omitempty"` // Raft servers only
+	Status   GroupStatus `json:"standing"`
+	State    State       `json:"state"`
+	// Failover is this server's most recent takeover, if the system reports takeovers.
+	Failover *Failover `json:"failover,omitempty"`
+}
+
+// Failover holds the times at which a new primary detected the failure, was elected and started
+// serving.
+type Failover struct {
+	Epoch     uint64    `json:"epoch"`
+	Suspected time.Time `json:"suspected"`
+	Elected   time.Time `json:"elected"`
+	Serving   time.Time `json:"opened"`
+}
+
+// GapReport holds the client's measurements around one fault.
+type GapReport struct {
+	Calls int   `json:"calls"` // successful calls
+	Sum   int64 `json:"sum"`   // sum of their deltas
+	// Failed counts failed calls, whose outcome is unknown. Error is one of their errors.
+	Failed int    `json:"failed"`
+	Error  string `json:"error,omitempty"`
+	// Slowest is the highest latency among the calls that ended after the fault.
+	Slowest time.Duration `json:"held"`
+	// FirstReply is the time from the fault until replies resumed.
+	FirstReply time.Duration `json:"first"`
+	// P99Before is the p99 latency of the calls that ended before the fault.
+	P99Before time.Duration `json:"before"`
+	// Recovered reports whether all callers resumed within the time limit.
+	Recovered bool `json:"ended"`
+}
+
+// OpenLoad describes calls that arrive at random times, whether or not earlier ones have ended.
+type OpenLoad struct {
+	Rate, QuietRate float64 // calls per second of two principals
+	For             time.Duration
+}
+
+// OpenReport holds the outcomes of an OpenLoad.
+type OpenReport struct{ Main, Quiet Outcomes }
+
+// Outcomes counts the calls of one principal.
+type Outcomes struct {
+	Offered, Succeeded, Rejected int
+	InTime                       int           // succeeded before the load ended
+	Slowest                      time.Duration // of the successes
+}
+
+// Peer identifies a member of a Raft cluster.
+type Peer struct {
+	ID   uint64 `json:"id"` // starts at 1
+	Name string `json:"name"`
+	Addr string `json:"addr"` // the result of peerAddr
+}
+
+// YCSBLoad describes one window of load.
+type YCSBLoad struct {
+	Records int     `json:"records"`
+	Reads   float64 `json:"reads"` // the fraction of operations that are reads
+	Rate    float64 `json:"rate"`  // offered operations per second; 0 keeps all workers busy
+	Limit   int     `json:"limit"` // if set, the window ends early after this many operations
+}
+
+// YCSBReport holds the client's measurements for one window.
+type YCSBReport struct {
+	LoadReport
+	Writes int `json:"writes"`
+}

@@ -1,0 +1,9 @@
+package fleet
+
+import (
+	"testing"
+
+	"github.com/understudy-rpc/understudy/bench/internal/benchtest"
+)
+
+func TestMain(m *testing.M) { benchtest.Main(m, nil) }

@@ -1,0 +1,2 @@
+// Package stats computes order statistics of samples.
+package stats

@@ -1,0 +1,94 @@
+package meter
+
+import (
+	"fmt"
+	"runtime"
+	"syscall"
+	"time"
+)
+
+// Usage is a process's resource consumption since it started, or between two readings.
+type Usage struct {
+	User       time.Duration `json:"user"`   // CPU time in user mode
+	System     time.Duration `json:"system"` // CPU time in the kernel
+	Switches   uint64        `json:"switches"`
+	Allocs     uint64        `json:"allocs"`
+	AllocBytes uint64        `json:"alloc_bytes"`
+	GCs        uint64        `json:"gcs"`
+	DiskBytes  uint64        `json:"disk_bytes"` // written to storage; 0 without /proc
+	Flows      Flows         `json:"flows"`
+}
+
+// ReadUsage returns this process's usage. It stops the world, so do not call it while measuring.
+func ReadUsage(m *Meter) (Usage, error) {
+	var ru syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &ru); err != nil {
+		return Usage{}, err
+	}
+	var mem runtime.MemStats
+	runtime.ReadMemStats(&mem)
+	u := Usage{
+		User: time.Duration(ru.Utime.Nano()), System: time.Duration(ru.Stime.Nano()),
+		Switches: uint64(ru.Nvcsw) + uint64(ru.Nivcsw),
+		Allocs:   mem.Mallocs, AllocBytes: mem.TotalAlloc, GCs: uint64(mem.NumGC),
+	}
+	_, _ = fmt.Sscan(firstLine("/proc/self/io", "write_bytes"), &u.DiskBytes)
+	if m != nil {
+		u.Flows = m.flows()
+	}
+	return u, nil
+}
+
+// Since returns the consumption between two readings.
+func (u Usage) Since(before Usage) Usage {
+	return Usage{
+		User: u.User - before.User, System: u.System - before.System, Switches: u.Switches - before.Switches,
+		Allocs: u.Allocs - before.Allocs, AllocBytes: u.AllocBytes - before.AllocBytes, GCs: u.GCs - before.GCs,
+		DiskBytes: u.DiskBytes - before.DiskBytes, Flows: u.Flows.since(before.Flows),
+	}
+}
+
+// Plus returns the sum of two usages, without the per-address traffic.
+func (u Usage) Plus(v Usage) Usage {
+	return Usage{
+		User: u.User + v.User, System: u.System + v.System, Switches: u.Switches + v.Switches,
+		Allocs: u.Allocs + v.Allocs, AllocBytes: u.AllocBytes + v.AllocBytes, GCs: u.GCs + v.GCs,
+		DiskBytes: u.DiskBytes + v.DiskBytes,
+		Flows:     Flows{Accepted: u.Flows.Accepted.Plus(v.Flows.Accepted), Peers: u.Flows.Peers.Plus(v.Flows.Peers)},
+	}
+}
+
+// ballastSize is the minimum heap of every server and client. With Go's minimum of 4 MiB, garbage
+// collection would dominate the CPU time of a process that has almost no state.
+const ballastSize = 64 << 20
+
+// NewBallast returns memory that only delays garbage collection, or nil if it is not wanted. It is
+// never touched or scanned.
+func NewBallast(wanted bool) []byte {
+	if !wanted {
+		return nil
+	}
+	return make([]byte, ballastSize)
+}
+
+// LiveMemory returns the size of the heap and stacks after garbage collection, in bytes.
+func LiveMemory() uint64 {
+	for range stackHalvings { // each collection halves underused stacks
+		runtime.GC()
+	}
+	var mem runtime.MemStats
+	runtime.ReadMemStats(&mem)
+	return mem.HeapAlloc + mem.StackInuse
+}
+
+// PeakMemory returns the peak resident set size in bytes. Getrusage is unsuitable because it
+// inherits the parent's peak.
+func PeakMemory() (kib uint64, err error) {
+	_, err = fmt.Sscan(firstLine("/proc/self/status", "VmHWM"), &kib)
+	return kib << 10, err
+}
+
+const stackHalvings = 5
+
+// CPU returns the CPU time, including that in the kernel.
+func (u Usage) CPU() time.Duration { return u.User + u.System }

@@ -1,5 +1,0 @@
-# Suite: Checks that memory stays bounded under faults for DURATION (10m); writes docs/memory.svg.
-# Duration: 10 minutes
-# Needs: Linux, cgroups
-
-go -C bench run . soak -duration "${DURATION:-10m}"

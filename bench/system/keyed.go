@@ -1,0 +1,146 @@
+package system
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/bench/counter"
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// Workload varies the handler of Add for the keys benchmark.
+type Workload struct {
+	Tables       bool // the values are in a table, and Add has a key
+	KV           bool // the servers implement the KV service instead; see ycsbSystems
+	primaryOnly  bool
+	ReadOnly     bool // Add only returns the value
+	KeyPerCaller bool // otherwise each call picks a random key
+	HotKey       bool // all calls have one key, and the handler sleeps
+	hashes       bool // the handler computes
+	waiters      int  // the calls for this many keys wait for a side effect
+}
+
+const sideEffectTime = 5 * time.Millisecond
+
+var valueTable = understudy.NewTable[*wrapperspb.Int64Value]("values")
+
+// keyedSystem returns a system that runs w: Understudy if w uses tables, and otherwise plain gRPC.
+func keyedSystem(name string, w Workload) System {
+	s := System{Name: name, server: newPlain, Dial: dialPlain}
+	if w.Tables {
+		s = understudyAt(understudy.Reflected, name)
+	}
+	return withWorkload(s, w)
+}
+
+func withWorkload(s System, w Workload) System {
+	newServer := s.server
+	s.Workload = w
+	s.Unary = true
+	s.Passive = w.primaryOnly
+	s.server = func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
+		app.Workload = w
+		return newServer(cfg, app, m)
+	}
+	return s
+}
+
+// readSystem returns s with a read-only Add.
+func readSystem(s System) System {
+	newServer := s.server
+	s.Workload.ReadOnly = true
+	s.server = func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
+		app.ReadOnly = true
+		return newServer(cfg, app, m)
+	}
+	return s
+}
+
+// replication returns the kind of state and the method options of a's workload.
+func (a *adder) replication() (replica.Kind, []replica.Option) {
+	if a.KV {
+		return replica.Tables(recordTable), tableKVOptions()
+	}
+	if !a.Tables {
+		options := []replica.Option{
+			replica.WithOrdered(counter.Streams_AddEach_FullMethodName, counter.Streams_Repeat_FullMethodName)}
+		if a.ReadOnly {
+			options = append(options, replica.WithReadOnly(counter.Counter_Add_FullMethodName))
+		}
+		return replica.State(a), options
+	}
+	options := []replica.Option{replica.WithKey(counter.Counter_Add_FullMethodName, "key")}
+	if a.primaryOnly {
+		options = append(options, replica.WithPrimaryOnly(counter.Counter_Add_FullMethodName))
+	}
+	return replica.Tables(valueTable), options
+}
+
+// wait performs the workload's side effect, if key has one.
+func (w Workload) wait(ctx context.Context, key string) error {
+	if w.waiters == 0 || key >= KeyNames[w.waiters] {
+		return nil
+	}
+	_, err := understudy.SideEffect(ctx, "wait", func(ctx context.Context) ([]byte, error) {
+		return nil, cli.Pause(ctx, sideEffectTime)
+	})
+	return err
+}
+
+// addToTable is add for a workload with tables. Replicas run calls for different keys in different
+// orders, so the history is a sum of hashes, which depends only on the order within each key.
+func (a *adder) addToTable(ctx context.Context, r *counter.AddRequest) int64 {
+	a.work()
+	v, _ := valueTable.Get(ctx, r.GetKey())
+	v.Value += r.GetDelta()
+	valueTable.Put(ctx, r.GetKey(), v)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.summary.Adds++
+	a.summary.Sum += r.GetDelta()
+	a.summary.History += fold(fold(fnvOffset, uint64(v.Value)), uint64(r.GetDelta()))
+	return v.Value
+}
+
+const (
+	Keys       = 1024 // number of keys that the callers use
+	MinRequest = 16   // encoded size of a request without padding
+)
+
+// Key returns the name of key n.
+func Key(n int) string { return fmt.Sprintf("account-%04d", n) }
+
+// KeyNames holds the results of key, so that a call does not format its key.
+var KeyNames = func() (names [Keys]string) {
+	for i := range names {
+		names[i] = Key(i)
+	}
+	return names
+}()
+
+const (
+	hotKeyTime    = 5 * time.Millisecond
+	hashesPerCall = 30_000 // a few milliseconds
+)
+
+// work is the part of a handler that limits the capacity in the overload benchmark.
+func (a *adder) work() {
+	if a.HotKey {
+		a.hotKeyMu.Lock() // plain gRPC has no other lock
+		defer a.hotKeyMu.Unlock()
+		time.Sleep(hotKeyTime)
+	}
+	if a.hashes {
+		var sum [sha256.Size]byte
+		for range hashesPerCall {
+			sum = sha256.Sum256(sum[:])
+		}
+	}
+}

@@ -1,0 +1,134 @@
+package system
+
+import (
+	"slices"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// All lists all systems. The first, plain gRPC, is the baseline.
+var All = []System{
+	{Name: "plain", server: newPlain, Dial: dialPlain},
+	{Name: "windows", server: newWindows, Dial: dialWindows},
+	{Name: "unary", Unary: true, server: newPlain, Dial: dialPlain},
+	understudyAt(understudy.Reflected, "reflected"),
+	understudyAt(understudy.Direct, "direct"),
+	understudyAt(understudy.Stable, "stable"),
+	understudyIn(mode{level: understudy.Stable, rpcs: true}, "stable-rpc"),
+	understudyAt(understudy.Stable, "stable-fan-out", transport.WithFanOut()),
+	readSystem(understudyAt(understudy.Stable, "read")),
+	raftSystem("hashicorp", startHashicorp),
+	raftSystem("etcdraft", startEtcdraft),
+	raftSystem("dragonboat", startDragonboat),
+	raftSystem("etcd", startEtcdMember),
+	understudyIn(mode{passive: true}, "passive"),
+	understudyIn(mode{disk: journal.Async}, "async"),
+	understudyIn(mode{level: understudy.Stable, disk: journal.Sync}, "sync"),
+	nestedIn(System{server: newPlain, Dial: dialPlain}, "nested-plain"),
+	nestedIn(understudyAt(understudy.Reflected, ""), "nested"),
+	nestedIn(understudyAt(understudy.Stable, ""), "nested-stable"),
+	nestedIn(raftSystem("", startHashicorp), "nested-hashicorp"),
+	keyedSystem("tables", Workload{Tables: true}),
+	keyedSystem("primary-only", Workload{Tables: true, KeyPerCaller: true, primaryOnly: true}),
+	keyedSystem("waiting", Workload{Tables: true, KeyPerCaller: true, waiters: 64}),
+	keyedSystem("waiting-plain", Workload{KeyPerCaller: true, waiters: 64}),
+	keyedSystem("mixed", Workload{Tables: true, KeyPerCaller: true, waiters: 16}),
+	keyedSystem("mixed-plain", Workload{KeyPerCaller: true, waiters: 16}),
+	nestedIn(keyedSystem("", Workload{Tables: true, KeyPerCaller: true}), "nested-keyed"),
+	stockSystem("stock"),
+	stockSystem("stock-idempotent", grpc.WithUnaryInterceptor(addIdempotencyKey)),
+	onDisk(raftSystem("hashicorp-disk", startHashicorpOnDisk)),
+	onDisk(raftSystem("etcd-disk", startEtcdMemberOnDisk)),
+}
+
+func onDisk(s System) System {
+	s.Disk = true
+	return s
+}
+
+// Find returns the system with the given name.
+func Find(name string) (System, bool) {
+	for _, s := range slices.Concat(All, ycsbSystems, defaultsSystems, overloadSystems) {
+		if s.Name == name {
+			return s, true
+		}
+	}
+	return System{}, false
+}
+
+// LevelNames returns the Understudy system for each level.
+func LevelNames() []string { return []string{"reflected", "direct", "stable"} }
+
+// ComparedNames returns the names of all systems except plain.
+func ComparedNames() (names []string) {
+	for _, s := range slices.Concat(All[1:], defaultsSystems[:4]) {
+		names = append(names, s.Name)
+	}
+	return names
+}
+
+// Index returns the position of a system in [All], or -1.
+func Index(name string) int {
+	return slices.IndexFunc(All, func(s System) bool { return s.Name == name })
+}
+
+// defaultsSystems are the systems that only the defaults benchmark uses.
+var defaultsSystems = []System{
+	understudyIn(mode{unset: true}, "default"),
+	withTLS(understudyIn(mode{unset: true}, "default")),
+	withTLS(raftSystem("hashicorp", startHashicorp)),
+	stockAtPrimary(understudyIn(mode{unset: true, stock: true}, "default-stock")),
+	kvSystem(understudyIn(mode{unset: true, disk: journal.Sync}, "kv-journal")),
+	withTLS(kvSystem(understudyIn(mode{unset: true, disk: journal.Sync}, "kv-journal"))),
+	withTLS(kvSystem(raftSystem("kv-hashicorp-fsync", startHashicorpOnDisk))),
+}
+
+func stockAtPrimary(s System) System {
+	s.stock = true
+	s.Dial = dialPlain
+	return s
+}
+
+var overloadSystems = slices.Concat(
+	systemsWith("key", Workload{HotKey: true}), systemsWith("cpu", Workload{hashes: true}))
+
+// systemsWith returns the three compared systems with a bottleneck. Understudy has its defaults.
+func systemsWith(bottleneck string, w Workload) []System {
+	keyed := w
+	keyed.Tables = true
+	return []System{
+		withWorkload(understudyIn(mode{unset: true, principals: true}, bottleneck+"-understudy", declarePrincipal),
+			keyed),
+		withWorkload(System{Name: bottleneck + "-plain", server: newPlain, Dial: dialPlain}, w),
+		withWorkload(raftSystem(bottleneck+"-hashicorp", startHashicorp), w),
+	}
+}
+
+// InMemory returns all systems but the plain, passive, nested, keyed, stock and on-disk ones.
+func InMemory() (names []string) {
+	for _, s := range All[1:] {
+		if !s.Passive && !s.Disk && !s.nested && !s.stock && s.Workload == (Workload{}) {
+			names = append(names, s.Name)
+		}
+	}
+	return names
+}
+
+// ycsbSystems serve the KV service instead of the Counter service. Their states count the writing
+// calls in Adds.
+var ycsbSystems = []System{
+	kvSystem(understudyIn(mode{level: understudy.Stable, rpcs: true}, "kv-rpc-memory")),
+	kvSystem(understudyAt(understudy.Stable, "kv-default-memory")),
+	kvSystem(raftSystem("kv-hashicorp-memory", startHashicorp)),
+	kvSystem(raftSystem("kv-etcd-memory", startEtcdMember)),
+	kvSystem(understudyIn(mode{level: understudy.Stable, disk: journal.Sync, rpcs: true}, "kv-rpc-fsync")),
+	kvSystem(understudyIn(stableWithFsync, "kv-default-fsync")),
+	kvSystem(raftSystem("kv-hashicorp-fsync", startHashicorpOnDisk)),
+	kvSystem(raftSystem("kv-etcd-fsync", startEtcdMemberOnDisk)),
+}
+
+var stableWithFsync = mode{level: understudy.Stable, disk: journal.Sync}

@@ -1,0 +1,197 @@
+package system
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/bench/control"
+	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/journal/disk"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// mode is the configuration shared by all replicas of a group.
+type mode struct {
+	unset      bool // the replicas keep the default level
+	level      understudy.Level
+	passive    bool
+	stock      bool
+	principals bool
+	rpcs       bool // never multiplex
+	disk       journal.Durability
+}
+
+// understudyAt returns an in-memory Understudy system with the given level.
+func understudyAt(level understudy.Level, name string, opts ...transport.Option) System {
+	return understudyIn(mode{level: level}, name, opts...)
+}
+
+// understudyIn returns an Understudy system with the given mode.
+func understudyIn(replicaMode mode, name string, opts ...transport.Option) System {
+	return System{
+		Name: name, Replicated: true, Passive: replicaMode.passive, Disk: replicaMode.disk != journal.InMemory,
+		server: func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
+			return newReplicas(cfg, replicaMode, app, m)
+		},
+		Dial: func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
+			options := append(interceptor.DialOptions(opts...), grpc.WithContextDialer(m.Dial),
+				clientCredentials(cfg.tls))
+			return grpc.NewClient("replicated://"+cfg.Etcd+"/"+cfg.Group, options...)
+		},
+	}
+}
+
+type replicaServer struct {
+	*adder
+	replica  *replica.Replica
+	server   *grpc.Server
+	logged   *eventLog
+	takeover *atomic.Pointer[control.Failover]
+	journal  journal.Journal
+}
+
+func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter.Meter) (server, error) {
+	logged := &eventLog{}
+	takeover := &atomic.Pointer[control.Failover]{}
+	onFailover := func(f replica.Failover) {
+		takeover.Store(&control.Failover{Epoch: f.Epoch, Suspected: f.SuspectedAt, Elected: f.ElectedAt,
+			Serving: f.ServingAt})
+	}
+	peers, err := net.Listen("tcp", cfg.peers)
+	if err != nil {
+		return nil, err
+	}
+	j := journal.Journal(new(journal.Memory))
+	if replicaMode.disk != journal.InMemory {
+		if j, err = openJournal(cfg, replicaMode.disk); err != nil {
+			return nil, err
+		}
+	}
+	var peerTLS credentials.TransportCredentials
+	if cfg.tls {
+		peerTLS = credentials.NewTLS(tlsConfig())
+	}
+	options := []replica.Option{replica.WithJournal(j), replica.WithName(cfg.name),
+		replica.WithPeerListener(m.ListenPeers(peers), peerTLS, peerTLS), replica.WithPeerDialer(m.DialPeer),
+		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
+	if !replicaMode.unset {
+		options = append(options, replica.WithLevel(replicaMode.level))
+	}
+	if cfg.tight {
+		options = append(options, replica.WithFailureTimeout(TightElection))
+	}
+	if replicaMode.passive {
+		options = append(options, replica.WithPassive(replica.Warm))
+	}
+	if replicaMode.rpcs {
+		options = append(options, replica.WithoutMultiplexing())
+	}
+	if replicaMode.principals {
+		options = append(options, replica.WithPrincipal(principalOf))
+	}
+	if replicaMode.stock {
+		options = append(options, replica.WithStockClients(replica.Anonymous))
+	}
+	kind, methods := app.replication()
+	r, err := replica.New(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, kind, append(options, methods...)...)
+	if err != nil {
+		return nil, errors.Join(err, j.Close())
+	}
+	s := grpc.NewServer(append(interceptor.ServerOptions(r), serverCredentials(cfg.tls)...)...)
+	app.register(r.Registrar(s))
+	return &replicaServer{app, r, s, logged, takeover, j}, nil
+}
+
+func (s *replicaServer) serve(ctx context.Context, lis net.Listener) error {
+	return errors.Join(s.replica.Serve(ctx, s.server, lis), s.journal.Close())
+}
+
+func (s *replicaServer) lastFailover() *control.Failover { return s.takeover.Load() }
+
+// evictions is 0 with a disk, because Stats would read that during a measurement.
+func (s *replicaServer) evictions() uint64 {
+	if _, onDisk := s.journal.(journal.StatsReporter); onDisk {
+		return 0
+	}
+	return s.replica.Stats().Evictions
+}
+
+func (s *replicaServer) status() control.GroupStatus {
+	now := s.replica.Status()
+	st := control.GroupStatus{IsLeader: now.Role == replica.RolePrimary, Epoch: now.Epoch,
+		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Ordered: now.Ordered,
+		Executed: now.Executed, Ready: now.NotReadyReason == "",
+		Rejections: now.Rejections.Overload + now.Rejections.Share, Evictions: s.evictions(),
+		MemoryUsed: float64(now.Memory.Used()) / float64(max(1, now.Memory.Limit))}
+	if st.IsLeader {
+		st.Members = len(now.InSync)
+	}
+	return st
+}
+
+// PrincipalKey is the metadata key that names a caller's principal.
+const PrincipalKey = "user"
+
+func principalOf(ctx context.Context) string {
+	return strings.Join(metadata.ValueFromIncomingContext(ctx, PrincipalKey), "")
+}
+
+var declarePrincipal = transport.WithPrincipal(func(ctx context.Context) string {
+	md, _ := metadata.FromOutgoingContext(ctx)
+	return strings.Join(md[PrincipalKey], "")
+})
+
+// HoldFile is the name of a file in a fleet's directory that prevents checkpoints while it exists.
+const HoldFile = "hold-checkpoints"
+
+// holdableJournal is a journal that obeys HoldFile.
+type holdableJournal struct {
+	*disk.Journal
+	dir string
+}
+
+func openJournal(cfg serverConfig, d journal.Durability) (journal.Journal, error) {
+	j, err := disk.Open(filepath.Join(cfg.dir, cfg.group, cfg.name), d)
+	return holdableJournal{j, cfg.dir}, err
+}
+
+// NewCheckpoint implements journal.Journal.
+func (j holdableJournal) NewCheckpoint() (journal.CheckpointWriter, error) {
+	if _, err := os.Stat(filepath.Join(j.dir, HoldFile)); err == nil {
+		return nil, errors.New("the benchmark prevents checkpoints")
+	}
+	return j.Journal.NewCheckpoint()
+}
+
+// stockSystem returns Understudy with a plain gRPC client that calls a backup.
+func stockSystem(name string, opts ...grpc.DialOption) System {
+	s := understudyIn(mode{stock: true}, name)
+	s.stock = true
+	s.Dial = func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
+		cfg.Servers = cfg.Servers[len(cfg.Servers)-1:] // the primary is first
+		return dialServer(cfg, m, opts...)
+	}
+	return s
+}
+
+func addIdempotencyKey(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
+	invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
+	ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", rand.Text())
+	return invoke(ctx, method, req, reply, conn, opts...)
+}

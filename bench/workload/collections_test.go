@@ -1,0 +1,22 @@
+package workload
+
+import (
+	"io"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// Runs the collections benchmark end to end with small sizes.
+func TestCollections(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts etcd and six processes")
+	}
+	var out strings.Builder
+	err := Collections([]string{"-workers", "10", "-timers", "2000", "-calls", "200"}, &out, io.Discard)
+	want := regexp.MustCompile(`^enqueue_cpu_x_no_waiters=[.\d]+\nhandler_runs_per_job=[.\d]+\n` +
+		`call_cpu_x_no_timers=[.\d]+\ntimers_held=2000\nindex_cpu_x_no_index=[.\d]+\n$`)
+	if err != nil || !want.MatchString(out.String()) {
+		t.Errorf("got %q, %v; want the five figures", out.String(), err)
+	}
+}

@@ -1,0 +1,10 @@
+package workload
+
+import (
+	"testing"
+
+	"github.com/understudy-rpc/understudy/bench/internal/benchtest"
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+)
+
+func TestMain(m *testing.M) { benchtest.Main(m, map[string]cli.Command{"job-replica": JobReplica}) }

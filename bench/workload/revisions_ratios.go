@@ -1,0 +1,100 @@
+package workload
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/bench/fleet"
+	"github.com/understudy-rpc/understudy/bench/internal/stats"
+	"github.com/understudy-rpc/understudy/bench/measure"
+	"github.com/understudy-rpc/understudy/bench/report"
+)
+
+// windowPair holds back-to-back windows of the two revisions.
+type windowPair struct {
+	number  int
+	windows [2]fleet.Window
+}
+
+// ratio returns the working tree's value divided by the base's.
+func (p windowPair) ratio(m measure.Metric) float64 {
+	return m.Value(p.windows[atTree]) / m.Value(p.windows[atBase])
+}
+
+// ratios holds the results of the revisions benchmark.
+type ratios struct {
+	cfg   measure.Plan
+	pairs []windowPair
+}
+
+// The metrics compared between revisions.
+var (
+	revisionCPU    = measure.FindMetric("cpu")
+	revisionAllocs = []measure.Metric{
+		measure.FindMetric("allocs_client"), measure.FindMetric("allocs_primary"),
+		measure.FindMetric("alloc_bytes_client"), measure.FindMetric("alloc_bytes_primary"),
+	}
+)
+
+var errRegression = errors.New("cost per call regressed")
+
+// evaluate prints all ratios and each median with its confidence interval. It returns an error if
+// an interval lies entirely above limit (CPU) or limitAllocs (allocations).
+func (r ratios) evaluate(out io.Writer, limit, limitAllocs float64) (err error) {
+	for _, s := range r.cfg.Systems {
+		for _, callers := range r.cfg.Callers {
+			pairs := r.pairsFor(s, callers)
+			if len(pairs) < stats.MinSamples {
+				err = errors.Join(err, fmt.Errorf("%s: only %d valid rounds at %s, out of %d; the machine is too busy",
+					s, len(pairs), report.Callers(callers), r.cfg.Rounds))
+				continue
+			}
+			fmt.Fprintf(out, "\n%s, %s, %d rounds\n", s, report.Callers(callers), len(pairs))
+			err = errors.Join(err, evaluateMetric(out, revisionCPU, pairs, limit))
+			for _, m := range revisionAllocs {
+				err = errors.Join(err, evaluateMetric(out, m, pairs, limitAllocs))
+			}
+		}
+	}
+	return err
+}
+
+// evaluateMetric prints and checks one metric for one system and caller count.
+func evaluateMetric(out io.Writer, m measure.Metric, pairs []windowPair, limit float64) error {
+	var values [2][]float64
+	var all []float64
+	var text strings.Builder
+	for _, p := range pairs {
+		for i := range values {
+			values[i] = append(values[i], m.Value(p.windows[i]))
+		}
+		all = append(all, p.ratio(m))
+		fmt.Fprintf(&text, " %.3f", p.ratio(m))
+	}
+	low, high := stats.MedianInterval(all)
+	verdict := ""
+	var err error
+	if low > limit {
+		verdict = fmt.Sprintf("  more than × %.3g", limit)
+		w := pairs[0].windows[atTree]
+		err = fmt.Errorf("%w: %s, %s: %s × %.3f (%.3f-%.3f)",
+			errRegression, w.System, report.Callers(w.Callers), m.Name, stats.Median(all), low, high)
+	}
+	fmt.Fprintf(out, "  %-20s %8s → %-8s × %.3f (%.3f-%.3f)%s\n    rounds:%s\n", m.Name,
+		report.Number(stats.Median(values[atBase])), report.Number(stats.Median(values[atTree])), stats.Median(all),
+		low, high, verdict,
+		text.String())
+	return err
+}
+
+// pairsFor returns the pairs for one system and caller count.
+func (r ratios) pairsFor(system string, callers int) (pairs []windowPair) {
+	for _, p := range r.pairs {
+		if w := p.windows[atTree]; w.System == system && w.Callers == callers {
+			pairs = append(pairs, p)
+		}
+	}
+	return pairs
+}

@@ -1,0 +1,73 @@
+package workload
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/internal/stats"
+	"github.com/understudy-rpc/understudy/bench/measure"
+)
+
+// Stock prints the cost of stock clients as name=value lines.
+func Stock(args []string, out, errOut io.Writer) error {
+	cfg := measure.ShortPlan()
+	kills := 15
+	err := cli.Parse("stock", args, errOut, func(f *flag.FlagSet) {
+		f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of measurement windows per system")
+		f.DurationVar(&cfg.Window, "window", cfg.Window, "duration of one measurement window")
+		f.IntVar(&kills, "kills", kills, "number of failovers per client; 0 skips them")
+	}, func() error {
+		return cli.ErrorIf(cfg.Rounds < 1 || cfg.Window <= 0 || kills < 0,
+			"-rounds and -window must be positive, and -kills must not be negative")
+	})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := cli.Interruptible(time.Hour)
+	defer cancel()
+	if err := writeStockCPU(ctx, cfg, out, errOut); err != nil || kills == 0 {
+		return err
+	}
+	return writeStockPause(ctx, kills, out, errOut)
+}
+
+func writeStockCPU(ctx context.Context, cfg measure.Plan, out, progress io.Writer) error {
+	const callers = 64
+	cfg.Systems = []string{"hashicorp", "stock", "stock-idempotent"}
+	cfg.Callers = []int{callers}
+	r, err := measure.Run(ctx, cfg, progress)
+	if err != nil {
+		return err
+	}
+	for _, s := range cfg.Systems[1:] {
+		fmt.Fprintf(out, "%s_cpu_x_hashicorp_%d=%.2f\n", strings.ReplaceAll(s, "-", "_"), callers,
+			measure.RelativeRatio(measure.FindMetric("cpu"), r.RoundsFor(s, callers),
+				r.RoundsFor("hashicorp", callers)))
+	}
+	return nil
+}
+
+// writeStockPause alternates between the two clients. Each kill has a new group, because the entry
+// replica may have become the primary.
+func writeStockPause(ctx context.Context, kills int, out, progress io.Writer) error {
+	pauses := map[string][]float64{}
+	for range kills {
+		for _, s := range []string{"stock-idempotent", "reflected"} {
+			ms, err := measurePause(ctx, s, "", progress)
+			if err != nil {
+				return err
+			}
+			pauses[s] = append(pauses[s], ms)
+		}
+	}
+	stock := stats.Median(pauses["stock-idempotent"])
+	library := stats.Median(pauses["reflected"])
+	fmt.Fprintf(out, "stock_pause_ms=%.1f\nlibrary_pause_ms=%.1f\nstock_pause_x_library=%.2f\n",
+		stock, library, stock/library)
+	return nil
+}
