@@ -3,24 +3,28 @@ package understudytest
 import (
 	"cmp"
 	"context"
-	"fmt"
-	"slices"
+	"crypto/rand"
+	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Context returns a context with empty tables, for unit tests that call handlers directly. It needs
-// no synctest bubble. An invalid table operation fails the test when the test ends.
+// Context returns a context with empty tables, for unit tests. It needs no synctest bubble. All
+// migrations are done, as in a new group. Use [Dial] to run calls on the tables as a group would.
 //
-// The context may access every key; use [WithKeys] for a method that has a key option. An error
-// from a handler does not roll back its writes; use [New] to test that. All migrations are done, as
-// in a new group.
+// The test can also use the context itself, to prepare or inspect rows, or to call a function that
+// is not a method. Such use may access every key, unless [WithKeys] restricts it, and is never
+// rolled back. An invalid table operation then fails the test when the test ends.
 //
 // The context has a clock for [understudy.Now], which starts at the current time. It advances, and
 // timers fire, only in [FireTimers].
@@ -30,7 +34,8 @@ func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 	if err != nil {
 		t.Fatal(err)
 	}
-	u := &unit{db: tables.New(catalog)}
+	u := &unit{t: t, declared: declared, db: tables.New(catalog), secret: []byte(rand.Text())}
+	u.timers.feed = u.db.Follow(tables.IsTimerTable)
 	for _, m := range catalog.Migrations {
 		_ = u.db.Apply(tables.MigrationRow(m.Name, true).Writes()) // the table is declared
 	}
@@ -41,14 +46,13 @@ func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 			}
 		}
 	})
-	nowUs := new(atomic.Int64)
-	nowUs.Store(time.Now().UnixMicro())
-	return WithKeys(turn.WithClock(context.WithValue(t.Context(), unitKey{}, u), nowUs))
+	u.nowUs.Store(time.Now().UnixMicro())
+	return WithKeys(turn.WithClock(context.WithValue(t.Context(), unitKey{}, u), &u.nowUs))
 }
 
-// WithKeys returns a context on the tables of ctx, which must derive from [Context], for a call
-// with the given keys. As in a group, it is invalid to use a row or timer that they do not cover.
-// Without keys, everything is covered.
+// WithKeys returns a context on the tables of ctx, which must derive from [Context], that is
+// restricted to the given keys. As in a group, it is invalid to use a row or timer that they do not
+// cover. Without keys, everything is covered.
 func WithKeys(ctx context.Context, keys ...string) context.Context {
 	u := ctx.Value(unitKey{}).(*unit)
 	tx := u.db.Begin(append([]string(nil), keys...))
@@ -58,44 +62,17 @@ func WithKeys(ctx context.Context, keys ...string) context.Context {
 	return unitContext{turn.WithTx(ctx, tx), u}
 }
 
-// maxTimerChain limits how often timers may set further ones without the clock advancing.
-const maxTimerChain = 10_000
-
-// FireTimers advances the clock of a context from [Context] by d. On the way it fires each timer at
-// its time, including those that the handlers set, and deletes the rows whose TTL ends. A handler
-// has the keys of the call that set its timer.
-//
-// It stops at the first error of a handler and returns it. That timer is neither rolled back nor
-// retried. It also fails if handlers set a timer that is already due 10,000 times in a row.
-func FireTimers(ctx context.Context, d time.Duration) error {
-	u := ctx.Value(unitKey{}).(*unit)
-	nowUs := turn.ClockFromContext(ctx)
-	endUs := nowUs.Load() + max(d, 0).Microseconds()
-	for chain := 0; ; chain++ {
-		timers, dueUs := u.nextTimers()
-		switch {
-		case len(timers) == 0 || dueUs > endUs:
-			nowUs.Store(endUs)
-			return nil
-		case dueUs > nowUs.Load():
-			nowUs.Store(dueUs)
-			chain = 0
-		case chain == maxTimerChain:
-			name, key := tables.TimerOf(timers[0].Table, timers[0].Key)
-			return fmt.Errorf("understudytest: timer %q of key %q keeps the clock from advancing; "+
-				"set it to a time after understudy.Now", name, key)
-		}
-		for _, r := range timers {
-			if err := u.fire(ctx, r); err != nil {
-				return err
-			}
-		}
-	}
-}
-
 // unit holds the tables of a unit test, with one transaction for each context.
 type unit struct {
-	db *tables.DB
+	t        testing.TB
+	declared []understudy.Declaration
+	db       *tables.DB
+	nowUs    atomic.Int64
+	secret   []byte // seeds understudy.Rand
+	timers   timerQueue
+
+	running  sync.Mutex          // held during a call, so that calls run one at a time
+	orderNum orderstate.OrderNum // of the latest call; guarded by running
 
 	mu      sync.Mutex
 	all     []*tables.Tx
@@ -114,40 +91,27 @@ func (u *unit) use(tx *tables.Tx) {
 	u.current = tx
 }
 
-// nextTimers returns the earliest timers, and their common time.
-func (u *unit) nextTimers() (next []tables.Row, dueUs int64) {
+// run executes a handler as one call. It commits the handler's writes unless the handler returns an
+// error, panics or performs an invalid table operation.
+func (u *unit) run(name string, begin func() *tables.Tx, handler func(*turn.Turn) error) (err error) {
+	u.running.Lock()
+	defer u.running.Unlock()
 	u.use(nil)
-	for r := range u.db.All(tables.IsTimerTable) {
-		if due := tables.DecodeTimer(r.Value).GetDueUs(); next == nil || due < dueUs {
-			next = []tables.Row{r}
-			dueUs = due
-		} else if due == dueUs {
-			next = append(next, r)
+	u.orderNum++
+	env := turn.New(name, orderstate.OrderInfo{OrderNum: u.orderNum, Time: u.nowUs.Load()}, u.secret)
+	env.Tx = begin()
+	defer env.Tx.End()
+	defer func() {
+		if p := recover(); p != nil {
+			u.t.Logf("%s panicked: %v\n%s", name, p, debug.Stack())
+			err = cmp.Or(env.Tx.Err(), status.Errorf(codes.Internal, "understudy: %s panicked", name))
 		}
+	}()
+	err = handler(env)
+	if err := cmp.Or(env.Tx.Err(), err); err != nil {
+		return err
 	}
-	slices.SortFunc(next, tables.CompareRows)
-	return next, dueUs
-}
-
-// fire fires a timer, unless it has been replaced or canceled.
-func (u *unit) fire(ctx context.Context, r tables.Row) error {
-	u.use(nil)
-	if !u.db.IsCurrent(r) {
-		return nil
-	}
-	var keys []string
-	for _, key := range tables.DecodeTimer(r.Value).GetKeys() {
-		keys = append(keys, string(key))
-	}
-	ctx = WithKeys(ctx, keys...)
-	tx := turn.TxFromContext(ctx)
-	tx.TakeTimer(r.Table, r.Key)
-	name, key := tables.TimerOf(r.Table, r.Key)
-	if name == "" {
-		return nil
-	}
-	err := u.db.Catalog().Timers[name](ctx, key)
-	return cmp.Or(tx.Err(), err)
+	return u.db.Apply(env.Tx.TakeWrites())
 }
 
 // unitContext makes its transaction the current one whenever a table looks it up.

@@ -72,6 +72,40 @@ func TestFireTimersStopsAtAnErrorOrAnEndlessChain(t *testing.T) {
 	}
 }
 
+func TestFireTimersRollsBackAFailedHandlerAndRunsItAgain(t *testing.T) {
+	tick := understudy.NewTimer("tick")
+	result := errors.New("failure")
+	ctx := understudytest.Context(t, pages, tick.Handle(func(ctx context.Context, key string) error {
+		pages.Put(ctx, key, wrapperspb.String(""))
+		return result
+	}))
+	tick.Set(ctx, "a", understudy.Now(ctx))
+	for range 2 {
+		err := understudytest.FireTimers(ctx, 0)
+		if _, found := pages.Get(ctx, "a"); !errors.Is(err, result) || found != (result == nil) {
+			t.Errorf("the handler returned %v and FireTimers %v; the row exists: %v", result, err, found)
+		}
+		result = nil
+	}
+}
+
+func TestFireTimersDoesNotPayForLaterTimers(t *testing.T) {
+	allocations := func(timers int) float64 {
+		ctx := understudytest.Context(t, pages)
+		for i := range timers {
+			pages.Put(ctx, understudy.Key(i), wrapperspb.String(""), understudy.TTL(time.Duration(i+1)*time.Second))
+		}
+		return testing.AllocsPerRun(10, func() {
+			if err := understudytest.FireTimers(ctx, time.Second); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	if few, many := allocations(100), allocations(400); many > 2*few {
+		t.Errorf("one expiry takes %v allocations beside 100 timers, and %v beside 400", few, many)
+	}
+}
+
 // recorder records the errors of a test, and runs its cleanup on request.
 type recorder struct {
 	testing.TB

@@ -35,8 +35,9 @@ func TestGreeterSurvives(t *testing.T) {
 
 func TestSayHelloCountsEachName(t *testing.T) {
 	ctx := understudytest.Context(t, counts)
+	client := helloworld.NewGreeterClient(understudytest.Dial(ctx, register))
 	for _, name := range []string{"ann", "ben", "ann"} {
-		if _, err := (greeter{}).SayHello(ctx, &helloworld.HelloRequest{Name: name}); err != nil {
+		if _, err := client.SayHello(ctx, &helloworld.HelloRequest{Name: name}); err != nil {
 			t.Fatal(err)
 		}
 	}

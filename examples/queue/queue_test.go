@@ -67,9 +67,15 @@ func ack(j *pb.Job) *pb.AckRequest {
 	return &pb.AckRequest{Queue: j.Queue, Id: j.Id, Attempt: j.Attempt}
 }
 
+// newUnit returns a client whose calls commit or roll back as in a group, but need no replicas.
+func newUnit(t *testing.T) (context.Context, pb.QueueClient) {
+	r := newRelease("1", queues{}, release1)
+	ctx := understudytest.Context(t, r.Tables...)
+	return ctx, pb.NewQueueClient(understudytest.Dial(ctx, r.Register, r.Options...))
+}
+
 func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
-	ctx := understudytest.Context(t, release1...)
-	s := queues{}
+	ctx, s := newUnit(t)
 	for _, priority := range []int32{0, 5, -1, 5} {
 		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Priority: priority}))
 	}
@@ -86,8 +92,7 @@ func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
 }
 
 func TestLeasesAndFinishedJobsExpire(t *testing.T) {
-	ctx := understudytest.WithKeys(understudytest.Context(t, release1...), "q")
-	s := queues{}
+	ctx, s := newUnit(t)
 	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
 	stale := must(s.Dequeue(ctx, dequeue))
 	must(0, understudytest.FireTimers(ctx, time.Second))
@@ -105,8 +110,7 @@ func TestLeasesAndFinishedJobsExpire(t *testing.T) {
 }
 
 func TestListPagesThroughOneOwnersJobs(t *testing.T) {
-	ctx := understudytest.Context(t, release1...)
-	s := queues{}
+	ctx, s := newUnit(t)
 	for i := range 2*pageSize + 2 {
 		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2]}))
 	}

@@ -1,5 +1,5 @@
-// Package replay lets package understudytest record and re-execute a replica's log entries. It
-// exists because understudytest cannot import the executor.
+// Package replay lets package understudytest record and re-execute a replica's log entries, and
+// read its options. It exists because understudytest cannot import the executor.
 package replay
 
 import (
@@ -7,6 +7,10 @@ import (
 	"context"
 	"runtime"
 	"strconv"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/internal/method"
 )
 
 // Turn is a log entry that a backup has executed. It is opaque except to a [Replayer].
@@ -21,6 +25,16 @@ type Hooks struct {
 	OnUnmanagedGoroutine func(method string)
 	// Replayer is set by replica.New. It may be used only if the replica is not serving.
 	Replayer Replayer
+	// Calls is set by replica.New.
+	Calls CallOptions
+}
+
+// CallOptions are the options of a replica that determine how it runs a unary handler.
+type CallOptions struct {
+	Methods     method.Declarations
+	Metadata    []string                     // the keys that an ordered handler receives
+	Principal   func(context.Context) string // may be nil
+	Interceptor grpc.UnaryServerInterceptor  // the chain of replicated ones; may be nil
 }
 
 // Replayer executes recorded turns against an instance of the service.

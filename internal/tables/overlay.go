@@ -11,8 +11,8 @@ type overlay struct {
 	puts tree // takes precedence over deleted
 
 	// deleted maps the start of a span to its end. The spans are disjoint. Each starts at a deleted
-	// record, and ends at the next committed one that remains. Other transactions may commit records
-	// within a span, but only for keys that this one cannot scan.
+	// record, and ends at the next committed one that remains. Other transactions may commit
+	// records within a span, but only for keys that this one cannot scan.
 	deleted btree.Map[rowID, rowID]
 
 	// reader is the latest scan, until it ends or needs a copy. Most loops write only to rows that

@@ -127,6 +127,8 @@ var layers = []layer{
 	{"understudytest", []string{".", "proto", "orderstate", "journal", "internal", "election", "transport", "replica",
 		"interceptor"},
 		"it runs a whole group in one process"},
+	{"internal/replay", []string{"internal/method"},
+		"it passes a replica's method options to understudytest"},
 	{"internal/testutil/fakedisk", []string{"journal"},
 		"a journal for tests in fake time"},
 	{"internal/testutil/apiserver", []string{"internal/testutil/process"}, "it runs Kubernetes' API server"},

@@ -126,6 +126,8 @@ func New(ctx context.Context, c Config) *Node {
 	}
 	if test := replay.FromContext(ctx); test != nil {
 		n.app.SetHooks(test)
+		test.Calls = replay.CallOptions{Methods: c.Server.Methods, Metadata: c.Server.Metadata,
+			Principal: c.Server.Principal, Interceptor: executor.ChainInterceptors(c.Server.ReplicatedUnary)}
 	}
 	c.Server.Service = c.Service
 	c.Server.Group = c.Group
