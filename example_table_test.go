@@ -22,9 +22,9 @@ var visits = understudy.NewTable[*wrapperspb.Int64Value]("visits")
 // An error rolls back the call's writes.
 func ExampleTable() {
 	call, stop := serveTable(func(ctx context.Context, name string) error {
-		count, _ := visits.Get(ctx, name)
+		count, _ := visits.Get(ctx, understudy.Key(name))
 		count.Value++
-		visits.Put(ctx, name, count)
+		visits.Put(ctx, understudy.Key(name), count)
 		if count.Value > 1 {
 			return status.Errorf(codes.AlreadyExists, "visit %d", count.Value)
 		}
@@ -46,7 +46,7 @@ func ExampleTable_Scan() {
 		for _, day := range []int{10, 9, 11} {
 			visits.Put(ctx, understudy.Key(user, day), wrapperspb.Int64(int64(day)))
 		}
-		for key := range visits.Scan(ctx, user, understudy.After(understudy.Key(user, 9))) {
+		for key := range visits.Scan(ctx, understudy.Key(user), understudy.After(understudy.Key(user, 9))) {
 			fmt.Println(key)
 		}
 		return nil
@@ -58,15 +58,27 @@ func ExampleTable_Scan() {
 	// ada/00000000000000000011
 }
 
-// A key option can join fields as Key does. The call then holds only that part of the collection.
+// Any string is one name, also in a key option, which can join fields as Key does.
 func ExampleKey() {
 	call, stop := serveTable(func(ctx context.Context, user string) error {
-		visits.Put(ctx, understudy.Key(user, 0), wrapperspb.Int64(1))
+		key := understudy.Key(user, 0)
+		visits.Put(ctx, key, wrapperspb.Int64(1))
+		fmt.Println(key)
 		return nil
 	}, replica.WithKey(testpb.TestService_Ping_FullMethodName, "value/sleep_time_ms"))
 	defer stop()
-	fmt.Println(status.Code(call("ada")), status.Code(call("ada/other")))
-	// Output: OK InvalidArgument
+	must(call("ada"))
+	must(call("ada/other"))
+	fmt.Println(status.Convert(call("")).Message())
+	// Output:
+	// ada/00000000000000000000
+	// ada.~other/00000000000000000000
+	// understudy: invalid key in "value/sleep_time_ms": a name is empty
+}
+
+func ExampleSplitKey() {
+	fmt.Printf("%q\n", understudy.SplitKey(understudy.Key("markets", "BTC/USD")))
+	// Output: ["markets" "BTC/USD"]
 }
 
 var mostVisited = understudy.NewIndex(visits, 1, "-value")
@@ -77,7 +89,7 @@ func ExampleIndex() {
 		for page, count := range map[string]int64{"home": 7, "help": 1, "cart": 30} {
 			visits.Put(ctx, understudy.Key(user, page), wrapperspb.Int64(count))
 		}
-		for key, count := range mostVisited.Scan(ctx, user, understudy.Before(1)) {
+		for key, count := range mostVisited.Scan(ctx, understudy.Key(user), understudy.Before(1)) {
 			fmt.Println(key, count.Value)
 		}
 		return nil
@@ -94,7 +106,7 @@ func ExampleTable_keys() {
 	waiting := make(chan struct{})
 	proceed := make(chan struct{})
 	call, stop := serveTable(func(ctx context.Context, name string) error {
-		visits.Put(ctx, name, wrapperspb.Int64(1))
+		visits.Put(ctx, understudy.Key(name), wrapperspb.Int64(1))
 		_, err := understudy.SideEffect(ctx, "wait", func(context.Context) ([]byte, error) {
 			if name == "slow" {
 				close(waiting)
@@ -126,10 +138,10 @@ func ExampleTable_stream() {
 		if err := stream.RecvMsg(req); err != nil {
 			return err
 		}
-		count, _ := visits.Get(ctx, req.Value)
-		visits.Put(ctx, req.Value, wrapperspb.Int64(count.Value+1))
+		count, _ := visits.Get(ctx, understudy.Key(req.Value))
+		visits.Put(ctx, understudy.Key(req.Value), wrapperspb.Int64(count.Value+1))
 		if err := understudy.Wait(ctx, 0, func() bool {
-			count, _ = visits.Get(ctx, req.Value)
+			count, _ = visits.Get(ctx, understudy.Key(req.Value))
 			return count.Value >= 2
 		}); err != nil {
 			return err

@@ -21,8 +21,9 @@ import (
 //
 // The methods return no errors. Instead, an invalid operation fails the call on every replica,
 // whatever the handler returns, and the call's later reads find nothing. The status code is:
-//   - InvalidArgument if a key is empty, has a zero byte or exceeds 1 KiB or 64 segments; if a
-//     value is nil, cannot be marshalled or exceeds 1 MiB; or if a [ScanOption] does not fit.
+//   - InvalidArgument if a key is empty, has a zero byte, an invalid part (see [Key]), or exceeds
+//     1 KiB or 64 segments; if a value is nil, cannot be marshalled or exceeds 1 MiB; or if a
+//     [ScanOption] does not fit.
 //   - FailedPrecondition if the method has a key option that does not cover the key, a read-only
 //     method writes, or the table or index is not registered with the replica.
 //   - ResourceExhausted if the call's writes exceed 16 MiB, or grow a state that has reached
@@ -67,13 +68,22 @@ func NewTable[V proto.Message](name string) *Table[V] {
 // Key joins parts with slashes. A key is a path: a call with the key k may use the rows k and k/…,
 // and [Table.Scan] lists the latter. The first segment, the root, determines the shard.
 //
-// A part is a string, an integer or a byte slice. Integers have 20 digits, so that keys sort in
-// numeric order, and bytes are in hexadecimal. Key options format such fields in the same way.
+// A part is a name, an integer or a byte slice, and becomes one segment. Any non-empty string is a
+// name. Key escapes it, so a name from a request cannot reach into another's range: "BTC/USD"
+// becomes "BTC.~USD". Only slashes, the bytes 0 and 1, and a byte from '}' upwards that follows a
+// dot are escaped, each with one more byte. Integers have 20 digits, and bytes are in hexadecimal.
+// Keys that differ only in their last part sort like those parts. Key options format fields in the
+// same way.
 //
-// If a part is empty, contains a slash or has another type, the result is an invalid key, which
-// fails the call that uses it. A name from a request therefore cannot reach into another's range.
-// To extend a key that has several segments, write key + "/" + Key(part).
+// If a part is empty or has another type, the result is an invalid key, which fails the call that
+// uses it. Never pass a key as a part, because it would be escaped again. To extend a key, write
+// key + "/" + Key(part).
 func Key(parts ...any) string { return tables.Key(parts...) }
+
+// SplitKey is the inverse of [Key]: it returns the names in key, one for each segment, or nil if key
+// is empty. Use it on the keys that a scan yields or a timer receives. Integers and bytes keep the
+// form that Key gave them; strconv.ParseUint reads an integer that is not negative.
+func SplitKey(key string) []string { return tables.SplitKey(key) }
 
 // Name returns the table's name.
 func (t *Table[V]) Name() string { return t.name }

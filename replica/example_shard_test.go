@@ -34,15 +34,19 @@ type hotel struct {
 
 // Ping adds a guest, whose name is the key.
 func (hotel) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
-	guests.Put(ctx, req.Value, wrapperspb.Bool(true))
+	guests.Put(ctx, understudy.Key(req.Value), wrapperspb.Bool(true))
 	return new(testpb.PingResponse), nil
 }
 
 // PingList has no key, so it sees one shard. It sends a page of the guests after the given one.
 func (hotel) PingList(req *testpb.PingListRequest, s grpc.ServerStreamingServer[testpb.PingListResponse]) error {
 	sent := 0
-	for name := range byName.Scan(s.Context(), "", understudy.After(req.Value)) {
-		err := s.Send(&testpb.PingListResponse{Value: name})
+	var after understudy.ScanOption
+	if req.Value != "" {
+		after = understudy.After(understudy.Key(req.Value))
+	}
+	for key := range byName.Scan(s.Context(), "", after) {
+		err := s.Send(&testpb.PingListResponse{Value: understudy.SplitKey(key)[0]})
 		sent++
 		if err != nil || sent == 2 {
 			return err

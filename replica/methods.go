@@ -12,11 +12,13 @@ import (
 // only those. Calls run concurrently unless a key of one covers a key of the other. By default a
 // call covers all rows and runs alone. Keys require tables.
 //
-// fullMethod has the form "/package.Service/Method". A field is a string, which is the key, or
-// bytes or an integer, which [understudy.Key] formats. It may be repeated or nested, as in
-// "items.sku". Slashes join fields that are not repeated into one key: "seller/id" stands for
-// understudy.Key(seller, id). For a client-streaming method, name one metadata entry instead. A
-// call fails with InvalidArgument unless it has 1 to 64 valid keys.
+// fullMethod has the form "/package.Service/Method". A field is a string, bytes or an integer, and
+// its key is [understudy.Key] of its value, so a string is one name even if it contains a slash. A
+// string field with the suffix "...", as in "path...", holds a whole key instead, which is used as
+// it is. A field may be repeated or nested, as in "items.sku". Slashes join fields that are not
+// repeated into one key: "seller/id" stands for understudy.Key(seller, id). For a client-streaming
+// method, name one metadata entry instead. A call fails with InvalidArgument unless it has 1 to 64
+// valid keys.
 //
 // As for all method options, Serve returns an error if the method is not registered, the option
 // does not suit it, or the group's primary has different options for it.

@@ -31,7 +31,7 @@ func (c *Cluster) Balance(added ...*Cluster) {
 	c.withMover(func(ctx context.Context, m *mover.Mover) error { return m.Run(ctx, mover.Balance(), groups...) })
 }
 
-// TakeKeys moves the slots of the given keys to c's group.
+// TakeKeys moves the slots of the given keys to c's group. Pass a name through understudy.Key.
 func (c *Cluster) TakeKeys(keys ...string) {
 	c.t.Helper()
 	var slots []int

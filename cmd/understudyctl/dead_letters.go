@@ -56,7 +56,7 @@ func newDeadLetterAction(flags *globalFlags, name, summary string, action pb.Dea
 				letters := deadLetters{}
 				err := service.eachGroup(ctx, func(g *group) error {
 					return letters.collect(ctx, g,
-						&pb.DeadLettersRequest{Group: g.name, Action: action, Table: table, Key: []byte(key)})
+						&pb.DeadLettersRequest{Group: g.name, Action: action, Table: table, Key: parseKey(key)})
 				})
 				if err != nil && len(letters) == 0 {
 					return err

@@ -26,7 +26,7 @@ SERVICE is a group or a sharded service. Its primaries are read, which requires 
 certificate (see --peers-cert), and they log each access. With --snapshot, omit SERVICE.`
 
 const keyHelp = `
-A segment of KEY that starts with # is an integer, which is padded as by understudy.Key: q/#7.`
+In a key, # marks an integer or a quoted name, which is formatted as by understudy.Key: '#"BTC/USD"/#7'.`
 
 // sourceFlags selects where tables, get and scan read.
 type sourceFlags struct {
@@ -138,21 +138,39 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 	})
 }
 
-// parseKey pads the segments of the form #N. "##" at the start of a segment stands for "#".
+// parseKey returns the key that an argument stands for. It formats the segments of the forms #N and
+// #"name" with understudy.Key. "##" at the start of a segment stands for "#".
 func parseKey(text string) []byte {
-	segments := strings.Split(text, "/")
-	for i, segment := range segments {
-		if rest, ok := strings.CutPrefix(segment, "#"); !ok {
-			continue
-		} else if n, err := strconv.ParseInt(rest, 10, 64); err == nil {
-			segments[i] = tables.Key(n)
-		} else if n, err := strconv.ParseUint(rest, 10, 64); err == nil {
-			segments[i] = tables.Key(n)
-		} else if strings.HasPrefix(rest, "#") {
-			segments[i] = rest
-		}
+	var segments []string
+	for more := true; more; {
+		var segment string
+		segment, text, more = cutSegment(text)
+		segments = append(segments, segment)
 	}
 	return []byte(strings.Join(segments, "/"))
+}
+
+// cutSegment is like strings.Cut at the slash that ends the first segment, which it formats.
+func cutSegment(text string) (segment, rest string, more bool) {
+	if strings.HasPrefix(text, `#"`) {
+		quoted, _ := strconv.QuotedPrefix(text[1:]) // Unquote fails too
+		name, err := strconv.Unquote(quoted)
+		rest, more = strings.CutPrefix(text[1+len(quoted):], "/")
+		if err == nil && (more || rest == "") {
+			return tables.Key(name), rest, more
+		}
+	}
+	segment, rest, more = strings.Cut(text, "/")
+	if value, ok := strings.CutPrefix(segment, "#"); !ok {
+		return segment, rest, more
+	} else if n, err := strconv.ParseInt(value, 10, 64); err == nil {
+		segment = tables.Key(n)
+	} else if n, err := strconv.ParseUint(value, 10, 64); err == nil {
+		segment = tables.Key(n)
+	} else if strings.HasPrefix(value, "#") {
+		segment = value
+	}
+	return segment, rest, more
 }
 
 func printJSON(w io.Writer, v any) error {

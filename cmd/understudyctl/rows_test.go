@@ -99,7 +99,7 @@ func must(t *testing.T, err error) {
 
 func startShop(t *testing.T, etcd string, opts ...replica.Option) {
 	for _, method := range []string{"Add", "Post", "List"} {
-		opts = append(opts, replica.WithKey("/test.Shop/"+method, "name"))
+		opts = append(opts, replica.WithKey("/test.Shop/"+method, "name..."))
 	}
 	serveShop(t, etcd, replica.Tables(items), opts)
 }
@@ -291,6 +291,22 @@ func TestTimerKeysAreText(t *testing.T) {
 	} {
 		if got := withTextKeys([]byte(timer)); string(got) != want {
 			t.Errorf("withTextKeys(%s) = %s, want %s", timer, got, want)
+		}
+	}
+}
+
+func TestKeyArgumentIsFormattedLikeKey(t *testing.T) {
+	for text, want := range map[string]string{
+		``:              "",
+		`a/b/`:          "a/b/",
+		`#"BTC/USD"`:    understudy.Key("BTC/USD"),
+		`#"a\"/"/#7/b`:  understudy.Key(`a"/`, 7, "b"),
+		`##"a/b"`:       `#"a/b"`,
+		`#"a/b`:         `#"a/b`,
+		`#"a"b/BTC.~US`: `#"a"b/BTC.~US`,
+	} {
+		if got := string(parseKey(text)); got != want {
+			t.Errorf("parseKey(%s) = %q, want %q", text, got, want)
 		}
 	}
 }

@@ -189,7 +189,7 @@ which move, balance and drain always do first.`,
 				return usageError{err}
 			}
 			for _, key := range keys {
-				slots = append(slots, int(slot.Of(key)))
+				slots = append(slots, int(slot.Of(string(parseKey(key)))))
 			}
 			var plan mover.Planner
 			if (len(args) == 2) != (len(slots) > 0) {

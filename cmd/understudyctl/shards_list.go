@@ -91,6 +91,7 @@ func (r *shardsRun) list(ctx context.Context, keys []string) (*shardList, error)
 		list.Groups = append(list.Groups, s)
 	}
 	for _, key := range keys {
+		key = string(parseKey(key))
 		id := int(slot.Of(key))
 		list.Keys = append(list.Keys, keyLocation{Key: key, Slot: id, Group: l.Holder(id)})
 	}

@@ -56,7 +56,7 @@ func newAccounts(ledger, notifier grpc.ClientConnInterface) *accounts {
 }
 
 func getAccount(ctx context.Context, owner string) *bankpb.Account {
-	account, found := accountTable.Get(ctx, owner)
+	account, found := accountTable.Get(ctx, understudy.Key(owner))
 	if !found {
 		account.Balance = openingBalance
 	}
@@ -74,7 +74,7 @@ func (a *accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*
 	// unreachable and the call fails, the payer's next transfer resends the postings.
 	if _, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted}); err == nil {
 		payer.Unposted = nil
-		accountTable.Put(ctx, req.GetFrom(), payer)
+		accountTable.Put(ctx, understudy.Key(req.GetFrom()), payer)
 	}
 	// The notifier may receive this call more than once. Notification is best effort, so an error
 	// does not fail the transfer.
@@ -113,8 +113,8 @@ func move(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, *b
 	from.Unposted = append(from.Unposted, p)
 	addEntry(from, p, -amount)
 	addEntry(to, p, amount)
-	accountTable.Put(ctx, req.GetFrom(), from)
-	accountTable.Put(ctx, req.GetTo(), to)
+	accountTable.Put(ctx, understudy.Key(req.GetFrom()), from)
+	accountTable.Put(ctx, understudy.Key(req.GetTo()), to)
 	return p, from, nil
 }
 

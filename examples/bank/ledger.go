@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"fmt"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -27,7 +26,7 @@ var (
 // after a call with an unknown outcome. An error rolls back the whole request.
 func (ledger) Post(ctx context.Context, req *bankpb.PostRequest) (*emptypb.Empty, error) {
 	for _, p := range req.GetPostings() {
-		payer, _ := payerTable.Get(ctx, p.GetFrom())
+		payer, _ := payerTable.Get(ctx, understudy.Key(p.GetFrom()))
 		switch next := payer.LastPosting + 1; {
 		case p.GetNumber() < next:
 			payer.Duplicates++
@@ -35,9 +34,9 @@ func (ledger) Post(ctx context.Context, req *bankpb.PostRequest) (*emptypb.Empty
 			return nil, status.Errorf(codes.FailedPrecondition, "posting %d is missing before %d", next, p.GetNumber())
 		default:
 			payer.LastPosting = next
-			postingTable.Put(ctx, fmt.Sprintf("%s/%020d", p.GetFrom(), next), p)
+			postingTable.Put(ctx, understudy.Key(p.GetFrom(), next), p)
 		}
-		payerTable.Put(ctx, p.GetFrom(), payer)
+		payerTable.Put(ctx, understudy.Key(p.GetFrom()), payer)
 	}
 	return &emptypb.Empty{}, nil
 }

@@ -13,13 +13,13 @@ import (
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 )
 
-// paymentDue fires for the memo of an order, and holds the keys of the call that created it.
+// paymentDue fires for the key of an order, and holds the keys of the call that created it.
 var paymentDue = understudy.NewTimer("payment-due")
 
 // Order stores a standing order and sets the timer for its first payment.
 func (a *accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb.Empty, error) {
 	memo := o.GetTransfer().GetMemo()
-	if _, exists := orderTable.Get(ctx, memo); exists {
+	if _, exists := orderTable.Get(ctx, understudy.Key(memo)); exists {
 		return nil, status.Errorf(codes.AlreadyExists, "order %q already exists", memo)
 	}
 	if o.GetTransfer() == nil || o.GetTimes() == 0 || o.GetEvery().AsDuration() <= 0 {
@@ -34,18 +34,18 @@ func (a *accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb
 
 // schedulePayment stores an order and sets the timer for its next payment.
 func schedulePayment(ctx context.Context, o *bankpb.StandingOrder) {
-	memo := o.GetTransfer().GetMemo()
-	orderTable.Put(ctx, memo, o)
-	paymentDue.Set(ctx, memo, understudy.Now(ctx).Add(o.GetEvery().AsDuration()))
+	key := understudy.Key(o.GetTransfer().GetMemo())
+	orderTable.Put(ctx, key, o)
+	paymentDue.Set(ctx, key, understudy.Now(ctx).Add(o.GetEvery().AsDuration()))
 }
 
 // pay makes the next transfer of an order.
-func (a *accounts) pay(ctx context.Context, memo string) error {
-	o, _ := orderTable.Get(ctx, memo)
+func (a *accounts) pay(ctx context.Context, key string) error {
+	o, _ := orderTable.Get(ctx, key)
 	t := nextPayment(o)
 	o.Times--
 	if o.Times == 0 {
-		orderTable.Delete(ctx, memo)
+		orderTable.Delete(ctx, key)
 	} else {
 		schedulePayment(ctx, o)
 	}

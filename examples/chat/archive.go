@@ -25,16 +25,16 @@ const (
 
 // post adds a line to a room. It does not send, so a slow guest cannot block it.
 func post(ctx context.Context, room, name, text string) {
-	previous, _ := newest.Get(ctx, room)
+	previous, _ := newest.Get(ctx, understudy.Key(room))
 	line := &chatpb.Line{Number: previous.Number + 1, At: timestamppb.New(understudy.Now(ctx)),
 		Name: truncate(name), Text: truncate(text)}
-	newest.Put(ctx, room, line)
-	recent, _ := archive.Get(ctx, room)
+	newest.Put(ctx, understudy.Key(room), line)
+	recent, _ := archive.Get(ctx, understudy.Key(room))
 	recent.Lines = append(recent.Lines, line)
 	if len(recent.Lines) > maxArchived {
 		recent.Lines = recent.Lines[1:]
 	}
-	archive.Put(ctx, room, recent)
+	archive.Put(ctx, understudy.Key(room), recent)
 }
 
 func truncate(s string) string { return fmt.Sprintf("%.*s", maxText, s) }
@@ -42,7 +42,8 @@ func truncate(s string) string { return fmt.Sprintf("%.*s", maxText, s) }
 // transcripts returns the formatted lines of each room.
 func transcripts(ctx context.Context) map[string][]string {
 	all := map[string][]string{}
-	for room, recent := range archive.Scan(ctx, "") {
+	for key, recent := range archive.Scan(ctx, "") {
+		room := understudy.SplitKey(key)[0]
 		for _, line := range recent.Lines {
 			all[room] = append(all[room], formatLine(line))
 		}

@@ -79,7 +79,7 @@ func (c *chat) receive(
 // because a turn posts at most one line, and Wait returns in that same turn.
 func (c *chat) follow(ctx context.Context, me *chatpb.Guest) {
 	hasNewLine := func() bool {
-		line, _ := newest.Get(ctx, me.Room)
+		line, _ := newest.Get(ctx, understudy.Key(me.Room))
 		return me.Name != "" && !me.Leaving && line.Number > me.Seen
 	}
 	for understudy.Wait(ctx, 0, hasNewLine) == nil {
@@ -88,7 +88,7 @@ func (c *chat) follow(ctx context.Context, me *chatpb.Guest) {
 }
 
 func (c *chat) enqueueNewest(ctx context.Context, me *chatpb.Guest) {
-	line, _ := newest.Get(ctx, me.Room)
+	line, _ := newest.Get(ctx, understudy.Key(me.Room))
 	me.Seen = line.Number
 	if len(me.Pending) < c.maxPending {
 		me.Pending = append(me.Pending, line)
@@ -108,7 +108,7 @@ func leave(ctx context.Context, me *chatpb.Guest) {
 func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingServer[chatpb.Line]) error {
 	last := new(chatpb.Line)
 	understudy.LastDelivered(stream.Context(), last)
-	recent, _ := archive.Get(stream.Context(), req.GetRoom())
+	recent, _ := archive.Get(stream.Context(), understudy.Key(req.GetRoom()))
 	for _, line := range recent.Lines {
 		if line.Number <= last.Number {
 			continue

@@ -28,9 +28,10 @@ type greeter struct {
 
 // SayHello increments the count of the request's name.
 func (greeter) SayHello(ctx context.Context, req *helloworld.HelloRequest) (*helloworld.HelloReply, error) {
-	count, _ := counts.Get(ctx, req.GetName())
+	key := understudy.Key(req.GetName())
+	count, _ := counts.Get(ctx, key)
 	count.Value++
-	counts.Put(ctx, req.GetName(), count)
+	counts.Put(ctx, key, count)
 	return &helloworld.HelloReply{Message: fmt.Sprintf("Hello %s, greeting %d", req.GetName(), count.Value)}, nil
 }
 

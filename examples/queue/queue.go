@@ -36,9 +36,9 @@ var (
 type queues struct{ pb.UnimplementedQueueServer }
 
 func (queues) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
-	c, _ := counters.Get(ctx, req.Queue)
+	c, _ := counters.Get(ctx, understudy.Key(req.Queue))
 	c.LastJob++
-	counters.Put(ctx, req.Queue, c)
+	counters.Put(ctx, understudy.Key(req.Queue), c)
 	j := &pb.Job{Queue: req.Queue, Id: c.LastJob, Owner: req.Owner, Priority: req.Priority, Payload: req.Payload}
 	enter(ctx, j, pb.State_READY)
 	return j, nil
@@ -96,7 +96,8 @@ func (queues) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.E
 	understudy.StreamState(ctx, w)
 	hasNext := func() bool {
 		if w.Next == nil {
-			w.Next = first(events.Scan(ctx, req.Queue, understudy.After(understudy.Key(req.Queue, w.After))))
+			after := understudy.After(understudy.Key(req.Queue, w.After))
+			w.Next = first(events.Scan(ctx, understudy.Key(req.Queue), after))
 		}
 		return w.Next != nil
 	}
@@ -116,9 +117,9 @@ func (queues) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.E
 func enter(ctx context.Context, j *pb.Job, state pb.State, opts ...understudy.PutOption) {
 	j.State = state
 	jobs.Put(ctx, understudy.Key(j.Queue, j.Id), j, opts...)
-	c, _ := counters.Get(ctx, j.Queue)
+	c, _ := counters.Get(ctx, understudy.Key(j.Queue))
 	c.LastEvent++
-	counters.Put(ctx, j.Queue, c)
+	counters.Put(ctx, understudy.Key(j.Queue), c)
 	e := &pb.Event{Number: c.LastEvent, Job: j.Id, State: state}
 	events.Put(ctx, understudy.Key(j.Queue, e.Number), e, understudy.TTL(keepEvents))
 }

@@ -26,6 +26,10 @@ const MaxKeys = 64
 // SplitKey splits the comma-separated value of a key option.
 func SplitKey(option string) []string { return strings.Split(strings.ReplaceAll(option, " ", ""), ",") }
 
+// pathSuffix follows a string field or a metadata entry whose value is a path, and thus already a
+// key. Any other value is one name.
+const pathSuffix = "..."
+
 // fieldPath leads from a request through nested messages to a key field. Any field may be repeated.
 type fieldPath []protoreflect.FieldDescriptor
 
@@ -33,15 +37,36 @@ func (p fieldPath) isRepeated() bool {
 	return slices.ContainsFunc(p, protoreflect.FieldDescriptor.IsList)
 }
 
+// keyField is a field that a key option names.
+type keyField struct {
+	fieldPath
+	isPath bool // see pathSuffix
+}
+
+// keyOf returns the key for a value of f.
+func (f keyField) keyOf(v protoreflect.Value) string {
+	if text, ok := v.Interface().(string); ok {
+		return stringKey(text, f.isPath)
+	}
+	return tables.Key(v.Interface())
+}
+
+func stringKey(value string, isPath bool) string {
+	if isPath && value != "" { // an empty path must make a joined key invalid too
+		return value
+	}
+	return tables.NameKey(value)
+}
+
 // keyFields is one element of a key option: a field, or several that are joined as in "seller/id".
-type keyFields []fieldPath
+type keyFields []keyField
 
 func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.StreamDesc) error {
 	switch {
 	case !o.IsKeyed():
 		return nil
 	case stream != nil && stream.ClientStreams:
-		if len(o.Key) != 1 || o.Key[0] == "" {
+		if len(o.Key) != 1 || o.MetadataEntry() == "" {
 			return errors.New("a client-streaming method must name exactly one metadata entry")
 		}
 		o.Key[0] = strings.ToLower(o.Key[0])
@@ -63,12 +88,15 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 	if stream != nil && !o.ReadOnly && o.IsMultiKey() {
 		return errors.New("an ordered stream must have exactly one key")
 	}
-	if f := o.fields[0][0][0]; !o.IsMultiKey() && len(o.fields[0]) == 1 && f.Kind() == protoreflect.StringKind &&
-		f.ContainingOneof() == nil {
+	f := o.fields[0][0].fieldPath[0]
+	if !o.IsMultiKey() && len(o.fields[0]) == 1 && f.Kind() == protoreflect.StringKind && f.ContainingOneof() == nil {
 		o.plain = f.Number()
 	}
 	return nil
 }
+
+// MetadataEntry returns the name of the entry that holds the key of a keyed client-streaming method.
+func (o *Options) MetadataEntry() string { return strings.TrimSuffix(o.Key[0], pathSuffix) }
 
 // IsMultiKey reports whether a call can have several keys.
 func (o *Options) IsMultiKey() bool {
@@ -77,15 +105,18 @@ func (o *Options) IsMultiKey() bool {
 
 func parseFields(request protoreflect.MessageDescriptor, joined string) (keyFields, error) {
 	var fields keyFields
-	for dotted := range strings.SplitSeq(joined, "/") {
+	for part := range strings.SplitSeq(joined, "/") {
+		dotted, isPath := strings.CutSuffix(part, pathSuffix)
 		path, err := parsePath(request, dotted)
-		if err != nil {
+		switch {
+		case err != nil:
 			return nil, err
-		}
-		if dotted != joined && path.isRepeated() {
+		case part != joined && path.isRepeated():
 			return nil, fmt.Errorf("field %q is repeated, so it cannot be a segment of the key %q", dotted, joined)
+		case isPath && path[len(path)-1].Kind() != protoreflect.StringKind:
+			return nil, fmt.Errorf("field %q is not a string, so it cannot hold a path", dotted)
 		}
-		fields = append(fields, path)
+		fields = append(fields, keyField{path, isPath})
 	}
 	return fields, nil
 }
@@ -117,13 +148,16 @@ func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath
 }
 
 // Keys returns the sorted, distinct keys in an encoded request, or nil if the method takes no keys
-// from its request. tables.Key formats integers and bytes. Errors have the code InvalidArgument.
+// from its request. tables.Key formats all fields but paths. Errors have the code InvalidArgument.
 func (o *Options) Keys(request []byte) ([]string, error) {
 	if o.request == nil {
 		return nil, nil
 	}
-	if key, ok := scanKey(request, o.plain); ok {
-		return []string{key}, nil
+	if value, ok := scanKey(request, o.plain); ok {
+		key := stringKey(value, o.fields[0][0].isPath)
+		if tables.CheckKey(key) == nil {
+			return []string{key}, nil
+		}
 	}
 	// Decoding the whole request guarantees that the handler sees the same values, even if the
 	// encoding repeats a field or sets several members of a oneof.
@@ -143,8 +177,8 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 	return keys, nil
 }
 
-// scanKey returns a valid key from a top-level string field without decoding the other fields. As
-// in proto.Unmarshal, the last occurrence counts.
+// scanKey returns the value of a top-level string field, if it can be a key, without decoding the
+// other fields. As in proto.Unmarshal, the last occurrence counts.
 func scanKey(request []byte, field protoreflect.FieldNumber) (key string, ok bool) {
 	var value []byte
 	for field != 0 && len(request) > 0 {
@@ -158,8 +192,10 @@ func scanKey(request []byte, field protoreflect.FieldNumber) (key string, ok boo
 		}
 		request = request[size:]
 	}
-	key = string(value)
-	return key, key != "" && tables.CheckKey(key) == nil && utf8.ValidString(key)
+	if len(value) == 0 || len(value) > tables.MaxKey || !utf8.Valid(value) {
+		return "", false
+	}
+	return string(value), true
 }
 
 // MetadataKeys is like Keys for a client-streaming method, whose only key is in its metadata.
@@ -167,18 +203,20 @@ func (o *Options) MetadataKeys(md metadata.MD) ([]string, error) {
 	if !o.IsKeyed() {
 		return nil, nil
 	}
-	values := md.Get(o.Key[0])
+	values := md.Get(o.MetadataEntry())
 	if len(values) != 1 {
 		return nil, invalidKey(fmt.Errorf("the call's metadata has %d values, want 1", len(values)), o.Key...)
 	}
-	if err := tables.CheckKey(values[0]); err != nil {
+	key := stringKey(values[0], strings.HasSuffix(o.Key[0], pathSuffix))
+	if err := tables.CheckKey(key); err != nil {
 		return nil, invalidKey(err, o.Key...)
 	}
-	return slices.Clone(values), nil
+	return []string{key}, nil
 }
 
 func invalidKey(err error, fields ...string) error {
-	return status.Errorf(codes.InvalidArgument, "understudy: invalid key in %q: %v", strings.Join(fields, ","), err)
+	names := strings.ReplaceAll(strings.Join(fields, ","), pathSuffix, "")
+	return status.Errorf(codes.InvalidArgument, "understudy: invalid key in %q: %v", names, err)
 }
 
 // keySet is a sorted set of valid keys.
@@ -187,36 +225,30 @@ type keySet []string
 // addFields adds the keys that fields select in request.
 func (s *keySet) addFields(request protoreflect.Value, fields keyFields) error {
 	if len(fields) == 1 {
-		return s.collect(request, fields[0])
+		return s.collect(request, fields[0], fields[0].fieldPath)
 	}
-	parts := make([]any, len(fields))
-	for i, path := range fields {
+	parts := make([]string, len(fields))
+	for i, f := range fields {
 		v := request
-		for _, field := range path {
+		for _, field := range f.fieldPath {
 			v = v.Message().Get(field)
 		}
-		parts[i] = v.Interface()
+		parts[i] = f.keyOf(v)
 	}
-	return s.add(tables.Key(parts...))
+	return s.add(strings.Join(parts, "/"))
 }
 
-// collect adds the keys that path selects in v.
-func (s *keySet) collect(v protoreflect.Value, path fieldPath) error {
-	if len(path) == 0 {
-		if key, ok := v.Interface().(string); ok {
-			return s.add(key)
-		}
-		if b, ok := v.Interface().([]byte); ok && len(b) == 0 {
-			return s.add("")
-		}
-		return s.add(tables.Key(v.Interface()))
+// collect adds the keys of f in v. rest is the part of f's path that leads there from v.
+func (s *keySet) collect(v protoreflect.Value, f keyField, rest fieldPath) error {
+	if len(rest) == 0 {
+		return s.add(f.keyOf(v))
 	}
-	v = v.Message().Get(path[0])
-	if !path[0].IsList() {
-		return s.collect(v, path[1:])
+	v = v.Message().Get(rest[0])
+	if !rest[0].IsList() {
+		return s.collect(v, f, rest[1:])
 	}
 	for i := range v.List().Len() {
-		if err := s.collect(v.List().Get(i), path[1:]); err != nil {
+		if err := s.collect(v.List().Get(i), f, rest[1:]); err != nil {
 			return err
 		}
 	}

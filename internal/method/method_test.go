@@ -38,6 +38,7 @@ func TestKeys(t *testing.T) {
 		{"hello.nonce/tick", `hello {nonce: "n"} tick: 7`, tables.Key("6e", 7)},
 		{"hello.nonce / tick, tick", `hello {nonce: "n"} tick: 7`, tables.Key(7) + " " + tables.Key("6e", 7)},
 		{"hello.nonce/tick", "tick: 7", ""},
+		{"frames.method", `frames {method: "a/b"} frames {method: "a"}`, "a a.~b"},
 		{"frames.method", "", ""},
 		{"hello.nonce", "", ""},
 		{"hello.nonce", `hello {nonce: "` + strings.Repeat("n", 1025) + `"}`, ""},
@@ -59,17 +60,43 @@ func TestKeys(t *testing.T) {
 	}
 }
 
-func TestJoinedFieldsAreOneKeyWithOneSegmentEach(t *testing.T) {
+func TestStringFieldIsOneNameUnlessItIsDeclaredAsPath(t *testing.T) {
 	const put = "/test.Proto/Put"
-	o, err := Declarations{put: {Key: SplitKey("id/id")}}.Resolve(put, nil)
-	if err != nil || o.IsMultiKey() {
-		t.Fatalf("Resolve() = %+v, %v; want a method with one key", o, err)
-	}
-	for id, want := range map[string]string{"a": "a/a", "a/b": "", "": ""} { // empty for InvalidArgument
-		request, _ := proto.Marshal(wrapperspb.String(id))
+	for _, c := range []struct{ option, id, want string }{ // an empty want means InvalidArgument
+		{"id", "a/b", "a.~b"},
+		{"id", "a\x00", tables.Key("a\x00")},
+		{"id", "", ""},
+		{"id", strings.Repeat("/", tables.MaxKey/2), strings.Repeat(".~", tables.MaxKey/2)},
+		{"id", strings.Repeat("/", tables.MaxKey/2+1), ""},
+		{"id/id", "a/b", "a.~b/a.~b"},
+		{"id/id", "", ""},
+		{"id...", "a/b", "a/b"},
+		{"id...", "a\x00", ""},
+		{"id...", "", ""},
+		{"id/id...", "a/b", "a.~b/a/b"},
+		{"id.../id...", "", ""},
+	} {
+		o, err := Declarations{put: {Key: SplitKey(c.option)}}.Resolve(put, nil)
+		if err != nil || o.IsMultiKey() {
+			t.Errorf("Resolve(%q) = %+v, %v; want a method with one key", c.option, o, err)
+			continue
+		}
+		request, _ := proto.Marshal(wrapperspb.String(c.id))
 		got, err := o.Keys(request)
-		if strings.Join(got, " ") != want || (want == "") != (status.Code(err) == codes.InvalidArgument) {
-			t.Errorf("keys of %q = %q, %v; want %q", id, got, err, want)
+		if strings.Join(got, " ") != c.want || (c.want == "") != (status.Code(err) == codes.InvalidArgument) {
+			t.Errorf("%s of %.40q = %.40q, %v; want %.40q", c.option, c.id, got, err, c.want)
+		}
+	}
+}
+
+func TestMetadataEntryIsOneNameUnlessItIsDeclaredAsPath(t *testing.T) {
+	for option, want := range map[string]string{"room": "a.~b", "room...": "a/b"} {
+		o, err := Declarations{attach: {Key: []string{option}}}.Resolve(attach, &grpc.StreamDesc{ClientStreams: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got, err := o.MetadataKeys(metadata.Pairs("room", "a/b")); !slices.Equal(got, []string{want}) {
+			t.Errorf("%s = %q, %v; want %q", option, got, err, want)
 		}
 	}
 }
@@ -97,6 +124,7 @@ func TestResolveRejectsInvalidOptions(t *testing.T) {
 		{Options{Key: SplitKey("")}, nil, "has no field"},
 		{Options{Key: SplitKey("tick.x")}, nil, "has no field"},
 		{Options{Key: SplitKey("hello")}, nil, "is not a string"},
+		{Options{Key: SplitKey("tick...")}, nil, "cannot hold a path"},
 		{Options{Key: SplitKey("tick/")}, nil, "has no field"},
 		{Options{Key: SplitKey("tick/frames.method")}, nil, "is repeated"},
 		{Options{Key: SplitKey("cancelled")}, stream, "exactly one key"},

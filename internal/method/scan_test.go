@@ -15,7 +15,7 @@ func FuzzScanKey(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, request []byte) {
 		var m wrapperspb.StringValue
-		if key, ok := scanKey(request, 1); proto.Unmarshal(request, &m) == nil && (key != m.Value || ok && key == "") {
+		if key, ok := scanKey(request, 1); proto.Unmarshal(request, &m) == nil && ok && (key != m.Value || key == "") {
 			t.Errorf("scanKey = %q, %v; the handler sees %q", key, ok, m.Value)
 		}
 	})

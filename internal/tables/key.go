@@ -9,11 +9,20 @@ import (
 	"strings"
 )
 
-// Key implements understudy.Key. It marks an invalid part with a zero byte, which CheckKey rejects
-// in any key that the result becomes a part of.
+// Key replaces an invalid part with one of these marks. CheckKey rejects their zero byte in any key
+// that the result becomes a part of, and reports the cause.
+const (
+	emptyMark = "\x00(empty name)"
+	typeMark  = "\x00(unsupported type)"
+)
+
+// Key implements understudy.Key.
 func Key(parts ...any) string {
 	if len(parts) == 0 {
-		return "\x00"
+		return emptyMark
+	}
+	if name, ok := parts[0].(string); ok && len(parts) == 1 {
+		return NameKey(name)
 	}
 	b := make([]byte, 0, 64)
 	for i, part := range parts {
@@ -22,10 +31,7 @@ func Key(parts ...any) string {
 		}
 		switch v := reflect.ValueOf(part); {
 		case v.Kind() == reflect.String:
-			if v.Len() == 0 || strings.Contains(v.String(), "/") {
-				b = append(b, 0)
-			}
-			b = append(b, v.String()...)
+			b = append(b, NameKey(v.String())...)
 		case v.CanUint():
 			b = appendPadded(b, v.Uint())
 		case v.CanInt():
@@ -33,13 +39,84 @@ func Key(parts ...any) string {
 				b = append(b, '-')
 			}
 			b = appendPadded(b, uint64(v.Int()))
-		case isBytes(v) && v.Len() > 0:
-			b = hex.AppendEncode(b, v.Bytes())
+		case !isBytes(v):
+			b = append(b, typeMark...)
+		case v.Len() == 0:
+			b = append(b, emptyMark...)
 		default:
-			b = fmt.Appendf(b, "\x00%v", reflect.TypeOf(part))
+			b = hex.AppendEncode(b, v.Bytes())
 		}
 	}
 	return string(b)
+}
+
+// NameKey is Key for one string. It escapes the name, so that the result is one segment:
+//
+//	a slash                      ".~"
+//	a byte from '}', after '.'   '}' and that byte
+//	the bytes 0 and 1            "\x01\x01" and "\x01\x02"
+//
+// Segments sort like their names. '.' directly precedes '/', and the second rule keeps every byte
+// that follows a real dot below '~'. Percent-encoding would sort "a/" before "a-".
+func NameKey(name string) string {
+	if name == "" {
+		return emptyMark
+	}
+	var b []byte
+	copied := 0 // b holds the escaped form of name[:copied]
+	for i := range len(name) {
+		var first, second byte
+		switch c := name[i]; {
+		case c == '/':
+			first, second = '.', '~'
+		case c <= 1:
+			first, second = 1, c+1
+		case c >= '}' && i > 0 && name[i-1] == '.':
+			first, second = '}', c
+		default:
+			continue
+		}
+		b = append(append(b, name[copied:i]...), first, second)
+		copied = i + 1
+	}
+	if copied == 0 {
+		return name
+	}
+	return string(b) + name[copied:]
+}
+
+// SplitKey implements understudy.SplitKey.
+func SplitKey(key string) []string {
+	if key == "" {
+		return nil
+	}
+	names := strings.Split(key, "/")
+	for i, segment := range names {
+		names[i] = unescape(segment)
+	}
+	return names
+}
+
+// unescape is the inverse of NameKey. It keeps the bytes that form no escape.
+func unescape(segment string) string {
+	name := make([]byte, 0, len(segment))
+	for rest := segment; rest != ""; {
+		switch {
+		case strings.HasPrefix(rest, ".~"):
+			name = append(name, '/')
+			rest = rest[2:]
+		case strings.HasPrefix(rest, "\x01\x01"), strings.HasPrefix(rest, "\x01\x02"):
+			name = append(name, rest[1]-1)
+			rest = rest[2:]
+		case strings.HasPrefix(rest, ".}") && len(rest) > 2 && rest[2] >= '}':
+			name = append(name, '.', rest[2])
+			rest = rest[3:]
+		default:
+			name = append(name, rest[0])
+			rest = rest[1:]
+		}
+	}
+	return string(name)
 }
 
 func isBytes(v reflect.Value) bool {
@@ -52,16 +129,20 @@ func appendPadded(b []byte, n uint64) []byte {
 	return append(append(b, zeros[len(digits):]...), digits...)
 }
 
-// CheckKey returns an error if key is empty, exceeds a limit or has a zero byte.
+// CheckKey returns an error if key is empty, exceeds a limit, has a zero byte or comes from an
+// invalid argument of Key. The error names one cause, and is meant for the service's callers.
 func CheckKey(key string) error {
-	switch {
+	switch zero := strings.IndexByte(key, 0); {
 	case key == "":
 		return errors.New("key is empty")
+	case zero >= 0 && strings.HasPrefix(key[zero:], emptyMark):
+		return errors.New("a name is empty")
+	case zero >= 0 && strings.HasPrefix(key[zero:], typeMark):
+		return errors.New("an argument of understudy.Key has an unsupported type")
+	case zero >= 0:
+		return errors.New("key has a zero byte")
 	case len(key) > MaxKey:
 		return fmt.Errorf("key has %d bytes, the maximum is %d", len(key), MaxKey)
-	case strings.IndexByte(key, 0) >= 0:
-		return fmt.Errorf("an argument of understudy.Key contains a slash, is empty or has an unsupported type, "+
-			"or the key has a zero byte, at the mark <!> in %q", strings.ReplaceAll(strings.Clone(key), "\x00", "<!>"))
 	case len(key) >= MaxSegments && segments(key) > MaxSegments:
 		return fmt.Errorf("key has %d segments, the maximum is %d", segments(key), MaxSegments)
 	}
@@ -74,7 +155,7 @@ func CheckBound(key, bound string) error {
 	if key == "" || bound == "" || bound == key || strings.HasPrefix(bound, key+"/") {
 		return nil
 	}
-	return fmt.Errorf("the row key %.200q is not below %.200q; pass a whole key, as the scan yields it", bound, key)
+	return fmt.Errorf("key %.200q is not below %.200q", bound, key)
 }
 
 // segments returns the number of segments in key. The empty key has none.

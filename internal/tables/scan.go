@@ -117,7 +117,7 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 		c.span = spanOf(c.prefix)
 	}
 	if err := c.narrow(q); err != nil {
-		return nil, status.Errorf(codes.InvalidArgument, "understudy: invalid scan of table %q: %v", q.Table, err)
+		return nil, status.Errorf(codes.InvalidArgument, "understudy: invalid scan: %v", err)
 	}
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
@@ -162,18 +162,17 @@ func (tx *Tx) checkScan(q Query) error {
 		return status.Errorf(codes.FailedPrecondition, "understudy: %v is not registered with the replica", x)
 	case q.Key == "" && tx.keys != nil:
 		return status.Errorf(codes.FailedPrecondition,
-			"understudy: table %q: a scan with the empty key requires a method without a key option", q.Table)
+			"understudy: a scan with the empty key requires a method without a key option")
 	case strings.HasSuffix(q.Key, "/"):
-		return status.Errorf(codes.InvalidArgument,
-			"understudy: invalid scan of table %q: key %q ends with a slash; remove it", q.Table, q.Key)
+		return status.Errorf(codes.InvalidArgument, "understudy: invalid scan: key %q ends with a slash", q.Key)
 	case q.Key != "":
 		if err := tx.checkRow(q.Table, q.Key); err != nil {
 			return err
 		}
 	}
 	if x := q.Index; x != nil && segments(q.Key) != x.Depth {
-		return status.Errorf(codes.InvalidArgument, "understudy: invalid scan of table %q: "+
-			"key %q has %d segments, but the index has depth %d", q.Table, q.Key, segments(q.Key), x.Depth)
+		return status.Errorf(codes.InvalidArgument, "understudy: invalid scan: "+
+			"key %q has %d segments, but the index has depth %d", q.Key, segments(q.Key), x.Depth)
 	}
 	return tx.checkTable(q.Table)
 }

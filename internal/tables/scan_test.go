@@ -301,8 +301,7 @@ func TestInvalidScanFailsTransaction(t *testing.T) {
 		`"ab" is not covered`:     {precondition, Query{Key: "ab"}},
 		"is not registered":       {precondition, Query{Key: "a", Index: &Index{"t", 1, []string{"kind"}}}},
 		"ends with a slash":       {invalid, Query{Key: "a/"}},
-		`<!> in "a/<!>b/c"`:       {invalid, Query{Key: Key("a", "b/c")}},
-		"has a zero byte":         {invalid, Query{Key: Key("a", "")}},
+		"a name is empty":         {invalid, Query{Key: Key("a", "")}},
 		"the index has depth 1":   {invalid, Query{Key: "a/1", Index: x}},
 		"of type string":          {invalid, Query{Key: "a", Index: x, Equal: []any{"1"}}},
 		"of type typepb.Syntax":   {invalid, Query{Key: "a", Index: x, Equal: []any{typepb.Syntax_SYNTAX_PROTO3}}},
@@ -421,7 +420,7 @@ func TestKey(t *testing.T) {
 	if !slices.IsSorted(sorted) {
 		t.Errorf("the keys of ascending numbers are %q", sorted)
 	}
-	for _, key := range []string{Key(), Key(""), Key("a/b"), Key(1.5), Key(nil), Key([]byte{}), Key([]int{1}),
+	for _, key := range []string{Key(), Key(""), Key(1.5), Key(nil), Key([]byte{}), Key([]int{1}),
 		strings.Repeat("/", MaxSegments)} {
 		if CheckKey(key) == nil || CheckKey("a/"+key+"/b") == nil {
 			t.Errorf("key %q is valid, alone or as a part of another", key)

@@ -141,19 +141,19 @@ func (tx *Tx) checkTable(table string) error {
 	return nil
 }
 
+// checkRow returns an error unless tx may access a row. A key often comes from the request, so an
+// error about it does not name the table, which is not the caller's concern.
 func (tx *Tx) checkRow(table, key string) error {
 	if err := CheckKey(key); err != nil {
-		return status.Errorf(codes.InvalidArgument, "understudy: invalid key for table %q: %v", table, err)
+		return status.Errorf(codes.InvalidArgument, "understudy: invalid key: %v", err)
 	}
 	covers := func(held string) bool { return slot.Covers(held, key) }
 	if tx.keys != nil && !slices.ContainsFunc(tx.keys, covers) {
 		return status.Errorf(codes.FailedPrecondition,
-			"understudy: table %q: key %q is not covered by the call's keys %.200s",
-			table, key, fmt.Sprintf("%q", tx.keys))
+			"understudy: key %q is not covered by the call's keys %.200s", key, fmt.Sprintf("%q", tx.keys))
 	}
 	if owned := tx.Owned(); owned != nil && !owned.Has(slot.Of(key)) {
-		return status.Errorf(codes.FailedPrecondition,
-			"understudy: table %q: key %q belongs to another shard", table, key)
+		return status.Errorf(codes.FailedPrecondition, "understudy: key %q belongs to another shard", key)
 	}
 	return tx.checkTable(table)
 }

@@ -23,9 +23,10 @@ type fakeGreeter struct {
 var testService = Service{fakeGreeter{}, understudy.NewTable[*wrapperspb.UInt64Value]("counts")}
 
 func (fakeGreeter) SayHello(ctx context.Context, req *helloworld.HelloRequest) (*helloworld.HelloReply, error) {
-	count, _ := testService.Counts.Get(ctx, req.GetName())
+	key := understudy.Key(req.GetName())
+	count, _ := testService.Counts.Get(ctx, key)
 	count.Value++
-	testService.Counts.Put(ctx, req.GetName(), count)
+	testService.Counts.Put(ctx, key, count)
 	return &helloworld.HelloReply{Message: greeting(req.GetName(), count.Value)}, nil
 }
 

@@ -68,8 +68,9 @@ var file_understudy_v1_options_proto_extTypes = []protoimpl.ExtensionInfo{
 var (
 	// Names the request fields that hold a call's keys, separated by commas. A key k covers the rows k and k/...,
 	// and calls that cover no common row run concurrently. A field is a string, bytes or an integer, and may be
-	// repeated or nested ("items.sku"). Slashes join fields into one key ("seller/id"). A client-streaming method
-	// names one metadata entry instead. Requires tables.
+	// repeated or nested ("items.sku"). Its key is understudy.Key of its value, so a string is one name. A string
+	// field with the suffix "..." ("path...") holds a whole key instead. Slashes join fields into one key
+	// ("seller/id"). A client-streaming method names one metadata entry instead. Requires tables.
 	//
 	// optional string key = 51871;
 	E_Key = &file_understudy_v1_options_proto_extTypes[0]

@@ -36,7 +36,7 @@ func TestKeysLargeResultsWaitForLogSpace(t *testing.T) {
 			r.RegisterService(&fillerDesc, struct{}{})
 			return nil
 		}, understudytest.Tables(rowTable), understudytest.Logger(verbose), understudytest.ReplicaOptions(
-			replica.WithMemoryLimit(limit), replica.WithKey(fillRow, "value"), replica.WithPrimaryOnly(fillRow)))
+			replica.WithMemoryLimit(limit), replica.WithKey(fillRow, "value..."), replica.WithPrimaryOnly(fillRow)))
 		conn := c.Dial("client")
 		var wg sync.WaitGroup
 		for i := range 40 {

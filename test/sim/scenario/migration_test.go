@@ -116,7 +116,7 @@ func (g *wallets) v(version int, before func(key string) error) understudytest.R
 			return nil
 		}}
 	for _, method := range []string{"Add", "Hold", "Get"} {
-		r.Options = append(r.Options, replica.WithKey("/test.Wallet/"+method, "value"))
+		r.Options = append(r.Options, replica.WithKey("/test.Wallet/"+method, "value..."))
 	}
 	if before == nil {
 		before = func(string) error { return nil }

@@ -117,7 +117,7 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 		}, understudytest.Name(name), understudytest.Logger(verbose.With("group", name)),
 			understudytest.Load(load), understudytest.EachReplica(each),
 			understudytest.Tables(words),
-			understudytest.ReplicaOptions(replica.WithKey(methodRun, "name"), replica.WithKey(methodPost, "name"),
+			understudytest.ReplicaOptions(replica.WithKey(methodRun, "name..."), replica.WithKey(methodPost, "name..."),
 				replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary)))
 	}
 	var toX [2]*grpc.ClientConn

@@ -109,9 +109,9 @@ func withRanges(t *testing.T, n int, test func(*testing.T, *rowGroup), opts ...u
 		g := &rowGroup{t: t, released: make(chan struct{})}
 		g.release = sync.OnceFunc(func() { close(g.released) })
 		defer g.release()
-		options := []replica.Option{replica.WithPrimaryOnly(rangesPrimary), replica.WithKey(rangesList, "row")}
+		options := []replica.Option{replica.WithPrimaryOnly(rangesPrimary), replica.WithKey(rangesList, "row...")}
 		for _, method := range []string{rangesRun, rangesGet, rangesPrimary} {
-			options = append(options, replica.WithKey(method, "oneofs"))
+			options = append(options, replica.WithKey(method, "oneofs..."))
 		}
 		g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&rangesDesc, ranges{g.released})

@@ -109,7 +109,7 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 				return nil
 			}, understudytest.Name(name), understudytest.Tables(rowTable), understudytest.Logger(verbose), withDisks,
 				understudytest.ServerOptions(grpc.ChainStreamInterceptor(addValue)), callee,
-				understudytest.ReplicaOptions(replica.WithKey(scanService+"Put", "value"),
+				understudytest.ReplicaOptions(replica.WithKey(scanService+"Put", "value..."),
 					replica.WithPrimaryOnly(scanService+"Primary"), replica.WithStockClients(replica.Anonymous)))
 		}
 		rows := &rowGroup{t: t, Cluster: start(func() *grpc.ClientConn { return nil }, "test")}

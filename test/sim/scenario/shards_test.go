@@ -276,7 +276,7 @@ func (g *rowGroup) newRelay() *rowGroup {
 		r.RegisterService(&relayDesc, &relay{conn()})
 		return nil
 	}, understudytest.Name("front"), understudytest.Tables(rowTable), understudytest.Logger(verbose), callee,
-		understudytest.ReplicaOptions(replica.WithKey(relayRun, "oneofs"), replica.WithKey(relayPost, "oneofs")))
+		understudytest.ReplicaOptions(replica.WithKey(relayRun, "oneofs..."), replica.WithKey(relayPost, "oneofs...")))
 	front.conn = front.Dial("client")
 	return front
 }
@@ -364,9 +364,9 @@ func TestShardsCallTheirOwnServiceOnlyOneWay(t *testing.T) {
 			r.RegisterService(&rowsDesc, &rowService{group: g})
 			r.RegisterService(&relayDesc, &relay{self()})
 			return nil
-		}, callee, understudytest.Tables(rowTable), understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs"),
-			replica.WithKey(rowsGet, "oneofs"), replica.WithKey(rowsPost, "oneofs"),
-			replica.WithKey(relayRun, "name"), replica.WithKey(relayPost, "name")))
+		}, callee, understudytest.Tables(rowTable), understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."),
+			replica.WithKey(rowsGet, "oneofs..."), replica.WithKey(rowsPost, "oneofs..."),
+			replica.WithKey(relayRun, "name..."), replica.WithKey(relayPost, "name...")))
 		a := g.AddShard("a", 1)
 		b := g.AddShard("b", 1)
 		g.InitShards()

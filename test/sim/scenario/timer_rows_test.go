@@ -65,8 +65,8 @@ func newFuncs(t *testing.T, n int, service func() funcs, opts ...understudytest.
 		}
 		return nil
 	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
-		understudytest.ReplicaOptions(replica.WithKey(funcsRun, "oneofs"), replica.WithKey(funcsPost, "oneofs"),
-			replica.WithKey(funcsPrimary, "oneofs"), replica.WithPrimaryOnly(funcsPrimary))}, opts...)...)
+		understudytest.ReplicaOptions(replica.WithKey(funcsRun, "oneofs..."), replica.WithKey(funcsPost, "oneofs..."),
+			replica.WithKey(funcsPrimary, "oneofs..."), replica.WithPrimaryOnly(funcsPrimary))}, opts...)...)
 	g.conn = g.Dial("client")
 	return g
 }

@@ -173,7 +173,7 @@ func withJobs(t *testing.T, n int, test func(*testing.T, *jobGroup), opts ...und
 		defer g.release()
 		options := []replica.Option{replica.WithPrimaryOnly(jobsPrimary), replica.WithStockClients(replica.Anonymous)}
 		for _, method := range []string{jobsDo, jobsLook, jobsPrimary, jobsPost, jobsWatch} {
-			options = append(options, replica.WithKey(method, "name"))
+			options = append(options, replica.WithKey(method, "name..."))
 		}
 		g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&jobsDesc, &jobService{g, starts})
@@ -540,7 +540,7 @@ func TestRetryOnChangeDoesNotRepeatEffectsOrDelayHandlers(t *testing.T) {
 			r.RegisterService(&jobsDesc, &jobService{&jobGroup{self: g.conn}, 1})
 			return nil
 		}, understudytest.Name("caller"), understudytest.Tables(jobTable),
-			understudytest.ReplicaOptions(replica.WithKey(jobsWatch, "name")))
+			understudytest.ReplicaOptions(replica.WithKey(jobsWatch, "name...")))
 		g.want(g.waiting(caller.Dial("client"), jobsDo, "r", "nested:r"), "NotFound", promptly)
 	})
 }

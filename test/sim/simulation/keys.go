@@ -93,7 +93,7 @@ func (p Plan) keyOptions() []replica.Option {
 		for _, s := range streamsDesc.Streams {
 			key := streamKeyField
 			if s.ClientStreams {
-				key = cellHeader
+				key = cellHeader + "..."
 			}
 			opts = append(opts, replica.WithKey("/"+streamService+"/"+s.StreamName, key))
 		}

@@ -47,8 +47,8 @@ func allTables() []understudy.Declaration {
 type keyedRequest = typepb.Type
 
 const (
-	keysField      = "oneofs"
-	streamKeyField = "edition"
+	keysField      = "oneofs..."
+	streamKeyField = "edition..."
 	cellHeader     = "cell" // the metadata with the key of a client stream
 )
 

@@ -135,14 +135,14 @@ func runReplica(args []string) {
 	kind := replica.Tables(rows)
 	methods := listsMethods
 	opts := []replica.Option{replica.WithName(*name), replica.WithVersion(strconv.Itoa(*release)),
-		replica.WithPeerListener(listen(), nil, nil), replica.WithKey(methodFill, "oneofs")}
+		replica.WithPeerListener(listen(), nil, nil), replica.WithKey(methodFill, "oneofs...")}
 	for _, method := range []string{methodAppend, methodPut, methodGet} {
-		opts = append(opts, replica.WithKey(method, "name"))
+		opts = append(opts, replica.WithKey(method, "name..."))
 	}
 	if *release == 2 {
 		kind = replica.Tables(rows, notes)
 		methods = append(methods, annotate)
-		opts = append(opts, replica.WithCompatibleVersions("1"), replica.WithKey(methodAnnotate, "name"))
+		opts = append(opts, replica.WithCompatibleVersions("1"), replica.WithKey(methodAnnotate, "name..."))
 	}
 	if *shard != "" {
 		opts = append(opts, replica.WithShard(*shard))

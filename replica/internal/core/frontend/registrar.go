@@ -126,7 +126,7 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 		err = s.checkSupported(m)
 	}
 	if err == nil && m.Ordered && m.ClientStreams && m.IsKeyed() { // backups take the key from the log
-		err = s.config.AddMetadata(m.Key[0])
+		err = s.config.AddMetadata(m.MetadataEntry())
 	}
 	if err != nil {
 		s.setRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))

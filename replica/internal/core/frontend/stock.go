@@ -66,7 +66,7 @@ func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forwa
 		return r, nil
 	}
 	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
-		r.Metadata = withValues(nil, m.Key[0], r.Caller[m.Key[0]]...)
+		r.Metadata = withValues(nil, m.MetadataEntry(), r.Caller[m.MetadataEntry()]...)
 	}
 	if m.IsStreaming() { // the primary charges the RPC before its first message arrives
 		r.Metadata = withValues(r.Metadata, wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)

@@ -1,0 +1,68 @@
+package tables
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"unicode/utf8"
+
+	"google.golang.org/grpc/status"
+)
+
+// awkwardNames returns all names of up to four characters from those around the escapes, in order.
+func awkwardNames() []string {
+	names := []string{""}
+	for i := 0; utf8.RuneCountInString(names[i]) < 4; i++ {
+		for _, c := range "\x00\x01\x02-./0|}~é" {
+			names = append(names, names[i]+string(c))
+		}
+	}
+	slices.Sort(names)
+	return names[1:]
+}
+
+func TestEveryNameIsOneSegmentThatKeepsItsOrder(t *testing.T) {
+	previous := ""
+	for _, name := range awkwardNames() {
+		key := Key(name)
+		if err := CheckKey(key); err != nil || segments(key) != 1 || !utf8.ValidString(key) {
+			t.Fatalf("Key(%q) = %q, with the error %v; want one valid segment", name, key, err)
+		}
+		if key <= previous {
+			t.Fatalf("Key(%q) = %q does not sort after %q", name, key, previous)
+		}
+		if got, want := SplitKey(Key(name, "x", name)), []string{name, "x", name}; !slices.Equal(got, want) {
+			t.Fatalf("SplitKey() = %q, want %q", got, want)
+		}
+		previous = key
+	}
+}
+
+func TestOrdinaryNameIsItsOwnKey(t *testing.T) {
+	for _, name := range []string{"BTC-USD", "ann@example.com", "100% a+b=c", "~ann", "Zoë", "東京", `a\b`, ".."} {
+		if key := Key(name); key != name {
+			t.Errorf("Key(%q) = %q", name, key)
+		}
+	}
+}
+
+func TestKeyErrorNamesOneCauseAndNoTable(t *testing.T) {
+	s, err := indexedDB(text(""))
+	must(t, err)
+	for _, c := range []struct{ key, want string }{
+		{"", "invalid key: key is empty"},
+		{Key("a", ""), "invalid key: a name is empty"},
+		{Key("a", []byte{}), "invalid key: a name is empty"},
+		{Key("a", 1.5), "invalid key: an argument of understudy.Key has an unsupported type"},
+		{"a\x00", "invalid key: key has a zero byte"},
+		{strings.Repeat("a", MaxKey+1), "invalid key: key has 1025 bytes, the maximum is 1024"},
+		{strings.Repeat("a/", MaxSegments) + "a", "invalid key: key has 65 segments, the maximum is 64"},
+		{"b", `key "b" is not covered by the call's keys ["a"]`},
+	} {
+		tx := s.Begin([]string{"a"})
+		tx.Delete("t", c.key)
+		if got := status.Convert(tx.Err()).Message(); got != "understudy: "+c.want {
+			t.Errorf("key %.20q: got %q, want %q", c.key, got, c.want)
+		}
+	}
+}
