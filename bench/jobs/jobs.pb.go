@@ -133,6 +133,120 @@ func (x *Job) GetPayload() []byte {
 	return nil
 }
 
+type Batch struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	Count         uint32                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Batch) Reset() {
+	*x = Batch{}
+	mi := &file_jobs_jobs_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Batch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Batch) ProtoMessage() {}
+
+func (x *Batch) ProtoReflect() protoreflect.Message {
+	mi := &file_jobs_jobs_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Batch.ProtoReflect.Descriptor instead.
+func (*Batch) Descriptor() ([]byte, []int) {
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Batch) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *Batch) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+type DrainRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Take the jobs by priority, which requires the index.
+	ByIndex bool `protobuf:"varint,2,opt,name=by_index,json=byIndex,proto3" json:"by_index,omitempty"`
+	// Use one scan for all jobs, instead of a new one for each.
+	OneScan       bool `protobuf:"varint,3,opt,name=one_scan,json=oneScan,proto3" json:"one_scan,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DrainRequest) Reset() {
+	*x = DrainRequest{}
+	mi := &file_jobs_jobs_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DrainRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DrainRequest) ProtoMessage() {}
+
+func (x *DrainRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_jobs_jobs_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
+func (*DrainRequest) Descriptor() ([]byte, []int) {
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DrainRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *DrainRequest) GetByIndex() bool {
+	if x != nil {
+		return x.ByIndex
+	}
+	return false
+}
+
+func (x *DrainRequest) GetOneScan() bool {
+	if x != nil {
+		return x.OneScan
+	}
+	return false
+}
+
 type Timers struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -144,7 +258,7 @@ type Timers struct {
 
 func (x *Timers) Reset() {
 	*x = Timers{}
-	mi := &file_jobs_jobs_proto_msgTypes[2]
+	mi := &file_jobs_jobs_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -156,7 +270,7 @@ func (x *Timers) String() string {
 func (*Timers) ProtoMessage() {}
 
 func (x *Timers) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[2]
+	mi := &file_jobs_jobs_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -169,7 +283,7 @@ func (x *Timers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timers.ProtoReflect.Descriptor instead.
 func (*Timers) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{2}
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Timers) GetQueue() string {
@@ -204,7 +318,7 @@ type Tally struct {
 
 func (x *Tally) Reset() {
 	*x = Tally{}
-	mi := &file_jobs_jobs_proto_msgTypes[3]
+	mi := &file_jobs_jobs_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -216,7 +330,7 @@ func (x *Tally) String() string {
 func (*Tally) ProtoMessage() {}
 
 func (x *Tally) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[3]
+	mi := &file_jobs_jobs_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -229,7 +343,7 @@ func (x *Tally) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tally.ProtoReflect.Descriptor instead.
 func (*Tally) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{3}
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Tally) GetCount() uint32 {
@@ -254,7 +368,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_jobs_jobs_proto_msgTypes[4]
+	mi := &file_jobs_jobs_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -266,7 +380,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[4]
+	mi := &file_jobs_jobs_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -279,7 +393,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{4}
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{6}
 }
 
 var File_jobs_jobs_proto protoreflect.FileDescriptor
@@ -293,7 +407,14 @@ const file_jobs_jobs_proto_rawDesc = "" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bpriority\x18\x03 \x01(\rR\bpriority\x12\x18\n" +
-	"\apayload\x18\x04 \x01(\fR\apayload\"T\n" +
+	"\apayload\x18\x04 \x01(\fR\apayload\"3\n" +
+	"\x05Batch\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"Z\n" +
+	"\fDrainRequest\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x19\n" +
+	"\bby_index\x18\x02 \x01(\bR\abyIndex\x12\x19\n" +
+	"\bone_scan\x18\x03 \x01(\bR\aoneScan\"T\n" +
 	"\x06Timers\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x1e\n" +
@@ -301,10 +422,12 @@ const file_jobs_jobs_proto_rawDesc = "" +
 	"\x05Tally\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\x06R\bchecksum\"\a\n" +
-	"\x05Reply2\xaa\x02\n" +
+	"\x05Reply2\xbe\x03\n" +
 	"\x04Jobs\x12E\n" +
 	"\aEnqueue\x12\x1a.understudy.bench.jobs.Job\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12E\n" +
-	"\aDequeue\x12\x1c.understudy.bench.jobs.Queue\x1a\x1a.understudy.bench.jobs.Job\"\x00\x12J\n" +
+	"\aDequeue\x12\x1c.understudy.bench.jobs.Queue\x1a\x1a.understudy.bench.jobs.Job\"\x00\x12D\n" +
+	"\x04Fill\x12\x1c.understudy.bench.jobs.Batch\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12L\n" +
+	"\x05Drain\x12#.understudy.bench.jobs.DrainRequest\x1a\x1c.understudy.bench.jobs.Batch\"\x00\x12J\n" +
 	"\tSetTimers\x12\x1d.understudy.bench.jobs.Timers\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12H\n" +
 	"\x05Fired\x12\x1c.understudy.bench.jobs.Queue\x1a\x1c.understudy.bench.jobs.Tally\"\x03\x90\x02\x01B1Z/github.com/understudy-rpc/understudy/bench/jobsb\x06proto3"
 
@@ -320,25 +443,31 @@ func file_jobs_jobs_proto_rawDescGZIP() []byte {
 	return file_jobs_jobs_proto_rawDescData
 }
 
-var file_jobs_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_jobs_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_jobs_jobs_proto_goTypes = []any{
-	(*Queue)(nil),  // 0: understudy.bench.jobs.Queue
-	(*Job)(nil),    // 1: understudy.bench.jobs.Job
-	(*Timers)(nil), // 2: understudy.bench.jobs.Timers
-	(*Tally)(nil),  // 3: understudy.bench.jobs.Tally
-	(*Reply)(nil),  // 4: understudy.bench.jobs.Reply
+	(*Queue)(nil),        // 0: understudy.bench.jobs.Queue
+	(*Job)(nil),          // 1: understudy.bench.jobs.Job
+	(*Batch)(nil),        // 2: understudy.bench.jobs.Batch
+	(*DrainRequest)(nil), // 3: understudy.bench.jobs.DrainRequest
+	(*Timers)(nil),       // 4: understudy.bench.jobs.Timers
+	(*Tally)(nil),        // 5: understudy.bench.jobs.Tally
+	(*Reply)(nil),        // 6: understudy.bench.jobs.Reply
 }
 var file_jobs_jobs_proto_depIdxs = []int32{
 	1, // 0: understudy.bench.jobs.Jobs.Enqueue:input_type -> understudy.bench.jobs.Job
 	0, // 1: understudy.bench.jobs.Jobs.Dequeue:input_type -> understudy.bench.jobs.Queue
-	2, // 2: understudy.bench.jobs.Jobs.SetTimers:input_type -> understudy.bench.jobs.Timers
-	0, // 3: understudy.bench.jobs.Jobs.Fired:input_type -> understudy.bench.jobs.Queue
-	4, // 4: understudy.bench.jobs.Jobs.Enqueue:output_type -> understudy.bench.jobs.Reply
-	1, // 5: understudy.bench.jobs.Jobs.Dequeue:output_type -> understudy.bench.jobs.Job
-	4, // 6: understudy.bench.jobs.Jobs.SetTimers:output_type -> understudy.bench.jobs.Reply
-	3, // 7: understudy.bench.jobs.Jobs.Fired:output_type -> understudy.bench.jobs.Tally
-	4, // [4:8] is the sub-list for method output_type
-	0, // [0:4] is the sub-list for method input_type
+	2, // 2: understudy.bench.jobs.Jobs.Fill:input_type -> understudy.bench.jobs.Batch
+	3, // 3: understudy.bench.jobs.Jobs.Drain:input_type -> understudy.bench.jobs.DrainRequest
+	4, // 4: understudy.bench.jobs.Jobs.SetTimers:input_type -> understudy.bench.jobs.Timers
+	0, // 5: understudy.bench.jobs.Jobs.Fired:input_type -> understudy.bench.jobs.Queue
+	6, // 6: understudy.bench.jobs.Jobs.Enqueue:output_type -> understudy.bench.jobs.Reply
+	1, // 7: understudy.bench.jobs.Jobs.Dequeue:output_type -> understudy.bench.jobs.Job
+	6, // 8: understudy.bench.jobs.Jobs.Fill:output_type -> understudy.bench.jobs.Reply
+	2, // 9: understudy.bench.jobs.Jobs.Drain:output_type -> understudy.bench.jobs.Batch
+	6, // 10: understudy.bench.jobs.Jobs.SetTimers:output_type -> understudy.bench.jobs.Reply
+	5, // 11: understudy.bench.jobs.Jobs.Fired:output_type -> understudy.bench.jobs.Tally
+	6, // [6:12] is the sub-list for method output_type
+	0, // [0:6] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
@@ -355,7 +484,7 @@ func file_jobs_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_jobs_jobs_proto_rawDesc), len(file_jobs_jobs_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

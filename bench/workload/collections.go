@@ -45,7 +45,7 @@ type collections struct {
 	started                int
 }
 
-// Collections prints the cost of waiting calls, indexes and timers as name=value lines.
+// Collections prints the cost of waiting calls, scans, indexes and timers as name=value lines.
 func Collections(args []string, out, errOut io.Writer) (err error) {
 	c := &collections{out: out, progress: errOut}
 	only := ""
@@ -53,10 +53,10 @@ func Collections(args []string, out, errOut io.Writer) (err error) {
 		f.IntVar(&c.workers, "workers", 900, "number of waiting calls")
 		f.IntVar(&c.timers, "timers", 1_000_000, "number of timers; a multiple of 1000")
 		f.IntVar(&c.calls, "calls", 100_000, "number of measured calls per group; thrice as many beside timers")
-		f.StringVar(&only, "only", "", "measure only this `part`: waiters, runs, index or timers")
+		f.StringVar(&only, "only", "", "measure only this `part`: waiters, runs, index, timers or pop")
 	}, func() error {
 		return cli.ErrorIf(c.workers < 1 || c.timers < 1 || c.timers%timersPerQueue != 0 || c.calls < 100 ||
-			!slices.Contains([]string{"", "waiters", "runs", "index", "timers"}, only), "a flag is out of range")
+			!slices.Contains([]string{"", "waiters", "runs", "index", "timers", "pop"}, only), "a flag is out of range")
 	}); err != nil {
 		return err
 	}
@@ -71,7 +71,13 @@ func Collections(args []string, out, errOut io.Writer) (err error) {
 	for _, part := range []struct {
 		name    string
 		measure func(context.Context) error
-	}{{"waiters", c.measureWaiters}, {"runs", c.measureRuns}, {"timers", c.measureTimers}, {"index", c.measureIndex}} {
+	}{
+		{"waiters", c.measureWaiters},
+		{"runs", c.measureRuns},
+		{"timers", c.measureTimers},
+		{"index", c.measureIndex},
+		{"pop", c.measurePopLoop},
+	} {
 		if only != "" && only != part.name {
 			continue
 		}
