@@ -42,8 +42,9 @@ func NewMigration(name string) *Migration {
 // the new form once [Migration.Started] is true, and accept the old one until [Migration.Done] is.
 //
 // f may use the rows and timers of any table that have the same root as key, and must Put value to
-// change it. That keeps the row's TTL. Each row that exists from the start until f reaches it is
-// committed exactly once. f may also receive rows that were written after the start.
+// change it. That keeps the row's TTL; a copy elsewhere needs [Table.TTLOf]. Each row that exists
+// from the start until f reaches it is committed exactly once. f may also receive rows that were
+// written after the start.
 //
 // Only the primary runs f, and it logs the writes, so f need not be deterministic. It must have no
 // side effects, because it runs again if its batch of up to 256 rows does not commit. If f fails,

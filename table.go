@@ -105,9 +105,13 @@ func (t *Table[V]) Put(ctx context.Context, key string, value V, opts ...PutOpti
 	}
 	tx := t.tx(ctx)
 	tx.Put(t.name, key, value)
-	if last.set {
-		tx.SetTTL(t.name, key, Now(ctx).Add(last.ttl).UnixMicro())
-	} else if !last.keep && !tx.KeepsTTL {
+	switch {
+	case last.kind == newTTL:
+		now := Now(ctx)
+		tx.SetTTL(t.name, key, tables.NewTimer(now, now.Add(last.ttl)))
+	case last.copied != nil:
+		tx.SetTTL(t.name, key, last.copied)
+	case last.kind == copiedTTL, last.kind == defaultTTL && !tx.KeepsTTL:
 		tx.CancelTTL(t.name, key)
 	}
 }

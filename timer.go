@@ -22,9 +22,12 @@ import (
 // and the timer must be registered with the replica. A call without keys may also use the empty
 // key. That timer belongs to the group, and never moves to another shard.
 //
-// Set and Cancel panic unless ctx derives from the context of a handler or from
+// Set, Cancel and Due panic unless ctx derives from the context of a handler or from
 // understudytest.Context. Without tables they also panic in a read-only method.
-type Timer struct{ name string }
+type Timer struct {
+	name    string
+	isLease bool
+}
 
 // NewTimer declares a timer. The name identifies its rows, so it must stay the same across versions
 // of the service. NewTimer panics if the name is not valid for a table; see [NewTable].
@@ -32,7 +35,23 @@ func NewTimer(name string) *Timer {
 	if err := tables.CheckTable(name); err != nil || tables.IsReserved(name) {
 		panic(fmt.Sprintf("understudy: NewTimer: %q is not a valid name; see NewTable", name))
 	}
-	return &Timer{name}
+	return &Timer{name: name}
+}
+
+// NewLeaseTimer is like [NewTimer], for a timer that ends a lease: something that a client keeps by
+// renewing it, such as a lock or a running job. Every [TTL] is a lease too.
+//
+// No client can renew during an outage, such as a failover, a loss of the majority or a move of the
+// key. After an outage, a lease that was set earlier therefore does not fire until a grace period
+// has passed. That is as long as the lease was set for, but at least 1.5 s and at most 30 s. A
+// lease gets at most three grace periods until it is set again, so frequent elections cannot keep
+// it forever. Other timers do not wait, and may fire before a lease with an earlier time.
+//
+// A release may change NewTimer to NewLeaseTimer, or back. The primary's declaration applies.
+func NewLeaseTimer(name string) *Timer {
+	t := NewTimer(name)
+	t.isLease = true
+	return t
 }
 
 // Handle returns the declaration that makes f the timer's handler. Pass it to replica.Tables or to
@@ -48,34 +67,58 @@ func NewTimer(name string) *Timer {
 // if the service has no tables, a nested call may have been executed, or two side effects had the
 // same name. Set and Cancel replace a dead letter too.
 func (t *Timer) Handle(f func(ctx context.Context, key string) error) Declaration {
-	return declaration(func(c *tables.Catalog) error { return c.AddTimer(t.name, f) })
+	return declaration(func(c *tables.Catalog) error {
+		if t.isLease {
+			c.MarkLease(t.name)
+		}
+		return c.AddTimer(t.name, f)
+	})
 }
 
 // Set makes the timer fire for key at the given time, instead of any time that was set earlier.
 // Derive the time from [Now].
 //
-// A timer fires at most about 25 ms late unless it has to wait: for its keys, for earlier timers,
-// or for a group that is unavailable. Timers that hold the same keys fire in the order of their
-// times, and then of their names and keys.
+// A timer fires at most about 25 ms late unless it has to wait: for its keys, for a group that is
+// unavailable, or because 2,000 handlers of the same Timer are running. Timers that hold the same
+// keys fire in the order of their times, and then of their names and keys.
 func (t *Timer) Set(ctx context.Context, key string, at time.Time) {
-	const maxSeconds = 1 << 42 // about 140,000 years; UnixMicro would overflow soon after
-	row := &pb.Timer{DueUs: min(max(at.Unix(), -maxSeconds), maxSeconds)*1e6 + int64(at.Nanosecond()/1e3)}
+	row := tables.NewTimer(Now(ctx), at)
 	if current := turn.FromContext(ctx); current != nil {
 		row.SetBy = uint64(current.OrderNum())
 		row.Id = current.ID()
 	}
-	t.set(ctx, key, row)
+	t.transact(ctx, func(tx *tables.Tx) { tx.SetTimer(t.name, key, row) })
 }
 
 // Cancel removes the timer of key, if it has one. Once the call has committed, the handler does not
 // run, even if the timer was already due.
-func (t *Timer) Cancel(ctx context.Context, key string) { t.set(ctx, key, nil) }
+func (t *Timer) Cancel(ctx context.Context, key string) {
+	t.transact(ctx, func(tx *tables.Tx) { tx.SetTimer(t.name, key, nil) })
+}
 
-func (t *Timer) set(ctx context.Context, key string, row *pb.Timer) {
+// Due returns when the timer of key fires, in UTC and to the microsecond. It returns false if none
+// is pending: also for a dead letter, and in the timer's own handler until that calls Set.
+//
+// The time has passed if the timer is waiting to fire. A retry or a grace period replaces it with a
+// later one, so only the handler can tell that a lease has ended.
+func (t *Timer) Due(ctx context.Context, key string) (at time.Time, ok bool) {
+	var row *pb.Timer
+	t.transact(ctx, func(tx *tables.Tx) { row = tx.Timer(t.name, key) })
+	return dueTime(row)
+}
+
+func dueTime(row *pb.Timer) (at time.Time, ok bool) {
+	if row == nil || row.GetDead() {
+		return time.Time{}, false
+	}
+	return time.UnixMicro(row.GetDueUs()).UTC(), true
+}
+
+func (t *Timer) transact(ctx context.Context, f func(*tables.Tx)) {
 	if tx := turn.TxFromContext(ctx); tx != nil {
-		tx.SetTimer(t.name, key, row)
+		f(tx)
 	} else if current := turn.FromContext(ctx); current != nil && current.Effects != nil {
-		current.Effects.Transact(func(tx *tables.Tx) { tx.SetTimer(t.name, key, row) })
+		current.Effects.Transact(f)
 	} else {
 		panic(fmt.Sprintf("understudy: timer %q needs the context of a handler that may write; "+
 			"in a unit test, use understudytest.Context", t.name))
@@ -85,13 +128,37 @@ func (t *Timer) set(ctx context.Context, key string, row *pb.Timer) {
 // A PutOption sets how long [Table.Put] keeps a row. Without one, the row stays until it is
 // deleted. If there are several, the last applies.
 type PutOption struct {
-	ttl       time.Duration
-	set, keep bool
+	kind   ttlKind
+	ttl    time.Duration // for newTTL
+	copied *pb.Timer     // for copiedTTL; nil if the other row has no TTL
 }
 
+type ttlKind uint8
+
+const (
+	defaultTTL ttlKind = iota
+	newTTL
+	keptTTL
+	copiedTTL
+)
+
 // TTL deletes the row once d has passed since [Now], unless it is written again. A timer deletes
-// it, so it stays visible until that has fired; see [Timer.Set].
-func TTL(d time.Duration) PutOption { return PutOption{ttl: d, set: true} }
+// it, so it stays visible until that has fired; see [Timer.Set]. After an outage the row gets a
+// grace period; see [NewLeaseTimer].
+func TTL(d time.Duration) PutOption { return PutOption{kind: newTTL, ttl: d} }
 
 // KeepTTL leaves the time at which the row expires unchanged, if it has one.
-func KeepTTL() PutOption { return PutOption{keep: true} }
+func KeepTTL() PutOption { return PutOption{kind: keptTTL} }
+
+// Expiry returns when the [TTL] of key ends, like [Timer.Due]. It returns false if the row has no
+// TTL or does not exist.
+func (t *Table[V]) Expiry(ctx context.Context, key string) (at time.Time, ok bool) {
+	return dueTime(t.tx(ctx).TTL(t.name, key))
+}
+
+// TTLOf returns an option that gives a row the TTL that key has now, with the same time and grace
+// period, or no TTL if key has none. Use it to move a row to another table or key, before you
+// delete the original.
+func (t *Table[V]) TTLOf(ctx context.Context, key string) PutOption {
+	return PutOption{kind: copiedTTL, copied: t.tx(ctx).TTL(t.name, key)}
+}

@@ -27,7 +27,7 @@ var (
 	events   = understudy.NewTable[*pb.Event]("events")      // queue/number
 	byState  = understudy.NewIndex(jobs, 1, "state", "-priority")
 	byOwner  = understudy.NewIndex(jobs, 1, "owner")
-	leaseEnd = understudy.NewTimer("lease-end") // queue/id
+	leaseEnd = understudy.NewLeaseTimer("lease-end") // queue/id
 
 	release1 = []understudy.Declaration{counters, jobs, events, byState, byOwner, leaseEnd.Handle(requeue)}
 )

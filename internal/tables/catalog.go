@@ -29,6 +29,7 @@ type Catalog struct {
 	Timers     map[string]TimerFunc
 	Migrations []*Migration // in the order in which they run
 
+	leases          []string // the names of the timers that are leases
 	declaredIndexes []*Index
 	indexes         map[string][]*index // by table name
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
@@ -39,7 +40,7 @@ func TestFeedReportsTheOwnedRows(t *testing.T) {
 func TestWriteCancelsARestoredTTL(t *testing.T) {
 	source := New(NewCatalog())
 	tx := source.Begin(nil)
-	tx.SetTTL("table", "key", 1)
+	tx.SetTTL("table", "key", NewTimer(time.Time{}, time.Time{}))
 	must(t, source.Apply(tx.TakeWrites()))
 	var checkpoint bytes.Buffer
 	must(t, source.Encode(&checkpoint))

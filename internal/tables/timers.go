@@ -4,7 +4,9 @@ import (
 	"context"
 	"fmt"
 	"net/url"
+	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -39,6 +41,25 @@ func (c *Catalog) AddTimer(name string, f TimerFunc) error {
 	}
 	c.Timers[name] = f
 	return c.AddTable(TimerTable(name), c.Tables[TTLTable])
+}
+
+// MarkLease declares that a named timer is a lease.
+func (c *Catalog) MarkLease(name string) { c.leases = append(c.leases, name) }
+
+// IsLease reports whether a timer gets a grace period after an outage. name is a result of TimerOf.
+func (c *Catalog) IsLease(name string) bool { return name == "" || slices.Contains(c.leases, name) }
+
+// MaxTerm limits pb.Timer.TermMs, and thereby the grace period of a lease. All replicas need the
+// same value.
+const MaxTerm = 30 * time.Second
+
+// NewTimer returns a timer that is set at now, and due at the given time.
+func NewTimer(now, at time.Time) *pb.Timer {
+	const maxSeconds = 1 << 42 // about 140,000 years; UnixMicro would overflow soon after
+	return &pb.Timer{
+		DueUs:  min(max(at.Unix(), -maxSeconds), maxSeconds)*1e6 + int64(at.Nanosecond()/1e3),
+		TermMs: uint32(min(max(at.Sub(now), 0), MaxTerm).Milliseconds()),
+	}
 }
 
 // TimerOf returns the name and the key of the timer in a row. The name of a TTL is empty.
@@ -77,9 +98,8 @@ func EncodeTimer(t *pb.Timer) []byte {
 // SetTimer replaces a named timer with t, or cancels it if t is nil. It gives t the transaction's
 // keys and scope.
 func (tx *Tx) SetTimer(name, key string, t *pb.Timer) {
-	if tx.db.catalog.Timers[name] == nil {
-		tx.Fail(status.Errorf(codes.FailedPrecondition,
-			"understudy: timer %q is not registered with the replica", name))
+	if err := tx.checkTimer(name); err != nil {
+		tx.Fail(err)
 		return
 	}
 	if t != nil {
@@ -95,13 +115,48 @@ func (tx *Tx) SetTimer(name, key string, t *pb.Timer) {
 	}
 }
 
+func (tx *Tx) checkTimer(name string) error {
+	if tx.db.catalog.Timers[name] == nil {
+		return status.Errorf(codes.FailedPrecondition, "understudy: timer %q is not registered with the replica", name)
+	}
+	return nil
+}
+
+// Timer returns a named timer, or nil if there is none.
+func (tx *Tx) Timer(name, key string) *pb.Timer {
+	if err := tx.checkTimer(name); err != nil {
+		tx.Fail(err)
+		return nil
+	}
+	if key == "" && tx.keys == nil {
+		return DecodeTimer(tx.read(newRowID(GroupTimers, name)))
+	}
+	if err := tx.checkRow(TimerTable(name), key); err != nil {
+		tx.Fail(err)
+		return nil
+	}
+	return DecodeTimer(tx.read(newRowID(TimerTable(name), key)))
+}
+
 // ttlKey returns the key of a row's timer in TTLTable. The row's key covers it.
 func ttlKey(table, key string) string { return key + "/" + url.PathEscape(table) }
 
-// SetTTL sets the timer that deletes a row, which the transaction has just written.
-func (tx *Tx) SetTTL(table, key string, dueUs int64) {
+// SetTTL sets the timer that deletes a row, which the transaction has just written. It takes the
+// time, the term and the extensions from t.
+func (tx *Tx) SetTTL(table, key string, t *pb.Timer) {
 	tx.db.usesTTL.Store(true)
-	tx.PutRow(Row{TTLTable, ttlKey(table, key), EncodeTimer(&pb.Timer{DueUs: dueUs, Keys: [][]byte{[]byte(key)}})})
+	ttl := &pb.Timer{DueUs: t.GetDueUs(), TermMs: t.GetTermMs(), Extensions: t.GetExtensions(),
+		Keys: [][]byte{[]byte(key)}}
+	tx.PutRow(Row{TTLTable, ttlKey(table, key), EncodeTimer(ttl)})
+}
+
+// TTL returns the timer that deletes a row, or nil if there is none.
+func (tx *Tx) TTL(table, key string) *pb.Timer {
+	if err := tx.checkRow(table, key); err != nil {
+		tx.Fail(err)
+		return nil
+	}
+	return DecodeTimer(tx.read(newRowID(TTLTable, ttlKey(table, key))))
 }
 
 // CancelTTL undoes SetTTL, if necessary.

@@ -40,7 +40,12 @@ type Timer struct {
 	// The timer is a dead letter: it fires again only at an operator's request.
 	Dead bool `protobuf:"varint,8,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The group has inherited the timer from one that may have fired it.
-	MaybeFired    bool `protobuf:"varint,9,opt,name=maybe_fired,json=maybeFired,proto3" json:"maybe_fired,omitempty"`
+	MaybeFired bool `protobuf:"varint,9,opt,name=maybe_fired,json=maybeFired,proto3" json:"maybe_fired,omitempty"`
+	// How long before `due_us` it was set, in milliseconds and at most 30 s. The grace period of a
+	// lease derives from it. Every timer has it, because releases may disagree on which are leases.
+	TermMs uint32 `protobuf:"varint,10,opt,name=term_ms,json=termMs,proto3" json:"term_ms,omitempty"`
+	// The number of grace periods that the lease has had.
+	Extensions    uint32 `protobuf:"varint,11,opt,name=extensions,proto3" json:"extensions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -138,14 +143,31 @@ func (x *Timer) GetMaybeFired() bool {
 	return false
 }
 
+func (x *Timer) GetTermMs() uint32 {
+	if x != nil {
+		return x.TermMs
+	}
+	return 0
+}
+
+func (x *Timer) GetExtensions() uint32 {
+	if x != nil {
+		return x.Extensions
+	}
+	return 0
+}
+
 // Wake starts the turn in which a timer fires.
 type Wake struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Timer.keys, which a backup must lock before it can read the row.
 	Keys [][]byte `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	// The timer's row.
-	Table         string `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`
-	Key           []byte `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	Table string `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`
+	Key   []byte `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// If it is not 0, the timer is a lease and does not fire. The turn extends it to this time, in Unix
+	// microseconds.
+	ExtendToUs    int64 `protobuf:"varint,4,opt,name=extend_to_us,json=extendToUs,proto3" json:"extend_to_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -201,11 +223,18 @@ func (x *Wake) GetKey() []byte {
 	return nil
 }
 
+func (x *Wake) GetExtendToUs() int64 {
+	if x != nil {
+		return x.ExtendToUs
+	}
+	return 0
+}
+
 var File_understudy_v1_timer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\xdf\x01\n" +
+	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\x98\x02\n" +
 	"\x05Timer\x12\x15\n" +
 	"\x06due_us\x18\x01 \x01(\x03R\x05dueUs\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x12\x15\n" +
@@ -217,11 +246,18 @@ const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\x04code\x18\a \x01(\rR\x04code\x12\x12\n" +
 	"\x04dead\x18\b \x01(\bR\x04dead\x12\x1f\n" +
 	"\vmaybe_fired\x18\t \x01(\bR\n" +
-	"maybeFired\"B\n" +
+	"maybeFired\x12\x17\n" +
+	"\aterm_ms\x18\n" +
+	" \x01(\rR\x06termMs\x12\x1e\n" +
+	"\n" +
+	"extensions\x18\v \x01(\rR\n" +
+	"extensions\"d\n" +
 	"\x04Wake\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +
-	"\x03key\x18\x03 \x01(\fR\x03keyBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x03key\x18\x03 \x01(\fR\x03key\x12 \n" +
+	"\fextend_to_us\x18\x04 \x01(\x03R\n" +
+	"extendToUsBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_timer_proto_rawDescOnce sync.Once

@@ -43,6 +43,18 @@ func (t *Table) LockSlots(ctx context.Context, slots *slot.Set) (unlock func(), 
 	}
 }
 
+// LockedSlots returns the slots whose requests a call of LockSlots delays.
+func (t *Table) LockedSlots() (locked slot.Set) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, f := range t.s.slotLocks {
+		for i := range locked {
+			locked[i] |= f.slots[i]
+		}
+	}
+	return locked
+}
+
 func (s *scheduler) addSlotLock(f *slotLock) {
 	counted := map[*Request]bool{}
 	for _, r := range s.holdersWithin("") {

@@ -1,14 +1,10 @@
-// Package timers decides which timer fires next, and what becomes of one that has failed. The
-// timers themselves are rows; see package tables.
+// Package timers decides which timer fires next, which lease gets a grace period, and what becomes
+// of a timer that has failed. The timers themselves are rows; see package tables.
 package timers
 
 import (
-	"math"
 	"time"
 
-	"github.com/tidwall/btree"
-
-	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -35,65 +31,3 @@ func Fail(t *pb.Timer, code uint32, nowUs int64, mayRetry bool) {
 
 // Postpone updates a timer that the state quota has refused at nowUs. That uses no attempt.
 func Postpone(t *pb.Timer, nowUs int64) { t.DueUs = nowUs + quotaDelay.Microseconds() }
-
-// An Item is the row of a pending timer.
-type Item struct {
-	DueUs int64
-	tables.Row
-}
-
-// Queue is a primary's index of the timers that it has yet to fire. An item may be outdated, so the
-// primary must compare it with the row while it holds the timer's keys. A Queue is not safe for
-// concurrent use.
-type Queue struct {
-	Pending, Dead int // the numbers of rows, including those that Pop has returned
-
-	items *btree.BTreeG[Item]
-}
-
-// NewQueue returns an empty queue.
-func NewQueue() *Queue {
-	less := func(a, b Item) bool {
-		return a.DueUs < b.DueUs || a.DueUs == b.DueUs && tables.CompareRows(a.Row, b.Row) < 0
-	}
-	return &Queue{items: btree.NewBTreeGOptions(less, btree.Options{NoLocks: true})}
-}
-
-// Apply records the change of a row.
-func (q *Queue) Apply(c tables.Change) {
-	if old := tables.DecodeTimer(c.Old); old.GetDead() {
-		q.Dead--
-	} else if old != nil {
-		q.Pending--
-		q.items.Delete(Item{old.GetDueUs(), c.Row})
-	}
-	if t := tables.DecodeTimer(c.Value); t.GetDead() {
-		q.Dead++
-	} else if t != nil {
-		q.Pending++
-		q.items.Set(Item{t.GetDueUs(), c.Row})
-	}
-}
-
-// Next returns when the earliest item is due, or MaxInt64 if there is none.
-func (q *Queue) Next() (dueUs int64) {
-	if first, ok := q.items.Min(); ok {
-		return first.DueUs
-	}
-	return math.MaxInt64
-}
-
-// Pop removes and returns the earliest item, if it is due at nowUs.
-func (q *Queue) Pop(nowUs int64) (_ Item, ok bool) {
-	if q.Next() > nowUs {
-		return Item{}, false
-	}
-	return q.items.PopMin()
-}
-
-// Return undoes Pop. It keeps the item of a newer row that is due at the same time.
-func (q *Queue) Return(item Item) {
-	if _, ok := q.items.Get(item); !ok {
-		q.items.Set(item)
-	}
-}

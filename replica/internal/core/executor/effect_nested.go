@@ -146,14 +146,14 @@ func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
 	if t.scope == scopeKeys {
 		// The processor comes first. A call that held its keys at the end of that line would make
 		// other principals wait for as long.
-		if err := t.start(ctx, true); err != nil || t.tryLock() {
+		if err := t.start(ctx, true); err != nil || t.TryLock() {
 			return err
 		}
 		t.m.app.locks.Return(t.token)
 		t.token = 0
 	}
 	var caller metadata.MD
-	if t.tryLock() { // it may still wait for readers
+	if t.TryLock() { // it may still wait for readers
 		caller, _, _ = wire.SplitMetadata(t.body.Payload)
 	} else {
 		caller = t.describe(ctx)

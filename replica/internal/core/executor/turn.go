@@ -219,7 +219,7 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 		return nil
 	}
 	t.epoch = epoch
-	if !t.tryLock() {
+	if !t.TryLock() {
 		t.lock.Call = t.call
 		acquire := func(ctx context.Context) error { return t.m.app.locks.Acquire(ctx, &t.lock) }
 		if err := t.wait(ctx, acquire); err != nil {
@@ -235,8 +235,8 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 	return err
 }
 
-// tryLock takes the keys if they are free.
-func (t *Turn) tryLock() bool {
+// TryLock takes the keys if they are free. The owner must still call Lock before Enter.
+func (t *Turn) TryLock() bool {
 	t.held.keys = t.held.keys || t.m.app.locks.TryAcquire(&t.lock)
 	return t.held.keys
 }

@@ -129,7 +129,7 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	}
 	t.fromLog = true
 	t.lock.Ordered = true
-	if t.scope != scopeNone && !t.tryLock() {
+	if t.scope != scopeNone && !t.TryLock() {
 		beforeWait()
 		m.steps.interrupt(errUnexpectedEffect, t.conflicts) // those turns had ended at the primary
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// A wake entry is a command that starts the turn in which a timer fires.
+// A wake entry is a command that starts the turn in which a timer fires, or a lease is extended.
 
 // timerMethods returns the method under which each named timer runs, and under the empty name that
 // of TTLs. Clients cannot call these methods, whose service is the handler. Timers that are
@@ -83,6 +83,12 @@ func (t *Turn) runTimer() {
 			"order_num", t.entry.OrderNum)
 		t.out.addMarker()
 		t.out.defect = "this replica does not have the timer or its handler"
+		return
+	}
+	if dueUs := t.wake.GetExtendToUs(); dueUs != 0 {
+		timers.Extend(t.timer, dueUs)
+		row.Value = tables.EncodeTimer(t.timer)
+		_ = t.apply(row.Writes()) // apply records a failure as a defect, and no caller waits
 		return
 	}
 	t.reply = new(replies.Reply)

@@ -72,6 +72,32 @@ func (pr *Primary) checkWritable() error {
 	return ErrNotPrimary // only this replica's stop has raised the floor
 }
 
+// Progress describes a primary's ability to write at one time.
+type Progress struct {
+	NowUs     int64               // the group's time
+	Writable  bool                // CheckWritable succeeds, and the primary has a lease
+	Paused    bool                // a handover or a snapshot delays all writes
+	Last      orderstate.OrderNum // the last entry of the log
+	Committed orderstate.OrderNum // the last entry that enough replicas hold for a reply at Stable
+}
+
+// Progress returns the current Progress. It does not wait.
+func (pr *Primary) Progress() Progress {
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr.isOver() || !pr.serving {
+		return Progress{NowUs: m.readTime().UnixMicro()}
+	}
+	return Progress{
+		NowUs:     pr.now(),
+		Writable:  pr.checkWritable() == nil && pr.lease.IsValid(m.Clock()),
+		Paused:    pr.Handover.paused || m.isPaused(),
+		Last:      pr.state.Last(),
+		Committed: pr.Backups.tracker.Quorum(),
+	}
+}
+
 // Propose appends a command that starts no turn to the log, and returns its entry once this replica
 // has applied it. The caller must hold the keys of the rows that c changes. ctx must be derived
 // from pr.Ctx, so that the command cannot enter the log of a later epoch.
@@ -81,16 +107,15 @@ func (pr *Primary) Propose(ctx context.Context, c *pb.Command) (orderstate.Order
 
 // ProposeTurn locks the keys of t, appends the command that starts t to the log, and runs t.
 //
-// Once the keys are locked, it calls accept with the order number that the entry will have. If
-// accept returns false, ProposeTurn appends nothing and returns nil. No entry is ordered while
-// accept runs, so it must neither block nor call the member.
-func (pr *Primary) ProposeTurn(t *executor.Turn, accept func(orderstate.OrderNum) bool) error {
-	encoded := t.EncodeCommand()
+// Once the keys are locked, it calls accept with the order number and the time that the entry will
+// have. accept may still change the command. If it returns false, ProposeTurn appends nothing and
+// returns nil. No entry is ordered while accept runs, so it must neither block nor call the member.
+func (pr *Primary) ProposeTurn(t *executor.Turn, accept func(k orderstate.OrderNum, nowUs int64) bool) error {
 	return pr.controlTurn(pr.Ctx, t, func(now int64) (o orderstate.OrderInfo, push bool) {
-		if !accept(pr.state.Last() + 1) {
+		if !accept(pr.state.Last()+1, now) {
 			return o, false
 		}
-		o, _ = pr.orderCommand(encoded, now)
+		o, _ = pr.orderCommand(t.EncodeCommand(), now)
 		return o, true
 	})
 }

@@ -1,22 +1,22 @@
 // Package fire fires the group's timers at the primary.
 //
-// A timer is a row. [Task.Run] follows the changes of those rows, and keeps them in a queue by due
-// time (package timers). Due timers with the same keys form a lane, and fire in order. Each lane
-// has a goroutine, so a timer that waits delays no other key. To fire a timer, its lane proposes a
-// Wake command. Package executor runs the turn of that command on every replica.
+// A timer is a row. [Task.Run] follows the changes of those rows, and keeps them in a queue
+// (package timers), which decides when each may start. Every attempt has a goroutine, so a timer
+// that waits delays no other key. The attempt proposes a Wake command, and package executor runs
+// the turn of that command on every replica. While timers are pending, Run also samples whether the
+// group can write. After an outage, the Wake of a lease extends it instead.
 //
-// A scheduler holds the queue and the lanes of one epoch under one mutex. It never calls the member
-// while it holds that mutex.
+// A scheduler holds the state of one epoch under one mutex. It never calls the member while it
+// holds that mutex.
 package fire
 
 import (
-	"bytes"
 	"log/slog"
-	"math"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -32,20 +32,36 @@ type Task struct {
 
 // Run fires the timers until the epoch of pr ends. spawn runs a function in a new goroutine.
 func (t *Task) Run(pr *member.Primary, spawn func(func())) {
+	m := pr.Member()
+	timeout := m.Timeouts().Failure()
 	s := &scheduler{
-		pr:     pr,
-		spawn:  spawn,
-		feed:   pr.Member().Executor.Rows().Follow(tables.IsTimerTable),
-		freed:  make(chan struct{}, 1),
-		pacing: make(chan struct{}, 1),
-		queue:  timers.NewQueue(),
-		lanes:  map[string][]timers.Item{},
+		pr:      pr,
+		spawn:   spawn,
+		feed:    m.Executor.Rows().Follow(tables.IsTimerTable),
+		timeout: timeout,
+		freed:   make(chan struct{}, 1),
+		pacing:  make(chan struct{}, 1),
+		queue:   timers.NewQueue(),
+		outages: timers.NewOutages(m.ObserveTime().UnixMicro(), timeout),
 	}
 	defer s.feed.Close()
 	t.running.Store(s)
 	defer t.running.CompareAndSwap(s, nil) // a later epoch may have begun
-	for s.awaitDue() {
-		s.startDue()
+	alarm := time.NewTimer(0)
+	defer alarm.Stop()
+	for pr.Ctx.Err() == nil {
+		s.update()
+		if wait, isIdle := s.step(s.sample(), m.UntilTick()); isIdle {
+			alarm.Stop()
+		} else {
+			alarm.Reset(wait)
+		}
+		select {
+		case <-alarm.C:
+		case <-s.freed:
+		case <-s.feed.Ready():
+		case <-pr.Ctx.Done():
+		}
 	}
 }
 
@@ -66,176 +82,224 @@ func (t *Task) Status() Status {
 
 // scheduler fires the timers during one epoch.
 type scheduler struct {
-	pr    *member.Primary
-	spawn func(func())
-	feed  *tables.Feed
-	freed chan struct{} // capacity 1; signalled when a lane has ended
+	pr      *member.Primary
+	spawn   func(func())
+	feed    *tables.Feed
+	timeout time.Duration // a longer delay is an outage
+	freed   chan struct{} // capacity 1; signalled when another timer may start
 
-	pacing chan struct{} // a semaphore, so that an acknowledgement wakes only one lane
+	pacing chan struct{} // a semaphore, so that an acknowledgement wakes only one attempt
 
-	mu    sync.Mutex // guards the fields below; the member may hold its own, in ProposeTurn
-	queue *timers.Queue
-	lanes map[string][]timers.Item // the due timers that have not ended, by their keys
+	mu       sync.Mutex // guards the fields below; the member may hold its own, in ProposeTurn
+	queue    *timers.Queue
+	outages  *timers.Outages
+	writable bool          // at the last sample; otherwise every attempt would fail or wait
+	resumed  chan struct{} // closed when the outage ends; nil if there is none
 
 	ordered           int                 // the number of wake entries
 	previous, current orderstate.OrderNum // the last entries of the two latest full windows
 }
 
 const (
-	// maxLanes bounds the goroutines, and the turns of timers that wait for side effects.
-	maxLanes = 2000
+	// maxBatch is the number of timers that become due while the mutex is held once.
+	maxBatch = 1000
 	// wakeWindow is the number of wake entries after which the primary waits until the previous
 	// window is stable. No client limits their rate, and every later reply waits for them.
 	wakeWindow = 128
+	// retryInterval is the pause after a failed attempt, and between samples during an outage.
+	retryInterval = member.RetryInterval / 2
 )
 
 func (s *scheduler) status() Status {
 	now := s.pr.Member().ObserveTime().UnixMicro()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	oldest := min(now, s.queue.Next())
-	for _, lane := range s.lanes {
-		if len(lane) > 0 {
-			oldest = min(oldest, lane[0].DueUs)
-		}
-	}
+	oldest := min(now, s.queue.Oldest())
 	return Status{s.queue.Pending, s.queue.Dead, time.UnixMicro(now).Sub(time.UnixMicro(oldest))}
 }
 
-// awaitDue waits until a timer is due. It returns false if the epoch has ended.
-func (s *scheduler) awaitDue() bool {
-	m := s.pr.Member()
-	for retry := true; s.pr.Ctx.Err() == nil; retry = false {
-		var due <-chan time.Time
-		if at := s.update(); at < math.MaxInt64 {
-			now := m.Now()
-			wait := m.UntilTick() // the group's time can step
-			switch {
-			case at <= now && !retry:
-				return true
-			case at <= now: // startDue could not start it
-				wait = member.RetryInterval / 2
-			case at-now < wait.Microseconds():
-				wait = time.Duration(at-now) * time.Microsecond
-			}
-			due = time.After(wait)
-		}
-		select {
-		case <-due:
-		case <-s.freed:
-		case <-s.feed.Ready():
-		case <-s.pr.Ctx.Done():
-		}
-	}
-	return false
-}
-
-// update applies the changes of the rows to the queue, and returns when its first timer is due.
-func (s *scheduler) update() (dueUs int64) {
+// update applies the changes of the rows to the queue.
+func (s *scheduler) update() {
 	for change := range s.feed.Take() {
 		s.mu.Lock()
 		s.queue.Apply(change)
 		s.mu.Unlock()
 	}
+}
+
+// sample reads whether the group can write.
+func (s *scheduler) sample() timers.Sample {
+	p := s.pr.Progress()
+	sample := timers.Sample{NowUs: p.NowUs, Writable: p.Writable, Paused: p.Paused, Last: uint64(p.Last),
+		Committed: uint64(p.Committed)}
+	m := s.pr.Member().Executor
+	if m.Rows().Owned() != nil {
+		sample.Blocked = m.App().Locks().LockedSlots()
+		owned := m.Rows().Owned() // read last, because a move changes it while the slots are locked
+		for i := 0; owned != nil && i < len(owned.Set); i++ {
+			sample.Blocked[i] |= ^owned.Set[i]
+		}
+	}
+	return sample
+}
+
+// step records a sample, and starts the timers that are due. It returns when the next step is due,
+// unless a row changes earlier. isIdle reports that none is.
+func (s *scheduler) step(sample timers.Sample, untilTick time.Duration) (wait time.Duration, isIdle bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.queue.Next()
+	s.outages.Observe(sample)
+	s.writable = sample.Writable
+	switch isDown := s.outages.IsDown(); {
+	case isDown && s.resumed == nil:
+		s.resumed = make(chan struct{})
+	case !isDown && s.resumed != nil:
+		close(s.resumed)
+		s.resumed = nil
+	}
+	if !s.writable {
+		return retryInterval, false
+	}
+	s.queue.Advance(sample.NowUs, maxBatch)
+	s.startAll()
+	wait = untilTick // the samples must continue, and the group's time can step
+	if s.outages.IsDown() {
+		wait = retryInterval
+	} else if s.queue.Pending == 0 {
+		s.outages.Idle()
+		return 0, true
+	}
+	if next := max(s.queue.Next(), sample.NowUs); next-sample.NowUs < wait.Microseconds() {
+		wait = time.Duration(next-sample.NowUs) * time.Microsecond
+	}
+	return wait, false
 }
 
-// startDue starts the timers that are due. It does not wait for them.
-func (s *scheduler) startDue() {
-	if s.pr.CheckWritable() != nil { // each lane would fail
-		return
+// startAll starts every attempt that the queue allows. The caller must hold s.mu.
+func (s *scheduler) startAll() {
+	for a := s.queue.Start(); a != nil; a = s.queue.Start() {
+		s.spawn(func() { s.run(a) })
 	}
-	now := s.pr.Member().Now()
+}
+
+// run makes an attempt, and then those that its end allows.
+func (s *scheduler) run(a *timers.Attempt) {
+	for a != nil {
+		outcome := s.fire(a)
+		if outcome == timers.Retry && s.pr.Ctx.Err() == nil {
+			time.Sleep(retryInterval)
+		}
+		a = s.finish(a, outcome)
+	}
+}
+
+// finish ends an attempt, and returns another one for the same goroutine, or nil.
+func (s *scheduler) finish(a *timers.Attempt, o timers.Outcome) (next *timers.Attempt) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for n := 0; n < maxLanes && len(s.lanes) < maxLanes; n++ { // the next call starts the rest
-		item, ok := s.queue.Pop(now)
-		if !ok {
-			return
-		}
-		key := string(bytes.Join(tables.DecodeTimer(item.Value).GetKeys(), []byte{0}))
-		lane, running := s.lanes[key]
-		s.lanes[key] = append(lane, item)
-		if !running {
-			s.spawn(func() { s.runLane(key, item) })
-		}
+	s.queue.Finish(a, o)
+	if !s.writable || s.pr.Ctx.Err() != nil {
+		return nil
 	}
+	next = s.queue.Start()
+	s.startAll()
+	return next
 }
 
-// runLane fires the timers of a lane. If one cannot be ordered now, it returns them to the queue.
-func (s *scheduler) runLane(key string, item timers.Item) {
-	for more := true; more; {
-		done := s.fire(item.Row)
-		if !done && s.pr.Ctx.Err() == nil {
-			time.Sleep(member.RetryInterval / 2)
-		}
-		item, more = s.advance(key, done)
-	}
-	select {
-	case s.freed <- struct{}{}:
-	default:
-	}
-}
-
-// advance returns the next timer of a lane, or removes the lane and returns false.
-func (s *scheduler) advance(key string, done bool) (next timers.Item, ok bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	lane := s.lanes[key]
-	if done && len(lane) > 1 {
-		s.lanes[key] = lane[1:]
-		return lane[1], true
-	}
-	delete(s.lanes, key)
-	if !done {
-		for _, item := range lane {
-			s.queue.Return(item)
-		}
-	}
-	return next, false
-}
-
-// fire executes a timer, unless its row has changed or left the group. In both cases the feed
-// reports whatever replaces it. fire returns false if it must be called again.
-func (s *scheduler) fire(row tables.Row) (done bool) {
+// fire executes or extends a timer, unless its row has changed or left the group. In both cases the
+// feed reports whatever replaces it.
+func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 	m := s.pr.Member()
 	rows := m.Executor.Rows()
-	turn := m.Executor.NewTimerTurn(&pb.Wake{Keys: tables.DecodeTimer(row.Value).GetKeys(), Table: row.Table,
-		Key: []byte(row.Key)})
+	timer := tables.DecodeTimer(a.Value)
+	wake := &pb.Wake{Keys: timer.GetKeys(), Table: a.Table, Key: []byte(a.Key)}
+	turn := m.Executor.NewTimerTurn(wake)
 	if !turn.HasHandler() {
 		m.Log.RateLimited(m.Clock(), slog.LevelError, "this release cannot fire a pending timer; keeping the timer",
-			"table", row.Table, "key", row.Key)
-		return true
+			"table", a.Table, "key", a.Key)
+		return timers.Done
+	}
+	name, _ := tables.TimerOf(a.Table, a.Key)
+	isLease := rows.Catalog().IsLease(name)
+	if isLease {
+		s.awaitResumed()
 	}
 	// The scan of a timer with the empty key would fail while slots are moving or suspended.
 	mustWait := func() bool {
 		owned := rows.Owned()
-		return row.Table == tables.GroupTimers && owned != nil && owned.Unsettled
+		return a.Table == tables.GroupTimers && owned != nil && owned.Unsettled
 	}
 	if mustWait() || s.awaitWritable() != nil {
-		return false
+		return timers.Retry
 	}
-	err := s.pr.ProposeTurn(turn, func(k orderstate.OrderNum) bool {
-		done = !mustWait()
-		if !done || !rows.IsCurrent(row) {
+	if !a.WaitsForKeys && !turn.TryLock() {
+		return timers.KeysHeld
+	}
+	outcome := timers.Retry
+	err := s.pr.ProposeTurn(turn, func(k orderstate.OrderNum, nowUs int64) bool {
+		if mustWait() {
 			return false
 		}
-		s.countEntry(k)
+		if !rows.IsCurrent(a.Row) {
+			outcome = timers.Done
+			return false
+		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if isLease && s.outages.IsDown() { // an extension would be used up during the outage
+			return false
+		}
+		if isLease {
+			wake.ExtendToUs = timers.Extension(timer, s.outageEnd(a, turn.Waited(), nowUs), nowUs)
+		}
+		s.countEntry(a, k)
+		outcome = timers.Done
 		return true
 	})
-	return err == nil && done
+	if err != nil {
+		return timers.Retry
+	}
+	return outcome
 }
 
-// countEntry adds wake entry k to the current wakeWindow.
-func (s *scheduler) countEntry(k orderstate.OrderNum) {
+// outageEnd returns since when a client has been able to renew a lease whose turn has waited for
+// the given time. The caller must hold s.mu.
+func (s *scheduler) outageEnd(a *timers.Attempt, waited time.Duration, nowUs int64) int64 {
+	if a.WaitsForKeys && waited > s.timeout { // a renewal needs the same keys
+		return nowUs
+	}
+	if a.Table == tables.GroupTimers {
+		return s.outages.End(nowUs)
+	}
+	return max(s.outages.End(nowUs), s.outages.SlotEnd(slot.Of(a.Key), nowUs))
+}
+
+// awaitResumed waits until the current outage, if there is one, or the epoch ends.
+func (s *scheduler) awaitResumed() {
 	s.mu.Lock()
-	defer s.mu.Unlock()
+	resumed := s.resumed
+	s.mu.Unlock()
+	if resumed == nil {
+		return
+	}
+	select {
+	case <-resumed:
+	case <-s.pr.Ctx.Done():
+	}
+}
+
+// countEntry adds wake entry k of a to the current wakeWindow. The caller must hold s.mu.
+func (s *scheduler) countEntry(a *timers.Attempt, k orderstate.OrderNum) {
 	s.ordered++
 	if s.ordered%wakeWindow == 0 {
 		s.previous = s.current
 		s.current = k
+	}
+	if s.queue.MarkOrdered(a) {
+		select {
+		case s.freed <- struct{}{}:
+		default:
+		}
 	}
 }
 

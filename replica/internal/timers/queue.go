@@ -1,0 +1,239 @@
+package timers
+
+import (
+	"bytes"
+	"container/list"
+	"math"
+
+	"github.com/tidwall/btree"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+)
+
+const (
+	// maxRunning bounds the goroutines of a pool, and its turns that wait for side effects.
+	maxRunning = 2000
+	// maxStarting bounds the timers of a pool that compete for a processor and a place in the log,
+	// so that other timers and calls do not wait behind a long line of them.
+	maxStarting = 16
+)
+
+// An Item is the row of a pending timer.
+type Item struct {
+	DueUs int64
+	tables.Row
+}
+
+// Queue is a primary's index of the timers that it has yet to fire. It learns of changes late, so
+// the primary must compare an item with its row while it holds the timer's keys. No operation takes
+// more than logarithmic time per timer. A Queue is not safe for concurrent use.
+//
+// Due timers with the same keys form a lane, and fire one at a time. A lane runs in a pool, which
+// limits how many do so at once. Each declaration has its own pools, so that a slow one delays no
+// other. All TTLs count as one declaration. A lane that finds its keys held moves to the
+// declaration's second pool, so that it delays no timer whose keys are free.
+type Queue struct {
+	Pending, Dead int // the numbers of rows, including those of due timers
+
+	future *btree.BTreeG[Item]
+	due    *btree.BTreeG[*dueItem] // those in lanes
+	lanes  map[string]*lane        // by their keys
+	pools  []*pool
+}
+
+type dueItem struct {
+	Item
+	lane    *lane
+	element *list.Element // in lane.items
+}
+
+// A lane that is not running has items, and is in the ready list of its first item's pool.
+type lane struct {
+	keys    string
+	items   list.List // of *dueItem, in the order in which they became due
+	pool    *pool
+	element *list.Element // in pool.ready; nil while the lane is running
+}
+
+type pool struct {
+	name              string    // of the declaration
+	waitsForKeys      bool      // it is the second pool
+	ready             list.List // of *lane
+	running, starting int
+}
+
+func (p *pool) canStart() bool {
+	return p.ready.Len() > 0 && p.running < maxRunning && (p.starting < maxStarting || p.waitsForKeys)
+}
+
+// NewQueue returns an empty queue.
+func NewQueue() *Queue { return newQueue(isEarlier) }
+
+func isEarlier(a, b Item) bool {
+	return a.DueUs < b.DueUs || a.DueUs == b.DueUs && tables.CompareRows(a.Row, b.Row) < 0
+}
+
+func newQueue(less func(a, b Item) bool) *Queue {
+	options := btree.Options{NoLocks: true}
+	return &Queue{
+		future: btree.NewBTreeGOptions(less, options),
+		due:    btree.NewBTreeGOptions(func(a, b *dueItem) bool { return less(a.Item, b.Item) }, options),
+		lanes:  map[string]*lane{},
+	}
+}
+
+// Apply records the change of a row.
+func (q *Queue) Apply(c tables.Change) {
+	if old := tables.DecodeTimer(c.Old); old.GetDead() {
+		q.Dead--
+	} else if old != nil {
+		q.Pending--
+		q.remove(Item{old.GetDueUs(), c.Row})
+	}
+	if t := tables.DecodeTimer(c.Value); t.GetDead() {
+		q.Dead++
+	} else if t != nil {
+		q.Pending++
+		q.future.Set(Item{t.GetDueUs(), c.Row})
+	}
+}
+
+func (q *Queue) remove(item Item) {
+	if _, ok := q.future.Delete(item); ok || q.due.Len() == 0 {
+		return
+	}
+	if d, ok := q.due.Get(&dueItem{Item: item}); ok {
+		q.removeDue(d)
+	}
+}
+
+// removeDue removes d from its lane. It is idempotent.
+func (q *Queue) removeDue(d *dueItem) {
+	if d.element == nil {
+		return
+	}
+	l := d.lane
+	wasFirst := l.items.Front() == d.element
+	l.items.Remove(d.element)
+	d.element = nil
+	q.due.Delete(d)
+	if wasFirst && l.element != nil {
+		l.pool.ready.Remove(l.element)
+		q.schedule(l, false)
+	}
+}
+
+// schedule adds l to a ready list, or forgets it if it is empty.
+func (q *Queue) schedule(l *lane, waitsForKeys bool) {
+	if l.items.Len() == 0 {
+		delete(q.lanes, l.keys)
+		return
+	}
+	first := l.items.Front().Value.(*dueItem)
+	name, _ := tables.TimerOf(first.Table, first.Key)
+	l.pool = q.findPool(name, waitsForKeys)
+	l.element = l.pool.ready.PushBack(l)
+}
+
+func (q *Queue) findPool(name string, waitsForKeys bool) *pool {
+	for _, p := range q.pools {
+		if p.name == name && p.waitsForKeys == waitsForKeys {
+			return p
+		}
+	}
+	p := &pool{name: name, waitsForKeys: waitsForKeys}
+	q.pools = append(q.pools, p)
+	return p
+}
+
+// Next returns the time of the earliest item that is in no lane, or MaxInt64 if there is none.
+func (q *Queue) Next() (dueUs int64) {
+	if first, ok := q.future.Min(); ok {
+		return first.DueUs
+	}
+	return math.MaxInt64
+}
+
+// Oldest is like Next, but includes the lanes.
+func (q *Queue) Oldest() (dueUs int64) {
+	if first, ok := q.due.Min(); ok {
+		return min(first.DueUs, q.Next())
+	}
+	return q.Next()
+}
+
+// Advance adds up to limit items that are due at nowUs to their lanes.
+func (q *Queue) Advance(nowUs int64, limit int) {
+	for ; limit > 0 && q.Next() <= nowUs; limit-- {
+		item, _ := q.future.PopMin()
+		keys := string(bytes.Join(tables.DecodeTimer(item.Value).GetKeys(), []byte{0}))
+		l, exists := q.lanes[keys]
+		if !exists {
+			l = &lane{keys: keys}
+			q.lanes[keys] = l
+		}
+		d := &dueItem{Item: item, lane: l}
+		d.element = l.items.PushBack(d)
+		q.due.Set(d)
+		if !exists {
+			q.schedule(l, false)
+		}
+	}
+}
+
+// An Attempt is the permission to fire a timer. Its owner must pass it to Finish.
+type Attempt struct {
+	tables.Row
+	WaitsForKeys bool // otherwise the attempt must end with KeysHeld if its keys are not free
+
+	item      *dueItem
+	isOrdered bool
+}
+
+// Start returns the next attempt, or nil if no timer may start now.
+func (q *Queue) Start() *Attempt {
+	for _, p := range q.pools {
+		if !p.canStart() {
+			continue
+		}
+		l := p.ready.Remove(p.ready.Front()).(*lane)
+		l.element = nil
+		p.running++
+		p.starting++
+		first := l.items.Front().Value.(*dueItem)
+		return &Attempt{Row: first.Row, WaitsForKeys: p.waitsForKeys, item: first}
+	}
+	return nil
+}
+
+// MarkOrdered records that the log has the entry of a. It reports whether another timer of the pool
+// may start.
+func (q *Queue) MarkOrdered(a *Attempt) bool {
+	p := a.item.lane.pool
+	a.isOrdered = true
+	p.starting--
+	return p.canStart()
+}
+
+// An Outcome is how an Attempt has ended.
+type Outcome uint8
+
+// The outcomes of an attempt.
+const (
+	Done     Outcome = iota // the timer needs no further attempt, unless its row changes
+	Retry                   // the primary could not order the entry
+	KeysHeld                // the next attempt must wait for the keys
+)
+
+// Finish ends an attempt. Further timers may then start.
+func (q *Queue) Finish(a *Attempt, o Outcome) {
+	l := a.item.lane
+	l.pool.running--
+	if !a.isOrdered {
+		l.pool.starting--
+	}
+	if o == Done {
+		q.removeDue(a.item)
+	}
+	q.schedule(l, o == KeysHeld)
+}

@@ -1,0 +1,164 @@
+package timers
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// timerRow returns the row of a timer whose handler holds one key.
+func timerRow(name, key, held string, dueUs int64) tables.Row {
+	timer := &pb.Timer{DueUs: dueUs, Keys: [][]byte{[]byte(held)}}
+	return tables.Row{Table: tables.TimerTable(name), Key: key, Value: tables.EncodeTimer(timer)}
+}
+
+func deletion(r tables.Row) tables.Change {
+	return tables.Change{Row: tables.Row{Table: r.Table, Key: r.Key}, Old: r.Value}
+}
+
+func addDue(q *Queue, rows ...tables.Row) {
+	for _, r := range rows {
+		q.Apply(tables.Change{Row: r})
+	}
+	q.Advance(math.MaxInt32, len(rows))
+}
+
+// startAll starts and orders every attempt that q allows.
+func startAll(q *Queue) (started []*Attempt) {
+	for a := q.Start(); a != nil; a = q.Start() {
+		q.MarkOrdered(a)
+		started = append(started, a)
+	}
+	return started
+}
+
+func wantKeys(t *testing.T, attempts []*Attempt, want ...string) {
+	t.Helper()
+	var got []string
+	for _, a := range attempts {
+		got = append(got, a.Key)
+	}
+	if !slices.Equal(got, want) {
+		t.Fatalf("started %.10q, want %q", got, want)
+	}
+}
+
+func distinctRows(name string, n int) (rows []tables.Row) {
+	for i := range n {
+		key := fmt.Sprint(name, i)
+		rows = append(rows, timerRow(name, key, key, int64(i)))
+	}
+	return rows
+}
+
+func TestFullPoolDelaysOnlyItsDeclarationAndItsKeys(t *testing.T) {
+	q := NewQueue()
+	slow := distinctRows("slow", maxRunning+2)
+	addDue(q, slow...)
+	running := startAll(q)
+	if len(running) != maxRunning {
+		t.Fatalf("started %d timers, want %d", len(running), maxRunning)
+	}
+	waiting := slow[maxRunning]
+	addDue(q, timerRow("quick", "free", "free", 5000), timerRow("quick", "behind", waiting.Key, 5000))
+	wantKeys(t, startAll(q), "free")
+	q.Apply(deletion(waiting))
+	wantKeys(t, startAll(q), "behind")
+	q.Finish(running[0], Done)
+	wantKeys(t, startAll(q), slow[maxRunning+1].Key)
+}
+
+func TestTimersThatWaitForKeysDelayNoneWhoseKeysAreFree(t *testing.T) {
+	q := NewQueue()
+	addDue(q, distinctRows("a", 2*maxRunning+1)...)
+	waiting := 0
+	for a := q.Start(); a != nil; a = q.Start() {
+		if a.WaitsForKeys {
+			waiting++
+		} else {
+			q.Finish(a, KeysHeld)
+		}
+	}
+	if waiting != maxRunning {
+		t.Errorf("%d attempts wait for their keys, want %d", waiting, maxRunning)
+	}
+	addDue(q, timerRow("a", "free", "free", 5000))
+	wantKeys(t, startAll(q), "free")
+}
+
+func TestFewTimersOfADeclarationCompeteForProcessors(t *testing.T) {
+	q := NewQueue()
+	addDue(q, distinctRows("a", 2*maxStarting)...)
+	var started []*Attempt
+	for a := q.Start(); a != nil; a = q.Start() {
+		started = append(started, a)
+	}
+	if len(started) != maxStarting || !q.MarkOrdered(started[0]) {
+		t.Errorf("started %d timers, want %d, and another once one is ordered", len(started), maxStarting)
+	}
+}
+
+func TestLaneKeepsItsOrderAndATimerThatIsSetAgain(t *testing.T) {
+	q := NewQueue()
+	first := timerRow("b", "first", "k", 1)
+	addDue(q, timerRow("a", "second", "k", 2), first)
+	fire := func(key string, o Outcome, meanwhile func()) {
+		t.Helper()
+		started := startAll(q)
+		wantKeys(t, started, key)
+		meanwhile()
+		q.Finish(started[0], o)
+	}
+	fire("first", Retry, func() {})
+	fire("first", KeysHeld, func() {})
+	fire("first", Done, func() {
+		q.Apply(deletion(first))
+		addDue(q, first)
+	})
+	fire("second", Done, func() {})
+	fire("first", Done, func() {})
+	if len(q.lanes) > 0 || q.Oldest() != math.MaxInt64 {
+		t.Errorf("%d lanes remain, with an item at %d", len(q.lanes), q.Oldest())
+	}
+}
+
+// Every timer is set, becomes due, and is then fired or canceled while the others are waiting.
+func TestCostPerTimerIsLogarithmic(t *testing.T) {
+	for _, keys := range []int{1, math.MaxInt} {
+		measure := func(n int) (comparisons, allocations float64) {
+			var rows []tables.Row
+			for i := range n {
+				rows = append(rows, timerRow("a", fmt.Sprint(i), fmt.Sprint(i%keys), int64(i)))
+			}
+			allocations = testing.AllocsPerRun(1, func() {
+				comparisons = 0
+				q := newQueue(func(a, b Item) bool {
+					comparisons++
+					return isEarlier(a, b)
+				})
+				addDue(q, rows...)
+				for i := range n / 2 {
+					q.Apply(deletion(rows[n-1-i]))
+					a := q.Start()
+					q.Finish(a, Done)
+					q.Apply(deletion(a.Row))
+				}
+				if q.Pending != 0 {
+					t.Errorf("%d timers remain", q.Pending)
+				}
+			})
+			return comparisons / float64(n), allocations / float64(n)
+		}
+		comparisons, allocations := measure(1000)
+		moreComparisons, moreAllocations := measure(4000)
+		if moreComparisons > 1.5*comparisons || moreAllocations > 1.1*allocations {
+			t.Errorf("with %d keys, 4 times the timers raise the comparisons per timer from %.1f to %.1f, "+
+				"and the allocations from %.1f to %.1f",
+				keys, comparisons, moreComparisons, allocations, moreAllocations)
+		}
+	}
+}

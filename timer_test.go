@@ -1,0 +1,56 @@
+package understudy_test
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+func TestDueFollowsSetCancelAndFiring(t *testing.T) {
+	for _, key := range []string{"a", ""} {
+		timer := understudy.NewLeaseTimer("timer")
+		want := func(ctx context.Context, want time.Time) {
+			t.Helper()
+			if got, ok := timer.Due(ctx, key); !got.Equal(want) || ok == want.IsZero() {
+				t.Errorf("Due(%q) = %v, %v; want %v", key, got, ok, want)
+			}
+		}
+		ctx := understudytest.Context(t, timer.Handle(func(ctx context.Context, _ string) error {
+			want(ctx, time.Time{})
+			return nil
+		}))
+		at := understudy.Now(ctx).Add(time.Hour)
+		timer.Set(ctx, key, at)
+		want(ctx, at)
+		timer.Cancel(ctx, key)
+		want(ctx, time.Time{})
+		timer.Set(ctx, key, at)
+		if err := understudytest.FireTimers(ctx, time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		want(ctx, time.Time{})
+	}
+}
+
+func TestTTLOfCopiesATTLOrItsAbsence(t *testing.T) {
+	source := understudy.NewTable[*wrapperspb.BoolValue]("source")
+	target := understudy.NewTable[*wrapperspb.BoolValue]("target")
+	ctx := understudytest.Context(t, source, target)
+	row := wrapperspb.Bool(true)
+	source.Put(ctx, "expiring", row, understudy.TTL(time.Hour))
+	source.Put(ctx, "permanent", row)
+	for key, want := range map[string]time.Time{
+		"expiring": understudy.Now(ctx).Add(time.Hour), "permanent": {}, "missing": {},
+	} {
+		target.Put(ctx, "copy", row, understudy.TTL(time.Minute))
+		target.Put(ctx, "copy", row, source.TTLOf(ctx, key))
+		if got, ok := target.Expiry(ctx, "copy"); !got.Equal(want) || ok == want.IsZero() {
+			t.Errorf("the copy of %q expires at %v, %v; want %v", key, got, ok, want)
+		}
+	}
+}
