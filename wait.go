@@ -27,6 +27,12 @@ var ErrTimeout = turn.ErrTimeout
 // receives err if it still waits. A nil err stands for [ErrTimeout]. The caller's deadline applies
 // too. If timeout is not positive, RetryOnChange just returns err.
 //
+// Writing calls of one method that share a key are served in the order of their first attempts,
+// also after a failover, and new calls do not overtake them. A call whose client is slow to repeat
+// it, or is reconnecting, is passed over and keeps its turn for the next change. When a woken call
+// has committed and the next one still fails, the others run again only after 1 to 10 s. See
+// docs/guides/waiting.md.
+//
 // Waiting works for read-only and primary-only methods, and for stock clients. At most one attempt
 // commits. The server's interceptors see each attempt of a library client. A stock client's call is
 // one RPC, which they must admit again before each attempt. A call whose wait has timed out does

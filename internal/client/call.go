@@ -215,6 +215,7 @@ func (c *call) prepareMux(l *Link) {
 		f.After = c.predecessor()
 		f.NoShed = c.forbidsShedding()
 		f.Connection = c.connection()
+		f.OrderNum = uint64(c.rank)
 	}
 	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
@@ -245,6 +246,7 @@ func (c *call) prepareRPC(p *prepared) {
 		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(c.seqNum), DestEpoch: c.attempt.epoch,
 		Outstanding: orderstate.SeqNum(c.outstanding), Level: c.level, Token: s.token,
 		After: wire.Distance(c.predecessor()), NoShed: c.forbidsShedding(), Connection: c.connection(),
+		OrderNum: c.rank,
 	}
 	if cl.callerEpoch == 0 { // nested calls omit HeldUpTo: the calling group's next primary may hold fewer entries
 		held := s.order.HeldUpTo()

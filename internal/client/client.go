@@ -187,9 +187,10 @@ type Request struct {
 	Retryable bool     // see Header.retryable
 	Sleeper   *Sleeper // nil unless the handler has asked the call to wait
 
-	prefixed   bool    // Message already starts with the result of Prefix
-	backlogged uint8   // how often the call has waited in the backlog
-	stream     *Stream // nil for a unary call
+	rank       orderstate.OrderNum // see Header.order_num
+	prefixed   bool                // Message already starts with the result of Prefix
+	backlogged uint8               // how often the call has waited in the backlog
+	stream     *Stream             // nil for a unary call
 }
 
 // size returns the size of the caller's own message, to which gRPC's limits apply.

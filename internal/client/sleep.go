@@ -23,6 +23,9 @@ func (c *call) id() uint64 { return cmp.Or(c.readID, c.seqNum) }
 // beginSleep handles an accepted reply that asks the call to wait.
 func (c *call) beginSleep(timeout time.Duration) {
 	s := c.session
+	if at := c.reply.header.OrderNum; !c.ReadOnly && (c.rank == 0 || at < c.rank) { // lower after a move
+		c.rank = at
+	}
 	if c.MayWait {
 		c.Sleeper = &Sleeper{timeout, s, c.id(), make(chan struct{})}
 	}

@@ -39,7 +39,7 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 func withoutMessage(f *pb.Frame) *pb.Frame {
 	return &pb.Frame{Group: f.Group, Session: f.Session, SeqNum: f.SeqNum, Outstanding: f.Outstanding, Method: f.Method,
 		RemainingBytes: f.RemainingBytes, Level: f.Level, TimeoutUs: f.TimeoutUs, Relay: f.Relay, After: f.After,
-		ReadId: f.ReadId, NoShed: f.NoShed, Connection: f.Connection}
+		ReadId: f.ReadId, NoShed: f.NoShed, Connection: f.Connection, OrderNum: f.OrderNum}
 }
 
 // minZeroCopy is the size from which a frame's message is sent without copying.

@@ -26,7 +26,8 @@ func pattern(n int) []byte {
 
 func goodFrame(n int) *pb.Frame {
 	return &pb.Frame{Group: 9, Session: 1, SeqNum: 7, Outstanding: 3, Method: "/m", Message: pattern(n),
-		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1, ReadId: 2, NoShed: true, Connection: 5}
+		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1, ReadId: 2, NoShed: true, Connection: 5,
+		OrderNum: 6}
 }
 
 func TestChunkedFrameRoundTrip(t *testing.T) {

@@ -763,7 +763,9 @@ type Frame struct {
 	// As in Header, for a multiplexed call.
 	NoShed bool `protobuf:"varint,13,opt,name=no_shed,json=noShed,proto3" json:"no_shed,omitempty"`
 	// As in Header, for a multiplexed call.
-	Connection    uint32 `protobuf:"varint,14,opt,name=connection,proto3" json:"connection,omitempty"`
+	Connection uint32 `protobuf:"varint,14,opt,name=connection,proto3" json:"connection,omitempty"`
+	// As in Header, for a multiplexed call.
+	OrderNum      uint64 `protobuf:"varint,15,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -892,6 +894,13 @@ func (x *Frame) GetNoShed() bool {
 func (x *Frame) GetConnection() uint32 {
 	if x != nil {
 		return x.Connection
+	}
+	return 0
+}
+
+func (x *Frame) GetOrderNum() uint64 {
+	if x != nil {
+		return x.OrderNum
 	}
 	return 0
 }
@@ -2283,7 +2292,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x03mac\x18\x04 \x01(\fR\x03mac\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x03R\n" +
-	"generation\"\x96\x03\n" +
+	"generation\"\xb3\x03\n" +
 	"\x05Frame\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x17\n" +
@@ -2302,7 +2311,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\ano_shed\x18\r \x01(\bR\x06noShed\x12\x1e\n" +
 	"\n" +
 	"connection\x18\x0e \x01(\rR\n" +
-	"connection\"\x91\x01\n" +
+	"connection\x12\x1b\n" +
+	"\torder_num\x18\x0f \x01(\x04R\borderNum\"\x91\x01\n" +
 	"\fOrderRequest\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +

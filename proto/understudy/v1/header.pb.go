@@ -267,6 +267,7 @@ type Header struct {
 	// The sending group's order (FIG. 8).
 	SourceOrderInfo []*Run `protobuf:"bytes,8,rep,name=source_order_info,json=sourceOrderInfo,proto3" json:"source_order_info,omitempty"`
 	// Reply: the call's order number, or the last one that a read-only call observed; 0 if rejected.
+	// Request of a writing call that has waited (see wait_ms): the lowest order_num of its replies, which is its rank.
 	OrderNum uint64 `protobuf:"varint,9,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
 	// Reply: the first order number of source_epoch.
 	FirstOrderNum uint64 `protobuf:"varint,10,opt,name=first_order_num,json=firstOrderNum,proto3" json:"first_order_num,omitempty"`

@@ -4,11 +4,12 @@
 // key nor a goroutine. To wake it is to send its client a notice, upon which the client makes a new
 // call. A needless notice therefore costs only time.
 //
-// Waiters that have read the same rows form a queue. A commit wakes one of them for each row that
-// it makes differ from what they have read, so one job wakes one worker, and the worker that takes
-// the job wakes nobody. While the rows still differ, a timer wakes more. All waiters of a read-only
-// method wake at once, because none of them can undo the change. test/model/modelcheck/waiters is a
-// model of these rules.
+// The rank of a writing call is the order number of its first attempt. The client sends it with
+// each later attempt, so it survives a failover. Lower ranks go first.
+//
+// Waiters that have read the same rows form a queue, which decides whom a commit wakes (queue.go).
+// A woken writing call has a [Claim], which keeps later calls from overtaking it (claim.go).
+// test/model/modelcheck/waiters is a model of these rules.
 package waiters
 
 import (
@@ -18,19 +19,18 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 const (
-	// wakeInterval is how long rows may differ before further waiters are woken. Their number
-	// doubles each time, so that many dead clients delay a live one only briefly.
-	wakeInterval = 50 * time.Millisecond
 	// expiryMargin is how long a waiter outlasts its timeout if the client does not cancel it.
 	expiryMargin = 10 * time.Second
-	// overhead is the memory charged for a waiter and its queue, apart from its reads.
-	overhead = 640
+	// overhead is the memory charged for a waiter and its queue, or for a Claim and its lines,
+	// apart from reads and keys.
+	overhead = 768
 	// maxNotices limits the notices in one message.
 	maxNotices = 10_000
 )
@@ -39,43 +39,58 @@ const (
 type Table struct {
 	db *tables.DB
 
-	mu     sync.Mutex // guards the fields below, the queues and the Clients; precedes the DB's lock
+	mu     sync.Mutex // guards the fields below, and all that they reach; precedes the DB's lock
 	queues map[queueKey]*queue
+	lines  map[lineKey]*line
+	absent map[absentKey]*Claim // of the woken calls that have not returned
+	ticks  uint64               // orders the events that Claim.blocker compares
 }
 
 // New returns a Table for the readers of db.
-func New(db *tables.DB) *Table { return &Table{db: db, queues: map[queueKey]*queue{}} }
+func New(db *tables.DB) *Table {
+	return &Table{db: db, queues: map[queueKey]*queue{}, lines: map[lineKey]*line{}, absent: map[absentKey]*Claim{}}
+}
+
+// A Call describes a call across its attempts.
+type Call struct {
+	Method string
+	Keys   []string // nil if the call has none
+	Rank   uint64   // 0 if the call has not waited yet, or is read-only
+}
+
+// size returns the memory to charge for a record of c.
+func (c Call) size() int {
+	const keyOverhead = 128
+	size := overhead
+	for _, key := range c.Keys {
+		size += keyOverhead + len(key)
+	}
+	return size
+}
 
 // An Attempt describes a run of a handler that has returned understudy.RetryOnChange.
 type Attempt struct {
-	Method   string
+	Call
 	ReadOnly bool
-	Keys     []string      // nil if the call has none
+	Claim    *Claim        // from Table.Begin; may be nil
 	Reads    *tables.Reads // nil if they are unknown
 	Timeout  time.Duration
 }
 
-type queueKey struct {
-	method, reads string
-	slot          int // negative for calls without keys
-}
-
-type queue struct {
-	key      queueKey
-	readOnly bool
-	watch    *tables.Watch
-	waiters  list.List   // of *waiter, oldest first
-	timer    *time.Timer // nil unless watch is stale
-}
-
 type waiter struct {
-	client  *Client
-	id      uint64
-	charge  admission.Charge
-	queue   *queue // nil once it is woken
-	element *list.Element
-	expiry  *time.Timer
+	call     Call
+	client   *Client
+	id       uint64
+	account  *budget.Account
+	charge   admission.Charge
+	failures failures
+	queue    *queue // nil once it is woken
+	baseline int    // the queue's, when the waiter joined it
+	element  *list.Element
+	expiry   *time.Timer
 }
+
+func (w *waiter) rank() uint64 { return w.call.Rank }
 
 // A Client holds the waiters of one session stream. A nil Client has none.
 type Client struct {
@@ -84,6 +99,7 @@ type Client struct {
 	hasWoken atomic.Bool
 
 	waiting, woken map[uint64]*waiter // by call ID; nil after Close
+	responseTime   time.Duration      // from the last wake-up to the return of its call
 }
 
 // NewClient returns a Client that calls notify, which must not block, when TakeWoken has a result.
@@ -102,7 +118,7 @@ func (c *Client) Add(id uint64, a Attempt, caller *admission.Account) error {
 	if len(a.Keys) > 0 {
 		key.slot = int(slot.Of(a.Keys[0]))
 	}
-	w := &waiter{client: c, id: id}
+	w := &waiter{call: a.Call, client: c, id: id, account: &caller.Parked}
 	if err := c.add(w, key, a, caller); err != nil {
 		return err
 	}
@@ -120,73 +136,18 @@ func (c *Client) add(w *waiter, key queueKey, a Attempt, caller *admission.Accou
 	if c.waiting == nil {
 		return nil
 	}
-	size := overhead + 2*len(key.reads)
+	size := a.size() + 2*len(key.reads)
 	if err := caller.Admit(size); err != nil {
 		return err
 	}
 	c.waiting[w.id] = w
-	w.charge.Set(&caller.Parked, size)
-	if a.Reads == nil {
-		return nil
+	w.charge.Set(w.account, size)
+	w.failures = a.Claim.recordFailure()
+	if a.Reads != nil {
+		t.queueFor(key, a, w.account).add(w)
+		w.expiry = time.AfterFunc(a.Timeout+expiryMargin, w.wakeUp)
 	}
-	if q := t.queues[key]; q != nil && q.watch.IsStale() { // the change has not satisfied this call
-		q.wake(q.waiters.Len())
-	}
-	q := t.queues[key]
-	if q == nil {
-		q = &queue{key: key, readOnly: a.ReadOnly}
-		q.watch = t.db.Watch(a.Reads, &caller.Parked, func(changes int) { t.handleCommit(q, changes) })
-		t.queues[key] = q
-	}
-	w.queue = q
-	w.element = q.waiters.PushBack(w)
-	w.expiry = time.AfterFunc(a.Timeout+expiryMargin, w.wakeUp)
 	return nil
-}
-
-func (t *Table) handleCommit(q *queue, changes int) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if q.readOnly && changes > 0 {
-		changes = q.waiters.Len()
-	}
-	q.wake(changes)
-	if q.waiters.Len() == 0 || !q.watch.IsStale() {
-		q.stopTimer()
-	} else if q.timer == nil {
-		t.wakeLater(q, 1)
-	}
-}
-
-// wakeLater wakes n waiters of a stale queue after wakeInterval, and then twice as many.
-func (t *Table) wakeLater(q *queue, n int) {
-	var timer *time.Timer
-	timer = time.AfterFunc(wakeInterval, func() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		if q.timer != timer {
-			return
-		}
-		q.wake(n)
-		if q.waiters.Len() > 0 {
-			t.wakeLater(q, 2*n)
-		}
-	})
-	q.timer = timer
-}
-
-func (q *queue) stopTimer() {
-	if q.timer != nil {
-		q.timer.Stop()
-		q.timer = nil
-	}
-}
-
-// wake wakes the n oldest waiters.
-func (q *queue) wake(n int) {
-	for range min(n, q.waiters.Len()) {
-		q.waiters.Front().Value.(*waiter).wake()
-	}
 }
 
 // wakeUp wakes w, unless it no longer waits. It acquires the Table's lock.
@@ -200,6 +161,9 @@ func (w *waiter) wakeUp() {
 
 func (w *waiter) wake() {
 	c := w.client
+	if w.call.Rank != 0 {
+		c.table.awaitReturn(w)
+	}
 	w.leaveQueue()
 	delete(c.waiting, w.id)
 	c.woken[w.id] = w
@@ -215,11 +179,7 @@ func (w *waiter) leaveQueue() {
 	}
 	w.expiry.Stop()
 	q.waiters.Remove(w.element)
-	if q.waiters.Len() == 0 {
-		q.watch.Stop()
-		q.stopTimer()
-		delete(w.client.table.queues, q.key)
-	}
+	q.dropIfUnused()
 }
 
 func (c *Client) remove(id uint64) {
@@ -290,4 +250,22 @@ func (t *Table) WakeMoved(owned *slot.Share) {
 			q.wake(q.waiters.Len())
 		}
 	}
+}
+
+type ranked interface{ rank() uint64 }
+
+// insertByRank inserts v into l, which is sorted by rank, after the elements of the same rank. It
+// takes constant time near either end.
+func insertByRank(l *list.List, v ranked) *list.Element {
+	front := l.Front()
+	for back := l.Back(); back != nil; back = back.Prev() {
+		if back.Value.(ranked).rank() <= v.rank() {
+			return l.InsertAfter(v, back)
+		}
+		if front.Value.(ranked).rank() > v.rank() {
+			return l.InsertBefore(v, front)
+		}
+		front = front.Next()
+	}
+	return l.PushBack(v)
 }

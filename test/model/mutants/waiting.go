@@ -3,8 +3,10 @@
 package main
 
 const (
-	waiters  = "replica/internal/waiters/waiters.go"
-	noneLost = "TestRetryOnChangeLosesNoWakeUp/"
+	waiters   = "replica/internal/waiters/waiters.go"
+	waitQueue = "replica/internal/waiters/queue.go"
+	waitClaim = "replica/internal/waiters/claim.go"
+	noneLost  = "TestRetryOnChangeLosesNoWakeUp/"
 )
 
 func init() { patches = append(patches, waitingPatches...) }
@@ -23,9 +25,19 @@ var waitingPatches = []patch{
 	{"waiting: W2 registration: a read is compared afterwards", scenario, noneLost + "a_commit_races", []edit{
 		{"internal/tables/watch.go", "now, owned := s.pin()", `if MUTANT { return false }`}}},
 	{"waiting: W2 registration: newer reads wake the queue", scenario, noneLost + "the_woken_call", []edit{
-		{waiters, "if q := t.queues[key]; q != nil &&", `if MUTANT {} else`}}},
-	{"waiting: W3 wake-up: a timer wakes more", scenario, noneLost + "the_woken_clients", []edit{
-		{waiters, "var timer *time.Timer", `if MUTANT { return }`}}},
+		{waitQueue, "if q.mayPostpone() {", `if MUTANT { q.postponeOutdated() } else`}}},
+	{"waiting: W2 registration: a handoff wakes few", scenario, "TestLockGrantCosts/owner/10", []edit{
+		{waitQueue, "if q.mayPostpone() {", `if MUTANT { q.wakeOutdated() } else`}}},
+	{"waiting: W2 registration: outdated waiters wake after a handoff", scenario, "TestWaitersForDifferentValues",
+		[]edit{{waitQueue, "q.postponedAt = time.Now()", `if MUTANT { return }`}}},
+	{"waiting: W3 wake-up: a late call wakes more", scenario, noneLost + "the_woken_clients", []edit{
+		{waitClaim, "c.timer = time.AfterFunc(", `if MUTANT { c.queue = nil }`}}},
+	{"waiting: W6 rank: a call keeps it", scenario, "TestWaitersKeepTheirOrderAcrossAFailover", []edit{
+		{"internal/client/sleep.go", "if c.MayWait {", `if MUTANT { c.rank = 0 }`}}},
+	{"waiting: W6 rank: a newcomer yields", scenario, "TestNewcomersDoNotStarveAWaiter/1ms", []edit{
+		{waitClaim, "hasLine := func(", `if MUTANT { return nil, true }`}}},
+	{"waiting: W6 rank: not to calls that keep failing", scenario, "TestWaitersThatKeepFailing", []edit{
+		{waitClaim, "c.hasFailed = true", `if MUTANT { c.failures.last = 0 }`}}},
 	{"waiting: W3 wake-up: a move wakes", scenario, "TestRetryOnChangeFollowsADrainedSlot", []edit{
 		{waiters, "for key, q := range t.queues {", `if MUTANT { return }`}}},
 	{"waiting: W4 notices: one may precede its reply", scenario, noneLost + "the_notice", []edit{

@@ -131,16 +131,13 @@ func (m *Machine) blockers(lock *locks.Request) func(holder any) bool {
 	return func(holder any) bool { return slices.Contains(holders, holder.(*locks.Request)) }
 }
 
-// LockRequest is like Lock for a request that is not ordered yet. It may return a DeadlockError or
-// an *admission.Error.
-func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
-	t.epoch = epoch
-	t.arrival = a
+// lockRequest is the part of LockRequest that waits for a processor and the keys.
+func (t *Turn) lockRequest(ctx, epoch context.Context) error {
 	t.call = nil
 	if t.scope == scopeNone {
 		return nil
 	}
-	if a.Delayed {
+	if t.arrival.Delayed {
 		t.describe(ctx)
 	}
 	if t.scope == scopeKeys {

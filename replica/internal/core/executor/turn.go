@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
-	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -57,8 +56,9 @@ type Turn struct {
 	token   locks.Token
 	epoch   context.Context // as given to Lock
 	arrival Arrival
-	call    *locks.Call   // nil unless the turn is a new request that has had to wait
-	started time.Duration // when such a request has stopped waiting
+	claim   *waiters.Claim // nil unless the request has waited for a change, or yields to one that has
+	call    *locks.Call    // nil unless the turn is a new request that has had to wait
+	started time.Duration  // when such a request has stopped waiting
 
 	env      turn.Turn       // what a unary handler sees
 	live     *Invocation     // the decoded request, at the primary that received it
@@ -290,6 +290,13 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 
 // Unlock frees whatever the turn holds.
 func (t *Turn) Unlock() {
+	t.claim.End() // while the turn holds its keys, so that no call overtakes the waiters that it wakes
+	t.claim = nil
+	t.unlock()
+}
+
+// unlock is like Unlock, but keeps the turn's claim.
+func (t *Turn) unlock() {
 	t.m.leaveStep(&t.step)
 	if t.held.state {
 		t.m.app.turns.free()
@@ -313,17 +320,6 @@ func (t *Turn) Invoke(rpc context.Context, i *Invocation, reply *replies.Reply) 
 	t.Run()
 	return t.value
 }
-
-// recordReads makes tx record its reads if the call may wait. Most methods never do, so recording
-// starts only after a method's first RetryOnChange, whose call is retried at once.
-func (t *Turn) recordReads(tx *tables.Tx) {
-	if t.live != nil && t.method.waits.Load() {
-		tx.Record()
-	}
-}
-
-// Attempt describes the run of a handler whose reply asks the call to wait.
-func (t *Turn) Attempt() waiters.Attempt { return t.method.attempt(t.env.Tx, t.reply) }
 
 // RunIsolated is like Run, but returns even if user code calls runtime.Goexit.
 func (t *Turn) RunIsolated() {

@@ -20,6 +20,7 @@ type Arrival struct {
 	Session    orderstate.Session
 	At         time.Duration // on the App's clock
 	Connection uint32        // see wire.Header
+	Rank       uint64        // see waiters.Call
 	Sheddable  bool
 	Delayed    bool // it has waited already
 }

@@ -181,6 +181,7 @@ func (t *Turn) apply(writes tables.Writes) error {
 			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)
 		}
 		t.growth.actual += growth
+		t.claim.RecordWrites()
 		t.out.addWrites(t.m.app.catalog, writes)
 	}
 	return nil

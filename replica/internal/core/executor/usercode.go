@@ -85,7 +85,7 @@ func (a *App) setError(reply *replies.Reply, t *turn.Turn, err error) {
 // attempt describes a run of m's handler whose reply asks the call to wait. tx may be nil.
 func (m *Method) attempt(tx *tables.Tx, reply *replies.Reply) waiters.Attempt {
 	m.waits.Store(true)
-	a := waiters.Attempt{Method: m.Name, ReadOnly: m.ReadOnly, Timeout: reply.Wait()}
+	a := waiters.Attempt{Call: waiters.Call{Method: m.Name}, ReadOnly: m.ReadOnly, Timeout: reply.Wait()}
 	if tx != nil {
 		a.Keys = tx.Keys()
 		a.Reads = tx.TakeReads()

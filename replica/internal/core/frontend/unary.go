@@ -426,7 +426,7 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 	if logged := c.logged.Load(); logged != nil {
 		return logged, nil
 	}
-	t, err := c.req.TakeTurn(ctx)
+	t, err := c.req.TakeTurn(ctx, uint64(c.header.OrderNum))
 	if err != nil {
 		if postponed, ok := err.(member.PostponedError); ok {
 			return postponed.Reply, nil

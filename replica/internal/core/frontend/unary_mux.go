@@ -160,7 +160,7 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.stream.Token(),
 			DestEpoch: orderstate.Epoch(req.GetCallEpoch()), HeldUpTo: orderstate.OrderNum(req.GetHeldUpTo()),
 			Relay: f.GetRelay(), After: wire.Distance(f.GetAfter()), ReadNumber: f.GetReadId() - wire.MinReadID,
-			NoShed: f.GetNoShed(), Connection: f.GetConnection(),
+			NoShed: f.GetNoShed(), Connection: f.GetConnection(), OrderNum: orderstate.OrderNum(f.GetOrderNum()),
 		}
 		if f.GetTimeoutUs() > 0 {
 			c.deadline = now.Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)

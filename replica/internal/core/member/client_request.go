@@ -226,15 +226,16 @@ func (pr *Primary) finishArrival(id orderstate.MessageID) {
 func (r *Request) Admitted() bool { return r.primary != nil }
 
 // TakeTurn locks the request's keys and orders it (FIG. 7). On success the caller must run the turn
-// and call EndTurn, even if ctx ends, because the backups execute it too.
-func (r *Request) TakeTurn(ctx context.Context) (*executor.Turn, error) {
+// and call EndTurn, even if ctx ends, because the backups execute it too. rank is that of a call
+// that has waited for a change, or 0.
+func (r *Request) TakeTurn(ctx context.Context, rank uint64) (*executor.Turn, error) {
 	t := r.primary.m.Executor.NewTurn(&r.Message)
 	if err := r.chargeKeys(t.Keys()); err != nil {
 		return nil, err
 	}
 	var waiting context.Context
 	for {
-		err := r.lock(ctx, t)
+		err := r.lock(ctx, t, rank)
 		if err == nil {
 			err = r.order(t, t.TimeoutMs(ctx))
 		}
@@ -289,8 +290,10 @@ func (m *State) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
 }
 
 // lock waits until t can begin.
-func (r *Request) lock(ctx context.Context, t *executor.Turn) error {
-	err := t.LockRequest(ctx, r.primary.Ctx, r.arrival())
+func (r *Request) lock(ctx context.Context, t *executor.Turn, rank uint64) error {
+	arrival := r.arrival()
+	arrival.Rank = rank
+	err := t.LockRequest(ctx, r.primary.Ctx, arrival)
 	if err == nil {
 		err = t.Enter(ctx)
 	}

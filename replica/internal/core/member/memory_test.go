@@ -183,7 +183,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	}
 	wantUsage("admitted:", size, empty)
 	r.Message = m.Message(r.MessageID, 0, "/a.B/C", make([]byte, size))
-	entry, err := r.TakeTurn(t.Context())
+	entry, err := r.TakeTurn(t.Context(), 0)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -6,6 +6,9 @@
 // which would hide a lost wake-up. The search checks that, once nothing is bound to happen any
 // more, no live client sleeps although the row differs from what its last attempt read.
 //
-// It does not model the acceptance of replies, which package modelcheck covers, or moves, which end
-// a wait like a failover does. Each mutant removes one rule and must violate the property.
+// That search lets calls run in any order, because claims can expire. A second one checks order:
+// clients take a lock repeatedly, all are in time, and none may overtake one with a lower rank.
+//
+// Neither models the acceptance of replies, which package modelcheck covers, or moves, which end a
+// wait like a failover does. Each mutant removes one rule and must violate a property.
 package waiters

@@ -14,6 +14,7 @@ const (
 	silentRepeat   mutant = "W2 a logged reply is repeated without a notice"
 	noFallback     mutant = "W3 nobody follows a woken call that takes nothing"
 	forgetNotice   mutant = "W4 a notice that precedes its reply is ignored"
+	noRecheckLater mutant = "W2 outdated waiters sleep on after a handoff"
 	sleepsOnStream mutant = "W4 a new stream to the primary wakes nobody"
 )
 
@@ -39,13 +40,16 @@ type client struct {
 	woken      bool // it knows that it must not sleep
 	notice     bool // one is on its way
 	unbound    bool // the primary has no stream of the client
+	claims     bool // it was woken, and the primary has not seen the end of its claim
 	welcome    bool // the first message of a new stream is on its way
 }
 
 // queue holds the waiters that have read the same value.
 type queue struct {
-	members [3]uint8 // client numbers from 1, oldest first
-	saw     uint8
+	members   [3]uint8 // client numbers from 1, in order of registration
+	saw       uint8    // the baseline
+	outdated  uint8    // a bit for each member that has read an earlier baseline
+	handedOff bool     // the last commit was a woken member's
 }
 
 type state struct {
@@ -63,6 +67,7 @@ type model struct {
 func (q *queue) remove(i int) {
 	rest := slices.DeleteFunc(q.members[:], func(c uint8) bool { return int(c) == i+1 })
 	copy(q.members[:], rest)
+	q.outdated &^= 1 << i
 }
 
 func (s *state) forget(i int) {
@@ -77,16 +82,32 @@ func (s *state) notify(i int) {
 
 func (s *state) wake(q *queue, n int) {
 	for ; n > 0 && q.members[0] != 0; n-- {
-		s.notify(int(q.members[0]) - 1)
+		i := int(q.members[0]) - 1
+		s.notify(i)
+		s.clients[i].claims = q == &s.queues[0]
 	}
 }
 
-func (s *state) commit(jobs uint8) {
-	s.jobs = jobs
-	for i, n := range []int{1, len(s.clients)} {
-		if q := &s.queues[i]; q.saw != jobs {
-			s.wake(q, n)
+// endClaim ends the claim of client i, if it has one. Waking one successor is the least that the
+// primary does.
+func (m model) endClaim(s *state, i int) {
+	if q := &s.queues[0]; s.clients[i].claims {
+		s.clients[i].claims = false
+		if q.saw != s.jobs && m.mutant != noFallback {
+			s.wake(q, 1)
 		}
+	}
+}
+
+// commit sets the row. A handoff leaves the writing waiters to endClaim.
+func (s *state) commit(jobs uint8, handoff bool) {
+	s.jobs = jobs
+	s.queues[0].handedOff = handoff
+	if q := &s.queues[0]; q.saw != jobs && !handoff {
+		s.wake(q, 1)
+	}
+	if q := &s.queues[1]; q.saw != jobs {
+		s.wake(q, len(s.clients))
 	}
 }
 
@@ -98,12 +119,16 @@ func (m model) wait(s *state, i int) {
 	if c.unbound {
 		return
 	}
-	if q.saw != s.jobs && m.mutant != noFlush {
+	switch {
+	case q.saw == s.jobs || m.mutant == noFlush:
+	case q.handedOff:
+		for _, member := range q.members {
+			q.outdated |= 1 << member >> 1
+		}
+	default:
 		s.wake(q, len(s.clients))
 	}
-	if q.members[0] == 0 {
-		q.saw = s.jobs
-	}
+	q.saw = s.jobs
 	s.forget(i)
 	q.members[slices.Index(q.members[:], 0)] = uint8(i + 1)
 	if c.saw != s.jobs && m.mutant != noRecheck {
@@ -121,10 +146,12 @@ func (m model) advance(s *state, i int) bool {
 		c.saw = s.jobs
 	case c.phase == sent && kind == taker && s.jobs > 0:
 		c.phase = gone
-		s.commit(s.jobs - 1)
+		s.commit(s.jobs-1, c.claims)
+		m.endClaim(s, i)
 	case c.phase == sent:
 		c.saw = s.jobs
 		m.wait(s, i)
+		m.endClaim(s, i)
 	case c.phase == reading && c.saw > 0:
 		c.phase = gone
 	case c.phase == reading:
@@ -152,16 +179,18 @@ func (m model) advance(s *state, i int) bool {
 func (m model) successors(s state, emit func(next state, optional bool)) {
 	if n := s; s.produced < m.jobs {
 		n.produced++
-		n.commit(s.jobs + 1)
+		n.commit(s.jobs+1, false)
 		emit(n, true)
 	}
-	for q := range s.queues {
-		if n := s; s.queues[q].members[0] != 0 && s.queues[q].saw != s.jobs && m.mutant != noFallback {
-			n.wake(&n.queues[q], 1)
+	for i := range m.kinds {
+		if n := s; s.queues[0].outdated&(1<<i) != 0 && m.mutant != noRecheckLater {
+			n.notify(i)
 			emit(n, false)
 		}
-	}
-	for i := range m.kinds {
+		if n := s; s.clients[i].claims { // the claim expires
+			m.endClaim(&n, i)
+			emit(n, false)
+		}
 		if n := s; m.advance(&n, i) {
 			emit(n, false)
 		}
@@ -210,6 +239,7 @@ func (m model) fail(s state, emit func(state)) {
 		// The client may learn of the epoch before the new primary executes its logged request.
 		c := &failover.clients[i]
 		c.notice = false
+		c.claims = false
 		c.woken = true
 		if c.phase == sent && kind != reader && s.jobs == 0 {
 			c.phase = repeated
@@ -246,6 +276,7 @@ var scopes = []model{
 	{kinds: []int{taker, taker, taker}, jobs: 2, faults: 1},
 	{kinds: []int{taker, ignorer, reader}, jobs: 2, faults: 1},
 	{kinds: []int{taker, taker, ignorer}, jobs: 2},
+	{kinds: []int{taker, ignorer, ignorer}, jobs: 2},
 	{kinds: []int{taker, ignorer}, jobs: 3, faults: 3},
 }
 
@@ -260,7 +291,9 @@ func TestNoWakeUpIsLost(t *testing.T) {
 }
 
 func TestWaiterMutantsAreDetected(t *testing.T) {
-	for _, mutant := range []mutant{noRecheck, noFlush, silentRepeat, noFallback, forgetNotice, sleepsOnStream} {
+	for _, mutant := range []mutant{
+		noRecheck, noFlush, noRecheckLater, silentRepeat, noFallback, forgetNotice, sleepsOnStream,
+	} {
 		if !slices.ContainsFunc(scopes, func(m model) bool {
 			m.mutant = mutant
 			lost, _ := m.search()

@@ -1,0 +1,79 @@
+package executor
+
+import (
+	"context"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/waiters"
+)
+
+// LockRequest is like Lock for a request that is not ordered yet. It first yields to the earlier
+// calls that have been woken after understudy.RetryOnChange. It may return a DeadlockError or an
+// *admission.Error.
+func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
+	t.epoch = epoch
+	t.arrival = a
+	if !t.yields() {
+		return t.lockRequest(ctx, epoch)
+	}
+	call := waiters.Call{Method: t.method.Name, Keys: t.keys, Rank: a.Rank}
+	t.claim = t.m.Waiters.Return(call)
+	for {
+		if err := t.awaitClaim(ctx); err != nil {
+			return err
+		}
+		if err := t.lockRequest(ctx, epoch); err != nil {
+			return err
+		}
+		var ok bool
+		if t.claim, ok = t.m.Waiters.Begin(call, t.claim); ok {
+			return nil
+		}
+		t.unlock()
+	}
+}
+
+// yields reports whether the request must let woken calls go first. A nested call does not: its
+// caller may hold a key that they need, and the deadlock detector does not see claims.
+func (t *Turn) yields() bool {
+	if t.scope != scopeKeys || t.method == nil || t.method.IsStreaming() {
+		return false
+	}
+	if t.arrival.Rank == 0 && !t.method.waits.Load() {
+		return false
+	}
+	caller, _, _ := wire.SplitMetadata(t.body.Payload) // the server has validated a unary request
+	return len(caller[wire.ChainKey]) == 0
+}
+
+// awaitClaim waits until no claim blocks that of the turn, if it has one.
+func (t *Turn) awaitClaim(ctx context.Context) error {
+	if !t.claim.IsBlocked() {
+		return nil
+	}
+	began := time.Now()
+	err := t.wait(ctx, t.claim.Await)
+	t.arrival.At += time.Since(began) // the delay is not a sign of overload
+	return err
+}
+
+// recordReads makes tx record its reads if the call may wait. Most methods never do, so recording
+// starts only after a method's first RetryOnChange, whose call is retried at once.
+func (t *Turn) recordReads(tx *tables.Tx) {
+	if t.live != nil && (t.arrival.Rank != 0 || t.method.waits.Load()) {
+		tx.Record()
+	}
+}
+
+// Attempt describes the run of a handler whose reply asks the call to wait.
+func (t *Turn) Attempt() waiters.Attempt {
+	a := t.method.attempt(t.env.Tx, t.reply)
+	a.Claim = t.claim
+	a.Rank = uint64(t.reply.OrderNum)
+	if t.arrival.Rank != 0 {
+		a.Rank = min(a.Rank, t.arrival.Rank) // as the client computes it
+	}
+	return a
+}

@@ -1,0 +1,176 @@
+package waiters
+
+import (
+	"container/list"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/tables"
+)
+
+// These bound how long outdated waiters sleep after a handoff; see queue.postponeOutdated.
+const (
+	minRecheckDelay = time.Second
+	maxRecheckDelay = 10 * time.Second
+)
+
+type queueKey struct {
+	method, reads string
+	slot          int // negative for calls without keys
+}
+
+// A queue holds the waiters of one method that have read the same rows. Its baseline is what the
+// latest of them has read. It is stale while the rows differ from the baseline, and a waiter is
+// outdated if it has read an earlier baseline.
+//
+// A commit wakes the first waiter for each row that it makes differ, so one job wakes one worker,
+// and the worker that takes the job wakes nobody. All waiters of a read-only method wake at once,
+// because none of them can undo the change.
+//
+// A handoff is a commit by a call that was woken from the queue, as when it takes a lock. If the
+// next waiter then fails, the outdated ones would probably fail too, so they are woken only if no
+// further handoff follows. A lock thus costs the same for any number of waiters.
+type queue struct {
+	table    *Table
+	key      queueKey
+	readOnly bool
+	watch    *tables.Watch
+	baseline int       // counts the baselines
+	waiters  list.List // of *waiter, by rank
+	claims   int       // of the calls that were woken from the queue
+	running  *Claim    // the one that holds its keys, or nil
+
+	handedOff    bool        // the last commit was a handoff
+	selective    bool        // a call has succeeded on rows on which an earlier one has failed
+	recheck      *time.Timer // wakes the outdated waiters; may be nil
+	recheckDelay time.Duration
+	postponedAt  time.Time
+}
+
+// queueFor returns the queue for an attempt, with the attempt's reads as its baseline.
+func (t *Table) queueFor(key queueKey, a Attempt, account *budget.Account) *queue {
+	q := t.queues[key]
+	var from *queue
+	if a.Claim != nil {
+		from = a.Claim.queue
+	}
+	if q == nil && from != nil && from.mayPostpone() && from.watch.IsStale() {
+		// The handoff has changed which rows the handler reads, such as the first row of a scan.
+		q = from
+		delete(t.queues, q.key)
+		q.key = key
+		t.queues[key] = q
+	}
+	if q != nil && q.watch.IsStale() { // the change has not satisfied this call
+		q.setBaseline(a.Reads, account)
+		if q.mayPostpone() {
+			q.postponeOutdated()
+		} else {
+			q.wakeOutdated()
+		}
+	}
+	q = t.queues[key] // waking the last waiter may have dropped it
+	if q == nil {
+		q = &queue{table: t, key: key, readOnly: a.ReadOnly, recheckDelay: minRecheckDelay}
+		q.setBaseline(a.Reads, account)
+		t.queues[key] = q
+	}
+	return q
+}
+
+func (q *queue) setBaseline(reads *tables.Reads, account *budget.Account) {
+	previous := q.watch
+	q.watch = q.table.db.Watch(reads, account, q.handleCommit)
+	q.baseline++
+	previous.Stop()
+}
+
+func (q *queue) add(w *waiter) {
+	w.queue = q
+	w.baseline = q.baseline
+	w.element = insertByRank(&q.waiters, w)
+}
+
+// handleCommit is the callback of the Watch. It acquires the Table's lock.
+func (q *queue) handleCommit(changes int) {
+	q.table.mu.Lock()
+	defer q.table.mu.Unlock()
+	if q.running != nil { // a handoff; see removeClaim
+		q.running.hasRestored = changes == 0
+		return
+	}
+	if q.readOnly && changes > 0 {
+		changes = q.waiters.Len()
+	}
+	q.handedOff = false
+	q.wake(changes)
+}
+
+// wake wakes the first n waiters.
+func (q *queue) wake(n int) {
+	for range min(n, q.waiters.Len()) {
+		q.waiters.Front().Value.(*waiter).wake()
+	}
+}
+
+// removeClaim records that a woken call no longer has a claim. While the queue is stale and has
+// waiters, some call always has one.
+func (q *queue) removeClaim(c *Claim) {
+	if q.running == c {
+		q.running = nil
+	}
+	if first := q.waiters.Front(); c.hasWritten && first != nil && first.Value.(*waiter).rank() < c.rank() {
+		q.selective = true
+	}
+	switch {
+	case !q.watch.IsStale():
+	case !c.hasWritten: // the number doubles, so that many dead clients delay a live one only briefly
+		q.wake(2)
+	case c.hasRestored && q.claims > 1: // it has taken one of several jobs, for which others were woken
+	case q.handedOff: // the rows satisfy one call after another, as those of a semaphore do
+		q.wake(2)
+	default:
+		q.wake(1)
+	}
+	q.handedOff = q.handedOff || c.hasWritten
+	q.claims--
+	q.dropIfUnused()
+}
+
+func (q *queue) mayPostpone() bool { return q.handedOff && !q.selective }
+
+// postponeOutdated wakes the outdated waiters unless it is called again in time. The delay is twice
+// the longest interval between two calls, so a lock that is held for long wakes them only once.
+func (q *queue) postponeOutdated() {
+	if q.recheck != nil {
+		q.recheck.Stop()
+		q.recheckDelay = max(q.recheckDelay, min(2*time.Since(q.postponedAt), maxRecheckDelay))
+	}
+	q.postponedAt = time.Now()
+	q.recheck = time.AfterFunc(q.recheckDelay, func() {
+		q.table.mu.Lock()
+		defer q.table.mu.Unlock()
+		q.wakeOutdated()
+	})
+}
+
+func (q *queue) wakeOutdated() {
+	for e := q.waiters.Front(); e != nil; {
+		w := e.Value.(*waiter)
+		e = e.Next()
+		if w.baseline != q.baseline {
+			w.wake()
+		}
+	}
+}
+
+func (q *queue) dropIfUnused() {
+	if q.waiters.Len() > 0 || q.claims > 0 {
+		return
+	}
+	q.watch.Stop()
+	if q.recheck != nil {
+		q.recheck.Stop()
+	}
+	delete(q.table.queues, q.key)
+}
