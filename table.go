@@ -26,8 +26,8 @@ import (
 //     [ScanOption] does not fit.
 //   - FailedPrecondition if the method has a key option that does not cover the key, a read-only
 //     method writes, or the table or index is not registered with the replica.
-//   - ResourceExhausted if the call's writes exceed 16 MiB, or grow a state that has reached
-//     replica.WithStateQuota.
+//   - ResourceExhausted if the call's writes exceed 16 MiB, or if replica.WithStateQuota leaves
+//     no space for them.
 //   - Internal if a stored value is not a valid V.
 //   - Unknown instead of FailedPrecondition or ResourceExhausted after a side effect or nested call
 //     of a unary handler, because a new call could repeat it.

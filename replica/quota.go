@@ -12,9 +12,11 @@ import (
 // positive. It counts rows, indexes, timers, the outbox, dead letters and idempotency records.
 // [Status.State] reports the usage, and the replica logs a warning at 80 %.
 //
-// Above the quota, a call that would grow the state fails with ResourceExhausted and changes
-// nothing. Reads, deletions and expiry continue. A call is never refused after its first side
-// effect or nested call, so the state can exceed the quota; see docs/operations/sizing.md.
+// Above the quota, a call that adds new work fails with ResourceExhausted and changes nothing.
+// Reads, deletions and expiry continue. So do calls that finish accepted work, such as leases,
+// acknowledgements, timers and deliveries, which may grow the state to at most 1.5 times the quota.
+// A call that lacks space after a side effect waits, or fails with Unavailable or Unknown if others
+// need its keys; see docs/operations/state-reserve.md.
 //
 // The default is a quarter of the process's memory limit less [WithMemoryLimit] and 24 MiB for a
 // journal, which leaves room for a checkpoint and a state transfer. That limit is GOMEMLIMIT, or

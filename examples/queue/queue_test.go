@@ -219,3 +219,45 @@ func TestCheckerFindsLostAndDuplicatedWork(t *testing.T) {
 		}
 	}
 }
+
+// The worker leases as many jobs as it can before it acknowledges any, and the producer takes all
+// the space that it can get.
+func TestFullQueueDrains(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRelease("1", queues{}, release1).Start(t, 1, understudytest.ReplicaOptions(replica.WithStateQuota(32<<10)))
+		ctx := t.Context()
+		q := pb.NewQueueClient(c.Dial("client"))
+		fill := func() (n int) {
+			for ; ; n++ {
+				if _, err := q.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}); err != nil {
+					wantCode(t, err, codes.ResourceExhausted)
+					return n
+				}
+			}
+		}
+		backlog := fill()
+		time.Sleep(2 * keepEvents)
+		backlog += fill()
+		for finished := 0; finished < backlog; fill() {
+			var leased []*pb.Job
+			for {
+				j, err := q.Dequeue(ctx, &pb.DequeueRequest{Queue: "q", Lease: durationpb.New(time.Hour)})
+				if err != nil {
+					break
+				}
+				leased = append(leased, j)
+			}
+			if len(leased) == 0 {
+				t.Fatalf("no lease after %d of %d jobs", finished, backlog)
+			}
+			for _, j := range leased {
+				if _, err := q.Ack(ctx, ack(j)); err != nil { // finished jobs and their events have yet to expire
+					time.Sleep(2 * keepEvents)
+					must(q.Ack(ctx, ack(j)))
+				}
+			}
+			finished += len(leased)
+			time.Sleep(2 * keepEvents)
+		}
+	})
+}

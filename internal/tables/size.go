@@ -12,7 +12,7 @@ import (
 const (
 	rowOverhead    = 112 // its item in a B-tree whose nodes are partly empty
 	timerOverhead  = 160 // its item in the primary's queue of timers
-	outboxOverhead = 320 // its item in the primary's queue of one-way calls
+	outboxOverhead = 208 // its message, list element and map entry in the primary's queue of one-way calls
 )
 
 // footprint estimates the heap bytes of a row or an index entry, or returns 0 if value is nil. The
@@ -55,21 +55,6 @@ func (c *Catalog) Measure(checkpoint io.Reader) (size int, err error) {
 	return size, nil
 }
 
-// A Delta is the net effect of a transaction's writes. It omits indexes, so it is the same on
-// every replica.
-type Delta struct {
-	Growth  int  // of the rows' footprint; negative if they shrink
-	Deletes bool // a row of the service is deleted, and not only a timer
-}
-
-// Delta returns the effect of the buffered writes.
-func (tx *Tx) Delta() (d Delta) {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	for id, value := range tx.writes.all {
-		old := tx.db.get(nil, id)
-		d.Growth += footprint(id, value) - footprint(id, old)
-		d.Deletes = d.Deletes || value == nil && old != nil && !IsReserved(string(id))
-	}
-	return d
-}
+// OutboxFootprint returns a lower bound on the footprint of a one-way call with a request of the
+// given size.
+func OutboxFootprint(requestBytes int) int { return rowOverhead + outboxOverhead + requestBytes }

@@ -169,12 +169,20 @@ func (tx *Tx) CancelTTL(table, key string) {
 	}
 }
 
+// rowOfTTL is the inverse of ttlKey. The row has no value.
+func rowOfTTL(key string) (_ Row, ok bool) {
+	i := strings.LastIndexByte(key, '/')
+	if i <= 0 {
+		return Row{}, false
+	}
+	table, err := url.PathUnescape(key[i+1:])
+	return Row{Table: table, Key: key[:i]}, err == nil && CheckTable(table) == nil
+}
+
 // expire deletes the row that a key of TTLTable belongs to.
 func (tx *Tx) expire(key string) {
-	if i := strings.LastIndexByte(key, '/'); i > 0 {
-		if table, err := url.PathUnescape(key[i+1:]); err == nil && CheckTable(table) == nil {
-			tx.PutRow(Row{Table: table, Key: key[:i]})
-		}
+	if row, ok := rowOfTTL(key); ok {
+		tx.PutRow(row)
 	}
 }
 

@@ -1,86 +1,119 @@
 // Package quota decides which calls may grow the replicated state.
 //
 // The state quota limits the estimated heap size of a group's tables, indexes, timers, outbox and
-// idempotency records. Replicas cannot apply it on their own: concurrent handlers commit in a
-// different order on each, and limits and indexes may differ. So the primary measures, and records
-// its decision as [Flags] in each log entry. Whether a call is refused then depends only on these
-// flags and on the call's own writes, which are the same on every replica.
+// idempotency records. It stops new work. Work that was accepted often has to grow the state before
+// it frees any: a job is leased before it is deleted. Such calls use the reserve, the space above
+// the quota. The closer a call is to finishing work, the more of the reserve its [Class] may use.
+// Producers therefore cannot take the space that leases need, nor leases that of acknowledgements.
 //
-// A call cannot be refused once it has started a side effect or nested call. The reserve, a further
-// eighth of the quota, is for such calls, and for cleanup: calls that delete a row but also write.
-// What a call writes after its side effects can only be estimated. If the estimates were so low
-// that the state exceeds the quota by twice the reserve, the primary delays the remaining calls,
-// except those whose keys another call needs.
+// Replicas cannot apply these limits on their own: concurrent handlers commit in a different order
+// on each, and quotas and indexes may differ. So the primary measures, and logs what it decides:
+//
+//   - The [Flags] of an entry include an allowance, the bytes that its call may add without asking.
+//   - A call that adds more sends a [Request] to the primary, and receives the decision like the
+//     result of a side effect. The primary reserves what it grants.
+//
+// Grants end at 23/16 of the quota, and the allowances of all open calls add up to less than 1/16.
+// The state thus stays within the 1.5 quotas that a replica may restore.
 package quota
 
-import (
-	"sync/atomic"
+import "sync/atomic"
 
-	"github.com/understudy-rpc/understudy/internal/tables"
-)
-
-// Flags is the primary's decision for one log entry. The zero value allows everything.
-type Flags uint8
-
-// The values are part of the protocol.
-const (
-	// Exceeded refuses a call that grows the state, unless it is cleanup.
-	Exceeded Flags = 1 << iota
-	// NoEffects refuses a call at its first side effect, unless it is cleanup.
-	NoEffects
-	// NoReserve removes the exceptions for cleanup.
-	NoReserve
-	// TrimRecords makes the call's idempotency record replace some that need no longer be kept.
-	TrimRecords
-)
-
-// maxCleanupGrowth is how many bytes a call that counts as cleanup may add. It is part of the
-// protocol.
-const maxCleanupGrowth = 4 << 10
-
-// Usage is what the primary measures, in bytes.
+// Usage is what the primary measures. Sizes are in bytes.
 type Usage struct {
 	Quota    int
 	Size     int // of the state, including Records
 	Records  int // the idempotency records
-	Expected int // the growth that is expected from the calls in progress
-	Call     int // the growth that is expected from the new call
+	Reserved int // granted to other calls, and not committed yet
+	Expected int // the growth that is expected from the calls in progress; at least Reserved
 }
 
-// Decide returns the flags for a call of a method with the given history, which may be nil.
+// A Call describes a call that the primary is about to order.
+type Call struct {
+	Expected int      // its growth, in bytes
+	Open     int      // the number of calls in progress
+	History  *History // of its method
+}
+
+// A Request asks for the space that a call's buffered writes need.
+type Request struct {
+	Class  Class
+	Growth int // in bytes, including index entries
+	Outbox int // the part of Growth that consists of one-way calls
+}
+
+// Grants reports whether the state may grow by r.
+func (u Usage) Grants(r Request) bool {
+	excess := u.Size + u.Reserved - u.Quota
+	switch {
+	case r.Growth <= 0:
+		return true
+	case r.Class == Add && excess >= 0:
+		return false
+	case excess+r.Growth <= r.Class.reserve(u.Quota):
+		return true
+	}
+	// A fan-out may be larger than the quota, because its one-way calls leave the state again. It
+	// needs a state that is at most half full, so that it does not take the space of a backlog.
+	return excess <= -u.Quota/2 && excess+r.Growth-r.Outbox <= 0 && excess+r.Growth <= u.Quota/32*fanOutReserve
+}
+
+// Decide returns the flags for a call that can send a Request.
 //
-// Methods that grow the state after their side effects get half of the reserve. The side effects of
-// other methods continue, because they may be part of a deletion. Those of a large call stop too
-// while the calls in progress alone could fill that half.
-func (u Usage) Decide(h *History) (f Flags) {
-	if u.Records > RecordLimit(u.Quota) {
+// What a call writes after a side effect is not known when the side effect starts. So that few
+// calls then lack space, the side effects of a method that has needed some stop early. Those of a
+// large call stop too while the calls in progress alone could fill a sixteenth of the quota.
+func (u Usage) Decide(c Call) Flags {
+	f := u.commonFlags()
+	excess := u.Size + u.Expected - u.Quota
+	isBurst := c.Expected > smallGrowth && u.Expected >= u.Quota/16 && excess >= u.Quota/16
+	if isBurst || c.History.stopsEffects(excess, u.Quota) {
+		f |= FinishOnly
+	}
+	if f&Exceeded != 0 {
+		return f.withAllowance(0)
+	}
+	// The sum of 1/(n + n²/1024) over all n is less than 8.
+	n := int64(c.Open + 1)
+	return f.withAllowance(int(int64(u.Quota/128) / (n + n*n/1024)))
+}
+
+// DecideStream returns the flags for a turn of a stream. Its handler cannot wait for a decision, so
+// its allowance is all the space that its class may use.
+func (u Usage) DecideStream() Flags {
+	f := u.commonFlags()
+	excess := u.Size + u.Reserved - u.Quota
+	class := Extend
+	switch {
+	case excess >= Update.reserve(u.Quota)-u.Quota/16:
+		f |= FinishOnly
+		class = Finish
+	case f&Exceeded != 0:
+		class = Update
+	}
+	return f.withAllowance(max(class.reserve(u.Quota)-excess, -excess)) // the sum overflows without a quota
+}
+
+func (u Usage) commonFlags() (f Flags) {
+	if u.Records > u.RecordLimit() {
 		f |= TrimRecords
 	}
-	excess := u.Size + u.Expected - u.Quota
-	reserve := u.Quota / 8
-	if excess < 0 {
-		return f
+	if u.Size+u.Expected >= u.Quota {
+		f |= Exceeded
 	}
-	isBurst := u.Call > maxCleanupGrowth && u.Expected >= reserve/2
-	if excess >= reserve/2 && (isBurst || h != nil && h.growsAfterEffects.Load()) {
-		f |= NoEffects
-	}
-	if excess >= reserve {
-		f |= NoReserve
-	}
-	return f | Exceeded
+	return f
 }
 
-// DelaysResult reports whether a call that was ordered with f must wait for space before it
-// receives the result of a side effect. h is the history of its method.
-func (u Usage) DelaysResult(f Flags, h *History) bool {
-	const cannotGrow = NoEffects | NoReserve
-	return u.Size-u.Quota >= u.Quota/4 && h.growsAfterEffects.Load() && f&cannotGrow != cannotGrow
+// RecordLimit returns the bytes that idempotency records may use. No call can delete them, so they
+// must not fill the quota, nor the part of the reserve that finishes work. They can exceed the
+// limit by half.
+func (u Usage) RecordLimit() int {
+	free := u.Quota - (u.Size - u.Records)
+	if free >= u.Quota/4 {
+		return u.Quota / 4
+	}
+	return min(max((free+Accepted.reserve(u.Quota))/3*2, u.Quota/32), u.Quota/4)
 }
-
-// RecordLimit returns the part of a quota that idempotency records may use. No call can delete
-// them, so they must not fill it.
-func RecordLimit(quota int) int { return quota / 4 }
 
 // MayRestore reports whether a replica with the given quota may load a state of the given size. The
 // margin admits the snapshot of a group that has used its reserve.
@@ -89,34 +122,21 @@ func MayRestore(size, quota int) bool { return size-quota <= quota/2 }
 // IsNearlyFull reports whether operators must be warned: at 80 % of the quota.
 func IsNearlyFull(size, quota int) bool { return size >= quota-quota/5 }
 
-// AllowsCommit reports whether a call without side effects may commit writes with the delta d.
-func (f Flags) AllowsCommit(d tables.Delta) bool {
-	return f&Exceeded == 0 || d.Growth <= 0 || f.isCleanup(d)
-}
-
-// AllowsEffect reports whether a call whose writes so far have the delta d may start its first
-// side effect.
-func (f Flags) AllowsEffect(d tables.Delta) bool {
-	return f.AllowsCommit(d) && (f&NoEffects == 0 || f.isCleanup(d))
-}
-
-func (f Flags) isCleanup(d tables.Delta) bool {
-	return f&NoReserve == 0 && d.Deletes && d.Growth <= maxCleanupGrowth
-}
-
-// History predicts the growth that a method's calls cause. It is not replicated. The zero value has
-// observed no call. It is safe for concurrent use, but may then lose an observation.
+// History predicts the growth that a method's calls cause. It is not replicated, and no limit
+// depends on it. The zero value has observed no call. It is safe for concurrent use, but may then
+// lose an observation.
 type History struct {
-	calls             atomic.Int64 // up to window
-	mean              atomic.Int64
-	growsAfterEffects atomic.Bool
+	calls   atomic.Int64 // up to window
+	mean    atomic.Int64
+	late    atomic.Int32 // 1 + the class of the latest Request after a side effect; 0 if there was none
+	waiting atomic.Int32 // see CountWaiting
 }
 
 // window is about the number of calls that the mean covers.
 const window = 32
 
 // Observe records a call that was not refused.
-func (h *History) Observe(growth int, hadEffects bool) {
+func (h *History) Observe(growth int) {
 	n := h.calls.Load()
 	if n < window {
 		n++
@@ -125,10 +145,29 @@ func (h *History) Observe(growth int, hadEffects bool) {
 	if step := (int64(growth) - h.mean.Load()) / n; step != 0 {
 		h.mean.Add(step)
 	}
-	if hadEffects && growth > 0 {
-		h.growsAfterEffects.Store(true)
-	}
 }
 
 // Expect returns the expected growth of a call: the recent mean, but at least its request's size.
 func (h *History) Expect(requestBytes int) int { return max(int(h.mean.Load()), requestBytes) }
+
+// ObserveLate records a Request after a side effect. c is the class of the call's writes.
+func (h *History) ObserveLate(c Class) { h.late.Store(int32(c) + 1) }
+
+// CountWaiting adds n to the number of calls that wait for space after a side effect.
+func (h *History) CountWaiting(n int) { h.waiting.Add(int32(n)) }
+
+// HasWaiting reports whether a call waits for space after a side effect.
+func (h *History) HasWaiting() bool { return h.waiting.Load() > 0 }
+
+func (h *History) stopsEffects(excess, quota int) bool {
+	class := Class(h.late.Load() - 1)
+	switch {
+	case h.HasWaiting():
+		return true
+	case class < Add:
+		return false
+	case class < Accepted:
+		return excess >= class.reserve(quota)
+	}
+	return excess >= class.reserve(quota)-quota/16
+}

@@ -9,50 +9,107 @@ import (
 
 func TestDecide(t *testing.T) {
 	t.Parallel()
-	var deleter, grower History
-	deleter.Observe(-100, true)
-	grower.Observe(100, true)
+	var plain, adder, finisher, waiter History
+	adder.ObserveLate(Add)
+	finisher.ObserveLate(Finish)
+	waiter.CountWaiting(1)
 	for name, tt := range map[string]struct {
 		usage Usage
-		h     *History
+		call  Call
 		want  Flags
 	}{
-		"no limit":            {Usage{Quota: math.MaxInt, Size: 1 << 30}, &grower, 0},
-		"below":               {Usage{Quota: 800, Size: 799}, &grower, 0},
-		"reached":             {Usage{Quota: 800, Size: 800}, &grower, Exceeded},
-		"calls in progress":   {Usage{Quota: 800, Size: 100, Expected: 700}, nil, Exceeded},
-		"half of the reserve": {Usage{Quota: 800, Size: 850}, &grower, Exceeded | NoEffects},
-		"all of the reserve":  {Usage{Quota: 800, Size: 900}, &grower, Exceeded | NoEffects | NoReserve},
-		"a deletion":          {Usage{Quota: 800, Size: 900}, &deleter, Exceeded | NoReserve},
-		"a large deletion":    {Usage{Quota: 800, Size: 850, Call: 5000}, &deleter, Exceeded},
-		"a burst":             {Usage{Quota: 800, Size: 800, Expected: 50, Call: 5000}, nil, Exceeded | NoEffects},
-		"many records":        {Usage{Quota: 800, Size: 300, Records: 201}, nil, TrimRecords},
+		"no limit":          {Usage{Quota: math.MaxInt, Size: 1 << 30}, Call{History: &adder}, 0},
+		"below":             {Usage{Quota: 800, Size: 799}, Call{History: &adder}, 0},
+		"reached":           {Usage{Quota: 800, Size: 800}, Call{History: &adder}, Exceeded},
+		"calls in progress": {Usage{Quota: 800, Size: 100, Expected: 700}, Call{History: &plain}, Exceeded},
+		"adds late":         {Usage{Quota: 800, Size: 850}, Call{History: &adder}, Exceeded | FinishOnly},
+		"finishes late":     {Usage{Quota: 800, Size: 1050}, Call{History: &finisher}, Exceeded},
+		"a call waits":      {Usage{Quota: 800, Size: 700}, Call{History: &waiter}, FinishOnly},
+		"a large deletion":  {Usage{Quota: 800, Size: 1200}, Call{Expected: 5000, History: &plain}, Exceeded},
+		"a burst": {Usage{Quota: 800, Size: 800, Expected: 50}, Call{Expected: 5000, History: &plain},
+			Exceeded | FinishOnly},
+		"many records": {Usage{Quota: 800, Size: 300, Records: 201}, Call{History: &plain}, TrimRecords},
 	} {
-		if got := tt.usage.Decide(tt.h); got != tt.want {
-			t.Errorf("%s: flags %04b, want %04b", name, got, tt.want)
+		if got := tt.usage.Decide(tt.call) & (1<<allowanceShift - 1); got != tt.want {
+			t.Errorf("%s: flags %03b, want %03b", name, got, tt.want)
 		}
 	}
 }
 
-func TestFlagsAllow(t *testing.T) {
+func TestNoQuotaAllowsEverything(t *testing.T) {
 	t.Parallel()
-	cleanup := tables.Delta{Growth: maxCleanupGrowth, Deletes: true}
-	for _, tt := range []struct {
-		f              Flags
-		d              tables.Delta
-		commit, effect bool
+	u := Usage{Quota: math.MaxInt, Size: 1 << 20}
+	if f := u.Decide(Call{History: new(History)}) | u.DecideStream(); f != 0 || f.Allowance() != Unlimited {
+		t.Errorf("flags %08b with allowance %d", f, f.Allowance())
+	}
+}
+
+func TestGrantsAndAllowancesFitARestore(t *testing.T) {
+	t.Parallel()
+	for _, quota := range []int{1 << 10, 1<<20 - 1, 1 << 20, 100_000_000, 1 << 30} {
+		u := Usage{Quota: quota}
+		allowed := 0
+		for open := range 200_000 {
+			allowed += u.Decide(Call{Open: open, History: new(History)}).Allowance()
+		}
+		for growth := 2 * quota; growth > 0; growth /= 2 {
+			for class := Add; class <= Finish; class++ {
+				for u.Grants(Request{Class: class, Growth: growth, Outbox: growth}) {
+					u.Reserved += growth
+				}
+			}
+		}
+		if u.Reserved < quota || !MayRestore(u.Reserved+allowed, quota) {
+			t.Errorf("quota %d: %d bytes are granted and %d allowed", quota, u.Reserved, allowed)
+		}
+	}
+}
+
+func TestEachClassLeavesSpaceForTheNext(t *testing.T) {
+	t.Parallel()
+	u := Usage{Quota: 1 << 20}
+	for class := Add; class <= Finish; class++ {
+		before := u.Size
+		for u.Grants(Request{Class: class, Growth: 128}) {
+			u.Size += 128
+		}
+		if u.Size-before < u.Quota/16 {
+			t.Errorf("class %d had %d bytes", class, u.Size-before)
+		}
+	}
+}
+
+func TestRecordsLeaveSpaceToFinishWork(t *testing.T) {
+	t.Parallel()
+	const quota = 1 << 20
+	for rows := 0; rows <= quota+Update.reserve(quota); rows += 1 << 10 {
+		u := Usage{Quota: quota, Size: rows}
+		u.Records = u.RecordLimit() / 2 * 3
+		u.Size += u.Records
+		if u.Records == 0 || !u.Grants(Request{Class: Finish, Growth: quota / 16}) {
+			t.Fatalf("no space at %+v", u)
+		}
+	}
+}
+
+func TestClassify(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		d    tables.Delta
+		want Class
 	}{
-		{TrimRecords, tables.Delta{Growth: 1 << 20}, true, true},
-		{Exceeded, tables.Delta{}, true, true},
-		{Exceeded, tables.Delta{Growth: 1}, false, false},
-		{Exceeded, tables.Delta{Growth: maxCleanupGrowth + 1, Deletes: true}, false, false},
-		{Exceeded | NoEffects, cleanup, true, true},
-		{Exceeded | NoEffects, tables.Delta{Growth: -1}, true, false}, // a timer has taken its own row
-		{Exceeded | NoReserve, cleanup, false, false},
-		{Exceeded | NoReserve, tables.Delta{Growth: -1, Deletes: true}, true, true},
+		"a new row":               {tables.Delta{Data: 130, Created: 1}, Add},
+		"a new row and a counter": {tables.Delta{Data: 125, Created: 1, Rewritten: 130}, Extend},
+		"a row beside a job":      {tables.Delta{Data: 130, Created: 1, Attaches: true}, Extend},
+		"a large append":          {tables.Delta{Data: 1000, Rewritten: 512}, Extend},
+		"a timer adds a row":      {tables.Delta{Data: 1000, Created: 1, Removed: 1}, Accepted},
+		"a large result":          {tables.Delta{Data: smallGrowth + 1, Removed: 1, Rewritten: 130}, Accepted},
+		"a lease with a timer":    {tables.Delta{Data: 2, Created: 1, Rewritten: 130}, Update},
+		"a lease that moves":      {tables.Delta{Data: 2, Created: 2, Removed: 1, Rewritten: 130}, Update},
+		"an acknowledgement":      {tables.Delta{Data: 130, Created: 1, Removed: 1, Rewritten: 130}, Finish},
 	} {
-		if c, e := tt.f.AllowsCommit(tt.d), tt.f.AllowsEffect(tt.d); c != tt.commit || e != tt.effect {
-			t.Errorf("%04b, %+v: commit %v and effect %v, want %v and %v", tt.f, tt.d, c, e, tt.commit, tt.effect)
+		if got := Classify(tt.d); got != tt.want {
+			t.Errorf("%s: class %d, want %d", name, got, tt.want)
 		}
 	}
 }
@@ -63,12 +120,12 @@ func TestHistoryFollowsRecentCalls(t *testing.T) {
 	if got := h.Expect(7); got != 7 {
 		t.Errorf("without calls: %d, want the size of the request", got)
 	}
-	h.Observe(1<<20, false)
+	h.Observe(1 << 20)
 	if h.Expect(7) != 1<<20 {
 		t.Errorf("after one call: %d, want its growth", h.Expect(7))
 	}
 	for range 500 {
-		h.Observe(0, false)
+		h.Observe(0)
 	}
 	if got := h.Expect(7); got > window {
 		t.Errorf("after calls without growth: %d", got)

@@ -170,7 +170,7 @@ func TestDelayedCallsDoNotBlockDeletions(t *testing.T) {
 					keys = append(keys, fmt.Sprint(i))
 					calls.Go(func() {
 						if _, err := g.call(time.Minute, rowsRun, fmt.Sprint(i), "hold fill:50000"); err != nil {
-							t.Error(err)
+							wantLateQuotaError(t, err, codes.Unknown) // together they need two quotas
 						}
 					})
 				}

@@ -70,7 +70,7 @@ func setStateQuota(t *testing.T, c *understudytest.Cluster, bytes int, replicas 
 	time.Sleep(time.Second)
 }
 
-func TestQuotaRefusesOnlyGrowth(t *testing.T) {
+func TestQuotaRefusesOnlyNewWork(t *testing.T) {
 	withRows(t, func(t *testing.T, g *rowGroup) {
 		g.want(rowsRun, "a", "add:1", "1")
 		g.fillQuota()
@@ -81,16 +81,17 @@ func TestQuotaRefusesOnlyGrowth(t *testing.T) {
 		for _, method := range []string{rowsRun, rowsAll, rowsPrimary} {
 			for _, ops := range []string{"add:x", "timerin:1h", "add:x effect", "go:add:x go:effect"} {
 				if method != rowsPrimary || !strings.Contains(ops, "go:") { // its goroutines have no order
-					g.wantQuotaError(method, "a", ops)
+					g.wantQuotaError(method, "new", ops)
 				}
 			}
+			g.wantQuotaError(method, "a", "fill:5000")
 			g.want(method, "a", "add:x delete add:1", "1")
-			_, err := g.call(time.Minute, method, "a", "add:x fail")
+			_, err := g.call(time.Minute, method, "new", "add:x fail")
 			wantStatus(t, err, codes.NotFound)
 		}
-		g.post("a", "add:x")
+		g.post("new", "add:x")
 		wantFlushError(t, transport.Flush(t.Context(), g.conn), 1, codes.ResourceExhausted)
-		g.want(rowsGet, "a", "", "1")
+		g.want(rowsGet, "a,new", "", "1")
 		g.wantEffects(0)
 		if g.state() != full {
 			t.Errorf("refused calls have changed the state from %+v to %+v", full, g.state())
@@ -112,7 +113,7 @@ func TestQuotaReserveIsSharedBySideEffectsAndCleanup(t *testing.T) {
 				g.want(rowsRun, "a", "add:1", "1")
 				g.wantEffects(g.fillUp(method, "effect fill:1000")) // no refused call had one
 				if s := g.state(); s.Bytes < smallQuota+smallQuota/16 || s.Bytes > smallQuota+smallQuota/8 {
-					t.Errorf("side effects stopped at %+v, want half of the reserve", s)
+					t.Errorf("side effects stopped at %+v, want 17/16 of the quota", s)
 				}
 				g.want(rowsAll, "full0", "effect delete", "")
 				g.want(method, "full1", "delete effect", "")
@@ -214,7 +215,7 @@ func TestQuotaDecisionOfAParkedCallSurvivesAJoinAndAFailover(t *testing.T) {
 				g.release()
 				early()
 				late()
-				g.wantQuotaError(method, "a", "add:x")
+				g.wantQuotaError(method, "new", "add:x")
 				g.wantNoMismatch()
 			}, withSmallQuota)
 		})
@@ -254,8 +255,8 @@ func TestQuotaAbortsAStreamThatGrows(t *testing.T) {
 	withRows(t, func(_ *testing.T, g *rowGroup) {
 		s := g.open(g.conn, rowsEdit, "a").send("add:1").want("1")
 		g.fillQuota()
-		s.send("delete add:2").want("2").send("add:x").wantCode(codes.ResourceExhausted)
-		g.want(rowsGet, "a", "", "2")
+		s.send("delete add:2").want("2").send("add:3").want("23").send("fill:1000").wantCode(codes.ResourceExhausted)
+		g.want(rowsGet, "a", "", "23.") // the handler's cleanup is an update too
 		g.wantNoMismatch()
 	}, withSmallQuota)
 }
@@ -308,7 +309,7 @@ func TestQuotaLimitsYoungIdempotencyRecords(t *testing.T) {
 }
 
 func growRow(ctx context.Context, key string) error {
-	return appendTo(ctx, key, strings.Repeat("x", 1000))
+	return appendTo(ctx, key, strings.Repeat("x", smallQuota/4))
 }
 
 func TestQuotaPostponesTimersWithoutUsingAttemptsAndLetsRowsExpire(t *testing.T) {
@@ -325,7 +326,7 @@ func TestQuotaPostponesTimersWithoutUsingAttemptsAndLetsRowsExpire(t *testing.T)
 		g.wantTimers(rows+1, 0)
 		time.Sleep(30 * time.Second)
 		g.wantTimers(0, 0)
-		g.want(funcsRun, "a", "", strings.Repeat("x", 1000))
+		g.want(funcsRun, "a", "", strings.Repeat("x", smallQuota/4))
 		g.wantNoMismatch()
 	}, withSmallQuota)
 }
@@ -336,6 +337,7 @@ func TestQuotaBoundsTheOutboxAndDelaysDeliveries(t *testing.T) {
 		callee := newRowGroup(t, 2, withSmallQuota, understudytest.Name("callee"))
 		callee.conn = callee.Dial("client")
 		callee.fillQuota()
+		setStateQuota(t, callee.Cluster, smallQuota/2, 0, 1) // deliveries may use the reserve
 		conn := callee.Dial("caller")
 		g := newFuncs(t, 2, func() funcs {
 			return funcs{"post": func(ctx context.Context, _ string) error {
@@ -348,7 +350,7 @@ func TestQuotaBoundsTheOutboxAndDelaysDeliveries(t *testing.T) {
 		if s := primaryStatus(g.Cluster); s.Outbox.Calls != posted || s.Outbox.Dead > 0 || s.State.Bytes > 9<<10 {
 			t.Errorf("after %d calls: %+v, %+v", posted, s.Outbox, s.State)
 		}
-		callee.makeRoom()
+		setStateQuota(t, callee.Cluster, smallQuota, 0, 1)
 		time.Sleep(15 * time.Second)
 		callee.want(rowsGet, "a", "", strings.Repeat("x", posted))
 		if g.state().Bytes != 0 {
@@ -378,7 +380,7 @@ func TestQuotaRefusesAMoveBeforehand(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		_, err := g.call(time.Minute, rowsRun, "a", "fill:60000")
 		mustSucceed(t, err)
-		g.wantQuotaError(rowsRun, "a", "add:x")
+		g.wantQuotaError(rowsRun, "a/new", "add:x")
 		move := func() error { return g.newMover().Run(t.Context(), mover.To("test.b", []int{int(slot.Of("a"))})) }
 		wantOutcome(t, move(), "left of its state quota")
 		if s := primaryStatus(a.Cluster).Shard; s.Ceded > 0 {

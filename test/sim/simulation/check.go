@@ -437,7 +437,8 @@ func (v *verifier) checkLiveness() {
 		if p.MinInSync > 1 && c.Outcome == Rejected && !c.Final {
 			continue // the group is still below MinInSync
 		}
-		if p.hasQuota() && c.Code == codes.ResourceExhausted && !c.Final && c.Began < v.rec.QuotaLifted {
+		lacksSpace := c.Code == codes.ResourceExhausted || isLateQuotaError(c.Err)
+		if p.hasQuota() && lacksSpace && !c.Final && c.Began < v.rec.QuotaLifted {
 			continue
 		}
 		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.isPoison(c)

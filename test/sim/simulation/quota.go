@@ -89,6 +89,11 @@ func isQuotaError(err error) bool {
 	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "state quota exceeded")
 }
 
+// isLateQuotaError reports whether a call has lacked space after a side effect.
+func isLateQuotaError(err error) bool {
+	return strings.Contains(status.Convert(err).Message(), "state quota exceeded after a side effect")
+}
+
 func (c *counts) recordEffect(id string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

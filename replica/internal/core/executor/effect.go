@@ -74,16 +74,11 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	if e.Call != nil {
 		t.m.app.Callees.Add(e.Call.Callee())
 	}
-	p := &pendingEffect{Effect: e, step: t.step.orderNum}
-	p.number = env.NextEffect()
-	if p.number > turn.MaxEffects {
-		return turn.EffectResult{}, status.Errorf(codes.ResourceExhausted,
-			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, env.Method())
+	p, err := t.newEffect(env, e)
+	if err != nil {
+		return turn.EffectResult{}, err
 	}
-	fx := t.useEffects()
-	s := t.scheduler.Load()
-	fx.requests = 31*fx.requests + e.Digest + 1
-	t.out.addEffect(e)
+	fx := t.effects
 	t.growth.effects++
 	repeatable := false
 	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time
@@ -91,17 +86,7 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		p.key = func() string { return t.effectKey(e.Name, earlier) }
 		repeatable = earlier == 0 && t.hasStableKeys()
 	}
-	enqueue := func() { fx.pending = append(fx.pending, p) }
-	if s != nil {
-		p.waiter = s.running.Load()
-	}
-	if p.waiter == nil {
-		enqueue()
-		t.runUntil(ctx, unaryEffects{t}, func() bool { return p.done })
-		if t.locksState() {
-			t.m.app.turns.setExecuting(t.name)
-		}
-	} else if !s.park(p.waiter, e.Label, enqueue) {
+	if !t.awaitResult(ctx, p) {
 		return turn.EffectResult{}, errNoTurn
 	}
 	fx.unrepeatable = fx.unrepeatable || !repeatable && !p.result.GetNoEffect()
@@ -111,6 +96,40 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		return turn.EffectResult{}, nil
 	}
 	return p.result.value(), p.err
+}
+
+// newEffect assigns e the turn's next number, and adds it to the digests.
+func (t *Turn) newEffect(env *turn.Turn, e *turn.Effect) (*pendingEffect, error) {
+	p := &pendingEffect{Effect: e, step: t.step.orderNum}
+	p.number = env.NextEffect()
+	if p.number > turn.MaxEffects {
+		return nil, status.Errorf(codes.ResourceExhausted,
+			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, env.Method())
+	}
+	fx := t.useEffects()
+	fx.requests = 31*fx.requests + e.Digest + 1
+	t.out.addEffect(e)
+	return p, nil
+}
+
+// awaitResult starts p and waits until it is done. It returns false if the calling coroutine no
+// longer belongs to a turn.
+func (t *Turn) awaitResult(ctx context.Context, p *pendingEffect) bool {
+	fx := t.effects
+	enqueue := func() { fx.pending = append(fx.pending, p) }
+	s := t.scheduler.Load()
+	if s != nil {
+		p.waiter = s.running.Load()
+	}
+	if p.waiter != nil {
+		return s.park(p.waiter, p.Label, enqueue)
+	}
+	enqueue()
+	t.runUntil(ctx, unaryEffects{t}, func() bool { return p.done })
+	if t.locksState() {
+		t.m.app.turns.setExecuting(t.name)
+	}
+	return true
 }
 
 func (t *Turn) hasPending() bool { return t.effects != nil && len(t.effects.pending) > 0 }

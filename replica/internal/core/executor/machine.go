@@ -3,6 +3,7 @@ package executor
 import (
 	"context"
 	"math"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -57,9 +58,11 @@ type Machine struct {
 	caller     nested.Caller
 	stepped    timeSteps
 
-	stateQuota           atomic.Int64  // see SetStateQuota
-	expectedGrowth       atomic.Int64  // of the state, from the open turns
-	resuming, committing chan struct{} // semaphores; see admitResult
+	stateQuota     atomic.Int64  // see SetStateQuota
+	expectedGrowth atomic.Int64  // of the state, from the open turns
+	reservedGrowth atomic.Int64  // the part of it that the primary has granted
+	granting       sync.Mutex    // held from measuring the state until the grant is reserved
+	resuming       chan struct{} // a semaphore; see admitResult
 
 	visible      visibility
 	shardUpdated atomic.Uint64          // the last entry with a ShardUpdate, or 0
@@ -79,7 +82,7 @@ func New(app *App, memory *budget.Budget) *Machine {
 		OrderResume: func(*Turn, DueFunc) error { return nil }, Waiters: waiters.New(app.tables),
 		app: app, Ledger: ledger, guard: noGuard{},
 		replies: replies.NewLog(ledger), rows: app.tables,
-		resuming: make(chan struct{}, maxResuming), committing: make(chan struct{}, maxResuming),
+		resuming: make(chan struct{}, maxResuming),
 	}
 	m.SetStateQuota(math.MaxInt)
 	m.dispatcher.m = m

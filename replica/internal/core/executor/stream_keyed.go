@@ -200,7 +200,7 @@ func (st *Stream) commit() {
 	if !st.runtime.isKeyed() {
 		return
 	}
-	st.enforceQuota()
+	st.admitWrites()
 	t := st.runtime.current
 	writes := st.turn.Tx.TakeWrites()
 	err := st.turn.Tx.Err()

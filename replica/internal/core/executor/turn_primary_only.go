@@ -19,7 +19,6 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
-	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
 )
 
@@ -109,6 +108,7 @@ func (r *primaryRun) execute(ctx context.Context) ([]byte, error) {
 	defer cancel()
 	select {
 	case <-done:
+		r.admitWrites(ctx)
 		return r.encode()
 	case <-r.ctx.Done():
 		return nil, status.Errorf(codes.DeadlineExceeded,
@@ -180,7 +180,6 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	defer r.mu.Unlock()
 	result = new(pb.HandlerResult)
 	if r.t.keepsWrites(&r.reply) {
-		r.enforceQuota(quota.Flags.AllowsCommit)
 		result.Writes = r.tx.TakeWrites()
 	}
 	if err := cmp.Or(r.panicked, txError(r.tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys())); err != nil {

@@ -10,19 +10,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
-	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
-// This file applies the state quota; see package quota. Only tables can roll back, so a service
-// with its own state is never refused.
-
-// errStateQuota has no figures, because every replica must produce the same reply.
-var errStateQuota = status.Error(codes.ResourceExhausted,
-	"understudy: state quota exceeded: the call could grow the state; delete rows, or give the replicas more memory")
+// This file measures the state for package quota, and turn_quota_writes.go applies its decisions.
+// Only tables can roll back, so a service with its own state is never refused.
 
 // SetStateQuota sets the group's quota in bytes.
 func (m *Machine) SetStateQuota(bytes int) { m.stateQuota.Store(int64(bytes)) }
@@ -35,7 +27,7 @@ func (m *Machine) recordLimit() int {
 	if !m.HasTables() {
 		return math.MaxInt
 	}
-	return quota.RecordLimit(m.StateQuota())
+	return m.usage().RecordLimit()
 }
 
 // StateStatus converts to replica.StateStatus, which documents the fields.
@@ -69,52 +61,97 @@ func (t *Turn) DecideQuota() uint8 {
 		return 0
 	}
 	u := t.m.usage()
-	if t.method == nil { // a Resume entry, whose stream is not known yet
-		return uint8(u.Decide(nil))
+	if t.method == nil || t.method.IsStreaming() { // the stream of a Resume entry is not known yet
+		return uint8(u.DecideStream())
 	}
-	u.Call = t.predictGrowth()
-	return uint8(u.Decide(&t.method.growth))
+	return uint8(u.Decide(quota.Call{Expected: t.predictGrowth(), Open: t.m.steps.count(), History: &t.method.growth}))
 }
 
 func (m *Machine) usage() quota.Usage {
-	records := m.idempotent.Size()
-	return quota.Usage{Quota: m.StateQuota(), Size: m.rows.Footprint() + records, Records: records,
-		Expected: int(m.expectedGrowth.Load())}
+	// A turn commits before it ends its reservation, so this order may count its growth twice, but
+	// cannot miss it.
+	u := quota.Usage{Quota: m.StateQuota(), Reserved: int(m.reservedGrowth.Load())}
+	u.Expected = int(m.expectedGrowth.Load())
+	u.Records = m.idempotent.Size()
+	u.Size = m.rows.Footprint() + u.Records
+	return u
+}
+
+// HasSpace reports whether a task may add new data of the given size to the state.
+func (m *Machine) HasSpace(bytes int) bool {
+	return m.usage().Grants(quota.Request{Class: quota.Add, Growth: bytes})
+}
+
+// grant reserves the space for r until t ends, or returns false. Only the primary calls it.
+func (t *Turn) grant(r quota.Request) bool {
+	t.m.granting.Lock()
+	defer t.m.granting.Unlock()
+	own := t.growth.reserved.Load()
+	if int64(r.Growth) <= own {
+		return true
+	}
+	u := t.m.usage()
+	u.Reserved -= int(own)
+	if !u.Grants(r) {
+		return false
+	}
+	t.reserve(r.Growth)
+	return true
+}
+
+// awaitGrant is like grant for a call that has had a side effect, and therefore waits for space. It
+// gives up if others wait for its keys, because they may be the deletions, expiries or moves that
+// would free space.
+func (t *Turn) awaitGrant(ctx context.Context, r quota.Request) bool {
+	if t.grant(r) {
+		return true
+	}
+	t.method.growth.CountWaiting(1)
+	defer t.method.growth.CountWaiting(-1)
+	for t.mayWaitForSpace() && (quota.Usage{Quota: t.m.StateQuota()}).Grants(r) {
+		t.m.app.logThrottled(slog.LevelWarn, "state is far above its quota; calls wait after their side effects",
+			*t.name, "method", *t.name)
+		select {
+		case <-time.After(noSpaceInterval):
+		case <-ctx.Done():
+			return false
+		}
+		if t.grant(r) {
+			return true
+		}
+	}
+	return false
+}
+
+func (t *Turn) mayWaitForSpace() bool {
+	return !t.m.steps.isRecovering() && !t.m.app.locks.IsAwaited(&t.lock) // a recovery must end all turns
 }
 
 // errNoSpace means that the result of a side effect must be ordered later.
 var errNoSpace = errors.New("the state has no space for the writes that may follow a side effect")
 
 const (
-	noSpaceInterval = time.Second // the pause after errNoSpace
+	noSpaceInterval = time.Second // how often a call that waits for space checks again
 	maxResuming     = 8           // results that are ordered, but that their handlers have not received
 )
 
 // admitResult calls order, which orders the result of a side effect of t, or returns errNoSpace. t
 // may be nil. ctx must end when the handler receives the result.
 //
-// A turn is not delayed while others wait for its keys, because they may be the deletions, expiries
-// or moves that would free space. New calls of its method are refused before their side effects.
-//
-// Only a few results may be on their way to handlers, so that each decision sees the writes of all
-// but the handlers that are running.
+// The writes of a call in awaitGrant occupy memory on every replica. While there is such a call,
+// the others of its method therefore wait here, before they write. Only a few results may be on
+// their way to handlers, so that few calls pass before the first one waits.
 func (m *Machine) admitResult(ctx context.Context, t *Turn, order func() error) error {
-	if t == nil || t.scope != scopeKeys || t.method == nil || !m.isLeading() { // a recovery must end all turns
+	if t == nil || t.scope != scopeKeys || t.method == nil || t.method.PrimaryOnly || t.growth.requesting.Load() > 0 {
 		return order()
 	}
-	semaphore := m.resuming
-	if t.runsAtPrimaryOnly() { // it holds a processor, for which the other turns may be waiting
-		semaphore = m.committing
-	}
 	select {
-	case semaphore <- struct{}{}:
-		defer func() { <-semaphore }()
+	case m.resuming <- struct{}{}:
+		defer func() { <-m.resuming }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	if m.usage().DelaysResult(t.flags(), &t.method.growth) && !m.app.locks.IsAwaited(&t.lock) {
-		m.app.logThrottled(slog.LevelWarn, "state is far above its quota; calls wait after their side effects",
-			*t.name, "method", *t.name)
+	if t.method.growth.HasWaiting() && t.mayWaitForSpace() {
 		return errNoSpace
 	}
 	if err := order(); err != nil {
@@ -126,128 +163,66 @@ func (m *Machine) admitResult(ctx context.Context, t *Turn, order func() error) 
 
 // turnGrowth is a turn's part in the accounting of the state's size.
 type turnGrowth struct {
-	expected atomic.Int64 // its part of Machine.expectedGrowth; math.MaxInt64 once the turn has ended
-	actual   int          // of its commits so far
-	effects  int          // the side effects and nested calls that it has started, except one-way calls
-	refused  bool         // by the quota
+	expected   share        // of Machine.expectedGrowth
+	reserved   share        // of Machine.reservedGrowth
+	requesting atomic.Int32 // the number of its requests for space that await their results
+
+	granted  int  // the Delta.Growth of its last granted request; the same on every replica
+	streamed int  // at least the Delta.Growth that streams have committed in it
+	actual   int  // of its commits so far, including index entries
+	effects  int  // the side effects and nested calls that it has started, except one-way calls
+	refused  bool // by the quota, before any side effect
 }
+
+// A share is a turn's part of a sum over the open turns. It is safe for concurrent use.
+type share struct{ atomic.Int64 }
+
+// raise sets s to at least bytes. It does nothing after end.
+func (s *share) raise(sum *atomic.Int64, bytes int) {
+	for old := s.Load(); old < int64(bytes); old = s.Load() {
+		if s.CompareAndSwap(old, int64(bytes)) {
+			sum.Add(int64(bytes) - old)
+		}
+	}
+}
+
+// end removes s from the sum.
+func (s *share) end(sum *atomic.Int64) {
+	if bytes := s.Swap(math.MaxInt64); bytes > 0 {
+		sum.Add(-bytes)
+	}
+}
+
+func (t *Turn) flags() quota.Flags { return quota.Flags(t.entry.Quota) }
 
 func (t *Turn) predictGrowth() int {
 	if t.body == nil {
 		return t.method.growth.Expect(0)
 	}
-	return t.method.growth.Expect(len(t.body.Payload))
+	return t.method.growth.Expect(len(t.body.Payload) / 8 * 9) // as a row's footprint
 }
 
 // beginGrowth counts the turn's expected growth until endGrowth, so that calls in progress do not
 // all rely on the same free space. Backups do so too, because they may take over.
 func (t *Turn) beginGrowth() {
-	if t.scope == scopeKeys && t.method != nil && t.flags()&quota.NoEffects == 0 {
-		t.expect(t.predictGrowth())
+	if t.scope == scopeKeys && t.method != nil && t.flags()&quota.FinishOnly == 0 {
+		t.growth.expected.raise(&t.m.expectedGrowth, t.predictGrowth())
 	}
 }
 
-// expect raises the turn's expected growth to bytes. It is safe for concurrent use, and does
-// nothing after endGrowth.
-func (t *Turn) expect(bytes int) {
-	for old := t.growth.expected.Load(); old < int64(bytes); old = t.growth.expected.Load() {
-		if t.growth.expected.CompareAndSwap(old, int64(bytes)) {
-			t.m.expectedGrowth.Add(int64(bytes) - old)
-		}
-	}
-}
-
-// exceedsExpected reports whether tx, which may be nil, has buffered more than was expected.
-func (t *Turn) exceedsExpected(tx *tables.Tx) bool {
-	return tx != nil && int64(tx.Size()) > t.growth.expected.Load() && tx.Err() == nil
-}
-
-// expectWrites counts the buffered writes of a handler that has to wait before it commits them.
-func (t *Turn) expectWrites(tx *tables.Tx) {
-	if t.exceedsExpected(tx) {
-		t.expect(max(tx.Delta().Growth, tx.Size()))
-	}
+// reserve counts granted bytes until endGrowth. It is safe for concurrent use.
+func (t *Turn) reserve(bytes int) {
+	t.growth.expected.raise(&t.m.expectedGrowth, bytes)
+	t.growth.reserved.raise(&t.m.reservedGrowth, bytes)
 }
 
 func (t *Turn) endGrowth() {
-	if expected := t.growth.expected.Swap(math.MaxInt64); expected > 0 {
-		t.m.expectedGrowth.Add(-expected)
-	}
+	t.growth.reserved.end(&t.m.reservedGrowth)
+	t.growth.expected.end(&t.m.expectedGrowth)
 	switch {
 	case t.growth.refused && !t.fromLog:
 		t.m.OnRefused()
 	case !t.growth.refused && t.scope == scopeKeys && t.method != nil:
-		t.method.growth.Observe(t.growth.actual, t.growth.effects > 0)
-	}
-}
-
-// A quotaRule is quota.Flags.AllowsCommit or quota.Flags.AllowsEffect.
-type quotaRule func(quota.Flags, tables.Delta) bool
-
-func (t *Turn) flags() quota.Flags { return quota.Flags(t.entry.Quota) }
-
-// violates reports whether f refuses the buffered writes of tx, which may be nil.
-func violates(f quota.Flags, allows quotaRule, tx *tables.Tx) bool {
-	return f&quota.Exceeded != 0 && tx != nil && tx.Err() == nil && !allows(f, tx.Delta())
-}
-
-// enforceQuota fails the transaction of a unary handler that violates the rule, unless the handler
-// has started a side effect.
-func (t *Turn) enforceQuota(allows quotaRule) {
-	if t.growth.effects == 0 && violates(t.flags(), allows, t.env.Tx) {
-		t.growth.refused = true
-		t.env.Tx.Fail(errStateQuota)
-	}
-}
-
-// enforceQuota is like Turn.enforceQuota. It spares a second run, because the first may have had
-// side effects. The caller must hold r.mu.
-func (r *primaryRun) enforceQuota(allows quotaRule) {
-	t := r.t
-	tx := r.env.Tx
-	f := r.t.flags()
-	if t.exceedsExpected(tx) { // only the result is replicated, so the primary may decide again
-		if now := t.m.usage().Decide(nil); now&quota.NoReserve != 0 {
-			f |= now
-		}
-	}
-	if !r.hasEffects && !r.info.Retry && violates(f, allows, tx) {
-		r.refused = true
-		tx.Fail(errStateQuota)
-	}
-	t.expectWrites(tx)
-}
-
-// admitEffect returns an error if the quota refuses the handler's first side effect.
-func (r *primaryRun) admitEffect() error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.enforceQuota(quota.Flags.AllowsEffect)
-	if r.refused {
-		return errStateQuota
-	}
-	r.hasEffects = true
-	return nil
-}
-
-// reportGrowth copies what a finished run knows to its turn.
-func (r *primaryRun) reportGrowth(g *turnGrowth) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	g.refused = r.refused
-	g.effects = 0
-	if r.hasEffects {
-		g.effects = 1
-	}
-}
-
-// enforceQuota drops a streaming handler's buffered writes and aborts the call, if the quota
-// refuses them. The transaction stays usable, so that the handler can clean up.
-func (st *Stream) enforceQuota() {
-	if t := st.runtime.current; violates(t.flags(), quota.Flags.AllowsCommit, st.turn.Tx) {
-		t.growth.refused = true
-		st.refused = true
-		st.rollback()
-		st.abort(errStateQuota)
+		t.method.growth.Observe(t.growth.actual)
 	}
 }

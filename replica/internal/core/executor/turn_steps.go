@@ -273,6 +273,20 @@ func (st *stepTable) contains(match func(*Turn) bool) bool {
 	return false
 }
 
+// count returns the number of open turns.
+func (st *stepTable) count() int {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	return len(st.open)
+}
+
+// isRecovering reports whether this replica only completes the turns of a lost group.
+func (st *stepTable) isRecovering() bool {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	return st.leader != nil && st.leader.recovering
+}
+
 // sorted returns the open turns in log order. The caller must hold st.mu.
 func (st *stepTable) sorted() []*Turn {
 	return slices.SortedFunc(maps.Values(st.open), func(a, b *Turn) int {

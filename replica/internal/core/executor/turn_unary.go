@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
 )
 
@@ -120,11 +119,11 @@ func (t *Turn) endHandler() {
 	t.fail(t.awaitSpawned())
 	t.fail(t.rowsErr)
 	t.env.End()
+	if t.reply.Status == nil {
+		t.admitWrites(context.Background())
+	}
 	t.reply.OrderNum = t.step.orderNum // the reply also depends on the effect results
 	if tx := t.env.Tx; tx != nil {
-		if t.reply.Status == nil {
-			t.enforceQuota(quota.Flags.AllowsCommit)
-		}
 		if fx := t.effects; fx != nil {
 			t.fail(txError(tx, fx.names, fx.unrepeatable))
 		} else {
@@ -137,7 +136,7 @@ func (t *Turn) endHandler() {
 // txError returns the error of a transaction. A code that tells the caller that nothing was
 // executed becomes Unknown if a new call could repeat one of the handler's effects. Only after
 // Unavailable can the caller keep its idempotency key, and thereby the keys of the named side
-// effects. The quota refuses a call only before its first effect.
+// effects. errStateQuota only precedes the first effect.
 func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
 	err := tx.Err()
 	code := status.Code(err)
@@ -195,11 +194,10 @@ func (unaryEffects) isAborted() bool   { return false }
 
 // Perform implements turn.Effects.
 func (u unaryEffects) Perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
-	u.t.enforceQuota(quota.Flags.AllowsEffect)
+	u.t.admitEffect(ctx, e)
 	if env.Tx != nil && env.Tx.Err() != nil { // the call will be rolled back
 		return turn.EffectResult{}, env.Tx.Err()
 	}
-	u.t.expectWrites(env.Tx)
 	return u.t.perform(ctx, env, e)
 }
 

@@ -114,7 +114,6 @@ func (b *batch) convertRows(ctx context.Context) error {
 		progress.Tables = progress.GetTables()[1:]
 		progress.After = nil
 	}
-	state := b.m.Executor.State()
 	growth := 0
 	for len(keys) > 0 && !b.isFull(0) {
 		root := slot.Root(keys[0])
@@ -138,8 +137,8 @@ func (b *batch) convertRows(ctx context.Context) error {
 			progress.After = []byte(key)
 			progress.Rows++
 		}
-		growth += env.Tx.Delta().Growth
-		if growth > 0 && state.Bytes >= state.Quota {
+		growth += env.Tx.Growth()
+		if !b.m.Executor.HasSpace(growth) {
 			return convertError{errMigrationQuota}
 		}
 		b.update.Writes = append(b.update.Writes, env.Tx.TakeWrites()...)

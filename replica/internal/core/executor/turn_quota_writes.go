@@ -1,0 +1,215 @@
+package executor
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
+)
+
+// This file applies the state quota to the buffered writes of unary, primary-only and streaming
+// handlers. A handler's writes are admitted before its first side effect, and when it commits.
+
+// The errors have no figures, because every replica must produce the same reply.
+var (
+	errStateQuota = status.Error(codes.ResourceExhausted,
+		"understudy: state quota exceeded: the call could grow the state; delete rows, or give the replicas more memory")
+	// txError turns this code into Unknown if a retry could repeat the side effect.
+	errStateQuotaLate = status.Error(codes.Unavailable, "understudy: state quota exceeded after a side effect: "+
+		"the call's writes were discarded; delete rows, or give the replicas more memory")
+)
+
+// A spaceRequest is a quota.Request for the buffered writes of a transaction.
+type spaceRequest struct {
+	quota.Request
+	rows int // the Delta.Growth, which unlike Request.Growth is the same on every replica
+}
+
+// classify returns the class of the turn's call. It is the same on every replica.
+func (t *Turn) classify(d tables.Delta) quota.Class {
+	if t.isMessage {
+		return max(quota.Classify(d), quota.Accepted)
+	}
+	return quota.Classify(d)
+}
+
+// needsSpace returns the request for the writes of tx, which may be nil, unless they fit the
+// allowance. late is set if the call may have had a side effect.
+func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r spaceRequest, needed bool) {
+	if tx == nil || tx.MaxGrowth() <= allowance || tx.Err() != nil {
+		return r, false
+	}
+	d := tx.Delta()
+	if d.Growth <= allowance {
+		return r, false
+	}
+	r = spaceRequest{quota.Request{Class: t.classify(d), Growth: tx.Growth(), Outbox: d.Outbox}, d.Growth}
+	if late {
+		t.method.growth.ObserveLate(r.Class)
+		r.Class = max(r.Class, quota.Accepted)
+	}
+	if t.isOwnMessage() && r.Growth <= tables.OutboxFootprint(len(t.body.Payload)) {
+		r.Class = quota.Finish // the delivery frees more in the outbox than it adds
+	}
+	return r, true
+}
+
+// isOwnMessage reports whether the request comes from this group's outbox. Replicas may disagree,
+// so only the primary's grant may depend on it.
+func (t *Turn) isOwnMessage() bool {
+	if !t.isMessage {
+		return false
+	}
+	caller, _, _ := wire.SplitMetadata(t.body.Payload)                                    // bindIdempotencyKey has found the ID in it
+	return strings.HasPrefix(caller[wire.MessageKey][0], fmt.Sprintf("%x-", t.m.group())) // see turn.EffectID
+}
+
+// allowsEffect reports whether a handler with the writes of tx, which may be nil, may start its
+// first side effect.
+func (t *Turn) allowsEffect(tx *tables.Tx) bool {
+	return t.flags()&quota.FinishOnly == 0 || tx == nil || tx.Err() != nil ||
+		t.flags().AllowsEffect(t.classify(tx.Delta()))
+}
+
+// admitEffect fails the transaction of a unary handler if e would be its first side effect, and the
+// quota refuses the call.
+func (t *Turn) admitEffect(ctx context.Context, e *turn.Effect) {
+	switch {
+	case t.growth.effects > 0:
+	case !t.allowsEffect(t.env.Tx):
+		t.refuse()
+	case e.Call == nil || t.growth.granted == 0: // a series of one-way calls needs no request for each
+		t.admitWrites(ctx)
+	}
+}
+
+// admitWrites fails the transaction of a unary handler unless the state has space for its writes.
+func (t *Turn) admitWrites(ctx context.Context) {
+	late := t.growth.effects > 0
+	r, needed := t.needsSpace(t.env.Tx, max(t.flags().Allowance(), t.growth.granted), late)
+	switch {
+	case !needed:
+	case t.flags().Refuses(r.Class) || !t.requestSpace(ctx, r.Request, late):
+		t.refuse()
+	default:
+		t.growth.granted = max(t.growth.granted, r.rows)
+		t.reserve(r.Growth) // a backup may take over before the turn ends
+	}
+}
+
+// requestSpace parks the turn until the primary has logged its decision on r.
+func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (granted bool) {
+	decide := func(ctx context.Context, _ turn.EffectInfo) (res turn.EffectResult) {
+		if late && t.awaitGrant(ctx, r) || !late && t.grant(r) {
+			res.Message = []byte{1}
+		}
+		return res
+	}
+	p, err := t.newEffect(&t.env,
+		&turn.Effect{Label: "space in the state", MaxBytes: 1, Speculative: true, NoQuota: true, Do: decide})
+	if err != nil {
+		return false
+	}
+	t.growth.requesting.Add(1)
+	defer t.growth.requesting.Add(-1)
+	return t.awaitResult(ctx, p) && len(p.result.GetMessage()) > 0
+}
+
+// refuse fails the transaction of a unary handler.
+func (t *Turn) refuse() {
+	if t.growth.effects > 0 {
+		t.env.Tx.Fail(errStateQuotaLate)
+		return
+	}
+	t.growth.refused = true
+	t.env.Tx.Fail(errStateQuota)
+}
+
+// admitEffect is like Turn.admitEffect, but returns the error. It spares a second run, because the
+// first may have had side effects.
+func (r *primaryRun) admitEffect() error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.hasEffects && !r.info.Retry && (!r.t.allowsEffect(r.env.Tx) || !r.hasSpace()) {
+		r.refuse()
+	}
+	if r.refused {
+		return errStateQuota
+	}
+	r.hasEffects = true
+	return nil
+}
+
+// hasSpace reports whether the writes of a run without side effects are admitted. Only the result
+// is replicated, so the decision needs no entry.
+func (r *primaryRun) hasSpace() bool {
+	request, needed := r.t.needsSpace(r.env.Tx, r.t.flags().Allowance(), false)
+	return !needed || !r.t.flags().Refuses(request.Class) && r.t.grant(request.Request)
+}
+
+// admitWrites is like Turn.admitWrites. The handler must have returned.
+func (r *primaryRun) admitWrites(ctx context.Context) {
+	if r.reply.Status != nil {
+		return
+	}
+	r.mu.Lock()
+	hasEffects := r.hasEffects
+	late := hasEffects || r.info.Retry
+	if !late && !r.hasSpace() {
+		r.refuse()
+	}
+	r.mu.Unlock()
+	if !late {
+		return
+	}
+	t := r.t
+	request, needed := t.needsSpace(r.env.Tx, t.flags().Allowance(), true)
+	if needed && !t.grant(request.Request) && (!hasEffects || !t.awaitGrant(ctx, request.Request)) {
+		r.env.Tx.Fail(errStateQuotaLate)
+	}
+}
+
+// refuse requires r.mu.
+func (r *primaryRun) refuse() {
+	r.refused = true
+	r.env.Tx.Fail(errStateQuota)
+}
+
+// reportGrowth copies what a finished run knows to its turn.
+func (r *primaryRun) reportGrowth(g *turnGrowth) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	g.refused = r.refused
+}
+
+// admitWrites drops a streaming handler's buffered writes and aborts the call, if the quota refuses
+// them. The transaction stays usable, so that the handler can clean up.
+func (st *Stream) admitWrites() {
+	t := st.runtime.current
+	f := t.flags()
+	tx := st.turn.Tx
+	bound := tx.MaxGrowth()
+	if bound == 0 || f.AllowsStream(quota.Add) && t.growth.streamed+bound <= f.Allowance()/8 {
+		t.growth.streamed += bound // far from the limit, the exact growth is not worth measuring
+		return
+	}
+	if tx.Err() != nil {
+		return
+	}
+	d := tx.Delta()
+	if d.Growth <= 0 || f.AllowsStream(quota.Classify(d)) && t.growth.streamed+d.Growth <= f.Allowance() {
+		t.growth.streamed += d.Growth
+		return
+	}
+	t.growth.refused = true
+	st.refused = true
+	st.rollback()
+	st.abort(errStateQuota)
+}
