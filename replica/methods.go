@@ -41,6 +41,17 @@ func WithOneWay(fullMethods ...string) Option {
 	return declare("WithOneWay", fullMethods, func(o *method.Options) { o.OneWay = true })
 }
 
+// WithInternal declares that only the service's own handlers, in any shard, may call methods, like
+// the proto option understudy.v1.internal. Every other caller gets PermissionDenied, also a handler
+// of another service. The methods must be one-way, because a handler cannot wait for its own
+// service. Names have the form "/package.Service/Method".
+//
+// The replicas of all shards must be able to reach each other's peer ports. The primary enforces
+// the option, so a rolling upgrade may add or remove it.
+func WithInternal(fullMethods ...string) Option {
+	return declare("WithInternal", fullMethods, func(o *method.Options) { o.Internal = true })
+}
+
 // WithOrdered declares that every replica runs the handlers of streaming methods, like the proto
 // option understudy.v1.ordered. The handlers must be deterministic, and may block only in the
 // stream's methods and in package understudy. Names have the form "/package.Service/Method".

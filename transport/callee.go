@@ -75,6 +75,9 @@ func (to *callee) methodOptions(method string) (_ client.MethodOptions, final bo
 // Name implements turn.Callee.
 func (to *callee) Name() string { return to.name }
 
+// GroupName implements turn.Callee.
+func (to *callee) GroupName() string { return to.c.name }
+
 // Shard implements turn.Callee.
 func (to *callee) Shard(name string) turn.Callee {
 	service, group, isShard := strings.Cut(name, shardSeparator)

@@ -19,7 +19,7 @@ import (
 
 // Options are the replication options of a method. options.proto documents them.
 type Options struct {
-	ReadOnly, OneWay, PrimaryOnly, Ordered bool
+	ReadOnly, OneWay, PrimaryOnly, Ordered, Internal bool
 	// Key lists the paths of the request fields that hold a call's keys. For a client-streaming
 	// method it holds the name of a metadata entry.
 	Key []string
@@ -45,6 +45,7 @@ func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Optio
 	o.ReadOnly = o.ReadOnly || declared.ReadOnly
 	o.OneWay = o.OneWay || declared.OneWay
 	o.Ordered = o.Ordered || declared.Ordered
+	o.Internal = o.Internal || declared.Internal
 	o.PrimaryOnly = o.PrimaryOnly || declared.PrimaryOnly ||
 		stream == nil && !o.ReadOnly && d.allPrimaryOnly(fullMethod, desc)
 	if declared.IsKeyed() {
@@ -85,6 +86,9 @@ func (o *Options) validate(desc protoreflect.MethodDescriptor, streaming bool) e
 	case o.OneWay && (streaming || o.ReadOnly || desc == nil || desc.Output().Fields().Len() > 0):
 		return errors.New("option understudy.v1.one_way: the method must be unary, return a message without " +
 			"fields such as google.protobuf.Empty, and have side effects")
+	case o.Internal && !o.OneWay:
+		return errors.New("option understudy.v1.internal: the method must be one-way, because a handler cannot " +
+			"wait for its own service")
 	case o.PrimaryOnly && (streaming || o.ReadOnly):
 		return errors.New("option understudy.v1.primary_only: the method must be unary and have side effects")
 	case o.Ordered && (!streaming || o.ReadOnly):
@@ -111,6 +115,7 @@ func fromDescriptor(desc protoreflect.MethodDescriptor) Options {
 		OneWay:      proto.GetExtension(options, pb.E_OneWay).(bool),
 		PrimaryOnly: proto.GetExtension(options, pb.E_PrimaryOnly).(bool),
 		Ordered:     proto.GetExtension(options, pb.E_Ordered).(bool),
+		Internal:    proto.GetExtension(options, pb.E_Internal).(bool),
 	}
 	if proto.HasExtension(options, pb.E_Key) {
 		o.Key = SplitKey(proto.GetExtension(options, pb.E_Key).(string))

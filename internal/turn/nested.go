@@ -45,6 +45,8 @@ type Route interface {
 type Callee interface {
 	// Name returns the group's name.
 	Name() string
+	// GroupName returns the group's name in the store, which has no prefix.
+	GroupName() string
 	// Shard returns the same connection's Callee with the given Name, or nil.
 	Shard(name string) Callee
 	// Connect waits for the first record from the store, and reports whether the service is

@@ -94,6 +94,13 @@ func (m Method) OneWay() Method {
 	return m
 }
 
+// Internal returns m with the options one_way and internal set.
+func (m Method) Internal() Method {
+	m = m.OneWay()
+	proto.SetExtension(m.options, pb.E_Internal, true)
+	return m
+}
+
 // Describe returns a service descriptor. If any method has options, it also registers the proto
 // descriptor globally, and must then be called only once for that service.
 func Describe(service string, methods ...Method) grpc.ServiceDesc {

@@ -55,6 +55,14 @@ var file_understudy_v1_options_proto_extTypes = []protoimpl.ExtensionInfo{
 		Filename:      "understudy/v1/options.proto",
 	},
 	{
+		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
+		ExtensionType: (*bool)(nil),
+		Field:         51875,
+		Name:          "understudy.v1.internal",
+		Tag:           "varint,51875,opt,name=internal",
+		Filename:      "understudy/v1/options.proto",
+	},
+	{
 		ExtendedType:  (*descriptorpb.ServiceOptions)(nil),
 		ExtensionType: (*bool)(nil),
 		Field:         51873,
@@ -89,6 +97,11 @@ var (
 	//
 	// optional bool ordered = 51874;
 	E_Ordered = &file_understudy_v1_options_proto_extTypes[3]
+	// Only the service's own handlers, in any shard, may call the method. Other callers get PERMISSION_DENIED. The
+	// method must be one-way, because a handler cannot wait for its own service.
+	//
+	// optional bool internal = 51875;
+	E_Internal = &file_understudy_v1_options_proto_extTypes[4]
 )
 
 // Extension fields to descriptorpb.ServiceOptions.
@@ -96,7 +109,7 @@ var (
 	// Sets primary_only on all unary methods of the service that are not read-only.
 	//
 	// optional bool all_primary_only = 51873;
-	E_AllPrimaryOnly = &file_understudy_v1_options_proto_extTypes[4]
+	E_AllPrimaryOnly = &file_understudy_v1_options_proto_extTypes[5]
 )
 
 var File_understudy_v1_options_proto protoreflect.FileDescriptor
@@ -107,7 +120,8 @@ const file_understudy_v1_options_proto_rawDesc = "" +
 	"\x03key\x12\x1e.google.protobuf.MethodOptions\x18\x9f\x95\x03 \x01(\tR\x03key\x88\x01\x01:<\n" +
 	"\aone_way\x12\x1e.google.protobuf.MethodOptions\x18\xa0\x95\x03 \x01(\bR\x06oneWay\x88\x01\x01:F\n" +
 	"\fprimary_only\x12\x1e.google.protobuf.MethodOptions\x18\xa1\x95\x03 \x01(\bR\vprimaryOnly\x88\x01\x01:=\n" +
-	"\aordered\x12\x1e.google.protobuf.MethodOptions\x18\xa2\x95\x03 \x01(\bR\aordered\x88\x01\x01:N\n" +
+	"\aordered\x12\x1e.google.protobuf.MethodOptions\x18\xa2\x95\x03 \x01(\bR\aordered\x88\x01\x01:?\n" +
+	"\binternal\x12\x1e.google.protobuf.MethodOptions\x18\xa3\x95\x03 \x01(\bR\binternal\x88\x01\x01:N\n" +
 	"\x10all_primary_only\x12\x1f.google.protobuf.ServiceOptions\x18\xa1\x95\x03 \x01(\bR\x0eallPrimaryOnly\x88\x01\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var file_understudy_v1_options_proto_goTypes = []any{
@@ -119,11 +133,12 @@ var file_understudy_v1_options_proto_depIdxs = []int32{
 	0, // 1: understudy.v1.one_way:extendee -> google.protobuf.MethodOptions
 	0, // 2: understudy.v1.primary_only:extendee -> google.protobuf.MethodOptions
 	0, // 3: understudy.v1.ordered:extendee -> google.protobuf.MethodOptions
-	1, // 4: understudy.v1.all_primary_only:extendee -> google.protobuf.ServiceOptions
-	5, // [5:5] is the sub-list for method output_type
-	5, // [5:5] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	0, // [0:5] is the sub-list for extension extendee
+	0, // 4: understudy.v1.internal:extendee -> google.protobuf.MethodOptions
+	1, // 5: understudy.v1.all_primary_only:extendee -> google.protobuf.ServiceOptions
+	6, // [6:6] is the sub-list for method output_type
+	6, // [6:6] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	0, // [0:6] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
 }
 
@@ -139,7 +154,7 @@ func file_understudy_v1_options_proto_init() {
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_options_proto_rawDesc), len(file_understudy_v1_options_proto_rawDesc)),
 			NumEnums:      0,
 			NumMessages:   0,
-			NumExtensions: 5,
+			NumExtensions: 6,
 			NumServices:   0,
 		},
 		GoTypes:           file_understudy_v1_options_proto_goTypes,

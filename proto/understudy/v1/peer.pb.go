@@ -21,6 +21,86 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type GetSigningKeyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetSigningKeyRequest) Reset() {
+	*x = GetSigningKeyRequest{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetSigningKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetSigningKeyRequest) ProtoMessage() {}
+
+func (x *GetSigningKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetSigningKeyRequest.ProtoReflect.Descriptor instead.
+func (*GetSigningKeyRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{0}
+}
+
+type GetSigningKeyResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetSigningKeyResponse) Reset() {
+	*x = GetSigningKeyResponse{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetSigningKeyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetSigningKeyResponse) ProtoMessage() {}
+
+func (x *GetSigningKeyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetSigningKeyResponse.ProtoReflect.Descriptor instead.
+func (*GetSigningKeyResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *GetSigningKeyResponse) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
 type ReplicateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message of the stream only.
@@ -77,7 +157,7 @@ type ReplicateRequest struct {
 
 func (x *ReplicateRequest) Reset() {
 	*x = ReplicateRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[0]
+	mi := &file_understudy_v1_peer_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -89,7 +169,7 @@ func (x *ReplicateRequest) String() string {
 func (*ReplicateRequest) ProtoMessage() {}
 
 func (x *ReplicateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[0]
+	mi := &file_understudy_v1_peer_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -102,7 +182,7 @@ func (x *ReplicateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicateRequest.ProtoReflect.Descriptor instead.
 func (*ReplicateRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{0}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ReplicateRequest) GetHello() *ReplicateHello {
@@ -277,7 +357,7 @@ type DetachRequest struct {
 
 func (x *DetachRequest) Reset() {
 	*x = DetachRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[1]
+	mi := &file_understudy_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -289,7 +369,7 @@ func (x *DetachRequest) String() string {
 func (*DetachRequest) ProtoMessage() {}
 
 func (x *DetachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[1]
+	mi := &file_understudy_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -302,7 +382,7 @@ func (x *DetachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachRequest.ProtoReflect.Descriptor instead.
 func (*DetachRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *DetachRequest) GetSession() uint64 {
@@ -354,7 +434,7 @@ type ReplicateHello struct {
 
 func (x *ReplicateHello) Reset() {
 	*x = ReplicateHello{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[2]
+	mi := &file_understudy_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -366,7 +446,7 @@ func (x *ReplicateHello) String() string {
 func (*ReplicateHello) ProtoMessage() {}
 
 func (x *ReplicateHello) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[2]
+	mi := &file_understudy_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -379,7 +459,7 @@ func (x *ReplicateHello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicateHello.ProtoReflect.Descriptor instead.
 func (*ReplicateHello) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ReplicateHello) GetGroup() uint64 {
@@ -550,7 +630,7 @@ type ReplicateResponse struct {
 
 func (x *ReplicateResponse) Reset() {
 	*x = ReplicateResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[3]
+	mi := &file_understudy_v1_peer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -562,7 +642,7 @@ func (x *ReplicateResponse) String() string {
 func (*ReplicateResponse) ProtoMessage() {}
 
 func (x *ReplicateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[3]
+	mi := &file_understudy_v1_peer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -575,7 +655,7 @@ func (x *ReplicateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicateResponse.ProtoReflect.Descriptor instead.
 func (*ReplicateResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReplicateResponse) GetWelcome() *ReplicateWelcome {
@@ -754,7 +834,7 @@ type Checksums struct {
 
 func (x *Checksums) Reset() {
 	*x = Checksums{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[4]
+	mi := &file_understudy_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -766,7 +846,7 @@ func (x *Checksums) String() string {
 func (*Checksums) ProtoMessage() {}
 
 func (x *Checksums) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[4]
+	mi := &file_understudy_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -779,7 +859,7 @@ func (x *Checksums) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Checksums.ProtoReflect.Descriptor instead.
 func (*Checksums) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Checksums) GetFirst() uint64 {
@@ -816,7 +896,7 @@ type Release struct {
 
 func (x *Release) Reset() {
 	*x = Release{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[5]
+	mi := &file_understudy_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +908,7 @@ func (x *Release) String() string {
 func (*Release) ProtoMessage() {}
 
 func (x *Release) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[5]
+	mi := &file_understudy_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +921,7 @@ func (x *Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Release.ProtoReflect.Descriptor instead.
 func (*Release) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Release) GetFirst() uint64 {
@@ -877,7 +957,7 @@ type DetachConfirmation struct {
 
 func (x *DetachConfirmation) Reset() {
 	*x = DetachConfirmation{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[6]
+	mi := &file_understudy_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -889,7 +969,7 @@ func (x *DetachConfirmation) String() string {
 func (*DetachConfirmation) ProtoMessage() {}
 
 func (x *DetachConfirmation) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[6]
+	mi := &file_understudy_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -902,7 +982,7 @@ func (x *DetachConfirmation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachConfirmation.ProtoReflect.Descriptor instead.
 func (*DetachConfirmation) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DetachConfirmation) GetSession() uint64 {
@@ -951,7 +1031,7 @@ type ReplicateWelcome struct {
 
 func (x *ReplicateWelcome) Reset() {
 	*x = ReplicateWelcome{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[7]
+	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1043,7 @@ func (x *ReplicateWelcome) String() string {
 func (*ReplicateWelcome) ProtoMessage() {}
 
 func (x *ReplicateWelcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[7]
+	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1056,7 @@ func (x *ReplicateWelcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicateWelcome.ProtoReflect.Descriptor instead.
 func (*ReplicateWelcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReplicateWelcome) GetGroup() uint64 {
@@ -1068,7 +1148,7 @@ type LoggedMessage struct {
 
 func (x *LoggedMessage) Reset() {
 	*x = LoggedMessage{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[8]
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1080,7 +1160,7 @@ func (x *LoggedMessage) String() string {
 func (*LoggedMessage) ProtoMessage() {}
 
 func (x *LoggedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[8]
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1093,7 +1173,7 @@ func (x *LoggedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedMessage.ProtoReflect.Descriptor instead.
 func (*LoggedMessage) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LoggedMessage) GetSession() uint64 {
@@ -1158,7 +1238,7 @@ type ShardUpdate struct {
 
 func (x *ShardUpdate) Reset() {
 	*x = ShardUpdate{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[9]
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1170,7 +1250,7 @@ func (x *ShardUpdate) String() string {
 func (*ShardUpdate) ProtoMessage() {}
 
 func (x *ShardUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[9]
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1183,7 +1263,7 @@ func (x *ShardUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardUpdate.ProtoReflect.Descriptor instead.
 func (*ShardUpdate) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ShardUpdate) GetSlots() []*Slot {
@@ -1212,7 +1292,7 @@ type SlotData struct {
 
 func (x *SlotData) Reset() {
 	*x = SlotData{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1224,7 +1304,7 @@ func (x *SlotData) String() string {
 func (*SlotData) ProtoMessage() {}
 
 func (x *SlotData) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1237,7 +1317,7 @@ func (x *SlotData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotData.ProtoReflect.Descriptor instead.
 func (*SlotData) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SlotData) GetRows() []byte {
@@ -1265,7 +1345,7 @@ type ShardState struct {
 
 func (x *ShardState) Reset() {
 	*x = ShardState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1277,7 +1357,7 @@ func (x *ShardState) String() string {
 func (*ShardState) ProtoMessage() {}
 
 func (x *ShardState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1290,7 +1370,7 @@ func (x *ShardState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardState.ProtoReflect.Descriptor instead.
 func (*ShardState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShardState) GetSlots() []*Slot {
@@ -1315,7 +1395,7 @@ type HandlerResult struct {
 
 func (x *HandlerResult) Reset() {
 	*x = HandlerResult{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1327,7 +1407,7 @@ func (x *HandlerResult) String() string {
 func (*HandlerResult) ProtoMessage() {}
 
 func (x *HandlerResult) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1340,7 +1420,7 @@ func (x *HandlerResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandlerResult.ProtoReflect.Descriptor instead.
 func (*HandlerResult) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *HandlerResult) GetReply() *LoggedReply {
@@ -1398,7 +1478,7 @@ type ParkedTurn struct {
 
 func (x *ParkedTurn) Reset() {
 	*x = ParkedTurn{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1410,7 +1490,7 @@ func (x *ParkedTurn) String() string {
 func (*ParkedTurn) ProtoMessage() {}
 
 func (x *ParkedTurn) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1423,7 +1503,7 @@ func (x *ParkedTurn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParkedTurn.ProtoReflect.Descriptor instead.
 func (*ParkedTurn) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ParkedTurn) GetOrderNum() uint64 {
@@ -1551,7 +1631,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1563,7 +1643,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1576,7 +1656,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PrepareRequest) GetGroup() uint64 {
@@ -1627,7 +1707,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1639,7 +1719,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1652,7 +1732,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PrepareResponse) GetStarts() []*Start {
@@ -1728,7 +1808,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1740,7 +1820,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1753,7 +1833,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FetchRequest) GetGroup() uint64 {
@@ -1780,7 +1860,7 @@ type MessageID struct {
 
 func (x *MessageID) Reset() {
 	*x = MessageID{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1872,7 @@ func (x *MessageID) String() string {
 func (*MessageID) ProtoMessage() {}
 
 func (x *MessageID) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1885,7 @@ func (x *MessageID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageID.ProtoReflect.Descriptor instead.
 func (*MessageID) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MessageID) GetSession() uint64 {
@@ -1831,7 +1911,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1843,7 +1923,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1856,7 +1936,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FetchResponse) GetMessages() []*LoggedMessage {
@@ -1889,7 +1969,7 @@ type PreVoteRequest struct {
 
 func (x *PreVoteRequest) Reset() {
 	*x = PreVoteRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +1981,7 @@ func (x *PreVoteRequest) String() string {
 func (*PreVoteRequest) ProtoMessage() {}
 
 func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +1994,7 @@ func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteRequest.ProtoReflect.Descriptor instead.
 func (*PreVoteRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PreVoteRequest) GetGroup() uint64 {
@@ -1998,7 +2078,7 @@ type PreVoteResponse struct {
 
 func (x *PreVoteResponse) Reset() {
 	*x = PreVoteResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2010,7 +2090,7 @@ func (x *PreVoteResponse) String() string {
 func (*PreVoteResponse) ProtoMessage() {}
 
 func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2023,7 +2103,7 @@ func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreVoteResponse.ProtoReflect.Descriptor instead.
 func (*PreVoteResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PreVoteResponse) GetPrimaryConnected() bool {
@@ -2113,7 +2193,7 @@ type FetchCheckpointRequest struct {
 
 func (x *FetchCheckpointRequest) Reset() {
 	*x = FetchCheckpointRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2125,7 +2205,7 @@ func (x *FetchCheckpointRequest) String() string {
 func (*FetchCheckpointRequest) ProtoMessage() {}
 
 func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2138,7 +2218,7 @@ func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointRequest.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FetchCheckpointRequest) GetGroup() uint64 {
@@ -2195,7 +2275,7 @@ type FetchLogRequest struct {
 
 func (x *FetchLogRequest) Reset() {
 	*x = FetchLogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2207,7 +2287,7 @@ func (x *FetchLogRequest) String() string {
 func (*FetchLogRequest) ProtoMessage() {}
 
 func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2220,7 +2300,7 @@ func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogRequest.ProtoReflect.Descriptor instead.
 func (*FetchLogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FetchLogRequest) GetGroup() uint64 {
@@ -2247,7 +2327,7 @@ type FetchLogResponse struct {
 
 func (x *FetchLogResponse) Reset() {
 	*x = FetchLogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2259,7 +2339,7 @@ func (x *FetchLogResponse) String() string {
 func (*FetchLogResponse) ProtoMessage() {}
 
 func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2272,7 +2352,7 @@ func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchLogResponse.ProtoReflect.Descriptor instead.
 func (*FetchLogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FetchLogResponse) GetRecord() []byte {
@@ -2296,7 +2376,7 @@ type FetchCheckpointResponse struct {
 
 func (x *FetchCheckpointResponse) Reset() {
 	*x = FetchCheckpointResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2308,7 +2388,7 @@ func (x *FetchCheckpointResponse) String() string {
 func (*FetchCheckpointResponse) ProtoMessage() {}
 
 func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2321,7 +2401,7 @@ func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchCheckpointResponse.ProtoReflect.Descriptor instead.
 func (*FetchCheckpointResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FetchCheckpointResponse) GetChunk() []byte {
@@ -2377,7 +2457,7 @@ type CheckpointHeader struct {
 
 func (x *CheckpointHeader) Reset() {
 	*x = CheckpointHeader{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2389,7 +2469,7 @@ func (x *CheckpointHeader) String() string {
 func (*CheckpointHeader) ProtoMessage() {}
 
 func (x *CheckpointHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2402,7 +2482,7 @@ func (x *CheckpointHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointHeader.ProtoReflect.Descriptor instead.
 func (*CheckpointHeader) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CheckpointHeader) GetExecuted() uint64 {
@@ -2559,7 +2639,7 @@ type IdempotentCall struct {
 
 func (x *IdempotentCall) Reset() {
 	*x = IdempotentCall{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2571,7 +2651,7 @@ func (x *IdempotentCall) String() string {
 func (*IdempotentCall) ProtoMessage() {}
 
 func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2584,7 +2664,7 @@ func (x *IdempotentCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IdempotentCall.ProtoReflect.Descriptor instead.
 func (*IdempotentCall) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *IdempotentCall) GetId() []byte {
@@ -2707,7 +2787,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2719,7 +2799,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2732,7 +2812,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -2929,7 +3009,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2941,7 +3021,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2954,7 +3034,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Output) GetType() StreamMessageType {
@@ -3016,7 +3096,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3028,7 +3108,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[29]
+	mi := &file_understudy_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3041,7 +3121,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -3065,7 +3145,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3077,7 +3157,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[30]
+	mi := &file_understudy_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3090,7 +3170,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -3149,7 +3229,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3161,7 +3241,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[31]
+	mi := &file_understudy_v1_peer_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3174,7 +3254,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -3265,7 +3345,10 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\x1a\x19understudy/v1/timer.proto\"\xa5\x06\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\x1a\x19understudy/v1/timer.proto\"\x16\n" +
+	"\x14GetSigningKeyRequest\")\n" +
+	"\x15GetSigningKeyResponse\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\"\xa5\x06\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -3572,7 +3655,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\tretryable\x18\n" +
 	" \x01(\bR\tretryable\x12\x18\n" +
 	"\arequest\x18\v \x01(\fR\arequest\x12\x17\n" +
-	"\await_ms\x18\f \x01(\rR\x06waitMs2\xa5\x05\n" +
+	"\await_ms\x18\f \x01(\rR\x06waitMs2\x81\x06\n" +
 	"\x04Peer\x12R\n" +
 	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
 	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +
@@ -3581,7 +3664,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0fFetchCheckpoint\x12%.understudy.v1.FetchCheckpointRequest\x1a&.understudy.v1.FetchCheckpointResponse0\x01\x12M\n" +
 	"\bFetchLog\x12\x1e.understudy.v1.FetchLogRequest\x1a\x1f.understudy.v1.FetchLogResponse0\x01\x12f\n" +
 	"\x11RequestComparison\x12'.understudy.v1.RequestComparisonRequest\x1a(.understudy.v1.RequestComparisonResponse\x12R\n" +
-	"\tHashState\x12\x1f.understudy.v1.HashStateRequest\x1a .understudy.v1.HashStateResponse(\x010\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\tHashState\x12\x1f.understudy.v1.HashStateRequest\x1a .understudy.v1.HashStateResponse(\x010\x01\x12Z\n" +
+	"\rGetSigningKey\x12#.understudy.v1.GetSigningKeyRequest\x1a$.understudy.v1.GetSigningKeyResponseBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_peer_proto_rawDescOnce sync.Once
@@ -3595,130 +3679,134 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_understudy_v1_peer_proto_goTypes = []any{
-	(*ReplicateRequest)(nil),          // 0: understudy.v1.ReplicateRequest
-	(*DetachRequest)(nil),             // 1: understudy.v1.DetachRequest
-	(*ReplicateHello)(nil),            // 2: understudy.v1.ReplicateHello
-	(*ReplicateResponse)(nil),         // 3: understudy.v1.ReplicateResponse
-	(*Checksums)(nil),                 // 4: understudy.v1.Checksums
-	(*Release)(nil),                   // 5: understudy.v1.Release
-	(*DetachConfirmation)(nil),        // 6: understudy.v1.DetachConfirmation
-	(*ReplicateWelcome)(nil),          // 7: understudy.v1.ReplicateWelcome
-	(*LoggedMessage)(nil),             // 8: understudy.v1.LoggedMessage
-	(*ShardUpdate)(nil),               // 9: understudy.v1.ShardUpdate
-	(*SlotData)(nil),                  // 10: understudy.v1.SlotData
-	(*ShardState)(nil),                // 11: understudy.v1.ShardState
-	(*HandlerResult)(nil),             // 12: understudy.v1.HandlerResult
-	(*ParkedTurn)(nil),                // 13: understudy.v1.ParkedTurn
-	(*PrepareRequest)(nil),            // 14: understudy.v1.PrepareRequest
-	(*PrepareResponse)(nil),           // 15: understudy.v1.PrepareResponse
-	(*FetchRequest)(nil),              // 16: understudy.v1.FetchRequest
-	(*MessageID)(nil),                 // 17: understudy.v1.MessageID
-	(*FetchResponse)(nil),             // 18: understudy.v1.FetchResponse
-	(*PreVoteRequest)(nil),            // 19: understudy.v1.PreVoteRequest
-	(*PreVoteResponse)(nil),           // 20: understudy.v1.PreVoteResponse
-	(*FetchCheckpointRequest)(nil),    // 21: understudy.v1.FetchCheckpointRequest
-	(*FetchLogRequest)(nil),           // 22: understudy.v1.FetchLogRequest
-	(*FetchLogResponse)(nil),          // 23: understudy.v1.FetchLogResponse
-	(*FetchCheckpointResponse)(nil),   // 24: understudy.v1.FetchCheckpointResponse
-	(*CheckpointHeader)(nil),          // 25: understudy.v1.CheckpointHeader
-	(*IdempotentCall)(nil),            // 26: understudy.v1.IdempotentCall
-	(*StreamState)(nil),               // 27: understudy.v1.StreamState
-	(*Output)(nil),                    // 28: understudy.v1.Output
-	(*Metadata)(nil),                  // 29: understudy.v1.Metadata
-	(*SessionState)(nil),              // 30: understudy.v1.SessionState
-	(*LoggedReply)(nil),               // 31: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),           // 32: understudy.v1.Acknowledgement
-	(*StoreVersion)(nil),              // 33: understudy.v1.StoreVersion
-	(*Schema)(nil),                    // 34: understudy.v1.Schema
-	(*EpochStart)(nil),                // 35: understudy.v1.EpochStart
-	(*Run)(nil),                       // 36: understudy.v1.Run
-	(*OpenStreams)(nil),               // 37: understudy.v1.OpenStreams
-	(*Timeline)(nil),                  // 38: understudy.v1.Timeline
-	(*Slot)(nil),                      // 39: understudy.v1.Slot
-	(*Wake)(nil),                      // 40: understudy.v1.Wake
-	(*NewEpoch)(nil),                  // 41: understudy.v1.NewEpoch
-	(*Start)(nil),                     // 42: understudy.v1.Start
-	(*CallerUpdate)(nil),              // 43: understudy.v1.CallerUpdate
-	(*ExpiredSession)(nil),            // 44: understudy.v1.ExpiredSession
-	(*MetadataEntry)(nil),             // 45: understudy.v1.MetadataEntry
-	(StreamMessageType)(0),            // 46: understudy.v1.StreamMessageType
-	(*RequestComparisonRequest)(nil),  // 47: understudy.v1.RequestComparisonRequest
-	(*HashStateRequest)(nil),          // 48: understudy.v1.HashStateRequest
-	(*RequestComparisonResponse)(nil), // 49: understudy.v1.RequestComparisonResponse
-	(*HashStateResponse)(nil),         // 50: understudy.v1.HashStateResponse
+	(*GetSigningKeyRequest)(nil),      // 0: understudy.v1.GetSigningKeyRequest
+	(*GetSigningKeyResponse)(nil),     // 1: understudy.v1.GetSigningKeyResponse
+	(*ReplicateRequest)(nil),          // 2: understudy.v1.ReplicateRequest
+	(*DetachRequest)(nil),             // 3: understudy.v1.DetachRequest
+	(*ReplicateHello)(nil),            // 4: understudy.v1.ReplicateHello
+	(*ReplicateResponse)(nil),         // 5: understudy.v1.ReplicateResponse
+	(*Checksums)(nil),                 // 6: understudy.v1.Checksums
+	(*Release)(nil),                   // 7: understudy.v1.Release
+	(*DetachConfirmation)(nil),        // 8: understudy.v1.DetachConfirmation
+	(*ReplicateWelcome)(nil),          // 9: understudy.v1.ReplicateWelcome
+	(*LoggedMessage)(nil),             // 10: understudy.v1.LoggedMessage
+	(*ShardUpdate)(nil),               // 11: understudy.v1.ShardUpdate
+	(*SlotData)(nil),                  // 12: understudy.v1.SlotData
+	(*ShardState)(nil),                // 13: understudy.v1.ShardState
+	(*HandlerResult)(nil),             // 14: understudy.v1.HandlerResult
+	(*ParkedTurn)(nil),                // 15: understudy.v1.ParkedTurn
+	(*PrepareRequest)(nil),            // 16: understudy.v1.PrepareRequest
+	(*PrepareResponse)(nil),           // 17: understudy.v1.PrepareResponse
+	(*FetchRequest)(nil),              // 18: understudy.v1.FetchRequest
+	(*MessageID)(nil),                 // 19: understudy.v1.MessageID
+	(*FetchResponse)(nil),             // 20: understudy.v1.FetchResponse
+	(*PreVoteRequest)(nil),            // 21: understudy.v1.PreVoteRequest
+	(*PreVoteResponse)(nil),           // 22: understudy.v1.PreVoteResponse
+	(*FetchCheckpointRequest)(nil),    // 23: understudy.v1.FetchCheckpointRequest
+	(*FetchLogRequest)(nil),           // 24: understudy.v1.FetchLogRequest
+	(*FetchLogResponse)(nil),          // 25: understudy.v1.FetchLogResponse
+	(*FetchCheckpointResponse)(nil),   // 26: understudy.v1.FetchCheckpointResponse
+	(*CheckpointHeader)(nil),          // 27: understudy.v1.CheckpointHeader
+	(*IdempotentCall)(nil),            // 28: understudy.v1.IdempotentCall
+	(*StreamState)(nil),               // 29: understudy.v1.StreamState
+	(*Output)(nil),                    // 30: understudy.v1.Output
+	(*Metadata)(nil),                  // 31: understudy.v1.Metadata
+	(*SessionState)(nil),              // 32: understudy.v1.SessionState
+	(*LoggedReply)(nil),               // 33: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),           // 34: understudy.v1.Acknowledgement
+	(*StoreVersion)(nil),              // 35: understudy.v1.StoreVersion
+	(*Schema)(nil),                    // 36: understudy.v1.Schema
+	(*EpochStart)(nil),                // 37: understudy.v1.EpochStart
+	(*Run)(nil),                       // 38: understudy.v1.Run
+	(*OpenStreams)(nil),               // 39: understudy.v1.OpenStreams
+	(*Timeline)(nil),                  // 40: understudy.v1.Timeline
+	(*Slot)(nil),                      // 41: understudy.v1.Slot
+	(*Wake)(nil),                      // 42: understudy.v1.Wake
+	(*NewEpoch)(nil),                  // 43: understudy.v1.NewEpoch
+	(*Start)(nil),                     // 44: understudy.v1.Start
+	(*CallerUpdate)(nil),              // 45: understudy.v1.CallerUpdate
+	(*ExpiredSession)(nil),            // 46: understudy.v1.ExpiredSession
+	(*MetadataEntry)(nil),             // 47: understudy.v1.MetadataEntry
+	(StreamMessageType)(0),            // 48: understudy.v1.StreamMessageType
+	(*RequestComparisonRequest)(nil),  // 49: understudy.v1.RequestComparisonRequest
+	(*HashStateRequest)(nil),          // 50: understudy.v1.HashStateRequest
+	(*RequestComparisonResponse)(nil), // 51: understudy.v1.RequestComparisonResponse
+	(*HashStateResponse)(nil),         // 52: understudy.v1.HashStateResponse
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
-	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
-	32, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
-	33, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	34, // 4: understudy.v1.ReplicateHello.release:type_name -> understudy.v1.Schema
-	7,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	35, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	36, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
-	8,  // 8: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
-	6,  // 9: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	37, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
-	4,  // 11: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	38, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
-	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	33, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	34, // 15: understudy.v1.ReplicateWelcome.schema:type_name -> understudy.v1.Schema
-	39, // 16: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
-	10, // 17: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
-	26, // 18: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	39, // 19: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
-	31, // 20: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
-	40, // 21: understudy.v1.ParkedTurn.wake:type_name -> understudy.v1.Wake
-	41, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	33, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	42, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	36, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	33, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	17, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 28: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	33, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	33, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	42, // 31: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
-	30, // 32: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
-	31, // 33: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
-	27, // 34: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
-	43, // 35: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
-	33, // 36: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
-	13, // 37: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
-	34, // 38: understudy.v1.CheckpointHeader.schema:type_name -> understudy.v1.Schema
-	26, // 39: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
-	11, // 40: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
-	44, // 41: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
-	28, // 42: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	45, // 43: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	45, // 44: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	45, // 45: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	31, // 46: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	46, // 47: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	45, // 48: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	45, // 49: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	45, // 50: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 51: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	14, // 52: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	16, // 53: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	19, // 54: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	21, // 55: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	22, // 56: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	47, // 57: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
-	48, // 58: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
-	3,  // 59: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	15, // 60: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	18, // 61: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	20, // 62: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	24, // 63: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	23, // 64: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	49, // 65: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
-	50, // 66: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
-	59, // [59:67] is the sub-list for method output_type
-	51, // [51:59] is the sub-list for method input_type
+	4,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
+	34, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	3,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
+	35, // 3: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 4: understudy.v1.ReplicateHello.release:type_name -> understudy.v1.Schema
+	9,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
+	37, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	38, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	10, // 8: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
+	8,  // 9: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
+	39, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	6,  // 11: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
+	40, // 12: understudy.v1.ReplicateResponse.timeline:type_name -> understudy.v1.Timeline
+	7,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
+	35, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	36, // 15: understudy.v1.ReplicateWelcome.schema:type_name -> understudy.v1.Schema
+	41, // 16: understudy.v1.ShardUpdate.slots:type_name -> understudy.v1.Slot
+	12, // 17: understudy.v1.ShardUpdate.data:type_name -> understudy.v1.SlotData
+	28, // 18: understudy.v1.SlotData.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	41, // 19: understudy.v1.ShardState.slots:type_name -> understudy.v1.Slot
+	33, // 20: understudy.v1.HandlerResult.reply:type_name -> understudy.v1.LoggedReply
+	42, // 21: understudy.v1.ParkedTurn.wake:type_name -> understudy.v1.Wake
+	43, // 22: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	35, // 23: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	44, // 24: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	38, // 25: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	35, // 26: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	19, // 27: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	10, // 28: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	35, // 29: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	35, // 30: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	44, // 31: understudy.v1.CheckpointHeader.starts:type_name -> understudy.v1.Start
+	32, // 32: understudy.v1.CheckpointHeader.sessions:type_name -> understudy.v1.SessionState
+	33, // 33: understudy.v1.CheckpointHeader.replies:type_name -> understudy.v1.LoggedReply
+	29, // 34: understudy.v1.CheckpointHeader.streams:type_name -> understudy.v1.StreamState
+	45, // 35: understudy.v1.CheckpointHeader.caller:type_name -> understudy.v1.CallerUpdate
+	35, // 36: understudy.v1.CheckpointHeader.store_version:type_name -> understudy.v1.StoreVersion
+	15, // 37: understudy.v1.CheckpointHeader.parked_turns:type_name -> understudy.v1.ParkedTurn
+	36, // 38: understudy.v1.CheckpointHeader.schema:type_name -> understudy.v1.Schema
+	28, // 39: understudy.v1.CheckpointHeader.idempotent_calls:type_name -> understudy.v1.IdempotentCall
+	13, // 40: understudy.v1.CheckpointHeader.shard:type_name -> understudy.v1.ShardState
+	46, // 41: understudy.v1.CheckpointHeader.expired_sessions:type_name -> understudy.v1.ExpiredSession
+	30, // 42: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	47, // 43: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	47, // 44: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	47, // 45: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	33, // 46: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	48, // 47: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	47, // 48: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	47, // 49: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	47, // 50: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	2,  // 51: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	16, // 52: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	18, // 53: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	21, // 54: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	23, // 55: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	24, // 56: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	49, // 57: understudy.v1.Peer.RequestComparison:input_type -> understudy.v1.RequestComparisonRequest
+	50, // 58: understudy.v1.Peer.HashState:input_type -> understudy.v1.HashStateRequest
+	0,  // 59: understudy.v1.Peer.GetSigningKey:input_type -> understudy.v1.GetSigningKeyRequest
+	5,  // 60: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	17, // 61: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	20, // 62: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	22, // 63: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	26, // 64: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	25, // 65: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	51, // 66: understudy.v1.Peer.RequestComparison:output_type -> understudy.v1.RequestComparisonResponse
+	52, // 67: understudy.v1.Peer.HashState:output_type -> understudy.v1.HashStateResponse
+	1,  // 68: understudy.v1.Peer.GetSigningKey:output_type -> understudy.v1.GetSigningKeyResponse
+	60, // [60:69] is the sub-list for method output_type
+	51, // [51:60] is the sub-list for method input_type
 	51, // [51:51] is the sub-list for extension type_name
 	51, // [51:51] is the sub-list for extension extendee
 	0,  // [0:51] is the sub-list for field type_name
@@ -3737,16 +3825,16 @@ func file_understudy_v1_peer_proto_init() {
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
 	file_understudy_v1_timer_proto_init()
-	file_understudy_v1_peer_proto_msgTypes[3].OneofWrappers = []any{}
-	file_understudy_v1_peer_proto_msgTypes[15].OneofWrappers = []any{}
-	file_understudy_v1_peer_proto_msgTypes[26].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[5].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[17].OneofWrappers = []any{}
+	file_understudy_v1_peer_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

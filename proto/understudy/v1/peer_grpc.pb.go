@@ -27,6 +27,7 @@ const (
 	Peer_FetchLog_FullMethodName          = "/understudy.v1.Peer/FetchLog"
 	Peer_RequestComparison_FullMethodName = "/understudy.v1.Peer/RequestComparison"
 	Peer_HashState_FullMethodName         = "/understudy.v1.Peer/HashState"
+	Peer_GetSigningKey_FullMethodName     = "/understudy.v1.Peer/GetSigningKey"
 )
 
 // PeerClient is the client API for Peer service.
@@ -53,6 +54,9 @@ type PeerClient interface {
 	RequestComparison(ctx context.Context, in *RequestComparisonRequest, opts ...grpc.CallOption) (*RequestComparisonResponse, error)
 	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare and RequestComparison.
 	HashState(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HashStateRequest, HashStateResponse], error)
+	// Returns the key with which this process signs its handlers' calls to their own service. The caller may belong
+	// to another shard.
+	GetSigningKey(ctx context.Context, in *GetSigningKeyRequest, opts ...grpc.CallOption) (*GetSigningKeyResponse, error)
 }
 
 type peerClient struct {
@@ -185,6 +189,16 @@ func (c *peerClient) HashState(ctx context.Context, opts ...grpc.CallOption) (gr
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_HashStateClient = grpc.BidiStreamingClient[HashStateRequest, HashStateResponse]
 
+func (c *peerClient) GetSigningKey(ctx context.Context, in *GetSigningKeyRequest, opts ...grpc.CallOption) (*GetSigningKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetSigningKeyResponse)
+	err := c.cc.Invoke(ctx, Peer_GetSigningKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -209,6 +223,9 @@ type PeerServer interface {
 	RequestComparison(context.Context, *RequestComparisonRequest) (*RequestComparisonResponse, error)
 	// Hashes this backup's state at an entry that the primary chooses, for Admin.Compare and RequestComparison.
 	HashState(grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]) error
+	// Returns the key with which this process signs its handlers' calls to their own service. The caller may belong
+	// to another shard.
+	GetSigningKey(context.Context, *GetSigningKeyRequest) (*GetSigningKeyResponse, error)
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -242,6 +259,9 @@ func (UnimplementedPeerServer) RequestComparison(context.Context, *RequestCompar
 }
 func (UnimplementedPeerServer) HashState(grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]) error {
 	return status.Error(codes.Unimplemented, "method HashState not implemented")
+}
+func (UnimplementedPeerServer) GetSigningKey(context.Context, *GetSigningKeyRequest) (*GetSigningKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetSigningKey not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -358,6 +378,24 @@ func _Peer_HashState_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_HashStateServer = grpc.BidiStreamingServer[HashStateRequest, HashStateResponse]
 
+func _Peer_GetSigningKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetSigningKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).GetSigningKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_GetSigningKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).GetSigningKey(ctx, req.(*GetSigningKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -372,6 +410,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RequestComparison",
 			Handler:    _Peer_RequestComparison_Handler,
+		},
+		{
+			MethodName: "GetSigningKey",
+			Handler:    _Peer_GetSigningKey_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

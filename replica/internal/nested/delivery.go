@@ -294,6 +294,11 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 	if err := s.awaitStable(s.ctx, g.loggedBy); err != nil {
 		return 0, err
 	}
+	if s.cfg.Sign != nil {
+		for i, call := range calls {
+			calls[i] = s.cfg.Sign(call, b.to, g.tickets[i])
+		}
+	}
 	resend := func(call *pb.OneWayCall, err error) (time.Duration, bool) {
 		if !retry.IsTemporary(status.Code(err), retry.Rejected) {
 			return 0, false

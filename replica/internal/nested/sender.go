@@ -44,6 +44,9 @@ type Config struct {
 	Callees *Callees
 	Logger  *logs.Logger
 	Clock   clock.Clock
+	// Sign returns the call to send in place of one from the outbox, which it must not modify. nil
+	// sends the calls as they are.
+	Sign func(call *pb.OneWayCall, to turn.Callee, t turn.Ticket) *pb.OneWayCall
 	// NewSessions keeps new calls out of the sessions of earlier epochs. It is required if a power
 	// failure can lose stable entries on all replicas. A new call could otherwise reuse the seqNum
 	// of a lost ticket, and receive that call's reply.

@@ -71,6 +71,7 @@ func (p *fakePrimary) AwaitStable(_ context.Context, k orderstate.OrderNum) erro
 
 func (p *fakePrimary) IsOpen(turn uint64) bool    { return !slices.Contains(p.ended, turn) }
 func (*fakePrimary) Name() string                 { return "callee" }
+func (*fakePrimary) GroupName() string            { return "callee" }
 func (*fakePrimary) Group() uint64                { return 1 }
 func (*fakePrimary) IsClosed() bool               { return false }
 func (*fakePrimary) HasSession(turn.Session) bool { return true }

@@ -36,6 +36,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/peerauth"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+	"github.com/understudy-rpc/understudy/replica/internal/signature"
 	"github.com/understudy-rpc/understudy/replica/internal/task/fire"
 	"github.com/understudy-rpc/understudy/replica/internal/task/migrate"
 )
@@ -117,6 +118,7 @@ func New(ctx context.Context, c Config) *Node {
 	n.crashes = loadCrashHistory(n.config.Journal, n.wall())
 	n.app = executor.NewApp(c.State, n.log, n.clock)
 	n.app.SetService(c.Service)
+	n.app.Keyring = signature.NewKeyring(signature.Sender{Group: c.Group, Replica: c.Name}, &signingPeers{n: n})
 	n.app.SetScheduling(c.Scheduling)
 	for _, callee := range c.Callees {
 		n.app.Callees.Declare(callee)
@@ -131,6 +133,7 @@ func New(ctx context.Context, c Config) *Node {
 	}
 	c.Server.Service = c.Service
 	c.Server.Group = c.Group
+	c.Server.Keyring = n.app.Keyring
 	c.Server.Directory = n.directory
 	if c.StockClients {
 		n.forwarder = n.newForwarder()

@@ -28,6 +28,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
+	"github.com/understudy-rpc/understudy/replica/internal/signature"
 	"github.com/understudy-rpc/understudy/replica/internal/state/slots"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
@@ -40,6 +41,8 @@ type App struct {
 	// BindReplies makes each logged reply identify its request; see Reply.Answers. It is set before
 	// the first turn.
 	BindReplies bool
+	// Keyring signs the calls of handlers to their own service. It is set before the first turn.
+	Keyring *signature.Keyring
 	// Release returns what this release declares, which the caller must not modify. It must not be
 	// called before the last Register.
 	Release func() *pb.Schema

@@ -17,6 +17,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
+	"github.com/understudy-rpc/understudy/replica/internal/signature"
 )
 
 // UseSessionsPerEpoch makes each epoch open new sessions with other groups; see
@@ -39,7 +40,20 @@ func (m *Machine) Outbox() OutboxStatus {
 func (m *Machine) newSender(l *leader) *nested.Sender {
 	return m.caller.Lead(l.ctx, nested.Config{Log: callerLog{m}, Epoch: l.epoch, Last: m.Executed(),
 		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock, Rows: m.rows,
-		NewSessions: m.app.sessionsPerEpoch, Recovering: l.recovering})
+		NewSessions: m.app.sessionsPerEpoch, Recovering: l.recovering, Sign: m.app.sign})
+}
+
+// sign implements nested.Config.Sign. It signs every call to the own service, whatever this
+// release declares, because the receiver's release may already have made the method internal.
+func (a *App) sign(call *pb.OneWayCall, to turn.Callee, t turn.Ticket) *pb.OneWayCall {
+	if a.Keyring == nil || !a.IsOwnService(call.GetTarget()) {
+		return call
+	}
+	value := a.Keyring.Sign(signature.Call{Group: to.GroupName(), Session: t.Session.Number, SeqNum: t.SeqNum,
+		Method: call.GetMethod(), Request: call.GetMessage()})
+	entry := &pb.MetadataEntry{Key: signature.MetadataKey, Values: [][]byte{[]byte(value)}}
+	return &pb.OneWayCall{Method: call.GetMethod(), Message: call.GetMessage(),
+		Metadata: append(slices.Clip(call.GetMetadata()), entry)}
 }
 
 // callerLog implements nested.Log.

@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/signature"
 	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
 )
 
@@ -195,4 +196,28 @@ func (c *Config) authorize(ctx context.Context, m *executor.Method, carried meta
 	default:
 		return idempotency.CheckKey(key)
 	}
+}
+
+// checkInternal rejects an attempt to call an internal method, unless a replica of the service has
+// signed it. Such a method is unary and ordered, so every way to it leads through here.
+func (c *call) checkInternal(ctx context.Context) error {
+	m := c.invocation.Method
+	if !m.Internal {
+		return nil
+	}
+	config := c.carrier.config()
+	err := signature.ErrInvalid
+	if values := metadata.ValueFromIncomingContext(ctx, signature.MetadataKey); len(values) > 0 && !config.forwarded {
+		err = config.Keyring.Verify(ctx, values[len(values)-1], signature.Call{Group: config.Group,
+			Session: uint64(c.req.MessageID.Session), SeqNum: uint64(c.req.MessageID.SeqNum), Method: m.Name,
+			Request: c.invocation.Message})
+	}
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, signature.ErrInvalid):
+		return status.Errorf(codes.PermissionDenied,
+			"understudy: %s is internal: only the service's own handlers may call it", m.Name)
+	}
+	return status.Errorf(codes.Unavailable, "understudy: cannot verify the sender of an internal call: %v", err)
 }

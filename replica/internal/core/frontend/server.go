@@ -34,6 +34,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
+	"github.com/understudy-rpc/understudy/replica/internal/signature"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
@@ -56,6 +57,7 @@ type Config struct {
 
 	// Set by the node.
 	Service, Group string
+	Keyring        *signature.Keyring
 	Directory      func(ctx context.Context, name string) Directory // nil if the name is not the service's
 }
 

@@ -361,6 +361,9 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 		return nil, errInterceptorChanged(c.invocation.Method.Name)
 	}
 	c.setFlag(compared)
+	if err := c.checkInternal(ctx); err != nil {
+		return nil, err
+	}
 	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
 		return nil, err
 	}
