@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel server cmd/understudyctl cmd/understudyvet
-MODULES := $(PUBLIC_MODULES) examples test bench tools
+MODULES := $(PUBLIC_MODULES) examples test test/system/examples bench tools
 
 # go tool builds each pinned tool on first use and caches it.
 export BUF       = go tool -modfile=tools/buf.mod buf

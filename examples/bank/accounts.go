@@ -1,4 +1,8 @@
-package main
+// Package bank shows handlers that call other services. A replicated accounts service records each
+// transfer in a replicated ledger, and reports it to an unreplicated notifier. Failovers in either
+// group neither lose nor duplicate a transfer. The directory cmd has a command for each of the
+// three.
+package bank
 
 import (
 	"context"
@@ -16,56 +20,62 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// accounts is the replicated service that holds the balances. Its handlers use generated gRPC
+// Accounts is the replicated service that holds the balances. Its handlers use generated gRPC
 // clients to call the ledger, which is replicated, and the notifier, which is not.
-type accounts struct {
+type Accounts struct {
 	bankpb.UnimplementedAccountsServer
 	ledger   bankpb.LedgerClient
 	notifier bankpb.NotifierClient
 }
 
+// The state of the accounts service.
 var (
-	accountTable = understudy.NewTable[*bankpb.Account]("accounts")     // by owner
-	orderTable   = understudy.NewTable[*bankpb.StandingOrder]("orders") // by memo
+	AccountTable = understudy.NewTable[*bankpb.Account]("accounts")     // by owner
+	OrderTable   = understudy.NewTable[*bankpb.StandingOrder]("orders") // by memo
 )
 
-// accountKeys lets calls for different accounts run concurrently.
-var accountKeys = []replica.Option{
+// AccountKeys lets calls for different accounts run concurrently.
+var AccountKeys = []replica.Option{
 	replica.WithKey(bankpb.Accounts_Transfer_FullMethodName, "from", "to"),
 	replica.WithKey(bankpb.Accounts_Order_FullMethodName, "transfer.memo", "transfer.from", "transfer.to"),
 	replica.WithKey(bankpb.Accounts_Statement_FullMethodName, "account"),
 }
 
-// register adds the service and its timer to a replica.
-func (a *accounts) register(s grpc.ServiceRegistrar) {
+// Register adds the service and its timer to a replica.
+func (a *Accounts) Register(s grpc.ServiceRegistrar) {
 	bankpb.RegisterAccountsServer(s, a)
 	replica.RegisterTimers(s, paymentDue.Handle(a.pay))
 }
 
-var owners = []string{"ada", "ben", "cleo", "dan", "eve", "finn", "gail", "hugo"}
+// Owners lists the accounts.
+var Owners = []string{"ada", "ben", "cleo", "dan", "eve", "finn", "gail", "hugo"}
+
+// OpeningBalance is the balance of each account before its first transfer.
+const OpeningBalance = 1_000_000
 
 const (
-	openingBalance  = 1_000_000
 	maxMemo         = 140 // bytes
 	maxEntries      = 200 // per account; every transfer decodes and encodes them
 	statementLength = 20  // number of recent entries in a statement
 )
 
-func newAccounts(ledger, notifier grpc.ClientConnInterface) *accounts {
-	return &accounts{ledger: bankpb.NewLedgerClient(ledger), notifier: bankpb.NewNotifierClient(notifier)}
+// NewAccounts returns a service whose handlers call the given connections.
+func NewAccounts(ledger, notifier grpc.ClientConnInterface) *Accounts {
+	return &Accounts{ledger: bankpb.NewLedgerClient(ledger), notifier: bankpb.NewNotifierClient(notifier)}
 }
 
-func getAccount(ctx context.Context, owner string) *bankpb.Account {
-	account, found := accountTable.Get(ctx, understudy.Key(owner))
+// GetAccount returns the current state of an account.
+func GetAccount(ctx context.Context, owner string) *bankpb.Account {
+	account, found := AccountTable.Get(ctx, understudy.Key(owner))
 	if !found {
-		account.Balance = openingBalance
+		account.Balance = OpeningBalance
 	}
 	return account
 }
 
 // Transfer runs on every replica. Only the primary sends the nested calls; the backups receive the
 // recorded results. While it waits for them, it blocks only its two accounts.
-func (a *accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, error) {
+func (a *Accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, error) {
 	p, payer, err := move(ctx, req)
 	if err != nil {
 		return nil, err
@@ -74,11 +84,11 @@ func (a *accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*
 	// unreachable and the call fails, the payer's next transfer resends the postings.
 	if _, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted}); err == nil {
 		payer.Unposted = nil
-		accountTable.Put(ctx, understudy.Key(req.GetFrom()), payer)
+		AccountTable.Put(ctx, understudy.Key(req.GetFrom()), payer)
 	}
 	// The notifier may receive this call more than once. Notification is best effort, so an error
 	// does not fail the transfer.
-	_, _ = a.notifier.Notify(ctx, &bankpb.Notice{Text: describe(p)})
+	_, _ = a.notifier.Notify(ctx, &bankpb.Notice{Text: Describe(p)})
 	return p, nil
 }
 
@@ -87,7 +97,7 @@ func checkTransfer(req *bankpb.TransferRequest) error {
 	to := req.GetTo()
 	amount := req.GetAmount()
 	switch {
-	case !slices.Contains(owners, from) || !slices.Contains(owners, to) || from == to || amount <= 0:
+	case !slices.Contains(Owners, from) || !slices.Contains(Owners, to) || from == to || amount <= 0:
 		return status.Errorf(codes.InvalidArgument, "%q cannot pay %q %d", from, to, amount)
 	case len(req.GetMemo()) > maxMemo:
 		return status.Errorf(codes.InvalidArgument, "the memo exceeds %d bytes", maxMemo)
@@ -100,8 +110,8 @@ func move(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, *b
 	if err := checkTransfer(req); err != nil {
 		return nil, nil, err
 	}
-	from := getAccount(ctx, req.GetFrom())
-	to := getAccount(ctx, req.GetTo())
+	from := GetAccount(ctx, req.GetFrom())
+	to := GetAccount(ctx, req.GetTo())
 	amount := req.GetAmount()
 	if from.Balance < amount {
 		return nil, nil, status.Errorf(codes.FailedPrecondition, "%s has %d and cannot pay %d", req.GetFrom(),
@@ -113,8 +123,8 @@ func move(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, *b
 	from.Unposted = append(from.Unposted, p)
 	addEntry(from, p, -amount)
 	addEntry(to, p, amount)
-	accountTable.Put(ctx, understudy.Key(req.GetFrom()), from)
-	accountTable.Put(ctx, understudy.Key(req.GetTo()), to)
+	AccountTable.Put(ctx, understudy.Key(req.GetFrom()), from)
+	AccountTable.Put(ctx, understudy.Key(req.GetTo()), to)
 	return p, from, nil
 }
 
@@ -129,21 +139,21 @@ func addEntry(account *bankpb.Account, p *bankpb.Posting, amount int64) {
 	account.Entries = append(account.Entries[max(0, n+1-maxEntries):], e)
 }
 
-// describe formats a posting for display.
-func describe(p *bankpb.Posting) string {
+// Describe formats a posting for display.
+func Describe(p *bankpb.Posting) string {
 	return fmt.Sprintf("%d, %s: %s pays %s %d for %s", p.GetNumber(), p.GetAt().AsTime().Format(time.TimeOnly),
 		p.GetFrom(), p.GetTo(), p.GetAmount(), p.GetMemo())
 }
 
 // Statement is read-only, so it runs only on the primary and does not wait for transfers. After a
 // failover, the new primary resumes after the last entry that the client received.
-func (a *accounts) Statement(req *bankpb.StatementRequest, stream grpc.ServerStreamingServer[bankpb.Entry]) error {
+func (a *Accounts) Statement(req *bankpb.StatementRequest, stream grpc.ServerStreamingServer[bankpb.Entry]) error {
 	ctx := stream.Context()
 	owner := req.GetAccount()
-	if !slices.Contains(owners, owner) {
+	if !slices.Contains(Owners, owner) {
 		return status.Errorf(codes.NotFound, "account %q not found", owner)
 	}
-	entries := getAccount(ctx, owner).Entries
+	entries := GetAccount(ctx, owner).Entries
 	next := max(0, len(entries)-statementLength)
 	if last := new(bankpb.Entry); understudy.LastDelivered(ctx, last) {
 		next = 1 + slices.IndexFunc(entries, func(e *bankpb.Entry) bool { return e.Number == last.Number })

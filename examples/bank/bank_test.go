@@ -1,9 +1,10 @@
-package main
+package bank
 
 import (
+	"bytes"
 	"fmt"
-	"os"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,62 +13,40 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
-	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// The demo re-executes the test binary to start its child processes.
-func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && slices.Contains([]string{"replica", ledgerCommand, "client"}, os.Args[1]) {
-		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
-	}
-	goleak.VerifyTestMain(m,
-		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
-}
-
-// Runs the demo with real processes, killing and restarting the primaries of both groups.
-func TestDemoSurvivesFailover(t *testing.T) {
-	runner, stop, err := newDemo(runConfig{callers: 4,
-		Config: demo.Config{Duration: time.Minute, KillEvery: 1700 * time.Millisecond, Replicas: 3,
-			Level: understudy.Stable}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer stop()
-	demotest.CheckFailover(t, runner)
-}
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // bank runs both groups and a notifier on a simulated network in fake time.
 type bank struct {
 	accounts, ledger *understudytest.Cluster
-	notifier         *notifier
+	notices          *bytes.Buffer // what the notifier has delivered
 	client           bankpb.AccountsClient
 }
 
 func newBank(t *testing.T) *bank {
-	b := &bank{notifier: newNotifier()}
+	b := &bank{notices: new(bytes.Buffer)}
 	b.ledger = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-		bankpb.RegisterLedgerServer(s, ledger{})
+		bankpb.RegisterLedgerServer(s, Ledger{})
 		return nil
-	}, understudytest.Tables(postingTable, payerTable))
+	}, understudytest.Tables(PostingTable, PayerTable))
 	net := simnet.New()
 	lis, err := net.Listen("notifier")
 	if err != nil {
 		t.Fatal(err)
 	}
 	server := grpc.NewServer()
-	bankpb.RegisterNotifierServer(server, b.notifier)
+	bankpb.RegisterNotifierServer(server, NewNotifier(b.notices))
 	go func() { _ = server.Serve(lis) }()
 	t.Cleanup(server.Stop)
 	hosts := 0
@@ -80,10 +59,9 @@ func newBank(t *testing.T) *bank {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = notifier.Close() })
-		a := newAccounts(b.ledger.Dial(host), notifier)
-		a.register(s)
+		NewAccounts(b.ledger.Dial(host), notifier).Register(s)
 		return nil
-	}, understudytest.Tables(accountTable, orderTable), understudytest.ReplicaOptions(accountKeys...))
+	}, understudytest.Tables(AccountTable, OrderTable), understudytest.ReplicaOptions(AccountKeys...))
 	b.client = bankpb.NewAccountsClient(b.accounts.Dial("client"))
 	return b
 }
@@ -92,21 +70,43 @@ func (b *bank) transfer(t *testing.T, amount int64, memo string) (*bankpb.Postin
 	return b.client.Transfer(t.Context(), &bankpb.TransferRequest{From: "ada", To: "ben", Amount: amount, Memo: memo})
 }
 
-// audit checks the receipts against the ledger, the notifier and the given accounts replicas.
-func (b *bank) audit(t *testing.T, callers receipts, live ...int) {
+// expectPayments checks that ada has made exactly these payments to ben, according to the ledger,
+// the notifier and the given accounts replicas. It returns their descriptions.
+func (b *bank) expectPayments(t *testing.T, amount int64, memos []string, live ...int) []string {
 	t.Helper()
 	b.accounts.AwaitExecuted()
 	b.ledger.AwaitExecuted()
-	states := map[string]state{}
+	paid := amount * int64(len(memos))
+	changes := map[string]int64{"ada": -paid, "ben": paid}
 	for _, i := range live {
-		states[fmt.Sprint("a", i)] = dumpAccounts(b.accounts.Replica(i).ReadContext(t.Context()))
+		ctx := b.accounts.Replica(i).ReadContext(t.Context())
+		for _, owner := range Owners {
+			if got, want := GetAccount(ctx, owner).Balance, OpeningBalance+changes[owner]; got != want {
+				t.Errorf("replica %d: %s has %d, want %d", i, owner, got, want)
+			}
+		}
+	}
+	notices := strings.Split(strings.TrimSpace(b.notices.String()), "\n")
+	if len(notices) != len(memos) {
+		t.Fatalf("notices = %q, want one for each of %q", notices, memos)
+	}
+	for i, memo := range memos {
+		suffix := fmt.Sprintf("ada pays ben %d for %s", amount, memo)
+		if !strings.HasPrefix(notices[i], fmt.Sprint(i+1, ", ")) || !strings.HasSuffix(notices[i], suffix) {
+			t.Errorf("got %q, want posting %d: %s", notices[i], i+1, suffix)
+		}
 	}
 	for i := range 3 {
-		states[fmt.Sprint("l", i)] = dumpLedger(b.ledger.Replica(i).ReadContext(t.Context()))
+		ctx := b.ledger.Replica(i).ReadContext(t.Context())
+		var posted []string
+		for _, p := range PostingTable.Scan(ctx, "") {
+			posted = append(posted, Describe(p))
+		}
+		if payer, _ := PayerTable.Get(ctx, "ada"); payer.Duplicates > 0 || !slices.Equal(posted, notices) {
+			t.Errorf("ledger replica %d has %q and %d duplicates, want %q", i, posted, payer.Duplicates, notices)
+		}
 	}
-	if v := b.notifier.audit(callers, states, ""); v.Lost+v.Duplicated > 0 {
-		t.Errorf("audit found lost or duplicated transfers: %+v", v)
-	}
+	return notices
 }
 
 // Transfers succeed while the ledger is unreachable and are posted after it returns. A transfer
@@ -114,17 +114,17 @@ func (b *bank) audit(t *testing.T, callers receipts, live ...int) {
 func TestLedgerCatchesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBank(t)
-		var callers receipts
+		var receipts []string
 		pay := func(memo string) {
 			t.Helper()
 			p, err := b.transfer(t, 1000, memo)
 			if err != nil {
 				t.Fatal(err)
 			}
-			callers.Transfers = append(callers.Transfers, p)
+			receipts = append(receipts, Describe(p))
 		}
 		pay("before")
-		if _, err := b.transfer(t, openingBalance, "too much"); status.Code(err) != codes.FailedPrecondition {
+		if _, err := b.transfer(t, OpeningBalance, "too much"); status.Code(err) != codes.FailedPrecondition {
 			t.Errorf("overdraft: got %v, want FailedPrecondition", err)
 		}
 		forEachLink := func(f func(simnet.Link)) {
@@ -140,7 +140,10 @@ func TestLedgerCatchesUp(t *testing.T) {
 		forEachLink(b.ledger.Network().Heal)
 		time.Sleep(2 * time.Second)
 		pay("after")
-		b.audit(t, callers, 0, 1, 2)
+		posted := b.expectPayments(t, 1000, []string{"before", "meanwhile", "after"}, 0, 1, 2)
+		if !slices.Equal(posted, receipts) {
+			t.Errorf("the ledger has %q, want the receipts %q", posted, receipts)
+		}
 	})
 }
 
@@ -166,72 +169,20 @@ func TestStandingOrder(t *testing.T) {
 		if left, err := b.client.Orders(t.Context(), new(emptypb.Empty)); err != nil || len(left.GetOrders()) > 0 {
 			t.Errorf("Orders() = %v, %v; want no orders", left, err)
 		}
-		b.audit(t, receipts{Payments: []string{"rent #3", "rent #2", "rent #1"}}, 1, 2)
+		b.expectPayments(t, 500, []string{"rent #3", "rent #2", "rent #1"}, 1, 2)
 	})
 }
 
-type auditInput struct {
-	receipts         receipts
-	accounts, ledger state
-	notifier         *notifier
-}
-
-func TestAuditDetectsInconsistencies(t *testing.T) {
-	t.Parallel()
-	type found struct{ lost, duplicated int }
-	for name, c := range map[string]struct {
-		corrupt func(*auditInput)
-		want    found
-	}{
-		"consistent": {func(*auditInput) {}, found{}},
-		// Both the total and one balance are wrong.
-		"money is gone": {func(k *auditInput) { k.accounts.Balances["ada"]-- }, found{lost: 2}},
-		"money is in another account": {func(k *auditInput) {
-			k.accounts.Balances["ada"]--
-			k.accounts.Balances["ben"]++
-		}, found{lost: 1}},
-		"receipt differs from posting": {func(k *auditInput) { k.receipts.Transfers[0].Memo = "tea" }, found{lost: 1}},
-		"unpaid standing order": {func(k *auditInput) {
-			k.receipts.Payments = []string{"rent #1"}
-		}, found{lost: 1}},
-		// The second receipt and notification then no longer match the ledger either.
-		"a transfer was made twice": {func(k *auditInput) {
-			k.ledger.Ledger.Postings[1].Memo = k.ledger.Ledger.Postings[0].Memo
-		}, found{lost: 2, duplicated: 2}},
-		"duplicate posting":    {func(k *auditInput) { k.ledger.Ledger.Duplicates++ }, found{duplicated: 1}},
-		"missing notification": {func(k *auditInput) { delete(k.notifier.notices, "id1") }, found{lost: 1}},
-		"notification with two call IDs": {func(k *auditInput) {
-			k.notifier.notices["id7"] = k.notifier.notices["id1"]
-		}, found{duplicated: 1}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			k := consistentInput(t)
-			c.corrupt(k)
-			v := k.notifier.audit(k.receipts, map[string]state{"a": k.accounts, "d": k.ledger}, "a")
-			if got := (found{v.Lost, v.Duplicated}); got != c.want {
-				t.Errorf("got %+v, want %+v: %q", got, c.want, v.Findings)
-			}
-		})
-	}
-}
-
-// consistentInput returns the audit input after three successful transfers.
-func consistentInput(t *testing.T) *auditInput {
-	n := newNotifier()
-	ctx := understudytest.Context(t, accountTable, postingTable, payerTable)
-	var callers receipts
-	for i := range 3 {
-		p, payer, err := move(ctx, &bankpb.TransferRequest{
-			From: owners[i], To: owners[i+1], Amount: 5, Memo: fmt.Sprint("invoice ", i)})
-		if err != nil {
+func TestNotifierDeliversEachCallOnce(t *testing.T) {
+	var delivered strings.Builder
+	n := NewNotifier(&delivered)
+	for _, id := range []string{"1", "2", "1"} {
+		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("understudy-call-id", id))
+		if _, err := n.Notify(ctx, &bankpb.Notice{Text: id}); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := (ledger{}).Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted}); err != nil {
-			t.Fatal(err)
-		}
-		n.notices[fmt.Sprint("id", i)] = describe(p)
-		callers.Transfers = append(callers.Transfers, proto.CloneOf(p))
 	}
-	return &auditInput{receipts: callers, accounts: dumpAccounts(ctx), ledger: dumpLedger(ctx), notifier: n}
+	if got := delivered.String(); got != "1\n2\n" {
+		t.Errorf("delivered %q, want 1 and 2", got)
+	}
 }

@@ -1,4 +1,4 @@
-package main
+package bank
 
 import (
 	"context"
@@ -11,22 +11,23 @@ import (
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 )
 
-// ledger is a replicated service that records every transfer. It needs no special code to accept
+// Ledger is a replicated service that records every transfer. It needs no special code to accept
 // calls from another replicated service. Its handler never waits, so it declares no keys.
-type ledger struct {
+type Ledger struct {
 	bankpb.UnimplementedLedgerServer
 }
 
+// The state of the ledger.
 var (
-	postingTable = understudy.NewTable[*bankpb.Posting]("postings") // by payer and number
-	payerTable   = understudy.NewTable[*bankpb.Payer]("payers")
+	PostingTable = understudy.NewTable[*bankpb.Posting]("postings") // by payer and number
+	PayerTable   = understudy.NewTable[*bankpb.Payer]("payers")
 )
 
 // Post appends new postings. It skips duplicates, because the accounts service resends postings
 // after a call with an unknown outcome. An error rolls back the whole request.
-func (ledger) Post(ctx context.Context, req *bankpb.PostRequest) (*emptypb.Empty, error) {
+func (Ledger) Post(ctx context.Context, req *bankpb.PostRequest) (*emptypb.Empty, error) {
 	for _, p := range req.GetPostings() {
-		payer, _ := payerTable.Get(ctx, understudy.Key(p.GetFrom()))
+		payer, _ := PayerTable.Get(ctx, understudy.Key(p.GetFrom()))
 		switch next := payer.LastPosting + 1; {
 		case p.GetNumber() < next:
 			payer.Duplicates++
@@ -34,9 +35,9 @@ func (ledger) Post(ctx context.Context, req *bankpb.PostRequest) (*emptypb.Empty
 			return nil, status.Errorf(codes.FailedPrecondition, "posting %d is missing before %d", next, p.GetNumber())
 		default:
 			payer.LastPosting = next
-			postingTable.Put(ctx, understudy.Key(p.GetFrom(), next), p)
+			PostingTable.Put(ctx, understudy.Key(p.GetFrom(), next), p)
 		}
-		payerTable.Put(ctx, understudy.Key(p.GetFrom()), payer)
+		PayerTable.Put(ctx, understudy.Key(p.GetFrom()), payer)
 	}
 	return &emptypb.Empty{}, nil
 }

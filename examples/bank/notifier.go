@@ -1,61 +1,46 @@
-package main
+package bank
 
 import (
 	"context"
-	"net"
+	"fmt"
+	"io"
 	"sync"
 
-	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// notifier is a plain gRPC server. A failover in the calling group can redeliver a call, so it
-// deduplicates by call ID.
-type notifier struct {
+// Notifier is a plain gRPC service. A failover in the calling group can redeliver a call, so it
+// deduplicates by call ID. A real one would store the IDs durably, and expire them.
+type Notifier struct {
 	bankpb.UnimplementedNotifierServer
 
-	mu          sync.Mutex        // guards the fields below
-	notices     map[string]string // notification text by call ID
-	redelivered int               // number of duplicate calls
-	verdict     demo.Verdict      // records call IDs reused with a different text
+	mu        sync.Mutex // guards the fields below
+	out       io.Writer
+	delivered map[string]bool // by call ID
 }
 
-func newNotifier() *notifier { return &notifier{notices: map[string]string{}} }
+// NewNotifier returns a notifier that writes each notice to out, as one line.
+func NewNotifier(out io.Writer) *Notifier { return &Notifier{out: out, delivered: map[string]bool{}} }
 
-// Notify records the notice. A real notifier would send a text message.
-func (n *notifier) Notify(ctx context.Context, notice *bankpb.Notice) (*emptypb.Empty, error) {
-	id := ""
-	if ids := metadata.ValueFromIncomingContext(ctx, "understudy-call-id"); len(ids) > 0 {
-		id = ids[0]
+// Notify delivers the notice, unless an earlier call with the same ID has done so.
+func (n *Notifier) Notify(ctx context.Context, notice *bankpb.Notice) (*emptypb.Empty, error) {
+	ids := metadata.ValueFromIncomingContext(ctx, "understudy-call-id")
+	if len(ids) == 0 {
+		return nil, status.Error(codes.InvalidArgument, "the call has no understudy-call-id")
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	text, known := n.notices[id]
-	switch {
-	case !known:
-		n.notices[id] = notice.GetText()
-	case text == notice.GetText():
-		n.redelivered++
-	default:
-		n.verdict.Duplicated++
-		n.verdict.Addf("notifications %q and %q have the same call ID %q", text, notice.GetText(), id)
+	if n.delivered[ids[0]] {
+		return &emptypb.Empty{}, nil
 	}
+	if _, err := fmt.Fprintln(n.out, notice.GetText()); err != nil {
+		return nil, err
+	}
+	n.delivered[ids[0]] = true
 	return &emptypb.Empty{}, nil
-}
-
-// serve starts the notifier in this process and returns its address.
-func (n *notifier) serve() (addr string, stop func(), err error) {
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return "", nil, err
-	}
-	server := grpc.NewServer()
-	bankpb.RegisterNotifierServer(server, n)
-	var serving sync.WaitGroup
-	serving.Go(func() { _ = server.Serve(lis) })
-	return lis.Addr().String(), func() { server.Stop(); serving.Wait() }, nil
 }

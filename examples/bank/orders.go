@@ -1,4 +1,4 @@
-package main
+package bank
 
 import (
 	"context"
@@ -17,9 +17,9 @@ import (
 var paymentDue = understudy.NewTimer("payment-due")
 
 // Order stores a standing order and sets the timer for its first payment.
-func (a *accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb.Empty, error) {
+func (a *Accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb.Empty, error) {
 	memo := o.GetTransfer().GetMemo()
-	if _, exists := orderTable.Get(ctx, understudy.Key(memo)); exists {
+	if _, exists := OrderTable.Get(ctx, understudy.Key(memo)); exists {
 		return nil, status.Errorf(codes.AlreadyExists, "order %q already exists", memo)
 	}
 	if o.GetTransfer() == nil || o.GetTimes() == 0 || o.GetEvery().AsDuration() <= 0 {
@@ -35,17 +35,17 @@ func (a *accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb
 // schedulePayment stores an order and sets the timer for its next payment.
 func schedulePayment(ctx context.Context, o *bankpb.StandingOrder) {
 	key := understudy.Key(o.GetTransfer().GetMemo())
-	orderTable.Put(ctx, key, o)
+	OrderTable.Put(ctx, key, o)
 	paymentDue.Set(ctx, key, understudy.Now(ctx).Add(o.GetEvery().AsDuration()))
 }
 
 // pay makes the next transfer of an order.
-func (a *accounts) pay(ctx context.Context, key string) error {
-	o, _ := orderTable.Get(ctx, key)
+func (a *Accounts) pay(ctx context.Context, key string) error {
+	o, _ := OrderTable.Get(ctx, key)
 	t := nextPayment(o)
 	o.Times--
 	if o.Times == 0 {
-		orderTable.Delete(ctx, key)
+		OrderTable.Delete(ctx, key)
 	} else {
 		schedulePayment(ctx, o)
 	}
@@ -55,17 +55,17 @@ func (a *accounts) pay(ctx context.Context, key string) error {
 
 func nextPayment(o *bankpb.StandingOrder) *bankpb.TransferRequest {
 	t := proto.CloneOf(o.GetTransfer())
-	t.Memo = paymentMemo(t.GetMemo(), o.GetTimes())
+	t.Memo = PaymentMemo(t.GetMemo(), o.GetTimes())
 	return t
 }
 
-// paymentMemo returns the memo of one payment. times counts the remaining payments, including it.
-func paymentMemo(order string, times uint32) string { return fmt.Sprintf("%s #%d", order, times) }
+// PaymentMemo returns the memo of one payment. times counts the remaining payments, including it.
+func PaymentMemo(order string, times uint32) string { return fmt.Sprintf("%s #%d", order, times) }
 
 // Orders lists the active standing orders. It is read-only.
-func (a *accounts) Orders(ctx context.Context, _ *emptypb.Empty) (*bankpb.StandingOrders, error) {
+func (a *Accounts) Orders(ctx context.Context, _ *emptypb.Empty) (*bankpb.StandingOrders, error) {
 	reply := new(bankpb.StandingOrders)
-	for _, o := range orderTable.Scan(ctx, "") {
+	for _, o := range OrderTable.Scan(ctx, "") {
 		reply.Orders = append(reply.Orders, o)
 	}
 	return reply, nil

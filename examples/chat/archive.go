@@ -1,4 +1,4 @@
-package main
+package chat
 
 import (
 	"context"
@@ -14,8 +14,11 @@ import (
 // Both tables have a row per room. Guests poll the newest line, so it has a small row of its own.
 var (
 	newest  = understudy.NewTable[*chatpb.Line]("newest")
-	archive = understudy.NewTable[*chatpb.Lines]("archive")
+	Archive = understudy.NewTable[*chatpb.Lines]("archive")
 )
+
+// Tables lists the replicated state.
+var Tables = []understudy.Declaration{newest, Archive}
 
 // These limits keep a room's archive within the maximum size of a row.
 const (
@@ -29,29 +32,18 @@ func post(ctx context.Context, room, name, text string) {
 	line := &chatpb.Line{Number: previous.Number + 1, At: timestamppb.New(understudy.Now(ctx)),
 		Name: truncate(name), Text: truncate(text)}
 	newest.Put(ctx, understudy.Key(room), line)
-	recent, _ := archive.Get(ctx, understudy.Key(room))
+	recent, _ := Archive.Get(ctx, understudy.Key(room))
 	recent.Lines = append(recent.Lines, line)
 	if len(recent.Lines) > maxArchived {
 		recent.Lines = recent.Lines[1:]
 	}
-	archive.Put(ctx, understudy.Key(room), recent)
+	Archive.Put(ctx, understudy.Key(room), recent)
 }
 
 func truncate(s string) string { return fmt.Sprintf("%.*s", maxText, s) }
 
-// transcripts returns the formatted lines of each room.
-func transcripts(ctx context.Context) map[string][]string {
-	all := map[string][]string{}
-	for key, recent := range archive.Scan(ctx, "") {
-		room := understudy.SplitKey(key)[0]
-		for _, line := range recent.Lines {
-			all[room] = append(all[room], formatLine(line))
-		}
-	}
-	return all
-}
-
-func formatLine(line *chatpb.Line) string {
+// FormatLine formats a line for display.
+func FormatLine(line *chatpb.Line) string {
 	text := fmt.Sprintf("%d %s ", line.Number, line.At.AsTime().Format(time.TimeOnly))
 	if line.Name != "" {
 		text += line.Name + ": "

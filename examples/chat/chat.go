@@ -1,4 +1,6 @@
-package main
+// Package chat shows streams that survive failovers. All guests in a room receive the same lines in
+// the same order, even when the primary crashes. cmd/chat runs a replica, and cmd/talk is a client.
+package chat
 
 import (
 	"cmp"
@@ -14,23 +16,32 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // roomKey names the metadata entry that holds the key of a Talk or Attach call.
 const roomKey = "room"
 
-// chat is the replicated service. Rooms are rows of its tables, and run in parallel. Each guest is
-// the stream state of its Talk call.
-type chat struct {
+// MethodOptions declares the streams that change the state, and makes the room every call's key.
+var MethodOptions = []replica.Option{
+	replica.WithOrdered(chatpb.Chat_Talk_FullMethodName, chatpb.Chat_Attach_FullMethodName),
+	replica.WithKey(chatpb.Chat_Talk_FullMethodName, roomKey),
+	replica.WithKey(chatpb.Chat_Attach_FullMethodName, roomKey),
+	replica.WithKey(chatpb.Chat_History_FullMethodName, "room"), // a field of the request
+}
+
+// Service is the replicated service. Rooms are rows of its tables, and run in parallel. Each guest
+// is the stream state of its Talk call.
+type Service struct {
 	chatpb.UnimplementedChatServer
 
-	maxPending int // the number of unsent lines at which a slow guest is disconnected
+	MaxPending int // the number of unsent lines at which a slow guest is disconnected
 }
 
 // Talk sends the room's lines to a guest, while receive handles the guest's messages. A replica
 // that joins the group calls Talk again for each open stream. StreamState then restores me, so the
 // handler reaches the same blocking call as on the other replicas.
-func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line]) error {
+func (c *Service) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line]) error {
 	ctx := stream.Context()
 	me := new(chatpb.Guest)
 	understudy.StreamState(ctx, me)
@@ -46,15 +57,15 @@ func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.L
 		if err := stream.Send(me.Pending[0]); err != nil {
 			return err
 		}
-		if len(me.Pending) == c.maxPending {
-			return status.Errorf(codes.ResourceExhausted, "%s is %d lines behind", me.Name, c.maxPending)
+		if len(me.Pending) == c.MaxPending {
+			return status.Errorf(codes.ResourceExhausted, "%s is %d lines behind", me.Name, c.MaxPending)
 		}
 		me.Pending = me.Pending[1:]
 	}
 }
 
 // receive handles a guest's messages until the guest closes its side of the stream.
-func (c *chat) receive(
+func (c *Service) receive(
 	ctx context.Context, me *chatpb.Guest, stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line],
 ) {
 	for !me.Leaving {
@@ -77,7 +88,7 @@ func (c *chat) receive(
 
 // follow queues the lines of other guests, even while Talk is blocked in Send. It misses none,
 // because a turn posts at most one line, and Wait returns in that same turn.
-func (c *chat) follow(ctx context.Context, me *chatpb.Guest) {
+func (c *Service) follow(ctx context.Context, me *chatpb.Guest) {
 	hasNewLine := func() bool {
 		line, _ := newest.Get(ctx, understudy.Key(me.Room))
 		return me.Name != "" && !me.Leaving && line.Number > me.Seen
@@ -87,10 +98,10 @@ func (c *chat) follow(ctx context.Context, me *chatpb.Guest) {
 	}
 }
 
-func (c *chat) enqueueNewest(ctx context.Context, me *chatpb.Guest) {
+func (c *Service) enqueueNewest(ctx context.Context, me *chatpb.Guest) {
 	line, _ := newest.Get(ctx, understudy.Key(me.Room))
 	me.Seen = line.Number
-	if len(me.Pending) < c.maxPending {
+	if len(me.Pending) < c.MaxPending {
 		me.Pending = append(me.Pending, line)
 	}
 }
@@ -105,10 +116,10 @@ func leave(ctx context.Context, me *chatpb.Guest) {
 
 // History is read-only, so it runs only on the primary, concurrently with other handlers. After a
 // failover, the new primary resumes after the last line that the client received.
-func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingServer[chatpb.Line]) error {
+func (c *Service) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingServer[chatpb.Line]) error {
 	last := new(chatpb.Line)
 	understudy.LastDelivered(stream.Context(), last)
-	recent, _ := archive.Get(stream.Context(), understudy.Key(req.GetRoom()))
+	recent, _ := Archive.Get(stream.Context(), understudy.Key(req.GetRoom()))
 	for _, line := range recent.Lines {
 		if line.Number <= last.Number {
 			continue
@@ -122,7 +133,7 @@ func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingSe
 
 // Attach keeps the running size and checksum in its stream state, so that a replica can join during
 // an upload.
-func (c *chat) Attach(stream grpc.ClientStreamingServer[chatpb.Chunk, chatpb.Attachment]) error {
+func (c *Service) Attach(stream grpc.ClientStreamingServer[chatpb.Chunk, chatpb.Attachment]) error {
 	ctx := stream.Context()
 	got := new(chatpb.Attachment)
 	understudy.StreamState(ctx, got)

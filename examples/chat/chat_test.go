@@ -1,4 +1,4 @@
-package main
+package chat
 
 import (
 	"bytes"
@@ -6,40 +6,21 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
-	"os"
 	"strings"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
-	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// The demo re-executes the test binary to start its child processes.
-func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && (os.Args[1] == "replica" || os.Args[1] == "client") {
-		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
-	}
-	goleak.VerifyTestMain(m,
-		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
-}
-
-// Runs the demo with real processes, killing and restarting the primary.
-func TestDemoSurvivesFailover(t *testing.T) {
-	demotest.CheckFailover(t, newDemo(runConfig{guests: 8,
-		Config: demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3,
-			Level: understudy.Reflected}}))
-}
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const maxPending = 200
 
@@ -53,9 +34,9 @@ func withCluster(t *testing.T, f func(*testing.T, cluster)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f(t, cluster{understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			chatpb.RegisterChatServer(s, &chat{maxPending: maxPending})
+			chatpb.RegisterChatServer(s, &Service{MaxPending: maxPending})
 			return nil
-		}, understudytest.Tables(newest, archive), understudytest.ReplicaOptions(methodOptions...)), t})
+		}, understudytest.Tables(Tables...), understudytest.ReplicaOptions(MethodOptions...)), t})
 	})
 }
 
@@ -79,7 +60,7 @@ type testGuest struct {
 
 func (c cluster) join(name string) testGuest {
 	c.t.Helper()
-	stream, err := c.client(name).Talk(inRoom(c.t.Context(), "lobby"))
+	stream, err := c.client(name).Talk(InRoom(c.t.Context(), "lobby"))
 	if err == nil {
 		err = stream.Send(&chatpb.TalkRequest{Name: name})
 	}
@@ -205,7 +186,7 @@ func TestUploadSurvivesFailoverAndRejoin(t *testing.T) {
 	withCluster(t, func(t *testing.T, c cluster) {
 		file := bytes.Repeat([]byte("0123456789"), 10_000)
 		chunks := 0
-		got, err := attach(inRoom(t.Context(), "lobby"), c.client("ada"), readerFunc(func(b []byte) (int, error) {
+		got, err := Attach(InRoom(t.Context(), "lobby"), c.client("ada"), readerFunc(func(b []byte) (int, error) {
 			chunks++
 			if chunks%3 == 0 {
 				c.restartPrimary()
@@ -218,7 +199,7 @@ func TestUploadSurvivesFailoverAndRejoin(t *testing.T) {
 			return n, nil
 		}))
 		if err != nil || got.Size != uint64(len(file)) || got.Crc32 != crc32.ChecksumIEEE(file) {
-			t.Errorf("attach() = %v, %v; want the file's size and checksum", got, err)
+			t.Errorf("Attach() = %v, %v; want the file's size and checksum", got, err)
 		}
 	})
 }

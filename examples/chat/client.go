@@ -1,26 +1,22 @@
-package main
+package chat
 
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
-	"os/signal"
-	"syscall"
 
 	"google.golang.org/grpc/metadata"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/demoserver"
 )
 
-// inRoom returns a context for Talk and Attach calls in a room.
-func inRoom(ctx context.Context, room string) context.Context {
+// InRoom returns a context for Talk and Attach calls in a room.
+func InRoom(ctx context.Context, room string) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, roomKey, room)
 }
 
-// attach uploads a file in chunks.
-func attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatpb.Attachment, error) {
+// Attach uploads a file in chunks.
+func Attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatpb.Attachment, error) {
 	stream, err := chat.Attach(ctx)
 	if err != nil {
 		return nil, err
@@ -37,21 +33,4 @@ func attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatp
 			return nil, err
 		}
 	}
-}
-
-// clientMain runs the client subcommand, which generates the demo's load.
-func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
-	conn, err := demoserver.Dial(cfg.ProcessConfig, cfg.Group, errOut)
-	if err != nil {
-		fmt.Fprintln(errOut, err)
-		return 1
-	}
-	defer conn.Close()
-	signal.Ignore(syscall.SIGINT) // the parent process handles Ctrl-C
-	l := newLoad(chatpb.NewChatClient(conn), cfg.guests)
-	if err := l.Serve(context.Background(), in, out, l); err != nil {
-		fmt.Fprintln(errOut, err)
-		return 1
-	}
-	return 0
 }

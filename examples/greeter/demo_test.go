@@ -9,9 +9,9 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
-	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
 	"github.com/understudy-rpc/understudy/examples/internal/greeterdemo"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
+	"github.com/understudy-rpc/understudy/test/harness/demo/demotest"
 )
 
 // The demo re-executes the test binary to start its child processes.

@@ -1,4 +1,6 @@
-package main
+// Package queue is a job queue with priorities, long polls, leases and a watch. cmd/queue runs a
+// replica of either of its two releases.
+package queue
 
 import (
 	"context"
@@ -12,39 +14,51 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	pb "github.com/understudy-rpc/understudy/examples/queue/queuepb"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 const (
-	keepFinished = 2 * time.Second // short, so that the demo shows jobs expire
+	keepFinished = 2 * time.Second // short, so that one can watch jobs expire
 	keepEvents   = time.Minute
 	pageSize     = 100
 )
 
 // The queue's name is the key of every call, so a call owns all of that queue's rows and timers.
 var (
-	counters = understudy.NewTable[*pb.Counters]("counters") // queue
-	jobs     = understudy.NewTable[*pb.Job]("jobs")          // queue/id
+	Counters = understudy.NewTable[*pb.Counters]("counters") // queue
+	Jobs     = understudy.NewTable[*pb.Job]("jobs")          // queue/id
 	events   = understudy.NewTable[*pb.Event]("events")      // queue/number
-	byState  = understudy.NewIndex(jobs, 1, "state", "-priority")
-	byOwner  = understudy.NewIndex(jobs, 1, "owner")
+	byState  = understudy.NewIndex(Jobs, 1, "state", "-priority")
+	byOwner  = understudy.NewIndex(Jobs, 1, "owner")
 	leaseEnd = understudy.NewLeaseTimer("lease-end") // queue/id
 
-	release1 = []understudy.Declaration{counters, jobs, events, byState, byOwner, leaseEnd.Handle(requeue)}
+	// Release1 lists the state of the first release.
+	Release1 = []understudy.Declaration{Counters, Jobs, events, byState, byOwner, leaseEnd.Handle(requeue)}
 )
 
-// queues is the first release of the service. All of its state is in the tables.
-type queues struct{ pb.UnimplementedQueueServer }
+// MethodOptions makes the queue every call's key. Watch is ordered so that it can wait for changes.
+var MethodOptions = []replica.Option{
+	replica.WithKey(pb.Queue_Enqueue_FullMethodName, "queue"),
+	replica.WithKey(pb.Queue_Dequeue_FullMethodName, "queue"),
+	replica.WithKey(pb.Queue_Ack_FullMethodName, "queue"),
+	replica.WithKey(pb.Queue_List_FullMethodName, "queue"),
+	replica.WithKey(pb.Queue_Watch_FullMethodName, "queue"),
+	replica.WithOrdered(pb.Queue_Watch_FullMethodName),
+}
 
-func (queues) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
-	c, _ := counters.Get(ctx, understudy.Key(req.Queue))
+// Service is the first release of the service. All of its state is in the tables.
+type Service struct{ pb.UnimplementedQueueServer }
+
+func (Service) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
+	c, _ := Counters.Get(ctx, understudy.Key(req.Queue))
 	c.LastJob++
-	counters.Put(ctx, understudy.Key(req.Queue), c)
+	Counters.Put(ctx, understudy.Key(req.Queue), c)
 	j := &pb.Job{Queue: req.Queue, Id: c.LastJob, Owner: req.Owner, Priority: req.Priority, Payload: req.Payload}
 	enter(ctx, j, pb.State_READY)
 	return j, nil
 }
 
-func (queues) Dequeue(ctx context.Context, req *pb.DequeueRequest) (*pb.Job, error) {
+func (Service) Dequeue(ctx context.Context, req *pb.DequeueRequest) (*pb.Job, error) {
 	if req.Lease.AsDuration() <= 0 {
 		return nil, status.Error(codes.InvalidArgument, "the lease must be positive")
 	}
@@ -58,9 +72,9 @@ func (queues) Dequeue(ctx context.Context, req *pb.DequeueRequest) (*pb.Job, err
 	return j, nil
 }
 
-func (queues) Ack(ctx context.Context, req *pb.AckRequest) (*emptypb.Empty, error) {
+func (Service) Ack(ctx context.Context, req *pb.AckRequest) (*emptypb.Empty, error) {
 	key := understudy.Key(req.Queue, req.Id)
-	j, _ := jobs.Get(ctx, key)
+	j, _ := Jobs.Get(ctx, key)
 	if j.State != pb.State_LEASED || j.Attempt != req.Attempt {
 		return nil, status.Error(codes.FailedPrecondition, "the lease has ended")
 	}
@@ -71,12 +85,12 @@ func (queues) Ack(ctx context.Context, req *pb.AckRequest) (*emptypb.Empty, erro
 
 // requeue handles the end of a lease.
 func requeue(ctx context.Context, key string) error {
-	j, _ := jobs.Get(ctx, key)
+	j, _ := Jobs.Get(ctx, key)
 	enter(ctx, j, pb.State_READY)
 	return nil
 }
 
-func (queues) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
+func (Service) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
 	page := new(pb.Page)
 	queue := understudy.Key(req.Queue)
 	for key, j := range byOwner.Scan(ctx, queue, understudy.Equal(req.Owner), understudy.After(req.PageToken)) {
@@ -90,7 +104,7 @@ func (queues) List(ctx context.Context, req *pb.ListRequest) (*pb.Page, error) {
 }
 
 // Watch keeps its position in its stream state, so that it continues on a replica that joins later.
-func (queues) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.Event]) error {
+func (Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.Event]) error {
 	ctx := stream.Context()
 	w := &pb.Watcher{After: req.After}
 	understudy.StreamState(ctx, w)
@@ -116,10 +130,10 @@ func (queues) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.E
 // enter stores j in a new state, and adds an event.
 func enter(ctx context.Context, j *pb.Job, state pb.State, opts ...understudy.PutOption) {
 	j.State = state
-	jobs.Put(ctx, understudy.Key(j.Queue, j.Id), j, opts...)
-	c, _ := counters.Get(ctx, understudy.Key(j.Queue))
+	Jobs.Put(ctx, understudy.Key(j.Queue, j.Id), j, opts...)
+	c, _ := Counters.Get(ctx, understudy.Key(j.Queue))
 	c.LastEvent++
-	counters.Put(ctx, understudy.Key(j.Queue), c)
+	Counters.Put(ctx, understudy.Key(j.Queue), c)
 	e := &pb.Event{Number: c.LastEvent, Job: j.Id, State: state}
 	events.Put(ctx, understudy.Key(j.Queue, e.Number), e, understudy.TTL(keepEvents))
 }

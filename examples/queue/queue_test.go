@@ -1,9 +1,8 @@
-package main
+package queue
 
 import (
 	"context"
 	"fmt"
-	"os"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -17,35 +16,13 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	pb "github.com/understudy-rpc/understudy/examples/queue/queuepb"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// The demo re-executes the test binary to start its child processes.
-func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && (os.Args[1] == "replica" || os.Args[1] == "client") {
-		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
-	}
-	goleak.VerifyTestMain(m,
-		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
-}
-
-// Runs the demo with real processes, until its kills, moves and upgrade are complete.
-func TestDemo(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts etcd and seven processes")
-	}
-	var out strings.Builder
-	cfg := demo.Config{Duration: time.Second, KillEvery: 500 * time.Millisecond, Replicas: 3, Level: understudy.Stable}
-	ok, err := newDemo(cfg).Run(t.Context(), t.Context(), &out)
-	if !ok || err != nil || !strings.Contains(out.String(), " failed=0 lost=0 duplicated=0 ") {
-		t.Errorf("Run() = %v, %v; want true, nil and no errors in the result line", ok, err)
-	}
-	t.Log(out.String())
-}
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func must[T any](v T, err error) T {
 	if err != nil {
@@ -69,7 +46,7 @@ func ack(j *pb.Job) *pb.AckRequest {
 
 // newUnit returns a client whose calls commit or roll back as in a group, but need no replicas.
 func newUnit(t *testing.T) (context.Context, pb.QueueClient) {
-	r := newRelease("1", queues{}, release1)
+	r := newRelease("1", Service{}, Release1)
 	ctx := understudytest.Context(t, r.Tables...)
 	return ctx, pb.NewQueueClient(understudytest.Dial(ctx, r.Register, r.Options...))
 }
@@ -109,6 +86,8 @@ func TestLeasesAndFinishedJobsExpire(t *testing.T) {
 	}
 }
 
+var owners = []string{"ada", "bob"}
+
 func TestListPagesThroughOneOwnersJobs(t *testing.T) {
 	ctx, s := newUnit(t)
 	for i := range 2*pageSize + 2 {
@@ -123,7 +102,7 @@ func TestListPagesThroughOneOwnersJobs(t *testing.T) {
 }
 
 func newRelease(version string, s pb.QueueServer, tables []understudy.Declaration) understudytest.Release {
-	return understudytest.Release{Version: version, Tables: tables, Options: methodOptions,
+	return understudytest.Release{Version: version, Tables: tables, Options: MethodOptions,
 		Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			pb.RegisterQueueServer(r, s)
 			return nil
@@ -133,7 +112,7 @@ func newRelease(version string, s pb.QueueServer, tables []understudy.Declaratio
 // A watch spans the upgrade. A job from release 1 then fails after maxAttempts further leases.
 func TestUpgradeLimitsAttempts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v1 := newRelease("1", queues{}, release1)
+		v1 := newRelease("1", Service{}, Release1)
 		c := v1.Start(t, 3)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
@@ -141,7 +120,7 @@ func TestUpgradeLimitsAttempts(t *testing.T) {
 		watch := must(q.Watch(ctx, &pb.WatchRequest{Queue: "q"}))
 		must(q.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
 		must(q.Dequeue(ctx, dequeue))
-		must(0, c.Deploy(newRelease("2", queues2{}, release2)))
+		must(0, c.Deploy(newRelease("2", Service2{}, Release2)))
 		time.Sleep(10 * time.Second)
 		for range maxAttempts {
 			must(q.Dequeue(ctx, dequeue)) // waits until the previous lease has expired
@@ -166,7 +145,7 @@ func TestUpgradeLimitsAttempts(t *testing.T) {
 // The producer's machine fails together with the primary. Its successor repeats the last call.
 func TestAcknowledgedJobsSurviveAndAreNotRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newRelease("1", queues{}, release1).Start(t, 3,
+		c := newRelease("1", Service{}, Release1).Start(t, 3,
 			understudytest.ReplicaOptions(replica.WithPrincipal(replica.Anonymous)))
 		enqueue := func(q pb.QueueClient, key int) {
 			ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", fmt.Sprint(key))
@@ -189,42 +168,12 @@ func TestAcknowledgedJobsSurviveAndAreNotRepeated(t *testing.T) {
 	})
 }
 
-func TestCheckerFindsLostAndDuplicatedWork(t *testing.T) {
-	for name, tc := range map[string]struct {
-		spoil            func(*checker, *pb.Job, map[string]queueState)
-		lost, duplicated bool
-	}{
-		"nothing":     {spoil: func(*checker, *pb.Job, map[string]queueState) {}},
-		"two workers": {func(c *checker, j *pb.Job, _ map[string]queueState) { c.leased(j) }, false, true},
-		"two acks":    {func(c *checker, j *pb.Job, _ map[string]queueState) { c.acknowledged(j) }, false, true},
-		"no queue":    {func(_ *checker, j *pb.Job, s map[string]queueState) { delete(s, j.Queue) }, true, false},
-		"unfinished": {func(c *checker, j *pb.Job, s map[string]queueState) {
-			c.enqueued(&pb.Job{Queue: j.Queue, Id: 2})
-			s[j.Queue] = queueState{LastJob: 2, LastEvent: 3}
-		}, true, false},
-	} {
-		c := newChecker()
-		j := &pb.Job{Queue: busyQueues[0], Id: 1}
-		c.enqueued(j)
-		c.leased(j)
-		c.acknowledged(j)
-		for state := pb.State_READY; state <= pb.State_DONE; state++ {
-			c.watched(j.Queue, &pb.Event{Number: uint64(state), Job: j.Id, State: state})
-		}
-		stored := map[string]queueState{j.Queue: {LastJob: 1, LastEvent: 3}}
-		tc.spoil(c, j, stored)
-		v := verify(c.observations(), map[string]replicaState{"a": {Queues: stored}}, "a")
-		if v.Lost > 0 != tc.lost || v.Duplicated > 0 != tc.duplicated {
-			t.Errorf("%s: got %+v, want lost %v and duplicated %v", name, v, tc.lost, tc.duplicated)
-		}
-	}
-}
-
 // The worker leases as many jobs as it can before it acknowledges any, and the producer takes all
 // the space that it can get.
 func TestFullQueueDrains(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newRelease("1", queues{}, release1).Start(t, 1, understudytest.ReplicaOptions(replica.WithStateQuota(32<<10)))
+		c := newRelease("1", Service{}, Release1).Start(t, 1,
+			understudytest.ReplicaOptions(replica.WithStateQuota(32<<10)))
 		ctx := t.Context()
 		q := pb.NewQueueClient(c.Dial("client"))
 		fill := func() (n int) {

@@ -1,4 +1,4 @@
-package main
+package queue
 
 import (
 	"context"
@@ -13,16 +13,17 @@ const maxAttempts = 5
 var (
 	limitAttempts = understudy.NewMigration("limit-attempts")
 
-	release2 = []understudy.Declaration{counters, jobs, events, byState, byOwner, leaseEnd.Handle(requeueOrFail),
-		jobs.Migrate(limitAttempts, limit)}
+	// Release2 lists the state of the second release.
+	Release2 = []understudy.Declaration{Counters, Jobs, events, byState, byOwner, leaseEnd.Handle(requeueOrFail),
+		Jobs.Migrate(limitAttempts, limit)}
 )
 
-// queues2 is the second release. It behaves like the first until every replica runs it, which
+// Service2 is the second release. It behaves like the first until every replica runs it, which
 // starts the migration.
-type queues2 struct{ queues }
+type Service2 struct{ Service }
 
-func (s queues2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
-	j, err := s.queues.Enqueue(ctx, req)
+func (s Service2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
+	j, err := s.Service.Enqueue(ctx, req)
 	if err == nil && limitAttempts.Started(ctx) {
 		err = limit(ctx, understudy.Key(j.Queue, j.Id), j)
 	}
@@ -33,14 +34,14 @@ func (s queues2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, 
 func limit(ctx context.Context, key string, j *pb.Job) error {
 	if j.MaxAttempts == 0 {
 		j.MaxAttempts = j.Attempt + maxAttempts
-		jobs.Put(ctx, key, j, understudy.KeepTTL())
+		Jobs.Put(ctx, key, j, understudy.KeepTTL())
 	}
 	return nil
 }
 
 // requeueOrFail handles the end of a lease.
 func requeueOrFail(ctx context.Context, key string) error {
-	if j, _ := jobs.Get(ctx, key); j.MaxAttempts > 0 && j.Attempt >= j.MaxAttempts {
+	if j, _ := Jobs.Get(ctx, key); j.MaxAttempts > 0 && j.Attempt >= j.MaxAttempts {
 		enter(ctx, j, pb.State_FAILED, understudy.TTL(keepFinished))
 		return nil
 	}

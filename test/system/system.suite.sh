@@ -6,3 +6,4 @@
 
 (cd test && $GOTEST -race -count=1 ./system/... ./compat/... ./harness/...)
 (cd examples && $GOTEST ./...)
+(cd test/system/examples && $GOTEST ./...)

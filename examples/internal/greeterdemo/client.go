@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 	"github.com/understudy-rpc/understudy/transport"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
 // Command-line settings. The parse functions below describe each flag.

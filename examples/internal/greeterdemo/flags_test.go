@@ -11,7 +11,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
 func TestFlags(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 	"sort"
 	"sync"
 
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
 // ledger records the greeting numbers that the callers received for each name. It is safe for

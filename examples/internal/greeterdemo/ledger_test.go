@@ -10,7 +10,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
 func set(all ...uint64) numbers {

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
 const (

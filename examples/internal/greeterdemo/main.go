@@ -9,7 +9,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
 // Main runs the subcommand in args (replica, client or etcd), or the whole demo if there is none.

@@ -25,10 +25,10 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 	"github.com/understudy-rpc/understudy/transport"
 )

@@ -10,11 +10,11 @@ import (
 	"google.golang.org/grpc/health"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
 // replicaMain runs the replica subcommand.

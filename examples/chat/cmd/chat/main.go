@@ -1,0 +1,17 @@
+// Command chat runs one replica of the chat service.
+package main
+
+import (
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/examples/chat"
+	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server"
+)
+
+func main() {
+	server.Main("chat", replica.Tables(chat.Tables...), func(s grpc.ServiceRegistrar) {
+		chatpb.RegisterChatServer(s, &chat.Service{MaxPending: 10_000})
+	}, server.WithReplicaOptions(chat.MethodOptions...))
+}
