@@ -31,15 +31,51 @@ type pin struct {
 	// Guarded by DB.mu.
 	byOldest map[int]retained // by the number of the oldest pin that has the same rows
 	empty    map[rowID]bool   // the rows without bytes that retain has charged
+	copied   map[block]int    // the leaves that retain has charged
+	last     blockSpan        // the latest result of blockOf
 	total    retained
 	charged  int
 }
 
 // retained describes rows that writes have replaced since a pin began.
-type retained struct{ rows, bytes int }
+type retained struct{ nodes, bytes int }
 
 // nodeSize is the memory of the B-tree node that a write copies, in bytes.
 const nodeSize = 2688
+
+// The B-tree does not reveal which rows share a leaf. But a leaf has at least 31 rows, so a block
+// of blockRows consecutive rows overlaps at most blockLeaves of them.
+const (
+	blockRows   = 128
+	blockLeaves = 5
+)
+
+// A block identifies blockRows consecutive rows or index entries of a pin.
+type block struct {
+	tree   *tree
+	number int
+}
+
+// A blockSpan is a block with the IDs of its first and last row.
+type blockSpan struct {
+	block
+	first, last rowID
+}
+
+// blockOf returns the block in which id is, or would be inserted.
+func (p *pin) blockOf(id rowID) block {
+	rows := p.view.Load().tree(id)
+	if p.last.tree == rows && p.last.first <= id && id <= p.last.last {
+		return p.last.block
+	}
+	idAt := func(i int) rowID {
+		id, _, _ := rows.GetAt(min(i, rows.Len()-1))
+		return id
+	}
+	number := sort.Search(rows.Len()/blockRows, func(n int) bool { return idAt((n+1)*blockRows-1) >= id })
+	p.last = blockSpan{block{rows, number}, idAt(number * blockRows), idAt((number+1)*blockRows - 1)}
+	return p.last.block
+}
 
 var (
 	expiredView = &view{rows: new(tree), entries: new(tree)}
@@ -94,18 +130,28 @@ func (s *DB) retain(id rowID, old []byte) {
 		return
 	}
 	p := s.pins[newest]
-	if len(old) == 0 { // it has no address, so has also matches each later time that the row is like this
-		if p.empty[id] {
-			return
+	// An empty value has no address, so has also matches each later time that the row is like this.
+	if len(old) == 0 && p.empty[id] {
+		return
+	}
+	var r retained
+	if old != nil {
+		r.bytes = footprint(id, old) - rowOverhead // the item is part of its node
+	}
+	if b := p.blockOf(id); p.copied[b] < blockLeaves {
+		if p.copied == nil {
+			p.copied = map[block]int{}
 		}
+		p.copied[b]++
+		r.nodes = 1
+	}
+	if len(old) == 0 && r != (retained{}) {
 		if p.empty == nil {
 			p.empty = map[rowID]bool{}
 		}
-		if old != nil || p.total.rows*nodeSize < p.treeSize() { // otherwise the charge cannot grow
-			p.empty[id] = true
-		}
+		p.empty[id] = true
 	}
-	p.add(s.pins[sort.Search(newest, has)].number, retained{1, footprint(id, old)})
+	p.add(s.pins[sort.Search(newest, has)].number, r)
 	s.enforce(p.Allowance)
 }
 
@@ -119,9 +165,9 @@ func (p *pin) add(oldest int, r retained) {
 	if p.byOldest == nil {
 		p.byOldest = map[int]retained{}
 	}
-	p.byOldest[oldest] = retained{p.byOldest[oldest].rows + r.rows, p.byOldest[oldest].bytes + r.bytes}
-	p.total = retained{p.total.rows + r.rows, p.total.bytes + r.bytes}
-	size := p.total.bytes + min(p.total.rows*nodeSize, p.treeSize())
+	p.byOldest[oldest] = retained{p.byOldest[oldest].nodes + r.nodes, p.byOldest[oldest].bytes + r.bytes}
+	p.total = retained{p.total.nodes + r.nodes, p.total.bytes + r.bytes}
+	size := p.total.bytes + min(p.total.nodes*nodeSize, p.treeSize())
 	p.Account.Add(size - p.charged)
 	p.charged = size
 }
@@ -146,6 +192,8 @@ func (s *DB) expireIf(match func(*pin) bool) {
 		p.view.Store(expiredView)
 		p.byOldest = nil
 		p.empty = nil
+		p.copied = nil
+		p.last = blockSpan{}
 		s.pins = slices.Delete(s.pins, i, i+1)
 		if i > 0 {
 			s.enforce(s.pins[i-1].Allowance)
