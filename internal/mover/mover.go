@@ -213,8 +213,8 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 	return m.drop(ctx, b.From, slots)
 }
 
-// cede makes the source stop serving slots, unless the target's schema or its state quota rules
-// out their rows. It reads both again, because they may change during a long operation.
+// cede makes the source stop serving slots, unless the target's schema, callees or state quota rule
+// out their rows. It reads these again, because they may change during a long operation.
 func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot, footprint uint64) error {
 	var target *pb.GetShardResponse
 	if err := m.call(ctx, b.To, requestTimeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
@@ -228,7 +228,8 @@ func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot, footprint ui
 	}
 	return m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
 		_, err := admin.CedeSlots(ctx,
-			&pb.CedeSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema()})
+			&pb.CedeSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema(),
+				ToCallees: target.GetCallees()})
 		return err
 	})
 }

@@ -233,7 +233,9 @@ type GetShardResponse struct {
 	// With `sizes`, 4,096 values: the bytes of the state quota that each slot's rows use.
 	Footprints []uint64 `protobuf:"varint,60,rep,packed,name=footprints,proto3" json:"footprints,omitempty"`
 	// The bytes that remain of the state quota.
-	FreeBytes     *uint64 `protobuf:"varint,61,opt,name=free_bytes,json=freeBytes,proto3,oneof" json:"free_bytes,omitempty"`
+	FreeBytes *uint64 `protobuf:"varint,61,opt,name=free_bytes,json=freeBytes,proto3,oneof" json:"free_bytes,omitempty"`
+	// The groups to which the primary can deliver one-way calls; see replica.WithCallees.
+	Callees       []string `protobuf:"bytes,62,rep,name=callees,proto3" json:"callees,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -345,6 +347,13 @@ func (x *GetShardResponse) GetFreeBytes() uint64 {
 	return 0
 }
 
+func (x *GetShardResponse) GetCallees() []string {
+	if x != nil {
+		return x.Callees
+	}
+	return nil
+}
+
 type AdoptSlotsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -442,7 +451,10 @@ type CedeSlotsRequest struct {
 	// The name of the only group that may install the slots.
 	To string `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
 	// That group's GetShardResponse.schema. If set, the call fails unless that group could install them.
-	ToSchema      *Schema `protobuf:"bytes,4,opt,name=to_schema,json=toSchema,proto3" json:"to_schema,omitempty"`
+	ToSchema *Schema `protobuf:"bytes,4,opt,name=to_schema,json=toSchema,proto3" json:"to_schema,omitempty"`
+	// That group's GetShardResponse.callees. With `to_schema`, the call fails if the slots have a
+	// one-way call to any other group.
+	ToCallees     []string `protobuf:"bytes,5,rep,name=to_callees,json=toCallees,proto3" json:"to_callees,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -501,6 +513,13 @@ func (x *CedeSlotsRequest) GetTo() string {
 func (x *CedeSlotsRequest) GetToSchema() *Schema {
 	if x != nil {
 		return x.ToSchema
+	}
+	return nil
+}
+
+func (x *CedeSlotsRequest) GetToCallees() []string {
+	if x != nil {
+		return x.ToCallees
 	}
 	return nil
 }
@@ -993,7 +1012,7 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"\x02to\x18\x04 \x01(\tR\x02to\"=\n" +
 	"\x0fGetShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
-	"\x05sizes\x18\x02 \x01(\bR\x05sizes\"\xad\x03\n" +
+	"\x05sizes\x18\x02 \x01(\bR\x05sizes\"\xc7\x03\n" +
 	"\x10GetShardResponse\x12\x18\n" +
 	"\asharded\x18\x01 \x01(\bR\asharded\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12\x14\n" +
@@ -1009,17 +1028,20 @@ const file_understudy_v1_shard_proto_rawDesc = "" +
 	"footprints\x18< \x03(\x04R\n" +
 	"footprints\x12\"\n" +
 	"\n" +
-	"free_bytes\x18= \x01(\x04H\x00R\tfreeBytes\x88\x01\x01B\r\n" +
+	"free_bytes\x18= \x01(\x04H\x00R\tfreeBytes\x88\x01\x01\x12\x18\n" +
+	"\acallees\x18> \x03(\tR\acalleesB\r\n" +
 	"\v_free_bytes\"T\n" +
 	"\x11AdoptSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\"\x14\n" +
-	"\x12AdoptSlotsResponse\"\x97\x01\n" +
+	"\x12AdoptSlotsResponse\"\xb6\x01\n" +
 	"\x10CedeSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +
 	"\x05slots\x18\x02 \x03(\v2\x13.understudy.v1.SlotR\x05slots\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\tR\x02to\x122\n" +
-	"\tto_schema\x18\x04 \x01(\v2\x15.understudy.v1.SchemaR\btoSchema\"\x13\n" +
+	"\tto_schema\x18\x04 \x01(\v2\x15.understudy.v1.SchemaR\btoSchema\x12\x1d\n" +
+	"\n" +
+	"to_callees\x18\x05 \x03(\tR\ttoCallees\"\x13\n" +
 	"\x11CedeSlotsResponse\"U\n" +
 	"\x12ExportSlotsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12)\n" +

@@ -44,7 +44,7 @@ func (s *server) CedeSlots(ctx context.Context, req *pb.CedeSlotsRequest) (*pb.C
 		return nil, status.Errorf(codes.InvalidArgument, "understudy: cede slots: %v", err)
 	}
 	cede := func(ctx context.Context, shard *move.Shard) error {
-		return shard.Cede(ctx, req.GetSlots(), req.GetTo(), req.GetToSchema())
+		return shard.Cede(ctx, req.GetSlots(), req.GetTo(), req.GetToSchema(), req.GetToCallees())
 	}
 	return new(pb.CedeSlotsResponse), s.atShard(ctx, req.GetGroup(), cede)
 }

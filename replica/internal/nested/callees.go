@@ -42,6 +42,9 @@ func (cs *Callees) Declare(c turn.Callee) {
 	cs.Add(c)
 }
 
+// Declared returns the names of the groups that were passed to Declare.
+func (cs *Callees) Declared() []string { return slices.Clone(cs.declared) }
+
 // checkDeclared fails unless c's group was declared. A replica that receives a one-way call with a
 // checkpoint, a slot or a logged write would otherwise have no connection on which to deliver it.
 func (cs *Callees) checkDeclared(c turn.Callee) error {

@@ -12,12 +12,14 @@
 package move
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/slot"
@@ -168,6 +170,7 @@ func (sh *Shard) Get(ctx context.Context, sizes bool) (*pb.GetShardResponse, err
 	resp := &pb.GetShardResponse{Sharded: s != nil, Slots: s.GetSlots(), HasTables: sh.m.HasTables(),
 		OutboxCalls: sh.countRows(tables.GroupOutbox), KeylessTimers: sh.countRows(tables.GroupTimers)}
 	resp.Schema = sh.pr.SharedSchema()
+	resp.Callees = sh.app.Callees.Declared()
 	for method := range sh.app.AllMethods() {
 		if !method.IsKeyed() {
 			resp.KeylessMethods = append(resp.KeylessMethods, method.Name)
@@ -242,20 +245,21 @@ func timerRemedy(row tables.Row) string {
 }
 
 // Cede implements Admin.CedeSlots.
-func (sh *Shard) Cede(ctx context.Context, list []*pb.Slot, to string, target *pb.Schema) error {
+func (sh *Shard) Cede(ctx context.Context, list []*pb.Slot, to string, target *pb.Schema, callees []string) error {
 	if to == sh.group {
 		return status.Error(codes.InvalidArgument, "understudy: a group cannot cede slots to itself")
-	}
-	var refusal error
-	check := func() error {
-		if target != nil {
-			refusal = checkMove(codes.FailedPrecondition, sh.pr.SharedSchema(), target)
-		}
-		return sh.checkCede()
 	}
 	set, err := parseSlots(list)
 	if err != nil {
 		return err
+	}
+	var refusal error
+	check := func() error {
+		if target != nil {
+			refusal = cmp.Or(checkMove(codes.FailedPrecondition, sh.pr.SharedSchema(), target),
+				sh.checkCallees(set, to, callees))
+		}
+		return sh.checkCede()
 	}
 	// A ticket cannot move. Its call may need a key of these slots, so wait for it before
 	// locking them.
@@ -288,6 +292,22 @@ func (sh *Shard) checkCede() error {
 		if !tables.DecodeTimer(row.Value).GetGroupScope() {
 			return status.Errorf(codes.FailedPrecondition, "understudy: timer %q has the empty key and expects the "+
 				"whole service; set it again in a call that names the group, or %s", row.Key, timerRemedy(row))
+		}
+	}
+	return nil
+}
+
+// checkCallees returns an error if the locked slots have a one-way call that group to, which has
+// the given callees, could not deliver. Dead letters count, because an operator may retry them.
+func (sh *Shard) checkCallees(set *slot.Set, to string, callees []string) error {
+	for row := range sh.m.Rows().All(func(table string) bool { return table == tables.Outbox }) {
+		var call pb.OneWayCall
+		if !set.Has(slot.Of(row.Key)) || proto.Unmarshal(row.Value, &call) != nil {
+			continue
+		}
+		if !slices.Contains(callees, call.GetTarget()) {
+			return status.Errorf(codes.FailedPrecondition, "understudy: the slots have one-way calls that the target "+
+				"could not deliver; give %s a connection to group %q with replica.WithCallees", to, call.GetTarget())
 		}
 	}
 	return nil
