@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/typepb"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // cost is the work of an operation. It is counted without a clock.
@@ -187,7 +188,7 @@ func TestOperationsDoNotPayForEarlierWritesOrOtherRows(t *testing.T) {
 						b.first()
 						b.Get("t", b.key(i), new(typepb.Field))
 						b.put(b.key(2*n), 2*n)
-						b.SetTTL("t", b.key(2*n), 1)
+						b.SetTTL("t", b.key(2*n), &pb.Timer{DueUs: 1})
 						b.Delete("t", b.key(2*n))
 						b.CancelTTL("t", b.key(2*n))
 					}
