@@ -151,6 +151,9 @@ func (p *Process) read(stdout io.Reader, line func([]byte)) {
 	close(p.done)
 }
 
+// PID returns the process ID.
+func (p *Process) PID() int { return p.cmd.Process.Pid }
+
 // FirstLine returns the first line of output. It is valid once Started is closed.
 func (p *Process) FirstLine() string { return p.first }
 

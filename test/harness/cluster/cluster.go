@@ -13,6 +13,8 @@
 //	p.Start()
 //	c.Finish().NoneFailed()
 //
+// A suite that has a service of its own uses a [Launcher] instead.
+//
 // All waits are bounded by a per-test timeout. No process outlives the test.
 package cluster
 

@@ -10,7 +10,6 @@ import (
 	"log"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -34,7 +33,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal/disk"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
+	"github.com/understudy-rpc/understudy/test/harness/cluster"
 )
 
 var limitMiB = flag.Int("limit", 0, "the memory limit of each replica in MiB; 0 skips the test")
@@ -95,7 +94,7 @@ func runReplica(name string) error {
 		}
 		opts = append(opts, replica.WithJournal(j))
 	}
-	r, err := replica.New(context.Background(), "etcd://"+os.Getenv("REPLICA_TARGET"), replica.Tables(blobs), opts...)
+	r, err := replica.New(context.Background(), os.Getenv("REPLICA_TARGET"), replica.Tables(blobs), opts...)
 	if err != nil {
 		return err
 	}
@@ -106,18 +105,19 @@ func runReplica(name string) error {
 
 // group is three replica processes.
 type group struct {
-	t           *testing.T
-	target, dir string
-	journals    bool
-	limitMiB    int
-	conn        *grpc.ClientConn
-	peers       [3]string
-	kill        [3]func()
-	peakMiB     atomic.Int64
+	t        *testing.T
+	launcher *cluster.Launcher
+	dir      string
+	journals bool
+	limitMiB int
+	conn     *grpc.ClientConn
+	peers    [3]string
+	kill     [3]func()
+	peakMiB  atomic.Int64
 }
 
 func startGroup(t *testing.T, journals bool, limitMiB int) *group {
-	g := &group{t: t, target: etcdproc.Start(t).Addr() + "/blobs", dir: t.TempDir(), journals: journals,
+	g := &group{t: t, launcher: cluster.NewLauncher(t), dir: t.TempDir(), journals: journals,
 		limitMiB: limitMiB}
 	var err error
 	for i := range g.peers {
@@ -125,10 +125,7 @@ func startGroup(t *testing.T, journals bool, limitMiB int) *group {
 		g.check(err)
 		g.start(i)
 	}
-	g.conn, err = grpc.NewClient("replicated://"+g.target,
-		append(interceptor.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
-	g.check(err)
-	t.Cleanup(func() { _ = g.conn.Close() })
+	g.conn = g.launcher.Dial("blobs")
 	g.awaitReady()
 	return g
 }
@@ -144,50 +141,46 @@ func (g *group) check(err error) {
 // killed if its resident memory exceeds the limit.
 func (g *group) start(i int) {
 	name := fmt.Sprint("r", i)
-	cmd := exec.CommandContext(g.t.Context(), os.Args[0])
-	cmd.Env = append(os.Environ(), "REPLICA_NAME="+name, "REPLICA_TARGET="+g.target, "REPLICA_PEERS="+g.peers[i],
-		fmt.Sprintf("GOMEMLIMIT=%dMiB", g.limitMiB*9/10))
+	args := []string{"REPLICA_NAME=" + name, "REPLICA_TARGET=" + g.launcher.Target("blobs"),
+		"REPLICA_PEERS=" + g.peers[i], fmt.Sprintf("GOMEMLIMIT=%dMiB", g.limitMiB*9/10)}
 	if g.journals {
-		cmd.Env = append(cmd.Env, "REPLICA_JOURNAL="+filepath.Join(g.dir, name))
+		args = append(args, "REPLICA_JOURNAL="+filepath.Join(g.dir, name))
 	}
-	var logs strings.Builder
-	cmd.Stderr = &logs
-	_, err := cmd.StdinPipe()
-	g.check(err)
-	g.check(cmd.Start())
+	spec := process.Spec{Name: name, Program: "env", Args: append(args, os.Args[0])}
+	p := cluster.Launch[fmt.Stringer, any](g.launcher, spec) // the replica takes no commands
 	var killed atomic.Bool
-	exited := make(chan struct{})
-	go func() {
-		defer close(exited)
-		if err := cmd.Wait(); !killed.Load() && g.t.Context().Err() == nil || g.t.Failed() {
-			g.t.Errorf("%s has ended at a peak of %d MiB: %v\n%s", name, g.peakMiB.Load(), err, &logs)
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		g.enforceLimit(p.Process)
+		if !killed.Load() {
+			g.t.Errorf("%s has ended at a peak of %d MiB: %v", name, g.peakMiB.Load(), p.Err)
 		}
-	}()
-	go g.enforceLimit(cmd.Process, exited)
+	})
 	g.kill[i] = func() {
 		killed.Store(true)
-		_ = cmd.Process.Kill()
-		<-exited
+		p.KillAndWait()
+		watching.Wait()
 	}
 	g.t.Cleanup(g.kill[i])
 }
 
-func (g *group) enforceLimit(p *os.Process, exited <-chan struct{}) {
+// enforceLimit returns when p has exited.
+func (g *group) enforceLimit(p *process.Process) {
 	for tick := time.Tick(5 * time.Millisecond); ; {
 		select {
-		case <-exited:
+		case <-p.Done:
 			return
 		case <-tick:
 		}
 		var size, resident, shared int64
-		statm, _ := os.ReadFile(fmt.Sprintf("/proc/%d/statm", p.Pid))
+		statm, _ := os.ReadFile(fmt.Sprintf("/proc/%d/statm", p.PID()))
 		_, _ = fmt.Sscan(string(statm), &size, &resident, &shared)
 		used := (resident - shared) * int64(os.Getpagesize()) >> 20
 		if used > g.peakMiB.Load() {
 			g.peakMiB.Store(used)
 		}
 		if used > int64(g.limitMiB) {
-			_ = p.Kill()
+			p.Kill()
 		}
 	}
 }

@@ -37,7 +37,7 @@ func fill(conn *grpc.ClientConn, prefix string, n, size int) error {
 }
 
 // repeat calls f from n goroutines until during returns.
-func (c *cluster) repeat(n int, f func(caller int) error, during func()) {
+func (c *deployment) repeat(n int, f func(caller int) error, during func()) {
 	var stopped atomic.Bool
 	var wg sync.WaitGroup
 	for caller := range n {
@@ -59,13 +59,13 @@ func (c *cluster) repeat(n int, f func(caller int) error, during func()) {
 // the moves of the slowest call, for that slot and for slots of both groups that stay.
 func TestMeasurePause(t *testing.T) {
 	const moves = 11
-	c := newCluster(t)
+	c := newDeployment(t)
 	groups := []string{"bank.s1", "bank.s2"}
 	c.startGroups(groups...)
 	c.want(0, "", "shards init bank --yes")
 	c.want(0, "", "shards move bank bank.s1 --key stays1")
 	c.want(0, "", "shards move bank bank.s2 --key stays2 --key big")
-	conn := c.dial("bank")
+	conn := c.Dial("bank")
 	for i := range 16 {
 		c.must(fill(conn, fmt.Sprintf("big/%d/", i), 64, 1<<10))
 	}
@@ -97,7 +97,7 @@ func TestMeasurePause(t *testing.T) {
 }
 
 // usageOf returns the usage of each replica of the groups.
-func (c *cluster) usageOf(cmd command, groups ...string) (all []usage) {
+func (c *deployment) usageOf(cmd command, groups ...string) (all []usage) {
 	for _, group := range groups {
 		for _, p := range c.replicas[group] {
 			u, err := p.Call(c.t.Context(), cmd)
@@ -112,7 +112,7 @@ func (c *cluster) usageOf(cmd command, groups ...string) (all []usage) {
 // in alternating windows. It reports the median ratio to the unsharded service.
 func TestMeasureRouting(t *testing.T) {
 	const rounds, callers, window = 15, 16, 500 * time.Millisecond
-	c := newCluster(t)
+	c := newDeployment(t)
 	services := [][]string{{"plain"}, {"one.s1"}, {"two.s1", "two.s2"}}
 	c.startGroups(slices.Concat(services...)...)
 	c.want(0, "", "shards init one --yes")
@@ -121,7 +121,7 @@ func TestMeasureRouting(t *testing.T) {
 	var measure []func() float64
 	for _, groups := range services {
 		service, _, _ := strings.Cut(groups[0], ".")
-		conn := c.dial(service)
+		conn := c.Dial(service)
 		totalCPU := func() (sum time.Duration) {
 			for _, u := range c.usageOf(command{}, groups...) {
 				sum += u.CPU
@@ -159,7 +159,7 @@ func TestMeasureRouting(t *testing.T) {
 // 400 bytes are spread over four shards.
 func TestMeasureMemory(t *testing.T) {
 	const prefixes, rowsPerPrefix, rowSize = 16384, 16, 400
-	c := newCluster(t)
+	c := newDeployment(t)
 	groups := []string{"bank", "bank.s1", "bank.s2", "bank.s3"}
 	c.startGroups(groups...)
 	largestHeap := func(groups ...string) float64 {
@@ -168,7 +168,7 @@ func TestMeasureMemory(t *testing.T) {
 		return float64(slices.MaxFunc(all, func(a, b usage) int { return cmp.Compare(a.Heap, b.Heap) }).Heap)
 	}
 	empty := largestHeap("bank")
-	conn := c.dial("bank")
+	conn := c.Dial("bank")
 	for i := range prefixes {
 		c.must(fill(conn, fmt.Sprintf("user%d/", i), rowsPerPrefix, rowSize))
 	}

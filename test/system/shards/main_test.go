@@ -17,13 +17,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
-	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
-	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/test/harness/cluster"
 )
 
 var ctlPath = flag.String("understudyctl", "", "path of understudyctl; without it the tests are skipped")
@@ -40,11 +36,10 @@ func TestMain(m *testing.M) {
 	fmt.Print(summary)
 }
 
-// cluster is an etcd with any number of groups. Only the test's goroutine may use it.
-type cluster struct {
+// deployment is an etcd with any number of groups. Only the test's goroutine may use it.
+type deployment struct {
+	*cluster.Launcher
 	t        *testing.T
-	etcd     *etcdproc.Server
-	store    election.Store
 	replicas map[string]map[string]*child // by group and name
 	// dataDir, if set, holds the journals of replicas that are configured as by server.Main.
 	dataDir string
@@ -56,24 +51,14 @@ type child struct {
 	release int
 }
 
-func newCluster(t *testing.T) *cluster {
+func newDeployment(t *testing.T) *deployment {
 	if *ctlPath == "" {
 		t.Skip("takes a minute: run make suite NAME=shards or NAME=shards-upgrade, or make bench NAME=shards")
 	}
-	c := &cluster{t: t, etcd: etcdproc.Start(t), replicas: map[string]map[string]*child{}}
-	client, err := election.Dial([]string{c.etcd.Addr()})
-	c.must(err)
-	c.store = election.NewEtcdStore(client)
-	t.Cleanup(func() {
-		for group := range c.replicas {
-			c.killGroup(group)
-		}
-		_ = client.Close()
-	})
-	return c
+	return &deployment{Launcher: cluster.NewLauncher(t), t: t, replicas: map[string]map[string]*child{}}
 }
 
-func (c *cluster) must(err error) {
+func (c *deployment) must(err error) {
 	c.t.Helper()
 	if err != nil {
 		c.t.Fatal(err)
@@ -83,7 +68,7 @@ func (c *cluster) must(err error) {
 var replicaNames = []string{"a", "b", "c"}
 
 // startGroups starts three replicas of each group, and waits until they are in-sync.
-func (c *cluster) startGroups(groups ...string) {
+func (c *deployment) startGroups(groups ...string) {
 	c.t.Helper()
 	for _, group := range groups {
 		for _, name := range replicaNames {
@@ -93,18 +78,22 @@ func (c *cluster) startGroups(groups ...string) {
 	c.awaitInSync(groups...)
 }
 
-func (c *cluster) start(group, name string, release int) {
+func (c *deployment) start(group, name string, release int) {
 	service, shard, _ := strings.Cut(group, ".")
-	args := []string{"replica", "-target", "etcd://" + c.etcd.Addr() + "/" + service, "-shard", shard, "-name", name,
+	args := []string{"replica", "-target", c.Target(service), "-shard", shard, "-name", name,
 		"-release", strconv.Itoa(release)}
 	if c.dataDir != "" {
 		args = append(args, "-journal", filepath.Join(c.dataDir, group+"-"+name))
 	}
 	self, err := os.Executable()
 	c.must(err)
-	p, err := process.StartChild[command](process.Spec{Name: group + "/" + name, Program: "nice",
-		Args: niceArgs(self, args...)}, func(usage) {})
-	c.must(err)
+	p := cluster.Launch[command, usage](c.Launcher,
+		process.Spec{Name: group + "/" + name, Program: "nice", Args: niceArgs(self, args...)})
+	c.t.Cleanup(func() { // before the launcher kills it
+		if current := c.replicas[group][name]; current != nil && current.Child == p && p.Exited() {
+			c.t.Error(p.ExitError())
+		}
+	})
 	if c.replicas[group] == nil {
 		c.replicas[group] = map[string]*child{}
 	}
@@ -117,33 +106,22 @@ func niceArgs(program string, args ...string) []string {
 	return append([]string{"-n", "10", program}, args...)
 }
 
-func (c *cluster) killGroup(group string) {
+func (c *deployment) killGroup(group string) {
 	for _, p := range c.replicas[group] {
 		if p.Exited() {
 			c.t.Error(p.ExitError())
-		} else if c.t.Failed() {
-			c.t.Logf("%s:\n%s", p.Name, p.Log())
 		}
 		p.KillAndWait()
 	}
 	delete(c.replicas, group)
 }
 
-func (c *cluster) read(group string) election.State {
-	c.t.Helper()
-	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
-	defer cancel()
-	s, err := c.store.Open(group, election.Config{}).Read(ctx)
-	c.must(err)
-	return s
-}
-
 // awaitInSync waits until all replicas of the groups are in-sync and ready.
-func (c *cluster) awaitInSync(groups ...string) {
+func (c *deployment) awaitInSync(groups ...string) {
 	c.t.Helper()
 	for _, group := range groups {
 		c.must(process.Poll(c.t.Context(), time.Minute, func() error {
-			if s := c.read(group); len(s.InSync) < len(replicaNames) || len(s.Unregistered) > 0 {
+			if s := c.Read(group); len(s.InSync) < len(replicaNames) || len(s.Unregistered) > 0 {
 				return fmt.Errorf("%s has the in-sync replicas %v", group, s.InSync)
 			}
 			if out, code := c.run("status " + group); code != 0 {
@@ -154,34 +132,25 @@ func (c *cluster) awaitInSync(groups ...string) {
 	}
 }
 
-func (c *cluster) command(args string) *exec.Cmd {
+func (c *deployment) command(args string) *exec.Cmd {
 	return exec.CommandContext(c.t.Context(), "nice",
-		niceArgs(*ctlPath, append(strings.Fields(args), "--etcd", c.etcd.Addr())...)...)
+		niceArgs(*ctlPath, append(strings.Fields(args), "--etcd", c.Etcd.Addr())...)...)
 }
 
 // run runs understudyctl, and returns its output and exit code.
-func (c *cluster) run(args string) (string, int) {
+func (c *deployment) run(args string) (string, int) {
 	cmd := c.command(args)
 	out, _ := cmd.CombinedOutput()
 	return string(out), cmd.ProcessState.ExitCode()
 }
 
 // want runs understudyctl, and checks its exit code and that its output matches pattern.
-func (c *cluster) want(code int, pattern, args string) {
+func (c *deployment) want(code int, pattern, args string) {
 	c.t.Helper()
 	if out, got := c.run(args); got != code || !regexp.MustCompile("(?s)"+pattern).MatchString(out) {
 		c.t.Fatalf("understudyctl %s: exit code %d, want %d and output that matches %q:\n%s",
 			args, got, code, pattern, out)
 	}
-}
-
-// dial connects to a service through etcd, unless opts include transport.WithSeeds.
-func (c *cluster) dial(service string, opts ...transport.Option) *grpc.ClientConn {
-	conn, err := grpc.NewClient("replicated://"+c.etcd.Addr()+"/"+service,
-		append(interceptor.DialOptions(opts...), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
-	c.must(err)
-	c.t.Cleanup(func() { _ = conn.Close() })
-	return conn
 }
 
 func call(conn *grpc.ClientConn, method, key, argument string) (string, error) {

@@ -20,7 +20,7 @@ import (
 
 // TestProcedures runs the commands of docs/operations/shards.md and of its runbook.
 func TestProcedures(t *testing.T) {
-	c := newCluster(t)
+	c := newDeployment(t)
 	c.startGroups("bank.s1", "bank.s2")
 	c.want(1, "no shard map", "shards list bank")
 	c.want(1, "bank.s1: 2048 slots.*several keys.*Lists/Fill.*not confirmed", "shards init bank")
@@ -36,7 +36,7 @@ func TestProcedures(t *testing.T) {
 	c.want(0, "would move 1 slots .* from bank.s1 to bank.s2", "shards move bank bank.s2 --key alice --dry-run")
 	c.want(0, `key "alice" is in slot \d+ of bank.s1`, "shards list bank --key alice")
 	c.want(1, "not a group of this service", "shards balance bank other")
-	conn := c.dial("bank")
+	conn := c.Dial("bank")
 	wantRow := func(method, key, argument, want string) {
 		t.Helper()
 		if got, err := call(conn, method, key, argument); got != want || err != nil {
@@ -56,10 +56,10 @@ func TestProcedures(t *testing.T) {
 	wantRow(methodPut, "bob", "newer", "")
 
 	t.Log("a group is restored from a snapshot that precedes the move")
-	id := c.read("bank.s1").Group.ID
+	id := c.Read("bank.s1").Group.ID
 	c.killGroup("bank.s1")
 	c.must(process.Poll(t.Context(), time.Minute, func() error {
-		if s := c.read("bank.s1"); len(s.Replicas) > 0 {
+		if s := c.Read("bank.s1"); len(s.Replicas) > 0 {
 			return fmt.Errorf("%d replicas are still registered", len(s.Replicas))
 		}
 		return nil
@@ -82,13 +82,13 @@ func TestProcedures(t *testing.T) {
 	wantRow(methodGet, "bob", "", "newer")
 
 	t.Log("etcd loses the map")
-	c.etcd.Kill()
-	c.etcd.Wipe()
-	c.etcd.Restart()
+	c.Etcd.Kill()
+	c.Etcd.Wipe()
+	c.Etcd.Restart()
 	wantRow(methodGet, "bob", "", "newer")
 	for _, group := range []string{"bank.s1", "bank.s2"} {
 		c.must(process.Poll(t.Context(), time.Minute, func() error {
-			if s := c.read(group); len(s.Replicas) < len(replicaNames) {
+			if s := c.Read(group); len(s.Replicas) < len(replicaNames) {
 				return fmt.Errorf("%d replicas are registered", len(s.Replicas))
 			}
 			return nil
@@ -97,13 +97,13 @@ func TestProcedures(t *testing.T) {
 	}
 	c.want(0, "", "shards init bank --yes")
 	c.want(0, `key "bob" is in slot \d+ of bank.s2`, "shards list bank --key bob")
-	conn = c.dial("bank")
+	conn = c.Dial("bank")
 	wantRow(methodGet, "bob", "", "newer")
 }
 
 // cede performs only the first step of a move.
-func (c *cluster) cede(group, key, to string) {
-	s := c.read(group)
+func (c *deployment) cede(group, key, to string) {
+	s := c.Read(group)
 	primary, _ := s.Locate(s.Primary)
 	conn, err := grpc.NewClient(primary.PeerAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	c.must(err)

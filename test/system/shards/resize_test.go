@@ -29,14 +29,14 @@ const (
 // TestResize grows a running unsharded service to four shards and shrinks it to two, under load,
 // while primaries and the mover are killed.
 func TestResize(t *testing.T) {
-	c := newCluster(t)
+	c := newDeployment(t)
 	c.startGroups("bank")
 	var seeds []string
-	for _, r := range c.read("bank").Replicas {
+	for _, r := range c.Read("bank").Replicas {
 		seeds = append(seeds, r.Addr)
 	}
-	l := startLoad(t, 2*time.Millisecond, c.dial("bank"), c.dial("bank", transport.WithFanOut()),
-		c.dial("bank", transport.WithSeeds(seeds...)))
+	l := startLoad(t, 2*time.Millisecond, c.Dial("bank"), c.Dial("bank", transport.WithFanOut()),
+		c.Dial("bank", transport.WithSeeds(seeds...)))
 	defer l.stop()
 	var k kills
 	c.startGroups("bank.s1", "bank.s2", "bank.s3")
@@ -50,7 +50,7 @@ func TestResize(t *testing.T) {
 	c.killGroup("bank")
 	c.killGroup("bank.s3")
 	l.awaitCalls()
-	l.check(c.dial("bank"), k)
+	l.check(c.Dial("bank"), k)
 }
 
 // check stops the load, verifies its histories and the rows, and adds the result to the summary.
@@ -75,7 +75,7 @@ type kills struct{ primaries, movers, interrupted int }
 
 // runWithKills runs a command until it succeeds. During each of the first runs it kills the primary
 // of a group that takes part in the current move, and a little later the command.
-func (c *cluster) runWithKills(k *kills, args string, groups []string) {
+func (c *deployment) runWithKills(k *kills, args string, groups []string) {
 	for round := range killsPerStep {
 		cmd := c.command(args)
 		stderr, err := cmd.StderrPipe()
@@ -91,7 +91,7 @@ func (c *cluster) runWithKills(k *kills, args string, groups []string) {
 		moving := slices.DeleteFunc(strings.Fields(strings.ReplaceAll(progress.Text(), ";", "")),
 			func(word string) bool { return !slices.Contains(groups, word) })
 		group := moving[round%2] // the source or the target
-		primary := c.read(group).Primary.Name
+		primary := c.Read(group).Primary.Name
 		c.replicas[group][primary].KillAndWait()
 		k.primaries++
 		for range 2 { // the mover has survived the failover

@@ -33,8 +33,8 @@ const (
 // under load as docs/operations/upgrades.md describes, and moves slots between the two releases
 // while primaries and the mover are killed.
 func TestUpgrade(t *testing.T) {
-	dataDir := t.TempDir() // before newCluster, so that it is removed after the replicas have exited
-	c := newCluster(t)
+	dataDir := t.TempDir() // before newDeployment, so that it is removed after the replicas have exited
+	c := newDeployment(t)
 	c.dataDir = dataDir
 	var groups []string
 	for i := range *shardCount {
@@ -53,10 +53,10 @@ func TestUpgrade(t *testing.T) {
 
 	var seeds []string
 	for _, group := range groups {
-		seeds = append(seeds, c.read(group).Replicas[0].Addr)
+		seeds = append(seeds, c.Read(group).Replicas[0].Addr)
 	}
-	l := startLoad(t, 50*time.Millisecond, conn, c.dial("bank", transport.WithFanOut()),
-		c.dial("bank", transport.WithSeeds(seeds...)))
+	l := startLoad(t, 50*time.Millisecond, conn, c.Dial("bank", transport.WithFanOut()),
+		c.Dial("bank", transport.WithSeeds(seeds...)))
 	defer l.stop()
 	l.takeSlowest() // the clients have connected
 	report("pause_undisturbed_ms", milliseconds(l.takeSlowest()))
@@ -118,7 +118,7 @@ func healthyRow(versions string) string {
 
 // upgrade replaces the replicas of the groups with release 2, taking each step in all groups at
 // once.
-func (c *cluster) upgrade(groups ...string) {
+func (c *deployment) upgrade(groups ...string) {
 	c.restart("b", groups...)
 	for _, group := range groups {
 		c.want(0, "b is .*the primary", "handover "+group+" b --verify-turns 5")
@@ -129,7 +129,7 @@ func (c *cluster) upgrade(groups ...string) {
 
 // restart stops the named replica of each group gracefully, starts release 2 with its journal, and
 // waits until the groups are healthy.
-func (c *cluster) restart(name string, groups ...string) {
+func (c *deployment) restart(name string, groups ...string) {
 	for _, group := range groups {
 		c.must(c.replicas[group][name].Terminate())
 	}
@@ -149,7 +149,7 @@ func (c *cluster) restart(name string, groups ...string) {
 }
 
 // readEveryKey makes conn call every shard.
-func (c *cluster) readEveryKey(conn *grpc.ClientConn) {
+func (c *deployment) readEveryKey(conn *grpc.ClientConn) {
 	for key := range keyCount {
 		_, err := call(conn, methodGet, keyName(key), "")
 		c.must(err)
@@ -158,12 +158,12 @@ func (c *cluster) readEveryKey(conn *grpc.ClientConn) {
 
 // measureIdle reports the costs of the replicas, of etcd and of one client that has called every
 // shard and is now idle. The client runs in this process, and measureIdle returns it.
-func (c *cluster) measureIdle(groups []string) *grpc.ClientConn {
+func (c *deployment) measureIdle(groups []string) *grpc.ClientConn {
 	collect := command{CollectGarbage: true}
 	c.awaitWatches(len(groups) * len(replicaNames) * (len(groups) + 1)) // of the shard map and its groups
 	withoutClient := readUsage(collect)
 	replicaWatches := c.countWatches()
-	conn := c.dial("bank")
+	conn := c.Dial("bank")
 	c.readEveryKey(conn)
 	report("client_etcd_watches", c.countWatches()-replicaWatches) // meanwhile the groups become steady
 	client := readUsage(collect)
@@ -199,7 +199,7 @@ func (c *cluster) measureIdle(groups []string) *grpc.ClientConn {
 }
 
 // awaitWatches waits until etcd has at least n watches.
-func (c *cluster) awaitWatches(n int) {
+func (c *deployment) awaitWatches(n int) {
 	c.must(process.Poll(c.t.Context(), time.Minute, func() error {
 		if got := c.etcdMetrics()[etcdWatches]; got < float64(n) {
 			return fmt.Errorf("etcd has %v watches, want at least %d", got, n)
@@ -209,7 +209,7 @@ func (c *cluster) awaitWatches(n int) {
 }
 
 // countWatches returns the median of several samples, because each watch is replaced periodically.
-func (c *cluster) countWatches() float64 {
+func (c *deployment) countWatches() float64 {
 	var samples []float64
 	for range 7 {
 		samples = append(samples, c.etcdMetrics()[etcdWatches])
@@ -219,7 +219,7 @@ func (c *cluster) countWatches() float64 {
 }
 
 // reportMemory reports the largest usage of any replica.
-func (c *cluster) reportMemory(phase string, groups []string) {
+func (c *deployment) reportMemory(phase string, groups []string) {
 	var most usage
 	for _, u := range c.usageOf(command{}, groups...) {
 		most.Resident = max(most.Resident, u.Resident)
@@ -235,8 +235,8 @@ func (c *cluster) reportMemory(phase string, groups []string) {
 
 // measureForwarding reports what a replica gains by forwarding a stock client's calls to every
 // shard.
-func (c *cluster) measureForwarding(group string) {
-	r := c.read(group).Replicas[0]
+func (c *deployment) measureForwarding(group string) {
+	r := c.Read(group).Replicas[0]
 	p := c.replicas[group][r.Name]
 	before, err := p.Call(c.t.Context(), command{CollectGarbage: true})
 	c.must(err)
@@ -251,7 +251,7 @@ func (c *cluster) measureForwarding(group string) {
 }
 
 // measureCommand reports the median duration of an understudyctl command.
-func (c *cluster) measureCommand(args string) {
+func (c *deployment) measureCommand(args string) {
 	var took []time.Duration
 	for range 3 {
 		start := time.Now()
@@ -277,8 +277,8 @@ const (
 )
 
 // etcdMetrics returns the metrics above by name. It fails the test if etcd lacks one.
-func (c *cluster) etcdMetrics() map[string]float64 {
-	resp, err := http.Get("http://" + c.etcd.Addr() + "/metrics")
+func (c *deployment) etcdMetrics() map[string]float64 {
+	resp, err := http.Get("http://" + c.Etcd.Addr() + "/metrics")
 	c.must(err)
 	defer resp.Body.Close()
 	text, err := io.ReadAll(resp.Body)
