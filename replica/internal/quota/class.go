@@ -24,7 +24,8 @@ const (
 // call that crosses the quota can use that of Add.
 var reserves = [...]int{Add: 2, Extend: 2, Accepted: 6, Update: 10, Finish: 14}
 
-// fanOutReserve is like reserves for the one-way calls of one call. It leaves space to deliver them.
+// fanOutReserve is like reserves for the one-way calls of one call. It leaves space to
+// deliver them.
 const fanOutReserve = 13
 
 // reserve returns the bytes above the quota that c may use.

@@ -175,9 +175,10 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 					})
 					return err
 				}}
-				g := newFuncs(t, 0, func() funcs { return f }, understudytest.EachReplica(func(string) []replica.Option {
+				options := understudytest.EachReplica(func(string) []replica.Option {
 					return []replica.Option{replica.WithCallees(self), replica.WithStateQuota(quota)}
-				}))
+				})
+				g := newFuncs(t, 0, func() funcs { return f }, options)
 				self = g.Dial("self")
 				for i := range 2 {
 					g.Start(g.AddReplica())

@@ -19,8 +19,8 @@ import (
 
 // The errors have no figures, because every replica must produce the same reply.
 var (
-	errStateQuota = status.Error(codes.ResourceExhausted,
-		"understudy: state quota exceeded: the call could grow the state; delete rows, or give the replicas more memory")
+	errStateQuota = status.Error(codes.ResourceExhausted, "understudy: state quota exceeded: "+
+		"the call could grow the state; delete rows, or give the replicas more memory")
 	// txError turns this code into Unknown if a retry could repeat the side effect.
 	errStateQuotaLate = status.Error(codes.Unavailable, "understudy: state quota exceeded after a side effect: "+
 		"the call's writes were discarded; delete rows, or give the replicas more memory")
@@ -67,8 +67,10 @@ func (t *Turn) isOwnMessage() bool {
 	if !t.isMessage {
 		return false
 	}
-	caller, _, _ := wire.SplitMetadata(t.body.Payload)                                    // bindIdempotencyKey has found the ID in it
-	return strings.HasPrefix(caller[wire.MessageKey][0], fmt.Sprintf("%x-", t.m.group())) // see turn.EffectID
+	caller, _, _ := wire.SplitMetadata(t.body.Payload) // bindIdempotencyKey has found the ID in it
+	id := caller[wire.MessageKey][0]
+
+	return strings.HasPrefix(id, fmt.Sprintf("%x-", t.m.group())) // see turn.EffectID
 }
 
 // allowsEffect reports whether a handler with the writes of tx, which may be nil, may start its
