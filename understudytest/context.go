@@ -81,11 +81,13 @@ type unit struct {
 
 type unitKey struct{}
 
-// use commits the writes of the current transaction, unless that is tx.
+// use makes tx, which may be nil, the current transaction, and commits the writes of the previous
+// one. It also commits those of tx before they reach the limit for one call, because a test may
+// write any amount. That has to wait for scans, which would otherwise observe their own writes.
 func (u *unit) use(tx *tables.Tx) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.current != nil && u.current != tx {
+	if u.current != nil && (u.current != tx || tx.Size() > tables.MaxWrites/4 && !tx.IsScanning()) {
 		_ = u.db.Apply(u.current.TakeWrites()) // the transaction has validated them
 	}
 	u.current = tx

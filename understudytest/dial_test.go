@@ -148,3 +148,22 @@ func TestScanInUnitTestIgnoresDeletedRows(t *testing.T) {
 		t.Errorf("a scan takes %v allocations, and %v after 200 deletions", before, after)
 	}
 }
+
+func TestContextMayWriteMoreThanOneCall(t *testing.T) {
+	ctx := understudytest.Context(t, pages)
+	const rows = 20
+	large := wrapperspb.String(strings.Repeat("x", 1_000_000))
+	for i := range rows {
+		pages.Put(ctx, understudy.Key("a", i), large)
+	}
+	seen := 0
+	for range pages.Scan(ctx, "a") {
+		if seen < rows/2 {
+			pages.Put(ctx, understudy.Key("a", rows+seen), large)
+		}
+		seen++
+	}
+	if seen != rows {
+		t.Errorf("the scan has %d rows, want %d", seen, rows)
+	}
+}

@@ -121,6 +121,7 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 	}
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+	tx.scans++
 	c.view = tx.view
 	c.commits = tx.commits
 	switch {
@@ -144,10 +145,18 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 	return c, nil
 }
 
-// close ends a scan. It is optional, but saves later writes from preserving what the scan reads.
+// IsScanning reports whether a scan is in progress.
+func (tx *Tx) IsScanning() bool {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	return tx.scans > 0
+}
+
+// close ends a scan, so that later writes need not preserve what it reads.
 func (tx *Tx) close(c *cursor) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+	tx.scans--
 	if c.overlay != nil && c.overlay.reader == c {
 		c.overlay.reader = nil
 	}

@@ -37,6 +37,7 @@ type Tx struct {
 	entries *overlay // likewise for the index entries
 	size    int      // of the encoded writes
 	commits int      // counts the calls of TakeWrites that took any
+	scans   int      // in progress
 	reads   *Reads   // nil unless the transaction records them
 	err     error
 }
