@@ -20,8 +20,12 @@ import (
 // method, name one metadata entry instead. A call fails with InvalidArgument unless it has 1 to 64
 // valid keys.
 //
+// Until a service is sharded, a rolling upgrade may add, change or remove the keys of a unary
+// method, provided that both releases have the fields. All replicas then use the keys of the
+// primary.
+//
 // As for all method options, Serve returns an error if the method is not registered, the option
-// does not suit it, or the group's primary has different options for it.
+// does not suit it, or the group's primary has incompatible options for it.
 func WithKey(fullMethod string, fields ...string) Option {
 	key := method.SplitKey(strings.Join(fields, ","))
 	return declare("WithKey", []string{fullMethod}, func(o *method.Options) { o.Key = key })

@@ -136,12 +136,8 @@ func TestJoinerWithOtherMethodOptionsIsRefused(t *testing.T) {
 			opts = []replica.Option{o}
 			checkMethodMismatch(t, refusedStart(c, c.AddReplica()), foreignEmpty)
 		}
-		for _, o := range []replica.Option{
-			replica.WithKey(foreignPing, "value"), replica.WithPrimaryOnly(foreignPing),
-		} {
-			opts = []replica.Option{o}
-			checkMethodMismatch(t, refusedStart(c, c.AddReplica()), foreignPing)
-		}
+		opts = []replica.Option{replica.WithPrimaryOnly(foreignPing)}
+		checkMethodMismatch(t, refusedStart(c, c.AddReplica()), foreignPing)
 		opts = []replica.Option{replica.WithReadOnly("/no.Such/Method")}
 		if err := refusedStart(c, c.AddReplica()); err == nil || !strings.Contains(err.Error(), "/no.Such/Method") {
 			t.Errorf("Serve() = %v, want an error that names the unknown method", err)

@@ -184,10 +184,11 @@ func (d *destination) awaitRetry(ctx context.Context, c *serviceConn) error {
 // this program do not know the method. A replica can declare keys in Go, so only a group can
 // confirm that a method has none.
 func (c *serviceConn) keyOptions(ctx context.Context, name string, stream *grpc.StreamDesc) (*method.Options, error) {
-	if o, ok := c.keys.Load(name); ok {
-		return o.(*method.Options), nil
-	}
 	declared, known := c.methodOptions(name)
+	cached, _ := c.keys.Load(name)
+	if o, ok := cached.(*method.Options); ok && (o == nil || !known || slices.Equal(o.Key, declared.Key)) {
+		return o, nil
+	}
 	if !known {
 		if o, err := method.ResolveKey(name, nil, stream); err == nil && o.IsKeyed() {
 			return o, nil
@@ -204,7 +205,7 @@ func (c *serviceConn) keyOptions(ctx context.Context, name string, stream *grpc.
 	if len(declared.Key) > 0 {
 		o, _ = method.ResolveKey(name, declared.Key, stream)
 	}
-	c.keys.Store(name, o) // bounded by the groups' lists; the keys of a method never change
+	c.keys.Store(name, o) // bounded by the groups' lists
 	return o, nil
 }
 

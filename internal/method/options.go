@@ -75,6 +75,13 @@ func ResolveKey(fullMethod string, key []string, stream *grpc.StreamDesc) (*Opti
 	return o, nil
 }
 
+// ResolveUnaryKey returns options that only extract the given keys of a unary method. Unlike in
+// ResolveKey, an empty key stands for a method without keys.
+func ResolveUnaryKey(fullMethod string, key []string) (*Options, error) {
+	o := &Options{Key: key}
+	return o, o.resolveKey(descriptor(fullMethod), nil)
+}
+
 func (d Declarations) allPrimaryOnly(fullMethod string, desc protoreflect.MethodDescriptor) bool {
 	service, _, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
 	return d[service].PrimaryOnly ||

@@ -127,15 +127,25 @@ func conflict(subject, local, group, format string, args ...any) *Conflict {
 	return &Conflict{subject, local, group, fmt.Sprintf(format, args...)}
 }
 
-// CheckMethods returns a method that has other options in release than in record, or nil. It
-// ignores methods that only one side has, so that an upgrade can add and remove methods.
-func CheckMethods(record, release *pb.Schema) *Conflict {
-	own := map[string]string{}
-	for _, o := range release.GetMethods() {
-		own[o.GetMethod()] = describeOptions(o)
-	}
+// A KeyCheck reports whether a replica can execute a method with the keys in o instead of its own.
+type KeyCheck func(o *pb.MethodOptions) bool
+
+// CheckMethods returns a method whose options in record keep release from executing the log, or
+// nil. It ignores methods that only one side has, so that an upgrade can add and remove methods.
+//
+// Every replica executes a call with the keys in the record. They may therefore differ from those
+// of release, if canUse accepts them and the record does not mark them as fixed.
+func CheckMethods(record, release *pb.Schema, canUse KeyCheck) *Conflict {
+	declared := byMethod(release)
 	for _, o := range record.GetMethods() {
-		if local, group := own[o.GetMethod()], describeOptions(o); local != "" && local != group {
+		own := declared[o.GetMethod()]
+		if own == nil {
+			continue
+		}
+		keysFit := slices.Equal(own.GetKey(), o.GetKey()) || !o.GetFixedKey() && canUse(o)
+		if !keysFit || describeFlags(own) != describeFlags(o) {
+			local := describeOptions(own)
+			group := describeOptions(o)
 			return conflict(o.GetMethod(), local, group, "replica: method options differ: %s has %q in this release, "+
 				"but %q in the group; keep the old options and add a new method, or stop all replicas gracefully "+
 				"before the change", o.GetMethod(), local, group)
@@ -144,11 +154,37 @@ func CheckMethods(record, release *pb.Schema) *Conflict {
 	return nil
 }
 
-func describeOptions(o *pb.MethodOptions) string {
-	text := "no key"
-	if len(o.GetKey()) > 0 {
-		text = "key " + strings.Join(o.GetKey(), ",")
+// FixKeys returns a copy of record for a joiner. It marks the keys of a method as fixed if canUse
+// rejects those of the joiner. Otherwise the joiner could become a primary that nobody can follow.
+func FixKeys(record, joiner *pb.Schema, canUse KeyCheck) *pb.Schema {
+	declared := byMethod(joiner)
+	methods := slices.Clone(record.GetMethods())
+	for i, o := range methods {
+		if other := declared[o.GetMethod()]; other != nil && !slices.Equal(other.GetKey(), o.GetKey()) {
+			methods[i] = proto.CloneOf(o)
+			methods[i].FixedKey = !canUse(other)
+		}
 	}
+	return &pb.Schema{Methods: methods, Tables: record.GetTables(), Migrations: record.GetMigrations(),
+		Files: record.GetFiles()}
+}
+
+func byMethod(s *pb.Schema) map[string]*pb.MethodOptions {
+	options := map[string]*pb.MethodOptions{}
+	for _, o := range s.GetMethods() {
+		options[o.GetMethod()] = o
+	}
+	return options
+}
+
+func describeOptions(o *pb.MethodOptions) string {
+	if len(o.GetKey()) == 0 {
+		return "no key" + describeFlags(o)
+	}
+	return "key " + strings.Join(o.GetKey(), ",") + describeFlags(o)
+}
+
+func describeFlags(o *pb.MethodOptions) (text string) {
 	if o.GetReadOnly() {
 		text += ", read-only"
 	}

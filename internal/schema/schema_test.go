@@ -139,3 +139,20 @@ func TestDecoderFollowsPublicImports(t *testing.T) {
 		t.Errorf("JSON() = %s, %v", text, err)
 	}
 }
+
+func TestKeysMayDifferOnlyIfBothSidesCanUseTheOthers(t *testing.T) {
+	group := &pb.Schema{Methods: []*pb.MethodOptions{{Method: "/S/M", Key: []string{"old"}}}}
+	joiner := &pb.Schema{Methods: []*pb.MethodOptions{{Method: "/S/M", Key: []string{"new"}}}}
+	for _, primaryCan := range []bool{false, true} {
+		for _, joinerCan := range []bool{false, true} {
+			record := FixKeys(group, joiner, func(*pb.MethodOptions) bool { return primaryCan })
+			c := CheckMethods(record, joiner, func(*pb.MethodOptions) bool { return joinerCan })
+			if (c == nil) != (primaryCan && joinerCan) {
+				t.Errorf("primary %t, joiner %t: got the conflict %+v", primaryCan, joinerCan, c)
+			}
+			if group.GetMethods()[0].GetFixedKey() {
+				t.Fatal("FixKeys has modified its argument")
+			}
+		}
+	}
+}

@@ -1730,10 +1730,12 @@ type MethodOptions struct {
 	// The full method name.
 	Method string `protobuf:"bytes,1,opt,name=method,proto3" json:"method,omitempty"`
 	// Sorted field paths, or the name of a metadata entry.
-	Key           []string `protobuf:"bytes,2,rep,name=key,proto3" json:"key,omitempty"`
-	ReadOnly      bool     `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
-	OneWay        bool     `protobuf:"varint,4,opt,name=one_way,json=oneWay,proto3" json:"one_way,omitempty"`
-	PrimaryOnly   bool     `protobuf:"varint,5,opt,name=primary_only,json=primaryOnly,proto3" json:"primary_only,omitempty"`
+	Key         []string `protobuf:"bytes,2,rep,name=key,proto3" json:"key,omitempty"`
+	ReadOnly    bool     `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	OneWay      bool     `protobuf:"varint,4,opt,name=one_way,json=oneWay,proto3" json:"one_way,omitempty"`
+	PrimaryOnly bool     `protobuf:"varint,5,opt,name=primary_only,json=primaryOnly,proto3" json:"primary_only,omitempty"`
+	// Only in the schema for a joiner: the group could not execute the method with the joiner's keys.
+	FixedKey      bool `protobuf:"varint,6,opt,name=fixed_key,json=fixedKey,proto3" json:"fixed_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1799,6 +1801,13 @@ func (x *MethodOptions) GetOneWay() bool {
 func (x *MethodOptions) GetPrimaryOnly() bool {
 	if x != nil {
 		return x.PrimaryOnly
+	}
+	return false
+}
+
+func (x *MethodOptions) GetFixedKey() bool {
+	if x != nil {
+		return x.FixedKey
 	}
 	return false
 }
@@ -2397,13 +2406,14 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vmax_waiting\x18\r \x01(\x04R\n" +
 	"maxWaiting\x127\n" +
 	"\aexpired\x18\x0f \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\x126\n" +
-	"\amethods\x18\x10 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\x92\x01\n" +
+	"\amethods\x18\x10 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xaf\x01\n" +
 	"\rMethodOptions\x12\x16\n" +
 	"\x06method\x18\x01 \x01(\tR\x06method\x12\x10\n" +
 	"\x03key\x18\x02 \x03(\tR\x03key\x12\x1b\n" +
 	"\tread_only\x18\x03 \x01(\bR\breadOnly\x12\x17\n" +
 	"\aone_way\x18\x04 \x01(\bR\x06oneWay\x12!\n" +
-	"\fprimary_only\x18\x05 \x01(\bR\vprimaryOnly\"\xb8\x01\n" +
+	"\fprimary_only\x18\x05 \x01(\bR\vprimaryOnly\x12\x1b\n" +
+	"\tfixed_key\x18\x06 \x01(\bR\bfixedKey\"\xb8\x01\n" +
 	"\x0eExpiredSession\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12$\n" +
 	"\x0eanswered_up_to\x18\x02 \x01(\x04R\fansweredUpTo\x12\x1a\n" +

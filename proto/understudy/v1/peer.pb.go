@@ -1471,7 +1471,9 @@ type ParkedTurn struct {
 	TimeoutMs uint32 `protobuf:"varint,15,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	Wake      *Wake  `protobuf:"bytes,16,opt,name=wake,proto3" json:"wake,omitempty"`
 	// The flags of the state quota in the log entry.
-	Quota         uint32 `protobuf:"varint,17,opt,name=quota,proto3" json:"quota,omitempty"`
+	Quota uint32 `protobuf:"varint,17,opt,name=quota,proto3" json:"quota,omitempty"`
+	// The keys that the request holds. The key option of its method may have changed since its entry.
+	Keys          [][]byte `protobuf:"bytes,30,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1616,6 +1618,13 @@ func (x *ParkedTurn) GetQuota() uint32 {
 		return x.Quota
 	}
 	return 0
+}
+
+func (x *ParkedTurn) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
 }
 
 type PrepareRequest struct {
@@ -3476,7 +3485,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\rHandlerResult\x120\n" +
 	"\x05reply\x18\x01 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x05reply\x12\x16\n" +
 	"\x06writes\x18\x02 \x01(\fR\x06writes\x12'\n" +
-	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWritesJ\x04\b\x03\x10\x04\"\xeb\x03\n" +
+	"\x0frecorded_writes\x18\x04 \x03(\fR\x0erecordedWritesJ\x04\b\x03\x10\x04\"\xff\x03\n" +
 	"\n" +
 	"ParkedTurn\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
@@ -3498,7 +3507,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\x0f \x01(\rR\ttimeoutMs\x12'\n" +
 	"\x04wake\x18\x10 \x01(\v2\x13.understudy.v1.WakeR\x04wake\x12\x14\n" +
-	"\x05quota\x18\x11 \x01(\rR\x05quotaJ\x04\b\t\x10\n" +
+	"\x05quota\x18\x11 \x01(\rR\x05quota\x12\x12\n" +
+	"\x04keys\x18\x1e \x03(\fR\x04keysJ\x04\b\t\x10\n" +
 	"\"\x9e\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +

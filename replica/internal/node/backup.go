@@ -141,8 +141,8 @@ func (in *incarnation) receiveFrom(stream upstream) (*pb.ReplicateResponse, erro
 	if own := in.n.config.Protocol; !wire.Supports(own, w.GetProtocol()) {
 		return nil, mismatchedProtocol(own, w.GetProtocol())
 	}
-	return resp, mismatchedSchema(
-		cmp.Or(schema.CheckMethods(w.GetSchema(), in.m.Release), schema.Check(w.GetSchema(), in.m.Release)))
+	methods := schema.CheckMethods(w.GetSchema(), in.m.Release, in.n.app.CanUseKeys)
+	return resp, mismatchedSchema(cmp.Or(methods, schema.Check(w.GetSchema(), in.m.Release)))
 }
 
 var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")

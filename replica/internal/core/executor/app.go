@@ -178,6 +178,8 @@ type Method struct {
 	request, reply protoreflect.MessageType // set for methods with a registered descriptor
 	sizer          *wire.Sizer              // of request
 
+	recordedKey atomic.Pointer[options.Options] // nil unless the schema record has other keys
+
 	returned atomic.Pointer[protoreflect.MessageType] // by a unary handler; replaces a nil reply
 
 	steps, stepTime atomic.Int64 // see HandlerStats

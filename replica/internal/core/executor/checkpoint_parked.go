@@ -32,6 +32,9 @@ func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 		if t.body != nil {
 			p.Method = t.body.Method
 			p.Request = t.body.Payload
+			for _, key := range t.keys {
+				p.Keys = append(p.Keys, []byte(key))
+			}
 		}
 		if t.owned != nil && t.keys == nil {
 			p.OwnedSlots = t.owned.Set[:]
@@ -76,8 +79,9 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 		t = m.NewTimerTurn(p.GetWake())
 		o.Kind = orderstate.Command
 	} else {
-		t = m.NewTurn(&orderstate.Message{MessageID: o.Message(),
-			Body: &wire.Body{Method: p.GetMethod(), Payload: p.GetRequest()}})
+		body := &wire.Body{Method: p.GetMethod(), Payload: p.GetRequest()}
+		savedKeys := func(*Method, []byte) ([]string, error) { return toStrings(p.GetKeys()), nil }
+		t = m.newRequestTurn(&orderstate.Message{MessageID: o.Message(), Body: body}, savedKeys)
 	}
 	t.entry = o
 	t.step.orderNum = orderstate.OrderNum(p.GetStep())

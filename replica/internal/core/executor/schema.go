@@ -41,6 +41,7 @@ func (s schemaSection) Hash() func(io.Writer) {
 
 func (m *Machine) setRecord(record *pb.Schema) {
 	m.app.record.Store(record)
+	m.app.useRecordedKeys(record)
 	if m.HasTables() {
 		m.rows.SetUnknownMembers(schema.UnknownMembers(record, m.app.Release()))
 	}

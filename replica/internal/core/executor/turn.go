@@ -106,13 +106,20 @@ func (m *Machine) newTurn(s scope) *Turn {
 
 // NewTurn returns the turn for a request or a stream message.
 func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
+	return m.newRequestTurn(request, (*Method).orderedKeys)
+}
+
+// A keysFunc returns the keys of a unary request.
+type keysFunc func(m *Method, request []byte) ([]string, error)
+
+func (m *Machine) newRequestTurn(request *orderstate.Message, keysOf keysFunc) *Turn {
 	t := m.newTurn(scopeState)
 	t.body = request.Body.(*wire.Body)
 	t.answeredUpTo = request.AnsweredUpTo
 	t.arrival.Session = request.Session
 	t.name = &t.body.Method
 	if t.body.Method != "" {
-		t.bind(m.app.methods[t.body.Method], t.body.Payload)
+		t.bind(m.app.methods[t.body.Method], t.body.Payload, keysOf)
 	}
 	if t.isInput() {
 		t.bindInput()
@@ -140,7 +147,7 @@ func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
 }
 
 // bind sets the turn's method, and takes its keys from the request.
-func (t *Turn) bind(method *Method, payload []byte) {
+func (t *Turn) bind(method *Method, payload []byte, keysOf keysFunc) {
 	t.method = method
 	if method == nil || method.ReadOnly && !method.IsStreaming() {
 		t.scope = scopeNone
@@ -152,7 +159,7 @@ func (t *Turn) bind(method *Method, payload []byte) {
 		return
 	}
 	t.scope = scopeKeys
-	t.keys, t.invalid = method.Keys(payload)
+	t.keys, t.invalid = keysOf(method, payload)
 	if t.invalid != nil { // embedded metadata is an unknown field
 		t.scope = scopeNone
 	}

@@ -34,11 +34,19 @@ func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
 			all = schema.Extend(all, other.release)
 		}
 	}
-	return schema.MarkRows(all, func(table string) bool {
+	return schema.MarkRows(schema.FixKeys(all, bs.release, pr.canChangeKeys), func(table string) bool {
 		return slices.ContainsFunc(record.GetTables(), func(t *pb.TableSchema) bool {
 			return t.GetName() == table && t.GetHasRows()
 		})
 	})
+}
+
+// canChangeKeys reports whether the group may come to execute a method with the keys in o. A shard
+// must not: it finds the record of an idempotency key by the call's slot, so a retry would run
+// again.
+func (pr *Primary) canChangeKeys(o *pb.MethodOptions) bool {
+	app := pr.m.Executor.App()
+	return app.CanUseKeys(o) && (o.GetReadOnly() || app.ShardStatus() == nil)
 }
 
 // mergeSchema adds this release to the schema record. It unlocks mu meanwhile.
@@ -118,11 +126,11 @@ func (l *schemaLog) add(o orderstate.OrderInfo, h *orderstate.History) {
 	}
 }
 
-// Conflict returns why this release must not execute the recovered log, or nil. With other keys,
-// for example, the logged order of results could deadlock.
+// Conflict returns why this release must not execute the recovered log, or nil.
 func (rec *Recovery) Conflict() *schema.Conflict {
+	canUseKeys := rec.m.Executor.App().CanUseKeys
 	for _, v := range rec.schemas {
-		if c := schema.CheckMethods(v.record, rec.m.Release); c != nil && v.used {
+		if c := schema.CheckMethods(v.record, rec.m.Release, canUseKeys); c != nil && v.used {
 			return c
 		}
 		if c := schema.Check(v.record, rec.m.Release); c != nil {

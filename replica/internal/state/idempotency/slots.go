@@ -25,8 +25,12 @@ func (t *Table) keyOf(c *Call) rowKey {
 func (c *Call) SetSlot(id slot.ID) { c.slot = id }
 
 // SetScope makes the scope of a call without keys part of its request, so that a stored reply does
-// not answer a scan of other slots.
+// not answer a scan of other slots. The scope of the whole service changes nothing, so that a retry
+// still matches after its method has gained keys or lost them.
 func (c *Call) SetScope(s slot.Scope) {
+	if s == "" {
+		return
+	}
 	c.raw = hash(string(s), c.raw[:])
 	c.canonical = hash(string(s), c.canonical[:])
 }
