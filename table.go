@@ -80,9 +80,9 @@ func NewTable[V proto.Message](name string) *Table[V] {
 // key + "/" + Key(part).
 func Key(parts ...any) string { return tables.Key(parts...) }
 
-// SplitKey is the inverse of [Key]: it returns the names in key, one for each segment, or nil if key
-// is empty. Use it on the keys that a scan yields or a timer receives. Integers and bytes keep the
-// form that Key gave them; strconv.ParseUint reads an integer that is not negative.
+// SplitKey is the inverse of [Key]: it returns the names in key, one for each segment, or nil if
+// key is empty. Use it on the keys that a scan yields or a timer receives. Integers and bytes keep
+// the form that Key gave them; strconv.ParseUint reads an integer that is not negative.
 func SplitKey(key string) []string { return tables.SplitKey(key) }
 
 // Name returns the table's name.

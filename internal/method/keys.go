@@ -95,7 +95,8 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 	return nil
 }
 
-// MetadataEntry returns the name of the entry that holds the key of a keyed client-streaming method.
+// MetadataEntry returns the name of the entry that holds the key of a keyed client-streaming
+// method.
 func (o *Options) MetadataEntry() string { return strings.TrimSuffix(o.Key[0], pathSuffix) }
 
 // IsMultiKey reports whether a call can have several keys.

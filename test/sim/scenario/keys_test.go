@@ -178,7 +178,8 @@ func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
 		return nil
 	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
 		understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."), replica.WithKey(rowsGet, "oneofs..."),
-			replica.WithKey(rowsEdit, "row..."), replica.WithKey(rowsQuery, "row..."), replica.WithKey(rowsPost, "oneofs..."),
+			replica.WithKey(rowsEdit, "row..."),
+			replica.WithKey(rowsQuery, "row..."), replica.WithKey(rowsPost, "oneofs..."),
 			replica.WithKey(rowsWatch, "value..."), replica.WithPrincipal(replica.Anonymous),
 			replica.WithKey(rowsPrimary, "oneofs..."), replica.WithPrimaryOnly(rowsPrimary))}, opts...)...)
 	return g
