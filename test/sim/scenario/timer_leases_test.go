@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -264,5 +265,46 @@ func TestSlowTimersDelayNoOtherDeclaration(t *testing.T) {
 		g.want(funcsRun, "timer", "", "heldfired")
 		time.Sleep(3*30*time.Second + time.Second)
 		g.wantTimers(0, 0)
+	})
+}
+
+// leaseLedger is a service without tables. A call takes a lease on its name unless that has one,
+// and returns the milliseconds that are left.
+type leaseLedger struct{ *ledger }
+
+func (leaseLedger) add(ctx context.Context, name string) (int64, error) {
+	at, ok := leaseTimer.Due(ctx, name)
+	if !ok {
+		at = understudy.Now(ctx).Add(leaseTerm)
+		leaseTimer.Set(ctx, name, at)
+	}
+	return at.Sub(understudy.Now(ctx)).Milliseconds(), nil
+}
+
+func TestLeaseWithoutTablesIsExtendedOnEveryReplica(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			l := leaseLedger{&ledger{}}
+			r.RegisterService(&counterDesc, l)
+			replica.RegisterTimers(r, leaseTimer.Handle(func(context.Context, string) error { return nil }))
+			return l
+		}, understudytest.Logger(verbose))
+		conn := c.Dial("client")
+		_, err := add(t.Context(), conn, "a")
+		mustSucceed(t, err)
+		time.Sleep(leaseTerm - time.Second)
+		mustSucceed(t, c.Replica(c.Primary()).Handover(t.Context(), ""))
+		time.Sleep(2 * time.Second)
+		if left, err := add(t.Context(), conn, "a"); err != nil || left < 900 || left > 1100 {
+			t.Errorf("the lease has %d ms left (%v), want about 1000", left, err)
+		}
+		time.Sleep(2 * time.Second)
+		c.AwaitExecuted()
+		for i := range 2 {
+			if s := c.Replica(i).Status(); s.FirstMismatch != nil || s.Timers.Pending > 0 {
+				t.Errorf("replica %d has the mismatch %+v and %d timers", i, s.FirstMismatch, s.Timers.Pending)
+			}
+		}
 	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"runtime"
 	"slices"
 	"strconv"
 	"sync"
@@ -386,4 +387,28 @@ func TestPeriodicTimersSurviveADrain(t *testing.T) {
 		check()
 		g.wantTimers(*manyTimers, 0)
 	})
+}
+
+// The test counts the allocations of the process, so it must not be parallel.
+func TestFiringATimerTakesOneEntryAndConstantAllocations(t *testing.T) {
+	measure := func(timers int) (allocations float64) {
+		withFuncs(t, 1, devices(timers, false), func(t *testing.T, g *rowGroup) {
+			g.want(funcsRun, "tenant", "set", "")
+			time.Sleep(15*time.Second - 100*time.Millisecond)
+			executed := g.Replica(0).Status().Executed
+			var before, after runtime.MemStats
+			runtime.ReadMemStats(&before)
+			time.Sleep(200 * time.Millisecond)
+			runtime.ReadMemStats(&after)
+			g.wantTimers(0, 0)
+			if entries := g.Replica(0).Status().Executed - executed; entries != uint64(timers) {
+				t.Errorf("%d timers took %d entries", timers, entries)
+			}
+			allocations = float64(after.Mallocs-before.Mallocs) / float64(timers)
+		})
+		return allocations
+	}
+	if few, many := measure(500), measure(2000); many > 1.5*few {
+		t.Errorf("4 times the timers raise the allocations per timer from %.0f to %.0f", few, many)
+	}
 }
