@@ -57,6 +57,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	kept := v.checkCalls()
 	v.checkStreams()
 	v.checkRefusals()
+	v.checkProgress()
 	if rec.Plan.Keys != nil {
 		v.checkTables()
 		v.checkConflictOrder(slices.Concat(kept, v.outputs))

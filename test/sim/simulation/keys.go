@@ -89,6 +89,9 @@ func (p Plan) keyOptions() []replica.Option {
 	if p.hasWaiters() {
 		opts = append(opts, p.waiterOptions()...)
 	}
+	if p.Progress != nil {
+		opts = append(opts, progressOptions()...)
+	}
 	if p.StreamWorkers > 0 {
 		for _, s := range streamsDesc.Streams {
 			key := streamKeyField

@@ -112,6 +112,11 @@ func (v *verifier) checkFormatMarks(e Entry) {
 
 // startGroup starts the replicas of g. create starts a cluster with n of them.
 func (r *run) startGroup(g *run, create func(n int) *understudytest.Cluster) {
+	if r.plan.callsItself() { // a starting replica needs the cluster to dial it
+		g.cluster = create(0)
+		g.addReplicas(0)
+		return
+	}
 	isReplaced := g != r && r.cluster.Replica(0) != r.oldRelease // by a group whose migrations are done
 	if r.plan.Keys == nil || r.plan.Keys.Migrations.Count == 0 || isReplaced {
 		g.cluster = create(r.plan.Replicas)
@@ -128,9 +133,14 @@ func (r *run) startGroup(g *run, create func(n int) *understudytest.Cluster) {
 	upgrade := understudytest.Tables(append(allTables(), functions...)...)
 	upgrade(r.cluster)
 	upgrade(g.cluster)
-	for i := 1; i < r.plan.Replicas; i++ {
-		g.cluster.Start(g.cluster.AddReplica())
-		g.cluster.AwaitInSync(i + 1)
+	g.addReplicas(1)
+}
+
+// addReplicas starts the plan's replicas from the given index on, one after the other.
+func (r *run) addReplicas(from int) {
+	for i := from; i < r.plan.Replicas; i++ {
+		r.cluster.Start(r.cluster.AddReplica())
+		r.cluster.AwaitInSync(i + 1)
 	}
 }
 

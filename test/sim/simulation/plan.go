@@ -80,6 +80,8 @@ type Plan struct {
 	Greedy bool `json:",omitempty"`
 	// Shards divides the service among several groups, or is nil.
 	Shards *Shards `json:",omitempty"`
+	// Progress replaces the workload with queues, a lock and sessions, or is nil. It requires Keys.
+	Progress *Progress `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -166,6 +168,9 @@ func (p Plan) String() string {
 	if p.Shards != nil {
 		fmt.Fprintf(&b, "  shards %+v\n", *p.Shards)
 	}
+	if p.Progress != nil {
+		fmt.Fprintf(&b, "  progress %+v\n", *p.Progress)
+	}
 	if p.Stock {
 		b.WriteString("  a stock client\n")
 		if p.Greedy {
@@ -221,6 +226,13 @@ func oneOf[T any](d rng, from ...T) T { return from[d.IntN(len(from))] }
 
 // Draw generates the plan for a seed. live selects a liveness run.
 func Draw(seed uint64, live bool) Plan {
+	p := drawLedgerPlan(seed, live)
+	p.drawProgress()
+	return p
+}
+
+// drawLedgerPlan generates a plan without Progress.
+func drawLedgerPlan(seed uint64, live bool) Plan {
 	p := draw(seed, live)
 	if d := newRNG(seed, 15); p.Scope != Backup && !p.Hostile && d.percent(20) {
 		p.drawSecondGroup(d)

@@ -34,6 +34,9 @@ func (p Plan) hasQuota() bool { return p.Keys != nil && p.Keys.QuotaStep > 0 }
 
 // quota returns the state quota of replica i at this time.
 func (r *run) quota(i int) int {
+	if r.plan.Progress != nil && !r.quotaLifted.Load() {
+		return r.plan.Progress.Quota
+	}
 	if !r.plan.hasQuota() || r.quotaLifted.Load() {
 		return liftedQuota
 	}
@@ -69,9 +72,6 @@ func (r *run) raiseQuotas() {
 
 // liftQuotas waits until no group is limited any longer.
 func (r *run) liftQuotas() {
-	if !r.plan.hasQuota() {
-		return
-	}
 	r.quotaLifted.Store(true)
 	r.retry("lift the state quota", func(context.Context) error {
 		r.setQuotas()

@@ -71,7 +71,7 @@ func (c *counts) countDetached() {
 func (c Coverage) Counts() map[string]int { return c.n }
 
 // Rare lists the events that must each occur at least once in a run of many seeds.
-var Rare = []string{
+var Rare = append([]string{
 	"took over",
 	"a takeover waited for sessions",
 	"a takeover timed out on a disconnected session",
@@ -163,7 +163,7 @@ var Rare = []string{
 	raised,
 	promoted,
 	promotedReplay,
-}
+}, progressEvents...)
 
 func (c Coverage) failover(f replica.Failover) {
 	if f.SessionsAwaited > 0 {

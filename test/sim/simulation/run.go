@@ -50,6 +50,7 @@ type Record struct {
 	Problems       []string // failures reported by the test cluster, such as timeouts
 	Trace          []TraceEvent
 	Coverage       Coverage
+	Progress       *ProgressRecord // nil unless the plan has Progress
 	Second         *Record         // nil without a second group
 	Moves          map[string]move // second group only: timing of the first group's nested calls
 }
@@ -102,6 +103,10 @@ type run struct {
 	processes             int           // number of replica processes started
 	nested                *nestedClient // of the process that is starting
 
+	progress  *progress                   // nil unless the plan has Progress
+	self      *grpc.ClientConn            // of the process that is starting; see dialSelf
+	selfConns map[string]*grpc.ClientConn // by host
+
 	mu        sync.Mutex // guards the fields below
 	calls     []Call
 	streams   []StreamCall
@@ -153,7 +158,8 @@ func Run(t testing.TB, p Plan, log io.Writer) Record {
 
 func newRun(p Plan) *run {
 	return &run{plan: p, left: map[string]bool{}, coverage: newCoverage(), moves: map[string]move{},
-		coldStates: map[int]snapshot{}, started: newPhase(), healed: newPhase(), over: newPhase()}
+		coldStates: map[int]snapshot{}, selfConns: map[string]*grpc.ClientConn{},
+		started: newPhase(), healed: newPhase(), over: newPhase()}
 }
 
 // play runs one group through its workload, faults and final calls.
@@ -185,24 +191,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	r.start(failures, log)
 	stop := make(chan struct{})
 	var workers sync.WaitGroup
-	for i, c := range r.clients[:p.Clients] {
-		for k := range p.Workers {
-			workers.Go(func() { c.runWorker(i*p.Workers+k, stop) })
-		}
-	}
-	if p.Reader {
-		workers.Go(func() { r.clients[p.Clients].runReader(p.Clients*p.Workers, stop) })
-	}
-	for i, c := range r.clients[:p.Clients] {
-		for k := range p.StreamWorkers {
-			workers.Go(func() { c.runStreamWorker(i*p.StreamWorkers+k, stop) })
-		}
-	}
-	if p.Stock {
-		workers.Go(func() { r.runStock(stop) })
-		if p.Greedy {
-			workers.Go(func() { r.runGreedy(stop) })
-		}
+	if p.Progress != nil {
+		r.startProgress(stop)
+	} else {
+		r.startWorkers(&workers, stop)
 	}
 	waiters := r.startWaiters(stop)
 	if p.hasQuota() {
@@ -226,9 +218,14 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.heal()
 	}
 	crashMovers()
-	r.liftQuotas()
+	if p.hasQuota() {
+		r.liftQuotas()
+	}
 	r.awaitMigrations()
 	r.settleShards()
+	if p.Progress != nil {
+		r.progress.finish()
+	}
 	healed := r.elapsed()
 	workers.Wait()
 	if p.Upgrade != nil {
@@ -260,6 +257,30 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		g.cluster.AwaitExecuted()
 	}
 	return rec
+}
+
+// startWorkers starts the calls that the ledgers record. They continue until stop is closed.
+func (r *run) startWorkers(workers *sync.WaitGroup, stop <-chan struct{}) {
+	p := r.plan
+	for i, c := range r.clients[:p.Clients] {
+		for k := range p.Workers {
+			workers.Go(func() { c.runWorker(i*p.Workers+k, stop) })
+		}
+	}
+	if p.Reader {
+		workers.Go(func() { r.clients[p.Clients].runReader(p.Clients*p.Workers, stop) })
+	}
+	for i, c := range r.clients[:p.Clients] {
+		for k := range p.StreamWorkers {
+			workers.Go(func() { c.runStreamWorker(i*p.StreamWorkers+k, stop) })
+		}
+	}
+	if p.Stock {
+		workers.Go(func() { r.runStock(stop) })
+		if p.Greedy {
+			workers.Go(func() { r.runGreedy(stop) })
+		}
+	}
 }
 
 func (r *run) awaitInSync() {
@@ -328,7 +349,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.Load(p.load()),
 		understudytest.ClientOptions(p.clientOptions()...),
 	}
-	if p.Keys != nil {
+	if p.Progress != nil {
+		opts = append(opts, understudytest.Tables(append(allTables(), progressTables()...)...))
+	} else if p.Keys != nil {
 		opts = append(opts, understudytest.Tables(allTables()...))
 	}
 	if p.LogReplay {
@@ -386,6 +409,7 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	}
 	if first == state {
 		state.nested = r.nested
+		state.self = r.self
 		state.defect = r.defect
 		state.process = r.plan.Seed<<16 + uint64(r.processes)
 	} else {
@@ -407,6 +431,10 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	r.nested = r.dialSecond()
 	if r.nested != nil {
 		opts = append(opts, replica.WithCallees(r.nested.conn))
+	}
+	if r.plan.callsItself() {
+		r.self = r.dialSelf(host)
+		opts = append(opts, replica.WithCallees(r.self))
 	}
 	if r.plan.Keys != nil {
 		opts = append(opts, r.plan.keyOptions()...)
@@ -567,6 +595,9 @@ func (r *run) record(failures *failureRecorder) Record {
 		for _, g := range r.groups[1:] {
 			rec.Loss = rec.Loss.with(g.nemesis.loss())
 		}
+	}
+	if r.progress != nil {
+		rec.Progress = &r.progress.rec
 	}
 	if r.cluster != nil && len(rec.Problems) == 0 {
 		for i := range r.plan.Replicas {

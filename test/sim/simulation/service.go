@@ -135,6 +135,8 @@ type Service struct {
 	process  uint64        // differs between processes
 
 	migrations []*understudy.Migration // that this process declares
+	progress   *Progress               // see Plan
+	self       *grpc.ClientConn        // to the own service; nil unless Plan.callsItself
 
 	endOneWay func(context.Context) error // see run.failOneWay
 	closed    atomic.Bool                 // a log replay has discarded this instance
@@ -166,6 +168,10 @@ func Register(p Plan, c Coverage) func(grpc.ServiceRegistrar) replica.Snapshotte
 		}
 		if p.hasWaiters() {
 			r.RegisterService(p.tokensDesc(), s)
+		}
+		if p.Progress != nil {
+			s.progress = p.Progress
+			r.RegisterService(&progressDesc, s)
 		}
 		if p.RecordedPct > 0 {
 			r.RegisterService(&storageDesc, s)

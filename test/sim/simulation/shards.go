@@ -40,14 +40,16 @@ const (
 )
 
 // shardEvents lists the events that a long run of sharded plans must cover.
-var shardEvents = []string{slotMoved, moverCrashed, slotsAdopted, streamOutmoved, calledInMigration}
+var shardEvents = append([]string{slotMoved, moverCrashed, slotsAdopted, streamOutmoved, calledInMigration},
+	progressEvents...)
 
 // DrawSharded is like Draw, but the service or the one that it calls is always sharded.
 func DrawSharded(seed uint64, live bool) Plan {
-	p := Draw(seed, live)
+	p := drawLedgerPlan(seed, live)
 	if !p.isSharded() {
 		p.drawShards(newRNG(seed, 3201))
 	}
+	p.drawProgress()
 	return p
 }
 

@@ -61,8 +61,8 @@ func runAndCheck(t *testing.T, p Plan, log io.Writer) (rec Record, found []strin
 // seedTimeout is the real time after which a seed is considered hung, even on a loaded machine.
 const seedTimeout = 5 * time.Minute
 
-// simulate runs a seed and reports its violations.
-func simulate(t *testing.T, seed uint64) {
+// simulate runs a seed, reports its violations, and returns its totals.
+func simulate(t *testing.T, seed uint64) totals {
 	defer hang.Watch(seedTimeout, fmt.Sprint("seed ", seed))()
 	if *workerCount > 0 {
 		summary.Running = seed
@@ -81,6 +81,7 @@ func simulate(t *testing.T, seed uint64) {
 		t.Fail()
 	}
 	summary.add(result)
+	return result
 }
 
 // TestSimulate runs the number of seeds given by -seeds.
@@ -125,15 +126,25 @@ const minCoverageSeeds = 1000
 // rolled back.
 var fixedSeeds = []uint64{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 25}
 
-// TestFixedSeeds is the small sample that runs without flags.
+// TestFixedSeeds is the small sample that runs without flags. It also requires that the checks of
+// progress had something to check.
 func TestFixedSeeds(t *testing.T) {
 	if *seeds > 0 || *seed > 0 {
 		t.Skip("-seed or -seeds selects other seeds")
 	}
+	sample := totals{Coverage: map[string]int{}}
 	for _, seed := range fixedSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			simulate(t, seed)
+			sample.add(simulate(t, seed))
 		})
+	}
+	if sample.Seeds < len(fixedSeeds) { // -run has selected some
+		return
+	}
+	for _, event := range progressEvents {
+		if sample.Coverage[event] == 0 {
+			t.Errorf("no seed covered the event %q", event)
+		}
 	}
 }
 

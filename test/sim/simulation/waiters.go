@@ -63,7 +63,7 @@ func awaitToken(timeout time.Duration, take bool) func(any, context.Context, *ke
 
 // hasWaiters excludes the plans that check latency.
 func (p Plan) hasWaiters() bool {
-	return p.Keys != nil && p.Scope != Backup && !p.Hostile && newRNG(p.Seed, 3950).percent(50)
+	return p.Keys != nil && p.Progress == nil && p.Scope != Backup && !p.Hostile && newRNG(p.Seed, 3950).percent(50)
 }
 
 func (p Plan) tokensDesc() *grpc.ServiceDesc {
