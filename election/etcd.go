@@ -53,8 +53,8 @@ func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election
 func openEtcd(client func() *clientv3.Client, group string, opts []EtcdOption) Election {
 	e := newEtcd(client, opts)
 	e.keys = keysOf(e.prefix, group)
-	if err := ValidName(group); err != nil {
-		e.invalid = &InvalidError{Field: "group", Reason: err.(*InvalidError).Reason}
+	if invalid, ok := errors.AsType[*InvalidError](ValidName(group)); ok {
+		e.invalid = &InvalidError{Field: "group", Reason: invalid.Reason}
 	}
 	e.log = e.log.With("group", group)
 	return New(e)

@@ -216,7 +216,7 @@ func (r *registration) loseIfNameTaken(err error) bool {
 		// restored from a backup. The key is our own under an earlier lease, or will expire.
 		return false
 	}
-	r.lose(taken)
+	_ = r.lose(taken) // the registration may already be lost
 	r.e.log.Warn("replica name taken by another incarnation", "replica", r.replica.Member, "holder",
 		taken.Holder.Member)
 	return true

@@ -84,7 +84,7 @@ func ExampleWithIncomingMetadata() {
 
 	_ = conn.Close()
 	_ = r.Stop(ctx)
-	<-served
+	_ = <-served
 	// Output:
 	// ada written OK
 	// eve  PermissionDenied

@@ -61,7 +61,7 @@ func serveEcho(opt replica.Option) (client testpb.TestServiceClient, stop func()
 	return testpb.NewTestServiceClient(conn), func() {
 		_ = conn.Close()
 		_ = r.Stop(ctx)
-		<-served
+		_ = <-served
 	}
 }
 

@@ -75,7 +75,7 @@ func ExampleNew() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer r.Stop(ctx)
+	defer func() { _ = r.Stop(ctx) }()
 
 	if err := r.SetStateQuota(512 << 20); err != nil { // also possible while the replica serves
 		log.Fatal(err)
@@ -131,7 +131,7 @@ func ExampleWithReplaceGroup() {
 
 	id := fmt.Sprintf("%x", store.State("echo").Group.ID) // as shown by understudyctl status
 	r := startReplica(store, "b", replica.WithReplaceGroup(id))
-	defer r.Stop(ctx)
+	defer func() { _ = r.Stop(ctx) }()
 	fmt.Println(r.Status().Role)
 	// Output:
 	// state lost: true

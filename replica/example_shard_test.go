@@ -74,8 +74,8 @@ func ExampleWithShard() {
 		if err != nil {
 			log.Fatal(err)
 		}
-		go r.Serve(ctx, s, lis)
-		defer r.Stop(ctx)
+		go func() { _ = r.Serve(ctx, s, lis) }()
+		defer func() { _ = r.Stop(ctx) }()
 	}
 	initShards(store, "hotel", "hotel.s1", "hotel.s2") // understudyctl shards init hotel
 

@@ -64,7 +64,7 @@ func ExampleWithStockClients() {
 
 	_ = conn.Close()
 	_ = r.Stop(ctx)
-	<-served
+	_ = <-served
 	// Output:
 	// OK "tea for ada" replayed=[]
 	// OK "tea for ada" replayed=[true]

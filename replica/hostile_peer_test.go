@@ -2,6 +2,7 @@ package replica_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -191,7 +192,7 @@ func (env *hostileEnv) prepareAt(i int, group, epoch uint64, revision int64) (*p
 	}
 	var version *pb.StoreVersion
 	for {
-		if resp, err := st.Recv(); err == io.EOF {
+		if resp, err := st.Recv(); errors.Is(err, io.EOF) {
 			return version, nil
 		} else if err != nil {
 			return version, err
@@ -282,7 +283,7 @@ func TestInvalidPeerFetchesAreRejected(t *testing.T) {
 				t.Fatal(err)
 			}
 			for got := 0; ; got++ {
-				if _, err := st.Recv(); err == io.EOF {
+				if _, err := st.Recv(); errors.Is(err, io.EOF) {
 					return got, nil
 				} else if err != nil {
 					return got, err

@@ -2,6 +2,7 @@ package replica_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -120,7 +121,7 @@ func TestBlockedMultiplexedReadDelaysNoOtherAndCanBeCanceled(t *testing.T) {
 		}
 		cancel()
 		blocked.Wait()
-		if err := <-ended; err != context.Canceled {
+		if err := <-ended; !errors.Is(err, context.Canceled) {
 			t.Errorf("the handler's context ended with %v, want Canceled", err)
 		}
 		s.wantAttempts(t, 21, 0)

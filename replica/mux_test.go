@@ -2,6 +2,7 @@ package replica_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"runtime"
 	"strings"
@@ -211,7 +212,7 @@ func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
 			_, err := send(ctx, conn, "waits")
 			cancel()
 			wantStatus(t, tt.name, err, tt.code)
-			if err := <-ended; err != tt.err {
+			if err := <-ended; !errors.Is(err, tt.err) {
 				t.Errorf("%s: the interceptor's context ended with the wrong error: %v", tt.name, err)
 			}
 			if took := time.Since(start); took > 1100*time.Millisecond {

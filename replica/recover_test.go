@@ -42,7 +42,7 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 					mustWrite(t, conn, want[i])
 				}
 				_ = a.Stop(t.Context())
-				<-ended
+				_ = <-ended
 				old.CutPower()
 
 				p.store.Restore(nil)

@@ -166,7 +166,7 @@ func TestStreamDeliversAnySizesWithoutWaitingForATimer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			bidiCase{handler: func(s serverEnd) error {
 				if n, err := countMessages(s.Recv); n != len(sizes) {
-					return fmt.Errorf("received %d requests and %v", n, err)
+					return errors.Join(fmt.Errorf("received %d requests", n), err)
 				}
 				return sendResponses(s, sizes...)
 			}}.run(t, func(t *testing.T, s clientEnd) {

@@ -2,6 +2,7 @@ package replica_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -160,7 +161,7 @@ func TestEchoedProtocolHeaderIsRejected(t *testing.T) {
 		echoAll := func(_ any, ss grpc.ServerStream) error {
 			for {
 				m := new(emptypb.Empty) // preserves the whole message as unknown fields
-				if err := ss.RecvMsg(m); err == io.EOF {
+				if err := ss.RecvMsg(m); errors.Is(err, io.EOF) {
 					return nil
 				} else if err != nil {
 					return err

@@ -156,7 +156,7 @@ func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool)
 		} else {
 			err = g.call(ctx, g.client, r, multiplex)
 		}
-		moved, ok := err.(*client.MovedError)
+		moved, ok := errors.AsType[*client.MovedError](err)
 		if !ok {
 			return err
 		}
@@ -187,7 +187,7 @@ func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, mul
 	r.group = c.id
 	r.MayMove = cl == c.client
 	err := cl.Call(ctx, &r.Request, r)
-	if err == client.ErrPinned {
+	if errors.Is(err, client.ErrPinned) {
 		err = c.overflow(&r.Request, func(cl *client.Client) error { return cl.CallDiverted(ctx, &r.Request, r) })
 	}
 	return c.checkMoved(err)
@@ -240,16 +240,16 @@ func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []f
 
 // statusOf converts a call's error to the status that the application receives.
 func (c *serviceConn) statusOf(ctx context.Context, err error) error {
-	if moved, ok := err.(*client.MovedError); ok && moved.Status == nil {
+	if moved, ok := errors.AsType[*client.MovedError](err); ok && moved.Status == nil {
 		return errJustSharded
 	}
 	if c.cfg.forwarding { // the replica chooses the status for its stock client
 		return err
 	}
-	if err == client.ErrClosed {
+	if errors.Is(err, client.ErrClosed) {
 		return cmp.Or(c.lifecycle.err(), statusClosing()) // a channel can close before its connection
 	}
-	if e, ok := err.(*client.Error); ok {
+	if e, ok := errors.AsType[*client.Error](err); ok {
 		if err = statusOf(ctx, e); e.Kind == client.Canceled || e.Kind == client.Down {
 			return withWatchError(err, c.watchError())
 		}

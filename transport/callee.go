@@ -3,6 +3,7 @@ package transport
 import (
 	"cmp"
 	"context"
+	"errors"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -240,8 +241,9 @@ func (ch *channel) send(call *pb.OneWayCall, from caller) error {
 // setResult records the error of the call with ticket t, and whether its session has ended.
 func (ch *channel) setResult(res *turn.EffectResult, t turn.Ticket, err error) {
 	res.Err = err
+	//nolint:errorlint // errors.Is would also match an equal status that the handler returned.
 	res.NotExecuted = err == errSessionExpired
-	if moved, ok := err.(*client.MovedError); ok {
+	if moved, ok := errors.AsType[*client.MovedError](err); ok {
 		res.Err = moved.Status
 		res.NotExecuted = true
 		res.Moved = true

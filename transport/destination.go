@@ -3,6 +3,7 @@ package transport
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -153,7 +154,7 @@ func movedSlot(moved error) *pb.Slot {
 // checkMoved replaces a MovedError with its status if there is nowhere else to send the call, as
 // when the target names one shard and not the service.
 func (c *serviceConn) checkMoved(err error) error {
-	moved, ok := err.(*client.MovedError)
+	moved, ok := errors.AsType[*client.MovedError](err)
 	if ok && !c.isSharded() && !c.isServiceGroup(movedSlot(moved.Status).GetTo()) {
 		return moved.Status
 	}

@@ -456,7 +456,7 @@ func (r *replica) Attach(srv pb.Connection_AttachServer) error {
 			msg, err := srv.Recv()
 			if err != nil {
 				s.mu.Lock()
-				s.closedGracefully = err == io.EOF
+				s.closedGracefully = errors.Is(err, io.EOF)
 				s.mu.Unlock()
 				if !s.closedGracefully || !c.ignoreClose {
 					kill(err)

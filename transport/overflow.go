@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/client"
@@ -21,7 +22,7 @@ func (c *groupConn) overflow(r *client.Request, start func(*client.Client) error
 	r.Level = pb.Level_LEVEL_STABLE
 	for i := 0; ; i++ {
 		r.MayMove = i < maxOverflowClients-1
-		if err := start(c.overflowClient(i)); err != client.ErrPinned {
+		if err := start(c.overflowClient(i)); !errors.Is(err, client.ErrPinned) {
 			return err
 		}
 	}

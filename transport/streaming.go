@@ -236,7 +236,7 @@ func (s *streamingCall) open() (*leg, error) {
 		g.began.Add(1)
 		s.request.MayMove = true
 		call, err := g.client.Stream(s.ctx, &s.request)
-		if err == client.ErrPinned {
+		if errors.Is(err, client.ErrPinned) {
 			err = g.overflow(&s.request, func(cl *client.Client) (err error) {
 				call, err = cl.Stream(s.ctx, &s.request)
 				return err
@@ -246,7 +246,7 @@ func (s *streamingCall) open() (*leg, error) {
 			return &leg{Stream: call, group: g, ended: make(chan struct{})}, nil
 		}
 		g.ended.Add(1)
-		moved, ok := err.(*client.MovedError)
+		moved, ok := errors.AsType[*client.MovedError](err)
 		if !ok {
 			return nil, err
 		}
@@ -268,7 +268,7 @@ func (s *streamingCall) run(l *leg, done func()) {
 	}()
 	s.leg = l
 	err = l.Run(s)
-	if moved, ok := err.(*client.MovedError); ok {
+	if moved, ok := errors.AsType[*client.MovedError](err); ok {
 		err = s.reopen(l, moved)
 	}
 }
@@ -277,7 +277,7 @@ func (s *streamingCall) run(l *leg, done func()) {
 // records and returns the error.
 func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 	l.err = s.c.checkMoved(moved)
-	if l.err != moved {
+	if !errors.Is(l.err, moved) {
 		return l.err
 	}
 	messages, closed, ok := l.Unreceived()
@@ -307,7 +307,7 @@ func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 // statusOf converts the call's error to a status. Errors from gRPC and interceptors are unchanged,
 // because a stream's status code makes no promise about execution.
 func (s *streamingCall) statusOf(err error) error {
-	if e, ok := err.(*client.Error); ok && e.Kind == client.External {
+	if e, ok := errors.AsType[*client.Error](err); ok && e.Kind == client.External {
 		return e.Cause
 	}
 	return s.c.statusOf(s.ctx, err)
@@ -516,7 +516,7 @@ func (s *streamingCall) SendMsg(v any) error {
 		return nil
 	}
 	s.end(err)
-	if e, ok := err.(*client.Error); ok && e.Kind == client.TooLarge {
+	if e, ok := errors.AsType[*client.Error](err); ok && e.Kind == client.TooLarge {
 		return nil // as in gRPC, RecvMsg reports the server's limit
 	}
 	return s.failed
@@ -739,7 +739,7 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 func (s *streamingCall) receiveFromLegs() (part pb.StreamMessageType, message []byte, err error) {
 	for ; ; s.recvLeg = s.recvLeg.next {
 		part, message, err = s.recvLeg.Receive()
-		if _, moved := err.(*client.MovedError); !moved {
+		if _, moved := errors.AsType[*client.MovedError](err); !moved {
 			return part, message, err
 		}
 		<-s.recvLeg.ended

@@ -726,7 +726,7 @@ func closeRegistration(t *testing.T, h *harness) {
 	if err := b.self.Close(h.ctx); err != nil {
 		t.Errorf("Close = %v", err)
 	}
-	if err := awaitLost(t, h.ctx, b.self); err != election.ErrClosed {
+	if err := awaitLost(t, h.ctx, b.self); !errors.Is(err, election.ErrClosed) {
 		t.Errorf("Err = %v, want ErrClosed", err)
 	}
 	if err := b.self.Close(h.ctx); err != nil {
@@ -760,7 +760,7 @@ func closeDuringPartition(t *testing.T, h *harness) {
 			t.Errorf("Close took %v with a timeout of %v", took, timeout)
 		}
 		cancel()
-		if err := awaitLost(t, h.ctx, n.self); err != election.ErrClosed {
+		if err := awaitLost(t, h.ctx, n.self); !errors.Is(err, election.ErrClosed) {
 			t.Errorf("Err = %v, want ErrClosed", err)
 		}
 	}

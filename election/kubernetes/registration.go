@@ -159,7 +159,7 @@ func (reg *registration) maintain(ctx context.Context) error {
 	})
 	if err == nil {
 		reg.g.log.Warn("registration lapsed; re-registering", "replica", reg.replica.Member, "err", errExpired)
-	} else if err != errUnchanged {
+	} else if !errors.Is(err, errUnchanged) {
 		return err
 	}
 	reg.newest = max(reg.newest, written)
@@ -189,7 +189,7 @@ func (reg *registration) lose(cause error) (closed bool) {
 		close(reg.lost)
 	}
 	closed = reg.closed
-	reg.closed = reg.closed || cause == election.ErrClosed
+	reg.closed = reg.closed || errors.Is(cause, election.ErrClosed)
 	return closed
 }
 
@@ -217,7 +217,7 @@ func (g *group) deregister(ctx context.Context, name string, matches func(entry)
 		delete(data, entryKey(name))
 		return nil
 	})
-	if err == errUnchanged {
+	if errors.Is(err, errUnchanged) {
 		return nil
 	}
 	if err == nil {

@@ -3,6 +3,7 @@ package memory
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -142,7 +143,7 @@ func (b backend) Register(
 		if err == nil {
 			break
 		}
-		if err != election.ErrConflict {
+		if !errors.Is(err, election.ErrConflict) {
 			return nil, err
 		}
 	}
@@ -181,8 +182,8 @@ func (b backend) Watch(ctx context.Context, send func(election.Contents), done f
 }
 
 func (c *Client) invalid() error {
-	if err := election.ValidName(c.name); err != nil {
-		return &election.InvalidError{Field: "group", Reason: err.(*election.InvalidError).Reason}
+	if invalid, ok := errors.AsType[*election.InvalidError](election.ValidName(c.name)); ok {
+		return &election.InvalidError{Field: "group", Reason: invalid.Reason}
 	}
 	return nil
 }

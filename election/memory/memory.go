@@ -14,6 +14,7 @@ package memory
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -353,7 +354,7 @@ func (r *registration) Err() error {
 func (r *registration) Close(ctx context.Context) error {
 	s := r.client.store
 	s.mu.Lock()
-	if r.err == election.ErrClosed {
+	if errors.Is(r.err, election.ErrClosed) {
 		s.mu.Unlock()
 		return nil
 	}

@@ -30,10 +30,10 @@ func running() record.State {
 }
 
 func matches(err, want error) bool {
-	switch want {
-	case errInvalid:
+	switch {
+	case errors.Is(want, errInvalid):
 		return errors.As(err, new(*record.InvalidError))
-	case errDamaged:
+	case errors.Is(want, errDamaged):
 		return errors.As(err, new(*record.MalformedError))
 	}
 	return errors.Is(err, want)

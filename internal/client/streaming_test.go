@@ -57,7 +57,7 @@ func startStream(t *testing.T, cl *Client, p *fakePrimary) (abandon func()) {
 	go func() { ended <- p.st.Run(p) }()
 	abandon = sync.OnceFunc(func() {
 		cancel()
-		<-ended
+		_ = <-ended // the cancellation
 	})
 	t.Cleanup(abandon)
 	synctest.Wait()

@@ -1,6 +1,9 @@
 package slot
 
-import "testing"
+import (
+	"errors"
+	"testing"
+)
 
 func TestScanMustCoverItsScope(t *testing.T) {
 	t.Parallel()
@@ -31,7 +34,7 @@ func TestScanMustCoverItsScope(t *testing.T) {
 		{"unsettled in a listed slot", unsettled, NewScope("g", All()), errUnsettled},
 		{"unsettled in another group's slot", unsettled, NewScope("g", &some), nil},
 	} {
-		if got := c.share.CheckScan(c.scope); got != c.want {
+		if got := c.share.CheckScan(c.scope); !errors.Is(got, c.want) {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
 		}
 	}

@@ -1,6 +1,7 @@
 package tables
 
 import (
+	"errors"
 	"fmt"
 	"iter"
 	"math"
@@ -107,7 +108,7 @@ func TestOldestLongReadsOfAnAllowanceExpire(t *testing.T) {
 	}
 	s.Refresh(reads[0]) // it has not read the expired rows, so it continues
 	for i, tx := range append(reads, other) {
-		if found := tx.Get("t", "a", newText()); found != (i != 1) || (tx.Err() == errExpired) == found {
+		if found := tx.Get("t", "a", newText()); found != (i != 1) || (errors.Is(tx.Err(), errExpired)) == found {
 			t.Errorf("read %d: found = %v, err = %v; want only read 1 to fail", i, found, tx.Err())
 		}
 	}
@@ -125,7 +126,7 @@ func TestScanThatOutlastsARefreshExpires(t *testing.T) {
 		s.Refresh(tx)
 		putLarge(t, s, key)
 	}
-	if _, _, ok := next(); ok || tx.Err() != errExpired {
+	if _, _, ok := next(); ok || !errors.Is(tx.Err(), errExpired) {
 		t.Errorf("the scan continued: %v, with error %v", ok, tx.Err())
 	}
 }

@@ -77,8 +77,12 @@ func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.Workload,
 		return fmt.Errorf("after the second crash: %w", err)
 	}
 	defer again.Close()
-	if after, err := count(again); err != nil || after != before+1 {
-		return fmt.Errorf("got %d records after the second crash, want %d: %v", after, before+1, err)
+	after, err := count(again)
+	if err != nil {
+		return fmt.Errorf("after the second crash: %w", err)
+	}
+	if after != before+1 {
+		return fmt.Errorf("got %d records after the second crash, want %d", after, before+1)
 	}
 	return nil
 }

@@ -151,7 +151,7 @@ func TestReadIsShedWhileProcessorsAreBusy(t *testing.T) {
 			_, err := table.Start(t.Context(), &Request{Call: c}, false, false)
 			return err
 		}
-		go read(new(Call))
+		go func() { _ = read(new(Call)) }() // only occupies the queue
 		synctest.Wait()
 		time.AfterFunc(time.Millisecond, func() { table.Stop(last) })
 		if err := read(&Call{Sheddable: true}); !errors.Is(err, errExpired) {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"container/list"
 	"context"
+	"errors"
 	"maps"
 	"slices"
 
@@ -112,7 +113,7 @@ func (s *Sender) Call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (turn.EffectResult, error) {
 	res, err := s.call(ctx, id, step, e, info)
-	if interrupted, ok := err.(interruptedError); ok {
+	if interrupted, ok := errors.AsType[interruptedError](err); ok {
 		return res, interrupted.error
 	} else if err != nil { // no ticket of the call can be executed
 		res.Err = err

@@ -103,7 +103,7 @@ func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 			t.Errorf("after a heartbeat, backup sent %v, want Restored set", req)
 		}
 		cancel(nil)
-		<-ended
+		_ = <-ended // the cancellation
 		in.end(errStopped)
 		in.wait()
 	})

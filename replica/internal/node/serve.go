@@ -84,7 +84,8 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 			reason = err
 		case <-notifier.closed: // the only sign that the gRPC server is stopping or its listener has failed
 		case <-ctx.Done():
-			if cause := context.Cause(ctx); cause != context.Cause(parent) { // ignore the caller's own cancellation
+			//nolint:errorlint // Ignore only the caller's own cancellation, not a failure that wraps one.
+			if cause := context.Cause(ctx); cause != context.Cause(parent) {
 				reason = cause
 			}
 		case <-runCtx.Done():

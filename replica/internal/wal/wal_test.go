@@ -82,7 +82,10 @@ func TestReadSummarizesWrittenRecords(t *testing.T) {
 		t.Errorf("Read = %+v, want entries 1 to 3 of epoch 3 and the last quarantine", l)
 	}
 	messages := 0
-	for r := range l.All() {
+	for r, err := range l.All() {
+		if err != nil {
+			t.Fatal(err)
+		}
 		entries, err := r.Open(seal)
 		messages += len(entries.Messages)
 		if err != nil {
@@ -121,7 +124,10 @@ func TestTailOmitsEarlierEntriesAndQuarantine(t *testing.T) {
 	w.WriteChecksums(&pb.Checksums{First: 2, Values: []uint64{1, 1}})
 	w.WriteStoreVersion(&pb.StoreVersion{Revision: 1})
 	var got []orderstate.OrderNum
-	for r := range Tail(j.contents(), 2) {
+	for r, err := range Tail(j.contents(), 2) {
+		if err != nil {
+			t.Fatal(err)
+		}
 		got = append(got, r.last())
 	}
 	if want := []orderstate.OrderNum{2, 3, 3, 0}; !slices.Equal(got, want) {
@@ -182,7 +188,10 @@ func TestReadFindsTheEpochThatOrderedAnInheritedEntry(t *testing.T) {
 	}
 
 	copied := new(fakeJournal)
-	for r := range l.All() {
+	for r, err := range l.All() {
+		if err != nil {
+			t.Fatal(err)
+		}
 		NewWriter(copied, 1<<20).Copy(r)
 	}
 	if l := Read(copied.contents(), func() {}); l.Err != nil || l.Stable != 0 || l.Last != 3 {

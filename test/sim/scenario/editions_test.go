@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -90,7 +91,7 @@ func TestEditionsAndTheOpaqueAPIWork(t *testing.T) {
 		var names []string
 		for {
 			task, err := stream.Recv()
-			if err == io.EOF {
+			if errors.Is(err, io.EOF) {
 				break
 			}
 			wantOutcome(t, err, "")

@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -463,7 +464,7 @@ func TestShedStreamsAndNestedCallsHaveNoEffect(t *testing.T) {
 			for err == nil {
 				err = stream.RecvMsg(new(wrapperspb.Int64Value))
 			}
-			if err == io.EOF {
+			if errors.Is(err, io.EOF) {
 				return nil
 			}
 			return err

@@ -117,7 +117,7 @@ func TestReadEndsWithItsCall(t *testing.T) {
 		}
 		for _, want := range []error{context.DeadlineExceeded, context.Canceled} {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			if want == context.Canceled {
+			if errors.Is(want, context.Canceled) {
 				time.AfterFunc(100*time.Millisecond, cancel)
 			}
 			began := time.Now()

@@ -130,7 +130,7 @@ func (m *Machine) awaitUnlessDeadlocked(
 		Abort:    func(err error) { cancel(DeadlockError{err}) },
 	})()
 	err := wait(ctx)
-	if deadlock, ok := context.Cause(ctx).(DeadlockError); ok && err != nil {
+	if deadlock, ok := errors.AsType[DeadlockError](context.Cause(ctx)); ok && err != nil {
 		return deadlock
 	}
 	return err

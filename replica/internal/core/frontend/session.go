@@ -102,7 +102,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 // awaitSent reports whether sendLoop exits in time. A client that is not reading can block it.
 func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 	select {
-	case <-sent:
+	case _ = <-sent: // the caller already has the reason for the stream's end
 		return true
 	case <-time.After(timeouts.Default):
 	case <-memberCtx.Done():

@@ -431,7 +431,7 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 	}
 	t, err := c.req.TakeTurn(ctx, uint64(c.header.OrderNum))
 	if err != nil {
-		if postponed, ok := err.(member.PostponedError); ok {
+		if postponed, ok := errors.AsType[member.PostponedError](err); ok {
 			return postponed.Reply, nil
 		}
 		if logged := c.logged.Load(); logged != nil { // an interceptor invoked the handler concurrently
@@ -531,6 +531,7 @@ func (c *call) reject(ctx context.Context, m *member.State, err error) error {
 	if m != nil {
 		c.replyHeader.SourceEpoch = m.Reject(&c.req)
 	}
+	//nolint:errorlint // An interceptor that wraps the rejection has chosen its own error.
 	if r, ok := err.(*member.RejectedError); ok {
 		c.replyHeader.RejectReason = r.Reason
 		return r.GRPCStatus().Err()

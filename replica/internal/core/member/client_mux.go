@@ -141,7 +141,7 @@ func (cs *ClientStream) finishCall(ctx context.Context, r MuxReply, decision err
 	}
 	if decision != nil {
 		r.Reply = &pb.Reply{CallId: r.Reply.CallId, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
-		if rejected, ok := decision.(*RejectedError); ok {
+		if rejected, ok := errors.AsType[*RejectedError](decision); ok {
 			r.Reply.RejectReason = rejected.Reason
 		}
 		r.chunks = nil

@@ -247,7 +247,7 @@ func (r *Request) TakeTurn(ctx context.Context, rank uint64) (*executor.Turn, er
 			r.noShed = true // the caller would conclude that its call was never executed
 			continue
 		}
-		full, isFull := err.(admission.WaitError)
+		full, isFull := errors.AsType[admission.WaitError](err)
 		if !isFull && !errors.Is(err, errReplyQuota) {
 			return nil, err
 		}
@@ -312,12 +312,12 @@ func (r *Request) arrival() executor.Arrival {
 }
 
 func isShed(err error) bool {
-	e, ok := err.(*admission.Error)
+	e, ok := errors.AsType[*admission.Error](err)
 	return ok && e.Reason == admission.Overload
 }
 
 func isDeadlock(err error) bool {
-	_, ok := err.(executor.DeadlockError)
+	_, ok := errors.AsType[executor.DeadlockError](err)
 	return ok
 }
 

@@ -2,6 +2,7 @@ package member
 
 import (
 	"cmp"
+	"errors"
 	"strings"
 	"testing"
 
@@ -32,24 +33,24 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 			Token: token}, 1)
 		return err
 	}
-	if err := admit(1); err != ErrNotPrimary {
+	if err := admit(1); !errors.Is(err, ErrNotPrimary) {
 		t.Errorf("ordered call: got %v, want ErrNotPrimary", err)
 	}
 	wantCode(t, admit(2), codes.ResourceExhausted)
 	h := wire.Header{Session: o.Session, SeqNum: 1, Outstanding: 1, DestEpoch: 1, Token: token}
-	if _, err := m.AdmitStream(t.Context(), &h, 1); err != ErrNotPrimary {
+	if _, err := m.AdmitStream(t.Context(), &h, 1); !errors.Is(err, ErrNotPrimary) {
 		t.Errorf("resumed streaming call: got %v, want ErrNotPrimary", err)
 	}
 	m.mu.Lock()
 	pr.arriving[orderstate.MessageID{Session: o.Session, SeqNum: 2}] = nil
 	m.mu.Unlock()
-	if err := admit(2); err != ErrNotPrimary {
+	if err := admit(2); !errors.Is(err, ErrNotPrimary) {
 		t.Errorf("call with a pending attempt: got %v, want ErrNotPrimary", err)
 	}
 	m.mu.Lock()
 	pr.serving = false
 	m.mu.Unlock()
-	if err := admit(2); err != ErrNotPrimary {
+	if err := admit(2); !errors.Is(err, ErrNotPrimary) {
 		t.Errorf("primary not serving yet: got %v, want ErrNotPrimary", err)
 	}
 }

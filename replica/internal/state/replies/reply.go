@@ -163,6 +163,6 @@ func (e MovedError) GRPCStatus() *status.Status {
 
 // IsMoved reports whether err is itself a MovedError.
 func IsMoved(err error) bool {
-	_, ok := err.(MovedError)
+	_, ok := err.(MovedError) //nolint:errorlint // A handler that wraps one has been executed.
 	return ok
 }
