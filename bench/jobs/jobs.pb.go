@@ -422,12 +422,14 @@ const file_jobs_jobs_proto_rawDesc = "" +
 	"\x05Tally\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\x06R\bchecksum\"\a\n" +
-	"\x05Reply2\xbe\x03\n" +
+	"\x05Reply2\xca\x04\n" +
 	"\x04Jobs\x12E\n" +
 	"\aEnqueue\x12\x1a.understudy.bench.jobs.Job\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12E\n" +
 	"\aDequeue\x12\x1c.understudy.bench.jobs.Queue\x1a\x1a.understudy.bench.jobs.Job\"\x00\x12D\n" +
 	"\x04Fill\x12\x1c.understudy.bench.jobs.Batch\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12L\n" +
-	"\x05Drain\x12#.understudy.bench.jobs.DrainRequest\x1a\x1c.understudy.bench.jobs.Batch\"\x00\x12J\n" +
+	"\x05Drain\x12#.understudy.bench.jobs.DrainRequest\x1a\x1c.understudy.bench.jobs.Batch\"\x00\x12B\n" +
+	"\x04Lock\x12\x1a.understudy.bench.jobs.Job\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12F\n" +
+	"\x06Unlock\x12\x1c.understudy.bench.jobs.Queue\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12J\n" +
 	"\tSetTimers\x12\x1d.understudy.bench.jobs.Timers\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12H\n" +
 	"\x05Fired\x12\x1c.understudy.bench.jobs.Queue\x1a\x1c.understudy.bench.jobs.Tally\"\x03\x90\x02\x01B1Z/github.com/understudy-rpc/understudy/bench/jobsb\x06proto3"
 
@@ -458,16 +460,20 @@ var file_jobs_jobs_proto_depIdxs = []int32{
 	0, // 1: understudy.bench.jobs.Jobs.Dequeue:input_type -> understudy.bench.jobs.Queue
 	2, // 2: understudy.bench.jobs.Jobs.Fill:input_type -> understudy.bench.jobs.Batch
 	3, // 3: understudy.bench.jobs.Jobs.Drain:input_type -> understudy.bench.jobs.DrainRequest
-	4, // 4: understudy.bench.jobs.Jobs.SetTimers:input_type -> understudy.bench.jobs.Timers
-	0, // 5: understudy.bench.jobs.Jobs.Fired:input_type -> understudy.bench.jobs.Queue
-	6, // 6: understudy.bench.jobs.Jobs.Enqueue:output_type -> understudy.bench.jobs.Reply
-	1, // 7: understudy.bench.jobs.Jobs.Dequeue:output_type -> understudy.bench.jobs.Job
-	6, // 8: understudy.bench.jobs.Jobs.Fill:output_type -> understudy.bench.jobs.Reply
-	2, // 9: understudy.bench.jobs.Jobs.Drain:output_type -> understudy.bench.jobs.Batch
-	6, // 10: understudy.bench.jobs.Jobs.SetTimers:output_type -> understudy.bench.jobs.Reply
-	5, // 11: understudy.bench.jobs.Jobs.Fired:output_type -> understudy.bench.jobs.Tally
-	6, // [6:12] is the sub-list for method output_type
-	0, // [0:6] is the sub-list for method input_type
+	1, // 4: understudy.bench.jobs.Jobs.Lock:input_type -> understudy.bench.jobs.Job
+	0, // 5: understudy.bench.jobs.Jobs.Unlock:input_type -> understudy.bench.jobs.Queue
+	4, // 6: understudy.bench.jobs.Jobs.SetTimers:input_type -> understudy.bench.jobs.Timers
+	0, // 7: understudy.bench.jobs.Jobs.Fired:input_type -> understudy.bench.jobs.Queue
+	6, // 8: understudy.bench.jobs.Jobs.Enqueue:output_type -> understudy.bench.jobs.Reply
+	1, // 9: understudy.bench.jobs.Jobs.Dequeue:output_type -> understudy.bench.jobs.Job
+	6, // 10: understudy.bench.jobs.Jobs.Fill:output_type -> understudy.bench.jobs.Reply
+	2, // 11: understudy.bench.jobs.Jobs.Drain:output_type -> understudy.bench.jobs.Batch
+	6, // 12: understudy.bench.jobs.Jobs.Lock:output_type -> understudy.bench.jobs.Reply
+	6, // 13: understudy.bench.jobs.Jobs.Unlock:output_type -> understudy.bench.jobs.Reply
+	6, // 14: understudy.bench.jobs.Jobs.SetTimers:output_type -> understudy.bench.jobs.Reply
+	5, // 15: understudy.bench.jobs.Jobs.Fired:output_type -> understudy.bench.jobs.Tally
+	8, // [8:16] is the sub-list for method output_type
+	0, // [0:8] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name

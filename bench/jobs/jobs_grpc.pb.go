@@ -23,6 +23,8 @@ const (
 	Jobs_Dequeue_FullMethodName   = "/understudy.bench.jobs.Jobs/Dequeue"
 	Jobs_Fill_FullMethodName      = "/understudy.bench.jobs.Jobs/Fill"
 	Jobs_Drain_FullMethodName     = "/understudy.bench.jobs.Jobs/Drain"
+	Jobs_Lock_FullMethodName      = "/understudy.bench.jobs.Jobs/Lock"
+	Jobs_Unlock_FullMethodName    = "/understudy.bench.jobs.Jobs/Unlock"
 	Jobs_SetTimers_FullMethodName = "/understudy.bench.jobs.Jobs/SetTimers"
 	Jobs_Fired_FullMethodName     = "/understudy.bench.jobs.Jobs/Fired"
 )
@@ -41,6 +43,10 @@ type JobsClient interface {
 	Fill(ctx context.Context, in *Batch, opts ...grpc.CallOption) (*Reply, error)
 	// Drain removes all jobs of a queue, and returns their number.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*Batch, error)
+	// Lock makes a job the holder of its queue's lock. It waits up to 20 s, and then fails with Aborted.
+	Lock(ctx context.Context, in *Job, opts ...grpc.CallOption) (*Reply, error)
+	// Unlock frees a queue's lock.
+	Unlock(ctx context.Context, in *Queue, opts ...grpc.CallOption) (*Reply, error)
 	// SetTimers sets or replaces a queue's timers.
 	SetTimers(ctx context.Context, in *Timers, opts ...grpc.CallOption) (*Reply, error)
 	// Fired returns the tally of a queue's timers that have fired.
@@ -95,6 +101,26 @@ func (c *jobsClient) Drain(ctx context.Context, in *DrainRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *jobsClient) Lock(ctx context.Context, in *Job, opts ...grpc.CallOption) (*Reply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Reply)
+	err := c.cc.Invoke(ctx, Jobs_Lock_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *jobsClient) Unlock(ctx context.Context, in *Queue, opts ...grpc.CallOption) (*Reply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Reply)
+	err := c.cc.Invoke(ctx, Jobs_Unlock_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *jobsClient) SetTimers(ctx context.Context, in *Timers, opts ...grpc.CallOption) (*Reply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Reply)
@@ -129,6 +155,10 @@ type JobsServer interface {
 	Fill(context.Context, *Batch) (*Reply, error)
 	// Drain removes all jobs of a queue, and returns their number.
 	Drain(context.Context, *DrainRequest) (*Batch, error)
+	// Lock makes a job the holder of its queue's lock. It waits up to 20 s, and then fails with Aborted.
+	Lock(context.Context, *Job) (*Reply, error)
+	// Unlock frees a queue's lock.
+	Unlock(context.Context, *Queue) (*Reply, error)
 	// SetTimers sets or replaces a queue's timers.
 	SetTimers(context.Context, *Timers) (*Reply, error)
 	// Fired returns the tally of a queue's timers that have fired.
@@ -154,6 +184,12 @@ func (UnimplementedJobsServer) Fill(context.Context, *Batch) (*Reply, error) {
 }
 func (UnimplementedJobsServer) Drain(context.Context, *DrainRequest) (*Batch, error) {
 	return nil, status.Error(codes.Unimplemented, "method Drain not implemented")
+}
+func (UnimplementedJobsServer) Lock(context.Context, *Job) (*Reply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Lock not implemented")
+}
+func (UnimplementedJobsServer) Unlock(context.Context, *Queue) (*Reply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Unlock not implemented")
 }
 func (UnimplementedJobsServer) SetTimers(context.Context, *Timers) (*Reply, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTimers not implemented")
@@ -254,6 +290,42 @@ func _Jobs_Drain_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Jobs_Lock_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Job)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobsServer).Lock(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Jobs_Lock_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobsServer).Lock(ctx, req.(*Job))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Jobs_Unlock_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Queue)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobsServer).Unlock(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Jobs_Unlock_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobsServer).Unlock(ctx, req.(*Queue))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Jobs_SetTimers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(Timers)
 	if err := dec(in); err != nil {
@@ -312,6 +384,14 @@ var Jobs_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Drain",
 			Handler:    _Jobs_Drain_Handler,
+		},
+		{
+			MethodName: "Lock",
+			Handler:    _Jobs_Lock_Handler,
+		},
+		{
+			MethodName: "Unlock",
+			Handler:    _Jobs_Unlock_Handler,
 		},
 		{
 			MethodName: "SetTimers",

@@ -53,10 +53,11 @@ func Collections(args []string, out, errOut io.Writer) (err error) {
 		f.IntVar(&c.workers, "workers", 900, "number of waiting calls")
 		f.IntVar(&c.timers, "timers", 1_000_000, "number of timers; a multiple of 1000")
 		f.IntVar(&c.calls, "calls", 100_000, "number of measured calls per group; thrice as many beside timers")
-		f.StringVar(&only, "only", "", "measure only this `part`: waiters, runs, index, timers or pop")
+		f.StringVar(&only, "only", "", "measure only this `part`: waiters, runs, index, timers, pop or lock")
 	}, func() error {
 		return cli.ErrorIf(c.workers < 1 || c.timers < 1 || c.timers%timersPerQueue != 0 || c.calls < 100 ||
-			!slices.Contains([]string{"", "waiters", "runs", "index", "timers", "pop"}, only), "a flag is out of range")
+			!slices.Contains([]string{"", "waiters", "runs", "index", "timers", "pop", "lock"}, only),
+			"a flag is out of range")
 	}); err != nil {
 		return err
 	}
@@ -77,6 +78,7 @@ func Collections(args []string, out, errOut io.Writer) (err error) {
 		{"timers", c.measureTimers},
 		{"index", c.measureIndex},
 		{"pop", c.measurePopLoop},
+		{"lock", c.measureLock},
 	} {
 		if only != "" && only != part.name {
 			continue
