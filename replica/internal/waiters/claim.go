@@ -35,6 +35,7 @@ type Claim struct {
 	queue     *queue        // that the call was woken from; may be nil
 	failures  failures
 	arrived   uint64 // the tick at which the attempt arrived
+	gathers   bool   // the attempt must wait for the end of the gathering, if there is one
 
 	// What the attempt has done.
 	hasWritten  bool // it has committed writes
@@ -131,7 +132,7 @@ func (t *Table) Return(call Call) *Claim {
 	defer t.mu.Unlock()
 	c := t.absent[call.absentKey()]
 	if c == nil || !slices.Equal(c.call.Keys, call.Keys) {
-		c = &Claim{table: t, call: call}
+		c = &Claim{table: t, call: call, gathers: true}
 	} else {
 		c.client.responseTime = time.Since(c.wokenAt)
 		c.endAbsence()
@@ -150,14 +151,15 @@ func (t *Table) Begin(call Call, c *Claim) (_ *Claim, ok bool) {
 	defer t.mu.Unlock()
 	if c == nil || c.positions == nil {
 		hasLine := func(key string) bool { return t.lines[lineKey{call.Method, key}] != nil }
-		if !slices.ContainsFunc(call.lineKeys(), hasLine) {
+		gathers := slices.ContainsFunc(call.lineKeys(), t.isGathering)
+		if !gathers && !slices.ContainsFunc(call.lineKeys(), hasLine) {
 			return nil, true
 		}
 		call.Rank = newcomerRank
-		c = &Claim{table: t, call: call, arrived: t.tick()}
+		c = &Claim{table: t, call: call, arrived: t.tick(), gathers: gathers}
 		c.join()
 	}
-	if c.blocker() != nil {
+	if c.unblocked() != nil {
 		return c, false
 	}
 	if c.queue != nil {
@@ -169,7 +171,7 @@ func (t *Table) Begin(call Call, c *Claim) (_ *Claim, ok bool) {
 // IsBlocked reports whether Await would block. c may be nil.
 func (c *Claim) IsBlocked() bool { return c != nil && c.blockerLeft() != nil }
 
-// Await blocks until no other claim blocks c, or returns the error of ctx.
+// Await blocks until nothing blocks c, or returns the error of ctx.
 func (c *Claim) Await(ctx context.Context) error {
 	for left := c.blockerLeft(); left != nil; left = c.blockerLeft() {
 		select {
@@ -181,10 +183,18 @@ func (c *Claim) Await(ctx context.Context) error {
 	return nil
 }
 
-// blockerLeft returns the channel of a claim that blocks c, or nil. It acquires the Table's lock.
+// blockerLeft is like unblocked, but acquires the Table's lock.
 func (c *Claim) blockerLeft() <-chan struct{} {
 	c.table.mu.Lock()
 	defer c.table.mu.Unlock()
+	return c.unblocked()
+}
+
+// unblocked returns the channel of the gathering or of a claim that blocks c, or nil.
+func (c *Claim) unblocked() <-chan struct{} {
+	if c.gathers && c.table.gathered != nil {
+		return c.table.gathered
+	}
 	if b := c.blocker(); b != nil {
 		return b.left
 	}

@@ -8,7 +8,8 @@
 // each later attempt, so it survives a failover. Lower ranks go first.
 //
 // Waiters that have read the same rows form a queue, which decides whom a commit wakes (queue.go).
-// A woken writing call has a [Claim], which keeps later calls from overtaking it (claim.go).
+// A woken writing call has a [Claim], which keeps later calls from overtaking it (claim.go). A new
+// primary gathers the waiting calls before it serves any of them (takeover.go).
 // test/model/modelcheck/waiters is a model of these rules.
 package waiters
 
@@ -44,6 +45,9 @@ type Table struct {
 	lines  map[lineKey]*line
 	absent map[absentKey]*Claim // of the woken calls that have not returned
 	ticks  uint64               // orders the events that Claim.blocker compares
+
+	expected expectations
+	gathered chan struct{} // closed when the gathering ends; nil if there is none
 }
 
 // New returns a Table for the readers of db.

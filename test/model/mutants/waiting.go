@@ -34,6 +34,8 @@ var waitingPatches = []patch{
 		{waitClaim, "c.timer = time.AfterFunc(", `if MUTANT { c.queue = nil }`}}},
 	{"waiting: W6 rank: a call keeps it", scenario, "TestWaitersKeepTheirOrderAcrossAFailover", []edit{
 		{"internal/client/sleep.go", "if c.MayWait {", `if MUTANT { c.rank = 0 }`}}},
+	{"waiting: W6 rank: a new primary gathers", scenario, "TestWaitersKeepTheirOrderIfTheLockIsFree", []edit{
+		{waitClaim, "if c.gathers && c.table.gathered != nil {", `if MUTANT {} else`}}},
 	{"waiting: W6 rank: a newcomer yields", scenario, "TestNewcomersDoNotStarveAWaiter/1ms", []edit{
 		{waitClaim, "hasLine := func(", `if MUTANT { return nil, true }`}}},
 	{"waiting: W6 rank: not to calls that keep failing", scenario, "TestWaitersThatKeepFailing", []edit{

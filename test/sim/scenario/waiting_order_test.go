@@ -208,6 +208,44 @@ func TestWaitersKeepTheirOrderAcrossAFailover(t *testing.T) {
 	})
 }
 
+// The holder releases the lock and asks for it again before any waiter has reached the new primary.
+func TestWaitersKeepTheirOrderIfTheLockIsFreeAtAFailover(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(*mutexGroup){
+		"kill":     func(g *mutexGroup) { g.Kill(0) },
+		"handover": func(g *mutexGroup) { g.Stop(0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withMutex(t, 3, ownerMutex, func(g *mutexGroup) {
+				g.lineUp(6, 0, g.dialAt("far", 8*time.Millisecond), g.dialAt("near", 4*time.Millisecond))
+				time.Sleep(time.Second)
+				g.do(g.conn, mutexUnlock, firstHolder)
+				g.callers.Go(func() { g.use(g.conn, firstHolder, 0) })
+				change(g)
+				g.callers.Wait()
+				if !slices.IsSorted(g.grants) {
+					t.Errorf("the callers got the lock in the order %v", g.grants)
+				}
+			})
+		})
+	}
+}
+
+func TestFailoverDelaysNoLockWithoutWaiters(t *testing.T) {
+	t.Parallel()
+	withMutex(t, 3, ownerMutex, func(g *mutexGroup) {
+		g.lineUp(1, 0, g.conn)
+		g.Kill(0)
+		g.do(g.conn, mutexUnlock, firstHolder)
+		began := time.Now()
+		mustSucceed(g.t, g.conn.Invoke(g.t.Context(), mutexLock, &mutexRequest{Name: "other"}, new(script)))
+		if took := time.Since(began); took > 10*time.Millisecond {
+			t.Errorf("a free lock took %v", took)
+		}
+		g.callers.Wait()
+	})
+}
+
 // Two clients ask for the lock again as soon as they have released it.
 func TestNewcomersDoNotStarveAWaiter(t *testing.T) {
 	t.Parallel()

@@ -73,6 +73,7 @@ func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
 	l := &leader{ctx: ctx, epoch: uint64(epoch)}
 	m.lead(l)
 	m.leading.Store(l)
+	m.Waiters.Gather()
 	for _, st := range m.streams.all() { // the former primary may not have ordered a Resume entry
 		if st.isRunning() {
 			st.runtime.resumeAfter(0)

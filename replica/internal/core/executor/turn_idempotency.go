@@ -81,6 +81,7 @@ func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
 		}
 		defer t.storeReply() // also after runtime.Goexit
 	}
+	defer t.expectReturn()
 	defer t.markRetryable()
 	t.runUnary(caller, call)
 }

@@ -67,6 +67,15 @@ func (t *Turn) recordReads(tx *tables.Tx) {
 	}
 }
 
+// expectReturn lets a backup remember a call that waits, which returns to it after a takeover.
+func (t *Turn) expectReturn() {
+	if t.live != nil || t.reply.WaitMs == 0 {
+		return
+	}
+	t.method.waits.Store(true)
+	t.m.Waiters.Expect(waiters.Call{Keys: t.keys}, t.reply.Wait())
+}
+
 // Attempt describes the run of a handler whose reply asks the call to wait.
 func (t *Turn) Attempt() waiters.Attempt {
 	a := t.method.attempt(t.env.Tx, t.reply)
