@@ -35,7 +35,8 @@ import (
 //
 // Nothing waits or is retried: understudy.RetryOnChange yields its error, and a one-way call
 // returns the error of its handler. A stream fails with Unimplemented, and a handler's call to its
-// own service with FailedPrecondition; test these with [New].
+// own service with FailedPrecondition; test these with [New]. The test itself may call an internal
+// method.
 //
 // The connection is safe for concurrent use. It runs one call at a time.
 func Dial(ctx context.Context, register Register, opts ...replica.Option) grpc.ClientConnInterface {
