@@ -128,6 +128,9 @@ func TestOutboxOfAnEmptyRootMoves(t *testing.T) {
 		if primaryStatus(second).Outbox.Calls != 1 {
 			t.Error("the call has not moved with its key")
 		}
+		n.outage.Store(nil)
+		time.Sleep(15 * time.Second)
+		n.wantReceived("/a", "1,")
 	})
 }
 

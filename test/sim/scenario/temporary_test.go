@@ -52,8 +52,8 @@ func noEffect(context.Context) ([]byte, error) { return nil, nil }
 func succeed(context.Context, string, string) error { return nil }
 
 func appenderOptions(more ...replica.Option) understudytest.Option {
-	return understudytest.ReplicaOptions(append(more, replica.WithKey(methodRun, "name"),
-		replica.WithKey(methodPost, "name"), replica.WithKey(methodRunOnPrimary, "name"),
+	return understudytest.ReplicaOptions(append(more, replica.WithKey(methodRun, "name..."),
+		replica.WithKey(methodPost, "name..."), replica.WithKey(methodRunOnPrimary, "name..."),
 		replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary),
 		replica.WithStockClients(replica.Anonymous))...)
 }
