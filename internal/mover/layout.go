@@ -195,7 +195,7 @@ func (l *Layout) Group(name string) *Group {
 func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 	for _, g := range l.Groups {
 		s := g.Slots[id]
-		if s.GetState() == pb.SlotState_SLOT_STATE_RECEIVING {
+		if isUninstalled(s) {
 			continue
 		}
 		if s.GetGeneration() > record.GetGeneration() ||
@@ -205,6 +205,11 @@ func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 		}
 	}
 	return holder, record
+}
+
+// isUninstalled reports whether s is the record of a target that lacks the data of its move.
+func isUninstalled(s *pb.Slot) bool {
+	return s.GetState() == pb.SlotState_SLOT_STATE_RECEIVING || s.GetState() == pb.SlotState_SLOT_STATE_REFUSED
 }
 
 // Holder returns the group to which a slot was last given, whether or not it serves the slot. It
@@ -250,8 +255,7 @@ func (l *Layout) isStranded(g *Group, id int) bool { return l.Holder(id) == g.Na
 func (l *Layout) wasInstalled(source *Group, move *pb.Slot) bool {
 	return slices.ContainsFunc(l.Groups, func(g *Group) bool {
 		s := g.Slots[move.GetId()]
-		return g != source && s.GetGeneration() >= move.GetGeneration() &&
-			s.GetState() != pb.SlotState_SLOT_STATE_RECEIVING
+		return g != source && s.GetGeneration() >= move.GetGeneration() && !isUninstalled(s)
 	})
 }
 

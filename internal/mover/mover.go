@@ -5,8 +5,8 @@
 // with another Mover. Any later operation first completes the moves that were interrupted.
 //
 // A move takes four steps. The source cedes the slots, the target installs their data, the map
-// is updated, and the source drops the data. It never goes back, because a timeout does not prove
-// that the target has not installed the slots.
+// is updated, and the source drops the data. A timeout does not prove that the target has not
+// installed the slots, so a move goes back only if the target has recorded that it refuses them.
 package mover
 
 import (
@@ -97,9 +97,28 @@ type Planner func(*Layout) ([]Move, error)
 // errConflict means that a group's records have changed since the layout was read.
 var errConflict = errors.New("the slots were changed concurrently; is another mover running?")
 
+// errReclaimed means that a move has ended with the slots at their source.
+var errReclaimed = errors.New("the slots stay with their source")
+
+// exhaustedError wraps the error of a group that lacks a resource, and may have refused slots.
+type exhaustedError struct{ error }
+
 // Run completes interrupted moves, and then performs those of plan until it returns none. It adds
 // the given groups to the map, and leaves the map in agreement with the groups. plan may be nil.
+//
+// If a target refuses slots, Run returns them to their source, completes the other interrupted
+// moves, and fails.
 func (m *Mover) Run(ctx context.Context, plan Planner, groups ...string) error {
+	refusal := m.run(ctx, plan, groups)
+	err := refusal
+	for errors.Is(err, errReclaimed) {
+		err = m.run(ctx, nil, groups)
+	}
+	return cmp.Or(err, refusal)
+}
+
+// run is like Run, but stops at a refusal.
+func (m *Mover) run(ctx context.Context, plan Planner, groups []string) error {
 	for conflicts := 0; ; {
 		l, err := m.Survey(ctx, true, groups...)
 		if err != nil {
@@ -214,13 +233,11 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 }
 
 // cede makes the source stop serving slots, unless the target's schema, callees or state quota rule
-// out their rows. It reads these again, because they may change during a long operation.
+// out their rows. It reads these again, because they may change during a long operation. The check
+// of the quota only avoids a pause: the target decides when it installs the slots.
 func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot, footprint uint64) error {
-	var target *pb.GetShardResponse
-	if err := m.call(ctx, b.To, requestTimeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
-		target, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: b.To}, grpc.MaxCallRecvMsgSize(maxChunkSize))
-		return err
-	}); err != nil {
+	target, err := m.getShard(ctx, b.To)
+	if err != nil {
 		return err
 	}
 	if err := checkFits(b.To, target, footprint); err != nil {
@@ -236,7 +253,13 @@ func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot, footprint ui
 
 // install makes the target the owner of ceded slots, and updates the map.
 func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot) error {
-	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) }); err != nil {
+	err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) })
+	if errors.As(err, new(exhaustedError)) {
+		err = m.reclaim(ctx, b, slots, err)
+	}
+	if errors.Is(err, errReclaimed) {
+		return err
+	} else if err != nil {
 		return fmt.Errorf("copy slots from %s to %s, which are unavailable until a mover completes this: %w",
 			b.From, b.To, err)
 	}
@@ -245,6 +268,39 @@ func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot) error {
 		ids = append(ids, int(s.GetId()))
 	}
 	return m.updateMap(ctx, func(next *election.ShardMap) error { return assign(next, b.To, ids) })
+}
+
+// reclaim makes the source serve those of the ceded slots that the target has refused. It wraps the
+// error of the installation, in errReclaimed if there were any.
+func (m *Mover) reclaim(ctx context.Context, b Move, ceded []*pb.Slot, cause error) error {
+	target, err := m.getShard(ctx, b.To) // unlike the error, this proves that the refusal is durable
+	if err != nil {
+		return err
+	}
+	refused := slices.DeleteFunc(target.GetSlots(), func(record *pb.Slot) bool {
+		isAnswered := func(s *pb.Slot) bool {
+			return s.GetId() == record.GetId() && s.GetGeneration()+1 == record.GetGeneration()
+		}
+		return record.GetState() != pb.SlotState_SLOT_STATE_REFUSED || !slices.ContainsFunc(ceded, isAnswered)
+	})
+	if len(refused) == 0 {
+		return cause
+	}
+	if err := m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
+		_, err := admin.ReclaimSlots(ctx, &pb.ReclaimSlotsRequest{Group: b.From, Slots: refused})
+		return err
+	}); err != nil {
+		return err
+	}
+	return fmt.Errorf("%w %s: %w", errReclaimed, b.From, cause)
+}
+
+func (m *Mover) getShard(ctx context.Context, group string) (resp *pb.GetShardResponse, err error) {
+	err = m.call(ctx, group, requestTimeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
+		resp, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: group}, grpc.MaxCallRecvMsgSize(maxChunkSize))
+		return err
+	})
+	return resp, err
 }
 
 func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error {
@@ -446,6 +502,8 @@ func (m *Mover) checkResult(group string, err error) error {
 	switch st.Code() {
 	case codes.Aborted:
 		return fmt.Errorf("%w: %w", errConflict, err)
+	case codes.ResourceExhausted:
+		return exhaustedError{err}
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled,
 		codes.NotFound: // a replica of another group has taken the address
 		m.mu.Lock()

@@ -15,6 +15,8 @@ type Delta struct {
 	Created, Removed int
 	// Attaches reports that the first created row or timer has the key of an existing row.
 	Attaches bool
+	// StartsTimer reports that a timer or a TTL is set that was not pending.
+	StartsTimer bool
 }
 
 const maxRewritten = 512
@@ -47,6 +49,8 @@ func (tx *Tx) Delta() (d Delta) {
 		}
 		if !IsTimerTable(table) {
 			d.Data += growth
+		} else if old == nil && value != nil {
+			d.StartsTimer = true
 		}
 		if IsOutboxTable(table) {
 			d.Outbox += growth

@@ -45,6 +45,18 @@ func (c *Catalog) footprint(r record) int {
 // Footprint estimates the heap bytes of all rows and index entries.
 func (s *DB) Footprint() int { return int(s.footprint.Load()) }
 
+// FootprintOf returns the Footprint of the rows in w, which must have passed Check.
+func (s *DB) FootprintOf(w Writes) (size int) {
+	records, _ := s.decode(nil, w) // Check has returned any error
+	for _, r := range records {
+		size += s.catalog.footprint(r)
+	}
+	return size
+}
+
+// MaxIndexes returns the highest number of indexes that one table has.
+func (s *DB) MaxIndexes() int { return s.catalog.maxIndexes }
+
 // Measure returns the Footprint that a DB would have after restoring a checkpoint, in constant
 // memory.
 func (c *Catalog) Measure(checkpoint io.Reader) (size int, err error) {

@@ -1228,8 +1228,8 @@ func (x *LoggedMessage) GetIsCommand() bool {
 // ShardUpdate changes a group's slots. The primary has validated it. The fields are applied in order.
 type ShardUpdate struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Each replaces the record of its slot. If the new state is RECEIVING or UNSPECIFIED, the slot's
-	// data is deleted.
+	// Each replaces the record of its slot. If the new state is RECEIVING, REFUSED or UNSPECIFIED,
+	// the slot's data is deleted. An update has slots or data, but not both.
 	Slots         []*Slot   `protobuf:"bytes,1,rep,name=slots,proto3" json:"slots,omitempty"`
 	Data          *SlotData `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2638,7 +2638,8 @@ type IdempotentCall struct {
 	Reply []byte `protobuf:"bytes,7,opt,name=reply,proto3" json:"reply,omitempty"`
 	// The reply was too large or old to keep.
 	Dropped bool `protobuf:"varint,8,opt,name=dropped,proto3" json:"dropped,omitempty"`
-	// The slot of the call's first key; unset if it had no keys.
+	// The slot of the call's first key; unset if it had no keys, and 4,097 if the keys of a method
+	// have changed since.
 	Slot *uint32 `protobuf:"varint,9,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
 	// Another group executed the call, so the record uses no quota here.
 	Imported      bool `protobuf:"varint,10,opt,name=imported,proto3" json:"imported,omitempty"`

@@ -3,6 +3,7 @@ package quota
 import (
 	"math"
 	"math/bits"
+	"slices"
 )
 
 // Flags is the primary's decision for one log entry. The zero value allows everything. The values
@@ -10,10 +11,9 @@ import (
 type Flags uint8
 
 const (
-	// Exceeded refuses a call of class Add that grows the state, and such a stream below Update.
+	// Exceeded refuses a call of class Add that grows the state.
 	Exceeded Flags = 1 << iota
-	// FinishOnly refuses a call at its first side effect, and a stream that grows the state, unless
-	// their writes are of class Finish.
+	// FinishOnly refuses a call at its first side effect, unless its writes are of class Finish.
 	FinishOnly
 	// TrimRecords makes the call's idempotency record replace some that need no longer be kept.
 	TrimRecords
@@ -50,7 +50,16 @@ func (f Flags) Refuses(c Class) bool { return f&Exceeded != 0 && c == Add }
 // effect.
 func (f Flags) AllowsEffect(c Class) bool { return f&FinishOnly == 0 || c == Finish }
 
-// AllowsStream reports whether a stream's writes of class c may use the allowance.
-func (f Flags) AllowsStream(c Class) bool {
-	return f.AllowsEffect(c) && (f&Exceeded == 0 || c >= Update)
+// In the entry of a stream, the bits streamClassMask are an index into streamClasses.
+const streamClassMask = Exceeded | FinishOnly
+
+var streamClasses = [...]Class{Add, Update, Lease, Finish}
+
+// withStreamClass returns f with c, which must be in streamClasses, as the lowest class that may
+// use the allowance.
+func (f Flags) withStreamClass(c Class) Flags {
+	return f&^streamClassMask | Flags(slices.Index(streamClasses[:], c))
 }
+
+// AllowsStream reports whether a stream's writes of class c may use the allowance.
+func (f Flags) AllowsStream(c Class) bool { return c >= streamClasses[f&streamClassMask] }

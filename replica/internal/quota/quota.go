@@ -13,11 +13,15 @@
 //   - A call that adds more sends a [Request] to the primary, and receives the decision like the
 //     result of a side effect. The primary reserves what it grants.
 //
-// Grants end at 23/16 of the quota, and the allowances of all open calls add up to less than 1/16.
-// The state thus stays within the 1.5 quotas that a replica may restore.
+// A stream cannot wait for a decision, so its turns get larger allowances, which the primary counts.
+// Grants and those allowances end at 23/16 of the quota, and the allowances of all other open calls
+// add up to less than 1/16. The state thus stays within the 1.5 quotas that a replica may restore.
 package quota
 
-import "sync/atomic"
+import (
+	"math"
+	"sync/atomic"
+)
 
 // Usage is what the primary measures. Sizes are in bytes.
 type Usage struct {
@@ -26,6 +30,8 @@ type Usage struct {
 	Records  int // the idempotency records
 	Reserved int // granted to other calls, and not committed yet
 	Expected int // the growth that is expected from the calls in progress; at least Reserved
+	Streams  int // the allowances of the open turns of streams, most of which they will not use
+	Indexes  int // the most that one table has; allowances omit them, so each counts like another row
 }
 
 // A Call describes a call that the primary is about to order.
@@ -48,6 +54,8 @@ func (u Usage) Grants(r Request) bool {
 	switch {
 	case r.Growth <= 0:
 		return true
+	case excess+u.Streams+r.Growth > Finish.reserve(u.Quota):
+		return false
 	case r.Class == Add && excess >= 0:
 		return false
 	case excess+r.Growth <= r.Class.reserve(u.Quota):
@@ -75,23 +83,41 @@ func (u Usage) Decide(c Call) Flags {
 	}
 	// The sum of 1/(n + n²/1024) over all n is less than 8.
 	n := int64(c.Open + 1)
-	return f.withAllowance(int(int64(u.Quota/128) / (n + n*n/1024)))
+	return f.withAllowance(int(int64(u.Quota/128/(1+u.Indexes)) / (n + n*n/1024)))
 }
 
-// DecideStream returns the flags for a turn of a stream. Its handler cannot wait for a decision, so
-// its allowance is all the space that its class may use.
-func (u Usage) DecideStream() Flags {
-	f := u.commonFlags()
+// minStreamAllowance is enough for a few small rows.
+const minStreamAllowance = 1 << 10
+
+// DecideStream returns the flags for a turn of a stream that is expected to add the given bytes. The
+// caller must add allowed to Streams until the turn ends.
+//
+// The handler cannot wait for a decision, so the allowance must be large, and yet leave space for
+// the turns that overlap it: one turn gets half of the free space, and the others far less.
+func (u Usage) DecideStream(expected int) (f Flags, allowed int) {
+	f = u.commonFlags()
+	if u.Quota == math.MaxInt {
+		return f, 0
+	}
 	excess := u.Size + u.Reserved - u.Quota
-	class := Extend
+	class := Add
 	switch {
-	case excess >= Update.reserve(u.Quota)-u.Quota/16:
-		f |= FinishOnly
+	case Lease.isNearlyFull(excess, u.Quota):
 		class = Finish
+	case Update.isNearlyFull(excess, u.Quota):
+		class = Lease
 	case f&Exceeded != 0:
 		class = Update
 	}
-	return f.withAllowance(max(class.reserve(u.Quota)-excess, -excess)) // the sum overflows without a quota
+	free := max(class.reserve(u.Quota)-excess, -excess) - u.Streams // the sum overflows for a huge quota
+	share := free / 2
+	if u.Streams > free/4 {
+		share = free / 32
+	}
+	copies := 1 + u.Indexes
+	bytes := max(share/copies, 3*expected, minStreamAllowance)
+	f = f.withStreamClass(class).withAllowance(min(bytes, free/copies, maxAllowance))
+	return f, f.Allowance() * copies
 }
 
 func (u Usage) commonFlags() (f Flags) {
@@ -169,5 +195,5 @@ func (h *History) stopsEffects(excess, quota int) bool {
 	case class < Accepted:
 		return excess >= class.reserve(quota)
 	}
-	return excess >= class.reserve(quota)-quota/16
+	return class.isNearlyFull(excess, quota)
 }

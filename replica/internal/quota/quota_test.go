@@ -39,7 +39,8 @@ func TestDecide(t *testing.T) {
 func TestNoQuotaAllowsEverything(t *testing.T) {
 	t.Parallel()
 	u := Usage{Quota: math.MaxInt, Size: 1 << 20}
-	if f := u.Decide(Call{History: new(History)}) | u.DecideStream(); f != 0 || f.Allowance() != Unlimited {
+	stream, _ := u.DecideStream(0)
+	if f := u.Decide(Call{History: new(History)}) | stream; f != 0 || f.Allowance() != Unlimited {
 		t.Errorf("flags %08b with allowance %d", f, f.Allowance())
 	}
 }
@@ -52,6 +53,10 @@ func TestGrantsAndAllowancesFitARestore(t *testing.T) {
 		for open := range 200_000 {
 			allowed += u.Decide(Call{Open: open, History: new(History)}).Allowance()
 		}
+		for range 1000 {
+			_, bytes := u.DecideStream(quota / 100)
+			u.Streams += bytes
+		}
 		for growth := 2 * quota; growth > 0; growth /= 2 {
 			for class := Add; class <= Finish; class++ {
 				for u.Grants(Request{Class: class, Growth: growth, Outbox: growth}) {
@@ -59,9 +64,25 @@ func TestGrantsAndAllowancesFitARestore(t *testing.T) {
 				}
 			}
 		}
-		if u.Reserved < quota || !MayRestore(u.Reserved+allowed, quota) {
+		allowed += u.Streams
+		if u.Reserved+u.Streams < quota || !MayRestore(u.Reserved+allowed, quota) {
 			t.Errorf("quota %d: %d bytes are granted and %d allowed", quota, u.Reserved, allowed)
 		}
+	}
+}
+
+func TestOverlappingStreamsGetAllowancesThatCoverTheirIndexes(t *testing.T) {
+	t.Parallel()
+	u := Usage{Quota: 256 << 20, Indexes: 3}
+	for turn := range 64 {
+		f, bytes := u.DecideStream(0)
+		if f.Allowance() < 128<<10 || bytes < 4*f.Allowance() {
+			t.Fatalf("turn %d may add %d bytes, and counts as %d", turn, f.Allowance(), bytes)
+		}
+		u.Streams += bytes
+	}
+	if !u.Grants(Request{Class: Add, Growth: u.Quota / 4}) {
+		t.Errorf("the streams leave no space: %+v", u)
 	}
 }
 
@@ -82,7 +103,7 @@ func TestEachClassLeavesSpaceForTheNext(t *testing.T) {
 func TestRecordsLeaveSpaceToFinishWork(t *testing.T) {
 	t.Parallel()
 	const quota = 1 << 20
-	for rows := 0; rows <= quota+Update.reserve(quota); rows += 1 << 10 {
+	for rows := 0; rows <= quota+Lease.reserve(quota); rows += 1 << 10 {
 		u := Usage{Quota: quota, Size: rows}
 		u.Records = u.RecordLimit() / 2 * 3
 		u.Size += u.Records
@@ -104,7 +125,8 @@ func TestClassify(t *testing.T) {
 		"a large append":          {tables.Delta{Data: 1000, Rewritten: 512}, Extend},
 		"a timer adds a row":      {tables.Delta{Data: 1000, Created: 1, Removed: 1}, Accepted},
 		"a large result":          {tables.Delta{Data: smallGrowth + 1, Removed: 1, Rewritten: 130}, Accepted},
-		"a lease with a timer":    {tables.Delta{Data: 2, Created: 1, Rewritten: 130}, Update},
+		"a small append":          {tables.Delta{Data: 100, Rewritten: 512}, Update},
+		"a lease with a timer":    {tables.Delta{Data: 2, Created: 1, Rewritten: 130, StartsTimer: true}, Lease},
 		"a lease that moves":      {tables.Delta{Data: 2, Created: 2, Removed: 1, Rewritten: 130}, Update},
 		"an acknowledgement":      {tables.Delta{Data: 130, Created: 1, Removed: 1, Rewritten: 130}, Finish},
 	} {

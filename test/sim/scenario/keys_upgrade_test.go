@@ -197,6 +197,39 @@ func TestJournalIsReplayedWithTheKeysOfItsEntries(t *testing.T) {
 	})
 }
 
+// The records are from before the keys, so they do not name the slots in which the retries run.
+func TestRetryRunsOnceAfterKeysAndShardsAreAdded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := new(nameTally)
+		keyless, keyed := s.releases()
+		c := keyless.Start(t, 3)
+		conn := c.Dial("client")
+		retry := func(name string) { wantTally(withKey(t.Context(), name), t, conn, name, 1) }
+		retry("finished")
+		deployTally(t, c, keyed, 1, 2)
+		s.delay.Store(int64(20 * time.Second))
+		var parked sync.WaitGroup
+		parked.Go(func() { retry("parked") })
+		time.Sleep(time.Second)
+		s.delay.Store(0)
+		c.Kill(0)
+		parked.Wait()
+		deployTally(t, c, keyed, 0)
+
+		c.InitShards()
+		retry("finished")
+		retry("parked")
+		second := c.AddShard("second", 2)
+		second.TakeKeys("finished")
+		second.TakeKeys("")
+		second.Kill(second.Primary())
+		retry("finished")
+		retry("parked")
+		wantNoQuarantinedTally(t, c)
+	})
+}
+
 func TestShardRefusesOtherKeys(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -263,3 +263,63 @@ func TestOneLargeCallCannotExceedTheQuota(t *testing.T) {
 		g.wantNoMismatch()
 	}, withSmallQuota)
 }
+
+// The producer's calls are updates, like a lease, and it repeats them until they are refused.
+func TestQueueDrainsWhileAProducerAppendsToOneRow(t *testing.T) {
+	setLease := func(ctx context.Context, key string) { later.Set(ctx, key, understudy.Now(ctx).Add(time.Hour)) }
+	endLease := func(ctx context.Context, key string) { later.Cancel(ctx, key) }
+	remove := func(ctx context.Context, key string) { rowTable.Delete(ctx, key) }
+	effect := func(ctx context.Context, _ string) { _ = sleepInEffect(ctx, time.Millisecond) } // it cannot fail
+	for name, lease := range map[string][]jobStep{
+		"a timer":                     {setJobState("L"), setLease},
+		"a timer after a side effect": {effect, setJobState("L"), setLease},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			withFuncs(t, 2, funcs{
+				"add": func(ctx context.Context, key string) error {
+					putText(ctx, "q/job/"+key, "R"+strings.Repeat("x", 1000))
+					return nil
+				},
+				"append": func(ctx context.Context, _ string) error {
+					return appendTo(ctx, "q/log", strings.Repeat("x", 80))
+				},
+				"lease": onFirstJob("R", lease),
+				"ack":   onFirstJob("L", []jobStep{remove, endLease}),
+				"fire":  markFired,
+			}, func(t *testing.T, g *rowGroup) {
+				g.want(funcsAll, "q", "append", "")
+				for range g.fillUp(funcsAll, "add") {
+					g.fillUp(funcsAll, "append")
+					g.want(funcsRun, "q", "lease", "")
+					g.want(funcsRun, "q", "ack", "")
+					if t.Failed() {
+						t.Fatalf("stuck at %+v", g.state())
+					}
+				}
+				g.wantNoMismatch()
+			}, eachReplica(replica.WithStateQuota(16<<10)))
+		})
+	}
+}
+
+func TestSimultaneousStreamsStayWithinTheQuota(t *testing.T) {
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		var streams []rowStream
+		for i := range 10 {
+			streams = append(streams, g.open(g.conn, rowsEdit, fmt.Sprint(i)).send("").want(""))
+		}
+		for _, s := range streams {
+			s.send(fmt.Sprint("block fill:", smallQuota/4))
+		}
+		time.Sleep(time.Second)
+		g.want(rowsRun, "a", "add:1", "1") // the streams have not taken all the space
+		g.release()
+		time.Sleep(time.Second)
+		g.wantRestorableState()
+		if s := g.state(); s.Bytes < smallQuota/4 {
+			t.Errorf("no stream could write: %+v", s)
+		}
+		g.wantNoMismatch()
+	}, withSmallQuota)
+}

@@ -266,7 +266,9 @@ func (r *run) settleOnce(ctx context.Context, m *mover.Mover) error {
 func (r *run) checkLayout() {
 	for _, g := range r.layout.Groups {
 		for id, s := range g.Slots {
-			hasData := s.GetState() != pb.SlotState_SLOT_STATE_UNSPECIFIED || g.Size(id) > 0
+			state := s.GetState()
+			isEmpty := state == pb.SlotState_SLOT_STATE_UNSPECIFIED || state == pb.SlotState_SLOT_STATE_REFUSED
+			hasData := !isEmpty || g.Size(id) > 0
 			if owner := r.layout.Owner(id); hasData && owner != g {
 				r.t.Fatalf("ownership: %s owns slot %d, but %s has %v and %d bytes",
 					owner.Name, id, g.Name, s, g.Size(id))

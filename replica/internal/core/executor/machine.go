@@ -58,11 +58,12 @@ type Machine struct {
 	caller     nested.Caller
 	stepped    timeSteps
 
-	stateQuota     atomic.Int64  // see SetStateQuota
-	expectedGrowth atomic.Int64  // of the state, from the open turns
-	reservedGrowth atomic.Int64  // the part of it that the primary has granted
-	granting       sync.Mutex    // held from measuring the state until the grant is reserved
-	resuming       chan struct{} // a semaphore; see admitResult
+	stateQuota       atomic.Int64  // see SetStateQuota
+	expectedGrowth   atomic.Int64  // of the state, from the open turns
+	reservedGrowth   atomic.Int64  // the part of it that the primary has granted
+	streamAllowances atomic.Int64  // see quota.Usage.Streams
+	granting         sync.Mutex    // held from measuring the state until the grant is reserved
+	resuming         chan struct{} // a semaphore; see admitResult
 
 	visible      visibility
 	shardUpdated atomic.Uint64          // the last entry with a ShardUpdate, or 0

@@ -47,6 +47,15 @@ func (m *Machine) setRecord(record *pb.Schema) {
 	}
 }
 
+// changeRecord is like setRecord for the successor of the current record. If the keys of a method
+// change, so does the slot in which a retry looks for its idempotency key.
+func (m *Machine) changeRecord(record *pb.Schema) {
+	if haveOtherKeys(m.app.record.Load(), record) {
+		m.idempotent.SetAnySlot()
+	}
+	m.setRecord(record)
+}
+
 // Schema returns the group's schema record as far as this replica has executed the log, with the
 // tables that have rows marked. The caller must not modify it.
 func (m *Machine) Schema() *pb.Schema {
@@ -71,7 +80,7 @@ func (a *App) describe() *pb.Schema {
 // keeps that one's fields and migrations. The caller must hold the state lock.
 func (m *Machine) BootstrapSchema() {
 	if record := m.app.record.Load(); record != nil {
-		m.setRecord(schema.Merge(record, m.app.Release()))
+		m.changeRecord(schema.Merge(record, m.app.Release()))
 		return
 	}
 	m.setRecord(schema.New(m.app.Release()))
@@ -107,7 +116,7 @@ func (m *Machine) beginSchemaUpdate(k orderstate.OrderNum, u *pb.SchemaUpdate) {
 	if u.GetMigration() != nil {
 		m.visible.mark(k, keys) // first, so that a read that observes the change depends on the entry
 	}
-	m.setRecord(schema.Apply(m.app.record.Load(), u))
+	m.changeRecord(schema.Apply(m.app.record.Load(), u))
 }
 
 // finishSchemaUpdate applies the writes of a migration, which no turn can access, and ends step s.

@@ -51,3 +51,24 @@ func (m *Method) orderedKeys(request []byte) ([]string, error) {
 	}
 	return m.Keys(request)
 }
+
+// haveOtherKeys reports whether a writing method has different keys in two schema records.
+func haveOtherKeys(a, b *pb.Schema) bool {
+	keys := map[string][]string{}
+	for _, o := range a.GetMethods() {
+		keys[o.GetMethod()] = o.GetKey()
+	}
+	return slices.ContainsFunc(b.GetMethods(), func(o *pb.MethodOptions) bool {
+		key, ok := keys[o.GetMethod()]
+		return ok && !o.GetReadOnly() && !slices.Equal(key, o.GetKey())
+	})
+}
+
+// hasOutdatedKeys reports whether the keys of a unary call have changed while it was parked.
+func (t *Turn) hasOutdatedKeys() bool {
+	if t.effects == nil || t.scope != scopeKeys {
+		return false
+	}
+	keys, _ := t.method.orderedKeys(t.body.Payload) // a retry without valid keys does not run
+	return !slices.Equal(keys, t.keys)
+}

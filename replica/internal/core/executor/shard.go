@@ -53,13 +53,16 @@ func (m *Machine) beginShardUpdate(k orderstate.OrderNum, u *pb.ShardUpdate) {
 	m.visible.mark(k, nil) // first, so that a read that observes the change depends on the entry
 	m.shardUpdated.Store(uint64(k))
 	m.app.slots.Set(u.GetSlots(), k)
+	// A record of any slot can answer a turn that does not wait for this entry to end.
+	rows, _ := idempotency.FromProto(u.GetData().GetIdempotentCalls()) // the primary has encoded them
+	m.idempotent.Import(rows, k)
 }
 
 // finishShardUpdate changes the data of the slots, which no turn can access, and ends step s.
 func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 	var cleared slot.Set
 	for _, r := range u.GetSlots() {
-		if r.GetState() == slots.Absent || r.GetState() == slots.Receiving {
+		if state := r.GetState(); state == slots.Absent || state == slots.Receiving || state == slots.Refused {
 			cleared.Add(slot.ID(r.GetId() % slot.Count))
 		}
 	}
@@ -74,20 +77,11 @@ func (m *Machine) finishShardUpdate(s step, u *pb.ShardUpdate) {
 			m.idempotent.DeleteSlots(&cleared)
 		}
 	}
-	if err := m.importData(s.orderNum, u.GetData()); err != nil {
+	if err := m.app.tables.Apply(u.GetData().GetRows()); err != nil {
 		m.Verify(verify.Result{OrderNum: s.orderNum,
 			Defect: "this replica cannot store the data of a slot: " + err.Error()})
 	}
 	m.endCommand(s)
-}
-
-func (m *Machine) importData(k orderstate.OrderNum, data *pb.SlotData) error {
-	rows, err := idempotency.FromProto(data.GetIdempotentCalls())
-	if err != nil {
-		return err
-	}
-	m.idempotent.Import(rows, k)
-	return m.app.tables.Apply(data.GetRows())
 }
 
 // refuseInput ends a stream whose slot the group does not own. Only a stream whose handler has not

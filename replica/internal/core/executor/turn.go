@@ -101,6 +101,7 @@ var noMethod string
 func (m *Machine) newTurn(s scope) *Turn {
 	t := &Turn{m: m, scope: s, name: &noMethod}
 	t.out = &t.ownOut
+	t.growth.space.m = m
 	return t
 }
 
@@ -304,6 +305,7 @@ func (t *Turn) Unlock() {
 
 // unlock is like Unlock, but keeps the turn's claim.
 func (t *Turn) unlock() {
+	t.freeAllowance()
 	t.m.leaveStep(&t.step)
 	if t.held.state {
 		t.m.app.turns.free()

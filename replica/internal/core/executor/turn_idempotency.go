@@ -123,7 +123,11 @@ func (t *Turn) storeReply() {
 	stored.OrderNum = 0
 	p, _ := replies.ToProto(orderstate.MessageID{}, &stored) // validated by Sanitize
 	encoded, _ := Marshal(p)
-	t.m.idempotent.Put(t.idempotent, t.retentionEntry(t.step.orderNum), encoded)
+	call := *t.idempotent
+	if t.hasOutdatedKeys() {
+		call.SetAnySlot()
+	}
+	t.m.idempotent.Put(&call, t.retentionEntry(t.step.orderNum), encoded)
 }
 
 // replayReply makes a stored reply the turn's. It keeps the turn's own place in the log, so it is

@@ -60,11 +60,34 @@ func (t *Turn) DecideQuota() uint8 {
 	if t.scope != scopeKeys {
 		return 0
 	}
-	u := t.m.usage()
 	if t.method == nil || t.method.IsStreaming() { // the stream of a Resume entry is not known yet
-		return uint8(u.DecideStream())
+		return uint8(t.decideStream())
 	}
-	return uint8(u.Decide(quota.Call{Expected: t.predictGrowth(), Open: t.m.steps.count(), History: &t.method.growth}))
+	call := quota.Call{Expected: t.predictGrowth(), Open: t.m.steps.count(), History: &t.method.growth}
+	return uint8(t.m.usage().Decide(call))
+}
+
+// decideStream returns the flags for a turn of a stream, and counts its allowance until the turn
+// ends or is unlocked. Such a turn never parks, so no later primary needs to count it.
+func (t *Turn) decideStream() quota.Flags {
+	expected := 0
+	if t.method != nil {
+		expected = t.predictGrowth()
+	}
+	t.freeAllowance() // of an attempt that ordered nothing
+	t.m.granting.Lock()
+	defer t.m.granting.Unlock()
+	f, bytes := t.m.usage().DecideStream(expected)
+	t.growth.allowed.Store(int64(bytes))
+	t.m.streamAllowances.Add(int64(bytes))
+	return f
+}
+
+// freeAllowance is idempotent.
+func (t *Turn) freeAllowance() {
+	if t.growth.allowed.Load() != 0 {
+		t.m.streamAllowances.Add(-t.growth.allowed.Swap(0))
+	}
 }
 
 func (m *Machine) usage() quota.Usage {
@@ -72,32 +95,59 @@ func (m *Machine) usage() quota.Usage {
 	// cannot miss it.
 	u := quota.Usage{Quota: m.StateQuota(), Reserved: int(m.reservedGrowth.Load())}
 	u.Expected = int(m.expectedGrowth.Load())
+	u.Streams = int(m.streamAllowances.Load())
+	u.Indexes = m.rows.MaxIndexes()
 	u.Records = m.idempotent.Size()
 	u.Size = m.rows.Footprint() + u.Records
 	return u
 }
 
-// HasSpace reports whether a task may add new data of the given size to the state.
-func (m *Machine) HasSpace(bytes int) bool {
-	return m.usage().Grants(quota.Request{Class: quota.Add, Growth: bytes})
+// A Reservation is the space that the primary has granted to a turn or a task, until that has
+// committed its writes. It is safe for concurrent use.
+type Reservation struct {
+	m        *Machine
+	expected share // of Machine.expectedGrowth
+	reserved share // of Machine.reservedGrowth
 }
 
-// grant reserves the space for r until t ends, or returns false. Only the primary calls it.
-func (t *Turn) grant(r quota.Request) bool {
-	t.m.granting.Lock()
-	defer t.m.granting.Unlock()
-	own := t.growth.reserved.Load()
+// NewReservation returns an empty reservation, which the caller must free.
+func (m *Machine) NewReservation() *Reservation { return &Reservation{m: m} }
+
+// Raise makes s hold the space for a total of bytes of new data, or returns false.
+func (s *Reservation) Raise(bytes int) bool {
+	return s.grant(quota.Request{Class: quota.Add, Growth: bytes})
+}
+
+// grant reserves the space for r, or returns false. Only the primary calls it.
+func (s *Reservation) grant(r quota.Request) bool {
+	s.m.granting.Lock()
+	defer s.m.granting.Unlock()
+	own := s.reserved.Load()
 	if int64(r.Growth) <= own {
 		return true
 	}
-	u := t.m.usage()
+	u := s.m.usage()
 	u.Reserved -= int(own)
 	if !u.Grants(r) {
 		return false
 	}
-	t.reserve(r.Growth)
+	s.reserve(r.Growth)
 	return true
 }
+
+// reserve counts bytes that a primary has granted.
+func (s *Reservation) reserve(bytes int) {
+	s.expected.raise(&s.m.expectedGrowth, bytes)
+	s.reserved.raise(&s.m.reservedGrowth, bytes)
+}
+
+// Free ends s. It must be called only once.
+func (s *Reservation) Free() {
+	s.reserved.end(&s.m.reservedGrowth)
+	s.expected.end(&s.m.expectedGrowth)
+}
+
+func (t *Turn) grant(r quota.Request) bool { return t.growth.space.grant(r) }
 
 // awaitGrant is like grant for a call that has had a side effect, and therefore waits for space. It
 // gives up if others wait for its keys, because they may be the deletions, expiries or moves that
@@ -163,8 +213,8 @@ func (m *Machine) admitResult(ctx context.Context, t *Turn, order func() error) 
 
 // turnGrowth is a turn's part in the accounting of the state's size.
 type turnGrowth struct {
-	expected   share        // of Machine.expectedGrowth
-	reserved   share        // of Machine.reservedGrowth
+	space      Reservation  // until the turn ends
+	allowed    atomic.Int64 // its part of Machine.streamAllowances
 	requesting atomic.Int32 // the number of its requests for space that await their results
 
 	granted  int  // the Delta.Growth of its last granted request; the same on every replica
@@ -206,19 +256,13 @@ func (t *Turn) predictGrowth() int {
 // all rely on the same free space. Backups do so too, because they may take over.
 func (t *Turn) beginGrowth() {
 	if t.scope == scopeKeys && t.method != nil && t.flags()&quota.FinishOnly == 0 {
-		t.growth.expected.raise(&t.m.expectedGrowth, t.predictGrowth())
+		t.growth.space.expected.raise(&t.m.expectedGrowth, t.predictGrowth())
 	}
 }
 
-// reserve counts granted bytes until endGrowth. It is safe for concurrent use.
-func (t *Turn) reserve(bytes int) {
-	t.growth.expected.raise(&t.m.expectedGrowth, bytes)
-	t.growth.reserved.raise(&t.m.reservedGrowth, bytes)
-}
-
 func (t *Turn) endGrowth() {
-	t.growth.reserved.end(&t.m.reservedGrowth)
-	t.growth.expected.end(&t.m.expectedGrowth)
+	t.growth.space.Free()
+	t.freeAllowance()
 	switch {
 	case t.growth.refused && !t.fromLog:
 		t.m.OnRefused()

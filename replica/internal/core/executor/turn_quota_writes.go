@@ -102,7 +102,7 @@ func (t *Turn) admitWrites(ctx context.Context) {
 		t.refuse()
 	default:
 		t.growth.granted = max(t.growth.granted, r.rows)
-		t.reserve(r.Growth) // a backup may take over before the turn ends
+		t.growth.space.reserve(r.Growth) // a backup may take over before the turn ends
 	}
 }
 

@@ -25,7 +25,7 @@ const (
 type Call struct {
 	id        Hash    // of the principal and the key
 	principal uint64  // a hash, for quotas
-	slot      slot.ID // of the first key, or noSlot
+	slot      slot.ID // of the first key, noSlot or anySlot
 	// raw and canonical are fingerprints of two encodings of the request. The raw one can differ
 	// between retries, and the canonical one between releases of the protobuf library.
 	raw, canonical Hash

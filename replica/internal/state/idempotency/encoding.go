@@ -21,6 +21,14 @@ func ToProto(rows []*Row) []*pb.IdempotentCall {
 	return all
 }
 
+// SizeOf returns what the encoded rows would add to Table.Size.
+func SizeOf(all []*pb.IdempotentCall) (bytes int) {
+	for _, p := range all {
+		bytes += rowOverhead + len(p.GetReply())
+	}
+	return bytes
+}
+
 // FromProto is the inverse of ToProto.
 func FromProto(all []*pb.IdempotentCall) ([]*Row, error) {
 	rows := make([]*Row, len(all))
@@ -34,7 +42,9 @@ func FromProto(all []*pb.IdempotentCall) ([]*Row, error) {
 			imported: p.Imported,
 		}
 		rows[i].slot = noSlot
-		if p.Slot != nil {
+		if p.GetSlot() == anySlot {
+			rows[i].slot = anySlot
+		} else if p.Slot != nil {
 			rows[i].slot = slot.ID(p.GetSlot() % slot.Count)
 		}
 	}

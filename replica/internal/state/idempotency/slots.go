@@ -1,12 +1,18 @@
 package idempotency
 
 import (
+	"slices"
+
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
 // noSlot is the slot of a call without keys that names its group. Its row never moves.
 const noSlot = slot.Count
+
+// anySlot is the slot of a row from before a change of keys, whose retry may run in any slot. Every
+// move copies such a row, and none deletes it.
+const anySlot = slot.Count + 1
 
 // rowKey is the scope in which an idempotency key is unique.
 type rowKey struct {
@@ -24,6 +30,40 @@ func (t *Table) keyOf(c *Call) rowKey {
 // SetSlot assigns c to the slot of its keys.
 func (c *Call) SetSlot(id slot.ID) { c.slot = id }
 
+// SetAnySlot makes the row of c answer a retry in any slot.
+func (c *Call) SetAnySlot() { c.slot = anySlot }
+
+// IsInAnySlot reports whether the row of c answers a retry in any slot.
+func (c *Call) IsInAnySlot() bool { return c.slot == anySlot }
+
+// SetAnySlot calls Call.SetAnySlot for all rows. No step may be running.
+func (t *Table) SetAnySlot() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for i, r := range t.rows {
+		changed := *r
+		changed.SetAnySlot()
+		t.rows[i] = &changed
+	}
+	t.reindex()
+}
+
+// lookUp returns the row with c's key, or nil.
+func (t *Table) lookUp(c *Call) *Row {
+	r := t.byID[t.keyOf(c)]
+	if r == nil && t.sharded {
+		return t.byID[rowKey{c.id, anySlot}]
+	}
+	return r
+}
+
+// isAfter reports whether an entry after k, which is not executed, has added r.
+func (t *Table) isAfter(r *Row, k orderstate.OrderNum) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Contains(t.rows[t.positionOf(k+1):], r)
+}
+
 // SetScope makes the scope of a call without keys part of its request, so that a stored reply does
 // not answer a scan of other slots. The scope of the whole service changes nothing, so that a retry
 // still matches after its method has gained keys or lost them.
@@ -36,7 +76,7 @@ func (c *Call) SetScope(s slot.Scope) {
 }
 
 // IsIn reports whether c belongs to one of the slots.
-func (c *Call) IsIn(slots *slot.Set) bool { return c.slot != noSlot && slots.Has(c.slot) }
+func (c *Call) IsIn(slots *slot.Set) bool { return c.slot < slot.Count && slots.Has(c.slot) }
 
 // SetSharded selects whether keys are unique per slot, so that the result of a call does not depend
 // on which slots share a group. No turn may be running if that changes.
@@ -58,11 +98,18 @@ func (t *Table) reindex() {
 }
 
 // Export returns the rows of slots in which no turn is open, oldest first.
-func (t *Table) Export(slots *slot.Set) (rows []*Row) {
+func (t *Table) Export(slots *slot.Set) []*Row {
+	return t.export(func(c *Call) bool { return c.IsIn(slots) })
+}
+
+// ExportAnySlot returns the rows that every move must copy, oldest first.
+func (t *Table) ExportAnySlot() []*Row { return t.export((*Call).IsInAnySlot) }
+
+func (t *Table) export(match func(*Call) bool) (rows []*Row) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range t.rows {
-		if r.IsIn(slots) {
+		if match(&r.Call) {
 			rows = append(rows, r)
 		}
 	}
@@ -88,5 +135,5 @@ func (t *Table) DeleteSlots(slots *slot.Set) {
 	defer t.mu.Unlock()
 	t.settle()
 	t.deleteSettled(func(r *Row) bool { return r.IsIn(slots) }) // later entries add no rows to the slots
-	t.size.Store(int64(t.bytes))
+	t.publishSize()
 }

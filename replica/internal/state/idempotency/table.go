@@ -68,7 +68,7 @@ type Table struct {
 	log     Log
 	limit   int // bytes
 	maxRows int
-	size    atomic.Int64 // a copy of bytes
+	size    atomic.Int64 // bytes + pending
 
 	mu      sync.Mutex // guards the fields below
 	sharded bool
@@ -76,6 +76,7 @@ type Table struct {
 	rows    []*Row // in log order
 	settled int    // rows[:settled] take part in expiry; no row can be inserted among them
 	bytes   int    // size of rows[:settled]
+	pending int    // size of rows[settled:]
 	trimmed int    // rows[:trimmed] have no replies
 
 	// The quota covers rows[aged:], which are too young to be expired. It is not replicated.
@@ -109,7 +110,7 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	for t.aged < t.settled && t.rows[t.aged].isOlder(minRetention, now) {
 		t.age()
 	}
-	if t.byID[t.keyOf(c)] != nil {
+	if t.lookUp(c) != nil {
 		return nil
 	}
 	own := t.young[c.principal]
@@ -172,8 +173,10 @@ func (t *Table) Unpark(c *Call) {
 	}
 }
 
-// Size estimates the heap bytes of the rows. It may omit those of the latest calls.
+// Size estimates the heap bytes of the rows.
 func (t *Table) Size() int { return int(t.size.Load()) }
+
+func (t *Table) publishSize() { t.size.Store(int64(t.bytes + t.pending)) }
 
 // Has reports whether a row has c's key.
 func (t *Table) Has(c *Call) bool { return t.find(c) != nil }
@@ -201,6 +204,8 @@ func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
 	switch {
 	case r == nil || r.isOlder(maxRetention, o.Time):
 		return nil
+	case r.IsInAnySlot() && t.isAfter(r, o.OrderNum): // the lock of the key does not delay a move
+		return nil
 	case r.isOlder(minRetention, o.Time): // an earlier entry that is still running may expire it
 		t.log.AwaitExecuted(o.OrderNum - 1)
 		return t.find(c)
@@ -212,7 +217,7 @@ func (t *Table) find(c *Call) *Row {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.settle()
-	return t.byID[t.keyOf(c)]
+	return t.lookUp(c)
 }
 
 // Put stores the reply of c. o has the time of the request and the number of the entry that
@@ -242,7 +247,9 @@ func (t *Table) insert(i int, rows ...*Row) {
 	for _, r := range rows {
 		t.byID[t.keyOf(&r.Call)] = r
 		t.charge(r, 1)
+		t.pending += r.size()
 	}
+	t.publishSize()
 }
 
 // charge adds r to the quota if sign is 1, and subtracts it if sign is -1.
@@ -265,6 +272,7 @@ func (t *Table) settle() {
 		now := t.rows[t.settled].time
 		trims := t.rows[t.settled].trims
 		t.bytes += t.rows[t.settled].size()
+		t.pending -= t.rows[t.settled].size()
 		t.settled++
 		for t.rows[0].isOlder(maxRetention, now) {
 			t.expireOldest()
@@ -276,7 +284,7 @@ func (t *Table) settle() {
 			t.expireFromLargest(now)
 		}
 		t.dropReplies(now)
-		t.size.Store(int64(t.bytes))
+		t.publishSize()
 	}
 }
 
@@ -398,11 +406,10 @@ func (t *Table) Restore(rows []*Row) {
 	t.trimmed = 0
 	t.aged = 0
 	t.youngBytes = 0
+	t.bytes = 0
+	t.pending = 0
 	t.insert(0, rows...)
 	t.settled = len(rows)
-	t.bytes = 0
-	for _, r := range rows {
-		t.bytes += r.size()
-	}
-	t.size.Store(int64(t.bytes))
+	t.bytes = t.pending
+	t.pending = 0
 }

@@ -43,6 +43,7 @@ type batch struct {
 	backoff *locks.Backoff
 	update  *pb.SchemaUpdate
 	held    []*locks.Request
+	space   *executor.Reservation
 	began   time.Duration // when it acquired its first keys
 }
 
@@ -76,6 +77,7 @@ func (b *batch) lock(ctx context.Context, keys []string) (ok bool, err error) {
 }
 
 func (b *batch) unlock() {
+	b.space.Free()
 	for _, r := range b.held {
 		b.app.Locks().Free(r)
 	}
@@ -138,7 +140,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 			progress.Rows++
 		}
 		growth += env.Tx.Growth()
-		if !b.m.Executor.HasSpace(growth) {
+		if !b.space.Raise(growth) {
 			return convertError{errMigrationQuota}
 		}
 		b.update.Writes = append(b.update.Writes, env.Tx.TakeWrites()...)

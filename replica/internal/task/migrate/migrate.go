@@ -138,7 +138,7 @@ func (r *runner) propose(next *pb.Migration, started bool) (orderstate.OrderNum,
 	if err := ctx.Err(); err != nil { // a backup must not lock keys or run the user's function
 		return 0, err
 	}
-	b := &batch{m: m, app: m.Executor.App(), backoff: &r.backoff}
+	b := &batch{m: m, app: m.Executor.App(), backoff: &r.backoff, space: m.Executor.NewReservation()}
 	defer b.unlock()
 	if err := b.prepare(ctx, next, started); err != nil {
 		return 0, err

@@ -30,6 +30,7 @@ func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.Slot
 		if err = cmp.Or(sh.checkSharded(), err); err == nil {
 			set, _ := parseSlots(list)
 			w.chunk.Schema = sh.pr.SharedSchema()
+			w.chunk.From = sh.group
 			write = sh.captureSlots(set, sh.pr.RetentionTime(), &w)
 		}
 		return err
@@ -49,7 +50,7 @@ func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.Slot
 // time.
 func (sh *Shard) captureSlots(set *slot.Set, now int64, w *chunkWriter) (write func()) {
 	rows := sh.m.Rows().Export(set)
-	calls := sh.m.Idempotency().Export(set)
+	calls := append(sh.m.Idempotency().ExportAnySlot(), sh.m.Idempotency().Export(set)...)
 	return func() {
 		for row := range rows {
 			w.reserve(len(row))
@@ -72,7 +73,7 @@ const maxChunk = tables.MaxValue + wire.ChunkSize
 // chunkWriter divides the data of an export into chunks.
 type chunkWriter struct {
 	send  func(*pb.SlotChunk) error
-	chunk pb.SlotChunk // the index, the slots and the schema of the next chunk
+	chunk pb.SlotChunk // the next chunk, without its data
 	data  pb.SlotData
 	size  int
 	err   error // the first error of send
@@ -90,12 +91,13 @@ func (w *chunkWriter) flush(last bool) {
 	data, err := executor.Marshal(&w.data)
 	w.err = cmp.Or(w.err, err)
 	if w.err == nil {
-		w.err = w.send(&pb.SlotChunk{Index: w.chunk.Index, Slots: w.chunk.Slots, Schema: w.chunk.Schema, Data: data,
-			Last: last})
+		w.err = w.send(&pb.SlotChunk{Index: w.chunk.Index, Slots: w.chunk.Slots, Schema: w.chunk.Schema,
+			From: w.chunk.From, Data: data, Last: last})
 	}
 	w.chunk.Index++
-	w.chunk.Slots = nil // only the first chunk has the slots and the schema
+	w.chunk.Slots = nil // only the first chunk has these fields
 	w.chunk.Schema = nil
+	w.chunk.From = ""
 	w.size = 0
 	w.data.Reset()
 }

@@ -26,26 +26,32 @@ import (
 // All entries of one call are ordered in one epoch. A log that has the last, which makes the group
 // the owner, therefore has all the data.
 func (sh *Shard) Install(ctx context.Context, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error)) error {
-	in := &installation{Shard: sh, source: first.GetSchema()}
-	if err := sh.lockToWrite(ctx, first.GetSlots(), func() error { return in.begin(ctx, first) }); err != nil {
+	in := &installation{Shard: sh, source: first.GetSchema(), from: first.GetFrom()}
+	var data *pb.SlotData
+	err := sh.lockToWrite(ctx, first.GetSlots(), func() (err error) {
+		data, err = in.begin(ctx, first)
+		return err
+	})
+	if err != nil {
 		return err
 	}
-	for chunk, previous := first, in.began; len(in.slots) > 0 && !chunk.GetLast(); {
-		var err error
+	for chunk := first; len(in.slots) > 0; {
+		if err := in.store(ctx, data); err != nil {
+			return err
+		}
+		if chunk.GetLast() {
+			break
+		}
 		chunk, err = recv()
 		if errors.Is(err, io.EOF) {
 			return errChunk(errors.New("the last one is missing"))
 		} else if err != nil {
 			return err
 		}
-		data, err := in.decode(chunk)
-		if err == nil {
-			err = sh.pr.AwaitStable(ctx, previous) // bounds the unacknowledged part of the log
+		if data, err = in.decode(chunk); err != nil {
+			return err
 		}
-		if err == nil {
-			previous, err = in.proceed(ctx, &pb.ShardUpdate{Data: data})
-		}
-		if err != nil {
+		if err := sh.pr.AwaitStable(ctx, in.stored); err != nil { // bounds the unacknowledged part of the log
 			return err
 		}
 	}
@@ -63,13 +69,18 @@ func (sh *Shard) Install(ctx context.Context, first *pb.SlotChunk, recv func() (
 type installation struct {
 	*Shard
 	source *pb.Schema          // the schema record of the rows
+	from   string              // the name of their group
 	slots  []*pb.Slot          // those that are not installed yet
 	began  orderstate.OrderNum // the entry that made them RECEIVING
+	stored orderstate.OrderNum // the entry with the latest data
 	index  uint64              // of the next chunk
 }
 
-// begin discards the data of any earlier attempt and stores the first chunk.
-func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err error) {
+var errNoSpace = status.Error(codes.ResourceExhausted,
+	"understudy: the group has no space for the slots; give its replicas more memory, or add a group")
+
+// begin discards the data of any earlier attempt, and returns that of the first chunk.
+func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *pb.SlotData, err error) {
 	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		isRepeated := have.Generation > want.GetGeneration() ||
 			have.Generation == want.GetGeneration() && have.State != slots.Receiving
@@ -77,6 +88,8 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err err
 		case want.GetTo() != in.group:
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was ceded to %q, not to %q",
 				want.GetId(), want.GetTo(), in.group)
+		case isRepeated && have.State == slots.Refused: // success would let the source drop the only copy
+			return nil, errNoSpace
 		case isRepeated:
 			return nil, nil
 		case have.State == slots.Owned:
@@ -85,16 +98,45 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (err err
 		return withState(want, slots.Receiving, ""), nil
 	})
 	if err = cmp.Or(in.checkSharded(), err, in.checkSchema()); err != nil {
-		return err
+		return nil, err
 	}
-	data, err := in.decode(first)
+	data, err = in.decode(first)
 	if err == nil && len(in.slots) > 0 { // the rows may have fields that this group has never stored
 		err = in.m.MergeSchema(ctx, schema.Merge(in.source, in.app.Release()))
 	}
 	if err == nil && len(in.slots) > 0 {
-		in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots, Data: data})
+		in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots})
 	}
+	return data, err
+}
+
+// store orders the data of a chunk if the state has space for it, and otherwise refuses the slots.
+func (in *installation) store(ctx context.Context, data *pb.SlotData) (err error) {
+	if proto.Size(data) == 0 {
+		return nil
+	}
+	space := in.m.NewReservation()
+	defer space.Free()
+	if !space.Raise(in.m.Rows().FootprintOf(data.GetRows()) + idempotency.SizeOf(data.GetIdempotentCalls())) {
+		return in.refuse(ctx)
+	}
+	in.stored, err = in.proceed(ctx, &pb.ShardUpdate{Data: data})
 	return err
+}
+
+// refuse deletes the partial copy, and records that the source may reclaim the slots. It returns
+// errNoSpace if it succeeds.
+func (in *installation) refuse(ctx context.Context) error {
+	refused := new(pb.ShardUpdate)
+	for _, s := range in.slots {
+		record := withState(s, slots.Refused, in.from)
+		record.Generation++ // so that clients prefer this hint to that of the source
+		refused.Slots = append(refused.Slots, record)
+	}
+	if _, err := in.proceed(ctx, refused); err != nil {
+		return err
+	}
+	return errNoSpace
 }
 
 // proceed orders u, unless another call has changed one of the slots since begin.
@@ -143,7 +185,12 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 	if err := cmp.Or(rowsErr, callsErr, in.m.Rows().Check(rows)); err != nil {
 		return nil, errChunk(err)
 	}
-	calls = slices.DeleteFunc(calls, func(r *idempotency.Row) bool { return !r.IsIn(set) })
+	calls = slices.DeleteFunc(calls, func(r *idempotency.Row) bool {
+		if r.IsInAnySlot() { // every export has these
+			return in.m.Idempotency().Has(&r.Call)
+		}
+		return !r.IsIn(set)
+	})
 	data := &pb.SlotData{Rows: rows, IdempotentCalls: idempotency.ToProto(calls)}
 	now := in.pr.RetentionTime()
 	for _, call := range data.GetIdempotentCalls() {

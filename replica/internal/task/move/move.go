@@ -3,7 +3,7 @@
 //
 // A slot moves in four calls. The source cedes it (move.go) and exports its data (export.go).
 // The target installs that data, which makes it the owner (install.go). The source then drops its
-// copy.
+// copy. If the target has no space, it refuses the slot instead, and the source reclaims it.
 //
 // Each call locks its slots, compares their records with the request, and proposes the resulting
 // ShardUpdate, which package executor applies on every replica. The call returns once the state
@@ -320,6 +320,16 @@ func checkMove(code codes.Code, source, target *pb.Schema) error {
 			"deploy one release to both groups, and wait for its migrations", err)
 	}
 	return nil
+}
+
+// Reclaim implements Admin.ReclaimSlots.
+func (sh *Shard) Reclaim(ctx context.Context, list []*pb.Slot) error {
+	return sh.update(ctx, list, sh.checkSharded, func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
+		if have.State != slots.Ceded || have.Generation+1 != want.GetGeneration() {
+			return nil, nil
+		}
+		return withState(want, slots.Owned, ""), nil
+	})
 }
 
 // Drop implements Admin.DropSlots.
