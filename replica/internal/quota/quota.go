@@ -13,9 +13,10 @@
 //   - A call that adds more sends a [Request] to the primary, and receives the decision like the
 //     result of a side effect. The primary reserves what it grants.
 //
-// A stream cannot wait for a decision, so its turns get larger allowances, which the primary counts.
-// Grants and those allowances end at 23/16 of the quota, and the allowances of all other open calls
-// add up to less than 1/16. The state thus stays within the 1.5 quotas that a replica may restore.
+// A stream cannot wait for a decision, so its turns get larger allowances, which the primary
+// counts. Grants and those allowances end at 23/16 of the quota, and the allowances of all other
+// open calls add up to less than 1/16. The state thus stays within the 1.5 quotas that a replica
+// may restore.
 package quota
 
 import (
@@ -89,8 +90,8 @@ func (u Usage) Decide(c Call) Flags {
 // minStreamAllowance is enough for a few small rows.
 const minStreamAllowance = 1 << 10
 
-// DecideStream returns the flags for a turn of a stream that is expected to add the given bytes. The
-// caller must add allowed to Streams until the turn ends.
+// DecideStream returns the flags for a turn of a stream that is expected to add the given bytes.
+// The caller must add allowed to Streams until the turn ends.
 //
 // The handler cannot wait for a decision, so the allowance must be large, and yet leave space for
 // the turns that overlap it: one turn gets half of the free space, and the others far less.

@@ -17,6 +17,9 @@ var progressPatches = []patch{
 	{"progress: state size: writes after a side effect are limited", simulation,
 		savedPlan + "writes-after-side-effects-exceed-the-quota", []edit{
 			{quotaRules, "case r.Class == Add && excess >= 0:", `case MUTANT && r.Class == Accepted: return true`}}},
+	{"progress: state size: the target of a move reserves space", scenario,
+		"TestSimultaneousMovesShareTheSpaceOfTheTarget", []edit{
+			{installs, "if !space.Raise(", `if MUTANT {} else`}}},
 	{"progress: order of waiters: a newcomer yields", simulation, savedPlan + "waiters-are-overtaken", []edit{
 		{waitClaim, "hasLine := func(", `if MUTANT { return nil, true }`}}},
 	{"progress: order of waiters: a rank survives a takeover", simulation, savedPlan + "waiters-are-overtaken", []edit{
