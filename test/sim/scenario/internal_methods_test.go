@@ -16,8 +16,10 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -56,17 +58,22 @@ func (*teller) balance(ctx context.Context, account *wrapperspb.StringValue) (*w
 	return balance, nil
 }
 
+func (s *teller) register(r grpc.ServiceRegistrar) replica.Snapshotter {
+	r.RegisterService(&tellerDesc, s)
+	return nil
+}
+
+func (s *teller) options(string) []replica.Option {
+	return []replica.Option{replica.WithCallees(s.bank), replica.WithStockClients(replica.Anonymous),
+		replica.WithKey(tellerCredit, "value"), replica.WithKey(tellerBalance, "value")}
+}
+
 // newTellers returns a cluster without replicas. Its handlers credit the accounts of bank, or their
 // own if that is nil.
 func newTellers(t *testing.T, bank *understudytest.Cluster, opts ...understudytest.Option) *understudytest.Cluster {
 	s := new(teller)
-	c := understudytest.New(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-		r.RegisterService(&tellerDesc, s)
-		return nil
-	}, append(opts, understudytest.Tables(tellerRows), understudytest.EachReplica(func(string) []replica.Option {
-		return []replica.Option{replica.WithCallees(s.bank), replica.WithStockClients(replica.Anonymous),
-			replica.WithKey(tellerCredit, "value"), replica.WithKey(tellerBalance, "value")}
-	}))...)
+	opts = append(opts, understudytest.Tables(tellerRows), understudytest.EachReplica(s.options))
+	c := understudytest.New(t, 0, s.register, opts...)
 	if bank == nil {
 		bank = c
 	}
@@ -194,5 +201,45 @@ func TestUnshardedServiceCallsItsInternalMethod(t *testing.T) {
 		conn := c.Dial("client")
 		payAccount(t, conn, "ann")
 		wantCredits(t, conn, "ann", 1)
+	})
+}
+
+// The process that has logged the call is gone, and the restored group has another ID.
+func TestInternalCallInTheOutboxSurvivesARestore(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var all []*fakedisk.Disk
+		s := new(teller)
+		options := func(host string) []replica.Option {
+			opts := s.options(host)
+			all = append(all, fakedisk.New(disks.Sync, 0))
+			if len(all) == 2 {
+				opts = append(opts, replica.WithRecoverFrom(all[0].Open()))
+			}
+			return append(opts, replica.WithJournal(all[len(all)-1].Open()))
+		}
+		c := understudytest.New(t, 0, s.register, understudytest.Tables(tellerRows),
+			understudytest.EachReplica(options))
+		s.bank = c.Dial("handlers")
+		c.Start(c.AddReplica())
+		conn := c.Dial("client")
+		payAccount(t, conn, "ann")
+		wantCredits(t, conn, "ann", 1)
+		c.Network().Pause("handlers")
+		payAccount(t, conn, "ann")
+		wantCredits(t, conn, "ann", 1)
+		c.Crash(0)
+		all[0].Crash()
+		c.Kill(0)
+		c.Network().Resume("handlers")
+		c.Store().Restore(nil)
+		c.Start(0)
+		c.AwaitInSync(1)
+		conn = c.Dial("later")
+		payAccount(t, conn, "ann")
+		wantCredits(t, conn, "ann", 3)
+		c.Kill(0)
+		all[0].Crash() // the recovery has opened it again
+		all[1].Crash()
 	})
 }
