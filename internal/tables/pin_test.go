@@ -134,21 +134,23 @@ func TestScanThatOutlastsARefreshExpires(t *testing.T) {
 func TestLongReadIsChargedOnceForTheNodesThatRowsShare(t *testing.T) {
 	const rows = 5000
 	s := newStore(t)
-	put := func(table, value string, step int) {
+	put := func(root, value string, step int) {
 		tx := s.Begin(nil)
 		for i := 0; i < rows; i += step {
-			tx.Put(table, fmt.Sprint("root/", 10_000+i), text(value))
+			tx.Put("t", fmt.Sprint(root, "/", 10_000+i), text(value))
 		}
 		must(t, s.Apply(tx.TakeWrites()))
 	}
-	put("t", "a", 1)
+	for _, root := range []string{"root", "b", "c", "d"} { // the size of the tree limits the charge too
+		put(root, "a", 1)
+	}
 	for _, tt := range []struct{ step, least, most int }{
 		{100, rows / 100 * nodeSize, rows / 100 * 2 * nodeSize}, // each row has a node of its own
 		{1, rows / 64 * nodeSize, rows * 160},
 	} {
 		a := allowance(math.MaxInt)
 		read := s.BeginLongRead(nil, a)
-		put("t", fmt.Sprint(tt.step), tt.step)
+		put("root", fmt.Sprint(tt.step), tt.step)
 		if got := a.Account.Bytes(); got < tt.least || got > tt.most {
 			t.Errorf("step %d: %d bytes are charged, want %d to %d", tt.step, got, tt.least, tt.most)
 		}
