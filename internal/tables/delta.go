@@ -13,6 +13,8 @@ type Delta struct {
 	// Created and Removed count rows, one-way calls and timers, but not TTLs. An existing row that
 	// gets its first TTL counts as removed.
 	Created, Removed int
+	// Expiring counts the created rows that have a TTL.
+	Expiring int
 	// Attaches reports that the first created row or timer has the key of an existing row.
 	Attaches bool
 	// StartsTimer reports that a timer or a TTL is set that was not pending.
@@ -40,6 +42,8 @@ func (tx *Tx) Delta() (d Delta) {
 		case table == TTLTable:
 			if old == nil && value != nil && tx.db.hasRowOfTTL(key) {
 				d.Removed++
+			} else if old == nil && value != nil {
+				d.Expiring++
 			}
 		case old == nil && value != nil:
 			d.Attaches = d.Attaches || d.Created == 0 && tx.db.hasKey(key)

@@ -11,6 +11,8 @@ const (
 	Add Class = iota
 	// Extend touches an existing row but mostly adds data, like a producer that counts its jobs.
 	Extend
+	// Temporary is an Extend whose new rows all have a TTL, like a lease in a row of its own.
+	Temporary
 	// Accepted adds data for work that has begun: it is a delivery from an outbox, it consumes a
 	// row or a timer, or it has had a side effect.
 	Accepted
@@ -24,7 +26,7 @@ const (
 
 // reserves has the space above the quota that each class may use, in 32nds of the quota. Only the
 // call that crosses the quota can use that of Add.
-var reserves = [...]int{Add: 2, Extend: 2, Accepted: 6, Update: 8, Lease: 10, Finish: 14}
+var reserves = [...]int{Add: 2, Extend: 2, Temporary: 4, Accepted: 6, Update: 8, Lease: 10, Finish: 14}
 
 // fanOutReserve is like reserves for the one-way calls of one call. It leaves space to
 // deliver them.
@@ -57,8 +59,10 @@ func Classify(d tables.Delta) Class {
 		return Update
 	case d.Removed > 0:
 		return Accepted
-	case d.Rewritten > 0 || d.Attaches:
-		return Extend
+	case d.Rewritten == 0 && !d.Attaches:
+		return Add
+	case d.Created > 0 && d.Expiring == d.Created:
+		return Temporary
 	}
-	return Add
+	return Extend
 }

@@ -122,6 +122,7 @@ func TestClassify(t *testing.T) {
 		"a new row":               {tables.Delta{Data: 130, Created: 1}, Add},
 		"a new row and a counter": {tables.Delta{Data: 125, Created: 1, Rewritten: 130}, Extend},
 		"a row beside a job":      {tables.Delta{Data: 130, Created: 1, Attaches: true}, Extend},
+		"a row with a TTL":        {tables.Delta{Data: 130, Created: 1, Expiring: 1, Rewritten: 130}, Temporary},
 		"a large append":          {tables.Delta{Data: 1000, Rewritten: 512}, Extend},
 		"a timer adds a row":      {tables.Delta{Data: 1000, Created: 1, Removed: 1}, Accepted},
 		"a large result":          {tables.Delta{Data: smallGrowth + 1, Removed: 1, Rewritten: 130}, Accepted},

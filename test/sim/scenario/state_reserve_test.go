@@ -98,6 +98,7 @@ func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 		"events": {funcsRun, []jobStep{logEvent}, []jobStep{leased, setLease, logEvent},
 			[]jobStep{done, endLease, logEvent}},
 		"lease row": {funcsRun, []jobStep{countCall}, []jobStep{leased, addRow}, []jobStep{remove, removeRow}},
+		"tiny jobs": {funcsRun, []jobStep{countCall}, []jobStep{leased, addRow}, []jobStep{remove, removeRow}},
 		"side effects": {funcsRun, []jobStep{countCall, effect}, []jobStep{leased, setLease, effect},
 			[]jobStep{effect, done, endLease, logEvent}},
 		"appends": {funcsRun, []jobStep{grow}, []jobStep{leased, setLease}, []jobStep{remove, endLease}},
@@ -110,7 +111,11 @@ func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 						step(ctx, "")
 					}
 					key := understudy.Key("q", "job", understudy.Now(ctx).UnixMicro())
-					putText(ctx, key, "R"+strings.Repeat("x", 300))
+					size := 300
+					if name == "tiny jobs" { // no larger than their leases
+						size = 1
+					}
+					putText(ctx, key, "R"+strings.Repeat("x", size))
 					return nil
 				},
 				"lease": onFirstJob("R", tt.lease),
