@@ -43,7 +43,7 @@ check_grpcurl() (
 )
 
 if [ "$(cat "$tools/installed" 2>/dev/null)" != "$packages" ]; then install_tools; fi
-go build -o "$tools/clients" .
+go test -c -o "$tools/clients" .
 go -C ../../../examples build -o "$tools/httpjson" ./httpjson
 
 export PATH=$tools/conda/bin:$tools/debian/usr/sbin:$PATH NODE_PATH=$tools/node_modules
@@ -55,5 +55,5 @@ echo "${conda[*]} ${npm[*]}"
 nginx -v
 haproxy -v | sed -n 1p
 check_grpcurl
-"$tools/clients" "$logs"
+"$tools/clients" -test.v -test.timeout 15m -logs "$logs"
 rm -rf "$logs"

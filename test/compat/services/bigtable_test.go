@@ -18,7 +18,7 @@ import (
 
 // createTable lets Google's clients dial their own connection pools, with one set of dial options.
 func createTable(t *testing.T, g *group) *bigtable.Table {
-	opts := []option.ClientOption{option.WithEndpoint(g.target()), option.WithoutAuthentication()}
+	opts := []option.ClientOption{option.WithEndpoint(g.clientTarget()), option.WithoutAuthentication()}
 	for _, o := range append(interceptor.DialOptions(), plaintext) {
 		opts = append(opts, option.WithGRPCDialOption(o))
 	}

@@ -7,6 +7,7 @@ require (
 	github.com/openfga/api/proto v0.0.0-20260319214821-f153694bfc20
 	github.com/openfga/openfga v1.23.0
 	github.com/understudy-rpc/understudy v0.0.0
+	github.com/understudy-rpc/understudy/test v0.0.0
 	google.golang.org/api v0.319.0
 	google.golang.org/grpc v1.86.0
 	google.golang.org/protobuf v1.36.12
@@ -108,4 +109,8 @@ require (
 	rsc.io/binaryregexp v0.2.0 // indirect
 )
 
-replace github.com/understudy-rpc/understudy => ../../..
+replace (
+	github.com/understudy-rpc/understudy => ../../..
+	github.com/understudy-rpc/understudy/journal/disk => ../../../journal/disk
+	github.com/understudy-rpc/understudy/test => ../..
+)

@@ -2,8 +2,8 @@ package services
 
 import (
 	"bytes"
-	"cmp"
 	"context"
+	"flag"
 	"fmt"
 	"io"
 	"maps"
@@ -11,7 +11,6 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -24,19 +23,21 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	emulator "github.com/understudy-rpc/understudy/test/compat/services/bigtable"
 	"github.com/understudy-rpc/understudy/test/compat/services/openfga"
+	"github.com/understudy-rpc/understudy/test/harness/cluster"
 )
 
 const (
 	groupName   = "service"
 	stepTimeout = time.Minute // for any one step
 )
+
+var ctlPath = flag.String("understudyctl", "", "path of understudyctl")
 
 var services = map[string]struct {
 	register func(grpc.ServiceRegistrar)
@@ -47,7 +48,7 @@ var services = map[string]struct {
 	"health":   {registerHealth, []replica.Option{replica.WithReadOnly(healthWatch)}},
 }
 
-// TestMain runs a replica if the arguments are: replica SERVICE NAME ETCD.
+// TestMain runs a replica if the arguments are: replica SERVICE NAME TARGET.
 func TestMain(m *testing.M) {
 	if len(os.Args) != 5 || os.Args[1] != "replica" {
 		m.Run()
@@ -64,10 +65,10 @@ func TestMain(m *testing.M) {
 	}
 }
 
-func serve(etcd string, register func(grpc.ServiceRegistrar), opts ...replica.Option) error {
+func serve(target string, register func(grpc.ServiceRegistrar), opts ...replica.Option) error {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
-	r, err := replica.New(ctx, "etcd://"+etcd+"/"+groupName, replica.LogReplay(register, 256<<20), opts...)
+	r, err := replica.New(ctx, target, replica.LogReplay(register, 256<<20), opts...)
 	if err != nil {
 		return err
 	}
@@ -82,11 +83,11 @@ func serve(etcd string, register func(grpc.ServiceRegistrar), opts ...replica.Op
 
 // group is three replica processes and their etcd.
 type group struct {
-	t             *testing.T
-	service, etcd string
-	store         election.Election
-	replicas      map[string]*process.Process // the running ones
-	started       int
+	*cluster.Launcher
+	t        *testing.T
+	service  string
+	replicas map[string]*process.Process // the running ones
+	started  int
 }
 
 func check(t *testing.T, err error) {
@@ -96,24 +97,11 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// program returns the path of an executable that make suite NAME=services has built.
-func program(t *testing.T, name string) string {
-	dir := os.Getenv("UNDERSTUDY_BIN")
-	if dir == "" {
-		t.Fatal("UNDERSTUDY_BIN is not set; run make suite NAME=services")
-	}
-	return filepath.Join(dir, name)
-}
-
 func startGroup(t *testing.T, service string) *group {
-	g := &group{t: t, service: service, replicas: map[string]*process.Process{}}
-	etcd := g.run(process.Spec{Name: "etcd", Program: program(t, "etcd"), Args: []string{"-dir", t.TempDir()}})
-	check(t, etcd.AwaitStart(t.Context(), stepTimeout))
-	g.etcd = strings.TrimPrefix(etcd.FirstLine(), "ready ")
-	client, err := election.DialAs([]string{g.etcd}, nil, "", "")
-	check(t, err)
-	t.Cleanup(func() { _ = client.Close() })
-	g.store = election.NewEtcd(client, groupName)
+	if *ctlPath == "" {
+		t.Fatal("-understudyctl is not set; run make suite NAME=services")
+	}
+	g := &group{Launcher: cluster.NewLauncher(t), t: t, service: service, replicas: map[string]*process.Process{}}
 	for range 3 {
 		g.addReplica()
 		g.awaitReady()
@@ -121,33 +109,20 @@ func startGroup(t *testing.T, service string) *group {
 	return g
 }
 
-func (g *group) run(spec process.Spec) *process.Process {
-	p, err := process.Start(spec)
-	check(g.t, err)
-	g.t.Cleanup(func() {
-		p.KillAndWait()
-		if g.t.Failed() {
-			g.t.Logf("log of %s:\n%s", p.Name, p.Log())
-		}
-	})
-	return p
-}
-
 // addReplica starts a process without any state.
 func (g *group) addReplica() (name string) {
 	g.started++
 	name = fmt.Sprint("r", g.started)
-	g.replicas[name] = g.run(process.Spec{Name: name, Args: []string{"replica", g.service, name, g.etcd}})
+	g.replicas[name] = g.Start(process.Spec{Name: name, Args: []string{"replica", g.service, name, g.Target(groupName)}})
 	return name
 }
 
 func (g *group) status(name string) (s *pb.ReplicaStatus, err error) {
 	ctx, cancel := context.WithTimeout(g.t.Context(), stepTimeout)
 	defer cancel()
-	view, err := g.store.Read(ctx)
-	r, ok := view.Replica(name)
+	r, ok := g.Read(groupName).Replica(name)
 	if !ok {
-		return s, cmp.Or(err, fmt.Errorf("%s is not registered", name))
+		return s, fmt.Errorf("%s is not registered", name)
 	}
 	conn, err := grpc.NewClient(r.PeerAddr, plaintext)
 	if err != nil {
@@ -180,10 +155,10 @@ func (g *group) awaitReady() (primary string) {
 		for name := range g.replicas {
 			g.await(name, func(s *pb.ReplicaStatus) bool { return s.NotReadyReason == "" })
 		}
-		view, err := g.store.Read(g.t.Context())
+		view := g.Read(groupName)
 		primary = view.Primary.Name
 		if g.replicas[primary] == nil || len(view.InSync) != len(g.replicas) {
-			return cmp.Or(err, fmt.Errorf("primary %s, in-sync %v", primary, view.InSync))
+			return fmt.Errorf("primary %s, in-sync %v", primary, view.InSync)
 		}
 		return nil
 	}))
@@ -282,8 +257,8 @@ func wantKeys(t *testing.T, stored, acknowledged []string) {
 // compare runs understudyctl compare, and checks that both backups have the given verdict.
 func (g *group) compare(verdict, method string, request proto.Message) {
 	g.t.Helper()
-	out, err := exec.CommandContext(g.t.Context(), program(g.t, "understudyctl"), "compare", groupName,
-		"--etcd", g.etcd, "--timeout", stepTimeout.String(), "--call", method+"="+protojson.Format(request),
+	out, err := exec.CommandContext(g.t.Context(), *ctlPath, "compare", groupName,
+		"--etcd", g.Etcd.Addr(), "--timeout", stepTimeout.String(), "--call", method+"="+protojson.Format(request),
 	).CombinedOutput()
 	g.t.Logf("%s:\n%s", method, bytes.TrimSpace(out))
 	if strings.Count(string(out), verdict) != 2 || (err == nil) != (verdict == equal) {
@@ -295,11 +270,4 @@ const equal, different = "equals the primary", "differs from the primary"
 
 var plaintext = grpc.WithTransportCredentials(insecure.NewCredentials())
 
-func (g *group) target() string { return "replicated://" + g.etcd + "/" + groupName }
-
-func (g *group) dial() *grpc.ClientConn {
-	conn, err := grpc.NewClient(g.target(), append(interceptor.DialOptions(), plaintext)...)
-	check(g.t, err)
-	g.t.Cleanup(func() { _ = conn.Close() })
-	return conn
-}
+func (g *group) clientTarget() string { return "replicated://" + g.Etcd.Addr() + "/" + groupName }

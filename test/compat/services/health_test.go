@@ -27,8 +27,8 @@ var healthDesc = testservice.Describe("renamed.Health", testservice.Unary("Check
 
 func TestHealthWatchBlocksNoOtherCall(t *testing.T) {
 	g := startGroup(t, "health")
-	watcher := g.dial()
-	other := g.dial()
+	watcher := g.Dial(groupName)
+	other := g.Dial(groupName)
 	for range 2 {
 		ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)
 		defer cancel()
@@ -41,7 +41,7 @@ func TestHealthWatchBlocksNoOtherCall(t *testing.T) {
 		g.replace(g.awaitReady(), false)
 		check(t, other.Invoke(ctx, healthCheck, request, response))
 	}
-	if err := serve(g.etcd, registerHealth); err == nil || !strings.Contains(err.Error(), healthWatch) {
+	if err := serve(g.Target(groupName), registerHealth); err == nil || !strings.Contains(err.Error(), healthWatch) {
 		t.Errorf("Serve with an undeclared Watch: %v", err)
 	}
 }

@@ -12,7 +12,7 @@ import (
 func TestOpenFGA(t *testing.T) {
 	g := startGroup(t, "openfga")
 	ctx := t.Context()
-	c := fgapb.NewOpenFGAServiceClient(g.dial()) // OpenFGA's SDKs use HTTP
+	c := fgapb.NewOpenFGAServiceClient(g.Dial(groupName)) // OpenFGA's SDKs use HTTP
 	store, model := createStore(t, c)
 	deleted, _ := createStore(t, c)
 	_, err := c.DeleteStore(ctx, &fgapb.DeleteStoreRequest{StoreId: deleted})

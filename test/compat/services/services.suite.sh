@@ -2,6 +2,5 @@
 # Duration: minutes
 # Needs: Go
 
-go -C test build -o "$SCRATCH/etcd" ./harness/cmd/etcd
-go -C cmd/understudyctl build -o "$SCRATCH/understudyctl" .
-UNDERSTUDY_BIN=$SCRATCH go -C test/compat/services test -count=1 -vet=off -v .
+go -C cmd/understudyctl build -tags noetcd,nokubernetes -o "$SCRATCH/understudyctl" .
+go -C test/compat/services test -count=1 -vet=off -v . -understudyctl "$SCRATCH/understudyctl"

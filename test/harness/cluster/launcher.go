@@ -51,13 +51,26 @@ func Launch[C fmt.Stringer, E any](l *Launcher, spec process.Spec) *process.Chil
 	l.t.Helper()
 	p, err := process.StartChild[C](spec, func(E) {})
 	l.check(err)
+	l.killAtEnd(p.Process)
+	return p
+}
+
+// Start is like Launch, for a process that accepts no commands.
+func (l *Launcher) Start(spec process.Spec) *process.Process {
+	l.t.Helper()
+	p, err := process.Start(spec)
+	l.check(err)
+	l.killAtEnd(p)
+	return p
+}
+
+func (l *Launcher) killAtEnd(p *process.Process) {
 	l.t.Cleanup(func() {
 		p.KillAndWait()
 		if l.t.Failed() {
 			l.t.Logf("log of %s:\n%s", p.Name, p.Log())
 		}
 	})
-	return p
 }
 
 // Target returns the target of a service for replica.New.

@@ -15,6 +15,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -228,7 +229,18 @@ var build = sync.OnceValues(func() (string, error) {
 	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
 		return "", err
 	}
+	// A suite that is a module of its own may lack the etcd server, or select other versions of its
+	// dependencies, so the build runs in the harness's module.
+	const module = "github.com/understudy-rpc/understudy/test"
+	moduleDir, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", module).Output()
+	if err != nil {
+		return "", fmt.Errorf("find the module of the harness: %w", err)
+	}
 	binary := filepath.Join(dir, "etcd")
-	return binary, process.Build(context.Background(), binary,
-		"github.com/understudy-rpc/understudy/test/harness/cmd/etcd")
+	cmd := exec.Command("go", "build", "-o", binary, "./harness/cmd/etcd")
+	cmd.Dir = strings.TrimSpace(string(moduleDir))
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("build etcd: %w\n%s", err, out)
+	}
+	return binary, nil
 })

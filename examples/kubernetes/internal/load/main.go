@@ -91,7 +91,7 @@ func runCaller(greeter helloworld.GreeterClient, clientName string, history *os.
 	}
 }
 
-// dialStock dials the chart's Service with the settings of test/compat/clients/client.go.
+// dialStock dials the chart's Service with the settings of test/compat/clients/client_test.go.
 func dialStock() *grpc.ClientConn {
 	file := func(name string) string { return filepath.Join(os.Getenv("UNDERSTUDY_TLS"), name) }
 	config := &tls.Config{RootCAs: x509.NewCertPool(),

@@ -1,17 +1,19 @@
-package main
+//go:build unix
+
+package clients
 
 import (
 	"context"
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/test/harness/cluster"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
@@ -20,12 +22,12 @@ const (
 	stepTimeout = time.Minute
 )
 
-// group is the replica processes, which keep their addresses when they restart, and their proxies.
+// group is the replica processes, which keep their addresses when they restart.
 type group struct {
-	etcd, dir        string
+	launcher         *cluster.Launcher
+	dir              string
 	addrs, peerAddrs [groupSize]string
 	replicas         [groupSize]*process.Child[query, report]
-	proxies          []*exec.Cmd
 }
 
 func (g *group) start() (err error) {
@@ -52,9 +54,9 @@ func (g *group) startReplica(i int) error {
 	if err != nil {
 		return err
 	}
-	g.replicas[i], err = process.StartChild[query](process.Spec{Name: name, Stderr: log,
-		Args: []string{"replica", g.etcd, g.dir, name, g.addrs[i], g.peerAddrs[i]}}, func(report) {})
-	return err
+	g.replicas[i] = cluster.Launch[query, report](g.launcher, process.Spec{Name: name, Stderr: log,
+		Args: []string{"replica", g.launcher.Target("clients"), g.dir, name, g.addrs[i], g.peerAddrs[i]}})
+	return nil
 }
 
 // startProxy runs a program with args and the path of its configuration, and returns its address.
@@ -72,25 +74,8 @@ func (g *group) startProxy(program string, args ...string) (addr string, err err
 	if err := os.WriteFile(path, []byte(config), 0o600); err != nil {
 		return "", err
 	}
-	cmd := exec.Command(program, append(args, path)...)
-	cmd.Stderr = os.Stderr
-	if err := cmd.Start(); err != nil {
-		return "", err
-	}
-	g.proxies = append(g.proxies, cmd)
+	g.launcher.Start(process.Spec{Name: program, Program: program, Args: append(args, path)})
 	return addr, nil
-}
-
-func (g *group) stop() {
-	for _, cmd := range g.proxies {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
-	}
-	for _, r := range g.replicas {
-		if r != nil {
-			r.KillAndWait()
-		}
-	}
 }
 
 // awaitReady waits until all replicas are in-sync and, if q asks for them, have the same lines.

@@ -1,24 +1,19 @@
-// Command clients kills replicas while stock Go, Python and Node clients call them, directly and
-// through nginx and HAProxy. Run it with make suite NAME=clients, which installs those programs.
-//
-// Each client takes comma-separated addresses, and makes unary calls until stdin is closed. For
-// each address on stdin it also exchanges a message on a stream, which it keeps while the address
-// is the same. It prints "ok|replayed|streamed TEXT POSITION" or "failed REASON" for each result.
-package main
+//go:build unix
+
+package clients
 
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"log"
 	"os"
-	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
-	"time"
+	"testing"
 
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/cluster"
 )
 
 const (
@@ -26,35 +21,34 @@ const (
 	languages = 3
 )
 
-func main() {
+var logDir = flag.String("logs", "", "directory for logs and configuration files; without it the test is skipped")
+
+// TestMain runs a replica or the Go client, if the first argument names one.
+func TestMain(m *testing.M) {
 	var err error
 	switch args := os.Args[1:]; {
 	case len(args) == 6 && args[0] == "replica":
 		err = runReplica(args[1], args[2], args[3], args[4], args[5])
 	case len(args) == 2 && args[0] == "client":
 		err = runClient(args[1])
-	case len(args) == 1:
-		err = run(args[0])
 	default:
-		err = errors.New("usage: clients LOG-DIRECTORY")
+		m.Run()
 	}
 	if err != nil {
 		log.Fatal(err)
 	}
 }
 
-func run(dir string) error {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
-	ctx, cancel := context.WithTimeout(ctx, 15*time.Minute)
-	defer cancel()
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
+func TestCallsOfStockClientsExecuteOnceThroughKills(t *testing.T) {
+	if *logDir == "" {
+		t.Skip("needs other programs: run make suite NAME=clients")
 	}
-	defer etcd.Stop()
-	g := &group{etcd: etcd.Addr, dir: dir}
-	defer g.stop()
+	if err := run(t.Context(), &group{launcher: cluster.NewLauncher(t), dir: *logDir}); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func run(ctx context.Context, g *group) error {
 	if err := g.start(); err != nil {
 		return err
 	}

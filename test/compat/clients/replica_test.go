@@ -1,4 +1,6 @@
-package main
+//go:build unix
+
+package clients
 
 import (
 	"context"
@@ -88,7 +90,7 @@ type report struct {
 }
 
 // runReplica serves until stdin is closed. Replicas forward calls over mutual TLS.
-func runReplica(etcd, tlsDir, name, addr, peerAddr string) error {
+func runReplica(target, tlsDir, name, addr, peerAddr string) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	clientCreds, serverCreds, err := ledger.ReadTLS(tlsDir)
@@ -100,7 +102,7 @@ func runReplica(etcd, tlsDir, name, addr, peerAddr string) error {
 		return err
 	}
 	state := new(service)
-	r, err := replica.New(ctx, "etcd://"+etcd+"/clients", replica.State(state), replica.WithName(name),
+	r, err := replica.New(ctx, target, replica.State(state), replica.WithName(name),
 		replica.WithPeerListener(peers, clientCreds, serverCreds), replica.WithMinInSync(2),
 		replica.WithStockClients(replica.Anonymous), replica.WithRequiredIdempotencyKey())
 	if err != nil {
