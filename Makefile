@@ -5,11 +5,12 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel server cmd/understudyctl cmd/understudyvet
-MODULES := $(PUBLIC_MODULES) examples test test/system/examples bench tools
+# test/compat/conformance only builds with code that its suite generates, so that suite lints it.
+MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/services bench tools
 
 # go tool builds each pinned tool on first use and caches it.
 export BUF       = go tool -modfile=tools/buf.mod buf
-STATICCHECK      = $$(go -C $(CURDIR)/tools tool -n staticcheck)
+GOLANGCI_LINT    = $$(go -C $(CURDIR)/tools tool -modfile=lint.mod -n golangci-lint)
 GOVULNCHECK      = $$(go -C $(CURDIR)/tools tool -modfile=vuln.mod -n govulncheck)
 
 # Fault tests run a sample: SEEDS random schedules, and one in EVERY injection points.
@@ -40,14 +41,13 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 check: ## run everything that CI runs (30 minutes with an empty cache); needs a C compiler
 	@.ci/run
 
-lint: ## run gofmt, go vet, staticcheck, buf lint and buf breaking; LINTED selects directories
+lint: ## run gofmt, golangci-lint, buf lint and buf breaking; LINTED selects directories
 	@unformatted=$$(gofmt -l .); \
 	if [ -n "$$unformatted" ]; then printf 'run gofmt -w on these files:\n%s\n' "$$unformatted"; exit 1; fi
-	@for m in $(LINTED); do \
+	@linter=$(GOLANGCI_LINT); failed=0; for m in $(LINTED); do \
 		echo "lint: $$m"; \
-		go -C $$m vet ./...; \
-		(cd $$m && $(STATICCHECK) ./...); \
-	done
+		(cd $$m && "$$linter" run ./...) || failed=1; \
+	done; exit $$failed
 	@$(BUF) lint
 	@tools/suite.sh breaking check-generated
 

@@ -52,7 +52,7 @@ func checkPrincipal(ctx context.Context, conn *grpc.ClientConn, want string) err
 	for _, method := range []string{"/test.Identity/Write", "/test.Identity/Read"} {
 		got := new(wrapperspb.StringValue)
 		if err := conn.Invoke(ctx, method, new(emptypb.Empty), got); err != nil || got.GetValue() != want {
-			return fmt.Errorf("%s = %q, %v; want %q", method, got.GetValue(), err, want)
+			return fmt.Errorf("%s = %q, %w; want %q", method, got.GetValue(), err, want)
 		}
 	}
 	return nil

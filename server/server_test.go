@@ -72,7 +72,7 @@ func get(addr, path string, code int, want string) error {
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	if resp.StatusCode != code || !strings.Contains(string(body), want) {
-		return fmt.Errorf("GET %s = %d, %v; want %d and %q in:\n%s", path, resp.StatusCode, err, code, want, body)
+		return fmt.Errorf("GET %s = %d, %w; want %d and %q in:\n%s", path, resp.StatusCode, err, code, want, body)
 	}
 	return nil
 }

@@ -28,7 +28,7 @@ func Example() {
 		fmt.Println(err)
 		return
 	}
-	defer r.Stop(ctx)
+	defer func() { _ = r.Stop(ctx) }() // the example has ended
 	if err := observer.Replica(r); err != nil {
 		fmt.Println(err)
 		return

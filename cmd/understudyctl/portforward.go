@@ -130,6 +130,7 @@ func (p *portForwarder) run(to podAddr, f *portForward) {
 	delete(p.forwards, to)
 	p.mu.Unlock()
 	if f.local == "" {
+		//nolint:errorlint // err is nil if kubectl exited with status 0.
 		f.err = fmt.Errorf("kubectl port-forward: %v: %s; if the pod is reachable, pass --direct", err,
 			oneLine(strings.TrimSpace(stderr.String())))
 		close(f.started)

@@ -215,7 +215,10 @@ func loadRows(r *io.SectionReader) (*tables.DB, *pb.CheckpointHeader, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	for range a.Records {
+	for _, err := range a.Records {
+		if err != nil {
+			return nil, nil, err
+		}
 		return nil, nil, errors.New("the snapshot has log entries, which only the service can execute")
 	}
 	c, err := checkpoint.Open(a.Checkpoint, a.Checkpoint.Size())

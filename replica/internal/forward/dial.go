@@ -77,7 +77,7 @@ type peerCreds struct {
 func (c peerCreds) ClientHandshake(
 	ctx context.Context, authority string, conn net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	//lint:ignore SA1019 gRPC still takes the authority from this field.
+	//nolint:staticcheck // gRPC still takes the authority from this field.
 	if p, ok := conn.(peerConn); ok && c.Info().ServerName == "" {
 		authority = p.addr
 	}

@@ -10,7 +10,7 @@ $BUF generate --template test/compat/conformance/buf.gen.yaml "$module/proto"
 cd test/compat/conformance
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp" generated' EXIT
-go vet .
+"$(go -C ../../../tools tool -modfile=lint.mod -n golangci-lint)" run .
 go build -o "$tmp/" . connectrpc.com/conformance/cmd/connectconformance
 run() {
 	"$tmp/connectconformance" --mode both --conf features.yaml "$@" \

@@ -177,7 +177,7 @@ func TestHandoverDuringStoreOutage(t *testing.T) {
 		time.Sleep(1700 * time.Millisecond)
 		c.Store().SetDown(false)
 		c.Link(0).Heal()
-		<-ended
+		_ = <-ended // the handover may succeed or fail
 		time.Sleep(50 * time.Millisecond)
 		l.settle(allExcept(3))
 	})

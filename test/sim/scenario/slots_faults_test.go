@@ -248,7 +248,9 @@ func TestSlotsAreSuspendedByInterruptedForcedRecovery(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 			}
 			admin := adminOf(a.t, a.Cluster, 1)
-			go admin.ForceRecover(a.t.Context(), &pb.ForceRecoverRequest{Group: a.name, Replica: "a-replica0"})
+			go func() { // awaitView checks the result
+				_, _ = admin.ForceRecover(a.t.Context(), &pb.ForceRecoverRequest{Group: a.name, Replica: "a-replica0"})
+			}()
 			a.awaitView(func(s election.State) bool { return len(s.InSync) == 1 })
 		},
 		"below the watermark": func(a shard) {
@@ -262,7 +264,9 @@ func TestSlotsAreSuspendedByInterruptedForcedRecovery(t *testing.T) {
 			a.Start(1)
 			time.Sleep(2 * time.Second)
 			admin := adminOf(a.t, a.Cluster, 1)
-			go admin.ForceRecover(a.t.Context(), &pb.ForceRecoverRequest{Group: a.name, AcceptStale: true})
+			go func() { // awaitView checks the result
+				_, _ = admin.ForceRecover(a.t.Context(), &pb.ForceRecoverRequest{Group: a.name, AcceptStale: true})
+			}()
 			a.awaitView(func(s election.State) bool { return s.Epoch > stale.Epoch })
 		},
 	} {

@@ -133,7 +133,7 @@ func TestCloseWithoutEtcd(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
 	_, ended := serveInProcess(t, ctx, hole, "a")
-	wantFast(t, "Serve with a 500 ms timeout", func() { <-ended })
+	wantFast(t, "Serve with a 500 ms timeout", func() { _ = <-ended }) // only the time matters
 	wantFast(t, "goroutine shutdown", func() { awaitNoGoroutines(t) })
 }
 
@@ -175,7 +175,7 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 			if err := s.r.Stop(ctx); err != nil {
 				t.Error(err)
 			}
-			<-s.ended
+			_ = <-s.ended // Stop has reported any error
 		})
 		delete(replicas, name)
 	}

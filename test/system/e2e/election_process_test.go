@@ -22,7 +22,7 @@ func etcdAt(t *testing.T, addr string) election.Election {
 // mustFail checks that f fails within the timeout while etcd is unavailable.
 func mustFail(
 	t *testing.T, ctx context.Context, timeout time.Duration, call string, f func(context.Context) error,
-) error {
+) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -34,7 +34,18 @@ func mustFail(
 	if took := time.Since(begin); took > timeout+3*time.Second {
 		t.Errorf("%s took %v with a timeout of %v", call, took, timeout)
 	}
-	return err
+}
+
+// mustFailWithUnknownOutcome checks that a handover fails, and reports that it may have happened.
+func mustFailWithUnknownOutcome(t *testing.T, ctx context.Context, handOver func(context.Context) error) {
+	t.Helper()
+	mustFail(t, ctx, 200*time.Millisecond, "Handover", func(ctx context.Context) error {
+		err := handOver(ctx)
+		if !election.IsUnknown(err) {
+			t.Errorf("Handover = %v, want an unknown outcome", err)
+		}
+		return err
+	})
 }
 
 // prepareHandover creates another group, and returns a transaction that is sent without a read.
@@ -80,9 +91,7 @@ func TestElectionEtcdKilled(t *testing.T) {
 		_, err := e.Create(ctx, election.Group{ID: 1}, rs[0])
 		return err
 	})
-	if err := mustFail(t, ctx, 200*time.Millisecond, "Handover", handOver); !election.IsUnknown(err) {
-		t.Errorf("Handover = %v, want an unknown outcome", err)
-	}
+	mustFailWithUnknownOutcome(t, ctx, handOver)
 	etcd.Restart()
 
 	s, err := e.Read(ctx)
@@ -144,9 +153,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 		_, err := e.Create(ctx, election.Group{ID: 1}, rs[0])
 		return err
 	})
-	if err := mustFail(t, ctx, 200*time.Millisecond, "Handover", handOver); !election.IsUnknown(err) {
-		t.Errorf("Handover = %v, want an unknown outcome", err)
-	}
+	mustFailWithUnknownOutcome(t, ctx, handOver)
 	etcd.Continue()
 
 	s := awaitElection(t, ctx, e, "all alive", func(s election.State) bool { return len(s.Replicas) == 3 })

@@ -69,7 +69,7 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 		}
 	}
 	conn := &replicaConn{Address: a, state: connectivity.Connecting}
-	//lint:ignore SA1019 only multiple addresses per SubConn are deprecated
+	//nolint:staticcheck // only multiple addresses per SubConn are deprecated
 	sub, err := b.cc.NewSubConn([]resolver.Address{addr}, balancer.NewSubConnOptions{
 		StateListener: func(s balancer.SubConnState) { b.handleStateChange(id, conn, s) },
 	})
