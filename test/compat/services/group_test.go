@@ -113,7 +113,8 @@ func startGroup(t *testing.T, service string) *group {
 func (g *group) addReplica() (name string) {
 	g.started++
 	name = fmt.Sprint("r", g.started)
-	g.replicas[name] = g.Start(process.Spec{Name: name, Args: []string{"replica", g.service, name, g.Target(groupName)}})
+	args := []string{"replica", g.service, name, g.Target(groupName)}
+	g.replicas[name] = g.Start(process.Spec{Name: name, Args: args})
 	return name
 }
 
