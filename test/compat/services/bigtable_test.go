@@ -17,6 +17,8 @@ import (
 )
 
 // createTable lets Google's clients dial their own connection pools, with one set of dial options.
+//
+//nolint:staticcheck // AdminClient is deprecated, but it is what existing programs use.
 func createTable(t *testing.T, g *group) *bigtable.Table {
 	opts := []option.ClientOption{option.WithEndpoint(g.clientTarget()), option.WithoutAuthentication()}
 	for _, o := range append(interceptor.DialOptions(), plaintext) {
