@@ -3,7 +3,6 @@ package replica_test
 import (
 	"context"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"log"
 	"log/slog"
@@ -22,8 +21,6 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
-	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -120,51 +117,6 @@ func ExampleWithSessionAuth() {
 	_, err := client.Ping(context.Background(), &testpb.PingRequest{}) // the client has no token
 	fmt.Println(status.Code(err))
 	// Output: Unauthenticated
-}
-
-// A group without journals loses its state with its last replica, and must then be replaced.
-func ExampleWithReplaceGroup() {
-	ctx := context.Background()
-	store := memory.NewStore()
-	err := startReplica(store, "a").Stop(ctx)
-	fmt.Println("state lost:", errors.Is(err, replica.ErrLastInSync))
-
-	id := fmt.Sprintf("%x", store.State("echo").Group.ID) // as shown by understudyctl status
-	r := startReplica(store, "b", replica.WithReplaceGroup(id))
-	defer func() { _ = r.Stop(ctx) }()
-	fmt.Println(r.Status().Role)
-	// Output:
-	// state lost: true
-	// primary
-}
-
-// A group is re-created in an empty etcd from a journal. Real programs use package journal/disk.
-func ExampleWithRecoverFrom() {
-	ctx := context.Background()
-	disk := fakedisk.New(journal.Sync, 0)
-	_ = startReplica(memory.NewStore(), "a", replica.WithJournal(disk.Open())).Stop(ctx)
-	disk.Crash()
-
-	r := startReplica(memory.NewStore(), "a", replica.WithRecoverFrom(disk.Open()))
-	fmt.Println(r.Status().Role)
-	_ = r.Stop(ctx)
-	disk.Crash()
-	// Output: primary
-}
-
-// A replica restarts from its journal. It would wait at most 10 s for other in-sync replicas.
-func ExampleWithForceRecovery() {
-	ctx := context.Background()
-	store := memory.NewStore()
-	disk := fakedisk.New(journal.Async, 0)
-	_ = startReplica(store, "a", replica.WithJournal(disk.Open())).Stop(ctx)
-	disk.Crash()
-
-	r := startReplica(store, "a", replica.WithJournal(disk.Open()), replica.WithForceRecovery())
-	fmt.Println(r.Status().Role)
-	_ = r.Stop(ctx)
-	disk.Crash()
-	// Output: primary
 }
 
 // The replica that creates the group sets its failure timeout. The others adopt it.

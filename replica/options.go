@@ -1,7 +1,6 @@
 package replica
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -10,7 +9,6 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"strconv"
 	"strings"
 	"time"
 
@@ -106,7 +104,6 @@ type config struct {
 	shard      string
 	stateQuota int
 	errs       []error              // from invalid options
-	replace    string               // the argument of WithReplaceGroup, parsed into Replaces
 	etcd       *locator.Credentials // nil for plaintext without a user
 }
 
@@ -157,15 +154,6 @@ func WithJournal(j journal.Journal) Option {
 		c.Journal = j
 	}
 }
-
-// WithForceRecovery lets a group resume after all replicas have stopped, even if some do not return
-// with their journals within 10 s. Writes that only those journals hold are lost, and clients that
-// observed them receive DataLoss. The group also resumes if the journal of an evicted replica
-// proves that it has lost writes. The option corresponds to understudyctl force-recover.
-//
-// At level Stable with disk.Sync it is needed only if the journal is a copy, is known to be stale,
-// or is the only one left of three or more, because replies do not wait for the slowest disk.
-func WithForceRecovery() Option { return func(c *config) { c.AcceptDataLoss = true } }
 
 // WithAdvertiseAddr sets the host:port that clients dial. The default is the address of Serve's
 // listener. The option is required if that is a wildcard address ([::] or 0.0.0.0).
@@ -274,20 +262,20 @@ func WithFailureTimeout(d time.Duration) Option {
 // clients switch to the new group. Only calls in flight or made in between fail.
 //
 // Never use it in production: it turns an outage into silent data loss. It affects only groups that
-// were created with it, and New rejects it together with [WithJournal] or [WithRecoverFrom].
+// were created with it, and New rejects it together with [WithJournal].
 // A replica without the option refuses to join such a group, with a [MismatchError].
 func WithDevelopment() Option { return func(c *config) { c.Development = true } }
 
 // WithNeverPrimary marks a replica that must not become primary, such as one in a distant region.
 // It is in-sync and counts for [WithMinInSync], but does not create the group, campaign or receive
 // a handover. If only marked replicas remain, the group has no primary until an operator runs
-// understudyctl never-primary --undo. [WithReplaceGroup] and [WithRecoverFrom] override the mark.
+// understudyctl never-primary --undo. The command replace-group overrides the mark.
 func WithNeverPrimary() Option { return func(c *config) { c.NeverPrimary = true } }
 
 // WithoutBootstrap makes the replica wait if the group does not exist, until understudyctl create
 // allows its creation. Use it in production, from the first start. A group keeps serving after etcd
 // has lost its data, and a replica that started then would create a second, empty group.
-// [WithReplaceGroup] and [WithRecoverFrom] override this option.
+// The commands replace-group and snapshot restore of understudyctl override this option.
 func WithoutBootstrap() Option { return func(c *config) { c.NoBootstrap = true } }
 
 // WithMemoryLimit limits the bytes used for replication: the log, and the calls, streams, replies
@@ -373,50 +361,6 @@ func WithSessionAuth(f func(context.Context) error) Option {
 	return func(c *config) {
 		c.check("WithSessionAuth", f != nil, msgNil)
 		c.Server.Authenticate = f
-	}
-}
-
-// WithReplaceGroup discards the group with the given ID and creates a new one from the current
-// state of this replica's service. Use it after the group's state or etcd was lost. The ID is
-// hexadecimal, as in errors and logs. Clients of the old group receive DataLoss once, and its
-// surviving replicas discard their state and join the new group.
-//
-// Serve fails if an in-sync replica of the old group is registered or responds at its last address.
-// You must make sure that the unreachable ones have stopped: they can serve without etcd.
-//
-// The option has no effect after the group was replaced, so all replicas may be started with it. If
-// a journal of the group is left, use [WithRecoverFrom] instead, which keeps the data.
-func WithReplaceGroup(id string) Option { return func(c *config) { c.replace = id } }
-
-// WithRecoverFrom re-creates the group from one of its journals, when etcd or all in-sync replicas
-// are lost. Writes that only other journals hold are lost, so choose the newest one. The new group
-// needs another journal, or none. Give the option to one replica; it has no effect once the group
-// was re-created. The caller closes old after Serve has returned.
-//
-// The replica replays old, completes an unfinished turn under its original idempotency keys, and
-// cancels open streaming calls so that their handlers clean up. It appends the results of these
-// side effects to old. The new group keeps the service's state, timers, time, order numbers and
-// replies. Groups that call it resume without executing a call twice; other clients get DataLoss
-// once and then continue.
-//
-// The new group replaces the journal's group. If etcd holds another group by now, stop that group
-// and also pass its ID to [WithReplaceGroup].
-func WithRecoverFrom(old journal.Journal) Option {
-	return func(c *config) {
-		c.check("WithRecoverFrom", old != nil, msgNil)
-		if old == nil {
-			return
-		}
-		contents, err := old.Load()
-		if err == nil {
-			err = contents.Corrupt
-		}
-		c.check("WithRecoverFrom", err == nil, fmt.Sprintf("the journal has no state: %v", err))
-		c.check("WithRecoverFrom", err != nil || !contents.IsEmpty(),
-			"the journal has no state: it is empty; check its path")
-		c.RecoverGroupID = contents.Owner.Group
-		c.RecoverFrom = old
-		c.replace = cmp.Or(c.replace, strconv.FormatUint(contents.Owner.Group, 16))
 	}
 }
 

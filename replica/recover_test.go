@@ -2,17 +2,23 @@ package replica_test
 
 import (
 	"fmt"
+	"io"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/restore"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	disks "github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -46,17 +52,36 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 				old.CutPower()
 
 				p.store.Restore(nil)
+				reserved, err := restore.Reservation{Protocol: wire.Protocol}.Create(t.Context(),
+					p.store.Client("test"), p.store.State("test"))
+				if err != nil {
+					t.Fatal(err)
+				}
 				state := &recorder{}
-				b, _ := p.start("b", state, replica.WithJournal(open(fakedisk.New(disks.Sync, 0))),
-					replica.WithRecoverFrom(open(old)), mode)
-				if err := b.Ready(t.Context()); err != nil {
+				p.start("b", state, replica.WithJournal(open(fakedisk.New(disks.Sync, 0))), mode)
+				time.Sleep(time.Second)
+				b, _ := p.store.State("test").Replica("b")
+				admin, err := grpc.NewClient("passthrough:///"+b.PeerAddr,
+					grpc.WithContextDialer(p.net.Dialer("operator")),
+					grpc.WithTransportCredentials(insecure.NewCredentials()))
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer admin.Close()
+				contents, err := open(old).Load()
+				if err != nil {
+					t.Fatal(err)
+				}
+				_, err = restore.Upload(t.Context(), pb.NewAdminClient(admin), "test", reserved,
+					func(w io.Writer) error { return restore.WriteJournal(w, contents) })
+				if err != nil {
 					t.Fatal(err)
 				}
 				if got := state.read(); !slices.Equal(got, want) {
 					t.Errorf("recovered state = %q, want %q", got, want)
 				}
 				time.Sleep(time.Second)
-				err := conn.Invoke(t.Context(), write, wrapperspb.String("lost"), new(wrapperspb.Int64Value))
+				err = conn.Invoke(t.Context(), write, wrapperspb.String("lost"), new(wrapperspb.Int64Value))
 				if status.Code(err) != codes.DataLoss {
 					t.Errorf("old client got %v, want DataLoss", err)
 				}

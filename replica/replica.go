@@ -10,7 +10,6 @@ import (
 	"net"
 	"os"
 	"runtime/debug"
-	"strconv"
 	"sync"
 	"sync/atomic"
 
@@ -70,7 +69,7 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 		}
 		o(c)
 	}
-	c.check("WithDevelopment", !c.Development || c.Journal.Durability() == journal.InMemory && c.RecoverFrom == nil,
+	c.check("WithDevelopment", !c.Development || c.Journal.Durability() == journal.InMemory,
 		"it discards the state, so it cannot be used with a journal")
 	c.check("WithShard", c.shard == "" || kind.tables != nil, "only a service with Tables can be sharded")
 	if err := errors.Join(c.errs...); err != nil {
@@ -240,11 +239,6 @@ func (c *config) complete(target string) error {
 	}
 	if err := election.ValidName(c.Name); err != nil {
 		return fmt.Errorf("replica: hostname is not a valid replica name: %w; set one with replica.WithName", err)
-	}
-	if c.replace != "" {
-		if c.Replaces, err = strconv.ParseUint(c.replace, 16, 64); err != nil || c.Replaces == 0 {
-			return fmt.Errorf("replica: WithReplaceGroup: %q is not a hexadecimal group ID", c.replace)
-		}
 	}
 	if c.Log == nil {
 		c.Log = logs.Default()

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/mover"
@@ -57,8 +56,7 @@ func (c *Cluster) withMover(f func(context.Context, *mover.Mover) error) {
 	c.t.Helper()
 	m := mover.New(mover.Config{Service: c.service, Store: c.store,
 		Dial: func(r election.Replica) (*grpc.ClientConn, error) {
-			return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithContextDialer(c.net.Dialer("mover")),
-				grpc.WithTransportCredentials(insecure.NewCredentials()))
+			return c.dialPeer("mover", r)
 		}})
 	defer m.Close()
 	if err := f(c.t.Context(), m); err != nil {

@@ -11,6 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/restore"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 )
@@ -161,6 +163,9 @@ command fails while an in-sync replica is registered or responds at its last add
 sure that the others have stopped: a paused or disconnected one still has the state, and can serve
 without etcd.
 
+If etcd has lost the group too, run the command twice. The first run reserves the group's name, so
+that the replicas that you start next wait for the second. That requires write access to etcd.
+
 This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter
   understudyctl replace-group greeter a --replaces 4f1c06d4b8a3e57a`,
@@ -172,26 +177,42 @@ This command requires an operator certificate: see --peers-cert.`,
 				return err
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
-				view, err := g.read(ctx)
-				if err != nil {
-					return err
-				}
-				r, ok := view.Replica(args[1])
-				if !ok {
-					return fmt.Errorf("no replica %q is registered", args[1])
-				}
-				return g.mutate(ctx, r, func(c pb.AdminClient) error {
-					resp, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: g.name, Replaces: id})
-					if err == nil {
-						fmt.Fprintf(cmd.OutOrStdout(), "%s is the primary of the new group %x\n", r.Name, resp.GetId())
-					}
-					return err
-				})
+				return g.replace(ctx, cmd.OutOrStdout(), args[1], id)
 			})
 		},
 	}
 	cmd.Flags().StringVar(&replaces, "replaces", "", "`ID` of the group to discard")
 	return cmd
+}
+
+// replace makes the named replica replace the group with the ID old.
+func (g *group) replace(ctx context.Context, w io.Writer, name string, old uint64) error {
+	view, err := g.read(ctx)
+	if errors.Is(err, errNoPrimary) {
+		reservation := restore.Reservation{Protocol: wire.Protocol, Discards: old}
+		if _, err := reservation.Create(ctx, g.store, view); err != nil {
+			return err
+		}
+		return fmt.Errorf("the store had no group, so group %x is now marked as replaced; "+
+			"start replica %s, and repeat this command", old, name)
+	}
+	if err != nil {
+		return err
+	}
+	r, ok := view.Replica(name)
+	if !ok {
+		return fmt.Errorf("no replica %q is registered", name)
+	}
+	if view.Group.Reserved && view.Group.HasReplaced(old) {
+		old = view.Group.ID
+	}
+	return g.mutate(ctx, r, func(c pb.AdminClient) error {
+		resp, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: g.name, Replaces: old})
+		if err == nil {
+			fmt.Fprintf(w, "%s is the primary of the new group %x\n", r.Name, resp.GetId())
+		}
+		return err
+	})
 }
 
 func parseID(s string) (uint64, error) {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -35,7 +34,7 @@ This command requires an operator certificate: see --peers-cert.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
-				if err != nil && !errors.Is(err, errNoPrimary) { // during WithRecoverFrom etcd may have no group
+				if err != nil {
 					return err
 				}
 				r, ok := view.Replica(args[1])

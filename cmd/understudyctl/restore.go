@@ -1,12 +1,10 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"os"
 	"slices"
 	"sync"
@@ -14,9 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/restore"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
@@ -71,11 +68,11 @@ type restoreSource struct {
 func withSource(path string, stdin io.Reader, use func(restoreSource) error) error {
 	if stat, err := os.Stat(path); err == nil && stat.IsDir() && path != stdio {
 		return disk.Inspect(path, func(c journal.Contents, _ string) error {
-			if c.Checkpoint == nil {
-				return fmt.Errorf("%s: %w", path, cmp.Or(c.Corrupt, errors.New("the journal is empty")))
+			if err := restore.CheckJournal(c); err != nil {
+				return fmt.Errorf("%s: %w", path, err)
 			}
 			return use(restoreSource{c.Owner.Service, wire.Protocol, -1,
-				func(w io.Writer) error { return archiveJournal(w, c) }})
+				func(w io.Writer) error { return restore.WriteJournal(w, c) }})
 		})
 	}
 	return withSnapshotFile(path, stdin, func(f *os.File, info *snapshotInfo) error {
@@ -84,21 +81,6 @@ func withSource(path string, stdin io.Reader, use func(restoreSource) error) err
 			return err
 		}})
 	})
-}
-
-// archiveJournal writes a journal as a snapshot file.
-func archiveJournal(w io.Writer, c journal.Contents) error {
-	file, err := c.Checkpoint()
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-	o := c.Owner
-	header := &pb.SnapshotHeader{Group: o.Service, GroupId: o.Group, Replica: o.Replica, Secret: o.Secret}
-	return archive.Write(w, header, func(w io.Writer) error {
-		_, err := io.Copy(w, io.NewSectionReader(file, 0, file.Size()))
-		return err
-	}, c.Records)
 }
 
 // restorer runs one restore command.
@@ -114,7 +96,7 @@ func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 	}
 	view, err := r.readOnce(ctx)
 	if errors.Is(err, errNoPrimary) {
-		err = r.reserve(ctx, view, source.protocol)
+		_, err = restore.Reservation{Protocol: source.protocol}.Create(ctx, r.store, view)
 	}
 	if err != nil {
 		return err
@@ -124,53 +106,25 @@ func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 		return err
 	}
 	return r.mutate(ctx, to, func(c pb.AdminClient) error {
-		stream, err := c.RestoreSnapshot(ctx)
+		id, err := restore.Upload(ctx, c, r.name, r.replaces, func(w io.Writer) error {
+			if err := r.send(w, source); err != nil {
+				return err
+			}
+			fmt.Fprintf(r.progress, "waiting for %s to restore the state; its log reports any delay\n", to.Name)
+			return nil
+		})
 		if err == nil {
-			err = r.upload(stream.Send, source)
-		}
-		if err != nil && (stream == nil || !errors.Is(err, io.EOF)) { // after io.EOF the response has the cause
-			return err
-		}
-		fmt.Fprintf(r.progress, "waiting for %s to restore the state; its log reports any delay\n", to.Name)
-		resp, err := stream.CloseAndRecv()
-		if err == nil {
-			fmt.Fprintf(r.out, "%s is the primary of the restored group %x\n", to.Name, resp.GetId())
+			fmt.Fprintf(r.out, "%s is the primary of the restored group %x\n", to.Name, id)
 		}
 		return err
 	})
 }
 
-func (r *restorer) upload(send func(*pb.RestoreSnapshotRequest) error, source restoreSource) error {
-	if err := send(&pb.RestoreSnapshotRequest{Group: r.name, Replaces: r.replaces}); err != nil {
-		return err
-	}
+// send writes the snapshot file to w, and shows the progress.
+func (r *restorer) send(w io.Writer, source restoreSource) error {
 	bar := newProgressBar(r.progress, "sending", source.size)
 	defer bar.Close()
-	return source.write(io.MultiWriter(bar, archive.ChunkWriter(func(chunk []byte) error {
-		return send(&pb.RestoreSnapshotRequest{Chunk: chunk})
-	})))
-}
-
-// reserve creates a placeholder group, so that replicas wait instead of serving an empty state.
-func (r *restorer) reserve(ctx context.Context, view election.State, protocol uint32) error {
-	if len(view.Replicas) > 0 {
-		return fmt.Errorf(
-			"the store has no group, but replica %s is running; keep its state with reattach, or stop it",
-			view.Replicas[0].Name)
-	}
-	const unreachable = "restore.invalid:1"
-	self := election.Replica{Member: election.Member{Name: "snapshot-restore", Incarnation: rand.Uint64() | 1},
-		Addr: unreachable, PeerAddr: unreachable, Protocol: protocol}
-	reg, err := r.store.Register(ctx, self, election.Member{})
-	if err == nil {
-		defer reg.Close(ctx)
-		_, err = r.store.Create(ctx, election.Group{ID: self.Incarnation, Protocol: protocol,
-			Level: understudy.Stable.String(), Reserved: true}, reg)
-	}
-	if err != nil {
-		return fmt.Errorf("reserve the group's name: %w", err)
-	}
-	return nil
+	return source.write(io.MultiWriter(bar, w))
 }
 
 // awaitReplica waits until the group is down, and returns a replica that may become its primary.

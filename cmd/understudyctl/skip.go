@@ -67,7 +67,7 @@ func (g *group) checkNotServing(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
 	st, err := g.collectStatus(ctx)
-	if errors.Is(err, errNoPrimary) { // etcd has no group until WithRecoverFrom has finished
+	if errors.Is(err, errNoPrimary) { // an operator may skip an entry before restoring its journal
 		return nil
 	}
 	if err != nil {

@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"sync"
 	"time"
 
@@ -54,9 +53,8 @@ func (e *StaleError) Error() string {
 	}
 	return text + fmt.Sprintf("; group %x keeps its state and cannot fail over until the store is repaired"+
 		" (to keep the data, restore etcd's latest data, run understudyctl reattach,"+
-		" or use understudyctl snapshot restore or replica.WithRecoverFrom;"+
-		" to discard it: replica.WithReplaceGroup(%q))", e.Group,
-		strconv.FormatUint(e.Group, 16))
+		" or use understudyctl snapshot restore;"+
+		" to discard it, run understudyctl replace-group with --replaces %[1]x)", e.Group)
 }
 
 // IsStale reports whether err is or wraps a *StaleError.

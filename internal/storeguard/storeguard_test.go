@@ -54,7 +54,7 @@ func TestRolledBackStoreIsRejected(t *testing.T) {
 		store.Restore(old)
 		wantStale := func(what string, err error) {
 			t.Helper()
-			if !storeguard.IsStale(err) || !strings.Contains(err.Error(), `replica.WithReplaceGroup("feed")`) {
+			if !storeguard.IsStale(err) || !strings.Contains(err.Error(), "--replaces feed") {
 				t.Errorf("%s = %v, want a StaleError with the remedy", what, err)
 			}
 		}

@@ -9,7 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal/disk"
 )
 
-// A journal that was set aside is an ordinary journal, suitable for replica.WithRecoverFrom.
+// A journal that was set aside is an ordinary journal, suitable for understudyctl snapshot restore.
 func ExampleJournal_SetAside() {
 	dir, err := os.MkdirTemp("", "journal")
 	check(err)

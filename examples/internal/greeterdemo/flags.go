@@ -24,10 +24,8 @@ type (
 		listen            string
 		advertise, health string
 		metrics           string
-		replace           string // ID of the group to replace
 		noBootstrap       bool
 		journal           string // empty: the state is in memory only
-		recover           string // directory of an old journal to recover from
 		async             bool
 		tls, etcdTLS      certDir
 	}
@@ -72,9 +70,7 @@ func parseReplica(args []string, errOut io.Writer) (cfg replicaConfig, err error
 		f.StringVar(&cfg.health, "health", "", "`host:port` for probes (grpc.health.v1, in plaintext); none by default")
 		metricsVar(f, &cfg.metrics)
 		f.BoolVar(&cfg.noBootstrap, "no-bootstrap", false, "fail if the group does not exist, instead of creating it")
-		f.StringVar(&cfg.replace, "replace-group", "", "replace the group with this `id` after its state was lost")
 		f.StringVar(&cfg.journal, "journal", "", "journal `directory` (default: state is in memory only)")
-		f.StringVar(&cfg.recover, "recover", "", "`directory` of an old journal from which to re-create the group")
 		f.BoolVar(&cfg.async, "async", false, "reply without waiting for the journal to sync")
 		tlsVars(f, &cfg.tls, &cfg.etcdTLS)
 	}, cfg.Check)

@@ -11,7 +11,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/demo"
@@ -70,9 +69,6 @@ func (s *replicaServer) serve(
 	if cfg.noBootstrap {
 		options = append(options, replica.WithoutBootstrap())
 	}
-	if cfg.replace != "" {
-		options = append(options, replica.WithReplaceGroup(cfg.replace))
-	}
 	if cfg.etcdTLS != "" {
 		etcd, err := cfg.etcdTLS.client()
 		if err != nil {
@@ -84,19 +80,13 @@ func (s *replicaServer) serve(
 	if cfg.async {
 		durability = disk.Async
 	}
-	for _, spec := range []struct {
-		dir    string
-		option func(journal.Journal) replica.Option
-	}{{cfg.journal, replica.WithJournal}, {cfg.recover, replica.WithRecoverFrom}} {
-		if spec.dir == "" {
-			continue
-		}
-		j, err := disk.Open(spec.dir, durability)
+	if cfg.journal != "" {
+		j, err := disk.Open(cfg.journal, durability)
 		if err != nil {
 			return err
 		}
 		defer j.Close()
-		options = append(options, spec.option(j))
+		options = append(options, replica.WithJournal(j))
 	}
 	r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.Tables(s.service.Counts), options...)
 	if err != nil {

@@ -36,8 +36,6 @@ type JournalRecord struct {
 	Checksums *Checksums `protobuf:"bytes,5,opt,name=checksums,proto3" json:"checksums,omitempty"`
 	// If set, the only field of the record. It supersedes earlier ones, and is never sent to another replica.
 	Quarantine *Quarantine `protobuf:"bytes,6,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
-	// Set in a record of its own, after the end of the log.
-	RecoveryResult *RecoveryResult `protobuf:"bytes,7,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
 	// The declared version of the replica that logged this record's entries.
 	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
 	// The replica's stable point when it wrote this record, which may have no entries.
@@ -118,13 +116,6 @@ func (x *JournalRecord) GetQuarantine() *Quarantine {
 	return nil
 }
 
-func (x *JournalRecord) GetRecoveryResult() *RecoveryResult {
-	if x != nil {
-		return x.RecoveryResult
-	}
-	return nil
-}
-
 func (x *JournalRecord) GetVersion() string {
 	if x != nil {
 		return x.Version
@@ -137,61 +128,6 @@ func (x *JournalRecord) GetStable() uint64 {
 		return x.Stable
 	}
 	return 0
-}
-
-// RecoveryResult is the result of a side effect that RecoverFrom performed. A repeated recovery reuses it.
-type RecoveryResult struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The last entry of the recovered log, or the abort of the stream whose handler waited for it.
-	Turn uint64 `protobuf:"varint,1,opt,name=turn,proto3" json:"turn,omitempty"`
-	// An encoded Command.
-	Command       []byte `protobuf:"bytes,2,opt,name=command,proto3" json:"command,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RecoveryResult) Reset() {
-	*x = RecoveryResult{}
-	mi := &file_understudy_v1_journal_proto_msgTypes[1]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RecoveryResult) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RecoveryResult) ProtoMessage() {}
-
-func (x *RecoveryResult) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_journal_proto_msgTypes[1]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RecoveryResult.ProtoReflect.Descriptor instead.
-func (*RecoveryResult) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *RecoveryResult) GetTurn() uint64 {
-	if x != nil {
-		return x.Turn
-	}
-	return 0
-}
-
-func (x *RecoveryResult) GetCommand() []byte {
-	if x != nil {
-		return x.Command
-	}
-	return nil
 }
 
 // Quarantine is the evidence that a replica differs from its group. Without a mismatch it ends a quarantine.
@@ -209,7 +145,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_understudy_v1_journal_proto_msgTypes[2]
+	mi := &file_understudy_v1_journal_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -221,7 +157,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_journal_proto_msgTypes[2]
+	mi := &file_understudy_v1_journal_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -234,7 +170,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *Quarantine) GetBuild() uint64 {
@@ -273,7 +209,7 @@ type Mismatch struct {
 
 func (x *Mismatch) Reset() {
 	*x = Mismatch{}
-	mi := &file_understudy_v1_journal_proto_msgTypes[3]
+	mi := &file_understudy_v1_journal_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -285,7 +221,7 @@ func (x *Mismatch) String() string {
 func (*Mismatch) ProtoMessage() {}
 
 func (x *Mismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_journal_proto_msgTypes[3]
+	mi := &file_understudy_v1_journal_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -298,7 +234,7 @@ func (x *Mismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mismatch.ProtoReflect.Descriptor instead.
 func (*Mismatch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Mismatch) GetFirst() uint64 {
@@ -333,7 +269,7 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xd6\x03\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x8e\x03\n" +
 	"\rJournalRecord\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12@\n" +
@@ -342,14 +278,10 @@ const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\tchecksums\x18\x05 \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksums\x129\n" +
 	"\n" +
 	"quarantine\x18\x06 \x01(\v2\x19.understudy.v1.QuarantineR\n" +
-	"quarantine\x12F\n" +
-	"\x0frecovery_result\x18\a \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\x12\x18\n" +
+	"quarantine\x12\x18\n" +
 	"\aversion\x18\t \x01(\tR\aversion\x12\x16\n" +
 	"\x06stable\x18\n" +
-	" \x01(\x04R\x06stableJ\x04\b\b\x10\t\">\n" +
-	"\x0eRecoveryResult\x12\x12\n" +
-	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12\x18\n" +
-	"\acommand\x18\x02 \x01(\fR\acommand\"\x84\x01\n" +
+	" \x01(\x04R\x06stableJ\x04\b\b\x10\t\"\x84\x01\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05build\x18\x01 \x01(\x06R\x05build\x12-\n" +
@@ -373,33 +305,31 @@ func file_understudy_v1_journal_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_journal_proto_rawDescData
 }
 
-var file_understudy_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_understudy_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_understudy_v1_journal_proto_goTypes = []any{
-	(*JournalRecord)(nil),  // 0: understudy.v1.JournalRecord
-	(*RecoveryResult)(nil), // 1: understudy.v1.RecoveryResult
-	(*Quarantine)(nil),     // 2: understudy.v1.Quarantine
-	(*Mismatch)(nil),       // 3: understudy.v1.Mismatch
-	(*Start)(nil),          // 4: understudy.v1.Start
-	(*Run)(nil),            // 5: understudy.v1.Run
-	(*StoreVersion)(nil),   // 6: understudy.v1.StoreVersion
-	(*LoggedMessage)(nil),  // 7: understudy.v1.LoggedMessage
-	(*Checksums)(nil),      // 8: understudy.v1.Checksums
+	(*JournalRecord)(nil), // 0: understudy.v1.JournalRecord
+	(*Quarantine)(nil),    // 1: understudy.v1.Quarantine
+	(*Mismatch)(nil),      // 2: understudy.v1.Mismatch
+	(*Start)(nil),         // 3: understudy.v1.Start
+	(*Run)(nil),           // 4: understudy.v1.Run
+	(*StoreVersion)(nil),  // 5: understudy.v1.StoreVersion
+	(*LoggedMessage)(nil), // 6: understudy.v1.LoggedMessage
+	(*Checksums)(nil),     // 7: understudy.v1.Checksums
 }
 var file_understudy_v1_journal_proto_depIdxs = []int32{
-	4, // 0: understudy.v1.JournalRecord.starts:type_name -> understudy.v1.Start
-	5, // 1: understudy.v1.JournalRecord.order:type_name -> understudy.v1.Run
-	6, // 2: understudy.v1.JournalRecord.store_version:type_name -> understudy.v1.StoreVersion
-	7, // 3: understudy.v1.JournalRecord.messages:type_name -> understudy.v1.LoggedMessage
-	8, // 4: understudy.v1.JournalRecord.checksums:type_name -> understudy.v1.Checksums
-	2, // 5: understudy.v1.JournalRecord.quarantine:type_name -> understudy.v1.Quarantine
-	1, // 6: understudy.v1.JournalRecord.recovery_result:type_name -> understudy.v1.RecoveryResult
-	3, // 7: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
-	3, // 8: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
-	9, // [9:9] is the sub-list for method output_type
-	9, // [9:9] is the sub-list for method input_type
-	9, // [9:9] is the sub-list for extension type_name
-	9, // [9:9] is the sub-list for extension extendee
-	0, // [0:9] is the sub-list for field type_name
+	3, // 0: understudy.v1.JournalRecord.starts:type_name -> understudy.v1.Start
+	4, // 1: understudy.v1.JournalRecord.order:type_name -> understudy.v1.Run
+	5, // 2: understudy.v1.JournalRecord.store_version:type_name -> understudy.v1.StoreVersion
+	6, // 3: understudy.v1.JournalRecord.messages:type_name -> understudy.v1.LoggedMessage
+	7, // 4: understudy.v1.JournalRecord.checksums:type_name -> understudy.v1.Checksums
+	1, // 5: understudy.v1.JournalRecord.quarantine:type_name -> understudy.v1.Quarantine
+	2, // 6: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
+	2, // 7: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_journal_proto_init() }
@@ -416,7 +346,7 @@ func file_understudy_v1_journal_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_journal_proto_rawDesc), len(file_understudy_v1_journal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

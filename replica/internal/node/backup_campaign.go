@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -198,6 +199,12 @@ func (c *campaign) elect() (*electionResult, error) {
 	}
 	if in.acceptedStale.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
 		if err := in.acceptLoss(c.ctx, view.Epoch, view.Epoch+1); err != nil {
+			return nil, c.pause(err)
+		}
+	}
+	if in.soleCopy.Load() && in.m.IsRecovering() { // the copy may lack a move, so its slots must be suspended
+		isForced := func(g election.Group) bool { return g.Forced }
+		if err := in.configure(c.ctx, view.Epoch, record.Forced(true), isForced); err != nil {
 			return nil, c.pause(err)
 		}
 	}

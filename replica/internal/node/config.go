@@ -59,7 +59,6 @@ type Config struct {
 	PeerListener   net.Listener
 	PeerAuth       peerauth.Config
 	Log            *logs.Logger
-	Replaces       uint64 // the ID of the group to replace, or 0
 	OnFailover     func(Failover)
 	Store          election.Election
 	Dial           func(context.Context, string) (net.Conn, error)
@@ -68,9 +67,6 @@ type Config struct {
 	Build          uint64 // identifies the executable
 	Protocol       uint32 // the newest supported protocol version
 	Journal        journal.Journal
-	AcceptDataLoss bool
-	RecoverFrom    journal.Journal // may be nil
-	RecoverGroupID uint64          // the ID of the group that wrote RecoverFrom
 }
 
 // checkCompatible returns a MismatchError if the replica cannot join the group of view.

@@ -41,7 +41,8 @@ type incarnation struct {
 
 	plan          *startPlan
 	staleJournal  atomic.Bool // the journal was rejected because of its watermark
-	acceptedStale atomic.Bool // an operator accepted it, although it is a copy or below its watermark
+	acceptedStale atomic.Bool // an operator accepted it, although it is below its watermark
+	soleCopy      atomic.Bool // it is a copy, and no peer can supply what it lacks
 
 	reg           atomic.Pointer[election.Registration]
 	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored
@@ -51,7 +52,7 @@ type incarnation struct {
 
 	stager *transfer.Stager
 
-	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
+	recovering atomic.Bool   // the snapshot or journal of a restore is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
 
 	startReason  atomic.Pointer[string] // why lifecycle.Start waits, or nil
@@ -78,8 +79,8 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: wal.NewWriter(n.config.Journal, memory.Limit()),
-		Plan: in.plan.Plan, SpoolDir: n.config.SpoolDir,
-		Standby: n.config.Standby, Quarantine: &n.quarantine, NoSnapshot: !n.config.hasSnapshot(),
+		SpoolDir: n.config.SpoolDir,
+		Standby:  n.config.Standby, Quarantine: &n.quarantine, NoSnapshot: !n.config.hasSnapshot(),
 		Timeline: &n.timeline, NeverPrimary: &n.neverPrimary, AssumedLoad: n.assumedLoad,
 	})
 	in.m.SetStateQuota(n.config.stateQuota())

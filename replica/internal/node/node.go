@@ -71,7 +71,7 @@ type Node struct {
 	neverPrimary atomic.Bool
 
 	crashes *crashHistory // of config.Journal
-	// recovered is the library state that belongs to the service's state after WithRecoverFrom has
+	// recovered is the library state that belongs to the service's state after a restore has
 	// replayed the old journal. It is nil before that, and once the group exists. Only
 	// incarnation.run uses it.
 	recovered *pb.CheckpointHeader

@@ -45,8 +45,8 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 		in.staleJournal.Store(true)
 		in.log.Error("journal of the only in-sync replica is stale; refusing to serve", "err", err,
 			"remedy", "to keep the data, restart with the current directory, or stop all replicas and use "+
-				"understudyctl snapshot restore (or replica.WithRecoverFrom) with the newest directory; to discard "+
-				"the missing writes, use understudyctl force-recover --accept-stale (or replica.WithForceRecovery)")
+				"understudyctl snapshot restore with the newest directory; to discard "+
+				"the missing writes, use understudyctl force-recover --accept-stale")
 		return nil
 	case err != nil:
 		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
@@ -54,9 +54,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 	}
 	if log.Copied {
 		in.log.Warn("journal is a copy and may be stale; it must be compared with all in-sync replicas")
-		if in.plan.AcceptStale && len(view.InSync) == 1 { // no peer can supply a move that the copy lacks
-			in.acceptedStale.Store(true)
-		}
+		in.soleCopy.Store(len(view.InSync) == 1)
 	}
 	rec.Staleness = member.Staleness{Copied: log.Copied, Behind: in.n.behind}
 	rec.Start(state)
@@ -85,7 +83,6 @@ var errRecovered = errors.New("replica: old journal replayed; bootstrapping the 
 // that ends the incarnation. executeLoop must be running.
 func (in *incarnation) recoverOldGroup(view election.State) error {
 	old := in.plan.source
-	in.guard.history = loadCrashHistory(old, in.n.wall())
 	in.spawn(func() {
 		for view := range in.n.store.Watch(in.ctx) {
 			in.guard.update(view)
@@ -94,7 +91,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	in.spawn(in.watchdog)
 	contents, err := old.Load()
 	if err != nil {
-		return journalError{fmt.Errorf("replica: WithRecoverFrom: %w", err)}
+		return journalError{fmt.Errorf("replica: recover the group: %w", err)}
 	}
 	log := wal.Read(contents, func() {})
 	defer log.Close()
@@ -104,7 +101,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 		func(*member.Recovery) error { return nil })
 	var recovery *member.GroupRecovery
 	if err == nil {
-		recovery = member.NewGroupRecovery(rec, wal.NewWriter(old, in.memory.Limit()))
+		recovery = member.NewGroupRecovery(rec)
 		in.feedPrefix(rec, log)
 		err = rec.ExecuteAll(in.ctx, deferred)
 	}

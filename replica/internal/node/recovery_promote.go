@@ -24,7 +24,7 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 	if in == nil || reason == "" {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)
 	}
-	if in.recovering.Load() { // during WithRecoverFrom, just let the replay finish; the group is created afterwards
+	if in.recovering.Load() { // during a restore, just let the replay finish; the group is created afterwards
 		defer in.liftQuarantine()()
 		in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
 		for n.current() == in && ctx.Err() == nil && in.pause(member.RetryInterval) == nil {
@@ -144,7 +144,7 @@ func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
 	return context.Cause(in.ctx)
 }
 
-// offerPromotion registers this replica if the replay of WithRecoverFrom quarantines it, so that an
+// offerPromotion registers this replica if the replay of a restore quarantines it, so that an
 // operator can reach it. The old group is not replaced yet, so the recovery can also be repeated
 // with another release. The returned function ends the incarnation.
 func (in *incarnation) offerPromotion(view election.State) (end func()) {

@@ -44,8 +44,6 @@ func (in *incarnation) proofLoop() {
 		switch action {
 		case lifecycle.RecordProof:
 			in.recordProof(in.ctx, r.View, proof)
-		case lifecycle.AcceptLoss:
-			_ = in.acceptMissing(in.ctx, r) // the next round retries
 		case lifecycle.Resign:
 			if r.TakingOver || in.n.hasJournal() && !in.m.HasJournalFailed() { // or only its memory has its state
 				in.end(errGroupRolledBack)

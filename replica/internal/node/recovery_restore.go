@@ -29,21 +29,18 @@ var (
 	errNotRecovered = errors.New("replica: the recovery had no effect; the group may have changed meanwhile")
 )
 
-// nextPlan returns the plan for a new incarnation.
+// nextPlan returns the plan for a new incarnation. Without a command it consents to nothing.
 func (n *Node) nextPlan() *startPlan {
 	if p := n.command.Load(); p != nil {
 		return p
 	}
-	c := &n.config
-	return &startPlan{source: c.RecoverFrom, origin: c.RecoverGroupID, Plan: lifecycle.Plan{Replaces: c.Replaces,
-		Restores: c.RecoverFrom != nil, AcceptStale: c.AcceptDataLoss, WithoutAny: c.AcceptDataLoss}}
+	return new(startPlan)
 }
 
 // restartWith ends the current incarnation, which must be waiting for the given group, and waits
 // until the next ones have carried out p. It ignores ctx from then on, because they use p.source.
 func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) error {
 	p.result = make(chan error, 1)
-	p.WithoutAny = n.config.AcceptDataLoss
 	for {
 		in := n.current()
 		err := in.submit(ctx, group, p)

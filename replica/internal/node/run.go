@@ -37,11 +37,6 @@ func (in *incarnation) run() error {
 		}
 		start.Journal.Unusable = step.Action == lifecycle.StartRecover && in.recovery == nil
 	}
-	if step.Action != lifecycle.StartCreate && in.plan.Restores && in.recovery == nil && view.IsDown() {
-		in.log.Warn("ignoring WithRecoverFrom: the journal's group was already replaced", "remedy", fmt.Sprintf(
-			"start or recover the replicas of group %x; to discard its writes and recover this journal instead, "+
-				"add replica.WithReplaceGroup with that ID", view.Group.ID))
-	}
 	if err := in.register(view); err != nil {
 		return err
 	}

@@ -84,7 +84,7 @@ func (s *starter) report(step lifecycle.StartStep) error {
 	switch {
 	case errors.Is(step.Err, lifecycle.ErrForeignJournal):
 		return startError{fmt.Errorf("replica: %w; check the directory, the name and the etcd endpoints; to keep "+
-			"the data of a group that etcd has lost, use understudyctl snapshot restore or replica.WithRecoverFrom; "+
+			"the data of a group that etcd has lost, use understudyctl snapshot restore; "+
 			"to join the current group without this data, move the directory away",
 			&journal.OwnerError{Has: s.contents.Owner, Wants: in.owner(s.View.Group.ID, nil)})}
 	case step.Err != nil:

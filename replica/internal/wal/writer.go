@@ -233,11 +233,6 @@ func (w *Writer) WriteStoreVersion(v *pb.StoreVersion) uint64 {
 	return w.appendNow(&pb.JournalRecord{StoreVersion: v})
 }
 
-// WriteResult appends the result of a side effect that a recovery of the group has performed.
-func (w *Writer) WriteResult(r *pb.RecoveryResult) uint64 {
-	return w.appendNow(&pb.JournalRecord{RecoveryResult: r})
-}
-
 // SetQuarantine records that the journal's newest quarantine is q, which may be nil.
 func (w *Writer) SetQuarantine(q *pb.Quarantine) { w.quarantine = q }
 

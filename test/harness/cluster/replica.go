@@ -9,7 +9,11 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
@@ -94,11 +98,19 @@ func (r *Replica) StartWith(args ...string) {
 	r.Start()
 }
 
-// ReplaceGroup starts the replica with the option to discard and re-create the given group.
-func (r *Replica) ReplaceGroup(group uint64) {
+// ReplaceGroup makes the running replica discard the group with the given ID and create a new one.
+func (r *Replica) ReplaceGroup(id uint64) {
 	r.c.t.Helper()
-	r.args = append(r.args, "-replace-group", fmt.Sprintf("%x", group))
-	r.Start()
+	self, _ := r.c.Group().Replica(r.Name)
+	conn, err := grpc.NewClient(self.PeerAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		r.c.t.Fatal(err)
+	}
+	defer conn.Close()
+	req := &pb.ReplaceGroupRequest{Group: group, Replaces: id}
+	if _, err := pb.NewAdminClient(conn).ReplaceGroup(r.c.t.Context(), req); err != nil {
+		r.c.t.Fatal(err)
+	}
 }
 
 func (r *Replica) start() *ledger.Process {

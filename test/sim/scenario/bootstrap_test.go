@@ -57,6 +57,8 @@ func TestNewGroupIgnoresLateViewOfReplacedGroup(t *testing.T) {
 func replaceWithLaggingWatch(t *testing.T, recovery bool, delay time.Duration) {
 	disk := fakedisk.New(disks.Sync, 0)
 	t.Cleanup(disk.Crash)
+	empty := fakedisk.New(disks.Sync, 0)
+	t.Cleanup(empty.Crash)
 	opts := []replica.Option{replica.WithJournal(disk.Open())}
 	t.Cleanup(func() { time.Sleep(time.Second) }) // lets the watches drain
 	c := newReflected(t, 1, registerLedger, understudytest.Logger(verbose),
@@ -72,13 +74,14 @@ func replaceWithLaggingWatch(t *testing.T, recovery bool, delay time.Duration) {
 	disk.Crash()
 	time.Sleep(5 * time.Second)
 
-	opts = []replica.Option{replica.WithReplaceGroup(fmt.Sprintf("%x", c.View().Group.ID))}
+	opts = []replica.Option{replica.WithJournal(empty.Open())}
 	want := int64(1)
 	if recovery {
-		opts = append(opts, replica.WithRecoverFrom(disk.Open()))
+		mustSucceed(t, c.RestoreJournal(c.AddReplica(), disk.Open())())
 		want = 2
+	} else {
+		mustSucceed(t, c.ReplaceGroup(c.AddReplica(), c.View().Group.ID))
 	}
-	c.Start(c.AddReplica())
 	time.Sleep(time.Second)
 	if got, err := add(t.Context(), c.Dial("after"), "second"); err != nil || got != want {
 		t.Errorf("call to the new group = %d, %v; want %d", got, err, want)

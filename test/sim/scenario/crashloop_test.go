@@ -21,7 +21,7 @@ func (g *scriptGroup) supervise(what string, done func() bool) {
 		for i := range g.crashed {
 			if g.crashed[i].Load() {
 				g.kill(i)
-				g.Start(i)
+				g.start(i)
 			}
 		}
 	}

@@ -213,9 +213,6 @@ func TestInternalCallInTheOutboxSurvivesARestore(t *testing.T) {
 		options := func(host string) []replica.Option {
 			opts := s.options(host)
 			all = append(all, fakedisk.New(disks.Sync, 0))
-			if len(all) == 2 {
-				opts = append(opts, replica.WithRecoverFrom(all[0].Open()))
-			}
 			return append(opts, replica.WithJournal(all[len(all)-1].Open()))
 		}
 		c := understudytest.New(t, 0, s.register, understudytest.Tables(tellerRows),
@@ -233,8 +230,7 @@ func TestInternalCallInTheOutboxSurvivesARestore(t *testing.T) {
 		c.Kill(0)
 		c.Network().Resume("handlers")
 		c.Store().Restore(nil)
-		c.Start(0)
-		c.AwaitInSync(1)
+		mustSucceed(t, c.RestoreJournal(0, all[0].Open())())
 		conn = c.Dial("later")
 		payAccount(t, conn, "ann")
 		wantCredits(t, conn, "ann", 3)

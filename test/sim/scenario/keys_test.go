@@ -369,8 +369,7 @@ func TestKeysGroupRecoveryCompletesParkedTurns(t *testing.T) {
 		time.Sleep(time.Second)
 		g.Store().Restore(nil)
 		g.release()
-		g.Start(0)
-		g.AwaitInSync(1)
+		mustSucceed(t, g.RestoreJournal(0, all[0].Open())())
 		g.conn = g.Dial("later")
 		g.want(rowsGet, "a,b,c", "", "111")
 		g.wantEffects(6)
@@ -379,9 +378,6 @@ func TestKeysGroupRecoveryCompletesParkedTurns(t *testing.T) {
 		all[2].Crash()
 	}, understudytest.EachReplica(func(string) (opts []replica.Option) {
 		all = append(all, fakedisk.New(disks.Sync, 0))
-		if len(all) == 3 {
-			opts = append(opts, replica.WithRecoverFrom(all[0].Open()))
-		}
 		return append(opts, replica.WithJournal(all[len(all)-1].Open()))
 	}))
 }

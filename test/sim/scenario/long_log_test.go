@@ -189,16 +189,14 @@ func TestLogLargerThanTheMemoryLimitIsRecovered(t *testing.T) {
 			g.kill(0)
 			g.Start(0)
 		},
-		"WithRecoverFrom": func(g *largeGroup) {
+		"restored": func(g *largeGroup) {
 			g.kill(0, 1)
 			g.Store().Restore(nil)
 			old := g.disks[0]
 			defer old.Crash()
 			g.disks = []*fakedisk.Disk{fakedisk.New(journal.Sync, 0), fakedisk.New(journal.Sync, 0)}
-			g.options = []replica.Option{replica.WithRecoverFrom(old.Open())}
-			g.Start(0)
-			g.AwaitInSync(1)
-			g.options, g.conn = nil, g.Dial("new")
+			mustSucceed(g.t, g.RestoreJournal(0, old.Open())())
+			g.conn = g.Dial("new")
 			g.Start(1)
 		},
 	} {

@@ -324,14 +324,12 @@ func TestOneWayCallerResumesWhenQueueDrains(t *testing.T) {
 // Flush reports lost data even if no call was in flight.
 func TestFlushReportsDataLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var opts []replica.Option
-		r := newOneWayRig(t, understudytest.EachReplica(func(string) []replica.Option { return opts }))
+		r := newOneWayRig(t)
 		r.send(1)
 		r.check()
 		r.PowerCut(0, 1, 2)
 		time.Sleep(3 * time.Second)
-		opts = append(opts, replica.WithReplaceGroup(strconv.FormatUint(r.View().Group.ID, 16)))
-		r.Start(0)
+		mustSucceed(t, r.ReplaceGroup(0, r.View().Group.ID))
 		time.Sleep(3 * time.Second)
 		if err := r.flush(time.Second); status.Code(err) != codes.DataLoss {
 			t.Errorf("Flush returned %v, want DataLoss", err)

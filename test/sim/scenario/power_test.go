@@ -626,26 +626,24 @@ func TestStreamsSurvivePowerCut(t *testing.T) {
 // With Async journals any disk may have writes that the others are missing. Recovery therefore
 // waits for all in-sync replicas, unless an operator accepts the loss.
 func TestAsyncRecoveryWaitsForAllReplicas(t *testing.T) {
-	for _, how := range []string{"", "option", "operator"} {
+	for _, how := range []string{"", "test kit", "operator"} {
 		t.Run(how, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				var options []replica.Option
 				c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
-					understudytest.Journals(disks.Async), understudytest.Logger(verbose),
-					understudytest.EachReplica(func(string) []replica.Option { return options }))
+					understudytest.Journals(disks.Async), understudytest.Logger(verbose))
 				conn := c.Dial("client")
 				if _, err := add(t.Context(), conn, "x"); err != nil {
 					t.Fatal(err)
 				}
 				time.Sleep(time.Second)
 				c.PowerCut(0, 1, 2)
-				if how == "option" {
-					options = append(options, replica.WithForceRecovery())
-				}
 				c.Start(1)
 				c.Start(2)
 				time.Sleep(15 * time.Second)
-				if how == "operator" {
+				switch how {
+				case "test kit":
+					mustSucceed(t, c.ForceRecover(0))
+				case "operator":
 					forceRecover(t, c)
 				}
 				isPrimary := c.Replica(1).Status().Role == replica.RolePrimary ||

@@ -61,7 +61,7 @@ func TestReleaseReplayDetectsRejectedTimer(t *testing.T) {
 	})
 }
 
-func TestQuarantineAppliesToRecoverFrom(t *testing.T) {
+func TestQuarantineAppliesToRestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := fakedisk.New(disks.Sync, time.Millisecond)
 		r := release{"2", "lowers"}
@@ -77,13 +77,15 @@ func TestQuarantineAppliesToRecoverFrom(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		empty := fakedisk.New(disks.Sync, time.Millisecond)
 		defer empty.Crash()
-		d.options = []replica.Option{replica.WithJournal(empty.Open()), replica.WithRecoverFrom(old.Open())}
+		d.options = []replica.Option{replica.WithJournal(empty.Open())}
 		d.start(r, 1)
+		restored := d.RestoreJournal(1, old.Open())
 		time.Sleep(3 * time.Second)
 		if q := d.Replica(1).Status().Quarantine; !strings.Contains(q, "/guests.Add/Do") || d.View().Group.ID != group {
 			t.Fatalf("quarantine = %q; want the mismatch, and the old group", q)
 		}
 		d.promote(1)
+		mustSucceed(t, restored())
 		d.conn = d.Dial("another")
 		d.wantGuests("Ann")
 		d.Kill(1) // stop the replica before the test's cleanup shuts down its disk

@@ -3,6 +3,7 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"io"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/restore"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
@@ -101,7 +103,7 @@ func TestStopDuringRecovery(t *testing.T) {
 		_ = g.Replica(0).Stop(g.t.Context())
 		g.Kill(0)
 		g.closeDisks(0)
-		g.Start(0)
+		g.start(0)
 		g.finishRecovery()
 		g.checkDurable("a b c")
 	})
@@ -204,7 +206,7 @@ func (c *rollbackCluster) wantRefusal() {
 	if !c.View().IsDown() || len(c.log.lines("set aside")) > 0 {
 		c.t.Fatal("the stale replica took over")
 	}
-	c.log.want(c.t, "level=ERROR", "only in-sync replica is stale", "WithRecoverFrom", "WithForceRecovery")
+	c.log.want(c.t, "level=ERROR", "only in-sync replica is stale", "snapshot restore", "--accept-stale")
 }
 
 // After a shutdown only the last MinInSync replicas are in-sync.
@@ -236,11 +238,7 @@ func TestStaleDirectoryOfLastReplicaToStop(t *testing.T) {
 				}
 				c.wantRefusal()
 				c.outage()
-				intact := c.disks[1]
-				t.Cleanup(intact.Crash)
-				c.disks[1] = fakedisk.New(tc.durability, 0)
-				c.options = []replica.Option{replica.WithRecoverFrom(intact.Open())}
-				c.boot(time.Second, 1)
+				c.restoreFrom(c.disks[1], 1)
 				c.write(1)
 			})
 		})
@@ -258,36 +256,49 @@ func TestStaleSoleReplicaNeedsForceRecovery(t *testing.T) {
 		c.boot(2*time.Second, 0)
 		c.wantRefusal()
 		c.count -= 5
-		for _, c.options = range [][]replica.Option{{replica.WithForceRecovery()}, nil} {
-			c.outage() // also kills replicas that are already dead
-			c.boot(2*time.Second, 0)
-			c.write(1)
-		}
+		mustSucceed(t, c.AcceptStale())
+		c.write(1)
+		c.outage() // the next start needs no consent
+		c.boot(2*time.Second, 0)
+		c.write(1)
 	})
 }
 
-func TestSecondRecoverFromRequiresReplaceGroup(t *testing.T) {
+func TestSecondRestoreMustNameTheRestoredGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
 		c.outage()
-		recoverFrom := func(old *fakedisk.Disk, opts ...replica.Option) {
-			old = old.Snapshot()
-			t.Cleanup(old.Crash)
-			c.disks[0], c.options = fakedisk.New(disks.Sync, 0), append(opts, replica.WithRecoverFrom(old.Open()))
-			c.boot(time.Second, 0)
+		first := c.View().Group.ID
+		c.restoreFrom(c.disks[1], 0)
+		second := c.View().Group.ID
+		c.Kill(0)
+		c.disks[0].Crash()
+		time.Sleep(3 * time.Second)
+
+		c.disks[0] = fakedisk.New(disks.Sync, 0)
+		c.boot(time.Second, 0)
+		old := c.disks[2].Snapshot()
+		t.Cleanup(old.Crash)
+		contents, err := old.Open().Load()
+		mustSucceed(t, err)
+		_, err = restore.Upload(t.Context(), adminOf(t, c.Cluster, 0), "test", first,
+			func(w io.Writer) error { return restore.WriteJournal(w, contents) })
+		if err == nil || c.View().Group.ID != second {
+			t.Fatalf("a restore that names the first group returned %v, and left group %x", err, c.View().Group.ID)
 		}
-		kill := func() {
-			c.Kill(0)
-			c.disks[0].Crash()
-			time.Sleep(3 * time.Second)
-		}
-		recoverFrom(c.disks[1])
-		id := fmt.Sprintf("%x", c.View().Group.ID)
-		kill()
-		recoverFrom(c.disks[2])
-		c.log.want(t, "ignoring WithRecoverFrom", id)
-		kill()
-		recoverFrom(c.disks[2], replica.WithReplaceGroup(id))
+		c.Kill(0)
+		c.restoreFrom(c.disks[2], 0)
 		c.write(1)
 	})
+}
+
+// restoreFrom re-creates the group from a copy of old, at the stopped replica i with an empty disk.
+func (c *rollbackCluster) restoreFrom(old *fakedisk.Disk, i int) {
+	c.t.Helper()
+	old = old.Snapshot()
+	defer old.Crash()
+	j := old.Open()
+	c.disks[i].Crash()
+	c.disks[i] = fakedisk.New(j.Durability(), 0)
+	mustSucceed(c.t, c.RestoreJournal(i, j)())
 }

@@ -126,11 +126,13 @@ type scriptGroup struct {
 	*understudytest.Cluster
 	t       *testing.T
 	disks   [2]*fakedisk.Disk
-	old     *fakedisk.Disk // replica 0 recovers from it, if it is set
+	old     *fakedisk.Disk // what replica 0 is restoring, or nil
 	crashed [2]atomic.Bool
 	skew    atomic.Int64 // wall clock offset, in nanoseconds
 	keys    sync.Map     // the idempotency keys of all side effects
 	clients int
+
+	restored func() error // waits for the latest restore of old
 
 	code atomic.Pointer[script] // what the step "code" runs
 }
@@ -152,11 +154,7 @@ func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts 
 		return s
 	}, understudytest.EachReplica(func(host string) []replica.Option {
 		starting = int(host[len(host)-1] - '0')
-		own := append(slices.Clone(opts), replica.WithJournal(g.disks[starting].Open()))
-		if starting == 0 && g.old != nil {
-			own = append(own, replica.WithRecoverFrom(g.old.Open()))
-		}
-		return own
+		return append(slices.Clone(opts), replica.WithJournal(g.disks[starting].Open()))
 	}), understudytest.WallClocks(func(string) func() time.Time {
 		return func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) }
 	}), understudytest.Level(understudy.Stable), understudytest.Logger(verbose))
@@ -165,9 +163,6 @@ func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts 
 
 func (g *scriptGroup) closeDisks(i int) {
 	g.disks[i].Crash()
-	if i == 0 && g.old != nil {
-		g.old.Crash()
-	}
 }
 
 func (g *scriptGroup) crash(i int) {
@@ -186,16 +181,28 @@ func (g *scriptGroup) kill(replicas ...int) {
 	}
 }
 
-// startRecovery kills the group, empties etcd, and starts replica 0 with WithRecoverFrom.
+// startRecovery kills the group, empties etcd, and begins to restore the journal of replica 0.
 func (g *scriptGroup) startRecovery() {
 	g.kill(0, 1)
 	g.Store().Restore(nil)
 	g.old, g.disks = g.disks[0], [2]*fakedisk.Disk{fakedisk.New(disks.Sync, 0), fakedisk.New(disks.Sync, 0)}
-	g.Start(0)
+	g.start(0)
+}
+
+// start starts replica i. If that replica has yet to restore a journal, the operator asks it to.
+func (g *scriptGroup) start(i int) {
+	if i != 0 || g.old == nil {
+		g.Start(i)
+		return
+	}
+	defer g.old.Crash()
+	g.restored = g.RestoreJournal(0, g.old.Open())
 }
 
 func (g *scriptGroup) finishRecovery() {
 	g.t.Helper()
+	mustSucceed(g.t, g.restored())
+	g.old = nil
 	g.AwaitInSync(1)
 	g.Start(1)
 	g.AwaitInSync(2)
@@ -370,7 +377,7 @@ func TestRecoveryCompletesNestedCallsOnce(t *testing.T) {
 				time.Sleep(time.Second) // interrupt the recovery in the stream's cleanup
 				back.wantItems("a")
 				front.kill(0)
-				front.Start(0)
+				front.start(0)
 				front.finishRecovery()
 				front.run("call:add:d")
 				back.wantItems("a d")

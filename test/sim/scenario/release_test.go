@@ -424,7 +424,7 @@ func TestReleaseOnPassiveBackup(t *testing.T) {
 	}
 }
 
-func TestReleaseRecoverFromVerifiesReplay(t *testing.T) {
+func TestReleaseRestoreVerifiesReplay(t *testing.T) {
 	for _, promote := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			old := fakedisk.New(disks.Sync, time.Millisecond)
@@ -432,11 +432,15 @@ func TestReleaseRecoverFromVerifiesReplay(t *testing.T) {
 			d := newDeployment(t, 1, disks.InMemory, replica.WithJournal(old.Open()))
 			d.add(time.Second, "Ann", "Bob")
 			d.Kill(0)
+			var restored func() error
 			recoverWith := func(r release) {
 				old.Crash()
 				time.Sleep(5 * time.Second) // the registration expires
-				d.options = []replica.Option{replica.WithRecoverFrom(old.Open())}
+				empty := fakedisk.New(disks.Sync, time.Millisecond)
+				t.Cleanup(empty.Crash)
+				d.options = []replica.Option{replica.WithJournal(empty.Open())}
 				d.start(r, 0)
+				restored = d.RestoreJournal(0, old.Open())
 			}
 			recoverWith(release{"2", "lowers"})
 			d.wantRefusal(0)
@@ -451,9 +455,11 @@ func TestReleaseRecoverFromVerifiesReplay(t *testing.T) {
 				d.stop(0)
 				recoverWith(release1)
 			}
+			mustSucceed(t, restored())
 			d.awaitReady(0)
 			d.conn = d.Dial("another")
 			d.wantGuests(want)
+			d.Kill(0) // stop the replica before the test's cleanup shuts down its disk
 		})
 	}
 }
@@ -568,7 +574,7 @@ func (j *countingJournal) Append(parts ...[]byte) uint64 {
 }
 
 // Until the group is replaced, the replica's own journal may be another copy of the old group.
-func TestFailedRecoverFromLeavesOwnJournalUnchanged(t *testing.T) {
+func TestUnfinishedRestoreLeavesOwnJournalUnchanged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := fakedisk.New(disks.Sync, time.Millisecond)
 		own := fakedisk.New(disks.Sync, time.Millisecond)
@@ -582,15 +588,27 @@ func TestFailedRecoverFromLeavesOwnJournalUnchanged(t *testing.T) {
 		time.Sleep(5 * time.Second) // the registration expires
 
 		journal := &countingJournal{Journal: own.Open()}
-		d.options = []replica.Option{replica.WithJournal(journal), replica.WithRecoverFrom(old.Open())}
+		d.options = []replica.Option{replica.WithJournal(journal)}
 		d.start(release1, 0)
+		restored := d.RestoreJournal(0, old.Open())
 		time.Sleep(500 * time.Millisecond) // the recovery repeats the side effect
-		old.Break()
-		time.Sleep(5 * time.Second)
+		_ = d.Replica(0).Stop(t.Context())
+		if restored() == nil {
+			t.Error("the interrupted restore reported success")
+		}
 		if n := journal.appended.Load(); n != 0 {
 			t.Errorf("the recovery appended %d records to the replica's own journal", n)
 		}
-		wantOutcome(t, d.AwaitExit(0), "WithRecoverFrom: ")
+
+		d.Kill(0)
+		old.Crash()
+		own.Crash()
+		time.Sleep(5 * time.Second)
+		d.options = []replica.Option{replica.WithJournal(own.Open())}
+		mustSucceed(t, d.RestoreJournal(0, old.Open())())
+		d.conn = d.Dial("another")
+		d.wantGuests("Ann slow")
+		d.Kill(0) // stop the replica before the test shuts down its disk
 		if n := d.effects.Load(); n != 1 {
 			t.Errorf("%d side effects, want 1", n)
 		}

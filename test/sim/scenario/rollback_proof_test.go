@@ -216,24 +216,21 @@ func TestStoppedGroupIsRestoredFromTheProofsJournal(t *testing.T) {
 		c.wantStopped(c.Dial("caller"))
 		c.outage()
 
-		old := c.disks[2].Snapshot()
-		t.Cleanup(old.Crash)
-		c.disks[1].Crash()
-		c.disks[1] = fakedisk.New(disks.Sync, 0)
-		c.options = []replica.Option{replica.WithRecoverFrom(old.Open())}
-		c.boot(5*time.Second, 1)
+		c.restoreFrom(c.disks[2], 1)
 		c.count--
 		c.write(1)
 	})
 }
 
-func TestWithForceRecoveryConsentsToAProof(t *testing.T) {
+func TestOperatorConsentsToAProofAfterTheIntactDiskIsLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithForceRecovery())
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
 		c.rollBackBesideEvicted()
 		c.disks[0].Crash()
 		c.disks[0] = fakedisk.New(disks.Sync, 0)
 		c.boot(time.Second, 0, 2, 1)
+		c.wantStopped(c.Dial("caller"))
+		mustSucceed(t, c.AcceptStale())
 		c.AwaitInSync(3)
 		c.count -= 6
 		c.write(1)

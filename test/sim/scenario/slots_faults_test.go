@@ -292,8 +292,7 @@ func TestSlotsAreSuspendedByInterruptedForcedRecovery(t *testing.T) {
 }
 
 // The watermark precedes the move, so only the copy itself shows that the journal may be stale.
-func TestSlotsAreSuspendedByForcedRecoveryFromCopy(t *testing.T) {
-	var options []replica.Option
+func TestSlotsAreSuspendedByRecoveryFromCopy(t *testing.T) {
 	var disk *fakedisk.Disk
 	withShards(t, func(t *testing.T, a, b shard) {
 		a.want(rowsRun, "k", "add:1", "1")
@@ -306,7 +305,6 @@ func TestSlotsAreSuspendedByForcedRecoveryFromCopy(t *testing.T) {
 		disk.Crash()
 		time.Sleep(5 * time.Second)
 		disk = copied
-		options = []replica.Option{replica.WithForceRecovery()}
 		a.Start(1)
 		a.admin()
 		a.conn = a.Dial("new-client")
@@ -319,7 +317,7 @@ func TestSlotsAreSuspendedByForcedRecoveryFromCopy(t *testing.T) {
 		if disk == nil {
 			disk = fakedisk.New(disks.Sync, 0)
 		}
-		return append(options, replica.WithJournal(disk.Open()))
+		return []replica.Option{replica.WithJournal(disk.Open())}
 	}))
 }
 

@@ -259,15 +259,15 @@ func TestSnapshotRestoreRefusalsChangeNothing(t *testing.T) {
 	})
 }
 
-func TestRecoverFromWaitsForRegistrationsToExpire(t *testing.T) {
+func TestRestoreWaitsForRegistrationsToExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newScriptGroup(t, nil, disks.Sync)
 		g.run("add:a")
 		g.kill(0, 1)
 		g.old = g.disks[0]
 		g.disks[0] = fakedisk.New(disks.Sync, 0)
-		g.Start(0)
-		time.Sleep(5 * time.Second)
+		g.start(0)
+		mustSucceed(t, g.restored())
 		g.wantItems("a")
 	})
 }

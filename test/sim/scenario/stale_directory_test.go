@@ -121,7 +121,7 @@ func TestStaleDirectoryLosesNothing(t *testing.T) {
 		{name: "earlier epoch without checkpoint", stale: []int{0}, handover: true, logOnly: true},
 		{name: "earlier incarnation", stale: []int{2}, restart: true},
 		{name: "async", stale: []int{0, 2}, async: true},
-		{name: "loss accepted", stale: []int{0}, async: true, options: []replica.Option{replica.WithForceRecovery()}},
+		{name: "async primary", stale: []int{0}, async: true},
 		{name: "late boots", stale: []int{0, 2}, late: true},
 		{name: "MinInSync", stale: []int{0, 2}, options: []replica.Option{replica.WithMinInSync(2)}},
 		{name: "warm", stale: []int{0}, options: []replica.Option{replica.WithPassive(replica.Warm)}},
@@ -245,11 +245,7 @@ func TestJournalAheadIsSetAside(t *testing.T) {
 					}
 				}
 
-				old := c.disks[1].Aside()[0]
-				t.Cleanup(old.Crash)
-				c.disks[1], c.options = fakedisk.New(disks.Sync, 0),
-					[]replica.Option{replica.WithRecoverFrom(old.Open())}
-				c.boot(time.Second, 1)
+				c.restoreFrom(c.disks[1].Aside()[0], 1)
 				c.count = acknowledged
 				c.write(1)
 			})

@@ -298,9 +298,7 @@ func TestReplaceGroup(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				var opts []replica.Option
-				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose),
-					understudytest.EachReplica(func(string) []replica.Option { return opts }))
+				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
 				conn := c.Dial("client")
 				for i := range 3 {
 					if _, err := add(t.Context(), conn, fmt.Sprint(i)); err != nil {
@@ -310,8 +308,7 @@ func TestReplaceGroup(t *testing.T) {
 				id := c.View().Group.ID
 				lose(c)
 				time.Sleep(5 * time.Second)
-				opts = []replica.Option{replica.WithReplaceGroup(fmt.Sprintf("%x", id))}
-				c.Start(c.AddReplica())
+				mustSucceed(t, c.ReplaceGroup(c.AddReplica(), id))
 				time.Sleep(5 * time.Second)
 				if s := c.Replica(2).Status(); s.Role != replica.RolePrimary {
 					t.Fatalf("replacing replica's status = %+v, want primary", s)
@@ -330,7 +327,7 @@ func TestReplaceGroup(t *testing.T) {
 				if n, err := add(t.Context(), c.Dial("another"), "new"); err != nil || n != 1 {
 					t.Errorf("call to the new group = %d, %v; want 1", n, err)
 				}
-				if name == "all replicas died" { // the option is still set, but must not replace the group again
+				if name == "all replicas died" {
 					c.Start(0)
 				}
 				time.Sleep(5 * time.Second)

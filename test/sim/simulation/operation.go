@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strconv"
 	"sync"
 	"time"
 
@@ -16,10 +15,10 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/restore"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica"
 )
 
 // Disaster is a loss that the group survives only with an operator's help. It follows the plan's
@@ -36,12 +35,6 @@ type Disaster struct {
 	Replica int // the one that restores the state, or restarts first
 }
 
-// The values of Plan.Replace.
-const (
-	byCommand = "command" // understudyctl replace-group
-	byOption  = "option"  // every later process has replica.WithReplaceGroup
-)
-
 const (
 	reattached      = "a group was re-attached to an empty store"
 	restoredFile    = "a group was restored from a snapshot file"
@@ -55,10 +48,7 @@ const maxDisasterLoad = 15 * time.Second
 
 // drawOperations adds the operator's commands to some plans.
 func (p *Plan) drawOperations() {
-	p.ForceByCommand = p.Disks != journal.InMemory && newRNG(p.Seed, 3710).percent(50)
-	if d := newRNG(p.Seed, 3711); d.percent(6) {
-		p.Replace = oneOf(d, byCommand, byOption)
-	}
+	p.Replace = newRNG(p.Seed, 3711).percent(6)
 	switch d, u := newRNG(p.Seed, 3712), p.Upgrade; {
 	case u == nil:
 	case u.Strategy == "full" && d.percent(50):
@@ -156,18 +146,13 @@ func (r *run) replaceGroup() {
 	}
 	old := r.cluster.View().Group.ID
 	r.destroyGroup()
-	if r.plan.Replace == byOption {
-		r.extra = []replica.Option{replica.WithReplaceGroup(strconv.FormatUint(old, 16))}
-	}
 	for i := range r.plan.Replicas {
 		r.startReplica(i)
 	}
-	if r.plan.Replace == byCommand {
-		r.command("replace the group", 0, func(ctx context.Context, c pb.AdminClient) error {
-			_, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: group, Replaces: old})
-			return err
-		})
-	}
+	r.command("replace the group", 0, func(ctx context.Context, c pb.AdminClient) error {
+		_, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: group, Replaces: old})
+		return err
+	})
 	r.requireReady(r.allReplicas()...)
 	if err := call(); status.Code(err) != codes.DataLoss {
 		r.t.Fatalf("silent loss: a client of the replaced group got %v, want DataLoss", err)
@@ -330,23 +315,28 @@ func (r *run) restore() {
 	disks := r.destroyGroup()
 	r.discarded.to = r.elapsed()
 	if d.Remedy == "journal" {
-		source := disks[hostIndex(old.Primary.Name)]
-		r.t.Cleanup(source.Crash)
-		common := r.extra
-		r.extra = []replica.Option{replica.WithRecoverFrom(source.Open())}
-		r.startReplica(d.Replica)
-		r.extra = common
+		file = r.readJournal(disks[hostIndex(old.Primary.Name)])
 	}
 	for i := range r.plan.Replicas {
-		if d.Remedy == "snapshot" || i != d.Replica {
-			r.startReplica(i)
-		}
+		r.startReplica(i)
 	}
-	if d.Remedy == "snapshot" {
-		r.restoreSnapshot(file, old.Group.ID)
-	}
+	r.restoreSnapshot(file, old.Group.ID)
 	r.retry("await the restored group", r.cluster.Replica(d.Replica).Ready)
 	r.coverage.add(map[string]string{"snapshot": restoredFile, "journal": restoredJournal}[d.Remedy], 1)
+}
+
+// readJournal returns the journal on a stopped replica's disk as a snapshot file.
+func (r *run) readJournal(disk *fakedisk.Disk) []byte {
+	defer disk.Crash()
+	var file bytes.Buffer
+	contents, err := disk.Open().Load()
+	if err == nil {
+		err = restore.WriteJournal(&file, contents)
+	}
+	if err != nil {
+		r.t.Fatalf("cannot read the primary's journal: %v", err)
+	}
+	return file.Bytes()
 }
 
 // saveSnapshot looks up the primary for each attempt, because one with a full disk hands over.
@@ -374,19 +364,10 @@ func (r *run) saveSnapshot() []byte {
 
 func (r *run) restoreSnapshot(file []byte, old uint64) {
 	r.command("restore the snapshot", r.plan.Disaster.Replica, func(ctx context.Context, c pb.AdminClient) error {
-		stream, err := c.RestoreSnapshot(ctx)
-		if err != nil {
+		_, err := restore.Upload(ctx, c, group, old, func(w io.Writer) error {
+			_, err := w.Write(file)
 			return err
-		}
-		if err = stream.Send(&pb.RestoreSnapshotRequest{Group: group, Replaces: old}); err == nil {
-			_, err = archive.ChunkWriter(func(chunk []byte) error {
-				return stream.Send(&pb.RestoreSnapshotRequest{Chunk: chunk})
-			}).Write(file)
-		}
-		if err != nil && !errors.Is(err, io.EOF) {
-			return fmt.Errorf("send the file: %w", err)
-		}
-		_, err = stream.CloseAndRecv()
+		})
 		return err
 	})
 }

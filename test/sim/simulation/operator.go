@@ -17,7 +17,7 @@ const (
 	operatorHost     = "operator" // no network fault names it
 	operatorInterval = 700 * time.Millisecond
 
-	forcedByCommand = "an operator forced the recovery of a running replica"
+	forcedByCommand = "an operator forced a recovery"
 )
 
 // admin calls f with a client of a replica's Admin service, as understudyctl does.
@@ -37,8 +37,7 @@ func (r *run) admin(
 }
 
 // watchLostDisks runs force-recover whenever the primary waits for a disk that is lost, or for
-// writes that a damaged disk has lost, until ctx ends. replica.WithForceRecovery cannot help a
-// replica that started before the loss.
+// writes that a damaged disk has lost, until ctx ends.
 func (n *nemesis) watchLostDisks(ctx context.Context) {
 	if n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() {
 		return

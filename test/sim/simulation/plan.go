@@ -66,10 +66,8 @@ type Plan struct {
 	Upgrade *Upgrade `json:",omitempty"`
 	// Disaster is a loss of the store or of all replicas that follows the faults, or nil.
 	Disaster *Disaster `json:",omitempty"`
-	// Replace, unless empty, is how an operator replaces a lost group before the workload starts.
-	Replace string `json:",omitempty"`
-	// ForceByCommand means that the operator never uses replica.WithForceRecovery.
-	ForceByCommand bool `json:",omitempty"`
+	// Replace means that an operator replaces a lost group before the workload starts.
+	Replace bool `json:",omitempty"`
 	// OutageOnly means that the only fault is an outage of the store, so no call may fail.
 	OutageOnly bool `json:",omitempty"`
 	// Keys makes the service use tables and keys. If nil, the service takes its own snapshots.
@@ -156,8 +154,8 @@ func (p Plan) String() string {
 	if p.SizedPct > 0 {
 		fmt.Fprintf(&b, "  sized=%d%%\n", p.SizedPct)
 	}
-	if p.Replace != "" || p.ForceByCommand {
-		fmt.Fprintf(&b, "  replace=%q force_by_command=%v\n", p.Replace, p.ForceByCommand)
+	if p.Replace {
+		b.WriteString("  replace the group first\n")
 	}
 	if p.Disaster != nil {
 		fmt.Fprintf(&b, "  disaster %+v\n", *p.Disaster)

@@ -200,22 +200,6 @@ func (n *nemesis) mayLoseDisk(i int, serving bool) bool {
 	return serving && survivor || n.r.plan.isDurable() || !waits
 }
 
-// needsForceRecovery reports whether a starting replica needs the operator's consent to recover,
-// because it could wait indefinitely for a lost disk. A serving primary does not rule that out: it
-// may be deposed before it has evicted the replica with that disk.
-func (n *nemesis) needsForceRecovery() bool {
-	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() || n.r.plan.ForceByCommand {
-		return false
-	}
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	needed := slices.ContainsFunc(n.lockedView().InSync, func(m election.Member) bool { return n.disks.lost[m] })
-	if needed {
-		n.r.coverage.add(lossAccepted, 1)
-	}
-	return needed
-}
-
 // wasDurable reports whether a write accepted at the given time reached all disks before any fault.
 func (l Loss) wasDurable(at time.Duration) bool {
 	return l.Disks == 0 && !l.Hung &&

@@ -135,7 +135,6 @@ var Rare = append([]string{
 	"fault: " + slowDisk,
 	fellBehind,
 	caughtUp,
-	lossAccepted,
 	moved,
 	notMoved,
 	callRolledBack,
@@ -325,7 +324,6 @@ const (
 	recovered       = "a replica recovered from its journal"
 	adopted         = "a takeover readmitted a restarted replica"
 	caughtUp        = "a replica rejoined from its journal without a snapshot"
-	lossAccepted    = "an operator accepted data loss"
 )
 
 // Events of runs with two groups.

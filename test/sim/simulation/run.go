@@ -86,7 +86,6 @@ type run struct {
 	migrations []*understudy.Migration // of the replicas that start from now on
 	oldRelease *replica.Replica        // the process without migrations, or nil
 
-	extra               []replica.Option // for replicas that start from now on
 	instances           instances
 	coldStates          map[int]snapshot // the final states of cold backups, by replica index
 	visiting            atomic.Bool      // see visitColdBackups
@@ -361,7 +360,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(r.rejectOneWay)))
 	}
 	r.startGroup(r, func(n int) *understudytest.Cluster { return understudytest.New(t, n, r.register, opts...) })
-	if p.Replace != "" {
+	if p.Replace {
 		r.replaceGroup()
 	}
 	if p.Shards != nil {
@@ -451,9 +450,6 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	if r.plan.RecordedPct > 0 {
 		opts = append(opts, replica.WithPrimaryOnly(fullMethod(recordedDo)))
 	}
-	if r.groupOf(host) == r {
-		opts = append(opts, r.extra...)
-	}
 	if r.plan.isCold(hostIndex(host)) {
 		opts = append(opts, replica.WithPassive(replica.Cold))
 	} else if r.isPassive(host) {
@@ -461,9 +457,6 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	}
 	if r.plan.Disks != journal.InMemory || r.hasDisk>>hostIndex(host)&1 == 1 {
 		opts = append(opts, replica.WithJournal(r.groupOf(host).disks[hostIndex(host)].Open()))
-	}
-	if r.groupOf(host).nemesis.needsForceRecovery() {
-		opts = append(opts, replica.WithForceRecovery())
 	}
 	return append(opts, r.releaseOptions()...)
 }
@@ -612,7 +605,7 @@ func (r *run) record(failures *failureRecorder) Record {
 			rec.DeadCalls += dead
 		}
 		// The extra entries of these plans would distort the count.
-		if p := r.plan; r.second == nil && p.Keys == nil && !p.Stock && p.RecordedPct == 0 && p.Replace == "" {
+		if p := r.plan; r.second == nil && p.Keys == nil && !p.Stock && p.RecordedPct == 0 && !p.Replace {
 			r.coverage.add("a session's end was replicated",
 				int(r.cluster.Replica(0).Status().Executed)-len(rec.Replicas[0].Ledger)-
 					r.coverage.Counts()["opened session"]-r.coverage.Counts()[retriedOrdered])

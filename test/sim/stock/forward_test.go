@@ -206,17 +206,16 @@ func TestPassiveReplicaForwards(t *testing.T) {
 
 func TestForwardingContinuesInAReplacedGroup(t *testing.T) {
 	run(t, func(t *testing.T) {
-		var extra []replica.Option
-		c := newLedgers(t, understudytest.EachReplica(func(string) []replica.Option { return extra }))
+		c := newLedgers(t)
 		conn := c.DialStock("client", []int{2}, withRetries)
 		expect(t, call(conn, "Add", "a"), "1")
 		isolate(c, "replica2", "replica0", "replica1")
 		c.AwaitInSync(2)
 		c.PowerCut(0, 1)
 		time.Sleep(3 * time.Second) // until their registrations have expired
-		extra = append(extra, replica.WithReplaceGroup(strconv.FormatUint(c.View().Group.ID, 16)))
-		c.Start(c.AddReplica())
-		c.Primary()
+		if err := c.ReplaceGroup(c.AddReplica(), c.View().Group.ID); err != nil {
+			t.Fatal(err)
+		}
 		time.Sleep(4 * time.Second)
 		expect(t, invoke(t.Context(), conn, "/stock.Ledger/Add", wrapperspb.String("b"), grpc.WaitForReady(true)), "1")
 	})

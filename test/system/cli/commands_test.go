@@ -277,7 +277,7 @@ func TestSkip(t *testing.T) {
 	env := newTestEnv(t)
 	env.setEnv()
 	wantOutput(t, exitUsage, "invalid entry", "skip", "test", "42")
-	wantOutput(t, exitOK, "skip "+entry, "skip", "test", entry) // without a group, as during WithRecoverFrom
+	wantOutput(t, exitOK, "skip "+entry, "skip", "test", entry) // without a group, as before a restore
 	env.start("a")
 	waitForOutput(t, "a +primary +yes +yes.*skipped entries: "+entry, "status", "test")
 	wantOutput(t, exitOK, "no longer skip", "skip", "test", entry, "--undo")

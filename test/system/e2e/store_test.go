@@ -157,11 +157,10 @@ func TestGroupIsReplaced(t *testing.T) {
 	if now := c.Group(); now.Group != initial.Group { // the epoch may have changed between the kills
 		t.Fatalf("group changed from %+v to %+v without an operator request", initial, now)
 	}
-	b.Kill()
 	b.ReplaceGroup(initial.Group.ID)
 	c.AwaitInSync("b")
 	for _, name := range []string{"a", "c"} {
-		c.Replica(name).ReplaceGroup(initial.Group.ID) // no effect: already replaced
+		c.Replica(name).Start()
 	}
 	c.AwaitInSync("a", "b", "c")
 	if now := c.Group(); now.Group == initial.Group {

@@ -21,7 +21,6 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
@@ -43,8 +42,7 @@ type Config struct {
 	Wall         func() time.Time
 	Log          *logs.Logger
 	Store        StoreGuard
-	Journal      *wal.Writer // guarded by the member's mu; nil disables persistence
-	Plan         lifecycle.Plan
+	Journal      *wal.Writer       // guarded by the member's mu; nil disables persistence
 	Executor     *executor.Machine // runs the service in this incarnation
 	Memory       *budget.Budget    // budget of this incarnation, shared with Executor
 	Release      *pb.Schema        // executor.App.Release, without files

@@ -54,7 +54,7 @@ func (m *State) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	// below the peer's own, because disks that stall together may begin their writes apart.
 	stalled := membership.JournalFailed.If(m.writeExceeds(m.runTime(), m.Timeouts().Stall()/2))
 	bk := m.backup()
-	wait := lifecycle.PeerWait{Recovering: bk != nil && bk.recovering, View: m.view, Plan: m.Plan}
+	wait := lifecycle.PeerWait{Recovering: bk != nil && bk.recovering, View: m.view}
 	resp := &pb.PreVoteResponse{
 		Incarnation: m.Self.Incarnation, Replica: m.Self.Name, AcknowledgedEpoch: uint64(m.role.epoch()),
 		TakingOver: ended || m.takeover() != nil || wait.NeedsSecondJournal(),

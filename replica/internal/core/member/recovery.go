@@ -40,7 +40,6 @@ type Recovery struct {
 	fromPeer  bool                // BeginPeerRecords has been called
 	overlaps  bool                // the peer's records include localLast
 
-	results []*pb.RecoveryResult // appended after the last entry by an interrupted GroupRecovery
 }
 
 // NewRecovery begins a recovery at the journal's checkpoint. m must have no state yet. Call
@@ -79,11 +78,6 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	order := entries.Order
 	if record.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
 		rec.m.recoverStoreVersion(rec.group, record.GetStoreVersion())
-	}
-	if result := record.GetRecoveryResult(); result != nil {
-		rec.results = append(rec.results, result)
-	} else if len(order) > 0 {
-		rec.results = nil // the group ran again after an interrupted GroupRecovery, so drop that recovery's results
 	}
 	if len(order) > 0 && rec.localLast != 0 && !rec.overlaps {
 		if order[0].OrderNum > rec.localLast || order[len(order)-1].OrderNum < rec.localLast {
@@ -236,7 +230,7 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 }
 
 // mayBeIncomplete reports whether this recovering replica may be missing acknowledged writes. If
-// so, its takeover must wait for all in-sync replicas, unless an operator accepts data loss. A
+// so, its takeover must wait for all in-sync replicas that no operator has abandoned. A
 // journal is known to have every acknowledged write only at level Stable, and only if the group's
 // record promises synced journals and this one is not stale.
 func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()) }
@@ -244,7 +238,7 @@ func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()
 func (bk *backup) mayLackWrites(behind bool) bool {
 	stale := bk.staleness.Copied || behind || bk.isRefuted()
 	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.Durability == "sync"
-	return bk.recovering && (bk.m.level() != understudy.Stable || !synced || stale) && !bk.m.Plan.WithoutAny
+	return bk.recovering && (bk.m.level() != understudy.Stable || !synced || stale)
 }
 
 // ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.

@@ -2,14 +2,12 @@ package member
 
 import (
 	"context"
-	"fmt"
 	"math"
 	"sync"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // recoveryEpoch is the last epoch of a group that is being recovered. It is higher than any elected
@@ -20,23 +18,20 @@ const recoveryEpoch = math.MaxInt64
 // unfinished. It implements executor.EffectLog: the group has no primary, so this replica performs
 // the side effects whose results are not in the log, under their original idempotency keys.
 //
-// It appends their results to the old journal. A recovery that is interrupted and repeated reads
-// them back; otherwise it would perform their side effects again.
+// The results are durable only once the new group exists. A recovery that is interrupted and
+// repeated performs the side effects again under the same keys, as the lost group may have done.
 type GroupRecovery struct {
 	executor.EffectLog
-	m       *State
-	log     *Recovery
-	journal *wal.Writer
+	m   *State
+	log *Recovery
 
-	mu      sync.Mutex          // held while a result is ordered; guards the fields below
-	settled orderstate.OrderNum // the last entry before the results that are being ordered
-	last    orderstate.OrderNum // the newest entry, including results
+	mu   sync.Mutex          // held while a result is ordered; guards last
+	last orderstate.OrderNum // the newest entry, including results
 }
 
-// NewGroupRecovery prepares to recover log, which was read from the journal of old. Call it before
-// log.ExecuteAll.
-func NewGroupRecovery(log *Recovery, old *wal.Writer) *GroupRecovery {
-	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log, journal: old}
+// NewGroupRecovery prepares to recover log. Call it before log.ExecuteAll.
+func NewGroupRecovery(log *Recovery) *GroupRecovery {
+	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log}
 	log.m.Executor.SetEffectLog(r)
 	return r
 }
@@ -66,22 +61,10 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.CheckpointHeader, error
 	return m.Executor.Export(past)
 }
 
-// settle completes the open turns: first with the results that an interrupted recovery has saved,
-// and then by performing their side effects.
+// settle completes the open turns, by performing their side effects.
 func (r *GroupRecovery) settle(ctx context.Context) error {
 	ex := r.m.Executor
-	at := ex.Executed()
-	for ; len(r.log.results) > 0 && r.log.results[0].GetTurn() <= uint64(at); r.log.results = r.log.results[1:] {
-		k := ex.Executed() + 1
-		o := orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.Command}
-		err := ex.Step(ctx, executor.Entry{Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
-			Logged: r.m.Message(o.Message(), 0, "", r.log.results[0].GetCommand())})
-		if err != nil {
-			return err
-		}
-	}
 	r.mu.Lock()
-	r.settled = at
 	r.last = ex.Executed()
 	r.mu.Unlock()
 	return ex.CompleteTurns(ctx, recoveryEpoch)
@@ -97,18 +80,13 @@ func (r *GroupRecovery) AwaitEffect(ctx context.Context, _ orderstate.OrderNum) 
 	return nil
 }
 
-// OrderCommand implements executor.EffectLog. It applies the result once it is durable.
+// OrderCommand implements executor.EffectLog. It applies the result at once.
 func (r *GroupRecovery) OrderCommand(
-	ctx context.Context, _ orderstate.Session, outcome []byte, apply func(orderstate.OrderNum),
+	ctx context.Context, _ orderstate.Session, _ []byte, apply func(orderstate.OrderNum),
 ) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if ctx.Err() != nil || r.m.ctx.Err() != nil {
-		return ErrNotPrimary
-	}
-	number := r.journal.WriteResult(&pb.RecoveryResult{Turn: uint64(r.settled), Command: outcome})
-	if err := r.journal.Await(r.m.ctx, number); err != nil {
-		r.m.end(fmt.Errorf("replica: WithRecoverFrom: %w", err))
 		return ErrNotPrimary
 	}
 	r.last++

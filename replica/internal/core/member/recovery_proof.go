@@ -30,7 +30,7 @@ func (m *State) rollback() lifecycle.Rollback {
 		return lifecycle.Rollback{View: m.view, Epoch: uint64(role.Epoch), Log: logOf(role.history())}
 	case *Takeover:
 		r := lifecycle.Rollback{View: m.view, Epoch: uint64(role.election.Epoch), Log: logOf(role.history()),
-			Plan: role.plan, TakingOver: true, Collected: role.collected}
+			TakingOver: true}
 		r.Log.Last = role.state.NextOrderNum() - 1
 		if isOlder(m.view, role.election.View) { // the watch lags
 			r.View = role.election.View

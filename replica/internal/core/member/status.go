@@ -195,7 +195,7 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 	case *backup:
 		switch {
 		case role.epoch() == recoveryEpoch:
-			return "it is replaying a snapshot, or the journal given to WithRecoverFrom", false
+			return "it is replaying a snapshot or an old journal", false
 		case !role.inSync:
 			return "it is catching up and is not in-sync yet", false
 		case !m.upstream.isConnected() && role.isBehind():

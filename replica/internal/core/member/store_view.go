@@ -202,6 +202,6 @@ var (
 
 	errDown = errors.New("replica: the group is down: all in-sync replicas have stopped or cannot reach " +
 		"etcd. Restart them with their journals. If that is impossible, keep the data by passing " +
-		"the newest journal or snapshot to understudyctl snapshot restore (or replica.WithRecoverFrom). Only if " +
-		"none is left, discard the data with replica.WithReplaceGroup or understudyctl replace-group")
+		"the newest journal or snapshot to understudyctl snapshot restore. Only if " +
+		"none is left, discard the data with understudyctl replace-group")
 )

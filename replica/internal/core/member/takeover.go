@@ -32,7 +32,7 @@ type Takeover struct {
 	plan      lifecycle.Plan                    // the member's, with the names passed to ForceRecover
 	shown     map[election.Member]bool          // peers that have shown their logs; false if known to be incomplete
 	logs      map[election.Member]lifecycle.Log // see lifecycle.PeerWait.Logs
-	collected bool                              // see lifecycle.Rollback.Collected
+	collected bool                              // it waits for no peer, and has fetched what they can supply
 	forced    bool                              // see MarkForced
 	resending map[orderstate.Session]bool       // sessions asked to resend their requests; false once done
 	awaited   int                               // session acknowledgements left before Reconcile is woken
@@ -97,7 +97,7 @@ func (m *State) BeginTakeover(e Election) (*Takeover, []election.Member, error) 
 	if bk == nil {
 		return nil, nil, context.Cause(m.ctx)
 	}
-	t := &Takeover{m: m, former: bk, election: e, plan: m.Plan, members: membership.Peers{},
+	t := &Takeover{m: m, former: bk, election: e, members: membership.Peers{},
 		resending: map[orderstate.Session]bool{}, shown: map[election.Member]bool{},
 		logs: map[election.Member]lifecycle.Log{m.Self: logOf(bk.history())}}
 	var peers []election.Member

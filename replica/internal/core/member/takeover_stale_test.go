@@ -10,7 +10,7 @@ import (
 )
 
 // A backup must not journal the start of an epoch that discards some of its entries, because
-// WithRecoverFrom would then reject the journal.
+// A restore would then reject the journal.
 func TestSupersedingEpochIsNotJournaled(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())

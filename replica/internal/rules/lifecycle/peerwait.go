@@ -68,7 +68,7 @@ func (w PeerWait) Next() PeerAction {
 	_, recovered := w.Recovered()
 	timeout := w.Timeout()
 	deposed := w.View.Epoch > w.Epoch
-	consented := w.Recovering && (w.Plan.WithoutAny || w.Plan.abandons(w.Peer.Name))
+	consented := w.Recovering && w.Plan.abandons(w.Peer.Name)
 	switch {
 	case w.Complete && (deposed || w.Acknowledged > w.Epoch):
 		return ForgetPeer
@@ -98,7 +98,7 @@ func (w PeerWait) Recovered() (record.Member, bool) {
 // replies did not wait (the disk quorum rule). Any other in-sync replica then has the missing
 // entries. An in-sync set of two has no such disk.
 func (w PeerWait) NeedsSecondJournal() bool {
-	return w.Recovering && !w.Compared && !w.Complete && !w.Plan.WithoutAny && needsSecondJournal(w.View)
+	return w.Recovering && !w.Compared && !w.Complete && needsSecondJournal(w.View)
 }
 
 // NeedsAllJournals reports whether an in-sync journal has lost stable entries, and another has yet
@@ -107,7 +107,7 @@ func (w PeerWait) NeedsSecondJournal() bool {
 // peer stays in-sync meanwhile, so that a later takeover finds the same evidence.
 func (w PeerWait) NeedsAllJournals() bool {
 	isStale := func(l Log) bool { return len(l.Missing(w.View)) > 0 }
-	return w.Recovering && w.HasUnseen && !w.Complete && !w.Plan.WithoutAny && slices.ContainsFunc(w.Logs, isStale)
+	return w.Recovering && w.HasUnseen && !w.Complete && slices.ContainsFunc(w.Logs, isStale)
 }
 
 func needsSecondJournal(view record.State) bool {
@@ -126,7 +126,7 @@ func (w PeerWait) Timeout() time.Duration {
 		return Forever
 	case registered && !r.Is(w.Peer): // it has restarted without its journal
 		return w.Timeouts.Failure()
-	case w.Complete, w.MinInSync <= 1, w.Plan.WithoutAny:
+	case w.Complete, w.MinInSync <= 1:
 	// With too few replicas the new epoch would allow no write, and would supersede the peer's
 	// entries if this journal is stale. A recovered peer is about to be adopted.
 	case len(w.View.Replicas) < w.MinInSync, registered && r.Member != w.Peer:

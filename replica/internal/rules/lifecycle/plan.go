@@ -2,8 +2,8 @@ package lifecycle
 
 import "slices"
 
-// A Plan is an operator's consent to the loss of data. It comes from the replica's options or from
-// a command. The zero value consents to nothing, so the replica waits instead of losing a write.
+// A Plan is an operator's consent to the loss of data. It comes from a command, and ends with the
+// process. The zero value consents to nothing, so the replica waits instead of losing a write.
 type Plan struct {
 	// Replaces is the ID of a group whose state may be discarded once it is down, or 0.
 	Replaces uint64
@@ -13,8 +13,6 @@ type Plan struct {
 	AcceptStale bool
 	// Without names the in-sync replicas whose journals a recovery need not wait for.
 	Without []string
-	// WithoutAny extends that to all replicas.
-	WithoutAny bool
 }
 
 // abandons reports whether the operator has named the replica.

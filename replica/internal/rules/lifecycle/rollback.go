@@ -57,10 +57,8 @@ type Rollback struct {
 	View  record.State
 	Epoch uint64 // in which this replica was elected
 	Log   Log    // in a takeover, the one that it would select now
-	Plan  Plan
 
 	TakingOver bool // the epoch has not started
-	Collected  bool // the takeover waits for no peer, and has fetched what they can supply
 }
 
 // A RollbackAction is what an elected replica does about the proofs. It neither starts its epoch
@@ -75,8 +73,6 @@ const (
 	RecordProof
 	// AwaitEntries means to wait for an intact peer or for an operator.
 	AwaitEntries
-	// AcceptLoss means to record the consent that the plan has given in advance.
-	AcceptLoss
 	// Resign means to end the incarnation. The takeover of its successor then waits.
 	Resign
 )
@@ -90,8 +86,6 @@ func (r Rollback) Next() (RollbackAction, record.Proof) {
 		return Proceed, record.Proof{}
 	case deposed:
 		return Resign, missing[0]
-	case r.Collected && r.Plan.WithoutAny:
-		return AcceptLoss, missing[0]
 	case r.View.Group.Proof != missing[0]:
 		return RecordProof, missing[0]
 	case !r.TakingOver:

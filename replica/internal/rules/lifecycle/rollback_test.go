@@ -28,18 +28,12 @@ func TestOnlyAProofOfALostEntryStopsAReplica(t *testing.T) {
 		"accepted":                {proof(4, 21), func(r *Rollback) { r.View.Group.LossAcceptedBefore = 7 }, Proceed},
 		"lost after the consent": {proof(7, 31), func(r *Rollback) { r.View.Group.LossAcceptedBefore = 7 },
 			RecordProof},
-		"recorded":         {proof(4, 21), func(r *Rollback) { r.View.Group.Proof = proof(4, 21) }, Resign},
-		"deposed":          {proof(12, 40), func(r *Rollback) { r.View.Epoch = 12 }, Proceed},
-		"consent too soon": {proof(4, 21), func(r *Rollback) { r.Plan.WithoutAny = true }, RecordProof},
+		"recorded": {proof(4, 21), func(r *Rollback) { r.View.Group.Proof = proof(4, 21) }, Resign},
+		"deposed":  {proof(12, 40), func(r *Rollback) { r.View.Epoch = 12 }, Proceed},
 		"holder has left": {record.Proof{}, func(r *Rollback) {
 			r.View.Group.Proof = proof(4, 21)
 			r.TakingOver = true
 		}, AwaitEntries},
-		"consent": {proof(4, 21), func(r *Rollback) {
-			r.Plan.WithoutAny = true
-			r.TakingOver = true
-			r.Collected = true
-		}, AcceptLoss},
 	} {
 		r := Rollback{Epoch: 9, Log: log,
 			View: record.State{Group: record.Group{ID: 1}, Epoch: 9, Replicas: []record.Replica{{Proof: tc.proof}}}}

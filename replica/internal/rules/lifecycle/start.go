@@ -143,8 +143,7 @@ func (s Start) Next() StartStep {
 		return s.replace()
 	case old != 0 && !g.HasReplaced(old):
 		return failStart(fmt.Errorf(
-			"replica: WithReplaceGroup names group %x, but the store has unrelated group %x; to recover a "+
-				"journal over it, stop that group and pass its ID to WithReplaceGroup along with WithRecoverFrom",
+			"replica: cannot replace group %x: the store has the unrelated group %x",
 			old, g.ID))
 	}
 	return s.enter()
@@ -189,7 +188,7 @@ func (s Start) create(replaces uint64) StartStep {
 	case s.Journal.Group != 0:
 		return failStart(fmt.Errorf("replica: bootstrap: journal belongs to %v, but a new group needs an empty one; "+
 			"stop all old replicas and move their directories away; to keep the data, then pass the newest "+
-			"(see understudyctl inspect) to understudyctl snapshot restore or replica.WithRecoverFrom; otherwise the "+
+			"(see understudyctl inspect) to understudyctl snapshot restore; otherwise the "+
 			"new group starts without the data", s.Journal.Owner))
 	case s.Plan.Restores && !s.Restored:
 		return StartStep{Action: StartRestore, Replaces: replaces}

@@ -70,7 +70,6 @@ func run() error {
 		downstream := flags.String("downstream", "", "group that receives nested calls")
 		dir := flags.String("disk", "", "journal directory")
 		durability := flags.String("durability", "Sync", "journal durability: Async or Sync")
-		replaced := flags.String("replace-group", "", "ID of a group to discard and re-create")
 		appendDelay := flags.Duration("append-delay", 0, "duration of each unary call of -slow-client")
 		slowClient := flags.String("slow-client", "", "name of the client that -append-delay applies to")
 		restoreDelay := flags.Duration("restore-delay", 0, "duration of each Restore")
@@ -95,7 +94,7 @@ func run() error {
 		r := &member{
 			service: ledger.New(*ballast), link: link, group: *group, tables: *tables, options: replicaOptions,
 			host: *host, port: *port, peerPort: *peerPort, relay: *relay, tlsDir: *tlsDir,
-			replaced: *replaced, downstream: *downstream, dir: *dir, durability: *durability,
+			downstream: *downstream, dir: *dir, durability: *durability,
 		}
 		r.service.AppendDelay, r.service.RestoreDelay, r.service.SlowClient = *appendDelay, *restoreDelay, *slowClient
 		go func() {

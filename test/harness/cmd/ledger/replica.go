@@ -36,7 +36,6 @@ type member struct {
 	peerPort   int    // for other replicas; 0 picks a free port
 	relay      string // "" for none
 	tlsDir     string // "" for plaintext among the replicas
-	replaced   string // ID of the group to replace, if any
 	downstream string // group that receives nested calls, if any
 	dir        string // journal directory, if any
 	durability string // Async or Sync
@@ -72,9 +71,6 @@ func (m *member) serve(
 	options = append(options, m.options...)
 	if m.tlsDir == "" && !net.ParseIP(m.host).IsLoopback() {
 		options = append(options, replica.WithInsecurePeers())
-	}
-	if m.replaced != "" {
-		options = append(options, replica.WithReplaceGroup(m.replaced))
 	}
 	if m.relay != "" {
 		client, err := dialEtcd(m.relay, strings.Split(etcd, ","))
