@@ -89,8 +89,12 @@ func (pr *Primary) Progress() Progress {
 	if pr.isOver() || !pr.serving {
 		return Progress{NowUs: m.readTime().UnixMicro()}
 	}
+	now := m.readTime().UnixMicro()
+	if pr.state.History().LastTime() != 0 { // until then, joiners can outvote this replica's clock
+		now = pr.now()
+	}
 	return Progress{
-		NowUs:     pr.now(),
+		NowUs:     now,
 		Writable:  pr.checkWritable() == nil && pr.lease.IsValid(m.Clock()),
 		Paused:    pr.Handover.paused || m.isPaused(),
 		Last:      pr.state.Last(),
