@@ -36,7 +36,7 @@ var compressionStreamType = func() (stream reflect.Type) {
 }()
 
 // NewCompressionStream returns a stream for a client with the given values of grpc-accept-encoding.
-// It must not be called if ServerTransport reports an obstacle.
+// It may only be called after NeedsCompressionStream has returned true.
 func NewCompressionStream(accepted []string) CompressionStream {
 	return newCompressionStream(compressionStreamType, accepted)
 }
@@ -48,8 +48,11 @@ func newCompressionStream(t reflect.Type, accepted []string) CompressionStream {
 }
 
 // NeedsCompressionStream reports whether the lookup of a context's stream, from which it must be
-// called, is for one of the two functions.
+// called, is for one of the two functions. It returns false if gRPC's type cannot be found.
 func NeedsCompressionStream() bool {
+	if compressionStreamType == nil {
+		return false
+	}
 	const prefix = "google.golang.org/grpc."
 	var callers [4]uintptr
 	afterLookup := false

@@ -9,6 +9,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -69,7 +71,7 @@ func (s *Server) stockContext(rpc context.Context) (context.Context, error) {
 		return nil, member.ErrNoLocalRead
 	}
 	ctx := metadata.NewIncomingContext(rpc, clientMetadata(rpc))
-	ctx = grpc.NewContextWithServerTransportStream(ctx, discardMetadata{grpc.ServerTransportStreamFromContext(rpc)})
+	ctx = withoutResponse(ctx, rpc)
 	return context.WithValue(ctx, callKey{}, nil), nil
 }
 
@@ -131,6 +133,28 @@ func (s *Server) serveForwardedStream(m *executor.Method, rpc grpc.ServerStream)
 		return result
 	}
 	return err
+}
+
+// withoutResponse returns a context for a second run of the interceptors. They can set metadata and
+// select a compressor as in their first run, but that does not affect the response of rpc.
+func withoutResponse(ctx, rpc context.Context) context.Context {
+	return &noResponseContext{Context: ctx, rpc: rpc}
+}
+
+type noResponseContext struct {
+	context.Context
+	rpc context.Context
+}
+
+// Value implements context.Context.
+func (c *noResponseContext) Value(key any) any {
+	if !turn.IsStreamKey(key) {
+		return c.Context.Value(key)
+	}
+	if grpcprobe.NeedsCompressionStream() {
+		return grpcprobe.NewCompressionStream(metadata.ValueFromIncomingContext(c.rpc, "grpc-accept-encoding"))
+	}
+	return discardMetadata{grpc.ServerTransportStreamFromContext(c.rpc)}
 }
 
 // discardMetadata ignores response metadata.

@@ -203,7 +203,7 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 func (c *stockCall) Verify(principal string) error {
 	ctx, cancel := context.WithTimeout(c.rpc, reauthTimeout)
 	defer cancel()
-	ctx = grpc.NewContextWithServerTransportStream(ctx, discardMetadata{grpc.ServerTransportStreamFromContext(ctx)})
+	ctx = withoutResponse(ctx, c.rpc)
 	if err := c.server.authenticate(ctx); err != nil {
 		return err
 	}
