@@ -206,6 +206,9 @@ func (c *comparison) compareHandlers(i int) {
 	if call.Kind != Unary && c.script.Way == StockPrimary && c.script.Kill > 0 {
 		return // see entryReplica; a client that is not receiving does not notice
 	}
+	if call.Kind != Unary && c.script.MaxSend > 0 && usageOf(call.Handler).largest > c.script.MaxSend {
+		return // see lateSendLimit; a client that cancels first does not notice
+	}
 	runs := got.runs[i]
 	if call.Class != Ordered {
 		if c.script.Kill > 0 { // see restart

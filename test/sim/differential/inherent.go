@@ -115,7 +115,8 @@ func (s Script) isValid() bool {
 		if s.ClientInterceptor == "retry" && s.InnerClient && c.Kind.clientStreams() { // it refuses the attempt
 			return false
 		}
-		if s.ClientInterceptor == "validator" && s.InnerClient && c.MaxSend > 0 { // the limit precedes the attempts
+		mayBeTooLarge := c.MaxSend > 0 || c.Invalid && s.mayExceedMaxRecv(max(c.Request, usageOf(c.Client).largest))
+		if s.ClientInterceptor == "validator" && s.InnerClient && mayBeTooLarge { // the limit precedes the attempts
 			return false
 		}
 		if c.Result.Panic && !s.has("recovery") {
