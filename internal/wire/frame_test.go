@@ -88,8 +88,8 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 18 {
 		t.Errorf("AttachRequest has %d fields, want 18; update this test", fields)
 	}
-	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 14 {
-		t.Errorf("Frame has %d fields, want 14; update withoutMessage", fields)
+	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 15 {
+		t.Errorf("Frame has %d fields, want 15; update withoutMessage", fields)
 	}
 	more := goodFrame(minZeroCopy)
 	more.RemainingBytes = 8

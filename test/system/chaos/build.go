@@ -43,7 +43,7 @@ func Build(dir string, clocks bool, without string) error {
 
 func build(dir, name string, args ...string) error {
 	return process.Build(context.Background(), filepath.Join(dir, name),
-		"github.com/understudy-rpc/understudy/test/cmd/"+name, args...)
+		"github.com/understudy-rpc/understudy/test/harness/cmd/"+name, args...)
 }
 
 // stepClocks writes a build overlay that adds time.Step, which offsets time.Now in one process.
