@@ -9,11 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
@@ -96,21 +92,6 @@ func (r *Replica) StartWith(args ...string) {
 	r.c.t.Helper()
 	r.args = append(r.args, args...)
 	r.Start()
-}
-
-// ReplaceGroup makes the running replica discard the group with the given ID and create a new one.
-func (r *Replica) ReplaceGroup(id uint64) {
-	r.c.t.Helper()
-	self, _ := r.c.Group().Replica(r.Name)
-	conn, err := grpc.NewClient(self.PeerAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		r.c.t.Fatal(err)
-	}
-	defer conn.Close()
-	req := &pb.ReplaceGroupRequest{Group: group, Replaces: id}
-	if _, err := pb.NewAdminClient(conn).ReplaceGroup(r.c.t.Context(), req); err != nil {
-		r.c.t.Fatal(err)
-	}
 }
 
 func (r *Replica) start() *ledger.Process {

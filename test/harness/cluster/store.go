@@ -9,8 +9,13 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/restore"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Endpoints returns the addresses of the etcd nodes, separated by commas.
@@ -32,6 +37,37 @@ func (c *Cluster) Group() election.State {
 		c.t.Fatal(err)
 	}
 	return s
+}
+
+// ReserveGroup reserves the group's name in an empty etcd as the successor of the group discards,
+// and returns the placeholder's ID.
+func (c *Cluster) ReserveGroup(discards uint64) uint64 {
+	c.t.Helper()
+	id, err := restore.Reservation{Protocol: wire.Protocol, Discards: discards}.Create(c.ctx, c.store, c.Group())
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return id
+}
+
+// ReplaceGroup waits until the named replica is registered, and makes it discard the group with the
+// given ID and create a new one.
+func (c *Cluster) ReplaceGroup(name string, id uint64) {
+	c.t.Helper()
+	var r election.Replica
+	c.Poll(name+" is registered", func() (ok bool) {
+		r, ok = c.Group().Replica(name)
+		return ok
+	})
+	conn, err := grpc.NewClient(r.PeerAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	defer conn.Close()
+	req := &pb.ReplaceGroupRequest{Group: group, Replaces: id}
+	if _, err := pb.NewAdminClient(conn).ReplaceGroup(c.ctx, req); err != nil {
+		c.t.Fatal(err)
+	}
 }
 
 // DeleteKeys deletes the group's keys.

@@ -125,8 +125,10 @@ func TestAnotherGroupInAnEmptyEtcd(t *testing.T) {
 	c, x, y := threeUnderLoad(t, understudy.Stable)
 	initial := c.Group()
 	newest := c.ReplaceEtcdData("")
+	reserved := c.ReserveGroup(1) // an unrelated ID, so that the original group does not count as replaced
 	other := c.Replica("a").StartExtra("other", "replica", "-etcd", c.Etcd.Addr(), "-name", "d", "-level",
-		c.Level().String(), "-replace-group", "1") // an unrelated ID, so that it ignores the registered replicas
+		c.Level().String())
+	c.ReplaceGroup("d", reserved)
 	other.AwaitRole(replica.RolePrimary)
 	c.Sleep(2 * time.Second)
 	if n := other.Executed(); n > 0 {
@@ -157,7 +159,7 @@ func TestGroupIsReplaced(t *testing.T) {
 	if now := c.Group(); now.Group != initial.Group { // the epoch may have changed between the kills
 		t.Fatalf("group changed from %+v to %+v without an operator request", initial, now)
 	}
-	b.ReplaceGroup(initial.Group.ID)
+	c.ReplaceGroup("b", initial.Group.ID)
 	c.AwaitInSync("b")
 	for _, name := range []string{"a", "c"} {
 		c.Replica(name).Start()
