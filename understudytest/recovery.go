@@ -50,7 +50,8 @@ func (c *Cluster) forceRecover(req *pb.ForceRecoverRequest) error {
 
 // ReplaceGroup does what understudyctl replace-group does: it discards the group with the ID old,
 // which [Cluster.View] reports, and creates a new one from the state of replica i. It starts that
-// replica unless it is running, and fails the test if the group stays up for a minute.
+// replica unless it is running, and fails the test if the group stays up for a minute. Unlike
+// the command, it also proceeds if the store is empty and replicas of the old group are registered.
 func (c *Cluster) ReplaceGroup(i int, old uint64) error {
 	c.t.Helper()
 	if reserved := c.prepareReplacement(i, old); reserved.Reserved {

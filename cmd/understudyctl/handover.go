@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"time"
 
@@ -163,8 +164,9 @@ command fails while an in-sync replica is registered or responds at its last add
 sure that the others have stopped: a paused or disconnected one still has the state, and can serve
 without etcd.
 
-If etcd has lost the group too, run the command twice. The first run reserves the group's name, so
-that the replicas that you start next wait for the second. That requires write access to etcd.
+If etcd has lost the group too, stop all replicas and run the command twice, with the ID from their
+logs. The first run reserves the group's name, so that the replicas that you start next wait for
+the second. That requires write access to etcd.
 
 This command requires an operator certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter
@@ -188,7 +190,13 @@ This command requires an operator certificate: see --peers-cert.`,
 // replace makes the named replica replace the group with the ID old.
 func (g *group) replace(ctx context.Context, w io.Writer, name string, old uint64) error {
 	view, err := g.read(ctx)
+	if errors.As(err, new(*shardedError)) && !slices.Contains(view.ShardMap.Groups, g.name) {
+		return err
+	}
 	if errors.Is(err, errNoPrimary) {
+		if len(view.Replicas) > 0 { // it may be serving, and have the only copy of the state
+			return fmt.Errorf("%w; to discard its state, stop it first", err)
+		}
 		reservation := restore.Reservation{Protocol: wire.Protocol, Discards: old}
 		if _, err := reservation.Create(ctx, g.store, view); err != nil {
 			return err
