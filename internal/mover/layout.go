@@ -194,10 +194,7 @@ func (l *Layout) Group(name string) *Group {
 // data.
 func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 	for _, g := range l.Groups {
-		s := g.Slots[id]
-		if isUninstalled(s) {
-			continue
-		}
+		s := g.settled(id)
 		if s.GetGeneration() > record.GetGeneration() ||
 			s != nil && s.GetGeneration() == record.GetGeneration() && record.GetTo() == g.Name {
 			holder = g
@@ -207,9 +204,28 @@ func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 	return holder, record
 }
 
-// isUninstalled reports whether s is the record of a target that lacks the data of its move.
-func isUninstalled(s *pb.Slot) bool {
-	return s.GetState() == pb.SlotState_SLOT_STATE_RECEIVING || s.GetState() == pb.SlotState_SLOT_STATE_REFUSED
+// settled returns what g's record of a slot proves about completed moves, or nil. A partial copy
+// proves nothing. A refusal proves that its source owned the slot before the refused move.
+func (g *Group) settled(id int) *pb.Slot {
+	switch s := g.Slots[id]; s.GetState() {
+	case pb.SlotState_SLOT_STATE_RECEIVING:
+		return nil
+	case pb.SlotState_SLOT_STATE_REFUSED:
+		const steps = 2 // ceding and refusing have each added a generation
+		return &pb.Slot{Id: s.GetId(), Generation: max(s.GetGeneration(), steps) - steps, To: s.GetTo()}
+	default:
+		return s
+	}
+}
+
+// isSuperseded reports whether the target of a ceded slot is receiving it in a later move.
+func (l *Layout) isSuperseded(ceded *pb.Slot) bool {
+	target := l.Group(ceded.GetTo())
+	if target == nil {
+		return false
+	}
+	s := target.Slots[ceded.GetId()]
+	return s.GetState() == pb.SlotState_SLOT_STATE_RECEIVING && s.GetGeneration() > ceded.GetGeneration()
 }
 
 // Holder returns the group to which a slot was last given, whether or not it serves the slot. It
@@ -220,6 +236,8 @@ func (l *Layout) Holder(id int) string {
 		return ""
 	case record == nil, !l.Map.IsZero() && slices.Contains(l.drained, record.GetTo()):
 		return l.Map.Owner(id)
+	case record.GetState() == pb.SlotState_SLOT_STATE_CEDED && l.isSuperseded(record):
+		return g.Name // the source of the later move has lost its record, so g has the newest copy
 	case record.GetState() == pb.SlotState_SLOT_STATE_CEDED,
 		record.GetState() == pb.SlotState_SLOT_STATE_UNSPECIFIED && record.GetTo() != "":
 		return record.GetTo()
@@ -242,20 +260,20 @@ func (l *Layout) isClaimed(id int) bool {
 		s := g.Slots[id]
 		return s.GetState() == pb.SlotState_SLOT_STATE_OWNED ||
 			s.GetState() == pb.SlotState_SLOT_STATE_CEDED && !l.wasInstalled(g, s) &&
-				!slices.Contains(l.drained, s.GetTo())
+				!slices.Contains(l.drained, s.GetTo()) && !l.isStranded(g, id)
 	})
 }
 
 // isStranded reports whether a slot that g has ceded belongs to g again. That happens if g was
-// restored to a time during a move that was later reversed, and g then has the only copy.
+// restored to a time during a move that was later reversed or refused, and g then has the only
+// copy.
 func (l *Layout) isStranded(g *Group, id int) bool { return l.Holder(id) == g.Name }
 
 // wasInstalled reports whether a group other than source has completed the given move of a slot,
 // or a later one.
 func (l *Layout) wasInstalled(source *Group, move *pb.Slot) bool {
 	return slices.ContainsFunc(l.Groups, func(g *Group) bool {
-		s := g.Slots[move.GetId()]
-		return g != source && s.GetGeneration() >= move.GetGeneration() && !isUninstalled(s)
+		return g != source && g.settled(int(move.GetId())).GetGeneration() >= move.GetGeneration()
 	})
 }
 

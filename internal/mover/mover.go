@@ -292,6 +292,10 @@ func (m *Mover) reclaim(ctx context.Context, b Move, ceded []*pb.Slot, cause err
 	}); err != nil {
 		return err
 	}
+	// A new version makes clients forget the move, which only the target could otherwise tell them.
+	if err := m.storeMap(ctx, true, func(*election.ShardMap) error { return nil }); err != nil {
+		return err
+	}
 	return fmt.Errorf("%w %s: %w", errReclaimed, b.From, cause)
 }
 

@@ -14,6 +14,7 @@ const (
 	owned     = pb.SlotState_SLOT_STATE_OWNED
 	ceded     = pb.SlotState_SLOT_STATE_CEDED
 	receiving = pb.SlotState_SLOT_STATE_RECEIVING
+	refused   = pb.SlotState_SLOT_STATE_REFUSED
 	suspended = pb.SlotState_SLOT_STATE_SUSPENDED
 )
 
@@ -106,6 +107,40 @@ func TestOnlyTheLastHolderMayAdoptASlot(t *testing.T) {
 		if got != c.want {
 			t.Errorf("%s: the slot may be adopted by %q, want %q", name, got, c.want)
 		}
+	}
+}
+
+// The source s.0 was restored to a time during a move, and its later records are lost. It has the
+// only copy of the slot, so a mover must neither drop that nor wait for the target.
+func TestOutdatedMoveLeavesTheSlotForAdoption(t *testing.T) {
+	for name, c := range map[string]struct {
+		target     *pb.Slot
+		isOutdated bool
+	}{
+		"refused":                {&pb.Slot{Generation: 3, State: refused, To: "s.0"}, false},
+		"refused a second move":  {&pb.Slot{Generation: 5, State: refused, To: "s.0"}, true},
+		"receives a second move": {&pb.Slot{Generation: 4, State: receiving}, true},
+	} {
+		l := newLayout(4096, 0)
+		l.Groups[0].Slots[0] = &pb.Slot{Generation: 2, State: ceded, To: "s.1"}
+		l.Groups[1].Slots[0] = c.target
+		moves := l.Interrupted()
+		unowned := l.Unowned("s.0")
+		if (len(moves) == 0) != c.isOutdated || (len(unowned) == 1) != c.isOutdated {
+			t.Errorf("%s: a mover resumes %v, and the source may adopt %v", name, moves, unowned)
+		}
+	}
+}
+
+// The slot went from s.2 through s.1 to s.0, which has been replaced. The refusal has overwritten
+// the only other record that leads to s.0.
+func TestRefusalNamesTheHolder(t *testing.T) {
+	l := newLayout(4096, 0, 0)
+	l.Groups[0].Slots[0] = nil
+	l.Groups[1].Slots[0] = &pb.Slot{Generation: 5, State: refused, To: "s.0"}
+	l.Groups[2].Slots[0] = &pb.Slot{Generation: 2, State: dropped, To: "s.1"}
+	if got := l.Holder(0); got != "s.0" {
+		t.Errorf("the holder is %s, want s.0", got)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Each case fills the target after the source has ceded the slot, and so after the mover's check.
@@ -57,6 +58,45 @@ func TestSlotsReturnToTheSourceIfTheTargetHasNoSpace(t *testing.T) {
 			}, withSmallQuota, withDisks)
 		})
 	}
+}
+
+// cedeWithoutSpace interrupts a move of the key "a" to b, and leaves b without space for it.
+func (g *rowGroup) cedeWithoutSpace(a, b shard) {
+	for _, key := range []string{"a/large", "b"} {
+		_, err := g.call(time.Minute, rowsRun, key, fmt.Sprint("fill:", smallQuota*3/4))
+		mustSucceed(g.t, err)
+	}
+	g.want(rowsRun, "a", "add:1", "1")
+	mustSucceed(g.t, a.cedeTo(b, slotsOf("a", a.recordOf("a").GetGeneration()+1)))
+}
+
+func TestReclaimedSlotIsServedWhileTheTargetIsDown(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+		g.cedeWithoutSpace(a, b)
+		_, err := g.call(time.Second, rowsGet, "a", "") // the client learns of the move
+		wantStatus(t, err, codes.DeadlineExceeded)
+		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
+		time.Sleep(time.Second)
+		b.Kill(0)
+		b.Kill(1)
+		g.want(rowsGet, "a", "", "1")
+	}, withSmallQuota)
+}
+
+func TestSourceRestoredToARefusedMoveAdoptsTheSlot(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+		g.cedeWithoutSpace(a, b)
+		restore := a.save()
+		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
+		mustSucceed(t, a.cedeTo(b, slotsOf("a", a.recordOf("a").GetGeneration()+1)))
+		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
+		restore()
+		mustSucceed(t, g.newMover().Run(t.Context(), nil))
+		a.adoptAll()
+		if got := a.recordOf("a"); got.GetState() != pb.SlotState_SLOT_STATE_OWNED {
+			t.Errorf("the source has the record %v", got)
+		}
+	}, withSmallQuota)
 }
 
 func TestSimultaneousMovesShareTheSpaceOfTheTarget(t *testing.T) {
