@@ -42,6 +42,7 @@ type ProtocolState struct {
 }
 
 // toProto returns a header that lists each ordered request as a reply without content.
+// replies.Log.Save then fills in the content, so that a restored replica can answer retries.
 func (p ProtocolState) toProto() *pb.CheckpointHeader {
 	h := &pb.CheckpointHeader{Executed: uint64(p.Executed), LastTime: p.LastTime, Starts: wire.StartsToProto(p.Starts),
 		StoreVersion: p.Store, Stable: uint64(p.Stable)}
@@ -61,6 +62,8 @@ func (p ProtocolState) toProto() *pb.CheckpointHeader {
 // maxAbsentUs clamps decoded durations. It exceeds the session timeout.
 const maxAbsentUs = uint64(24 * time.Hour / time.Microsecond)
 
+// protocolStateFromProto decodes the protocol state in h. It derives each session's ordered
+// requests from the replies that h lists.
 func protocolStateFromProto(h *pb.CheckpointHeader) (ProtocolState, error) {
 	protocol := ProtocolState{
 		Executed: orderstate.OrderNum(h.GetExecuted()), LastTime: h.GetLastTime(),

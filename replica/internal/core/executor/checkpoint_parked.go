@@ -71,6 +71,7 @@ func (m *Machine) restoreParked(turns []*pb.ParkedTurn, results [][]byte) error 
 	return nil
 }
 
+// turnFromProto recreates a parked turn from a checkpoint, without locking or running it.
 func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	o := orderstate.OrderInfo{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Time: p.GetTime(), Digest: p.GetDigest(),
 		First: orderstate.Epoch(p.GetFirstEpoch()), Session: orderstate.Session(p.GetSession()),

@@ -25,6 +25,8 @@
 // Steps begin in log order and run in parallel. [Machine.Executed] is the prefix of the log whose
 // steps have ended, so a parked turn delays neither a failover nor log compaction.
 //
+// A processor is a token of package locks, which limits how many handlers run at the same time.
+//
 // # Commands
 //
 // An entry that the primary creates itself holds a command, such as the result of a side effect or

@@ -145,7 +145,13 @@ func (m *Machine) blockers(lock *locks.Request) func(holder any) bool {
 	return func(holder any) bool { return slices.Contains(holders, holder.(*locks.Request)) }
 }
 
-// lockRequest is the part of LockRequest that waits for a processor and the keys.
+// lockRequest is the part of LockRequest that waits for a processor and the keys. It gives the
+// processor back if the keys are taken, so that other calls can run during the wait. As in Lock,
+// epoch is the context of the primary's epoch.
+//
+// A request that must wait needs t.call, by which package locks schedules and sheds it; describe
+// sets that field. A nested call may wait for a key that its own caller holds, so the wait runs
+// under awaitUnlessDeadlocked.
 func (t *Turn) lockRequest(ctx, epoch context.Context) error {
 	t.call = nil
 	if t.scope == scopeNone {

@@ -138,6 +138,8 @@ func (r *rebuild) replay(from io.Reader, limit int) error {
 	return fmt.Errorf("the group's log far exceeds this replica's limit of %d bytes", limit)
 }
 
+// execute runs the next entry of a replay log. It fails if the entry is out of sequence, or if its
+// output differs from that of the original execution.
 func (r *rebuild) execute(e *pb.ReplayEntry) error {
 	entry := entryFromProto(e)
 	k := entry.OrderNum

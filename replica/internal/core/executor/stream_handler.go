@@ -259,7 +259,8 @@ func (h handler) HeaderSent() bool { return h.st.out.isHeaderSent() && !h.st.res
 // ID implements turn.Streaming. It returns the order number of the stream's opening.
 func (h handler) ID() uint64 { return uint64(h.st.openedAt) }
 
-// Go implements turn.Streaming.
+// Go implements turn.Streaming. It starts f as another coroutine of the stream, and returns a
+// function that blocks the calling coroutine until f has returned.
 func (h handler) Go(f func()) (wait func()) {
 	st := h.st
 	if h.current() == nil {
@@ -287,7 +288,10 @@ func (h handler) Go(f func()) (wait func()) {
 	}
 }
 
-// StreamState implements turn.Streaming.
+// StreamState implements turn.Streaming. It registers m as the message that checkpoints save for
+// the stream. If the handler is resuming from a checkpoint, the first call also decodes the saved
+// message into m and returns true. The handler cannot receive an error here, so StreamState only
+// records a mismatched type, and streams.restore then rejects the checkpoint.
 func (h handler) StreamState(m proto.Message) bool {
 	resume := &h.st.resume
 	resume.state = m
@@ -325,7 +329,8 @@ func (h handler) Transact(f func(*tables.Tx)) {
 	}
 }
 
-// Perform implements turn.Effects.
+// Perform implements turn.Effects. It performs the side effect as part of the turn that is running
+// the handler. It fails if the stream has a key, or if no turn is running the handler.
 func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (turn.EffectResult, error) {
 	c := h.current()
 	if c == nil {

@@ -59,7 +59,8 @@ func (r tableReader) refresh() error {
 	return nil
 }
 
-// RecvMsg implements grpc.ServerStream.
+// RecvMsg implements grpc.ServerStream. It updates the handler's view of the tables after each
+// message. The only request of a keyed method also determines the keys of that view.
 func (r tableReader) RecvMsg(v any) error {
 	if err := r.ServerStream.RecvMsg(v); err != nil {
 		return err

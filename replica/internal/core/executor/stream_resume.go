@@ -72,6 +72,7 @@ func (ss *streams) states() ([]*pb.StreamState, error) {
 	return states, nil
 }
 
+// state encodes the stream for a checkpoint. It fails if the handler could not be resumed.
 func (st *Stream) state() (*pb.StreamState, error) {
 	header, trailer := st.turn.Metadata()
 	s := &pb.StreamState{

@@ -33,7 +33,8 @@ type wait struct {
 
 const noDeadline = math.MaxInt64
 
-// Wait implements turn.Streaming.
+// Wait implements turn.Streaming. It commits the handler's writes, and blocks the calling coroutine
+// until cond is true, the timeout passes or the call is aborted.
 func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 	c := h.commitCurrent()
 	if c == nil {
@@ -84,6 +85,8 @@ func (w *wait) start() {
 	}
 }
 
+// evaluate runs the condition and stores its result. If the condition of a stream with a key is
+// false, evaluate watches the rows that it has read, because a commit to them may make it true.
 func (w *wait) evaluate() {
 	rt := w.st.runtime
 	tx := w.st.turn.Tx

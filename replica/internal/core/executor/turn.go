@@ -113,6 +113,9 @@ func (m *Machine) NewTurn(request *orderstate.Message) *Turn {
 // A keysFunc returns the keys of a unary request.
 type keysFunc func(m *Method, request []byte) ([]string, error)
 
+// newRequestTurn is NewTurn with a choice of where the keys come from: the request itself, or the
+// checkpoint that saved a parked turn. A body without a method is a later message of an open
+// stream.
 func (m *Machine) newRequestTurn(request *orderstate.Message, keysOf keysFunc) *Turn {
 	t := m.newTurn(scopeState)
 	t.body = request.Body.(*wire.Body)
@@ -369,6 +372,7 @@ func (t *Turn) Run() {
 // interceptor returns while the handler is still running.
 var errReadNotLogged = status.Error(codes.Unavailable, "understudy: the read-only call was interrupted; retry it")
 
+// runRequest runs the handler of a unary request, or sets the error that replaces its reply.
 func (t *Turn) runRequest() {
 	if t.reply == nil {
 		t.reply = new(replies.Reply)

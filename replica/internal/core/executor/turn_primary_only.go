@@ -192,6 +192,8 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	return result, err
 }
 
+// encode returns the run's output as an encoded pb.HandlerResult. Backups apply that result instead
+// of running the handler.
 func (r *primaryRun) encode() ([]byte, error) {
 	result, err := r.output()
 	if err != nil {

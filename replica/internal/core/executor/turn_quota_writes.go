@@ -81,7 +81,12 @@ func (t *Turn) allowsEffect(tx *tables.Tx) bool {
 }
 
 // admitEffect fails the transaction of a unary handler if e would be its first side effect, and the
-// quota refuses the call.
+// quota refuses the call. Until then a refusal is harmless, because a rollback undoes the whole
+// call.
+//
+// One-way calls do not count as side effects, so each of a series is checked as the first. A
+// request for space parks the turn, so calls to other groups make no further request once the turn
+// has been granted one.
 func (t *Turn) admitEffect(ctx context.Context, e *turn.Effect) {
 	switch {
 	case t.growth.effects > 0:

@@ -75,6 +75,8 @@ func (t *Turn) loggedBody() *wire.Body {
 	return &wire.Body{Payload: t.EncodeCommand()}
 }
 
+// runTimer applies a Wake command: it runs the timer's handler, or only postpones the timer if the
+// command extends it.
 func (t *Turn) runTimer() {
 	row := tables.Row{Table: t.wake.GetTable(), Key: string(t.wake.GetKey())}
 	t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key))

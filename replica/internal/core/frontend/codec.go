@@ -44,6 +44,7 @@ func roundTripBuffers(c grpcprobe.Codec) error {
 	})
 }
 
+// roundTrip returns an error unless a codec passes a sample message through unchanged.
 func roundTrip(marshal func(any) ([]byte, error), unmarshal func([]byte, any) error) (err error) {
 	defer func() {
 		if p := recover(); p != nil { // codecs often have unchecked type assertions

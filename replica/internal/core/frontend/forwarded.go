@@ -48,6 +48,9 @@ func (s *Server) RegisterForwarded(gs *grpc.Server) {
 	}
 }
 
+// describeForwarded adds to d the handler that serves m on the peer listener, under the short
+// method name. The entry replica has run the user's interceptors, so the handler runs them again
+// only for a read that needs their context values.
 func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor.Method) {
 	if m.IsStreaming() {
 		d.Streams = append(d.Streams, grpc.StreamDesc{StreamName: name, ClientStreams: true, ServerStreams: true,

@@ -96,7 +96,8 @@ func (c *stockStream) readLocally() error {
 // Context implements grpc.ServerStream.
 func (l *localStream) Context() context.Context { return l.handlerCtx }
 
-// RecvMsg implements grpc.ServerStream.
+// RecvMsg implements grpc.ServerStream. In a client-streaming call this replica catches up after
+// each message, so that the handler observes the writes that preceded the message.
 func (l *localStream) RecvMsg(v any) error {
 	if err := l.stockStream.RecvMsg(v); err != nil || !l.method.ClientStreams {
 		return err

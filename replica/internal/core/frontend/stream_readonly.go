@@ -242,7 +242,9 @@ func (r *readOnlyStream) SendMsg(v any) error {
 	return err
 }
 
-// RecvMsg implements grpc.ServerStream.
+// RecvMsg implements grpc.ServerStream. In a forwarded client-streaming call it waits for a read
+// index after each message, so that the handler observes the writes that preceded the message.
+// Calls that were not forwarded do not wait.
 func (r *readOnlyStream) RecvMsg(v any) error {
 	if r.ended {
 		return io.EOF

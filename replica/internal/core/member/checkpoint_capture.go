@@ -146,6 +146,8 @@ func (m *State) captureLocked(o CaptureOptions) (*Captured, error) {
 	return &Captured{snapshot, m, o.Confirm}, nil
 }
 
+// capturedProtocolState returns the protocol state that belongs in a checkpoint of the executed
+// entries, or the reason why this replica must not take one. It acquires mu.
 func (m *State) capturedProtocolState(o CaptureOptions) (executor.ProtocolState, error) {
 	switch {
 	case m.ctx.Err() != nil:

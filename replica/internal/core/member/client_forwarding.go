@@ -44,6 +44,8 @@ func (s *StreamingCall) ReadIndex(ctx context.Context, midStream bool) (*pb.Ackn
 	return s.pr.readIndex(ctx, midStream)
 }
 
+// readIndex waits until an entry that is ordered after the call began is stable, and returns the
+// stable point. It proposes an empty command if no other entry is ordered. It acquires mu.
 func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowledgement, error) {
 	m := pr.m
 	p := pr.state

@@ -34,6 +34,9 @@
 // and execute it (backup_upstream.go, backup_replay.go). [Request.Reply] holds the reply until the
 // call's level allows it to be sent (client_reply.go).
 //
+// Request.classify decides whether the primary may order a new request now.
+// [Primary.AwaitWritable] decides that for a task.
+//
 // # The lock
 //
 // Code that modifies the state describes the change to State.notify, which wakes the waiters.

@@ -239,6 +239,8 @@ func (pr *Primary) runTurn(ctx context.Context, t *executor.Turn, order orderFun
 	return nil
 }
 
+// orderTurn calls order to append an entry of the primary's own, and begins t as its turn. It
+// returns false if order appends nothing. It acquires mu.
 func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, err error) {
 	m := pr.m
 	m.mu.Lock()

@@ -61,7 +61,8 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.CheckpointHeader, error
 	return m.Executor.Export(past)
 }
 
-// settle completes the open turns, by performing their side effects.
+// settle completes the open turns, by performing their side effects. The group has no primary to
+// order the results, so r numbers them itself, after the last executed entry.
 func (r *GroupRecovery) settle(ctx context.Context) error {
 	ex := r.m.Executor
 	r.mu.Lock()
