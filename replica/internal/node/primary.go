@@ -60,6 +60,22 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	return context.Cause(p.primary.Ctx)
 }
 
+// startServing waits until the new primary may serve. A primary that is quarantined hands over to
+// a backup that is not, or waits for an operator.
+func (p *primaryLoop) startServing() (first orderstate.OrderNum, before member.CatchUp, err error) {
+	for {
+		if first, before, err = p.primary.StartServing(p.primary.Ctx); !errors.Is(err, member.ErrQuarantined) {
+			return first, before, err
+		}
+		if p.handOver(p.primary.Ctx, "", election.Group{}) != nil {
+			_ = p.in.awaitPromotion(p.primary.Epoch) // the end of the incarnation also ends the epoch
+		}
+		if err := context.Cause(p.primary.Ctx); err != nil {
+			return 0, before, err
+		}
+	}
+}
+
 // nullMessageLoop sends order entries directly to the backups (the null messages of FIG. 7): on
 // demand, after relayDelay for relayed requests, and when an unsent entry is idleInterval old.
 func (p *primaryLoop) nullMessageLoop() {

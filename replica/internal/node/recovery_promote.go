@@ -165,19 +165,3 @@ func (in *incarnation) offerPromotion(view election.State) (end func()) {
 		<-done
 	}
 }
-
-// startServing waits until the new primary may serve. A primary that is quarantined hands over to
-// a backup that is not, or waits for an operator.
-func (p *primaryLoop) startServing() (first orderstate.OrderNum, before member.CatchUp, err error) {
-	for {
-		if first, before, err = p.primary.StartServing(p.primary.Ctx); !errors.Is(err, member.ErrQuarantined) {
-			return first, before, err
-		}
-		if p.handOver(p.primary.Ctx, "", election.Group{}) != nil {
-			_ = p.in.awaitPromotion(p.primary.Epoch) // the end of the incarnation also ends the epoch
-		}
-		if err := context.Cause(p.primary.Ctx); err != nil {
-			return 0, before, err
-		}
-	}
-}

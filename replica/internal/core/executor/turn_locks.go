@@ -1,0 +1,86 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
+)
+
+// A DeadlockError ends a nested call's wait for a lock that it could never get.
+type DeadlockError struct{ error }
+
+// GRPCStatus returns the status for the caller.
+func (e DeadlockError) GRPCStatus() *status.Status { return status.Convert(e.error) }
+
+// awaitUnlessDeadlocked calls wait, which acquires lock or, if lock is nil, access to the state for
+// a read. If the request is a nested call, a deadlock cancels the wait with a DeadlockError.
+func (m *Machine) awaitUnlessDeadlocked(
+	ctx context.Context, method string, caller metadata.MD, lock *locks.Request, wait func(context.Context) error,
+) error {
+	chain := caller[wire.ChainKey]
+	if len(chain) == 0 {
+		return wait(ctx)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer m.Deadlocks.Watch(nested.Wait{Call: chain[len(chain)-1], Method: method,
+		Blockers: func() func(any) bool { return m.blockers(lock) },
+		Abort:    func(err error) { cancel(DeadlockError{err}) },
+	})()
+	err := wait(ctx)
+	if deadlock, ok := errors.AsType[DeadlockError](context.Cause(ctx)); ok && err != nil {
+		return deadlock
+	}
+	return err
+}
+
+// blockers implements nested.Wait.Blockers. Without tables, every running handler is a blocker.
+func (m *Machine) blockers(lock *locks.Request) func(holder any) bool {
+	if !m.HasTables() {
+		return func(any) bool { return true }
+	}
+	holders := m.app.locks.Blockers(lock)
+	return func(holder any) bool { return slices.Contains(holders, holder.(*locks.Request)) }
+}
+
+// lockRequest is the part of LockRequest that waits for a processor and the keys. It gives the
+// processor back if the keys are taken, so that other calls can run during the wait. As in Lock,
+// epoch is the context of the primary's epoch.
+//
+// A request that must wait needs t.call, by which package locks schedules and sheds it; describe
+// sets that field. A nested call may wait for a key that its own caller holds, so the wait runs
+// under awaitUnlessDeadlocked.
+func (t *Turn) lockRequest(ctx, epoch context.Context) error {
+	t.call = nil
+	if t.scope == scopeNone {
+		return nil
+	}
+	if t.arrival.Delayed {
+		t.describe(ctx)
+	}
+	if t.scope == scopeKeys {
+		// The processor comes first. A call that held its keys at the end of that line would make
+		// other principals wait for as long.
+		if err := t.start(ctx, true); err != nil || t.TryLock() {
+			return err
+		}
+		t.m.app.locks.Return(t.token)
+		t.token = 0
+	}
+	var caller metadata.MD
+	if t.TryLock() { // it may still wait for readers
+		caller, _, _ = wire.SplitMetadata(t.body.Payload)
+	} else {
+		caller = t.describe(ctx)
+	}
+	return t.m.awaitUnlessDeadlocked(ctx, *t.name, caller, &t.lock, func(ctx context.Context) error {
+		return t.Lock(ctx, epoch)
+	})
+}
