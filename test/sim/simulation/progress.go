@@ -100,7 +100,7 @@ func (p *Plan) drawProgress() {
 		EffectPct: oneOf(d, 0, 30, 100), AbandonPct: oneOf(d, 0, 20), Contenders: 3 + d.IntN(3),
 	}
 	// A loss of data can turn one-way calls into dead letters, which need an operator.
-	if p.Disks != journal.Async && p.Disaster == nil && p.Upgrade == nil && p.Replace == "" {
+	if p.Disks != journal.Async && p.Disaster == nil && p.Upgrade == nil && !p.Replace {
 		p.Progress.OutboxPct = oneOf(d, 0, 30, 100)
 	}
 	p.Keys = &Keys{Policy: oneOf(d, "reception", "priority", "deadline", "fair share"), Jitter: 150 * time.Microsecond}
