@@ -145,6 +145,10 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 		cannotResume := call.Kind.clientStreams() || s.mayExceedMaxRecv(usageOf(call.Handler).largest)
 		return restart, wasOpenAtKill && call.Class == ReadOnly && cannotResume
 	case codes.ResourceExhausted:
+		wasNotSent := strings.Contains(got.err.Error(), "understudy: the request has")
+		if wasNotSent && call.BadToken && isFromScript(want.err) {
+			return earlyReceiveLimit, s.mayExceedMaxRecv(max(call.Request, usageOf(call.Client).largest))
+		}
 		return overload, s.isOverload() || s.isQueue()
 	case codes.Internal, codes.Unknown: // an entry replica reports the latter
 		wasDiscarded := strings.Contains(got.err.Error(), "the group discarded the reply")

@@ -17,6 +17,7 @@ type Difference struct {
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
 	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
+	earlyReceiveLimit,
 }
 
 var (
@@ -24,6 +25,11 @@ var (
 		"A server interceptor may change or drop a response of a library client's stream. " +
 			"If it adds or delays one, the call fails with `Internal`.",
 		"After a failover, the client resumes from the handler's last response.",
+	}
+	earlyReceiveLimit = Difference{
+		"The library client rejects a request that it knows to exceed the server's receive limit, " +
+			"so no later interceptor can reject it first.",
+		"A message above the limit would end the session's stream, which other calls share.",
 	}
 	replicatedContext = Difference{
 		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
