@@ -346,6 +346,7 @@ func TestWaitersThatKeepFailingDoNotBlockANewcomer(t *testing.T) {
 	t.Parallel()
 	unlucky := mutexKind{func(ctx context.Context, key string, caller int32) bool {
 		mutexRows.Get(ctx, key)
+		time.Sleep(time.Millisecond) // the first waiter is woken again before the last has run
 		return caller == firstHolder
 	}, sequencer.unlock}
 	withMutex(t, 1, unlucky, func(g *mutexGroup) {
