@@ -21,8 +21,8 @@ type Service struct {
 // readCounts returns all counts in the tables of ctx.
 func (s Service) readCounts(ctx context.Context) map[string]uint64 {
 	counts := map[string]uint64{}
-	for name, count := range s.Counts.Scan(ctx, "") {
-		counts[name] = count.Value
+	for key, count := range s.Counts.Scan(ctx, "") {
+		counts[understudy.SplitKey(key)[0]] = count.Value
 	}
 	return counts
 }
