@@ -254,7 +254,7 @@ func (in *incarnation) sendToBackup(
 			return context.Cause(ctx)
 		}
 		parts, last := bs.Next()
-		for _, part := range parts {
+		for part := range parts {
 			if err := stream.Send(part); err != nil {
 				return err
 			}

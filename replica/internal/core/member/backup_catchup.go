@@ -171,7 +171,8 @@ func (bs *BackupStream) fillFromLog() {
 		pr.Backups.sendMessage(bs, o.Message())
 		// A backup discards a request that arrives before the entry that opens its session, and
 		// this joiner could not fetch it again.
-		if o.Kind == orderstate.Open || len(run.Entries) == wire.MaxRun || bs.out.size >= wire.ChunkSize {
+		isFull := len(run.Entries) == wire.MaxRun || bs.out.size >= wire.ChunkSize || bs.isBacklogged()
+		if o.Kind == orderstate.Open || isFull {
 			break
 		}
 	}

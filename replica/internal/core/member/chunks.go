@@ -60,19 +60,30 @@ func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 	return whole, nil
 }
 
-// splitResponse moves the requests of an oversized response into responses of about one chunk each,
-// which must be sent before out. The sequence stays: welcome, requests, order entries.
-func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
+// fitsInChunk reports whether the requests of a response are small enough to be sent together.
+func fitsInChunk(out *pb.ReplicateResponse) bool {
 	size := 0
 	for _, m := range out.Messages {
 		size += len(m.Message)
 	}
-	if size <= wire.ChunkSize {
-		return nil
-	}
+	return size <= wire.ChunkSize
+}
+
+// takeMessages moves the requests of out into a new response, which must be sent before out. The
+// sequence stays: welcome, requests, order entries.
+func takeMessages(out *pb.ReplicateResponse) *pb.ReplicateResponse {
+	first := &pb.ReplicateResponse{Welcome: out.Welcome, EpochStart: out.EpochStart, Messages: out.Messages}
+	out.Welcome = nil
+	out.EpochStart = nil
+	out.Messages = nil
+	return first
+}
+
+// splitResponse splits a result of takeMessages into responses of about one chunk each.
+func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 	part := &pb.ReplicateResponse{Welcome: out.Welcome, EpochStart: out.EpochStart}
 	var split []*pb.ReplicateResponse
-	size = 0
+	size := 0
 	for _, m := range out.Messages {
 		for _, c := range splitMessage(m) {
 			size += len(c.Message)
@@ -84,9 +95,6 @@ func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 			part.Messages = append(part.Messages, c)
 		}
 	}
-	out.Welcome = nil
-	out.EpochStart = nil
-	out.Messages = nil
 	return append(split, part)
 }
 

@@ -22,7 +22,7 @@ func TestLargeMessagesAreChunked(t *testing.T) {
 		Messages: sent, Stable: 7, InSync: true, SourceOrderInfo: []*pb.Run{{Epoch: 1}}}
 	var got []*pb.LoggedMessage
 	var stream messageAssembler
-	split := append(splitResponse(out), out)
+	split := append(splitResponse(takeMessages(out)), out)
 	for i, part := range split {
 		if n := proto.Size(part); n > wire.ChunkSize+1<<10 {
 			t.Errorf("part %d has %d bytes, want at most about one chunk", i, n)
@@ -50,7 +50,7 @@ func TestLargeMessagesAreChunked(t *testing.T) {
 			t.Errorf("reassembled message %d (%d bytes) differs from the original", i, len(got[i].Message))
 		}
 	}
-	if small := (&pb.ReplicateResponse{Stable: 3, Messages: sent[:2]}); splitResponse(small) != nil {
+	if small := (&pb.ReplicateResponse{Stable: 3, Messages: sent[:2]}); !fitsInChunk(small) {
 		t.Error("a small message was split")
 	}
 }

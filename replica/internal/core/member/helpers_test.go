@@ -109,7 +109,7 @@ func addBackupStream(m *State, name string, s membership.Stage, cancelStream con
 		pr.peers().AddInSync(memberOf(name))
 	}
 	bs := &BackupStream{Member: memberOf(name), Primary: pr, out: newSendQueue[pb.ReplicateResponse](nil, cancelStream),
-		peer: b.tracker.Connect(membership.Hello{Member: memberOf(name)}, b.input())}
+		peer: b.tracker.Connect(membership.Hello{Member: memberOf(name)}, b.input()), maxQueued: MaxQueueBytes}
 	b.streams = append(b.streams, bs)
 	if s == membership.Required {
 		bs.report(membership.Report{Restored: true})

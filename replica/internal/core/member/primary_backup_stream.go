@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"iter"
 	"slices"
 	"time"
 
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
@@ -29,6 +31,7 @@ type BackupStream struct {
 	sent          orderstate.OrderNum             // last order entry queued on this stream
 	expedited     orderstate.OrderNum             // the last entry that sendExpedited has covered
 	relayed       []orderstate.MessageID          // requests to send with the next order entries
+	deferred      []orderstate.MessageID          // messages that are queued by ID; see queueMessage
 	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
 	stamp         time.Duration                   // the newest stamp sent
 	removed       bool                            // the stream is no longer in Backups.streams
@@ -220,14 +223,16 @@ func (bs *BackupStream) decodeReport(req *pb.ReplicateRequest) membership.Report
 func (bs *BackupStream) Ready() <-chan struct{} { return bs.out.wake }
 
 // Next dequeues the next message, which is at least a heartbeat. Oversized content is returned in
-// parts, which must be sent first.
-func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.ReplicateResponse) {
+// parts, which must be sent first. Iterating over them may acquire mu.
+func (bs *BackupStream) Next() (parts iter.Seq[*pb.ReplicateResponse], last *pb.ReplicateResponse) {
 	bs.Primary.m.mu.Lock()
 	if bs.peer.IsCatchingUp() && !bs.removed {
 		bs.fillFromLog()
 	}
 	bs.out.message().Stable = uint64(bs.Primary.state.Stable())
 	last = bs.out.take()
+	deferred := bs.deferred
+	bs.deferred = nil
 	last.TurnTimeUs = proto.Uint64(uint64(bs.Primary.m.Executor.TurnTime() / time.Microsecond))
 	last.Clients = uint32(len(bs.Primary.m.clients.bySession) - len(bs.Primary.m.clients.forwarding))
 	last.MayPause = bs.peer.MayPause()
@@ -249,8 +254,57 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 		last.CollectAfter = new(uint64(bs.Primary.load.collectAfter))
 	}
 	bs.Primary.m.mu.Unlock()
-	return splitResponse(last), last
+	if len(deferred) == 0 && fitsInChunk(last) {
+		return noParts, last
+	}
+	return bs.parts(takeMessages(last), deferred), last
 }
+
+func noParts(func(*pb.ReplicateResponse) bool) {}
+
+// parts returns first and then the deferred messages, in responses of about one chunk each. It
+// reads those messages from the log only when they are due, so a slow peer pins none of them.
+func (bs *BackupStream) parts(
+	first *pb.ReplicateResponse, deferred []orderstate.MessageID,
+) iter.Seq[*pb.ReplicateResponse] {
+	return func(yield func(*pb.ReplicateResponse) bool) {
+		for next := first; ; {
+			for _, part := range splitResponse(next) {
+				if !yield(part) {
+					return
+				}
+			}
+			if len(deferred) == 0 {
+				return
+			}
+			next = new(pb.ReplicateResponse)
+			next.Messages, deferred = bs.readMessages(deferred)
+		}
+	}
+}
+
+// readMessages reads about one chunk of messages from the log, and returns the remaining IDs. It
+// skips compacted messages, which the peer no longer needs. It acquires mu.
+func (bs *BackupStream) readMessages(
+	ids []orderstate.MessageID,
+) (messages []*pb.LoggedMessage, rest []orderstate.MessageID) {
+	pr := bs.Primary
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if bs.removed || pr.isOver() {
+		return nil, nil
+	}
+	for size := 0; size < wire.ChunkSize && len(ids) > 0; ids = ids[1:] {
+		if m, ok := pr.history().Lookup(ids[0]); ok {
+			messages = append(messages, wire.MessageToProto(m))
+			size += m.Size
+		}
+	}
+	return messages, ids
+}
+
+// isBacklogged reports whether the queue has no space for further messages, only for their IDs.
+func (bs *BackupStream) isBacklogged() bool { return len(bs.deferred) > 0 }
 
 // AwaitCaughtUp waits until a joiner has all entries ordered so far and may be added to the in-sync
 // set. It returns false if the joiner disconnects or ctx ends.

@@ -99,9 +99,20 @@ func (b *Backups) sendMessage(bs *BackupStream, id orderstate.MessageID) {
 	signal(bs.out.wake)
 }
 
-// queueMessage queues a request if it is in the log.
+// messageIDSize is the size of an orderstate.MessageID in bytes.
+const messageIDSize = 16
+
+// queueMessage queues a message if it is in the log. Messages may fill half of the queue, and
+// further ones are queued by ID. The log is larger than the queue, so a burst of messages would
+// otherwise close the stream of a healthy backup, and again each time that it reconnects.
 func (b *Backups) queueMessage(bs *BackupStream, id orderstate.MessageID) {
-	if m, ok := b.pr.state.History().Lookup(id); ok {
+	m, ok := b.pr.state.History().Lookup(id)
+	switch {
+	case !ok:
+	case bs.isBacklogged() || bs.out.size+m.Size > bs.maxQueued/2:
+		bs.reserve(messageIDSize)
+		bs.deferred = append(bs.deferred, id)
+	default:
 		out := bs.reserve(m.Size)
 		out.Messages = append(out.Messages, wire.MessageToProto(m))
 	}
@@ -196,6 +207,7 @@ func (b *Backups) removeStream(bs *BackupStream) {
 func (b *Backups) discard(bs *BackupStream) {
 	bs.removed = true
 	bs.out.drop()
+	bs.deferred = nil
 	b.streams = slices.DeleteFunc(b.streams, func(other *BackupStream) bool { return other == bs })
 }
 

@@ -125,7 +125,7 @@ func (b *Backups) sendExpedited(bs *BackupStream) {
 	for _, o := range p.History().Between(after, upTo) {
 		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.ID, o.Session) &&
 			!b.m.clients.known[o.Session].shouldRelay(o.SeqNum)
-		if o.Kind == orderstate.Command || fromClient && bs.out.size < bs.maxQueued/2 {
+		if o.Kind == orderstate.Command || fromClient && !bs.isBacklogged() {
 			b.sendMessage(bs, o.Message())
 		}
 	}

@@ -57,7 +57,7 @@ func (b *Backups) relay(r *Request, mayDelay bool) {
 // backups with a half-full queue, which fetch them later.
 func (bs *BackupStream) sendRelayed(b *Backups) {
 	for _, id := range bs.relayed {
-		if !bs.isJoining() && bs.out.size < bs.maxQueued/2 {
+		if !bs.isJoining() && !bs.isBacklogged() {
 			b.sendMessage(bs, id)
 		}
 	}
