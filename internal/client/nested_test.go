@@ -1,7 +1,9 @@
 package client
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -45,6 +47,49 @@ func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 				t.Errorf("MaybeExecuted = %v: wrong error kind: %v", maybeExecuted, err)
 			}
 		})
+	}
+}
+
+// The session was opened in epoch 10, which the store has. The primary of epoch 8 does not know it.
+func TestDeposedPrimaryDoesNotEndInheritedSession(t *testing.T) {
+	t.Parallel()
+	rejections := map[string]func(*Client, *Link, Session){
+		"stream": func(_ *Client, l *Link, _ Session) {
+			l.End(StreamEnd{Err: errors.New("unknown"), SessionUnknown: true})
+		},
+		"call": func(cl *Client, _ *Link, at Session) {
+			ctx, cancel := context.WithCancel(cl.ctx)
+			defer cancel()
+			_ = cl.Call(ctx, &Request{Method: "/a/b", SeqNum: 2, Session: at, MaybeExecuted: true},
+				attemptFunc(func(string, wire.Header) AttemptResult {
+					cancel()
+					return AttemptResult{Err: errors.New("unknown"), Sent: true,
+						Header: &wire.Header{RejectReason: pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION}}
+				}))
+		},
+	}
+	for name, reject := range rejections {
+		for epoch, wantKept := range map[uint64]bool{8: true, 10: false} {
+			test := func(t *testing.T) {
+				at := Session{Group: 1, Number: 7, Token: 1, Nonce: orderstate.Nonce{1}}
+				cl := NewGroupClient(t.Context(), logs.New(nil), clock.System(), nil, 2, at)
+				cl.group.guard = storeguard.New(nil)
+				cl.group.epoch = 10
+				l := cl.UpdateLinks(map[string]Address{"a": {Name: "a", Addr: "a:1"}, "b": {Name: "b", Addr: "b:1"}})[0]
+				l.Begin(func() {})
+				if err := l.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: at.Number,
+					Token: 1, Group: 1, Replica: l.Name, Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
+					Primary:    &pb.NewEpoch{Epoch: epoch, Primary: l.Name, Incarnation: 1},
+					EpochStart: &pb.EpochStart{Epoch: epoch, FirstOrderNum: 1}}}); err != nil {
+					t.Fatal(err)
+				}
+				reject(cl, l, at)
+				if kept := cl.HasSession(at); kept != wantKept {
+					t.Errorf("HasSession = %v, want %v", kept, wantKept)
+				}
+			}
+			t.Run(fmt.Sprint(name, " in epoch ", epoch), func(t *testing.T) { synctest.Test(t, test) })
+		}
 	}
 }
 

@@ -42,6 +42,9 @@ func (c *call) classify(result *AttemptResult) verdict {
 		return verdictRetry
 	case result.Resent && !maybeExecutedBefore && h.OrderNum == 0 && c.reply.err != nil && !c.isReadOnly():
 		return verdictRetry // the rejection says nothing about the earlier RPC
+	case h.RejectReason == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION && s.isEpochSuperseded():
+		c.maybeExecuted = maybeExecutedBefore
+		return verdictRetry
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION:
 		s.end(errUnknownSession)
 		if !maybeExecutedBefore {

@@ -117,10 +117,16 @@ func (l *Link) handleUnknownSession(s *session) {
 	}
 	l.sessionUnknown = true
 	known := func(l *Link) bool { return !l.sessionUnknown }
-	if l.Name == l.client.primary.Name || !slices.ContainsFunc(l.client.links, known) {
+	isPrimary := l.Name == l.client.primary.Name && !s.isEpochSuperseded()
+	if isPrimary || !slices.ContainsFunc(l.client.links, known) {
 		s.end(errUnknownSession)
 	}
 }
+
+// isEpochSuperseded reports whether the store has a later epoch than any replica has announced. The
+// known primary is then deposed, and does not know the sessions that its successors have opened. A
+// calling group's new primary resumes such a session without having seen its opening.
+func (s *session) isEpochSuperseded() bool { return uint64(s.order.Epoch()) < s.client.group.epoch }
 
 // Receive processes one message from the replica. After an error the caller must close the stream.
 func (l *Link) Receive(msg *pb.AttachResponse) error {
