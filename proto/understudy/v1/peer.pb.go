@@ -1633,7 +1633,10 @@ type PrepareRequest struct {
 	NewEpoch *NewEpoch              `protobuf:"bytes,2,opt,name=new_epoch,json=newEpoch,proto3" json:"new_epoch,omitempty"`
 	// The version that the caller read after its election. A replica that has seen a newer one
 	// rejects the request.
-	StoreVersion  *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	// The incarnation that the caller wants to reach, or 0 for any. Another one that has taken its
+	// address rejects the request.
+	Recipient     uint64 `protobuf:"fixed64,4,opt,name=recipient,proto3" json:"recipient,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1687,6 +1690,13 @@ func (x *PrepareRequest) GetStoreVersion() *StoreVersion {
 		return x.StoreVersion
 	}
 	return nil
+}
+
+func (x *PrepareRequest) GetRecipient() uint64 {
+	if x != nil {
+		return x.Recipient
+	}
+	return 0
 }
 
 type PrepareResponse struct {
@@ -3510,11 +3520,12 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04wake\x18\x10 \x01(\v2\x13.understudy.v1.WakeR\x04wake\x12\x14\n" +
 	"\x05quota\x18\x11 \x01(\rR\x05quota\x12\x12\n" +
 	"\x04keys\x18\x1e \x03(\fR\x04keysJ\x04\b\t\x10\n" +
-	"\"\x9e\x01\n" +
+	"\"\xbc\x01\n" +
 	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
-	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xee\x02\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x1c\n" +
+	"\trecipient\x18\x04 \x01(\x06R\trecipient\"\xee\x02\n" +
 	"\x0fPrepareResponse\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x04 \x03(\v2\x12.understudy.v1.RunR\x05order\x12\x12\n" +

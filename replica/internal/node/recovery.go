@@ -57,6 +57,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 		in.soleCopy.Store(len(view.InSync) == 1)
 	}
 	rec.Staleness = member.Staleness{Copied: log.Copied, Behind: in.n.behind}
+	in.m.ObserveView(view) // peers can ask for the standing from now on, which depends on the record
 	rec.Start(state)
 	in.feedPrefix(rec, log)
 	in.recovery = rec

@@ -152,7 +152,7 @@ func (to *takeover) prepare(m election.Member) error {
 	}
 	ctx, timer, stop := transfer.WithStallTimer(to.in.ctx, to.in.m.Timeouts().Failure(), errPeerStalled)
 	defer stop()
-	stream, err := peer.Prepare(ctx, to.t.PrepareRequest())
+	stream, err := peer.Prepare(ctx, to.t.PrepareRequest(m))
 	if err != nil {
 		return err
 	}

@@ -92,6 +92,11 @@ func (m *State) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 // entries in chunks. If the sender was elected from stale etcd data, Prepare returns only the
 // newest known store version.
 func (m *State) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) {
+	// A restarted replica listens before it replaces its predecessor's registration. The takeover
+	// would take its response for the predecessor's, and would never adopt it.
+	if to := req.GetRecipient(); to != 0 && to != m.Self.Incarnation {
+		return nil, status.Errorf(codes.FailedPrecondition, "understudy: this replica is not incarnation %x", to)
+	}
 	elected := req.GetNewEpoch()
 	e := orderstate.Epoch(elected.GetEpoch())
 	seen := storeguard.Version{Group: m.group, Epoch: uint64(e), InSyncRevision: elected.GetInSyncRevision()}

@@ -157,10 +157,10 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	return nil
 }
 
-// PrepareRequest builds the request that announces the new epoch to a peer.
-func (t *Takeover) PrepareRequest() *pb.PrepareRequest {
+// PrepareRequest builds the request that announces the new epoch to peer.
+func (t *Takeover) PrepareRequest(peer election.Member) *pb.PrepareRequest {
 	return &pb.PrepareRequest{
-		Group: t.m.group, StoreVersion: t.m.storeVersion(),
+		Group: t.m.group, StoreVersion: t.m.storeVersion(), Recipient: peer.Incarnation,
 		NewEpoch: newEpochToProto(t.election.Epoch, t.m.Self, t.election.View.InSyncRevision),
 	}
 }
