@@ -500,6 +500,9 @@ func missedDeadline(err error) bool {
 }
 
 // checkLatency checks that, below Stable, one faulty backup does not delay calls.
+//
+// Under a small state quota, calls ask the primary for space. Only the primary has its decision, so
+// later replies wait for the backups, as they do after a side effect (the output commit rule).
 func (v *verifier) checkLatency() {
 	p := v.rec.Plan
 	if p.Scope != Backup || p.Level == understudy.Stable {
@@ -514,7 +517,8 @@ func (v *verifier) checkLatency() {
 		}
 	}
 	for _, c := range v.rec.Calls {
-		if took := c.Ended - c.Began; took > limit && !c.Stable && !c.OpensSession {
+		awaitsBackups := c.Stable || c.OpensSession || p.hasQuota() && c.Began < v.rec.QuotaLifted
+		if took := c.Ended - c.Began; took > limit && !awaitsBackups {
 			v.failf("slow-backup isolation: with one faulty backup a call took %v: %v", took, c)
 		}
 	}

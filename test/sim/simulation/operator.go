@@ -38,8 +38,12 @@ func (r *run) admin(
 
 // watchLostDisks runs force-recover whenever the primary waits for a disk that is lost, or for
 // writes that a damaged disk has lost, until ctx ends.
+//
+// A durable group must survive a lost disk without an operator. It may wait for that disk only if
+// another one was rolled back (the rollback proof rule), and must even then lose nothing.
 func (n *nemesis) watchLostDisks(ctx context.Context) {
-	if n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() {
+	durable := n.r.plan.isDurable()
+	if n.r.plan.Disks == journal.InMemory {
 		return
 	}
 	for {
@@ -48,8 +52,12 @@ func (n *nemesis) watchLostDisks(ctx context.Context) {
 			return
 		case <-time.After(operatorInterval):
 		}
+		if durable && !n.hasRolledBackDisk() {
+			continue
+		}
 		view := n.view()
-		if primary, ok := view.Locate(view.Primary); ok && !view.Group.Proof.IsZero() && n.loss().Damaged {
+		mayLackWrites := !durable && !view.Group.Proof.IsZero() && n.loss().Damaged
+		if primary, ok := view.Locate(view.Primary); ok && mayLackWrites {
 			_ = n.r.admin(ctx, primary, operatorInterval, n.acceptStale) // the next round retries
 		}
 		for _, m := range view.InSync {
@@ -66,6 +74,12 @@ func (n *nemesis) hasLostDisk(m election.Member) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.disks.lost[m]
+}
+
+func (n *nemesis) hasRolledBackDisk() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.disks.rolledBack
 }
 
 // forceRecovery lets a replica continue without the named peer, but only if its status asks for

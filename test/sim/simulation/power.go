@@ -92,6 +92,7 @@ type disks struct {
 	runs        []process                // by replica index
 	allDown     bool                     // at some point no in-sync replica was running
 	damaged     bool                     // a disk lost power or was lost
+	rolledBack  bool                     // an in-sync replica has an older copy of its own journal
 
 	snapshots []*fakedisk.Disk // by replica index, for a staleDirectory fault
 }

@@ -196,7 +196,25 @@ func (r *Record) nestedCalls() (calls []Call) {
 		}
 		calls = append(calls, c)
 	}
+	for _, request := range r.discardedMoves() {
+		when := r.Second.Moves[request.ID]
+		calls = append(calls, Call{Worker: -1000, Host: "the first group", Request: request.nested(), Stable: true,
+			Began: when.from, Ended: when.to, Outcome: Unknown, Code: codes.Canceled,
+			Err: status.Error(codes.Canceled, "the first group has discarded the result")})
+	}
 	return calls
+}
+
+// discardedMoves returns the moves whose writes the state quota discarded after their nested calls,
+// and whose callers received that error. No transaction spans two groups, so the nested calls stay
+// executed. A one-way call is discarded with the writes.
+func (r *Record) discardedMoves() (moves []Request) {
+	for _, c := range r.Calls {
+		if c.Request.Op == "move" && c.Request.Nested != oneWay && c.Outcome == Unknown && isLateQuotaError(c.Err) {
+			moves = append(moves, c.Request)
+		}
+	}
+	return moves
 }
 
 // checkSecondGroup checks that the second group executed each nested call at most once, with the
@@ -231,6 +249,11 @@ func (v *verifier) checkSecondGroup(timeout time.Duration) {
 		if !arrived[e.Request.nested().ID] { // the nested call failed, so only the first group's balance changed
 			one.Coverage.add(notMoved, 1)
 			money += e.Request.B
+		}
+	}
+	for _, request := range one.discardedMoves() {
+		if arrived[request.nested().ID] { // only the second group's balance changed
+			money -= request.B
 		}
 	}
 	if had := int64(2 * initialBalance * len(Cells{})); money != had && !two.Loss.Possible {

@@ -90,7 +90,9 @@ func (n *nemesis) restoreDisks(hosts []string) (undo func()) {
 		usable := hasIncarnation(n.disks.snapshots[i], m)
 		n.mu.Lock()
 		n.r.disks[i] = n.disks.snapshots[i]
-		if !usable {
+		if usable {
+			n.disks.rolledBack = true
+		} else {
 			n.disks.lost[m] = true
 		}
 		n.mu.Unlock()
