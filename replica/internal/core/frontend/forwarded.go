@@ -112,10 +112,25 @@ func (c *call) executeForwardedRead(ctx context.Context) (*replies.Reply, error)
 	return &replies.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, err
 }
 
-// awaitReadIndex makes a forwarded read-only stream observe the writes that preceded its input.
-func (c *serverStream) awaitReadIndex(ctx context.Context, midStream bool) (err error) {
+// awaitReadIndex makes a forwarded read-only stream observe the writes that preceded its opening.
+func (c *serverStream) awaitReadIndex(ctx context.Context) (err error) {
 	if c.server.config.forwarded {
-		_, err = c.member.ReadIndex(ctx, midStream)
+		_, err = c.member.ReadIndex(ctx, false)
 	}
 	return err
+}
+
+// awaitRequestIndex makes a forwarded read-only stream observe the writes that preceded the request
+// that it has just received. A read index costs a log entry and a round trip to the backups, so all
+// requests that have already arrived share it.
+func (c *serverStream) awaitRequestIndex(ctx context.Context) error {
+	if !c.server.config.forwarded || c.received <= c.indexed {
+		return nil
+	}
+	arrived := c.queue.newestRequest()
+	if _, err := c.member.ReadIndex(ctx, true); err != nil {
+		return err
+	}
+	c.indexed = arrived
+	return nil
 }

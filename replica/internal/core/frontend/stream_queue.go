@@ -22,6 +22,7 @@ type readQueue struct {
 
 	requests      []queuedRequest
 	requestWindow wire.Window
+	newest        uint64 // the number of the last request that has arrived
 	closed        bool   // the client has called CloseSend
 	last          []byte // see understudy.LastDelivered
 	hasLast       bool
@@ -93,10 +94,18 @@ func (q *readQueue) putRequest(number uint64, message []byte) error {
 			return executor.ErrWindowExceeded
 		}
 		q.requests = append(q.requests, queuedRequest{number, message})
+		q.newest = number
 		q.requestWindow.Used += wire.WindowCost(len(message))
 		q.charged += executor.QueuedSize(message)
 		return nil
 	})
+}
+
+// newestRequest returns the number of the last request that has arrived.
+func (q *readQueue) newestRequest() uint64 {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.newest
 }
 
 // closeRequests makes takeRequest return io.EOF after the queued requests.

@@ -45,6 +45,7 @@ type readOnlyState struct {
 	// Owned by the goroutine that calls RecvMsg.
 	consumed wire.Window // of the requests that were received since the last credit
 	received uint64      // the last of them
+	indexed  uint64      // the last request that had arrived before a read index
 }
 
 // serveReadOnly runs the handler of a read-only streaming call.
@@ -53,7 +54,7 @@ func (c *serverStream) serveReadOnly(caller metadata.MD) error {
 	defer cancel(nil)
 	stop := context.AfterFunc(c.member.Ctx, func() { cancel(member.ErrNotPrimary) })
 	defer stop()
-	if err := c.awaitReadIndex(ctx, false); err != nil {
+	if err := c.awaitReadIndex(ctx); err != nil {
 		return err
 	}
 	r := &readOnlyStream{ServerStream: c.chain, c: c}
@@ -243,7 +244,7 @@ func (r *readOnlyStream) SendMsg(v any) error {
 }
 
 // RecvMsg implements grpc.ServerStream. In a forwarded client-streaming call it waits for a read
-// index after each message, so that the handler observes the writes that preceded the message.
+// index that follows the message, so that the handler observes the writes that preceded it.
 // Calls that were not forwarded do not wait.
 func (r *readOnlyStream) RecvMsg(v any) error {
 	if r.ended {
@@ -255,7 +256,7 @@ func (r *readOnlyStream) RecvMsg(v any) error {
 	err := r.ServerStream.RecvMsg(v)
 	r.ended = errors.Is(err, io.EOF) || err == nil && !r.c.method.ClientStreams
 	if err == nil && !r.ended {
-		err = r.c.awaitReadIndex(r.ctx, true)
+		err = r.c.awaitRequestIndex(r.ctx)
 	}
 	return err
 }
