@@ -25,8 +25,8 @@ func (d *Disk) Copy() *Disk {
 
 // with returns a disk of the same kind that contains s.
 func (d *Disk) with(s state) *Disk {
-	return &Disk{durability: d.durability, latency: d.latency, written: s.clone(), flushed: s.clone(),
-		durable: s.clone()}
+	return &Disk{durability: d.durability, latency: d.latency, unlimited: d.unlimited,
+		written: s.clone(), flushed: s.clone(), durable: s.clone()}
 }
 
 // Aside returns the journals that were set aside on this disk, oldest first.

@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// maxRecords is the number of records above which a disk reports that it is full.
+// maxRecords is the number of records above which a disk from New reports that it is full.
 const maxRecords = 1000
 
 // flushInterval is how often appended records are synced without an explicit request.
@@ -23,6 +23,7 @@ const flushInterval = 25 * time.Millisecond
 type Disk struct {
 	durability journal.Durability
 	latency    time.Duration // duration of a sync
+	unlimited  bool          // only Fill makes the disk full
 
 	mu      sync.Mutex // guards the fields below
 	written state      // all writes so far
@@ -47,9 +48,15 @@ type state struct {
 	records      [][]byte
 }
 
-// New returns an empty disk with the given sync latency.
+// New returns an empty disk with the given sync latency. It is small, to provoke checkpoints and
+// handovers: see maxRecords.
 func New(d journal.Durability, latency time.Duration) *Disk {
 	return &Disk{durability: d, latency: latency}
+}
+
+// NewUnlimited is like New for a disk that is full only after Fill.
+func NewUnlimited(d journal.Durability, latency time.Duration) *Disk {
+	return &Disk{durability: d, latency: latency, unlimited: true}
 }
 
 // Open opens the disk's journal. A previously opened Journal fails as if by Crash.
@@ -190,7 +197,7 @@ func (j *Journal) signalProgress() {
 func (j *Journal) Full() bool {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
-	return j.disk.full || len(j.disk.written.records) > maxRecords
+	return j.disk.full || !j.disk.unlimited && len(j.disk.written.records) > maxRecords
 }
 
 // SetCrashRecord implements journal.CrashRecorder.

@@ -17,7 +17,7 @@ type Difference struct {
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
 	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
-	earlyReceiveLimit,
+	earlyReceiveLimit, localRead,
 }
 
 var (
@@ -30,6 +30,12 @@ var (
 		"The library client rejects a request that it knows to exceed the server's receive limit, " +
 			"so no later interceptor can reject it first.",
 		"A message above the limit would end the session's stream, which other calls share.",
+	}
+	localRead = Difference{
+		"If a server interceptor wraps a stock client's read-only stream, " +
+			"each request costs a round trip to the primary and its backups.",
+		"The handler must observe earlier writes. Only running the interceptors early would show " +
+			"which requests have already arrived.",
 	}
 	replicatedContext = Difference{
 		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
@@ -112,7 +118,7 @@ func (s Script) isValid() bool {
 		if !s.isDeclarable(c) || s.hasRace(c) || s.dependsOnReadAhead(c) || s.dependsOnRestart(c) {
 			return false
 		}
-		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) {
+		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) || s.dependsOnLocalReads(c) {
 			return false
 		}
 		if s.ClientInterceptor == "retry" && s.InnerClient && c.Result.Code == uint32(retriedCode) { // see attempts
@@ -202,6 +208,18 @@ func (s Script) dependsOnCompressedWindow(c Call) bool {
 		return u.messages > 1 && u.bytes >= 128*KiB
 	}
 	return fillsWindow(c.Client) || fillsWindow(c.Handler)
+}
+
+// wrappingInterceptors are the server interceptors that pass on another stream than they receive.
+var wrappingInterceptors = []string{"auth", "logging", "protovalidate", "rewrite", "validator"}
+
+// dependsOnLocalReads reports whether the round trips for the requests of c could last until its
+// deadline or cancellation, which is half a tick after the script's last event. See localRead.
+func (s Script) dependsOnLocalReads(c Call) bool {
+	const maxRoundTrip = time.Millisecond // in the simulated network, with journals
+	isLocal := s.Way.isStock() && c.Class == ReadOnly && slices.ContainsFunc(wrappingInterceptors, s.has)
+	delay := time.Duration(usageOf(c.Client).messages) * maxRoundTrip
+	return isLocal && (c.Timeout > 0 || c.Cancel > 0) && delay >= tick/2
 }
 
 // dependsOnRestart reports whether a second run of c's handler could change the outcome. See

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
@@ -181,7 +182,7 @@ func startGroup(t *testing.T, s Script, log *slog.Logger) *group {
 		opts = append(opts, understudytest.Tables(successes))
 	}
 	if s.Journals {
-		opts = append(opts, understudytest.Journals(journal.Sync))
+		opts = append(opts, understudytest.Journals(journal.Sync), unlimitedDisks(t))
 	}
 	g.Cluster = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 		svc := newService(s, true)
@@ -193,6 +194,21 @@ func startGroup(t *testing.T, s Script, log *slog.Logger) *group {
 		return svc
 	}, opts...)
 	return g
+}
+
+// unlimitedDisks replaces the disks of understudytest. Those fill up, which no script asks for.
+func unlimitedDisks(t *testing.T) understudytest.Option {
+	var disks []*fakedisk.Disk
+	t.Cleanup(func() { // runs after the cluster has stopped
+		for _, disk := range disks {
+			disk.Crash()
+		}
+	})
+	return understudytest.EachReplica(func(string) []replica.Option {
+		disk := fakedisk.NewUnlimited(journal.Sync, 200*time.Microsecond)
+		disks = append(disks, disk)
+		return []replica.Option{replica.WithJournal(disk.Open())}
+	})
 }
 
 func (g *group) dial() *grpc.ClientConn {
