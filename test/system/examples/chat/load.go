@@ -27,7 +27,7 @@ const (
 	errorBackoff       = 100 * time.Millisecond // pause after a failed call
 )
 
-// load runs the chatting guests, plus one file uploader and one history reader.
+// load runs the chatting guests, plus file uploads and one history reader.
 type load struct {
 	demo.Recorder
 	client  chatpb.ChatClient
@@ -53,7 +53,7 @@ func (l *load) Start() {
 		}
 		l.repeat(0, g.visit)
 	}
-	l.repeat(backgroundInterval, l.attach)
+	l.wg.Go(l.startUploads)
 	l.repeat(backgroundInterval, l.read)
 }
 
@@ -78,6 +78,20 @@ func (l *load) repeat(pause time.Duration, do func(context.Context) error) {
 			cancel()
 		}
 	})
+}
+
+// startUploads starts an upload every backgroundInterval until the load is stopped, and records
+// the failures. It does not wait for earlier uploads: a call that the group accepted before an
+// outage waits until the outage ends, and only a new call shows that the group refuses writes.
+func (l *load) startUploads() {
+	for !l.sleep(backgroundInterval) {
+		l.wg.Go(func() {
+			began := time.Now()
+			if err := l.attach(context.Background()); err != nil {
+				l.Add(began, err)
+			}
+		})
+	}
 }
 
 // sleep waits for d. It returns true early if the load is stopped.
