@@ -1,0 +1,277 @@
+package understudy_test
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// event is any message with a uint64 field. Rows is its number, and Name its payload.
+type event = pb.Migration
+
+func newTopic(keep int) *understudy.Topic[*event] {
+	return understudy.NewTopic[*event]("events", "rows", keep)
+}
+
+// describeEvent formats a result of Next or At.
+func describeEvent(e *event, err error) string {
+	s := status.Convert(err)
+	switch {
+	case err == nil && e == nil:
+		return "nil"
+	case err == nil:
+		return fmt.Sprint(e.GetRows(), " ", e.GetName())
+	case s.Code() != codes.OutOfRange || len(s.Details()) != 1:
+		return err.Error()
+	}
+	info := s.Details()[0].(*errdetails.ErrorInfo)
+	return fmt.Sprint(info.GetReason(), " ", info.GetMetadata()["first"], "-", info.GetMetadata()["last"])
+}
+
+// modelTopic holds all events that one key has ever had.
+type modelTopic []modelEvent
+
+type modelEvent struct {
+	payload string
+	expires time.Time // zero without a TTL
+}
+
+// at specifies Topic.At for the number after+1. It returns the first kept number too.
+func (m modelTopic) at(after uint64, keep int, now time.Time) (result string, first uint64) {
+	last := uint64(len(m))
+	reason := "EVENTS_EXPIRED"
+	first = after + 1
+	if after > last {
+		reason = "POSITION_IN_FUTURE"
+		first = 1
+	}
+	for ; first <= last; first++ {
+		expires := m[first-1].expires
+		if int(last-first) < keep && (expires.IsZero() || expires.After(now)) {
+			break
+		}
+	}
+	switch {
+	case after == last:
+		return "nil", first
+	case first-1 == after:
+		return fmt.Sprint(first, " ", m[after].payload), first
+	}
+	return fmt.Sprint(reason, " ", first, "-", last), first
+}
+
+func TestTopicMatchesAModel(t *testing.T) {
+	keys := []string{"a", "ab", "a/b", understudy.Key("a", 1), understudy.Key("a", 2, 1), understudy.Key("a/")}
+	for _, keep := range []int{1, 2, 5, math.MaxInt} {
+		random := rand.New(rand.NewPCG(1, uint64(keep)))
+		topic := newTopic(keep)
+		all := understudytest.Context(t, topic)
+		models := map[string]modelTopic{}
+		for step := range 400 {
+			key := keys[random.IntN(len(keys))]
+			ctx := understudytest.WithKeys(all, key)
+			e := &event{Name: fmt.Sprint("step ", step), Rows: 99}
+			switch ttl := time.Duration(1+random.IntN(20)) * time.Second; random.IntN(8) {
+			case 0, 1, 2:
+				if err := understudytest.FireTimers(all, time.Second); err != nil {
+					t.Fatal(err)
+				}
+			case 3:
+				topic.Append(ctx, key, e)
+				models[key] = append(models[key], modelEvent{payload: e.GetName()})
+			default:
+				topic.Append(ctx, key, e, understudy.TTL(ttl))
+				models[key] = append(models[key], modelEvent{e.GetName(), understudy.Now(ctx).Add(ttl)})
+			}
+			models[key].check(ctx, t, topic, key, keep)
+		}
+	}
+}
+
+func (m modelTopic) check(ctx context.Context, t *testing.T, topic *understudy.Topic[*event], key string, keep int) {
+	t.Helper()
+	last := uint64(len(m))
+	if got := topic.Last(ctx, key); got != last {
+		t.Fatalf("keep %d: Last(%q) = %d, want %d", keep, key, got, last)
+	}
+	for i := range last + 4 {
+		after := i - 1 // the first is the largest position
+		want, first := m.at(after, keep, understudy.Now(ctx))
+		if got := describeEvent(topic.At(ctx, key, after+1)); got != want {
+			t.Fatalf("keep %d: At(%q, %d) = %s, want %s", keep, key, after+1, got, want)
+		}
+		if after == 0 {
+			want, _ = m.at(first-1, keep, understudy.Now(ctx))
+		}
+		if got := describeEvent(topic.Next(ctx, key, after)); got != want {
+			t.Fatalf("keep %d: Next(%q, %d) = %s, want %s", keep, key, after, got, want)
+		}
+	}
+}
+
+func TestTopicStatesTheKeptRangeInItsErrors(t *testing.T) {
+	topic := newTopic(2)
+	ctx := understudytest.Context(t, topic)
+	for range 4 {
+		topic.Append(ctx, "a", new(event), understudy.TTL(time.Second))
+	}
+	want := func(after uint64, text string) {
+		t.Helper()
+		if _, err := topic.Next(ctx, "a", after); status.Convert(err).Message() != "understudy: "+text {
+			t.Errorf("Next(%d): %v, want %q", after, err, text)
+		}
+	}
+	want(1, "events after position 1 have expired; the kept range is 3 to 4")
+	want(5, "position 5 is in the future; the kept range is 3 to 4")
+	if err := understudytest.FireTimers(ctx, time.Second); err != nil {
+		t.Fatal(err)
+	}
+	want(3, "events after position 3 have expired; no later event is kept, and the newest number is 4")
+}
+
+func TestTopicDeletesExcessEventsAfterKeepIsLowered(t *testing.T) {
+	long := newTopic(100)
+	short := newTopic(2)
+	ctx := understudytest.Context(t, long)
+	for range 100 {
+		long.Append(ctx, "a", new(event), understudy.TTL(time.Hour))
+	}
+	var stored []int
+	for range 8 {
+		e := new(event)
+		short.Append(ctx, "a", e)
+		if got, _ := short.Next(ctx, "a", 0); got.GetRows() != e.GetRows()-1 {
+			t.Errorf("the oldest event is %d after Append has assigned %d", got.GetRows(), e.GetRows())
+		}
+		rows := 0
+		for range understudy.NewTable[*event]("events").Scan(ctx, "a") {
+			rows++
+		}
+		stored = append(stored, rows)
+	}
+	if want := []int{85, 70, 55, 40, 25, 10, 2, 2}; !slices.Equal(stored, want) {
+		t.Errorf("stored events: %v, want %v", stored, want)
+	}
+	if got := describeEvent(long.Next(ctx, "a", 50)); got != "EVENTS_EXPIRED 107-108" {
+		t.Errorf("after keep is raised again, Next = %s", got)
+	}
+}
+
+// topicDB runs transactions on the tables of a topic.
+type topicDB struct{ *tables.DB }
+
+func newTopicDB(t *testing.T, topic understudy.Declaration) topicDB {
+	t.Helper()
+	catalog, err := tables.Declare(topic)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return topicDB{tables.New(catalog)}
+}
+
+// commit runs f as a call with the given keys, and returns the error of an invalid operation.
+func (db topicDB) commit(f func(context.Context), keys ...string) error {
+	tx := db.Begin(keys)
+	f(turn.WithTx(context.Background(), tx))
+	if err := tx.Err(); err != nil {
+		return err
+	}
+	return db.Apply(tx.TakeWrites())
+}
+
+func TestOnlyItsOwnKeyWakesATopicsSubscriber(t *testing.T) {
+	topic := newTopic(2)
+	db := newTopicDB(t, topic)
+	for after := range uint64(4) {
+		tx := db.BeginRead([]string{"a"})
+		tx.Record()
+		if got := describeEvent(topic.Next(turn.WithTx(t.Context(), tx), "a", after)); got != "nil" {
+			t.Fatalf("Next(%d) = %s", after, got)
+		}
+		watch := db.Watch(tx.TakeReads(), nil, func(int) {})
+		for _, key := range []string{"b", "ab", "a/b", understudy.Key("a", after+1), "a"} {
+			if err := db.commit(func(ctx context.Context) { topic.Append(ctx, key, new(event)) }); err != nil {
+				t.Fatal(err)
+			}
+			if watch.IsStale() != (key == "a") {
+				t.Errorf("position %d: after an event of %q, IsStale = %v", after, key, watch.IsStale())
+			}
+		}
+		watch.Stop()
+	}
+}
+
+func TestInvalidUseOfATopicFailsTheCall(t *testing.T) {
+	topic := newTopic(1)
+	db := newTopicDB(t, topic)
+	for key, want := range map[string]codes.Code{
+		"": codes.InvalidArgument, "a/": codes.InvalidArgument, "/a": codes.InvalidArgument,
+		"a//1": codes.InvalidArgument, understudy.Key(""): codes.InvalidArgument, "b": codes.FailedPrecondition,
+		"a/" + strings.Repeat("x", 1000): codes.OK, "a/" + strings.Repeat("x", 1001): codes.InvalidArgument,
+		"a" + strings.Repeat("/x", 61): codes.OK, "a" + strings.Repeat("/x", 62): codes.InvalidArgument,
+	} {
+		err := db.commit(func(ctx context.Context) {
+			topic.Append(ctx, key, new(event))
+			topic.Append(ctx, key, new(event))
+			for after := range uint64(3) {
+				if _, err := topic.Next(ctx, key, after); status.Code(err) != want {
+					t.Errorf("Next(%.20q, %d): %v, want %v", key, after, err, want)
+				}
+			}
+		}, "a")
+		if status.Code(err) != want {
+			t.Errorf("Append(%.20q): %v, want %v", key, err, want)
+		}
+	}
+	err := db.commit(func(ctx context.Context) {
+		topic.Append(ctx, "a", new(event))
+		topic.Append(ctx, "a", nil)
+	})
+	if status.Code(err) != codes.InvalidArgument {
+		t.Errorf("Append(nil): %v", err)
+	}
+	if last := topic.Last(turn.WithTx(t.Context(), db.BeginRead(nil)), "a"); last != 0 {
+		t.Errorf("a call that was rolled back has used up the number %d", last)
+	}
+}
+
+func TestInvalidTopicsAreRejected(t *testing.T) {
+	for i, topic := range []understudy.Declaration{
+		understudy.NewTopic[*event]("events", "unknown", 1),
+		understudy.NewTopic[*event]("events", "", 1),
+		understudy.NewTopic[*event]("events", "name", 1),
+		understudy.NewTopic[*pb.Timer]("events", "attempts", 1),
+		understudy.NewTopic[*pb.Timer]("events", "due_us", 1),
+		understudy.NewTopic[*structpb.Value]("events", "number_value", 1),
+	} {
+		if _, err := tables.Declare(topic); err == nil || !strings.Contains(err.Error(), "has no field") {
+			t.Errorf("topic %d: %v", i, err)
+		}
+	}
+	for name, keep := range map[string]int{"zero": 0, "negative": -1, "": 1, "understudy.a": 1} {
+		func() {
+			defer func() {
+				if recover() == nil {
+					t.Errorf("NewTopic(%q, %d) did not panic", name, keep)
+				}
+			}()
+			understudy.NewTopic[*event](name, "rows", keep)
+		}()
+	}
+}
