@@ -58,7 +58,7 @@ type streamingCall struct {
 }
 
 // A leg is the part of a streaming call that one group serves. A call has several only if groups
-// answer its opening with Moved.
+// answer its opening with Moved, or the slot of a live read moves.
 type leg struct {
 	*client.Stream
 	group *groupConn
@@ -212,7 +212,7 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 func (s *streamingCall) begin(message []byte) error {
 	s.request.Message = message
 	s.to.message = message
-	l, err := s.open()
+	l, err := s.open(client.Position{})
 	if err != nil {
 		s.failed = s.statusOf(err)
 		close(s.begun)
@@ -226,7 +226,7 @@ func (s *streamingCall) begin(message []byte) error {
 }
 
 // open begins a leg at the group that owns the call's key.
-func (s *streamingCall) open() (*leg, error) {
+func (s *streamingCall) open(from client.Position) (*leg, error) {
 	for {
 		g, err := s.to.locate(s.ctx, s.c)
 		if err != nil {
@@ -235,10 +235,10 @@ func (s *streamingCall) open() (*leg, error) {
 		g.markCalled()
 		g.began.Add(1)
 		s.request.MayMove = true
-		call, err := g.client.Stream(s.ctx, &s.request)
+		call, err := g.client.ResumeStream(s.ctx, &s.request, from)
 		if errors.Is(err, client.ErrPinned) {
 			err = g.overflow(&s.request, func(cl *client.Client) (err error) {
-				call, err = cl.Stream(s.ctx, &s.request)
+				call, err = cl.ResumeStream(s.ctx, &s.request, from)
 				return err
 			})
 		}
@@ -280,13 +280,14 @@ func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 	if !errors.Is(l.err, moved) {
 		return l.err
 	}
-	messages, closed, ok := l.Unreceived()
+	from, ok := l.Position()
 	if !ok {
 		l.err = errStreamMoved
 		return l.err
 	}
+	messages, closed := l.Unreceived()
 	s.to.redirect(s.c, moved.Status)
-	l.next, l.err = s.open()
+	l.next, l.err = s.open(from)
 	if l.err != nil {
 		return l.err
 	}

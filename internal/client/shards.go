@@ -69,21 +69,34 @@ func (cl *Client) AwaitTurn(o *OneWay, waiting func()) {
 	}
 }
 
-// Unreceived returns the messages that the caller has sent on a stream that ended with a
-// MovedError, and whether it has called Close. ok is false if a handler has served the call, as
-// that of a read-only call may have before a failover.
-func (st *Stream) Unreceived() (messages [][]byte, closed, ok bool) {
+// A Position is how far a group has served a read-only stream. The zero value is the start.
+type Position struct {
+	outputs uint64
+	last    []byte // the last message
+}
+
+// Position returns where another group must continue a stream that ended with a MovedError. ok is
+// false if none can, because the handler has received messages, or cannot resume after its outputs.
+func (st *Stream) Position() (p Position, ok bool) {
 	st.client.mu.Lock()
 	defer st.client.mu.Unlock()
 	const opening = 1
-	if st.accepted > 0 || st.received > opening {
-		return nil, false, false
+	if st.accepted == 0 {
+		return p, st.received <= opening
 	}
+	return Position{st.accepted, st.last}, st.call.isReadOnly() && st.canResume()
+}
+
+// Unreceived returns the messages that the caller has sent on a stream that has a Position, and
+// whether it has called Close.
+func (st *Stream) Unreceived() (messages [][]byte, closed bool) {
+	st.client.mu.Lock()
+	defer st.client.mu.Unlock()
 	for _, sent := range st.inputs {
 		in, message, err := wire.ParseInput(sent.frame.Message)
 		if err == nil && in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 			messages = append(messages, message)
 		}
 	}
-	return messages, st.closed, true
+	return messages, st.closed
 }

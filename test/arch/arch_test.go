@@ -30,7 +30,7 @@ type layer struct {
 
 // layers keeps the dependencies between packages one-directional.
 var layers = []layer{
-	{".", []string{"proto", "internal/turn", "internal/tables"},
+	{".", []string{"proto", "internal/live", "internal/turn", "internal/tables"},
 		"handlers import this package, so it must have minimal dependencies"},
 	{"proto", nil,
 		"generated code must not depend on the library"},
@@ -87,7 +87,7 @@ var layers = []layer{
 		"replica/internal/state/idempotency", "replica/internal/work", "replica/internal/state/replies",
 		"replica/internal/timers", "replica/internal/state/slots", "replica/internal/rules/verify",
 		"replica/internal/waiters", "internal/schema", "internal/inspect", "replica/internal/quota",
-		"replica/internal/admission", "replica/internal/signature", "internal/replay"},
+		"replica/internal/admission", "replica/internal/signature", "internal/replay", "internal/live"},
 		"execution is independent of roles, elections and peers"},
 	task("fire", "internal/slot", "replica/internal/timers"),
 	task("migrate", "internal/schema", "internal/turn", "replica/internal/locks", "replica/internal/state/slots"),
@@ -155,7 +155,9 @@ var layers = []layer{
 		"scheduling precedes ordering, so it needs no protocol state"},
 	{"replica/internal/nested", []string{"proto", "orderstate", "internal/turn", "internal/tables"},
 		"it reaches the log and the connections through interfaces"},
-	{"internal/turn", []string{"proto", "orderstate", "internal/tables"},
+	{"internal/live", []string{"orderstate", "internal/tables"},
+		"a live read has no replicated state, so it reaches the replica through two interfaces"},
+	{"internal/turn", []string{"proto", "orderstate", "internal/live", "internal/tables"},
 		"handlers and replicas share the turn's context through this package"},
 	{"internal", nil,
 		"helpers are leaf packages; a package with dependencies needs its own row"},

@@ -110,6 +110,8 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	switch {
 	case r.Ordered:
 		r.rank = math.MinInt64
+	case r.Penalty != 0:
+		r.rank = arrival + r.Penalty
 	case t.policy != nil:
 		t.mu.Unlock()
 		penalty := t.policy(ctx, r, position)

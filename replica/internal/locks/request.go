@@ -19,6 +19,8 @@ type Request struct {
 	// Ordered marks a call that is already in the log. It precedes all other waiters, and it counts
 	// towards its method's limit without being subject to it.
 	Ordered bool
+	// Penalty, unless it is 0, ranks the request instead of the Policy.
+	Penalty time.Duration
 
 	state     state
 	arrival   time.Duration // since the creation of the table

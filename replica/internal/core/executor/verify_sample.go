@@ -97,7 +97,7 @@ func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample,
 		out := &hashingStream{Turn: t, ctx: metadata.NewIncomingContext(t.ReadContext(ctx), caller),
 			request: c.payload, hash: sha256.New()}
 		m.app.turns.setExecuting(&c.method.Name)
-		err := c.invoke(m.app, out)
+		err := c.invoke(m, out)
 		if ctx.Err() != nil {
 			return s, fmt.Errorf("%s did not end in time (all calls have %v)", p.Describe(i), sampleTimeout)
 		}
@@ -121,11 +121,12 @@ func (s Sample) Sums(progress io.Writer) ([][]byte, error) {
 }
 
 // invoke runs the handler. It abandons only a streaming one, which may run concurrently with turns.
-func (c *readCall) invoke(app *App, out *hashingStream) error {
+func (c *readCall) invoke(m *Machine, out *hashingStream) error {
+	app := m.app
 	if c.method.IsStreaming() {
 		unlimited := admission.NewLedger(budget.Unbounded()).Account(admission.User{})
 		select {
-		case err := <-app.ServeReadStream(c.method, out.Turn, out, unlimited):
+		case err := <-m.ServeReadStream(c.method, out.Turn, out, unlimited):
 			return err
 		case <-out.ctx.Done():
 			return out.ctx.Err()

@@ -161,9 +161,13 @@ func (q *readQueue) awaitLast() (message []byte, err error) {
 	return message, err
 }
 
-// awaitWindow blocks while the window of the responses is full.
-func (q *readQueue) awaitWindow() error {
-	return q.await(func() bool { return !q.responseWindow.IsFull() })
+// awaitWindow blocks while the window of the responses is full, and returns its free bytes.
+func (q *readQueue) awaitWindow() (free int, err error) {
+	err = q.await(func() bool {
+		free = wire.WindowSize - q.responseWindow.Used
+		return !q.responseWindow.IsFull()
+	})
+	return free, err
 }
 
 // recordResponse adds a sent response to the window, unless its credit has already arrived.
