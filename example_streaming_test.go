@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
-	"slices"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
@@ -142,46 +140,33 @@ func ExampleStreamState() {
 	// Output: 3 <nil>
 }
 
-// A chat service broadcasts each message to all open streams.
+// Each guest holds a seat for as long as its stream is open, and learns how many are taken.
 func ExampleStreamID() {
-	type guest = grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]
-	members := map[uint64]guest{}
+	seats := map[uint64]bool{} // the service's state
 	client, stop := serve(&service{
-		chat: func(stream guest) error {
+		list: func(stream grpc.ServerStreamingServer[testpb.PingListResponse]) error {
 			self := understudy.StreamID(stream.Context())
-			members[self] = stream
-			defer delete(members, self)
-			for {
-				req, err := stream.Recv()
-				if err != nil {
-					return err
-				}
-				for _, id := range slices.Sorted(maps.Keys(members)) { // map order differs between replicas
-					_ = members[id].Send(&testpb.PingStreamResponse{Value: req.GetValue()})
-				}
+			seats[self] = true
+			defer delete(seats, self)
+			if err := stream.Send(&testpb.PingListResponse{Counter: int32(len(seats))}); err != nil {
+				return err
 			}
+			return understudy.Wait(stream.Context(), 0, func() bool { return false }) // until the call ends
 		},
 	})
 	defer stop()
 
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	ann, err := client.PingStream(ctx)
-	must(err)
-	must(ann.Send(&testpb.PingStreamRequest{Value: "Ann is here"}))
-	resp, err := ann.Recv()
-	fmt.Println("Ann received:", resp.GetValue(), err)
-	bob, err := client.PingStream(ctx)
-	must(err)
-	must(bob.Send(&testpb.PingStreamRequest{Value: "So is Bob"}))
-	resp, err = ann.Recv()
-	fmt.Println("Ann received:", resp.GetValue(), err)
-	resp, err = bob.Recv()
-	fmt.Println("Bob received:", resp.GetValue(), err)
+	for range 2 {
+		stream, err := client.PingList(ctx, new(testpb.PingListRequest))
+		must(err)
+		resp, err := stream.Recv()
+		fmt.Println(resp.GetCounter(), err)
+	}
 	// Output:
-	// Ann received: Ann is here <nil>
-	// Ann received: So is Bob <nil>
-	// Bob received: So is Bob <nil>
+	// 1 <nil>
+	// 2 <nil>
 }
 
 // A read-only countdown runs only on the primary. After a failover, the new primary continues from

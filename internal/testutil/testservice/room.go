@@ -1,11 +1,11 @@
 package testservice
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -25,15 +25,14 @@ import (
 //
 // Only Talk's handler can be resumed on a joining replica.
 type Room struct {
-	mu      sync.Mutex // needed because tests read lines concurrently
-	lines   []string
-	more    chan struct{} // closed and replaced when a line is added
-	members map[uint64]grpc.ServerStream
+	mu    sync.Mutex // needed because tests read lines concurrently
+	lines []string
+	more  chan struct{} // closed and replaced when a line is added
 }
 
 // NewRoom returns an empty Room.
 func NewRoom() *Room {
-	return &Room{members: map[uint64]grpc.ServerStream{}, more: make(chan struct{})}
+	return &Room{more: make(chan struct{})}
 }
 
 // RoomDesc is the service descriptor for Room.
@@ -54,51 +53,68 @@ func (r *Room) Lines() []string {
 	return slices.Clone(r.lines)
 }
 
+// A member is the progress of a Talk call.
+type member struct {
+	name  string
+	sent  int // the number of lines that the member has been sent
+	own   int // the number of its own latest line
+	state wrapperspb.StringValue
+}
+
+func (m *member) save() { m.state.Value = fmt.Sprintf("%q %d %d", m.name, m.sent, m.own) }
+
+// talk receives a message only after it has sent the previous one back, so a client that does not
+// read cannot write either.
 func (r *Room) talk(stream grpc.ServerStream) error {
 	ctx := stream.Context()
-	me := new(wrapperspb.StringValue)
-	understudy.StreamState(ctx, me)
-	id := understudy.StreamID(ctx)
-	if me.Value != "" { // resumed on a joining replica
-		r.members[id] = stream
+	me := new(member)
+	if understudy.StreamState(ctx, &me.state) {
+		if _, err := fmt.Sscanf(me.state.Value, "%q %d %d", &me.name, &me.sent, &me.own); err != nil {
+			return err
+		}
 	}
-	defer delete(r.members, id)
+	understudy.Go(ctx, func(ctx context.Context) { r.sendLines(ctx, me, stream) })
 	for {
+		me.save()
+		if me.sent < me.own {
+			_ = understudy.Wait(ctx, 0, func() bool { return me.sent >= me.own }) // Receive returns the error too
+		}
 		text, err := Receive(stream)
 		switch {
 		case errors.Is(err, io.EOF):
-			delete(r.members, id)
-			r.broadcast(me.Value + " leaves")
+			r.post(me.name + " leaves")
 			return nil
 		case err != nil:
-			delete(r.members, id)
-			r.broadcast(me.Value + " is gone")
+			r.post(me.name + " is gone")
 			return err
-		case me.Value == "":
-			for _, line := range r.lines {
-				if err := Send(stream, line); err != nil {
-					return err
-				}
-			}
-			me.Value = text
-			r.members[id] = stream
-			r.broadcast(text + " comes")
+		case me.name == "":
+			me.name = text
+			me.own = r.post(text + " comes")
 		default:
-			r.broadcast(me.Value + ": " + text)
+			me.own = r.post(me.name + ": " + text)
 		}
 	}
 }
 
-// broadcast records a line and sends it to all members in a deterministic order.
-func (r *Room) broadcast(line string) {
+// sendLines sends all past and future lines, once the member has a name.
+func (r *Room) sendLines(ctx context.Context, me *member, stream grpc.ServerStream) {
+	for understudy.Wait(ctx, 0, func() bool { return me.name != "" && len(r.lines) > me.sent }) == nil {
+		if Send(stream, r.lines[me.sent]) != nil {
+			return
+		}
+		me.sent++
+		me.save()
+	}
+}
+
+// post records a line, and returns its number.
+func (r *Room) post(line string) int {
 	r.mu.Lock()
+	defer r.mu.Unlock()
 	r.lines = append(r.lines, line)
 	close(r.more)
 	r.more = make(chan struct{})
-	r.mu.Unlock()
-	for _, id := range slices.Sorted(maps.Keys(r.members)) {
-		_ = Send(r.members[id], line) // that member's own handler sees the failure
-	}
+	return len(r.lines)
 }
 
 func (r *Room) upload(stream grpc.ServerStream) error {
@@ -178,7 +194,6 @@ func (r *Room) Restore(from io.Reader) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.lines = nil
-	r.members = map[uint64]grpc.ServerStream{}
 	return json.NewDecoder(from).Decode(&r.lines)
 }
 

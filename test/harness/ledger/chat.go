@@ -5,12 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
-	"slices"
+	"math"
 	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
@@ -29,24 +29,34 @@ const chatMethod = "/understudy.e2e.Journal/Chat"
 
 var chatDesc = desc.Streams[0]
 
-// chat appends each received entry and broadcasts it. It sends to the caller last, because that
-// send may block. The pending line is stream state, so that a resumed handler still sends it.
+// chatProgress is the stream state of a chat call. Both fields count lines.
+type chatProgress struct {
+	Sent uint64 // the lines that the member has been sent, or that precede its call
+	Own  uint64 // the lines up to the member's own latest one
+}
+
+// chat appends each received entry, and sends the lines of all members. It receives an entry only
+// after it has sent the previous one back, so a client that does not read cannot write either.
 func (svc *Service) chat(stream grpc.ServerStream) error {
 	ctx := stream.Context()
-	pending := new(wrapperspb.StringValue)
-	id := understudy.StreamID(ctx)
-	understudy.StreamState(ctx, pending)
-	if svc.members == nil {
-		svc.members = map[uint64]grpc.ServerStream{}
+	saved := new(wrapperspb.BytesValue)
+	at := chatProgress{Sent: svc.lineCount(ctx)}
+	if understudy.StreamState(ctx, saved) {
+		at = decode[chatProgress](saved.Value)
 	}
-	svc.members[id] = stream
-	defer delete(svc.members, id)
-	for {
-		if pending.Value != "" {
-			if err := stream.SendMsg(wrapperspb.String(pending.Value)); err != nil {
-				return err
+	understudy.Go(ctx, func(ctx context.Context) {
+		for understudy.Wait(ctx, 0, func() bool { return svc.lineCount(ctx) > at.Sent }) == nil {
+			if stream.SendMsg(wrapperspb.String(svc.line(ctx, at.Sent).String())) != nil {
+				return
 			}
-			pending.Value = ""
+			at.Sent++
+			saved.Value = encode(at)
+		}
+	})
+	for {
+		saved.Value = encode(at)
+		if at.Sent < at.Own {
+			_ = understudy.Wait(ctx, 0, func() bool { return at.Sent >= at.Own }) // RecvMsg returns the error too
 		}
 		in := new(wrapperspb.StringValue)
 		err := stream.RecvMsg(in)
@@ -61,28 +71,50 @@ func (svc *Service) chat(stream grpc.ServerStream) error {
 		if err != nil {
 			return err
 		}
-		pending.Value = svc.appendLine(ctx, e, padding).String()
-		for _, other := range slices.Sorted(maps.Keys(svc.members)) {
-			if other != id {
-				_ = svc.members[other].SendMsg(wrapperspb.String(pending.Value)) // its own handler sees a failure
-			}
-		}
+		at.Own = svc.appendLine(ctx, e, padding)
 	}
 }
 
-// appendLine appends a chat entry and links it to the previous one.
-func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) Line {
+// appendLine appends a chat entry, links it to the previous one, and returns the number of lines.
+func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) (count uint64) {
 	record := svc.append
 	if svc.tables { // a keyed stream cannot make nested calls
 		record = svc.write
 	}
 	l := Line{Position: record(ctx, e, padding), Entry: e}
-	svc.update(ctx, func(s *state) {
-		l.After = s.LastLine
-		s.LastLine = l.Position
-	})
-	return l
+	count = svc.lineCount(ctx)
+	if count > 0 {
+		l.After = svc.line(ctx, count-1).Position
+	}
+	if svc.tables {
+		chatLines.Append(ctx, ledgerKey, &lineEvent{StringValue: encode(l)})
+	} else {
+		svc.update(ctx, func(s *state) { s.Lines = append(s.Lines, l) })
+	}
+	return count + 1
 }
+
+// lineCount returns the number of chat lines. Like line, it runs in a turn and needs no lock.
+func (svc *Service) lineCount(ctx context.Context) uint64 {
+	if svc.tables {
+		return chatLines.Last(ctx, ledgerKey)
+	}
+	return uint64(len(svc.state.Lines))
+}
+
+// line returns the chat line with the index i, which starts at 0.
+func (svc *Service) line(ctx context.Context, i uint64) Line {
+	if svc.tables {
+		event, _ := chatLines.At(ctx, ledgerKey, i+1) // no line expires
+		return decode[Line](event.GetStringValue())
+	}
+	return svc.state.Lines[i]
+}
+
+// lineEvent avoids generated code: StringValue is an encoded Line.
+type lineEvent = descriptorpb.UninterpretedOption
+
+var chatLines = understudy.NewTopic[*lineEvent]("lines", "positive_int_value", math.MaxInt)
 
 // Chat is the client side of a chat stream.
 type Chat struct{ stream grpc.ClientStream }

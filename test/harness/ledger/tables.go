@@ -70,16 +70,20 @@ type account struct {
 // for replica.New. Call it before serving.
 func (svc *Service) UseTables() (replica.Kind, []replica.Option) {
 	svc.tables = true
-	all := []understudy.Declaration{heads, accounts}
-	for _, p := range pages {
-		all = append(all, p)
-	}
-	return replica.Tables(all...), []replica.Option{
+	return replica.Tables(allTables()...), []replica.Option{
 		replica.WithKey(method, "oneofs"), replica.WithKey(lengthMethod, "oneofs"),
 		replica.WithKey(chatMethod, keyHeader),
 		replica.WithKey(transferMethod, "oneofs"), replica.WithKey(primaryMethod, "oneofs"),
 		replica.WithPrimaryOnly(primaryMethod),
 	}
+}
+
+func allTables() []understudy.Declaration {
+	all := []understudy.Declaration{heads, accounts, chatLines}
+	for _, p := range pages {
+		all = append(all, p)
+	}
+	return all
 }
 
 // updateRows calls change with a state whose lists are empty, and stores the result.

@@ -120,7 +120,6 @@ var Rare = append([]string{
 	"the client history was linearizable",
 	"a bidirectional stream survived a takeover",
 	"a stream handler saw its caller leave",
-	"a slow receiver overflowed its stream window",
 	streamReconnected,
 	handlerResumed,
 	handedOver,

@@ -36,8 +36,6 @@ func (v *verifier) checkStreamEnd(t StreamCall) {
 	case code == codes.Canceled && !t.Canceled && !v.rec.Gone[t.Host] &&
 		!slices.ContainsFunc(v.rec.Plan.Faults, Fault.mayDisconnectClient):
 		v.failf("stream expiry: call was canceled although its caller was connected: %v", t)
-	case t.isOverrun():
-		v.rec.Coverage.add("a slow receiver overflowed its stream window", 1)
 	}
 }
 

@@ -54,12 +54,6 @@ func (s StreamCall) String() string {
 // Code returns the call's final status code.
 func (s StreamCall) Code() codes.Code { return status.Code(s.Err) }
 
-// isOverrun reports whether other handlers overflowed this call's flow control window. That happens
-// if the caller reads slowly or in a burst, such as after a takeover.
-func (s StreamCall) isOverrun() bool {
-	return s.Code() == codes.ResourceExhausted && len(s.Received) > 0 && !isQuotaError(s.Err)
-}
-
 // activeStream is a StreamCall in progress.
 type activeStream struct {
 	StreamCall
@@ -271,7 +265,7 @@ func (s *activeStream) finish() {
 		case isQuotaError(s.Err): // the stream keeps its earlier commits
 			c.Outcome = Unknown
 		// A joining replica aborts the streams that it cannot resume.
-		case s.isOverrun(), c.Code == codes.Aborted && (s.Method == "Upload" || s.r.plan.LogReplay):
+		case c.Code == codes.Aborted && (s.Method == "Upload" || s.r.plan.LogReplay):
 			c.Outcome = Unknown
 			c.Overrun = true
 		}

@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -64,7 +62,7 @@ func trackHandler(f func(*Service, grpc.ServerStream) error) grpc.StreamHandler 
 		s := srv.(*Service)
 		id := understudy.StreamID(stream.Context())
 		s.mu.Lock()
-		s.open[id] = chatMember{}
+		s.open[id] = true
 		s.mu.Unlock()
 		defer func() {
 			s.mu.Lock()
@@ -102,38 +100,47 @@ func (s *Service) execute(ctx context.Context, r Request) Output {
 	return newOutput(len(s.Ledger), e)
 }
 
-// chatMember is a Chat stream. Members with the same cell receive each other's results.
-type chatMember struct {
-	stream grpc.ServerStream
-	cell   int
-}
-
 // streamCell returns the key of a client stream, or 0 without tables.
 func streamCell(ctx context.Context) int {
 	cell, _ := strconv.Atoi(slot.Root(strings.Join(metadata.ValueFromIncomingContext(ctx, cellHeader), "")))
 	return cell
 }
 
-// chat sends each result to the other members first, because sending to its own caller blocks if
-// that caller does not read. The pending message is kept in StreamState.
+// chat executes requests, while a goroutine sends the results of all members with the same cell.
+// It receives a request only after the previous result has been sent, so a caller that does not
+// read fills both windows.
 func (s *Service) chat(stream grpc.ServerStream) error {
 	ctx := stream.Context()
-	pending := new(wrapperspb.StringValue)
+	local := new(wrapperspb.StringValue)
 	id := understudy.StreamID(ctx)
-	resumed := understudy.StreamState(ctx, pending)
 	cell := streamCell(ctx)
-	s.mu.Lock()
-	s.open[id] = chatMember{stream, cell}
-	s.mu.Unlock()
-	if resumed {
+	var at struct{ Sent, Own int } // the ledger indexes of the last output and of the last own request
+	if understudy.StreamState(ctx, local) {
 		s.coverage.add(handlerResumed, 1)
+		if err := json.Unmarshal([]byte(local.Value), &at); err != nil {
+			return err
+		}
 	} else {
-		pending.Value = text(Output{Reply: Reply{Index: s.length(ctx, cell)}})
+		at.Sent = s.length(ctx, cell)
+		first := text(Output{Reply: Reply{Index: at.Sent}})
+		_ = stream.SendMsg(wrapperspb.String(padOutput(first))) // the window is empty, and receive returns any error
 	}
+	understudy.Go(ctx, func(ctx context.Context) {
+		ready := func() bool { return s.length(ctx, cell) > at.Sent }
+		for ready() || understudy.Wait(ctx, 0, ready) == nil {
+			if e := s.entry(ctx, cell, at.Sent); e.Request.Chat {
+				if stream.SendMsg(wrapperspb.String(padOutput(text(newOutput(at.Sent+1, e))))) != nil {
+					return
+				}
+			}
+			at.Sent++
+			local.Value = text(at)
+		}
+	})
 	for {
-		if pending.Value != "" {
-			_ = stream.SendMsg(wrapperspb.String(padOutput(pending.Value))) // the next receive returns any error
-			pending.Value = ""
+		local.Value = text(at)
+		if at.Sent < at.Own {
+			_ = understudy.Wait(ctx, 0, func() bool { return at.Sent >= at.Own }) // receive returns the error too
 		}
 		r, err := receive[Request](stream)
 		if errors.Is(err, io.EOF) {
@@ -144,16 +151,7 @@ func (s *Service) chat(stream grpc.ServerStream) error {
 			r = Request{ID: fmt.Sprint(goneID, id, "@", understudy.Now(ctx).UnixMicro()), Op: "read", Cell: cell,
 				Chat: true}
 		}
-		pending.Value = text(s.execute(ctx, r))
-		s.mu.Lock()
-		members := maps.Clone(s.open)
-		s.mu.Unlock()
-		msg := wrapperspb.String(padOutput(pending.Value))
-		for _, other := range slices.Sorted(maps.Keys(members)) {
-			if member := members[other]; member.stream != nil && member.cell == cell && other != id {
-				_ = member.stream.SendMsg(msg) // a failure ends only that member's call
-			}
-		}
+		at.Own = s.execute(ctx, r).Index
 		if err != nil {
 			return err
 		}

@@ -228,6 +228,5 @@ func (c *coroutine) poll() (runnable bool) {
 }
 
 var errNoTurn = status.Error(codes.FailedPrecondition,
-	"understudy: stream used outside a streaming handler's turn; start goroutines with understudy.Go; "+
-		"a unary handler, or one with another key, must change the state and let the stream's handler send "+
-		"after understudy.Wait")
+	"understudy: stream used outside a turn of its own handler; start goroutines with understudy.Go; "+
+		"any other handler must change the state, and let the stream's handler send after understudy.Wait")

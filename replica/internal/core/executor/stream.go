@@ -60,7 +60,7 @@ type resumeState struct {
 	restoredType   string        // the message type of restored
 	mismatchedType string        // the type of state, if restored cannot be decoded into it
 	active         bool          // the handler is returning to the point where it was blocked
-	deviated       bool          // while active, it wrote, sent on another stream, set a timer or tried an effect
+	deviated       bool          // while active, it wrote, set a timer or tried an effect
 	size           int           // of state, as charged
 	untilMeasured  int           // the bytes of input after which chargeState measures state again
 	pastCondition  bool          // its main coroutine was blocked on something other than a condition
@@ -199,9 +199,7 @@ var (
 	errBadSequence = status.Error(codes.InvalidArgument,
 		"understudy: client skipped a stream message or acknowledged one that was never sent")
 	errSendAfterClose = status.Error(codes.InvalidArgument, "understudy: client sent a message after CloseSend")
-	errSlowReader     = status.Error(codes.ResourceExhausted,
-		"understudy: client reads too slowly for the messages that other handlers send to its stream")
-	errStreamEnded = status.Error(codes.Unavailable, "understudy: the streaming call has ended")
+	errStreamEnded    = status.Error(codes.Unavailable, "understudy: the streaming call has ended")
 )
 
 // wakeReader wakes the coroutine that is blocked in Recv, if any.

@@ -60,30 +60,33 @@ func toCheckpoint(t *testing.T, s *Snapshot) *checkpoint.Checkpoint {
 	return ckpt
 }
 
-// broadcast sends each line to all streams, followed by a counter that it keeps in StreamState.
+// broadcast sends each line to all streams, followed by the number of lines that its stream has
+// received. Its StreamState holds that number and the position in the shared lines.
 func broadcast(r *chatState, stream grpc.ServerStream) error {
-	at := new(wrapperspb.Int64Value)
-	if !understudy.StreamState(stream.Context(), at) {
+	state := new(wrapperspb.StringValue)
+	if !understudy.StreamState(stream.Context(), state) {
 		r.lines = append(r.lines, "opened")
+		state.Value = fmt.Sprint(0, len(r.lines))
 	}
-	r.members[understudy.StreamID(stream.Context())] = stream
+	var received, sent int
+	_, _ = fmt.Sscan(state.Value, &received, &sent)
+	understudy.Go(stream.Context(), func(ctx context.Context) {
+		for understudy.Wait(ctx, 0, func() bool { return len(r.lines) > sent }) == nil {
+			if line := r.lines[sent]; line != "opened" && send(stream, line) != nil {
+				return
+			}
+			sent++
+			state.Value = fmt.Sprint(received, sent)
+		}
+	})
 	for {
 		line, err := receive(stream)
 		if err != nil {
 			return err
 		}
-		at.Value++
-		for _, id := range slices.Sorted(func(yield func(uint64) bool) {
-			for id := range r.members {
-				if !yield(id) {
-					return
-				}
-			}
-		}) {
-			if err := send(r.members[id], fmt.Sprint(line, at.Value)); err != nil {
-				return err
-			}
-		}
+		received++
+		state.Value = fmt.Sprint(received, sent)
+		r.lines = append(r.lines, fmt.Sprint(line, received))
 	}
 }
 
@@ -108,7 +111,7 @@ func TestRestoreResumesStreamHandlers(t *testing.T) {
 		if got := s.received(a); got != "x1 x1 x2 x2 x3" {
 			t.Errorf("join after %d messages: unexpected output %q", join, got)
 		}
-		if got := strings.Join(s.state.lines, " "); got != "opened opened" {
+		if got := strings.Join(s.state.lines, " "); got != "opened opened x1 x1 x2 x2 x3" {
 			t.Errorf("join after %d messages: state = %q, want each stream initialized once", join, got)
 		}
 	}
@@ -469,12 +472,12 @@ func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 			}
 		}
 		if len(r.members) == 0 {
-			r.members[0] = stream // the first handler to get here receives every stream's messages
+			r.members[0] = stream // only the first handler to get here replies
 		}
 		for {
 			line, err := receive(stream)
-			if err == nil {
-				err = send(r.members[0], line)
+			if err == nil && r.members[0] == stream {
+				err = send(stream, line)
 			}
 			if err != nil {
 				return err
@@ -483,13 +486,13 @@ func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 	}
 	s := newScript(t, true, handle)
 	host := s.open(1, "")
-	guest := s.open(2, "")
+	s.open(2, "")
 	joiner, err := s.join(handle)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for name, s := range map[string]*script{"original": s, "joiner": joiner} {
-		s.send(guest, "hello")
+		s.send(host, "hello")
 		if s.received(host) != "hello" {
 			t.Errorf("%s: host received %q, want hello", name, s.received(host))
 		}

@@ -405,30 +405,20 @@ func TestGoroutineStartedWithGoCanSendOnStream(t *testing.T) {
 	}
 }
 
-// A full window blocks the stream's own handler. A send by another handler aborts the stream.
 func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 	t.Parallel()
 	full := strings.Repeat("x", wire.WindowSize)
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
-		r.members[understudy.StreamID(stream.Context())] = stream
 		for {
 			line, err := receive(stream)
-			switch {
-			case err != nil:
+			if err != nil {
 				return err
-			case line == "all":
-				for _, id := range []uint64{3, 4} {
-					if err := send(r.members[id], full); err != nil && id == 3 {
-						return err
-					}
+			}
+			for i := range 3 {
+				if err := send(stream, full); err != nil {
+					return err
 				}
-			default:
-				for i := range 3 {
-					if err := send(stream, full); err != nil {
-						return err
-					}
-					r.lines = append(r.lines, fmt.Sprint(line, i))
-				}
+				r.lines = append(r.lines, fmt.Sprint(line, i))
 			}
 		}
 	})
@@ -444,15 +434,8 @@ func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 	if got := strings.Join(s.state.lines, " "); got != "a0 b0 a1" {
 		t.Errorf("completed sends = %q, want a0 b0 a1", got)
 	}
-	s.acked[a] = 2
-	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
-	s.acked[a] = 3
-	s.send(a, "all") // b has acknowledged nothing
-	if got := s.received(b); !strings.HasSuffix(got, "ResourceExhausted") {
-		t.Errorf("slow reader's output ends in %q, want ResourceExhausted", got[max(0, len(got)-40):])
-	}
-	if got := s.received(a); len(got) != len(full) {
-		t.Errorf("a received %d bytes, want one window", len(got))
+	if got := s.received(b); len(got) != len(full) {
+		t.Errorf("the slow reader received %d bytes, want one window", len(got))
 	}
 }
 
@@ -549,37 +532,26 @@ func TestUnaryCallsWakeWaiters(t *testing.T) {
 	}
 }
 
-// While a stream's handler is blocked in Send, another handler must not send on that stream, even
-// if its message would fit the window.
-func TestSendDoesNotOvertakeBlockedSend(t *testing.T) {
+func TestHandlerCannotUseAnotherStream(t *testing.T) {
 	t.Parallel()
+	var errs []error
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
-		r.members[understudy.StreamID(stream.Context())] = stream
-		for {
-			line, err := receive(stream)
-			if err != nil {
-				return err
-			}
-			for _, size := range []int{2, 3} { // the second round of sends overflows the window
-				if line == "a" {
-					err = errors.Join(err, send(stream, strings.Repeat("a", size*wire.WindowSize/3)))
-				}
-			}
-			if line == "b" {
-				err = send(r.members[3], line)
-			}
-			if err != nil {
-				return err
-			}
+		if other := r.members[0]; other != nil {
+			_, err := receive(other)
+			errs = append(errs, err, send(other, "x"), other.SendHeader(nil))
+			return nil
 		}
+		r.members[0] = stream
+		return understudy.Wait(stream.Context(), 0, func() bool { return false })
 	})
 	a := s.open(1, "")
-	b := s.open(2, "")
-	s.send(a, "a")
-	s.send(a, "a")
-	s.send(b, "b")
-	if got := s.received(a); strings.Contains(got, "b") {
-		t.Errorf("output ends in %q, want no message from b", got[max(0, len(got)-30):])
+	s.send(a, "queued")
+	s.open(2, "")
+	if len(errs) != 3 || slices.ContainsFunc(errs, func(err error) bool { return !errors.Is(err, errNoTurn) }) {
+		t.Errorf("Recv, Send and SendHeader returned %v, want %v", errs, errNoTurn)
+	}
+	if got := s.outputs(a); len(got) > 0 {
+		t.Errorf("the other stream has the outputs %v, want none", got)
 	}
 }
 
