@@ -34,6 +34,8 @@ type Suite struct {
 	Callers int    // default of the flag --callers
 	// Service is called once in each replica process.
 	Service func(*Process) (Service, error)
+	// ClientFlags, if not nil, declares the flags that Prepare adds to Runner.ClientArgs.
+	ClientFlags func(*flag.FlagSet)
 	// NewLoad is called once in the client process.
 	NewLoad func(conn *grpc.ClientConn, callers int) Load
 	// Prepare is called in the parent process. It must set the runner's Verify, may set other
@@ -66,6 +68,7 @@ type Process struct {
 	IsDownstream bool   // whether the replica belongs to the second service
 	External     string // host:port in the flag --external, which Runner.ReplicaArgs may add
 
+	listen  string // host:port in the flag --listen, which Runner.ReplicaArgs may add
 	journal string // empty: the state is in memory only
 }
 
@@ -152,6 +155,7 @@ func (s Suite) runReplica(command string, args []string) int {
 	flags := flag.NewFlagSet(s.Name+" "+command, flag.ExitOnError)
 	p.Flags(flags, s.Name)
 	flags.StringVar(&p.Shard, "shard", "", "the shard's `name`")
+	flags.StringVar(&p.listen, "listen", "127.0.0.1:0", "`host:port` for clients")
 	flags.StringVar(&p.journal, "journal", "", "journal `directory` (default: state is in memory only)")
 	flags.StringVar(&p.External, "external", "", "`host:port` of an unreplicated service")
 	parse(flags, args, p.Check)
@@ -161,7 +165,7 @@ func (s Suite) runReplica(command string, args []string) int {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
-	cfg := server.Config{Config: plaintext(p.ProcessConfig), Service: p.Group, Listen: "127.0.0.1:0",
+	cfg := server.Config{Config: plaintext(p.ProcessConfig), Service: p.Group, Listen: p.listen,
 		Peers: p.Peers, Monitoring: "off", Journal: p.journal, InMemory: p.journal == ""}
 	r := new(demo.Replica)
 	r.State = func() any { return service.State(r.ReadContext()) }
@@ -180,6 +184,9 @@ func (s Suite) runClient(args []string) error {
 	flags := flag.NewFlagSet(s.Name+" client", flag.ExitOnError)
 	cfg.Flags(flags, s.Name)
 	callers := flags.Int("callers", s.Callers, "number of concurrent callers")
+	if s.ClientFlags != nil {
+		s.ClientFlags(flags)
+	}
 	parse(flags, args, cfg.Check)
 	conn, err := dial(cfg, cfg.Group)
 	if err != nil {
