@@ -1,0 +1,2 @@
+// Package feed holds the generated code of the service that the broadcast benchmark calls.
+package feed
