@@ -8,17 +8,21 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/testutil/newspb"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -171,6 +175,52 @@ func TestTopicDeletesExcessEventsAfterKeepIsLowered(t *testing.T) {
 	if got := describeEvent(long.Next(ctx, "a", 50)); got != "EVENTS_EXPIRED 107-108" {
 		t.Errorf("after keep is raised again, Next = %s", got)
 	}
+}
+
+// Without the migration, the two releases would delete different events.
+func TestKeepChangesWithAMigration(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		long := understudy.NewTopic[*newspb.Article]("articles", "number", 100)
+		shorten := understudy.NewMigration("shorten")
+		release := func(version string, isShort func(context.Context) bool,
+			declared ...understudy.Declaration,
+		) understudytest.Release {
+			return understudytest.Release{Version: version, Tables: declared,
+				Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+					newspb.RegisterNewsServer(s, changingNews{news{subscribe: everyArticle}, long, isShort})
+					return nil
+				}}
+		}
+		c := release("1", func(context.Context) bool { return false }, long).Start(t, 3)
+		n := &newsGroup{conn: c.Dial("client")}
+		for i := range 3 {
+			n.publish("a", "b", "c", "d")
+			if err := c.Deploy(release("2", shorten.Started, articles, shorten), i); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(10 * time.Second)
+		n.publish("e")
+		c.AwaitExecuted()
+		if a, err := n.subscribe(0).Recv(); a.GetNumber() != 11 {
+			t.Errorf("the oldest article is %v, %v; want number 11", a, err)
+		}
+	})
+}
+
+// changingNews appends to another topic than news until isShort returns true.
+type changingNews struct {
+	news
+	long    *understudy.Topic[*newspb.Article]
+	isShort func(context.Context) bool
+}
+
+func (n changingNews) Publish(ctx context.Context, a *newspb.Article) (*newspb.Article, error) {
+	if n.isShort(ctx) {
+		return n.news.Publish(ctx, a)
+	}
+	n.long.Append(ctx, understudy.Key(a.Channel), a)
+	return a, nil
 }
 
 // topicDB runs transactions on the tables of a topic.

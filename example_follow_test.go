@@ -1,0 +1,171 @@
+package understudy_test
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/testutil/newspb"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// articles keeps the newest three articles of each channel.
+var articles = understudy.NewTopic[*newspb.Article]("articles", "number", 3)
+
+// A subscriber receives each event once and in order, although the primary stops.
+func ExampleFollow() {
+	n := serveNews(everyArticle, "first", "second")
+	defer n.stop()
+
+	stream := n.subscribe(0)
+	n.publish("rain")
+	printArticle(stream.Recv())
+	n.stopPrimary()
+	n.publish("sun")
+	printArticle(stream.Recv())
+	// Output:
+	// 1 "rain"
+	// 2 "sun"
+}
+
+func everyArticle(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
+	return understudy.Follow(s, func(ctx context.Context, last *newspb.Article) (*newspb.Article, error) {
+		return articles.Next(ctx, understudy.Key(req.Channel), max(req.After, last.GetNumber()))
+	})
+}
+
+// A subscriber receives the result of a query, and again whenever that changes.
+func ExampleFollow_latestValue() {
+	n := serveNews(func(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
+		return understudy.Follow(s, func(ctx context.Context, _ *newspb.Article) (*newspb.Article, error) {
+			key := understudy.Key(req.Channel)
+			return articles.Next(ctx, key, max(articles.Last(ctx, key), 1)-1)
+		})
+	}, "alone")
+	defer n.stop()
+
+	n.publish("rain", "wind")
+	stream := n.subscribe(0)
+	printArticle(stream.Recv())
+	n.publish("sun")
+	printArticle(stream.Recv())
+	// Output:
+	// 2 "wind"
+	// 3 "sun"
+}
+
+// A subscriber starts now. The first message holds only its position, so that a failover cannot
+// move that.
+func ExampleTopic_Last() {
+	n := serveNews(func(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
+		key := understudy.Key(req.Channel)
+		return understudy.Follow(s, func(ctx context.Context, last *newspb.Article) (*newspb.Article, error) {
+			if last == nil {
+				return &newspb.Article{Number: articles.Last(ctx, key)}, nil
+			}
+			return articles.At(ctx, key, last.Number+1)
+		})
+	}, "alone")
+	defer n.stop()
+
+	n.publish("rain", "wind")
+	stream := n.subscribe(0)
+	printArticle(stream.Recv())
+	n.publish("sun")
+	printArticle(stream.Recv())
+	// Output:
+	// 2 ""
+	// 3 "sun"
+}
+
+// A subscriber that has missed events learns where it can continue.
+func ExampleTopic() {
+	n := serveNews(everyArticle, "alone")
+	defer n.stop()
+	n.publish("rain", "wind", "sun", "fog", "snow")
+
+	_, err := n.subscribe(1).Recv()
+	fmt.Println(status.Code(err), status.Convert(err).Message())
+	for _, detail := range status.Convert(err).Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Reason == "EVENTS_EXPIRED" {
+			first, err := strconv.ParseUint(info.Metadata["first"], 10, 64)
+			must(err)
+			printArticle(n.subscribe(first - 1).Recv())
+		}
+	}
+	// Output:
+	// OutOfRange understudy: events after position 1 have expired; the kept range is 3 to 5
+	// 3 "sun"
+}
+
+// news implements the service with a subscription that each example supplies.
+type news struct {
+	newspb.UnimplementedNewsServer
+	subscribe func(*newspb.SubscribeRequest, newspb.News_SubscribeServer) error
+}
+
+func (news) Publish(ctx context.Context, a *newspb.Article) (*newspb.Article, error) {
+	articles.Append(ctx, understudy.Key(a.Channel), a) // sets a.Number
+	return a, nil
+}
+
+func (n news) Subscribe(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
+	return n.subscribe(req, s)
+}
+
+// newsGroup is a group that serves news, and a client of it.
+type newsGroup struct {
+	conn     *grpc.ClientConn
+	replicas []func() // each stops a replica; the first is the primary
+}
+
+func serveNews(
+	subscribe func(*newspb.SubscribeRequest, newspb.News_SubscribeServer) error, replicas ...string,
+) *newsGroup {
+	g := group{etcd: memory.NewStore(),
+		register: func(s grpc.ServiceRegistrar) { newspb.RegisterNewsServer(s, news{subscribe: subscribe}) }}
+	n := new(newsGroup)
+	for _, name := range replicas {
+		n.replicas = append(n.replicas, g.joinWith(name, replica.Tables(articles)))
+	}
+	n.conn = g.dial()
+	return n
+}
+
+func (n *newsGroup) publish(titles ...string) {
+	for _, title := range titles {
+		a := &newspb.Article{Channel: "weather", Title: title}
+		_, err := newspb.NewNewsClient(n.conn).Publish(context.Background(), a)
+		must(err)
+	}
+}
+
+func (n *newsGroup) subscribe(after uint64) newspb.News_SubscribeClient {
+	req := &newspb.SubscribeRequest{Channel: "weather", After: after}
+	stream, err := newspb.NewNewsClient(n.conn).Subscribe(context.Background(), req)
+	must(err)
+	return stream
+}
+
+func (n *newsGroup) stopPrimary() {
+	n.replicas[0]()
+	n.replicas = n.replicas[1:]
+}
+
+func (n *newsGroup) stop() {
+	must(n.conn.Close())
+	for len(n.replicas) > 0 {
+		n.stopPrimary()
+	}
+}
+
+func printArticle(a *newspb.Article, err error) {
+	must(err)
+	fmt.Printf("%d %q\n", a.Number, a.Title)
+}
