@@ -2,6 +2,7 @@ package chat
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -15,14 +16,13 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
-
-const maxPending = 200
 
 // cluster runs three chat replicas in fake time.
 type cluster struct {
@@ -34,9 +34,9 @@ func withCluster(t *testing.T, f func(*testing.T, cluster)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f(t, cluster{understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			chatpb.RegisterChatServer(s, &Service{MaxPending: maxPending})
+			chatpb.RegisterChatServer(s, Service{})
 			return nil
-		}, understudytest.Tables(Tables...), understudytest.ReplicaOptions(MethodOptions...)), t})
+		}, understudytest.Tables(Lines), understudytest.ReplicaOptions(MethodOptions...)), t})
 	})
 }
 
@@ -52,22 +52,31 @@ func (c cluster) restartPrimary() {
 
 func (c cluster) client(host string) chatpb.ChatClient { return chatpb.NewChatClient(c.Dial(host)) }
 
-// testGuest is the client side of one Talk stream.
+// testGuest is the client side of a Talk and a Listen call.
 type testGuest struct {
-	t      *testing.T
-	stream grpc.BidiStreamingClient[chatpb.TalkRequest, chatpb.Line]
+	t          *testing.T
+	stream     grpc.ClientStreamingClient[chatpb.TalkRequest, chatpb.Line]
+	lines      grpc.ServerStreamingClient[chatpb.Line]
+	disconnect context.CancelFunc
 }
 
-func (c cluster) join(name string) testGuest {
+// join enters the lobby, and listens to the lines that follow the number after.
+func (c cluster) join(name string, after uint64) testGuest {
 	c.t.Helper()
-	stream, err := c.client(name).Talk(InRoom(c.t.Context(), "lobby"))
+	ctx, cancel := context.WithCancel(c.t.Context())
+	client := c.client(name)
+	lines, err := client.Listen(ctx, &chatpb.ListenRequest{Room: "lobby", After: after})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	stream, err := client.Talk(InRoom(ctx, "lobby"))
 	if err == nil {
 		err = stream.Send(&chatpb.TalkRequest{Name: name})
 	}
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	return testGuest{c.t, stream}
+	return testGuest{c.t, stream, lines, cancel}
 }
 
 func (g testGuest) send(text string) {
@@ -79,7 +88,7 @@ func (g testGuest) send(text string) {
 
 func (g testGuest) expect(want string) {
 	g.t.Helper()
-	line, err := g.stream.Recv()
+	line, err := g.lines.Recv()
 	if got := strings.TrimPrefix(line.GetName()+": "+line.GetText(), ": "); err != nil || got != want {
 		g.t.Fatalf("Recv() = %q, %v; want %q", got, err, want)
 	}
@@ -87,9 +96,9 @@ func (g testGuest) expect(want string) {
 
 func TestStreamsSurviveFailoverAndRejoin(t *testing.T) {
 	withCluster(t, func(t *testing.T, c cluster) {
-		ada := c.join("ada")
+		ada := c.join("ada", 0)
 		ada.expect("ada joined")
-		ben := c.join("ben")
+		ben := c.join("ben", 1)
 		ada.expect("ben joined")
 		ben.expect("ben joined")
 		for i := range 4 {
@@ -98,23 +107,22 @@ func TestStreamsSurviveFailoverAndRejoin(t *testing.T) {
 			ben.expect(fmt.Sprint("ada: ", i))
 			ada.expect(fmt.Sprint("ada: ", i))
 		}
-		if err := ben.stream.CloseSend(); err != nil {
-			t.Fatal(err)
+		if line, err := ben.stream.CloseAndRecv(); err != nil || line.Number != 7 {
+			t.Errorf("CloseAndRecv() = %v, %v; want line 7", line, err)
 		}
 		ada.expect("ben left")
 		ben.expect("ben left")
-		if _, err := ben.stream.Recv(); !errors.Is(err, io.EOF) {
-			t.Errorf("Recv after leaving: got %v, want EOF", err)
-		}
+		ada.disconnect()
+		ben.expect("ada disconnected")
 	})
 }
 
 // A guest that stops reading does not block the others and misses no line, even across failovers.
 func TestSlowGuestReceivesAllLines(t *testing.T) {
 	withCluster(t, func(t *testing.T, c cluster) {
-		slow := c.join("slow")
+		slow := c.join("slow", 0)
 		slow.expect("slow joined")
-		ada := c.join("ada")
+		ada := c.join("ada", 1)
 		ada.expect("ada joined")
 		long := strings.Repeat("x", 1000)
 		for i := range 200 { // more than a flow-control window
@@ -131,55 +139,36 @@ func TestSlowGuestReceivesAllLines(t *testing.T) {
 	})
 }
 
-func TestStalledGuestIsDisconnected(t *testing.T) {
-	withCluster(t, func(t *testing.T, c cluster) {
-		slow := c.join("slow")
-		slow.expect("slow joined")
-		ada := c.join("ada")
-		ada.expect("ada joined")
-		text := strings.Repeat("x", 500)
-		for range maxPending + 400 { // the extra lines fill the flow-control window
-			ada.send(text)
-			ada.expect("ada: " + text)
+func TestListenerGetsOutOfRangeAfterLinesExpire(t *testing.T) {
+	t.Parallel()
+	ctx := understudytest.Context(t, Lines)
+	for range maxLines + 2 {
+		post(ctx, "lobby", "ada", "hello")
+	}
+	for after, want := range map[uint64]codes.Code{0: codes.OK, 1: codes.OutOfRange, 2: codes.OK} {
+		s := &fakeStream{ctx: ctx}
+		err := Service{}.Listen(&chatpb.ListenRequest{Room: "lobby", After: after}, s)
+		if errors.Is(err, understudy.ErrTimeout) && len(s.sent) == maxLines && s.sent[0].Number == 3 {
+			err = nil // in a unit test, Follow returns instead of waiting
 		}
-		var err error
-		received := 0
-		for ; err == nil; received++ {
-			_, err = slow.stream.Recv()
+		if status.Code(err) != want {
+			t.Errorf("Listen after %d sent %d lines, and returned %v; want %v", after, len(s.sent), err, want)
 		}
-		if status.Code(err) != codes.ResourceExhausted || received > 400 {
-			t.Errorf("received %d lines, then %v; want at most 400, then ResourceExhausted", received, err)
-		}
-		ada.expect("slow disconnected")
-	})
+	}
 }
 
-func TestHistoryResumesAfterFailover(t *testing.T) {
-	withCluster(t, func(t *testing.T, c cluster) {
-		ada := c.join("ada")
-		ada.expect("ada joined")
-		long := strings.Repeat("語", maxText) // the history exceeds the flow-control window
-		for range maxArchived - 1 {
-			ada.send(long)
-			ada.expect("ada: " + long)
-		}
-		history, err := c.client("reader").History(t.Context(), &chatpb.HistoryRequest{Room: "lobby"})
-		if err != nil {
-			t.Fatal(err)
-		}
-		for n := uint64(1); n <= maxArchived; n++ {
-			line, err := history.Recv()
-			if err != nil || line.Number != n {
-				t.Fatalf("reading line %d: got line %d, %v", n, line.GetNumber(), err)
-			}
-			if n == 10 {
-				c.Kill(c.Primary())
-			}
-		}
-		if _, err := history.Recv(); !errors.Is(err, io.EOF) {
-			t.Errorf("Recv after the last line: got %v, want EOF", err)
-		}
-	})
+// fakeStream records the lines that a handler sends.
+type fakeStream struct {
+	grpc.ServerStream
+	ctx  context.Context
+	sent []*chatpb.Line
+}
+
+func (s *fakeStream) Context() context.Context { return s.ctx }
+
+func (s *fakeStream) Send(line *chatpb.Line) error {
+	s.sent = append(s.sent, line)
+	return nil
 }
 
 func TestUploadSurvivesFailoverAndRejoin(t *testing.T) {

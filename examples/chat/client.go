@@ -3,7 +3,9 @@ package chat
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
+	"time"
 
 	"google.golang.org/grpc/metadata"
 
@@ -33,4 +35,13 @@ func Attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatp
 			return nil, err
 		}
 	}
+}
+
+// FormatLine formats a line for display.
+func FormatLine(line *chatpb.Line) string {
+	text := fmt.Sprintf("%d %s ", line.Number, line.At.AsTime().Format(time.TimeOnly))
+	if line.Name != "" {
+		text += line.Name + ": "
+	}
+	return text + line.Text
 }

@@ -142,6 +142,27 @@ func TestUpgradeLimitsAttempts(t *testing.T) {
 	})
 }
 
+func TestWatchReportsExpiredEvents(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		q := pb.NewQueueClient(newRelease("1", Service{}, Release1).Start(t, 1).Dial("client"))
+		enqueue := func() { must(q.Enqueue(t.Context(), &pb.EnqueueRequest{Queue: "a/b"})) }
+		watch := func(after uint64) (*pb.Event, error) {
+			return must(q.Watch(t.Context(), &pb.WatchRequest{Queue: "a/b", After: after})).Recv()
+		}
+		enqueue()
+		enqueue()
+		time.Sleep(2 * keepEvents)
+		_, err := watch(1)
+		wantCode(t, err, codes.OutOfRange)
+		enqueue()
+		for _, after := range []uint64{0, 2} {
+			if e := must(watch(after)); e.Number != 3 {
+				t.Errorf("the first event after %d is %v, want number 3", after, e)
+			}
+		}
+	})
+}
+
 // The producer's machine fails together with the primary. Its successor repeats the last call.
 func TestAcknowledgedJobsSurviveAndAreNotRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

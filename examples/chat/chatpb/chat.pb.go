@@ -76,27 +76,29 @@ func (x *TalkRequest) GetText() string {
 	return ""
 }
 
-type HistoryRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Room          string                 `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+type ListenRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Room  string                 `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+	// The number of the last line that the caller has. 0 starts with the oldest that is kept.
+	After         uint64 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HistoryRequest) Reset() {
-	*x = HistoryRequest{}
+func (x *ListenRequest) Reset() {
+	*x = ListenRequest{}
 	mi := &file_chatpb_chat_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HistoryRequest) String() string {
+func (x *ListenRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HistoryRequest) ProtoMessage() {}
+func (*ListenRequest) ProtoMessage() {}
 
-func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
+func (x *ListenRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_chatpb_chat_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -108,16 +110,23 @@ func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
-func (*HistoryRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ListenRequest.ProtoReflect.Descriptor instead.
+func (*ListenRequest) Descriptor() ([]byte, []int) {
 	return file_chatpb_chat_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *HistoryRequest) GetRoom() string {
+func (x *ListenRequest) GetRoom() string {
 	if x != nil {
 		return x.Room
 	}
 	return ""
+}
+
+func (x *ListenRequest) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
 }
 
 type Line struct {
@@ -294,17 +303,11 @@ func (x *Attachment) GetCrc32() uint32 {
 	return 0
 }
 
-// Guest is the state that a joining replica needs to resume a Talk call.
+// Guest is the state that a joining replica needs to resume a Talk call. It is not part of the API.
 type Guest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Room  string                 `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Lines not yet sent to the guest.
-	Pending []*Line `protobuf:"bytes,3,rep,name=pending,proto3" json:"pending,omitempty"`
-	// The guest has closed its side of the stream. The call ends once pending is empty.
-	Leaving bool `protobuf:"varint,4,opt,name=leaving,proto3" json:"leaving,omitempty"`
-	// The number of the last line that was added to pending.
-	Seen          uint64 `protobuf:"varint,5,opt,name=seen,proto3" json:"seen,omitempty"`
+	// Empty until the guest has joined.
+	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -339,84 +342,11 @@ func (*Guest) Descriptor() ([]byte, []int) {
 	return file_chatpb_chat_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *Guest) GetRoom() string {
-	if x != nil {
-		return x.Room
-	}
-	return ""
-}
-
 func (x *Guest) GetName() string {
 	if x != nil {
 		return x.Name
 	}
 	return ""
-}
-
-func (x *Guest) GetPending() []*Line {
-	if x != nil {
-		return x.Pending
-	}
-	return nil
-}
-
-func (x *Guest) GetLeaving() bool {
-	if x != nil {
-		return x.Leaving
-	}
-	return false
-}
-
-func (x *Guest) GetSeen() uint64 {
-	if x != nil {
-		return x.Seen
-	}
-	return 0
-}
-
-// Lines holds the recent lines of a room.
-type Lines struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Lines         []*Line                `protobuf:"bytes,1,rep,name=lines,proto3" json:"lines,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Lines) Reset() {
-	*x = Lines{}
-	mi := &file_chatpb_chat_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Lines) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Lines) ProtoMessage() {}
-
-func (x *Lines) ProtoReflect() protoreflect.Message {
-	mi := &file_chatpb_chat_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Lines.ProtoReflect.Descriptor instead.
-func (*Lines) Descriptor() ([]byte, []int) {
-	return file_chatpb_chat_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *Lines) GetLines() []*Line {
-	if x != nil {
-		return x.Lines
-	}
-	return nil
 }
 
 var File_chatpb_chat_proto protoreflect.FileDescriptor
@@ -426,9 +356,10 @@ const file_chatpb_chat_proto_rawDesc = "" +
 	"\x11chatpb/chat.proto\x12\x04chat\x1a\x1fgoogle/protobuf/timestamp.proto\"5\n" +
 	"\vTalkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04text\x18\x02 \x01(\tR\x04text\"$\n" +
-	"\x0eHistoryRequest\x12\x12\n" +
-	"\x04room\x18\x01 \x01(\tR\x04room\"r\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\"9\n" +
+	"\rListenRequest\x12\x12\n" +
+	"\x04room\x18\x01 \x01(\tR\x04room\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\"r\n" +
 	"\x04Line\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
@@ -440,21 +371,13 @@ const file_chatpb_chat_proto_rawDesc = "" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x14\n" +
-	"\x05crc32\x18\x03 \x01(\rR\x05crc32\"\x83\x01\n" +
+	"\x05crc32\x18\x03 \x01(\rR\x05crc32\"\x1b\n" +
 	"\x05Guest\x12\x12\n" +
-	"\x04room\x18\x01 \x01(\tR\x04room\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12$\n" +
-	"\apending\x18\x03 \x03(\v2\n" +
-	".chat.LineR\apending\x12\x18\n" +
-	"\aleaving\x18\x04 \x01(\bR\aleaving\x12\x12\n" +
-	"\x04seen\x18\x05 \x01(\x04R\x04seen\")\n" +
-	"\x05Lines\x12 \n" +
-	"\x05lines\x18\x01 \x03(\v2\n" +
-	".chat.LineR\x05lines2\x90\x01\n" +
-	"\x04Chat\x12)\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name2\x8c\x01\n" +
+	"\x04Chat\x12'\n" +
 	"\x04Talk\x12\x11.chat.TalkRequest\x1a\n" +
-	".chat.Line(\x010\x01\x122\n" +
-	"\aHistory\x12\x14.chat.HistoryRequest\x1a\n" +
+	".chat.Line(\x01\x120\n" +
+	"\x06Listen\x12\x13.chat.ListenRequest\x1a\n" +
 	".chat.Line\"\x03\x90\x02\x010\x01\x12)\n" +
 	"\x06Attach\x12\v.chat.Chunk\x1a\x10.chat.Attachment(\x01B;Z9github.com/understudy-rpc/understudy/examples/chat/chatpbb\x06proto3"
 
@@ -470,32 +393,29 @@ func file_chatpb_chat_proto_rawDescGZIP() []byte {
 	return file_chatpb_chat_proto_rawDescData
 }
 
-var file_chatpb_chat_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_chatpb_chat_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_chatpb_chat_proto_goTypes = []any{
 	(*TalkRequest)(nil),           // 0: chat.TalkRequest
-	(*HistoryRequest)(nil),        // 1: chat.HistoryRequest
+	(*ListenRequest)(nil),         // 1: chat.ListenRequest
 	(*Line)(nil),                  // 2: chat.Line
 	(*Chunk)(nil),                 // 3: chat.Chunk
 	(*Attachment)(nil),            // 4: chat.Attachment
 	(*Guest)(nil),                 // 5: chat.Guest
-	(*Lines)(nil),                 // 6: chat.Lines
-	(*timestamppb.Timestamp)(nil), // 7: google.protobuf.Timestamp
+	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
 }
 var file_chatpb_chat_proto_depIdxs = []int32{
-	7, // 0: chat.Line.at:type_name -> google.protobuf.Timestamp
-	2, // 1: chat.Guest.pending:type_name -> chat.Line
-	2, // 2: chat.Lines.lines:type_name -> chat.Line
-	0, // 3: chat.Chat.Talk:input_type -> chat.TalkRequest
-	1, // 4: chat.Chat.History:input_type -> chat.HistoryRequest
-	3, // 5: chat.Chat.Attach:input_type -> chat.Chunk
-	2, // 6: chat.Chat.Talk:output_type -> chat.Line
-	2, // 7: chat.Chat.History:output_type -> chat.Line
-	4, // 8: chat.Chat.Attach:output_type -> chat.Attachment
-	6, // [6:9] is the sub-list for method output_type
-	3, // [3:6] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	6, // 0: chat.Line.at:type_name -> google.protobuf.Timestamp
+	0, // 1: chat.Chat.Talk:input_type -> chat.TalkRequest
+	1, // 2: chat.Chat.Listen:input_type -> chat.ListenRequest
+	3, // 3: chat.Chat.Attach:input_type -> chat.Chunk
+	2, // 4: chat.Chat.Talk:output_type -> chat.Line
+	2, // 5: chat.Chat.Listen:output_type -> chat.Line
+	4, // 6: chat.Chat.Attach:output_type -> chat.Attachment
+	4, // [4:7] is the sub-list for method output_type
+	1, // [1:4] is the sub-list for method input_type
+	1, // [1:1] is the sub-list for extension type_name
+	1, // [1:1] is the sub-list for extension extendee
+	0, // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_chatpb_chat_proto_init() }
@@ -509,7 +429,7 @@ func file_chatpb_chat_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_chatpb_chat_proto_rawDesc), len(file_chatpb_chat_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,9 +19,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Chat_Talk_FullMethodName    = "/chat.Chat/Talk"
-	Chat_History_FullMethodName = "/chat.Chat/History"
-	Chat_Attach_FullMethodName  = "/chat.Chat/Attach"
+	Chat_Talk_FullMethodName   = "/chat.Chat/Talk"
+	Chat_Listen_FullMethodName = "/chat.Chat/Listen"
+	Chat_Attach_FullMethodName = "/chat.Chat/Attach"
 )
 
 // ChatClient is the client API for Chat service.
@@ -31,11 +31,12 @@ const (
 // Chat provides chat rooms. A room is created when its first guest joins. Talk and Attach take
 // the room from the metadata entry "room".
 type ChatClient interface {
-	// Talk joins a room. The guest receives every new line, including its own, until it closes its
-	// side of the stream.
-	Talk(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[TalkRequest, Line], error)
-	// History streams the recent lines of a room.
-	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Line], error)
+	// Talk joins a room and posts lines. The guest leaves when it closes the stream, and the reply is
+	// the line that announces that.
+	Talk(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[TalkRequest, Line], error)
+	// Listen sends the past and future lines of a room in order. It fails with OutOfRange if the
+	// next line has expired.
+	Listen(ctx context.Context, in *ListenRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Line], error)
 	// Attach uploads a file in chunks and returns its size and checksum.
 	Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Chunk, Attachment], error)
 }
@@ -48,7 +49,7 @@ func NewChatClient(cc grpc.ClientConnInterface) ChatClient {
 	return &chatClient{cc}
 }
 
-func (c *chatClient) Talk(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[TalkRequest, Line], error) {
+func (c *chatClient) Talk(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[TalkRequest, Line], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Chat_ServiceDesc.Streams[0], Chat_Talk_FullMethodName, cOpts...)
 	if err != nil {
@@ -59,15 +60,15 @@ func (c *chatClient) Talk(ctx context.Context, opts ...grpc.CallOption) (grpc.Bi
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Chat_TalkClient = grpc.BidiStreamingClient[TalkRequest, Line]
+type Chat_TalkClient = grpc.ClientStreamingClient[TalkRequest, Line]
 
-func (c *chatClient) History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Line], error) {
+func (c *chatClient) Listen(ctx context.Context, in *ListenRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Line], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Chat_ServiceDesc.Streams[1], Chat_History_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Chat_ServiceDesc.Streams[1], Chat_Listen_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[HistoryRequest, Line]{ClientStream: stream}
+	x := &grpc.GenericClientStream[ListenRequest, Line]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -78,7 +79,7 @@ func (c *chatClient) History(ctx context.Context, in *HistoryRequest, opts ...gr
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Chat_HistoryClient = grpc.ServerStreamingClient[Line]
+type Chat_ListenClient = grpc.ServerStreamingClient[Line]
 
 func (c *chatClient) Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Chunk, Attachment], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -100,11 +101,12 @@ type Chat_AttachClient = grpc.ClientStreamingClient[Chunk, Attachment]
 // Chat provides chat rooms. A room is created when its first guest joins. Talk and Attach take
 // the room from the metadata entry "room".
 type ChatServer interface {
-	// Talk joins a room. The guest receives every new line, including its own, until it closes its
-	// side of the stream.
-	Talk(grpc.BidiStreamingServer[TalkRequest, Line]) error
-	// History streams the recent lines of a room.
-	History(*HistoryRequest, grpc.ServerStreamingServer[Line]) error
+	// Talk joins a room and posts lines. The guest leaves when it closes the stream, and the reply is
+	// the line that announces that.
+	Talk(grpc.ClientStreamingServer[TalkRequest, Line]) error
+	// Listen sends the past and future lines of a room in order. It fails with OutOfRange if the
+	// next line has expired.
+	Listen(*ListenRequest, grpc.ServerStreamingServer[Line]) error
 	// Attach uploads a file in chunks and returns its size and checksum.
 	Attach(grpc.ClientStreamingServer[Chunk, Attachment]) error
 	mustEmbedUnimplementedChatServer()
@@ -117,11 +119,11 @@ type ChatServer interface {
 // pointer dereference when methods are called.
 type UnimplementedChatServer struct{}
 
-func (UnimplementedChatServer) Talk(grpc.BidiStreamingServer[TalkRequest, Line]) error {
+func (UnimplementedChatServer) Talk(grpc.ClientStreamingServer[TalkRequest, Line]) error {
 	return status.Error(codes.Unimplemented, "method Talk not implemented")
 }
-func (UnimplementedChatServer) History(*HistoryRequest, grpc.ServerStreamingServer[Line]) error {
-	return status.Error(codes.Unimplemented, "method History not implemented")
+func (UnimplementedChatServer) Listen(*ListenRequest, grpc.ServerStreamingServer[Line]) error {
+	return status.Error(codes.Unimplemented, "method Listen not implemented")
 }
 func (UnimplementedChatServer) Attach(grpc.ClientStreamingServer[Chunk, Attachment]) error {
 	return status.Error(codes.Unimplemented, "method Attach not implemented")
@@ -152,18 +154,18 @@ func _Chat_Talk_Handler(srv interface{}, stream grpc.ServerStream) error {
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Chat_TalkServer = grpc.BidiStreamingServer[TalkRequest, Line]
+type Chat_TalkServer = grpc.ClientStreamingServer[TalkRequest, Line]
 
-func _Chat_History_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(HistoryRequest)
+func _Chat_Listen_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ListenRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(ChatServer).History(m, &grpc.GenericServerStream[HistoryRequest, Line]{ServerStream: stream})
+	return srv.(ChatServer).Listen(m, &grpc.GenericServerStream[ListenRequest, Line]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Chat_HistoryServer = grpc.ServerStreamingServer[Line]
+type Chat_ListenServer = grpc.ServerStreamingServer[Line]
 
 func _Chat_Attach_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(ChatServer).Attach(&grpc.GenericServerStream[Chunk, Attachment]{ServerStream: stream})
@@ -183,12 +185,11 @@ var Chat_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Talk",
 			Handler:       _Chat_Talk_Handler,
-			ServerStreams: true,
 			ClientStreams: true,
 		},
 		{
-			StreamName:    "History",
-			Handler:       _Chat_History_Handler,
+			StreamName:    "Listen",
+			Handler:       _Chat_Listen_Handler,
 			ServerStreams: true,
 		},
 		{

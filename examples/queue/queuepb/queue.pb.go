@@ -489,7 +489,7 @@ func (x *Page) GetNextPageToken() string {
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// The number of the last event that the caller has.
+	// The number of the last event that the caller has. 0 starts with the oldest that is kept.
 	After         uint64 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -604,7 +604,6 @@ func (x *Event) GetState() State {
 type Counters struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	LastJob       uint64                 `protobuf:"varint,1,opt,name=last_job,json=lastJob,proto3" json:"last_job,omitempty"`
-	LastEvent     uint64                 `protobuf:"varint,2,opt,name=last_event,json=lastEvent,proto3" json:"last_event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -644,67 +643,6 @@ func (x *Counters) GetLastJob() uint64 {
 		return x.LastJob
 	}
 	return 0
-}
-
-func (x *Counters) GetLastEvent() uint64 {
-	if x != nil {
-		return x.LastEvent
-	}
-	return 0
-}
-
-// Watcher is the stream state of a Watch call.
-type Watcher struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	After uint64                 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
-	// The event that is being sent, if any.
-	Next          *Event `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Watcher) Reset() {
-	*x = Watcher{}
-	mi := &file_queuepb_queue_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Watcher) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Watcher) ProtoMessage() {}
-
-func (x *Watcher) ProtoReflect() protoreflect.Message {
-	mi := &file_queuepb_queue_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Watcher.ProtoReflect.Descriptor instead.
-func (*Watcher) Descriptor() ([]byte, []int) {
-	return file_queuepb_queue_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *Watcher) GetAfter() uint64 {
-	if x != nil {
-		return x.After
-	}
-	return 0
-}
-
-func (x *Watcher) GetNext() *Event {
-	if x != nil {
-		return x.Next
-	}
-	return nil
 }
 
 var File_queuepb_queue_proto protoreflect.FileDescriptor
@@ -750,14 +688,9 @@ const file_queuepb_queue_proto_rawDesc = "" +
 	"\x05Event\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12\"\n" +
-	"\x05state\x18\x03 \x01(\x0e2\f.queue.StateR\x05state\"D\n" +
+	"\x05state\x18\x03 \x01(\x0e2\f.queue.StateR\x05state\"%\n" +
 	"\bCounters\x12\x19\n" +
-	"\blast_job\x18\x01 \x01(\x04R\alastJob\x12\x1d\n" +
-	"\n" +
-	"last_event\x18\x02 \x01(\x04R\tlastEvent\"A\n" +
-	"\aWatcher\x12\x14\n" +
-	"\x05after\x18\x01 \x01(\x04R\x05after\x12 \n" +
-	"\x04next\x18\x02 \x01(\v2\f.queue.EventR\x04next*K\n" +
+	"\blast_job\x18\x01 \x01(\x04R\alastJob*K\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\t\n" +
 	"\x05READY\x10\x01\x12\n" +
@@ -765,15 +698,15 @@ const file_queuepb_queue_proto_rawDesc = "" +
 	"\x06LEASED\x10\x02\x12\b\n" +
 	"\x04DONE\x10\x03\x12\n" +
 	"\n" +
-	"\x06FAILED\x10\x042\xf1\x01\n" +
+	"\x06FAILED\x10\x042\xf6\x01\n" +
 	"\x05Queue\x12,\n" +
 	"\aEnqueue\x12\x15.queue.EnqueueRequest\x1a\n" +
 	".queue.Job\x12,\n" +
 	"\aDequeue\x12\x15.queue.DequeueRequest\x1a\n" +
 	".queue.Job\x120\n" +
 	"\x03Ack\x12\x11.queue.AckRequest\x1a\x16.google.protobuf.Empty\x12,\n" +
-	"\x04List\x12\x12.queue.ListRequest\x1a\v.queue.Page\"\x03\x90\x02\x01\x12,\n" +
-	"\x05Watch\x12\x13.queue.WatchRequest\x1a\f.queue.Event0\x01B=Z;github.com/understudy-rpc/understudy/examples/queue/queuepbb\x06proto3"
+	"\x04List\x12\x12.queue.ListRequest\x1a\v.queue.Page\"\x03\x90\x02\x01\x121\n" +
+	"\x05Watch\x12\x13.queue.WatchRequest\x1a\f.queue.Event\"\x03\x90\x02\x010\x01B=Z;github.com/understudy-rpc/understudy/examples/queue/queuepbb\x06proto3"
 
 var (
 	file_queuepb_queue_proto_rawDescOnce sync.Once
@@ -788,7 +721,7 @@ func file_queuepb_queue_proto_rawDescGZIP() []byte {
 }
 
 var file_queuepb_queue_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_queuepb_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_queuepb_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_queuepb_queue_proto_goTypes = []any{
 	(State)(0),                  // 0: queue.State
 	(*Job)(nil),                 // 1: queue.Job
@@ -800,32 +733,30 @@ var file_queuepb_queue_proto_goTypes = []any{
 	(*WatchRequest)(nil),        // 7: queue.WatchRequest
 	(*Event)(nil),               // 8: queue.Event
 	(*Counters)(nil),            // 9: queue.Counters
-	(*Watcher)(nil),             // 10: queue.Watcher
-	(*durationpb.Duration)(nil), // 11: google.protobuf.Duration
-	(*emptypb.Empty)(nil),       // 12: google.protobuf.Empty
+	(*durationpb.Duration)(nil), // 10: google.protobuf.Duration
+	(*emptypb.Empty)(nil),       // 11: google.protobuf.Empty
 }
 var file_queuepb_queue_proto_depIdxs = []int32{
 	0,  // 0: queue.Job.state:type_name -> queue.State
-	11, // 1: queue.DequeueRequest.lease:type_name -> google.protobuf.Duration
-	11, // 2: queue.DequeueRequest.wait:type_name -> google.protobuf.Duration
+	10, // 1: queue.DequeueRequest.lease:type_name -> google.protobuf.Duration
+	10, // 2: queue.DequeueRequest.wait:type_name -> google.protobuf.Duration
 	1,  // 3: queue.Page.jobs:type_name -> queue.Job
 	0,  // 4: queue.Event.state:type_name -> queue.State
-	8,  // 5: queue.Watcher.next:type_name -> queue.Event
-	2,  // 6: queue.Queue.Enqueue:input_type -> queue.EnqueueRequest
-	3,  // 7: queue.Queue.Dequeue:input_type -> queue.DequeueRequest
-	4,  // 8: queue.Queue.Ack:input_type -> queue.AckRequest
-	5,  // 9: queue.Queue.List:input_type -> queue.ListRequest
-	7,  // 10: queue.Queue.Watch:input_type -> queue.WatchRequest
-	1,  // 11: queue.Queue.Enqueue:output_type -> queue.Job
-	1,  // 12: queue.Queue.Dequeue:output_type -> queue.Job
-	12, // 13: queue.Queue.Ack:output_type -> google.protobuf.Empty
-	6,  // 14: queue.Queue.List:output_type -> queue.Page
-	8,  // 15: queue.Queue.Watch:output_type -> queue.Event
-	11, // [11:16] is the sub-list for method output_type
-	6,  // [6:11] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	2,  // 5: queue.Queue.Enqueue:input_type -> queue.EnqueueRequest
+	3,  // 6: queue.Queue.Dequeue:input_type -> queue.DequeueRequest
+	4,  // 7: queue.Queue.Ack:input_type -> queue.AckRequest
+	5,  // 8: queue.Queue.List:input_type -> queue.ListRequest
+	7,  // 9: queue.Queue.Watch:input_type -> queue.WatchRequest
+	1,  // 10: queue.Queue.Enqueue:output_type -> queue.Job
+	1,  // 11: queue.Queue.Dequeue:output_type -> queue.Job
+	11, // 12: queue.Queue.Ack:output_type -> google.protobuf.Empty
+	6,  // 13: queue.Queue.List:output_type -> queue.Page
+	8,  // 14: queue.Queue.Watch:output_type -> queue.Event
+	10, // [10:15] is the sub-list for method output_type
+	5,  // [5:10] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_queuepb_queue_proto_init() }
@@ -839,7 +770,7 @@ func file_queuepb_queue_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_queuepb_queue_proto_rawDesc), len(file_queuepb_queue_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,7 +31,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Queue holds any number of job queues. A queue's name must not be empty or contain a slash.
+// Queue holds any number of job queues. A queue's name must not be empty.
 type QueueClient interface {
 	// Enqueue adds a job, and creates its queue if necessary.
 	Enqueue(ctx context.Context, in *EnqueueRequest, opts ...grpc.CallOption) (*Job, error)
@@ -42,7 +42,7 @@ type QueueClient interface {
 	Ack(ctx context.Context, in *AckRequest, opts ...grpc.CallOption) (*emptypb.Empty, error)
 	// List returns a page of an owner's jobs, oldest first.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*Page, error)
-	// Watch sends a queue's events in order. A gap in their numbers means that some have expired.
+	// Watch sends a queue's events in order. It fails with OutOfRange if the next one has expired.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Event], error)
 }
 
@@ -117,7 +117,7 @@ type Queue_WatchClient = grpc.ServerStreamingClient[Event]
 // All implementations must embed UnimplementedQueueServer
 // for forward compatibility.
 //
-// Queue holds any number of job queues. A queue's name must not be empty or contain a slash.
+// Queue holds any number of job queues. A queue's name must not be empty.
 type QueueServer interface {
 	// Enqueue adds a job, and creates its queue if necessary.
 	Enqueue(context.Context, *EnqueueRequest) (*Job, error)
@@ -128,7 +128,7 @@ type QueueServer interface {
 	Ack(context.Context, *AckRequest) (*emptypb.Empty, error)
 	// List returns a page of an owner's jobs, oldest first.
 	List(context.Context, *ListRequest) (*Page, error)
-	// Watch sends a queue's events in order. A gap in their numbers means that some have expired.
+	// Watch sends a queue's events in order. It fails with OutOfRange if the next one has expired.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Event]) error
 	mustEmbedUnimplementedQueueServer()
 }

@@ -51,6 +51,13 @@ func (c *checker) observe(name, room string, line *chatpb.Line, want uint64) (ne
 	return n + 1
 }
 
+// newest returns the highest number that any guest has received in a room.
+func (c *checker) newest(room string) uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return uint64(len(c.rooms[room]))
+}
+
 // reportBadEcho records that a guest received a different line than it sent.
 func (c *checker) reportBadEcho(name, room, received, sent string) {
 	c.mu.Lock()
@@ -89,12 +96,17 @@ func last(lines []string) string {
 	return lines[len(lines)-1]
 }
 
-// transcripts returns the formatted lines of each room.
+// transcripts returns the formatted recent lines of each room.
 func transcripts(ctx context.Context) map[string][]string {
 	all := map[string][]string{}
-	for key, recent := range chat.Archive.Scan(ctx, "") {
-		room := understudy.SplitKey(key)[0]
-		for _, line := range recent.Lines {
+	for _, room := range rooms {
+		newest := chat.Lines.Last(ctx, understudy.Key(room))
+		for after := newest - min(newest, recentLines); after < newest; after++ {
+			line, err := chat.Lines.Next(ctx, understudy.Key(room), after)
+			if err != nil {
+				all[room] = append(all[room], err.Error())
+				break
+			}
 			all[room] = append(all[room], chat.FormatLine(line))
 		}
 	}

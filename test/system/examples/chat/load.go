@@ -2,11 +2,11 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"hash/crc32"
-	"io"
 	"math/rand/v2"
 	"sync"
 	"time"
@@ -25,6 +25,7 @@ const (
 	slowGuestPause     = time.Second            // how long a slow guest stops reading after each line
 	backgroundInterval = 100 * time.Millisecond // between uploads, and between history reads
 	errorBackoff       = 100 * time.Millisecond // pause after a failed call
+	recentLines        = 50                     // of a history read, and of a replica's transcript
 )
 
 // load runs the chatting guests, plus file uploads and one history reader.
@@ -118,27 +119,39 @@ type guest struct {
 	name, room    string
 	linesPerVisit int
 	slow          bool   // stops reading after each line that it sends
-	next          uint64 // next expected line number; 0 before the first line
+	next          uint64 // the next expected line number
 }
 
-// visit makes one Talk call. The guest joins, sends each line after the previous one is echoed, and
-// leaves.
+// visit makes a Talk and a Listen call. The guest joins, sends each line after it has received the
+// previous one, and leaves.
 func (g *guest) visit(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timeout := time.AfterFunc(callTimeout, func() { cancel(errors.New("timed out waiting for the echo")) })
 	defer timeout.Stop()
+	after := g.checker.newest(g.room)
+	g.next = after + 1
+	lines, err := g.client.Listen(ctx, &chatpb.ListenRequest{Room: g.room, After: after})
+	if err != nil {
+		return err
+	}
 	stream, err := g.client.Talk(chat.InRoom(ctx, g.room))
 	if err != nil {
 		return err
 	}
-	g.next = 0
+	left := new(chatpb.Line)
+	ended := make(chan error, 1)
+	go func() {
+		err := stream.RecvMsg(left)
+		if err != nil {
+			cancel(err)
+		}
+		ended <- err
+	}()
 	began := time.Now()
-	_ = stream.Send(&chatpb.TalkRequest{Name: g.name}) // Recv returns any error
-	if err := g.awaitEcho(stream, "", g.name+" joined"); err != nil {
-		return err
-	}
-	for n := 1; n <= g.linesPerVisit; n++ {
+	_ = stream.Send(&chatpb.TalkRequest{Name: g.name}) // RecvMsg returns any error
+	_, err = g.awaitEcho(lines, "", g.name+" joined")
+	for n := 1; n <= g.linesPerVisit && err == nil; n++ {
 		if !g.slow { // a slow guest's latency would measure its own backlog
 			g.Add(began, nil)
 		}
@@ -149,38 +162,36 @@ func (g *guest) visit(ctx context.Context) error {
 		began = time.Now()
 		text := fmt.Sprint("line ", n)
 		_ = stream.Send(&chatpb.TalkRequest{Text: text})
-		if err := g.awaitEcho(stream, g.name, text); err != nil {
-			return err
-		}
+		_, err = g.awaitEcho(lines, g.name, text)
+	}
+	if err != nil {
+		return cmp.Or(context.Cause(ctx), err)
 	}
 	timeout.Reset(callTimeout)
 	_ = stream.CloseSend()
-	if err := g.awaitEcho(stream, "", g.name+" left"); err != nil {
+	if err := <-ended; err != nil {
 		return err
 	}
-	line, err := stream.Recv()
-	if errors.Is(err, io.EOF) {
-		return nil
-	}
-	if err == nil {
-		g.checker.reportBadEcho(g.name, g.room, chat.FormatLine(line), "end of stream")
+	echo, err := g.awaitEcho(lines, "", g.name+" left")
+	if err == nil && echo.GetNumber() != left.GetNumber() {
+		g.checker.reportBadEcho(g.name, g.room, chat.FormatLine(echo), chat.FormatLine(left))
 	}
 	return err
 }
 
-// awaitEcho reads and checks lines until the line that the guest just sent arrives.
-func (g *guest) awaitEcho(stream grpc.BidiStreamingClient[chatpb.TalkRequest, chatpb.Line], name, text string) error {
+// awaitEcho reads and checks lines until the line that the guest has just sent arrives. Only the
+// remains of a failed visit may precede it under the guest's name, and they precede the joining.
+func (g *guest) awaitEcho(lines grpc.ServerStreamingClient[chatpb.Line], name, text string) (*chatpb.Line, error) {
 	for {
-		line, err := stream.Recv()
+		line, err := lines.Recv()
 		if err != nil {
-			return err
+			return nil, err
 		}
-		first := g.next == 0
 		g.next = g.checker.observe(g.name, g.room, line, g.next)
 		if line.GetName() == name && line.GetText() == text {
-			return nil
+			return line, nil
 		}
-		if first || line.GetName() == g.name {
+		if line.GetName() == g.name && text != g.name+" joined" {
 			g.checker.reportBadEcho(g.name, g.room, chat.FormatLine(line), text)
 		}
 	}
@@ -199,20 +210,19 @@ func (l *load) attach(ctx context.Context) error {
 	return err
 }
 
-// read fetches and checks the history of a random room.
+// read checks the recent lines of a random room.
 func (l *load) read(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	room := rooms[rand.N(len(rooms))]
-	stream, err := l.client.History(ctx, &chatpb.HistoryRequest{Room: room})
-	for next := uint64(0); err == nil; {
+	newest := l.checker.newest(room)
+	after := newest - min(newest, recentLines)
+	lines, err := l.client.Listen(ctx, &chatpb.ListenRequest{Room: room, After: after})
+	for next := after + 1; err == nil && next <= newest; {
 		var line *chatpb.Line
-		if line, err = stream.Recv(); err == nil {
+		if line, err = lines.Recv(); err == nil {
 			next = l.checker.observe("a reader", room, line, next)
 		}
-	}
-	if errors.Is(err, io.EOF) {
-		return nil
 	}
 	return err
 }

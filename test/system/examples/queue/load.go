@@ -167,7 +167,6 @@ func (l *load) work(queue string) error {
 }
 
 // watch receives a queue's events, and lets the producer add a job for each one that has finished.
-// A stream ends with Aborted when its queue moves to another shard.
 func (l *load) watch(stopping context.Context, queue string, unfinished <-chan struct{}) error {
 	stream, err := l.client.Watch(stopping, &pb.WatchRequest{Queue: queue, After: l.checker.lastEvent(queue)})
 	for err == nil {
@@ -179,7 +178,7 @@ func (l *load) watch(stopping context.Context, queue string, unfinished <-chan s
 			}
 		}
 	}
-	if stopping.Err() != nil || status.Code(err) == codes.Aborted {
+	if stopping.Err() != nil {
 		return nil
 	}
 	l.Add(time.Now(), err)
