@@ -5,6 +5,7 @@ import (
 	"go/constant"
 	"go/types"
 	"regexp"
+	"slices"
 	"strings"
 
 	"golang.org/x/tools/go/analysis"
@@ -20,7 +21,7 @@ type service struct {
 	Unary, Streams []string
 }
 
-// handler is a method that every replica executes, and the node that implements it.
+// handler is a method, and the node that implements it.
 type handler struct{ method, function string }
 
 // addServices records the services and proto options in a package's generated code.
@@ -80,7 +81,7 @@ func constantBytes(pass *analysis.Pass, e ast.Expr) (b []byte) {
 	return b
 }
 
-// addOptions records the exemptions in an encoded file descriptor.
+// addOptions records the method options in an encoded file descriptor.
 func (p *program) addOptions(encoded []byte) {
 	file := new(descriptorpb.FileDescriptorProto)
 	if proto.Unmarshal(encoded, file) != nil {
@@ -88,25 +89,33 @@ func (p *program) addOptions(encoded []byte) {
 	}
 	for _, s := range file.GetService() {
 		name := strings.TrimPrefix(file.GetPackage()+"."+s.GetName(), ".")
-		if isPrimaryOnly(s.GetOptions()) {
+		if isSet(s.GetOptions(), primaryOnlyField) {
 			p.Exempt[name] = true
 		}
 		for _, m := range s.GetMethod() {
-			o := m.GetOptions()
-			if isPrimaryOnly(o) || o.GetIdempotencyLevel() == descriptorpb.MethodOptions_NO_SIDE_EFFECTS {
-				p.Exempt["/"+name+"/"+m.GetName()] = true
+			switch full, o := "/"+name+"/"+m.GetName(), m.GetOptions(); {
+			case isSet(o, primaryOnlyField):
+				p.Exempt[full] = true
+			case isSet(o, orderedField):
+				p.Ordered[full] = true
+			case o.GetIdempotencyLevel() == descriptorpb.MethodOptions_NO_SIDE_EFFECTS:
+				p.ReadOnly[full] = true
 			}
 		}
 	}
 }
 
-// primaryOnlyField is the number of both understudy.v1.primary_only and all_primary_only.
-const primaryOnlyField = 51873
+// The numbers of the options in package understudy.v1.
+const (
+	primaryOnlyField = 51873 // also of all_primary_only
+	orderedField     = 51874
+)
 
-func isPrimaryOnly(options proto.Message) bool {
+// isSet reports whether a boolean option is true.
+func isSet(options proto.Message, field protowire.Number) bool {
 	for b := options.ProtoReflect().GetUnknown(); len(b) > 0; {
 		number, _, size := protowire.ConsumeField(b) // Unmarshal has validated b
-		if number == primaryOnlyField {
+		if number == field {
 			return b[size-1] != 0
 		}
 		b = b[size:]
@@ -114,7 +123,7 @@ func isPrimaryOnly(options proto.Message) bool {
 	return false
 }
 
-// addDeclarations records the exemptions that a package declares with constant names in Go.
+// addDeclarations records the options that a package declares with constant names in Go.
 func (p *program) addDeclarations(pass *analysis.Pass) {
 	for _, file := range pass.Files {
 		if isTest(pass, file) {
@@ -122,7 +131,15 @@ func (p *program) addDeclarations(pass *analysis.Pass) {
 		}
 		for n := range ast.Preorder(file) {
 			switch calleeName(pass, n) {
-			case replicaPackage + ".WithReadOnly", replicaPackage + ".WithPrimaryOnly":
+			case replicaPackage + ".WithReadOnly":
+				for _, arg := range n.(*ast.CallExpr).Args {
+					p.ReadOnly[p.declaredName(pass, arg)] = true
+				}
+			case replicaPackage + ".WithOrdered":
+				for _, arg := range n.(*ast.CallExpr).Args {
+					p.Ordered[p.declaredName(pass, arg)] = true
+				}
+			case replicaPackage + ".WithPrimaryOnly":
 				for _, arg := range n.(*ast.CallExpr).Args {
 					p.Exempt[p.declaredName(pass, arg)] = true
 				}
@@ -161,8 +178,9 @@ func (p *program) registeredService(pass *analysis.Pass, call *ast.CallExpr) (s 
 var infrastructure = regexp.MustCompile(
 	`^(grpc\.(health|reflection|channelz)|envoy\.service\.status|xds\.service\.orca)\.`)
 
-// handlers returns the handlers that a registration makes every replica execute. A service on a
-// plain grpc.Server is checked only in a program that has not been migrated yet.
+// handlers returns the handlers of a registration that are read-only, or that every replica
+// executes. A service on a plain grpc.Server is checked only in a program that has not been
+// migrated yet.
 func (p *program) handlers(pass *analysis.Pass, call *ast.CallExpr) (all []handler) {
 	s, registrar := p.registeredService(pass, call)
 	if t := pass.TypesInfo.TypeOf(registrar); p.Replicated && t.String() == "*"+grpcPackage+".Server" {
@@ -171,14 +189,15 @@ func (p *program) handlers(pass *analysis.Pass, call *ast.CallExpr) (all []handl
 	if p.Exempt["/"+s.Name+"/"] || infrastructure.MatchString(s.Name) {
 		return nil
 	}
-	if p.Exempt[s.Name] {
-		s.Unary = nil
-	}
 	methods := types.NewMethodSet(pass.TypesInfo.TypeOf(call.Args[1]))
 	for _, name := range union(s.Unary, s.Streams) {
 		full := "/" + s.Name + "/" + name
+		isPrimaryOnly := p.Exempt[full] || p.Exempt[s.Name] && slices.Contains(s.Unary, name)
+		if isPrimaryOnly && !p.ReadOnly[full] {
+			continue
+		}
 		for m := range methods.Methods() {
-			if !p.Exempt[full] && m.Obj().Exported() && foldName(m.Obj().Name()) == foldName(name) {
+			if m.Obj().Exported() && foldName(m.Obj().Name()) == foldName(name) {
 				all = append(all, handler{full, nameOf(m.Obj())})
 			}
 		}

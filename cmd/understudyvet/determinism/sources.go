@@ -12,9 +12,10 @@ const (
 	rootPackage    = "github.com/understudy-rpc/understudy"
 	replicaPackage = rootPackage + "/replica"
 	grpcPackage    = "google.golang.org/grpc"
+	followFunc     = rootPackage + ".Follow"
 )
 
-// kind is a class of nondeterminism.
+// kind is a class of hazards.
 type kind string
 
 const (
@@ -24,6 +25,8 @@ const (
 	goroutine  kind = "goroutine"
 	wait       kind = "blocking wait"
 	mapOrder   kind = "map order"
+	liveRead   kind = "live read"
+	write      kind = "write" // the only hazard of a read, and none in a replicated method
 )
 
 var remedies = map[kind]string{
@@ -33,6 +36,8 @@ var remedies = map[kind]string{
 	goroutine:  "use understudy.Go, or an understudy.Timer for background work",
 	wait:       "use understudy.Wait in a streaming method or understudy.SideEffect, or declare the method read-only",
 	mapOrder:   "iterate over slices.Sorted(maps.Keys(m)), or sort the result",
+	liveRead:   "declare the method read-only instead of ordered",
+	write:      "move the write to a method that is not read-only, or to the handler of an understudy.Timer",
 }
 
 // sources classifies functions of trusted packages by full name.
@@ -51,9 +56,13 @@ var sources = map[string]kind{
 
 	"maps.All": mapOrder, "maps.Keys": mapOrder, "maps.Values": mapOrder, "(*sync.Map).Range": mapOrder,
 	"(reflect.Value).MapKeys": mapOrder, "(reflect.Value).MapRange": mapOrder,
+
+	"(*" + rootPackage + ".Table[V]).Put": write, "(*" + rootPackage + ".Table[V]).Delete": write,
+	"(*" + rootPackage + ".Timer).Set": write, "(*" + rootPackage + ".Timer).Cancel": write,
+	"(*" + rootPackage + ".Topic[V]).Append": write,
 }
 
-// sourceKind returns the kind of nondeterminism that obj introduces, or "".
+// sourceKind returns the kind of hazard that obj is, or "".
 func sourceKind(obj types.Object) kind {
 	if _, isFunc := obj.(*types.Func); isFunc && obj.Parent() == obj.Pkg().Scope() &&
 		within(obj.Pkg().Path(), "math/rand") && !strings.HasPrefix(obj.Name(), "New") {
