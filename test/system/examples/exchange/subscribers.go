@@ -22,6 +22,15 @@ import (
 // pythonSubscriber is relative to this package, in which the suite runs.
 const pythonSubscriber = "../../../../examples/exchange/subscriber.py"
 
+// runUntilEOF is a Python program that runs a script until stdin closes, so that a subscriber does
+// not outlive an aborted run.
+const runUntilEOF = `
+import os, runpy, sys, threading
+threading.Thread(target=lambda: (os.read(0, 1), os._exit(1)), daemon=True).start()
+sys.argv.pop(0)
+runpy.run_path(sys.argv[0], run_name="__main__")
+`
+
 // python returns the interpreter that exchange.suite.sh has installed, or "" under go test.
 func python() string { return os.Getenv("EXCHANGE_PYTHON") }
 
@@ -132,9 +141,12 @@ var resumption = regexp.MustCompile(`reopening after trade [1-9]`)
 func (l *load) watchWithPython(ctx context.Context, addrs []string, f *tradeFeed) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, python(), pythonSubscriber, strings.Join(addrs, ","), symbol)
+	cmd := exec.CommandContext(ctx, python(), "-c", runUntilEOF, pythonSubscriber, strings.Join(addrs, ","), symbol)
 	var log strings.Builder
 	cmd.Stderr = &log
+	if _, err := cmd.StdinPipe(); err != nil { // Wait closes it
+		return err
+	}
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return err
