@@ -74,7 +74,7 @@ var layers = []layer{
 		"it converts an operator's requests to calls of the node and the tasks"},
 	{"replica/internal/node", []string{"internal/archive", ".", "proto", "orderstate", "journal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/schema", "internal/turn", "internal/replay", "election",
-		"replica/internal"},
+		"internal/live", "replica/internal"},
 		"runs the goroutines and talks to etcd and peers; the public API depends on it, never the reverse"},
 	{"replica/internal/core/frontend", []string{"election", "internal/groupview",
 		"proto", "orderstate", "internal/grpcprobe", "internal/wire", "internal/turn",

@@ -226,7 +226,7 @@ type subscriber struct {
 	last   int32 // the number of the last message
 }
 
-func (g *feedGroup) subscribe(conn *grpc.ClientConn, method string, req *feedItem) *subscriber {
+func (g *feedGroup) subscribe(conn grpc.ClientConnInterface, method string, req *feedItem) *subscriber {
 	g.t.Helper()
 	ctx, cancel := context.WithTimeout(g.t.Context(), 10*time.Minute)
 	g.t.Cleanup(cancel)
@@ -314,6 +314,19 @@ func TestLiveReadReceivesEachEventOnceThroughChangesOfThePrimary(t *testing.T) {
 		"handover": {change: func(g *feedGroup) {
 			if err := g.Replica(g.Primary()).Handover(g.t.Context(), ""); err != nil {
 				g.t.Error(err)
+			}
+		}},
+		"partition": {change: func(g *feedGroup) {
+			for _, host := range []string{"replica1", "replica2", "reader", "writer"} {
+				drop(g.Cluster, "replica0", host)
+				drop(g.Cluster, host, "replica0")
+			}
+		}},
+		"rolling restart": {change: func(g *feedGroup) {
+			for i := range 3 {
+				g.Stop(i)
+				g.Start(i)
+				g.AwaitInSync(3)
 			}
 		}},
 		"restart from disks": {opts: []understudytest.Option{understudytest.Journals(journal.Sync)},
@@ -484,6 +497,9 @@ func TestStockClientsLiveReadRunsAtThePrimary(t *testing.T) {
 		g.append("a", 1)
 		atPrimary.wantUpTo(2)
 		atBackup.wantUpTo(2)
+		if n := g.Replica(2).Status().LiveReads.Evaluations; n != 0 || g.status().LiveReads.Open != 2 {
+			t.Errorf("the backup has made %d evaluations, and the primary has %+v", n, g.status().LiveReads)
+		}
 		g.Kill(0)
 		g.append("a", 1)
 		atBackup.want(3)
