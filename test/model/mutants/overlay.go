@@ -28,10 +28,12 @@ type edit struct{ file, anchor, code string }
 // root is the repository, relative to the test module.
 const root = ".."
 
-const switchSource = `package %s
+const switchSource = `%s
 import "os"
 var activeMutant = os.Getenv("UNDERSTUDY_WITHOUT")
 `
+
+var packageClause = regexp.MustCompile(`(?m)^package \w+$`)
 
 // patchedSources returns the content of each changed or added file.
 func patchedSources() (map[string]string, error) {
@@ -45,7 +47,7 @@ func patchedSources() (map[string]string, error) {
 				}
 				dir := filepath.Dir(e.file)
 				sources[e.file] = string(b)
-				sources[filepath.Join(dir, "active_mutant.go")] = fmt.Sprintf(switchSource, filepath.Base(dir))
+				sources[filepath.Join(dir, "active_mutant.go")] = fmt.Sprintf(switchSource, packageClause.Find(b))
 			}
 			if n := strings.Count(sources[e.file], e.anchor); n != 1 {
 				return nil, fmt.Errorf("%s: %s contains %q %d times, want once", p.rule, e.file, e.anchor, n)

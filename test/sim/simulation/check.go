@@ -56,6 +56,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkLedger()
 	kept := v.checkCalls()
 	v.checkStreams()
+	v.checkSubscriptions()
 	v.checkRefusals()
 	v.checkProgress()
 	if rec.Plan.Keys != nil {

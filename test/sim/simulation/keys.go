@@ -89,6 +89,9 @@ func (p Plan) keyOptions() []replica.Option {
 	if p.hasWaiters() {
 		opts = append(opts, p.waiterOptions()...)
 	}
+	if p.Subscribers != nil {
+		opts = append(opts, subscriptionOptions()...)
+	}
 	if p.Progress != nil {
 		opts = append(opts, progressOptions()...)
 	}

@@ -34,12 +34,20 @@ var (
 	}()
 )
 
-func allTables() []understudy.Declaration {
+// tables returns the declarations of a plan with Keys.
+func (p Plan) tables() []understudy.Declaration {
 	all := []understudy.Declaration{formats, changes, lengths, timerJobs, expiring, tokens, receipts}
-	for _, p := range pages {
-		all = append(all, p)
+	for _, page := range pages {
+		all = append(all, page)
 	}
-	return append(all, recent, newestFirst)
+	all = append(all, recent, newestFirst)
+	if p.Progress != nil {
+		all = append(all, progressTables()...)
+	}
+	if p.Subscribers != nil {
+		all = append(all, p.Subscribers.topic())
+	}
+	return all
 }
 
 // keyedRequest avoids generated code. Name holds the Request, and has the field number of a
@@ -121,7 +129,7 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 		e.Move = s.nested.move(ctx, r)
 	}
 	s.shuffle(d)
-	index := appendToRows(ctx, e)
+	index := s.appendToRows(ctx, e)
 	if r.Rollback {
 		return "", errRollback
 	}
@@ -172,7 +180,8 @@ func (s *Service) applyToRows(ctx context.Context, r Request) Result {
 
 // appendToRows adds e to the ledgers of its cells, and returns its 1-based index in the ledger of
 // Request.Cell.
-func appendToRows(ctx context.Context, e Entry) (index int) {
+func (s *Service) appendToRows(ctx context.Context, e Entry) (index int) {
+	s.publish(ctx, e)
 	for _, cell := range e.Request.cells() {
 		length, _ := lengths.Get(ctx, keyOf(cell))
 		e.Effect += addRecent(ctx, cell, length.GetValue()+1)

@@ -124,13 +124,13 @@ func (r *run) startGroup(g *run, create func(n int) *understudytest.Cluster) {
 	}
 	r.migrations = nil
 	if g != r {
-		understudytest.Tables(allTables()...)(r.cluster) // a shard inherits the tables
+		understudytest.Tables(r.plan.tables()...)(r.cluster) // a shard inherits the tables
 	}
 	g.cluster = create(1)
 	g.oldRelease = g.cluster.Replica(0)
 	var functions []understudy.Declaration
 	r.migrations, functions = r.declareMigrations()
-	upgrade := understudytest.Tables(append(allTables(), functions...)...)
+	upgrade := understudytest.Tables(append(r.plan.tables(), functions...)...)
 	upgrade(r.cluster)
 	upgrade(g.cluster)
 	g.addReplicas(1)

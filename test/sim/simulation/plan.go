@@ -80,6 +80,8 @@ type Plan struct {
 	Shards *Shards `json:",omitempty"`
 	// Progress replaces the workload with queues, a lock and sessions, or is nil. It requires Keys.
 	Progress *Progress `json:",omitempty"`
+	// Subscribers adds live reads of the ledgers, or is nil. It requires Keys.
+	Subscribers *Subscribers `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -169,6 +171,9 @@ func (p Plan) String() string {
 	if p.Progress != nil {
 		fmt.Fprintf(&b, "  progress %+v\n", *p.Progress)
 	}
+	if p.Subscribers != nil {
+		fmt.Fprintf(&b, "  subscribers %+v\n", *p.Subscribers)
+	}
 	if p.Stock {
 		b.WriteString("  a stock client\n")
 		if p.Greedy {
@@ -226,6 +231,7 @@ func oneOf[T any](d rng, from ...T) T { return from[d.IntN(len(from))] }
 func Draw(seed uint64, live bool) Plan {
 	p := drawLedgerPlan(seed, live)
 	p.drawProgress()
+	p.drawSubscribers()
 	return p
 }
 

@@ -3,6 +3,7 @@ package simulation
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -71,7 +72,7 @@ func (c *counts) countDetached() {
 func (c Coverage) Counts() map[string]int { return c.n }
 
 // Rare lists the events that must each occur at least once in a run of many seeds.
-var Rare = append([]string{
+var Rare = slices.Concat([]string{
 	"took over",
 	"a takeover waited for sessions",
 	"a takeover timed out on a disconnected session",
@@ -161,7 +162,7 @@ var Rare = append([]string{
 	raised,
 	promoted,
 	promotedReplay,
-}, progressEvents...)
+}, progressEvents, subscriberEvents)
 
 func (c Coverage) failover(f replica.Failover) {
 	if f.SessionsAwaited > 0 {

@@ -26,7 +26,8 @@ func TestRepeats(t *testing.T) {
 	same := 0
 	for _, seed := range played {
 		p := Draw(seed, isLivenessSeed(seed))
-		// forwarded calls do not repeat exactly
+		// forwarded calls and subscriptions do not repeat exactly
+		p.Subscribers = nil
 		p.Stock = false
 		p.Greedy = false
 		one, _ := runAndCheck(t, p, nil)

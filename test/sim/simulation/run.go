@@ -33,6 +33,8 @@ type Record struct {
 	Began          time.Time // all other times are relative to this one
 	Calls          []Call
 	Streams        []StreamCall
+	Subscriptions  []Subscription
+	Lagging        []string        // describes the subscribers that did not catch up after the faults
 	Gone           map[string]bool // clients that crashed or closed
 	Replicas       []snapshot
 	Failovers      []replica.Failover
@@ -81,6 +83,7 @@ type run struct {
 	alive    time.Duration // when the group was up again after the last fault
 	lifted   time.Duration // see Record.QuotaLifted
 	leaked   int           // stream handlers still running at the end
+	lagging  []string      // see Record.Lagging
 	defect   string        // Upgrade.Defect for replicas that start from now on
 
 	migrations []*understudy.Migration // of the replicas that start from now on
@@ -114,7 +117,8 @@ type run struct {
 	events    []TraceEvent
 	moves     map[string]move
 
-	disconnects []disconnect
+	disconnects   []disconnect
+	subscriptions []Subscription
 }
 
 // disconnect records that a fault closed the connections between two hosts. If peer is empty, host
@@ -196,6 +200,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.startWorkers(&workers, stop)
 	}
 	waiters := r.startWaiters(stop)
+	subscribers := r.startSubscribers(stop)
 	if p.hasQuota() {
 		r.group.Go(r.raiseQuotas)
 	}
@@ -248,6 +253,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.awaitBackground()
 	}
 	r.awaitHandlers()
+	subscribers.finish()
 	if p.Shards != nil {
 		r.checkLayout()
 	}
@@ -348,10 +354,8 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.Load(p.load()),
 		understudytest.ClientOptions(p.clientOptions()...),
 	}
-	if p.Progress != nil {
-		opts = append(opts, understudytest.Tables(append(allTables(), progressTables()...)...))
-	} else if p.Keys != nil {
-		opts = append(opts, understudytest.Tables(allTables()...))
+	if p.Keys != nil {
+		opts = append(opts, understudytest.Tables(p.tables()...))
 	}
 	if p.LogReplay {
 		opts = append(opts, understudytest.LogReplay(maxReplayLogBytes))
@@ -624,11 +628,16 @@ func (r *run) record(failures *failureRecorder) Record {
 	for _, t := range r.streams {
 		r.events = append(r.events, TraceEvent{t.Ended, "stream " + t.String()})
 	}
+	for _, s := range r.subscriptions {
+		r.events = append(r.events, TraceEvent{s.Ended, "stream " + s.String()})
+	}
 	slices.SortFunc(r.events, func(a, b TraceEvent) int {
 		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Text, b.Text))
 	})
 	rec.Calls = r.calls
 	rec.Streams = r.streams
+	rec.Subscriptions = r.subscriptions
+	rec.Lagging = r.lagging
 	rec.Gone = r.left
 	rec.Failovers = r.failovers
 	rec.Trace = r.events

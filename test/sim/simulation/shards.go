@@ -40,8 +40,8 @@ const (
 )
 
 // shardEvents lists the events that a long run of sharded plans must cover.
-var shardEvents = append([]string{slotMoved, moverCrashed, slotsAdopted, streamOutmoved, calledInMigration},
-	progressEvents...)
+var shardEvents = slices.Concat([]string{slotMoved, moverCrashed, slotsAdopted, streamOutmoved, calledInMigration},
+	progressEvents, subscriberEvents)
 
 // DrawSharded is like Draw, but the service or the one that it calls is always sharded.
 func DrawSharded(seed uint64, live bool) Plan {
@@ -50,6 +50,7 @@ func DrawSharded(seed uint64, live bool) Plan {
 		p.drawShards(newRNG(seed, 3201))
 	}
 	p.drawProgress()
+	p.drawSubscribers()
 	return p
 }
 
@@ -294,12 +295,20 @@ func (r *run) collectDataLoss(conn *grpc.ClientConn, host string) {
 	}
 }
 
+// ownerOf returns the run of the group that has a cell after settleShards.
+func (r *run) ownerOf(cell int) *run {
+	if r.plan.Shards == nil {
+		return r
+	}
+	owner := r.layout.Owner(int(slot.Of(keyOf(cell)))).Name
+	return r.groups[slices.IndexFunc(r.groups, func(g *run) bool { return g.cluster.Group() == owner })]
+}
+
 // dumpShards returns each cell as replica i of its owner has it. Cells are independent, so the
 // concatenation of their ledgers is a serial order.
 func (r *run) dumpShards(i int) (state snapshot) {
 	for cell := range state.byCell {
-		owner := r.layout.Owner(int(slot.Of(keyOf(cell)))).Name
-		c := r.groups[slices.IndexFunc(r.groups, func(g *run) bool { return g.cluster.Group() == owner })].cluster
+		c := r.ownerOf(cell).cluster
 		rows := c.Replica(i).ReadContext(context.Background())
 		s := c.State(i).(*Service)
 		state.Cells[cell] = s.readRows(rows, []int{cell})[cell]

@@ -88,7 +88,7 @@ func (s *Service) execute(ctx context.Context, r Request) Output {
 	if s.keys != nil {
 		e.Result = s.applyToRows(ctx, r)
 		s.shuffle(newRNG(s.process, e.OrderNum))
-		return newOutput(appendToRows(ctx, e), e)
+		return newOutput(s.appendToRows(ctx, e), e)
 	}
 	if r.Op == "move" {
 		e.Move = s.nested.move(ctx, r)

@@ -1,0 +1,46 @@
+//go:build mutants
+
+package main
+
+const (
+	topic        = "topic.go"
+	clientStream = "internal/client/streaming.go"
+
+	movesAndFailovers = savedPlan + "subscribers-follow-moves-and-failovers"
+	slowBackup        = savedPlan + "subscribers-wait-for-a-slow-backup"
+)
+
+func init() { patches = append(patches, subscriberPatches...) }
+
+// subscriberPatches has a mutant for each guarantee of live reads that the simulation checks.
+var subscriberPatches = []patch{
+	{"subscribers: stable updates: an update waits for its snapshot's entry", simulation, slowBackup, []edit{
+		{frontend + "/stream_readonly.go", "err = c.send(r.ctx, &o)", `if MUTANT { o.OrderNum = 1 }`}}},
+	{"subscribers: monotonic updates: a client delivers its oldest update first", simulation, movesAndFailovers, []edit{
+		{clientStream, "o = st.outputs[0]", `if MUTANT && st.request.ReadOnly { slices.Reverse(st.outputs) }`}}},
+	{"subscribers: continuity: a subscription leaves with its slot", simulation, movesAndFailovers, []edit{
+		{executor + "/stream_readonly.go", "r.m.app.tables.Refresh(tx)",
+			`if MUTANT { r.m.app.tables.Refresh(tx); return r.m.lastVisible(tx.Keys()) }`}}},
+	{"subscribers: event order: a handler resumes after the last update", simulation, movesAndFailovers, []edit{
+		{"follow.go", "nextMessage := func(", `if MUTANT { last = nil }`}}},
+	{"subscribers: event order: an expired event is not skipped", simulation, movesAndFailovers, []edit{
+		{topic, "return t.next(ctx, key, after, last)",
+			`if MUTANT && after < last { after = t.firstKept(ctx, key, after, last) - 1 }`}}},
+	{"subscribers: out of range: the oldest kept event is sent", simulation, movesAndFailovers, []edit{
+		{topic, "if after < last && last-after <= t.keep {", `if MUTANT && last-after == t.keep {} else`}}},
+	{"subscribers: out of range: only expired events are deleted", simulation, movesAndFailovers, []edit{
+		{topic, "var rows []string", `if MUTANT { end++ }`}}},
+	{"subscribers: lost updates: a session depends on the updates that it accepts", simulation,
+		savedPlan + "subscribers-see-writes-that-are-lost", []edit{
+			{clientStream, "s.order.LearnStable(h.SourceEpoch, h.Stable)",
+				`if MUTANT && c.isReadOnly() { h.OrderNum = 1 }`}}},
+	{"subscribers: lost updates: a subscription reports a restore", simulation,
+		savedPlan + "subscribers-outlive-a-restore", []edit{
+			{clientStream, "if v == verdictNewSession || v == verdictRetryOrdered {",
+				`if MUTANT && st.request.ReadOnly && errors.Is(err, errRecovered) {
+					st.client.mu.Lock(); st.client.loss = nil; st.client.mu.Unlock(); v = verdictNewSession }`}}},
+	{"subscribers: convergence: a position in the future is refused", simulation, slowBackup, []edit{
+		{topic, "if after == last {", `if MUTANT && after > last { return none, nil }`}}},
+	{"subscribers: convergence: a write wakes its listeners", simulation, movesAndFailovers, []edit{
+		{"internal/tables/listener.go", "for _, l := range all.lengths {", `if MUTANT { return }`}}},
+}

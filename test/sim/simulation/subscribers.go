@@ -1,0 +1,265 @@
+package simulation
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// Subscription records one live read as its subscriber observed it.
+type Subscription struct {
+	Cursor
+	ID           string
+	Method       string
+	Host         string
+	Stable       bool
+	Began, Ended time.Duration
+	Updates      []ReceivedUpdate // the last one may come from the details of Err
+	Err          error
+}
+
+func (s Subscription) String() string {
+	return fmt.Sprintf("%s %s of %s cell=%d after=%d stable=%v [%v, %v], %d updates → %v",
+		s.Method, s.ID, s.Host, s.Cell, s.After, s.Stable, s.Began, s.Ended, len(s.Updates), s.Err)
+}
+
+// ReceivedUpdate is an Update and the time at which Recv returned it.
+type ReceivedUpdate struct {
+	Update
+	At    time.Duration
+	Range keptRange // zero unless the update comes from an OutOfRange status
+
+	Copies, MinCopies int // as in Call, for the last entry of State
+}
+
+// keptRange holds the ErrorInfo of an OutOfRange status.
+type keptRange struct {
+	Reason      string
+	First, Last int
+}
+
+// subscriber follows one cell. It opens a new subscription at its position whenever one ends.
+type subscriber struct {
+	r      *run
+	d      rng
+	id     string
+	client *client // nil for a stock client
+	method string
+	cell   int
+
+	// position is the number of the last event, or the length of the ledger in the last value.
+	position atomic.Int64
+}
+
+// subscribers is the workload of a plan with Subscribers.
+type subscribers struct {
+	r      *run
+	all    []*subscriber
+	cancel func()
+	done   sync.WaitGroup
+}
+
+// startSubscribers gives each client, and the stock client, a subscriber of each kind. They follow
+// their cells through upgrades and disasters, until finish is called. Until stop is closed, they
+// also read slowly, cancel subscriptions and jump to other positions. The result is nil unless the
+// plan has Subscribers.
+func (r *run) startSubscribers(stop <-chan struct{}) *subscribers {
+	if r.plan.Subscribers == nil {
+		return nil
+	}
+	ctx, cancel := context.WithCancel(r.ctx)
+	w := &subscribers{r: r, cancel: cancel}
+	for i := range 2 * (len(r.clients) + boolToInt(r.plan.Stock)) {
+		d := newRNG(r.plan.Seed, uint64(5210+i))
+		s := &subscriber{r: r, d: d, id: fmt.Sprint("sub", i), method: []string{everyEvent, latestValue}[i%2],
+			cell: oneOf(d, 0, 0, 1, 2, 3)}
+		if i/2 < len(r.clients) {
+			s.client = r.clients[i/2]
+		}
+		w.all = append(w.all, s)
+		w.done.Go(func() { s.run(ctx, stop) })
+	}
+	r.group.Go(w.done.Wait)
+	return w
+}
+
+func (s *subscriber) run(ctx context.Context, stop <-chan struct{}) {
+	r := s.r
+	var conn *grpc.ClientConn
+	host := stockHost
+	if s.client == nil {
+		conn = r.dialStock(s.d)
+		defer conn.Close()
+	}
+	for k := 0; ctx.Err() == nil; k++ {
+		if !r.clients[0].pause(s.d.between(time.Millisecond, retryInterval), ctx.Done()) {
+			return
+		}
+		if s.client != nil {
+			conn, host, _ = s.client.current(ctx.Done())
+			if conn == nil {
+				return
+			}
+		}
+		sub := Subscription{Cursor: Cursor{Cell: s.cell}, ID: fmt.Sprint(s.id, ".", k), Method: s.method, Host: host,
+			Stable: s.client == nil || r.plan.Level == understudy.Stable || s.d.percent(r.plan.StablePct)}
+		lifetime := time.Hour
+		if !isClosed(stop) && s.d.percent(60) {
+			lifetime = s.d.between(time.Millisecond, time.Second)
+		}
+		if s.method == everyEvent {
+			sub.After = s.chooseStart(stop)
+		}
+		open, cancel := context.WithTimeout(ctx, lifetime)
+		sub.Began = r.elapsed()
+		sub.Err = s.follow(open, conn, &sub, stop)
+		sub.Ended = r.elapsed()
+		cancel()
+		s.handleOutOfRange(&sub)
+		r.recordSubscription(sub)
+	}
+}
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// chooseStart returns the subscriber's position, which it sometimes moves first: to the oldest
+// event, around the end of the kept range, or into the future.
+func (s *subscriber) chooseStart(stop <-chan struct{}) int {
+	at := int(s.position.Load())
+	if !isClosed(stop) && s.d.percent(30) {
+		const farAhead = 1 << 20
+		at = max(0, oneOf(s.d, 0, at-s.r.plan.Subscribers.Keep+s.d.IntN(3)-1, at+1+s.d.IntN(3), farAhead))
+		s.position.Store(int64(at))
+	}
+	return at
+}
+
+// follow adds the updates of a subscription to sub, and returns the error that ends it.
+func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Subscription, stop <-chan struct{}) error {
+	r := s.r
+	var opts []grpc.CallOption
+	if sub.Stable && s.client != nil {
+		opts = append(opts, transport.CallLevel(understudy.Stable))
+	}
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, subscriptionService+s.method, opts...)
+	if err != nil {
+		return err
+	}
+	err = stream.SendMsg(&keyedRequest{Name: text(sub.Cursor), Edition: keyOf(s.cell)})
+	if err != nil && !errors.Is(err, io.EOF) { // after io.EOF, receive returns the status
+		return err
+	}
+	_ = stream.CloseSend() // never fails
+	for {
+		waitingSince := r.elapsed()
+		update, err := receive[Update](stream)
+		if err != nil {
+			return err
+		}
+		u := ReceivedUpdate{Update: update, At: r.elapsed()}
+		read := Call{Request: Request{Read: true}, Stable: sub.Stable, Buffered: u.At == waitingSince,
+			Reply: new(Reply)}
+		if r.plan.needsReadCopies(read) && !isClosed(stop) { // an upgrade may follow stop
+			u.MinCopies = len(r.cluster.View().InSync)
+			u.Copies = r.copies.count(u.State.Last.OrderNum, r.began)
+		}
+		sub.Updates = append(sub.Updates, u)
+		if s.method == everyEvent {
+			s.position.Store(int64(u.Number))
+		} else {
+			s.position.Store(int64(u.State.Length))
+		}
+		if s.d.percent(r.plan.Subscribers.SlowPct) {
+			r.clients[0].pause(s.d.between(time.Millisecond, oneOf(s.d, 100*time.Millisecond, 2*time.Second)), stop)
+		}
+	}
+}
+
+// handleOutOfRange adds the details of an OutOfRange status to sub, and moves the subscriber to the
+// start of the kept range. It ignores malformed details, which the checks then miss and report.
+func (s *subscriber) handleOutOfRange(sub *Subscription) {
+	details := status.Convert(sub.Err).Details()
+	if status.Code(sub.Err) != codes.OutOfRange || len(details) != 2 {
+		return
+	}
+	info, _ := details[0].(*errdetails.ErrorInfo)
+	encoded, _ := details[1].(*wrapperspb.StringValue)
+	first, errFirst := strconv.Atoi(info.GetMetadata()["first"])
+	last, errLast := strconv.Atoi(info.GetMetadata()["last"])
+	u := ReceivedUpdate{At: sub.Ended, Range: keptRange{info.GetReason(), first, last}}
+	if errors.Join(errFirst, errLast, json.Unmarshal([]byte(encoded.GetValue()), &u.Update)) != nil {
+		return
+	}
+	sub.Updates = append(sub.Updates, u)
+	s.position.Store(int64(first - 1))
+}
+
+func (r *run) recordSubscription(s Subscription) {
+	if status.Code(s.Err) == codes.DataLoss { // a client receives it only once, and the checks look for it
+		r.recordCall(Call{Host: s.Host, Request: Request{ID: s.ID, Op: "read", Cell: s.Cell}, Began: s.Ended,
+			Ended: s.Ended, Outcome: Unknown, Code: codes.DataLoss, Err: s.Err})
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.subscriptions = append(r.subscriptions, s)
+}
+
+// finish waits until every subscriber has caught up, records those that do not, and stops them all.
+// It must be called after the faults and the writes.
+func (w *subscribers) finish() {
+	if w == nil {
+		return
+	}
+	defer w.done.Wait()
+	defer w.cancel()
+	r := w.r
+	until := r.elapsed() + recoveryTimeout
+	for _, s := range w.all {
+		lag := s.describeLag()
+		for ; lag != "" && r.elapsed() < until; lag = s.describeLag() {
+			time.Sleep(20 * time.Millisecond)
+		}
+		if lag != "" {
+			r.lagging = append(r.lagging, lag)
+		}
+	}
+}
+
+// describeLag returns the empty string if s has caught up with the primary's rows.
+func (s *subscriber) describeLag() string {
+	owner := s.r.ownerOf(s.cell).cluster
+	rows := owner.Replica(owner.Primary()).ReadContext(context.Background())
+	position := int(s.position.Load())
+	length := indexedLength(rows, s.cell)
+	if position == length {
+		return ""
+	}
+	if position == 0 && s.method == everyEvent { // this position also waits if all events have expired
+		if oldest, err := s.r.plan.Subscribers.topic().Next(rows, keyOf(s.cell), 0); oldest == nil && err == nil {
+			return ""
+		}
+	}
+	return fmt.Sprintf("%s %s is at %d, but cell %d has %d entries", s.method, s.id, position, s.cell, length)
+}

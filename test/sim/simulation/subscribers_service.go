@@ -1,0 +1,176 @@
+package simulation
+
+import (
+	"context"
+	"encoding/json"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// Each entry of a cell's ledger is also an event of a topic, whose number is the entry's index. The
+// final ledger therefore determines what a subscriber may have received.
+
+// Subscribers configures the live reads of a service with tables.
+type Subscribers struct {
+	Keep    int           // the number of events that the topic keeps for each cell
+	TTLPct  int           // percentage of events with a TTL
+	TTL     time.Duration // of those events
+	Padding int           // bytes added to each update, so that a slow subscriber fills its window
+	SlowPct int           // percentage of updates after which a subscriber pauses
+}
+
+// drawSubscribers adds subscribers to most services with ledgers in tables. It skips the plans that
+// check latency, because the expiry of an event makes replies wait for the backups.
+func (p *Plan) drawSubscribers() {
+	d := newRNG(p.Seed, 5200)
+	if p.Keys == nil || p.Progress != nil || p.Scope == Backup || p.Hostile || !d.percent(75) {
+		return
+	}
+	s := &Subscribers{
+		Keep: oneOf(d, 1, 3, 10, 30, 1000), TTLPct: oneOf(d, 0, 30, 100),
+		TTL:     d.between(time.Millisecond, oneOf(d, 50*time.Millisecond, time.Second)),
+		Padding: oneOf(d, 0, 8<<10, 40<<10), SlowPct: oneOf(d, 0, 3, 10),
+	}
+	behind, ahead := p.clockOffsets()
+	// Below Stable, the power cut of this remedy loses nothing only if the group is idle.
+	mustBeIdle := p.Disaster != nil && p.Disaster.Remedy == "raise" && p.Level != understudy.Stable
+	if behind != 0 || ahead != 0 || mustBeIdle { // after a jump, the checks cannot tell when a TTL ends
+		s.TTLPct = 0
+	}
+	if p.Greedy { // the other callers must fit their shares
+		s.Padding = 0
+	}
+	p.Subscribers = s
+}
+
+// topicEvent avoids generated code. PositiveIntValue holds the number, and IdentifierValue the Seen
+// of the ledger entry.
+type topicEvent = descriptorpb.UninterpretedOption
+
+func (s *Subscribers) topic() *understudy.Topic[*topicEvent] {
+	return understudy.NewTopic[*topicEvent]("events", "positive_int_value", s.Keep)
+}
+
+func (s *Subscribers) hasTTL(e Entry) bool { return e.Rand%100 < int64(s.TTLPct) }
+
+// publish appends e to the events of its cells, if the plan has subscribers.
+func (s *Service) publish(ctx context.Context, e Entry) {
+	if s.subscribers == nil {
+		return
+	}
+	var opts []understudy.PutOption
+	if s.subscribers.hasTTL(e) {
+		opts = append(opts, understudy.TTL(s.subscribers.TTL))
+	}
+	for _, cell := range e.Request.cells() {
+		s.events.Append(ctx, keyOf(cell), &topicEvent{IdentifierValue: proto.String(text(e.seen()))}, opts...)
+	}
+}
+
+// The methods of subscriptionsDesc.
+const (
+	everyEvent  = "Events"
+	latestValue = "Latest"
+)
+
+const subscriptionService = "/simulation.Subscriptions/"
+
+var subscriptionsDesc = testservice.Describe("simulation.Subscriptions",
+	liveRead(everyEvent, (*Service).nextEvent), liveRead(latestValue, (*Service).currentValue))
+
+func subscriptionOptions() []replica.Option {
+	return []replica.Option{replica.WithKey(subscriptionService+everyEvent, streamKeyField),
+		replica.WithKey(subscriptionService+latestValue, streamKeyField)}
+}
+
+// Cursor is the request of a subscription.
+type Cursor struct {
+	Cell  int
+	After int // the position; only for events
+}
+
+// Update is a message of a subscription. An OutOfRange status has one in its details too.
+type Update struct {
+	State  Version // of the cell, in the snapshot from which the update was computed
+	Value  int64   // of the cell, in that snapshot
+	Number int     `json:",omitempty"` // of the event; 0 if the update has none
+	Event  Seen    `json:",omitzero"`
+}
+
+// liveRead returns a method that sends the results of next. After is the subscriber's position.
+func liveRead(name string, next func(*Service, context.Context, Cursor) (*Update, error)) testservice.Method {
+	type message = wrapperspb.StringValue
+	serve := func(s *Service, stream grpc.ServerStream) error {
+		request := new(keyedRequest)
+		if err := stream.RecvMsg(request); err != nil {
+			return err
+		}
+		var start Cursor
+		if err := json.Unmarshal([]byte(request.GetName()), &start); err != nil {
+			return err
+		}
+		padding := strings.Repeat("y", s.subscribers.Padding)
+		typed := &grpc.GenericServerStream[keyedRequest, message]{ServerStream: stream}
+		return understudy.Follow(typed, func(ctx context.Context, last *message) (*message, error) {
+			cursor := start
+			if last != nil {
+				var previous Update
+				if err := json.Unmarshal([]byte(strings.TrimSuffix(last.Value, padding)), &previous); err != nil {
+					return nil, err
+				}
+				cursor.After = previous.Number
+			}
+			u, err := next(s, ctx, cursor)
+			if u == nil {
+				return nil, err
+			}
+			return wrapperspb.String(text(u) + padding), nil
+		})
+	}
+	return testservice.Streaming[*Service, *keyedRequest, *message](name, false, true, serve).ReadOnly()
+}
+
+func (s *Service) currentValue(ctx context.Context, c Cursor) (*Update, error) {
+	return s.describeCell(ctx, c.Cell), nil
+}
+
+// nextEvent reads only the topic while there is no event, so that the topic must wake it.
+func (s *Service) nextEvent(ctx context.Context, c Cursor) (*Update, error) {
+	event, err := s.events.Next(ctx, keyOf(c.Cell), uint64(c.After))
+	if status.Code(err) == codes.OutOfRange {
+		detailed, err := status.Convert(err).WithDetails(wrapperspb.String(text(s.describeCell(ctx, c.Cell))))
+		if err != nil {
+			return nil, err
+		}
+		return nil, detailed.Err()
+	}
+	if event == nil {
+		return nil, err
+	}
+	u := s.describeCell(ctx, c.Cell)
+	u.Number = int(event.GetPositiveIntValue())
+	if err := json.Unmarshal([]byte(event.GetIdentifierValue()), &u.Event); err != nil {
+		return nil, err
+	}
+	return u, nil
+}
+
+// describeCell returns an Update without an event. It reads an index and two tables.
+func (s *Service) describeCell(ctx context.Context, cell int) *Update {
+	u := &Update{Value: s.readRows(ctx, []int{cell})[cell]}
+	if n := s.length(ctx, cell); n > 0 {
+		u.State = Version{n, s.entry(ctx, cell, n-1).seen()}
+	}
+	return u
+}
