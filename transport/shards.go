@@ -177,6 +177,16 @@ func (t *routingTable) owner(slot int) *groupConn {
 	return t.groups[t.Owners[slot]]
 }
 
+// routesTo reports whether g is the owner of any slot.
+func (t *routingTable) routesTo(g *groupConn) bool {
+	for _, h := range t.hints {
+		if h.to == g {
+			return true
+		}
+	}
+	return slices.Contains(t.owners, g)
+}
+
 // soleOwner returns the group that has all slots, or nil.
 func (t *routingTable) soleOwner() *groupConn {
 	if len(t.owners) == 1 && len(t.hints) == 0 {

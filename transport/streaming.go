@@ -235,6 +235,9 @@ func (s *streamingCall) open(from client.Position) (*leg, error) {
 		g.markCalled()
 		g.began.Add(1)
 		s.request.MayMove = true
+		if s.to.group == "" { // a drained group may stop before a stalled stream has received Moved
+			s.request.HasMoved = func() bool { return !s.c.currentTable().routesTo(g) }
+		}
 		call, err := g.client.ResumeStream(s.ctx, &s.request, from)
 		if errors.Is(err, client.ErrPinned) {
 			err = g.overflow(&s.request, func(cl *client.Client) (err error) {

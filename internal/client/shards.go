@@ -10,7 +10,7 @@ import (
 // A MovedError reports that the group does not own the slot of a call's keys. The call was not
 // executed and never will be, so the caller may send it to another group as a new call.
 type MovedError struct {
-	// Status is the group's reply, or nil if the call was not sent.
+	// Status is the group's reply, or nil if the client has not needed one.
 	Status error
 }
 

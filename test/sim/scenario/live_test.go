@@ -79,14 +79,15 @@ func (*feedGroup) serveAppend(ctx context.Context, req *feedItem) (*feedItem, er
 	n := count.GetNumber()
 	for range req.Number {
 		n++
-		feedItems.Put(ctx, understudy.Key(req.Name, n), &feedItem{Number: n, DefaultValue: req.DefaultValue})
+		feedItems.Put(ctx, understudy.Key(req.Name, n),
+			&feedItem{Number: n, DefaultValue: req.DefaultValue, Options: req.Options})
 	}
 	feedCounts.Put(ctx, req.Name, &feedItem{Number: n})
 	return &feedItem{Number: n}, nil
 }
 
 func (*feedGroup) serveSet(ctx context.Context, req *feedItem) (*feedItem, error) {
-	feedValues.Put(ctx, req.Name, &feedItem{Number: req.Number})
+	feedValues.Put(ctx, req.Name, &feedItem{Number: req.Number, DefaultValue: req.DefaultValue})
 	return req, nil
 }
 

@@ -25,6 +25,7 @@ type readQueue struct {
 	newest        uint64 // the number of the last request that has arrived
 	closed        bool   // the client has called CloseSend
 	last          []byte // see understudy.LastDelivered
+	lastSize      int    // as charged
 	hasLast       bool
 
 	responses      []sentResponse
@@ -142,10 +143,13 @@ func (q *readQueue) takeRequest() (next queuedRequest, err error) {
 	return next, err
 }
 
-// putLast stores the last response that the client has received from a former primary.
-func (q *readQueue) putLast(message []byte) error {
+// putLast stores the last response that the client has received from a former primary. It also
+// charges the bytes that decoding will add.
+func (q *readQueue) putLast(message []byte, expansion int) error {
 	return q.update(func() error {
-		q.charged += len(message) - len(q.last)
+		q.charged -= q.lastSize
+		q.lastSize = len(message) + expansion
+		q.charged += q.lastSize
 		q.last = message
 		q.hasLast = true
 		return nil
