@@ -150,11 +150,16 @@ function migrationSummaries({ Replicas, Primary }) {
     .map((m) => `migration ${m.Name}: ${m.Started ? `${number(m.Rows)} rows converted` : 'not started'}`);
 }
 
+function liveReadSummaries(group) {
+  const { Open, Queued } = primaryOf(group)?.LiveReads ?? {};
+  return Open ? [`live reads: ${number(Open)} open, ${number(Queued)} queued`] : [];
+}
+
 function groupView(group) {
   const facts = [`${group.Available} of ${group.Expected} in-sync`, group.Level, `epoch ${group.Epoch}`, group.ID];
   const risks = primaryOf(group)?.Risks;
   if (group.Shard) facts.unshift(slotSummary(group.Shard));
-  facts.push(...migrationSummaries(group));
+  facts.push(...liveReadSummaries(group), ...migrationSummaries(group));
   return [
     el('header', {}, el('h1', {}, group.Group), badge(group.Health), group.Development && badge('development'),
       muted(group.ID && facts.join(' · '))),
