@@ -22,7 +22,7 @@ var subscriberPatches = []patch{
 		{executor + "/stream_readonly.go", "r.m.app.tables.Refresh(tx)",
 			`if MUTANT { r.m.app.tables.Refresh(tx); return r.m.lastVisible(tx.Keys()) }`}}},
 	{"subscribers: event order: a handler resumes after the last update", simulation, movesAndFailovers, []edit{
-		{"follow.go", "nextMessage := func(", `if MUTANT { last = nil }`}}},
+		{"follow.go", "nextMessage := rejectModification(", `if MUTANT { last = nil }`}}},
 	{"subscribers: event order: an expired event is not skipped", simulation, movesAndFailovers, []edit{
 		{topic, "return t.next(ctx, key, after, last)",
 			`if MUTANT && after < last { after = t.firstKept(ctx, key, after, last) - 1 }`}}},
