@@ -501,9 +501,6 @@ func missedDeadline(err error) bool {
 }
 
 // checkLatency checks that, below Stable, one faulty backup does not delay calls.
-//
-// Under a small state quota, calls ask the primary for space. Only the primary has its decision, so
-// later replies wait for the backups, as they do after a side effect (the output commit rule).
 func (v *verifier) checkLatency() {
 	p := v.rec.Plan
 	if p.Scope != Backup || p.Level == understudy.Stable {
@@ -518,11 +515,25 @@ func (v *verifier) checkLatency() {
 		}
 	}
 	for _, c := range v.rec.Calls {
-		awaitsBackups := c.Stable || c.OpensSession || p.hasQuota() && c.Began < v.rec.QuotaLifted
-		if took := c.Ended - c.Began; took > limit && !awaitsBackups {
+		if took := c.Ended - c.Began; took > limit && !c.Stable && !c.OpensSession && !v.mayAwaitSpace(c) {
 			v.failf("slow-backup isolation: with one faulty backup a call took %v: %v", took, c)
 		}
 	}
+}
+
+// mayAwaitSpace reports whether a request for space may have delayed c. Only the primary has its
+// decision, so later replies wait for the backups, as they do after a side effect (the output
+// commit rule).
+//
+// Only unary writes ask for space, and under a small quota any of them may. The reply to that write
+// waits too, so the write overlaps c, which may be the write itself. A stream's backlog may last a
+// little longer.
+func (v *verifier) mayAwaitSpace(c Call) bool {
+	return v.rec.Plan.hasQuota() && slices.ContainsFunc(v.rec.Calls, func(w Call) bool {
+		isUnaryWrite := strings.HasPrefix(w.Request.ID, "w") && !w.Request.Read
+		return isUnaryWrite && w.Began < v.rec.QuotaLifted && w.Began <= c.Ended &&
+			c.Began <= w.Ended+maxLatencyBackupFault
+	})
 }
 
 // checkLinearizable checks the history that the clients observed.
