@@ -218,7 +218,9 @@ func (s *streamingCall) begin(message []byte) error {
 		close(s.begun)
 		return err
 	}
-	s.sendLeg = l
+	if s.desc.ClientStreams { // otherwise it would never advance, and would retain every later leg
+		s.sendLeg = l
+	}
 	s.recvLeg = l
 	close(s.begun)
 	go s.run(l, s.c.addWork())

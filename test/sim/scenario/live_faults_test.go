@@ -293,3 +293,57 @@ func TestLiveReadDoesNotStartOverFromAnInvalidPosition(t *testing.T) {
 		}
 	}, understudytest.ServerOptions(grpc.ChainStreamInterceptor(intercept)))
 }
+
+// filteringStream drops the event with the number 1.
+type filteringStream struct{ grpc.ServerStream }
+
+func (s filteringStream) SendMsg(v any) error {
+	if v.(*feedItem).Number == 1 {
+		return nil
+	}
+	return s.ServerStream.SendMsg(v)
+}
+
+func TestLiveReadResumesAlthoughAnInterceptorHasDroppedAllItsMessages(t *testing.T) {
+	intercept := func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+		return next(srv, filteringStream{s})
+	}
+	withFeeds(t, 3, func(t *testing.T, g *feedGroup) {
+		g.append("a", 1)
+		s := g.subscribe(g.Dial("reader"), feedEvents, &feedItem{Name: "a"})
+		time.Sleep(time.Second)
+		g.Kill(0)
+		g.append("a", 2)
+		s.want(2)
+		s.want(3)
+	}, understudytest.ServerOptions(grpc.ChainStreamInterceptor(intercept)))
+}
+
+// The restored group answers each attempt with Moved, because no operator adopts its slots.
+func TestSubscriberOfASuspendedSlotDoesNotLeak(t *testing.T) {
+	liveHeap := func() int {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.GC() // empties the pools
+		runtime.ReadMemStats(&stats)
+		return int(stats.HeapAlloc)
+	}
+	runFeeds(t, 1, func(t *testing.T, g *feedGroup) {
+		g.InitShards()
+		snapshot, err := g.SaveSnapshot()
+		mustSucceed(t, err)
+		g.Kill(0)
+		mustSucceed(t, g.RestoreSnapshot(0, snapshot)())
+		s := g.subscribe(g.Dial("reader"), feedEvents, &feedItem{Name: "a"})
+		ended := make(chan error)
+		go func() { ended <- s.stream.RecvMsg(new(feedItem)) }()
+		time.Sleep(5 * time.Second)
+		before := liveHeap()
+		time.Sleep(2 * time.Minute)
+		if grown := liveHeap() - before; grown > 1<<20 {
+			t.Errorf("the heap has grown by %d bytes", grown)
+		}
+		s.cancel()
+		wantStatus(t, <-ended, codes.Canceled)
+	})
+}

@@ -163,6 +163,11 @@ func feedOptions(more ...replica.Option) understudytest.Option {
 // withFeeds runs test in fake time against a group of n replicas at Stable.
 func withFeeds(t *testing.T, n int, test func(*testing.T, *feedGroup), opts ...understudytest.Option) {
 	t.Parallel()
+	runFeeds(t, n, test, opts...)
+}
+
+// runFeeds is like withFeeds, but no other test runs meanwhile.
+func runFeeds(t *testing.T, n int, test func(*testing.T, *feedGroup), opts ...understudytest.Option) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &feedGroup{t: t}
 		register := func(r grpc.ServiceRegistrar) replica.Snapshotter {
