@@ -84,12 +84,14 @@ type groupStatus struct {
 	Skipped        []string // the poison entries that an operator has skipped
 	Development    bool
 	Shard          *replica.ShardStatus `json:",omitempty"` // nil unless the group is a shard
-	Reserved       bool                 // the group is a placeholder that snapshot restore will replace
+	Reserved       bool                 // the group is a placeholder for snapshot restore or replace-group
 	Health         health
 	Problems       []string // why Health is not healthy
 	Available      int      // in-sync replicas that are not known to have failed
 	Expected       int
 	Events         []replica.Event // oldest first
+
+	reservedFor string // the command that has made the reservation
 }
 
 // replicaStatus describes a replica that is registered, in-sync or expected.
@@ -124,7 +126,10 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 		Group: g.name, ID: strconv.FormatUint(view.Group.ID, 16), Level: view.Group.Level,
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, Epoch: view.Epoch,
 		Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped, Development: view.Group.Development,
-		Reserved: view.Group.Reserved,
+		Reserved: view.Group.Reserved, reservedFor: "snapshot restore",
+	}
+	if view.Group.Replaces != "" { // only the reservation of replace-group discards a group
+		s.reservedFor = "replace-group"
 	}
 	replicas := view.Addressable()
 	for _, r := range replicas {

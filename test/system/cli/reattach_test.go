@@ -94,6 +94,7 @@ func TestReplaceGroupReservesOnlyTheNameOfAStoppedGroup(t *testing.T) {
 	stop()
 	awaitRegistered(0)
 	wantOutput(t, exitFailed, "repeat this command", "replace-group", "test", "a", "--replaces", id)
+	wantOutput(t, exitNoPrimary, "reserved for replace-group", "status", "test")
 	env.start("a")
 	awaitRegistered(1)
 	wantOutput(t, exitOK, "a is the primary of the new group", "replace-group", "test", "a", "--replaces", id)
