@@ -310,3 +310,17 @@ func TestKeyArgumentIsFormattedLikeKey(t *testing.T) {
 		}
 	}
 }
+
+func TestCallOfAnInternalMethodIsDenied(t *testing.T) {
+	t.Parallel()
+	etcd, stop, err := startEtcd(t.Context(), "127.0.0.1:0", t.TempDir())
+	must(t, err)
+	t.Cleanup(stop)
+	startShop(t, etcd, replica.WithInternal("/test.Shop/Post"))
+	want := func(code int, pattern string, args ...string) {
+		t.Helper()
+		wantOutput(t, code, pattern, append(args, "--etcd", etcd, "--timeout", "1m")...)
+	}
+	want(exitFailed, "is internal", "call", "shop", "Post", `{"name":"k"}`)
+	want(exitOK, `^{}\n$`, "call", "shop", "Count", "{}")
+}
