@@ -204,18 +204,13 @@ func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 	return holder, record
 }
 
-// settled returns what g's record of a slot proves about completed moves, or nil. A partial copy
-// proves nothing. A refusal proves that its source owned the slot before the refused move.
+// settled returns g's record of a slot, or nil if g has only a partial copy, which proves nothing
+// about completed moves.
 func (g *Group) settled(id int) *pb.Slot {
-	switch s := g.Slots[id]; s.GetState() {
-	case pb.SlotState_SLOT_STATE_RECEIVING:
+	if g.Slots[id].GetState() == pb.SlotState_SLOT_STATE_RECEIVING {
 		return nil
-	case pb.SlotState_SLOT_STATE_REFUSED:
-		const steps = 2 // ceding and refusing have each added a generation
-		return &pb.Slot{Id: s.GetId(), Generation: max(s.GetGeneration(), steps) - steps, To: s.GetTo()}
-	default:
-		return s
 	}
+	return g.Slots[id]
 }
 
 // isSuperseded reports whether the target of a ceded slot is receiving it in a later move.
@@ -265,8 +260,7 @@ func (l *Layout) isClaimed(id int) bool {
 }
 
 // isStranded reports whether a slot that g has ceded belongs to g again. That happens if g was
-// restored to a time during a move that was later reversed or refused, and g then has the only
-// copy.
+// restored to a time during a move that was later reversed, and g then has the only copy.
 func (l *Layout) isStranded(g *Group, id int) bool { return l.Holder(id) == g.Name }
 
 // wasInstalled reports whether a group other than source has completed the given move of a slot,

@@ -5,8 +5,9 @@
 // with another Mover. Any later operation first completes the moves that were interrupted.
 //
 // A move takes four steps. The source cedes the slots, the target installs their data, the map
-// is updated, and the source drops the data. A timeout does not prove that the target has not
-// installed the slots, so a move goes back only if the target has recorded that it refuses them.
+// is updated, and the source drops the data. It never goes back: a timeout does not prove that the
+// target has not installed the slots, and a restore can make the target forget a refusal. If the
+// target runs out of space, the move stays interrupted until it has some.
 package mover
 
 import (
@@ -97,28 +98,17 @@ type Planner func(*Layout) ([]Move, error)
 // errConflict means that a group's records have changed since the layout was read.
 var errConflict = errors.New("the slots were changed concurrently; is another mover running?")
 
-// errReclaimed means that a move has ended with the slots at their source.
-var errReclaimed = errors.New("the slots stay with their source")
+// noSpaceError wraps the error of a target that has no space for the slots.
+type noSpaceError struct{ error }
 
-// exhaustedError wraps the error of a group that lacks a resource, and may have refused slots.
-type exhaustedError struct{ error }
+func isNoSpace(err error) bool { return errors.As(err, new(noSpaceError)) }
 
 // Run completes interrupted moves, and then performs those of plan until it returns none. It adds
 // the given groups to the map, and leaves the map in agreement with the groups. plan may be nil.
 //
-// If a target refuses slots, Run returns them to their source, completes the other interrupted
-// moves, and fails.
+// An interrupted move whose target has no space holds up neither the other moves nor plan, because
+// they may free that space. Run fails if such a move remains.
 func (m *Mover) Run(ctx context.Context, plan Planner, groups ...string) error {
-	refusal := m.run(ctx, plan, groups)
-	err := refusal
-	for errors.Is(err, errReclaimed) {
-		err = m.run(ctx, nil, groups)
-	}
-	return cmp.Or(err, refusal)
-}
-
-// run is like Run, but stops at a refusal.
-func (m *Mover) run(ctx context.Context, plan Planner, groups []string) error {
 	for conflicts := 0; ; {
 		l, err := m.Survey(ctx, true, groups...)
 		if err != nil {
@@ -161,10 +151,16 @@ func (l *Layout) nextMoves(plan Planner) (moves []Move, interrupted bool, err er
 	if len(moves) > 0 || plan == nil {
 		return moves, len(moves) > 0, nil
 	}
-	if moves, err = plan(l); err == nil {
-		err = l.checkRoom(moves)
-	}
+	moves, err = l.plannedMoves(plan)
 	return moves, false, err
+}
+
+func (l *Layout) plannedMoves(plan Planner) ([]Move, error) {
+	moves, err := plan(l)
+	if err != nil {
+		return nil, err
+	}
+	return moves, l.checkRoom(moves)
 }
 
 // step performs the moves that follow from one layout, and returns the number of slots moved.
@@ -176,13 +172,43 @@ func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, e
 	if err := m.repairMap(ctx, l); err != nil {
 		return 0, err
 	}
+	moved, err = m.moveAll(ctx, l, moves, resumed)
+	if !resumed || !isNoSpace(err) {
+		return moved, err
+	}
+	if moved > 0 {
+		return moved, nil // these moves may have freed space, so the next step tries the others again
+	}
+	if plan == nil {
+		return 0, err
+	}
+	moves, planErr := l.plannedMoves(plan)
+	if errors.Is(planErr, errConflict) { // plan needs the owner of a ceded slot
+		return 0, err
+	}
+	if planErr != nil || len(moves) == 0 {
+		return 0, errors.Join(planErr, err)
+	}
+	return m.moveAll(ctx, l, moves, false)
+}
+
+// moveAll performs moves in batches, and returns the number of slots moved. If the slots are ceded
+// already, it continues after a batch for which the target has no space, and then returns that
+// error.
+func (m *Mover) moveAll(ctx context.Context, l *Layout, moves []Move, ceded bool) (moved int, _ error) {
 	remaining := 0
 	for _, move := range moves {
 		remaining += len(move.Slots)
 	}
+	var noSpace error
 	for _, move := range moves {
 		for _, batch := range l.split(move) {
-			if err := m.moveBatch(ctx, l, batch, resumed); err != nil {
+			err := m.moveBatch(ctx, l, batch, ceded)
+			if ceded && isNoSpace(err) {
+				noSpace = err
+				continue
+			}
+			if err != nil {
 				return moved, err
 			}
 			moved += len(batch.Slots)
@@ -191,7 +217,7 @@ func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, e
 			}
 		}
 	}
-	return moved, nil
+	return moved, noSpace
 }
 
 // moveBatch moves slots that the source owns or, if ceded is set, has already ceded.
@@ -212,17 +238,16 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 		}
 	}
 	if !ceded {
-		if err := m.cede(ctx, b, slots, from.footprint(b.Slots)); err != nil {
+		if err := m.cede(ctx, b, slots); err != nil {
 			return fmt.Errorf("cede slots: %w", err)
 		}
 	}
 	// A target that was replaced has forgotten that it installed a slot and passed it on.
 	missing := slices.DeleteFunc(slices.Clone(slots), func(s *pb.Slot) bool { return l.wasInstalled(from, s) })
-	for _, s := range missing {
-		if g := l.Group(l.Map.Owner(int(s.GetId()))); g.Err != nil && g != from && g != to {
-			return fmt.Errorf("cannot complete the move of slot %d to %s, because the shard map assigns it to a "+
-				"group that does not respond: %w", s.GetId(), b.To, g.Err)
-		}
+	// The map does not prove that the slots have gone no further: a mover may have crashed before
+	// it updated the map. So any silent group may be their owner.
+	if err := l.CheckComplete(); err != nil && ceded && len(missing) > 0 {
+		return fmt.Errorf("complete the move of slots from %s to %s: %w", b.From, b.To, err)
 	}
 	if len(missing) > 0 {
 		if err := m.install(ctx, b, missing); err != nil {
@@ -233,33 +258,23 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 }
 
 // cede makes the source stop serving slots, unless the target's schema, callees or state quota rule
-// out their rows. It reads these again, because they may change during a long operation. The check
-// of the quota only avoids a pause: the target decides when it installs the slots.
-func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot, footprint uint64) error {
+// out their rows. It reads these again, because they may change during a long operation.
+func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot) error {
 	target, err := m.getShard(ctx, b.To)
 	if err != nil {
-		return err
-	}
-	if err := checkFits(b.To, target, footprint); err != nil {
 		return err
 	}
 	return m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
 		_, err := admin.CedeSlots(ctx,
 			&pb.CedeSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema(),
-				ToCallees: target.GetCallees()})
+				ToCallees: target.GetCallees(), ToFreeBytes: target.FreeBytes})
 		return err
 	})
 }
 
 // install makes the target the owner of ceded slots, and updates the map.
 func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot) error {
-	err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) })
-	if errors.As(err, new(exhaustedError)) {
-		err = m.reclaim(ctx, b, slots, err)
-	}
-	if errors.Is(err, errReclaimed) {
-		return err
-	} else if err != nil {
+	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) }); err != nil {
 		return fmt.Errorf("copy slots from %s to %s, which are unavailable until a mover completes this: %w",
 			b.From, b.To, err)
 	}
@@ -268,35 +283,6 @@ func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot) error {
 		ids = append(ids, int(s.GetId()))
 	}
 	return m.updateMap(ctx, func(next *election.ShardMap) error { return assign(next, b.To, ids) })
-}
-
-// reclaim makes the source serve those of the ceded slots that the target has refused. It wraps the
-// error of the installation, in errReclaimed if there were any.
-func (m *Mover) reclaim(ctx context.Context, b Move, ceded []*pb.Slot, cause error) error {
-	target, err := m.getShard(ctx, b.To) // unlike the error, this proves that the refusal is durable
-	if err != nil {
-		return err
-	}
-	refused := slices.DeleteFunc(target.GetSlots(), func(record *pb.Slot) bool {
-		isAnswered := func(s *pb.Slot) bool {
-			return s.GetId() == record.GetId() && s.GetGeneration()+1 == record.GetGeneration()
-		}
-		return record.GetState() != pb.SlotState_SLOT_STATE_REFUSED || !slices.ContainsFunc(ceded, isAnswered)
-	})
-	if len(refused) == 0 {
-		return cause
-	}
-	if err := m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
-		_, err := admin.ReclaimSlots(ctx, &pb.ReclaimSlotsRequest{Group: b.From, Slots: refused})
-		return err
-	}); err != nil {
-		return err
-	}
-	// A new version makes clients forget the move, which only the target could otherwise tell them.
-	if err := m.storeMap(ctx, true, func(*election.ShardMap) error { return nil }); err != nil {
-		return err
-	}
-	return fmt.Errorf("%w %s: %w", errReclaimed, b.From, cause)
 }
 
 func (m *Mover) getShard(ctx context.Context, group string) (resp *pb.GetShardResponse, err error) {
@@ -507,7 +493,7 @@ func (m *Mover) checkResult(group string, err error) error {
 	case codes.Aborted:
 		return fmt.Errorf("%w: %w", errConflict, err)
 	case codes.ResourceExhausted:
-		return exhaustedError{err}
+		return noSpaceError{err}
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled,
 		codes.NotFound: // a replica of another group has taken the address
 		m.mu.Lock()

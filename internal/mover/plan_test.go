@@ -14,7 +14,6 @@ const (
 	owned     = pb.SlotState_SLOT_STATE_OWNED
 	ceded     = pb.SlotState_SLOT_STATE_CEDED
 	receiving = pb.SlotState_SLOT_STATE_RECEIVING
-	refused   = pb.SlotState_SLOT_STATE_REFUSED
 	suspended = pb.SlotState_SLOT_STATE_SUSPENDED
 )
 
@@ -117,8 +116,7 @@ func TestOutdatedMoveLeavesTheSlotForAdoption(t *testing.T) {
 		target     *pb.Slot
 		isOutdated bool
 	}{
-		"refused":                {&pb.Slot{Generation: 3, State: refused, To: "s.0"}, false},
-		"refused a second move":  {&pb.Slot{Generation: 5, State: refused, To: "s.0"}, true},
+		"receives that move":     {&pb.Slot{Generation: 2, State: receiving}, false},
 		"receives a second move": {&pb.Slot{Generation: 4, State: receiving}, true},
 	} {
 		l := newLayout(4096, 0)
@@ -129,18 +127,6 @@ func TestOutdatedMoveLeavesTheSlotForAdoption(t *testing.T) {
 		if (len(moves) == 0) != c.isOutdated || (len(unowned) == 1) != c.isOutdated {
 			t.Errorf("%s: a mover resumes %v, and the source may adopt %v", name, moves, unowned)
 		}
-	}
-}
-
-// The slot went from s.2 through s.1 to s.0, which has been replaced. The refusal has overwritten
-// the only other record that leads to s.0.
-func TestRefusalNamesTheHolder(t *testing.T) {
-	l := newLayout(4096, 0, 0)
-	l.Groups[0].Slots[0] = nil
-	l.Groups[1].Slots[0] = &pb.Slot{Generation: 5, State: refused, To: "s.0"}
-	l.Groups[2].Slots[0] = &pb.Slot{Generation: 2, State: dropped, To: "s.1"}
-	if got := l.Holder(0); got != "s.0" {
-		t.Errorf("the holder is %s, want s.0", got)
 	}
 }
 

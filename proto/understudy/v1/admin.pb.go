@@ -1879,7 +1879,7 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
-	"\x18SetEtcdEndpointsResponse2\xc3\x0e\n" +
+	"\x18SetEtcdEndpointsResponse2\xea\r\n" +
 	"\x05Admin\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12`\n" +
 	"\x0fSetNeverPrimary\x12%.understudy.v1.SetNeverPrimaryRequest\x1a&.understudy.v1.SetNeverPrimaryResponse\x12E\n" +
@@ -1900,8 +1900,7 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"AdoptSlots\x12 .understudy.v1.AdoptSlotsRequest\x1a!.understudy.v1.AdoptSlotsResponse\x12N\n" +
 	"\tCedeSlots\x12\x1f.understudy.v1.CedeSlotsRequest\x1a .understudy.v1.CedeSlotsResponse\x12V\n" +
 	"\vExportSlots\x12!.understudy.v1.ExportSlotsRequest\x1a\".understudy.v1.ExportSlotsResponse0\x01\x12Y\n" +
-	"\fInstallSlots\x12\".understudy.v1.InstallSlotsRequest\x1a#.understudy.v1.InstallSlotsResponse(\x01\x12W\n" +
-	"\fReclaimSlots\x12\".understudy.v1.ReclaimSlotsRequest\x1a#.understudy.v1.ReclaimSlotsResponse\x12N\n" +
+	"\fInstallSlots\x12\".understudy.v1.InstallSlotsRequest\x1a#.understudy.v1.InstallSlotsResponse(\x01\x12N\n" +
 	"\tDropSlots\x12\x1f.understudy.v1.DropSlotsRequest\x1a .understudy.v1.DropSlotsResponse\x12X\n" +
 	"\vPauseOutbox\x12!.understudy.v1.PauseOutboxRequest\x1a\".understudy.v1.PauseOutboxResponse(\x010\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
@@ -1959,19 +1958,17 @@ var file_understudy_v1_admin_proto_goTypes = []any{
 	(*CedeSlotsRequest)(nil),          // 37: understudy.v1.CedeSlotsRequest
 	(*ExportSlotsRequest)(nil),        // 38: understudy.v1.ExportSlotsRequest
 	(*InstallSlotsRequest)(nil),       // 39: understudy.v1.InstallSlotsRequest
-	(*ReclaimSlotsRequest)(nil),       // 40: understudy.v1.ReclaimSlotsRequest
-	(*DropSlotsRequest)(nil),          // 41: understudy.v1.DropSlotsRequest
-	(*PauseOutboxRequest)(nil),        // 42: understudy.v1.PauseOutboxRequest
-	(*CompareResponse)(nil),           // 43: understudy.v1.CompareResponse
-	(*DeadLettersResponse)(nil),       // 44: understudy.v1.DeadLettersResponse
-	(*GetShardResponse)(nil),          // 45: understudy.v1.GetShardResponse
-	(*AdoptSlotsResponse)(nil),        // 46: understudy.v1.AdoptSlotsResponse
-	(*CedeSlotsResponse)(nil),         // 47: understudy.v1.CedeSlotsResponse
-	(*ExportSlotsResponse)(nil),       // 48: understudy.v1.ExportSlotsResponse
-	(*InstallSlotsResponse)(nil),      // 49: understudy.v1.InstallSlotsResponse
-	(*ReclaimSlotsResponse)(nil),      // 50: understudy.v1.ReclaimSlotsResponse
-	(*DropSlotsResponse)(nil),         // 51: understudy.v1.DropSlotsResponse
-	(*PauseOutboxResponse)(nil),       // 52: understudy.v1.PauseOutboxResponse
+	(*DropSlotsRequest)(nil),          // 40: understudy.v1.DropSlotsRequest
+	(*PauseOutboxRequest)(nil),        // 41: understudy.v1.PauseOutboxRequest
+	(*CompareResponse)(nil),           // 42: understudy.v1.CompareResponse
+	(*DeadLettersResponse)(nil),       // 43: understudy.v1.DeadLettersResponse
+	(*GetShardResponse)(nil),          // 44: understudy.v1.GetShardResponse
+	(*AdoptSlotsResponse)(nil),        // 45: understudy.v1.AdoptSlotsResponse
+	(*CedeSlotsResponse)(nil),         // 46: understudy.v1.CedeSlotsResponse
+	(*ExportSlotsResponse)(nil),       // 47: understudy.v1.ExportSlotsResponse
+	(*InstallSlotsResponse)(nil),      // 48: understudy.v1.InstallSlotsResponse
+	(*DropSlotsResponse)(nil),         // 49: understudy.v1.DropSlotsResponse
+	(*PauseOutboxResponse)(nil),       // 50: understudy.v1.PauseOutboxResponse
 }
 var file_understudy_v1_admin_proto_depIdxs = []int32{
 	30, // 0: understudy.v1.StatusResponse.replica:type_name -> understudy.v1.ReplicaStatus
@@ -2001,33 +1998,31 @@ var file_understudy_v1_admin_proto_depIdxs = []int32{
 	37, // 24: understudy.v1.Admin.CedeSlots:input_type -> understudy.v1.CedeSlotsRequest
 	38, // 25: understudy.v1.Admin.ExportSlots:input_type -> understudy.v1.ExportSlotsRequest
 	39, // 26: understudy.v1.Admin.InstallSlots:input_type -> understudy.v1.InstallSlotsRequest
-	40, // 27: understudy.v1.Admin.ReclaimSlots:input_type -> understudy.v1.ReclaimSlotsRequest
-	41, // 28: understudy.v1.Admin.DropSlots:input_type -> understudy.v1.DropSlotsRequest
-	42, // 29: understudy.v1.Admin.PauseOutbox:input_type -> understudy.v1.PauseOutboxRequest
-	1,  // 30: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
-	4,  // 31: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
-	6,  // 32: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
-	43, // 33: understudy.v1.Admin.Compare:output_type -> understudy.v1.CompareResponse
-	8,  // 34: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
-	10, // 35: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
-	22, // 36: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	12, // 37: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
-	14, // 38: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
-	16, // 39: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
-	20, // 40: understudy.v1.Admin.Inspect:output_type -> understudy.v1.InspectResponse
-	24, // 41: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
-	26, // 42: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
-	44, // 43: understudy.v1.Admin.DeadLetters:output_type -> understudy.v1.DeadLettersResponse
-	45, // 44: understudy.v1.Admin.GetShard:output_type -> understudy.v1.GetShardResponse
-	46, // 45: understudy.v1.Admin.AdoptSlots:output_type -> understudy.v1.AdoptSlotsResponse
-	47, // 46: understudy.v1.Admin.CedeSlots:output_type -> understudy.v1.CedeSlotsResponse
-	48, // 47: understudy.v1.Admin.ExportSlots:output_type -> understudy.v1.ExportSlotsResponse
-	49, // 48: understudy.v1.Admin.InstallSlots:output_type -> understudy.v1.InstallSlotsResponse
-	50, // 49: understudy.v1.Admin.ReclaimSlots:output_type -> understudy.v1.ReclaimSlotsResponse
-	51, // 50: understudy.v1.Admin.DropSlots:output_type -> understudy.v1.DropSlotsResponse
-	52, // 51: understudy.v1.Admin.PauseOutbox:output_type -> understudy.v1.PauseOutboxResponse
-	30, // [30:52] is the sub-list for method output_type
-	8,  // [8:30] is the sub-list for method input_type
+	40, // 27: understudy.v1.Admin.DropSlots:input_type -> understudy.v1.DropSlotsRequest
+	41, // 28: understudy.v1.Admin.PauseOutbox:input_type -> understudy.v1.PauseOutboxRequest
+	1,  // 29: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
+	4,  // 30: understudy.v1.Admin.SetNeverPrimary:output_type -> understudy.v1.SetNeverPrimaryResponse
+	6,  // 31: understudy.v1.Admin.Forget:output_type -> understudy.v1.ForgetResponse
+	42, // 32: understudy.v1.Admin.Compare:output_type -> understudy.v1.CompareResponse
+	8,  // 33: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
+	10, // 34: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
+	22, // 35: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	12, // 36: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
+	14, // 37: understudy.v1.Admin.SaveSnapshot:output_type -> understudy.v1.SaveSnapshotResponse
+	16, // 38: understudy.v1.Admin.RestoreSnapshot:output_type -> understudy.v1.RestoreSnapshotResponse
+	20, // 39: understudy.v1.Admin.Inspect:output_type -> understudy.v1.InspectResponse
+	24, // 40: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
+	26, // 41: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
+	43, // 42: understudy.v1.Admin.DeadLetters:output_type -> understudy.v1.DeadLettersResponse
+	44, // 43: understudy.v1.Admin.GetShard:output_type -> understudy.v1.GetShardResponse
+	45, // 44: understudy.v1.Admin.AdoptSlots:output_type -> understudy.v1.AdoptSlotsResponse
+	46, // 45: understudy.v1.Admin.CedeSlots:output_type -> understudy.v1.CedeSlotsResponse
+	47, // 46: understudy.v1.Admin.ExportSlots:output_type -> understudy.v1.ExportSlotsResponse
+	48, // 47: understudy.v1.Admin.InstallSlots:output_type -> understudy.v1.InstallSlotsResponse
+	49, // 48: understudy.v1.Admin.DropSlots:output_type -> understudy.v1.DropSlotsResponse
+	50, // 49: understudy.v1.Admin.PauseOutbox:output_type -> understudy.v1.PauseOutboxResponse
+	29, // [29:50] is the sub-list for method output_type
+	8,  // [8:29] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name

@@ -38,7 +38,6 @@ const (
 	Admin_CedeSlots_FullMethodName        = "/understudy.v1.Admin/CedeSlots"
 	Admin_ExportSlots_FullMethodName      = "/understudy.v1.Admin/ExportSlots"
 	Admin_InstallSlots_FullMethodName     = "/understudy.v1.Admin/InstallSlots"
-	Admin_ReclaimSlots_FullMethodName     = "/understudy.v1.Admin/ReclaimSlots"
 	Admin_DropSlots_FullMethodName        = "/understudy.v1.Admin/DropSlots"
 	Admin_PauseOutbox_FullMethodName      = "/understudy.v1.Admin/PauseOutbox"
 )
@@ -95,10 +94,8 @@ type AdminClient interface {
 	ExportSlots(ctx context.Context, in *ExportSlotsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSlotsResponse], error)
 	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
 	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
-	// It returns RESOURCE_EXHAUSTED if the group has refused a slot for lack of space.
+	// It returns RESOURCE_EXHAUSTED if the group has no space for the data; the call may be repeated.
 	InstallSlots(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse], error)
-	// Serves ceded slots again. The caller must have read that their target has refused them.
-	ReclaimSlots(ctx context.Context, in *ReclaimSlotsRequest, opts ...grpc.CallOption) (*ReclaimSlotsResponse, error)
 	// Deletes the data of slots that another group has installed.
 	DropSlots(ctx context.Context, in *DropSlotsRequest, opts ...grpc.CallOption) (*DropSlotsResponse, error)
 	// Holds back the outbox's calls to the group's own service, until the stream ends or for at most
@@ -338,16 +335,6 @@ func (c *adminClient) InstallSlots(ctx context.Context, opts ...grpc.CallOption)
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Admin_InstallSlotsClient = grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse]
 
-func (c *adminClient) ReclaimSlots(ctx context.Context, in *ReclaimSlotsRequest, opts ...grpc.CallOption) (*ReclaimSlotsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReclaimSlotsResponse)
-	err := c.cc.Invoke(ctx, Admin_ReclaimSlots_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *adminClient) DropSlots(ctx context.Context, in *DropSlotsRequest, opts ...grpc.CallOption) (*DropSlotsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DropSlotsResponse)
@@ -423,10 +410,8 @@ type AdminServer interface {
 	ExportSlots(*ExportSlotsRequest, grpc.ServerStreamingServer[ExportSlotsResponse]) error
 	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
 	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
-	// It returns RESOURCE_EXHAUSTED if the group has refused a slot for lack of space.
+	// It returns RESOURCE_EXHAUSTED if the group has no space for the data; the call may be repeated.
 	InstallSlots(grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]) error
-	// Serves ceded slots again. The caller must have read that their target has refused them.
-	ReclaimSlots(context.Context, *ReclaimSlotsRequest) (*ReclaimSlotsResponse, error)
 	// Deletes the data of slots that another group has installed.
 	DropSlots(context.Context, *DropSlotsRequest) (*DropSlotsResponse, error)
 	// Holds back the outbox's calls to the group's own service, until the stream ends or for at most
@@ -499,9 +484,6 @@ func (UnimplementedAdminServer) ExportSlots(*ExportSlotsRequest, grpc.ServerStre
 }
 func (UnimplementedAdminServer) InstallSlots(grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]) error {
 	return status.Error(codes.Unimplemented, "method InstallSlots not implemented")
-}
-func (UnimplementedAdminServer) ReclaimSlots(context.Context, *ReclaimSlotsRequest) (*ReclaimSlotsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReclaimSlots not implemented")
 }
 func (UnimplementedAdminServer) DropSlots(context.Context, *DropSlotsRequest) (*DropSlotsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropSlots not implemented")
@@ -829,24 +811,6 @@ func _Admin_InstallSlots_Handler(srv interface{}, stream grpc.ServerStream) erro
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Admin_InstallSlotsServer = grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]
 
-func _Admin_ReclaimSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReclaimSlotsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(AdminServer).ReclaimSlots(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Admin_ReclaimSlots_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AdminServer).ReclaimSlots(ctx, req.(*ReclaimSlotsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _Admin_DropSlots_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DropSlotsRequest)
 	if err := dec(in); err != nil {
@@ -934,10 +898,6 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CedeSlots",
 			Handler:    _Admin_CedeSlots_Handler,
-		},
-		{
-			MethodName: "ReclaimSlots",
-			Handler:    _Admin_ReclaimSlots_Handler,
 		},
 		{
 			MethodName: "DropSlots",

@@ -176,23 +176,40 @@ func TestShardsAdoptSlotsThatPassedThroughADrainedGroup(t *testing.T) {
 }
 
 func TestShardsAdoptionClearsHints(t *testing.T) {
-	withRouting(t, func(t *testing.T, g *rowGroup, a, _ shard) {
-		drained := g.addShard("drained")
-		drained.TakeKeys("a")
-		restore := a.save()
-		drained.Drain()
-		a.TakeKeys("a")
-		drained.Kill(0)
-		drained.Kill(1)
-		restore()
-		g.conn = g.Dial("new-client")
-		if _, err := g.call(time.Second, rowsGet, "a", ""); err == nil { // a names the drained group
-			t.Error("a slot without an owner was served")
-		}
-		a.adoptAll(drained.name)
-		time.Sleep(time.Second)
-		g.want(rowsRun, "a", "add:1", "1")
-	}, withDisks)
+	for name, before := range map[string]func(a shard){
+		"at once": func(shard) {},
+		"after a mover crashed before it updated the map": func(a shard) {
+			mustSucceed(a.t, a.adopt(slotsOf("a", 1<<32)))
+			var others []*pb.Slot
+			for _, s := range a.get().GetSlots() {
+				if s.GetState() == pb.SlotState_SLOT_STATE_SUSPENDED {
+					others = append(others, &pb.Slot{Id: s.GetId(), Generation: 1 << 32})
+				}
+			}
+			mustSucceed(a.t, a.adopt(others))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRouting(t, func(t *testing.T, g *rowGroup, a, _ shard) {
+				drained := g.addShard("drained")
+				drained.TakeKeys("a")
+				restore := a.save()
+				drained.Drain()
+				a.TakeKeys("a")
+				drained.Kill(0)
+				drained.Kill(1)
+				restore()
+				g.conn = g.Dial("new-client")
+				if _, err := g.call(time.Second, rowsGet, "a", ""); err == nil { // a names the drained group
+					t.Error("a slot without an owner was served")
+				}
+				before(a)
+				a.adoptAll(drained.name)
+				time.Sleep(time.Second)
+				g.want(rowsRun, "a", "add:1", "1")
+			}, withDisks)
+		})
+	}
 }
 
 func TestShardsNeverAdoptAPartialCopy(t *testing.T) {
@@ -254,19 +271,30 @@ func TestShardsKeepTheOnlyCopyOfARestoredSlot(t *testing.T) {
 }
 
 func TestShardsDoNotRepeatAMoveWhileTheOwnerIsSilent(t *testing.T) {
-	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
-		c := g.addShard("c")
-		a.cedeKey("a", b)
-		restore := a.save()
-		c.TakeKeys("a")
-		restore()
-		b.replace()
-		c.PowerCut(0, 1)
-		wantErrorText(t, g.newMover().Run(t.Context(), nil), c.name)
-		if record := b.recordOf("a"); record != nil {
-			t.Errorf("b has %v, although c owns the slot", record)
-		}
-	}, withDisks)
+	for name, moveOn := range map[string]func(b, c shard){
+		"the map names the owner": func(_, c shard) { c.TakeKeys("a") },
+		"the mover crashed before it updated the map": func(b, c shard) {
+			b.TakeKeys("a")
+			b.cedeKey("a", c)()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+				c := g.addShard("c")
+				c.TakeKeys("c")
+				a.cedeKey("a", b)
+				restore := a.save()
+				moveOn(b, c)
+				restore()
+				b.replace()
+				c.PowerCut(0, 1)
+				wantErrorText(t, g.newMover().Run(t.Context(), nil), c.name)
+				if record := b.recordOf("a"); record != nil {
+					t.Errorf("b has %v, although c owns the slot", record)
+				}
+			}, withDisks)
+		})
+	}
 }
 
 func TestShardsForwardToOthersWhileOneIsReplaced(t *testing.T) {

@@ -5,97 +5,119 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/codes"
-
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Each case fills the target after the source has ceded the slot, and so after the mover's check.
-func TestSlotsReturnToTheSourceIfTheTargetHasNoSpace(t *testing.T) {
-	for name, meanwhile := range map[string]func(t *testing.T, a, b shard){
-		"at once": func(*testing.T, shard, shard) {},
-		"after a mover and the primaries have crashed": func(t *testing.T, a, b shard) {
-			wantStatus(t, b.install(a.export(slotsOf("a", a.recordOf("a").GetGeneration()))), codes.ResourceExhausted)
+// fillRow gives a row the size of the given part of smallQuota.
+func (g *rowGroup) fillRow(key string, part float64) {
+	g.t.Helper()
+	_, err := g.call(time.Minute, rowsRun, key, fmt.Sprint("fill:", int(smallQuota*part)))
+	mustSucceed(g.t, err)
+}
+
+// cedeWithoutSpace interrupts a move of the key "a" to b, and then leaves b without space for it.
+func (g *rowGroup) cedeWithoutSpace(a, b shard) {
+	g.fillRow("a/large", 0.75)
+	g.want(rowsRun, "a", "add:1", "1")
+	a.cedeKey("a", b)
+	g.fillRow("b", 0.75)
+}
+
+func TestMoveWaitsUntilTheTargetHasSpace(t *testing.T) {
+	for name, makeRoom := range map[string]func(t *testing.T, g *rowGroup, a, b shard){
+		"deleting rows": func(_ *testing.T, g *rowGroup, _, _ shard) { g.want(rowsRun, "b", "delete", "") },
+		"raising the quota after the primaries have crashed": func(t *testing.T, _ *rowGroup, a, b shard) {
 			a.replacePrimary()
 			b.cutPower()
+			b.AwaitInSync(2)
+			setStateQuota(t, b.Cluster, 2*smallQuota, 0, 1)
+		},
+		"moving another slot away": func(t *testing.T, g *rowGroup, _, _ shard) {
+			c := g.addShard("c")
+			mustSucceed(t, g.newMover().Run(t.Context(), mover.To(c.name, []int{int(slot.Of("b"))}), c.name))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
-				fill := func(key string) {
-					_, err := g.call(time.Minute, rowsRun, key, fmt.Sprint("fill:", smallQuota*3/4))
-					mustSucceed(t, err)
-				}
-				fill("a/large")
-				a.wantOnce("once", "a", "add:1", "1")
-				g.want(rowsRun, "a", "timerin:1m", "1")
-				slots := slotsOf("a", a.recordOf("a").GetGeneration()+1)
-				mustSucceed(t, a.cedeTo(b, slots))
-				chunks := a.export(slots)
-				wait := g.start(rowsRun, "a", "add:2", "12") // the client learns of the move
-				fill("b")
-				time.Sleep(time.Second)
-				meanwhile(t, a, b)
-
-				err := g.newMover().Run(t.Context(), nil)
+				a.wantOnce("once", "a/once", "add:1", "1")
+				g.cedeWithoutSpace(a, b)
+				wait := g.start(rowsRun, "a", "add:2", "12")
+				wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
+				wantOutcome(t, g.newMover().Run(t.Context(), mover.Balance()), "has no space")
 				b.wantRestorableState()
-				wantOutcome(t, err, "has no space")
-				wait()
-				a.wantOnce("once", "a", "add:1", "1")
 
-				g.want(rowsRun, "b", "delete", "")
-				wantStatus(t, b.install(chunks), codes.ResourceExhausted) // a slow mover must not create a second owner
-				b.wantMoved("a")
-				if s := b.state(); s.Bytes != 0 {
-					t.Errorf("the target has %+v", s)
-				}
-				time.Sleep(time.Minute)
-				mustSucceed(t, g.newMover().Run(t.Context(), mover.To(b.name, []int{int(slot.Of("a"))})))
-				g.want(rowsGet, "a", "", "12t")
+				makeRoom(t, g, a, b)
+				mustSucceed(t, g.newMover().Run(t.Context(), nil))
+				wait()
+				b.wantOnce("once", "a/once", "add:1", "1")
 				b.wantEqualReplicas()
 			}, withSmallQuota, withDisks)
 		})
 	}
 }
 
-// cedeWithoutSpace interrupts a move of the key "a" to b, and leaves b without space for it.
-func (g *rowGroup) cedeWithoutSpace(a, b shard) {
-	for _, key := range []string{"a/large", "b"} {
-		_, err := g.call(time.Minute, rowsRun, key, fmt.Sprint("fill:", smallQuota*3/4))
-		mustSucceed(g.t, err)
-	}
-	g.want(rowsRun, "a", "add:1", "1")
-	mustSucceed(g.t, a.cedeTo(b, slotsOf("a", a.recordOf("a").GetGeneration()+1)))
+func TestTargetWithoutSpaceDeletesItsPartialCopy(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+		for i := range 8 { // several chunks
+			g.fillRow(fmt.Sprint("a/", i), 1)
+		}
+		a.cedeKey("a", b)
+		setStateQuota(t, b.Cluster, 6*smallQuota, 0, 1)
+		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
+		if s := b.state(); s.Bytes != 0 {
+			t.Errorf("the target has %+v", s)
+		}
+	})
 }
 
-func TestReclaimedSlotIsServedWhileTheTargetIsDown(t *testing.T) {
+// The source must not depend on a refusal, because a restore makes the target forget it.
+func TestSlotHasOneOwnerIfTheTargetForgetsItsLackOfSpace(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+		restore := b.save()
 		g.cedeWithoutSpace(a, b)
-		_, err := g.call(time.Second, rowsGet, "a", "") // the client learns of the move
-		wantStatus(t, err, codes.DeadlineExceeded)
+		chunks := a.export(slotsOf("a", a.recordOf("a").GetGeneration())) // of a slow mover
 		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
-		time.Sleep(time.Second)
-		b.Kill(0)
-		b.Kill(1)
-		g.want(rowsGet, "a", "", "1")
+		restore()
+		mustSucceed(t, b.install(chunks))
+		if record := a.recordOf("a"); record.GetState() != pb.SlotState_SLOT_STATE_CEDED {
+			t.Errorf("the target owns the slot, and the source has %v", record)
+		}
+	}, withSmallQuota, withDisks)
+}
+
+func TestSourceKeepsSlotsThatHaveOutgrownTheTarget(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+		g.fillRow("b", 0.75)
+		plan := func(l *mover.Layout) ([]mover.Move, error) {
+			g.fillRow("a/large", 0.75) // after the mover has read the sizes
+			return mover.To(b.name, []int{int(slot.Of("a"))})(l)
+		}
+		wantOutcome(t, g.newMover().Run(t.Context(), plan), "left of its state quota")
+		g.want(rowsRun, "a", "add:1", "1")
 	}, withSmallQuota)
 }
 
-func TestSourceRestoredToARefusedMoveAdoptsTheSlot(t *testing.T) {
+func TestCededSlotsMayUseTheReserveOfTheTarget(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
-		g.cedeWithoutSpace(a, b)
-		restore := a.save()
-		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
-		mustSucceed(t, a.cedeTo(b, slotsOf("a", a.recordOf("a").GetGeneration()+1)))
-		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
-		restore()
+		g.fillRow("a/large", 0.1)
+		a.cedeKey("a", b)
+		g.fillRow("b", 0.9) // with its overhead, the row exceeds the quota
+		g.wantQuotaError(rowsRun, "b/new", "add:1")
 		mustSucceed(t, g.newMover().Run(t.Context(), nil))
-		a.adoptAll()
-		if got := a.recordOf("a"); got.GetState() != pb.SlotState_SLOT_STATE_OWNED {
-			t.Errorf("the source has the record %v", got)
-		}
+		b.want(rowsGet, "a", "", "")
+	}, withSmallQuota)
+}
+
+// A move for which the target lacks space must not hold up the others.
+func TestMoverCompletesTheInterruptedMovesThatFit(t *testing.T) {
+	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
+		b.TakeKeys("k")
+		g.cedeWithoutSpace(a, b)
+		b.cedeKey("k", a)
+		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
+		a.want(rowsGet, "k", "", "")
 	}, withSmallQuota)
 }
 
@@ -105,8 +127,7 @@ func TestSimultaneousMovesShareTheSpaceOfTheTarget(t *testing.T) {
 		c.TakeKeys("c")
 		sources := map[string]shard{"a": a, "b": b}
 		for key, source := range sources {
-			_, err := g.call(time.Minute, rowsRun, key+"/large", fmt.Sprint("fill:", smallQuota*3/4))
-			mustSucceed(t, err)
+			g.fillRow(key+"/large", 0.75)
 			mustSucceed(t, source.cedeTo(c, slotsOf(key, source.recordOf(key).GetGeneration()+1)))
 		}
 		results := make(chan error)
@@ -119,7 +140,9 @@ func TestSimultaneousMovesShareTheSpaceOfTheTarget(t *testing.T) {
 		}
 		c.wantRestorableState()
 		wantOutcome(t, g.newMover().Run(t.Context(), nil), "has no space")
-		for key := range sources { // one call of Run has ended both moves
+		setStateQuota(t, c.Cluster, 2*smallQuota, 0, 1)
+		mustSucceed(t, g.newMover().Run(t.Context(), nil))
+		for key := range sources {
 			g.want(rowsRun, key, "", "")
 		}
 	}, withSmallQuota)

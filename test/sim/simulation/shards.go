@@ -213,8 +213,8 @@ func (p Plan) pauseBeforeMove(d rng, now time.Duration) time.Duration {
 	return pause
 }
 
-// settleShards does what an operator would after the faults: it completes interrupted moves, and
-// lets recovered groups adopt their slots.
+// settleShards does what an operator would after the faults: it completes interrupted moves, raises
+// the quota if one of them needs that, and lets recovered groups adopt their slots.
 func (r *run) settleShards() {
 	if r.plan.Shards == nil {
 		return
@@ -227,6 +227,10 @@ func (r *run) settleShards() {
 		r.trace("mover  failed: %v", err)
 		if ctx.Err() != nil {
 			r.t.Fatalf("liveness: the moves did not complete: %v", err)
+		}
+		// A target can fill up during a move, for example with one-way calls to the ceded slots.
+		if strings.Contains(err.Error(), "has no space for the slots") {
+			r.liftQuotas()
 		}
 		time.Sleep(500 * time.Millisecond)
 	}
@@ -267,9 +271,7 @@ func (r *run) settleOnce(ctx context.Context, m *mover.Mover) error {
 func (r *run) checkLayout() {
 	for _, g := range r.layout.Groups {
 		for id, s := range g.Slots {
-			state := s.GetState()
-			isEmpty := state == pb.SlotState_SLOT_STATE_UNSPECIFIED || state == pb.SlotState_SLOT_STATE_REFUSED
-			hasData := !isEmpty || g.Size(id) > 0
+			hasData := s.GetState() != pb.SlotState_SLOT_STATE_UNSPECIFIED || g.Size(id) > 0
 			if owner := r.layout.Owner(id); hasData && owner != g {
 				r.t.Fatalf("ownership: %s owns slot %d, but %s has %v and %d bytes",
 					owner.Name, id, g.Name, s, g.Size(id))

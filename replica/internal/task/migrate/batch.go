@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/state/slots"
 )
 
@@ -140,7 +141,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 			progress.Rows++
 		}
 		growth += env.Tx.Growth()
-		if !b.space.Raise(growth) {
+		if !b.space.Raise(quota.Add, growth) {
 			return convertError{errMigrationQuota}
 		}
 		b.update.Writes = append(b.update.Writes, env.Tx.TakeWrites()...)

@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
 	"github.com/understudy-rpc/understudy/replica/internal/state/slots"
 )
@@ -26,7 +27,7 @@ import (
 // All entries of one call are ordered in one epoch. A log that has the last, which makes the group
 // the owner, therefore has all the data.
 func (sh *Shard) Install(ctx context.Context, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error)) error {
-	in := &installation{Shard: sh, source: first.GetSchema(), from: first.GetFrom()}
+	in := &installation{Shard: sh, source: first.GetSchema()}
 	var data *pb.SlotData
 	err := sh.lockToWrite(ctx, first.GetSlots(), func() (err error) {
 		data, err = in.begin(ctx, first)
@@ -69,7 +70,6 @@ func (sh *Shard) Install(ctx context.Context, first *pb.SlotChunk, recv func() (
 type installation struct {
 	*Shard
 	source *pb.Schema          // the schema record of the rows
-	from   string              // the name of their group
 	slots  []*pb.Slot          // those that are not installed yet
 	began  orderstate.OrderNum // the entry that made them RECEIVING
 	stored orderstate.OrderNum // the entry with the latest data
@@ -77,20 +77,17 @@ type installation struct {
 }
 
 var errNoSpace = status.Error(codes.ResourceExhausted,
-	"understudy: the group has no space for the slots; give its replicas more memory, or add a group")
+	"understudy: the group has no space for the slots; raise its state quota, delete rows, or move other slots away")
 
 // begin discards the data of any earlier attempt, and returns that of the first chunk.
 func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *pb.SlotData, err error) {
 	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
-		isRepeated := have.Generation > want.GetGeneration() ||
-			have.Generation == want.GetGeneration() && have.State != slots.Receiving
 		switch {
 		case want.GetTo() != in.group:
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was ceded to %q, not to %q",
 				want.GetId(), want.GetTo(), in.group)
-		case isRepeated && have.State == slots.Refused: // success would let the source drop the only copy
-			return nil, errNoSpace
-		case isRepeated:
+		case have.Generation > want.GetGeneration(),
+			have.Generation == want.GetGeneration() && have.State != slots.Receiving:
 			return nil, nil
 		case have.State == slots.Owned:
 			return nil, errSlotState(codes.FailedPrecondition, "install", want, have)
@@ -110,33 +107,22 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *p
 	return data, err
 }
 
-// store orders the data of a chunk if the state has space for it, and otherwise refuses the slots.
+// store orders the data of a chunk if the state has space for it. Otherwise it deletes the partial
+// copy, and returns errNoSpace. No group serves the slots until they are installed, so their data
+// may use the reserve of accepted work.
 func (in *installation) store(ctx context.Context, data *pb.SlotData) (err error) {
 	if proto.Size(data) == 0 {
 		return nil
 	}
+	size := in.m.Rows().FootprintOf(data.GetRows()) + idempotency.SizeOf(data.GetIdempotentCalls())
 	space := in.m.NewReservation()
 	defer space.Free()
-	if !space.Raise(in.m.Rows().FootprintOf(data.GetRows()) + idempotency.SizeOf(data.GetIdempotentCalls())) {
-		return in.refuse(ctx)
+	if !space.Raise(quota.Accepted, size) {
+		_, err = in.proceed(ctx, &pb.ShardUpdate{Slots: in.slots}) // as in begin, this deletes the data
+		return cmp.Or(err, errNoSpace)
 	}
 	in.stored, err = in.proceed(ctx, &pb.ShardUpdate{Data: data})
 	return err
-}
-
-// refuse deletes the partial copy, and records that the source may reclaim the slots. It returns
-// errNoSpace if it succeeds.
-func (in *installation) refuse(ctx context.Context) error {
-	refused := new(pb.ShardUpdate)
-	for _, s := range in.slots {
-		record := withState(s, slots.Refused, in.from)
-		record.Generation++ // so that clients prefer this hint to that of the source
-		refused.Slots = append(refused.Slots, record)
-	}
-	if _, err := in.proceed(ctx, refused); err != nil {
-		return err
-	}
-	return errNoSpace
 }
 
 // proceed orders u, unless another call has changed one of the slots since begin.

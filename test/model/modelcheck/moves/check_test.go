@@ -35,7 +35,6 @@ var (
 	roundTrip  = bounds{calls: 1, attempts: 1, moves: 2, failovers: 1}
 	withTimer  = bounds{moves: 3, failovers: 2, timer: true}
 	idempotent = bounds{calls: 1, attempts: 2, moves: 1, failovers: 1, idempotent: true}
-	refusing   = bounds{calls: 1, attempts: 1, moves: 3, failovers: 1, refusals: true}
 )
 
 // mutants gives each mutant small bounds that expose it.
@@ -45,11 +44,10 @@ var mutants = map[mutant]bounds{
 	cedeParked: oneMove, cedeUnstable: oneMove, installUnstable: oneMove, timersStay: withTimer,
 	mixEpochs: oneMove, cedeAny: roundTrip, installAny: withTimer, dropAny: withTimer, forgetOnDrop: withTimer,
 	takeBack: oneMove, recordsStay: idempotent, recordMoved: idempotent,
-	installRefused: refusing, refuseUnstable: refusing, reclaimAny: refusing,
 }
 
 func TestMovesAreSafe(t *testing.T) {
-	scopes := []bounds{oneMove, roundTrip, withTimer, idempotent, refusing}
+	scopes := []bounds{oneMove, roundTrip, withTimer, idempotent}
 	if *full {
 		scopes = append(scopes, bounds{calls: 1, attempts: 3, moves: 2, failovers: 2},
 			bounds{calls: 1, attempts: 2, moves: 3, failovers: 1, timer: true},

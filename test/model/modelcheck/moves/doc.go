@@ -9,7 +9,7 @@
 //   - at most one group owns the slot,
 //   - a call is executed at most once, and a timer fires exactly once,
 //   - a group that serves the slot has every accepted write, and
-//   - without further faults every move completes or is reclaimed after a refusal, and every call ends.
+//   - without further faults every move completes, and every call ends.
 //
 // It does not model streams, the eviction of idempotency records, or an operator's adoption of a
 // slot. Each mutant removes one rule and must violate a property. The flag -full selects larger

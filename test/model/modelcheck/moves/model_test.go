@@ -21,9 +21,6 @@ const (
 	dropAny         mutant = "M6 Drop ignores the generation"
 	forgetOnDrop    mutant = "M6 Drop forgets the generation"
 	takeBack        mutant = "M6 the source takes the slot back after a timeout"
-	installRefused  mutant = "M6 Install of a refused move reports success"
-	refuseUnstable  mutant = "M6 Reclaim follows a refusal that is not stable"
-	reclaimAny      mutant = "M6 Reclaim ignores the generation"
 	recordsStay     mutant = "M7 idempotency records do not move"
 	recordMoved     mutant = "M7 Moved is recorded under the idempotency key"
 )
@@ -34,7 +31,6 @@ type bounds struct {
 	moves, failovers uint8
 	timer            bool // the slot has a timer
 	idempotent       bool // the calls have idempotency keys
-	refusals         bool // the target may refuse any move but the last
 }
 
 // The states of the slot in a group.
@@ -43,7 +39,6 @@ const (
 	owned
 	ceded
 	receiving
-	refused
 )
 
 // The states of one attempt of a call in a group, and of an idempotency record.
@@ -76,8 +71,7 @@ type client struct {
 	epoch          [3]uint8 // of the attempt's newest copy
 }
 
-// Move number g goes from group (g-1)%2 to group g%2, and has generation g. If it is
-// refused, the source's reclaiming takes the place of move g+1.
+// Move number g goes from group (g-1)%2 to group g%2, and has generation g.
 type state struct {
 	primary, stable [2]group
 	epoch           [2]uint8
@@ -85,8 +79,7 @@ type state struct {
 	clients         [2]client
 	exported        [4]bool // by move
 	export          [4]data
-	seenRefused     [4]bool // by move: a mover has read the refusal
-	installed       uint8   // a mover has seen the success of the Installs up to this move
+	installed       uint8 // a mover has seen the success of the Installs up to this move
 }
 
 type model struct {
@@ -181,7 +174,6 @@ func (m model) successors(s state, emit emitter) {
 	for move := uint8(1); move <= min(m.moves, s.installed+1); move++ {
 		m.cede(s, move, emit)
 		m.install(s, move, emit)
-		m.refuse(s, move, emit)
 	}
 }
 
@@ -313,43 +305,8 @@ func (m model) install(s state, move uint8, emit emitter) {
 	if m.mutant == installUnstable {
 		seen = p
 	}
-	isRepeated := seen.generation > move || seen.generation == move && seen.state != receiving
-	if n := s; s.installed < move && isRepeated && (seen.state != refused || m.mutant == installRefused) {
+	if n := s; s.installed < move && (seen.generation > move || seen.generation == move && seen.state != receiving) {
 		n.installed = move
-		emit(n, false)
-	}
-}
-
-// refuse lets the target refuse a move, and the source reclaim the slot.
-func (m model) refuse(s state, move uint8, emit emitter) {
-	to := move % 2
-	from := 1 - to
-	if n := s; m.refusals && move < m.moves && s.sending[to] == move {
-		n.primary[to].state = refused
-		n.primary[to].generation = move + 1
-		n.primary[to].data = data{}
-		n.sending[to] = 0
-		emit(n, true)
-	}
-	seen := s.stable[to]
-	if m.mutant == refuseUnstable {
-		seen = s.primary[to]
-	}
-	if n := s; seen.state == refused && seen.generation == move+1 {
-		n.seenRefused[move] = true
-		emit(n, false)
-	}
-	if !s.seenRefused[move] {
-		return
-	}
-	source := s.primary[from]
-	if n := s; source.state == ceded && (source.generation == move || m.mutant == reclaimAny) {
-		n.primary[from].state = owned
-		n.primary[from].generation = move + 1
-		emit(n, false)
-	}
-	if n := s; s.installed <= move && s.stable[from].generation > move {
-		n.installed = move + 1
 		emit(n, false)
 	}
 }
