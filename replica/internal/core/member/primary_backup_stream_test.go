@@ -2,6 +2,7 @@ package member
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -49,5 +50,56 @@ func TestBurstOfMessagesDoesNotOverflowTheSendQueue(t *testing.T) {
 					received, len(last.GetSourceOrderInfo()), count)
 			}
 		})
+	}
+}
+
+// The log may be compacted while messages are queued by ID. The sender then skips them, so it must
+// compact only those that the peer has.
+func TestSenderSkipsOnlyMessagesThatThePeerHas(t *testing.T) {
+	t.Parallel()
+	const count = 4
+	for name, stage := range map[string]membership.Stage{"backup": membership.InSync, "joiner": membership.Empty} {
+		for held := range orderstate.OrderNum(count + 1) {
+			t.Run(fmt.Sprintf("%s has %d", name, held), func(t *testing.T) {
+				m := newTestPrimary(t)
+				m.seal = wire.NewSeal(make([]byte, secretSize))
+				pr := m.primary()
+				bs := addBackupStream(m, name, stage, func(err error) { t.Fatalf("stream closed: %v", err) })
+				bs.maxQueued = wire.ChunkSize // each message exceeds half of it
+				for range count {
+					o, _ := pr.orderCommand(make([]byte, wire.ChunkSize/2+1), pr.now())
+					m.skip(o)
+					pr.Backups.queueMessage(bs, o.Message())
+				}
+				if len(bs.deferred) != count {
+					t.Fatalf("%d messages are queued by ID, want %d", len(bs.deferred), count)
+				}
+
+				stable := held
+				if bs.isJoining() { // the stable point does not wait for a joiner
+					stable = count
+					bs.report(membership.Report{Received: held, Sent: count})
+				}
+				if _, err := pr.state.Acknowledge("backup", pr.Epoch, stable); err != nil {
+					t.Fatal(err)
+				}
+				m.compactLog()
+
+				var got, want []orderstate.OrderNum // a command's session is its order number
+				for ids := bs.deferred; len(ids) > 0; {
+					messages, rest := bs.readMessages(ids)
+					for _, message := range messages {
+						got = append(got, orderstate.OrderNum(message.GetSession()))
+					}
+					ids = rest
+				}
+				for k := held + 1; k <= count; k++ {
+					want = append(want, k)
+				}
+				if !slices.Equal(got, want) {
+					t.Errorf("got the messages %v, want %v", got, want)
+				}
+			})
+		}
 	}
 }
