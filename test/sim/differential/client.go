@@ -92,7 +92,7 @@ func (cl *client) run(ctx context.Context) [][]outcome {
 func (s Script) timeLimit() time.Duration {
 	var latest time.Duration
 	for _, c := range s.Calls {
-		end := c.Start + time.Duration(c.Copies)*c.Interval + 3*c.usage().paused // a retry repeats pauses
+		end := c.Start + time.Duration(c.Copies)*c.Interval + 3*s.waited(c) // a retry repeats pauses
 		latest = max(latest, end)
 	}
 	if s.Kill > 0 || s.isOverload() {

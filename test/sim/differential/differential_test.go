@@ -64,6 +64,9 @@ func (t *totals) add(c *comparison, attempts int) {
 	}
 	for _, call := range c.script.Calls {
 		t.coverage["calls"] += call.Copies
+		if call.Live != NotLive {
+			t.coverage["live reads"] += call.Copies
+		}
 	}
 	for _, d := range c.excused {
 		t.coverage["calls excused: "+d.What]++

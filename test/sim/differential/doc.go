@@ -18,6 +18,7 @@
 //	generate.go      scripts from seeds
 //	client.go        the client's half of a script
 //	service.go       the handlers' half
+//	live.go          the handlers of live reads and of their publisher
 //	interceptors.go  the interceptors that a script can name
 //	run.go           a script on plain gRPC, and on a group
 //	compare.go       the differences between two runs

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/test/harness/sizes"
 )
 
@@ -59,6 +60,8 @@ func (g *generator) drawCalls() {
 		g.drawQueue()
 	case p < 25:
 		g.drawBurst()
+	case p >= 850:
+		g.drawLiveReads()
 	default:
 		for range pick(g, 1, 1, 2, maxCalls) {
 			c := g.call(pick(g, Unary, Unary, Upload, Download, Bidi, Bidi))
@@ -107,6 +110,69 @@ func (g *generator) drawBurst() {
 	c.Copies = max(2, min(total/(u.bytes+8*KiB*u.messages), 1100))
 	s.SmallMemory = g.percent(70)
 	s.Calls = []Call{c}
+}
+
+// drawLiveReads draws a live read and its publisher, and sometimes a third call.
+func (g *generator) drawLiveReads() {
+	s := &g.script
+	s.Tables = true
+	s.SmallMemory = g.percent(20)
+	first := g.liveRead()
+	s.Calls = []Call{first, g.publisher(usageOf(first.Handler).messages)}
+	switch p := g.IntN(100); {
+	case p < 25:
+		s.Calls = append(s.Calls, g.liveRead())
+	case p < 40:
+		s.Calls = append(s.Calls, g.call(pick(g, Unary, Upload, Download, Bidi)))
+	}
+	for i, c := range s.Calls {
+		if c.Live != NotLive {
+			g.maybe(70, func(s *Script) { s.Calls[i].Live = FollowEach })
+			g.maybe(90, func(s *Script) { s.Calls[i].Live = FollowLatest })
+		}
+	}
+}
+
+func (g *generator) liveRead() Call {
+	c := g.call(pick(g, Download, Download, Download, Download, Bidi))
+	c.Class = ReadOnly
+	c.Key = pick(g, SharedKey, NoKey)
+	c.Live = WaitForEach
+	c.Start = time.Duration(pick(g, 0, 0, 0, 1, 2)) * tick
+	if c.Kind == Download && (!hasOp(c.Handler, Send) || g.percent(30)) {
+		c.Handler = g.insert(c.Handler, pick(g, g.send, g.send, g.sendBatch)())
+	}
+	if u := c.usage(); u.bytes < 100*KiB && u.messages < 40 {
+		c.Copies = pick(g, 1, 1, 1, 1, 1, 2, 2, 5, 5, 50)
+	}
+	return c
+}
+
+// sendBatch returns a step whose messages just fill the window, or the largest batch of Follow.
+func (g *generator) sendBatch() Step {
+	const batchOverhead = 96 // what Follow adds to the size of each message
+	count := pick(g, 1, 2, 5, 16, 17, 160, 160, 1024)
+	size := wire.WindowSize/count - pick(g, batchOverhead, wire.WindowCost(0)) - 1 + g.IntN(3)
+	return Step{Op: Send, Size: size, Count: count + g.IntN(3)}
+}
+
+// publisher returns writes that usually append enough events for a number of messages. They arrive
+// together, in quick succession or ticks apart.
+func (g *generator) publisher(messages int) Call {
+	c := Call{Kind: Unary, Class: pick(g, Ordered, Ordered, Ordered, PrimaryOnly), Key: pick(g, SharedKey, NoKey)}
+	c.Start = time.Duration(pick(g, 0, 0, 1, 1, 2)) * tick
+	c.Request = g.IntN(40)
+	c.Copies = pick(g, 1, 2, 3, 4)
+	c.Interval = time.Duration(g.pause().Count) * tick
+	if g.percent(35) {
+		c.Copies = pick(g, 2, 5, 20)
+		c.Interval = pick(g, 0, 100*time.Microsecond, time.Millisecond)
+	}
+	c.Publish = max(1, (messages+c.Copies-1)/c.Copies+pick(g, 0, 0, 0, 0, 1, -1))
+	if g.percent(4) {
+		c.Result = g.result()
+	}
+	return c
 }
 
 func (g *generator) call(kind Kind) Call {
@@ -298,8 +364,12 @@ func (g *generator) drawOptions() {
 	for i := range g.script.Calls {
 		g.drawCallOptions(i)
 	}
-	g.maybe(30, func(s *Script) {
-		ticks := s.Calls[0].Start/tick + time.Duration(g.IntN(int(s.Calls[0].usage().paused/tick)+1))
+	killPercent := 30
+	if g.script.Calls[0].Live != NotLive { // many of these scripts are not valid with a kill
+		killPercent = 60
+	}
+	g.maybe(killPercent, func(s *Script) {
+		ticks := s.Calls[0].Start/tick + time.Duration(g.IntN(int(s.waited(s.Calls[0])/tick)+1))
 		s.Kill = ticks*tick + time.Duration(1+g.IntN(pick(g, 500, 2000, 10_000)))*time.Microsecond
 	})
 }
@@ -330,7 +400,7 @@ func (g *generator) drawCallOptions(i int) {
 
 // interruption returns a time between two ticks, usually before the call has ended.
 func (g *generator) interruption(c Call) time.Duration {
-	return time.Duration(g.IntN(int(c.usage().paused/tick)+1))*tick + tick/2
+	return time.Duration(g.IntN(int(g.script.waited(c)/tick)+1))*tick + tick/2
 }
 
 func (g *generator) limitNear(size int) int { return max(1, size+pick(g, -1, -1, 0, 0, 1, -size/2)) }

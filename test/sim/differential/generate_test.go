@@ -19,9 +19,13 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 	combination := func(way Way, kind Kind, class Class, tables, kill bool) string {
 		return fmt.Sprintf("%s, %s, %s, tables=%t, kill=%t", way, kind, class, tables, kill)
 	}
+	liveRead := func(way Way, live Live, kill bool) string { return fmt.Sprintf("%s, %s, kill=%t", way, live, kill) }
 	for way := range loads {
 		for _, kill := range []bool{false, true} {
 			missing[combination(way, Unary, PrimaryOnly, true, kill)] = true
+			for _, live := range []Live{WaitForEach, FollowEach, FollowLatest} {
+				missing[liveRead(way, live, kill)] = true
+			}
 			for _, kind := range []Kind{Unary, Upload, Download, Bidi} {
 				for _, class := range []Class{Ordered, ReadOnly} {
 					missing[combination(way, kind, class, false, kill)] = true
@@ -37,6 +41,7 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 		}
 		for _, c := range s.Calls {
 			delete(missing, combination(s.Way, c.Kind, c.Class, s.Tables, s.Kill > 0))
+			delete(missing, liveRead(s.Way, c.Live, s.Kill > 0))
 		}
 		for _, name := range s.ServerInterceptors {
 			delete(missing, "server "+name)

@@ -17,7 +17,7 @@ type Difference struct {
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
 	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
-	earlyReceiveLimit, localRead,
+	earlyReceiveLimit, localRead, secondRun,
 }
 
 var (
@@ -32,10 +32,15 @@ var (
 		"A message above the limit would end the session's stream, which other calls share.",
 	}
 	localRead = Difference{
-		"If a server interceptor wraps a stock client's read-only stream, " +
+		"If a server interceptor wraps a stock client's read-only stream in a service without tables, " +
 			"each request costs a round trip to the primary and its backups.",
 		"The handler must observe earlier writes. Only running the interceptors early would show " +
 			"which requests have already arrived.",
+	}
+	secondRun = Difference{
+		"If a server interceptor wraps a stock client's read-only stream in a service with tables, " +
+			"the interceptors run a second time, so a single-use token fails.",
+		"The handler may begin a live read, which only the primary runs, and context values cannot be forwarded.",
 	}
 	replicatedContext = Difference{
 		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
@@ -121,6 +126,12 @@ func (s Script) isValid() bool {
 		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) || s.dependsOnLocalReads(c) {
 			return false
 		}
+		if s.has("single-use token") && s.Tables && s.isWrappedStockRead(c) { // see secondRun
+			return false
+		}
+		if c.Live != NotLive && !s.definesLiveRead(c) {
+			return false
+		}
 		if s.ClientInterceptor == "retry" && s.InnerClient && c.Result.Code == uint32(retriedCode) { // see attempts
 			return false
 		}
@@ -147,12 +158,47 @@ func (s Script) isDeclarable(c Call) bool {
 	switch {
 	case c.Copies < 1:
 		return false
+	case c.Live != NotLive:
+		return s.Tables && c.Class == ReadOnly && c.Kind.serverStreams() && c.Key != OwnKey
+	case c.Publish > 0:
+		return s.Tables && c.Class != ReadOnly && c.Kind == Unary && c.Key != OwnKey
 	case c.Class == PrimaryOnly:
 		return s.Tables && c.Kind == Unary
 	case c.Key != NoKey:
 		return s.Tables
 	}
 	return !s.Tables || c.Kind == Unary || c.Class == ReadOnly
+}
+
+// definesLiveRead reports whether the script determines the messages of the live read c.
+func (s Script) definesLiveRead(c Call) bool {
+	switch {
+	case s.isOverload(): // the publisher may be rejected; see overload
+		return false
+	case s.Way == StockPrimary && s.Kill > 0 && s.Kill < c.Start: // it may have failed; see entryReplica
+		return false
+	case c.Live == WaitForEach:
+		return true
+	case countUnnumbered(c.Handler) > 1: // Follow's function could not tell its position
+		return false
+	case c.Live == FollowEach:
+		return true
+	}
+	// Which values FollowLatest skips must depend neither on microseconds nor on the window.
+	p := s.publisher()
+	isRacing := p.Copies > 1 && (p.Interval < tick || p.Start < c.Start && c.Start <= p.lastStart())
+	mayBlock := hasOp(c.Client, Pause) && usageOf(c.Handler).bytes > 32*KiB
+	return c.Kind == Download && !hasOp(c.Handler, Pause) && !isRacing && !mayBlock
+}
+
+func countUnnumbered(steps []Step) int {
+	count := 0
+	for _, size := range sizesOf(steps) {
+		if isUnnumbered(size) {
+			count++
+		}
+	}
+	return count
 }
 
 func hasOp(steps []Step, op Op) bool {
@@ -213,11 +259,17 @@ func (s Script) dependsOnCompressedWindow(c Call) bool {
 // wrappingInterceptors are the server interceptors that pass on another stream than they receive.
 var wrappingInterceptors = []string{"auth", "logging", "protovalidate", "rewrite", "validator"}
 
+// isWrappedStockRead reports whether c is a stock client's read-only stream, and a server
+// interceptor wraps it.
+func (s Script) isWrappedStockRead(c Call) bool {
+	return s.Way.isStock() && c.Class == ReadOnly && c.Kind != Unary && slices.ContainsFunc(wrappingInterceptors, s.has)
+}
+
 // dependsOnLocalReads reports whether the round trips for the requests of c could last until its
 // deadline or cancellation, which is half a tick after the script's last event. See localRead.
 func (s Script) dependsOnLocalReads(c Call) bool {
 	const maxRoundTrip = time.Millisecond // in the simulated network, with journals
-	isLocal := s.Way.isStock() && c.Class == ReadOnly && slices.ContainsFunc(wrappingInterceptors, s.has)
+	isLocal := !s.Tables && s.isWrappedStockRead(c)
 	delay := time.Duration(usageOf(c.Client).messages) * maxRoundTrip
 	return isLocal && (c.Timeout > 0 || c.Cancel > 0) && delay >= tick/2
 }
@@ -231,13 +283,10 @@ func (s Script) dependsOnRestart(c Call) bool {
 	if hasOp(c.Handler, Pause) && (c.Timeout > 0 || c.Cancel > 0) {
 		return true
 	}
-	unnumbered := 0
-	for _, step := range c.Handler {
-		if step.Op == Send && step.Size < minNumbered {
-			unnumbered += step.Count
-		}
+	if c.Live == FollowLatest && s.has("rewrite") { // the client's last message differs from the value
+		return true
 	}
-	return c.Kind == Download && unnumbered > 1 // the handler could not tell where to resume
+	return c.Kind == Download && countUnnumbered(c.Handler) > 1 // the handler could not tell where to resume
 }
 
 // maxUnaryPause keeps a unary call below the default timeout, even if it is retried. See

@@ -35,6 +35,8 @@ var (
 // minNumbered is the smallest size of a message that has room for its sequence number.
 const minNumbered = 8
 
+func isUnnumbered(size int) bool { return size < minNumbered }
+
 // pad adds padding to m until its encoding has exactly size bytes, if it can. It omits the sequence
 // number of a tiny message, so that empty messages occur.
 func pad(m *message, size int, repetitive bool) *message {
@@ -42,7 +44,7 @@ func pad(m *message, size int, repetitive bool) *message {
 	if repetitive {
 		source = zeros
 	}
-	if size < minNumbered {
+	if isUnnumbered(size) {
 		m.Sequence = 0
 	}
 	for _, filler := range []int{0, 1} {

@@ -95,11 +95,26 @@ const (
 	SharedKey Key = "shared" // one key for the whole script
 )
 
+// Live tells how the handler of a read-only stream waits for the events of the script's publisher.
+// It sends message n of its steps only once event n exists.
+type Live string
+
+// The kinds of live read. On a plain server, all of them use a mutex and a condition variable.
+const (
+	NotLive      Live = ""
+	WaitForEach  Live = "wait"   // calls understudy.Wait before each message
+	FollowEach   Live = "follow" // calls understudy.Follow for consecutive Send steps
+	FollowLatest Live = "latest" // is like FollowEach, but skips to the message of the newest event
+)
+
 // Call is one call, or a burst of equal ones.
 type Call struct {
 	Kind  Kind
 	Class Class
 	Key   Key `json:",omitempty"`
+
+	Live    Live `json:",omitempty"`
+	Publish int  `json:",omitempty"` // the events that each copy of a unary write appends
 
 	Start    time.Duration `json:",omitempty"`
 	Copies   int           // at least 1
@@ -207,6 +222,18 @@ func (c Call) key(i, copy int) string {
 		return fmt.Sprintf("k%d.%d", i, copy)
 	}
 	return string(c.Key)
+}
+
+// sizesOf returns the size of each message that steps send.
+func sizesOf(steps []Step) []int {
+	var sizes []int
+	for _, step := range steps {
+		if step.Op == Send {
+			sizes = append(sizes, slices.Repeat([]int{step.Size}, step.Count)...)
+		}
+		sizes = append(sizes, sizesOf(step.Steps)...)
+	}
+	return sizes
 }
 
 // usage sums up what steps do.

@@ -49,7 +49,7 @@ func simplifications(s *Script) []func() {
 			reset(&c.Start), reset(&c.Timeout), reset(&c.Cancel), reset(&c.Metadata), reset(&c.BadToken),
 			reset(&c.Compress), reset(&c.Repetitive), reset(&c.MaxRecv), reset(&c.MaxSend), reset(&c.Invalid),
 			reset(&c.Result), reset(&c.Result.Length), reset(&c.Request), reset(&c.Reply),
-			halve(&c.Request), halve(&c.Reply))
+			halve(&c.Request), halve(&c.Reply), reset(&c.Live), halve(&c.Publish))
 		edits = append(edits, simplifySteps(&c.Client)...)
 		edits = append(edits, simplifySteps(&c.Handler)...)
 	}
