@@ -43,7 +43,7 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 		in.spawn(func() {
 			defer close(done)
 			at, _ := in.m.CheckpointDue()
-			if err := in.writeCheckpoint(at); err != nil && in.ctx.Err() == nil {
+			if err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {
 				in.log.Warn("cannot checkpoint the promoted state", "err", err)
 			}
 		})
