@@ -41,4 +41,7 @@ var callPathPatches = []patch{
 		{member + "/client_settle.go", "for _, q := range seqNums {", `if MUTANT { return }`}}},
 	{readOnlyResume, differential, generatedScripts, []edit{
 		{frontend + "/stream_readonly.go", "last, err := r.c.queue.awaitLast()", `if MUTANT { return false }`}}},
+	{"differential: Follow sends its batch before an error", differential, generatedScripts, []edit{
+		{"internal/live/live.go", "if err := cmp.Or(b.flush(send), b.err)",
+			`if MUTANT && b.err != nil { return b.err }`}}},
 }
