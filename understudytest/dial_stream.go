@@ -79,11 +79,13 @@ func (s *unitStream) SendMsg(req any) error {
 	if err != nil {
 		return err
 	}
-	keys, err := s.options.Keys(request)
-	if err != nil {
-		return err
-	}
 	s.started = true
+	keys, err := s.options.Keys(request)
+	if err != nil { // as with a group, RecvMsg reports it
+		s.err = err
+		close(s.ended)
+		return nil
+	}
 	u := s.conn.unit
 	u.use(nil)
 	unlimited := tables.Allowance{Account: new(budget.Account), Limit: func() int { return math.MaxInt }}

@@ -281,6 +281,7 @@ func TestFollowRunsInAUnitTest(t *testing.T) {
 	latest.want(2)
 	feedValues.Put(ctx, "a", &feedItem{Number: -1})
 	events.wantEnd(codes.PermissionDenied, "revoked")
+	g.subscribe(conn, feedEvents, new(feedItem)).wantEnd(codes.InvalidArgument, "key")
 
 	direct := &recordingStream{ctx: ctx}
 	err := g.serveLatest(&feedItem{Name: "a"}, direct)
