@@ -83,7 +83,8 @@ var slotPatches = []patch{
 		{moves, "switch {\n\t\tcase have.State == slots.Owned && isNext:", `isNext = isNext || MUTANT`}}},
 	{"shards: M6 generations: Install checks them", scenario, earlierMoves, []edit{
 		{installs, "switch {\n\t\tcase want.GetTo() != in.group:",
-			`if MUTANT { isRepeated = have.State == slots.Owned }`}}},
+			`if MUTANT && have.State == slots.Owned { return nil, nil }
+			if MUTANT { have.Generation = 0; have.State = slots.Receiving }`}}},
 	{"shards: M6 generations: Drop checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase have.Generation != want.GetGeneration():",
 			`if MUTANT { have.Generation = want.GetGeneration() }`}}},
