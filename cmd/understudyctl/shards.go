@@ -57,7 +57,7 @@ func (flags *globalFlags) withMover(
 		retryTimeout = flags.timeout
 	}
 	r := &shardsRun{service: g, in: cmd.InOrStdin(), out: cmd.OutOrStdout()}
-	drained, _ := cmd.Flags().GetStringSlice("drained") // only adopt has the flag
+	drained, _ := cmd.Flags().GetStringSlice("drained") // only adopt and move have the flag
 	r.Mover = mover.New(mover.Config{Service: service, Store: g.groups, Dial: g.dialPeer, RetryTimeout: retryTimeout,
 		Drained: drained,
 		OnMoved: func(b mover.Move, remaining int) {
@@ -88,6 +88,10 @@ func (c *consent) register(cmd *cobra.Command) {
 
 func registerDryRun(cmd *cobra.Command, dryRun *bool) {
 	cmd.Flags().BoolVar(dryRun, "dry-run", false, "print what the command would do, and change nothing")
+}
+
+func registerDrained(cmd *cobra.Command) {
+	cmd.Flags().StringSlice("drained", nil, "comma-separated `groups` that own no slots and need not respond")
 }
 
 // ask reports whether to proceed. It returns an error if the operator declines.
@@ -204,6 +208,7 @@ which move, balance and drain always do first.`,
 	}
 	cmd.Flags().StringSliceVar(&ranges, "slots", nil, "comma-separated slots or `ranges` of slots, from 0 to 4095")
 	cmd.Flags().StringArrayVar(&keys, "key", nil, "move the slot of this `key`; may be repeated")
+	registerDrained(cmd)
 	registerDryRun(cmd, &dryRun)
 	return cmd
 }
@@ -352,7 +357,7 @@ drained and stopped with --drained. If such a group does own slots, they get two
 			})
 		},
 	}
-	cmd.Flags().StringSlice("drained", nil, "comma-separated `groups` that own no slots and need not respond")
+	registerDrained(cmd)
 	c.register(cmd)
 	return cmd
 }

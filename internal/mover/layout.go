@@ -92,13 +92,25 @@ func checkFits(group string, info *pb.GetShardResponse, bytes uint64) error {
 // known move of a slot leads. It fails if the map cannot be read or an additional group does not
 // respond. sizes requests the sizes of the slots, which takes time in proportion to the rows.
 func (m *Mover) Survey(ctx context.Context, sizes bool, additional ...string) (*Layout, error) {
-	return m.survey(ctx, sizes, additional, nil)
+	return m.survey(ctx, query{sizes: sizes, additional: additional})
 }
 
-// survey is like Survey, but also reads the optional groups, which need not respond.
-func (m *Mover) survey(ctx context.Context, sizes bool, additional, optional []string) (*Layout, error) {
+// A query holds the parameters of a survey.
+type query struct {
+	sizes      bool
+	additional []string
+	// all adds the service's other groups in the store, except the drained ones. A map that was
+	// rolled back can omit an owner, and a replaced group has no record of it.
+	all bool
+	// fence makes each group except target fence its installations. A paused mover could otherwise
+	// install slots after the survey, with data from a source that has since forgotten the move.
+	fence  bool
+	target string
+}
+
+func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 	l := &Layout{Service: m.cfg.Service, drained: m.cfg.Drained}
-	for _, name := range additional {
+	for _, name := range q.additional {
 		if !l.IsShardName(name) {
 			return nil, fmt.Errorf("%q is not a group of this service, whose groups are named %s or %[2]s.SHARD",
 				name, l.Service)
@@ -118,18 +130,27 @@ func (m *Mover) survey(ctx context.Context, sizes bool, additional, optional []s
 			return nil, fmt.Errorf("%s is in the shard map, so it was not drained and must respond", name)
 		}
 	}
-	for names := slices.Concat(l.Map.Groups, additional, optional); len(names) > 0; names = l.unsurveyed() {
+	names := slices.Concat(l.Map.Groups, q.additional)
+	if q.all {
+		existing, err := m.listGroups(ctx)
+		if err != nil {
+			return nil, err
+		}
+		existing = slices.DeleteFunc(existing, func(name string) bool { return slices.Contains(l.drained, name) })
+		names = append(names, existing...)
+	}
+	for ; len(names) > 0; names = l.unsurveyed() {
 		var wg sync.WaitGroup
 		for _, name := range names {
 			if l.Group(name) == nil {
 				g := &Group{Name: name}
 				l.Groups = append(l.Groups, g)
-				wg.Go(func() { g.Err = m.readGroup(ctx, g, sizes) })
+				wg.Go(func() { g.Err = m.readGroup(ctx, g, q) })
 			}
 		}
 		wg.Wait()
 	}
-	for _, name := range additional {
+	for _, name := range q.additional {
 		if err := l.Group(name).Err; err != nil {
 			return nil, err
 		}
@@ -138,19 +159,21 @@ func (m *Mover) survey(ctx context.Context, sizes bool, additional, optional []s
 		// The map may have been rolled back, so its lack of a group does not prove a drain.
 		if g.Err != nil && !slices.Contains(l.Map.Groups, g.Name) {
 			g.Err = fmt.Errorf("%w; it is not in the shard map, but may own slots: "+
-				"start it or, if it was drained, pass --drained %s to understudyctl shards adopt", g.Err, g.Name)
+				"start it or, if it was drained, pass --drained %s to understudyctl shards adopt or move",
+				g.Err, g.Name)
 		}
 	}
 	return l, nil
 }
 
-func (m *Mover) readGroup(ctx context.Context, g *Group, sizes bool) error {
+func (m *Mover) readGroup(ctx context.Context, g *Group, q query) error {
+	req := &pb.GetShardRequest{Group: g.Name, Sizes: q.sizes, Fence: q.fence && g.Name != q.target}
 	timeout := requestTimeout
-	if sizes {
+	if q.sizes {
 		timeout = scanTimeout
 	}
 	err := m.call(ctx, g.Name, timeout, func(ctx context.Context, admin pb.AdminClient) (err error) {
-		g.Info, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: g.Name, Sizes: sizes})
+		g.Info, err = admin.GetShard(ctx, req)
 		return err
 	})
 	for _, s := range g.Info.GetSlots() {
@@ -329,6 +352,20 @@ func (l *Layout) applyTo(m *election.ShardMap) error {
 		}
 		owned := slices.DeleteFunc(g.Owned(), func(id int) bool { return l.Owner(id) != g })
 		if err := assign(m, g.Name, owned); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addOmitted adds the groups to m that serve slots although l.Map omits them, so that later surveys
+// read them.
+func (l *Layout) addOmitted(m *election.ShardMap) error {
+	for _, g := range l.Groups {
+		if slices.Contains(l.Map.Groups, g.Name) || len(g.Owned()) == 0 {
+			continue
+		}
+		if err := assign(m, g.Name, nil); err != nil {
 			return err
 		}
 	}

@@ -237,44 +237,78 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 			return fmt.Errorf("%s has a later record of slot %d than its owner %s: %w", b.To, id, b.From, errConflict)
 		}
 	}
+	missing := slices.DeleteFunc(slices.Clone(slots), func(s *pb.Slot) bool { return l.wasInstalled(from, s) })
+	if ceded && len(missing) == 0 {
+		return m.drop(ctx, b.From, slots)
+	}
+	if err := l.CheckComplete(); err != nil && ceded { // findMissing would only wait for the group again
+		return fmt.Errorf("complete the move of slots from %s to %s: %w", b.From, b.To, err)
+	}
+	// The install token must be older than the proof that no group has the slots.
+	target, err := m.getShard(ctx, b.To)
+	if err != nil {
+		return err
+	}
 	if !ceded {
-		if err := m.cede(ctx, b, slots); err != nil {
+		if ceded, err = m.cede(ctx, b, slots, target); err != nil {
 			return fmt.Errorf("cede slots: %w", err)
 		}
 	}
-	// A target that was replaced has forgotten that it installed a slot and passed it on.
-	missing := slices.DeleteFunc(slices.Clone(slots), func(s *pb.Slot) bool { return l.wasInstalled(from, s) })
-	// The map does not prove that the slots have gone no further: a mover may have crashed before
-	// it updated the map. So any silent group may be their owner.
-	if err := l.CheckComplete(); err != nil && ceded && len(missing) > 0 {
-		return fmt.Errorf("complete the move of slots from %s to %s: %w", b.From, b.To, err)
+	if ceded {
+		if missing, err = m.findMissing(ctx, b, missing, target); err != nil {
+			return fmt.Errorf("complete the move of slots from %s to %s: %w", b.From, b.To, err)
+		}
 	}
 	if len(missing) > 0 {
-		if err := m.install(ctx, b, missing); err != nil {
+		if err := m.install(ctx, b, missing, target.GetInstallToken()); err != nil {
 			return err
 		}
 	}
 	return m.drop(ctx, b.From, slots)
 }
 
-// cede makes the source stop serving slots, unless the target's schema, callees or state quota rule
-// out their rows. It reads these again, because they may change during a long operation.
-func (m *Mover) cede(ctx context.Context, b Move, slots []*pb.Slot) error {
-	target, err := m.getShard(ctx, b.To)
+// findMissing returns those slots of an interrupted move that no group has installed. A target that
+// has lost its state may have passed them on. The map need not show that, because a mover may have
+// crashed before it updated the map. So any silent group may be their owner.
+func (m *Mover) findMissing(
+	ctx context.Context, b Move, slots []*pb.Slot, target *pb.GetShardResponse,
+) ([]*pb.Slot, error) {
+	// A group that has lost its state serves no slot until Adopt or this function has added the
+	// omitted owners to the map. Other targets need not wait for drained groups, which are stopped.
+	serves := slices.ContainsFunc(target.GetSlots(), func(s *pb.Slot) bool {
+		return s.GetState() == pb.SlotState_SLOT_STATE_OWNED
+	})
+	l, err := m.survey(ctx, query{additional: []string{b.From, b.To}, all: !serves, fence: true, target: b.To})
 	if err != nil {
-		return err
+		return nil, err
 	}
-	return m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
-		_, err := admin.CedeSlots(ctx,
+	if err := l.CheckComplete(); err != nil {
+		return nil, err
+	}
+	if err := m.updateMap(ctx, l.addOmitted); err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(slots, func(s *pb.Slot) bool { return l.wasInstalled(l.Group(b.From), s) }), nil
+}
+
+// cede makes the source stop serving slots, unless the target's schema, callees or state quota rule
+// out their rows. It reports whether an earlier request has ceded any of them.
+func (m *Mover) cede(
+	ctx context.Context, b Move, slots []*pb.Slot, target *pb.GetShardResponse,
+) (alreadyCeded bool, _ error) {
+	err := m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
+		resp, err := admin.CedeSlots(ctx,
 			&pb.CedeSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema(),
 				ToCallees: target.GetCallees(), ToFreeBytes: target.FreeBytes})
+		alreadyCeded = resp.GetAlreadyCeded()
 		return err
 	})
+	return alreadyCeded, err
 }
 
 // install makes the target the owner of ceded slots, and updates the map.
-func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot) error {
-	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots) }); err != nil {
+func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot, token uint64) error {
+	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots, token) }); err != nil {
 		return fmt.Errorf("copy slots from %s to %s, which are unavailable until a mover completes this: %w",
 			b.From, b.To, err)
 	}
@@ -301,7 +335,7 @@ func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error 
 }
 
 // transfer makes one attempt to pass the data of ceded slots to the target.
-func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot) error {
+func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token uint64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stalled := time.AfterFunc(scanTimeout, cancel)
@@ -324,7 +358,7 @@ func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot) error {
 			}
 			stalled.Reset(scanTimeout)
 			last = next.GetChunk().GetLast()
-			err = install.Send(&pb.InstallSlotsRequest{Group: b.To, Chunk: next.GetChunk()})
+			err = install.Send(&pb.InstallSlotsRequest{Group: b.To, Chunk: next.GetChunk(), InstallToken: token})
 		}
 		if err == nil || errors.Is(err, io.EOF) { // the target responds early if it has the slots already
 			_, err = install.CloseAndRecv()

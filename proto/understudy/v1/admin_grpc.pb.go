@@ -93,7 +93,8 @@ type AdminClient interface {
 	// Streams the rows, timers and idempotency records of ceded slots, or returns ABORTED.
 	ExportSlots(ctx context.Context, in *ExportSlotsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSlotsResponse], error)
 	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
-	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
+	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one,
+	// or if the install token has changed.
 	// It returns RESOURCE_EXHAUSTED if the group has no space for the data; the call may be repeated.
 	InstallSlots(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[InstallSlotsRequest, InstallSlotsResponse], error)
 	// Deletes the data of slots that another group has installed.
@@ -409,7 +410,8 @@ type AdminServer interface {
 	// Streams the rows, timers and idempotency records of ceded slots, or returns ABORTED.
 	ExportSlots(*ExportSlotsRequest, grpc.ServerStreamingServer[ExportSlotsResponse]) error
 	// Stores the chunks of one export, and then serves its slots. Success proves that the source may
-	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one.
+	// drop them. It returns ABORTED if a later call for one of the slots has superseded this one,
+	// or if the install token has changed.
 	// It returns RESOURCE_EXHAUSTED if the group has no space for the data; the call may be repeated.
 	InstallSlots(grpc.ClientStreamingServer[InstallSlotsRequest, InstallSlotsResponse]) error
 	// Deletes the data of slots that another group has installed.

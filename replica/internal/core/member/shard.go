@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"math/rand/v2"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -21,6 +22,24 @@ func (pr *Primary) RetentionTime() int64 {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	return pr.m.Executor.RetentionTime(pr.now())
+}
+
+// InstallToken returns the value of GetShardResponse.install_token. It is random because epochs can
+// repeat after a restore of the group or the store.
+func (pr *Primary) InstallToken() uint64 {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	for pr.installToken == 0 {
+		pr.installToken = rand.Uint64()
+	}
+	return pr.installToken
+}
+
+// FenceInstallations makes InstallToken return a new value.
+func (pr *Primary) FenceInstallations() {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.installToken = 0
 }
 
 // suspendSlots suspends the group's slots after a forced recovery, whose log may lack a move. It

@@ -26,8 +26,10 @@ import (
 //
 // All entries of one call are ordered in one epoch. A log that has the last, which makes the group
 // the owner, therefore has all the data.
-func (sh *Shard) Install(ctx context.Context, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error)) error {
-	in := &installation{Shard: sh, source: first.GetSchema()}
+func (sh *Shard) Install(
+	ctx context.Context, token uint64, first *pb.SlotChunk, recv func() (*pb.SlotChunk, error),
+) error {
+	in := &installation{Shard: sh, token: token, source: first.GetSchema()}
 	var data *pb.SlotData
 	err := sh.lockToWrite(ctx, first.GetSlots(), func() (err error) {
 		data, err = in.begin(ctx, first)
@@ -69,6 +71,7 @@ func (sh *Shard) Install(ctx context.Context, first *pb.SlotChunk, recv func() (
 // installation is the state of one call of Install.
 type installation struct {
 	*Shard
+	token  uint64              // see InstallSlotsRequest.install_token
 	source *pb.Schema          // the schema record of the rows
 	slots  []*pb.Slot          // those that are not installed yet
 	began  orderstate.OrderNum // the entry that made them RECEIVING
@@ -94,7 +97,7 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *p
 		}
 		return withState(want, slots.Receiving, ""), nil
 	})
-	if err = cmp.Or(in.checkSharded(), err, in.checkSchema()); err != nil {
+	if err = cmp.Or(in.checkSharded(), err, in.checkToken(), in.checkSchema()); err != nil {
 		return nil, err
 	}
 	data, err = in.decode(first)
@@ -133,12 +136,21 @@ func (in *installation) proceed(ctx context.Context, u *pb.ShardUpdate) (k order
 				return status.Errorf(codes.Aborted, "understudy: another call has taken over slot %d", s.GetId())
 			}
 		}
-		if err = in.checkSchema(); err == nil {
+		if err = cmp.Or(in.checkToken(), in.checkSchema()); err == nil {
 			k, err = in.order(ctx, u)
 		}
 		return err
 	})
 	return k, err
+}
+
+// checkToken fails if the caller's reason to install the slots may be outdated: the group may have
+// forgotten a move since then, or another mover may be giving the slots to another group.
+func (in *installation) checkToken() error {
+	if len(in.slots) == 0 || in.token == 0 || in.token == in.pr.InstallToken() {
+		return nil
+	}
+	return status.Error(codes.Aborted, "understudy: a new primary or another mover has fenced the installation")
 }
 
 // checkSchema fails if the group cannot use the rows, also if it has started a migration since
