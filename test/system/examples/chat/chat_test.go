@@ -36,5 +36,10 @@ func TestChatSurvivesOutageOfTwoReplicas(t *testing.T) {
 			t.Errorf("the output lacks %q", want)
 		}
 	}
+	for line := range strings.Lines(out.String()) {
+		if strings.HasPrefix(line, "failed: ") && !strings.Contains(line, " with Unavailable,") {
+			t.Errorf("calls failed with another code than that of a refusal: %s", line)
+		}
+	}
 	t.Log(out.String())
 }
