@@ -44,6 +44,7 @@ type streamingCall struct {
 	request          client.Request
 	to               destination
 	leg              *leg          // the one that makes attempts; nil until the call begins
+	lastLinked       *leg          // the newest ended one that link has not skipped
 	sendLeg, recvLeg *leg          // the ones that the sending and the receiving goroutine have reached
 	begun            chan struct{} // closed when the call has begun or failed to begin
 	failed           error         // why the call failed to begin
@@ -63,8 +64,8 @@ type leg struct {
 	*client.Stream
 	group *groupConn
 
-	// next and err are set before ended is closed.
-	next   *leg
+	// next and err are set before ended is closed. See link for later changes of next.
+	next   atomic.Pointer[leg]
 	err    error         // why there is no next leg after Moved
 	ended  chan struct{} // closed when no further leg can be added after this one
 	resent chan struct{} // closed when next has the messages of this leg
@@ -78,11 +79,12 @@ func (l *leg) send(f func(*client.Stream) error) (*leg, error) {
 			return l, err
 		}
 		<-l.ended
-		if l.next == nil {
+		next := l.next.Load()
+		if next == nil {
 			return l, err
 		}
 		<-l.resent
-		l = l.next
+		l = next
 	}
 }
 
@@ -266,7 +268,7 @@ func (s *streamingCall) run(l *leg, done func()) {
 	defer func() {
 		l.group.ended.Add(1)
 		done()
-		if l.next == nil {
+		if l.next.Load() == nil {
 			close(l.ended)
 			s.end(err)
 		}
@@ -292,15 +294,16 @@ func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 	}
 	messages, closed := l.Unreceived()
 	s.to.redirect(s.c, moved.Status)
-	l.next, l.err = s.open(from)
-	if l.err != nil {
-		return l.err
+	to, err := s.open(from)
+	l.err = err
+	if err != nil {
+		return err
 	}
+	s.link(l, to)
 	l.resent = make(chan struct{})
 	defer close(l.resent)
 	close(l.ended)
-	go s.run(l.next, s.c.addWork())
-	to := l.next
+	go s.run(to, s.c.addWork())
 	for _, message := range messages { // if the call has ended, the receiver gets the reason
 		to, _ = to.send(func(st *client.Stream) error { return st.Send(s.ctx, message) })
 	}
@@ -308,6 +311,17 @@ func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 		_, _ = to.send((*client.Stream).Close)
 	}
 	return nil
+}
+
+// link makes next follow l. If l has nothing for the caller, the earlier legs skip it. A slot that
+// has no owner causes a leg per attempt, and a caller that is not receiving would retain them all.
+func (s *streamingCall) link(l, next *leg) {
+	l.next.Store(next)
+	if s.lastLinked == nil || s.desc.ClientStreams || l.HasOutputs() {
+		s.lastLinked = l
+	} else {
+		s.lastLinked.next.Store(next)
+	}
 }
 
 // statusOf converts the call's error to a status. Errors from gRPC and interceptors are unchanged,
@@ -743,13 +757,13 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 
 // receiveFromLegs returns the next output, skipping the legs that ended with Moved.
 func (s *streamingCall) receiveFromLegs() (part pb.StreamMessageType, message []byte, err error) {
-	for ; ; s.recvLeg = s.recvLeg.next {
+	for ; ; s.recvLeg = s.recvLeg.next.Load() {
 		part, message, err = s.recvLeg.Receive()
 		if _, moved := errors.AsType[*client.MovedError](err); !moved {
 			return part, message, err
 		}
 		<-s.recvLeg.ended
-		if s.recvLeg.next == nil {
+		if s.recvLeg.next.Load() == nil {
 			return part, nil, s.recvLeg.err
 		}
 	}

@@ -87,6 +87,13 @@ func (st *Stream) Position() (p Position, ok bool) {
 	return Position{st.accepted, st.last}, st.call.isReadOnly() && st.canResume()
 }
 
+// HasOutputs reports whether the group has sent anything that Receive returns.
+func (st *Stream) HasOutputs() bool {
+	st.client.mu.Lock()
+	defer st.client.mu.Unlock()
+	return st.hasOutputs
+}
+
 // Unreceived returns the messages that the caller has sent on a stream that has a Position, and
 // whether it has called Close.
 func (st *Stream) Unreceived() (messages [][]byte, closed bool) {

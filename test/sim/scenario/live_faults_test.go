@@ -335,6 +335,7 @@ func TestSubscriberOfASuspendedSlotDoesNotLeak(t *testing.T) {
 		g.Kill(0)
 		mustSucceed(t, g.RestoreSnapshot(0, snapshot)())
 		s := g.subscribe(g.Dial("reader"), feedEvents, &feedItem{Name: "a"})
+		stalled := g.subscribe(g.Dial("stalled"), feedEvents, &feedItem{Name: "a"})
 		ended := make(chan error)
 		go func() { ended <- s.stream.RecvMsg(new(feedItem)) }()
 		time.Sleep(5 * time.Second)
@@ -345,5 +346,7 @@ func TestSubscriberOfASuspendedSlotDoesNotLeak(t *testing.T) {
 		}
 		s.cancel()
 		wantStatus(t, <-ended, codes.Canceled)
+		stalled.cancel()
+		wantStatus(t, stalled.stream.RecvMsg(new(feedItem)), codes.Canceled)
 	})
 }
