@@ -17,6 +17,9 @@ type backlog struct {
 	last, previous backlogSample
 	window         orderstate.OrderNum // the allowed difference, or 0 for no limit
 	formerRate     float64             // the primary's entries per second without the limit
+	// wasFull is the result of isFull at the last report. Entries that have become stable since then
+	// are no evidence against the backup, which could not execute them before.
+	wasFull bool
 }
 
 type backlogSample struct {
@@ -32,6 +35,7 @@ type backlogSample struct {
 // overloaded, so it gets no window.
 func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.Duration) {
 	b := &p.stream.backlog
+	b.wasFull = full
 	done := p.stream.report.Executed
 	from := b.last
 	if now-from.at < backlogInterval {

@@ -125,7 +125,7 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 		return ErrExecutionStalled
 	case s.catchingUp: // its backlog is in its spool
 		return nil
-	case (tr.isFull(p) || tr.hasTooManyEntries(p, in)) && !p.isPaced(in.Now):
+	case (s.backlog.wasFull || tr.hasTooManyEntries(p, in)) && !p.isPaced(in.Now):
 		return ErrBacklogFull
 	}
 	return tr.checkAckLag(p, in)

@@ -135,6 +135,10 @@ func TestBackupWithFullLogIsEvictedOnlyIfLagging(t *testing.T) {
 		t.Errorf("checkProgress with all stable entries executed = %v, want nil", err)
 	}
 	g.heartbeat("b", Report{LogFull: true})
+	if err := g.checkProgress(g.peer("b"), g.in); err != nil {
+		t.Errorf("checkProgress with an entry that became stable after the report = %v, want nil", err)
+	}
+	g.heartbeat("b", Report{LogFull: true})
 	if err := g.checkProgress(g.peer("b"), g.in); !errors.Is(err, ErrBacklogFull) {
 		t.Errorf("checkProgress of a lagging backup = %v, want ErrBacklogFull", err)
 	}
