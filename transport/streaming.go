@@ -705,6 +705,10 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 		if s.isServed() && (err == nil || s.oversized.Load() || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
 			s.header = s.interceptorHeader
 		}
+		// The entry replica's first send implies the header, unless its send limit rejects the message.
+		if s.c.cfg.forwarding && err == nil && !isHeader && !s.headerIsFinal && !hasUserKeys(s.header) {
+			s.header = nil
+		}
 		if isHeader && !s.headerIsFinal {
 			var handlers metadata.MD
 			handlers, err = wire.UnmarshalMetadata(message)
