@@ -705,7 +705,7 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 		if s.isServed() && (err == nil || s.oversized.Load() || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
 			s.header = s.interceptorHeader
 		}
-		// The entry replica's first send implies the header, unless its send limit rejects the message.
+		// The entry replica's first send implies the header, unless it exceeds the send limit.
 		if s.c.cfg.forwarding && err == nil && !isHeader && !s.headerIsFinal && !hasUserKeys(s.header) {
 			s.header = nil
 		}

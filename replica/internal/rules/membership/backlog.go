@@ -17,8 +17,8 @@ type backlog struct {
 	last, previous backlogSample
 	window         orderstate.OrderNum // the allowed difference, or 0 for no limit
 	formerRate     float64             // the primary's entries per second without the limit
-	// wasFull is the result of isFull at the last report. Entries that have become stable since then
-	// are no evidence against the backup, which could not execute them before.
+	// wasFull is the result of isFull at the last report. Entries that have become stable since
+	// then are no evidence against the backup, which could not execute them before.
 	wasFull bool
 }
 
