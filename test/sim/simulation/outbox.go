@@ -101,9 +101,11 @@ func (c *counts) recordOutboxFailure(r slog.Record) {
 func (v *verifier) checkOutbox() {
 	one := v.rec
 	two := v.rec.Second
+	poisoned := 0 // each may explain one call that was never executed
 	for _, err := range one.Coverage.outboxFailures {
 		// As in isPoison. The call becomes a dead letter, which reports its unknown outcome.
 		poison := strings.Contains(err, " crashed in succession") && two.Plan.Disks != journal.InMemory
+		poisoned += boolToInt(poison)
 		if strings.Contains(err, rejectionText) || !two.Loss.Possible && !poison {
 			v.failf("outbox: a call failed: %s", err)
 		}
@@ -129,6 +131,8 @@ func (v *verifier) checkOutbox() {
 		one.Coverage.add(outboxArrived, boolToInt(at > 0))
 		switch {
 		case two.Loss.Possible:
+		case at == 0 && poisoned > 0:
+			poisoned--
 		case at == 0:
 			v.failf("outbox: the one-way call of %+v was never executed", e)
 		case at < latest[cells]:
