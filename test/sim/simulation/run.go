@@ -228,7 +228,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	r.awaitMigrations()
 	r.settleShards()
 	if p.Shards != nil && p.Disks == journal.Async {
-		// A replica that returns later may prove a loss, and a forced recovery then suspends the slots.
+		// A late replica may prove a loss, and the forced recovery then suspends the slots.
 		r.awaitInSync()
 		r.settleShards()
 	}
