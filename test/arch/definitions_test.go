@@ -5,6 +5,7 @@ import (
 	"go/ast"
 	"go/token"
 	"io/fs"
+	"maps"
 	"os"
 	"regexp"
 	"slices"
@@ -18,6 +19,7 @@ import (
 // The pages that define rules, terms and timeouts.
 const (
 	protocolPage = "docs/internals/protocol.md"
+	featurePages = "docs/internals/protocol/*.md"
 	glossaryPage = "docs/concepts/glossary.md"
 	timeoutsPage = "docs/reference/limits-and-timeouts.md"
 )
@@ -75,12 +77,16 @@ var (
 	designNote  = regexp.MustCompile(`section \d+ of the design`)
 )
 
-// checkDefinitions reports cited rules that the protocol page lacks, and terms that are unused or
+// checkDefinitions reports cited rules that the protocol pages lack, and terms that are unused or
 // missing from the glossary.
 func checkDefinitions(t *testing.T, fsys fs.FS, terms []string) (found []string) {
 	t.Helper()
-	defined := anchors(t, fsys, protocolPage)
-	protocol := strings.ToLower(readFile(t, fsys, protocolPage))
+	defined := map[string]bool{}
+	protocol := ""
+	for _, page := range glob(t, fsys, protocolPage, featurePages) {
+		maps.Copy(defined, anchors(t, fsys, page))
+		protocol += strings.ToLower(readFile(t, fsys, page))
+	}
 	glossary := readFile(t, fsys, glossaryPage)
 	anchorOf := func(cited string) string {
 		return strings.NewReplacer(".", "-", " ", "-").Replace(strings.ToLower(cited))
