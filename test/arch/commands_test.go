@@ -77,8 +77,7 @@ func checkMakeCommands(t *testing.T, fsys fs.FS) (found []string) {
 	for _, file := range files {
 		text := readFile(t, fsys, file)
 		cited := sourceTargets
-		// The list of errors has code spans in English, such as "make fewer calls".
-		if path.Ext(file) == ".md" && file != "docs/reference/errors.md" {
+		if path.Ext(file) == ".md" {
 			cited = markdownTargets
 		}
 		for _, m := range cited.FindAllStringSubmatch(text, -1) {

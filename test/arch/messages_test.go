@@ -3,9 +3,9 @@ package arch
 import (
 	"go/ast"
 	"go/token"
-	"go/types"
 	"io/fs"
 	"os"
+	"path"
 	"regexp"
 	"slices"
 	"strconv"
@@ -14,113 +14,106 @@ import (
 	"testing/fstest"
 )
 
-// The pages that list log messages and errors.
+// The pages that lead from a log message or an error to a runbook.
 const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/errors.md"
 
-// messageDirs lists the directories whose log messages and errors reach users.
-var messageDirs = []string{"election/kubernetes", "election/record",
-	"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
-	"transport/internal/route", "replica", "replica/internal/core/executor", "replica/internal/core/member",
-	"replica/internal/rules/lifecycle", "internal/schema",
-	"replica/internal/node", "replica/internal/core/frontend", "internal/tables", "internal/method", "internal/slot",
-	"internal/inspect", "internal/live",
-	"replica/internal/nested", "replica/internal/forward", "replica/internal/state/idempotency", "interceptor",
-	"replica/internal/peerauth", "replica/internal/rules/membership", "replica/internal/waiters",
-	"replica/internal/state/replies", "replica/internal/timers", "replica/internal/transfer",
-	"replica/internal/rules/verify", "replica/internal/admission", "replica/internal/locks", "replica/internal/quota",
-	"replica/internal/task/fire", "replica/internal/task/migrate", "replica/internal/task/move",
-	"replica/internal/task/deadletter", "replica/internal/admin"}
-
-func TestErrorsAndWarningsAreDocumented(t *testing.T) {
+func TestDocumentedMessagesExistAndReachEveryRunbook(t *testing.T) {
 	t.Parallel()
 	for _, v := range checkMessages(t, os.DirFS("../..")) {
 		t.Error(v)
 	}
 }
 
-func TestMessageCheckDetectsMissingAndObsoleteRows(t *testing.T) {
+func TestMessageCheckDetectsObsoleteRowsAndUnreachableRunbooks(t *testing.T) {
 	t.Parallel()
 	const code = `package replica
 var errLate = errors.New("replica: it is late")
 func f(in *incarnation, level slog.Level, why error) error {
-	in.log.Warn("a line", "error", why)
+	in.log.Warn("a line; with a remedy", "error", why)
 	in.log.Log(ctx, level, "another line")
 	in.log.Error(errLate.Error())
 	in.log.Info("chat")
-	in.logThrottled(slog.LevelInfo, "a rare chat")
 	in.logThrottled(slog.LevelWarn, "a rare line")
-	in.log.RateLimited(now, slog.LevelInfo, "another rare chat")
 	in.log.RateLimited(now, slog.LevelWarn, "another rare line")
-	status.Errorf(codes.Internal, "understudy: %s was late %v: do this", why, why)
-	return fmt.Errorf("replica: %s: %w", x, why)
+	// This is a comment.
+	return status.Errorf(codes.Internal, "understudy: %s was "+"late: do this", why)
 }
 `
-	const good = "## Log lines\n\n| `a line`, `another line`, `a rare line`, `another rare line` | x |\n" +
-		"| `it is late` | y |\n\n" +
-		"## Errors\n\n| `was late` | z |\n| `it is late` | y |\n"
+	const logs = "| `a line`<br>`another line`<br>`a rare line`<br>`another rare line`<br>`it is late` | x |\n"
+	const errs = "| `was late`<br>`it is late` | [Late](../operations/runbooks/late.md) |\n"
 	for _, c := range []struct {
-		code, doc string
-		reported  int
+		name, code, logs, errs string
+		reported               int
 	}{
-		{code, good, 0},
-		{code, strings.ReplaceAll(good, "`another line`", ""), 1},
-		{code, strings.ReplaceAll(good, "`a rare line`", ""), 1},
-		{code, strings.ReplaceAll(good, "`another rare line`", ""), 1},
-		{code, strings.Replace(good, "| `it is late` | y |\n\n", "\n", 1), 1},
-		{code, strings.ReplaceAll(good, "`was late`", "was late"), 1},
-		{code, strings.ReplaceAll(good, "`was late`", "`was late`, `is late`"), 1},
-		{code, strings.ReplaceAll(good, "`a line`", "`a line`, `line`"), 1},
-		{strings.Replace(code, `Warn("a line"`, `Warn(line`, 1), strings.ReplaceAll(good, "`a line`,", ""), 1},
-		{strings.ReplaceAll(code, `"replica: %s: %w"`, `"replica: brand new: %w"`), good, 1},
-		{strings.ReplaceAll(code, "chat", "replica: chat"), good, 1},
+		{"every row is current", code, logs, errs, 0},
+		{"reworded log message", strings.ReplaceAll(code, "a rare line", "a rare event"), logs, errs, 1},
+		{"reworded error", strings.ReplaceAll(code, "late: do", "slow: do"), logs, errs, 1},
+		{"error listed as a log message", code, logs + "| `was late` | x |\n", errs, 1},
+		{"message below Warn", code, logs + "| `chat` | x |\n", errs, 1},
+		{"error only in a comment", code, logs, errs + "| `is a comment` | x |\n", 1},
+		{"error only in a test", code, logs, errs + "| `only in a test` | x |\n", 1},
+		{"non-constant log message", code + "func g() { log.Warn(line) }\n", logs, errs, 1},
+		{"unreachable runbook", code, logs, strings.ReplaceAll(errs, "late.md", "other.md"), 1},
 	} {
-		logDoc, errorDoc, _ := strings.Cut(c.doc, "## Errors")
-		tree := fstest.MapFS{"replica/a.go": {Data: []byte(c.code)},
-			logPage: {Data: []byte(logDoc)}, errorPage: {Data: []byte(errorDoc)}}
+		tree := fstest.MapFS{
+			"replica/a.go":                     {Data: []byte(c.code)},
+			"replica/a_test.go":                {Data: []byte("package replica\nconst s = `only in a test`\n")},
+			logPage:                            {Data: []byte(c.logs)},
+			errorPage:                          {Data: []byte(c.errs)},
+			"docs/operations/runbooks/late.md": {},
+		}
 		if got := checkMessages(t, tree); len(got) != c.reported {
-			t.Errorf("%s\n%s\n%d reported, want %d: %q", c.code, c.doc, len(got), c.reported, got)
+			t.Errorf("%s: %d reported, want %d: %q", c.name, len(got), c.reported, got)
 		}
 	}
 }
 
-// checkMessages reports errors and log messages at Warn or above that appear in only one of the
-// code and the reference pages.
+// checkMessages reports rows of the two pages that quote a message that the library lacks, log
+// messages that users cannot search for, and runbooks to which no row leads.
 func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
-	// message to file name
-	lines := map[string]string{}
-	texts := map[string]string{}
-	errs := map[string]string{} // error variable to message
-	var files []file
-	for _, f := range parse(t, fsys, true) {
-		if f.test || !slices.Contains(messageDirs, f.dir) {
-			continue
+	files := slices.DeleteFunc(parse(t, fsys, true), func(f file) bool {
+		isLibrary := !slices.ContainsFunc([]string{"test", "bench", "examples", "tools", "cmd"},
+			func(dir string) bool { return under(f.dir, dir) })
+		return f.test || !isLibrary
+	})
+	warnings, found := warningsOf(files)
+	links := ""
+	for page, messages := range map[string][]string{logPage: warnings, errorPage: stringsOf(files)} {
+		doc := readFile(t, fsys, page)
+		links += doc
+		for _, part := range tableKeys(doc) {
+			if !slices.ContainsFunc(messages, func(m string) bool { return strings.Contains(m, part) }) {
+				found = append(found, page+" quotes `"+part+"`, which is not in the code")
+			}
 		}
-		files = append(files, f)
+	}
+	for _, runbook := range glob(t, fsys, "docs/operations/runbooks/*.md") {
+		if !strings.Contains(links, "/runbooks/"+path.Base(runbook)) {
+			found = append(found, "no error and no log message leads to "+runbook)
+		}
+	}
+	slices.Sort(found)
+	return found
+}
+
+// stringsOf returns the string literals of files, and their concatenations.
+func stringsOf(files []file) (all []string) {
+	for _, f := range files {
 		ast.Inspect(f.syntax, func(n ast.Node) bool {
-			switch n := n.(type) {
-			case *ast.BasicLit, *ast.BinaryExpr:
-				if s, ok := errorText(n); ok {
-					texts[s] = f.name
-					return false
-				}
-			case *ast.CallExpr: // admission.Reject adds the prefix itself
-				if name := types.ExprString(n.Fun); name == "admission.Reject" || name == "Reject" {
-					s, _ := concatLiterals(n.Args[2])
-					texts[s] = f.name
-				}
-			case *ast.ValueSpec:
-				for i, v := range n.Values {
-					if call, ok := v.(*ast.CallExpr); ok && len(call.Args) > 0 {
-						if s, ok := errorText(call.Args[0]); ok {
-							errs[f.dir+" "+n.Names[i].Name] = s
-						}
-					}
-				}
+			if s, ok := concatLiterals(n); ok {
+				all = append(all, s)
 			}
 			return true
 		})
 	}
+	return all
+}
+
+// warningsOf returns the messages that files log at Warn or above, and reports those that are not
+// constant.
+func warningsOf(files []file) (messages, found []string) {
+	errs := errorVariables(files)
 	for _, f := range files {
 		ast.Inspect(f.syntax, func(n ast.Node) bool {
 			call, ok := n.(*ast.CallExpr)
@@ -131,59 +124,44 @@ func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 			if !ok {
 				return true
 			}
+			message, isConstant := concatLiterals(arg)
 			switch arg := arg.(type) {
-			case *ast.BasicLit, *ast.BinaryExpr:
-				s, _ := concatLiterals(arg)
-				lines[s] = f.name
 			case *ast.CallExpr: // errX.Error()
-				if s, ok := errs[f.dir+" "+strings.TrimSuffix(selectorName(arg.Fun), ".Error")]; ok {
-					lines[stem(s)] = f.name
-					return true
-				}
+				message, isConstant = errs[f.dir+" "+strings.TrimSuffix(selectorName(arg.Fun), ".Error")]
+			case *ast.Ident: // msg is the parameter of a logging helper, whose callers are checked.
+				isConstant = arg.Name == "msg"
+			}
+			if !isConstant {
 				found = append(found, f.name+" logs a non-constant message, which users cannot look up")
-			case *ast.Ident:
-				if arg.Name != "msg" { // a logging helper's parameter; its callers are checked
-					found = append(found, f.name+" logs a non-constant message, which users cannot look up")
+			}
+			messages = append(messages, message)
+			return true
+		})
+	}
+	return messages, found
+}
+
+// errorVariables maps the directory and name of a variable such as errX = errors.New("x") to its
+// message.
+func errorVariables(files []file) map[string]string {
+	errs := map[string]string{}
+	for _, f := range files {
+		ast.Inspect(f.syntax, func(n ast.Node) bool {
+			spec, ok := n.(*ast.ValueSpec)
+			if !ok {
+				return true
+			}
+			for i, v := range spec.Values {
+				if call, ok := v.(*ast.CallExpr); ok && len(call.Args) > 0 {
+					if s, ok := concatLiterals(call.Args[0]); ok {
+						errs[f.dir+" "+spec.Names[i].Name] = s
+					}
 				}
-			default:
-				found = append(found, f.name+" logs a non-constant message, which users cannot look up")
 			}
 			return true
 		})
 	}
-	documented := tableKeys(readFile(t, fsys, logPage))
-	for s, where := range lines {
-		if !slices.Contains(documented, s) {
-			found = append(found, logPage+" has no row for the log line `"+s+"` of "+where)
-		}
-	}
-	for _, s := range documented {
-		if lines[s] == "" {
-			found = append(found, logPage+" has the log line `"+s+"`, which is not in the code")
-		}
-	}
-	documented = tableKeys(readFile(t, fsys, errorPage))
-	inCode := map[string]bool{}
-	for s, where := range texts {
-		s = stem(s)
-		if s == "" {
-			continue
-		}
-		if inCode[s] {
-			continue
-		}
-		inCode[s] = true
-		if !slices.Contains(documented, s) {
-			found = append(found, errorPage+" has no row for the error `"+s+"` of "+where)
-		}
-	}
-	for _, s := range documented {
-		if !inCode[s] {
-			found = append(found, errorPage+" has the error `"+s+"`, which is not in the code")
-		}
-	}
-	slices.Sort(found)
-	return found
+	return errs
 }
 
 // logMessage returns the message of a call that logs at Warn, Error or a computed level.
@@ -214,14 +192,6 @@ func logMessage(call *ast.CallExpr) (ast.Expr, bool) {
 	return nil, false
 }
 
-var prefix = regexp.MustCompile(`^(understudy|replica|transport|election|interceptor): `)
-
-// errorText returns a string constant without its package prefix, and whether it had one.
-func errorText(n ast.Node) (string, bool) {
-	s, ok := concatLiterals(n)
-	return prefix.ReplaceAllString(s, ""), ok && prefix.MatchString(s)
-}
-
 // concatLiterals evaluates a concatenation of string literals, with %v for other operands.
 func concatLiterals(n ast.Node) (string, bool) {
 	switch n := n.(type) {
@@ -237,28 +207,6 @@ func concatLiterals(n ast.Node) (string, bool) {
 		return left + right, ok && n.Op == token.ADD
 	}
 	return "", false
-}
-
-var (
-	verb   = regexp.MustCompile(`%[-+#0-9.]*[a-zA-Z]('s)?`)
-	clause = regexp.MustCompile(`[:;(]`)
-)
-
-// stem returns the phrase under which an error is documented: its first run of two or more words
-// between format verbs and punctuation, or else its first word.
-func stem(s string) (first string) {
-	for _, part := range verb.Split(s, -1) {
-		for _, words := range clause.Split(part, -1) {
-			words = strings.Trim(words, " ,)\"'=")
-			if strings.Contains(words, " ") {
-				return words
-			}
-			if first == "" && len(words) > 2 {
-				first = words
-			}
-		}
-	}
-	return first
 }
 
 var quoted = regexp.MustCompile("`([^`]+)`")
