@@ -30,7 +30,7 @@ directory DIR/SERVICE-TIME. TIME is in UTC. With --keep, a successful backup the
 service's oldest ones, and nothing else in DIR. It never deletes the backup of a group that has
 since been replaced or re-created, because the new group may lack that data.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl backup greeter /backups --keep 24`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {

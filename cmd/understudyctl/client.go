@@ -4,12 +4,10 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"net"
 	"os"
 	"path"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -17,7 +15,6 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
@@ -33,59 +30,33 @@ type globalFlags struct {
 	prefix             string
 	namespace          string // selects the Kubernetes API instead of etcd
 	direct             bool   // disables port-forwards
-	etcdTLS            tlsFiles
+	etcdTLSDir         string
 	user, passwordFile string
-	peersTLS           tlsFiles
-	insecurePeers      bool
+	tlsDir             string
+	insecure           bool
 	timeout            time.Duration
+}
+
+// sharedFlags are the flags that package server has too. They have the same environment variables.
+var sharedFlags = []string{
+	"etcd", "etcd-prefix", "etcd-tls", "etcd-user", "etcd-password-file", "kubernetes", "tls", "insecure",
 }
 
 func (flags *globalFlags) register(f *pflag.FlagSet) {
 	f.StringSliceVar(&flags.etcd, "etcd", []string{"127.0.0.1:2379"},
 		"comma-separated `host:port` list of etcd endpoints")
 	f.StringVar(&flags.prefix, "etcd-prefix", election.DefaultPrefix, "`prefix` of the groups' keys in etcd")
-	flags.etcdTLS.register(f, "etcd", "etcd")
+	f.StringVar(&flags.etcdTLSDir, "etcd-tls", "",
+		"`directory` with ca.crt for etcd, and optionally tls.crt and tls.key")
 	f.StringVar(&flags.user, "etcd-user", "", "`name` of an etcd user with read access to the group's keys")
 	f.StringVar(&flags.passwordFile, "etcd-password-file", "", "`file` containing the etcd user's password")
 	f.StringVar(&flags.namespace, "kubernetes", "",
 		"use the groups in this Kubernetes `namespace` instead of etcd; connects like kubectl")
 	f.BoolVar(&flags.direct, "direct", false,
 		"with --kubernetes outside a pod, dial the pods' addresses instead of using kubectl port-forward")
-	flags.peersTLS.register(f, "peers", "the replicas' peer port")
-	f.BoolVar(&flags.insecurePeers, "insecure-peers", false,
-		"allow plaintext connections to replicas on non-loopback addresses")
+	f.StringVar(&flags.tlsDir, "tls", "", "`directory` with ca.crt, tls.crt and tls.key for the replicas")
+	f.BoolVar(&flags.insecure, "insecure", false, "allow plaintext connections to replicas on non-loopback addresses")
 	f.DurationVar(&flags.timeout, "timeout", 5*time.Second, "timeout for a command, or for each poll of watch")
-}
-
-// tlsFiles holds the paths of PEM files. The zero value means plaintext.
-type tlsFiles struct{ ca, cert, key string }
-
-func (c *tlsFiles) register(f *pflag.FlagSet, prefix, server string) {
-	f.StringVar(&c.ca, prefix+"-ca", "", "CA certificate `file` for verifying "+server+" (default: system CAs)")
-	f.StringVar(&c.cert, prefix+"-cert", "", "client certificate `file` for "+server)
-	f.StringVar(&c.key, prefix+"-key", "", "private key `file` for --"+prefix+"-cert")
-}
-
-func (c *tlsFiles) isSet() bool { return *c != tlsFiles{} }
-
-func (c *tlsFiles) config() (*tls.Config, error) {
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
-	if c.ca != "" {
-		b, err := os.ReadFile(c.ca)
-		if err != nil {
-			return nil, err
-		}
-		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(b) {
-			return nil, fmt.Errorf("%s contains no PEM certificate", c.ca)
-		}
-	}
-	if c.cert == "" && c.key == "" {
-		return config, nil
-	}
-	own, err := tls.LoadX509KeyPair(c.cert, c.key)
-	config.Certificates = []tls.Certificate{own}
-	return config, err
 }
 
 // cluster holds the connection to the store and the credentials for the replicas.
@@ -93,7 +64,7 @@ type cluster struct {
 	*globalFlags
 	groups    election.Store
 	close     func()         // closes the connection to the store
-	peers     *tls.Config    // nil if no certificates were given
+	tls       *tls.Config    // nil if no certificates were given
 	forwarder *portForwarder // nil if replicas are dialed directly
 }
 
@@ -123,14 +94,11 @@ func (c cluster) group(name string) *group {
 
 // connect returns a client for all groups. The caller must close it.
 func (flags *globalFlags) connect() (*cluster, error) {
-	c := &cluster{globalFlags: flags}
-	if flags.peersTLS.isSet() {
-		peersTLS, err := flags.peersTLS.config()
-		if err != nil {
-			return nil, usageError{fmt.Errorf("load peer certificates: %w", err)}
-		}
-		c.peers = peersTLS
+	config, err := loadTLS(flags.tlsDir)
+	if err != nil {
+		return nil, usageError{fmt.Errorf("--tls: %w", err)}
 	}
+	c := &cluster{globalFlags: flags, tls: config}
 	connect := c.connectEtcd
 	if flags.namespace != "" {
 		connect = c.connectKubernetes
@@ -153,13 +121,11 @@ func (c *cluster) connectEtcd() (err error) {
 	if err := election.ValidPrefix(c.prefix); err != nil {
 		return err
 	}
-	var etcdTLS *tls.Config
-	var password []byte
-	if c.etcdTLS.isSet() {
-		if etcdTLS, err = c.etcdTLS.config(); err != nil {
-			return fmt.Errorf("load etcd certificates: %w", err)
-		}
+	etcdTLS, err := loadTLS(c.etcdTLSDir)
+	if err != nil {
+		return fmt.Errorf("--etcd-tls: %w", err)
 	}
+	var password []byte
 	if c.passwordFile != "" {
 		if password, err = os.ReadFile(c.passwordFile); err != nil {
 			return err
@@ -225,7 +191,7 @@ func (*shardedError) Unwrap() error { return errNoPrimary }
 // An observer or another operator cannot pose as a replica. A certificate without a default role is
 // accepted, because the replicas may use replica.WithPeerRoles.
 func (g *group) verifyReplica(chain []*x509.Certificate, addr string) error {
-	opts := x509.VerifyOptions{Roots: g.peers.RootCAs, Intermediates: x509.NewCertPool()}
+	opts := x509.VerifyOptions{Roots: g.tls.RootCAs, Intermediates: x509.NewCertPool()}
 	for _, c := range chain[1:] {
 		opts.Intermediates.AddCert(c)
 	}
@@ -244,21 +210,27 @@ func (g *group) verifyReplica(chain []*x509.Certificate, addr string) error {
 	return nil
 }
 
-var errNoCertificate = errors.New(
-	"was not contacted: a peer certificate is required; set --peers-cert, --peers-key and --peers-ca")
+// clientCredentials returns the credentials for the replicas' client ports.
+func (c cluster) clientCredentials() credentials.TransportCredentials {
+	if c.tls == nil {
+		return insecure.NewCredentials()
+	}
+	return credentials.NewTLS(c.tls)
+}
 
 // dialPeer returns a connection to the peer port of r.
 func (g *group) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
+	if err := g.checkPlaintext(r, r.PeerAddr); err != nil {
+		return nil, err
+	}
 	creds := insecure.NewCredentials()
-	if g.peers != nil {
-		config := g.peers.Clone()
+	if g.tls != nil {
+		config := g.tls.Clone()
 		config.InsecureSkipVerify = true // verifyReplica replaces the check, which allows only one name
 		config.VerifyConnection = func(state tls.ConnectionState) error {
 			return g.verifyReplica(state.PeerCertificates, r.PeerAddr)
 		}
 		creds = credentials.NewTLS(config)
-	} else if !g.insecurePeers && !isLoopback(r.PeerAddr) {
-		return nil, fmt.Errorf("%s at %s %w", r.Name, r.PeerAddr, errNoCertificate)
 	}
 	return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy(),
 		g.dialOption(r))
@@ -281,18 +253,6 @@ func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) err
 func (c cluster) describeError(r election.Replica, err error) error {
 	return fmt.Errorf("%s at %s%s: %s", r.Name, r.PeerAddr, c.plaintextHint(err), status.Convert(err).Message())
 }
-
-// plaintextHint returns advice if err suggests that a TLS server dropped a plaintext connection:
-// the transport failed although the dial succeeded. gRPC exposes that only in the message.
-func (c cluster) plaintextHint(err error) string {
-	s := status.Convert(err)
-	if c.peers != nil || s.Code() != codes.Unavailable || !handshakeFailure.MatchString(s.Message()) {
-		return ""
-	}
-	return " (using plaintext because --peers-cert is not set)"
-}
-
-var handshakeFailure = regexp.MustCompile(`preface|write tcp `)
 
 // mutate is callAdmin for requests that change the group. If ctx is done before the replica
 // responds, the error notes that the outcome is unknown.

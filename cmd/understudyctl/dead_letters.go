@@ -24,7 +24,7 @@ text of its error.
 
 SERVICE is a group, or a sharded service with all its groups. Each command prints the dead letters to
 which it applied, also if it fails halfway. --timeout defaults to one hour. These commands require an
-operator certificate: see --peers-cert.`,
+operator certificate: see --tls.`,
 		Args: usage(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}

@@ -31,7 +31,7 @@ Without COMMAND, start replicas yourself: with the flag -dev, or with replica.Wi
 		Example: `  understudyctl dev -- go run .`,
 		Args:    cobra.ArbitraryArgs,
 		RunE: func(cmd *cobra.Command, command []string) error {
-			if len(flags.etcd) != 1 || !isLoopback(flags.etcd[0]) || flags.etcdTLS.isSet() || flags.user != "" ||
+			if len(flags.etcd) != 1 || !isLoopback(flags.etcd[0]) || flags.etcdTLSDir != "" || flags.user != "" ||
 				flags.namespace != "" {
 				return usageError{errors.New("dev requires one loopback address in --etcd, and no etcd credentials")}
 			}

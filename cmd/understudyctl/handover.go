@@ -33,10 +33,10 @@ until REPLICA has compared N turns (handler executions) with the primary since i
 mismatch the command reports the turn and changes nothing. If a message or a status code differed,
 REPLICA is also quarantined and is not elected: see promote.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl handover greeter
   understudyctl handover greeter b --verify-turns 100000
-  understudyctl handover greeter b --peers-cert tls.crt --peers-key tls.key --peers-ca ca.crt`,
+  understudyctl handover greeter b --tls ada`,
 		Args:              usage(cobra.RangeArgs(1, 2)),
 		ValidArgsFunction: flags.completeReplica,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -168,7 +168,7 @@ If etcd has lost the group too, stop all replicas and run the command twice, wit
 logs. The first run reserves the group's name, so that the replicas that you start next wait for
 the second. That requires write access to etcd.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl status greeter
   understudyctl replace-group greeter a --replaces 4f1c06d4b8a3e57a`,
 		Args:              usage(cobra.ExactArgs(2)),

@@ -14,6 +14,7 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -76,12 +77,13 @@ func newRoot() *cobra.Command {
 		Long: `understudyctl inspects and administers replicated groups.
 
 It reads a group's membership from etcd, and queries the replicas on their peer port for progress,
-memory usage and warnings. That port requires a certificate with a role: see --peers-cert. Without one,
+memory usage and warnings. That port requires a certificate with a role: see --tls. Without one,
 status and watch show only the data in etcd, and commands such as handover and replace-group fail.
 
 With --kubernetes, it uses the Kubernetes API wherever this help mentions etcd.
 
-Every flag can be set in the environment, for example --peers-cert as UNDERSTUDYCTL_PEERS_CERT.
+The flags that a replica has too use the same environment variables: --tls is UNDERSTUDY_TLS, and
+--etcd is UNDERSTUDY_ETCD. The other flags have their own prefix: --timeout is UNDERSTUDYCTL_TIMEOUT.
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 it is degraded.`,
 		SilenceErrors: true, SilenceUsage: true,
@@ -116,15 +118,24 @@ func usage(check cobra.PositionalArgs) cobra.PositionalArgs {
 	}
 }
 
-// fromEnvironment fills in unset flags from UNDERSTUDYCTL_* environment variables.
-func fromEnvironment(flags *pflag.FlagSet) (err error) {
+// fromEnvironment fills in unset flags from environment variables that are not empty. A flag that
+// package server lacks has another prefix, because names such as listen have another meaning there.
+func fromEnvironment(flags *pflag.FlagSet) (errs error) {
 	flags.VisitAll(func(f *pflag.Flag) {
-		name := "UNDERSTUDYCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
-		if value, ok := os.LookupEnv(name); ok && !f.Changed && err == nil {
-			if setErr := flags.Set(f.Name, value); setErr != nil {
-				err = usageError{fmt.Errorf("%s: %w", name, setErr)}
+		suffix := strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
+		name := "UNDERSTUDYCTL_" + suffix
+		if slices.Contains(sharedFlags, f.Name) {
+			// To ignore the variable would send the command to another cluster than intended.
+			if os.Getenv(name) != "" {
+				errs = errors.Join(errs, usageError{fmt.Errorf("%s has no effect; set UNDERSTUDY_%s", name, suffix)})
+			}
+			name = "UNDERSTUDY_" + suffix
+		}
+		if value := os.Getenv(name); value != "" && !f.Changed {
+			if err := flags.Set(f.Name, value); err != nil {
+				errs = errors.Join(errs, usageError{fmt.Errorf("%s: %w", name, err)})
 			}
 		}
 	})
-	return err
+	return errs
 }

@@ -39,8 +39,8 @@ func TestUsageErrors(t *testing.T) {
 		{"status a/b", "invalid group name"},
 		{"status test --loud", "unknown flag: --loud"},
 		{"status test -o xml", "--output must be table or json"},
-		{"status test --peers-cert none.crt", "load peer certificates: open"},
-		{"status test --etcd-ca main.go", "load etcd certificates: main.go contains no PEM certificate"},
+		{"status test --tls none", "--tls: open none"},
+		{"status test --etcd-tls main.go", "name a directory with ca.crt"},
 		{"status test --etcd-user a", "etcd username and password must be set together"},
 		{"watch test --interval 0s", "--interval must be positive"},
 		{"set-level test", "accepts 2 arg"},
@@ -60,6 +60,21 @@ func TestUsageErrors(t *testing.T) {
 		"--timeout", "100ms")
 	wantOutput(t, exitOK, "Usage:.*handover.*replace-group.*status.*watch", "--help")
 	wantOutput(t, exitOK, "bash completion", "completion", "bash")
+}
+
+func TestSharedFlagsUseTheVariablesOfPackageServer(t *testing.T) {
+	t.Setenv("UNDERSTUDY_ETCD", "127.0.0.1:1")
+	t.Setenv("UNDERSTUDY_KUBERNETES", "")
+	t.Setenv("UNDERSTUDY_TIMEOUT", "not a flag of package server")
+	t.Setenv("UNDERSTUDYCTL_TIMEOUT", "100ms")
+	wantOutput(t, exitFailed, "etcd at 127.0.0.1:1: ", "status", "test")
+	t.Setenv("UNDERSTUDY_ETCD_TLS", "etcd-dir")
+	wantOutput(t, exitUsage, "--etcd-tls: open etcd-dir", "status", "test")
+	t.Setenv("UNDERSTUDY_TLS", "from-env")
+	wantOutput(t, exitUsage, "--tls: open from-env", "status", "test")
+	wantOutput(t, exitUsage, "--tls: open from-flag", "status", "test", "--tls", "from-flag")
+	t.Setenv("UNDERSTUDYCTL_ETCD", "127.0.0.1:2")
+	wantOutput(t, exitUsage, "has no effect; set UNDERSTUDY_ETCD\n", "status", "test")
 }
 
 func TestPlaintextRequiresLoopback(t *testing.T) {

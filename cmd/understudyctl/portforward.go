@@ -26,21 +26,25 @@ func (g *group) dialOption(known ...election.Replica) grpc.DialOption {
 	if g.forwarder == nil {
 		return grpc.EmptyDialOption{}
 	}
-	return grpc.WithContextDialer(func(ctx context.Context, addr string) (_ net.Conn, err error) {
-		replicas := known
-		if replicas == nil {
-			replicas = g.listServiceReplicas(ctx)
+	return grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+		if known == nil {
+			return g.dial(ctx, addr, g.listServiceReplicas(ctx)...)
 		}
-		i := slices.IndexFunc(replicas, func(r election.Replica) bool {
-			return r.Incarnation != 0 && (r.Addr == addr || r.PeerAddr == addr)
-		})
-		if i >= 0 && !isLoopback(addr) {
-			if addr, err = g.forwarder.localAddr(ctx, replicas[i].Name, addr); err != nil {
-				return nil, err
-			}
-		}
-		return new(net.Dialer).DialContext(ctx, "tcp", addr)
+		return g.dial(ctx, addr, known...)
 	})
+}
+
+// dial connects to addr, through a port-forward if one of the replicas has that address.
+func (g *group) dial(ctx context.Context, addr string, replicas ...election.Replica) (_ net.Conn, err error) {
+	i := slices.IndexFunc(replicas, func(r election.Replica) bool {
+		return r.Incarnation != 0 && (r.Addr == addr || r.PeerAddr == addr)
+	})
+	if g.forwarder != nil && i >= 0 && !isLoopback(addr) {
+		if addr, err = g.forwarder.localAddr(ctx, replicas[i].Name, addr); err != nil {
+			return nil, err
+		}
+	}
+	return new(net.Dialer).DialContext(ctx, "tcp", addr)
 }
 
 // listServiceReplicas returns the replicas of the group and its shards, as far as they can be read.

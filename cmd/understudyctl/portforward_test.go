@@ -38,7 +38,7 @@ exec sleep 600
 		t.Fatal(err)
 	}
 	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
-	g := &group{cluster: cluster{globalFlags: &globalFlags{insecurePeers: true}, forwarder: newPortForwarder("shop")}}
+	g := &group{cluster: cluster{globalFlags: &globalFlags{insecure: true}, forwarder: newPortForwarder("shop")}}
 	defer g.forwarder.close()
 	call := func(name string) error {
 		conn, err := g.dialPeer(election.Replica{Member: election.Member{Name: name, Incarnation: 1},

@@ -26,7 +26,7 @@ The command fails while an in-sync replica that is not quarantined responds. Wit
 primary hands over to REPLICA regardless: use that to roll out a release that changes replies on
 purpose.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl status greeter
   understudyctl promote greeter b`,
 		Args:              usage(cobra.ExactArgs(2)),

@@ -24,7 +24,7 @@ be named in --without.
 If the new etcd has other endpoints, list the peer addresses of all running replicas in --move.
 They then use the endpoints in --etcd, with their current credentials, until they restart.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl reattach greeter
   understudyctl reattach greeter --etcd new-etcd:2379 --move a:7001,b:7001 --without c`,
 		Args: usage(cobra.ExactArgs(1)),

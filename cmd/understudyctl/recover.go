@@ -34,7 +34,7 @@ replace-group.
 If the group refuses to serve because its journals are stale, --accept-stale resumes from them. The
 missing writes are lost. A replica that still has them sets its journal aside, and joins.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example:           `  understudyctl force-recover greeter --without c`,
 		Args:              usage(cobra.ExactArgs(1)),
 		ValidArgsFunction: cobra.NoFileCompletions,

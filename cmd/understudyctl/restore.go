@@ -35,7 +35,7 @@ name, so that they do not create an empty group. That requires write access to e
 If etcd has the group, stop all replicas, start them with empty directories, and pass the ID from
 status to --replaces. Writes that are not in the snapshot are lost.
 
---timeout defaults to one hour. This command requires an operator certificate: see --peers-cert.`,
+--timeout defaults to one hour. This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl snapshot restore greeter greeter.snap
   understudyctl snapshot restore greeter old/a --replaces 4f1c06d4b8a3e57a`,
 		Args: usage(cobra.ExactArgs(2)),

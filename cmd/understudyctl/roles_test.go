@@ -43,7 +43,7 @@ func serveWithUnit(t *testing.T, unit string) (addr, flags string) {
 	s := grpc.NewServer(grpc.Creds(credentials.NewServerTLSFromCert(cert)))
 	go func() { _ = s.Serve(lis) }()
 	t.Cleanup(s.Stop)
-	return lis.Addr().String(), "--peers-ca=" + ca
+	return lis.Addr().String(), "--tls=" + filepath.Dir(ca)
 }
 
 func TestCommandsRejectAServerWithAnotherRole(t *testing.T) {

@@ -23,7 +23,7 @@ import (
 
 const sourceHelp = `
 SERVICE is a group or a sharded service. Its primaries are read, which requires an operator
-certificate (see --peers-cert), and they log each access. With --snapshot, omit SERVICE.`
+certificate (see --tls), and they log each access. With --snapshot, omit SERVICE.`
 
 const keyHelp = `
 In a key, # marks an integer or a quoted name, which is formatted as by understudy.Key: '#"BTC/USD"/#7'.`

@@ -96,23 +96,33 @@ func (s *liveSource) view(ctx context.Context, name string) (election.State, err
 	return view, nil
 }
 
-func (s *liveSource) inspect(ctx context.Context, req *pb.InspectRequest) (*pb.InspectResponse, error) {
-	view, err := s.view(ctx, req.Group)
+// locate returns the replica of a group that s reads.
+func (s *liveSource) locate(ctx context.Context, group string) (r election.Replica, _ error) {
+	view, err := s.view(ctx, group)
 	if err != nil {
-		return nil, err
+		return r, err
 	}
-	r, ok := view.Locate(view.Primary)
-	req.Local = s.replica != ""
-	if req.Local {
+	if s.replica != "" {
 		all := view.Addressable()
 		i := slices.IndexFunc(all, func(r election.Replica) bool { return r.Name == s.replica })
 		if i < 0 {
-			return nil, fmt.Errorf("%s has no replica %q", req.Group, s.replica)
+			return r, fmt.Errorf("%s has no replica %q", group, s.replica)
 		}
-		r = all[i]
-	} else if !ok {
-		return nil, temporaryError{fmt.Errorf("%s: %w", req.Group, errNoPrimary)}
+		return all[i], nil
 	}
+	r, ok := view.Locate(view.Primary)
+	if !ok {
+		return r, temporaryError{fmt.Errorf("%s: %w", group, errNoPrimary)}
+	}
+	return r, nil
+}
+
+func (s *liveSource) inspect(ctx context.Context, req *pb.InspectRequest) (*pb.InspectResponse, error) {
+	r, err := s.locate(ctx, req.Group)
+	if err != nil {
+		return nil, err
+	}
+	req.Local = s.replica != ""
 	if s.conns[r.PeerAddr] == nil {
 		conn, err := s.group.dialPeer(r)
 		if err != nil {
@@ -124,6 +134,9 @@ func (s *liveSource) inspect(ctx context.Context, req *pb.InspectRequest) (*pb.I
 	resp, err := pb.NewAdminClient(s.conns[r.PeerAddr]).Inspect(ctx, req, grpc.MaxCallRecvMsgSize(maxResponse))
 	if err == nil {
 		return resp, nil
+	}
+	if mismatch := s.group.checkTLSMismatch(ctx, r, r.PeerAddr, err); mismatch != nil {
+		return nil, mismatch
 	}
 	described := s.group.describeError(r, err)
 	if status.Code(err) == codes.Unavailable {

@@ -4,17 +4,11 @@ package main
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"fmt"
 	"io"
 	"log/slog"
 	"net"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -235,25 +229,6 @@ func (ownState) Snapshot() (func(io.Writer) error, error) {
 }
 func (ownState) Restore(io.Reader) error { return nil }
 
-// selfSigned returns a server's configuration for mutual TLS, and a file with the certificate and
-// the key that both sides use.
-func selfSigned(t *testing.T) (_ *tls.Config, path string) {
-	public, private, _ := ed25519.GenerateKey(nil)
-	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), DNSNames: []string{"shop"},
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	must(t, err)
-	key, _ := x509.MarshalPKCS8PrivateKey(private)
-	file := append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
-		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...)
-	path = filepath.Join(t.TempDir(), "tls.pem")
-	must(t, os.WriteFile(path, file, 0o600))
-	config := &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}},
-		ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: x509.NewCertPool()}
-	config.ClientCAs.AppendCertsFromPEM(file)
-	return config, path
-}
-
 func TestCallWithTLSAndReadTimersWithoutTables(t *testing.T) {
 	t.Parallel()
 	etcd, stop, err := startEtcd(t.Context(), "127.0.0.1:0", t.TempDir())
@@ -263,22 +238,21 @@ func TestCallWithTLSAndReadTimersWithoutTables(t *testing.T) {
 		t.Helper()
 		wantOutput(t, code, pattern, append([]string{"--etcd", etcd, "--timeout", "1m"}, strings.Fields(line)...)...)
 	}
-	config, path := selfSigned(t)
+	config, dir := selfSigned(t)
 	authenticate := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		if !slices.Equal(metadata.ValueFromIncomingContext(ctx, "user"), []string{"ada", "b=c"}) {
 			return nil, status.Error(codes.Unauthenticated, "unknown user")
 		}
 		return next(ctx, req)
 	}
-	serveShop(t, etcd, replica.State(ownState{}), nil, grpc.Creds(credentials.NewTLS(config)),
+	creds := credentials.NewTLS(config)
+	serveShop(t, etcd, replica.State(ownState{}), []replica.Option{withPeerTLS(t, creds)}, grpc.Creds(creds),
 		grpc.ChainUnaryInterceptor(authenticate))
-	call := `call shop Remind {"name":"18446744073709551615"} --client-ca ` + path + " --client-cert " + path
-	want(exitUsage, "load client certificates", call)
-	call += " --client-key " + path
+	call := `call shop Remind {"name":"18446744073709551615"} --tls ` + dir
 	want(exitFailed, "Unauthenticated: unknown user", call)
 	want(exitOK, `^{}\n$`, call+" --header user=ada --header User=b=c")
 	file := filepath.Join(t.TempDir(), "file")
-	want(exitOK, "", "snapshot save shop "+file)
+	want(exitOK, "", "snapshot save shop "+file+" --tls "+dir)
 	want(exitOK, `"dueUs"`, "get --snapshot "+file+" understudy.timer.reminder #18446744073709551615")
 }
 

@@ -27,7 +27,7 @@ lose acknowledged writes, except those of clients and calls that request a highe
 
 Also set the level with replica.WithLevel, so that it still applies if the group is ever re-created.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl set-level greeter reflected`,
 		Args:    usage(cobra.ExactArgs(2)),
 		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
@@ -60,7 +60,7 @@ func newSetFailureTimeout(flags *globalFlags) *cobra.Command {
 
 Also set it with replica.WithFailureTimeout, so that it still applies if the group is ever re-created.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl set-failure-timeout greeter 2s`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -26,7 +26,7 @@ func newShards(flags *globalFlags) *cobra.Command {
 that are started with replica.WithShard("s1") for the service bank form the group bank.s1.
 
 These commands keep no state. If one is interrupted, run it again: until then, the slots that it was
-moving are unavailable. They need an operator certificate (see --peers-cert) and, except for list and
+moving are unavailable. They need an operator certificate (see --tls) and, except for list and
 save, write access to the store. They wait 30 s for a group that does not respond; see --timeout.`,
 		Args: usage(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },

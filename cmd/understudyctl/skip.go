@@ -25,7 +25,7 @@ undone.
 The decision is stored in etcd, so it applies to all replicas, including those that are down. It
 needs an etcd user that may write the group's keys. It is refused while the primary reports that it
 is ready, because that primary may have executed the entry; this check needs a peer certificate
-(see --peers-cert).`,
+(see --tls).`,
 		Example:           `  understudyctl skip greeter call-42-9f3a61c0`,
 		Args:              usage(cobra.ExactArgs(2)),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -46,7 +46,7 @@ It contains the service's data and the group's secret, unencrypted.
 
 If FILE is -, the snapshot is verified in the temporary directory and then written to standard output.
 
---timeout defaults to one hour. This command requires an operator certificate: see --peers-cert.`,
+--timeout defaults to one hour. This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl snapshot save greeter greeter.snap`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -30,7 +30,7 @@ no group of its own name, it lists the shards.
 
 ` + columns,
 		Example: `  understudyctl status greeter
-  understudyctl status greeter --etcd etcd-1:2379,etcd-2:2379 --peers-cert tls.crt --peers-key tls.key --peers-ca ca.crt
+  understudyctl status greeter --etcd etcd-1:2379,etcd-2:2379 --tls ada
   understudyctl status greeter --output json | jq '.Replicas[] | select(.Status.NotReadyReason != "") | .Name'`,
 		Args: usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -22,7 +22,7 @@ The command fails while a replica or a connected client runs the old version. Ol
 connect afterwards are rejected, so first upgrade all clients, including periodic jobs and the
 replicas of groups that call this one.
 
-This command requires an operator certificate: see --peers-cert.`,
+This command requires an operator certificate: see --tls.`,
 		Example:           `  understudyctl finalize-upgrade greeter`,
 		Args:              usage(cobra.ExactArgs(1)),
 		ValidArgsFunction: cobra.NoFileCompletions,

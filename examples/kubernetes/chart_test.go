@@ -413,7 +413,8 @@ func TestOwnEtcd(t *testing.T) {
 		`job.args=["groups"]`)
 	c.start("greeter-0")
 	c.configureClient()
-	out := c.run("UNDERSTUDY_KUBERNETES=", "UNDERSTUDY_ETCD="+endpoint, "greeter", "hello", "Ada")
+	t.Setenv("UNDERSTUDY_KUBERNETES", "")
+	out := c.run("UNDERSTUDY_ETCD="+endpoint, "greeter", "hello", "Ada")
 	if out != "Hello Ada, greeting 1\n" {
 		t.Errorf("greeter hello printed %q", out)
 	}

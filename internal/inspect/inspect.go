@@ -96,21 +96,31 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 	return resp, nil
 }
 
-// describeMethod adds the method of resp.Schema that name identifies.
-func describeMethod(resp *pb.InspectResponse, name string) error {
-	var all, matches []string
-	for _, m := range resp.GetSchema().GetMethods() {
-		full := m.GetMethod()
-		all = append(all, full)
+// MatchMethod returns the one full name among all that equals name or ends with it. Otherwise it
+// fails with NotFound.
+func MatchMethod(all []string, name string) (string, error) {
+	var matches []string
+	for _, full := range all {
 		if full == name || strings.HasSuffix(full, "/"+name) || strings.HasSuffix(full, "."+name) {
 			matches = append(matches, full)
 		}
 	}
 	if len(matches) != 1 {
-		return status.Errorf(codes.NotFound, "understudy: %.200q does not identify one of the methods %s",
+		return "", status.Errorf(codes.NotFound, "understudy: %.200q does not identify one of the methods %s",
 			name, strings.Join(all, ", "))
 	}
-	resp.Method = matches[0]
+	return matches[0], nil
+}
+
+// describeMethod adds the method of resp.Schema that name identifies.
+func describeMethod(resp *pb.InspectResponse, name string) (err error) {
+	var all []string
+	for _, m := range resp.GetSchema().GetMethods() {
+		all = append(all, m.GetMethod())
+	}
+	if resp.Method, err = MatchMethod(all, name); err != nil {
+		return err
+	}
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(MethodName(resp.Method))
 	if err != nil {
 		return status.Errorf(codes.FailedPrecondition,

@@ -165,19 +165,15 @@ template:
         args: {{ include "understudy.args" .args }}
         env:
           {{- with $values.etcd.endpoints }}
-          - {name: UNDERSTUDYCTL_ETCD, value: {{ join "," . | quote }}}
+          - {name: UNDERSTUDY_ETCD, value: {{ join "," . | quote }}}
           {{- else }}
-          - {name: UNDERSTUDYCTL_KUBERNETES, value: {{ quote .root.Release.Namespace }}}
+          - {name: UNDERSTUDY_KUBERNETES, value: {{ quote .root.Release.Namespace }}}
           {{- end }}
           {{- if $values.etcd.secretName }}
-          - {name: UNDERSTUDYCTL_ETCD_CA, value: /etc/understudy/etcd-tls/ca.crt}
-          - {name: UNDERSTUDYCTL_ETCD_CERT, value: /etc/understudy/etcd-tls/tls.crt}
-          - {name: UNDERSTUDYCTL_ETCD_KEY, value: /etc/understudy/etcd-tls/tls.key}
+          - {name: UNDERSTUDY_ETCD_TLS, value: /etc/understudy/etcd-tls}
           {{- end }}
           {{- if $secret }}
-          - {name: UNDERSTUDYCTL_PEERS_CA, value: /etc/understudy/tls/ca.crt}
-          - {name: UNDERSTUDYCTL_PEERS_CERT, value: /etc/understudy/tls/tls.crt}
-          - {name: UNDERSTUDYCTL_PEERS_KEY, value: /etc/understudy/tls/tls.key}
+          - {name: UNDERSTUDY_TLS, value: /etc/understudy/tls}
           {{- end }}
         resources:
           requests: {cpu: 100m, memory: 128Mi}

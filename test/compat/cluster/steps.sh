@@ -81,7 +81,7 @@ step_install() {
 	code=$(block "$root/docs/operations/tls.md" 'openssl req')
 	bash -e -c "$code" 2>/dev/null
 	guide 'create secret'
-	guide 'export UNDERSTUDYCTL'
+	guide 'export UNDERSTUDY_KUBERNETES'
 	for pod in greeter-{0,1,2}; do
 		curl -fsS "http://$(pod_field $pod .status.podIP):$(pod_field $pod '..ports[?(@.name=="monitoring")].containerPort')/metrics" >metrics
 		grep -q '^understudy_' metrics || fail "$pod exports no metrics of the library"
@@ -216,7 +216,7 @@ for step; do declare -F "step_$step" >/dev/null || fail "unknown step $step; the
 mkdir -p "$results" "$CLUSTER_DIR/operator"
 cd "$CLUSTER_DIR/operator"
 ln -sfn "$root/charts" charts
-[ "$1" = install ] || guide 'export UNDERSTUDYCTL' >/dev/null
+[ "$1" = install ] || guide 'export UNDERSTUDY_KUBERNETES' >/dev/null
 exec 3>&1
 trap diagnose EXIT
 for step; do

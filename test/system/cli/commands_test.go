@@ -46,12 +46,10 @@ func waitForOutput(t *testing.T, pattern string, args ...string) {
 
 // setEnv passes the etcd address and the certificates to commands through the environment.
 func (env *testEnv) setEnv() {
-	for name, value := range map[string]string{
-		"ETCD": env.etcd.Addr, "ETCD_CA": env.pem.ca, "ETCD_CERT": env.pem.cert, "ETCD_KEY": env.pem.key,
-		"PEERS_CA": env.pem.ca, "PEERS_CERT": env.pem.cert, "PEERS_KEY": env.pem.key, "TIMEOUT": "30s",
-	} {
-		env.t.Setenv("UNDERSTUDYCTL_"+name, value)
-	}
+	env.t.Setenv("UNDERSTUDY_ETCD", env.etcd.Addr)
+	env.t.Setenv("UNDERSTUDY_ETCD_TLS", env.tlsDir)
+	env.t.Setenv("UNDERSTUDY_TLS", env.tlsDir)
+	env.t.Setenv("UNDERSTUDYCTL_TIMEOUT", "30s")
 }
 
 // With --verify-turns, a handover succeeds only if the backup's output matches the primary's.
@@ -152,16 +150,12 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitOK, "^a\nb\nc\n", "__complete", "handover", "test", "")
 
 	// Replicas reject plaintext, so without certificates only the data in etcd is shown.
-	t.Setenv("UNDERSTUDYCTL_PEERS_CA", "")
-	t.Setenv("UNDERSTUDYCTL_PEERS_CERT", "")
-	t.Setenv("UNDERSTUDYCTL_PEERS_KEY", "")
+	t.Setenv("UNDERSTUDY_TLS", "")
 	wantOutput(t, exitDegraded,
-		`unknown: .*a +primary +yes +- .*b +backup +yes +- .*using plaintext because --peers-cert is not set`,
+		`unknown: .*a +primary +yes +- .*b +backup +yes +- .*using plaintext because --tls is not set`,
 		"status", "test")
-	wantOutput(t, exitFailed, `using plaintext because --peers-cert is not set`, "handover", "test", "b")
-	t.Setenv("UNDERSTUDYCTL_PEERS_CA", env.pem.ca)
-	t.Setenv("UNDERSTUDYCTL_PEERS_CERT", env.pem.cert)
-	t.Setenv("UNDERSTUDYCTL_PEERS_KEY", env.pem.key)
+	wantOutput(t, exitFailed, `using plaintext because --tls is not set`, "handover", "test", "b")
+	t.Setenv("UNDERSTUDY_TLS", env.tlsDir)
 
 	for _, stop := range stops {
 		stop()
@@ -213,7 +207,7 @@ func TestWatch(t *testing.T) {
 		o := &lineLimiter{left: lines, cancel: cancel}
 		e := &lineLimiter{left: lines, cancel: cancel}
 		if code := run(ctx, []string{"watch", "test", "--interval", "10ms", "-o", "json", "--etcd", env.etcd.Addr,
-			"--etcd-ca", env.pem.ca, "--etcd-cert", env.pem.cert, "--etcd-key", env.pem.key}, o, e); code != exitOK {
+			"--etcd-tls", env.tlsDir}, o, e); code != exitOK {
 			t.Errorf("exit code %d, want 0", code)
 		}
 		return o.buf.String(), e.buf.String()
@@ -222,9 +216,7 @@ func TestWatch(t *testing.T) {
 		t.Errorf("want only repeated errors while the group does not exist, got:\n%s%s", out, errOut)
 	}
 	env.start("a")
-	waitForOutput(t, "a +primary", "status", "test", "--etcd", env.etcd.Addr, "--etcd-ca", env.pem.ca, "--etcd-cert",
-		env.pem.cert,
-		"--etcd-key", env.pem.key)
+	waitForOutput(t, "a +primary", "status", "test", "--etcd", env.etcd.Addr, "--etcd-tls", env.tlsDir)
 	out, errOut := watch(3)
 	if errOut != "" {
 		t.Error(errOut)

@@ -35,10 +35,10 @@ import (
 
 // testEnv runs a real etcd and real replicas, which all use one certificate.
 type testEnv struct {
-	t    *testing.T
-	etcd *etcdnode.Node
-	pem  struct{ ca, cert, key string } // PEM files
-	tls  *tls.Config                    // for clients and servers
+	t      *testing.T
+	etcd   *etcdnode.Node
+	tlsDir string      // has ca.crt, tls.crt and tls.key
+	tls    *tls.Config // for clients and servers
 
 	peerAddr string   // of the replica that started last
 	state    *counter // of the replica that started last, if stateful is set
@@ -61,8 +61,9 @@ func (env *testEnv) startEtcd() {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{CertFile: env.pem.cert,
-		KeyFile: env.pem.key, TrustedCAFile: env.pem.ca, ClientCertAuth: true}})
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{ClientCertAuth: true,
+		CertFile: filepath.Join(env.tlsDir, "tls.crt"), KeyFile: filepath.Join(env.tlsDir, "tls.key"),
+		TrustedCAFile: filepath.Join(env.tlsDir, "ca.crt")}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -89,20 +90,8 @@ func (env *testEnv) generateCert() {
 	if err != nil {
 		env.t.Fatal(err)
 	}
-	private, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		env.t.Fatal(err)
-	}
-	write := func(name, kind string, der []byte) string {
-		file := filepath.Join(env.t.TempDir(), name)
-		if err := os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600); err != nil {
-			env.t.Fatal(err)
-		}
-		return file
-	}
-	env.pem.cert, env.pem.key = write("tls.crt", "CERTIFICATE", cert), write("tls.key", "PRIVATE KEY", private)
-	env.pem.ca = env.pem.cert
-	pair, err := tls.LoadX509KeyPair(env.pem.cert, env.pem.key)
+	env.tlsDir = env.writeTLSDir(cert, cert, key)
+	pair, err := tls.LoadX509KeyPair(filepath.Join(env.tlsDir, "tls.crt"), filepath.Join(env.tlsDir, "tls.key"))
 	if err != nil {
 		env.t.Fatal(err)
 	}
@@ -110,6 +99,25 @@ func (env *testEnv) generateCert() {
 	roots.AddCert(pair.Leaf)
 	env.tls = &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots, ClientCAs: roots,
 		ClientAuth: tls.RequireAndVerifyClientCert}
+}
+
+// writeTLSDir returns a new directory for the flag --tls. The certificates are in DER.
+func (env *testEnv) writeTLSDir(ca, cert []byte, key any) string {
+	private, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		env.t.Fatal(err)
+	}
+	dir := env.t.TempDir()
+	for name, block := range map[string]*pem.Block{
+		"ca.crt":  {Type: "CERTIFICATE", Bytes: ca},
+		"tls.crt": {Type: "CERTIFICATE", Bytes: cert},
+		"tls.key": {Type: "PRIVATE KEY", Bytes: private},
+	} {
+		if err := os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(block), 0o600); err != nil {
+			env.t.Fatal(err)
+		}
+	}
+	return dir
 }
 
 // service is deliberately nondeterministic: Name and FailOnB depend on the replica's name.

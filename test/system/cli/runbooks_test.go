@@ -104,7 +104,8 @@ func newIncident(t *testing.T, command string) *incident {
 	t.Chdir(t.TempDir())
 	for name, value := range map[string]string{
 		"PATH": filepath.Dir(binary) + ":" + os.Getenv("PATH"), "ETCDCTL_ENDPOINTS": "https://" + in.etcd.Addr,
-		"ETCDCTL_CACERT": in.pem.ca, "ETCDCTL_CERT": in.pem.cert, "ETCDCTL_KEY": in.pem.key,
+		"ETCDCTL_CACERT": in.tlsDir + "/ca.crt", "ETCDCTL_CERT": in.tlsDir + "/tls.crt",
+		"ETCDCTL_KEY": in.tlsDir + "/tls.key",
 	} {
 		t.Setenv(name, value)
 	}

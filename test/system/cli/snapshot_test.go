@@ -105,7 +105,7 @@ func TestSnapshotCommands(t *testing.T) {
 	wantOutput(t, exitFailed, `pass --replaces`, "snapshot", "restore", "test", file)
 
 	env.query = "?prefix=/new/"
-	t.Setenv("UNDERSTUDYCTL_ETCD_PREFIX", "/new/")
+	t.Setenv("UNDERSTUDY_ETCD_PREFIX", "/new/")
 	b, _ := os.ReadFile(file)
 	if err := os.WriteFile(short, b[:len(b)/2], 0o600); err != nil {
 		t.Fatal(err)

@@ -5,15 +5,12 @@ package cli
 import (
 	"crypto/rand"
 	"crypto/x509"
-	"encoding/pem"
-	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// certFor returns the file of a certificate with the given role for the environment's key.
+// certFor returns a directory whose certificate has the given role and the environment's key.
 func (env *testEnv) certFor(role string) string {
 	ca := env.tls.Certificates[0]
 	c := *ca.Leaf
@@ -24,11 +21,7 @@ func (env *testEnv) certFor(role string) string {
 	if err != nil {
 		env.t.Fatal(err)
 	}
-	file := filepath.Join(env.t.TempDir(), role+".crt")
-	if err := os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600); err != nil {
-		env.t.Fatal(err)
-	}
-	return file
+	return env.writeTLSDir(ca.Leaf.Raw, der, ca.PrivateKey)
 }
 
 func TestStatusOfShrinkingGroup(t *testing.T) {
@@ -39,8 +32,8 @@ func TestStatusOfShrinkingGroup(t *testing.T) {
 	waitForOutput(t, `a +primary +yes +yes`, "status", "test")
 	stop := env.start("b")
 	waitForOutput(t, `test +healthy +2/2 `, "groups")
-	observer := "--peers-cert=" + env.certFor("observer")
-	operator := "--peers-cert=" + env.certFor("operator")
+	observer := "--tls=" + env.certFor("observer")
+	operator := "--tls=" + env.certFor("operator")
 	waitForOutput(t, `healthy: 2 of 2`, append(byAddress, observer)...)
 	wantOutput(t, exitDegraded, `fewer than 3`, "status", "test", "--expect", "3")
 	wantOutput(t, exitFailed, `requires the role operator`, "never-primary", "test", "b", observer)

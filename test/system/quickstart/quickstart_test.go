@@ -37,7 +37,7 @@ func TestQuickstart(t *testing.T) {
 	check(t, err)
 	bin := t.TempDir()
 	sh := startShell(t, "../../..", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir(),
-		"UNDERSTUDYCTL_ETCD="+etcd, "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
+		"UNDERSTUDY_ETCD="+etcd, "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
 		"UNDERSTUDYCTL_TIMEOUT=1m")
 	pids := map[string]string{} // by the ID in the page
 	var killed, checkedFailover bool
