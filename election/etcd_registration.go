@@ -217,8 +217,8 @@ func (r *registration) loseIfNameTaken(err error) bool {
 		return false
 	}
 	_ = r.lose(taken) // the registration may already be lost
-	r.e.log.Warn("replica name taken by another incarnation", "replica", r.replica.Member, "holder",
-		taken.Holder.Member)
+	r.e.log.Warn("replica name taken by another incarnation; give each process a unique name",
+		"replica", r.replica.Member, "holder", taken.Holder.Member)
 	return true
 }
 

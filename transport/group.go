@@ -129,7 +129,8 @@ func (c *groupConn) closeStore() {
 // closeSession waits until the backups hold the acknowledged calls, and then ends the session.
 func (c *groupConn) closeSession() {
 	if !c.client.AwaitStable(closeStableTimeout) {
-		c.cfg.log.Warn("closed connection before backups confirmed its calls")
+		c.cfg.log.Warn("closed connection before backups confirmed its calls; " +
+			"if the primary has failed too, verify the last writes")
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()

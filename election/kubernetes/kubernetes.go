@@ -60,7 +60,8 @@ func Connect(namespace string) (*Store, error) {
 		namespace, _, err = loader.Namespace()
 	}
 	if err != nil {
-		return nil, fmt.Errorf("election: load the Kubernetes configuration: %w", err)
+		return nil, fmt.Errorf("election: load the Kubernetes configuration: %w; "+
+			"set KUBECONFIG, or let the pod mount its token", err)
 	}
 	return New(config, namespace)
 }

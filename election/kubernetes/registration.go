@@ -121,8 +121,8 @@ func (reg *registration) run(ctx context.Context) {
 		err := reg.maintain(ctx)
 		if taken, ok := errors.AsType[*election.NameTakenError](err); ok {
 			reg.lose(taken)
-			reg.g.log.Warn("replica name taken by another incarnation", "replica", reg.replica.Member,
-				"holder", taken.Holder.Member)
+			reg.g.log.Warn("replica name taken by another incarnation; give each process a unique name",
+				"replica", reg.replica.Member, "holder", taken.Holder.Member)
 			return
 		}
 		if err != nil && !failing && ctx.Err() == nil {

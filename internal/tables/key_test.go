@@ -57,7 +57,8 @@ func TestKeyErrorNamesOneCauseAndNoTable(t *testing.T) {
 		{"a\x00", "invalid key: key has a zero byte"},
 		{strings.Repeat("a", MaxKey+1), "invalid key: key has 1025 bytes, the maximum is 1024"},
 		{strings.Repeat("a/", MaxSegments) + "a", "invalid key: key has 65 segments, the maximum is 64"},
-		{"b", `key "b" is not covered by the call's keys ["a"]`},
+		{"b", `key "b" is not covered by the call's keys ["a"]; ` +
+			"build it with understudy.Key, or change the method's key option"},
 	} {
 		tx := s.Begin([]string{"a"})
 		tx.Delete("t", c.key)

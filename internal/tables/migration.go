@@ -76,7 +76,7 @@ func MigrationRow(name string, done bool) Row {
 func (tx *Tx) Migration(name string) (started, done bool) {
 	if tx.db.catalog.Migration(name) == nil {
 		tx.Fail(status.Errorf(codes.FailedPrecondition,
-			"understudy: migration %q is not registered with the replica", name))
+			"understudy: migration %q is not registered with the replica; pass it to replica.Tables", name))
 	}
 	value := tx.read(newRowID(groupMigrations, name))
 	return value != nil, len(value) > 0

@@ -168,7 +168,8 @@ func (tx *Tx) close(c *cursor) {
 func (tx *Tx) checkScan(q Query) error {
 	switch x := q.Index; {
 	case x != nil && tx.db.catalog.index(x) == nil:
-		return status.Errorf(codes.FailedPrecondition, "understudy: %v is not registered with the replica", x)
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: %v is not registered with the replica; pass it to replica.Tables", x)
 	case q.Key == "" && tx.keys != nil:
 		return status.Errorf(codes.FailedPrecondition,
 			"understudy: a scan with the empty key requires a method without a key option")

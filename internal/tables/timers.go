@@ -117,7 +117,9 @@ func (tx *Tx) SetTimer(name, key string, t *pb.Timer) {
 
 func (tx *Tx) checkTimer(name string) error {
 	if tx.db.catalog.Timers[name] == nil {
-		return status.Errorf(codes.FailedPrecondition, "understudy: timer %q is not registered with the replica", name)
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: timer %q is not registered with the replica; pass the result of Handle to replica.Tables, "+
+				"or without tables to replica.RegisterTimers", name)
 	}
 	return nil
 }

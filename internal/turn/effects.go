@@ -82,7 +82,7 @@ var (
 	errConcurrentEffects = status.Error(codes.FailedPrecondition,
 		"understudy: concurrent side effects have no deterministic order; start goroutines with understudy.Go")
 	errAfterTurn = status.Error(codes.FailedPrecondition,
-		"understudy: side effect started after the handler returned")
+		"understudy: side effect started after the handler returned; start goroutines with understudy.Go")
 )
 
 // Perform performs a side effect. t.Effects must not be nil.

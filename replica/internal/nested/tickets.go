@@ -244,7 +244,8 @@ func (s *Sender) spareLink(r route) (*link, error) {
 	}
 	if n >= maxSessions {
 		return nil, status.Errorf(codes.ResourceExhausted,
-			"understudy: all %d sessions with group %q are taken by slow calls or other connections",
+			"understudy: all %d sessions with group %q are taken by slow calls or other connections; "+
+				"check that it responds, and share one ClientConn among the handlers",
 			n, r.callee.Name())
 	}
 	if len(s.spare[r]) == 0 {

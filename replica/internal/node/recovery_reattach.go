@@ -23,8 +23,8 @@ func (n *Node) Reattach(ctx context.Context, without []string) error {
 	if err := r.run(ctx); err != nil {
 		return fmt.Errorf("replica: Reattach: %w", err)
 	}
-	in.log.Warn("re-attached the group to the store", "epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync),
-		"without", fmt.Sprint(without))
+	in.log.Warn("re-attached the group to the store; destroy the old etcd's data",
+		"epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync), "without", fmt.Sprint(without))
 	return nil
 }
 

@@ -106,7 +106,7 @@ func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 	if r.abortEach(calls, orderstate.ReplicaJoins) != nil {
 		return
 	}
-	pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join",
+	pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join; use understudy.StreamState",
 		"method", method, "calls", len(calls))
 	_ = pr.runTurn(pr.Ctx, all, func(at int64) (orderstate.OrderInfo, bool) {
 		o, _, _ := pr.state.OrderBarrier(at)

@@ -32,7 +32,8 @@ func (m *State) readTime() time.Time {
 	now, skew := m.time.Now()
 	isSkewed := skew != 0 && m.time.isKnown
 	if isSkewed && !m.time.isSkewed {
-		m.Log.Warn("wall clock differs from the group's time; ignoring it", "ahead", skew.Round(time.Second))
+		m.Log.Warn("wall clock differs from the group's time; ignoring it; check NTP",
+			"ahead", skew.Round(time.Second))
 	}
 	m.time.isSkewed = isSkewed
 	return now

@@ -215,7 +215,8 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 	wake := &pb.Wake{Keys: timer.GetKeys(), Table: a.Table, Key: []byte(a.Key)}
 	turn := m.Executor.NewTimerTurn(wake)
 	if !turn.HasHandler() {
-		m.Log.RateLimited(m.Clock(), slog.LevelError, "this release cannot fire a pending timer; keeping the timer",
+		m.Log.RateLimited(m.Clock(), slog.LevelError,
+			"this release cannot fire a pending timer; keeping the timer; deploy a release that has its handler",
 			"table", a.Table, "key", a.Key)
 		return timers.Done
 	}
