@@ -15,10 +15,12 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-func TestFanOutDisablesRelay(t *testing.T) {
+func TestFanOutKeepsThePatentsPathAtABusyPrimary(t *testing.T) {
 	t.Parallel()
 	for fanOut, opts := range map[bool][]transport.Option{false: nil, true: {transport.WithFanOut()}} {
 		synctest.Test(t, func(t *testing.T) {
+			monitor := new(transport.Monitor)
+			opts = append(opts, transport.WithMonitor(monitor))
 			c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 				v := new(visits)
 				testpb.RegisterTestServiceServer(testservice.UnaryOnly(s), v)
@@ -29,11 +31,17 @@ func TestFanOutDisablesRelay(t *testing.T) {
 				if _, err := client.Ping(t.Context(), &testpb.PingRequest{}); err != nil {
 					t.Fatal(err)
 				}
-				time.Sleep(time.Second)
+				time.Sleep(100 * time.Millisecond)
 			}
 			c.AwaitExecuted()
-			if relayed := c.Replica(c.Primary()).Status().Relayed; (relayed == 0) != fanOut {
-				t.Errorf("WithFanOut = %v: the primary relayed %d requests, want 0 only if true", fanOut, relayed)
+			primary := c.Replica(c.Primary()).Status()
+			if (primary.Relayed == 0) != fanOut || (primary.Multiplexed == 0) != fanOut {
+				t.Errorf("WithFanOut = %v: %d calls were relayed and %d multiplexed, want 0 only if true",
+					fanOut, primary.Relayed, primary.Multiplexed)
+			}
+			if s := monitor.Stats(); s.Relayed != primary.Relayed || s.FannedOut+s.Relayed != 4 {
+				t.Errorf("WithFanOut = %v: the client counts %+v, and the primary relayed %d of 4 requests",
+					fanOut, s, primary.Relayed)
 			}
 		})
 	}

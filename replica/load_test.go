@@ -95,6 +95,28 @@ func TestModeFollowsTheMeasuredLoad(t *testing.T) {
 	})
 }
 
+func TestSteadyRateBelowTheThresholdKeepsThePatentsPath(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, conns := startClients(t, 2, understudytest.Load(nil))
+		r := makeCalls(t, c, conns, 300, 2*time.Second/195)
+		if r.multiplexed > 0 || r.relayed > 0 || r.toBackup < 300 {
+			t.Errorf("at 195 calls/s: got %+v, want RPCs, each with a copy to the backup", r)
+		}
+	})
+}
+
+func TestShortBurstIsBatched(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, conns := startClients(t, 4, understudytest.Load(nil))
+		r := makeCalls(t, c, conns, 50, time.Millisecond)
+		if r.calls-r.multiplexed > 50 || r.calls-r.relayed > 50 {
+			t.Errorf("got %+v, want all but the first 50 calls multiplexed and relayed", r)
+		}
+	})
+}
+
 func TestCrowdedPrimaryCollectsAcknowledgements(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -8,8 +8,8 @@
 //	reply, err := greeterpb.NewGreeterClient(conn).SayHello(ctx, req)
 //
 // Each call is an ordinary RPC to the primary, and the client sends the backups a copy of the
-// request. While the primary is busy, calls are multiplexed on one stream instead (see
-// replica.WithoutMultiplexing), and the primary relays the requests (see [WithFanOut]).
+// request. While the primary is busy, calls are multiplexed on one stream instead, and the primary
+// relays the requests (see [WithFanOut]).
 //
 // # Errors and retries
 //

@@ -25,6 +25,9 @@ import (
 func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Client) {
 	r.Mux = nil
 	r.Metadata = nil
+	if c.cfg.fanOut {
+		return
+	}
 	on, granted := cl.UseGrant(&r.Request)
 	if !granted || len(r.Message) > wire.MaxInMessage {
 		return

@@ -155,12 +155,14 @@ func WithUnreplicated(services ...string) Option {
 	}
 }
 
-// WithFanOut makes the client send every ordered request to every replica itself.
+// WithFanOut keeps the patent's path (FIG. 8) at any load: each call is an RPC of its own, with its
+// order information in the metadata, and the client sends each ordered request to every replica.
 //
-// By default it does so until the primary is busy, from 1,000 calls per second over all clients.
-// It then sends its requests to the primary only, which relays them to the backups in batches. The
-// guarantees are the same either way. Fanning out saves the primary's outgoing bandwidth, but costs
-// the group more CPU when there are many clients.
+// By default the client takes that path until the primary is busy, which it is above 200 calls per
+// second over all clients, or in a burst of more than 32. The client then multiplexes its calls on
+// one stream to the primary, which relays them to the backups in batches. The guarantees are the
+// same either way. Fanning out saves the primary's outgoing bandwidth, but about doubles the CPU
+// per call under load.
 func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 
 // WithHandlerCallsOnly fails calls with FailedPrecondition unless their context derives from a

@@ -25,6 +25,9 @@ type Stats struct {
 
 	// Calls counts the calls started, and Retries counts their attempts after the first.
 	Calls, Retries uint64
+	// FannedOut counts the ordered requests and stream messages that the client sent to every
+	// replica, and Relayed those that it left to the primary to relay; see [WithFanOut].
+	FannedOut, Relayed uint64
 	// Fenced counts replies dropped because they were from an older epoch, and Expired counts those
 	// dropped because the primary's lease had run out. In both cases the call is retried.
 	Fenced, Expired uint64
@@ -69,6 +72,8 @@ func (m *Monitor) Stats() Stats {
 func (s *Stats) add(cl *client.Client) {
 	n := &cl.Counts
 	s.Retries += n.Retries.Load()
+	s.FannedOut += n.FannedOut.Load()
+	s.Relayed += n.Relayed.Load()
 	s.Fenced += n.Fenced.Load()
 	s.Expired += n.Expired.Load()
 	s.Failovers += n.Failovers.Load()

@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -27,6 +28,22 @@ func TestMain(m *testing.M) {
 func TestDemoSurvivesFailover(t *testing.T) {
 	demotest.CheckFailover(t, greeterdemo.New(demo.Config{Duration: time.Minute,
 		KillEvery: 2700 * time.Millisecond, Replicas: 3, Level: understudy.Stable}, 4, ""))
+}
+
+func TestDemoTakesBothPathsUnlessItFansOut(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts etcd and four processes")
+	}
+	for flags, want := range map[string]string{
+		"--duration 2s --no-kill":                 `paths: [1-9]\d* calls fanned out .*, [1-9]\d* relayed`,
+		"--duration 3s --kill-every 2s --fan-out": `paths: [1-9]\d* calls fanned out .*, 0 relayed`,
+	} {
+		var out strings.Builder
+		code := greeterdemo.Main(greeterdemo.Service{}, strings.Fields(flags), nil, &out, &out)
+		if code != 0 || !regexp.MustCompile(want).MatchString(out.String()) {
+			t.Errorf("%s: exit code %d, want 0 and a match for %s in:\n%s", flags, code, want, &out)
+		}
+	}
 }
 
 func TestDemoSurvivesHandovers(t *testing.T) {

@@ -140,7 +140,10 @@ func (c *call) enqueue(method string, message []byte) *retained {
 		r.lowWater = c.LowWater
 		r.frame.Outstanding = c.SeqNum - c.LowWater
 	}
-	if !relayed {
+	if relayed {
+		s.client.Counts.Relayed.Add(1)
+	} else {
+		s.client.Counts.FannedOut.Add(1)
 		s.fanOut(r.frame.SeqNum, c.isStable())
 	}
 	return r

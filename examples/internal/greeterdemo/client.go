@@ -38,6 +38,9 @@ func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
 		return 1
 	}
 	ours := []transport.Option{transport.WithLogger(demo.Logger(errOut, cfg.Verbose)), transport.WithMonitor(monitor)}
+	if cfg.fanOut {
+		ours = append(ours, transport.WithFanOut())
+	}
 	if cfg.etcdTLS != "" {
 		etcd, err := cfg.etcdTLS.client()
 		if err != nil {
@@ -55,6 +58,7 @@ func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
 	defer conn.Close()
 
 	l := newLoad(ctx, helloworld.NewGreeterClient(conn), cfg.callers)
+	l.Monitor = monitor
 	if cfg.Control {
 		signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 		err = l.Serve(ctx, in, out, l)

@@ -17,6 +17,7 @@ type (
 	runConfig struct {
 		demo.Config
 		callers int
+		fanOut  bool
 		metrics string
 	}
 	replicaConfig struct {
@@ -33,6 +34,7 @@ type (
 		demo.ProcessConfig
 		tls, etcdTLS certDir
 		callers      int
+		fanOut       bool
 		metrics      string
 		duration     time.Duration // 0: until interrupted
 	}
@@ -56,6 +58,7 @@ func parseRun(args []string, errOut io.Writer) (cfg runConfig, err error) {
 	err = parse("", args, errOut, func(f *flag.FlagSet) {
 		cfg.Flags(f)
 		callersVar(f, &cfg.callers)
+		fanOutVar(f, &cfg.fanOut)
 		f.StringVar(&cfg.metrics, "metrics", "",
 			"`host:port` for the client's Prometheus metrics; the replicas use the following ports")
 	}, func() error { return errors.Join(cfg.Check(), checkCallers(cfg.callers), checkMetrics(cfg.metrics)) })
@@ -81,6 +84,7 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 	err = parse("client", args, errOut, func(f *flag.FlagSet) {
 		cfg.Flags(f, defaultGroup)
 		callersVar(f, &cfg.callers)
+		fanOutVar(f, &cfg.fanOut)
 		metricsVar(f, &cfg.metrics)
 		f.DurationVar(&cfg.duration, "duration", 0, "how long to run the load; 0 runs until Ctrl-C")
 		tlsVars(f, &cfg.tls, &cfg.etcdTLS)
@@ -97,6 +101,10 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 func parseEtcd(args []string, errOut io.Writer) (cfg demo.Etcd, err error) {
 	err = parse("etcd", args, errOut, cfg.Flags, cfg.Check)
 	return cfg, err
+}
+
+func fanOutVar(f *flag.FlagSet, fanOut *bool) {
+	f.BoolVar(fanOut, "fan-out", false, "send every call to every replica, even while the primary is busy")
 }
 
 func callersVar(f *flag.FlagSet, callers *int) {

@@ -31,7 +31,13 @@ func Main(service Service, args []string, in io.Reader, out, errOut io.Writer) i
 		return usage(err, func() int { return cfg.Run(out, errOut) })
 	default:
 		cfg, err := parseRun(args, errOut)
-		return usage(err, func() int { return New(cfg.Config, cfg.callers, cfg.metrics).Main(out, errOut) })
+		return usage(err, func() int {
+			runner := New(cfg.Config, cfg.callers, cfg.metrics)
+			if cfg.fanOut {
+				runner.ClientArgs = append(runner.ClientArgs, "--fan-out")
+			}
+			return runner.Main(out, errOut)
+		})
 	}
 }
 

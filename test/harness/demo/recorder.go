@@ -12,11 +12,15 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/transport"
 )
 
 // Recorder records the outcome and latency of a client's calls. It is safe for concurrent use, and
 // its zero value is ready to use.
 type Recorder struct {
+	// Monitor, if it is set before the first call, adds the calls' paths to the Tally.
+	Monitor *transport.Monitor
+
 	slowCalls slowCalls
 
 	mu       sync.Mutex // guards the fields below
@@ -37,6 +41,10 @@ type Tally struct {
 	Failed   int                `json:"failed"`
 	Failures map[string]Failure `json:"failures"` // by status code
 	Observed json.RawMessage    `json:"observed"` // the result of Load.Stop
+
+	// See transport.Stats. Both are 0 without a Monitor.
+	FannedOut uint64 `json:"fanned_out"`
+	Relayed   uint64 `json:"relayed"`
 }
 
 // Add records a call that has just finished. An error without a gRPC status counts as an unreadable
@@ -73,9 +81,19 @@ func (r *Recorder) stats() stats {
 
 // Tally returns the counts so far.
 func (r *Recorder) Tally() Tally {
+	var paths transport.Stats
+	if r.Monitor != nil {
+		paths = r.Monitor.Stats()
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return Tally{Calls: r.calls, Failed: r.failed, Failures: maps.Clone(r.failures)}
+	return Tally{
+		Calls:     r.calls,
+		Failed:    r.failed,
+		Failures:  maps.Clone(r.failures),
+		FannedOut: paths.FannedOut,
+		Relayed:   paths.Relayed,
+	}
 }
 
 // Show prints a progress line every second until ctx is done.

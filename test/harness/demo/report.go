@@ -185,8 +185,13 @@ func (o outcome) String() string {
 	return line
 }
 
-// Print writes one line per status code of the failed calls.
+// Print writes the calls' paths, if they are known, and one line per status code of the failed
+// calls.
 func (t Tally) Print(out io.Writer) {
+	if t.FannedOut+t.Relayed > 0 {
+		fmt.Fprintf(out, "paths: %d calls fanned out to every replica, %d relayed by a busy primary\n",
+			t.FannedOut, t.Relayed)
+	}
 	for _, code := range slices.Sorted(maps.Keys(t.Failures)) {
 		fmt.Fprintf(out, "failed: %d with %s, first error: %s\n", t.Failures[code].Count, code, t.Failures[code].First)
 	}

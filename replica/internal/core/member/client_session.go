@@ -180,7 +180,7 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 	out.StoreVersion = cl.m.sealedStoreVersion()
 	cs.token = welcome.Token
 	if pr := cl.m.primary(); pr != nil {
-		pr.updateMode()
+		pr.updateMode(cs.activeAt)
 		cs.announceRelay(pr)
 	}
 	return nil

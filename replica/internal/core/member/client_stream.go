@@ -336,7 +336,7 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
-		pr.updateMode()
+		pr.updateMode(m.Clock())
 	}
 	if part == 0 {
 		m.reclaim()

@@ -26,9 +26,9 @@ type loadState struct {
 
 // countCall counts a call or a stream message.
 func (pr *Primary) countCall() {
-	if pr.load.meter.AddCall() || pr.m.AssumedLoad != nil {
-		pr.updateMode()
-	}
+	now := pr.m.Clock()
+	pr.load.meter.AddCall(now)
+	pr.updateMode(now)
 }
 
 // countBatch counts the sessions that wait for the acknowledgement of a run.
@@ -45,16 +45,14 @@ func (pr *Primary) countBatch(r orderstate.Run) {
 	clear(pr.load.batch)
 }
 
-// updateMode switches the mode if a sample of the load is complete.
-func (pr *Primary) updateMode() {
+// updateMode switches to the mode that suits the load.
+func (pr *Primary) updateMode(now time.Duration) {
 	l := &pr.load
-	sample, complete := l.meter.Take(pr.m.Clock())
+	current := l.meter.Load(now)
 	if assumed := pr.m.AssumedLoad; assumed != nil {
-		sample.CallsPerSecond, sample.SessionsPerBatch = assumed()
-	} else if !complete {
-		return
+		current = load.Steady(assumed())
 	}
-	l.mode = l.mode.Next(sample)
+	l.mode = l.mode.Next(current)
 	switch collects := l.mode.CollectsAcks() && pr.m.level() == understudy.Stable; {
 	case collects && !pr.collectsAcks():
 		l.collectAfter = pr.state.Last()

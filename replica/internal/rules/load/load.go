@@ -21,33 +21,33 @@ const (
 	Crowded      // many calls, and each batch has those of several sessions
 )
 
-// A mode begins at its threshold, and ends below half of it.
-const (
-	busyCallsPerSecond = 1000
-	// Acknowledging through the primary adds a hop. It replaces one message from each backup to
-	// each session of a batch, so it saves nothing if the batch has few sessions.
-	crowdedSessionsPerBatch = 4
-)
+// Crowded begins at this mean number of sessions per batch, and ends below half of it.
+// Acknowledging through the primary adds a hop. It replaces one message from each backup to each
+// session of a batch, so it saves nothing if the batch has few sessions.
+const crowdedSessionsPerBatch = 4
 
-// Sample is the load on a primary during one interval.
-type Sample struct {
-	CallsPerSecond   int // of all sessions; each message of a stream counts as a call
-	SessionsPerBatch int // the mean over the batches that were sent to the backups at Stable
+// Load is the load on a primary.
+type Load struct {
+	Busy             bool // calls arrive faster than the bucket drains; see Meter
+	SessionsPerBatch int  // the mean over the recent batches that were sent to the backups at Stable
 }
 
-// Next returns the mode that follows m under the load s.
-func (m Mode) Next(s Sample) Mode {
+// Steady returns the load of calls that arrive at equal intervals for a long time.
+func Steady(callsPerSecond, sessionsPerBatch int) Load {
+	return Load{Busy: callsPerSecond > drainPerSecond, SessionsPerBatch: sessionsPerBatch}
+}
+
+// Next returns the mode that follows m under the load l.
+func (m Mode) Next(l Load) Mode {
 	switch {
-	case !reaches(s.CallsPerSecond, busyCallsPerSecond, m >= Busy):
+	case !l.Busy:
 		return Quiet
-	case !reaches(s.SessionsPerBatch, crowdedSessionsPerBatch, m == Crowded):
-		return Busy
+	case l.SessionsPerBatch >= crowdedSessionsPerBatch:
+		return Crowded
+	case m == Crowded && l.SessionsPerBatch >= crowdedSessionsPerBatch/2:
+		return Crowded
 	}
-	return Crowded
-}
-
-func reaches(value, threshold int, reachedBefore bool) bool {
-	return value >= threshold || reachedBefore && value >= threshold/2
+	return Busy
 }
 
 // Multiplexes reports whether the primary lets clients multiplex their calls.
@@ -60,43 +60,65 @@ func (m Mode) Relays() bool { return m >= Busy }
 // until they have.
 func (m Mode) CollectsAcks() bool { return m == Crowded }
 
-// A sample ends after sampleInterval, or as soon as it has enough calls to prove the primary busy.
+// Each call adds to a leaky bucket. The primary is busy from when the bucket holds busyCalls until
+// it is empty. A rate that is sampled would react only after a short burst has ended.
 const (
-	sampleInterval = 500 * time.Millisecond
-	sampleCalls    = int(busyCallsPerSecond * sampleInterval / time.Second)
+	drainPerSecond = 200
+	drainPerCall   = time.Second / drainPerSecond
+	busyCalls      = 32
+	maxDrain       = time.Second // the time in which a full bucket drains
 )
 
-// Meter measures the load. Its zero value begins a sample at time 0.
+// A sample of the batches ends after sampleInterval or sampleCalls, whichever comes first.
+const (
+	sampleInterval = 500 * time.Millisecond
+	sampleCalls    = 500
+)
+
+// Meter measures the load. Times are readings of one monotonic clock. The zero value has seen no
+// load.
 type Meter struct {
+	load    Load
+	emptyAt time.Duration // when the bucket will have drained
+	sample  sample
+}
+
+type sample struct {
 	began                    time.Duration
 	calls, batches, sessions int
 }
 
-// NewMeter returns a meter whose first sample begins at now.
-func NewMeter(now time.Duration) Meter { return Meter{began: now} }
-
-// AddCall counts a call, and reports whether that completes the sample.
-func (m *Meter) AddCall() (complete bool) {
-	m.calls++
-	return m.calls >= sampleCalls
+// AddCall counts a call or a message of a stream.
+func (m *Meter) AddCall(now time.Duration) {
+	m.advance(now)
+	m.emptyAt = min(max(m.emptyAt, now)+drainPerCall, now+maxDrain)
+	if m.emptyAt-now >= busyCalls*drainPerCall {
+		m.load.Busy = true
+	}
+	m.sample.calls++
 }
 
 // AddBatch counts a batch that has the requests of the given number of sessions, if there are any.
 func (m *Meter) AddBatch(sessions int) {
 	if sessions > 0 {
-		m.batches++
-		m.sessions += sessions
+		m.sample.batches++
+		m.sample.sessions += sessions
 	}
 }
 
-// Take returns the current sample and begins the next, if the sample is complete.
-func (m *Meter) Take(now time.Duration) (s Sample, complete bool) {
-	elapsed := now - m.began
-	if elapsed < sampleInterval && m.calls < sampleCalls {
-		return s, false
+// Load returns the load at the time now.
+func (m *Meter) Load(now time.Duration) Load {
+	m.advance(now)
+	return m.load
+}
+
+// advance drains the bucket, and ends the sample if it is complete.
+func (m *Meter) advance(now time.Duration) {
+	if now >= m.emptyAt {
+		m.load.Busy = false
 	}
-	s.CallsPerSecond = int(time.Duration(m.calls) * time.Second / max(elapsed, time.Millisecond))
-	s.SessionsPerBatch = m.sessions / max(m.batches, 1)
-	*m = NewMeter(now)
-	return s, true
+	if now-m.sample.began >= sampleInterval || m.sample.calls >= sampleCalls {
+		m.load.SessionsPerBatch = m.sample.sessions / max(m.sample.batches, 1)
+		m.sample = sample{began: now}
+	}
 }

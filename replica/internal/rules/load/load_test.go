@@ -8,23 +8,20 @@ import (
 func TestNext(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
-		sample Sample
-		want   [3]Mode // after Quiet, Busy and Crowded
+		load Load
+		want [3]Mode // after Quiet, Busy and Crowded
 	}{
-		{Sample{0, 0}, [3]Mode{Quiet, Quiet, Quiet}},
-		{Sample{499, 64}, [3]Mode{Quiet, Quiet, Quiet}},
-		{Sample{500, 1}, [3]Mode{Quiet, Busy, Busy}},
-		{Sample{999, 1}, [3]Mode{Quiet, Busy, Busy}},
-		{Sample{999, 64}, [3]Mode{Quiet, Crowded, Crowded}},
-		{Sample{1000, 0}, [3]Mode{Busy, Busy, Busy}},
-		{Sample{100_000, 1}, [3]Mode{Busy, Busy, Busy}},
-		{Sample{1000, 2}, [3]Mode{Busy, Busy, Crowded}},
-		{Sample{1000, 3}, [3]Mode{Busy, Busy, Crowded}},
-		{Sample{1000, 4}, [3]Mode{Crowded, Crowded, Crowded}},
+		{Steady(0, 0), [3]Mode{Quiet, Quiet, Quiet}},
+		{Steady(200, 64), [3]Mode{Quiet, Quiet, Quiet}},
+		{Steady(201, 0), [3]Mode{Busy, Busy, Busy}},
+		{Steady(100_000, 1), [3]Mode{Busy, Busy, Busy}},
+		{Steady(1000, 2), [3]Mode{Busy, Busy, Crowded}},
+		{Steady(1000, 3), [3]Mode{Busy, Busy, Crowded}},
+		{Steady(1000, 4), [3]Mode{Crowded, Crowded, Crowded}},
 	} {
 		for from, want := range tt.want {
-			if got := Mode(from).Next(tt.sample); got != want {
-				t.Errorf("mode %d under %+v becomes %d, want %d", from, tt.sample, got, want)
+			if got := Mode(from).Next(tt.load); got != want {
+				t.Errorf("mode %d under %+v becomes %d, want %d", from, tt.load, got, want)
 			}
 		}
 	}
@@ -39,11 +36,10 @@ func TestSwitchesOfEachMode(t *testing.T) {
 	}
 }
 
-// Each step lasts long enough for a sample of its own, except for the bursts.
 func TestMeterDrivesTheMode(t *testing.T) {
 	t.Parallel()
 	now := time.Hour
-	meter := NewMeter(now)
+	var meter Meter
 	mode := Quiet
 	for _, step := range []struct {
 		perSecond, sessions int
@@ -51,29 +47,61 @@ func TestMeterDrivesTheMode(t *testing.T) {
 		want                Mode
 		switches            int
 	}{
-		{1_000_000, 1, 400 * time.Microsecond, Quiet, 0}, // a burst of 400
+		{1_000_000, 1, 31 * time.Microsecond, Quiet, 0}, // with the next call, a burst of 32
 		{10, 1, 2 * time.Second, Quiet, 0},
-		{900, 8, 10 * time.Second, Quiet, 0},
-		{1100, 1, 2 * time.Second, Busy, 1},
-		{600, 1, 10 * time.Second, Busy, 0},
+		{199, 8, time.Hour, Quiet, 0},
+		{10, 1, 2 * time.Second, Quiet, 0},
+		{1_000_000, 1, 33 * time.Microsecond, Busy, 1},
+		{10, 1, 2 * time.Second, Quiet, 1},
+		{220, 1, time.Second, Quiet, 0},
+		{220, 1, time.Second, Busy, 1},
+		{200, 1, 10 * time.Second, Busy, 0},
 		{5000, 5, time.Second, Crowded, 1},
 		{5000, 2, 10 * time.Second, Crowded, 0},
 		{5000, 1, time.Second, Busy, 1},
-		{400, 1, 2 * time.Second, Quiet, 1},
-		{1_000_000, 1, time.Millisecond, Busy, 1}, // a burst of 1,000
+		{100, 1, 2100 * time.Millisecond, Quiet, 1},
 	} {
 		switches := 0
 		for end := now + step.during; now < end; now += time.Second / time.Duration(step.perSecond) {
-			meter.AddCall()
+			meter.AddCall(now)
 			meter.AddBatch(step.sessions)
 			meter.AddBatch(0)
-			if s, ok := meter.Take(now); ok && mode.Next(s) != mode {
-				mode = mode.Next(s)
+			if next := mode.Next(meter.Load(now)); next != mode {
+				mode = next
 				switches++
 			}
 		}
 		if mode != step.want || switches != step.switches {
 			t.Errorf("%+v: got mode %d after %d switches", step, mode, switches)
+		}
+	}
+}
+
+func TestPrimaryIsQuietOneSecondAfterAnyLoad(t *testing.T) {
+	t.Parallel()
+	var meter Meter
+	for range 1_000_000 {
+		meter.AddCall(0)
+	}
+	if !meter.Load(time.Second - 1).Busy {
+		t.Error("the bucket drained in less than a second")
+	}
+	if meter.Load(time.Second).Busy {
+		t.Error("the primary is still busy after a second without calls")
+	}
+}
+
+func TestSteadyAgreesWithTheMeter(t *testing.T) {
+	t.Parallel()
+	for _, perSecond := range []int{1, 100, 199, 200, 201, 400, 10_000} {
+		var meter Meter
+		var now time.Duration
+		for ; now < time.Minute; now += time.Second / time.Duration(perSecond) {
+			meter.AddCall(now)
+			meter.AddBatch(3)
+		}
+		if got, want := meter.Load(now), Steady(perSecond, 3); got != want {
+			t.Errorf("%d calls per second: got %+v, want %+v", perSecond, got, want)
 		}
 	}
 }
