@@ -100,7 +100,7 @@ func ExampleTopic() {
 		}
 	}
 	// Output:
-	// OutOfRange understudy: events after position 1 have expired; the kept range is 3 to 5
+	// OutOfRange understudy: events after position 1 have expired; the kept range is 3 to 5; resume at position 2
 	// 3 "sun"
 }
 

@@ -203,7 +203,8 @@ func outOfRange(reason, cause string, first, last uint64) error {
 		"first": strconv.FormatUint(first, 10), "last": strconv.FormatUint(last, 10)}}
 	detail := new(anypb.Any)
 	_ = anypb.MarshalFrom(detail, info, proto.MarshalOptions{Deterministic: true}) // its strings are ASCII
-	s := status.Newf(codes.OutOfRange, "understudy: %s; %s", cause, kept).Proto()
+	s := status.Newf(codes.OutOfRange, "understudy: %s; %s; resume at position %d",
+		cause, kept, first-1).Proto()
 	s.Details = append(s.Details, detail)
 	return status.ErrorProto(s)
 }

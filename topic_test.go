@@ -141,12 +141,13 @@ func TestTopicStatesTheKeptRangeInItsErrors(t *testing.T) {
 			t.Errorf("Next(%d): %v, want %q", after, err, text)
 		}
 	}
-	want(1, "events after position 1 have expired; the kept range is 3 to 4")
-	want(5, "position 5 is in the future; the kept range is 3 to 4")
+	want(1, "events after position 1 have expired; the kept range is 3 to 4; resume at position 2")
+	want(5, "position 5 is in the future; the kept range is 3 to 4; resume at position 2")
 	if err := understudytest.FireTimers(ctx, time.Second); err != nil {
 		t.Fatal(err)
 	}
-	want(3, "events after position 3 have expired; no later event is kept, and the newest number is 4")
+	want(3, "events after position 3 have expired; no later event is kept, and the newest number is 4; "+
+		"resume at position 4")
 }
 
 func TestTopicDeletesExcessEventsAfterKeepIsLowered(t *testing.T) {
