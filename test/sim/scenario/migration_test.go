@@ -392,11 +392,12 @@ func TestMigrationKeepsSlotsFromMoving(t *testing.T) {
 
 		deployOK(t, b.Cluster, g.v(2, nil), 1)
 		mustSucceed(t, b.Replica(0).Handover(t.Context(), "b-replica1"))
+		token := b.installToken()
 		install, err := b.admin().InstallSlots(t.Context())
 		mustSucceed(t, err)
 		oldRows[len(oldRows)-1].Last = false
 		for _, chunk := range oldRows {
-			mustSucceed(t, install.Send(&pb.InstallSlotsRequest{Group: b.name, Chunk: chunk}))
+			mustSucceed(t, install.Send(&pb.InstallSlotsRequest{Group: b.name, Chunk: chunk, InstallToken: token}))
 		}
 		time.Sleep(time.Second)
 		deployOK(t, b.Cluster, g.v(2, nil), 0)

@@ -130,13 +130,22 @@ func (s shard) export(slots []*pb.Slot) (chunks []*pb.SlotChunk) {
 	}
 }
 
+func (s shard) installToken() uint64 {
+	s.t.Helper()
+	resp, err := s.admin().GetShard(s.t.Context(), &pb.GetShardRequest{Group: s.name})
+	mustSucceed(s.t, err)
+	return resp.GetInstallToken()
+}
+
 // beginInstall sends chunks, and returns a function that sends more and waits for the result.
 func (s shard) beginInstall(chunks ...*pb.SlotChunk) (finish func(...*pb.SlotChunk) error) {
+	token := s.installToken()
 	stream, err := s.admin().InstallSlots(s.t.Context())
 	mustSucceed(s.t, err)
 	send := func(chunks []*pb.SlotChunk) {
 		for _, chunk := range chunks {
-			_ = stream.Send(&pb.InstallSlotsRequest{Group: s.name, Chunk: chunk}) // CloseAndRecv has the error
+			// CloseAndRecv has the error.
+			_ = stream.Send(&pb.InstallSlotsRequest{Group: s.name, Chunk: chunk, InstallToken: token})
 		}
 	}
 	send(chunks)
@@ -425,6 +434,11 @@ func TestSlotsInstallIsAllOrNothing(t *testing.T) {
 		chunks := a.export(slotsOf("k", 2))
 		last := len(chunks) - 1
 		wantStatus(t, a.install(chunks), codes.InvalidArgument) // ceded to another group
+		withoutToken, err := b.admin().InstallSlots(t.Context())
+		mustSucceed(t, err)
+		mustSucceed(t, withoutToken.Send(&pb.InstallSlotsRequest{Group: b.name, Chunk: chunks[0]}))
+		_, err = withoutToken.CloseAndRecv()
+		wantOutcome(t, err, "install_token is missing")
 		for _, invalid := range [][]*pb.SlotChunk{
 			chunks[:last], chunks[1:], {chunks[0], chunks[last]},
 			{chunks[0], {Index: 1, Data: []byte("\x0a\x01x"), Last: true}},

@@ -147,10 +147,14 @@ func (in *installation) proceed(ctx context.Context, u *pb.ShardUpdate) (k order
 // checkToken fails if the caller's reason to install the slots may be outdated: the group may have
 // forgotten a move since then, or another mover may be giving the slots to another group.
 func (in *installation) checkToken() error {
-	if len(in.slots) == 0 || in.token == 0 || in.token == in.pr.InstallToken() {
+	switch {
+	case in.token == 0:
+		return status.Error(codes.InvalidArgument, "understudy: install_token is missing; take it from GetShard")
+	case len(in.slots) == 0 || in.token == in.pr.InstallToken():
 		return nil
 	}
-	return status.Error(codes.Aborted, "understudy: a new primary or another mover has fenced the installation")
+	return status.Error(codes.Aborted,
+		"understudy: a new primary or another mover has fenced the installation; run the move again")
 }
 
 // checkSchema fails if the group cannot use the rows, also if it has started a migration since
