@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -12,8 +13,53 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/control"
 	"github.com/understudy-rpc/understudy/bench/counter"
+	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/system"
 )
+
+// arrivals returns the sorted start times of rate*d calls. They are independent and uniform, which
+// is a Poisson process with a given count. A random count would add noise to the cost per call,
+// because a part of the cost does not depend on the load.
+func arrivals(rate float64, d time.Duration) []time.Duration {
+	times := make([]time.Duration, max(1, int(rate*d.Seconds())))
+	for i := range times {
+		times[i] = rand.N(d)
+	}
+	slices.Sort(times)
+	return times
+}
+
+// runAtRate starts calls at random times for d, whether or not earlier ones have ended. Any failed
+// call aborts the run. A latency counts from the actual start, which omits the error of the timer.
+func (l *load) runAtRate(ctx context.Context, rate float64, d time.Duration) (control.LoadReport, error) {
+	l.grow(1)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	times := arrivals(rate, d)
+	r := control.LoadReport{Calls: len(times), Latencies: make([]time.Duration, len(times))}
+	var calls sync.WaitGroup
+	began := time.Now()
+	for i, at := range times {
+		time.Sleep(time.Until(began.Add(at)))
+		client, request := l.next(l.callers[0], 1)
+		r.Sum += request.GetDelta()
+		calls.Go(func() {
+			started := time.Now()
+			if err := l.add(ctx, client, request); err != nil {
+				cancel(err)
+			}
+			r.Latencies[i] = time.Since(started)
+		})
+	}
+	time.Sleep(time.Until(began.Add(d)))
+	calls.Wait()
+	r.Elapsed = time.Since(began)
+	slices.Sort(r.Latencies)
+	r.P50 = stats.Quantile(r.Latencies, 0.50)
+	r.P99 = stats.Quantile(r.Latencies, 0.99)
+	r.Max = stats.Quantile(r.Latencies, 1)
+	return r, context.Cause(ctx)
+}
 
 // offer applies o, and waits for all of its calls.
 func (l *load) offer(ctx context.Context, o control.OpenLoad) (r control.OpenReport) {

@@ -15,10 +15,25 @@ import (
 	"github.com/understudy-rpc/understudy/bench/meter"
 )
 
+// Load describes the calls of one window. Either Callers or Rate is set.
+type Load struct {
+	Callers int           // each has one call in flight
+	Rate    float64       // calls per second, with Poisson arrivals
+	WarmUp  time.Duration // unmeasured load before the window
+	Rest    time.Duration // time without calls between the warm-up and the window
+	For     time.Duration
+}
+
 // Burst generates load for d, then waits until every server has executed it, so that the backups'
 // work is included in the cost. It tolerates duplicates if the client of a Raft system retries.
 func (f *Fleet) Burst(ctx context.Context, callers int, d time.Duration) (control.LoadReport, View, error) {
-	e, err := f.Client.Request(ctx, control.Command{Do: control.DoLoad, Callers: callers, For: d}, d+LoadTimeout)
+	return f.generate(ctx, Load{Callers: callers}, d)
+}
+
+// generate is Burst for either kind of load.
+func (f *Fleet) generate(ctx context.Context, l Load, d time.Duration) (control.LoadReport, View, error) {
+	e, err := f.Client.Request(ctx, control.Command{Do: control.DoLoad, Callers: l.Callers, Rate: l.Rate, For: d},
+		d+LoadTimeout)
 	if err != nil {
 		return control.LoadReport{}, nil, err
 	}
@@ -70,8 +85,16 @@ var ErrDisturbed = errors.New("group changed during the measurement")
 
 // Window warms up, then measures a burst of duration d.
 func (f *Fleet) Window(ctx context.Context, callers int, warmUp, d time.Duration) (Window, error) {
-	_, v, err := f.Burst(ctx, callers, warmUp)
+	return f.Measure(ctx, Load{Callers: callers, WarmUp: warmUp, For: d})
+}
+
+// Measure measures one window of l.
+func (f *Fleet) Measure(ctx context.Context, l Load) (Window, error) {
+	_, v, err := f.generate(ctx, l, l.WarmUp)
 	if err != nil {
+		return Window{}, err
+	}
+	if err := cli.Pause(ctx, l.Rest); err != nil {
 		return Window{}, err
 	}
 	started := time.Now()
@@ -79,7 +102,7 @@ func (f *Fleet) Window(ctx context.Context, callers int, warmUp, d time.Duration
 	if err != nil {
 		return Window{}, err
 	}
-	r, after, err := f.Burst(ctx, callers, d)
+	r, after, err := f.generate(ctx, l, l.For)
 	if err != nil {
 		return Window{}, err
 	}
@@ -87,7 +110,7 @@ func (f *Fleet) Window(ctx context.Context, callers int, warmUp, d time.Duration
 	if err != nil {
 		return Window{}, err
 	}
-	w := Window{System: f.System.Name, Callers: callers, At: started, LoadReport: r, Took: time.Since(started)}
+	w := Window{System: f.System.Name, Callers: l.Callers, At: started, LoadReport: r, Took: time.Since(started)}
 	leader := after.Leader()
 	for i := range f.Servers {
 		u := now.Servers[i].Since(before.Servers[i])

@@ -50,7 +50,12 @@ var Metrics = []Metric{
 	{"bytes_backups", "  client ↔ backups", func(w fleet.Window) float64 { return perCall(w.ToBackups.Bytes(), w) }},
 	{"bytes_servers", "  primary ↔ backups",
 		func(w fleet.Window) float64 { return perCall(w.BetweenServers.Bytes(), w) }},
-	{"writes_client", "writes/call, client", func(w fleet.Window) float64 {
+	{"writes", "socket writes/call", func(w fleet.Window) float64 {
+		servers := w.Primary.Plus(w.Backups).Flows
+		all := w.ToPrimary.Plus(w.ToBackups).Plus(servers.Accepted).Plus(servers.Peers).Plus(servers.FromPeers)
+		return perCall(all.Writes, w)
+	}},
+	{"writes_client", "  client", func(w fleet.Window) float64 {
 		return perCall(w.ToPrimary.Plus(w.ToBackups).Writes, w)
 	}},
 	{"writes_primary", "  primary, to the client", func(w fleet.Window) float64 {

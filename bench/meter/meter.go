@@ -16,7 +16,7 @@ type Meter struct {
 	Delay     time.Duration
 	accepted  flow // accepted from clients
 	peers     flow // dialed to other servers
-	fromPeers flow // accepted from other servers; not reported, to avoid double counting
+	fromPeers flow // accepted from other servers
 
 	mu     sync.Mutex // guards byAddr
 	byAddr map[string]*flow
@@ -119,12 +119,15 @@ type Flows struct {
 	Accepted Traffic            `json:"accepted"`
 	Peers    Traffic            `json:"peers"`
 	Dialled  map[string]Traffic `json:"dialled,omitempty"` // by address
+	// FromPeers is the other end of some server's Peers. It has the same bytes, but its own writes.
+	FromPeers Traffic `json:"from_peers"`
 }
 
 func (m *Meter) flows() Flows {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	f := Flows{Accepted: m.accepted.traffic(), Peers: m.peers.traffic(), Dialled: map[string]Traffic{}}
+	f := Flows{Accepted: m.accepted.traffic(), Peers: m.peers.traffic(), FromPeers: m.fromPeers.traffic(),
+		Dialled: map[string]Traffic{}}
 	for addr, d := range m.byAddr {
 		f.Dialled[addr] = d.traffic()
 	}
@@ -137,7 +140,7 @@ func (f *flow) traffic() Traffic {
 
 func (f Flows) since(before Flows) Flows {
 	diff := Flows{Accepted: f.Accepted.since(before.Accepted), Peers: f.Peers.since(before.Peers),
-		Dialled: map[string]Traffic{}}
+		FromPeers: f.FromPeers.since(before.FromPeers), Dialled: map[string]Traffic{}}
 	for addr, t := range f.Dialled {
 		diff.Dialled[addr] = t.since(before.Dialled[addr])
 	}

@@ -54,7 +54,8 @@ func (u Usage) Plus(v Usage) Usage {
 		User: u.User + v.User, System: u.System + v.System, Switches: u.Switches + v.Switches,
 		Allocs: u.Allocs + v.Allocs, AllocBytes: u.AllocBytes + v.AllocBytes, GCs: u.GCs + v.GCs,
 		DiskBytes: u.DiskBytes + v.DiskBytes,
-		Flows:     Flows{Accepted: u.Flows.Accepted.Plus(v.Flows.Accepted), Peers: u.Flows.Peers.Plus(v.Flows.Peers)},
+		Flows: Flows{Accepted: u.Flows.Accepted.Plus(v.Flows.Accepted), Peers: u.Flows.Peers.Plus(v.Flows.Peers),
+			FromPeers: u.Flows.FromPeers.Plus(v.Flows.FromPeers)},
 	}
 }
 

@@ -21,7 +21,9 @@ import (
 type Chart struct {
 	Title, X, Y string
 	LogX, LogY  bool
-	Steps       bool // draw step functions without point markers
+	FromZero    bool      // start the linear Y axis at 0
+	Steps       bool      // draw step functions without point markers
+	XTicks      []float64 // optional: the values to label
 	Lines       []Line
 }
 
@@ -29,13 +31,14 @@ type Chart struct {
 type Line struct {
 	Name   string
 	Points plotter.XYs
+	Errors plotter.YErrors // optional: the distances below and above each point, on linear Y axes
 }
 
 const (
-	ChartWidth  = 24 * vg.Centimeter
-	ChartHeight = 12 * vg.Centimeter
+	chartWidth  = 24 * vg.Centimeter
+	chartHeight = 12 * vg.Centimeter
 	legendWidth = 6 * vg.Centimeter
-	ChartMargin = vg.Centimeter / 2
+	chartMargin = vg.Centimeter / 2
 )
 
 // Write saves the chart as an SVG file at dir/plots/name.
@@ -45,11 +48,11 @@ func (c Chart) Write(dir, name string) error {
 
 // WriteFile saves the chart as an SVG file at path.
 func (c Chart) WriteFile(path string) error {
-	canvas := vgsvg.New(ChartWidth, ChartHeight)
+	canvas := vgsvg.New(chartWidth, chartHeight)
 	if err := c.draw(draw.New(canvas)); err != nil {
 		return err
 	}
-	return SaveSVG(path, canvas)
+	return saveSVG(path, canvas)
 }
 
 // WriteGrid saves charts that have the same lines as one SVG file, with a common legend on top.
@@ -57,12 +60,12 @@ func WriteGrid(path string, columns int, charts []Chart) error {
 	const rowHeight, legendHeight = 8 * vg.Centimeter, vg.Centimeter
 	rows := (len(charts) + columns - 1) / columns
 	height := vg.Length(rows)*rowHeight + legendHeight
-	svg := vgsvg.New(ChartWidth, height)
+	svg := vgsvg.New(chartWidth, height)
 	canvas := draw.New(svg)
 	canvas.SetColor(color.White)
 	canvas.Fill(canvas.Rectangle.Path())
-	tiles := draw.Tiles{Rows: rows, Cols: columns, PadTop: legendHeight, PadX: ChartMargin, PadY: ChartMargin,
-		PadLeft: ChartMargin / 2, PadRight: ChartMargin, PadBottom: ChartMargin / 2}
+	tiles := draw.Tiles{Rows: rows, Cols: columns, PadTop: legendHeight, PadX: chartMargin, PadY: chartMargin,
+		PadLeft: chartMargin / 2, PadRight: chartMargin, PadBottom: chartMargin / 2}
 	for i, c := range charts {
 		p, err := c.plot()
 		if err != nil {
@@ -72,7 +75,7 @@ func WriteGrid(path string, columns int, charts []Chart) error {
 		p.Legend = plot.NewLegend()
 		p.Draw(tiles.At(canvas, i%columns, i/columns))
 	}
-	entries := draw.Tiles{Rows: 1, Cols: len(charts[0].Lines), PadLeft: 3 * ChartMargin, PadTop: ChartMargin / 2}
+	entries := draw.Tiles{Rows: 1, Cols: len(charts[0].Lines), PadLeft: 3 * chartMargin, PadTop: chartMargin / 2}
 	for i, l := range charts[0].Lines {
 		p := plot.New()
 		p.Legend.Top = true
@@ -82,11 +85,11 @@ func WriteGrid(path string, columns int, charts []Chart) error {
 		}
 		p.Legend.Draw(entries.At(canvas, i, 0))
 	}
-	return SaveSVG(path, svg)
+	return saveSVG(path, svg)
 }
 
-// SaveSVG writes canvas to path, and creates its directory.
-func SaveSVG(path string, canvas *vgsvg.Canvas) error {
+// saveSVG writes canvas to path, and creates its directory.
+func saveSVG(path string, canvas *vgsvg.Canvas) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
@@ -109,7 +112,7 @@ func (c Chart) draw(canvas draw.Canvas) error {
 	legend := p.Legend
 	p.Legend = plot.NewLegend()
 	p.Draw(draw.Crop(canvas, 0, -legendWidth, 0, 0))
-	legend.Draw(draw.Crop(canvas, ChartWidth-legendWidth+ChartMargin, 0, 0, -2*ChartMargin))
+	legend.Draw(draw.Crop(canvas, chartWidth-legendWidth+chartMargin, 0, 0, -2*chartMargin))
 	return nil
 }
 
@@ -127,6 +130,13 @@ func (c Chart) plot() (*plot.Plot, error) {
 		p.Y.Scale = plot.LogScale{}
 		p.Y.Tick.Marker = plot.TickerFunc(logTicks)
 	}
+	if len(c.XTicks) > 0 {
+		var ticks plot.ConstantTicks
+		for _, v := range c.XTicks {
+			ticks = append(ticks, plot.Tick{Value: v, Label: fmt.Sprint(v)})
+		}
+		p.X.Tick.Marker = ticks
+	}
 	p.Add(plotter.NewGrid())
 	for i, l := range c.Lines {
 		if err := c.add(p, i, l); err != nil {
@@ -138,6 +148,9 @@ func (c Chart) plot() (*plot.Plot, error) {
 	}
 	if c.LogY {
 		p.Y.Min, p.Y.Max = logRange(p.Y.Min, p.Y.Max)
+	}
+	if c.FromZero {
+		p.Y.Min = 0
 	}
 	return p, nil
 }
@@ -162,6 +175,17 @@ func (c Chart) add(p *plot.Plot, i int, l Line) error {
 		p.Add(drawn)
 		p.Legend.Add(l.Name, drawn)
 		return nil
+	}
+	if len(l.Errors) == len(l.Points) {
+		bars, err := plotter.NewYErrorBars(struct {
+			plotter.XYs
+			plotter.YErrors
+		}{l.Points, l.Errors})
+		if err != nil {
+			return err
+		}
+		bars.Color = drawn.Color
+		p.Add(bars)
 	}
 	p.Add(drawn, points)
 	p.Legend.Add(l.Name, drawn, points)

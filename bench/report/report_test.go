@@ -35,7 +35,7 @@ func TestChart(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	c := Chart{Title: "a title", X: "x", Y: "y", LogX: true, LogY: true,
-		Lines: []Line{{"one", plotter.XYs{{X: 1, Y: 10}, {X: 10, Y: 20}}}, {"none", nil}}}
+		Lines: []Line{{Name: "one", Points: plotter.XYs{{X: 1, Y: 10}, {X: 10, Y: 20}}}, {Name: "none"}}}
 	for name, steps := range map[string]bool{"points.svg": false, "steps.svg": true} {
 		c.Steps = steps
 		if err := c.Write(dir, name); err != nil {
@@ -51,8 +51,9 @@ func TestChart(t *testing.T) {
 // Logarithmic charts with one point or none must render without error.
 func TestSparseCharts(t *testing.T) {
 	t.Parallel()
-	for name, lines := range map[string][]Line{"none.svg": nil, "empty.svg": {{"empty", nil}},
-		"one.svg": {{"one", plotter.XYs{{X: 1, Y: 1}}}}, "zero.svg": {{"zero", plotter.XYs{{X: 0, Y: 0}}}}} {
+	for name, lines := range map[string][]Line{"none.svg": nil, "empty.svg": {{Name: "empty"}},
+		"one.svg":  {{Name: "one", Points: plotter.XYs{{X: 1, Y: 1}}}},
+		"zero.svg": {{Name: "zero", Points: plotter.XYs{{X: 0, Y: 0}}}}} {
 		if err := (Chart{LogX: true, LogY: true, Lines: lines}).Write(t.TempDir(), name); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -11,8 +11,10 @@ import (
 
 // The outputs of the benchmarks, relative to the module.
 const (
-	ResultsFile = "RESULTS.md"
-	PlotsDir    = "plots"
+	ResultsFile   = "RESULTS.md"
+	PlotsDir      = "plots"
+	ReadmeFile    = "../README.md"
+	ReferenceFile = "../docs/reference/benchmarks.md"
 )
 
 const resultsHeader = "# Results\n\n`make bench NAME=x` generates each section. [README.md](README.md) lists the " +
@@ -44,6 +46,21 @@ func WriteSection(dir, name, body string) error {
 		}
 	}
 	return os.WriteFile(path, []byte(b.String()), 0o644)
+}
+
+// ReplaceSection replaces the text between the markers of a section in a hand-written page.
+func ReplaceSection(path, name, body string) error {
+	page, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	begin, end := SectionMarkers(name)
+	before, rest, _ := strings.Cut(string(page), begin)
+	_, after, ok := strings.Cut(rest, end)
+	if !ok {
+		return fmt.Errorf("%s lacks %s and %s", path, begin, end)
+	}
+	return os.WriteFile(path, []byte(before+begin+"\n"+strings.TrimSpace(body)+"\n"+end+after), 0o644)
 }
 
 // SectionMarkers returns the HTML comments that delimit a section.

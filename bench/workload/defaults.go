@@ -21,44 +21,60 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// A ratio is a line of the output: a figure of one system, divided by that of another.
-type ratio struct{ name, system, baseline string }
+// A ratio is a figure of one system, divided by that of another.
+type ratio struct{ prefix, system, baseline string }
 
-// A counterLoad is a load on the counter service, with the ratios of one metric under that load.
-type counterLoad struct {
-	part              string // for the -only flag
-	callers, sessions int
-	delay             time.Duration
-	metric            string
-	ratios            []ratio
+var (
+	toRaft      = ratio{"", "default", "hashicorp"}
+	tlsToRaft   = ratio{"tls_", "default-tls", "hashicorp-tls"}
+	stockToRaft = ratio{"stock_", "default-stock", "hashicorp"}
+
+	ycsbToRaft    = ratio{"", "kv-journal", "kv-hashicorp-fsync"}
+	tlsYCSBToRaft = ratio{"tls_", "kv-journal-tls", "kv-hashicorp-fsync-tls"}
+
+	latencyRatios = []ratio{
+		{"reflected_", "reflected", "plain"}, {"stable_", "default", "plain"}, {"raft_", "hashicorp", "plain"},
+	}
+)
+
+// A cpuLoad is a load on the counter service, under which the CPU time per call is compared.
+type cpuLoad struct {
+	part     string // for the -only flag
+	pattern  string // turns a quantity, such as cpu_x_raft, into the name of a figure
+	title    string
+	load     fleet.Load // without durations, unless the load depends on them
+	sessions int
+	ratios   []ratio // in addition to toRaft
 }
 
-var counterLoads = []counterLoad{
-	{"cpu", 64, 1, 0, "cpu", []ratio{
-		{"cpu_x_raft_64", "default", "hashicorp"},
-		{"stock_cpu_x_raft_64", "default-stock", "hashicorp"},
-		{"tls_cpu_x_raft_64", "default-tls", "hashicorp-tls"},
-	}},
-	{"cpu", 64, 64, 0, "cpu", []ratio{
-		{"cpu_x_raft_64_connections", "default", "hashicorp"},
-		{"tls_cpu_x_raft_64_connections", "default-tls", "hashicorp-tls"},
-	}},
-	{"cpu", 1, 1, 0, "cpu", []ratio{
-		{"cpu_x_raft_1", "default", "hashicorp"},
-		{"tls_cpu_x_raft_1", "default-tls", "hashicorp-tls"},
-	}},
-	{"latency", 1, 1, time.Millisecond, "p50", []ratio{
-		{"reflected_latency_x_plain", "reflected", "plain"},
-		{"stable_latency_x_plain", "default", "plain"},
-		{"raft_latency_x_plain", "hashicorp", "plain"},
-	}},
+// name returns the name of a figure under this load.
+func (l cpuLoad) name(quantity string) string { return fmt.Sprintf(l.pattern, quantity) }
+
+func atRate(rate int, ratios ...ratio) cpuLoad {
+	return cpuLoad{part: "rates", pattern: fmt.Sprintf("%%s_%d_per_s", rate),
+		title: fmt.Sprintf("%d calls/s with Poisson arrivals", rate), load: fleet.Load{Rate: float64(rate)},
+		ratios: ratios}
 }
 
-// ycsbRatios are measured for each workload. Their names are format strings for its name.
-var ycsbRatios = []ratio{
-	{"ycsb_%s_fsync_x_raft", "kv-journal", "kv-hashicorp-fsync"},
-	{"tls_ycsb_%s_fsync_x_raft", "kv-journal-tls", "kv-hashicorp-fsync-tls"},
+// burstLoad rests for longer than a primary needs to leave the busy mode.
+var burstLoad = fleet.Load{
+	Callers: 16, WarmUp: time.Millisecond, Rest: 1100 * time.Millisecond, For: 200 * time.Millisecond,
 }
+
+var cpuLoads = []cpuLoad{
+	atRate(100), atRate(400), atRate(800, tlsToRaft), atRate(2000), atRate(4000),
+	{"cpu", "burst_%s", "16 callers for 200 ms, after a rest", burstLoad, 1, nil},
+	{"cpu", "%s_2", "2 callers", fleet.Load{Callers: 2}, 1, nil},
+	{"cpu", "%s_64", "64 callers on one connection", fleet.Load{Callers: 64}, 1, []ratio{tlsToRaft, stockToRaft}},
+	{"cpu", "%s_64_connections", "64 callers on 64 connections", fleet.Load{Callers: 64}, 64, []ratio{tlsToRaft}},
+}
+
+// The parts of the benchmark, in the order in which they run. The optional ones are variants of
+// ycsb.
+var (
+	defaultParts  = []string{"slowdisk", "rates", "cpu", "latency", "ycsb"}
+	optionalParts = []string{"ycsb-tls", "disk"}
+)
 
 // defaultsRun is a run of the defaults benchmark.
 type defaultsRun struct {
@@ -69,22 +85,22 @@ type defaultsRun struct {
 	out, progress   io.Writer
 }
 
-// Defaults prints the name=value lines that README.md
-// describes, and a last line with the conditions of the run.
+// Defaults prints the name=value lines that README.md describes, and a last line with the
+// conditions of the run. If a measurement fails, it takes the others and then returns the error.
 func Defaults(args []string, out, errOut io.Writer) error {
 	d := &defaultsRun{out: out, progress: errOut}
-	only := "slowdisk,cpu,latency,ycsb"
+	known := slices.Concat(defaultParts, optionalParts)
+	only := strings.Join(defaultParts, ",")
 	err := cli.Parse("defaults", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&only, "only", only, "comma-separated `parts` to measure; disk is the last step of ycsb")
-		f.IntVar(&d.rounds, "rounds", 8, "number of measurement windows per system and load")
-		f.DurationVar(&d.window, "window", 500*time.Millisecond, "duration of one window, except in YCSB")
-		f.IntVar(&d.records, "records", 100_000, "number of YCSB records; each workload has 4 operations per record")
+		f.StringVar(&only, "only", only, "comma-separated `parts` to measure; ycsb-tls is ycsb without and with "+
+			"TLS, and disk is only its last step")
+		f.IntVar(&d.rounds, "rounds", 12, "number of measurement windows per system and load")
+		f.DurationVar(&d.window, "window", 400*time.Millisecond, "duration of one window, except in bursts and YCSB")
+		f.IntVar(&d.records, "records", 100_000, "number of YCSB records; the number of operations is proportional")
 	}, func() error {
 		d.parts = strings.Split(only, ",")
-		unknown := slices.ContainsFunc(d.parts, func(part string) bool {
-			return !slices.Contains([]string{"slowdisk", "cpu", "latency", "ycsb", "disk"}, part)
-		})
-		return errors.Join(cli.ErrorIf(unknown, "-only must list slowdisk, cpu, latency, ycsb or disk"),
+		unknown := slices.ContainsFunc(d.parts, func(part string) bool { return !slices.Contains(known, part) })
+		return errors.Join(cli.ErrorIf(unknown, "-only must list some of %s", strings.Join(known, ", ")),
 			cli.ErrorIf(d.rounds < 1 || d.window <= 0 || d.records < d.rounds,
 				"-rounds and -window must be positive, and -records at least -rounds"))
 	})
@@ -93,18 +109,11 @@ func Defaults(args []string, out, errOut io.Writer) error {
 	}
 	ctx, cancel := cli.Interruptible(time.Hour)
 	defer cancel()
-	if slices.Contains(d.parts, "slowdisk") {
-		if err := runProgram(ctx, out, errOut, "go", "run", "./slowdisk"); err != nil {
-			return err
-		}
-	}
 	cond := meter.Observe(ctx)
-	if err := d.run(ctx); err != nil {
-		return err
-	}
+	err = d.run(ctx)
 	cond.End(ctx)
-	_, err = fmt.Fprintf(out, "# %v\n", cond)
-	return err
+	_, printErr := fmt.Fprintf(out, "# %v\n", cond)
+	return errors.Join(err, printErr)
 }
 
 func (d *defaultsRun) run(ctx context.Context) (err error) {
@@ -114,25 +123,29 @@ func (d *defaultsRun) run(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, etcd.Stop()) }()
 	d.etcd = etcd.Addr
-	for _, l := range counterLoads {
-		if slices.Contains(d.parts, l.part) {
-			if err := d.measureCounter(ctx, l); err != nil {
-				return err
-			}
+	step := func(part string, take func() error) {
+		if !slices.Contains(d.parts, part) || ctx.Err() != nil {
+			return
+		}
+		if stepErr := take(); stepErr != nil {
+			fmt.Fprintf(d.progress, "%s failed: %v\n", part, stepErr)
+			err = errors.Join(err, fmt.Errorf("%w\nrepeat this part with -only %s", stepErr, part))
 		}
 	}
-	switch {
-	case slices.Contains(d.parts, "ycsb"):
-		return d.measureYCSB(ctx, ycsbRatios, ycsbWorkloads)
-	case slices.Contains(d.parts, "disk"):
-		return d.measureYCSB(ctx, ycsbRatios[:1], nil)
+	step("slowdisk", func() error { return runProgram(ctx, d.out, d.progress, "go", "run", "./slowdisk") })
+	for _, l := range cpuLoads {
+		step(l.part, func() error { return d.measureCPU(ctx, l) })
 	}
-	return nil
+	step("latency", func() error { return d.measureLatency(ctx) })
+	step("ycsb", func() error { return d.measureYCSB(ctx, ycsbWorkloads, ycsbToRaft) })
+	step("ycsb-tls", func() error { return d.measureYCSB(ctx, ycsbWorkloads, ycsbToRaft, tlsYCSBToRaft) })
+	step("disk", func() error { return d.measureYCSB(ctx, nil, ycsbToRaft) })
+	return errors.Join(err, context.Cause(ctx))
 }
 
-// start starts the systems that the ratios need. The caller must call fleet.StopAll even after an
+// start starts the systems that the ratios need. The caller must stop the lineup even after an
 // error.
-func (d *defaultsRun) start(ctx context.Context, ratios []ratio, cfg fleet.Config) ([]*fleet.Fleet, error) {
+func (d *defaultsRun) start(ctx context.Context, ratios []ratio, cfg fleet.Config) (*measure.Lineup, error) {
 	var names []string
 	for _, r := range ratios {
 		for _, name := range []string{r.system, r.baseline} {
@@ -141,74 +154,78 @@ func (d *defaultsRun) start(ctx context.Context, ratios []ratio, cfg fleet.Confi
 			}
 		}
 	}
-	cfg.Replicas = 3
-	cfg.Request = 100
-	cfg.Deadline = 10 * time.Second
-	return fleet.StartAll(ctx, names, cfg, d.etcd)
+	return measure.StartLineup(ctx, names, cfg, d.etcd, d.progress)
 }
 
-// interleave measures each fleet once per round, and returns the results by system. Every second
-// round has the reverse order, which cancels a drift of the machine's speed.
-func (d *defaultsRun) interleave(
-	fleets []*fleet.Fleet, unit string, take func(*fleet.Fleet) (float64, error),
-) (map[string][]float64, error) {
-	results := map[string][]float64{}
-	order := slices.Clone(fleets)
-	for round := range d.rounds {
-		for _, f := range order {
-			v, err := take(f)
-			for retries := 0; errors.Is(err, fleet.ErrDisturbed) && retries < measure.MaxRetries; retries++ {
-				v, err = take(f)
-			}
-			if err != nil {
-				return nil, fmt.Errorf("%s: %w", f.System.Name, err)
-			}
-			results[f.System.Name] = append(results[f.System.Name], v)
-			fmt.Fprintf(d.progress, "round %d: %s: %s %s\n", round+1, f.System.Name, report.Number(v), unit)
-		}
-		slices.Reverse(order)
+// measureCounter returns the windows of each system that the ratios need.
+func (d *defaultsRun) measureCounter(
+	ctx context.Context, ratios []ratio, cfg fleet.Config, l fleet.Load,
+) (measure.Windows, error) {
+	lineup, err := d.start(ctx, ratios, cfg)
+	defer lineup.Stop()
+	if err != nil {
+		return nil, err
 	}
-	return results, nil
+	if l.For == 0 {
+		l.For = d.window
+		l.WarmUp = d.window * 2 / 3 // a primary needs time to notice the load
+	}
+	windows, err := lineup.Measure(ctx, d.rounds, l)
+	for _, note := range lineup.Notes {
+		fmt.Fprintf(d.out, "# %s\n", note)
+	}
+	return windows, err
 }
 
-func (d *defaultsRun) measureCounter(ctx context.Context, l counterLoad) error {
-	fleets, err := d.start(ctx, l.ratios, fleet.Config{Sessions: l.sessions, Delay: l.delay})
-	defer fleet.StopAll(fleets)
+func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad) error {
+	fmt.Fprintln(d.progress, l.title)
+	cfg := fleet.DefaultConfig()
+	cfg.Sessions = l.sessions
+	ratios := append([]ratio{toRaft}, l.ratios...)
+	windows, err := d.measureCounter(ctx, ratios, cfg, l.load)
 	if err != nil {
 		return err
 	}
-	m := measure.FindMetric(l.metric)
-	unit := fmt.Sprintf("(%s; %s, %d connections)", m.Text, report.Callers(l.callers), l.sessions)
-	results, err := d.interleave(fleets, unit, func(f *fleet.Fleet) (float64, error) {
-		w, err := f.Window(ctx, l.callers, d.window, d.window) // a primary needs time to notice the load
-		return m.Value(w), err
-	})
-	for _, f := range fleets {
-		err = errors.Join(err, f.Check(ctx))
+	cpu := measure.FindMetric("cpu")
+	writes := measure.FindMetric("writes")
+	for _, r := range ratios {
+		printMedian(d.out, r.prefix+l.name("cpu_x_raft"), windows.Ratios(cpu, r.system, r.baseline))
 	}
+	for _, s := range []struct{ prefix, system string }{{"", toRaft.system}, {"raft_", toRaft.baseline}} {
+		printMedian(d.out, s.prefix+l.name("cpu_us"), windows.Values(cpu, s.system))
+		fmt.Fprintf(d.out, "%s=%.2f\n", s.prefix+l.name("writes"), stats.Median(windows.Values(writes, s.system)))
+	}
+	return nil
+}
+
+// latencyRate is well below the threshold of the busy mode. One caller in a closed loop would be
+// near it, and would measure either mode.
+const latencyRate = 100
+
+func (d *defaultsRun) measureLatency(ctx context.Context) error {
+	cfg := fleet.DefaultConfig()
+	cfg.Delay = time.Millisecond
+	windows, err := d.measureCounter(ctx, latencyRatios, cfg,
+		fleet.Load{Rate: latencyRate, WarmUp: d.window / 8, For: d.window})
 	if err != nil {
 		return err
 	}
-	for _, r := range l.ratios {
-		var perRound []float64
-		for i, v := range results[r.system] {
-			perRound = append(perRound, v/results[r.baseline][i])
-		}
-		fmt.Fprintf(d.out, "%s=%.2f\n", r.name, stats.Median(perRound))
+	for _, r := range latencyRatios {
+		printMedian(d.out, r.prefix+"latency_x_plain", windows.Ratios(measure.FindMetric("p50"), r.system, r.baseline))
 	}
 	return nil
 }
 
 // measureYCSB gives every system the same operations, and compares their total times. A median of
-// the windows would hide the checkpoints.
-func (d *defaultsRun) measureYCSB(ctx context.Context, ratios []ratio, workloads []ycsbWorkload) error {
-	fleets, err := d.start(ctx, ratios, fleet.Config{})
-	defer fleet.StopAll(fleets)
+// the windows would hide the checkpoints. The first ratio also gives the disk figures.
+func (d *defaultsRun) measureYCSB(ctx context.Context, workloads []ycsbWorkload, ratios ...ratio) error {
+	lineup, err := d.start(ctx, ratios, fleet.DefaultConfig())
+	defer lineup.Stop()
 	if err != nil {
 		return err
 	}
 	var disks []diskMeter
-	for i, f := range fleets {
+	for _, f := range lineup.Fleets {
 		if _, err := f.YCSB(ctx,
 			control.Command{Do: control.DoFill, YCSB: control.YCSBLoad{Records: d.records}}); err != nil {
 			return err
@@ -217,25 +234,22 @@ func (d *defaultsRun) measureYCSB(ctx context.Context, ratios []ratio, workloads
 		if err != nil {
 			return err
 		}
-		if i < 2 { // those without TLS
-			disks = append(disks, diskMeter{f, u.DiskBytes, f.Expect.Adds})
-		}
+		disks = append(disks, diskMeter{f, u.DiskBytes, f.Expect.Adds})
 	}
 	for _, w := range workloads {
-		load := control.YCSBLoad{Records: d.records, Reads: w.reads, Limit: 4 * d.records / d.rounds}
-		results, err := d.interleave(fleets, "µs per operation of workload "+w.name,
-			func(f *fleet.Fleet) (float64, error) {
-				return d.ycsbWindow(ctx, f, load)
-			})
+		times, err := d.ycsbRounds(ctx, lineup, w)
 		if err != nil {
 			return err
 		}
 		for _, r := range ratios {
-			fmt.Fprintf(d.out, r.name+"=%.2f\n", w.name, stats.Sum(results[r.baseline])/stats.Sum(results[r.system]))
+			ours := times[r.system]
+			theirs := times[r.baseline]
+			low, high := stats.RatioInterval(theirs, ours)
+			printEstimate(d.out, r.prefix+"ycsb_"+w.name+"_fsync_x_raft", stats.Sum(theirs)/stats.Sum(ours), low, high)
 		}
 	}
 	err = errors.Join(d.writeAmplification(ctx, "", disks[0]), d.writeAmplification(ctx, "raft_", disks[1]))
-	for _, f := range fleets {
+	for _, f := range lineup.Fleets {
 		if f.Rejoined {
 			fmt.Fprintf(d.out, "# The figures of %s include an eviction or a failover.\n", f.System.Name)
 		}
@@ -243,11 +257,36 @@ func (d *defaultsRun) measureYCSB(ctx context.Context, ratios []ratio, workloads
 	return err
 }
 
+// ycsbRounds returns the microseconds per operation of each system in each round.
+func (d *defaultsRun) ycsbRounds(
+	ctx context.Context, lineup *measure.Lineup, w ycsbWorkload,
+) (map[string][]float64, error) {
+	operations := 4 * d.records // at 50 % reads, the updates then total twice the state
+	if w.reads > 0.5 {
+		operations = 2 * d.records // too few updates for a checkpoint in either case
+	}
+	load := control.YCSBLoad{Records: d.records, Reads: w.reads, Limit: operations / d.rounds}
+	times := map[string][]float64{}
+	for round := range d.rounds {
+		for _, i := range lineup.Order(round) {
+			f := lineup.Fleets[i]
+			us, err := d.ycsbWindow(ctx, f, load)
+			if err != nil {
+				return nil, fmt.Errorf("%s: %w", f.System.Name, err)
+			}
+			times[f.System.Name] = append(times[f.System.Name], us)
+			fmt.Fprintf(d.progress, "round %d: %s: %s µs per operation of workload %s\n", round+1, f.System.Name,
+				report.Number(us), w.name)
+		}
+	}
+	return times, nil
+}
+
 // ycsbWindow returns the time per operation in a closed loop, in microseconds. It warms up with
 // reads, which cannot cause a checkpoint.
 func (d *defaultsRun) ycsbWindow(ctx context.Context, f *fleet.Fleet, load control.YCSBLoad) (float64, error) {
 	_, err := f.YCSB(ctx, control.Command{Do: control.DoLoad, YCSB: control.YCSBLoad{Records: d.records, Reads: 1},
-		For: d.window / 2})
+		For: d.window / 4})
 	if err != nil {
 		return 0, err
 	}

@@ -10,24 +10,49 @@ import (
 	"github.com/understudy-rpc/understudy/bench/report"
 )
 
+// newPages creates the hand-written pages with one generated section each, and returns the
+// directory that stands for this module.
+func newPages(t *testing.T, section string) (dir string) {
+	t.Helper()
+	dir = filepath.Join(t.TempDir(), "bench")
+	begin, end := report.SectionMarkers(section)
+	for _, page := range []string{report.ReadmeFile, report.ReferenceFile, report.ResultsFile} {
+		path := filepath.Join(dir, page)
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte("before\n"+begin+"old"+end+"\nafter"), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return dir
+}
+
+func checkPage(t *testing.T, path string, parts ...string) {
+	t.Helper()
+	b, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range parts {
+		if !strings.Contains(string(b), want) {
+			t.Errorf("%s lacks %q:\n%s", path, want, b)
+		}
+	}
+}
+
 func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts processes")
 	}
 	var output strings.Builder
-	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200", "-only", "cpu,latency,ycsb"}
+	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200", "-only", "rates,cpu,latency,ycsb"}
 	if err := Defaults(short, &output, io.Discard); err != nil {
 		t.Fatal(err)
 	}
-	root := t.TempDir()
-	readme := filepath.Join(root, "README.md")
-	dir := filepath.Join(root, "bench")
-	begin, end := report.SectionMarkers("defaults")
-	if err := os.WriteFile(readme, []byte("before\n"+begin+"old"+end+"\nafter"), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	dir := newPages(t, "defaults")
 	writeReadme := func(figures string) error {
-		if err := os.WriteFile(filepath.Join(root, "figures"), []byte(figures), 0o644); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, "..", "figures"), []byte(figures), 0o644); err != nil {
 			t.Fatal(err)
 		}
 		return Readme([]string{"-folder", dir, "-figures", "figures"}, io.Discard, io.Discard)
@@ -35,13 +60,15 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 	if err := writeReadme("cpu_x_raft_64=1\n"); err == nil {
 		t.Error("the output of an incomplete run was accepted")
 	}
+	checkPage(t, filepath.Join(dir, report.ReadmeFile), "old")
 	if err := writeReadme(output.String()); err != nil {
 		t.Fatal(err)
 	}
-	b, err := os.ReadFile(readme)
-	for _, want := range []string{"before\n", "\nafter", parseFigures(output.String()).cell("tls_cpu_x_raft_64")} {
-		if !strings.Contains(string(b), want) || want == "" {
-			t.Errorf("README lacks %q; error: %v\n%s", want, err, b)
-		}
+	all := parseFigures(output.String())
+	for _, page := range []string{report.ReadmeFile, report.ReferenceFile} {
+		checkPage(t, filepath.Join(dir, page), "before\n", "\nafter", all.ratio("tls_cpu_x_raft_800_per_s"))
+	}
+	if err := all.checkComplete(); err != nil {
+		t.Error(err)
 	}
 }

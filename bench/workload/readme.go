@@ -1,78 +1,70 @@
 package workload
 
 import (
-	"bytes"
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
-	"image/color"
 	"io"
 	"os"
 	"path/filepath"
-	"slices"
-	"strconv"
+	"regexp"
 	"strings"
 
-	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
-	"gonum.org/v1/plot/plotutil"
-	"gonum.org/v1/plot/vg"
-	"gonum.org/v1/plot/vg/draw"
-	"gonum.org/v1/plot/vg/vgsvg"
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/report"
 )
 
-// A readmeRow is a ratio to hashicorp/raft in the main README, without and with TLS.
-type readmeRow struct {
-	name, title    string
-	higherIsBetter bool
+// A figureRow is a row of a table: the name of a figure, and its meaning.
+type figureRow struct{ name, title string }
+
+// readmeRows begin with the load that is closest to that of a service in production.
+var readmeRows = []figureRow{
+	{"cpu_x_raft_800_per_s", "CPU per call, 800 calls/s with Poisson arrivals"},
+	{"cpu_x_raft_100_per_s", "CPU per call, 100 calls/s with Poisson arrivals"},
+	{"burst_cpu_x_raft", "CPU per call, a burst of 200 ms after a rest"},
+	{"cpu_x_raft_2", "CPU per call, 2 callers"},
+	{"cpu_x_raft_64", "CPU per call, 64 callers on one connection"},
+	{"cpu_x_raft_64_connections", "CPU per call, 64 callers on 64 connections"},
+	{"stock_cpu_x_raft_64", "CPU per call, 64 callers of a stock client"},
+	{"ycsb_a_fsync_x_raft", "Throughput, YCSB A (50 % reads) with fsync"},
+	{"ycsb_b_fsync_x_raft", "Throughput, YCSB B (95 % reads) with fsync"},
 }
 
-var readmeRows = []readmeRow{
-	{"cpu_x_raft_64", "CPU per call, 64 callers on one connection", false},
-	{"cpu_x_raft_64_connections", "CPU per call, 64 connections", false},
-	{"cpu_x_raft_1", "CPU per call, one caller", false},
-	{"stock_cpu_x_raft_64", "CPU per call, stock client with 64 callers", false},
-	{"ycsb_a_fsync_x_raft", "Throughput, YCSB A (50 % reads) with fsync", true},
-	{"ycsb_b_fsync_x_raft", "Throughput, YCSB B (95 % reads) with fsync", true},
+// referenceRows are the ratios of the reference, other than those of cpuLoads.
+var referenceRows = []figureRow{
+	{"stock_cpu_x_raft_64", "CPU per call with 64 callers of a [stock client](../guides/stock-clients.md)"},
+	{"stable_latency_x_plain", "Median latency at `Stable`, with 100 calls/s and 1 ms per network hop"},
+	{"reflected_latency_x_plain", "The same at `Reflected`"},
+	{"raft_latency_x_plain", "The same with hashicorp/raft"},
+	{"ycsb_a_fsync_x_raft", "Throughput of YCSB A (50 % reads), with disks"},
+	{"ycsb_b_fsync_x_raft", "Throughput of YCSB B (95 % reads), with disks"},
+	{"slow_disk_write_p99_x_raft", "p99 latency of writes with slow disks, in fake time"},
+	{"slow_disk_read_p99_x_raft", "The same for reads"},
+	{"disk_bytes_per_update_byte", "Bytes that a replica writes to its disk per byte of an update"},
+	{"raft_disk_bytes_per_update_byte", "The same with hashicorp/raft"},
 }
 
 const (
 	readmeIntroduction = "Three replicas with the default options, and `disk.Sync` journals for YCSB. All " +
-		"processes share one machine.\nRun [`make bench NAME=defaults`](bench/README.md#defaults), or see " +
+		"processes share one machine.\nLess CPU and more throughput are better. Parentheses hold 95 % " +
+		"confidence intervals.\nRun [`make bench NAME=defaults`](bench/README.md#defaults), or see " +
 		"[all benchmarks](docs/reference/benchmarks.md).\n\n"
 	readmeCaveat = "\nThe gain under load comes mostly from multiplexing, and for reads also from a lease. A Raft " +
 		"service could adopt both.\nThe stock client's row has one RPC per call, like Raft. The protocol's own " +
 		"advantage is the lower latency.\n"
+	referenceIntroduction = "`make bench NAME=defaults`, at revision %s. The replicas have the default options, " +
+		"and `disk.Sync` journals where a row\nmentions a disk. A name that contains `_x_raft` is a ratio to " +
+		"hashicorp/raft, and one with `_x_plain` to a plain gRPC server.\nParentheses hold 95 %% confidence " +
+		"intervals.\n\n"
 )
 
-// figures holds the values of name=value lines.
-type figures map[string]float64
-
-func parseFigures(text string) figures {
-	all := figures{}
-	for line := range strings.Lines(text) {
-		name, value, _ := strings.Cut(strings.TrimSpace(line), "=")
-		if v, err := strconv.ParseFloat(value, 64); err == nil {
-			all[name] = v
-		}
-	}
-	return all
-}
-
-// cell formats a figure as a ratio, or returns "" if it is missing.
-func (all figures) cell(name string) string {
-	if v, ok := all[name]; ok {
-		return fmt.Sprintf("× %.2f", v)
-	}
-	return ""
-}
-
-// Readme writes the main README's table and plot, and a section of the results file. It reads the
-// output of Defaults from a file, or else runs that benchmark.
-func Readme(args []string, _, errOut io.Writer) error {
+// Readme writes the main README's table and plot, and a section each of the benchmark reference and
+// the results file. It reads the output of Defaults from a file, or else runs that benchmark. It
+// writes nothing if a figure is missing.
+func Readme(args []string, out, errOut io.Writer) error {
 	var dir, file string
 	if err := cli.Parse("readme", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&dir, "folder", ".", "`directory` of "+report.ResultsFile+"; its parent has the main README.md")
@@ -81,131 +73,109 @@ func Readme(args []string, _, errOut io.Writer) error {
 	}, func() error { return nil }); err != nil {
 		return err
 	}
-	output, err := readFigures(filepath.Join(dir, ".."), file, errOut)
+	output, err := readFigures(filepath.Join(dir, ".."), file, out, errOut)
 	if err != nil {
 		return err
 	}
-	all := parseFigures(string(output))
-	text, err := all.markdown()
-	if err != nil {
+	all := parseFigures(output)
+	readme := readmeSection(all)
+	reference := referenceSection(all, revisionOf(output))
+	chart := loadCurve(all)
+	if err := all.checkComplete(); err != nil {
 		return err
 	}
-	path := filepath.Join(dir, "..", "README.md")
-	readme, err := os.ReadFile(path)
-	if err != nil {
-		return err
-	}
-	begin, end := report.SectionMarkers("defaults")
-	before, rest, _ := strings.Cut(string(readme), begin)
-	_, after, ok := strings.Cut(rest, end)
-	if !ok {
-		return fmt.Errorf("%s lacks %s and %s", path, begin, end)
-	}
-	return errors.Join(os.WriteFile(path, []byte(before+begin+"\n"+text+end+after), 0o644),
-		all.plot(filepath.Join(dir, report.PlotsDir, "defaults.svg")),
+	return errors.Join(chart.Write(dir, "defaults.svg"),
+		report.ReplaceSection(filepath.Join(dir, report.ReadmeFile), "defaults", readme),
+		report.ReplaceSection(filepath.Join(dir, report.ReferenceFile), "defaults", reference),
 		report.WriteSection(dir, "defaults", "## Defaults\n\n`make bench NAME=defaults`. "+
 			"See the [method](README.md#defaults).\n\n"+
-			"```\n"+strings.TrimSpace(string(output))+"\n```"))
+			"```\n"+strings.TrimSpace(output)+"\n```"))
 }
 
 // readFigures returns the contents of file, which may be relative to root. Without a file it
-// returns the output of a new run.
-func readFigures(root, file string, progress io.Writer) ([]byte, error) {
+// returns the output of a new run, and copies that to out.
+func readFigures(root, file string, out, progress io.Writer) (string, error) {
 	if file == "" {
-		var output bytes.Buffer
-		err := Defaults(nil, &output, progress)
-		return output.Bytes(), err
+		var output strings.Builder
+		err := Defaults(nil, io.MultiWriter(out, &output), progress)
+		return output.String(), err
 	}
 	if !filepath.IsAbs(file) {
 		file = filepath.Join(root, file)
 	}
-	return os.ReadFile(file)
+	b, err := os.ReadFile(file)
+	return string(b), err
 }
 
-func (all figures) markdown() (string, error) {
-	var err error
-	required := func(name string) string {
-		err = errors.Join(err, cli.ErrorIf(all[name] <= 0, "the input lacks %s", name))
-		return all.cell(name)
+var revisionPattern = regexp.MustCompile(`; revision ([\w.-]+)\. `)
+
+// revisionOf returns the revision that the output of Defaults names.
+func revisionOf(output string) string {
+	if m := revisionPattern.FindStringSubmatch(output); m != nil {
+		return m[1]
 	}
+	return "unknown"
+}
+
+func readmeSection(all *figures) string {
 	rows := [][]string{{"Relative to hashicorp/raft", "Plaintext", "TLS"}}
 	for _, r := range readmeRows {
-		rows = append(rows, []string{r.title, required(r.name), all.cell("tls_" + r.name)})
+		rows = append(rows, []string{r.title, all.ratio(r.name), all.optionalRatio("tls_" + r.name)})
 	}
 	var b strings.Builder
 	b.WriteString(readmeIntroduction)
 	report.WriteTable(&b, rows)
-	b.WriteString("![The table as a bar chart](bench/plots/defaults.svg)\n\n")
-	fmt.Fprintf(&b, "With 1 ms per network hop, a call takes %s of plain gRPC's time at `Stable`, and %s at\n"+
-		"`Reflected`. With hashicorp/raft it takes %s.\n", required("stable_latency_x_plain"),
-		required("reflected_latency_x_plain"), required("raft_latency_x_plain"))
+	b.WriteString("![CPU per call against load, for Understudy and hashicorp/raft](bench/plots/defaults.svg)\n\n")
+	fmt.Fprintf(&b, "At %d calls/s and with 1 ms per network hop, a call takes × %.2f of plain gRPC's time at "+
+		"`Stable`, and × %.2f at\n`Reflected`. With hashicorp/raft it takes × %.2f.\n", latencyRate,
+		all.get("stable_latency_x_plain"), all.get("reflected_latency_x_plain"), all.get("raft_latency_x_plain"))
 	b.WriteString(readmeCaveat)
-	return b.String(), err
+	return b.String()
 }
 
-// plot saves one bar chart for the costs and one for the throughputs.
-func (all figures) plot(path string) error {
-	svg := vgsvg.New(report.ChartWidth, report.ChartHeight)
-	canvas := draw.New(svg)
-	canvas.SetColor(color.White)
-	canvas.Fill(canvas.Rectangle.Path())
-	var plots [][]*plot.Plot
-	for _, higher := range []bool{false, true} {
-		p, err := all.bars(slices.DeleteFunc(slices.Clone(readmeRows), func(r readmeRow) bool {
-			return r.higherIsBetter != higher
-		}))
-		if err != nil {
-			return err
+func referenceSection(all *figures, revision string) string {
+	var b strings.Builder
+	fmt.Fprintf(&b, referenceIntroduction, revision)
+	rows := [][]string{{"Load", "Name", "CPU per call", "With TLS", "µs per call", "Raft's", "Socket writes per call",
+		"Raft's"}}
+	for _, l := range cpuLoads {
+		name := l.name("cpu_x_raft")
+		row := []string{l.title, "`" + name + "`", all.ratio(name), all.optionalRatio("tls_" + name)}
+		for _, quantity := range []string{l.name("cpu_us"), l.name("writes")} {
+			row = append(row, report.Number(all.get(quantity)), report.Number(all.get("raft_"+quantity)))
 		}
-		plots = append(plots, []*plot.Plot{p})
+		rows = append(rows, row)
 	}
-	tiles := draw.Tiles{Rows: len(plots), Cols: 1, PadY: report.ChartMargin, PadLeft: report.ChartMargin,
-		PadRight: report.ChartMargin,
-		PadTop:   report.ChartMargin / 2, PadBottom: report.ChartMargin / 2}
-	for i, row := range plot.Align(plots, tiles, canvas) {
-		plots[i][0].Draw(row[0])
+	report.WriteTable(&b, rows)
+	rows = [][]string{{"Meaning", "Name", "Value"}}
+	for _, r := range referenceRows {
+		value := cmp.Or(all.optionalRatio(r.name), "not measured") // some need a disk, or an extra build
+		rows = append(rows, []string{r.title, "`" + r.name + "`", strings.TrimPrefix(value, "× ")})
 	}
-	return report.SaveSVG(path, svg)
+	report.WriteTable(&b, rows)
+	return b.String()
 }
 
-// bars returns a chart of rows that have the same direction.
-func (all figures) bars(rows []readmeRow) (*plot.Plot, error) {
-	const barWidth = 0.35 * vg.Centimeter
-	slices.Reverse(rows) // the first bar is at the bottom
-	p := plot.New()
-	p.X.Label.Text = "relative to hashicorp/raft; lower is better"
-	if rows[0].higherIsBetter {
-		p.X.Label.Text = "relative to hashicorp/raft; higher is better"
-	}
-	p.Legend.Top = true
-	var titles []string
-	for _, r := range rows {
-		titles = append(titles, r.title)
-	}
-	for i, series := range []struct{ prefix, title string }{{"", "plaintext"}, {"tls_", "TLS"}} {
-		var values plotter.Values
-		for _, r := range rows {
-			values = append(values, all[series.prefix+r.name])
+// loadCurve plots the CPU time per call at the fixed rates.
+func loadCurve(all *figures) report.Chart {
+	chart := report.Chart{Title: "CPU of the client and all servers, with 95 % confidence intervals",
+		X: "calls per second, with Poisson arrivals", Y: "µs per call", LogX: true, FromZero: true}
+	for _, s := range []struct{ prefix, title string }{{"", "Understudy"}, {"raft_", "hashicorp/raft"}} {
+		line := report.Line{Name: s.title}
+		for _, l := range cpuLoads {
+			if l.load.Rate == 0 {
+				continue
+			}
+			name := s.prefix + l.name("cpu_us")
+			cpu := all.get(name)
+			line.Points = append(line.Points, plotter.XY{X: l.load.Rate, Y: cpu})
+			line.Errors = append(line.Errors,
+				plotter.YErrors{{Low: cpu - all.get(name+"_low"), High: all.get(name+"_high") - cpu}}...)
 		}
-		bars, err := plotter.NewBarChart(values, barWidth)
-		if err != nil {
-			return nil, err
-		}
-		bars.Horizontal = true
-		bars.Color = plotutil.Color(2 - i)
-		bars.LineStyle.Width = 0
-		bars.Offset = barWidth/2 - vg.Length(i)*barWidth
-		p.Add(bars)
-		p.Legend.Add(series.title, bars)
+		chart.Lines = append(chart.Lines, line)
 	}
-	raft, err := plotter.NewLine(plotter.XYs{{X: 1, Y: -0.5}, {X: 1, Y: float64(len(rows)) - 0.5}})
-	if err != nil {
-		return nil, err
+	for _, point := range chart.Lines[0].Points {
+		chart.XTicks = append(chart.XTicks, point.X)
 	}
-	raft.Dashes = plotutil.Dashes(1)
-	p.Add(raft)
-	p.Legend.Add("hashicorp/raft", raft)
-	p.NominalY(titles...)
-	p.X.Max *= 1.3 // leaves room for the legend
-	return p, nil
+	return chart
 }

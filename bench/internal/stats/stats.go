@@ -2,6 +2,7 @@ package stats
 
 import (
 	"math"
+	"math/rand/v2"
 	"slices"
 	"time"
 )
@@ -44,7 +45,7 @@ func Median(values []float64) float64 {
 	return (values[(n-1)/2] + values[n/2]) / 2
 }
 
-// confidence is the confidence level of MedianInterval.
+// confidence is the confidence level of the intervals.
 const confidence = 0.95
 
 // MinSamples is the smallest sample whose range contains the true median with that confidence.
@@ -67,6 +68,26 @@ func MedianInterval(values []float64) (low, high float64) {
 	}
 	// k is now the highest 1-based rank that achieves the confidence level.
 	return values[k-1], values[n-k]
+}
+
+// RatioInterval returns a confidence interval for Sum(values) / Sum(others), whose elements are
+// pairs. It resamples the pairs (the percentile bootstrap), with a fixed seed.
+func RatioInterval(values, others []float64) (low, high float64) {
+	const resamples = 2000
+	random := rand.New(rand.NewPCG(1, 1))
+	ratios := make([]float64, resamples)
+	for i := range ratios {
+		var sum, otherSum float64
+		for range values {
+			pair := random.IntN(len(values))
+			sum += values[pair]
+			otherSum += others[pair]
+		}
+		ratios[i] = sum / otherSum
+	}
+	slices.Sort(ratios)
+	tail := int(math.Round(resamples * (1 - confidence) / 2))
+	return ratios[tail], ratios[resamples-1-tail]
 }
 
 // logChoose returns the natural logarithm of the binomial coefficient C(n, k).

@@ -50,3 +50,14 @@ func TestMedianInterval(t *testing.T) {
 		}
 	}
 }
+
+func TestRatioIntervalKeepsPairsTogether(t *testing.T) {
+	t.Parallel()
+	others := []float64{1, 10, 100, 1000}
+	if low, high := RatioInterval([]float64{2, 20, 200, 2000}, others); low != 2 || high != 2 {
+		t.Errorf("got %v to %v for pairs with the ratio 2", low, high)
+	}
+	if low, high := RatioInterval([]float64{1, 2, 3, 4}, []float64{1, 1, 1, 1}); low >= 2.5 || high <= 2.5 {
+		t.Errorf("got %v to %v, want an interval around 2.5", low, high)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 	"strings"
@@ -108,10 +109,35 @@ func (c *deployment) usageOf(cmd command, groups ...string) (all []usage) {
 	return all
 }
 
-// TestMeasureRouting compares the CPU time per multiplexed write, of the client and all replicas,
-// in alternating windows. It reports the median ratio to the unsharded service.
+// offer starts n calls of f at independent random times within d, and waits for them.
+func (c *deployment) offer(n int, d time.Duration, f func() error) {
+	var calls sync.WaitGroup
+	calls.Add(n)
+	for range n {
+		time.AfterFunc(rand.N(d), func() {
+			defer calls.Done()
+			if err := f(); err != nil {
+				c.t.Error(err)
+			}
+		})
+	}
+	calls.Wait()
+}
+
+// reportMedian reports the median of 15 values. The 4th and the 12th bound its 95 % confidence
+// interval.
+func reportMedian(name string, values []float64) {
+	slices.Sort(values)
+	report(name, median(values))
+	report(name+"_low", values[3])
+	report(name+"_high", values[11])
+}
+
+// TestMeasureRouting compares the CPU time per write, of the client and all replicas, in
+// alternating windows. It reports the median ratio to the unsharded service. Every group receives
+// the same rate of calls, because the cost of a call depends on the size of its group's batches.
 func TestMeasureRouting(t *testing.T) {
-	const rounds, callers, window = 15, 16, 500 * time.Millisecond
+	const rounds, ratePerGroup, window = 15, 800, 500 * time.Millisecond
 	c := newDeployment(t)
 	services := [][]string{{"plain"}, {"one.s1"}, {"two.s1", "two.s2"}}
 	c.startGroups(slices.Concat(services...)...)
@@ -129,15 +155,16 @@ func TestMeasureRouting(t *testing.T) {
 			return sum + cpuTime()
 		}
 		measure = append(measure, func() float64 {
-			var calls atomic.Int64
-			before := totalCPU()
-			c.repeat(callers, func(int) error {
-				_, err := call(conn, methodPut, keyName(int(calls.Add(1)%keyCount)), value)
+			put := func() error {
+				_, err := call(conn, methodPut, keyName(rand.IntN(keyCount)), value)
 				return err
-			}, func() { time.Sleep(window) })
-			return float64(totalCPU()-before) / float64(calls.Load())
+			}
+			calls := int(ratePerGroup*window.Seconds()) * len(groups)
+			c.offer(calls/2, window/2, put) // the primaries need time to notice the load
+			before := totalCPU()
+			c.offer(calls, window, put)
+			return float64(totalCPU()-before) / float64(calls)
 		})
-		measure[len(measure)-1]() // warm up
 	}
 	var plain, one, two []float64
 	for round := range rounds {
@@ -151,8 +178,9 @@ func TestMeasureRouting(t *testing.T) {
 		two = append(two, cost[2]/cost[0])
 	}
 	report("cpu_unsharded_us", median(plain)/1000)
-	report("cpu_ratio_one_shard", median(one))
-	report("cpu_ratio_two_shards", median(two))
+	report("calls_per_s_per_group", ratePerGroup)
+	reportMedian("cpu_ratio_one_shard", one)
+	reportMedian("cpu_ratio_two_shards", two)
 }
 
 // TestMeasureMemory compares the largest live heap of any replica before and after 262,144 rows of
