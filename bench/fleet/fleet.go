@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/control"
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/system"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
@@ -71,10 +72,14 @@ func Start(ctx context.Context, s system.System, cfg Config, etcd string) (f *Fl
 		}
 		f.Servers = append(f.Servers, p)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, StartTimeout, errors.New("timed out forming the group"))
+	timeout := StartTimeout
+	if s.External {
+		timeout += system.RestateStartTimeout
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errors.New("timed out forming the group"))
 	defer cancel()
 	if s.Raft {
-		if err := f.join(ctx); err != nil {
+		if err := f.join(ctx, timeout); err != nil {
 			return f, err
 		}
 	}
@@ -156,7 +161,7 @@ func StopAll(fleets []*Fleet) {
 }
 
 // join sends the member list to each Raft server.
-func (f *Fleet) join(ctx context.Context) error {
+func (f *Fleet) join(ctx context.Context, timeout time.Duration) error {
 	v, err := f.Await(ctx, func(View) error { return nil })
 	if err != nil {
 		return err
@@ -165,7 +170,7 @@ func (f *Fleet) join(ctx context.Context) error {
 	for i, r := range v {
 		all[i] = control.Peer{ID: uint64(i + 1), Name: nameOf(i), Addr: r.PeerAddr}
 	}
-	return f.EachServer(ctx, control.Command{Do: control.DoJoin, Peers: all}, StartTimeout, func(int, control.Event) {})
+	return f.EachServer(ctx, control.Command{Do: control.DoJoin, Peers: all}, timeout, func(int, control.Event) {})
 }
 
 // nameOf returns the name of server i.
@@ -193,6 +198,9 @@ func (f *Fleet) processes() []*control.Child {
 
 // Check compares the servers' states with each other and with the client's totals.
 func (f *Fleet) Check(ctx context.Context) error {
+	if f.System.External {
+		return f.checkTotals(ctx, 0)
+	}
 	v, err := f.View(ctx)
 	if err != nil {
 		return err
@@ -207,6 +215,25 @@ func (f *Fleet) Check(ctx context.Context) error {
 		}
 	}
 	return err
+}
+
+// checkTotals asks server i of an external system for the state of the cluster until that equals
+// the client's totals.
+func (f *Fleet) checkTotals(ctx context.Context, i int) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, StartTimeout, errStateMismatch)
+	defer cancel()
+	for {
+		e, err := f.Servers[i].Request(ctx, control.Command{Do: control.DoTotals}, control.RequestTimeout)
+		if err == nil {
+			err = cli.ErrorIf(e.Server.State != f.Expect, "the state is %+v, want %+v", e.Server.State, f.Expect)
+		}
+		if err == nil {
+			return nil
+		}
+		if pauseErr := cli.Pause(ctx, 20*PollInterval); pauseErr != nil {
+			return fmt.Errorf("%s: %w: %w", f.System.Name, pauseErr, err)
+		}
+	}
 }
 
 // each sends a command to all processes concurrently and passes each reply to the callback. The

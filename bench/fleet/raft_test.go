@@ -23,6 +23,8 @@ func TestRaftSystemsReplicateCalls(t *testing.T) {
 		{"dragonboat", Config{Replicas: 3}},
 		{"etcd", Config{Replicas: 3}},
 		{"hashicorp-disk", Config{Replicas: 3}},
+		{"etcdraft-disk", Config{Replicas: 3}},
+		{"dragonboat-disk", Config{Replicas: 3}},
 		{"etcd-disk", Config{Replicas: 3}},
 		{"etcdraft", Config{Replicas: 2, Delay: time.Millisecond}},
 		{"dragonboat", Config{Replicas: 2, Delay: time.Millisecond}},

@@ -163,6 +163,14 @@ func (f *Fleet) revive(k Fault, leader int) error {
 // FinishTrial waits for the live servers to converge, verifies their state, and fills in t's phases
 // and duplicates.
 func (f *Fleet) FinishTrial(ctx context.Context, k Fault, leader int, at time.Time, t *Trial) error {
+	if f.System.External {
+		f.Expect.Adds += uint64(t.Gap.Calls)
+		f.Expect.Sum += t.Gap.Sum
+		if t.Gap.Failed > 0 { // their outcome is unknown
+			return nil
+		}
+		return f.checkTotals(ctx, (leader+1)%len(f.Servers))
+	}
 	live := f
 	accept := View.CheckFormed
 	if f.System.Raft && !k.Stop {

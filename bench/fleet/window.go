@@ -26,6 +26,7 @@ type Load struct {
 
 // Burst generates load for d, then waits until every server has executed it, so that the backups'
 // work is included in the cost. It tolerates duplicates if the client of a Raft system retries.
+// It cannot wait for the servers of an external system.
 func (f *Fleet) Burst(ctx context.Context, callers int, d time.Duration) (control.LoadReport, View, error) {
 	return f.generate(ctx, Load{Callers: callers}, d)
 }
@@ -46,6 +47,10 @@ func (f *Fleet) generate(ctx context.Context, l Load, d time.Duration) (control.
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("servers did not catch up"))
 	defer cancel()
+	if f.System.External {
+		v, err := f.View(ctx)
+		return *e.Load, v, err
+	}
 	if f.System.Raft && f.cfg.Attempt > 0 {
 		v, err := f.Await(ctx, func(v View) error {
 			return errors.Join(v.CheckFormed(), v.checkConverged(f.Expect.Adds))

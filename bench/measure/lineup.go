@@ -31,7 +31,7 @@ func StartLineup(
 	if err == nil {
 		return l, nil
 	}
-	l.note("Repeated a start: %.200v", err)
+	l.note("Repeated a start: %.400v", err)
 	for i := range l.Fleets {
 		if err := l.restart(ctx, i); err != nil {
 			return l, err
@@ -119,7 +119,7 @@ func (l *Lineup) window(ctx context.Context, i int, load fleet.Load) (fleet.Wind
 		if err == nil {
 			return w, nil
 		}
-		l.note("Discarded a window of %s: %.200v", l.Fleets[i].System.Name, err)
+		l.note("Discarded a window of %s: %.400v", l.Fleets[i].System.Name, err)
 		if errors.Is(err, fleet.ErrDisturbed) {
 			continue
 		}

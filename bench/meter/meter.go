@@ -18,8 +18,9 @@ type Meter struct {
 	peers     flow // dialed to other servers
 	fromPeers flow // accepted from other servers
 
-	mu     sync.Mutex // guards byAddr
-	byAddr map[string]*flow
+	mu       sync.Mutex // guards the fields below
+	byAddr   map[string]*flow
+	children []int // process IDs; see Include
 }
 
 // flow holds the live counters for one class of connections.

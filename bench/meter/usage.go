@@ -1,8 +1,11 @@
 package meter
 
 import (
+	"bytes"
 	"fmt"
+	"os"
 	"runtime"
+	"strings"
 	"syscall"
 	"time"
 )
@@ -33,10 +36,39 @@ func ReadUsage(m *Meter) (Usage, error) {
 		Allocs:   mem.Mallocs, AllocBytes: mem.TotalAlloc, GCs: uint64(mem.NumGC),
 	}
 	_, _ = fmt.Sscan(firstLine("/proc/self/io", "write_bytes"), &u.DiskBytes)
-	if m != nil {
-		u.Flows = m.flows()
+	if m == nil {
+		return u, nil
 	}
-	return u, nil
+	u.Flows = m.flows()
+	return u, m.addChildren(&u)
+}
+
+// Include adds the CPU time of another process to that of this one, in steps of 10 ms. It needs
+// Linux, and ReadUsage fails once that process has exited.
+func (m *Meter) Include(pid int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.children = append(m.children, pid)
+}
+
+func (m *Meter) addChildren(u *Usage) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, pid := range m.children {
+		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		if err != nil {
+			return err
+		}
+		// utime and stime are the 12th and 13th fields after the name, which may contain spaces.
+		fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
+		var user, system time.Duration
+		if _, err := fmt.Sscan(strings.Join(fields[min(11, len(fields)):], " "), &user, &system); err != nil {
+			return fmt.Errorf("read the CPU time of process %d: %w", pid, err)
+		}
+		u.User += user * time.Second / userHZ
+		u.System += system * time.Second / userHZ
+	}
+	return nil
 }
 
 // Since returns the consumption between two readings.

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
+	"path/filepath"
 	"time"
 
 	"github.com/lni/dragonboat/v4"
@@ -23,8 +24,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// dragonboatNode runs dragonboat with its tan log store on an in-memory file system, its own TCP
-// transport, and the timings of its examples.
+// dragonboatNode runs dragonboat with its tan log store on a disk or on an in-memory file system,
+// its own TCP transport, and the timings of its examples.
 //
 // The transport accepts no custom dialer, so peer traffic is counted only when a delay proxy is
 // used.
@@ -47,6 +48,14 @@ const (
 )
 
 func startDragonboat(cfg serverConfig, app *adder, m *meter.Meter) (string, startNode, error) {
+	return newDragonboat(cfg, app, m, vfs.NewMem())
+}
+
+func startDragonboatOnDisk(cfg serverConfig, app *adder, m *meter.Meter) (string, startNode, error) {
+	return newDragonboat(cfg, app, m, vfs.Default)
+}
+
+func newDragonboat(cfg serverConfig, app *adder, m *meter.Meter, files vfs.FS) (string, startNode, error) {
 	for _, name := range []string{"config", "dragonboat", "rsm", "server", "settings", "raft", "raft-mt", "raftpb",
 		"registry", "logdb", "LogDB", "transport", "tan"} {
 		logger.GetLogger(name).SetLevel(logger.ERROR)
@@ -68,9 +77,9 @@ func startDragonboat(cfg serverConfig, app *adder, m *meter.Meter) (string, star
 		tick = uint64(TightElection.Milliseconds()) / dragonElectionTicks
 	}
 	return addr, func(_ context.Context, self control.Peer, all []control.Peer) (consensusNode, error) {
-		hostConfig := dragonconfig.NodeHostConfig{NodeHostDir: "/dragonboat", RTTMillisecond: tick, RaftAddress: addr,
-			ListenAddress: listen}
-		hostConfig.Expert.FS = vfs.NewMem()
+		hostConfig := dragonconfig.NodeHostConfig{NodeHostDir: filepath.Join(cfg.dir, self.Name), RTTMillisecond: tick,
+			RaftAddress: addr, ListenAddress: listen}
+		hostConfig.Expert.FS = files
 		hostConfig.Expert.LogDBFactory = tan.Factory
 		host, err := dragonboat.NewNodeHost(hostConfig)
 		if err != nil {

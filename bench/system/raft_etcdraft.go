@@ -6,11 +6,14 @@ import (
 	"encoding/binary"
 	"errors"
 	"net"
+	"path/filepath"
 	"sync"
 	"time"
 
+	"go.etcd.io/etcd/server/v3/storage/wal"
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/bench/control"
@@ -19,12 +22,13 @@ import (
 )
 
 // raftNode is a minimal driver for go.etcd.io/raft, with etcd's settings. One goroutine owns the
-// RawNode. It batches queued requests into one proposal, stores entries in memory, sends messages,
-// and applies committed entries to the adder.
+// RawNode. It batches queued requests into one proposal, stores entries in memory and optionally in
+// etcd's write-ahead log, sends messages, and applies committed entries to the adder.
 type raftNode struct {
 	*adder
 	core      *raft.RawNode
 	storage   *raft.MemoryStorage
+	log       *wal.WAL // nil: in memory
 	transport *raftTransport
 	self      uint64
 	nodes     int
@@ -69,14 +73,27 @@ const (
 var errDeposed = errors.New("etcdraft: leadership lost; the outcome of the request is unknown")
 
 func startEtcdraft(cfg serverConfig, app *adder, m *meter.Meter) (string, startNode, error) {
+	return newEtcdraft(cfg, app, m, nil)
+}
+
+func startEtcdraftOnDisk(cfg serverConfig, app *adder, m *meter.Meter) (string, startNode, error) {
+	log, err := wal.Create(zap.NewNop(), filepath.Join(cfg.dir, cfg.name), nil)
+	if err != nil {
+		return "", nil, err
+	}
+	return newEtcdraft(cfg, app, m, log)
+}
+
+func newEtcdraft(cfg serverConfig, app *adder, m *meter.Meter, log *wal.WAL) (string, startNode, error) {
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return "", nil, err
 	}
 	n := &raftNode{
-		adder: app, storage: raft.NewMemoryStorage(), tick: raftTick, proposals: make(chan proposal, raftQueue),
-		stopping: make(chan struct{}),
-		waiting:  map[uint64]chan<- proposalResult{},
+		adder: app, storage: raft.NewMemoryStorage(), log: log, tick: raftTick,
+		proposals: make(chan proposal, raftQueue),
+		stopping:  make(chan struct{}),
+		waiting:   map[uint64]chan<- proposalResult{},
 	}
 	if cfg.tight {
 		n.tick = TightElection / raftElectionTicks
@@ -153,7 +170,7 @@ func (n *raftNode) run() {
 		}
 		for n.core.HasReady() {
 			if err := n.ready(n.core.Ready()); err != nil {
-				panic(err) // in-memory storage can fail only because of a bug
+				panic(err) // a node cannot continue after its storage has failed
 			}
 		}
 	}
@@ -221,14 +238,38 @@ func (n *raftNode) ready(rd raft.Ready) error {
 			return err
 		}
 	}
+	// A leader replicates entries while it saves them, as in etcd and in section 10.2.1 of the Raft
+	// thesis. It counts its own copy only after Advance, so its replies need not wait either.
+	var err error
+	if n.core.BasicStatus().RaftState == raft.StateLeader {
+		err = errors.Join(n.sendAndApply(rd), n.save(rd))
+	} else if err = n.save(rd); err == nil {
+		err = n.sendAndApply(rd)
+	}
+	if err != nil {
+		return err
+	}
+	n.core.Advance(rd)
+	n.publishStatus()
+	return n.snapshot()
+}
+
+// save stores the entries and the vote of rd. The write-ahead log syncs them.
+func (n *raftNode) save(rd raft.Ready) error {
+	if n.log != nil {
+		if err := n.log.Save(rd.HardState, rd.Entries); err != nil {
+			return err
+		}
+	}
 	if rd.HardState != nil && !raft.IsEmptyHardState(rd.HardState) {
 		if err := n.storage.SetHardState(rd.HardState); err != nil {
 			return err
 		}
 	}
-	if err := n.storage.Append(rd.Entries); err != nil {
-		return err
-	}
+	return n.storage.Append(rd.Entries)
+}
+
+func (n *raftNode) sendAndApply(rd raft.Ready) error {
 	for _, m := range rd.Messages {
 		sent := n.transport.send(m)
 		switch {
@@ -245,9 +286,7 @@ func (n *raftNode) ready(rd raft.Ready) error {
 			return err
 		}
 	}
-	n.core.Advance(rd)
-	n.publishStatus()
-	return n.snapshot()
+	return nil
 }
 
 func (n *raftNode) apply(e *raftpb.Entry) error {
@@ -318,6 +357,9 @@ func (n *raftNode) close() {
 	close(n.stopping)
 	n.transport.close()
 	n.running.Wait()
+	if n.log != nil {
+		n.log.Close()
+	}
 }
 
 // quietLogger discards everything except fatal errors and panics.

@@ -8,11 +8,13 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/bench/control"
+	"github.com/understudy-rpc/understudy/bench/counter"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/meter"
 )
@@ -28,11 +30,14 @@ type System struct {
 	nested     bool // handlers call a second service
 	Disk       bool // servers persist their logs
 	stock      bool // the client does not use the library
+	External   bool // the state is in another program, so only control.DoTotals reports it
 	Workload   Workload
 	// server creates a server for app. It must route peer connections through m.
 	server func(cfg serverConfig, app *adder, m *meter.Meter) (server, error)
 	// Dial creates a client connection through m.
 	Dial func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error)
+	// NewClient replaces Dial if the system does not use gRPC. The timeout applies to each attempt.
+	NewClient func(cfg Target, timeout time.Duration) counter.CounterClient
 }
 
 // server is one server of a system. status and state may be called concurrently at any time.

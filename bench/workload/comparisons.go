@@ -9,8 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"gonum.org/v1/plot/plotter"
-
 	"github.com/understudy-rpc/understudy/bench/fleet"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
@@ -28,8 +26,7 @@ type comparison struct {
 	baselines   []baseline
 	phases      []phase
 	bound       time.Duration // time budget for all phases
-	plots       bool
-	disks       bool // also report the disk's sync latency
+	disks       bool          // also report the disk's sync latency
 }
 
 // baseline is a system that the others are compared with, in addition to plain gRPC.
@@ -47,28 +44,9 @@ type comparisonConfig struct {
 type phase struct {
 	title    string
 	callers  []int
-	replicas int
 	delayed  bool
 	turn     time.Duration
 	fraction float64
-}
-
-// Peers compares all in-memory systems by load, network delay and group size.
-func Peers(args []string, _, errOut io.Writer) error {
-	return runComparison(peersComparison, args, errOut)
-}
-
-var peersComparison = comparison{
-	name: "peers", title: "Comparison with Raft systems", systems: system.InMemory(), plots: true,
-	baselines: []baseline{{"hashicorp", "hashicorp/raft"}},
-	bound:     14 * time.Minute,
-	phases: []phase{
-		{title: "Three replicas", callers: []int{1, 16, 64, 256}, replicas: 3, fraction: 0.5},
-		{title: "Three replicas, with a delay", callers: []int{1, 64}, replicas: 3, delayed: true, fraction: 0.2},
-		{title: "Two replicas", callers: []int{16}, replicas: 2, fraction: 0.1},
-		{title: "Three replicas, repeated", callers: []int{16}, replicas: 3, fraction: 0.1},
-		{title: "Five replicas", callers: []int{16}, replicas: 5, fraction: 0.1},
-	},
 }
 
 // Passive compares passive with semi-active backups.
@@ -81,8 +59,8 @@ var passiveComparison = comparison{
 	baselines: []baseline{{"reflected", "reflected"}},
 	bound:     2 * time.Minute,
 	phases: []phase{
-		{title: "Default handler", callers: []int{16, 64}, replicas: 3, fraction: 0.6},
-		{title: "Handler that takes 50 µs", callers: []int{16}, replicas: 3, turn: 50 * time.Microsecond,
+		{title: "Default handler", callers: []int{16, 64}, fraction: 0.6},
+		{title: "Handler that takes 50 µs", callers: []int{16}, turn: 50 * time.Microsecond,
 			fraction: 0.4},
 	},
 }
@@ -102,8 +80,8 @@ var nestedComparison = comparison{
 	baselines: []baseline{{"nested-hashicorp", "two hashicorp/raft groups"}},
 	bound:     3 * time.Minute,
 	phases: []phase{
-		{title: "Three replicas", callers: []int{1, 16}, replicas: 3, fraction: 0.6},
-		{title: "Three replicas, with a delay", callers: []int{1}, replicas: 3, delayed: true, fraction: 0.4},
+		{title: "Three replicas", callers: []int{1, 16}, fraction: 0.6},
+		{title: "Three replicas, with a delay", callers: []int{1}, delayed: true, fraction: 0.4},
 	},
 }
 
@@ -120,20 +98,20 @@ var disksComparison = comparison{
 	baselines: []baseline{{"hashicorp-disk", "hashicorp/raft"}, {"etcd-disk", "etcd"}},
 	bound:     4 * time.Minute,
 	phases: []phase{
-		{title: "Three replicas", callers: []int{1, 64}, replicas: 3, fraction: 0.7},
-		{title: "Three replicas, with a delay", callers: []int{1}, replicas: 3, delayed: true, fraction: 0.3},
+		{title: "Three replicas", callers: []int{1, 64}, fraction: 0.7},
+		{title: "Three replicas, with a delay", callers: []int{1}, delayed: true, fraction: 0.3},
 	},
 }
 
 // maxRounds is high enough that the time budget ends a phase first.
 const maxRounds = 1000
 
-// comparisonMain runs a suite and writes its section of RESULTS.md and its plots.
+// runComparison runs c and writes its section of RESULTS.md.
 func runComparison(c comparison, args []string, errOut io.Writer) error {
 	cfg := comparisonConfig{comparison: c}
 	systems := strings.Join(c.systems, ",")
 	err := cli.Parse(c.name, args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&cfg.dir, "folder", ".", "output `directory` for "+report.ResultsFile+" and "+report.PlotsDir)
+		f.StringVar(&cfg.dir, "folder", ".", "output `directory` for "+report.ResultsFile)
 		f.DurationVar(&cfg.bound, "bound", c.bound, "time budget for all windows")
 		f.DurationVar(&cfg.window, "window", 400*time.Millisecond, "duration of one measurement window")
 		f.DurationVar(&cfg.delay, "delay", time.Millisecond, "for phases with a delay: "+cli.DelayUsage)
@@ -179,7 +157,6 @@ func (p phase) plan(cfg comparisonConfig) measure.Plan {
 		Bound:  time.Duration(p.fraction * float64(cfg.bound)),
 		Window: cfg.window, WarmUp: cfg.window / 5,
 	}
-	c.Replicas = p.replicas
 	c.Turn = p.turn
 	if p.delayed {
 		c.Delay = cfg.delay
@@ -207,10 +184,6 @@ func (cfg comparisonConfig) write(cond *meter.Conditions, reports []*measure.Res
 		if len(r.Notes) > 0 {
 			b.WriteString("\n")
 		}
-		if i == 0 && cfg.plots {
-			report.WriteImage(&b, "latency against load", "latency.svg")
-			report.WriteImage(&b, "CPU per call against load", "cpu.svg")
-		}
 		if r.Config.Delay > 0 {
 			delayLine(&b, r, reports[0])
 		}
@@ -218,11 +191,7 @@ func (cfg comparisonConfig) write(cond *meter.Conditions, reports []*measure.Res
 			markdownTable(&b, r, callers, cfg.baselines)
 		}
 	}
-	err := report.WriteSection(cfg.dir, cfg.name, b.String())
-	if cfg.plots {
-		err = errors.Join(err, writePlots(cfg.dir, reports[0]))
-	}
-	return err
+	return report.WriteSection(cfg.dir, cfg.name, b.String())
 }
 
 // delayLine reports plain gRPC's added latency, as a sanity check of the injected delay.
@@ -274,29 +243,4 @@ func markdownTable(b *strings.Builder, r *measure.Result, callers int, baselines
 		}
 	}
 	report.WriteTable(b, rows)
-}
-
-// writePlots writes charts of latency and CPU against load.
-func writePlots(dir string, r *measure.Result) error {
-	latency := report.Chart{Title: "latency against load", X: "calls/s", Y: "p50, µs", LogY: true}
-	cpu := report.Chart{Title: "CPU per call against load", X: "callers", Y: "CPU of all processes, µs/call",
-		LogX: true,
-		LogY: true}
-	for _, name := range append([]string{system.All[0].Name}, r.Config.Systems...) {
-		latencies := report.Line{Name: name}
-		cpus := report.Line{Name: name}
-		for _, callers := range r.Config.Callers {
-			of := func(m measure.Metric) float64 {
-				if name == system.All[0].Name {
-					return r.Plain(m, callers)
-				}
-				return measure.FigureOf(m, r.RoundsFor(name, callers)).Value
-			}
-			latencies.Points = append(latencies.Points,
-				plotter.XY{X: of(measure.CallRate), Y: of(measure.FindMetric("p50"))})
-			cpus.Points = append(cpus.Points, plotter.XY{X: float64(callers), Y: of(measure.FindMetric("cpu"))})
-		}
-		latency.Lines, cpu.Lines = append(latency.Lines, latencies), append(cpu.Lines, cpus)
-	}
-	return errors.Join(latency.Write(dir, "latency.svg"), cpu.Write(dir, "cpu.svg"))
 }

@@ -17,9 +17,9 @@ import (
 // Renders a comparison's section of RESULTS.md from synthetic measurements.
 func TestWriteComparison(t *testing.T) {
 	t.Parallel()
-	cfg := comparisonConfig{comparison: peersComparison, dir: t.TempDir(), window: time.Second,
+	cfg := comparisonConfig{comparison: disksComparison, dir: t.TempDir(), window: time.Second,
 		delay: time.Millisecond}
-	cfg.systems = []string{"reflected", "hashicorp"}
+	cfg.systems = []string{"reflected", "hashicorp-disk"}
 	var reports []*measure.Result
 	for _, p := range cfg.phases {
 		r := &measure.Result{Config: p.plan(cfg), Notes: []string{"a\nnote"}}
@@ -45,10 +45,10 @@ func TestWriteComparison(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, part := range []string{
-		"### Five replicas\n\n5 replicas", "- a note\n", "| 256 callers | plain | reflected | hashicorp |",
+		"### Three replicas\n\n3 replicas", "- a note\n", "| 64 callers | plain | reflected | hashicorp-disk |",
 		"| × hashicorp/raft |  | 0.50 | 1.00 |",
 		"Plain gRPC's p50 at 1 caller is 2200 µs with the delay and 200 µs without: 2000 µs more, for an added " +
-			"round-trip time of 2000 µs.", "](plots/cpu.svg)",
+			"round-trip time of 2000 µs.",
 	} {
 		if !strings.Contains(string(got), part) {
 			t.Errorf("%q is missing from\n%s", part, got)
