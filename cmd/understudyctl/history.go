@@ -16,7 +16,7 @@ func newHistory(flags *globalFlags) *cobra.Command {
 	query := &statusQuery{}
 	cmd := &cobra.Command{
 		Use:   "history GROUP",
-		Short: "Show a group's failovers, evictions and joins",
+		Short: "Show a group's failovers, evictions, departures and joins",
 		Long: `history shows the last 64 changes of the primary and the in-sync set, with their reasons. Every
 replica keeps a copy in memory, so the history lasts until all replicas restart together.`,
 		Args: usage(cobra.ExactArgs(1)),

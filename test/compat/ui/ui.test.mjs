@@ -33,7 +33,7 @@ test('status page', async (t) => {
   const dev = startDev('127.0.0.1:0');
   const etcd = await dev.nextAddress();
   const serve = (group, name) => start('service', 'serve', `${etcd}/${group}`, name);
-  const page = await browser.newPage({ viewport: { width: 1280, height: 790 }, deviceScaleFactor: 1.5 });
+  const page = await browser.newPage({ viewport: { width: 1280, height: 930 }, deviceScaleFactor: 1.5 });
   const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
   const awaitSamples = (n) => page.waitForFunction((n) => document.querySelector('polyline')?.points.length >= n, n);
   const faults = [];
@@ -42,9 +42,10 @@ test('status page', async (t) => {
   await page.goto(await dev.nextAddress());
   await see('h2', 'No groups yet');
 
+  let backup;
   await t.test('shows a failover', async () => {
     const primary = serve('orders', 'orders-0');
-    await see('tr', /orders-0 primary/);
+    await see('tr', /orders-0 version 1.4primary/);
     serve('orders', 'orders-1');
     serve('orders', 'orders-2');
     serve('returns', 'returns-0');
@@ -58,9 +59,21 @@ test('status page', async (t) => {
     await see('header', /degraded.*2 of 3/);
     await awaitSamples(22);
     await see('.rate', /^[1-9]/);
+    await see('dl div', /^Open streams2live reads: 2/);
+    await see('dl div', /^Pending timers4$/);
+    await see('[aria-label="Heaviest users"] td code', 'CN=storefront');
     if (process.env.SCREENSHOT) await page.screenshot({ path: process.env.SCREENSHOT });
+    backup = serve('orders', 'orders-0');
+    await see('header', /healthy.*3 of 3/);
+  });
+
+  await t.test('does not call a graceful restart an eviction', async () => {
+    backup.kill('SIGINT');
+    await once(backup, 'exit');
+    await see('li.departure', 'orders-0 was shut down');
     serve('orders', 'orders-0');
     await see('header', /healthy.*3 of 3/);
+    assert.equal(await page.locator('li.eviction').count(), 0);
   });
 
   await t.test('browses tables', async () => {
@@ -114,7 +127,7 @@ test('status page', async (t) => {
     children.filter((child) => child.spawnargs[1] === 'serve').forEach((child) => child.kill('SIGKILL'));
     await startDev(etcd).nextAddress();
     serve('orders', 'edited');
-    await see('tr', /edited primary/);
+    await see('tr', /edited version 1.4primary/);
     await see('td code', 'order-1042');
   });
 

@@ -90,7 +90,7 @@ function replicaState(replica) {
 }
 
 function replicaRow(replica) {
-  const name = [el('strong', {}, replica.Name), ' ', muted(replica.Version)];
+  const name = [el('strong', {}, replica.Name), ' ', muted(replica.Version && `version ${replica.Version}`)];
   const status = replica.Status;
   if (!status) return [name, badge(replica.Registered ? 'unreachable' : 'missing')];
   const { Limit: limit, ...uses } = status.Memory;
@@ -119,10 +119,16 @@ function rejectionsCard(group) {
     : muted('No call has been rejected to protect the group.'));
 }
 
+// userName returns a user's principal or, if it has none, what its memory is charged to instead.
+function userName({ Kind, Name }) {
+  if (Kind === 'principal') return el('code', {}, Name);
+  return muted(`no principal: ${Kind === 'host' ? 'sessions from' : Kind} ${Name}`);
+}
+
 function usersCard(group) {
-  const rows = primaryOf(group)?.HeaviestUsers?.map((u) => [el('code', {}, u.Name), u.Kind, size(u.Bytes)]);
+  const rows = primaryOf(group)?.HeaviestUsers?.map((u) => [userName(u), size(u.Bytes)]);
   return card('Heaviest users', rows
-    ? table(['User', 'Kind', 'Memory at the primary'], rows)
+    ? table(['Principal', 'Memory at the primary'], rows)
     : muted(primaryOf(group) ? 'No caller holds memory.' : 'The primary does not respond.'));
 }
 
@@ -133,6 +139,7 @@ function timelineItem(event) {
     handover: `${event.From} handed over to ${event.Replica}`,
     join: `${event.Replica} joined`,
     eviction: `${event.Replica} was evicted`,
+    departure: `${event.Replica} was shut down`,
   }[event.Kind] ?? `${event.Kind}: ${event.Replica}`;
   const detail = [event.From && duration(event.Duration), event.Reason].filter(Boolean).join(' · ');
   return el('li', { class: event.Kind },
@@ -150,16 +157,24 @@ function migrationSummaries({ Replicas, Primary }) {
     .map((m) => `migration ${m.Name}: ${m.Started ? `${number(m.Rows)} rows converted` : 'not started'}`);
 }
 
-function liveReadSummaries(group) {
-  const { Open, Queued } = primaryOf(group)?.LiveReads ?? {};
-  return Open ? [`live reads: ${number(Open)} open, ${number(Queued)} queued`] : [];
+function figure(label, value, detail) {
+  return el('div', {}, el('dt', {}, label), el('dd', {}, el('strong', {}, number(value)), el('small', {}, detail)));
+}
+
+function openWorkCard(group) {
+  const primary = primaryOf(group);
+  if (!primary) return card('Open work', muted('The primary does not respond.'));
+  const { Streams, LiveReads: reads, Timers: timers } = primary;
+  return card('Open work', el('dl', {},
+    figure('Open streams', Streams, reads.Open && `live reads: ${number(reads.Open)}, ${number(reads.Queued)} queued`),
+    figure('Pending timers', timers.Pending, timers.Dead && `dead letters: ${number(timers.Dead)}`)));
 }
 
 function groupView(group) {
   const facts = [`${group.Available} of ${group.Expected} in-sync`, group.Level, `epoch ${group.Epoch}`, group.ID];
   const risks = primaryOf(group)?.Risks;
   if (group.Shard) facts.unshift(slotSummary(group.Shard));
-  facts.push(...liveReadSummaries(group), ...migrationSummaries(group));
+  facts.push(...migrationSummaries(group));
   return [
     el('header', {}, el('h1', {}, group.Group), badge(group.Health), group.Development && badge('development'),
       muted(group.ID && facts.join(' · '))),
@@ -169,7 +184,8 @@ function groupView(group) {
       group.Replicas?.map(replicaRow) ?? [])),
     el('div', { class: 'columns' },
       el('div', { class: 'stack' }, rateCard(group), blockedCard(group), usersCard(group), rejectionsCard(group)),
-      card('Timeline', el('ol', { class: 'timeline' }, group.Events?.map(timelineItem).reverse()))),
+      el('div', { class: 'stack' }, openWorkCard(group),
+        card('Timeline', el('ol', { class: 'timeline' }, group.Events?.map(timelineItem).reverse())))),
   ].filter(Boolean);
 }
 

@@ -108,9 +108,12 @@ func (b *Backups) FinishEviction(failed FailedMember) {
 	if b.tracker.Peers.Get(failed.Member) != nil { // it was only revoked
 		return
 	}
-	if !errors.Is(failed.Cause, membership.ErrLeft) {
-		m.Stats.Evictions.Add(1)
+	if errors.Is(failed.Cause, membership.ErrLeft) {
+		m.Log.Info("removed a member that has stopped gracefully", "member", failed.Member.String())
+		b.lastLoss = failed.Member.Name + " has stopped"
+		return
 	}
+	m.Stats.Evictions.Add(1)
 	if probation > 0 {
 		m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", failed.Member.String(),
 			"probation", probation)

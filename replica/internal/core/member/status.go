@@ -30,6 +30,7 @@ type Status struct {
 	Detached   int   // at the primary: number of (session, backup) pairs that are disconnected
 	Outbox     executor.OutboxStatus
 	Sessions   int // open sessions
+	Streams    int // at the primary: RPCs of streaming calls
 	Waiting    int // streams that wait for their sessions
 	// For a passive backup: the estimated time to replay its log, and the method whose streaming
 	// calls block its next checkpoint.
@@ -131,6 +132,9 @@ func (m *State) Status() Status {
 		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
 		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
 			s.ThrottledBy = p.Member.Name
+		}
+		for _, info := range m.clients.known {
+			s.Streams += len(info.streamRPCs)
 		}
 		for _, n := range pr.state.History().Sessions() {
 			if !pr.state.History().IsForwarding(n) {

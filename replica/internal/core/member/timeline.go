@@ -1,6 +1,7 @@
 package member
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -13,15 +14,17 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // The values of pb.Event.Kind. See replica.EventKind.
 const (
-	EventCreation = "creation"
-	EventFailover = "failover"
-	EventHandover = "handover"
-	EventJoin     = "join"
-	EventEviction = "eviction"
+	EventCreation  = "creation"
+	EventFailover  = "failover"
+	EventHandover  = "handover"
+	EventJoin      = "join"
+	EventEviction  = "eviction"
+	EventDeparture = "departure"
 )
 
 const (
@@ -110,9 +113,14 @@ func (m *State) RecordEviction(evicted election.Member, cause error) {
 	m.recordEviction(evicted, cause)
 }
 
+// recordEviction adds the removal of a member to the timeline. A graceful stop is a departure.
 func (m *State) recordEviction(evicted election.Member, cause error) {
 	reason := strings.TrimPrefix(fmt.Sprint(cause), "replica: ")
-	m.recordEvent(&pb.Event{Kind: EventEviction, Replica: evicted.Name, Reason: reason})
+	kind := EventEviction
+	if errors.Is(cause, membership.ErrLeft) {
+		kind = EventDeparture
+	}
+	m.recordEvent(&pb.Event{Kind: kind, Replica: evicted.Name, Reason: reason})
 }
 
 // RecordStart completes e, the start of this epoch, and adds it to the timeline. suspected is when
