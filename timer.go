@@ -54,8 +54,8 @@ func NewLeaseTimer(name string) *Timer {
 	return t
 }
 
-// Handle returns the declaration that makes f the timer's handler. Pass it to replica.Tables or to
-// replica.RegisterTimers.
+// Handle returns the declaration that makes f the timer's handler. Pass it to replica.Tables. Only
+// a service without tables passes it to replica.RegisterTimers.
 //
 // f runs on every replica, in a turn that holds the keys of the call that set the timer. It may do
 // whatever a unary handler may, including setting the timer again. No client can call it, and no

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"strings"
 	"sync"
 	"time"
@@ -25,19 +24,6 @@ const DefaultTTL = 2 * time.Second
 
 // An EtcdOption configures NewEtcd, NewEtcdStore or Connect.
 type EtcdOption func(*etcd)
-
-// WithTTL sets the lease's time to live, rounded up to seconds; at least 1 s. Etcd may grant more:
-// its minimum is 1.5 times its own election timeout. Default DefaultTTL.
-func WithTTL(ttl time.Duration) EtcdOption {
-	return func(e *etcd) { e.ttl = max((ttl + time.Second - 1).Truncate(time.Second), time.Second) }
-}
-
-// WithLogger sets the logger for malformed keys, lost leases and failed watches. By default nothing
-// is logged. The handler runs on its own goroutine; if it falls behind, records are dropped and
-// their number is logged.
-func WithLogger(log *slog.Logger) EtcdOption {
-	return func(e *etcd) { e.log = logs.New(log) }
-}
 
 // NewEtcd returns an Election that stores the group in etcd. The caller owns client (see [Dial])
 // and must close it after the registrations and watches. If group does not satisfy ValidName, every

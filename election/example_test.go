@@ -5,9 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math/rand/v2"
-	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 )
@@ -54,8 +52,8 @@ func ExampleDialAs() {
 	}
 	defer client.Close()
 
-	e := election.NewEtcd(client, "greeter", election.WithTTL(5*time.Second), election.WithLogger(slog.Default()))
-	_ = e // pass it to replica.WithStore
+	store := election.NewEtcdStore(client, election.WithPrefix("/shop/"))
+	_ = store // pass it to replica.WithStore
 	fmt.Println(client.Endpoints())
 	// Output: [127.0.0.1:2379]
 }

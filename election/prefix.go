@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 // DefaultPrefix is the default prefix of the etcd keys of all groups.
@@ -37,8 +39,8 @@ func ValidPrefix(prefix string) error {
 	return record.ValidText("prefix", prefix, maxName)
 }
 
-// NewEtcdStore returns a Store that opens groups with [NewEtcd]. A Config overrides opts. The
-// caller owns client. ListGroups needs read permission on the whole prefix.
+// NewEtcdStore returns a Store that opens groups with [NewEtcd]. The caller owns client.
+// ListGroups needs read permission on the whole prefix.
 func NewEtcdStore(client *clientv3.Client, opts ...EtcdOption) Store {
 	return &etcdStore{func() *clientv3.Client { return client }, slices.Clip(opts)}
 }
@@ -51,13 +53,14 @@ type etcdStore struct {
 func (s *etcdStore) Open(group string, c Config) Election {
 	opts := s.opts
 	if c.TTL != 0 {
-		opts = append(opts, WithTTL(c.TTL))
+		ttl := max((c.TTL + time.Second - 1).Truncate(time.Second), time.Second)
+		opts = append(opts, func(e *etcd) { e.ttl = ttl })
 	}
 	if c.RelistInterval > 0 {
 		opts = append(opts, func(e *etcd) { e.relist = c.RelistInterval })
 	}
 	if c.Logger != nil {
-		opts = append(opts, WithLogger(c.Logger))
+		opts = append(opts, func(e *etcd) { e.log = logs.New(c.Logger) })
 	}
 	return openEtcd(s.client, group, opts)
 }

@@ -22,6 +22,7 @@ type Store interface {
 // A Config holds the settings of one handle to a group. A zero field selects the store's default.
 type Config struct {
 	// TTL is how long the handle's registrations survive without a renewal. It may be rounded up.
+	// For etcd the default is DefaultTTL, and the minimum is 1.5 times etcd's own election timeout.
 	TTL time.Duration
 	// RelistInterval is how often Watch rereads the group, in case it has stalled silently. The
 	// default for etcd is 5 s. Other stores may ignore it.

@@ -101,9 +101,8 @@ func TestClientsCannotFloodTheLog(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var records atomic.Int64
-				c := newReflected(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				c := newReflected(t, 1, func(s grpc.ServiceRegistrar) {
 					s.RegisterService(&faultyDesc, struct{}{})
-					return nil
 				}, understudytest.Stateless(), understudytest.Load(fakeload.Busy),
 					understudytest.ReplicaOptions(replica.WithLogger(slog.New(recordCounter{&records}))))
 				conn := c.Dial("stranger")

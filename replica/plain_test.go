@@ -33,7 +33,8 @@ import (
 // newClusterAndPlainServer starts a group and, for comparison, an unreplicated server with the same
 // service.
 func newClusterAndPlainServer(
-	t *testing.T, register understudytest.Register, server []grpc.ServerOption, opts ...understudytest.Option,
+	t *testing.T, register func(grpc.ServiceRegistrar) replica.Snapshotter, server []grpc.ServerOption,
+	opts ...understudytest.Option,
 ) (c *understudytest.Cluster, plain *grpc.ClientConn) {
 	t.Helper()
 	c = newReflected(t, 3, register, append(opts, understudytest.ServerOptions(server...))...)

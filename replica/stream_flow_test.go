@@ -86,9 +86,8 @@ func (b bidiCase) dialPlain(t *testing.T) *grpc.ClientConn {
 }
 
 func (b bidiCase) start(t *testing.T, declare func(...string) replica.Option) *understudytest.Cluster {
-	return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 		testpb.RegisterTestServiceServer(r, b)
-		return nil
 	}, understudytest.Stateless(), understudytest.ServerOptions(b.server...), understudytest.ReplicaOptions(
 		replica.WithStockClients(replica.Anonymous), declare(testpb.TestService_PingStream_FullMethodName,
 			testpb.TestService_PingList_FullMethodName, testpb.TestService_PingClientStream_FullMethodName)))

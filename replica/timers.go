@@ -10,14 +10,16 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 )
 
-// RegisterTimers declares timers to the replica behind s. The arguments are results of
-// understudy.Timer.Handle. Use it instead of [Tables] if the service has no tables, or if the
-// handlers are methods of the value that implements the service.
+// RegisterTimers declares the timers of a service without tables to the replica behind s. The
+// arguments are results of understudy.Timer.Handle. A service with tables passes them to [Tables].
 //
 // Call it before Serve, or in the function passed to [LogReplay]. It panics unless s is that
-// function's argument or the result of [Replica.Registrar], and if a declaration is nil, repeated
-// or not that of a timer.
+// function's argument or the result of [Replica.Registrar], if the service has tables, and if a
+// declaration is nil, repeated or not that of a timer.
 func RegisterTimers(s grpc.ServiceRegistrar, handlers ...understudy.Declaration) {
+	if r, ok := s.(interface{ HasTables() bool }); ok && r.HasTables() {
+		panic("replica: RegisterTimers: the service has tables; pass the result of Timer.Handle to replica.Tables")
+	}
 	r, ok := s.(interface{ Catalog() *tables.Catalog })
 	if !ok {
 		panic(fmt.Sprintf("replica: RegisterTimers needs the result of Replica.Registrar, not a %T", s))

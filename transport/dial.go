@@ -11,9 +11,9 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// DialOptions returns the options for connections to groups: a resolver, both interceptors and
-// [ConnOptions]. Later options of the same kind override these. Nothing is started until a
-// ClientConn uses them. Any number of ClientConns may do so, and each has its own session.
+// DialOptions implements interceptor.DialOptions, which programs call instead. It returns a
+// resolver, both interceptors and [ConnOptions]. Later options of the same kind override these.
+// Nothing is started until a ClientConn uses them.
 func DialOptions(opts ...Option) []grpc.DialOption {
 	s := newConnSet(opts, false)
 	return append(ConnOptions(), grpc.WithResolvers(route.Resolvers(s.routes)...),
@@ -64,7 +64,7 @@ type builder = route.Builder
 
 // NewResolver returns a resolver to pass to grpc.WithResolvers, interceptor.UnaryClientInterceptor
 // and interceptor.StreamClientInterceptor. A call that needs a missing piece fails with an error
-// that names it. See also [ConnOptions], and [DialOptions] for a shorthand.
+// that names it. See also [ConnOptions], and the shorthand interceptor.DialOptions.
 //
 // The resolver supplies the service config, so gRPC ignores grpc.WithDefaultServiceConfig: use
 // [WithServiceConfig]. The target must be a valid URL; a list of IPv6 addresses needs DialOptions.
@@ -73,12 +73,10 @@ func NewResolver(opts ...Option) *Resolver {
 	return &Resolver{route.NewBuilder(s.routes), s}
 }
 
-// UnaryInterceptor implements interceptor.UnaryClientInterceptor, for programs that do not want to
-// link the server side.
+// UnaryInterceptor implements interceptor.UnaryClientInterceptor, which programs call instead.
 func (r *Resolver) UnaryInterceptor() grpc.UnaryClientInterceptor { return r.connsOrFailed().unary }
 
-// StreamInterceptor implements interceptor.StreamClientInterceptor, for programs that do not want
-// to link the server side.
+// StreamInterceptor implements interceptor.StreamClientInterceptor, which programs call instead.
 func (r *Resolver) StreamInterceptor() grpc.StreamClientInterceptor { return r.connsOrFailed().stream }
 
 // connsOrFailed returns r's connections. If r is nil or zero, they fail every call.

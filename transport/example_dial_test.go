@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -44,7 +45,7 @@ func ExampleWithFanOut() {
 	defer stop()
 
 	// This client sends each request to every replica, however low its call rate.
-	opts := transport.DialOptions(transport.WithFanOut(), transport.WithStore(store.Client("audit")))
+	opts := interceptor.DialOptions(transport.WithFanOut(), transport.WithStore(store.Client("audit")))
 	conn, err := grpc.NewClient("replicated:///audit",
 		append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
@@ -66,7 +67,7 @@ func ExampleWithSeeds() {
 	defer stop()
 	seed := awaitReplica(ctx, store) // normally from the client's configuration
 
-	conn := dialPlaintext("replicated:///audit", transport.DialOptions(transport.WithSeeds(seed)))
+	conn := dialPlaintext("replicated:///audit", interceptor.DialOptions(transport.WithSeeds(seed)))
 	defer conn.Close()
 
 	err := conn.Invoke(ctx, "/example.Audit/Record", wrapperspb.String("login"), new(emptypb.Empty))

@@ -38,7 +38,7 @@ func ExampleFlush() {
 	ctx := context.Background()
 	store := memory.NewStore()
 	conn, err := grpc.NewClient("replicated:///audit", append(
-		transport.DialOptions(transport.WithStore(store.Client("audit"))),
+		interceptor.DialOptions(transport.WithStore(store.Client("audit"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		log.Fatal(err)

@@ -19,6 +19,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -30,7 +31,7 @@ func dialPlaintext(target string, opts []grpc.DialOption) *grpc.ClientConn {
 	return conn
 }
 
-func ExampleDialOptions() {
+func Example_options() {
 	ctx := context.Background()
 	store := memory.NewStore()
 	stop := serveAudit(ctx, store)
@@ -38,7 +39,7 @@ func ExampleDialOptions() {
 
 	var monitor transport.Monitor
 	start := time.Now()
-	conn := dialPlaintext("replicated:///audit", transport.DialOptions(
+	conn := dialPlaintext("replicated:///audit", interceptor.DialOptions(
 		transport.WithStore(store.Client("audit")), // instead of etcd
 		transport.WithLevel(understudy.Direct),
 		transport.WithServiceConfig(`{"methodConfig": [{"name": [{}], "timeout": "20s"}]}`),
@@ -61,7 +62,7 @@ func ExampleDialOptions() {
 
 func ExampleWithDefaultTimeout() {
 	// The group has no replicas, so the call waits until the timeout expires.
-	conn := dialPlaintext("replicated:///greeter", transport.DialOptions(
+	conn := dialPlaintext("replicated:///greeter", interceptor.DialOptions(
 		transport.WithStore(memory.NewStore()), transport.WithDefaultTimeout(10*time.Millisecond)))
 	defer conn.Close()
 
@@ -71,7 +72,7 @@ func ExampleWithDefaultTimeout() {
 }
 
 func ExampleWithEtcd() {
-	conn := dialPlaintext("replicated://etcd-0:2379,etcd-1:2379/audit", transport.DialOptions(
+	conn := dialPlaintext("replicated://etcd-0:2379,etcd-1:2379/audit", interceptor.DialOptions(
 		transport.WithEtcd(&tls.Config{MinVersion: tls.VersionTLS13}, "reader", "password")))
 	defer conn.Close()
 
@@ -80,7 +81,8 @@ func ExampleWithEtcd() {
 }
 
 func ExampleWithHandlerCallsOnly() {
-	conn := dialPlaintext("replicated://127.0.0.1:2379/audit", transport.DialOptions(transport.WithHandlerCallsOnly()))
+	conn := dialPlaintext("replicated://127.0.0.1:2379/audit",
+		interceptor.DialOptions(transport.WithHandlerCallsOnly()))
 	defer conn.Close()
 
 	// This context does not come from a replicated handler.
@@ -89,7 +91,7 @@ func ExampleWithHandlerCallsOnly() {
 	// Output: FailedPrecondition
 }
 
-func ExampleExternalDialOptions() {
+func Example_externalServer() {
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
@@ -99,7 +101,7 @@ func ExampleExternalDialOptions() {
 	go func() { _ = plain.Serve(lis) }()
 	defer plain.Stop()
 
-	conn := dialPlaintext(lis.Addr().String(), transport.ExternalDialOptions())
+	conn := dialPlaintext(lis.Addr().String(), interceptor.ExternalDialOptions())
 	defer conn.Close()
 
 	// With a replicated handler's context, only the primary sends the call and the backups reuse

@@ -241,8 +241,8 @@ func (g *groupCall) hasOwnKey() bool {
 	return len(key) > 0 && !slices.Equal(key, metadata.ValueFromIncomingContext(g.ctx, wire.IdempotencyKey))
 }
 
-// ExternalDialOptions returns the options for a connection on which replicated handlers call an
-// ordinary gRPC server. See interceptor.ExternalDialOptions, which is the same.
+// ExternalDialOptions implements interceptor.ExternalDialOptions, which programs call instead. The
+// options are for a connection on which replicated handlers call an ordinary gRPC server.
 func ExternalDialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,

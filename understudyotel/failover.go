@@ -14,7 +14,7 @@ import (
 // Failover records a takeover; pass it to replica.WithFailoverHook. It emits a new trace with two
 // child spans: election, from the failure's detection, and takeover, until calls are served again.
 func (o *Observer) Failover(f replica.Failover) {
-	attrs := []attribute.KeyValue{Group.String(f.Group), Name.String(f.To)}
+	attrs := []attribute.KeyValue{groupKey.String(f.Group), nameKey.String(f.To)}
 	ctx, root := o.tracer.Start(context.Background(), "failover", trace.WithNewRoot(),
 		trace.WithTimestamp(f.SuspectedAt), trace.WithAttributes(append(attrs,
 			attribute.String("understudy.failover.from", f.From),
@@ -23,7 +23,7 @@ func (o *Observer) Failover(f replica.Failover) {
 	phase := func(name string, from, to time.Time, extra ...attribute.KeyValue) {
 		_, s := o.tracer.Start(ctx, name, trace.WithTimestamp(from), trace.WithAttributes(extra...))
 		s.End(trace.WithTimestamp(to))
-		o.failovers.Record(ctx, to.Sub(from).Seconds(), metric.WithAttributes(append(attrs, Phase.String(name))...))
+		o.failovers.Record(ctx, to.Sub(from).Seconds(), metric.WithAttributes(append(attrs, phaseKey.String(name))...))
 	}
 	phase("election", f.SuspectedAt, f.ElectedAt)
 	phase("takeover", f.ElectedAt, f.ServingAt,

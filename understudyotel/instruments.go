@@ -43,7 +43,7 @@ var replicaMetrics = []metricDef[replica.Status]{
 	{"understudy.replica.role", upDownCounter, "", "1 for the replica's current role, 0 for the others.",
 		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
 			for _, r := range roles {
-				emit(boolToInt(s.Role == r), Role.String(string(r)))
+				emit(boolToInt(s.Role == r), roleKey.String(string(r)))
 			}
 		}},
 	{"understudy.replica.ready", upDownCounter, "", "1 if the replica is ready, 0 otherwise.",
@@ -75,14 +75,14 @@ var replicaMetrics = []metricDef[replica.Status]{
 	{"understudy.replica.memory.usage", upDownCounter, "By", "Memory used for replication.",
 		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
 			m := s.Memory
-			emit(int64(m.Waiting), Use.String("waiting"))
-			emit(int64(m.Log), Use.String("log"))
-			emit(int64(m.Replies), Use.String("replies"))
-			emit(int64(m.Streams), Use.String("streams"))
-			emit(int64(m.Queues), Use.String("queues"))
-			emit(int64(m.Transfer), Use.String("transfer"))
-			emit(int64(m.Parked), Use.String("parked"))
-			emit(int64(m.Sessions), Use.String("sessions"))
+			emit(int64(m.Waiting), useKey.String("waiting"))
+			emit(int64(m.Log), useKey.String("log"))
+			emit(int64(m.Replies), useKey.String("replies"))
+			emit(int64(m.Streams), useKey.String("streams"))
+			emit(int64(m.Queues), useKey.String("queues"))
+			emit(int64(m.Transfer), useKey.String("transfer"))
+			emit(int64(m.Parked), useKey.String("parked"))
+			emit(int64(m.Sessions), useKey.String("sessions"))
 		}},
 	{"understudy.replica.memory.limit", upDownCounter, "By", "Limit on the memory used for replication.",
 		scalar(func(s replica.Status) int64 { return int64(s.Memory.Limit) })},
@@ -128,9 +128,9 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Rejected) })},
 	{"understudy.replica.rejections", counter, "{call}", "Calls rejected to protect the group, by cause.",
 		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
-			emit(int64(s.Rejections.Overload), Cause.String("overload"))
-			emit(int64(s.Rejections.Share), Cause.String("share"))
-			emit(int64(s.Rejections.Quota), Cause.String("quota"))
+			emit(int64(s.Rejections.Overload), causeKey.String("overload"))
+			emit(int64(s.Rejections.Share), causeKey.String("share"))
+			emit(int64(s.Rejections.Quota), causeKey.String("quota"))
 		}},
 	{"understudy.replica.auth_failures", counter, "{message}", "Ordering information with an invalid MAC.",
 		scalar(func(s replica.Status) int64 { return int64(s.AuthFailures) })},
@@ -152,7 +152,7 @@ func ofShard(read func(replica.ShardStatus) int64) func(replica.Status, func(int
 func perMigration(read func(replica.MigrationStatus) int64) func(replica.Status, func(int64, ...attribute.KeyValue)) {
 	return func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
 		for _, m := range s.Migrations {
-			emit(read(m), Migration.String(m.Name))
+			emit(read(m), migrationKey.String(m.Name))
 		}
 	}
 }
@@ -177,7 +177,7 @@ var statsMetrics = []metricDef[replica.Stats]{
 func perMethod(read func(replica.HandlerStats) int64) func(replica.Stats, func(int64, ...attribute.KeyValue)) {
 	return func(s replica.Stats, emit func(int64, ...attribute.KeyValue)) {
 		for name, h := range s.Handlers {
-			emit(read(h), Method.String(name))
+			emit(read(h), methodKey.String(name))
 		}
 	}
 }
@@ -195,8 +195,8 @@ var clientMetrics = []metricDef[transport.Stats]{
 		scalar(func(s transport.Stats) int64 { return int64(s.Retries) })},
 	{"understudy.client.rejected", counter, "{reply}", "Replies discarded because of an old epoch or expired lease.",
 		func(s transport.Stats, emit func(int64, ...attribute.KeyValue)) {
-			emit(int64(s.Fenced), Reason.String("fenced"))
-			emit(int64(s.Expired), Reason.String("late"))
+			emit(int64(s.Fenced), reasonKey.String("fenced"))
+			emit(int64(s.Expired), reasonKey.String("late"))
 		}},
 	{"understudy.client.failovers", counter, "{failover}", "Primary changes observed by the client.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Failovers) })},

@@ -22,24 +22,24 @@ const (
 
 // The attributes of metrics and spans.
 const (
-	// Group is the name of the group. Every metric has it.
-	Group = attribute.Key("understudy.group")
-	// Name is the name of the replica.
-	Name = attribute.Key("understudy.replica.name")
-	// Role is a replica.Role.
-	Role = attribute.Key("understudy.replica.role")
-	// Use is a memory category of replica.MemoryStatus.
-	Use = attribute.Key("understudy.memory.use")
-	// Cause is a field of replica.Rejections: overload, share or quota.
-	Cause = attribute.Key("understudy.rejection.cause")
-	// Method is the full name of a gRPC method.
-	Method = attribute.Key("understudy.method")
-	// Migration is the name of an understudy.Migration.
-	Migration = attribute.Key("understudy.migration")
-	// Phase is the phase of a failover: election or takeover.
-	Phase = attribute.Key("understudy.failover.phase")
-	// Reason is why a client discarded a reply: fenced (old epoch) or late (expired lease).
-	Reason = attribute.Key("understudy.reply.reason")
+	// groupKey is the name of the group. Every metric has it.
+	groupKey = attribute.Key("understudy.group")
+	// nameKey is the name of the replica.
+	nameKey = attribute.Key("understudy.replica.name")
+	// roleKey is a replica.Role.
+	roleKey = attribute.Key("understudy.replica.role")
+	// useKey is a memory category of replica.MemoryStatus.
+	useKey = attribute.Key("understudy.memory.use")
+	// causeKey is a field of replica.Rejections: overload, share or quota.
+	causeKey = attribute.Key("understudy.rejection.cause")
+	// methodKey is the full name of a gRPC method.
+	methodKey = attribute.Key("understudy.method")
+	// migrationKey is the name of an understudy.Migration.
+	migrationKey = attribute.Key("understudy.migration")
+	// phaseKey is the phase of a failover: election or takeover.
+	phaseKey = attribute.Key("understudy.failover.phase")
+	// reasonKey is why a client discarded a reply: fenced (old epoch) or late (expired lease).
+	reasonKey = attribute.Key("understudy.reply.reason")
 )
 
 // An Observer exports telemetry for a process's replicas and clients. It is safe for concurrent
@@ -85,8 +85,8 @@ func (o *Observer) Replica(r *replica.Replica) error {
 	instruments := slices.Concat(o.replicas.instruments, o.stats.instruments)
 	return o.register(instruments, func(_ context.Context, to metric.Observer) error {
 		s := r.Status()
-		o.replicas.observe(to, s, Group.String(s.Group), Name.String(s.Name))
-		o.stats.observe(to, r.Stats(), Group.String(s.Group), Name.String(s.Name))
+		o.replicas.observe(to, s, groupKey.String(s.Group), nameKey.String(s.Name))
+		o.stats.observe(to, r.Stats(), groupKey.String(s.Group), nameKey.String(s.Name))
 		return nil
 	})
 }
@@ -95,7 +95,7 @@ func (o *Observer) Replica(r *replica.Replica) error {
 // group each need their own Observer, with a distinct resource or scope.
 func (o *Observer) Client(group string, m *transport.Monitor) error {
 	return o.register(o.clients.instruments, func(_ context.Context, to metric.Observer) error {
-		o.clients.observe(to, m.Stats(), Group.String(group))
+		o.clients.observe(to, m.Stats(), groupKey.String(group))
 		return nil
 	})
 }

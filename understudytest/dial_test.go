@@ -33,9 +33,8 @@ var notebookDesc = testservice.Describe("understudytest.Notebook",
 
 const notebookPath = "/understudytest.Notebook/"
 
-func (n *notebook) register(s grpc.ServiceRegistrar) replica.Snapshotter {
+func (n *notebook) register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&notebookDesc, n)
-	return nil
 }
 
 func (n *notebook) write(ctx context.Context, req *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {

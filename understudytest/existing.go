@@ -7,20 +7,18 @@ import (
 )
 
 // LogReplay makes replicas join by replaying a log of at most maxBytes; see [replica.LogReplay].
-// The [Register] function is then also called for each replay, from another goroutine, and returns
-// nil.
+// The [Register] function is then also called for each replay, from another goroutine.
 func LogReplay(maxBytes int) Option {
 	return func(c *Cluster) {
-		c.stateKind = func(register Register) replica.Kind {
+		c.stateKind = func(register registration) replica.Kind {
 			return replica.LogReplay(func(s grpc.ServiceRegistrar) { register(s) }, maxBytes)
 		}
 	}
 }
 
-// Stateless declares that the service keeps no state; see [replica.Stateless]. The [Register]
-// function then returns nil.
+// Stateless declares that the service keeps no state; see [replica.Stateless].
 func Stateless() Option {
-	return func(c *Cluster) { c.stateKind = func(Register) replica.Kind { return replica.Stateless() } }
+	return func(c *Cluster) { c.stateKind = func(registration) replica.Kind { return replica.Stateless() } }
 }
 
 // Compare checks that all in-sync replicas have the same snapshot or, if calls are given, the same

@@ -73,9 +73,8 @@ func startGauge(t *testing.T, name string, callee *grpc.ClientConn) *understudyt
 	if callee != nil {
 		opts = append(opts, replica.WithCallees(callee))
 	}
-	return understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+	return understudytest.New(t, 3, func(s grpc.ServiceRegistrar) {
 		s.RegisterService(&gaugeDesc, &gauge{callee})
-		return nil
 	}, understudytest.Name(name), understudytest.Tables(readings), understudytest.ReplicaOptions(opts...))
 }
 

@@ -8,7 +8,6 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -17,7 +16,7 @@ func TestDeployUpgradesEveryShard(t *testing.T) {
 		rows := understudy.NewTable[*wrapperspb.StringValue]("rows")
 		release := func(version string, declared ...understudy.Declaration) understudytest.Release {
 			return understudytest.Release{Version: version, Tables: append(declared, rows),
-				Register: func(s grpc.ServiceRegistrar) replica.Snapshotter { registerCounter(s); return nil }}
+				Register: func(s grpc.ServiceRegistrar) { registerCounter(s) }}
 		}
 		c := release("1").Start(t, 0)
 		shards := []*understudytest.Cluster{c.AddShard("s1", 2), c.AddShard("s2", 2)}

@@ -110,7 +110,7 @@ func (r *replayer) newExecutor() replay.Replayer {
 		r.t.Fatal(err)
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(joined)...)
-	late.Snapshotter = r.c.register(joined.Registrar(s))
+	late.Snapshotter = registerFunc(r.t, r.c.register)(joined.Registrar(s))
 	return test.Replayer
 }
 

@@ -135,9 +135,8 @@ func TestLogReplayWarnsOfReadOnlyClientStreams(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var log strings.Builder
 			synctest.Test(t, func(t *testing.T) {
-				understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				understudytest.New(t, 1, func(s grpc.ServiceRegistrar) {
 					s.RegisterService(&subscriberDesc, struct{}{})
-					return nil
 				}, tt.kind, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
 			})
 			for _, s := range subscriberDesc.Streams {

@@ -41,11 +41,13 @@ var AccountKeys = []replica.Option{
 	replica.WithKey(bankpb.Accounts_Statement_FullMethodName, "account"),
 }
 
-// Register adds the service and its timer to a replica.
-func (a *Accounts) Register(s grpc.ServiceRegistrar) {
-	bankpb.RegisterAccountsServer(s, a)
-	replica.RegisterTimers(s, paymentDue.Handle(a.pay))
+// Tables returns the declarations of the service's tables and its timer.
+func (a *Accounts) Tables() []understudy.Declaration {
+	return []understudy.Declaration{AccountTable, OrderTable, paymentDue.Handle(a.pay)}
 }
+
+// Register adds the service to a replica.
+func (a *Accounts) Register(s grpc.ServiceRegistrar) { bankpb.RegisterAccountsServer(s, a) }
 
 // Owners lists the accounts.
 var Owners = []string{"ada", "ben", "cleo", "dan", "eve", "finn", "gail", "hugo"}

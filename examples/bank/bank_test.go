@@ -20,7 +20,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -36,9 +35,8 @@ type bank struct {
 
 func newBank(t *testing.T) *bank {
 	b := &bank{notices: new(bytes.Buffer)}
-	b.ledger = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+	b.ledger = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) {
 		bankpb.RegisterLedgerServer(s, Ledger{})
-		return nil
 	}, understudytest.Tables(PostingTable, PayerTable))
 	net := simnet.New()
 	lis, err := net.Listen("notifier")
@@ -49,19 +47,15 @@ func newBank(t *testing.T) *bank {
 	bankpb.RegisterNotifierServer(server, NewNotifier(b.notices))
 	go func() { _ = server.Serve(lis) }()
 	t.Cleanup(server.Stop)
-	hosts := 0
-	b.accounts = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-		host := fmt.Sprint("accounts", hosts)
-		hosts++
-		notifier, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(interceptor.ExternalDialOptions(),
-			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(net.Dialer(host)))...)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = notifier.Close() })
-		NewAccounts(b.ledger.Dial(host), notifier).Register(s)
-		return nil
-	}, understudytest.Tables(AccountTable, OrderTable), understudytest.ReplicaOptions(AccountKeys...))
+	notifier, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(interceptor.ExternalDialOptions(),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(net.Dialer("accounts")))...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = notifier.Close() })
+	accounts := NewAccounts(b.ledger.Dial("accounts"), notifier)
+	b.accounts = understudytest.New(t, 3, accounts.Register,
+		understudytest.Tables(accounts.Tables()...), understudytest.ReplicaOptions(AccountKeys...))
 	b.client = bankpb.NewAccountsClient(b.accounts.Dial("client"))
 	return b
 }

@@ -18,7 +18,6 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -33,9 +32,8 @@ type cluster struct {
 func withCluster(t *testing.T, f func(*testing.T, cluster)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f(t, cluster{understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		f(t, cluster{understudytest.New(t, 3, func(s grpc.ServiceRegistrar) {
 			chatpb.RegisterChatServer(s, Service{})
-			return nil
 		}, understudytest.Tables(Lines), understudytest.ReplicaOptions(MethodOptions...)), t})
 	})
 }

@@ -18,7 +18,6 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	pb "github.com/understudy-rpc/understudy/examples/exchange/exchangepb"
-	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -31,9 +30,8 @@ const (
 )
 
 var release = understudytest.Release{Version: "1", Tables: Tables,
-	Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	Register: func(r grpc.ServiceRegistrar) {
 		pb.RegisterExchangeServer(r, Service{})
-		return nil
 	}}
 
 // market is a client for which ada buys and bob sells.

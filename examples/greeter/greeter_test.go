@@ -10,13 +10,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-func register(s grpc.ServiceRegistrar) replica.Snapshotter {
+func register(s grpc.ServiceRegistrar) {
 	helloworld.RegisterGreeterServer(s, greeter{})
-	return nil // the state is in tables
 }
 
 func TestGreeterSurvives(t *testing.T) {

@@ -14,7 +14,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/understudy-rpc/understudy/examples/locks/lockspb"
-	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -23,9 +22,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const name = "jobs/nightly"
 
 var release = understudytest.Release{Version: "1", Tables: Tables, Options: MethodOptions,
-	Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	Register: func(r grpc.ServiceRegistrar) {
 		pb.RegisterLocksServer(r, Service{})
-		return nil
 	}}
 
 func acquire(owner string, lease time.Duration) *pb.AcquireRequest {

@@ -103,9 +103,8 @@ func TestListPagesThroughOneOwnersJobs(t *testing.T) {
 
 func newRelease(version string, s pb.QueueServer, tables []understudy.Declaration) understudytest.Release {
 	return understudytest.Release{Version: version, Tables: tables, Options: MethodOptions,
-		Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(r grpc.ServiceRegistrar) {
 			pb.RegisterQueueServer(r, s)
-			return nil
 		}}
 }
 

@@ -90,9 +90,8 @@ func newService(t *testing.T) *service {
 	}
 	s.ctx = understudytest.Context(t, declared...)
 	s.start = understudy.Now(s.ctx)
-	s.conn = understudytest.Dial(s.ctx, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	s.conn = understudytest.Dial(s.ctx, func(r grpc.ServiceRegistrar) {
 		r.RegisterService(&serviceDesc, s)
-		return nil
 	}, replica.WithKey(servicePath+"WriteKeyed", "value"), replica.WithKey(servicePath+"ReadKeyed", "value"))
 	return s
 }

@@ -60,11 +60,10 @@ func copierOf[V proto.Message](version string, callee **grpc.ClientConn) underst
 		}))
 	return understudytest.Release{Version: version, Tables: []understudy.Declaration{rows},
 		Options: []replica.Option{replica.WithStockClients(replica.Anonymous), replica.WithKey(copierEcho, "key")},
-		Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(s grpc.ServiceRegistrar) {
 			var v V
 			s.RegisterService(&desc, struct{}{})
 			s.RegisterService(&streamCopierDesc, streamCopier{v})
-			return nil
 		}}
 }
 

@@ -37,9 +37,8 @@ var (
 func TestEveryNameHasItsOwnRangeAndShard(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 0, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := understudytest.New(t, 0, func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&visitorsDesc, struct{}{})
-			return nil
 		}, understudytest.Tables(visitorRows), understudytest.ReplicaOptions(
 			replica.WithKey(visitorsVisit, "value"), replica.WithStockClients(replica.Anonymous)))
 		s1 := c.AddShard("s1", 1)

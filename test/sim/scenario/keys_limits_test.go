@@ -32,9 +32,8 @@ func TestKeysLargeResultsWaitForLogSpace(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 16 << 20
-		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&fillerDesc, struct{}{})
-			return nil
 		}, understudytest.Tables(rowTable), understudytest.Logger(verbose), understudytest.ReplicaOptions(
 			replica.WithMemoryLimit(limit), replica.WithKey(fillRow, "value..."), replica.WithPrimaryOnly(fillRow)))
 		conn := c.Dial("client")

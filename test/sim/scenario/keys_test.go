@@ -170,12 +170,11 @@ func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
 	g := &rowGroup{t: t, released: make(chan struct{})}
 	starts := 0
 	g.release = sync.OnceFunc(func() { close(g.released) })
-	g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) {
 		r.RegisterService(&rowsDesc, &rowService{g, starts})
 		r.RegisterService(&rowStreamsDesc, &rowStreams{rowService: rowService{g, starts}})
-		replica.RegisterTimers(r, later.Handle((&rowService{g, starts}).fire))
+		testservice.AddTimers(r, later.Handle((&rowService{g, starts}).fire))
 		starts++
-		return nil
 	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
 		understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."), replica.WithKey(rowsGet, "oneofs..."),
 			replica.WithKey(rowsEdit, "row..."),

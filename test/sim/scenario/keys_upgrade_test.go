@@ -61,9 +61,8 @@ func (s *nameTally) releases() (keyless, keyed understudytest.Release) {
 	idle := nameTallyTimer.Handle(func(context.Context, string) error { return nil })
 	keyless = understudytest.Release{Version: "1", Tables: []understudy.Declaration{nameTallyRows, idle},
 		Options: []replica.Option{replica.WithPrincipal(replica.Anonymous)},
-		Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&nameTallyDesc, s)
-			return nil
 		}}
 	keyed = keyless
 	keyed.Version = "2"

@@ -264,9 +264,8 @@ func TestFollowRunsInAUnitTest(t *testing.T) {
 	t.Parallel()
 	ctx := understudytest.Context(t, feedItems, feedCounts, feedValues)
 	g := &feedGroup{t: t}
-	conn := understudytest.Dial(ctx, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	conn := understudytest.Dial(ctx, func(r grpc.ServiceRegistrar) {
 		r.RegisterService(&feedDesc, g)
-		return nil
 	}, replica.WithKey(feedEvents, "name"))
 	events := g.subscribe(conn, feedEvents, &feedItem{Name: "a"})
 	loop := g.subscribe(conn, feedLoop, &feedItem{Name: "a"})

@@ -102,9 +102,8 @@ func bulletinRelease(service bulletinService, declared ...understudy.Declaration
 	return understudytest.Release{Version: fmt.Sprintf("%T", service), Tables: declared,
 		Options: []replica.Option{replica.WithStockClients(replica.Anonymous),
 			replica.WithKey(bulletinPost, "name"), replica.WithKey(bulletinWatch, "name")},
-		Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&bulletinDesc, service)
-			return nil
 		}}
 }
 

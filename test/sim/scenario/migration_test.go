@@ -111,9 +111,8 @@ type wallets struct {
 // v returns a release. The second one calls before ahead of each conversion.
 func (g *wallets) v(version int, before func(key string) error) understudytest.Release {
 	r := understudytest.Release{Version: fmt.Sprint(version),
-		Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&walletDesc, wallet{version, g.released})
-			return nil
 		}}
 	for _, method := range []string{"Add", "Hold", "Get"} {
 		r.Options = append(r.Options, replica.WithKey("/test.Wallet/"+method, "value..."))
@@ -424,9 +423,8 @@ func expiringOf(hasTimer, migrates bool) understudytest.Release {
 			return key, nil
 		}))
 	r := understudytest.Release{Tables: []understudy.Declaration{visits},
-		Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&desc, struct{}{})
-			return nil
 		}}
 	if hasTimer {
 		r.Tables = append(r.Tables, reminder.Handle(func(context.Context, string) error { return nil }))
@@ -479,9 +477,8 @@ var (
 func TestMigrationWakesWaitingCalls(t *testing.T) {
 	t.Parallel()
 	old := understudytest.Release{Tables: []understudy.Declaration{visits},
-		Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&flagDesc, struct{}{})
-			return nil
 		}}
 	next := old
 	next.Tables = []understudy.Declaration{visits, featureFlag}

@@ -111,9 +111,8 @@ func newInterpreters(t *testing.T, multiplex bool, calleeOpts ...replica.Option)
 		if multiplex {
 			load = fakeload.Busy
 		}
-		return newReflected(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		return newReflected(t, 0, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&interpreterDesc, register())
-			return nil
 		}, understudytest.Name(name), understudytest.Logger(verbose.With("group", name)),
 			understudytest.Load(load), understudytest.EachReplica(each),
 			understudytest.Tables(words),

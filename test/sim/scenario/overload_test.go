@@ -135,10 +135,9 @@ func withChoreClients(t *testing.T, client []transport.Option, test func(*choreG
 			choreFeed} {
 			options = append(options, replica.WithKey(method, "name"))
 		}
-		g.Cluster = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) {
 			g.replicas = append(g.replicas, new(chores))
 			r.RegisterService(&choresDesc, g.replicas[len(g.replicas)-1])
-			return nil
 		}, append(opts, understudytest.Tables(choreCounts), understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(options...),
 			understudytest.ClientOptions(append(client, transport.WithPrincipal(func(ctx context.Context) string {
@@ -475,9 +474,8 @@ func TestShedStreamsAndNestedCallsHaveNoEffect(t *testing.T) {
 				noisy := g.caller("ada", false, time.Minute)
 				c := noisy.sibling()
 				if name == "nested" {
-					c.conn = understudytest.New(g.t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+					c.conn = understudytest.New(g.t, 1, func(r grpc.ServiceRegistrar) {
 						r.RegisterService(&choresDesc, &chores{callee: g.Dial("front")})
-						return nil
 					}, understudytest.Tables(choreCounts), understudytest.Logger(verbose),
 						understudytest.ReplicaOptions(replica.WithKey(choreRelay, "name"),
 							replica.WithKey(choreFeed, "name"))).Dial("client")

@@ -113,9 +113,8 @@ func withRanges(t *testing.T, n int, test func(*testing.T, *rowGroup), opts ...u
 		for _, method := range []string{rangesRun, rangesGet, rangesPrimary} {
 			options = append(options, replica.WithKey(method, "oneofs..."))
 		}
-		g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = newReflected(t, n, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&rangesDesc, ranges{g.released})
-			return nil
 		}, append([]understudytest.Option{understudytest.Tables(rowTable, byValue, allByValue),
 			understudytest.Logger(verbose), understudytest.ReplicaOptions(options...)}, opts...)...)
 		if n > 0 {

@@ -41,9 +41,8 @@ func shopOf[V proto.Message](version, table string) understudytest.Release {
 			return a, nil
 		}))
 	return understudytest.Release{Version: version, Tables: []understudy.Declaration{accounts},
-		Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&desc, struct{}{})
-			return nil
 		}}
 }
 
@@ -205,15 +204,15 @@ func withLog(r understudytest.Release, writes bool, opts ...replica.Option) unde
 			}
 			return in, nil
 		}))
-	register := r.Register
+	register := r.Register.(func(grpc.ServiceRegistrar))
 	r.Options = opts
 	if writes {
 		r.Tables = append(slices.Clip(r.Tables), log)
 		r.Version = "log"
 	}
-	r.Register = func(s grpc.ServiceRegistrar) replica.Snapshotter {
+	r.Register = func(s grpc.ServiceRegistrar) {
 		s.RegisterService(&desc, struct{}{})
-		return register(s)
+		register(s)
 	}
 	return r
 }
@@ -273,9 +272,8 @@ func constantOf(version string, constant int64) understudytest.Release {
 			return in, nil
 		}))
 	return understudytest.Release{Version: version, Tables: []understudy.Declaration{jobs},
-		Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		Register: func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&desc, struct{}{})
-			return nil
 		}}
 }
 

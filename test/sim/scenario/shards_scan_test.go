@@ -102,7 +102,7 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 			return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 				s := &scanner{conn()}
 				r.RegisterService(&scanDesc, s)
-				replica.RegisterTimers(r, later.Handle(func(ctx context.Context, _ string) error {
+				testservice.AddTimers(r, later.Handle(func(ctx context.Context, _ string) error {
 					_, err := s.write(ctx, new(script))
 					return err
 				}))

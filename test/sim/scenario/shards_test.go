@@ -272,9 +272,8 @@ func (g *rowGroup) newRelay() *rowGroup {
 	started := -1
 	callee, conn := withCallee(func() *grpc.ClientConn { started++; return g.Dial(fmt.Sprint("front", started)) })
 	front := &rowGroup{t: g.t}
-	front.Cluster = newReflected(g.t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	front.Cluster = newReflected(g.t, 2, func(r grpc.ServiceRegistrar) {
 		r.RegisterService(&relayDesc, &relay{conn()})
-		return nil
 	}, understudytest.Name("front"), understudytest.Tables(rowTable), understudytest.Logger(verbose), callee,
 		understudytest.ReplicaOptions(replica.WithKey(relayRun, "oneofs..."), replica.WithKey(relayPost, "oneofs...")))
 	front.conn = front.Dial("client")
@@ -360,10 +359,9 @@ func TestShardsCallTheirOwnServiceOnlyOneWay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &rowGroup{t: t}
 		callee, self := withCallee(func() *grpc.ClientConn { return g.Dial("self") })
-		g.Cluster = newReflected(t, 0, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = newReflected(t, 0, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&rowsDesc, &rowService{group: g})
 			r.RegisterService(&relayDesc, &relay{self()})
-			return nil
 		}, callee, understudytest.Tables(rowTable), understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."),
 			replica.WithKey(rowsGet, "oneofs..."), replica.WithKey(rowsPost, "oneofs..."),
 			replica.WithKey(relayRun, "name..."), replica.WithKey(relayPost, "name...")))

@@ -131,9 +131,8 @@ func TestOrderedCallThatIsTooLargeForTheNextPrimary(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := shareService{make(chan struct{})}
 		limit := 8 * shareLimit
-		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, s)
-			return nil
 		}, understudytest.Tables(rowTable), understudytest.EachReplica(func(string) []replica.Option {
 			defer func() { limit = shareLimit }()
 			return []replica.Option{replica.WithMemoryLimit(limit), replica.WithKey(shareHold, "name"),

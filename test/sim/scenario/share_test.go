@@ -96,9 +96,8 @@ func withShares(t *testing.T, test func(*shareGroup)) {
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		g := &shareGroup{t: t, noisy: asUser(ctx, "noisy")}
-		g.Cluster = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, s)
-			return nil
 		}, understudytest.Tables(rowTable), understudytest.ClientOptions(transport.WithPrincipal(declared)),
 			understudytest.ReplicaOptions(replica.WithStockClients(verified), replica.WithMemoryLimit(shareLimit),
 				replica.WithKey(shareHold, "name"), replica.WithKey(shareFollow, "name"),
@@ -367,9 +366,8 @@ func TestStockStreamsInsideInterceptorsAreCharged(t *testing.T) {
 			inside.Add(1)
 			return stream.RecvMsg(new(shareRequest))
 		}
-		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, shareService{})
-			return nil
 		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(block)),
 			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
 				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name"),

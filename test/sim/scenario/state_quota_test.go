@@ -414,9 +414,8 @@ func TestQuotaRefusesARestoreBeforehand(t *testing.T) {
 func TestQuotaOnlyWarnsAServiceWithItsOwnState(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&interpreterDesc, appender(nil))
-			return nil
 		}, understudytest.Stateless(), understudytest.Logger(verbose), eachReplica(replica.WithStateQuota(1)))
 		runtime.GC() // measures the live heap
 		time.Sleep(2 * time.Second)

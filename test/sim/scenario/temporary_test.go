@@ -59,9 +59,8 @@ func appenderOptions(more ...replica.Option) understudytest.Option {
 }
 
 func newAppenders(t *testing.T, name string, f appender, opts ...understudytest.Option) *understudytest.Cluster {
-	return understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	return understudytest.New(t, 3, func(r grpc.ServiceRegistrar) {
 		r.RegisterService(&interpreterDesc, f)
-		return nil
 	}, append([]understudytest.Option{understudytest.Name(name), understudytest.Tables(words), appenderOptions(),
 		understudytest.Level(understudy.Stable), understudytest.Logger(verbose.With("group", name))}, opts...)...)
 }
@@ -453,9 +452,8 @@ func TestRerunDoesNotRepeatTheSideEffectOfACallee(t *testing.T) {
 func TestSideEffectOfAKeylessCallKeepsItsKeyAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p provider
-		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&interpreterDesc, payThenCheck(&p, new(outage)))
-			return nil
 		}, understudytest.Tables(words), understudytest.Logger(verbose), withDisks,
 			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
 		g := shard{&rowGroup{t: t, Cluster: c}, c.Group()}

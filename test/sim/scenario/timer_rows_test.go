@@ -58,13 +58,12 @@ func (f funcs) run(ctx context.Context, in *rowScript) (*script, error) {
 // newFuncs starts n replicas, each with the result of service.
 func newFuncs(t *testing.T, n int, service func() funcs, opts ...understudytest.Option) *rowGroup {
 	g := &rowGroup{t: t}
-	g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+	g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) {
 		f := service()
 		r.RegisterService(&funcsDesc, f)
 		if f["fire"] != nil {
-			replica.RegisterTimers(r, later.Handle(f["fire"]))
+			testservice.AddTimers(r, later.Handle(f["fire"]))
 		}
-		return nil
 	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
 		understudytest.ReplicaOptions(replica.WithKey(funcsRun, "oneofs..."), replica.WithKey(funcsPost, "oneofs..."),
 			replica.WithKey(funcsPrimary, "oneofs..."), replica.WithPrimaryOnly(funcsPrimary))}, opts...)...)

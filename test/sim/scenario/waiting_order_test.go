@@ -121,9 +121,8 @@ const firstHolder = 1000
 func withMutex(t *testing.T, n int, kind mutexKind, test func(*mutexGroup), opts ...understudytest.Option) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &mutexGroup{t: t, kind: kind}
-		g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&mutexDesc, g)
-			return nil
 		}, append([]understudytest.Option{understudytest.Tables(mutexRows), understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(replica.WithKey(mutexLock, "name"), replica.WithKey(mutexUnlock, "name"),
 				replica.WithStockClients(replica.Anonymous))}, opts...)...)

@@ -175,10 +175,9 @@ func withJobs(t *testing.T, n int, test func(*testing.T, *jobGroup), opts ...und
 		for _, method := range []string{jobsDo, jobsLook, jobsPrimary, jobsPost, jobsWatch} {
 			options = append(options, replica.WithKey(method, "name..."))
 		}
-		g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		g.Cluster = understudytest.New(t, n, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&jobsDesc, &jobService{g, starts})
 			starts++
-			return nil
 		}, append([]understudytest.Option{understudytest.Tables(jobTable), understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(options...)}, opts...)...)
 		g.conn = g.Dial("client")
@@ -536,9 +535,8 @@ func TestRetryOnChangeDoesNotRepeatEffectsOrDelayHandlers(t *testing.T) {
 		g.wantRuns(1, func() { g.waiting(g.conn, jobsPost, "q", "take") })
 		g.wantRuns(0, func() { g.put("q", "job") })
 
-		caller := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		caller := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&jobsDesc, &jobService{&jobGroup{self: g.conn}, 1})
-			return nil
 		}, understudytest.Name("caller"), understudytest.Tables(jobTable),
 			understudytest.ReplicaOptions(replica.WithKey(jobsWatch, "name...")))
 		g.want(g.waiting(caller.Dial("client"), jobsDo, "r", "nested:r"), "NotFound", promptly)

@@ -48,9 +48,8 @@ func TestKeysWithConcurrentTurns(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			run(t, func(t *testing.T) {
-				c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) {
 					s.RegisterService(&roomsDesc, rooms{})
-					return nil
 				}, understudytest.Tables(visitors), withOptions(extra...),
 					understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary)),
 					understudytest.ReplicaOptions(replica.WithStockClients(userOf), replica.WithKey(visit, "value"),
@@ -85,10 +84,9 @@ func TestKeysWithConcurrentTurns(t *testing.T) {
 func TestReadAtABackupIsNotAheadOfThePrimary(t *testing.T) {
 	run(t, func(t *testing.T) {
 		delay := 200 * time.Millisecond
-		c := understudytest.New(t, 2, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := understudytest.New(t, 2, func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&roomsDesc, rooms{delay})
 			delay = 0
-			return nil
 		}, understudytest.Tables(visitors), understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary)),
 			understudytest.ReplicaOptions(replica.WithStockClients(userOf), replica.WithKey(visit, "value")))
 		conn := c.DialStock("client", []int{1})

@@ -16,7 +16,7 @@ import (
 
 func etcdAt(t *testing.T, addr string) election.Election {
 	t.Helper()
-	return election.NewEtcd(dialEtcd(t, addr), "greeter", election.WithTTL(shortTTL))
+	return openWithTTL(dialEtcd(t, addr), "greeter", shortTTL)
 }
 
 // mustFail checks that f fails within the timeout while etcd is unavailable.
@@ -51,7 +51,7 @@ func mustFailWithUnknownOutcome(t *testing.T, ctx context.Context, handOver func
 // prepareHandover creates another group, and returns a transaction that is sent without a read.
 func prepareHandover(t *testing.T, ctx context.Context, addr string) func(context.Context) error {
 	t.Helper()
-	e := election.NewEtcd(dialEtcd(t, addr), "other", election.WithTTL(electionTTL))
+	e := openWithTTL(dialEtcd(t, addr), "other", electionTTL)
 	bootstrapGroup(t, ctx, e, memberA, memberB)
 	seen, err := e.Read(ctx)
 	if err != nil {
@@ -178,7 +178,7 @@ func TestElectionMemberHangs(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	links := []*proxy{newProxy(t, etcd.Addr()), newProxy(t, etcd.Addr())}
-	e := election.NewEtcd(dialEtcd(t, links[0].Addr(), links[1].Addr()), "greeter", election.WithTTL(shortTTL))
+	e := openWithTTL(dialEtcd(t, links[0].Addr(), links[1].Addr()), "greeter", shortTTL)
 	rs, epoch := bootstrapGroup(t, ctx, e, memberA, memberB, memberC)
 	for range 10 { // establish both connections
 		if _, err := e.Read(ctx); err != nil {

@@ -73,7 +73,7 @@ func newEtcdElection(t *testing.T, addr, group string, ttl time.Duration) *etcdE
 	kv := &holdingKV{KV: clientv3.NewKVFromKVClient(slowKV{clientv3.RetryKVClient(client)}, client)}
 	client.KV = kv
 	return &etcdElection{
-		Election: election.NewEtcd(client, group, election.WithTTL(ttl)),
+		Election: openWithTTL(client, group, ttl),
 		link:     link,
 		kv:       kv,
 	}
@@ -276,7 +276,7 @@ func TestElectionNamingEndpoints(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
 	client := dialEtcd(t, embeddedEtcd(t))
-	e := election.NewEtcd(client, "greeter", election.WithTTL(electionTTL))
+	e := openWithTTL(client, "greeter", electionTTL)
 	register(t, ctx, e, memberA)
 	manager, err := endpoints.NewManager(client, "/understudy/greeter/replicas")
 	if err != nil {
@@ -301,13 +301,13 @@ func TestElectionCompaction(t *testing.T) {
 	ctx := electionContext(t)
 	addr := embeddedEtcd(t)
 	direct := dialEtcd(t, addr)
-	e := election.NewEtcd(direct, "greeter", election.WithTTL(electionTTL))
+	e := openWithTTL(direct, "greeter", electionTTL)
 	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB)
 
 	log := &countingHandler{counts: map[string]int{}}
 	link := newProxy(t, addr)
-	offline := election.NewEtcd(dialEtcd(t, link.Addr()), "greeter", election.WithTTL(electionTTL),
-		election.WithLogger(slog.New(log)))
+	offline := election.NewEtcdStore(dialEtcd(t, link.Addr())).Open("greeter",
+		election.Config{TTL: electionTTL, Logger: slog.New(log)})
 	displaced := register(t, ctx, offline, memberC)
 	stays := register(t, ctx, offline, election.Member{Name: "d", Incarnation: 0xd})
 	states := offline.Watch(ctx)
@@ -384,7 +384,7 @@ func TestElectionAbandonedRegistrationExpires(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
 	addr := embeddedEtcd(t)
-	e := election.NewEtcd(dialEtcd(t, addr), "greeter", election.WithTTL(electionTTL))
+	e := openWithTTL(dialEtcd(t, addr), "greeter", electionTTL)
 	bootstrapGroup(t, ctx, e, memberA)
 	dead := newEtcdElection(t, addr, "greeter", shortTTL)
 	register(t, ctx, dead, memberB)
@@ -408,7 +408,7 @@ func TestElectionLeaksNoGoroutines(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	e := election.NewEtcd(client, "greeter", election.WithTTL(electionTTL))
+	e := openWithTTL(client, "greeter", electionTTL)
 	watching, stop := context.WithCancel(ctx)
 	states := e.Watch(watching)
 	rs, epoch := bootstrapGroup(t, ctx, e, memberA, memberB)
@@ -437,4 +437,9 @@ func TestElectionLeaksNoGoroutines(t *testing.T) {
 		t.Error(err)
 	}
 	goleak.VerifyNone(t, before)
+}
+
+// openWithTTL opens a group whose registrations expire after ttl.
+func openWithTTL(client *clientv3.Client, group string, ttl time.Duration) election.Election {
+	return election.NewEtcdStore(client).Open(group, election.Config{TTL: ttl})
 }

@@ -29,6 +29,6 @@ func main() {
 		log.Fatal(err)
 	}
 	accounts := bank.NewAccounts(ledger, notifier)
-	server.Main("accounts", replica.Tables(bank.AccountTable, bank.OrderTable), accounts.Register,
+	server.Main("accounts", replica.Tables(accounts.Tables()...), accounts.Register,
 		server.WithReplicaOptions(bank.AccountKeys...))
 }

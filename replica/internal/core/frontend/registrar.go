@@ -83,6 +83,9 @@ func (g *registrar) Env() *executor.Env { return g.server.app.Env }
 // Catalog implements the lookup of replica.RegisterTimers.
 func (g *registrar) Catalog() *tables.Catalog { return g.server.app.Catalog() }
 
+// HasTables implements the lookup of replica.RegisterTimers.
+func (g *registrar) HasTables() bool { return g.server.app.HasTables() }
+
 // checkService reports whether a service may be registered. If not, it makes Serve return an error,
 // where gRPC would exit the process.
 func (g *registrar) checkService(service string) bool {

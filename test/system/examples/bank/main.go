@@ -58,10 +58,11 @@ func newService(p *driver.Process) (driver.Service, error) {
 	if err != nil {
 		return driver.Service{}, err
 	}
+	accounts := bank.NewAccounts(ledger, notifier)
 	return driver.Service{
-		Tables:   []understudy.Declaration{bank.AccountTable, bank.OrderTable},
+		Tables:   accounts.Tables(),
 		Options:  bank.AccountKeys,
-		Register: bank.NewAccounts(ledger, notifier).Register,
+		Register: accounts.Register,
 		State:    func(ctx context.Context) any { return dumpAccounts(ctx) },
 	}, nil
 }
