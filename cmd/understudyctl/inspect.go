@@ -12,6 +12,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -64,6 +66,7 @@ type directory struct {
 	Replica         string
 	Durability      string
 	Corrupt         string // why the journal is unusable, or empty
+	Protocol        uint32 // highest protocol version in the journal
 	Incarnations    int    // number of replica incarnations that wrote the journal; 0 if it has no state
 	Checkpoint      uint64 // order number of the last entry in the checkpoint
 	CheckpointBytes int64
@@ -101,13 +104,14 @@ func (d *directory) read(contents journal.Contents, durability string) error {
 		if err := proto.Unmarshal(record, &rec); err != nil {
 			return fmt.Errorf("decode journal record in %s: %w", d.Path, err)
 		}
+		d.Protocol = max(d.Protocol, rec.GetProtocol())
 		d.observeEpochs(rec.GetStarts())
 		for _, r := range rec.GetOrder() {
 			d.LastEntry = max(d.LastEntry, r.GetFirst()+uint64(r.GetCount())-1)
 			d.Epoch = max(d.Epoch, r.GetEpoch())
 		}
 	}
-	return nil
+	return format.Check(d.Path+" has protocol", d.Protocol, wire.Protocol)
 }
 
 func (d *directory) readCheckpoint(open func() (journal.File, error)) error {
@@ -121,6 +125,7 @@ func (d *directory) readCheckpoint(open func() (journal.File, error)) error {
 		return fmt.Errorf("%s: %w", d.Path, err)
 	}
 	h := state.Header
+	d.Protocol = h.GetProtocol()
 	d.Checkpoint = h.GetExecuted()
 	d.CheckpointBytes = file.Size()
 	d.Sessions = len(h.GetSessions())

@@ -14,7 +14,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/restore"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -67,11 +66,15 @@ type restoreSource struct {
 // withSource verifies the file or directory at path, and calls use.
 func withSource(path string, stdin io.Reader, use func(restoreSource) error) error {
 	if stat, err := os.Stat(path); err == nil && stat.IsDir() && path != stdio {
-		return disk.Inspect(path, func(c journal.Contents, _ string) error {
+		return disk.Inspect(path, func(c journal.Contents, durability string) error {
 			if err := restore.CheckJournal(c); err != nil {
 				return fmt.Errorf("%s: %w", path, err)
 			}
-			return use(restoreSource{c.Owner.Service, wire.Protocol, -1,
+			d := &directory{Path: path}
+			if err := d.read(c, durability); err != nil {
+				return err
+			}
+			return use(restoreSource{c.Owner.Service, d.Protocol, -1,
 				func(w io.Writer) error { return restore.WriteJournal(w, c) }})
 		})
 	}

@@ -20,10 +20,12 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/inspect"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -226,6 +228,9 @@ func loadSnapshot(path string) (_ inspectFunc, _ []*pb.Slot, err error) {
 func loadRows(r *io.SectionReader) (*tables.DB, *pb.CheckpointHeader, error) {
 	a, err := archive.Open(r)
 	if err != nil {
+		return nil, nil, err
+	}
+	if err := format.Check("the snapshot has protocol", a.CheckpointHeader.GetProtocol(), wire.Protocol); err != nil {
 		return nil, nil, err
 	}
 	for _, err := range a.Records {

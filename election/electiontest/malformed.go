@@ -83,7 +83,7 @@ func malformedRecord(t *testing.T, h *harness) {
 	a := nodes[0]
 	b := nodes[1]
 	const key = prefix + "record"
-	for _, value := range []string{"", "[]", long, `{"group":{"id":"0"}}`,
+	for _, value := range []string{"", "[]", long, `{"group":{"id":"0"}}`, `{"format":2}`,
 		`{"primary":{"name":"a/b","incarnation":"1","epoch":1}}`, `{"inSync":[{"name":"b","incarnation":"a1"}]}`} {
 		h.put(t, key, value)
 		_, err := a.Read(h.ctx)

@@ -474,6 +474,7 @@ func TestMalformedKeys(t *testing.T) {
 			{revisionKey, "9223372036854775807", false},
 			{recordKey, "", false},
 			{recordKey, `{"group":{"id":"0"}}`, false},
+			{recordKey, strings.Replace(good[recordKey], `"format":1`, `"format":2`, 1), false},
 			{replicaPrefix + "c", good[replicaPrefix+"a"], true},
 			{"added-by-a-later-resume", "{", true},
 		} {

@@ -8,6 +8,9 @@ import (
 	"maps"
 	"reflect"
 	"slices"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
 // MaxSize is the maximum size of an encoded record, in bytes.
@@ -17,9 +20,10 @@ const MaxSize = 256 << 10
 // the store holds none.
 //
 // The encoding is a JSON object. Identifiers are decimal strings, because a JSON number holds only
-// 53 bits. Every field is optional:
+// 53 bits. Every field is optional, and the default format is 1:
 //
-//	{"group":          {"id": "7", "protocol": 1, "level": "Stable"},
+//	{"format":         1,
+//	 "group":          {"id": "7", "protocol": 1, "level": "Stable"},
 //	 "mayCreate":      true,
 //	 "primary":        {"name": "a", "incarnation": "9", "epoch": 12},
 //	 "inSync":         [{"name": "a", "incarnation": "9", "addr": "a:7000"}],
@@ -98,7 +102,8 @@ func (r *Record) validateInSync() error {
 
 // Decode decodes the value of a key that holds a record. It returns a *MalformedError for that key
 // if a field is invalid, because a view that misses the primary or an in-sync member is unsafe. The
-// exception is the shard map, which does not affect elections; see [Record.Ignored].
+// exception is the shard map, which does not affect elections; see [Record.Ignored]. A record of a
+// newer format is an error too, so no transition can overwrite it.
 func Decode(key, value string) (Record, error) {
 	r := Record{encoded: value}
 	if len(value) > MaxSize {
@@ -106,6 +111,9 @@ func Decode(key, value string) (Record, error) {
 	}
 	if err := json.Unmarshal([]byte(value), &r.raw); err != nil || r.raw == nil {
 		return Record{}, &MalformedError{Key: key, Reason: "is not a JSON object"}
+	}
+	if err := checkFormat(key, r.raw[formatField]); err != nil {
+		return Record{}, err
 	}
 	for _, f := range r.fields() {
 		raw, ok := r.raw[f.name]
@@ -122,6 +130,20 @@ func Decode(key, value string) (Record, error) {
 		}
 	}
 	return r, nil
+}
+
+const formatField = "format"
+
+// checkFormat returns a *MalformedError unless this build reads the format in raw, or raw is nil.
+func checkFormat(key string, raw json.RawMessage) error {
+	version := uint32(1)
+	if raw != nil && (json.Unmarshal(raw, &version) != nil || version == 0) {
+		return &MalformedError{Key: key, Reason: "format: is not a positive integer"}
+	}
+	if err := format.Check("the record has format", version, format.Record); err != nil {
+		return &MalformedError{Key: key, Reason: err.Error(), isNewer: true}
+	}
+	return nil
 }
 
 // HasGroup reports whether an encoded record belongs to a group that exists. A malformed record
@@ -162,8 +184,9 @@ func (r Record) State(revision int64, registered []Replica) State {
 }
 
 // Update returns the record that replaces r after a transition to next. revision is the store's
-// revision at which r was read. Update rewrites only the fields that change, so it preserves what a
-// later release has added to the others. It returns an *InvalidError if Decode rejects the result.
+// revision at which r was read. Update preserves the fields that a later release has added, unless
+// they describe something that the transition replaces: a group, a primary, a watermark or the
+// in-sync set. It returns an *InvalidError if Decode rejects the result.
 func (r Record) Update(revision int64, next State) (Record, error) {
 	updated := Record{
 		group: next.Group, primary: primary{next.Primary, next.Epoch, next.FirstOrderNum, next.Versions},
@@ -176,11 +199,15 @@ func (r Record) Update(revision int64, next State) (Record, error) {
 	raw := map[string]json.RawMessage{}
 	before := r.fields()
 	maps.Copy(raw, r.raw)
+	raw[formatField] = encode(format.Record)
 	for i, f := range updated.fields() {
 		switch {
 		case reflect.DeepEqual(f.value, before[i].value):
 		case reflect.ValueOf(f.value).Elem().IsZero():
 			delete(raw, f.name)
+		case f.value == &updated.group && next.Group.ID == r.group.ID,
+			f.value == &updated.shardMap && r.ignored == nil:
+			raw[f.name] = encodeOver(raw[f.name], before[i].value, f.value)
 		default:
 			raw[f.name] = encode(f.value)
 		}
@@ -190,6 +217,27 @@ func (r Record) Update(revision int64, next State) (Record, error) {
 		return Record{}, &InvalidError{Field: "record", Reason: bad.Reason}
 	}
 	return updated, nil
+}
+
+// encodeOver encodes the struct next, with the unknown fields of stored, which decodes to previous.
+func encodeOver(stored json.RawMessage, previous, next any) []byte {
+	fields := fieldsOf(stored)
+	for known := range fieldsOf(encode(previous)) {
+		maps.DeleteFunc(fields, func(name string, _ json.RawMessage) bool {
+			return strings.EqualFold(name, known) // as package json matches them
+		})
+	}
+	if len(fields) == 0 {
+		return encode(next)
+	}
+	maps.Copy(fields, fieldsOf(encode(next)))
+	return encode(fields)
+}
+
+// fieldsOf returns the fields of a JSON object.
+func fieldsOf(object []byte) (fields map[string]json.RawMessage) {
+	_ = json.Unmarshal(object, &fields) // fails only for an absent object, which has no fields
+	return fields
 }
 
 func encode(v any) []byte {

@@ -9,9 +9,11 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
-const encoded = `{"group":{"id":"7"},"inSync":[{"name":"a","incarnation":"1","addr":"a:1","versions":"va"},` +
+const encoded = `{"format":1,"group":{"id":"7"},` +
+	`"inSync":[{"name":"a","incarnation":"1","addr":"a:1","versions":"va"},` +
 	`{"name":"b","incarnation":"1","addr":"b:1","versions":"vb"},` +
 	`{"name":"c","incarnation":"1","addr":"c:1","versions":"vc"}],"inSyncRevision":15,"offset":4,` +
 	`"primary":{"name":"a","incarnation":"1","epoch":10,"firstOrderNum":3,"versions":"va"}}`
@@ -82,6 +84,42 @@ func TestUpdatePreservesUnknownFields(t *testing.T) {
 	}
 }
 
+func TestUpdatePreservesUnknownFieldsOfWhatItEdits(t *testing.T) {
+	t.Parallel()
+	s := running()
+	s.Group.Forced = true
+	s.ShardMap = record.ShardMap{Version: 1, Groups: []string{"g"}, Owners: make([]uint8, record.Slots)}
+	r, err := record.Record{}.Update(15, s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	later := strings.NewReplacer(`"group":{`, `"group":{"flag":true,`, `"shardMap":{`, `"shardMap":{"zones":[1],`)
+	r = decode(t, later.Replace(r.Encoded()))
+	s.Group.Forced = false
+	s.ShardMap.Version++
+	r, err = r.Update(15, s)
+	if got := r.State(16, nil); err != nil || got.Group != s.Group || !got.ShardMap.Equal(s.ShardMap) {
+		t.Errorf("got %.200s, %v; want the changes", r.Encoded(), err)
+	}
+	if !strings.Contains(r.Encoded(), `"flag":true`) || !strings.Contains(r.Encoded(), `"zones":[1]`) {
+		t.Errorf("got %.200s, want it to keep both unknown fields", r.Encoded())
+	}
+	s.Group.ID++
+	if r, err = r.Update(15, s); err != nil || strings.Contains(r.Encoded(), "flag") {
+		t.Errorf("got %.200s, %v; want a new group without the old one's fields", r.Encoded(), err)
+	}
+}
+
+func TestNewerRecordIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, value := range []string{`{"format":2}`, `{"format":2,"group":["7"]}`} {
+		_, err := record.Decode("key", value)
+		if !errors.Is(err, format.ErrNewer) || strings.Contains(err.Error(), "malformed") || !record.HasGroup(value) {
+			t.Errorf("Decode(%s) = %v, want an error that asks for an upgrade", value, err)
+		}
+	}
+}
+
 func TestEpochExceedsRecordAndStoreRevision(t *testing.T) {
 	t.Parallel()
 	r := decode(t, encoded)
@@ -109,7 +147,7 @@ func TestMalformedRecords(t *testing.T) {
 		`{"inSync":[{"name":"a","incarnation":"-1"}]}`, `{"inSync":[{"name":"a/b","incarnation":"1"}]}`,
 		`{"inSync":[{"name":"a","incarnation":"1"},{"name":"a","incarnation":"2"}]}`,
 		`{"inSyncRevision":-1}`, `{"offset":-1}`, `{"offset":9223372036854775807}`,
-		`{"skipped":{}}`, `{"watermark":{}}`,
+		`{"skipped":{}}`, `{"watermark":{}}`, `{"format":0}`, `{"format":"1"}`,
 	} {
 		_, err := record.Decode("key", value)
 		if bad, ok := errors.AsType[*record.MalformedError](err); !ok || bad.Key != "key" || len(bad.Error()) > 1000 {

@@ -3,6 +3,8 @@ package record
 import (
 	"errors"
 	"fmt"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
 // The reasons for which a change of the record is rejected. Test for them with errors.Is.
@@ -28,13 +30,22 @@ var (
 	ErrOutdated = errors.New("election: replicas do not support protocol")
 )
 
-// A MalformedError reports a key in the store whose value cannot be decoded.
+// A MalformedError reports a key in the store whose value cannot be decoded, because it is invalid
+// or a newer version of Understudy has written it.
 type MalformedError struct {
 	Key    string
 	Reason string
+
+	isNewer bool
 }
 
+// Is reports whether target is the library's error for a newer format, and e has that cause.
+func (e *MalformedError) Is(target error) bool { return e.isNewer && target == format.ErrNewer }
+
 func (e *MalformedError) Error() string {
+	if e.isNewer { // the remedy for a malformed key would delete the record
+		return fmt.Sprintf("election: cannot read the key %q: %s", e.Key, e.Reason)
+	}
 	return fmt.Sprintf("election: malformed key %q: %s", e.Key, e.Reason)
 }
 

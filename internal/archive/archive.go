@@ -1,6 +1,6 @@
 // Package archive encodes snapshot files, from which an operator can re-create a group.
 //
-//	magic       8 bytes, including the format version
+//	magic       8 bytes: a magic string and the format version, which is added to '0'
 //	header      a length-prefixed SnapshotHeader
 //	checkpoint  in the format of package checkpoint
 //	records     length-prefixed journal records that follow the checkpoint, if any
@@ -22,18 +22,20 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 const (
-	magic      = "usdysnp1"
+	magic      = "usdysnp"
+	magicSize  = len(magic) + 1 // with the version
 	lengthSize = 8
 	footerSize = lengthSize + sha256.Size
 )
 
-// The errors of Open for invalid input.
+// The errors of Open for invalid input. It returns format.ErrNewer for a later format.
 var (
-	ErrFormat  = errors.New("not an Understudy snapshot, or one in an unsupported format")
+	ErrFormat  = errors.New("not an Understudy snapshot")
 	ErrCorrupt = errors.New("the snapshot is truncated or corrupt")
 )
 
@@ -47,7 +49,7 @@ func Write(
 	}
 	sum := sha256.New()
 	out := bufio.NewWriterSize(io.MultiWriter(w, sum), checkpoint.ChunkSize) // Flush reports any write error
-	_, _ = out.Write(appendField([]byte(magic), encoded))
+	_, _ = out.Write(appendField(append([]byte(magic), '0'+format.Snapshot), encoded))
 	var size byteCount
 	if err := writeCheckpoint(io.MultiWriter(out, &size)); err != nil {
 		return err
@@ -86,7 +88,7 @@ func Open(r *io.SectionReader) (*Archive, error) {
 	}
 	body := io.NewSectionReader(r, 0, r.Size()-footerSize)
 	a := &Archive{Header: new(pb.SnapshotHeader), Checksum: footer[lengthSize:]}
-	header, start, err := readField(body, int64(len(magic)))
+	header, start, err := readField(body, int64(magicSize))
 	if err != nil {
 		return nil, err
 	}
@@ -104,16 +106,20 @@ func Open(r *io.SectionReader) (*Archive, error) {
 	return a, nil
 }
 
-// verify checks the magic string and the checksum, and returns the footer.
+// verify checks the magic string, the version and the checksum, and returns the footer.
 func verify(r *io.SectionReader) ([]byte, error) {
-	start := make([]byte, len(magic))
+	start := make([]byte, magicSize)
 	footer := make([]byte, footerSize)
 	switch _, err := r.ReadAt(start, 0); {
 	case err != nil && !errors.Is(err, io.EOF):
 		return nil, err
-	case string(start) != magic:
+	case string(start[:len(magic)]) != magic || start[len(magic)] < '1':
 		return nil, ErrFormat
-	case r.Size() < int64(len(magic)+lengthSize+footerSize):
+	}
+	if err := format.Check("the snapshot has format", uint32(start[len(magic)]-'0'), format.Snapshot); err != nil {
+		return nil, err
+	}
+	if r.Size() < int64(magicSize+lengthSize+footerSize) {
 		return nil, ErrCorrupt
 	}
 	sum := sha256.New()

@@ -3,11 +3,13 @@ package archive
 import (
 	"bytes"
 	"crypto/sha256"
+	"errors"
 	"io"
 	"slices"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -55,5 +57,14 @@ func TestEveryTruncationAndByteFlipIsRejected(t *testing.T) {
 		body := b[:len(b)-sha256.Size]
 		sum := sha256.Sum256(body)
 		_, _, _ = read(append(body, sum[:]...)) // an invalid length with a valid checksum must not panic
+	}
+}
+
+// A later format may have another footer, so its checksum must not be verified.
+func TestNewerFormatIsNotCorrupt(t *testing.T) {
+	b := sample(t)
+	b[len(magic)]++
+	if _, _, err := read(b); !errors.Is(err, format.ErrNewer) {
+		t.Errorf("Open = %v, want ErrNewer", err)
 	}
 }

@@ -1,8 +1,8 @@
 // Package checkpoint encodes checkpoints: a snapshot of the service together with the protocol
 // state at the same log entry. The format is the same on the wire and on disk.
 //
-//	header   8 bytes: magic string and format version
-//	header  the protocol state, as length-prefixed messages
+//	magic    8 bytes: a magic string and the format version
+//	header   the protocol state, as length-prefixed messages
 //	state    the service's snapshot
 //	footer   the lengths of header and state, and a CRC32C of all preceding bytes
 //
@@ -21,6 +21,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -30,7 +31,6 @@ const ChunkSize = 32<<10 - 64
 
 const (
 	magic     = "usdycut"
-	format    = 1 // format version, stored in the byte after the magic string
 	headerLen = int64(len(magic) + 1)
 	footerLen = 8 + 8 + 4
 )
@@ -44,7 +44,7 @@ var crcResidue = crc32.Checksum(make([]byte, 4), castagnoli)
 // rejects the partial output. An error from w takes precedence over one from state.
 func Write(w io.Writer, header []*pb.CheckpointHeader, state func(io.Writer) error) error {
 	c := &writer{w: w}
-	c.write(append([]byte(magic), format))
+	c.write(append([]byte(magic), format.Checkpoint))
 	start := c.written
 	for _, part := range header {
 		if _, err := protodelim.MarshalTo(c, part); err != nil {
@@ -124,8 +124,8 @@ func (c *Checkpoint) Size() int64 { return c.offset + c.size }
 // ErrCorrupt is wrapped by Open's error if a checkpoint was truncated or modified.
 var ErrCorrupt = errors.New("checkpoint: corrupt or truncated")
 
-// Open verifies the checkpoint in the first size bytes of r. It fails with ErrCorrupt, an
-// unsupported-format error or an error from r. r must not change while the result is in use.
+// Open verifies the checkpoint in the first size bytes of r. It fails with ErrCorrupt,
+// format.ErrNewer or an error from r. r must not change while the result is in use.
 func Open(r io.ReaderAt, size int64) (*Checkpoint, error) {
 	sum := crc32.New(castagnoli)
 	if _, err := io.CopyBuffer(sum, io.NewSectionReader(r, 0, size), make([]byte, ChunkSize)); err != nil {
@@ -143,11 +143,11 @@ func open(r io.ReaderAt, size int64, sum uint32) (*Checkpoint, error) {
 	if err != nil {
 		return nil, err
 	}
-	if string(header[:len(magic)]) != magic || sum != crcResidue {
+	if string(header[:len(magic)]) != magic || header[len(magic)] == 0 || sum != crcResidue {
 		return nil, fmt.Errorf("%w: bad magic string or checksum", ErrCorrupt)
 	}
-	if f := header[len(magic)]; f != format {
-		return nil, fmt.Errorf("checkpoint: unsupported format %d; this version reads format %d", f, format)
+	if err := format.Check("the checkpoint has format", uint32(header[len(magic)]), format.Checkpoint); err != nil {
+		return nil, err
 	}
 	footer, err := readAt(r, size-footerLen, footerLen)
 	if err != nil {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -116,11 +117,11 @@ func TestOpenRejectsCorruptCheckpoint(t *testing.T) {
 
 func TestOpenReportsUnsupportedFormat(t *testing.T) {
 	t.Parallel()
-	b := append([]byte(magic), format+1)
+	b := append([]byte(magic), format.Checkpoint+1)
 	b = append(b, make([]byte, 16)...)
 	b = binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 	_, err := Open(bytes.NewReader(b), int64(len(b)))
-	if err == nil || errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), "format 2") {
+	if !errors.Is(err, format.ErrNewer) || errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), "format 2") {
 		t.Errorf("Open = %v, want an error that names format 2 and is not ErrCorrupt", err)
 	}
 }

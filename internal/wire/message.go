@@ -3,6 +3,9 @@ package wire
 import (
 	"fmt"
 
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -30,7 +33,7 @@ func (s *Seal) Message(
 func (s *Seal) MessageFromProto(p *pb.LoggedMessage) (orderstate.Message, error) {
 	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
 	if id.SeqNum == 0 && p.GetIsCommand() {
-		return s.Message(id, 0, "", p.GetMessage()), nil
+		return s.Message(id, 0, "", p.GetMessage()), CheckCommand(p.GetMessage())
 	}
 	if id.SeqNum == 0 {
 		if len(p.GetMessage()) != len(orderstate.Nonce{}) {
@@ -47,6 +50,16 @@ func (s *Seal) MessageFromProto(p *pb.LoggedMessage) (orderstate.Message, error)
 	}
 	answeredUpTo := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
 	return s.Message(id, answeredUpTo, p.GetMethod(), p.GetMessage()), nil
+}
+
+// CheckCommand returns an error that wraps format.ErrNewer if an encoded pb.Command has a case that
+// this build does not know. A replica that skipped the command would differ from the others.
+func CheckCommand(encoded []byte) error {
+	number, _, size := protowire.ConsumeTag(encoded)
+	if size > 0 && (*pb.Command)(nil).ProtoReflect().Descriptor().Fields().ByNumber(number) == nil {
+		return fmt.Errorf("wire: the log has a command of unknown kind %d: %w", number, format.ErrNewer)
+	}
+	return nil
 }
 
 // MessageToProto converts m to its wire form. The payload of a session's open entry is its nonce.

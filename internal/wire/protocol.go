@@ -6,10 +6,11 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Protocol is the newest protocol version that this build supports. It covers proto/, runs, seals,
-// checkpoints and the data in etcd. A build also supports the previous version, which allows
-// rolling upgrades. The group's record in etcd holds the active version. An operator raises it once
-// all processes support the next one, and it never decreases.
+// Protocol is the newest protocol version that this build supports. It covers proto/, headers,
+// runs, seals, and the content of journals and checkpoints; see package format. A build also works
+// with the previous version, which allows rolling upgrades, and reads stored data of all earlier
+// ones. The group's record in etcd holds the active version. An operator raises it once all
+// processes support the next one, and it never decreases.
 //
 // Code must not send or store a new feature until its version is active, so that the previous
 // release can read everything. It must accept the feature earlier, because a peer may learn of the

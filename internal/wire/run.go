@@ -9,6 +9,7 @@ import (
 	"hash"
 	"sync"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -37,7 +38,7 @@ func MinEntries(bytes int) int { return (bytes - macSize) / maxEntry }
 var ErrForged = errors.New("wire: order entries failed authentication")
 
 // ErrUnknownControl means that a run contains a control entry that this release does not support.
-var ErrUnknownControl = errors.New("wire: unknown kind of control entry, written by another release")
+var ErrUnknownControl = fmt.Errorf("wire: a control entry has an unknown kind: %w", format.ErrNewer)
 
 // Seal computes and verifies the MACs of one group. It is safe for concurrent use.
 type Seal struct {
@@ -256,7 +257,7 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		if o.Kind == kindControl {
 			sub := rd.byte()
 			if !rd.short && (sub == 0 || sub > lastControl) {
-				return orderstate.Run{}, fmt.Errorf("%w: %d, entry %d of run %v", ErrUnknownControl, sub, n, e)
+				return orderstate.Run{}, fmt.Errorf("kind %d, entry %d of run %v: %w", sub, n, e, ErrUnknownControl)
 			}
 			o.Kind = orderstate.Abort + orderstate.Kind(sub) - 1
 		}

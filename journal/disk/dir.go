@@ -14,6 +14,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/journal"
 )
 
@@ -127,10 +128,6 @@ type groupFile struct {
 	Durability string
 }
 
-// format is the version of the directory layout and of the entries and checkpoints in it. Format 2
-// cannot be replayed, because its side effect results do not identify their turn.
-const format = 3
-
 const groupName = "GROUP"
 
 func (d directory) writeOwner(o journal.Owner, durability journal.Durability) error {
@@ -143,7 +140,7 @@ func (d directory) writeOwner(o journal.Owner, durability journal.Durability) er
 
 func encodeOwner(o journal.Owner, durability journal.Durability) ([]byte, error) {
 	b, err := json.Marshal(groupFile{
-		Format: format, Group: strconv.FormatUint(o.Group, 16), Service: o.Service, Replica: o.Replica,
+		Format: format.Directory, Group: strconv.FormatUint(o.Group, 16), Service: o.Service, Replica: o.Replica,
 		Secret: o.Secret, Durability: durability.String(),
 	})
 	if err != nil {
@@ -156,29 +153,42 @@ func withCRC(line []byte) []byte {
 	return fmt.Appendf(line, "\n%08x\n", crc32.Checksum(line, castagnoli))
 }
 
-// formatError reports a directory written by an incompatible release. It is not corruption.
-type formatError int
+// withoutCRC is the inverse of withCRC. It returns false if the checksum is wrong.
+func withoutCRC(b []byte) (line []byte, ok bool) {
+	line, crc, ok := bytes.Cut(b, []byte("\n"))
+	return line, ok && string(crc) == fmt.Sprintf("%08x\n", crc32.Checksum(line, castagnoli))
+}
 
-func (e formatError) Error() string {
-	if e < format {
-		return fmt.Sprintf("the directory has format %d, which this version cannot read; "+
-			"use the version that wrote it, or move it away to start without its data", int(e))
+// checkFormat returns an error if GROUP is intact and names another format. It writes nothing, and
+// decodes only the version, because a later format may change the other fields.
+func (d directory) checkFormat() error {
+	b, err := d.read(groupName)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
 	}
-	return fmt.Sprintf("the directory has format %d, but this version reads up to %d; upgrade Understudy",
-		int(e), format)
+	if err != nil {
+		return err
+	}
+	var g struct{ Format uint32 }
+	line, ok := withoutCRC(b)
+	isIntact := ok && json.Unmarshal(line, &g) == nil // otherwise scan reports the corruption
+	switch {
+	case !isIntact:
+		return nil
+	case g.Format < format.Directory:
+		return fmt.Errorf("%s has format %d, which no release reads; use an empty directory", d.path, g.Format)
+	}
+	return format.Check(d.path+" has format", g.Format, format.Directory)
 }
 
 func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
-	line, crc, ok := bytes.Cut(b, []byte("\n"))
-	if !ok || string(crc) != fmt.Sprintf("%08x\n", crc32.Checksum(line, castagnoli)) {
+	line, ok := withoutCRC(b)
+	if !ok {
 		return o, "", errors.New("GROUP has the wrong checksum")
 	}
 	var g groupFile
 	if err := json.Unmarshal(line, &g); err != nil {
 		return o, "", fmt.Errorf("GROUP is malformed: %w", err)
-	}
-	if g.Format != format {
-		return o, "", formatError(g.Format)
 	}
 	id, err := strconv.ParseUint(g.Group, 16, 64)
 	if err != nil || id == 0 {

@@ -18,6 +18,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/journaltest"
 )
@@ -250,10 +251,23 @@ func TestOtherFormatsAreRejected(t *testing.T) {
 	now, err := d.read(groupName)
 	must(t, err)
 	line, _, _ := strings.Cut(string(now), "\n")
-	for _, other := range []string{`"Format":2`, `"Format":4`} {
-		must(t, d.write(groupName, withCRC([]byte(strings.Replace(line, `"Format":3`, other, 1)))))
-		if _, err := openIn(fs, Sync); !errors.As(err, new(formatError)) {
-			t.Errorf("Open with %s = %v, want formatError", other, err)
+	must(t, fs.Remove(d.join(holderName))) // so that the listing shows if Open writes it
+	for other, want := range map[string]string{
+		strings.Replace(line, `"Format":3`, `"Format":2`, 1): "format 2, which no release reads",
+		strings.Replace(line, `"Format":3`, `"Format":4`, 1): "format 4, but this build reads up to 3",
+		`{"Format":4,"Group":{"ID":7}}`:                      "upgrade to that version",
+	} {
+		must(t, d.write(groupName, withCRC([]byte(other))))
+		before := fs.String()
+		_, openErr := openIn(fs, Sync)
+		_, _, inspectErr := inspectMem(t, fs)
+		for op, err := range map[string]error{"Open": openErr, "Inspect": inspectErr} {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Fatalf("%s with %s = %v, want %q", op, other, err, want)
+			}
+		}
+		if after := fs.String(); after != before {
+			t.Errorf("Open with %s changed the directory from\n%s\nto\n%s", other, before, after)
 		}
 	}
 	must(t, d.write(groupName, now))
@@ -363,42 +377,20 @@ func TestLockErrorNamesHolder(t *testing.T) {
 	}
 }
 
-// Format 1 used other file names. It must not be mistaken for an empty or corrupt journal, even if
-// one of its files is missing.
-func TestFormat1IsRejectedUnmodified(t *testing.T) {
-	t.Parallel()
-	for _, missing := range []string{"nothing", groupName, "MARK", "cuts"} {
-		mem := vfs.NewCrashableMem()
-		_, err := vfs.Clone(vfs.Default, mem, "testdata/format1", testDir)
-		must(t, errors.Join(err, mem.RemoveAll(mem.PathJoin(testDir, missing))))
-		before := mem.String()
-		_, openErr := openIn(mem, Sync)
-		_, _, inspectErr := inspectMem(t, mem)
-		for op, err := range map[string]error{"Open": openErr, "Inspect": inspectErr} {
-			if err == nil || !strings.Contains(err.Error(), "has format 1, which this version cannot read") {
-				t.Errorf("%s with %s missing = %v, want a format error", op, missing, err)
-			}
-		}
-		if after := mem.String(); after != before {
-			t.Errorf("Open with %s missing changed the directory from\n%s\nto\n%s", missing, before, after)
-		}
-	}
-}
-
-var golden = flag.Bool("golden", false, "write testdata/format<n> for the current format")
+var golden = flag.Bool("golden", false, "write testdata/format<n> for the current format, unless it exists")
 
 func TestSupportedFormatsAreReadable(t *testing.T) {
 	t.Parallel()
 	if *golden {
 		mem := vfs.NewCrashableMem()
 		writeFixture(t, mem)
-		dir := fmt.Sprintf("testdata/format%d", format)
-		must(t, os.RemoveAll(dir))
+		dir := fmt.Sprintf("testdata/format%d", format.Directory)
+		must(t, os.Mkdir(dir, 0o755))                          // fails for a format that is frozen
 		must(t, mem.Remove(mem.PathJoin(testDir, holderName))) // contains this machine's hostname and PID
 		_, err := vfs.Clone(mem, vfs.Default, testDir, dir)
 		must(t, err)
 	}
-	for n := 3; n <= format; n++ {
+	for n := 3; n <= format.Directory; n++ {
 		mem := vfs.NewCrashableMem()
 		exists, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
 		must(t, err)
@@ -407,5 +399,22 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 			continue
 		}
 		checkFixture(t, mem)
+	}
+}
+
+// An earlier build would take a later version of Pebble's files for corruption.
+func TestPebbleVersionBelongsToTheFormat(t *testing.T) {
+	t.Parallel()
+	mem := vfs.NewCrashableMem()
+	writeFixture(t, mem)
+	markers := func(fs vfs.FS, dir string) []string {
+		names, err := fs.List(fs.PathJoin(dir, logName))
+		must(t, err)
+		return slices.DeleteFunc(names, func(name string) bool { return !strings.Contains(name, "format-version") })
+	}
+	got := markers(mem, testDir)
+	want := markers(vfs.Default, fmt.Sprintf("testdata/format%d", format.Directory))
+	if len(got) != 1 || !slices.Equal(got, want) {
+		t.Errorf("Pebble has written %v, want %v; another version needs a new format.Directory", got, want)
 	}
 }

@@ -41,9 +41,6 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	if !slices.Contains(names, markerName) {
 		return fmt.Errorf("%s is not a journal directory: it has no file %s", d.path, markerName)
 	}
-	if err := d.checkLayout(names); err != nil {
-		return err
-	}
 	found, err := d.scan("")
 	contents := journal.Contents{Owner: found.owner}
 	if corruption := (*corruptionError)(nil); errors.As(err, &corruption) {

@@ -93,7 +93,7 @@ func open(d directory, durability journal.Durability, wait time.Duration) (*Jour
 }
 
 // claim creates the directory and its marker file. It rejects a directory with unrelated files or
-// an obsolete format.
+// another format.
 func (d directory) claim() error {
 	if err := d.mkdirAll(); err != nil {
 		return err
@@ -103,7 +103,7 @@ func (d directory) claim() error {
 		return err
 	}
 	if slices.Contains(names, markerName) {
-		return d.checkLayout(names)
+		return d.checkFormat()
 	}
 	for _, name := range names {
 		if name != markerName+nextSuffix && name != "lost+found" {
@@ -111,15 +111,6 @@ func (d directory) claim() error {
 		}
 	}
 	return d.write(markerName, []byte(markerText))
-}
-
-// checkLayout rejects the file names of format 1, which scan would mistake for a corrupt or empty
-// journal. It does not rely on the number in GROUP, because that file may be missing.
-func (d directory) checkLayout(names []string) error {
-	if slices.Contains(names, "MARK") || slices.Contains(names, "cuts") {
-		return fmt.Errorf("%s: %w", d.path, formatError(1))
-	}
-	return nil
 }
 
 // lock locks the directory, retrying for up to wait, and records this process in HOLDER.
@@ -177,6 +168,9 @@ type scanResult struct {
 // With a corruptionError it also returns the part that is intact. durability, if not empty, must
 // match the stored value.
 func (d directory) scan(durability string) (scanResult, error) {
+	if err := d.checkFormat(); err != nil { // the previous holder of the lock may have changed it
+		return scanResult{}, err
+	}
 	owner, stored, err := d.readOwner(durability)
 	if err != nil {
 		return scanResult{}, err
@@ -213,8 +207,6 @@ func (d directory) readOwner(durability string) (owner journal.Owner, stored str
 	}
 	owner, stored, err = decodeOwner(b)
 	switch {
-	case errors.As(err, new(formatError)):
-		return owner, stored, err
 	case err != nil:
 		return owner, stored, d.asCorruption(err, groupName)
 	case durability != "" && durability != stored:

@@ -1772,10 +1772,10 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x19understudy/v1/admin.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/compare.proto\x1a\x1funderstudy/v1/dead_letter.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/shard.proto\x1a\x1aunderstudy/v1/status.proto\"%\n" +
 	"\rStatusRequest\x12\x14\n" +
-	"\x05group\x18\x01 \x01(\tR\x05group\"\x82\x01\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\"|\n" +
 	"\x0eStatusResponse\x126\n" +
 	"\areplica\x18\x02 \x01(\v2\x1c.understudy.v1.ReplicaStatusR\areplica\x122\n" +
-	"\x06record\x18\x03 \x01(\v2\x1a.understudy.v1.GroupRecordR\x06recordJ\x04\b\x01\x10\x02\"\x9f\x03\n" +
+	"\x06record\x18\x03 \x01(\v2\x1a.understudy.v1.GroupRecordR\x06record\"\x9f\x03\n" +
 	"\vGroupRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
 	"\x05level\x18\x02 \x01(\tR\x05level\x12\x1a\n" +

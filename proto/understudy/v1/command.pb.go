@@ -22,7 +22,7 @@ const (
 )
 
 // Command is the message of a log entry that the primary creates itself. Every replica applies it at
-// that position in the log. A Command without a case changes nothing.
+// that position in the log. An empty Command changes nothing, and one with an unknown case is refused.
 //
 // It has no field outside the oneof, so the first tag of its encoding identifies the case.
 type Command struct {

@@ -36,6 +36,9 @@ type JournalRecord struct {
 	Checksums *Checksums `protobuf:"bytes,5,opt,name=checksums,proto3" json:"checksums,omitempty"`
 	// If set, the only field of the record. It supersedes earlier ones, and is never sent to another replica.
 	Quarantine *Quarantine `protobuf:"bytes,6,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
+	// With entries or epoch starts: the active protocol version. A build that does not know it must
+	// not use or replace the journal.
+	Protocol uint32 `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The declared version of the replica that logged this record's entries.
 	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
 	// The replica's stable point when it wrote this record, which may have no entries.
@@ -114,6 +117,13 @@ func (x *JournalRecord) GetQuarantine() *Quarantine {
 		return x.Quarantine
 	}
 	return nil
+}
+
+func (x *JournalRecord) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
 }
 
 func (x *JournalRecord) GetVersion() string {
@@ -269,7 +279,7 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x8e\x03\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xa4\x03\n" +
 	"\rJournalRecord\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12@\n" +
@@ -278,10 +288,11 @@ const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\tchecksums\x18\x05 \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksums\x129\n" +
 	"\n" +
 	"quarantine\x18\x06 \x01(\v2\x19.understudy.v1.QuarantineR\n" +
-	"quarantine\x12\x18\n" +
+	"quarantine\x12\x1a\n" +
+	"\bprotocol\x18\a \x01(\rR\bprotocol\x12\x18\n" +
 	"\aversion\x18\t \x01(\tR\aversion\x12\x16\n" +
 	"\x06stable\x18\n" +
-	" \x01(\x04R\x06stableJ\x04\b\b\x10\t\"\x84\x01\n" +
+	" \x01(\x04R\x06stable\"\x84\x01\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05build\x18\x01 \x01(\x06R\x05build\x12-\n" +

@@ -538,13 +538,13 @@ var File_understudy_v1_nested_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/nested.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xdf\x01\n" +
+	"\x1aunderstudy/v1/nested.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xd3\x01\n" +
 	"\fCallerUpdate\x123\n" +
 	"\x06opened\x18\x01 \x03(\v2\x1b.understudy.v1.GroupSessionR\x06opened\x12-\n" +
 	"\x06issued\x18\x03 \x03(\v2\x15.understudy.v1.TicketR\x06issued\x12-\n" +
 	"\x06closed\x18\x05 \x03(\v2\x15.understudy.v1.CallIDR\x06closed\x12\x18\n" +
 	"\aretired\x18\x06 \x03(\fR\aretired\x12\x16\n" +
-	"\x06writes\x18\a \x01(\fR\x06writesJ\x04\b\x02\x10\x03J\x04\b\x04\x10\x05\"Q\n" +
+	"\x06writes\x18\a \x01(\fR\x06writes\"Q\n" +
 	"\x06CallID\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12!\n" +
 	"\feffect_index\x18\x02 \x01(\x04R\veffectIndex\x12\x10\n" +
@@ -561,7 +561,7 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\x04call\x18\x01 \x01(\v2\x15.understudy.v1.CallIDR\x04call\x12\x18\n" +
 	"\asession\x18\x02 \x01(\fR\asession\x12\x17\n" +
 	"\aseq_num\x18\x03 \x01(\x04R\x06seqNum\x12\x1b\n" +
-	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\x95\x02\n" +
+	"\tlow_water\x18\x04 \x01(\x04R\blowWater\"\x89\x02\n" +
 	"\n" +
 	"OneWayCall\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x12\x16\n" +
@@ -573,7 +573,7 @@ const file_understudy_v1_nested_proto_rawDesc = "" +
 	"\x04dead\x18\t \x01(\bR\x04dead\x12\x12\n" +
 	"\x04code\x18\n" +
 	" \x01(\rR\x04code\x12\x1c\n" +
-	"\tinherited\x18\v \x01(\bR\tinheritedJ\x04\b\x01\x10\x02J\x04\b\x06\x10\a\"\x7f\n" +
+	"\tinherited\x18\v \x01(\bR\tinherited\"\x7f\n" +
 	"\rDeadlockProbe\x12\x12\n" +
 	"\x04call\x18\x01 \x01(\tR\x04call\x12\x16\n" +
 	"\x06origin\x18\x02 \x01(\x06R\x06origin\x12\x14\n" +

@@ -33,7 +33,9 @@ type Schema struct {
 	Migrations []*Migration `protobuf:"bytes,3,rep,name=migrations,proto3" json:"migrations,omitempty"`
 	// An encoded google.protobuf.FileDescriptorSet with the types of the rows, for tools. It omits
 	// the types that no row contains, so its files may have unresolved references.
-	Files         []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
+	Files []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
+	// Set in a copy of a record for another group: the active protocol version.
+	Protocol      uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -94,6 +96,13 @@ func (x *Schema) GetFiles() []byte {
 		return x.Files
 	}
 	return nil
+}
+
+func (x *Schema) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
 }
 
 type TableSchema struct {
@@ -397,14 +406,15 @@ var File_understudy_v1_schema_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_schema_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/schema.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\"\xc4\x01\n" +
+	"\x1aunderstudy/v1/schema.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\"\xe0\x01\n" +
 	"\x06Schema\x126\n" +
 	"\amethods\x18\x01 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x122\n" +
 	"\x06tables\x18\x02 \x03(\v2\x1a.understudy.v1.TableSchemaR\x06tables\x128\n" +
 	"\n" +
 	"migrations\x18\x03 \x03(\v2\x18.understudy.v1.MigrationR\n" +
 	"migrations\x12\x14\n" +
-	"\x05files\x18\x04 \x01(\fR\x05files\"\x8a\x01\n" +
+	"\x05files\x18\x04 \x01(\fR\x05files\x12\x1a\n" +
+	"\bprotocol\x18\x05 \x01(\rR\bprotocol\"\x8a\x01\n" +
 	"\vTableSchema\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x122\n" +

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -37,7 +38,7 @@ func (in *incarnation) runBackup() error {
 		switch {
 		case in.ctx.Err() != nil:
 			return context.Cause(in.ctx)
-		case errors.As(err, new(*MismatchError)), in.hasJournalFailed():
+		case errors.As(err, new(*MismatchError)), errors.Is(err, format.ErrNewer), in.hasJournalFailed():
 			return err
 		case !now.Joined && !in.wasAdmitted(now):
 			return fmt.Errorf("replica: state transfer failed: %w", err)

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
@@ -27,7 +28,10 @@ func (in *incarnation) fetchState(
 	if err != nil {
 		return nil, err
 	}
-	log := wal.Read(contents, timer.Reset)
+	log, err := in.readJournal(contents, timer.Reset)
+	if err != nil {
+		return nil, err
+	}
 	if err := in.checkJoin(ctx, log, start); err != nil {
 		log.Close()
 		return nil, err
@@ -42,6 +46,8 @@ func (in *incarnation) fetchState(
 		return state, nil
 	case ctx.Err() != nil:
 		return nil, context.Cause(ctx)
+	case errors.Is(err, format.ErrNewer):
+		return nil, err
 	case !errors.Is(err, errNoUsableJournal):
 		in.log.Info("cannot catch up from journal; fetching a checkpoint", "err", err)
 	}

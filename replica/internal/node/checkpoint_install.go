@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -82,6 +83,9 @@ func (in *incarnation) decodeStaged(
 	s *transfer.Staged,
 ) (c *checkpoint.Checkpoint, past executor.ProtocolState, saved executor.SavedState, err error) {
 	if c, err = s.Checkpoint(); err == nil {
+		err = format.Check("the checkpoint has protocol", c.Header.GetProtocol(), in.n.config.Protocol)
+	}
+	if err == nil {
 		err = in.checkSchema(c)
 	}
 	if err == nil {

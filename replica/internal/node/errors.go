@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strconv"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
@@ -31,6 +32,14 @@ func mismatchedProtocol(local, group uint32) error {
 		Group: strconv.FormatUint(uint64(group), 10), text: fmt.Sprintf(
 			"replica: the group's protocol is %d, but this replica supports %s", group,
 			wire.DescribeUnsupported(local, group))}
+}
+
+// mismatchedFormat converts an error for data of a newer format, and returns any other unchanged.
+func mismatchedFormat(err error) error {
+	if !errors.Is(err, format.ErrNewer) {
+		return err
+	}
+	return &MismatchError{Field: "format", text: err.Error()}
 }
 
 // mismatchedSchema returns the error for a conflict, or nil if c is nil.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -43,6 +44,21 @@ func (in *incarnation) loadJournal() (journal.Contents, error) {
 		return journal.Contents{}, err
 	}
 	return contents, nil
+}
+
+// readJournal is like wal.Read, but fails if a newer build has written the journal. The callers
+// would otherwise treat it as corrupt, and replace it.
+func (in *incarnation) readJournal(contents journal.Contents, progress func()) (*wal.Log, error) {
+	log := wal.Read(contents, progress)
+	err := format.Check("the journal has protocol", log.Protocol, in.n.config.Protocol)
+	if errors.Is(log.Err, format.ErrNewer) {
+		err = log.Err
+	}
+	if err != nil {
+		log.Close()
+		return nil, fmt.Errorf("replica: journal: %w", err)
+	}
+	return log, nil
 }
 
 func (in *incarnation) owner(group uint64, secret []byte) journal.Owner {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -17,7 +18,13 @@ import (
 // openJournal loads the quarantine and the proof from the replica's own journal, and recovers the
 // journal if step says so. It must be called before register.
 func (in *incarnation) openJournal(view election.State, contents journal.Contents, step lifecycle.StartStep) error {
-	log := wal.Read(contents, func() {})
+	log, err := in.readJournal(contents, func() {})
+	if own := in.n.config.Protocol; err != nil && view.Group.Protocol > own {
+		return mismatchedProtocol(own, view.Group.Protocol) // the same error as without a journal
+	}
+	if err != nil {
+		return err
+	}
 	defer log.Close()
 	in.proof = in.proofOf(log)
 	in.m.LoadQuarantine(log)
@@ -39,7 +46,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 	switch {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
-	case errors.As(err, new(*MismatchError)), errors.As(err, new(journalError)):
+	case errors.As(err, new(*MismatchError)), errors.As(err, new(journalError)), errors.Is(err, format.ErrNewer):
 		return err
 	case errors.Is(err, errBelowWatermark):
 		in.staleJournal.Store(true)
@@ -94,7 +101,10 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	if err != nil {
 		return journalError{fmt.Errorf("replica: recover the group: %w", err)}
 	}
-	log := wal.Read(contents, func() {})
+	log, err := in.readJournal(contents, func() {})
+	if err != nil {
+		return err
+	}
 	defer log.Close()
 	in.m.LoadQuarantine(log)
 	defer in.offerPromotion(view)()
@@ -116,6 +126,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	case err != nil:
 		return startError{fmt.Errorf("replica: recover the group: %w", err)}
 	}
+	state.Protocol = log.Protocol
 	in.n.recovered = state
 	in.log.Info("replayed the old group's journal", "owner", contents.Owner.String(), "order_num", rec.Last())
 	return errRecovered

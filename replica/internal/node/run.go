@@ -132,7 +132,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		}
 		group = group.Replacing(old, replaced)
 		if p := view.Group.Protocol; wire.Supports(group.Protocol, p) {
-			group.Protocol = p // existing clients support this version
+			// Existing clients support p, but a restored state may use features of a later version.
+			group.Protocol = max(p, in.n.recovered.GetProtocol())
 		}
 	}
 	epoch, err := in.n.store.Create(in.ctx, group, in.registration())
@@ -171,6 +172,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err := in.bootstrapState(view, group.Recovered); err != nil {
 		return err
 	}
+	in.m.SetProtocol(group.Protocol)
 	if err := in.initJournal(id, secret); err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
@@ -134,7 +135,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		n.incarnation.Store(in)
 		n.Server.SetMember(in.m)
 		n.forwarded.SetMember(in.m)
-		err := in.run()
+		err := mismatchedFormat(in.run())
 		if failure := in.journalErr.Load(); failure != nil {
 			err = *failure
 			<-in.ctx.Done() // even an evicted replica may hold the last copy; see outliveJournal
@@ -176,6 +177,9 @@ func (n *Node) checkStore(ctx context.Context) error {
 	_, err := n.store.Read(ctx)
 	if err == nil || storeguard.IsStale(err) { // a stale store may be repaired later
 		return nil
+	}
+	if errors.Is(err, format.ErrNewer) {
+		return mismatchedFormat(err)
 	}
 	if errors.Is(err, election.ErrAccessDenied) {
 		return fmt.Errorf("replica: %w; check the user, password and role (replica.WithEtcd), or RBAC", err)

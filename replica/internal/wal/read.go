@@ -18,7 +18,7 @@ type Log struct {
 	journal.Contents
 
 	// Err is the first failure to read the checkpoint or a record. If it is not nil, the journal
-	// cannot be restored, and only Contents, Base and Quarantine are valid.
+	// cannot be restored, and only Contents, Base, Protocol and Quarantine are valid.
 	Err error
 
 	// Base is the verified checkpoint, and File holds it. Both are nil if the journal has no
@@ -26,6 +26,7 @@ type Log struct {
 	Base *checkpoint.Checkpoint
 	File journal.File
 
+	Protocol   uint32              // the highest protocol version that the checkpoint or a record names
 	Starts     []orderstate.Start  // of the epochs that ordered the entries
 	Last       orderstate.OrderNum // the last entry
 	Stable     orderstate.OrderNum // the entries up to this one are known to have been stable
@@ -47,6 +48,7 @@ func Read(c journal.Contents, progress func()) *Log {
 			l.Err = cmp.Or(l.Err, err)
 			continue
 		}
+		l.Protocol = max(l.Protocol, r.GetProtocol())
 		l.Quarantine = cmp.Or(r.GetQuarantine(), l.Quarantine)
 		l.Stable = max(l.Stable, orderstate.OrderNum(r.GetStable()))
 		// The run of an inherited entry can name a later epoch than the one that ordered it.
@@ -83,6 +85,7 @@ func (l *Log) openCheckpoint(progress func()) error {
 	watched.progress = func() {} // Base may outlive the caller's timer
 	h := l.Base.Header
 	l.File = file
+	l.Protocol = h.GetProtocol()
 	l.Starts = wire.StartsFromProto(h.GetStarts())
 	l.Last = orderstate.OrderNum(h.GetExecuted())
 	l.Stable = orderstate.OrderNum(h.GetStable())

@@ -131,6 +131,7 @@ type Batch struct {
 	Entries []orderstate.Ordered
 	Last    orderstate.OrderNum // the journal's last entry after the write
 
+	Protocol  uint32              // the active protocol version
 	Version   string              // the replica's declared version
 	Stable    orderstate.OrderNum // the replica's stable point
 	Store     *pb.StoreVersion    // needed if the log has a new epoch
@@ -154,7 +155,7 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 		return err
 	}
 	record := &pb.JournalRecord{Order: order, StoreVersion: b.Store, Checksums: b.Checksums, Version: b.Version,
-		Stable: uint64(b.Stable)}
+		Stable: uint64(b.Stable), Protocol: b.Protocol}
 	if w.HasNewEpoch(h) {
 		starts := slices.DeleteFunc(slices.Clone(h.Starts()), w.hasStart)
 		record.Starts = wire.StartsToProto(starts)

@@ -16,6 +16,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/mover"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -160,4 +162,21 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 	removeNewClient()
 	c.AwaitExecuted()
 	l.check(allExcept(3))
+}
+
+func TestSlotsDoNotMoveToAnEarlierProtocol(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		setProtocol(t, 1)
+		g := newFuncs(t, 0, func() funcs { return funcs{} })
+		g.addShard("a")
+		wire.Protocol = 2
+		b := g.addShard("b")
+		g.InitShards()
+		b.TakeKeys("k")
+		err := g.newMover().Run(t.Context(), mover.To("test.a", []int{int(slot.Of("k"))}))
+		wantOutcome(t, err, "from protocol 2 to protocol 1")
+		if ceded := primaryStatus(b.Cluster).Shard.Ceded; ceded != 0 {
+			t.Errorf("the source has ceded %d slots, want it to keep serving them", ceded)
+		}
+	})
 }

@@ -141,6 +141,9 @@ func (r *rebuild) replay(from io.Reader, limit int) error {
 // execute runs the next entry of a replay log. It fails if the entry is out of sequence, or if its
 // output differs from that of the original execution.
 func (r *rebuild) execute(e *pb.ReplayEntry) error {
+	if err := checkKnown(e); err != nil {
+		return err
+	}
 	entry := entryFromProto(e)
 	k := entry.OrderNum
 	if r.machine == nil || k == 1 { // a replaced group keeps only the service's state
@@ -185,6 +188,17 @@ func (r *rebuild) stopMachine() {
 			m.UnlockState()
 		}
 	}
+}
+
+// checkKnown returns an error if only a later build can execute e.
+func checkKnown(e *pb.ReplayEntry) error {
+	switch kind := e.GetKind(); {
+	case kind > uint32(orderstate.Resume):
+		return wire.ErrUnknownControl
+	case kind == uint32(orderstate.Command):
+		return wire.CheckCommand(e.GetPayload())
+	}
+	return nil
 }
 
 func entryFromProto(p *pb.ReplayEntry) (e Entry) {

@@ -140,6 +140,13 @@ func (cm *common) applyGroupRecord(g election.Group) {
 	cm.failureTimeout.Store(int64(g.FailureTimeout))
 }
 
+// SetProtocol sets the version of the group that this replica has created, before it has a state.
+func (m *State) SetProtocol(protocol uint32) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.activeProtocol.Store(protocol)
+}
+
 func (cm *common) raiseProtocol(protocol uint32) {
 	if protocol > cm.protocol() {
 		cm.activeProtocol.Store(protocol)
