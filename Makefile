@@ -24,7 +24,7 @@ MEM       ?= 4096
 DURATION  ?= 2m
 LINTED    ?= $(MODULES)
 
-.PHONY: help test check lint generate simulate explore mutants chaos fuzz suite bench vulncheck release
+.PHONY: help test check lint generate simulate explore mutants chaos fuzz suite bench vulncheck release publish
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "%-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -92,12 +92,15 @@ test-differential: ; @tools/suite.sh differential
 bench: ## run the benchmark NAME with BENCHFLAGS; without NAME, list them with their durations and prerequisites
 	@go -C bench run . $(NAME) $(BENCHFLAGS)
 
-# CI omits this target, because its result changes with the database and not only with the code.
+# Only the nightly workflow runs this target, because its result changes with the database too.
 vulncheck: ## report known vulnerabilities in the public modules; needs https://vuln.go.dev, or a copy at VULNDB
 	@failed=0; for m in $(PUBLIC_MODULES); do \
 		echo "vulncheck: $$m"; \
 		$(GOVULNCHECK) -C $$m $(if $(VULNDB),-db $(VULNDB)) ./... || failed=1; \
 	done; exit $$failed
 
-release: ## commit and tag VERSION=vX.Y.Z of the public modules; does not push
+release: ## commit and tag VERSION=vX.Y.Z, and build its binaries and chart in dist/; needs micromamba; does not push
 	@tools/release.sh "$(VERSION)"
+
+publish: ## make the release VERSION=vX.Y.Z if it has no tag yet, push it, and upload its files; also needs gh
+	@tools/publish.sh "$(VERSION)"

@@ -45,7 +45,7 @@ git config user.name check-install
 git config user.email check-install@example.com
 git add --all --force
 git commit --quiet --message snapshot
-run tools/release.sh "$version"
+run env TARGETS= tools/release.sh "$version" # the suite release checks the binaries
 
 # Publish each tag. A module's archive excludes the modules nested in it.
 modules=()
@@ -84,6 +84,22 @@ for module in "${modules[@]}"; do
 		run go build -mod=mod "$module/..."
 	fi
 done
+
+# resolve_documented checks that a module can import the library if its go.mod consists of the
+# first $1 blocks of the compatibility page, with the version $2.
+resolve_documented() {
+	awk -v blocks="$1" '/^```$/ {copy = 0} copy; /^```go.mod$/ {copy = ++n <= blocks}' \
+		"$tmp/repo/docs/reference/compatibility.md" | sed "s/ v0\.1\.0\$/ $2/" >go.mod
+	printf 'package service\n\nimport _ "%s/server"\n' "$root" >service.go
+	run go mod tidy
+	run go list -deps .
+}
+cd "$(mktemp -d "$tmp/user.XXXXXX")"
+resolve_documented 1 "$version"
+cd "$(mktemp -d "$tmp/user.XXXXXX")"
+mkdir -p third_party/understudy
+git -C "$tmp/repo" archive HEAD~1 | tar -x -C third_party/understudy # the commit before the release
+resolve_documented 2 v0.1.0
 
 # One module requires all of them here, so that shared dependencies compile once per platform.
 if [ -n "$platforms" ]; then

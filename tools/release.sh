@@ -1,5 +1,9 @@
 #!/usr/bin/env bash
-# Commits and tags a release of PUBLIC_MODULES. It does not push. Usage: make release VERSION=vX.Y.Z
+# Commits, builds and tags a release of PUBLIC_MODULES. It publishes nothing, and a failure leaves
+# the branch and the tags unchanged. Usage: make release VERSION=vX.Y.Z
+#
+# It writes the commands' archives, the chart and their checksums to dist/VERSION. TARGETS replaces
+# the targets in .goreleaser.yaml, as in TARGETS=linux_amd64. If it is empty, nothing is built.
 #
 # The modules share one version because they import the root module's internal packages.
 # A release has two commits:
@@ -20,9 +24,40 @@ tag_of() {
 	if [ "$1" = . ]; then echo "$version"; else echo "$1/$version"; fi
 }
 
+# rewrite replaces the pattern $2 with $3 in the file $1 of the release.
+rewrite() {
+	grep -q "$2" "$tree/$1" || fail "$1 has no line that matches $2"
+	sed "s/$2/$3/" "$tree/$1" >"$tmp/rewritten"
+	cat "$tmp/rewritten" >"$tree/$1"
+}
+
+# build builds the files of the release, and moves them to dist.
+build() {
+	local tools
+	tools=$(tools/conda.sh goreleaser=2.11.2 kubernetes-helm=4.2.0)
+	if [ -n "${TARGETS:-}" ]; then
+		rewrite .goreleaser.yaml '&targets .*' "\\&targets [${TARGETS// /, }]"
+	fi
+	(cd "$tree" && PATH=$tools:$PATH VERSION=$version goreleaser release --snapshot --timeout 2h)
+	mkdir -p "$dist"
+	mv "$tree"/dist/*.tar.gz "$tree"/chart/*.tgz "$tree/dist/checksums.txt" "$dist"
+}
+
+# cleanup removes the temporary worktree. Unless the branch has the release, it also removes the
+# tags and the files, none of which existed before.
+cleanup() {
+	if [ "$(git rev-parse HEAD)" != "${library_commit:-}" ]; then
+		git tag --delete "${tags[@]}" >/dev/null 2>&1 || true # some or all were not created
+		rm -rf "$dist"
+	fi
+	rm -rf "$tmp"
+	git worktree prune
+}
+
 version=${1:-}
 root=$(go list -m)
 cli=cmd/understudyctl
+dist=dist/$version
 number='(0|[1-9][0-9]*)'
 label="($number|[0-9]*[A-Za-z-][0-9A-Za-z-]*)"
 [[ $version =~ ^v[01]\.$number\.$number(-$label(\.$label)*)?$ ]] ||
@@ -34,10 +69,12 @@ for dir in $PUBLIC_MODULES; do
 	[ -z "$(git tag --list "$tag")" ] || fail "tag $tag already exists; choose a new version"
 	tags+=("$tag")
 done
+[ ! -e "$dist" ] || fail "$dist already exists; delete it"
 
-# Prepare both commits in a temporary worktree, so that a failure leaves the branch unchanged.
-tree=$(mktemp -d)
-trap 'git worktree remove --force "$tree"' EXIT
+# Prepare everything in a temporary worktree, so that a failure leaves the branch unchanged.
+tmp=$(mktemp -d)
+tree=$tmp/tree
+trap cleanup EXIT
 git worktree add --quiet --detach "$tree"
 
 for dir in $PUBLIC_MODULES; do
@@ -46,19 +83,28 @@ for dir in $PUBLIC_MODULES; do
 		go mod edit -require "$module@$version" "$tree/$file"
 	done
 done
+rewrite charts/understudy/Chart.yaml '^version: .*' "version: ${version#v}"
+rewrite README.md '^\*\*Status: [^*]*\*\*' "**Status: $version.**"
+rewrite CHANGELOG.md '^## Unreleased$' "&\\
+\\
+## $version ($(date -u +%F))"
 git -C "$tree" commit --quiet --all --message "all: release $version"
 library_commit=$(git -C "$tree" rev-parse HEAD)
+
+if [ -n "${TARGETS-all}" ]; then
+	build
+fi
 
 for dir in $PUBLIC_MODULES; do
 	go mod edit -dropreplace "$(go -C "$dir" list -m)" "$tree/$cli/go.mod"
 done
-git -C "$tree" commit --quiet --all --message "$cli: remove replace directives for $version"
+git -C "$tree" commit --quiet --message "$cli: remove replace directives for $version" "$cli/go.mod"
 cli_commit=$(git -C "$tree" rev-parse HEAD)
 
-git merge --quiet --ff-only "$library_commit"
 for tag in "${tags[@]}"; do
 	commit=$library_commit
 	[ "$tag" != "$cli/$version" ] || commit=$cli_commit
 	git tag --annotate --message "$root $tag" "$tag" "$commit"
 done
-echo "release: tagged $version; to publish it, run: git push --atomic origin HEAD ${tags[*]}"
+git merge --quiet --ff-only "$library_commit" # last, because cleanup cannot undo it
+echo "release: tagged $version, and published nothing; to publish it, run: make publish VERSION=$version"

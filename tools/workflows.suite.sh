@@ -1,0 +1,9 @@
+# Suite: Checks the GitHub workflows with actionlint, and their scripts with ShellCheck.
+# Duration: seconds
+# Needs: micromamba
+
+tools=$(tools/conda.sh actionlint=1.7.12 shellcheck=0.11.0)
+PATH=$tools:$PATH
+actionlint .github/workflows/*.yaml
+shellcheck .ci/run tools/conda.sh tools/release.sh tools/publish.sh
+echo "workflows: ok"
