@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strconv"
+	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
@@ -91,7 +92,8 @@ func ExampleTopic() {
 	n.publish("rain", "wind", "sun", "fog", "snow")
 
 	_, err := n.subscribe(1).Recv()
-	fmt.Println(status.Code(err), status.Convert(err).Message())
+	fmt.Println(status.Code(err))
+	fmt.Println(strings.TrimPrefix(status.Convert(err).Message(), "understudy: "))
 	for _, detail := range status.Convert(err).Details() {
 		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Reason == "EVENTS_EXPIRED" {
 			first, err := strconv.ParseUint(info.Metadata["first"], 10, 64)
@@ -100,7 +102,8 @@ func ExampleTopic() {
 		}
 	}
 	// Output:
-	// OutOfRange understudy: events after position 1 have expired; the kept range is 3 to 5; resume at position 2
+	// OutOfRange
+	// events after position 1 have expired; the kept range is 3 to 5; resume at position 2
 	// 3 "sun"
 }
 

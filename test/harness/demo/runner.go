@@ -107,6 +107,10 @@ func (r *Runner) Main(out, errOut io.Writer) int {
 	interrupt, endEarly := context.WithCancel(ctx)
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
+	defer func() {
+		signal.Stop(signals)
+		close(signals)
+	}()
 	go func() {
 		<-signals
 		first := time.Now()

@@ -166,7 +166,8 @@ func deliverableFields(md metadata.MD) (metadata.MD, error) {
 			valid = valid && (strings.HasSuffix(key, "-bin") || !strings.ContainsFunc(v, isInvalidInValue))
 		}
 		if !valid {
-			return nil, status.Errorf(codes.Internal, "understudy: invalid response metadata %.100q", key)
+			return nil, status.Errorf(codes.Internal,
+				"understudy: invalid response metadata %.100q; use a lowercase key, with -bin for a binary value", key)
 		}
 		fields = withValues(fields, key, values...)
 	}

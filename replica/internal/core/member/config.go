@@ -188,6 +188,7 @@ func (cm *common) checkGroup(group uint64) error {
 		return nil
 	default:
 		return status.Errorf(codes.FailedPrecondition,
-			"understudy: peer belongs to group %x, but this replica belongs to group %x", group, cm.group)
+			"understudy: peer belongs to group %x, but this replica belongs to group %x; "+
+				"check the advertised addresses", group, cm.group)
 	}
 }
