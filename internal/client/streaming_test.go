@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"io"
 	"slices"
 	"sync"
 	"testing"
@@ -332,35 +333,41 @@ func TestBlockedSendRepeatsOrderRequest(t *testing.T) {
 	})
 }
 
-// stalledCarrier blocks in Send until it is closed.
-type stalledCarrier chan struct{}
+// stalledCarrier blocks in Send until it receives the result.
+type stalledCarrier chan error
 
 // Send implements Carrier.
-func (c stalledCarrier) Send(*wire.Header, []byte) error {
-	<-c
-	return errors.New("the stream has failed")
-}
+func (c stalledCarrier) Send(*wire.Header, []byte) error { return <-c }
 
-// While a sender is stalled on a failed attempt, the next attempt may acknowledge all inputs.
+// While a sender is stalled on a failed attempt, the next attempt may acknowledge some or all
+// inputs. The result of the stalled send must not affect that attempt.
 func TestSenderMayStallAcrossAReconnect(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		cl, _ := newOpenClient(t)
-		p := &fakePrimary{failAfter: 10}
-		startStream(t, cl, p)
-		stalled := make(stalledCarrier)
-		next := new(fakePrimary)
-		p.st.SetCarrier(stalled)
-		go p.st.Flush()
-		synctest.Wait()
-		p.st.SetCarrier(next)
-		cl.mu.Lock()
-		p.st.applyProgress(&wire.Header{OrderNum: 4, StreamFields: &wire.StreamFields{Accepted: 3, Received: 3}})
-		cl.mu.Unlock()
-		close(stalled)
-		synctest.Wait()
-		if err := p.st.Send(t.Context(), nil); err != nil || !slices.Equal(next.got, []orderstate.SeqNum{4}) {
-			t.Errorf("Send = %v, and the new attempt carried %v; want nil and [4]", err, next.got)
+	for _, result := range []error{nil, io.EOF, errors.New("the stream has failed")} {
+		for acknowledged := range uint64(4) {
+			synctest.Test(t, func(t *testing.T) {
+				cl, _ := newOpenClient(t)
+				p := &fakePrimary{failAfter: 10}
+				startStream(t, cl, p)
+				stalled := make(stalledCarrier)
+				next := new(fakePrimary)
+				p.st.SetCarrier(stalled)
+				go p.st.Flush()
+				synctest.Wait()
+				p.st.SetCarrier(next)
+				p.st.Flush()
+				cl.mu.Lock()
+				p.st.applyProgress(&wire.Header{OrderNum: 4,
+					StreamFields: &wire.StreamFields{Accepted: acknowledged, Received: acknowledged}})
+				cl.mu.Unlock()
+				stalled <- result
+				synctest.Wait()
+				want := []orderstate.SeqNum{1, 2, 3, 4}[acknowledged:]
+				if err := p.st.Send(t.Context(), nil); err != nil || !slices.Equal(next.got, want) {
+					t.Errorf("stalled send returned %v: Send = %v, and the new attempt carried %v; want nil and %v",
+						result, err, next.got, want)
+				}
+			})
 		}
-	})
+	}
 }
