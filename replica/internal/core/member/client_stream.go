@@ -145,7 +145,7 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 		cs.out.enqueue().LeaseExpired = pr != nil && pr.lease.Expiry() <= cs.m.Clock()
 	}
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
-	if cs.ticks.record(req.GetTick(), cs.m.Clock()) {
+	if cs.ticks.record(req.GetTick(), cs.m.Clock()) && cs.hasStreamRPCs() {
 		cs.m.notify(changes{state: true}) // wake the stream outputs that wait for a recent client heartbeat
 	}
 	e := orderstate.Epoch(req.GetAcknowledgedEpoch())
@@ -160,8 +160,16 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 		}
 	case *backup:
 		role.maybeAttach(cs)
-		cs.m.suspicion.sendProbe(cs) // the new client may be able to confirm that the primary is down
+		if e <= role.epoch() { // otherwise the suspected primary has already been replaced
+			cs.m.suspicion.sendProbe(cs) // the new client may be able to confirm that the primary is down
+		}
 	}
+}
+
+// hasStreamRPCs reports whether this replica carries any of the session's streaming calls.
+func (cs *ClientStream) hasStreamRPCs() bool {
+	info := cs.m.clients.known[cs.session]
+	return info != nil && len(info.streamRPCs) > 0
 }
 
 // recordProgress reports whether the stream delivered new request data. Clients send frames in

@@ -71,11 +71,12 @@ func (t *Takeover) IsComplete() bool {
 	return t.isOver()
 }
 
-// handleSessionAck records that a client has acknowledged the new epoch.
+// handleSessionAck records that a client has acknowledged the new epoch. It wakes Reconcile, which
+// scans all sessions, only if the takeover may now complete.
 func (t *Takeover) handleSessionAck(s orderstate.Session) {
 	t.markAnswered(s)
 	t.awaited--
-	if t.awaited <= 0 {
+	if t.awaited == 0 || t.collected {
 		t.m.notify(changes{state: true})
 	}
 }
