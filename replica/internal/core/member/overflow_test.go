@@ -217,3 +217,67 @@ func TestNothingIsQueuedOnEndedStreams(t *testing.T) {
 		t.Errorf("%d bytes are queued, want 0", n)
 	}
 }
+
+// holdOutputs returns the headers of one output for each of the first entries after the session's
+// opening, each on a streaming call of its own. The session has the given number of such calls.
+func holdOutputs(t *testing.T, cs *ClientStream, streams, outputs int) (headers []*wire.Header) {
+	t.Helper()
+	cs.ticks.record(1, cs.m.Clock())
+	info := &sessionInfo{streamRPCs: make([]*streamRPC, streams)}
+	for i := range outputs {
+		s := &StreamingCall{Call: orderstate.MessageID{Session: cs.session, SeqNum: orderstate.SeqNum(i + 1)},
+			m: cs.m, pr: cs.m.primary(), info: info}
+		h := &wire.Header{OrderNum: orderstate.OrderNum(i + 2), StreamFields: new(wire.StreamFields)}
+		if err := s.Hold(t.Context(), h, false); err != nil {
+			t.Fatal(err)
+		}
+		headers = append(headers, h)
+	}
+	return headers
+}
+
+// FIG. 8: such outputs need no message on the session stream, however many streams are idle.
+func TestOutputsThatRepeatLittleCarryAllTheirEntries(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct{ streams, outputs int }{{1, 1}, {maxHeaderCalls, maxHeaderCalls}, {1000, 1}} {
+		_, cs := newBackloggedPrimary(t, c.outputs)
+		for _, h := range holdOutputs(t, cs, c.streams, c.outputs) {
+			s := newTestClient(t)
+			receiveAll(t, s, h.SourceOrderInfo...)
+			if s.HeldUpTo() != h.OrderNum {
+				t.Errorf("%+v: the output of entry %d carries the entries up to %d", c, h.OrderNum, s.HeldUpTo())
+			}
+		}
+		if out := cs.Next(); out != nil {
+			t.Errorf("%+v: the session stream carries %v", c, out)
+		}
+	}
+}
+
+func TestEntriesThatOutputsOmitReachTheClient(t *testing.T) {
+	t.Parallel()
+	const streams = 64
+	for _, isLost := range []bool{false, true} {
+		m, cs := newBackloggedPrimary(t, streams)
+		s := newTestClient(t)
+		headers := holdOutputs(t, cs, streams, streams)
+		for _, h := range headers {
+			receiveAll(t, s, h.SourceOrderInfo...)
+		}
+		last := orderstate.Reply{Epoch: 1, OrderNum: headers[streams-1].OrderNum}
+		if d := s.Accept(last); d != orderstate.Wait {
+			t.Errorf("decision without the session stream = %v, want wait", d)
+		}
+		if isLost {
+			cs = newBoundStream(m, cs.session)
+			request := &pb.OrderRequest{Epoch: 1, HeldUpTo: uint64(s.HeldUpTo())}
+			if err := cs.Receive(&pb.AttachRequest{OrderRequest: request}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		drain(t, cs, s)
+		if d := s.Accept(last); d != orderstate.Accept {
+			t.Errorf("stream lost: %t: decision = %v, want accept", isLost, d)
+		}
+	}
+}
