@@ -8,6 +8,9 @@ export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel serve
 # test/compat/conformance only builds with code that its suite generates, so that suite lints it.
 MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/services bench tools
 
+# The module that understudyctl init writes.
+export TEMPLATE := cmd/understudyctl/internal/scaffold/_template
+
 # go tool builds each pinned tool on first use and caches it.
 export BUF       = go tool -modfile=tools/buf.mod buf
 GOLANGCI_LINT    = $$(go -C $(CURDIR)/tools tool -modfile=lint.mod -n golangci-lint)
@@ -51,8 +54,9 @@ lint: ## run gofmt, golangci-lint, buf lint and buf breaking; LINTED selects dir
 	@$(BUF) lint
 	@tools/suite.sh breaking check-generated
 
-generate: ## regenerate the Go code in proto/, and the listing of the public API
+generate: ## regenerate the Go code in proto/ and in the template of init, and the listing of the public API
 	@$(BUF) generate
+	@tools/generate-template.sh $(TEMPLATE)
 	@tools/suite.sh api
 
 simulate: SEEDS = 200

@@ -3,8 +3,10 @@
 # Needs: git
 #
 # It releases PUBLIC_MODULES in a temporary repository, serves the tags from a file:// module proxy,
-# and runs each install command in an empty directory. Then it cross-compiles the modules for
-# PLATFORMS, a list of GOOS/GOARCH pairs that may be empty. Uncommitted changes are not checked.
+# runs each install command in an empty directory, and tests the module of understudyctl init. Then
+# it executes the steps of that module's Dockerfile, and cross-compiles the modules for PLATFORMS, a
+# list of GOOS/GOARCH pairs. An empty list skips both, because each compiles all dependencies again.
+# Uncommitted changes are not checked.
 
 platforms=${PLATFORMS-darwin/arm64 windows/amd64}
 root=$(go list -m)
@@ -100,6 +102,18 @@ cd "$(mktemp -d "$tmp/user.XXXXXX")"
 mkdir -p third_party/understudy
 git -C "$tmp/repo" archive HEAD~1 | tar -x -C third_party/understudy # the commit before the release
 resolve_documented 2 v0.1.0
+
+# The module of a release's init requires that release, and needs no checkout.
+cd "$(mktemp -d "$tmp/user.XXXXXX")"
+run "$GOBIN/understudyctl" init greeter
+cd greeter
+run grep -qF "$root/server $version" go.mod
+run test "$(grep -c replace go.mod)" = 0
+run go mod tidy -diff
+run go test ./...
+if [ -n "$platforms" ]; then
+	run "$tmp/repo/tools/run-dockerfile.sh" "$PWD" "$tmp/docker"
+fi
 
 # One module requires all of them here, so that shared dependencies compile once per platform.
 if [ -n "$platforms" ]; then

@@ -30,6 +30,7 @@ func TestDocCheckDetectsBrokenReferences(t *testing.T) {
 	}{
 		{good, 0},
 		{good + "[a](replica/b.go)", 1},
+		{good + "```go\nfunc f[T any](v T) {}\n```\n", 0},
 		{good + "[y](#x)", 1},
 		{good + "[y](README.md#x)", 1},
 		{good + "`TestTwo`", 1},
@@ -144,7 +145,8 @@ func checkDocReferences(t *testing.T, fsys fs.FS) (found []string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, m := range link.FindAllStringSubmatch(string(b), -1) {
+		prose := goBlock.ReplaceAllString(string(b), "") // a generic function looks like a link
+		for _, m := range link.FindAllStringSubmatch(prose, -1) {
 			to := doc
 			if m[1] != "" {
 				to = path.Join(path.Dir(doc), m[1])

@@ -1,5 +1,7 @@
-# Suite: Executes the steps of the quickstart page.
-# Duration: 1 minute
-# Needs: Go
+# Suite: Follows the quickstart and the tutorial, and executes the steps of init's Dockerfile.
+# Duration: 5 minutes
+# Needs: git, OpenSSL 3
+#
+# CI follows only the quickstart, because the rest builds buf and compiles everything without cgo.
 
-go -C test test -count=1 ./system/quickstart
+go -C test test -count=1 -timeout 30m ./system/quickstart -full

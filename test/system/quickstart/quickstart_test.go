@@ -1,15 +1,17 @@
 //go:build unix
 
-// Package quickstart runs the tutorial in docs/quickstart.md with real processes and a real etcd.
+// Package quickstart follows docs/quickstart.md and docs/tutorial.md with real processes and etcd.
 package quickstart
 
 import (
 	"bufio"
+	"flag"
 	"fmt"
 	"io"
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -22,56 +24,112 @@ import (
 
 const commandTimeout = 10 * time.Minute // allows for a build with an empty cache
 
-// codeBlock captures a fenced block's file name, if one precedes it, its language and its content.
-var codeBlock = regexp.MustCompile("(?s)(?:Create `([^`]+)`:\n\n)?```(\\w*)\n(.*?)```")
+var full = flag.Bool("full", false, "also follow the tutorial, and execute the steps of the Dockerfile")
+
+// codeBlock captures the file that the line before a fenced block names, if any, and the block's
+// language and content.
+var codeBlock = regexp.MustCompile("(?s)(?:(?:Write|Edit) `([^`]+)`(?: again)?:\n\n)?```(\\w*)\n(.*?)```")
 
 // processID matches a process ID in the page or in the output.
 var processID = regexp.MustCompile(`(process|kill -9) (\d+)`)
 
-// TestQuickstart follows the page: it writes each go block to a file, runs each sh block, and waits
-// for the lines of each text block. It substitutes free ports and the actual process IDs.
 func TestQuickstart(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/quickstart.md")
+	r := newReader(t)
+	r.follow(readBlocks(t, "quickstart.md")[1:])
+}
+
+func TestTutorial(t *testing.T) {
+	if !*full {
+		t.Skip("needs -full; run make suite NAME=quickstart")
+	}
+	r := newReader(t)
+	r.follow(readBlocks(t, "tutorial.md"))
+}
+
+// No container engine is needed: a script executes the steps on this machine. An image cannot see
+// the checkout at the path in go.mod, so the test points that path to nothing, and passes a copy of
+// the checkout as the second build context. The suite check-install covers a release's Dockerfile.
+func TestDockerfileBuildsWithACheckoutOutsideItsContext(t *testing.T) {
+	if !*full {
+		t.Skip("needs -full; run make suite NAME=quickstart")
+	}
+	r := newReader(t)
+	r.run(`understudyctl init greeter
+(cd greeter && go mod tidy -diff && go vet ./... && go test ./...)
+grep -F -- "--build-context understudy=" greeter/Dockerfile | grep -qF "$CHECKOUT"
+sed -i.orig 's#=> .*#=> /no/checkout#' greeter/go.mod
+if go -C greeter list -deps . >/dev/null 2>&1; then exit 1; fi
+mkdir copy
+(cd "$CHECKOUT" && git ls-files -z | tar -c --null -T -) | tar -x -C copy
+"$CHECKOUT/tools/run-dockerfile.sh" "$PWD/greeter" "$PWD/docker" understudy="$PWD/copy"
+`)
+}
+
+// A block is a fenced block of a page. file is empty unless the page says to write or edit one.
+type block struct{ file, language, content string }
+
+func readBlocks(t *testing.T, page string) (blocks []block) {
+	text, err := os.ReadFile(filepath.Join("../../../docs", page))
+	check(t, err)
+	for _, m := range codeBlock.FindAllStringSubmatch(string(text), -1) {
+		blocks = append(blocks, block{m[1], m[2], m[3]})
+	}
+	return blocks
+}
+
+// A reader follows a page in one shell. It substitutes free ports and the actual process IDs.
+type reader struct {
+	*shell
+	etcd string
+	pids map[string]string // by the ID in the page
+}
+
+// newReader installs understudyctl with the first block of the quickstart, which runs in the
+// checkout. It returns a reader in an empty directory outside the checkout.
+func newReader(t *testing.T) *reader {
+	checkout, err := filepath.Abs("../../..")
 	check(t, err)
 	etcd, err := process.FreeAddr()
 	check(t, err)
 	bin := t.TempDir()
-	sh := startShell(t, "../../..", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir(),
-		"UNDERSTUDY_ETCD="+etcd, "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
+	sh := startShell(t, t.TempDir(), "CHECKOUT="+checkout, "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"),
+		"TMPDIR="+t.TempDir(), "UNDERSTUDY_ETCD="+etcd, "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
 		"UNDERSTUDYCTL_TIMEOUT=1m")
-	pids := map[string]string{} // by the ID in the page
-	var killed, checkedFailover bool
-	for _, block := range codeBlock.FindAllStringSubmatch(string(page), -1) {
-		switch file, language, content := block[1], block[2], block[3]; {
-		case language == "go" && file != "":
-			sh.run(fmt.Sprintf("cat >%s <<'EOF'\n%sEOF\n", file, content))
-		case language == "sh":
-			if id := processID.FindStringSubmatch(content); id != nil {
-				content = strings.Replace(content, id[2], pids[id[2]], 1)
-				killed = true
+	sh.run(`(cd "$CHECKOUT"` + "\n" + readBlocks(t, "quickstart.md")[0].content + ")\n")
+	return &reader{shell: sh, etcd: etcd, pids: map[string]string{}}
+}
+
+// follow writes or edits each named file, runs each sh block, and waits for the lines of each text
+// block. The page must show the output after a kill -9, and must stop all that it has started.
+func (r *reader) follow(blocks []block) {
+	var killed, checkedRecovery bool
+	for _, b := range blocks {
+		switch {
+		case b.file != "" && b.language == "diff":
+			r.edit(b.file, b.content)
+		case b.file != "":
+			check(r.t, os.WriteFile(r.path(b.file), []byte(b.content), 0o600))
+		case b.language == "sh":
+			commands := strings.ReplaceAll(b.content, "127.0.0.1:2379", r.etcd)
+			if id := processID.FindStringSubmatch(commands); id != nil {
+				commands = strings.Replace(commands, id[2], r.pids[id[2]], 1)
 			}
-			sh.run(content)
-		case language == "text":
-			for line := range strings.Lines(content) {
-				got := sh.expect(line)
-				if id := processID.FindStringSubmatch(line); id != nil {
-					pids[id[2]] = processID.FindStringSubmatch(got)[2]
-				} else if url, ok := strings.CutPrefix(got, "status page: "); ok {
-					checkStatusPage(t, strings.TrimSpace(url))
-				}
-			}
-			checkedFailover = killed
+			killed = killed || strings.Contains(commands, "kill -9")
+			r.run(commands)
+		case b.language == "text":
+			r.expectLines(b.content)
+			checkedRecovery = killed
 		default:
-			t.Fatalf("code block is not a named Go file, commands or expected output:\n%s", block[0])
+			r.t.Fatalf("code block is not a named file, commands or expected output:\n%s", b.content)
 		}
 	}
-	if !checkedFailover {
-		t.Error("the page has no kill -9 followed by expected output")
+	if !checkedRecovery {
+		r.t.Error("the page has no kill -9 followed by expected output")
 	}
 
-	sh.run("wait\n") // the page's last command has stopped understudyctl dev
-	for _, pid := range pids {
-		check(t, process.Poll(t.Context(), time.Minute, func() error {
+	r.run("wait\n")
+	for _, pid := range r.pids {
+		check(r.t, process.Poll(r.t.Context(), time.Minute, func() error {
 			state, _ := exec.Command("ps", "-o", "state=", "-p", pid).Output()
 			if s := strings.TrimSpace(string(state)); s != "" && s[0] != 'Z' {
 				return fmt.Errorf("replica %s has outlived understudyctl dev", pid)
@@ -79,6 +137,46 @@ func TestQuickstart(t *testing.T) {
 			return nil
 		}))
 	}
+}
+
+func (r *reader) expectLines(lines string) {
+	for line := range strings.Lines(lines) {
+		got := r.expect(line)
+		if id := processID.FindStringSubmatch(line); id != nil {
+			r.pids[id[2]] = processID.FindStringSubmatch(got)[2]
+		} else if url, ok := strings.CutPrefix(got, "status page: "); ok {
+			checkStatusPage(r.t, strings.TrimSpace(url))
+		}
+	}
+}
+
+// path returns the path of a file in the shell's working directory.
+func (r *reader) path(file string) string {
+	out := filepath.Join(r.t.TempDir(), "pwd")
+	r.run("pwd >'" + out + "'\n")
+	dir, err := os.ReadFile(out)
+	check(r.t, err)
+	return filepath.Join(strings.TrimSpace(string(dir)), file)
+}
+
+// edit applies one hunk without a header, which must match in exactly one place.
+func (r *reader) edit(file, hunk string) {
+	var before, after string
+	for line := range strings.Lines(hunk) {
+		if line[0] != '+' {
+			before += line[1:]
+		}
+		if line[0] != '-' {
+			after += line[1:]
+		}
+	}
+	path := r.path(file)
+	content, err := os.ReadFile(path)
+	check(r.t, err)
+	if n := strings.Count(string(content), before); n != 1 {
+		r.t.Fatalf("%s has these lines %d times, want once:\n%s", file, n, before)
+	}
+	check(r.t, os.WriteFile(path, []byte(strings.Replace(string(content), before, after, 1)), 0o600))
 }
 
 func checkStatusPage(t *testing.T, url string) {
@@ -165,7 +263,7 @@ func (s *shell) expect(want string) string {
 		}
 		line, err := s.reader.ReadString('\n')
 		if err != nil {
-			s.t.Fatalf("read shell output: %v; got %q, want %q", err, s.unmatched, want)
+			s.t.Fatalf("read shell output: %v; want %q, got:\n%s", err, want, strings.Join(s.unmatched, ""))
 		}
 		s.unmatched = append(s.unmatched, line)
 	}

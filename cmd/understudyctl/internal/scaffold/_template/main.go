@@ -1,0 +1,13 @@
+// This program runs one replica of the service. Run it with -help for its settings.
+package main
+
+//go:generate go run github.com/bufbuild/buf/cmd/buf@v1.75.0 generate
+
+import (
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server"
+)
+
+func main() {
+	server.Main("{{.Service}}", replica.Tables(declarations...), register)
+}

@@ -1,0 +1,60 @@
+package main
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy/understudytest"
+
+	"{{.Path}}/pb"
+)
+
+// A unit test runs the handlers on tables in memory, without replicas.
+func TestEachNameHasItsOwnCount(t *testing.T) {
+	ctx := understudytest.Context(t, declarations...)
+	client := pb.NewGreeterClient(understudytest.Dial(ctx, register))
+
+	wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 1")
+	wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 2")
+	wantHello(ctx, t, client, "Bob", "Hello Bob, greeting 1")
+}
+
+// A failover test runs three real replicas in this process, on a simulated network and fake time.
+func TestCountAndStreamSurviveFailover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := understudytest.New(t, 3, register, understudytest.Tables(declarations...))
+		client := pb.NewGreeterClient(cluster.Dial("client"))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 1")
+		stream, err := client.WatchCount(ctx, &pb.WatchCountRequest{Name: "Ada"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		wantCount(t, stream, 1)
+
+		cluster.Kill(cluster.Primary())
+
+		wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 2")
+		wantCount(t, stream, 2)
+	})
+}
+
+func wantHello(ctx context.Context, t *testing.T, client pb.GreeterClient, name, want string) {
+	t.Helper()
+	resp, err := client.SayHello(ctx, &pb.SayHelloRequest{Name: name})
+	if err != nil || resp.Message != want {
+		t.Fatalf("SayHello(%s) = %v, %v; want %q", name, resp, err, want)
+	}
+}
+
+func wantCount(t *testing.T, stream pb.Greeter_WatchCountClient, want uint32) {
+	t.Helper()
+	count, err := stream.Recv()
+	if err != nil || count.Greetings != want {
+		t.Fatalf("Recv() = %v, %v; want %d greetings", count, err, want)
+	}
+}
