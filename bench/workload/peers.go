@@ -46,11 +46,13 @@ func allPeers() []*peer {
 }
 
 const (
-	peerRate    = 100 // calls per second; the slowest system must sustain it on two cores
+	// peerRate is in calls per second. At this rate Restate already uses about half of a core, and
+	// at a higher one its latency on two cores would mostly be time in queues.
+	peerRate    = 30
 	peerCallers = 64
 	peerDelay   = time.Millisecond
-	// peerLatencyWindows is the duration of the latency measurement, which p99 needs to be long.
-	peerLatencyWindows = 10
+	// peerLatencyWindows is the length of the latency measurement, because p99 needs many calls.
+	peerLatencyWindows = 12
 )
 
 // peersRun is a run of the peers benchmark.
@@ -171,7 +173,7 @@ func (r *peersRun) measureLatency(ctx context.Context, p *peer, f *fleet.Fleet) 
 
 // measureRound measures the CPU time under both loads, and then kills the leader.
 func (r *peersRun) measureRound(ctx context.Context, p *peer, f *fleet.Fleet) error {
-	atRate, err := f.Measure(ctx, fleet.Load{Rate: peerRate, WarmUp: r.window / 2, For: r.window})
+	atRate, err := f.Measure(ctx, fleet.Load{Rate: peerRate, WarmUp: r.window / 2, For: r.window * 3 / 2})
 	if err != nil {
 		return err
 	}
