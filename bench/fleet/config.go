@@ -23,6 +23,9 @@ type Config struct {
 	Attempt   time.Duration `json:"attempt"`
 	Program   string        `json:"-"` // executable of the child processes; empty for this one
 	NoBallast bool          `json:"-"` // set where memory is measured; see meter.NewBallast
+	// Restarts must be set with Program if the servers will be restarted. Older revisions do not
+	// support it.
+	Restarts bool `json:"-"`
 }
 
 // DefaultConfig returns the configuration that the benchmarks start from.

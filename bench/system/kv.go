@@ -178,8 +178,8 @@ func (n *hashicorpKV) Apply(l *raft.Log) any {
 	return nil
 }
 
-// snapshotIfDue gives Raft the checkpoint policy of Understudy: a snapshot is due when the log has
-// twice the size of the state, and at least 32 MiB.
+// snapshotIfDue takes a snapshot when the log has twice the size of the state, and at least 32 MiB.
+// That is a third as often as Understudy does for these records.
 func (n *hashicorpKV) snapshotIfDue(entrySize int) {
 	n.logged += entrySize
 	if n.logged >= max(32<<20, int(n.snapshotRatio*float64(len(n.records)*RecordSize))) {

@@ -1,6 +1,7 @@
 package workload
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -14,101 +15,232 @@ import (
 	"github.com/understudy-rpc/understudy/bench/control"
 	"github.com/understudy-rpc/understudy/bench/fleet"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/system"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// Restart kills all replicas of the YCSB service when their
-// logs have three times the size of the state, at which a replica aborts streams to compact its
-// log. It prints the time until they serve again, and their memory use, as name=value lines.
+// restartBase is the last revision whose checkpoint policy considered only the size of the log.
+const restartBase = "eaf1319e"
+
+// minFullLog is the size in bytes up to which both revisions let a log grow, whatever the state.
+const minFullLog = 96 << 20
+
+// restartConfig holds the flags of the restart benchmark.
+type restartConfig struct {
+	baseProgram string
+	records     int
+	replicas    int
+	rounds      int
+	profiles    string // a directory, or empty
+}
+
+// longestLog returns the number of updates at which a revision aborts streams to compact its log.
+// The base allows three times the size of the state. The working tree also charges each entry
+// 2 KiB, so an update counts three times. See docs/internals/storage.md.
+func (cfg restartConfig) longestLog(revision int) int {
+	perRecord := [2]int{atBase: 3, atTree: 1}[revision]
+	return max(perRecord*cfg.records, minFullLog/system.RecordSize)
+}
+
+// restartSample describes one restart of all replicas.
+type restartSample struct {
+	elapsed, cpu time.Duration
+	memoryUsed   float64 // the highest part of the memory limit
+	peakMiB      uint64
+}
+
+// Restart kills all replicas of the YCSB service when they have the longest log that the checkpoint
+// policy allows, in the working tree and at restartBase in turn. It prints the time until they
+// serve again, and their memory use, as name=value lines.
 func Restart(args []string, out, errOut io.Writer) (err error) {
-	var records int
-	if err := cli.Parse("restart", args, errOut, func(f *flag.FlagSet) {
-		f.IntVar(&records, "records", 100_000, "number of records")
-	}, func() error { return cli.ErrorIf(records < 1, "-records must be positive") }); err != nil {
+	cfg, err := parseRestart(args, errOut)
+	if err != nil {
 		return err
 	}
 	ctx, cancel := cli.Interruptible(time.Hour)
 	defer cancel()
+	programs := [2]string{atBase: cfg.baseProgram}
+	if cfg.baseProgram == "" {
+		dir, err := os.MkdirTemp("", "bench-restart-")
+		if err != nil {
+			return err
+		}
+		defer os.RemoveAll(dir)
+		if programs, err = buildBoth(ctx, dir, restartBase); err != nil {
+			return err
+		}
+	}
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	fleets, err := fleet.StartAll(ctx, []string{"kv-journal"},
-		fleet.Config{Replicas: 3, Request: 100, Deadline: time.Minute, NoBallast: true}, etcd.Addr)
-	defer fleet.StopAll(fleets)
-	if err != nil {
-		return err
+	var fleets [2]*fleet.Fleet
+	for i, program := range programs {
+		started, err := fleet.StartAll(ctx, []string{"kv-journal"}, fleet.Config{Replicas: cfg.replicas, Request: 100,
+			Deadline: time.Minute, NoBallast: true, Program: program, Restarts: true}, etcd.Addr)
+		defer fleet.StopAll(started)
+		if err != nil {
+			return err
+		}
+		fleets[i] = started[0]
+		if err := growLog(ctx, fleets[i], cfg.records, cfg.longestLog(i)); err != nil {
+			return fmt.Errorf("grow the log: %w", err)
+		}
 	}
-	if err := growLog(ctx, fleets[0], records); err != nil {
-		return fmt.Errorf("grow the log: %w", err)
-	}
-	err = measureRestart(ctx, fleets[0], records, out)
-	for _, p := range fleets[0].Servers { // they show the duration of each phase
-		fmt.Fprintln(errOut, p.Log())
-	}
-	return err
+	return compareRestarts(ctx, cfg, fleets, out, errOut)
 }
 
-// growLog fills the records, and then updates three times as many without a checkpoint.
-func growLog(ctx context.Context, f *fleet.Fleet, records int) error {
-	if _, err := f.YCSB(ctx, control.Command{Do: control.DoFill,
-		YCSB: control.YCSBLoad{Records: records}}); err != nil {
-		return err
-	}
-	if _, err := f.AwaitIdle(ctx); err != nil {
-		return err
-	}
+func parseRestart(args []string, errOut io.Writer) (cfg restartConfig, err error) {
+	err = cli.Parse("restart", args, errOut, func(f *flag.FlagSet) {
+		f.IntVar(&cfg.records, "records", 100_000, "size of the state, as a number of records of 1 KB")
+		f.IntVar(&cfg.replicas, "replicas", 3, "number of replicas")
+		f.IntVar(&cfg.rounds, "rounds", 3, "number of restarts per revision")
+		f.StringVar(&cfg.baseProgram, "base-program", "", "a bench `binary` to use instead of building "+restartBase)
+		f.StringVar(&cfg.profiles, "profiles", "", "profile the first replica's restarts into this `directory`")
+	}, func() error {
+		return cli.ErrorIf(min(cfg.records, cfg.replicas, cfg.rounds) < 1,
+			"-records, -replicas and -rounds must be positive")
+	})
+	return cfg, err
+}
+
+// growLog leaves each journal with a checkpoint of all records, followed by the given number of
+// updates. Checkpoints stay prevented, so that every restart has the same log.
+func growLog(ctx context.Context, f *fleet.Fleet, records, updates int) error {
 	hold := filepath.Join(f.Dir, system.HoldFile)
 	if err := os.WriteFile(hold, nil, 0o644); err != nil {
 		return err
 	}
+	if _, err := f.YCSB(ctx, control.Command{Do: control.DoFill,
+		YCSB: control.YCSBLoad{Records: records}}); err != nil {
+		return err
+	}
+	if err := os.Remove(hold); err != nil {
+		return err
+	}
+	// The size of the log makes the checkpoints due at once, or else its age within 30 s.
+	if _, err := f.Await(ctx, func(fleet.View) error { return checkCheckpoints(f, records) }); err != nil {
+		return err
+	}
+	if err := os.WriteFile(hold, nil, 0o644); err != nil {
+		return err
+	}
 	_, err := f.YCSB(ctx, control.Command{Do: control.DoLoad,
-		YCSB: control.YCSBLoad{Records: records, Limit: 3 * records}, For: time.Hour})
+		YCSB: control.YCSBLoad{Records: records, Limit: updates}, For: time.Hour})
+	if err == nil {
+		_, err = f.AwaitIdle(ctx)
+	}
 	return err
 }
 
-func measureRestart(ctx context.Context, f *fleet.Fleet, records int, out io.Writer) error {
-	before, err := f.PeakMiB(ctx)
+// checkCheckpoints returns nil if every server has committed a checkpoint of all records. The
+// commit deletes the previous file.
+func checkCheckpoints(f *fleet.Fleet, records int) error {
+	files, err := filepath.Glob(filepath.Join(f.Dir, "*", "*", "checkpoints", "*"))
 	if err != nil {
 		return err
 	}
-	for _, p := range f.Servers {
+	for _, file := range files {
+		info, err := os.Stat(file)
+		if err != nil {
+			return err
+		}
+		if info.Size() < int64(records)*system.RecordSize {
+			return fmt.Errorf("checkpoint %s is incomplete", file)
+		}
+	}
+	return cli.ErrorIf(len(files) != len(f.Servers), "the servers have %d checkpoints", len(files))
+}
+
+// compareRestarts restarts the fleets in turn, and prints the medians.
+func compareRestarts(ctx context.Context, cfg restartConfig, fleets [2]*fleet.Fleet, out, progress io.Writer) error {
+	serving, err := fleets[atTree].PeakMiB(ctx)
+	if err != nil {
+		return err
+	}
+	samples := make([][2]restartSample, cfg.rounds)
+	for round := range samples {
+		for _, i := range revisionOrder(round) {
+			name := fmt.Sprintf("%s-%d", [2]string{atBase: "base", atTree: "tree"}[i], round+1)
+			s, err := measureRestart(ctx, cfg, fleets[i], name)
+			if err != nil {
+				return fmt.Errorf("%s: %w", name, err)
+			}
+			fmt.Fprintf(progress, "%s: %d entries, %.1f s, %.1f s of CPU\n", name, cfg.longestLog(i),
+				s.elapsed.Seconds(), s.cpu.Seconds())
+			samples[round][i] = s
+		}
+	}
+	figure := func(format string, value func(base, tree restartSample) float64) {
+		var values []float64
+		for _, s := range samples {
+			values = append(values, value(s[atBase], s[atTree]))
+		}
+		fmt.Fprintf(out, format+"\n", stats.Median(values))
+	}
+	figure("restart_x_before=%.2f", func(b, t restartSample) float64 { return float64(t.elapsed) / float64(b.elapsed) })
+	figure("restart_cpu_x_before=%.2f", func(b, t restartSample) float64 { return float64(t.cpu) / float64(b.cpu) })
+	figure("restart_seconds=%.1f", func(_, t restartSample) float64 { return t.elapsed.Seconds() })
+	figure("restart_before_seconds=%.1f", func(b, _ restartSample) float64 { return b.elapsed.Seconds() })
+	figure("restart_memory_x_limit=%.2f", func(_, t restartSample) float64 { return t.memoryUsed })
+	figure("restart_peak_mib=%.0f", func(_, t restartSample) float64 { return float64(t.peakMiB) })
+	_, err = fmt.Fprintf(out, "serving_peak_mib=%d\n", serving)
+	return err
+}
+
+// measureRestart kills and restarts all servers, and then checks that they have the records. name
+// is the prefix of the profiles.
+func measureRestart(ctx context.Context, cfg restartConfig, f *fleet.Fleet, name string) (s restartSample, err error) {
+	var all []int
+	for i, p := range f.Servers {
 		p.Kill()
+		all = append(all, i)
 	}
 	for _, p := range f.Servers {
 		<-p.Done
 	}
-	if err := os.Remove(filepath.Join(f.Dir, system.HoldFile)); err != nil {
-		return err
-	}
 	began := time.Now()
-	if err := f.Restart([]int{0, 1, 2}); err != nil {
+	if err := f.Restart(all); err != nil {
+		return s, err
+	}
+	profile := func(do string) error {
+		if cfg.profiles == "" {
+			return nil
+		}
+		c := control.Command{Do: do, Path: filepath.Join(cfg.profiles, name)}
+		_, err := f.Servers[0].Request(ctx, c, control.RequestTimeout)
 		return err
 	}
-	used := 0.0
+	if err := profile(control.DoStartProfile); err != nil {
+		return s, err
+	}
+	isUnready := func(r control.ServerReport) bool { return !r.Status.Ready }
 	if _, err := f.Await(ctx, func(v fleet.View) error {
 		for _, r := range v {
-			used = max(used, r.Status.MemoryUsed)
+			s.memoryUsed = max(s.memoryUsed, r.Status.MemoryUsed)
 		}
-		return errors.Join(v.CheckFormed(),
-			cli.ErrorIf(slices.ContainsFunc(v, func(r control.ServerReport) bool { return !r.Status.Ready }),
-				"not ready"))
+		return cmp.Or(v.CheckFormed(), cli.ErrorIf(slices.ContainsFunc(v, isUnready), "not ready"))
 	}); err != nil {
-		return err
+		return s, err
 	}
-	took := time.Since(began)
-	after, err := f.PeakMiB(ctx)
+	s.elapsed = time.Since(began)
+	usage, err := f.Usage(ctx)
 	if err != nil {
-		return err
+		return s, err
 	}
-	verify := control.Command{Do: control.DoLoad, YCSB: control.YCSBLoad{Records: records, Reads: 0.5, Limit: 1000},
+	for _, u := range usage.Servers {
+		s.cpu += u.CPU()
+	}
+	if s.peakMiB, err = f.PeakMiB(ctx); err != nil {
+		return s, err
+	}
+	if err := profile(control.DoStopProfile); err != nil {
+		return s, err
+	}
+	verify := control.Command{Do: control.DoLoad, YCSB: control.YCSBLoad{Records: cfg.records, Reads: 0.5, Limit: 200},
 		For: time.Hour}
-	if _, err := f.Client.Request(ctx, verify, 2*time.Minute); err != nil {
-		return err
-	}
-	_, err = fmt.Fprintf(out, "restart_seconds=%.1f\nrestart_memory_x_limit=%.2f\nrestart_peak_mib=%d\n"+
-		"serving_peak_mib=%d\n", took.Seconds(), used, after, before)
-	return err
+	_, err = f.Client.Request(ctx, verify, 2*time.Minute)
+	return s, err
 }

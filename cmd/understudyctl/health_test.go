@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -31,6 +32,8 @@ func TestHealth(t *testing.T) {
 		{[]st{{Degraded: "no etcd"}, {}}, `degraded.*a +primary +yes +yes.*unsafe to restart: no etcd`},
 		{[]st{{}, {NotReadyReason: "x", Transfer: &replica.TransferStatus{CheckpointBytes: 3 << 20, Backlog: 7}}},
 			`degraded.*b is joining.*3.0 MiB.* 7 entries`},
+		{[]st{{Restart: &replica.RestartStatus{Phase: replica.RestartReplaying, Elapsed: 6e9, Entries: 9,
+			Replayed: 4}}}, `a has been restarting for 6s: replaying, 4 of 9 entries`},
 		{[]st{{BlockedKeys: []replica.BlockedKey{{Key: "\x1b", Waiters: 2}}}, {}}, `healthy.*key "\\x1b"; 2 calls`},
 	} {
 		s := groupStatus{Primary: "a", HasPrimary: true}
@@ -44,6 +47,22 @@ func TestHealth(t *testing.T) {
 		if !regexp.MustCompile(`(?s)` + tt.want).MatchString(out.String()) {
 			t.Errorf("output does not match %q:\n%s", tt.want, &out)
 		}
+	}
+}
+
+func TestStatusShowsARestartBeforeTheReplicaRegisters(t *testing.T) {
+	crashed := election.Member{Name: "a", Incarnation: 1}
+	s := groupStatus{Down: true, Replicas: []replicaStatus{{Name: "a", InSync: true, Status: &replica.Status{
+		Role: replica.RoleJoining,
+		Restart: &replica.RestartStatus{Phase: replica.RestartRestoring, CheckpointBytes: 3 << 20,
+			RestoredBytes: 1 << 20},
+	}}}}
+	s.markGone(election.State{InSync: []election.Member{crashed}, Unregistered: []election.Replica{{Member: crashed}}})
+	s.assess()
+	var out strings.Builder
+	s.table(&out)
+	if got := out.String(); !strings.Contains(got, "1.0 of 3.0 MiB") || strings.Contains(got, "the group is down") {
+		t.Errorf("want the progress, and no advice to restore the group:\n%s", got)
 	}
 }
 

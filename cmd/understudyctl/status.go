@@ -188,12 +188,20 @@ func (s *groupStatus) markGone(view election.State) {
 			s.Replicas[i].InSync = true
 			s.Replicas[i].Gone = true
 		case s.Replicas[i].Registered:
+		case s.Replicas[i].isLoadingJournal(): // it registers afterwards
+			s.Replicas[i].Gone = true
+			s.Down = false
 		case s.Replicas[i].Status == nil || s.Replicas[i].Status.Role == replica.RoleJoining:
 			s.Replicas[i] = gone
 		default: // it runs without access to etcd
 			s.Down = false
 		}
 	}
+}
+
+// isLoadingJournal reports whether a new process is reading or restoring the replica's journal.
+func (r replicaStatus) isLoadingJournal() bool {
+	return r.Status != nil && r.Status.Role == replica.RoleJoining && r.Status.Restart != nil
 }
 
 // markRetained flags the failed members that remain in the in-sync set only to satisfy MinInSync.

@@ -51,6 +51,7 @@ func (in *incarnation) fetchState(
 	case !errors.Is(err, errNoUsableJournal):
 		in.log.Info("cannot catch up from journal; fetching a checkpoint", "err", err)
 	}
+	in.abandonRestart()
 	in.n.joins.avoidDonor(w.GetDonor()) // cleared if the transfer succeeds
 	staged, err := in.fetchCheckpoint(ctx, timer, w.GetDonorAddr(), &pb.FetchCheckpointRequest{
 		Group: w.GetGroup(), Replica: in.self.Name, Incarnation: in.self.Incarnation, Epoch: start.GetEpoch(),
@@ -113,6 +114,7 @@ func (in *incarnation) catchUp(
 	}
 	view := in.m.View()
 	view.Epoch = start.GetEpoch()
+	in.beginRestart()
 	how := installation{timer: timer, commit: in.claimJournal}
 	rec, deferred, err := in.installJournal(ctx, log, view, how, func(rec *member.Recovery) error {
 		if err := rec.BeginPeerRecords(); err != nil {

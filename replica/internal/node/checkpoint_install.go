@@ -54,7 +54,7 @@ func (in *incarnation) install(
 	}
 	restore := func(ctx context.Context) error {
 		how.timer.SetTimeout(membership.PauseTimeout, errRestoreStalled)
-		return in.machine.Restore(how.secret, saved, how.timer.Reader(ctx, c.State()))
+		return in.machine.Restore(how.secret, saved, how.timer.Reader(ctx, in.countRestored(c.State())))
 	}
 	switch {
 	case err != nil || isCold:
@@ -150,15 +150,18 @@ func (in *incarnation) handleRestoreError(err error) {
 }
 
 // installJournal installs the state in a journal, and returns its log for the member to adopt. It
-// calls extend once it has read the log, before it changes the service.
+// calls extend once it has read the log, before it changes the service. The caller must have
+// called beginRestart.
 func (in *incarnation) installJournal(
 	ctx context.Context, log *wal.Log, view election.State, how installation, extend func(*member.Recovery) error,
 ) (rec *member.Recovery, unrestored member.Staged, err error) {
+	progress := in.restart.Load()
 	s, err := transfer.FromJournal(log)
 	if err != nil {
 		return nil, nil, err
 	}
 	defer s.Close()
+	progress.setExtent(log)
 	how.secret = log.Owner.Secret
 	how.prepare = func(past executor.ProtocolState) (err error) {
 		if rec, err = member.NewRecovery(in.m, log.Owner.Group, log.Owner.Secret, past, view); err != nil {
@@ -183,6 +186,7 @@ func (in *incarnation) installJournal(
 		return nil
 	}
 	unrestored, err = in.install(ctx, s, how)
+	progress.loaded.Store(err == nil)
 	return rec, unrestored, err
 }
 

@@ -50,12 +50,13 @@ type incarnation struct {
 	proof         record.Proof // of the journal at the start; constant once registered
 	peers         *peer.Pool
 
-	stager *transfer.Stager
+	stager  *transfer.Stager
+	restart atomic.Pointer[restart] // nil unless the state is being obtained from a journal
 
 	recovering atomic.Bool   // the snapshot or journal of a restore is being replayed
 	recordLock chan struct{} // a cancelable mutex; see lockRecord
 
-	startReason  atomic.Pointer[string] // why lifecycle.Start waits, or nil
+	startReason  atomic.Pointer[string] // why the incarnation has not registered yet, or nil
 	joinAccepted atomic.Bool            // the primary has sent its welcome to this joiner
 }
 

@@ -18,6 +18,14 @@ import (
 // openJournal loads the quarantine and the proof from the replica's own journal, and recovers the
 // journal if step says so. It must be called before register.
 func (in *incarnation) openJournal(view election.State, contents journal.Contents, step lifecycle.StartStep) error {
+	in.beginRestart()
+	in.startReason.Store(new("it is loading its journal"))
+	defer func() {
+		in.startReason.Store(nil)
+		if in.recovery == nil {
+			in.abandonRestart()
+		}
+	}()
 	log, err := in.readJournal(contents, func() {})
 	if own := in.n.config.Protocol; err != nil && view.Group.Protocol > own {
 		return mismatchedProtocol(own, view.Group.Protocol) // the same error as without a journal
@@ -97,6 +105,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 		}
 	})
 	in.spawn(in.watchdog)
+	in.beginRestart()
 	contents, err := old.Load()
 	if err != nil {
 		return journalError{fmt.Errorf("replica: recover the group: %w", err)}

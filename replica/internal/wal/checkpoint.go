@@ -6,22 +6,39 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
+// A restart loads the checkpoint and replays the log. A new checkpoint is due when the replay would
+// take much longer than the load. The size of the log predicts the library's part of the replay,
+// and the execution time of its entries predicts the service's part.
 const (
-	// checkpointRatio is the size of the log, relative to the last checkpoint, that makes the next
-	// one due. Checkpoints then add half a byte of disk writes to each byte of log.
+	// checkpointRatio is the weight of the log, relative to the size of the last checkpoint, that
+	// makes the next one due. The weight is the log's size plus entryWeight for each entry.
 	checkpointRatio = 2
+	// entryWeight is the fixed cost of replaying an entry, as the number of request bytes that take
+	// as long.
+	entryWeight = 2 << 10
 	// checkpointEntries is the number of entries that makes a small checkpoint due.
 	checkpointEntries = 1 << 16
 	// entryMemory is the part of the memory limit, in bytes, that allows one entry in the log of a
 	// large checkpoint. A recovery holds a checksum of 8 bytes for every entry.
 	entryMemory = 128
 
+	// checkpointExecution is the execution time of the log that makes a small checkpoint due.
+	checkpointExecution = 5 * time.Second
+	// executionRate extends that for a large checkpoint, in bytes per second. Loading one is about
+	// ten times as fast.
+	executionRate = 20 << 20
+
 	// checkpointAge is how long an entry stays in the log before a small checkpoint replaces it. It
-	// limits what a new release has to replay after a crash. See MaxAge for the other constants.
-	checkpointAge     = 30 * time.Second
-	maxCheckpointAge  = 10 * time.Minute
+	// limits what a new release has to replay after a crash.
+	checkpointAge    = 30 * time.Second
+	maxCheckpointAge = 10 * time.Minute
+	// ageRate extends checkpointAge for a large checkpoint, so that a few updates do not keep
+	// rewriting it. It is in bytes per second.
+	ageRate = 256 << 10
+
+	// checkpointSpacing is the pause after a checkpoint, as a multiple of its duration, before age
+	// or execution time makes the next one due.
 	checkpointSpacing = 20
-	checkpointRate    = 256 << 10 // bytes per second
 )
 
 // Position is a point in a journal. A checkpoint that includes entry Last replaces the records up
@@ -69,15 +86,26 @@ func (w *Writer) IsFull() bool { return w.exceeds(3, 1.5) }
 func (w *Writer) exceeds(small, large float64) bool {
 	bytes := float64(w.logged)
 	entries := float64(w.written.Last) - float64(w.checkpointAt)
+	weight := bytes + entries*entryWeight
 	return w.Enabled() && (bytes >= small*float64(w.limit/4) || entries >= small*checkpointEntries) &&
-		(bytes >= large*checkpointRatio*float64(w.checkpointSize) || entries >= large*float64(w.limit/entryMemory))
+		(weight >= large*checkpointRatio*float64(w.checkpointSize) || entries >= large*float64(w.limit/entryMemory))
 }
 
-// MaxAge returns the age of the log at which a checkpoint is due, given how long the last one took.
-// It is longer for a large or slow checkpoint, so that a few updates do not keep rewriting it.
-func (w *Writer) MaxAge(cost time.Duration) time.Duration {
-	bySize := time.Duration(w.checkpointSize/checkpointRate) * time.Second
-	return min(max(checkpointAge, checkpointSpacing*cost, bySize), maxCheckpointAge)
+// Timing describes the log since the last attempt to write a checkpoint.
+type Timing struct {
+	Age       time.Duration // since the attempt ended, or since the log was last empty
+	Execution time.Duration // the total time of the handlers that have run meanwhile
+	Attempt   time.Duration // the duration of the attempt, or 0 if there was none
+}
+
+// CheckpointDueByTime reports whether the age of the log or its execution time calls for a
+// checkpoint. Unlike its size, they never justify aborting a streaming call.
+func (w *Writer) CheckpointDueByTime(t Timing) bool {
+	maxAge := max(checkpointAge, time.Duration(w.checkpointSize/ageRate)*time.Second)
+	maxExecution := max(checkpointExecution, time.Duration(w.checkpointSize/executionRate)*time.Second)
+	replay := min(t.Execution, t.Age) // handlers that overlapped also overlap in a replay
+	isSpaced := t.Age >= checkpointSpacing*t.Attempt
+	return t.Age >= maxCheckpointAge || isSpaced && (t.Age >= maxAge || replay >= maxExecution)
 }
 
 // Invalidate supersedes the positions returned so far. The caller is about to replace the state, so

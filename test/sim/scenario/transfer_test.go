@@ -215,10 +215,10 @@ func TestPrimaryThrottlesForSlowLink(t *testing.T) {
 func TestRollingRestartWaitsForReplay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerDelayed(t, func(int) delays {
-			return delays{handle: 100 * time.Millisecond}
+			return delays{handle: 100 * time.Millisecond, encode: time.Second}
 		}), understudytest.Level(understudy.Stable), understudytest.Journals(journal.Sync))
 		l := startLoad(t, c, 1, 0)
-		time.Sleep(15 * time.Second)
+		time.Sleep(23 * time.Second) // the first checkpoints start after 5 s, and their duration postpones the next
 		l.setPause(300 * time.Millisecond)
 		for i := 2; i >= 0; i-- {
 			c.Kill(i)

@@ -81,8 +81,17 @@ function rateCard(group) {
     el('header', {}, muted(clockTime(first.at)), muted(clockTime(at))));
 }
 
+function restartState(restart) {
+  if (restart.Phase === 'reading') return 'reading its journal';
+  if (restart.Phase === 'restoring') {
+    return `restoring: ${size(restart.RestoredBytes)} of ${size(restart.CheckpointBytes)}`;
+  }
+  return `${restart.Phase}: ${number(restart.Replayed)} of ${number(restart.Entries)} entries replayed`;
+}
+
 function replicaState(replica) {
-  const { Transfer: transfer, Ineligible, Passive } = replica.Status;
+  const { Restart: restart, Transfer: transfer, Ineligible, Passive } = replica.Status;
+  if (restart) return restartState(restart);
   if (transfer) {
     return `${transfer.Phase}: ${size(transfer.CheckpointBytes)}, ${number(transfer.Backlog)} entries left`;
   }
