@@ -11,7 +11,7 @@ const MaxCrashRecord = 120
 type CrashRecorder interface {
 	// SetCrashRecord replaces the record by at most [MaxCrashRecord] bytes. Once it returns, the
 	// record survives a process crash. It need not survive a power loss, and should not wait for
-	// the disk: a replay calls it twice for each entry.
+	// the disk: a replay may call it twice for each entry.
 	SetCrashRecord(record []byte)
 	// CrashRecord returns the record. It is empty if there is none or it is corrupt.
 	CrashRecord() []byte

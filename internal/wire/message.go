@@ -23,17 +23,40 @@ const MessageOverhead = 320
 func (s *Seal) Message(
 	id orderstate.MessageID, answeredUpTo orderstate.SeqNum, method string, payload []byte,
 ) orderstate.Message {
+	m := newMessage(id, answeredUpTo, method, payload)
+	m.Digest = s.Digest(id, answeredUpTo, method, payload)
+	return m
+}
+
+func newMessage(
+	id orderstate.MessageID, answeredUpTo orderstate.SeqNum, method string, payload []byte,
+) orderstate.Message {
 	return orderstate.Message{
-		MessageID: id, AnsweredUpTo: answeredUpTo, Digest: s.Digest(id, answeredUpTo, method, payload),
+		MessageID: id, AnsweredUpTo: answeredUpTo,
 		Body: &Body{Method: method, Payload: payload}, Size: MessageOverhead + len(payload),
 	}
 }
 
 // MessageFromProto validates and converts a logged request from a peer or a journal.
 func (s *Seal) MessageFromProto(p *pb.LoggedMessage) (orderstate.Message, error) {
+	m, err := MessageWithoutDigest(p)
+	if err != nil {
+		return orderstate.Message{}, err
+	}
+	if body, ok := m.Body.(*Body); ok {
+		m.Digest = s.Digest(m.MessageID, m.AnsweredUpTo, body.Method, body.Payload)
+	} else {
+		m.Digest = s.DigestOpening(m.Nonce)
+	}
+	return m, nil
+}
+
+// MessageWithoutDigest is like Seal.MessageFromProto, but leaves the digest 0. It is for a request
+// that has been compared with its order entry before.
+func MessageWithoutDigest(p *pb.LoggedMessage) (orderstate.Message, error) {
 	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
 	if id.SeqNum == 0 && p.GetIsCommand() {
-		return s.Message(id, 0, "", p.GetMessage()), CheckCommand(p.GetMessage())
+		return newMessage(id, 0, "", p.GetMessage()), CheckCommand(p.GetMessage())
 	}
 	if id.SeqNum == 0 {
 		if len(p.GetMessage()) != len(orderstate.Nonce{}) {
@@ -41,15 +64,14 @@ func (s *Seal) MessageFromProto(p *pb.LoggedMessage) (orderstate.Message, error)
 				fmt.Errorf("wire: open entry of session %d has an invalid nonce length %d", id.Session,
 					len(p.GetMessage()))
 		}
-		n := orderstate.Nonce(p.GetMessage())
-		return orderstate.Message{MessageID: id, Digest: s.DigestOpening(n), Nonce: n, Size: MessageOverhead}, nil
+		return orderstate.Message{MessageID: id, Nonce: orderstate.Nonce(p.GetMessage()), Size: MessageOverhead}, nil
 	}
 	if p.GetOutstanding() == 0 || p.GetOutstanding() > p.GetSeqNum() {
 		return orderstate.Message{}, fmt.Errorf("wire: message %v has an invalid outstanding count %d",
 			id, p.GetOutstanding())
 	}
 	answeredUpTo := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
-	return s.Message(id, answeredUpTo, p.GetMethod(), p.GetMessage()), nil
+	return newMessage(id, answeredUpTo, p.GetMethod(), p.GetMessage()), nil
 }
 
 // CheckCommand returns an error that wraps format.ErrNewer if an encoded pb.Command has a case that

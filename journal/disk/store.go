@@ -1,6 +1,7 @@
 package disk
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -174,7 +175,8 @@ type record struct {
 	data   []byte
 }
 
-// records iterates over the records numbered higher than above. A missing number is an error.
+// records iterates over the records numbered higher than above. A missing number is an error. The
+// data of a record is valid only until the next one is read.
 func (s *store) records(above uint64) iter.Seq2[record, error] {
 	return func(yield func(record, error) bool) {
 		err := s.scan(above, func(r record) bool { return yield(r, nil) })
@@ -200,11 +202,10 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 		if err != nil {
 			return err
 		}
-		v, err := it.ValueAndErr()
+		pack, err := it.ValueAndErr()
 		if err != nil {
 			return err
 		}
-		pack := append([]byte(nil), v...)
 		for ; len(pack) > 0; n++ {
 			var data []byte
 			if data, pack, err = splitRecord(pack); err != nil {
@@ -238,7 +239,7 @@ func (s *store) compact(b *pebble.Batch, upTo uint64) error {
 	return b.DeleteRange(recordKey(0), append([]byte(nil), it.Key()...), nil)
 }
 
-// payloads is like records, but yields only the data and skips empty placeholder records.
+// payloads is like records, but yields a copy of the data and skips empty placeholder records.
 func (s *store) payloads(above uint64) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		for r, err := range s.records(above) {
@@ -246,7 +247,7 @@ func (s *store) payloads(above uint64) iter.Seq2[[]byte, error] {
 				yield(nil, fmt.Errorf("disk: %w", err))
 				return
 			}
-			if len(r.data) > 0 && !yield(r.data, nil) {
+			if len(r.data) > 0 && !yield(bytes.Clone(r.data), nil) {
 				return
 			}
 		}

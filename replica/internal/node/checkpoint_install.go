@@ -182,7 +182,7 @@ func (in *incarnation) installJournal(
 		if err := mismatchedSchema(rec.Conflict()); err != nil {
 			return err
 		}
-		in.guard.history.cover(rec.LastTime())
+		in.guard.cover(rec)
 		return nil
 	}
 	unrestored, err = in.install(ctx, s, how)

@@ -25,6 +25,14 @@ const (
 	maxPoisonDelay = time.Minute
 )
 
+// A record for each call would take a fifth of a replay's time. A poison entry is normally near the
+// end of the log, because it has also killed the primary. The *early* calls before that therefore
+// share one record. After a crash with any record, the next process records every call.
+const (
+	lateEntries = 1024    // the entries at the end of a recovered log whose calls are not early
+	earlyID     = "early" // stands for the ID of every early call
+)
+
 // crashHistory is a process's access to the crash record of one journal.
 type crashHistory struct {
 	recorder journal.CrashRecorder       // nil if the journal has none
@@ -62,10 +70,6 @@ func (h *crashHistory) clearRecord() {
 	}
 }
 
-// cover enables crash recording for calls ordered up to last, the timestamp of the log's last
-// entry. That time can be in the future if the primary's clock was ahead.
-func (h *crashHistory) cover(last int64) { h.horizon.Store(max(h.horizon.Load(), last)) }
-
 func (h *crashHistory) isLooping() bool {
 	e := h.previous.Load()
 	return e != nil && e.Crashes >= poisonCrashes
@@ -78,8 +82,22 @@ type poisonGuard struct {
 	skipped atomic.Pointer[skipList]
 	delayed atomic.Pointer[PoisonEntry] // nil unless Enter is waiting
 
-	mu      sync.Mutex    // guards running and the crash record
-	running []PoisonEntry // the recorded tasks; the crash record names the last
+	lastEarly atomic.Uint64 // the calls up to this entry are early
+
+	mu           sync.Mutex    // guards the fields below and the crash record
+	running      []PoisonEntry // the recorded tasks; the crash record names the last
+	runningEarly int           // the early calls that have not ended
+	inEarlyPart  bool          // from the first early call until the last has ended
+}
+
+// cover enables crash recording for the calls of a recovered log. The time of its last entry can be
+// in the future if the primary's clock was ahead.
+func (g *poisonGuard) cover(rec *member.Recovery) {
+	h := g.history
+	h.horizon.Store(max(h.horizon.Load(), rec.LastTime()))
+	if h.recorder != nil && !h.crashed {
+		g.lastEarly.Store(max(uint64(rec.Last()), lateEntries) - lateEntries)
+	}
 }
 
 // skipList holds the IDs of tasks to skip, by order number, which is cheaper to check than an ID.
@@ -107,7 +125,12 @@ func (g *poisonGuard) isSkipped(t executor.Task) bool {
 
 // Enter implements executor.Guard.
 func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
-	if h := g.history; h.recorder != nil && (t.Kind != executor.CallTask || t.Time <= h.horizon.Load()) {
+	isCall := t.Kind == executor.CallTask
+	switch h := g.history; {
+	case isCall && uint64(t.OrderNum) <= g.lastEarly.Load():
+		id = earlyID
+		g.enterEarly()
+	case h.recorder != nil && (!isCall || t.Time <= h.horizon.Load()):
 		e := PoisonEntry{ID: t.ID(), Method: t.Method}
 		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
 			e.Crashes = previous.Crashes
@@ -125,6 +148,17 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 		return id, false
 	}
 	return id, true
+}
+
+// enterEarly counts an early call. Only the first one writes the crash record.
+func (g *poisonGuard) enterEarly() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.runningEarly++
+	if !g.inEarlyPart {
+		g.inEarlyPart = true
+		g.publish()
+	}
 }
 
 // push makes e the task that a crash is attributed to.
@@ -147,9 +181,12 @@ func (g *poisonGuard) remove(id string) (e PoisonEntry, ok bool) {
 }
 
 func (g *poisonGuard) publish() {
-	if n := len(g.running); n > 0 {
+	switch n := len(g.running); {
+	case n > 0:
 		g.history.record(g.running[n-1].ID, g.running[n-1].Crashes)
-	} else {
+	case g.inEarlyPart:
+		g.history.record(earlyID, 0)
+	default:
 		g.history.clearRecord()
 	}
 }
@@ -168,6 +205,16 @@ func (g *poisonGuard) Resume(id string) {
 func (g *poisonGuard) Leave(id string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	if id == earlyID {
+		g.runningEarly--
+	}
+	// Executed does not include the entry of the task yet.
+	if g.runningEarly == 0 && uint64(g.in.machine.Executed())+1 >= g.lastEarly.Load() {
+		g.inEarlyPart = false
+	}
+	if id == earlyID && g.inEarlyPart {
+		return
+	}
 	g.remove(id)
 	g.publish()
 	h := g.history

@@ -42,7 +42,7 @@ func Read(c journal.Contents, progress func()) *Log {
 	if c.Checkpoint != nil {
 		l.Err = l.openCheckpoint(progress) // continue regardless: a quarantine must not be forgotten
 	}
-	for r, err := range l.All() {
+	for r, err := range decodeAll(c.Records, decodeWithoutMessages) {
 		progress()
 		if err != nil {
 			l.Err = cmp.Or(l.Err, err)
@@ -105,7 +105,7 @@ func (f *watchedFile) ReadAt(b []byte, at int64) (int, error) {
 }
 
 // All iterates over the records. It reads them again, because a log may not fit in memory twice.
-func (l *Log) All() iter.Seq2[Record, error] { return decodeAll(l.Records) }
+func (l *Log) All() iter.Seq2[Record, error] { return decodeAll(l.Records, Decode) }
 
 // Close closes File, unless a new owner has set it to nil.
 func (l *Log) Close() {
@@ -120,7 +120,7 @@ func (l *Log) Close() {
 // quarantine concerns only this replica, and is omitted.
 func Tail(c journal.Contents, from orderstate.OrderNum) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
-		for r, err := range decodeAll(c.Records) {
+		for r, err := range decodeAll(c.Records, Decode) {
 			omit := err == nil && (r.GetQuarantine() != nil || r.last() != 0 && r.last() < from)
 			if !omit && !yield(r, err) {
 				return
@@ -129,7 +129,7 @@ func Tail(c journal.Contents, from orderstate.OrderNum) iter.Seq2[Record, error]
 	}
 }
 
-func decodeAll(records iter.Seq2[[]byte, error]) iter.Seq2[Record, error] {
+func decodeAll(records iter.Seq2[[]byte, error], decode func([]byte) (Record, error)) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
 		if records == nil {
 			return
@@ -139,7 +139,7 @@ func decodeAll(records iter.Seq2[[]byte, error]) iter.Seq2[Record, error] {
 				yield(Record{}, err)
 				return
 			}
-			if !yield(Decode(b)) {
+			if !yield(decode(b)) {
 				return
 			}
 		}

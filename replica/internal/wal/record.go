@@ -21,6 +21,22 @@ func Decode(b []byte) (Record, error) {
 	return r, proto.Unmarshal(b, r.JournalRecord)
 }
 
+// decodeWithoutMessages is like Decode, but skips the requests, which are most of a record.
+func decodeWithoutMessages(b []byte) (Record, error) {
+	var kept []byte
+	for rest := b; len(rest) > 0; {
+		field, _, n := protowire.ConsumeField(rest)
+		if n < 0 {
+			return Record{}, protowire.ParseError(n)
+		}
+		if field != messagesField {
+			kept = append(kept, rest[:n]...)
+		}
+		rest = rest[n:]
+	}
+	return Decode(kept)
+}
+
 // last returns the last entry that r holds or has a checksum for. It returns 0 if r concerns no
 // particular entry.
 func (r Record) last() orderstate.OrderNum {
@@ -45,12 +61,21 @@ type Entries struct {
 }
 
 // Open authenticates and returns the entries of r.
-func (r Record) Open(seal *wire.Seal) (Entries, error) {
+func (r Record) Open(seal *wire.Seal) (Entries, error) { return r.open(seal, seal.MessageFromProto) }
+
+// Reopen is like Open for a record whose entries have been recovered before. It does not compute
+// the digests of the messages again.
+func (r Record) Reopen(seal *wire.Seal) (Entries, error) {
+	return r.open(seal, wire.MessageWithoutDigest)
+}
+
+func (r Record) open(seal *wire.Seal, convert func(*pb.LoggedMessage) (orderstate.Message, error)) (Entries, error) {
 	announced, err := wire.RunsFromProto(r.GetOrder())
 	if err != nil {
 		return Entries{}, err
 	}
 	e := Entries{Starts: wire.StartsFromProto(r.GetStarts()),
+		Order:    make([]orderstate.Ordered, 0, len(r.GetMessages())),
 		Messages: make([]orderstate.Message, len(r.GetMessages()))}
 	for _, a := range announced {
 		run, err := seal.Open(a)
@@ -64,7 +89,7 @@ func (r Record) Open(seal *wire.Seal) (Entries, error) {
 		}
 	}
 	for i, p := range r.GetMessages() {
-		if e.Messages[i], err = seal.MessageFromProto(p); err != nil {
+		if e.Messages[i], err = convert(p); err != nil {
 			return Entries{}, err
 		}
 	}

@@ -6,6 +6,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 )
@@ -137,5 +139,32 @@ func TestCrashLoopOfOneBackupNeedsNoOperator(t *testing.T) {
 		g.supervise("the backup", func() bool { return !g.crashed[1].Load() && g.isReady() })
 		g.kill(0)
 		g.wantItems("a")
+	})
+}
+
+// The calls at the start of a long log share one crash record until a process dies among them.
+func TestCrashLoopEarlyInALongLogIsReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newScriptGroup(t, nil, disks.Sync)
+		g.code.Store(wrapperspb.String("add:a"))
+		g.run("code")
+		conn := g.dial()
+		for range 1100 {
+			if _, err := runScript(conn, time.Minute, ""); err != nil {
+				t.Fatal(err)
+			}
+		}
+		g.restart()
+		g.supervise("both replicas", g.isReady)
+		g.kill(0, 1)
+		j := g.disks[0].Open()
+		if record := j.CrashRecord(); len(record) > 0 {
+			t.Errorf("a complete replay has left the crash record %q", record)
+		}
+		g.closeDisks(0)
+		g.code.Store(wrapperspb.String("die"))
+		g.Start(0)
+		g.Start(1)
+		g.skipPoison("call", scriptRun)
 	})
 }

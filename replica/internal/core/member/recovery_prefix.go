@@ -57,7 +57,7 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 	for record, err := range records {
 		var entries wal.Entries
 		if err == nil {
-			entries, err = record.Open(p.seal)
+			entries, err = record.Reopen(p.seal)
 		}
 		if err != nil {
 			return p.unlessDropped(err)
@@ -73,6 +73,7 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 			e := executor.Entry{Ordered: o}
 			if o.Kind.HasMessage() {
 				e.Logged = messages[o.Message()]
+				e.Logged.Digest = o.Digest
 			}
 			batch = append(batch, e)
 			next = next + 1
@@ -83,7 +84,7 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 			if !p.send(batch) || o.OrderNum == p.last {
 				return nil
 			}
-			batch = nil
+			batch = make([]executor.Entry, 0, len(batch))
 			size = 0
 		}
 	}
