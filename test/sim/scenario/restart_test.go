@@ -82,7 +82,8 @@ func TestLongRestartReportsItsProgress(t *testing.T) {
 					c.Start(i)
 				}
 				phases := followRestart(t, c, 1, calls)
-				if !slices.Contains(phases, replica.RestartRestoring) || phases[len(phases)-1] != replica.RestartReplaying {
+				if !slices.Contains(phases, replica.RestartRestoring) ||
+					phases[len(phases)-1] != replica.RestartReplaying {
 					t.Errorf("got the phases %v, want restoring and finally replaying", phases)
 				}
 				time.Sleep(time.Second)
@@ -94,7 +95,7 @@ func TestLongRestartReportsItsProgress(t *testing.T) {
 	}
 }
 
-// A passive backup never executes its log, and a replica that waits for its peers makes no progress.
+// A passive backup never executes its log, and a wait for peers has no progress to log.
 func TestRestartOfPassiveReplicasWaitsQuietlyAndEnds(t *testing.T) {
 	for _, mode := range []replica.Option{replica.WithPassive(replica.Warm), replica.WithPassive(replica.Cold)} {
 		synctest.Test(t, func(t *testing.T) {
