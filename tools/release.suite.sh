@@ -81,7 +81,8 @@ tar -xzf "$dist/understudy_${version#v}_$(go env GOHOSTOS)_$(go env GOHOSTARCH).
 cd "$SCRATCH"
 bin/understudyvet --help >/dev/null 2>&1
 [[ $(bin/understudyctl version) == "understudyctl $version,"* ]] || fail "wrong version: $(bin/understudyctl version)"
-bin/understudyctl init service
+# No proxy has this version, so init cannot tidy its module. check-install tests one that it can.
+GOPROXY=off bin/understudyctl init service >log 2>&1 || grep -q 'go mod tidy failed' log || fail "init: $(cat log)"
 grep -q "/understudy $version\$" service/go.mod || fail "init does not require the release: $(cat service/go.mod)"
 ! grep -q replace service/go.mod || fail "init has written replace directives"
 echo "release suite: ok"
