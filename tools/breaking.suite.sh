@@ -3,13 +3,8 @@
 # Needs: git
 #
 # The baseline is the first of these that exists: BREAKING_AGAINST, the commit at which HEAD
-# branched from main, the latest release, the parent of HEAD. The check is skipped if a commit after
-# the baseline has the trailer "Breaks-Wire: reason".
-
-skip() {
-	echo "breaking: skipped: $1"
-	exit 0
-}
+# branched from main, the latest release, the parent of HEAD. It counts only if it follows the commit
+# that froze the formats, which is always a baseline too.
 
 commit() { git rev-parse --quiet --verify "$1^{commit}"; }
 
@@ -33,20 +28,27 @@ base() {
 	commit "$ref" || true
 }
 
-[ -n "$(find proto -name '*.proto' 2>/dev/null)" ] || skip "no .proto files"
-against=$(base)
-[ -n "$against" ] || skip "HEAD has no parent"
-old=$(mktemp -d)
-trap 'rm -rf "$old"' EXIT
-[ -n "$(git ls-tree -r --name-only "$against" proto | grep '\.proto$' || true)" ] ||
-	skip "no .proto in $(git rev-parse --short "$against")"
-waiver=$(git log -1 --format='%h %(trailers:key=Breaks-Wire,separator=%x2C)' --grep '^Breaks-Wire: ' "$against..HEAD")
-[ -z "$waiver" ] || skip "$waiver"
-# Use a copy, because buf's git input does not work in linked worktrees.
-git archive "$against" proto | tar -x -C "$old"
-cp buf.yaml "$old"
-$BUF breaking --against "$old" || {
-	echo "breaking: compared with $(git log -1 --format='%h (%s)' "$against")." \
-		"If the break is intended, end the commit message with: Breaks-Wire: reason" >&2
-	exit 1
+# compare checks proto/ against the commit $1.
+compare() {
+	local old
+	old=$(mktemp -d "$SCRATCH/XXXXXX")
+	# Use a copy, because buf's git input does not work in linked worktrees.
+	git archive "$1" proto | tar -x -C "$old"
+	cp buf.yaml "$old"
+	$BUF breaking --against "$old" || {
+		echo "breaking: compared with $(git log -1 --format='%h (%s)' "$1")." \
+			"The formats are frozen; see docs/reference/compatibility.md" >&2
+		exit 1
+	}
 }
+
+against=$(base)
+if ! frozen=$(tools/frozen.sh 1); then
+	# The golden files still protect a shallow clone or a source archive.
+	echo "breaking: skipped: the history lacks the commit that froze the formats"
+	exit 0
+fi
+compare "$frozen"
+if [ -n "$against" ] && git merge-base --is-ancestor "$frozen" "$against"; then
+	compare "$against"
+fi

@@ -42,5 +42,13 @@ func (c *Cluster) launch(name string, args []string, onEvent func(ledger.Event))
 	}
 }
 
+// UseBinary makes the replicas and clients that start from now on run another build of
+// test/harness/cmd/ledger. It returns the path of the previous one.
+func (c *Cluster) UseBinary(path string) (previous string) {
+	previous = c.binary
+	c.binary = path
+	return previous
+}
+
 // logPath returns the log file shared by all processes with this name.
 func (c *Cluster) logPath(name string) string { return filepath.Join(c.logs, name+".log") }
