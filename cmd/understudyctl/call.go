@@ -8,9 +8,11 @@ import (
 	"io"
 	"net/url"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -34,6 +36,7 @@ call is an ordinary client, so the service's own authentication applies: see --t
 --principal. It fetches the method's descriptor with gRPC reflection, which server.Main provides.
 For a service without that it asks the peer port, which requires an operator certificate.`,
 		Example: `  understudyctl call bank Deposit '{"account": "alice", "amount": 5}'
+  understudyctl call queue Watch '{"queue": "mail"}' --timeout 1h
   understudyctl call bank bank.v1.Bank/Total --group bank.s1 --header "authorization=Bearer $TOKEN"`,
 		Args: usage(cobra.RangeArgs(2, 3)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -65,10 +68,7 @@ For a service without that it asks the peer port, which requires an operator cer
 				defer conn.Close()
 				ctx = metadata.NewOutgoingContext(ctx, parseHeaders(headers))
 				err = m.call(ctx, conn, requests, cmd.OutOrStdout(), transport.CallGroup(shard))
-				if s, ok := status.FromError(err); ok && err != nil {
-					return fmt.Errorf("%v: %s", s.Code(), oneLine(s.Message()))
-				}
-				return err
+				return describeCallError(ctx, err, m.desc.IsStreamingServer())
 			})
 		},
 	}
@@ -77,6 +77,22 @@ For a service without that it asks the peer port, which requires an operator cer
 		"the `name` as which the service identifies the caller (default: derived from the certificate in --tls)")
 	cmd.Flags().StringVar(&shard, "group", "", "the `group` of a sharded service that runs a method without keys")
 	return cmd
+}
+
+// describeCallError formats the status of a call that ran with ctx. A subscription has no end of
+// its own, so the error names --timeout if that has ended a stream of responses.
+func describeCallError(ctx context.Context, err error, serverStreams bool) error {
+	s, ok := status.FromError(err)
+	if !ok || err == nil {
+		return err
+	}
+	message := oneLine(s.Message())
+	deadline, ok := ctx.Deadline()
+	expired := ok && !time.Now().Before(deadline) // ctx.Err can lag behind the deadline
+	if serverStreams && expired && s.Code() == codes.DeadlineExceeded {
+		message += "; to keep the stream open, raise --timeout"
+	}
+	return fmt.Errorf("%v: %s", s.Code(), message)
 }
 
 // parseRequests reads all requests before any is sent, so that a typo changes nothing.

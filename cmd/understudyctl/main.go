@@ -52,14 +52,14 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) int {
 	root.SetArgs(args)
 	root.SetOut(out)
 	root.SetErr(errOut)
-	err := root.ExecuteContext(ctx)
+	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return exitOK
 	}
 	fmt.Fprintln(errOut, "understudyctl:", err)
 	switch {
 	case errors.As(err, new(usageError)):
-		fmt.Fprintln(errOut, "Run 'understudyctl --help' for usage.")
+		fmt.Fprintf(errOut, "Run '%s --help' for usage.\n", cmd.CommandPath())
 		return exitUsage
 	case errors.Is(err, errNoPrimary):
 		return exitNoPrimary
@@ -91,6 +91,9 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 i
 			err := fromEnvironment(cmd.Flags())
 			if err == nil && a.namespace != "" && cmd.Flags().Changed("etcd") {
 				return usageError{errors.New("--etcd and --kubernetes are mutually exclusive")}
+			}
+			if err == nil && a.timeout <= 0 {
+				return usageError{errors.New("--timeout must be positive; to wait longer, pass a value such as 24h")}
 			}
 			return err
 		},

@@ -3,11 +3,14 @@ package main
 import (
 	"context"
 	"net"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -69,4 +72,25 @@ func TestReadTimesOutIfEtcdHangs(t *testing.T) {
 			t.Errorf("read returned after %v with %v, want an error after 1s", took, err)
 		}
 	})
+}
+
+func TestCallNamesTheTimeoutOnlyIfItEndedAStream(t *testing.T) {
+	for name, tt := range map[string]struct {
+		left          time.Duration
+		code          codes.Code
+		serverStreams bool
+		want          bool
+	}{
+		"stream":                  {0, codes.DeadlineExceeded, true, true},
+		"unary call":              {0, codes.DeadlineExceeded, false, false},
+		"deadline of the handler": {time.Hour, codes.DeadlineExceeded, true, false},
+		"other error":             {0, codes.OutOfRange, true, false},
+	} {
+		ctx, cancel := context.WithTimeout(t.Context(), tt.left)
+		err := describeCallError(ctx, status.Error(tt.code, "cause"), tt.serverStreams)
+		cancel()
+		if got := strings.Contains(err.Error(), "raise --timeout"); got != tt.want {
+			t.Errorf("%s: %q names --timeout: %v, want %v", name, err, got, tt.want)
+		}
+	}
 }
