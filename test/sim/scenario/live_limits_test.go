@@ -260,6 +260,35 @@ func TestStockStreamsEndWhenTheirCredentialsExpire(t *testing.T) {
 		understudytest.ServerOptions(grpc.ChainStreamInterceptor(hide)))
 }
 
+func TestStalledSubscriberDoesNotDelayAStop(t *testing.T) {
+	for name, tt := range map[string]struct {
+		isStock bool
+		stopped int
+	}{
+		"stock client of a backup":    {true, 1},
+		"stock client of the primary": {true, 0},
+		"library client":              {false, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFeeds(t, 3, func(t *testing.T, g *feedGroup) {
+				g.write(feedAppend,
+					&feedItem{Name: "full", Number: 8, DefaultValue: strings.Repeat("x", wire.WindowSize)})
+				conn := g.conn
+				if tt.isStock {
+					conn = g.DialStock("stock", []int{tt.stopped})
+				}
+				g.subscribe(conn, feedEvents, &feedItem{Name: "full"})
+				time.Sleep(time.Second)
+				start := time.Now()
+				mustSucceed(t, g.Replica(tt.stopped).Stop(t.Context()))
+				if took := time.Since(start); took > 3*time.Second {
+					t.Errorf("Stop took %v", took)
+				}
+			})
+		})
+	}
+}
+
 func TestFollowRunsInAUnitTest(t *testing.T) {
 	t.Parallel()
 	ctx := understudytest.Context(t, feedItems, feedCounts, feedValues)
