@@ -82,12 +82,12 @@ type poisonGuard struct {
 	skipped atomic.Pointer[skipList]
 	delayed atomic.Pointer[PoisonEntry] // nil unless Enter is waiting
 
-	lastEarly atomic.Uint64 // the calls up to this entry are early
+	lastEarly   atomic.Uint64 // the calls up to this entry are early
+	inEarlyPart atomic.Bool   // from the first early call until the last has ended; written under mu
 
 	mu           sync.Mutex    // guards the fields below and the crash record
 	running      []PoisonEntry // the recorded tasks; the crash record names the last
 	runningEarly int           // the early calls that have not ended
-	inEarlyPart  bool          // from the first early call until the last has ended
 }
 
 // cover enables crash recording for the calls of a recovered log. The time of its last entry can be
@@ -130,7 +130,8 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	case isCall && uint64(t.OrderNum) <= g.lastEarly.Load():
 		id = earlyID
 		g.enterEarly()
-	case h.recorder != nil && (!isCall || t.Time <= h.horizon.Load()):
+	// The log may have ended without a task, so a new call must be able to end the early part.
+	case h.recorder != nil && (!isCall || t.Time <= h.horizon.Load() || g.inEarlyPart.Load()):
 		e := PoisonEntry{ID: t.ID(), Method: t.Method}
 		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
 			e.Crashes = previous.Crashes
@@ -155,8 +156,8 @@ func (g *poisonGuard) enterEarly() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.runningEarly++
-	if !g.inEarlyPart {
-		g.inEarlyPart = true
+	if !g.inEarlyPart.Load() {
+		g.inEarlyPart.Store(true)
 		g.publish()
 	}
 }
@@ -184,7 +185,7 @@ func (g *poisonGuard) publish() {
 	switch n := len(g.running); {
 	case n > 0:
 		g.history.record(g.running[n-1].ID, g.running[n-1].Crashes)
-	case g.inEarlyPart:
+	case g.inEarlyPart.Load():
 		g.history.record(earlyID, 0)
 	default:
 		g.history.clearRecord()
@@ -210,9 +211,9 @@ func (g *poisonGuard) Leave(id string) {
 	}
 	// Executed does not include the entry of the task yet.
 	if g.runningEarly == 0 && uint64(g.in.machine.Executed())+1 >= g.lastEarly.Load() {
-		g.inEarlyPart = false
+		g.inEarlyPart.Store(false)
 	}
-	if id == earlyID && g.inEarlyPart {
+	if id == earlyID && g.inEarlyPart.Load() {
 		return
 	}
 	g.remove(id)

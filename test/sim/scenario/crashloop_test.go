@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	disks "github.com/understudy-rpc/understudy/journal"
@@ -166,5 +167,32 @@ func TestCrashLoopEarlyInALongLogIsReported(t *testing.T) {
 		g.Start(0)
 		g.Start(1)
 		g.skipPoison("call", scriptRun)
+	})
+}
+
+// A record that outlives the replay would make the next restart execute its calls one at a time.
+func TestReplayThatEndsWithoutCallsLeavesNoCrashRecord(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newScriptGroup(t, nil, disks.Sync)
+		g.run("add:a")
+		for g.Replica(0).Status().Ordered < 1100 {
+			conn := g.dial()
+			// The call is rejected, but the session has two entries.
+			err := conn.Invoke(t.Context(), scriptRun+"Missing", new(script), new(script))
+			wantCode(t, "an unknown method", err, codes.Unimplemented)
+			mustSucceed(t, conn.Close())
+			if t.Failed() || g.clients > 1100 {
+				t.Fatal("the sessions have not filled the log")
+			}
+		}
+		g.restart()
+		g.supervise("both replicas", g.isReady)
+		g.run("add:b")
+		g.AwaitExecuted()
+		g.kill(0, 1)
+		if record := g.disks[0].Open().CrashRecord(); len(record) > 0 {
+			t.Errorf("got the crash record %q, want none", record)
+		}
+		g.closeDisks(0)
 	})
 }
