@@ -65,28 +65,31 @@ func (w *Writer) SetCheckpointSize(size int64) { w.checkpointSize = size }
 // small, a primary takes one half as often, because a snapshot blocks calls.
 func (w *Writer) CheckpointDue(primary bool) bool {
 	if primary {
-		return w.exceeds(2, 1)
+		return w.exceeds(2, 1, entryWeight)
 	}
-	return w.exceeds(1, 1)
+	return w.exceeds(1, 1, entryWeight)
 }
 
 // CheckpointOverdue reports whether a replica must take its checkpoint without waiting for others.
 func (w *Writer) CheckpointOverdue(primary bool) bool {
 	if primary {
-		return w.exceeds(2.5, 1.25)
+		return w.exceeds(2.5, 1.25, entryWeight)
 	}
-	return w.exceeds(1.5, 1.25)
+	return w.exceeds(1.5, 1.25, entryWeight)
 }
 
-// IsFull reports whether a checkpoint is needed even at the cost of aborting streaming calls.
-func (w *Writer) IsFull() bool { return w.exceeds(3, 1.5) }
+// IsFull reports whether a checkpoint is needed even at the cost of aborting streaming calls. It
+// protects the disk and the memory, so it ignores entryWeight: a faster restart is not worth a
+// failed call.
+func (w *Writer) IsFull() bool { return w.exceeds(3, 1.5, 0) }
 
 // exceeds reports whether the log has reached both a multiple of the threshold for a small state
-// and a multiple of the one for a large state.
-func (w *Writer) exceeds(small, large float64) bool {
+// and a multiple of the one for a large state. For the latter, each entry adds perEntry bytes to
+// the log's size.
+func (w *Writer) exceeds(small, large, perEntry float64) bool {
 	bytes := float64(w.logged)
 	entries := float64(w.written.Last) - float64(w.checkpointAt)
-	weight := bytes + entries*entryWeight
+	weight := bytes + entries*perEntry
 	return w.Enabled() && (bytes >= small*float64(w.limit/4) || entries >= small*checkpointEntries) &&
 		(weight >= large*checkpointRatio*float64(w.checkpointSize) || entries >= large*float64(w.limit/entryMemory))
 }
