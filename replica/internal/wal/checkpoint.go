@@ -65,31 +65,29 @@ func (w *Writer) SetCheckpointSize(size int64) { w.checkpointSize = size }
 // small, a primary takes one half as often, because a snapshot blocks calls.
 func (w *Writer) CheckpointDue(primary bool) bool {
 	if primary {
-		return w.exceeds(2, 1, entryWeight)
+		return w.exceeds(2, 1)
 	}
-	return w.exceeds(1, 1, entryWeight)
+	return w.exceeds(1, 1)
 }
 
 // CheckpointOverdue reports whether a replica must take its checkpoint without waiting for others.
 func (w *Writer) CheckpointOverdue(primary bool) bool {
 	if primary {
-		return w.exceeds(2.5, 1.25, entryWeight)
+		return w.exceeds(2.5, 1.25)
 	}
-	return w.exceeds(1.5, 1.25, entryWeight)
+	return w.exceeds(1.5, 1.25)
 }
 
 // IsFull reports whether a checkpoint is needed even at the cost of aborting streaming calls. It
-// protects the disk and the memory, so it ignores entryWeight: a faster restart is not worth a
-// failed call.
-func (w *Writer) IsFull() bool { return w.exceeds(3, 1.5, 0) }
+// uses the weight too, or one stream without saved progress would undo the bound on a restart.
+func (w *Writer) IsFull() bool { return w.exceeds(3, 1.5) }
 
 // exceeds reports whether the log has reached both a multiple of the threshold for a small state
-// and a multiple of the one for a large state. For the latter, each entry adds perEntry bytes to
-// the log's size.
-func (w *Writer) exceeds(small, large, perEntry float64) bool {
+// and a multiple of the one for a large state.
+func (w *Writer) exceeds(small, large float64) bool {
 	bytes := float64(w.logged)
 	entries := float64(w.written.Last) - float64(w.checkpointAt)
-	weight := bytes + entries*perEntry
+	weight := bytes + entries*entryWeight
 	return w.Enabled() && (bytes >= small*float64(w.limit/4) || entries >= small*checkpointEntries) &&
 		(weight >= large*checkpointRatio*float64(w.checkpointSize) || entries >= large*float64(w.limit/entryMemory))
 }
@@ -102,7 +100,7 @@ type Timing struct {
 }
 
 // CheckpointDueByTime reports whether the age of the log or its execution time calls for a
-// checkpoint. Unlike its size, they never justify aborting a streaming call.
+// checkpoint. Unlike its weight, they never justify aborting a streaming call.
 func (w *Writer) CheckpointDueByTime(t Timing) bool {
 	maxAge := max(checkpointAge, time.Duration(w.checkpointSize/ageRate)*time.Second)
 	maxExecution := max(checkpointExecution, time.Duration(w.checkpointSize/executionRate)*time.Second)

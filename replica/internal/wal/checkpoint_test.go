@@ -29,9 +29,9 @@ func TestCheckpointIsDueByTheCostOfTheEntriesAndTheirBytes(t *testing.T) {
 		{"small state, tiny updates", mib, 64, 65_536, 196_608},
 		{"small state, huge values", mib, mib, 32, 96},
 		// The restart benchmark relies on this row for the longest log.
-		{"updates of one row", 96 * mib, 1024, 65_536, 294_912},
-		{"large state, tiny updates", 264 * mib, 64, 262_144, 3 << 19},
-		{"large state, huge values", 513 * mib, mib, 1024, 1539},
+		{"updates of one row", 96 * mib, 1024, 65_536, 98_304},
+		{"large state, tiny updates", 264 * mib, 64, 262_144, 393_216},
+		{"large state, huge values", 513 * mib, mib, 1024, 1536},
 		{"huge state", 8192 * mib, 64, 1 << 20, 3 << 19},
 	} {
 		at := func(entries int) *Writer { return writerWith(c.checkpointSize, entries, c.entrySize) }
