@@ -3,6 +3,7 @@ package simulation
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -80,16 +81,30 @@ func (r *run) failOneWay(ctx context.Context) error {
 	return nil
 }
 
-// recordOutboxFailure saves the error of a log record about a call that has left the outbox.
+// outboxFailure describes a call that has become a dead letter.
+type outboxFailure struct{ method, key, err string }
+
+// isPoison is like verifier.isPoison. The dead letter reports the call's unknown outcome.
+func (f outboxFailure) isPoison(disks journal.Durability) bool {
+	return strings.Contains(f.err, " crashed in succession") && disks != journal.InMemory
+}
+
+// recordOutboxFailure saves a log record about a call that has left the outbox.
 func (c *counts) recordOutboxFailure(r slog.Record) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	attrs := map[string]string{}
 	r.Attrs(func(a slog.Attr) bool {
-		if a.Key == "err" {
-			c.outboxFailures = append(c.outboxFailures, a.Value.String())
-		}
+		attrs[a.Key] = a.Value.String()
 		return true
 	})
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.outboxFailures = append(c.outboxFailures, outboxFailure{attrs["method"], attrs["key"], attrs["err"]})
+}
+
+func (c *counts) copyOutboxFailures() []outboxFailure {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Clone(c.outboxFailures)
 }
 
 // checkOutbox checks that every committed one-way call was executed, that the calls of one key were
@@ -102,12 +117,11 @@ func (v *verifier) checkOutbox() {
 	one := v.rec
 	two := v.rec.Second
 	poisoned := 0 // each may explain one call that was never executed
-	for _, err := range one.Coverage.outboxFailures {
-		// As in isPoison. The call becomes a dead letter, which reports its unknown outcome.
-		poison := strings.Contains(err, " crashed in succession") && two.Plan.Disks != journal.InMemory
+	for _, f := range one.Coverage.outboxFailures {
+		poison := f.isPoison(two.Plan.Disks)
 		poisoned += boolToInt(poison)
-		if strings.Contains(err, rejectionText) || !two.Loss.Possible && !poison {
-			v.failf("outbox: a call failed: %s", err)
+		if strings.Contains(f.err, rejectionText) || !two.Loss.Possible && !poison {
+			v.failf("outbox: a call failed: %s", f.err)
 		}
 	}
 	// A primary that loses its epoch may leave a dead letter without having logged its cause.

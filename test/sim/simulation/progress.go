@@ -178,6 +178,7 @@ func (w *progress) finish() {
 	w.awaitNoRows("the queues did not drain", queueKey(0), queueKey(1))
 	r.liftQuotas() // so that a queue that is stuck does not fail the other checks too
 	time.Sleep(settledAt - r.elapsed())
+	w.retryPoisonedJobs()
 	w.awaitLastRounds()
 	w.cancel()
 	w.wait()

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // A producer submits jobs faster than the workers finish them, so the state stays at its quota. As
@@ -171,6 +172,35 @@ func (w *progress) work(i int) {
 		w.update(func(rec *ProgressRecord) { rec.Acknowledged[job] = true })
 		// After a failure the lease expires, and a worker gets the job again.
 		_, _ = w.call(w.ctx, i, "Acknowledge", &keyedRequest{Edition: job}, p.deadline(d))
+	}
+}
+
+// retryPoisonedJobs retries the deliveries that became dead letters because three primaries crashed
+// under them, as an operator would. The workers must then finish those jobs too.
+func (w *progress) retryPoisonedJobs() {
+	r := w.r
+	for _, f := range r.coverage.copyOutboxFailures() {
+		if f.method != progressService+"Deliver" || !f.isPoison(r.plan.Disks) {
+			continue
+		}
+		for _, g := range r.groups { // the dead letter may have moved with its slot
+			view := g.cluster.View()
+			primary, _ := view.Locate(view.Primary)
+			retry := &pb.DeadLettersRequest{
+				Group:  g.cluster.Group(),
+				Action: pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY,
+				Key:    []byte(f.key),
+			}
+			// After a failure the job stays unfinished, which checkQueues reports.
+			_ = r.admin(r.ctx, primary, recoveryTimeout, func(ctx context.Context, c pb.AdminClient) error {
+				letters, err := c.DeadLetters(ctx, retry)
+				for err == nil {
+					_, err = letters.Recv()
+				}
+				return err
+			})
+		}
+		w.awaitNoRows("a retried job was not finished", queueKey(0), queueKey(1))
 	}
 }
 

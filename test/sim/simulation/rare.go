@@ -28,7 +28,7 @@ type counts struct {
 	ended    map[uint64]time.Time // by session, when its client closed or crashed
 	detached []detachment
 
-	outboxFailures []string
+	outboxFailures []outboxFailure
 	effects        map[string]bool // the requests that have started a side effect
 }
 
