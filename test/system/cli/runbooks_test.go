@@ -119,8 +119,8 @@ func (in *incident) shell(line string) ([]byte, error) {
 		line = strings.ReplaceAll(line, " ID", " "+groupID())
 	}
 	cmd := exec.CommandContext(in.t.Context(), "sh", "-c", strings.NewReplacer("greeter", "test", "GROUP", "test",
-		"REPLICA", "c", "NAME", "a", "DIR", "old/a", "new-etcd:2379", in.etcd.Addr, "etcd-1:2379", in.etcd.Addr).
-		Replace(line))
+		"REPLICA", "c", "NAME", "a", "DIR", "old/a", "new-etcd:2379", in.etcd.Addr, "etcd-1:2379", in.etcd.Addr,
+		"--tls ada", "--tls "+in.tlsDir).Replace(line))
 	return cmd.CombinedOutput()
 }
 
