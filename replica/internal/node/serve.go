@@ -191,7 +191,7 @@ func (n *Node) checkStore(ctx context.Context) error {
 			return fmt.Errorf("replica: election store is unreachable: %w: %w", err, reason)
 		}
 	}
-	return fmt.Errorf("replica: election store is unreachable: %w", err)
+	return fmt.Errorf("replica: election store is unreachable: %w; check its address, and that it is running", err)
 }
 
 // recordIncarnationEnd logs why an incarnation ended and returns the pause before the next one. The
