@@ -334,7 +334,7 @@ func (v *verifier) checkNow(c Call) {
 			break
 		}
 	}
-	behind, ahead := v.rec.Plan.timeErrors(firstEntry)
+	behind, ahead := v.rec.Plan.timeErrors(firstEntry, c.Ended)
 	now := time.UnixMicro(c.Reply.Now).Sub(v.rec.Began)
 	if at := c.Ended + ahead; now > at {
 		v.failf("time: %v has Now = %v, want at most %v", c, now, at)

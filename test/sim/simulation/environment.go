@@ -83,16 +83,18 @@ func (p Plan) clockOffsets() (behind, ahead time.Duration) {
 	return behind, ahead
 }
 
-// timeErrors returns how far Now may be behind and ahead of the true time. firstEntry is a time by
-// which the log had an entry. Until then, and after a restart from disk, a group may have to trust
-// one wall clock.
-func (p Plan) timeErrors(firstEntry time.Duration) (behind, ahead time.Duration) {
+// timeErrors returns how far Now may be behind and ahead of the true time at the time now.
+// firstEntry is a time by which the log had an entry. Until then, and after a restart from disk, a
+// group may have to trust one wall clock.
+func (p Plan) timeErrors(firstEntry, now time.Duration) (behind, ahead time.Duration) {
 	var reach time.Duration // each jump can move the group's time by the tolerance
+	var sinceJump time.Duration
 	mayTrust := p.Disks != journal.InMemory
 	for _, f := range p.Faults {
 		if f.Kind == "clock jump" {
 			reach = reach + clock.Tolerance
 			mayTrust = mayTrust || f.At <= firstEntry
+			sinceJump = max(sinceJump, now-f.At)
 		}
 	}
 	behind, ahead = p.clockOffsets()
@@ -100,9 +102,21 @@ func (p Plan) timeErrors(firstEntry time.Duration) (behind, ahead time.Duration)
 		return behind, ahead
 	}
 	if mayTrust {
-		return min(behind, -reach), max(ahead, reach)
+		// The correct wall clocks are then too far away, so the group follows an elapsed clock.
+		lost, gained := p.driftErrors(sinceJump)
+		return min(behind+lost, -reach), max(ahead+gained, reach)
 	}
 	return -reach, reach // elapsed clocks drift in both directions
+}
+
+// driftErrors returns the errors of the slowest and the fastest elapsed clock after d.
+func (p Plan) driftErrors(d time.Duration) (behind, ahead time.Duration) {
+	for _, drift := range p.Drift {
+		offset := time.Duration(drift * float64(d))
+		behind = min(behind, offset)
+		ahead = max(ahead, offset)
+	}
+	return behind, ahead
 }
 
 // span is a time interval relative to the start of the run.
