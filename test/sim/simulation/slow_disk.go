@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/journal"
 )
 
@@ -41,9 +42,15 @@ func (p *Plan) addSlowDisk() {
 	d.Shuffle(len(roles), func(i, j int) { roles[i], roles[j] = roles[j], roles[i] })
 	at := d.between(0, p.HealAt/3)
 	cut := d.between(at+100*time.Millisecond, p.HealAt-time.Millisecond)
+	latency := oneOf(d, d.between(2*time.Millisecond, 50*time.Millisecond), d.between(time.Second, 4*time.Second))
+	if lag := timeouts.From(0).DiskLag(); latency > lag && newRNG(p.Seed, 3803).percent(50) {
+		// Most runs are too short for an eviction.
+		p.Load += 2 * lag
+		p.HealAt += 2 * lag
+		cut += 2 * lag
+	}
 	p.Faults = append(p.Faults,
-		Fault{At: at, For: cut - at + time.Millisecond, Kind: slowDisk, Hosts: roles[:1],
-			Extra: oneOf(d, d.between(2*time.Millisecond, 50*time.Millisecond), d.between(time.Second, 4*time.Second))},
+		Fault{At: at, For: cut - at + time.Millisecond, Kind: slowDisk, Hosts: roles[:1], Extra: latency},
 		Fault{At: at, For: cut - at, Kind: slowDisk, Hosts: roles[1:2], Extra: d.between(0, 3*time.Millisecond)})
 	if d.percent(50) {
 		p.Faults = append(p.Faults, Fault{At: cut - d.between(0, min(cut-at, 300*time.Millisecond)),
