@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -424,4 +425,36 @@ func TestQuotaOnlyWarnsAServiceWithItsOwnState(t *testing.T) {
 			t.Errorf("state %+v, last warning %q", s.State, s.LastWarning.Text)
 		}
 	})
+}
+
+// The request is synced long before the refusal. A recovery that found only the request would
+// decide again.
+func TestQuotaRefusalSurvivesPowerCutWithAsyncJournals(t *testing.T) {
+	for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
+		for _, method := range []string{rowsRun, rowsPrimary} {
+			t.Run(level.String()+method, func(t *testing.T) {
+				limit := smallQuota
+				withRows(t, func(t *testing.T, g *rowGroup) {
+					ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", "1")
+					request := &rowScript{Name: "sleep:1s fill:200000", Oneofs: []string{"a"}}
+					err := g.conn.Invoke(ctx, method, request, new(script))
+					wantStatus(t, err, codes.Unavailable)
+
+					g.PowerCut(0, 1)
+					limit = 100 * smallQuota
+					g.Start(0)
+					g.Start(1)
+					g.AwaitInSync(2)
+					time.Sleep(5 * time.Second)
+					g.conn = g.Dial("another")
+					if got, err := g.call(time.Minute, rowsRun, "a", ""); got != "" || err != nil {
+						t.Errorf("the refused call's row has %d bytes (error %v), want none", len(got), err)
+					}
+				}, understudytest.Level(level), understudytest.Journals(journal.Async),
+					understudytest.EachReplica(func(string) []replica.Option {
+						return []replica.Option{replica.WithStateQuota(limit)}
+					}))
+			})
+		}
+	}
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
@@ -56,6 +58,33 @@ func PeekCommand(encoded []byte) *pb.Command {
 	number, _, _ := protowire.ConsumeTag(encoded)
 	return emptyCommands[number]
 }
+
+// IsRefusal reports whether an encoded command is a result whose code, if it reaches the client,
+// promises that the call is never executed. A recovery that lacked this entry would resume the
+// call. IsRefusal does not copy the result's message, which may be large.
+func IsRefusal(encoded []byte) bool {
+	if PeekCommand(encoded).GetResult() == nil {
+		return false
+	}
+	_, _, tag := protowire.ConsumeTag(encoded)
+	result, _ := protowire.ConsumeBytes(encoded[tag:])
+	for len(result) > 0 {
+		number, _, size := protowire.ConsumeField(result)
+		if size < 0 {
+			return false
+		}
+		if number == resultStatusField {
+			field := new(pb.EffectResult)
+			_ = proto.Unmarshal(result[:size], field) // a malformed field has no status
+			code := status.Code(loggedResult{EffectResult: field}.value().Err)
+			return code == codes.ResourceExhausted || code == codes.Unavailable
+		}
+		result = result[size:]
+	}
+	return false
+}
+
+var resultStatusField = new(pb.EffectResult).ProtoReflect().Descriptor().Fields().ByName("status").Number()
 
 // Propose makes the primary append c to the log, and returns the entry once this replica has
 // applied it. It waits during a handover. ctx must end with the primary's epoch.

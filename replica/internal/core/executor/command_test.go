@@ -3,9 +3,12 @@ package executor
 import (
 	"testing"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -28,5 +31,27 @@ func TestPeekCommandReturnsTheCaseOfEveryCommand(t *testing.T) {
 		if got := PeekCommand(encoded); got != nil {
 			t.Errorf("PeekCommand(%x) = %v, want nil", encoded, got)
 		}
+	}
+}
+
+func TestIsRefusalHoldsOnlyForCodesThatPromiseNoExecution(t *testing.T) {
+	t.Parallel()
+	for code := codes.OK; code <= codes.Unauthenticated; code++ {
+		result := resultToProto(turn.EffectResult{Message: []byte("reply"), Err: status.Error(code, "text")})
+		result.Turn = 300
+		result.EffectIndex = 1
+		encoded := encodeResult(result, 100)
+		want := code == codes.ResourceExhausted || code == codes.Unavailable
+		if got := IsRefusal(encoded); got != want {
+			t.Errorf("IsRefusal of a result with the code %v = %v, want %v", code, got, want)
+		}
+		for n := range encoded {
+			if IsRefusal(encoded[:n]) {
+				t.Errorf("IsRefusal(%x) = true for a truncated command", encoded[:n])
+			}
+		}
+	}
+	if size := len(failedResult(errNotGranted).GetStatus()); size != maxDecision {
+		t.Errorf("errNotGranted has %d bytes, want %d", size, maxDecision)
 	}
 }

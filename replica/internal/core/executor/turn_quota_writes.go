@@ -111,16 +111,22 @@ func (t *Turn) admitWrites(ctx context.Context) {
 	}
 }
 
+// errNotGranted is the logged refusal of a request for space. Its code is for IsRefusal.
+var errNotGranted = status.Error(codes.ResourceExhausted, "")
+
+// maxDecision is the size of an encoded errNotGranted.
+const maxDecision = 2
+
 // requestSpace parks the turn until the primary has logged its decision on r.
 func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (granted bool) {
-	decide := func(ctx context.Context, _ turn.EffectInfo) (res turn.EffectResult) {
+	decide := func(ctx context.Context, _ turn.EffectInfo) turn.EffectResult {
 		if late && t.awaitGrant(ctx, r) || !late && t.grant(r) {
-			res.Message = []byte{1}
+			return turn.EffectResult{Message: []byte{1}}
 		}
-		return res
+		return turn.EffectResult{Err: errNotGranted}
 	}
-	p, err := t.newEffect(&t.env,
-		&turn.Effect{Label: "space in the state", MaxBytes: 1, Speculative: true, NoQuota: true, Do: decide})
+	p, err := t.newEffect(&t.env, &turn.Effect{Label: "space in the state", MaxBytes: maxDecision,
+		Speculative: true, NoQuota: true, Do: decide})
 	if err != nil {
 		return false
 	}

@@ -5,9 +5,7 @@ import (
 	"math/rand/v2"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
 // AbortMovingStreams orders the abort of each stream whose key is in slots. The caller must have
@@ -79,26 +77,4 @@ func (pr *Primary) AwaitUnforced(ctx context.Context) error {
 		return ErrNotPrimary
 	}
 	return nil
-}
-
-// hasShardUpdate reports whether one of the entries changes the group's slots.
-func hasShardUpdate(h *orderstate.History, entries []orderstate.Ordered) bool {
-	for _, o := range entries {
-		if o.Kind != orderstate.Command {
-			continue
-		}
-		msg, ok := h.Lookup(o.Message())
-		if ok && executor.PeekCommand(msg.Body.(*wire.Body).Payload).GetShard() != nil {
-			return true
-		}
-	}
-	return false
-}
-
-// NeedsSync reports whether the journal must be synced before SetDurable(upTo), although it is
-// asynchronous. A power failure that undid a move would leave a slot with two owners or none.
-func (m *State) NeedsSync(upTo uint64) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.Journal.TakeSync(upTo)
 }
