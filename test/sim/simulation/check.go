@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // maxLatencyBackupFault bounds a call's latency while one backup is faulty. It includes the
@@ -269,18 +270,31 @@ func (v *verifier) matchLedger(c Call) bool {
 	if v.hasClockJump() {
 		return true
 	}
-	for _, f := range slices.Backward(v.rec.Failovers) {
-		opened := f.ServingAt.Sub(v.rec.Began)
-		if time.UnixMicro(reply.Now).Sub(v.rec.Began) < opened {
-			continue
-		}
-		if reply.OrderNum+1 < f.FirstOrderNum {
-			v.failf("stale read: %v ran after epoch %d (first order number %d) started serving at %v", c, f.Epoch,
-				f.FirstOrderNum, opened)
-		}
-		break // earlier epochs start at a lower order number or were partly superseded
+	if f, stale := missedEpoch(reply, v.rec.Failovers); stale {
+		v.failf("stale read: %v ran after epoch %d (first order number %d) started serving at %v", c, f.Epoch,
+			f.FirstOrderNum, f.ServingAt.Sub(v.rec.Began))
 	}
 	return true
+}
+
+// missedEpoch reports whether a read lacks entries of the last epoch that started serving before
+// it ran, and returns that epoch's takeover. Earlier epochs do not count, because they start at a
+// lower order number or were partly superseded. Now is rounded down to a microsecond, so a read may
+// have run on either side of a takeover within that microsecond.
+func missedEpoch(read Reply, failovers []replica.Failover) (replica.Failover, bool) {
+	earliest := time.UnixMicro(read.Now)
+	for _, f := range slices.Backward(failovers) {
+		if f.ServingAt.Sub(earliest) >= time.Microsecond {
+			continue
+		}
+		if read.OrderNum+1 >= f.FirstOrderNum {
+			break
+		}
+		if !f.ServingAt.After(earliest) {
+			return f, true
+		}
+	}
+	return replica.Failover{}, false
 }
 
 // position returns an accepted call's sort key: twice the ledger index for an ordered call, and an
