@@ -124,3 +124,47 @@ func TestConcurrentStreamsResumeAfterAFailover(t *testing.T) {
 		})
 	}
 }
+
+// Up to eight streams repeat each other's entries. A ninth moves them to the session stream. Each
+// primary counts the streams anew, and must not count the RPCs of a broken connection.
+func TestStreamsAtTheHeaderLimitResume(t *testing.T) {
+	t.Parallel()
+	faults := map[string]func(*understudytest.Cluster){
+		"failover":  func(c *understudytest.Cluster) { c.Kill(c.Primary()) },
+		"reconnect": func(c *understudytest.Cluster) { c.Network().Reset("client", c.View().Primary.Name) },
+	}
+	for name, inject := range faults {
+		for _, level := range streamLevels {
+			for _, streams := range []int{8, 9} {
+				t.Run(fmt.Sprintf("%s/%v/%d", name, level, streams), func(t *testing.T) {
+					synctest.Test(t, func(t *testing.T) {
+						e := openEchoStreams(t, level, streams)
+						e.wantRepeatedEntries(t, streams == 8)
+						var exchanging sync.WaitGroup
+						exchanging.Go(func() { e.exchange(t, 20) })
+						for e.messages.Load() < 50 && !t.Failed() {
+							time.Sleep(100 * time.Microsecond) // fake time
+						}
+						inject(e.cluster)
+						exchanging.Wait()
+						e.wantRepeatedEntries(t, streams == 8)
+					})
+				})
+			}
+		}
+	}
+}
+
+// wantRepeatedEntries exchanges messages, and checks whether they carry more than one order entry
+// on average. It then clears the counts.
+func (e *echoStreams) wantRepeatedEntries(t *testing.T, want bool) {
+	t.Helper()
+	e.messages.Store(0)
+	e.entries.Store(0)
+	e.exchange(t, 10)
+	messages := e.messages.Swap(0)
+	entries := e.entries.Swap(0)
+	if got := entries > messages; got != want {
+		t.Errorf("%d messages carried %d entries; repeated = %v, want %v", messages, entries, got, want)
+	}
+}
