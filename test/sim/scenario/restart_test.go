@@ -3,12 +3,14 @@ package scenario
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -36,6 +38,100 @@ func TestSlowHandlersDoNotProlongARestart(t *testing.T) {
 		c.Start(1)
 		awaitStatus(t, c, 0, 12*time.Second, ready)
 		awaitStatus(t, c, 1, 3*time.Second, ready)
+	})
+}
+
+// slowDisks are the disks of a group of two replicas. Each sync takes 100 ms.
+type slowDisks [2]*fakedisk.Disk
+
+func newSlowDisks(t *testing.T) (d slowDisks) {
+	for i := range d {
+		d[i] = fakedisk.New(journal.Sync, 100*time.Millisecond)
+		t.Cleanup(d[i].Crash)
+	}
+	return d
+}
+
+// option gives each replica its disk, and opts.
+func (d slowDisks) option(opts ...replica.Option) understudytest.Option {
+	return understudytest.EachReplica(func(host string) []replica.Option {
+		return append([]replica.Option{replica.WithJournal(d[host[len(host)-1]-'0'].Open())}, opts...)
+	})
+}
+
+// restartAll cuts the power, starts both replicas, and returns the number of entries in the longer
+// log. It first starts each replica alone, because a replica that waits for its peer reports that
+// number.
+func (d slowDisks) restartAll(t *testing.T, c *understudytest.Cluster) (entries uint64) {
+	t.Helper()
+	for i := range d {
+		c.Crash(i)
+		d[i].CutPower()
+	}
+	for i := range d {
+		c.Kill(i)
+	}
+	for i := range d {
+		c.Start(i)
+		awaitStatus(t, c, i, 5*time.Second, func(s replica.Status) bool {
+			if s.Restart == nil || s.Restart.Phase != replica.RestartWaiting {
+				return false
+			}
+			entries = max(entries, s.Restart.Entries)
+			return true
+		})
+		c.Crash(i)
+		d[i].Crash()
+		c.Kill(i)
+	}
+	for i := range d {
+		c.Start(i)
+	}
+	c.AwaitInSync(len(d))
+	return entries
+}
+
+// A slow disk prolongs each checkpoint, and thereby the pause before the next one.
+func TestSlowDisksDoNotProlongARestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const calls = 50 // they end before the age of the log causes a checkpoint
+		d := newSlowDisks(t)
+		c := understudytest.New(t, 2, registerDelayed(t, func(int) delays {
+			return delays{handle: 400 * time.Millisecond}
+		}), understudytest.Level(understudy.Stable), d.option())
+		addCalls(t, c, calls)
+		if entries := d.restartAll(t, c); entries > calls*2/3 {
+			t.Errorf("a log has %d entries after %d calls, want at most %d", entries, calls, calls*2/3)
+		}
+		if n, err := add(t.Context(), c.Dial("another"), "last"); n != calls+1 || err != nil {
+			t.Errorf("add() = %d, %v; want %d", n, err, calls+1)
+		}
+	})
+}
+
+// Refused calls grow the log but not the state, so a full state needs checkpoints too.
+func TestFullStateDoesNotProlongARestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const calls = 80 // the primary's checkpoint is due after 32
+		d := newSlowDisks(t)
+		g := newRowGroup(t, 2, understudytest.Level(understudy.Stable),
+			d.option(replica.WithStateQuota(smallQuota), replica.WithMemoryLimit(largeMemory)))
+		g.conn = g.Dial("client")
+		g.fillUp(rowsRun, "fill:8000")
+		full := g.state().Bytes
+		ops := "add:" + strings.Repeat("x", largeCall)
+		for range calls {
+			g.wantQuotaError(rowsRun, "refused", ops)
+		}
+		if entries := d.restartAll(t, g.Cluster); entries > calls/2 {
+			t.Errorf("a log has %d entries after %d calls, want at most %d", entries, calls, calls/2)
+		}
+		g.conn = g.Dial("another")
+		g.wantQuotaError(rowsRun, "refused", ops)
+		if got := g.state().Bytes; got != full {
+			t.Errorf("the state has %d bytes after the restart, want %d", got, full)
+		}
+		g.wantNoMismatch()
 	})
 }
 
