@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -89,19 +90,19 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 	} else if c.cfg.timeout > 0 {
 		delay = min(delay, c.cfg.timeout/2)
 	}
-	denied := make(chan error, 1)
+	refused := make(chan error, 1)
 	probeCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	diagnosis := time.AfterFunc(delay, func() {
 		problem <- c.diagnoseStore(probeCtx)
-		if err := c.checkAccess(probeCtx); err != nil {
-			denied <- err
+		if err := c.checkRecord(probeCtx); err != nil {
+			refused <- err
 		}
 	})
 	defer diagnosis.Stop()
 	select {
-	case err := <-denied:
-		return statusDenied(err)
+	case err := <-refused:
+		return err
 	case <-c.lifecycle.ready:
 	case <-c.lifecycle.ctx.Done():
 	case <-ctx.Done():
@@ -150,17 +151,21 @@ func (c *serviceConn) watchError() (err error) {
 	return err
 }
 
-// checkAccess returns an error if the store rejects the client's credentials. A login can take
-// longer than diagnoseStore waits.
-func (c *serviceConn) checkAccess(ctx context.Context) error {
+// checkRecord returns a status error if the client cannot read the record however long it waits:
+// the store rejects its credentials, or the record has a newer format. A login can take longer than
+// diagnoseStore waits.
+func (c *serviceConn) checkRecord(ctx context.Context) error {
 	c.mu.Lock()
 	guard := c.home.guard
 	c.mu.Unlock()
 	if guard == nil || c.cfg.seeds != nil {
 		return nil
 	}
-	if _, err := guard.Election.Read(ctx); errors.Is(err, election.ErrAccessDenied) {
-		return err
+	switch _, err := guard.Election.Read(ctx); {
+	case errors.Is(err, election.ErrAccessDenied):
+		return statusDenied(err)
+	case errors.Is(err, format.ErrNewer):
+		return statusNewerRecord(err)
 	}
 	return nil
 }

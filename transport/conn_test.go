@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakestore"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport"
@@ -206,6 +207,26 @@ func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 		c.crash("a")
 		time.Sleep(time.Second)
 		wantReply(t, "hello from b", <-callEchoAsync(ctx, conn, "hello"))
+	})
+}
+
+// newerRecord is a store whose record has a later format. Its watch therefore sends nothing.
+type newerRecord struct{ store }
+
+func (newerRecord) Read(context.Context) (election.State, error) {
+	_, err := record.Decode("record", `{"format":2}`)
+	return election.State{}, err
+}
+
+func TestCallFailsIfTheRecordHasANewerFormat(t *testing.T) {
+	t.Parallel()
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
+		c := newCluster(t, "a")
+		conn := c.dial(transport.WithStore(fakestore.Of(newerRecord{store{c: c, away: true}})))
+		ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+		defer cancel()
+		_, err := callEcho(ctx, conn, "hello")
+		wantStatus(t, err, codes.FailedPrecondition, "upgrade to that version or a later one")
 	})
 }
 

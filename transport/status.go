@@ -53,6 +53,10 @@ func statusDenied(err error) error {
 		"was sent; check the user, password and role (transport.WithEtcd), or RBAC (%v)", err)
 }
 
+func statusNewerRecord(err error) error {
+	return status.Errorf(codes.FailedPrecondition, "understudy: nothing was sent: %v", err)
+}
+
 // withWatchError adds cause, unless it is nil, to the status of a call that found no primary.
 func withWatchError(err, cause error) error {
 	if cause == nil {
