@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -435,7 +436,8 @@ type temporaryError struct{ error }
 func (e temporaryError) Unwrap() error { return e.error }
 
 func storeError(err error) error {
-	if err == nil || errors.Is(err, election.ErrAccessDenied) || errors.As(err, new(*election.InvalidError)) {
+	if err == nil || errors.Is(err, election.ErrAccessDenied) || errors.Is(err, format.ErrNewer) ||
+		errors.As(err, new(*election.InvalidError)) {
 		return err
 	}
 	return temporaryError{err}
