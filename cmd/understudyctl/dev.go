@@ -35,6 +35,9 @@ Without COMMAND, start replicas yourself: with the flag -dev, or with replica.Wi
 				flags.namespace != "" {
 				return usageError{errors.New("dev requires one loopback address in --etcd, and no etcd credentials")}
 			}
+			if len(command) > 0 && flags.tlsDir != "" {
+				return usageError{errors.New("dev runs its replicas without TLS; remove --tls and UNDERSTUDY_TLS")}
+			}
 			if startEtcd == nil {
 				return errors.New("this binary was built with the tag noetcd")
 			}

@@ -86,6 +86,13 @@ func TestDevRequiresLoopback(t *testing.T) {
 	wantOutput(t, exitUsage, `loopback`, "dev", "--etcd", "0.0.0.0:0")
 }
 
+func TestDevRefusesTLSForItsOwnReplicas(t *testing.T) {
+	_, dir := selfSigned(t)
+	t.Setenv("UNDERSTUDY_TLS", dir)
+	wantOutput(t, exitUsage, `remove --tls and UNDERSTUDY_TLS`,
+		"dev", "--etcd", "127.0.0.1:0", "--listen", "127.0.0.1:0", "--port", "0", "--", "false")
+}
+
 func TestGroupListShowsVersions(t *testing.T) {
 	group := func(versions ...string) *groupStatus {
 		s := &groupStatus{Replicas: []replicaStatus{{Version: "stopped"}}}
