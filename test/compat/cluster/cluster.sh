@@ -127,7 +127,10 @@ control_plane() {
 	await 300 kubectl get --raw /readyz
 	kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 --root-ca-file=api.crt \
 		--service-account-private-key-file=api.key --flex-volume-plugin-dir=/run/flex &>logs/controllers.log &
-	kube-scheduler --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 &>logs/scheduler.log &
+	# The scheduler can miss that a pod's claim was bound (kubernetes/kubernetes#87145). By default
+	# it retries such a pod after five minutes, when helm has stopped waiting.
+	kube-scheduler --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 \
+		--pod-max-in-unschedulable-pods-duration=5s &>logs/scheduler.log &
 	# The TTL is that of kubeadm.
 	printf '.:53 {\nbind 10.200.0.1\nkubernetes cluster.local {\nkubeconfig %s\nttl 30\n}\ncache 30\n}\n' \
 		"$KUBECONFIG" >Corefile

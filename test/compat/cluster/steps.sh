@@ -206,7 +206,7 @@ step_restore() {
 # diagnose describes the cluster after a step has failed.
 diagnose() {
 	tail -n 30 "$log"
-	kubectl get pods -o wide
+	kubectl get pods,pvc -o wide
 	kubectl get events --sort-by .lastTimestamp >"$CLUSTER_DIR/logs/events.log"
 	echo "step $step failed"
 } >&3 2>&1
