@@ -53,7 +53,7 @@ func ThisMachine() Machine {
 		m.Revision = strings.TrimSpace(string(out))
 		// Changes to documentation and plots do not make the revision dirty.
 		if out, err := exec.Command("git", "status", "--porcelain", "--", ":/", ":(exclude,top)*.md",
-			":(exclude,top)*.svg").Output(); err != nil || len(out) > 0 {
+			":(exclude,top)*.svg", ":(exclude,top)bench/plots").Output(); err != nil || len(out) > 0 {
 			m.Revision += "-dirty"
 		}
 	}
