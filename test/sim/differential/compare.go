@@ -210,7 +210,7 @@ func (c *comparison) compareHandlers(i int) {
 	if call.Kind != Unary && c.script.Way == StockPrimary && c.script.Kill > 0 {
 		return // see entryReplica; a client that is not receiving does not notice
 	}
-	if call.Kind != Unary && c.script.MaxSend > 0 && usageOf(call.Handler).largest > c.script.MaxSend {
+	if call.Kind != Unary && c.script.mayExceedMaxSend(call) {
 		return // see lateSendLimit; a client that cancels first does not notice
 	}
 	runs := got.runs[i]

@@ -231,6 +231,16 @@ func (s Script) mayExceedMaxRecv(size int) bool {
 	return size+size/1000 > limit
 }
 
+// mayExceedMaxSend reports whether a message of c's handler may exceed the server's send limit,
+// which applies after compression.
+func (s Script) mayExceedMaxSend(c Call) bool {
+	size := usageOf(c.Handler).largest
+	if c.Compress || s.has("compress") {
+		size += size / 1000
+	}
+	return s.MaxSend > 0 && size > s.MaxSend
+}
+
 // dependsOnReadAhead reports whether the server may reject a message of c while the handler is
 // doing something other than receiving it. See readAhead.
 func (s Script) dependsOnReadAhead(c Call) bool {
