@@ -159,6 +159,9 @@ func (a *attempt) classifySizeError(result *client.AttemptResult) {
 		}
 	case h == nil || h.OrderNum > 0 && h.Code == 0:
 		result.Failure = client.FailureReplySize
+		if !a.request.ReadOnly { // the client cannot accept this reply, so the write may have one copy
+			text += "; a failover can still undo the call"
+		}
 		result.Err = statusReplyTooLarge(text)
 	}
 }

@@ -21,7 +21,8 @@
 //	DataLoss                        possibly executed, and an earlier result has been lost
 //
 // The exception is a reply that exceeds 64 MiB or a size limit of the client or the server. As in
-// gRPC it is ResourceExhausted, with a message that the call was executed.
+// gRPC it is ResourceExhausted, with a message that the call was executed. The client may not have
+// learned that the backups hold such a write; the message then adds that a failover can undo it.
 //
 // DataLoss follows crashes or partitions that the group's level does not tolerate, or a recovery or
 // replacement of the group. Calls in flight and the next call get it.

@@ -17,7 +17,7 @@ type Difference struct {
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
 	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
-	earlyReceiveLimit, localRead, secondRun,
+	earlyReceiveLimit, localRead, secondRun, unreceivedReply,
 }
 
 var (
@@ -41,6 +41,11 @@ var (
 		"If a server interceptor wraps a stock client's read-only stream in a service with tables, " +
 			"the interceptors run a second time, so a single-use token fails.",
 		"The handler may begin a live read, which only the primary runs, and context values cannot be forwarded.",
+	}
+	unreceivedReply = Difference{
+		"If a write fails because its reply exceeds a size limit, a failover right afterwards can undo it. " +
+			"The error says so.",
+		"gRPC discards the trailer of a reply that it rejects, so the client cannot confirm the call's order.",
 	}
 	replicatedContext = Difference{
 		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
