@@ -149,7 +149,9 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 		return restart, wasOpenAtKill && call.Class == ReadOnly && cannotResume
 	case codes.ResourceExhausted:
 		wasNotSent := strings.Contains(got.err.Error(), "understudy: the request has")
-		if wasNotSent && call.BadToken && isFromScript(want.err) {
+		wasRejectedFirst := call.BadToken && isFromScript(want.err)
+		hadHeader := s.has("metadata") && status.Code(want.err) == codes.ResourceExhausted
+		if wasNotSent && (wasRejectedFirst || hadHeader) {
 			return earlyReceiveLimit, s.mayExceedMaxRecv(max(call.Request, usageOf(call.Client).largest))
 		}
 		return overload, s.isOverload() || s.isQueue()
@@ -229,7 +231,7 @@ func (c *comparison) compareHandlers(i int) {
 	if call.Kind != Unary && c.script.Way == StockPrimary && c.script.Kill > 0 {
 		return // see entryReplica; a client that is not receiving does not notice
 	}
-	if call.Kind != Unary && c.script.mayExceedMaxSend(call) {
+	if call.Kind != Unary && c.exceedsMaxSend(i) {
 		return // see lateSendLimit; a client that cancels first does not notice
 	}
 	runs := got.runs[i]
@@ -244,6 +246,19 @@ func (c *comparison) compareHandlers(i int) {
 	if !slices.Equal(runs, narrow.runs[i]) {
 		c.failf("handler of call %d, on gRPC and on the group:%s", i, contrast(narrow.runs[i], runs))
 	}
+}
+
+// exceedsMaxSend reports whether the handler of call i has a message above the server's send limit.
+// Compression and interceptors can enlarge a message, so plain gRPC decides near the limit.
+func (c *comparison) exceedsMaxSend(i int) bool {
+	limit := c.script.MaxSend
+	size := usageOf(c.script.Calls[i].Handler).largest
+	if limit == 0 || size+size/1000 <= limit {
+		return false
+	}
+	return size > limit || slices.ContainsFunc(c.oracle.narrow.servers[0].runs[i], func(run string) bool {
+		return strings.Contains(run, "failed ResourceExhausted")
+	})
 }
 
 // endedAbruptly reports whether gRPC, a validator or a step has ended call i. The handler of a

@@ -28,7 +28,7 @@ var (
 	}
 	earlyReceiveLimit = Difference{
 		"The library client rejects a request that it knows to exceed the server's receive limit, " +
-			"so no later interceptor can reject it first.",
+			"so no later interceptor can reject it first or set its header.",
 		"A message above the limit would end the session's stream, which other calls share.",
 	}
 	localRead = Difference{
@@ -234,16 +234,6 @@ func (s Script) mayExceedMaxRecv(size int) bool {
 		limit = s.MaxRecv
 	}
 	return size+size/1000 > limit
-}
-
-// mayExceedMaxSend reports whether a message of c's handler may exceed the server's send limit,
-// which applies after compression.
-func (s Script) mayExceedMaxSend(c Call) bool {
-	size := usageOf(c.Handler).largest
-	if c.Compress || s.has("compress") {
-		size += size / 1000
-	}
-	return s.MaxSend > 0 && size > s.MaxSend
 }
 
 // dependsOnReadAhead reports whether the server may reject a message of c while the handler is
