@@ -27,6 +27,7 @@ type group struct {
 	caller            *group // the group whose handlers call this one, or nil
 	store             election.Election
 	inSync            election.State // etcd's record at the last successful checkHealthy
+	beforeRestore     replica.Status // the primary's, when etcd's data was last replaced
 	outage            outage         // in this phase
 	nestedChecked     int            // how many of the caller's nested calls belong to earlier phases
 

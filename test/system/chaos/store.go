@@ -77,6 +77,11 @@ func (p *phase) replaceData(copied string) error {
 		return err
 	}
 	w.etcdStale = true
+	for _, g := range w.groups {
+		if primary, err := g.primary(); err == nil {
+			g.beforeRestore = primary.lastStatus()
+		}
+	}
 	for _, n := range w.etcds {
 		if err := os.RemoveAll(w.data(n.host)); err != nil {
 			return err
@@ -170,6 +175,28 @@ func (w *world) restoreLatest(ctx context.Context) (seen int64, err error) {
 	}
 	w.etcdStale = false
 	return seen, w.copyData(w.backupPath(newest), w.data)
+}
+
+// killOutdatedReplicas follows the runbook for a second rollback, while etcd is down. A group that
+// had not changed since the backup can use the restored copy, and restoreLatest then discards its
+// elections and evictions. The runbook stops every replica that has missed those, because nothing
+// else keeps it from being elected.
+func (p *phase) killOutdatedReplicas(g *group) {
+	primary, err := g.primary()
+	if err != nil || primary.diskFaulty {
+		return
+	}
+	latest := primary.lastStatus()
+	if latest.Epoch == g.beforeRestore.Epoch && slices.Equal(latest.InSync, g.beforeRestore.InSync) {
+		return
+	}
+	for _, n := range g.replicas {
+		if slices.Contains(n.lastStatus().InSync, n.host) && !slices.Contains(latest.InSync, n.host) {
+			p.log("%s is killed, because it has missed a change in the restored etcd", n.host)
+			n.kill()
+			p.replicaImpaired = true
+		}
+	}
 }
 
 // bumpRevision raises etcd's revision above seen, as an operator must after a restore.

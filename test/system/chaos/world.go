@@ -368,6 +368,12 @@ func (n *node) setStatus(s *replica.Status) {
 	}
 }
 
+func (n *node) lastStatus() replica.Status {
+	n.w.mu.Lock()
+	defer n.w.mu.Unlock()
+	return n.status
+}
+
 // start launches the process, waits for it and, on a client, starts the load.
 func (n *node) start(ctx context.Context) error {
 	if err := n.launch(); err != nil {
