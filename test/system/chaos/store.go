@@ -190,6 +190,7 @@ func (p *phase) killOutdatedReplicas(g *group) {
 	if latest.Epoch == g.beforeRestore.Epoch && slices.Equal(latest.InSync, g.beforeRestore.InSync) {
 		return
 	}
+	p.repair = repairDelay
 	for _, n := range g.replicas {
 		if slices.Contains(n.lastStatus().InSync, n.host) && !slices.Contains(latest.InSync, n.host) {
 			p.log("%s is killed, because it has missed a change in the restored etcd", n.host)
