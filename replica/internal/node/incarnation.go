@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -155,7 +156,7 @@ func (in *incarnation) awaitGoroutines() {
 // above epoch. It returns an error if the incarnation has ended.
 func (in *incarnation) pauseBeforeRetry(epoch orderstate.Epoch, err error) error {
 	if err != nil {
-		in.log.Info("cannot campaign yet", "err", err)
+		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "cannot campaign yet", "err", err)
 	}
 	ctx, cancel := context.WithTimeout(in.ctx, member.RetryInterval/2)
 	defer cancel()

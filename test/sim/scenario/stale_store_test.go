@@ -90,7 +90,8 @@ func TestNoElectionWhileStoreIsDamaged(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := newReflected(t, 2, registerLedger, understudytest.Logger(verbose))
+				log := &logRecorder{}
+				c := newReflected(t, 2, registerLedger, log.option())
 				old := c.Store().Backup()
 				c.Start(c.AddReplica())
 				c.AwaitInSync(3)
@@ -105,6 +106,9 @@ func TestNoElectionWhileStoreIsDamaged(t *testing.T) {
 					if s := c.Replica(i).Status(); s.Role != replica.RoleBackup || s.StoreError == "" {
 						t.Errorf("replica %d has unexpected status %+v", i, s)
 					}
+				}
+				if n := len(log.lines("cannot campaign yet")); n > 20 {
+					t.Errorf("two backups logged %d times in 8 s that they cannot campaign", n)
 				}
 				c.Store().Restore(good)
 				l.settle(allExcept(3, 0))
