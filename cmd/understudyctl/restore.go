@@ -13,7 +13,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/restore"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -96,6 +98,10 @@ type restorer struct {
 func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 	if source.group != r.name {
 		return fmt.Errorf("the snapshot belongs to group %q, not to %q", source.group, r.name)
+	}
+	// The reservation names the protocol, so check that before it is written.
+	if err := format.Check("the snapshot has protocol", source.protocol, wire.Protocol); err != nil {
+		return err
 	}
 	view, err := r.readOnce(ctx)
 	if errors.Is(err, errNoPrimary) {
