@@ -102,6 +102,11 @@ func (l groupList) table(w *strings.Builder) {
 		}
 	}
 	align(w, rows)
+	for _, s := range l {
+		if s.Health == unknown && len(s.Problems) > 0 { // its row has no figures that explain this
+			fmt.Fprintf(w, "%s: %s\n", s.Group, oneLine(s.Problems[0]))
+		}
+	}
 }
 
 // versions lists the distinct service versions of the registered replicas, with "-" for none.
