@@ -21,7 +21,9 @@ func TestInitWritesNothingAfterARefusal(t *testing.T) {
 	}
 	dir := filepath.Join(parent, "shop")
 	wantOutput(t, exitFailed, "is not empty", "init", parent, "--checkout", "../..")
-	wantOutput(t, exitFailed, "is not a module path", "init", dir, "--module", `a"b`, "--checkout", "../..")
+	for _, path := range []string{`a"b`, "example.com/aux", "example.com/a.", "example.com/a/v1", "go", "toolchain"} {
+		wantOutput(t, exitFailed, "is not a module path", "init", dir, "--module", path, "--checkout", "../..")
+	}
 	wantOutput(t, exitFailed, "is not a checkout", "init", dir, "--checkout", ".")
 	wantOutput(t, exitUsage, "cannot name a service", "init", filepath.Join(parent, "42"))
 	if entries, err := os.ReadDir(parent); err != nil || len(entries) != 1 {

@@ -16,6 +16,8 @@ import (
 	"regexp"
 	"strings"
 	"text/template"
+
+	"golang.org/x/mod/module"
 )
 
 //go:embed _template
@@ -35,10 +37,7 @@ type Module struct {
 	Checkout string // the absolute path of a checkout that replaces that version, or empty
 }
 
-var (
-	notInName  = regexp.MustCompile(`[^a-z0-9]+`)
-	modulePath = regexp.MustCompile(`^\w[\w.~-]*(/\w[\w.~-]*)*$`)
-)
+var notInName = regexp.MustCompile(`[^a-z0-9]+`)
 
 // ServiceName derives a service's name from that of a directory. The result is a DNS label, as a
 // certificate and a Helm release require.
@@ -120,8 +119,8 @@ func (m Module) Write(dir string) error {
 }
 
 func (m Module) check() error {
-	if !modulePath.MatchString(m.Path) {
-		return fmt.Errorf("%q is not a module path, such as example.com/greeter", m.Path)
+	if err := checkPath(m.Path); err != nil {
+		return fmt.Errorf("%q is not a module path: %w; set --module to one like example.com/greeter", m.Path, err)
 	}
 	if m.Checkout == "" {
 		return nil
@@ -130,6 +129,20 @@ func (m Module) check() error {
 		if _, err := os.Stat(filepath.Join(library.Dir, "go.mod")); err != nil {
 			return fmt.Errorf("%s is not a checkout of Understudy: %w; set --checkout", m.Checkout, err)
 		}
+	}
+	return nil
+}
+
+// checkPath returns an error if go mod init would refuse path.
+func checkPath(path string) error {
+	if err := module.CheckImportPath(path); err != nil {
+		return err
+	}
+	if _, _, ok := module.SplitPathVersion(path); !ok {
+		return errors.New("a version suffix must be v2 or later")
+	}
+	if path == "go" || path == "toolchain" {
+		return errors.New("the go command reserves that name")
 	}
 	return nil
 }
