@@ -174,7 +174,8 @@ func (e *etcd) logMalformed(bad *MalformedError, mod int64) {
 		e.reported.mods = map[string]int64{}
 	}
 	e.reported.mods[bad.Key] = mod
-	e.log.Warn("ignoring malformed etcd key", "key", bad.Key, "err", bad.Reason)
+	e.log.Warn("ignoring malformed etcd key; check that no other program writes under the group's prefix",
+		"key", bad.Key, "err", bad.Reason)
 }
 
 // commit runs a hedged transaction. It returns an *UnknownOutcomeError if the outcome is unknown.

@@ -85,7 +85,8 @@ func StatusOf(err error) error {
 // errRequestChanged has the reason of a discarded reply, because the client cannot obtain this one
 // either.
 var errRequestChanged = &member.RejectedError{Reason: pb.RejectReason_REJECT_REASON_ANSWERED,
-	Code: codes.FailedPrecondition, Text: "understudy: the request differs from the first attempt of its call"}
+	Code: codes.FailedPrecondition, Text: "understudy: the request differs from the first attempt of its call, " +
+		"which was executed; a client interceptor must send the same request in every attempt"}
 
 // errRepeatDenied marks an interceptor's rejection of a call that an earlier attempt has executed.
 func errRepeatDenied(err error) error {
