@@ -72,12 +72,12 @@ func (c *comparison) compareClient(i, copy int) {
 	narrow := c.oracle.narrow.outcomes[i][copy]
 	wide := c.oracle.wide.outcomes[i][copy]
 	got := c.got.outcomes[i][copy]
-	if !slices.Equal(got.texts(), narrow.texts()) {
+	if !slices.Equal(got.texts(), narrow.texts()) || wasShed(got.err) {
 		if d, ok := c.excuse(i, copy, narrow, got); ok {
 			c.excused = append(c.excused, d)
 			return
 		}
-		n := commonPrefix(got.texts(), narrow.texts())
+		n := min(commonPrefix(got.texts(), narrow.texts()), len(got.events)-1)
 		c.failf("client of call %d.%d, event %d:\n\tgRPC:  %v\n\tgroup: %v", i, copy, n, narrow.at(n), got.at(n))
 		return
 	}
@@ -90,6 +90,18 @@ func (c *comparison) compareClient(i, copy int) {
 			return
 		}
 	}
+}
+
+// wasShed reports whether the group has rejected a call for lack of memory or time. A size limit
+// has the same code, so only the message tells them apart.
+func wasShed(err error) bool {
+	st := status.Convert(err)
+	cause, isFromLibrary := strings.CutPrefix(st.Message(), "understudy: ")
+	if st.Code() != codes.ResourceExhausted || !isFromLibrary {
+		return false
+	}
+	sizeLimits := []string{"the request has", "a message has", "but its reply has"}
+	return !slices.ContainsFunc(sizeLimits, func(text string) bool { return strings.Contains(cause, text) })
 }
 
 func commonPrefix(a, b []string) int {
@@ -200,15 +212,18 @@ func (c *comparison) checkSuccesses(i int) {
 	if call.Kind != Unary || call.Class == ReadOnly {
 		return
 	}
+	allSucceedOnPlain := c.oracle.narrow.servers[0].successes[i] == int64(call.Copies)
 	var least, most int64
 	for copy, got := range c.got.outcomes[i] {
 		want := c.oracle.narrow.outcomes[i][copy]
-		wasShed := status.Code(got.err) == codes.ResourceExhausted && status.Code(want.err) != codes.ResourceExhausted
-		if got.err == nil {
-			least++
+		isExhausted := status.Code(got.err) == codes.ResourceExhausted
+		if wasShed(got.err) || isExhausted && status.Code(want.err) != codes.ResourceExhausted {
+			continue
 		}
-		if !wasShed {
-			most++
+		most++
+		hasOversizedReply := isExhausted && allSucceedOnPlain
+		if got.err == nil || hasOversizedReply && c.script.Kill == 0 { // see unreceivedReply
+			least++
 		}
 	}
 	if n := c.got.servers[0].successes[i]; n < least || n > most {
