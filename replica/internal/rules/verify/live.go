@@ -44,8 +44,16 @@ func (l *Live) Receive(e orderstate.Epoch, last orderstate.OrderNum, sums []uint
 	return l.with.Receive(last, sums)
 }
 
-// RestartAfter records that the replica has adopted the primary's sum at entry k.
-func (l *Live) RestartAfter(k orderstate.OrderNum) { l.with = NewComparisonAfter(k) }
+// RestartAfter records that the replica has adopted the primary's sum at entry k. It keeps the sums
+// that await Check, because they may cover later entries and the primary does not send them again.
+func (l *Live) RestartAfter(k orderstate.OrderNum) {
+	next := NewComparisonAfter(k)
+	if l.with != nil {
+		next.pending = l.with.pending
+		next.newest = l.with.newest
+	}
+	l.with = next
+}
 
 // Covers reports whether the entries up to k need no further comparison with the primary.
 func (l *Live) Covers(k orderstate.OrderNum) bool {

@@ -1,6 +1,7 @@
 package verify
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -81,6 +82,44 @@ func TestLiveJudgesByBuildAndAge(t *testing.T) {
 		v := l.Judge(d)
 		if (v.Mismatch != nil) != c.mismatch || v.Replace != c.replace || v.Incompatible != c.incompatible {
 			t.Errorf("%s: Judge = %+v", c.name, v)
+		}
+	}
+}
+
+// The primary sends each sum once. If it then stays idle, a sum that arrived while the backup was
+// fetching the state is the only evidence about the entries that follow that state.
+func TestLiveComparesSumsThatArriveBeforeARestart(t *testing.T) {
+	const replacedAt = 2
+	for _, received := range [][]orderstate.OrderNum{{3}, {1, 3}, {2, 3}, {1, 2, 3}} {
+		for _, differs := range []bool{false, true} {
+			var primary, local Sums
+			l := NewLive(1, true, 0)
+			for k := orderstate.OrderNum(1); k <= 3; k++ {
+				primary.Record(k, Digest{Messages: 7}, nil)
+				if !slices.Contains(received, k) {
+					continue
+				}
+				last, sums := primary.Newest(false, nil)
+				if err := l.Receive(1, last, sums); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			adopted, _ := primary.At(replacedAt)
+			local.Reset(replacedAt, adopted)
+			l.RestartAfter(replacedAt)
+			output := Digest{Messages: 7}
+			if differs {
+				output.Messages++
+			}
+			local.Record(3, output, nil)
+			for l.HasReceived() {
+				l.Check(&local)
+			}
+			if l.NeedsHistory() != differs || l.Covers(3) == differs {
+				t.Errorf("sums at %v, differs=%t: NeedsHistory = %t, Covers(3) = %t",
+					received, differs, l.NeedsHistory(), l.Covers(3))
+			}
 		}
 	}
 }
