@@ -172,7 +172,8 @@ func (c *client) runWorker(worker int, stop <-chan struct{}) {
 		if m.Outcome == Accepted {
 			last = m.Reply.Result.Value
 		}
-		for i := 0; reads.percent(p.ReadPct); i++ {
+		isInBurst := c.r.elapsed() < p.BurstUntil // a read would wait for the backups
+		for i := 0; !isInBurst && reads.percent(p.ReadPct); i++ {
 			if _, ok := c.call(Call{Worker: worker, Request: p.read(reads, fmt.Sprintf("w%d.%d.%d", worker, k, i)),
 				Stable: reads.percent(p.StablePct)}, p.deadline(reads), stop); !ok {
 				return

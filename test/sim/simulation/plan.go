@@ -41,6 +41,8 @@ type Plan struct {
 	Drift            map[string]float64
 	Faults           []Fault
 	Hostile          bool `json:",omitempty"` // adds a client that violates the protocol
+	// BurstUntil ends a burst of calls at the start of the run, or is 0. See burstPause.
+	BurstUntil time.Duration `json:",omitempty"`
 	// SizedPct is the percentage of requests, and of replies, that get a size from package sizes.
 	SizedPct int `json:",omitempty"`
 	// StreamWorkers is the number of workers per client that make streaming calls. If it is 0, the
@@ -153,6 +155,9 @@ func (p Plan) String() string {
 	if p.Cold != 0 || p.LogReplay || p.RecordedPct > 0 {
 		fmt.Fprintf(&b, "  cold=%b log_replay=%v recorded=%d%%\n", p.Cold, p.LogReplay, p.RecordedPct)
 	}
+	if p.BurstUntil > 0 {
+		fmt.Fprintf(&b, "  burst until %v\n", p.BurstUntil)
+	}
 	if p.SizedPct > 0 {
 		fmt.Fprintf(&b, "  sized=%d%%\n", p.SizedPct)
 	}
@@ -244,6 +249,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawIsolation(newRNG(seed, 20))
 	p.stallBackups()
 	p.addSlowDisk()
+	p.drawPrologue()
 	p.addStaleDirectories()
 	if d := newRNG(seed, 28); p.Scope != Backup && !p.Hostile && p.Second == nil && d.percent(30) {
 		p.drawUpgrade(d)
@@ -452,6 +458,9 @@ func (p *Plan) drawStaleReader(d rng) {
 // and end of each fault, so that calls are likely to be in flight then.
 func (p Plan) thinkTime(d rng, now time.Duration, client, calls int) time.Duration {
 	const around, few = 3 * time.Millisecond, 60
+	if now < p.BurstUntil {
+		return p.burstPause(d, now, client)
+	}
 	rest := d.between(p.ThinkTime/2, p.ThinkTime*3/2)
 	if client == p.QuietClient {
 		return 10 * rest
@@ -574,6 +583,9 @@ func (p Plan) backupFault(d rng, f *Fault) {
 // load returns the load that the primaries assume. It keeps some seeds in one mode, and makes the
 // others switch in the middle of sessions, calls and failovers.
 func (p Plan) load() fakeload.Func {
+	if p.BurstUntil > 0 { // multiplexed calls have no headers
+		return fakeload.Quiet
+	}
 	d := newRNG(p.Seed, 3800)
 	return oneOf(d, fakeload.Quiet, fakeload.Quiet, fakeload.Busy, fakeload.Crowded,
 		fakeload.Flapping(d.between(200*time.Microsecond, 3*time.Millisecond)),
