@@ -205,16 +205,33 @@ func (r *Record) nestedCalls() (calls []Call) {
 	return calls
 }
 
-// discardedMoves returns the moves whose writes the state quota discarded after their nested calls,
-// and whose callers received that error. No transaction spans two groups, so the nested calls stay
-// executed. A one-way call is discarded with the writes.
+// discardedMoves returns the moves whose writes the state quota discarded after their nested calls.
+// No transaction spans two groups, so the nested calls stay executed. A one-way call is discarded
+// with the writes.
 func (r *Record) discardedMoves() (moves []Request) {
 	for _, c := range r.Calls {
-		if c.Request.Op == "move" && c.Request.Nested != oneWay && c.Outcome == Unknown && isLateQuotaError(c.Err) {
+		if c.Request.Op != "move" || c.Request.Nested == oneWay || c.Outcome != Unknown {
+			continue
+		}
+		if isLateQuotaError(c.Err) || r.mayHaveMissedQuotaError(c) {
 			moves = append(moves, c.Request)
 		}
 	}
 	return moves
+}
+
+// mayHaveMissedQuotaError reports whether a move without a reply has left no writes, and its nested
+// call returned while the quota was refusing other calls. A call waits for space for a second or
+// longer, so its caller may give up first.
+func (r *Record) mayHaveMissedQuotaError(c Call) bool {
+	nested, wasSent := r.Second.Moves[c.Request.ID]
+	isCommitted := slices.ContainsFunc(r.Replicas[0].Ledger, func(e Entry) bool { return e.Request.ID == c.Request.ID })
+	if !wasSent || isCommitted {
+		return false
+	}
+	return slices.ContainsFunc(r.Calls, func(other Call) bool {
+		return isQuotaError(other.Err) && other.Began < nested.to+quotaInterval && other.Ended > nested.from-quotaInterval
+	})
 }
 
 // checkSecondGroup checks that the second group executed each nested call at most once, with the
