@@ -230,7 +230,8 @@ func (r *Record) mayHaveMissedQuotaError(c Call) bool {
 		return false
 	}
 	return slices.ContainsFunc(r.Calls, func(other Call) bool {
-		return isQuotaError(other.Err) && other.Began < nested.to+quotaInterval && other.Ended > nested.from-quotaInterval
+		isNear := other.Began < nested.to+quotaInterval && other.Ended > nested.from-quotaInterval
+		return isNear && isQuotaError(other.Err)
 	})
 }
 
