@@ -396,7 +396,8 @@ func (v *verifier) mayLoseData() bool { return v.rec.Loss.Possible || v.hasClien
 
 func (v *verifier) hasClientFault() bool {
 	p := v.rec.Plan
-	return p.Level != understudy.Stable && (p.Hostile || slices.ContainsFunc(p.Faults, Fault.affectsClients))
+	isAffected := p.Hostile || v.rec.ClientsCutOff || slices.ContainsFunc(p.Faults, Fault.affectsClients)
+	return p.Level != understudy.Stable && isAffected
 }
 
 // checkRealTime checks that a call that returned before another began is ordered before it. A read

@@ -401,6 +401,7 @@ func (n *nemesis) partition(f Fault, side []string) func() {
 			rest = append(rest, h)
 		}
 	}
+	n.r.recordPartition(side, f.For)
 	heal := n.drop(f.Mode, side, rest)
 	if !f.Store {
 		return heal

@@ -38,6 +38,7 @@ type Record struct {
 	Gone           map[string]bool // clients that crashed or closed
 	Replicas       []snapshot
 	Failovers      []replica.Failover
+	ClientsCutOff  bool // a new primary continued without clients from which it was partitioned
 	Faults         int
 	StalePeriods   []stalePeriod // when the store was stale
 	Alive          time.Duration // when the group was up again after the last fault
@@ -109,13 +110,15 @@ type run struct {
 	self      *grpc.ClientConn            // of the process that is starting; see dialSelf
 	selfConns map[string]*grpc.ClientConn // by host
 
-	mu        sync.Mutex // guards the fields below
-	calls     []Call
-	streams   []StreamCall
-	left      map[string]bool
-	failovers []replica.Failover
-	events    []TraceEvent
-	moves     map[string]move
+	mu            sync.Mutex        // guards the fields below
+	partitions    map[string][]span // by host; see recordPartition
+	clientsCutOff bool
+	calls         []Call
+	streams       []StreamCall
+	left          map[string]bool
+	failovers     []replica.Failover
+	events        []TraceEvent
+	moves         map[string]move
 
 	disconnects   []disconnect
 	subscriptions []Subscription
@@ -546,9 +549,37 @@ func (r *run) failover(f replica.Failover) {
 		r.coverage.add(passiveTookOver, 1)
 		r.coverage.add(coldTookOver, boolToInt(r.plan.isCold(hostIndex(f.To))))
 	}
+	if f.SessionsTimedOut > 0 {
+		r.recordAbandonedSessions(f.To, f.ServingAt.Sub(f.ElectedAt))
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.failovers = append(r.failovers, f)
+}
+
+// recordPartition records that a partition separates side from all other hosts, including clients.
+func (r *run) recordPartition(side []string, length time.Duration) {
+	r = cmp.Or(r.root, r)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.partitions == nil {
+		r.partitions = map[string][]span{}
+	}
+	for _, host := range side {
+		r.partitions[host] = append(r.partitions[host], span{r.elapsed(), r.elapsed() + length})
+	}
+}
+
+// recordAbandonedSessions sets Record.ClientsCutOff if a partition explains why host has just ended
+// a takeover of the given length without some of its sessions.
+func (r *run) recordAbandonedSessions(host string, length time.Duration) {
+	r = cmp.Or(r.root, r)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	now := r.elapsed()
+	if slices.ContainsFunc(r.partitions[host], func(s span) bool { return s.overlaps(now-length, now) }) {
+		r.clientsCutOff = true
+	}
 }
 
 func (r *run) elapsed() time.Duration { return time.Since(cmp.Or(r.root, r).began) }
@@ -645,6 +676,7 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.Lagging = r.lagging
 	rec.Gone = r.left
 	rec.Failovers = r.failovers
+	rec.ClientsCutOff = r.clientsCutOff
 	rec.Trace = r.events
 	rec.Virtual = r.elapsed()
 	rec.Coverage = r.coverage
