@@ -124,6 +124,37 @@ func TestLiveComparesSumsThatArriveBeforeARestart(t *testing.T) {
 	}
 }
 
+// A list of sums that was requested for an earlier mismatch may span the replaced state.
+func TestLiveLocatesOnlyMismatchesAfterARestart(t *testing.T) {
+	const last = 2 * MaxDigests
+	var primary Sums
+	for k := orderstate.OrderNum(1); k <= last; k++ {
+		primary.Record(k, Digest{Messages: 7}, nil)
+	}
+	_, sums := primary.Newest(true, nil)
+	for _, replacedAt := range []orderstate.OrderNum{last - MaxDigests + 1, last - 2, last - 1, last} {
+		l := NewLive(1, true, 0)
+		if err := l.Receive(1, last, sums); err != nil {
+			t.Fatal(err)
+		}
+		var local Sums
+		adopted, _ := primary.At(replacedAt)
+		local.Reset(replacedAt, adopted)
+		l.RestartAfter(replacedAt)
+		for k := replacedAt + 1; k < last; k++ {
+			local.Record(k, Digest{Messages: 7}, nil)
+		}
+		local.Record(last, Digest{Messages: 8}, nil) // ignored if the replaced state has that entry
+		if !l.HasReceived() {
+			t.Fatalf("replaced at %d: the sums were discarded", replacedAt)
+		}
+		_, d := l.Check(&local)
+		if found := d != nil; found != (replacedAt < last) || found && (d.First != last || d.Last != last) {
+			t.Errorf("replaced at %d of %d: got mismatch %v", replacedAt, last, d)
+		}
+	}
+}
+
 func TestQuarantineEndsOnlyWithEvidence(t *testing.T) {
 	t.Parallel()
 	type step = func(*Quarantine)
