@@ -295,10 +295,10 @@ func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
 }
 
 // ReclaimEarly reclaims without waiting for the next periodic round if streams have outgrown the
-// memory limit since the last one. A stream grows after it is admitted, when its client is not
-// reading.
-func (m *State) ReclaimEarly() {
-	if m.Executor.Ledger.IsOverrun() {
+// memory limit. A stream grows after it is admitted, when its client is not reading, and passes the
+// bytes that it has just been charged.
+func (m *State) ReclaimEarly(bytes int) {
+	if m.Executor.Ledger.RecordGrowth(bytes) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		m.reclaim()

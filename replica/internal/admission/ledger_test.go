@@ -1,0 +1,48 @@
+package admission
+
+import (
+	"math/rand/v2"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+)
+
+// A stream that Reclaim has ended frees its memory only when its goroutines next run. The test
+// chooses that moment at random, while the other streams of a burst grow.
+func TestOpenStreamsAreBoundedWhileEndedOnesFreeTheirMemory(t *testing.T) {
+	const streams, send = 400, limit / 64
+	for seed := range uint64(100) {
+		random := rand.New(rand.NewPCG(seed, 0))
+		l := NewLedger(budget.New(limit))
+		a := l.AccountOf("noisy", 0, nil)
+		open := 0 // the bytes of the streams that have not been ended
+		var exits []func()
+		for range streams {
+			ended := false
+			var free func()
+			free = a.Hold(func() int {
+				if !ended {
+					ended = true
+					open -= send
+					exits = append(exits, free)
+				}
+				return send
+			})
+			open += send
+			a.Streams.Add(send)
+			if l.RecordGrowth(send) {
+				l.Reclaim()
+			}
+			if open > limit {
+				t.Fatalf("seed %d: the open streams hold %d bytes, and the limit is %d", seed, open, limit)
+			}
+			if random.IntN(30) == 0 {
+				for _, exit := range exits {
+					a.Streams.Add(-send)
+					exit()
+				}
+				exits = nil
+			}
+		}
+	}
+}
