@@ -46,3 +46,18 @@ func TestOpenStreamsAreBoundedWhileEndedOnesFreeTheirMemory(t *testing.T) {
 		}
 	}
 }
+
+func TestReclaimStopsOnceTheUserIsWithinItsShare(t *testing.T) {
+	l := NewLedger(budget.New(limit))
+	a := l.AccountOf("noisy", 0, nil)
+	a.Streams.Add(limit)
+	a.Hold(func() int {
+		t.Error("Reclaim ended the older stream, which fits the share")
+		return limit / 2
+	})
+	a.Hold(func() int {
+		a.Streams.Add(-limit / 2) // the stream exits before it is measured
+		return 0
+	})
+	l.Reclaim()
+}

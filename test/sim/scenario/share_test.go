@@ -358,6 +358,59 @@ func TestBurstOfUnreadStreamsIsAbortedAtOnce(t *testing.T) {
 	})
 }
 
+// stalledSender is a stream whose sends block until done is closed, even if the RPC has ended.
+type stalledSender struct {
+	grpc.ServerStream
+	done <-chan struct{}
+}
+
+func (s stalledSender) SendMsg(any) error {
+	<-s.done
+	return context.Canceled
+}
+
+// An aborted stream holds its memory until its send returns. The interceptor prolongs that moment.
+func TestStockStreamsWithinTheShareOutlastAbortedOnes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		stall := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+			if info.FullMethod == shareRead {
+				stream = stalledSender{stream, t.Context().Done()}
+			}
+			return next(srv, stream)
+		}
+		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
+			r.RegisterService(&shareDesc, shareService{})
+		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(stall)),
+			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
+				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name"),
+				replica.WithKey(shareCollect, "key")))
+		conn := c.DialStock("noisy", []int{1})
+		var streams []grpc.ClientStream
+		for range 50 { // each will hold 288 KiB, so about 32 fit the share
+			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, shareRead)
+			if err != nil {
+				t.Fatal(err)
+			}
+			streams = append(streams, stream)
+		}
+		time.Sleep(time.Second)
+		var aborted atomic.Int64
+		for _, stream := range streams {
+			go func() {
+				_ = stream.SendMsg(&shareRequest{Name: "k"}) // RecvMsg returns the status
+				if status.Code(stream.RecvMsg(new(script))) == codes.ResourceExhausted {
+					aborted.Add(1)
+				}
+			}()
+		}
+		time.Sleep(3 * time.Second)
+		if n := aborted.Load(); n == 0 || n > 25 {
+			t.Errorf("%d of %d streams were aborted, want some and at most half", n, len(streams))
+		}
+	})
+}
+
 func TestStockStreamsInsideInterceptorsAreCharged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

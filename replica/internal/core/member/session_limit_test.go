@@ -162,3 +162,34 @@ func TestSharedSessionIsNotExpiredWithOnePrincipal(t *testing.T) {
 		}
 	})
 }
+
+// gRPC unblocks a send only after the RPC's handler has returned.
+func TestSendThatOutlastsItsRPCAbortsNoOtherStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newSessionTest(t)
+		cs, _ := m.open("ada")
+		header := wire.Header{Session: cs.session, DestEpoch: 1, Token: m.clients.token(cs.session, cs.nonce)}
+		open := func() *StreamingCall {
+			call, err := m.AdmitStream(t.Context(), &header, 1)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := call.Verify(""); err != nil {
+				t.Fatal(err)
+			}
+			return call
+		}
+		older := open()
+		defer older.Close()
+		newer := open()
+		newer.ChargeSend(memory)
+		if newer.Ctx.Err() == nil {
+			t.Fatal("the stream that exceeds the limit was not aborted")
+		}
+		newer.Close()
+		m.tick()
+		if older.Ctx.Err() != nil {
+			t.Errorf("the older stream was aborted: %v", context.Cause(older.Ctx))
+		}
+	})
+}
