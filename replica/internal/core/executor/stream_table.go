@@ -24,9 +24,9 @@ type streams struct {
 
 	mu        sync.Mutex // guards the fields below
 	calls     map[orderstate.Session]sessionStreams
-	overShare []orderstate.MessageID    // see TakeOverShare
-	byKey     map[string]*streamRuntime // the keys with running handlers
-	onBarrier map[*func()]struct{}      // callbacks for the next checkpoint barrier
+	overShare map[orderstate.MessageID]struct{} // see TakeOverShare
+	byKey     map[string]*streamRuntime         // the keys with running handlers
+	onBarrier map[*func()]struct{}              // callbacks for the next checkpoint barrier
 }
 
 // sessionStreams holds the streams of one session, by the sequence number of the opening message.
@@ -35,6 +35,7 @@ type sessionStreams map[orderstate.SeqNum]*Stream
 func newStreams(m *Machine) *streams {
 	return &streams{streamRuntime: newStreamRuntime(m),
 		calls:     map[orderstate.Session]sessionStreams{},
+		overShare: map[orderstate.MessageID]struct{}{},
 		byKey:     map[string]*streamRuntime{},
 		onBarrier: map[*func()]struct{}{}}
 }
@@ -107,17 +108,17 @@ func (ss *streams) reclaim(st *Stream) int {
 	}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	ss.overShare = append(ss.overShare, st.ID)
+	ss.overShare[st.ID] = struct{}{}
 	return st.charge.Bytes() + st.out.queuedBytes()
 }
 
 // TakeOverShare returns the streams that the primary must abort because their callers hold too much
-// memory.
+// memory, each once and in no particular order.
 func (m *Machine) TakeOverShare() (calls []orderstate.MessageID) {
 	m.streams.mu.Lock()
 	defer m.streams.mu.Unlock()
-	calls = m.streams.overShare
-	m.streams.overShare = nil
+	calls = slices.Collect(maps.Keys(m.streams.overShare))
+	clear(m.streams.overShare)
 	return calls
 }
 

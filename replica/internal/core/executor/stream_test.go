@@ -509,6 +509,23 @@ func TestBatchedAbortsHaveSeparateOrderNumbers(t *testing.T) {
 
 // A waiting handler resumes in the turn of the unary call that satisfies its condition, and
 // continues that call's random sequence.
+// A burst causes many rounds of Reclaim before the primary aborts the streams, each in a goroutine.
+func TestStreamOverShareIsListedOnce(t *testing.T) {
+	s := newScript(t, true, echo)
+	id := s.open(1, "")
+	s.leading.Store(&leader{ctx: t.Context()})
+	s.Stream(id).account.Streams.Add(s.Ledger.Memory.Limit())
+	for range 3 {
+		s.Ledger.Reclaim()
+	}
+	if got := s.TakeOverShare(); !slices.Equal(got, []orderstate.MessageID{id}) {
+		t.Errorf("got %v, want only %v", got, id)
+	}
+	if got := s.TakeOverShare(); len(got) != 0 {
+		t.Errorf("the second call returned %v, want nothing", got)
+	}
+}
+
 func TestUnaryCallsWakeWaiters(t *testing.T) {
 	t.Parallel()
 	draw := func(ctx context.Context) string {
