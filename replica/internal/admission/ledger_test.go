@@ -10,7 +10,8 @@ import (
 // A stream that Reclaim has ended frees its memory only when its goroutines next run. The test
 // chooses that moment at random, while the other streams of a burst grow.
 func TestOpenStreamsAreBoundedWhileEndedOnesFreeTheirMemory(t *testing.T) {
-	const streams, send = 400, limit / 64
+	const streams = 400
+	const send = limit / 64
 	for seed := range uint64(100) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		l := NewLedger(budget.New(limit))
@@ -19,12 +20,12 @@ func TestOpenStreamsAreBoundedWhileEndedOnesFreeTheirMemory(t *testing.T) {
 		var exits []func()
 		for range streams {
 			ended := false
-			var free func()
-			free = a.Hold(func() int {
+			var unregister func()
+			unregister = a.Hold(func() int {
 				if !ended {
 					ended = true
 					open -= send
-					exits = append(exits, free)
+					exits = append(exits, unregister)
 				}
 				return send
 			})
@@ -57,6 +58,23 @@ func TestReclaimStopsOnceTheUserIsWithinItsShare(t *testing.T) {
 	})
 	a.Hold(func() int {
 		a.Streams.Add(-limit / 2) // the stream exits before it is measured
+		return 0
+	})
+	l.Reclaim()
+}
+
+func TestNextUserDoesNotPayForMemoryThatWasFreedDuringReclaim(t *testing.T) {
+	l := NewLedger(budget.New(limit))
+	ada := l.AccountOf("ada", 0, nil)
+	ada.Streams.Add(limit / 3)
+	ada.Hold(func() int {
+		t.Error("Reclaim ended a stream of the only user that still holds memory")
+		return limit / 3
+	})
+	noisy := l.AccountOf("noisy", 0, nil)
+	noisy.Streams.Add(limit)
+	noisy.Hold(func() int {
+		noisy.Streams.Add(-limit) // the stream exits before it is measured
 		return 0
 	})
 	l.Reclaim()

@@ -507,8 +507,6 @@ func TestBatchedAbortsHaveSeparateOrderNumbers(t *testing.T) {
 	}
 }
 
-// A waiting handler resumes in the turn of the unary call that satisfies its condition, and
-// continues that call's random sequence.
 // A burst causes many rounds of Reclaim before the primary aborts the streams, each in a goroutine.
 func TestStreamOverShareIsListedOnce(t *testing.T) {
 	s := newScript(t, true, echo)
@@ -526,6 +524,8 @@ func TestStreamOverShareIsListedOnce(t *testing.T) {
 	}
 }
 
+// A waiting handler resumes in the turn of the unary call that satisfies its condition, and
+// continues that call's random sequence.
 func TestUnaryCallsWakeWaiters(t *testing.T) {
 	t.Parallel()
 	draw := func(ctx context.Context) string {

@@ -295,8 +295,8 @@ func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
 }
 
 // ReclaimEarly reclaims without waiting for the next periodic round if streams have outgrown the
-// memory limit. A stream grows after it is admitted, when its client is not reading, and passes the
-// bytes that it has just been charged.
+// memory limit. Streams grow after they are admitted, so each calls it with the bytes of every
+// new charge.
 func (m *State) ReclaimEarly(bytes int) {
 	if m.Executor.Ledger.RecordGrowth(bytes) {
 		m.mu.Lock()
