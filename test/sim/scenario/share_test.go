@@ -358,57 +358,76 @@ func TestBurstOfUnreadStreamsIsAbortedAtOnce(t *testing.T) {
 	})
 }
 
-// stalledSender is a stream whose sends block until done is closed, even if the RPC has ended.
-type stalledSender struct {
+// slowSender is a stream whose sends each take a delay, even if the RPC ends meanwhile.
+type slowSender struct {
 	grpc.ServerStream
-	done <-chan struct{}
+	delay time.Duration
 }
 
-func (s stalledSender) SendMsg(any) error {
-	<-s.done
-	return context.Canceled
+func (s slowSender) SendMsg(v any) error {
+	time.Sleep(s.delay)
+	return s.ServerStream.SendMsg(v)
 }
 
-// An aborted stream holds its memory until its send returns. The interceptor prolongs that moment.
-func TestStockStreamsWithinTheShareOutlastAbortedOnes(t *testing.T) {
-	t.Parallel()
+// countAbortedSlowStreams makes n stock streams send at the same time, with a delay in each send.
+// It returns how many the replica aborts before their client has read a message.
+func countAbortedSlowStreams(t *testing.T, n int, delay time.Duration) int {
+	var aborted atomic.Int64
 	synctest.Test(t, func(t *testing.T) {
-		stall := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+		slow := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 			if info.FullMethod == shareRead {
-				stream = stalledSender{stream, t.Context().Done()}
+				stream = slowSender{stream, delay}
 			}
 			return next(srv, stream)
 		}
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, shareService{})
-		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(stall)),
+		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(slow)),
 			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
 				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name"),
 				replica.WithKey(shareCollect, "key")))
-		conn := c.DialStock("noisy", []int{1})
-		var streams []grpc.ClientStream
-		for range 50 { // each will hold 288 KiB, so about 32 fit the share
-			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, shareRead)
-			if err != nil {
-				t.Fatal(err)
-			}
-			streams = append(streams, stream)
-		}
-		time.Sleep(time.Second)
-		var aborted atomic.Int64
-		for _, stream := range streams {
-			go func() {
-				_ = stream.SendMsg(&shareRequest{Name: "k"}) // RecvMsg returns the status
-				if status.Code(stream.RecvMsg(new(script))) == codes.ResourceExhausted {
-					aborted.Add(1)
+		conn := c.DialStock("ada", []int{1})
+		var clients sync.WaitGroup
+		for range n {
+			clients.Go(func() {
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, shareRead)
+				if err != nil {
+					t.Error(err)
+					return
 				}
-			}()
+				time.Sleep(time.Second)                      // all streams are admitted before any sends
+				_ = stream.SendMsg(&shareRequest{Name: "k"}) // RecvMsg returns the status
+				err = stream.RecvMsg(new(script))
+				if status.Code(err) == codes.ResourceExhausted {
+					aborted.Add(1)
+				} else if err != nil {
+					t.Error(err)
+				}
+			})
 		}
-		time.Sleep(3 * time.Second)
-		if n := aborted.Load(); n == 0 || n > 25 {
-			t.Errorf("%d of %d streams were aborted, want some and at most half", n, len(streams))
-		}
+		clients.Wait()
+		time.Sleep(2 * delay) // the last sends return
 	})
+	return int(aborted.Load())
+}
+
+// An aborted stream holds its memory until its send returns. Each of these streams holds 288 KiB,
+// so about 32 fit the share.
+func TestStockStreamsWithinTheShareOutlastAbortedOnes(t *testing.T) {
+	t.Parallel()
+	if n := countAbortedSlowStreams(t, 50, 3*time.Second); n == 0 || n > 25 {
+		t.Errorf("%d of 50 streams were aborted, want some and at most half", n)
+	}
+}
+
+// The sends of a broadcast overlap, although every client is reading.
+func TestOverlappingSendsAreNotChargedAsUnread(t *testing.T) {
+	t.Parallel()
+	if n := countAbortedSlowStreams(t, 100, time.Millisecond); n != 0 {
+		t.Errorf("%d of 100 streams were aborted, want none", n)
+	}
 }
 
 func TestStockStreamsInsideInterceptorsAreCharged(t *testing.T) {

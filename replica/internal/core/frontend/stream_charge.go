@@ -1,0 +1,61 @@
+package frontend
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	// sendQueueSize is the memory that gRPC holds for a stream whose receiver is not reading. It
+	// queues 64 KiB before it blocks a send, and its buffer pool about doubles their size.
+	sendQueueSize = 128 << 10
+
+	// blockedSendTimeout is how long a send may take before it counts as blocked. gRPC does not
+	// report the length of its queue, and the sends of a broadcast also wait for locks and for the
+	// garbage collector.
+	blockedSendTimeout = 10 * time.Millisecond
+)
+
+// A sendCharge charges the memory of one stream's send: the message at once, and the queue before
+// it only if the send is blocked. It is safe for concurrent use.
+type sendCharge struct {
+	charge func(bytes int) // constant; frees the bytes if they are negative
+
+	mu      sync.Mutex // guards the fields below; the member's mutex may follow it
+	timer   *time.Timer
+	charged int
+	queue   int // what the timer will charge
+}
+
+// begin charges a send until end is called. The sizes are in bytes.
+func (s *sendCharge) begin(message, queue int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.charged += message
+	s.charge(message)
+	s.queue = queue
+	if s.timer == nil {
+		s.timer = time.AfterFunc(blockedSendTimeout, s.chargeQueue)
+	} else {
+		s.timer.Reset(blockedSendTimeout)
+	}
+}
+
+// chargeQueue charges the queue, unless the send has returned.
+func (s *sendCharge) chargeQueue() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.charged += s.queue
+	s.charge(s.queue)
+	s.queue = 0
+}
+
+// end frees all that the send was charged.
+func (s *sendCharge) end() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.timer.Stop()
+	s.queue = 0
+	s.charge(-s.charged)
+	s.charged = 0
+}
