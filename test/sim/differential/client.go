@@ -32,6 +32,10 @@ type event struct {
 type outcome struct {
 	events []event
 	err    error // with which the call ended; nil for success
+
+	// finishErr is the status with which a stream had already finished when the caller ended it, if
+	// any. A caller whose context has ended does not read that status; see caller.isOver.
+	finishErr error
 }
 
 // client runs the client's half of a script.
@@ -238,7 +242,8 @@ func (k *caller) endWithMetadata(err error) {
 func (k *caller) runStream(request *message) {
 	kind := k.call.Kind
 	desc := &grpc.StreamDesc{ClientStreams: kind.clientStreams(), ServerStreams: kind.serverStreams()}
-	stream, err := k.conn.NewStream(k.ctx, desc, k.method, k.options()...)
+	options := append(k.options(), grpc.OnFinish(k.recordFinish))
+	stream, err := k.conn.NewStream(k.ctx, desc, k.method, options...)
 	if err != nil {
 		k.end(err)
 		return
@@ -251,6 +256,15 @@ func (k *caller) runStream(request *message) {
 	k.runSteps(k.call.Client)
 	k.runSteps([]Step{{Op: Drain}})
 	k.senders.Wait()
+}
+
+// recordFinish records the status of a stream that has finished before its context.
+func (k *caller) recordFinish(err error) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if !k.ended && k.ctx.Err() == nil {
+		k.outcome.finishErr = err
+	}
 }
 
 func (k *caller) runSteps(steps []Step) {

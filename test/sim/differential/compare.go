@@ -152,7 +152,12 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 	}
 	start := call.Start + time.Duration(copy)*call.Interval
 	wasOpenAtKill := s.Kill > 0 && start <= s.Kill+time.Millisecond
-	switch status.Code(got.err) {
+	code := status.Code(got.err)
+	hasExpired := code == codes.DeadlineExceeded || code == codes.Canceled
+	if hasExpired && status.Code(got.finishErr) == codes.Unavailable && !s.mayExpireWaiting(call) {
+		code = codes.Unavailable // the stream had failed before, which also ends a wait for its header
+	}
+	switch code {
 	case codes.Unavailable:
 		if s.Way == StockPrimary {
 			return entryReplica, wasOpenAtKill
