@@ -54,5 +54,6 @@ func TestCreate(t *testing.T) {
 	wantOutput(t, exitOK, `test starts with its first replica`, "create", "test")
 	wantOutput(t, exitNoPrimary, `start its replicas`, "status", "test")
 	env.start("a", replica.WithoutBootstrap())
+	waitForOutput(t, `a +primary`, "status", "test")
 	wantOutput(t, exitOK, `test already exists`, "create", "test")
 }
