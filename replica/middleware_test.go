@@ -82,6 +82,11 @@ func (c *counter) recovered(context.Context, any) error {
 var (
 	events = logging.WithLogOnEvents(logging.StartCall, logging.FinishCall, logging.PayloadReceived,
 		logging.PayloadSent)
+
+	// duplexEvents is for the positions where Understudy sends while it receives. There, StartCall is
+	// a data race inside the logging interceptor: see findings/grpc-middleware-logs-stream-start-twice.sh.
+	duplexEvents = logging.WithLogOnEvents(logging.FinishCall, logging.PayloadReceived, logging.PayloadSent)
+
 	always       = selector.MatchFunc(func(context.Context, interceptors.CallMeta) bool { return true })
 	retryOptions = []retry.CallOption{retry.WithMax(4), retry.WithBackoff(retry.BackoffLinear(10 * time.Millisecond))}
 )
@@ -98,7 +103,7 @@ func serverSide(c *counter) map[string][2]grpc.ServerOption {
 	}
 	stream := map[string]grpc.StreamServerInterceptor{
 		"auth stream":      auth.StreamServerInterceptor(c.auth),
-		"logging stream":   logging.StreamServerInterceptor(logging.LoggerFunc(c.log), events),
+		"logging stream":   logging.StreamServerInterceptor(logging.LoggerFunc(c.log), duplexEvents),
 		"recovery stream":  recovery.StreamServerInterceptor(recovery.WithRecoveryHandlerContext(c.recovered)),
 		"selector stream":  selector.StreamServerInterceptor(auth.StreamServerInterceptor(c.auth), always),
 		"validator stream": validator.StreamServerInterceptor(),
@@ -126,12 +131,16 @@ func clientSide(c *counter) map[string][2]grpc.DialOption {
 	for name, i := range unary {
 		sides[name] = [2]grpc.DialOption{grpc.WithUnaryInterceptor(i), grpc.WithChainUnaryInterceptor(i)}
 	}
-	logs := logging.StreamClientInterceptor(logging.LoggerFunc(c.log), events)
-	for name, i := range map[string]grpc.StreamClientInterceptor{
-		"logging stream":  logs,
-		"selector stream": selector.StreamClientInterceptor(logs, always),
+	outer := logging.StreamClientInterceptor(logging.LoggerFunc(c.log), events)
+	inner := logging.StreamClientInterceptor(logging.LoggerFunc(c.log), duplexEvents)
+	for name, i := range map[string][2]grpc.StreamClientInterceptor{
+		"logging stream": {outer, inner},
+		"selector stream": {
+			selector.StreamClientInterceptor(outer, always),
+			selector.StreamClientInterceptor(inner, always),
+		},
 	} {
-		sides[name] = [2]grpc.DialOption{grpc.WithStreamInterceptor(i), grpc.WithChainStreamInterceptor(i)}
+		sides[name] = [2]grpc.DialOption{grpc.WithStreamInterceptor(i[0]), grpc.WithChainStreamInterceptor(i[1])}
 	}
 	return sides
 }
@@ -174,6 +183,34 @@ func TestClientMiddlewareWorksInEitherChainPosition(t *testing.T) {
 			})
 		}
 	}
+}
+
+// messageCounts is an interceptor's state for one stream. It has no lock, because gRPC's contract
+// allows only one send and one receive at a time.
+type messageCounts struct {
+	interceptors.NoopReporter
+	sent     int
+	received int
+}
+
+func (m *messageCounts) PostMsgSend(any, error, time.Duration)    { m.sent++ }
+func (m *messageCounts) PostMsgReceive(any, error, time.Duration) { m.received++ }
+
+// Several of Understudy's goroutines use each stream. The race detector fails this test if two of
+// them send, or two of them receive, without synchronization.
+func TestStreamInterceptorsNeedNoLockForOneDirection(t *testing.T) {
+	t.Parallel()
+	count := interceptors.CommonReportableFunc(
+		func(ctx context.Context, _ interceptors.CallMeta) (interceptors.Reporter, context.Context) {
+			return new(messageCounts), ctx
+		})
+	server := interceptors.StreamServerInterceptor(count)
+	client := interceptors.StreamClientInterceptor(count)
+	synctest.Test(t, func(t *testing.T) {
+		runFailoverScenario(t,
+			understudytest.ServerOptions(grpc.StreamInterceptor(server), grpc.ChainStreamInterceptor(server)),
+			grpc.WithStreamInterceptor(client), grpc.WithChainStreamInterceptor(client))
+	})
 }
 
 // runFailoverScenario kills the primary during unary and streaming calls. It checks replies and
