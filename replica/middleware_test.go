@@ -83,8 +83,9 @@ var (
 	events = logging.WithLogOnEvents(logging.StartCall, logging.FinishCall, logging.PayloadReceived,
 		logging.PayloadSent)
 
-	// duplexEvents is for the positions where Understudy sends while it receives. There, StartCall is
-	// a data race inside the logging interceptor: see findings/grpc-middleware-logs-stream-start-twice.sh.
+	// duplexEvents is for the positions where Understudy sends while it receives. There, StartCall
+	// causes a data race inside the logging interceptor: see
+	// findings/grpc-middleware-logs-stream-start-twice.sh.
 	duplexEvents = logging.WithLogOnEvents(logging.FinishCall, logging.PayloadReceived, logging.PayloadSent)
 
 	always       = selector.MatchFunc(func(context.Context, interceptors.CallMeta) bool { return true })
