@@ -214,6 +214,61 @@ func TestStreamInterceptorsNeedNoLockForOneDirection(t *testing.T) {
 	})
 }
 
+// overlapStream records whether a send starts while a receive is in progress.
+type overlapStream struct {
+	grpc.ClientStream
+	receiving  atomic.Bool
+	overlapped *atomic.Bool
+}
+
+func (s *overlapStream) RecvMsg(m any) error {
+	s.receiving.Store(true)
+	defer s.receiving.Store(false)
+	return s.ClientStream.RecvMsg(m)
+}
+
+func (s *overlapStream) SendMsg(m any) error {
+	if s.receiving.Load() {
+		s.overlapped.Store(true)
+	}
+	return s.ClientStream.SendMsg(m)
+}
+
+// The middleware guide warns that the two directions overlap even for a caller with one goroutine.
+func TestClientReadsAheadWhileTheCallerSends(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var overlapped atomic.Bool
+		observe := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
+			streamer grpc.Streamer, opts ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
+			stream, err := streamer(ctx, desc, conn, method, opts...)
+			if err != nil || !strings.HasSuffix(method, "/PingStream") {
+				return stream, err
+			}
+			return &overlapStream{ClientStream: stream, overlapped: &overlapped}, nil
+		}
+		c := startPings(t, func(context.Context, string) error { return nil })
+		conn := c.Dial("client", grpc.WithChainStreamInterceptor(observe))
+		stream, err := testpb.NewTestServiceClient(conn).PingStream(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		for range 2 {
+			if err := stream.Send(&testpb.PingStreamRequest{Value: "ping"}); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := stream.Recv(); err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+		}
+		if !overlapped.Load() {
+			t.Error("no send started during a receive")
+		}
+	})
+}
+
 // runFailoverScenario kills the primary during unary and streaming calls. It checks replies and
 // errors, and that every replica executes each call once.
 func runFailoverScenario(t *testing.T, opt understudytest.Option, dial ...grpc.DialOption) {
