@@ -1,12 +1,13 @@
 // Package simnet is an in-process network for tests in fake time. Hosts are identified by name, and
 // each direction between two hosts has its own latency. A test can kill or pause hosts, partition
-// or slow links, reset connections, and intercept individual writes.
+// or slow links, limit their bandwidth, reset connections, and intercept individual writes.
 //
 // A connection's timers and channels belong to the synctest bubble that created it, and are
 // released when both ends are closed.
 package simnet
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -30,6 +31,8 @@ type Network struct {
 	refused     map[Link]bool
 	paused      map[string]bool
 	slow        delays
+	shapers     map[Link]*shaper
+	bytes       map[Link]int
 	writes      map[Link]int
 	dials       map[Link]int
 	conns       map[*conn]struct{}
@@ -41,7 +44,7 @@ func New() *Network {
 	return &Network{
 		listeners: map[string]*listener{}, dead: map[string]bool{}, partitioned: map[Link]bool{},
 		paused: map[string]bool{},
-		slow:   delays{}, refused: map[Link]bool{},
+		slow:   delays{}, refused: map[Link]bool{}, shapers: map[Link]*shaper{}, bytes: map[Link]int{},
 		writes: map[Link]int{}, dials: map[Link]int{}, conns: map[*conn]struct{}{},
 	}
 }
@@ -303,41 +306,65 @@ type conn struct {
 	local, remote string
 	laddr, raddr  address
 	in, out       *pipe
-	once          sync.Once
-	halfOpen      bool // guarded by n.mu
+
+	// Guarded by n.mu.
+	closed   bool
+	halfOpen bool
+	unsent   bytes.Buffer // waits for bandwidth
 }
+
+func (c *conn) link() Link { return Link{c.local, c.remote} }
+
+// isCutOff reports whether the network drops what c sends. The caller must hold Network.mu.
+func (c *conn) isCutOff() bool { return c.n.dead[c.local] || c.n.partitioned[c.link()] || c.halfOpen }
 
 func (c *conn) Write(b []byte) (int, error) {
 	n := c.n
-	l := Link{c.local, c.remote}
+	l := c.link()
 	n.mu.Lock()
 	n.writes[l]++
 	k := n.writes[l]
 	trigger := n.onWrite
 	n.mu.Unlock()
 	lost := trigger != nil && trigger(l, k)
+
 	n.mu.Lock()
-	lost = lost || n.dead[c.local] || n.partitioned[l] || c.halfOpen
-	delay := n.slow.of(l)
-	n.mu.Unlock()
-	return c.out.write(b, lost, delay)
+	defer n.mu.Unlock()
+	if c.closed && !c.halfOpen {
+		return 0, net.ErrClosed
+	}
+	// As with TCP, the writer discovers a failure by reading. If the write failed first, gRPC would
+	// retry on the same connection in a busy loop, and fake time would never advance.
+	if !lost && !c.isCutOff() {
+		c.send(b)
+	}
+	return len(b), nil
+}
+
+// transmit makes b arrive after the link's latency. It returns false if the peer has closed its
+// end. The caller must hold Network.mu.
+func (c *conn) transmit(b []byte) bool {
+	c.n.bytes[c.link()] += len(b)
+	return c.out.write(b, c.n.slow.of(c.link()))
+}
+
+// sendEOFIfDue sends EOF once c is closed and has sent its data. The caller must hold Network.mu.
+func (c *conn) sendEOFIfDue() {
+	if c.closed && !c.halfOpen && c.unsent.Len() == 0 {
+		c.out.finish(c.n.slow.of(c.link()))
+	}
 }
 
 func (c *conn) Read(b []byte) (int, error) { return c.in.read(b) }
 
 // Close closes both directions. The peer reads the data in flight and then EOF.
 func (c *conn) Close() error {
-	c.once.Do(func() {
-		c.n.mu.Lock()
-		delete(c.n.conns, c)
-		delay := c.n.slow.of(Link{c.local, c.remote})
-		halfOpen := c.halfOpen
-		c.n.mu.Unlock()
-		if !halfOpen {
-			c.out.finish(delay)
-		}
-		c.in.abandon()
-	})
+	c.n.mu.Lock()
+	defer c.n.mu.Unlock()
+	delete(c.n.conns, c)
+	c.closed = true
+	c.sendEOFIfDue()
+	c.in.abandon()
 	return nil
 }
 
@@ -380,20 +407,16 @@ func (p *pipe) signal() {
 	p.changed = make(chan struct{})
 }
 
-func (p *pipe) write(b []byte, lost bool, delay time.Duration) (int, error) {
+// write queues a copy of b. It returns false if the reading end is closed.
+func (p *pipe) write(b []byte, delay time.Duration) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch {
-	case !p.eof.IsZero():
-		return 0, net.ErrClosed
-	case lost, p.gone:
-		// As with TCP, the writer discovers the failure by reading. If the write failed first, gRPC
-		// would retry on the same connection in a busy loop, and fake time would never advance.
-		return len(b), nil
+	if p.gone {
+		return false
 	}
 	p.queue = append(p.queue, segment{p.arrives.after(delay), append([]byte(nil), b...)})
 	p.signal()
-	return len(b), nil
+	return true
 }
 
 // schedule tracks the arrival time of the latest write.

@@ -130,3 +130,53 @@ func TestHalfOpenConnectionDeliversNothing(t *testing.T) {
 		timeRead(t, far, '3')
 	})
 }
+
+// Two connections share a link, so a short transfer does not wait for a long one. EOF follows the
+// data.
+func TestConnectionsShareTheBandwidth(t *testing.T) {
+	for _, limited := range []Link{linkAB, {From: "a"}, {To: "b"}} {
+		synctest.Test(t, func(t *testing.T) {
+			n := New()
+			n.SetBandwidth(limited, 8*Mbit)
+			send := func(size int) io.Reader {
+				near, far := connect(t, n)
+				if _, err := near.Write(make([]byte, size)); err != nil {
+					t.Fatal(err)
+				}
+				_ = near.Close()
+				return far
+			}
+			began := time.Now()
+			expect := func(from io.Reader, size int, after time.Duration) {
+				got, err := io.ReadAll(from)
+				took := time.Since(began).Round(10 * time.Millisecond)
+				if err != nil || len(got) != size || took != after {
+					t.Errorf("read %d bytes, %v after %v; want %d after %v", len(got), err, took, size, after)
+				}
+			}
+
+			long := send(900_000)
+			short := send(100_000)
+			expect(short, 100_000, 200*time.Millisecond)
+			expect(long, 900_000, time.Second)
+			if got := n.Bytes(linkAB); got != 1_000_000 {
+				t.Errorf("Bytes() = %d, want 1000000", got)
+			}
+		})
+	}
+}
+
+func TestRemovingTheBandwidthLimitPreservesWriteOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := New()
+		near, far := connect(t, n)
+		n.SetBandwidth(linkAB, 8)
+		write(t, near, '1')
+		n.SetBandwidth(linkAB, 0)
+		write(t, near, '2')
+		timeRead(t, far, '1')
+		if took := timeRead(t, far, '2'); took != 0 {
+			t.Errorf("second byte arrived %v after the first, want 0", took)
+		}
+	})
+}
