@@ -14,8 +14,9 @@ var ErrLastInSync = node.ErrLastInSync
 // its group's. Retrying with the same configuration does not help.
 type MismatchError struct {
 	// Field is "protocol", "level", "version", "durability", "mode", a full method name, or "table"
-	// or "migration" followed by a space and the name. It is "format" if a newer version of
-	// Understudy has written the journal, the log or the group's record; the values are then empty.
+	// or "migration" followed by a space and the name. It is "format" if a version of
+	// Understudy that this one cannot read has written the journal, the log or the group's record;
+	// the values are then empty.
 	Field string
 	Local string // this replica's value
 	Group string // the group's value

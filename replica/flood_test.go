@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -92,7 +93,7 @@ func TestClientsCannotFloodTheLog(t *testing.T) {
 		"session stream with metadata": func(ctx context.Context, _, raw *grpc.ClientConn) {
 			stream, err := pb.NewConnectionClient(raw).Attach(metadata.AppendToOutgoingContext(ctx, "custom", "x"))
 			if err == nil {
-				hello := &pb.Hello{Protocol: 1, Nonce: []byte("the hostile one.")}
+				hello := &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("the hostile one.")}
 				_ = stream.Send(&pb.AttachRequest{Hello: hello})
 				_, _ = stream.Recv()
 			}

@@ -50,9 +50,9 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 			}{
 				{"another protocol", hello(func(h *pb.Hello) {
 					// the protocol version must be checked before other fields
-					h.Protocol = 3
+					h.Protocol = 4
 					h.Nonce = nil
-				}), codes.FailedPrecondition, "the group's protocol is 1, but the client supports 2 and 3"},
+				}), codes.FailedPrecondition, "the group's protocol is 2, but the client supports 3 and 4"},
 				{"no protocol", hello(func(h *pb.Hello) {
 					h.Protocol = 0
 				}), codes.FailedPrecondition, "the client supports 0"},

@@ -37,13 +37,13 @@ compare() {
 	cp buf.yaml "$old"
 	$BUF breaking --against "$old" || {
 		echo "breaking: compared with $(git log -1 --format='%h (%s)' "$1")." \
-			"The formats are frozen; see docs/reference/compatibility.md" >&2
+			"For an intended change, see docs/reference/compatibility.md" >&2
 		exit 1
 	}
 }
 
 against=$(base)
-if ! frozen=$(tools/frozen.sh 1); then
+if ! frozen=$(tools/frozen.sh 2); then
 	# The golden files still protect a shallow clone or a source archive.
 	echo "breaking: skipped: the history lacks the commit that froze the formats"
 	exit 0

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Prints the commit that froze a protocol version: the one that added its golden files. A hash in a
-# file would not survive a rebase. Usage: tools/frozen.sh PROTOCOL
+# Prints the commit that froze a protocol version: the last one that wrote its golden files. A hash
+# in a file would not survive a rebase. Usage: tools/frozen.sh PROTOCOL
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 file=test/sim/formats/testdata/protocol$1/wire.jsonl
-commit=$(git log --follow --diff-filter=A --format=%H -- "$file" | tail -n 1)
+commit=$(git log -1 --diff-filter=AM --format=%H -- "$file")
 if [ -z "$commit" ]; then
 	echo "frozen: no commit has added $file" >&2
 	exit 1

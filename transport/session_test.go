@@ -374,17 +374,17 @@ func TestProtocolMismatchIsReported(t *testing.T) {
 		"record": {func(c *cluster) {
 			view := c.now
 			view.Revision++
-			view.Group.Protocol = 2
+			view.Group.Protocol = 3
 			c.publish(view)
-		}, []string{"the group's protocol is 2", "this client supports 1"}},
+		}, []string{"the group's protocol is 3", "this client supports 2"}},
 		"welcome": {func(c *cluster) {
 			c.hello = func(s *stream, h *pb.Hello) bool {
 				w := s.replica.welcome(h)
-				w.Protocol = 2
+				w.Protocol = 3
 				s.send(&pb.AttachResponse{Welcome: w})
 				return true
 			}
-		}, []string{"nothing was sent", "every replica rejects this client", "the group's protocol is 2"}},
+		}, []string{"nothing was sent", "every replica rejects this client", "the group's protocol is 3"}},
 		"refusal": {func(c *cluster) {
 			c.hello = func(s *stream, h *pb.Hello) bool {
 				if h.Protocol != wire.Protocol {
@@ -416,7 +416,7 @@ func TestUpgradeToUnsupportedProtocolFailsCalls(t *testing.T) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
-		c.set(func() { c.nextProtocol = 2 })
+		c.set(func() { c.nextProtocol = 3 })
 		c.elect("b", 3)
 		c.startServing()
 		waits := callEchoAsync(ctx, conn, "again")
@@ -426,10 +426,10 @@ func TestUpgradeToUnsupportedProtocolFailsCalls(t *testing.T) {
 		}
 		view := c.now
 		view.Revision++
-		view.Group.Protocol = 2
+		view.Group.Protocol = 3
 		c.publish(view)
 		for _, err := range []error{(<-waits).err, (<-callEchoAsync(ctx, conn, "later")).err} {
-			wantStatus(t, err, codes.FailedPrecondition, "the group's protocol is 2", "this client supports 1")
+			wantStatus(t, err, codes.FailedPrecondition, "the group's protocol is 3", "this client supports 2")
 		}
 	})
 }

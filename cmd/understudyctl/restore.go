@@ -81,6 +81,9 @@ func withSource(path string, stdin io.Reader, use func(restoreSource) error) err
 		})
 	}
 	return withSnapshotFile(path, stdin, func(f *os.File, info *snapshotInfo) error {
+		if info.restoreErr != nil { // refuse it before the group's name is reserved
+			return info.restoreErr
+		}
 		return use(restoreSource{info.Group, info.Protocol, info.Bytes, func(w io.Writer) error {
 			_, err := io.Copy(w, f)
 			return err
@@ -105,7 +108,8 @@ func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 	}
 	view, err := r.readOnce(ctx)
 	if errors.Is(err, errNoPrimary) {
-		_, err = restore.Reservation{Protocol: source.protocol}.Create(ctx, r.store, view)
+		protocol := max(source.protocol, format.RetiredProtocol+1) // no replica could join a retired one
+		_, err = restore.Reservation{Protocol: protocol}.Create(ctx, r.store, view)
 	}
 	if err != nil {
 		return err

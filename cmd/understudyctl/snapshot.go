@@ -261,6 +261,8 @@ type snapshotInfo struct {
 	IsShard     bool `json:",omitempty"`
 	Bytes       int64
 	Checksum    string // SHA-256 of the file without its last 32 bytes
+
+	restoreErr error // why this build cannot restore the file, or nil
 }
 
 // readSnapshotInfo verifies all of f.
@@ -276,7 +278,7 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 	h := a.Header
 	return &snapshotInfo{
 		Group: h.GetGroup(), ID: fmt.Sprintf("%x", h.GetGroupId()), Versions: h.GetVersions(),
-		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(),
+		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(), restoreErr: a.CheckRestorable(),
 		LastEntry:   a.CheckpointHeader.GetExecuted(),
 		ParkedTurns: len(a.CheckpointHeader.GetParkedTurns()),
 		IsShard:     a.CheckpointHeader.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),

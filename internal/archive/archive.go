@@ -137,6 +137,29 @@ func verify(r *io.SectionReader) ([]byte, error) {
 	return footer, nil
 }
 
+// CheckRestorable returns an error that wraps format.ErrRetired if the archive has the retired
+// protocol and is more than a state at rest. This build would replay its entries, or continue its
+// handlers, by other rules than those that produced the replies.
+func (a *Archive) CheckRestorable() error {
+	h := a.CheckpointHeader
+	if h.GetProtocol() != format.RetiredProtocol {
+		return nil
+	}
+
+	if a.records.Size() > 0 {
+		return fmt.Errorf("the journal has protocol %d: %w", h.GetProtocol(), format.ErrRetired)
+	}
+	if len(h.GetParkedTurns()) > 0 {
+		return fmt.Errorf("the snapshot has an unfinished call: %w", format.ErrRetired)
+	}
+	for _, s := range h.GetStreams() {
+		if !s.GetEnded() {
+			return fmt.Errorf("the snapshot has an open stream of %s: %w", s.GetMethod(), format.ErrRetired)
+		}
+	}
+	return nil
+}
+
 // Records iterates over the journal records, and stops after an error.
 func (a *Archive) Records(yield func([]byte, error) bool) {
 	for offset := int64(0); offset < a.records.Size(); {

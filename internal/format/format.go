@@ -1,5 +1,5 @@
-// Package format defines the versions of everything that Understudy stores, and the error for data
-// of a newer version. docs/reference/compatibility.md says how a release introduces a version.
+// Package format defines the versions of everything that Understudy stores, and the errors for
+// data of other versions. docs/reference/compatibility.md says how a release introduces a version.
 //
 // The protocol version, wire.Protocol, covers content: all messages, log entries and replicated
 // state, whether they are sent or stored. Each checkpoint, journal record of entries and snapshot
@@ -15,12 +15,12 @@ import (
 	"fmt"
 )
 
-// The newest version of each container. A build reads it and all earlier ones that were frozen.
+// The newest version of each container. A build reads it and all earlier ones that were released.
 const (
 	// Directory is the version of the data directory of module journal/disk, including the version
-	// of Pebble's files. The first frozen version is 3. The file UNDERSTUDY always exists, and
+	// of Pebble's files. Versions below 4 are retired. The file UNDERSTUDY always exists, and
 	// GROUP is always a line of JSON with the number Format, followed by a line with its CRC.
-	Directory = 3
+	Directory = 4
 	// Checkpoint is the version of package checkpoint's encoding. That always starts with the magic
 	// string and the version, and ends with a CRC of all preceding bytes.
 	Checkpoint = 1
@@ -31,6 +31,19 @@ const (
 	// is always a JSON object with the number "format".
 	Record = 1
 )
+
+// RetiredProtocol is the protocol of the builds before the first release. A retired version is one
+// that no release reads or speaks. The one exception is a snapshot file from which no handler has
+// to continue; see archive.Archive.CheckRestorable.
+const RetiredProtocol = 1
+
+// RetiredRemedy says how to move a group from a retired version to this build.
+const RetiredRemedy = "to keep the data, run understudyctl snapshot save with the old build while no call or " +
+	"stream is open, and restore that file with this build and empty directories"
+
+// ErrRetired is wrapped by every error for data of a retired version. Such data is not corrupt: a
+// caller must not skip, move, replace or delete it.
+var ErrRetired = errors.New("it was written by a build of Understudy that precedes the first release; " + RetiredRemedy)
 
 // ErrNewer is wrapped by every error for data that only a later build can read. Such data is not
 // corrupt: a caller must not skip, move, replace or delete it.

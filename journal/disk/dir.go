@@ -176,7 +176,7 @@ func (d directory) checkFormat() error {
 	case !isIntact:
 		return nil
 	case g.Format < format.Directory:
-		return fmt.Errorf("%s has format %d, which no release reads; use an empty directory", d.path, g.Format)
+		return fmt.Errorf("%s has format %d: %w", d.path, g.Format, format.ErrRetired)
 	}
 	return format.Check(d.path+" has format", g.Format, format.Directory)
 }

@@ -253,9 +253,9 @@ func TestOtherFormatsAreRejected(t *testing.T) {
 	line, _, _ := strings.Cut(string(now), "\n")
 	must(t, fs.Remove(d.join(holderName))) // so that the listing shows if Open writes it
 	for other, want := range map[string]string{
-		strings.Replace(line, `"Format":3`, `"Format":2`, 1): "format 2, which no release reads",
-		strings.Replace(line, `"Format":3`, `"Format":4`, 1): "format 4, but this build reads up to 3",
-		`{"Format":4,"Group":{"ID":7}}`:                      "upgrade to that version",
+		strings.Replace(line, `"Format":4`, `"Format":3`, 1): "snapshot save with the old build",
+		strings.Replace(line, `"Format":4`, `"Format":5`, 1): "format 5, but this build reads up to 4",
+		`{"Format":5,"Group":{"ID":7}}`:                      "upgrade to that version",
 	} {
 		must(t, d.write(groupName, withCRC([]byte(other))))
 		before := fs.String()
@@ -390,7 +390,7 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 		_, err := vfs.Clone(mem, vfs.Default, testDir, dir)
 		must(t, err)
 	}
-	for n := 3; n <= format.Directory; n++ {
+	for n := 4; n <= format.Directory; n++ {
 		mem := vfs.NewCrashableMem()
 		exists, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
 		must(t, err)

@@ -13,7 +13,7 @@ func FuzzDecode(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(owner)
-	f.Add(withCRC([]byte(`{"Format":3,"Group":"0"}`)))
+	f.Add(withCRC([]byte(`{"Format":4,"Group":"0"}`)))
 	f.Add(state{ResetAt: 1, CompactedTo: 2, Incarnations: []uint64{1, 2},
 		Checkpoint: &checkpointFile{Number: 3, Size: 4, CRC: 5}}.encode())
 	f.Add(encodeSlot(7))

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -73,6 +74,8 @@ type Config struct {
 func (c *Config) checkCompatible(view election.State) error {
 	_, levelErr := understudy.ParseLevel(view.Group.Level)
 	switch g := view.Group; {
+	case g.Protocol == format.RetiredProtocol && view.IsDown():
+		return nil // an operator needs a running replica to restore the group's snapshot
 	case !wire.Supports(c.Protocol, g.Protocol):
 		return mismatchedProtocol(c.Protocol, g.Protocol)
 	case levelErr != nil: // a later release has set it

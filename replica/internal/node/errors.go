@@ -34,9 +34,9 @@ func mismatchedProtocol(local, group uint32) error {
 			wire.DescribeUnsupported(local, group))}
 }
 
-// mismatchedFormat converts an error for data of a newer format, and returns any other unchanged.
+// mismatchedFormat converts an error for a newer or retired format, and returns any other unchanged.
 func mismatchedFormat(err error) error {
-	if !errors.Is(err, format.ErrNewer) {
+	if !errors.Is(err, format.ErrNewer) && !errors.Is(err, format.ErrRetired) {
 		return err
 	}
 	return &MismatchError{Field: "format", text: err.Error()}

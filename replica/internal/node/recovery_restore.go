@@ -161,6 +161,9 @@ func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old u
 	if err := n.config.checkArchive(a.Header); err != nil {
 		return err
 	}
+	if err := a.CheckRestorable(); err != nil {
+		return fmt.Errorf("replica: restore snapshot: %w", err)
+	}
 	if err := n.checkArchiveFits(a); err != nil {
 		return err
 	}

@@ -7,7 +7,7 @@
 
 if [ -z "${FROM:-}" ]; then
 	protocols=$(find test/sim/formats/testdata -maxdepth 1 -name 'protocol*' | wc -l)
-	FROM=$(tools/frozen.sh $((protocols > 1 ? protocols - 1 : 1)))
+	FROM=$(tools/frozen.sh $((protocols > 1 ? protocols : 2))) # the first one is protocol 2
 fi
 echo "compatibility: building $(git log -1 --format='%h (%s)' "$FROM")"
 mkdir "$SCRATCH/old"

@@ -10,13 +10,14 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // If this test fails, the change would make users lose data. Fix the change, and not the files.
 func TestGoldenFilesOfEveryProtocolAreReadable(t *testing.T) {
-	for protocol := uint32(1); protocol <= wire.Protocol; protocol++ {
+	for protocol := uint32(format.RetiredProtocol + 1); protocol <= wire.Protocol; protocol++ {
 		dir := goldenDir(protocol)
 		if _, err := os.Stat(dir); err != nil {
 			t.Fatalf("%v; run go test -run TestThisBuildWritesValidGoldenFiles -golden", err)
@@ -45,7 +46,7 @@ func TestGoldenFilesHaveEveryCommandAndKindOfState(t *testing.T) {
 			}
 		})
 	}
-	for protocol := uint32(1); protocol <= wire.Protocol; protocol++ {
+	for protocol := uint32(format.RetiredProtocol + 1); protocol <= wire.Protocol; protocol++ {
 		for _, name := range []string{tablesDir, snapshotterDir, logReplayDir} {
 			for _, m := range readFiles(t, filepath.Join(goldenDir(protocol), name)).messages(t) {
 				add(m)

@@ -65,15 +65,20 @@ func (f files) advanceClock() { time.Sleep(time.Until(time.UnixMicro(f.archive.H
 // A starter starts the first replica of an empty cluster with the state in f.
 type starter func(t *testing.T, c *understudytest.Cluster, d disks, f files)
 
-func recoverJournal(t *testing.T, c *understudytest.Cluster, d disks, f files) {
-	want := f.record.State(0, nil)
+// storeRecord writes r to the empty store of c.
+func storeRecord(c *understudytest.Cluster, r record.Record) {
+	want := r.State(0, nil)
 	for c.Store().Revision() <= want.Revision+10 { // a store with an earlier revision would count as stale
 		c.Store().Tamper("other", func(*election.State) {})
 	}
 	c.Store().Tamper(c.Group(), func(s *election.State) {
 		revision := s.Revision
-		*s = f.record.State(revision, nil)
+		*s = r.State(revision, nil)
 	})
+}
+
+func recoverJournal(t *testing.T, c *understudytest.Cluster, d disks, f files) {
+	storeRecord(c, f.record)
 	f.journal.writeTo(t, d.open("replica0"))
 	c.Start(c.AddReplica())
 	c.Primary()

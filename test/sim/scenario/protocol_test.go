@@ -95,7 +95,7 @@ func TestRollingProtocolUpgrade(t *testing.T) {
 }
 
 func runRollingUpgrade(t *testing.T, level understudy.Level) {
-	const now, next = 1, 2
+	const now, next = 2, 3
 	setProtocol(t, now)
 	c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
 		understudytest.Journals(disks.Async))
@@ -124,15 +124,15 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 			}
 		}
 	}
-	wantError("a client is old", finalizeUpgrade(t, c, next), "1 connected clients do not support protocol 2")
+	wantError("a client is old", finalizeUpgrade(t, c, next), "1 connected clients do not support protocol 3")
 	last := l.addClient("last")
 	removeOldClient()
 	last()
-	wantError("a replica is old", finalizeUpgrade(t, c, next), "replicas do not support protocol 2", ": replica2")
+	wantError("a replica is old", finalizeUpgrade(t, c, next), "replicas do not support protocol 3", ": replica2")
 	wire.Protocol = next
 	restart(t, c, 2)
 	c.AwaitInSync(3)
-	wantError("unsupported version", finalizeUpgrade(t, c, next+1), "cannot upgrade to protocol 3 from protocol 1")
+	wantError("unsupported version", finalizeUpgrade(t, c, next+1), "cannot upgrade to protocol 4 from protocol 2")
 	if err := finalizeUpgrade(t, c, next); err != nil {
 		t.Fatal(err)
 	}
@@ -143,18 +143,18 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 
 	wire.Protocol = now
 	_, err := add(t.Context(), c.Dial("old"), "old")
-	wantError("an old client", err, "the group's protocol is 2, but this client supports 1", "newer version")
+	wantError("an old client", err, "the group's protocol is 3, but this client supports 2", "newer version")
 	if status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("the old client's call returned %v, want FailedPrecondition", err)
 	}
 	backup := (c.Primary() + 1) % 3
 	restart(t, c, backup)
 	err = c.AwaitExit(backup)
-	wantError("an old replica", err, "the group's protocol is 2, but this replica supports 1", "newer version")
+	wantError("an old replica", err, "the group's protocol is 3, but this replica supports 2", "newer version")
 	if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
 		t.Errorf("the old replica exited with %v, want a protocol MismatchError", err)
 	}
-	wire.Protocol = next + 1 // also supports version 2
+	wire.Protocol = next + 1 // also supports version 3
 	c.Start(backup)
 	c.AwaitInSync(3)
 	restart(t, c, c.Primary())
@@ -166,15 +166,15 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 
 func TestSlotsDoNotMoveToAnEarlierProtocol(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		setProtocol(t, 1)
+		setProtocol(t, 2)
 		g := newFuncs(t, 0, func() funcs { return funcs{} })
 		g.addShard("a")
-		wire.Protocol = 2
+		wire.Protocol = 3
 		b := g.addShard("b")
 		g.InitShards()
 		b.TakeKeys("k")
 		err := g.newMover().Run(t.Context(), mover.To("test.a", []int{int(slot.Of("k"))}))
-		wantOutcome(t, err, "from protocol 2 to protocol 1")
+		wantOutcome(t, err, "from protocol 3 to protocol 2")
 		if ceded := primaryStatus(b.Cluster).Shard.Ceded; ceded != 0 {
 			t.Errorf("the source has ceded %d slots, want it to keep serving them", ceded)
 		}

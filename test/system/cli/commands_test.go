@@ -92,13 +92,13 @@ func TestFinalizeUpgrade(t *testing.T) {
 	defer func() { wire.Protocol = was }()
 	env.start("b")
 	waitForOutput(t, `b +backup +yes +yes`, "status", "test")
-	wantOutput(t, exitFailed, `replicas do not support protocol 2 or are not registered: a`, "finalize-upgrade", "test")
+	wantOutput(t, exitFailed, `replicas do not support protocol 3 or are not registered: a`, "finalize-upgrade", "test")
 	stop()
 	env.start("a")
 	waitForOutput(t, `all replicas support a newer protocol.* run understudyctl finalize-upgrade test\n`, "status",
 		"test")
-	waitForOutput(t, `^the group's protocol is 2 from epoch \d+; [ab] is the primary\n$`, "finalize-upgrade", "test")
-	wantOutput(t, exitOK, `^the group's protocol is 2, the newest that its replicas support\n$`, "finalize-upgrade",
+	waitForOutput(t, `^the group's protocol is 3 from epoch \d+; [ab] is the primary\n$`, "finalize-upgrade", "test")
+	wantOutput(t, exitOK, `^the group's protocol is 3, the newest that its replicas support\n$`, "finalize-upgrade",
 		"test")
 	env.call(1)
 }

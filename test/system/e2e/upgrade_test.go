@@ -12,10 +12,10 @@ import (
 func TestRollingLibraryUpgrade(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
-		late := c.StartClient("late", "-protocol", "2")
+		late := c.StartClient("late", "-protocol", "3")
 		late.Load(cluster.Steady)
 		x.Finish()
-		for _, step := range [][2]string{{"a", "2"}, {"b", "2"}, {"b", "1"}, {"c", "2"}, {"b", "2"}} {
+		for _, step := range [][2]string{{"a", "3"}, {"b", "3"}, {"b", "2"}, {"c", "3"}, {"b", "3"}} {
 			r := c.Replica(step[0])
 			r.Terminate()
 			r.StartWith("-protocol", step[1])

@@ -65,7 +65,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 		Memory:   limit, Stats: new(member.Stats), Quarantine: new(member.Quarantine),
 	})
 	m.Executor.SetEffectLog(m)
-	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
+	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: wire.Protocol}, make([]byte, 32), 1)
 	if err != nil {
 		b.Fatal(err)
 	}

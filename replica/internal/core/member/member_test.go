@@ -216,7 +216,7 @@ func (g *scriptedGroup) do(command []string) error {
 }
 
 func (g *scriptedGroup) bootstrap(a *scriptedReplica) error {
-	pr, err := a.m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, secretSize), 1)
+	pr, err := a.m.Bootstrap(election.Group{ID: 7, Protocol: wire.Protocol}, make([]byte, secretSize), 1)
 	if err != nil {
 		return err
 	}
