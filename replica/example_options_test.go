@@ -64,6 +64,8 @@ func ExampleNew() {
 
 		replica.WithMemoryLimit(64<<20),
 		replica.WithStateQuota(256<<20),
+		replica.WithReserve(replica.ReserveClaiming, "/example.Queue/Dequeue"), // may exceed the quota
+		replica.WithReserve(replica.ReserveFinishing, "/example.Queue/Ack"),
 		replica.WithSpoolDir(os.TempDir()),
 		replica.WithoutMultiplexing(), // a proxy enforces a quota on calls
 		replica.WithUnreplicated("example.Debug"),

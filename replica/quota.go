@@ -3,20 +3,23 @@ package replica
 import (
 	"errors"
 	"fmt"
+	"strings"
 
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/procmem"
 	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // WithStateQuota limits the replicated state to an estimated heap size in bytes, which must be
 // positive. It counts rows, indexes, timers, the outbox, dead letters and idempotency records.
 // [Status.State] reports the usage, and the replica logs a warning at 80 %.
 //
-// Above the quota, a call that adds new work fails with ResourceExhausted and changes nothing.
-// Reads, deletions and expiry continue. So do calls that finish accepted work, such as leases,
-// acknowledgements, timers and deliveries, which may grow the state to at most 1.5 times the quota.
-// A call that lacks space after a side effect waits, or fails with Unavailable or Unknown if others
-// need its keys; see docs/operations/state-reserve.md.
+// At the quota, a call that grows the state fails with ResourceExhausted and changes nothing,
+// unless [WithReserve] declares its method. Reads, deletions, expiry and the renewal of leases
+// continue. Declared methods, timers and the service's own one-way calls may grow the state to at
+// most 1.5 times the quota. A call that lacks space after a side effect waits, or fails with
+// Unavailable or Unknown if others need its keys; see docs/guides/overload.md.
 //
 // The default is a quarter of the process's memory limit less [WithMemoryLimit] and 24 MiB for a
 // journal, which leaves room for a checkpoint and a state transfer. That limit is GOMEMLIMIT, or
@@ -32,6 +35,50 @@ func WithStateQuota(bytes int) Option {
 	return func(c *config) {
 		c.check("WithStateQuota", bytes > 0, fmt.Sprintf("got %d bytes, want a positive number", bytes))
 		c.stateQuota = bytes
+	}
+}
+
+// Reserve is the purpose for which a method may use the reserve, the space above the state quota.
+// See [WithReserve].
+type Reserve int
+
+const (
+	// ReserveClaiming is for a method that starts on stored work, as when it leases a job. It may
+	// grow the state to 125 % of the quota.
+	ReserveClaiming = Reserve(pb.Reserve_RESERVE_CLAIMING)
+	// ReserveFinishing is for a method that completes or removes stored work, as when it
+	// acknowledges a job. It may grow the state to 137.5 % of the quota, so claims cannot take all
+	// of its space.
+	ReserveFinishing = Reserve(pb.Reserve_RESERVE_FINISHING)
+)
+
+// WithReserve declares that methods claim or finish work, and replaces their proto option
+// understudy.v1.reserve. A group that has reached its [WithStateQuota] lets them grow the state, so
+// that its backlog can drain. Do not declare a method that adds new work: it would take the space
+// that the others need. A call that does not grow the state needs no declaration.
+//
+// A name is either a method, "/package.Service/Method", or the name of an [understudy.Timer]. An
+// undeclared timer has less space than a claiming method, and a lease timer always counts as
+// finishing. Serve returns an error if a name is not registered, or if a method is read-only.
+//
+// Only the primary reads the option, so a rolling upgrade may add, change or remove it. It has no
+// effect in a service without [Tables].
+func WithReserve(purpose Reserve, names ...string) Option {
+	return func(c *config) {
+		isKnown := purpose == ReserveClaiming || purpose == ReserveFinishing
+		c.check("WithReserve", isKnown, fmt.Sprintf("got %d, want ReserveClaiming or ReserveFinishing", purpose))
+
+		if c.TimerReserves == nil {
+			c.TimerReserves = map[string]pb.Reserve{}
+		}
+		for _, name := range names {
+			if strings.HasPrefix(name, "/") {
+				c.checkMethod("WithReserve", name)
+				c.declare(name, func(o *method.Options) { o.Reserve = pb.Reserve(purpose) })
+			} else {
+				c.TimerReserves[name] = pb.Reserve(purpose)
+			}
+		}
 	}
 }
 

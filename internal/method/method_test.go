@@ -131,6 +131,7 @@ func TestResolveRejectsInvalidOptions(t *testing.T) {
 		{Options{Internal: true}, nil, "must be one-way"},
 		{Options{Internal: true, ReadOnly: true}, nil, "must be one-way"},
 		{Options{Internal: true, Ordered: true}, stream, "must be one-way"},
+		{Options{Reserve: pb.Reserve_RESERVE_CLAIMING, ReadOnly: true}, nil, "reserve"},
 		{Options{OneWay: true}, nil, "one_way"},
 		{Options{PrimaryOnly: true}, stream, "primary_only"},
 		{Options{PrimaryOnly: true, ReadOnly: true}, nil, "primary_only"},
@@ -149,7 +150,7 @@ func init() {
 	if err := prototext.Unmarshal([]byte(`name: "method_test.proto" package: "test"
 		message_type {name: "M" field {name: "id" number: 1 type: TYPE_STRING}}
 		service {name: "Proto" options {[understudy.v1.all_primary_only]: true}
-			method {name: "Put" `+types+` options {[understudy.v1.key]: "id"}}
+			method {name: "Put" `+types+` options {[understudy.v1.key]: "id" [understudy.v1.reserve]: RESERVE_FINISHING}}
 			method {name: "Get" `+types+` options {idempotency_level: NO_SIDE_EFFECTS}}}
 		service {name: "Go" method {name: "Put" `+types+`} method {name: "Get" `+types+`}}`), file); err != nil {
 		panic(err)
@@ -172,6 +173,19 @@ func TestProtoAndGoOptionsAreEquivalent(t *testing.T) {
 			if got := fmt.Sprint(o.Key, o.ReadOnly, o.PrimaryOnly); err != nil || got != want || o.OneWay {
 				t.Errorf("%s: got %+v, %v; want key, read-only and primary-only %s", service+name, o, err, want)
 			}
+		}
+	}
+}
+
+func TestReserveInGoReplacesThatOfTheDescriptor(t *testing.T) {
+	const put = "/test.Proto/Put"
+	for declared, want := range map[pb.Reserve]pb.Reserve{
+		pb.Reserve_RESERVE_UNSPECIFIED: pb.Reserve_RESERVE_FINISHING,
+		pb.Reserve_RESERVE_CLAIMING:    pb.Reserve_RESERVE_CLAIMING,
+	} {
+		o, err := Declarations{put: {Reserve: declared}}.Resolve(put, nil)
+		if err != nil || o.Reserve != want {
+			t.Errorf("with %v in Go: got %v, %v; want %v", declared, o.Reserve, err, want)
 		}
 	}
 }

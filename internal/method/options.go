@@ -3,6 +3,7 @@
 package method
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -23,6 +24,8 @@ type Options struct {
 	// Key lists the paths of the request fields that hold a call's keys. For a client-streaming
 	// method it holds the name of a metadata entry.
 	Key []string
+	// Reserve is not part of the schema record, because only the primary reads it.
+	Reserve pb.Reserve
 
 	request protoreflect.MessageType // set by Resolve if Key names fields
 	fields  []keyFields              // parallel to Key
@@ -37,7 +40,7 @@ func (o *Options) IsKeyed() bool { return len(o.Key) > 0 }
 type Declarations map[string]Options
 
 // Resolve combines and validates the options of a method. stream is nil for a unary method. A key
-// that is declared in Go replaces that of the descriptor; the other options accumulate.
+// or a reserve that is declared in Go replaces that of the descriptor; other options accumulate.
 func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Options, error) {
 	desc := descriptor(fullMethod)
 	o := fromDescriptor(desc)
@@ -48,6 +51,7 @@ func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Optio
 	o.Internal = o.Internal || declared.Internal
 	o.PrimaryOnly = o.PrimaryOnly || declared.PrimaryOnly ||
 		stream == nil && !o.ReadOnly && d.allPrimaryOnly(fullMethod, desc)
+	o.Reserve = cmp.Or(declared.Reserve, o.Reserve)
 	if declared.IsKeyed() {
 		o.Key = declared.Key
 	}
@@ -100,6 +104,8 @@ func (o *Options) validate(desc protoreflect.MethodDescriptor, streaming bool) e
 		return errors.New("option understudy.v1.primary_only: the method must be unary and have side effects")
 	case o.Ordered && (!streaming || o.ReadOnly):
 		return errors.New("option understudy.v1.ordered: the method must be streaming and not read-only")
+	case o.Reserve != pb.Reserve_RESERVE_UNSPECIFIED && o.ReadOnly:
+		return errors.New("option understudy.v1.reserve: the method must not be read-only")
 	}
 	return nil
 }
@@ -123,6 +129,7 @@ func fromDescriptor(desc protoreflect.MethodDescriptor) Options {
 		PrimaryOnly: proto.GetExtension(options, pb.E_PrimaryOnly).(bool),
 		Ordered:     proto.GetExtension(options, pb.E_Ordered).(bool),
 		Internal:    proto.GetExtension(options, pb.E_Internal).(bool),
+		Reserve:     proto.GetExtension(options, pb.E_Reserve).(pb.Reserve),
 	}
 	if proto.HasExtension(options, pb.E_Key) {
 		o.Key = SplitKey(proto.GetExtension(options, pb.E_Key).(string))

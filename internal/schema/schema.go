@@ -27,7 +27,8 @@ func New(release *pb.Schema) *pb.Schema {
 
 // Merge returns the record after release, which has passed Check, has become the primary.
 func Merge(record, release *pb.Schema) *pb.Schema {
-	merged := &pb.Schema{Methods: release.GetMethods(), Migrations: record.GetMigrations(), Files: release.GetFiles()}
+	merged := &pb.Schema{Methods: release.GetMethods(), Migrations: record.GetMigrations(), Files: release.GetFiles(),
+		IndexLayouts: release.GetIndexLayouts()}
 	for _, t := range release.GetTables() {
 		fields := union(t.GetFields(), find(record.GetTables(), t.GetName()).GetFields(), (*pb.FieldSchema).GetPath)
 		merged.Tables = append(merged.Tables,
@@ -60,12 +61,13 @@ func Apply(record *pb.Schema, u *pb.SchemaUpdate) *pb.Schema {
 		all = append(all, m)
 	}
 	return &pb.Schema{Methods: record.GetMethods(), Tables: record.GetTables(), Migrations: all,
-		Files: record.GetFiles()}
+		Files: record.GetFiles(), IndexLayouts: record.GetIndexLayouts()}
 }
 
 // MarkRows returns a copy of record that says which tables have rows.
 func MarkRows(record *pb.Schema, hasRows func(table string) bool) *pb.Schema {
-	marked := &pb.Schema{Methods: record.GetMethods(), Migrations: record.GetMigrations(), Files: record.GetFiles()}
+	marked := &pb.Schema{Methods: record.GetMethods(), Migrations: record.GetMigrations(), Files: record.GetFiles(),
+		IndexLayouts: record.GetIndexLayouts()}
 	for _, t := range record.GetTables() {
 		marked.Tables = append(marked.Tables, &pb.TableSchema{Name: t.GetName(), Message: t.GetMessage(),
 			Fields: t.GetFields(), HasRows: hasRows(t.GetName())})
@@ -166,7 +168,7 @@ func FixKeys(record, joiner *pb.Schema, canUse KeyCheck) *pb.Schema {
 		}
 	}
 	return &pb.Schema{Methods: methods, Tables: record.GetTables(), Migrations: record.GetMigrations(),
-		Files: record.GetFiles()}
+		Files: record.GetFiles(), IndexLayouts: record.GetIndexLayouts()}
 }
 
 func byMethod(s *pb.Schema) map[string]*pb.MethodOptions {

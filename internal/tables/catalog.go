@@ -32,7 +32,6 @@ type Catalog struct {
 	leases          []string // the names of the timers that are leases
 	declaredIndexes []*Index
 	indexes         map[string][]*index // by table name
-	maxIndexes      int                 // of one table
 }
 
 // Declare returns the catalog of the given declarations. Only the order of migrations matters.

@@ -51,7 +51,6 @@ func (c *Catalog) resolveIndexes() error {
 			return fmt.Errorf("%v: %w", declared, err)
 		}
 		c.indexes[x.Table] = append(c.indexes[x.Table], x)
-		c.maxIndexes = max(c.maxIndexes, len(c.indexes[x.Table]))
 	}
 	return nil
 }

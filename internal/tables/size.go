@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"io"
 	"strings"
+
+	"google.golang.org/protobuf/encoding/protowire"
 )
 
 // The estimated heap bytes of a row apart from its ID and value. They determine which calls the
@@ -15,24 +17,53 @@ const (
 	outboxOverhead = 208 // its message, list element and map entry in the primary's queue of one-way calls
 )
 
-// footprint estimates the heap bytes of a row or an index entry, or returns 0 if value is nil. The
-// extra eighth covers the allocator's size classes.
+// footprint estimates the heap bytes of a row or an index entry, or returns 0 if value is nil.
 func footprint(id rowID, value []byte) int {
 	if value == nil {
 		return 0
 	}
-	n := len(id) + len(value)
-	overhead := rowOverhead
 	if id[0] == 0 { // an entry shares the value of its row
-		n = len(id)
-	} else if strings.HasPrefix(string(id), Reserved) {
-		if table, _ := id.split(); IsTimerTable(table) {
-			overhead += timerOverhead
-		} else if IsOutboxTable(table) {
-			overhead += outboxOverhead
+		return itemFootprint(len(id))
+	}
+
+	if strings.HasPrefix(string(id), Reserved) {
+		switch table, key := id.split(); {
+		case IsTimerTable(table):
+			return timerOverhead + itemFootprint(len(id)+timerSize(key, value))
+		case IsOutboxTable(table):
+			return outboxOverhead + itemFootprint(len(id)+len(value))
 		}
 	}
-	return overhead + n + n/8
+	return itemFootprint(len(id) + len(value))
+}
+
+// itemFootprint estimates the heap bytes of an item of a B-tree that holds n bytes. The extra
+// eighth covers the allocator's size classes.
+func itemFootprint(n int) int { return rowOverhead + n + n/8 }
+
+// timerSize returns the bytes that the value of the timer with the given key counts as.
+//
+// Renewing a lease must not grow the state, or a full group would refuse it. The timer's numbers,
+// whose encoded lengths vary, therefore count as a constant. The keys that its handler holds count
+// as at least the timer's own, which is the longest that a call with one key can store.
+func timerSize(key string, value []byte) int {
+	const (
+		numbersSize   = 28
+		keyHeaderSize = 3 // the tag and the length
+	)
+
+	keysSize := 0
+	for rest := value; len(rest) > 0; {
+		_, wireType, n := protowire.ConsumeField(rest)
+		if n < 0 { // a malformed value is a dead letter, which still takes memory
+			return len(value)
+		}
+		if wireType == protowire.BytesType {
+			keysSize += n
+		}
+		rest = rest[n:]
+	}
+	return numbersSize + max(keysSize, keyHeaderSize+len(key))
 }
 
 // footprint estimates the heap bytes of an existing row and its index entries.
@@ -53,9 +84,6 @@ func (s *DB) FootprintOf(w Writes) (size int) {
 	}
 	return size
 }
-
-// MaxIndexes returns the highest number of indexes that one table has.
-func (s *DB) MaxIndexes() int { return s.catalog.maxIndexes }
 
 // Measure returns the Footprint that a DB would have after restoring a checkpoint, in constant
 // memory.

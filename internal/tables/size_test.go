@@ -25,12 +25,12 @@ func indexedCatalog(t *testing.T) *Catalog {
 	return c
 }
 
-// putRows returns the growth that Delta has predicted.
+// putRows returns the growth that Growth has predicted.
 func putRows(t *testing.T, db *DB, table, keyFormat string, rows, size int) (growth int) {
 	for i := range rows {
 		tx := db.Begin(nil)
 		tx.Put(table, fmt.Sprintf(keyFormat, i), wrapperspb.String(strings.Repeat("x", size)))
-		growth += tx.Delta().Growth
+		growth += tx.Growth(db.Catalog().IndexLayouts())
 		if err := db.Apply(tx.TakeWrites()); err != nil {
 			t.Fatal(err)
 		}
@@ -68,7 +68,7 @@ func TestFootprintDependsOnlyOnTheRows(t *testing.T) {
 	t.Parallel()
 	db := New(indexedCatalog(t))
 	if growth := putRows(t, db, "plain", "%d", 10, 50); growth != db.Footprint() {
-		t.Errorf("Delta predicted %d bytes, but the footprint is %d", growth, db.Footprint())
+		t.Errorf("Growth predicted %d bytes, but the footprint is %d", growth, db.Footprint())
 	}
 	putRows(t, db, "indexed", "%d", 10, 100)
 	putRows(t, db, "indexed", "%d", 5, 10)

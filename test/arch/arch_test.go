@@ -101,7 +101,7 @@ var layers = []layer{
 		"it is a replicated table, and runs no handler"},
 	{"replica/internal/timers", []string{"proto", "internal/slot", "internal/tables"},
 		"it decides, and runs no handler"},
-	{"replica/internal/quota", []string{"internal/tables"}, "it decides, and runs no handler"},
+	{"replica/internal/quota", nil, "it decides, and runs no handler"},
 	{"replica/internal/state/slots", []string{"proto", "orderstate"}, "it is a replicated table, and runs no handler"},
 	{"replica/internal/rules/verify", []string{"orderstate"}, "its verdicts depend only on their arguments"},
 	{"replica/internal/wal", []string{"proto", "orderstate", "journal", "internal/checkpoint", "internal/wire"},

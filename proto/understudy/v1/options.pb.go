@@ -11,6 +11,7 @@ import (
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	descriptorpb "google.golang.org/protobuf/types/descriptorpb"
 	reflect "reflect"
+	sync "sync"
 	unsafe "unsafe"
 )
 
@@ -20,6 +21,60 @@ const (
 	// Verify that runtime/protoimpl is sufficiently up-to-date.
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
+
+// Reserve is the purpose for which a method may use the space above the state quota.
+type Reserve int32
+
+const (
+	// The method stops growing the state at the quota.
+	Reserve_RESERVE_UNSPECIFIED Reserve = 0
+	// The method starts on stored work, as when it leases a job.
+	Reserve_RESERVE_CLAIMING Reserve = 1
+	// The method completes or removes stored work, as when it acknowledges a job. It has space that claiming methods
+	// cannot take.
+	Reserve_RESERVE_FINISHING Reserve = 2
+)
+
+// Enum value maps for Reserve.
+var (
+	Reserve_name = map[int32]string{
+		0: "RESERVE_UNSPECIFIED",
+		1: "RESERVE_CLAIMING",
+		2: "RESERVE_FINISHING",
+	}
+	Reserve_value = map[string]int32{
+		"RESERVE_UNSPECIFIED": 0,
+		"RESERVE_CLAIMING":    1,
+		"RESERVE_FINISHING":   2,
+	}
+)
+
+func (x Reserve) Enum() *Reserve {
+	p := new(Reserve)
+	*p = x
+	return p
+}
+
+func (x Reserve) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Reserve) Descriptor() protoreflect.EnumDescriptor {
+	return file_understudy_v1_options_proto_enumTypes[0].Descriptor()
+}
+
+func (Reserve) Type() protoreflect.EnumType {
+	return &file_understudy_v1_options_proto_enumTypes[0]
+}
+
+func (x Reserve) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Reserve.Descriptor instead.
+func (Reserve) EnumDescriptor() ([]byte, []int) {
+	return file_understudy_v1_options_proto_rawDescGZIP(), []int{0}
+}
 
 var file_understudy_v1_options_proto_extTypes = []protoimpl.ExtensionInfo{
 	{
@@ -63,6 +118,14 @@ var file_understudy_v1_options_proto_extTypes = []protoimpl.ExtensionInfo{
 		Filename:      "understudy/v1/options.proto",
 	},
 	{
+		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
+		ExtensionType: (*Reserve)(nil),
+		Field:         51876,
+		Name:          "understudy.v1.reserve",
+		Tag:           "varint,51876,opt,name=reserve,enum=understudy.v1.Reserve",
+		Filename:      "understudy/v1/options.proto",
+	},
+	{
 		ExtendedType:  (*descriptorpb.ServiceOptions)(nil),
 		ExtensionType: (*bool)(nil),
 		Field:         51873,
@@ -102,6 +165,12 @@ var (
 	//
 	// optional bool internal = 51875;
 	E_Internal = &file_understudy_v1_options_proto_extTypes[4]
+	// The method claims or finishes work that the group has stored, so it may grow the state above the state quota. A
+	// full group refuses other calls that grow the state. Only the primary reads the option, so a rolling upgrade may
+	// add, change or remove it. The method must not be read-only.
+	//
+	// optional understudy.v1.Reserve reserve = 51876;
+	E_Reserve = &file_understudy_v1_options_proto_extTypes[5]
 )
 
 // Extension fields to descriptorpb.ServiceOptions.
@@ -109,36 +178,57 @@ var (
 	// Sets primary_only on all unary methods of the service that are not read-only.
 	//
 	// optional bool all_primary_only = 51873;
-	E_AllPrimaryOnly = &file_understudy_v1_options_proto_extTypes[5]
+	E_AllPrimaryOnly = &file_understudy_v1_options_proto_extTypes[6]
 )
 
 var File_understudy_v1_options_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_options_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/options.proto\x12\runderstudy.v1\x1a google/protobuf/descriptor.proto:5\n" +
+	"\x1bunderstudy/v1/options.proto\x12\runderstudy.v1\x1a google/protobuf/descriptor.proto*O\n" +
+	"\aReserve\x12\x17\n" +
+	"\x13RESERVE_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10RESERVE_CLAIMING\x10\x01\x12\x15\n" +
+	"\x11RESERVE_FINISHING\x10\x02:5\n" +
 	"\x03key\x12\x1e.google.protobuf.MethodOptions\x18\x9f\x95\x03 \x01(\tR\x03key\x88\x01\x01:<\n" +
 	"\aone_way\x12\x1e.google.protobuf.MethodOptions\x18\xa0\x95\x03 \x01(\bR\x06oneWay\x88\x01\x01:F\n" +
 	"\fprimary_only\x12\x1e.google.protobuf.MethodOptions\x18\xa1\x95\x03 \x01(\bR\vprimaryOnly\x88\x01\x01:=\n" +
 	"\aordered\x12\x1e.google.protobuf.MethodOptions\x18\xa2\x95\x03 \x01(\bR\aordered\x88\x01\x01:?\n" +
-	"\binternal\x12\x1e.google.protobuf.MethodOptions\x18\xa3\x95\x03 \x01(\bR\binternal\x88\x01\x01:N\n" +
+	"\binternal\x12\x1e.google.protobuf.MethodOptions\x18\xa3\x95\x03 \x01(\bR\binternal\x88\x01\x01:U\n" +
+	"\areserve\x12\x1e.google.protobuf.MethodOptions\x18\xa4\x95\x03 \x01(\x0e2\x16.understudy.v1.ReserveR\areserve\x88\x01\x01:N\n" +
 	"\x10all_primary_only\x12\x1f.google.protobuf.ServiceOptions\x18\xa1\x95\x03 \x01(\bR\x0eallPrimaryOnly\x88\x01\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
+var (
+	file_understudy_v1_options_proto_rawDescOnce sync.Once
+	file_understudy_v1_options_proto_rawDescData []byte
+)
+
+func file_understudy_v1_options_proto_rawDescGZIP() []byte {
+	file_understudy_v1_options_proto_rawDescOnce.Do(func() {
+		file_understudy_v1_options_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_understudy_v1_options_proto_rawDesc), len(file_understudy_v1_options_proto_rawDesc)))
+	})
+	return file_understudy_v1_options_proto_rawDescData
+}
+
+var file_understudy_v1_options_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_understudy_v1_options_proto_goTypes = []any{
-	(*descriptorpb.MethodOptions)(nil),  // 0: google.protobuf.MethodOptions
-	(*descriptorpb.ServiceOptions)(nil), // 1: google.protobuf.ServiceOptions
+	(Reserve)(0),                        // 0: understudy.v1.Reserve
+	(*descriptorpb.MethodOptions)(nil),  // 1: google.protobuf.MethodOptions
+	(*descriptorpb.ServiceOptions)(nil), // 2: google.protobuf.ServiceOptions
 }
 var file_understudy_v1_options_proto_depIdxs = []int32{
-	0, // 0: understudy.v1.key:extendee -> google.protobuf.MethodOptions
-	0, // 1: understudy.v1.one_way:extendee -> google.protobuf.MethodOptions
-	0, // 2: understudy.v1.primary_only:extendee -> google.protobuf.MethodOptions
-	0, // 3: understudy.v1.ordered:extendee -> google.protobuf.MethodOptions
-	0, // 4: understudy.v1.internal:extendee -> google.protobuf.MethodOptions
-	1, // 5: understudy.v1.all_primary_only:extendee -> google.protobuf.ServiceOptions
-	6, // [6:6] is the sub-list for method output_type
-	6, // [6:6] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	0, // [0:6] is the sub-list for extension extendee
+	1, // 0: understudy.v1.key:extendee -> google.protobuf.MethodOptions
+	1, // 1: understudy.v1.one_way:extendee -> google.protobuf.MethodOptions
+	1, // 2: understudy.v1.primary_only:extendee -> google.protobuf.MethodOptions
+	1, // 3: understudy.v1.ordered:extendee -> google.protobuf.MethodOptions
+	1, // 4: understudy.v1.internal:extendee -> google.protobuf.MethodOptions
+	1, // 5: understudy.v1.reserve:extendee -> google.protobuf.MethodOptions
+	2, // 6: understudy.v1.all_primary_only:extendee -> google.protobuf.ServiceOptions
+	0, // 7: understudy.v1.reserve:type_name -> understudy.v1.Reserve
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	7, // [7:8] is the sub-list for extension type_name
+	0, // [0:7] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
 }
 
@@ -152,13 +242,14 @@ func file_understudy_v1_options_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_options_proto_rawDesc), len(file_understudy_v1_options_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   0,
-			NumExtensions: 6,
+			NumExtensions: 7,
 			NumServices:   0,
 		},
 		GoTypes:           file_understudy_v1_options_proto_goTypes,
 		DependencyIndexes: file_understudy_v1_options_proto_depIdxs,
+		EnumInfos:         file_understudy_v1_options_proto_enumTypes,
 		ExtensionInfos:    file_understudy_v1_options_proto_extTypes,
 	}.Build()
 	File_understudy_v1_options_proto = out.File

@@ -35,7 +35,10 @@ type Schema struct {
 	// the types that no row contains, so its files may have unresolved references.
 	Files []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
 	// Set in a copy of a record for another group: the active protocol version.
-	Protocol      uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	Protocol uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The indexes, in the order of their declaration. Every replica measures the growth of a call with those of the
+	// record, so that all agree on whether the state quota admits it.
+	IndexLayouts  []*IndexLayout `protobuf:"bytes,7,rep,name=index_layouts,json=indexLayouts,proto3" json:"index_layouts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -105,6 +108,129 @@ func (x *Schema) GetProtocol() uint32 {
 	return 0
 }
 
+func (x *Schema) GetIndexLayouts() []*IndexLayout {
+	if x != nil {
+		return x.IndexLayouts
+	}
+	return nil
+}
+
+// IndexLayout determines the size of an index's entry for a row, without the row's descriptor.
+type IndexLayout struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Table string                 `protobuf:"bytes,1,opt,name=table,proto3" json:"table,omitempty"`
+	// The number of segments of a row's key that precede the columns.
+	Depth         uint32          `protobuf:"varint,2,opt,name=depth,proto3" json:"depth,omitempty"`
+	Columns       []*ColumnLayout `protobuf:"bytes,3,rep,name=columns,proto3" json:"columns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IndexLayout) Reset() {
+	*x = IndexLayout{}
+	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IndexLayout) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IndexLayout) ProtoMessage() {}
+
+func (x *IndexLayout) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IndexLayout.ProtoReflect.Descriptor instead.
+func (*IndexLayout) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *IndexLayout) GetTable() string {
+	if x != nil {
+		return x.Table
+	}
+	return ""
+}
+
+func (x *IndexLayout) GetDepth() uint32 {
+	if x != nil {
+		return x.Depth
+	}
+	return 0
+}
+
+func (x *IndexLayout) GetColumns() []*ColumnLayout {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+type ColumnLayout struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The column's size in bytes, unless the row has the field in `text_path`.
+	DefaultSize uint32 `protobuf:"varint,1,opt,name=default_size,json=defaultSize,proto3" json:"default_size,omitempty"`
+	// For a string or bytes field: the protobuf tags that lead from the row to it.
+	TextPath      []uint64 `protobuf:"varint,2,rep,packed,name=text_path,json=textPath,proto3" json:"text_path,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ColumnLayout) Reset() {
+	*x = ColumnLayout{}
+	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ColumnLayout) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ColumnLayout) ProtoMessage() {}
+
+func (x *ColumnLayout) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ColumnLayout.ProtoReflect.Descriptor instead.
+func (*ColumnLayout) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ColumnLayout) GetDefaultSize() uint32 {
+	if x != nil {
+		return x.DefaultSize
+	}
+	return 0
+}
+
+func (x *ColumnLayout) GetTextPath() []uint64 {
+	if x != nil {
+		return x.TextPath
+	}
+	return nil
+}
+
 type TableSchema struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -120,7 +246,7 @@ type TableSchema struct {
 
 func (x *TableSchema) Reset() {
 	*x = TableSchema{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	mi := &file_understudy_v1_schema_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -132,7 +258,7 @@ func (x *TableSchema) String() string {
 func (*TableSchema) ProtoMessage() {}
 
 func (x *TableSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	mi := &file_understudy_v1_schema_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -145,7 +271,7 @@ func (x *TableSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TableSchema.ProtoReflect.Descriptor instead.
 func (*TableSchema) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *TableSchema) GetName() string {
@@ -193,7 +319,7 @@ type FieldSchema struct {
 
 func (x *FieldSchema) Reset() {
 	*x = FieldSchema{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	mi := &file_understudy_v1_schema_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -205,7 +331,7 @@ func (x *FieldSchema) String() string {
 func (*FieldSchema) ProtoMessage() {}
 
 func (x *FieldSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	mi := &file_understudy_v1_schema_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -218,7 +344,7 @@ func (x *FieldSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FieldSchema.ProtoReflect.Descriptor instead.
 func (*FieldSchema) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *FieldSchema) GetPath() string {
@@ -266,7 +392,7 @@ type Migration struct {
 
 func (x *Migration) Reset() {
 	*x = Migration{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[3]
+	mi := &file_understudy_v1_schema_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -278,7 +404,7 @@ func (x *Migration) String() string {
 func (*Migration) ProtoMessage() {}
 
 func (x *Migration) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[3]
+	mi := &file_understudy_v1_schema_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -291,7 +417,7 @@ func (x *Migration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Migration.ProtoReflect.Descriptor instead.
 func (*Migration) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Migration) GetName() string {
@@ -346,7 +472,7 @@ type SchemaUpdate struct {
 
 func (x *SchemaUpdate) Reset() {
 	*x = SchemaUpdate{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[4]
+	mi := &file_understudy_v1_schema_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -358,7 +484,7 @@ func (x *SchemaUpdate) String() string {
 func (*SchemaUpdate) ProtoMessage() {}
 
 func (x *SchemaUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[4]
+	mi := &file_understudy_v1_schema_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -371,7 +497,7 @@ func (x *SchemaUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchemaUpdate.ProtoReflect.Descriptor instead.
 func (*SchemaUpdate) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SchemaUpdate) GetRelease() *Schema {
@@ -406,7 +532,7 @@ var File_understudy_v1_schema_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_schema_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/schema.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\"\xe0\x01\n" +
+	"\x1aunderstudy/v1/schema.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\"\xa1\x02\n" +
 	"\x06Schema\x126\n" +
 	"\amethods\x18\x01 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x122\n" +
 	"\x06tables\x18\x02 \x03(\v2\x1a.understudy.v1.TableSchemaR\x06tables\x128\n" +
@@ -414,7 +540,15 @@ const file_understudy_v1_schema_proto_rawDesc = "" +
 	"migrations\x18\x03 \x03(\v2\x18.understudy.v1.MigrationR\n" +
 	"migrations\x12\x14\n" +
 	"\x05files\x18\x04 \x01(\fR\x05files\x12\x1a\n" +
-	"\bprotocol\x18\x05 \x01(\rR\bprotocol\"\x8a\x01\n" +
+	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12?\n" +
+	"\rindex_layouts\x18\a \x03(\v2\x1a.understudy.v1.IndexLayoutR\findexLayouts\"p\n" +
+	"\vIndexLayout\x12\x14\n" +
+	"\x05table\x18\x01 \x01(\tR\x05table\x12\x14\n" +
+	"\x05depth\x18\x02 \x01(\rR\x05depth\x125\n" +
+	"\acolumns\x18\x03 \x03(\v2\x1b.understudy.v1.ColumnLayoutR\acolumns\"N\n" +
+	"\fColumnLayout\x12!\n" +
+	"\fdefault_size\x18\x01 \x01(\rR\vdefaultSize\x12\x1b\n" +
+	"\ttext_path\x18\x02 \x03(\x04R\btextPath\"\x8a\x01\n" +
 	"\vTableSchema\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x122\n" +
@@ -449,27 +583,31 @@ func file_understudy_v1_schema_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_schema_proto_rawDescData
 }
 
-var file_understudy_v1_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_understudy_v1_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_understudy_v1_schema_proto_goTypes = []any{
 	(*Schema)(nil),        // 0: understudy.v1.Schema
-	(*TableSchema)(nil),   // 1: understudy.v1.TableSchema
-	(*FieldSchema)(nil),   // 2: understudy.v1.FieldSchema
-	(*Migration)(nil),     // 3: understudy.v1.Migration
-	(*SchemaUpdate)(nil),  // 4: understudy.v1.SchemaUpdate
-	(*MethodOptions)(nil), // 5: understudy.v1.MethodOptions
+	(*IndexLayout)(nil),   // 1: understudy.v1.IndexLayout
+	(*ColumnLayout)(nil),  // 2: understudy.v1.ColumnLayout
+	(*TableSchema)(nil),   // 3: understudy.v1.TableSchema
+	(*FieldSchema)(nil),   // 4: understudy.v1.FieldSchema
+	(*Migration)(nil),     // 5: understudy.v1.Migration
+	(*SchemaUpdate)(nil),  // 6: understudy.v1.SchemaUpdate
+	(*MethodOptions)(nil), // 7: understudy.v1.MethodOptions
 }
 var file_understudy_v1_schema_proto_depIdxs = []int32{
-	5, // 0: understudy.v1.Schema.methods:type_name -> understudy.v1.MethodOptions
-	1, // 1: understudy.v1.Schema.tables:type_name -> understudy.v1.TableSchema
-	3, // 2: understudy.v1.Schema.migrations:type_name -> understudy.v1.Migration
-	2, // 3: understudy.v1.TableSchema.fields:type_name -> understudy.v1.FieldSchema
-	0, // 4: understudy.v1.SchemaUpdate.release:type_name -> understudy.v1.Schema
-	3, // 5: understudy.v1.SchemaUpdate.migration:type_name -> understudy.v1.Migration
-	6, // [6:6] is the sub-list for method output_type
-	6, // [6:6] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	7, // 0: understudy.v1.Schema.methods:type_name -> understudy.v1.MethodOptions
+	3, // 1: understudy.v1.Schema.tables:type_name -> understudy.v1.TableSchema
+	5, // 2: understudy.v1.Schema.migrations:type_name -> understudy.v1.Migration
+	1, // 3: understudy.v1.Schema.index_layouts:type_name -> understudy.v1.IndexLayout
+	2, // 4: understudy.v1.IndexLayout.columns:type_name -> understudy.v1.ColumnLayout
+	4, // 5: understudy.v1.TableSchema.fields:type_name -> understudy.v1.FieldSchema
+	0, // 6: understudy.v1.SchemaUpdate.release:type_name -> understudy.v1.Schema
+	5, // 7: understudy.v1.SchemaUpdate.migration:type_name -> understudy.v1.Migration
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_schema_proto_init() }
@@ -484,7 +622,7 @@ func file_understudy_v1_schema_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_schema_proto_rawDesc), len(file_understudy_v1_schema_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

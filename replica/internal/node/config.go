@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/frontend"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -57,6 +58,7 @@ type Config struct {
 	MinInSync      int        // for a new group; 0 means the default
 	MemoryLimit    int        // bytes
 	StateQuota     func() int // bytes; nil means none
+	TimerReserves  map[string]pb.Reserve
 	PeerListener   net.Listener
 	PeerAuth       peerauth.Config
 	Log            *logs.Logger

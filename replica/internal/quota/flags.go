@@ -3,7 +3,6 @@ package quota
 import (
 	"math"
 	"math/bits"
-	"slices"
 )
 
 // Flags is the primary's decision for one log entry. The zero value allows everything. The values
@@ -11,10 +10,11 @@ import (
 type Flags uint8
 
 const (
-	// Exceeded refuses a call of class Add that grows the state.
+	// Exceeded refuses a call that grows the state, unless it has had a side effect. It saves the
+	// entry of a Request that the primary would refuse.
 	Exceeded Flags = 1 << iota
-	// FinishOnly refuses a call at its first side effect, unless its writes are of class Finish.
-	FinishOnly
+	// StopEffects refuses a call at its first side effect, unless its writes shrink the state.
+	StopEffects
 	// TrimRecords makes the call's idempotency record replace some that need no longer be kept.
 	TrimRecords
 
@@ -22,6 +22,11 @@ const (
 	allowanceShift = iota
 	maxAllowance   = 1<<30 - 1
 )
+
+// OneMethod keeps a turn of a stream from waking the streams of other methods, which may have
+// another Class than the one that the allowance is for. They continue in turns of their own. It
+// shares the bit of StopEffects, because streams have no side effects.
+const OneMethod = StopEffects
 
 // Unlimited is the Allowance of a call that never has to send a Request.
 const Unlimited = math.MaxInt
@@ -34,7 +39,7 @@ func (f Flags) withAllowance(bytes int) Flags {
 	return f | Flags(1+bits.Len(uint(max(bytes, 0))))<<allowanceShift
 }
 
-// Allowance returns the bytes by which a call may grow the rows without a Request.
+// Allowance returns the bytes by which a call may grow the state without a Request.
 func (f Flags) Allowance() int {
 	length := int(f>>allowanceShift) - 1
 	if length < 0 {
@@ -42,24 +47,3 @@ func (f Flags) Allowance() int {
 	}
 	return 1 << length / 2
 }
-
-// Refuses reports whether a call of class c is refused without a Request if it grows the state.
-func (f Flags) Refuses(c Class) bool { return f&Exceeded != 0 && c == Add }
-
-// AllowsEffect reports whether a call whose writes so far are of class c may start its first side
-// effect.
-func (f Flags) AllowsEffect(c Class) bool { return f&FinishOnly == 0 || c == Finish }
-
-// In the entry of a stream, the bits streamClassMask are an index into streamClasses.
-const streamClassMask = Exceeded | FinishOnly
-
-var streamClasses = [...]Class{Add, Update, Lease, Finish}
-
-// withStreamClass returns f with c, which must be in streamClasses, as the lowest class that may
-// use the allowance.
-func (f Flags) withStreamClass(c Class) Flags {
-	return f&^streamClassMask | Flags(slices.Index(streamClasses[:], c))
-}
-
-// AllowsStream reports whether a stream's writes of class c may use the allowance.
-func (f Flags) AllowsStream(c Class) bool { return c >= streamClasses[f&streamClassMask] }

@@ -3,11 +3,11 @@
 // The state quota limits the estimated heap size of a group's tables, indexes, timers, outbox and
 // idempotency records. It stops new work. Work that was accepted often has to grow the state before
 // it frees any: a job is leased before it is deleted. Such calls use the reserve, the space above
-// the quota. The closer a call is to finishing work, the more of the reserve its [Class] may use.
+// the quota. A call's [Class], which the service declares, sets how much of the reserve it may use.
 // Producers therefore cannot take the space that leases need, nor leases that of acknowledgements.
 //
 // Replicas cannot apply these limits on their own: concurrent handlers commit in a different order
-// on each, and quotas and indexes may differ. So the primary measures, and logs what it decides:
+// on each, and quotas and declarations may differ. So the primary logs what it decides:
 //
 //   - The [Flags] of an entry include an allowance, the bytes that its call may add without asking.
 //   - A call that adds more sends a [Request] to the primary, and receives the decision like the
@@ -32,11 +32,11 @@ type Usage struct {
 	Reserved int // granted to other calls, and not committed yet
 	Expected int // the growth that is expected from the calls in progress; at least Reserved
 	Streams  int // the allowances of the open turns of streams, most of which they will not use
-	Indexes  int // the most that one table has; allowances omit them, so each counts like another row
 }
 
 // A Call describes a call that the primary is about to order.
 type Call struct {
+	Class    Class
 	Expected int      // its growth, in bytes
 	Open     int      // the number of calls in progress
 	History  *History // of its method
@@ -46,7 +46,6 @@ type Call struct {
 type Request struct {
 	Class  Class
 	Growth int // in bytes, including index entries
-	Outbox int // the part of Growth that consists of one-way calls
 }
 
 // Grants reports whether the state may grow by r.
@@ -55,77 +54,78 @@ func (u Usage) Grants(r Request) bool {
 	switch {
 	case r.Growth <= 0:
 		return true
-	case excess+u.Streams+r.Growth > Finish.reserve(u.Quota):
+	case excess+u.Streams+r.Growth > OwnOutbox.reserve(u.Quota):
 		return false
 	case r.Class == Add && excess >= 0:
 		return false
-	case excess+r.Growth <= r.Class.reserve(u.Quota):
-		return true
 	}
-	// A fan-out may be larger than the quota, because its one-way calls leave the state again. It
-	// needs a state that is at most half full, so that it does not take the space of a backlog.
-	return excess <= -u.Quota/2 && excess+r.Growth-r.Outbox <= 0 && excess+r.Growth <= u.Quota/32*fanOutReserve
+	return excess+r.Growth <= r.Class.reserve(u.Quota)
 }
+
+// smallGrowth is the expected growth in bytes up to which a call does not count as large.
+const smallGrowth = 4 << 10
 
 // Decide returns the flags for a call that can send a Request.
 //
 // What a call writes after a side effect is not known when the side effect starts. So that few
 // calls then lack space, the side effects of a method that has needed some stop early. Those of a
-// large call stop too while the calls in progress alone could fill a sixteenth of the quota.
+// large, undeclared call stop too while the calls in progress could fill a sixteenth of the quota.
 func (u Usage) Decide(c Call) Flags {
-	f := u.commonFlags()
+	f := u.commonFlags(c.Class)
+
 	excess := u.Size + u.Expected - u.Quota
-	isBurst := c.Expected > smallGrowth && u.Expected >= u.Quota/16 && excess >= u.Quota/16
-	if isBurst || c.History.stopsEffects(excess, u.Quota) {
-		f |= FinishOnly
+	isLargeProducer := c.Class < Claim && c.Expected > smallGrowth
+	isBurst := isLargeProducer && u.Expected >= u.Quota/16 && excess >= u.Quota/16
+	if isBurst || c.History.stopsEffects(c.Class, excess, u.Quota) {
+		f |= StopEffects
 	}
-	if f&Exceeded != 0 {
+
+	if u.isFull() {
 		return f.withAllowance(0)
 	}
 	// The sum of 1/(n + n²/1024) over all n is less than 8.
 	n := int64(c.Open + 1)
-	return f.withAllowance(int(int64(u.Quota/128/(1+u.Indexes)) / (n + n*n/1024)))
+	return f.withAllowance(int(int64(u.Quota/128) / (n + n*n/1024)))
 }
 
 // minStreamAllowance is enough for a few small rows.
 const minStreamAllowance = 1 << 10
 
 // DecideStream returns the flags for a turn of a stream that is expected to add the given bytes.
-// The caller must add allowed to Streams until the turn ends.
+// The caller must add their allowance to Streams until the turn ends, unless it is Unlimited.
 //
 // The handler cannot wait for a decision, so the allowance must be large, and yet leave space for
 // the turns that overlap it: one turn gets half of the free space, and the others far less.
-func (u Usage) DecideStream(expected int) (f Flags, allowed int) {
-	f = u.commonFlags()
+func (u Usage) DecideStream(class Class, expected int) Flags {
+	f := u.commonFlags(class)
 	if u.Quota == math.MaxInt {
-		return f, 0
+		return f
 	}
+	if u.isFull() {
+		f |= OneMethod
+	}
+	if f&Exceeded != 0 {
+		return f.withAllowance(0)
+	}
+
 	excess := u.Size + u.Reserved - u.Quota
-	class := Add
-	switch {
-	case Lease.isNearlyFull(excess, u.Quota):
-		class = Finish
-	case Update.isNearlyFull(excess, u.Quota):
-		class = Lease
-	case f&Exceeded != 0:
-		class = Update
-	}
 	free := max(class.reserve(u.Quota)-excess, -excess) - u.Streams // the sum overflows for a huge quota
 	share := free / 2
 	if u.Streams > free/4 {
 		share = free / 32
 	}
-	copies := 1 + u.Indexes
-	bytes := max(share/copies, 3*expected, minStreamAllowance)
-	f = f.withStreamClass(class).withAllowance(min(bytes, free/copies, maxAllowance))
-	return f, f.Allowance() * copies
+	bytes := max(share, 3*expected, minStreamAllowance)
+	return f.withAllowance(min(bytes, free, maxAllowance))
 }
 
-func (u Usage) commonFlags() (f Flags) {
+// isFull reports whether the state has reached its quota, or will with the calls in progress.
+func (u Usage) isFull() bool { return u.Size+u.Expected >= u.Quota }
+
+func (u Usage) commonFlags(c Class) (f Flags) {
 	if u.Records > u.RecordLimit() {
 		f |= TrimRecords
 	}
-	if u.Size+u.Expected >= u.Quota {
+	if c == Add && u.isFull() {
 		f |= Exceeded
 	}
 	return f
@@ -155,7 +155,7 @@ func IsNearlyFull(size, quota int) bool { return size >= quota-quota/5 }
 type History struct {
 	calls   atomic.Int64 // up to window
 	mean    atomic.Int64
-	late    atomic.Int32 // 1 + the class of the latest Request after a side effect; 0 if there was none
+	late    atomic.Bool  // see ObserveLate
 	waiting atomic.Int32 // see CountWaiting
 }
 
@@ -177,8 +177,8 @@ func (h *History) Observe(growth int) {
 // Expect returns the expected growth of a call: the recent mean, but at least its request's size.
 func (h *History) Expect(requestBytes int) int { return max(int(h.mean.Load()), requestBytes) }
 
-// ObserveLate records a Request after a side effect. c is the class of the call's writes.
-func (h *History) ObserveLate(c Class) { h.late.Store(int32(c) + 1) }
+// ObserveLate records a Request after a side effect.
+func (h *History) ObserveLate() { h.late.Store(true) }
 
 // CountWaiting adds n to the number of calls that wait for space after a side effect.
 func (h *History) CountWaiting(n int) { h.waiting.Add(int32(n)) }
@@ -186,15 +186,18 @@ func (h *History) CountWaiting(n int) { h.waiting.Add(int32(n)) }
 // HasWaiting reports whether a call waits for space after a side effect.
 func (h *History) HasWaiting() bool { return h.waiting.Load() > 0 }
 
-func (h *History) stopsEffects(excess, quota int) bool {
-	class := Class(h.late.Load() - 1)
-	switch {
-	case h.HasWaiting():
+// stopsEffects reports whether a call of class c would probably lack space after a side effect, in
+// a state that is excess bytes above the quota.
+func (h *History) stopsEffects(c Class, excess, quota int) bool {
+	if h.HasWaiting() {
 		return true
-	case class < Add:
-		return false
-	case class < Accepted:
-		return excess >= class.reserve(quota)
 	}
-	return class.isNearlyFull(excess, quota)
+
+	// The margin is for the calls that have passed this check. Class Add needs none, because a call
+	// is of class Accepted after its side effect.
+	limit := c.reserve(quota)
+	if c != Add {
+		limit -= quota / 32
+	}
+	return h.late.Load() && excess >= limit
 }

@@ -3,15 +3,13 @@ package quota
 import (
 	"math"
 	"testing"
-
-	"github.com/understudy-rpc/understudy/internal/tables"
 )
 
 func TestDecide(t *testing.T) {
 	t.Parallel()
 	var plain, adder, finisher, waiter History
-	adder.ObserveLate(Add)
-	finisher.ObserveLate(Finish)
+	adder.ObserveLate()
+	finisher.ObserveLate()
 	waiter.CountWaiting(1)
 	for name, tt := range map[string]struct {
 		usage Usage
@@ -22,12 +20,12 @@ func TestDecide(t *testing.T) {
 		"below":             {Usage{Quota: 800, Size: 799}, Call{History: &adder}, 0},
 		"reached":           {Usage{Quota: 800, Size: 800}, Call{History: &adder}, Exceeded},
 		"calls in progress": {Usage{Quota: 800, Size: 100, Expected: 700}, Call{History: &plain}, Exceeded},
-		"adds late":         {Usage{Quota: 800, Size: 850}, Call{History: &adder}, Exceeded | FinishOnly},
-		"finishes late":     {Usage{Quota: 800, Size: 1050}, Call{History: &finisher}, Exceeded},
-		"a call waits":      {Usage{Quota: 800, Size: 700}, Call{History: &waiter}, FinishOnly},
+		"adds late":         {Usage{Quota: 800, Size: 850}, Call{History: &adder}, Exceeded | StopEffects},
+		"finishes late":     {Usage{Quota: 800, Size: 1050}, Call{Class: Finish, History: &finisher}, 0},
+		"a call waits":      {Usage{Quota: 800, Size: 700}, Call{History: &waiter}, StopEffects},
 		"a large deletion":  {Usage{Quota: 800, Size: 1200}, Call{Expected: 5000, History: &plain}, Exceeded},
 		"a burst": {Usage{Quota: 800, Size: 800, Expected: 50}, Call{Expected: 5000, History: &plain},
-			Exceeded | FinishOnly},
+			Exceeded | StopEffects},
 		"many records": {Usage{Quota: 800, Size: 300, Records: 201}, Call{History: &plain}, TrimRecords},
 	} {
 		if got := tt.usage.Decide(tt.call) & (1<<allowanceShift - 1); got != tt.want {
@@ -39,7 +37,7 @@ func TestDecide(t *testing.T) {
 func TestNoQuotaAllowsEverything(t *testing.T) {
 	t.Parallel()
 	u := Usage{Quota: math.MaxInt, Size: 1 << 20}
-	stream, _ := u.DecideStream(0)
+	stream := u.DecideStream(Add, 0)
 	if f := u.Decide(Call{History: new(History)}) | stream; f != 0 || f.Allowance() != Unlimited {
 		t.Errorf("flags %08b with allowance %d", f, f.Allowance())
 	}
@@ -54,12 +52,11 @@ func TestGrantsAndAllowancesFitARestore(t *testing.T) {
 			allowed += u.Decide(Call{Open: open, History: new(History)}).Allowance()
 		}
 		for range 1000 {
-			_, bytes := u.DecideStream(quota / 100)
-			u.Streams += bytes
+			u.Streams += u.DecideStream(Finish, quota/100).Allowance()
 		}
 		for growth := 2 * quota; growth > 0; growth /= 2 {
-			for class := Add; class <= Finish; class++ {
-				for u.Grants(Request{Class: class, Growth: growth, Outbox: growth}) {
+			for class := Add; class <= OwnOutbox; class++ {
+				for u.Grants(Request{Class: class, Growth: growth}) {
 					u.Reserved += growth
 				}
 			}
@@ -71,13 +68,13 @@ func TestGrantsAndAllowancesFitARestore(t *testing.T) {
 	}
 }
 
-func TestOverlappingStreamsGetAllowancesThatCoverTheirIndexes(t *testing.T) {
+func TestOverlappingStreamsGetLargeAllowances(t *testing.T) {
 	t.Parallel()
-	u := Usage{Quota: 256 << 20, Indexes: 3}
+	u := Usage{Quota: 256 << 20}
 	for turn := range 64 {
-		f, bytes := u.DecideStream(0)
-		if f.Allowance() < 128<<10 || bytes < 4*f.Allowance() {
-			t.Fatalf("turn %d may add %d bytes, and counts as %d", turn, f.Allowance(), bytes)
+		bytes := u.DecideStream(Add, 0).Allowance()
+		if bytes < 512<<10 {
+			t.Fatalf("turn %d may add %d bytes", turn, bytes)
 		}
 		u.Streams += bytes
 	}
@@ -89,7 +86,7 @@ func TestOverlappingStreamsGetAllowancesThatCoverTheirIndexes(t *testing.T) {
 func TestEachClassLeavesSpaceForTheNext(t *testing.T) {
 	t.Parallel()
 	u := Usage{Quota: 1 << 20}
-	for class := Add; class <= Finish; class++ {
+	for class := Add; class <= OwnOutbox; class++ {
 		before := u.Size
 		for u.Grants(Request{Class: class, Growth: 128}) {
 			u.Size += 128
@@ -103,36 +100,12 @@ func TestEachClassLeavesSpaceForTheNext(t *testing.T) {
 func TestRecordsLeaveSpaceToFinishWork(t *testing.T) {
 	t.Parallel()
 	const quota = 1 << 20
-	for rows := 0; rows <= quota+Lease.reserve(quota); rows += 1 << 10 {
+	for rows := 0; rows <= quota+Claim.reserve(quota); rows += 1 << 10 {
 		u := Usage{Quota: quota, Size: rows}
 		u.Records = u.RecordLimit() / 2 * 3
 		u.Size += u.Records
 		if u.Records == 0 || !u.Grants(Request{Class: Finish, Growth: quota / 16}) {
 			t.Fatalf("no space at %+v", u)
-		}
-	}
-}
-
-func TestClassify(t *testing.T) {
-	t.Parallel()
-	for name, tt := range map[string]struct {
-		d    tables.Delta
-		want Class
-	}{
-		"a new row":               {tables.Delta{Data: 130, Created: 1}, Add},
-		"a new row and a counter": {tables.Delta{Data: 125, Created: 1, Rewritten: 130}, Extend},
-		"a row beside a job":      {tables.Delta{Data: 130, Created: 1, Attaches: true}, Extend},
-		"a row with a TTL":        {tables.Delta{Data: 130, Created: 1, Expiring: 1, Rewritten: 130}, Temporary},
-		"a large append":          {tables.Delta{Data: 1000, Rewritten: 512}, Extend},
-		"a timer adds a row":      {tables.Delta{Data: 1000, Created: 1, Removed: 1}, Accepted},
-		"a large result":          {tables.Delta{Data: smallGrowth + 1, Removed: 1, Rewritten: 130}, Accepted},
-		"a small append":          {tables.Delta{Data: 100, Rewritten: 512}, Update},
-		"a lease with a timer":    {tables.Delta{Data: 2, Created: 1, Rewritten: 130, StartsTimer: true}, Lease},
-		"a lease that moves":      {tables.Delta{Data: 2, Created: 2, Removed: 1, Rewritten: 130}, Update},
-		"an acknowledgement":      {tables.Delta{Data: 130, Created: 1, Removed: 1, Rewritten: 130}, Finish},
-	} {
-		if got := Classify(tt.d); got != tt.want {
-			t.Errorf("%s: class %d, want %d", name, got, tt.want)
 		}
 	}
 }

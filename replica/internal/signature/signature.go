@@ -1,5 +1,5 @@
 // Package signature proves that a call comes from a handler of the service that receives it, as
-// internal methods require.
+// internal methods and the reserve of the state quota require.
 //
 // A handler reaches its own service only through the outbox. The primary that delivers such a call
 // signs it with a random key that its process never stores. The receiver obtains that key from the
@@ -109,6 +109,9 @@ func (r *Keyring) Secret() []byte { return r.own.secret }
 func (r *Keyring) Sign(c Call) string {
 	return r.own.id + string(r.own.sum(c)) + r.self.Group + "\x00" + r.self.Replica
 }
+
+// IsOwn reports whether signature names this replica's key. It does not verify the signature.
+func (r *Keyring) IsOwn(signature string) bool { return strings.HasPrefix(signature, r.own.id) }
 
 // Verify returns nil if a replica of the service has made signature for c, and ErrInvalid if none
 // has. Any other error means that the sender's key is unavailable, which may be temporary.

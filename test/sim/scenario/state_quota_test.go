@@ -30,6 +30,11 @@ const smallQuota = 64 << 10
 
 var withSmallQuota = eachReplica(replica.WithStateQuota(smallQuota))
 
+// withReserve is like withSmallQuota, and declares methods or timers.
+func withReserve(purpose replica.Reserve, names ...string) understudytest.Option {
+	return eachReplica(replica.WithStateQuota(smallQuota), replica.WithReserve(purpose, names...))
+}
+
 func isQuotaError(err error) bool {
 	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "state quota exceeded")
 }
@@ -85,7 +90,7 @@ func TestQuotaRefusesOnlyNewWork(t *testing.T) {
 					g.wantQuotaError(method, "new", ops)
 				}
 			}
-			g.wantQuotaError(method, "a", "fill:5000")
+			g.wantQuotaError(method, "a", "add:x")
 			g.want(method, "a", "add:x delete add:1", "1")
 			_, err := g.call(time.Minute, method, "new", "add:x fail")
 			wantStatus(t, err, codes.NotFound)
@@ -118,9 +123,9 @@ func TestQuotaReserveIsSharedBySideEffectsAndCleanup(t *testing.T) {
 				}
 				g.want(rowsAll, "full0", "effect delete", "")
 				g.want(method, "full1", "delete effect", "")
-				g.want(method, "a", "delete timerin:1h", "")
+				g.want(rowsAll, "a", "delete timerin:1h", "")
 				g.wantNoMismatch()
-			}, withSmallQuota)
+			}, withReserve(replica.ReserveFinishing, rowsAll))
 		})
 	}
 }
@@ -256,8 +261,8 @@ func TestQuotaAbortsAStreamThatGrows(t *testing.T) {
 	withRows(t, func(_ *testing.T, g *rowGroup) {
 		s := g.open(g.conn, rowsEdit, "a").send("add:1").want("1")
 		g.fillQuota()
-		s.send("delete add:2").want("2").send("add:3").want("23").send("fill:1000").wantCode(codes.ResourceExhausted)
-		g.want(rowsGet, "a", "", "23.") // the handler's cleanup is an update too
+		s.send("delete add:2").want("2").send("add:3").wantCode(codes.ResourceExhausted)
+		g.want(rowsGet, "a", "", "2") // the handler's cleanup would grow the row too
 		g.wantNoMismatch()
 	}, withSmallQuota)
 }
@@ -335,7 +340,7 @@ func TestQuotaPostponesTimersWithoutUsingAttemptsAndLetsRowsExpire(t *testing.T)
 func TestQuotaBoundsTheOutboxAndDelaysDeliveries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		callee := newRowGroup(t, 2, withSmallQuota, understudytest.Name("callee"))
+		callee := newRowGroup(t, 2, withReserve(replica.ReserveClaiming, rowsPost), understudytest.Name("callee"))
 		callee.conn = callee.Dial("client")
 		callee.fillQuota()
 		setStateQuota(t, callee.Cluster, smallQuota/2, 0, 1) // deliveries may use the reserve

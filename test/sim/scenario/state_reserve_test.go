@@ -35,6 +35,17 @@ func wantLateQuotaError(t *testing.T, err error, code codes.Code) {
 	}
 }
 
+// workerOptions sets the quota, and declares the methods of funcs that claim and finish jobs.
+func workerOptions(quota int) []replica.Option {
+	return []replica.Option{
+		replica.WithStateQuota(quota),
+		replica.WithKey(funcsClaim, "oneofs..."),
+		replica.WithKey(funcsFinish, "oneofs..."),
+		replica.WithReserve(replica.ReserveClaiming, funcsClaim),
+		replica.WithReserve(replica.ReserveFinishing, funcsFinish),
+	}
+}
+
 // A jobStep changes the job with the given key. The value of a job starts with its state.
 type jobStep func(ctx context.Context, key string)
 
@@ -105,6 +116,12 @@ func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+			methods := map[string]string{"add": tt.method, "lease": funcsClaim, "ack": funcsFinish}
+			options := workerOptions(quota)
+			if tt.method == funcsPrimary {
+				options = append(options, replica.WithPrimaryOnly(funcsClaim, funcsFinish))
+			}
+
 			withFuncs(t, 2, funcs{
 				"add": func(ctx context.Context, _ string) error {
 					for _, step := range tt.add {
@@ -125,11 +142,7 @@ func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 				repeat := func(op string) (n int) {
 					for ; ; n++ {
 						time.Sleep(time.Millisecond) // the time is the ID of a job
-						method := tt.method
-						if op == "add" && name == "side effects" { // the primary stops side effects by method
-							method = funcsAll
-						}
-						_, err := g.call(time.Minute, method, "q", op)
+						_, err := g.call(time.Minute, methods[op], "q", op)
 						g.wantRestorableState()
 						if isQuotaError(err) || status.Code(err) == codes.NotFound {
 							return n
@@ -152,21 +165,28 @@ func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 					repeat("add")
 				}
 				g.wantNoMismatch()
-			}, eachReplica(replica.WithStateQuota(quota)))
+			}, eachReplica(options...))
 		})
 	}
 }
 
 func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 	const quota = 32 << 10
-	for name, fanOut := range map[string]int{"single calls": 1, "a fan-out above the quota": 80} {
+	for name, tt := range map[string]struct {
+		method string
+		fanOut int
+	}{
+		"single calls":              {funcsRun, 1},
+		"finishing calls":           {funcsFinish, 1},
+		"a fan-out above the quota": {funcsFinish, 80},
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				var self *grpc.ClientConn
 				released := make(chan struct{})
 				f := funcs{"store": markFired, "post": func(ctx context.Context, key string) error {
-					for i := range fanOut {
+					for i := range tt.fanOut {
 						request := &rowScript{Name: "store", Oneofs: []string{fmt.Sprint("inbox/", key, "/", i)}}
 						if err := self.Invoke(ctx, funcsPost, request, new(emptypb.Empty)); err != nil {
 							return err
@@ -181,7 +201,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 					return err
 				}}
 				options := understudytest.EachReplica(func(string) []replica.Option {
-					return []replica.Option{replica.WithCallees(self), replica.WithStateQuota(quota)}
+					return append(workerOptions(quota), replica.WithCallees(self))
 				})
 				g := newFuncs(t, 0, func() funcs { return f }, options)
 				self = g.Dial("self")
@@ -190,7 +210,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 					g.AwaitInSync(i + 1)
 				}
 				wait := g.start(funcsRun, "inbox", "hold", "") // delays the deliveries
-				posted := g.fillUp(funcsRun, "post")
+				posted := g.fillUp(tt.method, "post")
 				if s := g.state(); s.Bytes < quota {
 					t.Errorf("after %d calls: %+v", posted, s)
 				}
@@ -201,7 +221,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 				if s := primaryStatus(g.Cluster).Outbox; s.Calls > 0 || s.Dead > 0 {
 					t.Errorf("the outbox has %+v, and the state %+v", s, g.state())
 				}
-				g.want(funcsRun, fmt.Sprint("inbox/full", posted-1, "/", fanOut-1), "", "fired")
+				g.want(funcsRun, fmt.Sprint("inbox/full", posted-1, "/", tt.fanOut-1), "", "fired")
 				g.wantNoMismatch()
 			})
 		})
@@ -233,9 +253,9 @@ func TestCallsWithWaitersStayWithinTheQuotaAfterSideEffects(t *testing.T) {
 					g.release()
 					calls.Wait()
 					g.wantRestorableState()
-					g.want(rowsRun, "job", "add:2 timerin:1h", "12") // a lease still has space
+					g.want(rowsAll, "job", "add:2 timerin:1h", "12") // a lease still has space
 					g.wantNoMismatch()
-				}, withSmallQuota)
+				}, withReserve(replica.ReserveClaiming, rowsAll))
 			})
 		}
 	}
@@ -296,14 +316,14 @@ func TestQueueDrainsWhileAProducerAppendsToOneRow(t *testing.T) {
 				g.want(funcsAll, "q", "append", "")
 				for range g.fillUp(funcsAll, "add") {
 					g.fillUp(funcsAll, "append")
-					g.want(funcsRun, "q", "lease", "")
-					g.want(funcsRun, "q", "ack", "")
+					g.want(funcsClaim, "q", "lease", "")
+					g.want(funcsFinish, "q", "ack", "")
 					if t.Failed() {
 						t.Fatalf("stuck at %+v", g.state())
 					}
 				}
 				g.wantNoMismatch()
-			}, eachReplica(replica.WithStateQuota(16<<10)))
+			}, eachReplica(workerOptions(16<<10)...))
 		})
 	}
 }

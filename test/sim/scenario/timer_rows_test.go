@@ -35,10 +35,12 @@ type funcs map[string]func(ctx context.Context, key string) error
 const (
 	funcsRun, funcsAll      = "/test.Funcs/Run", "/test.Funcs/All" // with and without keys
 	funcsPrimary, funcsPost = "/test.Funcs/Primary", "/test.Funcs/Post"
+	funcsClaim, funcsFinish = "/test.Funcs/Claim", "/test.Funcs/Finish" // see workerOptions
 )
 
 var funcsDesc = testservice.Describe("test.Funcs",
 	testservice.Unary("Run", funcs.run), testservice.Unary("All", funcs.run), testservice.Unary("Primary", funcs.run),
+	testservice.Unary("Claim", funcs.run), testservice.Unary("Finish", funcs.run),
 	testservice.Unary("Post", func(f funcs, ctx context.Context, in *rowScript) (*emptypb.Empty, error) {
 		_, err := f.run(ctx, in)
 		return new(emptypb.Empty), err

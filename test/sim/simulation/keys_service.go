@@ -42,7 +42,7 @@ func (p Plan) tables() []understudy.Declaration {
 	}
 	all = append(all, recent, newestFirst)
 	if p.Progress != nil {
-		all = append(all, progressTables()...)
+		all = append(all, p.Progress.tables()...)
 	}
 	if p.Subscribers != nil {
 		all = append(all, p.Subscribers.topic())

@@ -31,6 +31,8 @@ type Progress struct {
 	AbandonPct int // percentage of leases that a worker lets expire
 	Contenders int // for the lock
 
+	Shape QueueShape
+
 	// ProduceAt is when the producer starts. Soon afterwards no slot can move, for lack of space.
 	ProduceAt time.Duration
 }
@@ -55,24 +57,27 @@ var progressEvents = []string{fullQueueDrained, quotaExceeded, grantedInOrder, l
 
 const progressService = "/simulation.Progress/"
 
-// A request has its key in Edition, the ID of its call in Name, and any payload in Oneofs.
+// A request has its key in Edition, the ID of its call or job in Name, and any payload in Oneofs.
 var progressDesc = testservice.Describe("simulation.Progress",
 	testservice.Unary("Add", (*Service).addJob), testservice.Unary("Fetch", (*Service).fetchJob),
 	testservice.Unary("Post", (*Service).postJob), testservice.Unary("Deliver", (*Service).deliverJob).OneWay(),
-	testservice.Unary("Lease", leaseJob), testservice.Unary("Acknowledge", acknowledgeJob),
+	testservice.Unary("Lease", (*Service).leaseJob), testservice.Unary("Acknowledge", (*Service).acknowledgeJob),
+	testservice.Unary("Notify", storeNotice).OneWay(),
 	testservice.Unary("Hold", hold), testservice.Unary("Lock", lock), testservice.Unary("Unlock", unlock),
 	testservice.Unary("Open", openSession), testservice.Unary("Renew", renewSession),
 	testservice.Unary("List", listRows))
 
-func progressTables() []understudy.Declaration {
-	return []understudy.Declaration{jobs, jobsByLease, jobLease.Handle(returnJob), lockHolders, sessions}
+func (p *Progress) tables() []understudy.Declaration {
+	return append(p.Shape.tables(), jobs, jobsByLease, jobLease.Handle(p.returnJob), lockHolders, sessions)
 }
 
 func progressOptions() (opts []replica.Option) {
 	for _, m := range progressDesc.Methods {
 		opts = append(opts, replica.WithKey(progressService+m.MethodName, streamKeyField))
 	}
-	return opts
+	return append(opts,
+		replica.WithReserve(replica.ReserveClaiming, progressService+"Lease"),
+		replica.WithReserve(replica.ReserveFinishing, progressService+"Acknowledge"))
 }
 
 // listRows returns the keys of the jobs and sessions below the request's key.
@@ -100,9 +105,11 @@ func (p *Plan) drawProgress() {
 		EffectPct: oneOf(d, 0, 30, 100), AbandonPct: oneOf(d, 0, 20), Contenders: 3 + d.IntN(3),
 	}
 	// A loss of data can turn one-way calls into dead letters, which need an operator.
-	if p.Disks != journal.Async && p.Disaster == nil && p.Upgrade == nil && !p.Replace {
+	mayUseOutbox := p.Disks != journal.Async && p.Disaster == nil && p.Upgrade == nil && !p.Replace
+	if mayUseOutbox {
 		p.Progress.OutboxPct = oneOf(d, 0, 30, 100)
 	}
+	p.Progress.drawShape(newRNG(p.Seed, 5101), mayUseOutbox)
 	p.Keys = &Keys{Policy: oneOf(d, "reception", "priority", "deadline", "fair share"), Jitter: 150 * time.Microsecond}
 	p.LogReplay = false
 	p.RecordedPct = 0

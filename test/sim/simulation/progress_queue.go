@@ -40,8 +40,13 @@ var (
 
 func queueKey(queue int) string { return fmt.Sprint(queue, "/jobs") }
 
-func (*Service) addJob(ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	jobs.Put(ctx, in.GetEdition(), &typepb.Field{DefaultValue: in.GetOneofs()[0]})
+func (s *Service) storeJob(ctx context.Context, key, payload string) {
+	jobs.Put(ctx, key, &typepb.Field{DefaultValue: payload})
+	s.progress.Shape.report(ctx, key)
+}
+
+func (s *Service) addJob(ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
+	s.storeJob(ctx, in.GetName(), in.GetOneofs()[0])
 	return new(emptypb.Empty), nil
 }
 
@@ -55,48 +60,78 @@ func (s *Service) fetchJob(ctx context.Context, in *keyedRequest) (*emptypb.Empt
 	if err != nil {
 		return nil, err
 	}
-	jobs.Put(ctx, in.GetEdition(), &typepb.Field{DefaultValue: strings.Repeat("x", s.progress.JobSize)})
+	s.storeJob(ctx, in.GetName(), strings.Repeat("x", s.progress.JobSize))
 	return new(emptypb.Empty), nil
 }
 
 // postJob sends a job through the outbox to the key in Oneofs[1], which may be in another shard.
 func (s *Service) postJob(ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	message := &keyedRequest{Edition: in.GetOneofs()[1], Oneofs: in.GetOneofs()[:1]}
+	message := s.progress.Shape.request(in.GetOneofs()[1], in.GetOneofs()[0])
 	return new(emptypb.Empty), s.self.Invoke(ctx, progressService+"Deliver", message, new(emptypb.Empty))
 }
 
-// deliverJob stores half of the payload, so that a delivery frees space.
-func (*Service) deliverJob(ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
+// deliverJob stores half of the payload, so that a delivery can free space.
+func (s *Service) deliverJob(ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
 	payload := in.GetOneofs()[0]
-	jobs.Put(ctx, in.GetEdition(), &typepb.Field{DefaultValue: payload[:len(payload)/2]})
+	s.storeJob(ctx, in.GetName(), payload[:len(payload)/2])
 	return new(emptypb.Empty), nil
 }
 
-func leaseJob(_ any, ctx context.Context, in *keyedRequest) (*wrapperspb.StringValue, error) {
+func (s *Service) leaseJob(ctx context.Context, in *keyedRequest) (*wrapperspb.StringValue, error) {
 	for key, job := range jobsByLease.Scan(ctx, in.GetEdition(), understudy.Equal(false)) {
 		job.Packed = true
 		jobs.Put(ctx, key, job)
 		jobLease.Set(ctx, key, understudy.Now(ctx).Add(jobLeaseTime))
+		s.progress.Shape.report(ctx, key)
 		return wrapperspb.String(key), nil
 	}
 	return nil, understudy.RetryOnChange(status.Error(codes.NotFound, "no job"), time.Hour)
 }
 
-func returnJob(ctx context.Context, key string) error {
+func (p *Progress) returnJob(ctx context.Context, key string) error {
 	job, _ := jobs.Get(ctx, key)
 	job.Packed = false
 	jobs.Put(ctx, key, job)
+	p.Shape.report(ctx, key)
 	return nil
 }
 
-func acknowledgeJob(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	jobs.Delete(ctx, in.GetEdition())
-	jobLease.Cancel(ctx, in.GetEdition())
+func (s *Service) acknowledgeJob(ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
+	key := in.GetName()
+	job, ok := jobs.Get(ctx, key)
+	if !ok { // the lease had ended, and another worker has finished the job
+		return new(emptypb.Empty), nil
+	}
+	jobs.Delete(ctx, key)
+	jobLease.Cancel(ctx, key)
+
+	shape := s.progress.Shape
+	shape.report(ctx, key)
+	if shape.KeepsFinished {
+		finishedJobs.Put(ctx, key, job, understudy.TTL(leftoverTTL))
+	}
+	if shape.Notifies {
+		notice := &keyedRequest{Edition: queueOf(key) + "-notices"}
+		return new(emptypb.Empty), s.self.Invoke(ctx, progressService+"Notify", notice, new(emptypb.Empty))
+	}
+	return new(emptypb.Empty), nil
+}
+
+// storeNotice adds less than the notice's row in the outbox. All notices of a queue share one row.
+func storeNotice(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
+	count, _ := finishedJobs.Get(ctx, in.GetEdition())
+	count.Number++
+	finishedJobs.Put(ctx, in.GetEdition(), count)
 	return new(emptypb.Empty), nil
 }
 
 // callsItself reports whether the service's handlers call the service.
-func (p Plan) callsItself() bool { return p.Progress != nil && p.Progress.OutboxPct > 0 }
+func (p Plan) callsItself() bool {
+	if p.Progress == nil {
+		return false
+	}
+	return p.Progress.OutboxPct > 0 || p.Progress.Shape.Notifies
+}
 
 // dialSelf connects a process that starts on host to its own service, and closes the connection of
 // its predecessor. The faults of the host affect that connection too.
@@ -119,7 +154,7 @@ func (w *progress) produce() {
 			id := w.newID()
 			job := queueKey(d.IntN(jobQueues)) + "/" + id
 			method := "Add"
-			in := &keyedRequest{Edition: job, Oneofs: []string{payload}}
+			in := w.config.Shape.request(job, payload)
 			switch {
 			case d.percent(w.config.EffectPct):
 				method = "Fetch"
@@ -171,7 +206,7 @@ func (w *progress) work(i int) {
 		}
 		w.update(func(rec *ProgressRecord) { rec.Acknowledged[job] = true })
 		// After a failure the lease expires, and a worker gets the job again.
-		_, _ = w.call(w.ctx, i, "Acknowledge", &keyedRequest{Edition: job}, p.deadline(d))
+		_, _ = w.call(w.ctx, i, "Acknowledge", w.config.Shape.request(job), p.deadline(d))
 	}
 }
 

@@ -65,6 +65,7 @@ func (m *Machine) Schema() *pb.Schema {
 // describe returns App.Release.
 func (a *App) describe() *pb.Schema {
 	release := schema.Describe(a.catalog.Tables)
+	release.IndexLayouts = a.catalog.IndexLayouts()
 	for _, m := range a.catalog.Migrations {
 		release.Migrations = append(release.Migrations, &pb.Migration{Name: m.Name, Done: m.Finished, Tables: m.Tables})
 	}

@@ -122,7 +122,11 @@ func (rt *streamRuntime) runHandlers() {
 	rt.runAll()
 	returned = true
 	rt.polling.Store(false)
-	rt.setAlarm(func() int64 { return rt.m.log.Now() })
+	if rt.runsOneMethod() && len(rt.waiting) > 0 { // the conditions of other methods may be stale
+		rt.resumeAfter(0)
+	} else {
+		rt.setAlarm(func() int64 { return rt.m.log.Now() })
+	}
 	if rt.isIdle() { // any other turn leaves its tasks when it ends
 		rt.current.leaveTasks()
 	}

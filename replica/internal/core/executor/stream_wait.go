@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
 // This file implements understudy.Wait. A blocked handler continues in a turn that runs the
@@ -68,12 +69,33 @@ func (rt *streamRuntime) now() int64 { return rt.current.entry.Time }
 
 // poll reports whether the handler must resume.
 func (w *wait) poll() bool {
+	if w.needsOwnTurn() {
+		return false
+	}
+
 	rt := w.st.runtime
 	if !rt.isKeyed() || w.dirty || w.touched.Load() && w.watch.IsStale() {
 		w.evaluate()
 	}
 	w.timedOut = w.deadline != noDeadline && w.deadline <= rt.now()
 	return w.met || w.st.isAborted() || w.timedOut
+}
+
+// needsOwnTurn reports whether the handler must wait for a Resume entry, because the allowance of
+// the current turn is for another method. In a full group, a producer could otherwise take a
+// worker's reserve, or a worker be refused in a producer's turn.
+func (w *wait) needsOwnTurn() bool {
+	// Only changed rows and timeouts cause a Resume entry, so no other reason to continue can wait.
+	if w.dirty || w.st.isAborted() {
+		return false
+	}
+	rt := w.st.runtime
+	return rt.runsOneMethod() && rt.current.stream.Method != w.st.Method
+}
+
+// runsOneMethod reports whether the current turn has the flag quota.OneMethod.
+func (rt *streamRuntime) runsOneMethod() bool {
+	return rt.isKeyed() && rt.current.stream != nil && rt.current.flags()&quota.OneMethod != 0
 }
 
 // start sets the deadline when the handler parks. Before that, an unmanaged goroutine may have

@@ -42,7 +42,8 @@ type Turn struct {
 	moved      error             // set by Begin if the keys are in none of them
 	idempotent *idempotency.Call // nil unless the request has an idempotency key or a message ID
 	principal  string            // of the caller; empty if it is anonymous
-	isMessage  bool              // the request comes from an outbox
+	isMessage  bool              // the request claims to come from an outbox
+	origin     Origin            // see SetOrigin
 	nonce      orderstate.Nonce  // of the session that the entry opens
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
@@ -283,6 +284,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.step.orderNum = o.OrderNum
 	t.step.replayed = t.fromLog
 	t.retentionTime = t.m.RetentionTime(o.Time)
+	t.growth.indexes = t.m.app.record.Load().GetIndexLayouts()
 	t.owned = t.m.app.owned()
 	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
 	t.m.steps.begin(t)

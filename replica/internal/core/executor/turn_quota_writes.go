@@ -2,82 +2,64 @@ package executor
 
 import (
 	"context"
-	"fmt"
-	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
 // This file applies the state quota to the buffered writes of unary, primary-only and streaming
 // handlers. A handler's writes are admitted before its first side effect, and when it commits.
 
-// The errors have no figures, because every replica must produce the same reply.
-var (
-	errStateQuota = status.Error(codes.ResourceExhausted, "understudy: state quota exceeded: "+
-		"the call could grow the state; delete rows, or give the replicas more memory")
-	// txError turns this code into Unknown if a retry could repeat the side effect.
-	errStateQuotaLate = status.Error(codes.Unavailable, "understudy: state quota exceeded after a side effect: "+
-		"the call's writes were discarded; delete rows, or give the replicas more memory")
-)
+// A quotaError refuses a call that has had no side effect. Every replica must produce the same
+// reply, so it mentions neither sizes nor what this release declares.
+type quotaError struct{ method string }
 
-// A spaceRequest is a quota.Request for the buffered writes of a transaction.
-type spaceRequest struct {
-	quota.Request
-	rows int // the Delta.Growth, which unlike Request.Growth is the same on every replica
+func (e quotaError) Error() string { return e.GRPCStatus().Err().Error() }
+
+// GRPCStatus returns the status that the caller receives.
+func (e quotaError) GRPCStatus() *status.Status {
+	return status.Newf(codes.ResourceExhausted, "understudy: state quota exceeded: %s could grow the state; "+
+		"delete rows, or give the replicas more memory; a method that claims or finishes work needs the option "+
+		"understudy.v1.reserve (replica.WithReserve)", e.method)
 }
 
-// classify returns the class of the turn's call. It is the same on every replica.
-func (t *Turn) classify(d tables.Delta) quota.Class {
-	if t.isMessage {
-		return max(quota.Classify(d), quota.Accepted)
-	}
-	return quota.Classify(d)
+// lateQuotaError is like quotaError after a side effect. txError turns its code into Unknown if a
+// retry could repeat the side effect.
+func lateQuotaError(method string) error {
+	return status.Errorf(codes.Unavailable, "understudy: state quota exceeded after a side effect: "+
+		"the writes of %s were discarded; delete rows, or give the replicas more memory", method)
 }
 
 // needsSpace returns the request for the writes of tx, which may be nil, unless they fit the
-// allowance. late is set if the call may have had a side effect.
-func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r spaceRequest, needed bool) {
-	if tx == nil || tx.MaxGrowth() <= allowance || tx.Err() != nil {
+// allowance. late is set if the call may have had a side effect. Only the request's class can
+// differ between replicas.
+func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Request, needed bool) {
+	if tx == nil || tx.MaxGrowth(t.growth.indexes) <= allowance || tx.Err() != nil {
 		return r, false
 	}
-	d := tx.Delta()
-	if d.Growth <= allowance {
+	r = quota.Request{Class: t.class(), Growth: tx.Growth(t.growth.indexes)}
+	if r.Growth <= allowance {
 		return r, false
 	}
-	r = spaceRequest{quota.Request{Class: t.classify(d), Growth: tx.Growth(), Outbox: d.Outbox}, d.Growth}
+
 	if late {
-		t.method.growth.ObserveLate(r.Class)
+		t.method.growth.ObserveLate()
 		r.Class = max(r.Class, quota.Accepted)
 	}
-	if t.isOwnMessage() && r.Growth <= tables.OutboxFootprint(len(t.body.Payload)) {
-		r.Class = quota.Finish // the delivery frees more in the outbox than it adds
+	if t.origin == FromOwnOutbox && r.Growth <= tables.OutboxFootprint(len(t.body.Payload)) {
+		r.Class = quota.OwnOutbox
 	}
 	return r, true
-}
-
-// isOwnMessage reports whether the request comes from this group's outbox. Replicas may disagree,
-// so only the primary's grant may depend on it.
-func (t *Turn) isOwnMessage() bool {
-	if !t.isMessage {
-		return false
-	}
-	caller, _, _ := wire.SplitMetadata(t.body.Payload) // bindIdempotencyKey has found the ID in it
-	id := caller[wire.MessageKey][0]
-
-	return strings.HasPrefix(id, fmt.Sprintf("%x-", t.m.group())) // see turn.EffectID
 }
 
 // allowsEffect reports whether a handler with the writes of tx, which may be nil, may start its
 // first side effect.
 func (t *Turn) allowsEffect(tx *tables.Tx) bool {
-	return t.flags()&quota.FinishOnly == 0 || tx == nil || tx.Err() != nil ||
-		t.flags().AllowsEffect(t.classify(tx.Delta()))
+	return t.flags()&quota.StopEffects == 0 || tx == nil || tx.Err() != nil || tx.Growth(t.growth.indexes) < 0
 }
 
 // admitEffect fails the transaction of a unary handler if e would be its first side effect, and the
@@ -101,14 +83,17 @@ func (t *Turn) admitEffect(ctx context.Context, e *turn.Effect) {
 func (t *Turn) admitWrites(ctx context.Context) {
 	late := t.growth.effects > 0
 	r, needed := t.needsSpace(t.env.Tx, max(t.flags().Allowance(), t.growth.granted), late)
-	switch {
-	case !needed:
-	case t.flags().Refuses(r.Class) || !t.requestSpace(ctx, r.Request, late):
-		t.refuse()
-	default:
-		t.growth.granted = max(t.growth.granted, r.rows)
-		t.growth.space.reserve(r.Growth) // a backup may take over before the turn ends
+	if !needed {
+		return
 	}
+
+	mayRequest := late || t.flags()&quota.Exceeded == 0
+	if !mayRequest || !t.requestSpace(ctx, r, late) {
+		t.refuse()
+		return
+	}
+	t.growth.granted = r.Growth
+	t.growth.space.reserve(r.Growth) // a backup may take over before the turn ends
 }
 
 // errNotGranted is the logged refusal of a request for space. Its code is for IsRefusal.
@@ -138,11 +123,11 @@ func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (gr
 // refuse fails the transaction of a unary handler.
 func (t *Turn) refuse() {
 	if t.growth.effects > 0 {
-		t.env.Tx.Fail(errStateQuotaLate)
+		t.env.Tx.Fail(lateQuotaError(t.method.Name))
 		return
 	}
 	t.growth.refused = true
-	t.env.Tx.Fail(errStateQuota)
+	t.env.Tx.Fail(quotaError{t.method.Name})
 }
 
 // admitEffect is like Turn.admitEffect, but returns the error. It spares a second run, because the
@@ -154,7 +139,7 @@ func (r *primaryRun) admitEffect() error {
 		r.refuse()
 	}
 	if r.refused {
-		return errStateQuota
+		return quotaError{r.t.method.Name}
 	}
 	r.hasEffects = true
 	return nil
@@ -164,7 +149,10 @@ func (r *primaryRun) admitEffect() error {
 // is replicated, so the decision needs no entry.
 func (r *primaryRun) hasSpace() bool {
 	request, needed := r.t.needsSpace(r.env.Tx, r.t.flags().Allowance(), false)
-	return !needed || !r.t.flags().Refuses(request.Class) && r.t.grant(request.Request)
+	if !needed {
+		return true
+	}
+	return r.t.flags()&quota.Exceeded == 0 && r.t.grant(request)
 }
 
 // admitWrites is like Turn.admitWrites. The handler must have returned.
@@ -184,15 +172,18 @@ func (r *primaryRun) admitWrites(ctx context.Context) {
 	}
 	t := r.t
 	request, needed := t.needsSpace(r.env.Tx, t.flags().Allowance(), true)
-	if needed && !t.grant(request.Request) && (!hasEffects || !t.awaitGrant(ctx, request.Request)) {
-		r.env.Tx.Fail(errStateQuotaLate)
+	if !needed || t.grant(request) {
+		return
+	}
+	if !hasEffects || !t.awaitGrant(ctx, request) {
+		r.env.Tx.Fail(lateQuotaError(t.method.Name))
 	}
 }
 
 // refuse requires r.mu.
 func (r *primaryRun) refuse() {
 	r.refused = true
-	r.env.Tx.Fail(errStateQuota)
+	r.env.Tx.Fail(quotaError{r.t.method.Name})
 }
 
 // reportGrowth copies what a finished run knows to its turn.
@@ -208,21 +199,21 @@ func (st *Stream) admitWrites() {
 	t := st.runtime.current
 	f := t.flags()
 	tx := st.turn.Tx
-	bound := tx.MaxGrowth()
-	if bound == 0 || f.AllowsStream(quota.Add) && t.growth.streamed+bound <= f.Allowance()/8 {
+	bound := tx.MaxGrowth(t.growth.indexes)
+	if bound == 0 || t.growth.streamed+bound <= f.Allowance()/8 {
 		t.growth.streamed += bound // far from the limit, the exact growth is not worth measuring
 		return
 	}
 	if tx.Err() != nil {
 		return
 	}
-	d := tx.Delta()
-	if d.Growth <= 0 || f.AllowsStream(quota.Classify(d)) && t.growth.streamed+d.Growth <= f.Allowance() {
-		t.growth.streamed += d.Growth
+	growth := tx.Growth(t.growth.indexes)
+	if growth <= 0 || t.growth.streamed+growth <= f.Allowance() {
+		t.growth.streamed += growth
 		return
 	}
 	t.growth.refused = true
 	st.refused = true
 	st.rollback()
-	st.abort(errStateQuota)
+	st.abort(quotaError{st.Method.Name})
 }

@@ -3,7 +3,10 @@ package executor
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -23,10 +26,25 @@ func (a *App) timerMethods() map[string]*Method {
 		methods := map[string]*Method{"": {Name: tables.TTLTable, service: expire}}
 		for name, f := range a.catalog.Timers {
 			methods[name] = &Method{Name: tables.TimerTable(name), service: f}
+			methods[name].Reserve = a.TimerReserves[name]
+			if a.catalog.IsLease(name) {
+				methods[name].Reserve = pb.Reserve_RESERVE_FINISHING
+			}
 		}
 		a.timers.CompareAndSwap(nil, &methods)
 	}
 	return *a.timers.Load()
+}
+
+// CheckTimerReserves returns an error if TimerReserves names a timer that is not declared.
+func (a *App) CheckTimerReserves() error {
+	for _, name := range slices.Sorted(maps.Keys(a.TimerReserves)) {
+		if a.catalog.Timers[name] == nil {
+			return fmt.Errorf("replica: WithReserve names %q, which is neither a registered timer "+
+				"nor of the form /package.Service/Method", name)
+		}
+	}
+	return nil
 }
 
 // NewTimerTurn returns the turn for a wake entry.

@@ -136,11 +136,15 @@ func (t *Turn) endHandler() {
 // txError returns the error of a transaction. A code that tells the caller that nothing was
 // executed becomes Unknown if a new call could repeat one of the handler's effects. Only after
 // Unavailable can the caller keep its idempotency key, and thereby the keys of the named side
-// effects. errStateQuota only precedes the first effect.
+// effects. A quotaError only precedes the first effect.
 func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
 	err := tx.Err()
+	if _, isRefusal := errors.AsType[quotaError](err); isRefusal {
+		return err
+	}
+
 	code := status.Code(err)
-	final := code == codes.FailedPrecondition || code == codes.ResourceExhausted && !errors.Is(err, errStateQuota)
+	final := code == codes.FailedPrecondition || code == codes.ResourceExhausted
 	if unrepeatable && (final || code == codes.Unavailable) || len(names) > 0 && final {
 		return status.Errorf(codes.Unknown,
 			"understudy: a table operation failed after a side effect or nested call, which is not rolled back: %v",

@@ -197,7 +197,7 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	case len(s.services) > 0 && !s.hasStream.Load():
 		return 0, errors.New("replica: " + missingInterceptor("Stream"))
 	}
-	if err := errors.Join(s.checkDeclarations(), s.app.CheckEnv()); err != nil {
+	if err := errors.Join(s.checkDeclarations(), s.app.CheckTimerReserves(), s.app.CheckEnv()); err != nil {
 		return 0, err
 	}
 	for name := range services {

@@ -429,7 +429,7 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 	if logged := c.logged.Load(); logged != nil {
 		return logged, nil
 	}
-	t, err := c.req.TakeTurn(ctx, uint64(c.header.OrderNum))
+	t, err := c.req.TakeTurn(ctx, uint64(c.header.OrderNum), c.origin(ctx))
 	if err != nil {
 		if postponed, ok := errors.AsType[member.PostponedError](err); ok {
 			return postponed.Reply, nil

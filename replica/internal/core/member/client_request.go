@@ -225,11 +225,15 @@ func (pr *Primary) finishArrival(id orderstate.MessageID) {
 // Admitted reports whether Admit has succeeded.
 func (r *Request) Admitted() bool { return r.primary != nil }
 
+// MayNeedReserve reports whether an admitted request finds the state near its quota, or above it.
+func (r *Request) MayNeedReserve() bool { return r.primary.m.Executor.IsNearlyFull() }
+
 // TakeTurn locks the request's keys and orders it (FIG. 7). On success the caller must run the turn
 // and call EndTurn, even if ctx ends, because the backups execute it too. rank is that of a call
 // that has waited for a change, or 0.
-func (r *Request) TakeTurn(ctx context.Context, rank uint64) (*executor.Turn, error) {
+func (r *Request) TakeTurn(ctx context.Context, rank uint64, origin executor.Origin) (*executor.Turn, error) {
 	t := r.primary.m.Executor.NewTurn(&r.Message)
+	t.SetOrigin(origin)
 	if err := r.chargeKeys(t.Keys()); err != nil {
 		return nil, err
 	}

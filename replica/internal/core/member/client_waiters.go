@@ -34,6 +34,7 @@ func (m *State) OrderResume(t *executor.Turn, due executor.DueFunc) error {
 	}
 	return pr.controlTurn(pr.Ctx, t, func(at int64) (o orderstate.OrderInfo, push bool) {
 		if id, ok := due(at); ok {
+			pr.state.SetQuota(t.DecideQuota()) // it depends on the stream that due has selected
 			o = pr.state.OrderResume(id, at)
 		}
 		return o, o.OrderNum != 0

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
@@ -183,7 +184,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	}
 	wantUsage("admitted:", size, empty)
 	r.Message = m.Message(r.MessageID, 0, "/a.B/C", make([]byte, size))
-	entry, err := r.TakeTurn(t.Context(), 0)
+	entry, err := r.TakeTurn(t.Context(), 0, executor.FromAnyone)
 	if err != nil {
 		t.Fatal(err)
 	}

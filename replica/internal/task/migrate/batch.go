@@ -140,7 +140,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 			progress.After = []byte(key)
 			progress.Rows++
 		}
-		growth += env.Tx.Growth()
+		growth += env.Tx.Growth(b.app.Release().GetIndexLayouts())
 		if !b.space.Raise(quota.Add, growth) {
 			return convertError{errMigrationQuota}
 		}

@@ -1,0 +1,120 @@
+package tables
+
+import (
+	"bytes"
+	"math"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// The growth of a transaction decides whether the state quota admits it, so every replica must
+// compute the same value. But replicas may declare different indexes during an upgrade. They
+// therefore measure index entries with the primary's layouts: a layout holds what the size of an
+// index's entries depends on.
+
+// IndexLayouts returns the layouts of c's indexes.
+func (c *Catalog) IndexLayouts() []*pb.IndexLayout {
+	var layouts []*pb.IndexLayout
+	for _, declared := range c.declaredIndexes {
+		layout := &pb.IndexLayout{Table: declared.Table, Depth: uint32(declared.Depth)}
+		for _, column := range c.index(declared).columns {
+			layout.Columns = append(layout.Columns, column.layout())
+		}
+		layouts = append(layouts, layout)
+	}
+	return layouts
+}
+
+func (c *column) layout() *pb.ColumnLayout {
+	layout := &pb.ColumnLayout{DefaultSize: uint32(len(c.missing))}
+	if kind := c.field.Kind(); kind != protoreflect.StringKind && kind != protoreflect.BytesKind {
+		return layout
+	}
+
+	for _, parent := range c.parents {
+		layout.TextPath = append(layout.TextPath, protowire.EncodeTag(parent.Number(), messageWireType(parent)))
+	}
+	layout.TextPath = append(layout.TextPath, protowire.EncodeTag(c.field.Number(), c.wireType))
+	return layout
+}
+
+// Growth returns the bytes by which the buffered writes would change the Footprint of a DB with the
+// given indexes. It is negative if they free space.
+func (tx *Tx) Growth(indexes []*pb.IndexLayout) int {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+
+	growth := 0
+	for id, value := range tx.writes.all {
+		old := tx.db.get(nil, id)
+		growth += footprint(id, value) - footprint(id, old)
+
+		table, key := id.split()
+		for _, x := range indexes {
+			if x.GetTable() == table {
+				growth += entryFootprint(x, key, value) - entryFootprint(x, key, old)
+			}
+		}
+	}
+	return growth
+}
+
+// MaxGrowth returns an upper bound on Growth, without reading the writes.
+func (tx *Tx) MaxGrowth(indexes []*pb.IndexLayout) int {
+	// The ratio of a footprint to the encoded size of its write is highest for the smallest row.
+	const rowRatio = 32
+
+	ratio := int64(rowRatio)
+	for _, x := range indexes {
+		ratio += rowRatio
+		for _, c := range x.GetColumns() {
+			// A text column's default size is at least 2, so this covers escaped text too.
+			ratio += 2 * int64(c.GetDefaultSize())
+		}
+	}
+	return int(min(int64(tx.Size())*ratio, math.MaxInt/2))
+}
+
+// entryFootprint returns the footprint of the entry that index.appendEntry creates for a row, or 0
+// if the row has none or does not exist.
+func entryFootprint(x *pb.IndexLayout, key string, row []byte) int {
+	const (
+		numberSize = 5 // a zero byte and the index's number
+		slotSize   = 3 // the slot, and the zero byte after the segments
+	)
+
+	above, ok := ancestor(key, int(x.GetDepth()))
+	if !ok || row == nil {
+		return 0
+	}
+
+	size := numberSize + len(key)
+	if x.GetDepth() > 0 {
+		size += slotSize + len(above)
+	}
+	for _, c := range x.GetColumns() {
+		size += columnSize(c, row)
+	}
+	return itemFootprint(size)
+}
+
+// columnSize returns the number of bytes that column.appendField appends for a row.
+func columnSize(c *pb.ColumnLayout, row []byte) int {
+	const terminatorSize = 2
+
+	field := row
+	found := false
+	for _, tag := range c.GetTextPath() {
+		number, wireType := protowire.DecodeTag(tag)
+		_, field, found = lookup(field, number, wireType)
+	}
+	if !found {
+		return int(c.GetDefaultSize())
+	}
+
+	escapes := bytes.Count(field, []byte{0})
+	return len(field) + escapes + terminatorSize
+}

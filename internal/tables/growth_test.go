@@ -1,0 +1,55 @@
+package tables
+
+import (
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/types/known/sourcecontextpb"
+	"google.golang.org/protobuf/types/known/typepb"
+)
+
+func TestLayoutsPredictTheFootprintOfIndexes(t *testing.T) {
+	t.Parallel()
+	for _, x := range []*Index{
+		{Table: "t"},
+		{Table: "t", Fields: []string{"name", "-name"}},
+		{Table: "t", Depth: 1, Fields: []string{"syntax"}},
+		{Table: "t", Depth: 2, Fields: []string{"source_context.file_name", "-syntax", "name"}},
+	} {
+		c, err := Declare(DeclareFunc(func(c *Catalog) error {
+			if err := c.AddTable("t", new(typepb.Type).ProtoReflect().Type()); err != nil {
+				return err
+			}
+			return c.AddIndex(x)
+		}))
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		db := New(c)
+		random := rand.New(rand.NewPCG(1, 2))
+		oneOf := func(values ...string) string { return values[random.IntN(len(values))] }
+		text := func() string { return oneOf("", "a", "a\x00b", strings.Repeat("\x00", 500)) }
+		for range 500 {
+			key := oneOf("a", "a/b", "a/b/c", strings.Repeat("k", 300)+"/b/c")
+			tx := db.Begin(nil)
+			switch random.IntN(3) {
+			case 0:
+				tx.PutRow(Row{Table: "t", Key: key})
+			case 1:
+				tx.Put("t", key, &typepb.Type{Name: text(), Edition: text()})
+			case 2:
+				source := &sourcecontextpb.SourceContext{FileName: text()}
+				tx.Put("t", key, &typepb.Type{Syntax: 1, SourceContext: source})
+			}
+
+			predicted := tx.Growth(c.IndexLayouts())
+			bound := tx.MaxGrowth(c.IndexLayouts())
+			actual, err := db.Commit(tx.TakeWrites())
+			if err != nil || predicted != actual || bound < actual {
+				t.Fatalf("%v: Growth = %d and MaxGrowth = %d, but Commit = %d, %v", x, predicted, bound, actual, err)
+			}
+		}
+	}
+}
