@@ -50,6 +50,9 @@ func (m *Memory) Append(...[]byte) uint64 {
 // RequestSync implements Journal.
 func (*Memory) RequestSync() {}
 
+// Synced implements Journal. No record survives a power failure.
+func (*Memory) Synced() uint64 { return 0 }
+
 // WaitDurable implements Journal.
 func (m *Memory) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {

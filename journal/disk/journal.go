@@ -43,6 +43,7 @@ type Journal struct {
 	index          *durableIndex
 	crash          crashFile
 	lastCheckpoint atomic.Uint64 // highest checkpoint number used
+	synced         atomic.Uint64 // see Synced
 
 	open    context.Context // canceled by Close
 	close   context.CancelFunc
@@ -105,6 +106,9 @@ func (j *Journal) RequestSync() { j.queue.requestSync() }
 func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	return j.queue.waitDurable(ctx, above)
 }
+
+// Synced implements journal.Journal.
+func (j *Journal) Synced() uint64 { return j.synced.Load() }
 
 // NewCheckpoint implements journal.Journal.
 func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
@@ -194,7 +198,9 @@ func (j *Journal) updateIndex() {
 	}
 	if err != nil {
 		j.failure.set(fmt.Errorf("disk: %w", err))
+		return
 	}
+	j.synced.Store(upTo)
 }
 
 // Close implements journal.Journal. The directory of a failed journal stays locked until the

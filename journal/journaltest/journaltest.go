@@ -38,6 +38,7 @@ func Run(t *testing.T, newStorage func(t *testing.T) Storage) {
 		{"records are in the order of their numbers", testOrder},
 		{"WaitDurable returns the durable record number", testWaitDurable},
 		{"WaitDurable ends on cancellation and on Close", testWaitDurableEnds},
+		{"Synced covers the records of a closed journal", testSynced},
 		{"Reset replaces the state", testReset},
 		{"Commit discards the covered records", testCommit},
 		{"reading records after Commit yields no gap", testReadAfterCommit},
@@ -301,6 +302,20 @@ func testStaleCheckpoint(t *testing.T, h *harness) {
 	}
 	h.ok(late.Close())
 	h.expect(h.reopen(), []uint64{2}, "")
+}
+
+func testSynced(t *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
+	before := h.j.Synced()
+	number := h.j.Append([]byte("x"))
+	if before >= number {
+		t.Errorf("Synced = %d before record %d was appended", before, number)
+	}
+
+	h.ok(h.j.Close())
+	if got := h.j.Synced(); got < number && !h.Volatile {
+		t.Errorf("Synced = %d after Close, want at least %d", got, number)
+	}
 }
 
 func testAddIncarnation(t *testing.T, h *harness) {

@@ -25,15 +25,16 @@ type Disk struct {
 	latency    time.Duration // duration of a sync
 	unlimited  bool          // only Fill makes the disk full
 
-	mu      sync.Mutex // guards the fields below
-	written state      // all writes so far
-	flushed state      // writes in the OS page cache, which survive a process crash at Async
-	durable state
-	open    *Journal
-	hung    bool
-	full    bool
-	crash   []byte // set by SetCrashRecord; survives CutPower, which is the harder case for recovery
-	aside   []*Disk
+	mu          sync.Mutex // guards the fields below
+	written     state      // all writes so far
+	flushed     state      // writes in the OS page cache, which survive a process crash at Async
+	durable     state
+	open        *Journal
+	hung        bool
+	delaysSyncs bool // see DelaySyncs
+	full        bool
+	crash       []byte // set by SetCrashRecord; survives CutPower, which is the harder case for recovery
+	aside       []*Disk
 }
 
 // state is a journal's contents. Its slices are append-only, so copies may share them.
@@ -95,6 +96,14 @@ func (d *Disk) Fill(full bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.full = full
+}
+
+// DelaySyncs suspends or resumes the syncs of appended records. At Async the journal keeps
+// acknowledging them meanwhile, like one on a disk whose syncs are slow.
+func (d *Disk) DelaySyncs(delayed bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.delaysSyncs = delayed
 }
 
 // Hang sets whether flushes and syncs stall without an error.
@@ -166,7 +175,7 @@ func (j *Journal) flushLoop() {
 			j.disk.flushed = now
 			j.signalProgress()
 		}
-		needsSync := shouldSync && now.last > j.disk.durable.last && !j.disk.hung
+		needsSync := shouldSync && now.last > j.disk.durable.last && !j.disk.hung && !j.disk.delaysSyncs
 		latency := j.disk.latency
 		j.disk.mu.Unlock()
 		if !needsSync {
@@ -341,6 +350,13 @@ func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error)
 			return 0, context.Cause(ctx)
 		}
 	}
+}
+
+// Synced implements journal.Journal.
+func (j *Journal) Synced() uint64 {
+	j.disk.mu.Lock()
+	defer j.disk.mu.Unlock()
+	return j.disk.durable.last
 }
 
 // NewCheckpoint implements journal.Journal.

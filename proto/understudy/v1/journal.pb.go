@@ -41,7 +41,8 @@ type JournalRecord struct {
 	Protocol uint32 `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The declared version of the replica that logged this record's entries.
 	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
-	// The replica's stable point when it wrote this record, which may have no entries.
+	// The last entry that was known to be stable, and synced in every in-sync journal, when the replica
+	// wrote this record. The record may have no entries.
 	Stable        uint64 `protobuf:"varint,10,opt,name=stable,proto3" json:"stable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -29,7 +29,7 @@ type Log struct {
 	Protocol   uint32              // the highest protocol version that the checkpoint or a record names
 	Starts     []orderstate.Start  // of the epochs that ordered the entries
 	Last       orderstate.OrderNum // the last entry
-	Stable     orderstate.OrderNum // the entries up to this one are known to have been stable
+	Stable     orderstate.OrderNum // the entries up to this one were stable, and synced in every in-sync journal
 	Quarantine *pb.Quarantine      // the newest one, or nil
 }
 

@@ -39,6 +39,9 @@ type Writer struct {
 	checkpointSize int64               // in bytes
 	generation     int                 // counts the calls of Invalidate
 
+	synced  orderstate.OrderNum // the result of PollSynced
+	awaited Position            // the end of the journal at an earlier PollSynced, whose sync is outstanding
+
 	starts      []orderstate.Start  // the known epoch starts at the last write
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
 	stable      orderstate.OrderNum // the stable point as last written
@@ -133,7 +136,7 @@ type Batch struct {
 
 	Protocol  uint32              // the active protocol version
 	Version   string              // the replica's declared version
-	Stable    orderstate.OrderNum // the replica's stable point
+	Stable    orderstate.OrderNum // the last stable entry that every in-sync journal has synced
 	Store     *pb.StoreVersion    // needed if the log has a new epoch
 	Checksums *pb.Checksums       // of entries after Checksummed, up to Last
 	Sync      bool                // the record must survive a power failure even at journal.Async
@@ -266,6 +269,24 @@ func (w *Writer) Await(ctx context.Context, number uint64) (err error) {
 
 // Durable returns what the journal has confirmed.
 func (w *Writer) Durable() Progress { return w.durable }
+
+// PollSynced returns an entry up to which the journal survives a power failure. The result never
+// decreases. Without a journal it is 0.
+func (w *Writer) PollSynced() orderstate.OrderNum {
+	if !w.Enabled() {
+		return 0
+	}
+
+	// Under load the newest record is never synced, so also follow one earlier record at a time.
+	switch upTo := w.journal.Synced(); {
+	case upTo >= w.number:
+		w.synced = w.written.Last
+	case upTo >= w.awaited.Number:
+		w.synced = max(w.synced, w.awaited.Last)
+		w.awaited = w.End()
+	}
+	return w.synced
+}
 
 // IsDurable reports whether the entries up to last are durable.
 func (w *Writer) IsDurable(last orderstate.OrderNum) bool {

@@ -329,3 +329,54 @@ func TestProofInACheckpointStopsAnyKindOfGroup(t *testing.T) {
 		})
 	}
 }
+
+// One replica with a fast disk leaves the in-sync set just before the others lose power, and with it
+// their last writes. That loss is what disk.Async permits, so it is no proof of a rollback.
+func TestReturningReplicaDoesNotStopAnAsyncGroup(t *testing.T) {
+	t.Parallel()
+	for _, leaver := range []int{0, 2} { // the primary, and a backup
+		for _, how := range []string{"stop", "kill"} {
+			t.Run(fmt.Sprint(how, leaver), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { returnAfterAsyncLoss(t, leaver, how) })
+			})
+		}
+	}
+}
+
+func returnAfterAsyncLoss(t *testing.T, leaver int, how string) {
+	c := newRollbackCluster(t, understudy.Stable, disks.Async)
+	others := []int{(leaver + 1) % 3, (leaver + 2) % 3}
+	for _, i := range others {
+		c.disks[i].DelaySyncs(true)
+	}
+	c.write(5)
+
+	if how == "stop" {
+		c.Stop(leaver)
+	} else {
+		c.Kill(leaver)
+	}
+	c.AwaitInSync(2)
+	c.outage()
+	for _, i := range others {
+		c.disks[i].DelaySyncs(false)
+	}
+
+	c.boot(time.Second, others...)
+	conn := c.Dial("later")
+	count, err := add(t.Context(), conn, "x")
+	if err != nil || count > c.count {
+		t.Fatalf("add = %d, %v; want the power failure to have lost some of %d writes", count, err, c.count)
+	}
+
+	c.boot(5*time.Second, leaver)
+	if lines := c.log.lines("refusing to serve"); len(lines) > 0 {
+		t.Fatalf("the returning replica has stopped the group: %s", lines[0])
+	}
+	c.AwaitInSync(3)
+	c.count = count
+	c.write(1)
+	if len(c.disks[leaver].Aside()) != 1 {
+		t.Error("the only journal with the lost writes was not set aside")
+	}
+}

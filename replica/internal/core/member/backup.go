@@ -263,6 +263,9 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		req.Held = uint64(bk.state.Last())
 		u.acked = k
 	}
+	if bk.m.syncsLate() {
+		req.Synced = uint64(bk.m.Journal.PollSynced())
+	}
 	return req
 }
 
@@ -328,6 +331,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	}
 	ch.Changes = ch.Merge(received)
 	ch.Changes = ch.Merge(bk.state.LearnStable(bk.state.Epoch(), orderstate.OrderNum(resp.GetStable())))
+	bk.m.learnSynced(orderstate.OrderNum(resp.GetSynced()))
 	bk.m.storeChecksums(resp.GetChecksums(), bk.state.Last()+maxLog)
 	if !bk.catchingUp && bk.m.standby.update(u, resp) {
 		ch.runnable = true

@@ -13,6 +13,7 @@ func (m *State) Tick() {
 	m.updateCredit()
 	if pr := m.primary(); pr != nil {
 		pr.renewFromEchoes(now)
+		pr.updateSynced()
 	}
 }
 

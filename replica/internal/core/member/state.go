@@ -36,6 +36,7 @@ type State struct {
 	upstream     *Upstream       // to the primary; nil without one
 
 	readIndex orderstate.OrderNum // the highest result of LocalRead.ReadIndex
+	synced    orderstate.OrderNum // see syncedPoint
 
 	suspicion *Suspicion // evidence that the primary has failed; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
@@ -81,7 +82,7 @@ func (m *State) Close() {
 		m.writeRecord(h)
 	}
 	m.writeChecksums()
-	m.Journal.WriteStable(m.role.history(), m.role.stable())
+	m.Journal.WriteStable(m.role.history(), m.syncedPoint())
 	m.Journal.Close()
 	m.role = stopped{m.role}
 	m.Executor.Close()

@@ -15,6 +15,7 @@ type Report struct {
 	Resyncing    bool                // it has yet to compare or replace its state after a mismatch
 	NeedsBarrier bool                // open streaming calls block its snapshot
 	DiskLatency  time.Duration       // of its journal writes; 0 if unknown
+	Synced       orderstate.OrderNum // the last entry that its journal has synced; only at journal.Async
 
 	BlockedClients int // see Tracker.BlockedClients
 
