@@ -83,6 +83,9 @@ func (s Set) StorePoll() time.Duration { return s.Confirmation() / 4 }
 // SteadyStorePoll is that interval while the backups renew the lease and no member is changing.
 func (s Set) SteadyStorePoll() time.Duration { return 4 * s.Step() }
 
+// StoreElection is the longest lapse of a primary's reads that counts as an election within etcd.
+func (s Set) StoreElection() time.Duration { return 10 * s.Step() }
+
 // LateEcho is the age of a member's newest echo at which the group stops being steady. The primary
 // then has half a failure timeout to read etcd before it may have to evict that member.
 func (s Set) LateEcho() time.Duration { return s.Failure() / 2 }

@@ -2,12 +2,10 @@ package node
 
 import (
 	"context"
-	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
 // maxPendingRenewals limits concurrent renewals. Each times out after one confirmation.
@@ -62,7 +60,8 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 //
 // After a lapse of these reads that echoes did not cover, the primary may have been deposed, and a
 // rolled-back store could still name it. Any successor is an in-sync replica, so the lease is
-// renewed only after each of those has reported its store version or is no longer registered.
+// renewed only after each of those has reported its store version or is no longer registered, or
+// once the silent replicas are too few to have served.
 func (p *primaryLoop) renewLease() bool {
 	start := p.in.n.clock()
 	known := p.in.n.store.Known()
@@ -77,7 +76,7 @@ func (p *primaryLoop) renewLease() bool {
 	if p.primary.Confirm(start, false) {
 		return true
 	}
-	if !p.in.pollStoreVersions() {
+	if !p.pollEnoughPeers() && !p.in.pollStoreVersions() {
 		return false
 	}
 	if now := p.in.n.store.Known(); now.Epoch != known.Epoch || now.InSyncRevision != known.InSyncRevision {
@@ -134,6 +133,21 @@ func (p *primaryLoop) whileConfirmed(ctx context.Context) (context.Context, cont
 	return ctx, cancel
 }
 
+// pollEnoughPeers asks all known replicas for the newest store version they have seen, and reports
+// whether the silent ones are too few to have served without this primary. A backup that was lost
+// with etcd's leader would otherwise block calls until its registration ends, which etcd's new
+// leader has extended.
+func (p *primaryLoop) pollEnoughPeers() bool {
+	maxSilent := p.primary.MaxSilentPeers()
+	if maxSilent == 0 {
+		return false
+	}
+
+	in := p.in
+	poll := in.poll(p.primary.Ctx, in.versionQuery(in.m.PreVoteTimeout()), in.others(in.m.View().Addressable())...)
+	return poll.CountSilent() <= maxSilent
+}
+
 // pollStoreVersions asks all known replicas for the newest store version they have seen, and
 // reports whether every registered in-sync one responded.
 func (in *incarnation) pollStoreVersions() bool {
@@ -152,7 +166,5 @@ func (in *incarnation) pollStoreVersions() bool {
 	for _, r := range others { // each on its own, so that one that hangs delays no version
 		in.spawn(func() { in.poll(in.ctx, q, r) })
 	}
-	return !slices.ContainsFunc(in.poll(in.ctx, q, required...), func(r lifecycle.Response) bool {
-		return !r.IsAlive() || !r.KnowsGroup
-	})
+	return in.poll(in.ctx, q, required...).CountSilent() == 0
 }

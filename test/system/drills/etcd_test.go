@@ -4,8 +4,12 @@ package drills
 
 import (
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 	"github.com/understudy-rpc/understudy/test/harness/cluster"
@@ -64,6 +68,56 @@ func (e *env) failOver(x *cluster.Client) {
 	e.AwaitPrimary(epoch)
 	e.report("failover in %v", (e.Now() - killedAt).Round(time.Millisecond))
 	x.Await(10)
+}
+
+// sharedMachine kills a backup together with etcd's leader, as the loss of their machine would.
+func sharedMachine(e *env) {
+	e.start(names)
+	e.check(e.ctl("set-min-in-sync", group, "2"))
+	e.check(e.ctl("set-level", group, "stable"))
+	e.AwaitInSync(names...)
+	x := e.load(ledger.Load{Callers: 1, Pause: 10 * time.Millisecond, Deadline: 20 * time.Second})
+	x.Await(100)
+
+	backup := e.Replica("c")
+	if backup == e.Primary() {
+		backup = e.Replica("b")
+	}
+	e.awaitEtcdLeader().Kill()
+	killedAt := backup.Kill()
+
+	e.awaitEtcdLeader()
+	electedAt := e.Now()
+	x.Await(2)
+	ownPause := e.Now() - electedAt
+
+	e.report("etcd elected in %v, calls resumed %v later", (electedAt - killedAt).Round(time.Millisecond),
+		ownPause.Round(time.Millisecond))
+	if ownPause > 1500*time.Millisecond {
+		e.t.Errorf("calls resumed %v after etcd, want them not to wait for the backup's registration", ownPause)
+	}
+	e.finish()
+}
+
+// awaitEtcdLeader waits until a running member of etcd is its leader, and returns that member.
+func (e *env) awaitEtcdLeader() (leader *etcdproc.Server) {
+	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(e.Endpoints(), ","), Logger: zap.NewNop()})
+	e.check(err)
+	defer client.Close()
+
+	e.Poll("etcd has a leader", func() bool {
+		for _, member := range e.Etcds {
+			if !member.Running() {
+				continue
+			}
+			s, err := client.Status(e.t.Context(), member.Addr())
+			if err == nil && s.Leader == s.Header.MemberId {
+				leader = member
+			}
+		}
+		return leader != nil
+	})
+	return leader
 }
 
 func passwords(e *env) {

@@ -28,6 +28,7 @@ var drills = []drill{
 	{"etcd-down", "etcd down for 60 s", "no failed call, no failover", etcdDown, false},
 	{"etcd-cut", "primary cut off from etcd for 25 s", "no failed call, no failover", etcdCut, false},
 	{"etcd-slow", "etcd answers in 700 ms, primary killed", "a failover", etcdSlow, false},
+	{"shared-machine", "a backup and etcd's leader killed", "calls resume within 1.5 s of etcd", sharedMachine, true},
 	{"freeze", "all replicas frozen for 2 s", "no failover or eviction", freeze, false},
 	{"reset", "one connection reset at 150 ms RTT", "no failover or eviction", reset, false},
 	{"join", "join at 5 MiB/s, Restore of 20 s", "finishes within the memory limit", join, true},

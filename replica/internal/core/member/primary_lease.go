@@ -42,6 +42,12 @@ func (pr *Primary) copyLease() *lease.Lease {
 // ConfirmedFor returns how long this primary may still change the group's record.
 func (pr *Primary) ConfirmedFor() time.Duration { return pr.copyLease().ConfirmedFor(pr.m.Clock()) }
 
+// MaxSilentPeers calls lease.Lease.MaxSilentPeers. It uses the floor in the group's record, because
+// that is the one which a successor would have obeyed.
+func (pr *Primary) MaxSilentPeers() int {
+	return pr.copyLease().MaxSilentPeers(pr.m.View().Group.MinInSync, pr.m.Clock())
+}
+
 // HasLease reports whether this primary may send replies.
 func (pr *Primary) HasLease() bool { return pr.copyLease().IsValid(pr.m.Clock()) }
 

@@ -63,6 +63,16 @@ func (p Poll) Confirms(m record.Member) bool {
 	})
 }
 
+// CountSilent returns how many of the polled incarnations have not reported their store version.
+func (p Poll) CountSilent() (n int) {
+	for _, r := range p {
+		if !r.IsAlive() || !r.KnowsGroup {
+			n++
+		}
+	}
+	return n
+}
+
 // CheckNoSurvivor returns an error if a polled replica may hold state, for example of a group that
 // the store has lost. It would discard that state to join a restored group.
 func (p Poll) CheckNoSurvivor() error {
