@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"slices"
 	"syscall"
 
 	"google.golang.org/grpc"
@@ -37,7 +38,7 @@ func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
-	ours := []transport.Option{transport.WithLogger(demo.Logger(errOut, cfg.Verbose)), transport.WithMonitor(monitor)}
+	ours := []transport.Option{transport.WithLogger(demo.Logger(errOut, cfg.Verbose))}
 	if cfg.fanOut {
 		ours = append(ours, transport.WithFanOut())
 	}
@@ -49,16 +50,30 @@ func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
 		}
 		ours = append(ours, transport.WithEtcd(etcd, "", ""))
 	}
-	options := append(interceptor.DialOptions(ours...), grpc.WithTransportCredentials(creds))
-	conn, err := grpc.NewClient("replicated://"+cfg.Etcd+"/"+cfg.Group, options...)
+	dial := func(more ...transport.Option) (*grpc.ClientConn, error) {
+		options := append(interceptor.DialOptions(slices.Concat(ours, more)...), grpc.WithTransportCredentials(creds))
+		return grpc.NewClient("replicated://"+cfg.Etcd+"/"+cfg.Group, options...)
+	}
+
+	conn, err := dial(transport.WithMonitor(monitor))
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
 	defer conn.Close()
 
-	l := newLoad(ctx, helloworld.NewGreeterClient(conn), cfg.callers)
-	l.Monitor = monitor
+	// Under this load the primary relays nearly every call of a default client. Half of the callers
+	// therefore use a client that keeps the patent's path.
+	fanOutMonitor := new(transport.Monitor)
+	fanOutConn, err := dial(transport.WithMonitor(fanOutMonitor), transport.WithFanOut())
+	if err != nil {
+		fmt.Fprintln(errOut, err)
+		return 1
+	}
+	defer fanOutConn.Close()
+
+	l := newLoad(ctx, cfg.callers, helloworld.NewGreeterClient(conn), helloworld.NewGreeterClient(fanOutConn))
+	l.Monitors = []*transport.Monitor{monitor, fanOutMonitor}
 	if cfg.Control {
 		signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 		err = l.Serve(ctx, in, out, l)

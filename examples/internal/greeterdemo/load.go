@@ -25,19 +25,19 @@ const (
 // methods are safe for concurrent use.
 type load struct {
 	demo.Recorder
-	ctx     context.Context // parent context of every call
-	greeter helloworld.GreeterClient
-	callers int
-	run     string // random prefix that makes the names unique to this run
-	ledger  *ledger
+	ctx      context.Context            // parent context of every call
+	greeters []helloworld.GreeterClient // the callers are divided evenly among them
+	callers  int
+	run      string // random prefix that makes the names unique to this run
+	ledger   *ledger
 
 	stopping chan struct{}
 	wg       sync.WaitGroup
 }
 
-func newLoad(ctx context.Context, g helloworld.GreeterClient, callers int) *load {
+func newLoad(ctx context.Context, callers int, greeters ...helloworld.GreeterClient) *load {
 	return &load{
-		ctx: ctx, greeter: g, callers: callers, run: fmt.Sprintf("%04x", rand.N(1<<16)),
+		ctx: ctx, greeters: greeters, callers: callers, run: fmt.Sprintf("%04x", rand.N(1<<16)),
 		ledger: newLedger(), stopping: make(chan struct{}),
 	}
 }
@@ -58,6 +58,7 @@ func (l *load) Stop() any {
 
 // runCaller alternates between greeting the caller's private names and the shared names.
 func (l *load) runCaller(caller int) {
+	greeter := l.greeters[caller%len(l.greeters)]
 	for n := 0; ; n++ {
 		select {
 		case <-l.stopping:
@@ -68,7 +69,7 @@ func (l *load) runCaller(caller int) {
 		if n%2 == 1 {
 			name = fmt.Sprintf("%s/shared/%d", l.run, rand.N(sharedNames))
 		}
-		if l.call(name) {
+		if l.call(greeter, name) {
 			continue
 		}
 		select {
@@ -80,12 +81,12 @@ func (l *load) runCaller(caller int) {
 }
 
 // call makes one call, records its outcome, and reports whether it succeeded.
-func (l *load) call(name string) bool {
+func (l *load) call(greeter helloworld.GreeterClient, name string) bool {
 	floor := l.ledger.begin(name)
 	ctx, cancel := context.WithTimeout(l.ctx, callTimeout)
 	defer cancel()
 	start := time.Now()
-	reply, err := l.greeter.SayHello(ctx, &helloworld.HelloRequest{Name: name})
+	reply, err := greeter.SayHello(ctx, &helloworld.HelloRequest{Name: name})
 	var n uint64
 	if err == nil {
 		n, err = parseGreeting(name, reply.GetMessage())

@@ -88,7 +88,7 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 			t.Parallel()
 			server := newGreeter(t)
 			enough := make(chan struct{})
-			l := newLoad(t.Context(),
+			l := newLoad(t.Context(), 4,
 				&fakeClient{server: server,
 					call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
 						error) {
@@ -96,7 +96,7 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 							close(enough)
 						}
 						return c.call(n, execute)
-					}}, 4)
+					}})
 			l.Start()
 			<-enough
 			l.Stop()
@@ -118,14 +118,14 @@ func TestLoadGreetsSharedAndPrivateNames(t *testing.T) {
 	t.Parallel()
 	server := newGreeter(t)
 	enough := make(chan struct{})
-	l := newLoad(t.Context(),
+	l := newLoad(t.Context(), 3,
 		&fakeClient{server: server,
 			call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
 				if n == 2000 {
 					close(enough)
 				}
 				return execute()
-			}}, 3)
+			}})
 	l.Start()
 	<-enough
 	l.Stop()
@@ -140,5 +140,36 @@ func TestLoadGreetsSharedAndPrivateNames(t *testing.T) {
 	}
 	if shared != sharedNames || own < ownNames || own > 3*ownNames {
 		t.Errorf("got %d shared and %d private names, want 4 and 4 to 12", shared, own)
+	}
+}
+
+func TestLoadDividesCallersAmongClients(t *testing.T) {
+	t.Parallel()
+	server := newGreeter(t)
+	arrivals := make(chan int)
+	release := make(chan struct{})
+	client := func(i int) helloworld.GreeterClient {
+		return &fakeClient{server: server,
+			call: func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
+				select {
+				case arrivals <- i:
+					<-release
+				case <-release:
+				}
+				return execute()
+			}}
+	}
+
+	l := newLoad(t.Context(), 4, client(0), client(1))
+	l.Start()
+	var callers [2]int
+	for range 4 {
+		callers[<-arrivals]++
+	}
+	close(release)
+	l.Stop()
+
+	if callers != [2]int{2, 2} {
+		t.Errorf("the clients have %v callers, want 2 each", callers)
 	}
 }

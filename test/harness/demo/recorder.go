@@ -18,8 +18,8 @@ import (
 // Recorder records the outcome and latency of a client's calls. It is safe for concurrent use, and
 // its zero value is ready to use.
 type Recorder struct {
-	// Monitor, if it is set before the first call, adds the calls' paths to the Tally.
-	Monitor *transport.Monitor
+	// Monitors, if they are set before the first call, add the calls' paths to the Tally.
+	Monitors []*transport.Monitor
 
 	slowCalls slowCalls
 
@@ -42,7 +42,7 @@ type Tally struct {
 	Failures map[string]Failure `json:"failures"` // by status code
 	Observed json.RawMessage    `json:"observed"` // the result of Load.Stop
 
-	// See transport.Stats. Both are 0 without a Monitor.
+	// See transport.Stats. Both are 0 without Monitors.
 	FannedOut uint64 `json:"fanned_out"`
 	Relayed   uint64 `json:"relayed"`
 }
@@ -82,8 +82,10 @@ func (r *Recorder) stats() stats {
 // Tally returns the counts so far.
 func (r *Recorder) Tally() Tally {
 	var paths transport.Stats
-	if r.Monitor != nil {
-		paths = r.Monitor.Stats()
+	for _, m := range r.Monitors {
+		s := m.Stats()
+		paths.FannedOut += s.FannedOut
+		paths.Relayed += s.Relayed
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
