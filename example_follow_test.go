@@ -107,6 +107,26 @@ func ExampleTopic() {
 	// 3 "sun"
 }
 
+// A deleted key frees its space. Its positions stay invalid, even if the key is used again.
+func ExampleTopic_Delete() {
+	n := serveNews(everyArticle, "alone")
+	defer n.stop()
+
+	n.publish("rain", "wind")
+	n.publish(closeChannel) // Publish calls articles.Delete
+	n.publish("sun")
+
+	_, err := n.subscribe(2).Recv()
+	fmt.Println(strings.TrimPrefix(status.Convert(err).Message(), "understudy: "))
+	printArticle(n.subscribe(0).Recv())
+	// Output:
+	// position 2 was lost or deleted; the kept range is 4 to 4; resume at position 3
+	// 4 "sun"
+}
+
+// closeChannel is the title that makes Publish delete the channel.
+const closeChannel = "close"
+
 // news implements the service with a subscription that each example supplies.
 type news struct {
 	newspb.UnimplementedNewsServer
@@ -114,6 +134,10 @@ type news struct {
 }
 
 func (news) Publish(ctx context.Context, a *newspb.Article) (*newspb.Article, error) {
+	if a.Title == closeChannel {
+		articles.Delete(ctx, understudy.Key(a.Channel))
+		return a, nil
+	}
 	articles.Append(ctx, understudy.Key(a.Channel), a) // sets a.Number
 	return a, nil
 }

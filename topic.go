@@ -13,24 +13,31 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/anypb"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/internal/numbering"
 	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A Topic is a replicated sequence of events for each key. The events of a key are numbered from 1
-// without gaps. A subscriber's position is the number of the last event that it has received.
+// A Topic is a replicated sequence of events for each key. A subscriber's position is the number of
+// the last event that it has received.
+//
+// The events of a key are numbered 1, 2, 3 and so on, but the numbers jump ahead where they could
+// otherwise be used twice: after the group may have lost writes, as in a restore, and after
+// [Topic.Delete]. A subscriber whose position belongs to a discarded event therefore gets an error.
+// Kept events keep their numbers, and all numbers are below 2^53. Do not use them to count events.
 //
 // A Topic consists of two tables, and the rules of [Table] apply: it holds no data, is safe for
 // concurrent use, and commits or rolls back with the call. One of the call's keys must cover key,
 // and the events move with that key between shards. The keys "a" and "a/b" have separate sequences.
 // A key must have no empty segment, and at most 1,002 bytes and 62 segments.
 //
-// Each key that has ever had an event keeps one small row, so that its numbers are never reused.
+// Each key that has had an event keeps one small row, its counter, until it is deleted.
 type Topic[V proto.Message] struct {
 	declaration
-	events *Table[V]                       // see eventKey
-	last   *Table[*wrapperspb.UInt64Value] // the number of each key's newest event
+	events *Table[V]                // see eventKey
+	last   *Table[*pb.TopicCounter] // the counter of each key
 	keep   uint64
 	// field is lazy, because a generated package has no descriptors before its init functions run.
 	field func() (protoreflect.FieldDescriptor, error)
@@ -52,7 +59,7 @@ func NewTopic[V proto.Message](name, field string, keep int) *Topic[V] {
 	if keep < 1 {
 		panic(fmt.Sprintf("understudy: NewTopic: keep is %d, want at least 1", keep))
 	}
-	t := &Topic[V]{events: NewTable[V](name), last: NewTable[*wrapperspb.UInt64Value](name + ".last"),
+	t := &Topic[V]{events: NewTable[V](name), last: NewTable[*pb.TopicCounter](name + ".last"),
 		keep: uint64(keep)}
 	t.field = sync.OnceValues(func() (protoreflect.FieldDescriptor, error) {
 		message := t.events.newValue().ProtoReflect().Descriptor()
@@ -64,9 +71,11 @@ func NewTopic[V proto.Message](name, field string, keep int) *Topic[V] {
 		return f, nil
 	})
 	t.declaration = func(c *tables.Catalog) error {
-		if _, err := t.field(); err != nil {
+		number, err := t.field()
+		if err != nil {
 			return err
 		}
+		c.AddTopic(t.last.name, number)
 		return tables.DeclareIn[Declaration](c, t.events, t.last)
 	}
 	return t
@@ -88,15 +97,44 @@ func (t *Topic[V]) Append(ctx context.Context, key string, v V, opts ...PutOptio
 		t.last.tx(ctx).Fail(status.Errorf(codes.FailedPrecondition, "understudy: %v", err))
 		return
 	}
-	number := t.Last(ctx, key) + 1
-	if number > t.keep {
-		t.trim(ctx, key, number-t.keep)
+
+	var discarded *pb.Discarded
+	if current := turn.FromContext(ctx); current != nil {
+		discarded = current.Discarded.Load()
 	}
+	counter := t.counter(ctx, key)
+	numbering.Advance(counter, t.last.name, discarded, t.keep)
+	if expired := numbering.ExpiredUpTo(counter, t.keep); expired > 0 {
+		t.trim(ctx, key, expired)
+	}
+
+	number := counter.GetValue()
 	if m := v.ProtoReflect(); m.IsValid() { // Put rejects nil
 		m.Set(field, protoreflect.ValueOfUint64(number))
 	}
 	t.events.Put(ctx, eventKey(key, number), v, opts...)
-	t.last.Put(ctx, key, wrapperspb.UInt64(number))
+	t.last.Put(ctx, key, counter)
+}
+
+// Delete removes the events and the counter of key, but not those of the keys below it. It does
+// nothing if key has no counter. It never grows the state, so it also works in a full group. The
+// primary frees the counter's space shortly after the call has committed.
+//
+// Every earlier position of key except 0 then fails with OutOfRange, also if key is used again.
+// The topic does not remember which keys it has deleted, so any of its new keys may start above 1.
+//
+// The keys of the deleted rows count toward the 16 MiB that a call may write. That allows about
+// 100,000 events with a TTL if key and the topic's name have 20 bytes each.
+func (t *Topic[V]) Delete(ctx context.Context, key string) {
+	last := t.Last(ctx, key)
+	if last == 0 {
+		return
+	}
+
+	for row := range t.events.tx(ctx).Rows(t.query(key, 1, last)) {
+		t.events.Delete(ctx, row)
+	}
+	t.last.Put(ctx, key, &pb.TopicCounter{Deleted: last})
 }
 
 // trim deletes the oldest events of key whose numbers are at most end.
@@ -114,64 +152,85 @@ func (t *Topic[V]) trim(ctx context.Context, key string, end uint64) {
 }
 
 // Last returns the number of the newest event of key, even if that has expired, or 0 if key has
-// never had one. It is the position of a subscriber that starts now.
+// never had one or was deleted. It is the position of a subscriber that starts now.
 func (t *Topic[V]) Last(ctx context.Context, key string) uint64 {
+	return t.counter(ctx, key).GetValue()
+}
+
+// counter returns the counter of key, which is empty if key has none.
+func (t *Topic[V]) counter(ctx context.Context, key string) *pb.TopicCounter {
 	if strings.Contains("/"+key+"/", "//") && key != "" { // Get rejects the empty key
 		t.last.tx(ctx).Fail(status.Error(codes.InvalidArgument, "understudy: invalid key: a segment is empty"))
 	}
-	last, _ := t.last.Get(ctx, key)
-	return last.GetValue()
+	counter, _ := t.last.Get(ctx, key)
+	return counter
 }
 
 // Next returns the event of key that follows the position after, or nil if after is the newest.
 // Position 0 selects the oldest event that is kept, or nil if there is none. For other positions
 // Next fails like [Topic.At] with the number after+1, so it never skips an event.
 func (t *Topic[V]) Next(ctx context.Context, key string, after uint64) (V, error) {
-	last := t.Last(ctx, key)
+	counter := t.counter(ctx, key)
 	if after == 0 {
-		after = t.firstKept(ctx, key, 0, last) - 1
+		after = t.firstKept(ctx, key, 0, counter) - 1
 	}
-	return t.next(ctx, key, after, last)
+	return t.next(ctx, key, after, counter)
 }
 
-// At returns the event of key with the given number, or nil if that is the next number that Append
-// will assign. Unlike Next with position 0, At with number 1 reports that the event has expired.
+// At returns the event of key that follows the position number-1, or nil if that position is the
+// newest. The event has the given number, unless the numbers jump there. Unlike Next with position
+// 0, At with number 1 reports that the key's first event has expired.
 //
-// At fails with OutOfRange if the event has expired, or if the number is 0 or lies further in the
-// future. The status has a google.rpc.ErrorInfo with the domain "understudy", and the reason
-// "EVENTS_EXPIRED" or "POSITION_IN_FUTURE". Its metadata "last" is the result of [Topic.Last].
-// "first" is the number of the first kept event after the expired one, or of the oldest kept event
-// if the position is in the future; it is last+1 if there is none. A subscriber that accepts the
-// loss continues at the position first-1. Different TTLs may have left more gaps after first.
+// At fails with OutOfRange, and a google.rpc.ErrorInfo with the domain "understudy" and a reason:
+//   - "EVENTS_EXPIRED" if the event has expired.
+//   - "POSITION_IN_FUTURE" if the number is 0, or the position exceeds [Topic.Last].
+//   - "POSITION_DISCARDED" if the numbers have jumped over the position. A position from a lost or
+//     deleted event is in the future until the next Append, then discarded, and finally expired.
+//
+// The metadata "last" is the result of Last. "first" is the number of the first kept event after
+// the position, or of the oldest kept event if the position is in the future; it is last+1 if there
+// is none. A subscriber that accepts the loss continues at the position first-1. Different TTLs may
+// have left more gaps after first.
 func (t *Topic[V]) At(ctx context.Context, key string, number uint64) (V, error) {
-	return t.next(ctx, key, number-1, t.Last(ctx, key)) // 0 wraps around to a position in the future
+	return t.next(ctx, key, number-1, t.counter(ctx, key)) // 0 wraps around to a position in the future
 }
 
-// next returns event after+1 of key, whose newest number is last.
-func (t *Topic[V]) next(ctx context.Context, key string, after, last uint64) (none V, _ error) {
+// next returns the event of key that follows the position after.
+func (t *Topic[V]) next(ctx context.Context, key string, after uint64, counter *pb.TopicCounter) (none V, _ error) {
+	last := counter.GetValue()
 	if after == last {
 		return none, t.last.tx(ctx).Err()
 	}
-	if after < last && last-after <= t.keep {
-		if v, ok := t.events.Get(ctx, eventKey(key, after+1)); ok {
+
+	number, isValid := numbering.Next(counter, after)
+	isKept := after < last && number > numbering.ExpiredUpTo(counter, t.keep)
+	if isValid && isKept {
+		if v, ok := t.events.Get(ctx, eventKey(key, number)); ok {
 			return v, nil
 		}
 	}
 	if err := t.last.tx(ctx).Err(); err != nil { // the reads have found nothing because of it
 		return none, err
 	}
-	if after > last {
+
+	switch {
+	case after > last:
 		return none, outOfRange("POSITION_IN_FUTURE", fmt.Sprintf("position %d is in the future", after),
-			t.firstKept(ctx, key, 0, last), last)
+			t.firstKept(ctx, key, 0, counter), last)
+	case !isValid:
+		return none, outOfRange("POSITION_DISCARDED", fmt.Sprintf("position %d was lost or deleted", after),
+			t.firstKept(ctx, key, after, counter), last)
+	default:
+		return none, outOfRange("EVENTS_EXPIRED", fmt.Sprintf("events after position %d have expired", after),
+			t.firstKept(ctx, key, after, counter), last)
 	}
-	return none, outOfRange("EVENTS_EXPIRED", fmt.Sprintf("events after position %d have expired", after),
-		t.firstKept(ctx, key, after, last), last)
 }
 
 // firstKept returns the number of the first kept event of key that follows the position after, or
-// last+1 if there is none. It ignores the events beyond keep that Append has yet to delete.
-func (t *Topic[V]) firstKept(ctx context.Context, key string, after, last uint64) uint64 {
-	after = max(after, last-min(last, t.keep))
+// Last+1 if there is none. It ignores the events beyond keep that Append has yet to delete.
+func (t *Topic[V]) firstKept(ctx context.Context, key string, after uint64, counter *pb.TopicCounter) uint64 {
+	last := counter.GetValue()
+	after = max(after, numbering.ExpiredUpTo(counter, t.keep))
 	for row := range t.events.tx(ctx).Rows(t.query(key, after+1, last)) {
 		if number, err := strconv.ParseUint(row[len(key+eventSeparator):], 10, 64); err == nil {
 			return number

@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/testutil/newspb"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -126,6 +127,72 @@ func (m modelTopic) check(ctx context.Context, t *testing.T, topic *understudy.T
 		if got := describeEvent(topic.Next(ctx, key, after)); got != want {
 			t.Fatalf("keep %d: Next(%q, %d) = %s, want %s", keep, key, after, got, want)
 		}
+	}
+}
+
+// The model is the list of the numbers that the key has assigned since its last deletion.
+func TestTopicAcceptsOnlyThePositionsOfKeptEvents(t *testing.T) {
+	for _, keep := range []int{1, 2, 5, math.MaxInt} {
+		random := rand.New(rand.NewPCG(2, uint64(keep)))
+		topic := newTopic(keep)
+		env := turn.New("test", orderstate.OrderInfo{}, nil)
+		env.Tx = newTopicDB(t, topic).Begin(nil)
+		ctx := env.Context()
+		topic.Append(ctx, "a/b", new(event))
+
+		var numbers, discarded []uint64
+		var highest uint64
+		for range 100 {
+			switch random.IntN(10) {
+			case 0:
+				topic.Delete(ctx, "a")
+				discarded = append(discarded, numbers...)
+				numbers = nil
+			case 1, 2, 3:
+				discarded = append(discarded, highest+1, highest+2)
+				highest += 2
+				env.Discarded.Store(&pb.Discarded{LostUpTo: highest})
+			default:
+				e := new(event)
+				topic.Append(ctx, "a", e, understudy.TTL(time.Hour))
+				highest = e.GetRows()
+				numbers = append(numbers, highest)
+			}
+			checkPositions(ctx, t, topic, keep, numbers, discarded)
+		}
+	}
+}
+
+func checkPositions(
+	ctx context.Context, t *testing.T, topic *understudy.Topic[*event], keep int, numbers, discarded []uint64,
+) {
+	t.Helper()
+	for _, position := range discarded {
+		if e, err := topic.Next(ctx, "a", position); status.Code(err) != codes.OutOfRange {
+			t.Fatalf("keep %d: Next(%d) = %v, %v for a discarded position", keep, position, e, err)
+		}
+	}
+
+	previous := uint64(0)
+	for i, number := range numbers {
+		want := number
+		if len(numbers)-i > keep {
+			want = 0
+		}
+		for _, position := range []uint64{previous, number - 1} {
+			if e, err := topic.At(ctx, "a", position+1); e.GetRows() != want {
+				t.Fatalf("keep %d: At(%d) = %v, %v; want event %d of %v", keep, position+1, e, err, want, numbers)
+			}
+		}
+		previous = number
+	}
+
+	rows := 0
+	for range understudy.NewTable[*event]("events").Scan(ctx, "a") {
+		rows++
+	}
+	if want := min(keep, len(numbers)) + 1; rows != want { // one belongs to the key "a/b"
+		t.Fatalf("keep %d: %d events are stored, want %d", keep, rows, want)
 	}
 }
 

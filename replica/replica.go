@@ -175,6 +175,7 @@ func (r *Replica) Handover(ctx context.Context, to string) error {
 // Promote fails if the replica is not quarantined or not in-sync. Unless force is set, it also
 // fails if an in-sync replica that is not quarantined responds. With force, a running primary
 // hands over to this replica, which is how to roll out a release that changes replies on purpose.
+// Read-only streams that were open before a promotion end with DataLoss.
 //
 // Promote returns nil once the replica serves calls. If ctx ends first, the error wraps its cause
 // and the quarantine applies again. It may be called concurrently with any method.

@@ -134,6 +134,7 @@ func WithServiceConfig(json string) Option { return func(c *config) { c.serviceC
 // WithDefaultTimeout limits calls that have no deadline; on expiry they fail with Unknown. The
 // default is 30 s, or 10 s for a handler's nested call, and 0 disables it. For a streaming call it
 // limits each period in which no replica serves the call. Queued one-way calls are exempt.
+// Whatever its timeout, a read-only stream fails with Unavailable after 40 s without a primary.
 func WithDefaultTimeout(d time.Duration) Option {
 	return func(c *config) {
 		c.check("WithDefaultTimeout", d >= 0, fmt.Sprintf("negative timeout %v; use 0 for no timeout", d))

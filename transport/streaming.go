@@ -368,6 +368,7 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 		s.leg.Flush()
 	}
 	if header, err := stream.Header(); err == nil && header != nil { // a serving replica sends it immediately
+		s.leg.MarkServed()
 		select {
 		case <-s.served:
 		default:

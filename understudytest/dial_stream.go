@@ -205,6 +205,9 @@ func (h *unitHandlerStream) SendMsg(reply any) error {
 	}
 }
 
+// LastFollowed implements live.Client. Without failovers, no call resumes.
+func (*unitHandlerStream) LastFollowed(proto.Message) (resumed bool, err error) { return false, nil }
+
 // AwaitWindow implements live.Client. The window holds one message.
 func (h *unitHandlerStream) AwaitWindow() (free int, err error) {
 	if !h.isWanted {

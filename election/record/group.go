@@ -52,6 +52,9 @@ type Group struct {
 	// LossAcceptedBefore is the epoch of the last forced recovery, or 0. An operator has accepted
 	// the loss of entries from earlier epochs, so their proofs are void. See AcceptLoss.
 	LossAcceptedBefore uint64 `json:"lossAcceptedBefore,omitempty"`
+	// LostUpTo bounds the numbers of the events that replicas may have appended to topics before an
+	// operator re-attached the group without them, or is 0. Repair can raise it.
+	LostUpTo uint64 `json:"lostUpTo,omitempty"`
 }
 
 // A Setting is a change of a Group that [Configure] applies.

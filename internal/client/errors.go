@@ -162,7 +162,12 @@ func errSessionExpired(number uint64) error {
 
 func errNotResumable(method string) error {
 	return errorf(Down, "understudy: resume %s: the serving replica is gone; to make the stream resumable, "+
-		"call understudy.LastDelivered in its handler", method)
+		"call understudy.LastDelivered or Follow before its handler sends a message", method)
+}
+
+func errStale(method string, timeout time.Duration, cause string) error {
+	return errorf(Down, "understudy: %s may be stale: no primary has confirmed it for %v (%s); open the stream again",
+		method, timeout, cause)
 }
 
 func errReplyDiscarded(number, seqNum uint64) error {

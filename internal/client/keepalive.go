@@ -84,6 +84,8 @@ func (cl *Client) checkKeepalive() {
 	if l := cl.primaryLink(); l != nil && len(s.calls.open)+len(s.calls.reads) > 0 {
 		late = late || l.sender.tick // idle streaming calls need a liveness check too
 	}
+	hasReads, needsPing := cl.checkStaleness()
+	late = late || needsPing
 	active = active || ka.attempted
 	ka.attempted = false
 	ka.awaiting = ka.awaiting || late
@@ -98,7 +100,7 @@ func (cl *Client) checkKeepalive() {
 	if unsettled {
 		s.requestStable()
 	}
-	ka.running = active || unsettled || s.frames.needsPing
+	ka.running = active || hasReads || unsettled || s.frames.needsPing
 	for _, l := range cl.links {
 		// A ping would wait behind a backup's unacknowledged frames, which have their own timeout.
 		l.checkPing(all || l.isPrimary() && (late || silent) || silent && l.cursor.sent <= l.cursor.acked)

@@ -71,8 +71,9 @@ func (cl *Client) AwaitTurn(o *OneWay, waiting func()) {
 
 // A Position is how far a group has served a read-only stream. The zero value is the start.
 type Position struct {
-	outputs uint64
-	last    []byte // the last message
+	outputs    uint64
+	last       []byte        // the last message
+	resumption pb.Resumption // of that message
 }
 
 // Position returns where another group must continue a stream that ended with a MovedError. ok is
@@ -84,7 +85,7 @@ func (st *Stream) Position() (p Position, ok bool) {
 	if st.accepted == 0 {
 		return p, st.received <= opening
 	}
-	return Position{st.accepted, st.last}, st.call.isReadOnly() && st.canResume()
+	return Position{st.accepted, st.last, st.resumption}, st.call.isReadOnly() && st.canResume()
 }
 
 // HasOutputs reports whether the group has sent anything that Receive returns.

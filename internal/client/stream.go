@@ -166,6 +166,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if msg.Pong && l.isPrimary() {
 		l.client.keepalive.recordAnswer()
 	}
+	if msg.ServesReads && l.isPrimary() {
+		s.confirmReads()
+	}
 	if msg.Probe != nil {
 		l.startProbe(msg.Probe)
 	}

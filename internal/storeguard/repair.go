@@ -17,6 +17,8 @@ type Claim struct {
 	InSync []election.Member
 	// Revision is the highest store revision that any of the replicas has seen.
 	Revision int64
+	// LostUpTo raises election.Group.LostUpTo.
+	LostUpTo uint64
 }
 
 // ErrDiverged means that the group was changed independently in two copies of the store.
@@ -56,6 +58,7 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 		return want, ErrDiverged
 	}
 	want.InSync = c.InSync
+	want.Group.LostUpTo = max(want.Group.LostUpTo, c.LostUpTo)
 	want.Revision = max(stale.Revision, g.known.Revision, g.known.InSyncRevision, c.Revision)
 	return want, nil
 }

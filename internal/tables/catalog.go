@@ -32,6 +32,8 @@ type Catalog struct {
 	leases          []string // the names of the timers that are leases
 	declaredIndexes []*Index
 	indexes         map[string][]*index // by table name
+
+	topics map[string]protoreflect.FieldDescriptor // see AddTopic
 }
 
 // Declare returns the catalog of the given declarations. Only the order of migrations matters.

@@ -11,6 +11,9 @@ import (
 // A Feed reports the changes to the owned rows of some reserved tables, so that a primary can keep
 // a queue of them. Rows appear when the feed starts and when the group gains their slot, and
 // disappear when it loses the slot. A Feed has one reader, who must keep up.
+//
+// A Feed may also match the counters of a topic. Of the writes to those, it reports only the
+// tombstones.
 type Feed struct {
 	db      *DB
 	match   func(table string) bool
@@ -97,7 +100,10 @@ func (f *Feed) push(item feedItem) {
 
 // publish reports the change of one row.
 func (s *DB) publish(r record, old []byte) {
-	if len(s.feeds) == 0 || !strings.HasPrefix(string(r.id), Reserved) {
+	if len(s.feeds) == 0 {
+		return
+	}
+	if !strings.HasPrefix(string(r.id), Reserved) && !s.catalog.isTombstone(r) {
 		return
 	}
 	row := r.row()

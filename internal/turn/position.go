@@ -7,13 +7,19 @@ import (
 	"encoding/binary"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Position is a turn's position in the log, which determines its time and random numbers.
 type Position struct {
+	// Discarded is the group's record as of the turn's entry, or nil. A later entry may change that
+	// record while the handler runs, which each replica would observe at another moment.
+	Discarded atomic.Pointer[pb.Discarded]
+
 	secret []byte           // the group secret
 	clock  func() time.Time // replaces the entry's time; set for read-only streams
 

@@ -86,7 +86,9 @@ type StreamFields struct {
 	Stream                     orderstate.SeqNum
 	Number, Accepted, Received uint64
 	Tick, WindowCost           uint64
-	BodyFollows, Resumable     bool
+	ServedEpoch                orderstate.Epoch
+	Resumption                 pb.Resumption
+	BodyFollows                bool
 }
 
 // Announce sets SourceOrderInfo to a single batch of order entries, without allocating.
@@ -118,7 +120,7 @@ const (
 	fieldReceived
 	fieldTick
 	fieldBodyFollows
-	fieldResumable
+	fieldResumption
 	fieldRelay
 	fieldAfter
 	fieldMoved
@@ -131,6 +133,7 @@ const (
 	fieldConnection
 	fieldWindowCost
 	fieldLoggedKiB
+	fieldServedEpoch
 )
 
 const (
@@ -178,7 +181,8 @@ func (h *Header) appendNumbers(b []byte) []byte {
 		b = appendNumber(b, fieldTick, s.Tick)
 		b = appendNumber(b, fieldWindowCost, s.WindowCost)
 		b = appendNumber(b, fieldBodyFollows, protowire.EncodeBool(s.BodyFollows))
-		b = appendNumber(b, fieldResumable, protowire.EncodeBool(s.Resumable))
+		b = appendNumber(b, fieldResumption, uint64(s.Resumption))
+		b = appendNumber(b, fieldServedEpoch, uint64(s.ServedEpoch))
 	}
 	b = appendNumber(b, fieldAfter, uint64(h.After))
 	b = appendNumber(b, fieldMoved, protowire.EncodeBool(h.Moved))
@@ -207,7 +211,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldLoggedKiB * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldServedEpoch * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -373,8 +377,10 @@ func (s *StreamFields) set(field protowire.Number, v uint64) {
 		s.WindowCost = v
 	case fieldBodyFollows:
 		s.BodyFollows = protowire.DecodeBool(v)
-	case fieldResumable:
-		s.Resumable = protowire.DecodeBool(v)
+	case fieldResumption:
+		s.Resumption = pb.Resumption(int32(v))
+	case fieldServedEpoch:
+		s.ServedEpoch = orderstate.Epoch(v)
 	}
 }
 

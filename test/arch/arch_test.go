@@ -30,7 +30,7 @@ type layer struct {
 
 // layers keeps the dependencies between packages one-directional.
 var layers = []layer{
-	{".", []string{"proto", "internal/live", "internal/turn", "internal/tables"},
+	{".", []string{"proto", "internal/live", "internal/turn", "internal/tables", "internal/numbering"},
 		"handlers import this package, so it must have minimal dependencies"},
 	{"proto", nil,
 		"generated code must not depend on the library"},
@@ -44,6 +44,7 @@ var layers = []layer{
 		"the model checker and every store run the same rules"},
 	{"journal", nil,
 		"it stores opaque bytes, so a journal can be read without a replica"},
+	{"internal/numbering", []string{"proto"}, "its decisions depend only on their arguments"},
 	{"internal/procmem", nil, "replicas and journals size their memory alike"},
 	{"internal/grpcprobe", nil, "reflection on grpc-go's private names, and nothing else"},
 	{"internal/locator", []string{"election"}, "clients and replicas parse targets alike"},
@@ -87,13 +88,15 @@ var layers = []layer{
 		"replica/internal/state/idempotency", "replica/internal/work", "replica/internal/state/replies",
 		"replica/internal/timers", "replica/internal/state/slots", "replica/internal/rules/verify",
 		"replica/internal/waiters", "internal/schema", "internal/inspect", "replica/internal/quota",
-		"replica/internal/admission", "replica/internal/signature", "internal/replay", "internal/live"},
+		"replica/internal/admission", "replica/internal/signature", "internal/replay", "internal/live",
+		"internal/numbering"},
 		"execution is independent of roles, elections and peers"},
 	task("fire", "internal/slot", "replica/internal/timers"),
 	task("migrate", "internal/schema", "internal/turn", "replica/internal/locks", "replica/internal/state/slots",
 		"replica/internal/quota"),
 	task("move", "internal/schema", "internal/wire", "replica/internal/state/idempotency",
 		"replica/internal/state/slots", "replica/internal/quota"),
+	task("sweep", "replica/internal/locks"),
 	task("deadletter", "replica/internal/locks", "replica/internal/nested"),
 	{"replica/internal/task", nil, "each task needs its own row"},
 	{"replica/internal/state/replies", []string{"proto", "orderstate", "internal/wire",

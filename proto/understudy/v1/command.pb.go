@@ -304,7 +304,9 @@ func (x *EffectResult) GetOneWay() bool {
 type RowUpdate struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the encoding of HandlerResult.writes.
-	Writes        []byte `protobuf:"bytes,1,opt,name=writes,proto3" json:"writes,omitempty"`
+	Writes []byte `protobuf:"bytes,1,opt,name=writes,proto3" json:"writes,omitempty"`
+	// Raises the values of the group's record. Turns that began earlier do not observe that.
+	Discarded     *Discarded `protobuf:"bytes,2,opt,name=discarded,proto3" json:"discarded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -342,6 +344,13 @@ func (*RowUpdate) Descriptor() ([]byte, []int) {
 func (x *RowUpdate) GetWrites() []byte {
 	if x != nil {
 		return x.Writes
+	}
+	return nil
+}
+
+func (x *RowUpdate) GetDiscarded() *Discarded {
+	if x != nil {
+		return x.Discarded
 	}
 	return nil
 }
@@ -395,7 +404,7 @@ var File_understudy_v1_command_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_command_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/command.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x18understudy/v1/peer.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/timer.proto\"\xfd\x02\n" +
+	"\x1bunderstudy/v1/command.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x18understudy/v1/peer.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/timer.proto\x1a\x19understudy/v1/topic.proto\"\xfd\x02\n" +
 	"\aCommand\x125\n" +
 	"\x06result\x18\x01 \x01(\v2\x1b.understudy.v1.EffectResultH\x00R\x06result\x12)\n" +
 	"\x04wake\x18\x02 \x01(\v2\x13.understudy.v1.WakeH\x00R\x04wake\x125\n" +
@@ -413,9 +422,10 @@ const file_understudy_v1_command_proto_rawDesc = "" +
 	"\x06header\x18\x05 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x1b\n" +
 	"\tno_effect\x18\a \x01(\bR\bnoEffect\x12\x17\n" +
-	"\aone_way\x18\b \x01(\bR\x06oneWay\"#\n" +
+	"\aone_way\x18\b \x01(\bR\x06oneWay\"[\n" +
 	"\tRowUpdate\x12\x16\n" +
-	"\x06writes\x18\x01 \x01(\fR\x06writes\"#\n" +
+	"\x06writes\x18\x01 \x01(\fR\x06writes\x126\n" +
+	"\tdiscarded\x18\x02 \x01(\v2\x18.understudy.v1.DiscardedR\tdiscarded\"#\n" +
 	"\bTimeStep\x12\x17\n" +
 	"\astep_us\x18\x01 \x01(\x03R\x06stepUsBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
@@ -442,22 +452,24 @@ var file_understudy_v1_command_proto_goTypes = []any{
 	(*ShardUpdate)(nil),   // 6: understudy.v1.ShardUpdate
 	(*SchemaUpdate)(nil),  // 7: understudy.v1.SchemaUpdate
 	(*MetadataEntry)(nil), // 8: understudy.v1.MetadataEntry
+	(*Discarded)(nil),     // 9: understudy.v1.Discarded
 }
 var file_understudy_v1_command_proto_depIdxs = []int32{
-	1, // 0: understudy.v1.Command.result:type_name -> understudy.v1.EffectResult
-	4, // 1: understudy.v1.Command.wake:type_name -> understudy.v1.Wake
-	5, // 2: understudy.v1.Command.caller:type_name -> understudy.v1.CallerUpdate
-	6, // 3: understudy.v1.Command.shard:type_name -> understudy.v1.ShardUpdate
-	7, // 4: understudy.v1.Command.schema:type_name -> understudy.v1.SchemaUpdate
-	2, // 5: understudy.v1.Command.rows:type_name -> understudy.v1.RowUpdate
-	3, // 6: understudy.v1.Command.time_step:type_name -> understudy.v1.TimeStep
-	8, // 7: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	8, // 8: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	9, // [9:9] is the sub-list for method output_type
-	9, // [9:9] is the sub-list for method input_type
-	9, // [9:9] is the sub-list for extension type_name
-	9, // [9:9] is the sub-list for extension extendee
-	0, // [0:9] is the sub-list for field type_name
+	1,  // 0: understudy.v1.Command.result:type_name -> understudy.v1.EffectResult
+	4,  // 1: understudy.v1.Command.wake:type_name -> understudy.v1.Wake
+	5,  // 2: understudy.v1.Command.caller:type_name -> understudy.v1.CallerUpdate
+	6,  // 3: understudy.v1.Command.shard:type_name -> understudy.v1.ShardUpdate
+	7,  // 4: understudy.v1.Command.schema:type_name -> understudy.v1.SchemaUpdate
+	2,  // 5: understudy.v1.Command.rows:type_name -> understudy.v1.RowUpdate
+	3,  // 6: understudy.v1.Command.time_step:type_name -> understudy.v1.TimeStep
+	8,  // 7: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	8,  // 8: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	9,  // 9: understudy.v1.RowUpdate.discarded:type_name -> understudy.v1.Discarded
+	10, // [10:10] is the sub-list for method output_type
+	10, // [10:10] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_command_proto_init() }
@@ -470,6 +482,7 @@ func file_understudy_v1_command_proto_init() {
 	file_understudy_v1_peer_proto_init()
 	file_understudy_v1_schema_proto_init()
 	file_understudy_v1_timer_proto_init()
+	file_understudy_v1_topic_proto_init()
 	file_understudy_v1_command_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_Result)(nil),
 		(*Command_Wake)(nil),

@@ -1014,6 +1014,8 @@ type AttachResponse struct {
 	Probe *Probe `protobuf:"bytes,14,opt,name=probe,proto3" json:"probe,omitempty"`
 	// With the answer to a ping: this replica is the primary, but cannot serve because its lease has expired.
 	LeaseExpired bool `protobuf:"varint,15,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
+	// With the answer to a ping: this replica is the primary, and may send on the session's read-only streams.
+	ServesReads bool `protobuf:"varint,30,opt,name=serves_reads,json=servesReads,proto3" json:"serves_reads,omitempty"`
 	// The method whose handler is blocking other calls, for error messages. Empty once none is.
 	SlowHandler *string `protobuf:"bytes,16,opt,name=slow_handler,json=slowHandler,proto3,oneof" json:"slow_handler,omitempty"`
 	// A fault that keeps this replica from serving as primary, for error messages. It completes the sentence "The replica
@@ -1167,6 +1169,13 @@ func (x *AttachResponse) GetProbe() *Probe {
 func (x *AttachResponse) GetLeaseExpired() bool {
 	if x != nil {
 		return x.LeaseExpired
+	}
+	return false
+}
+
+func (x *AttachResponse) GetServesReads() bool {
+	if x != nil {
+		return x.ServesReads
 	}
 	return false
 }
@@ -2327,7 +2336,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
 	"\x06stable\x18\x03 \x01(\bR\x06stable\x125\n" +
-	"\x06settle\x18\x04 \x01(\v2\x1d.understudy.v1.CompletedCallsR\x06settle\"\xd9\a\n" +
+	"\x06settle\x18\x04 \x01(\v2\x1d.understudy.v1.CompletedCallsR\x06settle\"\xfc\a\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2347,7 +2356,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\areplies\x18\f \x01(\v2\x16.understudy.v1.RepliesR\areplies\x12\x19\n" +
 	"\x05relay\x18\r \x01(\bH\x00R\x05relay\x88\x01\x01\x12*\n" +
 	"\x05probe\x18\x0e \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
-	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\x12&\n" +
+	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\x12!\n" +
+	"\fserves_reads\x18\x1e \x01(\bR\vservesReads\x12&\n" +
 	"\fslow_handler\x18\x10 \x01(\tH\x01R\vslowHandler\x88\x01\x01\x12\x19\n" +
 	"\x05fault\x18\x11 \x01(\tH\x02R\x05fault\x88\x01\x01\x12\x14\n" +
 	"\x05woken\x18\x13 \x03(\x04R\x05woken\x127\n" +

@@ -24,6 +24,63 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Resumption describes a message of a read-only streaming call as the position from which a handler resumes.
+type Resumption int32
+
+const (
+	// The handler had called neither LastDelivered nor Follow, so it cannot resume.
+	Resumption_RESUMPTION_UNSPECIFIED Resumption = 0
+	// The handler sent the message itself. Only LastDelivered accepts it.
+	Resumption_RESUMPTION_HANDLER Resumption = 1
+	// Follow sent the message.
+	Resumption_RESUMPTION_FOLLOW Resumption = 2
+	// A server interceptor has changed a field that may hold the position, so no handler accepts the message.
+	Resumption_RESUMPTION_ALTERED Resumption = 3
+)
+
+// Enum value maps for Resumption.
+var (
+	Resumption_name = map[int32]string{
+		0: "RESUMPTION_UNSPECIFIED",
+		1: "RESUMPTION_HANDLER",
+		2: "RESUMPTION_FOLLOW",
+		3: "RESUMPTION_ALTERED",
+	}
+	Resumption_value = map[string]int32{
+		"RESUMPTION_UNSPECIFIED": 0,
+		"RESUMPTION_HANDLER":     1,
+		"RESUMPTION_FOLLOW":      2,
+		"RESUMPTION_ALTERED":     3,
+	}
+)
+
+func (x Resumption) Enum() *Resumption {
+	p := new(Resumption)
+	*p = x
+	return p
+}
+
+func (x Resumption) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Resumption) Descriptor() protoreflect.EnumDescriptor {
+	return file_understudy_v1_header_proto_enumTypes[0].Descriptor()
+}
+
+func (Resumption) Type() protoreflect.EnumType {
+	return &file_understudy_v1_header_proto_enumTypes[0]
+}
+
+func (x Resumption) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Resumption.Descriptor instead.
+func (Resumption) EnumDescriptor() ([]byte, []int) {
+	return file_understudy_v1_header_proto_rawDescGZIP(), []int{0}
+}
+
 // StreamMessageType is the type of a message in a streaming call.
 type StreamMessageType int32
 
@@ -88,11 +145,11 @@ func (x StreamMessageType) String() string {
 }
 
 func (StreamMessageType) Descriptor() protoreflect.EnumDescriptor {
-	return file_understudy_v1_header_proto_enumTypes[0].Descriptor()
+	return file_understudy_v1_header_proto_enumTypes[1].Descriptor()
 }
 
 func (StreamMessageType) Type() protoreflect.EnumType {
-	return &file_understudy_v1_header_proto_enumTypes[0]
+	return &file_understudy_v1_header_proto_enumTypes[1]
 }
 
 func (x StreamMessageType) Number() protoreflect.EnumNumber {
@@ -101,7 +158,7 @@ func (x StreamMessageType) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StreamMessageType.Descriptor instead.
 func (StreamMessageType) EnumDescriptor() ([]byte, []int) {
-	return file_understudy_v1_header_proto_rawDescGZIP(), []int{0}
+	return file_understudy_v1_header_proto_rawDescGZIP(), []int{1}
 }
 
 // Level determines how the order reaches the backups and when a client may accept a reply.
@@ -141,11 +198,11 @@ func (x Level) String() string {
 }
 
 func (Level) Descriptor() protoreflect.EnumDescriptor {
-	return file_understudy_v1_header_proto_enumTypes[1].Descriptor()
+	return file_understudy_v1_header_proto_enumTypes[2].Descriptor()
 }
 
 func (Level) Type() protoreflect.EnumType {
-	return &file_understudy_v1_header_proto_enumTypes[1]
+	return &file_understudy_v1_header_proto_enumTypes[2]
 }
 
 func (x Level) Number() protoreflect.EnumNumber {
@@ -154,7 +211,7 @@ func (x Level) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Level.Descriptor instead.
 func (Level) EnumDescriptor() ([]byte, []int) {
-	return file_understudy_v1_header_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_header_proto_rawDescGZIP(), []int{2}
 }
 
 // RejectReason reports that a replica did not execute a request or, in a trailer, why it closed a
@@ -229,11 +286,11 @@ func (x RejectReason) String() string {
 }
 
 func (RejectReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_understudy_v1_header_proto_enumTypes[2].Descriptor()
+	return file_understudy_v1_header_proto_enumTypes[3].Descriptor()
 }
 
 func (RejectReason) Type() protoreflect.EnumType {
-	return &file_understudy_v1_header_proto_enumTypes[2]
+	return &file_understudy_v1_header_proto_enumTypes[3]
 }
 
 func (x RejectReason) Number() protoreflect.EnumNumber {
@@ -242,7 +299,7 @@ func (x RejectReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RejectReason.Descriptor instead.
 func (RejectReason) EnumDescriptor() ([]byte, []int) {
-	return file_understudy_v1_header_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_header_proto_rawDescGZIP(), []int{3}
 }
 
 // Header is the patent's messageHeader (FIG. 8), for both requests and replies. A unary RPC carries
@@ -300,8 +357,8 @@ type Header struct {
 	Tick uint64 `protobuf:"varint,23,opt,name=tick,proto3" json:"tick,omitempty"`
 	// The payload follows in the next message, without a header.
 	BodyFollows bool `protobuf:"varint,24,opt,name=body_follows,json=bodyFollows,proto3" json:"body_follows,omitempty"`
-	// Output of a read-only call: the handler called LastDelivered, so it can resume after failover.
-	Resumable bool `protobuf:"varint,25,opt,name=resumable,proto3" json:"resumable,omitempty"`
+	// Message of a read-only call: how a handler can resume after it. RPC metadata: the value of the last such message.
+	Resumption Resumption `protobuf:"varint,25,opt,name=resumption,proto3,enum=understudy.v1.Resumption" json:"resumption,omitempty"`
 	// Request: the client sent this message only to the primary, which must relay it to the backups.
 	// A busy primary asks for that with AttachResponse.relay.
 	Relay bool `protobuf:"varint,26,opt,name=relay,proto3" json:"relay,omitempty"`
@@ -337,7 +394,9 @@ type Header struct {
 	WindowCost uint64 `protobuf:"varint,36,opt,name=window_cost,json=windowCost,proto3" json:"window_cost,omitempty"`
 	// Reply to a unary call: the size of the reply that replicas keep until the client reports the call as completed, in
 	// KiB, or 0 up to 256 bytes. It includes the status and the metadata, and is not affected by interceptors.
-	LoggedKib     uint32 `protobuf:"varint,37,opt,name=logged_kib,json=loggedKib,proto3" json:"logged_kib,omitempty"`
+	LoggedKib uint32 `protobuf:"varint,37,opt,name=logged_kib,json=loggedKib,proto3" json:"logged_kib,omitempty"`
+	// RPC metadata of a read-only streaming call: the epoch in which this group first served the call, or 0.
+	ServedEpoch   uint64 `protobuf:"varint,38,opt,name=served_epoch,json=servedEpoch,proto3" json:"served_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -540,11 +599,11 @@ func (x *Header) GetBodyFollows() bool {
 	return false
 }
 
-func (x *Header) GetResumable() bool {
+func (x *Header) GetResumption() Resumption {
 	if x != nil {
-		return x.Resumable
+		return x.Resumption
 	}
-	return false
+	return Resumption_RESUMPTION_UNSPECIFIED
 }
 
 func (x *Header) GetRelay() bool {
@@ -627,6 +686,13 @@ func (x *Header) GetWindowCost() uint64 {
 func (x *Header) GetLoggedKib() uint32 {
 	if x != nil {
 		return x.LoggedKib
+	}
+	return 0
+}
+
+func (x *Header) GetServedEpoch() uint64 {
+	if x != nil {
+		return x.ServedEpoch
 	}
 	return 0
 }
@@ -770,7 +836,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xbe\t\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xfe\t\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -798,8 +864,10 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\baccepted\x18\x15 \x01(\x04R\baccepted\x12\x1a\n" +
 	"\breceived\x18\x16 \x01(\x04R\breceived\x12\x12\n" +
 	"\x04tick\x18\x17 \x01(\x04R\x04tick\x12!\n" +
-	"\fbody_follows\x18\x18 \x01(\bR\vbodyFollows\x12\x1c\n" +
-	"\tresumable\x18\x19 \x01(\bR\tresumable\x12\x14\n" +
+	"\fbody_follows\x18\x18 \x01(\bR\vbodyFollows\x129\n" +
+	"\n" +
+	"resumption\x18\x19 \x01(\x0e2\x19.understudy.v1.ResumptionR\n" +
+	"resumption\x12\x14\n" +
 	"\x05relay\x18\x1a \x01(\bR\x05relay\x12\x14\n" +
 	"\x05after\x18\x1b \x01(\x04R\x05after\x12\x14\n" +
 	"\x05moved\x18\x1c \x01(\bR\x05moved\x12\x1c\n" +
@@ -817,7 +885,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\vwindow_cost\x18$ \x01(\x04R\n" +
 	"windowCost\x12\x1d\n" +
 	"\n" +
-	"logged_kib\x18% \x01(\rR\tloggedKib\"\x80\x01\n" +
+	"logged_kib\x18% \x01(\rR\tloggedKib\x12!\n" +
+	"\fserved_epoch\x18& \x01(\x04R\vservedEpoch\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +
@@ -827,7 +896,13 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x06sealed\x18\x05 \x01(\fR\x06sealed\"9\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
-	"\x06values\x18\x02 \x03(\fR\x06values*\xd4\x02\n" +
+	"\x06values\x18\x02 \x03(\fR\x06values*o\n" +
+	"\n" +
+	"Resumption\x12\x1a\n" +
+	"\x16RESUMPTION_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12RESUMPTION_HANDLER\x10\x01\x12\x15\n" +
+	"\x11RESUMPTION_FOLLOW\x10\x02\x12\x16\n" +
+	"\x12RESUMPTION_ALTERED\x10\x03*\xd4\x02\n" +
 	"\x11StreamMessageType\x12#\n" +
 	"\x1fSTREAM_MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18STREAM_MESSAGE_TYPE_OPEN\x10\x01\x12\x1f\n" +
@@ -870,27 +945,29 @@ func file_understudy_v1_header_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_header_proto_rawDescData
 }
 
-var file_understudy_v1_header_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_understudy_v1_header_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
 var file_understudy_v1_header_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_understudy_v1_header_proto_goTypes = []any{
-	(StreamMessageType)(0), // 0: understudy.v1.StreamMessageType
-	(Level)(0),             // 1: understudy.v1.Level
-	(RejectReason)(0),      // 2: understudy.v1.RejectReason
-	(*Header)(nil),         // 3: understudy.v1.Header
-	(*Run)(nil),            // 4: understudy.v1.Run
-	(*MetadataEntry)(nil),  // 5: understudy.v1.MetadataEntry
+	(Resumption)(0),        // 0: understudy.v1.Resumption
+	(StreamMessageType)(0), // 1: understudy.v1.StreamMessageType
+	(Level)(0),             // 2: understudy.v1.Level
+	(RejectReason)(0),      // 3: understudy.v1.RejectReason
+	(*Header)(nil),         // 4: understudy.v1.Header
+	(*Run)(nil),            // 5: understudy.v1.Run
+	(*MetadataEntry)(nil),  // 6: understudy.v1.MetadataEntry
 }
 var file_understudy_v1_header_proto_depIdxs = []int32{
-	4, // 0: understudy.v1.Header.dest_order_info:type_name -> understudy.v1.Run
-	4, // 1: understudy.v1.Header.source_order_info:type_name -> understudy.v1.Run
-	1, // 2: understudy.v1.Header.level:type_name -> understudy.v1.Level
-	2, // 3: understudy.v1.Header.reject_reason:type_name -> understudy.v1.RejectReason
-	0, // 4: understudy.v1.Header.type:type_name -> understudy.v1.StreamMessageType
-	5, // [5:5] is the sub-list for method output_type
-	5, // [5:5] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	5, // 0: understudy.v1.Header.dest_order_info:type_name -> understudy.v1.Run
+	5, // 1: understudy.v1.Header.source_order_info:type_name -> understudy.v1.Run
+	2, // 2: understudy.v1.Header.level:type_name -> understudy.v1.Level
+	3, // 3: understudy.v1.Header.reject_reason:type_name -> understudy.v1.RejectReason
+	1, // 4: understudy.v1.Header.type:type_name -> understudy.v1.StreamMessageType
+	0, // 5: understudy.v1.Header.resumption:type_name -> understudy.v1.Resumption
+	6, // [6:6] is the sub-list for method output_type
+	6, // [6:6] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_header_proto_init() }
@@ -903,7 +980,7 @@ func file_understudy_v1_header_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_header_proto_rawDesc), len(file_understudy_v1_header_proto_rawDesc)),
-			NumEnums:      3,
+			NumEnums:      4,
 			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   0,

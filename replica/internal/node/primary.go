@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/task/sweep"
 )
 
 // primaryLoop runs the primary's background goroutines for one epoch.
@@ -36,6 +37,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	}
 	p.in.spawn(p.blockedClientsLoop)
 	p.in.spawn(func() { p.in.n.migrations.Run(p.primary, p.in.guard) })
+	p.in.spawn(func() { sweep.Run(p.primary) })
 	if p.primary.Forced {
 		p.in.spawn(p.finishForcedRecovery)
 	}

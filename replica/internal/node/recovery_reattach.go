@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Reattach writes the group's record to an empty or stale store, after fencing the members against
@@ -59,7 +60,23 @@ func (r *reattachment) run(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
+	if err := r.recordLoss(ctx); err != nil {
+		return err
+	}
 	return r.in.n.store.Reattach(ctx, r.stale, r.claim, current+1)
+}
+
+// recordLoss makes the numbers of topics jump if the operator has excluded replicas, which may have
+// served alone. A primary logs that itself, and its successor finds it in the group's record.
+func (r *reattachment) recordLoss(ctx context.Context) error {
+	if len(r.without) == 0 {
+		return nil
+	}
+	r.claim.LostUpTo = r.in.m.LostUpTo()
+	if r.in.m.ServingPrimary() == nil {
+		return nil
+	}
+	return r.in.machine.MergeDiscarded(ctx, &pb.Discarded{LostUpTo: r.claim.LostUpTo})
 }
 
 // lockRecord serializes evictions with Reattach, which could otherwise write back a member that the

@@ -169,7 +169,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	} else {
 		in.n.quarantine.Clear() // mismatches with the replaced group no longer matter
 	}
-	if err := in.bootstrapState(view, group.Recovered); err != nil {
+	if err := in.bootstrapState(view, group); err != nil {
 		return err
 	}
 	in.m.SetProtocol(group.Protocol)

@@ -87,7 +87,10 @@ func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) (co
 		l.After = svc.line(ctx, count-1).Position
 	}
 	if svc.tables {
-		chatLines.Append(ctx, ledgerKey, &lineEvent{StringValue: encode(l)})
+		event := &lineEvent{StringValue: encode(l)}
+		chatLines.Append(ctx, ledgerKey, event)
+		lineNumbers.Put(ctx, understudy.Key(ledgerKey, count), wrapperspb.UInt64(event.GetPositiveIntValue()))
+		lineCounts.Put(ctx, ledgerKey, wrapperspb.UInt64(count+1))
 	} else {
 		svc.update(ctx, func(s *state) { s.Lines = append(s.Lines, l) })
 	}
@@ -97,7 +100,8 @@ func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) (co
 // lineCount returns the number of chat lines. Like line, it runs in a turn and needs no lock.
 func (svc *Service) lineCount(ctx context.Context) uint64 {
 	if svc.tables {
-		return chatLines.Last(ctx, ledgerKey)
+		count, _ := lineCounts.Get(ctx, ledgerKey)
+		return count.GetValue()
 	}
 	return uint64(len(svc.state.Lines))
 }
@@ -105,7 +109,8 @@ func (svc *Service) lineCount(ctx context.Context) uint64 {
 // line returns the chat line with the index i, which starts at 0.
 func (svc *Service) line(ctx context.Context, i uint64) Line {
 	if svc.tables {
-		event, _ := chatLines.At(ctx, ledgerKey, i+1) // no line expires
+		number, _ := lineNumbers.Get(ctx, understudy.Key(ledgerKey, i))
+		event, _ := chatLines.At(ctx, ledgerKey, number.GetValue()) // no line expires
 		return decode[Line](event.GetStringValue())
 	}
 	return svc.state.Lines[i]
@@ -115,6 +120,12 @@ func (svc *Service) line(ctx context.Context, i uint64) Line {
 type lineEvent = descriptorpb.UninterpretedOption
 
 var chatLines = understudy.NewTopic[*lineEvent]("lines", "positive_int_value", math.MaxInt)
+
+// The numbers of a topic jump after a possible loss of writes, so they cannot count the lines.
+var (
+	lineNumbers = understudy.NewTable[*wrapperspb.UInt64Value]("line-numbers") // by index
+	lineCounts  = understudy.NewTable[*wrapperspb.UInt64Value]("line-counts")
+)
 
 // Chat is the client side of a chat stream.
 type Chat struct{ stream grpc.ClientStream }

@@ -79,7 +79,7 @@ func (svc *Service) UseTables() (replica.Kind, []replica.Option) {
 }
 
 func allTables() []understudy.Declaration {
-	all := []understudy.Declaration{heads, accounts, chatLines}
+	all := []understudy.Declaration{heads, accounts, chatLines, lineNumbers, lineCounts}
 	for _, p := range pages {
 		all = append(all, p)
 	}

@@ -24,10 +24,10 @@ var subscriberPatches = []patch{
 	{"subscribers: event order: a handler resumes after the last update", simulation, movesAndFailovers, []edit{
 		{"follow.go", "nextMessage := rejectModification(", `if MUTANT { last = nil }`}}},
 	{"subscribers: event order: an expired event is not skipped", simulation, movesAndFailovers, []edit{
-		{topic, "return t.next(ctx, key, after, last)",
-			`if MUTANT && after < last { after = t.firstKept(ctx, key, after, last) - 1 }`}}},
+		{topic, "return t.next(ctx, key, after, counter)",
+			`if MUTANT && after < counter.Value { after = t.firstKept(ctx, key, after, counter) - 1 }`}}},
 	{"subscribers: out of range: the oldest kept event is sent", simulation, movesAndFailovers, []edit{
-		{topic, "if after < last && last-after <= t.keep {", `if MUTANT && last-after == t.keep {} else`}}},
+		{topic, "if isValid && isKept {", `if MUTANT && last-after == t.keep {} else`}}},
 	{"subscribers: out of range: only expired events are deleted", simulation, movesAndFailovers, []edit{
 		{topic, "var rows []string", `if MUTANT { end++ }`}}},
 	{"subscribers: lost updates: a session depends on the updates that it accepts", simulation,
@@ -39,6 +39,11 @@ var subscriberPatches = []patch{
 			{clientStream, "if v == verdictNewSession || v == verdictRetryOrdered {",
 				`if MUTANT && st.request.ReadOnly && errors.Is(err, errRecovered) {
 					st.client.mu.Lock(); st.client.loss = nil; st.client.mu.Unlock(); v = verdictNewSession }`}}},
+	{"subscribers: unique positions: numbers jump after a loss", scenario, "TestPositionOfALostEventIsRefused", []edit{
+		{"internal/numbering/numbering.go", "if c.Value == 0 {", `if MUTANT { used = 0 }`}}},
+	{"subscribers: staleness: a primary without a lease confirms nothing", scenario,
+		"TestStalenessOfASubscriberIsBounded", []edit{
+			{member + "/client_reply.go", "return pr.serving && pr.lease.IsValid(", `if MUTANT { return true }`}}},
 	{"subscribers: convergence: a position in the future is refused", simulation, slowBackup, []edit{
 		{topic, "if after == last {", `if MUTANT && after > last { return none, nil }`}}},
 	{"subscribers: convergence: a write wakes its listeners", simulation, movesAndFailovers, []edit{

@@ -24,7 +24,7 @@ var (
 	addedResponse = Difference{
 		"A server interceptor may change or drop a response of a library client's stream. " +
 			"If it adds or delays one, the call fails with `Internal`.",
-		"After a failover, the client resumes from the handler's last response.",
+		"After a failover, the client resumes by the numbers of the handler's responses.",
 	}
 	earlyReceiveLimit = Difference{
 		"The library client rejects a request that it knows to exceed the server's receive limit, " +

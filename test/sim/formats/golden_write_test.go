@@ -126,11 +126,13 @@ func runStore(t *testing.T, d disks) *understudytest.Cluster {
 	c.Primary()
 	conn := c.Dial("client")
 	wantReply(ctx, t, conn, storePrefix+"Decide", "first", "first")
+	wantReply(ctx, t, conn, storePrefix+"Reuse", "deleted", "1")
 	time.Sleep(2 * time.Second)
 	c.InitShards()
 	c.SetMinInSync(1)
 	wantReply(withIdempotencyKey(ctx), t, conn, storePrefix+"Fill", "new", "1")
 	wantReply(ctx, t, conn, storePrefix+"Decide", "new", "new")
+	wantReply(ctx, t, conn, storePrefix+"Reuse", "deleted", "3")
 
 	wantReply(ctx, t, conn, storePrefix+"Post", "dead", "dead")
 	time.Sleep(time.Second)

@@ -30,6 +30,7 @@ var (
 	rows      = understudy.NewTable[*text]("rows")
 	byValue   = understudy.NewIndex(rows, 1, "-value")
 	events    = understudy.NewTopic[*wrapperspb.UInt64Value]("events", "value", 2)
+	reused    = understudy.NewTopic[*wrapperspb.UInt64Value]("reused", "value", 2)
 	alarm     = understudy.NewTimer("alarm")
 	upperCase = understudy.NewMigration("upper-case")
 )
@@ -49,6 +50,7 @@ var storeDesc = testservice.Describe("formats.Store",
 	testservice.Unary("Decide", (*store).decide),
 	testservice.Unary("Pay", (*store).pay),
 	testservice.Unary("Post", (*store).post),
+	testservice.Unary("Reuse", (*store).reuse),
 	testservice.Unary("Await", (*store).await),
 	testservice.Unary("Read", (*store).read).ReadOnly(),
 	testservice.Streaming[*store, *text, *text]("Watch", false, true, (*store).watch))
@@ -108,6 +110,14 @@ func (s *store) post(ctx context.Context, key *text) (*text, error) {
 	return key, s.callee.Invoke(ctx, "/formats.Callee/Refuse", key, new(emptypb.Empty))
 }
 
+// reuse appends an event, deletes its key, and returns the event's number.
+func (*store) reuse(ctx context.Context, key *text) (*text, error) {
+	event := new(wrapperspb.UInt64Value)
+	reused.Append(ctx, key.Value, event)
+	reused.Delete(ctx, key.Value)
+	return wrapperspb.String(fmt.Sprint(event.Value)), nil
+}
+
 func (*store) await(ctx context.Context, key *text) (*text, error) {
 	if row, ok := rows.Get(ctx, key.Value+"/plain"); ok {
 		return row, nil
@@ -164,11 +174,11 @@ func (s *store) release() understudytest.Release {
 			r.RegisterService(&storeDesc, s)
 			return nil
 		},
-		Tables: []understudy.Declaration{rows, byValue, events, alarm.Handle(fire)},
+		Tables: []understudy.Declaration{rows, byValue, events, reused, alarm.Handle(fire)},
 		Options: []replica.Option{replica.WithCallees(s.callee), replica.WithPrimaryOnly(storePrefix + "Decide"),
 			replica.WithStateQuota(8 << 20), replica.WithPrincipal(replica.Anonymous)},
 	}
-	for _, method := range []string{"Fill", "Decide", "Pay", "Post", "Await", "Read", "Watch"} {
+	for _, method := range []string{"Fill", "Decide", "Pay", "Post", "Reuse", "Await", "Read", "Watch"} {
 		r.Options = append(r.Options, replica.WithKey(storePrefix+method, "value"))
 	}
 	if s.migrates {

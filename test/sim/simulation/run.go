@@ -240,6 +240,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	}
 	healed := r.elapsed()
 	workers.Wait()
+	if p.Subscribers != nil && p.Subscribers.Strand != "" {
+		r.strandSubscriber()
+		healed = r.elapsed()
+	}
 	if p.Upgrade != nil {
 		r.upgrade()
 		healed = r.elapsed()

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,11 +25,13 @@ import (
 // Subscription records one live read as its subscriber observed it.
 type Subscription struct {
 	Cursor
+	From         Seen // the event from which Token comes
 	ID           string
 	Method       string
 	Host         string
 	Stable       bool
 	Began, Ended time.Duration
+	WaitingSince time.Duration    // when the last Recv began; 0 if there was none
 	Updates      []ReceivedUpdate // the last one may come from the details of Err
 	Err          error
 }
@@ -38,11 +41,16 @@ func (s Subscription) String() string {
 		s.Method, s.ID, s.Host, s.Cell, s.After, s.Stable, s.Began, s.Ended, len(s.Updates), s.Err)
 }
 
+func (s Subscription) reportsPromotion() bool {
+	return status.Code(s.Err) == codes.DataLoss && strings.Contains(s.Err.Error(), "has promoted")
+}
+
 // ReceivedUpdate is an Update and the time at which Recv returned it.
 type ReceivedUpdate struct {
 	Update
-	At    time.Duration
-	Range keptRange // zero unless the update comes from an OutOfRange status
+	At           time.Duration
+	WaitingSince time.Duration // when that Recv began
+	Range        keptRange     // zero unless the update comes from an OutOfRange status
 
 	Copies, MinCopies int // as in Call, for the last entry of State
 }
@@ -64,6 +72,8 @@ type subscriber struct {
 
 	// position is the number of the last event, or the length of the ledger in the last value.
 	position atomic.Int64
+	// last is the event at that position, or zero if the subscriber has moved there by itself.
+	last Update
 }
 
 // subscribers is the workload of a plan with Subscribers.
@@ -124,6 +134,8 @@ func (s *subscriber) run(ctx context.Context, stop <-chan struct{}) {
 		}
 		if s.method == everyEvent {
 			sub.After = s.chooseStart(stop)
+			sub.Token = s.last.Token
+			sub.From = s.last.Event
 		}
 		open, cancel := context.WithTimeout(ctx, lifetime)
 		sub.Began = r.elapsed()
@@ -152,6 +164,7 @@ func (s *subscriber) chooseStart(stop <-chan struct{}) int {
 		const farAhead = 1 << 20
 		at = max(0, oneOf(s.d, 0, at-s.r.plan.Subscribers.Keep+s.d.IntN(3)-1, at+1+s.d.IntN(3), farAhead))
 		s.position.Store(int64(at))
+		s.last = Update{}
 	}
 	return at
 }
@@ -173,13 +186,13 @@ func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Sub
 	}
 	_ = stream.CloseSend() // never fails
 	for {
-		waitingSince := r.elapsed()
+		sub.WaitingSince = r.elapsed()
 		update, err := receive[Update](stream)
 		if err != nil {
 			return err
 		}
-		u := ReceivedUpdate{Update: update, At: r.elapsed()}
-		read := Call{Request: Request{Read: true}, Stable: sub.Stable, Buffered: u.At == waitingSince,
+		u := ReceivedUpdate{Update: update, At: r.elapsed(), WaitingSince: sub.WaitingSince}
+		read := Call{Request: Request{Read: true}, Stable: sub.Stable, Buffered: u.At == u.WaitingSince,
 			Reply: new(Reply)}
 		if r.plan.needsReadCopies(read) && !isClosed(stop) { // an upgrade may follow stop
 			u.MinCopies = len(r.cluster.View().InSync)
@@ -188,6 +201,7 @@ func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Sub
 		sub.Updates = append(sub.Updates, u)
 		if s.method == everyEvent {
 			s.position.Store(int64(u.Number))
+			s.last = update
 		} else {
 			s.position.Store(int64(u.State.Length))
 		}
@@ -208,22 +222,70 @@ func (s *subscriber) handleOutOfRange(sub *Subscription) {
 	encoded, _ := details[1].(*wrapperspb.StringValue)
 	first, errFirst := strconv.Atoi(info.GetMetadata()["first"])
 	last, errLast := strconv.Atoi(info.GetMetadata()["last"])
-	u := ReceivedUpdate{At: sub.Ended, Range: keptRange{info.GetReason(), first, last}}
+	u := ReceivedUpdate{At: sub.Ended, WaitingSince: sub.WaitingSince,
+		Range: keptRange{info.GetReason(), first, last}}
 	if errors.Join(errFirst, errLast, json.Unmarshal([]byte(encoded.GetValue()), &u.Update)) != nil {
 		return
 	}
 	sub.Updates = append(sub.Updates, u)
 	s.position.Store(int64(first - 1))
+	s.last = Update{}
 }
 
 func (r *run) recordSubscription(s Subscription) {
-	if status.Code(s.Err) == codes.DataLoss { // a client receives it only once, and the checks look for it
+	// A client receives DataLoss only once for lost writes, and the checks look for it.
+	if status.Code(s.Err) == codes.DataLoss && !s.reportsPromotion() {
 		r.recordCall(Call{Host: s.Host, Request: Request{ID: s.ID, Op: "read", Cell: s.Cell}, Began: s.Ended,
 			Ended: s.Ended, Outcome: Unknown, Code: codes.DataLoss, Err: s.Err})
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.subscriptions = append(r.subscriptions, s)
+}
+
+// The values of Subscribers.Strand.
+const (
+	withPrimary     = "with the primary"
+	withoutReplicas = "without replicas"
+)
+
+// strandSubscriber partitions a new subscriber from the group and writes to its cell. The partition
+// lasts until the subscription ends or has exceeded maxStaleness, which no other fault does.
+func (r *run) strandSubscriber() {
+	const host = "stranded"
+	r.awaitInSync()
+	conn := r.cluster.Dial(host, r.dialOptions()...)
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(r.ctx, maxStaleness+recoveryTimeout)
+	defer cancel()
+
+	var subscription sync.WaitGroup
+	subscription.Go(func() {
+		stopped := make(chan struct{})
+		close(stopped)
+		s := &subscriber{r: r, d: newRNG(r.plan.Seed, 5209), method: latestValue}
+		sub := Subscription{ID: host, Method: latestValue, Host: host, Began: r.elapsed()}
+		sub.Err = s.follow(ctx, conn, &sub, stopped)
+		sub.Ended = r.elapsed()
+		r.recordSubscription(sub)
+	})
+	time.Sleep(time.Second) // the group becomes idle, so that the partition loses nothing at any level
+
+	cutOff := []string{host}
+	if r.plan.Subscribers.Strand == withPrimary {
+		cutOff = append(cutOff, r.nemesis.host("primary"))
+	}
+	r.trace("strand %v", cutOff)
+	heal := r.nemesis.partition(Fault{Store: true}, cutOff)
+	time.Sleep(5 * time.Second) // for the failover
+
+	writer, writerHost, _ := r.clients[0].current(nil)
+	write := Request{ID: "stranded.write", Op: "add", A: 1}
+	write.Method = keyedDo
+	r.call(writer, Call{Worker: -1, Host: writerHost, Final: true, Request: write}, recoveryTimeout)
+	subscription.Wait()
+	heal()
+	r.awaitInSync()
 }
 
 // finish waits until every subscriber has caught up, records those that do not, and stops them all.

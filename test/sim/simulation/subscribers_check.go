@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"slices"
@@ -21,11 +22,16 @@ const (
 	expiredByTTL         = "a subscriber missed an event whose TTL had ended"
 	futureRefused        = "a position in the future was refused"
 	lostUpdateReported   = "a lost update was reported as DataLoss"
+	lostPositionRefused  = "a position from a lost event was refused"
+	stalenessReported    = "a subscription ended because no primary confirmed it"
 )
+
+// maxStaleness is how long the documentation lets a subscriber wait for an acknowledged write.
+const maxStaleness = 42 * time.Second
 
 // subscriberEvents shows that the checks of subscriptions had something to check.
 var subscriberEvents = []string{subscriptionSurvived, stockReopened, expiredByKeep, expiredByTTL, futureRefused,
-	lostUpdateReported}
+	lostUpdateReported, lostPositionRefused, stalenessReported}
 
 // checkSubscriptions compares all live reads with the ledgers. It must follow checkCalls.
 func (v *verifier) checkSubscriptions() {
@@ -38,6 +44,7 @@ func (v *verifier) checkSubscriptions() {
 	sightings := v.sightings()
 	for _, s := range v.rec.Subscriptions {
 		v.checkSubscriptionEnd(s)
+		v.checkStaleness(s, sightings[s.Cell])
 		if len(s.Updates) > 0 {
 			v.checkUpdates(s)
 			v.checkFirstUpdate(s, sightings[s.Cell])
@@ -53,10 +60,43 @@ func (v *verifier) checkSubscriptionEnd(s Subscription) {
 		if len(s.Updates) == 0 || s.Updates[len(s.Updates)-1].Range.Reason == "" {
 			v.failf("out of range: the status lacks the kept range: %v", s)
 		}
+	case s.reportsPromotion():
+		if counts := v.rec.Coverage.Counts(); counts[promoted]+counts[promotedReplay] == 0 {
+			v.failf("data loss: no operator has promoted a replica: %v", s)
+		}
+	case strings.Contains(s.Err.Error(), "resume the stream"):
+		v.failf("continuity: %v", s)
 	case s.Host == stockHost && code == codes.Internal: // gRPC reports some broken connections so
 	case outcomeOf(code) == Unexpected, errors.Is(s.Err, io.EOF), strings.Contains(s.Err.Error(), "resumable"):
 		v.failf("unexpected outcome: %v", s)
 	}
+}
+
+// checkStaleness checks that each Recv of a subscription returned within maxStaleness once any
+// client had seen a later state of its cell.
+func (v *verifier) checkStaleness(s Subscription, sightings []sighting) {
+	v.rec.Coverage.add(stalenessReported, boolToInt(strings.Contains(s.Err.Error(), "may be stale")))
+	if s.WaitingSince == 0 {
+		return
+	}
+
+	known := s.After // the length of the ledger up to which the subscriber needs no update
+	end := ReceivedUpdate{At: s.Ended, WaitingSince: s.WaitingSince}
+	for _, u := range append(slices.Clip(s.Updates), end) {
+		isOverdue := func(later sighting) bool { return later.length > known && u.At-later.at > maxStaleness }
+		acceptsAnyStart := s.Method == everyEvent && known == 0 // the events may all have expired
+		if u.At-u.WaitingSince > maxStaleness && !acceptsAnyStart && slices.ContainsFunc(sightings, isOverdue) {
+			v.failf("staleness: %v waited at %d entries from %v to %v", s, known, u.WaitingSince, u.At)
+			return
+		}
+		known = cmp.Or(u.Number, u.State.Length)
+	}
+}
+
+// startsAtLostEvent reports whether a subscription was opened at the position of an event that the
+// final ledger lacks.
+func (v *verifier) startsAtLostEvent(s Subscription) bool {
+	return s.Token != 0 && !v.hasState(s.Cell, Version{s.After, s.From})
 }
 
 // checkUpdates checks the updates of a subscription in order. It stops at the first violation,
@@ -80,6 +120,8 @@ func (v *verifier) checkUpdates(s Subscription) {
 			v.failf("lost updates: %v continued in another history with %+v", s, u)
 		case isLost && !wasLost:
 			v.checkLostUpdate(s, u)
+		case !isLost && v.startsAtLostEvent(s) && u.Range.Reason == "":
+			v.failf("unique positions: %v began at a lost event, and continued with %+v", s, u)
 		case !isLost:
 			v.checkContent(s, u, position)
 		}
@@ -142,6 +184,8 @@ func (v *verifier) checkRange(s Subscription, u ReceivedUpdate, position int) {
 	case kept.Last != u.State.Length || kept.First > kept.Last+1 ||
 		kept.First <= max(0, kept.Last-v.rec.Plan.Subscribers.Keep):
 		v.failf("out of range: %v has the wrong range for a ledger of %d entries", s, u.State.Length)
+	case v.startsAtLostEvent(s):
+		v.rec.Coverage.add(lostPositionRefused, 1)
 	case kept.Reason == "POSITION_IN_FUTURE" && position > kept.Last:
 		v.rec.Coverage.add(futureRefused, 1)
 		v.checkExpired(s, u, 0, kept.First)

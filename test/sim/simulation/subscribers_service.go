@@ -3,9 +3,12 @@ package simulation
 import (
 	"context"
 	"encoding/json"
+	"slices"
+	"strconv"
 	"strings"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -15,11 +18,13 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Each entry of a cell's ledger is also an event of a topic, whose number is the entry's index. The
-// final ledger therefore determines what a subscriber may have received.
+// Each entry of a cell's ledger is also an event of a topic, which holds the entry's index. The
+// final ledger therefore determines what a subscriber may have received. The checks number events
+// by that index, which equals the topic's own number until that jumps.
 
 // Subscribers configures the live reads of a service with tables.
 type Subscribers struct {
@@ -28,6 +33,7 @@ type Subscribers struct {
 	TTL     time.Duration // of those events
 	Padding int           // bytes added to each update, so that a slow subscriber fills its window
 	SlowPct int           // percentage of updates after which a subscriber pauses
+	Strand  string        `json:",omitempty"` // see strandSubscriber: empty, withPrimary or withoutReplicas
 }
 
 // drawSubscribers adds subscribers to most services with ledgers in tables. It skips the plans that
@@ -51,11 +57,16 @@ func (p *Plan) drawSubscribers() {
 	if p.Greedy { // the other callers must fit their shares
 		s.Padding = 0
 	}
+	hasSpareReplica := p.Replicas >= 3 && p.MinInSync < p.Replicas
+	isOneGroup := p.Shards == nil && p.Second == nil
+	if hasSpareReplica && isOneGroup && p.Scope == Anything && d.percent(15) {
+		s.Strand = oneOf(d, withPrimary, withoutReplicas)
+	}
 	p.Subscribers = s
 }
 
-// topicEvent avoids generated code. PositiveIntValue holds the number, and IdentifierValue the Seen
-// of the ledger entry.
+// topicEvent avoids generated code. PositiveIntValue holds the topic's number. NegativeIntValue and
+// IdentifierValue hold the index and the Seen of the ledger entry.
 type topicEvent = descriptorpb.UninterpretedOption
 
 func (s *Subscribers) topic() *understudy.Topic[*topicEvent] {
@@ -74,7 +85,9 @@ func (s *Service) publish(ctx context.Context, e Entry) {
 		opts = append(opts, understudy.TTL(s.subscribers.TTL))
 	}
 	for _, cell := range e.Request.cells() {
-		s.events.Append(ctx, keyOf(cell), &topicEvent{IdentifierValue: proto.String(text(e.seen()))}, opts...)
+		event := &topicEvent{IdentifierValue: proto.String(text(e.seen())),
+			NegativeIntValue: proto.Int64(int64(indexedLength(ctx, cell) + 1))}
+		s.events.Append(ctx, keyOf(cell), event, opts...)
 	}
 }
 
@@ -98,6 +111,9 @@ func subscriptionOptions() []replica.Option {
 type Cursor struct {
 	Cell  int
 	After int // the position; only for events
+	// Token is the topic's number for that position, or 0 if the subscriber has chosen a position
+	// whose event it has not received.
+	Token uint64 `json:",omitempty"`
 }
 
 // Update is a message of a subscription. An OutOfRange status has one in its details too.
@@ -106,6 +122,7 @@ type Update struct {
 	Value  int64   // of the cell, in that snapshot
 	Number int     `json:",omitempty"` // of the event; 0 if the update has none
 	Event  Seen    `json:",omitzero"`
+	Token  uint64  `json:",omitempty"` // the topic's number of the event
 }
 
 // liveRead returns a method that sends the results of next. After is the subscriber's position.
@@ -130,6 +147,7 @@ func liveRead(name string, next func(*Service, context.Context, Cursor) (*Update
 					return nil, err
 				}
 				cursor.After = previous.Number
+				cursor.Token = previous.Token
 			}
 			u, err := next(s, ctx, cursor)
 			if u == nil {
@@ -147,23 +165,70 @@ func (s *Service) currentValue(ctx context.Context, c Cursor) (*Update, error) {
 
 // nextEvent reads only the topic while there is no event, so that the topic must wake it.
 func (s *Service) nextEvent(ctx context.Context, c Cursor) (*Update, error) {
-	event, err := s.events.Next(ctx, keyOf(c.Cell), uint64(c.After))
+	if c.Token == 0 && c.After > 0 {
+		c.Token = tokenOf(ctx, c.Cell, c.After)
+	}
+	event, err := s.events.Next(ctx, keyOf(c.Cell), c.Token)
 	if status.Code(err) == codes.OutOfRange {
-		detailed, err := status.Convert(err).WithDetails(wrapperspb.String(text(s.describeCell(ctx, c.Cell))))
-		if err != nil {
-			return nil, err
-		}
-		return nil, detailed.Err()
+		return nil, s.describeRefusal(ctx, c.Cell, status.Convert(err))
 	}
 	if event == nil {
 		return nil, err
 	}
 	u := s.describeCell(ctx, c.Cell)
-	u.Number = int(event.GetPositiveIntValue())
+	u.Number = int(event.GetNegativeIntValue())
+	u.Token = event.GetPositiveIntValue()
 	if err := json.Unmarshal([]byte(event.GetIdentifierValue()), &u.Event); err != nil {
 		return nil, err
 	}
 	return u, nil
+}
+
+// describeRefusal converts the numbers in an OutOfRange status to indexes, and adds an Update.
+func (s *Service) describeRefusal(ctx context.Context, cell int, refusal *status.Status) error {
+	info := refusal.Details()[0].(*errdetails.ErrorInfo)
+	for name, value := range info.Metadata {
+		token, err := strconv.ParseUint(value, 10, 64)
+		if err != nil {
+			return err
+		}
+		info.Metadata[name] = strconv.Itoa(indexOfToken(ctx, cell, token))
+	}
+
+	update := wrapperspb.String(text(s.describeCell(ctx, cell)))
+	detailed, err := status.New(refusal.Code(), refusal.Message()).WithDetails(info, update)
+	if err != nil {
+		return err
+	}
+	return detailed.Err()
+}
+
+// eventCounters reads the counters of the topic, which declares this table.
+var eventCounters = understudy.NewTable[*pb.TopicCounter]("events.last")
+
+// tokenOf returns the topic's number for an index. It counts from the newest event, because the
+// counter forgets the jumps among expired ones.
+func tokenOf(ctx context.Context, cell, index int) uint64 {
+	counter, _ := eventCounters.Get(ctx, keyOf(cell))
+	token := counter.GetValue() + uint64(index-indexedLength(ctx, cell))
+	for _, j := range slices.Backward(counter.GetJumps()) {
+		if token <= j.GetTo() {
+			token -= j.GetTo() - j.GetFrom()
+		}
+	}
+	return token
+}
+
+// indexOfToken is the inverse of tokenOf.
+func indexOfToken(ctx context.Context, cell int, token uint64) int {
+	counter, _ := eventCounters.Get(ctx, keyOf(cell))
+	behind := counter.GetValue() - token
+	for _, j := range counter.GetJumps() {
+		if token <= j.GetFrom() {
+			behind -= j.GetTo() - j.GetFrom()
+		}
+	}
+	return indexedLength(ctx, cell) - int(behind)
 }
 
 // describeCell returns an Update without an event. It reads an index and two tables.

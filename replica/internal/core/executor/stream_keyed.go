@@ -135,6 +135,7 @@ func (ss *streams) runtimes() (all []*streamRuntime) {
 func (t *Turn) withRuntime(rt *streamRuntime, f func()) {
 	previous := rt.current
 	rt.current = t
+	rt.position.Discarded.Store(t.discarded)
 	defer func() {
 		rt.current = previous
 		if rt.isKeyed() && len(rt.handlers) == 0 {

@@ -48,7 +48,8 @@ type Turn struct {
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
 
-	retentionTime int64 // of the entry; set by Begin
+	retentionTime int64         // of the entry; set by Begin
+	discarded     *pb.Discarded // as of the entry; set by Begin
 
 	scope   scope
 	lock    locks.Request
@@ -285,6 +286,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.step.replayed = t.fromLog
 	t.retentionTime = t.m.RetentionTime(o.Time)
 	t.growth.indexes = t.m.app.record.Load().GetIndexLayouts()
+	t.discarded = t.m.Discarded()
 	t.owned = t.m.app.owned()
 	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
 	t.m.steps.begin(t)

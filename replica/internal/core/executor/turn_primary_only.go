@@ -125,6 +125,7 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	}
 	ctx, cancel = context.WithDeadline(ctx, r.deadline())
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
+	r.env.Discarded.Store(t.discarded)
 	r.ctx = ctx
 	r.env.Effects = r
 	r.tx = t.m.rows.BeginIn(t.keys, t.owned).WithScope(t.scanScope)

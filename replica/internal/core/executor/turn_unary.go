@@ -85,6 +85,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	app := t.m.app
 	env := &t.env
 	env.Init(t.method.Name, t.entry, t.m.secret)
+	env.Discarded.Store(t.discarded)
 	env.Effects = unaryEffects{t}
 	t.scanScope = scopeOf(caller)
 	if t.timer.GetGroupScope() {

@@ -74,6 +74,12 @@ func (o pendingOutput) mayBeStale() bool {
 	return !o.state.Attached(o.session) && !o.state.History().IsForwarding(o.session)
 }
 
+// servesReads reports whether a session's read-only streams can rely on this primary for the latest
+// writes (the staleness bound rule). Otherwise checkSend holds back their outputs.
+func (pr *Primary) servesReads(s orderstate.Session) bool {
+	return pr.serving && pr.lease.IsValid(pr.m.Clock()) && !pendingOutput{Primary: pr, session: s}.mayBeStale()
+}
+
 // isSafe reports whether the output's entries are as replicated and durable as its level requires.
 func (o pendingOutput) isSafe() bool {
 	if o.Backups.hasQuorum(o.k) {

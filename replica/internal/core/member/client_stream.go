@@ -143,6 +143,7 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 		cs.out.enqueue().Pong = true
 		pr := cs.m.primary()
 		cs.out.enqueue().LeaseExpired = pr != nil && pr.lease.Expiry() <= cs.m.Clock()
+		cs.out.enqueue().ServesReads = pr != nil && pr.servesReads(cs.session)
 	}
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
 	if cs.ticks.record(req.GetTick(), cs.m.Clock()) && cs.hasStreamRPCs() {

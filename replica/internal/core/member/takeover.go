@@ -34,6 +34,7 @@ type Takeover struct {
 	logs      map[election.Member]lifecycle.Log // see lifecycle.PeerWait.Logs
 	collected bool                              // it waits for no peer, and has fetched what they can supply
 	forced    bool                              // see MarkForced
+	wasStable bool                              // the previous epoch had the level Stable
 	resending map[orderstate.Session]bool       // sessions asked to resend their requests; false once done
 	awaited   int                               // session acknowledgements left before Reconcile is woken
 }
@@ -138,9 +139,9 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	e := t.election
 	// At Stable the peers have every acknowledged write. Clients still matter if they could accept
 	// a stale read from the old primary, or if a handover may just have changed the level.
-	wasStable := m.level() == understudy.Stable
+	t.wasStable = m.level() == understudy.Stable
 	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
-	waitForSessions := !wasStable || m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
+	waitForSessions := !t.wasStable || m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
 	if e.View.FirstOrderNum != 0 {
 		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
 			return nil
@@ -332,8 +333,16 @@ func (t *Takeover) markAcknowledged(sessions []orderstate.Session) {
 	}
 }
 
+// mayLackWrites reports whether the new epoch may lack acknowledged writes although no operator has
+// forced it. Below Stable, a client that has not answered may have held the only copy of a write.
+func (t *Takeover) mayLackWrites() bool {
+	lacksClient := !t.wasStable && t.SessionsTimedOut > 0
+	return lacksClient || t.former.mayBeIncomplete()
+}
+
 // complete determines where the new epoch starts, and switches to the primary role.
 func (t *Takeover) complete() (*Primary, error) {
+	mayLackWrites := t.mayLackWrites() // first, because Complete takes the log
 	primary, tail, err := t.state.Complete(t.m.pendingMax())
 	if err != nil {
 		return nil, err
@@ -341,6 +350,8 @@ func (t *Takeover) complete() (*Primary, error) {
 	t.PeersAnswered = len(t.members.Available())
 	pr := newPrimary(t.m, primary, tail, t.members)
 	pr.holdIfHandedOver(t.election)
+	pr.mayLackWrites = mayLackWrites
+	pr.lostUpTo = t.election.View.Group.LostUpTo
 	pr.Forced = t.forced || t.election.View.Group.Forced
 	pr.Backups.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
 	pr.lease.Confirm(t.election.ReadAt) // saves the first replies an etcd read

@@ -30,6 +30,7 @@ func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.Slot
 		if err = cmp.Or(sh.checkSharded(), err); err == nil {
 			set, _ := parseSlots(list)
 			w.chunk.Schema = sh.pr.SharedSchema()
+			w.chunk.Discarded = sh.m.Discarded()
 			write = sh.captureSlots(set, sh.pr.RetentionTime(), &w)
 		}
 		return err
@@ -91,11 +92,12 @@ func (w *chunkWriter) flush(last bool) {
 	w.err = cmp.Or(w.err, err)
 	if w.err == nil {
 		w.err = w.send(&pb.SlotChunk{Index: w.chunk.Index, Slots: w.chunk.Slots, Schema: w.chunk.Schema,
-			Data: data, Last: last})
+			Discarded: w.chunk.Discarded, Data: data, Last: last})
 	}
 	w.chunk.Index++
 	w.chunk.Slots = nil // only the first chunk has these fields
 	w.chunk.Schema = nil
+	w.chunk.Discarded = nil
 	w.size = 0
 	w.data.Reset()
 }

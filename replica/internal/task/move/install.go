@@ -104,6 +104,10 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *p
 	if err == nil && len(in.slots) > 0 { // the rows may have fields that this group has never stored
 		err = in.m.MergeSchema(ctx, schema.Merge(in.source, in.app.Release()))
 	}
+	if err == nil && len(in.slots) > 0 { // the keys must not reuse numbers that the source has discarded
+		d := first.GetDiscarded()
+		err = in.m.MergeDiscarded(ctx, &pb.Discarded{LostUpTo: d.GetLostUpTo(), DeletedUpTo: d.GetDeletedUpTo()})
+	}
 	if err == nil && len(in.slots) > 0 {
 		in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots})
 	}

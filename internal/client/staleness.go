@@ -1,0 +1,42 @@
+package client
+
+import "time"
+
+// A read-only stream that receives nothing may be idle, or its primary may be deposed or out of
+// reach. The client therefore needs confirmations (the staleness bound rule): an accepted output,
+// or a pong from a primary that may send outputs.
+
+// stalenessTimeout is how long a read-only stream lasts without a confirmation. An idle stream gets
+// one per tickInterval, so it survives every outage that its session survives.
+func (cl *Client) stalenessTimeout() time.Duration {
+	return cl.group.timeouts.Session() + 2*tickInterval
+}
+
+// confirmReads records a confirmation of the session's read-only streams.
+func (s *session) confirmReads() {
+	for c := range s.calls.reads {
+		c.stream.unconfirmed = 0
+	}
+}
+
+// checkStaleness runs once per keepalive check, and ends the read-only streams whose confirmation
+// is overdue. It reports whether any stream is open, and whether one needs a ping of the primary.
+func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
+	// Count checks instead of reading the clock, so that a pause of this process ends no stream.
+	elapsed := cl.keepaliveInterval()
+
+	for s := cl.session; s != nil; s = s.prev {
+		for c := range s.calls.reads {
+			st := c.stream
+			st.unconfirmed += elapsed
+			hasReads = true
+			needsPing = needsPing || st.unconfirmed > tickInterval
+
+			if timeout := cl.stalenessTimeout(); st.unconfirmed >= timeout {
+				st.staleErr = errStale(c.Method, timeout, cl.diagnoseLocked())
+				c.cancelAttempt()
+			}
+		}
+	}
+	return hasReads, needsPing
+}

@@ -1,0 +1,76 @@
+package executor
+
+import (
+	"context"
+	"io"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/numbering"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// discardedSection is the replicatedTable with the group's pb.Discarded; see package numbering.
+type discardedSection struct {
+	record atomic.Pointer[pb.Discarded] // replaced in log order, and never modified
+}
+
+// Save implements replicatedTable.
+func (s *discardedSection) Save(h *pb.CheckpointHeader) (finish func(), err error) {
+	h.Discarded = s.record.Load()
+	return nil, nil
+}
+
+// Load implements replicatedTable.
+func (s *discardedSection) Load(h *pb.CheckpointHeader) (apply func(), err error) {
+	return func() { s.record.Store(h.GetDiscarded()) }, nil
+}
+
+// Hash implements replicatedTable.
+func (s *discardedSection) Hash() func(io.Writer) {
+	record := s.record.Load()
+	return func(w io.Writer) {
+		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(record) // it came from encoded entries
+		_, _ = w.Write(b)                                                 // w is a hash
+	}
+}
+
+// Discarded returns the group's record after the last entry that has begun, or nil. The caller must
+// not modify it.
+func (m *Machine) Discarded() *pb.Discarded { return m.discarded.record.Load() }
+
+// LostUpTo returns a bound on the numbers of the events that the group has lost until now, which is
+// a reading of the wall clock. The group's time would not do, because it is part of the state.
+func (m *Machine) LostUpTo(now time.Time) uint64 {
+	return numbering.LostUpTo(m.Discarded().GetLostUpTo(), now.UnixMicro(), rand.Uint64())
+}
+
+// BootstrapLoss records that a new group replaces one whose events it may lack. It drops that
+// group's promoted epoch, because their epochs are unrelated. The caller must hold the state lock.
+func (m *Machine) BootstrapLoss(now time.Time) {
+	m.discarded.record.Store(&pb.Discarded{LostUpTo: m.LostUpTo(now), DeletedUpTo: m.Discarded().GetDeletedUpTo()})
+}
+
+// MergeDiscarded makes the primary raise the group's record to the values in d, which may be nil.
+// It orders no entry if the record has them.
+func (m *Machine) MergeDiscarded(ctx context.Context, d *pb.Discarded) error {
+	record := m.Discarded()
+	if proto.Size(d) == 0 || proto.Equal(record, numbering.Merge(record, d)) {
+		return nil
+	}
+	_, err := m.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Discarded: d}}})
+	return err
+}
+
+// applyDiscarded merges d, which may be nil, into the record at entry k.
+func (m *Machine) applyDiscarded(k orderstate.OrderNum, d *pb.Discarded) {
+	// A read must not reveal the promoted state while a failover could still lose this entry.
+	if d.GetPromotedEpoch() != 0 {
+		m.visible.mark(k, nil)
+	}
+	m.discarded.record.Store(numbering.Merge(m.Discarded(), d))
+}

@@ -1,0 +1,136 @@
+// Package sweep removes the tombstones that deleted keys of topics leave; see package numbering.
+package sweep
+
+import (
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+)
+
+const (
+	// batchInterval is how long tombstones accumulate, so that many share one log entry.
+	batchInterval = 100 * time.Millisecond
+	// maxBatchRows limits the tombstones of one entry. Calls for their keys wait for it.
+	maxBatchRows = 256
+)
+
+// A counter identifies the row of a topic's key.
+type counter struct{ table, key string }
+
+// sweeper is the state of Run.
+type sweeper struct {
+	pr   *member.Primary
+	feed *tables.Feed
+	// pending holds the rows that were tombstones when the feed reported them.
+	pending map[counter]struct{}
+}
+
+// Run removes tombstones until the epoch of pr ends. pr must have started serving.
+func Run(pr *member.Primary) {
+	rows := pr.Member().Executor.Rows()
+	if !rows.Catalog().HasTopics() {
+		return
+	}
+	s := &sweeper{pr: pr, feed: rows.Follow(rows.Catalog().IsCounterTable), pending: map[counter]struct{}{}}
+	defer s.feed.Close()
+
+	var due <-chan time.Time
+	for {
+		select {
+		case <-s.feed.Ready():
+			s.readFeed()
+		case <-due:
+			due = nil
+			s.removeAll()
+		case <-pr.Ctx.Done():
+			return
+		}
+		if due == nil && len(s.pending) > 0 {
+			due = time.After(batchInterval)
+		}
+	}
+}
+
+func (s *sweeper) readFeed() {
+	for change := range s.feed.Take() {
+		if tables.DeletedNumber(change.Value) != 0 {
+			s.pending[counter{change.Table, change.Key}] = struct{}{}
+		}
+	}
+}
+
+// removeAll removes the pending tombstones. If the primary refuses writes, the rest stay pending.
+func (s *sweeper) removeAll() {
+	for len(s.pending) > 0 {
+		if s.pr.AwaitWritable(s.pr.Ctx) != nil || s.removeBatch() != nil {
+			return
+		}
+	}
+}
+
+// removeBatch removes some of the pending tombstones in one entry.
+func (s *sweeper) removeBatch() error {
+	m := s.pr.Member().Executor
+	batch, unlock, err := s.lockBatch()
+	if err != nil {
+		return err
+	}
+	defer unlock()
+
+	var writes tables.Writes
+	deletedUpTo := map[string]uint64{}
+	for _, c := range batch {
+		// The key may have been used again, or its slot may have left the group.
+		row := tables.Row{Table: c.table, Key: c.key}
+		number := tables.DeletedNumber(m.Rows().Get(c.table, c.key))
+		if number != 0 && row.IsIn(m.Rows().Owned()) {
+			writes = append(writes, row.Writes()...)
+			deletedUpTo[c.table] = max(deletedUpTo[c.table], number)
+		}
+	}
+
+	if len(writes) > 0 {
+		update := &pb.RowUpdate{Writes: writes, Discarded: &pb.Discarded{DeletedUpTo: deletedUpTo}}
+		if _, err := s.pr.Propose(s.pr.Ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: update}}); err != nil {
+			return err
+		}
+	}
+	for _, c := range batch {
+		delete(s.pending, c)
+	}
+	return nil
+}
+
+// lockBatch locks the keys of at least one pending row, which excludes handlers and moves. It waits
+// only for the first key, because waiting while it holds others could deadlock with a call.
+func (s *sweeper) lockBatch() (batch []counter, unlock func(), err error) {
+	table := s.pr.Member().Executor.App().Locks()
+	var held []*locks.Request
+	tried := 0
+	for c := range s.pending {
+		tried++
+		if tried > maxBatchRows {
+			break
+		}
+
+		lock := &locks.Request{Method: "Topic.Delete", Keys: []string{c.key}}
+		if len(held) == 0 {
+			if err := table.Acquire(s.pr.Ctx, lock); err != nil {
+				return nil, nil, err
+			}
+		} else if !table.TryAcquire(lock) {
+			continue
+		}
+		held = append(held, lock)
+		batch = append(batch, c)
+	}
+
+	return batch, func() {
+		for _, lock := range held {
+			table.Free(lock)
+		}
+	}, nil
+}
