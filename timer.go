@@ -41,11 +41,18 @@ func NewTimer(name string) *Timer {
 // NewLeaseTimer is like [NewTimer], for a timer that ends a lease: something that a client keeps by
 // renewing it, such as a lock or a running job. Every [TTL] is a lease too.
 //
-// No client can renew during an outage, such as a failover, a loss of the majority or a move of the
-// key. After an outage, a lease that was set earlier therefore does not fire until a grace period
-// has passed. That is as long as the lease was set for, but at least 1.5 s and at most 30 s. A
-// lease gets at most three grace periods until it is set again, so frequent elections cannot keep
+// No client can renew during an outage, such as a failover, a loss of the majority or a long wait
+// for keys. No lease therefore ends during an outage, or for as long again afterwards: at least
+// 1.5 s, and at most 30 s. This grace period protects the leases that exist when the outage ends.
+// It extends a lease at most three times until that is set again, so frequent elections cannot keep
 // it forever. Other timers do not wait, and may fire before a lease with an earlier time.
+//
+// If [Now] steps forward, for example because a new primary's clock is ahead, a lease that was set
+// earlier ends later by that step.
+//
+// After a restart of all replicas, a restore or a move of the key, the length of the outage and the
+// step are unknown. The grace period is then as long as the lease was set for, within the same
+// bounds. A lease of more than 30 s can therefore end early there if the clocks differ.
 //
 // A release may change NewTimer to NewLeaseTimer, or back. The primary's declaration applies.
 func NewLeaseTimer(name string) *Timer {
@@ -99,8 +106,8 @@ func (t *Timer) Cancel(ctx context.Context, key string) {
 // Due returns when the timer of key fires, in UTC and to the microsecond. It returns false if none
 // is pending: also for a dead letter, and in the timer's own handler until that calls Set.
 //
-// The time has passed if the timer is waiting to fire. A retry or a grace period replaces it with a
-// later one, so only the handler can tell that a lease has ended.
+// The time has passed if the timer is waiting to fire. A retry or the extension of a lease replaces
+// it with a later one, so only the handler can tell that a lease has ended.
 func (t *Timer) Due(ctx context.Context, key string) (at time.Time, ok bool) {
 	var row *pb.Timer
 	t.transact(ctx, func(tx *tables.Tx) { row = tx.Timer(t.name, key) })

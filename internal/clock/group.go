@@ -41,6 +41,9 @@ func NewGroup(wall func() time.Time, elapsed Clock) *Group {
 // Reading records that a clock shows t now.
 func (g *Group) Reading(t time.Time) Reading { return Reading{t.Round(0).Add(-g.elapsed())} }
 
+// Offset returns how far the clock of r is ahead of the group's time.
+func (g *Group) Offset(r Reading) time.Duration { return r.at.Sub(g.origin.at) }
+
 // Set makes t the group's time.
 func (g *Group) Set(t time.Time) {
 	g.origin = g.Reading(t)
@@ -84,7 +87,7 @@ func (g *Group) Follow(t time.Time) {
 func (g *Group) Poll(peers []Reading, restarted bool) (step time.Duration, isDue bool) {
 	var offsets []time.Duration
 	for _, r := range append(peers, g.Reading(g.wall())) {
-		offsets = append(offsets, r.at.Sub(g.origin.at))
+		offsets = append(offsets, g.Offset(r))
 	}
 	step = Vote(offsets, restarted)
 	switch {

@@ -41,11 +41,10 @@ func IsOutboxTable(table string) bool { return table == Outbox || table == Group
 
 // NewCatalog returns a catalog that has only the library's tables.
 func NewCatalog() *Catalog {
-	timer := (*pb.Timer)(nil).ProtoReflect().Type()
 	call := (*pb.OneWayCall)(nil).ProtoReflect().Type()
 	return &Catalog{Timers: map[string]TimerFunc{},
 		Tables: map[string]protoreflect.MessageType{
-			TTLTable: timer, GroupTimers: timer, Outbox: call, GroupOutbox: call,
+			TTLTable: timerType, GroupTimers: timerType, Outbox: call, GroupOutbox: call,
 		}}
 }
 

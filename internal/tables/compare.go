@@ -87,10 +87,14 @@ func (c *Catalog) Sum(w Writes) (portable, crc uint32) {
 	for l, err := parseHeader(w); err == nil && l.end <= len(w); l, err = parseHeader(w) {
 		portable = crc32.Update(portable+uint32(l.key), castagnoli, w[headerSize:l.value]) // the table and the key
 		value := w[l.value:l.end]
+		t := c.Tables[string(w[headerSize:l.key])]
+		if t == timerType {
+			value = withoutSetTime(value)
+		}
 		if !l.deleted {
 			portable += wire.PortableSum(value) + 1 // an empty row differs from a deleted one
 		}
-		if t := c.Tables[string(w[headerSize:l.key])]; t != nil {
+		if t != nil {
 			value = wire.KnownFields(t, value)
 		}
 		crc = crc32.Update(crc, castagnoli, value)

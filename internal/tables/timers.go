@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -49,8 +50,7 @@ func (c *Catalog) MarkLease(name string) { c.leases = append(c.leases, name) }
 // IsLease reports whether a timer gets a grace period after an outage. name is a result of TimerOf.
 func (c *Catalog) IsLease(name string) bool { return name == "" || slices.Contains(c.leases, name) }
 
-// MaxTerm limits pb.Timer.TermMs, and thereby the grace period of a lease. All replicas need the
-// same value.
+// MaxTerm limits pb.Timer.TermMs to the longest grace period. All replicas need the same value.
 const MaxTerm = 30 * time.Second
 
 // NewTimer returns a timer that is set at now, and due at the given time.
@@ -59,6 +59,7 @@ func NewTimer(now, at time.Time) *pb.Timer {
 	return &pb.Timer{
 		DueUs:  min(max(at.Unix(), -maxSeconds), maxSeconds)*1e6 + int64(at.Nanosecond()/1e3),
 		TermMs: uint32(min(max(at.Sub(now), 0), MaxTerm).Milliseconds()),
+		SetUs:  now.UnixMicro(),
 	}
 }
 
@@ -92,6 +93,28 @@ func EncodeTimer(t *pb.Timer) []byte {
 		return nil
 	}
 	value, _ := proto.MarshalOptions{Deterministic: true}.MarshalAppend([]byte{}, t) // t contains no strings
+	return value
+}
+
+var (
+	timerType    = new(pb.Timer).ProtoReflect().Type()
+	setTimeField = timerType.Descriptor().Fields().ByName("set_us").Number()
+)
+
+// withoutSetTime returns an encoded timer without pb.Timer.SetUs, for its checksum. That field
+// comes from a log entry, so replicas cannot disagree on it. The snapshot of a service with log
+// replay contains checksums, and must restore even if its timers were written without the field.
+func withoutSetTime(value []byte) []byte {
+	for start := 0; start < len(value); {
+		number, _, size := protowire.ConsumeField(value[start:])
+		if size < 0 {
+			break
+		}
+		if number == setTimeField {
+			return append(value[:start:start], value[start+size:]...)
+		}
+		start += size
+	}
 	return value
 }
 
@@ -144,10 +167,10 @@ func (tx *Tx) Timer(name, key string) *pb.Timer {
 func ttlKey(table, key string) string { return key + "/" + url.PathEscape(table) }
 
 // SetTTL sets the timer that deletes a row, which the transaction has just written. It takes the
-// time, the term and the extensions from t.
+// times, the term and the extensions from t.
 func (tx *Tx) SetTTL(table, key string, t *pb.Timer) {
 	tx.db.usesTTL.Store(true)
-	ttl := &pb.Timer{DueUs: t.GetDueUs(), TermMs: t.GetTermMs(), Extensions: t.GetExtensions(),
+	ttl := &pb.Timer{DueUs: t.GetDueUs(), SetUs: t.GetSetUs(), TermMs: t.GetTermMs(), Extensions: t.GetExtensions(),
 		Keys: [][]byte{[]byte(key)}}
 	tx.PutRow(Row{TTLTable, ttlKey(table, key), EncodeTimer(ttl)})
 }

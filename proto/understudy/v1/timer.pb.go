@@ -41,11 +41,14 @@ type Timer struct {
 	Dead bool `protobuf:"varint,8,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The group has inherited the timer from one that may have fired it.
 	MaybeFired bool `protobuf:"varint,9,opt,name=maybe_fired,json=maybeFired,proto3" json:"maybe_fired,omitempty"`
-	// How long before `due_us` it was set, in milliseconds and at most 30 s. The grace period of a
-	// lease derives from it. Every timer has it, because releases may disagree on which are leases.
+	// For how long it was set, in milliseconds and at most 30 s. That is the grace period of a lease
+	// after an outage of unknown length. Every timer has the fields of a lease, because releases may
+	// disagree on which timers are leases.
 	TermMs uint32 `protobuf:"varint,10,opt,name=term_ms,json=termMs,proto3" json:"term_ms,omitempty"`
 	// The number of grace periods that the lease has had.
-	Extensions    uint32 `protobuf:"varint,11,opt,name=extensions,proto3" json:"extensions,omitempty"`
+	Extensions uint32 `protobuf:"varint,11,opt,name=extensions,proto3" json:"extensions,omitempty"`
+	// When `due_us` was set, in Unix microseconds. Earlier outages and steps do not extend a lease.
+	SetUs         int64 `protobuf:"varint,12,opt,name=set_us,json=setUs,proto3" json:"set_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -157,6 +160,13 @@ func (x *Timer) GetExtensions() uint32 {
 	return 0
 }
 
+func (x *Timer) GetSetUs() int64 {
+	if x != nil {
+		return x.SetUs
+	}
+	return 0
+}
+
 // Wake starts the turn in which a timer fires.
 type Wake struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -167,7 +177,9 @@ type Wake struct {
 	Key   []byte `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// If it is not 0, the timer is a lease and does not fire. The turn extends it to this time, in Unix
 	// microseconds.
-	ExtendToUs    int64 `protobuf:"varint,4,opt,name=extend_to_us,json=extendToUs,proto3" json:"extend_to_us,omitempty"`
+	ExtendToUs int64 `protobuf:"varint,4,opt,name=extend_to_us,json=extendToUs,proto3" json:"extend_to_us,omitempty"`
+	// The extension only makes up for steps of the group's time, so it counts as no grace period.
+	OnlySteps     bool `protobuf:"varint,5,opt,name=only_steps,json=onlySteps,proto3" json:"only_steps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -230,11 +242,277 @@ func (x *Wake) GetExtendToUs() int64 {
 	return 0
 }
 
+func (x *Wake) GetOnlySteps() bool {
+	if x != nil {
+		return x.OnlySteps
+	}
+	return false
+}
+
+// OutageReport lets a successor continue the samples with which a primary measures outages.
+type OutageReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The group's time at the last sample, in Unix microseconds.
+	SampleUs int64 `protobuf:"varint,1,opt,name=sample_us,json=sampleUs,proto3" json:"sample_us,omitempty"`
+	// The elapsed time since that sample, and since the group was last known to be able to write.
+	SinceSampleNs int64 `protobuf:"varint,2,opt,name=since_sample_ns,json=sinceSampleNs,proto3" json:"since_sample_ns,omitempty"`
+	SinceUpNs     int64 `protobuf:"varint,3,opt,name=since_up_ns,json=sinceUpNs,proto3" json:"since_up_ns,omitempty"`
+	// The group is in an outage whose start is unknown.
+	StartUnknown bool `protobuf:"varint,4,opt,name=start_unknown,json=startUnknown,proto3" json:"start_unknown,omitempty"`
+	// Omitted if it is the same as in the previous report of the stream.
+	History       *OutageHistory `protobuf:"bytes,5,opt,name=history,proto3" json:"history,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutageReport) Reset() {
+	*x = OutageReport{}
+	mi := &file_understudy_v1_timer_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutageReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutageReport) ProtoMessage() {}
+
+func (x *OutageReport) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_timer_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutageReport.ProtoReflect.Descriptor instead.
+func (*OutageReport) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_timer_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *OutageReport) GetSampleUs() int64 {
+	if x != nil {
+		return x.SampleUs
+	}
+	return 0
+}
+
+func (x *OutageReport) GetSinceSampleNs() int64 {
+	if x != nil {
+		return x.SinceSampleNs
+	}
+	return 0
+}
+
+func (x *OutageReport) GetSinceUpNs() int64 {
+	if x != nil {
+		return x.SinceUpNs
+	}
+	return 0
+}
+
+func (x *OutageReport) GetStartUnknown() bool {
+	if x != nil {
+		return x.StartUnknown
+	}
+	return false
+}
+
+func (x *OutageReport) GetHistory() *OutageHistory {
+	if x != nil {
+		return x.History
+	}
+	return nil
+}
+
+// OutageHistory lists the events that can still extend a lease, oldest first.
+type OutageHistory struct {
+	state   protoimpl.MessageState  `protogen:"open.v1"`
+	Outages []*OutageHistory_Outage `protobuf:"bytes,1,rep,name=outages,proto3" json:"outages,omitempty"`
+	Steps   []*OutageHistory_Step   `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
+	// A bitmap of the slots that the group does not own, or has locked for a move. Missing words are 0.
+	BlockedSlots  []uint64 `protobuf:"fixed64,3,rep,packed,name=blocked_slots,json=blockedSlots,proto3" json:"blocked_slots,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutageHistory) Reset() {
+	*x = OutageHistory{}
+	mi := &file_understudy_v1_timer_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutageHistory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutageHistory) ProtoMessage() {}
+
+func (x *OutageHistory) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_timer_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutageHistory.ProtoReflect.Descriptor instead.
+func (*OutageHistory) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_timer_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *OutageHistory) GetOutages() []*OutageHistory_Outage {
+	if x != nil {
+		return x.Outages
+	}
+	return nil
+}
+
+func (x *OutageHistory) GetSteps() []*OutageHistory_Step {
+	if x != nil {
+		return x.Steps
+	}
+	return nil
+}
+
+func (x *OutageHistory) GetBlockedSlots() []uint64 {
+	if x != nil {
+		return x.BlockedSlots
+	}
+	return nil
+}
+
+type OutageHistory_Outage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The group's time at its end, plus all later steps, in Unix microseconds.
+	EndUs int64 `protobuf:"varint,1,opt,name=end_us,json=endUs,proto3" json:"end_us,omitempty"`
+	// Absent if it is unknown.
+	LengthUs *int64 `protobuf:"varint,2,opt,name=length_us,json=lengthUs,proto3,oneof" json:"length_us,omitempty"`
+	// The slots that it has affected, in ascending order. Empty if it has affected the whole group.
+	Slots         []uint32 `protobuf:"varint,3,rep,packed,name=slots,proto3" json:"slots,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutageHistory_Outage) Reset() {
+	*x = OutageHistory_Outage{}
+	mi := &file_understudy_v1_timer_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutageHistory_Outage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutageHistory_Outage) ProtoMessage() {}
+
+func (x *OutageHistory_Outage) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_timer_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutageHistory_Outage.ProtoReflect.Descriptor instead.
+func (*OutageHistory_Outage) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_timer_proto_rawDescGZIP(), []int{3, 0}
+}
+
+func (x *OutageHistory_Outage) GetEndUs() int64 {
+	if x != nil {
+		return x.EndUs
+	}
+	return 0
+}
+
+func (x *OutageHistory_Outage) GetLengthUs() int64 {
+	if x != nil && x.LengthUs != nil {
+		return *x.LengthUs
+	}
+	return 0
+}
+
+func (x *OutageHistory_Outage) GetSlots() []uint32 {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+// A step forward of the group's time, in Unix microseconds.
+type OutageHistory_Step struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	FromUs        int64                  `protobuf:"varint,1,opt,name=from_us,json=fromUs,proto3" json:"from_us,omitempty"`
+	ToUs          int64                  `protobuf:"varint,2,opt,name=to_us,json=toUs,proto3" json:"to_us,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OutageHistory_Step) Reset() {
+	*x = OutageHistory_Step{}
+	mi := &file_understudy_v1_timer_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OutageHistory_Step) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OutageHistory_Step) ProtoMessage() {}
+
+func (x *OutageHistory_Step) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_timer_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OutageHistory_Step.ProtoReflect.Descriptor instead.
+func (*OutageHistory_Step) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_timer_proto_rawDescGZIP(), []int{3, 1}
+}
+
+func (x *OutageHistory_Step) GetFromUs() int64 {
+	if x != nil {
+		return x.FromUs
+	}
+	return 0
+}
+
+func (x *OutageHistory_Step) GetToUs() int64 {
+	if x != nil {
+		return x.ToUs
+	}
+	return 0
+}
+
 var File_understudy_v1_timer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\x98\x02\n" +
+	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\xaf\x02\n" +
 	"\x05Timer\x12\x15\n" +
 	"\x06due_us\x18\x01 \x01(\x03R\x05dueUs\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x12\x15\n" +
@@ -251,13 +529,35 @@ const file_understudy_v1_timer_proto_rawDesc = "" +
 	" \x01(\rR\x06termMs\x12\x1e\n" +
 	"\n" +
 	"extensions\x18\v \x01(\rR\n" +
-	"extensions\"d\n" +
+	"extensions\x12\x15\n" +
+	"\x06set_us\x18\f \x01(\x03R\x05setUs\"\x83\x01\n" +
 	"\x04Wake\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12 \n" +
 	"\fextend_to_us\x18\x04 \x01(\x03R\n" +
-	"extendToUsBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"extendToUs\x12\x1d\n" +
+	"\n" +
+	"only_steps\x18\x05 \x01(\bR\tonlySteps\"\xd0\x01\n" +
+	"\fOutageReport\x12\x1b\n" +
+	"\tsample_us\x18\x01 \x01(\x03R\bsampleUs\x12&\n" +
+	"\x0fsince_sample_ns\x18\x02 \x01(\x03R\rsinceSampleNs\x12\x1e\n" +
+	"\vsince_up_ns\x18\x03 \x01(\x03R\tsinceUpNs\x12#\n" +
+	"\rstart_unknown\x18\x04 \x01(\bR\fstartUnknown\x126\n" +
+	"\ahistory\x18\x05 \x01(\v2\x1c.understudy.v1.OutageHistoryR\ahistory\"\xc9\x02\n" +
+	"\rOutageHistory\x12=\n" +
+	"\aoutages\x18\x01 \x03(\v2#.understudy.v1.OutageHistory.OutageR\aoutages\x127\n" +
+	"\x05steps\x18\x02 \x03(\v2!.understudy.v1.OutageHistory.StepR\x05steps\x12#\n" +
+	"\rblocked_slots\x18\x03 \x03(\x06R\fblockedSlots\x1ae\n" +
+	"\x06Outage\x12\x15\n" +
+	"\x06end_us\x18\x01 \x01(\x03R\x05endUs\x12 \n" +
+	"\tlength_us\x18\x02 \x01(\x03H\x00R\blengthUs\x88\x01\x01\x12\x14\n" +
+	"\x05slots\x18\x03 \x03(\rR\x05slotsB\f\n" +
+	"\n" +
+	"_length_us\x1a4\n" +
+	"\x04Step\x12\x17\n" +
+	"\afrom_us\x18\x01 \x01(\x03R\x06fromUs\x12\x13\n" +
+	"\x05to_us\x18\x02 \x01(\x03R\x04toUsBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_timer_proto_rawDescOnce sync.Once
@@ -271,17 +571,24 @@ func file_understudy_v1_timer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_timer_proto_rawDescData
 }
 
-var file_understudy_v1_timer_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_understudy_v1_timer_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_understudy_v1_timer_proto_goTypes = []any{
-	(*Timer)(nil), // 0: understudy.v1.Timer
-	(*Wake)(nil),  // 1: understudy.v1.Wake
+	(*Timer)(nil),                // 0: understudy.v1.Timer
+	(*Wake)(nil),                 // 1: understudy.v1.Wake
+	(*OutageReport)(nil),         // 2: understudy.v1.OutageReport
+	(*OutageHistory)(nil),        // 3: understudy.v1.OutageHistory
+	(*OutageHistory_Outage)(nil), // 4: understudy.v1.OutageHistory.Outage
+	(*OutageHistory_Step)(nil),   // 5: understudy.v1.OutageHistory.Step
 }
 var file_understudy_v1_timer_proto_depIdxs = []int32{
-	0, // [0:0] is the sub-list for method output_type
-	0, // [0:0] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	3, // 0: understudy.v1.OutageReport.history:type_name -> understudy.v1.OutageHistory
+	4, // 1: understudy.v1.OutageHistory.outages:type_name -> understudy.v1.OutageHistory.Outage
+	5, // 2: understudy.v1.OutageHistory.steps:type_name -> understudy.v1.OutageHistory.Step
+	3, // [3:3] is the sub-list for method output_type
+	3, // [3:3] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_timer_proto_init() }
@@ -289,13 +596,14 @@ func file_understudy_v1_timer_proto_init() {
 	if File_understudy_v1_timer_proto != nil {
 		return
 	}
+	file_understudy_v1_timer_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_timer_proto_rawDesc), len(file_understudy_v1_timer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

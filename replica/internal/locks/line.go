@@ -156,6 +156,7 @@ func (s *scheduler) depart(r *Request, o admission.Outcome) {
 			delete(s.lines, l.resource)
 		}
 	}
+	s.delays.recordDeparture(r)
 	r.state = idle
 	r.granted = nil
 	r.line = nil

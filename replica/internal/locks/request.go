@@ -28,6 +28,7 @@ type Request struct {
 	number    uint64        // breaks ties in order of arrival
 	hasPermit bool          // counted in its method's limit
 	withdraws bool          // it belongs to a Backoff, and stops waiting after a timeout
+	isDelayed bool          // counted in the delays of its keys
 	granted   func()        // called when the wait ends
 	err       error         // set before that if the request is shed
 	line      *line         // nil unless it waits in one

@@ -18,6 +18,7 @@ type scheduler struct {
 	waiters   int         // the requests in state awaitingKeys
 	slotLocks []*slotLock // in order of arrival
 	limits    map[string]*limit
+	delays    delays
 
 	arrivals uint64
 	lines    map[resource]*line // those that are not empty
@@ -93,6 +94,7 @@ type limit struct {
 
 func newScheduler(limits map[string]int) scheduler {
 	s := scheduler{nodes: map[string]*node{}, limits: map[string]*limit{}, lines: map[resource]*line{}}
+	s.delays.byKey = map[string][]*delay{}
 	s.free = processorCapacity * runtime.GOMAXPROCS(0)
 	s.credit = UnlimitedCredit
 	s.barrier = func() {}
@@ -176,6 +178,7 @@ func (s *scheduler) leaveKeyQueues(r *Request) {
 func (s *scheduler) hold(r *Request) {
 	r.state = holding
 	s.holders++
+	s.delays.recordGrant(r)
 	s.takePermit(r)
 	s.update(r, func(n *node, isOwn bool) {
 		n.heldWithin++

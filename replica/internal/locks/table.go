@@ -108,6 +108,7 @@ func (t *Table) AcquireFunc(r *Request, granted func()) bool {
 func (t *Table) enqueue(ctx context.Context, r *Request, granted func()) (acquired bool) {
 	res := t.s.bottleneck(r)
 	t.rank(ctx, r, res)
+	t.s.delays.recordWait(r)
 	acquired = t.s.admit(r, granted)
 	if !acquired && r.Call != nil {
 		t.s.join(r, res)

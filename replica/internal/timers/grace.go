@@ -3,121 +3,88 @@ package timers
 import (
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A lease is a TTL, or a timer that is declared as one. Its holder cannot renew it during an
-// outage, a time in which the group cannot write its row. After an outage, the primary therefore
-// extends a due lease to the end of a grace period instead of firing it.
+// A lease is a TTL, or a timer that is declared as one. Two things can take time from its holder:
+//
+//   - In an outage, the group cannot write the lease's row, so the holder cannot renew it. The
+//     lease does not end during the outage, or during the grace period that follows it.
+//   - In a step, the group's time advances although no time elapses. The lease ends later by
+//     that step.
+//
+// The primary applies both once the lease is due: it extends the lease instead of firing it.
 
 const (
-	// minGracePeriod exceeds the interval at which a client reconnects. The maximum is
-	// tables.MaxTerm.
+	// minGracePeriod exceeds the interval at which a client reconnects.
 	minGracePeriod = 1500 * time.Millisecond
+	maxGracePeriod = tables.MaxTerm
 	// maxExtensions keeps frequent outages from extending a lease indefinitely. The row has the
 	// count, so it survives failovers and moves.
 	maxExtensions = 3
 )
 
+type (
+	// An Outage is one that has ended.
+	Outage = pb.OutageHistory_Outage
+	// A Step is a step forward of the group's time.
+	Step = pb.OutageHistory_Step
+)
+
+// HasGraceLeft reports whether an outage can still extend a lease. One that was set for a past time
+// has no holder that could renew it.
+func HasGraceLeft(lease *pb.Timer) bool {
+	return lease.GetTermMs() > 0 && lease.GetExtensions() < maxExtensions
+}
+
 // Extension returns the time to which to extend a lease that is due at nowUs, or 0 if it must fire.
-// The last outage has ended at outageEndUs.
-func Extension(lease *pb.Timer, outageEndUs, nowUs int64) (dueUs int64) {
-	term := time.Duration(lease.GetTermMs()) * time.Millisecond
-	if term == 0 || lease.GetExtensions() >= maxExtensions {
-		return 0
-	}
-	if lease.GetExtensions() == 0 && lease.GetDueUs()-term.Microseconds() >= outageEndUs {
-		return 0 // it has had its whole term since then
-	}
-	dueUs = min(outageEndUs, nowUs) + max(term, minGracePeriod).Microseconds()
-	if dueUs <= nowUs {
-		return 0
-	}
-	return dueUs
-}
+// onlySteps reports that no grace period contributes to that time. steps must be in order.
+func Extension(lease *pb.Timer, outages []*Outage, steps []*Step, nowUs int64) (dueUs int64, onlySteps bool) {
+	setUs := afterSteps(lease.GetSetUs(), steps)
+	termEndUs := lease.GetDueUs() + setUs - lease.GetSetUs()
 
-// Extend updates a lease with a result of Extension.
-func Extend(lease *pb.Timer, dueUs int64) {
-	lease.DueUs = dueUs
-	lease.Extensions++
-}
-
-// A Sample is what a primary knows at one time about its ability to write.
-type Sample struct {
-	NowUs     int64    // the group's time
-	Writable  bool     // it accepts writes, and may reply to them
-	Paused    bool     // a handover or a snapshot delays all writes
-	Last      uint64   // the last entry of its log
-	Committed uint64   // the last entry that replies may depend on
-	Blocked   slot.Set // the slots that it does not own, or has locked for a move
-}
-
-// Outages finds the outages of one epoch in a series of samples. The time before the epoch is an
-// outage, and so is a time without samples: the process was paused, or the group's time has
-// stepped. Outages is not safe for concurrent use.
-type Outages struct {
-	timeoutUs int64
-
-	last   Sample
-	isIdle bool // no sample is expected
-	isDown bool
-	endUs  int64
-
-	awaited   uint64 // an entry that must commit within the timeout
-	awaitedUs int64  // when it was the last one
-
-	slotEndUs map[slot.ID]int64 // when each slot stopped being blocked
-}
-
-// NewOutages returns the Outages of an epoch that begins at nowUs. It tolerates delays of samples
-// and commits up to timeout.
-func NewOutages(nowUs int64, timeout time.Duration) *Outages {
-	return &Outages{timeoutUs: timeout.Microseconds(), last: Sample{NowUs: nowUs}, isDown: true, endUs: nowUs,
-		awaitedUs: nowUs, slotEndUs: map[slot.ID]int64{}}
-}
-
-// Observe adds a sample.
-func (o *Outages) Observe(s Sample) {
-	if o.isIdle || s.Committed >= o.awaited && !s.Paused {
-		o.awaited = s.Last
-		o.awaitedUs = s.NowUs
-	}
-	o.isDown = !s.Writable || s.NowUs-o.awaitedUs > o.timeoutUs
-	if o.isDown || o.isOverdue(s.NowUs) {
-		o.endUs = s.NowUs
-	}
-	if s.Blocked != o.last.Blocked {
-		for id := range o.last.Blocked.All() {
-			if !s.Blocked.Has(id) {
-				o.slotEndUs[id] = s.NowUs
-			}
+	dueUs = termEndUs
+	for _, outage := range outages {
+		// An outage takes nothing from a lease that is set afterwards. If such leases waited too,
+		// the rows of a cache would accumulate for the whole grace period.
+		if HasGraceLeft(lease) && setUs <= outage.GetEndUs() {
+			dueUs = max(dueUs, outage.GetEndUs()+gracePeriod(lease, outage).Microseconds())
 		}
 	}
-	o.last = s
-	o.isIdle = false
+
+	if dueUs <= nowUs {
+		return 0, false
+	}
+	return dueUs, dueUs == termEndUs
 }
 
-// Idle announces that the next sample may come at any time, because no timer is pending.
-func (o *Outages) Idle() { o.isIdle = true }
-
-func (o *Outages) isOverdue(nowUs int64) bool { return !o.isIdle && nowUs-o.last.NowUs > o.timeoutUs }
-
-// IsDown reports whether the whole group was in an outage at the last sample.
-func (o *Outages) IsDown() bool { return o.isDown }
-
-// End returns when the group's last outage has ended, or nowUs if no sample shows that it has.
-func (o *Outages) End(nowUs int64) (endUs int64) {
-	if o.isDown || o.isOverdue(nowUs) {
-		return nowUs
+// afterSteps adds to a past time the steps that have followed it. A time that a step has skipped,
+// which a lease from another shard can have, becomes the end of that step.
+func afterSteps(timeUs int64, steps []*Step) int64 {
+	for _, step := range steps {
+		if timeUs < step.GetToUs() {
+			timeUs += step.GetToUs() - max(step.GetFromUs(), timeUs)
+		}
 	}
-	return o.endUs
+	return timeUs
 }
 
-// SlotEnd is like End for the outages that affect only some slots. It returns 0 if there was none.
-func (o *Outages) SlotEnd(id slot.ID, nowUs int64) (endUs int64) {
-	if o.last.Blocked.Has(id) {
-		return nowUs
+// gracePeriod returns for how long after an outage a lease does not end.
+func gracePeriod(lease *pb.Timer, outage *Outage) time.Duration {
+	period := time.Duration(outage.GetLengthUs()) * time.Microsecond
+	if outage.LengthUs == nil {
+		// The time may also have stepped by an unknown amount. A whole term covers any step.
+		period = time.Duration(lease.GetTermMs()) * time.Millisecond
 	}
-	return o.slotEndUs[id]
+	return min(max(period, minGracePeriod), maxGracePeriod)
+}
+
+// Extend updates a lease at nowUs with the results of Extension, which wake carries.
+func Extend(lease *pb.Timer, wake *pb.Wake, nowUs int64) {
+	lease.SetUs = nowUs
+	lease.DueUs = wake.GetExtendToUs()
+	if !wake.GetOnlySteps() {
+		lease.Extensions++
+	}
 }

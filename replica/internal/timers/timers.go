@@ -22,6 +22,7 @@ func Fail(t *pb.Timer, code uint32, nowUs int64, mayRetry bool) {
 	delay := min(minDelay<<min(t.GetAttempts(), maxAttempts), maxDelay)
 	t.Attempts = t.GetAttempts() + 1
 	t.Code = code
+	t.SetUs = nowUs
 	t.DueUs = nowUs
 	t.Dead = !mayRetry || t.GetAttempts() >= maxAttempts
 	if !t.GetDead() {
@@ -30,4 +31,7 @@ func Fail(t *pb.Timer, code uint32, nowUs int64, mayRetry bool) {
 }
 
 // Postpone updates a timer that the state quota has refused at nowUs. That uses no attempt.
-func Postpone(t *pb.Timer, nowUs int64) { t.DueUs = nowUs + quotaDelay.Microseconds() }
+func Postpone(t *pb.Timer, nowUs int64) {
+	t.SetUs = nowUs
+	t.DueUs = nowUs + quotaDelay.Microseconds()
+}

@@ -26,5 +26,5 @@ var progressPatches = []patch{
 		{"internal/client/sleep.go", "if c.MayWait {", `if MUTANT { c.rank = 0 }`}}},
 	{"progress: renewal: a lease is extended after an outage", simulation,
 		savedPlan + "renewed-rows-expire-below-the-floor", []edit{
-			{"replica/internal/timers/grace.go", "if term == 0 ||", `if MUTANT { return 0 }`}}},
+			{"replica/internal/timers/grace.go", "setUs := afterSteps(", `if MUTANT { return 0, false }`}}},
 }

@@ -35,6 +35,11 @@ type Progress struct {
 
 	// ProduceAt is when the producer starts. Soon afterwards no slot can move, for lack of space.
 	ProduceAt time.Duration
+
+	// AbandonedTTL is the TTL of a row that no client renews, or 0 if there is none.
+	AbandonedTTL time.Duration `json:",omitempty"`
+	// Outage is the length of the first fault, if that keeps every group from writing.
+	Outage time.Duration `json:",omitempty"`
 }
 
 // ProgressRecord holds what the clients of a plan with Progress have observed.
@@ -50,6 +55,7 @@ type ProgressRecord struct {
 	Grants, Line []grant
 
 	Renewals []renewal
+	Polls    []poll // of the abandoned row
 }
 
 // progressEvents shows that the checks of a plan with Progress had something to check.
@@ -65,7 +71,7 @@ var progressDesc = testservice.Describe("simulation.Progress",
 	testservice.Unary("Notify", storeNotice).OneWay(),
 	testservice.Unary("Hold", hold), testservice.Unary("Lock", lock), testservice.Unary("Unlock", unlock),
 	testservice.Unary("Open", openSession), testservice.Unary("Renew", renewSession),
-	testservice.Unary("List", listRows))
+	testservice.Unary("Abandon", abandonRow), testservice.Unary("List", listRows))
 
 func (p *Progress) tables() []understudy.Declaration {
 	return append(p.Shape.tables(), jobs, jobsByLease, jobLease.Handle(p.returnJob), lockHolders, sessions)
@@ -120,6 +126,7 @@ func (p *Plan) drawProgress() {
 		p.prependOutage(d)
 	}
 	p.delayFaults(lineTime)
+	p.Progress.AbandonedTTL = oneOf(newRNG(p.Seed, 5150), 2*time.Second, 8*time.Second)
 	p.Progress.ProduceAt = lineTime + oneOf(d, 0, d.between(0, p.HealAt*3/4))
 }
 
@@ -156,6 +163,7 @@ func (r *run) startProgress(stop <-chan struct{}) {
 	r.progress = w
 	w.producer.Go(w.produce)
 	w.others.Go(w.watchState)
+	w.others.Go(w.watchAbandonedRow)
 	for i := range jobWorkers {
 		w.others.Go(func() { w.work(i) })
 	}
@@ -307,4 +315,5 @@ func (v *verifier) checkProgress() {
 	v.checkQueues(rec)
 	v.checkLocks(rec)
 	v.checkRenewals(rec.Renewals)
+	v.checkAbandonedRow(rec.Polls)
 }

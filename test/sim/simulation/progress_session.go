@@ -67,6 +67,9 @@ func (p *Plan) prependOutage(d rng) {
 		f.Kind = oneOf(d, "crash", "pause")
 		roles = roles[:1]
 	}
+	if f.Kind != "disk hangs" { // a group with Async journals still writes
+		p.Progress.Outage = f.For
+	}
 	groups := 1
 	if p.Shards != nil {
 		groups = p.Shards.Groups
@@ -132,8 +135,7 @@ func (v *verifier) checkRenewals(renewals []renewal) {
 // mayExpire reports whether the run's faults allow a row to expire during n.
 func (v *verifier) mayExpire(n renewal) bool {
 	p := v.rec.Plan
-	// With shards, the client may never again call the group that would report the loss.
-	if v.hasClockJump() || v.mayLoseData() && (len(v.dataLossAt) > 0 || p.Shards != nil) {
+	if v.mayHaveLostRows() {
 		return true
 	}
 	starts := map[time.Duration]bool{}
@@ -148,6 +150,13 @@ func (v *verifier) mayExpire(n renewal) bool {
 	}
 	// The grace period is bounded. Several outages, such as moves, can use it up after two TTLs.
 	return n.to-n.from > 2*sessionTTL && (len(starts) > 1 || p.Shards != nil)
+}
+
+// mayHaveLostRows reports whether a loss of data can explain a missing row.
+func (v *verifier) mayHaveLostRows() bool {
+	// With shards, the client may never again call the group that would report the loss.
+	isPlausible := len(v.dataLossAt) > 0 || v.rec.Plan.Shards != nil
+	return v.mayLoseData() && isPlausible
 }
 
 // mayCutOff reports whether f may keep a client from a primary that is able to write.

@@ -105,8 +105,8 @@ func (t *Turn) runTimer() {
 		t.out.defect = "this replica does not have the timer or its handler"
 		return
 	}
-	if dueUs := t.wake.GetExtendToUs(); dueUs != 0 {
-		timers.Extend(t.timer, dueUs)
+	if t.wake.GetExtendToUs() != 0 {
+		timers.Extend(t.timer, t.wake, t.entry.Time)
 		row.Value = tables.EncodeTimer(t.timer)
 		_ = t.apply(row.Writes()) // apply records a failure as a defect, and no caller waits
 		return

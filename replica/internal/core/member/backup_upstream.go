@@ -35,6 +35,9 @@ type Upstream struct {
 	stampedAt  time.Duration // when that arrived
 	promptedAt time.Duration // when a stamp last triggered a message to the primary
 
+	reportStamp  time.Duration // the primary's stamp on its last OutageReport
+	reportSentAt time.Duration // the same time on this replica's clock
+
 	lag             lagMeter
 	spooled         spoolProgress
 	replayDue       chan struct{} // capacity 1
@@ -143,6 +146,7 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
 	u.m.receiveTimeline(resp.GetTimeline())
 	u.m.receiveTime(resp)
+	u.receiveOutages(resp)
 	if u.backup != nil && !u.backup.catchingUp {
 		return u.backup.handleResponse(u, resp)
 	}

@@ -3,7 +3,8 @@ package member
 import "time"
 
 // Tick must be called at least once per heartbeat interval; a longer gap counts as a pause of this
-// process. It also renews the lease of a primary that has no backups to do so.
+// process. It also renews the lease of a primary that has no backups to do so, and samples a
+// primary's ability to write.
 func (m *State) Tick() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -14,6 +15,7 @@ func (m *State) Tick() {
 	if pr := m.primary(); pr != nil {
 		pr.renewFromEchoes(now)
 		pr.updateSynced()
+		pr.sampleOutages()
 	}
 }
 

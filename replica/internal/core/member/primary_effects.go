@@ -61,6 +61,9 @@ func (m *State) OrderCommand(
 		pr.stepTime(pr.state.Last()+1, step)
 	}
 	o, ch := pr.orderCommand(payload, pr.now())
+	if executor.PeekCommand(payload).GetShard() != nil { // a whole move can fit between two ticks
+		pr.sampleOutages()
+	}
 	apply(o.OrderNum)
 	ch.Push = !m.clients.bySession[s].deferPush()
 	m.notify(changes{Changes: ch, executed: true})

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 // The primary creates some entries of its own accord, for example when a timer is due. Whatever
@@ -72,34 +73,24 @@ func (pr *Primary) checkWritable() error {
 	return ErrNotPrimary // only this replica's stop has raised the floor
 }
 
+// isWritable reports whether this primary accepts writes, and may reply to them.
+func (pr *Primary) isWritable() bool {
+	return pr.checkWritable() == nil && pr.lease.IsValid(pr.m.Clock())
+}
+
 // Progress describes a primary's ability to write at one time.
 type Progress struct {
-	NowUs     int64               // the group's time
-	Writable  bool                // CheckWritable succeeds, and the primary has a lease
-	Paused    bool                // a handover or a snapshot delays all writes
-	Last      orderstate.OrderNum // the last entry of the log
-	Committed orderstate.OrderNum // the last entry that enough replicas hold for a reply at Stable
+	NowUs    int64 // the group's time
+	Writable bool  // CheckWritable succeeds, and the primary has a lease
+	IsDown   bool  // the group is in an outage; see timers.Outages
 }
 
 // Progress returns the current Progress. It does not wait.
 func (pr *Primary) Progress() Progress {
-	m := pr.m
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if pr.isOver() || !pr.serving {
-		return Progress{NowUs: m.readTime().UnixMicro()}
-	}
-	now := m.readTime().UnixMicro()
-	if pr.state.History().LastTime() != 0 { // until then, joiners can outvote this replica's clock
-		now = pr.now()
-	}
-	return Progress{
-		NowUs:     now,
-		Writable:  pr.checkWritable() == nil && pr.lease.IsValid(m.Clock()),
-		Paused:    pr.Handover.paused || m.isPaused(),
-		Last:      pr.state.Last(),
-		Committed: pr.Backups.tracker.Quorum(),
-	}
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	nowUs := pr.sampleOutages()
+	return Progress{NowUs: nowUs, Writable: pr.isWritable(), IsDown: pr.m.outages.IsDown()}
 }
 
 // Propose appends a command that starts no turn to the log, and returns its entry once this replica
@@ -112,11 +103,15 @@ func (pr *Primary) Propose(ctx context.Context, c *pb.Command) (orderstate.Order
 // ProposeTurn locks the keys of t, appends the command that starts t to the log, and runs t.
 //
 // Once the keys are locked, it calls accept with the order number and the time that the entry will
-// have. accept may still change the command. If it returns false, ProposeTurn appends nothing and
-// returns nil. No entry is ordered while accept runs, so it must neither block nor call the member.
-func (pr *Primary) ProposeTurn(t *executor.Turn, accept func(k orderstate.OrderNum, nowUs int64) bool) error {
+// have, and with the outages until then, which accept must not retain. accept may still change the
+// command. If it returns false, ProposeTurn appends nothing and returns nil. No entry is ordered
+// while accept runs, so it must neither block nor call the member.
+func (pr *Primary) ProposeTurn(
+	t *executor.Turn, accept func(k orderstate.OrderNum, nowUs int64, outages *timers.Outages) bool,
+) error {
 	return pr.controlTurn(pr.Ctx, t, func(now int64) (o orderstate.OrderInfo, push bool) {
-		if !accept(pr.state.Last()+1, now) {
+		pr.sampleOutagesAt(now)
+		if !accept(pr.state.Last()+1, now, &pr.m.outages) {
 			return o, false
 		}
 		o, _ = pr.orderCommand(t.EncodeCommand(), now)

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -28,6 +29,7 @@ type State struct {
 	storeErr error          // non-nil while the store is stale
 	contact  lease.Contact
 	time     groupTime
+	outages  timers.Outages
 
 	rtt time.Duration // round-trip time to the primary
 

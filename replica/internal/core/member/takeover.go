@@ -193,6 +193,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 		return false, err
 	}
 	t.m.recordWall(t.members.Get(peer), resp.GetWall())
+	t.m.mergeOutages(resp.GetOutages())
 	err = t.state.MergePeer(wire.StartsFromProto(resp.GetStarts()), runs)
 	switch {
 	case errors.As(err, new(*orderstate.UnstableError)):

@@ -13,11 +13,20 @@ import (
 // This file keeps the group's time (the group time rule). Heartbeats carry it to the backups, so
 // that a successor continues it, and they carry the backups' wall clocks to the primary.
 
+const (
+	// maxClockDifference is the difference between wall clocks above which a replica warns.
+	maxClockDifference = 250 * time.Millisecond
+	// clockWarningInterval is the time after which it repeats that warning.
+	clockWarningInterval = 10 * time.Minute
+)
+
 // groupTime is a member's estimate of the group's time.
 type groupTime struct {
 	*clock.Group
 	isKnown  bool // a primary has sent or determined it
 	isSkewed bool // the wall clock differed from it at the last reading
+
+	nextWarningAt time.Duration // see warnIfAhead
 
 	peers map[*membership.Peer]clock.Reading // their wall clocks, as they last reported
 }
@@ -37,6 +46,18 @@ func (m *State) readTime() time.Time {
 	}
 	m.time.isSkewed = isSkewed
 	return now
+}
+
+// warnIfAhead warns if another replica's time is ahead of this one's. A time that is behind may
+// only have been delayed, so the replica with the earlier clock reports each difference. Above
+// clock.Tolerance, readTime warns instead.
+func (m *State) warnIfAhead(peer string, ahead time.Duration) {
+	if ahead <= maxClockDifference || ahead > clock.Tolerance || m.Clock() < m.time.nextWarningAt {
+		return
+	}
+	m.time.nextWarningAt = m.Clock() + clockWarningInterval
+	m.Log.Warn("wall clocks of the replicas differ; check NTP",
+		"peer", peer, "peer_ahead", ahead.Round(time.Millisecond))
 }
 
 // ObserveTime returns the group's time for a report. Unlike GroupTime and Now, it does not raise
@@ -78,12 +99,13 @@ func (m *State) receiveTime(resp *pb.ReplicateResponse) {
 	if m.primary() != nil { // the message precedes this replica's takeover
 		return
 	}
-	if t := time.UnixMicro(resp.GetTime()); m.time.isKnown {
+	t := time.UnixMicro(resp.GetTime())
+	if m.time.isKnown {
 		m.time.Follow(t)
 	} else {
 		m.time.set(t)
 	}
-	m.readTime()
+	m.warnIfAhead(m.knownPrimary.Name, t.Sub(m.readTime()))
 }
 
 // recordWall records the wall clock in a peer's message, if it has one.
@@ -93,11 +115,18 @@ func (m *State) recordWall(p *membership.Peer, wall int64) {
 	}
 }
 
-// CheckTime steps the group's time if most wall clocks have contradicted it for long enough. It may
-// wait for a checkpoint, and must not be called concurrently.
+// CheckTime warns of a peer's wall clock that is ahead, and steps the group's time if most wall
+// clocks have contradicted it for long enough. It may wait for a checkpoint, and must not be called
+// concurrently.
 func (pr *Primary) CheckTime() {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
+	for p, wall := range pr.m.time.peers {
+		if pr.serving && pr.peers()[p.ID] == p && p.HasStream() {
+			pr.m.warnIfAhead(p.Member.Name, pr.m.time.Offset(wall))
+		}
+	}
+
 	if pr.serving && !pr.isOver() && !pr.Handover.paused {
 		_ = pr.adjustTime(pr.Ctx) // fails only if the epoch has ended
 	}

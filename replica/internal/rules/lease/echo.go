@@ -49,6 +49,14 @@ type Echoes struct {
 	oldest  time.Duration // 0 if a member has not echoed
 }
 
+// Oldest returns the newest stamp that all members have echoed, or now if there are no members.
+func (all *Echoes) Oldest(now time.Duration) time.Duration {
+	if all.members == 0 {
+		return now
+	}
+	return all.oldest
+}
+
 // Add adds a member with its newest echo.
 func (all *Echoes) Add(e Echo) {
 	all.members++

@@ -3,8 +3,8 @@
 // A timer is a row. [Task.Run] follows the changes of those rows, and keeps them in a queue
 // (package timers), which decides when each may start. Every attempt has a goroutine, so a timer
 // that waits delays no other key. The attempt proposes a Wake command, and package executor runs
-// the turn of that command on every replica. While timers are pending, Run also samples whether the
-// group can write. After an outage, the Wake of a lease extends it instead.
+// the turn of that command on every replica. After an outage or a step of the group's time, the
+// Wake of a lease extends it instead (lease.go).
 //
 // A scheduler holds the state of one epoch under one mutex. It never calls the member while it
 // holds that mutex.
@@ -16,7 +16,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -33,16 +32,13 @@ type Task struct {
 // Run fires the timers until the epoch of pr ends. spawn runs a function in a new goroutine.
 func (t *Task) Run(pr *member.Primary, spawn func(func())) {
 	m := pr.Member()
-	timeout := m.Timeouts().Failure()
 	s := &scheduler{
-		pr:      pr,
-		spawn:   spawn,
-		feed:    m.Executor.Rows().Follow(tables.IsTimerTable),
-		timeout: timeout,
-		freed:   make(chan struct{}, 1),
-		pacing:  make(chan struct{}, 1),
-		queue:   timers.NewQueue(),
-		outages: timers.NewOutages(m.ObserveTime().UnixMicro(), timeout),
+		pr:     pr,
+		spawn:  spawn,
+		feed:   m.Executor.Rows().Follow(tables.IsTimerTable),
+		freed:  make(chan struct{}, 1),
+		pacing: make(chan struct{}, 1),
+		queue:  timers.NewQueue(),
 	}
 	defer s.feed.Close()
 	t.running.Store(s)
@@ -51,7 +47,7 @@ func (t *Task) Run(pr *member.Primary, spawn func(func())) {
 	defer alarm.Stop()
 	for pr.Ctx.Err() == nil {
 		s.update()
-		if wait, isIdle := s.step(s.sample(), m.UntilTick()); isIdle {
+		if wait, isIdle := s.step(pr.Progress(), m.UntilTick()); isIdle {
 			alarm.Stop()
 		} else {
 			alarm.Reset(wait)
@@ -82,17 +78,15 @@ func (t *Task) Status() Status {
 
 // scheduler fires the timers during one epoch.
 type scheduler struct {
-	pr      *member.Primary
-	spawn   func(func())
-	feed    *tables.Feed
-	timeout time.Duration // a longer delay is an outage
-	freed   chan struct{} // capacity 1; signalled when another timer may start
+	pr    *member.Primary
+	spawn func(func())
+	feed  *tables.Feed
+	freed chan struct{} // capacity 1; signalled when another timer may start
 
 	pacing chan struct{} // a semaphore, so that an acknowledgement wakes only one attempt
 
 	mu       sync.Mutex // guards the fields below; the member may hold its own, in ProposeTurn
 	queue    *timers.Queue
-	outages  *timers.Outages
 	writable bool          // at the last sample; otherwise every attempt would fail or wait
 	resumed  chan struct{} // closed when the outage ends; nil if there is none
 
@@ -127,33 +121,16 @@ func (s *scheduler) update() {
 	}
 }
 
-// sample reads whether the group can write.
-func (s *scheduler) sample() timers.Sample {
-	p := s.pr.Progress()
-	sample := timers.Sample{NowUs: p.NowUs, Writable: p.Writable, Paused: p.Paused, Last: uint64(p.Last),
-		Committed: uint64(p.Committed)}
-	m := s.pr.Member().Executor
-	if m.Rows().Owned() != nil {
-		sample.Blocked = m.App().Locks().LockedSlots()
-		owned := m.Rows().Owned() // read last, because a move changes it while the slots are locked
-		for i := 0; owned != nil && i < len(owned.Set); i++ {
-			sample.Blocked[i] |= ^owned.Set[i]
-		}
-	}
-	return sample
-}
-
 // step records a sample, and starts the timers that are due. It returns when the next step is due,
 // unless a row changes earlier. isIdle reports that none is.
-func (s *scheduler) step(sample timers.Sample, untilTick time.Duration) (wait time.Duration, isIdle bool) {
+func (s *scheduler) step(sample member.Progress, untilTick time.Duration) (wait time.Duration, isIdle bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.outages.Observe(sample)
 	s.writable = sample.Writable
-	switch isDown := s.outages.IsDown(); {
-	case isDown && s.resumed == nil:
+	switch {
+	case sample.IsDown && s.resumed == nil:
 		s.resumed = make(chan struct{})
-	case !isDown && s.resumed != nil:
+	case !sample.IsDown && s.resumed != nil:
 		close(s.resumed)
 		s.resumed = nil
 	}
@@ -162,11 +139,10 @@ func (s *scheduler) step(sample timers.Sample, untilTick time.Duration) (wait ti
 	}
 	s.queue.Advance(sample.NowUs, maxBatch)
 	s.startAll()
-	wait = untilTick // the samples must continue, and the group's time can step
-	if s.outages.IsDown() {
+	wait = untilTick // the group's time can step
+	if sample.IsDown {
 		wait = retryInterval
 	} else if s.queue.Pending == 0 {
-		s.outages.Idle()
 		return 0, true
 	}
 	if next := max(s.queue.Next(), sample.NowUs); next-sample.NowUs < wait.Microseconds() {
@@ -225,6 +201,9 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 	if isLease {
 		s.awaitResumed()
 	}
+	if isLease && a.WaitsForKeys {
+		s.awaitRenewals(a.Row, timer)
+	}
 	// The scan of a timer with the empty key would fail while slots are moving or suspended.
 	mustWait := func() bool {
 		owned := rows.Owned()
@@ -237,7 +216,7 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 		return timers.KeysHeld
 	}
 	outcome := timers.Retry
-	err := s.pr.ProposeTurn(turn, func(k orderstate.OrderNum, nowUs int64) bool {
+	err := s.pr.ProposeTurn(turn, func(k orderstate.OrderNum, nowUs int64, outages *timers.Outages) bool {
 		if mustWait() {
 			return false
 		}
@@ -245,14 +224,15 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 			outcome = timers.Done
 			return false
 		}
+		if isLease {
+			outcome = s.decideLease(wake, a.Row, timer, outages, nowUs)
+			if outcome != timers.Done {
+				return false
+			}
+		}
+
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if isLease && s.outages.IsDown() { // an extension would be used up during the outage
-			return false
-		}
-		if isLease {
-			wake.ExtendToUs = timers.Extension(timer, s.outageEnd(a, turn.Waited(), nowUs), nowUs)
-		}
 		s.countEntry(a, k)
 		outcome = timers.Done
 		return true
@@ -261,18 +241,6 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 		return timers.Retry
 	}
 	return outcome
-}
-
-// outageEnd returns since when a client has been able to renew a lease whose turn has waited for
-// the given time. The caller must hold s.mu.
-func (s *scheduler) outageEnd(a *timers.Attempt, waited time.Duration, nowUs int64) int64 {
-	if a.WaitsForKeys && waited > s.timeout { // a renewal needs the same keys
-		return nowUs
-	}
-	if a.Table == tables.GroupTimers {
-		return s.outages.End(nowUs)
-	}
-	return max(s.outages.End(nowUs), s.outages.SlotEnd(slot.Of(a.Key), nowUs))
 }
 
 // awaitResumed waits until the current outage, if there is one, or the epoch ends.

@@ -15,6 +15,12 @@ const (
 	minStall = 35 * time.Millisecond
 	// margin is the time within which a request reaches the primary, unless there is a stall.
 	margin = 2 * minStall
+
+	minGracePeriod = 1500 * time.Millisecond
+	// reconnectTime is how long a stall can outlast its outage.
+	reconnectTime = 1500 * time.Millisecond
+	// maxLateness is how long a lease may outlast its term or a grace period.
+	maxLateness = time.Second
 )
 
 // An interval holds two times since the start of the load.
@@ -27,9 +33,13 @@ type grant struct {
 	Held      interval // from the reply until the call of Release
 }
 
+// An abandonment is a lease of abandonedLock. It was set, and has ended, within these intervals.
+type abandonment struct{ Set, Ended interval }
+
 type observations struct {
-	Grants []grant
-	Stalls []interval
+	Abandoned []abandonment
+	Grants    []grant
+	Stalls    []interval
 }
 
 // replicaState is a replica's row of contendedLock.
@@ -76,6 +86,7 @@ func verify(o observations, states map[string]replicaState, _ string) (v demo.Ve
 		v.Addf("%s has %+v, want a free lock with token %d", name, s, last.Token)
 	}
 	verifyOrder(o, &v)
+	verifyLeases(o, &v)
 	return v
 }
 
@@ -95,4 +106,39 @@ func verifyOrder(o observations, v *demo.Verdict) {
 		v.Lost++ // a run that shows nothing must not pass
 		v.Addf("the order was not checked, because the group stalled at every grant")
 	}
+}
+
+// verifyLeases counts a lease that ended early as a duplicated lock, and a late one as a lost turn.
+func verifyLeases(o observations, v *demo.Verdict) {
+	for _, a := range o.Abandoned {
+		allowed := o.allowedEnd(a)
+		if a.Ended.To < allowed.From {
+			v.Duplicated++
+			v.Addf("the lease from %v had ended at %v, but must last until %v", a.Set.From, a.Ended.To, allowed.From)
+		}
+		if a.Ended.From > allowed.To {
+			v.Lost++
+			v.Addf("the lease from %v still held at %v, but must end by %v", a.Set.From, a.Ended.From, allowed.To)
+		}
+	}
+}
+
+// allowedEnd returns when a lease may end: after its term, and after the grace period of each
+// outage. Any stall may have been an outage, and one that is longer than a lease was the suite's.
+func (o observations) allowedEnd(a abandonment) interval {
+	end := interval{a.Set.From + lease, a.Set.To + lease}
+	for _, s := range o.Stalls {
+		if s.To+margin < a.Set.From || s.From > a.Ended.To {
+			continue
+		}
+		length := s.To - s.From
+		end.To = max(end.To, s.To+max(length, minGracePeriod))
+
+		wasHeld := a.Set.To < s.From && s.From+maxLateness < end.From
+		if wasHeld && length > lease {
+			end.From = max(end.From, s.From+2*(length-reconnectTime))
+		}
+	}
+	end.To += maxLateness
+	return end
 }

@@ -18,6 +18,7 @@ import (
 const (
 	contendedLock = "contended" // the callers take turns with it
 	renewedLock   = "renewed"   // one owner keeps it for the whole run
+	abandonedLock = "abandoned" // each owner lets its lease end
 
 	lease         = 4 * time.Second
 	holdTime      = 20 * time.Millisecond
@@ -44,6 +45,7 @@ type load struct {
 func (l *load) Start() {
 	l.began = time.Now()
 	l.owning.Go(l.keepRenewing)
+	l.contending.Go(l.keepAbandoning)
 	for i := range l.callers {
 		l.contending.Go(func() {
 			for !l.stopping.Load() {
@@ -127,5 +129,34 @@ func (l *load) keepRenewing() {
 			l.mu.Unlock()
 		}
 		last = now
+	}
+}
+
+// keepAbandoning takes abandonedLock whenever it is free, until the load stops or a call fails.
+func (l *load) keepAbandoning() {
+	var last abandonment
+	for ; !l.stopping.Load(); time.Sleep(retryInterval) {
+		began := l.now()
+		err := retry(func(ctx context.Context) error {
+			_, err := l.client.Acquire(ctx, &pb.AcquireRequest{Name: abandonedLock, Owner: "owner",
+				Lease: durationpb.New(lease)})
+			return err
+		})
+		if status.Code(err) == codes.Aborted { // the lock is held
+			last.Ended.From = began
+			continue
+		}
+		l.Add(time.Now(), err)
+		if err != nil {
+			return
+		}
+
+		last.Ended.To = l.now()
+		if last.Set != (interval{}) {
+			l.mu.Lock()
+			l.observed.Abandoned = append(l.observed.Abandoned, last)
+			l.mu.Unlock()
+		}
+		last = abandonment{Set: interval{began, last.Ended.To}}
 	}
 }
