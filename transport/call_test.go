@@ -349,38 +349,40 @@ func TestNewEpochDropsUndeliveredReplies(t *testing.T) {
 	})
 }
 
-// The first reply arrives after the lease has expired. The second is still waiting for order
-// entries when the lease expires.
-func TestRepliesAfterLeaseExpiryAreDropped(t *testing.T) {
+// The lease expires before a reply arrives, or while it waits for order entries. Those entries are
+// then not enough: the client keeps the reply until the primary confirms that it is stable.
+func TestLateReplyWaitsUntilItIsStable(t *testing.T) {
 	t.Parallel()
-	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
-		c := newCluster(t, "a", "b")
-		tries := 0
-		c.answer = func(q *request) *answer {
-			tries++
-			a := defaultAnswer(q)
-			a.header.LeaseRemainingUs = 50_000
-			switch tries {
-			case 1:
-				a.delay = 50 * time.Millisecond
-			case 2:
-				a.delay = 30 * time.Millisecond
-				// waits for missing order entries
-				a.header.OrderNum = 7
+	for _, delay := range []time.Duration{50 * time.Millisecond, 30 * time.Millisecond} {
+		runInFakeTime(t, func(t *testing.T, ctx context.Context) {
+			c := newCluster(t, "a", "b")
+			c.answer = func(q *request) *answer {
+				a := defaultAnswer(q)
+				a.header.LeaseRemainingUs = 50_000
 				a.header.SourceOrderInfo = nil
+				a.delay = delay
+				return a
 			}
-			return a
-		}
-		conn := c.dial()
-		call := <-callEchoAsync(ctx, conn, "hello")
-		wantReply(t, "hello from a", call)
-		if s := c.mon.Stats(); s.Expired != 2 || s.Retries != 2 {
-			t.Errorf("stats = %+v, want 2 expired replies and 2 retries", s)
-		}
-		if call.took < 100*time.Millisecond || call.took > 200*time.Millisecond {
-			t.Errorf("call took %v, want 100ms to 200ms", call.took)
-		}
-	})
+			call := callEchoAsync(ctx, c.dial(), "hello")
+			time.Sleep(60 * time.Millisecond)
+			c.broadcast(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(1, 2)}})
+			select {
+			case r := <-call:
+				t.Fatalf("a late reply was accepted without a confirmation: %+v", r)
+			case <-time.After(100 * time.Millisecond):
+			}
+
+			sent := c.stream("a").sent()
+			if last := sent[len(sent)-1]; !last.GetOrderRequest().GetStable() {
+				t.Errorf("the last message is %v, want a request for the stable point", last)
+			}
+			c.broadcast(&pb.AttachResponse{StableEpoch: 10, Stable: 2})
+			wantReply(t, "hello from a", <-call)
+			if s := c.mon.Stats(); s.Expired != 1 || s.Retries != 0 {
+				t.Errorf("stats = %+v, want 1 expired reply and no retry", s)
+			}
+		})
+	}
 }
 
 func TestRejectedCallIsRetriedAtNextPrimary(t *testing.T) {

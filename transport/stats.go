@@ -28,8 +28,9 @@ type Stats struct {
 	// FannedOut counts the ordered requests and stream messages that the client sent to every
 	// replica, and Relayed those that it left to the primary to relay; see [WithFanOut].
 	FannedOut, Relayed uint64
-	// Fenced counts replies dropped because they were from an older epoch, and Expired counts those
-	// dropped because the primary's lease had run out. In both cases the call is retried.
+	// Fenced counts replies dropped because they were from an older epoch; their calls are retried.
+	// Expired counts replies that outlasted the primary's lease, as on a slow link. The client
+	// accepts such a reply only once the backups are known to hold its call.
 	Fenced, Expired uint64
 	// Failovers counts changes of the primary.
 	Failovers uint64

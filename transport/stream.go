@@ -99,7 +99,7 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 		return false, err
 	}
 	conn, _ := peer.FromContext(stream.Context())
-	l.SetConn(conn)
+	l.SetConn(conn, to.Meter())
 	if conn != nil && conn.LocalAddr != nil {
 		hello.LocalAddr = strings.ToValidUTF8(conn.LocalAddr.String(), "?")
 	}
@@ -114,7 +114,7 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 		_, err = receive() // Recv returns the actual status
 		return false, err
 	}
-	hung := time.AfterFunc(l.AckTimeout(), l.Reconnect)
+	hung := to.Meter().AfterSilence(l.AckTimeout(), l.Reconnect)
 	_, _ = stream.Header() // replicas send it immediately; Recv reports any error
 	hung.Stop()
 	for {

@@ -193,7 +193,7 @@ var clientMetrics = []metricDef[transport.Stats]{
 		scalar(func(s transport.Stats) int64 { return int64(s.Calls) })},
 	{"understudy.client.retries", counter, "{call}", "Attempts after the first attempt of a call.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Retries) })},
-	{"understudy.client.rejected", counter, "{reply}", "Replies discarded because of an old epoch or expired lease.",
+	{"understudy.client.rejected", counter, "{reply}", "Replies from an old epoch, or with an expired lease.",
 		func(s transport.Stats, emit func(int64, ...attribute.KeyValue)) {
 			emit(int64(s.Fenced), reasonKey.String("fenced"))
 			emit(int64(s.Expired), reasonKey.String("late"))

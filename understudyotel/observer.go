@@ -38,7 +38,7 @@ const (
 	migrationKey = attribute.Key("understudy.migration")
 	// phaseKey is the phase of a failover: election or takeover.
 	phaseKey = attribute.Key("understudy.failover.phase")
-	// reasonKey is why a client discarded a reply: fenced (old epoch) or late (expired lease).
+	// reasonKey is why a client distrusted a reply: fenced (old epoch) or late (expired lease).
 	reasonKey = attribute.Key("understudy.reply.reason")
 )
 

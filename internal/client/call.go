@@ -420,23 +420,22 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 }
 
 // decide accepts, holds or retries a reply. Accepting requires the current epoch (the fencing
-// rule), an unexpired lease (the primary lease rule), all earlier order entries (the
-// order-before-reply rule) and, at Stable, an acknowledgement from every required backup.
+// rule) and all earlier order entries (the order-before-reply rule). At Stable, or once the reply's
+// lease has expired (the primary lease rule), every required backup must also hold those entries.
 func (c *call) decide(now time.Duration) verdict {
 	h := c.reply.header
 	s := c.session
-	// Retry if the primary's lease has expired. A reply that a server interceptor produced without
-	// running the handler has neither a lease nor an orderNum, and is exempt.
-	left := time.Duration(h.LeaseRemainingUs) * time.Microsecond
-	if c.reply.ticked {
-		left -= left / driftDivisor // allow for clock drift since the tick was sent
-	}
-	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left {
+	if !c.reply.late && c.reply.isLeaseExpired(now) {
+		c.reply.late = true
 		s.client.Counts.Expired.Add(1)
-		return verdictRetry
 	}
+
+	// After the lease, a takeover may have stopped waiting for this client, and omitted the reply's
+	// entry. No takeover omits an entry that the backups hold. A retry would not help on a slow
+	// link, where the same reply would be late again.
+	needsBackups := c.isStable() || c.reply.late
 	switch s.order.Accept(orderstate.Reply{
-		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: c.isStable() && !h.HasQuorum,
+		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: needsBackups && !h.HasQuorum,
 	}) {
 	case orderstate.Accept:
 		if uint64(s.order.Epoch()) >= s.client.group.minEpoch {
@@ -450,7 +449,21 @@ func (c *call) decide(now time.Duration) verdict {
 		c.reply = reply{err: sessionError(s.number, s.endErr)}
 		return verdictUnknown
 	}
+	if c.reply.late && s.client.primaryLink() == nil { // no stream can bring the confirmation
+		return verdictRetry
+	}
 	return verdictWait
+}
+
+// isLeaseExpired reports whether the lease that the reply states has ended. A reply that a server
+// interceptor produced without running the handler has neither a lease nor an orderNum.
+func (r *reply) isLeaseExpired(now time.Duration) bool {
+	left := time.Duration(r.header.LeaseRemainingUs) * time.Microsecond
+	if r.ticked {
+		left -= left / driftDivisor // allow for clock drift since the tick was sent
+	}
+	hasLease := left > 0 || r.header.OrderNum > 0
+	return hasLease && now-r.sent >= left
 }
 
 // apply records and returns v. It delivers the reply on verdictAccept and delays it on verdictWait.

@@ -1,10 +1,9 @@
 package client
 
 import (
-	"time"
-
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/traffic"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -13,13 +12,13 @@ import (
 // cursor tracks which of the session's request frames and order entries (pendingRemoteOrder in FIG.
 // 8) have been sent on one stream. The zero value has sent nothing.
 type cursor struct {
-	next        uint64      // the seqNum of the next frame to send
-	flushTo     uint64      // frames up to here are sent even to the primary, and even if relayed
-	reflected   uint64      // position of the next order entries to send; see Source.Multicast
-	sent        uint64      // the seqNum of the last frame that was taken for sending
-	acked       uint64      // the replica has acknowledged frames up to here
-	awaitingAck bool        // ackTimer is running
-	ackTimer    *time.Timer // shared by all frames; created on first use
+	next        uint64         // the seqNum of the next frame to send
+	flushTo     uint64         // frames up to here are sent even to the primary, and even if relayed
+	reflected   uint64         // position of the next order entries to send; see Source.Multicast
+	sent        uint64         // the seqNum of the last frame that was taken for sending
+	acked       uint64         // the replica has acknowledged frames up to here
+	awaitingAck bool           // ackTimer is running
+	ackTimer    *traffic.Timer // shared by all frames; created on first use
 }
 
 // rewind schedules all retained order entries and the unsent frames for sending. If all is set, it

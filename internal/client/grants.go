@@ -3,6 +3,7 @@ package client
 import (
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/traffic"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -28,11 +29,14 @@ func (l *Link) recordGrant(method string, sent time.Duration) {
 	}
 }
 
-// SetConn stores the driver's description of the current stream's connection, for UseGrant.
-func (l *Link) SetConn(conn any) {
+// SetConn stores the driver's description of the current stream's connection, for UseGrant, and
+// that connection's meter.
+func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 	l.conn = conn
+	l.meter = meter
+	l.cursor.ackTimer = nil // End has stopped it, and it watches the previous meter
 }
 
 // UseGrant reports whether r may be multiplexed, and on which connection. After false the caller

@@ -174,6 +174,9 @@ func (g *group) observeTimeout(epoch uint64, failure time.Duration) {
 	}
 }
 
+// isLeaseExpired reports whether a primary has recently answered a ping without a lease.
+func (g *group) isLeaseExpired() bool { return time.Since(g.leaseExpiredAt) < g.timeouts.ClientAck() }
+
 // checkRejected returns an error if every replica rejects this client.
 func (cl *Client) checkRejected() error {
 	for _, l := range cl.links {
@@ -205,7 +208,7 @@ func (cl *Client) diagnoseLocked() string {
 	default:
 		fmt.Fprintf(&b, "the primary is %v, in epoch %d", cl.primary, cl.session.order.Epoch())
 	}
-	if time.Since(cl.group.leaseExpiredAt) < cl.group.timeouts.ClientAck() {
+	if cl.group.isLeaseExpired() {
 		b.WriteString("; the primary's lease has expired: it needs either etcd or all in-sync backups")
 	}
 	for _, l := range cl.links {

@@ -7,6 +7,9 @@ import "time"
 // the client pings the primary. If the primary has answered nothing for that long, the client pings
 // the backups too, because one of them may have to announce a new epoch. After two more checks
 // without a message on a pinged stream, the client reconnects and retries.
+//
+// A ping and its pong wait behind the other data of their connection, so bulk data in either
+// direction counts as a pong (the slow link rule).
 type keepalive struct {
 	checks  uint64
 	running bool   // the timer is armed
@@ -73,6 +76,9 @@ func (cl *Client) checkKeepalive() {
 		return
 	}
 	ka.checks++
+	for _, l := range cl.links {
+		l.countBulkAsPong()
+	}
 	active, late := cl.scanAttempts()
 	if s.calls.ended > 0 {
 		s.reportStreams()
@@ -124,6 +130,21 @@ func (s *session) reportUnreachable() {
 	}
 }
 
+// carriesBulk reports whether the connection has carried bulk data within one keepalive interval.
+func (l *Link) carriesBulk() bool { return l.meter.SinceBulk() < l.client.keepaliveInterval() }
+
+func (l *Link) countBulkAsPong() {
+	if !l.up || !l.carriesBulk() {
+		return
+	}
+	l.pingedAt = 0
+
+	// A primary without a lease still receives uploads, but cannot answer them.
+	if l.isPrimary() && !l.client.group.isLeaseExpired() {
+		l.client.keepalive.recordAnswer()
+	}
+}
+
 // checkPing reconnects if a ping is overdue. If none is pending and due is set, it sends one.
 func (l *Link) checkPing(due bool) {
 	l.checked = l.received
@@ -141,13 +162,16 @@ func (l *Link) checkPing(due bool) {
 }
 
 // scanAttempts reports whether any attempt is in flight, and whether one is overdue. A Sleeper
-// counts as both.
+// counts as both, and so does a late reply that the primary has yet to confirm.
 func (cl *Client) scanAttempts() (active, late bool) {
 	if len(cl.session.sleepers) > 0 {
 		return true, true
 	}
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.inFlight {
+			if c.verdict == verdictWait && c.reply.late {
+				return true, true
+			}
 			if c.attempt.cancel == nil && c.attempt.link == nil {
 				continue
 			}

@@ -8,7 +8,7 @@ import (
 )
 
 // AckTimeout limits the wait for a replica to acknowledge a frame (normally within 250 ms) or a new
-// stream. The client then reconnects.
+// stream. The client then reconnects. Bulk data on the connection restarts the wait.
 func (l *Link) AckTimeout() time.Duration {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
@@ -107,6 +107,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 	last.OrderRequest = orderReq
 	last.Completed = completed
 	last.Ping = ping
+	last.Receiving = ping && l.carriesBulk()
 	last.Cancelled = cancelled
 	last.Witness = witness
 	last.UnreachablePrimary = unreachable
@@ -149,7 +150,7 @@ func (l *Link) startAckTimer() {
 	case c.awaitingAck || c.sent <= c.acked || l.restart == nil:
 		return
 	case c.ackTimer == nil:
-		c.ackTimer = time.AfterFunc(l.client.group.timeouts.ClientAck(), l.handleAckTimeout)
+		c.ackTimer = l.meter.AfterSilence(l.client.group.timeouts.ClientAck(), l.handleAckTimeout)
 	default:
 		c.ackTimer.Reset(l.client.group.timeouts.ClientAck())
 	}

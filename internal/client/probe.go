@@ -50,7 +50,11 @@ func (l *Link) pingPrimary(primary *Link) {
 		l.client.mu.Lock()
 		defer l.client.mu.Unlock()
 		l.probe.pinging = false
-		if l.probe.primary == primary && primary.received == received {
+
+		// The pong may be waiting behind bulk data. A backup suspects a hung primary only after a
+		// failure timeout, so the data that preceded the hang is too old to count.
+		isSlow := primary.meter.SinceBulk() < l.client.group.timeouts.Failure()/2
+		if l.probe.primary == primary && primary.received == received && !isSlow {
 			l.confirmProbe()
 		}
 	})

@@ -169,6 +169,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if msg.ServesReads && l.isPrimary() {
 		s.confirmReads()
 	}
+	if msg.Receiving {
+		l.meter.MarkBulk()
+	}
 	if msg.Probe != nil {
 		l.startProbe(msg.Probe)
 	}

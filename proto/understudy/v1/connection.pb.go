@@ -191,7 +191,9 @@ type AttachRequest struct {
 	UnreachablePrimary uint64 `protobuf:"fixed64,17,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
 	// The seq_nums of earlier frames that no takeover can need: they were rejected or settled. A backup discards those
 	// that are not ordered. At most 8,192.
-	Discarded     []uint64 `protobuf:"varint,18,rep,packed,name=discarded,proto3" json:"discarded,omitempty"`
+	Discarded []uint64 `protobuf:"varint,18,rep,packed,name=discarded,proto3" json:"discarded,omitempty"`
+	// With `ping`: the connection is carrying bulk data, so the client has not stopped reading; see internal/traffic.
+	Receiving     bool `protobuf:"varint,19,opt,name=receiving,proto3" json:"receiving,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -350,6 +352,13 @@ func (x *AttachRequest) GetDiscarded() []uint64 {
 		return x.Discarded
 	}
 	return nil
+}
+
+func (x *AttachRequest) GetReceiving() bool {
+	if x != nil {
+		return x.Receiving
+	}
+	return false
 }
 
 // CallMetadata is the gRPC metadata of a multiplexed call, for the server's interceptors.
@@ -1026,7 +1035,10 @@ type AttachResponse struct {
 	// An earlier OrderRequest.settle. Each of these calls is stable, or will never be ordered.
 	Settled *CompletedCalls `protobuf:"bytes,20,opt,name=settled,proto3" json:"settled,omitempty"`
 	// A part of a large reply. The message with its last part has the Reply itself.
-	ReplyChunk    *ReplyChunk `protobuf:"bytes,21,opt,name=reply_chunk,json=replyChunk,proto3" json:"reply_chunk,omitempty"`
+	ReplyChunk *ReplyChunk `protobuf:"bytes,21,opt,name=reply_chunk,json=replyChunk,proto3" json:"reply_chunk,omitempty"`
+	// Bulk data is arriving on this connection, and the client's pings and frames may be waiting behind it; see
+	// internal/traffic.
+	Receiving     bool `protobuf:"varint,22,opt,name=receiving,proto3" json:"receiving,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1213,6 +1225,13 @@ func (x *AttachResponse) GetReplyChunk() *ReplyChunk {
 		return x.ReplyChunk
 	}
 	return nil
+}
+
+func (x *AttachResponse) GetReceiving() bool {
+	if x != nil {
+		return x.Receiving
+	}
+	return false
 }
 
 // Probe asks a client to check the primary for a backup's pre-vote. The client replies with AttachRequest.witness if it
@@ -2255,7 +2274,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06cached\x18\x03 \x01(\bR\x06cached\x12\x14\n" +
-	"\x05slots\x18\x04 \x01(\tR\x05slots\"\x9f\x06\n" +
+	"\x05slots\x18\x04 \x01(\tR\x05slots\"\xbd\x06\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
@@ -2278,7 +2297,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\awitness\x18\x0f \x01(\x04R\awitness\x12E\n" +
 	"\x0fdeadlock_probes\x18\x10 \x03(\v2\x1c.understudy.v1.DeadlockProbeR\x0edeadlockProbes\x12/\n" +
 	"\x13unreachable_primary\x18\x11 \x01(\x06R\x12unreachablePrimary\x12\x1c\n" +
-	"\tdiscarded\x18\x12 \x03(\x04R\tdiscarded\"_\n" +
+	"\tdiscarded\x18\x12 \x03(\x04R\tdiscarded\x12\x1c\n" +
+	"\treceiving\x18\x13 \x01(\bR\treceiving\"_\n" +
 	"\fCallMetadata\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x126\n" +
 	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"P\n" +
@@ -2336,7 +2356,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
 	"\x06stable\x18\x03 \x01(\bR\x06stable\x125\n" +
-	"\x06settle\x18\x04 \x01(\v2\x1d.understudy.v1.CompletedCallsR\x06settle\"\xfc\a\n" +
+	"\x06settle\x18\x04 \x01(\v2\x1d.understudy.v1.CompletedCallsR\x06settle\"\x9a\b\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -2363,7 +2383,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05woken\x18\x13 \x03(\x04R\x05woken\x127\n" +
 	"\asettled\x18\x14 \x01(\v2\x1d.understudy.v1.CompletedCallsR\asettled\x12:\n" +
 	"\vreply_chunk\x18\x15 \x01(\v2\x19.understudy.v1.ReplyChunkR\n" +
-	"replyChunkB\b\n" +
+	"replyChunk\x12\x1c\n" +
+	"\treceiving\x18\x16 \x01(\bR\treceivingB\b\n" +
 	"\x06_relayB\x0f\n" +
 	"\r_slow_handlerB\b\n" +
 	"\x06_fault\"Y\n" +

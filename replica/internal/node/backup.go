@@ -102,6 +102,7 @@ func (in *incarnation) replicate() error {
 	if err != nil {
 		return err
 	}
+	u.SetMeter(in.peers.Meter(u.Primary.PeerAddr))
 	stream, err := peer.Replicate(ctx)
 	if err != nil {
 		return err
@@ -322,7 +323,8 @@ func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []o
 	if err != nil {
 		return err
 	}
-	ctx, timer, stop := transfer.WithStallTimer(ctx, in.m.Timeouts().Step(), errFetchStalled)
+	meter := in.peers.Meter(from.PeerAddr)
+	ctx, timer, stop := transfer.WithMeteredStallTimer(ctx, meter, in.m.Timeouts().Step(), errFetchStalled)
 	defer stop()
 	messages, req := member.NewFetch(in.m, ids)
 	stream, err := peer.Fetch(ctx, req)

@@ -150,7 +150,8 @@ func (to *takeover) prepare(m election.Member) error {
 	if err != nil {
 		return err
 	}
-	ctx, timer, stop := transfer.WithStallTimer(to.in.ctx, to.in.m.Timeouts().Failure(), errPeerStalled)
+	meter := to.in.peers.Meter(r.PeerAddr)
+	ctx, timer, stop := transfer.WithMeteredStallTimer(to.in.ctx, meter, to.in.m.Timeouts().Failure(), errPeerStalled)
 	defer stop()
 	stream, err := peer.Prepare(ctx, to.t.PrepareRequest(m))
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
+	"github.com/understudy-rpc/understudy/internal/traffic"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -51,6 +52,7 @@ type peerConn struct {
 	lastUsed time.Duration
 
 	cfg      *Config
+	meter    traffic.Meter
 	lastRead atomic.Int64             // the value of clock when data last arrived
 	conn     atomic.Pointer[net.Conn] // the most recently dialed socket
 }
@@ -106,7 +108,7 @@ func (p *Pool) Conn(addr string) (*grpc.ClientConn, error) {
 				return nil, err
 			}
 			c.conn.Store(&conn)
-			return trackedConn{conn, c}, nil
+			return trackedConn{c.meter.Wrap(conn), c}, nil
 		}),
 		grpc.WithUnaryInterceptor(c.unary), grpc.WithStreamInterceptor(c.stream),
 	)
@@ -116,6 +118,16 @@ func (p *Pool) Conn(addr string) (*grpc.ClientConn, error) {
 	c.cc = cc
 	p.conns[addr] = c
 	return cc, nil
+}
+
+// Meter returns the meter of the connection that Client uses, or nil if there is none.
+func (p *Pool) Meter(addr string) *traffic.Meter {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if c := p.conns[addr]; c != nil {
+		return &c.meter
+	}
+	return nil
 }
 
 // Prune closes connections to replicas that have left the view, which gRPC would otherwise redial

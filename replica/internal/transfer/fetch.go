@@ -48,13 +48,20 @@ func FetchLog(
 	if err != nil {
 		return err
 	}
+	var encoded []byte
 	for {
 		resp, err := stream.Recv()
 		if err != nil {
 			return streamError(ctx, err)
 		}
 		timer.Reset()
-		record, err := wal.Decode(resp.GetRecord())
+		encoded = append(encoded, resp.GetRecord()...)
+		if resp.GetContinued() {
+			continue
+		}
+
+		record, err := wal.Decode(encoded)
+		encoded = nil // the record retains it
 		if err == nil {
 			err = add(record)
 		}

@@ -3,6 +3,7 @@ package transfer
 import (
 	"context"
 	"io"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -33,18 +35,23 @@ func Serve(ctx context.Context, limit time.Duration, send func(context.Context, 
 	}
 }
 
-// SendLog is the donor's side of FetchLog.
+// SendLog is the donor's side of FetchLog. It sends the records in chunks, so that both sides see
+// progress within a large one.
 func SendLog(
 	stream grpc.ServerStreamingServer[pb.FetchLogResponse], timer *StallTimer, c journal.Contents,
 	from orderstate.OrderNum,
 ) error {
 	for record, err := range wal.Tail(c, from) {
-		timer.Reset()
-		if err == nil {
-			err = stream.Send(&pb.FetchLogResponse{Record: record.Bytes})
-		}
 		if err != nil {
 			return err
+		}
+		left := len(record.Bytes)
+		for chunk := range slices.Chunk(record.Bytes, checkpoint.ChunkSize) {
+			timer.Reset()
+			left -= len(chunk)
+			if err := stream.Send(&pb.FetchLogResponse{Record: chunk, Continued: left > 0}); err != nil {
+				return err
+			}
 		}
 	}
 	return nil

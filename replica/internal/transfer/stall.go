@@ -6,6 +6,8 @@ import (
 	"io"
 	"sync/atomic"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/traffic"
 )
 
 // ErrStalled is the usual cause with which a StallTimer cancels its context.
@@ -14,7 +16,7 @@ var ErrStalled = errors.New("replica: state transfer stalled")
 // StallTimer cancels a context when an operation stops making progress. It is safe for concurrent
 // use. A nil StallTimer never expires.
 type StallTimer struct {
-	timer *time.Timer
+	timer *traffic.Timer
 	limit atomic.Int64
 	cause atomic.Pointer[error]
 }
@@ -23,11 +25,19 @@ type StallTimer struct {
 func WithStallTimer(
 	ctx context.Context, limit time.Duration, cause error,
 ) (context.Context, *StallTimer, context.CancelFunc) {
+	return WithMeteredStallTimer(ctx, nil, limit, cause)
+}
+
+// WithMeteredStallTimer is like WithStallTimer, but bulk data on a connection also resets the
+// timer. It suits a limit that one response may exceed on a slow link. meter may be nil.
+func WithMeteredStallTimer(
+	ctx context.Context, meter *traffic.Meter, limit time.Duration, cause error,
+) (context.Context, *StallTimer, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	t := new(StallTimer)
 	t.limit.Store(int64(limit))
 	t.cause.Store(&cause)
-	t.timer = time.AfterFunc(limit, func() { cancel(*t.cause.Load()) })
+	t.timer = meter.AfterSilence(limit, func() { cancel(*t.cause.Load()) })
 	return ctx, t, func() {
 		t.timer.Stop()
 		cancel(nil)

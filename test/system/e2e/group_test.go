@@ -96,7 +96,7 @@ func TestPrimaryStopped(t *testing.T) {
 		refused := y.Stats()
 		t.Logf("stats of client y, which reached only the old primary: %+v", refused)
 		if refused.Expired+refused.Fenced == 0 {
-			t.Error("the client rejected no late reply from the deposed primary, want at least one")
+			t.Error("the client noticed no late reply from the deposed primary, want at least one")
 		}
 		for _, link := range links {
 			link.Heal()

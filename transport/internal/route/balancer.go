@@ -6,6 +6,8 @@ import (
 	"google.golang.org/grpc/balancer"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/resolver"
+
+	"github.com/understudy-rpc/understudy/internal/traffic"
 )
 
 func init() { balancer.Register(policyBuilder{}) }
@@ -14,13 +16,15 @@ type policyBuilder struct{}
 
 func (policyBuilder) Name() string { return policy }
 
-func (policyBuilder) Build(cc balancer.ClientConn, _ balancer.BuildOptions) balancer.Balancer {
-	return &replicaBalancer{cc: cc, conns: map[replicaID]*replicaConn{}, next: map[replicaID]*replicaConn{}}
+func (policyBuilder) Build(cc balancer.ClientConn, opts balancer.BuildOptions) balancer.Balancer {
+	return &replicaBalancer{cc: cc, opts: opts,
+		conns: map[replicaID]*replicaConn{}, next: map[replicaID]*replicaConn{}}
 }
 
 // replicaBalancer keeps one connection to each replica. gRPC calls it from one goroutine at a time.
 type replicaBalancer struct {
 	cc     balancer.ClientConn
+	opts   balancer.BuildOptions
 	client *Client // from the resolver state
 	conns  map[replicaID]*replicaConn
 	next   map[replicaID]*replicaConn // pending replacements for unresponsive connections
@@ -68,9 +72,11 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 			in = b.next
 		}
 	}
-	conn := &replicaConn{Address: a, state: connectivity.Connecting}
+	conn := &replicaConn{Address: a, state: connectivity.Connecting, meter: new(traffic.Meter)}
 	//nolint:staticcheck // only multiple addresses per SubConn are deprecated
 	sub, err := b.cc.NewSubConn([]resolver.Address{addr}, balancer.NewSubConnOptions{
+		//nolint:staticcheck // its replacement, an attribute, only reaches credentials that look for it
+		CredsBundle:   meteredBundle{b.opts, conn.meter},
 		StateListener: func(s balancer.SubConnState) { b.handleStateChange(id, conn, s) },
 	})
 	if err != nil {

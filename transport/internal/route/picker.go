@@ -9,6 +9,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/traffic"
 )
 
 // A Choice is a context that selects the replica for an RPC.
@@ -27,8 +29,9 @@ type Choice struct {
 	// AnswerKey, if not empty, is a key that is in the trailer of every RPC that a replica answers.
 	AnswerKey string
 
-	picked, resent atomic.Bool
-	unanswered     atomic.Int32 // RPCs
+	meter      atomic.Pointer[traffic.Meter] // of the picked connection
+	resent     atomic.Bool
+	unanswered atomic.Int32 // RPCs
 }
 
 type choiceKey struct{}
@@ -48,14 +51,17 @@ func (ch *Choice) Value(key any) any {
 }
 
 // Picked reports whether a connection was picked, in which case the RPC may have been sent.
-func (ch *Choice) Picked() bool { return ch.picked.Load() }
+func (ch *Choice) Picked() bool { return ch.Meter() != nil }
+
+// Meter returns the meter of the connection that was picked last, or nil.
+func (ch *Choice) Meter() *traffic.Meter { return ch.meter.Load() }
 
 // Resent reports whether a retry policy or an interceptor has repeated an RPC that no replica had
 // answered. That RPC may still arrive. It requires AnswerKey.
 func (ch *Choice) Resent() bool { return ch.resent.Load() }
 
 func (ch *Choice) pick(conn replicaConn) (balancer.PickResult, error) {
-	ch.picked.Store(true)
+	ch.meter.Store(conn.meter)
 	if ch.OnPick != nil {
 		ch.OnPick()
 	}
@@ -86,6 +92,7 @@ func choiceOf(ctx context.Context) *Choice {
 type replicaConn struct {
 	Address
 	sub   balancer.SubConn
+	meter *traffic.Meter
 	state connectivity.State
 	err   error // most recent dial error
 }

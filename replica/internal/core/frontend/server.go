@@ -67,6 +67,7 @@ type Server struct {
 	config  Config
 	app     *executor.App
 	log     *logs.Logger
+	prober  grpcprobe.Prober
 	stopped <-chan struct{}
 	public  *Server // set by NewForwarded to the server of the client port
 	peers   forward.PeerCodec
@@ -104,7 +105,8 @@ type Server struct {
 // streams that are waiting for a member.
 func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{}) *Server {
 	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
-		memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize, maxSendSize: math.MaxInt32}
+		memberChanged: make(chan struct{}), maxHeaderSize: defaultMaxHeaderSize, maxSendSize: math.MaxInt32,
+		prober: grpcprobe.Prober{Warn: log.Warn}}
 }
 
 // SetMember directs new calls and sessions to the member of a new incarnation.
@@ -164,8 +166,7 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 // Check verifies the limits, codec, services and interceptors of gs. It returns the maximum
 // request size in bytes, or 0 if that is unknown.
 func (s *Server) Check(gs *grpc.Server) (int, error) {
-	prober := grpcprobe.Prober{Warn: s.log.Warn}
-	limits := prober.ServerLimits(gs)
+	limits := s.prober.ServerLimits(gs)
 	maxRequest, err := checkLimits(limits)
 	if err != nil {
 		return 0, err
@@ -174,13 +175,13 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 		s.maxHeaderSize = int(min(limits.MaxHeaderListSize, math.MaxInt32))
 	}
 	s.maxSendSize = int(min(limits.MaxSendMsgSize, math.MaxInt32))
-	s.transport = prober.ServerTransport(gs)
-	forced := prober.ForcedCodec(gs)
+	s.transport = s.prober.ServerTransport(gs)
+	forced := s.prober.ForcedCodec(gs)
 	if err := checkCodec(forced); err != nil {
 		return 0, err
 	}
 	s.codecForced.Store(forced != nil)
-	s.unaryChain, s.streamChain = prober.Interceptors(gs)
+	s.unaryChain, s.streamChain = s.prober.Interceptors(gs)
 	s.onlyInterceptor.Store(reflect.ValueOf(s.unaryChain).Pointer() == reflect.ValueOf(s.interceptUnary).Pointer())
 	s.app.BindReplies = !s.onlyInterceptor.Load() || s.config.Principal != nil
 	services := gs.GetServiceInfo()

@@ -55,6 +55,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err != nil {
 		return err
 	}
+	cs.TakeInflow = s.prober.Inflow(ctx).Take
 	calls := newMuxServer(ctx, s, cs, hello)
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
 	defer stop()

@@ -149,6 +149,9 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 		s.score += penaltyStep
 		if s.score >= penaltyThreshold {
 			s.duration = min(max(minPenalty, 2*s.duration), maxPenalty)
+			if cs.isReceiving() { // the link is only slow, and a long penalty would end the client's live reads
+				s.duration = minPenalty
+			}
 			s.score = 0
 			s.until = now + s.duration
 			bk.detach(id.Session)
@@ -172,6 +175,9 @@ func (bk *backup) expirePenalties(all bool) {
 func (bk *backup) closeStalledStreams() {
 	now := bk.m.runTime()
 	for _, cs := range bk.m.clients.bySession {
+		if cs.fetchingSince != 0 && cs.isReceiving() { // one chunk can take seconds on a slow link
+			cs.fetchingSince = now
+		}
 		if cs.fetchingSince != 0 && now-cs.fetchingSince > bk.m.Timeouts().Step() {
 			cs.out.cancel(errStreamStalled)
 		}
@@ -253,6 +259,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		req.ReceivedBytes = u.spooled.receivedBytes
 	}
 	now := bk.m.Clock()
+	req.Receiving = u.isReceiving()
 	req.Echo = int64(u.stamp)
 	req.EchoDelayNs = int64(now - u.stampedAt)
 	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))

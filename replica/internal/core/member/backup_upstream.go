@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/traffic"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -25,9 +26,10 @@ type Upstream struct {
 
 	// The member's mu guards the fields up to collectUpTo.
 	cancel     context.CancelCauseFunc
-	lastRecv   time.Duration // run time; initially when the stream was opened
-	connected  bool          // a message has arrived on this stream
-	serving    bool          // the primary has sent digests, so it has started serving
+	lastRecv   time.Duration  // run time; initially when the stream was opened
+	meter      *traffic.Meter // of the connection to the primary; nil until SetMeter
+	connected  bool           // a message has arrived on this stream
+	serving    bool           // the primary has sent digests, so it has started serving
 	incoming   messageAssembler
 	sentQuota  int           // see takeStateQuota
 	turnTime   time.Duration // the primary's cumulative execution time
@@ -133,8 +135,7 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 	if bk := u.m.backup(); (bk == nil || !bk.inSync) && u.m.view.Primary == u.m.knownPrimary {
 		limit = u.m.Timeouts().Stall()
 	}
-	now := u.m.runTime()
-	left := u.lastRecv + limit - now
+	left := limit - u.silence()
 	next = u.m.UntilTick()
 	if limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff() && left > next {
 		next += (left - next).Truncate(u.m.tickInterval()) // the last tick before the timeout
@@ -202,7 +203,7 @@ func (u *Upstream) Next() *pb.ReplicateRequest {
 	switch role := u.m.role.(type) {
 	case joining:
 		return &pb.ReplicateRequest{Received: uint64(u.spooled.received), ReceivedBytes: u.spooled.receivedBytes,
-			Standing: uint32(u.m.standing())}
+			Standing: uint32(u.m.standing()), Receiving: u.isReceiving()}
 	case *backup:
 		return role.nextRequest(u)
 	}
@@ -319,9 +320,25 @@ func (u *Upstream) recordRecv() {
 	u.connected = true
 }
 
+// SetMeter sets the meter of the stream's connection.
+func (u *Upstream) SetMeter(meter *traffic.Meter) {
+	u.m.mu.Lock()
+	defer u.m.mu.Unlock()
+	u.meter = meter
+}
+
+// silence returns the time since the primary's last sign of life. Bulk data is one, because
+// heartbeats wait behind the requests and checkpoints on their connection (the slow link rule).
+func (u *Upstream) silence() time.Duration {
+	return min(u.m.runTime()-u.lastRecv, u.meter.SinceBulk())
+}
+
+// isReceiving reports whether bulk data is arriving from the primary.
+func (u *Upstream) isReceiving() bool { return u.meter.SinceBulk() < u.m.Timeouts().Keepalive() }
+
 // isConnected reports whether the primary's heartbeats are arriving. u may be nil.
 func (u *Upstream) isConnected() bool {
-	return u != nil && u.connected && u.m.runTime()-u.lastRecv < u.m.Timeouts().Failure()
+	return u != nil && u.connected && u.silence() < u.m.Timeouts().Failure()
 }
 
 // scheduleAck triggers an acknowledgement. u may be nil, because every new stream begins with one.

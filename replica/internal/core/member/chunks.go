@@ -83,6 +83,10 @@ func takeMessages(out *pb.ReplicateResponse) *pb.ReplicateResponse {
 func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 	part := &pb.ReplicateResponse{Welcome: out.Welcome, EpochStart: out.EpochStart}
 	var split []*pb.ReplicateResponse
+	if out.Welcome != nil { // see maxWelcomeBytes
+		split = append(split, part)
+		part = new(pb.ReplicateResponse)
+	}
 	size := 0
 	for _, m := range out.Messages {
 		for _, c := range splitMessage(m) {

@@ -25,6 +25,7 @@ type replyQueue struct {
 
 	polled   bool          // the sender has asked for a message since the last checkReader
 	polledAt time.Duration // run time at which checkReader last saw that, or a queue with room
+	readAt   time.Duration // run time of the last recordReading that counted
 }
 
 type queuedReply struct {
@@ -147,13 +148,25 @@ func (cs *ClientStream) checkReader() {
 		q.polledAt = now
 	case q.polled:
 		q.polledAt = now
-		if info := cs.m.clients.known[cs.session]; info != nil {
-			info.reclaimAt = 0
-		}
-	case now-q.polledAt > cs.m.Timeouts().ClientAck():
+		cs.recordReading()
+	case now-max(q.polledAt, q.readAt) > cs.m.Timeouts().ClientAck():
 		cs.out.cancel(cs.errNotReading())
 	}
 	q.polled = false
+}
+
+// recordReading records that the client is reading from a full queue. On a slow link, flow control
+// blocks the sender for seconds, so the client's own report counts too. It counts only for a
+// limited time, or a client could hold the memory without reading.
+func (cs *ClientStream) recordReading() {
+	now := cs.m.runTime()
+	if !cs.IsFull() || now-cs.replies.polledAt > cs.m.Timeouts().Session() {
+		return
+	}
+	cs.replies.readAt = now
+	if info := cs.m.clients.known[cs.session]; info != nil {
+		info.reclaimAt = 0
+	}
 }
 
 func (cs *ClientStream) errNotReading() error {

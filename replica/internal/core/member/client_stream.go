@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -138,6 +139,9 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	}
 	cs.knownEpoch = max(cs.knownEpoch, orderstate.Epoch(req.GetKnownEpoch()))
 	cs.recordUnreachable(req.GetUnreachablePrimary())
+	if req.GetReceiving() {
+		cs.recordReading()
+	}
 	if req.GetPing() {
 		cs.pingedAt = cs.m.Clock()
 		cs.out.enqueue().Pong = true
@@ -367,6 +371,7 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 func (cs *ClientStream) sendPeriodicUpdate() {
 	cs.applyCompleted()
 	cs.checkReader()
+	cs.reportInflow()
 	if cs.frames > cs.framesAcked {
 		signal(cs.out.wake)
 	}
@@ -384,6 +389,21 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 		cs.sendStable(pr.state)
 	}
 }
+
+// reportInflow notifies the client while its bulk data is arriving (the slow link rule). The client
+// cannot observe that itself, because a socket also accepts the data for a dead connection.
+func (cs *ClientStream) reportInflow() {
+	if cs.TakeInflow != nil {
+		cs.inflow.Add(cs.TakeInflow())
+	}
+	if cs.isReceiving() {
+		cs.out.enqueue().Receiving = true
+	}
+}
+
+// isReceiving reports whether bulk data is arriving from the client. gRPC counts whole HTTP/2
+// frames of 16 KiB, so a slow link does not show progress at every update.
+func (cs *ClientStream) isReceiving() bool { return cs.inflow.SinceBulk() < timeouts.Default }
 
 // Ready returns a channel that is signalled when Next may have a message.
 func (cs *ClientStream) Ready() <-chan struct{} { return cs.out.wake }

@@ -160,10 +160,21 @@ func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 	case s.ackTarget == 0 || held >= s.ackTarget:
 		s.ackTarget = target
 		s.ackTargetAt = in.Now
+	case s.report.Receiving && !tr.isAtAnyBackup(s.ackTarget):
+		// The links are slow, and no backup does better. Evictions would only remove every copy.
+		s.ackTargetAt = in.Now
 	case in.Now-s.ackTargetAt > limit:
 		return cause
 	}
 	return nil
+}
+
+// isAtAnyBackup reports whether an available backup has acknowledged entry k.
+func (tr *Tracker) isAtAnyBackup(k orderstate.OrderNum) bool {
+	return tr.Peers.has(func(p *Peer) bool {
+		held, _ := tr.order.Acknowledged(p.ID)
+		return p.IsAvailable() && held >= k
+	})
 }
 
 // NeedsChecks reports whether the group's record may have to change soon for a reason other than a

@@ -14,6 +14,7 @@ type Report struct {
 	LogFull      bool                // its log is three quarters full
 	Resyncing    bool                // it has yet to compare or replace its state after a mismatch
 	NeedsBarrier bool                // open streaming calls block its snapshot
+	Receiving    bool                // bulk data is arriving from the primary
 	DiskLatency  time.Duration       // of its journal writes; 0 if unknown
 	Synced       orderstate.OrderNum // the last entry that its journal has synced; only at journal.Async
 
@@ -75,7 +76,8 @@ func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 		r.add(Stream, p, nil)
 	}
 	received := max(s.received, min(next.Received, next.Sent))
-	if received > s.received || received == next.Sent || next.ReceivedBytes > s.report.ReceivedBytes {
+	hasMoreBytes := next.Receiving || next.ReceivedBytes > s.report.ReceivedBytes
+	if received > s.received || received == next.Sent || hasMoreBytes {
 		s.receivedAt = s.lastRecv
 	}
 	s.received = received

@@ -1,0 +1,62 @@
+package route
+
+import (
+	"context"
+	"errors"
+	"net"
+
+	"google.golang.org/grpc/balancer"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/understudy-rpc/understudy/internal/traffic"
+)
+
+// meteredBundle is the ClientConn's credentials, with a meter on each connection that they secure.
+// Only the handshake gives a balancer access to a connection, whichever dialer the user has set.
+type meteredBundle struct {
+	user  balancer.BuildOptions // gRPC has checked that either DialCreds or CredsBundle is set
+	meter *traffic.Meter
+}
+
+// TransportCredentials implements credentials.Bundle.
+func (b meteredBundle) TransportCredentials() credentials.TransportCredentials {
+	if b.user.CredsBundle != nil {
+		return meteredCredentials{b.user.CredsBundle.TransportCredentials(), b.meter}
+	}
+	return meteredCredentials{b.user.DialCreds, b.meter}
+}
+
+// PerRPCCredentials implements credentials.Bundle.
+func (b meteredBundle) PerRPCCredentials() credentials.PerRPCCredentials {
+	if b.user.CredsBundle == nil {
+		return nil
+	}
+	return b.user.CredsBundle.PerRPCCredentials()
+}
+
+// NewWithMode implements credentials.Bundle. Only other balancers call it.
+func (meteredBundle) NewWithMode(string) (credentials.Bundle, error) {
+	return nil, errors.ErrUnsupported
+}
+
+type meteredCredentials struct {
+	credentials.TransportCredentials
+	meter *traffic.Meter
+}
+
+// ClientHandshake implements credentials.TransportCredentials. It wraps the secured connection,
+// because the user's credentials may depend on the type of the dialed one.
+func (c meteredCredentials) ClientHandshake(
+	ctx context.Context, authority string, dialed net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	conn, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, dialed)
+	if err != nil {
+		return nil, nil, err
+	}
+	return c.meter.Wrap(conn), info, nil
+}
+
+// Clone implements credentials.TransportCredentials.
+func (c meteredCredentials) Clone() credentials.TransportCredentials {
+	return meteredCredentials{c.TransportCredentials.Clone(), c.meter}
+}
