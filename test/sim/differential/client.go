@@ -102,6 +102,7 @@ func (s Script) timeLimit() time.Duration {
 	if s.Kill > 0 || s.isOverload() {
 		latest += 10 * time.Second
 	}
+	latest += s.transferTime()
 	return latest.Truncate(tick) + 4*tick + tick/2
 }
 

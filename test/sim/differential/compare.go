@@ -121,7 +121,7 @@ func (o outcome) at(n int) string {
 }
 
 // slack returns the delay that replication explains. It is far below a tick, and for a small call
-// below the library's timers, unless the primary is killed or memory is short.
+// below the library's timers, unless the primary is killed, memory is short or a link is slow.
 func (s Script) slack(c Call) time.Duration {
 	const roundTrip = time.Millisecond // of a replicated message, with some margin
 	const failover = 150 * time.Millisecond
@@ -138,7 +138,7 @@ func (s Script) slack(c Call) time.Duration {
 	if s.isOverload() {
 		slack += 10 * time.Second
 	}
-	return slack
+	return slack + s.transferTime()
 }
 
 // excuse returns the inherent difference that explains why a call has failed on the group. What

@@ -62,6 +62,9 @@ func (t *totals) add(c *comparison, attempts int) {
 	if c.script.Kill > 0 {
 		t.coverage["scripts with a kill"]++
 	}
+	if c.script.transferTime() > time.Second {
+		t.coverage["scripts whose slow links may need over a second"]++
+	}
 	for _, call := range c.script.Calls {
 		t.coverage["calls"] += call.Copies
 		if call.Live != NotLive {

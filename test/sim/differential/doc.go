@@ -20,6 +20,7 @@
 //	service.go       the handlers' half
 //	live.go          the handlers of live reads and of their publisher
 //	interceptors.go  the interceptors that a script can name
+//	bandwidth.go     slow links, and the delay that they explain
 //	run.go           a script on plain gRPC, and on a group
 //	compare.go       the differences between two runs
 //	inherent.go      the differences that are allowed

@@ -372,6 +372,7 @@ func (g *generator) drawOptions() {
 		ticks := s.Calls[0].Start/tick + time.Duration(g.IntN(int(s.waited(s.Calls[0])/tick)+1))
 		s.Kill = ticks*tick + time.Duration(1+g.IntN(pick(g, 500, 2000, 10_000)))*time.Microsecond
 	})
+	g.maybe(30, g.drawBandwidth)
 }
 
 func (g *generator) drawCallOptions(i int) {

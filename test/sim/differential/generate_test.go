@@ -9,7 +9,8 @@ import (
 
 // A change to the generator, or to Script.isValid, must not silently stop testing a feature.
 func TestGeneratorCoversEveryFeature(t *testing.T) {
-	missing := map[string]bool{"queue": true, "overload": true, "server MaxRecv": true, "server MaxSend": true}
+	missing := map[string]bool{"queue": true, "overload": true, "server MaxRecv": true, "server MaxSend": true,
+		"slow link": true}
 	for name := range serverInterceptors {
 		missing["server "+name] = true
 	}
@@ -48,7 +49,7 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 		}
 		delete(missing, "client "+s.ClientInterceptor)
 		for name, has := range map[string]bool{
-			"queue": s.isQueue(), "overload": s.isOverload(),
+			"queue": s.isQueue(), "overload": s.isOverload(), "slow link": s.transferTime() > 10*tick,
 			"server MaxRecv": s.MaxRecv > 0, "server MaxSend": s.MaxSend > 0,
 		} {
 			if has {

@@ -115,7 +115,7 @@ var (
 // isValid reports whether s is a program that a group accepts, that gRPC gives a meaning, and that
 // avoids the inherent differences which compare does not excuse.
 func (s Script) isValid() bool {
-	if len(s.Calls) == 0 || len(s.Calls) > maxCalls {
+	if len(s.Calls) == 0 || len(s.Calls) > maxCalls || s.dependsOnBandwidth() {
 		return false
 	}
 	if s.Kill > 0 && s.has("single-use token") { // see attempts

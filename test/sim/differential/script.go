@@ -26,6 +26,7 @@ type Script struct {
 	Tables      bool          `json:",omitempty"`
 	Journals    bool          `json:",omitempty"`
 	SmallMemory bool          `json:",omitempty"` // the replicas have the lowest memory limit
+	Bandwidth   Bandwidth     `json:",omitzero"`
 
 	Cold    bool `json:",omitempty"` // no call precedes the script
 	MaxRecv int  `json:",omitempty"` // grpc.MaxRecvMsgSize; 0 for the default

@@ -35,6 +35,7 @@ func simplifications(s *Script) []func() {
 	edits = append(edits,
 		reset(&s.Kill), reset(&s.Journals), reset(&s.SmallMemory), reset(&s.Cold), reset(&s.MaxRecv), reset(&s.MaxSend),
 		reset(&s.OuterServer), reset(&s.ClientInterceptor), reset(&s.InnerClient), reset(&s.Level),
+		reset(&s.Bandwidth.Up), reset(&s.Bandwidth.Down), reset(&s.Bandwidth.Peers),
 		func() { s.Way = Quiet },
 		func() {
 			s.Tables = false

@@ -94,7 +94,7 @@ func (n *nemesis) isolate(mode string, side, rest []string) (heal func()) {
 func (f Fault) affectsPrimary() bool {
 	notBackup := func(role string) bool { return !strings.HasPrefix(role, "backup") }
 	switch f.Kind {
-	case "clock jump":
+	case "clock jump", lowBandwidth:
 		return false
 	case isolate:
 		return slices.ContainsFunc(f.Hosts[:f.K], notBackup)

@@ -159,6 +159,8 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		link := simnet.Link{From: hosts[0], To: hosts[1]}
 		c.Network().Slow(link, f.Extra)
 		return func() { c.Network().Slow(link, 0) }
+	case lowBandwidth:
+		return n.limitBandwidth(f, hosts)
 	case "reset":
 		n.r.recordDisconnect(hosts[0], hosts[1])
 		c.Network().Reset(hosts[0], hosts[1])

@@ -102,7 +102,7 @@ type Fault struct {
 	At, For time.Duration
 	Kind    string
 	Hosts   []string      // the affected roles; for a link, sender and receiver
-	K       int           // "crash at message": the number of the message; "isolate": how many of Hosts are isolated
+	K       int           // "crash at message": its number; "isolate": how many of Hosts; "bandwidth": Mbit/s
 	Before  bool          // "crash at message": crash before that message is sent
 	Extra   time.Duration // a delay, a clock offset, or the age of a restored copy
 	Mode    string        // a direction ("both", "out", "in"), an isolation mode, a store key or a successor
@@ -122,6 +122,8 @@ func (f Fault) String() string {
 		s += fmt.Sprintf(" by %v", f.Extra)
 	case "keys deleted", "handover":
 		s += " " + f.Mode
+	case lowBandwidth:
+		s += fmt.Sprintf(" %s %d Mbit/s", f.Mode, f.K)
 	case isolate:
 		s += fmt.Sprintf(": the first %d, %s", f.K, f.Mode)
 	case "partition", "drop":
@@ -266,6 +268,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawGreedy()
 	p.drawQuota()
 	p.drawSizes()
+	p.drawBandwidth()
 	return p
 }
 
