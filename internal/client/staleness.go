@@ -25,10 +25,17 @@ func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
 	// Count checks instead of reading the clock, so that a pause of this process ends no stream.
 	elapsed := cl.keepaliveInterval()
 
+	// A confirmation may be waiting behind bulk data. A deposed primary can receive such data too,
+	// but its pongs then show that it confirms nothing.
+	l := cl.primaryLink()
+	mayBeDelayed := l != nil && l.carriesBulk() && !l.refusesReads
+
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.calls.reads {
 			st := c.stream
-			st.unconfirmed += elapsed
+			if !mayBeDelayed || st.unconfirmed <= tickInterval { // a ping must still become due
+				st.unconfirmed += elapsed
+			}
 			hasReads = true
 			needsPing = needsPing || st.unconfirmed > tickInterval
 

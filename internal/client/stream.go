@@ -165,6 +165,7 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	s.client.group.observeVersion(msg.StoreVersion)
 	if msg.Pong && l.isPrimary() {
 		l.client.keepalive.recordAnswer()
+		l.refusesReads = !msg.ServesReads
 	}
 	if msg.ServesReads && l.isPrimary() {
 		s.confirmReads()
@@ -280,6 +281,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	l.sessionUnknown = false
 	l.began = cl.elapsed()
 	l.relays = false
+	l.refusesReads = false
 	l.grants = map[string]grant{}
 	l.cursor.acked = 0
 	l.cursor.sent = 0

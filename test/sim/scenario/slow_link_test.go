@@ -238,6 +238,15 @@ func TestSlowLinkDrainsAFullReplyQueue(t *testing.T) {
 	}, understudytest.Load(fakeload.Busy), bulkOptions(replica.WithMemoryLimit(16<<20)))
 }
 
+// The pongs wait behind the event for longer than an unconfirmed read-only stream lasts.
+func TestSlowLinkDoesNotMakeAStreamStale(t *testing.T) {
+	t.Parallel()
+	runBulk(t, "download", func(t *testing.T, g bulkGroup) {
+		g.Network().SetBandwidth(simnet.Link{To: "writer"}, simnet.Mbit/2)
+		g.exchange(g.conn, bulkReadStream, 0, 3_000_000)
+	})
+}
+
 // The backups fetch the request from the primary while their own copies are still arriving.
 func TestSlowLinkToABackupKeepsItsStream(t *testing.T) {
 	t.Parallel()
