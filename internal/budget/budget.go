@@ -15,6 +15,8 @@ import (
 type Account struct {
 	bytes  atomic.Int64
 	parent *Account // also charged, if not nil
+
+	wasNegative atomic.Bool // this account or one of its sub-accounts
 }
 
 // SubAccount returns an account that also charges a.
@@ -23,7 +25,15 @@ func SubAccount(a *Account) Account { return Account{parent: a} }
 // Add charges bytes, or frees them if negative. It does nothing on a nil Account.
 func (a *Account) Add(bytes int) {
 	for ; a != nil && bytes != 0; a = a.parent {
-		a.bytes.Add(int64(bytes))
+		if a.bytes.Add(int64(bytes)) < 0 {
+			a.recordNegative()
+		}
+	}
+}
+
+func (a *Account) recordNegative() {
+	for ; a != nil; a = a.parent {
+		a.wasNegative.Store(true)
 	}
 }
 
@@ -57,6 +67,25 @@ func New(limit int) *Budget { return &Budget{limit: limit} }
 
 // Unbounded returns a budget that tracks usage without a limit.
 func Unbounded() *Budget { return New(math.MaxInt) }
+
+// TakeNegative returns the name of an account that was negative since the last call, or of which a
+// sub-account was. That is a bug, which lets callers exceed the limit. It returns "" if none was.
+func (b *Budget) TakeNegative() string {
+	accounts := [...]struct {
+		name string
+		*Account
+	}{
+		{"calls", &b.Calls}, {"sessions", &b.Sessions}, {"waiting", &b.Waiting}, {"log", &b.Log},
+		{"parked", &b.Parked}, {"replies", &b.Replies}, {"streams", &b.Streams}, {"queues", &b.Queues},
+		{"transfer", &b.Transfer},
+	}
+	for _, a := range accounts {
+		if a.wasNegative.Swap(false) {
+			return a.name
+		}
+	}
+	return ""
+}
 
 // Limit returns the limit in bytes.
 func (b *Budget) Limit() int { return b.limit }

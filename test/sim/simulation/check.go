@@ -70,6 +70,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	if n := rec.LeakedHandlers; n > 0 {
 		v.failf("stream expiry: %d handlers are still running after their callers left", n)
 	}
+	v.checkMemory()
 	v.checkHealthyPrimary()
 	v.checkOutage()
 	v.checkEpochs()

@@ -211,8 +211,8 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 		})
 	case "outbox call failed and is a dead letter":
 		h.c.recordOutboxFailure(r)
-	case mismatched:
-		h.c.add(mismatched, 1)
+	case mismatched, negativeAccount:
+		h.c.add(r.Message, 1)
 	case "recovered state from journal":
 		h.c.add(recovered, 1)
 	case "in-sync peer restarted from its journal":

@@ -56,6 +56,9 @@ type Record struct {
 	Progress       *ProgressRecord // nil unless the plan has Progress
 	Second         *Record         // nil without a second group
 	Moves          map[string]move // second group only: timing of the first group's nested calls
+
+	StreamMemory     []string // the replicas that hold memory for streams after all have ended
+	NegativeAccounts int      // how often a replica has logged negativeAccount
 }
 
 // TraceEvent is one line of a run's trace. Events with equal times are in no meaningful order.
@@ -122,6 +125,8 @@ type run struct {
 
 	disconnects   []disconnect
 	subscriptions []Subscription
+
+	streamMemory []string // see Record.StreamMemory
 }
 
 // disconnect records that a fault closed the connections between two hosts. If peer is empty, host
@@ -269,6 +274,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	if p.Shards != nil {
 		r.checkLayout()
 	}
+	r.awaitStreamMemory()
 	r.visitColdBackups()
 	for _, g := range r.groups {
 		g.cluster.AwaitExecuted()
@@ -685,6 +691,8 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.Virtual = r.elapsed()
 	rec.Coverage = r.coverage
 	rec.LeakedHandlers = r.leaked
+	rec.StreamMemory = r.streamMemory
+	rec.NegativeAccounts = r.coverage.Counts()[negativeAccount]
 	rec.Alive = r.alive
 	rec.QuotaLifted = r.lifted
 	rec.Moves = maps.Clone(r.moves)

@@ -305,6 +305,13 @@ func (m *State) ReclaimEarly(bytes int) {
 	}
 }
 
+// reportNegativeAccount logs an error if the replica has freed memory that it had not charged.
+func (m *State) reportNegativeAccount() {
+	if name := m.Memory.TakeNegative(); name != "" {
+		m.logThrottled(slog.LevelError, "a memory account was negative; report this bug", "account", name)
+	}
+}
+
 // reclaim ends streams and sessions of the largest users if others need their memory.
 func (m *State) reclaim() {
 	for s, info := range m.clients.known { // a passive backup executes no expiry, and a failover can lose a session

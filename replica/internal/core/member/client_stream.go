@@ -353,6 +353,7 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 	}
 	if part == 0 {
 		m.reclaim()
+		m.reportNegativeAccount()
 	}
 	for s, cs := range m.clients.bySession {
 		if s%parts == part {

@@ -88,6 +88,7 @@ func (m *State) Close() {
 	m.Journal.Close()
 	m.role = stopped{m.role}
 	m.Executor.Close()
+	m.reportNegativeAccount()
 	m.notify(changes{state: true})
 }
 
