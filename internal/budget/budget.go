@@ -102,16 +102,3 @@ func (b *Budget) CallerBytes() int {
 
 // Used returns the total of all accounts.
 func (b *Budget) Used() int { return b.CallerBytes() + b.Log.Bytes() + b.Transfer.Bytes() }
-
-// LogLimit returns how many bytes the log may use now: at least an eighth of the limit.
-func (b *Budget) LogLimit() int {
-	return max(b.limit/8, b.limit/8*5-b.ClientBytes()-b.Transfer.Bytes())
-}
-
-// CallerLimit returns how many bytes callers may hold now: at least an eighth of the limit.
-func (b *Budget) CallerLimit() int {
-	return max(b.limit/8, min(b.MaxCallerLimit(), b.limit-b.Log.Bytes()-b.Transfer.Bytes()))
-}
-
-// MaxCallerLimit returns the CallerLimit while the log is short.
-func (b *Budget) MaxCallerLimit() int { return b.limit / 8 * 7 }

@@ -15,7 +15,8 @@ type Reason uint8
 // The reasons for a rejection.
 const (
 	Overload Reason = iota // time: the call would not start soon enough
-	Share                  // space: its principal holds too much
+	Share                  // memory: its user holds too much
+	Keys                   // its principal has too many recent idempotency keys
 	Quota                  // the replicated state is full
 	Reasons                // the number of reasons
 )

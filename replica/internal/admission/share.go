@@ -52,16 +52,21 @@ type Usage struct {
 	Users       int // how many users divide the reserve
 }
 
-// Share returns how much the user may hold.
+// Share returns how much the user may hold. It leaves a quarter of the free capacity, so that the
+// next user finds room without a reclaim.
 func (u Usage) Share() int { return max((unreserved(u.Capacity)-u.Others)/4*3, u.minShare()) }
 
-// minShare returns the user's part of the reserve.
+// minShare returns the user's part of the reserve. Users that arrived earlier keep their larger
+// parts, so it divides only half of the reserve, and allows for eight further users.
 func (u Usage) minShare() int { return u.Capacity / 16 / (u.Users + 8) }
 
 // Fits reports whether the user may hold size more. An item that dwarfs what the user holds may
 // exceed its share, but cannot use the reserve.
 func (u Usage) Fits(size int) bool {
-	return size == 0 || u.Own+size <= u.Share() || u.Own <= size/8 && u.leavesReserve(size)
+	if size == 0 || u.Own+size <= u.Share() {
+		return true
+	}
+	return u.Own <= size/8 && u.leavesReserve(size)
 }
 
 // BacklogLimit returns the part of the share for data that is not admitted call by call: replies,
@@ -73,8 +78,25 @@ func (u Usage) FitsBacklog(size int) bool {
 	return u.Own+size <= u.BacklogLimit() || u.Own == 0 && u.leavesReserve(size)
 }
 
+// SpareBytes returns how much more the user may hold of optional data, such as the batches of live
+// reads. It leaves a quarter of the share to the user's calls, and may be negative.
+func (u Usage) SpareBytes() int { return u.Share()/4*3 - u.Own }
+
+// SessionLimit returns how much the user's sessions may hold before the disconnected ones expire
+// early. The other half of the share lets the same clients connect again.
+func (u Usage) SessionLimit() int { return u.Share() / 2 }
+
+// formerRowsLimit returns the part of the share for Account.FormerRows. The writes of other users
+// make those grow, so they must not displace the streams that read them.
+func (u Usage) formerRowsLimit() int { return u.Share() / 2 }
+
+// LogShare returns how much of a long log one user may hold, given the log's free bytes. A heavy
+// writer thus waits before the log is full, which would delay everyone.
+func LogShare(free int) int { return free / 4 }
+
 func (u Usage) leavesReserve(size int) bool { return u.Own+u.Others+size <= unreserved(u.Capacity) }
 
+// unreserved returns a capacity without the reserve, from which newcomers get their minimum shares.
 func unreserved(capacity int) int { return capacity / 8 * 7 }
 
 // MetadataSize returns the memory that gRPC metadata uses, in bytes.

@@ -218,7 +218,7 @@ func (in *incarnation) fetchCheckpoint(
 // newStager returns the stager of an incarnation with the given memory budget.
 func (n *Node) newStager(memory *budget.Budget) *transfer.Stager {
 	st := &transfer.Stager{NewSpool: func() *checkpoint.Spool {
-		return checkpoint.NewSpool(n.config.SpoolDir, min(memory.Limit()/8, 16<<20), &memory.Transfer)
+		return checkpoint.NewSpool(n.config.SpoolDir, memory.CheckpointSpoolLimit(), &memory.Transfer)
 	}}
 	if n.hasJournal() {
 		st.NewCheckpoint = func() (journal.CheckpointWriter, error) {

@@ -3,6 +3,7 @@ package wal
 import (
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -88,8 +89,10 @@ func (w *Writer) exceeds(small, large float64) bool {
 	bytes := float64(w.logged)
 	entries := float64(w.written.Last) - float64(w.checkpointAt)
 	weight := bytes + entries*entryWeight
-	return w.Enabled() && (bytes >= small*float64(w.limit/4) || entries >= small*checkpointEntries) &&
-		(weight >= large*checkpointRatio*float64(w.checkpointSize) || entries >= large*float64(w.limit/entryMemory))
+	exceedsSmall := bytes >= small*float64(budget.JournalLimit(w.limit)) || entries >= small*checkpointEntries
+	exceedsLarge := weight >= large*checkpointRatio*float64(w.checkpointSize) ||
+		entries >= large*float64(w.limit/entryMemory)
+	return w.Enabled() && exceedsSmall && exceedsLarge
 }
 
 // Timing describes the log since the last attempt to write a checkpoint.

@@ -522,7 +522,7 @@ func (c *call) reject(ctx context.Context, m *member.State, err error) error {
 	c.replyHeader = wire.Header{}
 	if e, ok := errors.AsType[*admission.Error](err); ok {
 		c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_PUSHBACK
-		if e.Reason == admission.Share && e.Pushback == admission.SharePushback { // for memory, unlike keys
+		if e.Reason == admission.Share {
 			c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_SHARE
 		}
 		c.replyHeader.WaitMs = uint32(e.Pushback.Milliseconds())

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -277,7 +278,9 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 }
 
 // isFull reports whether the log uses at least three quarters of its memory budget.
-func (bk *backup) isFull() bool { return bk.m.Memory.Log.Bytes() >= bk.m.Memory.LogLimit()/4*3 }
+func (bk *backup) isFull() bool {
+	return bk.m.Memory.Log.Bytes() >= budget.LogNearlyFull.Of(bk.m.Memory.LogLimit())
+}
 
 // handleResponse processes one message from the primary. It acquires mu.
 func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error {

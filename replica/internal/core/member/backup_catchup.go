@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -109,12 +110,12 @@ func (u *Upstream) advanceCatchUp() bool {
 // further messages from the primary.
 func (bk *backup) hasLogSpace() bool {
 	h := bk.history()
-	return !bk.m.logExceeds(h, 2) || h.CompactedTo() >= bk.stable()
+	return !bk.m.logExceeds(h, budget.LogLong) || h.CompactedTo() >= bk.stable()
 }
 
-// logExceeds reports whether the log has reached 1/divisor of its limit in entries or in bytes.
-func (cm *common) logExceeds(h *orderstate.History, divisor int) bool {
-	return int(h.Last()-h.CompactedTo()) >= maxLog/divisor || h.Logged() >= cm.Memory.LogLimit()/divisor
+// logExceeds reports whether the log has reached a level in entries or in bytes.
+func (cm *common) logExceeds(h *orderstate.History, level budget.LogLevel) bool {
+	return int(h.Last()-h.CompactedTo()) >= level.Of(maxLog) || h.Logged() >= level.Of(cm.Memory.LogLimit())
 }
 
 // lagMeter estimates how long a backup needs for its backlog. It measures rounds, as in section

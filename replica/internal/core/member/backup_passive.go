@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -91,13 +92,13 @@ func (s *standby) backlog(b *orderstate.Backup) orderstate.OrderNum {
 
 // isUrgent reports whether the log has reached half of its limit.
 func (s *standby) isUrgent(b *orderstate.Backup) bool {
-	return s.backlog(b) >= maxLog/2 || b.History().Logged() >= s.Memory.LogLimit()/2
+	return s.backlog(b) >= maxLog/2 || b.History().Logged() >= budget.LogLong.Of(s.Memory.LogLimit())
 }
 
 // isDue reports whether the backup needs a newer checkpoint (the passive refresh rule).
 func (s *standby) isDue(b *orderstate.Backup) bool {
 	return s.backlog(b) >= checkpointTurns || s.behind >= checkpointReplay || s.Clock()-s.since >= checkpointInterval ||
-		b.History().Logged() >= min(checkpointBytes, s.Memory.LogLimit()/4)
+		b.History().Logged() >= min(checkpointBytes, budget.LogGrowing.Of(s.Memory.LogLimit()))
 }
 
 // RefreshDue reports whether this passive backup should fetch a checkpoint now, and returns the

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
@@ -157,8 +158,9 @@ func (r *Resync) abortIfBacklogged() {
 		return
 	}
 	b := r.bk.state
-	if b.Dispatched() >= r.limit && (b.Last()-b.Dispatched() >= maxLog/2 ||
-		b.History().Logged() >= r.bk.m.Memory.LogLimit()/2) {
+	isLong := b.Last()-b.Dispatched() >= maxLog/2 ||
+		b.History().Logged() >= budget.LogLong.Of(r.bk.m.Memory.LogLimit())
+	if b.Dispatched() >= r.limit && isLong {
 		r.cancel(errResyncBacklog)
 	}
 }

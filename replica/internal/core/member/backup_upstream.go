@@ -69,7 +69,7 @@ func newUpstream(m *State, cancelStream context.CancelCauseFunc) *Upstream {
 	return &Upstream{
 		m: m, backup: m.backup(), replayDue: make(chan struct{}, 1), cancel: cancelStream, lastRecv: m.runTime(),
 		ctx: ctx, end: end,
-		spool: checkpoint.NewQueue(m.SpoolDir, min(m.Memory.Limit()/16, 16<<20), &m.Memory.Transfer),
+		spool: checkpoint.NewQueue(m.SpoolDir, m.Memory.BacklogSpoolLimit(), &m.Memory.Transfer),
 		due:   make(chan struct{}, 1), attach: map[orderstate.Session]bool{}, detach: map[orderstate.Session]uint64{},
 	}
 }

@@ -19,7 +19,7 @@ func (cs *ClientStream) fitsFrame(own, size int) bool {
 		return false
 	}
 	waiting := m.Memory.Waiting.Bytes()
-	if waiting+size <= m.Memory.Limit()/64 {
+	if waiting+size <= m.Memory.UnattributedLimit() {
 		return true
 	}
 	info := m.clients.known[cs.session]

@@ -206,7 +206,7 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 		Incarnation: cl.m.Self.Incarnation,
 		Level:       pb.Level(cl.m.level() + 1),
 		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),
-		MaxWaiting: uint64(cl.m.Memory.Limit() / 8), Methods: cl.m.Release.GetMethods(),
+		MaxWaiting: uint64(cl.m.Memory.RetryBufferLimit()), Methods: cl.m.Release.GetMethods(),
 		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.electedAt),
 	}
 	switch role := cl.m.role.(type) {

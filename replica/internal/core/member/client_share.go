@@ -149,7 +149,7 @@ type loggedRequest struct {
 // chargeLog charges the request of entry k to a until freeLog. It skips a short log, for which
 // no call waits.
 func (cl *clients) chargeLog(a *admission.Account, k orderstate.OrderNum, size int) {
-	if memory := cl.m.Memory; memory.Log.Bytes()+size > memory.Limit()/64 {
+	if memory := cl.m.Memory; memory.Log.Bytes()+size > memory.UnattributedLimit() {
 		r := loggedRequest{orderNum: k}
 		r.charge.Set(&a.Log, size)
 		cl.logged = append(cl.logged, r)
@@ -291,7 +291,7 @@ func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
 		return false
 	}
 	info := pr.m.clients.known[s]
-	return info != nil && info.payer != nil && info.payer.Sessions.Bytes() > info.payer.Usage().Share()/2
+	return info != nil && info.payer != nil && info.payer.Sessions.Bytes() > info.payer.Usage().SessionLimit()
 }
 
 // ReclaimEarly reclaims without waiting for the next periodic round if streams have outgrown the

@@ -91,7 +91,7 @@ func (m *State) AwaitLogSpace(ctx context.Context) {
 func (m *State) EffectQuota() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.Memory.LogLimit() / 2
+	return m.Memory.EffectLimit()
 }
 
 // Now implements executor.EffectLog.

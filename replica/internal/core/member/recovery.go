@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -142,7 +143,7 @@ func (rec *Recovery) checkJoinable() error {
 		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
 			r.Version, r.Build)
 	}
-	if rec.backup.History().Logged() >= rec.m.Memory.LogLimit()/2 {
+	if rec.backup.History().Logged() >= budget.LogLong.Of(rec.m.Memory.LogLimit()) {
 		return errors.New("replica: too many journal entries since the last checkpoint")
 	}
 	return nil

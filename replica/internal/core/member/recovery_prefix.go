@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"iter"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
@@ -36,7 +37,7 @@ func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 	h := rec.backup.History()
 	upTo := min(stable, h.CompactedTo()+(h.Last()-h.CompactedTo())/2)
 	before := h.Logged()
-	if !rec.m.logExceeds(h, 4) || upTo <= h.CompactedTo() {
+	if !rec.m.logExceeds(h, budget.LogGrowing) || upTo <= h.CompactedTo() {
 		return
 	}
 	if rec.Prefix == nil {

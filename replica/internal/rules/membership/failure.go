@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -137,7 +138,7 @@ func (tr *Tracker) hasTooManyEntries(p *Peer, in Input) bool {
 }
 
 func (tr *Tracker) isLogNearlyFull(in Input) bool {
-	return tr.order.History().Logged() >= in.MaxLogBytes/4*3
+	return tr.order.History().Logged() >= budget.LogNearlyFull.Of(in.MaxLogBytes)
 }
 
 // checkAckLag returns an error if a backup's acknowledgements are overdue while the log is three
@@ -245,7 +246,7 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 			limit = tr.timeouts.Failure()
 		}
 		cause := cmp.Or(tr.checkProgress(p, in), tr.checkPace(p, in, &r))
-		if tr.pinsLog(p, 2, in) && in.Now-s.receivedAt > tr.timeouts.Failure() {
+		if tr.pinsLog(p, budget.LogLong, in) && in.Now-s.receivedAt > tr.timeouts.Failure() {
 			cause = ErrPinsLog
 		}
 		if tr.isFallingBehind(p, in.Now) && !tr.IsBelow(in.Floor) {
@@ -262,10 +263,10 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 	return r
 }
 
-// pinsLog reports whether the log has reached 1/divisor of its limit while this joiner prevents
+// pinsLog reports whether the log has reached a level of its limit while this joiner prevents
 // compaction.
-func (tr *Tracker) pinsLog(p *Peer, divisor int, in Input) bool {
+func (tr *Tracker) pinsLog(p *Peer, level budget.LogLevel, in Input) bool {
 	h := tr.order.History()
 	return p.stream.received < min(in.Executed, tr.order.Stable()) &&
-		(int(h.Last()-h.CompactedTo()) >= in.MaxLogEntries/divisor || h.Logged() >= in.MaxLogBytes/divisor)
+		(int(h.Last()-h.CompactedTo()) >= level.Of(in.MaxLogEntries) || h.Logged() >= level.Of(in.MaxLogBytes))
 }

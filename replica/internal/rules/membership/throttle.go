@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -44,10 +45,14 @@ func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 	p := pace{at: in.Now, last: tr.order.Last()}
 	s := &joiner.stream
 	timeout := tr.timeouts.Failure()
+	level := budget.LogGrowing
+	if s.pace.bottleneck == bottleneckReceive {
+		level = budget.LogShort
+	}
+
 	switch {
 	case !s.catchingUp:
-	case in.Now-s.receivedAt <= timeout &&
-		(tr.pinsLog(joiner, 4, in) || s.pace.bottleneck == bottleneckReceive && tr.pinsLog(joiner, 16, in)):
+	case in.Now-s.receivedAt <= timeout && tr.pinsLog(joiner, level, in):
 		p.bottleneck = bottleneckReceive
 		p.done = s.received
 	case s.report.Executed < s.lastAtConnect:

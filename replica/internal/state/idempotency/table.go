@@ -118,7 +118,7 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	u := admission.Usage{Capacity: limit, Own: own, Others: t.youngBytes - own, Users: len(t.young)}
 	fits := u.Fits(rowOverhead) && t.youngBytes < limit/2*3 // a reply can far exceed a minimum share
 	if !fits && (c.principal != anonymous || t.youngBytes >= limit) {
-		return admission.Reject(admission.Share, time.Second,
+		return admission.Reject(admission.Keys, time.Second,
 			"idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d of %d; "+
 				"retry later", minRetention, own, t.youngBytes, limit)
 	}
@@ -133,7 +133,7 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	if u.Fits(maxRow) {
 		return nil
 	}
-	return admission.WaitError{Freed: p.ended, Rejection: admission.Reject(admission.Share, time.Second,
+	return admission.WaitError{Freed: p.ended, Rejection: admission.Reject(admission.Keys, time.Second,
 		"idempotency key quota exceeded: %d calls of the principal wait for side effects, and their replies "+
 			"could fill its share; retry later", p.count)}
 }
