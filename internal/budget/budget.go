@@ -37,6 +37,15 @@ func (a *Account) recordNegative() {
 	}
 }
 
+// SetParent moves the current and future charges of a to another parent. It must not run
+// concurrently with an Add to a or to its sub-accounts.
+func (a *Account) SetParent(parent *Account) {
+	bytes := a.Bytes()
+	a.parent.Add(-bytes)
+	a.parent = parent
+	parent.Add(bytes)
+}
+
 // Set replaces the count. The account must have a single writer and no parent.
 func (a *Account) Set(bytes int) {
 	if a.bytes.Load() != int64(bytes) {

@@ -258,6 +258,7 @@ func (c *call) prepareRPC(p *prepared) {
 	}
 	p.header.Relay = s.frames.isRelayed(c.seqNum)
 	if c.stream != nil {
+		p.header.ReadNumber = c.stream.number
 		p.header.StreamFields = &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN,
 			Accepted: c.stream.accepted, Resumption: c.stream.resumption, ServedEpoch: c.stream.servedEpoch}
 	}

@@ -39,6 +39,16 @@ type Origin struct {
 	Prefix     []byte // precedes the request; see wire.MetadataPrefix
 	Connection uint32 // see wire.Header
 	Caller     Authorizer
+	Stream     StreamObserver // may be nil
+}
+
+// A StreamObserver follows a forwarded streaming call, even while nothing reads its messages. If
+// the call moves to another group, it begins and ends once in each.
+type StreamObserver interface {
+	// Began receives the ID of the group, the call's session there, and its wire.Header.CallID.
+	Began(group, session, call uint64)
+	// Ended receives the result of Stream.Run.
+	Ended(err error)
 }
 
 // An Authorizer decides whether the credentials of a stock client's call allow an attempt.

@@ -11,7 +11,10 @@
 // to the replica's memory.
 //
 // A share shrinks when other users arrive. Calls end by themselves, but streams and sessions do
-// not, so the ledger ends those, from the largest user first.
+// not, so the ledger ends those, from the largest user first. A [Holding] is all the memory of one
+// stream. A stream is blocked while it waits for its receiver to read. A user first loses the
+// streams that have been blocked longest, then its largest streams, and then its newest sessions.
+// Whatever those hold, its calls have room for a quarter of its share.
 //
 // The queueing delay of a call is the time for which it waits before it starts. Pushback is the
 // time for which a rejected caller should wait before it retries (gRFC A6).

@@ -78,6 +78,10 @@ func (u Usage) FitsBacklog(size int) bool {
 	return u.Own+size <= u.BacklogLimit() || u.Own == 0 && u.leavesReserve(size)
 }
 
+// callRoom returns how much the user's calls may hold, however much its streams and sessions hold.
+// It fits into what Share leaves free, so these calls end no stream that is within the share.
+func (u Usage) callRoom() int { return max(u.Share()/4, u.minShare()) }
+
 // SpareBytes returns how much more the user may hold of optional data, such as the batches of live
 // reads. It leaves a quarter of the share to the user's calls, and may be negative.
 func (u Usage) SpareBytes() int { return u.Share()/4*3 - u.Own }

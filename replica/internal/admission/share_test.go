@@ -33,9 +33,8 @@ func TestNewcomerFindsRoomAfterGreedyUsers(t *testing.T) {
 func TestReclaimSparesUsersWithoutContention(t *testing.T) {
 	l := NewLedger(budget.New(limit))
 	a := l.AccountOf("noisy", 0, nil)
-	a.Streams.Add(limit / 8 * 5)
-	a.Hold(func() int { return limit })
-	_ = a.Admit(1) // its own rejection is no reason
+	openStream(a, limit/8*5)
+	_ = a.AdmitOpen(1) // its own rejection is no reason
 	if _, n := l.Reclaim(); n != 0 {
 		t.Error("ended the only user although the reserve is free")
 	}

@@ -93,6 +93,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in.machine.OnRefused = func() { n.stats.Rejections[admission.Quota].Add(1) }
 	in.machine.SetBarrier(func() { in.m.RunTime() }) // acquires the member's mutex
 	in.machine.SetWakeDelay(in.m.AwaitStableBriefly)
+	in.machine.Ledger.OnGrowth = in.m.ReclaimEarly
 	in.machine.OrderResume = in.m.OrderResume
 	in.machine.Respawn = func() { in.spawn(in.executeLoop) }
 	context.AfterFunc(in.ctx, in.machine.Stop)

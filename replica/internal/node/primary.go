@@ -36,6 +36,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 		return err
 	}
 	p.in.spawn(p.blockedClientsLoop)
+	p.in.spawn(p.reclaimLoop)
 	p.in.spawn(func() { p.in.n.migrations.Run(p.primary, p.in.guard) })
 	p.in.spawn(func() { sweep.Run(p.primary) })
 	if p.primary.Forced {
@@ -74,6 +75,21 @@ func (p *primaryLoop) startServing() (first orderstate.OrderNum, before member.C
 		}
 		if err := context.Cause(p.primary.Ctx); err != nil {
 			return 0, before, err
+		}
+	}
+}
+
+// reclaimLoop aborts the ordered streams whose callers hold too much memory.
+func (p *primaryLoop) reclaimLoop() {
+	for {
+		select {
+		case <-p.in.machine.Ledger.ReclaimDue():
+		case <-p.primary.Ctx.Done():
+			return
+		}
+
+		if due := p.primary.Reaper.Reclaim(); !due.IsEmpty() {
+			p.in.spawn(func() { p.primary.Reaper.Abort(due, p.in.spawn) })
 		}
 	}
 }

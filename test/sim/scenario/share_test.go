@@ -72,6 +72,7 @@ func (shareService) flood(stream grpc.ServerStream) error {
 type shareGroup struct {
 	*understudytest.Cluster
 	t        *testing.T
+	burst    burstService
 	noisy    context.Context
 	calls    sync.WaitGroup
 	rejected atomic.Int64
@@ -95,13 +96,15 @@ func withShares(t *testing.T, test func(*shareGroup)) {
 			return strings.Join(md["user"], "")
 		}
 		ctx, cancel := context.WithCancel(t.Context())
-		g := &shareGroup{t: t, noisy: asUser(ctx, "noisy")}
+		g := &shareGroup{t: t, burst: newBurstService(), noisy: asUser(ctx, "noisy")}
 		g.Cluster = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, s)
+			r.RegisterService(&burstDesc, g.burst)
 		}, understudytest.Tables(rowTable), understudytest.ClientOptions(transport.WithPrincipal(declared)),
 			understudytest.ReplicaOptions(replica.WithStockClients(verified), replica.WithMemoryLimit(shareLimit),
 				replica.WithKey(shareHold, "name"), replica.WithKey(shareFollow, "name"),
-				replica.WithKey(shareCollect, "key")))
+				replica.WithKey(shareCollect, "key"), replica.WithKey(burstStart, "name"),
+				replica.WithKey(burstOrdered, "name")))
 		test(g)
 		cancel()
 		close(s.released)
@@ -253,10 +256,10 @@ func TestStreamsOfTheLargestPrincipalAreAborted(t *testing.T) {
 			}
 			return err
 		}
-		if err := end(largest[len(largest)-1]); status.Code(err) != codes.ResourceExhausted {
-			g.t.Errorf("the newest stream of the largest principal got %v, want ResourceExhausted", err)
+		if err := end(largest[0]); status.Code(err) != codes.ResourceExhausted {
+			g.t.Errorf("the stream that was blocked longest got %v, want ResourceExhausted", err)
 		}
-		for _, stream := range []grpc.ClientStream{largest[0], second[len(second)-1]} {
+		for _, stream := range []grpc.ClientStream{largest[len(largest)-1], second[0], second[len(second)-1]} {
 			if err := end(stream); err != nil {
 				g.t.Errorf("another stream was aborted: %v", err)
 			}
@@ -315,7 +318,7 @@ func TestStreamsResumeAboveTheShare(t *testing.T) {
 		for i, other := 0, g.Dial("other"); i < 10; i++ { // reduces it
 			_, _ = g.open(ctx, other, shareFollow, fmt.Sprint(i))
 		}
-		if err := conn.Invoke(ctx, shareHold, &shareRequest{Name: "k"}, new(script)); err == nil {
+		if _, err := g.open(ctx, conn, shareFollow, "k"); err == nil {
 			t.Fatalf("the streams hold %+v, want more than the share", g.Replica(0).Status().Memory)
 		}
 		err := g.Replica(0).Handover(ctx, "")

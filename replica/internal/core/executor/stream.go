@@ -33,9 +33,7 @@ type Stream struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 
-	account *admission.Account // of the caller; constant
-	charge  admission.Charge   // for all but the queues; guarded by streams.mu
-	free    func()             // ends the registration with the ledger
+	memory *admission.Holding // constant after streams.put
 
 	in         inbox
 	request    []queued // the single request of a server-streaming call, retained for checkpoints

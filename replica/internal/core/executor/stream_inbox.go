@@ -1,19 +1,19 @@
 package executor
 
 import (
-	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 // inbox queues a stream's client messages until the handler receives them. It is guarded by the
 // turn.
 type inbox struct {
-	queue   []queued
-	window  wire.Window     // of queue
-	size    int             // QueuedSize of queue
-	account *budget.Account // charged with size
-	closed  bool            // no more messages are accepted
-	reader  *coroutine      // blocked in Recv, or nil
+	queue  []queued
+	window wire.Window        // of queue
+	size   int                // QueuedSize of queue
+	memory *admission.Holding // charged with size
+	closed bool               // no more messages are accepted
+	reader *coroutine         // blocked in Recv, or nil
 }
 
 // queued is a client message with its sequence number in the stream.
@@ -29,7 +29,7 @@ func (in *inbox) put(number uint64, message []byte) {
 	in.queue = append(in.queue, queued{number, message})
 	in.window.Used += wire.WindowCost(len(message))
 	in.size += QueuedSize(message)
-	in.account.Add(QueuedSize(message))
+	in.memory.Add(QueuedSize(message))
 }
 
 func (in *inbox) take() queued {
@@ -45,12 +45,12 @@ func (in *inbox) take() queued {
 	}
 	in.window.Used -= wire.WindowCost(len(next.message))
 	in.size -= QueuedSize(next.message)
-	in.account.Add(-QueuedSize(next.message))
+	in.memory.Add(-QueuedSize(next.message))
 	return next
 }
 
 // close discards the queued messages.
 func (in *inbox) close() {
-	in.account.Add(-in.size)
+	in.memory.Add(-in.size)
 	*in = inbox{closed: true}
 }

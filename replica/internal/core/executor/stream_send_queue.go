@@ -5,10 +5,10 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
-	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
 )
 
@@ -52,15 +52,15 @@ type sendQueue struct {
 
 	mu sync.Mutex // guards the fields below
 	Progress
-	acked      uint64          // the last output that the client acknowledged
-	outputs    []Output        // unacknowledged, including the final status
-	window     wire.Window     // of outputs
-	size       int             // QueuedSize of outputs
-	account    *budget.Account // charged with size
-	headerSent bool            // header metadata can no longer be set
-	ended      bool            // the handler has returned
-	sender     Sender          // nil if none is attached
-	senderSeq  uint64          // the highest number passed to attach
+	acked      uint64             // the last output that the client acknowledged
+	outputs    []Output           // unacknowledged, including the final status
+	window     wire.Window        // of outputs
+	size       int                // QueuedSize of outputs
+	memory     *admission.Holding // charged with size
+	headerSent bool               // header metadata can no longer be set
+	ended      bool               // the handler has returned
+	sender     Sender             // nil if none is attached
+	senderSeq  uint64             // the highest number passed to attach
 }
 
 // recordInput records an input and discards the outputs that it acknowledges. ok is false if the
@@ -84,7 +84,7 @@ func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, f
 func (out *sendQueue) discardUpTo(upTo uint64) {
 	n := int(upTo - out.acked)
 	for _, o := range out.outputs[:n] {
-		out.window.Used -= o.WindowCost()
+		out.addToWindow(-o.WindowCost())
 		out.addSize(-QueuedSize(o.Message))
 	}
 	out.acked = upTo
@@ -143,7 +143,7 @@ func (out *sendQueue) add(o Output) {
 	known := o.known
 	o.known = nil
 	out.outputs = append(out.outputs, o)
-	out.window.Used += o.WindowCost()
+	out.addToWindow(o.WindowCost())
 	out.addSize(QueuedSize(o.Message))
 	out.runtime.current.out.addOutput(out.openedAt, o.Number, o.Type, o.Message, known, o.End)
 	out.ended = out.ended || o.End != nil
@@ -151,22 +151,30 @@ func (out *sendQueue) add(o Output) {
 
 func (out *sendQueue) addSize(by int) {
 	out.size += by
-	out.account.Add(by)
+	out.memory.Add(by)
 }
 
-// setAccount moves the current and future usage to a, which may be nil.
-func (out *sendQueue) setAccount(a *budget.Account) {
-	out.mu.Lock()
-	defer out.mu.Unlock()
-	out.account.Add(-out.size)
-	out.account = a
-	a.Add(out.size)
+// addToWindow changes the used part of the window. The stream is blocked while that is full.
+func (out *sendQueue) addToWindow(cost int) {
+	if out.window.IsFull() {
+		out.memory.Unblock()
+	}
+	out.window.Used += cost
+	if out.window.IsFull() {
+		out.memory.Block()
+	}
 }
 
-func (out *sendQueue) queuedBytes() int {
+// setMemory charges the current and future outputs to a new holding, or frees them if h is nil.
+func (out *sendQueue) setMemory(h *admission.Holding) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	return out.size
+	out.memory.Add(-out.size)
+	out.memory = h
+	if out.window.IsFull() {
+		h.Block()
+	}
+	h.Add(out.size)
 }
 
 func (out *sendQueue) hasEnded() bool {

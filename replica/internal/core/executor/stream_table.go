@@ -57,15 +57,16 @@ func (ss *streams) put(st *Stream) {
 		ss.calls[st.ID.Session] = sessionStreams{}
 	}
 	ss.calls[st.ID.Session][st.ID.SeqNum] = st
-	st.account = ss.m.Ledger.AccountOf(wire.Principal(st.caller), uint64(st.ID.Session), nil)
-	account := &st.account.Streams
+
+	account := ss.m.Ledger.AccountOf(wire.Principal(st.caller), uint64(st.ID.Session), nil)
+	st.memory = account.OpenOrdered(func() bool { return ss.abortOverShare(st) })
+	st.memory.Identify(admission.StreamID{Session: uint64(st.ID.Session), Call: uint64(st.ID.SeqNum)})
 	request := st.Request()
 	size := admission.Overhead + admission.MetadataSize(st.caller) + len(request) + st.Method.Expansion(request)
-	st.charge.Set(account, size)
-	st.in.account = account
-	account.Add(st.in.size)
-	st.out.setAccount(account)
-	st.free = st.account.Hold(func() int { return ss.reclaim(st) })
+	st.memory.Keep(size)
+	st.memory.Add(st.in.size)
+	st.in.memory = st.memory
+	st.out.setMemory(st.memory)
 }
 
 // chargeState updates the charge for the StreamState of a handler that has blocked. Measuring takes
@@ -78,38 +79,32 @@ func chargeState(c *coroutine) {
 		return
 	}
 	r := &st.resume
-	ss := st.runtime.m.streams
 	r.untilMeasured -= bytesPerRun
 	if r.untilMeasured > 0 {
 		return
 	}
 	encoded, _ := proto.Marshal(r.state) // it returns the part before an invalid field
 	size := len(encoded) + wire.SizerOf(r.state.ProtoReflect().Descriptor()).Expansion(encoded)
-	ss.mu.Lock()
-	defer ss.mu.Unlock()
-	if bytes := st.charge.Bytes(); bytes > 0 { // otherwise it is discharged
-		st.charge.Set(&st.account.Streams, bytes+size-r.size)
-	}
+	st.memory.Keep(size - r.size)
 	r.size = size
 	r.untilMeasured = max(size/8, admission.Overhead)
 }
 
 // discharge undoes the charges of put. The caller must hold streams.mu.
 func (st *Stream) discharge() {
-	st.free()
-	st.charge.Free()
-	st.out.setAccount(nil)
+	st.memory.Close()
+	st.out.setMemory(nil)
 }
 
-// reclaim makes the primary abort a running stream, and returns how many bytes that will free.
-func (ss *streams) reclaim(st *Stream) int {
+// abortOverShare makes the primary abort a running stream, and reports whether it will.
+func (ss *streams) abortOverShare(st *Stream) bool {
 	if !ss.m.isLeading() || !st.isRunning() {
-		return 0
+		return false
 	}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	ss.overShare[st.ID] = struct{}{}
-	return st.charge.Bytes() + st.out.queuedBytes()
+	return true
 }
 
 // TakeOverShare returns the streams that the primary must abort because their callers hold too much

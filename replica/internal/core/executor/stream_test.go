@@ -512,7 +512,7 @@ func TestStreamOverShareIsListedOnce(t *testing.T) {
 	s := newScript(t, true, echo)
 	id := s.open(1, "")
 	s.leading.Store(&leader{ctx: t.Context()})
-	s.Stream(id).account.Streams.Add(s.Ledger.Memory.Limit())
+	s.Stream(id).memory.Add(s.Ledger.Memory.Limit())
 	for range 3 {
 		s.Ledger.Reclaim()
 	}

@@ -124,7 +124,7 @@ func (w *wait) evaluate() {
 	reads := tx.TakeReads()
 	w.st.commit()
 	if !w.met && reads != nil { // cond may have used a table in an invalid way
-		w.watch = rt.app.tables.Watch(reads, &w.st.account.Streams, w.handleCommit)
+		w.watch = rt.app.tables.Watch(reads, w.st.memory, w.handleCommit)
 	}
 }
 

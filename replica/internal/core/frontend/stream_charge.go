@@ -3,6 +3,8 @@ package frontend
 import (
 	"sync"
 	"time"
+
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
 const (
@@ -19,12 +21,13 @@ const (
 // A sendCharge charges the memory of one stream's send: the message at once, and the queue before
 // it only if the send is blocked. It is safe for concurrent use.
 type sendCharge struct {
-	charge func(bytes int) // constant; frees the bytes if they are negative
+	memory *admission.Holding // constant
 
 	mu      sync.Mutex // guards the fields below; the member's mutex may follow it
 	timer   *time.Timer
 	charged int
-	queue   int // what the timer will charge
+	queue   int  // what the timer will charge
+	blocked bool // the timer has charged it
 }
 
 // begin charges a send until end is called. The sizes are in bytes.
@@ -32,7 +35,7 @@ func (s *sendCharge) begin(message, queue int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.charged += message
-	s.charge(message)
+	s.memory.Add(message)
 	s.queue = queue
 	if s.timer == nil {
 		s.timer = time.AfterFunc(blockedSendTimeout, s.chargeQueue)
@@ -45,8 +48,16 @@ func (s *sendCharge) begin(message, queue int) {
 func (s *sendCharge) chargeQueue() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.queue == 0 {
+		return
+	}
+
+	if !s.blocked {
+		s.blocked = true
+		s.memory.Block()
+	}
 	s.charged += s.queue
-	s.charge(s.queue)
+	s.memory.Add(s.queue)
 	s.queue = 0
 }
 
@@ -56,6 +67,10 @@ func (s *sendCharge) end() {
 	defer s.mu.Unlock()
 	s.timer.Stop()
 	s.queue = 0
-	s.charge(-s.charged)
+	s.memory.Add(-s.charged)
 	s.charged = 0
+	if s.blocked {
+		s.blocked = false
+		s.memory.Unblock()
+	}
 }

@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
@@ -13,12 +14,11 @@ import (
 // one goroutine read the RPC at all times, so that neither direction blocks the other. It is safe
 // for concurrent use.
 type readQueue struct {
-	charge func(bytes int) // constant; frees the bytes if they are negative
+	memory *admission.Holding // constant
 
-	mu      sync.Mutex // guards the fields below
+	mu      sync.Mutex // guards the fields below; the member's mutex may follow it
 	changed sync.Cond
 	err     error // set when the call has ended
-	charged int
 
 	requests      []queuedRequest
 	requestWindow wire.Window
@@ -43,28 +43,21 @@ type sentResponse struct {
 	cost   int
 }
 
-func newReadQueue(charge func(bytes int)) *readQueue {
-	q := &readQueue{charge: charge}
+func newReadQueue(memory *admission.Holding) *readQueue {
+	q := &readQueue{memory: memory}
 	q.changed.L = &q.mu
 	return q
 }
 
-// update runs f under the lock, unless the call has ended. It then charges what f has added to
-// q.charged, and wakes the waiters.
+// update runs f under the lock, unless the call has ended. It then wakes the waiters.
 func (q *readQueue) update(f func() error) error {
+	defer q.changed.Broadcast()
 	q.mu.Lock()
-	before := q.charged
-	err := q.err
-	if err == nil {
-		err = f()
+	defer q.mu.Unlock()
+	if q.err != nil {
+		return q.err
 	}
-	added := q.charged - before
-	q.mu.Unlock()
-	if added != 0 {
-		q.charge(added)
-	}
-	q.changed.Broadcast()
-	return err
+	return f()
 }
 
 // await blocks until ready, which runs under the lock, returns true or the call ends.
@@ -81,9 +74,12 @@ func (q *readQueue) await(ready func() bool) error {
 func (q *readQueue) stop(err error) {
 	_ = q.update(func() error {
 		q.err = err
+		for _, r := range q.requests {
+			q.memory.Add(-executor.QueuedSize(r.message))
+		}
+		q.memory.Add(-q.lastSize)
 		q.requests = nil
 		q.last = nil
-		q.charged = 0
 		return nil
 	})
 }
@@ -97,7 +93,7 @@ func (q *readQueue) putRequest(number uint64, message []byte) error {
 		q.requests = append(q.requests, queuedRequest{number, message})
 		q.newest = number
 		q.requestWindow.Used += wire.WindowCost(len(message))
-		q.charged += executor.QueuedSize(message)
+		q.memory.Add(executor.QueuedSize(message))
 		return nil
 	})
 }
@@ -137,7 +133,7 @@ func (q *readQueue) takeRequest() (next queuedRequest, err error) {
 		q.requests[0] = queuedRequest{}
 		q.requests = q.requests[1:]
 		q.requestWindow.Used -= wire.WindowCost(len(next.message))
-		q.charged -= executor.QueuedSize(next.message)
+		q.memory.Add(-executor.QueuedSize(next.message))
 		return nil
 	})
 	return next, err
@@ -147,9 +143,9 @@ func (q *readQueue) takeRequest() (next queuedRequest, err error) {
 // charges the bytes that decoding will add.
 func (q *readQueue) putLast(message []byte, expansion int) error {
 	return q.update(func() error {
-		q.charged -= q.lastSize
+		q.memory.Add(-q.lastSize)
 		q.lastSize = len(message) + expansion
-		q.charged += q.lastSize
+		q.memory.Add(q.lastSize)
 		q.last = message
 		q.hasLast = true
 		return nil
@@ -166,12 +162,20 @@ func (q *readQueue) awaitLast() (message []byte, err error) {
 }
 
 // awaitWindow blocks while the window of the responses is full, and returns its free bytes.
-func (q *readQueue) awaitWindow() (free int, err error) {
-	err = q.await(func() bool {
-		free = wire.WindowSize - q.responseWindow.Used
-		return !q.responseWindow.IsFull()
-	})
-	return free, err
+// Meanwhile it charges the bytes of the message that waits.
+func (q *readQueue) awaitWindow(waiting int) (free int, err error) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.responseWindow.IsFull() {
+		q.memory.Block()
+		q.memory.Add(waiting)
+		for q.err == nil && q.responseWindow.IsFull() {
+			q.changed.Wait()
+		}
+		q.memory.Add(-waiting)
+		q.memory.Unblock()
+	}
+	return wire.WindowSize - q.responseWindow.Used, q.err
 }
 
 // recordResponse adds a sent response to the window, unless its credit has already arrived.

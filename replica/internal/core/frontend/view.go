@@ -34,7 +34,7 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	defer end(nil)
 	account := s.ledger().Account(connectionOf(ctx))
 	size := rpcSize(ctx)
-	if err := account.Admit(size); err != nil {
+	if err := account.AdmitOpen(size); err != nil {
 		return err
 	}
 	account.Sessions.Add(size)

@@ -35,6 +35,7 @@ type Request struct {
 	stage      requestStage
 	noShed     bool // see wire.Header
 	throttled  bool // it has waited for a peer to catch up, or for a quota
+	streaming  bool // an RPC or an input of a streaming call
 	MidStream  bool // belongs to an open stream, so it waits for MinInSync instead of failing
 }
 

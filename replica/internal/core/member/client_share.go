@@ -58,6 +58,9 @@ func (cl *clients) admitCall(r *Request, a *admission.Account) error {
 		return a.AdmitInput(int(r.bytes))
 	}
 	cl.m.Executor.DiscardReplies(r.Session, r.AnsweredUpTo, nil)
+	if r.streaming {
+		return a.AdmitOpen(int(r.bytes))
+	}
 	return a.Admit(int(r.bytes))
 }
 
@@ -191,7 +194,7 @@ func (cl *clients) verify(s orderstate.Session, principal string) *admission.Acc
 func (cs *ClientStream) admit() error {
 	a := cs.m.Executor.Ledger.Account(cs.host)
 	if !cs.nonce.IsForwarding() && !cs.m.clients.hasSession(cs.nonce) {
-		if err := a.Admit(cs.bytes); err != nil {
+		if err := a.AdmitOpen(cs.bytes); err != nil {
 			return err
 		}
 	}
@@ -222,7 +225,7 @@ func (cl *clients) setPayer(s orderstate.Session, info *sessionInfo, a *admissio
 	}
 	if !info.forwarding {
 		end := func() int { return cl.reclaimSession(s, info) }
-		info.frees = []func(){a.Hold(end), info.own.Hold(end)}
+		info.frees = []func(){a.RegisterSession(end), info.own.RegisterSession(end)}
 	}
 }
 
@@ -294,15 +297,12 @@ func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
 	return info != nil && info.payer != nil && info.payer.Sessions.Bytes() > info.payer.Usage().SessionLimit()
 }
 
-// ReclaimEarly reclaims without waiting for the next periodic round if streams have outgrown the
-// memory limit. Streams grow after they are admitted, so each calls it with the bytes of every
-// new charge.
-func (m *State) ReclaimEarly(bytes int) {
-	if m.Executor.Ledger.RecordGrowth(bytes) {
-		m.mu.Lock()
-		defer m.mu.Unlock()
-		m.reclaim()
-	}
+// ReclaimEarly reclaims without waiting for the next periodic round. It is the OnGrowth of the
+// ledger, so no stream may call Holding.Add while it holds mu.
+func (m *State) ReclaimEarly() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.reclaim()
 }
 
 // reportNegativeAccount logs an error if the replica has freed memory that it had not charged.

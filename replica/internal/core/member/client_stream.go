@@ -352,6 +352,7 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 		pr.updateMode(m.Clock())
 	}
 	if part == 0 {
+		m.Executor.Ledger.Tick()
 		m.reclaim()
 		m.reportNegativeAccount()
 	}

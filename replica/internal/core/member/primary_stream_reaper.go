@@ -39,14 +39,9 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		return due
 	}
 	r.lastCheck = now
-	isAborting := func(id orderstate.MessageID) bool {
-		_, waiting := r.aborting.Load(id)
-		return waiting
-	}
-	due.Evicted = slices.DeleteFunc(m.Executor.TakeOverShare(), isAborting)
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
 		for _, q := range calls {
-			if id := (orderstate.MessageID{Session: s, SeqNum: q}); !isAborting(id) {
+			if id := (orderstate.MessageID{Session: s, SeqNum: q}); !r.isAborting(id) {
 				due.Calls = append(due.Calls, id)
 			}
 		}
@@ -77,6 +72,18 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		r.blockedSince = 0
 	}
 	return due
+}
+
+// Reclaim reclaims memory, and returns the calls to abort because their callers hold too much.
+func (r *StreamReaper) Reclaim() StreamAborts {
+	m := r.pr.m
+	m.ReclaimEarly()
+	return StreamAborts{Evicted: slices.DeleteFunc(m.Executor.TakeOverShare(), r.isAborting)}
+}
+
+func (r *StreamReaper) isAborting(id orderstate.MessageID) bool {
+	_, waiting := r.aborting.Load(id)
+	return waiting
 }
 
 // IsEmpty reports whether there is nothing to abort.

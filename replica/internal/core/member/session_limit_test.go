@@ -182,7 +182,8 @@ func TestSendThatOutlastsItsRPCAbortsNoOtherStream(t *testing.T) {
 		older := open()
 		defer older.Close()
 		newer := open()
-		newer.ChargeSend(memory)
+		m.Executor.Ledger.OnGrowth = m.ReclaimEarly
+		newer.Memory.Add(memory)
 		if newer.Ctx.Err() == nil {
 			t.Fatal("the stream that exceeds the limit was not aborted")
 		}

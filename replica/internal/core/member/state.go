@@ -76,6 +76,14 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *State {
 	return m
 }
 
+// BelongsTo reports whether the replica's group has the given ID. Unlike Group, it may be called
+// while the replica is joining.
+func (m *State) BelongsTo(group uint64) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.group == group
+}
+
 // Close flushes the journal and stops the member. The incarnation's context must have ended.
 func (m *State) Close() {
 	m.mu.Lock()
