@@ -79,16 +79,21 @@ func (p *primaryLoop) startServing() (first orderstate.OrderNum, before member.C
 	}
 }
 
-// reclaimLoop aborts the ordered streams whose callers hold too much memory.
+// reclaimLoop aborts the ordered streams whose callers hold too much memory, here or at
+// their entry replica.
 func (p *primaryLoop) reclaimLoop() {
 	for {
+		var due member.StreamAborts
 		select {
 		case <-p.in.machine.Ledger.ReclaimDue():
+			due = p.primary.Reaper.Reclaim()
+		case <-p.primary.Reaper.CanceledDue:
+			due = p.primary.Reaper.TakeCanceled()
 		case <-p.primary.Ctx.Done():
 			return
 		}
 
-		if due := p.primary.Reaper.Reclaim(); !due.IsEmpty() {
+		if !due.IsEmpty() {
 			p.in.spawn(func() { p.primary.Reaper.Abort(due, p.in.spawn) })
 		}
 	}

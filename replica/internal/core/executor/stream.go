@@ -21,7 +21,7 @@ import (
 // Stream is a replicated streaming call. Every replica runs its handler and has the same stream
 // state at the same log entry. Only the primary attaches a Sender to transmit the output.
 //
-// All mutable fields except out are guarded by the turn.
+// All mutable fields except out and abandoned are guarded by the turn.
 type Stream struct {
 	ID     orderstate.MessageID // of the message that opened the stream
 	Method *Method
@@ -33,7 +33,8 @@ type Stream struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 
-	memory *admission.Holding // constant after streams.put
+	memory    *admission.Holding // constant after streams.put
+	abandoned bool               // its client no longer lists it as open; guarded by streams.mu
 
 	in         inbox
 	request    []queued // the single request of a server-streaming call, retained for checkpoints

@@ -217,6 +217,7 @@ func (m *Machine) PruneStreams(
 			delete(calls, q)
 			st.discharge()
 		default:
+			st.abandoned = true
 			running = append(running, q)
 		}
 	}
@@ -225,6 +226,16 @@ func (m *Machine) PruneStreams(
 	}
 	slices.Sort(running)
 	return running
+}
+
+// removeIfAbandoned removes a stream that has just ended if no client will fetch its outputs.
+func (ss *streams) removeIfAbandoned(st *Stream) {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	if st.abandoned {
+		delete(ss.calls[st.ID.Session], st.ID.SeqNum)
+		st.discharge()
+	}
 }
 
 // RunningStreams returns the streams of a session whose handlers have not returned.

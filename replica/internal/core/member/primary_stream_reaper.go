@@ -18,6 +18,18 @@ type StreamReaper struct {
 	blockedSince time.Duration
 	lastCheck    time.Duration
 	aborting     sync.Map // the IDs of the calls whose abort waits for a key
+
+	// CanceledDue has capacity 1, and signals that TakeCanceled has calls to return.
+	CanceledDue chan struct{}
+	canceled    []orderstate.MessageID
+	// queued has the calls that abortSoon has seen since the last check. Each report of a session
+	// repeats them, and each repetition would otherwise add an entry to the log.
+	queued map[orderstate.MessageID]bool
+}
+
+func newStreamReaper(pr *Primary, began time.Duration) *StreamReaper {
+	return &StreamReaper{pr: pr, began: began, CanceledDue: make(chan struct{}, 1),
+		queued: map[orderstate.MessageID]bool{}}
 }
 
 // StreamAborts lists abandoned streaming calls. If Join is set, all non-resumable calls must also
@@ -39,6 +51,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		return due
 	}
 	r.lastCheck = now
+	clear(r.queued)
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
 		for _, q := range calls {
 			if id := (orderstate.MessageID{Session: s, SeqNum: q}); !r.isAborting(id) {
@@ -71,6 +84,27 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		due.Join = true
 		r.blockedSince = 0
 	}
+	return due
+}
+
+// abortSoon queues calls for TakeCanceled, so that they need not wait for Due. It requires mu.
+func (r *StreamReaper) abortSoon(s orderstate.Session, calls []orderstate.SeqNum) {
+	for _, q := range calls {
+		id := orderstate.MessageID{Session: s, SeqNum: q}
+		if !r.queued[id] && !r.isAborting(id) {
+			r.queued[id] = true
+			r.canceled = append(r.canceled, id)
+			signal(r.CanceledDue)
+		}
+	}
+}
+
+// TakeCanceled returns the calls that entry replicas have canceled since its last call.
+func (r *StreamReaper) TakeCanceled() StreamAborts {
+	r.pr.m.mu.Lock()
+	defer r.pr.m.mu.Unlock()
+	due := StreamAborts{Calls: r.canceled}
+	r.canceled = nil
 	return due
 }
 
