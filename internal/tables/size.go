@@ -97,4 +97,4 @@ func (c *Catalog) Measure(checkpoint io.Reader) (size int, err error) {
 
 // OutboxFootprint returns a lower bound on the footprint of a one-way call with a request of the
 // given size.
-func OutboxFootprint(requestBytes int) int { return rowOverhead + outboxOverhead + requestBytes }
+func OutboxFootprint(requestBytes int) int { return outboxOverhead + itemFootprint(requestBytes) }

@@ -93,15 +93,16 @@ const minStreamAllowance = 1 << 10
 
 // DecideStream returns the flags for a turn of a stream that is expected to add the given bytes.
 // The caller must add their allowance to Streams until the turn ends, unless it is Unlimited.
+// otherClassWaits is set if the turn could wake a stream of another class.
 //
 // The handler cannot wait for a decision, so the allowance must be large, and yet leave space for
 // the turns that overlap it: one turn gets half of the free space, and the others far less.
-func (u Usage) DecideStream(class Class, expected int) Flags {
+func (u Usage) DecideStream(class Class, expected int, otherClassWaits bool) Flags {
 	f := u.commonFlags(class)
 	if u.Quota == math.MaxInt {
 		return f
 	}
-	if u.isFull() {
+	if otherClassWaits && u.isFull() {
 		f |= OneMethod
 	}
 	if f&Exceeded != 0 {

@@ -37,7 +37,7 @@ func TestDecide(t *testing.T) {
 func TestNoQuotaAllowsEverything(t *testing.T) {
 	t.Parallel()
 	u := Usage{Quota: math.MaxInt, Size: 1 << 20}
-	stream := u.DecideStream(Add, 0)
+	stream := u.DecideStream(Add, 0, false)
 	if f := u.Decide(Call{History: new(History)}) | stream; f != 0 || f.Allowance() != Unlimited {
 		t.Errorf("flags %08b with allowance %d", f, f.Allowance())
 	}
@@ -52,7 +52,7 @@ func TestGrantsAndAllowancesFitARestore(t *testing.T) {
 			allowed += u.Decide(Call{Open: open, History: new(History)}).Allowance()
 		}
 		for range 1000 {
-			u.Streams += u.DecideStream(Finish, quota/100).Allowance()
+			u.Streams += u.DecideStream(Finish, quota/100, false).Allowance()
 		}
 		for growth := 2 * quota; growth > 0; growth /= 2 {
 			for class := Add; class <= OwnOutbox; class++ {
@@ -72,7 +72,7 @@ func TestOverlappingStreamsGetLargeAllowances(t *testing.T) {
 	t.Parallel()
 	u := Usage{Quota: 256 << 20}
 	for turn := range 64 {
-		bytes := u.DecideStream(Add, 0).Allowance()
+		bytes := u.DecideStream(Add, 0, false).Allowance()
 		if bytes < 512<<10 {
 			t.Fatalf("turn %d may add %d bytes", turn, bytes)
 		}

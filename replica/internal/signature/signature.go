@@ -113,19 +113,32 @@ func (r *Keyring) Sign(c Call) string {
 // IsOwn reports whether signature names this replica's key. It does not verify the signature.
 func (r *Keyring) IsOwn(signature string) bool { return strings.HasPrefix(signature, r.own.id) }
 
+// HasKey reports whether Verify can check signature without fetching a key.
+func (r *Keyring) HasKey(signature string) bool {
+	id, _, sender, ok := parse(signature)
+	if !ok {
+		return false
+	}
+	return r.own.hasID(id) || r.storedKey(sender).hasID(id)
+}
+
+// parse splits a value of MetadataKey.
+func parse(signature string) (id, sum string, sender Sender, ok bool) {
+	if len(signature) < idSize+sha256.Size {
+		return "", "", Sender{}, false
+	}
+	sender.Group, sender.Replica, ok = strings.Cut(signature[idSize+sha256.Size:], "\x00")
+	return signature[:idSize], signature[idSize : idSize+sha256.Size], sender, ok
+}
+
 // Verify returns nil if a replica of the service has made signature for c, and ErrInvalid if none
 // has. Any other error means that the sender's key is unavailable, which may be temporary.
 func (r *Keyring) Verify(ctx context.Context, signature string, c Call) error {
-	if len(signature) < idSize+sha256.Size {
-		return ErrInvalid
-	}
-	id := signature[:idSize]
-	sum := signature[idSize : idSize+sha256.Size]
-	group, replica, ok := strings.Cut(signature[idSize+sha256.Size:], "\x00")
+	id, sum, sender, ok := parse(signature)
 	if !ok {
 		return ErrInvalid
 	}
-	k, err := r.keyOf(ctx, Sender{group, replica}, id)
+	k, err := r.keyOf(ctx, sender, id)
 	if err != nil {
 		return err
 	}

@@ -3,12 +3,14 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/replica"
@@ -187,6 +189,86 @@ func TestWaitingStreamUsesTheReserveOfItsOwnMethod(t *testing.T) {
 			}, withReserve(replica.ReserveClaiming, workerStream))
 		})
 	}
+}
+
+// The second waiter undoes the change, so the first sees it only if it resumes in the same turn.
+func TestFullGroupWakesStreamsWithEqualDeclarationsInTheSameTurn(t *testing.T) {
+	set := func(text string) func(context.Context, string) error {
+		return func(ctx context.Context, key string) error {
+			putText(ctx, key, text)
+			return nil
+		}
+	}
+	await := func(ctx context.Context, key string) error {
+		return understudy.Wait(ctx, 10*time.Second, func() bool {
+			row, _ := rowTable.Get(ctx, key)
+			return row.GetValue() == "1"
+		})
+	}
+	f := funcs{"add": putKilobyte, "signal": set("1"), "reset": set("0"), "await": await}
+
+	withFuncStreams(t, f, func(_ *testing.T, g *rowGroup) {
+		g.want(funcsRun, "q", "reset", "0")
+		g.fillUp(funcsRun, "add")
+		first := g.open(g.conn, workerStream, "q").send("await")
+		time.Sleep(time.Second)
+		second := g.open(g.conn, producerStream, "q").send("await").send("reset")
+		time.Sleep(time.Second)
+
+		g.open(g.conn, producerStream, "q").send("signal").want("signal")
+		second.want("await").want("reset")
+		first.want("await")
+	})
+}
+
+// The delivery takes the state from about half of its quota to 113 %.
+func TestLargeDeliveryFromAnotherShardUsesTheReserveOfAGroupWithSpace(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newTellers(t, nil)
+		c.AddShard("s1", 1)
+		target := c.AddShard("s2", 1)
+		c.InitShards()
+		first := strings.Repeat("a", 200)
+		second := strings.Repeat("b", 200)
+		target.TakeKeys(first, second)
+
+		conn := c.Dial("client")
+		payAccount(t, conn, first, transport.CallGroup("test.s1"))
+		wantCredits(t, conn, first, 1)
+		setStateQuota(t, target, 2*primaryStatus(target).State.Bytes*100/113, 0)
+
+		payAccount(t, conn, second, transport.CallGroup("test.s1"))
+		wantCredits(t, conn, second, 1)
+	})
+}
+
+// The method is not internal, so the receiver has had no reason to fetch the sender's key.
+func TestFullShardFetchesTheKeyOfASender(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var self *grpc.ClientConn
+		f := funcs{"add": putKilobyte, "store": markFired, "post": func(ctx context.Context, _ string) error {
+			return self.Invoke(ctx, funcsPost, &rowScript{Name: "store", Oneofs: []string{"inbox"}}, new(emptypb.Empty))
+		}}
+		g := newFuncs(t, 0, func() funcs { return f }, understudytest.EachReplica(func(string) []replica.Option {
+			return []replica.Option{replica.WithCallees(self)}
+		}))
+		self = g.Dial("self")
+		sender := g.AddShard("s1", 1)
+		full := g.AddShard("s2", 1)
+		g.InitShards()
+		sender.TakeKeys("sender")
+		full.TakeKeys("inbox")
+
+		_, err := g.call(time.Minute, funcsRun, "inbox/old", "add")
+		mustSucceed(t, err)
+		setStateQuota(t, full, primaryStatus(full).State.Bytes, 0)
+
+		g.want(funcsRun, "sender", "post", "")
+		time.Sleep(5 * time.Second)
+		g.want(funcsRun, "inbox", "", "fired")
+	})
 }
 
 func TestDeliveryFromAnotherShardUsesTheReserve(t *testing.T) {

@@ -171,23 +171,27 @@ func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 }
 
 func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
-	const quota = 32 << 10
 	for name, tt := range map[string]struct {
 		method string
 		fanOut int
+		size   int // of the text that each one-way call carries and stores
+		quota  int
 	}{
-		"single calls":              {funcsRun, 1},
-		"finishing calls":           {funcsFinish, 1},
-		"a fan-out above the quota": {funcsFinish, 80},
+		"single calls":              {funcsRun, 1, 5, 32 << 10},
+		"finishing calls":           {funcsFinish, 1, 5, 32 << 10},
+		"large finishing calls":     {funcsFinish, 1, 10_000, 256 << 10},
+		"a fan-out above the quota": {funcsFinish, 80, 5, 32 << 10},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				var self *grpc.ClientConn
 				released := make(chan struct{})
-				f := funcs{"store": markFired, "post": func(ctx context.Context, key string) error {
+				text := strings.Repeat("x", tt.size)
+				store := func(ctx context.Context, key string) error { return appendTo(ctx, key, text) }
+				f := funcs{text: store, "post": func(ctx context.Context, key string) error {
 					for i := range tt.fanOut {
-						request := &rowScript{Name: "store", Oneofs: []string{fmt.Sprint("inbox/", key, "/", i)}}
+						request := &rowScript{Name: text, Oneofs: []string{fmt.Sprint("inbox/", key, "/", i)}}
 						if err := self.Invoke(ctx, funcsPost, request, new(emptypb.Empty)); err != nil {
 							return err
 						}
@@ -201,7 +205,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 					return err
 				}}
 				options := understudytest.EachReplica(func(string) []replica.Option {
-					return append(workerOptions(quota), replica.WithCallees(self))
+					return append(workerOptions(tt.quota), replica.WithCallees(self))
 				})
 				g := newFuncs(t, 0, func() funcs { return f }, options)
 				self = g.Dial("self")
@@ -211,7 +215,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 				}
 				wait := g.start(funcsRun, "inbox", "hold", "") // delays the deliveries
 				posted := g.fillUp(tt.method, "post")
-				if s := g.state(); s.Bytes < quota {
+				if s := g.state(); s.Bytes < tt.quota {
 					t.Errorf("after %d calls: %+v", posted, s)
 				}
 				g.wantRestorableState()
@@ -221,7 +225,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 				if s := primaryStatus(g.Cluster).Outbox; s.Calls > 0 || s.Dead > 0 {
 					t.Errorf("the outbox has %+v, and the state %+v", s, g.state())
 				}
-				g.want(funcsRun, fmt.Sprint("inbox/full", posted-1, "/", tt.fanOut-1), "", "fired")
+				g.want(funcsRun, fmt.Sprint("inbox/full", posted-1, "/", tt.fanOut-1), "", text)
 				g.wantNoMismatch()
 			})
 		})

@@ -93,6 +93,19 @@ func (w *wait) needsOwnTurn() bool {
 	return rt.runsOneMethod() && rt.current.stream.Method != w.st.Method
 }
 
+// mayWakeOtherClass reports whether a stream waits at the turn's key whose method has another
+// reserve option than the turn's. The turn must belong to a stream, and hold its key.
+func (t *Turn) mayWakeOtherClass() bool {
+	ss := t.m.streams
+	ss.mu.Lock()
+	rt := ss.byKey[t.keys[0]]
+	ss.mu.Unlock()
+
+	return rt != nil && slices.ContainsFunc(rt.waiting, func(c *coroutine) bool {
+		return c.wait != nil && c.wait.st.Method.Reserve != t.method.Reserve
+	})
+}
+
 // runsOneMethod reports whether the current turn has the flag quota.OneMethod.
 func (rt *streamRuntime) runsOneMethod() bool {
 	return rt.isKeyed() && rt.current.stream != nil && rt.current.flags()&quota.OneMethod != 0

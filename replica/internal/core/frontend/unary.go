@@ -421,7 +421,13 @@ func (c *call) execute(ctx context.Context) (*replies.Reply, error) {
 	case c.invocation.Method.ReadOnly:
 		return c.readOrdered(ctx)
 	}
-	return c.order(ctx)
+
+	reply, err := c.order(ctx)
+	if err != nil {
+		return nil, err
+	}
+	c.fetchKeyIfRefused(ctx, codes.Code(reply.Code()))
+	return reply, nil
 }
 
 // order orders the request (FIG. 7) and runs the handler, unless an earlier attempt has done so.

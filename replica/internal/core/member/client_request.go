@@ -226,9 +226,6 @@ func (pr *Primary) finishArrival(id orderstate.MessageID) {
 // Admitted reports whether Admit has succeeded.
 func (r *Request) Admitted() bool { return r.primary != nil }
 
-// MayNeedReserve reports whether an admitted request finds the state near its quota, or above it.
-func (r *Request) MayNeedReserve() bool { return r.primary.m.Executor.IsNearlyFull() }
-
 // TakeTurn locks the request's keys and orders it (FIG. 7). On success the caller must run the turn
 // and call EndTurn, even if ctx ends, because the backups execute it too. rank is that of a call
 // that has waited for a change, or 0.
