@@ -3,6 +3,7 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -17,6 +18,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 var headlines = understudy.NewTopic[*newspb.Article]("headlines", "number", 100)
@@ -450,6 +452,17 @@ func TestStalenessOfASubscriberIsBounded(t *testing.T) {
 			}
 		})
 	}
+
+	// The event arrives after its lease, so the client holds it for backups that never get it.
+	newsroom{}.run(t, "late event", 3, func(g *newsGroup) {
+		writer := g.Dial("writer")
+		g.publishOn(writer, "a", "first")
+		s := g.open(g.Dial("reader"), 0, "first")
+		g.Network().SetBandwidth(simnet.Link{To: "reader"}, simnet.Mbit)
+		isolateWithPrimary(g.Cluster, "reader", 3)
+		g.publishOn(writer, "a", strings.Repeat("x", 300_000))
+		g.wantEnd(s, codes.Unavailable, "may be stale")
+	}, understudytest.Level(understudy.Reflected))
 
 	newsroom{}.run(t, "idle without etcd", 2, func(g *newsGroup) {
 		g.publish("first")
