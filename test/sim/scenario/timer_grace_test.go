@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"testing"
@@ -250,4 +251,49 @@ func TestLeaseWaitsForABlockedRenewal(t *testing.T) {
 			})
 		}
 	}
+}
+
+// The lease stops waiting for its renewal after 30 s, but the outage has not ended by then.
+func TestLeaseGetsGracePeriodsWhileItsRenewalStaysBlocked(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		blocked time.Duration
+		want    string
+	}{{40 * time.Second, "held"}, {190 * time.Second, ""}} {
+		f := funcs{
+			"acquire": acquireLease,
+			"hold":    func(ctx context.Context, _ string) error { return sleepInEffect(ctx, c.blocked) },
+		}
+		withFuncs(t, 1, f, func(t *testing.T, g *rowGroup) {
+			g.want(funcsRun, "ada/session", "acquire", "held")
+			_, err := g.call(time.Second, funcsRun, "ada/photo", "hold")
+			wantStatus(t, err, codes.DeadlineExceeded)
+
+			for status.Code(err) == codes.DeadlineExceeded {
+				time.Sleep(time.Second)
+				_, err = g.call(100*time.Millisecond, funcsRun, "ada", "")
+			}
+			mustSucceed(t, err)
+			g.want(funcsRun, "ada/session", "", c.want)
+		})
+	}
+}
+
+func TestEarlierStepDoesNotDelayTheRetryOfADeadLease(t *testing.T) {
+	t.Parallel()
+	die := func(ctx context.Context, _ string) error { // two side effects with one name allow no retry
+		return errors.Join(sleepInEffect(ctx, 0), sleepInEffect(ctx, time.Millisecond), errInjected)
+	}
+	w := new(wallClocks)
+	withFuncs(t, 1, leaseFuncs, func(t *testing.T, g *rowGroup) {
+		g.want(funcsRun, "timer", "acquire", "held")
+		time.Sleep(leaseTerm + time.Second)
+		g.wantTimers(0, 1)
+
+		w.set(4*time.Second, "replica0")
+		time.Sleep(time.Second)
+		deadLetters(t, g.Cluster, retryAction, "")
+		time.Sleep(time.Second)
+		g.wantTimers(0, 1) // it has fired, and failed again
+	}, understudytest.WallClocks(w.of), understudytest.Tables(rowTable, leaseTimer.Handle(die)))
 }

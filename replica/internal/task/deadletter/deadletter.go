@@ -115,6 +115,7 @@ func resolve(
 		timer.Code = 0
 		timer.Attempts = 0
 		timer.DueUs = pr.Member().Now()
+		timer.SetUs = timer.GetDueUs() // otherwise an earlier step of the time would extend a lease
 		timer.MaybeFired = false
 		next.Value = tables.EncodeTimer(timer)
 	}

@@ -14,8 +14,9 @@ import (
 // A lease has two sources of outages. The member knows those of the group and its slots. The lock
 // table knows the delays of calls whose keys cover the lease, any of which may be its renewal.
 
-// maxRenewalWait limits how long a due lease waits for a delayed call. Otherwise a caller that
-// keeps asking for a stuck key could keep the leases under its other keys forever.
+// maxRenewalWait limits how long a due lease waits for a delayed call before it uses a grace
+// period. Otherwise a caller that keeps asking for a stuck key could keep the leases under its
+// other keys forever.
 const maxRenewalWait = 30 * time.Second
 
 // decideLease sets the extension in wake, if the lease needs one, and returns timers.Done. Any
@@ -38,6 +39,9 @@ func (s *scheduler) decideLease(
 			// that order although the two times come from different clocks.
 			endUs := nowUs - (d.Age - d.Length + time.Millisecond).Microseconds()
 			ended = append(ended, &timers.Outage{EndUs: endUs, LengthUs: new(d.Length.Microseconds())})
+		} else if blocksRenewal(d, lease, nowUs) {
+			// The lease has waited for maxRenewalWait, but its holder still cannot renew it.
+			ended = append(ended, &timers.Outage{EndUs: nowUs, LengthUs: new(d.Age.Microseconds())})
 		}
 	}
 
@@ -64,14 +68,17 @@ func (s *scheduler) delaysOf(row tables.Row) []locks.Delay {
 	return s.pr.Member().Executor.App().Locks().Delays(key)
 }
 
-// isRenewalDelayed reports whether a lease must wait for a delay that began before it was due. If
-// later ones counted, the leases under a busy key would always find one.
+// isRenewalDelayed reports whether a lease must wait for one of the delays.
 func isRenewalDelayed(lease *pb.Timer, delays []locks.Delay, nowUs int64) bool {
 	overdueUs := nowUs - lease.GetDueUs()
 	if !timers.HasGraceLeft(lease) || overdueUs >= maxRenewalWait.Microseconds() {
 		return false
 	}
-	return slices.ContainsFunc(delays, func(d locks.Delay) bool {
-		return d.Length == 0 && d.Age.Microseconds() > overdueUs
-	})
+	return slices.ContainsFunc(delays, func(d locks.Delay) bool { return blocksRenewal(d, lease, nowUs) })
+}
+
+// blocksRenewal reports whether d continues, and began before the lease was due. If later delays
+// counted, the leases under a busy key would always find one.
+func blocksRenewal(d locks.Delay, lease *pb.Timer, nowUs int64) bool {
+	return d.Length == 0 && nowUs-d.Age.Microseconds() < lease.GetDueUs()
 }
