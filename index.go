@@ -15,6 +15,8 @@ import (
 //
 // Each replica derives the index from its rows: it builds the index when it loads its state, and
 // updates it with every commit. A release can therefore add or remove an index without a backfill.
+// If an index that the primary lacks takes the state above a replica's state quota, that replica
+// does not become ready.
 type Index[V proto.Message] struct {
 	declaration
 	table *Table[V]

@@ -97,6 +97,10 @@ const (
 	SlotMoves
 	// OverShare means that the caller holds too much memory.
 	OverShare
+	// ResumeFailed means that another replica could not resume the handler from a checkpoint.
+	ResumeFailed
+	// HandlerLost means that the primary itself could not resume the handler.
+	HandlerLost
 )
 
 // Message returns the ID of the entry's message.

@@ -83,7 +83,8 @@ func (c *Cluster) SaveSnapshot() ([]byte, error) {
 // running, and fails the test if the group stays up for a minute.
 //
 // The restore continues in the background, so that a test can interrupt it. wait returns its
-// result.
+// result. If the replay quarantines the replica, wait returns the reason at once, and
+// replica.Replica.Promote can still complete the restore.
 func (c *Cluster) RestoreSnapshot(i int, snapshot []byte) (wait func() error) {
 	c.t.Helper()
 	old := c.prepareReplacement(i, 0).ID

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/replica"
@@ -40,7 +41,8 @@ func (r *Release) options() []replica.Option {
 //
 // Deploy first starts those that are stopped, all at once. It then restarts the others gracefully,
 // one at a time, and waits until each is ready. It ends at the first replica that is quarantined,
-// or whose Serve returns an error, such as a [replica.MismatchError], and returns that.
+// is not ready after a minute, or whose Serve returns an error, such as a [replica.MismatchError],
+// and returns the cause.
 func (c *Cluster) Deploy(r Release, replicas ...int) error {
 	c.t.Helper()
 	var shards []*Cluster
@@ -91,14 +93,19 @@ func (c *Cluster) launch(r Release, replicas ...int) (err error) {
 	}
 	for _, i := range replicas {
 		n := c.nodes[i]
-		c.await(n.host+" to be ready", func() bool {
-			s := n.r.Load().Status()
-			return s.NotReadyReason == "" || s.Quarantine != "" || len(n.ended) > 0
-		})
-		if reason := n.r.Load().Status().Quarantine; len(n.ended) > 0 {
+		s := n.r.Load().Status()
+		isStarting := func() bool { return s.NotReadyReason != "" && s.Quarantine == "" && len(n.ended) == 0 }
+		for began := time.Now(); isStarting() && time.Since(began) < time.Minute; s = n.r.Load().Status() {
+			time.Sleep(time.Millisecond)
+		}
+
+		switch {
+		case len(n.ended) > 0:
 			err = errors.Join(err, c.AwaitExit(i))
-		} else if reason != "" {
-			err = errors.Join(err, fmt.Errorf("%s is quarantined: %s", n.host, reason))
+		case s.Quarantine != "":
+			err = errors.Join(err, fmt.Errorf("%s is quarantined: %s", n.host, s.Quarantine))
+		case s.NotReadyReason != "":
+			err = errors.Join(err, fmt.Errorf("%s is not ready: %s", n.host, s.NotReadyReason))
 		}
 	}
 	return err

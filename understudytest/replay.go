@@ -25,8 +25,11 @@ import (
 //
 //   - a turn produces a different reply, error, metadata or stream message;
 //   - the final snapshots differ (unless Snapshot's encoding itself varies);
-//   - a streaming handler cannot resume from its understudy.StreamState; or
+//   - a streaming handler cannot resume from its understudy.StreamState, after a turn or while
+//     a client that does not read blocks one of its Sends; or
 //   - a stream is used in a goroutine that was not started with understudy.Go.
+//
+// Replay blocks each Send that a full window could block, up to 100 in one turn.
 //
 // Replay creates its own synctest bubble and passes opts to [New].
 func Replay(t *testing.T, register Register, calls func(ctx context.Context, conn *grpc.ClientConn), opts ...Option) {
@@ -55,6 +58,9 @@ func Replay(t *testing.T, register Register, calls func(ctx context.Context, con
 			one, r.run(turns, modeRacing))
 		r.compare("after restoring a snapshot; check that Snapshot and Restore cover all state that the handler uses",
 			one, r.run(turns, modeRestoring))
+		if !t.Failed() {
+			r.blockEachSend(turns)
+		}
 	})
 }
 
@@ -151,6 +157,71 @@ func (r *replayer) run(turns []replay.Turn, mode replayMode) (p replayResult) {
 		p.state = state
 	}
 	return p
+}
+
+// maxBlockedSends limits the Sends that Replay blocks between two snapshots, because each one costs
+// an execution of the earlier ones.
+const maxBlockedSends = 100
+
+// blockEachSend checks that a handler resumes from each Send that can block.
+func (r *replayer) blockEachSend(turns []replay.Turn) {
+	r.t.Helper()
+	sends := 0
+	ahead := r.newExecutor() // finds the Sends
+	defer ahead.Close()
+	ahead.BlockSends(func() bool {
+		sends++
+		return false
+	})
+	base := r.newExecutor() // follows it from one snapshot to the next
+	defer base.Close()
+
+	var pending []replay.Turn
+	for _, turn := range turns {
+		output := ahead.Execute(turn)
+		synctest.Wait()
+		pending = append(pending, turn)
+		if !ahead.CanSnapshot() {
+			continue
+		}
+
+		for n := range min(sends, maxBlockedSends) {
+			if err := r.resumeFromSend(base, pending, n); err != nil {
+				r.t.Errorf("restore snapshot taken while a Send blocks in turn %d: %v", output.OrderNum, err)
+				return
+			}
+		}
+		executeAll(base, pending)
+		pending = nil
+		sends = 0
+	}
+}
+
+// resumeFromSend executes turns on a copy of base, blocks all Sends after the first n, and restores
+// the result.
+func (r *replayer) resumeFromSend(base replay.Replayer, turns []replay.Turn, n int) error {
+	blocked := r.newExecutor()
+	defer blocked.Close()
+	if _, err := blocked.RestoreFrom(base); err != nil {
+		return err
+	}
+	blocked.BlockSends(func() bool {
+		n--
+		return n < 0
+	})
+	executeAll(blocked, turns)
+
+	resumed := r.newExecutor()
+	defer resumed.Close()
+	_, err := resumed.RestoreFrom(blocked)
+	return err
+}
+
+func executeAll(exec replay.Replayer, turns []replay.Turn) {
+	for _, turn := range turns {
+		exec.Execute(turn)
+		synctest.Wait()
+	}
 }
 
 // compare reports the first difference between two runs.

@@ -89,6 +89,10 @@ func (c *faultyService) talk(stream grpc.ServerStream) error {
 		case "local": // n is missing from the StreamState
 			n++
 			text += fmt.Sprint(n)
+		case "second send": // only the first Send after a Recv never blocks
+			if err := testservice.Send(stream, "first"); err != nil {
+				return err
+			}
 		case "clock":
 			text += fmt.Sprint(time.Now())
 		case "later":
@@ -107,6 +111,24 @@ func (c *faultyService) talk(stream grpc.ServerStream) error {
 			return err
 		}
 	}
+}
+
+func TestReplayAcceptsEchoWithEmptyStreamState(t *testing.T) {
+	understudytest.Replay(t, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		c := &faultyService{Room: testservice.NewRoom()}
+		s.RegisterService(&faultyDesc, c)
+		return c
+	}, func(ctx context.Context, conn *grpc.ClientConn) {
+		stream, err := conn.NewStream(ctx, &faultyDesc.Streams[0], "/test.Faulty/Talk")
+		for i := 0; err == nil && i < 3; i++ {
+			if err = testservice.Send(stream, "line"); err == nil {
+				_, err = testservice.Receive(stream)
+			}
+		}
+		if err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // Replay reports by failing its test, so each case runs in a subprocess.
@@ -133,11 +155,12 @@ func TestReplayDetectsNondeterminism(t *testing.T) {
 		return
 	}
 	for fault, words := range map[string]string{
-		"map":       "of /test.Faulty/Talk produced different output on eight processors",
-		"clock":     "of /test.Faulty/Talk produced different output on eight processors, a second later",
-		"later":     "of /test.Faulty/Talk produced different output on eight processors",
-		"goroutine": "/test.Faulty/Talk uses its stream outside the handler's goroutine",
-		"local":     "of /test.Faulty/Talk produced different output after restoring a snapshot",
+		"map":         "of /test.Faulty/Talk produced different output on eight processors",
+		"clock":       "of /test.Faulty/Talk produced different output on eight processors, a second later",
+		"later":       "of /test.Faulty/Talk produced different output on eight processors",
+		"goroutine":   "/test.Faulty/Talk uses its stream outside the handler's goroutine",
+		"second send": "while a Send blocks",
+		"local":       "of /test.Faulty/Talk produced different output after restoring a snapshot",
 	} {
 		t.Run(fault, func(t *testing.T) {
 			t.Parallel()

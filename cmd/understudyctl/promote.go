@@ -22,6 +22,9 @@ state and release.
 A replica is also quarantined before it replays a log that another version wrote. promote then
 accepts only the replay, and fails if that finds a mismatch. Run it again to accept the mismatch.
 
+If status names a stream that cannot resume, promote accepts the loss of that stream's writes since
+the last checkpoint. It also completes a restore that has stopped with a quarantine.
+
 The command fails while an in-sync replica that is not quarantined responds. With --force the
 primary hands over to REPLICA regardless: use that to roll out a release that changes replies on
 purpose.

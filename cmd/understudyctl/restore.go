@@ -36,6 +36,9 @@ name, so that they do not create an empty group. That requires write access to e
 If etcd has the group, stop all replicas, start them with empty directories, and pass the ID from
 status to --replaces. Writes that are not in the snapshot are lost.
 
+If the replica cannot load the state, the command fails at once, and status repeats the cause. If the
+replica is quarantined, restart it with the right release, or complete the restore with promote.
+
 --timeout defaults to one hour. This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl snapshot restore greeter greeter.snap
   understudyctl snapshot restore greeter old/a --replaces 4f1c06d4b8a3e57a`,

@@ -56,6 +56,18 @@ func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _
 	return c, nil
 }
 
+// id returns the direction and the field numbers of the column, such as "-5.2".
+func (c *column) id() string {
+	var b []byte
+	if c.descending {
+		b = append(b, '-')
+	}
+	for _, parent := range c.parents {
+		b = fmt.Appendf(b, "%d.", parent.Number())
+	}
+	return string(fmt.Append(b, c.field.Number()))
+}
+
 // messageWireType returns the wire type of a field that holds a message. A field with the feature
 // DELIMITED is encoded like a proto2 group.
 func messageWireType(f protoreflect.FieldDescriptor) protowire.Type {

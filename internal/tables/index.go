@@ -41,6 +41,7 @@ type index struct {
 	*Index
 	number  uint32
 	columns []column
+	id      string // the same in all releases that declare the index, even if they rename its fields
 }
 
 func (c *Catalog) resolveIndexes() error {
@@ -64,12 +65,14 @@ func (x *index) resolve(c *Catalog) error {
 	case x.Depth < 0 || x.Depth >= MaxSegments:
 		return fmt.Errorf("depth %d is not between 0 and %d", x.Depth, MaxSegments-1)
 	}
+	x.id = fmt.Sprintf("%q %d", x.Table, x.Depth)
 	for _, field := range x.Fields {
 		column, err := newColumn(c.Tables[x.Table].Descriptor(), field)
 		if err != nil {
 			return err
 		}
 		x.columns = append(x.columns, column)
+		x.id += " " + column.id()
 	}
 	return nil
 }
@@ -82,6 +85,24 @@ func (c *Catalog) index(x *Index) *index {
 		}
 	}
 	return nil
+}
+
+// IndexIDs returns an ID for each index, for the IndexesExcept of another release.
+func (c *Catalog) IndexIDs() (ids []string) {
+	for _, x := range c.declaredIndexes {
+		ids = append(ids, c.index(x).id)
+	}
+	return ids
+}
+
+// IndexesExcept returns the indexes whose IDs are not in ids.
+func (c *Catalog) IndexesExcept(ids []string) (others []*Index) {
+	for _, x := range c.declaredIndexes {
+		if !slices.Contains(ids, c.index(x).id) {
+			others = append(others, x)
+		}
+	}
+	return others
 }
 
 // appendPrefix appends what the IDs of the entries below key have in common.

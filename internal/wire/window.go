@@ -11,6 +11,9 @@ package wire
 // grpc-go accepts with its initial windows. The receiver buffers at most WindowSize and one
 // message. Only the application's messages count; headers, credits and the status never wait.
 //
+// The handler of an ordered call may add one reply to a full window; see the stream flow control
+// rule.
+//
 // The zero value is an empty window.
 type Window struct {
 	Used int // the sum of the messages' WindowCost

@@ -110,6 +110,9 @@ func (in *incarnation) replicate() error {
 	go in.watchHeartbeats(ctx, cancel, u)
 	u.ReportSessions()
 	in.n.joins.fillHello(u.Hello)
+	if !in.n.unresumed.isEmpty() { // only the primary can abort the streams
+		u.Hello.NeedsPrimaryDonor = true
+	}
 	u.Hello.Protocol = in.n.config.Protocol
 	err = stream.Send(&pb.ReplicateRequest{Hello: u.Hello})
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -143,6 +146,7 @@ func (in *incarnation) receiveFrom(stream upstream) (*pb.ReplicateResponse, erro
 	if own := in.n.config.Protocol; !wire.Supports(own, w.GetProtocol()) {
 		return nil, mismatchedProtocol(own, w.GetProtocol())
 	}
+	in.welcome.Store(w)
 	methods := schema.CheckMethods(w.GetSchema(), in.m.Release, in.n.app.CanUseKeys)
 	return resp, mismatchedSchema(cmp.Or(methods, schema.Check(w.GetSchema(), in.m.Release)))
 }

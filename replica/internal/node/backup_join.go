@@ -64,9 +64,14 @@ func (in *incarnation) fetchState(
 	in.n.joins.avoidDonor("")
 	state = new(joinState)
 	state.deferred, err = in.install(ctx, staged, installation{
-		secret: w.GetSecret(), timer: timer,
-		prepare: func(past executor.ProtocolState) error { return state.startAt(past, start) },
-		commit:  func() error { return in.resetJournal(staged.Uncommitted, w, diverged) },
+		secret: w.GetSecret(), timer: timer, joining: true,
+		prepare: func(past executor.ProtocolState) error {
+			if err := in.checkStagedIndexes(ctx, timer, staged); err != nil {
+				return err
+			}
+			return state.startAt(past, start)
+		},
+		commit: func() error { return in.resetJournal(staged.Uncommitted, w, diverged) },
 	})
 	return state, err
 }
@@ -101,6 +106,10 @@ func (in *incarnation) catchUp(
 	if !in.n.hasJournal() || in.n.quarantine.Pending() {
 		return nil, errNoUsableJournal
 	}
+	// Another attempt would meet the same streams, and only a checkpoint can be measured first.
+	if !in.n.unresumed.isEmpty() || in.hasAdditionalIndexes() {
+		return nil, errNoUsableJournal
+	}
 	if in.n.crashes.isLooping() { // the donor's checkpoint avoids replaying the poison entry
 		in.n.crashes.clearRecord()
 		return nil, errNoUsableJournal
@@ -115,7 +124,7 @@ func (in *incarnation) catchUp(
 	view := in.m.View()
 	view.Epoch = start.GetEpoch()
 	in.beginRestart()
-	how := installation{timer: timer, commit: in.claimJournal}
+	how := installation{timer: timer, joining: true, commit: in.claimJournal}
 	rec, deferred, err := in.installJournal(ctx, log, view, how, func(rec *member.Recovery) error {
 		if err := rec.BeginPeerRecords(); err != nil {
 			return err

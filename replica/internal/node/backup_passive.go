@@ -58,6 +58,11 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 		in.end(err)
 		return took, err
 	}
+	if in.n.config.Standby == member.Cold {
+		if err := in.measureHeld(ctx, timer, c); err != nil {
+			return took, err
+		}
+	}
 	held := staged.Detach()
 	err = in.m.AdoptCheckpoint(ctx, held, orderstate.OrderNum(c.Header.GetExecuted()), orderstate.Epoch(req.GetEpoch()))
 	if err != nil {

@@ -35,6 +35,9 @@ type installation struct {
 	prepare func(executor.ProtocolState) error
 	// commit makes the journal hold the state. It may be nil.
 	commit func() error
+	// joining means that the replica can take a later checkpoint, and so refuses one with a stream
+	// that it cannot resume.
+	joining bool
 
 	// At most one of these is set. Otherwise this is the first state of the incarnation.
 	deferred bool           // a passive backup restores the checkpoint that it holds
@@ -47,17 +50,18 @@ type installation struct {
 func (in *incarnation) install(
 	ctx context.Context, s *transfer.Staged, how installation,
 ) (unrestored member.Staged, err error) {
-	isCold := in.n.config.Standby == member.Cold && !how.deferred && how.resync == nil
+	isNeededNow := how.deferred || how.resync != nil || in.recovering.Load()
+	isCold := in.n.config.Standby == member.Cold && !isNeededNow
 	c, past, saved, err := in.decodeStaged(s)
 	if err == nil && how.prepare != nil {
 		err = how.prepare(past)
 	}
-	restore := func(ctx context.Context) error {
-		how.timer.SetTimeout(membership.PauseTimeout, errRestoreStalled)
-		return in.machine.Restore(how.secret, saved, how.timer.Reader(ctx, in.countRestored(c.State())))
-	}
+	restore := func(ctx context.Context) error { return in.restoreMachine(ctx, c, saved, how) }
 	switch {
-	case err != nil || isCold:
+	case err != nil:
+	case isCold:
+		in.n.unresumed.record(nil)
+		err = in.measureHeld(ctx, how.timer, c)
 	case how.resync != nil:
 		err = in.restoreAtEntry(ctx, how.resync, c.Header, restore)
 	default:
@@ -74,9 +78,36 @@ func (in *incarnation) install(
 	}
 	in.m.SetCheckpointSize(c.Size())
 	if !isCold {
+		in.n.loadFailure.Store(nil)
 		return nil, nil
 	}
 	return s.Detach(), nil
+}
+
+// restoreMachine restores c. If streaming handlers fail to resume, it restores c again without
+// them, unless the replica is joining. The caller must hold the state lock.
+func (in *incarnation) restoreMachine(
+	ctx context.Context, c *checkpoint.Checkpoint, saved executor.SavedState, how installation,
+) error {
+	var failures []executor.ResumeFailure
+	defer func() { in.n.unresumed.record(failures) }()
+
+	for { // ends, because each round starts fewer handlers
+		how.timer.SetTimeout(membership.PauseTimeout, errRestoreStalled)
+		err := in.machine.Restore(how.secret, saved, how.timer.Reader(ctx, in.countRestored(c.State())))
+		failed, ok := errors.AsType[*executor.ResumeError](err)
+		if !ok {
+			return err
+		}
+
+		in.log.Error("cannot resume streams from a checkpoint; they will be aborted", "streams", len(failed.Failures),
+			"err", err)
+		failures = append(failures, failed.Failures...)
+		if how.joining {
+			return err
+		}
+		saved = saved.WithoutHandlers(failed)
+	}
 }
 
 func (in *incarnation) decodeStaged(
@@ -139,6 +170,9 @@ func (in *incarnation) restoreAtEntry(
 // handleRestoreError handles a failure that may have left a backup's state partly restored. It ends
 // the incarnation, or pauses before a retry if this replica may hold the last copy of the state.
 func (in *incarnation) handleRestoreError(err error) {
+	if in.ctx.Err() == nil {
+		in.n.loadFailure.Store(&err)
+	}
 	switch {
 	case in.ctx.Err() != nil:
 	case in.m.HasLastCopy():
@@ -212,6 +246,7 @@ func (in *incarnation) fetchCheckpoint(
 	if err != nil {
 		return nil, err
 	}
+	in.n.unresumed.fillRequest(req)
 	return in.stager.Fetch(ctx, timer, donor, req, onBlocked)
 }
 

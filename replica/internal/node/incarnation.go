@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -59,6 +60,9 @@ type incarnation struct {
 
 	startReason  atomic.Pointer[string] // why the incarnation has not registered yet, or nil
 	joinAccepted atomic.Bool            // the primary has sent its welcome to this joiner
+
+	welcome atomic.Pointer[pb.ReplicateWelcome] // of the latest primary, or nil
+	held    atomic.Pointer[measuredState]       // see measureHeld
 }
 
 func newIncarnation(ctx context.Context, n *Node) *incarnation {

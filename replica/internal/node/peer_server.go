@@ -128,6 +128,7 @@ func (p *peerServer) FetchCheckpoint(
 		sender := transfer.NewSender(ctx, stream, timer)
 		defer sender.KeepAlive(membership.PauseTimeout, m.Executor.InSnapshotOrRestore)()
 		options := m.DonorOptions(req)
+		defer excludeUnresumed(ctx, m, req)()
 		options.OnBlocked = sender.ReportBlocked
 		state, err := m.Capture(ctx, options)
 		if err != nil {

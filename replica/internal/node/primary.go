@@ -35,6 +35,9 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	if err != nil {
 		return err
 	}
+	if p.in.machine.StreamsMayDiffer() {
+		p.in.spawn(p.abortUnresumed)
+	}
 	p.in.spawn(p.blockedClientsLoop)
 	p.in.spawn(p.reclaimLoop)
 	p.in.spawn(func() { p.in.n.migrations.Run(p.primary, p.in.guard) })

@@ -70,6 +70,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 				"the missing writes, use understudyctl force-recover --accept-stale")
 		return nil
 	case err != nil:
+		in.n.loadFailure.Store(&err)
 		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
 		return nil
 	}
@@ -123,13 +124,13 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	defer log.Close()
 	in.m.LoadQuarantine(log)
 	defer in.offerPromotion(view)()
-	rec, deferred, err := in.installJournal(in.ctx, log, view, installation{},
+	rec, _, err := in.installJournal(in.ctx, log, view, installation{},
 		func(*member.Recovery) error { return nil })
 	var recovery *member.GroupRecovery
 	if err == nil {
 		recovery = member.NewGroupRecovery(rec)
 		in.feedPrefix(rec, log)
-		err = rec.ExecuteAll(in.ctx, deferred)
+		err = rec.ExecuteAll(in.ctx)
 	}
 	var state *pb.CheckpointHeader
 	if err == nil {
@@ -139,6 +140,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
 	case err != nil:
+		in.n.loadFailure.Store(&err)
 		return startError{fmt.Errorf("replica: recover the group: %w", err)}
 	}
 	state.Protocol = log.Protocol
@@ -158,7 +160,7 @@ func (n *Node) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (m
 	if err != nil || len(missing) > 0 {
 		return missing, err
 	}
-	return nil, n.Ready(ctx)
+	return nil, n.awaitLoaded(ctx)
 }
 
 // forceRecover accepts the loss that req names, and returns the replicas that are still missing.

@@ -32,7 +32,7 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 				return fmt.Errorf("replica: Promote: %w", err)
 			}
 		}
-		return n.Ready(ctx)
+		return n.awaitLoaded(ctx)
 	}
 	if err := in.promote(ctx, force); err != nil {
 		return fmt.Errorf("replica: Promote: %w", err)
@@ -145,8 +145,9 @@ func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
 }
 
 // offerPromotion registers this replica if the replay of a restore quarantines it, so that an
-// operator can reach it. The old group is not replaced yet, so the recovery can also be repeated
-// with another release. The returned function ends the incarnation.
+// operator can reach it, and fails the command with the reason. The old group is not replaced yet,
+// so the recovery can also be repeated with another release. The returned function ends the
+// incarnation.
 func (in *incarnation) offerPromotion(view election.State) (end func()) {
 	in.recovering.Store(true)
 	done := make(chan struct{})
@@ -158,7 +159,10 @@ func (in *incarnation) offerPromotion(view election.State) (end func()) {
 		_ = in.awaitPromotion(0) // logs the remedy
 		if err := in.register(view); err != nil {
 			in.end(err)
+			return
 		}
+		in.plan.report(fmt.Errorf("replica: the restore has stopped, because %s is quarantined: %s; to restore "+
+			"with another release or file, restart the replica first", in.self.Name, in.n.quarantine.Reason()))
 	}()
 	return func() {
 		in.end(errRecovered)

@@ -23,6 +23,25 @@ type startPlan struct {
 	source journal.Journal // the state that the plan restores, or nil
 	origin uint64          // the ID of the group that wrote source
 	result chan error      // capacity 1; nil unless the plan comes from a command
+	// free, if not nil, frees source. That may happen after the command has returned, because a
+	// quarantined restore still continues if an operator promotes the replica.
+	free func()
+}
+
+// report sends err to the operator's command, which receives only the first result.
+func (p *startPlan) report(err error) {
+	select {
+	case p.result <- err:
+	default:
+	}
+}
+
+// finish reports err, and frees the source.
+func (p *startPlan) finish(err error) {
+	if p.free != nil {
+		p.free()
+	}
+	p.report(err)
 }
 
 var (
@@ -39,7 +58,7 @@ func (n *Node) nextPlan() *startPlan {
 }
 
 // restartWith ends the current incarnation, which must be waiting for the given group, and waits
-// until the next ones have carried out p. It ignores ctx from then on, because they use p.source.
+// until the next ones report the result of p. It ignores ctx from then on. It takes ownership of p.
 func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) error {
 	p.result = make(chan error, 1)
 	for {
@@ -50,6 +69,7 @@ func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) erro
 		}
 		// A joiner restarts repeatedly while a failed primary is still registered.
 		if in.ctx.Err() == nil || closedWithin(member.PollInterval, ctx.Done()) {
+			p.finish(err)
 			return err
 		}
 	}
@@ -106,8 +126,16 @@ func (in *incarnation) finishCommand(err error) bool {
 		return false
 	}
 	in.n.recovered = nil
-	in.plan.result <- err
+	in.plan.finish(err)
 	return true
+}
+
+// notRecoveredError returns the result of a command after which the replica has no state.
+func (in *incarnation) notRecoveredError() error {
+	if err := in.n.loadFailure.Load(); err != nil && in.plan.AcceptStale {
+		return fmt.Errorf("replica: load the journal: %w", *err)
+	}
+	return errNotRecovered
 }
 
 // ReplaceGroup replaces the lost group old with one that has this replica's initial state, and
@@ -141,41 +169,52 @@ func (n *Node) RestoreSnapshot(ctx context.Context, old uint64, receive func(io.
 		return 0, ErrNotRunning
 	}
 	spool := in.stager.NewSpool()
-	defer spool.Close()
+	free := func() { _ = spool.Close() } // it is a temporary copy
 	if err := receive(spool); err != nil {
+		free()
 		return 0, err
 	}
-	if err := n.restoreArchive(ctx, spool.Reader(), old); err != nil {
+
+	a, err := n.openArchive(spool.Reader())
+	if err != nil {
+		free()
+		if !in.m.Status().Joined { // a mistaken command is no fault of a replica that has a state
+			n.loadFailure.Store(new(err))
+		}
+		return 0, err
+	}
+
+	plan := &startPlan{Plan: lifecycle.Plan{Replaces: old, Restores: true},
+		source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId(), free: free}
+	if err := n.restartWith(ctx, old, plan); err != nil {
+		return 0, err
+	}
+	if err := n.Ready(ctx); err != nil {
 		return 0, err
 	}
 	id, _ = n.current().m.Identity()
 	return id, nil
 }
 
-// restoreArchive replaces the group old with one that has the state of a snapshot file.
-func (n *Node) restoreArchive(ctx context.Context, file *io.SectionReader, old uint64) error {
+// openArchive opens a snapshot file, and checks that this replica may restore it.
+func (n *Node) openArchive(file *io.SectionReader) (*archive.Archive, error) {
 	a, err := archive.Open(file)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if err := n.config.checkArchive(a.Header); err != nil {
-		return err
+		return nil, err
 	}
 	if err := a.CheckRestorable(); err != nil {
-		return fmt.Errorf("replica: restore snapshot: %w", err)
+		return nil, fmt.Errorf("replica: restore snapshot: %w", err)
 	}
 	if err := n.checkArchiveFits(a); err != nil {
-		return err
+		return nil, err
 	}
 	if !n.current().m.Standing().MayDefineState() {
-		return errors.New("replica: restore snapshot: this replica may not become primary; stop it and try again")
+		return nil, errors.New("replica: restore snapshot: this replica may not become primary; stop it and try again")
 	}
-	plan := &startPlan{Plan: lifecycle.Plan{Replaces: old, Restores: true},
-		source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId()}
-	if err := n.restartWith(ctx, old, plan); err != nil {
-		return err
-	}
-	return n.Ready(ctx)
+	return a, nil
 }
 
 // checkArchive returns an error unless this replica can restore a snapshot with the header h.

@@ -67,7 +67,7 @@ func (in *incarnation) run() error {
 	if in.recovery != nil {
 		in.finishCommand(nil)
 	} else {
-		in.finishCommand(errNotRecovered)
+		in.finishCommand(in.notRecoveredError())
 	}
 	in.awaitRestartingPeers()
 	return in.runBackup()
@@ -188,6 +188,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		in.log.Warn("replaced the group and discarded its state", "replaced",
 			fmt.Sprintf("%x", old), "group_id", fmt.Sprintf("%x", id))
 	}
+	in.n.loadFailure.Store(nil)
+	in.n.unresumed.record(nil)
 	in.finishCommand(nil)
 	in.log.Info("bootstrapped the group", "epoch", epoch)
 	if group.Durability == "" && !group.Development { // the durability never falls, so this is logged once

@@ -130,6 +130,12 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 
 // runIncarnations runs successive incarnations until ctx is done or an error is fatal.
 func (n *Node) runIncarnations(ctx context.Context) error {
+	defer func() {
+		if p := n.command.Swap(nil); p != nil { // no incarnation will carry it out
+			p.finish(errStopped)
+		}
+	}()
+
 	for {
 		in := newIncarnation(ctx, n)
 		n.incarnation.Store(in)

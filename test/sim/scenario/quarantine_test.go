@@ -84,8 +84,8 @@ func TestQuarantineAppliesToRestore(t *testing.T) {
 		if q := d.Replica(1).Status().Quarantine; !strings.Contains(q, "/guests.Add/Do") || d.View().Group.ID != group {
 			t.Fatalf("quarantine = %q; want the mismatch, and the old group", q)
 		}
+		wantCause(t, restored(), "quarantined", "/guests.Add/Do")
 		d.promote(1)
-		mustSucceed(t, restored())
 		d.conn = d.Dial("another")
 		d.wantGuests("Ann")
 		d.Kill(1) // stop the replica before the test's cleanup shuts down its disk

@@ -202,6 +202,12 @@ func (g *scriptGroup) start(i int) {
 func (g *scriptGroup) finishRecovery() {
 	g.t.Helper()
 	mustSucceed(g.t, g.restored())
+	g.startRecoveredGroup()
+}
+
+// startRecoveredGroup waits for the restored primary, and starts its backup.
+func (g *scriptGroup) startRecoveredGroup() {
+	g.t.Helper()
 	g.old = nil
 	g.AwaitInSync(1)
 	g.Start(1)

@@ -443,6 +443,7 @@ func TestReleaseRestoreVerifiesReplay(t *testing.T) {
 				restored = d.RestoreJournal(0, old.Open())
 			}
 			recoverWith(release{"2", "lowers"})
+			wantCause(t, restored(), "quarantined", `version "2"`)
 			d.wantRefusal(0)
 			want := "Ann Bob"
 			if promote {
@@ -454,8 +455,8 @@ func TestReleaseRestoreVerifiesReplay(t *testing.T) {
 			} else {
 				d.stop(0)
 				recoverWith(release1)
+				mustSucceed(t, restored())
 			}
-			mustSucceed(t, restored())
 			d.awaitReady(0)
 			d.conn = d.Dial("another")
 			d.wantGuests(want)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -368,6 +369,9 @@ func (r *run) restoreSnapshot(file []byte, old uint64) {
 			_, err := w.Write(file)
 			return err
 		})
+		if err != nil && strings.Contains(err.Error(), unresumedReason) { // acceptUnresumed completes the restore
+			return nil
+		}
 		return err
 	})
 }

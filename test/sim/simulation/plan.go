@@ -84,6 +84,8 @@ type Plan struct {
 	Progress *Progress `json:",omitempty"`
 	// Subscribers adds live reads of the ledgers, or is nil. It requires Keys.
 	Subscribers *Subscribers `json:",omitempty"`
+	// Loads adds a restore of a checkpoint, and stream handlers that resume wrongly.
+	Loads Loads `json:",omitzero"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -181,6 +183,7 @@ func (p Plan) String() string {
 	if p.Subscribers != nil {
 		fmt.Fprintf(&b, "  subscribers %+v\n", *p.Subscribers)
 	}
+	fmt.Fprintf(&b, "  loads %+v\n", p.Loads)
 	if p.Stock {
 		b.WriteString("  a stock client\n")
 		if p.Greedy {
@@ -239,6 +242,7 @@ func Draw(seed uint64, live bool) Plan {
 	p := drawLedgerPlan(seed, live)
 	p.drawProgress()
 	p.drawSubscribers()
+	p.drawLoads()
 	return p
 }
 

@@ -123,6 +123,8 @@ var Rare = slices.Concat([]string{
 	"a stream handler saw its caller leave",
 	streamReconnected,
 	handlerResumed,
+	resumedWrongly,
+	sampleRestored,
 	handedOver,
 	handedOverOnStop,
 	passiveTookOver,

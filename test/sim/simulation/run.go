@@ -88,6 +88,7 @@ type run struct {
 	lifted   time.Duration // see Record.QuotaLifted
 	leaked   int           // stream handlers still running at the end
 	lagging  []string      // see Record.Lagging
+	sample   []byte        // a snapshot file; see saveSample
 	defect   string        // Upgrade.Defect for replicas that start from now on
 
 	migrations []*understudy.Migration // of the replicas that start from now on
@@ -155,7 +156,11 @@ const (
 func Run(t testing.TB, p Plan, log io.Writer) Record {
 	r := newRun(p)
 	if p.Second == nil {
-		return r.play(t, log)
+		rec := r.play(t, log)
+		if err := r.restoreSample(t); err != nil {
+			rec.Problems = append(rec.Problems, fmt.Sprint("load: a fresh replica cannot restore a checkpoint: ", err))
+		}
+		return rec
 	}
 	r.second = newRun(*p.Second)
 	r.second.first = r
@@ -207,6 +212,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	} else {
 		r.startWorkers(&workers, stop)
 	}
+	r.startLoads(stop)
 	waiters := r.startWaiters(stop)
 	subscribers := r.startSubscribers(stop)
 	if p.hasQuota() {

@@ -51,6 +51,7 @@ func DrawSharded(seed uint64, live bool) Plan {
 	}
 	p.drawProgress()
 	p.drawSubscribers()
+	p.drawLoads()
 	return p
 }
 

@@ -30,7 +30,7 @@ import (
 //	Watch   server streaming: existing and future ledger entries from a given index
 //
 // All handlers except Upload keep their position in understudy.StreamState, so that a joining
-// replica can resume them.
+// replica can resume them. ResumeWrongly belongs to Loads.
 
 // Output is a ledger entry sent by a stream handler. The first Output of a Chat has no ID; the
 // member receives all chat entries after its Index.
@@ -50,7 +50,8 @@ var streamsDesc = testservice.Describe(streamService,
 	orderedStream("Chat", true, true, (*Service).chat),
 	orderedStream("Follow", true, true, (*Service).follow),
 	orderedStream("Upload", true, false, (*Service).upload),
-	orderedStream("Watch", false, true, (*Service).watch))
+	orderedStream("Watch", false, true, (*Service).watch),
+	orderedStream("ResumeWrongly", true, true, (*Service).resumeWrongly))
 
 func orderedStream(name string, client, server bool, f func(*Service, grpc.ServerStream) error) testservice.Method {
 	return testservice.Streaming[any, *keyedRequest, *wrapperspb.StringValue](name, client, server, trackHandler(f))

@@ -122,6 +122,8 @@ func callAll(fs []func()) {
 type SavedState struct {
 	header *pb.CheckpointHeader
 	tables []func() // each replaces the content of one table
+
+	unresumed map[orderstate.MessageID]ResumeFailure // see WithoutHandlers
 }
 
 // ReadHeader decodes the header of a checkpoint for m to restore, and changes nothing.

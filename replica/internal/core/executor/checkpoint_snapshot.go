@@ -114,7 +114,8 @@ func (m *Machine) Restore(secret []byte, saved SavedState, state io.Reader) erro
 	if err := m.restoreParked(h.GetParkedTurns(), h.GetParkedResults()); err != nil {
 		return err
 	}
-	return m.streams.restore(h.GetStreams())
+	m.streamsMayDiffer.Store(len(saved.unresumed) > 0)
+	return m.streams.restore(h.GetStreams(), saved.unresumed)
 }
 
 // EndHandlers ends the parked turns and the streams ahead of a Restore. Nothing may be executed

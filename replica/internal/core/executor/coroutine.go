@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/orderstate"
 )
 
 // coroutine runs a streaming handler or a function passed to understudy.Go. It runs only when the
@@ -34,6 +35,7 @@ type coroutine struct {
 	waitSeq     uint64                  // FIFO rank while blocked on a condition or in Send, otherwise 0
 	condPanic   any                     // the value that cond panicked with
 	waitReason  string                  // stored in checkpoints, and compared after a restore
+	receivedAt  orderstate.OrderNum     // the turn of its last Recv, unless it has sent since
 	done        bool
 	goroutineID atomic.Uint64 // 0 unless scheduler.trackIDs is set
 }
@@ -178,9 +180,12 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 	}
 }
 
+// waitsForCondition is the waitReason of a coroutine in await.
+const waitsForCondition = "a condition"
+
 // await parks c until cond is true. Every later turn evaluates cond at least once. w may be nil.
 func (s *scheduler) await(c *coroutine, cond func() bool, w *wait) bool {
-	if !s.park(c, "a condition", func() {
+	if !s.park(c, waitsForCondition, func() {
 		c.cond = cond
 		c.wait = w
 		w.start()

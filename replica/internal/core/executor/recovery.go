@@ -14,18 +14,28 @@ import (
 // the given epoch and time. Unlike in DrainStreams, the handlers' cleanup may set timers and
 // perform side effects. It calls settle to complete each turn after its first step.
 func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now int64, settle func() error) error {
-	for _, st := range m.streams.all() {
-		if st.out.hasEnded() {
-			continue
+	abort := func(id orderstate.MessageID, cause orderstate.Cause) error {
+		if !m.Stream(id).isRunning() {
+			return nil
 		}
 		err := m.Step(ctx, Entry{Ordered: orderstate.Ordered{Epoch: epoch, OrderInfo: orderstate.OrderInfo{
-			OrderNum: m.Executed() + 1, Kind: orderstate.Abort, Session: st.ID.Session, SeqNum: st.ID.SeqNum,
-			First: epoch, Time: now,
+			OrderNum: m.Executed() + 1, Kind: orderstate.Abort, Session: id.Session, SeqNum: id.SeqNum,
+			First: epoch, Time: now, Digest: uint64(cause),
 		}}})
-		if err == nil {
-			err = settle()
-		}
 		if err != nil {
+			return err
+		}
+		return settle()
+	}
+
+	// These come first, or the other aborts would count as turns that their handlers have missed.
+	for _, id := range m.UnresumedStreams() {
+		if err := abort(id, orderstate.HandlerLost); err != nil {
+			return err
+		}
+	}
+	for _, st := range m.streams.all() {
+		if err := abort(st.ID, orderstate.CallerGone); err != nil {
 			return err
 		}
 	}

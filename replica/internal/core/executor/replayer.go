@@ -41,13 +41,19 @@ func (r *replayer) Execute(turn replay.Turn) replay.Output {
 	return out
 }
 
+// CanSnapshot implements replay.Replayer.
+func (r *replayer) CanSnapshot() bool {
+	if r.m.IsStateLocked() {
+		return false
+	}
+	method, _ := r.m.NonResumableStreams()
+	return method == ""
+}
+
 // RestoreFrom implements replay.Replayer.
 func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	from := other.(*replayer).m
-	if from.IsStateLocked() {
-		return false, nil
-	}
-	if method, _ := from.NonResumableStreams(); method != "" {
+	if !other.CanSnapshot() {
 		return false, nil
 	}
 	from.BootstrapSchema() // in case it has executed nothing
@@ -70,6 +76,9 @@ func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	}
 	return true, r.m.Restore(from.secret, saved, ckpt.State())
 }
+
+// BlockSends implements replay.Replayer.
+func (r *replayer) BlockSends(block func() bool) { r.m.blockSend = block }
 
 // State implements replay.Replayer.
 func (r *replayer) State() ([]byte, error) {

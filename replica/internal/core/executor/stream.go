@@ -45,6 +45,7 @@ type Stream struct {
 	coroutines []*coroutine // may include finished ones
 	writers    []*coroutine // blocked in Send
 	resume     resumeState
+	unresumed  *unresumed // nil unless the stream was restored without its handler; constant
 
 	cleaning bool // Guard.Enter has already decided whether the aborted handler may resume to clean up
 
@@ -80,6 +81,8 @@ type streamRuntime struct {
 	dirty    []*Stream     // streams with new output or progress
 	draining bool          // the state is being discarded, so side effects are rejected
 
+	unresumed []*Stream // restored without their handlers; some may have ended
+
 	alarm    *time.Timer // calls handleAlarm; runs only at the primary
 	polling  atomic.Bool // runHandlers is running, and will notice any change
 	resuming atomic.Bool // handleAlarm is waiting for the turn
@@ -98,6 +101,9 @@ func newStreamRuntime(m *Machine) *streamRuntime {
 	rt.beforeRun = func(c *coroutine) {
 		rt.current.admitResume(c)
 		rt.current.admitCleanup(c)
+		if st, ok := c.owner.(*Stream); ok && st.unresumed == nil {
+			rt.current.out.ranStream = true
+		}
 	}
 	rt.afterRun = func(c *coroutine) {
 		chargeState(c)
@@ -167,6 +173,7 @@ func (st *Stream) markDirty() {
 // handleInput processes a client message other than the opening. A protocol violation aborts the
 // call, at the same entry on every replica.
 func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []byte) {
+	wasOverfull := st.out.isOverfull()
 	ok, freed := st.out.recordInput(in, o.OrderNum)
 	if !st.isRunning() { // the turn may not hold the key
 		return
@@ -175,8 +182,11 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 		st.runtime.wake(st.writers...)
 		st.writers = nil
 	}
+	if freed && wasOverfull {
+		st.wakeReader()
+	}
 	switch {
-	case st.abortErr != nil: // discard the input
+	case st.abortErr != nil || st.unresumed != nil: // discard the input
 	case !ok:
 		st.abort(errBadSequence)
 	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
@@ -225,6 +235,11 @@ func (st *Stream) abort(cause error) {
 	st.runtime.wake(st.writers...)
 	st.writers = nil
 	st.in.close()
+
+	if st.unresumed != nil && len(st.coroutines) == 0 { // no handler would return and end the call
+		end := func(bool) { handler{st}.finish(cause) }
+		st.coroutines = append(st.coroutines, st.runtime.spawn(st, func() {}, end))
+	}
 }
 
 // newOutput returns an empty Output attributed to the current entry.

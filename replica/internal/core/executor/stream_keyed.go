@@ -162,6 +162,7 @@ func (t *Turn) abortKeyed() {
 	st := t.stream
 	rt := t.stream.runtime
 	rt.position.Reset(t.entry, t.m.secret)
+	st.restartForCleanup(abortError(t.entry))
 	st.abort(abortError(t.entry))
 	rt.runHandlers()
 	if st.isRunning() { // its coroutines are deadlocked, and would keep the session from expiring
@@ -207,8 +208,12 @@ func (st *Stream) commit() {
 	err := st.turn.Tx.Err()
 	switch {
 	case err != nil:
-	case st.runtime.isIdle(): // the handler is being restored or drained
-		st.resume.deviated = st.resume.deviated || len(writes) > 0
+	case st.resume.active && !st.isAborted():
+		if len(writes) > 0 { // the handler may be repeating writes that the checkpoint has
+			st.resume.deviated = true
+			err = errUnresumed
+		}
+	case st.runtime.isIdle(): // the handler is being drained
 	default:
 		err = t.apply(writes)
 	}

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -20,18 +21,41 @@ import (
 const maxStreamState = 512 << 10
 
 // NonResumableStreams returns the open streams whose StreamState is missing or cannot be encoded,
-// and the method of one of them. They prevent checkpoints. The caller must hold the state lock.
+// or which are excluded, and the method of one of them. They prevent checkpoints. The caller must
+// hold the state lock.
 func (m *Machine) NonResumableStreams() (method string, calls []orderstate.MessageID) {
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
 			continue
 		}
-		if _, err := st.marshalState(); err != nil {
+		if _, err := st.marshalState(); err != nil || m.streams.isExcluded(st) {
 			method = st.Method.Name
 			calls = append(calls, st.ID)
 		}
 	}
 	return method, calls
+}
+
+// ExcludeStreams makes all streams of the given methods count as non-resumable until end is called.
+func (m *Machine) ExcludeStreams(methods []string) (end func()) {
+	ss := m.streams
+	count := func(n int) {
+		ss.mu.Lock()
+		defer ss.mu.Unlock()
+		for _, name := range methods {
+			if m.app.methods[name] != nil { // a peer's list must not grow the map without limit
+				ss.excluded[name] += n
+			}
+		}
+	}
+	count(1)
+	return func() { count(-1) }
+}
+
+func (ss *streams) isExcluded(st *Stream) bool {
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	return ss.excluded[st.Method.Name] > 0
 }
 
 // OnBarrier arranges for f to run, with the turn held, at the next checkpoint barrier: a log entry
@@ -98,6 +122,7 @@ func (st *Stream) state() (*pb.StreamState, error) {
 	}
 	err := st.out.state(s)
 	if err == nil && !s.Ended {
+		s.Key = []byte(st.runtime.key)
 		if s.Local, err = st.marshalState(); err == nil {
 			s.LocalType = string(st.resume.state.ProtoReflect().Descriptor().FullName())
 		}
@@ -138,6 +163,7 @@ func (out *sendQueue) state(s *pb.StreamState) (err error) {
 	s.Accepted = out.acked
 	s.HeaderSent = out.headerSent
 	s.Ended = out.ended
+	s.LacksOutputs = out.lacksOutputs
 	for _, o := range out.outputs {
 		s.Outputs = append(s.Outputs, &pb.Output{Type: o.Type, Message: o.Message, OrderNum: uint64(o.OrderNum),
 			OtherSession: o.OtherSession, Inputs: o.Inputs, InputsAt: uint64(o.InputsAt), Received: o.Received})
@@ -165,22 +191,31 @@ func (out *sendQueue) restore(s *pb.StreamState) error {
 	out.Progress = Progress{s.GetInputs(), orderstate.OrderNum(s.GetInputsAt()), s.GetReceived(), 0}
 	out.headerSent = s.GetHeaderSent()
 	out.ended = s.GetEnded()
+	out.lacksOutputs = s.GetLacksOutputs()
 	return nil
 }
 
 // restore recreates the streams of a checkpoint. Stacks cannot be transferred, so it restarts the
 // handlers in opening order, and checks that each uses its StreamState to block at the same point
-// as before. The caller must hold the state lock.
-func (ss *streams) restore(states []*pb.StreamState) error {
+// as before. It returns a ResumeError if some do not. The streams in without get no handler. The
+// caller must hold the state lock.
+func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.MessageID]ResumeFailure) error {
 	var rewound []func()
+	var restarted []*pb.StreamState
 	for _, s := range states {
 		st, err := ss.streamFromProto(s)
 		if err != nil {
 			return err
 		}
+		if failure, ok := without[st.ID]; ok {
+			st.markUnresumed(s, failure)
+		}
 		ss.put(st)
 		if s.GetEnded() {
 			st.abort(errStreamEnded)
+			continue
+		}
+		if st.unresumed != nil {
 			continue
 		}
 		finish, err := st.rewind(s.GetUndo())
@@ -188,28 +223,23 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
 		}
 		rewound = append(rewound, finish)
+		restarted = append(restarted, s)
 		st.resume.active = true
-		st.resume.pastCondition = len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
 		handler{st}.start()
 	}
 	for _, rt := range ss.runtimes() {
 		rt.runAll() // only now, because a handler's condition may depend on other handlers
 	}
 	callAll(rewound)
-	for _, s := range states {
+
+	var failures []ResumeFailure
+	for _, s := range restarted {
 		st := ss.get(streamID(s))
-		if s.GetEnded() {
-			continue
-		}
 		st.turn.RestoreMetadata(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
-		if st.resume.mismatchedType != "" {
-			return fmt.Errorf("replica: resume %s: understudy.StreamState has type %s, but the checkpoint has "+
-				"%s; check the service version", s.GetMethod(), st.resume.mismatchedType, st.resume.restoredType)
-		}
-		if waits := st.waitReasons(); st.resume.deviated || st.out.hasEnded() || !slices.Equal(waits, s.GetWaits()) {
-			return fmt.Errorf("replica: resume %s: handler waits for %q, but waited for %q at the checkpoint; "+
-				"keep understudy.StreamState up to date and use it to return to the same point", s.GetMethod(),
-				waits, s.GetWaits())
+		if err := st.checkResumed(s); err != nil {
+			failures = append(failures, ResumeFailure{ID: st.ID, Method: st.Method.Name, openedAt: st.openedAt,
+				key: st.runtime.key, cause: err, hasState: st.resume.state != nil && st.resume.mismatchedType == ""})
+			continue
 		}
 		if len(s.GetWaitsSince()) != len(st.coroutines) || len(s.GetWaitDeadlines()) != len(st.coroutines) {
 			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
@@ -221,8 +251,28 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 			}
 		}
 	}
+	if len(failures) > 0 {
+		return &ResumeError{failures}
+	}
+
 	for _, rt := range ss.runtimes() {
 		rt.finishRestore()
+	}
+	return nil
+}
+
+// checkResumed returns an error unless the restarted handler is blocked where s has saved it.
+func (st *Stream) checkResumed(s *pb.StreamState) error {
+	switch waits := st.waitReasons(); {
+	case st.runtime.app.methods[st.Method.Name] != st.Method:
+		return errors.New("this release does not have the method")
+	case st.resume.mismatchedType != "":
+		return fmt.Errorf("understudy.StreamState has type %s, but the checkpoint has %s",
+			st.resume.mismatchedType, st.resume.restoredType)
+	case st.resume.deviated:
+		return errors.New("the handler writes, sets a timer or starts a side effect while it resumes")
+	case st.out.hasEnded() || !slices.Equal(waits, s.GetWaits()):
+		return fmt.Errorf("the handler waits for %q, but waited for %q at the checkpoint", waits, s.GetWaits())
 	}
 	return nil
 }
@@ -241,18 +291,6 @@ func (rt *streamRuntime) finishRestore() {
 	}
 }
 
-// savedKeys returns the key of a stream in a checkpoint, or nil if it needs none.
-func savedKeys(method *Method, s *pb.StreamState) ([]string, error) {
-	if s.GetEnded() {
-		return nil, nil
-	}
-	var request []byte
-	if len(s.GetQueue()) > 0 {
-		request = s.GetQueue()[0]
-	}
-	return method.streamKeys(wire.MetadataFromProto(s.GetCaller()), request)
-}
-
 func streamID(s *pb.StreamState) orderstate.MessageID {
 	return orderstate.MessageID{Session: orderstate.Session(s.GetSession()), SeqNum: orderstate.SeqNum(s.GetStream())}
 }
@@ -261,17 +299,20 @@ func streamID(s *pb.StreamState) orderstate.MessageID {
 func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	method := ss.app.methods[s.GetMethod()]
 	if method == nil || !method.IsStreaming() {
-		return nil, fmt.Errorf("replica: checkpoint has a call to unknown streaming method %s; "+
-			"check the service version", s.GetMethod())
+		// Only this stream fails, not the checkpoint; see checkResumed.
+		method = &Method{Name: s.GetMethod(), serve: func(any, grpc.ServerStream) error { return errUnresumed }}
 	}
 	id := streamID(s)
 	if ss.get(id) != nil || id.SeqNum == 0 || len(s.GetQueue()) != len(s.GetQueueNumbers()) {
 		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
-	keys, err := savedKeys(method, s)
-	if err != nil {
-		return nil, fmt.Errorf("replica: cannot resume %s: %w", method.Name, err)
+	var keys []string
+	if len(s.GetKey()) > 0 {
+		keys = []string{string(s.GetKey())}
+	}
+	if needsKey := ss.app.HasTables() && !s.GetEnded(); needsKey != (keys != nil) {
+		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
 	st := newStream(ss.runtimeFor(keys), method, wire.MetadataFromProto(s.GetCaller()), o)
 	for i, message := range s.GetQueue() {
@@ -286,6 +327,7 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 		st.resume.restored = []byte{}
 	}
 	st.resume.restoredType = s.GetLocalType()
+	st.resume.pastCondition = len(s.GetWaits()) > 0 && s.GetWaits()[0] != waitsForCondition
 	st.out.acked = s.GetAccepted()
 	st.resumes = s.GetResumes()
 	return st, st.out.restore(s)

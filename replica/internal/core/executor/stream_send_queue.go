@@ -49,6 +49,9 @@ type Sender interface{ Wake() }
 type sendQueue struct {
 	openedAt orderstate.OrderNum // constant
 	runtime  *streamRuntime      // constant; its current turn digests the outputs
+	// lacksOutputs means that the stream was restored without its handler, whose later outputs the
+	// client may have received. It is constant.
+	lacksOutputs bool
 
 	mu sync.Mutex // guards the fields below
 	Progress
@@ -68,15 +71,19 @@ type sendQueue struct {
 func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	if in.Number != out.Inputs+1 || in.Accepted > out.acked+uint64(len(out.outputs)) {
+	accepted := in.Accepted
+	if out.lacksOutputs { // the client's numbers would be out of range, or discard the final status
+		accepted = 0
+	}
+	if in.Number != out.Inputs+1 || accepted > out.acked+uint64(len(out.outputs)) {
 		return false, false
 	}
 	out.Inputs = in.Number
 	out.InputsAt = at
-	if in.Accepted <= out.acked {
+	if accepted <= out.acked {
 		return true, false
 	}
-	out.discardUpTo(in.Accepted)
+	out.discardUpTo(accepted)
 	return true, true
 }
 
@@ -113,6 +120,26 @@ func (out *sendQueue) isFull() bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.window.IsFull()
+}
+
+// isOverfull reports whether the window would be full even without the last message, which is then
+// a reply; see Stream.canSend.
+func (out *sendQueue) isOverfull() bool {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	if !out.window.IsFull() || disabled(ruleWindow) {
+		return false
+	}
+	last := &out.outputs[len(out.outputs)-1]
+	return wire.Window{Used: out.window.Used - last.WindowCost()}.IsFull()
+}
+
+// hasSentMessage reports whether the handler has probably sent a message. An acknowledged header
+// counts as one.
+func (out *sendQueue) hasSentMessage() bool {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.window.Used > 0 || out.acked > 0
 }
 
 // putHeader emits the header, at most once. An empty header is omitted unless force is set.
@@ -226,6 +253,12 @@ func (out *sendQueue) next(to Sender, after uint64) (o Output, attached bool) {
 	}
 	if i := max(after, out.acked) - out.acked; i < uint64(len(out.outputs)) {
 		return out.outputs[i], true
+	}
+	if out.lacksOutputs && out.ended && len(out.outputs) > 0 {
+		// The client accepts the final status only under its own next number.
+		end := out.outputs[len(out.outputs)-1]
+		end.Number = after + 1
+		return end, true
 	}
 	return Output{
 		Progress: out.Progress, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, OrderNum: out.InputsAt,

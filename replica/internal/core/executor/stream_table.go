@@ -27,6 +27,7 @@ type streams struct {
 	overShare map[orderstate.MessageID]struct{} // see TakeOverShare
 	byKey     map[string]*streamRuntime         // the keys with running handlers
 	onBarrier map[*func()]struct{}              // callbacks for the next checkpoint barrier
+	excluded  map[string]int                    // by method, the number of unfinished calls of ExcludeStreams
 }
 
 // sessionStreams holds the streams of one session, by the sequence number of the opening message.
@@ -37,6 +38,7 @@ func newStreams(m *Machine) *streams {
 		calls:     map[orderstate.Session]sessionStreams{},
 		overShare: map[orderstate.MessageID]struct{}{},
 		byKey:     map[string]*streamRuntime{},
+		excluded:  map[string]int{},
 		onBarrier: map[*func()]struct{}{}}
 }
 
@@ -292,6 +294,7 @@ func (ss *streams) reset() {
 	}
 	clear(ss.calls)
 	clear(ss.byKey)
+	ss.unresumed = nil
 }
 
 // ErrOverShare ends a stream or a session whose memory other users need.
@@ -307,9 +310,11 @@ func abortError(o orderstate.OrderInfo) error {
 		return ErrOverShare
 	case o.Digest == uint64(orderstate.SlotMoves):
 		return errSlotMoved
+	case o.Digest == uint64(orderstate.ResumeFailed), o.Digest == uint64(orderstate.HandlerLost):
+		return errUnresumed
 	case o.Digest == uint64(orderstate.ReplicaJoins):
 		return status.Error(codes.Aborted, "understudy: stream aborted so that a replica can join: "+
-			"its handler's understudy.StreamState is missing or too large; retry the call")
+			"its handler's understudy.StreamState is missing, too large or wrong; retry the call")
 	}
 	return status.Error(codes.Canceled, "understudy: client canceled the call or disconnected")
 }

@@ -51,6 +51,8 @@ type Turn struct {
 	retentionTime int64         // of the entry; set by Begin
 	discarded     *pb.Discarded // as of the entry; set by Begin
 
+	unresumed []*unresumed // see findUnresumed; set by Run
+
 	scope   scope
 	lock    locks.Request
 	held    heldLocks
@@ -357,6 +359,7 @@ func (t *Turn) Run() {
 		t.out = &ss.out
 		t.scheduler.Store(&ss.scheduler)
 	}
+	t.unresumed = t.findUnresumed()
 	defer t.finish()
 	t.enterEnv()
 	defer t.leaveEnv()

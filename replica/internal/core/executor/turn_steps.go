@@ -53,8 +53,11 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	defer out.reset()
 	s := stepSummary{orderNum: t.step.orderNum, ended: t.step.running, digest: out.digest,
 		method: cmp.Or(out.method, t.name)}
-	r := verify.Result{OrderNum: s.orderNum, Method: *s.method, Checksum: out.checksum(parked),
+	r := verify.Result{OrderNum: s.orderNum, Method: *s.method, Checksum: t.checksum(parked),
 		Failed: out.failed && !out.aborted, Defect: out.defect, Rows: out}
+	if t.step.replayed {
+		t.noteUnresumed(&r)
+	}
 	switch {
 	case r.Defect != "":
 		m.Verify(r)

@@ -13,6 +13,7 @@ type stepOutput struct {
 	portable, unordered uint32
 	aborted             bool // the library or an operator ended the call, so an error is expected
 	failed              bool
+	ranStream           bool // a streaming handler has run
 	defect              string
 	writes              tables.Writes // the last that were committed
 }
@@ -39,6 +40,15 @@ func (d *stepOutput) add(portable uint32, message []byte, code uint32) {
 
 func (d *stepOutput) checksum(parked bool) uint64 {
 	return verify.Checksum(d.portable, d.unordered, parked)
+}
+
+// checksum returns the checksum of the running step, with its mark for the writes of streams.
+func (t *Turn) checksum(parked bool) uint64 {
+	sum := t.out.checksum(parked)
+	if t.m.HasTables() {
+		return verify.MarkStreamWrites(sum, t.stream != nil && len(t.out.writes) > 0)
+	}
+	return verify.MarkStreamWrites(sum, t.out.ranStream) // the library cannot see the writes
 }
 
 func (d *stepOutput) reset() { *d = stepOutput{scratch: d.scratch} }

@@ -32,6 +32,9 @@ func (bk *backup) compareDigests() {
 	if !bk.live.HasReceived() || bk.resync.paused() { // a resync resets the local digests
 		return
 	}
+	if bk.m.Executor.StreamsMayDiffer() { // a resync is due, and a difference would not be the fault of this release
+		return
+	}
 	var compared uint64
 	var d *verify.Mismatch
 	wanted := bk.live.NeedsHistory()

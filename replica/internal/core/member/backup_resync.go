@@ -34,7 +34,8 @@ var (
 	errResyncBacklog     = errors.New("replica: log full during resynchronisation; raise replica.WithMemoryLimit")
 )
 
-// AwaitMismatch waits until this backup has an unresolved mismatch and a primary that serves.
+// AwaitMismatch waits until this backup has a primary that serves, and an unresolved mismatch or
+// streams that may differ.
 func (m *State) AwaitMismatch(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -42,7 +43,8 @@ func (m *State) AwaitMismatch(ctx context.Context) error {
 }
 
 func (m *State) needsResync() bool {
-	return m.canPause() && m.Quarantine.Pending()
+	mayDiffer := m.Quarantine.Pending() || m.Executor.StreamsMayDiffer()
+	return mayDiffer && m.canPause()
 }
 
 func (m *State) canPause() bool {
@@ -82,7 +84,7 @@ func (m *State) BeginResync() (*Resync, error) {
 	bk := m.backup()
 	e := m.Quarantine.Evidence()
 	r := &Resync{
-		Primary: primary, Replace: e.Replace ||
+		Primary: primary, Replace: e.Replace || m.Executor.StreamsMayDiffer() ||
 			!bk.live.CanCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
 	}
 	if r.Replace {

@@ -94,7 +94,7 @@ func (m *State) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, er
 	m.upstream.Hello = &pb.ReplicateHello{
 		Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
 		Epoch: uint64(m.role.epoch()), Joining: bk == nil || !bk.inSync, Versions: m.Versions,
-		StoreVersion: m.storeVersion(), DigestMismatch: m.Quarantine.Pending(),
+		StoreVersion: m.storeVersion(), NeedsPrimaryDonor: m.Quarantine.Pending(),
 		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID, Release: m.Release,
 		Wall: m.Wall().UnixMicro(), Standing: uint32(m.standing()), StateQuota: m.upstream.takeStateQuota(),
 	}

@@ -256,6 +256,9 @@ func (m *State) protocolState(e orderstate.Epoch) (executor.ProtocolState, error
 	if m.Quarantine.Evidence().State != nil {
 		return executor.ProtocolState{}, ErrQuarantined
 	}
+	if m.backup() != nil && m.Executor.StreamsMayDiffer() {
+		return executor.ProtocolState{}, errUnconfirmed
+	}
 	return m.executedProtocolState(), nil
 }
 

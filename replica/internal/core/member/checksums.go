@@ -106,11 +106,13 @@ func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
 // differ. The executor calls it at the end of the entry's step, without the mutex.
 func (m *State) Verify(r verify.Result) {
-	if !m.shouldVerify(r.OrderNum) && r.Defect == "" {
+	// A backup compares no digests while its streams may differ.
+	isRoutine := r.Defect == "" && !m.Executor.StreamsMayDiffer()
+	if isRoutine && !m.shouldVerify(r.OrderNum) {
 		return
 	}
 	want := m.Executor.Checksums.Get(r.OrderNum)
-	if want == r.Checksum && r.Defect == "" {
+	if isRoutine && want == r.Checksum {
 		return
 	}
 	m.mu.Lock()
@@ -118,7 +120,15 @@ func (m *State) Verify(r verify.Result) {
 	if m.ctx.Err() != nil {
 		return
 	}
+	if m.needsResync() { // the entry may have set StreamsMayDiffer
+		m.notify(changes{state: true})
+	}
+	if r.Unresumed != "" && m.Quarantine.Evidence().IsStateless() { // there are no writes to lose
+		return
+	}
+
 	v, reordered := m.replay.Judge(verify.Replayed{Result: r, Want: want, Executed: m.Executor.Executed(),
+		HasTables:   m.Executor.HasTables(),
 		FromJournal: uint64(r.OrderNum) <= m.recovered.Load(), LiveFollows: m.primaryWillCompare(r.OrderNum)})
 	if reordered {
 		m.logThrottled(slog.LevelWarn,
@@ -130,7 +140,10 @@ func (m *State) Verify(r verify.Result) {
 	}
 	first := false
 	m.Quarantine.Use(func(q *verify.Quarantine) { first = q.Add(v) })
-	if first {
+	if first && r.Unresumed != "" {
+		m.Log.Error("an unresumed stream may have changed the state; quarantining this replica",
+			"order_num", uint64(r.OrderNum), "stream", r.Unresumed)
+	} else if first {
 		m.Stats.countMismatch(v.Mismatch)
 		m.Log.Error("replay does not match the original execution; quarantining this replica",
 			"order_num", uint64(r.OrderNum), "method", r.Method, "mismatch", v.Mismatch.Detail)

@@ -155,6 +155,29 @@ func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 	})
 }
 
+// AbortUnresumed aborts those of the calls that are still open, because a replica could not resume
+// them. It gives up if ctx ends or the primary does not serve.
+func (r *StreamReaper) AbortUnresumed(ctx context.Context, calls []orderstate.MessageID) {
+	ex := r.pr.m.Executor
+	for _, id := range calls {
+		if slices.Contains(ex.RunningStreams(id.Session), id.SeqNum) {
+			r.abortKeyed(ctx, id, orderstate.ResumeFailed)
+		}
+	}
+}
+
+// AcceptStreams calls executor.Machine.AcceptStreams. It returns false instead if this replica is
+// no longer the primary, and must therefore take the streams of its successor.
+func (r *StreamReaper) AcceptStreams() bool {
+	r.pr.m.mu.Lock()
+	defer r.pr.m.mu.Unlock()
+	if r.pr.isOver() {
+		return false
+	}
+	r.pr.m.Executor.AcceptStreams()
+	return true
+}
+
 // abortEach aborts the calls in order. The caller must have locked the whole state.
 func (r *StreamReaper) abortEach(calls []orderstate.MessageID, cause orderstate.Cause) error {
 	for _, id := range calls {
@@ -177,6 +200,9 @@ func (r *StreamReaper) abortKeyed(ctx context.Context, id orderstate.MessageID, 
 }
 
 func (r *StreamReaper) runAbort(t *executor.Turn, id orderstate.MessageID, cause orderstate.Cause) error {
+	if r.pr.m.Executor.Stream(id).IsUnresumed() { // a backup that has the handler must learn of the difference
+		cause = orderstate.HandlerLost
+	}
 	return r.pr.runTurn(r.pr.Ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
 		o, _, ch := r.pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
 		return o, ch.Push

@@ -189,8 +189,8 @@ func (rec *Recovery) Start(later Staged) {
 }
 
 // ExecuteAll executes the whole recovered log without a primary, and waits until that is done. The
-// incarnation cannot join a group afterwards. later is as in Start.
-func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
+// incarnation cannot join a group afterwards. The service must have restored the checkpoint.
+func (rec *Recovery) ExecuteAll(ctx context.Context) error {
 	if _, err := rec.backup.Start(recoveryEpoch, rec.backup.Last()+1, nil); err != nil {
 		return err
 	}
@@ -207,7 +207,7 @@ func (rec *Recovery) ExecuteAll(ctx context.Context, later Staged) error {
 	m.role = bk
 	m.group = rec.group
 	m.prefix = rec.Prefix
-	m.standby.reset(rec.past.Executed, later)
+	m.standby.reset(rec.past.Executed, nil)
 	if m.standby != nil {
 		m.standby.awake = true
 	}

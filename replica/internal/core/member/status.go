@@ -208,6 +208,8 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 			return "it is not connected to the primary", false
 		case m.standby == nil && uint64(m.Executor.Executed()) < m.recovered.Load():
 			return "it is replaying its journal", false
+		case m.Executor.StreamsMayDiffer():
+			return "a stream could not resume, so it is waiting for the primary's checkpoint", false
 		case m.upstream.isLagging() && m.isPaused():
 			return "a slow Snapshot or Restore would delay a takeover", false
 		case m.upstream.isLagging():

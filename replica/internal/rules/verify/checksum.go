@@ -25,6 +25,23 @@ func Checksum(portable, unordered uint32, parked bool) uint64 {
 	return uint64(portable)<<32 | uint64(unordered<<1|1)
 }
 
+// streamWritesBit is set in the checksum of every parked step, and by MarkStreamWrites.
+const streamWritesBit = 2
+
+// MarkStreamWrites records in a checksum whether a streaming handler may have changed the state in
+// its step. A replica that lacks such a handler learns from that whether it has missed writes.
+func MarkStreamWrites(checksum uint64, mayHaveWritten bool) uint64 {
+	if mayHaveWritten || IsParked(checksum) {
+		return checksum | streamWritesBit
+	}
+	return checksum &^ streamWritesBit
+}
+
+// mayHaveStreamWrites returns what MarkStreamWrites has recorded. It is true for NoChecksum.
+func mayHaveStreamWrites(checksum uint64) bool {
+	return checksum == NoChecksum || checksum&streamWritesBit != 0
+}
+
 // IsFinal reports whether the step with a checksum ended its turn. It is false for NoChecksum.
 func IsFinal(checksum uint64) bool { return checksum&1 != 0 }
 
@@ -32,8 +49,9 @@ func IsFinal(checksum uint64) bool { return checksum&1 != 0 }
 func IsParked(checksum uint64) bool { return checksum != NoChecksum && !IsFinal(checksum) }
 
 // Reordered reports whether the outputs behind two checksums differ only in the order of their
-// bytes, as two listings of the same map do.
-func Reordered(a, b uint64) bool { return uint32(a) == uint32(b) }
+// bytes, as two listings of the same map do. It ignores the mark of MarkStreamWrites, which is no
+// output.
+func Reordered(a, b uint64) bool { return uint32(a^b)&^streamWritesBit == 0 }
 
 // equivalent reports whether the outputs behind two checksums differ only in their encoding.
 func equivalent(a, b uint64) bool { return a>>32 == b>>32 && IsFinal(a) == IsFinal(b) }
@@ -45,6 +63,9 @@ type Result struct {
 	Checksum uint64
 	Failed   bool   // a handler returned an error
 	Defect   string // if not empty, why the replay cannot match, whatever the checksum
+	// Unresumed, if not empty, describes a stream whose handler may have run in only one of the
+	// two executions of the entry.
+	Unresumed string
 	// Rows names the rows that the entry has written. It may be nil, and must not be retained.
 	Rows fmt.Stringer
 }

@@ -88,11 +88,25 @@ type Replayed struct {
 	Executed    orderstate.OrderNum // the last entry that the replica has executed
 	FromJournal bool                // the entry was ordered before the replica started
 	LiveFollows bool                // the primary that accepted the entry will send its digest
+	HasTables   bool                // the checksums cover all writes
 }
 
 // Judge returns the verdict on a replayed entry. reordered reports a difference that is tolerated:
 // the same release has produced the same bytes in another order.
 func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
+	if r.Unresumed != "" && r.Defect == "" {
+		mayHaveWritten := mayHaveStreamWrites(r.Want) || mayHaveStreamWrites(r.Checksum)
+		hasSameWrites := r.HasTables && equivalent(r.Want, r.Checksum)
+		if mayHaveWritten && !hasSameWrites {
+			d := &Mismatch{First: r.OrderNum, Last: r.OrderNum, Method: r.Method, Significant: true, Replayed: true,
+				Detail: "acknowledged writes may be missing, because " + r.Unresumed}
+			return Verdict{Mismatch: d, UpTo: r.Executed, Replace: true}, false
+		}
+		if r.HasTables { // at most the messages differ, of a stream that will be aborted
+			return Verdict{}, false
+		}
+	}
+
 	release, other := p.OtherRelease(r.OrderNum-1, r.OrderNum)
 	what := "messages, rows or status code"
 	switch {

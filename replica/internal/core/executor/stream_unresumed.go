@@ -1,0 +1,169 @@
+package executor
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// A stream is unresumed if a replica has restored it without its handler, because that did not
+// return to its point in the checkpoint. It stays open and discards its inputs until an entry of
+// the log aborts it (the unresumed stream rule).
+
+var errUnresumed = status.Error(codes.Aborted, "understudy: stream aborted: a replica could not resume "+
+	"its handler from understudy.StreamState; retry the call")
+
+// ResumeFailure describes a stream whose handler did not resume from a checkpoint.
+type ResumeFailure struct {
+	ID     orderstate.MessageID
+	Method string
+
+	openedAt orderstate.OrderNum
+	key      string
+	cause    error
+	hasState bool // the handler has decoded its StreamState
+}
+
+// String names the stream by its understudy.StreamID, and gives the cause.
+func (f ResumeFailure) String() string {
+	key := ""
+	if f.key != "" {
+		key = fmt.Sprintf(" (key %q)", f.key)
+	}
+	return fmt.Sprintf("stream %d%s of %s cannot resume: %v", f.openedAt, key, f.Method, f.cause)
+}
+
+// ResumeError is the error of a Restore in which only streaming handlers have failed. They may have
+// changed the service's state, so the caller must restore again: a later checkpoint, or the result
+// of SavedState.WithoutHandlers.
+type ResumeError struct {
+	Failures []ResumeFailure // not empty
+}
+
+func (e *ResumeError) Error() string {
+	return fmt.Sprintf("replica: %v; keep understudy.StreamState up to date, and use it to return to the same point",
+		e.Failures[0])
+}
+
+// WithoutHandlers returns a copy of s whose Restore also leaves the streams of e unresumed.
+func (s SavedState) WithoutHandlers(e *ResumeError) SavedState {
+	all := map[orderstate.MessageID]ResumeFailure{}
+	maps.Copy(all, s.unresumed)
+	for _, f := range e.Failures {
+		all[f.ID] = f
+	}
+	s.unresumed = all
+	return s
+}
+
+// unresumed is what a replica knows about the missing handler of a stream. It is guarded by the
+// turn.
+type unresumed struct {
+	ResumeFailure
+	mayWait    bool  // the handler may be in Wait, and thus run in any turn of its runtime
+	isOutdated bool  // the handler may have produced output since the checkpoint, or returned
+	abortErr   error // set by restartForCleanup
+}
+
+// markUnresumed makes a stream that was decoded from s an unresumed one.
+func (st *Stream) markUnresumed(s *pb.StreamState, f ResumeFailure) {
+	st.unresumed = &unresumed{ResumeFailure: f, mayWait: slices.Contains(s.GetWaits(), waitsForCondition)}
+	st.out.lacksOutputs = true
+	st.runtime.handlers[st] = struct{}{}
+	st.runtime.unresumed = append(st.runtime.unresumed, st)
+}
+
+// restartForCleanup runs the handler of an unresumed stream with a key until it blocks, so that the
+// abort that follows runs its deferred functions. Its writes until then are dropped, which is not
+// possible without tables.
+func (st *Stream) restartForCleanup(cause error) {
+	// A cleanup with a missing or outdated StreamState could change the wrong rows.
+	u := st.unresumed
+	if u == nil || !u.hasState || u.isOutdated {
+		return
+	}
+
+	u.abortErr = cause
+	st.resume.active = true
+	handler{st}.start()
+	st.runtime.runHandlers()
+	st.resume.active = false
+}
+
+// IsUnresumed reports whether st is an open stream without a handler. st may be nil.
+func (st *Stream) IsUnresumed() bool { return st.isRunning() && st.unresumed != nil }
+
+// UnresumedStreams returns the unresumed streams that are still open, in opening order.
+func (m *Machine) UnresumedStreams() (ids []orderstate.MessageID) {
+	for _, st := range m.streams.all() {
+		if st.IsUnresumed() {
+			ids = append(ids, st.ID)
+		}
+	}
+	return ids
+}
+
+// StreamsMayDiffer reports whether this replica's streams and digests may differ from those of its
+// peers, because it or a primary has had an unresumed stream since the last Restore.
+func (m *Machine) StreamsMayDiffer() bool { return m.streamsMayDiffer.Load() }
+
+// AcceptStreams clears StreamsMayDiffer at a primary that has aborted its unresumed streams.
+func (m *Machine) AcceptStreams() { m.streamsMayDiffer.Store(false) }
+
+// abortsLostHandler reports whether the turn aborts a stream that was unresumed at the primary.
+func (t *Turn) abortsLostHandler() bool {
+	return t.entry.Kind == orderstate.Abort && t.entry.Digest == uint64(orderstate.HandlerLost)
+}
+
+// findUnresumed returns the unresumed streams whose handlers the primary may have run in t.
+func (t *Turn) findUnresumed() (found []*unresumed) {
+	var candidates []*Stream
+	switch {
+	case !t.fromLog || t.abortsLostHandler():
+	case t.stream != nil:
+		candidates = t.stream.runtime.unresumed
+	case t.locksState():
+		candidates = t.m.streams.unresumed
+	}
+
+	for _, st := range candidates {
+		expires := t.entry.Kind == orderstate.Expire && t.entry.Session == st.ID.Session
+		if st == t.stream || expires { // the handler may run, and then block anywhere
+			st.unresumed.mayWait = true
+		}
+		if st.unresumed.mayWait && st.isRunning() {
+			found = append(found, st.unresumed)
+		}
+	}
+	return found
+}
+
+// noteUnresumed sets r.Unresumed if a handler may have run in the replayed step either only at the
+// primary or only here.
+func (t *Turn) noteUnresumed(r *verify.Result) {
+	for _, u := range t.unresumed {
+		u.isOutdated = u.isOutdated || r.Checksum != t.m.Checksums.Get(r.OrderNum)
+		isAddressed := t.stream != nil && t.stream.unresumed == u
+		if r.Unresumed == "" || isAddressed {
+			r.Unresumed = u.String()
+		}
+	}
+	if !t.abortsLostHandler() {
+		return
+	}
+
+	t.m.streamsMayDiffer.Store(true)
+	st := t.stream
+	if st == nil { // the handler has returned here, in an entry that the primary replayed without it
+		r.Checksum = t.m.Checksums.Get(r.OrderNum)
+	} else if st.unresumed == nil {
+		r.Unresumed = fmt.Sprintf("stream %d of %s cannot resume at the primary", st.openedAt, st.Method.Name)
+	}
+}

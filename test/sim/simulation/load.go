@@ -1,0 +1,197 @@
+package simulation
+
+import (
+	"bytes"
+	"context"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// Loads checks that what was saved can be loaded.
+type Loads struct {
+	// SampleAt is when the primary saves a checkpoint, which a fresh replica later restores.
+	// It is 0 if the group calls another one, because a restore would repeat those calls.
+	SampleAt time.Duration
+	// WrongResume adds streams whose handler, when it resumes, "returns", "sends", "waits" or
+	// "writes". It may be empty.
+	WrongResume string
+}
+
+const (
+	sampleRestored = "a fresh replica restored a sampled checkpoint"
+	resumedWrongly = "a stream handler resumed wrongly"
+
+	unresumedReason = "ResumeWrongly cannot resume" // a part of a replica's quarantine
+)
+
+// drawLoads sets p.Loads.
+func (p *Plan) drawLoads() {
+	d := newRNG(p.Seed, 6600)
+	if p.Second == nil {
+		p.Loads.SampleAt = d.between(time.Millisecond, p.Load)
+	}
+	// A promotion in acceptUnresumed would also accept the defect of an Upgrade.
+	if p.StreamWorkers > 0 && !p.LogReplay && p.Upgrade == nil && d.percent(40) {
+		p.Loads.WrongResume = oneOf(d, "returns", "sends", "waits", "writes")
+	}
+}
+
+// resumeWrongly echoes messages, and keeps the last one as the fault with which it resumes. It
+// changes no state until then, so the checks allow no loss when its stream is aborted.
+func (s *Service) resumeWrongly(stream grpc.ServerStream) error {
+	ctx := stream.Context()
+	fault := new(wrapperspb.StringValue)
+	understudy.StreamState(ctx, fault)
+	s.coverage.add(resumedWrongly, boolToInt(fault.Value != ""))
+
+	switch fault.Value {
+	case "returns":
+		return nil
+	case "waits":
+		return understudy.Wait(ctx, 0, func() bool { return false })
+	case "writes": // checkLedger would find the entry
+		s.execute(ctx, Request{ID: "written while resuming", Op: "read", Cell: streamCell(ctx)})
+		return stream.SendMsg(fault)
+	case "sends":
+		return stream.SendMsg(fault)
+	}
+
+	for {
+		if err := stream.RecvMsg(fault); err != nil {
+			return err
+		}
+		if err := stream.SendMsg(fault); err != nil {
+			return err
+		}
+	}
+}
+
+// startLoads starts the work of Plan.Loads. The streams end when stop is closed.
+func (r *run) startLoads(stop <-chan struct{}) {
+	if r.plan.Loads.SampleAt > 0 {
+		r.group.Go(r.saveSample)
+	}
+	if r.plan.Loads.WrongResume == "" {
+		return
+	}
+
+	ctx, cancel := context.WithCancel(r.ctx)
+	r.group.Go(func() {
+		defer cancel()
+		select {
+		case <-stop:
+		case <-ctx.Done():
+		}
+	})
+	conn := r.cluster.Dial("resumer", r.dialOptions()...)
+	r.group.Go(func() { r.holdWrongStreams(ctx, conn) })
+	for _, g := range r.groups {
+		r.group.Go(func() { g.acceptUnresumed(r.ctx) })
+	}
+}
+
+// holdWrongStreams keeps a stream of resumeWrongly open until ctx ends, and then closes conn.
+func (r *run) holdWrongStreams(ctx context.Context, conn *grpc.ClientConn) {
+	defer conn.Close()
+	ctx = metadata.AppendToOutgoingContext(ctx, cellHeader, keyOf(0))
+	desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
+	for ctx.Err() == nil {
+		stream, err := conn.NewStream(ctx, desc, "/"+streamService+"/ResumeWrongly")
+		if err == nil {
+			err = stream.SendMsg(wrapperspb.String(r.plan.Loads.WrongResume))
+		}
+		for err == nil {
+			err = stream.RecvMsg(new(wrapperspb.StringValue))
+		}
+		r.trace("stream ResumeWrongly → %v", err)
+		time.Sleep(300 * time.Millisecond)
+	}
+}
+
+// acceptUnresumed promotes each replica whose status names a stream of resumeWrongly, until ctx
+// ends. The promotion fails if another replica can serve.
+func (r *run) acceptUnresumed(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(operatorInterval):
+		}
+
+		for i := range r.plan.Replicas {
+			p := r.cluster.Replica(i)
+			if reason := p.Status().Quarantine; strings.Contains(reason, unresumedReason) {
+				command, cancel := context.WithTimeout(ctx, operatorInterval)
+				r.trace("accept the unresumed stream on %s: %v", r.replicaHost(i), p.Promote(command, false))
+				cancel()
+			}
+		}
+	}
+}
+
+// saveSample sets r.sample to the first snapshot that a primary saves from Loads.SampleAt on.
+func (r *run) saveSample() {
+	save := func(ctx context.Context, c pb.AdminClient) error {
+		stream, err := c.SaveSnapshot(ctx, &pb.SaveSnapshotRequest{Group: group})
+		if err != nil {
+			return err
+		}
+		var file bytes.Buffer
+		if err := archive.ReceiveChunks(&file, stream.Recv); err != nil {
+			return err
+		}
+		r.sample = file.Bytes()
+		return nil
+	}
+
+	time.Sleep(r.plan.Loads.SampleAt)
+	for r.sample == nil && r.elapsed() < r.plan.Load {
+		view := r.cluster.View()
+		if primary, ok := view.Locate(view.Primary); ok {
+			_ = r.admin(r.ctx, primary, operatorInterval, save) // the next round retries
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+}
+
+// restoreSample restores r.sample, if there is one, into a fresh replica with a store and a network
+// of its own.
+func (r *run) restoreSample(t testing.TB) error {
+	if r.sample == nil {
+		return nil
+	}
+
+	p := r.plan
+	p.Disks = journal.InMemory
+	fresh := newRun(p)
+	fresh.began = time.Now()
+	fresh.quotaLifted.Store(true)
+	opts := []understudytest.Option{understudytest.EachReplica(fresh.replicaOptions)}
+	if p.Keys != nil {
+		var functions []understudy.Declaration
+		fresh.migrations, functions = fresh.declareMigrations()
+		opts = append(opts, understudytest.Tables(append(p.tables(), functions...)...))
+	}
+	if p.LogReplay {
+		opts = append(opts, understudytest.LogReplay(maxReplayLogBytes))
+	}
+
+	fresh.cluster = understudytest.New(t, 0, fresh.register, opts...)
+	defer fresh.cluster.Kill(0)
+	if err := fresh.cluster.RestoreSnapshot(fresh.cluster.AddReplica(), r.sample)(); err != nil {
+		return err
+	}
+	r.coverage.add(sampleRestored, 1)
+	return nil
+}
