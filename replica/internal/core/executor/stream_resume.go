@@ -202,6 +202,8 @@ func (out *sendQueue) restore(s *pb.StreamState) error {
 func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.MessageID]ResumeFailure) error {
 	var rewound []func()
 	var restarted []*pb.StreamState
+	// ss.get would miss an abandoned stream, which is removed as soon as its handler returns.
+	streamOf := map[*pb.StreamState]*Stream{}
 	for _, s := range states {
 		st, err := ss.streamFromProto(s)
 		if err != nil {
@@ -224,6 +226,7 @@ func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.Mess
 		}
 		rewound = append(rewound, finish)
 		restarted = append(restarted, s)
+		streamOf[s] = st
 		st.resume.active = true
 		handler{st}.start()
 	}
@@ -234,7 +237,7 @@ func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.Mess
 
 	var failures []ResumeFailure
 	for _, s := range restarted {
-		st := ss.get(streamID(s))
+		st := streamOf[s]
 		st.turn.RestoreMetadata(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
 		if err := st.checkResumed(s); err != nil {
 			failures = append(failures, ResumeFailure{ID: st.ID, Method: st.Method.Name, openedAt: st.openedAt,
