@@ -37,6 +37,10 @@ func (b *Budget) UnattributedLimit() int { return b.limit / 64 }
 // reclaim. Several steps fit below the limit, and a burst does not reclaim for each message.
 func (b *Budget) ReclaimStep() int { return max(b.limit/32, 1) }
 
+// LargeMessageSize returns the size above which the copies of a stream's messages can exceed its
+// user's share, although its client reads them and the user holds nothing else.
+func (b *Budget) LargeMessageSize() int { return b.limit / 8 }
+
 // RetryBufferLimit returns how many bytes of requests one client may have in flight. A backup holds
 // their copies until they are ordered, so they must fit a user's backlog there.
 func (b *Budget) RetryBufferLimit() int { return b.limit / 8 }

@@ -138,6 +138,21 @@ func (h *Holding) Add(bytes int) {
 	}
 }
 
+// AddWaiting is like Add for the message of an ordered stream that waits for the window. The caller
+// must call free once.
+//
+// One large message at a time is not charged. It waits beside two copies of the previous one, so
+// its charge would abort the stream before the client had a chance to read.
+func (h *Holding) AddWaiting(bytes int) (free func()) {
+	l := h.ledger
+	if bytes > l.Memory.LargeMessageSize() && l.exempted.CompareAndSwap(false, true) {
+		return func() { l.exempted.Store(false) }
+	}
+
+	h.Add(bytes)
+	return func() { h.Add(-bytes) }
+}
+
 // Block records that the stream waits for a receiver to read, until a matching call of Unblock.
 // Both do nothing on a nil Holding.
 func (h *Holding) Block() {

@@ -230,6 +230,24 @@ func TestChargesFollowTheirHolding(t *testing.T) {
 	}
 }
 
+func TestOnlyOneLargeWaitingMessageIsExempt(t *testing.T) {
+	_, a := newNoisyAccount()
+	const small, large = limit / 8, limit/8 + 1
+	for range 2 {
+		var frees []func()
+		for _, bytes := range []int{small, large, large} {
+			frees = append(frees, openStream(a, 0).AddWaiting(bytes))
+		}
+		if got := a.Bytes(); got != small+large {
+			t.Errorf("the messages were charged %d bytes, want %d", got, small+large)
+		}
+
+		for _, free := range frees {
+			free()
+		}
+	}
+}
+
 func TestCallsBesideAFullShareAbortNoStream(t *testing.T) {
 	l, a := newNoisyAccount()
 	share := a.Usage().Share()

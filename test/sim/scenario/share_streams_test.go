@@ -24,6 +24,9 @@ const (
 	// busyFeed and quietFeed are the keys of a burstService.
 	busyFeed, quietFeed = "busy", "quiet"
 
+	// largeFeed is a key for ordered streams. Two of its messages fit the memory, but not three.
+	largeFeed = "large"
+
 	// streamMemoryBound is the bound of docs/internals/protocol/streams.md.
 	streamMemoryBound = shareLimit / 8 * 9
 )
@@ -52,6 +55,8 @@ func nextInBurst(feed string, last *script) *script {
 		return nil
 	case feed == quietFeed:
 		return wrapperspb.String(quietFeed)
+	case feed == largeFeed:
+		return wrapperspb.String(strings.Repeat("c", shareLimit/8*3))
 	case last.GetValue() == burstPayloads[0]:
 		return wrapperspb.String(burstPayloads[1])
 	}
@@ -234,6 +239,19 @@ func TestBurstOfUnreadStreams(t *testing.T) {
 		}
 		if n < minSurvivors {
 			g.t.Errorf("%d unread streams survived, although more fit the share", n)
+		}
+	})
+}
+
+// The second message waits for the window while the first is both retained and being sent.
+func TestConsecutiveLargeMessagesAreDelivered(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		conn := g.Dial("client", grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(shareLimit)))
+		streams := g.subscribe(g.noisy, conn, burstOrdered, largeFeed, 1)
+		mustSucceed(g.t, conn.Invoke(g.noisy, burstStart, &shareRequest{Name: largeFeed}, new(script)))
+		if g.countSurvivors(streams, 4) != 1 {
+			g.t.Error("the only stream was aborted, although its client was reading")
 		}
 	})
 }
