@@ -44,6 +44,11 @@ func (s Script) transferTime() time.Duration {
 		overhead := perCall + c.usage().messages*perMessage
 		up += c.Copies * (overhead + c.Request + usageOf(c.Client).bytes + 2*c.Metadata)
 		down += c.Copies * (overhead + c.Reply + usageOf(c.Handler).bytes + 3*c.Result.Length)
+		for _, step := range c.Handler {
+			if step.Op != Send { // base64 and HPACK can enlarge metadata
+				down += c.Copies * step.Size
+			}
+		}
 	}
 
 	attempts := 1

@@ -17,10 +17,14 @@ type Difference struct {
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
 	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
-	earlyReceiveLimit, localRead, secondRun, unreceivedReply,
+	earlyReceiveLimit, localRead, secondRun, unreceivedReply, repeatedRead,
 }
 
 var (
+	repeatedRead = Difference{
+		"A library client's unary read runs twice if its session has yet to reach a backup, as on a new, slow link.",
+		"That backup could take over without the client, so the read needs a log entry.",
+	}
 	addedResponse = Difference{
 		"A server interceptor may change or drop a response of a library client's stream. " +
 			"If it adds or delays one, the call fails with `Internal`.",
@@ -132,6 +136,10 @@ func (s Script) isValid() bool {
 			return false
 		}
 		if s.has("single-use token") && s.Tables && s.isWrappedStockRead(c) { // see secondRun
+			return false
+		}
+		mayBeDetached := s.Cold && !s.Way.isStock() && s.Bandwidth != Bandwidth{}
+		if mayBeDetached && c.Kind == Unary && c.Class == ReadOnly { // see repeatedRead
 			return false
 		}
 		if c.Live != NotLive && !s.definesLiveRead(c) {

@@ -65,7 +65,8 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 			continue
 		}
 		run := m.Executor.RunningStreams(cs.session)
-		if cs.ticks.checkTimeout(now, m.Timeouts().OrphanStream(), len(run) > 0) {
+		expectsTick := len(run) > 0 && !cs.isReceiving() // a tick may be waiting behind an upload
+		if cs.ticks.checkTimeout(now, m.Timeouts().OrphanStream(), expectsTick) {
 			add(cs.session, run)
 		}
 	}
