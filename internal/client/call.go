@@ -450,9 +450,16 @@ func (c *call) decide(now time.Duration) verdict {
 		c.reply = reply{err: sessionError(s.number, s.endErr)}
 		return verdictUnknown
 	}
-	if c.reply.late && s.client.primaryLink() == nil { // no stream can bring the confirmation
+	if !c.reply.late {
+		return verdictWait
+	}
+
+	// A deposed or unreachable primary never confirms the reply. Stop waiting if no stream can
+	// bring the confirmation, or if the call must fail as stale.
+	if s.client.primaryLink() == nil || c.isStale() {
 		return verdictRetry
 	}
+	s.client.armKeepalive() // it may have stopped when the attempt ended
 	return verdictWait
 }
 

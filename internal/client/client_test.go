@@ -139,6 +139,8 @@ func FuzzReplyHeader(f *testing.F) {
 	for _, h := range []*pb.Header{
 		{},
 		{SourceEpoch: 10, OrderNum: 2, Stable: 2, LeaseRemainingUs: 1e6},
+		{SourceEpoch: 10, OrderNum: 2, Stable: 2},
+		{SourceEpoch: 10, OrderNum: 2, SourceOrderInfo: []*pb.Run{{Epoch: 10, EpochFirst: 1, First: 2, Count: 1}}},
 		{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 1 << 31,
 			SourceOrderInfo: []*pb.Run{{Epoch: 10, EpochFirst: 1, First: 2, Count: 1}}},
 		{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION},
@@ -153,6 +155,7 @@ func FuzzReplyHeader(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, value string, inMessage bool) {
 		cl, _ := newOpenClient(t)
+		cl.session.order.Require(10, 2, []orderstate.Replica{"b#1"})
 		c := newInFlightCall(t.Context(), cl.session)
 		now := cl.elapsed()
 		var got wire.Header
@@ -176,8 +179,10 @@ func FuzzReplyHeader(f *testing.F) {
 		}
 		h := new(wire.Header)
 		err := h.Parse([]byte(value))
+		isAtBackups := h.HasQuorum || h.OrderNum <= cl.session.order.Stable()
+		mayBeSuperseded := h.LeaseRemainingUs == 0 && !isAtBackups
 		if err != nil || h.RejectReason != 0 || h.SourceEpoch != 10 || cl.session.order.HeldUpTo() < h.OrderNum ||
-			h.OrderNum > 0 && h.LeaseRemainingUs == 0 {
+			mayBeSuperseded {
 			t.Errorf("accepted invalid header %v (parse error: %v)", h, err)
 		}
 	})

@@ -12,6 +12,9 @@ func (cl *Client) stalenessTimeout() time.Duration {
 	return cl.group.timeouts.Session() + 2*tickInterval
 }
 
+// isStale reports whether c is a read-only stream whose confirmation is overdue.
+func (c *call) isStale() bool { return c.stream != nil && c.stream.staleErr != nil }
+
 // confirmReads records a confirmation of the session's read-only streams.
 func (s *session) confirmReads() {
 	for c := range s.calls.reads {

@@ -53,8 +53,8 @@ func threeUnderLoad(t *testing.T, l understudy.Level) (c *cluster.Cluster, x, y 
 	return c, x, y
 }
 
-// A suspended primary is replaced and later rejoins as a new incarnation. Its late replies are
-// rejected even by a client that can reach no other replica.
+// A suspended primary is replaced and later rejoins as a new incarnation. Its superseded replies
+// are rejected even by a client that can reach no other replica.
 //
 // Below Stable, isolating that client is a second fault, so it may receive DataLoss.
 func TestPrimaryStopped(t *testing.T) {
