@@ -232,7 +232,7 @@ func (w *world) receiveReply(j int8, i int) {
 		w.fail("reply to %s depends on entry %d, but C%d holds the order only up to %d", formatID(c.message.MessageID),
 			p.k, j+1, s.state.HeldUpTo())
 	}
-	if p.epoch < w.record.expiredBelow && !without(r10) {
+	if p.epoch < w.record.expiredBelow && !without(r10) && !w.confirmLate(j, p) {
 		w.logf("C%d drops the reply to %s: the primary lease has expired", j+1, formatID(c.message.MessageID))
 		return
 	}
@@ -240,6 +240,24 @@ func (w *world) receiveReply(j int8, i int) {
 		Stable: w.stableIn(p.epoch) || w.isForwarding(j) || w.isGroupClient(j) && !without(n2Stable)}
 	c.effect = p.turn
 	w.acceptReplies(j)
+}
+
+// confirmLate reports whether client j may accept reply p after its lease, because the backups hold
+// its entry. It checks that no successor has omitted that entry. The real client keeps a late reply
+// until then, which the model covers by delivering p later.
+func (w *world) confirmLate(j int8, p *packet) bool {
+	late := orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number, Stable: true}
+	if w.s(j).state.Clone().Accept(late) != orderstate.Accept {
+		return false
+	}
+
+	for i := range int8(w.scope.Replicas) {
+		next := w.replicas[i].primary
+		if next != nil && next.Epoch() > p.epoch && next.First() <= p.k {
+			w.fail("C%d accepts a late reply at entry %d, which epoch %d has omitted", j+1, p.k, next.Epoch())
+		}
+	}
+	return true
 }
 
 // learn passes the announcements and the stable point in p to client j.

@@ -116,13 +116,15 @@ func (w *world) receiveOutput(j int8) {
 	s.chat.flight = nil
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
-	if !w.leaseValid(s, p) {
+	late := !w.leaseValid(s, p)
+	if late && !w.confirmLate(j, p) {
 		w.logf("C%d drops the output: the primary lease has expired", j+1)
 		w.reopenStream(j) // the new stream resends the output
 		return
 	}
+	needsBackups := late || w.scope.Level == Stable
 	s.chat.waiting = output{
-		orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number, Stable: w.scope.Level == Stable}, p.turn,
+		orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number, Stable: needsBackups}, p.turn,
 	}
 	w.acceptReplies(j)
 }
@@ -138,7 +140,7 @@ func (w *world) acceptOutput(j int8) {
 	case orderstate.Accept:
 		w.logf("C%d accepts the output of entry %d", j+1, o.reply.OrderNum)
 		w.checkAccepted(j, o.reply)
-		if w.scope.Time > 0 && o.reply.Epoch < w.record.expiredBelow {
+		if w.scope.Time > 0 && o.reply.Epoch < w.record.expiredBelow && !o.reply.Stable {
 			w.fail("C%d accepted an output of epoch %d after its lease expired", j+1,
 				o.reply.Epoch)
 		}

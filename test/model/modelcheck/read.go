@@ -83,6 +83,9 @@ func (w *world) canServeRead(i, j int8) bool {
 		!w.undisputed(i) {
 		return false
 	}
+	if r.primary.Epoch() < w.record.expiredBelow && !without(r10) { // a successor may have newer state
+		return false
+	}
 	if !r.primary.CanReply(sessionOf(j), r.primary.Last()) {
 		return false
 	}
@@ -123,7 +126,7 @@ func (w *world) receiveRead(j int8) {
 	s.read.flight = nil
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
-	if p.epoch < w.record.expiredBelow && !without(r10) {
+	if p.epoch < w.record.expiredBelow && !without(r10) && !w.confirmLate(j, p) {
 		w.logf("C%d drops the read: the primary lease has expired", j+1)
 		return
 	}
@@ -167,5 +170,5 @@ func (w *world) forgetLost(n orderNum) {
 	}
 }
 
-// expireLease expires the leases of all earlier primaries, so clients reject their replies.
+// expireLease expires the leases of all earlier primaries, so their replies are late.
 func (w *world) expireLease() { w.g().expiredBelow = w.record.epoch }
