@@ -20,6 +20,9 @@ type checker struct {
 	found demo.Verdict
 }
 
+// maxGap separates lines that no guest has received yet from a jump of a topic's numbers.
+const maxGap = 1 << 24
+
 func newChecker() *checker { return &checker{rooms: map[string][]string{}} }
 
 // observe checks a received line against the expected number and against the copy that other guests
@@ -36,6 +39,11 @@ func (c *checker) observe(name, room string, line *chatpb.Line, want uint64) (ne
 	case want > 0 && n > want:
 		c.found.Lost += int(n - want)
 		c.found.Addf("%s, %s: after line %d received %q", room, name, want-1, text)
+	}
+	if newest := uint64(len(c.rooms[room])); n > newest+maxGap { // filling the gap would exhaust the memory
+		c.found.Lost++
+		c.found.Addf("%s: the numbers have jumped from %d to %d, so the group may have lost lines", room, newest, n)
+		return n + 1
 	}
 	for uint64(len(c.rooms[room])) < n {
 		c.rooms[room] = append(c.rooms[room], "")

@@ -8,7 +8,6 @@ const dollars = (cents) => (cents / 100).toFixed(2);
 const count = (n) => Number(n).toLocaleString('en-US');
 
 let position; // the number of the last trade that is shown; undefined until the first depth arrives
-let recent; // a position from which the newest trades fill the list
 const connected = { depth: false, trades: false };
 
 $('symbol').textContent = symbol;
@@ -18,9 +17,8 @@ watchDepth();
 function watchDepth() {
   subscribe('depth', {}, watchDepth, (depth) => {
     showDepth(depth);
-    recent = Math.max(0, depth.lastTrade - maxRows);
     if (position === undefined) {
-      position = recent;
+      position = Math.max(0, depth.lastTrade - maxRows);
       watchTrades();
     }
   });
@@ -52,7 +50,7 @@ function subscribe(feed, params, reopen, onMessage) {
     } else if (code === 'OutOfRange' || code === 'DataLoss') {
       showNotice(`The exchange no longer has the trades after number ${position}. The list has restarted.`);
       $('trades').replaceChildren();
-      position = recent;
+      position = 0; // the numbers jump after a restore, so a computed position may be refused again
     }
   });
 }
