@@ -15,10 +15,13 @@ func (cl *Client) stalenessTimeout() time.Duration {
 // isStale reports whether c is a read-only stream whose confirmation is overdue.
 func (c *call) isStale() bool { return c.stream != nil && c.stream.staleErr != nil }
 
-// confirmReads records a confirmation of the session's read-only streams.
+// confirmReads records a confirmation of the session's read-only streams. It skips those that the
+// primary rejects, because they miss the writes of other calls while they retry.
 func (s *session) confirmReads() {
 	for c := range s.calls.reads {
-		c.stream.unconfirmed = 0
+		if !c.stream.isRejected {
+			c.stream.unconfirmed = 0
+		}
 	}
 }
 
@@ -36,7 +39,7 @@ func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.calls.reads {
 			st := c.stream
-			if !mayBeDelayed || st.unconfirmed <= tickInterval { // a ping must still become due
+			if !mayBeDelayed || st.isRejected || st.unconfirmed <= tickInterval { // a ping must still become due
 				st.unconfirmed += elapsed
 			}
 			hasReads = true

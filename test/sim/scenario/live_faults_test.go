@@ -147,6 +147,54 @@ func TestResumedLiveReadsWaitForTheirShare(t *testing.T) {
 	}, understudytest.EachReplica(limitBackups))
 }
 
+// The new primary answers pings, but never has memory for all subscribers.
+func TestRejectedLiveReadDoesNotStayStale(t *testing.T) {
+	limitBackups := func(host string) []replica.Option {
+		if host == "replica0" {
+			return []replica.Option{replica.WithMemoryLimit(64 << 20)}
+		}
+		return []replica.Option{replica.WithMemoryLimit(16 << 20)}
+	}
+	withFeeds(t, 3, func(t *testing.T, g *feedGroup) {
+		g.append("a", 1)
+		conn := g.Dial("reader", grpc.WithPerRPCCredentials(feedToken(strings.Repeat("t", 100_000))))
+		results := map[*subscriber]chan error{}
+		for range 100 {
+			s := g.subscribe(conn, feedEvents, &feedItem{Name: "a"})
+			s.want(1)
+			result := make(chan error, 1)
+			results[s] = result
+			go func() {
+				_, err := s.receive()
+				result <- err
+			}()
+		}
+		g.Kill(0)
+		g.append("a", 1)
+		time.Sleep(500 * time.Millisecond)
+
+		var rejected []*subscriber
+		for s, result := range results {
+			if len(result) == 0 {
+				rejected = append(rejected, s)
+			}
+		}
+		if len(rejected) == 0 {
+			t.Fatal("all subscribers fit the share")
+		}
+		for _, s := range rejected[1:] { // their retries would make the test slow
+			s.cancel()
+		}
+
+		select {
+		case err := <-results[rejected[0]]:
+			wantStatus(t, err, codes.Unavailable)
+		case <-time.After(42 * time.Second):
+			t.Error("the subscriber has received neither the event nor an error")
+		}
+	}, understudytest.EachReplica(limitBackups))
+}
+
 // The batches wait for the replication of the write that has caused them.
 func TestBatchesLeaveRoomForTheirCallersWrites(t *testing.T) {
 	withFeeds(t, 2, func(t *testing.T, g *feedGroup) {
