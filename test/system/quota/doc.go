@@ -1,3 +1,3 @@
 // Package quota fills the tables of replica processes that have a memory limit. Run it with
-// make suite NAME=quota.
+// make suite NAME="quota sizing".
 package quota

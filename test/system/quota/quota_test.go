@@ -28,6 +28,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/newspb"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/journal/disk"
@@ -94,12 +95,13 @@ func runReplica(name string) error {
 		}
 		opts = append(opts, replica.WithJournal(j))
 	}
-	r, err := replica.New(context.Background(), os.Getenv("REPLICA_TARGET"), replica.Tables(blobs), opts...)
+	r, err := replica.New(context.Background(), os.Getenv("REPLICA_TARGET"), replica.Tables(blobs, articles), opts...)
 	if err != nil {
 		return err
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	r.Registrar(s).RegisterService(&blobsDesc, struct{}{})
+	newspb.RegisterNewsServer(r.Registrar(s), news{})
 	return r.Serve(context.Background(), s, lis)
 }
 
