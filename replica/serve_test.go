@@ -276,7 +276,7 @@ func TestGroupKeepsLevelOfItsCreator(t *testing.T) {
 
 func TestUnsupportedGroupProtocolIsRejected(t *testing.T) {
 	t.Parallel()
-	for _, protocol := range []uint32{0, 2} {
+	for _, protocol := range []uint32{0, 1, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			p := newTestEnv(t)
 			etcd := p.store.Client("test")
@@ -298,7 +298,7 @@ func TestUnsupportedGroupProtocolIsRejected(t *testing.T) {
 				t.Errorf("Serve = %v, want a protocol MismatchError", err)
 			}
 			wantErrorContains(t, "protocol", err, "the group's protocol", strconv.FormatUint(uint64(protocol), 10),
-				"this replica supports 1")
+				"this replica supports 2")
 		})
 	}
 }

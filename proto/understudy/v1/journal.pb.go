@@ -41,9 +41,10 @@ type JournalRecord struct {
 	Protocol uint32 `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The declared version of the replica that logged this record's entries.
 	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
-	// The last entry that was known to be stable, and synced in every in-sync journal, when the replica
-	// wrote this record. The record may have no entries.
-	Stable        uint64 `protobuf:"varint,10,opt,name=stable,proto3" json:"stable,omitempty"`
+	// The replica's stable point when it wrote this record, which may have no entries.
+	Stable uint64 `protobuf:"varint,10,opt,name=stable,proto3" json:"stable,omitempty"`
+	// The last of those entries that every in-sync journal was known to have synced.
+	Synced        uint64 `protobuf:"varint,8,opt,name=synced,proto3" json:"synced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +138,13 @@ func (x *JournalRecord) GetVersion() string {
 func (x *JournalRecord) GetStable() uint64 {
 	if x != nil {
 		return x.Stable
+	}
+	return 0
+}
+
+func (x *JournalRecord) GetSynced() uint64 {
+	if x != nil {
+		return x.Synced
 	}
 	return 0
 }
@@ -280,7 +288,7 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xa4\x03\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xbc\x03\n" +
 	"\rJournalRecord\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12@\n" +
@@ -293,7 +301,8 @@ const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\bprotocol\x18\a \x01(\rR\bprotocol\x12\x18\n" +
 	"\aversion\x18\t \x01(\tR\aversion\x12\x16\n" +
 	"\x06stable\x18\n" +
-	" \x01(\x04R\x06stable\"\x84\x01\n" +
+	" \x01(\x04R\x06stable\x12\x16\n" +
+	"\x06synced\x18\b \x01(\x04R\x06synced\"\x84\x01\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05build\x18\x01 \x01(\x06R\x05build\x12-\n" +

@@ -34,7 +34,7 @@ func mismatchedProtocol(local, group uint32) error {
 			wire.DescribeUnsupported(local, group))}
 }
 
-// mismatchedFormat converts an error for a newer or retired format, and returns any other unchanged.
+// mismatchedFormat converts an error for a newer or retired format, and returns others unchanged.
 func mismatchedFormat(err error) error {
 	if !errors.Is(err, format.ErrNewer) && !errors.Is(err, format.ErrRetired) {
 		return err

@@ -315,7 +315,8 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	default:
 		in.log.Error("journal is ahead of the group and was set aside",
 			"location", location, "entries", d.entries, "last", d.last,
-			"remedy", "the loss was accepted; to undo that, pass the copy to understudyctl snapshot restore")
+			"remedy", "an operator or disk.Async has permitted the loss; "+
+				"to undo it, pass the copy to understudyctl snapshot restore")
 	}
 	return nil
 }

@@ -21,12 +21,12 @@ var errGroupRolledBack = errors.New("replica: the group's log lacks stable entri
 
 // proofOf returns the proof that the replica's own journal provides, which may be zero.
 func (in *incarnation) proofOf(log *wal.Log) record.Proof {
-	epoch := orderstate.EpochAt(log.Starts, log.Stable)
+	epoch := orderstate.EpochAt(log.Starts, log.Synced)
 	if log.Err != nil || epoch == 0 {
 		return record.Proof{}
 	}
 	return record.Proof{Holder: in.self.Name, Group: log.Owner.Group, Epoch: uint64(epoch),
-		OrderNum: uint64(log.Stable)}
+		OrderNum: uint64(log.Synced)}
 }
 
 // proofLoop performs the actions of lifecycle.Rollback. Meanwhile the member does not serve.

@@ -29,7 +29,8 @@ type Log struct {
 	Protocol   uint32              // the highest protocol version that the checkpoint or a record names
 	Starts     []orderstate.Start  // of the epochs that ordered the entries
 	Last       orderstate.OrderNum // the last entry
-	Stable     orderstate.OrderNum // the entries up to this one were stable, and synced in every in-sync journal
+	Stable     orderstate.OrderNum // the entries up to this one are known to have been stable
+	Synced     orderstate.OrderNum // the last of those that every in-sync journal had synced
 	Quarantine *pb.Quarantine      // the newest one, or nil
 }
 
@@ -51,6 +52,7 @@ func Read(c journal.Contents, progress func()) *Log {
 		l.Protocol = max(l.Protocol, r.GetProtocol())
 		l.Quarantine = cmp.Or(r.GetQuarantine(), l.Quarantine)
 		l.Stable = max(l.Stable, orderstate.OrderNum(r.GetStable()))
+		l.Synced = max(l.Synced, orderstate.OrderNum(r.GetSynced()))
 		// The run of an inherited entry can name a later epoch than the one that ordered it.
 		for _, s := range wire.StartsFromProto(r.GetStarts()) {
 			l.addStart(s)
@@ -63,6 +65,7 @@ func Read(c journal.Contents, progress func()) *Log {
 		}
 	}
 	l.Stable = min(l.Stable, l.Last) // a record may hold only a part of the stable entries
+	l.Synced = min(l.Synced, l.Stable)
 	return l
 }
 
@@ -89,6 +92,7 @@ func (l *Log) openCheckpoint(progress func()) error {
 	l.Starts = wire.StartsFromProto(h.GetStarts())
 	l.Last = orderstate.OrderNum(h.GetExecuted())
 	l.Stable = orderstate.OrderNum(h.GetStable())
+	l.Synced = orderstate.OrderNum(h.GetSynced())
 	return nil
 }
 

@@ -150,6 +150,7 @@ const (
 	maxRecordBytes              = 1 << 20  // request bytes per record, unless one request is larger
 	messagesField, payloadField = 4, 5     // field numbers in pb.JournalRecord and pb.LoggedMessage
 	stableField                 = 10       // in pb.JournalRecord
+	syncedField                 = 8        // in pb.JournalRecord
 	maxCopyBytes                = 16 << 10 // larger payloads are referenced instead of copied
 	recordOverhead              = 64       // estimated encoding overhead per request, in bytes
 )

@@ -39,12 +39,13 @@ type Writer struct {
 	checkpointSize int64               // in bytes
 	generation     int                 // counts the calls of Invalidate
 
-	synced  orderstate.OrderNum // the result of PollSynced
-	awaited Position            // the end of the journal at an earlier PollSynced, whose sync is outstanding
+	ownSynced orderstate.OrderNum // the result of PollSynced
+	awaited   Position            // the end of the journal at an earlier PollSynced, whose sync is outstanding
 
 	starts      []orderstate.Start  // the known epoch starts at the last write
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
 	stable      orderstate.OrderNum // the stable point as last written
+	synced      orderstate.OrderNum // Batch.Synced as last written
 	quarantine  *pb.Quarantine      // as last written
 }
 
@@ -136,7 +137,8 @@ type Batch struct {
 
 	Protocol  uint32              // the active protocol version
 	Version   string              // the replica's declared version
-	Stable    orderstate.OrderNum // the last stable entry that every in-sync journal has synced
+	Stable    orderstate.OrderNum // the replica's stable point
+	Synced    orderstate.OrderNum // the last stable entry that every in-sync journal has synced
 	Store     *pb.StoreVersion    // needed if the log has a new epoch
 	Checksums *pb.Checksums       // of entries after Checksummed, up to Last
 	Sync      bool                // the record must survive a power failure even at journal.Async
@@ -158,7 +160,7 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 		return err
 	}
 	record := &pb.JournalRecord{Order: order, StoreVersion: b.Store, Checksums: b.Checksums, Version: b.Version,
-		Stable: uint64(b.Stable), Protocol: b.Protocol}
+		Stable: uint64(b.Stable), Synced: uint64(b.Synced), Protocol: b.Protocol}
 	if w.HasNewEpoch(h) {
 		starts := slices.DeleteFunc(slices.Clone(h.Starts()), w.hasStart)
 		record.Starts = wire.StartsToProto(starts)
@@ -167,6 +169,7 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 	}
 	w.written.Last = b.Last
 	w.stable = b.Stable
+	w.synced = b.Synced
 	w.urgent = w.HasUnwritten(h)
 	w.held = h.Logged()
 	w.inFlight = true
@@ -202,19 +205,27 @@ func (w *Writer) WriteChecksums(c *pb.Checksums) {
 	w.appendToLog(&pb.JournalRecord{Checksums: c}, nil, nil)
 }
 
-// LacksStable reports whether all of h is written and stable, but the journal does not show that.
-// The epoch starts must be written first, because they identify the stable entry.
-func (w *Writer) LacksStable(h *orderstate.History, stable orderstate.OrderNum) bool {
-	return w.isOpen() && w.stable < w.written.Last && w.written.Last <= stable && !w.HasUnwritten(h)
+// LacksStable reports whether all of h is written and has become stable, or synced in every in-sync
+// journal, but the journal does not show that. The epoch starts must be written first, because they
+// identify the stable entry.
+func (w *Writer) LacksStable(h *orderstate.History, stable, synced orderstate.OrderNum) bool {
+	last := w.written.Last
+	becameStable := w.stable < last && last <= stable
+	becameSynced := w.synced < last && last <= synced
+	if !becameStable && !becameSynced {
+		return false
+	}
+	return w.isOpen() && !w.HasUnwritten(h)
 }
 
-// WriteStable appends the stable point in a record of its own, if LacksStable. A record of entries
-// has only an earlier one, so the journal could not prove the last writes before a pause. Nothing
+// WriteStable appends both points in a record of their own, if LacksStable. A record of entries
+// has only earlier ones, so the journal could not prove the last writes before a pause. Nothing
 // waits for that record.
-func (w *Writer) WriteStable(h *orderstate.History, stable orderstate.OrderNum) {
-	if w.LacksStable(h, stable) {
+func (w *Writer) WriteStable(h *orderstate.History, stable, synced orderstate.OrderNum) {
+	if w.LacksStable(h, stable, synced) {
+		w.synced = synced
 		w.stable = stable
-		w.appendToLog(&pb.JournalRecord{Stable: uint64(stable)}, nil, nil)
+		w.appendToLog(&pb.JournalRecord{Stable: uint64(stable), Synced: uint64(synced)}, nil, nil)
 	}
 }
 
@@ -226,8 +237,12 @@ func (w *Writer) Copy(r Record) {
 	case r.GetStable() == 0:
 		w.journal.Append(r.Bytes)
 	default: // the last value of a field counts
-		tag := protowire.AppendTag(nil, stableField, protowire.VarintType)
-		w.journal.Append(r.Bytes, protowire.AppendVarint(tag, 0))
+		var zeros []byte
+		for _, field := range []protowire.Number{stableField, syncedField} {
+			zeros = protowire.AppendTag(zeros, field, protowire.VarintType)
+			zeros = protowire.AppendVarint(zeros, 0)
+		}
+		w.journal.Append(r.Bytes, zeros)
 	}
 }
 
@@ -280,12 +295,12 @@ func (w *Writer) PollSynced() orderstate.OrderNum {
 	// Under load the newest record is never synced, so also follow one earlier record at a time.
 	switch upTo := w.journal.Synced(); {
 	case upTo >= w.number:
-		w.synced = w.written.Last
+		w.ownSynced = w.written.Last
 	case upTo >= w.awaited.Number:
-		w.synced = max(w.synced, w.awaited.Last)
+		w.ownSynced = max(w.ownSynced, w.awaited.Last)
 		w.awaited = w.End()
 	}
-	return w.synced
+	return w.ownSynced
 }
 
 // IsDurable reports whether the entries up to last are durable.

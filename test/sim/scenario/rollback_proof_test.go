@@ -376,7 +376,40 @@ func returnAfterAsyncLoss(t *testing.T, leaver int, how string) {
 	c.AwaitInSync(3)
 	c.count = count
 	c.write(1)
-	if len(c.disks[leaver].Aside()) != 1 {
-		t.Error("the only journal with the lost writes was not set aside")
+	if len(c.disks[leaver].Aside()) != 1 || len(c.log.lines("journal is ahead of the group")) != 1 {
+		t.Error("the only journal with the lost writes was not set aside and reported")
 	}
+}
+
+// The former primary's journal proves a write that it made alone, while its successor was joining.
+func TestAsyncJoinerSyncsWhatOtherJournalsProve(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Async)
+		c.Stop(2)
+		c.Stop(1)
+
+		// A client that cannot reach the joiner delays its admission.
+		partition(c.Cluster, "writer", "replica1")
+		conn := c.Dial("writer")
+		_, err := add(t.Context(), conn, "x")
+		wantOutcome(t, err, "")
+		c.disks[1].DelaySyncs(true)
+		c.boot(100*time.Millisecond, 1)
+		c.count, err = add(t.Context(), conn, "x")
+		wantOutcome(t, err, "")
+		c.AwaitInSync(2)
+		c.Network().Kill("writer")
+		_ = conn.Close()
+
+		c.Kill(0)
+		for c.View().Primary.Name == "replica0" {
+			time.Sleep(time.Millisecond)
+		}
+		c.outage()
+		c.disks[1].DelaySyncs(false)
+
+		c.boot(5*time.Second, 1, 0, 2)
+		c.write(1)
+	})
 }

@@ -140,7 +140,7 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitFailed, `want 1 to 3 while 3 replicas are in-sync`, "set-min-in-sync", "test", "4")
 	wantOutput(t, exitOK, `in-sync replicas is 1\n$`, "set-min-in-sync", "test", "1")
 	waitForOutput(t, `"MinInSync": 1`, "status", "test", "--output", "json")
-	wantOutput(t, exitOK, `^the group's protocol is 1, the newest that its replicas support\n$`, "finalize-upgrade",
+	wantOutput(t, exitOK, `^the group's protocol is 2, the newest that its replicas support\n$`, "finalize-upgrade",
 		"test")
 	env.call(1)
 	waitForOutput(t, `level Direct.*a +backup +yes +yes`, "status", "test")

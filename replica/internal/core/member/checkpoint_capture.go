@@ -270,7 +270,7 @@ func (m *State) executedProtocolState() executor.ProtocolState {
 	past := executor.ProtocolState{
 		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.storeVersion(),
 		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),
-		Stable: min(m.syncedPoint(), executed),
+		Stable: min(m.role.stable(), executed), Synced: min(m.syncedPoint(), executed),
 	}
 	now := m.runTime()
 	for s, since := range m.clients.absent {

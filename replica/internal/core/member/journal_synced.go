@@ -10,11 +10,11 @@ import (
 //
 // With journal.Sync it is the stable point. With journal.Async it is earlier: the backups report
 // what they have synced, and the primary sends the minimum with its heartbeats. If a journal
-// recorded the stable point instead, a replica with a fast disk could leave the group just before a
+// proved the stable point instead, a replica with a fast disk could leave the group just before a
 // power failure, and stop the group on its return for a loss that Async permits.
 
-// syncsLate reports whether some journals of the group acknowledge entries before they sync them.
-func (m *State) syncsLate() bool { return m.view.Group.Durability == journal.Async.String() }
+// syncsLate reports whether some replicas of the group may acknowledge entries without a sync.
+func (m *State) syncsLate() bool { return m.view.Group.Durability != journal.Sync.String() }
 
 // syncedPoint returns the synced point, as far as this replica knows it.
 func (m *State) syncedPoint() orderstate.OrderNum {
@@ -34,7 +34,7 @@ func (m *State) learnSynced(k orderstate.OrderNum) {
 
 // updateSynced advances the synced point from the primary's journal and its members' reports.
 func (pr *Primary) updateSynced() {
-	if !pr.m.syncsLate() {
+	if !pr.m.syncsLate() || !pr.m.Journal.Enabled() {
 		return
 	}
 

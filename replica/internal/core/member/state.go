@@ -92,7 +92,7 @@ func (m *State) Close() {
 		m.writeRecord(h)
 	}
 	m.writeChecksums()
-	m.Journal.WriteStable(m.role.history(), m.syncedPoint())
+	m.Journal.WriteStable(m.role.history(), m.role.stable(), m.syncedPoint())
 	m.Journal.Close()
 	m.role = stopped{m.role}
 	m.Executor.Close()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
@@ -136,12 +137,21 @@ func (m *State) FindPrimary() error {
 			m.Log.Info("waiting for understudyctl snapshot restore")
 		} else if !warned && m.view.IsDown() {
 			warned = true
-			m.Log.Error(errDown.Error(), "group_id", fmt.Sprintf("%x", m.view.Group.ID))
+			m.Log.Error(downError(m.view.Group).Error(), "group_id", fmt.Sprintf("%x", m.view.Group.ID))
 		}
 		if err := m.awaitSignal(m.ctx, m.signals.changed, nil); err != nil {
 			return err
 		}
 	}
+}
+
+// downError returns the error that tells an operator how to resume group g, which is down.
+func downError(g election.Group) error {
+	if g.Protocol == format.RetiredProtocol { // this build refuses the journals that errDown recommends
+		return fmt.Errorf("replica: the group is down, and its record has protocol %d: %w", g.Protocol,
+			format.ErrRetired)
+	}
+	return errDown
 }
 
 // Identity returns the ID and the secret of the member's group, or zero values before it joins.
