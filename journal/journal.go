@@ -72,8 +72,8 @@ type Journal interface {
 	// number. At Async, durable records survive a process crash at once and power loss 50 ms later.
 	// If ctx ends first, it returns the cause of ctx.
 	WaitDurable(ctx context.Context, above uint64) (uint64, error)
-	// Synced returns a number up to which the records survive a power failure, even at Async. It does
-	// not block. It may lag, but reaches each number that Append returns without any further call.
+	// Synced returns a number up to which the records survive a power failure, even at Async. It
+	// does not block. It may lag, but reaches each number from Append without any further call.
 	Synced() uint64
 
 	// NewCheckpoint returns a writer for a new checkpoint.

@@ -330,8 +330,8 @@ func TestProofInACheckpointStopsAnyKindOfGroup(t *testing.T) {
 	}
 }
 
-// One replica with a fast disk leaves the in-sync set just before the others lose power, and with it
-// their last writes. That loss is what disk.Async permits, so it is no proof of a rollback.
+// One replica with a fast disk leaves the in-sync set just before the others lose power, and with
+// it their last writes. That loss is what disk.Async permits, so it is no proof of a rollback.
 func TestReturningReplicaDoesNotStopAnAsyncGroup(t *testing.T) {
 	t.Parallel()
 	for _, leaver := range []int{0, 2} { // the primary, and a backup
@@ -381,7 +381,7 @@ func returnAfterAsyncLoss(t *testing.T, leaver int, how string) {
 	}
 }
 
-// The former primary's journal proves a write that it made alone, while its successor was joining.
+// The former primary's journal proves a write that it made alone, during the join of another.
 func TestAsyncJoinerSyncsWhatOtherJournalsProve(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -1,9 +1,6 @@
 package member
 
-import (
-	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/orderstate"
-)
+import "github.com/understudy-rpc/understudy/orderstate"
 
 // The synced point is the last stable entry that every in-sync journal has synced. No power failure
 // can take it from the group, so a log that lacks it was rolled back (the rollback proof rule).
@@ -14,7 +11,7 @@ import (
 // power failure, and stop the group on its return for a loss that Async permits.
 
 // syncsLate reports whether some replicas of the group may acknowledge entries without a sync.
-func (m *State) syncsLate() bool { return m.view.Group.Durability != journal.Sync.String() }
+func (m *State) syncsLate() bool { return m.view.Group.Durability != "sync" }
 
 // syncedPoint returns the synced point, as far as this replica knows it.
 func (m *State) syncedPoint() orderstate.OrderNum {

@@ -75,9 +75,9 @@ func (l *Lease) Confirm(start time.Duration) {
 // MaxSilentPeers returns how many replicas may fail to answer the poll that restores the primary's
 // trust in the store, in a group whose floor is minInSync.
 //
-// The poll looks for a successor whose election a rollback has erased. Fewer replicas than the floor
-// cannot have served a write by themselves. After a long lapse that proves nothing, because an
-// operator may have lowered the floor or added a replica, and the rollback has erased that too.
+// The poll looks for a successor whose election a rollback has erased. Fewer replicas than the
+// floor cannot have served a write by themselves. After a long lapse that proves nothing, because
+// an operator may have lowered the floor or added a replica, and the rollback has erased that too.
 func (l *Lease) MaxSilentPeers(minInSync int, now time.Duration) int {
 	isLongLapse := now-l.trustedUntil > l.timeouts.StoreElection()
 	if l.trustedUntil == 0 || isLongLapse {
