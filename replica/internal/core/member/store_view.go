@@ -137,7 +137,7 @@ func (m *State) FindPrimary() error {
 			m.Log.Info("waiting for understudyctl snapshot restore")
 		} else if !warned && m.view.IsDown() {
 			warned = true
-			m.Log.Error(downError(m.view.Group).Error(), "group_id", fmt.Sprintf("%x", m.view.Group.ID))
+			m.logDown()
 		}
 		if err := m.awaitSignal(m.ctx, m.signals.changed, nil); err != nil {
 			return err
@@ -145,13 +145,16 @@ func (m *State) FindPrimary() error {
 	}
 }
 
-// downError returns the error that tells an operator how to resume group g, which is down.
-func downError(g election.Group) error {
-	if g.Protocol == format.RetiredProtocol { // this build refuses the journals that errDown recommends
-		return fmt.Errorf("replica: the group is down, and its record has protocol %d: %w", g.Protocol,
-			format.ErrRetired)
+// logDown tells an operator how to resume the group, which is down.
+func (m *State) logDown() {
+	id := fmt.Sprintf("%x", m.view.Group.ID)
+
+	// This build refuses the journals that errDown recommends.
+	if m.view.Group.Protocol == format.RetiredProtocol {
+		m.Log.Error("cannot join a group of a retired protocol", "group_id", id, "remedy", format.RetiredRemedy)
+		return
 	}
-	return errDown
+	m.Log.Error(errDown.Error(), "group_id", id)
 }
 
 // Identity returns the ID and the secret of the member's group, or zero values before it joins.
