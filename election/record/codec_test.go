@@ -43,6 +43,7 @@ func TestEveryFieldIsStored(t *testing.T) {
 		Passive: true, Versions: `2 "quoted",1`, Protocol: 4}
 	want := running()
 	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, Level: "stable", FailureTimeout: time.Second,
+		LostUpTo:   1 << 52,
 		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true,
 		MinInSync: 2, FloorLowered: true, Proof: proof, LossAcceptedBefore: 5}
 	want.MayCreate = true

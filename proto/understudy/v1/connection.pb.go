@@ -2065,8 +2065,11 @@ type EpochStart struct {
 	Protocol uint32 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The group's failure timeout in this epoch; 0 means the default.
 	FailureTimeoutNs int64 `protobuf:"varint,7,opt,name=failure_timeout_ns,json=failureTimeoutNs,proto3" json:"failure_timeout_ns,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// For backups: a bound on the numbers of the events that the epoch's log may lack, or 0. The primary
+	// logs it before it serves. If it fails first, its successor does.
+	LostUpTo      uint64 `protobuf:"varint,8,opt,name=lost_up_to,json=lostUpTo,proto3" json:"lost_up_to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EpochStart) Reset() {
@@ -2144,6 +2147,13 @@ func (x *EpochStart) GetProtocol() uint32 {
 func (x *EpochStart) GetFailureTimeoutNs() int64 {
 	if x != nil {
 		return x.FailureTimeoutNs
+	}
+	return 0
+}
+
+func (x *EpochStart) GetLostUpTo() uint64 {
+	if x != nil {
+		return x.LostUpTo
 	}
 	return 0
 }
@@ -2459,7 +2469,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12(\n" +
-	"\x10in_sync_revision\x18\x04 \x01(\x03R\x0einSyncRevision\"\x88\x02\n" +
+	"\x10in_sync_revision\x18\x04 \x01(\x03R\x0einSyncRevision\"\xa6\x02\n" +
 	"\n" +
 	"EpochStart\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12&\n" +
@@ -2468,7 +2478,9 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\aearlier\x18\x04 \x03(\v2\x14.understudy.v1.StartR\aearlier\x12*\n" +
 	"\x05level\x18\x05 \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1a\n" +
 	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12,\n" +
-	"\x12failure_timeout_ns\x18\a \x01(\x03R\x10failureTimeoutNs\"E\n" +
+	"\x12failure_timeout_ns\x18\a \x01(\x03R\x10failureTimeoutNs\x12\x1c\n" +
+	"\n" +
+	"lost_up_to\x18\b \x01(\x04R\blostUpTo\"E\n" +
 	"\x05Start\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12&\n" +
 	"\x0ffirst_order_num\x18\x02 \x01(\x04R\rfirstOrderNum\"W\n" +

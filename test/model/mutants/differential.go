@@ -40,8 +40,8 @@ var callPathPatches = []patch{
 	{"differential: backups discard abandoned requests", differential, generatedScripts, []edit{
 		{member + "/client_settle.go", "for _, q := range seqNums {", `if MUTANT { return }`}}},
 	{readOnlyResume, differential, generatedScripts, []edit{
-		{frontend + "/stream_readonly.go", "last, err := r.c.queue.awaitLast()", `if MUTANT { return false }`}}},
+		{frontend + "/stream_resume.go", "last, err := c.queue.awaitLast()", `if MUTANT { return false, nil }`}}},
 	{"differential: Follow sends its batch before an error", differential, generatedScripts, []edit{
-		{"internal/live/live.go", "if err := cmp.Or(b.flush(send), b.err)",
+		{"internal/live/live.go", "if err := cmp.Or(r.flush(&b, send), b.err)",
 			`if MUTANT && b.err != nil { return b.err }`}}},
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -188,6 +189,35 @@ func TestPositionOfALostEventIsRefused(t *testing.T) {
 		mustSucceed(g.t, conn.Close())
 		g.Start(0)
 		g.AwaitInSync(1)
+		g.wantDiscarded(lost, kept)
+	}, understudytest.Journals(journal.Async))
+
+	var replayTime atomic.Int64
+	slow := newsroom{afterAppend: func(context.Context, *newspb.Article) error {
+		time.Sleep(time.Duration(replayTime.Load()))
+		return nil
+	}}
+	slow.run(t, "power cut, and a crash before the new primary serves", 3, func(g *newsGroup) {
+		kept := g.publish("kept")
+		time.Sleep(time.Second)
+		conn := g.Dial("writer")
+		lost := g.publishOn(conn, "a", "lost")
+		g.PowerCut(0, 1, 2)
+		mustSucceed(g.t, conn.Close())
+
+		replayTime.Store(int64(3 * time.Second))
+		epoch := g.View().Epoch
+		for i := range 3 {
+			g.Start(i)
+		}
+		for g.View().Epoch == epoch {
+			time.Sleep(time.Millisecond)
+		}
+		time.Sleep(time.Second) // the backups accept the epoch
+		replayTime.Store(0)
+
+		name := g.View().Primary.Name
+		g.Kill(int(name[len(name)-1] - '0'))
 		g.wantDiscarded(lost, kept)
 	}, understudytest.Journals(journal.Async))
 

@@ -314,6 +314,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		}
 		ch.Changes = started
 		bk.start = s
+		bk.m.announcedLoss = max(bk.m.announcedLoss, s.GetLostUpTo())
 		bk.replaysEarly = false
 		bk.m.dropSuperseded(bk.history())
 		bk.m.setLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd

@@ -13,11 +13,25 @@ func (m *State) LostUpTo() uint64 {
 	return m.Executor.LostUpTo(m.Wall())
 }
 
+// announceLoss adds the bound on lost numbers to the start of a new epoch. recorded is the bound in
+// the group's record.
+//
+// The primary logs the bound only after it has executed its log. If it failed meanwhile, a backup
+// that has accepted the epoch would see an ordinary failover, and would use the lost numbers again.
+func (pr *Primary) announceLoss(recorded uint64) {
+	m := pr.m
+	m.announcedLoss = max(m.announcedLoss, recorded)
+	if pr.mayLackWrites {
+		m.announcedLoss = max(m.announcedLoss, m.LostUpTo())
+	}
+	pr.start.LostUpTo = m.announcedLoss
+}
+
 // recordDiscarded logs, before a new primary serves, that its state may differ from what
 // subscribers have received (the unique positions rule). It unlocks mu meanwhile.
 func (pr *Primary) recordDiscarded() error {
 	m := pr.m
-	d := &pb.Discarded{LostUpTo: pr.lostUpTo}
+	d := &pb.Discarded{LostUpTo: m.announcedLoss}
 	isPromoted := m.Quarantine.Reason() != "" && !m.Quarantined()
 	if isPromoted && m.HasReadOnly {
 		d.PromotedEpoch = uint64(pr.Epoch)
