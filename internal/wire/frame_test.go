@@ -83,10 +83,10 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 		Completed: &pb.CompletedCalls{UpTo: 7, Above: pattern(3)}, KnownEpoch: 8, Ping: true, Tick: 9,
 		OpenStreams: &pb.OpenStreams{UpTo: 10, Open: []uint64{11}}, CallEpoch: 12, HeldUpTo: 13,
 		Cancelled: []uint64{14}, Metadata: []*pb.CallMetadata{{CallId: 15}}, Witness: 16,
-		DeadlockProbes: []*pb.DeadlockProbe{{}}, UnreachablePrimary: 17, Discarded: []uint64{18},
+		DeadlockProbes: []*pb.DeadlockProbe{{}}, UnreachablePrimary: 17, Discarded: []uint64{18}, Receiving: true,
 	}
-	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 18 {
-		t.Errorf("AttachRequest has %d fields, want 18; update this test", fields)
+	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 19 {
+		t.Errorf("AttachRequest has %d fields, want 19; update this test", fields)
 	}
 	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 15 {
 		t.Errorf("Frame has %d fields, want 15; update withoutMessage", fields)
