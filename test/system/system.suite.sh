@@ -4,6 +4,10 @@
 #
 # These tests have deadlines in real time, so do not run them beside CPU-bound work.
 
-(cd test && $GOTEST -race -count=1 ./system/... ./compat/... ./harness/...)
+# With the race detector, the short chaos run saturates two slow cores by itself. Beside another
+# package, a replica that rejoins under its load can miss the deadline.
+(cd test && $GOTEST -race -count=1 ./system/chaos)
+others=$(go -C test list ./system/... ./compat/... ./harness/... | grep -v '/system/chaos$')
+(cd test && $GOTEST -race -count=1 $others)
 (cd examples && $GOTEST ./...)
 (cd test/system/examples && $GOTEST ./...)
