@@ -40,6 +40,7 @@ type observations struct {
 	Abandoned []abandonment
 	Grants    []grant
 	Stalls    []interval
+	Failovers []interval // each has a change of the primary, which can be too quick for a stall
 }
 
 // replicaState is a replica's row of contendedLock.
@@ -124,10 +125,11 @@ func verifyLeases(o observations, v *demo.Verdict) {
 }
 
 // allowedEnd returns when a lease may end: after its term, and after the grace period of each
-// outage. Any stall may have been an outage, and one that is longer than a lease was the suite's.
+// outage. Every failover is an outage, and any stall may have been one. One that is longer than a
+// lease was the suite's.
 func (o observations) allowedEnd(a abandonment) interval {
 	end := interval{a.Set.From + lease, a.Set.To + lease}
-	for _, s := range o.Stalls {
+	for _, s := range slices.Concat(o.Stalls, o.Failovers) {
 		if s.To+margin < a.Set.From || s.From > a.Ended.To {
 			continue
 		}

@@ -7,7 +7,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -135,13 +137,24 @@ func (l *load) keepRenewing() {
 // keepAbandoning takes abandonedLock whenever it is free, until the load stops or a call fails.
 func (l *load) keepAbandoning() {
 	var last abandonment
+	var primary string
 	for ; !l.stopping.Load(); time.Sleep(retryInterval) {
 		began := l.now()
+		var server peer.Peer
 		err := retry(func(ctx context.Context) error {
 			_, err := l.client.Acquire(ctx, &pb.AcquireRequest{Name: abandonedLock, Owner: "owner",
-				Lease: durationpb.New(lease)})
+				Lease: durationpb.New(lease)}, grpc.Peer(&server))
 			return err
 		})
+
+		previous := primary
+		primary = fmt.Sprint(server.Addr)
+		if previous != "" && previous != primary {
+			l.mu.Lock()
+			l.observed.Failovers = append(l.observed.Failovers, interval{began - retryInterval, l.now()})
+			l.mu.Unlock()
+		}
+
 		if status.Code(err) == codes.Aborted { // the lock is held
 			last.Ended.From = began
 			continue

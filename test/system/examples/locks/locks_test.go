@@ -59,18 +59,21 @@ func TestCheckerFindsLeasesThatEndEarlyOrLate(t *testing.T) {
 	outage := []interval{{2 * s, 8 * s}}
 	for name, tc := range map[string]struct {
 		stalls      []interval
+		failovers   []interval
 		ended       time.Duration
 		early, late bool
 	}{
 		"on time":                       {ended: 5 * s},
 		"within its term":               {ended: 4 * s, early: true},
 		"a whole term after a failover": {stalls: failover, ended: 7 * s, late: true},
+		"after a quick failover":        {failovers: []interval{{5 * s, 5*s + s/50}}, ended: 6*s + s/2},
+		"as late without a failover":    {ended: 6*s + s/2, late: true},
 		"as long again as the outage":   {stalls: outage, ended: 14 * s},
 		"soon after the outage":         {stalls: outage, ended: 10 * s, early: true},
 	} {
 		a := abandonment{Set: interval{s, s}, Ended: interval{tc.ended, tc.ended}}
 		var v demo.Verdict
-		verifyLeases(observations{Abandoned: []abandonment{a}, Stalls: tc.stalls}, &v)
+		verifyLeases(observations{Abandoned: []abandonment{a}, Stalls: tc.stalls, Failovers: tc.failovers}, &v)
 		if v.Duplicated > 0 != tc.early || v.Lost > 0 != tc.late {
 			t.Errorf("%s: got %+v, want early %v and late %v", name, v, tc.early, tc.late)
 		}
