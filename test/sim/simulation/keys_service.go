@@ -126,6 +126,7 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 		e.Effect += fmt.Sprint("process ", s.process)
 	}
 	if r.Op == "move" {
+		s.coverage.recordNestedCall(r.ID, e.OrderNum)
 		e.Move = s.nested.move(ctx, r)
 	}
 	s.shuffle(d)

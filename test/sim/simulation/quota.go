@@ -3,6 +3,8 @@ package simulation
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -18,6 +20,8 @@ import (
 const (
 	quotaRefused = "the state quota refused a call"
 	quotaResumed = "a write succeeded after the state quota had refused one"
+
+	quotaDiscarded = "state quota discarded the writes of a call after its side effect" // a warning
 
 	liftedQuota = 1 << 30
 )
@@ -98,6 +102,35 @@ func (c *counts) recordEffect(id string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.effects[id] = true
+}
+
+func (c *counts) recordNestedCall(id string, orderNum uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	c.nestedCalls[id] = append(c.nestedCalls[id], orderNum)
+}
+
+// recordDiscard saves the order number in the warning quotaDiscarded.
+func (c *counts) recordDiscard(r slog.Record) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	c.n[quotaDiscarded]++
+	for a := range r.Attrs {
+		if a.Key == "order_num" {
+			c.discarded[a.Value.Uint64()] = true
+		}
+	}
+}
+
+// wasDiscarded reports whether a replica has warned that it discarded the writes of a request that
+// had made a nested call.
+func (c *counts) wasDiscarded(id string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	return slices.ContainsFunc(c.nestedCalls[id], func(orderNum uint64) bool { return c.discarded[orderNum] })
 }
 
 // checkRefusals checks that refused calls had no side effects. checkCalls and checkTables verify

@@ -30,6 +30,9 @@ type counts struct {
 
 	outboxFailures []outboxFailure
 	effects        map[string]bool // the requests that have started a side effect
+
+	nestedCalls map[string][]uint64 // by request, the order numbers at which it made a nested call
+	discarded   map[uint64]bool     // the order numbers in the warning quotaDiscarded
 }
 
 // detachment is a logged event about a detached session. It is counted only if the session's client
@@ -41,7 +44,13 @@ type detachment struct {
 }
 
 func newCoverage() Coverage {
-	c := &counts{n: map[string]int{}, ended: map[uint64]time.Time{}, effects: map[string]bool{}}
+	c := &counts{
+		n:           map[string]int{},
+		ended:       map[uint64]time.Time{},
+		effects:     map[string]bool{},
+		nestedCalls: map[string][]uint64{},
+		discarded:   map[uint64]bool{},
+	}
 	return Coverage{c, headers{counts: c}}
 }
 
@@ -213,6 +222,8 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 		})
 	case "outbox call failed and is a dead letter":
 		h.c.recordOutboxFailure(r)
+	case quotaDiscarded:
+		h.c.recordDiscard(r)
 	case mismatched, negativeAccount:
 		h.c.add(r.Message, 1)
 	case "recovered state from journal":

@@ -213,26 +213,16 @@ func (r *Record) discardedMoves() (moves []Request) {
 		if c.Request.Op != "move" || c.Request.Nested == oneWay || c.Outcome != Unknown {
 			continue
 		}
-		if isLateQuotaError(c.Err) || r.mayHaveMissedQuotaError(c) {
+
+		// A retry, or a new primary, may have found space.
+		isCommitted := slices.ContainsFunc(r.Replicas[0].Ledger, func(e Entry) bool {
+			return e.Request.ID == c.Request.ID
+		})
+		if !isCommitted && r.Coverage.wasDiscarded(c.Request.ID) {
 			moves = append(moves, c.Request)
 		}
 	}
 	return moves
-}
-
-// mayHaveMissedQuotaError reports whether a move without a reply has left no writes, and its nested
-// call returned while the quota was refusing other calls. A call waits for space for a second or
-// longer, so its caller may give up first.
-func (r *Record) mayHaveMissedQuotaError(c Call) bool {
-	nested, wasSent := r.Second.Moves[c.Request.ID]
-	isCommitted := slices.ContainsFunc(r.Replicas[0].Ledger, func(e Entry) bool { return e.Request.ID == c.Request.ID })
-	if !wasSent || isCommitted {
-		return false
-	}
-	return slices.ContainsFunc(r.Calls, func(other Call) bool {
-		isNear := other.Began < nested.to+quotaInterval && other.Ended > nested.from-quotaInterval
-		return isNear && isQuotaError(other.Err)
-	})
 }
 
 // checkSecondGroup checks that the second group executed each nested call at most once, with the

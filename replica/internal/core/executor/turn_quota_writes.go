@@ -27,11 +27,16 @@ func (e quotaError) GRPCStatus() *status.Status {
 		"understudy.v1.reserve (replica.WithReserve)", e.method)
 }
 
-// lateQuotaError is like quotaError after a side effect. txError turns its code into Unknown if a
-// retry could repeat the side effect.
-func lateQuotaError(method string) error {
-	return status.Errorf(codes.Unavailable, "understudy: state quota exceeded after a side effect: "+
-		"the writes of %s were discarded; delete rows, or give the replicas more memory", method)
+// discardAfterEffect fails the transaction of a call that lacks space after a side effect. txError
+// turns the code into Unknown if a retry could repeat the side effect.
+func (t *Turn) discardAfterEffect(tx *tables.Tx) {
+	// The caller may have timed out while the call waited for space. This warning is then the only
+	// trace of a side effect without its writes, so it is not rate limited.
+	t.m.app.log.Warn("state quota discarded the writes of a call after its side effect",
+		"method", t.method.Name, "order_num", uint64(t.entry.OrderNum))
+
+	tx.Fail(status.Errorf(codes.Unavailable, "understudy: state quota exceeded after a side effect: "+
+		"the writes of %s were discarded; delete rows, or give the replicas more memory", t.method.Name))
 }
 
 // needsSpace returns the request for the writes of tx, which may be nil, unless they fit the
@@ -123,7 +128,7 @@ func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (gr
 // refuse fails the transaction of a unary handler.
 func (t *Turn) refuse() {
 	if t.growth.effects > 0 {
-		t.env.Tx.Fail(lateQuotaError(t.method.Name))
+		t.discardAfterEffect(t.env.Tx)
 		return
 	}
 	t.growth.refused = true
@@ -176,7 +181,7 @@ func (r *primaryRun) admitWrites(ctx context.Context) {
 		return
 	}
 	if !hasEffects || !t.awaitGrant(ctx, request) {
-		r.env.Tx.Fail(lateQuotaError(t.method.Name))
+		t.discardAfterEffect(r.env.Tx)
 	}
 }
 
