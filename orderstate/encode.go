@@ -36,12 +36,12 @@ func (p *Primary) AppendTo(b []byte) []byte {
 	b = p.h.appendTo(append(b, 'P'))
 	b = appendUints(b, uint64(p.epoch), uint64(p.first), p.number, uint64(p.stable), uint64(p.pushed), uint64(p.max))
 	b = appendMap(b, p.members, appendString, func(b []byte, a acknowledgement) []byte {
-		return appendBools(appendUint(b, a.upTo), a.started, a.joined)
+		return appendBools(appendUints(b, uint64(a.upTo), uint64(a.round)), a.started, a.joined)
 	})
 	b = appendMap(b, p.reflected, appendUint, appendUint)
 	b = appendMap(b, p.held, appendUint, appendUint)
 	b = appendMap(b, p.declared, appendUint, appendUint)
-	b = appendUints(b, uint64(p.quota), uint64(len(p.effects)))
+	b = appendUints(b, uint64(p.quota), uint64(p.round), uint64(len(p.effects)))
 	for _, k := range p.effects {
 		b = appendUint(b, k)
 	}

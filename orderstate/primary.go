@@ -33,13 +33,15 @@ type Primary struct {
 	// effects lists the unstable session openings, side-effect results and forwarded requests. A
 	// reply waits until those that precede it are stable; see History.holdsReplies.
 	effects []OrderNum
-	quota   uint8 // see SetQuota
+	quota   uint8     // see SetQuota
+	round   ReadRound // the newest one
 }
 
 // acknowledgement is a backup's progress in this epoch. started is set once it has acknowledged the
 // epoch's start. joined is set for a new or exempted backup, which ReadyToServe does not wait for.
 type acknowledgement struct {
 	upTo            OrderNum
+	round           ReadRound
 	started, joined bool
 }
 
@@ -318,7 +320,7 @@ func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, erro
 	if before.started && k <= before.upTo {
 		return Changes{}, nil
 	}
-	p.members[r] = acknowledgement{k, true, before.joined}
+	p.members[r] = acknowledgement{upTo: k, round: before.round, started: true, joined: before.joined}
 	// A backup may acknowledge the epoch's start before it has every earlier entry.
 	wasBehind := !before.started || before.upTo < p.first-1
 	changes := Changes{Replies: p.hasDetached(r), Ready: wasBehind && p.ReadyToServe()}

@@ -1,6 +1,10 @@
 package modelcheck
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
 
 // action is one state transition. x and y are nodes, or a client and the index of its call.
 type action struct {
@@ -35,6 +39,7 @@ const (
 	partition
 	heal
 	startRead
+	beginRound
 	deliverRead
 	expireLease
 	deliverOutput
@@ -101,6 +106,8 @@ func (a action) String() string {
 		return fmt.Sprintf("S%d is partitioned from C%d", a.x+1, a.y+1)
 	case startRead:
 		return fmt.Sprintf("C%d reads", a.x+1)
+	case beginRound:
+		return fmt.Sprintf("C%d's read begins a round", a.x+1)
 	case deliverRead:
 		return fmt.Sprintf("RPC of C%d's read", a.x+1)
 	case expireLease:
@@ -197,7 +204,11 @@ func (w *world) enabledSources(as []action) []action {
 		if !w.isGroupClient(j) && len(s.calls) < w.scope.Calls[j] && waiting < w.scope.Outstanding && s.ready {
 			as = append(as, action{do: issue, x: j, optional: true})
 		}
-		if s.reads < w.scope.Reads && !s.read.asked && s.ready {
+		if w.needsRound(j) {
+			as = append(as, action{do: beginRound, x: j})
+		}
+		isReader := !w.scope.Rounds || w.isForwarding(j)
+		if isReader && s.reads < w.scope.Reads && !s.read.asked && s.ready {
 			as = append(as, action{do: startRead, x: j, optional: true})
 		}
 		if f := s.read.flight; f != nil && (f.kind == reply || w.matchesEpoch(s.read.to, f.epoch) &&
@@ -414,6 +425,8 @@ func (w *world) step(a action) {
 		w.heal(a.x, a.y)
 	case startRead:
 		w.issueRead(a.x)
+	case beginRound:
+		w.beginRound(a.x)
 	case deliverRead:
 		if w.sources[a.x].read.flight.kind == reply {
 			w.receiveRead(a.x)
@@ -494,6 +507,12 @@ func (w *world) deliver(from, to int8) {
 	case confirmed:
 		if f := w.r(to).asBackup(); f != nil {
 			f.ConfirmDetach(p.session, p.number, p.k)
+		}
+	case roundRequest:
+		w.returnRound(to, from, p)
+	case roundAck:
+		if r := w.r(to); r.primary != nil {
+			r.primary.AcknowledgeRound(replicaName(from), p.epoch, orderstate.ReadRound(p.number))
 		}
 	case clockTick:
 		if r := w.r(to); r.ticked[from-maxReplicas].number < p.tick {

@@ -84,6 +84,7 @@ var detected = [][2]string{
 	{"R12.1 takeover prepare: no execution before the epoch starts", "clientcrash"},
 	{"R12.1 takeover prepare: no acks before the epoch starts", "again"},
 	{"R11 session tracking: replies wait for stable forwarded requests", "forward"},
+	{"R18 read index: a read needs a round that began after it arrived", "readrounds"},
 	{"R12.2 takeover wait: all in-sync peers must respond", "again"},
 	{"R12.2 takeover wait: all attached sessions must respond", "takeover3"},
 	{"R12.2 takeover wait: senders of missing messages must respond", "detached2"},

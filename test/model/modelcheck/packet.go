@@ -38,10 +38,12 @@ const (
 	attachRequest             // backup to primary: a client has connected
 	streamOutput              // an output of a streaming call
 	clockTick                 // client to primary: a reference point for the lease
+	roundRequest              // primary to backup: a read round
+	roundAck                  // the response to roundRequest
 )
 
 var kinds = [...]string{"frame", "hello", "request", "reply", "ack", "push", "new epoch", "answer", "answer", "start",
-	"required set", "detach", "confirmation", "attach", "output", "tick"}
+	"required set", "detach", "confirmation", "attach", "output", "tick", "read round", "returned round"}
 
 // packet is an immutable network message.
 type packet struct {
@@ -142,6 +144,8 @@ func (p *packet) String() string {
 		add("%d at %d", p.epoch, p.first)
 	case ack:
 		add("%d in epoch %d", p.k, p.epoch)
+	case roundRequest, roundAck:
+		add("%d in epoch %d", p.number, p.epoch)
 	case reply:
 		add("%d", p.k)
 	case requiredSet:

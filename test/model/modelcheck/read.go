@@ -9,6 +9,7 @@ type read struct {
 	floor   orderNum // the highest entry that any client had accepted when the read began
 	to      int8
 	flight  *packet
+	round   orderstate.ReadRound // that the request waits for, in scopes with Rounds
 	waiting orderstate.Reply
 	effect  turn // the last effect result that the read observed
 }
@@ -17,7 +18,7 @@ func (r *read) appendTo(b []byte) []byte {
 	b = appendInts(b, uint64(r.floor), uint64(r.to), uint64(r.waiting.Epoch), uint64(r.waiting.OrderNum))
 	b = r.effect.appendTo(appendBools(b, r.asked, r.flight != nil))
 	if r.flight != nil {
-		b = appendInts(b, r.flight.id)
+		b = appendInts(b, uint64(r.flight.id), uint64(r.round))
 	}
 	return b
 }
@@ -34,6 +35,7 @@ func (w *world) requestRead(j int8) {
 	s := w.s(j)
 	s.read.flight = nil
 	s.read.waiting = orderstate.Reply{}
+	s.read.round = 0
 	s.read.to = s.primaryID
 	if w.alive(s.primaryID) && !w.partitioned(s.primaryID, node(j)) {
 		s.read.flight = w.intern(&packet{kind: request, epoch: s.state.Epoch(), k: s.state.HeldUpTo()})
@@ -89,6 +91,10 @@ func (w *world) canServeRead(i, j int8) bool {
 	if !r.primary.CanReply(sessionOf(j), r.primary.Last()) {
 		return false
 	}
+	if w.scope.Rounds {
+		round := w.sources[j].read.round
+		return round > 0 && r.primary.ConfirmedRound() >= round
+	}
 	for _, backup := range r.primary.DetachedAt(sessionOf(j)) {
 		f := w.replicas[replicaNumber(backup)].asBackup()
 		if without(r11Reads) {
@@ -102,6 +108,37 @@ func (w *world) canServeRead(i, j int8) bool {
 		}
 	}
 	return true
+}
+
+// needsRound reports whether the read of client j can arrive at its primary and begin a round.
+func (w *world) needsRound(j int8) bool {
+	r := &w.sources[j].read
+	isUnreceived := w.scope.Rounds && r.flight != nil && r.round == 0
+	return isUnreceived && w.matchesEpoch(r.to, r.flight.epoch) && w.isServing(r.to)
+}
+
+// beginRound sends the backups a round for the read of client j (the read index rule).
+func (w *world) beginRound(j int8) {
+	r := &w.s(j).read
+	primary := w.r(r.to).primary
+	r.round = primary.BeginRound()
+
+	_, required := primary.Required()
+	for _, backup := range required {
+		w.send(r.to, replicaNumber(backup),
+			&packet{kind: roundRequest, epoch: primary.Epoch(), number: uint64(r.round)})
+	}
+}
+
+// returnRound makes replica i return a round, with the epoch that it acknowledges now.
+func (w *world) returnRound(i, primary int8, p *packet) {
+	backup := w.replicas[i].backup
+	if backup == nil {
+		return
+	}
+	if e, _, ok := backup.Acknowledgement(); ok {
+		w.send(i, primary, &packet{kind: roundAck, epoch: e, number: p.number})
+	}
 }
 
 // serveRead replies to the read of client j from the primary's current state.

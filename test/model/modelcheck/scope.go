@@ -37,6 +37,9 @@ type Scope struct {
 	Relayed int
 	// Forwarding gives the first client a forwarding session, which never attaches.
 	Forwarding bool
+	// Rounds models the messages of that session's read rounds, and lets no other client read.
+	// Otherwise the primary learns the epochs of its backups instantly.
+	Rounds bool
 	// Passive is the number of replicas, from the last, that do not execute as backups.
 	Passive int
 	// Chat makes each client's calls the inputs of one streaming call.

@@ -117,6 +117,12 @@ var Scopes = []Scope{
 		Faults: Faults{Depositions: 1},
 	},
 	{
+		Name: "readrounds", Description: "a backup returns a read round, and takes over before or during the next read",
+		Level: Reflected, Sources: 2, Outstanding: 1, Forwarding: true, Relayed: 1, Rounds: true,
+		Replicas: 2, Calls: [2]int{0, 1}, Reads: 2, Max: 8, Epochs: 2,
+		Faults: Faults{Depositions: 1},
+	},
+	{
 		Name: "forwardstable", Description: "reads at Stable, where calls do not wait for a forwarding session",
 		Level: Stable, Sources: 2, Outstanding: 1, Forwarding: true, Relayed: 1,
 		Replicas: 2, Calls: [2]int{0, 1}, Reads: 1, Epochs: 2,

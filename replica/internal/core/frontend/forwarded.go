@@ -121,8 +121,8 @@ func (c *serverStream) awaitReadIndex(ctx context.Context) (err error) {
 }
 
 // awaitRequestIndex makes a forwarded read-only stream observe the writes that preceded the request
-// that it has just received. A read index costs a log entry and a round trip to the backups, so all
-// requests that have already arrived share it.
+// that it has just received. A read index costs a round trip to the backups, so all requests that
+// have already arrived share it.
 func (c *serverStream) awaitRequestIndex(ctx context.Context) error {
 	if !c.server.config.forwarded || c.received <= c.indexed {
 		return nil

@@ -269,6 +269,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
 		req.Held = uint64(bk.state.Last())
+		req.ReadRound = uint64(u.round)
 		u.acked = k
 	}
 	if bk.m.syncsLate() {
@@ -297,6 +298,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		u.mayPause = resp.GetMayPause()
 		u.lag.head = max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
 		u.receiveStamp(resp)
+		u.receiveRound(resp)
 	}
 	if !bk.m.shouldReplacePrimary() {
 		bk.m.suspicion = nil

@@ -46,9 +46,10 @@ type Upstream struct {
 	wantsPauseUntil time.Duration // see requestPause
 	mayPause        bool
 
-	due    chan struct{}       // capacity 1; signalled when an acknowledgement is due
-	acked  orderstate.OrderNum // last acknowledgement sent
-	asked  orderstate.OrderNum // the primary wants immediate acknowledgements up to this entry
+	due    chan struct{}        // capacity 1; signalled when an acknowledgement is due
+	acked  orderstate.OrderNum  // last acknowledgement sent
+	asked  orderstate.OrderNum  // the primary wants immediate acknowledgements up to this entry
+	round  orderstate.ReadRound // the newest read round received
 	attach map[orderstate.Session]bool
 	detach map[orderstate.Session]uint64 // unsent detach requests: the request number for each session
 

@@ -163,7 +163,8 @@ func (m *State) notify(ch changes) {
 		close(m.signals.progress)
 		m.signals.progress = make(chan struct{})
 	}
-	if m.signals.replicated != nil && (ch.Stable || ch.Ready || ch.Replies || ch.acked) {
+	backupsChanged := ch.Stable || ch.Ready || ch.Replies || ch.Required || ch.acked
+	if m.signals.replicated != nil && backupsChanged {
 		close(m.signals.replicated)
 		m.signals.replicated = nil
 	}
@@ -230,6 +231,11 @@ func (m *State) awaitReplication(ctx context.Context, cond func() bool) error {
 	m.signals.ackWaiters++
 	defer func() { m.signals.ackWaiters-- }()
 	m.requestCopies(true)
+	return m.awaitBackups(ctx, cond)
+}
+
+// awaitBackups is like awaitReplication, but requests nothing from the backups or the journal.
+func (m *State) awaitBackups(ctx context.Context, cond func() bool) error {
 	for !cond() {
 		if m.signals.replicated == nil {
 			m.signals.replicated = make(chan struct{})

@@ -11,15 +11,21 @@ func TestBackupThatOnlyReconnectsIsEvicted(t *testing.T) {
 	for name, tc := range map[string]struct {
 		reconnects int
 		advances   bool
+		onlyReads  bool
 		want       string
 	}{
 		"once":            {reconnects: 1},
 		"twice":           {reconnects: 2, want: "evict b"},
+		"during a read":   {reconnects: 2, onlyReads: true, want: "evict b"},
 		"twice, and acks": {reconnects: 2, advances: true},
 	} {
 		g := newGroup(t, Floor{}, "b", "c")
 		g.heartbeat("b", Report{})
-		g.order.Open(orderstate.Nonce{1}, 1, nil, 1)
+		if tc.onlyReads {
+			g.order.BeginRound()
+		} else {
+			g.order.Open(orderstate.Nonce{1}, 1, nil, 1)
+		}
 		for range tc.reconnects {
 			g.Disconnect(g.peer("b"), g.in.Now)
 			g.Connect(Hello{Member: member("b")}, g.in)

@@ -1,0 +1,76 @@
+package member
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// readIndex waits until the entries ordered so far are stable and a new [orderstate.ReadRound] is
+// confirmed, and returns the stable point. It implements the read index rule, and acquires mu.
+func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowledgement, error) {
+	m := pr.m
+	p := pr.state
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if err := pr.Backups.floorError(); err != nil && !midStream {
+		return nil, err
+	}
+	if pr.isOver() || !pr.serving {
+		return nil, ErrNotPrimary
+	}
+
+	round := p.BeginRound()
+	for _, bs := range pr.Backups.streams {
+		bs.scheduleRound()
+	}
+
+	if last := p.Last(); p.Stable() < last {
+		m.notify(changes{Changes: orderstate.Changes{Push: true}})
+		if m.awaitReplication(ctx, func() bool { return pr.isOver() || p.Stable() >= last }) != nil {
+			return nil, WaitError(ctx)
+		}
+	}
+
+	err := m.awaitBackups(ctx, func() bool { return pr.isOver() || p.ConfirmedRound() >= round })
+	if err != nil || pr.isOver() {
+		return nil, WaitError(ctx)
+	}
+	return &pb.Acknowledgement{Epoch: uint64(p.Epoch()), OrderNum: uint64(p.Stable())}, nil
+}
+
+// scheduleRound wakes the sender if a read round is unsent. It first lets the backup return the
+// previous one, so that the reads that arrive in the meantime share one message.
+func (bs *BackupStream) scheduleRound() {
+	isInFlight := bs.returnedRound < bs.sentRound
+	if !isInFlight && bs.sentRound < bs.Primary.state.LastRound() {
+		signal(bs.out.wake)
+	}
+}
+
+// sendRound adds the newest read round to resp. Every message has it, so a new stream repeats a
+// round that its predecessor has lost.
+func (bs *BackupStream) sendRound(resp *pb.ReplicateResponse) {
+	bs.sentRound = bs.Primary.state.LastRound()
+	resp.ReadRound = uint64(bs.sentRound)
+}
+
+// receiveRound is the backup's side of sendRound.
+func (u *Upstream) receiveRound(resp *pb.ReplicateResponse) {
+	if round := orderstate.ReadRound(resp.GetReadRound()); round > u.round {
+		u.round = round
+		u.scheduleAck()
+	}
+}
+
+// acknowledgeRound processes the read round in a message that acknowledges the primary's epoch.
+func (bs *BackupStream) acknowledgeRound(req *pb.ReplicateRequest) {
+	pr := bs.Primary
+	bs.returnedRound = orderstate.ReadRound(req.GetReadRound())
+	bs.scheduleRound()
+
+	if ch := pr.state.AcknowledgeRound(bs.peer.ID, pr.Epoch, bs.returnedRound); ch.Replies {
+		pr.m.notify(changes{Changes: ch})
+	}
+}
