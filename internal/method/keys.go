@@ -86,7 +86,7 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 		o.fields = append(o.fields, fields)
 	}
 	if stream != nil && !o.ReadOnly && o.IsMultiKey() {
-		return errors.New("an ordered stream must have exactly one key")
+		return errors.New("an ordered stream can have at most one key")
 	}
 	f := o.fields[0][0].fieldPath[0]
 	if !o.IsMultiKey() && len(o.fields[0]) == 1 && f.Kind() == protoreflect.StringKind && f.ContainingOneof() == nil {

@@ -127,7 +127,7 @@ func TestResolveRejectsInvalidOptions(t *testing.T) {
 		{Options{Key: SplitKey("tick...")}, nil, "cannot hold a path"},
 		{Options{Key: SplitKey("tick/")}, nil, "has no field"},
 		{Options{Key: SplitKey("tick/frames.method")}, nil, "is repeated"},
-		{Options{Key: SplitKey("cancelled")}, stream, "exactly one key"},
+		{Options{Key: SplitKey("cancelled")}, stream, "at most one key"},
 		{Options{Internal: true}, nil, "must be one-way"},
 		{Options{Internal: true, ReadOnly: true}, nil, "must be one-way"},
 		{Options{Internal: true, Ordered: true}, stream, "must be one-way"},

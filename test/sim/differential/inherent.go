@@ -180,7 +180,7 @@ func (s Script) isDeclarable(c Call) bool {
 	case c.Key != NoKey:
 		return s.Tables
 	}
-	return !s.Tables || c.Kind == Unary || c.Class == ReadOnly
+	return true
 }
 
 // definesLiveRead reports whether the script determines the messages of the live read c.

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -66,20 +67,22 @@ type resumeState struct {
 	pastCondition  bool          // its main coroutine was blocked on something other than a condition
 }
 
-// streamRuntime is the environment that the streaming handlers of one key share, or all of them in
-// a service without tables.
+// streamRuntime is the environment that the streaming handlers of one key share, or all of those
+// without a key.
 type streamRuntime struct {
 	scheduler
-	key      string               // constant; empty without tables
-	handlers map[*Stream]struct{} // that have not returned
-	m        *Machine
-	app      *App
-	current  *Turn         // the turn that runs the handlers, or idle
-	idle     *Turn         // stands in while handlers run without a log entry, as during a restore
-	out      stepOutput    // of the current step, in a service without tables
-	position turn.Position // of the current turn
-	dirty    []*Stream     // streams with new output or progress
-	draining bool          // the state is being discarded, so side effects are rejected
+	hasTables bool                 // constant
+	key       string               // constant; empty for the streams without a key
+	owned     *slot.Share          // see limitToSlots
+	handlers  map[*Stream]struct{} // that have not returned
+	m         *Machine
+	app       *App
+	current   *Turn         // the turn that runs the handlers, or idle
+	idle      *Turn         // stands in while handlers run without a log entry, as during a restore
+	out       stepOutput    // of the current step, in a service without tables
+	position  turn.Position // of the current turn
+	dirty     []*Stream     // streams with new output or progress
+	draining  bool          // the state is being discarded, so side effects are rejected
 
 	unresumed []*Stream // restored without their handlers; some may have ended
 
@@ -112,8 +115,15 @@ func newStreamRuntime(m *Machine) *streamRuntime {
 	return rt
 }
 
-func (rt *streamRuntime) isIdle() bool  { return rt.current == rt.idle }
-func (rt *streamRuntime) isKeyed() bool { return rt.key != "" }
+func (rt *streamRuntime) isIdle() bool { return rt.current == rt.idle }
+
+// keys returns the keys that the turns of rt lock, or nil for all.
+func (rt *streamRuntime) keys() []string {
+	if rt.key == "" {
+		return nil
+	}
+	return []string{rt.key}
+}
 
 // runHandlers runs all runnable handlers, then wakes the Sender of each stream that has changed.
 func (rt *streamRuntime) runHandlers() {

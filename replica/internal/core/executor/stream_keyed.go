@@ -14,9 +14,10 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// In a service with tables, an ordered stream has one key, which each of its turns locks. The
-// streams of a key share a streamRuntime, so handlers of different keys run in parallel. They never
-// park a turn, because a checkpoint could not rerun it.
+// In a service with tables, an ordered stream has one key, which each of its turns locks. If its
+// method has no key option, that is the empty key, which covers all rows. The streams of a key
+// share a streamRuntime, so handlers of different keys run in parallel. They never park a turn,
+// because a checkpoint could not rerun it.
 
 var errStreamEffect = status.Error(codes.FailedPrecondition,
 	"understudy: with tables, a streaming handler cannot perform side effects or nested calls; "+
@@ -64,7 +65,7 @@ func (t *Turn) bindInput() {
 		t.bindStream(t.streamOf(in))
 	default:
 		t.keys, t.invalid = t.method.streamKeys(in.Caller, message)
-		if len(t.keys) != 1 {
+		if t.invalid != nil {
 			return
 		}
 		t.scope = scopeKeys
@@ -88,7 +89,7 @@ func (m *Machine) NewAbortTurn(id orderstate.MessageID) *Turn {
 func (t *Turn) bindStream(id orderstate.MessageID) {
 	if st := t.m.streams.get(id); st.isRunning() {
 		t.scope = scopeKeys
-		t.keys = []string{st.runtime.key}
+		t.keys = st.runtime.keys()
 		t.method = st.Method
 		t.name = st.method()
 		t.lock.Keys = t.keys
@@ -101,17 +102,26 @@ func (t *Turn) lacksStreamKey() bool {
 	return t.input != nil && t.scope == scopeNone && t.m.streams.get(t.streamOf(t.input)).isRunning()
 }
 
-// runtimeFor returns the runtime for a new stream with one key or none.
-func (ss *streams) runtimeFor(keys []string) *streamRuntime {
-	if len(keys) == 0 {
+// streamKey returns the key of a stream's turn, which is empty if the stream has none.
+func (t *Turn) streamKey() string {
+	if t.keys == nil {
+		return ""
+	}
+	return t.keys[0]
+}
+
+// runtimeFor returns the runtime for a new stream with the given key, which may be empty.
+func (ss *streams) runtimeFor(key string) *streamRuntime {
+	if !ss.m.HasTables() {
 		return ss.streamRuntime
 	}
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	rt := ss.byKey[keys[0]]
+	rt := ss.byKey[key]
 	if rt == nil {
 		rt = newStreamRuntime(ss.m)
-		rt.key = keys[0]
+		rt.hasTables = true
+		rt.key = key
 		rt.turns = &ss.app.steps
 		rt.trackIDs = true
 		rt.afterRun = afterKeyedRun
@@ -136,9 +146,10 @@ func (t *Turn) withRuntime(rt *streamRuntime, f func()) {
 	previous := rt.current
 	rt.current = t
 	rt.position.Discarded.Store(t.discarded)
+	rt.limitToSlots(t.owned)
 	defer func() {
 		rt.current = previous
-		if rt.isKeyed() && len(rt.handlers) == 0 {
+		if rt.hasTables && len(rt.handlers) == 0 {
 			ss := t.m.streams
 			ss.mu.Lock()
 			defer ss.mu.Unlock()
@@ -185,7 +196,7 @@ func (m *Machine) KeyedStreams(s orderstate.Session) (ids []orderstate.MessageID
 // isForeignCaller reports whether a handler of another key is calling. Identifying the goroutine is
 // expensive, and necessary only while steps overlap.
 func (rt *streamRuntime) isForeignCaller() bool {
-	if !rt.isKeyed() {
+	if !rt.hasTables {
 		return false
 	}
 	steps := &rt.m.steps
@@ -199,7 +210,7 @@ func (rt *streamRuntime) isForeignCaller() bool {
 // commit applies the handler's buffered writes. After an invalid table operation it
 // aborts the call instead.
 func (st *Stream) commit() {
-	if !st.runtime.isKeyed() {
+	if !st.runtime.hasTables {
 		return
 	}
 	st.admitWrites()
@@ -224,7 +235,7 @@ func (st *Stream) commit() {
 
 // rollback drops the handler's buffered writes.
 func (st *Stream) rollback() {
-	if st.runtime.isKeyed() {
+	if st.runtime.hasTables {
 		st.turn.Tx.TakeWrites()
 	}
 }

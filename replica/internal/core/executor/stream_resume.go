@@ -310,14 +310,14 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
-	var keys []string
-	if len(s.GetKey()) > 0 {
-		keys = []string{string(s.GetKey())}
+	rt := ss.streamRuntime
+	if !s.GetEnded() {
+		rt = ss.runtimeFor(string(s.GetKey()))
 	}
-	if needsKey := ss.app.HasTables() && !s.GetEnded(); needsKey != (keys != nil) {
+	if rt.key != string(s.GetKey()) {
 		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
-	st := newStream(ss.runtimeFor(keys), method, wire.MetadataFromProto(s.GetCaller()), o)
+	st := newStream(rt, method, wire.MetadataFromProto(s.GetCaller()), o)
 	for i, message := range s.GetQueue() {
 		st.in.put(s.GetQueueNumbers()[i], message)
 	}

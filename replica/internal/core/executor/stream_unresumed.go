@@ -80,9 +80,9 @@ func (st *Stream) markUnresumed(s *pb.StreamState, f ResumeFailure) {
 	st.runtime.unresumed = append(st.runtime.unresumed, st)
 }
 
-// restartForCleanup runs the handler of an unresumed stream with a key until it blocks, so that the
-// abort that follows runs its deferred functions. Its writes until then are dropped, which is not
-// possible without tables.
+// restartForCleanup runs the handler of an unresumed stream until it blocks, so that the abort that
+// follows runs its deferred functions. Its writes until then are dropped, which is not possible
+// without tables.
 func (st *Stream) restartForCleanup(cause error) {
 	// A cleanup with a missing or outdated StreamState could change the wrong rows.
 	u := st.unresumed

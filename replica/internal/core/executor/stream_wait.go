@@ -74,7 +74,7 @@ func (w *wait) poll() bool {
 	}
 
 	rt := w.st.runtime
-	if !rt.isKeyed() || w.dirty || w.touched.Load() && w.watch.IsStale() {
+	if !rt.hasTables || w.dirty || w.touched.Load() && w.watch.IsStale() {
 		w.evaluate()
 	}
 	w.timedOut = w.deadline != noDeadline && w.deadline <= rt.now()
@@ -98,7 +98,7 @@ func (w *wait) needsOwnTurn() bool {
 func (t *Turn) mayWakeOtherClass() bool {
 	ss := t.m.streams
 	ss.mu.Lock()
-	rt := ss.byKey[t.keys[0]]
+	rt := ss.byKey[t.streamKey()]
 	ss.mu.Unlock()
 
 	return rt != nil && slices.ContainsFunc(rt.waiting, func(c *coroutine) bool {
@@ -108,7 +108,7 @@ func (t *Turn) mayWakeOtherClass() bool {
 
 // runsOneMethod reports whether the current turn has the flag quota.OneMethod.
 func (rt *streamRuntime) runsOneMethod() bool {
-	return rt.isKeyed() && rt.current.stream != nil && rt.current.flags()&quota.OneMethod != 0
+	return rt.hasTables && rt.current.stream != nil && rt.current.flags()&quota.OneMethod != 0
 }
 
 // start sets the deadline when the handler parks. Before that, an unmanaged goroutine may have
@@ -120,12 +120,12 @@ func (w *wait) start() {
 	}
 }
 
-// evaluate runs the condition and stores its result. If the condition of a stream with a key is
+// evaluate runs the condition and stores its result. If the condition of a stream with tables is
 // false, evaluate watches the rows that it has read, because a commit to them may make it true.
 func (w *wait) evaluate() {
 	rt := w.st.runtime
 	tx := w.st.turn.Tx
-	if !rt.isKeyed() {
+	if !rt.hasTables {
 		w.met = w.cond()
 		return
 	}
@@ -182,7 +182,7 @@ func (st *Stream) undo() (undo tables.Writes) {
 // rewind lets a handler that is being restored see the rows as its conditions last did, because it
 // might otherwise run past its Wait. The caller must call finish once the handler has blocked.
 func (st *Stream) rewind(undo tables.Writes) (finish func(), err error) {
-	if len(undo) == 0 || !st.runtime.isKeyed() {
+	if len(undo) == 0 || !st.runtime.hasTables {
 		return func() {}, nil
 	}
 	current := st.runtime.app.tables
@@ -238,9 +238,9 @@ func (rt *streamRuntime) handleAlarm() {
 		return
 	}
 	t := rt.m.newTurn(scopeState)
-	if rt.isKeyed() {
+	if rt.hasTables {
 		t.scope = scopeKeys
-		t.keys = []string{rt.key}
+		t.keys = rt.keys()
 		t.lock.Keys = t.keys
 	}
 	err := rt.m.OrderResume(t, func(now int64) (id orderstate.MessageID, ok bool) {
@@ -254,7 +254,7 @@ func (rt *streamRuntime) handleAlarm() {
 			return id, false
 		}
 		st := rt.waiting[i].wait.st
-		if rt.isKeyed() {
+		if rt.hasTables {
 			t.method = st.Method
 			t.name = st.method()
 		}

@@ -157,10 +157,6 @@ func (s *Server) checkSupported(m *executor.Method) error {
 	if (m.ClientStreams || m.ServerStreams) && !m.Ordered && !m.ReadOnly {
 		return errUndeclaredStream
 	}
-	if s.app.HasTables() && m.Ordered && !m.IsKeyed() {
-		return errors.New("with tables, an ordered stream needs a key; use replica.WithKey or the option " +
-			"understudy.v1.key")
-	}
 	if m.IsKeyed() && !s.app.HasTables() {
 		return errors.New("keys (option understudy.v1.key) require tables")
 	}

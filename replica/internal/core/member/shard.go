@@ -8,8 +8,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// AbortMovingStreams orders the abort of each stream whose key is in slots. The caller must have
-// locked those slots.
+// AbortMovingStreams orders the abort of each stream whose key is in slots, or which has no key.
+// The caller must have locked all slots that they can access.
 func (pr *Primary) AbortMovingStreams(slots *slot.Set) error {
 	return pr.Reaper.abortEach(pr.m.Executor.RunningStreamsIn(slots), orderstate.SlotMoves)
 }
