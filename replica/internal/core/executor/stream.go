@@ -172,6 +172,9 @@ func (st *Stream) isAborted() bool { return st.abortErr != nil }
 // isRunning reports whether st exists and its handler has not returned. It needs no turn.
 func (st *Stream) isRunning() bool { return st != nil && !st.out.hasEnded() }
 
+// HasEnded reports whether st exists and its handler has returned. It needs no turn.
+func (st *Stream) HasEnded() bool { return st != nil && st.out.hasEnded() }
+
 // markDirty schedules a wake-up of the stream's Sender.
 func (st *Stream) markDirty() {
 	if !st.dirty {
