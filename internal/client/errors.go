@@ -160,7 +160,11 @@ func errSessionExpired(number uint64) error {
 		"understudy: session %d expired; the outcome of the call is unknown", number)
 }
 
-func errNotResumable(method string) error {
+func errNotResumable(method string, clientStreams bool) error {
+	if clientStreams {
+		return errorf(Down, "understudy: resume %s: the serving replica is gone, and no other has the requests of "+
+			"this read-only stream; open the stream again and repeat them, or declare the method ordered", method)
+	}
 	return errorf(Down, "understudy: resume %s: the serving replica is gone; to make the stream resumable, "+
 		"call understudy.LastDelivered or Follow before its handler sends a message", method)
 }
