@@ -43,6 +43,11 @@ func (x *Index[V]) Scan(ctx context.Context, key string, opts ...ScanOption) ite
 	return x.table.scan(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: key}, opts)
 }
 
+// ScanKeys is like [Index.Scan], but yields only the keys of the rows, and decodes no value.
+func (x *Index[V]) ScanKeys(ctx context.Context, key string, opts ...ScanOption) iter.Seq[string] {
+	return x.table.scanKeys(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: key}, opts)
+}
+
 // A ScanOption restricts or reverses a scan. Of two options of one kind, the later applies. The
 // zero value has no effect.
 //
@@ -50,6 +55,14 @@ func (x *Index[V]) Scan(ctx context.Context, key string, opts ...ScanOption) ite
 // values of an option stand for these parts from left to right. A value has the field's Go type or
 // a similar one: any integer for an integer, and a time.Time or time.Duration for those messages.
 type ScanOption struct{ apply func(*tables.Query) }
+
+func applyScanOptions(q *tables.Query, opts []ScanOption) {
+	for _, opt := range opts {
+		if opt.apply != nil {
+			opt.apply(q)
+		}
+	}
+}
 
 // Equal selects the rows whose leading fields have the given values. The values of [After] and
 // [Before] then start at the next field.

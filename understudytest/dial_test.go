@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -164,5 +166,22 @@ func TestContextMayWriteMoreThanOneCall(t *testing.T) {
 	}
 	if seen != rows {
 		t.Errorf("the scan has %d rows, want %d", seen, rows)
+	}
+}
+
+func TestScanKeysCopiesNoValue(t *testing.T) {
+	const rows, size = 8, 1 << 20
+	ctx := understudytest.Context(t, pages)
+	for i := range rows {
+		pages.Put(ctx, understudy.Key("a", i), wrapperspb.String(strings.Repeat("x", size)))
+	}
+	pages.Get(understudytest.WithKeys(ctx), "a") // commits the rows
+
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	keys := slices.Collect(pages.ScanKeys(ctx, "a"))
+	runtime.ReadMemStats(&after)
+	if bytes := after.TotalAlloc - before.TotalAlloc; len(keys) != rows || bytes >= size {
+		t.Errorf("got %d keys for %d bytes, want %d for less than one value", len(keys), bytes, rows)
 	}
 }

@@ -11,10 +11,10 @@ import (
 
 // Size limits, in bytes. They determine which calls fail, so all replicas need the same values.
 const (
-	MaxTable  = 128      // the name of a table
-	MaxKey    = 1 << 10  // a key
-	MaxValue  = 1 << 20  // an encoded value
-	MaxWrites = 16 << 20 // the encoded writes of one transaction
+	MaxTable  = 128            // the name of a table
+	MaxKey    = 1 << 10        // a key
+	MaxValue  = 4<<20 + 64<<10 // an encoded value: gRPC's default request, and fields that a handler adds
+	MaxWrites = 16 << 20       // the encoded writes of one transaction
 )
 
 // MaxSegments limits the segments of a key, each of which is a node in the lock table.

@@ -2,6 +2,7 @@ package collections
 
 import (
 	"context"
+	"iter"
 	"math"
 	"strings"
 	"testing"
@@ -159,11 +160,19 @@ func (h handler) scan(table int, q query, yield func(string, value) bool) {
 		opts = append(opts, understudy.Reverse())
 	}
 	rows := h.tables[table].Scan(h.ctx, q.Key, opts...)
+	keys := h.tables[table].ScanKeys(h.ctx, q.Key, opts...)
 	if q.Indexed {
 		depth := len(strings.FieldsFunc(q.Key, func(r rune) bool { return r == '/' }))
 		rows = h.indexes[table][depth].Scan(h.ctx, q.Key, opts...)
+		keys = h.indexes[table][depth].ScanKeys(h.ctx, q.Key, opts...)
 	}
+
+	nextKey, stop := iter.Pull(keys)
+	defer stop()
 	for key, field := range rows {
+		if alone, _ := nextKey(); alone != key {
+			key += ", but ScanKeys yields " + alone
+		}
 		if !yield(key, value{field.Name, field.Number}) {
 			return
 		}

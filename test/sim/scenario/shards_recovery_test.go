@@ -83,7 +83,10 @@ func wantErrorText(t *testing.T, err error, text string) {
 
 func TestShardsMoveTheLargestRow(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
-		const size = tables.MaxValue - 4 // the field's tag and length
+		const size = tables.MaxValue - 5 // the field's tag and length
+		largeReplies := grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(2 * size))
+		a.conn = a.Dial("a-large", largeReplies)
+		b.conn = b.Dial("b-large", largeReplies)
 		key := strings.Repeat("k", tables.MaxKey)
 		a.want(rowsRun, key, fmt.Sprint("fill:", size), strings.Repeat("x", size))
 		a.moveTo(b, slotsOf(key, 2))

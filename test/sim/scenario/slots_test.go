@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -118,7 +119,8 @@ func (s shard) cedeTo(to shard, slots []*pb.Slot) error {
 
 func (s shard) export(slots []*pb.Slot) (chunks []*pb.SlotChunk) {
 	s.t.Helper()
-	stream, err := s.admin().ExportSlots(s.t.Context(), &pb.ExportSlotsRequest{Group: s.name, Slots: slots})
+	stream, err := s.admin().ExportSlots(s.t.Context(), &pb.ExportSlotsRequest{Group: s.name, Slots: slots},
+		grpc.MaxCallRecvMsgSize(64<<20))
 	mustSucceed(s.t, err)
 	for {
 		resp, err := stream.Recv()

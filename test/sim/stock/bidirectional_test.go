@@ -1,0 +1,239 @@
+package stock
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+var notices = understudy.NewTable[text]("notices")
+
+// board is a service whose streams have no keys.
+type board struct {
+	evaluating func() // called at the start of each evaluation of watch; may be nil
+}
+
+const (
+	boardPost     = "/stock.Board/Post"
+	boardPostEach = "/stock.Board/PostEach"
+	boardWatch    = "/stock.Board/Watch"
+)
+
+var boardDesc = testservice.Describe("stock.Board",
+	testservice.Unary("Post", board.post),
+	testservice.Streaming[board, text, text]("PostEach", true, true, board.postEach),
+	testservice.Streaming[board, text, text]("Watch", true, true, board.watch).ReadOnly())
+
+// post stores a notice under its first letter, and returns the length of the previous one.
+func (board) post(ctx context.Context, notice text) (text, error) {
+	previous, _ := notices.Get(ctx, notice.Value[:1])
+	notices.Put(ctx, notice.Value[:1], notice)
+	return wrapperspb.String(strconv.Itoa(len(previous.Value))), nil
+}
+
+func (b board) postEach(s grpc.ServerStream) error {
+	understudy.StreamState(s.Context(), new(emptypb.Empty))
+	for {
+		notice := new(wrapperspb.StringValue)
+		if err := s.RecvMsg(notice); err != nil {
+			return err
+		}
+		reply, _ := b.post(s.Context(), notice) // never fails
+		if err := s.SendMsg(reply); err != nil {
+			return err
+		}
+	}
+}
+
+// watch sends the notice whose letter the client has last requested, and then its changes.
+func (b board) watch(s grpc.ServerStream) error {
+	ctx := s.Context()
+	requests := make(chan string, 1)
+	understudy.Go(ctx, func(ctx context.Context) {
+		defer close(requests)
+		for {
+			request := new(wrapperspb.StringValue)
+			if s.RecvMsg(request) != nil {
+				return
+			}
+			select {
+			case requests <- request.Value:
+			case <-ctx.Done():
+				return
+			}
+		}
+	})
+
+	var letter string
+	var notice text
+	isOpen := true
+	for {
+		err := understudy.Wait(ctx, 0, func() bool {
+			if b.evaluating != nil {
+				b.evaluating()
+			}
+			last := notice
+			select {
+			case letter, isOpen = <-requests:
+				last = nil
+			default:
+			}
+			if letter == "" {
+				return !isOpen
+			}
+			notice, _ = notices.Get(ctx, letter)
+			return last == nil || notice.Value != last.Value
+		})
+		if err != nil {
+			return err
+		}
+		if !isOpen {
+			return status.Error(codes.OutOfRange, "no more requests")
+		}
+		if err := s.SendMsg(notice); err != nil {
+			return err
+		}
+	}
+}
+
+func newBoards(t *testing.T, b board, opts ...understudytest.Option) *understudytest.Cluster {
+	register := func(s grpc.ServiceRegistrar) { s.RegisterService(&boardDesc, b) }
+	return understudytest.New(t, 3, register, append(opts, understudytest.Tables(notices),
+		understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))...)
+}
+
+// dialEachWay returns a library client, and stock clients of the primary and of a backup.
+func dialEachWay(c *understudytest.Cluster) []*grpc.ClientConn {
+	return []*grpc.ClientConn{c.Dial("library"), c.DialStock("near", []int{0}), c.DialStock("far", []int{1})}
+}
+
+func delayPeers(c *understudytest.Cluster, delay time.Duration) {
+	for from := range 3 {
+		for to := range 3 {
+			if from != to {
+				c.Network().Slow(simnet.Link{From: fmt.Sprint("replica", from), To: fmt.Sprint("replica", to)}, delay)
+			}
+		}
+	}
+}
+
+// openBriefly opens a stream that fails after 10 s, so that a missing answer cannot hang the test.
+func openBriefly(t *testing.T, conn *grpc.ClientConn, method string) grpc.ClientStream {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	t.Cleanup(cancel)
+	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+func TestOrderedStreamPipelinesItsMessages(t *testing.T) {
+	run(t, func(t *testing.T) {
+		const messages = 100
+		c := newLedgers(t, understudytest.Level(understudy.Stable), understudytest.Journals(journal.Sync))
+		delayPeers(c, time.Millisecond)
+
+		for way, conn := range dialEachWay(c) {
+			s := open(t, conn, "/stock.Ledger/AddEach")
+			expect(t, exchange(s, "first"), strconv.Itoa(way*messages+1))
+			time.Sleep(time.Second)
+
+			began := time.Now()
+			for range messages - 1 {
+				_ = testservice.Send(s, "next") // Receive returns the status
+			}
+			for i := range messages - 1 {
+				expect(t, outcome(testservice.Receive(s)), strconv.Itoa(way*messages+i+2))
+			}
+			if took := time.Since(began); took > 20*time.Millisecond {
+				t.Errorf("way %d: %d messages took %v with 1 ms per hop", way, messages, took)
+			}
+		}
+	})
+}
+
+// The stream and the largest row pass through a checkpoint to the replica that then takes over.
+func TestOrderedStreamNeedsNoKey(t *testing.T) {
+	run(t, func(t *testing.T) {
+		const largest = 4<<20 - 5 // gRPC's default limit, less the field's tag and length
+		c := newBoards(t, board{}, understudytest.Journals(journal.Sync))
+		s := open(t, c.DialStock("client", []int{1}), boardPostEach)
+		expect(t, exchange(s, "apple"), "0")
+		expect(t, exchange(s, strings.Repeat("b", largest)), "0")
+
+		c.Start(c.AddReplica())
+		c.AwaitInSync(4)
+		if err := c.Replica(0).Handover(t.Context(), "replica3"); err != nil {
+			t.Fatal(err)
+		}
+		expect(t, exchange(s, "b"), strconv.Itoa(largest))
+
+		c.Kill(3)
+		expect(t, exchange(s, "a"), "5")
+	})
+}
+
+func TestReadOnlyStreamWaitsForRequestOrCommit(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newBoards(t, board{})
+		for way, conn := range dialEachWay(c) {
+			letter := strconv.Itoa(way)
+			s := openBriefly(t, conn, boardWatch)
+			time.Sleep(time.Second)
+			expect(t, exchange(s, letter), "")
+
+			expect(t, invoke(t.Context(), conn, boardPost, wrapperspb.String(letter+"!")), "0")
+			expect(t, outcome(testservice.Receive(s)), letter+"!")
+			expect(t, exchange(s, "x"), "")
+
+			synctest.Wait()
+			_ = s.CloseSend() // never fails
+			expect(t, outcome(testservice.Receive(s)), "OutOfRange")
+		}
+	})
+}
+
+func TestConditionSeesTheWritesBeforeARequest(t *testing.T) {
+	run(t, func(t *testing.T) {
+		slowOnce := sync.OnceFunc(func() { time.Sleep(2 * time.Second) })
+		conn := newBoards(t, board{evaluating: slowOnce}).Dial("client")
+		s := openBriefly(t, conn, boardWatch)
+		time.Sleep(time.Second) // the first evaluation has its snapshot
+		expect(t, invoke(t.Context(), conn, boardPost, wrapperspb.String("apple")), "0")
+		expect(t, exchange(s, "a"), "apple")
+	})
+}
+
+func TestInterruptedBidirectionalReadNamesTheRemedies(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t)
+		s := open(t, c.DialStock("client", []int{1}), "/stock.Ledger/CountEach")
+		expect(t, exchange(s, ""), "0//")
+
+		c.Kill(0)
+		_, err := testservice.Receive(s)
+		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "open the stream again") {
+			t.Errorf("got %v, want Unavailable with the remedy", err)
+		}
+	})
+}
