@@ -3,6 +3,8 @@ package differential
 import (
 	"context"
 	"errors"
+	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -58,11 +60,15 @@ func (h *handler) sendLive(end uint32) error {
 // awaitEvent waits until the event with the given number exists, and returns the newest number.
 func (h *handler) awaitEvent(number uint32) (newest uint32, err error) {
 	if h.replicated {
+		var last uint64
 		err := understudy.Wait(h.ctx, 0, func() bool {
-			newest = uint32(events.Last(h.ctx, topicKey))
-			return newest >= number
+			last = events.Last(h.ctx, topicKey)
+			return last >= uint64(number)
 		})
-		return newest, err
+		if err != nil {
+			return 0, err
+		}
+		return sequenceOf(last)
 	}
 	stop := context.AfterFunc(h.ctx, func() {
 		h.mu.Lock()
@@ -78,6 +84,15 @@ func (h *handler) awaitEvent(number uint32) (newest uint32, err error) {
 	return h.published, contextError(h.ctx.Err())
 }
 
+// sequenceOf converts the number of an event to that of its message. Numbers jump far above 32 bits
+// if the group may have lost events. No script justifies that, so it must show as a difference.
+func sequenceOf(event uint64) (uint32, error) {
+	if event > math.MaxUint32 {
+		return 0, fmt.Errorf("%sthe topic has jumped to %d", scriptPrefix, event)
+	}
+	return uint32(event), nil
+}
+
 // errFollowed ends a call of Follow that has sent all its messages.
 var errFollowed = errors.New("the steps have no more messages")
 
@@ -90,17 +105,21 @@ func (h *handler) follow(end uint32) error {
 			return nil, errFollowed
 		}
 		if h.call.Live == FollowLatest {
-			newest := min(uint32(events.Last(ctx, topicKey)), end)
-			if newest <= start {
-				return nil, nil
+			newest, err := sequenceOf(events.Last(ctx, topicKey))
+			if err != nil || newest <= start {
+				return nil, err
 			}
-			return h.response(newest), nil
+			return h.response(min(newest, end)), nil
 		}
 		event, err := events.Next(ctx, topicKey, uint64(position))
 		if event == nil {
 			return nil, err
 		}
-		return h.response(uint32(event.GetValue())), nil
+		number, err := sequenceOf(event.GetValue())
+		if err != nil {
+			return nil, err
+		}
+		return h.response(number), nil
 	}
 	stream := &followedStream{ServerStream: h.stream, handler: h, end: end}
 	if err := understudy.Follow(stream, next); !errors.Is(err, errFollowed) {
