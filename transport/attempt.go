@@ -96,6 +96,9 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	}
 	var prefix []byte
 	prefix, a.body = r.split()
+	if !r.ReadOnly {
+		h.SetReceiveLimit(r.limits.receive)
+	}
 	ctx = withHeader(ctx, &h)
 	if len(prefix) > 0 {
 		ctx = metadata.AppendToOutgoingContext(ctx, wire.PrefixKey, string(prefix))
@@ -157,11 +160,11 @@ func (a *attempt) classifySizeError(result *client.AttemptResult) {
 		if grpcprobe.MatchesSize(text, len(a.body), transmitted) {
 			result.Failure = client.FailureRequestSize
 		}
-	case h == nil || h.OrderNum > 0 && h.Code == 0:
+	case h == nil && !a.request.ReadOnly && !grpcprobe.MatchesLimit(text, a.request.limits.receive):
+		// The limit is that of a proxy or a later interceptor. The primary did not know it, so the
+		// write may not be stable, and its outcome is unknown.
+	case h == nil, h.OrderNum > 0 && h.Code == 0:
 		result.Failure = client.FailureReplySize
-		if !a.request.ReadOnly { // the client cannot accept this reply, so the write may have one copy
-			text += "; a failover can still undo the call"
-		}
 		result.Err = statusReplyTooLarge(text)
 	}
 }

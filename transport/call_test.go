@@ -451,8 +451,7 @@ func TestTruncatedReplyHasUnknownOutcome(t *testing.T) {
 }
 
 // The code is gRPC's. Its usual meaning is that the call was not executed, so the message corrects
-// that. The message must not promise that the write survives, because the client has not accepted
-// the reply.
+// that.
 func TestOversizedReplyReportsExecution(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -461,7 +460,6 @@ func TestOversizedReplyReportsExecution(t *testing.T) {
 		err := conn.Invoke(ctx, "/test.Echo/Call", wrapperspb.String(strings.Repeat("x", 20_000)),
 			new(wrapperspb.StringValue), grpc.MaxCallRecvMsgSize(10_000))
 		wantStatus(t, err, codes.ResourceExhausted, "the call was executed")
-		wantStatus(t, err, codes.ResourceExhausted, "a failover can still undo the call")
 	})
 }
 

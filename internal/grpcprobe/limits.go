@@ -17,6 +17,11 @@ func IsReceiveLimit(text string) bool {
 	return strings.HasPrefix(text, "grpc: ") && strings.Contains(text, " larger than max ")
 }
 
+// MatchesLimit reports whether the text of a size error names the given limit, in bytes.
+func MatchesLimit(text string, limit int) bool {
+	return strings.HasSuffix(strings.TrimSuffix(text, ")"), fmt.Sprintf(" %d", limit))
+}
+
 // MatchesSize reports whether the text of a size error can be about a message that has size bytes,
 // and transmitted bytes after compression.
 func MatchesSize(text string, size, transmitted int) bool {

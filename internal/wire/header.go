@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"math/bits"
 	"slices"
 	"time"
 
@@ -68,6 +69,7 @@ type Header struct {
 	After                 uint16 // SeqNum minus that of the call that must precede this one; 0 if none
 	LoggedKiB             uint16
 	Code                  uint8 // a codes.Code
+	ReceiveLimitBits      uint8 // see SetReceiveLimit
 	Relay, Moved          bool
 	Retryable, Granted    bool
 	HasQuorum, NoShed     bool
@@ -134,6 +136,7 @@ const (
 	fieldWindowCost
 	fieldLoggedKiB
 	fieldServedEpoch
+	fieldReceiveLimitBits
 )
 
 const (
@@ -192,6 +195,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldNoShed, protowire.EncodeBool(h.NoShed))
 	b = appendNumber(b, fieldConnection, uint64(h.Connection))
 	b = appendNumber(b, fieldLoggedKiB, uint64(h.LoggedKiB))
+	b = appendNumber(b, fieldReceiveLimitBits, uint64(h.ReceiveLimitBits))
 	b = appendNumber(b, fieldWaitMs, uint64(h.WaitMs))
 	b = appendNumber(b, fieldReadNumber, h.ReadNumber)
 	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
@@ -211,7 +215,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldServedEpoch * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldReceiveLimitBits * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -253,6 +257,28 @@ func clampLeaseUs(v uint64) uint32 { return uint32(min(v, uint64(MaxLease/time.M
 
 // StatusCode converts a status code to Header.Code. A code that is too large saturates.
 func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
+
+// maxLimitBits bounds Header.ReceiveLimitBits, so that the limit fits in an int on every platform.
+const maxLimitBits = 31
+
+// SetReceiveLimit declares the size of the largest reply that the client accepts, in bytes. The
+// header rounds it down to a power of two, so that it takes one byte in each call's state.
+func (h *Header) SetReceiveLimit(limit int) {
+	h.ReceiveLimitBits = 0
+	if limit != DefaultReceiveLimit {
+		h.ReceiveLimitBits = uint8(min(bits.Len(uint(max(limit, 1))), maxLimitBits))
+	}
+}
+
+// MayExceedReceiveLimit reports whether the client may reject a reply that has size bytes before
+// any compression.
+func (h *Header) MayExceedReceiveLimit(size int) bool {
+	limit := DefaultReceiveLimit
+	if h.ReceiveLimitBits > 0 {
+		limit = 1 << (h.ReceiveLimitBits - 1)
+	}
+	return MaxCompressedSize(size) > limit
+}
 
 // SmallReply is the size of a logged reply, in bytes, up to which Header.LoggedKiB is 0.
 const SmallReply = 256
@@ -347,6 +373,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.Connection = uint32(v)
 	case fieldLoggedKiB:
 		h.LoggedKiB = ClampKiB(uint64(uint32(v)))
+	case fieldReceiveLimitBits:
+		h.ReceiveLimitBits = uint8(min(uint32(v), maxLimitBits))
 	case fieldWaitMs:
 		h.WaitMs = uint32(v)
 	case fieldReadNumber:

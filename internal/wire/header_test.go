@@ -35,7 +35,7 @@ func asProto(h *Header) *pb.Header {
 		Tick: stream.Tick, BodyFollows: stream.BodyFollows, Resumption: stream.Resumption, Relay: h.Relay,
 		After: uint64(h.After), Moved: h.Moved, Retryable: h.Retryable, Granted: h.Granted,
 		HasQuorum: h.HasQuorum, NoShed: h.NoShed, WaitMs: h.WaitMs, ReadNumber: h.ReadNumber, Connection: h.Connection,
-		LoggedKib: uint32(h.LoggedKiB),
+		LoggedKib: uint32(h.LoggedKiB), ReceiveLimitBits: uint32(h.ReceiveLimitBits),
 	}
 }
 
@@ -71,7 +71,7 @@ func full() *Header {
 		Stable: 8, RequiredSet: 9, LeaseRemainingUs: 10,
 		Level: pb.Level_LEVEL_STABLE, RejectReason: pb.RejectReason_REJECT_REASON_ANSWERED, Code: uint8(codes.DataLoss),
 		Token: 11, Relay: true, After: 1, Moved: true, Retryable: true, Granted: true,
-		HasQuorum: true, NoShed: true, WaitMs: 17, ReadNumber: 18, Connection: 19, LoggedKiB: 20,
+		HasQuorum: true, NoShed: true, WaitMs: 17, ReadNumber: 18, Connection: 19, LoggedKiB: 20, ReceiveLimitBits: 22,
 		StreamFields: &StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, Stream: 12, Number: 13,
 			Accepted: 14, Received: 15, Tick: 16, WindowCost: 20, BodyFollows: true, ServedEpoch: 21,
 			Resumption: pb.Resumption_RESUMPTION_FOLLOW},
@@ -276,6 +276,7 @@ func FuzzParseHeader(f *testing.F) {
 		p := new(pb.Header)
 		known := proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal([]byte(value), p)
 		p.LeaseRemainingUs, p.Code = uint64(clampLeaseUs(p.LeaseRemainingUs)), uint32(StatusCode(p.Code))
+		p.ReceiveLimitBits = min(p.ReceiveLimitBits, maxLimitBits)
 		p.After = uint64(Distance(p.After))
 		if err != nil {
 			_, dest := RunsFromProto(p.DestOrderInfo)
@@ -338,4 +339,18 @@ func runsToProto(as []orderstate.Announcement, envelope bool) []*pb.Run {
 		rs[i] = RunToProto(a, envelope)
 	}
 	return rs
+}
+
+func TestHeaderNeverOverstatesTheReceiveLimit(t *testing.T) {
+	t.Parallel()
+	for _, limit := range []int{-1, 0, 1, 1<<16 - 1, 1 << 16, DefaultReceiveLimit, DefaultReceiveLimit + 1, 1 << 30} {
+		var h Header
+		h.SetReceiveLimit(limit)
+		if !h.MayExceedReceiveLimit(limit + 1) {
+			t.Errorf("a reply of %d bytes seems to fit the limit %d", limit+1, limit)
+		}
+		if limit > 1 && h.MayExceedReceiveLimit(limit/4) {
+			t.Errorf("a reply of %d bytes seems to exceed the limit %d", limit/4, limit)
+		}
+	}
 }

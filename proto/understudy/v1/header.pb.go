@@ -397,9 +397,12 @@ type Header struct {
 	// KiB, or 0 up to 256 bytes. It includes the status and the metadata, and is not affected by interceptors.
 	LoggedKib uint32 `protobuf:"varint,37,opt,name=logged_kib,json=loggedKib,proto3" json:"logged_kib,omitempty"`
 	// RPC metadata of a read-only streaming call: the epoch in which this group first served the call, or 0.
-	ServedEpoch   uint64 `protobuf:"varint,38,opt,name=served_epoch,json=servedEpoch,proto3" json:"served_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ServedEpoch uint64 `protobuf:"varint,38,opt,name=served_epoch,json=servedEpoch,proto3" json:"served_epoch,omitempty"`
+	// Request of a unary write: the number of binary digits in the client's receive limit, or 0 for gRPC's default. The
+	// primary sends a reply that may exceed the limit only once its entry is stable.
+	ReceiveLimitBits uint32 `protobuf:"varint,39,opt,name=receive_limit_bits,json=receiveLimitBits,proto3" json:"receive_limit_bits,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Header) Reset() {
@@ -698,6 +701,13 @@ func (x *Header) GetServedEpoch() uint64 {
 	return 0
 }
 
+func (x *Header) GetReceiveLimitBits() uint32 {
+	if x != nil {
+		return x.ReceiveLimitBits
+	}
+	return 0
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -837,7 +847,8 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xfe\t\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xac\n" +
+	"\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -887,7 +898,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"windowCost\x12\x1d\n" +
 	"\n" +
 	"logged_kib\x18% \x01(\rR\tloggedKib\x12!\n" +
-	"\fserved_epoch\x18& \x01(\x04R\vservedEpoch\"\x80\x01\n" +
+	"\fserved_epoch\x18& \x01(\x04R\vservedEpoch\x12,\n" +
+	"\x12receive_limit_bits\x18' \x01(\rR\x10receiveLimitBits\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

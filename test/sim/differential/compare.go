@@ -51,9 +51,6 @@ func compare(s Script, o oracle, got record) *comparison {
 			c.compareClient(i, copy)
 		}
 		c.compareReplicas(i)
-		if c.lacksOnlyUnreceivedReplies(i) {
-			c.excused = append(c.excused, unreceivedReply)
-		}
 		if len(c.excused) > excusedBefore || s.mayExpireWaiting(s.Calls[i]) {
 			c.checkSuccesses(i)
 		} else if len(c.differences) == differencesBefore {
@@ -181,22 +178,6 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 	return Difference{}, false
 }
 
-// lacksOnlyUnreceivedReplies reports whether call i has had fewer effects than on plain gRPC, and
-// the errors of enough copies have warned of that before the kill. See unreceivedReply.
-func (c *comparison) lacksOnlyUnreceivedReplies(i int) bool {
-	call := c.script.Calls[i]
-	var warned int64
-	for copy, got := range c.got.outcomes[i] {
-		start := call.Start + time.Duration(copy)*call.Interval
-		hasWarned := strings.Contains(status.Convert(got.err).Message(), "a failover can still undo the call")
-		if hasWarned && start < c.script.Kill {
-			warned++
-		}
-	}
-	missing := c.oracle.narrow.servers[0].successes[i] - c.got.servers[0].successes[i]
-	return missing > 0 && missing <= warned
-}
-
 // compareReplicas checks that all replicas have executed the same.
 func (c *comparison) compareReplicas(i int) {
 	first := c.got.servers[0]
@@ -227,7 +208,7 @@ func (c *comparison) checkSuccesses(i int) {
 		}
 		most++
 		hasOversizedReply := isExhausted && allSucceedOnPlain
-		if got.err == nil || hasOversizedReply && c.script.Kill == 0 { // see unreceivedReply
+		if got.err == nil || hasOversizedReply {
 			least++
 		}
 	}

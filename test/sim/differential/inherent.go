@@ -17,13 +17,14 @@ type Difference struct {
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
 	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
-	earlyReceiveLimit, localRead, secondRun, unreceivedReply, repeatedRead,
+	earlyReceiveLimit, localRead, secondRun, repeatedRead,
 }
 
 var (
 	repeatedRead = Difference{
-		"A library client's unary read runs twice if its session has yet to reach a backup, as on a new, slow link.",
-		"That backup could take over without the client, so the read needs a log entry.",
+		"While a library client cannot reach a backup, its unary read takes a second attempt. Interceptors before " +
+			"Understudy's see both, and a handler that was running when the connection failed runs again.",
+		"That backup could take over without the client, so the client repeats the read with a log entry.",
 	}
 	addedResponse = Difference{
 		"A server interceptor may change or drop a response of a library client's stream. " +
@@ -45,11 +46,6 @@ var (
 		"If a server interceptor wraps a stock client's read-only stream in a service with tables, " +
 			"the interceptors run a second time, so a single-use token fails.",
 		"The handler may begin a live read, which only the primary runs, and context values cannot be forwarded.",
-	}
-	unreceivedReply = Difference{
-		"If a write fails because its reply exceeds a size limit, a failover right afterwards can undo it. " +
-			"The error says so.",
-		"gRPC discards the trailer of a reply that it rejects, so the client cannot confirm the call's order.",
 	}
 	replicatedContext = Difference{
 		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
@@ -139,7 +135,8 @@ func (s Script) isValid() bool {
 			return false
 		}
 		mayBeDetached := s.Cold && !s.Way.isStock() && s.Bandwidth != Bandwidth{}
-		if mayBeDetached && c.Kind == Unary && c.Class == ReadOnly { // see repeatedRead
+		countsAttempts := s.isOutermost("single-use token")
+		if mayBeDetached && countsAttempts && c.Kind == Unary && c.Class == ReadOnly { // see repeatedRead
 			return false
 		}
 		if c.Live != NotLive && !s.definesLiveRead(c) {
@@ -164,6 +161,11 @@ func (s Script) isValid() bool {
 
 func (s Script) has(interceptor string) bool {
 	return slices.Contains(s.ServerInterceptors, interceptor)
+}
+
+// isOutermost reports whether a server interceptor precedes the library's.
+func (s Script) isOutermost(interceptor string) bool {
+	return s.OuterServer && slices.Index(s.ServerInterceptors, interceptor) == 0
 }
 
 // isDeclarable reports whether a replica accepts the options of c's method.

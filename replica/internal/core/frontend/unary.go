@@ -319,9 +319,13 @@ func (c *call) repeat(
 		return result{&replies.Reply{OrderNum: logged.OrderNum}, value}, nil
 	case c.invocation.Method.ReadOnly:
 		return result{}, err
-	default:
-		return result{}, errRepeatDenied(err)
 	}
+
+	// The client will report that the call was executed, and will not resend it after a failover.
+	if err := c.req.AwaitStable(ctx, logged.OrderNum); err != nil {
+		return result{}, err
+	}
+	return result{}, errRepeatDenied(err)
 }
 
 // checkOutcome returns the interceptors' error, unless its code promises that a call was not

@@ -122,6 +122,14 @@ func marshalResponse(value any, err error) ([]byte, error) {
 	return message, nil
 }
 
+// responseSize returns the encoded size of the interceptors' result, in bytes.
+func responseSize(value any) int {
+	if raw, ok := value.(*wire.Raw); ok {
+		return len(raw.Bytes)
+	}
+	return proto.Size(protocodec.MessageOf(value))
+}
+
 // marshalStatus encodes the status that gRPC's server would send for err.
 func marshalStatus(err error) []byte {
 	st, ok := status.FromError(err)

@@ -100,7 +100,22 @@ func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 		c.request = slices.Concat([]byte(prefix[0]), c.request)
 		c.raw.Init(nil) // frees the first copy
 	}
-	return s.serveUnary(context.WithValue(ctx, callKey{}, c), c)
+	value, err := s.serveUnary(context.WithValue(ctx, callKey{}, c), c)
+	if err != nil {
+		return nil, err
+	}
+
+	// If the client's gRPC rejects the reply for its size, it also discards our trailer. The client
+	// then reports an executed call whose order it cannot confirm. This check follows all
+	// interceptors, because they may enlarge the reply.
+	logged := c.logged.Load()
+	isWrite := logged != nil && !c.invocation.Method.ReadOnly
+	if isWrite && c.header.MayExceedReceiveLimit(responseSize(value)) {
+		if err := c.req.AwaitStable(ctx, logged.OrderNum); err != nil {
+			return c.respond(ctx, s.member.Load(), result{}, err)
+		}
+	}
+	return value, nil
 }
 
 // handleGoexit must be deferred. If user code calls runtime.Goexit, gRPC never responds, which

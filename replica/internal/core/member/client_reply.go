@@ -158,6 +158,24 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	return nil
 }
 
+// AwaitStable waits until no failover can undo entry k. Call it before an answer that reports the
+// execution of the request, but does not give the client the order entries to confirm it with.
+func (r *Request) AwaitStable(ctx context.Context, k orderstate.OrderNum) error {
+	pr := r.primary
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.Backups.expedite(k)
+	r.acquire()
+	defer r.free()
+
+	isStable := func() bool { return pr.state.Stable() >= k && pr.Backups.floorAllows(k, true) }
+	err := pr.m.awaitReplication(ctx, func() bool { return pr.isOver() || isStable() })
+	if err != nil || pr.isOver() {
+		return WaitError(ctx)
+	}
+	return nil
+}
+
 // maxHeaderCalls is the number of a session's outstanding calls up to which replies carry order
 // entries (the header limit rule). Concurrent replies repeat each other's entries, which costs more
 // in HPACK and base64 than one message on the session stream.

@@ -163,7 +163,14 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		if !p.History().Known(id.Session) || !pr.isEstablished(id.Session) {
 			return orderstate.Unknown, nil
 		}
-		return orderstate.Fresh, r.checkRead(pr)
+		if err := r.checkRead(pr); err != nil {
+			return 0, err
+		}
+		// checkSend would refuse the reply, and the retry would run the handler a second time.
+		if !r.streaming && (pendingOutput{Primary: pr, session: id.Session}).mayBeStale() {
+			return 0, errRetryOrdered
+		}
+		return orderstate.Fresh, nil
 	}
 	if err := r.awaitThrottle(ctx, pr); err != nil {
 		return 0, err
