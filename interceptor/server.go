@@ -11,6 +11,7 @@ import (
 type Replica interface {
 	UnaryServerInterceptor() grpc.UnaryServerInterceptor
 	StreamServerInterceptor() grpc.StreamServerInterceptor
+	KeepaliveOptions() []grpc.ServerOption
 }
 
 // UnaryServerInterceptor returns the interceptor that orders and deduplicates the unary calls of
@@ -39,9 +40,14 @@ func StreamServerInterceptor(r Replica) grpc.StreamServerInterceptor {
 // ServerOptions is shorthand for chaining [UnaryServerInterceptor] and [StreamServerInterceptor].
 // It also sets static flow-control windows of 1 MiB per stream and 4 MiB per connection, which
 // later options can override. List it before the options that add other interceptors.
+//
+// With replica.WithStockClients, it also makes the server ping a client that has sent nothing for
+// 1 s, so that the waiting calls of a dead client take nothing. A later grpc.KeepaliveParams
+// replaces that setting; give it a Time of 1 s and a Timeout of 5 minutes.
 func ServerOptions(r Replica) []grpc.ServerOption {
-	return []grpc.ServerOption{
+	opts := []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(UnaryServerInterceptor(r)), grpc.ChainStreamInterceptor(StreamServerInterceptor(r)),
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
 	}
+	return append(opts, r.KeepaliveOptions()...)
 }

@@ -112,6 +112,11 @@ func (r *Replica) StreamServerInterceptor() grpc.StreamServerInterceptor {
 	return r.node.Server.StreamInterceptor()
 }
 
+// KeepaliveOptions implements a part of interceptor.ServerOptions, which documents it.
+func (r *Replica) KeepaliveOptions() []grpc.ServerOption {
+	return r.node.KeepaliveOptions()
+}
+
 // Serve registers the replica, joins or creates the group, and serves s on lis. s may also serve
 // other listeners. A replica that is deposed or evicted rejoins automatically. Serve closes lis and
 // the peer listener before it returns.

@@ -6,6 +6,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/client"
 )
 
 var errWaitInterrupted = status.Error(codes.Unavailable,
@@ -17,10 +19,7 @@ var errWaitInterrupted = status.Error(codes.Unavailable,
 // The timeout ends with a last attempt, because another call may have used the same idempotency
 // key meanwhile. Each attempt has a default timeout of its own.
 func (c *serviceConn) retryOnChange(ctx context.Context, r *request, multiplex bool, err error) error {
-	var draining <-chan struct{}
-	if c.cfg.local != nil {
-		draining = c.cfg.local.Draining
-	}
+	draining := client.Draining(ctx)
 	for began := time.Now(); r.Sleeper != nil; {
 		r.stats.end(r.muxReply, nil, err)
 		sleeper := r.Sleeper

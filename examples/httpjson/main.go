@@ -101,7 +101,14 @@ func serveHTTP(ctx context.Context, s *grpc.Server, lis net.Listener) error {
 		return err
 	case <-ctx.Done():
 	}
-	stopping, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+
+	// The replica ends this server's streams and waiting calls, so Shutdown waits only for the
+	// running unary calls, and for clients that have stopped reading.
+	stopping, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	return web.Shutdown(stopping)
+	if err := web.Shutdown(stopping); !errors.Is(err, context.DeadlineExceeded) {
+		return err
+	}
+	log.Print("closing the HTTP connections that are still busy")
+	return web.Close()
 }

@@ -120,7 +120,7 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		}
 	}
 	readOnly := mayRead && r.ReadOnly
-	if r.stream != nil && len(s.calls.open)+len(s.calls.reads) >= wire.MaxStreams {
+	if r.stream != nil && !readOnly && len(s.calls.open) >= wire.MaxStreams {
 		return nil, until, errTooMany()
 	}
 	if wake := cl.reserved.blocked(s, r.SeqNum); wake != nil {

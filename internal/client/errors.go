@@ -141,7 +141,7 @@ func errTooLarge(size int, limit uint64) error {
 }
 
 func errTooMany() error {
-	return errorf(TooManyStreams, "understudy: open stream: this ClientConn is at its limit of %d streaming calls",
+	return errorf(TooManyStreams, "understudy: open stream: this ClientConn is at its limit of %d ordered streams",
 		wire.MaxStreams)
 }
 

@@ -19,7 +19,6 @@ type ForwardingStore struct {
 // A LocalReplica is the replica in whose process a forwarding session runs.
 type LocalReplica struct {
 	Group, Name string
-	Draining    <-chan struct{} // closed when the replica is stopping
 	// Serve replaces the RPC of one attempt of a unary call. It returns nil if ctx ends first.
 	Serve func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
 }
@@ -39,7 +38,8 @@ type Origin struct {
 	Prefix     []byte // precedes the request; see wire.MetadataPrefix
 	Connection uint32 // see wire.Header
 	Caller     Authorizer
-	Stream     StreamObserver // may be nil
+	Stream     StreamObserver  // may be nil
+	Draining   <-chan struct{} // closed when a waiting call must end, because its server is stopping
 }
 
 // A StreamObserver follows a forwarded streaming call, even while nothing reads its messages. If
@@ -51,20 +51,23 @@ type StreamObserver interface {
 	Ended(err error)
 }
 
-// An Authorizer decides whether the credentials of a stock client's call allow an attempt.
+// An Authorizer decides whether a stock client's call may make an attempt.
 type Authorizer interface {
 	// Authorize returns an error if the attempt must not be made. woken is set if the call has
-	// waited for a change. Authorize may run user code, so the caller must hold no lock.
-	Authorize(woken bool) error
+	// waited for a change. Authorize may block and run user code, so the caller must hold no lock.
+	Authorize(ctx context.Context, woken bool) error
 }
 
 // AuthorizeAttempt calls the Authorizer of the Origin in ctx, if there is one.
 func AuthorizeAttempt(ctx context.Context, woken bool) error {
 	if caller := originOf(ctx).Caller; caller != nil {
-		return caller.Authorize(woken)
+		return caller.Authorize(ctx, woken)
 	}
 	return nil
 }
+
+// Draining returns the channel of that name of the Origin in ctx, or nil if there is none.
+func Draining(ctx context.Context) <-chan struct{} { return originOf(ctx).Draining }
 
 // WithOrigin returns a context for a forwarded call. o must not change afterwards.
 func WithOrigin(ctx context.Context, o *Origin) context.Context {

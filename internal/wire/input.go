@@ -13,7 +13,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// MaxStreams is the maximum number of open streaming calls per session.
+// MaxStreams is the maximum number of open ordered streams per session. Its client lists them in
+// one message. Read-only streams are limited only by their share of memory.
 const MaxStreams = 1000
 
 // Input describes a client message of a streaming call. It prefixes the payload in frames, logs and

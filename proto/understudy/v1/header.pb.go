@@ -382,7 +382,7 @@ type Header struct {
 	// With REJECT_REASON_PUSHBACK: how long the client should wait before it retries.
 	WaitMs uint32 `protobuf:"varint,32,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// Request of a unary read-only call: its Frame.read_id minus 2^62.
-	// Opening of a forwarded read-only stream: a number that no other stream of the session has.
+	// Opening of a read-only stream: a number that no other stream of the session has.
 	ReadNumber uint64 `protobuf:"varint,33,opt,name=read_number,json=readNumber,proto3" json:"read_number,omitempty"`
 	// Request: the primary must not shed this attempt. An earlier one may have been ordered, or the call is one-way and has
 	// no caller to return the error to, or it has used up a wake-up that another waiting call could have had.

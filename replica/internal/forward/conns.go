@@ -46,8 +46,7 @@ type listener struct {
 	conns *Conns
 }
 
-// Accept implements net.Listener. It does not wrap the connection, because gRPC sets socket options
-// only on a *net.TCPConn.
+// Accept implements net.Listener.
 func (l listener) Accept() (net.Conn, error) {
 	for {
 		conn, err := l.Listener.Accept()
@@ -55,6 +54,7 @@ func (l listener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		if !l.conns.isRefused(conn) {
+			conn = watch(conn)
 			l.conns.accepted.Store(conn.RemoteAddr().String(), &acceptedConn{Conn: conn})
 			return conn, nil
 		}
@@ -73,6 +73,20 @@ func (c *Conns) Admit(addr string) error {
 		}
 	}
 	return refusal
+}
+
+// silenceEnd is like watchedConn.silenceEnd for the client at addr. It returns nil if that client's
+// connection is not watched.
+func (c *Conns) silenceEnd(addr string) <-chan struct{} {
+	v, ok := c.accepted.Load(addr)
+	if !ok {
+		return nil
+	}
+	conn, ok := v.(*acceptedConn).Conn.(*watchedConn)
+	if !ok {
+		return nil
+	}
+	return conn.silenceEnd()
 }
 
 func (c *Conns) loadRefusal() error {

@@ -37,9 +37,9 @@ const (
 	connWindow   = 16 << 20
 )
 
-func (c Config) dial(draining <-chan struct{}) (*grpc.ClientConn, error) {
+func (c Config) dial() (*grpc.ClientConn, error) {
 	store := client.ForwardingStore{Store: peerStores{c.Store, c},
-		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Serve: c.ServeLocal, Draining: draining}}
+		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Serve: c.ServeLocal}}
 	opts := transport.DialOptions(transport.WithStore(store),
 		transport.WithLevel(understudy.Stable), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,

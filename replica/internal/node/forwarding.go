@@ -25,6 +25,15 @@ func (n *Node) newForwarder() *forward.Forwarder {
 		}})
 }
 
+// KeepaliveOptions returns the options that let the replica notice dead stock clients, if it
+// accepts such clients.
+func (n *Node) KeepaliveOptions() []grpc.ServerOption {
+	if n.forwarder == nil {
+		return nil
+	}
+	return []grpc.ServerOption{grpc.KeepaliveParams(forward.Keepalive())}
+}
+
 // startForwarding returns the listener to serve, and a function that ends forwarding.
 func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	f := n.forwarder

@@ -15,12 +15,13 @@ function dial(addrs) {
   return new Ledger(`ipv4:${addrs}`, grpc.credentials.createInsecure(), {
     'grpc.service_config': readFileSync('service-config.json', 'utf8'),
     'grpc.per_rpc_retry_buffer_size': 5 << 20,
-    'grpc.max_reconnect_backoff_ms': 1000,
+    'grpc.max_reconnect_backoff_ms': 1000, // the default outlasts the grace period of a lease
     'grpc.keepalive_time_ms': 10000,
     'grpc.keepalive_timeout_ms': 5000,
   });
 }
 
+// Begin a lease's renewal 8 s before its end: an isolated replica holds a call for about 6 s.
 async function callWithRetries(method, request) {
   const metadata = new grpc.Metadata();
   metadata.set('idempotency-key', randomUUID()); // the same for all attempts

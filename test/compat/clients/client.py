@@ -21,14 +21,16 @@ def dial(addrs):
         return grpc.insecure_channel("ipv4:" + addrs, [
             ("grpc.service_config", config.read()),
             ("grpc.per_rpc_retry_buffer_size", 5 << 20),
-            ("grpc.max_reconnect_backoff_ms", 1000),
+            ("grpc.max_reconnect_backoff_ms", 1000),  # the default outlasts the grace period of a lease
             ("grpc.keepalive_time_ms", 10000),
             ("grpc.keepalive_timeout_ms", 5000),
             ("grpc.http2.ping_timeout_ms", 5000),
+            ("grpc.http2.max_pings_without_data", 0),  # a subscriber sends no data
         ])
 
 
 def call_with_retries(method, request):
+    """Begin a lease's renewal 8 s before its end: an isolated replica holds a call for about 6 s."""
     metadata = [("idempotency-key", uuid.uuid4().hex)]  # the same for all attempts
     for attempt in range(1, MAX_ATTEMPTS + 1):
         try:

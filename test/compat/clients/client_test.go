@@ -43,7 +43,7 @@ func dial(addrs string) (*grpc.ClientConn, error) {
 	replicas := manual.NewBuilderWithScheme("replicas")
 	replicas.InitialState(state)
 	reconnect := backoff.DefaultConfig
-	reconnect.MaxDelay = time.Second
+	reconnect.MaxDelay = time.Second // the default outlasts the grace period of a lease
 	return grpc.NewClient("replicas:///localhost", grpc.WithResolvers(replicas),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultServiceConfig(serviceConfig),
@@ -53,7 +53,8 @@ func dial(addrs string) (*grpc.ClientConn, error) {
 		grpc.WithUnaryInterceptor(callWithRetries))
 }
 
-// callWithRetries sends all attempts of a call with the same idempotency key.
+// callWithRetries sends all attempts of a call with the same idempotency key. Begin a lease's
+// renewal 8 s before its end: an isolated replica holds a call for about 6 s.
 func callWithRetries(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {

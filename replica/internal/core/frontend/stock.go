@@ -172,6 +172,9 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	}
 	r.Size = len(c.request.Bytes)
 	r.Credentials = c
+	if !m.ReadOnly {
+		r.ClientAddr = c.conn.Name
+	}
 	local := m.ReadOnly && ctx != c.rpc && c.server.routeRead(c.rpc, &r)
 	call, err := c.server.config.Forwarder.Begin(r)
 	if err != nil {

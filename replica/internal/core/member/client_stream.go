@@ -174,7 +174,7 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 // hasStreamRPCs reports whether this replica carries any of the session's streaming calls.
 func (cs *ClientStream) hasStreamRPCs() bool {
 	info := cs.m.clients.known[cs.session]
-	return info != nil && len(info.streamRPCs) > 0
+	return info != nil && info.countRPCs() > 0
 }
 
 // recordProgress reports whether the stream delivered new request data. Clients send frames in

@@ -134,7 +134,7 @@ func (m *State) Status() Status {
 			s.ThrottledBy = p.Member.Name
 		}
 		for _, info := range m.clients.known {
-			s.Streams += len(info.streamRPCs)
+			s.Streams += info.countRPCs()
 		}
 		for _, n := range pr.state.History().Sessions() {
 			if !pr.state.History().IsForwarding(n) {
