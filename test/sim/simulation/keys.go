@@ -29,6 +29,7 @@ type Variant struct {
 	Nested   string        `json:",omitempty"` // the Method of a move's call to the second group
 	Effects  int           `json:",omitempty"` // number of consecutive side effects
 	Timer    time.Duration `json:",omitempty"` // delay of a timer for the same cell
+	Delay    time.Duration `json:",omitempty"` // longest time for which a replica delays the handler
 	Rollback bool          `json:",omitempty"` // the handler fails after its writes
 }
 

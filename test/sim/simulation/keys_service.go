@@ -106,6 +106,9 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	r := e.Request
 	d := newRNG(s.process, e.OrderNum)
 	s.shuffle(d)
+	if r.Delay > 0 {
+		time.Sleep(d.between(0, r.Delay))
+	}
 	e.Result, e.Effect = s.applyToRows(ctx, r), s.checkFormats(ctx, r)
 	if r.Timer > 0 {
 		setTimers(ctx, r)

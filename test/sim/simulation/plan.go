@@ -184,6 +184,9 @@ func (p Plan) String() string {
 		fmt.Fprintf(&b, "  subscribers %+v\n", *p.Subscribers)
 	}
 	fmt.Fprintf(&b, "  loads %+v\n", p.Loads)
+	if p.hasRaces() {
+		b.WriteString("  reads that race with keyed writes\n")
+	}
 	if p.Stock {
 		b.WriteString("  a stock client\n")
 		if p.Greedy {

@@ -306,6 +306,9 @@ func (r *run) startWorkers(workers *sync.WaitGroup, stop <-chan struct{}) {
 	}
 	if p.Stock {
 		workers.Go(func() { r.runStock(stop) })
+		if p.hasRaces() {
+			workers.Go(func() { r.runRaces(stop) })
+		}
 		if p.Greedy {
 			workers.Go(func() { r.runGreedy(stop) })
 		}
@@ -384,9 +387,14 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	if p.LogReplay {
 		opts = append(opts, understudytest.LogReplay(maxReplayLogBytes))
 	}
+	var interceptors []grpc.UnaryServerInterceptor
 	if len(p.Rejections) > 0 {
-		opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(r.rejectOneWay)))
+		interceptors = append(interceptors, r.rejectOneWay)
 	}
+	if p.hasRaces() {
+		interceptors = append(interceptors, authenticateToken)
+	}
+	opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(interceptors...)))
 	r.startGroup(r, func(n int) *understudytest.Cluster { return understudytest.New(t, n, r.register, opts...) })
 	if p.Replace {
 		r.replaceGroup()
