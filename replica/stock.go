@@ -45,7 +45,10 @@ func WithPrincipal(f PrincipalFunc) Option {
 // replica. If this one fails, the outcome is unknown, and a retry is safe only with an idempotency
 // key. See docs/guides/stock-clients.md.
 //
-// That replica authenticates a unary call in the same way again before it repeats the call after
+// For a read-only call, the primary runs the interceptors instead, with the client's metadata and
+// peer. See docs/guides/stock-reads.md.
+//
+// The replicas authenticate a unary call in the same way again before they repeat the call after
 // understudy.RetryOnChange, or more than a second after the last authentication.
 func WithStockClients(principal PrincipalFunc) Option {
 	return func(c *config) {

@@ -95,10 +95,11 @@ var ways = []way{
 	{name: "stock stream", via: "serveStockStream", method: vaultFollow, stock: []int{1}},
 	{name: "stock read at primary", via: "serve", method: vaultRead, stock: []int{0}},
 	{name: "stock read at backup", via: "serve", method: vaultRead, stock: []int{1}},
-	{name: "stock local read", via: "runRead", method: vaultRead, stock: []int{1}, values: true},
+	{name: "stock read at a busy primary", via: "serve", method: vaultRead, stock: []int{1}, load: fakeload.Busy},
+	{name: "stock read with values", via: "serve", method: vaultRead, stock: []int{1}, values: true},
 	{name: "stock read at passive", via: "serve", method: vaultRead, stock: []int{2}, values: true, passive: true},
 	{name: "stock read stream", via: "serveStockStream", method: vaultWatch, stock: []int{1}},
-	{name: "stock local read stream", via: "readLocally", method: vaultWatch, stock: []int{1}, values: true},
+	{name: "stock read stream with values", via: "serveStockStream", method: vaultWatch, stock: []int{1}, values: true},
 	{name: "stock read stream at passive", via: "serveStockStream", method: vaultWatch, stock: []int{2}, values: true,
 		passive: true},
 }
@@ -163,11 +164,7 @@ var checks = map[string]func(*testing.T, way){
 	},
 	"interceptor reads the request first": func(t *testing.T, w way) {
 		e := newWayEnv(t, w, policy{readAhead: true})
-		if r := e.call(asUser(t, "ada")); w.passive && w.method == vaultWatch {
-			e.wantNotExecuted(r) // the primary cannot derive context values from a message
-		} else {
-			e.wantReply(r, "secret")
-		}
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
 	},
 	"interceptor rejects the last attempt": func(t *testing.T, w way) {
 		var revoked atomic.Bool
@@ -231,8 +228,7 @@ var checks = map[string]func(*testing.T, way){
 	"interceptors see only the call's own context": func(t *testing.T, w way) {
 		e := newWayEnv(t, w, policy{server: grpc.StatsHandler(new(tagger)),
 			admit: func(ctx context.Context) (context.Context, error) {
-				if tags, _ := ctx.Value(tagsKey{}).([]string); !slices.Equal(tags, []string{"client", w.method}) &&
-					!w.passive { // the primary derives the values again for a passive replica
+				if tags, _ := ctx.Value(tagsKey{}).([]string); !slices.Equal(tags, []string{"client", w.method}) {
 					t.Errorf("the context has the tags %q, want those of the connection and the call", tags)
 				}
 				return ctx, nil
@@ -321,7 +317,7 @@ var entryMethods = []string{"TakeTurn", "Read", "ServeReadStream", "AwaitReply",
 func TestEveryEntryPointHasAWay(t *testing.T) {
 	t.Parallel()
 	// These functions use other methods with the same names.
-	listed := map[string]bool{"Attach": true, "interceptStream": true, "View": true, "emitBegin": true}
+	listed := map[string]bool{"Attach": true, "interceptStream": true, "View": true, "emitBegin": true, "tag": true}
 	for _, w := range ways {
 		listed[w.via] = true
 	}

@@ -395,6 +395,7 @@ func (s *streamingCall) recordHeader(header metadata.MD) {
 	}
 	delete(header, wire.FinalHeaderKey)
 	delete(header, wire.CompressorKey)
+	client.ReportServed(s.ctx, header)
 	s.interceptorHeader = header
 }
 

@@ -47,8 +47,18 @@ type Origin struct {
 type StreamObserver interface {
 	// Began receives the ID of the group, the call's session there, and its wire.Header.CallID.
 	Began(group, session, call uint64)
+	// Served receives the gRPC header of the first attempt that a primary serves, and removes the
+	// keys that are meant for the entry replica.
+	Served(header map[string][]string)
 	// Ended receives the result of Stream.Run.
 	Ended(err error)
+}
+
+// ReportServed calls StreamObserver.Served, if the Origin in ctx has an observer.
+func ReportServed(ctx context.Context, header map[string][]string) {
+	if observer := originOf(ctx).Stream; observer != nil {
+		observer.Served(header)
+	}
 }
 
 // An Authorizer decides whether a stock client's call may make an attempt.

@@ -37,10 +37,10 @@ func (r *reads) remove(c *call) {
 	}
 }
 
-// canMultiplexRead reports whether a read-only call may use the session's stream. The read of a
-// stock client may not, because the primary derives its context from the metadata of an RPC.
+// canMultiplexRead reports whether a read-only call may use the session's stream. The primary
+// has no handler for a read index there.
 func (s *session) canMultiplexRead(method string) bool {
-	return !s.client.forwarding && !s.reads.large[method]
+	return method != wire.ReadIndexMethod && !s.reads.large[method]
 }
 
 // takeReads adds the queued read-only calls to msgs, which is the result of cursor.take. It reports
@@ -62,6 +62,7 @@ func (l *Link) takeReads(msgs []*pb.AttachRequest) (_ []*pb.AttachRequest, all b
 		f.Session = s.number
 		f.ReadId = c.readID
 		f.NoShed = c.forbidsShedding()
+		f.Connection = c.connection()
 		f.Method = c.Method
 		f.Message = c.Message
 		f.Level = c.level

@@ -90,7 +90,7 @@ func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
 	if v := field(s, "opts."+name); v.IsValid() && v.Type() == reflect.TypeFor[T]() {
 		return v.Interface().(T)
 	}
-	p.warn("Server.opts."+name, "passive replicas reject reads that need context values")
+	p.warn("Server.opts."+name, "stock clients' reads fail if they need context values")
 	return none
 }
 

@@ -11,13 +11,15 @@ import (
 	"sync"
 
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/peer"
 )
 
 // encodedPeer is what the primary learns about a stock client's connection to the entry replica.
 type encodedPeer struct {
 	Addr, LocalAddr address
-	TLS             *encodedTLS
+	TLS             *encodedTLS `json:",omitempty"`
+	Insecure        bool        `json:",omitempty"` // the server has the credentials of package insecure
 }
 
 type address struct{ Net, Name string }
@@ -28,6 +30,8 @@ func (a address) String() string  { return a.Name }
 type encodedTLS struct {
 	Version, CipherSuite uint16
 	ServerName, SPIFFEID string
+	Protocol             string // negotiated with ALPN
+	DidResume            bool
 	Presented            []byte   // concatenated DER certificates
 	Verified             [][]byte // the same for each verified chain
 }
@@ -38,6 +42,16 @@ type encodedTLS struct {
 type PeerCodec struct {
 	encoded cache[*peer.Peer, string]
 	decoded cache[string, *peer.Peer]
+}
+
+// insecureInfo is the AuthInfo of package insecure, whose handshake neither uses the connection nor
+// fails.
+var _, insecureInfo, _ = insecure.NewCredentials().ServerHandshake(nil)
+
+// CanEncode reports whether a PeerCodec preserves the credentials of p.
+func CanEncode(p *peer.Peer) bool {
+	_, isTLS := p.AuthInfo.(credentials.TLSInfo)
+	return isTLS || p.AuthInfo == nil || p.AuthInfo == insecureInfo
 }
 
 // Encode encodes the addresses and TLS identity of p, but no other kind of credentials.
@@ -73,9 +87,11 @@ func (c *cache[K, V]) get(key K, compute func(K) V) V {
 
 func encodePeer(p *peer.Peer) string {
 	e := encodedPeer{Addr: encodeAddr(p.Addr), LocalAddr: encodeAddr(p.LocalAddr)}
+	e.Insecure = p.AuthInfo == insecureInfo
 	if info, ok := p.AuthInfo.(credentials.TLSInfo); ok {
 		e.TLS = &encodedTLS{Version: info.State.Version, CipherSuite: info.State.CipherSuite,
-			ServerName: info.State.ServerName, Presented: encodeChain(info.State.PeerCertificates)}
+			ServerName: info.State.ServerName, Presented: encodeChain(info.State.PeerCertificates),
+			Protocol: info.State.NegotiatedProtocol, DidResume: info.State.DidResume}
 		for _, chain := range info.State.VerifiedChains {
 			e.TLS.Verified = append(e.TLS.Verified, encodeChain(chain))
 		}
@@ -105,6 +121,9 @@ func decodePeer(encoded string) *peer.Peer {
 	var e encodedPeer
 	err := json.Unmarshal([]byte(encoded), &e)
 	p := &peer.Peer{Addr: e.Addr.decode(), LocalAddr: e.LocalAddr.decode()}
+	if e.Insecure {
+		p.AuthInfo = insecureInfo
+	}
 	if err == nil && e.TLS != nil {
 		p.AuthInfo, err = e.TLS.decode()
 	}
@@ -132,7 +151,8 @@ func (e *encodedTLS) decode() (info credentials.TLSInfo, err error) {
 	}
 	info.SecurityLevel = credentials.PrivacyAndIntegrity
 	info.State = tls.ConnectionState{HandshakeComplete: true, Version: e.Version, CipherSuite: e.CipherSuite,
-		ServerName: e.ServerName, PeerCertificates: parse(e.Presented)}
+		ServerName: e.ServerName, PeerCertificates: parse(e.Presented),
+		NegotiatedProtocol: e.Protocol, DidResume: e.DidResume}
 	for _, der := range e.Verified {
 		info.State.VerifiedChains = append(info.State.VerifiedChains, parse(der))
 	}

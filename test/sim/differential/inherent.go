@@ -17,7 +17,7 @@ type Difference struct {
 var Inherent = []Difference{
 	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
 	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
-	earlyReceiveLimit, localRead, secondRun, repeatedRead,
+	earlyReceiveLimit, repeatedRead,
 }
 
 var (
@@ -27,7 +27,7 @@ var (
 		"That backup could take over without the client, so the client repeats the read with a log entry.",
 	}
 	addedResponse = Difference{
-		"A server interceptor may change or drop a response of a library client's stream. " +
+		"A server interceptor may change or drop a response of a read-only or a library client's stream. " +
 			"If it adds or delays one, the call fails with `Internal`.",
 		"After a failover, the client resumes by the numbers of the handler's responses.",
 	}
@@ -35,17 +35,6 @@ var (
 		"The library client rejects a request that it knows to exceed the server's receive limit, " +
 			"so no later interceptor can reject it first or set its header.",
 		"A message above the limit would end the session's stream, which other calls share.",
-	}
-	localRead = Difference{
-		"If a server interceptor wraps a stock client's read-only stream in a service without tables, " +
-			"each request costs a round trip to the primary and its backups.",
-		"The handler must observe earlier writes. Only running the interceptors early would show " +
-			"which requests have already arrived.",
-	}
-	secondRun = Difference{
-		"If a server interceptor wraps a stock client's read-only stream in a service with tables, " +
-			"the interceptors run a second time, so a single-use token fails.",
-		"The handler may begin a live read, which only the primary runs, and context values cannot be forwarded.",
 	}
 	replicatedContext = Difference{
 		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
@@ -128,10 +117,7 @@ func (s Script) isValid() bool {
 		if !s.isDeclarable(c) || s.hasRace(c) || s.dependsOnReadAhead(c) || s.dependsOnRestart(c) {
 			return false
 		}
-		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) || s.dependsOnLocalReads(c) {
-			return false
-		}
-		if s.has("single-use token") && s.Tables && s.isWrappedStockRead(c) { // see secondRun
+		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) {
 			return false
 		}
 		mayBeDetached := s.Cold && !s.Way.isStock() && s.Bandwidth != Bandwidth{}
@@ -269,24 +255,6 @@ func (s Script) dependsOnCompressedWindow(c Call) bool {
 		return u.messages > 1 && u.bytes >= 128*KiB
 	}
 	return fillsWindow(c.Client) || fillsWindow(c.Handler)
-}
-
-// wrappingInterceptors are the server interceptors that pass on another stream than they receive.
-var wrappingInterceptors = []string{"auth", "logging", "protovalidate", "rewrite", "validator"}
-
-// isWrappedStockRead reports whether c is a stock client's read-only stream, and a server
-// interceptor wraps it.
-func (s Script) isWrappedStockRead(c Call) bool {
-	return s.Way.isStock() && c.Class == ReadOnly && c.Kind != Unary && slices.ContainsFunc(wrappingInterceptors, s.has)
-}
-
-// dependsOnLocalReads reports whether the round trips for the requests of c could last until its
-// deadline or cancellation, which is half a tick after the script's last event. See localRead.
-func (s Script) dependsOnLocalReads(c Call) bool {
-	const maxRoundTrip = time.Millisecond // in the simulated network, with journals
-	isLocal := !s.Tables && s.isWrappedStockRead(c)
-	delay := time.Duration(usageOf(c.Client).messages) * maxRoundTrip
-	return isLocal && (c.Timeout > 0 || c.Cancel > 0) && delay >= tick/2
 }
 
 // dependsOnRestart reports whether a second run of c's handler could change the outcome. See

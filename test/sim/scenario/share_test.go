@@ -13,6 +13,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -361,15 +363,18 @@ func TestBurstOfUnreadStreamsIsAbortedAtOnce(t *testing.T) {
 	})
 }
 
-// slowSender is a stream whose sends each take a delay, even if the RPC ends meanwhile.
-type slowSender struct {
-	grpc.ServerStream
+// slowCodec delays each send of a message of flood on the client port.
+type slowCodec struct {
+	encoding.CodecV2
 	delay time.Duration
 }
 
-func (s slowSender) SendMsg(v any) error {
-	time.Sleep(s.delay)
-	return s.ServerStream.SendMsg(v)
+func (c slowCodec) Marshal(v any) (mem.BufferSlice, error) {
+	data, err := c.CodecV2.Marshal(v)
+	if data.Len() >= 8<<10 {
+		time.Sleep(c.delay)
+	}
+	return data, err
 }
 
 // countAbortedSlowStreams makes n stock streams send at the same time, with a delay in each send.
@@ -377,15 +382,10 @@ func (s slowSender) SendMsg(v any) error {
 func countAbortedSlowStreams(t *testing.T, n int, delay time.Duration) int {
 	var aborted atomic.Int64
 	synctest.Test(t, func(t *testing.T) {
-		slow := func(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-			if info.FullMethod == shareRead {
-				stream = slowSender{stream, delay}
-			}
-			return next(srv, stream)
-		}
+		slow := slowCodec{encoding.GetCodecV2("proto"), delay}
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, shareService{})
-		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(slow)),
+		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ForceServerCodecV2(slow)),
 			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
 				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name"),
 				replica.WithKey(shareCollect, "key")))
@@ -451,7 +451,10 @@ func TestStockStreamsInsideInterceptorsAreCharged(t *testing.T) {
 		ctx = metadata.AppendToOutgoingContext(ctx, "padding", strings.Repeat("x", 256<<10))
 		conn := c.DialStock("noisy", []int{0})
 		for range 80 {
-			_, _ = conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, shareRead)
+			// The read waits for its request before the interceptors, which the primary runs.
+			for _, method := range []string{shareRead, shareFollow} {
+				_, _ = conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, method)
+			}
 		}
 		time.Sleep(time.Second)
 		if n := inside.Load(); n == 0 || n > shareLimit/(256<<10) {

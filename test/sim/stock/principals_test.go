@@ -64,14 +64,14 @@ func TestPassiveEntryServesReadsThatNeedContextValues(t *testing.T) {
 	})
 }
 
-func TestPrimaryMustDeriveTheEntrysPrincipal(t *testing.T) {
+func TestPrimaryIdentifiesTheCallerOfARead(t *testing.T) {
 	run(t, func(t *testing.T) {
 		conn := newLedgers(t, understudytest.EachReplica(func(host string) []replica.Option {
 			return []replica.Option{replica.WithPassive(replica.Cold),
 				replica.WithStockClients(func(context.Context) string { return host })}
 		})).DialStock("client", []int{1})
-		expect(t, call(conn, "Count", "", "user", "ada"), "Unavailable")
-		expect(t, exchange(open(t, conn, "/stock.Ledger/CountEach", "user", "ada"), ""), "Unavailable")
+		expect(t, call(conn, "Count", "", "user", "ada"), "0/replica0/ada")
+		expect(t, exchange(open(t, conn, "/stock.Ledger/CountEach", "user", "ada"), ""), "0/replica0/ada")
 	})
 }
 

@@ -94,8 +94,8 @@ func TestReadAtABackupIsNotAheadOfThePrimary(t *testing.T) {
 		write := async(func() string { return invoke(withMetadata(), conn, visit, room) })
 		time.Sleep(50 * time.Millisecond)
 		expect(t, invoke(withMetadata(), conn, visited, room), "") // a read at the primary does not wait
-		expect(t, invoke(withMetadata("user", "ada"), conn, visited, room), "+")
-		expect(t, invoke(withMetadata(), conn, visited, room), "+")
+		expect(t, invoke(withMetadata("user", "ada"), conn, visited, room), "")
 		expect(t, <-write, "+")
+		expect(t, invoke(withMetadata("user", "ada"), conn, visited, room), "+")
 	})
 }

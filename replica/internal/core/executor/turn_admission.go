@@ -28,7 +28,7 @@ type Arrival struct {
 // describeCall returns the locks.Call for a request that has to wait. m may be nil.
 func (a *App) describeCall(ctx context.Context, m *Method, caller metadata.MD, from Arrival) *locks.Call {
 	c := &locks.Call{Sheddable: from.Sheddable}
-	if from.Connection != 0 {
+	if from.Connection != 0 && wire.Principal(caller) == "" { // every unverified read names its connection
 		c.User = admission.User{Kind: admission.Connection, Name: strconv.FormatUint(uint64(from.Connection), 10)}
 	} else {
 		c.User = admission.UserOf(wire.Principal(caller), uint64(from.Session)) // the server has verified it

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
 )
 
@@ -20,8 +21,8 @@ var errWrongListener = status.Error(codes.PermissionDenied,
 	"understudy: clients must connect to the client port; the peer port is for forwarding replicas")
 
 // NewForwarded returns the server for the calls that entry replicas forward to the peer listener.
-// Those have passed the user's interceptors already, so it trusts the metadata in them. It needs
-// its own calls of SetMember.
+// Only replicas may call it, so it trusts their description of a stock client. It needs its own
+// calls of SetMember.
 func (s *Server) NewForwarded() *Server {
 	config := Config{forwarded: true, Metadata: []string{wire.PrincipalKey}}
 	f := New(config, s.app, s.log, s.stopped)
@@ -49,18 +50,12 @@ func (s *Server) RegisterForwarded(gs *grpc.Server) {
 }
 
 // describeForwarded adds to d the handler that serves m on the peer listener, under the short
-// method name. The entry replica has run the user's interceptors, so the handler runs them again
-// only for a read that needs their context values.
+// method name.
 func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor.Method) {
 	if m.IsStreaming() {
 		d.Streams = append(d.Streams, grpc.StreamDesc{StreamName: name, ClientStreams: true, ServerStreams: true,
 			Handler: func(srv any, ss grpc.ServerStream) error {
-				if m.ReadOnly {
-					ss = streamWithContext{ss, s.withStockPeer(ss.Context())}
-				}
-				return s.handleStream(srv, ss, m, func(_ any, rpc grpc.ServerStream) error {
-					return s.public.serveForwardedStream(m, rpc)
-				})
+				return s.handleStream(srv, ss, m, s.serveForwardedStream)
 			}})
 		return
 	}
@@ -76,12 +71,10 @@ func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor
 func (s *Server) interceptForwarded(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
-	if c := callFrom(ctx); c.invocation.Method.ReadOnly { // other handlers see no peer
-		ctx = s.withStockPeer(ctx)
-		if needsContextValues(ctx, c.invocation.Method) {
-			c.setFlag(intercepted)
-			next = s.public.withContextValues(info, next)
-		}
+	c := callFrom(ctx)
+	isRead := c.invocation.Method.ReadOnly || len(c.invocation.Caller[forward.ReaderKey]) > 0
+	if isRead && c.invocation.Method != readIndexMethod {
+		next = func(ctx context.Context, req any) (any, error) { return s.serveForwardedRead(ctx, c, req, info) }
 	}
 	return s.interceptUnary(ctx, req, info, next)
 }
@@ -97,19 +90,35 @@ var readIndexMethod = func() *executor.Method {
 }()
 
 // executeForwardedRead obtains a read index, and then executes a read-only method.
-func (c *call) executeForwardedRead(ctx context.Context) (*replies.Reply, error) {
-	if c.invocation.Method != readIndexMethod {
-		if _, err := c.req.ReadIndex(ctx); err != nil {
-			return nil, err
-		}
-		return c.executeRead(ctx)
+func (c *call) executeForwardedRead(ctx context.Context, i *executor.Invocation) (*replies.Reply, error) {
+	if c.flags.Load()&indexed != 0 {
+		return c.executeRead(ctx, i)
 	}
-	index, err := c.req.ExecutedReadIndex(ctx)
+
+	index, err := c.req.ReadIndex(ctx)
 	if err != nil {
 		return nil, err
 	}
+	if i.Method != readIndexMethod {
+		return c.executeRead(ctx, i)
+	}
 	payload, err := executor.Marshal(index)
 	return &replies.Reply{OrderNum: orderstate.OrderNum(index.GetOrderNum()), Payload: payload}, err
+}
+
+// startForwardedReads obtains one read index for multiplexed reads that have arrived together, and
+// then starts them. If each waited for its own, it would need a goroutine, or stall its batch.
+func (s *muxServer) startForwardedReads(reads []task) {
+	// After an error each read tries again, and reports the reason.
+	if index, err := s.stream.ReadIndex(s.ctx); err == nil {
+		for _, read := range reads {
+			// Only the primary of DestEpoch admits a read. Another needs its own index.
+			if c := read.(*muxCall); uint64(c.header.DestEpoch) == index.GetEpoch() {
+				c.setFlag(indexed)
+			}
+		}
+	}
+	s.runner.add(reads)
 }
 
 // awaitReadIndex makes a forwarded read-only stream observe the writes that preceded its opening.

@@ -74,6 +74,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 			ClientStreams: true, ServerStreams: true}
 	}
 	g.server.services[desc.ServiceName] = true
+	g.server.registrars = append(g.server.registrars, g.s)
 	g.s.RegisterService(&d, impl)
 }
 

@@ -19,6 +19,7 @@ import (
 	"maps"
 	"math"
 	"reflect"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -79,15 +80,20 @@ type Server struct {
 	unaryChain  grpc.UnaryServerInterceptor
 	streamChain grpc.StreamServerInterceptor
 
+	// knowsInterceptors is set if every call passes exactly those chains. A second server, or
+	// a registrar that wraps the server, could apply other checks.
+	knowsInterceptors atomic.Bool
+
 	// For multiplexed calls. Constant after Check.
 	maxHeaderSize int // bytes
 	maxSendSize   int // bytes
 	transport     grpcprobe.Transport
 
 	// Constant after CloseRegistration.
-	services    map[string]bool // the replicated ones
-	registerErr error           // the first registration error
-	connected   bool            // the Connection service is registered
+	services    map[string]bool         // the replicated ones
+	registrars  []grpc.ServiceRegistrar // of those services
+	registerErr error                   // the first registration error
+	connected   bool                    // the Connection service is registered
 
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
@@ -183,6 +189,8 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	s.codecForced.Store(forced != nil)
 	s.unaryChain, s.streamChain = s.prober.Interceptors(gs)
 	s.onlyInterceptor.Store(reflect.ValueOf(s.unaryChain).Pointer() == reflect.ValueOf(s.interceptUnary).Pointer())
+	hasOther := slices.ContainsFunc(s.registrars, func(r grpc.ServiceRegistrar) bool { return r != gs })
+	s.knowsInterceptors.Store(s.unaryChain != nil && s.streamChain != nil && !hasOther)
 	s.app.BindReplies = !s.onlyInterceptor.Load() || s.config.Principal != nil
 	services := gs.GetServiceInfo()
 	_, connected := services[pb.Connection_ServiceDesc.ServiceName]

@@ -4,9 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
-	"maps"
-	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -15,6 +12,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -31,8 +29,7 @@ import (
 // The primary forwards to itself too, but without a socket (unary_local.go). A unary call is
 // authenticated again before a late attempt; see forward.Call.Authorize.
 //
-// Context values cannot be forwarded, so a read-only call whose interceptors may have set any runs
-// on this replica instead (stock_read.go), if it can (forwarded_read.go).
+// For a read-only call, the primary runs the interceptors instead (stock_read.go).
 
 // isStock reports whether an RPC is from a stock client and this replica accepts those.
 func (s *Server) isStock(ctx context.Context) bool {
@@ -48,21 +45,25 @@ func (s *Server) admitStock(ctx context.Context, conn admission.User) error {
 }
 
 // describeStock collects what the handler needs to know about a stock call. ctx is the context
-// after the server's interceptors.
-func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forward.Request, err error) {
+// after the server's interceptors, unless the call is an unverified read.
+func (s *Server) describeStock(
+	ctx context.Context, m *executor.Method, unverified bool,
+) (r forward.Request, err error) {
 	r.Method = m.Name
 	r.Retryable = m.ReadOnly
 	if names := metadata.ValueFromIncomingContext(ctx, wire.GroupKey); len(names) > 0 {
 		r.Group = names[0]
 	}
-	if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
-		return r, err
+	if !unverified {
+		if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
+			return r, err
+		}
 	}
 	if r.Group != "" {
 		r.Caller = withValues(r.Caller, wire.GroupKey, r.Group)
 	}
 	if m.ReadOnly {
-		s.describeRead(ctx, &r)
+		s.describeRead(ctx, m, &r, unverified)
 		return r, nil
 	}
 	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
@@ -83,18 +84,7 @@ func (s *Server) describeStock(ctx context.Context, m *executor.Method) (r forwa
 	return r, idempotency.CheckKey(key)
 }
 
-// clientMetadata returns an RPC's metadata without the keys of gRPC, HTTP and this library, and
-// without values that gRPC would refuse to send.
-func clientMetadata(ctx context.Context) metadata.MD {
-	md, _ := metadata.FromIncomingContext(ctx)
-	maps.DeleteFunc(md, func(k string, values []string) bool {
-		return strings.HasPrefix(k, "grpc-") || strings.HasPrefix(k, "understudy-") || k == "connection" ||
-			k == "host" || turn.CheckMetadata(metadata.MD{k: values}) != nil
-	})
-	return md
-}
-
-// serveStockUnary runs the server's interceptors around a stock client's unary call.
+// serveStockUnary admits and forwards a stock client's unary call.
 func (s *Server) serveStockUnary(
 	rpc context.Context, m *executor.Method, request *wire.Raw, overhead int, chain grpc.UnaryServerInterceptor,
 ) (any, error) {
@@ -132,16 +122,21 @@ type stockCall struct {
 	arrival    admission.Charge // of Server.arrive
 	arrived    sync.Once        // frees arrival
 	compared   atomic.Bool      // like the flag of a call
+	unverified bool             // see Server.forwardsUnverified
 	chain      grpc.UnaryServerInterceptor
 	invocation executor.Invocation
 }
 
 func (c *stockCall) runChain(
-	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler,
 ) (any, error) {
 	c.rpc = ctx
 	c.invocation.Req = req
-	c.invocation.Handler = handler
+	c.unverified = c.server.forwardsUnverified(ctx, c.invocation.Method)
+	if c.unverified {
+		c.compared.Store(true) // no interceptor can have changed the request
+		return c.serve(ctx, req)
+	}
 	return c.chain(ctx, req, info, c.serve)
 }
 
@@ -153,7 +148,14 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 		return nil, errInterceptorChanged(m.Name)
 	}
 	c.compared.Store(true)
-	r, err := c.server.describeStock(ctx, m)
+	if m.ReadOnly {
+		if ctx != c.rpc {
+			return nil, errValuesNotForwarded
+		}
+		ctx = context.WithValue(ctx, stockRPCKey{}, c.rpc)
+	}
+
+	r, err := c.server.describeStock(ctx, m, c.unverified)
 	if err != nil {
 		return nil, err
 	}
@@ -175,24 +177,20 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	if !m.ReadOnly {
 		r.ClientAddr = c.conn.Name
 	}
-	local := m.ReadOnly && ctx != c.rpc && c.server.routeRead(c.rpc, &r)
 	call, err := c.server.config.Forwarder.Begin(r)
 	if err != nil {
 		return nil, err
 	}
 	defer call.End()
-	if local {
-		if reply, err := c.server.readLocally(ctx, call, c.invocation); !errors.Is(err, errMustWait) {
-			return reply, err
-		}
-		c.server.interceptAtPrimary(c.rpc, &call.Request)
-	}
+
 	var header, trailer metadata.MD
-	reply := m.NewReply()
+	reply := newReply(m, c.unverified)
 	err = call.Invoke(ctx, c.request, reply, grpc.Header(&header), grpc.Trailer(&trailer))
 	if err == nil || len(header) > 1 { // a header with only the content type keeps an error from being trailers-only
 		header = handlerMetadata(header)
 	}
+	selectCompressor(ctx, trailer[stockCompressorKey])
+	delete(trailer, stockCompressorKey)
 	setMetadata(ctx, header, handlerMetadata(trailer))
 	if err != nil {
 		return nil, err
@@ -210,6 +208,10 @@ func (c *stockCall) Verify(principal string) error {
 	if err := c.server.authenticate(ctx); err != nil {
 		return err
 	}
+	if c.unverified { // the primary runs the interceptors for each attempt
+		return nil
+	}
+
 	var admitted atomic.Bool // an interceptor may call its handler on another goroutine
 	admit := func(ctx context.Context, _ any) (any, error) {
 		name, err := c.server.config.principal(ctx)
@@ -257,3 +259,32 @@ func handlerMetadata(md metadata.MD) metadata.MD {
 	delete(md, wire.StatusDetailsKey)
 	return md
 }
+
+// withoutResponse returns a context for a second run of the interceptors. They can set metadata and
+// select a compressor as in their first run, but that does not affect the response of rpc.
+func withoutResponse(ctx, rpc context.Context) context.Context {
+	return &noResponseContext{Context: ctx, rpc: rpc}
+}
+
+type noResponseContext struct {
+	context.Context
+	rpc context.Context
+}
+
+// Value implements context.Context.
+func (c *noResponseContext) Value(key any) any {
+	if !turn.IsStreamKey(key) {
+		return c.Context.Value(key)
+	}
+	if grpcprobe.NeedsCompressionStream() {
+		return grpcprobe.NewCompressionStream(metadata.ValueFromIncomingContext(c.rpc, "grpc-accept-encoding"))
+	}
+	return discardMetadata{grpc.ServerTransportStreamFromContext(c.rpc)}
+}
+
+// discardMetadata ignores response metadata.
+type discardMetadata struct{ grpc.ServerTransportStream }
+
+func (discardMetadata) SetHeader(metadata.MD) error  { return nil }
+func (discardMetadata) SendHeader(metadata.MD) error { return nil }
+func (discardMetadata) SetTrailer(metadata.MD) error { return nil }

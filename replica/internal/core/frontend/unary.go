@@ -78,6 +78,7 @@ const (
 	compared                // the request has passed isUnchanged, and now the handler may change it
 	reached                 // the chain has reached interceptUnary at least once
 	rejected                // the chain has returned a rejection, so it must not reach interceptUnary any more
+	indexed                 // the read has a read index; see muxServer.startForwardedReads
 )
 
 // setFlag sets a bit of c.flags, and reports whether it was clear.
@@ -113,7 +114,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	}
 	var value any
 	size, tooLarge := s.expansion(c.invocation.Method, message)
-	if tooLarge != nil || size > 0 && c.carrier.size(ctx, size) > 0 { // a local call is charged already
+	if tooLarge != nil || size > 0 && c.carrier.size(ctx, size) > 0 { // a local write is charged already
 		value, err = c.serveExpanding(ctx, s.member.Load(), size, tooLarge)
 	} else {
 		value, err = c.invocation.Method.Invoke(ctx, message, runChain)
@@ -192,6 +193,9 @@ func (s *Server) interceptUnary(
 	}
 	c := callFrom(ctx)
 	if c == nil && s.isStock(ctx) {
+		return next(ctx, req)
+	}
+	if c != nil && c.carrier.config().forwarded && !s.config.forwarded { // the peer listener has admitted the read
 		return next(ctx, req)
 	}
 	if c == nil {
@@ -357,6 +361,11 @@ func (c *call) runInterceptors(
 
 // turn is the innermost link of the chain.
 func (c *call) turn(ctx context.Context, req any) (any, error) {
+	return c.turnAs(ctx, req, &c.invocation)
+}
+
+// turnAs is like turn. i is c.invocation or, for a forwarded read, a copy with the verified caller.
+func (c *call) turnAs(ctx context.Context, req any, i *executor.Invocation) (any, error) {
 	switch {
 	case !c.req.Admitted():
 		return nil, errMissingInterceptor("Unary")
@@ -371,10 +380,10 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
 		return nil, err
 	}
-	if err := c.req.Verified(wire.Principal(c.invocation.Caller), c.logged.Load() == nil); err != nil {
+	if err := c.req.Verified(wire.Principal(i.Caller), c.logged.Load() == nil); err != nil {
 		return nil, err
 	}
-	reply, err := c.execute(ctx)
+	reply, err := c.execute(ctx, i)
 	if err != nil {
 		return nil, err
 	}
@@ -383,7 +392,7 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	}
 	switch {
 	case !c.setFlag(metadataSet):
-	case !c.carrier.config().forwarded:
+	case !c.carrier.config().forwarded, i.Method.ReadOnly: // serveForwardedRead calls forwardMetadata
 		setMetadata(ctx, reply.Header, reply.Trailer)
 	default:
 		if err := forwardMetadata(ctx, reply.Header, reply.Trailer); err != nil {
@@ -416,12 +425,12 @@ func (c *call) handlerResult(reply *replies.Reply) (any, error) {
 }
 
 // execute obtains the handler's reply.
-func (c *call) execute(ctx context.Context) (*replies.Reply, error) {
+func (c *call) execute(ctx context.Context, i *executor.Invocation) (*replies.Reply, error) {
 	switch {
 	case c.isReadOnly() && c.carrier.config().forwarded:
-		return c.executeForwardedRead(ctx)
+		return c.executeForwardedRead(ctx, i)
 	case c.isReadOnly():
-		return c.executeRead(ctx)
+		return c.executeRead(ctx, i)
 	case c.invocation.Method.ReadOnly:
 		return c.readOrdered(ctx)
 	}
@@ -472,9 +481,9 @@ func (c *call) wait(reply *replies.Reply, a waiters.Attempt) *replies.Reply {
 }
 
 // executeRead executes a read-only method between turns.
-func (c *call) executeRead(ctx context.Context) (*replies.Reply, error) {
+func (c *call) executeRead(ctx context.Context, i *executor.Invocation) (*replies.Reply, error) {
 	reply := new(replies.Reply)
-	attempt, err := c.req.Read(ctx, &c.invocation, reply)
+	attempt, err := c.req.Read(ctx, i, reply)
 	if attempt != nil {
 		reply = c.wait(reply, *attempt)
 	}
@@ -487,7 +496,7 @@ func (c *call) executeRead(ctx context.Context) (*replies.Reply, error) {
 // entry only confirms that the primary was current after the call began. The handler runs at the
 // primary like any other read, because it may depend on context values that no backup has.
 func (c *call) readOrdered(ctx context.Context) (*replies.Reply, error) {
-	reply, err := c.executeRead(ctx)
+	reply, err := c.executeRead(ctx, &c.invocation)
 	if err != nil {
 		return nil, err
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
@@ -21,8 +22,14 @@ type localCarrier struct{ server *Server }
 
 func (c localCarrier) config() *Config { return &c.server.config }
 
-// size is 0, because the stock client's call is charged for the same memory.
-func (localCarrier) size(context.Context, int) int { return 0 }
+// size is 0 for a write, because the stock client's call is charged for the same memory. That of a
+// read is charged to its connection, so the attempt must count against the principal's share.
+func (localCarrier) size(ctx context.Context, request int) int {
+	if ctx.Value(stockRPCKey{}) == nil {
+		return 0
+	}
+	return admission.Overhead + request
+}
 
 func (localCarrier) decode(context.Context, *call) error { return nil }
 func (localCarrier) encode(*call) metadata.MD            { return nil }
@@ -46,6 +53,9 @@ func (s *Server) ServeLocal(ctx context.Context, method string, request []byte, 
 	if method != wire.ReadIndexMethod {
 		c.invocation.Method = s.app.Method(method) // the entry replica has found it there
 	}
+	if rpc, isRead := ctx.Value(stockRPCKey{}).(context.Context); isRead {
+		c.values = context.WithValue(context.WithoutCancel(rpc), stockRPCKey{}, rpc)
+	}
 	if md, _ := metadata.FromOutgoingContext(ctx); len(md) > 0 {
 		c.values = metadata.NewIncomingContext(c.values, md)
 	}
@@ -63,7 +73,7 @@ func (s *Server) ServeLocal(ctx context.Context, method string, request []byte, 
 func (s *Server) CloseLocal() { s.localWorkers.Close() }
 
 // localCall is an attempt that ServeLocal serves. It is also its own grpc.ServerTransportStream,
-// and its own context, which ends with the stock client's but hides that one's values.
+// and its own context, which ends with the stock client's. Only a read has that one's values.
 type localCall struct {
 	call
 	response

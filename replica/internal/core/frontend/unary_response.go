@@ -73,6 +73,17 @@ func (r *response) close() {
 	r.closed = true
 }
 
+// take closes r and returns its metadata, in the form that setMetadata accepts.
+func (r *response) take() (header, trailer metadata.MD) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.closed = true
+	if r.headerSent {
+		r.head = withValues(r.head, turn.HeaderSentKey, "")
+	}
+	return r.head, r.trailer
+}
+
 // isHeaderOpen reports whether the header can still change.
 func (r *response) isHeaderOpen() bool {
 	r.mu.Lock()
@@ -212,6 +223,10 @@ func setMetadata(ctx context.Context, header, trailer metadata.MD) {
 // forwardMetadata is setMetadata for a reply to an entry replica, which calls setMetadata in turn.
 // It returns an error for metadata that would break the RPC between the replicas.
 func forwardMetadata(ctx context.Context, header, trailer metadata.MD) error {
+	if len(header) == 0 && len(trailer) == 0 {
+		return nil
+	}
+
 	validHeader, validTrailer, err := deliverable(header, trailer)
 	if len(header) > 0 && len(validHeader) == 0 && err == nil { // the response must not be trailers-only
 		validHeader = metadata.Pairs("content-type", wire.ContentType)

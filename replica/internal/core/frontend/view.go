@@ -101,9 +101,3 @@ func sendViews(
 		}
 	}
 }
-
-// isSharded reports whether the replica's group is a shard, or is about to become one.
-func (s *Server) isSharded(ctx context.Context) bool {
-	view, _ := s.config.Directory(ctx, s.config.Group).Latest()
-	return s.config.Service != s.config.Group || !view.ShardMap.IsZero()
-}

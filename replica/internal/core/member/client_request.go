@@ -105,7 +105,7 @@ func (m *State) Reserve(
 ) (free func(), known bool, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r := &Request{bytes: uint32(bytes)}
+	r := &Request{bytes: uint32(bytes), connection: h.Connection}
 	r.MessageID, r.AnsweredUpTo = h.Request()
 	pr, err := r.enter(ctx, m, h, claimed)
 	if err != nil {

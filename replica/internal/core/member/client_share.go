@@ -2,6 +2,7 @@ package member
 
 import (
 	"log/slog"
+	"strconv"
 	"strings"
 	"time"
 
@@ -30,12 +31,22 @@ func (cl *clients) ownAccount(s orderstate.Session) *admission.Account {
 	return cl.m.Executor.Ledger.AccountOf("", uint64(s), nil)
 }
 
+// readerAccount returns the account for an anonymous or unverified read. Stock clients share a
+// forwarding session, so one without credentials could otherwise keep all others from reading.
+func (cl *clients) readerAccount(info *sessionInfo, connection uint32) *admission.Account {
+	if !info.forwarding || connection == 0 {
+		return info.own
+	}
+	name := strconv.FormatUint(uint64(connection), 10)
+	return cl.m.Executor.Ledger.Account(admission.User{Kind: admission.Connection, Name: name})
+}
+
 // admit charges a request to its user, or returns an error if it exceeds the user's share. info is
 // nil if the session is unknown.
 func (cl *clients) admit(r *Request, info *sessionInfo, claimed string) (err error) {
 	a := r.account.Load()
 	if a == nil {
-		a = cl.accountOf(r.Session, info, claimed)
+		a = cl.accountOf(r, info, claimed)
 		r.account.Store(a)
 	}
 	if !r.MidStream {
@@ -65,16 +76,18 @@ func (cl *clients) admitCall(r *Request, a *admission.Account) error {
 }
 
 // accountOf returns the account for a call that claims a principal, which may be empty.
-func (cl *clients) accountOf(s orderstate.Session, info *sessionInfo, claimed string) *admission.Account {
+func (cl *clients) accountOf(r *Request, info *sessionInfo, claimed string) *admission.Account {
 	switch {
 	case info == nil: // the request is about to be rejected
 		return cl.ownAccount(0)
+	case claimed == "" && r.SeqNum == 0:
+		return cl.readerAccount(info, r.connection)
 	case claimed == "":
 		return info.own
 	case info.verified != nil && info.verified.User.Name == claimed:
 		return info.verified
 	case info.forwarding:
-		return cl.verify(s, claimed)
+		return cl.verify(r.Session, claimed)
 	default:
 		return info.own
 	}

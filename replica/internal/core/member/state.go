@@ -37,7 +37,6 @@ type State struct {
 	electedAt    int64           // in-sync revision that the primary read after its election
 	upstream     *Upstream       // to the primary; nil without one
 
-	readIndex     orderstate.OrderNum // the highest result of LocalRead.ReadIndex
 	synced        orderstate.OrderNum // see syncedPoint
 	announcedLoss uint64              // the highest bound in an epoch start; see announceLoss
 

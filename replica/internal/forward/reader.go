@@ -1,0 +1,83 @@
+package forward
+
+import (
+	"encoding/binary"
+	"errors"
+
+	"google.golang.org/grpc/metadata"
+)
+
+// ReaderKey is the metadata key of an encoded Reader. A unary read embeds it in its request, and
+// can therefore be multiplexed. Only the peer listener accepts it.
+const ReaderKey = "understudy-reader-bin"
+
+// A Reader describes the stock client of a forwarded read.
+type Reader struct {
+	// Unverified means that the server's interceptors have not seen the call, so the primary must
+	// run them.
+	Unverified bool
+
+	Peer     string      // from PeerCodec.Encode
+	Metadata metadata.MD // including the keys that gRPC would not let a client set, such as :authority
+}
+
+var errMalformedReader = errors.New("malformed description of a stock client")
+
+// lengthSize is the size of the length that precedes each string of an encoded Reader, in bytes.
+const lengthSize = 4
+
+// Encode returns one byte for Unverified, and then the peer and each pair of a key and a value.
+func (r Reader) Encode() string {
+	const typicalSize = 512
+	b := make([]byte, 1, typicalSize)
+	if r.Unverified {
+		b[0] = 1
+	}
+
+	b = appendString(b, r.Peer)
+	for key, values := range r.Metadata {
+		for _, v := range values {
+			b = appendString(appendString(b, key), v)
+		}
+	}
+	return string(b)
+}
+
+// DecodeReader is the inverse of Reader.Encode.
+func DecodeReader(encoded string) (Reader, error) {
+	if encoded == "" {
+		return Reader{}, errMalformedReader
+	}
+	peer, rest, ok := consumeString(encoded[1:])
+	if !ok {
+		return Reader{}, errMalformedReader
+	}
+
+	r := Reader{Unverified: encoded[0] != 0, Peer: peer, Metadata: metadata.MD{}}
+	for rest != "" {
+		key, afterKey, hasKey := consumeString(rest)
+		value, afterValue, hasValue := consumeString(afterKey)
+		if !hasKey || !hasValue {
+			return Reader{}, errMalformedReader
+		}
+		r.Metadata[key] = append(r.Metadata[key], value)
+		rest = afterValue
+	}
+	return r, nil
+}
+
+func appendString(b []byte, s string) []byte {
+	return append(binary.BigEndian.AppendUint32(b, uint32(len(s))), s...)
+}
+
+func consumeString(encoded string) (s, rest string, ok bool) {
+	if len(encoded) < lengthSize {
+		return "", "", false
+	}
+	length := binary.BigEndian.Uint32([]byte(encoded[:lengthSize]))
+	rest = encoded[lengthSize:]
+	if uint64(length) > uint64(len(rest)) {
+		return "", "", false
+	}
+	return rest[:length], rest[length:], true
+}
