@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 
 	"google.golang.org/grpc"
@@ -37,6 +38,10 @@ func (st *Stager) Fetch(
 	})
 }
 
+// maxRecordSize limits the memory that a donor can make FetchLog hold. The largest valid record has
+// one request of the maximum size.
+const maxRecordSize = 2 * wire.MaxMessage
+
 // FetchLog passes the records of a donor's journal to add, until they end or add fails. A
 // concurrent checkpoint of the donor may remove some of them, so add must check for gaps.
 func FetchLog(
@@ -55,6 +60,9 @@ func FetchLog(
 			return streamError(ctx, err)
 		}
 		timer.Reset()
+		if len(encoded)+len(resp.GetRecord()) > maxRecordSize {
+			return fmt.Errorf("replica: fetch the log: a record exceeds %d bytes", maxRecordSize)
+		}
 		encoded = append(encoded, resp.GetRecord()...)
 		if resp.GetContinued() {
 			continue
