@@ -38,7 +38,7 @@ const (
 	// requestTimeout limits one attempt of a request. It is short, because the calls of a batch
 	// queue while CedeSlots waits for running handlers. See also callExclusive.
 	requestTimeout = 2 * time.Second
-	// scanTimeout limits an attempt that reads all rows, and the transfer of one chunk.
+	// scanTimeout limits an attempt that reads all rows. See also watchTransfer.
 	scanTimeout = 10 * time.Second
 	// retryInterval is the delay between attempts.
 	retryInterval = 20 * time.Millisecond
@@ -68,15 +68,16 @@ type Mover struct {
 	cfg     Config
 	service election.Election
 
-	mu        sync.Mutex // guards primaries
+	mu        sync.Mutex // guards the fields below
 	primaries map[string]*grpc.ClientConn
+	dialed    map[string]election.Member // by group, the primary that was dialed last
 }
 
 // New returns a Mover, which the caller must close.
 func New(cfg Config) *Mover {
 	cfg.RetryTimeout = cmp.Or(cfg.RetryTimeout, DefaultRetryTimeout)
 	return &Mover{cfg: cfg, service: cfg.Store.Open(cfg.Service, election.Config{}),
-		primaries: map[string]*grpc.ClientConn{}}
+		primaries: map[string]*grpc.ClientConn{}, dialed: map[string]election.Member{}}
 }
 
 // Close closes the connections to the replicas.
@@ -339,8 +340,12 @@ func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error 
 func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token uint64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stalled := time.AfterFunc(scanTimeout, cancel)
-	defer stalled.Stop()
+	received := make(chan int)
+	go func() {
+		defer cancel()
+		m.watchTransfer(ctx, b, received)
+	}()
+
 	var export pb.Admin_ExportSlotsClient
 	if err := m.attempt(ctx, b.From, func(admin pb.AdminClient) (err error) {
 		export, err = admin.ExportSlots(ctx, &pb.ExportSlotsRequest{Group: b.From, Slots: slots},
@@ -357,7 +362,10 @@ func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token ui
 			if next, exportErr = export.Recv(); exportErr != nil {
 				return nil
 			}
-			stalled.Reset(scanTimeout)
+			select {
+			case received <- len(next.GetChunk().GetData()):
+			case <-ctx.Done():
+			}
 			last = next.GetChunk().GetLast()
 			err = install.Send(&pb.InstallSlotsRequest{Group: b.To, Chunk: next.GetChunk(), InstallToken: token})
 		}
@@ -514,6 +522,10 @@ func (m *Mover) dialPrimary(ctx context.Context, group string) (*grpc.ClientConn
 	if !ok {
 		return nil, temporaryError{fmt.Errorf("%s has no primary", group)}
 	}
+
+	m.mu.Lock()
+	m.dialed[group] = record.Primary
+	m.mu.Unlock()
 	return m.cfg.Dial(primary)
 }
 

@@ -1,0 +1,53 @@
+package mover
+
+import (
+	"context"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+)
+
+const (
+	// minBytesPerSecond is the slowest link for which a transfer waits, about 0.26 Mbit/s.
+	minBytesPerSecond = 32 << 10
+	// maxBytesInFlight covers the chunks and flow-control windows between the two primaries.
+	maxBytesInFlight = 16 << 20
+)
+
+// watchTransfer returns when ctx ends or the transfer of b has stalled. received delivers the size
+// of each chunk that arrives from the source.
+//
+// The mover sees no progress while data drains through a slow link, so it allows time for that. A
+// failed primary must not keep the slots unavailable for as long, and shows in the store.
+func (m *Mover) watchTransfer(ctx context.Context, b Move, received <-chan int) {
+	var total uint64 // unlike b.Bytes, it includes idempotency records
+	progressAt := time.Now()
+	for {
+		inFlight := min(max(b.Bytes, total), maxBytesInFlight)
+		timeout := scanTimeout + time.Duration(inFlight/minBytesPerSecond)*time.Second
+		remaining := timeout - time.Since(progressAt)
+
+		select {
+		case size := <-received:
+			total += uint64(size)
+			progressAt = time.Now()
+		case <-time.After(min(remaining, scanTimeout)):
+			if remaining <= scanTimeout || m.hasNewPrimary(ctx, b.From) || m.hasNewPrimary(ctx, b.To) {
+				return
+			}
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// hasNewPrimary reports whether the store shows that a group has replaced the dialed primary.
+func (m *Mover) hasNewPrimary(ctx context.Context, group string) bool {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	record, err := m.cfg.Store.Open(group, election.Config{}).Read(ctx)
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return err == nil && record.Primary != m.dialed[group]
+}
