@@ -119,9 +119,13 @@ func (r *run) holdWrongStreams(ctx context.Context, conn *grpc.ClientConn) {
 	}
 }
 
+const promotedUnresumed = "an operator tried to accept the loss of a stream's writes"
+
 // acceptUnresumed promotes each replica whose status names a stream of resumeWrongly, until ctx
-// ends. The promotion fails if another replica can serve.
+// ends. The promotion fails if another replica can serve. It is needed again if the promoted
+// replica fails before the others have its state.
 func (r *run) acceptUnresumed(ctx context.Context) {
+	hasAccepted := false
 	for {
 		select {
 		case <-ctx.Done():
@@ -131,7 +135,11 @@ func (r *run) acceptUnresumed(ctx context.Context) {
 
 		for i := range r.plan.Replicas {
 			p := r.cluster.Replica(i)
-			if reason := p.Status().Quarantine; strings.Contains(reason, unresumedReason) {
+			reason := p.Status().Quarantine
+			lacksAccepted := hasAccepted && strings.Contains(reason, "that an operator has promoted")
+			if lacksAccepted || strings.Contains(reason, unresumedReason) {
+				hasAccepted = true
+				r.coverage.add(promotedUnresumed, 1)
 				command, cancel := context.WithTimeout(ctx, operatorInterval)
 				r.trace("accept the unresumed stream on %s: %v", r.replicaHost(i), p.Promote(command, false))
 				cancel()

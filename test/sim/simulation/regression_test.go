@@ -70,6 +70,9 @@ func TestDecodePlanAcceptsGeneratedPlans(t *testing.T) {
 	}
 }
 
+// requiredEvents has, by file, an event that a saved plan must cover because few seeds do.
+var requiredEvents = map[string]string{"subscribers-outlive-a-restore.json": lostPositionRefused}
+
 // TestRegressions runs the saved plans that have found bugs. README.md describes each.
 func TestRegressions(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.json")
@@ -86,9 +89,12 @@ func TestRegressions(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			_, found := runAndCheck(t, p, nil)
+			rec, found := runAndCheck(t, p, nil)
 			for _, f := range found {
 				t.Error(f)
+			}
+			if event := requiredEvents[filepath.Base(file)]; event != "" && rec.Coverage.Counts()[event] == 0 {
+				t.Errorf("the plan did not cover the event %q", event)
 			}
 		})
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -307,6 +308,65 @@ func (w *subscribers) finish() {
 			r.lagging = append(r.lagging, lag)
 		}
 	}
+	r.reopenLostPositions()
+}
+
+// reopenLostPositions returns with the position of each subscription whose last update was lost.
+// The running subscribers return at once, when such a position is merely in the future. By now the
+// ledgers have usually grown past it.
+func (r *run) reopenLostPositions() {
+	const maxPositions = 10
+	r.mu.Lock()
+	ended := slices.Clone(r.subscriptions)
+	r.mu.Unlock()
+
+	reopened := 0
+	for _, old := range ended {
+		if sub, ok := r.findLostPosition(old); ok && reopened < maxPositions {
+			reopened++
+			r.reopen(sub)
+		}
+	}
+}
+
+// findLostPosition returns a subscription that continues old, if the ledger lacks its last update.
+func (r *run) findLostPosition(old Subscription) (_ Subscription, ok bool) {
+	if len(old.Updates) == 0 {
+		return Subscription{}, false
+	}
+	last := old.Updates[len(old.Updates)-1]
+	if last.Token == 0 {
+		return Subscription{}, false
+	}
+
+	at := last.State
+	if old.Method == everyEvent {
+		at = Version{last.Number, last.Event}
+	}
+	owner := r.ownerOf(old.Cell).cluster
+	rows := owner.Replica(owner.Primary()).ReadContext(context.Background())
+	service := &Service{keys: r.plan.Keys}
+	isKept := at.Length <= indexedLength(rows, old.Cell) && service.entry(rows, old.Cell, at.Length-1).seen() == at.Last
+
+	return Subscription{Cursor: Cursor{old.Cell, at.Length, last.Token}, From: at.Last, ID: old.ID + ".again",
+		Method: everyEvent, Host: "returning"}, !isKept
+}
+
+// reopen runs a subscription on a new connection for at most a second.
+func (r *run) reopen(sub Subscription) {
+	conn := r.cluster.Dial(sub.Host, r.dialOptions()...)
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(r.ctx, time.Second)
+	defer cancel()
+	stopped := make(chan struct{})
+	close(stopped)
+
+	s := &subscriber{r: r, d: newRNG(r.plan.Seed, 5208), method: sub.Method, cell: sub.Cell}
+	sub.Began = r.elapsed()
+	sub.Err = s.follow(ctx, conn, &sub, stopped)
+	sub.Ended = r.elapsed()
+	s.handleOutOfRange(&sub)
+	r.recordSubscription(sub)
 }
 
 // describeLag returns the empty string if s has caught up with the primary's rows.

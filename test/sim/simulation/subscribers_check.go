@@ -61,7 +61,7 @@ func (v *verifier) checkSubscriptionEnd(s Subscription) {
 			v.failf("out of range: the status lacks the kept range: %v", s)
 		}
 	case s.reportsPromotion():
-		if counts := v.rec.Coverage.Counts(); counts[promoted]+counts[promotedReplay] == 0 {
+		if !v.hasPromotion() {
 			v.failf("data loss: no operator has promoted a replica: %v", s)
 		}
 	case strings.Contains(s.Err.Error(), "resume the stream"):
@@ -70,6 +70,11 @@ func (v *verifier) checkSubscriptionEnd(s Subscription) {
 	case outcomeOf(code) == Unexpected, errors.Is(s.Err, io.EOF), strings.Contains(s.Err.Error(), "resumable"):
 		v.failf("unexpected outcome: %v", s)
 	}
+}
+
+func (v *verifier) hasPromotion() bool {
+	counts := v.rec.Coverage.Counts()
+	return counts[promoted]+counts[promotedReplay]+counts[promotedUnresumed] > 0
 }
 
 // checkStaleness checks that each Recv of a subscription returned within maxStaleness once any
@@ -186,6 +191,7 @@ func (v *verifier) checkRange(s Subscription, u ReceivedUpdate, position int) {
 		v.failf("out of range: %v has the wrong range for a ledger of %d entries", s, u.State.Length)
 	case v.startsAtLostEvent(s):
 		v.rec.Coverage.add(lostPositionRefused, 1)
+	case u.IsRenumbered && v.hasPromotion():
 	case kept.Reason == "POSITION_IN_FUTURE" && position > kept.Last:
 		v.rec.Coverage.add(futureRefused, 1)
 		v.checkExpired(s, u, 0, kept.First)

@@ -122,7 +122,9 @@ type Update struct {
 	Value  int64   // of the cell, in that snapshot
 	Number int     `json:",omitempty"` // of the event; 0 if the update has none
 	Event  Seen    `json:",omitzero"`
-	Token  uint64  `json:",omitempty"` // the topic's number of the event
+	Token  uint64  `json:",omitempty"` // the topic's number of the event, or of a value's newest event
+	// IsRenumbered is set in a refusal if the entry at the cursor now has a higher token.
+	IsRenumbered bool `json:",omitempty"`
 }
 
 // liveRead returns a method that sends the results of next. After is the subscriber's position.
@@ -160,7 +162,9 @@ func liveRead(name string, next func(*Service, context.Context, Cursor) (*Update
 }
 
 func (s *Service) currentValue(ctx context.Context, c Cursor) (*Update, error) {
-	return s.describeCell(ctx, c.Cell), nil
+	u := s.describeCell(ctx, c.Cell)
+	u.Token = s.events.Last(ctx, keyOf(c.Cell))
+	return u, nil
 }
 
 // nextEvent reads only the topic while there is no event, so that the topic must wake it.
@@ -170,7 +174,7 @@ func (s *Service) nextEvent(ctx context.Context, c Cursor) (*Update, error) {
 	}
 	event, err := s.events.Next(ctx, keyOf(c.Cell), c.Token)
 	if status.Code(err) == codes.OutOfRange {
-		return nil, s.describeRefusal(ctx, c.Cell, status.Convert(err))
+		return nil, s.describeRefusal(ctx, c, status.Convert(err))
 	}
 	if event == nil {
 		return nil, err
@@ -185,17 +189,19 @@ func (s *Service) nextEvent(ctx context.Context, c Cursor) (*Update, error) {
 }
 
 // describeRefusal converts the numbers in an OutOfRange status to indexes, and adds an Update.
-func (s *Service) describeRefusal(ctx context.Context, cell int, refusal *status.Status) error {
+func (s *Service) describeRefusal(ctx context.Context, c Cursor, refusal *status.Status) error {
 	info := refusal.Details()[0].(*errdetails.ErrorInfo)
 	for name, value := range info.Metadata {
 		token, err := strconv.ParseUint(value, 10, 64)
 		if err != nil {
 			return err
 		}
-		info.Metadata[name] = strconv.Itoa(indexOfToken(ctx, cell, token))
+		info.Metadata[name] = strconv.Itoa(indexOfToken(ctx, c.Cell, token))
 	}
 
-	update := wrapperspb.String(text(s.describeCell(ctx, cell)))
+	u := s.describeCell(ctx, c.Cell)
+	u.IsRenumbered = tokenOf(ctx, c.Cell, c.After) > c.Token
+	update := wrapperspb.String(text(u))
 	detailed, err := status.New(refusal.Code(), refusal.Message()).WithDetails(info, update)
 	if err != nil {
 		return err
