@@ -26,7 +26,8 @@ import (
 // The events of a key are numbered 1, 2, 3 and so on, but the numbers jump ahead where they could
 // otherwise be used twice: after the group may have lost writes, as in a restore, and after
 // [Topic.Delete]. A subscriber whose position belongs to a discarded event therefore gets an error.
-// Kept events keep their numbers, and all numbers are below 2^53. Do not use them to count events.
+// Kept events keep their numbers, except those that a promoted replica has appended after its
+// mismatch. All numbers are below 2^53. Do not use them to count events.
 //
 // A Topic consists of two tables, and the rules of [Table] apply: it holds no data, is safe for
 // concurrent use, and commits or rolls back with the call. One of the call's keys must cover key,
@@ -36,7 +37,7 @@ import (
 // Each key that has had an event keeps one small row, its counter, until it is deleted.
 type Topic[V proto.Message] struct {
 	declaration
-	events *Table[V]                // see eventKey
+	events *Table[V]                // see tables.EventKey
 	last   *Table[*pb.TopicCounter] // the counter of each key
 	keep   uint64
 	// field is lazy, because a generated package has no descriptors before its init functions run.
@@ -59,7 +60,7 @@ func NewTopic[V proto.Message](name, field string, keep int) *Topic[V] {
 	if keep < 1 {
 		panic(fmt.Sprintf("understudy: NewTopic: keep is %d, want at least 1", keep))
 	}
-	t := &Topic[V]{events: NewTable[V](name), last: NewTable[*pb.TopicCounter](name + ".last"),
+	t := &Topic[V]{events: NewTable[V](name), last: NewTable[*pb.TopicCounter](name + tables.CounterSuffix),
 		keep: uint64(keep)}
 	t.field = sync.OnceValues(func() (protoreflect.FieldDescriptor, error) {
 		message := t.events.newValue().ProtoReflect().Descriptor()
@@ -75,7 +76,7 @@ func NewTopic[V proto.Message](name, field string, keep int) *Topic[V] {
 		if err != nil {
 			return err
 		}
-		c.AddTopic(t.last.name, number)
+		c.AddTopic(name, number)
 		return tables.DeclareIn[Declaration](c, t.events, t.last)
 	}
 	return t
@@ -112,7 +113,7 @@ func (t *Topic[V]) Append(ctx context.Context, key string, v V, opts ...PutOptio
 	if m := v.ProtoReflect(); m.IsValid() { // Put rejects nil
 		m.Set(field, protoreflect.ValueOfUint64(number))
 	}
-	t.events.Put(ctx, eventKey(key, number), v, opts...)
+	t.events.Put(ctx, tables.EventKey(key, number), v, opts...)
 	t.last.Put(ctx, key, counter)
 }
 
@@ -205,7 +206,7 @@ func (t *Topic[V]) next(ctx context.Context, key string, after uint64, counter *
 	number, isValid := numbering.Next(counter, after)
 	isKept := after < last && number > numbering.ExpiredUpTo(counter, t.keep)
 	if isValid && isKept {
-		if v, ok := t.events.Get(ctx, eventKey(key, number)); ok {
+		if v, ok := t.events.Get(ctx, tables.EventKey(key, number)); ok {
 			return v, nil
 		}
 	}
@@ -232,7 +233,7 @@ func (t *Topic[V]) firstKept(ctx context.Context, key string, after uint64, coun
 	last := counter.GetValue()
 	after = max(after, numbering.ExpiredUpTo(counter, t.keep))
 	for row := range t.events.tx(ctx).Rows(t.query(key, after+1, last)) {
-		if number, err := strconv.ParseUint(row[len(key+eventSeparator):], 10, 64); err == nil {
+		if number, err := strconv.ParseUint(row[len(key+tables.EventSeparator):], 10, 64); err == nil {
 			return number
 		}
 	}
@@ -243,14 +244,8 @@ func (t *Topic[V]) firstKept(ctx context.Context, key string, after uint64, coun
 // keys of the rows, so they avoid Table.Scan, which decodes the values.
 func (t *Topic[V]) query(key string, first, last uint64) tables.Query {
 	return tables.Query{Table: t.events.name, Key: key,
-		After: []any{eventKey(key, first-1)}, Before: []any{eventKey(key, last+1)}}
+		After: []any{tables.EventKey(key, first-1)}, Before: []any{tables.EventKey(key, last+1)}}
 }
-
-// eventSeparator has an empty segment, which no key of a topic has. The rows of the key "a"
-// therefore form a range without those of "a/b".
-const eventSeparator = "//"
-
-func eventKey(key string, number uint64) string { return key + eventSeparator + Key(number) }
 
 // outOfRange returns the error that Topic.At describes.
 func outOfRange(reason, cause string, first, last uint64) error {

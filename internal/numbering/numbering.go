@@ -66,6 +66,25 @@ func Next(c *pb.TopicCounter, position uint64) (number uint64, ok bool) {
 	return position + 1, true
 }
 
+// Previous returns the number of the event before the given one, or 0 if there is none.
+func Previous(c *pb.TopicCounter, number uint64) uint64 {
+	for _, j := range c.GetJumps() {
+		if j.GetTo() == number-1 {
+			return j.GetFrom()
+		}
+	}
+	return number - 1
+}
+
+// Renumber gives the count events that follow the position after consecutive numbers above lostUpTo
+// and above their old ones. c.Value is then the number of the last.
+func Renumber(c *pb.TopicCounter, after, count, lostUpTo uint64) {
+	to := max(lostUpTo, c.Value) + 1
+	c.Jumps = slices.DeleteFunc(c.Jumps, func(j *pb.TopicJump) bool { return j.GetFrom() >= after })
+	c.Jumps = append(c.Jumps, &pb.TopicJump{From: after, To: to})
+	c.Value = to + count
+}
+
 const (
 	// maxClock is the highest time that LostUpTo uses, in the year 2219. It leaves 2^50 numbers
 	// below 2^53, up to which JavaScript represents every integer.

@@ -150,6 +150,7 @@ func (s *DB) Replace(other *DB) {
 	s.publishAll(ownedBy(s.Owned()), noRow)
 	s.expireIf(func(*pin) bool { return true })
 	s.live = other.live
+	s.appended = nil
 	s.footprint.Store(other.footprint.Load())
 	s.usesTTL.Store(spanOf([]byte(TTLTable)).first(s.live.rows, false).id != "")
 	s.publishAll(noRow, ownedBy(s.Owned()))

@@ -46,7 +46,7 @@ func TestLayoutsPredictTheFootprintOfIndexes(t *testing.T) {
 
 			predicted := tx.Growth(c.IndexLayouts())
 			bound := tx.MaxGrowth(c.IndexLayouts())
-			actual, err := db.Commit(tx.TakeWrites())
+			actual, err := db.Commit(tx.TakeWrites(), 0)
 			if err != nil || predicted != actual || bound < actual {
 				t.Fatalf("%v: Growth = %d and MaxGrowth = %d, but Commit = %d, %v", x, predicted, bound, actual, err)
 			}

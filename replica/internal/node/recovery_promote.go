@@ -32,28 +32,40 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 				return fmt.Errorf("replica: Promote: %w", err)
 			}
 		}
-		return n.awaitLoaded(ctx)
+		if err := n.awaitLoaded(ctx); err != nil {
+			return err
+		}
+		n.current().checkpointPromoted(ctx)
+		return nil
 	}
 	if err := in.promote(ctx, force); err != nil {
 		return fmt.Errorf("replica: Promote: %w", err)
 	}
 	in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
-	if n.hasJournal() { // write a checkpoint, or a restart would replay the mismatched entry and quarantine again
-		done := make(chan struct{})
-		in.spawn(func() {
-			defer close(done)
-			at, _ := in.m.CheckpointDue()
-			if err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {
-				in.log.Warn("cannot checkpoint the promoted state", "err", err)
-			}
-		})
-		select {
-		case <-done:
-		case <-ctx.Done():
-		case <-in.ctx.Done():
-		}
-	}
+	in.checkpointPromoted(ctx)
 	return nil
+}
+
+// checkpointPromoted writes a checkpoint, or a restart would replay the log and quarantine the
+// replica again.
+func (in *incarnation) checkpointPromoted(ctx context.Context) {
+	if !in.n.hasJournal() {
+		return
+	}
+
+	done := make(chan struct{})
+	in.spawn(func() {
+		defer close(done)
+		at, _ := in.m.CheckpointDue()
+		if err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {
+			in.log.Warn("cannot checkpoint the promoted state", "err", err)
+		}
+	})
+	select {
+	case <-done:
+	case <-ctx.Done():
+	case <-in.ctx.Done():
+	}
 }
 
 // promote suspends the quarantine until this replica serves.

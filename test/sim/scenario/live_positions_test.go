@@ -317,6 +317,113 @@ func TestPromotionEndsOpenSubscriptions(t *testing.T) {
 	})
 }
 
+func TestPromotionRefusesPositionsAfterTheMismatch(t *testing.T) {
+	t.Parallel()
+	twice := newsroom{afterAppend: func(ctx context.Context, a *newspb.Article) error {
+		if a.Title == "differs" {
+			headlines.Append(ctx, a.Channel, &newspb.Article{Title: "extra"}, understudy.TTL(time.Minute))
+		}
+		return nil
+	}}.release("2")
+	check := func(g *newsGroup, kept, suspect uint64) {
+		g.publish("new")
+		conn := g.Dial("reader")
+		g.wantEnd(g.open(conn, suspect), codes.OutOfRange, "")
+		g.open(conn, kept, "differs", "extra", "last", "new")
+	}
+
+	diverge := func(g *newsGroup, conn *grpc.ClientConn) (kept, suspect uint64) {
+		mustSucceed(g.t, g.Deploy(twice, 1))
+		kept = g.publishOn(conn, "a", "kept")
+		for range 100 { // the replica waits longer before each repair of its state
+			g.publishOn(conn, "b", "differs")
+			time.Sleep(25 * time.Millisecond)
+		}
+		return kept, g.publishOn(conn, "a", "differs", "last")
+	}
+
+	newsroom{}.run(t, "forced", 3, func(g *newsGroup) {
+		conn := g.Dial("writer")
+		kept, suspect := diverge(g, conn)
+		mustSucceed(g.t, g.Replica(1).Promote(g.t.Context(), true))
+		check(g, kept, suspect)
+
+		time.Sleep(2 * time.Second)
+		g.Kill(1)
+		check(g, kept, suspect)
+		time.Sleep(70 * time.Second) // the event has kept its TTL
+		g.wantEnd(g.open(conn, kept, "differs"), codes.OutOfRange, "expired")
+	})
+
+	newsroom{}.run(t, "replayed", 1, func(g *newsGroup) {
+		kept := g.publish("kept")
+		suspect := g.publish("differs", "last")
+		time.Sleep(time.Second)
+		g.PowerCut(0)
+		sameVersion := twice
+		sameVersion.Version = "1"
+		g.StartRelease(0, sameVersion)
+		time.Sleep(5 * time.Second)
+		mustSucceed(g.t, g.Replica(0).Promote(g.t.Context(), false))
+		check(g, kept, suspect)
+
+		g.PowerCut(0)
+		g.Start(0)
+		g.AwaitInSync(1)
+		check(g, kept, suspect)
+	}, understudytest.Journals(journal.Sync))
+
+	newsroom{}.run(t, "promoted replica fails at once", 3, func(g *newsGroup) {
+		conn := g.Dial("writer")
+		kept, _ := diverge(g, conn)
+		go func() { _ = g.Replica(1).Promote(g.t.Context(), true) }() // the kill may end it
+		for g.View().Primary.Name != "replica1" {
+			time.Sleep(100 * time.Microsecond)
+		}
+		g.open(conn, kept, "differs", "extra")
+		g.Kill(1)
+
+		// The others may serve only if they have the state that the subscriber has seen.
+		time.Sleep(5 * time.Second)
+		if g.Replica(0).Status().Quarantine == "" || g.Replica(2).Status().Quarantine == "" {
+			g.open(conn, kept, "differs", "extra")
+		}
+	})
+}
+
+func TestSlotsMoveOverASlowLink(t *testing.T) {
+	t.Parallel()
+	newsroom{}.run(t, "upload", 1, func(g *newsGroup) {
+		g.InitShards()
+		large := strings.Repeat("x", 900_000)
+		last := g.publish(large, large, large)
+		g.Network().SetBandwidth(simnet.Link{From: "mover"}, simnet.Mbit/2)
+
+		g.AddShard("other", 1).TakeKeys("a")
+
+		if next := g.publish("moved"); next != last+1 {
+			g.t.Errorf("event %d follows event %d", next, last)
+		}
+	})
+
+	newsroom{}.run(t, "download from a primary that fails", 2, func(g *newsGroup) {
+		g.InitShards()
+		g.publish(strings.Repeat("x", 900_000))
+		other := g.AddShard("other", 1)
+		g.Network().SetBandwidth(simnet.Link{To: "mover"}, simnet.Mbit/2)
+		time.AfterFunc(5*time.Second, func() {
+			partition(g.Cluster, "mover", "replica0")
+			g.Kill(0)
+		})
+
+		began := time.Now()
+		other.TakeKeys("a")
+		if took := time.Since(began); took > 37*time.Second {
+			g.t.Errorf("the move took %v, want less than the timeout for its data", took)
+		}
+	})
+}
+
 func TestDeletedKeysFreeAFullGroup(t *testing.T) {
 	t.Parallel()
 	newsroom{}.run(t, "with a failover", 2, func(g *newsGroup) {

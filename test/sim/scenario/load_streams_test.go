@@ -444,5 +444,68 @@ func TestRestoreReportsAtOnceThatUnresumedStreamLosesWrites(t *testing.T) {
 
 		mustSucceed(g.t, g.Replica(0).Promote(g.t.Context(), false))
 		g.wantText("", "+")
+
+		g.Kill(0) // the restart needs no second promotion
+		g.Start(0)
+		g.awaitReady(0)
+	})
+}
+
+// The log has no abort for a handler that has returned, and its session ends later.
+func TestUnresumedStreamHasEndedSinceTheCheckpoint(t *testing.T) {
+	withNotepads(t, func(g *notepadGroup) {
+		broken := g.openBroken()
+		g.checkpoint(0, 1, 2)
+		mustSucceed(g.t, broken.CloseSend())
+		broken.wantCode(codes.Unknown)
+		mustSucceed(g.t, g.conn.Close())
+		time.Sleep(time.Second)
+
+		if g.hasTables { // the handler's error has rolled its cleanup back, so the restart loses nothing
+			g.wantText("", "+")
+			g.restartAll()
+			g.wantEverywhere("+")
+			return
+		}
+
+		g.restartAll()
+		time.Sleep(5 * time.Second)
+		backup := g.Replica((g.Primary() + 1) % 3) // status names every replica
+		wantCause(g.t, backup.Status().NotReadyReason, notepadEdit, "promote")
+
+		ctx, cancel := context.WithTimeout(g.t.Context(), 20*time.Second)
+		defer cancel()
+		mustSucceed(g.t, backup.Promote(ctx, false))
+		g.wantEverywhere("+")
+	})
+}
+
+func TestReplicaThatHasTheWritesOfAnUnresumedStreamServes(t *testing.T) {
+	withNotepads(t, func(g *notepadGroup) {
+		broken := g.openBroken()
+		g.checkpoint(0, 1)
+		broken.send("+").want("+")
+
+		g.restartAll()
+
+		g.wantEverywhere("++.")
+	})
+}
+
+func TestHandlerThatPanicsWhileItResumesIsAborted(t *testing.T) {
+	withNotepads(t, func(g *notepadGroup) {
+		stream := g.open().send("+").want("+")
+		g.checkpoint(0, 1, 2)
+		edit := notepadDesc.Streams[0]
+		edit.Handler = func(_ any, s grpc.ServerStream) error {
+			understudy.StreamState(s.Context(), new(wrapperspb.BoolValue))
+			panic("cannot resume")
+		}
+		g.desc.Streams = []grpc.StreamDesc{edit}
+
+		g.restartAll()
+
+		stream.wantCode(codes.Aborted)
+		g.wantEverywhere("+")
 	})
 }

@@ -196,7 +196,7 @@ func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
 		m.applyWrites(s, kind.Caller.GetWrites())
 		m.caller.ApplyUpdate(kind.Caller)
 	case *pb.Command_Rows:
-		m.applyDiscarded(s.orderNum, kind.Rows.GetDiscarded())
+		m.applyDiscarded(s, kind.Rows.GetDiscarded())
 		m.applyWrites(s, kind.Rows.GetWrites())
 	case *pb.Command_TimeStep:
 		m.stepped.sum.Add(kind.TimeStep.GetStepUs())

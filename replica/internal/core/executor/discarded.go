@@ -4,14 +4,17 @@ import (
 	"context"
 	"io"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/numbering"
+	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
 // discardedSection is the replicatedTable with the group's pb.Discarded; see package numbering.
@@ -66,11 +69,27 @@ func (m *Machine) MergeDiscarded(ctx context.Context, d *pb.Discarded) error {
 	return err
 }
 
-// applyDiscarded merges d, which may be nil, into the record at entry k.
-func (m *Machine) applyDiscarded(k orderstate.OrderNum, d *pb.Discarded) {
+// applyDiscarded merges d, which may be nil, into the record in step s.
+func (m *Machine) applyDiscarded(s step, d *pb.Discarded) {
 	// A read must not reveal the promoted state while a failover could still lose this entry.
 	if d.GetPromotedEpoch() != 0 {
-		m.visible.mark(k, nil)
+		m.visible.mark(s.orderNum, nil)
+		if s.replayed {
+			m.Verify(verify.Result{OrderNum: s.orderNum, IsPromotion: true})
+		}
 	}
 	m.discarded.record.Store(numbering.Merge(m.Discarded(), d))
+}
+
+// RenumberEvents calls tables.DB.RenumberEvents at a primary that has executed its log and does not
+// serve yet. It skips the keys of parked turns, whose handlers may have read or written the old
+// counter.
+func (m *Machine) RenumberEvents(after orderstate.OrderNum, lostUpTo uint64) (skipped int) {
+	return m.rows.RenumberEvents(uint64(after), lostUpTo, func(key string) bool {
+		covers := func(held string) bool { return slot.Covers(held, key) }
+		return m.steps.contains(func(t *Turn) bool {
+			holdsKey := len(t.keys) == 0 || slices.ContainsFunc(t.keys, covers)
+			return t.parking.parked && holdsKey
+		})
+	})
 }

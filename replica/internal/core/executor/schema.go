@@ -126,7 +126,7 @@ func (m *Machine) finishSchemaUpdate(s step, u *pb.SchemaUpdate) {
 		r := verify.Result{OrderNum: s.orderNum, Method: "migration " + migration.GetName()}
 		if c := schema.CheckMigration(migration, m.app.Release()); c != nil {
 			r.Defect = "this release does not have the migration"
-		} else if err := m.rows.Apply(u.GetWrites()); err != nil {
+		} else if _, err := m.rows.Commit(u.GetWrites(), uint64(s.orderNum)); err != nil {
 			r.Defect = "this replica cannot apply the writes: " + err.Error()
 		}
 		if r.Defect != "" {

@@ -179,7 +179,7 @@ func (t *Turn) commit(writes tables.Writes) {
 func (t *Turn) apply(writes tables.Writes) error {
 	if len(writes) > 0 {
 		t.m.visible.mark(t.step.orderNum, t.keys) // first, so that a read that sees the writes depends on the step
-		growth, err := t.m.rows.Commit(writes)
+		growth, err := t.m.rows.Commit(writes, uint64(t.step.orderNum))
 		if err != nil {
 			t.out.defect = "this replica cannot apply the writes: " + err.Error()
 			return status.Errorf(codes.Internal, "understudy: apply the writes of %s: %v", *t.name, err)

@@ -106,6 +106,13 @@ func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
 // differ. The executor calls it at the end of the entry's step, without the mutex.
 func (m *State) Verify(r verify.Result) {
+	if r.IsPromotion {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.requirePromotedState(r.OrderNum)
+		return
+	}
+
 	// A backup compares no digests while its streams may differ.
 	isRoutine := r.Defect == "" && !m.Executor.StreamsMayDiffer()
 	if isRoutine && !m.shouldVerify(r.OrderNum) {

@@ -60,6 +60,14 @@ func (l *Live) Covers(k orderstate.OrderNum) bool {
 	return k <= l.since || l.with != nil && k <= l.with.UpTo()
 }
 
+// CoveredUpTo returns the last entry for which Covers is true.
+func (l *Live) CoveredUpTo() orderstate.OrderNum {
+	if l.with == nil {
+		return l.since
+	}
+	return max(l.since, l.with.UpTo())
+}
+
 // NeedsHistory reports whether the primary's earlier sums are needed to locate a mismatch.
 func (l *Live) NeedsHistory() bool { return l.with != nil && l.with.Unlocated != nil }
 
