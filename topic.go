@@ -29,9 +29,6 @@ import (
 // Kept events keep their numbers, except those that a promoted replica has appended after its
 // mismatch. All numbers are below 2^53. Do not use them to count events.
 //
-// In a group that "understudyctl create" has created, a key starts at a number of 16 digits instead
-// of 1, because subscribers may still have positions of an earlier group that was lost entirely.
-//
 // A Topic consists of two tables, and the rules of [Table] apply: it holds no data, is safe for
 // concurrent use, and commits or rolls back with the call. One of the call's keys must cover key,
 // and the events move with that key between shards. The keys "a" and "a/b" have separate sequences.

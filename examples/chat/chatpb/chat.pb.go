@@ -131,7 +131,7 @@ func (x *ListenRequest) GetAfter() uint64 {
 
 type Line struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Counts up in each room, and jumps ahead after a possible loss of data.
+	// Counts from 1 in each room, and jumps ahead after a possible loss of data.
 	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	At     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
 	// The author, or empty for join and leave announcements.

@@ -222,7 +222,7 @@ func (x *Order) GetExpireTime() *timestamppb.Timestamp {
 
 type Trade struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Counts up in each market, and jumps ahead after a possible loss of data.
+	// Counts from 1 in each market, and jumps ahead after a possible loss of data.
 	Number   uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	Time     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=time,proto3" json:"time,omitempty"`
 	Price    int64                  `protobuf:"varint,3,opt,name=price,proto3" json:"price,omitempty"`

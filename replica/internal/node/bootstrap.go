@@ -16,8 +16,6 @@ func (in *incarnation) bootstrapState(view election.State, group election.Group)
 	in.machine.BootstrapRows(in.n.wall().UnixMicro(), group.Recovered)
 	if group.Recovered || group.Replaces != "" {
 		in.machine.BootstrapLoss(in.n.wall())
-	} else if view.MayCreate { // an operator runs the same command after losing the store and all data
-		in.machine.BootstrapNumbers(in.n.wall())
 	}
 	return nil
 }

@@ -180,19 +180,6 @@ func TestPositionOfALostEventIsRefused(t *testing.T) {
 		g.wantDiscarded(lost, 0)
 	})
 
-	n.run(t, "group is created again in an empty store", 1, func(g *newsGroup) {
-		for range 2 {
-			lost := g.publish("lost")
-			g.Kill(0)
-			g.Store().Restore(nil)
-			time.Sleep(time.Second)
-			mustSucceed(g.t, g.Store().Client(g.Group()).AllowCreate(g.t.Context()))
-			g.Start(0)
-			g.AwaitInSync(1)
-			g.wantDiscarded(lost, 0)
-		}
-	})
-
 	n.run(t, "power cut", 1, func(g *newsGroup) {
 		kept := g.publish("kept")
 		time.Sleep(time.Second)

@@ -49,32 +49,13 @@ func (m *Machine) Discarded() *pb.Discarded { return m.discarded.record.Load() }
 // LostUpTo returns a bound on the numbers of the events that the group has lost until now, which is
 // a reading of the wall clock. The group's time would not do, because it is part of the state.
 func (m *Machine) LostUpTo(now time.Time) uint64 {
-	d := m.Discarded()
-	previous := d.GetLostUpTo()
-	for _, number := range d.GetDeletedUpTo() { // see BootstrapNumbers, whose clock may have been ahead
-		previous = max(previous, number)
-	}
-	return numbering.LostUpTo(previous, now.UnixMicro(), rand.Uint64())
+	return numbering.LostUpTo(m.Discarded().GetLostUpTo(), now.UnixMicro(), rand.Uint64())
 }
 
 // BootstrapLoss records that a new group replaces one whose events it may lack. It drops that
 // group's promoted epoch, because their epochs are unrelated. The caller must hold the state lock.
 func (m *Machine) BootstrapLoss(now time.Time) {
 	m.discarded.record.Store(&pb.Discarded{LostUpTo: m.LostUpTo(now), DeletedUpTo: m.Discarded().GetDeletedUpTo()})
-}
-
-// BootstrapNumbers starts the keys of an empty group above the numbers of any earlier group, as if
-// that group's keys had been deleted. Unlike after BootstrapLoss, keys that move in from another
-// shard keep their consecutive numbers. The caller must hold the state lock.
-func (m *Machine) BootstrapNumbers(now time.Time) {
-	bound := m.LostUpTo(now)
-	d := &pb.Discarded{DeletedUpTo: map[string]uint64{}}
-	for table := range m.app.catalog.Tables {
-		if m.app.catalog.IsCounterTable(table) {
-			d.DeletedUpTo[table] = bound
-		}
-	}
-	m.discarded.record.Store(d)
 }
 
 // MergeDiscarded makes the primary raise the group's record to the values in d, which may be nil.

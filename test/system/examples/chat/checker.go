@@ -17,27 +17,20 @@ import (
 type checker struct {
 	mu    sync.Mutex          // guards the fields below
 	rooms map[string][]string // each line as first received; "" if not yet received
-	bases map[string]uint64   // the position before each room's first line; the checker counts from it
 	found demo.Verdict
 }
 
 // maxGap separates lines that no guest has received yet from a jump of a topic's numbers.
 const maxGap = 1 << 24
 
-func newChecker() *checker {
-	return &checker{rooms: map[string][]string{}, bases: map[string]uint64{}}
-}
+func newChecker() *checker { return &checker{rooms: map[string][]string{}} }
 
 // observe checks a received line against the expected number and against the copy that other guests
 // received. want is 0 for a guest's first line. It returns the next expected number.
 func (c *checker) observe(name, room string, line *chatpb.Line, want uint64) (next uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if want == 1 && len(c.rooms[room]) == 0 {
-		c.bases[room] = line.GetNumber() - 1
-	}
-
-	n := line.GetNumber() - c.bases[room]
+	n := line.GetNumber()
 	text := chat.FormatLine(line)
 	switch {
 	case want > 0 && n < want:
@@ -71,13 +64,6 @@ func (c *checker) newest(room string) uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return uint64(len(c.rooms[room]))
-}
-
-// position returns the position that follows the given count of a room's lines.
-func (c *checker) position(room string, count uint64) uint64 {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.bases[room] + count
 }
 
 // reportBadEcho records that a guest received a different line than it sent.
@@ -123,9 +109,7 @@ func transcripts(ctx context.Context) map[string][]string {
 	all := map[string][]string{}
 	for _, room := range rooms {
 		newest := chat.Lines.Last(ctx, understudy.Key(room))
-		oldest, _ := chat.Lines.Next(ctx, understudy.Key(room), 0) // position 0 is always valid
-		kept := newest + 1 - max(oldest.GetNumber(), 1)
-		for after := newest - min(kept, recentLines); after < newest; after++ {
+		for after := newest - min(newest, recentLines); after < newest; after++ {
 			line, err := chat.Lines.Next(ctx, understudy.Key(room), after)
 			if err != nil {
 				all[room] = append(all[room], err.Error())

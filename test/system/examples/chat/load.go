@@ -131,7 +131,7 @@ func (g *guest) visit(ctx context.Context) error {
 	defer timeout.Stop()
 	after := g.checker.newest(g.room)
 	g.next = after + 1
-	lines, err := g.client.Listen(ctx, &chatpb.ListenRequest{Room: g.room, After: g.checker.position(g.room, after)})
+	lines, err := g.client.Listen(ctx, &chatpb.ListenRequest{Room: g.room, After: after})
 	if err != nil {
 		return err
 	}
@@ -217,7 +217,7 @@ func (l *load) read(ctx context.Context) error {
 	room := rooms[rand.N(len(rooms))]
 	newest := l.checker.newest(room)
 	after := newest - min(newest, recentLines)
-	lines, err := l.client.Listen(ctx, &chatpb.ListenRequest{Room: room, After: l.checker.position(room, after)})
+	lines, err := l.client.Listen(ctx, &chatpb.ListenRequest{Room: room, After: after})
 	for next := after + 1; err == nil && next <= newest; {
 		var line *chatpb.Line
 		if line, err = lines.Recv(); err == nil {

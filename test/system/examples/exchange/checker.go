@@ -57,12 +57,7 @@ type replicaState struct {
 
 // verifyFeed checks that a feed has the trades of the replies, in the order of their numbers.
 func verifyFeed(name string, feed, replies []trade, v *demo.Verdict) {
-	var base uint64 // the position before the first trade
-	if len(replies) > 0 {
-		base = replies[0].Number - 1
-	}
-
-	last := base
+	var last uint64
 	for _, t := range feed {
 		switch {
 		case t.Number <= last:
@@ -71,13 +66,13 @@ func verifyFeed(name string, feed, replies []trade, v *demo.Verdict) {
 		case t.Number > last+1:
 			v.Lost += int(t.Number - last - 1)
 			v.Addf("%s received trade %d after trade %d", name, t.Number, last)
-		case t.Number-base > uint64(len(replies)) || t != replies[t.Number-base-1]:
+		case t.Number > uint64(len(replies)) || t != replies[t.Number-1]:
 			v.Duplicated++
 			v.Addf("%s received %+v, which no reply has", name, t)
 		}
 		last = max(last, t.Number)
 	}
-	if missing := len(replies) - int(last-base); missing > 0 {
+	if missing := len(replies) - int(last); missing > 0 {
 		v.Lost += missing
 		v.Addf("%s did not receive the last %d trades", name, missing)
 	}

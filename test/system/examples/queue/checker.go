@@ -80,9 +80,6 @@ func (c *checker) acknowledged(j *pb.Job) { c.with(j.Queue, func(h *history) { h
 func (c *checker) watched(queue string, e *pb.Event) (finishes bool) {
 	finishes = e.State == pb.State_DONE || e.State == pb.State_FAILED
 	c.with(queue, func(h *history) {
-		if h.lastEvent == 0 { // the counts of the first job reveal a missing first event
-			h.lastEvent = e.Number - 1
-		}
 		expect(&c.verdict, h.lastEvent+1, e.Number, "%s: the number of events received", queue)
 		h.lastEvent = e.Number
 		h.job(e.Job).events[e.State]++
