@@ -71,8 +71,9 @@ type unit struct {
 	secret   []byte // seeds understudy.Rand
 	timers   timerQueue
 
-	running  sync.Mutex          // held during a call, so that calls run one at a time
-	orderNum orderstate.OrderNum // of the latest call; guarded by running
+	running   sync.Mutex          // held during a call, so that calls run one at a time
+	orderNum  orderstate.OrderNum // of the latest call; guarded by running
+	scheduler unitScheduler       // guarded by running
 
 	mu      sync.Mutex
 	all     []*tables.Tx
@@ -96,6 +97,9 @@ func (u *unit) use(tx *tables.Tx) {
 // run executes a handler as one call. It commits the handler's writes unless the handler returns an
 // error, panics or performs an invalid table operation.
 func (u *unit) run(name string, begin func() *tables.Tx, handler func(*turn.Turn) error) (err error) {
+	u.runStreams() // the test may have canceled a stream
+	defer u.runStreams()
+
 	u.running.Lock()
 	defer u.running.Unlock()
 	u.use(nil)

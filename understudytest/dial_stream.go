@@ -3,11 +3,11 @@ package understudytest
 import (
 	"cmp"
 	"context"
+	"errors"
 	"io"
-	"math"
 	"runtime/debug"
 	"slices"
-	"time"
+	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -15,11 +15,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/budget"
-	"github.com/understudy-rpc/understudy/internal/live"
-	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
-	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // unitStreamMethod is a registered streaming method.
@@ -37,107 +34,128 @@ func (c *unitConn) NewStream(
 		return nil, status.Errorf(codes.Unimplemented, "understudytest: method %s is not registered", name)
 	}
 	options, err := c.options.Methods.Resolve(name, &m.desc)
-	if err != nil {
+	callers, _ := ctx.Value(callersKey{}).([]*unit)
+	switch {
+	case err != nil:
 		return nil, status.Errorf(codes.FailedPrecondition, "understudytest: %s: %v", name, err)
+	case !options.ReadOnly && !options.Ordered:
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"understudytest: %s is neither read-only nor ordered; use replica.WithReadOnly or WithOrdered", name)
+	case slices.Contains(callers, c.unit):
+		return nil, errOwnService(name)
 	}
-	if !options.ReadOnly || m.desc.ClientStreams {
-		return nil, status.Error(codes.Unimplemented,
-			"understudytest: Dial supports only read-only server streams; use understudytest.New")
-	}
-	now := func() time.Time { return time.UnixMicro(c.unit.nowUs.Load()) }
-	s := &unitStream{conn: c, env: turn.NewStreamingRead(name, nil, now), method: m,
-		options: unitMethod{Options: options}, demand: make(chan struct{}, 1), messages: make(chan []byte),
-		ended: make(chan struct{})}
+
+	s := &unitStream{conn: c, name: name, env: new(turn.Turn), method: m, options: unitMethod{Options: options},
+		requests: newMessageQueue(), responses: newMessageQueue(), demand: make(chan struct{}, 1)}
 	s.ctx, s.cancel = context.WithCancel(ctx)
 	c.unit.t.Cleanup(s.cancel)
+	if m.desc.ClientStreams {
+		md, _ := metadata.FromOutgoingContext(ctx)
+		s.start(options.MetadataKeys(md))
+	}
 	return s, nil
 }
 
-// unitStream is the client's end of a read-only server stream on the result of Dial. A live read
-// evaluates only while the client is receiving, so its results do not depend on scheduling.
+// unitStream is the client's end of a stream on the result of Dial. The handler's end is a
+// unitReader or a unitWriter.
 type unitStream struct {
 	conn    *unitConn
-	env     *turn.Turn
+	name    string
+	env     *turn.Turn // replaced by start
 	method  unitStreamMethod
 	options unitMethod
 	ctx     context.Context
 	cancel  context.CancelFunc
-	started bool // SendMsg has started the handler
+	closed  bool // the client can send no more
 
-	demand   chan struct{} // capacity 1; signalled by each RecvMsg
-	messages chan []byte
-	ended    chan struct{} // closed after err is set
-	err      error         // the handler's result
+	requests  *messageQueue
+	responses *messageQueue
+	demand    chan struct{} // capacity 1; signalled by each RecvMsg
 }
 
-// SendMsg implements grpc.ClientStream. It starts the handler.
+// start starts the handler on the given keys. As with a group, RecvMsg reports invalid keys.
+func (s *unitStream) start(keys []string, invalid error) {
+	switch {
+	case invalid != nil:
+		s.responses.end(invalid)
+	case s.options.ReadOnly:
+		s.startReader(keys)
+	default:
+		s.startWriter(keys)
+	}
+}
+
+// serve runs the handler, inside the replicated interceptors.
+func (s *unitStream) serve(stream grpc.ServerStream) error {
+	desc := s.method.desc
+	handler := desc.Handler
+	info := &grpc.StreamServerInfo{FullMethod: s.name, IsClientStream: desc.ClientStreams,
+		IsServerStream: desc.ServerStreams}
+	for _, intercept := range slices.Backward(s.conn.options.StreamInterceptors) {
+		next := handler
+		handler = func(srv any, stream grpc.ServerStream) error { return intercept(srv, stream, info, next) }
+	}
+	return handler(s.method.service, stream)
+}
+
+// reportPanic logs a panic of the handler, and returns the call's status.
+func (s *unitStream) reportPanic(p any) error {
+	s.conn.unit.t.Logf("%s panicked: %v\n%s", s.name, p, debug.Stack())
+	return status.Errorf(codes.Internal, "understudy: %s panicked", s.name)
+}
+
+// SendMsg implements grpc.ClientStream. It does not wait for the handler to receive.
 func (s *unitStream) SendMsg(req any) error {
-	if s.started {
-		return status.Errorf(codes.Internal, "understudytest: %s takes one message", s.env.Method())
+	if s.closed {
+		return status.Errorf(codes.Internal, "understudytest: %s takes no more messages", s.name)
+	}
+	if s.responses.hasEnded() {
+		return io.EOF
 	}
 	request, err := marshal(req)
 	if err != nil {
 		return err
 	}
-	s.started = true
-	keys, err := s.options.Keys(request)
-	if err != nil { // as with a group, RecvMsg reports it
-		s.err = err
-		close(s.ended)
-		return nil
+
+	s.conn.unit.runStreams() // the request follows what the test has written with its own context
+	s.requests.put(request)
+	if !s.method.desc.ClientStreams {
+		s.start(s.options.Keys(request))
+		return s.CloseSend()
 	}
-	u := s.conn.unit
-	u.use(nil)
-	unlimited := tables.Allowance{Account: new(budget.Account), Limit: func() int { return math.MaxInt }}
-	s.env.Tx = u.db.BeginLongRead(keys, unlimited)
-	h := &unitHandlerStream{Turn: s.env, client: s, request: request,
-		ctx: s.conn.handlerContext(s.ctx, s.options, s.env)}
-	s.env.Live = live.NewReader(s.env.Tx, 0, h, h, new(live.Counters))
-	u.t.Cleanup(func() {
-		s.cancel()
-		<-s.ended
-	})
-	go s.serve(h)
+	s.conn.unit.runStreams()
 	return nil
 }
 
-// serve runs the handler, inside the replicated interceptors.
-func (s *unitStream) serve(h *unitHandlerStream) {
-	name := s.env.Method()
-	err := status.Errorf(codes.Internal, "understudy: %s called runtime.Goexit", name)
-	defer func() {
-		if p := recover(); p != nil {
-			s.conn.unit.t.Logf("%s panicked: %v\n%s", name, p, debug.Stack())
-			err = status.Errorf(codes.Internal, "understudy: %s panicked", name)
-		}
-		s.err = toStatus(cmp.Or(s.env.Tx.Err(), err))
-		s.env.Tx.End()
-		close(s.ended)
-	}()
-	handler := s.method.desc.Handler
-	info := &grpc.StreamServerInfo{FullMethod: name, IsServerStream: true}
-	for _, intercept := range slices.Backward(s.conn.options.StreamInterceptors) {
-		next := handler
-		handler = func(srv any, stream grpc.ServerStream) error { return intercept(srv, stream, info, next) }
-	}
-	err = handler(s.method.service, h)
+// CloseSend implements grpc.ClientStream.
+func (s *unitStream) CloseSend() error {
+	s.closed = true
+	s.requests.end(nil)
+	s.conn.unit.runStreams()
+	return nil
 }
 
 // RecvMsg implements grpc.ClientStream.
 func (s *unitStream) RecvMsg(reply any) error {
-	s.conn.unit.use(nil) // commits what the test has written with its own context
-	select {
-	case s.demand <- struct{}{}:
+	if err := s.receive(reply); err != nil || s.method.desc.ServerStreams {
+		return err
+	}
+
+	// The caller of a method with one response does not call again for the status.
+	switch err := s.receive(reply); {
+	case err == nil:
+		return status.Errorf(codes.Internal, "understudytest: %s has sent more than one message", s.name)
+	case errors.Is(err, io.EOF):
+		return nil
 	default:
+		return err
 	}
-	select {
-	case message := <-s.messages:
-		return proto.Unmarshal(message, reply.(proto.Message))
-	case <-s.ended:
-		return cmp.Or(s.err, io.EOF)
-	case <-s.ctx.Done():
-		return toStatus(s.ctx.Err())
-	}
+}
+
+func (s *unitStream) receive(reply any) error {
+	s.conn.unit.runStreams()
+	signal(s.demand)
+	return s.responses.take(s.ctx, reply)
 }
 
 // Header implements grpc.ClientStream. It returns what the handler has set so far.
@@ -154,87 +172,81 @@ func (s *unitStream) Trailer() metadata.MD {
 	return trailer
 }
 
-// CloseSend implements grpc.ClientStream.
-func (*unitStream) CloseSend() error { return nil }
-
 // Context implements grpc.ClientStream.
 func (s *unitStream) Context() context.Context { return s.ctx }
 
-// unitHandlerStream is the handler's end of a unitStream, and its live.Host and live.Client.
-type unitHandlerStream struct {
-	*turn.Turn
-	client   *unitStream
-	ctx      context.Context
-	request  []byte
-	received bool // the handler has the request
-	isWanted bool // the client waits for a message
+// A messageQueue is one direction of a unitStream. It is safe for concurrent use with one receiver.
+type messageQueue struct {
+	changed chan struct{} // capacity 1
+
+	mu       sync.Mutex // guards the fields below
+	messages [][]byte
+	window   wire.Window
+	err      error // follows the last message; nil until end
 }
 
-// Context implements grpc.ServerStream.
-func (h *unitHandlerStream) Context() context.Context { return h.ctx }
+func newMessageQueue() *messageQueue { return &messageQueue{changed: make(chan struct{}, 1)} }
 
-// SetTrailer implements grpc.ServerStream.
-func (h *unitHandlerStream) SetTrailer(md metadata.MD) {
-	_ = h.Turn.SetTrailer(md) // validates nothing without a turn.Streaming
+func (q *messageQueue) put(message []byte) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.messages = append(q.messages, message)
+	q.window.Used += wire.WindowCost(len(message))
+	signal(q.changed)
 }
 
-// RecvMsg implements grpc.ServerStream.
-func (h *unitHandlerStream) RecvMsg(req any) error {
-	if h.received {
-		return io.EOF
-	}
-	h.received = true
-	return proto.Unmarshal(h.request, req.(proto.Message))
+// end makes take return the status of err after the last message, or io.EOF if err is nil.
+func (q *messageQueue) end(err error) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.err = cmp.Or(q.err, toStatus(err), io.EOF)
+	signal(q.changed)
 }
 
-// SendMsg implements grpc.ServerStream.
-func (h *unitHandlerStream) SendMsg(reply any) error {
-	message, err := marshal(reply)
-	if err := cmp.Or(h.Tx.Err(), err); err != nil {
-		return err
-	}
-	if _, err := h.AwaitWindow(); err != nil {
-		return err
-	}
-	h.isWanted = false
-	select {
-	case h.client.messages <- message:
-		return nil
-	case <-h.ctx.Done():
-		return toStatus(h.ctx.Err())
-	}
+func (q *messageQueue) hasEnded() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.err != nil
 }
 
-// LastFollowed implements live.Client. Without failovers, no call resumes.
-func (*unitHandlerStream) LastFollowed(proto.Message) (resumed bool, err error) { return false, nil }
+func (q *messageQueue) hasRoom() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return !q.window.IsFull()
+}
 
-// AwaitWindow implements live.Client. The window holds one message.
-func (h *unitHandlerStream) AwaitWindow() (free int, err error) {
-	if !h.isWanted {
+// isReadable reports whether take would return without waiting.
+func (q *messageQueue) isReadable() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.messages) > 0 || q.err != nil
+}
+
+// take waits for the next message, and decodes it into v.
+func (q *messageQueue) take(ctx context.Context, v any) error {
+	for !q.isReadable() {
 		select {
-		case <-h.client.demand:
-			h.isWanted = true
-		case <-h.ctx.Done():
-			return 0, toStatus(h.ctx.Err())
+		case <-q.changed:
+		case <-ctx.Done():
+			return toStatus(ctx.Err())
 		}
 	}
-	return 1, nil
+
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.messages) == 0 {
+		return q.err
+	}
+	message := q.messages[0]
+	q.messages = q.messages[1:]
+	q.window.Used -= wire.WindowCost(len(message))
+	return proto.Unmarshal(message, v.(proto.Message))
 }
 
-// Charge implements live.Client.
-func (*unitHandlerStream) Charge(int) {}
-
-// Refresh implements live.Host.
-func (h *unitHandlerStream) Refresh() orderstate.OrderNum {
-	h.client.conn.unit.db.Refresh(h.Tx)
-	return 0
+// signal performs a non-blocking send on a channel of capacity 1.
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
 }
-
-// Evaluate implements live.Host.
-func (*unitHandlerStream) Evaluate(_ context.Context, f func()) error {
-	f()
-	return nil
-}
-
-// SpareBytes implements live.Host.
-func (*unitHandlerStream) SpareBytes() int { return math.MaxInt }

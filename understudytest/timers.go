@@ -32,6 +32,7 @@ func FireTimers(ctx context.Context, d time.Duration) error {
 		switch {
 		case len(timers) == 0:
 			u.nowUs.Store(endUs)
+			u.runStreams()
 			return nil
 		case dueUs > u.nowUs.Load():
 			u.nowUs.Store(dueUs)

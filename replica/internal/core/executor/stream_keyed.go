@@ -4,9 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -18,10 +16,6 @@ import (
 // method has no key option, that is the empty key, which covers all rows. The streams of a key
 // share a streamRuntime, so handlers of different keys run in parallel. They never park a turn,
 // because a checkpoint could not rerun it.
-
-var errStreamEffect = status.Error(codes.FailedPrecondition,
-	"understudy: with tables, a streaming handler cannot perform side effects or nested calls; "+
-		"set an understudy.Timer, whose handler can")
 
 // streamKeys returns the keys of a streaming call, or nil if the method has none. They are in the
 // metadata if the client streams, and otherwise in the request.
