@@ -99,7 +99,7 @@ func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
 // only one. The function does nothing if the chain is empty, consists of own, or cannot be found.
 // Like RegisterService, it must be called before s serves.
 //
-// It is the only function of this package that changes an object of gRPC's.
+// Only this function and BeforeRejection change an object of gRPC's.
 func WrapStreamInterceptors(
 	s *grpc.Server, own grpc.StreamServerInterceptor,
 	wrap func(grpc.StreamServerInterceptor) grpc.StreamServerInterceptor,

@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -83,24 +85,34 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 	return in, message, nil
 }
 
-// oversizedTag starts the result of Oversized, as a field with the third-highest valid number.
-var oversizedTag = protowire.AppendTag(nil, headerField-2, protowire.VarintType)
+// rejectionTag starts the result of Rejection, as a field with the third-highest valid number.
+var rejectionTag = protowire.AppendTag(nil, headerField-2, protowire.BytesType)
 
-// Oversized returns what a client sends in place of a message that exceeds the server's receive
-// limit. gRPC would fail the call when the message arrives, but the limit must take effect when the
-// handler receives it: after the earlier messages, and at the same point on every replica.
-func Oversized(size, limit int) []byte {
-	b := protowire.AppendVarint(slices.Clone(oversizedTag), uint64(size))
-	return protowire.AppendVarint(append(b, oversizedTag...), uint64(limit))
+// Rejection returns what a client or an entry replica sends in place of a message that the server
+// rejects with err. As in gRPC, the call must fail only when the handler receives that message:
+// after the earlier ones, and at the same point on every replica.
+func Rejection(err error) []byte {
+	st := status.Convert(err)
+	value := append([]byte{byte(st.Code())}, st.Message()...)
+	return protowire.AppendBytes(slices.Clone(rejectionTag), value)
 }
 
-// ParseOversized returns the arguments of Oversized, and whether message is its result.
-func ParseOversized(message []byte) (size, limit uint64, ok bool) {
-	rest, ok := bytes.CutPrefix(message, oversizedTag)
+// Oversized returns the Rejection of a message that exceeds the receive limit, with gRPC's text.
+func Oversized(size, limit int) []byte {
+	return Rejection(status.Errorf(codes.ResourceExhausted,
+		"grpc: received message larger than max (%d vs. %d)", size, limit))
+}
+
+// ParseRejection returns the code and the text of a Rejection, or nil for any other message.
+func ParseRejection(message []byte) error {
+	rest, ok := bytes.CutPrefix(message, rejectionTag)
 	if !ok {
-		return 0, 0, false
+		return nil
 	}
-	size, n := protowire.ConsumeVarint(rest)
-	limit, _ = protowire.ConsumeVarint(bytes.TrimPrefix(rest[max(n, 0):], oversizedTag))
-	return size, limit, true
+
+	value, _ := protowire.ConsumeBytes(rest) // nil if it is malformed
+	if len(value) == 0 || codes.Code(value[0]) == codes.OK {
+		return status.Error(codes.InvalidArgument, "understudy: the request begins with a reserved field")
+	}
+	return status.Error(codes.Code(value[0]), string(value[1:]))
 }

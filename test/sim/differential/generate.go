@@ -179,7 +179,7 @@ func (g *generator) call(kind Kind) Call {
 	c := Call{Kind: kind, Class: pick(g, Ordered, Ordered, ReadOnly), Copies: 1}
 	if g.script.Tables {
 		c.Key = pick(g, OwnKey, OwnKey, SharedKey)
-		if (kind == Unary || c.Class == ReadOnly) && g.percent(30) {
+		if g.percent(30) {
 			c.Key = NoKey
 		}
 		if kind == Unary && g.percent(25) {

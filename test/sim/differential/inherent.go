@@ -51,7 +51,7 @@ var (
 	}
 	readAhead = Difference{
 		"Server interceptors check a message of an ordered stream when it arrives, not when the handler " +
-			"receives it. For a stock client's stream, so does the receive limit.",
+			"receives it.",
 		"No replica may log a message that the primary would reject.",
 	}
 	attempts = Difference{
@@ -238,7 +238,10 @@ func (s Script) dependsOnReadAhead(c Call) bool {
 	if !c.Kind.clientStreams() || !c.Invalid && !s.mayExceedMaxRecv(usageOf(c.Client).largest) {
 		return false
 	}
-	if !c.Invalid && !s.Way.isStock() && !s.Cold && s.Kill == 0 && !c.Compress {
+	if !c.Invalid && s.Way.isStock() {
+		return false
+	}
+	if !c.Invalid && !s.Cold && s.Kill == 0 && !c.Compress {
 		return false // the client knows the limit, and the size on the wire
 	}
 	return len(c.Handler) == 0 || c.Handler[0].Op != Drain

@@ -339,6 +339,21 @@ func TestSlotsCedeAbortsItsStreams(t *testing.T) {
 	})
 }
 
+func TestSlotsLimitStreamsWithoutKey(t *testing.T) {
+	withShards(t, func(t *testing.T, a, b shard) {
+		edit := a.open(a.conn, rowsEdit, "other").send("add:1").want("1")
+		wait := a.start(rowsRun, "other", "add:2 sleep:1s", "12")
+		a.moveTo(b, slotsOf("k", 2))
+		wait()
+		edit.wantCode(codes.Aborted)
+		a.want(rowsGet, "other", "", "12.") // the cleanup has waited for a key that did not move
+
+		a.open(a.conn, rowsEdit, "k").send("add:1").wantCode(codes.FailedPrecondition)
+		b.open(b.conn, rowsEdit, "k").send("add:1").want("1")
+		a.wantEqualReplicas()
+	}, understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."), replica.WithIncomingMetadata("row")))
+}
+
 func TestSlotsTimersFireOnceAtTheOwner(t *testing.T) {
 	withShards(t, func(t *testing.T, a, b shard) {
 		a.want(rowsRun, "k", "timer:add:1 timer:add:2", "")

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -34,12 +35,14 @@ type board struct {
 const (
 	boardPost     = "/stock.Board/Post"
 	boardPostEach = "/stock.Board/PostEach"
+	boardEcho     = "/stock.Board/Echo"
 	boardWatch    = "/stock.Board/Watch"
 )
 
 var boardDesc = testservice.Describe("stock.Board",
 	testservice.Unary("Post", board.post),
 	testservice.Streaming[board, text, text]("PostEach", true, true, board.postEach),
+	testservice.Streaming[board, text, text]("Echo", true, true, board.echo).ReadOnly(),
 	testservice.Streaming[board, text, text]("Watch", true, true, board.watch).ReadOnly())
 
 // post stores a notice under its first letter, and returns the length of the previous one.
@@ -58,6 +61,18 @@ func (b board) postEach(s grpc.ServerStream) error {
 		}
 		reply, _ := b.post(s.Context(), notice) // never fails
 		if err := s.SendMsg(reply); err != nil {
+			return err
+		}
+	}
+}
+
+func (board) echo(s grpc.ServerStream) error {
+	for {
+		request, err := testservice.Receive(s)
+		if err != nil {
+			return err
+		}
+		if err := testservice.Send(s, request); err != nil {
 			return err
 		}
 	}
@@ -136,11 +151,11 @@ func delayPeers(c *understudytest.Cluster, delay time.Duration) {
 }
 
 // openBriefly opens a stream that fails after 10 s, so that a missing answer cannot hang the test.
-func openBriefly(t *testing.T, conn *grpc.ClientConn, method string) grpc.ClientStream {
+func openBriefly(t *testing.T, conn *grpc.ClientConn, method string, opts ...grpc.CallOption) grpc.ClientStream {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	t.Cleanup(cancel)
-	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
+	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, opts...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -236,4 +251,98 @@ func TestInterruptedBidirectionalReadNamesTheRemedies(t *testing.T) {
 			t.Errorf("got %v, want Unavailable with the remedy", err)
 		}
 	})
+}
+
+// validatingStream rejects the message "invalid".
+type validatingStream struct{ grpc.ServerStream }
+
+func (s validatingStream) RecvMsg(m any) error {
+	err := s.ServerStream.RecvMsg(m)
+	if err == nil && m.(text).Value == "invalid" {
+		return status.Error(codes.InvalidArgument, "invalid")
+	}
+	return err
+}
+
+func validateStream(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+	return next(srv, validatingStream{ss})
+}
+
+func TestRejectedRequestFollowsTheEarlierAnswers(t *testing.T) {
+	const limit, earlier = 1 << 20, 3
+	oversized := wrapperspb.String(strings.Repeat("x", limit))
+	for name, tc := range map[string]struct {
+		request    any
+		compressor string
+		want       codes.Code
+	}{
+		"oversized":  {oversized, "", codes.ResourceExhausted},
+		"compressed": {oversized, gzip.Name, codes.ResourceExhausted},
+		"malformed":  {wrapperspb.Bytes([]byte{0xff}), "", codes.Internal},
+		"invalid":    {wrapperspb.String("invalid"), "", codes.InvalidArgument},
+	} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(t *testing.T) {
+				c := newBoards(t, board{}, understudytest.ServerOptions(grpc.MaxRecvMsgSize(limit),
+					grpc.ChainStreamInterceptor(validateStream)), understudytest.Journals(journal.Sync))
+				delayPeers(c, time.Millisecond)
+
+				for way, conn := range dialEachWay(c) {
+					for _, method := range []string{boardPostEach, boardEcho} {
+						s := openBriefly(t, conn, method, grpc.UseCompressor(tc.compressor))
+						for range earlier {
+							_ = testservice.Send(s, "valid") // Receive returns the status
+						}
+						_ = s.SendMsg(tc.request) // likewise
+
+						if answers, err := countAnswers(s); answers != earlier || status.Code(err) != tc.want {
+							t.Errorf("way %d, %s: got %d answers and %v", way, method, answers, err)
+						}
+					}
+				}
+			})
+		})
+	}
+}
+
+func countAnswers(s grpc.ClientStream) (int, error) {
+	for answers := 0; ; answers++ {
+		if _, err := testservice.Receive(s); err != nil {
+			return answers, err
+		}
+	}
+}
+
+func TestAnonymousConnectionsHaveSeparateSharesForStreams(t *testing.T) {
+	for _, method := range []string{boardPostEach, boardEcho} {
+		t.Run(method, func(t *testing.T) {
+			run(t, func(t *testing.T) {
+				// The entry replica has ample memory, so that the primary's accounts decide.
+				c := newBoards(t, board{}, understudytest.EachReplica(func(name string) []replica.Option {
+					opts := []replica.Option{replica.WithIncomingMetadata("padding")}
+					if name == "replica0" {
+						opts = append(opts, replica.WithMemoryLimit(16<<20))
+					}
+					return opts
+				}))
+				padding := strings.Repeat("x", 60<<10)
+				tryOpen := func(conn *grpc.ClientConn) bool {
+					s := open(t, conn, method, "padding", padding)
+					_ = testservice.Send(s, "a") // Receive returns the status
+					_, err := testservice.Receive(s)
+					return err == nil
+				}
+
+				greedy := c.DialStock("greedy", []int{1})
+				for opened := 0; tryOpen(greedy); opened++ {
+					if opened == 400 {
+						t.Fatal("the greedy connection has no limit")
+					}
+				}
+				if !tryOpen(c.DialStock("modest", []int{1})) {
+					t.Error("another connection cannot open a stream")
+				}
+			})
+		})
+	}
 }
