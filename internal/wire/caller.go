@@ -9,6 +9,8 @@ const (
 	// FingerprintKey is the fingerprint of a forwarded request's canonical encoding. It is absent
 	// if the request has that encoding.
 	FingerprintKey = "understudy-fingerprint-bin"
+	// ConnectionKey names the connection of an anonymous stock client that opens an ordered stream.
+	ConnectionKey = "understudy-connection"
 	// MessageKey marks a call from an outbox. Its value stays the same when the call is resent.
 	MessageKey = "understudy-message"
 )

@@ -37,6 +37,12 @@ func UserOf(principal string, session uint64) User {
 	return User{Session, strconv.FormatUint(session, 10)}
 }
 
+// ForwardedUser returns the user of a forwarded call that has no verified principal. The entry
+// replica gives the number of its client's connection.
+func ForwardedUser(connection uint32) User {
+	return User{Connection, strconv.FormatUint(uint64(connection), 10)}
+}
+
 // HostOf returns the host of a user of kind Connection, whose name is a network address.
 func HostOf(conn User) User {
 	if host, _, err := net.SplitHostPort(conn.Name); err == nil {

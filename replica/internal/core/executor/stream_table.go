@@ -60,7 +60,7 @@ func (ss *streams) put(st *Stream) {
 	}
 	ss.calls[st.ID.Session][st.ID.SeqNum] = st
 
-	account := ss.m.Ledger.AccountOf(wire.Principal(st.caller), uint64(st.ID.Session), nil)
+	account := ss.m.Ledger.Account(st.user())
 	st.memory = account.OpenOrdered(func() bool { return ss.abortOverShare(st) })
 	st.memory.Identify(admission.StreamID{Session: uint64(st.ID.Session), Call: uint64(st.ID.SeqNum)})
 	request := st.Request()
@@ -69,6 +69,14 @@ func (ss *streams) put(st *Stream) {
 	st.memory.Add(st.in.size)
 	st.in.memory = st.memory
 	st.out.setMemory(st.memory)
+}
+
+// user returns the user that pays for the stream.
+func (st *Stream) user() admission.User {
+	if names := st.caller[wire.ConnectionKey]; len(names) > 0 {
+		return admission.User{Kind: admission.Connection, Name: names[0]}
+	}
+	return admission.UserOf(wire.Principal(st.caller), uint64(st.ID.Session))
 }
 
 // chargeState updates the charge for the StreamState of a handler that has blocked. Measuring takes

@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"strconv"
 	"time"
 
 	"google.golang.org/grpc/metadata"
@@ -29,7 +28,7 @@ type Arrival struct {
 func (a *App) describeCall(ctx context.Context, m *Method, caller metadata.MD, from Arrival) *locks.Call {
 	c := &locks.Call{Sheddable: from.Sheddable}
 	if from.Connection != 0 && wire.Principal(caller) == "" { // every unverified read names its connection
-		c.User = admission.User{Kind: admission.Connection, Name: strconv.FormatUint(uint64(from.Connection), 10)}
+		c.User = admission.ForwardedUser(from.Connection)
 	} else {
 		c.User = admission.UserOf(wire.Principal(caller), uint64(from.Session)) // the server has verified it
 	}

@@ -69,9 +69,11 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 		caller = maps.Clone(caller)
 		delete(caller, wire.PrincipalKey) // a handler that passes its metadata on has its own principal
 	}
-	if _, ok := caller[wire.MessageKey]; ok { // nor does it pass on this key
-		caller = maps.Clone(caller)
-		delete(caller, wire.MessageKey)
+	for _, key := range [...]string{wire.MessageKey, wire.ConnectionKey} { // nor does it pass on these
+		if _, ok := caller[key]; ok {
+			caller = maps.Clone(caller)
+			delete(caller, key)
+		}
 	}
 	if md, ok := metadata.FromIncomingContext(ctx); ok { // a read-only handler also sees the RPC's
 		maps.Copy(md, caller)

@@ -2,7 +2,6 @@ package member
 
 import (
 	"log/slog"
-	"strconv"
 	"strings"
 	"time"
 
@@ -31,14 +30,13 @@ func (cl *clients) ownAccount(s orderstate.Session) *admission.Account {
 	return cl.m.Executor.Ledger.AccountOf("", uint64(s), nil)
 }
 
-// readerAccount returns the account for an anonymous or unverified read. Stock clients share a
-// forwarding session, so one without credentials could otherwise keep all others from reading.
-func (cl *clients) readerAccount(info *sessionInfo, connection uint32) *admission.Account {
+// connectionAccount returns the account for an anonymous or unverified read or stream. Stock
+// clients share a forwarding session, so one of them could otherwise use up the share of all.
+func (cl *clients) connectionAccount(info *sessionInfo, connection uint32) *admission.Account {
 	if !info.forwarding || connection == 0 {
 		return info.own
 	}
-	name := strconv.FormatUint(uint64(connection), 10)
-	return cl.m.Executor.Ledger.Account(admission.User{Kind: admission.Connection, Name: name})
+	return cl.m.Executor.Ledger.Account(admission.ForwardedUser(connection))
 }
 
 // admit charges a request to its user, or returns an error if it exceeds the user's share. info is
@@ -80,8 +78,8 @@ func (cl *clients) accountOf(r *Request, info *sessionInfo, claimed string) *adm
 	switch {
 	case info == nil: // the request is about to be rejected
 		return cl.ownAccount(0)
-	case claimed == "" && r.SeqNum == 0:
-		return cl.readerAccount(info, r.connection)
+	case claimed == "" && r.SeqNum == 0, claimed == "" && r.streaming:
+		return cl.connectionAccount(info, r.connection)
 	case claimed == "":
 		return info.own
 	case info.verified != nil && info.verified.User.Name == claimed:
