@@ -16,13 +16,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/retry"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // maxOneWayBytes limits an encoded call. Every callee accepts a request of that size.
-const maxOneWayBytes = wire.MinMessageLimit - 64
+const maxOneWayBytes = 1<<20 - 64
 
 // EncodeCall returns the value of the row for a call that a handler makes now.
 func EncodeCall(call *pb.OneWayCall) ([]byte, error) {
