@@ -4,6 +4,7 @@
 
 (cd bench && $GOTEST -race ./...)
 (cd examples && $GOTEST -race ./...)
+(cd test/compat/etcdapi && $GOTEST -race ./...)
 (cd test/system/examples && $GOTEST -race ./...)
 (cd test && $GOTEST -race -timeout 60m ./sim/... ./model/... ./arch/...)
 UNDERSTUDY_LOAD=crowded $GOTEST -race -timeout 60m ./replica

@@ -9,5 +9,6 @@
 (cd test && $GOTEST -race -count=1 ./system/chaos)
 others=$(go -C test list ./system/... ./compat/... ./harness/... | grep -v '/system/chaos$')
 (cd test && $GOTEST -race -count=1 $others)
+(cd test/compat/etcdapi && $GOTEST . ./cmd/check)
 (cd examples && $GOTEST ./...)
 (cd test/system/examples && $GOTEST ./...)
