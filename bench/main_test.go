@@ -15,7 +15,7 @@ func TestCommandLine(t *testing.T) {
 		"calls -window 0s", "calls -replicas 0", "calls -request 10", "calls -delay -1ms", "calls -bound -1s",
 		"calls -deadline -1s", "calls more", "bench -rounds 0",
 		"peers -window 0s", "peers -systems plain", "scale -bound 0s", "scale more", "streams -rounds 0",
-		"failover -runs -1", "failover -peers paxos", "defaults -only cpu,more",
+		"failover -runs -1", "failover -peers paxos", "defaults -only cpu,more", "stock -only more",
 		"revisions -base=", "revisions -rounds 5", "revisions -callers x", "revisions -limit 0", "revisions -kills 5",
 		"server", "server paxos", "server plain -groups 0",
 		"client", "client plain", "client plain -servers x -sessions 0",

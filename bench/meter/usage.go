@@ -54,21 +54,30 @@ func (m *Meter) Include(pid int) {
 func (m *Meter) addChildren(u *Usage) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, pid := range m.children {
+	children, err := ReadCPU(m.children)
+	u.User += children.User
+	u.System += children.System
+	return err
+}
+
+// ReadCPU returns the total CPU time of other processes, in steps of 10 ms. It needs Linux.
+func ReadCPU(pids []int) (Usage, error) {
+	var u Usage
+	for _, pid := range pids {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 		if err != nil {
-			return err
+			return Usage{}, err
 		}
 		// utime and stime are the 12th and 13th fields after the name, which may contain spaces.
 		fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
 		var user, system time.Duration
 		if _, err := fmt.Sscan(strings.Join(fields[min(11, len(fields)):], " "), &user, &system); err != nil {
-			return fmt.Errorf("read the CPU time of process %d: %w", pid, err)
+			return Usage{}, fmt.Errorf("read the CPU time of process %d: %w", pid, err)
 		}
 		u.User += user * time.Second / userHZ
 		u.System += system * time.Second / userHZ
 	}
-	return nil
+	return u, nil
 }
 
 // Since returns the consumption between two readings.

@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -16,20 +17,41 @@ import (
 // Stock prints the cost of stock clients as name=value lines.
 func Stock(args []string, out, errOut io.Writer) error {
 	cfg := measure.ShortPlan()
-	kills := 15
+	kills := 7
+	only := ""
+	etcd := &etcdComparison{out: out, progress: errOut}
 	err := cli.Parse("stock", args, errOut, func(f *flag.FlagSet) {
 		f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of measurement windows per system")
 		f.DurationVar(&cfg.Window, "window", cfg.Window, "duration of one measurement window")
 		f.IntVar(&kills, "kills", kills, "number of failovers per client; 0 skips them")
+		f.StringVar(&only, "only", "", "measure only this `part`: etcd or counter")
+		f.DurationVar(&etcd.window, "etcd-window", 600*time.Millisecond, "replaces -window in the part etcd")
+		f.StringVar(&etcd.baseProgram, "base-program", "",
+			"another `binary` of test/compat/etcdapi/cmd/variants, with which to compare the gets")
 	}, func() error {
-		return cli.ErrorIf(cfg.Rounds < 1 || cfg.Window <= 0 || kills < 0,
-			"-rounds and -window must be positive, and -kills must not be negative")
+		if !slices.Contains([]string{"", "etcd", "counter"}, only) {
+			return fmt.Errorf("-only: there is no part %q", only)
+		}
+		return cli.ErrorIf(cfg.Rounds < 1 || cfg.Window <= 0 || etcd.window <= 0 || kills < 0,
+			"-rounds and the windows must be positive, and -kills must not be negative")
 	})
 	if err != nil {
 		return err
 	}
 	ctx, cancel := cli.Interruptible(time.Hour)
 	defer cancel()
+
+	if only != "counter" {
+		etcd.rounds = cfg.Rounds
+		etcd.kills = kills
+		if err := etcd.run(ctx); err != nil {
+			return err
+		}
+	}
+	if only == "etcd" {
+		return nil
+	}
+
 	if err := writeStockCPU(ctx, cfg, out, errOut); err != nil || kills == 0 {
 		return err
 	}
