@@ -117,14 +117,27 @@ func (o outcome) at(n int) string {
 	return fmt.Sprintf("%s at %v %.300s", e.text, e.at, e.note)
 }
 
+// minBatch is the number of calls or messages of a burst that must share a round trip on average. A
+// group that handles one per commit is thus too slow, although each delay is small.
+const minBatch = 64
+
+// roundTrips returns how many sequential round trips the messages of c may need. A client can wait
+// for its handler only between steps.
+func (c Call) roundTrips() int {
+	messages := c.usage().messages
+	steps := 2 + len(c.Client) + len(c.Handler) // with the request and the reply
+	return min(messages, steps+messages/minBatch)
+}
+
 // slack returns the delay that replication explains. It is far below a tick, and for a small call
 // below the library's timers, unless the primary is killed, memory is short or a link is slow.
 func (s Script) slack(c Call) time.Duration {
 	const roundTrip = time.Millisecond // of a replicated message, with some margin
 	const failover = 150 * time.Millisecond
-	slack := 10*time.Millisecond + time.Duration(c.usage().messages)*roundTrip
+	slack := 10*time.Millisecond + time.Duration(c.roundTrips())*roundTrip
 	for _, other := range s.Calls { // they share the connections' windows, and maybe a key
-		slack += time.Duration(other.Copies*(1+other.usage().bytes/(32*KiB))) * roundTrip
+		roundTrips := 1 + other.Copies/minBatch + other.Copies*other.usage().bytes/(32*KiB)
+		slack += time.Duration(roundTrips) * roundTrip
 	}
 	if s.Kill > 0 {
 		slack += failover
@@ -164,7 +177,8 @@ func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 	case codes.ResourceExhausted:
 		wasNotSent := strings.Contains(got.err.Error(), "understudy: the request has")
 		wasRejectedFirst := call.BadToken && isFromScript(want.err)
-		hadHeader := s.has("metadata") && status.Code(want.err) == codes.ResourceExhausted
+		setsHeader := s.has("metadata") || s.performs(ShowInHeader)
+		hadHeader := setsHeader && status.Code(want.err) == codes.ResourceExhausted
 		if wasNotSent && (wasRejectedFirst || hadHeader) {
 			return earlyReceiveLimit, s.mayExceedMaxRecv(max(call.Request, usageOf(call.Client).largest))
 		}

@@ -1,6 +1,7 @@
 package differential
 
 import (
+	"compress/flate"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -16,6 +17,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc/encoding/gzip"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/hang"
 )
@@ -34,6 +37,10 @@ var (
 var summary totals
 
 func TestMain(m *testing.M) {
+	// The default level would spend a tenth of the suite's time on searching random padding.
+	if err := gzip.SetLevel(flate.BestSpeed); err != nil {
+		panic(err)
+	}
 	code := hang.Run(m)
 	summary.print()
 	os.Exit(code)
@@ -61,6 +68,9 @@ func (t *totals) add(c *comparison, attempts int) {
 	t.coverage["multiplexed calls"] += int(c.got.multiplexed)
 	if c.script.Kill > 0 {
 		t.coverage["scripts with a kill"]++
+	}
+	if c.script.has(generatedInterceptor) {
+		t.coverage["scripts with a generated interceptor"]++
 	}
 	if c.script.transferTime() > time.Second {
 		t.coverage["scripts whose slow links may need over a second"]++

@@ -12,7 +12,8 @@
 // observe different things, gRPC does not define the script's outcome, and the suite draws another
 // script for the seed.
 //
-// The differences that replication makes inevitable are listed in [Inherent].
+// The differences that replication makes inevitable are listed in [Inherent], and those that a
+// later release could remove in [Limits].
 //
 //	script.go        what a script can express
 //	generate.go      scripts from seeds
@@ -20,6 +21,7 @@
 //	service.go       the handlers' half
 //	live.go          the handlers of live reads and of their publisher
 //	interceptors.go  the interceptors that a script can name
+//	program.go       generated server interceptors
 //	bandwidth.go     slow links, and the delay that they explain
 //	run.go           a script on plain gRPC, and on a group
 //	compare.go       the differences between two runs

@@ -60,6 +60,8 @@ func (g *generator) drawCalls() {
 		g.drawQueue()
 	case p < 25:
 		g.drawBurst()
+	case p < 40:
+		g.drawPipeline()
 	case p >= 850:
 		g.drawLiveReads()
 	default:
@@ -110,6 +112,18 @@ func (g *generator) drawBurst() {
 	c.Copies = max(2, min(total/(u.bytes+8*KiB*u.messages), 1100))
 	s.SmallMemory = g.percent(70)
 	s.Calls = []Call{c}
+}
+
+// drawPipeline draws a burst of small requests on one stream, whose handler answers each.
+func (g *generator) drawPipeline() {
+	count := 150 + g.IntN(100)
+	c := g.call(Bidi)
+	c.Client = []Step{{Op: Send, Size: g.IntN(100), Count: count}, {Op: CloseSend}}
+	c.Handler = []Step{{Op: Send, Size: g.IntN(100), Count: count, Answers: true}, {Op: Drain}}
+	if g.percent(75) { // a burst that follows the opening could share that commit
+		c.Client = slices.Insert(c.Client, 0, Step{Op: Pause, Count: 1})
+	}
+	g.script.Calls = []Call{c}
 }
 
 // drawLiveReads draws a live read and its publisher, and sometimes a third call.
@@ -373,6 +387,7 @@ func (g *generator) drawOptions() {
 		s.Kill = ticks*tick + time.Duration(1+g.IntN(pick(g, 500, 2000, 10_000)))*time.Microsecond
 	})
 	g.maybe(30, g.drawBandwidth)
+	g.drawProgram()
 }
 
 func (g *generator) drawCallOptions(i int) {

@@ -2,6 +2,7 @@ package differential
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -10,12 +11,15 @@ import (
 // A change to the generator, or to Script.isValid, must not silently stop testing a feature.
 func TestGeneratorCoversEveryFeature(t *testing.T) {
 	missing := map[string]bool{"queue": true, "overload": true, "server MaxRecv": true, "server MaxSend": true,
-		"slow link": true}
+		"slow link": true, "pipeline": true}
 	for name := range serverInterceptors {
 		missing["server "+name] = true
 	}
 	for name := range clientInterceptors {
 		missing["client "+name] = true
+	}
+	for _, a := range slices.Concat(actionsBefore, actionsAfter, []Action{AnswerRead}) {
+		missing["action "+string(a)] = true
 	}
 	combination := func(way Way, kind Kind, class Class, tables, kill bool) string {
 		return fmt.Sprintf("%s, %s, %s, tables=%t, kill=%t", way, kind, class, tables, kill)
@@ -47,10 +51,14 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 		for _, name := range s.ServerInterceptors {
 			delete(missing, "server "+name)
 		}
+		for _, a := range slices.Concat(s.Program.Before, s.Program.After) {
+			delete(missing, "action "+string(a))
+		}
 		delete(missing, "client "+s.ClientInterceptor)
 		for name, has := range map[string]bool{
 			"queue": s.isQueue(), "overload": s.isOverload(), "slow link": s.transferTime() > 10*tick,
 			"server MaxRecv": s.MaxRecv > 0, "server MaxSend": s.MaxSend > 0,
+			"pipeline": slices.ContainsFunc(s.Calls[0].Handler, func(step Step) bool { return step.Answers }),
 		} {
 			if has {
 				delete(missing, name)

@@ -138,6 +138,9 @@ func (s Script) isValid() bool {
 		if s.ClientInterceptor == "validator" && s.InnerClient && mayBeTooLarge { // the limit precedes the attempts
 			return false
 		}
+		if !s.definesProgram(c) {
+			return false
+		}
 		if c.Result.Panic && !s.has("recovery") {
 			return false
 		}

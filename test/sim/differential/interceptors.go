@@ -130,7 +130,11 @@ func (s Script) serverOptions() []grpc.ServerOption {
 		opts = append(opts, grpc.MaxSendMsgSize(s.MaxSend))
 	}
 	for i, name := range s.ServerInterceptors {
-		interceptor := serverInterceptors[name]()
+		newInterceptor := serverInterceptors[name]
+		if name == generatedInterceptor {
+			newInterceptor = s.programInterceptor
+		}
+		interceptor := newInterceptor()
 		unary := selector.UnaryServerInterceptor(interceptor.unary, scriptedMethods)
 		stream := selector.StreamServerInterceptor(interceptor.stream, scriptedMethods)
 		if i == 0 && s.OuterServer {

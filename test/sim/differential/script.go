@@ -36,6 +36,8 @@ type Script struct {
 	// by grpc.UnaryInterceptor and grpc.StreamInterceptor, which run before all chained ones.
 	ServerInterceptors []string `json:",omitempty"`
 	OuterServer        bool     `json:",omitempty"`
+	// Program runs where ServerInterceptors has the name "program".
+	Program Program `json:",omitzero"`
 	// ClientInterceptor is a key of clientInterceptors. It runs before the library's interceptors,
 	// or with InnerClient after them.
 	ClientInterceptor string `json:",omitempty"`
@@ -187,6 +189,9 @@ type Step struct {
 	Count int    `json:",omitempty"`
 	Name  string `json:",omitempty"`
 	Steps []Step `json:",omitempty"`
+
+	// Answers makes a handler's only Send step receive a request before each of its messages.
+	Answers bool `json:",omitempty"`
 }
 
 // String returns s as JSON, which is the format of the files in testdata.
@@ -200,6 +205,7 @@ func (s Script) String() string {
 
 func (s Script) clone() Script {
 	s.ServerInterceptors = slices.Clone(s.ServerInterceptors)
+	s.Program = Program{slices.Clone(s.Program.Before), slices.Clone(s.Program.After)}
 	s.Calls = slices.Clone(s.Calls)
 	for i := range s.Calls {
 		c := &s.Calls[i]

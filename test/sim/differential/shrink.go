@@ -32,6 +32,8 @@ func shrink(s Script, budget int, fails func(Script) bool) Script {
 func simplifications(s *Script) []func() {
 	edits := deletions(&s.Calls)
 	edits = append(edits, deletions(&s.ServerInterceptors)...)
+	edits = append(edits, deletions(&s.Program.Before)...)
+	edits = append(edits, deletions(&s.Program.After)...)
 	edits = append(edits,
 		reset(&s.Kill), reset(&s.Journals), reset(&s.SmallMemory), reset(&s.Cold), reset(&s.MaxRecv), reset(&s.MaxSend),
 		reset(&s.OuterServer), reset(&s.ClientInterceptor), reset(&s.InnerClient), reset(&s.Level),
