@@ -151,7 +151,7 @@ func (s Script) slack(c Call) time.Duration {
 	return slack + s.transferTime()
 }
 
-// excuse returns the inherent difference that explains why a call has failed on the group. What
+// excuse returns the listed difference that explains why a call has failed on the group. What
 // the client received before must still be right.
 func (c *comparison) excuse(i, copy int, want, got outcome) (Difference, bool) {
 	s := c.script
@@ -205,7 +205,7 @@ func (c *comparison) compareReplicas(i int) {
 	}
 }
 
-// checkSuccesses checks the state after some copies of a write have failed for an inherent reason.
+// checkSuccesses checks the state after some copies of a write have failed for a listed reason.
 // Each acknowledged copy must have had its effect once, and a rejected one none.
 func (c *comparison) checkSuccesses(i int) {
 	call := c.script.Calls[i]

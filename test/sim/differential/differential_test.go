@@ -173,7 +173,7 @@ func checkJSON(t *testing.T, text string) {
 		t.Fatal(err)
 	}
 	if !s.isValid() {
-		t.Fatal("the script is invalid, or depends on an inherent difference")
+		t.Fatal("the script is invalid, or depends on a listed difference")
 	}
 	c := check(t, s)
 	if c == nil {

@@ -25,6 +25,7 @@
 //	bandwidth.go     slow links, and the delay that they explain
 //	run.go           a script on plain gRPC, and on a group
 //	compare.go       the differences between two runs
-//	inherent.go      the differences that are allowed
+//	inherent.go      the inherent differences, and the scripts that avoid all listed ones
+//	limits.go        the other differences that are allowed
 //	shrink.go        a smaller script that still fails
 package differential

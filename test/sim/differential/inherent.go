@@ -7,47 +7,48 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/sizes"
 )
 
-// A Difference is a way in which a group cannot behave like a single gRPC server.
+// A Difference is a way in which a group does not behave like a single gRPC server. The suite
+// allows only those in [Inherent] and [Limits], and the documentation has the same lists. It either
+// excuses a difference when it compares two runs, or avoids it in its scripts.
 type Difference struct {
 	What, Why string
 }
 
-// Inherent lists all differences that the suite allows. The documentation has the same list. The
-// suite either excuses such a difference when it compares two runs, or avoids it in its scripts.
+// Inherent lists the differences that follow from this form of replication.
 var Inherent = []Difference{
-	replicatedContext, writesComplete, writesTakeTurns, readAhead, attempts, restart, entryReplica, overload,
-	unstoredReply, defaultTimeout, minimumLimits, sharedHeader, uncompressedWindow, lateSendLimit, addedResponse,
-	earlyReceiveLimit, repeatedRead,
+	deterministicHandler, replicatedContext, writesComplete, writesTakeTurns, changedWrite, failedAfterWrite,
+	readAhead, attempts, restart, entryReplica, waitForReady, overload, unstoredReply, sharedHeader,
 }
 
 var (
-	repeatedRead = Difference{
-		"While a library client cannot reach a backup, its unary read takes a second attempt. Interceptors before " +
-			"Understudy's see both, and a handler that was running when the connection failed runs again.",
-		"That backup could take over without the client, so the client repeats the read with a log entry.",
-	}
-	addedResponse = Difference{
-		"A server interceptor may change or drop a response of a read-only or a library client's stream. " +
-			"If it adds or delays one, the call fails with `Internal`.",
-		"After a failover, the client resumes by the numbers of the handler's responses.",
-	}
-	earlyReceiveLimit = Difference{
-		"The library client rejects a request that it knows to exceed the server's receive limit, " +
-			"so no later interceptor can reject it first or set its header.",
-		"A message above the limit would end the session's stream, which other calls share.",
+	deterministicHandler = Difference{
+		"A replicated handler must be [deterministic](determinism.md), and starts goroutines with " +
+			"`understudy.Go`. Its panic fails the call, not the process.",
+		"Every replica runs it, so a crash would stop them all.",
 	}
 	replicatedContext = Difference{
-		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of interceptors.",
+		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of " +
+			"interceptors.",
 		"Backups run the handler without the RPC.",
 	}
 	writesComplete = Difference{
-		"A unary write that has started runs to its end, even if the client cancels it. " +
-			"A primary-only one ends at its deadline.",
+		"A unary write that has started runs to its end, even if the client cancels it. A primary-only one " +
+			"ends at its deadline.",
 		"All replicas must reach the same state.",
 	}
 	writesTakeTurns = Difference{
-		"A slow unary handler delays the calls that need its keys.",
+		"A slow unary write delays the calls that need its keys.",
 		"The log has one order.",
+	}
+	changedWrite = Difference{
+		"A server interceptor must not change the request or the replicated metadata of a library client's " +
+			"write, and neither must a client interceptor after Understudy's.",
+		"Backups execute the bytes that the client sent them.",
+	}
+	failedAfterWrite = Difference{
+		"If a server interceptor fails a successful write with `Unavailable` or `ResourceExhausted`, the " +
+			"caller receives `Unknown`.",
+		"Those codes promise that a call was not executed.",
 	}
 	readAhead = Difference{
 		"Server interceptors check a message of an ordered stream when it arrives, not when the handler " +
@@ -55,54 +56,42 @@ var (
 		"No replica may log a message that the primary would reject.",
 	}
 	attempts = Difference{
-		"After a failover, server interceptors see a call again. " +
-			"Client interceptors after Understudy's see attempts, which never run a write twice.",
+		"After a failover, server interceptors see a call again. Client interceptors after Understudy's see " +
+			"attempts, which never run a write twice.",
 		"Each attempt is an RPC.",
 	}
 	restart = Difference{
-		"After a failover, a read-only or primary-only handler and an unfinished side effect start again. " +
-			"A read-only stream that cannot resume fails with `Unavailable`.",
+		"After a failover, a read-only or primary-only handler and an unfinished side effect start again. A " +
+			"read-only stream that cannot resume fails with `Unavailable`.",
 		"They ran only on the lost primary.",
 	}
 	entryReplica = Difference{
 		"A stock client's open calls fail when its entry replica dies.",
 		"Its connection breaks, as it does with any server.",
 	}
+	waitForReady = Difference{
+		"A library client's call waits for an unreachable group, as with `grpc.WaitForReady`.",
+		"The client cannot tell an outage from a failover.",
+	}
 	overload = Difference{
-		"Near the memory limit, or if it would finish too late, a call waits or fails with `ResourceExhausted`.",
+		"Near the memory limit, or if it would finish too late, a call waits or fails with " +
+			"`ResourceExhausted`.",
 		"A load that exhausts one replica would exhaust them all.",
 	}
 	unstoredReply = Difference{
-		"If the primary dies while unread replies exceed their share of memory, " +
-			"some executed calls fail with `Internal`.",
+		"If the primary dies while unread replies exceed their share of memory, some executed calls fail with" +
+			" `Internal`.",
 		"A backup must execute every entry, and cannot keep replies without bound.",
 	}
-	defaultTimeout = Difference{
-		"A unary call without a deadline fails after 30 s.",
-		"It would otherwise wait forever for a group that is down.",
-	}
-	uncompressedWindow = Difference{
-		"A stream's flow-control window counts messages before compression.",
-		"Replicas keep the uncompressed messages.",
-	}
-	lateSendLimit = Difference{
-		"An ordered handler's `Send` succeeds even if the message exceeds the server's send limit, and so does " +
-			"that of a stock client's forwarded stream. The call then fails as in gRPC.",
-		"The handler runs on replicas that do not have the RPC.",
-	}
 	sharedHeader = Difference{
-		"A unary handler gets no error if it sets a header that an interceptor has sent, " +
-			"and it cannot select a compressor.",
+		"A unary handler gets no error if it sets a header that an interceptor has sent, and it cannot select" +
+			" a compressor.",
 		"Backups run the handler without the RPC, and must get the same result.",
-	}
-	minimumLimits = Difference{
-		"`Serve` rejects a server whose message size limits are below 1 MiB.",
-		"The library's own messages pass through the same server.",
 	}
 )
 
 // isValid reports whether s is a program that a group accepts, that gRPC gives a meaning, and that
-// avoids the inherent differences which compare does not excuse.
+// avoids the listed differences which compare does not excuse.
 func (s Script) isValid() bool {
 	if len(s.Calls) == 0 || len(s.Calls) > maxCalls || s.dependsOnBandwidth() {
 		return false
