@@ -68,8 +68,8 @@ var (
 	}
 	forwardedRead = Difference{
 		"A [stock client's read](../guides/stock-reads.md#limits) can pass the stats handlers of two " +
-			"replicas. It lacks the context values of tap handlers and HTTP middleware. With credentials such as " +
-			"ALTS, it fails if an interceptor adds a value.",
+			"replicas. It lacks the context values of tap handlers and HTTP middleware. With those or with " +
+			"credentials such as ALTS, it fails if an interceptor adds a value.",
 		"The primary runs the read, and only metadata, addresses and certificates are forwarded.",
 	}
 	sessionStreams = Difference{

@@ -114,59 +114,70 @@ func TestSubscribersReplaceTheirHalfOpenRPCs(t *testing.T) {
 	})
 }
 
+// serveHTTP starts one replica, whose gRPC server also serves behind HTTP middleware.
+func serveHTTP(
+	t *testing.T, register func(grpc.ServiceRegistrar), middleware func(http.Handler) http.Handler,
+	opts ...grpc.ServerOption,
+) (web *http.Server, viaHTTP, direct *grpc.ClientConn) {
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	network := simnet.New()
+	listen := func() net.Listener {
+		lis, err := network.Listen("replica")
+		must(err)
+		return lis
+	}
+	dial := func(lis net.Listener) *grpc.ClientConn {
+		conn, err := grpc.NewClient(fmt.Sprint("passthrough:///", lis.Addr()),
+			grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithContextDialer(network.Dialer("client")))
+		must(err)
+		t.Cleanup(func() { _ = conn.Close() })
+		return conn
+	}
+
+	began := time.Now()
+	r, err := replica.New(t.Context(), "queue", replica.Tables(jobs), replica.WithStore(memory.NewStore()),
+		replica.WithName("replica"), replica.WithMinInSync(1), replica.WithStockClients(userOf),
+		replica.WithPeerListener(listen(), nil, nil), replica.WithInsecurePeers(),
+		replica.WithPeerDialer(network.Dialer("replica")), replica.WithLogger(slog.New(slog.DiscardHandler)),
+		replica.WithClock(func() time.Duration { return time.Since(began) }))
+	must(err)
+	s := grpc.NewServer(append(interceptor.ServerOptions(r), opts...)...)
+	register(r.Registrar(s))
+	grpcListener := listen()
+	served := make(chan error, 1)
+	go func() { served <- r.Serve(t.Context(), s, grpcListener) }()
+	t.Cleanup(func() { must(<-served) })
+	must(r.Ready(t.Context()))
+
+	web = &http.Server{Handler: middleware(s), Protocols: new(http.Protocols)}
+	web.Protocols.SetUnencryptedHTTP2(true)
+	webListener := listen()
+	go func() { _ = web.Serve(webListener) }() // it ends with ErrServerClosed
+	t.Cleanup(func() { _ = web.Close() })
+
+	return web, dial(webListener), dial(grpcListener)
+}
+
 func TestHTTPShutdownEndsItsStreamsAndWaitingCalls(t *testing.T) {
 	run(t, func(t *testing.T) {
-		must := func(err error) {
-			t.Helper()
-			if err != nil {
-				t.Fatal(err)
-			}
-		}
-		network := simnet.New()
-		listen := func() net.Listener {
-			lis, err := network.Listen("replica")
-			must(err)
-			return lis
-		}
-		dial := func(lis net.Listener) *grpc.ClientConn {
-			conn, err := grpc.NewClient(fmt.Sprint("passthrough:///", lis.Addr()),
-				grpc.WithTransportCredentials(insecure.NewCredentials()),
-				grpc.WithContextDialer(network.Dialer("client")))
-			must(err)
-			t.Cleanup(func() { _ = conn.Close() })
-			return conn
-		}
+		web, viaHTTP, direct := serveHTTP(t, registerJobFeed, func(h http.Handler) http.Handler { return h })
 
-		began := time.Now()
-		r, err := replica.New(t.Context(), "queue", replica.Tables(jobs), replica.WithStore(memory.NewStore()),
-			replica.WithName("replica"), replica.WithMinInSync(1), replica.WithStockClients(replica.Anonymous),
-			replica.WithPeerListener(listen(), nil, nil), replica.WithInsecurePeers(),
-			replica.WithPeerDialer(network.Dialer("replica")), replica.WithLogger(slog.New(slog.DiscardHandler)),
-			replica.WithClock(func() time.Duration { return time.Since(began) }))
-		must(err)
-		s := grpc.NewServer(interceptor.ServerOptions(r)...)
-		registerJobFeed(r.Registrar(s))
-		grpcListener := listen()
-		served := make(chan error, 1)
-		go func() { served <- r.Serve(t.Context(), s, grpcListener) }()
-		t.Cleanup(func() { must(<-served) })
-		must(r.Ready(t.Context()))
-
-		web := &http.Server{Handler: s, Protocols: new(http.Protocols)}
-		web.Protocols.SetUnencryptedHTTP2(true)
-		webListener := listen()
-		go func() { _ = web.Serve(webListener) }() // it ends with ErrServerClosed
-		defer web.Close()
-
-		subscriber, _ := subscribeToJobs(t.Context(), dial(webListener), "")
-		waiter := callAsAda(dial(webListener), take)
-		direct := dial(grpcListener)
+		subscriber, _ := subscribeToJobs(t.Context(), viaHTTP, "")
+		waiter := callAsAda(viaHTTP, take)
 		directSubscriber, _ := subscribeToJobs(t.Context(), direct, "")
 		time.Sleep(time.Second)
 
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
-		must(web.Shutdown(ctx))
+		if err := web.Shutdown(ctx); err != nil {
+			t.Fatal(err)
+		}
 		expect(t, outcome(testservice.Receive(subscriber)), "Unavailable")
 		expect(t, <-waiter, "Unavailable")
 

@@ -31,7 +31,7 @@ func (r recorder) ApplyWrite(write []byte) error {
 	return nil
 }
 
-// The entry replica is the primary, and runs a stream itself if the stream needs context values.
+// The entry replica is the primary. The stream runs with and without context values.
 func TestStreamsRevealNoUnreplicatedWrites(t *testing.T) {
 	for _, metadata := range [][]string{nil, {"user", "ada"}} {
 		t.Run("", func(t *testing.T) {

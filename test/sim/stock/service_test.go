@@ -156,7 +156,7 @@ func authenticateStream(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo,
 	if err != nil {
 		return err
 	}
-	if userOf(ctx) != "" {
+	if userOf(ctx) != userOf(ss.Context()) {
 		ss = authenticatedStream{ss, ctx}
 	}
 	return next(srv, ss)

@@ -63,8 +63,8 @@ func (s *Server) describeStock(
 		r.Caller = withValues(r.Caller, wire.GroupKey, r.Group)
 	}
 	if m.ReadOnly {
-		s.describeRead(ctx, m, &r, unverified)
-		return r, nil
+		err = s.describeRead(ctx, m, &r, unverified)
+		return r, err
 	}
 	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
 		r.Metadata = withValues(nil, m.MetadataEntry(), r.Caller[m.MetadataEntry()]...)
@@ -148,10 +148,10 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 		return nil, errInterceptorChanged(m.Name)
 	}
 	c.compared.Store(true)
-	if m.ReadOnly {
-		if ctx != c.rpc {
-			return nil, errValuesNotForwarded
-		}
+	if m.ReadOnly && ctx != c.rpc {
+		return nil, errValuesNotForwarded
+	}
+	if c.unverified {
 		ctx = context.WithValue(ctx, stockRPCKey{}, c.rpc)
 	}
 

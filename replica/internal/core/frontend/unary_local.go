@@ -22,7 +22,7 @@ type localCarrier struct{ server *Server }
 
 func (c localCarrier) config() *Config { return &c.server.config }
 
-// size is 0 for a write, because the stock client's call is charged for the same memory. That of a
+// size is normally 0, because the stock client's call is charged for the same memory. An unverified
 // read is charged to its connection, so the attempt must count against the principal's share.
 func (localCarrier) size(ctx context.Context, request int) int {
 	if ctx.Value(stockRPCKey{}) == nil {
@@ -73,7 +73,8 @@ func (s *Server) ServeLocal(ctx context.Context, method string, request []byte, 
 func (s *Server) CloseLocal() { s.localWorkers.Close() }
 
 // localCall is an attempt that ServeLocal serves. It is also its own grpc.ServerTransportStream,
-// and its own context, which ends with the stock client's. Only a read has that one's values.
+// and its own context, which ends with the stock client's. Only an unverified read has that one's
+// values.
 type localCall struct {
 	call
 	response

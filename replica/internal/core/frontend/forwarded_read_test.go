@@ -1,0 +1,39 @@
+package frontend
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+)
+
+// unverifiedStream is the RPC of a read that no interceptor has seen.
+type unverifiedStream struct{ grpc.ServerStream }
+
+func (unverifiedStream) Context() context.Context {
+	md := metadata.Pairs(forward.ReaderKey, forward.Reader{Unverified: true}.Encode())
+	return metadata.NewIncomingContext(context.Background(), md)
+}
+
+// The entry replica skips the interceptors of a read, and the primary skips those of a write. The
+// members of a group agree on which methods are read-only, but two shards need not.
+func TestForwardedReadIsNeverExecutedAsAWrite(t *testing.T) {
+	t.Parallel()
+	s := new(Server)
+
+	ordered := &call{header: wire.Header{SeqNum: 1}}
+	if _, err := s.serveForwardedRead(t.Context(), ordered, nil, nil); !errors.Is(err, errNotReadOnly) {
+		t.Errorf("the unary call returned %v, want %v", err, errNotReadOnly)
+	}
+
+	stream := &serverStream{ServerStream: unverifiedStream{}, method: new(executor.Method)}
+	if err := s.serveForwardedStream(nil, stream); !errors.Is(err, errNotReadOnly) {
+		t.Errorf("the stream returned %v, want %v", err, errNotReadOnly)
+	}
+}
