@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -330,9 +331,24 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 			if cl.ctx.Err() != nil {
 				return v, ErrClosed
 			}
-			return v, errCanceled(c.maybeExecuted, cl.diagnose())
+			return v, errCanceled(c.maybeExecuted, c.diagnose())
 		}
 	}
+}
+
+// diagnose describes what the call was waiting for.
+func (c *call) diagnose() string {
+	c.session.client.mu.Lock()
+	defer c.session.client.mu.Unlock()
+	return c.diagnoseLocked()
+}
+
+func (c *call) diagnoseLocked() string {
+	group := c.session.client.diagnoseLocked()
+	if c.stream == nil || c.stream.rejection == nil {
+		return group
+	}
+	return fmt.Sprintf("the primary had no room to resume the stream: %v; %s", c.stream.rejection, group)
 }
 
 func (c *call) prepareRetry(p *prepared) {

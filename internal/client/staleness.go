@@ -19,7 +19,7 @@ func (c *call) isStale() bool { return c.stream != nil && c.stream.staleErr != n
 // primary rejects, because they miss the writes of other calls while they retry.
 func (s *session) confirmReads() {
 	for c := range s.calls.reads {
-		if !c.stream.isRejected {
+		if c.stream.rejection == nil {
 			c.stream.unconfirmed = 0
 		}
 	}
@@ -39,14 +39,14 @@ func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.calls.reads {
 			st := c.stream
-			if !mayBeDelayed || st.isRejected || st.unconfirmed <= tickInterval { // a ping must still become due
+			if !mayBeDelayed || st.rejection != nil || st.unconfirmed <= tickInterval { // a ping must still become due
 				st.unconfirmed += elapsed
 			}
 			hasReads = true
 			needsPing = needsPing || st.unconfirmed > tickInterval
 
 			if timeout := cl.stalenessTimeout(); st.unconfirmed >= timeout {
-				st.staleErr = errStale(c.Method, timeout, cl.diagnoseLocked())
+				st.staleErr = errStale(c.Method, timeout, c.diagnoseLocked())
 				c.cancelAttempt()
 			}
 		}

@@ -189,6 +189,7 @@ func TestRejectedLiveReadDoesNotStayStale(t *testing.T) {
 		select {
 		case err := <-results[rejected[0]]:
 			wantStatus(t, err, codes.Unavailable)
+			wantErrorText(t, err, "memory share exceeded")
 		case <-time.After(42 * time.Second):
 			t.Error("the subscriber has received neither the event nor an error")
 		}

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
@@ -20,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -162,6 +164,39 @@ func serveHTTP(
 	t.Cleanup(func() { _ = web.Close() })
 
 	return web, dial(webListener), dial(grpcListener)
+}
+
+func TestSubscriberThatCannotResumeNamesTheShare(t *testing.T) {
+	run(t, func(t *testing.T) {
+		limitBackups := func(name string) []replica.Option {
+			if name == "replica0" {
+				return nil
+			}
+			return []replica.Option{replica.WithMemoryLimit(16 << 20)}
+		}
+		c := understudytest.New(t, 3, registerJobFeed, understudytest.Tables(jobs),
+			understudytest.EachReplica(limitBackups),
+			understudytest.ClientOptions(transport.WithDefaultTimeout(time.Second)))
+		conn := c.Dial("gateway")
+		ctx := metadata.AppendToOutgoingContext(t.Context(), "padding", strings.Repeat("x", 1<<20))
+
+		ended := make(chan error, 10)
+		for range cap(ended) {
+			stream, got := subscribeToJobs(ctx, conn, "")
+			expect(t, got, "")
+			go func() { ended <- stream.RecvMsg(new(wrapperspb.StringValue)) }()
+		}
+
+		c.Kill(0)
+		select {
+		case err := <-ended:
+			if !strings.Contains(fmt.Sprint(err), "memory share exceeded") {
+				t.Errorf("got %v, want an error that names the share", err)
+			}
+		case <-time.After(5 * time.Second):
+			t.Error("all subscribers fit the share")
+		}
+	})
 }
 
 func TestHTTPShutdownEndsItsStreamsAndWaitingCalls(t *testing.T) {
