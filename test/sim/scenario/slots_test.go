@@ -348,6 +348,11 @@ func TestSlotsLimitStreamsWithoutKey(t *testing.T) {
 		edit.wantCode(codes.Aborted)
 		a.want(rowsGet, "other", "", "12.") // the cleanup has waited for a key that did not move
 
+		// Without an open stream, a move does not wait for the calls of other slots.
+		wait = a.start(rowsRun, "other", "sleep:1s", "12.")
+		mustSucceed(t, a.cedeWithin(200*time.Millisecond, slotsOf("third", 2), b))
+		wait()
+
 		a.open(a.conn, rowsEdit, "k").send("add:1").wantCode(codes.FailedPrecondition)
 		b.open(b.conn, rowsEdit, "k").send("add:1").want("1")
 		a.wantEqualReplicas()
@@ -459,7 +464,7 @@ func TestSlotsInstallIsAllOrNothing(t *testing.T) {
 		for _, invalid := range [][]*pb.SlotChunk{
 			chunks[:last], chunks[1:], {chunks[0], chunks[last]},
 			{chunks[0], {Index: 1, Data: []byte("\x0a\x01x"), Last: true}},
-			{chunks[0], {Index: 1, Data: make([]byte, 2<<20), Last: true}},
+			{chunks[0], {Index: 1, Data: make([]byte, 5<<20), Last: true}},
 			{{Slots: []*pb.Slot{{Id: slot.Count, Generation: 2, To: b.name}}, Last: true}},
 		} {
 			wantStatus(t, b.install(invalid), codes.InvalidArgument)
