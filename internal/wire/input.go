@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -88,6 +89,11 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 // rejectionTag starts the result of Rejection, as a field with the third-highest valid number.
 var rejectionTag = protowire.AppendTag(nil, headerField-2, protowire.BytesType)
 
+// maxRejectionText limits the text that ParseRejection returns, in bytes. Any client can send a
+// Rejection, and its text returns in a trailer. gRPC closes a connection whose trailer is too
+// large, and other clients may share that connection.
+const maxRejectionText = 1 << 10
+
 // Rejection returns what a client or an entry replica sends in place of a message that the server
 // rejects with err. As in gRPC, the call must fail only when the handler receives that message:
 // after the earlier ones, and at the same point on every replica.
@@ -114,5 +120,7 @@ func ParseRejection(message []byte) error {
 	if len(value) == 0 || codes.Code(value[0]) == codes.OK {
 		return status.Error(codes.InvalidArgument, "understudy: the request begins with a reserved field")
 	}
-	return status.Error(codes.Code(value[0]), string(value[1:]))
+
+	text := string(value[1:min(len(value), 1+maxRejectionText)])
+	return status.Error(codes.Code(value[0]), strings.ToValidUTF8(text, "?"))
 }

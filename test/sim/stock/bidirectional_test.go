@@ -14,11 +14,13 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -35,6 +37,7 @@ type board struct {
 const (
 	boardPost     = "/stock.Board/Post"
 	boardPostEach = "/stock.Board/PostEach"
+	boardAwait    = "/stock.Board/Await"
 	boardEcho     = "/stock.Board/Echo"
 	boardWatch    = "/stock.Board/Watch"
 )
@@ -42,6 +45,7 @@ const (
 var boardDesc = testservice.Describe("stock.Board",
 	testservice.Unary("Post", board.post),
 	testservice.Streaming[board, text, text]("PostEach", true, true, board.postEach),
+	testservice.Streaming[board, text, text]("Await", true, true, board.await),
 	testservice.Streaming[board, text, text]("Echo", true, true, board.echo).ReadOnly(),
 	testservice.Streaming[board, text, text]("Watch", true, true, board.watch).ReadOnly())
 
@@ -75,6 +79,35 @@ func (board) echo(s grpc.ServerStream) error {
 		if err := testservice.Send(s, request); err != nil {
 			return err
 		}
+	}
+}
+
+// await answers each letter once it has a notice. When the call ends, it posts the notice "z".
+func (board) await(s grpc.ServerStream) error {
+	ctx := s.Context()
+	letter := new(wrapperspb.StringValue)
+	understudy.StreamState(ctx, letter)
+	defer notices.Put(ctx, "z", wrapperspb.String("z"))
+
+	for {
+		if letter.Value == "" {
+			if err := s.RecvMsg(letter); err != nil {
+				return err
+			}
+		}
+
+		err := understudy.Wait(ctx, 0, func() bool {
+			_, found := notices.Get(ctx, letter.Value)
+			return found
+		})
+		if err != nil {
+			return err
+		}
+
+		if err := s.SendMsg(letter); err != nil {
+			return err
+		}
+		letter.Reset()
 	}
 }
 
@@ -345,4 +378,52 @@ func TestAnonymousConnectionsHaveSeparateSharesForStreams(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The handlers wait through a checkpoint. A keyed write wakes one, as does the other's cleanup.
+func TestStreamWithoutKeyWaitsThroughAJoin(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newBoards(t, board{}, understudytest.ReplicaOptions(replica.WithKey(boardPost, "value")))
+		conn := c.DialStock("client", []int{1})
+		leaving := c.DialStock("leaving", []int{1})
+		s := open(t, conn, boardAwait)
+		_ = testservice.Send(s, "a")                                // Receive returns the status
+		_ = testservice.Send(open(t, leaving, boardAwait), "never") // its cleanup is checked below
+		time.Sleep(time.Second)
+
+		c.Start(c.AddReplica())
+		c.AwaitInSync(4)
+		if err := c.Replica(0).Handover(t.Context(), "replica3"); err != nil {
+			t.Fatal(err)
+		}
+		expect(t, invoke(t.Context(), conn, boardPost, wrapperspb.String("a")), "0")
+		expect(t, outcome(testservice.Receive(s)), "a")
+
+		c.Kill(3)
+		time.AfterFunc(5*time.Second, func() { _ = leaving.Close() })
+		expect(t, exchange(s, "z"), "z")
+	})
+}
+
+// Each invalid byte of a status takes nine in a trailer. If a client could choose so large a
+// status, gRPC would close the forwarding connection, which other clients share.
+func TestForgedRejectionEndsOnlyItsOwnStream(t *testing.T) {
+	run(t, func(t *testing.T) {
+		field, kind, _ := protowire.ConsumeTag(wire.Oversized(2, 1))
+		value := append([]byte{byte(codes.NotFound)}, strings.Repeat("\xff", 3<<20)...)
+		forged := new(emptypb.Empty)
+		forged.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, field, kind), value))
+
+		c := newBoards(t, board{})
+		bystander := openBriefly(t, c.DialStock("bystander", []int{1}), boardWatch)
+		expect(t, exchange(bystander, "a"), "")
+
+		hostile := openBriefly(t, c.DialStock("hostile", []int{1}), boardPostEach)
+		_ = hostile.SendMsg(forged) // Receive returns the status
+		time.Sleep(10 * time.Millisecond)
+		if got := exchange(bystander, "b"); got != "" {
+			t.Fatalf("another client's stream has ended with %s", got)
+		}
+		expect(t, outcome(testservice.Receive(hostile)), "NotFound")
+	})
 }
