@@ -182,8 +182,10 @@ func (r *Replica) Handover(ctx context.Context, to string) error {
 // hands over to this replica, which is how to roll out a release that changes replies on purpose.
 // Read-only streams that were open before a promotion end with DataLoss.
 //
-// Promote returns nil once the replica serves calls. If ctx ends first, the error wraps its cause
-// and the quarantine applies again. It may be called concurrently with any method.
+// Promote returns nil once the replica serves calls. With topics, the calls that wait for a side
+// effect or a nested call must finish before that. If ctx ends first, the error wraps its cause. A
+// replica that is elected and has executed its log then completes the promotion by itself; for any
+// other the quarantine applies again. Promote may be called concurrently with any method.
 func (r *Replica) Promote(ctx context.Context, force bool) error {
 	return r.node.Promote(ctx, force)
 }

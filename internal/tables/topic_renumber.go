@@ -43,24 +43,20 @@ func (s *DB) recordAppend(r record, entry uint64) {
 }
 
 // RenumberEvents moves the events that were appended after the given log entry to numbers above
-// lostUpTo, so that their old positions become invalid. It may also move some earlier events. It
-// skips the keys for which isLocked is true, and returns how many of those have such events.
+// lostUpTo, so that their old positions become invalid. It may also move some earlier events.
+// It includes the slots that the group does not own, because suspended ones are served again later.
 //
-// No other writer may run concurrently.
-func (s *DB) RenumberEvents(entry, lostUpTo uint64, isLocked func(key string) bool) (skipped int) {
+// No transaction that writes a topic may be open.
+func (s *DB) RenumberEvents(entry, lostUpTo uint64) {
 	for row := range s.All(s.catalog.IsCounterTable) {
 		counter := new(pb.TopicCounter)
-		if !row.IsIn(s.Owned()) || proto.Unmarshal(row.Value, counter) != nil {
+		if proto.Unmarshal(row.Value, counter) != nil {
 			continue
 		}
 
 		table := strings.TrimSuffix(row.Table, CounterSuffix)
 		numbers := s.findAppended(table, row.Key, counter, entry)
 		if len(numbers) == 0 {
-			continue
-		}
-		if isLocked(row.Key) {
-			skipped++
 			continue
 		}
 
@@ -72,7 +68,6 @@ func (s *DB) RenumberEvents(entry, lostUpTo uint64, isLocked func(key string) bo
 		row.Value, _ = proto.Marshal(counter) // it has only integers
 		_ = s.Apply(row.Writes())             // the table is declared
 	}
-	return skipped
 }
 
 // findAppended returns the numbers of the events of key that may have been appended after the given

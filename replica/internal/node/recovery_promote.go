@@ -88,7 +88,7 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 			return err
 		}
 		if ctx.Err() != nil {
-			return errors.Join(context.Cause(ctx), err)
+			return errors.Join(context.Cause(ctx), err, in.m.PromotionDelay())
 		}
 		// Without force no request is needed: the replica campaigns, or a quarantined primary hands
 		// over by itself.

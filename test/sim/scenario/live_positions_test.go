@@ -391,6 +391,74 @@ func TestPromotionRefusesPositionsAfterTheMismatch(t *testing.T) {
 	})
 }
 
+func TestPromotionRenumbersTheKeyOfAParkedTurn(t *testing.T) {
+	t.Parallel()
+	wait := func(ctx context.Context, a *newspb.Article) error {
+		if a.Title != "slow" {
+			return nil
+		}
+		_, err := understudy.SideEffect(ctx, "wait", func(ctx context.Context) ([]byte, error) {
+			select {
+			case <-time.After(time.Minute):
+			case <-ctx.Done():
+			}
+			return nil, ctx.Err()
+		})
+		return err
+	}
+	twice := newsroom{afterAppend: func(ctx context.Context, a *newspb.Article) error {
+		if a.Title == "differs" {
+			headlines.Append(ctx, a.Channel, &newspb.Article{Title: "extra"})
+		}
+		return wait(ctx, a)
+	}}.release("1")
+
+	test := func(g *newsGroup) {
+		kept := g.publish("kept")
+		suspect := g.publish("differs", "last")
+		client := newspb.NewNewsClient(g.Dial("publisher"))
+		published := inBackground(func() error {
+			ctx, cancel := context.WithTimeout(g.t.Context(), 3*time.Minute)
+			defer cancel()
+			_, err := client.Publish(ctx, &newspb.Article{Channel: "a", Title: "slow"})
+			return err
+		})
+		time.Sleep(time.Second)
+		g.PowerCut(0, 1)
+		g.StartRelease(0, twice)
+		g.StartRelease(1, twice)
+		time.Sleep(5 * time.Second)
+
+		// The promotion outlasts the command, and a replica joins before the renumbering.
+		promoted := g.Primary()
+		ctx, cancel := context.WithTimeout(g.t.Context(), 5*time.Second)
+		defer cancel()
+		err := g.Replica(promoted).Promote(ctx, true)
+		reason := g.Replica(promoted).Status().NotReadyReason
+		g.StartRelease(g.AddReplica(), twice)
+		mustSucceed(g.t, <-published)
+
+		check := func() {
+			conn := g.Dial("reader")
+			g.wantEnd(g.open(conn, suspect), codes.OutOfRange, "")
+			g.open(conn, kept, "differs", "extra", "last", "slow")
+		}
+		check()
+		wantCause(g.t, err, newspb.News_Publish_FullMethodName)
+		wantCause(g.t, reason, newspb.News_Publish_FullMethodName)
+
+		time.Sleep(15 * time.Second) // passive backups fetch a checkpoint
+		g.Kill(0)
+		g.Kill(1)
+		check()
+	}
+
+	n := newsroom{afterAppend: wait}
+	journals := understudytest.Journals(journal.Sync)
+	n.run(t, "executing backups", 2, test, journals, minInSync(1))
+	n.run(t, "passive backups", 2, test, journals, minInSync(1, replica.WithPassive(replica.Cold)))
+}
+
 func TestSlotsMoveOverASlowLink(t *testing.T) {
 	t.Parallel()
 	newsroom{}.run(t, "upload", 1, func(g *newsGroup) {

@@ -4,14 +4,12 @@ import (
 	"context"
 	"io"
 	"math/rand/v2"
-	"slices"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/numbering"
-	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
@@ -81,15 +79,14 @@ func (m *Machine) applyDiscarded(s step, d *pb.Discarded) {
 	m.discarded.record.Store(numbering.Merge(m.Discarded(), d))
 }
 
-// RenumberEvents calls tables.DB.RenumberEvents at a primary that has executed its log and does not
-// serve yet. It skips the keys of parked turns, whose handlers may have read or written the old
-// counter.
-func (m *Machine) RenumberEvents(after orderstate.OrderNum, lostUpTo uint64) (skipped int) {
-	return m.rows.RenumberEvents(uint64(after), lostUpTo, func(key string) bool {
-		covers := func(held string) bool { return slot.Covers(held, key) }
-		return m.steps.contains(func(t *Turn) bool {
-			holdsKey := len(t.keys) == 0 || slices.ContainsFunc(t.keys, covers)
-			return t.parking.parked && holdsKey
-		})
-	})
+// RenumberEvents calls tables.DB.RenumberEvents at a primary that has logged its promotion, has no
+// open turn, and does not serve yet. It then logs the promotion again, because a replica that has
+// fetched a checkpoint since the first entry lacks the new numbers.
+func (m *Machine) RenumberEvents(ctx context.Context, after orderstate.OrderNum) error {
+	record := m.Discarded()
+	m.rows.RenumberEvents(uint64(after), record.GetLostUpTo())
+
+	d := &pb.Discarded{PromotedEpoch: record.GetPromotedEpoch()}
+	_, err := m.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Discarded: d}}})
+	return err
 }

@@ -70,15 +70,29 @@ type leader struct {
 // Lead makes the machine perform side effects until ctx is done, starting with those of the parked
 // turns. The machine must have executed all entries of earlier epochs. Lead does not block.
 func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
-	l := &leader{ctx: ctx, epoch: uint64(epoch)}
-	m.lead(l)
-	m.leading.Store(l)
+	m.leading.Store(m.leadOnce(ctx, epoch))
 	m.Waiters.Gather()
 	for _, st := range m.streams.all() { // the former primary may not have ordered a Resume entry
 		if st.isRunning() {
 			st.runtime.resumeAfter(0)
 		}
 	}
+}
+
+// StartEffects is like Lead, but starts no new turn. Lead may follow with the same arguments.
+func (m *Machine) StartEffects(ctx context.Context, epoch orderstate.Epoch) { m.leadOnce(ctx, epoch) }
+
+// leadOnce returns the leader of an epoch. A second one would also deliver the outbox.
+func (m *Machine) leadOnce(ctx context.Context, epoch orderstate.Epoch) *leader {
+	m.steps.mu.Lock()
+	l := m.steps.leader
+	m.steps.mu.Unlock()
+
+	if l == nil || l.epoch != uint64(epoch) {
+		l = &leader{ctx: ctx, epoch: uint64(epoch)}
+		m.lead(l)
+	}
+	return l
 }
 
 func (m *Machine) lead(l *leader) {

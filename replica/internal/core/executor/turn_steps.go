@@ -300,6 +300,18 @@ func (st *stepTable) sorted() []*Turn {
 // HasOpenTurns reports whether any turn is running or parked.
 func (m *Machine) HasOpenTurns() bool { return m.steps.contains(anyTurn) }
 
+// ParkedMethod returns the method of the oldest parked turn, or "" if there is none.
+func (m *Machine) ParkedMethod() string {
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	for _, t := range m.steps.sorted() {
+		if t.parking.parked {
+			return *t.name
+		}
+	}
+	return ""
+}
+
 // awaitTurns waits until no turn is open. It fails if the machine is stopped.
 func (m *Machine) awaitTurns() error {
 	return m.steps.await(func() bool { return len(m.steps.open) == 0 })

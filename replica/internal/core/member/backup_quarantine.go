@@ -53,11 +53,16 @@ func (m *State) SuspendQuarantine() (resume func()) {
 	count := func(n int) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.Quarantine.Use(func(q *verify.Quarantine) { q.Promotions += n })
-		m.quarantineChanged()
+		m.addPromotions(n)
 	}
 	count(1)
 	return func() { count(-1) }
+}
+
+// addPromotions changes the number of promotions in progress.
+func (m *State) addPromotions(n int) {
+	m.Quarantine.Use(func(q *verify.Quarantine) { q.Promotions += n })
+	m.quarantineChanged()
 }
 
 // AwaitEligible waits until the replica is not quarantined, acknowledges an epoch above e, or ctx

@@ -1,6 +1,8 @@
 package member
 
 import (
+	"fmt"
+
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
@@ -34,15 +36,11 @@ func (pr *Primary) announceLoss(recorded uint64) {
 func (pr *Primary) recordDiscarded() error {
 	m := pr.m
 	d := &pb.Discarded{LostUpTo: m.announcedLoss}
-	isPromoted := m.Quarantine.Reason() != "" && !m.Quarantined()
-	if isPromoted {
+	if pr.isPromoted {
 		d.PromotedEpoch = uint64(pr.Epoch)
 	}
-	if isPromoted || pr.Forced || pr.mayLackWrites {
+	if pr.isPromoted || pr.Forced || pr.mayLackWrites {
 		d.LostUpTo = max(d.LostUpTo, m.LostUpTo())
-	}
-	if isPromoted && m.Executor.App().Catalog().HasTopics() {
-		pr.renumberEvents(d.LostUpTo)
 	}
 
 	m.mu.Unlock()
@@ -54,25 +52,65 @@ func (pr *Primary) recordDiscarded() error {
 	return err
 }
 
+// beginPromotion suspends the quarantine until the caller calls addPromotions(-1).
+func (pr *Primary) beginPromotion() {
+	m := pr.m
+	m.addPromotions(1)
+
+	if mismatch := m.Quarantine.Evidence().State; mismatch != nil {
+		pr.agreedUpTo = max(mismatch.First, 1) - 1
+	} else if pr.mustRenumber() { // a checkpoint in the journal would hide which events are suspect
+		m.requirePromotedState(min(pr.agreedUpTo+1, m.Executor.Executed()))
+	}
+}
+
+func (pr *Primary) mustRenumber() bool {
+	return pr.isPromoted && !pr.served && pr.m.Executor.App().Catalog().HasTopics()
+}
+
 // renumberEvents invalidates the positions of the events that this promoted replica has appended
 // since it last agreed with the primary. Subscribers may know other events under those numbers. The
 // change is not logged, because every other replica takes this state. It unlocks mu meanwhile.
-func (pr *Primary) renumberEvents(lostUpTo uint64) {
+func (pr *Primary) renumberEvents() error {
 	m := pr.m
-	agreed := pr.comparedUpTo
-	if mismatch := m.Quarantine.Evidence().State; mismatch != nil {
-		agreed = max(mismatch.First, 1) - 1
-	}
 
 	// If the promotion fails from here on, this replica needs the state of the next primary.
 	m.requirePromotedState(m.Executor.Executed())
 
-	m.mu.Unlock()
-	defer m.mu.Lock()
-	if skipped := m.Executor.RenumberEvents(agreed, lostUpTo); skipped > 0 {
-		m.Log.Error("cannot renumber the events of keys with unfinished calls; reset their subscribers",
-			"keys", skipped)
+	// A parked turn may have read a counter, and would commit an event with an old number.
+	m.Executor.StartEffects(pr.Ctx, pr.Epoch)
+	if err := m.awaitProgress(pr.Ctx, func() bool { return !m.Executor.HasOpenTurns() }); err != nil {
+		return err
 	}
+
+	agreed := pr.agreedUpTo
+	m.mu.Unlock()
+	err := m.Executor.RenumberEvents(pr.Ctx, agreed)
+	m.mu.Lock()
+	if pr.isOver() {
+		return ErrNotPrimary
+	}
+	return err
+}
+
+// PromotionDelay returns an error that names the call for which a promotion waits, or nil.
+func (m *State) PromotionDelay() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.promotionDelay()
+}
+
+func (m *State) promotionDelay() error {
+	if pr := m.primary(); pr == nil || !pr.mustRenumber() {
+		return nil
+	}
+
+	method := m.Executor.ParkedMethod()
+	if method == "" {
+		return nil
+	}
+	return fmt.Errorf("the promotion continues once %s has finished its side effect or nested call; "+
+		"check that the target responds, and that enough replicas are in-sync", method)
 }
 
 // requirePromotedState quarantines the replica until it has the primary's state as of entry k or

@@ -185,6 +185,9 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 	case m.ctx.Err() != nil:
 		return "it is rejoining the group or stopping", !m.role.wasInSync()
 	}
+	if err := m.promotionDelay(); err != nil {
+		return err.Error(), false
+	}
 	if reason := m.Quarantine.Reason(); reason != "" {
 		return "it is quarantined: " + reason, !m.role.wasInSync()
 	}

@@ -352,7 +352,7 @@ func (t *Takeover) complete() (*Primary, error) {
 	pr := newPrimary(t.m, primary, tail, t.members)
 	pr.holdIfHandedOver(t.election)
 	pr.mayLackWrites = mayLackWrites
-	pr.comparedUpTo = t.former.live.CoveredUpTo()
+	pr.agreedUpTo = t.former.live.CoveredUpTo()
 	pr.announceLoss(t.election.View.Group.LostUpTo)
 	pr.Forced = t.forced || t.election.View.Group.Forced
 	pr.Backups.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
