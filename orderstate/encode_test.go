@@ -162,6 +162,8 @@ func TestEncodePrimary(t *testing.T) {
 		{"pushed", func(p *Primary) { p.pushed++ }},
 		{"effects", func(p *Primary) { p.effects = append(p.effects, 1) }},
 		{"quota", func(p *Primary) { p.quota++ }},
+		{"round", func(p *Primary) { p.round++ }},
+		{"members", func(p *Primary) { p.members["S2"] = acknowledgement{round: 1} }},
 		{"max", func(p *Primary) { p.max++ }},
 		{"reflected", func(p *Primary) { p.reflected[1]++ }},
 		{"held", func(p *Primary) { p.held[1]++ }},
