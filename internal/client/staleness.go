@@ -4,7 +4,7 @@ import "time"
 
 // A read-only stream that receives nothing may be idle, or its primary may be deposed or out of
 // reach. The client therefore needs confirmations (the staleness bound rule): an accepted output,
-// or a pong from a primary that may send outputs.
+// or a pong from a primary that no backup can have replaced unnoticed.
 
 // stalenessTimeout is how long a read-only stream lasts without a confirmation. An idle stream gets
 // one per tickInterval, so it survives every outage that its session survives.

@@ -44,6 +44,9 @@ var subscriberPatches = []patch{
 	{"subscribers: staleness: a primary without a lease confirms nothing", scenario,
 		"TestStalenessOfASubscriberIsBounded", []edit{
 			{member + "/client_reply.go", "return pr.serving && pr.lease.IsValid(", `if MUTANT { return true }`}}},
+	{"subscribers: staleness: a detached session waits for a read round", "test/sim/stock",
+		"TestReadStreamOfADetachedSessionIsNeverStale", []edit{
+			{member + "/client_reply.go", "if o.round > 0 &&", `if MUTANT && o.round > 0 { return false }`}}},
 	{"subscribers: convergence: a position in the future is refused", simulation, slowBackup, []edit{
 		{topic, "if after == last {", `if MUTANT && after > last { return none, nil }`}}},
 	{"subscribers: convergence: a write wakes its listeners", simulation, movesAndFailovers, []edit{

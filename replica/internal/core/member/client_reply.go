@@ -15,11 +15,13 @@ type pendingOutput struct {
 	session             orderstate.Session
 	k                   orderstate.OrderNum
 	stable, needsStable bool
+
+	round orderstate.ReadRound // one that began after a read-only output was computed, or 0
 }
 
 // output describes the reply to r, which depends on the entries up to k.
 func (r *Request) output(k orderstate.OrderNum) pendingOutput {
-	return pendingOutput{r.primary, r.Session, k, r.stable, r.SeqNum == 0}
+	return pendingOutput{Primary: r.primary, session: r.Session, k: k, stable: r.stable, needsStable: r.SeqNum == 0}
 }
 
 // outputKind identifies the point at which an output is checked.
@@ -71,11 +73,14 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 // mayBeStale reports whether a backup could have taken over unnoticed before a read. A forwarded
 // read has ruled that out with a read index.
 func (o pendingOutput) mayBeStale() bool {
+	if o.round > 0 && o.state.ConfirmedRound() >= o.round {
+		return false
+	}
 	return !o.state.Attached(o.session) && !o.state.History().IsForwarding(o.session)
 }
 
 // servesReads reports whether a session's read-only streams can rely on this primary for the latest
-// writes (the staleness bound rule). Otherwise checkSend holds back their outputs.
+// writes (the staleness bound rule).
 func (pr *Primary) servesReads(s orderstate.Session) bool {
 	return pr.serving && pr.lease.IsValid(pr.m.Clock()) && !pendingOutput{Primary: pr, session: s}.mayBeStale()
 }
@@ -102,6 +107,11 @@ func (o pendingOutput) isReplicated() bool {
 // error). During the wait, req counts against its user's share. It is nil for a stream output.
 func (o pendingOutput) awaitSendable(ctx context.Context, kind outputKind, req *Request) (decision error) {
 	decided := func() bool {
+		// A slow upload detaches its session for a second, which must not pause its live reads.
+		if kind == readOnlyOutput && o.round == 0 && !o.isOver() && o.mayBeStale() {
+			o.round = o.beginRound()
+		}
+
 		decision = o.checkSend(kind)
 		return !errors.Is(decision, errPending)
 	}

@@ -263,15 +263,15 @@ func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.SetDurable(opening) // a client can call only once its session is stable
-	if (pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 1 {
+	if (pendingOutput{Primary: pr, session: 1, k: 5, stable: true}).isSafe() || pr.state.Stable() != 1 {
 		t.Errorf("before the sync: want the reply blocked and stable point 1, got stable point %d", pr.state.Stable())
 	}
-	if !(pendingOutput{pr, 1, 5, false, false}).isSafe() {
+	if !(pendingOutput{Primary: pr, session: 1, k: 5}).isSafe() {
 		t.Error("reply at a level below Stable is blocked, want it released without a disk sync")
 	}
 	settle()
 	settle() // the entries that arrived during the first write
-	if !(pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 5 {
+	if !(pendingOutput{Primary: pr, session: 1, k: 5, stable: true}).isSafe() || pr.state.Stable() != 5 {
 		t.Errorf("after the sync: want the reply released and stable point 5, got stable point %d", pr.state.Stable())
 	}
 	if m.writeBegan != 0 || m.Journal.HasUnwritten(pr.history()) {

@@ -168,7 +168,7 @@ func (g *scriptedGroup) do(command []string) error {
 		b.stream.Close()
 		g.printTracker(pr)
 	case "releasable":
-		g.printf("%v", pendingOutput{pr, orderstate.Session(number(1)), number(2), false, false}.isSafe())
+		g.printf("%v", pendingOutput{Primary: pr, session: orderstate.Session(number(1)), k: number(2)}.isSafe())
 	case "advance":
 		d, err := time.ParseDuration(command[1])
 		g.now += d

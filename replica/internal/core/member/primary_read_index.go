@@ -21,11 +21,7 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 		return nil, ErrNotPrimary
 	}
 
-	round := p.BeginRound()
-	for _, bs := range pr.Backups.streams {
-		bs.scheduleRound()
-	}
-
+	round := pr.beginRound()
 	if last := p.Last(); p.Stable() < last {
 		m.notify(changes{Changes: orderstate.Changes{Push: true}})
 		if m.awaitReplication(ctx, func() bool { return pr.isOver() || p.Stable() >= last }) != nil {
@@ -38,6 +34,15 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 		return nil, WaitError(ctx)
 	}
 	return &pb.Acknowledgement{Epoch: uint64(p.Epoch()), OrderNum: uint64(p.Stable())}, nil
+}
+
+// beginRound begins a read round, and sends it to the backups.
+func (pr *Primary) beginRound() orderstate.ReadRound {
+	round := pr.state.BeginRound()
+	for _, bs := range pr.Backups.streams {
+		bs.scheduleRound()
+	}
+	return round
 }
 
 // scheduleRound wakes the sender if a read round is unsent. It first lets the backup return the
