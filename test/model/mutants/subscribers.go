@@ -45,7 +45,7 @@ var subscriberPatches = []patch{
 		"TestStalenessOfASubscriberIsBounded", []edit{
 			{member + "/client_reply.go", "return pr.serving && pr.lease.IsValid(", `if MUTANT { return true }`}}},
 	{"subscribers: staleness: a detached session waits for a read round", "test/sim/stock",
-		"TestReadStreamOfADetachedSessionIsNeverStale", []edit{
+		"TestReadStreamOfADetachedSessionNeedsTheBackups", []edit{
 			{member + "/client_reply.go", "if o.round > 0 &&", `if MUTANT && o.round > 0 { return false }`}}},
 	{"subscribers: convergence: a position in the future is refused", simulation, slowBackup, []edit{
 		{topic, "if after == last {", `if MUTANT && after > last { return none, nil }`}}},

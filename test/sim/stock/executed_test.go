@@ -112,22 +112,18 @@ func TestReadOfADetachedSessionRunsOnce(t *testing.T) {
 	})
 }
 
-// The backups take over without this client, while the old primary's lease is still valid.
-func TestReadStreamOfADetachedSessionIsNeverStale(t *testing.T) {
+// A backup could take over without this client, so a valid lease does not suffice for an answer.
+func TestReadStreamOfADetachedSessionNeedsTheBackups(t *testing.T) {
 	run(t, func(t *testing.T) {
-		c := newLedgers(t, understudytest.Level(understudy.Reflected))
-		current := c.DialStock("writer", []int{1})
-		expect(t, call(current, "Count", ""), "0//")
-
+		c := newLedgers(t)
 		isolate(c, "client", "replica1", "replica2")
 		reads := open(t, c.Dial("client"), "/stock.Ledger/CountEach")
 		expect(t, exchange(reads, ""), "0//")
 
 		c.Link(0).Partition()
 		isolate(c, "replica0", "replica1", "replica2")
-		expect(t, call(current, "Add", "a"), "1")
 		if got := exchange(reads, ""); got == "0//" {
-			t.Error("the stream lacks an acknowledged write")
+			t.Error("the primary answered, although no backup had confirmed it")
 		}
 		c.Kill(0)
 	})
