@@ -79,7 +79,7 @@ func excludeUnresumed(ctx context.Context, m *member.State, req *pb.FetchCheckpo
 			Session: orderstate.Session(id.GetSession()), SeqNum: orderstate.SeqNum(id.GetSeqNum()),
 		})
 	}
-	primary.Reaper.AbortUnresumed(ctx, calls)
+	primary.Reaper.AbortForSnapshot(ctx, calls)
 	return m.Executor.ExcludeStreams(req.GetUnresumedMethods())
 }
 

@@ -167,6 +167,22 @@ func (r *StreamReaper) AbortUnresumed(ctx context.Context, calls []orderstate.Me
 	}
 }
 
+// AbortForSnapshot is AbortUnresumed for the snapshot of a peer.
+//
+// An abort needs its stream's key. A call may hold that key for a side effect that waits for
+// MinInSync, and thus for this very peer. The tracker breaks that cycle once it knows of the wait.
+func (r *StreamReaper) AbortForSnapshot(ctx context.Context, calls []orderstate.MessageID) {
+	count := func(n int) {
+		r.pr.m.mu.Lock()
+		defer r.pr.m.mu.Unlock()
+		r.pr.m.abortingSnapshots += n
+	}
+	count(1)
+	defer count(-1)
+
+	r.AbortUnresumed(ctx, calls)
+}
+
 // AcceptStreams calls executor.Machine.AcceptStreams. It returns false instead if this replica is
 // no longer the primary, and must therefore take the streams of its successor.
 func (r *StreamReaper) AcceptStreams() bool {

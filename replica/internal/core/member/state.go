@@ -43,19 +43,20 @@ type State struct {
 	suspicion *Suspicion // evidence that the primary has failed; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
 
-	writes           membership.Latency // of the journal's records
-	writeBegan       time.Duration      // when the journal record in flight was written; 0 if there is none
-	journalFailed    bool               // see SetJournalFailed
-	refusesWrites    bool               // see SetJournalFailed
-	diskHangs        bool               // see SetDiskHung
-	abortedStreams   bool               // see AbortStreamsOfLastCopy
-	clients          clients
-	held             heldReplies
-	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
-	checkpointing    bool             // between RequestCheckpoint and EndCheckpoint
-	creditUnlimited  bool             // updateCredit has lifted any limit, also that of an earlier incarnation
-	prefix           *Prefix          // nil unless a long log was recovered
-	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
+	writes            membership.Latency // of the journal's records
+	writeBegan        time.Duration      // when the journal record in flight was written; 0 if there is none
+	journalFailed     bool               // see SetJournalFailed
+	refusesWrites     bool               // see SetJournalFailed
+	diskHangs         bool               // see SetDiskHung
+	abortedStreams    bool               // see AbortStreamsOfLastCopy
+	clients           clients
+	held              heldReplies
+	blockedSnapshots  int              // snapshots waiting for non-resumable streaming calls
+	abortingSnapshots int              // snapshots waiting in StreamReaper.AbortForSnapshot
+	checkpointing     bool             // between RequestCheckpoint and EndCheckpoint
+	creditUnlimited   bool             // updateCredit has lifted any limit, also that of an earlier incarnation
+	prefix            *Prefix          // nil unless a long log was recovered
+	taken             []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
 }
 
 // New returns a member without a state. ctx spans the incarnation, and end must cancel it.
