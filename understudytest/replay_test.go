@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -97,7 +98,7 @@ func (c *faultyService) talk(stream grpc.ServerStream) error {
 			text += fmt.Sprint(time.Now())
 		case "later":
 			text += fmt.Sprint(c.later.Load())
-			go c.later.Add(1)
+			go c.countSlowly()
 		case "map":
 			many := map[int]bool{}
 			for i := range 50 {
@@ -111,6 +112,16 @@ func (c *faultyService) talk(stream grpc.ServerStream) error {
 			return err
 		}
 	}
+}
+
+// countSlowly takes much longer than a turn. On a busy machine, a quick goroutine can finish before
+// every next turn, and so cause no difference. It cannot sleep, because fake time stands still
+// between the turns.
+func (c *faultyService) countSlowly() {
+	for range 5000 {
+		runtime.Gosched()
+	}
+	c.later.Add(1)
 }
 
 func TestReplayAcceptsEchoWithEmptyStreamState(t *testing.T) {
