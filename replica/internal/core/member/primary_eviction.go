@@ -19,7 +19,7 @@ func (b *Backups) input() membership.Input {
 		Now: m.runTime(), Floor: m.floor(), Serving: b.pr.serving, Executed: m.Executor.Executed(),
 		Arriving: len(b.pr.arriving), MaxLogBytes: m.Memory.LogLimit(), MaxLogEntries: maxLog,
 		EffectWaits: b.waitingEffects > 0,
-		// With tables, only a snapshot that needs a barrier or an abort waits, because those lock keys.
+		// With tables, only a snapshot that needs a barrier or an abort waits for keys.
 		SnapshotNeedsHandlers: !m.Executor.HasTables() || m.blockedSnapshots > 0 || m.abortingSnapshots > 0,
 	}
 }
