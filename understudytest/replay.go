@@ -107,17 +107,26 @@ func (r *replayer) newHooks() *replay.Hooks {
 // newExecutor returns an executor for a fresh service instance that is not connected to a group.
 func (r *replayer) newExecutor() replay.Replayer {
 	test := r.newHooks()
-	late := &lateState{}
-	kind := r.c.kind(&Release{Register: r.c.register}, late)
-	joined, err := replica.New(replay.NewContext(context.Background(), test), "etcd:///"+group, kind,
-		append([]replica.Option{replica.WithName("replay"), replica.WithStore(memory.NewStore()),
-			replica.WithLogger(r.c.log)}, r.c.replica...)...)
-	if err != nil {
-		r.t.Fatal(err)
-	}
-	s := grpc.NewServer(interceptor.ServerOptions(joined)...)
-	late.Snapshotter = registerFunc(r.t, r.c.register)(joined.Registrar(s))
+	r.c.newOfflineReplica(test)
 	return test.Replayer
+}
+
+// newOfflineReplica registers a fresh service instance with a replica that never serves. The caller
+// drives its executor through hooks.
+func (c *Cluster) newOfflineReplica(hooks *replay.Hooks) (*replica.Replica, *grpc.Server) {
+	c.t.Helper()
+	late := &lateState{}
+	kind := c.kind(&Release{Register: c.register}, late)
+	r, err := replica.New(replay.NewContext(context.Background(), hooks), "etcd:///"+group, kind,
+		append([]replica.Option{replica.WithName("replay"), replica.WithStore(memory.NewStore()),
+			replica.WithLogger(c.log)}, c.replica...)...)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	late.Snapshotter = registerFunc(c.t, c.register)(r.Registrar(s))
+	return r, s
 }
 
 // run executes turns on a fresh service instance.

@@ -88,6 +88,13 @@ func (item feedItem) changes(match func(string) bool, yield func(Change) bool) b
 	return true
 }
 
+// OnWrite makes every later write of a row, in any table, call f. f runs under the DB's mutex.
+func (s *DB) OnWrite(f func(Change)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.onWrite = f
+}
+
 // The remaining methods require DB.mu.
 
 func (f *Feed) push(item feedItem) {
@@ -100,6 +107,9 @@ func (f *Feed) push(item feedItem) {
 
 // publish reports the change of one row.
 func (s *DB) publish(r record, old []byte) {
+	if s.onWrite != nil {
+		s.onWrite(Change{r.row(), old})
+	}
 	if len(s.feeds) == 0 {
 		return
 	}

@@ -72,14 +72,20 @@ func (m *Machine) Replay(ctx context.Context, entries *[]Entry, report func([]En
 // Step executes one entry, and returns when its step has ended. It must not run concurrently with
 // the dispatch of another entry.
 func (m *Machine) Step(ctx context.Context, e Entry) error {
+	_, err := m.stepTurn(ctx, e)
+	return err
+}
+
+// stepTurn is like Step, and also returns the turn that e has started, or nil.
+func (m *Machine) stepTurn(ctx context.Context, e Entry) (*Turn, error) {
 	t, err := m.dispatch(ctx, &e, func() {})
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if t != nil {
 		go t.runDetached()
 	}
-	return m.steps.awaitSteps(e.OrderNum)
+	return t, m.steps.awaitSteps(e.OrderNum)
 }
 
 // flush reports the entries that have been started.

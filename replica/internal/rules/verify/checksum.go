@@ -72,6 +72,25 @@ type Result struct {
 	Rows fmt.Stringer
 }
 
+// Difference describes how r differs from the execution with the checksum want, which any release
+// may have computed. It returns "" if no difference is known.
+func (r Result) Difference(want uint64) string {
+	switch {
+	case r.Defect != "":
+		return r.Defect
+	case r.IsPromotion:
+		return "an operator promoted a replica here, whose state may not follow from the earlier entries"
+	case want == NoChecksum || equivalent(want, r.Checksum):
+		return ""
+	case r.Unresumed != "":
+		return r.Unresumed
+	case IsParked(want) && IsFinal(r.Checksum):
+		return "the original handler waited for a side effect or a nested call here"
+	default:
+		return "the messages, the rows or the status code"
+	}
+}
+
 // ChecksumLog holds the checksums that primaries computed for a range of entries.
 type ChecksumLog struct {
 	base   orderstate.OrderNum // values[0] belongs to entry base+1

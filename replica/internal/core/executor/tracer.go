@@ -1,0 +1,249 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+)
+
+// Tracer executes a recorded log for a test, one entry at a time, and describes each step. Its
+// machine never leads, so it performs no side effect, sends no call and fires no timer by itself.
+// Nothing in it has a timeout. A Tracer is not safe for concurrent use.
+type Tracer struct {
+	m       *Machine
+	checked *pb.Schema // the last schema record that checkSchema has accepted
+
+	mu         sync.Mutex // guards the fields below, which the handlers of the running step set
+	changes    []tables.Change
+	difference string
+	unverified bool
+}
+
+// NewTracer restores c into app, which must not be serving. The Tracer must be closed.
+func NewTracer(app *App, secret []byte, c *checkpoint.Checkpoint) (*Tracer, error) {
+	if conflict := schema.CheckState(c.Header.GetSchema(), app.Release()); conflict != nil {
+		return nil, errors.New(conflict.Text)
+	}
+
+	tr := &Tracer{m: New(app, budget.Unbounded())}
+	tr.m.Verify = tr.compare
+	if err := tr.restore(secret, c); err != nil {
+		tr.Close()
+		return nil, err
+	}
+
+	tr.m.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(tr.m.Executed()) })
+	tr.m.rows.OnWrite(tr.addChange)
+	return tr, nil
+}
+
+// restore restores c. Like a recovering replica, it continues without the streaming handlers that
+// cannot resume. The first entry that needs one of them then reports a difference.
+func (tr *Tracer) restore(secret []byte, c *checkpoint.Checkpoint) error {
+	_, saved, err := tr.m.ReadHeader(c.Header)
+	if err != nil {
+		return err
+	}
+
+	for { // ends, because each round starts fewer handlers
+		err := tr.m.Restore(secret, saved, c.State())
+		failed, ok := errors.AsType[*ResumeError](err)
+		if !ok {
+			return err
+		}
+		saved = saved.WithoutHandlers(failed)
+	}
+}
+
+// Executed returns the last entry that the state includes.
+func (tr *Tracer) Executed() orderstate.OrderNum { return tr.m.Executed() }
+
+// Checksummed returns the last entry that AddChecksums has covered.
+func (tr *Tracer) Checksummed() orderstate.OrderNum { return tr.m.Checksums.Last() }
+
+// AddChecksums stores checksums of the original execution. c may be nil.
+func (tr *Tracer) AddChecksums(c *pb.Checksums) {
+	tr.m.Checksums.Use(func(l *verify.ChecksumLog) {
+		l.Compact(tr.m.Executed())
+		l.Put(orderstate.OrderNum(c.GetFirst()), c.GetValues()...)
+	})
+}
+
+// Step executes the next entry. The caller must have added its checksum, if there is one.
+func (tr *Tracer) Step(e Entry) (replay.Step, error) {
+	s := replay.Step{Entry: uint64(e.OrderNum), Call: uint64(e.OrderNum), Time: time.UnixMicro(e.Time).UTC()}
+
+	var resumed *Turn
+	if e.Kind == orderstate.Command {
+		c := decodeCommand(e.Logged.Body.(*wire.Body).Payload)
+		resumed = tr.openTurn(c.result().turn())
+		if migration := c.GetSchema().GetMigration(); migration != nil {
+			s.Method = "migration " + migration.GetName()
+		}
+	} else if err := tr.checkSchema(); err != nil {
+		return s, err
+	}
+
+	started, err := tr.m.stepTurn(context.Background(), e)
+	if err != nil {
+		return s, err
+	}
+
+	if t := cmp.Or(started, resumed); t != nil {
+		tr.describeTurn(&s, t)
+	}
+	tr.takeOutput(&s)
+	return s, nil
+}
+
+// checkSchema returns an error if this release would misread the calls under the current record.
+func (tr *Tracer) checkSchema() error {
+	app := tr.m.app
+	record := app.record.Load()
+	if record == tr.checked {
+		return nil
+	}
+
+	conflict := cmp.Or(schema.CheckMethods(record, app.Release(), app.CanUseKeys), schema.Check(record, app.Release()))
+	if conflict != nil {
+		return errors.New(conflict.Text)
+	}
+	tr.checked = record
+	return nil
+}
+
+// openTurn returns the unfinished turn that entry k has started, or nil.
+func (tr *Tracer) openTurn(k orderstate.OrderNum) *Turn {
+	tr.m.steps.mu.Lock()
+	defer tr.m.steps.mu.Unlock()
+	return tr.m.steps.open[k]
+}
+
+// describeTurn adds the call of t to s. The turn is parked or has ended.
+func (tr *Tracer) describeTurn(s *replay.Step, t *Turn) {
+	s.Call = uint64(t.entry.OrderNum)
+	s.Method = *t.name
+	s.Keys = slices.Clone(t.keys)
+	s.Principal = t.principal
+
+	if t.stream != nil {
+		describeStream(s, t.stream, t.input)
+		return
+	}
+	if t.isInput() { // its stream has ended
+		return
+	}
+
+	isCall := t.body != nil && t.method != nil
+	if isCall {
+		if _, request, err := wire.SplitMetadata(t.body.Payload); err == nil {
+			s.Request = decodeInto(t.method.NewRequest(), request)
+		}
+	}
+
+	isParked := tr.openTurn(t.entry.OrderNum) != nil
+	if isParked || t.reply == nil {
+		return
+	}
+	s.Err = t.reply.Err()
+	if isCall && s.Err == nil {
+		s.Reply = decodeInto(t.method.NewReply(), t.reply.Payload)
+	}
+}
+
+// describeStream adds a streaming call to s. in is nil if the entry aborts or resumes the call.
+func describeStream(s *replay.Step, st *Stream, in *streamInput) {
+	s.Call = uint64(st.openedAt)
+	s.Method = st.Method.Name
+	s.Principal = wire.Principal(st.caller)
+	if in == nil {
+		return
+	}
+
+	isOnlyRequest := in.opens() && !st.Method.ClientStreams
+	if isOnlyRequest || in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
+		s.Request = decodeInto(st.Method.NewRequest(), in.message)
+	}
+}
+
+// decodeInto returns m with the given contents, or nil if they are malformed.
+func decodeInto(m proto.Message, encoded []byte) proto.Message {
+	if proto.Unmarshal(encoded, m) != nil {
+		return nil
+	}
+	return m
+}
+
+// compare is the machine's Verify callback.
+func (tr *Tracer) compare(r verify.Result) {
+	want := tr.m.Checksums.Get(r.OrderNum)
+
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	tr.difference = cmp.Or(tr.difference, r.Difference(want))
+	tr.unverified = want == verify.NoChecksum
+}
+
+func (tr *Tracer) addChange(c tables.Change) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	tr.changes = append(tr.changes, c)
+}
+
+// takeOutput moves the results of compare and addChange to s.
+func (tr *Tracer) takeOutput(s *replay.Step) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+
+	s.Difference = tr.difference
+	s.Unverified = tr.unverified
+	for _, c := range tr.changes {
+		s.Writes = append(s.Writes, replay.Write{
+			Table: c.Table, Key: c.Key, Before: tr.decodeRow(c.Table, c.Old), After: tr.decodeRow(c.Table, c.Value),
+		})
+	}
+
+	tr.changes = nil
+	tr.difference = ""
+	tr.unverified = false
+}
+
+// decodeRow returns nil for a row that does not exist.
+func (tr *Tracer) decodeRow(table string, value []byte) proto.Message {
+	if value == nil {
+		return nil
+	}
+	return decodeInto(newMessage(tr.m.app.catalog.Tables[table]), value)
+}
+
+// Hash implements replay.File.
+func (tr *Tracer) Hash() ([]byte, error) {
+	f, err := tr.m.fingerprint()
+	if err != nil {
+		return nil, err
+	}
+	return f.sum(io.Discard)
+}
+
+// Close implements replay.File.
+func (tr *Tracer) Close() {
+	_ = tr.m.discardParked() // fails only after Stop
+	tr.m.Stop()
+	tr.m.DrainStreams()
+}
