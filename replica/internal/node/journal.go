@@ -189,9 +189,13 @@ func (in *incarnation) durabilityLoop() {
 	}
 }
 
-// journalFailureDelay is how long a replica with a failed journal waits before it asks its peers.
-// The cause may affect them too, and a disk journal needs up to 250 ms to notice a deleted file.
-const journalFailureDelay = 500 * time.Millisecond
+const (
+	// journalFailureDelay is how long a replica with a failed journal waits before it asks its
+	// peers. The cause may affect them too, and a disk journal checks its files only once a second.
+	journalFailureDelay = 1250 * time.Millisecond
+	// lastCopyInterval is how often it then asks them again.
+	lastCopyInterval = 500 * time.Millisecond
+)
 
 // outliveJournal ends the incarnation with the journal's error once another replica can serve.
 // Until then this replica's memory may hold the last copy of the state.
@@ -209,8 +213,16 @@ func (in *incarnation) outliveJournal(cause error) {
 		}
 	})
 	in.m.SetJournalFailed(false)
-	for in.pause(journalFailureDelay) == nil {
-		in.m.LeavePrimary(cause) // it can acknowledge nothing, so calls and joiners must not wait for it
+
+	// A backup can acknowledge nothing now, so calls and joiners must not wait for it. Leaving the
+	// primary discards no state, and therefore need not wait for the whole delay.
+	if in.pause(lastCopyInterval) != nil {
+		return
+	}
+	in.m.LeavePrimary(cause)
+
+	for wait := journalFailureDelay - lastCopyInterval; in.pause(wait) == nil; wait = lastCopyInterval {
+		in.m.LeavePrimary(cause)
 		if in.canPeerServe() {
 			return
 		}
@@ -261,7 +273,7 @@ func (in *incarnation) diskWatchdog() {
 			in.end(errDiskStalled)
 		case in.m.SetDiskHung():
 			in.logLastCopy(errDiskStalled)
-			_ = in.pause(journalFailureDelay) // spare the store; awaitTick returns the error
+			_ = in.pause(lastCopyInterval) // spare the store; awaitTick returns the error
 		}
 	}
 }

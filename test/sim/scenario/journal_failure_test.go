@@ -145,7 +145,7 @@ func TestReplicasKeepTheirStateIfAllJournalsFail(t *testing.T) {
 			g := newDiskGroup(t, disks.Sync)
 			conn := g.Dial("client")
 			g.wantAdd(conn, 1)
-			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 			defer cancel()
 			inFlight := make(chan error, 1)
 			for k, i := range order {
@@ -153,7 +153,7 @@ func TestReplicasKeepTheirStateIfAllJournalsFail(t *testing.T) {
 				if k == 1 { // two journals would suffice
 					go func() { _, err := add(ctx, conn, "x"); inFlight <- err }()
 				}
-				time.Sleep(125 * time.Millisecond) // a journal notices a deleted directory within 250 ms
+				time.Sleep(490 * time.Millisecond) // a journal notices a deleted directory within a second
 			}
 			if <-inFlight == nil {
 				t.Error("a write succeeded although at most one journal has it")
