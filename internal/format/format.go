@@ -17,10 +17,10 @@ import (
 
 // The newest version of each container. A build reads it and all earlier ones that were released.
 const (
-	// Directory is the version of the data directory of module journal/disk, including the version
-	// of Pebble's files. Versions below 4 are retired. The file UNDERSTUDY always exists, and
-	// GROUP is always a line of JSON with the number Format, followed by a line with its CRC.
-	Directory = 4
+	// Directory is the version of the data directory of module journal/disk. Versions below 5 are
+	// retired. The file UNDERSTUDY always exists, and GROUP is always a line of JSON with the
+	// number Format, followed by a line with its CRC.
+	Directory = 5
 	// Checkpoint is the version of package checkpoint's encoding. That always starts with the magic
 	// string and the version, and ends with a CRC of all preceding bytes.
 	Checkpoint = 1

@@ -20,7 +20,7 @@ type aside struct{ sequence, entries uint64 }
 func (a aside) name() string { return fmt.Sprintf(asideFormat, a.sequence, a.entries) }
 
 // SetAside implements journal.Journal. The copy is a subdirectory that Open and Inspect accept. It
-// shares the checkpoint by a hard link where the file system supports that.
+// shares the checkpoint and the finished segments by hard links where the file system has those.
 //
 // At most two copies remain: the new one, and the earlier one with the most entries. Move or rename
 // a copy to keep it indefinitely.
@@ -103,46 +103,34 @@ func (j *Journal) copyTo(to directory) error {
 		}
 	}
 	durable := j.queue.durableUpTo()
-	if err := j.store.copyTo(to.join(logName)); err != nil {
+	if err := j.dir.copyLog(to, j.head.state); err != nil {
 		return err
 	}
-	m, err := openDurableIndex(to)
+	index, err := openDurableIndex(to)
 	if err != nil {
 		return err
 	}
-	return errors.Join(m.set(durable), m.close())
+	return errors.Join(index.set(durable), index.sync(), index.close())
 }
 
-// copyTo writes a durable copy of the log to a new directory.
-func (s *store) copyTo(dir string) error {
-	s.closing.Lock()
-	defer s.closing.Unlock()
-	if err := s.failure.get(); err != nil {
+// copyLog writes a durable copy of the live segments and of the metadata to a new directory.
+func (d directory) copyLog(to directory, current state) error {
+	if err := to.mkdir(logName); err != nil {
 		return err
 	}
-	done := make(chan error, 1)
-	go func() { done <- catchPanic(func() error { return s.copyTables(dir) }) }() // may block indefinitely
-	select {
-	case err := <-done:
+	_, live, err := d.listSegments(current.CompactedTo)
+	if err != nil {
 		return err
-	case <-s.failure.done:
-		return s.failure.err
 	}
-}
 
-// copyTables copies the log without the write-ahead files, which have 16 MiB even when empty.
-func (s *store) copyTables(dir string) error {
-	if err := s.db.Flush(); err != nil {
-		return err
-	}
-	if err := s.db.Checkpoint(dir); err != nil {
-		return err
-	}
-	names, err := s.wal.List(dir)
-	for _, name := range names {
-		if isWAL(name) {
-			err = errors.Join(err, s.wal.Remove(s.wal.PathJoin(dir, name)))
+	for i, s := range live {
+		copyFile := vfs.LinkOrCopy
+		if i == len(live)-1 { // a link would also receive the journal's later records
+			copyFile = vfs.Copy
+		}
+		if err := copyFile(d.fs, d.join(logName, s.name()), to.join(logName, s.name())); err != nil {
+			return err
 		}
 	}
-	return err
+	return to.writeState(current) // also syncs the segments' directory
 }

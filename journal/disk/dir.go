@@ -10,6 +10,7 @@ import (
 	"io/fs"
 	"os"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -20,7 +21,7 @@ import (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// directory accesses a journal's files, except for those that Pebble manages in log/.
+// directory accesses a journal's files.
 type directory struct {
 	fs   vfs.FS
 	path string
@@ -80,6 +81,9 @@ func (d directory) sync(below ...string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
+// maxSmallFile bounds the bytes that read returns. Only the metadata grows, by 21 bytes per restart.
+const maxSmallFile = 64 << 20
+
 // read reads a small file.
 func (d directory) read(name string) ([]byte, error) {
 	f, err := d.fs.Open(d.join(name))
@@ -87,7 +91,7 @@ func (d directory) read(name string) ([]byte, error) {
 		return nil, err
 	}
 	defer f.Close()
-	return io.ReadAll(io.LimitReader(f, 1<<20))
+	return io.ReadAll(io.LimitReader(f, maxSmallFile))
 }
 
 // nextSuffix marks a temporary file that will be renamed over its target.
@@ -159,14 +163,11 @@ func withoutCRC(b []byte) (line []byte, ok bool) {
 	return line, ok && string(crc) == fmt.Sprintf("%08x\n", crc32.Checksum(line, castagnoli))
 }
 
-// checkFormat returns an error if GROUP is intact and names another format. It writes nothing, and
+// checkFormat returns an error if the directory has another format. It writes nothing, and
 // decodes only the version, because a later format may change the other fields.
 func (d directory) checkFormat() error {
 	b, err := d.read(groupName)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	var g struct{ Format uint32 }
@@ -174,11 +175,27 @@ func (d directory) checkFormat() error {
 	isIntact := ok && json.Unmarshal(line, &g) == nil // otherwise scan reports the corruption
 	switch {
 	case !isIntact:
-		return nil
+		return d.checkLayout()
 	case g.Format < format.Directory:
 		return fmt.Errorf("%s has format %d: %w", d.path, g.Format, format.ErrRetired)
 	}
 	return format.Check(d.path+" has format", g.Format, format.Directory)
+}
+
+// checkLayout recognizes a retired format without GROUP, by the Pebble database that it has in log/.
+// Open would otherwise move or remove those files.
+func (d directory) checkLayout() error {
+	names, err := d.fs.List(d.join(logName))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+
+	for _, name := range names {
+		if strings.HasPrefix(name, "MANIFEST-") {
+			return fmt.Errorf("%s has format 4 or below: %w", d.path, format.ErrRetired)
+		}
+	}
+	return nil
 }
 
 func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {

@@ -44,9 +44,9 @@ func TestMissingFileIsReportedAndRestIsQuarantined(t *testing.T) {
 		{"GROUP", "GROUP is missing"},
 		{"checkpoints/1.checkpoint", "1.checkpoint"},
 		{"log", "does not exist"},
-		{"log/*.sst", "000005"},
-		{"log/*7.log", "was durable up to"},
-		{"log/MANIFEST-*6", "MANIFEST"},
+		{"log/*01.log", "missing records"},
+		{"log/*05.log", "was durable up to"},
+		{"log/STATE", "STATE is missing"},
 	} {
 		t.Run(c.file, func(t *testing.T) {
 			t.Parallel()
@@ -93,7 +93,13 @@ func TestMissingFileIsReportedAndRestIsQuarantined(t *testing.T) {
 func inspectMem(t *testing.T, fs *vfs.MemFS) (h loaded, corrupt, err error) {
 	t.Helper()
 	before := fs.String()
-	err = directory{readOnlyFS{fs}, testDir}.inspect(func(p journal.Contents, durability string) (err error) {
+	readOnly := errorfs.Wrap(fs, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if op.Kind.ReadOrWrite() == errorfs.OpIsWrite && op.Kind != errorfs.OpFileClose {
+			t.Errorf("Inspect writes to %s", op.Path)
+		}
+		return nil
+	}))
+	err = directory{readOnly, testDir}.inspect(func(p journal.Contents, durability string) (err error) {
 		if p.Owner.Group != 0 && durability != "sync" {
 			t.Errorf("durability = %q, want sync", durability)
 		}
@@ -178,7 +184,7 @@ func TestRejectedCheckpointLeavesNoFile(t *testing.T) {
 	must(t, j.Close())
 }
 
-// Pebble may still write to the directory of a failed journal.
+// A write to the directory of a failed journal may still be in progress.
 func TestFailedJournalStaysLocked(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
@@ -253,9 +259,9 @@ func TestOtherFormatsAreRejected(t *testing.T) {
 	line, _, _ := strings.Cut(string(now), "\n")
 	must(t, fs.Remove(d.join(holderName))) // so that the listing shows if Open writes it
 	for other, want := range map[string]string{
-		strings.Replace(line, `"Format":4`, `"Format":3`, 1): "snapshot save with the old build",
-		strings.Replace(line, `"Format":4`, `"Format":5`, 1): "format 5, but this build reads up to 4",
-		`{"Format":5,"Group":{"ID":7}}`:                      "upgrade to that version",
+		strings.Replace(line, `"Format":5`, `"Format":4`, 1): "snapshot save with the old build",
+		strings.Replace(line, `"Format":5`, `"Format":6`, 1): "format 6, but this build reads up to 5",
+		`{"Format":6,"Group":{"ID":7}}`:                      "upgrade to that version",
 	} {
 		must(t, d.write(groupName, withCRC([]byte(other))))
 		before := fs.String()
@@ -354,7 +360,7 @@ func TestLockErrorNamesHolder(t *testing.T) {
 	must(t, first.Start())
 	for lines := bufio.NewScanner(out); lines.Scan() && lines.Text() != "open"; {
 	}
-	_, err = open(directory{vfs.Default, dir}, Sync, 0)
+	_, err = open(directory{vfs.Default, dir}, Sync, 0, segmentSize)
 	if pid := fmt.Sprintf("process %d on ", first.Process.Pid); err == nil || !strings.Contains(err.Error(), pid) {
 		t.Errorf("Open of a locked directory = %v, want an error that names the holder", err)
 	}
@@ -390,7 +396,7 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 		_, err := vfs.Clone(mem, vfs.Default, testDir, dir)
 		must(t, err)
 	}
-	for n := 4; n <= format.Directory; n++ {
+	for n := 5; n <= format.Directory; n++ {
 		mem := vfs.NewCrashableMem()
 		exists, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
 		must(t, err)
@@ -402,19 +408,25 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 	}
 }
 
-// An earlier build would take a later version of Pebble's files for corruption.
-func TestPebbleVersionBelongsToTheFormat(t *testing.T) {
+// The fixture has format 4, whose log was a Pebble database.
+func TestRetiredLayoutIsRefusedAndLeftUntouched(t *testing.T) {
 	t.Parallel()
-	mem := vfs.NewCrashableMem()
-	writeFixture(t, mem)
-	markers := func(fs vfs.FS, dir string) []string {
-		names, err := fs.List(fs.PathJoin(dir, logName))
+	for _, missing := range [][]string{nil, {groupName}, {groupName, durableName}} {
+		mem := vfs.NewCrashableMem()
+		_, err := vfs.Clone(vfs.Default, mem, "testdata/retired", testDir)
 		must(t, err)
-		return slices.DeleteFunc(names, func(name string) bool { return !strings.Contains(name, "format-version") })
-	}
-	got := markers(mem, testDir)
-	want := markers(vfs.Default, fmt.Sprintf("testdata/format%d", format.Directory))
-	if len(got) != 1 || !slices.Equal(got, want) {
-		t.Errorf("Pebble has written %v, want %v; another version needs a new format.Directory", got, want)
+		for _, name := range missing {
+			must(t, mem.Remove(mem.PathJoin(testDir, name)))
+		}
+
+		before := mem.String()
+		_, openErr := openIn(mem, Sync)
+		_, _, inspectErr := inspectMem(t, mem)
+		if !errors.Is(openErr, format.ErrRetired) || !errors.Is(inspectErr, format.ErrRetired) {
+			t.Errorf("without %v: Open = %v, Inspect = %v; want ErrRetired", missing, openErr, inspectErr)
+		}
+		if after := mem.String(); after != before {
+			t.Errorf("without %v: Open changed the directory from\n%s\nto\n%s", missing, before, after)
+		}
 	}
 }

@@ -4,29 +4,54 @@ import (
 	"encoding/binary"
 	"errors"
 	"hash/crc32"
-	"io"
+	"io/fs"
+	"sync"
+	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// durableIndex is a file that records, with a short delay, how far the log is durable. Without it,
-// a corrupt tail would look like a tail that was never written: Pebble detects such corruption only
-// if a later 32 KiB block exists, and silently drops the last edits of its manifest. Writes
-// alternate between two slots, so that a torn write leaves one intact.
+// durableIndex is a file that records how far the log is synced. Without it, a corrupt or missing
+// tail would look like one that was never written. The journal writes the index after it has synced
+// the log, but syncs the index only every checkInterval, so a power loss can set it back that far.
+//
+// The file has three slots, of which the highest valid one counts. At any time one is being written,
+// one may be being synced, and one is durable. So a write never waits for a sync, and a power loss
+// that tears the first two leaves the third intact.
 type durableIndex struct {
 	file vfs.File
-	upTo uint64
-	slot int64
+	upTo atomic.Uint64 // the highest number in the file
+
+	mu       sync.Mutex // guards the fields below; not held during a sync
+	slot     int        // the slot that set writes
+	unsynced bool       // that slot was written
 }
 
 const (
 	durableName = "DURABLE"
-	slotStride  = 4096 // bytes between the two slots
+	slotCount   = 3
+	slotStride  = 4096 // bytes between the starts of two slots
 )
+
+// readDurableIndex returns the number in the index and its slot, or zeros if there is none.
+func (d directory) readDurableIndex() (upTo uint64, slot int, err error) {
+	b, err := d.read(durableName)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return 0, 0, err
+	}
+
+	for i := 0; i < slotCount && i*slotStride+slotSize <= len(b); i++ {
+		if n, ok := decodeSlot(b[i*slotStride:][:slotSize]); ok && n > upTo {
+			upTo = n
+			slot = i
+		}
+	}
+	return upTo, slot, nil
+}
 
 // openDurableIndex opens or creates the index.
 func openDurableIndex(d directory) (*durableIndex, error) {
-	exists, err := d.has(durableName)
+	upTo, slot, err := d.readDurableIndex()
 	if err != nil {
 		return nil, err
 	}
@@ -34,40 +59,54 @@ func openDurableIndex(d directory) (*durableIndex, error) {
 	if err != nil {
 		return nil, err
 	}
-	m := &durableIndex{file: f}
-	for slot := int64(0); slot < 2; slot++ {
-		var b [slotSize]byte
-		n, err := f.ReadAt(b[:], slot*slotStride)
-		if err != nil && !errors.Is(err, io.EOF) {
-			return nil, errors.Join(err, f.Close())
-		}
-		if upTo, ok := decodeSlot(b[:n]); ok && upTo >= m.upTo {
-			m.upTo = upTo
-			m.slot = 1 - slot
-		}
+
+	// The file may be new, or the previous process may have crashed before it synced the slot.
+	if err := errors.Join(f.SyncData(), d.sync()); err != nil {
+		return nil, errors.Join(err, f.Close())
 	}
-	if !exists {
-		if err := d.sync(); err != nil {
-			return nil, errors.Join(err, f.Close())
-		}
-	}
-	return m, nil
+
+	x := &durableIndex{file: f, slot: (slot + 1) % slotCount}
+	x.upTo.Store(upTo)
+	return x, nil
 }
 
-// set records that the log is durable up to a record number.
+// set records that the log is synced up to a record number. The number survives a process crash at
+// once, and a power loss after the next sync.
 func (x *durableIndex) set(upTo uint64) error {
-	if upTo == x.upTo {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if upTo <= x.upTo.Load() {
 		return nil
 	}
-	if _, err := x.file.WriteAt(encodeSlot(upTo), x.slot*slotStride); err != nil {
+
+	if _, err := x.file.WriteAt(encodeSlot(upTo), int64(x.slot)*slotStride); err != nil {
 		return err
 	}
-	if err := x.file.SyncData(); err != nil {
-		return err
-	}
-	x.upTo = upTo
-	x.slot = 1 - x.slot
+	x.upTo.Store(upTo)
+	x.unsynced = true
 	return nil
+}
+
+// sync makes the last number survive a power loss. It may run concurrently with set, but not with
+// itself.
+func (x *durableIndex) sync() error {
+	if !x.advanceSlot() {
+		return nil
+	}
+	return x.file.SyncData()
+}
+
+// advanceSlot directs later writes to the next slot. It returns false if there is nothing to sync.
+func (x *durableIndex) advanceSlot() bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if !x.unsynced {
+		return false
+	}
+
+	x.slot = (x.slot + 1) % slotCount
+	x.unsynced = false
+	return true
 }
 
 func (x *durableIndex) close() error { return x.file.Close() }

@@ -1,11 +1,8 @@
 package disk
 
-import (
-	"fmt"
-	"sync"
-)
+import "sync"
 
-// failure holds a journal's first error, or errClosed. Once it is set, Pebble is no longer used.
+// failure holds a journal's first error, or errClosed.
 type failure struct {
 	once sync.Once
 	done chan struct{}
@@ -29,28 +26,4 @@ func (f *failure) get() error {
 	default:
 		return nil
 	}
-}
-
-// park records err and blocks indefinitely. Pebble ignores some errors and retries others, so the
-// goroutine that reports one must not return to Pebble.
-func (f *failure) park(err error) {
-	f.set(err)
-	select {}
-}
-
-// Infof implements pebble.Logger.
-func (f *failure) Infof(string, ...any) {}
-
-// Errorf implements pebble.Logger.
-func (f *failure) Errorf(string, ...any) {}
-
-// Fatalf implements pebble.Logger. It parks instead of exiting the process. If it returned, Pebble
-// would treat the failed write as durable.
-func (f *failure) Fatalf(format string, args ...any) {
-	for _, a := range args {
-		if err, ok := a.(error); ok {
-			f.park(fmt.Errorf("disk: write log: %w", err))
-		}
-	}
-	f.park(fmt.Errorf("disk: write log: "+format, args...))
 }

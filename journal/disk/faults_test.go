@@ -36,8 +36,11 @@ func testStride(t *testing.T) int {
 	return n
 }
 
+// testSegmentSize is small, so that the fault tests also create and remove segments.
+const testSegmentSize = 48 << 10
+
 func openIn(fs vfs.FS, d journal.Durability) (*Journal, error) {
-	return open(directory{fs, testDir}, d, 0)
+	return open(directory{fs, testDir}, d, 0, testSegmentSize)
 }
 
 // checkRecovery checks a crashed journal against h. It then appends a record and checks that the
@@ -69,7 +72,7 @@ func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.Workload,
 	if _, err := j.WaitDurable(context.Background(), n-1); err != nil {
 		return err
 	}
-	if err := j.store.wal.sync(); err != nil { // at Async, WaitDurable does not wait for fsync
+	if err := j.log.sync(); err != nil { // at Async, WaitDurable does not wait for fsync
 		return err
 	}
 	again, err := openIn(fs.CrashClone(vfs.CrashCloneCfg{}), d)
@@ -174,7 +177,7 @@ func TestFailedOperationIsNeverReportedDurable(t *testing.T) {
 
 // allocatingOps lists the file operations that can be retried when the disk is full (ENOSPC). Sync
 // is excluded, because a failed sync may have lost data.
-var allocatingOps = []errorfs.OpKind{errorfs.OpCreate, errorfs.OpMkdirAll, errorfs.OpRename, errorfs.OpReuseForWrite,
+var allocatingOps = []errorfs.OpKind{errorfs.OpCreate, errorfs.OpMkdirAll, errorfs.OpRename,
 	errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFilePreallocate}
 
 // failNthOp fails the ith operation and checks recovery. It describes that operation, or returns ""

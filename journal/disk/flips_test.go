@@ -1,14 +1,11 @@
 package disk
 
 import (
-	"strings"
-
 	"errors"
 	"fmt"
 	"io"
 	"reflect"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -59,7 +56,7 @@ func readContents(p journal.Contents) (h loaded, corrupt, err error) {
 // fixtureContents is the state that writeFixture stores.
 var fixtureContents = loaded{testOwner, []uint64{1, 2}, "checkpoint data", []string{"first", "second", "third"}}
 
-// writeFixture writes a checkpoint, records in a Pebble table, and records in the write-ahead log.
+// writeFixture writes a checkpoint, a finished segment, and a segment that is still open.
 func writeFixture(t *testing.T, fs vfs.FS) {
 	t.Helper()
 	j, err := openIn(fs, Sync)
@@ -82,12 +79,7 @@ func writeFixture(t *testing.T, fs vfs.FS) {
 	must(t, j.queue.flush())
 	j.Append([]byte("third"))
 	must(t, j.queue.flush())
-	for durable := uint64(0); durable < j.queue.durableUpTo(); time.Sleep(time.Millisecond) { // updated asynchronously
-		m, err := openDurableIndex(j.dir)
-		must(t, err)
-		durable = m.upTo
-		must(t, m.close())
-	}
+	must(t, j.index.file.SyncData()) // as checkLoop does within a second
 	h, corrupt, err := readAll(j)
 	must(t, errors.Join(corrupt, err))
 	if !reflect.DeepEqual(h, fixtureContents) {
@@ -133,12 +125,12 @@ func TestEachFlippedBitIsDetectedOrHarmless(t *testing.T) {
 	}
 	for _, path := range files(t, mem, testDir) {
 		lost := 0
+		isLog := mem.PathBase(mem.PathDir(path)) == logName // small enough to flip every bit
 		content, err := mem.CrashClone(vfs.CrashCloneCfg{}).UnsafeGetFileDataBuffer(path)
 		must(t, err)
 		for bit := range len(content) * 8 {
-			footer := strings.HasSuffix(path, ".sst") && bit/8 >= len(content)-53 // can make Pebble panic
 			bits++
-			if bits%stride != 0 && !footer {
+			if bits%stride != 0 && !isLog {
 				continue
 			}
 			left := mem.CrashClone(vfs.CrashCloneCfg{})

@@ -2,6 +2,8 @@ package disk
 
 import (
 	"bytes"
+	"math"
+	"os"
 	"reflect"
 	"testing"
 )
@@ -13,12 +15,16 @@ func FuzzDecode(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(owner)
-	f.Add(withCRC([]byte(`{"Format":4,"Group":"0"}`)))
+	f.Add(withCRC([]byte(`{"Format":5,"Group":"0"}`)))
 	f.Add(state{ResetAt: 1, CompactedTo: 2, Incarnations: []uint64{1, 2},
 		Checkpoint: &checkpointFile{Number: 3, Size: 4, CRC: 5}}.encode())
 	f.Add(encodeSlot(7))
-	f.Add(appendRecord(appendRecord(nil, []byte("a record")), nil))
-	f.Add(recordKey(8))
+	f.Add([]byte(segment(8).name()))
+	records, err := os.ReadFile("testdata/format5/log/" + segment(1).name())
+	if err != nil {
+		f.Fatal(err)
+	}
+	f.Add(records)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if o, d, err := decodeOwner(b); err == nil {
 			again, err := encodeOwner(o, Sync)
@@ -35,19 +41,18 @@ func FuzzDecode(f *testing.F) {
 		if upTo, ok := decodeSlot(b); ok && !bytes.Equal(encodeSlot(upTo), b) {
 			t.Errorf("slot %x round-trips to %x", b, encodeSlot(upTo))
 		}
-		if n, err := parseRecordKey(b); err == nil && !bytes.Equal(recordKey(n), b) {
-			t.Errorf("key %x round-trips to %x", b, recordKey(n))
+		if s, ok := parseSegment(string(b)); ok && s.name() != string(b) {
+			t.Errorf("segment name %q round-trips to %q", b, s.name())
 		}
-		for rest := b; len(rest) > 0; {
-			record, next, err := splitRecord(rest)
-			if err != nil {
-				break
-			}
-			if len(record)+len(next) >= len(rest) {
-				t.Fatalf("splitRecord of %d bytes returned %d and %d, want fewer in total",
-					len(rest), len(record), len(next))
-			}
-			rest = next
+
+		size := int64(0)
+		end, err := segment(1).read(bytes.NewReader(b), math.MaxUint64, func(_ uint64, data []byte) error {
+			size += int64(numberSize + len(data))
+			return nil
+		})
+		fits := size <= end.offset && end.offset <= int64(len(b))
+		if err == nil && !fits {
+			t.Errorf("a segment of %d bytes has %d bytes of records, and ends at %d", len(b), size, end.offset)
 		}
 	})
 }

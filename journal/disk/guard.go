@@ -9,15 +9,12 @@ import (
 	"path/filepath"
 	"sync"
 	"syscall"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-const (
-	guardInterval = 250 * time.Millisecond // between checks of all files
-	sampleSize    = 256                    // bytes that are compared at each end of a file
-)
+// sampleSize is the number of bytes that are compared at each end of a file.
+const sampleSize = 256
 
 // guard is a file layer that detects changes made behind the journal's back. Writes to an open file
 // still succeed after its directory was deleted, renamed, replaced or unmounted, but a restart
@@ -72,7 +69,7 @@ func newGuard(d directory) (*guard, error) {
 	g := &guard{FS: d.fs, dir: d.path, files: map[string]*expectation{}}
 	paths := []string{d.join(markerName), d.join(lockName), d.join(groupName)}
 	for _, sub := range []string{logName, checkpointsName} {
-		entries, _ := os.ReadDir(d.join(sub)) // the subdirectories do not exist yet in a new journal
+		entries, _ := os.ReadDir(d.join(sub)) // fails for an in-memory directory
 		for _, e := range entries {
 			if e.Type().IsRegular() {
 				paths = append(paths, d.join(sub, e.Name()))
@@ -147,12 +144,6 @@ func (g *guard) OpenReadWrite(path string, c vfs.DiskWriteCategory, opts ...vfs.
 	return g.track(path, func() (vfs.File, error) { return g.FS.OpenReadWrite(path, c, opts...) })
 }
 
-// ReuseForWrite implements vfs.FS.
-func (g *guard) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	g.put(from, nil)
-	return g.track(to, func() (vfs.File, error) { return g.FS.ReuseForWrite(from, to, c) })
-}
-
 // Rename implements vfs.FS.
 func (g *guard) Rename(from, to string) error {
 	e := g.put(from, nil)
@@ -177,6 +168,19 @@ func (g *guard) checkWritten() error { return g.check(false) }
 // checkAll checks all files.
 func (g *guard) checkAll() error { return g.check(true) }
 
+// checkAround calls create, which creates a file by its path, between two checks of all files. If
+// the directory has been replaced, the first check leaves the other directory unchanged. The second
+// covers a replacement during the call, which checkWritten cannot detect from the new file alone.
+func (g *guard) checkAround(create func() error) error {
+	if err := g.checkAll(); err != nil {
+		return err
+	}
+	if err := create(); err != nil {
+		return err
+	}
+	return g.checkAll()
+}
+
 func (g *guard) check(all bool) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -189,7 +193,7 @@ func (g *guard) check(all bool) error {
 			err = e.check(path, &e.checked, &e.tail)
 		}
 		if err != nil {
-			return fmt.Errorf("disk: storage changed while the journal was open: %w; "+
+			return fmt.Errorf("storage changed while the journal was open: %w; "+
 				"put the original directory back if it still exists, and restart the process", err)
 		}
 	}
@@ -272,22 +276,4 @@ func (f *guardedFile) Close() error {
 	f.expected.open = nil
 	f.guard.mu.Unlock()
 	return f.File.Close()
-}
-
-// watchStorage fails the journal when any of its files changes, even if the journal is idle.
-func (j *Journal) watchStorage() {
-	t := time.NewTicker(guardInterval)
-	defer t.Stop()
-	for {
-		select {
-		case <-t.C:
-			if err := j.guard.checkAll(); err != nil {
-				j.failure.set(err)
-			}
-		case <-j.open.Done():
-			return
-		case <-j.failure.done:
-			return
-		}
-	}
 }

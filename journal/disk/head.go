@@ -1,10 +1,12 @@
 package disk
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"slices"
 	"sync"
 
@@ -56,6 +58,31 @@ func decodeState(b []byte) (s state, err error) {
 		return s, fmt.Errorf("the log's state is malformed: %s", b)
 	}
 	return s, nil
+}
+
+// stateName is the file in log/ that holds the state, as a line of JSON followed by its CRC.
+const stateName = "STATE"
+
+// writeState atomically and durably replaces the state.
+func (d directory) writeState(s state) error {
+	return directory{d.fs, d.join(logName)}.write(stateName, withCRC(s.encode()))
+}
+
+// readState returns the stored state, or the zero state if the file does not exist.
+func (d directory) readState() (state, error) {
+	b, err := directory{d.fs, d.join(logName)}.read(stateName)
+	if errors.Is(err, fs.ErrNotExist) {
+		return state{}, nil
+	}
+	if err != nil {
+		return state{}, err
+	}
+
+	line, ok := withoutCRC(b)
+	if !ok {
+		return state{}, errors.New("log/STATE has the wrong checksum")
+	}
+	return decodeState(line)
 }
 
 var (
@@ -118,11 +145,20 @@ func (h *head) change(edit func(*state) error) error {
 			next.CompactedTo = n
 		}
 		next.CompactedTo = min(next.CompactedTo, n)
-		return &change{next.encode(), next.CompactedTo}
+
+		// A replica repeats AddIncarnation to sync an Async journal, which should cost one sync.
+		if bytes.Equal(next.encode(), h.state.encode()) {
+			return &change{}
+		}
+		return &change{state: &next}
 	})
 	h.queue.requestSync()
 	if _, err := h.queue.waitDurable(context.Background(), n-1); err != nil {
 		return err
+	}
+
+	if next.CompactedTo > h.state.CompactedTo {
+		h.dir.pruneSegments(next.CompactedTo)
 	}
 	h.state = next
 	if before != nil && before != next.Checkpoint {

@@ -23,7 +23,7 @@ func (fs deniedOwnerFS) Open(name string, opts ...vfs.OpenOption) (vfs.File, err
 // An unreadable journal must not appear to be empty.
 func TestInspectReturnsScanError(t *testing.T) {
 	t.Parallel()
-	d := directory{deniedOwnerFS{readOnlyFS{vfs.Default}}, "testdata/format4"}
+	d := directory{deniedOwnerFS{vfs.Default}, "testdata/format5"}
 	err := d.inspect(func(journal.Contents, string) error {
 		t.Error("inspect called visit for an unreadable journal")
 		return nil

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/journal"
 )
 
@@ -22,8 +23,13 @@ const (
 	Sync = journal.Sync
 )
 
-// flushInterval bounds the delay until a record is synced and the durable index is updated.
-const flushInterval = 50 * time.Millisecond
+const (
+	// flushInterval bounds the delay until a record is synced.
+	flushInterval = 50 * time.Millisecond
+	// checkInterval is the time between two checks of all files, and between two syncs of the
+	// durable index. A replica's journalFailureDelay must exceed it.
+	checkInterval = time.Second
+)
 
 var errClosed = errors.New("disk: the journal is closed")
 
@@ -39,11 +45,10 @@ type Journal struct {
 
 	head           *head
 	queue          *queue
-	store          *store
+	log            *logWriter
 	index          *durableIndex
 	crash          crashFile
 	lastCheckpoint atomic.Uint64 // highest checkpoint number used
-	synced         atomic.Uint64 // see Synced
 
 	open    context.Context // canceled by Close
 	close   context.CancelFunc
@@ -61,12 +66,15 @@ func (j *Journal) Load() (journal.Contents, error) {
 	if err := j.queue.flush(); err != nil {
 		return journal.Contents{}, err
 	}
+
+	// In the opposite order, the records after a concurrent Reset could extend the earlier state.
+	last := j.queue.durableUpTo()
 	owner, s := j.head.read()
 	p := journal.Contents{Owner: owner, Incarnations: slices.Clone(s.Incarnations), Corrupt: j.corrupt}
 	if p.IsEmpty() {
 		return p, nil
 	}
-	p.Records = j.store.payloads(s.CompactedTo)
+	p.Records = j.dir.records(s.CompactedTo, last)
 	if s.Checkpoint != nil {
 		p.Copied = j.dir.isCopy(s.Checkpoint)
 		p.Checkpoint = func() (journal.File, error) { return j.dir.openCheckpoint(s.Checkpoint.Number) }
@@ -108,7 +116,9 @@ func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error)
 }
 
 // Synced implements journal.Journal.
-func (j *Journal) Synced() uint64 { return j.synced.Load() }
+func (j *Journal) Synced() uint64 {
+	return min(j.index.upTo.Load(), j.queue.durableUpTo()) // the index is set before the guard's check
+}
 
 // NewCheckpoint implements journal.Journal.
 func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
@@ -134,13 +144,12 @@ func (j *Journal) start() {
 	j.ended = make(chan struct{})
 	j.running.Go(j.writeLoop)
 	j.running.Go(j.flushLoop)
-	j.running.Go(j.watchStorage)
+	j.running.Go(j.checkLoop)
 }
 
 // writeLoop implements group commit: on each sync request it writes all queued entries together.
 func (j *Journal) writeLoop() {
 	var spare []entry
-	w := writer{store: j.store}
 	for open := true; open; {
 		select {
 		case <-j.queue.syncRequested:
@@ -149,62 +158,98 @@ func (j *Journal) writeLoop() {
 		case <-j.failure.done:
 			return
 		}
-		var entries []entry
-		entries, w.next = j.queue.take(spare)
+
+		if j.Durability() == Sync { // the write includes the sync, so flushLoop need not wake
+			j.queue.stopFlushTimer()
+		}
+		entries, last := j.queue.take(spare)
 		if len(entries) > 0 {
-			if !w.writeAll(entries) {
+			if err := j.write(entries, last); err != nil {
+				j.fail(err)
 				return
 			}
-			if err := j.guard.checkWritten(); err != nil {
-				j.failure.set(err)
-				return
-			}
-			j.queue.setDurable(w.next - 1)
+			j.queue.setDurable(last)
 		}
 		clear(entries)
 		spare = entries
 	}
 }
 
-// flushLoop syncs records within flushInterval even without a request, and updates the index.
+// write makes entries durable. last is the number of the last one.
+func (j *Journal) write(entries []entry, last uint64) error {
+	if err := j.failure.get(); err != nil {
+		return err
+	}
+	if err := j.log.write(entries); err != nil {
+		return fmt.Errorf("write log: %w", err)
+	}
+	if j.Durability() == Sync {
+		if err := j.syncLog(last); err != nil {
+			return err
+		}
+	}
+	return j.guard.checkWritten()
+}
+
+// syncLog syncs the log, which is written up to a number, and stores that in the durable index. The
+// index must never be ahead of the synced log, or a power loss would look like corruption.
+func (j *Journal) syncLog(upTo uint64) error {
+	if err := j.log.sync(); err != nil {
+		return fmt.Errorf("write log: %w", err)
+	}
+	return j.index.set(upTo)
+}
+
+// flushLoop syncs records within flushInterval, even without a request or at Async.
 func (j *Journal) flushLoop() {
-	for {
-		select {
-		case <-j.queue.filled:
-		case <-j.open.Done():
+	for j.await(j.queue.flushTimer) {
+		j.queue.stopFlushTimer()
+
+		// After Close, writeLoop may have left entries in the queue, so stop waiting then.
+		if j.queue.flushContext(j.open) != nil {
 			return
 		}
-		select {
-		case <-time.After(flushInterval / 2): // leave time for the sync itself
-		case <-j.open.Done():
-			return
+		if j.Durability() == Async {
+			j.fail(j.syncLog(j.queue.durableUpTo()))
 		}
-		if j.queue.flush() != nil {
-			return
-		}
-		j.updateIndex()
 	}
 }
 
-// updateIndex syncs the written records and stores their highest number in the durable index.
-func (j *Journal) updateIndex() {
-	upTo := j.queue.durableUpTo()
-	err := error(nil)
-	if j.Durability() == Async {
-		err = j.store.wal.sync()
+// checkLoop fails the journal when any of its files changes, even if the journal is idle. It also
+// syncs the durable index.
+func (j *Journal) checkLoop() {
+	now := clock.System()
+	timer := time.NewTimer(now.UntilTick(checkInterval))
+	defer timer.Stop()
+
+	for j.await(timer) {
+		timer.Reset(now.UntilTick(checkInterval))
+		j.fail(j.guard.checkAll())
+		j.fail(j.index.sync())
 	}
-	if err == nil {
-		err = j.index.set(upTo)
+}
+
+// await waits for a timer. It returns false if the journal is closed or fails first.
+func (j *Journal) await(timer *time.Timer) bool {
+	select {
+	case <-timer.C:
+		return true
+	case <-j.open.Done():
+		return false
+	case <-j.failure.done:
+		return false
 	}
+}
+
+// fail fails the journal unless err is nil.
+func (j *Journal) fail(err error) {
 	if err != nil {
 		j.failure.set(fmt.Errorf("disk: %w", err))
-		return
 	}
-	j.synced.Store(upTo)
 }
 
 // Close implements journal.Journal. The directory of a failed journal stays locked until the
-// process exits, because the storage engine may still write to it.
+// process exits, because a write to it may still be in progress.
 func (j *Journal) Close() error {
 	j.close()
 	j.once.Do(func() { go j.shutdown() })
@@ -224,15 +269,21 @@ func (j *Journal) shutdown() {
 	j.running.Wait()
 	j.crash.close()
 	if j.failure.get() == nil {
-		j.updateIndex()
+		j.fail(j.syncLog(j.queue.durableUpTo()))
+		j.fail(j.index.sync())
 	}
 	if j.failure.get() != nil {
+		_ = j.closeFiles() // Close returns the failure
 		return
 	}
-	j.store.closing.Lock()
-	defer j.store.closing.Unlock()
-	err := errors.Join(j.store.db.Close(), j.index.close(), j.lock.Close())
+
+	j.log.trim()
 	j.failure.set(errClosed)
-	j.err = err
+
+	j.head.mu.Lock() // SetAside or a compaction may still be using the directory
+	defer j.head.mu.Unlock()
+	j.err = errors.Join(j.closeFiles(), j.lock.Close())
 	close(j.ended)
 }
+
+func (j *Journal) closeFiles() error { return errors.Join(j.log.close(), j.index.close()) }

@@ -40,7 +40,7 @@ func Open(dir string, durability journal.Durability) (*Journal, error) {
 	fs, err := newFS(dir)
 	var j *Journal
 	if err == nil {
-		j, err = open(directory{fs, dir}, durability, lockTimeout)
+		j, err = open(directory{fs, dir}, durability, lockTimeout, segmentSize)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("disk: %w", err)
@@ -48,11 +48,11 @@ func Open(dir string, durability journal.Durability) (*Journal, error) {
 	return j, nil
 }
 
-func open(d directory, durability journal.Durability, wait time.Duration) (*Journal, error) {
+// open implements Open. Tests pass a shorter wait for the lock, and smaller segments.
+func open(d directory, durability journal.Durability, wait time.Duration, segmentSize int64) (*Journal, error) {
 	if durability != Async && durability != Sync {
 		return nil, fmt.Errorf("invalid durability %v; use Async or Sync", durability)
 	}
-	f := newFailure()
 	reserve := &ballast{dir: d}
 	d.fs = reserve.wrapFS()
 	if err := d.claim(); err != nil {
@@ -72,16 +72,13 @@ func open(d directory, durability journal.Durability, wait time.Duration) (*Jour
 	}
 	var j *Journal
 	if err == nil {
-		j, err = load(d, found, durability, f)
-	}
-	if err == nil {
-		err = reserve.reserve()
+		j, err = load(d, found, durability, segmentSize)
 	}
 	if err != nil {
-		if f.get() == nil { // after a failure Pebble may still write, so keep the lock
-			_ = lock.Close()
-		}
-		return nil, err
+		return nil, errors.Join(err, lock.Close())
+	}
+	if err := reserve.reserve(); err != nil {
+		return nil, errors.Join(err, j.closeFiles(), lock.Close())
 	}
 	j.lock = lock
 	j.ballast = reserve
@@ -161,10 +158,10 @@ type scanResult struct {
 	owner      journal.Owner // zero before the first Reset
 	durability string        // empty if there is no owner
 	state      state
-	last       uint64 // the number of the last entry
+	end        logEnd // zero if there is no state
 }
 
-// scan verifies the directory. It leaves no file open, and writes only a missing durable index.
+// scan verifies the directory. It leaves no file open, and writes nothing.
 // With a corruptionError it also returns the part that is intact. durability, if not empty, must
 // match the stored value.
 func (d directory) scan(durability string) (scanResult, error) {
@@ -175,24 +172,21 @@ func (d directory) scan(durability string) (scanResult, error) {
 	if err != nil {
 		return scanResult{}, err
 	}
-	m, err := openDurableIndex(d)
+	durable, _, err := d.readDurableIndex()
 	if err != nil {
 		return scanResult{}, err
 	}
-	if err := m.close(); err != nil {
-		return scanResult{}, err
-	}
-	if owner.Group == 0 && m.upTo > 0 {
+	if owner.Group == 0 && durable > 0 {
 		return scanResult{}, d.asCorruption(errors.New("file GROUP is missing"))
 	}
 	if owner.Group == 0 {
 		return scanResult{}, nil
 	}
-	s, last, err := d.check(m.upTo)
+	s, end, err := d.check(durable)
 	if err != nil {
 		return scanResult{owner: owner, durability: stored}, d.asCorruption(err)
 	}
-	return scanResult{owner, stored, s, last}, nil
+	return scanResult{owner, stored, s, end}, nil
 }
 
 // readOwner reads GROUP. It returns a zero owner if the file does not exist.
@@ -222,66 +216,70 @@ func (d directory) clean() error {
 	return errors.Join(d.fs.RemoveAll(d.join(logName)), d.fs.RemoveAll(d.join(checkpointsName)), d.sync())
 }
 
-// check verifies the log and the checkpoint, and returns the state and the last entry's number.
-func (d directory) check(durable uint64) (s state, last uint64, err error) {
-	log, err := readStore(d)
+// check verifies the log, which must reach the record durable, and the checkpoint.
+func (d directory) check(durable uint64) (state, logEnd, error) {
+	s, err := d.readState()
 	if err != nil {
-		return s, 0, err
+		return state{}, logEnd{}, err
 	}
-	err = catchPanic(func() error {
-		s, last, err = log.check()
-		return err
-	})
-	switch err = errors.Join(err, catchPanic(log.db.Close)); {
-	case err != nil:
-		return s, 0, err
-	case last < durable:
-		return s, 0, fmt.Errorf("the log ends at record %d, but was durable up to %d", last, durable)
-	case s.Checkpoint != nil:
-		return s, last, d.verify(s.Checkpoint)
+	end, err := d.findLogEnd(s.CompactedTo)
+	if err != nil {
+		return state{}, logEnd{}, err
 	}
-	return s, last, nil
-}
 
-// catchPanic converts a panic into an error. Pebble panics on corruption that no checksum covers,
-// such as a bad block offset.
-func catchPanic(read func() error) (err error) {
-	defer func() {
-		if p := recover(); p != nil {
-			err = fmt.Errorf("read log: %v", p)
+	if s.ResetAt == 0 {
+		// A crash during the first Reset leaves at most that change's own record.
+		if durable > 0 || end.last > 1 {
+			return state{}, logEnd{}, errors.New("file log/STATE is missing")
 		}
-	}()
-	return read()
+		return state{}, logEnd{}, nil
+	}
+
+	if err := end.checkReaches(max(durable, s.CompactedTo)); err != nil {
+		return state{}, logEnd{}, err
+	}
+	if s.Checkpoint != nil {
+		return s, end, d.verify(s.Checkpoint)
+	}
+	return s, end, nil
 }
 
 // load opens a scanned directory for writing.
-func load(d directory, found scanResult, durability journal.Durability, f *failure) (*Journal, error) {
+func load(d directory, found scanResult, durability journal.Durability, segmentSize int64) (*Journal, error) {
+	if err := errors.Join(d.mkdir(checkpointsName), d.mkdir(logName)); err != nil {
+		return nil, err
+	}
+	if err := d.sealLog(found.end); err != nil {
+		return nil, err
+	}
+
+	d.pruneSegments(found.state.CompactedTo)
+	highest, err := d.pruneCheckpoints(found.state.Checkpoint)
+	if err != nil {
+		return nil, err
+	}
+
 	g, err := newGuard(d)
 	if err != nil {
 		return nil, err
 	}
 	d.fs = g
-	if err := d.mkdir(checkpointsName); err != nil {
-		return nil, err
-	}
-	highest, err := d.pruneCheckpoints(found.state.Checkpoint)
+
+	log, err := newLogWriter(d, g, found.end.last, segmentSize)
 	if err != nil {
 		return nil, err
 	}
-	if err := d.mkdir(logName); err != nil { // Pebble would create it world-readable
-		return nil, err
-	}
-	log, err := openStore(d, durability, f)
+	index, err := openDurableIndex(d)
 	if err != nil {
-		return nil, err
+		return nil, errors.Join(err, log.close())
 	}
-	m, err := openDurableIndex(d)
-	if err != nil {
-		return nil, errors.Join(err, log.db.Close())
-	}
-	j := &Journal{dir: d, failure: f, index: m, store: log, queue: newQueue(f, found.state.ResetAt > 0, found.last)}
+
+	j := &Journal{dir: d, failure: newFailure(), guard: g, index: index, log: log}
+	j.queue = newQueue(j.failure, found.state.ResetAt > 0, found.end.last)
 	j.head = &head{dir: d, durability: durability, queue: j.queue, owner: found.owner, state: found.state}
-	j.guard = g
 	j.lastCheckpoint.Store(highest)
+	if err := index.set(found.end.last); err != nil { // sealLog has synced these records
+		return nil, errors.Join(err, j.closeFiles())
+	}
 	return j, nil
 }

@@ -3,7 +3,11 @@ package disk
 import (
 	"context"
 	"sync"
+	"time"
 )
+
+// maxQueuedBytes is the size of the queued records above which they are written without a request.
+const maxQueuedBytes = 1 << 20
 
 // queue buffers entries for the writer and tracks which are durable.
 type queue struct {
@@ -16,8 +20,10 @@ type queue struct {
 	last     uint64  // number of the last appended entry
 	durable  uint64
 	advanced chan struct{} // closed when durable advances; nil without waiters
+	timerSet bool          // flushTimer was started since the last stopFlushTimer
 
-	filled, syncRequested chan struct{} // capacity 1; wake flushLoop and writeLoop respectively
+	flushTimer    *time.Timer   // wakes flushLoop
+	syncRequested chan struct{} // capacity 1; wakes writeLoop
 }
 
 // entry is a queued record or metadata change. Both kinds are numbered in one sequence.
@@ -26,17 +32,18 @@ type entry struct {
 	change *change
 }
 
-// change is an update that replaces the journal's metadata and discards the records up to upTo.
+// change is an update of the journal's metadata. It syncs all earlier records, even at Async.
 type change struct {
-	state []byte
-	upTo  uint64
+	state *state // nil if the metadata stays the same
 }
 
 func newQueue(f *failure, hasState bool, last uint64) *queue {
-	return &queue{
+	q := &queue{
 		failure: f, hasState: hasState, last: last, durable: last,
-		filled: make(chan struct{}, 1), syncRequested: make(chan struct{}, 1),
+		flushTimer: time.NewTimer(flushInterval), syncRequested: make(chan struct{}, 1),
 	}
+	q.stopFlushTimer()
+	return q
 }
 
 func signal(c chan struct{}) {
@@ -66,10 +73,11 @@ func (q *queue) append(e entry) uint64 {
 	for _, part := range e.record {
 		q.bytes += len(part)
 	}
-	if len(q.entries) == 1 {
-		signal(q.filled)
+	if !q.timerSet {
+		q.timerSet = true
+		q.flushTimer.Reset(flushInterval / 2) // leave time for the sync itself
 	}
-	if q.bytes > maxPackSize {
+	if q.bytes > maxQueuedBytes {
 		signal(q.syncRequested)
 	}
 	return q.last
@@ -92,14 +100,22 @@ func (q *queue) requestSync() {
 	}
 }
 
-// take returns the queued entries and the number of the first. It reuses into as the next buffer.
-func (q *queue) take(into []entry) (entries []entry, first uint64) {
+// stopFlushTimer stops the timer until the next entry. The caller must sync all earlier entries.
+func (q *queue) stopFlushTimer() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.flushTimer.Stop()
+	q.timerSet = false
+}
+
+// take returns the queued entries and the number of the last. It reuses into as the next buffer.
+func (q *queue) take(into []entry) (entries []entry, last uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	entries = q.entries
 	q.entries = into[:0]
 	q.bytes = 0
-	return entries, q.last + 1 - uint64(len(entries))
+	return entries, q.last
 }
 
 // setDurable records that the entries up to a number are durable.
@@ -123,7 +139,10 @@ func (q *queue) durableUpTo() uint64 {
 }
 
 // flush blocks until all appended entries are durable.
-func (q *queue) flush() error {
+func (q *queue) flush() error { return q.flushContext(context.Background()) }
+
+// flushContext is like flush, but returns the cause of ctx if that ends first.
+func (q *queue) flushContext(ctx context.Context) error {
 	q.mu.Lock()
 	last := q.last
 	durable := q.durable
@@ -132,7 +151,7 @@ func (q *queue) flush() error {
 		return q.failure.get()
 	}
 	q.requestSync()
-	_, err := q.waitDurable(context.Background(), last-1)
+	_, err := q.waitDurable(ctx, last-1)
 	return err
 }
 

@@ -103,7 +103,7 @@ func TestHarmlessChangesDoNotFailJournal(t *testing.T) {
 	group := filepath.Join(dir, groupName)
 	must(t, errors.Join(err, os.RemoveAll(location), os.RemoveAll(filepath.Join(dir, ballastName)),
 		os.Chmod(group, 0o400), os.Chtimes(group, time.Now(), time.Now())))
-	for range 48 { // enough for Pebble to flush tables and to recycle its log files
+	for range 48 { // enough for several segments
 		must(t, errors.Join(appendDurably(j, strings.Repeat("x", 1<<20)), j.guard.checkAll()))
 	}
 	resetState(t, j, "second")

@@ -11,7 +11,7 @@ func (j *Journal) Stats() journal.Stats {
 	usage, _ := j.dir.fs.GetDiskUsage(j.dir.path)
 	return journal.Stats{
 		Bytes: j.dir.size(), FreeBytes: int64(usage.AvailBytes),
-		Syncs: j.store.wal.syncs.Load(), SyncTime: time.Duration(j.store.wal.syncTime.Load()),
+		Syncs: j.log.syncs.Load(), SyncTime: time.Duration(j.log.syncTime.Load()),
 	}
 }
 
@@ -28,13 +28,4 @@ func (d directory) size() (bytes int64) {
 		}
 	}
 	return bytes
-}
-
-// timedSync syncs the underlying file and records the duration.
-func (f *walFile) timedSync() error {
-	began := time.Now()
-	err := f.File.SyncData()
-	f.fs.syncTime.Add(int64(time.Since(began)))
-	f.fs.syncs.Add(1)
-	return err
 }

@@ -47,14 +47,6 @@ func (l recorded) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vf
 	return l.file(f, name, err)
 }
 
-func (l recorded) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	f, err := l.FS.ReuseForWrite(from, to, c)
-	if err == nil {
-		l.r.Renamed(from, to, false)
-	}
-	return l.file(f, to, err)
-}
-
 func (l recorded) OpenDir(name string) (vfs.File, error) {
 	f, err := l.FS.OpenDir(name)
 	if err != nil {

@@ -93,15 +93,7 @@ func writeDirectory(t *testing.T, dir string, saved savedJournal) {
 	j, err := disk.Open(dir, disk.Sync)
 	check(t, err)
 	saved.writeTo(t, j)
-	j, err = disk.Open(dir, disk.Sync) // moves the records out of the preallocated write-ahead file
-	check(t, err)
-	check(t, j.Close())
 	check(t, errors.Join(os.Remove(filepath.Join(dir, "HOLDER")), os.Truncate(filepath.Join(dir, "BALLAST"), 0)))
-	logs, err := filepath.Glob(filepath.Join(dir, "log", "*.log"))
-	check(t, err)
-	for _, name := range logs {
-		check(t, os.Truncate(name, 0))
-	}
 }
 
 // runStore leaves every kind of command in the log, and every kind of state in the service.

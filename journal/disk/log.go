@@ -1,0 +1,196 @@
+package disk
+
+import (
+	"bufio"
+	"encoding/binary"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/record"
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+const (
+	segmentSize     = 16 << 20  // bytes after which the next record starts a new segment
+	writeBufferSize = 256 << 10 // package record alone would make a system call for every 32 KiB
+)
+
+// logWriter writes the segments and the metadata in log/. Only sync may be called concurrently with
+// the other methods. After an error, the writer must only be closed.
+type logWriter struct {
+	dir         directory
+	guard       *guard
+	segmentSize int64
+
+	last    uint64         // number of the last appended record
+	records *record.Writer // writes to buf
+	buf     *bufio.Writer  // writes to file
+	number  [numberSize]byte
+
+	flushed         atomic.Uint64 // number of the last record that this writer has flushed
+	syncs, syncTime atomic.Int64  // see journal.Stats
+
+	mu      sync.Mutex // guards the fields below; held during a sync
+	file    vfs.File   // the last segment
+	synced  uint64     // flushed when the last sync began
+	syncErr error      // the result of that sync
+}
+
+// sealLog makes the log durable as Open has found it. A process that crashed may have left records
+// and metadata only in the page cache. If a power loss dropped them later, the next segment would
+// follow a gap, or the previous metadata would refer to files that Open has removed.
+func (d directory) sealLog(end logEnd) error {
+	if end.segment != 0 {
+		f, err := d.fs.OpenReadWrite(d.join(logName, end.segment.name()), vfs.WriteCategoryUnspecified)
+		if err != nil {
+			return err
+		}
+
+		resize(f, end.offset) // or each restart of a crash loop would keep a whole segment's space
+		if err := errors.Join(f.Sync(), f.Close()); err != nil {
+			return err
+		}
+	}
+	return d.sync(logName)
+}
+
+// newLogWriter starts a segment after the record last of a sealed log. If that segment exists, it
+// holds no data and is replaced.
+func newLogWriter(d directory, g *guard, last uint64, segmentSize int64) (*logWriter, error) {
+	w := &logWriter{
+		dir: d, guard: g, segmentSize: segmentSize, last: last, buf: bufio.NewWriterSize(nil, writeBufferSize),
+	}
+	if err := w.startSegment(); err != nil {
+		return nil, err
+	}
+	return w, nil
+}
+
+// write passes entries to the operating system. It syncs only for a metadata change or a new
+// segment.
+func (w *logWriter) write(entries []entry) error {
+	for _, e := range entries {
+		if err := w.append(e.record); err != nil {
+			return err
+		}
+		if e.change != nil {
+			if err := w.apply(e.change); err != nil {
+				return err
+			}
+		}
+	}
+	return w.flush()
+}
+
+// append buffers the concatenation of parts as the next record.
+func (w *logWriter) append(parts [][]byte) error {
+	if w.records.Size() >= w.segmentSize {
+		if err := w.flushAndSync(); err != nil {
+			return err
+		}
+		if err := w.guard.checkAround(w.startSegment); err != nil {
+			return err
+		}
+	}
+
+	out, err := w.records.Next()
+	if err != nil {
+		return err
+	}
+
+	w.last++
+	binary.BigEndian.PutUint64(w.number[:], w.last)
+	if _, err := out.Write(w.number[:]); err != nil {
+		return err
+	}
+	for _, part := range parts {
+		if _, err := out.Write(part); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// apply makes a metadata change durable after all earlier records and before any later one.
+// Otherwise a crash could leave the records that follow a Reset in the state that precedes it.
+func (w *logWriter) apply(c *change) error {
+	if err := w.flushAndSync(); err != nil {
+		return err
+	}
+	if c.state == nil {
+		return nil
+	}
+	return w.guard.checkAround(func() error { return w.dir.writeState(*c.state) })
+}
+
+// startSegment creates the next segment, and closes the current one, which must be synced.
+func (w *logWriter) startSegment() error {
+	f, err := w.dir.fs.Create(w.dir.join(logName, segment(w.last+1).name()), vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return err
+	}
+
+	// A sync is faster if it does not have to allocate blocks or to update the file's size.
+	_ = f.Preallocate(0, w.segmentSize) // if the disk is full, a write reports that
+	resize(f, w.segmentSize)
+	if err := w.dir.sync(logName); err != nil {
+		return errors.Join(err, f.Close())
+	}
+
+	w.buf.Reset(f)
+	w.records = record.NewWriter(w.buf)
+
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	previous := w.file
+	w.file = f
+	if previous == nil {
+		return nil
+	}
+	return previous.Close()
+}
+
+// flush passes the buffered records to the operating system.
+func (w *logWriter) flush() error {
+	if err := w.records.Flush(); err != nil { // also flushes buf
+		return err
+	}
+	w.flushed.Store(w.last)
+	return nil
+}
+
+func (w *logWriter) flushAndSync() error {
+	if err := w.flush(); err != nil {
+		return err
+	}
+	return w.sync()
+}
+
+// sync makes the flushed records survive a power loss.
+func (w *logWriter) sync() error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+
+	// The kernel reports a lost write only once, so another sync would appear to succeed.
+	if w.syncErr != nil {
+		return w.syncErr
+	}
+	flushed := w.flushed.Load()
+	if flushed == w.synced {
+		return nil
+	}
+
+	began := time.Now()
+	w.syncErr = w.file.SyncData()
+	w.synced = flushed
+	w.syncTime.Add(int64(time.Since(began)))
+	w.syncs.Add(1)
+	return w.syncErr
+}
+
+// trim frees the unused space of the last segment.
+func (w *logWriter) trim() { resize(w.file, w.records.Size()) }
+
+func (w *logWriter) close() error { return w.file.Close() }

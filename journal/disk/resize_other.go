@@ -1,0 +1,8 @@
+//go:build !unix
+
+package disk
+
+import "github.com/cockroachdb/pebble/v2/vfs"
+
+// resize does nothing, so a segment grows with each write.
+func resize(vfs.File, int64) {}
