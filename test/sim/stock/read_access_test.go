@@ -97,6 +97,21 @@ func TestInterceptorsSeeTheValuesOfHTTPMiddleware(t *testing.T) {
 	})
 }
 
+// Such middleware removes the values of net/http, so they cannot identify its RPCs.
+func TestInterceptorsSeeTheValuesOfHTTPMiddlewareWithANewContext(t *testing.T) {
+	run(t, func(t *testing.T) {
+		identify := func(next http.Handler) http.Handler {
+			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				next.ServeHTTP(w, r.WithContext(withCookie(context.Background(), r.Header["Cookie"])))
+			})
+		}
+		register := func(s grpc.ServiceRegistrar) { registerLedger(s) }
+		_, conn, _ := serveHTTP(t, register, identify, checkThenAuthenticate(denyEve)...)
+
+		expectCookiesChecked(t, conn)
+	})
+}
+
 // With 13 MiB, the forwarded header would break the connection to the primary.
 func TestMetadataOfAReadIsLimitedBeforeItIsForwarded(t *testing.T) {
 	run(t, func(t *testing.T) {
