@@ -262,7 +262,9 @@ func (w *world) searchLogs() (found error) {
 			line, err := lines.ReadString('\n')
 			for _, bad := range []string{"WARNING: DATA RACE", "panic: ", "fatal error: "} {
 				if strings.HasPrefix(line, bad) {
-					found = errors.Join(found, fmt.Errorf("%s contains %q", path, line))
+					// The report includes the stack, because CI does not keep the logs.
+					stack, _ := lines.Peek(lines.Size()) // a shorter log ends with EOF
+					found = errors.Join(found, fmt.Errorf("%s contains %q, followed by:\n%s", path, line, stack))
 				}
 			}
 			if strings.Contains(line, "journal is corrupt and was set aside") {
