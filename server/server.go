@@ -44,6 +44,10 @@ import (
 	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
 
+// streamWorkers is the number of goroutines that gRPC reuses for RPCs, so that their stacks need
+// not grow for each call. It limits nothing: if all are busy, an RPC gets a new goroutine.
+const streamWorkers = 64
+
 // An Option configures [Main] and [Run].
 type Option func(*options)
 
@@ -222,6 +226,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	// disconnects a client that pings more than once in 5 minutes.
 	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}
 	options := append(interceptor.ServerOptions(r), grpc.KeepaliveEnforcementPolicy(pings))
+	options = append(options, grpc.NumStreamWorkers(streamWorkers))
 	s := grpc.NewServer(append(append(options, o.grpc...), grpc.Creds(creds.clients))...)
 	register(r.Registrar(s))
 	if _, ok := s.GetServiceInfo()[healthpb.Health_ServiceDesc.ServiceName]; !ok {
