@@ -176,10 +176,17 @@ func (bk *backup) expirePenalties(all bool) {
 func (bk *backup) closeStalledStreams() {
 	now := bk.m.runTime()
 	for _, cs := range bk.m.clients.bySession {
-		if cs.fetchingSince != 0 && cs.isReceiving() { // one chunk can take seconds on a slow link
+		if cs.fetchingSince == 0 {
+			continue
+		}
+
+		// One chunk can take seconds on a slow link, and its first bytes may have arrived since the
+		// last periodic update.
+		cs.reportInflow()
+		if cs.isReceiving() {
 			cs.fetchingSince = now
 		}
-		if cs.fetchingSince != 0 && now-cs.fetchingSince > bk.m.Timeouts().Step() {
+		if now-cs.fetchingSince > bk.m.Timeouts().Step() {
 			cs.out.cancel(errStreamStalled)
 		}
 	}
