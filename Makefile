@@ -4,7 +4,7 @@ SHELL := bash
 MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
-export PUBLIC_MODULES := . election/kubernetes journal/disk understudyotel server cmd/understudyctl cmd/understudyvet
+export PUBLIC_MODULES := . election/kubernetes journal/disk journal/archive understudyotel server cmd/understudyctl cmd/understudyvet
 # test/compat/conformance only builds with code that its suite generates, so that suite lints it.
 MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/etcdapi test/compat/services bench tools
 

@@ -27,6 +27,9 @@ const (
 	// Snapshot is the version of package archive's encoding. That always starts with the magic
 	// string and the version.
 	Snapshot = 1
+	// Archive is the version of the objects of module journal/archive. Each always starts with the
+	// magic string and the version, and ends with the length and the SHA-256 of what precedes.
+	Archive = 1
 	// Record is the version of a group's record in the election store, including the shard map. It
 	// is always a JSON object with the number "format".
 	Record = 1

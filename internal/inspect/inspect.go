@@ -132,6 +132,18 @@ func describeMethod(resp *pb.InspectResponse, name string) (err error) {
 	return err
 }
 
+// MethodFiles returns the files that define the given methods, with their imports. It omits a
+// method whose descriptor this program does not link.
+func MethodFiles(methods []*pb.MethodOptions) *descriptorpb.FileDescriptorSet {
+	set := new(descriptorpb.FileDescriptorSet)
+	for _, m := range methods {
+		if d, err := protoregistry.GlobalFiles.FindDescriptorByName(MethodName(m.GetMethod())); err == nil {
+			addFile(set, d.ParentFile())
+		}
+	}
+	return set
+}
+
 // MethodName returns the protobuf name of a method that is given as "/package.Service/Method".
 func MethodName(fullMethod string) protoreflect.FullName {
 	return protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(fullMethod, "/"), "/", "."))

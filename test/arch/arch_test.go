@@ -211,6 +211,8 @@ var bans = []ban{
 		reason: "this API is experimental, but nothing else sees an RPC before gRPC looks up its handler"},
 	{imports: []string{"go.etcd.io/etcd/client/v3/concurrency"}, tests: true,
 		reason: "its Election can win without a lease (etcd#19597) and lose its key (etcd#22123)"},
+	{imports: []string{"filippo.io/age", "github.com/minio"}, tests: true,
+		reason: "only users of the module journal/archive should depend on its encryption and its S3 client"},
 	{imports: []string{"k8s.io"}, tests: true,
 		reason: "only users of the module election/kubernetes should depend on client-go"},
 	{imports: []string{"go.etcd.io/etcd/server", "go.etcd.io/etcd/tests"}, tests: true,

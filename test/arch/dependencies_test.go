@@ -16,6 +16,7 @@ func TestUsersCompileOnlyWhatTheyUse(t *testing.T) {
 		banned []string // import paths, including subpackages
 	}{
 		{"interceptor", []string{module + "/replica"}},
+		{"journal/archive", []string{module + "/replica", module + "/journal/disk", "github.com/minio"}},
 		{"server", []string{"k8s.io"}},
 		{"server/client", []string{"k8s.io", module + "/replica", module + "/journal"}},
 	} {

@@ -950,8 +950,10 @@ type SnapshotHeader struct {
 	// In Unix microseconds.
 	SavedAt int64 `protobuf:"varint,5,opt,name=saved_at,json=savedAt,proto3" json:"saved_at,omitempty"`
 	// The service's version and its compatible versions, separated by commas.
-	Versions      *string `protobuf:"bytes,6,opt,name=versions,proto3,oneof" json:"versions,omitempty"`
-	Protocol      uint32  `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	Versions *string `protobuf:"bytes,6,opt,name=versions,proto3,oneof" json:"versions,omitempty"`
+	Protocol uint32  `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The IDs of the tasks that an operator has skipped. A replay of the file's log skips them too.
+	Skipped       []string `protobuf:"bytes,8,rep,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1033,6 +1035,13 @@ func (x *SnapshotHeader) GetProtocol() uint32 {
 		return x.Protocol
 	}
 	return 0
+}
+
+func (x *SnapshotHeader) GetSkipped() []string {
+	if x != nil {
+		return x.Skipped
+	}
+	return nil
 }
 
 // The audit log has all fields that are not messages.
@@ -1831,7 +1840,7 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\breplaces\x18\x02 \x01(\x06R\breplaces\x12\x14\n" +
 	"\x05chunk\x18\x03 \x01(\fR\x05chunk\")\n" +
 	"\x17RestoreSnapshotResponse\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x06R\x02id\"\xd8\x01\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\"\xf2\x01\n" +
 	"\x0eSnapshotHeader\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\bgroup_id\x18\x02 \x01(\x06R\agroupId\x12\x18\n" +
@@ -1839,7 +1848,8 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x06secret\x18\x04 \x01(\fR\x06secret\x12\x19\n" +
 	"\bsaved_at\x18\x05 \x01(\x03R\asavedAt\x12\x1f\n" +
 	"\bversions\x18\x06 \x01(\tH\x00R\bversions\x88\x01\x01\x12\x1a\n" +
-	"\bprotocol\x18\a \x01(\rR\bprotocolB\v\n" +
+	"\bprotocol\x18\a \x01(\rR\bprotocol\x12\x18\n" +
+	"\askipped\x18\b \x03(\tR\askippedB\v\n" +
 	"\t_versions\"\xec\x01\n" +
 	"\x0eInspectRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +

@@ -103,10 +103,11 @@ func (g *poisonGuard) cover(rec *member.Recovery) {
 // skipList holds the IDs of tasks to skip, by order number, which is cheaper to check than an ID.
 type skipList map[uint64][]string
 
-// update loads the entries that an operator has chosen to skip from a view of the store.
+// update loads the entries that an operator has chosen to skip, from a view of the store and from
+// the snapshot file that is being restored.
 func (g *poisonGuard) update(view election.State) {
 	list := skipList{}
-	for _, id := range view.Skipped {
+	for _, id := range slices.Concat(view.Skipped, g.in.plan.skipped) {
 		if orderNum, err := election.ParseEntryID(id); err == nil {
 			list[orderNum] = append(list[orderNum], id)
 		}
@@ -146,6 +147,10 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	}
 	if g.isSkipped(t) {
 		g.in.log.Warn("skipped an entry at an operator's request", "entry", t.ID(), "method", t.Method)
+		// A paused migration has no entry, and a restore replays the log of another group.
+		if t.Kind != executor.MigrationTask && !g.in.recovering.Load() {
+			g.in.n.skipped.add(t.ID())
+		}
 		return id, false
 	}
 	return id, true

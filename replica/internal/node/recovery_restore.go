@@ -23,6 +23,8 @@ type startPlan struct {
 	source journal.Journal // the state that the plan restores, or nil
 	origin uint64          // the ID of the group that wrote source
 	result chan error      // capacity 1; nil unless the plan comes from a command
+	// skipped lists the tasks that the group of source has skipped. The store may have lost them.
+	skipped []string
 	// free, if not nil, frees source. That may happen after the command has returned, because a
 	// quarantined restore still continues if an operator promotes the replica.
 	free func()
@@ -185,7 +187,7 @@ func (n *Node) RestoreSnapshot(ctx context.Context, old uint64, receive func(io.
 	}
 
 	plan := &startPlan{Plan: lifecycle.Plan{Replaces: old, Restores: true},
-		source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId(), free: free}
+		source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId(), skipped: a.Header.GetSkipped(), free: free}
 	if err := n.restartWith(ctx, old, plan); err != nil {
 		return 0, err
 	}

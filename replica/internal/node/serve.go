@@ -63,6 +63,8 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		}
 		return err
 	}
+	stopArchiver := n.startArchiver()
+	defer stopArchiver()
 	peerServer := newPeerServer(n)
 	health := n.reportHealth()
 	defer health.end()

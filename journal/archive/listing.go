@@ -1,0 +1,126 @@
+package archive
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"iter"
+	"slices"
+	"strings"
+	"time"
+)
+
+// list returns the children of dir that parse accepts, sorted by name. Other objects are not ours.
+func list[T any](ctx context.Context, s Store, dir string, parse func(child string) (T, bool)) ([]T, error) {
+	children, err := s.List(ctx, dir)
+	if err != nil {
+		return nil, fmt.Errorf("archive: list %q: %w", dir, err)
+	}
+
+	var all []T
+	slices.Sort(children)
+	for _, child := range slices.Compact(children) {
+		if parsed, ok := parse(child); ok {
+			all = append(all, parsed)
+		}
+	}
+	return all, nil
+}
+
+// timelineDir lists the objects of one timeline.
+type timelineDir struct {
+	store Store
+	path  string // ends with a slash
+}
+
+func newTimelineDir(s Store, group, timeline string) timelineDir {
+	return timelineDir{store: s, path: group + "/" + timeline + "/"}
+}
+
+// bases returns the bases in the order of their upload.
+func (d timelineDir) bases(ctx context.Context) ([]base, error) {
+	dir := d.path + baseDir
+	all, err := list(ctx, d.store, dir, func(child string) (base, bool) { return parseBase(dir + child) })
+	slices.SortStableFunc(all, func(a, b base) int { return cmp.Compare(a.number, b.number) })
+	return all, err
+}
+
+// meta returns the names of the releases, oldest first, and of the skips.
+func (d timelineDir) meta(ctx context.Context) ([]string, error) {
+	dir := d.path + metaDir
+	return list(ctx, d.store, dir, func(child string) (string, bool) {
+		return dir + child, isRelease(child) || strings.HasPrefix(child, skipPrefix)
+	})
+}
+
+// hours returns the subdirectories of the log, oldest first.
+func (d timelineDir) hours(ctx context.Context) ([]string, error) {
+	return list(ctx, d.store, d.path+logDir, func(child string) (string, bool) {
+		_, err := time.Parse(hourLayout, child)
+		return child, err == nil
+	})
+}
+
+// segmentsOf returns the segments of one hour, sorted by their ends, and then by their lengths.
+func (d timelineDir) segmentsOf(ctx context.Context, hour string) ([]segment, error) {
+	dir := d.path + logDir + hour
+	all, err := list(ctx, d.store, dir, func(child string) (segment, bool) { return parseSegment(dir + child) })
+	slices.SortStableFunc(all, func(a, b segment) int {
+		return cmp.Or(a.last.compare(b.last), b.after.compare(a.after))
+	})
+	return all, err
+}
+
+// segmentsSince returns the segments that end at the given time or later, sorted likewise.
+func (d timelineDir) segmentsSince(ctx context.Context, micros int64) ([]segment, error) {
+	hours, err := d.hours(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	var all []segment
+	first, _ := slices.BinarySearch(hours, hourOf(micros))
+	for _, hour := range hours[first:] {
+		segments, err := d.segmentsOf(ctx, hour)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, segments...)
+	}
+	return slices.DeleteFunc(all, func(s segment) bool { return s.last.time < micros }), nil
+}
+
+// extent is the range of a timeline's log.
+type extent struct {
+	start position // the entry that precedes the first segment
+	head  segment  // the last segment
+}
+
+// extent lists only the first and the last hour. ok is false if the timeline has no segment.
+func (d timelineDir) extent(ctx context.Context) (e extent, ok bool, err error) {
+	hours, err := d.hours(ctx)
+	if err != nil {
+		return extent{}, false, err
+	}
+	newest, err := d.firstNonEmpty(ctx, slices.Backward(hours))
+	if len(newest) == 0 {
+		return extent{}, false, err
+	}
+	head := newest[len(newest)-1]
+
+	earlier, _ := slices.BinarySearch(hours, hourOf(head.last.time))
+	oldest, err := d.firstNonEmpty(ctx, slices.All(hours[:earlier]))
+	if err != nil {
+		return extent{}, false, err
+	}
+	return extent{start: chain(append(oldest, newest...))[0].after, head: head}, true, nil
+}
+
+func (d timelineDir) firstNonEmpty(ctx context.Context, hours iter.Seq2[int, string]) ([]segment, error) {
+	for _, hour := range hours {
+		if segments, err := d.segmentsOf(ctx, hour); err != nil || len(segments) > 0 {
+			return segments, err
+		}
+	}
+	return nil, nil
+}

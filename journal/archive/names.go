@@ -1,0 +1,156 @@
+package archive
+
+import (
+	"cmp"
+	"fmt"
+	"math/rand/v2"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election/record"
+)
+
+// Names hold all that the uploader needs to know about an object, because it cannot decrypt one:
+//
+//	GROUP/CREATED-ID-NUMBER/                                    a timeline
+//	    log/HOUR/ENTRY-TIME-ENTRY-TIME-MOVE.RANDOM              a segment
+//	    base/NUMBER-ENTRY-TIME-UPLOADED-BUILD-PROMOTED.RANDOM   a base
+//	    meta/release-CREATED-BUILD.RANDOM                       the descriptors of a release
+//	    meta/skip-ID.RANDOM                                     a task that an operator has skipped
+const (
+	logDir  = "log/"
+	baseDir = "base/"
+	metaDir = "meta/"
+
+	releasePrefix = "release-"
+	skipPrefix    = "skip-"
+
+	createdLayout = "20060102T150405Z"
+	hourLayout    = "2006-01-02T15/"
+)
+
+// unique returns name with a random suffix. Each attempt to upload gets its own, because some
+// servers delete an object when its replacement is interrupted.
+func unique(name string) string { return fmt.Sprintf("%s.%016x", name, rand.Uint64()) }
+
+// stem is the inverse of unique.
+func stem(name string) string { return strings.TrimSuffix(name, path.Ext(name)) }
+
+// position identifies an entry. A rollback reuses order numbers, but at other times.
+type position struct {
+	entry uint64
+	time  int64 // in Unix microseconds
+}
+
+func (p position) compare(q position) int {
+	return cmp.Or(cmp.Compare(p.time, q.time), cmp.Compare(p.entry, q.entry))
+}
+
+func (p position) public() Position {
+	if p.time == 0 {
+		return Position{Entry: p.entry}
+	}
+	return Position{Entry: p.entry, Time: time.UnixMicro(p.time).UTC()}
+}
+
+// hourOf returns the subdirectory for the segments that end at the given time.
+func hourOf(micros int64) string { return time.UnixMicro(micros).UTC().Format(hourLayout) }
+
+// timelineID is the parsed name of a timeline.
+type timelineID struct {
+	created time.Time
+	group   uint64
+	number  uint64 // orders the timelines of one group ID, whatever the replicas' clocks show
+}
+
+func (id timelineID) String() string {
+	return fmt.Sprintf("%s-%016x-%d", id.created.UTC().Format(createdLayout), id.group, id.number)
+}
+
+func (id timelineID) compare(other timelineID) int {
+	return cmp.Or(cmp.Compare(id.number, other.number), id.created.Compare(other.created))
+}
+
+func parseTimeline(name string) (id timelineID, ok bool) {
+	created, rest, _ := strings.Cut(name, "-")
+	_, err := fmt.Sscanf(rest, "%x-%d", &id.group, &id.number)
+	if err == nil {
+		id.created, err = time.Parse(createdLayout, created)
+	}
+	return id, err == nil && name == id.String()+"/"
+}
+
+// segment is the parsed name of a segment, which has the entries (after, last]. The first segment
+// of a timeline is empty.
+type segment struct {
+	name        string // in the store
+	after, last position
+	move        uint64 // the last entry that changes the group's slots, or 0
+}
+
+func (s segment) stem() string {
+	return fmt.Sprintf("%s%s%d-%d-%d-%d-%d", logDir, hourOf(s.last.time),
+		s.after.entry, s.after.time, s.last.entry, s.last.time, s.move)
+}
+
+func parseSegment(name string) (s segment, ok bool) {
+	s.name = name
+	_, err := fmt.Sscanf(path.Base(name), "%d-%d-%d-%d-%d.",
+		&s.after.entry, &s.after.time, &s.last.entry, &s.last.time, &s.move)
+	isOrdered := s.after.entry <= s.last.entry && s.after.time <= s.last.time
+	return s, err == nil && isOrdered && strings.HasSuffix(stem(name), s.stem())
+}
+
+// base is the parsed name of a base.
+type base struct {
+	name     string   // in the store
+	number   uint64   // orders the uploads; a new primary's checkpoint may precede the last base
+	at       position // the last entry that the checkpoint includes
+	uploaded int64    // the time of the timeline's last entry when the upload began
+	build    uint64   // the uploader's
+	promoted uint64   // pb.Discarded.PromotedEpoch
+}
+
+func (b base) stem() string {
+	return fmt.Sprintf("%s%d-%d-%d-%d-%x-%d", baseDir, b.number, b.at.entry, b.at.time, b.uploaded, b.build, b.promoted)
+}
+
+func parseBase(name string) (b base, ok bool) {
+	b.name = name
+	_, err := fmt.Sscanf(path.Base(name), "%d-%d-%d-%d-%x-%d.",
+		&b.number, &b.at.entry, &b.at.time, &b.uploaded, &b.build, &b.promoted)
+	return b, err == nil && strings.HasSuffix(stem(name), b.stem())
+}
+
+func isRelease(name string) bool { return strings.HasPrefix(path.Base(name), releasePrefix) }
+
+// parseSkip returns the ID of a skipped task, and the entry that has created the task.
+func parseSkip(name string) (id string, entry uint64, ok bool) {
+	id, ok = strings.CutPrefix(path.Base(stem(name)), skipPrefix)
+	entry, err := record.ParseEntryID(id)
+	return id, entry, ok && err == nil
+}
+
+// chain returns the segments that lead to the newest entry, in log order. all must be sorted as by
+// timelineDir.segmentsOf.
+//
+// Each segment starts where another one ends, so two writers create two branches. Following the
+// links backwards omits both the duplicates and the entries that a rollback has discarded. If a
+// segment is missing, the result continues with the newest earlier one, and so has a hole.
+func chain(all []segment) []segment {
+	var linked []segment
+	for _, s := range slices.Backward(all) {
+		if len(linked) > 0 {
+			next := linked[len(linked)-1]
+			isEarlier := s.last.entry < next.after.entry && s.last.time <= next.after.time
+			if s.last != next.after && !isEarlier {
+				continue
+			}
+		}
+		linked = append(linked, s)
+	}
+	slices.Reverse(linked)
+	return linked
+}

@@ -1,0 +1,178 @@
+package archive
+
+import (
+	"bufio"
+	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash"
+	"io"
+
+	"filippo.io/age"
+	"github.com/klauspost/compress/s2"
+	"google.golang.org/protobuf/encoding/protodelim"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Every object has the same encoding:
+//
+//	prefix   the magic string, the format version, and 1 if the payload is encrypted, else 0
+//	payload  a length-prefixed ArchiveObject and, in a base, the checkpoint; compressed with S2,
+//	         and then encrypted with age
+//	footer   the length (little-endian, 64 bits) and the SHA-256 of the prefix and the payload
+//
+// The footer is outside the encryption, so that a replica can check an object without the key.
+const (
+	magic      = "usdyarc"
+	prefixSize = len(magic) + 2
+	footerSize = 8 + sha256.Size
+
+	blockSize      = 64 << 10 // of the compression
+	maxMessageSize = 1 << 30  // of an ArchiveObject
+)
+
+// writeObject encodes an object in one pass. body writes what follows the message, and may be nil.
+func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, body func(io.Writer) error) error {
+	sum := &footer{hash: sha256.New()}
+	out := io.MultiWriter(w, sum)
+	isEncrypted := byte(min(len(recipients), 1))
+	if _, err := out.Write(append([]byte(magic), format.Archive, isEncrypted)); err != nil {
+		return err
+	}
+
+	finish := func() error { return nil }
+	if len(recipients) > 0 {
+		encrypted, err := age.Encrypt(out, recipients...)
+		if err != nil {
+			return err
+		}
+		out = encrypted
+		finish = encrypted.Close
+	}
+
+	compressed := s2.NewWriter(out, s2.WriterConcurrency(1), s2.WriterBlockSize(blockSize))
+	if _, err := protodelim.MarshalTo(compressed, m); err != nil {
+		return err
+	}
+	if body != nil {
+		if err := body(compressed); err != nil {
+			return err
+		}
+	}
+	if err := compressed.Close(); err != nil {
+		return err
+	}
+	if err := finish(); err != nil {
+		return err
+	}
+
+	_, err := w.Write(sum.bytes())
+	return err
+}
+
+// readObject decodes an object in one pass, and passes it to use. That data is verified only once
+// readObject has returned nil.
+func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.ArchiveObject, io.Reader) error) error {
+	checked := newCheckedReader(r)
+	m, body, err := openPayload(checked, keys)
+	if err == nil && m.GetName() != name {
+		err = fmt.Errorf("%w: it was uploaded as %.300q", ErrDamaged, m.GetName())
+	}
+	if err == nil {
+		err = use(m, body)
+	}
+
+	// Damage or a broken connection can cause any of the errors above, so they take precedence.
+	if _, err := io.Copy(io.Discard, checked); err != nil {
+		return err
+	}
+	return err
+}
+
+func openPayload(r io.Reader, keys []age.Identity) (*pb.ArchiveObject, io.Reader, error) {
+	prefix := make([]byte, prefixSize)
+	if _, err := io.ReadFull(r, prefix); err != nil || string(prefix[:len(magic)]) != magic {
+		return nil, nil, fmt.Errorf("%w: bad magic string", ErrDamaged)
+	}
+	if err := format.Check("the object has format", uint32(prefix[len(magic)]), format.Archive); err != nil {
+		return nil, nil, err
+	}
+
+	if isEncrypted := prefix[len(magic)+1] != 0; isEncrypted {
+		decrypted, err := age.Decrypt(r, keys...)
+		if err != nil {
+			return nil, nil, fmt.Errorf("%w (%w)", ErrEncrypted, err)
+		}
+		r = decrypted
+	}
+
+	body := s2.NewReader(r, s2.ReaderMaxBlockSize(blockSize))
+	size, err := binary.ReadUvarint(body)
+	if err != nil || size > maxMessageSize {
+		return nil, nil, fmt.Errorf("%w: bad length", ErrDamaged)
+	}
+	var encoded bytes.Buffer // grows with the data, because the length is not verified yet
+	if _, err := io.CopyN(&encoded, body, int64(size)); err != nil {
+		return nil, nil, damaged(err)
+	}
+	m := new(pb.ArchiveObject)
+	return m, body, damaged(proto.Unmarshal(encoded.Bytes(), m))
+}
+
+// damaged wraps a decoding error in ErrDamaged, unless it is nil or concerns a newer format.
+func damaged(err error) error {
+	if err == nil || errors.Is(err, format.ErrNewer) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", ErrDamaged, err)
+}
+
+// footer computes the footer for the data that is written to it.
+type footer struct {
+	hash hash.Hash
+	size uint64
+}
+
+// Write implements io.Writer.
+func (f *footer) Write(b []byte) (int, error) {
+	f.size += uint64(len(b))
+	return f.hash.Write(b)
+}
+
+func (f *footer) bytes() []byte { return f.hash.Sum(binary.LittleEndian.AppendUint64(nil, f.size)) }
+
+// checkedReader reads an object up to its footer, and returns io.EOF only if the footer matches.
+// Errors are sticky.
+type checkedReader struct {
+	r   *bufio.Reader
+	sum footer
+	err error
+}
+
+func newCheckedReader(r io.Reader) *checkedReader {
+	return &checkedReader{r: bufio.NewReaderSize(r, 32<<10), sum: footer{hash: sha256.New()}}
+}
+
+// Read implements io.Reader.
+func (c *checkedReader) Read(b []byte) (int, error) {
+	if c.err != nil {
+		return 0, c.err
+	}
+
+	rest, err := c.r.Peek(footerSize + 1)
+	if err != nil {
+		c.err = err
+		if err == io.EOF && !bytes.Equal(rest, c.sum.bytes()) {
+			c.err = fmt.Errorf("%w: wrong length or checksum", ErrDamaged)
+		}
+		return 0, c.err
+	}
+
+	n, _ := c.r.Read(b[:min(len(b), c.r.Buffered()-footerSize)]) // cannot fail: the data is buffered
+	return c.sum.Write(b[:n])
+}

@@ -1,0 +1,78 @@
+package archive
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"filippo.io/age"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// An Option configures [Wrap]. Give all replicas of a group the same options.
+type Option func(*config)
+
+type config struct {
+	interval     time.Duration
+	baseInterval time.Duration
+	retention    time.Duration
+	buffer       int
+	recipients   []age.Recipient
+}
+
+// WithInterval sets how often the primary uploads its new entries. The default is one second. An
+// idle group sends no requests.
+func WithInterval(d time.Duration) Option { return func(c *config) { c.interval = d } }
+
+// WithBaseInterval sets how often an active group uploads the journal's checkpoint as a base. The
+// default is six hours. A long log, a new release and a promotion also make a base due.
+func WithBaseInterval(d time.Duration) Option { return func(c *config) { c.baseInterval = d } }
+
+// WithRetention makes the primary delete the objects that no restore to the last d needs. The
+// period ends at the newest entry, so nothing expires while the group is idle. Earlier timelines
+// are never deleted. The default, 0, keeps everything.
+func WithRetention(d time.Duration) Option { return func(c *config) { c.retention = d } }
+
+// WithBuffer sets how many bytes of the newest log each replica keeps in memory, in addition to
+// replica.WithMemoryLimit. The default is 32 MiB. It should hold several of the largest requests.
+// If it overflows while the store is slow or unavailable, the archive gets a gap.
+func WithBuffer(bytes int) Option { return func(c *config) { c.buffer = bytes } }
+
+// WithRecipients encrypts each new object to the given public keys. A [Reader] then needs one of
+// the private keys; the replicas need none. The names of the objects still reveal the group's name,
+// order numbers and times. By default nothing is encrypted.
+func WithRecipients(recipients ...age.Recipient) Option {
+	return func(c *config) { c.recipients = append(c.recipients, recipients...) }
+}
+
+func newConfig(opts []Option) (config, error) {
+	c := config{interval: time.Second, baseInterval: 6 * time.Hour, buffer: 32 << 20}
+	for i, o := range opts {
+		if o == nil {
+			return c, fmt.Errorf("option %d is nil", i)
+		}
+		o(&c)
+	}
+
+	switch {
+	case c.interval <= 0:
+		return c, errors.New("WithInterval: the interval must be positive")
+	case c.baseInterval <= 0:
+		return c, errors.New("WithBaseInterval: the interval must be positive")
+	case c.retention < 0:
+		return c, errors.New("WithRetention: the period must not be negative")
+	case c.buffer <= 0:
+		return c, errors.New("WithBuffer: the size must be positive")
+	case slices.Contains(c.recipients, nil):
+		return c, errors.New("WithRecipients: a recipient is nil")
+	}
+
+	// age refuses some combinations of recipients, which would fail every upload.
+	if err := writeObject(io.Discard, c.recipients, new(pb.ArchiveObject), nil); err != nil {
+		return c, fmt.Errorf("WithRecipients: %w", err)
+	}
+	return c, nil
+}

@@ -1,0 +1,263 @@
+package archive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"filippo.io/age"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/descriptorpb"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// The errors of a [Reader] and of [Select] wrap these, or an error of the [Store].
+var (
+	ErrDamaged     = errors.New("the object is damaged")
+	ErrMissing     = errors.New("the object is missing")
+	ErrEncrypted   = errors.New("the object is encrypted; supply the age identity of one of its recipients")
+	ErrNotArchived = errors.New("the point is not in the archive")
+	ErrAmbiguous   = errors.New("several timelines match")
+	ErrSlotsMoved  = errors.New("the shard may have gained or lost slots since that point")
+)
+
+// Reader reads an archive. It needs neither the service's code nor a running group, and changes
+// nothing. It is safe for concurrent use, also while the group uploads.
+type Reader struct {
+	Store      Store
+	Identities []age.Identity // the private keys for [WithRecipients], if any
+	// Progress, if not nil, is called after each read from the store. The calls of one operation do
+	// not overlap, but come from several goroutines.
+	Progress func(Progress)
+}
+
+// Progress counts what one operation of a [Reader] has downloaded.
+type Progress struct {
+	Objects, TotalObjects int // the total can grow
+	Bytes                 int64
+}
+
+// Position identifies an entry of a timeline, and the state after it.
+type Position struct {
+	Entry uint64    // the order number
+	Time  time.Time // the group's time in UTC; zero for the initial state of a new group
+}
+
+// Release identifies the code of a service.
+type Release struct {
+	Version string // from replica.WithVersion; may be empty
+	Build   uint64 // a checksum of the executable and the version
+}
+
+// String returns the version, if there is one, and the build.
+func (r Release) String() string {
+	if r.Version == "" {
+		return fmt.Sprintf("build %x", r.Build)
+	}
+	return fmt.Sprintf("version %q (build %x)", r.Version, r.Build)
+}
+
+// Timeline describes one history of a group.
+type Timeline struct {
+	Group   string
+	Name    string
+	GroupID uint64 // a restore creates a group with a new ID
+	Created time.Time
+	// The timeline has the entries after First, up to Last. [Reader.Verify] finds out which of them
+	// can be restored.
+	First, Last Position
+	// Superseded means that the same group has continued in another timeline. Either the archive
+	// has a gap after Last, or the group was rolled back.
+	Superseded bool
+}
+
+// Point selects an entry of a timeline. The zero Point selects the last. Set at most one field.
+type Point struct {
+	Before uint64    // the entry that precedes this order number
+	Time   time.Time // the last entry at or before this time
+}
+
+func (p Point) check() error {
+	if p.Before != 0 && !p.Time.IsZero() {
+		return errors.New("archive: a point has either an entry or a time")
+	}
+	return nil
+}
+
+// includes reports whether the state at p includes the entry at q.
+func (p Point) includes(q Position) bool {
+	if p.Before != 0 {
+		return q.Entry < p.Before
+	}
+	return p.Time.IsZero() || !q.Time.After(p.Time)
+}
+
+// has reports whether p is within the range of t.
+func (t Timeline) has(p Point) bool {
+	switch {
+	case !p.includes(t.First):
+		return false
+	case p.Before != 0:
+		return p.Before-1 <= t.Last.Entry
+	default:
+		// An idle group uploads nothing, so a later time selects the last entry. That would be
+		// wrong if the group is known to have continued.
+		return !t.Superseded || !p.Time.After(t.Last.Time)
+	}
+}
+
+func (t Timeline) describe() string {
+	return fmt.Sprintf("%s (entries %d to %d, until %s)", t.Name, t.First.Entry, t.Last.Entry,
+		t.Last.Time.Format(time.RFC3339))
+}
+
+// Select returns the one timeline among all that has the point p and, unless name is empty, that
+// name. The zero Point is in a superseded timeline only if that is named.
+//
+// Otherwise it fails with [ErrNotArchived] or [ErrAmbiguous], and lists the candidates. It does not
+// prefer the newest timeline, because a test restore may have created that.
+func Select(all []Timeline, name string, p Point) (Timeline, error) {
+	if err := p.check(); err != nil {
+		return Timeline{}, err
+	}
+	if len(all) == 0 {
+		return Timeline{}, fmt.Errorf("archive: %w: the group has no timeline; check its name and the location",
+			ErrNotArchived)
+	}
+
+	isLatest := p.Before == 0 && p.Time.IsZero()
+	var selected Timeline
+	var known, matches []string
+	for _, t := range all {
+		known = append(known, t.describe())
+		isCandidate := t.Name == name
+		if name == "" {
+			isCandidate = !isLatest || !t.Superseded
+		}
+		if isCandidate && t.has(p) {
+			selected = t
+			matches = append(matches, t.describe())
+		}
+	}
+
+	switch len(matches) {
+	case 0:
+		return Timeline{}, fmt.Errorf("archive: %w; the timelines are %s", ErrNotArchived, strings.Join(known, ", "))
+	case 1:
+		return selected, nil
+	default:
+		return Timeline{}, fmt.Errorf("archive: %w: %s", ErrAmbiguous, strings.Join(matches, ", "))
+	}
+}
+
+// Groups returns the sorted names of the groups in the archive. Each shard is a group.
+func (r *Reader) Groups(ctx context.Context) ([]string, error) {
+	dirs, err := list(ctx, r.Store, "", func(child string) (string, bool) { return strings.CutSuffix(child, "/") })
+	if err != nil {
+		return nil, err
+	}
+
+	var groups []string
+	for _, dir := range dirs {
+		ids, err := list(ctx, r.Store, dir+"/", parseTimeline)
+		if err != nil {
+			return nil, err
+		}
+		if len(ids) > 0 {
+			groups = append(groups, dir)
+		}
+	}
+	slices.Sort(groups)
+	return groups, nil
+}
+
+// Timelines returns the timelines of a group, oldest first. It reads only names, and needs no key.
+func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error) {
+	ids, err := list(ctx, r.Store, group+"/", parseTimeline)
+	if err != nil {
+		return nil, err
+	}
+	slices.SortStableFunc(ids, timelineID.compare)
+
+	var all []Timeline
+	hasLater := map[uint64]bool{}
+	for _, id := range slices.Backward(ids) {
+		known, err := knownPositions(ctx, newTimelineDir(r.Store, group, id.String()))
+		if err != nil {
+			return nil, err
+		}
+		if len(known) == 0 {
+			continue
+		}
+
+		all = append(all, Timeline{
+			Group: group, Name: id.String(), GroupID: id.group, Created: id.created, Superseded: hasLater[id.group],
+			First: slices.MinFunc(known, position.compare).public(),
+			Last:  slices.MaxFunc(known, position.compare).public(),
+		})
+		hasLater[id.group] = true
+	}
+
+	slices.Reverse(all)
+	slices.SortStableFunc(all, func(a, b Timeline) int { return a.Created.Compare(b.Created) })
+	return all, nil
+}
+
+// knownPositions returns the ends of a timeline's log, and the positions of its bases. A base can
+// be restored even if the segments around it have been deleted.
+func knownPositions(ctx context.Context, d timelineDir) ([]position, error) {
+	bases, err := d.bases(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var known []position
+	for _, b := range bases {
+		known = append(known, b.at)
+	}
+
+	e, ok, err := d.extent(ctx)
+	if ok {
+		known = append(known, e.start, e.head.last)
+	}
+	return known, err
+}
+
+// Descriptors lets a tool decode the requests that one release has accepted.
+type Descriptors struct {
+	Release Release
+	Methods []*pb.MethodOptions             // with the paths of their keys
+	Files   *descriptorpb.FileDescriptorSet // the methods' files and their imports
+}
+
+// Descriptors returns the descriptors of the releases in t, oldest first. Those of a primary that
+// failed before its first upload are absent.
+func (r *Reader) Descriptors(ctx context.Context, t Timeline) ([]Descriptors, error) {
+	d := r.newDownload(t)
+	names, err := d.meta(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	var all []Descriptors
+	for _, name := range names {
+		if !isRelease(name) {
+			continue
+		}
+		err := d.read(ctx, name, func(m *pb.ArchiveObject, _ io.Reader) error {
+			release := m.GetRelease()
+			files := new(descriptorpb.FileDescriptorSet)
+			all = append(all, Descriptors{Release: Release{Version: release.GetVersion(), Build: release.GetBuild()},
+				Methods: release.GetMethods(), Files: files})
+			return damaged(proto.Unmarshal(release.GetFiles(), files))
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}

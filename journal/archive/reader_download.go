@@ -1,0 +1,150 @@
+package archive
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"iter"
+	"sync"
+
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// prefetch is the number of segments that are downloaded at a time. An hour has 3,600 small ones,
+// so the latency of the store would otherwise dominate a restore.
+const prefetch = 16
+
+// objectError is the failure to read an object.
+type objectError Problem
+
+func (e *objectError) Error() string { return fmt.Sprintf("archive: read %s: %v", e.Object, e.Err) }
+
+func (e *objectError) Unwrap() error { return e.Err }
+
+// isProblem reports whether err is a fault of the archive's content, which a retry cannot remove.
+func isProblem(err error) bool { return errors.Is(err, ErrDamaged) || errors.Is(err, ErrMissing) }
+
+// download reads the objects of a timeline for one operation of a Reader.
+type download struct {
+	timelineDir
+	reader *Reader
+
+	mu       sync.Mutex // guards progress, and orders the calls of Reader.Progress
+	progress Progress
+}
+
+func (r *Reader) newDownload(t Timeline) *download {
+	return &download{timelineDir: newTimelineDir(r.Store, t.Group, t.Name), reader: r}
+}
+
+// expect announces that n more objects will be read.
+func (d *download) expect(n int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.progress.TotalObjects = max(d.progress.TotalObjects, d.progress.Objects+n)
+}
+
+func (d *download) advance(objects, bytes int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.progress.Objects += objects
+	d.progress.Bytes += int64(bytes)
+	if d.reader.Progress != nil {
+		d.reader.Progress(d.progress)
+	}
+}
+
+// Write implements io.Writer. It counts downloaded bytes.
+func (d *download) Write(b []byte) (int, error) {
+	d.advance(0, len(b))
+	return len(b), nil
+}
+
+// read calls readObject. Its error is an *objectError.
+func (d *download) read(ctx context.Context, name string, use func(*pb.ArchiveObject, io.Reader) error) error {
+	d.expect(1)
+	defer d.advance(1, 0)
+
+	r, err := d.store.Get(ctx, name)
+	if errors.Is(err, fs.ErrNotExist) {
+		err = ErrMissing
+	}
+	if err == nil {
+		defer r.Close()
+		err = readObject(io.TeeReader(r, d), name, d.reader.Identities, use)
+	}
+	if err != nil {
+		return &objectError{Object: name, Err: err}
+	}
+	return nil
+}
+
+// checkBase verifies a base, and returns its description.
+func (d *download) checkBase(ctx context.Context, b base) (header *pb.ArchiveBase, err error) {
+	err = d.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
+		header = m.GetBase()
+		return damaged(checkpoint.Copy(io.Discard, body))
+	})
+	return header, err
+}
+
+// loadedSegment is the result of reading a segment.
+type loadedSegment struct {
+	segment
+	message *pb.ArchiveSegment
+	log     []logEntry
+	err     error // if not nil, message and log are nil
+}
+
+func (d *download) load(ctx context.Context, s segment) loadedSegment {
+	loaded := loadedSegment{segment: s}
+	err := d.read(ctx, s.name, func(m *pb.ArchiveObject, _ io.Reader) (err error) {
+		loaded.message = m.GetSegment()
+		loaded.log, err = decodeSegment(s, loaded.message)
+		return damaged(err)
+	})
+	if err != nil {
+		return loadedSegment{segment: s, err: err}
+	}
+	return loaded
+}
+
+// loadAll yields the given segments in order, and downloads the next ones meanwhile.
+func (d *download) loadAll(ctx context.Context, segments []segment) iter.Seq[loadedSegment] {
+	return func(yield func(loadedSegment) bool) {
+		var running sync.WaitGroup
+		defer running.Wait()
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		d.expect(len(segments))
+
+		var queue []chan loadedSegment
+		for i := range segments {
+			for _, s := range segments[i+len(queue) : min(i+prefetch, len(segments))] {
+				result := make(chan loadedSegment, 1)
+				queue = append(queue, result)
+				running.Go(func() { result <- d.load(ctx, s) })
+			}
+			if !yield(<-queue[0]) {
+				return
+			}
+			queue = queue[1:]
+		}
+	}
+}
+
+// missingBefore returns the error for a hole between entry after and s.
+func (d *download) missingBefore(s loadedSegment, after uint64) error {
+	return d.missing(s.message.GetPrevious(), after, s.after.entry)
+}
+
+// missing returns the error for the absent entries (after, last]. name is that of the segment with
+// the last of them, or empty if it is unknown.
+func (d *download) missing(name string, after, last uint64) error {
+	return &objectError{Object: cmp.Or(name, d.path+logDir),
+		Err: fmt.Errorf("%w: the log lacks entries %d to %d", ErrMissing, after+1, last)}
+}

@@ -1,0 +1,380 @@
+package archive
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"math"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	snapshot "github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// ExportOptions selects the content of a snapshot file.
+type ExportOptions struct {
+	To Point // the file's last entry
+	// From, if not zero, makes the file start at a base at or before that point, so that a replay
+	// executes all entries after it. A restore needs no From.
+	From Point
+	// IgnoreMoves permits a point of a shard that precedes a move of slots. The restored shard
+	// then disagrees with the others about those slots.
+	IgnoreMoves bool
+}
+
+// Exported describes a snapshot file.
+type Exported struct {
+	Base, Last Position // the file has the state at Base, and the entries from there to Last
+	Release    Release  // the release with which to restore it
+	// OtherVersions lists the versions that accepted entries which Release is not known to have
+	// executed. A restore then needs an operator's consent. Without From, that happens only if the
+	// first base of Release was not uploaded before its next checkpoint.
+	OtherVersions []string
+	Unverified    int      // entries whose output a replay cannot compare with the primary's
+	Skipped       []string // the IDs of understudyctl skip, which also apply to the file
+}
+
+// Export writes a snapshot file with the state of t at a point, for understudyctl snapshot restore
+// or a replay. The file is not encrypted. After an error the caller must discard the output.
+//
+// Export starts at the newest intact base of the release that accepted the last entry. It fails
+// with [ErrNotArchived] if no base leads to the point, with [ErrDamaged] or [ErrMissing] if an
+// object on the way is unusable, and with [ErrSlotsMoved] as described in [ExportOptions].
+func (r *Reader) Export(ctx context.Context, w io.Writer, t Timeline, o ExportOptions) (Exported, error) {
+	if err := errors.Join(o.To.check(), o.From.check()); err != nil {
+		return Exported{}, err
+	}
+	if !t.has(o.To) {
+		return Exported{}, fmt.Errorf("archive: %w; the timeline is %s", ErrNotArchived, t.describe())
+	}
+	if o.To.includes(t.Last) { // ignore what was uploaded after the caller's listing
+		o.To = Point{Before: t.Last.Entry + 1}
+	}
+
+	x := &export{download: r.newDownload(t), timeline: t, options: o, listedSince: math.MaxInt64}
+	b, err := x.plan(ctx)
+	if err != nil {
+		return Exported{}, err
+	}
+	if err := x.write(ctx, w, b); err != nil {
+		return Exported{}, err
+	}
+	return x.result, nil
+}
+
+// export is one call of Export.
+type export struct {
+	*download
+	timeline Timeline
+	options  ExportOptions
+
+	segments    []segment // the chain from the time listedSince on
+	listedSince int64
+	result      Exported
+}
+
+// plan finds the last entry and the skips, and returns the base.
+func (x *export) plan(ctx context.Context) (base, error) {
+	bases, err := x.bases(ctx)
+	if err != nil {
+		return base{}, err
+	}
+	bases = slices.DeleteFunc(bases, func(b base) bool {
+		return !x.options.To.includes(b.at.public()) || !x.options.From.includes(b.at.public())
+	})
+	if len(bases) == 0 {
+		return base{}, fmt.Errorf("archive: %w: no base of timeline %s precedes it; choose a later point",
+			ErrNotArchived, x.timeline.Name)
+	}
+	slices.Reverse(bases)
+	slices.SortStableFunc(bases, func(a, b base) int { return b.at.compare(a.at) })
+
+	if err := x.findLast(ctx, bases[0]); err != nil {
+		return base{}, err
+	}
+	if err := x.findSkips(ctx); err != nil {
+		return base{}, err
+	}
+
+	var problem error
+	candidates := rankBases(bases, x.result.Release)
+	for i, b := range candidates {
+		err := x.checkLog(ctx, b)
+		// Damage shows only at the end of a download, when it is too late to use another base.
+		if err == nil && i < len(candidates)-1 {
+			_, err = x.checkBase(ctx, b)
+		}
+		if !isProblem(err) {
+			return b, err
+		}
+		problem = cmp.Or(problem, err)
+	}
+	return base{}, problem
+}
+
+// rankBases moves the bases of release to the front, and removes those from before a promotion.
+func rankBases(newestFirst []base, release Release) []base {
+	var own, others []base
+	for _, b := range newestFirst {
+		switch {
+		case b.promoted != newestFirst[0].promoted:
+		case b.build == release.Build:
+			own = append(own, b)
+		default:
+			others = append(others, b)
+		}
+	}
+	return append(own, others...)
+}
+
+// listFrom extends x.segments back to b.
+func (x *export) listFrom(ctx context.Context, b base) error {
+	if b.at.time >= x.listedSince {
+		return nil
+	}
+	all, err := x.segmentsSince(ctx, b.at.time)
+	x.segments = chain(all)
+	x.listedSince = b.at.time
+	return err
+}
+
+// between returns the segments that have any of the entries (after, last].
+func (x *export) between(after, last uint64) []segment {
+	return slices.DeleteFunc(slices.Clone(x.segments), func(s segment) bool {
+		return max(s.after.entry, after) >= min(s.last.entry, last)
+	})
+}
+
+// entry reads entry k.
+func (x *export) entry(ctx context.Context, k uint64) (*logEntry, error) {
+	i := slices.IndexFunc(x.segments, func(s segment) bool { return s.last.entry >= k })
+	if i < 0 {
+		return nil, x.missing("", k-1, k)
+	}
+
+	s := x.load(ctx, x.segments[i])
+	if s.err != nil {
+		return nil, s.err
+	}
+	if s.after.entry >= k {
+		return nil, x.missingBefore(s, k-1)
+	}
+	return &s.log[k-s.after.entry-1], nil
+}
+
+// findLast finds the last entry of the file, and the release that accepted it.
+func (x *export) findLast(ctx context.Context, newest base) error {
+	if err := x.listFrom(ctx, newest); err != nil {
+		return err
+	}
+	k, err := x.resolve(ctx, newest.at.entry)
+	if err != nil {
+		return err
+	}
+
+	e, err := x.entry(ctx, k)
+	if isProblem(err) && k == newest.at.entry { // the base suffices
+		x.result.Last = newest.at.public()
+		x.result.Release.Build = newest.build
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	x.result.Last = e.position().public()
+	x.result.Release = e.release
+	return nil
+}
+
+// resolve returns the order number of the point, which is known to include entry k.
+func (x *export) resolve(ctx context.Context, k uint64) (uint64, error) {
+	to := x.options.To
+	if to.Before != 0 {
+		return to.Before - 1, nil
+	}
+
+	// Only the first entry after the point proves that no earlier one is missing.
+	for _, s := range x.segments {
+		if to.includes(s.last.public()) {
+			k = s.last.entry
+			continue
+		}
+		loaded := x.load(ctx, s)
+		if loaded.err != nil {
+			return 0, loaded.err
+		}
+		if !to.includes(s.after.public()) {
+			return 0, x.missingBefore(loaded, k)
+		}
+		later := slices.IndexFunc(loaded.log, func(e logEntry) bool { return !to.includes(e.position().public()) })
+		return s.after.entry + uint64(later), nil
+	}
+	return 0, x.missing("", k, x.timeline.Last.Entry)
+}
+
+func (x *export) findSkips(ctx context.Context) error {
+	names, err := x.meta(ctx)
+	for _, name := range names {
+		if id, entry, ok := parseSkip(name); ok && entry <= x.result.Last.Entry {
+			x.result.Skipped = append(x.result.Skipped, id)
+		}
+	}
+	x.result.Skipped = slices.Compact(x.result.Skipped)
+	return err
+}
+
+var errOtherHistory = fmt.Errorf("%w: it belongs to another history than the rest of the timeline", ErrDamaged)
+
+// checkLog returns an error unless the listed segments lead from b to the last entry.
+func (x *export) checkLog(ctx context.Context, b base) error {
+	if err := x.listFrom(ctx, b); err != nil {
+		return err
+	}
+
+	at := b.at
+	for _, s := range x.between(b.at.entry, x.result.Last.Entry) {
+		start := s.after
+		if start.entry > at.entry {
+			return x.missingBefore(x.load(ctx, s), at.entry)
+		}
+		if start.entry < at.entry { // the base is inside the segment
+			e, err := x.entry(ctx, at.entry)
+			if err != nil {
+				return err
+			}
+			start = e.position()
+		}
+		if start != at {
+			return &objectError{Object: b.name, Err: errOtherHistory}
+		}
+		at = s.last
+	}
+
+	if at.entry < x.result.Last.Entry {
+		return x.missing("", at.entry, x.result.Last.Entry)
+	}
+	if b.at.entry >= x.result.Last.Entry && b.at.public() != x.result.Last {
+		return &objectError{Object: b.name, Err: errOtherHistory}
+	}
+	return nil
+}
+
+// checkMoves returns ErrSlotsMoved unless the log shows that no slot has moved after the point.
+func (x *export) checkMoves(sharded bool) error {
+	last := x.result.Last.Entry
+	at := last
+	hasGap := x.timeline.Superseded
+	var move uint64
+	for _, s := range x.between(last, math.MaxUint64) {
+		hasGap = hasGap || s.after.entry > at
+		at = s.last.entry
+		move = max(move, s.move)
+	}
+
+	if move > last {
+		return fmt.Errorf("archive: %w: entry %d changes its slots; choose a later point", ErrSlotsMoved, move)
+	}
+	if sharded && hasGap {
+		return fmt.Errorf("archive: %w: the later log has a gap; choose a later point", ErrSlotsMoved)
+	}
+	return nil
+}
+
+// write writes the file.
+func (x *export) write(ctx context.Context, w io.Writer, b base) error {
+	x.result.Base = b.at.public()
+	x.expect(1 + len(x.between(b.at.entry, x.result.Last.Entry)))
+
+	var failure error // not one of the base, if the download then verifies that
+	err := x.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
+		described := m.GetBase()
+		if described.GetSnapshot() == nil {
+			return fmt.Errorf("%w: it is no base", ErrDamaged)
+		}
+		if !x.options.IgnoreMoves {
+			failure = x.checkMoves(described.GetSharded())
+		}
+		if failure == nil {
+			copyCheckpoint := func(w io.Writer) error { return checkpoint.Copy(w, body) }
+			failure = snapshot.Write(w, x.header(b, described), copyCheckpoint, x.records(ctx, b, described))
+		}
+		return nil
+	})
+	return cmp.Or(err, failure)
+}
+
+// header decides which release the file needs, and returns the file's header.
+func (x *export) header(b base, described *pb.ArchiveBase) *pb.SnapshotHeader {
+	h := proto.CloneOf(described.GetSnapshot())
+	uploader := Release{Version: ownVersion(h.GetVersions()), Build: b.build}
+	if x.result.Last.Entry <= max(described.GetExecuted(), b.at.entry) {
+		x.result.Release = uploader
+	}
+	if x.result.Release.Version != uploader.Version {
+		h.Versions = new(x.result.Release.Version)
+	}
+
+	h.SavedAt = max(x.result.Last.Time.UnixMicro(), 0)
+	h.Skipped = x.result.Skipped
+	return h
+}
+
+// records iterates over the encoded records of the file, and stops after an error.
+func (x *export) records(ctx context.Context, b base, described *pb.ArchiveBase) iter.Seq2[[]byte, error] {
+	return func(yield func([]byte, error) bool) {
+		seal := wire.NewSeal(described.GetSnapshot().GetSecret())
+		for s := range x.loadAll(ctx, x.between(b.at.entry, x.result.Last.Entry)) {
+			log, err := x.selectEntries(s, described)
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			for _, r := range encodeRecords(seal, log) {
+				if !yield(proto.Marshal(r)) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// selectEntries returns the entries of s that belong in the file, and adds them to the result.
+func (x *export) selectEntries(s loadedSegment, described *pb.ArchiveBase) ([]logEntry, error) {
+	if s.err != nil {
+		return nil, s.err
+	}
+	if !bytes.Equal(s.message.GetSecret(), described.GetSnapshot().GetSecret()) {
+		return nil, &objectError{Object: s.name, Err: errOtherHistory}
+	}
+
+	result := &x.result
+	log := slices.DeleteFunc(s.log, func(e logEntry) bool {
+		return uint64(e.OrderNum) <= result.Base.Entry || uint64(e.OrderNum) > result.Last.Entry
+	})
+	for i := range log {
+		e := &log[i]
+		if e.isPromotion() {
+			return nil, fmt.Errorf("archive: %w: entry %d promotes a replica's state, to which the log does not "+
+				"lead; choose a point before it, or after the next base", ErrNotArchived, e.OrderNum)
+		}
+
+		if uint64(e.OrderNum) <= described.GetExecuted() {
+			e.version = ownVersion(described.GetSnapshot().GetVersions())
+		}
+		if e.version != result.Release.Version && !slices.Contains(result.OtherVersions, e.version) {
+			result.OtherVersions = append(result.OtherVersions, e.version)
+		}
+		if e.isUnverified() {
+			result.Unverified++
+		}
+	}
+	return log, nil
+}

@@ -1,0 +1,236 @@
+package archive
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Report is the result of [Reader.Verify].
+type Report struct {
+	Ranges     []Range // in log order
+	Problems   []Problem
+	Objects    int
+	Unverified int // requests whose output a replay cannot compare with the primary's
+	Bytes      int64
+}
+
+// Range is a part of a timeline in which the state after each entry can be restored, from First to
+// Last inclusive.
+type Range struct {
+	First, Last Position
+	Releases    []Release // those that its points need, oldest first
+}
+
+// Problem describes an unusable object.
+type Problem struct {
+	Object string // its name in the store, or its directory if the name is unknown
+	Err    error  // wraps ErrDamaged or ErrMissing
+}
+
+// Verify downloads all of t, and checks the checksums, the MACs and the continuity of the log. It
+// does not execute the log. It cannot detect that the newest objects were deleted, because nothing
+// refers to them. An object that expires meanwhile is reported as missing.
+//
+// Faults of the archive are in the report. Verify fails only if it cannot tell: if the store
+// fails, a key is missing ([ErrEncrypted]), or an object has a newer format.
+func (r *Reader) Verify(ctx context.Context, t Timeline) (Report, error) {
+	v := &verification{download: r.newDownload(t), references: map[string]bool{}}
+
+	// Objects refer only to earlier ones. In this order, no concurrent upload seems to be missing.
+	segments, err := v.segmentsSince(ctx, 0)
+	if err != nil {
+		return Report{}, err
+	}
+	bases, err := v.bases(ctx)
+	if err != nil {
+		return Report{}, err
+	}
+	meta, err := v.meta(ctx)
+	if err != nil {
+		return Report{}, err
+	}
+	v.expect(len(segments) + len(bases) + len(meta))
+
+	if err := v.checkBases(ctx, bases); err != nil {
+		return Report{}, err
+	}
+	for _, name := range meta {
+		if err := v.note(v.read(ctx, name, func(*pb.ArchiveObject, io.Reader) error { return nil })); err != nil {
+			return Report{}, err
+		}
+	}
+	if err := v.checkSegments(ctx, t, bases, segments); err != nil {
+		return Report{}, err
+	}
+	v.checkReferences(bases, meta)
+
+	v.report.Objects = v.progress.Objects
+	v.report.Bytes = v.progress.Bytes
+	return v.report, nil
+}
+
+// verification is one call of Verify.
+type verification struct {
+	*download
+	report Report
+
+	intact       []intactBase // those that the log has not reached yet, in log order
+	secret       []byte       // of a base
+	at           position     // the last entry that was checked
+	isRestorable bool         // the last range of the report ends there
+
+	references map[string]bool // of all segments
+	retention  int64           // the shortest period of any segment, in microseconds; or 0
+}
+
+type intactBase struct {
+	at      position
+	release Release
+}
+
+// note adds a fault of the archive to the report. It returns any other error.
+func (v *verification) note(err error) error {
+	if e, ok := errors.AsType[*objectError](err); ok && isProblem(err) {
+		v.report.Problems = append(v.report.Problems, Problem(*e))
+		return nil
+	}
+	return err
+}
+
+func (v *verification) checkBases(ctx context.Context, bases []base) error {
+	for _, b := range bases {
+		described, err := v.checkBase(ctx, b)
+		if err == nil {
+			h := described.GetSnapshot()
+			v.secret = h.GetSecret()
+			v.intact = append(v.intact, intactBase{b.at, Release{Version: ownVersion(h.GetVersions()), Build: b.build}})
+		}
+		if err := v.note(err); err != nil {
+			return err
+		}
+	}
+	slices.SortStableFunc(v.intact, func(a, b intactBase) int { return cmp.Compare(a.at.entry, b.at.entry) })
+	return nil
+}
+
+func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []base, all []segment) error {
+	linked := chain(all)
+	v.at.entry = neededAfter(bases)
+	for s := range v.loadAll(ctx, all) {
+		if s.err == nil && v.secret != nil && !bytes.Equal(s.message.GetSecret(), v.secret) {
+			s = loadedSegment{segment: s.segment, err: &objectError{Object: s.name, Err: errOtherHistory}}
+		}
+		if err := v.note(s.err); err != nil {
+			return err
+		}
+
+		for _, name := range s.message.GetReferences() {
+			v.references[name] = true
+		}
+		if period := s.message.GetRetentionUs(); period > 0 {
+			v.retention = min(cmp.Or(v.retention, period), period)
+		}
+		if s.segment == linked[0] { // the last segment is always linked
+			v.follow(s)
+			linked = linked[1:]
+		}
+	}
+
+	if v.at.entry < t.Last.Entry {
+		_ = v.note(v.missing("", v.at.entry, t.Last.Entry)) // it is a problem
+	}
+	v.addLoneBases(t.Last.Entry + 1)
+	return nil
+}
+
+// follow extends the ranges by the next segment of the chain.
+func (v *verification) follow(s loadedSegment) {
+	if s.after.entry > v.at.entry {
+		_ = v.note(v.missingBefore(s, v.at.entry)) // it is a problem
+		v.isRestorable = false
+	}
+	v.reach(s.after)
+
+	if s.err != nil && s.last != s.after {
+		v.isRestorable = false
+		v.reach(s.last)
+	}
+	for i := range s.log {
+		e := &s.log[i]
+		if e.isUnverified() {
+			v.report.Unverified++
+		}
+		if e.isPromotion() {
+			v.isRestorable = false
+		}
+		if v.isRestorable {
+			r := &v.report.Ranges[len(v.report.Ranges)-1]
+			r.Last = e.position().public()
+			if !slices.Contains(r.Releases, e.release) {
+				r.Releases = append(r.Releases, e.release)
+			}
+		}
+		v.reach(e.position())
+	}
+}
+
+// reach advances to p, and starts a range if that needs a base and has one.
+func (v *verification) reach(p position) {
+	v.at = p
+	v.addLoneBases(p.entry)
+	for len(v.intact) > 0 && v.intact[0].at.entry == p.entry {
+		if !v.isRestorable && v.intact[0].at == p {
+			v.startRange(v.intact[0])
+			v.isRestorable = true
+		}
+		v.intact = v.intact[1:]
+	}
+}
+
+// addLoneBases adds a range for each base before the given entry that no intact segment continues.
+func (v *verification) addLoneBases(before uint64) {
+	for len(v.intact) > 0 && v.intact[0].at.entry < before {
+		v.startRange(v.intact[0])
+		v.intact = v.intact[1:]
+	}
+}
+
+func (v *verification) startRange(b intactBase) {
+	r := Range{First: b.at.public(), Last: b.at.public(), Releases: []Release{b.release}}
+	v.report.Ranges = append(v.report.Ranges, r)
+}
+
+// checkReferences reports the objects that a segment names, and that neither exist nor have expired.
+func (v *verification) checkReferences(bases []base, meta []string) {
+	for _, name := range meta {
+		delete(v.references, name)
+	}
+	var expiredUpTo uint64
+	for _, b := range bases {
+		delete(v.references, b.name)
+		if v.retention > 0 && b.uploaded <= v.at.time-v.retention {
+			expiredUpTo = b.number
+		}
+	}
+
+	namesBase := len(bases) > 0
+	for _, name := range slices.Sorted(maps.Keys(v.references)) {
+		b, isBase := parseBase(name)
+		namesBase = namesBase || isBase
+		if !isBase || b.number > expiredUpTo {
+			v.report.Problems = append(v.report.Problems, Problem{Object: name, Err: ErrMissing})
+		}
+	}
+	if !namesBase {
+		v.report.Problems = append(v.report.Problems, Problem{Object: v.path + baseDir,
+			Err: fmt.Errorf("%w: the timeline has no base; its upload may not have finished", ErrMissing)})
+	}
+}

@@ -1,0 +1,246 @@
+package archive
+
+import (
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// The limits of an encoded record. One request may exceed them.
+const (
+	maxRecordEntries = 1024
+	maxRecordBytes   = 1 << 20
+)
+
+// logEntry is an entry with everything that a journal records about it.
+type logEntry struct {
+	orderstate.OrderInfo
+	origin
+	message  *pb.LoggedMessage // nil if its kind has none
+	checksum uint64            // of the primary's output, or 0 if it is unknown
+}
+
+// origin is what the entries of one encoded record have in common.
+type origin struct {
+	epoch    orderstate.Start
+	protocol uint32
+	release  Release // of the primary that accepted the entry
+	version  string  // pb.JournalRecord.Version: a restore with another one needs consent
+}
+
+func (e *logEntry) position() position { return position{entry: uint64(e.OrderNum), time: e.Time} }
+
+// isUnverified reports whether e is a request whose output a replay cannot compare.
+func (e *logEntry) isUnverified() bool { return e.Kind == orderstate.Request && e.checksum == 0 }
+
+// appendEntries authenticates the entries of r, and appends those that follow the log. log holds
+// consecutive entries from after+1 on. It returns errDiscontinuous if r starts later.
+func appendEntries(log []logEntry, after uint64, seal *wire.Seal, r *pb.JournalRecord) ([]logEntry, error) {
+	runs, err := wire.RunsFromProto(r.GetOrder())
+	if err != nil {
+		return log, err
+	}
+
+	messages := r.GetMessages()
+	for _, sealed := range runs {
+		run, err := seal.Open(sealed)
+		if err != nil {
+			return log, err
+		}
+		from := origin{epoch: orderstate.Start{Epoch: run.Epoch, First: run.EpochFirst}, protocol: r.GetProtocol(),
+			release: Release{Version: r.GetVersion()}}
+
+		for _, info := range run.Entries {
+			e := logEntry{OrderInfo: info, origin: from}
+			e.setRelease(r.GetChecksums())
+			if info.Kind.HasMessage() {
+				if len(messages) == 0 {
+					return log, fmt.Errorf("entry %d has no message", info.OrderNum)
+				}
+				e.message = messages[0]
+				messages = messages[1:]
+			}
+
+			// The records that a replica copies from a peer overlap its own.
+			switch next := after + uint64(len(log)) + 1; {
+			case uint64(info.OrderNum) == next:
+				log = append(log, e)
+			case uint64(info.OrderNum) > next:
+				return log, errDiscontinuous
+			}
+		}
+	}
+	return log, nil
+}
+
+var errDiscontinuous = errors.New("the log does not continue the timeline")
+
+// addChecksums stores those checksums of c that belong to log, which starts at entry after+1.
+func addChecksums(log []logEntry, after uint64, c *pb.Checksums) {
+	for i, sum := range c.GetValues() {
+		k := c.GetFirst() + uint64(i)
+		if sum != 0 && k > after && k-after <= uint64(len(log)) {
+			e := &log[k-after-1]
+			e.checksum = sum
+			e.setRelease(c) // a backup can log an entry before it knows the new primary's release
+		}
+	}
+}
+
+func (e *logEntry) setRelease(c *pb.Checksums) {
+	for _, r := range c.GetReleases() {
+		if r.GetFirst() <= uint64(e.OrderNum) {
+			e.release = Release{Version: r.GetVersion(), Build: r.GetBuild()}
+		}
+	}
+	e.version = e.release.Version
+}
+
+// encodeRecords seals stable entries again, so that a log can start and end inside an original run.
+func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
+	var records []*pb.JournalRecord
+	for len(log) > 0 {
+		from := log[0].origin
+		first := log[0].OrderNum
+		run := orderstate.Run{
+			Envelope: orderstate.Envelope{Epoch: from.epoch.Epoch, EpochFirst: from.epoch.First, First: first},
+		}
+		release := &pb.Release{First: uint64(first), Build: from.release.Build, Version: from.release.Version}
+		r := &pb.JournalRecord{Protocol: from.protocol, Version: from.version,
+			Checksums: &pb.Checksums{First: uint64(first), Releases: []*pb.Release{release}}}
+
+		size := 0
+		for _, e := range log[:min(len(log), maxRecordEntries)] {
+			if e.origin != from || size >= maxRecordBytes {
+				break
+			}
+			run.Entries = append(run.Entries, e.OrderInfo)
+			r.Checksums.Values = append(r.Checksums.Values, e.checksum)
+			if e.message != nil {
+				r.Messages = append(r.Messages, e.message)
+				size += len(e.message.GetMessage())
+			}
+		}
+
+		run.Count = len(run.Entries)
+		r.Order = []*pb.Run{wire.RunToProto(seal.Close(run), false)}
+		r.Stable = uint64(run.Last())
+		records = append(records, r)
+		log = log[run.Count:]
+	}
+	return records
+}
+
+// decodeSegment returns the entries of m, after it has checked them against their MACs and s.
+func decodeSegment(s segment, m *pb.ArchiveSegment) (log []logEntry, err error) {
+	seal := wire.NewSeal(m.GetSecret())
+	for _, r := range m.GetRecords() {
+		if err := format.Check("the segment has protocol", r.GetProtocol(), wire.Protocol); err != nil {
+			return nil, err
+		}
+		if log, err = appendEntries(log, s.after.entry, seal, r); err != nil {
+			return nil, err
+		}
+		addChecksums(log, s.after.entry, r.GetChecksums())
+	}
+
+	last := s.after
+	for _, e := range log {
+		last = e.position()
+		if e.message == nil {
+			continue
+		}
+		message, err := seal.MessageFromProto(e.message)
+		if err != nil {
+			return nil, err
+		}
+		if message.MessageID != e.Message() || message.Digest != e.Digest {
+			return nil, fmt.Errorf("entry %d does not match its message", e.OrderNum)
+		}
+	}
+	if last != s.last {
+		return nil, fmt.Errorf("its last entry, %d, does not match its name", last.entry)
+	}
+	return log, nil
+}
+
+// The numbers of the fields that are read without decoding their message.
+const (
+	recordOrderField     = 2
+	recordChecksumsField = 5
+	recordStableField    = 10
+	runFirstField        = 3
+	runCountField        = 4
+
+	commandShardField      = 4
+	shardSlotsField        = 1
+	commandRowsField       = 6
+	rowsDiscardedField     = 2
+	discardedPromotedField = 3
+)
+
+// movesSlots reports whether e changes which slots the group owns.
+func (e *logEntry) movesSlots() bool {
+	return e.commandField(commandShardField, shardSlotsField) != nil
+}
+
+// isPromotion reports whether the group continues from e with the state of a quarantined replica.
+// The log does not lead to that state.
+func (e *logEntry) isPromotion() bool {
+	return varint(e.commandField(commandRowsField, rowsDiscardedField, discardedPromotedField)) != 0
+}
+
+// commandField returns a nested field of the pb.Command of e, or nil if there is none.
+func (e *logEntry) commandField(path ...protowire.Number) []byte {
+	if e.Kind != orderstate.Command {
+		return nil
+	}
+	value := e.message.GetMessage()
+	for _, number := range path {
+		value = lastField(value, number)
+	}
+	return value
+}
+
+// lastField returns the last value of a field in an encoded message, or nil.
+func lastField(encoded []byte, number protowire.Number) (last []byte) {
+	visitFields(encoded, func(n protowire.Number, value []byte) {
+		if n == number {
+			last = value
+		}
+	})
+	return last
+}
+
+// visitFields visits the values in an encoded message, up to the first malformed one.
+func visitFields(encoded []byte, visit func(number protowire.Number, value []byte)) {
+	for len(encoded) > 0 {
+		number, kind, tagSize := protowire.ConsumeTag(encoded)
+		if tagSize < 0 {
+			return
+		}
+		size := protowire.ConsumeFieldValue(number, kind, encoded[tagSize:])
+		if size < 0 {
+			return
+		}
+
+		value := encoded[tagSize : tagSize+size]
+		if kind == protowire.BytesType {
+			value, _ = protowire.ConsumeBytes(value)
+		}
+		visit(number, value)
+		encoded = encoded[tagSize+size:]
+	}
+}
+
+// varint decodes a value of visitFields. It returns 0 for nil.
+func varint(value []byte) uint64 {
+	v, _ := protowire.ConsumeVarint(value)
+	return v
+}

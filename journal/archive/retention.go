@@ -1,0 +1,132 @@
+package archive
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"time"
+)
+
+// expiry lists what the retention deletes.
+type expiry struct {
+	oldest base     // the earliest upload that stays
+	bases  []base   // the uploads before it
+	cutoff position // the segments that end before it expire
+}
+
+// expire returns what no restore to the time horizon or later needs. all is in the order of upload,
+// and start is where the log begins. ok is false if nothing can have expired.
+//
+// It keeps the last base that was uploaded by the horizon. The position of a base does not suffice:
+// that of a new release can precede entries which the old release accepted, and should restore.
+func expire(all []base, start position, horizon int64) (e expiry, ok bool) {
+	for _, b := range usableBases(all, start) {
+		if b.uploaded <= horizon {
+			e.oldest = b
+			ok = true
+		}
+	}
+	if !ok {
+		return expiry{}, false
+	}
+
+	i := slices.Index(all, e.oldest)
+	e.bases = slices.Clone(all[:i])
+	e.cutoff = e.oldest.at
+	for _, b := range usableBases(all[i:], start) {
+		if b.at.entry < e.cutoff.entry {
+			e.cutoff = b.at
+		}
+	}
+	return e, true
+}
+
+// neededAfter returns the entry after which the bases need the log. Earlier segments may have
+// expired, so their absence is no fault.
+func neededAfter(bases []base) uint64 {
+	entry := uint64(math.MaxUint64)
+	for _, b := range bases {
+		entry = min(entry, b.at.entry)
+	}
+	return entry
+}
+
+// startRetention starts to delete the expired objects, if there are any.
+func (u *uploader) startRetention(ctx context.Context) {
+	t := u.timeline
+	period := u.journal.config.retention
+	if period == 0 {
+		return
+	}
+
+	// Both clocks must agree that the period has passed, in case one has jumped ahead.
+	horizon := min(t.head.last.time, time.Now().UnixMicro()) - period.Microseconds()
+	e, ok := expire(t.bases, t.start, horizon)
+	isDone := len(e.bases) == 0 && e.cutoff.entry <= t.prunedTo
+	if !ok || isDone {
+		u.retentionJob.err = nil
+		return
+	}
+
+	dir := t.dir
+	prune := func(ctx context.Context) error {
+		if err := dir.prune(ctx, e); err != nil {
+			return fmt.Errorf("archive: delete expired objects: %w", err)
+		}
+		return nil
+	}
+	t.start = e.cutoff // from now on an earlier checkpoint is useless as a base
+	u.retentionJob.start(ctx, t, prune, func(t *openTimeline) {
+		t.bases = slices.DeleteFunc(t.bases, func(b base) bool { return slices.Contains(e.bases, b) })
+		t.start = e.cutoff
+		t.prunedTo = e.cutoff.entry
+	})
+}
+
+// prune deletes the bases first, and then the segments from the oldest on. If it is interrupted,
+// every remaining base therefore still has its log.
+func (d timelineDir) prune(ctx context.Context, e expiry) error {
+	if len(e.bases) > 0 {
+		if err := d.checkFooter(ctx, e.oldest.name); err != nil {
+			return fmt.Errorf("check their replacement %s: %w", e.oldest.name, err)
+		}
+	}
+	for _, b := range e.bases {
+		if err := d.store.Delete(ctx, b.name); err != nil {
+			return err
+		}
+	}
+
+	hours, err := d.hours(ctx)
+	if err != nil {
+		return err
+	}
+	for _, hour := range hours {
+		segments, err := d.segmentsOf(ctx, hour)
+		if err != nil {
+			return err
+		}
+		for _, s := range segments {
+			if s.last.compare(e.cutoff) >= 0 {
+				return nil
+			}
+			if err := d.store.Delete(ctx, s.name); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// checkFooter downloads an object and checks its length and checksum, which needs no key.
+func (d timelineDir) checkFooter(ctx context.Context, name string) error {
+	r, err := d.store.Get(ctx, name)
+	if err != nil {
+		return err
+	}
+	defer r.Close()
+	_, err = io.Copy(io.Discard, newCheckedReader(r))
+	return err
+}

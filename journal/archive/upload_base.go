@@ -1,0 +1,149 @@
+package archive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A restore replays the log since a base. The weight of that log is the size of its requests, plus
+// entryWeight for each entry. A base is due when the weight reaches both minBaseWeight and
+// baseRatio times the size of the checkpoint.
+const (
+	entryWeight   = 256
+	minBaseWeight = 256 << 20
+	baseRatio     = 4
+)
+
+var (
+	errOldCheckpoint = errors.New("archive: the timeline has no base yet; waiting for the next checkpoint")
+	errDiskFull      = errors.New("the journal's disk is full")
+)
+
+// usableBases returns the bases that a log from start on continues.
+func usableBases(all []base, start position) []base {
+	return slices.DeleteFunc(slices.Clone(all), func(b base) bool { return b.at.entry < start.entry })
+}
+
+// isBaseDue reports whether a primary of the given build should upload its checkpoint c.
+func (t *openTimeline) isBaseDue(c summary, build uint64, interval time.Duration) bool {
+	usable := usableBases(t.bases, t.start)
+	if len(usable) == 0 {
+		return true
+	}
+
+	// A new release has executed everything after its own checkpoint, so it alone can restore the
+	// later points. The log does not lead to a promoted state at all.
+	latest := usable[len(usable)-1]
+	if latest.build != build || latest.promoted < c.promoted {
+		return true
+	}
+	if c.at.entry <= latest.at.entry {
+		return false
+	}
+
+	weight := t.loggedBytes + int64(c.at.entry-latest.at.entry)*entryWeight
+	isOld := t.head.last.time-latest.uploaded >= interval.Microseconds()
+	return isOld || weight >= max(minBaseWeight, baseRatio*c.size)
+}
+
+// startBase starts to upload the journal's checkpoint, if that is due.
+func (u *uploader) startBase(ctx context.Context) {
+	t := u.timeline
+	state := u.buffer.logState()
+	c := state.checkpoint
+	switch {
+	case c.err != nil:
+		u.baseJob.err = fmt.Errorf("archive: read the checkpoint: %w", c.err)
+		return
+	case !t.isBaseDue(c, u.source.Build, u.journal.config.baseInterval):
+		u.baseJob.err = nil
+		return
+	case c.at.entry < t.start.entry:
+		u.baseJob.err = errOldCheckpoint
+		return
+	case c.at.entry > t.head.last.entry: // only the uploaded entries are known to be stable
+		return
+	}
+
+	b := base{number: 1, at: c.at, uploaded: t.head.last.time, build: u.source.Build, promoted: c.promoted}
+	if n := len(t.bases); n > 0 {
+		b.number = t.bases[n-1].number + 1
+	}
+	b.name = unique(t.dir.path + b.stem())
+
+	owner := u.buffer.owner
+	header := &pb.SnapshotHeader{Group: owner.Service, GroupId: owner.Group, Replica: owner.Replica,
+		Secret: owner.Secret, Versions: new(u.source.Versions), Protocol: c.protocol}
+	m := &pb.ArchiveObject{Name: b.name, Kind: &pb.ArchiveObject_Base{
+		Base: &pb.ArchiveBase{Snapshot: header, Executed: state.stable, Sharded: c.sharded},
+	}}
+
+	u.pinned = c.at
+	upload := func(ctx context.Context) error {
+		if err := u.journal.putBase(ctx, c, m); err != nil {
+			return fmt.Errorf("archive: upload a base: %w", err)
+		}
+		return nil
+	}
+	u.baseJob.start(ctx, t, upload, func(t *openTimeline) {
+		t.loggedBytes = 0
+		if !slices.Contains(t.bases, b) { // a listing may have found it first
+			t.bases = append(t.bases, b)
+		}
+	})
+}
+
+// putBase streams the checkpoint c to the store.
+func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) error {
+	f, err := j.openCheckpoint(c)
+	if err != nil {
+		return err
+	}
+
+	r, w := io.Pipe()
+	defer r.Close()
+	stop := context.AfterFunc(ctx, func() { _ = w.CloseWithError(context.Cause(ctx)) }) // frees f if Put hangs
+	defer stop()
+	go func() {
+		defer f.Close()
+		// If the disk has corrupted the checkpoint, the error makes the store discard the object.
+		_ = w.CloseWithError(writeObject(w, j.config.recipients, m, func(w io.Writer) error {
+			return checkpoint.Copy(w, io.NewSectionReader(f, 0, f.Size()))
+		}))
+	}()
+
+	err = j.store.Put(ctx, m.GetName(), r, -1)
+	if err != nil && ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return err
+}
+
+// openCheckpoint opens the journal's checkpoint, and fails unless that is still c.
+func (j *Journal) openCheckpoint(c summary) (journal.File, error) {
+	contents, err := j.Load()
+	if err != nil {
+		return nil, err
+	}
+	if contents.Checkpoint == nil {
+		return nil, errNoCheckpoint
+	}
+	f, err := contents.Checkpoint()
+	if err != nil {
+		return nil, err
+	}
+
+	if summarizeFile(f) != c {
+		_ = f.Close() // it was only read
+		return nil, errors.New("the checkpoint has changed meanwhile")
+	}
+	return f, nil
+}

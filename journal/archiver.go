@@ -1,0 +1,51 @@
+package journal
+
+import (
+	"context"
+	"log/slog"
+	"time"
+)
+
+// Archiver is an optional interface of a [Journal] that copies the log to other storage. Module
+// github.com/understudy-rpc/understudy/journal/archive implements it.
+type Archiver interface {
+	// Archive copies the log until ctx is done. A replica calls it once, in a goroutine for which
+	// it never waits, and ends ctx when it stops serving.
+	Archive(ctx context.Context, source ArchiveSource)
+	// ArchiveStatus does not block. It may be called concurrently with any method, and after Close.
+	ArchiveStatus() ArchiveStatus
+}
+
+// ArchiveSource describes a replica to its [Archiver].
+type ArchiveSource struct {
+	Log      *slog.Logger
+	Versions string // the service's version and its compatible versions, separated by commas
+	Build    uint64 // a checksum of the executable and the version
+	Schema   []byte // the release's declarations, as an encoded understudy.v1.Schema
+	// Role returns the replica's current role. It must not be called from a method of the Journal.
+	Role func() ArchiveRole
+}
+
+// ArchiveRole is the part of a replica's status that determines what its [Archiver] uploads.
+type ArchiveRole struct {
+	Epoch   uint64
+	Primary bool     // it has started to serve in Epoch, but may have been deposed since
+	Ready   bool     // it is a primary with a valid lease, or a connected in-sync backup
+	Skipped []string // the IDs of the tasks that this process has skipped at an operator's request
+}
+
+// ArchiveStatus is the progress of an [Archiver]. Only a primary reports more than the gaps.
+type ArchiveStatus struct {
+	Timeline string // the name of the current timeline, or empty if it is not known yet
+	Uploaded uint64 // the last entry in that timeline
+	Bases    int    // its checkpoints; without one it cannot be restored
+	// Lag is the age of the oldest entry that is not uploaded, or 0 if there is none. If the
+	// timeline's first base has failed, no entry counts as uploaded. A new primary that cannot
+	// read the archive counts from its takeover.
+	Lag   time.Duration
+	Error string // why an upload or the retention is failing, or empty
+	// Gaps counts the timelines that this process has started because it could not continue the
+	// previous one. LastGap describes the latest of them, or is empty.
+	Gaps    uint64
+	LastGap string
+}

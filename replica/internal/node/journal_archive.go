@@ -1,0 +1,65 @@
+package node
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/journal"
+)
+
+// startArchiver starts the journal's archiver, if it has one. stop does not wait for it, because
+// its storage may hang.
+func (n *Node) startArchiver() (stop func()) {
+	archiver, ok := n.config.Journal.(journal.Archiver)
+	if !ok {
+		return func() {}
+	}
+
+	release, _ := proto.Marshal(schema.WithoutFiles(n.app.Release())) // cannot fail: no invalid UTF-8
+	ctx, stop := context.WithCancel(context.Background())
+	go archiver.Archive(ctx, journal.ArchiveSource{
+		Log: n.log.Logger, Versions: n.config.Versions.String(), Build: n.config.Build, Schema: release,
+		Role: n.archiveRole,
+	})
+	return stop
+}
+
+func (n *Node) archiveRole() journal.ArchiveRole {
+	in := n.current()
+	if in == nil {
+		return journal.ArchiveRole{}
+	}
+
+	notReady, _ := in.m.NotReadyReason()
+	return journal.ArchiveRole{
+		Epoch:   uint64(in.m.Status().Epoch),
+		Primary: in.m.ServingPrimary() != nil,
+		Ready:   notReady == "",
+		Skipped: n.skipped.list(),
+	}
+}
+
+// skippedTasks holds the IDs of the tasks that this process has skipped. The store's list would not
+// do for an archive, because an operator can withdraw a skip before or after it takes effect.
+type skippedTasks struct {
+	mu  sync.Mutex // guards ids
+	ids []string
+}
+
+func (s *skippedTasks) add(id string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !slices.Contains(s.ids, id) {
+		s.ids = append(s.ids, id)
+	}
+}
+
+func (s *skippedTasks) list() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.ids)
+}
