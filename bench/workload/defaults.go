@@ -28,6 +28,7 @@ var (
 	toRaft      = ratio{"", "default", "hashicorp"}
 	tlsToRaft   = ratio{"tls_", "default-tls", "hashicorp-tls"}
 	stockToRaft = ratio{"stock_", "default-stock", "hashicorp"}
+	fsyncToRaft = ratio{"fsync_", "sync", "hashicorp-disk"}
 
 	ycsbToRaft    = ratio{"", "kv-journal", "kv-hashicorp-fsync"}
 	tlsYCSBToRaft = ratio{"tls_", "kv-journal-tls", "kv-hashicorp-fsync-tls"}
@@ -69,11 +70,10 @@ var cpuLoads = []cpuLoad{
 	{"cpu", "%s_64_connections", "64 callers on 64 connections", fleet.Load{Callers: 64}, 64, []ratio{tlsToRaft}},
 }
 
-// The parts of the benchmark, in the order in which they run. The optional ones are variants of
-// ycsb.
+// The parts of the benchmark, in the order in which they run. The optional ones run only on request.
 var (
-	defaultParts  = []string{"slowdisk", "rates", "cpu", "latency", "ycsb"}
-	optionalParts = []string{"ycsb-tls", "disk"}
+	defaultParts  = []string{"slowdisk", "lone", "rates", "cpu", "latency", "ycsb"}
+	optionalParts = []string{"ycsb-tls", "disk", "slowest"}
 )
 
 // defaultsRun is a run of the defaults benchmark.
@@ -93,9 +93,10 @@ func Defaults(args []string, out, errOut io.Writer) error {
 	only := strings.Join(defaultParts, ",")
 	err := cli.Parse("defaults", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&only, "only", only, "comma-separated `parts` to measure; ycsb-tls is ycsb without and with "+
-			"TLS, and disk is only its last step")
+			"TLS, disk is only its last step, and slowest finds the slowest of 3,000 lone calls")
 		f.IntVar(&d.rounds, "rounds", 12, "number of measurement windows per system and load")
-		f.DurationVar(&d.window, "window", 400*time.Millisecond, "duration of one window, except in bursts and YCSB")
+		f.DurationVar(&d.window, "window", 400*time.Millisecond,
+			"duration of one window, except in bursts and YCSB; those of lone calls are five times as long")
 		f.IntVar(&d.records, "records", 100_000, "number of YCSB records; the number of operations is proportional")
 	}, func() error {
 		d.parts = strings.Split(only, ",")
@@ -133,6 +134,7 @@ func (d *defaultsRun) run(ctx context.Context) (err error) {
 		}
 	}
 	step("slowdisk", func() error { return runProgram(ctx, d.out, d.progress, "go", "run", "./slowdisk") })
+	step("lone", func() error { return d.measureLoneCPU(ctx) })
 	for _, l := range cpuLoads {
 		step(l.part, func() error { return d.measureCPU(ctx, l) })
 	}
@@ -140,6 +142,7 @@ func (d *defaultsRun) run(ctx context.Context) (err error) {
 	step("ycsb", func() error { return d.measureYCSB(ctx, ycsbWorkloads, ycsbToRaft) })
 	step("ycsb-tls", func() error { return d.measureYCSB(ctx, ycsbWorkloads, ycsbToRaft, tlsYCSBToRaft) })
 	step("disk", func() error { return d.measureYCSB(ctx, nil, ycsbToRaft) })
+	step("slowest", func() error { return d.measureSlowestCall(ctx) })
 	return errors.Join(err, context.Cause(ctx))
 }
 
@@ -186,15 +189,60 @@ func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad) error {
 	if err != nil {
 		return err
 	}
+	d.printCPU(l, windows, ratios...)
+	return nil
+}
+
+// printCPU prints the ratios, and the absolute figures behind the first one.
+func (d *defaultsRun) printCPU(l cpuLoad, windows measure.Windows, ratios ...ratio) {
 	cpu := measure.FindMetric("cpu")
 	writes := measure.FindMetric("writes")
 	for _, r := range ratios {
 		printMedian(d.out, r.prefix+l.name("cpu_x_raft"), windows.Ratios(cpu, r.system, r.baseline))
 	}
-	for _, s := range []struct{ prefix, system string }{{"", toRaft.system}, {"raft_", toRaft.baseline}} {
+
+	r := ratios[0]
+	for _, s := range []struct{ prefix, system string }{{r.prefix, r.system}, {"raft_" + r.prefix, r.baseline}} {
 		printMedian(d.out, s.prefix+l.name("cpu_us"), windows.Values(cpu, s.system))
 		fmt.Fprintf(d.out, "%s=%.2f\n", s.prefix+l.name("writes"), stats.Median(windows.Values(writes, s.system)))
 	}
+}
+
+// loneRate is so low that calls rarely share a message or a sync.
+const loneRate = 30
+
+// measureLoneCPU compares the systems with disks. Its windows are long enough to include the work
+// that a replica does once a second.
+func (d *defaultsRun) measureLoneCPU(ctx context.Context) error {
+	l := atRate(loneRate)
+	l.load.WarmUp = d.window / 2
+	l.load.For = 5 * d.window
+	fmt.Fprintln(d.progress, l.title+", with disks")
+
+	windows, err := d.measureCounter(ctx, []ratio{fsyncToRaft}, fleet.DefaultConfig(), l.load)
+	if err != nil {
+		return err
+	}
+	d.printCPU(l, windows, fsyncToRaft)
+	return nil
+}
+
+// measureSlowestCall shows whether any lone call waits for a timer, which a median would hide.
+func (d *defaultsRun) measureSlowestCall(ctx context.Context) error {
+	const calls = 3000
+	lineup, err := measure.StartLineup(ctx, []string{fsyncToRaft.system}, fleet.DefaultConfig(), d.etcd, d.progress)
+	defer lineup.Stop()
+	if err != nil {
+		return err
+	}
+
+	load := fleet.Load{Rate: loneRate, WarmUp: time.Second, For: calls * time.Second / loneRate}
+	w, err := lineup.Fleets[0].Measure(ctx, load)
+	if err != nil {
+		return err
+	}
+	fmt.Fprintf(d.out, "lone_p50_ms=%.2f\nlone_p99_ms=%.2f\nlone_slowest_ms=%.2f\n",
+		w.P50.Seconds()*1e3, w.P99.Seconds()*1e3, w.Max.Seconds()*1e3)
 	return nil
 }
 
