@@ -46,7 +46,7 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 		t.Skip("starts processes")
 	}
 	var output strings.Builder
-	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200", "-only", "rates,cpu,latency,ycsb"}
+	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200", "-only", "lone,rates,cpu,latency,ycsb"}
 	if err := Defaults(short, &output, io.Discard); err != nil {
 		t.Fatal(err)
 	}

@@ -24,6 +24,7 @@ type figureRow struct{ name, title string }
 var readmeRows = []figureRow{
 	{"cpu_x_raft_800_per_s", "CPU per call, 800 calls/s with Poisson arrivals"},
 	{"cpu_x_raft_100_per_s", "CPU per call, 100 calls/s with Poisson arrivals"},
+	{"fsync_cpu_x_raft_30_per_s", "CPU per call, 30 calls/s with fsync"},
 	{"burst_cpu_x_raft", "CPU per call, a burst of 200 ms after a rest"},
 	{"cpu_x_raft_2", "CPU per call, 2 callers"},
 	{"cpu_x_raft_64", "CPU per call, 64 callers on one connection"},
@@ -35,6 +36,7 @@ var readmeRows = []figureRow{
 
 // referenceRows are the ratios of the reference, other than those of cpuLoads.
 var referenceRows = []figureRow{
+	{"fsync_cpu_x_raft_30_per_s", "CPU per call at 30 calls/s, with disks"},
 	{"stock_cpu_x_raft_64", "CPU per call with 64 callers of a [stock client](../guides/stock-clients.md)"},
 	{"stable_latency_x_plain", "Median latency at `Stable`, with 100 calls/s and 1 ms per network hop"},
 	{"reflected_latency_x_plain", "The same at `Reflected`"},
@@ -48,7 +50,7 @@ var referenceRows = []figureRow{
 }
 
 const (
-	readmeIntroduction = "Three replicas with the default options, and `disk.Sync` journals for YCSB. All " +
+	readmeIntroduction = "Three replicas with the default options, and `disk.Sync` journals for fsync. All " +
 		"processes share one machine.\nLess CPU and more throughput are better. Parentheses hold 95 % " +
 		"confidence intervals.\nRun [`make bench NAME=defaults`](bench/README.md#defaults), or see " +
 		"[all benchmarks](docs/reference/benchmarks.md).\n\n"

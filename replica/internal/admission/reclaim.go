@@ -11,11 +11,19 @@ import (
 // fetch its outputs and must lose its session.
 const markPeriods = 10
 
-// Tick must be called periodically. It expires the marks of aborted streams.
-func (l *Ledger) Tick() {
+// censusPeriods is the number of calls of Tick between two rounds of Reclaim while memory is
+// plentiful. Such a round visits every account, only to forget the users that have left.
+const censusPeriods = 10
+
+// Tick must be called periodically. It expires the marks of aborted streams, and reports whether
+// the caller must call Reclaim.
+func (l *Ledger) Tick() (mustReclaim bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.period++
+
+	isShort := l.wanted.Load() != 0 || l.Memory.CallerBytes() > l.Memory.CallerLimit()/2
+	return isShort || l.period%censusPeriods == 0
 }
 
 // ReclaimDue signals that the primary must call Reclaim, and then order the aborts of the ordered
@@ -61,7 +69,7 @@ func (a *Account) RegisterSession(expire func() (freed int)) (unregister func())
 
 // Reclaim reduces the largest users to their shares, but not below an equal part, if the reserve is
 // in use or a much smaller user has been rejected. It returns the first user that has lost streams
-// or sessions, and how many all have lost. It must be called periodically, and not concurrently.
+// or sessions, and how many all have lost. Calls must not be concurrent.
 func (l *Ledger) Reclaim() (largest Balance, ended int) {
 	all, total := l.census()
 	capacity := l.Memory.MaxCallerLimit()

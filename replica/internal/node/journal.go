@@ -115,6 +115,7 @@ func (in *incarnation) resetJournal(c journal.CheckpointWriter, w *pb.ReplicateW
 func (in *incarnation) startJournal() {
 	if in.n.hasJournal() {
 		in.spawn(in.flushLoop)
+		in.spawn(in.slowWriteLoop)
 		in.spawn(in.durabilityLoop)
 		in.spawn(in.checkpointLoop)
 		in.spawn(in.diskWatchdog)
@@ -167,6 +168,18 @@ func (in *incarnation) flushLoop() {
 			return
 		}
 		if in.pause(flushDelay) != nil {
+			return
+		}
+	}
+}
+
+// slowWriteLoop reports the journal writes that are overdue.
+func (in *incarnation) slowWriteLoop() {
+	for {
+		select {
+		case <-in.m.WriteOverdue():
+			in.m.ReportSlowWrite()
+		case <-in.ctx.Done():
 			return
 		}
 	}

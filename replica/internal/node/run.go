@@ -88,12 +88,14 @@ func (in *incarnation) watchStore() {
 }
 
 // lazyUpdateLoop sends periodic updates to the sessions, and prunes unused peer connections. It
-// spreads the updates over the interval if there are many sessions.
+// spreads the updates over the interval if there are many active sessions.
 func (in *incarnation) lazyUpdateLoop() {
-	for {
-		batches := min(1+in.m.AttachedSessions()/lazyUpdateBatch, maxLazyUpdateBatches)
+	step := lazyUpdateInterval
+	for in.awaitTick(step) == nil {
+		batches := min(1+in.m.BeginPeriodicUpdates()/lazyUpdateBatch, maxLazyUpdateBatches)
+		step = lazyUpdateInterval / time.Duration(batches)
 		for i := range batches {
-			if in.awaitTick(lazyUpdateInterval/time.Duration(batches)) != nil {
+			if i > 0 && in.awaitTick(step) != nil {
 				return
 			}
 			in.m.SendPeriodicUpdates(orderstate.Session(i), orderstate.Session(batches))

@@ -21,6 +21,9 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
+// slowWriteDelay is how long the first call waits for a disk that has become slow.
+const slowWriteDelay = 5 * time.Millisecond
+
 // quorumGroup is a group of three with the default options, whose disks the test controls.
 type quorumGroup struct {
 	*understudytest.Cluster
@@ -61,7 +64,7 @@ func (g *quorumGroup) write() time.Duration {
 func (g *quorumGroup) writeWithout(i int) {
 	g.t.Helper()
 	g.disks[i].Hang(true)
-	if took := g.write(); took > 3*time.Millisecond {
+	if took := g.write(); took > slowWriteDelay+2*time.Millisecond {
 		g.t.Fatalf("a write took %v while one disk hung", took)
 	}
 }
@@ -102,13 +105,17 @@ func TestCallsDoNotWaitForTheSlowestDisk(t *testing.T) {
 				g := newQuorumGroup(t, understudytest.Load(func() (int, int) { return load[0], load[1] }))
 				before := g.View()
 				g.disks[slow].SetLatency(300 * time.Millisecond)
-				for range 30 {
+				for i := range 30 {
+					limit := 4 * time.Millisecond
+					if name == "idle" && i == 0 {
+						limit += slowWriteDelay
+					}
 					began := time.Now()
 					g.write()
 					if n, err := get(t.Context(), g.conn); n != g.accepted || err != nil {
 						t.Fatalf("get() = %d, %v; want %d", n, err, g.accepted)
 					}
-					if took := time.Since(began); took > 4*time.Millisecond {
+					if took := time.Since(began); took > limit {
 						t.Fatalf("%s, slow replica %d: a write and a read took %v", name, slow, took)
 					}
 					time.Sleep(130 * time.Millisecond)

@@ -248,6 +248,19 @@ func (ss *streams) removeIfAbandoned(st *Stream) {
 	}
 }
 
+// StreamingSessions returns a new set of the sessions that have streams, including ended ones that
+// PruneStreams has not removed.
+func (m *Machine) StreamingSessions() map[orderstate.Session]struct{} {
+	ss := m.streams
+	ss.mu.Lock()
+	defer ss.mu.Unlock()
+	sessions := make(map[orderstate.Session]struct{}, len(ss.calls))
+	for s := range ss.calls {
+		sessions[s] = struct{}{}
+	}
+	return sessions
+}
+
 // RunningStreams returns the streams of a session whose handlers have not returned.
 func (m *Machine) RunningStreams(s orderstate.Session) (running []orderstate.SeqNum) {
 	ss := m.streams

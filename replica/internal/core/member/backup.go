@@ -175,7 +175,7 @@ func (bk *backup) expirePenalties(all bool) {
 // closeStalledStreams closes client streams that have stopped delivering requests.
 func (bk *backup) closeStalledStreams() {
 	now := bk.m.runTime()
-	for _, cs := range bk.m.clients.bySession {
+	for _, cs := range bk.m.clients.active {
 		if cs.fetchingSince == 0 {
 			continue
 		}
@@ -271,6 +271,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req.Echo = int64(u.stamp)
 	req.EchoDelayNs = int64(now - u.stampedAt)
 	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))
+	req.SlowWrite = bk.m.isWriteSlow
 	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
 	u.drainSessionChanges(req)
 	if e, k, ok := bk.state.Acknowledgement(); ok {

@@ -46,6 +46,7 @@ func (cl *clients) chargeFrames(s orderstate.Session, info *sessionInfo, bytes i
 		a = info.host
 	}
 	info.frames.Set(&a.Frames, bytes)
+	cl.hasFrameCharges = true
 	return a
 }
 

@@ -121,7 +121,7 @@ func (o pendingOutput) awaitSendable(ctx context.Context, kind outputKind, req *
 	if req != nil {
 		req.acquire()
 	}
-	if o.m.awaitCopies(ctx, decided, func() bool { return req == nil || !o.isReplicated() }) != nil {
+	if o.m.awaitCopies(ctx, decided, func() bool { return !o.isReplicated() }) != nil {
 		return WaitError(ctx)
 	}
 	return decision
@@ -130,7 +130,8 @@ func (o pendingOutput) awaitSendable(ctx context.Context, kind outputKind, req *
 // awaitCopies waits for the local journal and the backups until done is true. It requests no
 // acknowledgements from the backups until needsBackups is true.
 func (m *State) awaitCopies(ctx context.Context, done, needsBackups func() bool) error {
-	if err := m.awaitDisk(ctx, func() bool { return done() || needsBackups() }); err != nil {
+	m.requestCopies(false)
+	if err := m.awaitBackups(ctx, func() bool { return done() || needsBackups() }); err != nil {
 		return err
 	}
 	return m.awaitReplication(ctx, done)

@@ -24,7 +24,7 @@ type replyQueue struct {
 	full         atomic.Bool   // size exceeds the stream's backlogLimit
 
 	polled   bool          // the sender has asked for a message since the last checkReader
-	polledAt time.Duration // run time at which checkReader last saw that, or a queue with room
+	polledAt time.Duration // run time at which checkReader last saw that, or at which the queue filled
 	readAt   time.Duration // run time of the last recordReading that counted
 }
 
@@ -62,7 +62,11 @@ func (cs *ClientStream) chargeReplies(bytes int) {
 	q := &cs.replies
 	q.size += bytes
 	cs.out.addSize(bytes)
-	q.full.Store(q.size > 0 && q.size > cs.backlogLimit())
+
+	isFull := q.size > 0 && q.size > cs.backlogLimit()
+	if wasFull := q.full.Swap(isFull); isFull && !wasFull {
+		q.polledAt = cs.m.runTime()
+	}
 }
 
 // cancelReplies removes the large replies to canceled calls.
@@ -145,7 +149,6 @@ func (cs *ClientStream) checkReader() {
 	now := cs.m.runTime()
 	switch {
 	case !cs.IsFull():
-		q.polledAt = now
 	case q.polled:
 		q.polledAt = now
 		cs.recordReading()

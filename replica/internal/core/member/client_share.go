@@ -325,6 +325,7 @@ func (m *State) reportNegativeAccount() {
 
 // reclaim ends streams and sessions of the largest users if others need their memory.
 func (m *State) reclaim() {
+	m.clients.hasFrameCharges = false
 	for s, info := range m.clients.known { // a passive backup executes no expiry, and a failover can lose a session
 		if m.clients.bySession[s] == nil && !m.role.history().Known(s) {
 			m.forgetSession(s)

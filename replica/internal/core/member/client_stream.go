@@ -282,6 +282,7 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 		cs.sendStable(p)
 		if p.Stable() < p.Last() {
 			pr.stableWaiters[cs] = struct{}{}
+			pr.Backups.demandQuorum() // the client's next calls may lack an acknowledgement too
 			cs.m.notify(changes{Changes: orderstate.Changes{Push: true}})
 			pr.m.wakeBackups() // to request acknowledgements
 		}
@@ -336,34 +337,56 @@ func (cs *ClientStream) dropQueuedRuns() {
 	}
 }
 
-// AttachedSessions returns the number of sessions that have a stream to this replica.
-func (m *State) AttachedSessions() int {
+// BeginPeriodicUpdates reclaims memory, selects the sessions that need a periodic update, and returns
+// their number. It only reads a few fields of an idle session. It cannot skip those sessions,
+// because gRPC gives no signal when a slow upload begins.
+func (m *State) BeginPeriodicUpdates() (sessions int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return len(m.clients.bySession)
+	cl := &m.clients
+	pr := m.primary()
+	if pr != nil {
+		pr.updateMode(m.Clock())
+	}
+
+	if mustReclaim := m.Executor.Ledger.Tick(); mustReclaim || cl.hasFrameCharges {
+		m.reclaim()
+	}
+	m.reportNegativeAccount()
+	for s := range m.Executor.StreamingSessions() {
+		cl.pruneAbandoned(s) // handlers may have returned since the client's last report
+	}
+
+	cl.active = nil
+	for _, cs := range cl.bySession {
+		cs.reportInflow()
+		if cs.isActive(pr) {
+			cl.active = append(cl.active, cs)
+		}
+	}
+	return len(cl.active)
 }
 
-// SendPeriodicUpdates sends non-urgent acknowledgements to the sessions whose number modulo parts
-// is part. Updating all sessions at once would delay calls.
+// isActive reports whether sendPeriodicUpdate or closeStalledStreams may have work for the stream.
+// pr is nil unless this replica is the primary.
+func (cs *ClientStream) isActive(pr *Primary) bool {
+	if cs.completed != nil || cs.IsFull() || cs.frames > cs.framesAcked {
+		return true
+	}
+	if pr == nil {
+		return cs.fetchingSince != 0
+	}
+	return cs.stableSent < cs.lastOrder || cs.relays != pr.load.mode.Relays()
+}
+
+// SendPeriodicUpdates sends non-urgent acknowledgements to the selected sessions whose number modulo
+// parts is part. Updating all of them at once would delay calls.
 func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if pr := m.primary(); pr != nil {
-		pr.updateMode(m.Clock())
-	}
-	if part == 0 {
-		m.Executor.Ledger.Tick()
-		m.reclaim()
-		m.reportNegativeAccount()
-	}
-	for s, cs := range m.clients.bySession {
-		if s%parts == part {
+	for _, cs := range m.clients.active {
+		if cs.session%parts == part && m.clients.bySession[cs.session] == cs {
 			cs.sendPeriodicUpdate()
-		}
-	}
-	for s := range m.clients.openStreams {
-		if s%parts == part {
-			m.clients.pruneAbandoned(s) // handlers may have returned since the client's last report
 		}
 	}
 }
@@ -373,7 +396,6 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 func (cs *ClientStream) sendPeriodicUpdate() {
 	cs.applyCompleted()
 	cs.checkReader()
-	cs.reportInflow()
 	if cs.frames > cs.framesAcked {
 		signal(cs.out.wake)
 	}
@@ -395,10 +417,17 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 // reportInflow notifies the client while its bulk data is arriving (the slow link rule). The client
 // cannot observe that itself, because a socket also accepts the data for a dead connection.
 func (cs *ClientStream) reportInflow() {
-	if cs.TakeInflow != nil {
-		cs.inflow.Add(cs.TakeInflow())
+	if cs.TakeInflow == nil {
+		return
 	}
-	if cs.isReceiving() {
+	bytes := cs.TakeInflow()
+	if bytes == 0 && !cs.wasReceiving {
+		return
+	}
+
+	cs.inflow.Add(bytes)
+	cs.wasReceiving = cs.isReceiving()
+	if cs.wasReceiving {
 		cs.out.enqueue().Receiving = true
 	}
 }

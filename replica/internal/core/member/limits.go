@@ -7,6 +7,7 @@ const (
 	PollInterval    = 100 * time.Millisecond // between checks of a condition that has no signal
 	RetryInterval   = 50 * time.Millisecond  // pause before a failed operation is retried
 	timerSlack      = time.Millisecond       // makes a timer for a deadline fire after it
+	slowWriteDelay  = 5 * time.Millisecond   // calls then stop waiting for a journal write, if they may
 	FetchDelay      = 20 * time.Millisecond  // wait for a missing request before fetching it
 	maxFetchDelay   = 10 * FetchDelay        // the same wait if the request is in transit
 	relayTimeout    = 15 * time.Second       // exceeds the 10 s between a relayed client's direct sends

@@ -27,6 +27,7 @@ type Backups struct {
 	expedited      orderstate.OrderNum // see expedite
 
 	quorumWaiters map[*ClientStream]entryRange // see followQuorum
+	demandedUpTo  orderstate.OrderNum          // see demandQuorum
 
 	relayPending bool // RelayDue was signalled since the last SendNull
 	flushPending bool // the next SendNull must flush the journal

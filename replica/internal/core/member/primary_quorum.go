@@ -2,11 +2,37 @@ package member
 
 import (
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/load"
 )
 
 // A client at Stable normally collects the acknowledgements of all disks itself, which takes one
 // hop less. The primary also tells it the quorum point (the disk quorum rule), and the client uses
 // whichever arrives first.
+//
+// The quorum point advances promptly only if the backups report each entry to the primary. Those
+// messages would add half to those of a lone call, so the primary requests them on demand. Each
+// replica times its own writes, because a client cannot tell that its reply waits for the primary's
+// disk.
+
+// demandEntries is the number of further entries that a demand for the quorum point covers. A disk
+// that stays slow renews the demand with each write, so it delays only one call at any rate.
+const demandEntries = 8
+
+// demandQuorum makes the backups report the current entries and the next few.
+func (b *Backups) demandQuorum() {
+	isNew := b.pr.state.Stable() >= b.demandedUpTo
+	b.demandedUpTo = b.pr.state.Last() + demandEntries
+	if isNew && b.wantsQuorum() {
+		b.m.wakeBackups()
+	}
+}
+
+// wantsQuorum reports whether the backups must report each entry for the quorum point. They always
+// do for a busy primary, where a batch of calls shares the messages.
+func (b *Backups) wantsQuorum() bool {
+	isDemanded := b.pr.load.mode != load.Quiet || b.pr.state.Stable() < b.demandedUpTo
+	return isDemanded && b.tracker.SkipsSlowestDisk(b.m.floor())
+}
 
 // updateQuorum advances the quorum point, and wakes everything that waits for it.
 func (b *Backups) updateQuorum() {

@@ -61,9 +61,12 @@ func (o *sendQueue[M]) take() (out *M) {
 }
 
 // clearWake withdraws a pending wakeup of the sender.
-func (o *sendQueue[M]) clearWake() {
+func (o *sendQueue[M]) clearWake() { clearSignal(o.wake) }
+
+// clearSignal undoes signal, unless the receiver has already woken.
+func clearSignal(c chan struct{}) {
 	select {
-	case <-o.wake:
+	case <-c:
 	default:
 	}
 }

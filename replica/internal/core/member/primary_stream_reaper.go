@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -16,6 +17,7 @@ type StreamReaper struct {
 	began time.Duration // start of the epoch; disconnect timeouts count from here at the earliest
 	// blockedSince is when non-resumable calls began to block a snapshot, or 0.
 	blockedSince time.Duration
+	streaming    map[orderstate.Session]struct{} // see selectClients
 	lastCheck    time.Duration
 	aborting     sync.Map // the IDs of the calls whose abort waits for a key
 
@@ -59,7 +61,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 			}
 		}
 	}
-	for cs := range m.clients.attached {
+	for _, cs := range r.selectClients() {
 		add(cs.session, m.clients.pruneAbandoned(cs.session))
 		if cs.ticks.isFresh(elapsed) {
 			continue
@@ -86,6 +88,23 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		r.blockedSince = 0
 	}
 	return due
+}
+
+// selectClients returns the clients that have streaming calls, or had some at its previous call. The
+// latter need one more check, which ends the wait for their heartbeats.
+func (r *StreamReaper) selectClients() (selected []*ClientStream) {
+	m := r.pr.m
+	current := m.Executor.StreamingSessions()
+	sessions := maps.Clone(current)
+	maps.Copy(sessions, r.streaming)
+	r.streaming = current
+
+	for s := range sessions {
+		if cs := m.clients.bySession[s]; cs != nil {
+			selected = append(selected, cs)
+		}
+	}
+	return selected
 }
 
 // abortSoon queues calls for TakeCanceled, so that they need not wait for Due. It requires mu.

@@ -53,6 +53,7 @@ func (m *sessionTest) fill(host string) (all []*ClientStream) {
 
 func (m *sessionTest) tick() {
 	time.Sleep(200 * time.Millisecond)
+	m.BeginPeriodicUpdates()
 	m.SendPeriodicUpdates(0, 1)
 	synctest.Wait()
 	for _, s := range m.primary().TakeExpiredSessions() {
@@ -191,6 +192,31 @@ func TestSendThatOutlastsItsRPCAbortsNoOtherStream(t *testing.T) {
 		m.tick()
 		if older.Ctx.Err() != nil {
 			t.Errorf("the older stream was aborted: %v", context.Cause(older.Ctx))
+		}
+	})
+}
+
+func TestPeriodicUpdatesSelectOnlyActiveSessions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newSessionTest(t)
+		all := m.fill("host")
+		if n := m.BeginPeriodicUpdates(); n != 0 {
+			t.Errorf("%d of %d idle sessions were selected", n, len(all))
+		}
+
+		replied, uploading := all[0], all[1]
+		replied.lastOrder = m.primary().stable()
+		uploading.TakeInflow = func() int { return 1 << 20 }
+		if n := m.BeginPeriodicUpdates(); n != 1 {
+			t.Errorf("%d sessions were selected, want 1", n)
+		}
+		m.SendPeriodicUpdates(0, 1)
+		if replied.Next().GetStable() == 0 || !uploading.Next().GetReceiving() {
+			t.Error("an active session has received no update")
+		}
+
+		if n := m.BeginPeriodicUpdates(); n != 0 {
+			t.Errorf("%d sessions were selected after their updates", n)
 		}
 	})
 }

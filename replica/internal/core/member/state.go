@@ -45,6 +45,8 @@ type State struct {
 
 	writes            membership.Latency // of the journal's records
 	writeBegan        time.Duration      // when the journal record in flight was written; 0 if there is none
+	writeTimer        *time.Timer        // constant; see WriteOverdue
+	isWriteSlow       bool               // writeTimer has fired for the record in flight
 	journalFailed     bool               // see SetJournalFailed
 	refusesWrites     bool               // see SetJournalFailed
 	diskHangs         bool               // see SetDiskHung
@@ -71,6 +73,8 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *State {
 		journal: make(chan struct{}, 1)}
 	m.time = groupTime{Group: clock.NewGroup(c.Wall, c.Clock), peers: map[*membership.Peer]clock.Reading{}}
 	m.clients = newClients(m)
+	m.writeTimer = time.NewTimer(slowWriteDelay)
+	m.writeTimer.Stop()
 	if c.Standby != SemiActive {
 		m.standby = &standby{common: m.common}
 	}
