@@ -36,6 +36,10 @@ type Config struct {
 	Journal  string // -journal: the directory of a journal with disk.Sync
 	InMemory bool   // -in-memory: no journal, so the state is lost when all replicas stop
 
+	Archive          string        // -archive: s3://BUCKET/PREFIX or a directory; see WithArchive
+	ArchiveRetention time.Duration // -archive-retention: how far back restores reach; unlimited by default
+	ArchiveRecipient string        // -archive-recipient: comma-separated age public keys; none by default
+
 	ClientCA         string // -client-ca: a file with the CAs of clients; ca.crt in TLS by default
 	AnonymousClients bool   // -anonymous-clients: accept clients without a certificate
 
@@ -79,6 +83,12 @@ func (c *Config) declare(f *flag.FlagSet) {
 			" on the host of -listen)")
 	f.StringVar(&c.Journal, "journal", c.Journal, "`directory` in which this replica persists the state")
 	f.BoolVar(&c.InMemory, "in-memory", c.InMemory, "run without -journal; the state is lost when all replicas stop")
+	f.StringVar(&c.Archive, "archive", c.Archive,
+		"continuously back up the group to this `location`: s3://BUCKET/PREFIX or a directory")
+	f.DurationVar(&c.ArchiveRetention, "archive-retention", c.ArchiveRetention,
+		"delete what no restore within this period needs, such as 168h (default: keep everything)")
+	f.StringVar(&c.ArchiveRecipient, "archive-recipient", c.ArchiveRecipient,
+		"encrypt the archive to these comma-separated public `keys` from age-keygen")
 	f.StringVar(&c.ClientCA, "client-ca", c.ClientCA, "`file` with the CAs of clients (default: ca.crt in -tls)")
 	f.BoolVar(&c.AnonymousClients, "anonymous-clients", c.AnonymousClients,
 		"accept clients without a certificate, for a service with an interceptor and replica.WithSessionAuth")
@@ -123,6 +133,11 @@ func (c Config) check() error {
 			"etcd is on another host, but other hosts cannot reach this replica; set -listen, -peers and -advertise")
 	}
 	p.AddIf(c.Journal != "" && c.InMemory, "-in-memory contradicts -journal; remove it")
+	hasArchiveSettings := c.ArchiveRetention != 0 || c.ArchiveRecipient != ""
+	p.AddIf(c.Archive == "" && hasArchiveSettings,
+		"the -archive-* settings have no effect without -archive; set it, or remove them")
+	p.AddIf(c.Archive != "" && c.Journal == "", "-archive needs a journal; set -journal instead of -in-memory or -dev")
+	p.AddIf(c.ArchiveRetention < 0, "-archive-retention is negative; remove it to keep everything")
 	p.AddIf(c.TLS == "" && (c.ClientCA != "" || c.AnonymousClients),
 		"-client-ca and -anonymous-clients have no effect without -tls; set it, or remove them")
 	p.AddIf(c.DrainDelay < 0 || c.StopTimeout < c.DrainDelay+minStopTimeout,

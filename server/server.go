@@ -39,7 +39,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/journal/disk"
+	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
@@ -56,6 +56,9 @@ type options struct {
 	grpc       []grpc.ServerOption
 	hooks      []func(*replica.Replica, *grpc.Server)
 	kubernetes settings.Connector
+
+	openArchive func(location string) (archive.Store, error)
+	archive     []archive.Option
 }
 
 // WithReplicaOptions adds options of package replica, such as keys and the service's version. They
@@ -190,6 +193,10 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	if err != nil {
 		return fmt.Errorf("%w: %w", errInvalidConfig, err)
 	}
+	archiving, err := c.parseArchive(o)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errInvalidConfig, err)
+	}
 	m, err := newMonitor()
 	if err != nil {
 		return err
@@ -207,7 +214,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
 	opts = append(opts, c.replicaOptions(location, lis.clients.Addr())...)
 	if c.Journal != "" {
-		j, err := disk.Open(c.Journal, disk.Sync)
+		j, err := openJournal(c.Journal, archiving)
 		if err != nil {
 			return err
 		}

@@ -7,6 +7,7 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 )
@@ -114,6 +115,12 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Outbox.OldestAge) })},
 	{"understudy.replica.outbox.dead", gauge, "{call}", "Outbox calls that have failed and await an operator.",
 		scalar(func(s replica.Status) int64 { return int64(s.Outbox.Dead) })},
+	{"understudy.replica.archive.lag", durationGauge, "s", "Age of the oldest entry that is not uploaded.",
+		ofArchive(func(s journal.ArchiveStatus) int64 { return int64(s.Lag) })},
+	{"understudy.replica.archive.failing", gauge, "", "1 while the archive reports an error.",
+		ofArchive(func(s journal.ArchiveStatus) int64 { return boolToInt(s.Error != "") })},
+	{"understudy.replica.archive.gaps", counter, "{gap}", "Timelines that this process began after a gap.",
+		ofArchive(func(s journal.ArchiveStatus) int64 { return int64(s.Gaps) })},
 	{"understudy.replica.live_reads.open", upDownCounter, "{stream}", "Read-only streams in Follow or Wait.",
 		scalar(func(s replica.Status) int64 { return int64(s.LiveReads.Open) })},
 	{"understudy.replica.live_reads.queued", upDownCounter, "{stream}", "Live reads that wait for a processor.",
@@ -146,6 +153,15 @@ func ofShard(read func(replica.ShardStatus) int64) func(replica.Status, func(int
 			return 0
 		}
 		return read(*s.Shard)
+	})
+}
+
+func ofArchive(read func(journal.ArchiveStatus) int64) func(replica.Status, func(int64, ...attribute.KeyValue)) {
+	return scalar(func(s replica.Status) int64 {
+		if s.Archive == nil {
+			return 0
+		}
+		return read(*s.Archive)
 	})
 }
 

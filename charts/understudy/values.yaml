@@ -94,6 +94,22 @@ backup:
   claimName: ""
   keep: 24
 
+# If url is set, such as s3://acme/prod, the replicas continuously upload their log. It needs the
+# journal, and server.WithArchive in your program. See docs/operations/archive.md.
+archive:
+  url: ""
+  # How far back a restore can reach, such as 168h. By default nothing is deleted.
+  retention: ""
+  # Public keys from age-keygen. By default the objects are not encrypted.
+  recipients: []
+  # For a server other than Amazon S3, such as https://s3.example.com.
+  endpoint: ""
+  region: ""
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+  # Gives the replicas a role instead: {eks.amazonaws.com/role-arn: ARN}.
+  serviceAccountAnnotations: {}
+
 # Each pod serves /metrics on its port "monitoring". These resources need the Prometheus Operator.
 monitoring:
   podMonitor: false

@@ -207,3 +207,26 @@ groups:
         annotations:
           summary: Group {{ $labels.understudy_group }} rejects calls ({{ $labels.understudy_rejection_cause }}).
           runbook: docs/operations/runbooks/overload.md
+      - alert: UnderstudyArchiveLagging
+        expr: understudy_replica_archive_lag_seconds > 60
+        labels: {severity: warning}
+        annotations:
+          summary: The archive of {{ $labels.understudy_group }} is {{ $value | humanizeDuration }} behind.
+          runbook: docs/operations/runbooks/archive-lag.md
+      # Bases and retention can fail while the entries are uploaded.
+      - alert: UnderstudyArchiveFailing
+        expr: understudy_replica_archive_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests to the archive of {{ $labels.understudy_group }} keep failing.
+          runbook: docs/operations/runbooks/archive-lag.md
+      # A new process can find a gap before its first scrape, which increase would miss.
+      - alert: UnderstudyArchiveGap
+        expr: >-
+          understudy_replica_archive_gaps_total > 0
+          unless understudy_replica_archive_gaps_total == understudy_replica_archive_gaps_total offset 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The archive of {{ $labels.understudy_group }} has a gap that cannot be restored.
+          runbook: docs/operations/runbooks/archive-lag.md

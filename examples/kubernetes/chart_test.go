@@ -42,6 +42,7 @@ func TestDryRun(t *testing.T) {
 			`networkPolicy={"enabled": true, "monitoring": [{"namespaceSelector": {}}]}`},
 		{`etcd={"endpoints": ["a:2379", "b:2379"], "secretName": "etcd"}`, `job.args=["groups"]`,
 			"journal.enabled=false"},
+		archiveValues,
 	} {
 		file := filepath.Join(c.dir, "rendered.yaml")
 		render := []string{"helm", "template", "--dry-run=server"} // the hook needs access to the server
@@ -52,6 +53,10 @@ func TestDryRun(t *testing.T) {
 	for _, invalid := range []string{
 		`shards=["S.1"]`,
 		`shards=["s1", "s1"]`,
+		`archive.url="/archive"`,
+		`archive.retention="7d"`,
+		`archive.recipient="age1a"`,
+		`archive.url="s3://acme",journal.enabled=false`,
 		`backup.schedule="0 * * * *"`,
 		fmt.Sprintf(`service=%q`, strings.Repeat("x", 53)),
 	} {
@@ -329,6 +334,27 @@ func TestRendering(t *testing.T) {
 	}
 	if strings.Contains(out, service+"-create") {
 		t.Error("helm template would create a group, although it cannot see the journals")
+	}
+}
+
+var archiveValues = []string{`archive.url="s3://acme/prod"`, `archive.retention="168h"`,
+	`archive.recipients=["age1a", "age1b"]`, `archive.endpoint="https://s3.example.com"`, `archive.region="eu"`,
+	`archive.secretName="bucket"`, `archive.serviceAccountAnnotations={"role": "uploader"}`}
+
+func TestArchiveSettingsReachTheReplicas(t *testing.T) {
+	out := newCluster(t).run(append([]string{"helm", "template"}, release(archiveValues)...)...)
+	for _, want := range []string{
+		`UNDERSTUDY_ARCHIVE, value: "s3://acme/prod"`,
+		`UNDERSTUDY_ARCHIVE_RETENTION, value: "168h"`,
+		`UNDERSTUDY_ARCHIVE_RECIPIENT, value: "age1a,age1b"`,
+		`AWS_ENDPOINT_URL_S3, value: "https://s3.example.com"`,
+		`AWS_REGION, value: "eu"`,
+		`secretRef: {name: "bucket", optional: true}`,
+		`annotations: {"role":"uploader"}`,
+	} {
+		if !strings.Contains(out, want) {
+			t.Errorf("the manifests lack %s", want)
+		}
 	}
 }
 

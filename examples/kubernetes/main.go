@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election/kubernetes"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
+	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 	"github.com/understudy-rpc/understudy/server/client"
@@ -44,7 +45,7 @@ func main() {
 	}
 	server.Main("greeter", replica.Tables(counts), func(s grpc.ServiceRegistrar) {
 		helloworld.RegisterGreeterServer(s, greeter{})
-	}, server.WithKubernetes(kubernetes.Connect),
+	}, server.WithKubernetes(kubernetes.Connect), server.WithArchive(s3.Open),
 		server.WithReplicaOptions(replica.WithKey(helloworld.Greeter_SayHello_FullMethodName, "name")))
 }
 

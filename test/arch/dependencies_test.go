@@ -17,7 +17,8 @@ func TestUsersCompileOnlyWhatTheyUse(t *testing.T) {
 	}{
 		{"interceptor", []string{module + "/replica"}},
 		{"journal/archive", []string{module + "/replica", module + "/journal/disk", "github.com/minio"}},
-		{"server", []string{"k8s.io"}},
+		{"server", []string{"k8s.io", "github.com/minio/minio-go"}},
+		{"examples/chat/cmd/chat", []string{"k8s.io", "github.com/minio/minio-go"}},
 		{"server/client", []string{"k8s.io", module + "/replica", module + "/journal"}},
 	} {
 		list := exec.CommandContext(t.Context(), "go", "list", "-deps", ".")

@@ -28,6 +28,7 @@ func healthy() map[string]string {
 			"timers_lag_seconds": "1x120", "migration_failing": "0x120",
 			"state_size_bytes": "100x120", "state_quota_bytes": "1000x120",
 			"journal_size_bytes": "100x120", "journal_free_bytes": "1000x120",
+			"archive_lag_seconds": "1x120", "archive_failing": "0x120", "archive_gaps_total": "1x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values
 		}
@@ -92,6 +93,9 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyTimersLate":        {"understudy_replica_timers_lag_seconds" + a: "100x120"},
 		"UnderstudyMigrationFailing":  {"understudy_replica_migration_failing" + a: "1x120"},
 		"UnderstudySlotUnavailable":   {"understudy_replica_slots_move_age_seconds" + a: "0+10x120"},
+		"UnderstudyArchiveLagging":    {"understudy_replica_archive_lag_seconds" + a: "0+10x120"},
+		"UnderstudyArchiveFailing":    {"understudy_replica_archive_failing" + a: "1x120"},
+		"UnderstudyArchiveGap":        {"understudy_replica_archive_gaps_total" + a: "_x90 1x30"},
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 
 		"UnderstudyCertificateExpiring": {"understudy_replica_certificate_expiring" + a: "1x120"},

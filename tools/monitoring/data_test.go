@@ -31,6 +31,9 @@ func loadSeries(t *testing.T, described []string) *memQuerier {
 		}
 		series := promql.Series{Metric: metric}
 		for i, v := range values {
+			if v.Omitted {
+				continue
+			}
 			series.Floats = append(series.Floats,
 				promql.FPoint{T: int64(i) * scrapeInterval.Milliseconds(), F: v.Value})
 		}

@@ -1,5 +1,6 @@
 {{- $service := include "understudy.service" . }}
 {{- $volumes := list . (.Values.tls.secretName | default (print $service "-tls")) }}
+{{- $archive := .Values.archive | default dict }}
 {{- range include "understudy.shards" . | fromJsonArray }}
 {{- $labels := include "understudy.replicaLabels" $ | fromYaml | merge (dict "understudy-shard" .set) }}
 ---
@@ -8,6 +9,9 @@ kind: ServiceAccount
 metadata:
   name: {{ .set }}-replica
   labels: {{ toJson $labels }}
+  {{- with $archive.serviceAccountAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 ---
 # A drain evicts one replica of a shard, and only while the others are ready.
 apiVersion: policy/v1
@@ -89,6 +93,22 @@ spec:
             {{- else }}
             - {name: UNDERSTUDY_IN_MEMORY, value: "true"}
             {{- end }}
+            {{- if $archive.url }}
+            {{- if not $.Values.journal.enabled }}{{ fail "the archive needs journal.enabled" }}{{ end }}
+            - {name: UNDERSTUDY_ARCHIVE, value: {{ quote $archive.url }}}
+            {{- with $archive.retention }}
+            - {name: UNDERSTUDY_ARCHIVE_RETENTION, value: {{ quote . }}}
+            {{- end }}
+            {{- with $archive.recipients }}
+            - {name: UNDERSTUDY_ARCHIVE_RECIPIENT, value: {{ join "," . | quote }}}
+            {{- end }}
+            {{- with $archive.endpoint }}
+            - {name: AWS_ENDPOINT_URL_S3, value: {{ quote . }}}
+            {{- end }}
+            {{- with $archive.region }}
+            - {name: AWS_REGION, value: {{ quote . }}}
+            {{- end }}
+            {{- end }}
             {{- with $.Values.etcd.endpoints }}
             - {name: UNDERSTUDY_ETCD, value: {{ join "," . | quote }}}
             - {name: UNDERSTUDY_ETCD_INSECURE, value: {{ quote $.Values.etcd.insecure }}}
@@ -101,6 +121,11 @@ spec:
             {{- range $.Values.env }}
             - {{ toJson . }}
             {{- end }}
+          {{- with $archive.secretName }}
+          # A missing Secret fails the uploads, and not the pod.
+          envFrom:
+            - secretRef: {name: {{ quote . }}, optional: true}
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 8443}
             - {name: peers, containerPort: 8444}

@@ -61,7 +61,8 @@ type Library struct {
 
 // Libraries returns all libraries, so that a service can import another one without editing go.mod.
 func (m Module) Libraries() (all []Library) {
-	for _, suffix := range []string{"", "/election/kubernetes", "/journal/disk", "/server", "/understudyotel"} {
+	suffixes := []string{"", "/election/kubernetes", "/journal/archive", "/journal/disk", "/server", "/understudyotel"}
+	for _, suffix := range suffixes {
 		all = append(all, Library{RootModule + suffix, suffix, filepath.Join(m.Checkout, suffix)})
 	}
 	return all

@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/examples/bank"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 	"github.com/understudy-rpc/understudy/server/client"
@@ -30,5 +31,5 @@ func main() {
 	}
 	accounts := bank.NewAccounts(ledger, notifier)
 	server.Main("accounts", replica.Tables(accounts.Tables()...), accounts.Register,
-		server.WithReplicaOptions(bank.AccountKeys...))
+		server.WithReplicaOptions(bank.AccountKeys...), server.WithArchive(s3.Open))
 }

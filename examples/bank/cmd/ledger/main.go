@@ -6,6 +6,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/examples/bank"
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
+	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 )
@@ -13,5 +14,5 @@ import (
 func main() {
 	server.Main("ledger", replica.Tables(bank.PostingTable, bank.PayerTable), func(s grpc.ServiceRegistrar) {
 		bankpb.RegisterLedgerServer(s, bank.Ledger{})
-	})
+	}, server.WithArchive(s3.Open))
 }
