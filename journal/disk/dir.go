@@ -81,7 +81,7 @@ func (d directory) sync(below ...string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// maxSmallFile bounds the bytes that read returns. Only the metadata grows, by 21 bytes per restart.
+// maxSmallFile bounds the bytes that read returns. Only STATE grows, by 21 bytes per restart.
 const maxSmallFile = 64 << 20
 
 // read reads a small file.
@@ -182,7 +182,7 @@ func (d directory) checkFormat() error {
 	return format.Check(d.path+" has format", g.Format, format.Directory)
 }
 
-// checkLayout recognizes a retired format without GROUP, by the Pebble database that it has in log/.
+// checkLayout recognizes a retired format without GROUP, by the Pebble database in its log/.
 // Open would otherwise move or remove those files.
 func (d directory) checkLayout() error {
 	names, err := d.fs.List(d.join(logName))

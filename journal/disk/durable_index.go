@@ -15,7 +15,7 @@ import (
 // tail would look like one that was never written. The journal writes the index after it has synced
 // the log, but syncs the index only every checkInterval, so a power loss can set it back that far.
 //
-// The file has three slots, of which the highest valid one counts. At any time one is being written,
+// The file has three slots, of which the highest valid one counts. One is being written,
 // one may be being synced, and one is durable. So a write never waits for a sync, and a power loss
 // that tears the first two leaves the third intact.
 type durableIndex struct {

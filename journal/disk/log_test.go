@@ -216,8 +216,8 @@ type unlockedFS struct{ vfs.FS }
 
 func (unlockedFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
 
-// A process dies at each operation, and leaves its unsynced writes in the page cache. The state that
-// the next process loads must survive a power loss.
+// A process dies at each operation, and leaves its unsynced writes in the page cache. The state
+// that the next process loads must survive a power loss.
 func TestPowerLossAfterARestartKeepsTheLoadedState(t *testing.T) {
 	t.Parallel()
 	for fatal := int64(1); !t.Failed(); fatal += int64(testStride(t)) {
