@@ -1,5 +1,5 @@
 # Suite: Tests the disk journal against every power failure, I/O error and bit flip.
-# Duration: 10 minutes
+# Duration: 2 minutes
 # Needs: Go
 
 UNDERSTUDY_EVERY=1 go -C journal/disk test -timeout 60m -v -run 'PowerLoss|FailedOperation|Fails|Flipped' .
