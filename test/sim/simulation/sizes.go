@@ -38,6 +38,17 @@ func (p Plan) resize(r Request) Request {
 	return r
 }
 
+// withoutPad empties the field Pad of an encoded Request. No handler reads it, and parsing it took
+// a tenth of the simulation's time. Anything but padding stays, so damage still reaches the parser.
+func withoutPad(encoded string) []byte {
+	const field = `"Pad":"`
+	before, after, found := strings.Cut(encoded, field)
+	if !found {
+		return []byte(encoded)
+	}
+	return []byte(before + field + strings.TrimLeft(after, "x"))
+}
+
 // padTo appends filler to s until it has size bytes.
 func padTo(s string, size int, filler string) string {
 	return s + strings.Repeat(filler, max(0, size-len(s)))
@@ -50,7 +61,8 @@ var outputPadding = strings.Repeat("y", 2500)
 // padOutput pads the encoding of an Output.
 func padOutput(encoded string) string {
 	var out Output
-	if err := json.Unmarshal([]byte(encoded), &out); err != nil || out.Size == 0 {
+	hasSize := strings.Contains(encoded, `"Size"`) && json.Unmarshal([]byte(encoded), &out) == nil && out.Size != 0
+	if !hasSize {
 		return encoded + outputPadding
 	}
 	return padTo(encoded, out.Size, "y")

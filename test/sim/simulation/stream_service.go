@@ -277,7 +277,7 @@ func receive[T any](stream interface{ RecvMsg(any) error }) (v T, err error) {
 	if err := stream.RecvMsg(&m); err != nil {
 		return v, err
 	}
-	if err := json.Unmarshal([]byte(strings.TrimRight(m.Value, "y")), &v); err != nil {
+	if err := json.Unmarshal(withoutPad(strings.TrimRight(m.Value, "y")), &v); err != nil {
 		return v, status.Error(codes.Internal, err.Error())
 	}
 	return v, nil
