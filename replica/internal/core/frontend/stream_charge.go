@@ -16,10 +16,14 @@ const (
 	// report the length of its queue, and the sends of a broadcast also wait for locks and for the
 	// garbage collector.
 	blockedSendTimeout = 10 * time.Millisecond
+
+	// smallMessageSize is the size up to which the fixed charge of a stream covers a send that is
+	// not blocked. A charge of its own would update the counters that all streams share twice.
+	smallMessageSize = 512
 )
 
-// A sendCharge charges the memory of one stream's send: the message at once, and the queue before
-// it only if the send is blocked. It is safe for concurrent use.
+// A sendCharge charges the memory of one stream's send: the message at once unless it is small, and
+// the queue before it only if the send is blocked. It is safe for concurrent use.
 type sendCharge struct {
 	memory *admission.Holding // constant
 
@@ -34,9 +38,14 @@ type sendCharge struct {
 func (s *sendCharge) begin(message, queue int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.charged += message
-	s.memory.Add(message)
 	s.queue = queue
+	if message <= smallMessageSize && queue > 0 { // a send without a queue never counts as blocked
+		s.queue += message
+	} else {
+		s.charged += message
+		s.memory.Add(message)
+	}
+
 	if s.timer == nil {
 		s.timer = time.AfterFunc(blockedSendTimeout, s.chargeQueue)
 	} else {
