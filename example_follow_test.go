@@ -20,7 +20,7 @@ import (
 var articles = understudy.NewTopic[*newspb.Article]("articles", "number", 3)
 
 // A subscriber receives each event once and in order, although the primary stops.
-func ExampleFollow() {
+func ExampleTopic_Follow() {
 	n := serveNews(everyArticle, "first", "second")
 	defer n.stop()
 
@@ -36,13 +36,11 @@ func ExampleFollow() {
 }
 
 func everyArticle(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
-	return understudy.Follow(s, func(ctx context.Context, last *newspb.Article) (*newspb.Article, error) {
-		return articles.Next(ctx, understudy.Key(req.Channel), max(req.After, last.GetNumber()))
-	})
+	return articles.Follow(s, understudy.Key(req.Channel), req.After)
 }
 
 // A subscriber receives the result of a query, and again whenever that changes.
-func ExampleFollow_latestValue() {
+func ExampleFollow() {
 	n := serveNews(func(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
 		return understudy.Follow(s, func(ctx context.Context, _ *newspb.Article) (*newspb.Article, error) {
 			key := understudy.Key(req.Channel)

@@ -21,7 +21,7 @@ import (
 )
 
 // A Topic is a replicated sequence of events for each key. A subscriber's position is the number of
-// the last event that it has received.
+// the last event that it has received. [Topic.Follow] serves a subscriber.
 //
 // The events of a key are numbered 1, 2, 3 and so on, but the numbers jump ahead where they could
 // otherwise be used twice: after the group may have lost writes, as in a restore, and after

@@ -126,10 +126,13 @@ func (h *unitReader) Refresh() orderstate.OrderNum {
 }
 
 // Evaluate implements live.Host.
-func (*unitReader) Evaluate(_ context.Context, f func()) error {
+func (*unitReader) Evaluate(_ context.Context, _ live.Line, f func()) error {
 	f()
 	return nil
 }
+
+// Broadcasts implements live.Host. Each stream evaluates alone.
+func (*unitReader) Broadcasts() *live.Broadcasts { return new(live.Broadcasts) }
 
 // SpareBytes implements live.Host.
 func (*unitReader) SpareBytes() int { return math.MaxInt }

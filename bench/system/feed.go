@@ -36,14 +36,14 @@ func (a *adder) registerFeed(s grpc.ServiceRegistrar) {
 // subscriberCounts lets the benchmark confirm that its subscribers are open, or stalled.
 type subscriberCounts struct {
 	open  atomic.Int64
-	reads atomic.Uint64
+	sends atomic.Uint64
 }
 
 func (c *subscriberCounts) report() control.SubscriberReport {
-	return control.SubscriberReport{Open: int(c.open.Load()), Reads: c.reads.Load()}
+	return control.SubscriberReport{Open: int(c.open.Load()), Sends: c.sends.Load()}
 }
 
-// topicFeed implements the Feed service with a Topic and Follow.
+// topicFeed implements the Feed service with Topic.Follow.
 type topicFeed struct {
 	feed.UnimplementedFeedServer
 	app *adder
@@ -60,11 +60,19 @@ func (f topicFeed) Publish(ctx context.Context, p *feed.Publication) (*feed.Posi
 func (f topicFeed) Subscribe(from *feed.Position, stream feed.Feed_SubscribeServer) error {
 	f.app.subscribers.open.Add(1)
 	defer f.app.subscribers.open.Add(-1)
-	key := understudy.Key(from.Topic)
-	return understudy.Follow(stream, func(ctx context.Context, last *feed.Event) (*feed.Event, error) {
-		f.app.subscribers.reads.Add(1)
-		return eventTopic.Next(ctx, key, max(from.Number, last.GetNumber()))
-	})
+	return eventTopic.Follow(countedStream{stream, &f.app.subscribers}, understudy.Key(from.Topic), from.Number)
+}
+
+// countedStream counts the events of a subscriber.
+type countedStream struct {
+	feed.Feed_SubscribeServer
+	counts *subscriberCounts
+}
+
+// Send implements feed.Feed_SubscribeServer.
+func (s countedStream) Send(e *feed.Event) error {
+	s.counts.sends.Add(1)
+	return s.Feed_SubscribeServer.Send(e)
 }
 
 // plainFeed implements the Feed service as one would without replication: subscribers share the
@@ -113,7 +121,6 @@ func (f *plainFeed) Subscribe(from *feed.Position, stream feed.Feed_SubscribeSer
 	t := f.topic(from.Topic)
 	done := stream.Context().Done()
 	for next := from.Number + 1; ; {
-		f.app.subscribers.reads.Add(1)
 		f.mu.Lock()
 		e := t.ring[next%keepEvents]
 		changed := t.changed
@@ -122,6 +129,7 @@ func (f *plainFeed) Subscribe(from *feed.Position, stream feed.Feed_SubscribeSer
 		case e.GetNumber() > next:
 			return status.Error(codes.OutOfRange, "the event has expired")
 		case e.GetNumber() == next:
+			f.app.subscribers.sends.Add(1)
 			if err := stream.Send(e); err != nil {
 				return err
 			}

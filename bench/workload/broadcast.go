@@ -146,7 +146,7 @@ func (b *broadcast) measureStalled(ctx context.Context) error {
 func stall(ctx context.Context, fleets []*fleet.Fleet) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, stallTimeout, errors.New("the subscribers did not stall"))
 	defer cancel()
-	for reads := uint64(0); ; {
+	for sends := uint64(0); ; {
 		var v fleet.View
 		for _, f := range slices.Backward(fleets) {
 			var err error
@@ -154,10 +154,10 @@ func stall(ctx context.Context, fleets []*fleet.Fleet) error {
 				return err
 			}
 		}
-		if v.Primary().Subscribers.Reads == reads {
+		if v.Primary().Subscribers.Sends == sends {
 			return nil
 		}
-		reads = v.Primary().Subscribers.Reads
+		sends = v.Primary().Subscribers.Sends
 		if _, err := fleets[0].AwaitIdle(ctx); err != nil {
 			return err
 		}

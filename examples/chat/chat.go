@@ -41,11 +41,9 @@ var MethodOptions = []replica.Option{
 // Service is the replicated service. Different rooms run in parallel.
 type Service struct{ chatpb.UnimplementedChatServer }
 
-// Listen runs only at the primary. After a failover, last is the client's last line.
+// Listen runs only at the primary. After a failover, it continues after the client's last line.
 func (Service) Listen(req *chatpb.ListenRequest, stream grpc.ServerStreamingServer[chatpb.Line]) error {
-	return understudy.Follow(stream, func(ctx context.Context, last *chatpb.Line) (*chatpb.Line, error) {
-		return Lines.Next(ctx, understudy.Key(req.Room), max(req.After, last.GetNumber()))
-	})
+	return Lines.Follow(stream, understudy.Key(req.Room), req.After)
 }
 
 // Talk runs on every replica. One that joins the group calls Talk again for each open stream, and

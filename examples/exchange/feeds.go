@@ -13,9 +13,7 @@ func (Service) WatchTrades(req *pb.WatchTradesRequest, stream pb.Exchange_WatchT
 	if err := checkNames(req.Symbol); err != nil {
 		return err
 	}
-	return understudy.Follow(stream, func(ctx context.Context, last *pb.Trade) (*pb.Trade, error) {
-		return trades.Next(ctx, understudy.Key(req.Symbol), max(req.After, last.GetNumber()))
-	})
+	return trades.Follow(stream, understudy.Key(req.Symbol), req.After)
 }
 
 // WatchDepth sends the latest result of a query.

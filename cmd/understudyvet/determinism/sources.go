@@ -59,7 +59,9 @@ var sources = map[string]kind{
 
 	"(*" + rootPackage + ".Table[V]).Put": write, "(*" + rootPackage + ".Table[V]).Delete": write,
 	"(*" + rootPackage + ".Timer).Set": write, "(*" + rootPackage + ".Timer).Cancel": write,
-	"(*" + rootPackage + ".Topic[V]).Append": write,
+	"(*" + rootPackage + ".Topic[V]).Append": write, "(*" + rootPackage + ".Topic[V]).Delete": write,
+
+	"(*" + rootPackage + ".Topic[V]).Follow": liveRead,
 }
 
 // sourceKind returns the kind of hazard that obj is, or "".

@@ -42,6 +42,6 @@ var callPathPatches = []patch{
 	{readOnlyResume, differential, generatedScripts, []edit{
 		{frontend + "/stream_resume.go", "last, err := c.queue.awaitLast()", `if MUTANT { return false, nil }`}}},
 	{"differential: Follow sends its batch before an error", differential, generatedScripts, []edit{
-		{"internal/live/live.go", "if err := cmp.Or(r.flush(&b, send), b.err)",
-			`if MUTANT && b.err != nil { return b.err }`}}},
+		{"internal/live/live.go", "if err := cmp.Or(r.flush(&f.batch, send), f.batch.err)",
+			`if MUTANT && f.batch.err != nil { return f.batch.err }`}}},
 }

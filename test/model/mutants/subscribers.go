@@ -4,6 +4,7 @@ package main
 
 const (
 	topic        = "topic.go"
+	broadcast    = "internal/live/broadcast.go"
 	clientStream = "internal/client/streaming.go"
 
 	movesAndFailovers = savedPlan + "subscribers-follow-moves-and-failovers"
@@ -22,7 +23,7 @@ var subscriberPatches = []patch{
 		{executor + "/stream_readonly.go", "r.m.app.tables.Refresh(tx)",
 			`if MUTANT { r.m.app.tables.Refresh(tx); return r.m.lastVisible(tx.Keys()) }`}}},
 	{"subscribers: event order: a handler resumes after the last update", simulation, movesAndFailovers, []edit{
-		{"follow.go", "nextMessage := rejectModification(", `if MUTANT { last = nil }`}}},
+		{"follow.go", "return t.Live.Follow(", `if MUTANT { last = nil }`}}},
 	{"subscribers: event order: an expired event is not skipped", simulation, movesAndFailovers, []edit{
 		{topic, "return t.next(ctx, key, after, counter)",
 			`if MUTANT && after < counter.Value { after = t.firstKept(ctx, key, after, counter) - 1 }`}}},
@@ -47,6 +48,12 @@ var subscriberPatches = []patch{
 	{"subscribers: staleness: a detached session waits for a read round", "test/sim/stock",
 		"TestReadStreamOfADetachedSessionNeedsTheBackups", []edit{
 			{member + "/client_reply.go", "if o.round > 0 &&", `if MUTANT && o.round > 0 { return false }`}}},
+	{"subscribers: stable updates: a shared batch has its evaluator's entry", "internal/live",
+		"TestSharedBatchFitsEachSubscribersLimit", []edit{
+			{broadcast, "f.entry = max(f.entry, shared.entry)", `if MUTANT { return }`}}},
+	{"subscribers: monotonic updates: an older shared batch is rejected", "internal/live",
+		"TestSubscriberRejectsAnOlderSharedBatch", []edit{
+			{broadcast, "defer b.leave(shared)", `if MUTANT { evaluationsBefore = 0 }`}}},
 	{"subscribers: convergence: a position in the future is refused", simulation, slowBackup, []edit{
 		{topic, "if after == last {", `if MUTANT && after > last { return none, nil }`}}},
 	{"subscribers: convergence: a write wakes its listeners", simulation, movesAndFailovers, []edit{

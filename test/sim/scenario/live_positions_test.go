@@ -29,6 +29,7 @@ type newsroom struct {
 	newspb.UnimplementedNewsServer
 	afterAppend  func(context.Context, *newspb.Article) error
 	beforeFollow func(newspb.News_SubscribeServer) error
+	follow       func(*newspb.SubscribeRequest, newspb.News_SubscribeServer) error // replaces Topic.Follow
 }
 
 // Publish appends an article, or deletes the channel if the article has no title.
@@ -50,9 +51,10 @@ func (n newsroom) Subscribe(req *newspb.SubscribeRequest, s newspb.News_Subscrib
 			return err
 		}
 	}
-	return understudy.Follow(s, func(ctx context.Context, last *newspb.Article) (*newspb.Article, error) {
-		return headlines.Next(ctx, req.Channel, max(req.After, last.GetNumber()))
-	})
+	if n.follow != nil {
+		return n.follow(req, s)
+	}
+	return headlines.Follow(s, req.Channel, req.After)
 }
 
 func (n newsroom) release(version string) understudytest.Release {

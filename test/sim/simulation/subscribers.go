@@ -35,15 +35,24 @@ type Subscription struct {
 	WaitingSince time.Duration    // when the last Recv began; 0 if there was none
 	Updates      []ReceivedUpdate // the last one may come from the details of Err
 	Err          error
+
+	// IsShared selects Topic.Follow, and requires a Token. It sends bare events, so the State
+	// of an update is the one that its event has produced, and it has no Value.
+	IsShared bool
 }
 
 func (s Subscription) String() string {
-	return fmt.Sprintf("%s %s of %s cell=%d after=%d stable=%v [%v, %v], %d updates → %v",
-		s.Method, s.ID, s.Host, s.Cell, s.After, s.Stable, s.Began, s.Ended, len(s.Updates), s.Err)
+	return fmt.Sprintf("%s %s of %s cell=%d after=%d stable=%v shared=%v [%v, %v], %d updates → %v",
+		s.Method, s.ID, s.Host, s.Cell, s.After, s.Stable, s.IsShared, s.Began, s.Ended, len(s.Updates), s.Err)
 }
 
 func (s Subscription) reportsPromotion() bool {
 	return status.Code(s.Err) == codes.DataLoss && strings.Contains(s.Err.Error(), "has promoted")
+}
+
+// describesSnapshot reports whether the State and the Value of u are those of its snapshot.
+func (s Subscription) describesSnapshot(u ReceivedUpdate) bool {
+	return !s.IsShared || u.Range.Reason != ""
 }
 
 // ReceivedUpdate is an Update and the time at which Recv returned it.
@@ -99,6 +108,9 @@ func (r *run) startSubscribers(stop <-chan struct{}) *subscribers {
 		d := newRNG(r.plan.Seed, uint64(5210+i))
 		s := &subscriber{r: r, d: d, id: fmt.Sprint("sub", i), method: []string{everyEvent, latestValue}[i%2],
 			cell: oneOf(d, 0, 0, 1, 2, 3)}
+		if r.plan.Subscribers.Broadcast && s.method == everyEvent {
+			s.cell = 0
+		}
 		if i/2 < len(r.clients) {
 			s.client = r.clients[i/2]
 		}
@@ -137,6 +149,10 @@ func (s *subscriber) run(ctx context.Context, stop <-chan struct{}) {
 			sub.After = s.chooseStart(stop)
 			sub.Token = s.last.Token
 			sub.From = s.last.Event
+			sub.IsShared = r.plan.Subscribers.Broadcast && sub.Token != 0
+			if r.plan.Subscribers.Broadcast && !sub.IsShared && !isClosed(stop) {
+				lifetime = min(lifetime, 200*time.Millisecond) // so that it soon returns with a token
+			}
 		}
 		open, cancel := context.WithTimeout(ctx, lifetime)
 		sub.Began = r.elapsed()
@@ -177,7 +193,11 @@ func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Sub
 	if sub.Stable && s.client != nil {
 		opts = append(opts, transport.CallLevel(understudy.Stable))
 	}
-	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, subscriptionService+s.method, opts...)
+	method := s.method
+	if sub.IsShared {
+		method = sharedEvents
+	}
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, subscriptionService+method, opts...)
 	if err != nil {
 		return err
 	}
@@ -188,7 +208,7 @@ func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Sub
 	_ = stream.CloseSend() // never fails
 	for {
 		sub.WaitingSince = r.elapsed()
-		update, err := receive[Update](stream)
+		update, err := s.receiveUpdate(stream, sub)
 		if err != nil {
 			return err
 		}
@@ -210,6 +230,27 @@ func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Sub
 			r.clients[0].pause(s.d.between(time.Millisecond, oneOf(s.d, 100*time.Millisecond, 2*time.Second)), stop)
 		}
 	}
+}
+
+func (s *subscriber) receiveUpdate(stream grpc.ClientStream, sub *Subscription) (Update, error) {
+	if !sub.IsShared {
+		return receive[Update](stream)
+	}
+
+	event := new(topicEvent)
+	if err := stream.RecvMsg(event); err != nil {
+		return Update{}, err
+	}
+	if n := len(event.GetStringValue()); n != s.r.plan.Subscribers.Padding {
+		return Update{}, status.Errorf(codes.Internal, "an event has %d bytes of padding", n)
+	}
+
+	u := Update{Number: int(event.GetNegativeIntValue()), Token: event.GetPositiveIntValue()}
+	if err := json.Unmarshal([]byte(event.GetIdentifierValue()), &u.Event); err != nil {
+		return Update{}, status.Error(codes.Internal, err.Error())
+	}
+	u.State = Version{u.Number, u.Event}
+	return u, nil
 }
 
 // handleOutOfRange adds the details of an OutOfRange status to sub, and moves the subscriber to the
@@ -349,7 +390,7 @@ func (r *run) findLostPosition(old Subscription) (_ Subscription, ok bool) {
 	isKept := at.Length <= indexedLength(rows, old.Cell) && service.entry(rows, old.Cell, at.Length-1).seen() == at.Last
 
 	return Subscription{Cursor: Cursor{old.Cell, at.Length, last.Token}, From: at.Last, ID: old.ID + ".again",
-		Method: everyEvent, Host: "returning"}, !isKept
+		Method: everyEvent, Host: "returning", IsShared: old.IsShared}, !isKept
 }
 
 // reopen runs a subscription on a new connection for at most a second.

@@ -23,6 +23,7 @@ const (
 	futureRefused        = "a position in the future was refused"
 	lostUpdateReported   = "a lost update was reported as DataLoss"
 	lostPositionRefused  = "a position from a lost event was refused"
+	topicFollowed        = "a subscriber received an event from Topic.Follow"
 	stalenessReported    = "a subscription ended because no primary confirmed it"
 )
 
@@ -31,7 +32,7 @@ const maxStaleness = 42 * time.Second
 
 // subscriberEvents shows that the checks of subscriptions had something to check.
 var subscriberEvents = []string{subscriptionSurvived, stockReopened, expiredByKeep, expiredByTTL, futureRefused,
-	lostUpdateReported, lostPositionRefused, stalenessReported}
+	lostUpdateReported, lostPositionRefused, stalenessReported, topicFollowed}
 
 // checkSubscriptions compares all live reads with the ledgers. It must follow checkCalls.
 func (v *verifier) checkSubscriptions() {
@@ -170,7 +171,7 @@ func (v *verifier) checkContent(s Subscription, u ReceivedUpdate, position int) 
 	upgrade := v.rec.Plan.Upgrade
 	isReinterpreted := upgrade != nil && upgrade.Strategy == promoteFull // see promoteReplayed
 	switch {
-	case u.Value != want && !isReinterpreted:
+	case s.describesSnapshot(u) && u.Value != want && !isReinterpreted:
 		v.failf("consistent updates: %v received %+v, want value %d", s, u, want)
 	case u.Range.Reason != "":
 		v.checkRange(s, u, position)
@@ -249,7 +250,7 @@ func (v *verifier) sightings() (byCell [len(Cells{})][]sighting) {
 // but not its side effects, so that the same entry commits a second time, and later.
 func (v *verifier) checkFirstUpdate(s Subscription, sightings []sighting) {
 	first := s.Updates[0]
-	if !s.Stable || v.rec.Loss.Possible || v.rec.Discarded.overlaps(0, first.At) {
+	if !s.Stable || !s.describesSnapshot(first) || v.rec.Loss.Possible || v.rec.Discarded.overlaps(0, first.At) {
 		return
 	}
 	for _, earlier := range sightings {
@@ -265,6 +266,7 @@ func (v *verifier) countSubscription(s Subscription) {
 	first := s.Updates[0]
 	last := s.Updates[len(s.Updates)-1]
 	v.rec.Coverage.add("a subscriber received an update", len(s.Updates))
+	v.rec.Coverage.add(topicFollowed, boolToInt(s.IsShared && first.Number > 0))
 	v.rec.Coverage.add(stockReopened, boolToInt(s.Host == stockHost && s.After > 0 && first.Number > 0))
 	v.rec.Coverage.add(subscriptionSurvived, boolToInt(slices.ContainsFunc(v.rec.Failovers,
 		func(f replica.Failover) bool {

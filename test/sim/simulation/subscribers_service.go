@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"slices"
@@ -28,12 +29,13 @@ import (
 
 // Subscribers configures the live reads of a service with tables.
 type Subscribers struct {
-	Keep    int           // the number of events that the topic keeps for each cell
-	TTLPct  int           // percentage of events with a TTL
-	TTL     time.Duration // of those events
-	Padding int           // bytes added to each update, so that a slow subscriber fills its window
-	SlowPct int           // percentage of updates after which a subscriber pauses
-	Strand  string        `json:",omitempty"` // see strandSubscriber: empty, withPrimary or withoutReplicas
+	Keep      int           // the number of events that the topic keeps for each cell
+	TTLPct    int           // percentage of events with a TTL
+	TTL       time.Duration // of those events
+	Padding   int           // bytes added to each update, so that a slow subscriber fills its window
+	SlowPct   int           // percentage of updates after which a subscriber pauses
+	Strand    string        `json:",omitempty"` // see strandSubscriber: empty, withPrimary or withoutReplicas
+	Broadcast bool          `json:",omitempty"` // the subscribers to events follow cell 0, mostly with Topic.Follow
 }
 
 // drawSubscribers adds subscribers to most services with ledgers in tables. It skips the plans that
@@ -62,6 +64,7 @@ func (p *Plan) drawSubscribers() {
 	if hasSpareReplica && isOneGroup && p.Scope == Anything && d.percent(15) {
 		s.Strand = oneOf(d, withPrimary, withoutReplicas)
 	}
+	s.Broadcast = d.percent(40)
 	p.Subscribers = s
 }
 
@@ -93,17 +96,21 @@ func (s *Service) publish(ctx context.Context, e Entry) {
 
 // The methods of subscriptionsDesc.
 const (
-	everyEvent  = "Events"
-	latestValue = "Latest"
+	everyEvent   = "Events"
+	latestValue  = "Latest"
+	sharedEvents = "SharedEvents" // serves the subscriptions to everyEvent that are shared
 )
 
 const subscriptionService = "/simulation.Subscriptions/"
 
 var subscriptionsDesc = testservice.Describe("simulation.Subscriptions",
-	liveRead(everyEvent, (*Service).nextEvent), liveRead(latestValue, (*Service).currentValue))
+	liveRead(everyEvent, (*Service).nextEvent), liveRead(latestValue, (*Service).currentValue),
+	testservice.Streaming[*Service, *keyedRequest, *topicEvent](sharedEvents, false, true,
+		(*Service).followTopic).ReadOnly())
 
 func subscriptionOptions() []replica.Option {
 	return []replica.Option{replica.WithKey(subscriptionService+everyEvent, streamKeyField),
+		replica.WithKey(subscriptionService+sharedEvents, streamKeyField),
 		replica.WithKey(subscriptionService+latestValue, streamKeyField)}
 }
 
@@ -127,16 +134,21 @@ type Update struct {
 	IsRenumbered bool `json:",omitempty"`
 }
 
+func receiveCursor(stream grpc.ServerStream) (c Cursor, err error) {
+	request := new(keyedRequest)
+	if err := stream.RecvMsg(request); err != nil {
+		return c, err
+	}
+	err = json.Unmarshal([]byte(request.GetName()), &c)
+	return c, err
+}
+
 // liveRead returns a method that sends the results of next. After is the subscriber's position.
 func liveRead(name string, next func(*Service, context.Context, Cursor) (*Update, error)) testservice.Method {
 	type message = wrapperspb.StringValue
 	serve := func(s *Service, stream grpc.ServerStream) error {
-		request := new(keyedRequest)
-		if err := stream.RecvMsg(request); err != nil {
-			return err
-		}
-		var start Cursor
-		if err := json.Unmarshal([]byte(request.GetName()), &start); err != nil {
+		start, err := receiveCursor(stream)
+		if err != nil {
 			return err
 		}
 		padding := strings.Repeat("y", s.subscribers.Padding)
@@ -159,6 +171,43 @@ func liveRead(name string, next func(*Service, context.Context, Cursor) (*Update
 		})
 	}
 	return testservice.Streaming[*Service, *keyedRequest, *message](name, false, true, serve).ReadOnly()
+}
+
+// paddedEvents is the stream of Topic.Follow.
+type paddedEvents struct {
+	grpc.ServerStream
+	padding []byte
+	last    *topicEvent
+}
+
+// Send pads the event in place, which no other subscriber may notice.
+func (p *paddedEvents) Send(event *topicEvent) error {
+	event.StringValue = append(event.StringValue, p.padding...)
+	p.last = event
+	return p.SendMsg(event)
+}
+
+// followTopic serves a shared subscription.
+func (s *Service) followTopic(stream grpc.ServerStream) error {
+	c, err := receiveCursor(stream)
+	if err != nil {
+		return err
+	}
+
+	ctx := stream.Context()
+	events := &paddedEvents{ServerStream: stream, padding: make([]byte, s.subscribers.Padding), last: new(topicEvent)}
+	understudy.LastDelivered(ctx, events.last)
+	err = s.events.Follow(events, keyOf(c.Cell), c.Token)
+	if status.Code(err) != codes.OutOfRange {
+		return err
+	}
+
+	// A refused token never becomes valid again, so the handler's newer snapshot can describe the
+	// refusal. If it finds none, the checks report the status without that description.
+	c.After = cmp.Or(int(events.last.GetNegativeIntValue()), c.After)
+	c.Token = cmp.Or(events.last.GetPositiveIntValue(), c.Token)
+	_, refusal := s.nextEvent(ctx, c)
+	return cmp.Or(refusal, err)
 }
 
 func (s *Service) currentValue(ctx context.Context, c Cursor) (*Update, error) {

@@ -14,8 +14,11 @@ import (
 // context.
 var counts = understudy.NewTable[*pb.Count]("counts")
 
+// A topic numbers the events of each key. This one keeps the newest 100.
+var greetings = understudy.NewTopic[*pb.Greeting]("greetings", "number", 100)
+
 // declarations lists every table, index, topic, timer and migration. main and the tests share it.
-var declarations = []understudy.Declaration{counts}
+var declarations = []understudy.Declaration{counts, greetings}
 
 // register registers the gRPC services. main and the tests share it.
 func register(s grpc.ServiceRegistrar) {
@@ -33,14 +36,14 @@ func (greeter) SayHello(ctx context.Context, req *pb.SayHelloRequest) (*pb.SayHe
 	count, _ := counts.Get(ctx, key) // an empty message if there is no row
 	count.Greetings++
 	counts.Put(ctx, key, count)
-	return &pb.SayHelloResponse{Message: fmt.Sprintf("Hello %s, greeting %d", req.Name, count.Greetings)}, nil
+
+	message := fmt.Sprintf("Hello %s, greeting %d", req.Name, count.Greetings)
+	greetings.Append(ctx, key, &pb.Greeting{Message: message})
+	return &pb.SayHelloResponse{Message: message}, nil
 }
 
-// WatchCount is a live read. Follow sends the function's result, and calls the function again when
-// a row that it has read changes. The stream continues through failovers.
-func (greeter) WatchCount(req *pb.WatchCountRequest, stream pb.Greeter_WatchCountServer) error {
-	return understudy.Follow(stream, func(ctx context.Context, _ *pb.Count) (*pb.Count, error) {
-		count, _ := counts.Get(ctx, understudy.Key(req.Name))
-		return count, nil
-	})
+// WatchGreetings is a live read, which continues through failovers. To send the latest result of a
+// query instead of events, use understudy.Follow.
+func (greeter) WatchGreetings(req *pb.WatchGreetingsRequest, stream pb.Greeter_WatchGreetingsServer) error {
+	return greetings.Follow(stream, understudy.Key(req.Name), req.After)
 }

@@ -30,16 +30,16 @@ func TestCountAndStreamSurviveFailover(t *testing.T) {
 		defer cancel()
 
 		wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 1")
-		stream, err := client.WatchCount(ctx, &pb.WatchCountRequest{Name: "Ada"})
+		stream, err := client.WatchGreetings(ctx, &pb.WatchGreetingsRequest{Name: "Ada"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		wantCount(t, stream, 1)
+		wantGreeting(t, stream, "Hello Ada, greeting 1")
 
 		cluster.Kill(cluster.Primary())
 
 		wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 2")
-		wantCount(t, stream, 2)
+		wantGreeting(t, stream, "Hello Ada, greeting 2")
 	})
 }
 
@@ -51,10 +51,10 @@ func wantHello(ctx context.Context, t *testing.T, client pb.GreeterClient, name,
 	}
 }
 
-func wantCount(t *testing.T, stream pb.Greeter_WatchCountClient, want uint32) {
+func wantGreeting(t *testing.T, stream pb.Greeter_WatchGreetingsClient, want string) {
 	t.Helper()
-	count, err := stream.Recv()
-	if err != nil || count.Greetings != want {
-		t.Fatalf("Recv() = %v, %v; want %d greetings", count, err, want)
+	greeting, err := stream.Recv()
+	if err != nil || greeting.Message != want {
+		t.Fatalf("Recv() = %v, %v; want %q", greeting, err, want)
 	}
 }

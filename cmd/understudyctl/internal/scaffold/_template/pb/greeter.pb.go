@@ -110,27 +110,29 @@ func (x *SayHelloResponse) GetMessage() string {
 	return ""
 }
 
-type WatchCountRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+type WatchGreetingsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The number of the last greeting that the caller has, or 0.
+	After         uint64 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *WatchCountRequest) Reset() {
-	*x = WatchCountRequest{}
+func (x *WatchGreetingsRequest) Reset() {
+	*x = WatchGreetingsRequest{}
 	mi := &file_greeter_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *WatchCountRequest) String() string {
+func (x *WatchGreetingsRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*WatchCountRequest) ProtoMessage() {}
+func (*WatchGreetingsRequest) ProtoMessage() {}
 
-func (x *WatchCountRequest) ProtoReflect() protoreflect.Message {
+func (x *WatchGreetingsRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_greeter_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -142,14 +144,74 @@ func (x *WatchCountRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use WatchCountRequest.ProtoReflect.Descriptor instead.
-func (*WatchCountRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use WatchGreetingsRequest.ProtoReflect.Descriptor instead.
+func (*WatchGreetingsRequest) Descriptor() ([]byte, []int) {
 	return file_greeter_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *WatchCountRequest) GetName() string {
+func (x *WatchGreetingsRequest) GetName() string {
 	if x != nil {
 		return x.Name
+	}
+	return ""
+}
+
+func (x *WatchGreetingsRequest) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+// An event of the topic greetings.
+type Greeting struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	Message       string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Greeting) Reset() {
+	*x = Greeting{}
+	mi := &file_greeter_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Greeting) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Greeting) ProtoMessage() {}
+
+func (x *Greeting) ProtoReflect() protoreflect.Message {
+	mi := &file_greeter_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Greeting.ProtoReflect.Descriptor instead.
+func (*Greeting) Descriptor() ([]byte, []int) {
+	return file_greeter_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Greeting) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *Greeting) GetMessage() string {
+	if x != nil {
+		return x.Message
 	}
 	return ""
 }
@@ -164,7 +226,7 @@ type Count struct {
 
 func (x *Count) Reset() {
 	*x = Count{}
-	mi := &file_greeter_proto_msgTypes[3]
+	mi := &file_greeter_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -176,7 +238,7 @@ func (x *Count) String() string {
 func (*Count) ProtoMessage() {}
 
 func (x *Count) ProtoReflect() protoreflect.Message {
-	mi := &file_greeter_proto_msgTypes[3]
+	mi := &file_greeter_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -189,7 +251,7 @@ func (x *Count) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Count.ProtoReflect.Descriptor instead.
 func (*Count) Descriptor() ([]byte, []int) {
-	return file_greeter_proto_rawDescGZIP(), []int{3}
+	return file_greeter_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Count) GetGreetings() uint32 {
@@ -208,15 +270,18 @@ const file_greeter_proto_rawDesc = "" +
 	"\x0fSayHelloRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\",\n" +
 	"\x10SayHelloResponse\x12\x18\n" +
-	"\amessage\x18\x01 \x01(\tR\amessage\"'\n" +
-	"\x11WatchCountRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"%\n" +
+	"\amessage\x18\x01 \x01(\tR\amessage\"A\n" +
+	"\x15WatchGreetingsRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\"<\n" +
+	"\bGreeting\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"%\n" +
 	"\x05Count\x12\x1c\n" +
-	"\tgreetings\x18\x01 \x01(\rR\tgreetings2\xa9\x01\n" +
+	"\tgreetings\x18\x01 \x01(\rR\tgreetings2\xb4\x01\n" +
 	"\aGreeter\x12O\n" +
-	"\bSayHello\x12\x1b.greeter.v1.SayHelloRequest\x1a\x1c.greeter.v1.SayHelloResponse\"\b\xfa\xa9\x19\x04name\x12M\n" +
-	"\n" +
-	"WatchCount\x12\x1d.greeter.v1.WatchCountRequest\x1a\x11.greeter.v1.Count\"\v\xfa\xa9\x19\x04name\x90\x02\x010\x01B\x06Z\x04./pbb\x06proto3"
+	"\bSayHello\x12\x1b.greeter.v1.SayHelloRequest\x1a\x1c.greeter.v1.SayHelloResponse\"\b\xfa\xa9\x19\x04name\x12X\n" +
+	"\x0eWatchGreetings\x12!.greeter.v1.WatchGreetingsRequest\x1a\x14.greeter.v1.Greeting\"\v\xfa\xa9\x19\x04name\x90\x02\x010\x01B\x06Z\x04./pbb\x06proto3"
 
 var (
 	file_greeter_proto_rawDescOnce sync.Once
@@ -230,18 +295,19 @@ func file_greeter_proto_rawDescGZIP() []byte {
 	return file_greeter_proto_rawDescData
 }
 
-var file_greeter_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_greeter_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_greeter_proto_goTypes = []any{
-	(*SayHelloRequest)(nil),   // 0: greeter.v1.SayHelloRequest
-	(*SayHelloResponse)(nil),  // 1: greeter.v1.SayHelloResponse
-	(*WatchCountRequest)(nil), // 2: greeter.v1.WatchCountRequest
-	(*Count)(nil),             // 3: greeter.v1.Count
+	(*SayHelloRequest)(nil),       // 0: greeter.v1.SayHelloRequest
+	(*SayHelloResponse)(nil),      // 1: greeter.v1.SayHelloResponse
+	(*WatchGreetingsRequest)(nil), // 2: greeter.v1.WatchGreetingsRequest
+	(*Greeting)(nil),              // 3: greeter.v1.Greeting
+	(*Count)(nil),                 // 4: greeter.v1.Count
 }
 var file_greeter_proto_depIdxs = []int32{
 	0, // 0: greeter.v1.Greeter.SayHello:input_type -> greeter.v1.SayHelloRequest
-	2, // 1: greeter.v1.Greeter.WatchCount:input_type -> greeter.v1.WatchCountRequest
+	2, // 1: greeter.v1.Greeter.WatchGreetings:input_type -> greeter.v1.WatchGreetingsRequest
 	1, // 2: greeter.v1.Greeter.SayHello:output_type -> greeter.v1.SayHelloResponse
-	3, // 3: greeter.v1.Greeter.WatchCount:output_type -> greeter.v1.Count
+	3, // 3: greeter.v1.Greeter.WatchGreetings:output_type -> greeter.v1.Greeting
 	2, // [2:4] is the sub-list for method output_type
 	0, // [0:2] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
@@ -260,7 +326,7 @@ func file_greeter_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_greeter_proto_rawDesc), len(file_greeter_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

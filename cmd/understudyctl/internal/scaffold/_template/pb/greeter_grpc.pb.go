@@ -19,8 +19,8 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Greeter_SayHello_FullMethodName   = "/greeter.v1.Greeter/SayHello"
-	Greeter_WatchCount_FullMethodName = "/greeter.v1.Greeter/WatchCount"
+	Greeter_SayHello_FullMethodName       = "/greeter.v1.Greeter/SayHello"
+	Greeter_WatchGreetings_FullMethodName = "/greeter.v1.Greeter/WatchGreetings"
 )
 
 // GreeterClient is the client API for Greeter service.
@@ -31,8 +31,8 @@ const (
 type GreeterClient interface {
 	// Greets a name, and counts its greetings. Calls with different keys run concurrently.
 	SayHello(ctx context.Context, in *SayHelloRequest, opts ...grpc.CallOption) (*SayHelloResponse, error)
-	// Sends the count of a name, and again whenever it changes.
-	WatchCount(ctx context.Context, in *WatchCountRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Count], error)
+	// Sends the recent greetings of a name, and then each new one.
+	WatchGreetings(ctx context.Context, in *WatchGreetingsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Greeting], error)
 }
 
 type greeterClient struct {
@@ -53,13 +53,13 @@ func (c *greeterClient) SayHello(ctx context.Context, in *SayHelloRequest, opts 
 	return out, nil
 }
 
-func (c *greeterClient) WatchCount(ctx context.Context, in *WatchCountRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Count], error) {
+func (c *greeterClient) WatchGreetings(ctx context.Context, in *WatchGreetingsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Greeting], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Greeter_ServiceDesc.Streams[0], Greeter_WatchCount_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Greeter_ServiceDesc.Streams[0], Greeter_WatchGreetings_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[WatchCountRequest, Count]{ClientStream: stream}
+	x := &grpc.GenericClientStream[WatchGreetingsRequest, Greeting]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -70,7 +70,7 @@ func (c *greeterClient) WatchCount(ctx context.Context, in *WatchCountRequest, o
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Greeter_WatchCountClient = grpc.ServerStreamingClient[Count]
+type Greeter_WatchGreetingsClient = grpc.ServerStreamingClient[Greeting]
 
 // GreeterServer is the server API for Greeter service.
 // All implementations must embed UnimplementedGreeterServer
@@ -80,8 +80,8 @@ type Greeter_WatchCountClient = grpc.ServerStreamingClient[Count]
 type GreeterServer interface {
 	// Greets a name, and counts its greetings. Calls with different keys run concurrently.
 	SayHello(context.Context, *SayHelloRequest) (*SayHelloResponse, error)
-	// Sends the count of a name, and again whenever it changes.
-	WatchCount(*WatchCountRequest, grpc.ServerStreamingServer[Count]) error
+	// Sends the recent greetings of a name, and then each new one.
+	WatchGreetings(*WatchGreetingsRequest, grpc.ServerStreamingServer[Greeting]) error
 	mustEmbedUnimplementedGreeterServer()
 }
 
@@ -95,8 +95,8 @@ type UnimplementedGreeterServer struct{}
 func (UnimplementedGreeterServer) SayHello(context.Context, *SayHelloRequest) (*SayHelloResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SayHello not implemented")
 }
-func (UnimplementedGreeterServer) WatchCount(*WatchCountRequest, grpc.ServerStreamingServer[Count]) error {
-	return status.Error(codes.Unimplemented, "method WatchCount not implemented")
+func (UnimplementedGreeterServer) WatchGreetings(*WatchGreetingsRequest, grpc.ServerStreamingServer[Greeting]) error {
+	return status.Error(codes.Unimplemented, "method WatchGreetings not implemented")
 }
 func (UnimplementedGreeterServer) mustEmbedUnimplementedGreeterServer() {}
 func (UnimplementedGreeterServer) testEmbeddedByValue()                 {}
@@ -137,16 +137,16 @@ func _Greeter_SayHello_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Greeter_WatchCount_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(WatchCountRequest)
+func _Greeter_WatchGreetings_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchGreetingsRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(GreeterServer).WatchCount(m, &grpc.GenericServerStream[WatchCountRequest, Count]{ServerStream: stream})
+	return srv.(GreeterServer).WatchGreetings(m, &grpc.GenericServerStream[WatchGreetingsRequest, Greeting]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Greeter_WatchCountServer = grpc.ServerStreamingServer[Count]
+type Greeter_WatchGreetingsServer = grpc.ServerStreamingServer[Greeting]
 
 // Greeter_ServiceDesc is the grpc.ServiceDesc for Greeter service.
 // It's only intended for direct use with grpc.RegisterService,
@@ -162,8 +162,8 @@ var Greeter_ServiceDesc = grpc.ServiceDesc{
 	},
 	Streams: []grpc.StreamDesc{
 		{
-			StreamName:    "WatchCount",
-			Handler:       _Greeter_WatchCount_Handler,
+			StreamName:    "WatchGreetings",
+			Handler:       _Greeter_WatchGreetings_Handler,
 			ServerStreams: true,
 		},
 	},
