@@ -208,7 +208,7 @@ func (v *verification) startRange(b intactBase) {
 	v.report.Ranges = append(v.report.Ranges, r)
 }
 
-// checkReferences reports the objects that a segment names, and that neither exist nor have expired.
+// checkReferences reports the referenced objects that neither exist nor have expired.
 func (v *verification) checkReferences(bases []base, meta []string) {
 	for _, name := range meta {
 		delete(v.references, name)

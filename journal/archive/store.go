@@ -13,7 +13,7 @@ import (
 // Names are relative paths with slashes, whose elements consist of ASCII letters, digits, '.', '_'
 // and '-'. No name is written twice, so a Store needs no conditional write.
 type Store interface {
-	// Put stores the content of r atomically. size is its length in bytes, or -1 if that is unknown;
+	// Put stores the content of r atomically. size is its length in bytes, or -1 if unknown;
 	// such an object may not fit in memory. If r returns any error but io.EOF, Put stores nothing.
 	// After another failure the whole object may exist.
 	Put(ctx context.Context, name string, r io.Reader, size int64) error

@@ -143,7 +143,13 @@ func (counter) PingStream(stream testpb.TestService_PingStreamServer) error {
 	return err
 }
 
-func release(version string, step int32) understudytest.Release {
+// release returns a counter that adds 1, or 10 in the version "tens".
+func release(version string) understudytest.Release {
+	step := int32(1)
+	if version == "tens" {
+		step = 10
+	}
+
 	desc := &testpb.TestService_ServiceDesc
 	r := understudytest.Release{Version: version, Tables: []understudy.Declaration{counts},
 		Register: func(s grpc.ServiceRegistrar) { s.RegisterService(desc, counter{step: step}) }}
@@ -174,7 +180,7 @@ func newWorld(t *testing.T, replicas int, opts ...Option) *world {
 		}
 	})
 
-	w.Cluster = release("1", 1).Start(t, 0, understudytest.EachReplica(func(host string) []replica.Option {
+	w.Cluster = release("1").Start(t, 0, understudytest.EachReplica(func(host string) []replica.Option {
 		i := int(host[len(host)-1] - '0')
 		j, err := Wrap(w.disks[i].Open(), w.bucket, opts...)
 		check(t, err)
@@ -261,7 +267,7 @@ func (w *world) restore(timeline Timeline, p Point, want int32) Exported {
 		w.t.Fatalf("%+v needs several releases: %+v", p, exported)
 	}
 
-	c := release(exported.Release.Version, 1).Start(w.t, 0, understudytest.ReplicaOptions(replica.WithMinInSync(1)))
+	c := release(exported.Release.Version).Start(w.t, 0, understudytest.ReplicaOptions(replica.WithMinInSync(1)))
 	check(w.t, c.RestoreSnapshot(c.AddReplica(), file.Bytes())())
 	defer c.Kill(0)
 	conn := c.Dial("client")
