@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/understudy-rpc/understudy/internal/pages"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -73,7 +74,9 @@ func (r Row) IsIn(owned *slot.Share) bool {
 }
 
 // Get returns the committed value of a row, or nil.
-func (s *DB) Get(table, key string) []byte { return s.get(nil, newRowID(table, key)) }
+func (s *DB) Get(table, key string) []byte {
+	return pages.DetachValue(s.get(nil, newRowID(table, key)))
+}
 
 // IsCurrent reports whether the group owns r, and r has its committed value.
 func (s *DB) IsCurrent(r Row) bool {
@@ -89,7 +92,7 @@ func rowsOf(rows *tree, match func(table string) bool) iter.Seq[Row] {
 			more := true
 			if match(table) {
 				rows.Ascend(rowID(table), func(id rowID, value []byte) bool {
-					r := record{id, value}.row()
+					r := record{id, value}.detach().row() // the primary's queues retain it
 					more = r.Table != table || yield(r)
 					return more && r.Table == table
 				})

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"iter"
 	"strings"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -32,7 +33,7 @@ func (s Snapshot) Encode(w io.Writer) error { return encodeRows(w, s.rows) }
 // equal. It does not hold them in memory.
 func (s Snapshot) Differences(checkpoint io.Reader) (text string, err error) {
 	text = differencesOf(s.rows, func(add func(record)) {
-		err = (&decoder{in: bufio.NewReader(checkpoint)}).readRows(add)
+		err = newDecoder(checkpoint).readRows(add)
 	})
 	return text, err
 }
@@ -40,22 +41,24 @@ func (s Snapshot) Differences(checkpoint io.Reader) (text string, err error) {
 // differencesOf compares rows with those that others passes to add in ascending order.
 func differencesOf(rows *tree, others func(add func(record))) string {
 	var list rowList
-	own := rows.Iter()
-	more := own.First()
+	next, stop := iter.Pull2(rows.Scan)
+	defer stop()
+
+	id, value, more := next()
 	others(func(r record) {
-		for ; more && own.Key() < r.id; more = own.Next() {
-			list.add(own.Key())
+		for ; more && id < r.id; id, value, more = next() {
+			list.add(id)
 		}
-		found := more && own.Key() == r.id
-		if !found || !bytes.Equal(own.Value(), r.value) {
+		found := more && id == r.id
+		if !found || !bytes.Equal(value, r.value) {
 			list.add(r.id)
 		}
 		if found {
-			more = own.Next()
+			id, value, more = next()
 		}
 	})
-	for ; more; more = own.Next() {
-		list.add(own.Key())
+	for ; more; id, value, more = next() {
+		list.add(id)
 	}
 	return list.String()
 }

@@ -10,6 +10,8 @@ import (
 	"io"
 	"math"
 	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/pages"
 )
 
 // Writes is the write set of a transaction: a sequence of records, sorted by row. Equal sets have
@@ -33,12 +35,13 @@ const (
 
 func (r record) applyTo(rows *tree) (old []byte) {
 	if r.value == nil {
-		old, _ = rows.Delete(r.id)
-	} else {
-		old, _ = rows.Set(r.id, r.value)
+		return rows.Delete(r.id)
 	}
-	return old
+	return rows.Set(r.id, r.value)
 }
+
+// detach returns a record equal to one from a tree, but that keeps no page in memory.
+func (r record) detach() record { return record{pages.DetachKey(r.id), pages.DetachValue(r.value)} }
 
 func (r record) size() int {
 	table, key := r.id.split()
@@ -87,16 +90,27 @@ func cutRecord(b []byte) (r record, rest []byte, err error) {
 	if err != nil || len(b) < l.end {
 		return r, nil, cmp.Or(err, io.ErrUnexpectedEOF)
 	}
+	r, err = l.parse(b)
+	if err != nil {
+		return r, nil, err
+	}
+	r.value = bytes.Clone(r.value)
+	return r, b[l.end:], nil
+}
+
+// parse returns the record at the start of b, which has the layout l. Its value is a part of b.
+func (l layout) parse(b []byte) (r record, err error) {
 	table := string(b[headerSize:l.key])
 	key := string(b[l.key:l.value])
 	if err := checkStored(table, key); err != nil {
-		return r, nil, err
+		return r, err
 	}
+
 	r.id = newRowID(table, key)
 	if !l.deleted {
-		r.value = bytes.Clone(b[l.value:l.end])
+		r.value = b[l.value:l.end]
 	}
-	return r, b[l.end:], nil
+	return r, nil
 }
 
 // Snapshot captures the rows in constant time and returns a function that writes them. It never
@@ -127,17 +141,18 @@ func encodeRows(w io.Writer, rows *tree) error {
 func (s *DB) Restore(r io.Reader) error {
 	restored := New(s.catalog)
 	size := 0
-	rows := restored.live.rows
-	if err := (&decoder{in: bufio.NewReader(r)}).readRows(func(r record) {
-		rows.Load(r.id, r.value)
+	var rows pages.Builder[rowID]
+	if err := newDecoder(r).readRows(func(r record) {
+		rows.Add(r.id, r.value)
 		size += footprint(r.id, r.value)
+
+		// To sort the entries first would take more memory than the entries themselves.
+		size += s.catalog.addEntries(restored.live.entries, r)
 	}); err != nil {
 		return fmt.Errorf("decode tables: %w", err)
 	}
-	restored.live.entries = s.catalog.buildEntries(rows)
-	for id, value := range restored.live.entries.Scan {
-		size += footprint(id, value)
-	}
+
+	restored.live.rows = rows.Map()
 	restored.footprint.Store(int64(size))
 	s.Replace(restored)
 	return nil
@@ -162,10 +177,12 @@ type decoder struct {
 	buf []byte
 }
 
+func newDecoder(r io.Reader) *decoder { return &decoder{in: bufio.NewReaderSize(r, 32<<10)} }
+
 // ErrOtherFormat is the error for a checkpoint that Encode has not written.
 var ErrOtherFormat = errors.New("the snapshot was not written by a service with tables")
 
-// readRows passes the rows to add, in ascending order.
+// readRows passes the rows to add, in ascending order. A value is valid only during the call.
 func (d *decoder) readRows(add func(record)) error {
 	if err := d.fill(len(magic) + 8); err != nil && !errors.Is(err, io.ErrUnexpectedEOF) {
 		return err
@@ -202,8 +219,7 @@ func (d *decoder) readRecord() (record, error) {
 	if err := d.fill(l.end); err != nil {
 		return record{}, err
 	}
-	r, _, err := cutRecord(d.buf)
-	return r, err
+	return l.parse(d.buf)
 }
 
 // fill reads until the buffer holds n bytes.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/understudy-rpc/understudy/internal/pages"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
@@ -119,7 +120,7 @@ func (s *DB) publish(r record, old []byte) {
 	row := r.row()
 	for _, f := range s.feeds {
 		if f.match(row.Table) && row.IsIn(s.Owned()) {
-			f.push(feedItem{Change: Change{row, old}})
+			f.push(feedItem{Change: Change{row, pages.DetachValue(old)}})
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -81,24 +82,19 @@ func (tx *Tx) MaxGrowth(indexes []*pb.IndexLayout) int {
 // entryFootprint returns the footprint of the entry that index.appendEntry creates for a row, or 0
 // if the row has none or does not exist.
 func entryFootprint(x *pb.IndexLayout, key string, row []byte) int {
-	const (
-		numberSize = 5 // a zero byte and the index's number
-		slotSize   = 3 // the slot, and the zero byte after the segments
-	)
-
 	above, ok := ancestor(key, int(x.GetDepth()))
 	if !ok || row == nil {
 		return 0
 	}
 
-	size := numberSize + len(key)
+	size := entryNumberSize + len(key)
 	if x.GetDepth() > 0 {
-		size += slotSize + len(above)
+		size += entrySlotSize + len(above) + 1 // a zero byte ends the segments
 	}
 	for _, c := range x.GetColumns() {
 		size += columnSize(c, row)
 	}
-	return itemFootprint(size)
+	return format.RowCost(size)
 }
 
 // columnSize returns the number of bytes that column.appendField appends for a row.

@@ -2,7 +2,6 @@ package tables
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -28,7 +27,7 @@ func (x *Index) String() string {
 }
 
 // index is an Index of a Catalog. It has an entry for each row that is below a key with Depth
-// segments. The entry shares the row's value, and its ID consists of:
+// segments. The entry has the row's value, which is stored only in the row. Its ID consists of:
 //
 //	a zero byte, which no row's ID starts with, and the index's number
 //	unless Depth is 0, the slot, the first Depth segments of the row's key, and a zero byte
@@ -135,6 +134,33 @@ func (x *index) rowKey(rest string) string {
 	return rest
 }
 
+// The sizes of the fixed parts of an entry's ID.
+const (
+	entryNumberSize = 5 // a zero byte and the index's number
+	entrySlotSize   = 2
+)
+
+// rowOfEntry returns the ID of the row to which an entry belongs.
+func (c *Catalog) rowOfEntry(id rowID) rowID {
+	number := binary.BigEndian.Uint32([]byte(id[1:entryNumberSize]))
+	x := c.index(c.declaredIndexes[number])
+
+	rest := string(id[entryNumberSize:])
+	if x.Depth > 0 {
+		_, rest, _ = strings.Cut(rest[entrySlotSize:], "\x00")
+	}
+	return newRowID(x.Table, x.rowKey(rest))
+}
+
+// applyEntry adds or deletes an entry. It omits the value, because each index would otherwise hold
+// another copy of every small row.
+func applyEntry(entries *tree, entry record) (existed bool) {
+	if entry.value != nil {
+		entry.value = []byte{}
+	}
+	return entry.applyTo(entries) != nil
+}
+
 // reindex passes to apply the changes of entries that follow when r replaces the value old.
 func (c *Catalog) reindex(r record, old []byte, apply func(record)) {
 	table, key := r.id.split()
@@ -150,18 +176,13 @@ func (c *Catalog) reindex(r record, old []byte, apply func(record)) {
 	}
 }
 
-// buildEntries returns the entries of all indexes for the given rows.
-func (c *Catalog) buildEntries(rows *tree) *tree {
-	var all []record
-	for id, value := range rows.Scan {
-		c.reindex(record{id, value}, nil, func(entry record) { all = append(all, entry) })
-	}
-	slices.SortFunc(all, func(a, b record) int { return cmp.Compare(a.id, b.id) })
-	entries := new(tree)
-	for _, entry := range all {
-		entries.Load(entry.id, entry.value)
-	}
-	return entries
+// addEntries adds the entries of a new row, and returns their footprint.
+func (c *Catalog) addEntries(entries *tree, row record) (size int) {
+	c.reindex(row, nil, func(entry record) {
+		applyEntry(entries, entry)
+		size += footprint(entry.id, entry.value)
+	})
+	return size
 }
 
 // findField returns the fields that lead to a dotted name.

@@ -1,6 +1,10 @@
 package tables
 
-import "github.com/tidwall/btree"
+import (
+	"github.com/tidwall/btree"
+
+	"github.com/understudy-rpc/understudy/internal/pages"
+)
 
 // An overlay holds what the buffered writes of a transaction change in the committed rows, or in
 // their index entries. It is arranged for scans: a scan passes any number of adjacent deletions in
@@ -8,7 +12,7 @@ import "github.com/tidwall/btree"
 //
 // The transaction's mutex guards it.
 type overlay struct {
-	puts tree // takes precedence over deleted
+	puts buffer // takes precedence over deleted
 
 	// deleted maps the start of a span to its end. The spans are disjoint. Each starts at a deleted
 	// record, and ends at the next committed one that remains. Other transactions may commit
@@ -72,9 +76,25 @@ func (o *overlay) deletedBefore(id rowID) (s span) {
 	return s
 }
 
+// firstPut is like span.first for o.puts. An interface for both would make each step allocate.
+func (o *overlay) firstPut(within span, reverse bool) (r record) {
+	visit := func(id rowID, value []byte) bool {
+		if within.contains(id) {
+			r = record{id, value}
+		}
+		return id == within.hi
+	}
+	if reverse {
+		o.puts.Descend(within.hi, visit)
+	} else {
+		o.puts.Ascend(within.lo, visit)
+	}
+	return r
+}
+
 // first is like db.first for the current records as o changes them.
 func (o *overlay) first(db *DB, within span, reverse bool) record {
-	put := within.first(&o.puts, reverse)
+	put := o.firstPut(within, reverse)
 	for {
 		r := db.first(nil, within, reverse)
 		if r.id == "" || put.id == r.id || put.id != "" && (put.id < r.id) != reverse {
@@ -100,7 +120,7 @@ func (s *DB) extent(id rowID) (extent span, exists bool) {
 	extent.lo = id
 	s.live.tree(id).Ascend(id, func(next rowID, _ []byte) bool {
 		if next != id {
-			extent.hi = next
+			extent.hi = pages.DetachKey(next)
 			return false
 		}
 		exists = true

@@ -84,10 +84,10 @@ func TestRowThatIsOftenEmptyIsChargedOnce(t *testing.T) {
 	change(func(tx *Tx) { tx.Put("t", "counter", text("")) })
 	defer s.BeginLongRead(nil, a).End()
 	first := 0
-	for i := range 10 {
+	for i := range 400 {
 		change(func(tx *Tx) { tx.Put("t", "counter", text("1")); tx.Put("t", "lock", text("held")) })
 		change(func(tx *Tx) { tx.Put("t", "counter", text("")); tx.Delete("t", "lock") })
-		if i == 0 {
+		if i == 200 { // the writes have filled the pages, which were then replaced
 			first = a.Account.Bytes()
 		}
 	}
@@ -131,7 +131,7 @@ func TestScanThatOutlastsARefreshExpires(t *testing.T) {
 	}
 }
 
-func TestLongReadIsChargedOnceForTheNodesThatRowsShare(t *testing.T) {
+func TestLongReadIsChargedOnceForThePagesThatRowsShare(t *testing.T) {
 	const rows = 5000
 	s := newStore(t)
 	put := func(root, value string, step int) {
@@ -141,12 +141,11 @@ func TestLongReadIsChargedOnceForTheNodesThatRowsShare(t *testing.T) {
 		}
 		must(t, s.Apply(tx.TakeWrites()))
 	}
-	for _, root := range []string{"root", "b", "c", "d"} { // the size of the tree limits the charge too
-		put(root, "a", 1)
-	}
+	put("root", "a", 1)
+	const rowSize = 17 // the ID and the value
 	for _, tt := range []struct{ step, least, most int }{
-		{100, rows / 100 * nodeSize, rows / 100 * 2 * nodeSize}, // each row has a node of its own
-		{1, rows / 64 * nodeSize, rows * 160},
+		{100, rows * 2, rows * rowSize / 2}, // the writes copy the offsets, but few cells
+		{1, rows * rowSize, rows * rowSize * 2},
 	} {
 		a := allowance(math.MaxInt)
 		read := s.BeginLongRead(nil, a)

@@ -53,6 +53,9 @@ func firstRowID(table string, s slot.ID) rowID {
 	return rowID(table + string([]byte{0, byte(s >> 8), byte(s)}))
 }
 
+// isEntry reports whether id belongs to an index entry instead of a row.
+func (id rowID) isEntry() bool { return id[0] == 0 }
+
 func (id rowID) slot() slot.ID {
 	i := strings.IndexByte(string(id), 0)
 	return slot.ID(id[i+1])<<8 | slot.ID(id[i+2])

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/pages"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
@@ -78,9 +79,9 @@ func (tx *Tx) Scan(q Query, newValue func() proto.Message) iter.Seq2[string, pro
 	}
 }
 
-// Rows iterates over the keys and encoded values that q selects. The caller must not modify the
-// values. The loop observes its own writes only after TakeWrites, and then continues after its last
-// row in the rows that are committed by then.
+// Rows iterates over the keys and encoded values that q selects. The caller must not modify or
+// retain the values. The loop observes its own writes only after TakeWrites, and then continues
+// after its last row in the rows that are committed by then.
 func (tx *Tx) Rows(q Query) iter.Seq2[string, []byte] {
 	return func(yield func(string, []byte) bool) {
 		c, err := tx.open(q)
@@ -268,14 +269,18 @@ func (tx *Tx) next(c *cursor) (r record) {
 	if tx.failIfExpired(c.view) {
 		return record{}
 	}
+
+	// The handler and the recorded reads may retain the ID, so both directions detach it.
 	passed := c.span
 	switch {
 	case r.id == "":
 	case c.reverse:
+		r.id = pages.DetachKey(r.id)
 		c.hi = r.id
 		passed.lo = r.id
 	default:
 		c.lo = r.id + "\x00"
+		r.id = c.lo[:len(r.id)]
 		passed.hi = c.lo
 	}
 	if tx.reads != nil {

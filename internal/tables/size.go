@@ -1,45 +1,36 @@
 package tables
 
 import (
-	"bufio"
 	"fmt"
 	"io"
 	"strings"
 
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
-// The estimated heap bytes of a row apart from its ID and value. They determine which calls the
-// state quota refuses, so all replicas need the same values.
-const (
-	rowOverhead    = 112 // its item in a B-tree whose nodes are partly empty
-	timerOverhead  = 160 // its item in the primary's queue of timers
-	outboxOverhead = 208 // its message, list element and map entry in the primary's queue of one-way calls
-)
-
-// footprint estimates the heap bytes of a row or an index entry, or returns 0 if value is nil.
+// footprint returns what a row or an index entry costs in the state quota, or 0 if value is nil.
+// All replicas must agree on it, so it does not depend on the pages that hold the row. Only the
+// charge for a long read, which is a local decision, uses their heap size.
 func footprint(id rowID, value []byte) int {
 	if value == nil {
 		return 0
 	}
-	if id[0] == 0 { // an entry shares the value of its row
-		return itemFootprint(len(id))
+	if id.isEntry() { // an entry shares the value of its row
+		return format.RowCost(len(id))
 	}
 
 	if strings.HasPrefix(string(id), Reserved) {
 		switch table, key := id.split(); {
 		case IsTimerTable(table):
-			return timerOverhead + itemFootprint(len(id)+timerSize(key, value))
+			return format.TimerCost(len(id) + timerSize(key, value))
 		case IsOutboxTable(table):
-			return outboxOverhead + itemFootprint(len(id)+len(value))
+			return format.OutboxCost(len(id) + len(value))
 		}
 	}
-	return itemFootprint(len(id) + len(value))
+	return format.RowCost(len(id) + len(value))
 }
-
-// itemFootprint estimates the heap bytes of an item of a B-tree that holds n bytes. The extra
-// eighth covers the allocator's size classes.
-func itemFootprint(n int) int { return rowOverhead + n + n/8 }
 
 // timerSize returns the bytes that the value of the timer with the given key counts as.
 //
@@ -66,14 +57,14 @@ func timerSize(key string, value []byte) int {
 	return numbersSize + max(keysSize, keyHeaderSize+len(key))
 }
 
-// footprint estimates the heap bytes of an existing row and its index entries.
+// footprint returns the cost of an existing row and its index entries.
 func (c *Catalog) footprint(r record) int {
 	size := footprint(r.id, r.value)
 	c.reindex(r, nil, func(entry record) { size += footprint(entry.id, entry.value) })
 	return size
 }
 
-// Footprint estimates the heap bytes of all rows and index entries.
+// Footprint returns what all rows and index entries cost in the state quota, in bytes.
 func (s *DB) Footprint() int { return int(s.footprint.Load()) }
 
 // FootprintOf returns the Footprint of the rows in w, which must have passed Check.
@@ -88,7 +79,7 @@ func (s *DB) FootprintOf(w Writes) (size int) {
 // Measure returns the Footprint that a DB would have after restoring a checkpoint, in constant
 // memory.
 func (c *Catalog) Measure(checkpoint io.Reader) (size int, err error) {
-	d := &decoder{in: bufio.NewReader(checkpoint)}
+	d := newDecoder(checkpoint)
 	if err := d.readRows(func(r record) { size += c.footprint(r) }); err != nil {
 		return 0, fmt.Errorf("decode tables: %w", err)
 	}
@@ -97,4 +88,4 @@ func (c *Catalog) Measure(checkpoint io.Reader) (size int, err error) {
 
 // OutboxFootprint returns a lower bound on the footprint of a one-way call with a request of the
 // given size.
-func OutboxFootprint(requestBytes int) int { return outboxOverhead + itemFootprint(requestBytes) }
+func OutboxFootprint(requestBytes int) int { return format.OutboxCost(requestBytes) }

@@ -1,10 +1,15 @@
 package tables
 
+import "github.com/tidwall/btree"
+
+// A buffer holds uncommitted records. They are few and short-lived, so they need no pages.
+type buffer = btree.Map[rowID, []byte]
+
 // writeSet holds the buffered writes of a transaction. Most transactions write one row, so it
-// builds a tree only for the second. The zero value is empty.
+// builds a buffer only for the second. The zero value is empty.
 type writeSet struct {
-	only record // unused if its ID is empty
-	rows *tree  // a nil value is a deletion
+	only record  // unused if its ID is empty
+	rows *buffer // a nil value is a deletion
 }
 
 func (w *writeSet) get(id rowID) (value []byte, ok bool) {
@@ -24,7 +29,7 @@ func (w *writeSet) set(r record) (old []byte, replaced bool) {
 			w.only = r
 			return previous.value, previous.id != ""
 		}
-		*w = writeSet{rows: new(tree)}
+		*w = writeSet{rows: new(buffer)}
 		w.rows.Set(previous.id, previous.value)
 	}
 	return w.rows.Set(r.id, r.value)

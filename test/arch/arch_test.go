@@ -143,7 +143,7 @@ var layers = []layer{
 	{"internal/testutil/fakestore", []string{"election"}, "it adapts fake elections"},
 	{"internal/testutil/testservice", []string{".", "internal/tables", "proto/understudy/v1"},
 		"test services use the public handler API, and give each replica its own timer handlers"},
-	{"internal/tables", []string{"proto", "internal/wire", "internal/numbering"},
+	{"internal/tables", []string{"proto", "internal/wire", "internal/numbering", "internal/pages"},
 		"it holds rows, independently of how they are replicated"},
 	{"internal/schema", []string{"proto"}, "its decisions depend only on their arguments"},
 	{"internal/inspect", []string{"proto", "internal/tables"}, "replicas and understudyctl read rows in the same way"},

@@ -55,7 +55,7 @@ var patches = []patch{
 	{"inspection: it checks the slots", scenario, "TestInspectFailsWhereRowsAreMissing", []edit{
 		{"internal/inspect/inspect.go", "return nil, errSlots", `if MUTANT { break }`}}},
 	{"indexes: a restore rebuilds them", scenario, "TestIndexSurvives/cold", []edit{
-		{"internal/tables/index.go", "var all []record", `if MUTANT { return new(tree) }`}}},
+		{"internal/tables/index.go", "c.reindex(row, nil,", `if MUTANT { return 0 }`}}},
 	{"indexes: a write removes the old entry", scenario, "TestIndexSurvives/failover", []edit{
 		{"internal/tables/index.go", "table, key := r.id.split()", `if MUTANT { old = nil }`}}},
 	{"indexes: a moved slot leaves no entries", scenario, "TestIndexFollowsItsSlot", []edit{

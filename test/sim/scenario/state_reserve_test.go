@@ -180,7 +180,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 		"single calls":              {funcsRun, 1, 5, 32 << 10},
 		"finishing calls":           {funcsFinish, 1, 5, 32 << 10},
 		"large finishing calls":     {funcsFinish, 1, 10_000, 256 << 10},
-		"a fan-out above the quota": {funcsFinish, 80, 5, 32 << 10},
+		"a fan-out above the quota": {funcsFinish, 62, 5, 32 << 10},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

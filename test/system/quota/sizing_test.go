@@ -27,7 +27,7 @@ const (
 	sizingValueBytes  = 85 // about 100 with the key and the table's name
 	sizingSubscribers = 1000
 
-	sizingContainerMiB = 2048
+	sizingContainerMiB = 1536
 	sizingDiskMiB      = 2048
 )
 

@@ -1,0 +1,255 @@
+// Package pages provides a sorted map with constant-time snapshots, in which the garbage collector
+// sees a few objects for hundreds of rows.
+//
+// A tree holds pages of up to 16 KiB. A page stores each row as a cell, which consists of two
+// lengths, the key and the value. A write appends a cell, and changes a sorted array of offsets.
+// After Set(b, 1), Set(a, 2) and Set(b, 3), a page is:
+//
+//	cells   0: b=1   4: a=2   8: b=3   spare
+//	order   4, 8
+//
+// Cells are never overwritten, so a snapshot shares them, and the next write copies only the
+// offsets. A page is rewritten without its dead cells when it is full or a quarter of it is unused.
+// A large row, whose key or value exceeds 255 bytes, stays outside the cells.
+//
+// The layout depends on the order of the writes, so replicas must not base a shared decision on it.
+package pages
+
+import "slices"
+
+// A Generation counts the forks that have led to a Map.
+type Generation uint64
+
+// A Map maps keys to values of any length. The zero value is empty. Any number of goroutines may
+// read a Map while none changes it.
+//
+// The keys and values that it returns stay valid, and must not be modified. Each may keep a whole
+// page in memory, so a caller that retains one uses [DetachKey] or [DetachValue].
+type Map[K ~string] struct {
+	root       *node // nil before the first write
+	rows       int
+	generation Generation
+	onRelease  ReleaseFunc
+}
+
+// A ReleaseFunc learns that a Map has stopped using an estimated number of heap bytes, which its
+// ancestors from the given generation on still use. It must not access the Map.
+type ReleaseFunc func(since Generation, bytes int)
+
+// Fork returns a copy of m with the next generation, in constant time. m becomes a snapshot, and
+// must never be changed again. Writes to the copy call onRelease, which may be nil.
+func (m *Map[K]) Fork(onRelease ReleaseFunc) *Map[K] {
+	return &Map[K]{root: m.root, rows: m.rows, generation: m.generation + 1, onRelease: onRelease}
+}
+
+// Generation returns the generation of m.
+func (m *Map[K]) Generation() Generation { return m.generation }
+
+// Len returns the number of rows.
+func (m *Map[K]) Len() int { return m.rows }
+
+// Get returns the value of key, or nil if there is none.
+func (m *Map[K]) Get(key K) []byte {
+	_, p := m.find(string(key))
+	if p == nil {
+		return nil
+	}
+
+	i, found := p.search(string(key))
+	if !found {
+		return nil
+	}
+	_, value := p.row(i)
+	return value
+}
+
+// Scan iterates over all rows in ascending order. m must not change meanwhile.
+func (m *Map[K]) Scan(yield func(K, []byte) bool) { m.Ascend("", yield) }
+
+// Ascend is like Scan for the rows whose keys are at least from.
+func (m *Map[K]) Ascend(from K, yield func(K, []byte) bool) {
+	m.root.walk(string(from), ascending, func(_ string, p *page) bool {
+		start, _ := p.search(string(from))
+		for i := start; i < len(p.order); i++ {
+			if key, value := p.row(i); !yield(K(key), value) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// Descend iterates in descending order over the rows whose keys are at most from. m must not change
+// meanwhile.
+func (m *Map[K]) Descend(from K, yield func(K, []byte) bool) {
+	m.root.walk(string(from), descending, func(_ string, p *page) bool {
+		end, found := p.search(string(from))
+		if found {
+			end++
+		}
+
+		for i := end - 1; i >= 0; i-- {
+			if key, value := p.row(i); !yield(K(key), value) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// Set stores a value, which must not be nil, and returns the previous one or nil. m may retain key
+// and value, so the caller must not modify the value afterwards.
+func (m *Map[K]) Set(key K, value []byte) (old []byte) {
+	stored := string(key)
+	bound, p := m.makeRoom(stored, cellSize(stored, value))
+
+	i, found := p.search(stored)
+	if !found {
+		p.order = slices.Insert(p.order, i, p.store(stored, value))
+		m.rows++
+		return nil
+	}
+
+	oldKey, old := p.row(i)
+	if len(oldKey) > maxInline {
+		stored = oldKey // the bound may share it, so an equal string would be a second copy
+	}
+	m.releaseRow(p, i)
+	p.order[i] = p.store(stored, value)
+	m.shrink(bound, p)
+	return old
+}
+
+// Delete removes a row, and returns its value or nil.
+func (m *Map[K]) Delete(key K) (old []byte) {
+	bound, p := m.find(string(key))
+	if p == nil {
+		return nil
+	}
+	i, found := p.search(string(key))
+	if !found {
+		return nil
+	}
+
+	p = m.own(bound, p)
+	_, old = p.row(i)
+	m.releaseRow(p, i)
+	p.order = slices.Delete(p.order, i, i+1)
+	m.rows--
+
+	// A deleted key can have megabytes, so it must not stay in memory as a bound.
+	wasBound := i == 0 && bound != ""
+	if wasBound && len(p.order) > 0 {
+		e := p.entry()
+		m.replace(bound, e)
+		bound = e.bound
+	}
+
+	m.shrink(bound, p)
+	return old
+}
+
+// makeRoom is like find, but m owns the page, and it has room for a row with the given cellSize.
+func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
+	bound, p = m.find(key)
+	switch {
+	case p == nil:
+		m.rewrite("", new(page), size)
+	case p.hasRoom(size):
+		return bound, m.own(bound, p)
+	default:
+		m.rewrite(bound, p, size)
+		m.releasePage(p)
+	}
+	return m.find(key)
+}
+
+// own returns p if m may change it, and otherwise replaces it with a copy.
+func (m *Map[K]) own(bound string, p *page) *page {
+	if p.generation == m.generation {
+		return p
+	}
+
+	owned := &page{
+		generation:      m.generation,
+		order:           cloneWithSpare(p.order),
+		large:           cloneWithSpare(p.large),
+		cells:           p.cells,
+		cellsGeneration: p.cellsGeneration,
+		liveBytes:       p.liveBytes,
+	}
+	m.releaseRefs(p)
+
+	// Two forks of one Map would append to the same array, and overwrite each other's cells.
+	if p.spareTaken.Swap(true) {
+		owned.cells = cloneWithSpare(p.cells)
+		owned.cellsGeneration = m.generation
+		m.release(p.cellsGeneration, cap(p.cells))
+	}
+
+	m.replace(bound, entry{bound: bound, page: owned})
+	return owned
+}
+
+// rewrite stores the rows of p at bound, in one or two new pages. Each has room for a row with the
+// given cellSize.
+func (m *Map[K]) rewrite(bound string, p *page, room int) {
+	if p.weight() <= maxWeight {
+		m.replace(bound, entry{bound: bound, page: p.pack(p.order, room, m.generation)})
+		return
+	}
+
+	middle := p.middle()
+	left := p.pack(p.order[:middle], room, m.generation)
+	right := p.pack(p.order[middle:], room, m.generation)
+	m.replace(bound, entry{bound: bound, page: left}, right.entry())
+}
+
+// shrink frees the memory that p no longer needs. Without it, the few rows that survive a mass
+// deletion would each keep a whole page.
+func (m *Map[K]) shrink(bound string, p *page) {
+	switch {
+	case bound != "" && p.weight() < minWeight:
+		m.replace(bound) // removes p
+		previousBound, previous := m.find(bound)
+
+		merged := &page{cells: make([]byte, 0, previous.liveBytes+p.liveBytes)}
+		merged.appendRows(previous, previous.order)
+		merged.appendRows(p, p.order)
+		m.rewrite(previousBound, merged, 0)
+		m.releasePage(previous)
+		m.releasePage(p)
+
+	case p.isSparse():
+		m.rewrite(bound, p, 0)
+		m.releasePage(p)
+	}
+}
+
+// releaseRow ends the use of the i-th row of p. The caller must then replace or delete p.order[i].
+func (m *Map[K]) releaseRow(p *page, i int) {
+	r := p.order[i]
+	if r < firstLarge {
+		p.liveBytes -= len(p.cell(r))
+		return
+	}
+
+	removed := p.removeLarge(r)
+	m.release(removed.generation, removed.heapSize())
+}
+
+// releasePage ends the use of a page whose rows have moved to other pages.
+func (m *Map[K]) releasePage(p *page) {
+	m.releaseRefs(p)
+	m.release(p.cellsGeneration, cap(p.cells))
+}
+
+// releaseRefs ends the use of a page, apart from its cells and large rows.
+func (m *Map[K]) releaseRefs(p *page) { m.release(p.generation, headerSize+p.refsSize()) }
+
+// release reports memory that was allocated in the given generation, if an ancestor has it.
+func (m *Map[K]) release(since Generation, bytes int) {
+	if m.onRelease != nil && since < m.generation {
+		m.onRelease(since, bytes)
+	}
+}

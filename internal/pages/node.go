@@ -1,0 +1,126 @@
+package pages
+
+import (
+	"slices"
+	"sort"
+	"unsafe"
+)
+
+// maxEntries is the number of entries above which a node is split.
+const maxEntries = 32
+
+// A node is a part of the copy-on-write tree of pages. Only the Map of its generation may change
+// it. Nodes are not merged, because even one for each page would take little memory.
+//
+// tidwall/btree cannot serve here. The halves of a node that it splits share one array, so an
+// unchanged half keeps the former pages of the other in memory, with thousands of large rows.
+type node struct {
+	generation Generation
+	entries    []entry // sorted by bound, and not empty
+}
+
+// An entry has a page, or else a child.
+type entry struct {
+	// bound is the lowest key that belongs to the entry. That is "" for the first page, which alone
+	// may be empty and is never removed, and the first key for the others.
+	bound string
+	page  *page
+	child *node
+}
+
+func (n *node) entry() entry { return entry{bound: n.entries[0].bound, child: n} }
+
+func (n *node) heapSize() int { return (1 + cap(n.entries)) * int(unsafe.Sizeof(entry{})) }
+
+// search returns the position of the entry to which key belongs, or 0 if key precedes all.
+func (n *node) search(key string) int {
+	return sort.Search(len(n.entries)-1, func(i int) bool { return n.entries[i+1].bound > key })
+}
+
+// The directions of a walk.
+const (
+	ascending  = 1
+	descending = -1
+)
+
+// walk visits the page to which from belongs, and those beyond it, until visit returns false. It
+// reports whether it has reached the end. n may be nil.
+func (n *node) walk(from string, direction int, visit func(bound string, p *page) bool) bool {
+	if n == nil {
+		return true
+	}
+
+	more := true
+	for i := n.search(from); more && 0 <= i && i < len(n.entries); i += direction {
+		if e := n.entries[i]; e.child != nil {
+			more = e.child.walk(from, direction, visit)
+		} else {
+			more = visit(e.bound, e.page)
+		}
+	}
+	return more
+}
+
+// find returns the page to which key belongs, or nil if m has no page.
+func (m *Map[K]) find(key string) (bound string, p *page) {
+	e := entry{child: m.root}
+	for e.child != nil {
+		e = e.child.entries[e.child.search(key)]
+	}
+	return e.bound, e.page
+}
+
+// replace stores up to two pages instead of the one at bound. They must keep the bounds sorted.
+func (m *Map[K]) replace(bound string, with ...entry) {
+	if m.root == nil {
+		m.root = &node{m.generation, append([]entry(nil), with...)}
+		return
+	}
+
+	m.root = m.replaceBelow(m.root, bound, with)
+	if len(m.root.entries) > maxEntries {
+		m.root = &node{m.generation, m.root.split()}
+	}
+}
+
+// replaceBelow is replace for a subtree. It returns n or its copy, which the caller must remove if
+// it is empty, and split if it is too large.
+func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
+	if n.generation != m.generation {
+		m.release(n.generation, n.heapSize())
+		n = &node{m.generation, slices.Clone(n.entries)}
+	}
+
+	i := n.search(bound)
+	if n.entries[i].child == nil {
+		n.splice(i, with...)
+		return n
+	}
+
+	switch child := m.replaceBelow(n.entries[i].child, bound, with); {
+	case len(child.entries) == 0:
+		n.splice(i)
+	case len(child.entries) > maxEntries:
+		n.splice(i, child.split()...)
+	default:
+		n.splice(i, child.entry())
+	}
+	return n
+}
+
+// splice replaces the i-th entry. A new length gets a new array, so that a node also shrinks.
+func (n *node) splice(i int, with ...entry) {
+	if len(with) == 1 {
+		n.entries[i] = with[0]
+		return
+	}
+	n.entries = slices.Concat(n.entries[:i], with, n.entries[i+1:])
+}
+
+// split returns the entries for two new nodes, each with half of n.
+func (n *node) split() []entry {
+	middle := len(n.entries) / 2
+	left := &node{n.generation, slices.Clone(n.entries[:middle])}
+	right := &node{n.generation, slices.Clone(n.entries[middle:])}
+	return []entry{left.entry(), right.entry()}
+}

@@ -1,0 +1,246 @@
+package pages
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"unsafe"
+)
+
+// These sizes are in bytes. They affect only the speed and the memory of one process.
+const (
+	maxInline  = 255 // the longest key, and the longest value, of a cell
+	cellHeader = 2   // the lengths of the key and of the value
+	maxCell    = cellHeader + 2*maxInline
+
+	maxWeight = 16 << 10      // a heavier page is split
+	minWeight = maxWeight / 3 // a lighter page is merged with its predecessor
+
+	// largeWeight limits a page to about 64 large rows. The first write after a fork copies the
+	// references to all of them.
+	largeWeight = 256
+
+	headerSize   = int(unsafe.Sizeof(page{}))
+	refSize      = int(unsafe.Sizeof(ref(0)))
+	largeRowSize = int(unsafe.Sizeof(largeRow{}))
+)
+
+// A page holds consecutive rows. Only the Map of its generation may change it.
+type page struct {
+	generation Generation
+	order      []ref // the rows, sorted by key
+	large      []largeRow
+
+	// cells is append-only, so the copies of a page share it. Each sees its own length.
+	cells           []byte
+	cellsGeneration Generation
+	liveBytes       int         // of the cells in order
+	spareTaken      atomic.Bool // a copy of the page may append to cells
+}
+
+// A ref is the offset of a cell, or firstLarge plus an index of page.large.
+type ref uint16
+
+// firstLarge exceeds every offset, even while two pages are merged.
+const firstLarge ref = 2 * maxWeight
+
+// A largeRow is a row whose key or value does not fit a cell.
+type largeRow struct {
+	key        string
+	value      []byte
+	generation Generation
+}
+
+// heapSize includes an eighth for the allocator's size classes.
+func (r largeRow) heapSize() int {
+	size := len(r.key) + len(r.value)
+	return size + size/8
+}
+
+// cellSize returns the size of a row's cell, or 0 if the row is large.
+func cellSize(key string, value []byte) int {
+	if len(key) > maxInline || len(value) > maxInline {
+		return 0
+	}
+	return cellHeader + len(key) + len(value)
+}
+
+// DetachKey returns a key equal to one that a Map has returned, but that keeps no page in memory.
+func DetachKey[K ~string](key K) K {
+	if len(key) > maxInline {
+		return key
+	}
+	return K(strings.Clone(string(key)))
+}
+
+// DetachValue is like DetachKey for a value, which may be nil. The result must not be modified.
+func DetachValue(value []byte) []byte {
+	if len(value) > maxInline {
+		return value
+	}
+	return bytes.Clone(value)
+}
+
+// cell returns the encoded cell at an offset.
+func (p *page) cell(r ref) []byte {
+	rest := p.cells[r:]
+	size := cellHeader + int(rest[0]) + int(rest[1])
+	return rest[:size:size]
+}
+
+// row returns the i-th row.
+func (p *page) row(i int) (key string, value []byte) {
+	r := p.order[i]
+	if r >= firstLarge {
+		large := &p.large[r-firstLarge]
+		return large.key, large.value
+	}
+
+	// A cell never changes, so a string may share its bytes. A copy would make each checkpoint
+	// allocate once per row.
+	cell := p.cell(r)
+	keyEnd := cellHeader + int(cell[0])
+	return unsafe.String(&cell[0], keyEnd)[cellHeader:], cell[keyEnd:]
+}
+
+func (p *page) key(i int) string {
+	key, _ := p.row(i)
+	return key
+}
+
+// search returns the position at which key is, or would be inserted.
+func (p *page) search(key string) (i int, found bool) {
+	for end := len(p.order); i < end; {
+		middle := (i + end) / 2
+		if p.key(middle) < key {
+			i = middle + 1
+		} else {
+			end = middle
+		}
+	}
+	return i, i < len(p.order) && p.key(i) == key
+}
+
+// entry returns the entry for p, unless p is the first page.
+func (p *page) entry() entry { return entry{bound: DetachKey(p.key(0)), page: p} }
+
+// weight decides when p is split or merged.
+func (p *page) weight() int { return p.liveBytes + len(p.large)*largeWeight }
+
+// middle returns the position that divides the weight of p in half.
+func (p *page) middle() (i int) {
+	for rest := p.weight() / 2; rest > 0; i++ {
+		if r := p.order[i]; r >= firstLarge {
+			rest -= largeWeight
+		} else {
+			rest -= len(p.cell(r))
+		}
+	}
+	return i
+}
+
+// hasRoom reports whether p can take a further row with the given cellSize without allocating.
+func (p *page) hasRoom(size int) bool {
+	if p.weight() > maxWeight || len(p.order) == cap(p.order) {
+		return false
+	}
+	if size == 0 {
+		return len(p.large) < cap(p.large)
+	}
+	return len(p.cells)+size <= cap(p.cells)
+}
+
+// isSparse reports whether more than about a quarter of the memory of p is unused. It is false for
+// a result of pack, or else every write would rewrite the page.
+func (p *page) isSparse() bool {
+	const tolerance = maxCell * 3 / 2
+
+	used := p.liveBytes + len(p.order)*refSize + len(p.large)*largeRowSize
+	return cap(p.cells)+p.refsSize() > used+used/3+tolerance
+}
+
+// refsSize returns the bytes of the arrays that a copy of p does not share.
+func (p *page) refsSize() int { return cap(p.order)*refSize + cap(p.large)*largeRowSize }
+
+// store appends a row. The caller must add the result to p.order.
+func (p *page) store(key string, value []byte) ref {
+	size := cellSize(key, value)
+	if size == 0 {
+		return p.storeLarge(largeRow{key, value, p.generation})
+	}
+
+	offset := ref(len(p.cells))
+	p.cells = append(p.cells, byte(len(key)), byte(len(value)))
+	p.cells = append(p.cells, key...)
+	p.cells = append(p.cells, value...)
+	p.liveBytes += size
+	return offset
+}
+
+func (p *page) storeLarge(row largeRow) ref {
+	p.large = append(p.large, row)
+	return firstLarge + ref(len(p.large)-1)
+}
+
+// removeLarge removes a large row, and moves the last one to its index. The caller must then
+// replace or delete the row's element of p.order.
+func (p *page) removeLarge(r ref) largeRow {
+	removed := p.large[r-firstLarge]
+
+	last := len(p.large) - 1
+	p.large[r-firstLarge] = p.large[last]
+	p.order[slices.Index(p.order, firstLarge+ref(last))] = r
+	p.large = slices.Delete(p.large, last, last+1)
+	return removed
+}
+
+// appendRows adds some rows of another page, which must follow those of p.
+func (p *page) appendRows(from *page, rows []ref) {
+	for _, r := range rows {
+		if r >= firstLarge {
+			p.order = append(p.order, p.storeLarge(from.large[r-firstLarge]))
+			continue
+		}
+
+		cell := from.cell(r)
+		p.order = append(p.order, ref(len(p.cells)))
+		p.cells = append(p.cells, cell...)
+		p.liveBytes += len(cell)
+	}
+}
+
+// pack returns a new page with some rows of p. It has room for a row with the given cellSize.
+func (p *page) pack(rows []ref, room int, g Generation) *page {
+	cellBytes := 0
+	largeRows := 0
+	for _, r := range rows {
+		if r >= firstLarge {
+			largeRows++
+		} else {
+			cellBytes += len(p.cell(r))
+		}
+	}
+
+	packed := &page{
+		generation:      g,
+		order:           allocate[ref](len(rows), 1),
+		cells:           allocate[byte](cellBytes, min(16*room, maxCell)), // even a tiny page takes several writes
+		cellsGeneration: g,
+	}
+	if largeRows > 0 || room == 0 {
+		packed.large = allocate[largeRow](largeRows, 1)
+	}
+	packed.appendRows(p, rows)
+	return packed
+}
+
+// allocate returns an empty slice for n elements and at least minSpare more. The spare sixteenth
+// spreads the cost of a rewrite over many writes. Grow adds the rest of the allocator's size class,
+// which is about as much again.
+func allocate[E any](n, minSpare int) []E {
+	return slices.Grow([]E(nil), n+max(n/16, minSpare))
+}
+
+// cloneWithSpare returns a copy of s with the same capacity.
+func cloneWithSpare[E any](s []E) []E { return append(make([]E, 0, cap(s)), s...) }
