@@ -17,6 +17,7 @@ func TestCommandLine(t *testing.T) {
 		"peers -window 0s", "peers -systems plain", "scale -bound 0s", "scale more", "streams -rounds 0",
 		"failover -runs -1", "failover -peers paxos", "defaults -only cpu,more", "stock -only more",
 		"revisions -base=", "revisions -rounds 5", "revisions -callers x", "revisions -limit 0", "revisions -kills 5",
+		"rows -base=", "rows -base x -rows 1000",
 		"server", "server paxos", "server plain -groups 0",
 		"client", "client plain", "client plain -servers x -sessions 0",
 		"breakdown", "breakdown x -of time",

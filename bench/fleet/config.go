@@ -13,7 +13,6 @@ type Config struct {
 	Tight    bool          `json:"tight"`    // use failure timeouts of about 100 ms
 	Sessions int           `json:"sessions"` // client connections; 0 means 1
 	Groups   int           `json:"groups"`   // Understudy groups per server process; 0 means 1
-	Filled   int           `json:"filled"`   // number of prefilled keys
 	Bulk     int           `json:"bulk"`     // MiB of filler in each snapshot
 	Turn     time.Duration `json:"turn"`     // extra CPU time per call
 	Think    time.Duration `json:"think"`    // pause between a caller's calls

@@ -117,7 +117,6 @@ func (f *Fleet) startServer(i int) (*control.Child, error) {
 	if f.cfg.Tight {
 		args = append(args, "-tight")
 	}
-	args = appendFlag(args, "-filled", f.cfg.Filled)
 	args = appendFlag(args, "-bulk", f.cfg.Bulk)
 	args = appendFlag(args, "-turn", f.cfg.Turn)
 	return control.StartChild(f.cfg.Program, f.System.Name+" "+name, append(args, f.common...)...)

@@ -41,7 +41,7 @@ func TestNestedCallsExecuteInBothServices(t *testing.T) {
 	}
 }
 
-// Runs a fleet with several sessions, several groups, a prefilled state and think time.
+// Runs a fleet with several sessions, several groups and think time.
 func TestMultipleSessionsAndGroups(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts etcd and four processes")
@@ -57,8 +57,7 @@ func TestMultipleSessionsAndGroups(t *testing.T) {
 	}()
 	s, _ := system.Find("reflected")
 	cfg := Config{Replicas: 2, Request: system.MinRequest, Deadline: 10 * time.Second, Sessions: 2, Groups: 2,
-		Filled: 10,
-		Think:  time.Millisecond}
+		Think: time.Millisecond}
 	f, err := Start(t.Context(), s, cfg, etcd.Addr)
 	defer f.Stop()
 	if err != nil {

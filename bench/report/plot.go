@@ -71,7 +71,9 @@ func WriteGrid(path string, columns int, charts []Chart) error {
 		if err != nil {
 			return err
 		}
-		p.X.Min = 0
+		if !c.LogX {
+			p.X.Min = 0
+		}
 		p.Legend = plot.NewLegend()
 		p.Draw(tiles.At(canvas, i%columns, i/columns))
 	}

@@ -44,13 +44,3 @@ func TestAdderHistoryAndSnapshot(t *testing.T) {
 		t.Errorf("restored adder has state %+v, want %+v", b.state(), a.state())
 	}
 }
-
-func TestFillAddsKeysWithoutCountingCalls(t *testing.T) {
-	t.Parallel()
-	a := newAdder()
-	old := a.state()
-	a.fill(3)
-	if len(a.values) != 3 || a.state() != old {
-		t.Errorf("got %d keys and state %+v, want 3 keys and an unchanged state", len(a.values), a.state())
-	}
-}

@@ -35,7 +35,6 @@ func newReplicas(cfg serverConfig, replicaMode mode, app *adder, m *meter.Meter)
 		if i > 0 {
 			groupCfg.peers = control.AnyPort
 			app = newAdder()
-			app.fill(cfg.filled)
 		}
 		r, err := newReplica(groupCfg, replicaMode, app, m)
 		if err != nil {

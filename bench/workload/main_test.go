@@ -5,6 +5,9 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/internal/benchtest"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/rownode"
 )
 
-func TestMain(m *testing.M) { benchtest.Main(m, map[string]cli.Command{"job-replica": JobReplica}) }
+func TestMain(m *testing.M) {
+	benchtest.Main(m, map[string]cli.Command{"job-replica": JobReplica, rownode.Name: rownode.Main})
+}

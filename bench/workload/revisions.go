@@ -113,6 +113,12 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 // buildBoth builds the bench binaries of commit and of the working tree in dir, with the same
 // flags.
 func buildBoth(ctx context.Context, dir, commit string) (programs [2]string, err error) {
+	return buildPackage(ctx, dir, commit, ".")
+}
+
+// buildPackage is like buildBoth for any main package of this module. It first copies the shared
+// directories of the module from the working tree to the commit, which may lack them.
+func buildPackage(ctx context.Context, dir, commit, pkg string, shared ...string) (programs [2]string, err error) {
 	top, err := output(ctx, ".", "git", "rev-parse", "--show-toplevel")
 	if err != nil {
 		return programs, err
@@ -125,9 +131,20 @@ func buildBoth(ctx context.Context, dir, commit string) (programs [2]string, err
 		_, removeErr := output(context.WithoutCancel(ctx), top, "git", "worktree", "remove", "--force", tree)
 		err = errors.Join(err, removeErr)
 	}()
+
+	for _, name := range shared {
+		to := filepath.Join(tree, "bench", name)
+		if err := os.RemoveAll(to); err != nil {
+			return programs, err
+		}
+		if err := os.CopyFS(to, os.DirFS(filepath.Join(top, "bench", name))); err != nil {
+			return programs, err
+		}
+	}
+
 	for i, from := range [2]string{atBase: tree, atTree: top} {
 		programs[i] = filepath.Join(dir, [2]string{atBase: "base", atTree: "tree"}[i])
-		_, err := output(ctx, filepath.Join(from, "bench"), "go", "build", "-buildvcs=false", "-o", programs[i], ".")
+		_, err := output(ctx, filepath.Join(from, "bench"), "go", "build", "-buildvcs=false", "-o", programs[i], pkg)
 		if err != nil {
 			return programs, err
 		}

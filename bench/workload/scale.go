@@ -58,11 +58,6 @@ var scales = []series{
 		set: func(c *fleet.Config, n int) { c.Groups = n },
 	},
 	{
-		title: "State", unit: "keys", values: []int{0, 10_000, 100_000, 1_000_000},
-		text: "The state is prefilled with this many keys. The callers use 1024 other keys.",
-		set:  func(c *fleet.Config, n int) { c.Filled = n },
-	},
-	{
 		title: "Messages", unit: "bytes", values: []int{16, 128, 1 << 10, 16 << 10, 128 << 10, 1 << 20},
 		text: "The request size varies. Replies are small.",
 		set:  func(c *fleet.Config, n int) { c.Request = n },
