@@ -109,7 +109,7 @@ func (f *Feed) push(item feedItem) {
 // publish reports the change of one row.
 func (s *DB) publish(r record, old []byte) {
 	if s.onWrite != nil {
-		s.onWrite(Change{r.row(), old})
+		s.onWrite(Change{r.row(), pages.DetachValue(old)})
 	}
 	if len(s.feeds) == 0 {
 		return
