@@ -26,12 +26,12 @@ import (
 
 const (
 	fillMethod   = "/bench.Rows/Fill"
-	updateMethod = "/bench.Rows/Update"
+	updateMethod = kv.KV_Put_FullMethodName
 )
 
 var (
 	records = understudy.NewTable[*kv.Record]("records")
-	service = testservice.Describe("bench.Rows", testservice.Unary("Fill", fill), testservice.Unary("Update", update))
+	service = testservice.Describe("bench.Rows", testservice.Unary("Fill", fill))
 )
 
 func fill(_ any, ctx context.Context, first *wrapperspb.Int64Value) (*kv.PutReply, error) {
@@ -42,8 +42,10 @@ func fill(_ any, ctx context.Context, first *wrapperspb.Int64Value) (*kv.PutRepl
 	return new(kv.PutReply), nil
 }
 
-// update fails for a missing row, so the load also checks the restarts that precede it.
-func update(_ any, ctx context.Context, row *kv.Record) (*kv.PutReply, error) {
+type updater struct{ kv.UnimplementedKVServer }
+
+// Put fails for a missing row, so the load also checks the restarts that precede it.
+func (updater) Put(ctx context.Context, row *kv.Record) (*kv.PutReply, error) {
 	if old, _ := records.Get(ctx, row.GetKey()); old.GetKey() != row.GetKey() {
 		return nil, status.Errorf(codes.DataLoss, "row %s is missing", row.GetKey())
 	}
@@ -86,6 +88,7 @@ func runReplica(cfg config, out, errOut io.Writer) (err error) {
 	}()
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	r.Registrar(s).RegisterService(&service, struct{}{})
+	kv.RegisterKVServer(r.Registrar(s), updater{})
 	return r.Serve(ctx, s, clients)
 }
 

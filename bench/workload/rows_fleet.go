@@ -63,11 +63,18 @@ func (g *rowFleet) grow(ctx context.Context, n int) error {
 		g.replicas = append(g.replicas, p)
 	}
 
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
 	return process.Poll(ctx, rowTimeout, func() error {
 		reports, err := g.ask(ctx, rownode.DoStatus)
+		if err != nil {
+			cancel(err) // a replica has exited
+			return err
+		}
+
 		isFormed := slices.ContainsFunc(reports, func(r rownode.Report) bool { return r.InSync == n })
 		hasUnready := slices.ContainsFunc(reports, func(r rownode.Report) bool { return !r.Ready })
-		return errors.Join(err, cli.ErrorIf(!isFormed || hasUnready, "the group is not ready: %+v", reports))
+		return cli.ErrorIf(!isFormed || hasUnready, "the group is not ready: %+v", reports)
 	})
 }
 
