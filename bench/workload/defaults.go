@@ -70,7 +70,8 @@ var cpuLoads = []cpuLoad{
 	{"cpu", "%s_64_connections", "64 callers on 64 connections", fleet.Load{Callers: 64}, 64, []ratio{tlsToRaft}},
 }
 
-// The parts of the benchmark, in the order in which they run. The optional ones run only on request.
+// The parts of the benchmark, in the order in which they run. The optional ones run only on
+// request.
 var (
 	defaultParts  = []string{"slowdisk", "lone", "rates", "cpu", "latency", "ycsb"}
 	optionalParts = []string{"ycsb-tls", "disk", "slowest"}

@@ -167,9 +167,24 @@ func (in *incarnation) flushLoop() {
 		case <-in.ctx.Done():
 			return
 		}
-		if in.pause(flushDelay) != nil {
+		if in.flushWhileLogGrows() != nil {
 			return
 		}
+	}
+}
+
+// flushWhileLogGrows writes only entries, until none has arrived for flushDelay. Their records also
+// carry the checksums and the stable point, which would otherwise cost a sync of their own.
+func (in *incarnation) flushWhileLogGrows() error {
+	for {
+		before := in.m.LastEntry()
+		if err := in.pause(flushDelay); err != nil {
+			return err
+		}
+		if in.m.LastEntry() == before {
+			return nil
+		}
+		in.m.FlushEntries()
 	}
 }
 

@@ -192,9 +192,9 @@ func TestSlowDiskDelaysOnlyTheFirstCall(t *testing.T) {
 	}
 }
 
-// Calls arrive in small groups, so that they meet the records of each other in every phase. No later
-// call comes to the rescue of one whose entry was left unwritten or unsent, and the first timer that
-// would do so takes 20 ms.
+// Calls arrive in small groups, so that they meet the records of each other in every phase. No
+// later call comes to the rescue of one whose entry was left unwritten or unsent, and the first
+// timer that would do so takes 20 ms.
 func TestNoCallWaitsForATimer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newGroup(t)

@@ -337,9 +337,9 @@ func (cs *ClientStream) dropQueuedRuns() {
 	}
 }
 
-// BeginPeriodicUpdates reclaims memory, selects the sessions that need a periodic update, and returns
-// their number. It only reads a few fields of an idle session. It cannot skip those sessions,
-// because gRPC gives no signal when a slow upload begins.
+// BeginPeriodicUpdates reclaims memory, selects the sessions that need a periodic update, and
+// returns their number. It only reads a few fields of an idle session. It cannot skip those
+// sessions, because gRPC gives no signal when a slow upload begins.
 func (m *State) BeginPeriodicUpdates() (sessions int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -379,8 +379,8 @@ func (cs *ClientStream) isActive(pr *Primary) bool {
 	return cs.stableSent < cs.lastOrder || cs.relays != pr.load.mode.Relays()
 }
 
-// SendPeriodicUpdates sends non-urgent acknowledgements to the selected sessions whose number modulo
-// parts is part. Updating all of them at once would delay calls.
+// SendPeriodicUpdates sends non-urgent acknowledgements to the selected sessions whose number
+// modulo parts is part. Updating all of them at once would delay calls.
 func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

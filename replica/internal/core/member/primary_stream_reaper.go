@@ -90,8 +90,8 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	return due
 }
 
-// selectClients returns the clients that have streaming calls, or had some at its previous call. The
-// latter need one more check, which ends the wait for their heartbeats.
+// selectClients returns the clients that have streaming calls, or had some at its previous call.
+// The latter need one more check, which ends the wait for their heartbeats.
 func (r *StreamReaper) selectClients() (selected []*ClientStream) {
 	m := r.pr.m
 	current := m.Executor.StreamingSessions()

@@ -155,9 +155,10 @@ func (m *State) notify(ch changes) {
 		ch.state = true
 	}
 	if ch.Push && pr != nil {
+		pr.pushPending = true
 		signal(pr.push)
 	}
-	if pr != nil && !pr.checkingIdle {
+	if pr != nil && !pr.checkingIdle && !pr.pushPending {
 		pr.signalUnsent()
 	}
 	if ch.runnable || ch.Appended > 0 {
