@@ -110,6 +110,19 @@ test('status page', async (t) => {
     assert.ok(await page.locator('#table').isHidden(), 'the rows of the previous group are shown');
   });
 
+  await t.test('shows the lag, the error and the gaps of an archive', async () => {
+    assert.equal(await page.locator('[aria-label=Archive]').count(), 0);
+    await page.route('**/status.json', async (route) => {
+      const json = await (await route.fetch()).json();
+      for (const { Status } of json.Groups.flatMap((g) => g.Replicas ?? []).filter((r) => r.Status)) {
+        Status.Archive = { Timeline: 't', Bases: 1, Uploaded: 7, Lag: 90e9, Error: markup, Gaps: 1, LastGap: 'at 5' };
+      }
+      await route.fulfill({ json });
+    });
+    for (const text of ['90.0 s', `: ${markup}`, 'the last: at 5']) await see('[aria-label=Archive]', text);
+    await page.unrouteAll({ behavior: 'wait' });
+  });
+
   const ui = start('understudyctl', 'ui', '--etcd', etcd, '--listen', '127.0.0.1:0');
   await t.test('keeps working without etcd', async () => {
     await page.goto(`${await ui.nextAddress()}#orders`);

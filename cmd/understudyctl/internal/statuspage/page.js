@@ -179,6 +179,26 @@ function openWorkCard(group) {
     figure('Pending timers', timers.Pending, timers.Dead && `dead letters: ${number(timers.Dead)}`)));
 }
 
+// archiveProblems returns what a replica reports, in a group that has an archive.
+function archiveProblems({ Name, Status: status }) {
+  if (!status) return [];
+  if (!status.Archive) return [`${Name} uploads nothing as the primary; set -archive there too`];
+  const { Error: error, Gaps, LastGap } = status.Archive;
+  return [error && `Error at ${Name}: ${error}`, Gaps && `Gaps found by ${Name}: ${Gaps}; the last: ${LastGap}`];
+}
+
+function archiveCard(group) {
+  if (!group.Replicas?.some((r) => r.Status?.Archive)) return null;
+  const archive = primaryOf(group)?.Archive;
+  const problems = group.Replicas.flatMap(archiveProblems).filter(Boolean);
+  return card('Archive',
+    problems.length && el('div', { class: 'notice degraded' }, problems.map((p) => el('p', {}, p))),
+    archive
+      ? table(['Timeline', 'Bases', 'Last uploaded entry', 'Age of the oldest waiting entry'],
+        [[archive.Timeline || null, number(archive.Bases), number(archive.Uploaded), duration(archive.Lag)]])
+      : muted('The primary reports no uploads.'));
+}
+
 function groupView(group) {
   const facts = [`${group.Available} of ${group.Expected} in-sync`, group.Level, `epoch ${group.Epoch}`, group.ID];
   const risks = primaryOf(group)?.Risks;
@@ -191,6 +211,7 @@ function groupView(group) {
     risks && el('div', { class: 'notice degraded risks' }, risks.map((r) => el('p', {}, `Risk: ${r}`))),
     card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions', 'Data'],
       group.Replicas?.map(replicaRow) ?? [])),
+    archiveCard(group),
     el('div', { class: 'columns' },
       el('div', { class: 'stack' }, rateCard(group), blockedCard(group), usersCard(group), rejectionsCard(group)),
       el('div', { class: 'stack' }, openWorkCard(group),
