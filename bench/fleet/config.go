@@ -20,6 +20,7 @@ type Config struct {
 	// Attempt is the per-attempt timeout of a Raft system's client. If it is 0, the client uses
 	// only the first server.
 	Attempt   time.Duration `json:"attempt"`
+	Archive   string        `json:"-"` // where servers with a journal upload it; empty for no archive
 	Program   string        `json:"-"` // executable of the child processes; empty for this one
 	NoBallast bool          `json:"-"` // set where memory is measured; see meter.NewBallast
 	// Restarts must be set with Program if the servers will be restarted. Older revisions do not

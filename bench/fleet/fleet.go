@@ -118,6 +118,7 @@ func (f *Fleet) startServer(i int) (*control.Child, error) {
 		args = append(args, "-tight")
 	}
 	args = appendFlag(args, "-bulk", f.cfg.Bulk)
+	args = appendFlag(args, "-archive", f.cfg.Archive)
 	args = appendFlag(args, "-turn", f.cfg.Turn)
 	return control.StartChild(f.cfg.Program, f.System.Name+" "+name, append(args, f.common...)...)
 }

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
@@ -20,6 +21,8 @@ import (
 	"github.com/understudy-rpc/understudy/bench/meter"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/journal/archive"
+	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -138,6 +141,9 @@ func (s *replicaServer) status() control.GroupStatus {
 		Executed: now.Executed, Ready: now.NotReadyReason == "",
 		Rejections: now.Rejections.Overload + now.Rejections.Share, Evictions: s.evictions(),
 		MemoryUsed: float64(now.Memory.Used()) / float64(max(1, now.Memory.Limit))}
+	if now.Archive != nil {
+		st.Archive = *now.Archive
+	}
 	if st.IsLeader {
 		st.Members = len(now.InSync)
 	}
@@ -156,6 +162,9 @@ var declarePrincipal = transport.WithPrincipal(func(ctx context.Context) string 
 	return strings.Join(md[PrincipalKey], "")
 })
 
+// ArchiveInterval is the time between two uploads to an archive. It equals the library's default.
+const ArchiveInterval = time.Second
+
 // HoldFile is the name of a file in a fleet's directory that prevents checkpoints while it exists.
 const HoldFile = "hold-checkpoints"
 
@@ -167,7 +176,19 @@ type holdableJournal struct {
 
 func openJournal(cfg serverConfig, d journal.Durability) (journal.Journal, error) {
 	j, err := disk.Open(filepath.Join(cfg.dir, cfg.group, cfg.name), d)
-	return holdableJournal{j, cfg.dir}, err
+	if err != nil || cfg.archive == "" {
+		return holdableJournal{j, cfg.dir}, err
+	}
+
+	store, err := s3.Open(cfg.archive)
+	if err != nil {
+		return nil, errors.Join(err, j.Close())
+	}
+	archived, err := archive.Wrap(holdableJournal{j, cfg.dir}, store, archive.WithInterval(ArchiveInterval))
+	if err != nil {
+		return nil, errors.Join(err, j.Close())
+	}
+	return archived, nil
 }
 
 // NewCheckpoint implements journal.Journal.
