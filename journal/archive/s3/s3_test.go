@@ -163,7 +163,7 @@ func TestMalformedSettingsNameTheRemedyAndNoSecret(t *testing.T) {
 			t.Errorf("the error has the password: %v", err)
 		}
 	}
-	for _, endpoint := range []string{"host", "host:9000", "ftp://host", "http://", "http://host/acme", "http://a:b@c"} {
+	for _, endpoint := range []string{"host", "host:9000", "ftp://host", "http://", "http://a/acme", "http://a:b@c"} {
 		t.Setenv("AWS_ENDPOINT_URL_S3", endpoint)
 		_, err := Open("s3://acme")
 		wantRemedy(t, err, "https://HOST[:PORT]")
