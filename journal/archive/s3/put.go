@@ -15,7 +15,7 @@ import (
 
 const (
 	// partSize bounds the memory of an upload. S3 allows 10,000 parts.
-	partSize = 16 << 20
+	partSize = 8 << 20
 	// abortTimeout limits the removal of a failed upload's parts, which delays a replica's stop.
 	abortTimeout = time.Second
 )

@@ -34,7 +34,7 @@ import (
 //
 // Open fails only for a malformed setting. It sends no request, so that an outage of the bucket
 // cannot prevent a replica's start. The store is safe for concurrent use. Each Put buffers at most
-// 16 MiB, and an object holds at most 156 GiB.
+// 8 MiB, and an object holds at most 78 GiB.
 func Open(location string) (archive.Store, error) {
 	path, isS3 := strings.CutPrefix(location, "s3://")
 	if !isS3 {
