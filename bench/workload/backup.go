@@ -28,6 +28,7 @@ type backupBench struct {
 	window   time.Duration
 	lagFor   time.Duration
 	baseMiB  int
+	profiles string // a directory, or empty
 
 	etcd          string
 	out, progress io.Writer
@@ -85,6 +86,7 @@ func (b *backupBench) parse(args []string) error {
 		f.IntVar(&b.rounds, "rounds", 11, "number of windows per group; 0 measures only the base")
 		f.DurationVar(&b.window, "window", 3*time.Second, "duration of a window")
 		f.DurationVar(&b.lagFor, "lag", 20*time.Second, "duration of the load under which the lag is measured")
+		f.StringVar(&b.profiles, "profiles", "", "profile one more window with the archive into this `directory`")
 		f.IntVar(&b.baseMiB, "base", 1024, "size of the large base in `MiB`; 0 omits it")
 	}, func() error {
 		return errors.Join(
@@ -145,6 +147,12 @@ func (b *backupBench) measureCalls(ctx context.Context) error {
 	fmt.Fprintf(b.out, "cpu_us_per_call=%.1f\n", stats.Median(with))
 	fmt.Fprintf(b.out, "no_backup_cpu_us_per_call=%.1f\n", stats.Median(without))
 	fmt.Fprintf(b.out, "upload_lag_p99_x_interval=%.2f\n", lagInIntervals(samples, 0.99))
+
+	if b.profiles != "" {
+		if err := archived.Profile(ctx, b.profiles, b.callers, system.ArchiveInterval, b.window); err != nil {
+			return err
+		}
+	}
 	return archived.Check(ctx)
 }
 
