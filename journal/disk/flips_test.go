@@ -79,7 +79,7 @@ func writeFixture(t *testing.T, fs vfs.FS) {
 	must(t, j.queue.flush())
 	j.Append([]byte("third"))
 	must(t, j.queue.flush())
-	must(t, j.index.file.SyncData()) // as checkLoop does within a second
+	must(t, j.index.file.SyncData()) // as the journal does within a second
 	h, corrupt, err := readAll(j)
 	must(t, errors.Join(corrupt, err))
 	if !reflect.DeepEqual(h, fixtureContents) {

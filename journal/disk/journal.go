@@ -144,7 +144,10 @@ func (j *Journal) start() {
 	j.ended = make(chan struct{})
 	j.running.Go(j.writeLoop)
 	j.running.Go(j.flushLoop)
-	j.running.Go(j.checkLoop)
+
+	// Each has its own goroutine, or a slow sync would delay the detection of a changed file.
+	j.running.Go(func() { j.repeat(j.guard.checkAll) })
+	j.running.Go(func() { j.repeat(j.index.sync) })
 }
 
 // writeLoop implements group commit: on each sync request it writes all queued entries together.
@@ -215,17 +218,15 @@ func (j *Journal) flushLoop() {
 	}
 }
 
-// checkLoop fails the journal when any of its files changes, even if the journal is idle. It also
-// syncs the durable index.
-func (j *Journal) checkLoop() {
+// repeat calls task every checkInterval, even if the journal is idle. An error fails the journal.
+func (j *Journal) repeat(task func() error) {
 	now := clock.System()
 	timer := time.NewTimer(now.UntilTick(checkInterval))
 	defer timer.Stop()
 
 	for j.await(timer) {
 		timer.Reset(now.UntilTick(checkInterval))
-		j.fail(j.guard.checkAll())
-		j.fail(j.index.sync())
+		j.fail(task())
 	}
 }
 

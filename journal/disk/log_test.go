@@ -368,3 +368,31 @@ func TestReplacedDirectoryFailsJournalBeforeItCreatesAFile(t *testing.T) {
 		}
 	}
 }
+
+// A replica whose journal has failed relies on its peers to notice the same fault within 1.25 s.
+func TestSlowIndexSyncDoesNotDelayTheFileChecks(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var hangs atomic.Bool
+		fs := errorfs.Wrap(vfs.Default, errorfs.InjectorFunc(func(op errorfs.Op) error {
+			if hangs.Load() && op.Kind == errorfs.OpFileSyncData && filepath.Base(op.Path) == durableName {
+				<-t.Context().Done()
+			}
+			return nil
+		}))
+		dir := t.TempDir()
+		j, err := open(directory{fs, dir}, Sync, 0, testSegmentSize)
+		must(t, err)
+		t.Cleanup(func() { _ = j.Close() })
+
+		hangs.Store(true)
+		resetState(t, j, "first")
+		time.Sleep(2 * checkInterval)
+
+		must(t, os.RemoveAll(filepath.Join(dir, checkpointsName)))
+		time.Sleep(checkInterval * 5 / 4)
+		if err := appendDurably(j, "unrecoverable"); err == nil {
+			t.Error("a record is durable although the checkpoint was deleted")
+		}
+	})
+}
