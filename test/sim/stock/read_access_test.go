@@ -3,6 +3,7 @@ package stock
 import (
 	"context"
 	"fmt"
+	"net"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -11,6 +12,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 
@@ -107,6 +110,34 @@ func TestInterceptorsSeeTheValuesOfHTTPMiddlewareWithANewContext(t *testing.T) {
 		}
 		register := func(s grpc.ServiceRegistrar) { registerLedger(s) }
 		_, conn, _ := serveHTTP(t, register, identify, checkThenAuthenticate(denyEve)...)
+
+		expectCookiesChecked(t, conn)
+	})
+}
+
+// peerReplacer is a stats handler that sets the peer to the client behind a proxy.
+type peerReplacer struct{}
+
+func (peerReplacer) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
+	return peer.NewContext(ctx, &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}})
+}
+
+func (peerReplacer) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+
+func (peerReplacer) HandleRPC(context.Context, stats.RPCStats) {}
+
+func (peerReplacer) HandleConn(context.Context, stats.ConnStats) {}
+
+func TestInterceptorsSeeTheValuesOfHTTPMiddlewareWithANewPeer(t *testing.T) {
+	run(t, func(t *testing.T) {
+		identify := func(next http.Handler) http.Handler {
+			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				next.ServeHTTP(w, r.WithContext(withCookie(r.Context(), r.Header["Cookie"])))
+			})
+		}
+		register := func(s grpc.ServiceRegistrar) { registerLedger(s) }
+		opts := append(checkThenAuthenticate(denyEve), grpc.StatsHandler(peerReplacer{}))
+		_, conn, _ := serveHTTP(t, register, identify, opts...)
 
 		expectCookiesChecked(t, conn)
 	})
