@@ -3,7 +3,10 @@ package understudytest_test
 import (
 	"bytes"
 	"context"
+	"crypto/hmac"
+	"crypto/sha256"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -21,10 +24,12 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/restore"
+	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -189,7 +194,10 @@ func (s *shop) scan(stream grpc.ServerStream) error {
 }
 
 // recording is the journal of a shop.
-type recording struct{ journal.Contents }
+type recording struct {
+	journal.Contents
+	skipped []string
+}
 
 // recordShop calls the given methods for apples. The action "migrate" restarts the shop with a
 // migration.
@@ -272,8 +280,17 @@ func (r recording) edit(change func(*pb.JournalRecord)) recording {
 // save writes r as a snapshot file, and returns its path.
 func (r recording) save(t *testing.T) string {
 	t.Helper()
+	writeCheckpoint := func(w io.Writer) error {
+		checkpoint, err := r.Checkpoint()
+		if err == nil {
+			_, err = io.Copy(w, io.NewSectionReader(checkpoint, 0, checkpoint.Size()))
+		}
+		return err
+	}
+
 	var file bytes.Buffer
-	if err := restore.WriteJournal(&file, r.Contents); err != nil {
+	header := &pb.SnapshotHeader{Secret: r.Owner.Secret, Skipped: r.skipped}
+	if err := archive.Write(&file, header, writeCheckpoint, r.Records); err != nil {
 		t.Fatal(err)
 	}
 	path := filepath.Join(t.TempDir(), "shop.snap")
@@ -410,6 +427,38 @@ func TestReplayFileReportsEntriesWithoutChecksums(t *testing.T) {
 			t.Errorf("got the failures %q and the logs %q with Unverified = %v", got.failures, got.logs, want)
 		}
 	}
+}
+
+func TestReplayFileSkipsWhatAnOperatorHasSkipped(t *testing.T) {
+	// A call that has crashed the primary has no checksum.
+	file := recordShop(t, "Sell", "Add").edit(func(r *pb.JournalRecord) { r.Checksums = nil })
+	const sale = 2 // the first entry opens the session
+	file.skipped = []string{file.taskID(t, sale)}
+
+	s := newShop(t)
+	steps := slices.Collect(understudytest.ReplayFile(t, file.save(t), s.register, s.options()...))
+	if status.Code(steps[sale-1].Err) != codes.Aborted || !proto.Equal(steps[sale].Reply, wrapperspb.Int64(1)) {
+		t.Errorf("got %v, want a skipped sale and then a stock of 1", steps)
+	}
+}
+
+// taskID returns the ID with which understudyctl skip names the call in an entry.
+func (r recording) taskID(t *testing.T, entry orderstate.OrderNum) (id string) {
+	t.Helper()
+	find := func(record *pb.JournalRecord) {
+		runs, _ := wire.RunsFromProto(record.GetOrder()) // a replica has written them
+		for _, sealed := range runs {
+			run, err := wire.NewSeal(r.Owner.Secret).Open(sealed)
+			if err == nil && run.First == entry {
+				mac := hmac.New(sha256.New, r.Owner.Secret)
+				fmt.Fprintf(mac, "task call %d [%d %d]", entry, run.Entries[0].First, run.Entries[0].Digest)
+				id = fmt.Sprintf("call-%d-%x", entry, mac.Sum(nil)[:4])
+			}
+		}
+	}
+	for range r.edit(find).Records {
+	}
+	return id
 }
 
 func TestReplayFileFailsWithoutALoop(t *testing.T) {

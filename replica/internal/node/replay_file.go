@@ -52,7 +52,7 @@ func (n *Node) openReplayFile(s *grpc.Server, r *io.SectionReader) (replay.File,
 		return nil, err
 	}
 
-	tracer, err := executor.NewTracer(n.app, secret, c)
+	tracer, err := executor.NewTracer(n.app, file.Header, c)
 	if err != nil {
 		return nil, err
 	}

@@ -35,15 +35,17 @@ type Tracer struct {
 	unverified bool
 }
 
-// NewTracer restores c into app, which must not be serving. The Tracer must be closed.
-func NewTracer(app *App, secret []byte, c *checkpoint.Checkpoint) (*Tracer, error) {
+// NewTracer restores c into app, which must not be serving. h is the header of its snapshot file.
+// The Tracer must be closed.
+func NewTracer(app *App, h *pb.SnapshotHeader, c *checkpoint.Checkpoint) (*Tracer, error) {
 	if conflict := schema.CheckState(c.Header.GetSchema(), app.Release()); conflict != nil {
 		return nil, errors.New(conflict.Text)
 	}
 
 	tr := &Tracer{m: New(app, budget.Unbounded())}
 	tr.m.Verify = tr.compare
-	if err := tr.restore(secret, c); err != nil {
+	tr.m.SetGuard(skipGuard{ids: h.GetSkipped()})
+	if err := tr.restore(h.GetSecret(), c); err != nil {
 		tr.Close()
 		return nil, err
 	}
@@ -51,6 +53,17 @@ func NewTracer(app *App, secret []byte, c *checkpoint.Checkpoint) (*Tracer, erro
 	tr.m.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(tr.m.Executed()) })
 	tr.m.rows.OnWrite(tr.addChange)
 	return tr, nil
+}
+
+// skipGuard skips the tasks that an operator has skipped in the original execution.
+type skipGuard struct {
+	noGuard
+	ids []string
+}
+
+// Enter implements Guard.
+func (g skipGuard) Enter(t Task) (id string, run bool) {
+	return "", len(g.ids) == 0 || !slices.Contains(g.ids, t.ID())
 }
 
 // restore restores c. Like a recovering replica, it continues without the streaming handlers that
