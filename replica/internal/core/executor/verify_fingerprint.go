@@ -43,7 +43,14 @@ func (m *Machine) fingerprint() (f *fingerprint, err error) {
 			local, _ = Marshal(st.resume.state) // ignore the error: a snapshot could not include this value either
 			local = fmt.Append(knownFields(st.resume.state, local), wire.PortableSum(local))
 		}
-		f.library = fmt.Appendln(f.library, st.openedAt, len(st.in.queue), st.out.count(), sha256.Sum256(local))
+
+		// A restore queues the request of a server stream again, and a resumed handler need not
+		// receive it. Counting it would make a replica differ only because it has joined later.
+		queued := 0
+		if st.Method.ClientStreams {
+			queued = len(st.in.queue)
+		}
+		f.library = fmt.Appendln(f.library, st.openedAt, queued, st.out.count(), sha256.Sum256(local))
 	}
 	if m.app.HasTables() {
 		f.write = m.rows.Hash()
