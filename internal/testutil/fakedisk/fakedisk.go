@@ -154,6 +154,9 @@ func (j *Journal) fail(err error) {
 	}
 }
 
+// HasCrashed reports whether the journal's process has died.
+func (j *Journal) HasCrashed() bool { return errors.Is(context.Cause(j.ctx), errCrashed) }
+
 // flushLoop makes writes durable, on request and periodically.
 func (j *Journal) flushLoop() {
 	t := time.NewTicker(flushInterval)

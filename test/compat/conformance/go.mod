@@ -8,6 +8,7 @@ tool connectrpc.com/conformance/cmd/connectconformance
 
 replace (
 	github.com/understudy-rpc/understudy => ../../..
+	github.com/understudy-rpc/understudy/journal/archive => ../../../journal/archive
 	github.com/understudy-rpc/understudy/journal/disk => ../../../journal/disk
 	github.com/understudy-rpc/understudy/test => ../..
 )

@@ -111,6 +111,7 @@ require (
 
 replace (
 	github.com/understudy-rpc/understudy => ../../..
+	github.com/understudy-rpc/understudy/journal/archive => ../../../journal/archive
 	github.com/understudy-rpc/understudy/journal/disk => ../../../journal/disk
 	github.com/understudy-rpc/understudy/test => ../..
 )

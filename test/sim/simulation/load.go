@@ -3,6 +3,7 @@ package simulation
 import (
 	"bytes"
 	"context"
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -55,7 +56,11 @@ func (s *Service) resumeWrongly(stream grpc.ServerStream) error {
 	understudy.StreamState(ctx, fault)
 	s.coverage.add(resumedWrongly, boolToInt(fault.Value != ""))
 
-	switch fault.Value {
+	kind := fault.Value
+	if s.resumesCorrectly {
+		kind = ""
+	}
+	switch kind {
 	case "returns":
 		return nil
 	case "waits":
@@ -150,56 +155,74 @@ func (r *run) acceptUnresumed(ctx context.Context) {
 
 // saveSample sets r.sample to the first snapshot that a primary saves from Loads.SampleAt on.
 func (r *run) saveSample() {
-	save := func(ctx context.Context, c pb.AdminClient) error {
-		stream, err := c.SaveSnapshot(ctx, &pb.SaveSnapshotRequest{Group: group})
-		if err != nil {
-			return err
-		}
-		var file bytes.Buffer
-		if err := archive.ReceiveChunks(&file, stream.Recv); err != nil {
-			return err
-		}
-		r.sample = file.Bytes()
-		return nil
-	}
-
 	time.Sleep(r.plan.Loads.SampleAt)
 	for r.sample == nil && r.elapsed() < r.plan.Load {
-		view := r.cluster.View()
-		if primary, ok := view.Locate(view.Primary); ok {
-			_ = r.admin(r.ctx, primary, operatorInterval, save) // the next round retries
-		}
+		r.sample, _ = r.trySaveSnapshot(r.ctx) // the next round retries
 		time.Sleep(100 * time.Millisecond)
 	}
 }
 
-// restoreSample restores r.sample, if there is one, into a fresh replica with a store and a network
-// of its own.
+// trySaveSnapshot asks the primary once for a snapshot file. It aborts no stream.
+func (r *run) trySaveSnapshot(ctx context.Context) ([]byte, error) {
+	view := r.cluster.View()
+	primary, ok := view.Locate(view.Primary)
+	if !ok {
+		return nil, errors.New("the primary is not registered")
+	}
+
+	var file bytes.Buffer
+	err := r.admin(ctx, primary, operatorInterval, func(ctx context.Context, c pb.AdminClient) error {
+		stream, err := c.SaveSnapshot(ctx, &pb.SaveSnapshotRequest{Group: r.cluster.Group()})
+		if err != nil {
+			return err
+		}
+		return archive.ReceiveChunks(&file, stream.Recv)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return file.Bytes(), nil
+}
+
+// restoreSample restores r.sample, if there is one, into a fresh replica.
 func (r *run) restoreSample(t testing.TB) error {
 	if r.sample == nil {
 		return nil
 	}
-
-	p := r.plan
-	p.Disks = journal.InMemory
-	fresh := newRun(p)
-	fresh.began = time.Now()
-	fresh.quotaLifted.Store(true)
-	opts := []understudytest.Option{understudytest.EachReplica(fresh.replicaOptions)}
-	if p.Keys != nil {
-		var functions []understudy.Declaration
-		fresh.migrations, functions = fresh.declareMigrations()
-		opts = append(opts, understudytest.Tables(append(p.tables(), functions...)...))
-	}
-	if p.LogReplay {
-		opts = append(opts, understudytest.LogReplay(maxReplayLogBytes))
-	}
-
-	fresh.cluster = understudytest.New(t, 0, fresh.register, opts...)
-	defer fresh.cluster.Kill(0)
-	if err := fresh.cluster.RestoreSnapshot(fresh.cluster.AddReplica(), r.sample)(); err != nil {
+	if err := newFreshRun(t, r.plan).restoreFile(r.sample); err != nil {
 		return err
 	}
 	r.coverage.add(sampleRestored, 1)
 	return nil
+}
+
+// newFreshRun returns a run with the service of p, and a store and a network of its own. It has no
+// replicas and no disks.
+func newFreshRun(t testing.TB, p Plan) *run {
+	p.Disks = journal.InMemory
+	fresh := newRun(p)
+	fresh.began = time.Now()
+	fresh.quotaLifted.Store(true)
+	if p.Second != nil {
+		fresh.second = newFreshRun(t, *p.Second)
+	}
+
+	opts := []understudytest.Option{understudytest.EachReplica(fresh.replicaOptions)}
+	if p.Keys != nil {
+		var functions []understudy.Declaration
+		fresh.migrations, functions = fresh.declareMigrations()
+		fresh.declared = append(p.tables(), functions...)
+		opts = append(opts, understudytest.Tables(fresh.declared...))
+	}
+	if p.LogReplay {
+		opts = append(opts, understudytest.LogReplay(maxReplayLogBytes))
+	}
+	fresh.cluster = understudytest.New(t, 0, fresh.register, opts...)
+	return fresh
+}
+
+// restoreFile creates a group from a snapshot file, and kills it. r must come from newFreshRun.
+func (r *run) restoreFile(file []byte) error {
+	defer r.cluster.Kill(0)
+	return r.cluster.RestoreSnapshot(r.cluster.AddReplica(), file)()
 }

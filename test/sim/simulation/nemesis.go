@@ -309,7 +309,9 @@ func (n *nemesis) stopAsync(i int) {
 	r := n.r.cluster.Replica(i)
 	before := n.r.cluster.View()
 	nested := n.r.nestedClient(i)
+	closeArchive := n.r.archiveCloser(i)
 	n.r.group.Go(func() {
+		defer closeArchive()
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()
 		_ = r.Stop(ctx)

@@ -86,6 +86,8 @@ type Plan struct {
 	Subscribers *Subscribers `json:",omitempty"`
 	// Loads adds a restore of a checkpoint, and stream handlers that resume wrongly.
 	Loads Loads `json:",omitzero"`
+	// Archive uploads the log to a bucket, or is nil. It requires Disks.
+	Archive *Archive `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -184,6 +186,9 @@ func (p Plan) String() string {
 		fmt.Fprintf(&b, "  subscribers %+v\n", *p.Subscribers)
 	}
 	fmt.Fprintf(&b, "  loads %+v\n", p.Loads)
+	if p.Archive != nil {
+		fmt.Fprintf(&b, "  archive %+v\n", *p.Archive)
+	}
 	if p.hasRaces() {
 		b.WriteString("  reads that race with keyed writes\n")
 	}
@@ -246,6 +251,7 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawProgress()
 	p.drawSubscribers()
 	p.drawLoads()
+	p.drawArchive()
 	return p
 }
 

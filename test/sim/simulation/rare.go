@@ -173,7 +173,7 @@ var Rare = slices.Concat([]string{
 	raised,
 	promoted,
 	promotedReplay,
-}, progressEvents, subscriberEvents)
+}, progressEvents, subscriberEvents, archiveEvents)
 
 func (c Coverage) failover(f replica.Failover) {
 	if f.SessionsAwaited > 0 {
@@ -224,7 +224,7 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 		h.c.recordOutboxFailure(r)
 	case quotaDiscarded:
 		h.c.recordDiscard(r)
-	case mismatched, negativeAccount:
+	case mismatched, negativeAccount, gapLogged:
 		h.c.add(r.Message, 1)
 	case "recovered state from journal":
 		h.c.add(recovered, 1)

@@ -71,7 +71,10 @@ func TestDecodePlanAcceptsGeneratedPlans(t *testing.T) {
 }
 
 // requiredEvents has, by file, an event that a saved plan must cover because few seeds do.
-var requiredEvents = map[string]string{"subscribers-outlive-a-restore.json": lostPositionRefused}
+var requiredEvents = map[string]string{
+	"subscribers-outlive-a-restore.json":     lostPositionRefused,
+	"archive-outlives-a-failing-bucket.json": gapLogged,
+}
 
 // TestRegressions runs the saved plans that have found bugs. README.md describes each.
 func TestRegressions(t *testing.T) {

@@ -54,6 +54,7 @@ type Record struct {
 	Trace          []TraceEvent
 	Coverage       Coverage
 	Progress       *ProgressRecord // nil unless the plan has Progress
+	Archive        *ArchiveRecord  // nil unless the plan has an Archive, and the run was completed
 	Second         *Record         // nil without a second group
 	Moves          map[string]move // second group only: timing of the first group's nested calls
 
@@ -93,6 +94,11 @@ type run struct {
 
 	migrations []*understudy.Migration // of the replicas that start from now on
 	oldRelease *replica.Replica        // the process without migrations, or nil
+
+	archive *archiveRun // nil unless the plan has an Archive, and in a further shard
+
+	declared         []understudy.Declaration // set only by newFreshRun
+	resumesCorrectly bool                     // its processes ignore Loads.WrongResume
 
 	instances           instances
 	coldStates          map[int]snapshot // the final states of cold backups, by replica index
@@ -213,6 +219,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.startWorkers(&workers, stop)
 	}
 	r.startLoads(stop)
+	if p.Archive != nil {
+		r.startArchive()
+	}
 	waiters := r.startWaiters(stop)
 	subscribers := r.startSubscribers(stop)
 	if p.hasQuota() {
@@ -281,6 +290,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.checkLayout()
 	}
 	r.awaitStreamMemory()
+	if p.Archive != nil {
+		r.finishArchive()
+	}
 	r.visitColdBackups()
 	for _, g := range r.groups {
 		g.cluster.AwaitExecuted()
@@ -359,6 +371,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	}
 	r.began = time.Now()
 	r.env = map[string]*hostEnv{}
+	if p.Archive != nil {
+		r.archive = newArchiveRun(p.Seed)
+	}
 	r.addShards()
 	for _, g := range r.groups {
 		for i := range p.Replicas {
@@ -438,6 +453,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	state := Register(r.plan, r.coverage)(s).(*Service)
 	state.migrations = r.migrations
+	state.resumesCorrectly = r.resumesCorrectly
 	first := state
 	if r.plan.LogReplay {
 		first = r.instances.add(s, state)
@@ -492,7 +508,8 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 		opts = append(opts, replica.WithPassive(replica.Warm))
 	}
 	if r.plan.Disks != journal.InMemory || r.hasDisk>>hostIndex(host)&1 == 1 {
-		opts = append(opts, replica.WithJournal(r.groupOf(host).disks[hostIndex(host)].Open()))
+		disk := r.groupOf(host).disks[hostIndex(host)]
+		opts = append(opts, replica.WithJournal(r.withArchive(host, disk.Open())))
 	}
 	return append(opts, r.releaseOptions()...)
 }
@@ -655,6 +672,9 @@ func (r *run) record(failures *failureRecorder) Record {
 	}
 	if r.progress != nil {
 		rec.Progress = &r.progress.rec
+	}
+	if r.archive != nil && len(rec.Problems) == 0 {
+		rec.Archive = r.archive.record()
 	}
 	if r.cluster != nil && len(rec.Problems) == 0 {
 		for i := range r.plan.Replicas {

@@ -52,6 +52,7 @@ func DrawSharded(seed uint64, live bool) Plan {
 	p.drawProgress()
 	p.drawSubscribers()
 	p.drawLoads()
+	p.drawArchive()
 	return p
 }
 

@@ -55,7 +55,11 @@ func runAndCheck(t *testing.T, p Plan, log io.Writer) (rec Record, found []strin
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // makes scheduling more reproducible
 	cryptotest.SetGlobalRandom(t, p.Seed)           // nonces, incarnations, the group's secret
 	synctest.Test(t, func(t *testing.T) { rec = Run(t, p, log) })
-	return rec, Check(&rec, *checkTimeout)
+	found = Check(&rec, *checkTimeout)
+	if rec.Archive != nil {
+		synctest.Test(t, func(t *testing.T) { found = append(found, CheckArchive(t, &rec)...) })
+	}
+	return rec, found
 }
 
 // seedTimeout is the real time after which a seed is considered hung, even on a loaded machine.

@@ -1,0 +1,22 @@
+//go:build mutants
+
+package main
+
+const (
+	archiveModule = "journal/archive"
+
+	failingBucket = savedPlan + "archive-outlives-a-failing-bucket"
+)
+
+func init() { patches = append(patches, archivePatches...) }
+
+// archivePatches has a mutant for each guarantee of the archive that the simulation checks.
+var archivePatches = []patch{
+	{"archive: an export has every entry up to its point", simulation, failingBucket, []edit{
+		{archiveModule + "/reader_export.go", "for _, r := range encodeRecords(",
+			`if MUTANT && s.last.entry >= x.result.Last.Entry { return }`}}},
+	{"archive: an export keeps the times of its entries", simulation, failingBucket, []edit{
+		{archiveModule + "/reader_export.go", "if e.isUnverified() {", `if MUTANT { e.Time++; e.checksum = 0 }`}}},
+	{"archive: a gap is reported", simulation, failingBucket, []edit{
+		{archiveModule + "/reader.go", "all = append(all, Timeline{", `if MUTANT { clear(hasLater) }`}}},
+}

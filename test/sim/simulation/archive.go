@@ -1,0 +1,271 @@
+package simulation
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	snapshotfile "github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/journal/archive"
+)
+
+// Archive makes the replicas upload their log to a bucket that fails. The primary saves its state
+// at some points, and CheckArchive restores the same points from the bucket.
+type Archive struct {
+	// The options of package archive.
+	Interval, BaseInterval, Retention time.Duration
+	Buffer                            int
+
+	Faults   []BucketFault
+	SampleAt []time.Duration // the shards take turns; each group is also sampled at the end
+}
+
+const (
+	smallBuffer = 32 << 10 // overflows in a short outage of the bucket
+	largeBuffer = 32 << 20
+
+	// archiveTimeout bounds the time from the last fault until the last entry can be restored.
+	archiveTimeout = time.Minute
+)
+
+// drawArchive gives each plan with disks an archive.
+func (p *Plan) drawArchive() {
+	if p.Disks == journal.InMemory {
+		return
+	}
+
+	d := newRNG(p.Seed, 7000)
+	a := &Archive{
+		Interval:     oneOf[time.Duration](d, 53, 101, 211, 503) * time.Millisecond,
+		BaseInterval: oneOf(d, 100*time.Millisecond, time.Second, time.Hour),
+		Retention:    oneOf(d, 0, 0, d.between(time.Second, 5*time.Second)),
+		Buffer:       oneOf(d, smallBuffer, largeBuffer, largeBuffer),
+		SampleAt:     []time.Duration{d.between(0, p.Load/2), d.between(p.Load/2, p.Load)},
+	}
+
+	end := p.Load
+	if p.Upgrade != nil || p.Disaster != nil { // they follow the workload
+		end += 8 * time.Second
+		a.SampleAt = append(a.SampleAt, d.between(p.Load, end))
+	}
+
+	for range d.IntN(5) {
+		f := BucketFault{
+			At: d.between(0, end), For: d.between(100*time.Millisecond, 3*time.Second),
+			Kind:     oneOf(d, bucketSlow, bucketHangs, bucketGone, bucketAmbiguous),
+			Replicas: oneOf(d, -1, -1, d.IntN(1<<p.Replicas)),
+		}
+		if len(p.Faults) > 0 && d.percent(50) { // the bucket is behind when the group fails
+			f.At = max(0, oneOf(d, p.Faults...).At-d.between(0, f.For))
+		}
+		a.Faults = append(a.Faults, f)
+	}
+	p.Archive = a
+}
+
+// ArchiveRecord is what a run with an Archive leaves for CheckArchive.
+type ArchiveRecord struct {
+	bucket *bucket
+	points []point
+}
+
+// point is a state that a primary has saved.
+type point struct {
+	group    string
+	groupID  uint64
+	entry    uint64
+	time     int64 // of the entry, in microseconds; another history has another one
+	isStable bool
+	isFinal  bool
+	file     []byte // a snapshot file without a log
+}
+
+func (p point) String() string {
+	return fmt.Sprintf("entry %d of %s (%016x)", p.entry, p.group, p.groupID)
+}
+
+// exportOptions selects p. It ignores later moves, because each shard is checked alone.
+func (p point) exportOptions() archive.ExportOptions {
+	return archive.ExportOptions{To: archive.Point{Before: p.entry + 1}, IgnoreMoves: true}
+}
+
+// isLastOf reports whether an exported file ends at p, and not in another history.
+func (p point) isLastOf(e archive.Exported) bool {
+	return e.Last.Entry == p.entry && max(0, e.Last.Time.UnixMicro()) == p.time
+}
+
+// archiveRun is the running part of an Archive. All shards share it.
+type archiveRun struct {
+	bucket *bucket
+
+	mu       sync.Mutex // guards the fields below
+	began    time.Time
+	faults   []BucketFault               // nil before the workload, and after the last fault
+	journals map[string]*archive.Journal // of each host's latest process
+	points   []point
+}
+
+func newArchiveRun(seed uint64) *archiveRun {
+	return &archiveRun{
+		bucket:   &bucket{random: newRNG(seed, 7001), objects: map[string][]byte{}},
+		journals: map[string]*archive.Journal{},
+	}
+}
+
+// setFaults replaces the faults. Their times are relative to now.
+func (a *archiveRun) setFaults(faults []BucketFault) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.began = time.Now()
+	a.faults = faults
+}
+
+// fault returns the kind of the fault that affects a replica now, or "".
+func (a *archiveRun) fault(replica int) (kind string, remaining time.Duration) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	now := time.Since(a.began)
+	for _, f := range a.faults {
+		if f.Replicas>>replica&1 == 1 && f.At <= now && now < f.At+f.For {
+			return f.Kind, f.At + f.For - now
+		}
+	}
+	return "", 0
+}
+
+func (a *archiveRun) record() *ArchiveRecord {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return &ArchiveRecord{bucket: a.bucket.clone(), points: slices.Clone(a.points)}
+}
+
+// withArchive wraps the journal of a starting process, if the run has an archive.
+func (r *run) withArchive(host string, j *fakedisk.Journal) journal.Journal {
+	if r.archive == nil {
+		return j
+	}
+
+	config := r.plan.Archive
+	store := &bucketClient{r: r, replica: hostIndex(host), hasCrashed: j.HasCrashed}
+	wrapped, err := archive.Wrap(j, store, archive.WithInterval(config.Interval), archive.WithBuffer(config.Buffer),
+		archive.WithBaseInterval(config.BaseInterval), archive.WithRetention(config.Retention))
+	if err != nil {
+		r.t.Fatalf("%s: %v", host, err)
+	}
+
+	r.archive.mu.Lock()
+	defer r.archive.mu.Unlock()
+	r.archive.journals[host] = wrapped
+	return wrapped
+}
+
+// archiveCloser returns a function that makes the last upload of replica i's current process.
+func (r *run) archiveCloser(i int) func() {
+	a := cmp.Or(r.root, r).archive
+	if a == nil {
+		return func() {}
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	j := a.journals[r.replicaHost(i)]
+	return func() { _ = j.Close() } // fails if the process has crashed
+}
+
+// startArchive starts the faults of the bucket, and the sampling.
+func (r *run) startArchive() {
+	r.archive.setFaults(r.plan.Archive.Faults)
+	for i, at := range r.plan.Archive.SampleAt {
+		r.group.Go(func() { r.samplePoint(r.groups[i%len(r.groups)], at) })
+	}
+}
+
+// samplePoint records the first state that a primary of g saves after the delay.
+func (r *run) samplePoint(g *run, delay time.Duration) {
+	for {
+		select {
+		case <-r.ctx.Done():
+			return
+		case <-time.After(delay):
+		}
+		if _, err := r.savePoint(g, false); err == nil {
+			return
+		}
+		delay = 200 * time.Millisecond
+	}
+}
+
+// savePoint records the current state of g's primary.
+func (r *run) savePoint(g *run, isFinal bool) (point, error) {
+	file, err := g.trySaveSnapshot(r.ctx)
+	if err != nil {
+		return point{}, err
+	}
+	opened, err := snapshotfile.Open(sectionOf(file))
+	if err != nil {
+		return point{}, err
+	}
+
+	h := opened.CheckpointHeader
+	p := point{group: g.cluster.Group(), groupID: opened.Header.GetGroupId(), entry: h.GetExecuted(),
+		time: h.GetLastTime(), isStable: h.GetStable() == h.GetExecuted(), isFinal: isFinal, file: file}
+	r.trace("sample %v", p)
+
+	r.archive.mu.Lock()
+	defer r.archive.mu.Unlock()
+	r.archive.points = append(r.archive.points, p)
+	return p, nil
+}
+
+func sectionOf(file []byte) *io.SectionReader {
+	return io.NewSectionReader(bytes.NewReader(file), 0, int64(len(file)))
+}
+
+// finishArchive repairs the bucket, and waits until it has the final state of each group. The
+// groups are idle, so the uploader cannot rely on further entries or checkpoints.
+func (r *run) finishArchive() {
+	r.archive.setFaults(nil)
+	for _, g := range r.groups {
+		var final point
+		r.retry("save the final state", func(context.Context) (err error) {
+			final, err = r.savePoint(g, true)
+			return err
+		})
+
+		until := r.elapsed() + archiveTimeout
+		for err := r.tryExport(final); err != nil; err = r.tryExport(final) {
+			if r.elapsed() > until {
+				r.t.Fatalf("archive: the final %v did not become restorable: %v", final, err)
+			}
+			time.Sleep(r.plan.Archive.Interval)
+		}
+	}
+}
+
+// tryExport returns an error unless the latest timeline of p's group has p.
+func (r *run) tryExport(p point) error {
+	reader := &archive.Reader{Store: r.archive.bucket}
+	all, err := reader.Timelines(r.ctx, p.group)
+	if err != nil {
+		return err
+	}
+	all = slices.DeleteFunc(all, func(t archive.Timeline) bool { return t.GroupID != p.groupID })
+	latest, err := archive.Select(all, "", archive.Point{})
+	if err != nil {
+		return err
+	}
+
+	exported, err := reader.Export(r.ctx, io.Discard, latest, p.exportOptions())
+	if err == nil && !p.isLastOf(exported) {
+		return errors.New("the latest timeline has another history")
+	}
+	return err
+}
