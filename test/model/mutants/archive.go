@@ -17,6 +17,8 @@ var archivePatches = []patch{
 			`if MUTANT && s.last.entry >= x.result.Last.Entry { return }`}}},
 	{"archive: an export keeps the times of its entries", simulation, failingBucket, []edit{
 		{archiveModule + "/reader_export.go", "if e.isUnverified() {", `if MUTANT { e.Time++; e.checksum = 0 }`}}},
+	{"archive: a failed upload is repeated", simulation, failingBucket, []edit{
+		{archiveModule + "/upload.go", `return fmt.Errorf("archive: upload: %w", err)`, `if MUTANT { return nil }`}}},
 	{"archive: a gap is reported", simulation, failingBucket, []edit{
 		{archiveModule + "/reader.go", "all = append(all, Timeline{", `if MUTANT { clear(hasLater) }`}}},
 }
