@@ -33,7 +33,8 @@ func WithBaseInterval(d time.Duration) Option { return func(c *config) { c.baseI
 
 // WithRetention makes the primary delete the objects that no restore to the last d needs. The
 // period ends at the newest entry, so nothing expires while the group is idle. Earlier timelines
-// are never deleted. The default, 0, keeps everything.
+// are never deleted. The default, 0, keeps everything. The primary must be allowed to read objects,
+// because it checks a base before it deletes the older ones.
 func WithRetention(d time.Duration) Option { return func(c *config) { c.retention = d } }
 
 // WithBuffer sets how many bytes of the newest log each replica keeps in memory, in addition to

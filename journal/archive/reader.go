@@ -120,7 +120,8 @@ func (t Timeline) describe() string {
 // name. The zero Point is in a superseded timeline only if that is named.
 //
 // Otherwise it fails with [ErrNotArchived] or [ErrAmbiguous], and lists the candidates. It does not
-// prefer the newest timeline, because a test restore may have created that.
+// prefer the newest timeline, because a test restore may have created that. A time also needs a
+// name if a group with another ID may have served then, even if that group's timelines lack it.
 func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	if err := p.check(); err != nil {
 		return Timeline{}, err
@@ -145,6 +146,11 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 		}
 	}
 
+	if name == "" && len(matches) == 1 && hasRival(all, selected, p) {
+		return Timeline{}, fmt.Errorf("archive: %w: only %s has that time, but it may not be the group that served "+
+			"then; the timelines are %s", ErrAmbiguous, selected.Name, strings.Join(known, ", "))
+	}
+
 	switch len(matches) {
 	case 0:
 		return Timeline{}, fmt.Errorf("archive: %w; the timelines are %s", ErrNotArchived, strings.Join(known, ", "))
@@ -153,6 +159,20 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	default:
 		return Timeline{}, fmt.Errorf("archive: %w: %s", ErrAmbiguous, strings.Join(matches, ", "))
 	}
+}
+
+// hasRival reports whether another group than that of t may have served at the time of p. If that
+// time has expired there, or lies in a gap, t would supply the state of a replaced group or a test.
+func hasRival(all []Timeline, t Timeline, p Point) bool {
+	if p.Time.IsZero() {
+		return false
+	}
+
+	mayHaveEnded := p.Time.After(t.Last.Time)
+	return slices.ContainsFunc(all, func(other Timeline) bool {
+		mayHaveServed := mayHaveEnded || !other.Created.After(p.Time)
+		return other.GroupID != t.GroupID && mayHaveServed
+	})
 }
 
 // Groups returns the sorted names of the groups in the archive. Each shard is a group.

@@ -260,3 +260,33 @@ func TestPointBeforeMoveIsRefused(t *testing.T) {
 		check(t, err)
 	})
 }
+
+// A replaced group or a test restore must not supply a time that the live group lacks.
+func TestSelectDoesNotFallBackToAnotherGroup(t *testing.T) {
+	t.Parallel()
+	at := func(k uint64) Position { return position{k, int64(k)}.public() }
+	all := []Timeline{
+		{Name: "other", GroupID: 1, Created: at(1).Time, First: at(1), Last: at(15)},
+		{Name: "live1", GroupID: 2, Created: at(10).Time, First: at(20), Last: at(30), Superseded: true},
+		{Name: "live2", GroupID: 2, Created: at(40).Time, First: at(40), Last: at(50)},
+	}
+	for _, c := range []struct {
+		what string
+		all  []Timeline
+		name string
+		time uint64
+		err  error
+	}{
+		{"expired, while the other group ran", all, "", 12, ErrAmbiguous},
+		{"expired", all, "", 18, ErrAmbiguous},
+		{"in a gap", all, "", 35, ErrAmbiguous},
+		{"in a deleted timeline", []Timeline{all[0], all[2]}, "", 25, ErrAmbiguous},
+		{"before the live group", all, "", 5, nil},
+		{"in a named timeline", all, "other", 35, nil},
+		{"of an idle group", all[1:], "", 60, nil},
+	} {
+		if got, err := Select(c.all, c.name, Point{Time: at(c.time).Time}); !errors.Is(err, c.err) {
+			t.Errorf("a time %s: got %q and %v, want %v", c.what, got.Name, err, c.err)
+		}
+	}
+}

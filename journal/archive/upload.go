@@ -45,7 +45,6 @@ type uploader struct {
 	starting timelineStart
 
 	baseJob, retentionJob job
-	pinned                position // of the checkpoint that baseJob holds open
 
 	err      error // of the last step
 	loggedAt time.Time

@@ -22,6 +22,9 @@ const (
 	baseRatio     = 4
 )
 
+// fullCheckInterval is how often the upload of a base checks whether the journal's disk is full.
+const fullCheckInterval = 100 * time.Millisecond
+
 var (
 	errOldCheckpoint = errors.New("archive: the timeline has no base yet; waiting for the next checkpoint")
 	errDiskFull      = errors.New("the journal's disk is full")
@@ -86,7 +89,6 @@ func (u *uploader) startBase(ctx context.Context) {
 		Base: &pb.ArchiveBase{Snapshot: header, Executed: state.stable, Sharded: c.sharded},
 	}}
 
-	u.pinned = c.at
 	upload := func(ctx context.Context) error {
 		if err := u.journal.putBase(ctx, c, m); err != nil {
 			return fmt.Errorf("archive: upload a base: %w", err)
@@ -108,6 +110,10 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 		return err
 	}
 
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	go j.cancelOnFullDisk(ctx, cancel, c)
+
 	r, w := io.Pipe()
 	defer r.Close()
 	stop := context.AfterFunc(ctx, func() { _ = w.CloseWithError(context.Cause(ctx)) }) // frees f if Put hangs
@@ -125,6 +131,28 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 		return context.Cause(ctx)
 	}
 	return err
+}
+
+// cancelOnFullDisk cancels the upload of c if the disk is full and c has been replaced, because the
+// open file still occupies the disk. The uploader's goroutine cannot do that: the store that stalls
+// the base may block it too.
+func (j *Journal) cancelOnFullDisk(ctx context.Context, cancel context.CancelCauseFunc, c summary) {
+	ticker := time.NewTicker(fullCheckInterval)
+	defer ticker.Stop()
+
+	for {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return
+		}
+
+		isReplaced := j.buffer.Load().logState().checkpoint.at != c.at
+		if isReplaced && j.Full() {
+			cancel(errDiskFull)
+			return
+		}
+	}
 }
 
 // openCheckpoint opens the journal's checkpoint, and fails unless that is still c.

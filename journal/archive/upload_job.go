@@ -65,12 +65,6 @@ func (u *uploader) superviseJobs(ctx context.Context) {
 	u.baseJob.collect(u.timeline, u.journal.config.interval)
 	u.retentionJob.collect(u.timeline, u.journal.config.interval)
 
-	// The file of a replaced checkpoint occupies the disk for as long as the upload holds it open.
-	isReplaced := u.pinned != u.buffer.logState().checkpoint.at
-	if u.baseJob.isRunning() && isReplaced && u.journal.Full() {
-		u.baseJob.cancel(errDiskFull)
-	}
-
 	if !u.role.Primary || u.timeline == nil || u.err != nil {
 		return
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 func inFakeTime(t *testing.T, f func(*testing.T)) {
@@ -237,5 +238,63 @@ func TestEachPointNeedsOneRelease(t *testing.T) {
 				t.Errorf("call %d of %v needs %v", count, e.Release, got)
 			}
 		}
+	})
+}
+
+func TestFullDiskCancelsBaseWhileSegmentHangs(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 1)
+		started := make(chan context.Context, 1)
+		w.bucket.inject(func(ctx context.Context, op, name string) error {
+			if op == "put" && strings.Contains(name, baseDir) {
+				w.bucket.inject(hang)
+				started <- ctx
+				return hang(ctx, op, name)
+			}
+			return nil
+		})
+		upload := <-started
+		w.add(1, 2*time.Second)
+
+		w.disks[0].Fill(true)
+		time.Sleep(4 * time.Second)
+		if err := context.Cause(upload); !errors.Is(err, errDiskFull) {
+			t.Errorf("the upload still holds the replaced checkpoint: %v", err)
+		}
+	})
+}
+
+func TestPassiveBackupContinuesTimeline(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 3, WithBaseInterval(5*time.Second))
+		for i, standby := range []replica.Standby{replica.Warm, replica.Cold, replica.Cold} {
+			passive := release("1")
+			passive.Options = append(passive.Options, replica.WithPassive(standby))
+			w.stop(i)
+			w.StartRelease(i, passive)
+			w.AwaitInSync(3)
+		}
+
+		// The backups replace their logs with snapshots while the entries cannot be uploaded.
+		for range 2 {
+			w.add(3, time.Second)
+			w.bucket.inject(refuse)
+			w.add(12, time.Second)
+			i := w.Primary()
+			w.kill(i)
+			w.bucket.inject(nil)
+			w.add(3, time.Second)
+			w.Start(i)
+			w.AwaitInSync(3)
+		}
+		time.Sleep(2 * time.Second)
+
+		timeline := w.timelines(1)[0]
+		w.verify(timeline, 1)
+		calls := w.calls(timeline)
+		for count := int32(0); count < w.count; count += 7 {
+			w.restore(timeline, Point{Before: calls[count].Entry}, count)
+		}
+		w.restore(timeline, Point{}, w.count)
 	})
 }
