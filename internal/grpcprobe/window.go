@@ -16,8 +16,9 @@ type Inflow struct {
 	last   uint32
 }
 
-// Inflow returns the Inflow of the connection that carries a server's RPC.
-func (p *Prober) Inflow(rpc context.Context) *Inflow {
+// receiveWindow returns the flow-control window of the connection that carries a server's RPC, or
+// nil if it cannot be found.
+func receiveWindow(rpc context.Context) *uint32 {
 	v := reflect.ValueOf(grpc.ServerTransportStreamFromContext(rpc))
 	for _, name := range []string{"st", "fc", "effectiveWindowSize"} {
 		for v.Kind() == reflect.Interface || v.Kind() == reflect.Pointer {
@@ -28,11 +29,22 @@ func (p *Prober) Inflow(rpc context.Context) *Inflow {
 		}
 	}
 	if v.Kind() != reflect.Uint32 || !v.CanAddr() {
+		return nil
+	}
+	return (*uint32)(v.Addr().UnsafePointer())
+}
+
+// OwnsConnection reports whether gRPC is known to read the connection of a server's RPC itself. It
+// returns false under ServeHTTP, where net/http does the flow control.
+func OwnsConnection(rpc context.Context) bool { return receiveWindow(rpc) != nil }
+
+// Inflow returns the Inflow of the connection that carries a server's RPC.
+func (p *Prober) Inflow(rpc context.Context) *Inflow {
+	window := receiveWindow(rpc)
+	if window == nil {
 		p.warn("ServerStream.st.fc.effectiveWindowSize", "clients may reconnect during slow uploads")
 		return new(Inflow)
 	}
-
-	window := (*uint32)(v.Addr().UnsafePointer())
 	return &Inflow{window: window, last: atomic.LoadUint32(window)}
 }
 

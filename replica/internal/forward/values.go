@@ -4,8 +4,6 @@ import (
 	"context"
 	"reflect"
 	"strings"
-
-	"google.golang.org/grpc/peer"
 )
 
 // MayHaveUserValues reports whether ctx may hold other values than those of gRPC and net/http,
@@ -21,7 +19,7 @@ func MayHaveUserValues(ctx context.Context) bool {
 		case "context.withoutCancelCtx":
 			v = concrete(v.FieldByName("c"))
 		case "context.valueCtx":
-			if !hasServerType(concrete(v.FieldByName("key"))) {
+			if !isServerKey(concrete(v.FieldByName("key"))) {
 				return true
 			}
 			v = concrete(v.FieldByName("Context"))
@@ -32,19 +30,12 @@ func MayHaveUserValues(ctx context.Context) bool {
 	return true
 }
 
-// IsFromListener reports whether gRPC has accepted the connection of p itself, so that no HTTP
-// middleware has seen its RPCs. The context cannot tell, because middleware may replace it. But
-// ServeHTTP receives the address as text, and wraps it in a type of gRPC.
-func IsFromListener(p *peer.Peer) bool {
-	return p.Addr != nil && !hasServerType(concrete(reflect.ValueOf(p.Addr)))
-}
-
-// hasServerType reports whether gRPC or net/http declares the type of v.
-func hasServerType(v reflect.Value) bool {
-	if !v.IsValid() {
+// isServerKey reports whether a context key belongs to gRPC or net/http.
+func isServerKey(key reflect.Value) bool {
+	if !key.IsValid() {
 		return false
 	}
-	pkg := v.Type().PkgPath()
+	pkg := key.Type().PkgPath()
 	return pkg == "net/http" || strings.HasPrefix(pkg+"/", "google.golang.org/grpc/")
 }
 

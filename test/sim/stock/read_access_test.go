@@ -132,7 +132,7 @@ func TestInterceptorsSeeTheValuesOfHTTPMiddlewareWithANewPeer(t *testing.T) {
 	run(t, func(t *testing.T) {
 		identify := func(next http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				next.ServeHTTP(w, r.WithContext(withCookie(r.Context(), r.Header["Cookie"])))
+				next.ServeHTTP(w, r.WithContext(withCookie(context.Background(), r.Header["Cookie"])))
 			})
 		}
 		register := func(s grpc.ServiceRegistrar) { registerLedger(s) }

@@ -123,8 +123,8 @@ func (cs *ClientStream) IsGranted(method string) bool {
 	defer cs.m.mu.Unlock()
 	at, ok := cs.Grants.grantedAt[method]
 
-	// A grant expires so that a proxy can withdraw its permission for a method. An entry replica may
-	// forward any method, and on a slow link it would only send the request twice.
+	// A grant expires so that a proxy can withdraw its permission for a method. An entry replica
+	// may forward any method, and on a slow link it would only send the request twice.
 	isCurrent := cs.nonce.IsForwarding() || cs.m.Clock()-at < wire.GrantDuration
 	return ok && isCurrent
 }
