@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -28,7 +29,8 @@ func newSnapshotRestore(flags *globalFlags) *cobra.Command {
 		Short: "Re-create a group from a snapshot file or a journal directory",
 		Long: `restore verifies a snapshot file, or the journal directory of a stopped replica, and sends it to a
 replica, which creates a new group from it. It never replaces a running group or a journal. If FILE
-is -, it reads the snapshot from the standard input.
+is -, it reads the snapshot from the standard input. To restore from an archive, first write a file
+with snapshot save --from ARCHIVE.
 
 In a new cluster, run restore first and then start the replicas. The command reserves the group's
 name, so that they do not create an empty group. That requires write access to etcd.
@@ -62,14 +64,18 @@ replica is quarantined, restart it with the right release, or complete the resto
 
 // restoreSource is a verified snapshot file or journal.
 type restoreSource struct {
-	group    string
-	protocol uint32
-	size     int64                 // in bytes, or -1 if unknown
-	write    func(io.Writer) error // writes the snapshot file
+	group     string
+	protocol  uint32
+	lastEntry uint64
+	size      int64                 // in bytes, or -1 if unknown
+	write     func(io.Writer) error // writes the snapshot file
 }
 
 // withSource verifies the file or directory at path, and calls use.
 func withSource(path string, stdin io.Reader, use func(restoreSource) error) error {
+	if strings.Contains(path, "://") {
+		return usageError{fmt.Errorf("restore needs a file; write one with snapshot save --from %s", path)}
+	}
 	if stat, err := os.Stat(path); err == nil && stat.IsDir() && path != stdio {
 		return disk.Inspect(path, func(c journal.Contents, durability string) error {
 			if err := restore.CheckJournal(c); err != nil {
@@ -79,7 +85,7 @@ func withSource(path string, stdin io.Reader, use func(restoreSource) error) err
 			if err := d.read(c, durability); err != nil {
 				return err
 			}
-			return use(restoreSource{c.Owner.Service, d.Protocol, -1,
+			return use(restoreSource{c.Owner.Service, d.Protocol, d.LastEntry, -1,
 				func(w io.Writer) error { return restore.WriteJournal(w, c) }})
 		})
 	}
@@ -87,7 +93,7 @@ func withSource(path string, stdin io.Reader, use func(restoreSource) error) err
 		if info.restoreErr != nil { // refuse it before the group's name is reserved
 			return info.restoreErr
 		}
-		return use(restoreSource{info.Group, info.Protocol, info.Bytes, func(w io.Writer) error {
+		return use(restoreSource{info.Group, info.Protocol, info.LastEntry, info.Bytes, func(w io.Writer) error {
 			_, err := io.Copy(w, f)
 			return err
 		}})
@@ -122,18 +128,46 @@ func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 		return err
 	}
 	return r.mutate(ctx, to, func(c pb.AdminClient) error {
+		stopProgress := func() {}
 		id, err := restore.Upload(ctx, c, r.name, r.replaces, func(w io.Writer) error {
 			if err := r.send(w, source); err != nil {
 				return err
 			}
 			fmt.Fprintf(r.progress, "waiting for %s to restore the state; its log reports any delay\n", to.Name)
+			stopProgress = r.startProgress(ctx, to, source.lastEntry)
 			return nil
 		})
+		stopProgress()
 		if err == nil {
 			fmt.Fprintf(r.out, "%s is the primary of the restored group %x\n", to.Name, id)
 		}
 		return err
 	})
+}
+
+// startProgress periodically prints how much of the source's log p has executed. It prints nothing
+// after stop has returned.
+func (r *restorer) startProgress(ctx context.Context, p election.Replica, lastEntry uint64) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var polling sync.WaitGroup
+	polling.Go(func() {
+		for {
+			select {
+			case <-time.After(progressInterval):
+			case <-ctx.Done():
+				return
+			}
+
+			executed := r.probe(ctx, p).GetExecuted()
+			if executed > 0 && executed <= lastEntry {
+				fmt.Fprintf(r.progress, "%s has executed entry %d of %d\n", p.Name, executed, lastEntry)
+			}
+		}
+	})
+	return func() {
+		cancel()
+		polling.Wait()
+	}
 }
 
 // send writes the snapshot file to w, and shows the progress.

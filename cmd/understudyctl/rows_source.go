@@ -237,7 +237,8 @@ func loadRows(r *io.SectionReader) (*tables.DB, *pb.CheckpointHeader, error) {
 		if err != nil {
 			return nil, nil, err
 		}
-		return nil, nil, errors.New("the snapshot has log entries, which only the service can execute")
+		return nil, nil, errors.New("the snapshot has log entries, which only the service can execute; " +
+			"restore it, or replay it with understudytest.ReplayFile")
 	}
 	c, err := checkpoint.Open(a.Checkpoint, a.Checkpoint.Size())
 	if err != nil {

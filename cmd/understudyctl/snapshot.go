@@ -14,6 +14,7 @@ import (
 
 	"github.com/schollz/progressbar/v3"
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/archive"
@@ -35,60 +36,97 @@ func newSnapshot(flags *globalFlags) *cobra.Command {
 }
 
 func newSnapshotSave(flags *globalFlags) *cobra.Command {
-	var from string
-	req := new(pb.SaveSnapshotRequest)
+	s := &saver{flags: flags}
 	cmd := &cobra.Command{
 		Use:   "save GROUP FILE",
-		Short: "Save the state of a running group to a file",
+		Short: "Save the state of a running group, or a past state from an archive, to a file",
 		Long: `save copies the primary's state while the group serves. The snapshot includes every call that was
-acknowledged before the command started. FILE is replaced only by a complete, verified snapshot.
-It contains the service's data and the group's secret, unencrypted.
+acknowledged before the command started. That requires an operator certificate: see --tls.
 
-If FILE is -, the snapshot is verified in the temporary directory and then written to standard output.
+With --from ARCHIVE, it saves a past state instead: the latest one, or the one that --before,
+--through or --at selects. The file has a checkpoint and the entries after it, which snapshot restore
+or understudytest.ReplayFile executes. The command names the release that a restore needs. If several
+timelines have the point, it requires --timeline.
 
---timeout defaults to one hour. This command requires an operator certificate: see --tls.`,
-		Example: `  understudyctl snapshot save greeter greeter.snap`,
-		Args:    usage(cobra.ExactArgs(2)),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			req.Group = args[0]
-			path := args[1]
-			summary := cmd.OutOrStdout()
-			if path == stdio {
-				if isTerminal(cmd.OutOrStdout()) {
-					return usageError{errors.New("a snapshot is binary; redirect the standard output")}
-				}
-				dir, err := os.MkdirTemp("", "understudy-snapshot-")
-				if err != nil {
-					return err
-				}
-				defer os.RemoveAll(dir)
-				path = filepath.Join(dir, "snapshot")
-				summary = cmd.ErrOrStderr()
-			}
-			return flags.withTransfer(cmd, args[0], func(ctx context.Context, g *group) error {
-				bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
-				info, err := g.saveSnapshot(ctx, from, req, path, bar)
-				_ = bar.Close()
-				if err != nil {
-					return err
-				}
-				if args[1] == stdio {
-					if err := copyFile(cmd.OutOrStdout(), path); err != nil {
-						return err
-					}
-				}
-				if info.IsShard {
-					fmt.Fprintln(cmd.ErrOrStderr(), "this is one shard of a service; shards save backs up all of them")
-				}
-				return (&printer{output: "table"}).write(summary, info, "")
-			})
-		},
+` + timeHelp + "\n\n" + archiveHelp + `
+
+FILE is replaced only by a complete, verified snapshot. It contains the service's data and the
+group's secret, unencrypted. If FILE is -, the snapshot is verified in the temporary directory and
+then written to standard output. --timeout defaults to one hour.`,
+		Example: `  understudyctl snapshot save greeter greeter.snap
+  understudyctl snapshot save bank good.snap --from s3://acme/prod --before 21128
+  understudyctl snapshot save bank yesterday.snap --from s3://acme/prod --since 48h --at 24h`,
+		Args: usage(cobra.ExactArgs(2)),
+		RunE: func(cmd *cobra.Command, args []string) error { return s.run(cmd, args[0], args[1]) },
 	}
-	cmd.Flags().StringVar(&from, "from", "",
-		"peer `address` of the primary while etcd is down, or of a replica whose journal has failed")
-	cmd.Flags().BoolVar(&req.AbortStreams, "abort-streams", false,
+	cmd.Flags().StringVar(&s.from, "from", "", "the `source`: an archive, or the peer address of the primary "+
+		"while etcd is down, or of a replica whose journal has failed")
+	cmd.Flags().BoolVar(&s.abortStreams, "abort-streams", false,
 		"abort streams that block the snapshot for 10 s, instead of failing")
+	s.exporter.register(cmd)
 	return cmd
+}
+
+// saver holds the flags of snapshot save.
+type saver struct {
+	flags        *globalFlags
+	from         string
+	abortStreams bool
+	exporter     exporter
+}
+
+func (s *saver) run(cmd *cobra.Command, name, file string) error {
+	path := file
+	summary := cmd.OutOrStdout()
+	if file == stdio {
+		if isTerminal(cmd.OutOrStdout()) {
+			return usageError{errors.New("a snapshot is binary; redirect the standard output")}
+		}
+		dir, err := os.MkdirTemp("", "understudy-snapshot-")
+		if err != nil {
+			return err
+		}
+		defer os.RemoveAll(dir)
+		path = filepath.Join(dir, "snapshot")
+		summary = cmd.ErrOrStderr()
+	}
+
+	info, err := s.save(cmd, name, path)
+	if err != nil {
+		return err
+	}
+
+	if file == stdio {
+		if err := copyFile(cmd.OutOrStdout(), path); err != nil {
+			return err
+		}
+	}
+	return (&printer{output: "table"}).write(summary, info, "")
+}
+
+// save writes a verified snapshot of the named group to path.
+func (s *saver) save(cmd *cobra.Command, name, path string) (info *snapshotInfo, err error) {
+	isAddress := strings.Contains(s.from, ":") && !isArchive(s.from)
+	if s.from != "" && !isAddress {
+		return s.exporter.export(cmd, name, s.from, path)
+	}
+
+	// To ignore --before would save the damaged state in a file that the operator takes for good.
+	if changed := changedFlags(cmd, exportFlags...); len(changed) > 0 {
+		return nil, usageError{fmt.Errorf("%s requires --from with the location of an archive", changed[0])}
+	}
+
+	err = s.flags.withTransfer(cmd, name, func(ctx context.Context, g *group) (err error) {
+		bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
+		defer bar.Close()
+		req := &pb.SaveSnapshotRequest{Group: name, AbortStreams: s.abortStreams}
+		info, err = g.saveSnapshot(ctx, s.from, req, path, bar)
+		return err
+	})
+	if err == nil && info.IsShard {
+		fmt.Fprintln(cmd.ErrOrStderr(), "this is one shard of a service; shards save backs up all of them")
+	}
+	return info, err
 }
 
 // saveSnapshot writes a verified snapshot to path, and a copy to progress.
@@ -111,14 +149,26 @@ func (g *group) saveSnapshot(
 
 func newSnapshotStatus() *cobra.Command {
 	p := &printer{}
+	a := &archiveFlags{}
 	cmd := &cobra.Command{
-		Use:     "status FILE",
-		Short:   "Verify and summarize a snapshot file; - is the standard input",
-		Example: `  understudyctl snapshot status greeter.snap --output json`,
-		Args:    usage(cobra.ExactArgs(1)),
+		Use:   "status FILE|ARCHIVE",
+		Short: "Verify and summarize a snapshot file or an archive",
+		Long: `status verifies a snapshot file, or the standard input if FILE is -.
+
+Given an archive, it downloads and verifies every object. It prints the restorable ranges of each
+timeline, with their releases. If objects are damaged or missing, it names them and exits with code 1.
+--timeout defaults to one hour.
+
+` + archiveHelp,
+		Example: `  understudyctl snapshot status greeter.snap --output json
+  understudyctl snapshot status s3://acme/prod --identity key.txt`,
+		Args: usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := p.check(); err != nil {
 				return err
+			}
+			if isArchive(args[0]) {
+				return a.verify(cmd, args[0], p)
 			}
 			return withSnapshotFile(args[0], cmd.InOrStdin(), func(_ *os.File, info *snapshotInfo) error {
 				return p.write(cmd.OutOrStdout(), info, "  ")
@@ -126,6 +176,7 @@ func newSnapshotStatus() *cobra.Command {
 		},
 	}
 	p.register(cmd)
+	a.register(cmd)
 	return cmd
 }
 
@@ -262,7 +313,8 @@ type snapshotInfo struct {
 	Bytes       int64
 	Checksum    string // SHA-256 of the file without its last 32 bytes
 
-	restoreErr error // why this build cannot restore the file, or nil
+	restoreErr error      // why this build cannot restore the file, or nil
+	origin     [][]string // further rows of the table, for a file that was just saved from an archive
 }
 
 // readSnapshotInfo verifies all of f.
@@ -276,17 +328,54 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 		return nil, fmt.Errorf("%s: %w", f.Name(), err)
 	}
 	h := a.Header
-	return &snapshotInfo{
+	info := &snapshotInfo{
 		Group: h.GetGroup(), ID: fmt.Sprintf("%x", h.GetGroupId()), Versions: h.GetVersions(),
 		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(), restoreErr: a.CheckRestorable(),
 		LastEntry:   a.CheckpointHeader.GetExecuted(),
 		ParkedTurns: len(a.CheckpointHeader.GetParkedTurns()),
 		IsShard:     a.CheckpointHeader.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),
-	}, nil
+	}
+	if err := info.readLog(a); err != nil {
+		return nil, fmt.Errorf("%s: %w", f.Name(), err)
+	}
+	return info, nil
+}
+
+// readLog updates s with the entries that follow the file's checkpoint.
+func (s *snapshotInfo) readLog(a *archive.Archive) error {
+	for record, err := range a.Records {
+		if err != nil {
+			return err
+		}
+		var rec pb.JournalRecord
+		if err := proto.Unmarshal(record, &rec); err != nil {
+			return fmt.Errorf("decode journal record: %w", err)
+		}
+
+		for _, r := range rec.GetOrder() {
+			s.LastEntry = max(s.LastEntry, r.GetFirst()+uint64(r.GetCount())-1)
+		}
+		// The group may have become a shard after the checkpoint.
+		for _, m := range rec.GetMessages() {
+			if m.GetIsCommand() && len(changedSlots(m.GetMessage())) > 0 {
+				s.IsShard = true
+			}
+		}
+	}
+	return nil
+}
+
+// changedSlots returns the records of slots that an encoded pb.Command sets, if any.
+func changedSlots(message []byte) []*pb.Slot {
+	var command pb.Command
+	if proto.Unmarshal(message, &command) != nil {
+		return nil
+	}
+	return command.GetShard().GetSlots()
 }
 
 func (s *snapshotInfo) table(b *strings.Builder) {
-	align(b, [][]string{
+	rows := [][]string{
 		{"group", fmt.Sprintf("%s (%s)", s.Group, s.ID)},
 		{"version", cmp.Or(versionOf(s.Versions), "-")},
 		{"saved at", s.SavedAt.Format(time.RFC3339)},
@@ -294,5 +383,6 @@ func (s *snapshotInfo) table(b *strings.Builder) {
 		{"parked turns", fmt.Sprint(s.ParkedTurns)},
 		{"bytes", fmt.Sprint(s.Bytes)},
 		{"checksum", s.Checksum},
-	})
+	}
+	align(b, append(rows, s.origin...))
 }

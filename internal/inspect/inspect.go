@@ -96,12 +96,17 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 	return resp, nil
 }
 
+// HasName reports whether name is a method's full name, or that without its package or service.
+func HasName(full, name string) bool {
+	return full == name || strings.HasSuffix(full, "/"+name) || strings.HasSuffix(full, "."+name)
+}
+
 // MatchMethod returns the one full name among all that equals name or ends with it. Otherwise it
 // fails with NotFound.
 func MatchMethod(all []string, name string) (string, error) {
 	var matches []string
 	for _, full := range all {
-		if full == name || strings.HasSuffix(full, "/"+name) || strings.HasSuffix(full, "."+name) {
+		if HasName(full, name) {
 			matches = append(matches, full)
 		}
 	}

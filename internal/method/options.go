@@ -86,6 +86,13 @@ func ResolveUnaryKey(fullMethod string, key []string) (*Options, error) {
 	return o, o.resolveKey(descriptor(fullMethod), nil)
 }
 
+// ResolveDescribedKey is like ResolveUnaryKey for any method that desc describes, which need not be
+// linked into the program.
+func ResolveDescribedKey(desc protoreflect.MethodDescriptor, key []string) (*Options, error) {
+	o := &Options{ReadOnly: true, Key: slices.Clone(key)} // a read-only method may have any keys
+	return o, o.resolveKey(desc, &grpc.StreamDesc{ClientStreams: desc.IsStreamingClient()})
+}
+
 func (d Declarations) allPrimaryOnly(fullMethod string, desc protoreflect.MethodDescriptor) bool {
 	service, _, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
 	return d[service].PrimaryOnly ||

@@ -1,0 +1,261 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/understudy-rpc/understudy/internal/inspect"
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/journal/archive"
+)
+
+func newLog() *cobra.Command {
+	l := new(logRun)
+	cmd := &cobra.Command{
+		Use:   "log GROUP ARCHIVE",
+		Short: "List the past calls in an archive",
+		Long: `log lists a group's calls with their requests, and the timers that fired, oldest first. It includes
+calls whose handlers returned an error, but no read-only calls. It needs no .proto files. JSON has one
+line per entry. Pass an entry's number to snapshot save, to replay the call or to return to before it.
+
+It lists each timeline in turn; a restore starts a new one, which reuses entry numbers. It reports
+damaged or missing objects, continues after them, and then exits with code 1.
+
+` + timeHelp + "\n\n" + archiveHelp,
+		Example: `  understudyctl log bank s3://acme/prod --since 14:00 --method Close --key ada --principal ops
+  understudyctl log bank /mnt/archive --since 2h --output json | jq 'select(.request.to == "eve")'`,
+		Args: usage(cobra.ExactArgs(2)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := l.printer.check(); err != nil {
+				return err
+			}
+			if !l.until.IsZero() && l.since.After(l.until.Time) {
+				return usageError{errors.New("--since is later than --until")}
+			}
+
+			l.filter.key = string(parseKey(l.filter.key))
+			l.out = cmd.OutOrStdout()
+			l.errOut = cmd.ErrOrStderr()
+			return l.archive.withReader(cmd, args[1], func(ctx context.Context, r *archive.Reader) error {
+				return l.run(ctx, r, args[0])
+			})
+		},
+	}
+	l.archive.register(cmd)
+	l.printer.register(cmd)
+	f := cmd.Flags()
+	f.Var(&l.since, "since", "omit the entries before this time")
+	f.Var(&l.until, "until", "omit the entries after this time")
+	f.StringVar(&l.filter.method, "method", "", "only the calls of the method or the timer with this `name`")
+	f.StringVar(&l.filter.key, "key", "", "only the calls with this `key`, or with a key above or below it")
+	f.StringVar(&l.filter.principal, "principal", "", "only the calls of the principal with this `name`")
+	f.BoolVar(&l.filter.all, "all", false, "include the library's own entries, such as the results of side effects")
+	f.BoolVar(&l.showMetadata, "metadata", false, "show the logged metadata, which may contain credentials")
+	return cmd
+}
+
+// logFilter selects entries. An empty field allows any value.
+type logFilter struct {
+	method, key, principal string
+	all                    bool // include the entries that are neither calls nor timers
+}
+
+// A logMatch is the result of applying a logFilter to an entry.
+type logMatch int
+
+const (
+	logSelected logMatch = iota
+	logRejected
+	logKeyless // only the key does not match, and the call has none
+	logUnknown // the entry belongs to a stream whose opening, with the filtered fields, was not read
+)
+
+func (f logFilter) match(e *logEntry) logMatch {
+	overlaps := func(key string) bool { return slot.Covers(key, f.key) || slot.Covers(f.key, key) }
+	isFiltered := f.method != "" || f.key != "" || f.principal != ""
+	switch {
+	case e.isInternal && !f.all:
+		return logRejected
+	case e.lacksOpening && isFiltered:
+		return logUnknown
+	case f.method != "" && !inspect.HasName(e.Method, f.method):
+		return logRejected
+	case f.principal != "" && e.Principal != f.principal:
+		return logRejected
+	case f.key == "" || slices.ContainsFunc(e.keys, overlaps):
+		return logSelected
+	case len(e.keys) == 0 && !e.isInternal:
+		return logKeyless
+	}
+	return logRejected
+}
+
+// logRun is one run of the log command.
+type logRun struct {
+	archive      archiveFlags
+	printer      printer
+	since, until timeFlag
+	filter       logFilter
+	showMetadata bool
+	out, errOut  io.Writer
+
+	counts       map[logMatch]int
+	isIncomplete bool   // an object was damaged or missing
+	heading      string // the timeline of the last row of the table
+	widths       [5]int // the widest value so far in each column but the last
+}
+
+var errLogIncomplete = errors.New("the list is incomplete, because the archive has damaged or missing objects")
+
+func (l *logRun) run(ctx context.Context, r *archive.Reader, group string) error {
+	timelines, err := l.archive.timelines(ctx, r, group)
+	if err != nil {
+		return err
+	}
+
+	l.counts = map[logMatch]int{}
+	for i, t := range timelines {
+		if err := l.listTimeline(ctx, r, t); err != nil {
+			return err
+		}
+		if l.overlapsGap(t, timelines[i+1:]) {
+			fmt.Fprintln(l.errOut, describeGap(t))
+		}
+	}
+
+	l.printOmissions(timelines)
+	if l.isIncomplete {
+		return errLogIncomplete
+	}
+	return nil
+}
+
+// overlapsGap reports whether a gap follows t that may have calls between --since and --until.
+func (l *logRun) overlapsGap(t archive.Timeline, later []archive.Timeline) bool {
+	startsLater := !l.until.IsZero() && t.Last.Time.After(l.until.Time)
+	endsEarlier := slices.ContainsFunc(later, func(next archive.Timeline) bool {
+		return next.GroupID == t.GroupID && next.First.Time.Before(l.since.Time)
+	})
+	return t.Superseded && !startsLater && !endsEarlier
+}
+
+func (l *logRun) listTimeline(ctx context.Context, r *archive.Reader, t archive.Timeline) error {
+	descriptors, err := r.Descriptors(ctx, t)
+	if err := l.reportDamage(err); err != nil {
+		return err
+	}
+	decoder := newLogDecoder(descriptors)
+
+	for archived, err := range r.Entries(ctx, t, l.since.Time, l.until.Time) {
+		if err != nil {
+			if err := l.reportDamage(err); err != nil {
+				return err
+			}
+			continue
+		}
+
+		e := decoder.describe(archived)
+		match := l.filter.match(e)
+		l.counts[match]++
+		if match != logSelected {
+			continue
+		}
+
+		e.Timeline = t.Name
+		if l.showMetadata {
+			e.Metadata = printableMetadata(archived.Metadata)
+		}
+		e.decodeRequest(archived.Message)
+		if err := l.print(e); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// reportDamage prints err if the command can continue after it, and otherwise returns it.
+func (l *logRun) reportDamage(err error) error {
+	if !isDamage(err) {
+		return err
+	}
+	l.isIncomplete = true
+	fmt.Fprintln(l.errOut, oneLine(err.Error()))
+	return nil
+}
+
+// printOmissions explains why the call that the operator looks for may not be in the list.
+func (l *logRun) printOmissions(timelines []archive.Timeline) {
+	if n := l.counts[logKeyless]; n > 0 {
+		fmt.Fprintf(l.errOut, "omitted %d calls without a key, which may write any row; omit --key to list them\n", n)
+	}
+	if n := l.counts[logUnknown]; n > 0 {
+		fmt.Fprintf(l.errOut, "omitted %d messages of streams that opened earlier; pass an earlier --since\n", n)
+	}
+	if l.counts[logSelected] > 0 {
+		return
+	}
+
+	fmt.Fprintln(l.errOut, "no call matches")
+	for _, t := range timelines {
+		fmt.Fprintf(l.errOut, "timeline %s starts after %s, and ends with %s\n",
+			t.Name, describePosition(t.First), describePosition(t.Last))
+	}
+}
+
+func (l *logRun) print(e *logEntry) error {
+	if l.printer.output == "json" {
+		return printJSON(l.out, e)
+	}
+
+	// The log may not fit in memory, so a column widens when a row needs it.
+	heading := []string{"ENTRY", "TIME", "METHOD", "KEYS", "PRINCIPAL", "REQUEST"}
+	cells := e.cells()
+	for i := range l.widths {
+		const maxWidth = 40 // one call with many keys must not widen all later rows
+		l.widths[i] = max(l.widths[i], len(heading[i]), min(len(cells[i]), maxWidth))
+	}
+
+	text := l.formatRow(cells)
+	if l.heading != e.Timeline {
+		l.heading = e.Timeline
+		text = "timeline " + e.Timeline + "\n" + l.formatRow(heading) + text
+	}
+	_, err := io.WriteString(l.out, text)
+	return err
+}
+
+func (l *logRun) formatRow(cells []string) string {
+	var b strings.Builder
+	for i, width := range l.widths {
+		fmt.Fprintf(&b, "%-*s  ", width, cells[i])
+	}
+	b.WriteString(cells[len(l.widths)])
+	return oneLine(b.String()) + "\n" // callers choose the keys and the requests
+}
+
+// cells returns e as a row of the table.
+func (e *logEntry) cells() []string {
+	name := e.Method[strings.LastIndexAny(e.Method, "/.")+1:]
+	if e.Kind != logKindCall {
+		name = strings.TrimSpace(name + " (" + e.Kind + ")")
+	}
+
+	request := cmp.Or(string(e.Request), "-")
+	if e.Error != "" {
+		request = base64.StdEncoding.EncodeToString(e.RequestBase64) + " (" + e.Error + ")"
+	}
+	if len(e.Metadata) > 0 {
+		request += fmt.Sprintf("  %q", e.Metadata)
+	}
+
+	keys := strings.Join(e.keys, ",")
+	return []string{fmt.Sprint(e.Entry), e.Time, name, cmp.Or(keys, "-"), cmp.Or(e.Principal, "-"), request}
+}
