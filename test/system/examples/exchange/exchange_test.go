@@ -98,3 +98,19 @@ func TestCheckerFindsLostAndCreatedMoney(t *testing.T) {
 		}
 	}
 }
+
+func TestDisasterHasAStepForEachCommandOfTheRunbook(t *testing.T) {
+	if _, err := readRunbook(); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestCheckerFindsMissingChangedAndLaterRows(t *testing.T) {
+	want := dump{{"t", "same"}: "1", {"t", "changed"}: "1", {"t", "missing"}: "1"}
+	got := dump{{"t", "same"}: "1", {"t", "changed"}: "2", {"t", "later"}: "1"}
+	var v demo.Verdict
+	verifyDump("a", got, want, &v)
+	if v.Lost != 2 || v.Duplicated != 1 {
+		t.Errorf("got %+v, want 2 lost and 1 duplicated", v)
+	}
+}

@@ -56,18 +56,27 @@ func (l *load) Start() {
 	l.stopSubscribers = cancel
 	l.startSubscribers(ctx)
 	for i := range l.traders {
-		account := fmt.Sprint("trader", i)
-		l.observed.Accounts = append(l.observed.Accounts, account)
-		l.trading.Go(func() { l.runTrader(account) })
+		l.startTrader(fmt.Sprint("trader", i))
 	}
+}
+
+func (l *load) startTrader(account string) {
+	l.observed.Accounts = append(l.observed.Accounts, account)
+	l.trading.Go(func() { l.runTrader(account) })
+}
+
+// stopTraders waits for the traders' last calls, and sorts their trades. Others may then start.
+func (l *load) stopTraders() {
+	l.stopping.Store(true)
+	l.trading.Wait()
+	l.stopping.Store(false)
+	l.observed.sortTrades()
 }
 
 // Stop implements demo.Load. It checks the feeds, which are too large for the parent process.
 func (l *load) Stop() any {
-	l.stopping.Store(true)
-	l.trading.Wait()
+	l.stopTraders()
 	o := &l.observed
-	o.sortTrades()
 	lagErr := process.Poll(context.Background(), catchUpTimeout, l.checkCaughtUp)
 	l.stopSubscribers()
 	l.subscribing.Wait()

@@ -1,11 +1,14 @@
 // Command exchange is the suite of examples/exchange. It kills primaries under traders and
 // subscribers, and then audits the feeds and the balances. ../README.md lists the checks.
+//
+// With the arguments "disaster DIR" it runs the suite of disaster.suite.sh instead.
 package main
 
 import (
 	"context"
 	"flag"
 	"fmt"
+	"os"
 	"strings"
 
 	"google.golang.org/grpc"
@@ -40,7 +43,20 @@ var suite = driver.Suite{
 	Prepare: prepare,
 }
 
-func main() { suite.Main() }
+func main() {
+	if len(os.Args) != 3 || os.Args[1] != "disaster" {
+		suite.Main()
+		return
+	}
+
+	ok, err := runDisaster(os.Args[2])
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+	}
+	if !ok || err != nil {
+		os.Exit(1)
+	}
+}
 
 // prepare gives each replica an address that survives its restarts, because a stock client does not
 // read etcd.

@@ -1,0 +1,146 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/server/client"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/s3proc"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+const (
+	archiveURL   = "s3://" + s3proc.Bucket + "/prod"
+	awaitTimeout = time.Minute
+)
+
+var replicaNames = []string{"a", "b", "c"}
+
+// A site is what a disaster destroys: etcd, the replicas and their disks. It runs the programs
+// exchange and understudyctl from the PATH.
+type site struct {
+	dir      string
+	addrs    map[string]string // of "etcd", and of each replica's client port
+	etcd     *etcdnode.Node    // nil while it is destroyed
+	replicas map[string]*process.Process
+}
+
+func newSite(dir string) (s *site, err error) {
+	s = &site{dir: dir, addrs: map[string]string{}, replicas: map[string]*process.Process{}}
+	for _, name := range append([]string{"etcd"}, replicaNames...) {
+		if s.addrs[name], err = process.FreeAddr(); err != nil {
+			return nil, err
+		}
+	}
+	return s, os.Setenv("UNDERSTUDY_ETCD", s.addrs["etcd"])
+}
+
+func (s *site) startEtcd(ctx context.Context) (err error) {
+	s.etcd, err = etcdnode.Start(ctx, etcdnode.Config{Listen: s.addrs["etcd"], Dir: filepath.Join(s.dir, "etcd")})
+	return err
+}
+
+func (s *site) startReplicas(names ...string) error {
+	for _, name := range names {
+		p, err := process.Start(process.Spec{Name: name, Program: "exchange", Args: []string{
+			"-name", name, "-insecure", "-listen", s.addrs[name], "-peers", "127.0.0.1:0", "-monitoring", "off",
+			"-journal", filepath.Join(s.dir, "journals", name), "-archive", archiveURL,
+		}})
+		if err != nil {
+			return err
+		}
+		s.replicas[name] = p
+	}
+	return nil
+}
+
+// destroyReplicas kills all replicas at once, and deletes their disks.
+func (s *site) destroyReplicas() error {
+	for _, p := range s.replicas {
+		p.Kill()
+	}
+	for _, p := range s.replicas {
+		<-p.Done
+	}
+	return os.RemoveAll(filepath.Join(s.dir, "journals"))
+}
+
+// destroy ends every process, and deletes every disk.
+func (s *site) destroy() error {
+	err := s.destroyReplicas()
+	if s.etcd != nil {
+		err = errors.Join(err, s.etcd.Stop())
+		s.etcd = nil
+	}
+	return errors.Join(err, os.RemoveAll(s.dir))
+}
+
+// killPrimary kills and restarts the primary, and waits until it has rejoined.
+func (s *site) killPrimary(ctx context.Context) error {
+	st, err := awaitHealthy(ctx)
+	if err != nil {
+		return err
+	}
+
+	fmt.Println("killing the primary", st.Primary)
+	s.replicas[st.Primary].KillAndWait()
+	if err := s.startReplicas(st.Primary); err != nil {
+		return err
+	}
+	_, err = awaitHealthy(ctx)
+	return err
+}
+
+func (s *site) dial() (*grpc.ClientConn, error) {
+	config := client.Config{Etcd: s.addrs["etcd"], Insecure: true}
+	return config.Dial("exchange", client.WithTransportOptions(transport.WithLogger(demo.Logger(os.Stderr, false))))
+}
+
+// groupStatus is a part of the output of understudyctl status.
+type groupStatus struct{ ID, Primary string }
+
+func awaitHealthy(ctx context.Context) (st groupStatus, _ error) {
+	err := await(ctx, func() error {
+		out, err := shell(ctx, "understudyctl status exchange --expect 3 --output json")
+		if err != nil {
+			return err
+		}
+		return json.Unmarshal([]byte(out), &st)
+	})
+	return st, err
+}
+
+// await is like process.Poll for a check that starts a process, and so must not run as often.
+func await(ctx context.Context, check func() error) error {
+	return process.Poll(ctx, awaitTimeout, func() error {
+		err := check()
+		if err != nil {
+			time.Sleep(300 * time.Millisecond)
+		}
+		return err
+	})
+}
+
+// shell runs a command, and returns its standard output.
+func shell(ctx context.Context, command string) (string, error) {
+	cmd := exec.CommandContext(ctx, "sh", "-c", "exec "+command)
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		err = fmt.Errorf("%s: %w\n%s%s", command, err, out, &stderr)
+	}
+	return string(out), err
+}
