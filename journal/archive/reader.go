@@ -205,7 +205,7 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 	slices.SortStableFunc(ids, timelineID.compare)
 
 	var all []Timeline
-	hasLater := map[uint64]bool{}
+	later := map[uint64]timelineID{} // the next timeline of each group ID
 	for _, id := range slices.Backward(ids) {
 		known, err := knownPositions(ctx, newTimelineDir(r.Store, group, id.String()))
 		if err != nil {
@@ -215,12 +215,20 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 			continue
 		}
 
+		// An upload that starts a timeline can arrive after a primary has started it again. It
+		// holds no data and marks no gap, but would fail every verification for its lack of a base.
+		next, hasLater := later[id.group]
+		hasOnlyStart := len(known) == 2 && known[0] == known[1]
+		if hasLater && next.number == id.number && hasOnlyStart {
+			continue
+		}
+
 		all = append(all, Timeline{
-			Group: group, Name: id.String(), GroupID: id.group, Created: id.created, Superseded: hasLater[id.group],
+			Group: group, Name: id.String(), GroupID: id.group, Created: id.created, Superseded: hasLater,
 			First: slices.MinFunc(known, position.compare).public(),
 			Last:  slices.MaxFunc(known, position.compare).public(),
 		})
-		hasLater[id.group] = true
+		later[id.group] = id
 	}
 
 	slices.Reverse(all)

@@ -290,3 +290,19 @@ func TestSelectDoesNotFallBackToAnotherGroup(t *testing.T) {
 		}
 	}
 }
+
+func TestRepeatedStartIsNoTimeline(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 1)
+		w.add(2, 5*time.Second)
+		timeline := w.timelines(1)[0]
+
+		abandoned := timelineID{created: timeline.Created.Add(-time.Second), group: timeline.GroupID, number: 1}
+		name := unique(newTimelineDir(w.reader.Store, timeline.Group, abandoned.String()).path + segment{}.stem())
+		check(t, w.bucket.Put(t.Context(), name, strings.NewReader(""), 0))
+
+		if got := w.timelines(1)[0]; got.Name != timeline.Name || got.Superseded {
+			t.Errorf("got the timeline %+v, want %+v", got, timeline)
+		}
+	})
+}
