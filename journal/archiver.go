@@ -24,6 +24,9 @@ type ArchiveSource struct {
 	Schema   []byte // the release's declarations, as an encoded understudy.v1.Schema
 	// Role returns the replica's current role. It must not be called from a method of the Journal.
 	Role func() ArchiveRole
+	// RequestCheckpoint makes the replica attempt a checkpoint soon. It does not block. The replica
+	// limits the rate of such attempts, so repeat the request until the journal has the checkpoint.
+	RequestCheckpoint func()
 }
 
 // ArchiveRole is the part of a replica's status that determines what its [Archiver] uploads.

@@ -70,6 +70,8 @@ func (u *uploader) startBase(ctx context.Context) {
 		u.baseJob.err = nil
 		return
 	case c.at.entry < t.start.entry:
+		// An idle group would otherwise stay without a restorable point for a long time.
+		u.source.RequestCheckpoint()
 		u.baseJob.err = errOldCheckpoint
 		return
 	case c.at.entry > t.head.last.entry: // only the uploaded entries are known to be stable

@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -96,7 +97,7 @@ func (r *recorder) wantSteps(t *testing.T, want ...any) {
 	t.Helper()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if fmt.Sprint(r.steps) != fmt.Sprint(want) {
+	if fmt.Sprint(r.steps) != fmt.Sprint(slices.Clone(want)) {
 		t.Errorf("the server got %v, want %v", r.steps, want)
 	}
 }

@@ -4,11 +4,13 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // startArchiver starts the journal's archiver, if it has one. stop does not wait for it, because
@@ -23,9 +25,15 @@ func (n *Node) startArchiver() (stop func()) {
 	ctx, stop := context.WithCancel(context.Background())
 	go archiver.Archive(ctx, journal.ArchiveSource{
 		Log: n.log.Logger, Versions: n.config.Versions.String(), Build: n.config.Build, Schema: release,
-		Role: n.archiveRole,
+		Role: n.archiveRole, RequestCheckpoint: func() { n.archiveNeedsCheckpoint.Store(true) },
 	})
 	return stop
+}
+
+// isCheckpointDueForArchive reports whether to grant the archiver's request now. A store that keeps
+// failing keeps causing requests, so their checkpoints may take only a twentieth of the time.
+func (n *Node) isCheckpointDueForArchive(t wal.Timing) bool {
+	return n.archiveNeedsCheckpoint.Load() && t.Age >= max(time.Second, 20*t.Attempt)
 }
 
 func (n *Node) archiveRole() journal.ArchiveRole {

@@ -196,15 +196,16 @@ func (r *run) samplePoint(g *run, delay time.Duration) {
 			return
 		case <-time.After(delay):
 		}
-		if _, err := r.savePoint(g, false); err == nil {
+		if p, err := r.savePoint(g); err == nil {
+			r.archive.addPoint(p)
 			return
 		}
 		delay = 200 * time.Millisecond
 	}
 }
 
-// savePoint records the current state of g's primary.
-func (r *run) savePoint(g *run, isFinal bool) (point, error) {
+// savePoint returns the current state of g's primary.
+func (r *run) savePoint(g *run) (point, error) {
 	file, err := g.trySaveSnapshot(r.ctx)
 	if err != nil {
 		return point{}, err
@@ -216,13 +217,15 @@ func (r *run) savePoint(g *run, isFinal bool) (point, error) {
 
 	h := opened.CheckpointHeader
 	p := point{group: g.cluster.Group(), groupID: opened.Header.GetGroupId(), entry: h.GetExecuted(),
-		time: h.GetLastTime(), isStable: h.GetStable() == h.GetExecuted(), isFinal: isFinal, file: file}
+		time: h.GetLastTime(), isStable: h.GetStable() == h.GetExecuted(), file: file}
 	r.trace("sample %v", p)
-
-	r.archive.mu.Lock()
-	defer r.archive.mu.Unlock()
-	r.archive.points = append(r.archive.points, p)
 	return p, nil
+}
+
+func (a *archiveRun) addPoint(p point) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.points = append(a.points, p)
 }
 
 func sectionOf(file []byte) *io.SectionReader {
@@ -234,20 +237,34 @@ func sectionOf(file []byte) *io.SectionReader {
 func (r *run) finishArchive() {
 	r.archive.setFaults(nil)
 	for _, g := range r.groups {
-		var final point
+		r.awaitRestorable(g)
+	}
+}
+
+// awaitRestorable waits until the bucket has a state that g has saved after the last fault, and
+// records that as the final point. A late timer can add an entry before the uploader has ended a
+// gap, so an attempt that fails is repeated with the current state.
+func (r *run) awaitRestorable(g *run) {
+	const attempts = 6
+	var final point
+	var err error
+	for range attempts {
 		r.retry("save the final state", func(context.Context) (err error) {
-			final, err = r.savePoint(g, true)
+			final, err = r.savePoint(g)
 			return err
 		})
 
-		until := r.elapsed() + archiveTimeout
-		for err := r.tryExport(final); err != nil; err = r.tryExport(final) {
-			if r.elapsed() > until {
-				r.t.Fatalf("archive: the final %v did not become restorable: %v", final, err)
+		for until := r.elapsed() + archiveTimeout/attempts; r.elapsed() < until; {
+			if err = r.tryExport(final); err == nil {
+				final.isFinal = true
+				r.archive.addPoint(final)
+				return
 			}
 			time.Sleep(r.plan.Archive.Interval)
 		}
+		r.archive.addPoint(final)
 	}
+	r.t.Fatalf("archive: the final %v did not become restorable: %v", final, err)
 }
 
 // tryExport returns an error unless the latest timeline of p's group has p.

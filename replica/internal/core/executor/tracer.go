@@ -44,7 +44,7 @@ func NewTracer(app *App, h *pb.SnapshotHeader, c *checkpoint.Checkpoint) (*Trace
 
 	tr := &Tracer{m: New(app, budget.Unbounded())}
 	tr.m.Verify = tr.compare
-	tr.m.SetGuard(skipGuard{ids: h.GetSkipped()})
+	tr.m.SetGuard(skipListGuard{ids: h.GetSkipped()})
 	if err := tr.restore(h.GetSecret(), c); err != nil {
 		tr.Close()
 		return nil, err
@@ -55,14 +55,14 @@ func NewTracer(app *App, h *pb.SnapshotHeader, c *checkpoint.Checkpoint) (*Trace
 	return tr, nil
 }
 
-// skipGuard skips the tasks that an operator has skipped in the original execution.
-type skipGuard struct {
+// skipListGuard skips the tasks that an operator has skipped in the original execution.
+type skipListGuard struct {
 	noGuard
 	ids []string
 }
 
 // Enter implements Guard.
-func (g skipGuard) Enter(t Task) (id string, run bool) {
+func (g skipListGuard) Enter(t Task) (id string, run bool) {
 	return "", len(g.ids) == 0 || !slices.Contains(g.ids, t.ID())
 }
 
