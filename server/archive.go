@@ -51,6 +51,7 @@ func (c Config) parseArchive(o options) (archiveConfig, error) {
 	}
 	if c.ArchiveRecipient != "" {
 		lines := strings.NewReplacer(",", "\n", " ", "").Replace(c.ArchiveRecipient)
+		//nolint:staticcheck // its replacement rejects the X25519 keys that many operators already have
 		recipients, err := age.ParseRecipients(strings.NewReader(lines))
 		if err != nil {
 			// The error of age may quote the value, which could be the private key.

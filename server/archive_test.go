@@ -72,7 +72,7 @@ func ExampleWithArchive() {
 
 func TestReplicaServesWithoutItsArchiveAndCatchesUp(t *testing.T) {
 	t.Parallel()
-	key, err := age.GenerateX25519Identity()
+	key, err := age.GenerateHybridIdentity()
 	check(t, err)
 	d := newDeployment(t)
 	c := d.config("a")
@@ -122,7 +122,7 @@ func TestReplicaServesWithoutItsArchiveAndCatchesUp(t *testing.T) {
 
 func TestInvalidArchiveSettingsAreRefused(t *testing.T) {
 	t.Parallel()
-	key, err := age.GenerateX25519Identity()
+	key, err := age.GenerateHybridIdentity()
 	check(t, err)
 	d := newDeployment(t)
 	refused := func(remedy string, change func(*server.Config), opts ...server.Option) {
