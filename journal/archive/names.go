@@ -14,7 +14,7 @@ import (
 
 // Names hold all that the uploader needs to know about an object, because it cannot decrypt one:
 //
-//	GROUP/CREATED-ID-NUMBER/                                    a timeline
+//	GROUP/CREATED-ID-NUMBER-EPOCH/                              a timeline
 //	    log/HOUR/ENTRY-TIME-ENTRY-TIME-MOVE.RANDOM              a segment
 //	    base/NUMBER-ENTRY-TIME-UPLOADED-BUILD-PROMOTED.RANDOM   a base
 //	    meta/release-CREATED-BUILD.RANDOM                       the descriptors of a release
@@ -63,19 +63,23 @@ type timelineID struct {
 	created time.Time
 	group   uint64
 	number  uint64 // orders the timelines of one group ID, whatever the replicas' clocks show
+	// epoch is that of the primary that started the timeline. A deposed primary's upload can arrive
+	// late, and in its successor's timeline it would look like the start of a log with a gap.
+	epoch uint64
 }
 
 func (id timelineID) String() string {
-	return fmt.Sprintf("%s-%016x-%d", id.created.UTC().Format(createdLayout), id.group, id.number)
+	return fmt.Sprintf("%s-%016x-%d-%d", id.created.UTC().Format(createdLayout), id.group, id.number, id.epoch)
 }
 
 func (id timelineID) compare(other timelineID) int {
-	return cmp.Or(cmp.Compare(id.number, other.number), id.created.Compare(other.created))
+	return cmp.Or(cmp.Compare(id.number, other.number), cmp.Compare(id.epoch, other.epoch),
+		id.created.Compare(other.created))
 }
 
 func parseTimeline(name string) (id timelineID, ok bool) {
 	created, rest, _ := strings.Cut(name, "-")
-	_, err := fmt.Sscanf(rest, "%x-%d", &id.group, &id.number)
+	_, err := fmt.Sscanf(rest, "%x-%d-%d", &id.group, &id.number, &id.epoch)
 	if err == nil {
 		id.created, err = time.Parse(createdLayout, created)
 	}

@@ -145,7 +145,7 @@ func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) er
 		}
 	}
 
-	id := timelineID{created: time.Now(), group: u.buffer.owner.Group, number: 1}
+	id := timelineID{created: time.Now(), group: u.buffer.owner.Group, number: 1, epoch: u.role.Epoch}
 	if previous != nil {
 		id.number = previous.id.number + 1
 		u.starting = timelineStart{timeline: id.String(),

@@ -306,7 +306,7 @@ func (c *archiveChecker) restoreOne() {
 	}
 
 	e := oneOf(newRNG(c.rec.Plan.Seed, 7002), candidates...)
-	if err := c.newRun(e.Release).restoreFile(e.file); err != nil {
+	if err := c.newRun(e.Release).restoreWithLog(e.file); err != nil {
 		c.failf("restore %v from entry %d with %v: %v", e.point, e.Base.Entry, e.Release, err)
 		return
 	}

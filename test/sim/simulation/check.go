@@ -463,7 +463,12 @@ func (v *verifier) checkLiveness() {
 		if must && c.Outcome != Accepted && !excused {
 			v.failf("liveness: all faults ended at %v: %v", p.HealAt, c)
 		}
-		if took := c.Ended - max(c.Began, p.HealAt); took > recoveryTimeout {
+
+		since := max(c.Began, p.HealAt)
+		if disaster := v.rec.Disaster; c.Waits && disaster.overlaps(c.Began, c.Ended) {
+			since = max(since, disaster.from) // until then it had no reason to return
+		}
+		if took := c.Ended - since; took > recoveryTimeout {
 			v.failf("liveness: all faults ended at %v: %v took %v", p.HealAt, c, took)
 		}
 	}

@@ -2,8 +2,10 @@ package simulation
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -16,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -225,4 +228,27 @@ func newFreshRun(t testing.TB, p Plan) *run {
 func (r *run) restoreFile(file []byte) error {
 	defer r.cluster.Kill(0)
 	return r.cluster.RestoreSnapshot(r.cluster.AddReplica(), file)()
+}
+
+// restoreWithLog is like restoreFile for a file with a log. If a handler of resumeWrongly runs in
+// that log either only here or only in the group, the restore stops and names it. The operator's
+// promotion must then complete the restore, as in a Disaster.
+func (r *run) restoreWithLog(file []byte) error {
+	defer r.cluster.Kill(0)
+	err := r.cluster.RestoreSnapshot(r.cluster.AddReplica(), file)()
+	if err == nil || !strings.Contains(err.Error(), unresumedReason) {
+		return err
+	}
+
+	ctx, cancel := context.WithTimeout(context.Background(), recoveryTimeout)
+	defer cancel()
+	restored := r.cluster.Replica(0)
+	for restored.Status().Role != replica.RolePrimary {
+		if ctx.Err() != nil {
+			return fmt.Errorf("no promotion completed the restore: %w", cmp.Or(err, ctx.Err()))
+		}
+		err = restored.Promote(ctx, false)
+		time.Sleep(operatorInterval)
+	}
+	return nil
 }

@@ -157,7 +157,7 @@ func (w *waiters) call(
 	defer cancel()
 	id := fmt.Sprint("token", w.calls.Add(1))
 	c := Call{Host: host, Request: Request{ID: id, Op: "read", Variant: Variant{Rollback: true}}, Began: w.r.elapsed(),
-		Outcome: Unknown}
+		Outcome: Unknown, Waits: method != "Put" && method != "Peek"}
 	c.Err = conn.Invoke(ctx, tokenService+method, &keyedRequest{Name: id, Edition: fmt.Sprint(queue, "/tokens")},
 		new(emptypb.Empty))
 	c.Ended = w.r.elapsed()
