@@ -30,6 +30,7 @@ func TestGoldenFilesOfEveryProtocolAreReadable(t *testing.T) {
 var uncovered = map[protoreflect.FullName]string{
 	"understudy.v1.JournalRecord.quarantine": "only a nondeterministic service has one",
 	"understudy.v1.JournalRecord.version":    "it is empty without replica.WithVersion",
+	"understudy.v1.SnapshotHeader.skipped":   "only an export from an archive has it, after an operator's skip",
 }
 
 // A new command or kind of state needs a new protocol version, and golden files that contain it. A

@@ -4,6 +4,9 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 const (
@@ -85,6 +88,21 @@ func (v *verifier) checkVariant(e Entry) {
 	}
 }
 
+// ranAtLostEntry reports whether a read ran at an entry that Async disks then lost, as its client
+// was told. The ledger cannot show that if the entry held the result of a side effect: the next
+// primary completes the same turn again, but later. checkLostReply judges such a read.
+func (v *verifier) ranAtLostEntry(read Call) bool {
+	p := v.rec.Plan
+	lostEntries := p.Disks == journal.Async && v.rec.Loss.Possible && v.rec.Loss.Damaged
+	if !lostEntries || v.dataLossAt[read.Host] < read.Ended || p.Shards != nil { // a reply names no shard
+		return false
+	}
+
+	return slices.ContainsFunc(v.rec.Failovers, func(f replica.Failover) bool {
+		return f.ServingAt.Sub(v.rec.Began) > read.Ended && f.FirstOrderNum <= read.Reply.OrderNum
+	})
+}
+
 // matchRows is matchLedger for a service with tables.
 func (v *verifier) matchRows(c Call) bool {
 	r := c.Request
@@ -92,6 +110,10 @@ func (v *verifier) matchRows(c Call) bool {
 		at := v.index[r.ID]
 		return at > 0 && *c.Reply == v.order[at-1].reply(v.indexIn(r.Cell, r.ID))
 	}
+	if v.ranAtLostEntry(c) {
+		return false
+	}
+
 	state := v.state[0]
 	for _, cell := range r.cells() {
 		ledger := v.ledgerOf(cell)
