@@ -265,7 +265,12 @@ func callShop(ctx context.Context, conn *grpc.ClientConn, method string) error {
 func (r recording) edit(change func(*pb.JournalRecord)) recording {
 	original := r.Records
 	r.Records = func(yield func([]byte, error) bool) {
-		for b := range original {
+		for b, err := range original {
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+
 			record := new(pb.JournalRecord)
 			_ = proto.Unmarshal(b, record) // a replica has written it
 			change(record)
@@ -456,7 +461,10 @@ func (r recording) taskID(t *testing.T, entry orderstate.OrderNum) (id string) {
 			}
 		}
 	}
-	for range r.edit(find).Records {
+	for _, err := range r.edit(find).Records {
+		if err != nil {
+			panic(err) // a replica has written the records
+		}
 	}
 	return id
 }

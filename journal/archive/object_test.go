@@ -19,6 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -130,6 +131,14 @@ func TestBaseIsStreamedAndChecked(t *testing.T) {
 		_, err := io.CopyN(w, rand.NewChaCha8([32]byte{}), size)
 		return err
 	}))
+
+	// A buffered base would allocate at least its size. A streamed one needs 18 MB with the race
+	// detector, and less without.
+	limit := uint64(size / 2)
+	if process.RaceFlag == "-race=true" {
+		limit = size * 3 / 4
+	}
+
 	for _, want := range []error{nil, checkpoint.ErrCorrupt} {
 		c, err := j.NewCheckpoint()
 		check(t, err)
@@ -142,7 +151,7 @@ func TestBaseIsStreamedAndChecked(t *testing.T) {
 		err = j.putBase(t.Context(), origin, new(pb.ArchiveObject))
 		runtime.ReadMemStats(&after)
 		allocated := after.TotalAlloc - before.TotalAlloc
-		if !errors.Is(err, want) || allocated > size/2 || origin.at != (position{7, 9}) {
+		if !errors.Is(err, want) || allocated > limit || origin.at != (position{7, 9}) {
 			t.Errorf("the base at %v: got %v and %d allocated bytes, want %v", origin.at, err, allocated, want)
 		}
 		file.Bytes()[size/2] ^= 1
