@@ -88,9 +88,9 @@ func (v *verifier) checkVariant(e Entry) {
 	}
 }
 
-// ranAtLostEntry reports whether a read ran at an entry that Async disks then lost, as its client
-// was told. The ledger cannot show that if the entry held the result of a side effect: the next
-// primary completes the same turn again, but later. checkLostReply judges such a read.
+// ranAtLostEntry reports whether Async disks lost the entry at which a read ran, and its client
+// received DataLoss. The ledger hides the loss of a side effect's result, because the next primary
+// completes the same turn again, but later. checkLostReply checks such a read.
 func (v *verifier) ranAtLostEntry(read Call) bool {
 	p := v.rec.Plan
 	lostEntries := p.Disks == journal.Async && v.rec.Loss.Possible && v.rec.Loss.Damaged
