@@ -1,6 +1,7 @@
 package workload
 
 import (
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -65,9 +66,12 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := parseFigures(output.String())
-	for _, page := range []string{report.ReadmeFile, report.ReferenceFile} {
-		checkPage(t, filepath.Join(dir, page), "before\n", "\nafter", all.ratio("tls_cpu_x_raft_800_per_s"))
-	}
+	rounded := fmt.Sprintf("| × %.1f |", all.get("stock_cpu_x_raft_64"))
+	checkPage(t, filepath.Join(dir, report.ReadmeFile), "before\n", "\nafter", rounded)
+	checkPage(t, filepath.Join(dir, report.ReferenceFile), "before\n", "\nafter",
+		all.ratio("tls_cpu_x_raft_800_per_s"),
+		fmt.Sprintf("%.2f", all.get("fsync_cpu_x_raft_30_per_s")),
+		fmt.Sprintf("%.2f", all.get("reflected_latency_x_plain")))
 	if err := all.checkComplete(); err != nil {
 		t.Error(err)
 	}
