@@ -26,7 +26,7 @@ var (
 // A Trial is one scripted fault in a group of three replicas at Stable with MinInSync 2.
 //
 // Each client must be served within its maxPause although the fault lasts, unless it is listed in
-// blocked. docs/operations/availability.md gives the reason for each such exception.
+// blocked. docs/internals/protocol.md gives the reason for each such exception.
 type Trial struct {
 	Name string
 
