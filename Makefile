@@ -44,7 +44,7 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 check: ## run everything that CI runs (30 minutes with an empty cache); needs a C compiler
 	@.ci/run
 
-lint: ## run gofmt, golangci-lint, buf lint, buf breaking and apidiff; LINTED selects directories
+lint: ## run the linters, and check the baselines and the mutants' anchors; LINTED selects modules
 	@unformatted=$$(gofmt -l .); \
 	if [ -n "$$unformatted" ]; then printf 'run gofmt -w on these files:\n%s\n' "$$unformatted"; exit 1; fi
 	@linter=$(GOLANGCI_LINT); failed=0; for m in $(LINTED); do \
@@ -52,7 +52,7 @@ lint: ## run gofmt, golangci-lint, buf lint, buf breaking and apidiff; LINTED se
 		(cd $$m && "$$linter" run ./...) || failed=1; \
 	done; exit $$failed
 	@$(BUF) lint
-	@tools/suite.sh breaking check-generated apidiff
+	@tools/suite.sh breaking check-generated apidiff anchors
 
 generate: ## regenerate the Go code in proto/ and in the template of init, and the listing of the public API
 	@$(BUF) generate

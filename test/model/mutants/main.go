@@ -3,7 +3,7 @@
 // Command mutants disables one protocol rule at a time and checks that the model checker or a unit
 // test detects it. The arguments select the rules whose labels contain them.
 //
-//	go -C test run -tags mutants ./model/mutants [-trace] [-mem 4096] [text]
+//	go -C test run -tags mutants ./model/mutants [-anchors] [-trace] [-mem 4096] [text]
 package main
 
 import (
@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 
 	"github.com/understudy-rpc/understudy/test/model/modelcheck"
@@ -20,8 +21,24 @@ func main() {
 	mem := flag.Int("mem", 4096, "memory limit per search, in MiB")
 	states := flag.Int("states", 1_000_000, "maximum number of states per mutant")
 	trace := flag.Bool("trace", false, "print the trace to each violation")
+	anchors := flag.Bool("anchors", false, "only check that every patch applies and compiles")
 	flag.Parse()
+
+	if *anchors {
+		if err := checkAnchors(); err != nil {
+			fmt.Println(err)
+			os.Exit(1)
+		}
+		fmt.Printf("anchors: %d patches apply and compile\n", len(patches))
+		return
+	}
+
 	words := strings.Join(flag.Args(), " ")
+	if !slices.ContainsFunc(labels(), func(label string) bool { return strings.Contains(label, words) }) {
+		fmt.Printf("no rule's label contains %q\n", words)
+		os.Exit(2)
+	}
+
 	missed, err := checkPatches(words, *trace)
 	if err != nil {
 		fmt.Println(err)
@@ -49,6 +66,20 @@ func main() {
 		fmt.Printf("%d mutants had an unexpected result\n", missed)
 		os.Exit(1)
 	}
+}
+
+// labels returns the labels of the rules of all mutants.
+func labels() (all []string) {
+	for _, p := range patches {
+		all = append(all, p.rule)
+	}
+	for _, m := range modelcheck.Tested {
+		all = append(all, m[0])
+	}
+	for _, m := range modelcheck.Mutants {
+		all = append(all, m.Rule)
+	}
+	return all
 }
 
 // failsWithout reports whether the unit test fails when the rule is disabled.

@@ -4,9 +4,11 @@ package main
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -38,6 +40,7 @@ var packageClause = regexp.MustCompile(`(?m)^package \w+$`)
 // patchedSources returns the content of each changed or added file.
 func patchedSources() (map[string]string, error) {
 	sources := map[string]string{}
+	var stale []error
 	for _, p := range patches {
 		for _, e := range p.edits {
 			if sources[e.file] == "" {
@@ -50,13 +53,14 @@ func patchedSources() (map[string]string, error) {
 				sources[filepath.Join(dir, "active_mutant.go")] = fmt.Sprintf(switchSource, packageClause.Find(b))
 			}
 			if n := strings.Count(sources[e.file], e.anchor); n != 1 {
-				return nil, fmt.Errorf("%s: %s contains %q %d times, want once", p.rule, e.file, e.anchor, n)
+				stale = append(stale, fmt.Errorf("%s: %s contains %q %d times, want once", p.rule, e.file, e.anchor, n))
+				continue
 			}
 			code := strings.ReplaceAll(e.code, "MUTANT", fmt.Sprintf("(activeMutant == %q)", p.rule))
 			sources[e.file] = strings.Replace(sources[e.file], e.anchor, code+"\n"+e.anchor, 1)
 		}
 	}
-	return sources, nil
+	return sources, errors.Join(stale...)
 }
 
 // writeOverlay writes the patched sources to dir, and returns the argument of -overlay.
@@ -79,6 +83,32 @@ func writeOverlay(dir string) (string, error) {
 	}
 	overlay := filepath.Join(dir, "overlay.json")
 	return overlay, os.WriteFile(overlay, b, 0o666)
+}
+
+// checkAnchors returns an error unless every patch applies and compiles. It runs no test.
+func checkAnchors() error {
+	dir, err := os.MkdirTemp("", "understudy-mutants-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+
+	overlay, err := writeOverlay(dir)
+	if err != nil {
+		return err
+	}
+
+	// An anchor can survive the renaming of a variable that the inserted code uses.
+	build := exec.Command("go", "build", "-gcflags=-N -l -dwarf=false", "-overlay", overlay)
+	for _, p := range patches {
+		for _, e := range p.edits {
+			build.Args = append(build.Args, path.Join("github.com/understudy-rpc/understudy", path.Dir(e.file)))
+		}
+	}
+	if out, err := build.CombinedOutput(); err != nil {
+		return fmt.Errorf("build the patched packages: %w\n%s", err, out)
+	}
+	return nil
 }
 
 // checkPatches tests the patches whose rules contain words, and counts those that were not caught.
