@@ -15,8 +15,8 @@ import (
 // maxLeadWords is the number of words that may precede a guide's first code block.
 const maxLeadWords = 120
 
-// guidesWithoutCode lists the guides that compare alternatives, and so do not begin with code.
-var guidesWithoutCode = []string{"clients-and-proxies.md", "existing-services.md", "migrate-a-service.md", "tuning.md"}
+// lastSection is the heading under which a guide lists the exceptions that its reader can act on.
+const lastSection = "\n## Limits\n"
 
 // offPath lists what does not belong in a guide, because most users need only tables, server.Main
 // and the default level.
@@ -62,7 +62,7 @@ func TestGuidesTeachOnePath(t *testing.T) {
 func TestGuideCheckDetectsOtherPaths(t *testing.T) {
 	t.Parallel()
 	const good = "# Title\n\n```go\nfunc TestX(t *testing.T)\n```\n\n" +
-		"`-log-level`, [more](../concepts/levels.md), 30 s.\n"
+		"`-log-level`, [more](../concepts/levels.md), 30 s.\n" + lastSection
 	for _, c := range []struct {
 		page, text string
 		reported   int
@@ -76,7 +76,10 @@ func TestGuideCheckDetectsOtherPaths(t *testing.T) {
 		{"a.md", good + "It holds (`TestItHolds`).", 1},
 		{"a.md", good + "It keeps a quarter of the memory for 50 ms.", 2},
 		{"a.md", strings.Repeat("word ", maxLeadWords) + good, 1},
-		{"a.md", "# No code\n", 1},
+		{"a.md", "# No code\n" + lastSection, 1},
+		{"a.md", strings.TrimSuffix(good, lastSection), 1},
+		{"a.md", good + "\n## Check\n", 1},
+		{"a.md", good + "\n### Codecs\n", 0},
 	} {
 		tree := fstest.MapFS{"docs/guides/" + c.page: {Data: []byte(c.text)}}
 		if got := checkGuides(t, tree); len(got) != c.reported {
@@ -85,16 +88,23 @@ func TestGuideCheckDetectsOtherPaths(t *testing.T) {
 	}
 }
 
-// checkGuides reports guides that do not begin with code, or that mention what offPath lists.
+// checkGuides reports guides that do not begin with code, do not end with their limits, or mention
+// what offPath lists.
 func checkGuides(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
 	for _, page := range glob(t, fsys, "docs/guides/*.md") {
 		text := link.ReplaceAllString(readFile(t, fsys, page), "]")
 		lead, _, hasCode := strings.Cut(text, "```")
 		beginsWithCode := hasCode && len(strings.Fields(lead)) <= maxLeadWords
-		if !beginsWithCode && !slices.Contains(guidesWithoutCode, path.Base(page)) {
+		if !beginsWithCode {
 			found = append(found, fmt.Sprintf("%s has no code within its first %d words", page, maxLeadWords))
 		}
+
+		_, limits, hasLimits := strings.Cut(text, lastSection)
+		if !hasLimits || strings.Contains(limits, "\n## ") {
+			found = append(found, fmt.Sprintf("%s does not end with %q", page, strings.TrimSpace(lastSection)))
+		}
+
 		for _, rule := range offPath {
 			if slices.Contains(rule.except, path.Base(page)) {
 				continue
