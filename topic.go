@@ -83,7 +83,9 @@ func NewTopic[V proto.Message](name, field string, keep int) *Topic[V] {
 }
 
 func canHoldNumber(f protoreflect.FieldDescriptor) bool {
-	if oneof := f.ContainingOneof(); f.IsList() || oneof != nil && !oneof.IsSynthetic() {
+	oneof := f.ContainingOneof()
+	isInOneof := oneof != nil && !oneof.IsSynthetic() // an optional field has a synthetic one
+	if f.IsList() || isInOneof {
 		return false
 	}
 	return f.Kind() == protoreflect.Uint64Kind || f.Kind() == protoreflect.Fixed64Kind

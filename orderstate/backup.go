@@ -166,9 +166,16 @@ func (b *Backup) logEarly(m Message) bool {
 // Runs from any epoch but the acknowledged one are ignored. A malformed run is an error and changes
 // nothing. A [DivergedError] means that the log conflicts with the group's order.
 func (b *Backup) Receive(r Run) (Changes, error) {
-	if r.Epoch != b.acknowledged && !without(r9Backup) || r.Count == 0 {
+	// A deposed primary may still be ordering. This backup has reported its log to the successor,
+	// which assigns the same order numbers to other requests, so the replicas would diverge (the
+	// fencing rule).
+	if r.Epoch != b.acknowledged && !without(r9Backup) {
 		return Changes{}, nil
 	}
+	if r.Count == 0 {
+		return Changes{}, nil
+	}
+
 	if err := r.check(); err != nil {
 		return Changes{}, err
 	}
@@ -527,13 +534,26 @@ func (b *Backup) Clone() *Backup {
 // waiting for a skipped entry. AdoptCheckpoint returns false and changes nothing if entry k is
 // uncommitted, already executed, or was discarded by a later epoch.
 func (b *Backup) AdoptCheckpoint(k OrderNum, in Epoch) bool {
+	if k <= b.executed {
+		return false
+	}
+
+	// If the primary crashed, its successor could assign the unstable order numbers again. This
+	// backup would have discarded the requests that it needs to rebuild the state without them.
 	stable := b.stable
 	if without(r15Stable) {
 		stable = b.Last()
 	}
-	if k <= b.executed || k > stable || b.h.epochs.superseded(in, k) && !without(r15Superseded) {
+	if k > stable {
 		return false
 	}
+
+	// The donor has executed entries that a later epoch replaced. After a takeover by this backup,
+	// clients would see those writes in place of the acknowledged ones.
+	if b.h.epochs.superseded(in, k) && !without(r15Superseded) {
+		return false
+	}
+
 	b.executed = k
 	b.h.compact(k)
 	return true

@@ -89,9 +89,18 @@ func (b *Backup) Attached() []Session {
 // ConfirmDetach applies the primary's response to Detach. It ignores outdated request numbers.
 func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 	a, ok := b.attached[n]
-	if !ok || a.confirmed || (a.number != number || number == 0) && !without(r11Number) {
+	if !ok || a.confirmed {
 		return
 	}
+
+	// The session may have attached again since an earlier request, so that its replies no longer
+	// wait for this backup. If the primary then crashed, a takeover would skip the client and lose
+	// results that it has accepted.
+	answersLatest := number != 0 && number == a.number
+	if !answersLatest && !without(r11Number) {
+		return
+	}
+
 	if upTo <= b.Last() || without(r11Follows) {
 		delete(b.attached, n)
 		return
@@ -102,11 +111,20 @@ func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 // Detached reports whether a takeover can skip session n, because this backup holds every entry
 // that the session has observed.
 func (b *Backup) Detached(n Session) bool {
+	// A new epoch clears the attachments, but a client may have accepted results of an earlier one
+	// that this backup still lacks. A second takeover would lose them if it skipped that client.
 	if b.Last() < b.base && !b.h.IsForwarding(n) && !without(r11BelowEpoch) {
 		return false
 	}
+
 	a, ok := b.attached[n]
-	return !ok || a.confirmed && a.upTo <= b.Last()
+	if !ok {
+		return true
+	}
+
+	// Until it confirms, the primary replies without waiting for this backup. If it crashes, the
+	// client may hold the only copy of the entries up to upTo.
+	return a.confirmed && a.upTo <= b.Last()
 }
 
 // attachments records, for each backup, the client sessions that are connected to it.
@@ -188,9 +206,13 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 // openings, effect results and forwarded requests among them must be stable. Check again after
 // Acknowledge, Remove and Attach.
 func (p *Primary) CanReply(n Session, k OrderNum) bool {
+	// No client could supply such an entry's message. If the primary crashed, the new log would end
+	// before it, and omit the result that the client has accepted.
 	if len(p.effects) > 0 && p.effects[0] <= k && !without(n2Replies) {
 		return false
 	}
+
+	// A backup at which n is detached would take over without asking the client for its entries.
 	for r, a := range p.members {
 		if a.upTo < k && !p.AttachedAt(r, n) && !without(r11Replies) {
 			return false

@@ -25,6 +25,12 @@ func (h *History) IsForwarding(n Session) bool {
 // holdsReplies reports whether later replies must wait until o is stable, because a takeover could
 // not obtain its message from a client.
 func (h *History) holdsReplies(o OrderInfo) bool {
-	return o.Kind == Command || o.Kind == Open ||
-		o.Kind == Request && h.IsForwarding(o.Session) && !without(r11Forwarded)
+	// Only the primary has these messages. If it crashed, the new log would end before o, and a
+	// client that had accepted a later reply would receive DataLoss.
+	if o.Kind == Command || o.Kind == Open {
+		return true
+	}
+
+	// A forwarding replica may be the primary or crash with it, and no takeover waits for it.
+	return o.Kind == Request && h.IsForwarding(o.Session) && !without(r11Forwarded)
 }

@@ -14,7 +14,10 @@ import "fmt"
 // HandoverPoint returns the first order number of the next epoch. ok reports whether all entries
 // are stable, as a handover requires. The result is valid until another entry is ordered.
 func (p *Primary) HandoverPoint() (first OrderNum, ok bool) {
-	return p.Last() + 1, p.ReadyToServe() && p.stable == p.Last() || without(r14Stable)
+	// The successor does not ask the clients what they hold, and this primary may exit at once. An
+	// entry that the backups lack would be lost, although a client has accepted its result.
+	allStable := p.ReadyToServe() && p.stable == p.Last()
+	return p.Last() + 1, allStable || without(r14Stable)
 }
 
 // Demote turns the primary into a backup of the same epoch, after a handover that has or may have

@@ -115,9 +115,12 @@ func (h *History) SessionStates(executed OrderNum) []SessionState {
 	var states []SessionState
 	for _, n := range sorted(maps.Keys(h.sessions.known)) {
 		s := h.sessions.known[n]
-		if OrderNum(n) > executed || s.expired != 0 && s.expired <= executed {
+		opensLater := OrderNum(n) > executed
+		hasExpired := s.expired != 0 && s.expired <= executed
+		if opensLater || hasExpired {
 			continue
 		}
+
 		state := SessionState{Session: n, Nonce: s.nonce, AnsweredUpTo: max(s.compactedMark, marks[n]),
 			Ordered: map[SeqNum]OrderNum{}}
 		for q, k := range s.calls {

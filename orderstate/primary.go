@@ -233,8 +233,17 @@ func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	if len(p.members) == 0 {
 		p.advanceStable()
 	}
-	long := o.OrderNum-p.pushedUpTo() > OrderNum(max(p.max, 0))
-	return o, Changes{Push: long && !without(r4) || !p.Attached(o.Session)}
+
+	// An idle or failed client reflects nothing, and would leave the backups behind indefinitely
+	// (the null message rule).
+	tooManyUnsent := o.OrderNum-p.pushedUpTo() > OrderNum(max(p.max, 0))
+	if tooManyUnsent && !without(r4) {
+		return o, Changes{Push: true}
+	}
+
+	// The reply to a detached session waits for the backups, so its client cannot reflect the
+	// entry.
+	return o, Changes{Push: !p.Attached(o.Session)}
 }
 
 // pushedUpTo returns the last entry that is stable or was sent directly to the backups.
@@ -311,9 +320,16 @@ func (p *Primary) Receive(n Session, heldUpTo OrderNum, destOrderInfo []Envelope
 // diverged.
 func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, error) {
 	before, member := p.members[r]
-	if !member || epoch != p.epoch && !without(r3InEpoch) {
+	if !member {
 		return Changes{}, nil
 	}
+
+	// In another epoch, k may number a different entry. Ours would become stable although r lacks
+	// it, clients would drop their copies, and a crash of this primary would lose it.
+	if epoch != p.epoch && !without(r3InEpoch) {
+		return Changes{}, nil
+	}
+
 	if k > p.Last() {
 		return Changes{}, fmt.Errorf("orderstate: %s acknowledged entry %d, but the log ends at %d", r, k, p.Last())
 	}
@@ -334,6 +350,9 @@ func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, erro
 // advanceStable moves the stable point to the last entry that all required backups and the local
 // disk hold (the retention rule). It reports whether the point moved.
 func (p *Primary) advanceStable() bool {
+	// Clients drop their copies of stable entries, and any one backup can be elected. A majority is
+	// therefore not enough: if it crashed, the remaining backup would take over without the
+	// entries.
 	stable := p.h.durable.order(p.Last())
 	for _, a := range p.members {
 		if !without(r3EveryBackup) {

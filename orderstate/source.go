@@ -242,9 +242,12 @@ func (s *Source) insert(a Announcement) {
 		}
 		return max(s.stable, list[i-1].Last())
 	}
-	if last(at) >= a.Last() || at < len(list) && list[at].First == a.First && list[at].Last() >= a.Last() {
+	isInEarlierRuns := last(at) >= a.Last()
+	isInNextRun := at < len(list) && list[at].First == a.First && list[at].Last() >= a.Last()
+	if isInEarlierRuns || isInNextRun {
 		return
 	}
+
 	end := at
 	for end < len(list) && list[end].Last() <= a.Last() { // find the runs that the new one contains
 		end++
@@ -350,16 +353,36 @@ func (d Decision) String() string { return [...]string{"wait", "accept", "drop"}
 // and, if r.Stable is set, acknowledgements from the required backups. After Wait, call it again
 // whenever the source changes. A reply with OrderNum 0 never waits.
 func (s *Source) Accept(r Reply) Decision {
-	switch {
-	case r.Epoch != s.epoch && !without(r9Source), r.Epoch == 0:
+	// A deposed primary may still reply. This client has reported its entries to the successor, so
+	// the caller would see a result that the new epoch omits (the fencing rule).
+	isFenced := r.Epoch != s.epoch && !without(r9Source)
+	if isFenced || r.Epoch == 0 {
 		return Drop
-	case r.OrderNum == 0:
+	}
+	if r.OrderNum == 0 {
 		return Accept
-	case s.held < r.OrderNum && !without(r1) || !s.verified:
-		return Wait
-	case r.Stable && max(s.stable, s.quorum) < r.OrderNum && !s.acknowledged(r) && !without(r1b):
+	}
+
+	// The reply depends on all earlier entries. If the primary crashed now, this client could not
+	// give them to the successor, which would execute the requests in another order and with other
+	// results (the order-before-reply rule).
+	if s.held < r.OrderNum && !without(r1) {
 		return Wait
 	}
+
+	// The takeover may have lost a result that this client accepted earlier. The caller must then
+	// receive DataLoss, and not a reply from a state without that write.
+	if !s.verified {
+		return Wait
+	}
+
+	// Until the backups hold the entry, a crash of both the primary and this client would lose a
+	// write on which the caller has acted (the stable acknowledgement rule).
+	needsBackups := r.Stable && max(s.stable, s.quorum) < r.OrderNum
+	if needsBackups && !s.acknowledged(r) && !without(r1b) {
+		return Wait
+	}
+
 	if r.OrderNum > s.stable {
 		s.accepted[r.Epoch] = max(s.accepted[r.Epoch], r.OrderNum)
 	}

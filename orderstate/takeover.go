@@ -137,8 +137,13 @@ func (t *Takeover) Waiting() (peers []Replica, sessions []Session) {
 	for _, id := range t.Missing(len(t.b.pendingDestOrder)) {
 		missing[id.Session] = true
 	}
+
+	// An attached client may hold the only copy of an entry whose result it has accepted. A
+	// detached one may hold the only copy of a request. Without it the log would end there, and
+	// other clients would lose the later results (the takeover wait rule).
 	for n, attached := range t.sessions {
-		if attached || missing[n] && !without(r122Missing) {
+		hasMissingRequest := missing[n] && !without(r122Missing)
+		if attached || hasMissingRequest {
 			sessions = append(sessions, n)
 		}
 	}

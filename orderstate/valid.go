@@ -254,7 +254,8 @@ func (t *Takeover) Valid() error {
 
 func (t *epochTable) valid() error {
 	for i, s := range t.starts {
-		if s.Epoch == 0 || s.First == 0 || i > 0 && t.starts[i-1].Epoch >= s.Epoch {
+		isAscending := i == 0 || t.starts[i-1].Epoch < s.Epoch
+		if s.Epoch == 0 || s.First == 0 || !isAscending {
 			return fmt.Errorf("invalid epoch table %v", t.starts)
 		}
 	}

@@ -56,8 +56,9 @@ func formatSubject(subject pkix.Name) string {
 	commonName := asn1.ObjectIdentifier{2, 5, 4, 3}
 	serialNumber := asn1.ObjectIdentifier{2, 5, 4, 5}
 	isOmitted := func(a pkix.AttributeTypeAndValue) bool {
-		return a.Type.Equal(commonName) && a.Value != subject.CommonName ||
-			a.Type.Equal(serialNumber) && a.Value != subject.SerialNumber
+		isOtherName := a.Type.Equal(commonName) && a.Value != subject.CommonName
+		isOtherNumber := a.Type.Equal(serialNumber) && a.Value != subject.SerialNumber
+		return isOtherName || isOtherNumber
 	}
 	if slices.ContainsFunc(subject.Names, isOmitted) {
 		return pkix.Name{ExtraNames: subject.Names}.String()

@@ -124,7 +124,11 @@ func (l *lifecycle) isReady() bool {
 func (l *lifecycle) hasPolicy() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.isReady() || l.ctx.Err() != nil || l.conn != nil && l.conn.GetState() == connectivity.Shutdown
+
+	if l.isReady() || l.ctx.Err() != nil {
+		return true
+	}
+	return l.conn != nil && l.conn.GetState() == connectivity.Shutdown
 }
 
 // fail makes all calls fail permanently with a configuration error.

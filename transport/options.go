@@ -65,8 +65,8 @@ func newConfig(opts []Option) config {
 		opt(&cfg)
 	}
 	cfg.check("WithEtcd", cfg.openElection == nil || cfg.etcd == nil, "cannot be combined with WithStore")
-	cfg.check("WithSeeds", cfg.seeds == nil || cfg.openElection == nil && cfg.etcd == nil,
-		"cannot be combined with WithEtcd or WithStore")
+	hasStore := cfg.openElection != nil || cfg.etcd != nil
+	cfg.check("WithSeeds", cfg.seeds == nil || !hasStore, "cannot be combined with WithEtcd or WithStore")
 	if cfg.openElection == nil {
 		creds := *cmp.Or(cfg.etcd, &locator.Credentials{})
 		cfg.openElection = func(t locator.Target) (election.Election, io.Closer, error) {

@@ -148,9 +148,11 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 		}
 		addrs := cl.Addresses(seen)
 		group := cl.Group()
-		if seen.Revision == 0 || published != nil && maps.Equal(addrs, published) && group == publishedGroup {
+		isPublished := published != nil && maps.Equal(addrs, published) && group == publishedGroup
+		if seen.Revision == 0 || isPublished {
 			continue
 		}
+
 		if err := c.addresses.update(c.id, cl, addrs); err != nil {
 			c.cfg.log.Error("gRPC rejected replica addresses", "err", err)
 		}

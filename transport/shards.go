@@ -263,10 +263,17 @@ func (c *serviceConn) addHint(seen *routingTable, slot int, to string, generatio
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t := c.currentTable()
-	if t.shardMap != seen.shardMap || generation <= t.hints[slot].generation || !c.isServiceGroup(to) ||
-		c.byName[to] == nil && len(c.byName) >= maxGroupConns {
+	if t.shardMap != seen.shardMap || generation <= t.hints[slot].generation {
 		return
 	}
+
+	// The name comes from a reply. It must neither redirect calls to another service, nor make the
+	// client open connections without limit.
+	exceedsLimit := c.byName[to] == nil && len(c.byName) >= maxGroupConns
+	if !c.isServiceGroup(to) || exceedsLimit {
+		return
+	}
+
 	next := &routingTable{shardMap: t.shardMap, hints: map[int]hint{}}
 	maps.Copy(next.hints, t.hints)
 	next.hints[slot] = hint{c.groupLocked(to), generation}
@@ -278,7 +285,10 @@ const maxGroupConns = 2 * election.MaxShards
 
 // isServiceGroup reports whether a group of this name can be a shard of the service.
 func (c *serviceConn) isServiceGroup(name string) bool {
-	return name == c.home.name || strings.HasPrefix(name, c.home.name+".") && election.ValidName(name) == nil
+	if name == c.home.name {
+		return true
+	}
+	return strings.HasPrefix(name, c.home.name+".") && election.ValidName(name) == nil
 }
 
 // group returns the connection to the named group, which need not be in the map.

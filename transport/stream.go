@@ -76,11 +76,13 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 		if renew {
 			l.Reconnect()
 		}
-		rejected := unsupported || refusal == pb.RejectReason_REJECT_REASON_PROTOCOL || isRejection(err) && !renew
+
+		isIncompatible := unsupported || refusal == pb.RejectReason_REJECT_REASON_PROTOCOL
+		isDenied := isRejection(err) && !renew
 		l.End(client.StreamEnd{
 			Err: err, Graceful: refusal == pb.RejectReason_REJECT_REASON_NOT_PRIMARY,
 			SessionUnknown: refusal == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION && hello.Session != 0,
-			Rejected:       rejected,
+			Rejected:       isIncompatible || isDenied,
 
 			UnderReplicated: refusal == pb.RejectReason_REJECT_REASON_UNDER_REPLICATED,
 		})
@@ -134,10 +136,12 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 
 // isRejection reports whether a stream failed on authentication, authorization or protocol version.
 func isRejection(err error) bool {
-	e := new(client.Error)
-	code := status.Code(err)
-	return code == codes.Unauthenticated || code == codes.PermissionDenied ||
-		errors.As(err, &e) && e.Kind == client.ProtocolMismatch
+	if code := status.Code(err); code == codes.Unauthenticated || code == codes.PermissionDenied {
+		return true
+	}
+
+	e, ok := errors.AsType[*client.Error](err)
+	return ok && e.Kind == client.ProtocolMismatch
 }
 
 // send is a stream's send loop. It returns when ctx ends or a send fails; the receive loop reports

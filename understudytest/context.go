@@ -88,8 +88,12 @@ type unitKey struct{}
 func (u *unit) use(tx *tables.Tx) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.current != nil && (u.current != tx || tx.Size() > tables.MaxWrites/4 && !tx.IsScanning()) {
-		_ = u.db.Apply(u.current.TakeWrites()) // the transaction has validated them
+
+	if u.current != nil {
+		commitsEarly := u.current == tx && tx.Size() > tables.MaxWrites/4 && !tx.IsScanning()
+		if u.current != tx || commitsEarly {
+			_ = u.db.Apply(u.current.TakeWrites()) // the transaction has validated them
+		}
 	}
 	u.current = tx
 }

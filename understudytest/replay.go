@@ -162,7 +162,9 @@ func (r *replayer) run(turns []replay.Turn, mode replayMode) (p replayResult) {
 		if err != nil {
 			r.t.Errorf("Snapshot: %v", err)
 		}
-		p.varies = p.varies || i > 0 && !bytes.Equal(state, p.state)
+		if i > 0 && !bytes.Equal(state, p.state) {
+			p.varies = true
+		}
 		p.state = state
 	}
 	return p

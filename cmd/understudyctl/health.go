@@ -124,8 +124,14 @@ func (s *groupStatus) expect(n int) {
 // newest returns a status from the latest epoch, preferably the primary's, or nil if there is none.
 func (s *groupStatus) newest() (newest *replica.Status) {
 	for _, r := range s.Replicas {
-		if st := r.Status; st != nil &&
-			(newest == nil || st.Epoch > newest.Epoch || st.Epoch == newest.Epoch && st.Role == replica.RolePrimary) {
+		st := r.Status
+		if st == nil {
+			continue
+		}
+
+		isNewer := newest == nil || st.Epoch > newest.Epoch
+		isItsPrimary := !isNewer && st.Epoch == newest.Epoch && st.Role == replica.RolePrimary
+		if isNewer || isItsPrimary {
 			newest = st
 		}
 	}

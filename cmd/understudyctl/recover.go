@@ -48,7 +48,8 @@ This command requires an operator certificate: see --tls.`,
 					return err
 				}
 				r, ok := view.Replica(view.Primary.Name)
-				if !ok || r.Member != view.Primary && !acceptStale {
+				mayRecover := r.Member == view.Primary || acceptStale
+				if !ok || !mayRecover {
 					return fmt.Errorf("%w and none has been elected; start the replicas that still have their disks",
 						errNoPrimary)
 				}

@@ -161,10 +161,15 @@ func (s *groupStatus) compareReplicas() {
 	var ordered uint64
 	for _, r := range s.Replicas {
 		if r.Status == nil {
-			s.HasPrimary = s.HasPrimary || r.InSync && r.Registered && r.Name == s.Primary
+			if r.InSync && r.Registered && r.Name == s.Primary {
+				s.HasPrimary = true
+			}
 			continue
 		}
-		s.HasPrimary = s.HasPrimary || r.Status.Role == replica.RolePrimary && r.Status.Poison.ID == ""
+
+		if r.Status.Role == replica.RolePrimary && r.Status.Poison.ID == "" {
+			s.HasPrimary = true
+		}
 		ordered = max(ordered, r.Status.Ordered, r.Status.Executed)
 	}
 	for i, r := range s.Replicas {

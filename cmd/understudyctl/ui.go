@@ -87,7 +87,10 @@ func (p *pageFlags) serve(
 		name := query.Get("group")
 		if !p.browse {
 			return nil, errors.New("the page does not show rows; start it with --browse and an operator certificate")
-		} else if election.ValidName(name) != nil || len(names) > 0 && !slices.Contains(names, name) {
+		}
+
+		isShown := len(names) == 0 || slices.Contains(names, name)
+		if election.ValidName(name) != nil || !isShown {
 			return nil, fmt.Errorf("the page does not show the group %q", name)
 		}
 		return c.group(name).browse(ctx, query)

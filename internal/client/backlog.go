@@ -103,11 +103,16 @@ func (b *backlog) wait(ctx context.Context, closed <-chan struct{}, timeout, pus
 // resend the request. A quarter of the call's time remains for that.
 func (c *call) awaitBacklog(ctx context.Context) bool {
 	cl := c.session.client
-	if !c.mayResend() || c.reply.header.RejectReason != pb.RejectReason_REJECT_REASON_SHARE ||
-		c.backlogged == maxBacklogWaits || c.backlogged == 0 && !cl.backlog.join() {
+	mayQueue := c.mayResend() && c.reply.header.RejectReason == pb.RejectReason_REJECT_REASON_SHARE
+	if !mayQueue || c.backlogged == maxBacklogWaits {
+		return false
+	}
+
+	if c.backlogged == 0 && !cl.backlog.join() {
 		return false
 	}
 	c.backlogged++
+
 	timeout := time.Duration(math.MaxInt64)
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) / 4 * 3

@@ -66,5 +66,12 @@ func (c *call) awaitPushback(ctx context.Context) bool {
 
 // forbidsShedding returns the value of Header.no_shed for the call's next attempt.
 func (c *call) forbidsShedding() bool {
-	return c.maybeExecuted && !c.isReadOnly() || c.OneWay != nil || c.Woken
+	// An earlier attempt may have been ordered, and the caller must learn its result.
+	if c.maybeExecuted && !c.isReadOnly() {
+		return true
+	}
+
+	// A one-way call has no caller to return the error to. A woken call has used up a wake-up that
+	// another waiting call could have had.
+	return c.OneWay != nil || c.Woken
 }

@@ -54,7 +54,11 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 			}
 			if !r.survivesRecovery(err) {
 				r.Retryable = v == verdictAccept && c.reply.isRetryable() // even if an interceptor hid the error
-				r.NoEffect = r.Retryable || v == verdictRejected || v == verdictCanceled && !c.maybeExecuted
+
+				// Canceling does not undo an attempt that has reached the primary. A caller that
+				// repeated such a call would execute it twice.
+				canceledInTime := v == verdictCanceled && !c.maybeExecuted
+				r.NoEffect = r.Retryable || v == verdictRejected || canceledInTime
 				return err
 			}
 			r.MaybeExecuted = r.SeqNum != 0 && c.maybeExecuted
@@ -93,46 +97,53 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 ) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
+	// A call that already waits in a live session was admitted by an earlier step.
 	s := p.session
 	if s == nil || s.endErr != nil {
 		s = cl.session
-		switch {
-		case r.Nested:
-			until, err = cl.admitNested(r.size())
-		case r.stream != nil:
-			until, err = cl.admit(r.stream.requestSize, r.MaybeExecuted)
-		case r.OneWay == nil:
-			until, err = cl.admit(r.size(), r.MaybeExecuted)
-		case cl.oneWay.mayEnter(r.OneWay, s):
-			until, err = cl.admitOneWay(r.size())
-		default:
+
+		// One-way calls must get their seqNums in the order of their queue.
+		isOneWay := r.OneWay != nil && !r.Nested && r.stream == nil
+		if isOneWay && !cl.oneWay.mayEnter(r.OneWay, s) {
 			return nil, admissionWait{ready: r.OneWay.wake}, nil
 		}
-		if err == nil && r.SeqNum != 0 && s.nonce != r.Session.Nonce {
-			if err = errGroupSessionExpired; r.MaybeExecuted {
-				err = errSessionExpired(r.Session.Number)
-			}
-		}
-		if err != nil || !s.isOpen() {
+
+		if until, err = cl.admitRequest(r); err != nil {
 			return nil, until, err
+		}
+		if err := r.checkTicket(s); err != nil {
+			return nil, until, err
+		}
+		if !s.isOpen() {
+			return nil, until, nil
 		}
 		if err := cl.applyMethodOptions(r); err != nil {
 			return nil, until, err
 		}
 	}
+
+	// The client must be able to list all its ordered streams in one message.
 	readOnly := mayRead && r.ReadOnly
-	if r.stream != nil && !readOnly && len(s.calls.open) >= wire.MaxStreams {
+	isOrderedStream := r.stream != nil && !readOnly
+	if isOrderedStream && len(s.calls.open) >= wire.MaxStreams {
 		return nil, until, errTooMany()
 	}
+
+	// Concurrent handlers arrive here in any order, but a session sends its frames in seqNum order.
+	// If a later ticket began first, the call with the earlier one could never be sent.
 	if wake := cl.reserved.blocked(s, r.SeqNum); wake != nil {
 		return nil, admissionWait{ready: wake, changed: s.ended, full: true}, nil
 	}
+
+	// One slow call keeps the window of seqNums from advancing, and would block all later calls.
 	if r.MayMove && !readOnly && s.frames.isPinned() {
 		p.leave()
 		*p = waiter{}
 		until, err = cl.divert(r)
 		return nil, until, err
 	}
+
 	kind := kindCall
 	if readOnly {
 		kind = kindRead
@@ -142,16 +153,47 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		return nil, until, nil
 	}
 	p.leave()
+
+	// The primary would take this request for a retry of the other call with that seqNum.
 	if r.SeqNum != 0 && r.SeqNum < s.frames.next() {
 		return nil, until, errorf(ProtocolViolation,
 			"understudy: nested call: seqNum %d was already used in this session", r.SeqNum)
 	}
+
 	c = s.newCall(ctx, r, readOnly)
 	if r.OneWay != nil {
 		cl.oneWay.bind(c)
 	}
 	c.prepare(first, true)
 	return c, until, nil
+}
+
+// admitRequest applies the admission rule for r's kind of call.
+func (cl *Client) admitRequest(r *Request) (admissionWait, error) {
+	switch {
+	case r.Nested:
+		return cl.admitNested(r.size())
+	case r.stream != nil:
+		return cl.admit(r.stream.requestSize, r.MaybeExecuted)
+	case r.OneWay != nil:
+		return cl.admitOneWay(r.size())
+	default:
+		return cl.admit(r.size(), r.MaybeExecuted)
+	}
+}
+
+// checkTicket returns an error if r is a nested call whose ticket is for another session than s.
+func (r *Request) checkTicket(s *session) error {
+	if r.SeqNum == 0 || s.nonce == r.Session.Nonce {
+		return nil
+	}
+
+	// The calling group's previous primary may have sent the call before it crashed. Only the
+	// original session recognizes the duplicate, so with a new ticket it would execute twice.
+	if r.MaybeExecuted {
+		return errSessionExpired(r.Session.Number)
+	}
+	return errGroupSessionExpired
 }
 
 // A carrier sends one attempt to the primary and receives the reply.

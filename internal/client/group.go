@@ -154,7 +154,10 @@ func (cl *Client) checkAvailable() error {
 // The client still resumes if those replicas return.
 func (cl *Client) checkRecreated() error {
 	stale, ok := errors.AsType[*storeguard.StaleError](cl.group.storeErr)
-	mayServe := func(l *Link) bool { return l.up || l.dialErr == nil && l.streamErr == nil }
+	mayServe := func(l *Link) bool {
+		hasFailed := l.dialErr != nil || l.streamErr != nil
+		return l.up || !hasFailed
+	}
 	if !ok || stale.Found == 0 || slices.ContainsFunc(cl.links, mayServe) {
 		return nil
 	}
@@ -248,7 +251,9 @@ func (cl *Client) Addresses(view election.State) map[string]Address {
 		addrs[r.Name] = Address{Name: r.Name, Addr: r.Addr}
 	}
 	for _, l := range cl.links {
-		if a, listed := addrs[l.Name]; !listed && l.up || a.Addr == l.Addr {
+		a, listed := addrs[l.Name]
+		outlivesRegistration := !listed && l.up
+		if outlivesRegistration || a.Addr == l.Addr {
 			addrs[l.Name] = Address{l.Name, l.Addr, l.generation}
 		}
 	}

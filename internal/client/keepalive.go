@@ -108,8 +108,14 @@ func (cl *Client) checkKeepalive() {
 	}
 	ka.running = active || hasReads || unsettled || s.frames.needsPing
 	for _, l := range cl.links {
-		// A ping would wait behind a backup's unacknowledged frames, which have their own timeout.
-		l.checkPing(all || l.isPrimary() && (late || silent) || silent && l.cursor.sent <= l.cursor.acked)
+		due := all
+		if l.isPrimary() {
+			due = due || late || silent
+		} else if l.cursor.sent <= l.cursor.acked {
+			// A ping would wait behind unacknowledged frames, which have their own timeout.
+			due = due || silent
+		}
+		l.checkPing(due)
 		ka.running = ka.running || l.pingedAt != 0
 	}
 	if ka.running {

@@ -115,9 +115,14 @@ func (l *Link) Take() []*pb.AttachRequest {
 	out.probes = nil
 	last.Discarded = out.discarded
 	out.discarded = nil
+
 	// A tick is a numbered message from whose arrival the primary counts the lease that it reports.
 	// A new primary has none yet, so one accompanies each epoch acknowledgement.
-	if tick || ackEpoch != 0 || multiplexed && l.client.elapsed()-out.lastTick >= tickInterval {
+	needsTick := tick || ackEpoch != 0
+	if !needsTick && multiplexed {
+		needsTick = l.client.elapsed()-out.lastTick >= tickInterval
+	}
+	if needsTick {
 		out.lastTick = l.client.elapsed()
 		last.Tick = l.client.ticks.next(out.lastTick)
 	}

@@ -109,7 +109,10 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	fits := cl.awaitOneWay(ctx, func() bool {
-		return len(q.calls) == 0 || len(q.calls) < maxOneWayCalls && q.bytes+o.Size <= maxOneWayBytes
+		if len(q.calls) == 0 { // a call above the size limit would otherwise wait forever
+			return true
+		}
+		return len(q.calls) < maxOneWayCalls && q.bytes+o.Size <= maxOneWayBytes
 	})
 	switch {
 	case cl.ctx.Err() != nil:
@@ -286,7 +289,17 @@ func (cl *Client) admitOneWay(size int) (until admissionWait, err error) {
 // be within the send window and follow a call that has started in s.
 func (q *oneWayQueue) mayEnter(o *OneWay, s *session) bool {
 	i := q.index(o)
-	return i == 0 || i < q.window && q.calls[i-1].call != nil && q.calls[i-1].call.session == s
+	if i == 0 {
+		return true
+	}
+	if i >= q.window {
+		return false
+	}
+
+	// Only a session orders its calls. If the previous call has yet to start in s, o would
+	// overtake it.
+	previous := q.calls[i-1].call
+	return previous != nil && previous.session == s
 }
 
 // bind records that a one-way call has been admitted to a session, and wakes the next queued call.
@@ -332,7 +345,9 @@ func (c *call) awaitWindow() (v verdict, held bool) {
 	for ; ; held = true {
 		// A call suspected of crashing primaries blocks all others while it is retried, so it must
 		// first wait for all earlier one-way calls to finish.
-		if i := q.index(c.OneWay); i == 0 || i < q.window && len(c.crashes) < 2 {
+		i := q.index(c.OneWay)
+		mayOverlap := i < q.window && len(c.crashes) < 2
+		if i == 0 || mayOverlap {
 			return verdictRetry, held
 		}
 		if !cl.awaitSignal(c.OneWay.wake) {

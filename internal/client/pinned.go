@@ -16,8 +16,12 @@ func (f *frames) isPinned() bool {
 	if used <= maxOutstanding/2 {
 		return false
 	}
+	if used > maxOutstanding {
+		return true
+	}
+
 	oldest := f.callOf(f.lowWater + 1)
-	return used > maxOutstanding || oldest != nil && oldest.stream == nil
+	return oldest != nil && oldest.stream == nil
 }
 
 // divert returns ErrPinned once r may move to another session, or else the events to wait for. A

@@ -18,8 +18,13 @@ func (c *call) recordCrash() {
 	if c.stream != nil && c.stream.isIdle() {
 		return
 	}
-	if n := len(c.crashes); cl.primary.IsZero() || c.attempt.epoch != c.session.order.Epoch() || n > 0 &&
-		c.crashes[n-1].epoch == c.attempt.epoch {
+	if cl.primary.IsZero() || c.attempt.epoch != c.session.order.Epoch() {
+		return
+	}
+
+	// Several attempts can fail because of one crash. Counting each would make a harmless call
+	// look like a poison call.
+	if n := len(c.crashes); n > 0 && c.crashes[n-1].epoch == c.attempt.epoch {
 		return
 	}
 	c.crashes = append(c.crashes, crash{c.attempt.epoch, cl.primary, cl.elapsed()})
@@ -31,8 +36,15 @@ func (c *call) crashedPrimaries() (names []string) {
 	cl := c.session.client
 	for i, d := range c.crashes {
 		alive := slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up && l.peer.member == d.primary })
-		early := i == len(c.crashes)-1 && d.epoch == c.session.order.Epoch() && cl.elapsed()-d.at < crashConfirmTimeout
-		if alive || cl.closedGracefully[d.primary] || early && i >= 2 {
+		if alive || cl.closedGracefully[d.primary] {
+			continue
+		}
+
+		// A third crash fails the call, so a connection that was merely reset must get time to
+		// return.
+		isLatest := i == len(c.crashes)-1 && d.epoch == c.session.order.Epoch()
+		isUnconfirmed := isLatest && cl.elapsed()-d.at < crashConfirmTimeout
+		if isUnconfirmed && i >= 2 {
 			continue
 		}
 		names = append(names, d.primary.Name)

@@ -47,7 +47,12 @@ func (cl *Client) switchGroup(id uint64, cause error) {
 
 // survivesRecovery reports whether a call that ended with err is retried at the recovered group.
 func (r *Request) survivesRecovery(err error) bool {
-	return (r.SeqNum != 0 || r.Nested && r.ReadOnly) && errors.Is(err, errRecovered)
+	hasTicket := r.SeqNum != 0
+	isNestedRead := r.Nested && r.ReadOnly
+	if !hasTicket && !isNestedRead {
+		return false
+	}
+	return errors.Is(err, errRecovered)
 }
 
 // admitNested is like admit, for a call made by a replicated handler. It leaves a pending

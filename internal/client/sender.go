@@ -70,9 +70,10 @@ func (s *sender) requestOrder(q *pb.OrderRequest) {
 // notifyFrame counts a new frame, and wakes the sender if a batch starts, fills or becomes urgent.
 func (s *sender) notifyFrame(urgent bool) {
 	s.queued++
-	wake := s.queued == 1 || s.queued == maxBatch || urgent && !s.urgent
+	becomesUrgent := urgent && !s.urgent
 	s.urgent = s.urgent || urgent
-	if wake {
+
+	if s.queued == 1 || s.queued == maxBatch || becomesUrgent {
 		s.notify()
 	}
 }

@@ -63,7 +63,12 @@ func (cl *Client) AwaitTurn(o *OneWay, waiting func()) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	q := &cl.oneWay
-	if isTurn := func() bool { return q.calls[0] == o || o.Routed && q.calls[0].Routed }; !isTurn() {
+	isTurn := func() bool {
+		oldest := q.calls[0]
+		bothHaveLanes := o.Routed && oldest.Routed
+		return oldest == o || bothHaveLanes
+	}
+	if !isTurn() {
 		waiting()
 		cl.awaitOneWay(context.Background(), isTurn) // the earlier calls finish if the Client is closed
 	}

@@ -101,7 +101,10 @@ func (o *Options) MetadataEntry() string { return strings.TrimSuffix(o.Key[0], p
 
 // IsMultiKey reports whether a call can have several keys.
 func (o *Options) IsMultiKey() bool {
-	return len(o.fields) > 1 || len(o.fields) == 1 && o.fields[0][0].isRepeated()
+	if len(o.fields) == 1 {
+		return o.fields[0][0].isRepeated()
+	}
+	return len(o.fields) > 1
 }
 
 func parseFields(request protoreflect.MessageDescriptor, joined string) (keyFields, error) {

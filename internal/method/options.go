@@ -49,8 +49,10 @@ func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Optio
 	o.OneWay = o.OneWay || declared.OneWay
 	o.Ordered = o.Ordered || declared.Ordered
 	o.Internal = o.Internal || declared.Internal
-	o.PrimaryOnly = o.PrimaryOnly || declared.PrimaryOnly ||
-		stream == nil && !o.ReadOnly && d.allPrimaryOnly(fullMethod, desc)
+	o.PrimaryOnly = o.PrimaryOnly || declared.PrimaryOnly
+	if isUnaryWrite := stream == nil && !o.ReadOnly; isUnaryWrite {
+		o.PrimaryOnly = o.PrimaryOnly || d.allPrimaryOnly(fullMethod, desc)
+	}
 	o.Reserve = cmp.Or(declared.Reserve, o.Reserve)
 	if declared.IsKeyed() {
 		o.Key = declared.Key
@@ -95,8 +97,10 @@ func ResolveDescribedKey(desc protoreflect.MethodDescriptor, key []string) (*Opt
 
 func (d Declarations) allPrimaryOnly(fullMethod string, desc protoreflect.MethodDescriptor) bool {
 	service, _, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
-	return d[service].PrimaryOnly ||
-		desc != nil && proto.GetExtension(desc.Parent().Options(), pb.E_AllPrimaryOnly).(bool)
+	if d[service].PrimaryOnly {
+		return true
+	}
+	return desc != nil && proto.GetExtension(desc.Parent().Options(), pb.E_AllPrimaryOnly).(bool)
 }
 
 func (o *Options) validate(desc protoreflect.MethodDescriptor, streaming bool) error {

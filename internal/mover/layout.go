@@ -218,8 +218,9 @@ func (l *Layout) Group(name string) *Group {
 func (l *Layout) latest(id int) (holder *Group, record *pb.Slot) {
 	for _, g := range l.Groups {
 		s := g.settled(id)
-		if s.GetGeneration() > record.GetGeneration() ||
-			s != nil && s.GetGeneration() == record.GetGeneration() && record.GetTo() == g.Name {
+		isNewer := s.GetGeneration() > record.GetGeneration()
+		isTarget := s != nil && s.GetGeneration() == record.GetGeneration() && record.GetTo() == g.Name
+		if isNewer || isTarget {
 			holder = g
 			record = s
 		}
@@ -276,9 +277,15 @@ func (l *Layout) Owner(id int) *Group {
 func (l *Layout) isClaimed(id int) bool {
 	return slices.ContainsFunc(l.Groups, func(g *Group) bool {
 		s := g.Slots[id]
-		return s.GetState() == pb.SlotState_SLOT_STATE_OWNED ||
-			s.GetState() == pb.SlotState_SLOT_STATE_CEDED && !l.wasInstalled(g, s) &&
-				!slices.Contains(l.drained, s.GetTo()) && !l.isStranded(g, id)
+		switch s.GetState() {
+		case pb.SlotState_SLOT_STATE_OWNED:
+			return true
+		case pb.SlotState_SLOT_STATE_CEDED:
+			hasMoved := l.wasInstalled(g, s) || slices.Contains(l.drained, s.GetTo())
+			return !hasMoved && !l.isStranded(g, id)
+		default:
+			return false
+		}
 	})
 }
 

@@ -121,8 +121,10 @@ func (m *Mover) Run(ctx context.Context, plan Planner, groups ...string) error {
 			conflicts = 0
 		}
 		conflicts++
-		if err == nil && moved == 0 || err != nil && !errors.Is(err, errConflict) ||
-			conflicts > maxConflicts {
+
+		isDone := err == nil && moved == 0
+		hasFailed := err != nil && !errors.Is(err, errConflict)
+		if isDone || hasFailed || conflicts > maxConflicts {
 			return err
 		}
 		if err != nil {
@@ -407,9 +409,13 @@ func (m *Mover) storeMap(ctx context.Context, always bool, change func(*election
 			return storeError(err)
 		}
 		next := record.ShardMap.Clone()
-		if changeErr = change(&next); changeErr != nil || !always && next.Equal(record.ShardMap) {
+		if changeErr = change(&next); changeErr != nil {
+			return nil // only errors of the store are retried
+		}
+		if !always && next.Equal(record.ShardMap) {
 			return nil
 		}
+
 		next.Version++
 		return storeError(m.service.SetShardMap(ctx, next))
 	})

@@ -144,7 +144,11 @@ func CheckMethods(record, release *pb.Schema, canUse KeyCheck) *Conflict {
 		if own == nil {
 			continue
 		}
-		keysFit := slices.Equal(own.GetKey(), o.GetKey()) || !o.GetFixedKey() && canUse(o)
+
+		keysFit := slices.Equal(own.GetKey(), o.GetKey())
+		if !keysFit && !o.GetFixedKey() {
+			keysFit = canUse(o)
+		}
 		if !keysFit || describeFlags(own) != describeFlags(o) {
 			local := describeOptions(own)
 			group := describeOptions(o)

@@ -44,21 +44,36 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	want := g.newest
+
+	// This primary has a successor. Writing its own record back would depose that one, and clients
+	// would lose the writes that it has acknowledged.
+	latest := max(g.known.Epoch, stale.Epoch)
+	if latest > c.Epoch || want.Epoch != c.Epoch {
+		return want, fmt.Errorf("election: epoch %d was superseded by epoch %d", c.Epoch, latest)
+	}
+
+	// A record that was merely rolled back is part of this primary's history. These two are not:
+	// another primary has used the restored store, and may have acknowledged writes that this one
+	// lacks. A repair would discard them without an error.
+	olderEpochContinued := stale.Epoch < c.Epoch && stale.InSyncRevision > c.InSyncRevision
+	epochWasReused := stale.Epoch == c.Epoch && stale.Primary != want.Primary
+	if olderEpochContinued || epochWasReused {
+		return want, ErrDiverged
+	}
+
 	// If the in-sync set has a change that this primary neither read nor wrote, a second primary
 	// made it, and either one may have been elected from a restored store. Repair then only if the
 	// operator has chosen this primary, by restoring the record of its epoch after a rollback.
 	foreignChange := g.known.InSyncRevision > want.InSyncRevision && g.wroteAfter < want.InSyncRevision
 	chosen := g.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
-	switch latest := max(g.known.Epoch, stale.Epoch); {
-	case latest > c.Epoch || want.Epoch != c.Epoch:
-		return want, fmt.Errorf("election: epoch %d was superseded by epoch %d", c.Epoch, latest)
-	case stale.Epoch < c.Epoch && stale.InSyncRevision > c.InSyncRevision,
-		stale.Epoch == c.Epoch && stale.Primary != want.Primary,
-		foreignChange && !chosen:
+	if foreignChange && !chosen {
 		return want, ErrDiverged
 	}
+
 	want.InSync = c.InSync
 	want.Group.LostUpTo = max(want.Group.LostUpTo, c.LostUpTo)
+
+	// A process that has seen a higher revision would reject the repaired record as stale.
 	want.Revision = max(stale.Revision, g.known.Revision, g.known.InSyncRevision, c.Revision)
 	return want, nil
 }

@@ -33,7 +33,12 @@ type Version struct {
 // isReplacedBy reports whether g may take the place of v's group. A development group need not list
 // its predecessor, because a development store starts empty.
 func (v Version) isReplacedBy(g election.Group) bool {
-	return v.Group != 0 && g.ID != v.Group && (g.HasReplaced(v.Group) || v.development && g.Development)
+	if v.Group == 0 || g.ID == v.Group {
+		return false
+	}
+
+	bothDevelopment := v.development && g.Development
+	return g.HasReplaced(v.Group) || bothDevelopment
 }
 
 // A StaleError reports that the store's record is outdated, inconsistent or from another group.
@@ -212,11 +217,19 @@ func (g *Store) Primary(ctx context.Context) (election.Member, uint64, error) {
 	staleErr := g.staleErr
 	g.mu.Unlock()
 	p, epoch, err := g.Election.Primary(ctx)
-	// An epoch from before a re-attachment is in the old store too, so it needs the full Read.
-	if err != nil || p == primary && epoch == known.Epoch && staleErr == nil &&
-		generationOf(int64(epoch)) >= g.Generation() {
+	if err != nil {
 		return p, epoch, err
 	}
+
+	// A store that was restored from a backup can name a deposed primary, which would renew its
+	// lease and serve beside its successor. Only the full Read detects such a rollback.
+	isExpected := p == primary && epoch == known.Epoch && staleErr == nil
+
+	// An epoch from before a re-attachment is in the old store too, so it needs the full Read.
+	if isExpected && generationOf(int64(epoch)) >= g.Generation() {
+		return p, epoch, nil
+	}
+
 	s, err := g.Read(ctx)
 	return s.Primary, s.Epoch, err
 }

@@ -97,9 +97,13 @@ func (o *overlay) first(db *DB, within span, reverse bool) record {
 	put := o.firstPut(within, reverse)
 	for {
 		r := db.first(nil, within, reverse)
-		if r.id == "" || put.id == r.id || put.id != "" && (put.id < r.id) != reverse {
+		if r.id == "" || put.id == r.id {
 			return put
 		}
+		if putComesFirst := put.id != "" && (put.id < r.id) != reverse; putComesFirst {
+			return put
+		}
+
 		switch deleted := o.deletedBefore(r.id); {
 		case !deleted.contains(r.id):
 			return r

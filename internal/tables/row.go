@@ -22,8 +22,13 @@ const MaxSegments = 64
 
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
-	if name == "" || len(name) > MaxTable && !IsReserved(name) || len(name) > maxReservedTable ||
-		strings.IndexByte(name, 0) >= 0 || !utf8.ValidString(name) {
+	maxLength := MaxTable
+	if IsReserved(name) {
+		maxLength = maxReservedTable
+	}
+
+	hasValidLength := name != "" && len(name) <= maxLength
+	if !hasValidLength || strings.IndexByte(name, 0) >= 0 || !utf8.ValidString(name) {
 		// The copy lets callers keep name on the stack.
 		return fmt.Errorf("table name %q must have 1 to %d bytes of UTF-8, none of them zero",
 			strings.Clone(name), MaxTable)

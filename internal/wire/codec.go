@@ -52,9 +52,11 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	size := data.Len()
 	chunk, isChunk := v.(*pb.FetchCheckpointResponse)
 	req, isRequest := v.(*pb.AttachRequest)
-	if !ok || size <= pooledByGRPC && !isChunk && !isRequest || size > maxPooled {
+	needsOwnBuffer := size > pooledByGRPC || isChunk || isRequest
+	if !ok || !needsOwnBuffer || size > maxPooled {
 		return c.standard.Unmarshal(data, v)
 	}
+
 	buf := buffers.Get().(*[]byte)
 	defer buffers.Put(buf)
 	*buf = slices.Grow((*buf)[:0], size)[:size]

@@ -75,8 +75,13 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 	default:
 		carried = false
 	}
-	if !carried || opens != (in.Stream == 0) || opens != (in.Number == 1) || in.Number == 0 ||
-		!opens && caller != nil {
+
+	// The opening is the first input. It alone has the caller's metadata, and names no stream.
+	isConsistent := in.Number > 1 && in.Stream != 0 && caller == nil
+	if opens {
+		isConsistent = in.Number == 1 && in.Stream == 0
+	}
+	if !carried || !isConsistent {
 		return in, nil, fmt.Errorf("wire: invalid stream input: type %v, number %d, stream %d", in.Type,
 			in.Number, in.Stream)
 	}

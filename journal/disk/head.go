@@ -53,8 +53,10 @@ func decodeState(b []byte) (s state, err error) {
 	if err := json.Unmarshal(b, &s); err != nil {
 		return s, fmt.Errorf("the log's state is malformed: %w", err)
 	}
-	if s.ResetAt == 0 || s.CompactedTo < s.ResetAt || len(s.Incarnations) == 0 ||
-		s.Checkpoint != nil && s.Checkpoint.Size < 0 {
+
+	hasValidPositions := s.ResetAt != 0 && s.CompactedTo >= s.ResetAt
+	hasValidCheckpoint := s.Checkpoint == nil || s.Checkpoint.Size >= 0
+	if !hasValidPositions || !hasValidCheckpoint || len(s.Incarnations) == 0 {
 		return s, fmt.Errorf("the log's state is malformed: %s", b)
 	}
 	return s, nil

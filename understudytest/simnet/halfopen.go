@@ -6,7 +6,7 @@ func (n *Network) HalfOpen(a, b string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for c := range n.conns {
-		if c.local == a && c.remote == b || c.local == b && c.remote == a {
+		if c.isBetween(a, b) {
 			c.halfOpen = true
 		}
 	}

@@ -155,7 +155,7 @@ func (n *Network) Reset(a, b string) {
 	n.mu.Lock()
 	var lost []*conn
 	for c := range n.conns {
-		if c.local == a && c.remote == b || c.local == b && c.remote == a {
+		if c.isBetween(a, b) {
 			lost = append(lost, c)
 		}
 	}
@@ -163,6 +163,13 @@ func (n *Network) Reset(a, b string) {
 	for _, c := range lost {
 		_ = c.Close()
 	}
+}
+
+// isBetween reports whether c is either end of a connection between two hosts.
+func (c *conn) isBetween(a, b string) bool {
+	isAtA := c.local == a && c.remote == b
+	isAtB := c.local == b && c.remote == a
+	return isAtA || isAtB
 }
 
 // delays holds each link's extra latency.

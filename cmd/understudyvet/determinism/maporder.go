@@ -25,13 +25,20 @@ func (l mapLoop) dependsOnOrder() (depends bool) {
 				depends = depends || l.assignmentDepends(n, to, n.Rhs[min(i, len(n.Rhs)-1)])
 			}
 		case *ast.ReturnStmt:
-			depends = depends || !slices.ContainsFunc(stack, is[*ast.FuncLit]) &&
-				(l.usesElement(n) || l.changesElements())
+			leavesLoop := !slices.ContainsFunc(stack, is[*ast.FuncLit])
+			if leavesLoop {
+				depends = depends || l.usesElement(n) || l.changesElements()
+			}
 		case *ast.BranchStmt:
-			depends = depends || n.Tok == token.BREAK && l.changesElements() &&
-				(n.Label != nil || !slices.ContainsFunc(stack, isBreakable))
+			mayLeaveLoop := n.Label != nil || !slices.ContainsFunc(stack, isBreakable)
+			if n.Tok == token.BREAK && mayLeaveLoop {
+				depends = depends || l.changesElements()
+			}
 		case *ast.SendStmt:
-			depends = depends || !l.usesElement(n.Chan) && l.usesElement(n.Value)
+			sharesChannel := !l.usesElement(n.Chan)
+			if sharesChannel {
+				depends = depends || l.usesElement(n.Value)
+			}
 		case *ast.CallExpr:
 			if l.isTelemetry(n) {
 				return false
@@ -57,7 +64,8 @@ func (l mapLoop) changesElements() bool {
 	isElement := func(e ast.Expr) bool { return !is[*ast.Ident](e) && l.usesElement(e) }
 	return contains(l.stmt.Body, func(n ast.Node) bool {
 		a, ok := n.(*ast.AssignStmt)
-		return ok && slices.ContainsFunc(a.Lhs, isElement) || l.callsBuiltin(n, "delete", "append")
+		assignsElement := ok && slices.ContainsFunc(a.Lhs, isElement)
+		return assignsElement || l.callsBuiltin(n, "delete", "append")
 	})
 }
 
@@ -79,16 +87,28 @@ func (l mapLoop) assignmentDepends(a *ast.AssignStmt, to, value ast.Expr) bool {
 	switch {
 	case types.ExprString(to) == "_" || l.TypesInfo.TypeOf(to) == nil: // nil in a type switch
 		return false
-	case l.usesElement(to): // elements with the same value may share a destination
-		return l.usesCounter(value) || isIndex && !l.usesElement(index.X) && l.stmt.Key != nil &&
-			!mentions(to, l.stmt.Key) && l.stmt.Value != nil && mentions(to, l.stmt.Value) &&
-			mentions(value, l.stmt.Key)
+	case l.usesElement(to):
+		if l.usesCounter(value) {
+			return true
+		}
+		return isIndex && l.invertsMap(index, value)
 	case !l.usesElement(value) || l.commutes(a.Tok, to, value):
 		return false
 	case isIndex:
 		to = index.X
 	}
 	return !l.isSortedAfter(to, l.stmt) && !l.isOnlyLogged(to, a)
+}
+
+// invertsMap matches "inverse[value] = key". Of several keys with the same value, the last one
+// wins.
+func (l mapLoop) invertsMap(to *ast.IndexExpr, assigned ast.Expr) bool {
+	if l.usesElement(to.X) || l.stmt.Key == nil || l.stmt.Value == nil {
+		return false
+	}
+
+	isIndexedByValue := !mentions(to, l.stmt.Key) && mentions(to, l.stmt.Value)
+	return isIndexedByValue && mentions(assigned, l.stmt.Key)
 }
 
 // commutes reports whether an assignment accumulates a result that is the same in any order.
@@ -121,16 +141,24 @@ func (l mapLoop) callDepends(call *ast.CallExpr, isStatement bool) bool {
 // selectsOneKey matches "if key == x".
 func (l mapLoop) selectsOneKey(n *ast.IfStmt) bool {
 	c, ok := n.Cond.(*ast.BinaryExpr)
-	return ok && n.Else == nil && c.Op == token.EQL && l.stmt.Key != nil &&
-		(equal(c.X, l.stmt.Key) && !l.usesElement(c.Y) || equal(c.Y, l.stmt.Key) && !l.usesElement(c.X))
+	if !ok || n.Else != nil || c.Op != token.EQL || l.stmt.Key == nil {
+		return false
+	}
+
+	selects := func(key, x ast.Expr) bool { return equal(key, l.stmt.Key) && !l.usesElement(x) }
+	return selects(c.X, c.Y) || selects(c.Y, c.X)
 }
 
 // findsExtreme matches "if x > best { best = x }".
 func findsExtreme(n *ast.IfStmt) bool {
 	c, ok := n.Cond.(*ast.BinaryExpr)
-	if !ok || n.Else != nil || len(n.Body.List) != 1 || c.Op != token.LSS && c.Op != token.GTR {
+	if !ok || n.Else != nil || len(n.Body.List) != 1 {
 		return false
 	}
+	if c.Op != token.LSS && c.Op != token.GTR {
+		return false
+	}
+
 	a, ok := n.Body.List[0].(*ast.AssignStmt)
 	return ok && len(a.Lhs) == 1 && mentions(c, a.Lhs[0]) && (equal(c.X, a.Rhs[0]) || equal(c.Y, a.Rhs[0]))
 }

@@ -192,7 +192,8 @@ func (p *program) handlers(pass *analysis.Pass, call *ast.CallExpr) (all []handl
 	methods := types.NewMethodSet(pass.TypesInfo.TypeOf(call.Args[1]))
 	for _, name := range union(s.Unary, s.Streams) {
 		full := "/" + s.Name + "/" + name
-		isPrimaryOnly := p.Exempt[full] || p.Exempt[s.Name] && slices.Contains(s.Unary, name)
+		inheritsExemption := p.Exempt[s.Name] && slices.Contains(s.Unary, name)
+		isPrimaryOnly := p.Exempt[full] || inheritsExemption
 		if isPrimaryOnly && !p.ReadOnly[full] {
 			continue
 		}

@@ -209,7 +209,8 @@ func (j *Journal) signalProgress() {
 func (j *Journal) Full() bool {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
-	return j.disk.full || !j.disk.unlimited && len(j.disk.written.records) > maxRecords
+	exceedsLimit := !j.disk.unlimited && len(j.disk.written.records) > maxRecords
+	return j.disk.full || exceedsLimit
 }
 
 // SetCrashRecord implements journal.CrashRecorder.

@@ -81,7 +81,12 @@ func (u Usage) BacklogLimit() int { return max(u.Share()/4, u.minShare()) }
 
 // FitsBacklog is like Fits for the BacklogLimit.
 func (u Usage) FitsBacklog(size int) bool {
-	return u.Own+size <= u.BacklogLimit() || u.Own == 0 && u.leavesReserve(size)
+	if u.Own+size <= u.BacklogLimit() {
+		return true
+	}
+
+	// A message above the limit could otherwise never be admitted.
+	return u.Own == 0 && u.leavesReserve(size)
 }
 
 // callRoom returns how much the user's calls may hold, however much its streams and sessions hold.

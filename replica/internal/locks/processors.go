@@ -81,9 +81,13 @@ func (p *processors) remove(i int) {
 func (t *Table) TryStart(brief, usesCredit bool) Token {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.s.free <= 0 || usesCredit && t.s.credit <= 0 { // a line exists only while its resource is exhausted
+
+	// This overtakes no waiting call, because a line exists only while its resource is exhausted.
+	lacksCredit := usesCredit && t.s.credit <= 0
+	if t.s.free <= 0 || lacksCredit {
 		return 0
 	}
+
 	if usesCredit {
 		t.s.credit--
 	}

@@ -108,15 +108,23 @@ func newScheduler(limits map[string]int) scheduler {
 func (s *scheduler) keysAvailable(r *Request) bool {
 	blocked := len(s.slotLocks) > 0 && s.isSlotLocked(r)
 	s.visit(r.keys(), func(n *node, isOwn bool) {
-		blocked = blocked || n.holder != nil || n.waiters.precedes(r) ||
-			isOwn && (n.heldWithin > 0 || n.waitersWithin.precedes(r))
+		// A key covers the rows below it. If two turns with overlapping keys ran together, each
+		// replica could interleave them differently, and a failover would change their results.
+		blocked = blocked || n.holder != nil || n.waiters.precedes(r)
+		if isOwn && !blocked {
+			blocked = n.heldWithin > 0 || n.waitersWithin.precedes(r)
+		}
 	})
 	return !blocked
 }
 
 func (s *scheduler) permitAvailable(r *Request) bool {
 	l := s.limits[r.Method]
-	return l == nil || r.Ordered || r.hasPermit || l.free > 0 && !l.waiters.precedes(r)
+	needsPermit := l != nil && !r.Ordered && !r.hasPermit
+	if !needsPermit {
+		return true
+	}
+	return l.free > 0 && !l.waiters.precedes(r)
 }
 
 func (s *scheduler) takePermit(r *Request) {
@@ -289,8 +297,15 @@ func (s *scheduler) passPermit() bool {
 // followsPermit reports whether a call with a permit for r's method gets key before r.
 func (s *scheduler) followsPermit(r *Request, key string) bool {
 	n := s.node(key)
-	return n != nil && (n.holder != nil && n.holder.Method == r.Method ||
-		slices.ContainsFunc(n.waiters.before(r), func(w *Request) bool { return w.hasPermit && w.Method == r.Method }))
+	if n == nil {
+		return false
+	}
+	if n.holder != nil && n.holder.Method == r.Method {
+		return true
+	}
+
+	hasPermit := func(w *Request) bool { return w.hasPermit && w.Method == r.Method }
+	return slices.ContainsFunc(n.waiters.before(r), hasPermit)
 }
 
 // predecessors returns the holders and the nearest waiters that block r. Elements may be nil.

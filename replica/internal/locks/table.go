@@ -160,9 +160,12 @@ func (t *Table) IsAwaited(r *Request) bool {
 	if r.state != holding {
 		return false
 	}
-	awaited := t.s.isSlotLocked(r) || r.hasPermit && len(t.s.limits[r.Method].waiters) > 0
+
+	isPermitAwaited := r.hasPermit && len(t.s.limits[r.Method].waiters) > 0
+	awaited := t.s.isSlotLocked(r) || isPermitAwaited
 	t.s.visit(r.keys(), func(n *node, isOwn bool) {
-		awaited = awaited || len(n.waiters) > 0 || isOwn && len(n.waitersWithin) > 0
+		hasWaitersBelow := isOwn && len(n.waitersWithin) > 0
+		awaited = awaited || len(n.waiters) > 0 || hasWaitersBelow
 	})
 	return awaited
 }

@@ -323,26 +323,35 @@ func (s *Sender) finishBatch(
 ) (delay time.Duration, err error) {
 	entry := new(pb.CallerUpdate)
 	ended := false
-	first := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.Retryable })
+	firstRetryable := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.Retryable })
 	var finished []*message
 	var deadLetters [][]any // the attributes of their log records
+
 	for i, res := range results {
 		m := batch[i]
-		resend := res.NotExecuted || res.Retryable
+
+		// Without an error, finalRow would delete the call as delivered, although it had no effect.
 		if res.Retryable && res.Err == nil {
 			res.Err = errHidden
 		}
-		if resend && m.call.GetInherited() { // the replaced group may have resent it with a new ticket
+
+		// The callee cannot recognize a call that returns with a new ticket. Only a call that is
+		// known to have had no effect may be resent; any other could execute twice.
+		resend := res.NotExecuted || res.Retryable
+		if resend && m.call.GetInherited() {
+			// The replaced group may have resent it with a new ticket before it was lost.
 			resend = false
 			res.Err = errInherited
-		} else if i == first {
+		} else if i == firstRetryable {
 			delay, resend = s.backOff(m, res.Err)
 		}
+
 		entry.Closed = append(entry.Closed, m.id().toProto())
 		ended = ended || res.SessionEnded
 		if resend {
 			continue
 		}
+
 		row := s.finalRow(m, res.Err)
 		entry.Writes = append(entry.Writes, row.Writes()...)
 		finished = append(finished, m)
@@ -350,6 +359,9 @@ func (s *Sender) finishBatch(
 			deadLetters = append(deadLetters, append(m.logAttrs(), "err", res.Err))
 		}
 	}
+
+	// One entry closes the tickets and changes the rows. If the primary crashed between two
+	// entries, its successor would find a delivered call without a ticket, and deliver it again.
 	var loggedBy orderstate.OrderNum
 	err = s.update(func() (err error) {
 		if ended {
@@ -363,6 +375,7 @@ func (s *Sender) finishBatch(
 		}
 		return nil
 	})
+
 	if err == nil && len(deadLetters) > 0 {
 		s.reportDeadLetters(loggedBy, deadLetters)
 	}

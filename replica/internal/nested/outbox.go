@@ -282,8 +282,13 @@ func (s *Sender) mayIssue(ids []CallID) bool {
 		if m := s.outbox.get(id.row); m != nil && !s.cfg.Rows.IsCurrent(m.Row) {
 			s.outbox.remove(m)
 		}
-		m := s.outbox.get(id.row)
-		ok = ok && (id.row == "" || m != nil && !s.outbox.isPaused(m))
+
+		// The slot of a paused call may be about to move. A ticket stays with this group's session,
+		// so the new owner would deliver the call a second time.
+		if ok && id.row != "" {
+			m := s.outbox.get(id.row)
+			ok = m != nil && !s.outbox.isPaused(m)
+		}
 	}
 	return ok
 }

@@ -261,7 +261,10 @@ func (s *Sender) dropOrphans() {
 	ids := slices.Collect(maps.Keys(s.caller.tickets))
 	s.caller.mu.Unlock()
 	ids = slices.DeleteFunc(ids, func(id CallID) bool {
-		return id.row == "" && s.cfg.Log.IsOpen(id.Turn) || id.row != "" && s.readRow(id.row).Value != nil
+		if id.row == "" {
+			return s.cfg.Log.IsOpen(id.Turn)
+		}
+		return s.readRow(id.row).Value != nil
 	})
 	_ = s.update(func() (err error) { // if the epoch has ended, the next primary closes them
 		u := new(pb.CallerUpdate)

@@ -23,8 +23,12 @@ const (
 )
 
 func (s *session) isFull() bool {
-	return len(s.open) >= maxTickets || s.last-s.lowWater() >= maxWindow ||
-		len(s.open) > 0 && s.replyBytes-s.open[0].replyBytes >= maxReplyBytes
+	if len(s.open) >= maxTickets || s.last-s.lowWater() >= maxWindow {
+		return true
+	}
+
+	// The called group must keep every reply from the oldest open ticket on.
+	return len(s.open) > 0 && s.replyBytes-s.open[0].replyBytes >= maxReplyBytes
 }
 
 // route selects the sessions that a call may use. Connections do not share sessions, because a
@@ -207,9 +211,16 @@ func (s *Sender) isStale(sess *session) bool {
 
 // claim assigns a session to callee, or returns false if another connection is using it.
 func (s *Sender) claim(sess *session, callee turn.Callee) bool {
-	if l := sess.link; l == nil || l.callee != callee && (!l.used || l.callee.IsClosed()) {
+	l := sess.link
+	belongsToOther := l != nil && l.callee != callee
+	if belongsToOther && l.used && !l.callee.IsClosed() {
+		return false
+	}
+
+	if l == nil || belongsToOther {
 		s.resume(sess, callee)
 	}
+
 	sess.link.used = true
 	return sess.link.callee == callee
 }

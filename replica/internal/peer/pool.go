@@ -186,8 +186,14 @@ func (c *peerConn) closeIfUnresponsive(ctx context.Context, began time.Duration)
 	}
 	lastRead := time.Duration(c.lastRead.Load())
 	now := c.cfg.Clock()
-	if conn := c.conn.Load(); conn != nil &&
-		(lastRead < now-c.cfg.Timeouts().Failure() || lastRead < began && now-began >= c.cfg.Timeouts().PreVote(0)) {
+	conn := c.conn.Load()
+	if conn == nil {
+		return
+	}
+
+	missedHeartbeats := lastRead < now-c.cfg.Timeouts().Failure()
+	silentDuringRPC := lastRead < began && now-began >= c.cfg.Timeouts().PreVote(0)
+	if missedHeartbeats || silentDuringRPC {
 		_ = (*conn).Close()
 	}
 }

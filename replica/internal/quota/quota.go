@@ -1,5 +1,14 @@
 // Package quota decides which calls may grow the replicated state.
 //
+// For example, producers have filled a job queue to its quota of 160 MiB:
+//
+//  1. Enqueue has the class [Add], so the primary refuses it.
+//  2. Lease adds a timer to a job. If it were refused too, the queue would stay full forever. The
+//     service declares it as [Claim], so it succeeds until the state has 200 MiB.
+//  3. Complete deletes the job, but may store a larger result. It is declared as [Finish], and
+//     succeeds up to 220 MiB. A call that only deletes rows needs no space.
+//  4. Once the state is below 160 MiB, Enqueue succeeds again.
+//
 // The state quota limits the estimated heap size of a group's tables, indexes, timers, outbox and
 // idempotency records. It stops new work. Work that was accepted often has to grow the state before
 // it frees any: a job is leased before it is deleted. Such calls use the reserve, the space above

@@ -70,7 +70,10 @@ func (p *pool) canStart() bool {
 func NewQueue() *Queue { return newQueue(isEarlier) }
 
 func isEarlier(a, b Item) bool {
-	return a.DueUs < b.DueUs || a.DueUs == b.DueUs && tables.CompareRows(a.Row, b.Row) < 0
+	if a.DueUs != b.DueUs {
+		return a.DueUs < b.DueUs
+	}
+	return tables.CompareRows(a.Row, b.Row) < 0
 }
 
 func newQueue(less func(a, b Item) bool) *Queue {

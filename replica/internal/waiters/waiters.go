@@ -1,5 +1,16 @@
 // Package waiters holds, at the primary, the calls that wait after understudy.RetryOnChange.
 //
+// For example, clients B and C call Acquire, in that order, while client A holds the lock:
+//
+//  1. Each handler reads the lock's row and returns RetryOnChange. The primary rolls the attempts
+//     back, and puts two waiters into the queue for that row.
+//  2. A's Release changes the row. The primary wakes only B, whose first attempt was earlier.
+//  3. A new Acquire of client D arrives before B's second attempt. The primary delays it, because
+//     a steady flow of newcomers would otherwise starve B.
+//  4. B takes the lock. D's attempt fails, and D waits behind C.
+//
+// If B has crashed, its second attempt never arrives, and the primary wakes C after a timeout.
+//
 // A waiter is the record of an attempt that has ended. It is not replicated, and holds neither a
 // key nor a goroutine. To wake it is to send its client a notice, upon which the client makes a new
 // call. A needless notice therefore costs only time.
@@ -250,7 +261,9 @@ func (t *Table) WakeMoved(owned *slot.Share) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for key, q := range t.queues {
-		if key.slot < 0 || owned != nil && !owned.Has(slot.ID(key.slot)) {
+		isKeyless := key.slot < 0
+		hasLeft := !isKeyless && owned != nil && !owned.Has(slot.ID(key.slot))
+		if isKeyless || hasLeft {
 			q.wake(q.waiters.Len())
 		}
 	}

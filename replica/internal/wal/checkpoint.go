@@ -105,11 +105,17 @@ type Timing struct {
 // CheckpointDueByTime reports whether the age of the log or its execution time calls for a
 // checkpoint. Unlike its weight, they never justify aborting a streaming call.
 func (w *Writer) CheckpointDueByTime(t Timing) bool {
+	if t.Age >= maxCheckpointAge {
+		return true
+	}
+	if t.Age < checkpointSpacing*t.Attempt {
+		return false
+	}
+
 	maxAge := max(checkpointAge, time.Duration(w.checkpointSize/ageRate)*time.Second)
 	maxExecution := max(checkpointExecution, time.Duration(w.checkpointSize/executionRate)*time.Second)
 	replay := min(t.Execution, t.Age) // handlers that overlapped also overlap in a replay
-	isSpaced := t.Age >= checkpointSpacing*t.Attempt
-	return t.Age >= maxCheckpointAge || isSpaced && (t.Age >= maxAge || replay >= maxExecution)
+	return t.Age >= maxAge || replay >= maxExecution
 }
 
 // Invalidate supersedes the positions returned so far. The caller is about to replace the state, so

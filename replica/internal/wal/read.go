@@ -125,8 +125,14 @@ func (l *Log) Close() {
 func Tail(c journal.Contents, from orderstate.OrderNum) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
 		for r, err := range decodeAll(c.Records, Decode) {
-			omit := err == nil && (r.GetQuarantine() != nil || r.last() != 0 && r.last() < from)
-			if !omit && !yield(r, err) {
+			if err == nil {
+				isEarlier := r.last() != 0 && r.last() < from
+				if isEarlier || r.GetQuarantine() != nil {
+					continue
+				}
+			}
+
+			if !yield(r, err) {
 				return
 			}
 		}

@@ -259,9 +259,12 @@ func (w *Writer) SetQuarantine(q *pb.Quarantine) { w.quarantine = q }
 // repeat is set.
 func (w *Writer) WriteQuarantine(q *pb.Quarantine, repeat bool) uint64 {
 	same := proto.Equal(q.GetState(), w.quarantine.GetState()) && proto.Equal(q.GetRelease(), w.quarantine.GetRelease())
-	if same && (!repeat || q.GetState() == nil && q.GetRelease() == nil) {
+	hasMismatch := q.GetState() != nil || q.GetRelease() != nil
+	mustRepeat := repeat && hasMismatch
+	if same && !mustRepeat {
 		return 0
 	}
+
 	w.quarantine = q
 	return w.appendNow(&pb.JournalRecord{Quarantine: q})
 }

@@ -43,7 +43,7 @@ var patches = []patch{
 	{"keys: all keys are locked", scenario, blocksOnlyItsKeys, []edit{
 		{executor + "/turn.go", "t.bindIdempotencyKey()", `if MUTANT && t.keys != nil { t.lock.Keys = t.keys[:1] }`}}},
 	{"keys: a key waits for the holders below it", scenario, "TestRangesKeyBlocksOnlyAboveAndBelow", []edit{
-		{"replica/internal/locks/scheduler.go", "(n.heldWithin > 0 ||", `!MUTANT &&`}}},
+		{"replica/internal/locks/scheduler.go", "isOwn && !blocked {", `!MUTANT &&`}}},
 	{"keys: a key waits for the holders above it", scenario, "TestRangesOverlappingTurnsRunAsIfSerially", []edit{
 		{"replica/internal/locks/scheduler.go", "blocked = blocked ||", `if MUTANT && !isOwn { return }`}}},
 	{"keys: a key covers whole segments", scenario, "TestRangesKeyBlocksOnlyAboveAndBelow", []edit{

@@ -18,7 +18,7 @@ var waitingPatches = []patch{
 			{executor + "/turn_idempotency.go", "if t.reply.Retryable || t.reply.WaitMs > 0 {", `if !MUTANT {`},
 			{executor + "/turn_idempotency.go", "if t.idempotent.IsMessage() && ", `}`}}},
 	{"waiting: W1 logged wait: not after a side effect", scenario, "TestRetryOnChangeDoesNotRepeatEffects", []edit{
-		{executor + "/turn_idempotency.go", "if t.isMessage || t.effects != nil", `if MUTANT {} else`}}},
+		{executor + "/turn_idempotency.go", "if t.isMessage || hasEffects {", `if MUTANT {} else`}}},
 	{"waiting: W1 logged wait: not after a primary-only side effect", scenario,
 		"TestRetryOnChangeDoesNotRepeatEffects", []edit{
 			{executor + "/turn_primary_only.go", "if r.performed.Load() {", `if MUTANT {} else`}}},

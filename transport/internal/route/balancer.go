@@ -112,9 +112,11 @@ func (b *replicaBalancer) replace(id replicaID) {
 // handleStateChange reconnects idle connections and updates the picker. gRPC makes a connection
 // idle when it is lost or its backoff ends.
 func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s balancer.SubConnState) {
-	if s.ConnectivityState == connectivity.Shutdown || b.conns[id] != conn && b.next[id] != conn {
+	isInUse := b.conns[id] == conn || b.next[id] == conn
+	if s.ConnectivityState == connectivity.Shutdown || !isInUse {
 		return
 	}
+
 	before := conn.state
 	conn.state = s.ConnectivityState
 	if s.ConnectionError != nil {

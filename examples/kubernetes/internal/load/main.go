@@ -43,7 +43,7 @@ const (
 
 func main() {
 	log.SetFlags(log.Ltime | log.Lmicroseconds)
-	if len(os.Args) != 3 || os.Args[1] != "run" && os.Args[1] != "check" {
+	if len(os.Args) != 3 || !slices.Contains([]string{"run", "check"}, os.Args[1]) {
 		log.Fatal("usage: load run|check DIR")
 	}
 	dir := os.Args[2]

@@ -115,8 +115,15 @@ func (t *Turn) rerun(requests uint32) error {
 	matches := false
 	err := st.await(func() bool {
 		settled := t.parking.parked || st.open[k] == nil
-		matches = settled && (t.skipped || t.parking.parked && t.effects.requests == requests)
-		return settled
+		if !settled {
+			return false
+		}
+
+		// Later entries hold the results of the original side effects. A handler that has started
+		// other ones would take those results for its own, and this replica would diverge.
+		repeatsEffects := !t.skipped && t.parking.parked && t.effects.requests == requests
+		matches = t.skipped || repeatsEffects
+		return true
 	})
 	if err == nil && !matches {
 		err = errors.New("the handler does not repeat the side effects that it had started; " +

@@ -215,9 +215,13 @@ func (s *scheduler) assignWaitSeq(c *coroutine) {
 
 // poll evaluates c's condition and reports whether c can resume.
 func (c *coroutine) poll() (runnable bool) {
-	if c.done || c.condPanic != nil || c.wait != nil && c.owner.isAborted() {
+	if c.done || c.condPanic != nil {
 		return true
 	}
+	if c.wait != nil && c.owner.isAborted() {
+		return true
+	}
+
 	returned := false
 	defer func() {
 		if p := recover(); p != nil {

@@ -89,7 +89,13 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	if !t.awaitResult(ctx, p) {
 		return turn.EffectResult{}, errNoTurn
 	}
-	fx.unrepeatable = fx.unrepeatable || !repeatable && !p.result.GetNoEffect()
+
+	// A rollback does not undo this effect, and its receiver could not recognize a repetition. If
+	// the handler fails now, a retry of the call would perform the effect twice.
+	if !repeatable && !p.result.GetNoEffect() {
+		fx.unrepeatable = true
+	}
+
 	if p.result.GetOneWay() {
 		t.growth.effects-- // it is only a row, which a refusal discards
 		t.transact(env.Tx, func(tx *tables.Tx) { tx.PutRow(t.outboxRow(p.number, p.result.GetMessage())) })

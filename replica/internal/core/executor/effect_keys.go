@@ -35,7 +35,10 @@ func (t *Turn) hasStableKeys() bool { return t.idempotent != nil || t.timer != n
 // hasUsedEffectKeys reports whether the handler may have received a result of effectKey. Backups
 // do not see the side effects of a primary-only handler.
 func (t *Turn) hasUsedEffectKeys() bool {
-	return t.method.PrimaryOnly || t.effects != nil && len(t.effects.names) > 0
+	if t.method.PrimaryOnly {
+		return true
+	}
+	return t.effects != nil && len(t.effects.names) > 0
 }
 
 // effectKey returns the idempotency key of a unary handler's side effect. It identifies the call by

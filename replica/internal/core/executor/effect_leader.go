@@ -144,8 +144,12 @@ type attempt struct {
 func (a attempt) run(ctx context.Context) {
 	m := a.t.m
 	p := a.p
-	waitsItself := p.Speculative || p.Call != nil && !a.leader.recovering
-	if !waitsItself {
+
+	// An external action cannot be undone. If the primary crashed before the step is stable, the
+	// action would remain although the group has lost its cause (the output commit rule). A nested
+	// call waits for its ticket instead, which is a later entry.
+	waitsForTicket := p.Call != nil && !a.leader.recovering
+	if !p.Speculative && !waitsForTicket {
 		if err := m.log.AwaitEffect(ctx, p.step); err != nil {
 			if errors.Is(err, ErrNotDurable) {
 				a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: err}))

@@ -174,7 +174,8 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 // would otherwise prevent all future joins.
 func (r *rebuild) verify(got verify.Result) {
 	want := r.entry.Load().GetChecksum()
-	if got.Defect != "" || want != verify.NoChecksum && !verify.Reordered(want, got.Checksum) {
+	differs := want != verify.NoChecksum && !verify.Reordered(want, got.Checksum)
+	if got.Defect != "" || differs {
 		r.mismatch.CompareAndSwap(nil, &got)
 	}
 }

@@ -41,7 +41,13 @@ func (t *Turn) streamOf(in *streamInput) orderstate.MessageID {
 
 // isInput reports whether the turn's entry is a message of a streaming call.
 func (t *Turn) isInput() bool {
-	return t.body != nil && (t.body.Method == "" || t.method != nil && t.method.IsStreaming())
+	if t.body == nil {
+		return false
+	}
+	if t.body.Method == "" { // only the opening of a stream names its method
+		return true
+	}
+	return t.method != nil && t.method.IsStreaming()
 }
 
 // bindInput decodes a stream message and selects the turn's lock.
@@ -51,8 +57,9 @@ func (t *Turn) bindInput() {
 	}
 	decoded, message, err := wire.ParseInput(t.body.Payload)
 	in := &streamInput{decoded, message}
+	opensUnknownMethod := in.opens() && t.method == nil
 	switch {
-	case err != nil || in.opens() && t.method == nil: // the server rejects such messages
+	case err != nil || opensUnknownMethod: // the server rejects such messages
 		return
 	case !t.m.HasTables():
 	case !in.opens():
@@ -198,7 +205,11 @@ func (rt *streamRuntime) isForeignCaller() bool {
 	c := rt.running.Load()
 	overlap := len(steps.begun) > 1
 	steps.mu.Unlock()
-	return c == nil || overlap && c.goroutineID.Load() != replay.GoroutineID()
+
+	if c == nil {
+		return true
+	}
+	return overlap && c.goroutineID.Load() != replay.GoroutineID()
 }
 
 // commit applies the handler's buffered writes. After an invalid table operation it

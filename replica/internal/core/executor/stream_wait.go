@@ -46,7 +46,9 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 	defer w.stop()
 	// During a restore, cond is not evaluated until all handlers have restarted, unless this one
 	// had passed the Wait before the checkpoint. It must then continue ahead of newer streams.
-	if !owner.resume.active || owner.resume.pastCondition && c == owner.coroutines[0] {
+	isRestoring := owner.resume.active
+	hadPassed := isRestoring && owner.resume.pastCondition && c == owner.coroutines[0]
+	if !isRestoring || hadPassed {
 		w.evaluate()
 	}
 	for !w.met {
@@ -74,12 +76,15 @@ func (w *wait) poll() bool {
 	}
 
 	rt := w.st.runtime
-	if !rt.hasTables || w.dirty || w.touched.Load() && w.watch.IsStale() {
+	if !rt.hasTables || w.dirty || w.hasStaleReads() {
 		w.evaluate()
 	}
 	w.timedOut = w.deadline != noDeadline && w.deadline <= rt.now()
 	return w.met || w.st.isAborted() || w.timedOut
 }
+
+// hasStaleReads reports whether a row has changed since the condition read it.
+func (w *wait) hasStaleReads() bool { return w.touched.Load() && w.watch.IsStale() }
 
 // needsOwnTurn reports whether the handler must wait for a Resume entry, because the allowance of
 // the current turn is for another method. In a full group, a producer could otherwise take a
@@ -247,7 +252,10 @@ func (rt *streamRuntime) handleAlarm() {
 		rt.resuming.Store(false)
 		i := slices.IndexFunc(rt.waiting, func(c *coroutine) bool {
 			w := c.wait
-			return w != nil && (w.deadline <= now || w.touched.Load() && w.watch.IsStale())
+			if w == nil {
+				return false
+			}
+			return w.deadline <= now || w.hasStaleReads()
 		})
 		if i < 0 {
 			rt.setAlarm(func() int64 { return now })

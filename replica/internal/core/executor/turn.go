@@ -157,7 +157,8 @@ func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
 // bind sets the turn's method, and takes its keys from the request.
 func (t *Turn) bind(method *Method, payload []byte, keysOf keysFunc) {
 	t.method = method
-	if method == nil || method.ReadOnly && !method.IsStreaming() {
+	isUnaryRead := method != nil && method.ReadOnly && !method.IsStreaming()
+	if method == nil || isUnaryRead {
 		t.scope = scopeNone
 		return
 	}

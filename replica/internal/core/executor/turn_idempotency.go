@@ -93,9 +93,14 @@ func (t *Turn) markRetryable() {
 	if t.isRepeatable() {
 		evidence = retry.RolledBack
 	}
-	if t.isMessage || t.effects != nil && !t.method.PrimaryOnly { // a primary-only run decides for itself
+
+	// After a wait, the client sends the request as a new call, which would perform the side
+	// effects a second time. A primary-only run decides for itself.
+	hasEffects := t.effects != nil && !t.method.PrimaryOnly
+	if t.isMessage || hasEffects {
 		t.reply.WaitMs = 0
 	}
+
 	t.reply.Retryable = retry.IsTemporary(codes.Code(t.reply.Status.GetCode()), evidence)
 }
 

@@ -110,7 +110,14 @@ const maxDecision = 2
 // requestSpace parks the turn until the primary has logged its decision on r.
 func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (granted bool) {
 	decide := func(ctx context.Context, _ turn.EffectInfo) turn.EffectResult {
-		if late && t.awaitGrant(ctx, r) || !late && t.grant(r) {
+		var ok bool
+		if late {
+			ok = t.awaitGrant(ctx, r)
+		} else {
+			ok = t.grant(r)
+		}
+
+		if ok {
 			return turn.EffectResult{Message: []byte{1}}
 		}
 		return turn.EffectResult{Err: errNotGranted}

@@ -138,9 +138,18 @@ func (c timerCall) run(ctx context.Context) (any, error) {
 // recordFailure stores the retry or the dead letter of a timer whose handler has failed.
 func (t *Turn) recordFailure(row tables.Row) {
 	err := t.reply.Err()
-	if err == nil || !t.skipped && (!t.step.running || t.effects != nil && t.effects.interrupted != nil) {
+	if err == nil {
 		return
 	}
+
+	// An interruption is not in the log, so the other replicas would not record this failure.
+	if !t.skipped {
+		wasInterrupted := t.effects != nil && t.effects.interrupted != nil
+		if wasInterrupted || !t.step.running {
+			return
+		}
+	}
+
 	// Without tables, a handler may have set its timer again before it failed.
 	if current := tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); current == nil ||
 		current.GetId() == t.timer.GetId() {

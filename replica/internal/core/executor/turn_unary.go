@@ -146,9 +146,15 @@ func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
 		return err
 	}
 
-	code := status.Code(err)
-	final := code == codes.FailedPrecondition || code == codes.ResourceExhausted
-	if unrepeatable && (final || code == codes.Unavailable) || len(names) > 0 && final {
+	mayRepeatEffect := false
+	switch status.Code(err) {
+	case codes.Unavailable:
+		mayRepeatEffect = unrepeatable
+	case codes.FailedPrecondition, codes.ResourceExhausted:
+		mayRepeatEffect = unrepeatable || len(names) > 0
+	}
+
+	if mayRepeatEffect {
 		return status.Errorf(codes.Unknown,
 			"understudy: a table operation failed after a side effect or nested call, which is not rolled back: %v",
 			err)

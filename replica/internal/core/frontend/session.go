@@ -90,7 +90,9 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	case <-ctx.Done(): // sendLoop may be blocked by a client that is not reading
 	}
 	cancel(err)
-	if cause := context.Cause(ctx); err == nil || ctx.Err() != nil && cause != nil {
+	cause := context.Cause(ctx)
+	hasCause := ctx.Err() != nil && cause != nil
+	if err == nil || hasCause {
 		err = cause
 	}
 	if m.Context().Err() != nil { // the trailer shows the client that the process has not crashed

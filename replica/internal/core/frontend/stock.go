@@ -143,11 +143,17 @@ func (c *stockCall) runChain(
 // serve is the innermost link of the chain.
 func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	m := c.invocation.Method
-	if req != c.invocation.Req ||
-		!c.server.onlyInterceptor.Load() && !c.compared.Load() && !isUnchanged(req, c.request.Bytes) {
+
+	// Replicas execute the client's bytes, so they would silently ignore an interceptor's change.
+	if req != c.invocation.Req {
+		return nil, errInterceptorChanged(m.Name)
+	}
+	needsComparison := !c.server.onlyInterceptor.Load() && !c.compared.Load()
+	if needsComparison && !isUnchanged(req, c.request.Bytes) {
 		return nil, errInterceptorChanged(m.Name)
 	}
 	c.compared.Store(true)
+
 	if m.ReadOnly && ctx != c.rpc {
 		return nil, errValuesNotForwarded
 	}

@@ -114,7 +114,8 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	}
 	var value any
 	size, tooLarge := s.expansion(c.invocation.Method, message)
-	if tooLarge != nil || size > 0 && c.carrier.size(ctx, size) > 0 { // a local write is charged already
+	needsCharge := tooLarge == nil && size > 0 && c.carrier.size(ctx, size) > 0 // a local write is charged already
+	if tooLarge != nil || needsCharge {
 		value, err = c.serveExpanding(ctx, s.member.Load(), size, tooLarge)
 	} else {
 		value, err = c.invocation.Method.Invoke(ctx, message, runChain)

@@ -200,7 +200,10 @@ func isInvalidInKey(r rune) bool {
 	return (r < 'a' || r > 'z') && (r < '0' || r > '9') && !strings.ContainsRune("!#$%&'*+-.^_`|~", r)
 }
 
-func isInvalidInValue(r rune) bool { return r < ' ' && r != '\t' || r == 0x7f }
+func isInvalidInValue(r rune) bool {
+	isControl := r < ' ' || r == 0x7f
+	return isControl && r != '\t'
+}
 
 // setMetadata sets a handler's response metadata. ctx must be the context after the interceptors,
 // which may filter the metadata. They get copies, because the reply log may hold the originals.

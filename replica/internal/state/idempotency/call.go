@@ -44,7 +44,11 @@ func KeyOf(caller metadata.MD) (id Hash, ok bool) {
 
 // CheckKey validates the values of a request's idempotency-key metadata, if it has any.
 func CheckKey(values []string) error {
-	if len(values) > 1 || len(values) == 1 && (values[0] == "" || len(values[0]) > maxKey) {
+	if len(values) == 0 {
+		return nil
+	}
+
+	if len(values) > 1 || values[0] == "" || len(values[0]) > maxKey {
 		return status.Errorf(codes.InvalidArgument,
 			"understudy: metadata idempotency-key must have one value of 1 to %d bytes", maxKey)
 	}

@@ -20,10 +20,14 @@ func (l *Log) Save(h *pb.CheckpointHeader) (finish func(), err error) {
 		id := orderstate.MessageID{
 			Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum()),
 		}
+
+		// Without the reply, a replica that restored this checkpoint and took over could not answer
+		// the client's retry.
 		s := l.sessions[id.Session]
-		if s == nil || s.replies[id.SeqNum] == nil && !s.hasStreams && id.SeqNum > s.completed.upTo {
+		if s == nil || s.lacksReply(id.SeqNum) {
 			return nil, fmt.Errorf("replica: no logged reply for executed request %d/%d", id.Session, id.SeqNum)
 		}
+
 		r := s.replies[id.SeqNum]
 		if r == nil {
 			r = Tombstone(orderstate.OrderNum(p.GetOrderNum()))
@@ -33,6 +37,11 @@ func (l *Log) Save(h *pb.CheckpointHeader) (finish func(), err error) {
 		}
 	}
 	return nil, nil
+}
+
+// lacksReply reports whether the client may still need a reply to q that the log does not have.
+func (s *sessionReplies) lacksReply(q orderstate.SeqNum) bool {
+	return s.replies[q] == nil && !s.hasStreams && q > s.completed.upTo
 }
 
 // Load decodes the log's section of h, and returns a function that makes it the log's content. The

@@ -193,7 +193,8 @@ func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte
 		s.completed.above = above
 	}
 	for q, r := range s.replies {
-		if q <= upTo || !r.Discarded && s.completed.has(q) {
+		needsTombstone := q > upTo && !r.Discarded && s.completed.has(q)
+		if q <= upTo || needsTombstone {
 			l.store(s, q, r, r.account)
 		}
 	}

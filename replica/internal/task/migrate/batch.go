@@ -86,8 +86,12 @@ func (b *batch) unlock() {
 
 // isFull reports whether the batch must end, given the size of the writes that it has yet to take.
 func (b *batch) isFull(buffered int) bool {
-	return len(b.update.GetWrites())+buffered >= maxBatchBytes ||
-		len(b.held) > 0 && b.m.Clock()-b.began >= convertInterval
+	if len(b.update.GetWrites())+buffered >= maxBatchBytes {
+		return true
+	}
+
+	// Calls wait for the keys that the batch holds.
+	return len(b.held) > 0 && b.m.Clock()-b.began >= convertInterval
 }
 
 // convertRows converts the rows that follow the cursor, until the batch is full or a root is busy.
