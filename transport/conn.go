@@ -24,8 +24,8 @@ import (
 // for concurrent use.
 //
 // For each group in use it runs one goroutine that watches the store (replicas.go) and two per
-// replica that receive and send on the session's stream (stream.go). Each streaming or one-way call
-// in flight has another. close stops them and waits for them.
+// replica that receive and send on the session's stream (session_stream.go). Each streaming or
+// one-way call in flight has another. close stops them and waits for them.
 type serviceConn struct {
 	cfg       config
 	manual    bool          // the user installs the resolver and the interceptors separately
