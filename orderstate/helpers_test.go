@@ -101,7 +101,7 @@ func runs(known []Ordered, h *History) []Run {
 					h.Starts()))
 			}
 			rs = append(rs, Run{Envelope: Envelope{Epoch: o.Epoch, EpochFirst: first, First: o.OrderNum}})
-			last = last + 1
+			last++
 		}
 		rs[last].Count++
 		rs[last].Entries = append(rs[last].Entries, o.OrderInfo)

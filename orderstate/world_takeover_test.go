@@ -27,7 +27,7 @@ func (w *world) elect(name, _, _ string) error {
 		return fmt.Errorf("%w: elect: %s is not a live in-sync backup", errWorld, name)
 	}
 	delete(w.inSync, w.primary)
-	w.epoch = w.epoch + 1
+	w.epoch++
 	w.primary = r.name
 	t, err := r.backup.BeginTakeover(w.epoch, w.peers(r), w.level != "stable")
 	if err != nil {

@@ -316,7 +316,7 @@ func (c *cluster) crash(name string) {
 func (c *cluster) elect(name string, first uint64) {
 	c.mu.Lock()
 	c.primary = name
-	c.epoch = c.epoch + 10
+	c.epoch += 10
 	c.first = first
 	c.number = 1
 	c.protocol = c.nextProtocol

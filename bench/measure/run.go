@@ -120,7 +120,7 @@ func (b *runner) round(ctx context.Context, number, callers int) error {
 				callers)
 		}
 		before = after
-		i = i + 1
+		i++
 		repeats = 0
 	}
 	return nil

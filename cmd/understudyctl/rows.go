@@ -222,8 +222,8 @@ func listTables(ctx context.Context, s source) (all []*tableInfo, err error) {
 			}
 			for _, size := range resp.GetSizes() {
 				if t := byName[size.GetTable()]; t != nil {
-					t.Rows = t.Rows + size.GetRows()
-					t.Bytes = t.Bytes + size.GetBytes()
+					t.Rows += size.GetRows()
+					t.Bytes += size.GetBytes()
 				}
 			}
 		}

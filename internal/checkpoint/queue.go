@@ -62,8 +62,8 @@ func (q *Queue) Pop() ([]byte, error) {
 		return nil, fmt.Errorf("checkpoint: cannot read the spool in %s: %w", q.dir, err)
 	}
 	n := int64(recordHeaderSize + len(record))
-	q.offset = q.offset + n
-	q.size = q.size - n
+	q.offset += n
+	q.size -= n
 	if q.offset == s.size {
 		q.segments = q.segments[1:]
 		q.offset = 0

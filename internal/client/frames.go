@@ -86,7 +86,7 @@ func (f *frames) isFull(size int) bool { return f.bytes > 0 && f.bytes+size+fram
 func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	frame.SeqNum = f.next()
 	frame.Outstanding = frame.SeqNum - f.lowWater
-	f.unreported = f.unreported - f.belowLowWater
+	f.unreported -= f.belowLowWater
 	f.belowLowWater = 0
 	r := &retained{frame: frame, call: c, lowWater: f.lowWater}
 	f.list = append(f.list, r)

@@ -134,7 +134,7 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 	o.number = q.accepted
 	o.wake = make(chan struct{}, 1)
 	q.calls = append(q.calls, o)
-	q.bytes = q.bytes + o.Size
+	q.bytes += o.Size
 	q.resume(len(q.calls) - 1)
 	return o.started, nil
 }
@@ -146,7 +146,7 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	q := &cl.oneWay
 	o.markTried()
 	if err != nil {
-		q.failed = q.failed + 1
+		q.failed++
 		q.lastErr = err
 	}
 	// The primary may not have ordered a retryable call, so the later ones must not wait for it.
@@ -165,7 +165,7 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	copy(q.calls[1:], q.calls[:i])
 	q.calls[0] = nil
 	q.calls = q.calls[1:]
-	q.bytes = q.bytes - o.Size
+	q.bytes -= o.Size
 	// Wake the call queued behind o, and the one or two that have just entered the send window.
 	q.resume(i)
 	q.resume(q.window - 2)

@@ -39,9 +39,9 @@ func TestElapsedTimeIncludesSuspend(t *testing.T) {
 	check("the same moment", 2)
 	wall -= 24 * time.Hour
 	check("the wall clock set back", 3)
-	mono = mono + time.Second
-	wall = wall + time.Hour + time.Second
-	suspended = suspended + time.Hour
+	mono += time.Second
+	wall += time.Hour + time.Second
+	suspended += time.Hour
 	check("another suspend", 4)
 }
 
@@ -54,7 +54,7 @@ func TestMeasureRetriesAfterPreemption(t *testing.T) {
 		boottime: func() (time.Duration, error) {
 			b := mono
 			if len(delays) > 0 {
-				mono = mono + delays[0]
+				mono += delays[0]
 				delays = delays[1:]
 			}
 			return b, nil

@@ -59,7 +59,7 @@ func TestGroupTimeIgnoresAJumpUntilItLasts(t *testing.T) {
 		{StepDelay, -day, 0, -day, false}, // also for another value
 		{StepDelay, -day, 0, -day, true},
 	} {
-		elapsed = elapsed + c.wait
+		elapsed += c.wait
 		jump = c.jump
 		now, skew := g.Now()
 		_, isDue := g.Poll(nil, false)

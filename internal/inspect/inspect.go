@@ -60,8 +60,8 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 		for _, name := range names {
 			size := &pb.InspectResponse_TableSize{Table: name}
 			for key, value := range rows.Rows(name, slotsOf(name), "", "") {
-				size.Rows = size.Rows + 1
-				size.Bytes = size.Bytes + uint64(len(key)+len(value))
+				size.Rows++
+				size.Bytes += uint64(len(key) + len(value))
 			}
 			resp.Sizes = append(resp.Sizes, size)
 		}

@@ -332,7 +332,7 @@ func addMove(moves []Move, from *Group, to string, id int) []Move {
 		moves = append(moves, Move{From: from.Name, To: to})
 	}
 	moves[i].Slots = append(moves[i].Slots, id)
-	moves[i].Bytes = moves[i].Bytes + from.Size(id)
+	moves[i].Bytes += from.Size(id)
 	return moves
 }
 
@@ -346,7 +346,7 @@ func (l *Layout) split(move Move) (batches []Move) {
 			b = &batches[len(batches)-1]
 		}
 		b.Slots = append(b.Slots, id)
-		b.Bytes = b.Bytes + from.Size(id)
+		b.Bytes += from.Size(id)
 	}
 	return batches
 }

@@ -36,7 +36,7 @@ func TestBackoffGrowsAndEndsAtTheTimeout(t *testing.T) {
 		if delay < max(last, minDelay) || delay > maxDelay {
 			t.Fatalf("delay %v follows %v", delay, last)
 		}
-		b = b + Backoff(delay)
+		b += Backoff(delay)
 		last = delay
 	}
 	if over := time.Duration(b) - Timeout; over < 0 || over >= maxDelay || last != maxDelay {

@@ -31,7 +31,7 @@ func randomReader(r *rand.Rand, x *Index, key func() string, reads int) func(*Tx
 			n := 0
 			for key, value := range tx.Rows(q) {
 				found = fmt.Sprint(found, key, value)
-				n = n + 1
+				n++
 				if n == limit {
 					break
 				}

@@ -50,7 +50,7 @@ func (r *Recorder) Record(write []byte, change func() error) error {
 		return err
 	}
 	r.writes = append(r.writes, bytes.Clone(write))
-	r.free = r.free - size
+	r.free -= size
 	return nil
 }
 

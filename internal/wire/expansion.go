@@ -57,7 +57,7 @@ func newSizer(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]*
 		}
 		if f.IsList() {
 			size, isVarint := elementSize(f.Kind())
-			c.bytes = c.bytes + size
+			c.bytes += size
 			c.packed = isVarint
 		}
 		if f.Message() != nil {
@@ -156,7 +156,7 @@ func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 				inner += int64(c.bytes) * int64(^x>>7) // the last byte of a varint
 			}
 		}
-		size = size + int64(c.bytes) + inner
+		size += int64(c.bytes) + inner
 		b = b[n:]
 	}
 	return size, nil

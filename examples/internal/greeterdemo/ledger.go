@@ -216,7 +216,7 @@ func (s numbers) unaccounted(last uint64, floors []uint64) int {
 	for _, gap := range s.missing(last) {
 		for from, to := gap[0], uint64(0); to < gap[1]; from = to + 1 {
 			for len(floors) > 0 && floors[0] < from {
-				calls = calls + 1
+				calls++
 				floors = floors[1:]
 			}
 			to = gap[1] // the same calls can explain every number in from..to

@@ -178,11 +178,11 @@ func (q *Queue[T]) Remove(w *Waiter[T], o Outcome) {
 	}
 	switch o {
 	case Started:
-		q.Started = q.Started + 1
-		q.starts = q.starts + 1
-		q.demand = q.demand - 1
+		q.Started++
+		q.starts++
+		q.demand--
 	case Shed:
-		q.Shed = q.Shed + 1
-		q.shed = q.shed + 1
+		q.Shed++
+		q.shed++
 	}
 }

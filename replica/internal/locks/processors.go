@@ -66,7 +66,7 @@ func (p *processors) issue(brief bool) Token {
 		cost = briefCost
 	}
 	p.last++
-	p.free = p.free - cost
+	p.free -= cost
 	p.running = append(p.running, tokenCost{p.last, cost})
 	return p.last
 }
@@ -215,7 +215,7 @@ func (t *Table) probe(barrier func()) {
 		switch {
 		case !waiting:
 		case took < idleYield && p.uncounted >= p.maxUncounted && took > 0: // in fake time no thread is preempted
-			p.maxUncounted = p.maxUncounted + 1 + p.maxUncounted/32
+			p.maxUncounted += 1 + p.maxUncounted/32
 			grows = true
 		case took < idleYield:
 			p.uncountOldest()

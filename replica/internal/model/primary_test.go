@@ -94,7 +94,7 @@ func (w *world) primarySteps(i uint8) {
 	}
 	if r.serving && w.reachesClient(i) && w.next < 1<<w.writes && !w.inTurn(i) && !tr.IsBelow(w.floor()) {
 		w.try(step{actor: i, name: "order a write"}, func() {
-			r.log.writes = r.log.writes | w.next
+			r.log.writes |= w.next
 			w.next = w.next << 1
 			w.apply(i, orderWrite{})
 		})

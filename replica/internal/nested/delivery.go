@@ -234,7 +234,7 @@ func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	case p.ticketed != "", len(b.calls) == 0,
 		!b.ticketed && !b.probe && len(b.calls) < maxBatch && b.bytes < maxBatchBytes:
 		b.calls = append(b.calls, p.message)
-		b.bytes = b.bytes + len(p.Value)
+		b.bytes += len(p.Value)
 	}
 	return batches
 }

@@ -111,7 +111,7 @@ func (d *Detector) nextProbe(w *waiter) *pb.DeadlockProbe {
 	if d.waiting[w.Call] != w {
 		return nil
 	}
-	w.round = w.round + 1
+	w.round++
 	w.interval = min(2*w.interval, maxProbeInterval)
 	w.timer.Reset(w.interval)
 	if len(d.outgoing) == 0 {

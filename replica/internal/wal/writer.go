@@ -91,7 +91,7 @@ func (w *Writer) StartAt(h *orderstate.History, checksummed orderstate.OrderNum)
 // checkpointAt, and with size further bytes.
 func (w *Writer) AddPrefix(checkpointAt orderstate.OrderNum, size int) {
 	w.checkpointAt = checkpointAt
-	w.logged = w.logged + size
+	w.logged += size
 }
 
 // Written returns the last entry that is in a record.

@@ -30,7 +30,7 @@ func main() {
 		r := modelcheck.Search(scope, limits)
 		fmt.Printf("%v  %s\n", r, scope.Description)
 		failed = failed || r.Violation != nil
-		total = total + r.States
+		total += r.States
 	}
 	fmt.Printf("%d states in total\n", total)
 	if failed {

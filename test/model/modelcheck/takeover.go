@@ -37,7 +37,7 @@ func (w *world) elect(i int8) {
 // beginEpoch applies an election or a handover to the record in etcd.
 func (w *world) beginEpoch(i int8, first orderNum) {
 	g := w.g()
-	g.epoch = g.epoch + 1
+	g.epoch++
 	g.primary = i
 	g.elected = g.now
 	g.first = first
@@ -118,7 +118,7 @@ func runs(known []orderstate.Ordered, h *orderstate.History) []run {
 			first, _ := h.StartOf(o.Epoch)
 			rs = append(rs,
 				run{Envelope: orderstate.Envelope{Epoch: o.Epoch, EpochFirst: first, First: o.OrderNum}})
-			last = last + 1
+			last++
 		}
 		rs[last].Count++
 		rs[last].Entries = append(rs[last].Entries, o.OrderInfo)

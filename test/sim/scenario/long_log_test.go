@@ -93,8 +93,8 @@ func (g *largeGroup) hook(h *hooked) {
 func (g *largeGroup) countWriter(delta int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.checkpoints = g.checkpoints + max(delta, 0)
-	g.writing = g.writing + delta
+	g.checkpoints += max(delta, 0)
+	g.writing += delta
 	g.mostConcurrent = max(g.mostConcurrent, g.writing)
 }
 

@@ -373,7 +373,7 @@ func TestMemberThatFallsBehindLeavesWithoutFlapping(t *testing.T) {
 			for range 300 {
 				longest = max(longest, g.write())
 				if strings.Contains(fmt.Sprint(g.View().InSync), name) != wasInSync {
-					changes = changes + 1
+					changes++
 					wasInSync = !wasInSync
 				}
 				time.Sleep(200 * time.Millisecond)

@@ -308,7 +308,7 @@ func TestForceRecoverAcceptsStaleJournal(t *testing.T) {
 		c.write(5)
 		c.shutDown(true, 0)
 		c.disks[0] = old
-		c.count = c.count - 5
+		c.count -= 5
 		c.boot(2*time.Second, 0)
 		c.wantRefusal()
 		for _, want := range []string{"", "has not rejected its journal"} {

@@ -266,7 +266,7 @@ func (p Plan) request(d rng, id string, last int64) Request {
 			r.B = 1 + unique%80
 			if p.Second != nil && d.percent(50) {
 				r.Op = "move"
-				r.B = r.B - 40
+				r.B -= 40
 			}
 		}
 	}

@@ -21,8 +21,8 @@ const group = "test"
 // a primary crash. It lengthens the run, because calls stall once the primary lease expires.
 func (p *Plan) drawEnvironmentFaults(d rng) {
 	const longer = 3 * time.Second
-	p.Load = p.Load + longer
-	p.HealAt = p.HealAt + longer
+	p.Load += longer
+	p.HealAt += longer
 	p.ThinkTime = 2 * p.ThinkTime
 	for range 1 + d.IntN(3) {
 		f := Fault{
@@ -92,7 +92,7 @@ func (p Plan) timeErrors(firstEntry, now time.Duration) (behind, ahead time.Dura
 	mayTrust := p.Disks != journal.InMemory
 	for _, f := range p.Faults {
 		if f.Kind == "clock jump" {
-			reach = reach + clock.Tolerance
+			reach += clock.Tolerance
 			mayTrust = mayTrust || f.At <= firstEntry
 			sinceJump = max(sinceJump, now-f.At)
 		}

@@ -54,7 +54,7 @@ func (p *Plan) drawSecondGroup(d rng) {
 	}
 	for _, f := range p.Faults {
 		if f.Kind == "crash" && d.percent(30) {
-			f.At = f.At + d.between(0, 2*time.Millisecond)
+			f.At += d.between(0, 2*time.Millisecond)
 			f.Hosts = []string{"primary"}
 			s.Faults = append(s.Faults, f)
 		}

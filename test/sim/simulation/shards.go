@@ -94,7 +94,7 @@ func (p *Plan) drawShards(d rng) {
 		shift := oneOf(d, 0, d.between(0, 5*time.Millisecond), d.between(0, p.HealAt/2))
 		for _, f := range own {
 			f.Shard = shard
-			f.At = f.At + shift
+			f.At += shift
 			p.Faults = append(p.Faults, f)
 		}
 	}

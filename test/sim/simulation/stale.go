@@ -55,7 +55,7 @@ func (p *Plan) addStaleDirectories() {
 				Fault{At: at, For: d.between(10*time.Millisecond, longest), Kind: "power cut", Hosts: []string{role}})
 		}
 	}
-	p.Load = p.Load + at + longest - p.HealAt
+	p.Load += at + longest - p.HealAt
 	p.HealAt = at + longest
 }
 

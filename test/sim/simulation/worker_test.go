@@ -106,7 +106,7 @@ func runWorkers(t *testing.T, n int) {
 	wg.Wait()
 	for _, p := range parts {
 		if p.Running != 0 {
-			p.Seeds = p.Seeds + 1
+			p.Seeds++
 			p.Failed = append(p.Failed, p.Running)
 		}
 		summary.add(p.totals)

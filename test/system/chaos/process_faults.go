@@ -47,7 +47,7 @@ func startDuplicate(ctx context.Context, p *phase) (string, error) {
 		if err := ledger.WriteTLS(subdir); err != nil {
 			return "", err
 		}
-		detail = detail + ", with other credentials"
+		detail += ", with other credentials"
 		args = []string{"-peer-tls", subdir}
 	}
 	subdir := fmt.Sprintf("duplicate%d", p.w.phases)

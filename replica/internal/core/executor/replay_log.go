@@ -45,7 +45,7 @@ const entryOverhead = 224
 
 func (l *entryLog) add(e *pb.ReplayEntry) {
 	l.entries = append(l.entries, e)
-	l.size = l.size + entryOverhead + len(e.GetMethod()) + len(e.GetPayload())
+	l.size += entryOverhead + len(e.GetMethod()) + len(e.GetPayload())
 	if len(e.GetSecret()) > 0 {
 		l.secret = e.GetSecret()
 	}

@@ -143,7 +143,7 @@ func (t *Turn) admitResume(c *coroutine) {
 	if !ok || t.entry.Kind != orderstate.Resume || st.abortErr != nil || st.resumedAt == t.entry.OrderNum {
 		return
 	}
-	st.resumes = st.resumes + 1
+	st.resumes++
 	st.resumedAt = t.entry.OrderNum
 	if !t.admit(Task{Kind: ResumeTask, Method: st.Method.Name, OrderNum: st.openedAt, details: [2]uint64{st.resumes}}) {
 		st.runtime.position.SkipEffects()

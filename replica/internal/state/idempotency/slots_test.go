@@ -32,7 +32,7 @@ func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 				t.Fatal(err)
 			}
 			to.Import(rows, to.last+1)
-			to.last = to.last + 1
+			to.last++
 			owner[id] = 1 - owner[id]
 			from.DeleteSlots(set)
 			if len(from.Export(set)) > 0 {

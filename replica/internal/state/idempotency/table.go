@@ -129,7 +129,7 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	const maxRow = rowOverhead + maxReply
 	u.Capacity = limit / 2 * 3
 	u.Own = own + p.count*maxRow
-	u.Others = u.Others + (t.totalParked-p.count)*maxRow
+	u.Others += (t.totalParked - p.count) * maxRow
 	if u.Fits(maxRow) {
 		return nil
 	}
@@ -327,8 +327,8 @@ func (t *Table) deleteSettled(match func(*Row) bool) {
 		if t.byID[t.keyOf(&r.Call)] == r { // otherwise the key expired and was used again
 			delete(t.byID, t.keyOf(&r.Call))
 		}
-		t.settled = t.settled - 1
-		t.bytes = t.bytes - r.size()
+		t.settled--
+		t.bytes -= r.size()
 		if i < trimmed {
 			t.trimmed--
 		}
@@ -376,9 +376,9 @@ func (t *Table) expireOldest() {
 	}
 	t.rows[0] = nil
 	t.rows = t.rows[1:]
-	t.settled = t.settled - 1
-	t.aged = t.aged - 1
-	t.bytes = t.bytes - r.size()
+	t.settled--
+	t.aged--
+	t.bytes -= r.size()
 	t.trimmed = max(t.trimmed-1, 0)
 }
 

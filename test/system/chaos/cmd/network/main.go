@@ -125,11 +125,11 @@ func runAll(ctx context.Context, trials []chaos.Trial) error {
 			verdict := "ok"
 			mu.Lock()
 			defer mu.Unlock()
-			calls = calls + res.Calls
-			lost = lost + res.Lost
-			duplicated = duplicated + res.Duplicated
+			calls += res.Calls
+			lost += res.Lost
+			duplicated += res.Duplicated
 			if len(res.Failures) > 0 {
-				failed = failed + 1
+				failed++
 				verdict = "FAIL"
 				res.Failures = append(res.Failures, "logs are in "+logs)
 			}
