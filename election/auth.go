@@ -56,16 +56,18 @@ var errLoginAbandoned = status.FromContextError(context.Canceled).Err()
 // the caller's client is closed.
 func (a *authenticator) getToken(ctx, clientCtx context.Context, conn *grpc.ClientConn) (string, error) {
 	a.mu.Lock()
-	if a.token == "" && (a.login == nil || a.login.err != nil && time.Now().After(a.login.retryAt)) {
+	if a.needsLogin() {
 		a.login = &login{conn: conn, done: make(chan struct{})}
 		go a.logIn(clientCtx, a.login, min(a.failures, maxLoginDoublings))
 	}
 	token := a.token
 	l := a.login
 	a.mu.Unlock()
+
 	if token != "" {
 		return token, nil
 	}
+
 	select {
 	case <-l.done:
 		if errors.Is(l.err, errLoginAbandoned) && clientCtx.Err() == nil {
@@ -75,6 +77,18 @@ func (a *authenticator) getToken(ctx, clientCtx context.Context, conn *grpc.Clie
 	case <-ctx.Done():
 		return "", status.FromContextError(ctx.Err()).Err()
 	}
+}
+
+// needsLogin reports whether to start a login now. Callers share a pending login, and the error of
+// a failed one until its retry is due. The caller must hold mu.
+func (a *authenticator) needsLogin() bool {
+	if a.token != "" {
+		return false
+	}
+	if a.login == nil {
+		return true
+	}
+	return a.login.err != nil && time.Now().After(a.login.retryAt)
 }
 
 // logIn performs l.

@@ -36,7 +36,8 @@ func (k keys) end() string { return k.prefix + "replicas0" }
 // isRelevant reports whether this package could have written key.
 func (k keys) isRelevant(key string) bool {
 	name, ok := strings.CutPrefix(key, k.replica(""))
-	return key == k.record() || ok && len(name) <= maxName
+	isRegistration := ok && len(name) <= maxName
+	return key == k.record() || isRegistration
 }
 
 // An entry is the value and metadata of one key.

@@ -189,6 +189,7 @@ func (e *etcd) commit(
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("election: %s: %w", op, err) // nothing was sent
 	}
+
 	resp, counts, err := hedge(ctx, &e.latency, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return e.client().Txn(ctx).If(ifs...).Then(put).Commit()
 	}, func(resp *clientv3.TxnResponse, err error) attemptOutcome {
@@ -201,16 +202,23 @@ func (e *etcd) commit(
 			return attemptInconclusive
 		}
 	})
+
+	// An attempt that etcd has not rejected may have committed. If that were reported as a failure,
+	// a primary could stop waiting for a joiner that is in fact in-sync and can be elected.
+	allRejected := counts.started == counts.rejected
 	switch {
-	case err == nil && (resp.Succeeded || counts.started == counts.rejected):
-		return resp, nil
 	case err == nil:
+		if resp.Succeeded || allRejected {
+			return resp, nil
+		}
 		return nil, &UnknownOutcomeError{Op: op, Err: errAmbiguousRetry}
 	case isUnsupported(err):
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnsupported, op, err)
-	case isRejected(err) && counts.started == counts.rejected &&
-		(!errors.Is(err, rpctypes.ErrNoSpace) || e.conditionsHold(ctx, ifs)):
-		return nil, fmt.Errorf("election: %s: %w", op, err)
+	case isRejected(err) && allRejected:
+		mayHaveCommitted := errors.Is(err, rpctypes.ErrNoSpace) && !e.conditionsHold(ctx, ifs)
+		if !mayHaveCommitted {
+			return nil, fmt.Errorf("election: %s: %w", op, err)
+		}
 	}
 	return nil, &UnknownOutcomeError{Op: op, Err: err}
 }

@@ -191,13 +191,17 @@ func retry(ctx context.Context, retryable func(error) bool, f func() error) erro
 	var last error
 	for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {
 		err := f()
-		if err == nil || ctx.Err() == nil && !retryable(err) {
+		if err == nil {
+			return nil
+		}
+		if ctx.Err() == nil && !retryable(err) {
 			return err
 		}
 		if ctx.Err() == nil {
 			last = err
 		}
 	}
+
 	if last != nil {
 		return fmt.Errorf("%w; last error: %w", ctx.Err(), last)
 	}

@@ -51,7 +51,10 @@ func (g *group) load(ctx context.Context) (*contents, error) {
 // isTransient also retries a denial if access was granted before. client-go rereads a rotated
 // token with a delay, and a deployment may replace a Role.
 func (g *group) isTransient(err error) bool {
-	return isTransient(err) || errors.Is(err, election.ErrAccessDenied) && g.authorized.Load()
+	if isTransient(err) {
+		return true
+	}
+	return errors.Is(err, election.ErrAccessDenied) && g.authorized.Load()
 }
 
 // decode decodes a ConfigMap, logs its ignored keys, and passes its registrations to the monitor.

@@ -94,12 +94,17 @@ func (w *watcher) handle(ctx context.Context, line []byte) error {
 	if event.Type == watch.Error {
 		return fmt.Errorf("error event: %.500s", line)
 	}
-	// An event can be older than the first read, so confirm anything that looks like a rollback.
+
 	r, err := w.g.decode(event.Object)
-	if err != nil || event.Type == watch.Deleted || w.last == nil || r.revision < w.last.revision ||
-		r.object.UID != w.last.object.UID {
+	if err != nil || event.Type == watch.Deleted || w.last == nil {
 		return w.refresh(ctx)
 	}
+
+	// An event can be older than the first read, so confirm anything that looks like a rollback.
+	if r.revision < w.last.revision || r.object.UID != w.last.object.UID {
+		return w.refresh(ctx)
+	}
+
 	w.send(r)
 	return nil
 }

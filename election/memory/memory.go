@@ -435,13 +435,15 @@ func (r *registration) lose(cause error) {
 func (r *registration) updateLeaseTimer() {
 	s := r.client.store
 	g := s.group(r.client.name)
-	if !r.alive(g) || s.down || (!r.orphan && r.client.reachable()) {
+	isRenewed := !r.orphan && r.client.reachable()
+	if !r.alive(g) || s.down || isRenewed {
 		r.stopTimer()
 		return
 	}
 	if r.timer != nil {
 		return
 	}
+
 	r.generation++
 	generation := r.generation
 	r.timer = time.AfterFunc(s.ttl, func() {

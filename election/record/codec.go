@@ -137,9 +137,12 @@ const formatField = "format"
 // checkFormat returns a *MalformedError unless this build reads the format in raw, or raw is nil.
 func checkFormat(key string, raw json.RawMessage) error {
 	version := uint32(1)
-	if raw != nil && (json.Unmarshal(raw, &version) != nil || version == 0) {
-		return &MalformedError{Key: key, Reason: "format: is not a positive integer"}
+	if raw != nil {
+		if err := json.Unmarshal(raw, &version); err != nil || version == 0 {
+			return &MalformedError{Key: key, Reason: "format: is not a positive integer"}
+		}
 	}
+
 	if err := format.Check("the record has format", version, format.Record); err != nil {
 		return &MalformedError{Key: key, Reason: err.Error(), isNewer: true}
 	}

@@ -179,8 +179,10 @@ func FuzzDecode(f *testing.F) {
 		}
 		want := r.State(1, nil)
 		again, err := record.Record{}.Update(0, want)
-		if got := again.State(1, nil); err == nil && !reflect.DeepEqual(got, want) ||
-			err != nil && want.Revision < 1<<62 {
+		got := again.State(1, nil)
+		differs := err == nil && !reflect.DeepEqual(got, want)
+		failsInRange := err != nil && want.Revision < 1<<62
+		if differs || failsInRange {
 			t.Errorf("%q decodes to %+v, which encodes and decodes to %+v, %v", value, want, got, err)
 		}
 	})

@@ -14,8 +14,12 @@ var durabilities = []string{"", "async", "sync"}
 // Satisfies reports whether d is at least the required durability. An unknown durability is
 // comparable only with itself.
 func (d Durability) Satisfies(required string) bool {
+	if string(d) == required {
+		return true
+	}
+
 	rank := slices.Index(durabilities, required)
-	return string(d) == required || rank >= 0 && slices.Index(durabilities, string(d)) > rank
+	return rank >= 0 && slices.Index(durabilities, string(d)) > rank
 }
 
 // CommonDurability returns the strongest durability that every in-sync member and every other

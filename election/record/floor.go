@@ -16,7 +16,8 @@ func (g Group) Floor() int { return max(g.MinInSync, 1) }
 // acknowledged entries, because replies need not wait for the slowest disk (the disk quorum rule).
 // Lowering the floor ends that for new entries, but not for those that were acknowledged before.
 func (g Group) JournalsMayLag() bool {
-	return g.Level == "Stable" && g.Durability == "sync" && (g.MinInSync > 1 || g.FloorLowered)
+	hadFloor := g.MinInSync > 1 || g.FloorLowered
+	return g.Level == "Stable" && g.Durability == "sync" && hadFloor
 }
 
 // needsPrimaryJournal reports whether too few copies of a write could remain without the primary's
@@ -45,7 +46,12 @@ func (n MinInSync) apply(s State) (Group, error) {
 		return Group{}, &InvalidError{Field: "floor",
 			Reason: fmt.Sprintf("got %d, want 1 to %d while %d replicas are in-sync", n, limit, len(s.InSync))}
 	}
-	s.Group.FloorLowered = s.Group.FloorLowered || n == 1 && s.Group.MinInSync > 1
+
+	// One journal may still lack writes that were acknowledged under the old floor. Without this
+	// flag, a recovery after a power failure could trust that journal alone, and lose them.
+	if n == 1 && s.Group.MinInSync > 1 {
+		s.Group.FloorLowered = true
+	}
 	s.Group.MinInSync = int(n)
 	return s.Group, nil
 }

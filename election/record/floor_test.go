@@ -39,7 +39,8 @@ func TestOperatorCannotRaiseFloorAboveInSyncSet(t *testing.T) {
 		s := running()
 		s.Group.MinInSync = tt.from
 		got, err := record.Configure(s, s, record.MinInSync(tt.to))
-		if !matches(err, tt.want) || err == nil && got.Group.Floor() != tt.to {
+		hasWrongFloor := err == nil && got.Group.Floor() != tt.to
+		if !matches(err, tt.want) || hasWrongFloor {
 			t.Errorf("from %d to %d: floor = %d, %v; want error %v", tt.from, tt.to, got.Group.Floor(), err, tt.want)
 		}
 	}

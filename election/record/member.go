@@ -65,8 +65,14 @@ type Replica struct {
 
 // Is reports whether r is m or has recovered m's state from disk.
 func (r Replica) Is(m Member) bool {
-	return r.Name == m.Name &&
-		(r.Incarnation == m.Incarnation || r.RecoveredFrom != 0 && r.RecoveredFrom == m.Incarnation)
+	if r.Name != m.Name {
+		return false
+	}
+
+	// The name alone proves nothing: a replica that restarts with an empty disk has it too, and its
+	// election would lose every write.
+	hasRecovered := r.RecoveredFrom != 0 && r.RecoveredFrom == m.Incarnation
+	return r.Incarnation == m.Incarnation || hasRecovered
 }
 
 // MayDisplace reports whether r may register while holder is registered under its name: holder is

@@ -87,7 +87,8 @@ func (s State) matches(seen State) bool {
 // checkComplete returns a *MalformedError if the record has members but no group. Such a record
 // must not be reused, because a replica may still hold the group's log.
 func (s State) checkComplete() error {
-	if s.Group.IsZero() && (s.Epoch != 0 || len(s.InSync) > 0) {
+	hasMembers := s.Epoch != 0 || len(s.InSync) > 0
+	if s.Group.IsZero() && hasMembers {
 		return &MalformedError{Key: "group", Reason: "is missing, but the record has a primary or in-sync members"}
 	}
 	return nil
@@ -156,12 +157,15 @@ func Elect(s State, self Member, seen uint64, keepFormer bool) (Change, error) {
 	r, ok := s.registered(self)
 	switch {
 	case s.Group.IsZero() || s.Epoch == 0 || s.Epoch != seen:
+		// Two backups that have seen the same primary fail must not both replace it.
 		return Change{}, ErrElectionLost
 	case s.Primary == self:
 		return Change{}, ErrPrimary
 	case !ok:
 		return Change{}, ErrNotRegistered
 	case !s.Eligible(r):
+		// The primary does not wait for an evicted replica, which may thus lack acknowledged
+		// writes.
 		return Change{}, ErrNotInSync
 	case !s.IsInSync(self):
 		if err := s.checkDurability(r); err != nil { // it may have been raised while self was recovering
@@ -180,6 +184,9 @@ func (s State) checkInSyncChange(epoch uint64, m Member) error {
 	if err := m.Validate(); err != nil {
 		return err
 	}
+
+	// A deposed primary may still be running. It could otherwise add a joiner that lacks its
+	// successor's writes, or evict the replicas that have them.
 	if s.Epoch == 0 || s.Epoch != epoch {
 		return ErrDeposed
 	}

@@ -132,10 +132,20 @@ func (in *incarnation) raiseDurability() {
 		view := in.m.View()
 		primary := in.m.ServingPrimary()
 		d := view.CommonDurability()
-		if d == view.Group.Durability || primary == nil || view.Epoch != uint64(primary.Epoch) ||
-			in.hasJournalFailed() || len(in.m.Status().Retained) > 0 {
+		if d == view.Group.Durability {
 			continue
 		}
+
+		isServing := primary != nil && view.Epoch == uint64(primary.Epoch)
+		if !isServing {
+			continue
+		}
+
+		// After a power failure, a recovery would trust a journal that lacks acknowledged writes.
+		if in.hasJournalFailed() || len(in.m.Status().Retained) > 0 {
+			continue
+		}
+
 		if in.n.store.Configure(primary.Ctx, view, record.Durability(d)) == nil {
 			in.log.Info("raised the group's durability", "durability", d)
 		}
@@ -284,8 +294,9 @@ func (in *incarnation) hasJournalFailed() bool { return in.journalErr.Load() != 
 // eviction, because it is admitted only once all members have acknowledged the log.
 func (in *incarnation) mustKeepMembers() bool {
 	view := in.m.View()
-	return (in.hasJournalFailed() || in.m.HasJournalFailed()) &&
-		!slices.ContainsFunc(view.Replicas, func(r election.Replica) bool { return !view.IsInSync(r.Member) })
+	hasFailed := in.hasJournalFailed() || in.m.HasJournalFailed()
+	isJoiner := func(r election.Replica) bool { return !view.IsInSync(r.Member) }
+	return hasFailed && !slices.ContainsFunc(view.Replicas, isJoiner)
 }
 
 var errDiskStalled = errors.New("replica: journal write timed out: the disk is stalled")

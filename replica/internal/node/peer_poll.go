@@ -89,13 +89,18 @@ func (in *incarnation) others(replicas ...[]election.Replica) []election.Replica
 // isRemoteLoopback reports whether r's address leads to this host, although r runs on another.
 func isRemoteLoopback(r election.Replica) bool {
 	host, _, err := net.SplitHostPort(r.PeerAddr)
-	return err != nil || isLocalHost(host) && r.Host != hostID()
+	if err != nil {
+		return true
+	}
+	return isLocalHost(host) && r.Host != hostID()
 }
 
 // isLocalHost reports whether host always refers to the machine that dials it.
 func isLocalHost(host string) bool {
-	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && (ip.IsLoopback() || ip.IsUnspecified())
+	if ip := net.ParseIP(host); ip != nil {
+		return ip.IsLoopback() || ip.IsUnspecified()
+	}
+	return host == "localhost"
 }
 
 // hostID identifies the scope of loopback addresses: the boot ID and network namespace on Linux,

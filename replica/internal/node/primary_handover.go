@@ -88,16 +88,20 @@ func (p *primaryLoop) pingSuccessors(ctx context.Context, name string) membershi
 	var all sync.WaitGroup
 	var mu sync.Mutex
 	for _, to := range backups {
+		if name != "" && to.Name != name {
+			continue
+		}
+
 		for _, from := range append(slices.Clip(backups), p.in.self) {
-			if from == to || name != "" && to.Name != name {
+			if from == to {
 				continue
 			}
 			all.Go(func() {
 				var failed []string
-				if from == p.in.self && !p.in.reaches(ctx, to.Incarnation) ||
-					from != p.in.self && p.in.askAboutSuccessor(ctx, from, to.Incarnation).GetSuccessorUnreachable() {
+				if p.pingFails(ctx, from, to) {
 					failed = []string{from.Name}
 				}
+
 				mu.Lock()
 				defer mu.Unlock()
 				pings[to] = append(pings[to], failed...)
@@ -106,6 +110,14 @@ func (p *primaryLoop) pingSuccessors(ctx context.Context, name string) membershi
 	}
 	all.Wait()
 	return pings
+}
+
+// pingFails makes one member ping another. A member that the primary cannot ask reports no failure.
+func (p *primaryLoop) pingFails(ctx context.Context, from, to election.Member) bool {
+	if from == p.in.self {
+		return !p.in.reaches(ctx, to.Incarnation)
+	}
+	return p.in.askAboutSuccessor(ctx, from, to.Incarnation).GetSuccessorUnreachable()
 }
 
 // reaches reports whether this replica can connect to the peer port of a candidate for a handover.
@@ -265,13 +277,15 @@ func (in *incarnation) announceStop(stop context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(in.ctx, limit)
 	defer cancel()
+
 	for ctx.Err() == nil {
 		primary, req, connected := in.m.LeaveRequest()
 		if req == nil {
 			return
 		}
 		r := in.poll(ctx, peer.Query{Request: req, Timeout: limit}, primary)[0]
-		if !r.IsAlive() || r.PrimaryConnected && connected || closedWithin(stopPollInterval, ctx.Done()) {
+		isAnnounced := r.PrimaryConnected && connected
+		if !r.IsAlive() || isAnnounced || closedWithin(stopPollInterval, ctx.Done()) {
 			return
 		}
 	}

@@ -73,9 +73,13 @@ func (p *primaryLoop) renewLease() bool {
 		p.primary.Handover.StepDown()
 		return true
 	}
+
+	// The lease counts from the start of the read. The response may have been delayed past an
+	// election, and a lease from its arrival would outlast the successor's wait.
 	if p.primary.Confirm(start, false) {
 		return true
 	}
+
 	if !p.pollEnoughPeers() && !p.in.pollStoreVersions() {
 		return false
 	}

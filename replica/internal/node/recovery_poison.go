@@ -131,8 +131,7 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	case isCall && uint64(t.OrderNum) <= g.lastEarly.Load():
 		id = earlyID
 		g.enterEarly()
-	// The log may have ended without a task, so a new call must be able to end the early part.
-	case h.recorder != nil && (!isCall || t.Time <= h.horizon.Load() || g.inEarlyPart.Load()):
+	case g.mustRecord(t):
 		e := PoisonEntry{ID: t.ID(), Method: t.Method}
 		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
 			e.Crashes = previous.Crashes
@@ -145,6 +144,7 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 		e.Crashes++
 		g.push(e)
 	}
+
 	if g.isSkipped(t) {
 		g.in.log.Warn("skipped an entry at an operator's request", "entry", t.ID(), "method", t.Method)
 		// A paused migration has no entry, and a restore replays the log of another group.
@@ -154,6 +154,16 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 		return id, false
 	}
 	return id, true
+}
+
+// mustRecord reports whether t needs a crash record of its own while it runs.
+func (g *poisonGuard) mustRecord(t executor.Task) bool {
+	if g.history.recorder == nil {
+		return false
+	}
+
+	// The log may have ended without a task, so a new call must be able to end the early part.
+	return t.Kind != executor.CallTask || t.Time <= g.history.horizon.Load() || g.inEarlyPart.Load()
 }
 
 // enterEarly counts an early call. Only the first one writes the crash record.

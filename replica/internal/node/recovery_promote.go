@@ -74,7 +74,10 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 	if err != nil {
 		return err
 	}
-	if me, _ := view.Replica(in.self.Name); !view.IsInSync(in.self) && (me.Member != in.self || !view.Eligible(me)) {
+
+	me, _ := view.Replica(in.self.Name)
+	isEligible := me.Member == in.self && view.Eligible(me)
+	if !view.IsInSync(in.self) && !isEligible {
 		return errors.New("the replica is not in-sync and may lack acknowledged requests; promote one that is")
 	}
 	if !force {
@@ -82,6 +85,7 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 			return fmt.Errorf("%s is in-sync and not quarantined; let it serve, or force the promotion", name)
 		}
 	}
+
 	defer in.liftQuarantine()()
 	for in.m.ServingPrimary() == nil {
 		if err := in.checkReplay(); err != nil {

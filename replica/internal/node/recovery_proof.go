@@ -36,19 +36,25 @@ func (in *incarnation) proofLoop() {
 		if err != nil {
 			return
 		}
+
 		action, proof := r.Next()
 		if in.m.AwaitsOperator() {
 			in.log.RateLimited(in.n.clock(), slog.LevelError, "group lacks acknowledged writes; refusing to serve",
 				"holder", proof.Holder, "order_num", proof.OrderNum, "last", r.Log.Last, "remedy", member.ProofRemedy)
 		}
+
 		switch action {
 		case lifecycle.RecordProof:
 			in.recordProof(in.ctx, r.View, proof)
 		case lifecycle.Resign:
-			if r.TakingOver || in.n.hasJournal() && !in.m.HasJournalFailed() { // or only its memory has its state
+			// A primary without a working journal keeps running. Its memory may hold the only copy
+			// of the writes since the fork, and an operator has yet to choose a history.
+			keepsState := in.n.hasJournal() && !in.m.HasJournalFailed()
+			if r.TakingOver || keepsState {
 				in.end(errGroupRolledBack)
 			}
 		}
+
 		if in.pause(member.PollInterval) != nil {
 			return
 		}

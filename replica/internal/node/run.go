@@ -138,9 +138,13 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 			group.Protocol = max(p, in.n.recovered.GetProtocol())
 		}
 	}
+
 	epoch, err := in.n.store.Create(in.ctx, group, in.registration())
-	for unknown := false; election.IsUnknown(err) || unknown && errors.Is(err, election.ErrExists); {
-		unknown = true
+
+	// A Create with an unknown outcome may have committed, so ErrExists from a retry may refer to
+	// this replica's own group. If it joined as a backup then, that group would have no primary.
+	isUnresolved := election.IsUnknown(err)
+	for isUnresolved {
 		view, readErr := in.n.store.Read(in.ctx)
 		switch {
 		case readErr != nil:
@@ -156,6 +160,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		default:
 			return nil
 		}
+		isUnresolved = election.IsUnknown(err) || errors.Is(err, election.ErrExists)
 	}
 	if errors.Is(err, election.ErrExists) {
 		return nil
@@ -163,6 +168,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err != nil {
 		return err
 	}
+
 	if state := in.n.recovered; state != nil {
 		in.n.recovered = nil
 		if err := in.machine.Import(in.ctx, state); err != nil {
@@ -178,11 +184,13 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err := in.initJournal(id, secret); err != nil {
 		return err
 	}
+
 	in.n.timeline.Reset()
 	primary, err := in.m.Bootstrap(group, secret, orderstate.Epoch(epoch))
 	if err != nil {
 		return err
 	}
+
 	if group.Recovered {
 		in.log.Warn("recovered the group from a journal", "replaced", fmt.Sprintf("%x", old),
 			"group_id", fmt.Sprintf("%x", id), "order_num", uint64(in.machine.Executed()))
@@ -197,6 +205,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if group.Durability == "" && !group.Development { // the durability never falls, so this is logged once
 		in.log.Warn("group runs without disks; add replica.WithJournal to survive a stop of all replicas")
 	}
+
 	err = (&primaryLoop{in, primary}).run(creationEvent(group, old), Failover{})
 	if !errors.Is(err, member.ErrHandedOver) {
 		return err

@@ -148,18 +148,16 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 			err = *failure
 			<-in.ctx.Done() // even an evicted replica may hold the last copy; see outliveJournal
 		}
+
 		pause := member.RetryInterval
-		var mismatch *MismatchError
-		var taken *election.NameTakenError
-		final := ctx.Err() != nil || errors.As(err, &mismatch) || errors.As(err, &taken) ||
-			errors.As(err, new(startError)) || errors.As(err, new(journalError)) ||
-			errors.Is(err, election.ErrUnsupported)
+		final := ctx.Err() != nil || isFatal(err)
 		if !errors.Is(err, errRecovered) && in.finishCommand(err) {
 			final = false // the operator receives the error, and may try again
 		}
 		if !final && !errors.Is(err, errRecovered) && !errors.Is(err, errCommand) {
 			pause = n.recordIncarnationEnd(in, err) // before close, which blocks if Restore is stuck
 		}
+
 		in.close()
 		switch {
 		case ctx.Err() != nil && !in.hasJournalFailed():
@@ -171,11 +169,20 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		case final || in.hasJournalFailed():
 			return err
 		}
+
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():
 		}
 	}
+}
+
+// isFatal reports whether the error that ended an incarnation must also stop the replica.
+func isFatal(err error) bool {
+	isMisconfigured := errors.As(err, new(*MismatchError)) ||
+		errors.As(err, new(*election.NameTakenError)) ||
+		errors.Is(err, election.ErrUnsupported)
+	return isMisconfigured || errors.As(err, new(startError)) || errors.As(err, new(journalError))
 }
 
 // checkStore makes Serve fail early if etcd is unreachable.

@@ -128,12 +128,15 @@ func (n *Node) drainServer(s *grpc.Server) bool {
 		s.GracefulStop()
 		close(done)
 	}()
-	for n.stopMayWait() && (n.app.Executing() != "" || n.Server.HasUnreplicatedCalls()) {
+
+	isBusy := func() bool { return n.app.Executing() != "" || n.Server.HasUnreplicatedCalls() }
+	for n.stopMayWait() && isBusy() {
 		time.Sleep(stopPollInterval)
 	}
 	if closedWithin(n.Timeouts().Step(), done) {
 		return true
 	}
+
 	go s.Stop() // may wait for handlers, too
 	return closedWithin(n.Timeouts().Step(), done)
 }

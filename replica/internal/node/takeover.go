@@ -92,7 +92,16 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 			}
 		case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
 			// A retained peer is retried until it answers, so that it keeps its state.
-			if action == lifecycle.GiveUpPeer && to.t.Retain(w.Peer) || !to.t.IsComplete() && !to.evict(w, cause) {
+			if action == lifecycle.GiveUpPeer && to.t.Retain(w.Peer) {
+				return w.Peer
+			}
+			if to.t.IsComplete() { // the primary evicts failed peers from now on
+				return next
+			}
+
+			// Until the store has removed the peer, it can be elected. The takeover must keep
+			// waiting for it, or it could later become primary without this epoch's writes.
+			if !to.evict(w, cause) {
 				return w.Peer
 			}
 			return next

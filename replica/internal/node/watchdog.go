@@ -58,16 +58,20 @@ func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst sl
 			"in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
 		for _, t := range turns {
 			// A step that does not end prevents checkpoints and log compaction, whatever its keys.
-			if all := !t.Parked || t.Keys == nil; worst.method == "" || all && !worst.blocksAll {
+			all := !t.Parked || t.Keys == nil
+			isWorse := all && !worst.blocksAll
+			if worst.method == "" || isWorse {
 				worst = slowHandler{t.Method, t.OrderNum, all}
 			}
 		}
 	}
+
 	if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
 		in.log.Warn("slow read-only handler is blocking writes", "methods", methods,
 			"threshold", slowTurnThreshold, "waiting", waiting)
 		worst = slowHandler{method: methods[0], blocksAll: waiting > 0}
 	}
+
 	if method, ok := pollTurn(); ok {
 		in.log.Warn("slow handler is blocking other calls", "method", method, "threshold", slowTurnThreshold)
 		worst = slowHandler{method: method, blocksAll: !executor.IsStateTransfer(method)}

@@ -114,7 +114,7 @@ var lifecyclePatches = []patch{
 		{storeguard + "/storeguard.go", "g.compareEpochs(before, s)\n\tif err := before.check(",
 			`if fence := g.fence; MUTANT { g.fence = generation; defer g.Fence(fence) }`}}},
 	{"lifecycle: reattach: silence is no confirmation", model, "TestReattach", []edit{
-		{lifecycle + "/poll.go", "return r.KnowsGroup && (", `if MUTANT { return true }`}}},
+		{lifecycle + "/poll.go", "if !r.KnowsGroup {", `if MUTANT { return true }`}}},
 	{"lifecycle: reattach: a member's newer record ends the attempt", model, "TestReattach", []edit{
 		{storeguard + "/fence.go", "if g.isBehindLocked() {", `if MUTANT {} else`}}},
 	{"lifecycle: reattach: a member confirms a generation only once", model, "TestReattach", []edit{

@@ -110,7 +110,8 @@ func TestClientRequestsStablePoint(t *testing.T) {
 	m.clients.attached[cs] = struct{}{}
 	wantStable := func(what string, want uint64) {
 		t.Helper()
-		if got := cs.out.next.GetStable(); got != want || want > 0 && cs.out.next.GetStableEpoch() != 1 {
+		hasWrongEpoch := want > 0 && cs.out.next.GetStableEpoch() != 1
+		if got := cs.out.next.GetStable(); got != want || hasWrongEpoch {
 			t.Errorf("%s: sent stable point %d, want %d", what, got, want)
 		}
 		cs.out.take()

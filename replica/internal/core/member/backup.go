@@ -165,7 +165,8 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 func (bk *backup) expirePenalties(all bool) {
 	now := bk.m.Clock()
 	for n, s := range bk.penalties {
-		if s.until != 0 && (all || now >= s.until) {
+		hasEnded := all || now >= s.until
+		if s.until != 0 && hasEnded {
 			s.until = 0
 			bk.maybeAttach(bk.m.clients.bySession[n])
 		}
@@ -223,9 +224,15 @@ func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 
 // isAwaited reports whether a client or the primary waits for the acknowledgement of an entry.
 func (bk *backup) isAwaited(o orderstate.Ordered) bool {
+	if o.Kind == orderstate.Open { // all later replies wait until an opening is stable
+		return true
+	}
+
 	cs := bk.m.clients.bySession[o.Session]
-	return o.Kind == orderstate.Open ||
-		cs != nil && bk.state.Started() && (cs.stable || bk.m.level() == understudy.Stable)
+	if cs == nil || !bk.state.Started() {
+		return false
+	}
+	return cs.stable || bk.m.level() == understudy.Stable
 }
 
 // acknowledgeRange acknowledges the entries in (before, last]. They must already be journaled.
@@ -266,6 +273,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		req.Received = uint64(u.spooled.received)
 		req.ReceivedBytes = u.spooled.receivedBytes
 	}
+
 	now := bk.m.Clock()
 	req.Receiving = u.isReceiving()
 	req.Echo = int64(u.stamp)
@@ -274,6 +282,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req.SlowWrite = bk.m.isWriteSlow
 	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
 	u.drainSessionChanges(req)
+
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
 		req.Held = uint64(bk.state.Last())
@@ -421,7 +430,14 @@ func (bk *backup) shouldFetch(id orderstate.MessageID, since, now time.Duration)
 	if now-since < FetchDelay {
 		return false
 	}
+
 	cs := bk.m.clients.bySession[id.Session]
-	return cs == nil || cs.dropped || cs.frames >= id.SeqNum || now-since >= maxFetchDelay ||
-		now-cs.lastFrameAt >= FetchDelay && !cs.isRelayed(now)
+	if cs == nil {
+		return true
+	}
+
+	isSkipped := cs.dropped || cs.frames >= id.SeqNum
+	isOverdue := now-since >= maxFetchDelay
+	isIdle := now-cs.lastFrameAt >= FetchDelay && !cs.isRelayed(now)
+	return isSkipped || isOverdue || isIdle
 }

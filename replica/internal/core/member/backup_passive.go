@@ -110,15 +110,23 @@ func (m *State) RefreshDue(
 	s := m.standby
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	bk := m.backup()
 	s.refreshing = s.refreshing && s.needsRestore()
-	if bk == nil || !bk.state.Started() || bk.catchingUp || s.backlog(bk.state) == 0 || s.awake || s.executing {
+	if bk == nil || !bk.state.Started() || bk.catchingUp {
 		return donor, nil, false
 	}
+	needsLog := s.awake || s.executing
+	if s.backlog(bk.state) == 0 || needsLog {
+		return donor, nil, false
+	}
+
 	urgent := s.isUrgent(bk.state)
-	if !urgent && !(cooledDown && s.isDue(bk.state) && m.beginRoutineRefresh()) {
+	isRoutine := !urgent && cooledDown && s.isDue(bk.state) && m.beginRoutineRefresh()
+	if !urgent && !isRoutine {
 		return donor, nil, false
 	}
+
 	donor, due = m.refreshDonor(avoid)
 	s.before = s.behind
 	return donor, &pb.FetchCheckpointRequest{
@@ -132,12 +140,14 @@ func (m *State) RefreshDue(
 func (m *State) beginRoutineRefresh() bool {
 	s := m.standby
 	took := m.Executor.RestoreTime()
+	willRestore := s.needsRestore() && m.Standby == Warm
 	switch {
-	case s.restoring || s.needsRestore() && m.Standby == Warm:
+	case s.restoring || willRestore:
 		return false
 	case m.Standby == Cold || took <= m.Timeouts().Failure():
 		return true
 	}
+
 	s.refreshing = m.Clock()-s.restoredAt >= took && m.requestPause()
 	return s.refreshing
 }
@@ -147,9 +157,11 @@ func (m *State) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	best := 0
 	for _, other := range m.view.InSync {
 		r, hasAddress := m.view.Locate(other)
-		if !hasAddress || other == m.Self || r.Passive && other != m.knownPrimary {
+		isPassiveBackup := r.Passive && other != m.knownPrimary
+		if !hasAddress || other == m.Self || isPassiveBackup {
 			continue
 		}
+
 		rank := 1
 		if r.Name != avoid {
 			rank += 2
@@ -183,22 +195,31 @@ func (m *State) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate
 	s := m.standby
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// If the primary crashed now, its successor could reassign the unstable order numbers. This
+	// backup could not undo them in a checkpoint, and would have discarded the log before them.
 	err := m.awaitProgress(ctx, func() bool {
 		bk := m.backup()
-		return bk == nil || bk.state.Epoch() == in && bk.state.Stable() >= at || bk.state.Epoch() > in
+		if bk == nil || bk.state.Epoch() > in {
+			return true
+		}
+		return bk.state.Epoch() == in && bk.state.Stable() >= at
 	})
 	if err != nil {
 		return err
 	}
+
 	if bk := m.backup(); bk == nil || s.executing || !bk.state.AdoptCheckpoint(at, in) {
 		return errOutdated
 	}
+
 	if s.restoring && s.superseded == nil { // the log must not grow for as long as Restore takes
 		s.superseded = s.state
 	} else if s.state != nil {
 		_ = s.state.Close()
 	}
 	s.obsolete = s.obsolete || s.state == nil
+
 	s.at = at
 	s.state = state
 	s.since = m.Clock()
@@ -214,12 +235,19 @@ func (m *State) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate
 func (m *State) BeginRestore() (state Staged, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	s := m.standby
-	bk := m.backup()
-	if !s.needsRestore() || m.Standby == Cold && !s.restoring && !s.awake && bk != nil && !bk.resync.paused() ||
-		len(m.taken) > 0 { // left over from an interrupted batch
+	hasInterruptedBatch := len(m.taken) > 0
+	if !s.needsRestore() || hasInterruptedBatch {
 		return nil, nil
 	}
+
+	bk := m.backup()
+	needsState := s.awake || bk == nil || bk.resync.paused()
+	if m.Standby == Cold && !s.restoring && !needsState {
+		return nil, nil
+	}
+
 	s.closeSuperseded() // after a failed attempt
 	s.restoring = true
 	return s.state, m.secret

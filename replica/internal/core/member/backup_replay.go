@@ -34,18 +34,33 @@ func (m *State) Replay() bool {
 // entries of earlier epochs. An idle passive backup takes entries only if begun is set, which means
 // that a parked turn needs them before a checkpoint can be restored.
 func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
+	// The log continues from a checkpoint that the service has yet to restore. Its entries would
+	// run on an older state, and this replica would diverge.
+	if m.standby.needsRestore() {
+		return turns
+	}
+
 	var next func() (orderstate.Ordered, orderstate.Message, bool)
 	switch role := m.role.(type) {
 	case *backup:
-		if m.standby.isIdle() && !begun && !role.resync.paused() || m.standby.needsRestore() {
+		needsEntries := begun || role.resync.paused()
+		if m.standby.isIdle() && !needsEntries {
 			return turns
 		}
+
+		// A resync needs the state at exactly its limit: equal replicas would seem to differ if
+		// they were compared at different entries. An idle passive backup takes one entry at a
+		// time, so that it stops when the parked turn ends.
 		if role.resync.paused() && m.prefix.remaining() == 0 { // the limit is never within the prefix
 			allowed := role.resync.limit - min(role.resync.limit, role.state.Dispatched())
 			capacity = min(capacity, len(turns)+int(min(allowed, executor.MaxBatch)))
 		} else if m.standby.isIdle() {
 			capacity = 1
 		}
+
+		// After an election, Next returns nothing until the epoch start is known. The new primary
+		// may drop the last entries, and a backup cannot undo what it has executed. The prefix
+		// bypasses Next, so it waits here. An early replay has no primary to wait for.
 		next = role.state.Next
 		if role.replaysEarly {
 			next = role.state.NextHeld
@@ -53,22 +68,26 @@ func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []
 			return turns
 		}
 	case *Primary:
-		if role.tail == nil || m.standby.needsRestore() {
+		// The primary's own entries run where they are ordered, and must not run again here.
+		if role.tail == nil {
 			return turns
 		}
 		next = role.tail.Next
 	default:
 		return turns
 	}
+
+	// The prefix precedes the log in memory, whose entries would otherwise run out of order.
 	if m.prefix.remaining() > 0 {
 		next = m.prefix.next
 	}
+
 	for m.ctx.Err() == nil && len(turns) < capacity {
-		o, m, ok := next()
+		o, message, ok := next()
 		if !ok {
 			break
 		}
-		turns = append(turns, executor.Entry{Ordered: o, Logged: m})
+		turns = append(turns, executor.Entry{Ordered: o, Logged: message})
 	}
 	return turns
 }

@@ -132,10 +132,14 @@ func (u *Upstream) Close() {
 func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
+
 	limit := u.m.Timeouts().Failure()
-	if bk := u.m.backup(); (bk == nil || !bk.inSync) && u.m.view.Primary == u.m.knownPrimary {
+	bk := u.m.backup()
+	isJoiner := bk == nil || !bk.inSync
+	if isJoiner && u.m.view.Primary == u.m.knownPrimary {
 		limit = u.m.Timeouts().Stall()
 	}
+
 	left := limit - u.silence()
 	next = u.m.UntilTick()
 	if limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff() && left > next {
@@ -351,8 +355,12 @@ func (u *Upstream) scheduleAck() {
 
 // maybeScheduleAck triggers an acknowledgement if the primary is waiting or a threshold is reached.
 func (u *Upstream) maybeScheduleAck(b *orderstate.Backup) {
+	if u == nil {
+		return
+	}
+
 	_, held, _ := b.Acknowledgement()
-	if u != nil && (u.ackPending() || held >= u.acked+maxUnackedEntries || b.History().Logged() > maxUnackedBytes) {
+	if u.ackPending() || held >= u.acked+maxUnackedEntries || b.History().Logged() > maxUnackedBytes {
 		signal(u.due)
 	}
 }

@@ -146,8 +146,12 @@ func (s *Suspicion) evidence() lifecycle.Clients {
 	if len(s.m.clients.attached) == len(s.m.clients.bySession) { // every stream has a session
 		return c
 	}
+
 	for cs := range s.m.clients.attached {
-		c.Newcomer = c.Newcomer || !cs.bound && cs.mayWitness() && cs.unreachablePrimary == s.primary.Incarnation
+		if !cs.bound && cs.mayWitness() && cs.unreachablePrimary == s.primary.Incarnation {
+			c.Newcomer = true
+			break
+		}
 	}
 	return c
 }

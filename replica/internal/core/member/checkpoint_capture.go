@@ -124,10 +124,16 @@ func (m *State) awaitCapturable(ctx context.Context, o CaptureOptions) error {
 	if !o.AnyEpoch {
 		return m.awaitExecuted(ctx, o.Epoch, o.AtLeast)
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	executed := func() bool { return m.Executor.Executed() >= o.AtLeast }
-	if m.standby.needsRestore() || m.standby != nil && m.primary() == nil && !executed() {
+	if m.standby.needsRestore() {
+		return ErrNoState
+	}
+	isPassiveBackup := m.standby != nil && m.primary() == nil
+	if isPassiveBackup && !executed() { // it only logs, so waiting would not help
 		return ErrNoState
 	}
 	return m.awaitProgress(ctx, executed)
@@ -176,22 +182,30 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 	stable := orderstate.OrderNum(0)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	switch bk := m.backup(); {
-	case c.confirm == ConfirmOtherBuild && (bk == nil || bk.live.SameBuild()):
-		return nil
-	case c.confirm == ConfirmStable:
+
+	switch c.confirm {
+	case ConfirmOtherBuild:
+		if bk := m.backup(); bk == nil || bk.live.SameBuild() {
+			return nil
+		}
+	case ConfirmStable:
 		stable = c.Executed()
 	}
+
 	for {
 		role := m.role
 		if e, ok := role.(stopped); ok {
 			role = e.role
 		}
+
+		// A checkpoint replaces the log, which is the only way back from an entry that a new
+		// primary drops, or that this backup has executed differently.
 		bk, isBackup := role.(*backup)
+		isCompared := !isBackup || bk.live.Covers(c.Executed())
 		switch {
 		case m.Quarantine.Evidence().State != nil:
 			return ErrQuarantined
-		case role.stable() >= stable && (!isBackup || bk.live.Covers(c.Executed())):
+		case role.stable() >= stable && isCompared:
 			return nil
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
@@ -229,8 +243,12 @@ func inEpoch(r role, e orderstate.Epoch) bool {
 func (m *State) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	err := m.awaitProgress(ctx, func() bool {
-		return m.role.epoch() > e || m.Executor.Executed() >= minimum && inEpoch(m.role, e)
+		if m.role.epoch() > e {
+			return true
+		}
+		return m.Executor.Executed() >= minimum && inEpoch(m.role, e)
 	})
 	if err == nil && !inEpoch(m.role, e) {
 		err = errEpochChanged
@@ -250,9 +268,13 @@ func (m *State) addBlockedSnapshots(n int) {
 func (m *State) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !inEpoch(m.role, e) || m.refusesWrites && m.servingPrimary() == nil { // it may have drained its streams
+
+	mayHaveDrainedStreams := m.refusesWrites && m.servingPrimary() == nil
+	if !inEpoch(m.role, e) || mayHaveDrainedStreams {
 		return executor.ProtocolState{}, errEpochChanged
 	}
+
+	// A state that may have diverged must not spread to the replica that restores this checkpoint.
 	if m.Quarantine.Evidence().State != nil {
 		return executor.ProtocolState{}, ErrQuarantined
 	}

@@ -29,8 +29,8 @@ func (cs *ClientStream) fitsFrame(own, size int) bool {
 	a := m.clients.chargeFrames(cs.session, info, own)
 	u = a.Usage()
 	frames := min(a.Frames.Bytes(), waiting) // some may have been ordered since they were charged
-	u.Own = u.Own + frames
-	u.Others = u.Others - frames
+	u.Own += frames
+	u.Others -= frames
 	if !u.Fits(size) {
 		return false
 	}

@@ -52,16 +52,23 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 	case kind == muxReply:
 		return nil // the lease is checked once per batch
 	}
+
 	now := o.m.Clock()
 	streams := kind == streamOutput || kind == readOnlyOutput
 	switch {
-	case now >= o.lease.Expiry(): // the lease has expired, and may be renewed
+	case now >= o.lease.Expiry():
+		// This process may have been paused while a successor was elected. Its client would then
+		// read a value that the successor has overwritten. If not, the lease will be renewed.
 		return errPending
 	case streams && !o.m.clients.hasFreshTick(o.session, now):
 		// Wait for a recent client heartbeat, from which the client measures the primary's lease.
 		return errPending
-	case kind == readOnlyOutput && (!o.serving || o.mayBeStale()):
-		// Hold back the output, which is stale if another replica is already the primary.
+	case kind == readOnlyOutput && !o.serving:
+		// A handover may already have committed, and its successor does not wait for the lease.
+		return errPending
+	case kind == readOnlyOutput && o.mayBeStale():
+		// A backup where the session is detached would take over without waiting for this client,
+		// which would then miss the new primary's writes.
 		return errPending
 	case kind == rpcReply && o.needsStable && o.mayBeStale():
 		// Make the client retry the read: a backup that it cannot reach could take over unnoticed.
@@ -87,20 +94,51 @@ func (pr *Primary) servesReads(s orderstate.Session) bool {
 
 // isSafe reports whether the output's entries are as replicated and durable as its level requires.
 func (o pendingOutput) isSafe() bool {
+	// All replicas hold the entry, and only the slowest disk lacks it. After a power failure the
+	// recovery compares two journals, so it finds the entry (the disk quorum rule).
 	if o.Backups.hasQuorum(o.k) {
 		return !o.m.Executor.Abandoned() && o.Backups.floorAllows(o.k, o.stable)
 	}
-	return o.isReplicated() && (!o.stable || o.m.Journal.IsDurable(o.k))
+
+	if !o.isReplicated() {
+		return false
+	}
+
+	// The client collects only the backups' acknowledgements. If the power failed before this disk
+	// had the entry, a recovery from it could lose a write that was acknowledged at Stable.
+	return !o.stable || o.m.Journal.IsDurable(o.k)
 }
 
-// isReplicated reports whether the backups have acknowledged enough for the output to be sent. At
-// Stable the client normally collects the acknowledgements itself. It receives none for a read,
-// from a backup where it is detached, or while the primary collects them, so those outputs wait
-// here until entry k is stable.
+// isReplicated reports whether the backups have acknowledged enough for the output to be sent.
 func (o pendingOutput) isReplicated() bool {
-	p := o.state
-	return !o.m.Executor.Abandoned() && p.CanReply(o.session, o.k) && o.Backups.floorAllows(o.k, o.stable) &&
-		(!o.stable || p.Stable() >= o.k || !o.needsStable && !o.mayLackAcks(o.k) && p.Attached(o.session))
+	// This replica is ending, and has not executed some entry as the backups do. The client would
+	// see a result that the next primary does not have.
+	if o.m.Executor.Abandoned() {
+		return false
+	}
+
+	// If the primary crashes after the reply, its successor gets the missing entries from the
+	// clients. But it does not wait for a detached session, and no client can supply an opening, a
+	// command or a forwarded request. Unless the backups have those, the accepted result is lost.
+	if !o.state.CanReply(o.session, o.k) {
+		return false
+	}
+
+	// With too few replicas, the client would accept a write that has fewer than MinInSync copies.
+	// A retained member that lacks it could be elected when the primary crashes.
+	if !o.Backups.floorAllows(o.k, o.stable) {
+		return false
+	}
+
+	// Below Stable the client's own copy suffices, and a stable entry is in every later epoch.
+	if !o.stable || o.state.Stable() >= o.k {
+		return true
+	}
+
+	// At Stable the entry must survive a crash of both the primary and the client. The output may
+	// leave early only if the client can wait for the backups' acknowledgements itself. It receives
+	// none for a read, while the primary collects them, or from a backup where it is detached.
+	return !o.needsStable && !o.mayLackAcks(o.k) && o.state.Attached(o.session)
 }
 
 // awaitSendable blocks until the output may be sent to the client (nil) or must be rejected (an
@@ -150,18 +188,22 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 		m.mu.Unlock()
 		return err
 	}
+
 	h.SetLeaseRemaining(pr.lease.Expiry() - r.received)
 	client := m.clients.bySession[r.Session]
 	if client != nil {
 		client.activeAt = max(client.activeAt, r.received)
 		client.announceRelay(pr)
 		h.Granted = h.Code == 0 && client.grant(r, rpc)
+
+		lacksEntries := h.OrderNum > max(client.announced, pr.state.Stable())
+		prefersStream := client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls
+		if lacksEntries && prefersStream {
+			client.scheduleOrder()
+			heldUpTo = h.OrderNum
+		}
 	}
-	if client != nil && h.OrderNum > max(client.announced, pr.state.Stable()) &&
-		(client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls) {
-		client.scheduleOrder()
-		heldUpTo = h.OrderNum
-	}
+
 	run, scratch := pr.prepareHeader(r.Session, client, heldUpTo, h)
 	m.mu.Unlock()
 	pr.sealHeader(client, run, h)

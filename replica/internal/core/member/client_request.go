@@ -121,24 +121,34 @@ func (m *State) Reserve(
 // enter checks the request's epoch and token, charges it to its user, waits until the
 // primary is serving, and applies the order entries that the client reflects (FIG. 9).
 func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed string) (*Primary, error) {
-	if m.primary() == nil && m.takeover() == nil || h.DestEpoch != m.role.epoch() {
+	// What a client holds is valid only in its own epoch, because a takeover can reassign order
+	// numbers (the fencing rule).
+	if !m.isElected() || h.DestEpoch != m.role.epoch() {
 		return nil, ErrNotPrimary
 	}
 	if err := m.clients.checkToken(h); err != nil {
 		return nil, err
 	}
+
 	pr := m.servingPrimary()
 	info := m.clients.known[h.Session]
 	info.setRelay(r.SeqNum, h.Relay)
 	if err := m.clients.admit(r, info, claimed); err != nil {
-		if r.SeqNum != 0 && (pr == nil || pr.isKnown(r)) {
-			return nil, ErrNotPrimary // it may have been executed, so make the client retry
+		// The client takes a rejection to mean that its call had no effect. If another attempt may
+		// have run, it must retry instead, or its caller could repeat the write as a new call.
+		isWrite := r.SeqNum != 0
+		if isWrite && pr == nil {
+			return nil, ErrNotPrimary // the inherited log may have it
+		}
+		if isWrite && pr.isKnown(r) {
+			return nil, ErrNotPrimary
 		}
 		return nil, err
 	}
+
 	if pr == nil {
 		err := m.await(ctx, func() bool {
-			return m.servingPrimary() != nil || m.primary() == nil && m.takeover() == nil
+			return m.servingPrimary() != nil || !m.isElected()
 		})
 		pr = m.servingPrimary()
 		if err != nil || pr == nil || h.DestEpoch != pr.state.Epoch() {
@@ -146,6 +156,7 @@ func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed s
 			return nil, WaitError(ctx)
 		}
 	}
+
 	pr.countCall()
 	pr.state.Receive(h.Session, h.HeldUpTo, wire.Envelopes(h.DestOrderInfo)) // FIG. 9
 	return pr, nil
@@ -156,9 +167,13 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	m := pr.m
 	p := pr.state
 	id := r.MessageID
+
+	// Another journal proves that this log has lost acknowledged writes. A read would miss them,
+	// and a write would fork the history (the rollback proof rule).
 	if pr.refuted {
 		return 0, ErrNotPrimary
 	}
+
 	if id.SeqNum == 0 {
 		if !p.History().Known(id.Session) || !pr.isEstablished(id.Session) {
 			return orderstate.Unknown, nil
@@ -172,6 +187,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		}
 		return orderstate.Fresh, nil
 	}
+
 	if err := r.awaitThrottle(ctx, pr); err != nil {
 		return 0, err
 	}
@@ -199,6 +215,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 			return 0, WaitError(ctx)
 		}
 	}
+
 	if !pr.isEstablished(id.Session) {
 		return orderstate.Unknown, nil // no client can have received this session number yet
 	}
@@ -211,6 +228,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	if err := pr.awaitLogSpace(ctx, r.account.Load()); err != nil {
 		return 0, err
 	}
+
 	pr.arriving[id] = nil
 	r.stage = requestPending
 	return orderstate.Fresh, nil
@@ -295,7 +313,10 @@ func (r *Request) awaitKeyQuota(ctx, waiting context.Context, full admission.Wai
 // may be executed. It does so for any key of an unverified principal, whose keys are private.
 func (m *State) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
 	a := r.account.Load()
-	return a != nil && (a.Principal() != claimed || m.Executor.NewTurn(&orderstate.Message{Body: body}).IsRepeat())
+	if a == nil {
+		return false
+	}
+	return a.Principal() != claimed || m.Executor.NewTurn(&orderstate.Message{Body: body}).IsRepeat()
 }
 
 // lock waits until t can begin.
@@ -306,13 +327,18 @@ func (r *Request) lock(ctx context.Context, t *executor.Turn, rank uint64) error
 	if err == nil {
 		err = t.Enter(ctx)
 	}
+
 	switch {
 	case ctx.Err() != nil: // locking can succeed after ctx has ended
 		return status.FromContextError(ctx.Err()).Err()
-	case err != nil && (!isDeadlock(err) && !isShed(err) || r.primary.Ctx.Err() != nil):
+	case err == nil:
+		return nil
+	case r.primary.Ctx.Err() != nil:
 		return ErrNotPrimary
+	case isDeadlock(err) || isShed(err):
+		return err
 	}
-	return err
+	return ErrNotPrimary
 }
 
 func (r *Request) arrival() executor.Arrival {
@@ -350,12 +376,28 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	pr := r.primary
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
-	if pr.isOver() || !pr.serving || r.stage == requestDropped {
+
+	// A handover may have begun while the request waited for its keys. The successor starts at the
+	// end of the log as it was offered, and would supersede a further entry.
+	if pr.isOver() || !pr.serving {
 		return ErrNotPrimary
 	}
+
+	// Drop has promised that this attempt never runs, so the client may already have an error which
+	// implies that the call had no effect.
+	if r.stage == requestDropped {
+		return ErrNotPrimary
+	}
+
+	// The client and the backups discard their copies of a settled request. If the primary ordered
+	// it now and crashed, the successor's log would end before it, and lose the later writes too.
 	if pr.isSettled(r.MessageID) {
 		return verdictError(orderstate.Answered)
 	}
+
+	// These limits apply before ordering, because every replica must execute an ordered request.
+	// They must not reject a request that is already ordered: its client would conclude that the
+	// call had no effect.
 	now := pr.now()
 	if err := t.Check(now); err != nil && r.stage == requestPending {
 		return err
@@ -363,11 +405,16 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	if err := pr.checkReplyQuota(r.Message, r.account.Load()); err != nil {
 		return err
 	}
+
+	// A call from an outbox must not overtake an earlier one that has failed and will be resent. If
+	// it is already in the log, a retryable answer would make the sender run it a second time.
 	if reply := t.Postponed(r.MessageID); reply != nil && pr.state.Classify(r.MessageID, 0) == orderstate.Fresh {
 		r.stage = requestDropped
 		pr.finishArrival(r.MessageID)
 		return PostponedError{reply}
 	}
+
+	// The decision on the quota is part of the entry, so that all replicas refuse the same writes.
 	pr.state.SetQuota(t.DecideQuota())
 	o, v, ch := pr.state.OrderWithTimeout(r.Message, now, timeoutMs)
 	push := ch.Push || r.stable
@@ -379,19 +426,27 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		if !pr.m.Executor.HasTables() { // with tables a session can have many open turns, which outlast the log
 			r.free() // now charged to the log
 		}
-		if ch.Push { // always set if the session is detached at a backup
+
+		// The client may not reach a backup where it is detached, and the reply waits until that
+		// backup has the request. Push is always set in that case.
+		if ch.Push {
 			pr.Backups.sendToDetached(r.MessageID)
 		}
 		pr.Backups.relay(r, !push)
 		pr.wakeSuccessor(r.MessageID)
 	case orderstate.Duplicate:
+		// Another attempt was ordered first. Beginning t would execute the call twice.
 		r.stage = requestOrdered
 		pr.finishArrival(r.MessageID)
 	}
+
+	// A call at Stable waits for the backups and the journal, so neither may wait for a batch to
+	// fill. The multiplexed calls of one message share a push.
 	push = push && !pr.m.clients.bySession[r.Session].deferPush()
 	// A change of the stable point is signalled when the turn ends.
 	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
 	pr.Backups.flushPending = pr.Backups.flushPending || r.stable
+
 	if v != orderstate.Fresh {
 		return verdictError(v)
 	}

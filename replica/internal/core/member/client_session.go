@@ -44,6 +44,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 	cl := &cs.m.clients
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	cl.attached[cs] = struct{}{}
 	cs.recordUnreachable(cs.unreachablePrimary)
 	if m.suspicion != nil && cs.unreachablePrimary != 0 {
@@ -52,6 +53,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 	if err := cs.admit(); err != nil {
 		return err
 	}
+
 	opening := false
 	began := m.Clock()
 	defer func() {
@@ -59,9 +61,13 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			<-cl.openings
 		}
 	}()
+
 	for {
 		s, known := m.role.history().Opened(cs.nonce)
 		pr := m.servingPrimary()
+		// A session's number is that of its opening entry, and a serving primary has all entries.
+		wouldKnow := pr != nil || m.role.history().Last() >= orderstate.OrderNum(cs.session)
+
 		switch {
 		case known && cs.session != 0 && cs.session != s:
 			return status.Errorf(codes.PermissionDenied, "understudy: session %d belongs to another client", cs.session)
@@ -69,8 +75,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			resumed := cs.session != 0
 			cs.session = s
 			return cl.welcome(ctx, cs, resumed)
-		// A serving primary knows every open session.
-		case cs.session != 0 && (m.role.history().Last() >= orderstate.OrderNum(cs.session) || pr != nil):
+		case cs.session != 0 && wouldKnow:
 			cause := errSessionLost("understudy: session %d is unknown: it was never opened, or it expired", cs.session)
 			return &UnknownSessionError{cause,
 				&pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
@@ -111,6 +116,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			}
 			continue
 		}
+
 		if err := m.faultError(); err != nil && cs.session == 0 && !m.upstream.isConnected() {
 			return err
 		}
@@ -137,8 +143,16 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 			if fault != nil {
 				return true
 			}
-			return role.serving &&
-				(role.state.Stable() >= orderstate.OrderNum(cs.session) || resumed && role.isEstablished(cs.session))
+			if !role.serving {
+				return false
+			}
+
+			// A failed member can keep an inherited opening unstable, which must not lock out a
+			// client that an earlier primary has welcomed.
+			if resumed && role.isEstablished(cs.session) {
+				return true
+			}
+			return role.state.Stable() >= orderstate.OrderNum(cs.session)
 		}
 		return false
 	})
@@ -146,12 +160,14 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 	if err != nil {
 		return err
 	}
+
 	if !cl.m.role.history().Known(cs.session) {
 		return errSessionLost("understudy: session %d expired before it was established", cs.session)
 	}
 	if pr := cl.m.primary(); pr != nil && pr.overShare[cs.session] {
 		return executor.ErrOverShare
 	}
+
 	token := cl.token(cs.session, cs.nonce)
 	if err := cl.known[cs.session].fenceCaller(cs); err != nil {
 		return err
@@ -163,6 +179,7 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 			bk.detach(cs.session)
 		}
 	}
+
 	cl.bySession[cs.session] = cs
 	cl.chargeSession(cs.session, cs)
 	if cs.nonce.IsForwarding() {
@@ -171,6 +188,7 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 	delete(cl.absent, cs.session)
 	cs.bound = true
 	cs.activeAt = cl.m.Clock()
+
 	welcome := cl.newWelcome(cs, token)
 	if bk := cl.m.backup(); bk != nil {
 		cs.acknowledge(bk.state)

@@ -187,9 +187,13 @@ func (cl *clients) verify(s orderstate.Session, principal string) *admission.Acc
 	if info == nil { // it has expired
 		return ledger.AccountOf(principal, uint64(s), nil)
 	}
+
 	a := ledger.AccountOf(principal, uint64(s), info.verified)
-	info.shared = info.shared || info.verified != nil && info.verified != a
+	if info.verified != nil && info.verified != a {
+		info.shared = true
+	}
 	info.verified = a
+
 	switch {
 	case info.payer == nil || info.forwarding:
 	case info.shared && info.payer != info.host:

@@ -486,10 +486,14 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 func splitBatch[E any](all []E, size func(E) int) (now, later []E, left int) {
 	n := 0
 	sum := 0
-	for n < len(all) && (n == 0 || sum+size(all[n]) <= wire.ChunkSize) {
+	for n < len(all) {
 		sum += size(all[n])
+		if n > 0 && sum > wire.ChunkSize { // an oversized first element is sent alone
+			break
+		}
 		n++
 	}
+
 	for _, e := range all[n:] {
 		left += size(e)
 	}

@@ -69,15 +69,20 @@ var errNotLastCopy = errors.New("this replica is not a serving primary")
 func (m *State) ExecuteLastCopy(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	h := m.role.history()
 	if !m.refusesWrites || h == nil || m.takeover() != nil {
 		return errNotLastCopy
 	}
+
 	if bk := m.backup(); bk != nil && !m.Quarantined() {
 		bk.replayEarly()
 	}
 	err := m.awaitProgress(ctx, func() bool {
-		return m.Quarantined() || !m.standby.needsRestore() && m.Executor.Executed() >= h.Last()
+		if m.Quarantined() {
+			return true
+		}
+		return !m.standby.needsRestore() && m.Executor.Executed() >= h.Last()
 	})
 	if m.Quarantined() {
 		return fmt.Errorf("%w: %s", ErrQuarantined, m.Quarantine.Reason())

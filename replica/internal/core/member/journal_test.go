@@ -121,8 +121,8 @@ func TestJournalMatchesPrimaryLog(t *testing.T) {
 		b, _ := h.Lookup(o.Message())
 		want, _ := b.Body.(*wire.Body)
 		got, _ := a.Body.(*wire.Body)
-		if want != nil && (got.Method != want.Method || !bytes.Equal(got.Payload, want.Payload)) ||
-			a.Nonce != b.Nonce || a.Digest != b.Digest {
+		hasSameBody := want == nil || (got.Method == want.Method && bytes.Equal(got.Payload, want.Payload))
+		if !hasSameBody || a.Nonce != b.Nonce || a.Digest != b.Digest {
 			t.Errorf("journaled request of entry %v differs from the primary's", o)
 		}
 	}
@@ -172,7 +172,8 @@ func TestSlowDiskHasOneBoundedRecordInFlight(t *testing.T) {
 			t.Fatalf("got %d records in flight, want 1", len(w.records)-wrote)
 		}
 		size := len(w.records[wrote])
-		if size > 4*maxRecordBytes || size > maxRecordBytes+maxRecordBytes/4 && size < 3*maxRecordBytes {
+		isLargeRequest := size >= 3*maxRecordBytes && size <= 4*maxRecordBytes
+		if size > maxRecordBytes+maxRecordBytes/4 && !isLargeRequest {
 			t.Errorf("record has %d bytes, want at most maxRecordBytes or a single large request", size)
 		}
 		wrote = len(w.records)

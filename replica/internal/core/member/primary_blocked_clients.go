@@ -33,7 +33,10 @@ func (cs *ClientStream) recordUnreachable(primary uint64) {
 // repeats it. One without a session reports it once, and opens a new stream to withdraw it.
 func (cs *ClientStream) isBlocked(primary uint64) bool {
 	at, ok := cs.m.clients.blocked[cs]
-	return ok && cs.unreachablePrimary == primary && (!cs.bound || cs.m.Clock()-at <= cs.m.Timeouts().ClientAck())
+	if !ok || cs.unreachablePrimary != primary {
+		return false
+	}
+	return !cs.bound || cs.m.Clock()-at <= cs.m.Timeouts().ClientAck()
 }
 
 // countBlocked returns the number of this replica's clients that cannot reach a primary.

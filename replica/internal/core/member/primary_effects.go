@@ -14,18 +14,33 @@ import (
 func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	pr := m.primary()
 	if pr == nil {
 		return ErrNotPrimary
 	}
+
 	b := pr.Backups
 	b.expedite(k)
 	b.waitingEffects++
 	defer func() { b.waitingEffects-- }()
+
 	isLost := func() bool { return m.refusesWrites && !m.Journal.IsDurable(k) }
 	err := m.awaitReplication(ctx, func() bool {
-		return pr.isOver() || isLost() ||
-			b.tracker.MayRunEffect(k, m.Journal.IsDurable(k), b.input()) && !pr.Handover.paused && !m.Quarantined()
+		if pr.isOver() || isLost() {
+			return true
+		}
+
+		// A side effect cannot be undone. If the primary crashed before the backups had entry k,
+		// the effect would remain although the group has no record of its call (the output commit
+		// rule).
+		if !b.tracker.MayRunEffect(k, m.Journal.IsDurable(k), b.input()) {
+			return false
+		}
+
+		// During a handover the result could not be ordered, so the successor would repeat the
+		// effect. A quarantined replica would act on a state that may be wrong.
+		return !pr.Handover.paused && !m.Quarantined()
 	})
 	if err != nil || ctx.Err() != nil || pr.Ctx.Err() != nil {
 		return m.effectWaitError(ctx)
@@ -124,11 +139,13 @@ func (b *Backups) sendExpedited(bs *BackupStream) {
 	if after >= upTo || bs.isJoining() { // a joiner receives all messages anyway
 		return
 	}
+
 	bs.expedited = upTo
 	for _, o := range p.History().Between(after, upTo) {
 		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.ID, o.Session) &&
 			!b.m.clients.known[o.Session].shouldRelay(o.SeqNum)
-		if o.Kind == orderstate.Command || fromClient && !bs.isBacklogged() {
+		sendsCopy := fromClient && !bs.isBacklogged()
+		if o.Kind == orderstate.Command || sendsCopy {
 			b.sendMessage(bs, o.Message())
 		}
 	}

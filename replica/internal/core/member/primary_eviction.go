@@ -199,7 +199,9 @@ func (b *Backups) expectsSuccessor() bool {
 	if b.m.Journal.Enabled() {
 		return joins && b.pr.lease.TrustsStore(b.m.Clock())
 	}
-	return (joins || returns) && b.pr.lease.TrustsStore(b.m.Clock()-b.m.Timeouts().Reconcile())
+
+	expectsBackup := joins || returns
+	return expectsBackup && b.pr.lease.TrustsStore(b.m.Clock()-b.m.Timeouts().Reconcile())
 }
 
 // wantsBarrier reports whether streaming calls block a backup's snapshot.

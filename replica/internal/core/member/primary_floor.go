@@ -76,8 +76,12 @@ func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
 // checkRead rejects a read-only call whose reply would block until MinInSync replicas are back.
 func (r *Request) checkRead(pr *Primary) error {
 	err := pr.Backups.floorError()
+	if err == nil {
+		return nil
+	}
+
 	last := pr.state.Last()
-	if err == nil || pr.Backups.floorAllows(last, r.stable) && pr.state.CanReply(r.Session, last) {
+	if pr.Backups.floorAllows(last, r.stable) && pr.state.CanReply(r.Session, last) {
 		return nil
 	}
 	return err

@@ -14,10 +14,14 @@ import (
 func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
+
+	// During the lapse a successor may have been elected, and a restore of the store may have
+	// erased that. If this read alone renewed the lease, two primaries would serve.
 	now := pr.m.Clock()
 	if !pr.lease.TrustsStore(now) && !peersPolled {
 		return false
 	}
+
 	awaited := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Confirm(start)
@@ -113,8 +117,13 @@ func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
 // changes.state; otherwise it takes effect at the next tick.
 func (pr *Primary) steadyFor(now time.Duration) time.Duration {
 	m := pr.m
-	if !pr.serving || m.stopping || pr.confirmationUsers > 0 || m.view.Primary != m.Self ||
-		pr.Backups.tracker.NeedsChecks(m.view, pr.Backups.input()) {
+	if !pr.serving || m.view.Primary != m.Self {
+		return 0
+	}
+
+	// A change of the group's record needs a recent read of the store. Echoes do not permit one.
+	plansChange := m.stopping || pr.confirmationUsers > 0
+	if plansChange || pr.Backups.tracker.NeedsChecks(m.view, pr.Backups.input()) {
 		return 0
 	}
 	return pr.lease.SteadyFor(pr.evidence(), now)

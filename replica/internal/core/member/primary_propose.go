@@ -128,9 +128,15 @@ func (pr *Primary) AwaitStable(ctx context.Context, k orderstate.OrderNum) error
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	k = max(k, pr.state.First()-1)
 	err := m.awaitReplication(ctx, func() bool {
-		return pr.isOver() || pr.state.Stable() >= k && pr.Backups.floorAllows(k, true) && pr.lease.IsValid(m.Clock())
+		if pr.isOver() {
+			return true
+		}
+
+		survivesFailover := pr.state.Stable() >= k && pr.Backups.floorAllows(k, true)
+		return survivesFailover && pr.lease.IsValid(m.Clock())
 	})
 	if err != nil || pr.isOver() {
 		return ErrNotPrimary

@@ -29,6 +29,9 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 		}
 	}
 
+	// A takeover does not wait for forwarding sessions, so a successor can acknowledge writes
+	// during this primary's lease. The read would miss them. A backup that returns the round had
+	// not taken over when the read arrived.
 	err := m.awaitBackups(ctx, func() bool { return pr.isOver() || p.ConfirmedRound() >= round })
 	if err != nil || pr.isOver() {
 		return nil, WaitError(ctx)

@@ -12,11 +12,15 @@ import (
 // setRelay records whether the primary must forward request q to the backups. If the client sent q
 // to them itself, it also sent all earlier requests, so those need no forwarding either.
 func (s *sessionInfo) setRelay(q orderstate.SeqNum, relay bool) {
+	if s == nil || q == 0 {
+		return
+	}
+
+	isRelayed := s.relayFrom != 0 && q >= s.relayFrom
 	switch {
-	case s == nil || q == 0:
-	case relay && (s.relayFrom == 0 || q < s.relayFrom):
+	case relay && !isRelayed:
 		s.relayFrom = q
-	case !relay && s.relayFrom != 0 && q >= s.relayFrom:
+	case !relay && isRelayed:
 		s.relayFrom = q + 1
 	}
 }

@@ -239,7 +239,11 @@ func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()
 func (bk *backup) mayLackWrites(behind bool) bool {
 	stale := bk.staleness.Copied || behind || bk.isRefuted()
 	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.Durability == "sync"
-	return bk.recovering && (bk.m.level() != understudy.Stable || !synced || stale)
+
+	// Only at Stable with synced journals does a reply wait for the disks. Otherwise a power
+	// failure can leave an acknowledged write in another replica's journal alone.
+	isComplete := bk.m.level() == understudy.Stable && synced && !stale
+	return bk.recovering && !isComplete
 }
 
 // ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.
@@ -307,7 +311,8 @@ func (t *Takeover) missingJournals() (names []string) {
 	}
 	for _, p := range t.members {
 		r, ok := t.m.view.Replica(p.Member.Name)
-		if (!ok || !r.Is(p.Member)) && !slices.Contains(t.plan.Without, p.Member.Name) {
+		hasReturned := ok && r.Is(p.Member)
+		if !hasReturned && !slices.Contains(t.plan.Without, p.Member.Name) {
 			names = append(names, p.Member.Name)
 		}
 	}
@@ -321,7 +326,8 @@ func (t *Takeover) absentPeers() (names []string) {
 	for _, p := range t.members {
 		r, ok := t.m.view.Replica(p.Member.Name)
 		w := t.peerWait(p.Member)
-		if (!ok || !r.Is(p.Member)) && w.Awaited && w.Timeout() == lifecycle.Forever {
+		hasReturned := ok && r.Is(p.Member)
+		if !hasReturned && w.Awaited && w.Timeout() == lifecycle.Forever {
 			names = append(names, p.Member.Name)
 		}
 	}

@@ -46,7 +46,7 @@ func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 	}
 	rec.backup.SkipStable(upTo)
 	rec.Prefix.last = upTo
-	rec.Prefix.size = rec.Prefix.size + before - h.Logged()
+	rec.Prefix.size += before - h.Logged()
 }
 
 // Feed passes the entries of the prefix to the executor as fast as that takes them. records must be
@@ -77,8 +77,8 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 				e.Logged.Digest = o.Digest
 			}
 			batch = append(batch, e)
-			next = next + 1
-			size = size + e.Logged.Size
+			next++
+			size += e.Logged.Size
 			if o.OrderNum < p.last && size < prefixBatchBytes && len(batch) < executor.MaxBatch {
 				continue
 			}

@@ -83,8 +83,10 @@ func (m *State) unobtainableProof() record.Proof {
 // mayObtain reports whether the holder of p is an in-sync peer, or a peer has shown the entry of p.
 func (t *Takeover) mayObtain(p record.Proof, view election.State) bool {
 	for _, peer := range t.members {
-		log, isShown := t.logs[peer.Member]
-		if peer.Member.Name == p.Holder || isShown && !slices.Contains(log.Missing(view), p) {
+		if peer.Member.Name == p.Holder {
+			return true
+		}
+		if log, isShown := t.logs[peer.Member]; isShown && !slices.Contains(log.Missing(view), p) {
 			return true
 		}
 	}

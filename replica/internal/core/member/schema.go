@@ -46,7 +46,10 @@ func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
 // again.
 func (pr *Primary) canChangeKeys(o *pb.MethodOptions) bool {
 	app := pr.m.Executor.App()
-	return app.CanUseKeys(o) && (o.GetReadOnly() || app.ShardStatus() == nil)
+	if !app.CanUseKeys(o) {
+		return false
+	}
+	return o.GetReadOnly() || app.ShardStatus() == nil
 }
 
 // mergeSchema adds this release to the schema record. It unlocks mu meanwhile.

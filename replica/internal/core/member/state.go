@@ -132,56 +132,97 @@ func (m *State) notify(ch changes) {
 	if m.Journal.Enabled() && m.ctx.Err() == nil {
 		m.scheduleJournal(pr != nil && !pr.peers().HasMembers())
 	}
-	if bk := m.role.asBackup(); bk != nil && (ch.Appended > 0 || ch.Missing) {
+
+	logChanged := ch.Appended > 0 || ch.Missing
+	if bk := m.role.asBackup(); bk != nil && logChanged {
 		bk.handleLogGrowth(ch.Changes)
 	}
 	if bk := m.backup(); bk != nil && bk.catchingUp && m.upstream != nil {
 		signal(m.upstream.replayDue)
 	}
+
+	// A client at Stable waits for every required backup. With an outdated set, it would keep
+	// waiting for one that was evicted.
 	if ch.Required && pr != nil {
 		pr.broadcastRequired()
 	}
+
+	// Admission reads the budget, and would otherwise delay calls for memory that is free again.
 	if ch.executed || ch.Stable || ch.compactable {
 		m.compactLog()
 	}
 	m.clients.updateBudget()
-	if ch.Stable && pr != nil {
+
+	if pr != nil {
+		pr.scheduleMessages(ch)
+
+		// StartServing or a handover may be waiting for the backups. The former listens only for
+		// changes of state, so the group would stay unavailable although the backups are ready.
+		backupsAdvanced := ch.Stable || ch.Ready
+		if backupsAdvanced && !pr.serving {
+			ch.state = true
+		}
+	}
+
+	m.signalWaiters(ch)
+	if ch.state && pr != nil {
+		pr.signalDepartures()
+	}
+}
+
+// scheduleMessages schedules what the primary must send to clients and backups after a change.
+func (pr *Primary) scheduleMessages(ch changes) {
+	// A client with a full retry buffer or a late reply is blocked until it learns the stable
+	// point, and may have no further reply to learn it from.
+	if ch.Stable {
 		for cs := range pr.stableWaiters {
 			cs.sendStable(pr.state)
 		}
 		clear(pr.stableWaiters)
 	}
-	if (ch.Stable || ch.Ready) && pr != nil && !pr.serving { // StartServing or a handover may be waiting
-		ch.state = true
-	}
-	if ch.Push && pr != nil {
+
+	if ch.Push {
 		pr.pushPending = true
 		signal(pr.push)
 	}
-	if pr != nil && !pr.checkingIdle && !pr.pushPending {
+
+	// A client reflects entries with its next request. If it goes idle or crashes, the backups
+	// would stay behind indefinitely (the null message rule).
+	if !pr.checkingIdle && !pr.pushPending {
 		pr.signalUnsent()
 	}
+}
+
+// signalWaiters resumes the goroutines and the held replies that a change may have unblocked.
+func (m *State) signalWaiters(ch changes) {
 	if ch.runnable || ch.Appended > 0 {
 		signal(m.signals.work)
 	}
-	if m.signals.waiting > 0 && (ch.executed || ch.Stable || ch.Ready || ch.Replies || ch.acked) {
+
+	replicated := ch.Stable || ch.Ready || ch.Replies || ch.acked
+	progressed := replicated || ch.executed
+	if m.signals.waiting > 0 && progressed {
 		close(m.signals.progress)
 		m.signals.progress = make(chan struct{})
 	}
-	backupsChanged := ch.Stable || ch.Ready || ch.Replies || ch.Required || ch.acked
+
+	backupsChanged := replicated || ch.Required
 	if m.signals.replicated != nil && backupsChanged {
 		close(m.signals.replicated)
 		m.signals.replicated = nil
 	}
-	if len(m.held.list)+len(m.held.needLease) > 0 && (ch.Stable || ch.Ready || ch.Replies || ch.acked || ch.state) {
+
+	// No goroutine waits for a held multiplexed reply, so its call would hang unless it is checked
+	// here. A change of state counts too: a renewed lease frees the reply, and a new role fails it.
+	holdsReplies := len(m.held.list)+len(m.held.needLease) > 0
+	mayDecideReplies := replicated || ch.state
+	if holdsReplies && mayDecideReplies {
 		m.sendHeld()
 	}
+
 	if ch.state {
 		close(m.signals.changed)
 		m.signals.changed = make(chan struct{})
-		if pr != nil {
-			pr.signalDepartures()
-		}
 	}
 }
 

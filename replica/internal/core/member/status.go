@@ -165,7 +165,8 @@ func (m *State) AwaitState(ctx context.Context) error {
 	defer m.mu.Unlock()
 	return m.await(ctx, func() bool {
 		bk := m.backup()
-		return m.role != joining{} && m.role.epoch() != recoveryEpoch && (bk == nil || !bk.catchingUp)
+		hasBacklog := bk != nil && bk.catchingUp
+		return m.role != joining{} && m.role.epoch() != recoveryEpoch && !hasBacklog
 	})
 }
 

@@ -31,15 +31,19 @@ func (m *State) ObserveView(view election.State) {
 			pr.refuted = m.lacksStableEntries()
 		}
 	}
+
 	if m.group != 0 && !m.view.Group.IsZero() && m.view.Group.ID != m.group {
 		m.end(fmt.Errorf("%w: group %x by %x", errReplaced, m.group, m.view.Group.ID))
 	}
 	m.notify(changes{state: true})
 	m.mu.Unlock()
+
 	switch {
-	case view.StoreError != nil && (before == nil || before.Error() != view.StoreError.Error()):
-		m.Log.Error("etcd data is stale; keeping state and log, and suspending failover", "err", view.StoreError)
-	case view.StoreError == nil && before != nil:
+	case view.StoreError != nil:
+		if before == nil || before.Error() != view.StoreError.Error() {
+			m.Log.Error("etcd data is stale; keeping state and log, and suspending failover", "err", view.StoreError)
+		}
+	case before != nil:
 		m.Log.Info("etcd data is no longer stale")
 	}
 }

@@ -55,6 +55,9 @@ func (m *State) takeover() *Takeover {
 	return t
 }
 
+// isElected reports whether this replica is the primary or is taking over.
+func (m *State) isElected() bool { return m.primary() != nil || m.takeover() != nil }
+
 func (*Takeover) public() Role                   { return RoleTakingOver }
 func (t *Takeover) epoch() orderstate.Epoch      { return t.former.epoch() }
 func (t *Takeover) history() *orderstate.History { return t.former.history() }
@@ -99,6 +102,7 @@ func (m *State) BeginTakeover(e Election) (*Takeover, []election.Member, error) 
 	if bk == nil {
 		return nil, nil, context.Cause(m.ctx)
 	}
+
 	t := &Takeover{m: m, former: bk, election: e, members: membership.Peers{},
 		resending: map[orderstate.Session]bool{}, shown: map[election.Member]bool{},
 		logs: map[election.Member]lifecycle.Log{m.Self: logOf(bk.history())}}
@@ -117,6 +121,7 @@ func (m *State) BeginTakeover(e Election) (*Takeover, []election.Member, error) 
 		p.Skip()
 		t.state.FinishPeer(p.ID)
 	}
+
 	m.role = t
 	m.knownPrimary = m.Self
 	m.electedAt = e.View.InSyncRevision
@@ -126,6 +131,7 @@ func (m *State) BeginTakeover(e Election) (*Takeover, []election.Member, error) 
 		cs.sendNewEpoch()
 	}
 	m.notify(changes{state: true})
+
 	_, sessions := t.state.Waiting()
 	t.SessionsAwaited = len(sessions)
 	t.markAcknowledged(sessions)
@@ -137,17 +143,20 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	m := t.m
 	b := t.former.state
 	e := t.election
+
 	// At Stable the peers have every acknowledged write. Clients still matter if they could accept
 	// a stale read from the old primary, or if a handover may just have changed the level.
 	t.wasStable = m.level() == understudy.Stable
 	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
 	waitForSessions := !t.wasStable || m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
+
 	if e.View.FirstOrderNum != 0 {
 		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
 			return nil
 		}
 		m.Log.Error("cannot start at the handover point; falling back to a full takeover", "err", err)
 	}
+
 	if t.state, err = b.BeginTakeover(e.Epoch, peers, waitForSessions); err != nil {
 		return err
 	}
@@ -180,11 +189,13 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	if len(runs) < len(announced) { // ignoring the invalid part could lose entries
 		return false, errors.New("replica: takeover: the peer's response has an invalid seal")
 	}
+
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	if t.isOver() {
 		return true, nil
 	}
+
 	trusted := !membership.Standing(resp.GetStanding()).Has(membership.LogIncomplete)
 	if err := t.compareLogs(peer, resp); err != nil {
 		if errors.Is(err, ErrPeerBehind) { // it has nothing to add
@@ -192,6 +203,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 		}
 		return false, err
 	}
+
 	t.m.recordWall(t.members.Get(peer), resp.GetWall())
 	t.m.mergeOutages(resp.GetOutages())
 	err = t.state.MergePeer(wire.StartsFromProto(resp.GetStarts()), runs)
@@ -231,6 +243,7 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 ) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
+
 	left := t.state.Missing(1)
 	fetchFailed := len(fetched) > 0 && len(left) > 0 && left[0] == fetched[0]
 	for {
@@ -242,12 +255,16 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 		}
 		t.awaited = len(sessions)
 		wait := t.timeOutSessions(sessions)
+
 		// Fetch missing requests from peers now: that can end the wait for a disconnected client.
 		if len(peers) == 0 && !fetchFailed {
 			if missing := t.state.Missing(FetchBatch); len(missing) > 0 {
 				return nil, missing, nil
 			}
 		}
+
+		// A client may hold the only copy of an entry whose reply it has accepted. If the epoch
+		// started without its answer, that write would be lost, and the client would get DataLoss.
 		t.collected = len(peers) == 0 && wait == 0 && !t.requestResend()
 		if t.collected {
 			if err := t.checkCollected(); err != nil {
@@ -257,6 +274,7 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 				break
 			}
 		}
+
 		fetchFailed = false
 		if len(peers) > 0 || t.collected {
 			_ = t.m.awaitSignal(t.m.ctx, t.m.signals.changed, nil)
@@ -267,6 +285,7 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 			return nil, nil, context.Cause(t.m.ctx)
 		}
 	}
+
 	pr, err = t.complete()
 	return pr, nil, err
 }

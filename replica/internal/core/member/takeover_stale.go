@@ -83,6 +83,7 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 	if next := resp.GetNextOrderNum(); next != 0 {
 		t.logs[peer] = lifecycle.Log{Starts: starts, Last: orderstate.OrderNum(next - 1)}
 	}
+
 	// A member that never restarted has every acknowledged write, even if it was unreachable and a
 	// joiner's checkpoint is ahead. Abandoning the takeover would discard its state.
 	if base := t.unobtainable(resp); t.former.recovering && base > t.state.Last() {
@@ -90,6 +91,7 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 		t.m.end(err)
 		return err
 	}
+
 	if resp.GetNextOrderNum() == 0 {
 		return nil
 	}
@@ -97,6 +99,7 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 	if base := t.former.logBase(); last < base {
 		return fmt.Errorf("%w: %d to %d", ErrPeerBehind, last+1, base)
 	}
+
 	log := peerLog{orderstate.EpochAt(starts, last), last}
 	if !slices.Contains(t.peerLogs, log) {
 		t.peerLogs = append(t.peerLogs, log)
@@ -123,6 +126,7 @@ func (t *Takeover) checkCollected() error {
 	if t.peerWait(election.Member{}).NeedsAllJournals() {
 		return errors.New("replica: takeover: an in-sync journal is stale, and a silent peer may be intact")
 	}
+
 	next := t.state.NextOrderNum()
 	for _, log := range t.peerLogs {
 		superseded := orderstate.EpochAt(t.history().Starts(), next) > log.epoch

@@ -168,23 +168,28 @@ func (pr *Primary) adjustTime(ctx context.Context) error {
 	now := m.readTime()
 	isEmpty := pr.state.History().LastTime() == 0
 	step, isDue := m.time.Poll(pr.walls(), !m.time.isKnown && !isEmpty)
+	// An empty log has no timestamps to continue, so a step need not wait until it is due.
+	stepsAtOnce := isEmpty && step.Abs() > clock.Tolerance
 	switch {
 	case isDue:
 		m.Log.Warn("stepping the group's time to follow most wall clocks", "step", step.Round(time.Second))
-	case m.time.isKnown && (!isEmpty || step.Abs() <= clock.Tolerance):
+	case m.time.isKnown && !stepsAtOnce:
 		return nil
 	}
+
 	target := now.Add(step)
 	if isEmpty {
 		m.time.set(target)
 		return nil
 	}
+
 	step = target.Sub(time.UnixMicro(pr.now()))
 	if step <= clock.Tolerance {
 		m.time.set(target)
 		pr.now() // after a step back, half speed begins with the first reading
 		return nil
 	}
+
 	m.mu.Unlock()
 	err := m.Executor.OrderTimeStep(ctx, step)
 	m.mu.Lock()

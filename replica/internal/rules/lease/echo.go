@@ -27,9 +27,14 @@ func (r Return) RoundTrip(now time.Duration, t timeouts.Set) time.Duration {
 // Receive records a return, and reports whether it did. It ignores a stamp that was never sent.
 // Under load it also skips most returns, which would add little to the lease.
 func (e *Echo) Receive(r Return, now time.Duration, t timeouts.Set) bool {
-	if r.Stamp <= 0 || r.Stamp > r.Sent || e.stamp != 0 && r.Stamp-e.stamp < t.Heartbeat()/2 {
+	// A stamp from the future would keep renewing the lease after this backup has been elected.
+	if r.Stamp <= 0 || r.Stamp > r.Sent {
 		return false
 	}
+	if e.stamp != 0 && r.Stamp-e.stamp < t.Heartbeat()/2 {
+		return false
+	}
+
 	// The estimate falls at once and rises slowly, because queueing only ever adds to a sample.
 	sample := r.RoundTrip(now, t)
 	if e.stamp == 0 {

@@ -122,7 +122,12 @@ type Evidence struct {
 // replica that is no longer a member. It is such a sign if this primary has no member to reject
 // that election, or has never read the newest known in-sync set.
 func (e Evidence) suggestsRival() bool {
-	return e.NewerEpoch || e.StoreIsStale && (e.members == 0 || e.NewerInSync)
+	if e.NewerEpoch {
+		return true
+	}
+
+	mayMissElection := e.members == 0 || e.NewerInSync
+	return e.StoreIsStale && mayMissElection
 }
 
 // Renew renews the lease from the oldest echo of all members, or from now if there are none. A
@@ -132,9 +137,13 @@ func (l *Lease) Renew(e Evidence, now time.Duration) {
 	if e.members > 0 {
 		from = min(e.oldest, now)
 	}
+
+	// A member that has never echoed, or a rival, may already be the primary. With a renewed lease,
+	// this one would serve reads that miss the other's writes.
 	if from == 0 || e.suggestsRival() {
 		return
 	}
+
 	l.expiry = max(l.expiry, from+l.timeouts.Lease())
 	if l.echoesReplaceReads(e, now) {
 		l.trustedUntil = max(l.trustedUntil, from+l.timeouts.Confirmation())
@@ -145,7 +154,9 @@ func (l *Lease) Renew(e Evidence, now time.Duration) {
 // echoesReplaceReads reports whether echoes may continue the sequence of reads. They never resume
 // one that was interrupted: only a read, and if necessary a poll of the peers, does.
 func (l *Lease) echoesReplaceReads(e Evidence, now time.Duration) bool {
-	return e.members > 0 && !e.StoreIsStale && !e.ReadsFail && l.TrustsStore(now) && !l.IsInGap(now)
+	storeIsHealthy := !e.StoreIsStale && !e.ReadsFail
+	isUnbroken := l.TrustsStore(now) && !l.IsInGap(now)
+	return e.members > 0 && storeIsHealthy && isUnbroken
 }
 
 // SteadyFor returns how long the group stays steady if no further echo arrives and the record needs

@@ -85,8 +85,11 @@ const (
 
 // Next returns the next action. For Pause it also returns the reason, unless that is routine.
 func (c Candidate) Next() (_ CandidateAction, reason string) {
-	switch view := c.View; {
-	case view.Primary == c.Self.Member && (c.Read || view.Epoch > c.Epoch):
+	view := c.View
+	isCurrent := c.Read || view.Epoch > c.Epoch
+
+	switch {
+	case view.Primary == c.Self.Member && isCurrent:
 		return TakeOver, ""
 	case c.AcknowledgedPing == NotPinged:
 		return PingAcknowledged, ""
@@ -95,6 +98,7 @@ func (c Candidate) Next() (_ CandidateAction, reason string) {
 	case !c.Read:
 		return ReadRecord, ""
 	case !view.Eligible(c.Self):
+		// The primary has evicted this replica, and may have acknowledged writes without it.
 		return Rejoin, ""
 	case c.AcknowledgedEpoch > c.Epoch:
 		return Reconnect, ""
@@ -114,16 +118,20 @@ func (c Candidate) stand() (_ CandidateAction, reason string) {
 	ahead, registered := c.View.Replica(c.Ahead)
 	switch {
 	case !c.Replayed:
+		// An election may remove the only replica whose release replays the log correctly.
 		return ReplayLog, ""
 	case c.Standing.Has(membership.Quarantined):
+		// Its output has differed from the primary's, so its state may contradict earlier replies.
 		return AwaitPromotion, ""
 	case registered && c.View.Eligible(ahead):
+		// An earlier takeover found that this peer has stable entries which this log lacks.
 		return Pause, ""
 	case c.Standing.IsSlowToServe() && !c.Yielded && slices.ContainsFunc(c.View.Replicas, c.isActiveBackup):
 		return Yield, ""
 	case !c.Polled:
 		return PollPeers, ""
 	}
+
 	switch verdict := c.Verdict(); {
 	case verdict == Pending && !c.Listened:
 		return AwaitClients, ""
@@ -147,7 +155,12 @@ func (c Candidate) Voters() (voters []record.Replica) {
 		if !registered {
 			r, _ = c.View.Locate(m)
 		}
-		if !r.IsZero() && m.Name != c.Self.Name && r.Member != c.View.Primary && (r.Is(m) || m == c.View.Primary) {
+		if r.IsZero() || m.Name == c.Self.Name || r.Member == c.View.Primary {
+			continue
+		}
+
+		hasPrimaryName := m == c.View.Primary
+		if r.Is(m) || hasPrimaryName {
 			voters = append(voters, r)
 		}
 	}

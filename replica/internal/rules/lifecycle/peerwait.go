@@ -69,18 +69,27 @@ func (w PeerWait) Next() PeerAction {
 	timeout := w.Timeout()
 	deposed := w.View.Epoch > w.Epoch
 	consented := w.Recovering && w.Plan.abandons(w.Peer.Name)
+	hasNewerEpoch := deposed || w.Acknowledged > w.Epoch
+	timedOut := w.Waited > timeout
+
 	switch {
-	case w.Complete && (deposed || w.Acknowledged > w.Epoch):
+	case w.Complete && hasNewerEpoch:
 		return ForgetPeer
 	case recovered && w.Awaited && !w.AdoptionFailed: // otherwise it has to join
 		return AdoptPeer
 	case deposed && timeout > w.Timeouts.Failure():
 		return StepDown
-	case w.Waited > timeout && w.Awaited && consented && !w.Forced:
+	case timedOut && w.Awaited && consented && !w.Forced:
+		// The store must record the loss before the peer is dropped. After a crash in between, the
+		// next primary would not know that writes may be missing.
 		return Force
-	case w.Behind && (!w.NeedsSecondJournal() && !w.NeedsAllJournals() || w.Waited > timeout):
+	case w.Behind && timedOut:
 		return EvictPeer
-	case w.Waited > timeout:
+	case w.Behind && !w.NeedsSecondJournal() && !w.NeedsAllJournals():
+		// While journals are missing, even a stale peer must stay in-sync. After another crash, a
+		// takeover of the smaller set would not wait for the journal that has the last writes.
+		return EvictPeer
+	case timedOut:
 		return GiveUpPeer
 	}
 	return RetryPeer
@@ -91,7 +100,12 @@ func (w PeerWait) Next() PeerAction {
 // than Peer. Only this replica can have added it in this epoch.
 func (w PeerWait) Recovered() (record.Member, bool) {
 	r, ok := w.View.Replica(w.Peer.Name)
-	return r.Member, ok && r.Member != w.Peer && (r.Is(w.Peer) || w.View.Epoch == w.Epoch && w.View.Eligible(r))
+	if !ok || r.Member == w.Peer {
+		return r.Member, false
+	}
+
+	wasAdopted := w.View.Epoch == w.Epoch && w.View.Eligible(r)
+	return r.Member, r.Is(w.Peer) || wasAdopted
 }
 
 // NeedsSecondJournal reports whether this replica's disk may have been the slowest one, for which

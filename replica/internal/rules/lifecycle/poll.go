@@ -59,7 +59,13 @@ func (p Poll) Of(m record.Member) (Response, bool) {
 // have survived.
 func (p Poll) Confirms(m record.Member) bool {
 	return slices.ContainsFunc(p, func(r Response) bool {
-		return r.KnowsGroup && (r.From == m || r.Asked.Member == m && r.HasStopped() && r.Asked.Durability == "")
+		// Silence proves nothing: m may be serving a later epoch behind a partition.
+		if !r.KnowsGroup {
+			return false
+		}
+
+		hasLostState := r.Asked.Member == m && r.HasStopped() && r.Asked.Durability == ""
+		return r.From == m || hasLostState
 	})
 }
 

@@ -52,25 +52,43 @@ func (v PreVote) Verdict() Verdict {
 	registered := nameHeld && holder.Member == v.View.Primary
 	restarted := nameHeld && !registered
 	c := v.Clients
+	isCorroborated := c.Witnesses > 0 || c.Total == 0 || restarted
+
 	switch {
 	case v.isVetoed():
 		return Vetoed
+
 	// The candidate could not finish its takeover. If it is a former primary that is cut off with
 	// its clients, it would depose each successor before that has evicted it.
 	case registered && v.Recovering && needsSecondJournal(v.View) && len(v.Witnesses()) == 0:
 		return Pending
+
 	// Even a majority of the replicas can be isolated, so a client must confirm the failure.
-	case v.HasMajority() && (c.Witnesses > 0 || c.Total == 0 || restarted), c.Witnesses > c.Total/2:
+	// The winner would otherwise abandon the clients of a live primary, and lose their last writes.
+	case v.HasMajority() && isCorroborated:
 		return Witnessed
+
+	case c.Witnesses > c.Total/2:
+		return Witnessed
+
+	case c.Newcomer && c.Total == 0:
+		return Witnessed
+
 	// At Stable, a takeover cannot lose the acknowledged writes of the other clients.
-	case c.Newcomer && (c.Total == 0 || v.TimedOut() && v.Stable):
+	case c.Newcomer && v.TimedOut() && v.Stable:
 		return Witnessed
+
 	// The primary may be running and reach its clients, but MinInSync forbids it to serve them.
 	case v.TimedOut() && v.Stable && v.outnumbersPrimary():
 		return Witnessed
+
 	// A live primary normally evicts the candidate during the wait, but not if its writes to the
 	// store are slow or MinInSync forbids it. Its registration shows that it is still running.
-	case v.TimedOut() && (!registered || c.Total == 0 && v.MinInSync <= 1):
+	case v.TimedOut() && !registered:
+		return Unopposed
+
+	// No client can be abandoned, and the floor has not kept a live primary from evicting.
+	case v.TimedOut() && c.Total == 0 && v.MinInSync <= 1:
 		return Unopposed
 	}
 	return Pending
@@ -106,9 +124,13 @@ func (v PreVote) outnumbersPrimary() bool {
 // complete, including one that does not respond: that peer may have compacted the missing entries.
 func (v PreVote) isVetoed() bool {
 	for _, r := range v.Peers {
+		if !v.View.IsInSync(r.Asked.Member) {
+			continue
+		}
+
 		_, registered := v.View.Replica(r.Asked.Name)
 		safer := v.LogIncomplete && registered && r.Standing.HasGoodCopy() && r.Standing.MayLead()
-		if v.View.IsInSync(r.Asked.Member) && (r.PrimaryConnected || safer) {
+		if r.PrimaryConnected || safer {
 			return true
 		}
 	}

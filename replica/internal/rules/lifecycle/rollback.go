@@ -20,9 +20,13 @@ func refutes(p record.Proof, l Log, g record.Group) bool {
 	if p.IsZero() || p.Group != g.ID || p.Epoch < g.LossAcceptedBefore {
 		return false
 	}
+
+	// The length alone is not enough: a log that was rolled back may have grown past k again, with
+	// other entries in place of the acknowledged ones.
 	k := orderstate.OrderNum(p.OrderNum)
 	epoch := orderstate.EpochAt(l.Starts, k) // 0 if the log no longer knows
-	return k > l.Last || epoch != 0 && uint64(epoch) != p.Epoch
+	isReplaced := epoch != 0 && uint64(epoch) != p.Epoch
+	return k > l.Last || isReplaced
 }
 
 // Missing returns the proofs in view whose entries l lacks, newest first. It omits those whose loss

@@ -86,7 +86,8 @@ func (s Start) isDisposable() bool {
 
 // mayReplace reports whether the replica is to replace the group in the record.
 func (s Start) mayReplace() bool {
-	return s.isDisposable() || !s.View.Group.IsZero() && s.View.Group.ID == s.Plan.Replaces
+	isRequested := !s.View.Group.IsZero() && s.View.Group.ID == s.Plan.Replaces
+	return s.isDisposable() || isRequested
 }
 
 // inSync returns the in-sync member with this replica's name, and whether the journal has its
@@ -113,7 +114,10 @@ func RecoveryIsSuperseded(view record.State, self record.Replica) bool {
 // name belongs to the in-sync incarnation, or else to the one that has recovered its journal. At
 // most one of two processes may displace the other, so they do not take turns.
 func MayReclaimName(view record.State, self, holder record.Replica) bool {
-	return view.IsInSync(self.Member) || view.Eligible(self) && !view.Eligible(holder)
+	if view.IsInSync(self.Member) {
+		return true
+	}
+	return view.Eligible(self) && !view.Eligible(holder)
 }
 
 // ToPoll returns the registrations whose responses Next needs.
@@ -237,9 +241,15 @@ func (s Start) replace() StartStep {
 
 // enter chooses between recovering and joining.
 func (s Start) enter() StartStep {
-	if j := s.Journal; j.Group != 0 && (j.Group != s.View.Group.ID || j.Foreign) {
+	// Joining would overwrite the journal, which may be the last copy of another group's state.
+	j := s.Journal
+	isForeign := j.Group != s.View.Group.ID || j.Foreign
+	if j.Group != 0 && isForeign {
 		return failStart(ErrForeignJournal)
 	}
+
+	// A serving primary may have evicted this replica and continued, so its journal may lack
+	// acknowledged writes (the recovery by election rule).
 	m, recoverable := s.inSync()
 	if recoverable && !s.hasServingPrimary() {
 		return StartStep{Action: StartRecover, InSync: m}

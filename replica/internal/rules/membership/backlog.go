@@ -75,7 +75,12 @@ func (p *Peer) isPaced(now time.Duration) bool {
 // isExecuting reports whether p is an in-sync backup that executes the log as it arrives.
 func (p *Peer) isExecuting() bool {
 	r := &p.stream.report
-	return p.IsAvailable() && !p.standing.Has(Passive) && !p.standing.Has(Quarantined) && !r.Paused && !r.Resyncing
+	return p.isActive() && !r.Paused && !r.Resyncing
+}
+
+// isActive reports whether p is an available backup that is neither passive nor quarantined.
+func (p *Peer) isActive() bool {
+	return p.IsAvailable() && !p.standing.Has(Passive) && !p.standing.Has(Quarantined)
 }
 
 // Credit returns how many more calls the primary may start before a backup has executed more, and

@@ -49,6 +49,9 @@ func (tr *Tracker) CheckMembers(in Input) (r Result) {
 	}
 	tr.spareBackups(failed, in.Now, &r)
 	evict := tr.applyFloor(failed, in, &r)
+
+	// The failed member's disk may be one of only two that have an acknowledged write. If it left
+	// now and the power failed, the recovery could trust the slowest journal, and lose that write.
 	safe := !in.Floor.JournalsMayLag || tr.hasCopiesWithout(func(p *Peer) bool { return evict[p] != nil }, in.Floor)
 	for _, p := range tr.Peers {
 		p.evicting = evict[p] != nil
@@ -111,6 +114,7 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 	if !s.hasState {
 		return nil
 	}
+
 	limit := tr.timeouts.Stall() + s.turns.longest
 	if s.report.Resyncing {
 		s.resyncedAt = in.Now
@@ -120,13 +124,17 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 	} else if s.resyncedAt != 0 && in.Now-s.resyncedAt <= tr.timeouts.Stall() {
 		limit += tr.timeouts.Transfer() // it waited for the primary's snapshot
 	}
+
 	executes := !p.standing.Has(Passive) || s.catchingUp
 	switch {
 	case executes && s.report.Executed < in.Executed && in.Now-s.progressAt > limit:
 		return ErrExecutionStalled
 	case s.catchingUp: // its backlog is in its spool
 		return nil
-	case (s.backlog.wasFull || tr.hasTooManyEntries(p, in)) && !p.isPaced(in.Now):
+	}
+
+	isFull := s.backlog.wasFull || tr.hasTooManyEntries(p, in)
+	if isFull && !p.isPaced(in.Now) {
 		return ErrBacklogFull
 	}
 	return tr.checkAckLag(p, in)
@@ -155,8 +163,11 @@ func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 		limit = tr.timeouts.Stall()
 		cause = ErrCatchUpStalled
 	}
+
 	switch s := &p.stream; {
-	case p.stage < Required || !blocking && !tr.isLogNearlyFull(in):
+	case p.stage < Required:
+		s.ackTarget = 0
+	case !blocking && !tr.isLogNearlyFull(in): // a late acknowledgement does no harm yet
 		s.ackTarget = 0
 	case s.ackTarget == 0 || held >= s.ackTarget:
 		s.ackTarget = target
@@ -181,14 +192,28 @@ func (tr *Tracker) isAtAnyBackup(k orderstate.OrderNum) bool {
 // NeedsChecks reports whether the group's record may have to change soon for a reason other than a
 // late heartbeat. If not, the caller need not call CheckMembers while all echoes are on time.
 func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
-	return tr.draining != nil || tr.isLogNearlyFull(in) || tr.Peers.has(func(p *Peer) bool {
-		s := &p.stream
-		stalled := in.Now-s.progressAt > tr.timeouts.Stall()/2 && !p.standing.Has(Passive)
-		return !p.IsAvailable() || p.mayBeEvicted() || !isRegistered(view, p.Member) || p.leaving ||
-			tr.isReconnectingInVain(p, in.Now) ||
-			!s.open || stalled || s.report.LogFull || s.report.Resyncing || s.ackTarget != 0 ||
-			tr.hasTooManyEntries(p, in) || tr.isLagging(p, in.Now)
-	})
+	if tr.draining != nil || tr.isLogNearlyFull(in) {
+		return true
+	}
+	return tr.Peers.has(func(p *Peer) bool { return tr.mayNeedChange(p, view, in) })
+}
+
+// mayNeedChange reports whether p may soon have to enter or leave the in-sync set.
+func (tr *Tracker) mayNeedChange(p *Peer, view record.State, in Input) bool {
+	isLeaving := p.mayBeEvicted() || !isRegistered(view, p.Member) || p.leaving
+	if !p.IsAvailable() || isLeaving {
+		return true
+	}
+
+	s := &p.stream
+	if tr.isReconnectingInVain(p, in.Now) || !s.open {
+		return true
+	}
+
+	stalled := in.Now-s.progressAt > tr.timeouts.Stall()/2 && !p.standing.Has(Passive)
+	hasBacklog := s.report.LogFull || tr.hasTooManyEntries(p, in)
+	acksLate := s.ackTarget != 0 || tr.isLagging(p, in.Now)
+	return stalled || s.report.Resyncing || hasBacklog || acksLate
 }
 
 // spareBackups removes from failed the backups whose logs have filled during their own Snapshot. If
@@ -198,10 +223,17 @@ func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 	var spared *Peer
 	allFailed := len(failed) == tr.countInSync()
 	for p, cause := range failed {
-		paused := tr.isBrieflyPaused(p, now)
-		if !errors.Is(cause, ErrBacklogFull) || !paused && !(allFailed && tr.isWorking(p, now)) {
+		if !errors.Is(cause, ErrBacklogFull) {
 			continue
 		}
+
+		// Evicting the last backup for being slow would leave the primary with the only copy.
+		isNeeded := allFailed && tr.isWorking(p, now)
+		paused := tr.isBrieflyPaused(p, now)
+		if !paused && !isNeeded {
+			continue
+		}
+
 		if paused {
 			delete(failed, p)
 		}
@@ -209,6 +241,7 @@ func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 			spared = p
 		}
 	}
+
 	if spared != tr.draining {
 		tr.draining = spared
 		r.Progress = true
@@ -220,8 +253,9 @@ func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 // as a fault, or has left it too recently for sampleBacklog to have measured its pace.
 func (tr *Tracker) isBrieflyPaused(p *Peer, now time.Duration) bool {
 	s := &p.stream
-	return s.pausedAt != 0 && now-s.pausedAt <= 2*backlogInterval && now-s.progressAt <= tr.timeouts.Transfer() &&
-		p.IsAvailable() && !p.standing.Has(Passive) && !p.standing.Has(Quarantined)
+	isRecent := s.pausedAt != 0 && now-s.pausedAt <= 2*backlogInterval
+	isBrief := now-s.progressAt <= tr.timeouts.Transfer()
+	return isRecent && isBrief && p.isActive()
 }
 
 // isWorking reports whether a backup with a backlog is expected to reduce it.
@@ -266,7 +300,10 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 // pinsLog reports whether the log has reached a level of its limit while this joiner prevents
 // compaction.
 func (tr *Tracker) pinsLog(p *Peer, level budget.LogLevel, in Input) bool {
+	if p.stream.received >= min(in.Executed, tr.order.Stable()) {
+		return false
+	}
+
 	h := tr.order.History()
-	return p.stream.received < min(in.Executed, tr.order.Stable()) &&
-		(int(h.Last()-h.CompactedTo()) >= level.Of(in.MaxLogEntries) || h.Logged() >= level.Of(in.MaxLogBytes))
+	return int(h.Last()-h.CompactedTo()) >= level.Of(in.MaxLogEntries) || h.Logged() >= level.Of(in.MaxLogBytes)
 }

@@ -98,6 +98,7 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 			responsive++
 		}
 	}
+
 	if len(failed) == 0 && !in.Floor.MustRetain(responsive-1) { // a slow disk is better than too few
 		for _, p := range tr.Peers {
 			if p.IsAvailable() && tr.isFallingBehind(p, in.Now) && len(failed) == 0 {
@@ -108,6 +109,9 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 	if !in.Floor.MustRetain(responsive) {
 		return failed
 	}
+
+	// An eviction would now let the waiting replies leave with too few copies, and would bar an
+	// intact replica from election. If the primary then crashed, those writes would be lost.
 	evict = failures{}
 	deadlocked := in.EffectWaits && tr.isSnapshotOverdue(in)
 	for p, cause := range failed {
@@ -164,7 +168,10 @@ func (tr *Tracker) MustRefuseSessions(f Floor) bool {
 
 // HasUnknownLog reports whether a retained member may hold entries that this primary has not seen.
 func (tr *Tracker) HasUnknownLog() bool {
-	return tr.Peers.has(func(p *Peer) bool { return (p.retained || p.skipped) && !p.inEpoch })
+	return tr.Peers.has(func(p *Peer) bool {
+		isExempt := p.retained || p.skipped
+		return isExempt && !p.inEpoch
+	})
 }
 
 // MayReply reports whether the floor permits a reply that depends on the entries up to k. atStable
@@ -173,11 +180,14 @@ func (tr *Tracker) MayReply(k orderstate.OrderNum, atStable bool, f Floor) bool 
 	if f.Size() == 1 {
 		return true
 	}
+
 	// At Stable the client waits for acknowledgements from all required replicas. That suffices
 	// unless the epoch started with too few members, or the floor has risen.
 	if atStable && 1+tr.countInSync() < f.Size() {
 		return false
 	}
+
+	// A retained member can be elected if the primary crashes, so it must have the entry too.
 	return !tr.hasRetained(f) || tr.order.Stable() >= k
 }
 

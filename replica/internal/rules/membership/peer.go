@@ -201,7 +201,10 @@ func (ps Peers) UnresolvedEvictions() []record.Member {
 func (ps Peers) Electable() map[string]record.Member {
 	byName := map[string]record.Member{}
 	for _, p := range ps {
-		if p.stage == InSync && !p.revoked && (p.stream.open || byName[p.Member.Name].IsZero()) {
+		if p.stage != InSync || p.revoked {
+			continue
+		}
+		if p.stream.open || byName[p.Member.Name].IsZero() {
 			byName[p.Member.Name] = p.Member
 		}
 	}

@@ -38,5 +38,8 @@ func (e evictions) record(process uint64, now, minProbation time.Duration, lasti
 func (tr *Tracker) isOnProbation(p *Peer, f Floor) bool {
 	s := &p.stream
 	tooEarly := s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < tr.evictions[p.process].probation
-	return (tooEarly || tr.isLagging(p, s.lastRecv)) && !tr.IsBelow(f)
+	isUnproven := tooEarly || tr.isLagging(p, s.lastRecv)
+
+	// Below the floor the group refuses calls, so an unreliable member is better than none.
+	return isUnproven && !tr.IsBelow(f)
 }

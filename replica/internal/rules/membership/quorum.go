@@ -17,8 +17,8 @@ func (tr *Tracker) Quorum() orderstate.OrderNum { return max(tr.quorum, tr.order
 // SkipsSlowestDisk reports whether the quorum point may now advance beyond the stable point. It may
 // not while a member is on its way out, because that member's copy would not last.
 func (tr *Tracker) SkipsSlowestDisk(f Floor) bool {
-	return f.JournalsMayLag && f.MinInSync >= 2 && 1+tr.countInSync() > f.MinInSync &&
-		!tr.Peers.has(func(p *Peer) bool { return p.mayBeEvicted() || p.retained })
+	isLeaving := func(p *Peer) bool { return p.mayBeEvicted() || p.retained }
+	return f.JournalsMayLag && f.MinInSync >= 2 && 1+tr.countInSync() > f.MinInSync && !tr.Peers.has(isLeaving)
 }
 
 // UpdateQuorum advances the quorum point. Call it after an acknowledgement, and after the primary's
@@ -27,17 +27,24 @@ func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
 	if !f.JournalsMayLag {
 		return
 	}
+
 	if tr.SkipsSlowestDisk(f) {
 		held := tr.order.Last()
 		slowest := tr.order.Durable()
 		second := tr.order.Last()
 		for _, p := range tr.Peers {
 			if durable, required := tr.order.Acknowledged(p.ID); required {
-				held, slowest, second = min(held, p.held), min(slowest, durable), min(second, max(slowest, durable))
+				held = min(held, p.held)
+				second = min(second, max(slowest, durable))
+				slowest = min(slowest, durable)
 			}
 		}
+
+		// Any member can be elected when the primary crashes, so all must hold the entry in memory.
+		// A recovery after a power failure compares two journals, so only one disk may lack it.
 		tr.quorum = max(tr.quorum, min(held, second))
 	}
+
 	tr.diskLag.observe(tr.order.Durable(), tr.Quorum(), now)
 	for _, p := range tr.Peers {
 		if s := &p.stream; s.open && p.inEpoch && !s.catchingUp {
@@ -72,7 +79,10 @@ func (tr *Tracker) HasCompleteJournals(f Floor) bool {
 
 // AwaitsCopies reports whether the progress of a disk may change the result of CheckMembers.
 func (tr *Tracker) AwaitsCopies() bool {
-	return tr.Peers.has(func(p *Peer) bool { return p.evicting || p.IsSkipped() && !p.retained })
+	return tr.Peers.has(func(p *Peer) bool {
+		awaitsEviction := p.IsSkipped() && !p.retained
+		return p.evicting || awaitsEviction
+	})
 }
 
 // A diskLag measures in rounds how far a disk is behind. A round ends when the disk has the entry

@@ -55,7 +55,7 @@ func TestLoweredFloorKeepsMembersUntilThePrimaryHasEveryWrite(t *testing.T) {
 		t.Fatalf("Quorum() = %d, want 1", g.Quorum())
 	}
 	g.in.Floor.MinInSync = 1
-	g.in.Now = g.in.Now + time.Second
+	g.in.Now += time.Second
 	if evicted := g.evictions(); len(evicted) > 0 {
 		t.Errorf("evicted the only copies: %v", evicted)
 	}

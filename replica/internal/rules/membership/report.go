@@ -44,12 +44,18 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 		s.progressAt = now
 		p.stage = max(p.stage, Restored)
 	}
+
 	s.turns.observe(now, executed, tr.order.Last())
 	if next.Executed >= tr.order.Last() {
 		s.turns.longest = 0
 	}
-	if next.Executed > last.Executed || next.Executed >= executed || last.Paused && !next.Paused ||
-		next.Standing.Has(Quarantined) && next.Resyncing {
+
+	// A backup is evicted if its execution stalls. One that has nothing to execute, has just ended
+	// a pause, or waits for a new state has not stalled.
+	keepsUp := next.Executed > last.Executed || next.Executed >= executed
+	hasResumed := last.Paused && !next.Paused
+	awaitsState := next.Standing.Has(Quarantined) && next.Resyncing
+	if keepsUp || hasResumed || awaitsState {
 		s.progressAt = now
 	}
 	if next.Paused {
@@ -58,7 +64,10 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	if p.IsJoining() {
 		tr.recordReceipt(p, next, &r)
 	}
-	r.Peers = next.LogFull && !last.LogFull || next.Standing != p.standing || next.Resyncing != last.Resyncing
+
+	becameFull := next.LogFull && !last.LogFull
+	r.Peers = becameFull || next.Standing != p.standing || next.Resyncing != last.Resyncing
+
 	next.Executed = max(next.Executed, last.Executed)
 	s.report = next
 	p.standing = next.Standing
@@ -99,7 +108,8 @@ func (tr *Tracker) permitPause(p *Peer, r *Result) {
 
 func (tr *Tracker) isOtherPaused(p *Peer) bool {
 	return tr.Peers.has(func(q *Peer) bool {
-		return q != p && q.stage == InSync && (q.stream.mayPause || q.stream.report.Paused)
+		mayBePaused := q.stream.mayPause || q.stream.report.Paused
+		return q != p && q.stage == InSync && mayBePaused
 	})
 }
 

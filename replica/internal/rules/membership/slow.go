@@ -31,8 +31,8 @@ func (l *Latency) Observe(took, now time.Duration) {
 	if now-took-l.last > latencyExpiry {
 		*l = Latency{began: now - took}
 	}
-	l.sum = l.sum + took
-	l.count = l.count + 1
+	l.sum += took
+	l.count++
 	l.last = now
 	if now-l.began >= latencyWindow {
 		*l = Latency{means: [2]time.Duration{l.means[1], l.sum / time.Duration(l.count)}, began: now, last: now}
@@ -74,13 +74,16 @@ func (tr *Tracker) Slow(primary string, disk, now time.Duration) []Slowness {
 				Slowness{p.Member.Name, "network", p.stream.roundTrips.Value(0, now)})
 		}
 	}
+
 	for _, s := range all {
 		if s.Cause == "disk" && s.Latency > 0 {
 			diskLimit = min(diskLimit, max(minSlowDisk, slowDiskFactor*min(s.Latency, limit)))
 		}
 	}
+
 	all = slices.DeleteFunc(all, func(s Slowness) bool {
-		return s.Latency < limit && (s.Cause != "disk" || s.Latency < diskLimit)
+		isSlowDisk := s.Cause == "disk" && s.Latency >= diskLimit
+		return s.Latency < limit && !isSlowDisk
 	})
 	slices.SortFunc(all, func(a, b Slowness) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Cause, b.Cause))

@@ -59,12 +59,21 @@ func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err err
 			continue
 		}
 		standing |= p.standing
-		_, pinged := h.Pings[p.Member]
-		if p.stage == InSync && p.standing.MayLead() && tr.isConnected(p, now) && (pinged || h.MustLeave) &&
-			(best == nil || tr.compareSuccessors(p, best, h) < 0) {
+		if p.stage != InSync || !p.standing.MayLead() || !tr.isConnected(p, now) {
+			continue
+		}
+
+		// The other members may be unable to reach a backup that they have not pinged. Only a
+		// primary that cannot stay takes that risk.
+		if _, pinged := h.Pings[p.Member]; !pinged && !h.MustLeave {
+			continue
+		}
+
+		if best == nil || tr.compareSuccessors(p, best, h) < 0 {
 			best = p
 		}
 	}
+
 	switch {
 	case best != nil:
 		failed := h.Pings[best.Member]
@@ -130,9 +139,10 @@ func (tr *Tracker) Donor(view record.State, avoid string, f Floor) (record.Repli
 	if tr.IsBelow(f) {
 		return record.Replica{}, false
 	}
+
 	for _, p := range tr.Peers {
-		if r, ok := view.Locate(p.Member); ok && p.IsMember() && p.stream.open && p.standing.MayDonate() &&
-			r.Name != avoid {
+		canDonate := p.IsMember() && p.stream.open && p.standing.MayDonate()
+		if r, ok := view.Locate(p.Member); ok && canDonate && r.Name != avoid {
 			return r, true
 		}
 	}
@@ -151,7 +161,10 @@ func (tr *Tracker) HasBackup(now time.Duration) bool {
 // or a member whose eviction may still be canceled. returns means that a backup was recently
 // evicted while it was connected, and is probably about to join again.
 func (tr *Tracker) ExpectsBackup(now time.Duration) (joins, returns bool) {
-	joins = tr.Peers.has(func(p *Peer) bool { return tr.isConnected(p, now) && (p.IsJoining() || p.mayBeEvicted()) })
+	joins = tr.Peers.has(func(p *Peer) bool {
+		mayBecomeAvailable := p.IsJoining() || p.mayBeEvicted()
+		return mayBecomeAvailable && tr.isConnected(p, now)
+	})
 	return joins, now < tr.rejoinBy
 }
 

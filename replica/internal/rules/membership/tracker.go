@@ -193,12 +193,18 @@ type Ack struct {
 // Acknowledge records an acknowledgement that arrived with the peer's latest report. It makes a
 // joiner required once that has caught up.
 func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
-	if (p.retained || p.skipped && !p.inEpoch) && a.UpTo < max(tr.order.Stable(), tr.order.History().CompactedTo()) {
+	// A member that returns without the stable entries must join again. The primary may no longer
+	// have them to send, and that member's election would lose them.
+	missedTakeover := p.skipped && !p.inEpoch
+	wasAbsent := p.retained || missedTakeover
+	if wasAbsent && a.UpTo < max(tr.order.Stable(), tr.order.History().CompactedTo()) {
 		return r, ErrBehind
 	}
+
 	p.inEpoch = true
 	p.held = max(p.held, min(a.Held, tr.order.Last()))
 	p.stream.durable = a.UpTo
+
 	if s := &p.stream; p.stage < Required {
 		if s.catchingUp || a.UpTo < s.received || a.UpTo > tr.order.Last() || tr.isOnProbation(p, f) {
 			return r, nil
@@ -206,10 +212,14 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 		if s.lastRecv-s.caughtUpAt < tr.timeouts.Failure() && !a.HasClients {
 			return r, nil // let clients connect to the joiner first, or admitting it would delay their replies
 		}
+
+		// The joiner is required before the store lists it. In the other order, it could be elected
+		// without an entry that became stable in between (the membership order rule).
 		p.stage = Required
 		r.merge(tr.order.Require(p.ID))
 		r.add(Admit, p, nil)
 	}
+
 	ch, err := tr.order.Acknowledge(p.ID, tr.order.Epoch(), a.UpTo)
 	r.merge(ch)
 	r.Progress = p.IsJoining() || tr.hasRetained(f) // the stable point may not have moved
@@ -234,8 +244,9 @@ func (tr *Tracker) Echo(p *Peer, ret lease.Return, elapsed time.Duration) bool {
 // all must have entry k. To avoid deadlock, retained members are exempt, and the primary need not
 // be serving while a side effect waits for more replicas.
 func (tr *Tracker) MayAdmit(p *Peer, k orderstate.OrderNum, isDurable bool, in Input) bool {
-	return tr.hasAcknowledged(p, k) && tr.isStableWithout((*Peer).IsRetained, k, isDurable) &&
-		(in.Serving || in.EffectWaits && tr.IsBelow(in.Floor))
+	effectNeedsJoiner := in.EffectWaits && tr.IsBelow(in.Floor)
+	acceptsJoiners := in.Serving || effectNeedsJoiner
+	return tr.hasAcknowledged(p, k) && tr.isStableWithout((*Peer).IsRetained, k, isDurable) && acceptsJoiners
 }
 
 // BeginAdd must precede the write that adds a joiner to the in-sync set. From now on the joiner is
@@ -310,8 +321,12 @@ func (tr *Tracker) hasAcknowledged(p *Peer, k orderstate.OrderNum) bool {
 
 // isStableWithout reports whether entry k would be stable without the exempt peers.
 func (tr *Tracker) isStableWithout(exempt func(*Peer) bool, k orderstate.OrderNum, isDurable bool) bool {
-	return tr.order.Stable() >= k || isDurable &&
-		!tr.Peers.has(func(p *Peer) bool { return p.stage >= Required && !exempt(p) && !tr.hasAcknowledged(p, k) })
+	if tr.order.Stable() >= k {
+		return true
+	}
+
+	lacksEntry := func(p *Peer) bool { return p.stage >= Required && !exempt(p) && !tr.hasAcknowledged(p, k) }
+	return isDurable && !tr.Peers.has(lacksEntry)
 }
 
 // isConnected reports whether the peer has a stream that is within the heartbeat timeout.

@@ -167,7 +167,7 @@ func TestSilentBackupLimitsNoCalls(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, Floor{}, "b")
 	for i := range orderstate.OrderNum(3) {
-		g.in.Now = g.in.Now + backlogInterval
+		g.in.Now += backlogInterval
 		g.in.Executed = 100 * (i + 1)
 		g.heartbeat("b", Report{Executed: g.in.Executed / 2})
 	}

@@ -124,10 +124,12 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 		c.pending = new(c.newest)
 		c.newest = peerSums{}
 	}
+
 	ours, ok := local.At(t.last)
 	if !ok || t.last < c.upTo {
 		return nil // the local sum is not kept, or the entry was already compared
 	}
+
 	offset := c.difference(DecodeDigest(t.sums[len(t.sums)-1]), ours)
 	if offset == c.offset {
 		c.upTo = t.last
@@ -138,21 +140,27 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 		c.Unlocated = newMismatch(c.upTo+1, t.last, c.difference(offset, c.offset))
 		return nil
 	}
+
 	first, own := local.upTo(t.last)
 	since := max(c.upTo, first, t.last+1-orderstate.OrderNum(len(t.sums)))
 	other := t.sums[len(t.sums)-1-int(t.last-since):]
 	own = own[since-first:]
+
 	var found *Mismatch
 	delta := c.difference(DecodeDigest(other[0]).Minus(own[0].sum), c.offset)
 	if c.upTo == 0 { // other builds may have executed the earlier entries
 		delta = delta.portable()
 	}
-	if delta != (Digest{}) && (c.upTo > 0 || c.joiner) {
+	// The first sum is only a baseline, except for a joiner, whose donor may have diverged.
+	isBaseline := c.upTo == 0 && !c.joiner
+	if delta != (Digest{}) && !isBaseline {
 		found = newMismatch(c.upTo+1, since, delta)
 	}
+
 	c.upTo = t.last
 	c.offset = offset
 	c.Unlocated = nil
+
 	for i := range own[1:] {
 		theirs := DecodeDigest(other[i+1]).Minus(DecodeDigest(other[i]))
 		if delta := c.difference(own[i+1].sum.Minus(own[i].sum), theirs); delta != (Digest{}) {

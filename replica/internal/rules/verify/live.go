@@ -57,7 +57,10 @@ func (l *Live) RestartAfter(k orderstate.OrderNum) {
 
 // Covers reports whether the entries up to k need no further comparison with the primary.
 func (l *Live) Covers(k orderstate.OrderNum) bool {
-	return k <= l.since || l.with != nil && k <= l.with.UpTo()
+	if k <= l.since {
+		return true
+	}
+	return l.with != nil && k <= l.with.UpTo()
 }
 
 // CoveredUpTo returns the last entry for which Covers is true.
@@ -89,10 +92,20 @@ func (l *Live) Check(local *Sums) (compared uint64, d *Mismatch) {
 // Disconnected returns a mismatch whose entry was still unknown when the primary disconnected, or
 // nil. It returns nil if a method whose mismatches never affected the state may explain it.
 func (l *Live) Disconnected(e Evidence) (d *Mismatch) {
-	if l.NeedsHistory() && (l.with.UpTo() > 0 || l.since == 0) && !(l.CanCompareState() && e.anyHarmless) {
-		d = l.with.Unlocated
-		l.with.Unlocated = nil
+	if !l.NeedsHistory() {
+		return nil
 	}
+
+	hasBaseline := l.with.UpTo() > 0 || l.since == 0
+	mayBeHarmless := l.CanCompareState() && e.anyHarmless
+	if !hasBaseline || mayBeHarmless {
+		return nil
+	}
+
+	// This backup may campaign next. If it waited to locate the mismatch, it could be elected and
+	// serve a state that has diverged.
+	d = l.with.Unlocated
+	l.with.Unlocated = nil
 	return d
 }
 

@@ -110,9 +110,13 @@ func (q *Quarantine) Clear() {
 // entry. It drops what a different build recorded, unless the checkpoint includes the mismatched
 // entry and may therefore hold a wrong state.
 func (q *Quarantine) Load(state, release *Mismatch, sameBuild bool, checkpoint orderstate.OrderNum) {
-	if state != nil && (sameBuild || checkpoint >= state.First && !q.Stateless) {
-		q.Add(Verdict{Mismatch: state, Replace: true})
+	if state != nil {
+		isInCheckpoint := checkpoint >= state.First && !q.Stateless
+		if sameBuild || isInCheckpoint {
+			q.Add(Verdict{Mismatch: state, Replace: true})
+		}
 	}
+
 	if sameBuild {
 		q.release = cmp.Or(q.release, release)
 	}
@@ -138,10 +142,16 @@ func (q *Quarantine) Evidence() Evidence {
 	for method, p := range q.pending {
 		e.Replace = e.Replace || p.Replace
 		e.AwaitsConsent = e.AwaitsConsent || method == consentKey
-		if (p.Replace || !q.harmless[method]) && (e.State == nil || p.Mismatch.First < e.State.First) {
+
+		mayAffectState := p.Replace || !q.harmless[method]
+		if !mayAffectState {
+			continue
+		}
+		if e.State == nil || p.Mismatch.First < e.State.First {
 			e.State = p.Mismatch
 		}
 	}
+
 	for _, harmless := range q.harmless {
 		e.anyHarmless = e.anyHarmless || harmless
 	}
@@ -149,7 +159,10 @@ func (q *Quarantine) Evidence() Evidence {
 }
 
 // IsQuarantined reports whether the replica is barred from becoming primary.
-func (e Evidence) IsQuarantined() bool { return (e.State != nil || e.Release != nil) && !e.promoted }
+func (e Evidence) IsQuarantined() bool {
+	hasMismatch := e.State != nil || e.Release != nil
+	return hasMismatch && !e.promoted
+}
 
 // IsStateless returns Quarantine.Stateless.
 func (e Evidence) IsStateless() bool { return e.stateless }

@@ -149,7 +149,9 @@ func TestLiveLocatesOnlyMismatchesAfterARestart(t *testing.T) {
 			t.Fatalf("replaced at %d: the sums were discarded", replacedAt)
 		}
 		_, d := l.Check(&local)
-		if found := d != nil; found != (replacedAt < last) || found && (d.First != last || d.Last != last) {
+		found := d != nil
+		isMisplaced := found && (d.First != last || d.Last != last)
+		if found != (replacedAt < last) || isMisplaced {
 			t.Errorf("replaced at %d of %d: got mismatch %v", replacedAt, last, d)
 		}
 	}
