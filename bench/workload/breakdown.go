@@ -61,7 +61,7 @@ var categories = []category{
 		"transport.(*http2Server).writeStatus", "transport.(*http2Server).writeHeader",
 	}},
 	{"session streams",
-		[]string{library + "internal/client.(*Link)", library + "replica/internal/core/member.(*ClientStream)"}},
+		[]string{library + "internal/client.(*Link)", library + "replica/internal/core/member.(*SessionStream)"}},
 	{"null messages, heartbeats, acks",
 		[]string{nodePackage + "sendToBackup", nodePackage + "(*primaryLoop).nullMessageLoop",
 			nodePackage + "(*incarnation).replicate", nodePackage + "(*incarnation).receiveFromBackup",

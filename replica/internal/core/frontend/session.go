@@ -51,7 +51,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 		return errWrongListener
 	}
 	arrival.Free()
-	cs, err := m.NewClientStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
+	cs, err := m.NewSessionStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
 	if err != nil {
 		return err
 	}
@@ -136,7 +136,7 @@ func checkFirst(m *member.State, first *pb.AttachRequest) error {
 
 // receive processes the client's messages until the stream ends.
 func receive(
-	m *member.State, cs *member.ClientStream, calls *muxServer,
+	m *member.State, cs *member.SessionStream, calls *muxServer,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
 	defer calls.runner.close()
@@ -158,7 +158,7 @@ func receive(
 
 // sendLoop sends the queued responses to the client in batches.
 func sendLoop(
-	ctx context.Context, cs *member.ClientStream,
+	ctx context.Context, cs *member.SessionStream,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
 	for {

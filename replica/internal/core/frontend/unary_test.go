@@ -73,7 +73,7 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	if _, _, err := l.StartServing(b.Context()); err != nil {
 		b.Fatal(err)
 	}
-	stream, err := m.NewClientStream(&pb.Hello{Nonce: make([]byte, 16)}, admission.User{}, 0, nil)
+	stream, err := m.NewSessionStream(&pb.Hello{Nonce: make([]byte, 16)}, admission.User{}, 0, nil)
 	if err == nil {
 		err = stream.Attach(b.Context())
 	}

@@ -106,7 +106,7 @@ func TestClientRequestsStablePoint(t *testing.T) {
 	m := newTestPrimary(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	cs := &ClientStream{m: m, session: 1, bound: true, out: newSendQueue[pb.AttachResponse](nil, nil)}
+	cs := &SessionStream{m: m, session: 1, bound: true, out: newSendQueue[pb.AttachResponse](nil, nil)}
 	m.clients.attached[cs] = struct{}{}
 	wantStable := func(what string, want uint64) {
 		t.Helper()
@@ -185,7 +185,7 @@ func TestOrderRequestReplacesQueuedRuns(t *testing.T) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
-	cs := &ClientStream{m: m, session: 1, bound: true, out: newSendQueue[pb.AttachResponse](&m.Memory.Queues,
+	cs := &SessionStream{m: m, session: 1, bound: true, out: newSendQueue[pb.AttachResponse](&m.Memory.Queues,
 		func(err error) { t.Errorf("stream closed: %v", err) })}
 	for q := range orderstate.SeqNum(1000) {
 		m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q + 1}},

@@ -57,7 +57,7 @@ func newBackup(m *State, b *orderstate.Backup, start *pb.EpochStart) *backup {
 
 // isAttachable reports whether a client may count as connected to this backup. It must have no
 // active fetchPenalty, and have acknowledged the epoch, which it does after sending its entries.
-func (bk *backup) isAttachable(cs *ClientStream) bool {
+func (bk *backup) isAttachable(cs *SessionStream) bool {
 	if cs == nil || cs.acknowledged < bk.state.Epoch() {
 		return false
 	}
@@ -83,7 +83,7 @@ func (bk *backup) attachAll() {
 }
 
 // maybeAttach marks an eligible session as connected to this backup, and notifies the primary.
-func (bk *backup) maybeAttach(cs *ClientStream) {
+func (bk *backup) maybeAttach(cs *SessionStream) {
 	if bk.isAttachable(cs) && bk.state.Attach(cs.session) {
 		bk.m.upstream.queueAttach(cs.session)
 	}

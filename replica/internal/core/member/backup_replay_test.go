@@ -33,7 +33,7 @@ func newReplayBackup(t *testing.T, handler func(m *State)) *State {
 	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: executor.MaxBatch}}
 	for i := range executor.MaxBatch {
 		q := orderstate.SeqNum(i + 1)
-		(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
+		(&SessionStream{m: m, session: 1}).logFrame(orderstate.Message{
 			MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, Digest: uint64(q),
 			Body: &wire.Body{Method: "/a/b"},
 		})
@@ -149,7 +149,7 @@ func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 		var adoptErr error
 		m := newReplayBackup(t, func(m *State) {
 			m.mu.Lock()
-			(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
+			(&SessionStream{m: m, session: 1}).logFrame(orderstate.Message{
 				MessageID: orderstate.MessageID{Session: 1, SeqNum: newest - 1}, Digest: newest,
 				Body: &wire.Body{Method: "/a/b"},
 			})

@@ -88,10 +88,10 @@ func (s *Suspicion) Probe(limit int) {
 
 // mayWitness reports whether a client's confirmation counts. A forwarding session runs in a
 // replica, which is the candidate itself or is already polled as a peer.
-func (cs *ClientStream) mayWitness() bool { return !cs.nonce.IsForwarding() }
+func (cs *SessionStream) mayWitness() bool { return !cs.nonce.IsForwarding() }
 
 // sendProbe asks one client to check the primary. s may be nil.
-func (s *Suspicion) sendProbe(cs *ClientStream) {
+func (s *Suspicion) sendProbe(cs *SessionStream) {
 	if s == nil || s.primary != s.m.knownPrimary || !cs.mayWitness() {
 		return
 	}

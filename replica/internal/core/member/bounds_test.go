@@ -14,13 +14,13 @@ import (
 )
 
 // addSessions gives a backup the given number of sessions, and returns their streams.
-func addSessions(t testing.TB, m *State, sessions int) []*ClientStream {
+func addSessions(t testing.TB, m *State, sessions int) []*SessionStream {
 	t.Helper()
 	var states []orderstate.SessionState
-	var all []*ClientStream
+	var all []*SessionStream
 	for n := range orderstate.Session(sessions) {
 		states = append(states, orderstate.SessionState{Session: n + 1, Nonce: orderstate.Nonce{byte(n), byte(n >> 8)}})
-		cs := &ClientStream{m: m, bound: true, session: n + 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
+		cs := &SessionStream{m: m, bound: true, session: n + 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
 		m.clients.attached[cs] = struct{}{}
 		m.clients.bySession[n+1] = cs
 		all = append(all, cs)
@@ -36,7 +36,7 @@ func addSessions(t testing.TB, m *State, sessions int) []*ClientStream {
 }
 
 // logTestFrame logs a request of the given size, as Receive would.
-func (cs *ClientStream) logTestFrame(q orderstate.SeqNum, size int) bool {
+func (cs *SessionStream) logTestFrame(q orderstate.SeqNum, size int) bool {
 	return cs.logFrame(orderstate.Message{MessageID: orderstate.MessageID{Session: cs.session, SeqNum: q},
 		Digest: uint64(q), Size: size})
 }
@@ -52,7 +52,7 @@ func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	hostile := streams[0]
 	bytes := streams[1]
 	large := streams[2]
-	check := func(what string, cs *ClientStream, messages, size, dropped int) {
+	check := func(what string, cs *SessionStream, messages, size, dropped int) {
 		t.Helper()
 		usage := m.backup().state.History().Usage(cs.session)
 		if usage.Waiting != messages || usage.WaitingBytes != size || int(m.Stats.Dropped.Load()) != dropped {
@@ -133,7 +133,7 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 func TestDroppedFramesAreAcknowledged(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
-	cs := &ClientStream{m: m, bound: true, session: 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
+	cs := &SessionStream{m: m, bound: true, session: 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
 	send := func(q uint64, size int) {
 		t.Helper()
 		f := &pb.Frame{Group: m.group, Session: 1, SeqNum: q, Outstanding: q, Method: "/m",
@@ -268,7 +268,7 @@ func TestSendQueuesAreBounded(t *testing.T) {
 func TestSentOrderEntriesNoLongerCountAgainstQueueLimit(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
-	cs := &ClientStream{m: m, bound: true, out: newSendQueue[pb.AttachResponse](nil, func(err error) {
+	cs := &SessionStream{m: m, bound: true, out: newSendQueue[pb.AttachResponse](nil, func(err error) {
 		t.Errorf("stream closed: %v", err)
 	})}
 	run := orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 1},

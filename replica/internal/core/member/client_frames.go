@@ -11,7 +11,7 @@ import (
 // fitsFrame reports whether a session whose unordered frames have own bytes may add size more. If
 // so, it charges them to the session's user, whose share limits the frames of all its sessions. It
 // charges nothing while there are few frames.
-func (cs *ClientStream) fitsFrame(own, size int) bool {
+func (cs *SessionStream) fitsFrame(own, size int) bool {
 	m := cs.m
 	u := admission.Usage{Capacity: m.Memory.CallerLimit(), Own: own, Others: m.Memory.CallerBytes() - own,
 		Users: m.role.history().OpenSessions()}
@@ -52,7 +52,7 @@ func (cl *clients) chargeFrames(s orderstate.Session, info *sessionInfo, bytes i
 
 // accountPartial charges an incomplete frame to the session's quota, or drops it if it is too
 // large.
-func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
+func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 	m := cs.m
 	held := frames.Buffered()
 	if held == cs.partial {
@@ -80,7 +80,7 @@ func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
 // logFrame stores a request at a backup until its order arrives. It returns false if it dropped the
 // request because of the session's quota; the backup fetches it later if needed. A request that is
 // already ordered is never dropped, because execution is waiting for it.
-func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
+func (cs *SessionStream) logFrame(msg orderstate.Message) bool {
 	m := cs.m
 	bk := m.role.asBackup()
 	if bk == nil {
@@ -104,7 +104,7 @@ func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
 }
 
 // recordDrop counts a dropped frame, and logs the first one of each stream.
-func (cs *ClientStream) recordDrop(size int) {
+func (cs *SessionStream) recordDrop(size int) {
 	m := cs.m
 	m.Stats.Dropped.Add(1)
 	if cs.dropped {

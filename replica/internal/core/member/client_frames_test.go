@@ -59,12 +59,12 @@ func TestIrrelevantEpochStartsAreNotSent(t *testing.T) {
 		s.Earlier = append(s.Earlier, &pb.Start{Epoch: e + 1, FirstOrderNum: 2 * (e + 1)})
 	}
 	for what, tt := range map[string]struct {
-		a           *ClientStream
+		a           *SessionStream
 		first, left int
 	}{
-		"knows most epochs": {&ClientStream{session: 1, knownEpoch: 2998}, 2999, 2},
-		"recent session":    {&ClientStream{session: 5990}, 2996, 5},
-		"knows all epochs":  {&ClientStream{session: 1, knownEpoch: 3000}, 0, 0},
+		"knows most epochs": {&SessionStream{session: 1, knownEpoch: 2998}, 2999, 2},
+		"recent session":    {&SessionStream{session: 5990}, 2996, 5},
+		"knows all epochs":  {&SessionStream{session: 1, knownEpoch: 3000}, 0, 0},
 	} {
 		got := tt.a.filterStarts(s)
 		if len(got.Earlier) != tt.left || got.Epoch != 3001 || got.FirstOrderNum != 6002 || got.Stable != 9 {
@@ -74,7 +74,7 @@ func TestIrrelevantEpochStartsAreNotSent(t *testing.T) {
 		}
 	}
 	few := &pb.EpochStart{Epoch: 3, Earlier: s.Earlier[:2]}
-	if (&ClientStream{knownEpoch: 2}).filterStarts(few) != few || (&ClientStream{}).filterStarts(nil) != nil {
+	if (&SessionStream{knownEpoch: 2}).filterStarts(few) != few || (&SessionStream{}).filterStarts(nil) != nil {
 		t.Error("filterStarts copied a short list, want it returned unchanged")
 	}
 }

@@ -33,7 +33,7 @@ func (cm *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) er
 }
 
 // recordCalls checks that multiplexed calls belong to the session, and marks them as received.
-func (cs *ClientStream) recordCalls(session orderstate.Session, calls []*pb.Frame) error {
+func (cs *SessionStream) recordCalls(session orderstate.Session, calls []*pb.Frame) error {
 	for _, f := range calls {
 		if orderstate.Session(f.GetSession()) != session {
 			return errors.New("multiplexed call belongs to another session")
@@ -62,18 +62,18 @@ type heldReplies struct {
 	list     []heldReply
 	needAcks bool // one of them waits for the backups, and not only for the local journal
 
-	needLease map[*ClientStream]struct{} // the streams whose queued replies wait for the lease
+	needLease map[*SessionStream]struct{} // the streams whose queued replies wait for the lease
 }
 
 type heldReply struct {
 	MuxReply
 	ctx context.Context
-	to  *ClientStream
+	to  *SessionStream
 }
 
 // Reply queues r now, or as soon as it may be sent. It does not block, and queues nothing once
 // ctx has ended.
-func (cs *ClientStream) Reply(ctx context.Context, r MuxReply) {
+func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	r.size = sizeOfReply(r.Reply)
 	if r.size > wire.ChunkSize {
 		r.chunks = wire.SplitReply(r.Reply)
@@ -120,7 +120,7 @@ func (m *State) isLeasePending() bool {
 	return errors.Is(pendingOutput{Primary: m.primary()}.checkSend(muxBatch), errPending)
 }
 
-func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
+func (cs *SessionStream) tryReply(ctx context.Context, r MuxReply) bool {
 	var decision error
 	if r.Request.primary != nil && r.Reply.OrderNum > 0 && !cs.closed {
 		decision = r.output().checkSend(muxReply)
@@ -134,7 +134,7 @@ func (cs *ClientStream) tryReply(ctx context.Context, r MuxReply) bool {
 }
 
 // finishCall queues the reply, or a rejection if decision is not nil.
-func (cs *ClientStream) finishCall(ctx context.Context, r MuxReply, decision error) {
+func (cs *SessionStream) finishCall(ctx context.Context, r MuxReply, decision error) {
 	r.Request.free()
 	if cs.closed || ctx.Err() != nil { // send nothing after a cancellation, which may have caused the reply's error
 		return
@@ -159,14 +159,14 @@ type cork struct {
 
 // Cork stops the session's calls from waking the goroutines that send replies and order entries,
 // until Uncork is called.
-func (cs *ClientStream) Cork() {
+func (cs *SessionStream) Cork() {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
 	cs.cork.active = true
 }
 
 // Uncork sends what Cork has held back.
-func (cs *ClientStream) Uncork() {
+func (cs *SessionStream) Uncork() {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
 	signal(cs.out.wake)
@@ -178,7 +178,7 @@ func (cs *ClientStream) Uncork() {
 }
 
 // deferPush reports whether Uncork will push the order entries to the backups. cs may be nil.
-func (cs *ClientStream) deferPush() bool {
+func (cs *SessionStream) deferPush() bool {
 	if cs == nil || !cs.cork.active {
 		return false
 	}
@@ -204,7 +204,7 @@ func sizeOfReply(r *pb.Reply) int {
 
 // completeBatch adds the epoch and the lease to a batch of replies, and returns the order entries
 // to send with them. If this replica is no longer the primary, it rejects the calls instead.
-func (cs *ClientStream) completeBatch(out *pb.AttachResponse, decision error) (r orderstate.Run) {
+func (cs *SessionStream) completeBatch(out *pb.AttachResponse, decision error) (r orderstate.Run) {
 	pr := cs.m.primary()
 	if decision != nil {
 		for i, r := range out.Replies.Replies {

@@ -22,7 +22,7 @@ func TestUnreadRepliesAreBounded(t *testing.T) {
 			t.Parallel()
 			m := newTestBackup(t)
 			closed := false
-			cs := &ClientStream{m: m,
+			cs := &SessionStream{m: m,
 				out: newSendQueue[pb.AttachResponse](&m.Memory.Queues, func(error) { closed = true })}
 			limit := cs.backlogLimit()
 			request := new(Request)

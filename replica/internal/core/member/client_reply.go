@@ -237,7 +237,7 @@ const maxHeaderCalls = 8
 // prepareHeader fills in h and returns the entries that the client is missing (first loop of FIG.
 // 8). The caller must pass run to sealHeader and then return scratch to entryPool.
 func (pr *Primary) prepareHeader(
-	s orderstate.Session, client *ClientStream, heldUpTo orderstate.OrderNum, h *wire.Header,
+	s orderstate.Session, client *SessionStream, heldUpTo orderstate.OrderNum, h *wire.Header,
 ) (run orderstate.Run, scratch *[]orderstate.OrderInfo) {
 	p := pr.state
 	k := h.OrderNum
@@ -263,7 +263,7 @@ func (pr *Primary) prepareHeader(
 }
 
 // sealHeader seals as much of run into h as fits (the header limit rule). It may acquire mu.
-func (pr *Primary) sealHeader(client *ClientStream, run orderstate.Run, h *wire.Header) {
+func (pr *Primary) sealHeader(client *SessionStream, run orderstate.Run, h *wire.Header) {
 	if run.Count == 0 {
 		return
 	}
@@ -288,7 +288,7 @@ const maxHeaderRunBytes = wire.MaxHeader - 160
 
 // overflow returns the newest entries of r that are certain to fit in a header, and queues the rest
 // on the stream. If cs is nil, the client requests the rest after it reconnects.
-func (cs *ClientStream) overflow(r orderstate.Run) (newest orderstate.Run) {
+func (cs *SessionStream) overflow(r orderstate.Run) (newest orderstate.Run) {
 	older, newest := splitRun(r, max(r.Count-wire.MinEntries(maxHeaderRunBytes), 0))
 	if cs != nil {
 		cs.announce(older)

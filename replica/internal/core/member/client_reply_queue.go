@@ -38,9 +38,9 @@ type queuedReply struct {
 const maxQueuedReplies = 2 * maxOutstanding
 
 // IsFull reports whether so many replies wait for the client that new calls must be RPCs.
-func (cs *ClientStream) IsFull() bool { return cs.replies.full.Load() }
+func (cs *SessionStream) IsFull() bool { return cs.replies.full.Load() }
 
-func (cs *ClientStream) queueReply(r queuedReply) {
+func (cs *SessionStream) queueReply(r queuedReply) {
 	q := &cs.replies
 	if cs.IsFull() && len(q.small) >= maxQueuedReplies {
 		cs.out.cancel(cs.errNotReading())
@@ -58,7 +58,7 @@ func (cs *ClientStream) queueReply(r queuedReply) {
 }
 
 // chargeReplies adjusts the size of the queue. The argument may be negative.
-func (cs *ClientStream) chargeReplies(bytes int) {
+func (cs *SessionStream) chargeReplies(bytes int) {
 	q := &cs.replies
 	q.size += bytes
 	cs.out.addSize(bytes)
@@ -70,7 +70,7 @@ func (cs *ClientStream) chargeReplies(bytes int) {
 }
 
 // cancelReplies removes the large replies to canceled calls.
-func (cs *ClientStream) cancelReplies(callIDs []uint64) {
+func (cs *SessionStream) cancelReplies(callIDs []uint64) {
 	q := &cs.replies
 	if len(callIDs) == 0 || len(q.large) == 0 {
 		return
@@ -87,7 +87,7 @@ func (cs *ClientStream) cancelReplies(callIDs []uint64) {
 
 // takeReplies moves a batch of small replies and one chunk into the next message, with the order
 // entries that they depend on. It reports whether another message should follow at once.
-func (cs *ClientStream) takeReplies() (more bool) {
+func (cs *SessionStream) takeReplies() (more bool) {
 	q := &cs.replies
 	q.polled = true
 	if q.size == 0 {
@@ -134,17 +134,17 @@ func (cs *ClientStream) takeReplies() (more bool) {
 }
 
 // awaitLease makes sendHeld wake the stream's sender once the lease is renewed or lost.
-func (cs *ClientStream) awaitLease() {
+func (cs *SessionStream) awaitLease() {
 	h := &cs.m.held
 	if h.needLease == nil {
-		h.needLease = map[*ClientStream]struct{}{}
+		h.needLease = map[*SessionStream]struct{}{}
 	}
 	h.needLease[cs] = struct{}{}
 }
 
 // checkReader ends the stream if its queue is full and the client has stopped reading. A client
 // that is still reading is not expired, because that would discard the replies.
-func (cs *ClientStream) checkReader() {
+func (cs *SessionStream) checkReader() {
 	q := &cs.replies
 	now := cs.m.runTime()
 	switch {
@@ -161,7 +161,7 @@ func (cs *ClientStream) checkReader() {
 // recordReading records that the client is reading from a full queue. On a slow link, flow control
 // blocks the sender for seconds, so the client's own report counts too. It counts only for a
 // limited time, or a client could hold the memory without reading.
-func (cs *ClientStream) recordReading() {
+func (cs *SessionStream) recordReading() {
 	now := cs.m.runTime()
 	if !cs.IsFull() || now-cs.replies.polledAt > cs.m.Timeouts().Session() {
 		return
@@ -172,7 +172,7 @@ func (cs *ClientStream) recordReading() {
 	}
 }
 
-func (cs *ClientStream) errNotReading() error {
+func (cs *SessionStream) errNotReading() error {
 	return status.Errorf(codes.ResourceExhausted,
 		"understudy: client is not reading: %d bytes are queued, and the quota is %d", cs.out.size, cs.backlogLimit())
 }

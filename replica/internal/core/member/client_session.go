@@ -15,11 +15,11 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
-// NewClientStream returns the state for a session stream whose first message was hello. The
+// NewSessionStream returns the state for a session stream whose first message was hello. The
 // stream comes from host, and holds the given bytes.
-func (m *State) NewClientStream(
+func (m *State) NewSessionStream(
 	hello *pb.Hello, host admission.User, bytes int, cancelStream context.CancelCauseFunc,
-) (*ClientStream, error) {
+) (*SessionStream, error) {
 	if g := hello.GetGroup(); g != 0 && g != m.group {
 		return nil, status.Errorf(codes.FailedPrecondition,
 			"understudy: client is attached to group %x, but this replica belongs to group %x", g, m.group)
@@ -27,7 +27,7 @@ func (m *State) NewClientStream(
 	m.observeClientStoreVersion(hello)
 	var expired orderstate.Nonce
 	copy(expired[:], hello.GetExpiredNonce())
-	return &ClientStream{
+	return &SessionStream{
 		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(),
 		protocol: hello.GetProtocol(), host: host, bytes: bytes,
 		session: orderstate.Session(hello.GetSession()), expired: expired,
@@ -39,7 +39,7 @@ func (m *State) NewClientStream(
 
 // Attach binds the stream to a new or existing session and queues the Welcome. It waits until the
 // session is open here, and rejects an unknown session. Detach must follow, even after an error.
-func (cs *ClientStream) Attach(ctx context.Context) error {
+func (cs *SessionStream) Attach(ctx context.Context) error {
 	m := cs.m
 	cl := &cs.m.clients
 	m.mu.Lock()
@@ -132,7 +132,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 
 // welcome confirms the session to the client. The primary first waits until every in-sync backup
 // knows the session, so that no takeover can overlook it (the session tracking rule).
-func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) error {
+func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool) error {
 	var fault error
 	err := cl.m.awaitProgress(ctx, func() bool {
 		switch role := cl.m.role.(type) {
@@ -205,7 +205,7 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 }
 
 // fenceCaller rejects a deposed primary of a calling group (the group session rule).
-func (s *sessionInfo) fenceCaller(cs *ClientStream) error {
+func (s *sessionInfo) fenceCaller(cs *SessionStream) error {
 	if cs.callerEpoch < s.callerEpoch {
 		return status.Error(codes.FailedPrecondition,
 			"understudy: the calling replica is no longer the primary of its group")
@@ -218,7 +218,7 @@ func (s *sessionInfo) fenceCaller(cs *ClientStream) error {
 }
 
 // newWelcome builds the first response on a session stream.
-func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
+func (cl *clients) newWelcome(cs *SessionStream, token uint64) *pb.Welcome {
 	welcome := &pb.Welcome{
 		Protocol: cl.m.protocol(), Session: uint64(cs.session), Group: cl.m.group, Replica: cl.m.Self.Name,
 		Incarnation: cl.m.Self.Incarnation,
@@ -272,7 +272,7 @@ func (cl *clients) checkToken(h *wire.Header) error {
 }
 
 // Detach unregisters the stream after it has ended.
-func (cs *ClientStream) Detach() {
+func (cs *SessionStream) Detach() {
 	m := cs.m
 	cl := &cs.m.clients
 	m.mu.Lock()
@@ -313,7 +313,7 @@ func (cs *ClientStream) Detach() {
 // CloseSession ends the session of a client that has closed gracefully, so that no takeover waits
 // for it. It waits briefly for the backups to acknowledge the expiry, because until then their
 // pre-vote needs this client as a witness. It has no effect on a backup.
-func (cs *ClientStream) CloseSession(ctx context.Context) {
+func (cs *SessionStream) CloseSession(ctx context.Context) {
 	m := cs.m
 	cl := &cs.m.clients
 	m.mu.Lock()

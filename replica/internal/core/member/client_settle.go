@@ -18,7 +18,7 @@ type settlement struct {
 
 // beginSettlement stops p from ordering calls, which may be nil. It ignores them while an earlier
 // settlement is pending, which could otherwise be postponed indefinitely. The client asks again.
-func (cs *ClientStream) beginSettlement(p *orderstate.Primary, calls *pb.CompletedCalls) {
+func (cs *SessionStream) beginSettlement(p *orderstate.Primary, calls *pb.CompletedCalls) {
 	cs.confirmSettlement(p)
 	info := cs.m.clients.known[cs.session]
 	if calls == nil || info == nil || cs.settlement.calls != nil {
@@ -32,7 +32,7 @@ func (cs *ClientStream) beginSettlement(p *orderstate.Primary, calls *pb.Complet
 }
 
 // confirmSettlement answers the pending settlement, if its entries are stable.
-func (cs *ClientStream) confirmSettlement(p *orderstate.Primary) {
+func (cs *SessionStream) confirmSettlement(p *orderstate.Primary) {
 	if cs.settlement.calls != nil && p.Stable() >= cs.settlement.last {
 		cs.out.enqueue().Settled = cs.settlement.calls
 		cs.settlement = settlement{}
@@ -47,7 +47,7 @@ func (pr *Primary) isSettled(id orderstate.MessageID) bool {
 }
 
 // discardFrames frees a backup's copies of requests that the client no longer retains.
-func (cs *ClientStream) discardFrames(seqNums []uint64) {
+func (cs *SessionStream) discardFrames(seqNums []uint64) {
 	bk := cs.m.backup()
 	if bk == nil || len(seqNums) == 0 {
 		return

@@ -15,7 +15,7 @@ func TestDeposedCallerCannotSettleCalls(t *testing.T) {
 	defer m.mu.Unlock()
 	deposed.callerEpoch = 1
 	info := m.clients.info(deposed.session, orderstate.Nonce{1})
-	if err := info.fenceCaller(&ClientStream{callerEpoch: 2}); err != nil {
+	if err := info.fenceCaller(&SessionStream{callerEpoch: 2}); err != nil {
 		t.Fatal(err)
 	}
 	deposed.beginSettlement(m.primary().state, &pb.CompletedCalls{UpTo: 1})

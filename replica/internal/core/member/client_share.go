@@ -206,7 +206,7 @@ func (cl *clients) verify(s orderstate.Session, principal string) *admission.Acc
 
 // admit charges a stream to its host. It rejects one that exceeds the host's share, unless the
 // group has already admitted its session.
-func (cs *ClientStream) admit() error {
+func (cs *SessionStream) admit() error {
 	a := cs.m.Executor.Ledger.Account(cs.host)
 	if !cs.nonce.IsForwarding() && !cs.m.clients.hasSession(cs.nonce) {
 		if err := a.AdmitOpen(cs.bytes); err != nil {
@@ -219,7 +219,7 @@ func (cs *ClientStream) admit() error {
 
 // chargeSession makes session s take over the charge of its stream. The charge lasts until the
 // session expires, so that a client gains nothing by reconnecting.
-func (cl *clients) chargeSession(s orderstate.Session, cs *ClientStream) {
+func (cl *clients) chargeSession(s orderstate.Session, cs *SessionStream) {
 	cs.charge.Free()
 	info := cl.info(s, cs.nonce)
 	payer := info.payer
@@ -266,7 +266,7 @@ func (s *sessionInfo) discharge() {
 
 // backlogLimit returns how many bytes the stream's send queue may hold: what the other queues of
 // its user leave.
-func (cs *ClientStream) backlogLimit() int {
+func (cs *SessionStream) backlogLimit() int {
 	info := cs.m.clients.known[cs.session]
 	if info == nil {
 		info = &sessionInfo{own: cs.m.clients.ownAccount(cs.session)}

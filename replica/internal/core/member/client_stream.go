@@ -73,7 +73,7 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 
 // Receive logs the requests in a client's message and applies its order entries (FIG. 10). Only the
 // stream's receiving goroutine may call it.
-func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
+func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	m := cs.m
 	assembler := &cs.assembler
 	b, err := m.decodeClientBatch(req, assembler)
@@ -125,7 +125,7 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 
 // handleControl processes the control fields of a client's message: requests for order entries,
 // reports of completed calls, pings, heartbeats and epoch acknowledgements.
-func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
+func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 	cs.waiters.Cancel(req.GetCancelled())
 	cs.cancelReplies(req.GetCancelled())
 	if w := req.GetOrderRequest(); w != nil {
@@ -172,14 +172,14 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 }
 
 // hasStreamRPCs reports whether this replica carries any of the session's streaming calls.
-func (cs *ClientStream) hasStreamRPCs() bool {
+func (cs *SessionStream) hasStreamRPCs() bool {
 	info := cs.m.clients.known[cs.session]
 	return info != nil && info.countRPCs() > 0
 }
 
 // recordProgress reports whether the stream delivered new request data. Clients send frames in
 // seqNum order. Duplicates do not count, because a client could repeat them indefinitely.
-func (cs *ClientStream) recordProgress(messages []orderstate.Message, frames *wire.Assembler) bool {
+func (cs *SessionStream) recordProgress(messages []orderstate.Message, frames *wire.Assembler) bool {
 	isNew := len(messages) == 0 && frames.PendingSeqNum() > cs.newest
 	for _, m := range messages {
 		if m.SeqNum > cs.newest {
@@ -191,7 +191,7 @@ func (cs *ClientStream) recordProgress(messages []orderstate.Message, frames *wi
 }
 
 // receiveReflected applies order entries that a client has passed back (FIG. 9 and 10).
-func (cl *clients) receiveReflected(cs *ClientStream, runs []orderstate.Run) error {
+func (cl *clients) receiveReflected(cs *SessionStream, runs []orderstate.Run) error {
 	if len(runs) == 0 {
 		return nil
 	}
@@ -220,7 +220,7 @@ func (cl *clients) receiveReflected(cs *ClientStream, runs []orderstate.Run) err
 }
 
 // sendNewEpoch notifies the client that this replica was elected.
-func (cs *ClientStream) sendNewEpoch() {
+func (cs *SessionStream) sendNewEpoch() {
 	if !cs.bound {
 		return // the Welcome message will include the epoch
 	}
@@ -229,7 +229,7 @@ func (cs *ClientStream) sendNewEpoch() {
 }
 
 // sendEpochStart sends the client the epoch's first order number and required set.
-func (cs *ClientStream) sendEpochStart(start *pb.EpochStart, set *pb.RequiredSet) {
+func (cs *SessionStream) sendEpochStart(start *pb.EpochStart, set *pb.RequiredSet) {
 	if !cs.bound {
 		return // the Welcome message will include both
 	}
@@ -243,7 +243,7 @@ var maxClientRun = wire.MinEntries(wire.ChunkSize)
 
 // announce queues for the client the order entries of r that this stream has not carried yet. All
 // entries before r must be stable, held by the client, or already queued.
-func (cs *ClientStream) announce(r orderstate.Run) {
+func (cs *SessionStream) announce(r orderstate.Run) {
 	if cs.announced >= r.First {
 		_, r = splitRun(r, int(min(cs.announced, r.Last())-r.First+1))
 	}
@@ -256,12 +256,12 @@ func (cs *ClientStream) announce(r orderstate.Run) {
 }
 
 // scheduleOrder makes the next message carry all order entries that the client lacks.
-func (cs *ClientStream) scheduleOrder() {
+func (cs *SessionStream) scheduleOrder() {
 	cs.orderDue = true
 	signal(cs.out.wake)
 }
 
-func (cs *ClientStream) addRun(run orderstate.Announcement) {
+func (cs *SessionStream) addRun(run orderstate.Announcement) {
 	if cs.reserve(len(run.Sealed)) {
 		out := cs.out.enqueue()
 		out.SourceOrderInfo = append(out.SourceOrderInfo, wire.RunToProto(run, false))
@@ -271,7 +271,7 @@ func (cs *ClientStream) addRun(run orderstate.Announcement) {
 // handleOrderRequest sends a client the order entries that it needs to accept a reply. A client
 // that is closing, lacks a backup's acknowledgement or has a full retry buffer requests the stable
 // point instead, and receives it again when it advances.
-func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
+func (cs *SessionStream) handleOrderRequest(w *pb.OrderRequest) {
 	pr := cs.m.servingPrimary()
 	if pr == nil || orderstate.Epoch(w.GetEpoch()) != pr.state.Epoch() {
 		return
@@ -300,7 +300,7 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 }
 
 // applyCompleted discards the logged replies that the client no longer needs.
-func (cs *ClientStream) applyCompleted() {
+func (cs *SessionStream) applyCompleted() {
 	if cs.completed != nil {
 		cs.m.Executor.DiscardReplies(cs.session, orderstate.SeqNum(cs.completed.GetUpTo()), cs.completed.GetAbove())
 		cs.completed = nil
@@ -313,7 +313,7 @@ const maxUnfilteredStarts = 16
 
 // filterStarts returns s without the earlier epochs that the client already knows or that precede
 // its session. Clients reject more than 1,024 epoch starts.
-func (cs *ClientStream) filterStarts(s *pb.EpochStart) *pb.EpochStart {
+func (cs *SessionStream) filterStarts(s *pb.EpochStart) *pb.EpochStart {
 	if len(s.GetEarlier()) <= maxUnfilteredStarts {
 		return s
 	}
@@ -328,7 +328,7 @@ func (cs *ClientStream) filterStarts(s *pb.EpochStart) *pb.EpochStart {
 }
 
 // dropQueuedRuns removes the unsent order entries from the send queue.
-func (cs *ClientStream) dropQueuedRuns() {
+func (cs *SessionStream) dropQueuedRuns() {
 	if out := cs.out.next; out != nil {
 		for _, r := range out.SourceOrderInfo {
 			cs.out.addSize(-len(r.Sealed))
@@ -369,7 +369,7 @@ func (m *State) BeginPeriodicUpdates() (sessions int) {
 
 // isActive reports whether sendPeriodicUpdate or closeStalledStreams may have work for the stream.
 // pr is nil unless this replica is the primary.
-func (cs *ClientStream) isActive(pr *Primary) bool {
+func (cs *SessionStream) isActive(pr *Primary) bool {
 	if cs.completed != nil || cs.IsFull() || cs.frames > cs.framesAcked {
 		return true
 	}
@@ -393,7 +393,7 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 
 // sendPeriodicUpdate acknowledges new frames, and sends an idle client the stable point so that it
 // can free its retry buffer.
-func (cs *ClientStream) sendPeriodicUpdate() {
+func (cs *SessionStream) sendPeriodicUpdate() {
 	cs.applyCompleted()
 	cs.checkReader()
 	if cs.frames > cs.framesAcked {
@@ -416,7 +416,7 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 
 // reportInflow notifies the client while its bulk data is arriving (the slow link rule). The client
 // cannot observe that itself, because a socket also accepts the data for a dead connection.
-func (cs *ClientStream) reportInflow() {
+func (cs *SessionStream) reportInflow() {
 	if cs.TakeInflow == nil {
 		return
 	}
@@ -434,14 +434,14 @@ func (cs *ClientStream) reportInflow() {
 
 // isReceiving reports whether bulk data is arriving from the client. gRPC counts whole HTTP/2
 // frames of 16 KiB, so a slow link does not show progress at every update.
-func (cs *ClientStream) isReceiving() bool { return cs.inflow.SinceBulk() < timeouts.Default }
+func (cs *SessionStream) isReceiving() bool { return cs.inflow.SinceBulk() < timeouts.Default }
 
 // Ready returns a channel that is signalled when Next may have a message.
-func (cs *ClientStream) Ready() <-chan struct{} { return cs.out.wake }
+func (cs *SessionStream) Ready() <-chan struct{} { return cs.out.wake }
 
 // Next dequeues the next message, or returns nil. Its runs and its small replies are each limited
 // to wire.ChunkSize.
-func (cs *ClientStream) Next() *pb.AttachResponse {
+func (cs *SessionStream) Next() *pb.AttachResponse {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
 	if !cs.bound || cs.closed {

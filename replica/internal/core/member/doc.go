@@ -6,7 +6,7 @@
 // to wait.
 //
 //	Request       a call or a stream message at the primary   client_request.go
-//	ClientStream  a client's session stream                   client_session.go, client_stream.go
+//	SessionStream  a client's session stream                   client_session.go, client_stream.go
 //	Upstream      a backup's stream to the primary            backup_upstream.go
 //	BackupStream  the primary's end of that stream            primary_backup_stream.go
 //	Takeover      an elected backup, until its epoch starts   takeover.go

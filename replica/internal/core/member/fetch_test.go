@@ -15,7 +15,7 @@ func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 	m := newTestBackup(t)
 	now := time.Hour
 	m.Clock = func() time.Duration { return now }
-	cs := &ClientStream{m: m, bound: true, session: 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
+	cs := &SessionStream{m: m, bound: true, session: 1, out: newSendQueue[pb.AttachResponse](nil, nil)}
 	m.clients.attached[cs] = struct{}{}
 	frame := func(q uint64, more uint32) *pb.AttachRequest {
 		f := &pb.Frame{Group: m.group, Session: 1, SeqNum: q, Outstanding: q, Method: "/m", Message: []byte("x"),
@@ -52,14 +52,14 @@ func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 // A backup fetches a request that is arriving from its client only after maxFetchDelay.
 func TestInFlightMessagesAreNotFetched(t *testing.T) {
 	const missing = time.Hour
-	newStream := func(change func(*ClientStream)) *ClientStream {
-		a := &ClientStream{frames: 6, lastFrameAt: missing}
+	newStream := func(change func(*SessionStream)) *SessionStream {
+		a := &SessionStream{frames: 6, lastFrameAt: missing}
 		change(a)
 		return a
 	}
-	inFlight := newStream(func(a *ClientStream) { a.lastFrameAt = missing + 2*FetchDelay })
+	inFlight := newStream(func(a *SessionStream) { a.lastFrameAt = missing + 2*FetchDelay })
 	for name, tt := range map[string]struct {
-		a     *ClientStream // the session's stream, or nil
+		a     *SessionStream // the session's stream, or nil
 		since time.Duration
 		late  bool
 	}{
@@ -67,21 +67,21 @@ func TestInFlightMessagesAreNotFetched(t *testing.T) {
 		"without a stream":               {nil, FetchDelay, true},
 		"in flight":                      {inFlight, 3*FetchDelay - 1, false},
 		"idle stream":                    {inFlight, 3 * FetchDelay, true},
-		"in flight for too long": {newStream(func(a *ClientStream) {
+		"in flight for too long": {newStream(func(a *SessionStream) {
 			a.lastFrameAt = missing + maxFetchDelay
 		}), maxFetchDelay, true},
-		"just before maxFetchDelay": {newStream(func(a *ClientStream) {
+		"just before maxFetchDelay": {newStream(func(a *SessionStream) {
 			a.lastFrameAt = missing + maxFetchDelay
 		}), maxFetchDelay - 1, false},
-		"skipped by the stream": {newStream(func(a *ClientStream) {
+		"skipped by the stream": {newStream(func(a *SessionStream) {
 			a.lastFrameAt = missing + FetchDelay
 			a.frames = 7
 		}), FetchDelay, true},
-		"frame dropped": {newStream(func(a *ClientStream) {
+		"frame dropped": {newStream(func(a *SessionStream) {
 			a.lastFrameAt = missing + FetchDelay
 			a.dropped = true
 		}), FetchDelay, true},
-		"dropped, and ordered just now": {newStream(func(a *ClientStream) {
+		"dropped, and ordered just now": {newStream(func(a *SessionStream) {
 			a.lastFrameAt = missing + FetchDelay
 			a.dropped = true
 		}), FetchDelay - 1, false},
@@ -115,11 +115,11 @@ func TestSessionsThatAreAlwaysLateAreDetached(t *testing.T) {
 	}
 	m.upstream.drainSessionChanges(new(pb.ReplicateRequest))
 	q := orderstate.SeqNum(0)
-	recordFetch := func(cs *ClientStream) {
+	recordFetch := func(cs *SessionStream) {
 		q++
 		m.backup().recordFetches([]orderstate.MessageID{{Session: cs.session, SeqNum: q}}, nil)
 	}
-	order := func(cs *ClientStream, n int) {
+	order := func(cs *SessionStream, n int) {
 		for range n {
 			q++
 			last := m.backup().state.Last()

@@ -66,8 +66,8 @@ func FuzzUpstreamReceive(f *testing.F) {
 	})
 }
 
-// FuzzClientStreamReceive fuzzes the messages from a client to a backup.
-func FuzzClientStreamReceive(f *testing.F) {
+// FuzzSessionStreamReceive fuzzes the messages from a client to a backup.
+func FuzzSessionStreamReceive(f *testing.F) {
 	frame := &pb.Frame{Group: 7, Session: 1, SeqNum: 1, Outstanding: 1, Method: "/a/b", Message: []byte("x")}
 	for _, m := range []*pb.AttachRequest{
 		{},
@@ -84,7 +84,7 @@ func FuzzClientStreamReceive(f *testing.F) {
 			return
 		}
 		m := newTestBackup(t)
-		cs := &ClientStream{m: m, session: 1, bound: true, out: newSendQueue[pb.AttachResponse](nil, func(error) {})}
+		cs := &SessionStream{m: m, session: 1, bound: true, out: newSendQueue[pb.AttachResponse](nil, func(error) {})}
 		m.clients.bySession[1] = cs
 		for range 2 {
 			if cs.Receive(&sent) != nil {
@@ -134,14 +134,14 @@ func checkValid(t *testing.T, err error) {
 	}
 }
 
-// BenchmarkClientStreamReceive measures a backup's cost to decode, verify, log and dequeue one
+// BenchmarkSessionStreamReceive measures a backup's cost to decode, verify, log and dequeue one
 // request, for several batch sizes.
-func BenchmarkClientStreamReceive(b *testing.B) {
+func BenchmarkSessionStreamReceive(b *testing.B) {
 	for _, batch := range []int{1, 8, 64} {
 		b.Run(fmt.Sprint(batch), func(b *testing.B) {
 			m := newTestBackup(b)
 			seal := wire.NewSeal(make([]byte, secretSize))
-			cs := &ClientStream{m: m, session: 1, bound: true,
+			cs := &SessionStream{m: m, session: 1, bound: true,
 				out: newSendQueue[pb.AttachResponse](nil, func(error) {})}
 			m.clients.bySession[1] = cs
 			next := uint64(1)

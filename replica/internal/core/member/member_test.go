@@ -140,7 +140,7 @@ func (g *scriptedGroup) do(command []string) error {
 	case "attach":
 		s := orderstate.Session(number(2))
 		m := b.m
-		cs := &ClientStream{m: m, session: s, bound: true, acknowledged: m.role.epoch(),
+		cs := &SessionStream{m: m, session: s, bound: true, acknowledged: m.role.epoch(),
 			out: newSendQueue[pb.AttachResponse](nil, nil)}
 		m.clients.attached[cs] = struct{}{}
 		m.clients.bySession[s] = cs

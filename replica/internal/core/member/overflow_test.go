@@ -13,7 +13,7 @@ import (
 )
 
 // newBackloggedPrimary returns a primary with unacknowledged entries, and their session's stream.
-func newBackloggedPrimary(t testing.TB, entries int) (*State, *ClientStream) {
+func newBackloggedPrimary(t testing.TB, entries int) (*State, *SessionStream) {
 	t.Helper()
 	m := newTestPrimary(t)
 	m.seal = wire.NewSeal(make([]byte, secretSize))
@@ -25,7 +25,7 @@ func newBackloggedPrimary(t testing.TB, entries int) (*State, *ClientStream) {
 		t.Fatal(err)
 	}
 	m.primary().state.Attach("backup", opening.Session)
-	cs := &ClientStream{m: m, session: opening.Session, bound: true, out: newSendQueue[pb.AttachResponse](nil,
+	cs := &SessionStream{m: m, session: opening.Session, bound: true, out: newSendQueue[pb.AttachResponse](nil,
 		func(err error) { t.Errorf("stream closed: %v", err) })}
 	m.clients.bySession[cs.session] = cs
 	orderMore(m, cs.session, 1, entries)
@@ -41,7 +41,7 @@ func orderMore(m *State, s orderstate.Session, first orderstate.SeqNum, n int) {
 }
 
 // replyHeader returns the header of the reply to entry k, for a client that holds no entries.
-func replyHeader(t testing.TB, m *State, cs *ClientStream, k orderstate.OrderNum) *wire.Header {
+func replyHeader(t testing.TB, m *State, cs *SessionStream, k orderstate.OrderNum) *wire.Header {
 	t.Helper()
 	r := &Request{primary: m.primary()}
 	r.account.Store(m.clients.ownAccount(0))
@@ -74,7 +74,7 @@ func receiveAll(t testing.TB, s *orderstate.Source, announced ...orderstate.Anno
 }
 
 // drain delivers all queued runs to s, checks their sizes and seals, and returns their total bytes.
-func drain(t testing.TB, cs *ClientStream, s *orderstate.Source) (bytes int) {
+func drain(t testing.TB, cs *SessionStream, s *orderstate.Source) (bytes int) {
 	t.Helper()
 	for out := cs.Next(); out != nil; out = cs.Next() {
 		if cs.out.next != nil && len(cs.out.wake) == 0 {
@@ -159,7 +159,8 @@ func TestNewStreamResendsOrder(t *testing.T) {
 	m, cs := newBackloggedPrimary(t, 1000)
 	last := m.primary().state.Last()
 	replyHeader(t, m, cs, last)
-	cs = &ClientStream{m: m, session: cs.session, bound: true, out: newSendQueue[pb.AttachResponse](nil, cs.out.cancel)}
+	cs = &SessionStream{m: m, session: cs.session, bound: true,
+		out: newSendQueue[pb.AttachResponse](nil, cs.out.cancel)}
 	m.mu.Lock()
 	m.clients.bySession[cs.session] = cs
 	m.mu.Unlock()
@@ -220,7 +221,7 @@ func TestNothingIsQueuedOnEndedStreams(t *testing.T) {
 
 // holdOutputs returns the headers of one output for each of the first entries after the session's
 // opening, each on a streaming call of its own. The session has the given number of such calls.
-func holdOutputs(t *testing.T, cs *ClientStream, streams, outputs int) (headers []*wire.Header) {
+func holdOutputs(t *testing.T, cs *SessionStream, streams, outputs int) (headers []*wire.Header) {
 	t.Helper()
 	cs.ticks.record(1, cs.m.Clock())
 	info := &sessionInfo{streamRPCs: make([]*streamRPC, streams)}

@@ -26,8 +26,8 @@ type Backups struct {
 	waitingEffects int                 // side effects that wait in AwaitEffect
 	expedited      orderstate.OrderNum // see expedite
 
-	quorumWaiters map[*ClientStream]entryRange // see followQuorum
-	demandedUpTo  orderstate.OrderNum          // see demandQuorum
+	quorumWaiters map[*SessionStream]entryRange // see followQuorum
+	demandedUpTo  orderstate.OrderNum           // see demandQuorum
 
 	relayPending bool // RelayDue was signalled since the last SendNull
 	flushPending bool // the next SendNull must flush the journal

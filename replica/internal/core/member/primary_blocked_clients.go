@@ -22,7 +22,7 @@ var errRecentHandover = errors.New("replica: handover: the previous one, for the
 
 // recordUnreachable records a client's report that the primary with the given incarnation does not
 // answer it. 0 is no report.
-func (cs *ClientStream) recordUnreachable(primary uint64) {
+func (cs *SessionStream) recordUnreachable(primary uint64) {
 	if primary != 0 && cs.mayWitness() {
 		cs.unreachablePrimary = primary
 		cs.m.clients.blocked[cs] = cs.m.Clock()
@@ -31,7 +31,7 @@ func (cs *ClientStream) recordUnreachable(primary uint64) {
 
 // isBlocked reports whether the client's report about a primary is current. A client with a session
 // repeats it. One without a session reports it once, and opens a new stream to withdraw it.
-func (cs *ClientStream) isBlocked(primary uint64) bool {
+func (cs *SessionStream) isBlocked(primary uint64) bool {
 	at, ok := cs.m.clients.blocked[cs]
 	if !ok || cs.unreachablePrimary != primary {
 		return false

@@ -71,7 +71,7 @@ func (pr *Primary) collectsAcks() bool { return pr.load.collectUpTo == math.MaxU
 func (pr *Primary) mayLackAcks(k orderstate.OrderNum) bool { return k <= pr.load.collectUpTo }
 
 // announceRelay tells the client whether the primary relays its requests, if that has changed.
-func (cs *ClientStream) announceRelay(pr *Primary) {
+func (cs *SessionStream) announceRelay(pr *Primary) {
 	if relays := pr.load.mode.Relays(); relays != cs.relays {
 		cs.relays = relays
 		cs.out.enqueue().Relay = new(relays)
@@ -95,7 +95,7 @@ type RPC struct {
 }
 
 // grant lets the client multiplex a method whose RPC has succeeded, and reports whether it did.
-func (cs *ClientStream) grant(r *Request, rpc RPC) bool {
+func (cs *SessionStream) grant(r *Request, rpc RPC) bool {
 	g := &cs.Grants
 	switch {
 	case !r.primary.load.mode.Multiplexes():
@@ -115,10 +115,10 @@ func (cs *ClientStream) grant(r *Request, rpc RPC) bool {
 }
 
 // CountMultiplexed counts multiplexed calls that have been accepted.
-func (cs *ClientStream) CountMultiplexed(calls int) { cs.m.Stats.Multiplexed.Add(uint64(calls)) }
+func (cs *SessionStream) CountMultiplexed(calls int) { cs.m.Stats.Multiplexed.Add(uint64(calls)) }
 
 // IsGranted reports whether the client may multiplex a call of the method now.
-func (cs *ClientStream) IsGranted(method string) bool {
+func (cs *SessionStream) IsGranted(method string) bool {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
 	at, ok := cs.Grants.grantedAt[method]

@@ -67,7 +67,7 @@ type entryRange struct{ first, last orderstate.OrderNum }
 
 // followQuorum is called when a reply that depends on entry k is sent. If the client may have
 // to wait for the slowest disk, it will be sent the quorum point. cs may be nil.
-func (b *Backups) followQuorum(cs *ClientStream, k orderstate.OrderNum) {
+func (b *Backups) followQuorum(cs *SessionStream, k orderstate.OrderNum) {
 	if cs == nil || k <= b.tracker.Quorum() || !b.tracker.SkipsSlowestDisk(b.m.floor()) {
 		return
 	}
@@ -78,7 +78,7 @@ func (b *Backups) followQuorum(cs *ClientStream, k orderstate.OrderNum) {
 	b.quorumWaiters[cs] = entryRange{min(r.first, k), max(r.last, k)}
 }
 
-func (cs *ClientStream) sendQuorum(pr *Primary) {
+func (cs *SessionStream) sendQuorum(pr *Primary) {
 	cs.sendStable(pr.state)
 	cs.out.message().Quorum = uint64(pr.Backups.tracker.Quorum())
 }

@@ -70,6 +70,6 @@ func (bs *BackupStream) sendRelayed(b *Backups) {
 
 // isRelayed reports whether the primary has recently relayed a request of this session. If so, a
 // missing request does not indicate a problem with the client's stream.
-func (cs *ClientStream) isRelayed(now time.Duration) bool {
+func (cs *SessionStream) isRelayed(now time.Duration) bool {
 	return cs.lastRelayAt != 0 && now-cs.lastRelayAt < relayTimeout
 }

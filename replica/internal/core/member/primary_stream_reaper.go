@@ -92,7 +92,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 
 // selectClients returns the clients that have streaming calls, or had some at its previous call.
 // The latter need one more check, which ends the wait for their heartbeats.
-func (r *StreamReaper) selectClients() (selected []*ClientStream) {
+func (r *StreamReaper) selectClients() (selected []*SessionStream) {
 	m := r.pr.m
 	current := m.Executor.StreamingSessions()
 	sessions := maps.Clone(current)

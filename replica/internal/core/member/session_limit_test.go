@@ -29,17 +29,17 @@ func newSessionTest(t *testing.T) *sessionTest {
 	return &sessionTest{State: m, t: t}
 }
 
-func (m *sessionTest) open(host string) (*ClientStream, error) {
+func (m *sessionTest) open(host string) (*SessionStream, error) {
 	m.nonces++
 	ctx, cancel := context.WithCancelCause(m.t.Context())
-	cs, _ := m.NewClientStream(&pb.Hello{Nonce: append([]byte{1, m.nonces}, make([]byte, 14)...)},
+	cs, _ := m.NewSessionStream(&pb.Hello{Nonce: append([]byte{1, m.nonces}, make([]byte, 14)...)},
 		admission.User{Name: host}, memory/256, cancel)
 	context.AfterFunc(ctx, cs.Detach)
 	return cs, cs.Attach(ctx)
 }
 
 // fill opens sessions from host until one is rejected.
-func (m *sessionTest) fill(host string) (all []*ClientStream) {
+func (m *sessionTest) fill(host string) (all []*SessionStream) {
 	for {
 		cs, err := m.open(host)
 		if err != nil {
@@ -74,7 +74,7 @@ func TestSessionsOfTheLargestHostAreExpired(t *testing.T) {
 			m.fill("ada")
 			m.tick()
 		}
-		known := func(cs *ClientStream) bool { return m.role.history().Known(cs.session) }
+		known := func(cs *SessionStream) bool { return m.role.history().Known(cs.session) }
 		if !known(largest[0]) || known(largest[len(largest)-1]) || !known(second[len(second)-1]) {
 			t.Error("want only the newest sessions of the largest host to have expired")
 		}

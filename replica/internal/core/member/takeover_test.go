@@ -94,6 +94,6 @@ func TestClientOfANewerEpochIsNotProbed(t *testing.T) {
 	}
 }
 
-func newBoundStream(m *State, s orderstate.Session) *ClientStream {
-	return &ClientStream{m: m, session: s, bound: true, out: newSendQueue[pb.AttachResponse](nil, nil)}
+func newBoundStream(m *State, s orderstate.Session) *SessionStream {
+	return &SessionStream{m: m, session: s, bound: true, out: newSendQueue[pb.AttachResponse](nil, nil)}
 }
