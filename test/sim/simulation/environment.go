@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -230,8 +231,8 @@ func (n *nemesis) backup() *storeBackup {
 }
 
 // restoreStore undoes damageStore and bumps the revision, as an operator must. If no reachable
-// process detected the rollback, the group may have started a new epoch in the older store, which
-// is then kept.
+// process detected the rollback, a group may have started a new epoch in the older store. Its
+// record is then kept, because switching copies again would be a second rollback.
 func (n *nemesis) restoreStore() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -241,11 +242,24 @@ func (n *nemesis) restoreStore() {
 	original := n.original
 	store := n.r.cluster.Store()
 	n.original = nil
-	if now := n.r.cluster.View(); now.Epoch > original.views[n.r].Epoch {
+
+	stale := slices.DeleteFunc(slices.Clone(n.r.groups), func(g *run) bool {
+		return g.cluster.View().Epoch > original.views[g].Epoch
+	})
+	if slices.Contains(stale, n.r) {
+		period := stalePeriod{span{original.from, n.r.elapsed()}, original.views[n.r].Epoch}
+		n.stalePeriods = append(n.stalePeriods, period)
+	}
+
+	if len(stale) < len(n.r.groups) {
 		n.r.coverage.add("the group continued in a rolled-back store", 1)
-		n.r.trace("store not restored: the group has reached epoch %d in the rolled-back store", now.Epoch)
+		n.r.trace("store kept: a group has a new epoch in it; restoring the records of %d others", len(stale))
+		for _, g := range stale {
+			restoreRecord(store, g.cluster.Group(), original.views[g])
+		}
 		return
 	}
+
 	n.r.trace("store restored to its original contents")
 	seen := map[*run]int64{} // by group, because a repair raises only that group's revision
 	for _, g := range n.r.groups {
@@ -257,8 +271,18 @@ func (n *nemesis) restoreStore() {
 			store.Tamper("another", func(*election.State) {})
 		}
 	}
-	n.stalePeriods = append(n.stalePeriods, stalePeriod{span{original.from, n.r.elapsed()},
-		original.views[n.r].Epoch})
+}
+
+// restoreRecord writes back the record of one group, at a revision that no member has seen.
+func restoreRecord(store *memory.Store, name string, original election.State) {
+	for store.State(name).Revision < original.Revision {
+		store.Tamper("another", func(*election.State) {})
+	}
+
+	store.Tamper(name, func(s *election.State) {
+		original.Revision = s.Revision
+		*s = original
+	})
 }
 
 // view returns the group's state in the store. While the store is stale, roles do not change, so it
