@@ -93,7 +93,7 @@ func TestClientsCannotFloodTheLog(t *testing.T) {
 		"session stream with metadata": func(ctx context.Context, _, raw *grpc.ClientConn) {
 			stream, err := pb.NewConnectionClient(raw).Attach(metadata.AppendToOutgoingContext(ctx, "custom", "x"))
 			if err == nil {
-				hello := &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("the hostile one.")}
+				hello := &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: []byte("the hostile one.")}
 				_ = stream.Send(&pb.AttachRequest{Hello: hello})
 				_, _ = stream.Recv()
 			}

@@ -37,7 +37,7 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
 		hello := func(change func(*pb.Hello)) *pb.AttachRequest {
-			h := &pb.Hello{Protocol: wire.Protocol, Nonce: s.nonce, Session: s.session, Group: s.group}
+			h := &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: s.nonce, Session: s.session, Group: s.group}
 			change(h)
 			return &pb.AttachRequest{Hello: h}
 		}
@@ -50,11 +50,11 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 			}{
 				{"another protocol", hello(func(h *pb.Hello) {
 					// the protocol version must be checked before other fields
-					h.Protocol = 4
+					h.ClientProtocol = 4
 					h.Nonce = nil
-				}), codes.FailedPrecondition, "the group's protocol is 2, but the client supports 3 and 4"},
+				}), codes.FailedPrecondition, "the group's client protocol is 2, but the client supports 3 and 4"},
 				{"no protocol", hello(func(h *pb.Hello) {
-					h.Protocol = 0
+					h.ClientProtocol = 0
 				}), codes.FailedPrecondition, "the client supports 0"},
 				{"empty", &pb.AttachRequest{}, codes.InvalidArgument, "must begin with a hello"},
 				{"frames first", frames(s.frame(1, "x")), codes.InvalidArgument, "must begin with a hello"},
@@ -191,7 +191,8 @@ func TestInvalidFrameClosesSessionStream(t *testing.T) {
 		// Frames sent before the handshake completes are rejected too.
 		st := s.open(1)
 		sendAttach(t, st,
-			&pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("a second session")}})
+			&pb.AttachRequest{Hello: &pb.Hello{ClientProtocol: wire.ClientProtocol(),
+				Nonce: []byte("a second session")}})
 		sendAttach(t, st, frames(s.frame(1, "x")))
 		wantStreamError(t, "frames before the welcome", st, codes.InvalidArgument, "before the session was established")
 		s.checkServing()
@@ -362,7 +363,7 @@ func TestFutureEpochAckDoesNotDelayFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
 		for i := range 3 {
-			st, w := s.attach(i, &pb.Hello{Protocol: wire.Protocol, Nonce: s.nonce, Session: s.session})
+			st, w := s.attach(i, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: s.nonce, Session: s.session})
 			if w.Primary.Epoch != s.epoch {
 				t.Errorf("replica %d reports unexpected epoch %d", i, w.Primary.Epoch)
 			}

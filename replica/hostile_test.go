@@ -131,7 +131,7 @@ func newHostileEnvWith(
 		s.conns = append(s.conns, s.dial("hostile", fmt.Sprintf("replica%d:1", i)))
 	}
 	var w *pb.Welcome
-	s.attached, w = s.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: s.nonce})
+	s.attached, w = s.attach(0, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: s.nonce})
 	s.session = w.Session
 	s.token = w.Token
 	s.group = w.Group
@@ -217,7 +217,8 @@ func (env *hostileEnv) attach(i int, hello *pb.Hello) (stream, *pb.Welcome) {
 // attachOwn opens a stream to replica i for the hostile client's existing session.
 func (env *hostileEnv) attachOwn(i int) stream {
 	env.t.Helper()
-	st, _ := env.attach(i, &pb.Hello{Protocol: wire.Protocol, Nonce: env.nonce, Session: env.session, Group: env.group})
+	st, _ := env.attach(i, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: env.nonce, Session: env.session,
+		Group: env.group})
 	return st
 }
 

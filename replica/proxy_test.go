@@ -82,7 +82,8 @@ func dialUnreachable(t *testing.T, addr string) {
 		t.Fatal(err)
 	}
 	defer func() { _ = registration.Close(context.Background()) }()
-	group := election.Group{ID: 1, Protocol: wire.Protocol, Level: understudy.Reflected.String()}
+	group := election.Group{ID: 1, Protocol: wire.Protocol, ClientProtocol: wire.ClientProtocol(),
+		Level: understudy.Reflected.String()}
 	if _, err := store.Client("test").Create(t.Context(), group, registration); err != nil {
 		t.Fatal(err)
 	}

@@ -126,8 +126,8 @@ func TestExpiredCredentialsEndAllAccess(t *testing.T) {
 		env.mustWrite(1, "valid")
 		expired.Store(true)
 		time.Sleep(45 * time.Second)
-		sendAttach(t, reserve, &pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: env.nonce,
-			Session: env.session, Group: env.group}})
+		sendAttach(t, reserve, &pb.AttachRequest{Hello: &pb.Hello{ClientProtocol: wire.ClientProtocol(),
+			Nonce: env.nonce, Session: env.session, Group: env.group}})
 		for name, st := range map[string]stream{"primary": env.attached, "backup": backup, "reserve": reserve} {
 			wantStreamError(t, name, st, codes.Unavailable, "credentials")
 		}

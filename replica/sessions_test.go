@@ -45,7 +45,7 @@ func TestSessionAbandonedDuringHandshakeExpires(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			hello := &pb.Hello{Protocol: wire.Protocol, Nonce: append(make([]byte, 15), byte(i))}
+			hello := &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: append(make([]byte, 15), byte(i))}
 			if err := stream.Send(&pb.AttachRequest{Hello: hello}); err != nil {
 				t.Fatal(err)
 			}
@@ -102,17 +102,19 @@ func TestBackupWaitsForUnknownSessionToOpen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newSessionEnv(t)
-		st, _ := c.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("never opened ..."), Session: 1 << 40})
+		st, _ := c.attach(0, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: []byte("never opened ..."),
+			Session: 1 << 40})
 		wantStreamError(t, "at the primary", st, codes.NotFound, "is unknown")
 
 		mine := []byte("opened later ...")
-		waits, _ := c.attach(1, &pb.Hello{Protocol: wire.Protocol, Nonce: mine})
-		other, _ := c.attach(1, &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("never opened ..."), Session: 1 << 40})
+		waits, _ := c.attach(1, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: mine})
+		other, _ := c.attach(1, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: []byte("never opened ..."),
+			Session: 1 << 40})
 		time.Sleep(time.Second)
 		if n := c.c.Replica(1).Waiting(); n != 2 {
 			t.Errorf("%d streams are waiting for their session to open, want 2", n)
 		}
-		opens, _ := c.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: mine})
+		opens, _ := c.attach(0, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: mine})
 		if _, err := opens.Recv(); err != nil {
 			t.Fatal(err)
 		}
@@ -135,7 +137,7 @@ func TestSessionExpiresAcrossFailovers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newSessionEnv(t)
-		st, leave := c.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("soon without any")})
+		st, leave := c.attach(0, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: []byte("soon without any")})
 		if _, err := st.Recv(); err != nil {
 			t.Fatal(err)
 		}

@@ -34,8 +34,8 @@ type staticElection struct {
 func (l staticElection) Read(context.Context) (election.State, error) {
 	primary := l.replicas[0].Member
 	return election.State{
-		Revision: 1, Group: election.Group{ID: groupID, Protocol: wire.Protocol}, Primary: primary, Epoch: 1,
-		InSync: []election.Member{primary}, Replicas: l.replicas,
+		Revision: 1, Group: election.Group{ID: groupID, ClientProtocol: wire.ClientProtocol()}, Primary: primary,
+		Epoch: 1, InSync: []election.Member{primary}, Replicas: l.replicas,
 	}, nil
 }
 

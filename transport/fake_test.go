@@ -184,7 +184,7 @@ func (c *cluster) set(change func()) {
 // clients learn the primary from their streams.
 func (c *cluster) list(names ...string) {
 	primary := election.Member{Name: "primary", Incarnation: 1}
-	view := election.State{Group: election.Group{ID: groupID, Protocol: wire.Protocol}, Primary: primary,
+	view := election.State{Group: election.Group{ID: groupID, ClientProtocol: wire.ClientProtocol()}, Primary: primary,
 		Epoch:  1,
 		InSync: []election.Member{primary}}
 	for _, name := range names {
@@ -388,7 +388,7 @@ func (c *cluster) newEpochLocked() *pb.NewEpoch {
 }
 
 func (c *cluster) epochStart() *pb.EpochStart {
-	return &pb.EpochStart{Epoch: c.epoch, FirstOrderNum: c.first, Stable: c.stable, Protocol: c.protocol}
+	return &pb.EpochStart{Epoch: c.epoch, FirstOrderNum: c.first, Stable: c.stable, ClientProtocol: c.protocol}
 }
 
 func (c *cluster) requiredSet() *pb.RequiredSet {
@@ -516,8 +516,8 @@ func (r *replica) welcome(hello *pb.Hello) *pb.Welcome {
 		c.sessions[string(hello.Nonce)] = number
 	}
 	return &pb.Welcome{
-		Protocol: wire.Protocol, Session: number, Token: tokenOf(number), Group: groupID, Replica: r.member.Name,
-		Incarnation: r.member.Incarnation, Level: c.level,
+		ClientProtocol: wire.ClientProtocol(), Session: number, Token: tokenOf(number), Group: groupID,
+		Replica: r.member.Name, Incarnation: r.member.Incarnation, Level: c.level,
 		Primary: c.newEpochLocked(), EpochStart: c.epochStart(), RequiredSet: c.requiredSet(),
 	}
 }

@@ -374,21 +374,21 @@ func TestProtocolMismatchIsReported(t *testing.T) {
 		"record": {func(c *cluster) {
 			view := c.now
 			view.Revision++
-			view.Group.Protocol = 3
+			view.Group.ClientProtocol = 3
 			c.publish(view)
-		}, []string{"the group's protocol is 3", "this client supports 2"}},
+		}, []string{"the group's client protocol is 3", "this client supports 2"}},
 		"welcome": {func(c *cluster) {
 			c.hello = func(s *stream, h *pb.Hello) bool {
 				w := s.replica.welcome(h)
-				w.Protocol = 3
+				w.ClientProtocol = 3
 				s.send(&pb.AttachResponse{Welcome: w})
 				return true
 			}
-		}, []string{"nothing was sent", "every replica rejects this client", "the group's protocol is 3"}},
+		}, []string{"nothing was sent", "every replica rejects this client", "the group's client protocol is 3"}},
 		"refusal": {func(c *cluster) {
 			c.hello = func(s *stream, h *pb.Hello) bool {
-				if h.Protocol != wire.Protocol {
-					t.Errorf("Hello has protocol %d, want wire.Protocol", h.Protocol)
+				if h.ClientProtocol != wire.ClientProtocol() {
+					t.Errorf("Hello has protocol %d, want wire.ClientProtocol()", h.ClientProtocol)
 				}
 				s.kill(&refusal{status.Error(codes.FailedPrecondition, "unsupported protocol 1"),
 					pb.RejectReason_REJECT_REASON_PROTOCOL})
@@ -426,10 +426,10 @@ func TestUpgradeToUnsupportedProtocolFailsCalls(t *testing.T) {
 		}
 		view := c.now
 		view.Revision++
-		view.Group.Protocol = 3
+		view.Group.ClientProtocol = 3
 		c.publish(view)
 		for _, err := range []error{(<-waits).err, (<-callEchoAsync(ctx, conn, "later")).err} {
-			wantStatus(t, err, codes.FailedPrecondition, "the group's protocol is 3", "this client supports 2")
+			wantStatus(t, err, codes.FailedPrecondition, "the group's client protocol is 3", "this client supports 2")
 		}
 	})
 }
@@ -442,8 +442,8 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 		many[i] = "r#1"
 	}
 	for name, msg := range map[string]*pb.AttachResponse{
-		"second welcome": {Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: 1, Token: tokenOf(1), Group: groupID,
-			Replica: "b", Incarnation: 2}},
+		"second welcome": {Welcome: &pb.Welcome{ClientProtocol: wire.ClientProtocol(), Session: 1, Token: tokenOf(1),
+			Group: groupID, Replica: "b", Incarnation: 2}},
 		"no epoch":         {NewEpoch: &pb.NewEpoch{Primary: "b", Incarnation: 2}},
 		"no primary":       {NewEpoch: &pb.NewEpoch{Epoch: 20}},
 		"primary's name":   {NewEpoch: &pb.NewEpoch{Epoch: 20, Primary: "b/\n", Incarnation: 2}},

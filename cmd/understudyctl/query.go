@@ -74,7 +74,8 @@ func (g *group) collectByAddress(ctx context.Context, addrs []string) (*groupSta
 // count as unregistered. reachedAt overrides peer addresses by name, to support port forwarding.
 func decodeRecord(record *pb.GroupRecord, reachedAt map[string]string) election.State {
 	view := election.State{
-		Group: election.Group{ID: record.Id, Level: record.Level, Protocol: record.Protocol},
+		Group: election.Group{ID: record.Id, Level: record.Level, Protocol: record.Protocol,
+			ClientProtocol: record.ClientProtocol},
 		Epoch: record.Epoch, Primary: election.Member{Name: record.Primary},
 	}
 	for _, r := range record.Replicas {

@@ -76,6 +76,7 @@ type groupStatus struct {
 	ID             string // hexadecimal, as in logs and errors
 	Level, Version string // Version is the primary's service version
 	Protocol       uint32 // the active protocol version
+	ClientProtocol uint32 // the version that the library's clients must support
 	Epoch          uint64
 	Primary        string // the primary's name as recorded in etcd
 	HasPrimary     bool   // a primary is serving or, if it could not be queried, is registered
@@ -124,9 +125,9 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 func (g *group) queryReplicas(ctx context.Context, view election.State) *groupStatus {
 	s := &groupStatus{
 		Group: g.name, ID: strconv.FormatUint(view.Group.ID, 16), Level: view.Group.Level,
-		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, Epoch: view.Epoch,
-		Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped, Development: view.Group.Development,
-		Reserved: view.Group.Reserved, reservedFor: "snapshot restore",
+		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, ClientProtocol: view.Group.ClientProtocol,
+		Epoch: view.Epoch, Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped,
+		Development: view.Group.Development, Reserved: view.Group.Reserved, reservedFor: "snapshot restore",
 	}
 	if view.Group.Replaces != "" { // only the reservation of replace-group discards a group
 		s.reservedFor = "replace-group"

@@ -18,9 +18,10 @@ func newFinalizeUpgrade(flags *globalFlags) *cobra.Command {
 replicas and clients use the old protocol, so both library versions work together. The change takes
 effect through a handover to another in-sync replica, and no call fails. It cannot be undone.
 
-The command fails while a replica or a connected client runs the old version. Old clients that
-connect afterwards are rejected, so first upgrade all clients, including periodic jobs and the
-replicas of groups that call this one.
+The command fails while a replica runs the old version. Old clients keep working, unless the release
+also has a new client protocol; its changelog and the status command report that. The command then
+fails while an old Go client is connected, and those that connect later are rejected. So first
+upgrade them all, including periodic jobs and the replicas of groups that call this one.
 
 This command requires an operator certificate: see --tls.`,
 		Example:           `  understudyctl finalize-upgrade greeter`,

@@ -106,7 +106,7 @@ func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 	a := h.node(t, "a", 1)
 	b := h.node(t, "b", 3)
 	a.add(a.create(), b.me)
-	raise := election.Group{Protocol: testGroup.Protocol + 1}
+	raise := election.Group{Protocol: testGroup.Protocol + 1, ClientProtocol: 3}
 	refused := func(call, name string) {
 		t.Helper()
 		_, err := a.Handover(h.ctx, a.read(), b.me, 7, false, raise)
@@ -131,6 +131,7 @@ func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 	}
 	want := testGroup
 	want.Protocol++
+	want.ClientProtocol = raise.ClientProtocol
 	if s := a.read(); s.Group != want || s.Primary != b.me {
 		t.Errorf("group = %+v, primary = %v; want the raised protocol and b", s.Group, s.Primary)
 	}

@@ -42,7 +42,8 @@ func TestEveryFieldIsStored(t *testing.T) {
 		Host: "h", RecoveredFrom: 3, Durability: "sync", Proof: proof,
 		Passive: true, Versions: `2 "quoted",1`, Protocol: 4}
 	want := running()
-	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, Level: "stable", FailureTimeout: time.Second,
+	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, ClientProtocol: 2,
+		Level: "stable", FailureTimeout: time.Second,
 		LostUpTo:   1 << 52,
 		Durability: "sync", Replaces: "a,b", Recovered: true, Reserved: true, Development: true, Forced: true,
 		MinInSync: 2, FloorLowered: true, Proof: proof, LossAcceptedBefore: 5}

@@ -15,8 +15,12 @@ import (
 type Group struct {
 	// ID is random and nonzero. A different ID under the same name means the group was re-created.
 	ID uint64 `json:"id,string"`
-	// Protocol is the active protocol version, or 0 if none is recorded. Handover can raise it.
+	// Protocol is the version that every replica must support, or 0 if none is recorded. Handover
+	// can raise it.
 	Protocol uint32 `json:"protocol,omitempty"`
+	// ClientProtocol is the version that the library's clients must support. If it is 0, Protocol
+	// applies to them too. Handover can raise it.
+	ClientProtocol uint32 `json:"clientProtocol,omitempty"`
 	// Level is the replication level. Handover can change it. At most 128 bytes.
 	Level string `json:"level,omitempty"`
 	// FailureTimeout is how long a replica may be silent before it counts as failed: 100 ms to
@@ -74,10 +78,12 @@ func (f Forced) apply(s State) (Group, error) {
 // maxReplaces is the maximum number of IDs in Group.Replaces.
 const maxReplaces = 16
 
-// Raised returns g with Level, Protocol and FailureTimeout overridden by the nonzero values in by.
+// Raised returns g with Level, Protocol, ClientProtocol and FailureTimeout overridden by the
+// nonzero values in by.
 func (g Group) Raised(by Group) Group {
 	g.Level = cmp.Or(by.Level, g.Level)
 	g.Protocol = cmp.Or(by.Protocol, g.Protocol)
+	g.ClientProtocol = cmp.Or(by.ClientProtocol, g.ClientProtocol)
 	g.FailureTimeout = cmp.Or(by.FailureTimeout, g.FailureTimeout)
 	return g
 }

@@ -44,8 +44,8 @@ func newOpenClient(tb testing.TB) (*Client, *Link) {
 	l.Begin(func() {})
 	primary := &pb.NewEpoch{Epoch: 10, Primary: "a", Incarnation: 1}
 	err := l.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{
-		Protocol: wire.Protocol,
-		Session:  1, Token: 1, Group: 1, Replica: "a", Incarnation: 1, Primary: primary,
+		ClientProtocol: wire.ClientProtocol(),
+		Session:        1, Token: 1, Group: 1, Replica: "a", Incarnation: 1, Primary: primary,
 		EpochStart:  &pb.EpochStart{Epoch: 10, FirstOrderNum: 1, Stable: 1},
 		RequiredSet: &pb.RequiredSet{Epoch: 10, Number: 1},
 	}})
@@ -66,8 +66,8 @@ func TestRetryBufferUsesSmallestReplicaLimit(t *testing.T) {
 		want  int
 	}{{0, maxRetained}, {maxRetained / 2, maxRetained / 2}, {1, minRetained}, {math.MaxUint64, maxRetained}} {
 		b.Begin(func() {})
-		if err := b.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: 1, Token: 1,
-			Group: 1, Replica: "b", Incarnation: 1, MaxWaiting: tt.limit}}); err != nil {
+		if err := b.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{ClientProtocol: wire.ClientProtocol(), Session: 1,
+			Token: 1, Group: 1, Replica: "b", Incarnation: 1, MaxWaiting: tt.limit}}); err != nil {
 			t.Fatal(err)
 		}
 		if cl.session.frames.maxBytes != tt.want {
@@ -90,7 +90,8 @@ func newInFlightCall(ctx context.Context, s *session) *call {
 func FuzzStream(f *testing.F) {
 	for _, msg := range []*pb.AttachResponse{
 		{},
-		{Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: 1, Token: 1, Group: 1, Replica: "a", Incarnation: 1}},
+		{Welcome: &pb.Welcome{ClientProtocol: wire.ClientProtocol(), Session: 1, Token: 1, Group: 1, Replica: "a",
+			Incarnation: 1}},
 		{NewEpoch: &pb.NewEpoch{Epoch: 20, Primary: "b", Incarnation: 2}},
 		{EpochStart: &pb.EpochStart{Epoch: 10, FirstOrderNum: 1, Stable: 5,
 			Earlier: []*pb.Start{{Epoch: 5, FirstOrderNum: 1}}}},

@@ -132,8 +132,8 @@ func errRejected(cause error) error {
 }
 
 func errProtocol(supported, active uint32) error {
-	return errorf(ProtocolMismatch, "understudy: the group's protocol is %d, but this client supports %s", active,
-		wire.DescribeUnsupported(supported, active))
+	return errorf(ProtocolMismatch, "understudy: the group's client protocol is %d, but this client supports %s",
+		active, wire.DescribeUnsupported(supported, active))
 }
 
 func errTooLarge(size int, limit uint64) error {

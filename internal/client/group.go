@@ -56,10 +56,11 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 func (cl *Client) applyView(view election.State) error {
 	g := &cl.group
 	inherited := g.epoch == 0 // a calling group's session, whose group this client has never seen
+	protocol := cmp.Or(view.Group.ClientProtocol, view.Group.Protocol)
 	switch current := view.Group; {
 	case current.ID == 0:
-	case !wire.Supports(cl.protocol, current.Protocol) && (current.ID == g.id || !g.hadSession):
-		return errProtocol(cl.protocol, current.Protocol)
+	case !wire.Supports(cl.protocol, protocol) && (current.ID == g.id || !g.hadSession):
+		return errProtocol(cl.protocol, protocol)
 	case current.ID == g.id:
 	case g.id == 0:
 		g.id = current.ID

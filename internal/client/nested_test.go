@@ -28,8 +28,9 @@ func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 			l := cl.UpdateLinks(map[string]Address{"a": {Name: "a", Addr: "a:1"}})[0]
 			welcome := func(session uint64) {
 				l.Begin(func() {})
-				if err := l.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: session,
-					Token: session, Group: 1, Replica: "a", Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
+				if err := l.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{ClientProtocol: wire.ClientProtocol(),
+					Session: session,
+					Token:   session, Group: 1, Replica: "a", Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
 					Primary:    &pb.NewEpoch{Epoch: 10, Primary: "a", Incarnation: 1},
 					EpochStart: &pb.EpochStart{Epoch: 10, FirstOrderNum: 1}}}); err != nil {
 					t.Fatal(err)
@@ -77,8 +78,9 @@ func TestDeposedPrimaryDoesNotEndInheritedSession(t *testing.T) {
 				cl.group.epoch = 10
 				l := cl.UpdateLinks(map[string]Address{"a": {Name: "a", Addr: "a:1"}, "b": {Name: "b", Addr: "b:1"}})[0]
 				l.Begin(func() {})
-				if err := l.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: at.Number,
-					Token: 1, Group: 1, Replica: l.Name, Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
+				if err := l.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{ClientProtocol: wire.ClientProtocol(),
+					Session: at.Number,
+					Token:   1, Group: 1, Replica: l.Name, Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
 					Primary:    &pb.NewEpoch{Epoch: epoch, Primary: l.Name, Incarnation: 1},
 					EpochStart: &pb.EpochStart{Epoch: epoch, FirstOrderNum: 1}}}); err != nil {
 					t.Fatal(err)
@@ -159,8 +161,9 @@ func TestInheritedCallWaitsForWelcomeOfCalleePrimary(t *testing.T) {
 		}
 		welcome := func(replica string) {
 			links[replica].Begin(func() {})
-			if err := links[replica].Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol,
-				Session: 1, Token: 1, Group: 1, Replica: replica, Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
+			if err := links[replica].Receive(&pb.AttachResponse{Welcome: &pb.Welcome{
+				ClientProtocol: wire.ClientProtocol(),
+				Session:        1, Token: 1, Group: 1, Replica: replica, Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
 				Primary:    &pb.NewEpoch{Epoch: 10, Primary: "a", Incarnation: 1},
 				EpochStart: &pb.EpochStart{Epoch: 10, FirstOrderNum: 1}}}); err != nil {
 				t.Fatal(err)

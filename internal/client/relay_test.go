@@ -21,8 +21,8 @@ func addBackup(t *testing.T, cl *Client, a *Link) *Link {
 func sendWelcome(t *testing.T, b *Link) {
 	t.Helper()
 	b.Begin(func() {})
-	if err := b.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: 1, Token: 1, Group: 1,
-		Replica: "b", Incarnation: 2}}); err != nil {
+	if err := b.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{ClientProtocol: wire.ClientProtocol(), Session: 1,
+		Token: 1, Group: 1, Replica: "b", Incarnation: 2}}); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -55,7 +55,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	if e.GetLevel() < 0 || e.GetLevel() > pb.Level_LEVEL_STABLE {
 		return malformed("epoch %d has invalid level %d", e.GetEpoch(), e.GetLevel())
 	}
-	if p := e.GetProtocol(); p != 0 && !wire.Supports(s.client.protocol, p) { // accept no reply of this epoch
+	if p := e.GetClientProtocol(); p != 0 && !wire.Supports(s.client.protocol, p) { // accept no reply of this epoch
 		return errProtocol(s.client.protocol, p)
 	}
 	err := s.order.Start(orderstate.Epoch(e.GetEpoch()), orderstate.OrderNum(e.GetFirstOrderNum()),

@@ -32,7 +32,7 @@ func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
 	s := cl.session
 	l.session = s
 	l.restart = restart
-	hello := &pb.Hello{Protocol: cl.protocol, Nonce: s.nonce[:], Session: s.number, Group: cl.group.id,
+	hello := &pb.Hello{ClientProtocol: cl.protocol, Nonce: s.nonce[:], Session: s.number, Group: cl.group.id,
 		StoreVersion: cl.group.version, KnownEpoch: uint64(s.knownEpoch), SourceEpoch: cl.callerEpoch}
 	l.probe.reported = cl.unreachablePrimary()
 	hello.UnreachablePrimary = l.probe.reported
@@ -130,8 +130,8 @@ func (s *session) isEpochSuperseded() bool { return uint64(s.order.Epoch()) < s.
 
 // Receive processes one message from the replica. After an error the caller must close the stream.
 func (l *Link) Receive(msg *pb.AttachResponse) error {
-	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.Protocol) { // before parsing the rest
-		return errProtocol(l.client.protocol, w.Protocol)
+	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.ClientProtocol) { // before parsing the rest
+		return errProtocol(l.client.protocol, w.ClientProtocol)
 	}
 	n, err := parseEpochUpdate(msg.NewEpoch, msg.EpochStart, msg.RequiredSet)
 	if err != nil {

@@ -40,6 +40,9 @@ const (
 // to continue; see archive.Archive.CheckRestorable.
 const RetiredProtocol = 1
 
+// FirstProtocol is the protocol, and the client protocol, of the first release.
+const FirstProtocol = 2
+
 // RetiredRemedy says how to move a group from a retired version to this build.
 const RetiredRemedy = "to keep the data, run understudyctl snapshot save with the old build while no call or " +
 	"stream is open, and restore that file with this build and empty directories"

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -38,7 +39,8 @@ func (r Reservation) Create(ctx context.Context, store election.Election, view e
 	id := rand.Uint64() | 1
 	self := election.Replica{Member: election.Member{Name: "snapshot-restore", Incarnation: id},
 		Addr: unreachable, PeerAddr: unreachable, Protocol: r.Protocol}
-	group := election.Group{ID: id, Protocol: r.Protocol, Level: understudy.Stable.String(), Reserved: true}
+	group := election.Group{ID: id, Protocol: r.Protocol, ClientProtocol: wire.ClientProtocolOf(r.Protocol),
+		Level: understudy.Stable.String(), Reserved: true}
 	if r.Discards != 0 {
 		group = group.Replacing(r.Discards, election.Group{})
 	}

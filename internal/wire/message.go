@@ -3,9 +3,6 @@ package wire
 import (
 	"fmt"
 
-	"google.golang.org/protobuf/encoding/protowire"
-
-	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -72,16 +69,6 @@ func MessageWithoutDigest(p *pb.LoggedMessage) (orderstate.Message, error) {
 	}
 	answeredUpTo := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
 	return newMessage(id, answeredUpTo, p.GetMethod(), p.GetMessage()), nil
-}
-
-// CheckCommand returns an error that wraps format.ErrNewer if an encoded pb.Command has a case that
-// this build does not know. A replica that skipped the command would differ from the others.
-func CheckCommand(encoded []byte) error {
-	number, _, size := protowire.ConsumeTag(encoded)
-	if size > 0 && (*pb.Command)(nil).ProtoReflect().Descriptor().Fields().ByNumber(number) == nil {
-		return fmt.Errorf("wire: the log has a command of unknown kind %d: %w", number, format.ErrNewer)
-	}
-	return nil
 }
 
 // MessageToProto converts m to its wire form. The payload of a session's open entry is its nonce.

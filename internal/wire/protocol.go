@@ -7,11 +7,14 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Protocol is the newest protocol version that this build supports. It covers proto/, headers,
-// runs, seals, and the content of journals and checkpoints; see package format. A build also works
-// with the previous version, which allows rolling upgrades, and reads stored data of all earlier
-// ones, except for format.RetiredProtocol. The group's record in etcd holds the active version. An
-// operator raises it once all processes support the next one, and it never decreases.
+// Protocol is the newest protocol version that this build supports. It covers the messages among
+// replicas, what each log entry does, and the content of journals and checkpoints; see package
+// format. A build also works with the previous version, which allows rolling upgrades, and reads
+// stored data of all earlier ones, except for format.RetiredProtocol.
+//
+// A version becomes active in two steps. An operator raises it in the group's record, which
+// excludes the replicas that lack it. The next primary then logs a pb.Activation, so that every
+// replica changes its behavior at the same entry. The version never decreases.
 //
 // Code must not send or store a new feature until its version is active, so that the previous
 // release can read everything. It must accept the feature earlier, because a peer may learn of the
@@ -20,7 +23,31 @@ import (
 // Protocol is a variable so that tests can mix versions. Replicas and clients read it at startup.
 var Protocol uint32 = 2
 
+// ClientChanges lists the protocols that also raise the client protocol, each by one. Tests may set
+// it before they start a replica or a client.
+//
+// The client protocol covers what the library's clients send and read: the session stream, headers,
+// runs, seals and the group's record. It has its own number so that a change of the log does not
+// make users rebuild their clients. A client supports its newest version and the previous one.
+var ClientChanges []uint32
+
+// ClientProtocol returns the newest client protocol that this build supports.
+func ClientProtocol() uint32 { return ClientProtocolOf(Protocol) }
+
+// ClientProtocolOf returns the client protocol of a group with the given protocol, which must not
+// exceed Protocol. Up to format.FirstProtocol the two are equal.
+func ClientProtocolOf(protocol uint32) uint32 {
+	version := min(protocol, format.FirstProtocol)
+	for _, changedBy := range ClientChanges {
+		if changedBy <= protocol {
+			version++
+		}
+	}
+	return version
+}
+
 // Supports reports whether a build with the given newest version supports the active version.
+// Both are protocols, or both are client protocols.
 func Supports(newest, active uint32) bool {
 	if active <= format.RetiredProtocol {
 		return false
@@ -32,7 +59,7 @@ func Supports(newest, active uint32) bool {
 // resolve the mismatch with the active version.
 func DescribeUnsupported(newest, active uint32) string {
 	numbers := fmt.Sprint(newest)
-	if newest > format.RetiredProtocol+1 {
+	if newest > format.FirstProtocol {
 		numbers = fmt.Sprintf("%d and %d", newest-1, newest)
 	}
 	if newest < active {
@@ -41,7 +68,7 @@ func DescribeUnsupported(newest, active uint32) string {
 	if active == format.RetiredProtocol {
 		return numbers + "; " + format.RetiredRemedy
 	}
-	return fmt.Sprintf("%s; first upgrade all replicas and clients to a release that supports %d, then run "+
+	return fmt.Sprintf("%s; first upgrade all replicas to a release that supports %d, then run "+
 		"understudyctl finalize-upgrade", numbers, active+1)
 }
 

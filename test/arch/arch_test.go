@@ -60,7 +60,7 @@ var layers = []layer{
 	{"transport/internal/route", []string{"proto", "internal/locator"},
 		"it isolates experimental gRPC APIs from the replication protocol"},
 	{"internal/mover", []string{"proto", "election"}, "it reaches the replicas only through their Admin service"},
-	{"internal/restore", []string{".", "proto", "election", "journal", "internal/archive"},
+	{"internal/restore", []string{".", "proto", "election", "journal", "internal/archive", "internal/wire"},
 		"it reaches a replica only through its Admin service"},
 	{"internal/archive", []string{"proto", "internal/checkpoint"}, "replicas and understudyctl share this file format"},
 	{"internal/checkpoint", []string{"proto", "internal/budget"},

@@ -121,16 +121,17 @@ func (x *StatusResponse) GetRecord() *GroupRecord {
 
 // A summary of a group's record in etcd. See the Go type election.State.
 type GroupRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
-	Level         string                 `protobuf:"bytes,2,opt,name=level,proto3" json:"level,omitempty"`
-	Protocol      uint32                 `protobuf:"varint,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	Revision      int64                  `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
-	Epoch         uint64                 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	Primary       string                 `protobuf:"bytes,6,opt,name=primary,proto3" json:"primary,omitempty"`
-	Replicas      []*GroupRecord_Replica `protobuf:"bytes,7,rep,name=replicas,proto3" json:"replicas,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Id             uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	Level          string                 `protobuf:"bytes,2,opt,name=level,proto3" json:"level,omitempty"`
+	Protocol       uint32                 `protobuf:"varint,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	ClientProtocol uint32                 `protobuf:"varint,8,opt,name=client_protocol,json=clientProtocol,proto3" json:"client_protocol,omitempty"`
+	Revision       int64                  `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
+	Epoch          uint64                 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Primary        string                 `protobuf:"bytes,6,opt,name=primary,proto3" json:"primary,omitempty"`
+	Replicas       []*GroupRecord_Replica `protobuf:"bytes,7,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *GroupRecord) Reset() {
@@ -180,6 +181,13 @@ func (x *GroupRecord) GetLevel() string {
 func (x *GroupRecord) GetProtocol() uint32 {
 	if x != nil {
 		return x.Protocol
+	}
+	return 0
+}
+
+func (x *GroupRecord) GetClientProtocol() uint32 {
+	if x != nil {
+		return x.ClientProtocol
 	}
 	return 0
 }
@@ -396,7 +404,7 @@ type HandoverRequest struct {
 	// If set, changes the group's level from the next epoch on.
 	Level Level `protobuf:"varint,3,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// If set, activates this protocol version from the next epoch on. It must be the active version
-	// plus one, and all replicas and clients must support it.
+	// plus one, and all replicas must support it. The connected clients must support its client protocol.
 	Protocol uint32 `protobuf:"varint,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// If set, changes the group's failure timeout from the next epoch on.
 	FailureTimeoutNs int64 `protobuf:"varint,5,opt,name=failure_timeout_ns,json=failureTimeoutNs,proto3" json:"failure_timeout_ns,omitempty"`
@@ -1784,11 +1792,12 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"|\n" +
 	"\x0eStatusResponse\x126\n" +
 	"\areplica\x18\x02 \x01(\v2\x1c.understudy.v1.ReplicaStatusR\areplica\x122\n" +
-	"\x06record\x18\x03 \x01(\v2\x1a.understudy.v1.GroupRecordR\x06record\"\x9f\x03\n" +
+	"\x06record\x18\x03 \x01(\v2\x1a.understudy.v1.GroupRecordR\x06record\"\xc8\x03\n" +
 	"\vGroupRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
 	"\x05level\x18\x02 \x01(\tR\x05level\x12\x1a\n" +
-	"\bprotocol\x18\x03 \x01(\rR\bprotocol\x12\x1a\n" +
+	"\bprotocol\x18\x03 \x01(\rR\bprotocol\x12'\n" +
+	"\x0fclient_protocol\x18\b \x01(\rR\x0eclientProtocol\x12\x1a\n" +
 	"\brevision\x18\x04 \x01(\x03R\brevision\x12\x14\n" +
 	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\aprimary\x18\x06 \x01(\tR\aprimary\x12>\n" +

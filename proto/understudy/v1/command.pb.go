@@ -22,7 +22,8 @@ const (
 )
 
 // Command is the message of a log entry that the primary creates itself. Every replica applies it at
-// that position in the log. An empty Command changes nothing, and one with an unknown case is refused.
+// that position in the log. An empty Command changes nothing, and a replica refuses one with an unknown
+// case, field or enum value at any depth.
 //
 // It has no field outside the oneof, so the first tag of its encoding identifies the case.
 type Command struct {
@@ -36,6 +37,7 @@ type Command struct {
 	//	*Command_Schema
 	//	*Command_Rows
 	//	*Command_TimeStep
+	//	*Command_Activation
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -141,6 +143,15 @@ func (x *Command) GetTimeStep() *TimeStep {
 	return nil
 }
 
+func (x *Command) GetActivation() *Activation {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Activation); ok {
+			return x.Activation
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -180,6 +191,11 @@ type Command_TimeStep struct {
 	TimeStep *TimeStep `protobuf:"bytes,7,opt,name=time_step,json=timeStep,proto3,oneof"`
 }
 
+type Command_Activation struct {
+	// Raises the protocol of the entries that follow.
+	Activation *Activation `protobuf:"bytes,8,opt,name=activation,proto3,oneof"`
+}
+
 func (*Command_Result) isCommand_Kind() {}
 
 func (*Command_Wake) isCommand_Kind() {}
@@ -193,6 +209,8 @@ func (*Command_Schema) isCommand_Kind() {}
 func (*Command_Rows) isCommand_Kind() {}
 
 func (*Command_TimeStep) isCommand_Kind() {}
+
+func (*Command_Activation) isCommand_Kind() {}
 
 // EffectResult is the result of a side effect or nested call.
 type EffectResult struct {
@@ -400,11 +418,56 @@ func (x *TimeStep) GetStepUs() int64 {
 	return 0
 }
 
+// Activation ends the part of the log that has the previous protocol. Calls that began earlier keep theirs.
+type Activation struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Protocol      uint32                 `protobuf:"varint,1,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Activation) Reset() {
+	*x = Activation{}
+	mi := &file_understudy_v1_command_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Activation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Activation) ProtoMessage() {}
+
+func (x *Activation) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_command_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Activation.ProtoReflect.Descriptor instead.
+func (*Activation) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_command_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Activation) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
+}
+
 var File_understudy_v1_command_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_command_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/command.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x18understudy/v1/peer.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/timer.proto\x1a\x19understudy/v1/topic.proto\"\xfd\x02\n" +
+	"\x1bunderstudy/v1/command.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\x1a\x1aunderstudy/v1/nested.proto\x1a\x18understudy/v1/peer.proto\x1a\x1aunderstudy/v1/schema.proto\x1a\x19understudy/v1/timer.proto\x1a\x19understudy/v1/topic.proto\"\xba\x03\n" +
 	"\aCommand\x125\n" +
 	"\x06result\x18\x01 \x01(\v2\x1b.understudy.v1.EffectResultH\x00R\x06result\x12)\n" +
 	"\x04wake\x18\x02 \x01(\v2\x13.understudy.v1.WakeH\x00R\x04wake\x125\n" +
@@ -412,7 +475,10 @@ const file_understudy_v1_command_proto_rawDesc = "" +
 	"\x05shard\x18\x04 \x01(\v2\x1a.understudy.v1.ShardUpdateH\x00R\x05shard\x125\n" +
 	"\x06schema\x18\x05 \x01(\v2\x1b.understudy.v1.SchemaUpdateH\x00R\x06schema\x12.\n" +
 	"\x04rows\x18\x06 \x01(\v2\x18.understudy.v1.RowUpdateH\x00R\x04rows\x126\n" +
-	"\ttime_step\x18\a \x01(\v2\x17.understudy.v1.TimeStepH\x00R\btimeStepB\x06\n" +
+	"\ttime_step\x18\a \x01(\v2\x17.understudy.v1.TimeStepH\x00R\btimeStep\x12;\n" +
+	"\n" +
+	"activation\x18\b \x01(\v2\x19.understudy.v1.ActivationH\x00R\n" +
+	"activationB\x06\n" +
 	"\x04kind\"\x9b\x02\n" +
 	"\fEffectResult\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12!\n" +
@@ -427,7 +493,10 @@ const file_understudy_v1_command_proto_rawDesc = "" +
 	"\x06writes\x18\x01 \x01(\fR\x06writes\x126\n" +
 	"\tdiscarded\x18\x02 \x01(\v2\x18.understudy.v1.DiscardedR\tdiscarded\"#\n" +
 	"\bTimeStep\x12\x17\n" +
-	"\astep_us\x18\x01 \x01(\x03R\x06stepUsBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\astep_us\x18\x01 \x01(\x03R\x06stepUs\"(\n" +
+	"\n" +
+	"Activation\x12\x1a\n" +
+	"\bprotocol\x18\x01 \x01(\rR\bprotocolBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_command_proto_rawDescOnce sync.Once
@@ -441,35 +510,37 @@ func file_understudy_v1_command_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_command_proto_rawDescData
 }
 
-var file_understudy_v1_command_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_understudy_v1_command_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_understudy_v1_command_proto_goTypes = []any{
 	(*Command)(nil),       // 0: understudy.v1.Command
 	(*EffectResult)(nil),  // 1: understudy.v1.EffectResult
 	(*RowUpdate)(nil),     // 2: understudy.v1.RowUpdate
 	(*TimeStep)(nil),      // 3: understudy.v1.TimeStep
-	(*Wake)(nil),          // 4: understudy.v1.Wake
-	(*CallerUpdate)(nil),  // 5: understudy.v1.CallerUpdate
-	(*ShardUpdate)(nil),   // 6: understudy.v1.ShardUpdate
-	(*SchemaUpdate)(nil),  // 7: understudy.v1.SchemaUpdate
-	(*MetadataEntry)(nil), // 8: understudy.v1.MetadataEntry
-	(*Discarded)(nil),     // 9: understudy.v1.Discarded
+	(*Activation)(nil),    // 4: understudy.v1.Activation
+	(*Wake)(nil),          // 5: understudy.v1.Wake
+	(*CallerUpdate)(nil),  // 6: understudy.v1.CallerUpdate
+	(*ShardUpdate)(nil),   // 7: understudy.v1.ShardUpdate
+	(*SchemaUpdate)(nil),  // 8: understudy.v1.SchemaUpdate
+	(*MetadataEntry)(nil), // 9: understudy.v1.MetadataEntry
+	(*Discarded)(nil),     // 10: understudy.v1.Discarded
 }
 var file_understudy_v1_command_proto_depIdxs = []int32{
 	1,  // 0: understudy.v1.Command.result:type_name -> understudy.v1.EffectResult
-	4,  // 1: understudy.v1.Command.wake:type_name -> understudy.v1.Wake
-	5,  // 2: understudy.v1.Command.caller:type_name -> understudy.v1.CallerUpdate
-	6,  // 3: understudy.v1.Command.shard:type_name -> understudy.v1.ShardUpdate
-	7,  // 4: understudy.v1.Command.schema:type_name -> understudy.v1.SchemaUpdate
+	5,  // 1: understudy.v1.Command.wake:type_name -> understudy.v1.Wake
+	6,  // 2: understudy.v1.Command.caller:type_name -> understudy.v1.CallerUpdate
+	7,  // 3: understudy.v1.Command.shard:type_name -> understudy.v1.ShardUpdate
+	8,  // 4: understudy.v1.Command.schema:type_name -> understudy.v1.SchemaUpdate
 	2,  // 5: understudy.v1.Command.rows:type_name -> understudy.v1.RowUpdate
 	3,  // 6: understudy.v1.Command.time_step:type_name -> understudy.v1.TimeStep
-	8,  // 7: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	8,  // 8: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	9,  // 9: understudy.v1.RowUpdate.discarded:type_name -> understudy.v1.Discarded
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	4,  // 7: understudy.v1.Command.activation:type_name -> understudy.v1.Activation
+	9,  // 8: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	9,  // 9: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	10, // 10: understudy.v1.RowUpdate.discarded:type_name -> understudy.v1.Discarded
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_command_proto_init() }
@@ -491,6 +562,7 @@ func file_understudy_v1_command_proto_init() {
 		(*Command_Schema)(nil),
 		(*Command_Rows)(nil),
 		(*Command_TimeStep)(nil),
+		(*Command_Activation)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -498,7 +570,7 @@ func file_understudy_v1_command_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_command_proto_rawDesc), len(file_understudy_v1_command_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -542,8 +542,8 @@ type Hello struct {
 	Session uint64 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"`
 	// The group ID from etcd. A replica of another group rejects the stream.
 	Group uint64 `protobuf:"fixed64,3,opt,name=group,proto3" json:"group,omitempty"`
-	// The client supports this protocol version and the previous one. One of them must be active.
-	Protocol uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The client supports this client protocol and the previous one. One of them must be active.
+	ClientProtocol uint32 `protobuf:"varint,5,opt,name=client_protocol,json=clientProtocol,proto3" json:"client_protocol,omitempty"`
 	// The client needs the starts of only the epochs after this one.
 	KnownEpoch uint64 `protobuf:"varint,4,opt,name=known_epoch,json=knownEpoch,proto3" json:"known_epoch,omitempty"`
 	// If the client is the primary of a calling group, its epoch; otherwise 0. Replicas reject
@@ -614,9 +614,9 @@ func (x *Hello) GetGroup() uint64 {
 	return 0
 }
 
-func (x *Hello) GetProtocol() uint32 {
+func (x *Hello) GetClientProtocol() uint32 {
 	if x != nil {
-		return x.Protocol
+		return x.ClientProtocol
 	}
 	return 0
 }
@@ -1600,8 +1600,8 @@ type Welcome struct {
 	// The value for Header.token: 6 bytes of an HMAC-SHA256 of the session and its nonce, keyed with
 	// the group secret. It is never 0, and is the same at every replica.
 	Token uint64 `protobuf:"varint,9,opt,name=token,proto3" json:"token,omitempty"`
-	// The active protocol version. A client that does not support it closes the stream.
-	Protocol uint32 `protobuf:"varint,10,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The active client protocol. A client that does not support it closes the stream.
+	ClientProtocol uint32 `protobuf:"varint,10,opt,name=client_protocol,json=clientProtocol,proto3" json:"client_protocol,omitempty"`
 	// The metadata keys that handlers may read. The client embeds their values in each request.
 	Metadata []string `protobuf:"bytes,11,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	// The server's grpc.MaxRecvMsgSize; 0 if unknown.
@@ -1710,9 +1710,9 @@ func (x *Welcome) GetToken() uint64 {
 	return 0
 }
 
-func (x *Welcome) GetProtocol() uint32 {
+func (x *Welcome) GetClientProtocol() uint32 {
 	if x != nil {
-		return x.Protocol
+		return x.ClientProtocol
 	}
 	return 0
 }
@@ -2061,8 +2061,10 @@ type EpochStart struct {
 	Earlier       []*Start               `protobuf:"bytes,4,rep,name=earlier,proto3" json:"earlier,omitempty"`
 	// The group's level in this epoch. Clients apply at least this level to every reply.
 	Level Level `protobuf:"varint,5,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
-	// The active protocol version from this epoch on. A receiver without it must ignore the epoch.
+	// For backups: the group's protocol from this epoch on.
 	Protocol uint32 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The active client protocol from this epoch on. A client without it must ignore the epoch.
+	ClientProtocol uint32 `protobuf:"varint,9,opt,name=client_protocol,json=clientProtocol,proto3" json:"client_protocol,omitempty"`
 	// The group's failure timeout in this epoch; 0 means the default.
 	FailureTimeoutNs int64 `protobuf:"varint,7,opt,name=failure_timeout_ns,json=failureTimeoutNs,proto3" json:"failure_timeout_ns,omitempty"`
 	// For backups: a bound on the numbers of the events that the epoch's log may lack, or 0. The primary
@@ -2140,6 +2142,13 @@ func (x *EpochStart) GetLevel() Level {
 func (x *EpochStart) GetProtocol() uint32 {
 	if x != nil {
 		return x.Protocol
+	}
+	return 0
+}
+
+func (x *EpochStart) GetClientProtocol() uint32 {
+	if x != nil {
+		return x.ClientProtocol
 	}
 	return 0
 }
@@ -2318,12 +2327,12 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\asession\x18\x03 \x01(\x04R\asession\";\n" +
 	"\x0eCompletedCalls\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x14\n" +
-	"\x05above\x18\x02 \x01(\fR\x05above\"\xe4\x02\n" +
+	"\x05above\x18\x02 \x01(\fR\x05above\"\xf1\x02\n" +
 	"\x05Hello\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
-	"\x05group\x18\x03 \x01(\x06R\x05group\x12\x1a\n" +
-	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12\x1f\n" +
+	"\x05group\x18\x03 \x01(\x06R\x05group\x12'\n" +
+	"\x0fclient_protocol\x18\x05 \x01(\rR\x0eclientProtocol\x12\x1f\n" +
 	"\vknown_epoch\x18\x04 \x01(\x04R\n" +
 	"knownEpoch\x12!\n" +
 	"\fsource_epoch\x18\x06 \x01(\x04R\vsourceEpoch\x12@\n" +
@@ -2427,7 +2436,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x12\x1a\n" +
 	"\bmetadata\x18\x03 \x01(\fR\bmetadata\x12!\n" +
-	"\fmessage_size\x18\x04 \x01(\rR\vmessageSize\"\xd0\x04\n" +
+	"\fmessage_size\x18\x04 \x01(\rR\vmessageSize\"\xdd\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -2438,9 +2447,9 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vepoch_start\x18\a \x01(\v2\x19.understudy.v1.EpochStartR\n" +
 	"epochStart\x12=\n" +
 	"\frequired_set\x18\b \x01(\v2\x1a.understudy.v1.RequiredSetR\vrequiredSet\x12\x14\n" +
-	"\x05token\x18\t \x01(\x04R\x05token\x12\x1a\n" +
-	"\bprotocol\x18\n" +
-	" \x01(\rR\bprotocol\x12\x1a\n" +
+	"\x05token\x18\t \x01(\x04R\x05token\x12'\n" +
+	"\x0fclient_protocol\x18\n" +
+	" \x01(\rR\x0eclientProtocol\x12\x1a\n" +
 	"\bmetadata\x18\v \x03(\tR\bmetadata\x12\x1f\n" +
 	"\vmax_request\x18\f \x01(\x04R\n" +
 	"maxRequest\x12\x1f\n" +
@@ -2469,7 +2478,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12(\n" +
-	"\x10in_sync_revision\x18\x04 \x01(\x03R\x0einSyncRevision\"\xa6\x02\n" +
+	"\x10in_sync_revision\x18\x04 \x01(\x03R\x0einSyncRevision\"\xcf\x02\n" +
 	"\n" +
 	"EpochStart\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12&\n" +
@@ -2477,7 +2486,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06stable\x18\x03 \x01(\x04R\x06stable\x12.\n" +
 	"\aearlier\x18\x04 \x03(\v2\x14.understudy.v1.StartR\aearlier\x12*\n" +
 	"\x05level\x18\x05 \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1a\n" +
-	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12,\n" +
+	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12'\n" +
+	"\x0fclient_protocol\x18\t \x01(\rR\x0eclientProtocol\x12,\n" +
 	"\x12failure_timeout_ns\x18\a \x01(\x03R\x10failureTimeoutNs\x12\x1c\n" +
 	"\n" +
 	"lost_up_to\x18\b \x01(\x04R\blostUpTo\"E\n" +

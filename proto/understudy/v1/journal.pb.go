@@ -36,8 +36,8 @@ type JournalRecord struct {
 	Checksums *Checksums `protobuf:"bytes,5,opt,name=checksums,proto3" json:"checksums,omitempty"`
 	// If set, the only field of the record. It supersedes earlier ones, and is never sent to another replica.
 	Quarantine *Quarantine `protobuf:"bytes,6,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
-	// With entries or epoch starts: the active protocol version. A build that does not know it must
-	// not use or replace the journal.
+	// With entries or epoch starts: the group's protocol, which no entry so far exceeds. A build that
+	// does not know it must not use or replace the journal.
 	Protocol uint32 `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The declared version of the replica that logged this record's entries.
 	Version string `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`

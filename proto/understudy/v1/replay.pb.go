@@ -40,7 +40,9 @@ type ReplayEntry struct {
 	// The group secret, if it differs from the previous entry's.
 	Secret []byte `protobuf:"bytes,12,opt,name=secret,proto3" json:"secret,omitempty"`
 	// The IDs of the entry's tasks that an operator has skipped.
-	Skipped       []string `protobuf:"bytes,13,rep,name=skipped,proto3" json:"skipped,omitempty"`
+	Skipped []string `protobuf:"bytes,13,rep,name=skipped,proto3" json:"skipped,omitempty"`
+	// The protocol of the entry.
+	Protocol      uint32 `protobuf:"varint,14,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -166,11 +168,18 @@ func (x *ReplayEntry) GetSkipped() []string {
 	return nil
 }
 
+func (x *ReplayEntry) GetProtocol() uint32 {
+	if x != nil {
+		return x.Protocol
+	}
+	return 0
+}
+
 var File_understudy_v1_replay_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_replay_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/replay.proto\x12\runderstudy.v1\"\xe4\x02\n" +
+	"\x1aunderstudy/v1/replay.proto\x12\runderstudy.v1\"\x80\x03\n" +
 	"\vReplayEntry\x12\x1b\n" +
 	"\torder_num\x18\x01 \x01(\x04R\borderNum\x12\x1f\n" +
 	"\vfirst_epoch\x18\x02 \x01(\x04R\n" +
@@ -186,7 +195,8 @@ const file_understudy_v1_replay_proto_rawDesc = "" +
 	" \x01(\fR\apayload\x12\x1a\n" +
 	"\bchecksum\x18\v \x01(\x06R\bchecksum\x12\x16\n" +
 	"\x06secret\x18\f \x01(\fR\x06secret\x12\x18\n" +
-	"\askipped\x18\r \x03(\tR\askippedBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\askipped\x18\r \x03(\tR\askipped\x12\x1a\n" +
+	"\bprotocol\x18\x0e \x01(\rR\bprotocolBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_replay_proto_rawDescOnce sync.Once

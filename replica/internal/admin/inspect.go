@@ -24,7 +24,8 @@ func (s *server) Status(_ context.Context, req *pb.StatusRequest) (*pb.StatusRes
 
 func encodeRecord(view election.State) *pb.GroupRecord {
 	record := &pb.GroupRecord{Id: view.Group.ID, Level: view.Group.Level, Protocol: view.Group.Protocol,
-		Revision: view.Revision, Epoch: view.Epoch, Primary: view.Primary.Name}
+		ClientProtocol: view.Group.ClientProtocol, Revision: view.Revision, Epoch: view.Epoch,
+		Primary: view.Primary.Name}
 	for _, r := range view.Addressable() {
 		record.Replicas = append(record.Replicas, &pb.GroupRecord_Replica{Name: r.Name, Incarnation: r.Incarnation,
 			Addr: r.Addr, PeerAddr: r.PeerAddr, Versions: r.Versions, Protocol: r.Protocol,

@@ -1,7 +1,12 @@
 package node
 
 import (
+	"fmt"
+	"slices"
+
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // bootstrapState gives a new group its schema record, and makes it a shard without slots if its
@@ -11,6 +16,10 @@ func (in *incarnation) bootstrapState(view election.State, group election.Group)
 		return err
 	}
 	defer in.machine.UnlockState()
+
+	if !group.Recovered { // a recovered state keeps its protocol until the primary logs an Activation
+		in.machine.BootstrapProtocol(group.Protocol)
+	}
 	in.machine.BootstrapShard(in.n.config.Service != in.n.group || view.ShardMap.Version != 0)
 	in.machine.BootstrapSchema() // second, because its rows are not data of a slot
 	in.machine.BootstrapRows(in.n.wall().UnixMicro(), group.Recovered)
@@ -18,4 +27,68 @@ func (in *incarnation) bootstrapState(view election.State, group election.Group)
 		in.machine.BootstrapLoss(in.n.wall())
 	}
 	return nil
+}
+
+// initialProtocol returns the protocol of the group that this replica is about to create in place
+// of view.Group, which may be zero. Only finalize-upgrade may end the chance of a rollback, so it
+// is the newest one only if the service has none yet.
+func (in *incarnation) initialProtocol(view election.State) (uint32, error) {
+	newest := in.n.config.Protocol
+	replaced := view.Group
+
+	// With a later protocol than the other shards, this one could never return its slots to them.
+	hasPredecessor := !replaced.IsZero() && !replaced.Reserved
+	if !hasPredecessor && in.n.recovered == nil {
+		protocol, err := in.serviceProtocol(view)
+		switch {
+		case err != nil:
+			return 0, fmt.Errorf("replica: read the protocol of service %s: %w", in.n.config.Service, err)
+		case wire.Supports(newest, protocol):
+			return protocol, nil
+		case protocol != 0:
+			return 0, mismatchedProtocol(newest, protocol)
+		}
+	}
+
+	if !wire.Supports(newest, replaced.Protocol) {
+		return newest, nil
+	}
+	// A restored state may use the features of a later protocol than the group that it replaces.
+	return max(replaced.Protocol, in.n.recovered.GetProtocol()), nil
+}
+
+// serviceProtocol returns the earliest protocol among the groups of this replica's service, or 0 if
+// there is no group. view is the record of the replica's own group.
+func (in *incarnation) serviceProtocol(view election.State) (uint32, error) {
+	read := func(name string) (election.State, error) {
+		if name == in.n.group {
+			return view, nil
+		}
+		return in.n.config.Groups.Open(name, election.Config{}).Read(in.ctx)
+	}
+
+	service, err := read(in.n.config.Service)
+	if err != nil {
+		return 0, err
+	}
+	names := service.ShardMap.Groups
+	if service.ShardMap.IsZero() { // the service may be one group that is about to be split
+		names = []string{in.n.config.Service}
+	}
+
+	var protocols []uint32
+	for _, name := range names {
+		shard, err := read(name)
+		if err != nil {
+			return 0, err
+		}
+		if g := shard.Group; !g.Reserved && g.Protocol >= format.FirstProtocol {
+			protocols = append(protocols, g.Protocol)
+		}
+	}
+
+	if len(protocols) == 0 {
+		return 0, nil
+	}
+	return slices.Min(protocols), nil
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -50,7 +51,8 @@ func (n *Node) Handover(ctx context.Context, to string, raise election.Group) er
 
 // handOver transfers the primary role to the named backup, or to any eligible one if name is empty.
 func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.Group) error {
-	if err := p.primary.Handover.CheckProtocolUpgrade(raise.Protocol); err != nil {
+	raise.ClientProtocol = wire.ClientProtocolOf(raise.Protocol)
+	if err := p.primary.Handover.CheckClientsSupport(raise.ClientProtocol); err != nil {
 		return err
 	}
 	defer p.primary.KeepConfirmed()()

@@ -143,7 +143,6 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 		in.n.loadFailure.Store(&err)
 		return startError{fmt.Errorf("replica: recover the group: %w", err)}
 	}
-	state.Protocol = log.Protocol
 	in.n.recovered = state
 	in.log.Info("replayed the old group's journal", "owner", contents.Owner.String(), "order_num", rec.Last())
 	return errRecovered

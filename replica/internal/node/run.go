@@ -120,10 +120,16 @@ func (in *incarnation) executeLoop() {
 // replace, or 0. It returns nil if this replica should continue as a backup, because another one
 // created the group first or after a handover.
 func (in *incarnation) bootstrap(view election.State, old uint64) error {
+	protocol, err := in.initialProtocol(view)
+	if err != nil {
+		return err
+	}
+
 	secret := newSecret()
 	id := randomID()
-	group := election.Group{ID: id, Protocol: in.n.config.Protocol, Level: in.n.config.Level.String(),
-		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil,
+	group := election.Group{ID: id, Protocol: protocol, ClientProtocol: wire.ClientProtocolOf(protocol),
+		Level: in.n.config.Level.String(), Durability: durabilityOf(in.n.config.Journal),
+		Recovered:      in.n.recovered != nil,
 		FailureTimeout: in.n.config.FailureTimeout, MinInSync: in.n.config.MinInSync,
 		Development: in.n.config.Development}
 	if old != 0 {
@@ -133,10 +139,6 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 			replaced = replaced.Replacing(origin, election.Group{})
 		}
 		group = group.Replacing(old, replaced)
-		if p := view.Group.Protocol; wire.Supports(group.Protocol, p) {
-			// Existing clients support p, but a restored state may use features of a later version.
-			group.Protocol = max(p, in.n.recovered.GetProtocol())
-		}
 	}
 
 	epoch, err := in.n.store.Create(in.ctx, group, in.registration())
@@ -180,7 +182,6 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err := in.bootstrapState(view, group); err != nil {
 		return err
 	}
-	in.m.SetProtocol(group.Protocol)
 	if err := in.initJournal(id, secret); err != nil {
 		return err
 	}

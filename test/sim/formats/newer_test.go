@@ -61,6 +61,20 @@ var newerJournals = map[string]func(*testing.T, *savedJournal){
 	"protocol of the records": func(t *testing.T, s *savedJournal) {
 		editRecords(t, s, func(r *pb.JournalRecord) { r.Protocol++ })
 	},
+	"unknown field in a command": func(t *testing.T, s *savedJournal) {
+		result := new(pb.EffectResult)
+		result.ProtoReflect().SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 99, protowire.VarintType), 1))
+		addition, err := proto.Marshal(&pb.Command{Kind: &pb.Command_Result{Result: result}})
+		check(t, err)
+
+		editRecords(t, s, func(r *pb.JournalRecord) {
+			for _, m := range r.GetMessages() {
+				if m.GetIsCommand() {
+					m.Message = append(m.Message, addition...)
+				}
+			}
+		})
+	},
 	"unknown command": func(t *testing.T, s *savedJournal) {
 		editRecords(t, s, func(r *pb.JournalRecord) {
 			for _, m := range r.GetMessages() {

@@ -145,7 +145,10 @@ func TestRetiredJournalIsRefusedAndLeftUntouched(t *testing.T) {
 func TestRunningGroupOfRetiredProtocolIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 1, registerNotebook)
-		c.Store().Tamper(c.Group(), func(s *election.State) { s.Group.Protocol = format.RetiredProtocol })
+		c.Store().Tamper(c.Group(), func(s *election.State) {
+			s.Group.Protocol = format.RetiredProtocol
+			s.Group.ClientProtocol = 0 // those records had no such field
+		})
 
 		_, err := invoke(t.Context(), c.Dial("client"), notebookAdd, "a")
 		wantRetired(t, err)

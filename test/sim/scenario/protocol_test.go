@@ -84,8 +84,8 @@ func finalizeUpgrade(t *testing.T, c *understudytest.Cluster, protocol uint32) e
 }
 
 // Replicas and clients are upgraded one at a time under load, with some rollbacks, and no call
-// fails. The new protocol version can be activated only once all of them support it. After that,
-// the old version is rejected with an error that names both versions.
+// fails. A version with a new client protocol can be activated only once all of them support it.
+// After that, the old version is rejected with an error that names both versions.
 func TestRollingProtocolUpgrade(t *testing.T) {
 	for _, level := range levels {
 		t.Run(level.String(), func(t *testing.T) {
@@ -97,6 +97,10 @@ func TestRollingProtocolUpgrade(t *testing.T) {
 func runRollingUpgrade(t *testing.T, level understudy.Level) {
 	const now, next = 2, 3
 	setProtocol(t, now)
+	changes := wire.ClientChanges
+	wire.ClientChanges = []uint32{next}
+	t.Cleanup(func() { wire.ClientChanges = changes })
+
 	c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
 		understudytest.Journals(disks.Async))
 	l := &load{t: t, c: c, stop: make(chan struct{})}
@@ -124,7 +128,7 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 			}
 		}
 	}
-	wantError("a client is old", finalizeUpgrade(t, c, next), "1 connected clients do not support protocol 3")
+	wantError("a client is old", finalizeUpgrade(t, c, next), "1 connected clients do not support client protocol 3")
 	last := l.addClient("last")
 	removeOldClient()
 	last()
@@ -143,7 +147,7 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 
 	wire.Protocol = now
 	_, err := add(t.Context(), c.Dial("old"), "old")
-	wantError("an old client", err, "the group's protocol is 3, but this client supports 2", "newer version")
+	wantError("an old client", err, "the group's client protocol is 3, but this client supports 2", "newer version")
 	if status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("the old client's call returned %v, want FailedPrecondition", err)
 	}

@@ -44,6 +44,7 @@ var archiveEvents = []string{
 // synctest bubble, where the pauses of its handlers cost no heartbeats of the run's replicas.
 func CheckArchive(t testing.TB, rec *Record) []string {
 	time.Sleep(time.Until(rec.Began.Add(rec.Virtual)))
+	rec.Plan.Upgrade.useLibrary(t)
 	c := &archiveChecker{t: t, rec: rec, reader: &archive.Reader{Store: rec.Archive.bucket}}
 	for _, name := range rec.Archive.bucket.replaced {
 		c.failf("%s was written twice", name)

@@ -146,7 +146,7 @@ func (h *hostile) claim(session uint64) {
 	group := h.group
 	h.mu.Unlock()
 	h.attach(h.d.IntN(len(h.conns)),
-		&pb.Hello{Protocol: wire.Protocol, Nonce: h.nonce(), Session: session, Group: group}, true)
+		&pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: h.nonce(), Session: session, Group: group}, true)
 }
 
 func (h *hostile) nonce() []byte {
@@ -166,7 +166,7 @@ func (h *hostile) open() {
 	h.seqNum = 0
 	h.streams = nil
 	primary := hostIndex(h.r.nemesis.host("primary"))
-	h.attach(primary, &pb.Hello{Protocol: wire.Protocol, Nonce: nonce}, true)
+	h.attach(primary, &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: nonce}, true)
 	time.Sleep(5 * time.Millisecond) // give the Welcome message time to arrive
 	h.mu.Lock()
 	session := h.session
@@ -178,7 +178,7 @@ func (h *hostile) open() {
 	}
 	for i := range h.conns {
 		if i != primary {
-			hello := &pb.Hello{Protocol: wire.Protocol, Nonce: nonce, Session: session, Group: group}
+			hello := &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: nonce, Session: session, Group: group}
 			h.attach(i, hello, h.d.percent(70))
 		}
 	}

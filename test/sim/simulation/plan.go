@@ -278,6 +278,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawRejections(newRNG(seed, 3600))
 	p.drawStateModes()
 	p.drawOperations()
+	p.drawFinalize(newRNG(seed, 7100))
 	p.drawGreedy()
 	p.drawQuota()
 	p.drawSizes()

@@ -5,12 +5,16 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"testing"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -27,6 +31,11 @@ type Upgrade struct {
 	Defect   string        // the new release "rejects" or "miscounts" legacy requests
 	First    int           // the replica that is upgraded first
 	Wait     time.Duration // between the last legacy request and the next restart
+
+	// Finalize means that a rolling release has the next protocol, which an operator then
+	// activates. The new primary crashes CrashAfter later than the record has changed.
+	Finalize   bool          `json:",omitempty"`
+	CrashAfter time.Duration `json:",omitempty"`
 }
 
 const (
@@ -40,6 +49,7 @@ const (
 	mismatched     = "replay does not match the original execution; quarantining this replica"
 	promoted       = "a quarantined replica was promoted"
 	promotedReplay = "a replica was promoted after its replay did not match"
+	activated      = "activated the protocol"
 	rolledBack     = "a release refused to serve and was rolled back"
 )
 
@@ -95,9 +105,13 @@ func (r *run) upgrade() {
 	switch u.Strategy {
 	case "rolling":
 		r.sendLegacyRequests()
+		u.useLibrary(r.t)
 		for _, i := range all {
 			r.deploy(u.Defect, i)
 			r.requireReady(all...)
+		}
+		if u.Finalize {
+			r.finalizeUpgrade()
 		}
 	case "full", promoteFull:
 		r.sendLegacyRequests()
@@ -122,6 +136,60 @@ func (r *run) upgrade() {
 		r.promoteCanary((hostIndex(r.nemesis.host("primary")) + 1 + u.First%(n-1)) % n)
 	}
 	r.requireReady(all...)
+}
+
+// drawFinalize gives the next protocol to most rolling upgrades.
+func (p *Plan) drawFinalize(d rng) {
+	if u := p.Upgrade; u != nil && u.Strategy == "rolling" && d.percent(75) {
+		u.Finalize = true
+		u.CrashAfter = d.between(0, oneOf(d, 2*time.Millisecond, 20*time.Millisecond, time.Second))
+	}
+}
+
+// useLibrary gives the release's protocol to the processes that start until t ends. u may be nil.
+func (u *Upgrade) useLibrary(t testing.TB) {
+	if u != nil && u.Finalize {
+		wire.Protocol++
+		t.Cleanup(func() { wire.Protocol-- })
+	}
+}
+
+// finalizeUpgrade activates the next protocol, while the clients still run the old library. The
+// primary crashes before, while or after it logs the activation.
+func (r *run) finalizeUpgrade() {
+	next := wire.Protocol
+	isOld := func(registered election.Replica) bool { return registered.Protocol < next }
+	if slices.ContainsFunc(r.cluster.View().Replicas, isOld) { // the group could not spare it for a restart
+		return
+	}
+
+	finalize := func(ctx context.Context, c pb.AdminClient) error {
+		_, err := c.Handover(ctx, &pb.HandoverRequest{Group: group, Protocol: next})
+		return err
+	}
+	r.retry("finalize the upgrade", func(ctx context.Context) error {
+		view := r.cluster.View()
+		primary, _ := view.Locate(view.Primary) // without an address the command fails
+		result := make(chan error, 1)
+		r.group.Go(func() { result <- r.admin(ctx, primary, recoveryTimeout, finalize) })
+
+		// The command returns only after the activation, which is too late for the crash.
+		for r.cluster.View().Group.Protocol != next {
+			select {
+			case err := <-result:
+				return err
+			case <-time.After(200 * time.Microsecond):
+			}
+		}
+		return nil
+	})
+
+	time.Sleep(r.plan.Upgrade.CrashAfter)
+	r.crashRole("primary")()
+	r.requireReady(r.allReplicas()...)
+	if r.coverage.Counts()[activated] == 0 {
+		r.t.Fatalf("upgrade: the record has protocol %d, but no primary has logged it", next)
+	}
 }
 
 // promoteReplayed promotes one of the replicas that have replayed the legacy requests with other

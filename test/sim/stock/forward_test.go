@@ -314,7 +314,7 @@ func TestClientsCannotForgeWhatTheEntryEmbeds(t *testing.T) {
 
 		session := open(t, conn, pb.Connection_Attach_FullMethodName)
 		nonce := orderstate.Nonce{}.Forwarding()
-		_ = session.SendMsg(&pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: nonce[:]}})
+		_ = session.SendMsg(&pb.AttachRequest{Hello: &pb.Hello{ClientProtocol: wire.ClientProtocol(), Nonce: nonce[:]}})
 		if err := session.RecvMsg(new(pb.AttachResponse)); status.Code(err) != codes.PermissionDenied {
 			t.Errorf("opening a forwarding session on the client port: got %v, want PermissionDenied", err)
 		}

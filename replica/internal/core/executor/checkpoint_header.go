@@ -31,7 +31,6 @@ type replicatedTable interface {
 
 // ProtocolState is the replication protocol's state as of an executed entry.
 type ProtocolState struct {
-	Protocol uint32 // the active version; not set by ReadHeader
 	Executed orderstate.OrderNum
 	Stable   orderstate.OrderNum // at most Executed; not set by ReadHeader
 	Synced   orderstate.OrderNum // at most Stable; not set by ReadHeader
@@ -47,7 +46,7 @@ type ProtocolState struct {
 // replies.Log.Save then fills in the content, so that a restored replica can answer retries.
 func (p ProtocolState) toProto() *pb.CheckpointHeader {
 	h := &pb.CheckpointHeader{Executed: uint64(p.Executed), LastTime: p.LastTime, Starts: wire.StartsToProto(p.Starts),
-		StoreVersion: p.Store, Stable: uint64(p.Stable), Synced: uint64(p.Synced), Protocol: p.Protocol}
+		StoreVersion: p.Store, Stable: uint64(p.Stable), Synced: uint64(p.Synced)}
 	for _, s := range p.Sessions {
 		h.Sessions = append(h.Sessions, &pb.SessionState{
 			Session: uint64(s.Session), Nonce: s.Nonce[:], AnsweredUpTo: uint64(s.AnsweredUpTo),

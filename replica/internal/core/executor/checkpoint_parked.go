@@ -28,7 +28,7 @@ func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 		p := &pb.ParkedTurn{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
 			SeqNum: uint64(o.SeqNum), Time: o.Time, Digest: o.Digest, Wake: t.wake, TimeoutMs: o.TimeoutMs,
 			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests, RetentionTime: t.retentionTime,
-			Quota: uint32(o.Quota), IndexLayouts: t.growth.indexes, Discarded: t.discarded}
+			Quota: uint32(o.Quota), IndexLayouts: t.growth.indexes, Discarded: t.discarded, Protocol: t.protocol}
 		if t.body != nil {
 			p.Method = t.body.Method
 			p.Request = t.body.Payload
@@ -90,6 +90,7 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	t.lock.Ordered = true
 	t.retentionTime = p.GetRetentionTime()
 	t.growth.indexes = p.GetIndexLayouts()
+	t.protocol = p.GetProtocol()
 	t.discarded = p.GetDiscarded()
 	t.owned = m.app.owned()
 	if len(p.GetOwnedSlots()) == len(slot.Set{}) {

@@ -95,6 +95,12 @@ func (m *Machine) Propose(ctx context.Context, c *pb.Command) (orderstate.OrderN
 	if err != nil {
 		return 0, err
 	}
+
+	// Parts of c may come from a newer build, such as the slots of a move. If the log had them,
+	// every backup would stop at the entry, and this replica could not read its own journal.
+	if err := wire.CheckCommand(encoded); err != nil {
+		return 0, status.Errorf(codes.FailedPrecondition, "understudy: %v", err)
+	}
 	return m.proposeEncoded(ctx, encoded)
 }
 
@@ -186,8 +192,8 @@ func (c command) awaitsEarlierSteps() bool {
 // not block. It returns any work that may block as finish, which the caller must then call.
 func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
 	if h := m.app.replayLog; h != nil && (len(c.encoded) > 0 || !h.canOmit(s.orderNum)) {
-		h.record(orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.Command}, 0,
-			&wire.Body{Payload: c.encoded}, m.secret)
+		h.record(m, orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.Command}, 0,
+			&wire.Body{Payload: c.encoded})
 	}
 	switch kind := c.GetKind().(type) {
 	case *pb.Command_Result:
@@ -200,6 +206,8 @@ func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
 		m.applyWrites(s, kind.Rows.GetWrites())
 	case *pb.Command_TimeStep:
 		m.stepped.sum.Add(kind.TimeStep.GetStepUs())
+	case *pb.Command_Activation:
+		m.applyActivation(s, kind.Activation)
 	case *pb.Command_Shard:
 		m.beginShardUpdate(s.orderNum, kind.Shard)
 		finish = func() { m.finishShardUpdate(s, kind.Shard) }

@@ -22,6 +22,7 @@ type Entry struct {
 
 // recordedTurn is a replay.Turn: an entry and the secret that seeds Rand.
 type recordedTurn struct {
-	entry  Entry
-	secret []byte
+	entry    Entry
+	secret   []byte
+	protocol uint32 // of the group, which a recording test does not upgrade
 }

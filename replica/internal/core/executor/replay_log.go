@@ -75,14 +75,14 @@ func (l *ReplayLog) checkLimit() error {
 		"restart the replicas one at a time with a higher limit in replica.LogReplay", l.limit)
 }
 
-// record appends an entry whose step begins. Calls must be made in log order. body may be nil.
-func (l *ReplayLog) record(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *wire.Body, secret []byte) {
+// record appends an entry whose step begins in m. Calls must be made in log order. body may be nil.
+func (l *ReplayLog) record(m *Machine, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *wire.Body) {
 	if l == nil {
 		return
 	}
 	e := &pb.ReplayEntry{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
 		SeqNum: uint64(o.SeqNum), Kind: uint32(o.Kind), Time: o.Time, Digest: o.Digest,
-		AnsweredUpTo: uint64(answeredUpTo)}
+		AnsweredUpTo: uint64(answeredUpTo), Protocol: m.Protocol()}
 	if body != nil {
 		// it may be part of a larger buffer
 		e.Method = body.Method
@@ -93,8 +93,8 @@ func (l *ReplayLog) record(o orderstate.OrderInfo, answeredUpTo orderstate.SeqNu
 	if l.log.dropped {
 		return
 	}
-	if !bytes.Equal(secret, l.log.secret) {
-		e.Secret = secret
+	if !bytes.Equal(m.secret, l.log.secret) {
+		e.Secret = m.secret
 	}
 	before := l.log.size
 	l.log.add(e)
@@ -190,6 +190,7 @@ var ErrReplayFailed = errors.New("log replay failed")
 func (l *ReplayLog) Restore(from io.Reader) error {
 	r := &rebuild{app: NewApp(nil, l.app.log, l.app.clock), live: l.app, services: map[string]any{}}
 	r.app.Env = l.app.Env
+	r.app.NewestProtocol = l.app.NewestProtocol
 	defer r.closeServices()
 	l.register(r)
 	err := r.bind(l.app.methods)

@@ -149,6 +149,7 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 	if r.machine == nil || k == 1 { // a replaced group keeps only the service's state
 		r.stopMachine()
 		r.machine = New(r.app, budget.Unbounded())
+		r.machine.BootstrapProtocol(e.GetProtocol())
 		r.machine.guard = r
 		r.machine.Verify = r.verify
 	}

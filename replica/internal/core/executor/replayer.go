@@ -25,6 +25,7 @@ func (r *replayer) Execute(turn replay.Turn) replay.Output {
 	rec := turn.(recordedTurn)
 	if r.m.secret == nil {
 		r.m.secret = rec.secret
+		r.m.BootstrapProtocol(rec.protocol)
 		r.m.BootstrapSchema()
 	}
 	first := rec.entry

@@ -103,7 +103,7 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		Session: uint64(st.ID.Session), Stream: uint64(st.ID.SeqNum), OpenedAt: uint64(st.openedAt),
 		Method: st.Method.Name, Closed: st.in.closed, Header: wire.MetadataToProto(header),
 		Trailer: wire.MetadataToProto(trailer), Caller: wire.MetadataToProto(st.caller), Waits: st.waitReasons(),
-		Undo: st.undo(), Resumes: st.resumes,
+		Undo: st.undo(), Resumes: st.resumes, Protocol: st.turn.Protocol,
 	}
 	for _, c := range st.coroutines {
 		s.WaitsSince = append(s.WaitsSince, c.waitSeq)
@@ -317,7 +317,7 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	if rt.key != string(s.GetKey()) {
 		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
-	st := newStream(rt, method, wire.MetadataFromProto(s.GetCaller()), o)
+	st := newStream(rt, method, wire.MetadataFromProto(s.GetCaller()), o, s.GetProtocol())
 	for i, message := range s.GetQueue() {
 		st.in.put(s.GetQueueNumbers()[i], message)
 	}

@@ -136,7 +136,7 @@ func (ss *streams) route(t *Turn) {
 		st = ss.get(t.entry.Message())
 	case in == nil:
 	case in.opens():
-		st = newStream(ss.runtimeFor(t.streamKey()), t.method, in.Caller, t.entry)
+		st = newStream(ss.runtimeFor(t.streamKey()), t.method, in.Caller, t.entry, t.protocol)
 		ss.open(st, in.message)
 	default:
 		st = ss.get(orderstate.MessageID{Session: t.entry.Session, SeqNum: in.Stream})

@@ -48,6 +48,7 @@ type Turn struct {
 	input      *streamInput      // nil unless the entry is a valid stream message
 	stream     *Stream           // the running stream that the entry addresses; set by Begin
 
+	protocol      uint32        // of the entry; set by Begin
 	retentionTime int64         // of the entry; set by Begin
 	discarded     *pb.Discarded // as of the entry; set by Begin
 
@@ -287,6 +288,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.entry = o
 	t.step.orderNum = o.OrderNum
 	t.step.replayed = t.fromLog
+	t.protocol = t.m.Protocol()
 	t.retentionTime = t.m.RetentionTime(o.Time)
 	t.growth.indexes = t.m.app.record.Load().GetIndexLayouts()
 	t.discarded = t.m.Discarded()
@@ -294,7 +296,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
 	t.m.steps.begin(t)
 	if h := t.m.app.replayLog; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
-		h.record(o, t.answeredUpTo, t.loggedBody(), t.m.secret)
+		h.record(t.m, o, t.answeredUpTo, t.loggedBody())
 	}
 	switch o.Kind {
 	case orderstate.Open:

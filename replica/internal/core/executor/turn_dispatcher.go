@@ -97,7 +97,7 @@ func (d *dispatcher) flush() {
 	d.report(started)
 	if onTurn := d.m.app.hooks.OnTurn; onTurn != nil {
 		for _, e := range started {
-			onTurn(recordedTurn{e, d.m.secret})
+			onTurn(recordedTurn{e, d.m.secret, d.m.Protocol()})
 		}
 	}
 	*d.entries = slices.Delete(*d.entries, 0, d.started)

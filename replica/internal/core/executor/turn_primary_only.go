@@ -65,6 +65,10 @@ func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
 	if err := proto.Unmarshal(res.Message, &result); err != nil {
 		return status.Errorf(codes.Internal, "understudy: malformed result of %s: %v", *t.name, err)
 	}
+	if err := wire.CheckHandlerResult(res.Message); err != nil { // the primary has applied more
+		t.out.defect = err.Error()
+	}
+
 	if !written {
 		t.applyRecorded(result.GetRecordedWrites())
 	}
@@ -125,6 +129,7 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	}
 	ctx, cancel = context.WithDeadline(ctx, r.deadline())
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
+	r.env.Protocol = t.protocol
 	r.env.Discarded.Store(t.discarded)
 	r.ctx = ctx
 	r.env.Effects = r

@@ -87,6 +87,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	app := t.m.app
 	env := &t.env
 	env.Init(t.method.Name, t.entry, t.m.secret)
+	env.Protocol = t.protocol
 	env.Discarded.Store(t.discarded)
 	env.Effects = unaryEffects{t}
 	t.scanScope = scopeOf(caller)

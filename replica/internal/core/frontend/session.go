@@ -118,7 +118,7 @@ func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 func checkFirst(m *member.State, first *pb.AttachRequest) error {
 	hello := first.GetHello()
 	if hello != nil {
-		if err := m.CheckProtocol("the client", hello.GetProtocol()); err != nil {
+		if err := m.CheckClientProtocol(hello.GetClientProtocol()); err != nil {
 			return err
 		}
 	}

@@ -337,7 +337,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		bk.replaysEarly = false
 		bk.m.dropSuperseded(bk.history())
 		bk.m.setLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
-		bk.m.raiseProtocol(s.GetProtocol())
+		bk.m.adoptProtocol(s.GetProtocol())
 		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
 		bk.attachAll()
 		u.scheduleAck()

@@ -145,7 +145,6 @@ func (m *State) captureLocked(o CaptureOptions) (*Captured, error) {
 	if err != nil {
 		return nil, err
 	}
-	past.Protocol = m.protocol()
 	snapshot, err := m.Executor.Snapshot(past)
 	if err != nil {
 		return nil, err

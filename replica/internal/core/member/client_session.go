@@ -29,7 +29,7 @@ func (m *State) NewSessionStream(
 	copy(expired[:], hello.GetExpiredNonce())
 	return &SessionStream{
 		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(),
-		protocol: hello.GetProtocol(), host: host, bytes: bytes,
+		protocol: hello.GetClientProtocol(), host: host, bytes: bytes,
 		session: orderstate.Session(hello.GetSession()), expired: expired,
 		out:                newSendQueue[pb.AttachResponse](&m.Memory.Queues, cancelStream),
 		knownEpoch:         orderstate.Epoch(hello.GetKnownEpoch()),
@@ -220,7 +220,7 @@ func (s *sessionInfo) fenceCaller(cs *SessionStream) error {
 // newWelcome builds the first response on a session stream.
 func (cl *clients) newWelcome(cs *SessionStream, token uint64) *pb.Welcome {
 	welcome := &pb.Welcome{
-		Protocol: cl.m.protocol(), Session: uint64(cs.session), Group: cl.m.group, Replica: cl.m.Self.Name,
+		ClientProtocol: cl.m.clientProtocol(), Session: uint64(cs.session), Group: cl.m.group, Replica: cl.m.Self.Name,
 		Incarnation: cl.m.Self.Incarnation,
 		Level:       pb.Level(cl.m.level() + 1),
 		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),

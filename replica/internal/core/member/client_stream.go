@@ -318,7 +318,7 @@ func (cs *SessionStream) filterStarts(s *pb.EpochStart) *pb.EpochStart {
 		return s
 	}
 	mine := &pb.EpochStart{Epoch: s.Epoch, FirstOrderNum: s.FirstOrderNum, Stable: s.Stable, Level: s.Level,
-		Protocol: s.Protocol, FailureTimeoutNs: s.FailureTimeoutNs}
+		ClientProtocol: s.ClientProtocol, FailureTimeoutNs: s.FailureTimeoutNs}
 	for _, e := range s.Earlier {
 		if orderstate.Epoch(e.GetEpoch()) > cs.knownEpoch && e.GetFirstOrderNum() > uint64(cs.session) {
 			mine.Earlier = append(mine.Earlier, e)

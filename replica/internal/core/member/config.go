@@ -2,7 +2,6 @@ package member
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"sync/atomic"
 	"time"
@@ -92,7 +91,7 @@ type common struct {
 	end context.CancelCauseFunc
 
 	groupLevel     atomic.Int32
-	activeProtocol atomic.Uint32
+	groupProtocol  atomic.Uint32
 	failureTimeout atomic.Int64 // the group's, in nanoseconds; 0 until it is known
 
 	ownQuota       int      // see SetStateQuota; 0 means none; guarded by the member's mu
@@ -117,10 +116,6 @@ func (cm *common) logThrottled(level slog.Level, msg string, args ...any) {
 // level returns the group's level. It changes only with a handover.
 func (cm *common) level() understudy.Level { return understudy.Level(cm.groupLevel.Load()) }
 
-// protocol returns the active protocol version. It can only increase, and only between epochs. A
-// feature must not be used before the version that introduces it is active.
-func (cm *common) protocol() uint32 { return cm.activeProtocol.Load() }
-
 // Timeouts returns the group's timeouts. They change only with a handover.
 func (cm *common) Timeouts() timeouts.Set {
 	return timeouts.From(time.Duration(cm.failureTimeout.Load()))
@@ -136,32 +131,8 @@ func (cm *common) applyGroupRecord(g election.Group) {
 	}
 	cm.minInSync = g.Floor()
 	cm.journalsMayLag = g.JournalsMayLag()
-	cm.raiseProtocol(g.Protocol)
+	cm.adoptProtocol(g.Protocol)
 	cm.failureTimeout.Store(int64(g.FailureTimeout))
-}
-
-// SetProtocol sets the version of the group that this replica has created, before it has a state.
-func (m *State) SetProtocol(protocol uint32) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.activeProtocol.Store(protocol)
-}
-
-func (cm *common) raiseProtocol(protocol uint32) {
-	if protocol > cm.protocol() {
-		cm.activeProtocol.Store(protocol)
-	}
-}
-
-// CheckProtocol rejects a client or peer that does not support the active protocol version, given
-// the newest version that it supports.
-func (cm *common) CheckProtocol(subject string, newest uint32) error {
-	if cm.protocol() == 0 || wire.Supports(newest, cm.protocol()) { // 0 before the member has a group
-		return nil
-	}
-	return &RejectedError{Reason: pb.RejectReason_REJECT_REASON_PROTOCOL, Code: codes.FailedPrecondition,
-		Text: fmt.Sprintf("understudy: the group's protocol is %d, but %s supports %s", cm.protocol(), subject,
-			wire.DescribeUnsupported(newest, cm.protocol()))}
 }
 
 func (cm *common) setLevel(l understudy.Level) {

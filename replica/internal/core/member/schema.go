@@ -69,7 +69,7 @@ func (pr *Primary) SharedSchema() *pb.Schema {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	record := schema.WithoutFiles(pr.m.Executor.Schema())
-	record.Protocol = pr.m.protocol()
+	record.Protocol = pr.m.Executor.Protocol()
 	for _, bs := range pr.Backups.streams {
 		record.Tables = slices.DeleteFunc(record.Tables, func(t *pb.TableSchema) bool {
 			return bs.peer.IsMember() && !t.GetHasRows() && !schema.HasTable(bs.release, t.GetName())
