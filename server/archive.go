@@ -2,7 +2,6 @@ package server
 
 import (
 	"errors"
-	"fmt"
 	"strings"
 
 	"filippo.io/age"
@@ -10,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/disk"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
 
 // WithArchive enables the setting -archive, with which the replicas continuously upload their log
@@ -37,14 +37,12 @@ type archiveConfig struct {
 // parseArchive validates the archive's settings. It sends no request, because a replica must start
 // while its bucket is down.
 func (c Config) parseArchive(o options) (archiveConfig, error) {
-	if c.Archive == "" {
+	// Development mode refuses -archive, and must not open what may be the store of a real group.
+	if c.Archive == "" || c.Dev {
 		return archiveConfig{}, nil
 	}
-	if o.openArchive == nil {
-		return archiveConfig{}, errors.New("-archive is set, but this program includes no store for it; " +
-			"pass the option WithArchive(s3.Open), from package journal/archive/s3")
-	}
 
+	var p settings.Problems
 	opts := o.archive
 	if c.ArchiveRetention != 0 {
 		opts = append(opts, archive.WithRetention(c.ArchiveRetention))
@@ -53,20 +51,22 @@ func (c Config) parseArchive(o options) (archiveConfig, error) {
 		lines := strings.NewReplacer(",", "\n", " ", "").Replace(c.ArchiveRecipient)
 		//nolint:staticcheck // its replacement rejects the X25519 keys that many operators already have
 		recipients, err := age.ParseRecipients(strings.NewReader(lines))
-		if err != nil {
-			// The error of age may quote the value, which could be the private key.
-			return archiveConfig{}, errors.New("-archive-recipient is not a list of public keys; " +
-				"use the output of age-keygen -y, which begins with age1")
-		}
+		// The error of age may quote the value, which could be the private key.
+		p.AddIf(err != nil, "-archive-recipient is not a list of public keys; "+
+			"use the output of age-keygen -y, which begins with age1")
 		opts = append(opts, archive.WithRecipients(recipients...))
 	}
 
-	store, err := o.openArchive(c.Archive)
-	if err != nil {
-		return archiveConfig{}, fmt.Errorf("-archive: %w", err)
+	if o.openArchive == nil {
+		return archiveConfig{}, errors.Join(append(p, errNoArchiveStore)...)
 	}
-	return archiveConfig{store, opts}, nil
+	store, err := o.openArchive(c.Archive)
+	p.AddIf(err != nil, "-archive: %w", err)
+	return archiveConfig{store, opts}, errors.Join(p...)
 }
+
+var errNoArchiveStore = errors.New("-archive is set, but this program includes no store for it; " +
+	"pass the option WithArchive(s3.Open), from package journal/archive/s3")
 
 // openJournal opens the journal in dir, and adds the archive if there is one.
 func openJournal(dir string, a archiveConfig) (journal.Journal, error) {

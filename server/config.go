@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"flag"
-	"fmt"
 	"net"
 	"time"
 
@@ -17,6 +16,9 @@ import (
 //
 // Unless Dev is set, a Config needs a store, either TLS or Insecure, either Journal or InMemory,
 // and Advertise if Listen has no host.
+//
+// With Dev and no store, the replica is standalone: it keeps the group's record in its own memory,
+// so it needs no other process, and nothing replicates it. Clients find it through Seeds.
 type Config struct {
 	// Config locates the store and the certificates. [Config.Dial] connects to another service with
 	// the same settings, for nested calls.
@@ -26,7 +28,9 @@ type Config struct {
 	Shard   string // -shard: see replica.WithShard
 	Name    string // -name: unique in the group and stable across restarts; the hostname by default
 
-	Listen    string // -listen: the client port; :8443 by default, or with Dev a free loopback port
+	// -listen: the client port. The default is :8443, for a standalone replica 127.0.0.1:7381, and
+	// otherwise with Dev a free loopback port.
+	Listen    string
 	Advertise string // -advertise: the host or host:port that clients dial; Listen by default
 	Peers     string // -peers: the peer port; 8444 on Listen's host by default, or with Dev a free port
 	// -monitoring: the plaintext HTTP port for /metrics and /readyz, or "off". The default is 8081
@@ -49,6 +53,7 @@ type Config struct {
 
 const (
 	defaultListen         = ":8443"
+	standaloneListen      = "127.0.0.1:7381" // also the first replica of understudyctl dev
 	defaultPeerPort       = "8444"
 	defaultMonitoringPort = "8081"
 	defaultStopTimeout    = 25 * time.Second // Kubernetes kills a pod after 30 s
@@ -57,13 +62,13 @@ const (
 
 // Parse declares c's flags in flags, beside those that it already has, and parses args. A flag
 // overrides its environment variable, such as UNDERSTUDY_ETCD_TLS for -etcd-tls, and that overrides
-// the value in c. Parse returns the error of flags.Parse, or one for an invalid variable.
+// the value in c. Parse returns the error of flags.Parse, and one for each invalid variable.
 func (c *Config) Parse(flags *flag.FlagSet, args []string) error {
 	own := new(flag.FlagSet)
 	c.declare(own)
 	own.VisitAll(func(f *flag.Flag) { flags.Var(f.Value, f.Name, f.Usage) })
 	if err := settings.FromEnvironment(own); err != nil {
-		return fmt.Errorf("server: %w", err)
+		return errors.Join(err, flags.Parse(args))
 	}
 	return flags.Parse(args)
 }
@@ -73,7 +78,8 @@ func (c *Config) declare(f *flag.FlagSet) {
 	f.StringVar(&c.Service, "service", c.Service, "the `name` that clients dial")
 	f.StringVar(&c.Shard, "shard", c.Shard, "`name` of this replica's shard, whose group is SERVICE.SHARD")
 	f.StringVar(&c.Name, "name", c.Name, "this replica's `name`, unique and stable across restarts (default: hostname)")
-	f.StringVar(&c.Listen, "listen", c.Listen, "`address` for clients (default "+defaultListen+")")
+	f.StringVar(&c.Listen, "listen", c.Listen,
+		"`address` for clients (default "+defaultListen+"; with only -dev, "+standaloneListen+")")
 	f.StringVar(&c.Advertise, "advertise", c.Advertise,
 		"`host` or host:port at which others reach this replica; required if -listen has no host")
 	f.StringVar(&c.Peers, "peers", c.Peers,
@@ -100,6 +106,10 @@ func (c *Config) declare(f *flag.FlagSet) {
 
 // withDefaults returns c with the defaults filled in.
 func (c Config) withDefaults() Config {
+	if c.isStandalone() {
+		c.Listen = cmp.Or(c.Listen, standaloneListen)
+		c.Name = cmp.Or(c.Name, "dev")
+	}
 	if c.Dev {
 		c.Listen = cmp.Or(c.Listen, "127.0.0.1:0")
 		c.Peers = cmp.Or(c.Peers, "127.0.0.1:0")
@@ -115,38 +125,60 @@ func (c Config) withDefaults() Config {
 
 // check returns everything that is unsafe or contradictory about c, which has its defaults.
 func (c Config) check() error {
-	common := settings.Common(c.Config)
-	p := common.Check()
-	listen := settings.Host(c.Listen)
-	advertised := settings.Host(cmp.Or(c.Advertise, c.Listen))
-	peers := settings.Host(c.Peers)
+	p := settings.Common(c.Config).Check()
 	if c.Dev {
-		p.AddIf(c.Journal != "", "-dev discards the state, which contradicts -journal; remove -dev")
-		p.AddIf(!settings.IsLoopback(listen) || !settings.IsLoopback(peers),
-			"-dev has no TLS, but -listen or -peers is reachable from other hosts; use 127.0.0.1, or remove -dev")
+		p = append(p, c.checkDevelopment()...)
 	} else {
-		p.AddIf(c.Journal == "" && !c.InMemory,
-			"no journal is configured; set -journal, or -in-memory to lose the state if all replicas stop")
-		p.AddIf(advertised == "" || net.ParseIP(advertised).IsUnspecified(),
-			"this replica has no address to advertise; set -advertise to a host that others can reach")
-		p.AddIf(common.HasRemoteEtcd() && (settings.IsLoopback(advertised) || settings.IsLoopback(peers)),
-			"etcd is on another host, but other hosts cannot reach this replica; set -listen, -peers and -advertise")
+		p = append(p, c.checkDeployment()...)
 	}
+
 	p.AddIf(c.Journal != "" && c.InMemory, "-in-memory contradicts -journal; remove it")
 	hasArchiveSettings := c.ArchiveRetention != 0 || c.ArchiveRecipient != ""
 	p.AddIf(c.Archive == "" && hasArchiveSettings,
 		"the -archive-* settings have no effect without -archive; set it, or remove them")
-	p.AddIf(c.Archive != "" && c.Journal == "", "-archive needs a journal; set -journal instead of -in-memory or -dev")
 	p.AddIf(c.ArchiveRetention < 0, "-archive-retention is negative; remove it to keep everything")
-	p.AddIf(c.TLS == "" && (c.ClientCA != "" || c.AnonymousClients),
+
+	hasClientSettings := c.ClientCA != "" || c.AnonymousClients
+	p.AddIf(c.TLS == "" && hasClientSettings,
 		"-client-ca and -anonymous-clients have no effect without -tls; set it, or remove them")
 	p.AddIf(c.DrainDelay < 0 || c.StopTimeout < c.DrainDelay+minStopTimeout,
 		"-stop-timeout (%v) leaves no time for a handover after -drain-delay (%v); make it at least %v longer",
 		c.StopTimeout, c.DrainDelay, minStopTimeout)
-	if len(p) > 0 {
-		return fmt.Errorf("%w:\n%w", errInvalidConfig, errors.Join(p...))
-	}
-	return nil
+	return errors.Join(p...)
+}
+
+// checkDevelopment refuses whatever would let other hosts reach a replica that has no TLS, or would
+// let a disposable state overwrite the directory or the bucket of a real group.
+func (c Config) checkDevelopment() (p settings.Problems) {
+	const discards = "-dev discards the state, which contradicts %s; remove it, or remove -dev"
+	p.AddIf(c.Journal != "", discards, "-journal")
+	p.AddIf(c.Archive != "", discards, "-archive")
+
+	const exposed = "-dev has no TLS, but %s is reachable from other hosts; use 127.0.0.1, or remove -dev"
+	isExposed := func(addr string) bool { return !settings.IsLoopback(settings.Host(addr)) }
+	p.AddIf(isExposed(c.Listen), exposed, "-listen")
+	p.AddIf(isExposed(c.Peers), exposed, "-peers")
+	p.AddIf(c.Advertise != "" && isExposed(c.Advertise), exposed, "-advertise")
+	p.AddIf(c.Monitoring != off && isExposed(c.Monitoring), exposed, "-monitoring")
+	return p
+}
+
+// checkDeployment returns what a replica lacks outside development mode.
+func (c Config) checkDeployment() (p settings.Problems) {
+	common := settings.Common(c.Config)
+	p.AddIf(!common.HasStore(), "no store is configured; set -etcd or -kubernetes, or develop with -dev")
+	p.AddIf(c.Journal == "" && !c.InMemory,
+		"no journal is configured; set -journal, or -in-memory to lose the state if all replicas stop")
+	p.AddIf(c.Archive != "" && c.Journal == "", "-archive needs a journal; set -journal instead of -in-memory")
+
+	advertised := settings.Host(cmp.Or(c.Advertise, c.Listen))
+	p.AddIf(advertised == "" || net.ParseIP(advertised).IsUnspecified(),
+		"this replica has no address to advertise; set -advertise to a host that others can reach")
+
+	isLocal := settings.IsLoopback(advertised) || settings.IsLoopback(settings.Host(c.Peers))
+	p.AddIf(common.HasRemoteEtcd() && isLocal,
+		"etcd is on another host, but other hosts cannot reach this replica; set -listen, -peers and -advertise")
+	return p
 }
 
 // minStopTimeout is the time that a stopping replica needs for its handover and its shutdown.

@@ -6,8 +6,10 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"os"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"weak"
 
@@ -19,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server/client"
 	"github.com/understudy-rpc/understudy/server/internal/certs"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -32,19 +35,29 @@ func (c Config) loadCredentials() (portCredentials, error) {
 	if c.TLS == "" {
 		return portCredentials{clients: insecure.NewCredentials()}, nil
 	}
+
+	var p settings.Problems
 	peers, err := certs.Open(c.TLS, "")
-	if err == nil {
+	isReadable := err == nil
+	if isReadable {
 		err = peers.CheckOwn(c.Service)
 	}
-	if err != nil {
-		return portCredentials{}, fmt.Errorf("%w: -tls: %w; provide ca.crt, tls.key and a tls.crt from that CA with "+
-			"the DNS name %s, OU=understudy-replica, and the usages serverAuth and clientAuth",
-			errInvalidConfig, err, c.Service)
+	p.AddIf(err != nil, "-tls: %w; provide ca.crt, tls.key and a tls.crt from that CA with "+
+		"the DNS name %s, OU=understudy-replica, and the usages serverAuth and clientAuth", err, c.Service)
+
+	// Open also reads the key pair, whose error must not be attributed to -client-ca.
+	var clients *certs.Source
+	if isReadable {
+		clients, err = certs.Open(c.TLS, c.ClientCA)
+		p.AddIf(err != nil, "-client-ca: %w", err)
+	} else if c.ClientCA != "" {
+		_, err = os.Stat(c.ClientCA)
+		p.AddIf(err != nil, "-client-ca: %w", err)
 	}
-	clients, err := certs.Open(c.TLS, c.ClientCA)
-	if err != nil {
-		return portCredentials{}, fmt.Errorf("%w: -client-ca: %w", errInvalidConfig, err)
+	if len(p) > 0 {
+		return portCredentials{}, errors.Join(p...)
 	}
+
 	auth := tls.RequireAndVerifyClientCert
 	if c.AnonymousClients {
 		auth = tls.VerifyClientCertIfGiven
@@ -92,7 +105,16 @@ var principals sync.Map
 // Dial is like [client.Config.Dial], for nested calls. It also fails if the replica's certificate
 // would not give it the principal of its service. A new primary could then not retry the calls of
 // the previous one.
+//
+// A standalone replica finds its own service at Listen, and another one at Seeds.
 func (c Config) Dial(service string, opts ...client.Option) (*grpc.ClientConn, error) {
+	if c.isStandalone() && service == c.Service {
+		c.Seeds = c.withDefaults().Listen
+		if strings.HasSuffix(c.Seeds, ":0") {
+			return nil, errors.New("server: a standalone replica cannot dial itself at port 0; change -listen")
+		}
+	}
+
 	if c.TLS == "" || c.Service == "" {
 		return c.Config.Dial(service, opts...)
 	}

@@ -10,6 +10,9 @@
 // TLS, etcd or Kubernetes, shards, health checks, reflection, stock clients, Prometheus metrics,
 // structured logs, GOMEMLIMIT and a graceful stop. Package client connects to it.
 //
+// With only the flag -dev, it serves on loopback without any other process, and prints a call to
+// try. It is then not replicated.
+//
 // Outside development mode its replicas wait until understudyctl create has allowed the group's
 // creation, because a lost group looks like a new one. See docs/guides/server.md.
 //
@@ -22,12 +25,15 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
 	"os"
 	"os/signal"
 	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -38,6 +44,7 @@ import (
 	"google.golang.org/grpc/reflection"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/replica"
@@ -59,6 +66,9 @@ type options struct {
 
 	openArchive func(location string) (archive.Store, error)
 	archive     []archive.Option
+
+	banner   io.Writer         // receives the banner of a standalone replica
+	problems settings.Problems // found before run, which reports them with its own
 }
 
 // WithReplicaOptions adds options of package replica, such as keys and the service's version. They
@@ -102,7 +112,9 @@ Runs one replica of %s. A deployment needs:
   an address      -advertise
 
 Then run this once for each new group:  understudyctl create %[2]s
-For development, run this instead:      understudyctl dev -- go run .
+
+To develop with one process:            go run . -dev
+To develop with three replicas:         understudyctl dev -- go run .
 
 Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_ETCD_TLS.
 
@@ -114,7 +126,8 @@ Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_
 //
 // Main parses flag.CommandLine, so register can read the program's own flags. It makes
 // slog.Default write JSON to standard error, or text in development mode. Unless GOMEMLIMIT is set,
-// it keeps that limit at 90 % of the cgroup's.
+// it keeps that limit at 90 % of the cgroup's. A standalone replica (see [Config]) prints its
+// address and a call to try on standard output.
 func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
 	c := Config{Service: service}
 	level := slog.LevelInfo
@@ -125,13 +138,16 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 		fmt.Fprintf(flag.CommandLine.Output(), usage, filepath.Base(os.Args[0]), service)
 		flag.PrintDefaults()
 	}
+
 	err := errors.Join(settings.FromEnvironment(process), c.Parse(flag.CommandLine, os.Args[1:]))
-	if err == nil && flag.NArg() > 0 {
-		err = fmt.Errorf("server: unexpected argument %q", flag.Arg(0))
+	if flag.NArg() > 0 {
+		// The flags after the argument were not parsed, so further checks would miss them.
+		exitWithUsage(errors.Join(err, fmt.Errorf("server: unexpected argument %q", flag.Arg(0))))
 	}
-	if err != nil {
-		exitWithUsage(err)
-	}
+	opts = append(slices.Clip(opts), func(o *options) {
+		o.banner = os.Stdout
+		o.problems.AddIf(err != nil, "%w", err)
+	})
 
 	logOptions := &slog.HandlerOptions{Level: level}
 	var handler slog.Handler = slog.NewJSONHandler(os.Stderr, logOptions)
@@ -159,44 +175,54 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 }
 
 func exitWithUsage(err error) {
-	fmt.Fprintf(os.Stderr, "%v\nRun with -help for all settings.\n", err)
+	fmt.Fprintln(os.Stderr, err)
+
+	// The problems name flags, which the user may never have passed.
+	own := new(flag.FlagSet)
+	new(Config).declare(own)
+	if names := settings.SetVariables(own); len(names) > 0 {
+		fmt.Fprintf(os.Stderr, "These environment variables set flags: %s.\n", strings.Join(names, ", "))
+	}
+
+	fmt.Fprintln(os.Stderr, "Run with -help for all settings.")
 	os.Exit(2)
 }
 
 // Run runs one replica until ctx is done, and then stops it as replica.Replica.Stop does, within
 // c.StopTimeout. register must register the replicated services; the health and reflection services
-// are added. Unlike [Main], Run reads no flags and changes nothing in the process.
+// are added. Unlike [Main], Run reads no flags and changes nothing in the process, and a
+// standalone replica prints to standard error.
 //
-// Run returns nil after a graceful stop. If c is unsafe or contradictory, it fails before it opens
-// a port or a journal, and the error lists each problem with its remedy. It also returns the errors
-// of replica.New, Serve and Stop.
+// Run returns nil after a graceful stop. If c is unsafe or contradictory, or if replica.New would
+// reject kind or an option, it fails before it opens a port or a journal. The error then lists all
+// those problems. Run also returns the errors of replica.Replica.Serve and Stop.
 func Run(ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) error {
-	var o options
+	o := options{banner: os.Stderr}
 	for _, opt := range opts {
 		opt(&o)
 	}
-	if err := c.withDefaults().run(ctx, kind, register, o); err != nil {
+
+	c = c.withDefaults()
+	run := c.run
+	if c.isStandalone() {
+		run = c.runStandalone
+	}
+	if err := run(ctx, kind, register, o); err != nil {
 		return fmt.Errorf("server: %w", err)
 	}
 	return nil
 }
 
 func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.ServiceRegistrar), o options) error {
-	if err := c.check(); err != nil {
-		return err
+	// Every check runs, so that the user need not start the replica once for each mistake.
+	creds, credsErr := c.loadCredentials()
+	location, locationErr := settings.Common(c.Config).Locate(c.Service, o.kubernetes)
+	archiving, archiveErr := c.parseArchive(o)
+	replicaErr := c.checkReplica(kind, o, location, locationErr == nil)
+	if err := errors.Join(append(o.problems, c.check(), credsErr, locationErr, archiveErr, replicaErr)...); err != nil {
+		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
 	}
-	creds, err := c.loadCredentials()
-	if err != nil {
-		return err
-	}
-	location, err := settings.Common(c.Config).Locate(c.Service, o.kubernetes)
-	if err != nil {
-		return fmt.Errorf("%w: %w", errInvalidConfig, err)
-	}
-	archiving, err := c.parseArchive(o)
-	if err != nil {
-		return fmt.Errorf("%w: %w", errInvalidConfig, err)
-	}
+
 	m, err := newMonitor()
 	if err != nil {
 		return err
@@ -212,7 +238,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		o.replica...)
 	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, creds.acceptPeers),
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
-	opts = append(opts, c.replicaOptions(location, lis.clients.Addr())...)
+	opts = append(opts, c.replicaOptions(location, lis.clients.Addr().String())...)
 	if c.Journal != "" {
 		j, err := openJournal(c.Journal, archiving)
 		if err != nil {
@@ -251,8 +277,25 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	return c.serve(ctx, r, s, lis.clients)
 }
 
+// checkReplica returns the errors of replica.New. The real replica needs the ports and the journal,
+// which an invalid configuration must not open, so this creates one that never serves.
+func (c Config) checkReplica(kind replica.Kind, o options, location settings.Location, isLocated bool) error {
+	if !isLocated || location.Seeds != nil { // another check has reported the cause
+		location = settings.Location{Target: "/unknown", Store: memory.NewStore()}
+	}
+
+	const anyListener = "127.0.0.1:1"
+	ctx := context.Background()
+	opts := slices.Concat(o.replica, c.replicaOptions(location, anyListener))
+	r, err := replica.New(ctx, "etcd://"+location.Target, kind, opts...)
+	if err != nil {
+		return err
+	}
+	return r.Stop(ctx)
+}
+
 // replicaOptions translates the settings that need no cleanup. clients is the listener's address.
-func (c Config) replicaOptions(location settings.Location, clients net.Addr) (opts []replica.Option) {
+func (c Config) replicaOptions(location settings.Location, clients string) (opts []replica.Option) {
 	addIf := func(ok bool, option replica.Option) {
 		if ok {
 			opts = append(opts, option)
@@ -260,7 +303,7 @@ func (c Config) replicaOptions(location settings.Location, clients net.Addr) (op
 	}
 	advertise := c.Advertise
 	if advertise == settings.Host(advertise) {
-		_, port, _ := net.SplitHostPort(clients.String())
+		_, port, _ := net.SplitHostPort(clients)
 		advertise = net.JoinHostPort(advertise, port)
 	}
 	addIf(location.Store != nil, replica.WithStore(location.Store))
@@ -300,21 +343,20 @@ func (c Config) serve(ctx context.Context, r *replica.Replica, s *grpc.Server, l
 type listeners struct{ clients, peers, monitoring net.Listener }
 
 // listen opens the ports. The caller must close the result, even after an error.
-func (c Config) listen() (l listeners, err error) {
-	open := func(flag, addr string) (lis net.Listener) {
-		if err == nil {
-			if lis, err = net.Listen("tcp", addr); err != nil {
-				err = fmt.Errorf("%w; change %s", err, flag)
-			}
-		}
+func (c Config) listen() (l listeners, _ error) {
+	var p settings.Problems
+	open := func(flag, addr string) net.Listener {
+		lis, err := net.Listen("tcp", addr)
+		p.AddIf(err != nil, "%w; change %s", err, flag)
 		return lis
 	}
+
 	l.clients = open("-listen", c.Listen)
 	l.peers = open("-peers", c.Peers)
 	if c.Monitoring != off {
 		l.monitoring = open("-monitoring", c.Monitoring)
 	}
-	return l, err
+	return l, errors.Join(p...)
 }
 
 func (l listeners) close() {

@@ -306,6 +306,15 @@ func TestUnsafeConfigurationsAreRefused(t *testing.T) {
 		"-dev -kubernetes ns":                           "remove -dev",
 		"-dev -journal " + journal:                      "contradicts -journal",
 		"-dev -listen :7000":                            "use 127.0.0.1",
+		"-dev -peers :7000":                             "-peers is reachable",
+		"-dev -monitoring :7000":                        "-monitoring is reachable",
+		"-dev -advertise example.com":                   "-advertise is reachable",
+		"-dev -archive " + journal:                      "contradicts -archive",
+		"-dev -tls " + valid:                            "-tls suggests a deployment",
+		"-dev -etcd-prefix /p/":                         "no effect without -etcd",
+		"-dev -shard s1":                                "-shard needs a store",
+		production + "-seeds a:1":                       "-seeds replaces the store",
+		production + "-etcd= -seeds a:1":                "no store is configured",
 		"-dev -service a/b":                             "service name",
 	} {
 		c := server.Config{Service: "counter"}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/url"
 	"strings"
 	"time"
@@ -19,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/dynamicpb"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -34,12 +36,21 @@ client-streaming method it is a sequence of JSON values. --timeout also ends a s
 
 call is an ordinary client, so the service's own authentication applies: see --tls, --header and
 --principal. It fetches the method's descriptor with gRPC reflection, which server.Main provides.
-For a service without that it asks the peer port, which requires an operator certificate.`,
+For a service without that it asks the peer port, which requires an operator certificate.
+
+With --seeds, call asks those replicas instead of etcd, and requires reflection. Use it for a service
+that runs alone with -dev.`,
 		Example: `  understudyctl call bank Deposit '{"account": "alice", "amount": 5}'
+  understudyctl call --seeds 127.0.0.1:7381 greeter SayHello '{"name": "Ada"}'
   understudyctl call queue Watch '{"queue": "mail"}' --timeout 1h
   understudyctl call bank bank.v1.Bank/Total --group bank.s1 --header "authorization=Bearer $TOKEN"`,
 		Args: usage(cobra.RangeArgs(2, 3)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			hasStore := cmd.Flags().Changed("etcd") || flags.namespace != ""
+			if hasStore && len(flags.seeds) > 0 {
+				return usageError{errors.New("--seeds excludes --etcd and --kubernetes; also check their variables")}
+			}
+
 			input := io.Reader(strings.NewReader("{}"))
 			if len(args) == 3 && args[2] == "-" {
 				input = cmd.InOrStdin()
@@ -48,6 +59,9 @@ For a service without that it asks the peer port, which requires an operator cer
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				m, err := g.findMethod(ctx, args[1], parseHeaders(headers))
+				if errors.Is(err, errReadGroup) && !hasStore {
+					return fmt.Errorf("%w; for a service that runs alone with -dev, pass its address to --seeds", err)
+				}
 				if err != nil {
 					return err
 				}
@@ -58,10 +72,7 @@ For a service without that it asks the peer port, which requires an operator cer
 				if g.tls != nil && len(g.tls.Certificates) > 0 && !cmd.Flags().Changed("principal") {
 					principal = transport.CertificatePrincipal(g.tls.Certificates[0].Leaf)
 				}
-				declare := transport.WithPrincipal(func(context.Context) string { return principal })
-				conn, err := grpc.NewClient("replicated:///"+url.PathEscape(g.name), append(
-					transport.DialOptions(transport.WithStore(g.groups), declare),
-					grpc.WithTransportCredentials(g.clientCredentials()), g.dialOption())...)
+				conn, err := g.dialService(principal)
 				if err != nil {
 					return err
 				}
@@ -72,11 +83,35 @@ For a service without that it asks the peer port, which requires an operator cer
 			})
 		},
 	}
+	cmd.Flags().StringSliceVar(&flags.seeds, "seeds", nil,
+		"comma-separated `host:port` list of replicas' client ports, to use instead of etcd")
 	cmd.Flags().StringArrayVar(&headers, "header", nil, "metadata for the call, as `name=value`; repeatable")
 	cmd.Flags().StringVar(&principal, "principal", "",
 		"the `name` as which the service identifies the caller (default: derived from the certificate in --tls)")
 	cmd.Flags().StringVar(&shard, "group", "", "the `group` of a sharded service that runs a method without keys")
 	return cmd
+}
+
+// dialService returns a library client of the service, which declares principal.
+func (g *group) dialService(principal string) (*grpc.ClientConn, error) {
+	discovery := transport.WithStore(g.groups)
+	dialer := g.dialOption()
+	if len(g.seeds) > 0 {
+		discovery = transport.WithSeeds(g.seeds...)
+
+		// A seed on loopback may be a tunnel to a group whose replicas are on other hosts.
+		dialer = grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			r := election.Replica{Member: election.Member{Name: "the replica"}}
+			if err := g.checkPlaintext(r, addr); err != nil {
+				return nil, err
+			}
+			return g.dial(ctx, addr)
+		})
+	}
+
+	declare := transport.WithPrincipal(func(context.Context) string { return principal })
+	opts := append(transport.DialOptions(discovery, declare), grpc.WithTransportCredentials(g.clientCredentials()))
+	return grpc.NewClient("replicated:///"+url.PathEscape(g.name), append(opts, dialer)...)
 }
 
 // describeCallError formats the status of a call that ran with ctx. A subscription has no end of

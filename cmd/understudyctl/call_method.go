@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -17,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/dynamicpb"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/inspect"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -29,11 +31,15 @@ type remoteMethod struct {
 }
 
 // errNoReflection means that a client port did not describe its services.
-var errNoReflection = errors.New("the service offers no reflection")
+var errNoReflection = errors.New("cannot list the methods")
 
 // findMethod asks the primaries of a service for a method's descriptor until one responds. It
 // prefers gRPC reflection, with the given headers, because the peer port admits only operators.
 func (g *group) findMethod(ctx context.Context, name string, headers metadata.MD) (m *remoteMethod, _ error) {
+	if len(g.seeds) > 0 {
+		return g.findMethodAtSeeds(ctx, name, headers)
+	}
+
 	s := &liveSource{group: g}
 	attempt := 0
 	defer s.close()
@@ -43,7 +49,11 @@ func (g *group) findMethod(ctx context.Context, name string, headers metadata.MD
 			req.Group = groups[attempt%len(groups)]
 		}
 		attempt++
-		m, err = s.reflectMethod(ctx, req, headers)
+		primary, err := s.locate(ctx, req.Group)
+		if err != nil {
+			return err
+		}
+		m, err = g.reflectMethod(ctx, primary, name, headers)
 		if !errors.Is(err, errNoReflection) {
 			return err
 		}
@@ -61,6 +71,23 @@ func (g *group) findMethod(ctx context.Context, name string, headers metadata.MD
 	return m, err
 }
 
+// findMethodAtSeeds asks each seed in turn. It cannot use the peer port, which seeds do not reveal.
+func (g *group) findMethodAtSeeds(ctx context.Context, name string, headers metadata.MD) (*remoteMethod, error) {
+	var errs []error
+	for _, addr := range g.seeds {
+		// A frozen seed must leave time for the others.
+		attempt, cancel := context.WithTimeout(ctx, g.timeout/time.Duration(len(g.seeds)))
+		seed := election.Replica{Member: election.Member{Name: "the seed"}, Addr: addr}
+		m, err := g.reflectMethod(attempt, seed, name, headers)
+		cancel()
+		if !errors.Is(err, errNoReflection) {
+			return m, err
+		}
+		errs = append(errs, err)
+	}
+	return nil, errors.Join(errs...)
+}
+
 func newRemoteMethod(fullName string, set *descriptorpb.FileDescriptorSet) (*remoteMethod, error) {
 	files, err := protodesc.FileOptions{AllowUnresolvable: true}.NewFiles(set)
 	if err != nil {
@@ -74,15 +101,10 @@ func newRemoteMethod(fullName string, set *descriptorpb.FileDescriptorSet) (*rem
 	return &remoteMethod{fullName, desc, dynamicpb.NewTypes(files)}, nil
 }
 
-// reflectMethod looks up the method of req at the client port of its group's primary.
-func (s *liveSource) reflectMethod(
-	ctx context.Context, req *pb.InspectRequest, headers metadata.MD,
+// reflectMethod looks up a method at the client port of r.
+func (g *group) reflectMethod(
+	ctx context.Context, r election.Replica, name string, headers metadata.MD,
 ) (*remoteMethod, error) {
-	g := s.group
-	r, err := s.locate(ctx, req.Group)
-	if err != nil {
-		return nil, err
-	}
 	if err := g.checkPlaintext(r, r.Addr); err != nil {
 		return nil, err
 	}
@@ -97,9 +119,9 @@ func (s *liveSource) reflectMethod(
 		if mismatch := g.checkTLSMismatch(ctx, r, r.Addr, err); mismatch != nil {
 			return nil, mismatch
 		}
-		return nil, errNoReflection
+		return nil, fmt.Errorf("%w at %s: %s", errNoReflection, r.Addr, oneLine(status.Convert(err).Message()))
 	}
-	fullName, err := inspect.MatchMethod(methods, req.Method)
+	fullName, err := inspect.MatchMethod(methods, name)
 	if err != nil {
 		return nil, errors.New(status.Convert(err).Message())
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -28,8 +29,9 @@ import (
 type globalFlags struct {
 	etcd               []string // host:port
 	prefix             string
-	namespace          string // selects the Kubernetes API instead of etcd
-	direct             bool   // disables port-forwards
+	seeds              []string // replace the store; only call has this flag
+	namespace          string   // selects the Kubernetes API instead of etcd
+	direct             bool     // disables port-forwards
 	etcdTLSDir         string
 	user, passwordFile string
 	tlsDir             string
@@ -39,7 +41,7 @@ type globalFlags struct {
 
 // sharedFlags are the flags that package server has too. They have the same environment variables.
 var sharedFlags = []string{
-	"etcd", "etcd-prefix", "etcd-tls", "etcd-user", "etcd-password-file", "kubernetes", "tls", "insecure",
+	"etcd", "etcd-prefix", "etcd-tls", "etcd-user", "etcd-password-file", "kubernetes", "seeds", "tls", "insecure",
 }
 
 func (flags *globalFlags) register(f *pflag.FlagSet) {
@@ -62,7 +64,7 @@ func (flags *globalFlags) register(f *pflag.FlagSet) {
 // cluster holds the connection to the store and the credentials for the replicas.
 type cluster struct {
 	*globalFlags
-	groups    election.Store
+	groups    election.Store // nil with seeds
 	close     func()         // closes the connection to the store
 	tls       *tls.Config    // nil if no certificates were given
 	forwarder *portForwarder // nil if replicas are dialed directly
@@ -89,7 +91,11 @@ func (flags *globalFlags) open(name string) (*group, error) {
 
 // group returns a client for the named group, which shares c's connection.
 func (c cluster) group(name string) *group {
-	return &group{cluster: c, name: name, store: c.groups.Open(name, election.Config{})}
+	g := &group{cluster: c, name: name}
+	if c.groups != nil {
+		g.store = c.groups.Open(name, election.Config{})
+	}
+	return g
 }
 
 // connect returns a client for all groups. The caller must close it.
@@ -99,6 +105,11 @@ func (flags *globalFlags) connect() (*cluster, error) {
 		return nil, usageError{fmt.Errorf("--tls: %w", err)}
 	}
 	c := &cluster{globalFlags: flags, tls: config}
+	if len(flags.seeds) > 0 {
+		c.close = func() {}
+		return c, nil
+	}
+
 	connect := c.connectEtcd
 	if flags.namespace != "" {
 		connect = c.connectKubernetes
@@ -140,6 +151,9 @@ func (c *cluster) connectEtcd() (err error) {
 	return nil
 }
 
+// errReadGroup means that the store did not return a group's record.
+var errReadGroup = errors.New("read group")
+
 // read returns the group's record. It fails if the group does not exist.
 func (g *group) read(ctx context.Context) (election.State, error) {
 	// Diagnose the connection concurrently with the read, so that both finish within --timeout.
@@ -157,7 +171,7 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 		if why := <-problem; why != nil {
 			err = why
 		}
-		return view, fmt.Errorf("read group: %w", err)
+		return view, fmt.Errorf("%w: %w", errReadGroup, err)
 	}
 	switch {
 	case view.MayCreate:

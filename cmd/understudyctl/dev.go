@@ -27,7 +27,8 @@ It also runs COMMAND three times, as the replicas a, b and c. COMMAND must call 
 dev configures through the environment. dev prints each replica's role and process ID, and restarts
 a replica that exits.
 
-Without COMMAND, start replicas yourself: with the flag -dev, or with replica.WithDevelopment.`,
+Without COMMAND, start replicas yourself: with the flags -dev and -etcd, or with
+replica.WithDevelopment. For one process without replication, go run . -dev needs no etcd.`,
 		Example: `  understudyctl dev -- go run .`,
 		Args:    cobra.ArbitraryArgs,
 		RunE: func(cmd *cobra.Command, command []string) error {

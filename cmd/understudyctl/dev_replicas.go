@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync"
 	"time"
@@ -46,6 +47,9 @@ func (s *supervisor) run(ctx context.Context, etcd, prefix string, firstPort int
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
+
+	s.printf(s.out, "%s\n", describeStart(s.command))
+
 	// One at a time, so that go run compiles once, and an error is printed once.
 	for _, r := range replicas {
 		started := make(chan error, 1)
@@ -60,6 +64,16 @@ func (s *supervisor) run(ctx context.Context, etcd, prefix string, firstPort int
 	s.printf(s.out, "Go clients need: UNDERSTUDY_DEV=true UNDERSTUDY_ETCD=%s\n", etcd)
 	<-ctx.Done()
 	return nil
+}
+
+// describeStart explains the wait for the first replica. go run is silent while it compiles, which
+// would look like a hang.
+func describeStart(command []string) string {
+	line := strings.Join(command, " ")
+	if filepath.Base(command[0]) == "go" {
+		return "compiling: " + line + " (the first build can take minutes)"
+	}
+	return "starting: " + line
 }
 
 // planReplicas assigns the names and ports.
@@ -82,6 +96,7 @@ func planReplicas(etcd, prefix string, firstPort int) (replicas []devReplica, _ 
 			"UNDERSTUDY_DEV=true", "UNDERSTUDY_ETCD=" + etcd, "UNDERSTUDY_ETCD_PREFIX=" + prefix,
 			"UNDERSTUDY_NAME=" + name, "UNDERSTUDY_LISTEN=" + addrs[0], "UNDERSTUDY_PEERS=" + addrs[1],
 			"UNDERSTUDY_MONITORING=" + addrs[2],
+			"UNDERSTUDY_SEEDS=", // the shell may still have it for the clients of go run . -dev
 			"UNDERSTUDY_LOG_LEVEL=" + cmp.Or(os.Getenv("UNDERSTUDY_LOG_LEVEL"), "warn"),
 		}})
 	}

@@ -15,10 +15,9 @@ import (
 	"github.com/understudy-rpc/understudy/cmd/understudyctl/internal/scaffold"
 )
 
-const nextSteps = `wrote the service %s; to run it and call it:
+const nextSteps = `wrote the service %s; to run it:
   cd %s
-  understudyctl dev -- go run .
-  understudyctl call %[1]s SayHello '{"name": "Ada"}'
+  go run . -dev
 `
 
 func newInit() *cobra.Command {

@@ -108,9 +108,8 @@ type logRun struct {
 	out, errOut  io.Writer
 
 	counts       map[logMatch]int
-	isIncomplete bool   // an object was damaged or missing
-	heading      string // the timeline of the last row of the table
-	widths       [5]int // the widest value so far in each column but the last
+	isIncomplete bool // an object was damaged or missing
+	table        logTable
 }
 
 var errLogIncomplete = errors.New("the list is incomplete, because the archive has damaged or missing objects")
@@ -123,7 +122,8 @@ func (l *logRun) run(ctx context.Context, r *archive.Reader, group string) error
 
 	l.counts = map[logMatch]int{}
 	for i, t := range timelines {
-		if err := l.listTimeline(ctx, r, t); err != nil {
+		l.table = logTable{timeline: t.Name}
+		if err := errors.Join(l.listTimeline(ctx, r, t), l.table.flush(l.out)); err != nil {
 			return err
 		}
 		if l.overlapsGap(t, timelines[i+1:]) {
@@ -186,6 +186,11 @@ func (l *logRun) reportDamage(err error) error {
 	if !isDamage(err) {
 		return err
 	}
+
+	// The message belongs between the rows before the damage and those after it.
+	if err := l.table.flush(l.out); err != nil {
+		return err
+	}
 	l.isIncomplete = true
 	fmt.Fprintln(l.errOut, oneLine(err.Error()))
 	return nil
@@ -215,29 +220,71 @@ func (l *logRun) print(e *logEntry) error {
 		return printJSON(l.out, e)
 	}
 
-	// The log may not fit in memory, so a column widens when a row needs it.
-	heading := []string{"ENTRY", "TIME", "METHOD", "KEYS", "PRINCIPAL", "REQUEST"}
-	cells := e.cells()
-	for i := range l.widths {
-		const maxWidth = 40 // one call with many keys must not widen all later rows
-		l.widths[i] = max(l.widths[i], len(heading[i]), min(len(cells[i]), maxWidth))
+	return l.table.add(l.out, e.cells())
+}
+
+const (
+	logPageBytes      = 256 << 10
+	maxLogColumnWidth = 40 // one call with many keys must not widen all rows
+)
+
+// logTable aligns the rows of one timeline. The log may not fit in memory, so it prints a page of
+// rows at a time, and repeats the heading if a page needs wider columns.
+type logTable struct {
+	timeline string
+	rows     [][]string // not printed yet
+	bytes    int        // in rows
+	widths   [5]int     // of each column but the last; zero before the first page
+}
+
+func (t *logTable) add(w io.Writer, cells []string) error {
+	t.rows = append(t.rows, cells)
+	for _, cell := range cells {
+		t.bytes += len(cell)
 	}
 
-	text := l.formatRow(cells)
-	if l.heading != e.Timeline {
-		l.heading = e.Timeline
-		text = "timeline " + e.Timeline + "\n" + l.formatRow(heading) + text
+	if t.bytes < logPageBytes {
+		return nil
 	}
-	_, err := io.WriteString(l.out, text)
+	return t.flush(w)
+}
+
+func (t *logTable) flush(w io.Writer) error {
+	if len(t.rows) == 0 {
+		return nil
+	}
+
+	heading := []string{"ENTRY", "TIME", "METHOD", "KEYS", "PRINCIPAL", "REQUEST"}
+	previous := t.widths
+	for _, cells := range t.rows {
+		for i := range t.widths {
+			t.widths[i] = max(t.widths[i], len(heading[i]), min(len(cells[i]), maxLogColumnWidth))
+		}
+	}
+
+	var page strings.Builder
+	if isFirstPage := previous[0] == 0; isFirstPage {
+		fmt.Fprintln(&page, "timeline", t.timeline)
+	}
+	if t.widths != previous {
+		page.WriteString(t.formatRow(heading))
+	}
+	for _, cells := range t.rows {
+		page.WriteString(t.formatRow(cells))
+	}
+
+	t.rows = nil
+	t.bytes = 0
+	_, err := io.WriteString(w, page.String())
 	return err
 }
 
-func (l *logRun) formatRow(cells []string) string {
+func (t *logTable) formatRow(cells []string) string {
 	var b strings.Builder
-	for i, width := range l.widths {
+	for i, width := range t.widths {
 		fmt.Fprintf(&b, "%-*s  ", width, cells[i])
 	}
-	b.WriteString(cells[len(l.widths)])
+	b.WriteString(cells[len(t.widths)])
 	return oneLine(b.String()) + "\n" // callers choose the keys and the requests
 }
 

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+	"unicode/utf8"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/prototext"
@@ -147,4 +148,31 @@ func TestProgressIsPrintedOncePerInterval(t *testing.T) {
 			t.Errorf("got %q, want %q", out.String(), want)
 		}
 	})
+}
+
+func TestLogAlignsEveryRowWithItsHeading(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	var table logTable
+	request := "{" + strings.Repeat("x", logPageBytes/4)
+	for i := range 10 {
+		must(t, table.add(&out, []string{"1", "now", strings.Repeat("m", 3*i), "ä", "-", request}))
+	}
+	must(t, table.flush(&out))
+
+	column := 0
+	rows := 0
+	for line := range strings.Lines(out.String()) {
+		if i := strings.Index(line, "REQUEST"); i >= 0 {
+			column = i
+		} else if before, _, ok := strings.Cut(line, "{"); ok {
+			rows++
+			if utf8.RuneCountInString(before) != column {
+				t.Errorf("the request after %q is not in column %d", before, column)
+			}
+		}
+	}
+	if headings := strings.Count(out.String(), "REQUEST"); rows != 10 || headings != 3 {
+		t.Errorf("got %d rows and %d headings, want 10 and 3", rows, headings)
+	}
 }

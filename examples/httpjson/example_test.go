@@ -17,7 +17,7 @@ func Example() {
 	ctx, stop := context.WithCancel(context.Background())
 	lis := mustListen("127.0.0.1:0")
 	served := make(chan error)
-	c := server.Config{Config: client.Config{Dev: true}, Service: "httpjson"}
+	c := server.Config{Config: client.Config{Dev: true}, Service: "httpjson", Listen: "127.0.0.1:0"}
 	go func() { served <- serve(ctx, c, lis) }()
 
 	url := "http://" + lis.Addr().String() + "/helloworld.Greeter/SayHello"

@@ -23,7 +23,6 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
@@ -70,9 +69,6 @@ func mustListen(addr string) net.Listener {
 
 // serve runs one replica until ctx is done or a server fails.
 func serve(ctx context.Context, c server.Config, httpLis net.Listener) error {
-	if c.Dev && c.Etcd == "" {
-		c.Store = memory.NewStore()
-	}
 	running, stopReplica := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer stopReplica(nil)
 	err := server.Run(running, c, replica.Tables(counts), func(s grpc.ServiceRegistrar) {

@@ -24,16 +24,19 @@ import (
 // Config specifies how a client or a replica reaches the store and the replicas. Each comment
 // starts with the field's flag. The flag -etcd-tls has the variable UNDERSTUDY_ETCD_TLS, and so on.
 //
-// Unless Dev is set, a Config needs exactly one store, and either TLS or Insecure.
+// A client needs either one store or Seeds, and either TLS or Insecure. With Dev it needs neither,
+// and by default uses the etcd of understudyctl dev, at 127.0.0.1:2379. For a service that runs
+// alone with -dev, set Dev and Seeds.
 type Config struct {
-	Dev              bool           // -dev: plaintext and a local etcd; see replica.WithDevelopment
-	Etcd             string         // -etcd: host:port[,host:port]; with Dev, 127.0.0.1:2379 by default
+	Dev              bool           // -dev: plaintext on loopback; see replica.WithDevelopment
+	Etcd             string         // -etcd: host:port[,host:port]
 	EtcdPrefix       string         // -etcd-prefix: of the keys; /understudy/ by default
 	EtcdTLS          string         // -etcd-tls: a directory like TLS, for etcd
 	EtcdUser         string         // -etcd-user
 	EtcdPasswordFile string         // -etcd-password-file: read once
 	EtcdInsecure     bool           // -etcd-insecure: allows plaintext to an etcd on another host
 	Kubernetes       string         // -kubernetes: a namespace, whose API replaces etcd; see WithKubernetes
+	Seeds            string         // -seeds: host:port[,host:port] of replicas; see transport.WithSeeds
 	Store            election.Store // no flag: any other store, such as election/memory in tests
 	// -tls: a directory with ca.crt, tls.crt and tls.key, which are read again for each connection.
 	// A client needs no key pair if the replicas accept anonymous clients.
@@ -82,7 +85,7 @@ func Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 	}
 	conn, err := Config(c).Dial(service, opts...)
 	if err != nil {
-		return nil, fmt.Errorf("%w\n(set each in the environment: -etcd is %s; with understudyctl dev, set %s=true)",
+		return nil, fmt.Errorf("%w\n(set each in the environment: -etcd is %s; for development, set %s=true)",
 			err, settings.Variable("etcd"), settings.Variable("dev"))
 	}
 	return conn, nil
@@ -97,31 +100,44 @@ func Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 // default of package server. If the service derives principals otherwise, pass
 // transport.WithPrincipal to [WithTransportOptions].
 func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
-	if err := errors.Join(settings.Common(c).Check()...); err != nil {
-		return nil, fmt.Errorf("client: invalid configuration:\n%w", err)
-	}
 	var o options
 	for _, opt := range opts {
 		opt(&o)
 	}
-	location, err := settings.Common(c).Locate(service, o.kubernetes)
-	if err != nil {
-		return nil, fmt.Errorf("client: %w", err)
-	}
-	creds := insecure.NewCredentials()
+
+	common := settings.Common(c)
+	p := common.Check()
+	p.AddIf(!c.Dev && !common.HasStore() && c.Seeds == "", "no store is configured; set -etcd, -kubernetes or -seeds")
+
+	location, err := common.Locate(service, o.kubernetes)
+	p.AddIf(err != nil, "%w", err)
+
+	var source *certs.Source
 	if c.TLS != "" {
-		source, err := certs.Open(c.TLS, "")
-		if err != nil {
-			return nil, fmt.Errorf("client: -tls: %w", err)
-		}
+		source, err = certs.Open(c.TLS, "")
+		p.AddIf(err != nil, "-tls: %w", err)
+	}
+	if len(p) > 0 {
+		return nil, fmt.Errorf("client: invalid configuration:\n%w", errors.Join(p...))
+	}
+
+	creds := insecure.NewCredentials()
+	if source != nil {
 		identity := source.NewIdentity()
 		creds = identity.Credentials(service)
 		o.transport = slices.Insert(o.transport, 0, transport.WithPrincipal(identity.Principal)) // opts may replace it
 	}
-	store := transport.WithEtcd(location.TLS, location.User, location.Password)
-	if location.Store != nil {
+
+	var store transport.Option
+	switch {
+	case location.Seeds != nil:
+		store = transport.WithSeeds(location.Seeds...)
+	case location.Store != nil:
 		store = transport.WithStore(location.Store)
+	default:
+		store = transport.WithEtcd(location.TLS, location.User, location.Password)
 	}
+
 	o.grpc = append(o.grpc, transport.DialOptions(append(o.transport, store)...)...)
 	return grpc.NewClient("replicated://"+location.Target, append(o.grpc, grpc.WithTransportCredentials(creds))...)
 }

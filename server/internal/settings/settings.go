@@ -34,6 +34,16 @@ func FromEnvironment(flags *flag.FlagSet) (errs error) {
 	return errs
 }
 
+// SetVariables returns the names of the environment variables that FromEnvironment would use.
+func SetVariables(flags *flag.FlagSet) (names []string) {
+	flags.VisitAll(func(f *flag.Flag) {
+		if name := Variable(f.Name); os.Getenv(name) != "" {
+			names = append(names, name)
+		}
+	})
+	return names
+}
+
 // Common has the fields of client.Config, which documents them.
 type Common struct {
 	Dev              bool
@@ -44,6 +54,7 @@ type Common struct {
 	EtcdPasswordFile string
 	EtcdInsecure     bool
 	Kubernetes       string
+	Seeds            string
 	Store            election.Store
 	TLS              string
 	Insecure         bool
@@ -52,8 +63,8 @@ type Common struct {
 // Declare declares the flags of c, with its current values as their defaults.
 func (c *Common) Declare(f *flag.FlagSet) {
 	f.BoolVar(&c.Dev, "dev", c.Dev,
-		"development mode: plaintext on loopback, and the state is discarded when all replicas stop")
-	f.StringVar(&c.Etcd, "etcd", c.Etcd, "comma-separated `host:port` list of etcd (with -dev: "+devEtcd+")")
+		"development mode: plaintext on loopback, and no state is saved; without -etcd, one process serves alone")
+	f.StringVar(&c.Etcd, "etcd", c.Etcd, "comma-separated `host:port` list of etcd")
 	f.StringVar(&c.EtcdPrefix, "etcd-prefix", c.EtcdPrefix, "`prefix` of the keys in etcd (default /understudy/)")
 	f.StringVar(&c.EtcdTLS, "etcd-tls", c.EtcdTLS,
 		"`directory` with ca.crt for etcd, and optionally tls.crt and tls.key")
@@ -61,11 +72,14 @@ func (c *Common) Declare(f *flag.FlagSet) {
 	f.StringVar(&c.EtcdPasswordFile, "etcd-password-file", c.EtcdPasswordFile, "`file` with the etcd user's password")
 	f.BoolVar(&c.EtcdInsecure, "etcd-insecure", c.EtcdInsecure, "allow plaintext to an etcd on another host")
 	f.StringVar(&c.Kubernetes, "kubernetes", c.Kubernetes, "use the Kubernetes API in this `namespace` instead of etcd")
+	f.StringVar(&c.Seeds, "seeds", c.Seeds,
+		"comma-separated `host:port` list of replicas, through which a client finds a service without a store")
 	f.StringVar(&c.TLS, "tls", c.TLS, "`directory` with ca.crt, tls.crt and tls.key, which may be replaced at any time")
 	f.BoolVar(&c.Insecure, "insecure", c.Insecure,
 		"use plaintext instead of -tls; anyone who can connect can read and change the state")
 }
 
+// devEtcd is the etcd of understudyctl dev, which a client uses if only Dev is set.
 const devEtcd = "127.0.0.1:2379"
 
 // Problems collects the reasons to refuse a configuration.
@@ -78,29 +92,61 @@ func (p *Problems) AddIf(found bool, format string, args ...any) {
 	}
 }
 
-// Check returns what is unsafe or contradictory about c.
+// HasStore reports whether c names a store.
+func (c Common) HasStore() bool { return c.Etcd != "" || c.Kubernetes != "" || c.Store != nil }
+
+// Check returns what is unsafe or contradictory about c. It does not require a store, because
+// replicas and clients have different alternatives to one.
 func (c Common) Check() (p Problems) {
-	usesEtcd := c.Etcd != "" || c.Dev && c.Store == nil
-	p.AddIf(!usesEtcd && c.Kubernetes == "" && c.Store == nil,
-		"no store is configured; set -etcd or -kubernetes, or develop with understudyctl dev -- go run .")
-	p.AddIf(c.Etcd != "" && c.Kubernetes != "" || c.Store != nil && c.Etcd+c.Kubernetes != "",
-		"several stores are configured; set only one of -etcd, -kubernetes and Config.Store")
-	p.AddIf(!usesEtcd && (c.EtcdPrefix+c.EtcdTLS+c.EtcdUser+c.EtcdPasswordFile != "" || c.EtcdInsecure),
+	stores := 0
+	for _, isSet := range []bool{c.Etcd != "", c.Kubernetes != "", c.Store != nil} {
+		if isSet {
+			stores++
+		}
+	}
+	p.AddIf(stores > 1, "several stores are configured; set only one of -etcd, -kubernetes and Config.Store")
+	p.AddIf(stores > 0 && c.Seeds != "", "-seeds replaces the store, but one is configured; remove either")
+
+	usesDevEtcd := c.Dev && stores == 0 && c.Seeds == ""
+	p.AddIf(c.Etcd == "" && !usesDevEtcd && c.hasEtcdSettings(),
 		"the -etcd-* settings have no effect without -etcd; set it, or remove them")
 	p.AddIf((c.EtcdUser == "") != (c.EtcdPasswordFile == ""),
 		"only one of -etcd-user and -etcd-password-file is set; set both or neither")
 	p.AddIf(c.EtcdTLS != "" && c.EtcdInsecure, "-etcd-insecure contradicts -etcd-tls; remove it")
 	p.AddIf(c.TLS != "" && c.Insecure, "-insecure contradicts -tls; remove it")
+
+	for _, seed := range c.seeds() {
+		host, port, err := net.SplitHostPort(seed)
+		isValid := err == nil && port != ""
+		p.AddIf(!isValid, "-seeds has %q, which is not host:port", seed)
+		p.AddIf(isValid && c.Dev && !IsLoopback(host),
+			"-dev has no TLS, but -seeds has %s, which is not a loopback address; remove -dev", seed)
+	}
+
 	if c.Dev {
-		p.AddIf(c.HasRemoteEtcd() || c.Kubernetes != "" || c.TLS != "",
-			"-dev is for one machine, but -etcd, -kubernetes or -tls suggests a deployment; remove -dev")
+		const deployment = "-dev is for one machine, but %s suggests a deployment; remove it, or remove -dev"
+		p.AddIf(c.HasRemoteEtcd(), deployment, "-etcd")
+		p.AddIf(c.Kubernetes != "", deployment, "-kubernetes")
+		p.AddIf(c.TLS != "", deployment, "-tls")
 		return p
 	}
+
 	p.AddIf(c.HasRemoteEtcd() && c.EtcdTLS == "" && !c.EtcdInsecure,
 		"the connection to etcd has no TLS; set -etcd-tls, or -etcd-insecure if the network is trusted")
 	p.AddIf(c.TLS == "" && !c.Insecure,
 		"no certificates are configured; set -tls, or -insecure if the network is trusted")
 	return p
+}
+
+func (c Common) hasEtcdSettings() bool {
+	return c.EtcdPrefix+c.EtcdTLS+c.EtcdUser+c.EtcdPasswordFile != "" || c.EtcdInsecure
+}
+
+func (c Common) seeds() []string {
+	if c.Seeds == "" {
+		return nil
+	}
+	return strings.Split(strings.ReplaceAll(c.Seeds, " ", ""), ",")
 }
 
 // HasRemoteEtcd reports whether an endpoint of etcd is not a loopback address.
@@ -130,6 +176,8 @@ func IsLoopback(host string) bool { return host == "localhost" || net.ParseIP(ho
 type Location struct {
 	// Target is the part of the service's target that follows "scheme://".
 	Target string
+	// Seeds, if there are any, replace the store for a client.
+	Seeds []string
 	// Store is nil for etcd, to which the library connects with the fields below.
 	Store          election.Store
 	TLS            *tls.Config
@@ -147,40 +195,45 @@ func NewConnector[S election.Store](connect func(namespace string) (S, error)) C
 var errNoKubernetes = errors.New("-kubernetes is set, but this program does not include the Kubernetes store; " +
 	"pass the option WithKubernetes(kubernetes.Connect), from package election/kubernetes")
 
-// Locate loads the credentials for the store. It sends nothing. kubernetes is nil if the program
-// does not include that store.
-func (c Common) Locate(service string, kubernetes Connector) (l Location, err error) {
-	if err := election.ValidName(service); err != nil {
-		return l, fmt.Errorf("service name: %w", err)
-	}
-	l = Location{Target: "/" + service, Store: c.Store, User: c.EtcdUser}
-	if c.Kubernetes != "" {
-		if kubernetes == nil {
-			return l, errNoKubernetes
-		}
+// Locate loads the credentials for the store, and reports all that are unusable. It sends nothing.
+// kubernetes is nil if the program does not include that store.
+func (c Common) Locate(service string, kubernetes Connector) (Location, error) {
+	var p Problems
+	err := election.ValidName(service)
+	p.AddIf(err != nil, "service name: %w", err)
+
+	l := Location{Target: "/" + service, Seeds: c.seeds(), Store: c.Store, User: c.EtcdUser}
+	switch {
+	case c.Kubernetes != "" && kubernetes == nil:
+		p = append(p, errNoKubernetes)
+	case c.Kubernetes != "":
 		l.Store, err = kubernetes(c.Kubernetes)
-		return l, err
+		p.AddIf(err != nil, "-kubernetes: %w", err)
+	case l.Store == nil && l.Seeds == nil:
+		p = append(p, c.locateEtcd(&l)...)
 	}
-	if l.Store != nil {
-		return l, err
-	}
+	return l, errors.Join(p...)
+}
+
+// locateEtcd adds the endpoints and the credentials of etcd to l.
+func (c Common) locateEtcd(l *Location) (p Problems) {
 	l.Target = cmp.Or(c.Etcd, devEtcd) + l.Target
 	if c.EtcdPrefix != "" {
 		l.Target += "?prefix=" + c.EtcdPrefix
 	}
+
 	if c.EtcdTLS != "" {
 		source, err := certs.Open(c.EtcdTLS, "")
-		if err != nil {
-			return l, fmt.Errorf("-etcd-tls: %w", err)
+		p.AddIf(err != nil, "-etcd-tls: %w", err)
+		if err == nil {
+			l.TLS = source.ClientConfig(c.etcdHosts())
 		}
-		l.TLS = source.ClientConfig(c.etcdHosts())
 	}
+
 	if c.EtcdPasswordFile != "" {
 		password, err := os.ReadFile(c.EtcdPasswordFile)
-		if err != nil {
-			return l, fmt.Errorf("-etcd-password-file: %w", err)
-		}
+		p.AddIf(err != nil, "-etcd-password-file: %w", err)
 		l.Password = strings.TrimRight(string(password), "\r\n")
 	}
-	return l, nil
+	return p
 }

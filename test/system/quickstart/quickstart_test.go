@@ -31,7 +31,7 @@ var full = flag.Bool("full", false, "also follow the tutorial, and execute the s
 var codeBlock = regexp.MustCompile("(?s)(?:(?:Write|Edit) `([^`]+)`(?: again)?:\n\n)?```(\\w*)\n(.*?)```")
 
 // processID matches a process ID in the page or in the output.
-var processID = regexp.MustCompile(`(process|kill -9) (\d+)`)
+var processID = regexp.MustCompile(`(process|kill -9|kill) (\d+)`)
 
 func TestQuickstart(t *testing.T) {
 	r := newReader(t)
@@ -80,8 +80,9 @@ func readBlocks(t *testing.T, page string) (blocks []block) {
 // A reader follows a page in one shell. It substitutes free ports and the actual process IDs.
 type reader struct {
 	*shell
-	etcd string
-	pids map[string]string // by the ID in the page
+	etcd       string
+	standalone string            // the address of go run . -dev
+	pids       map[string]string // by the ID in the page
 }
 
 // newReader installs understudyctl with the first block of the quickstart, which runs in the
@@ -91,12 +92,14 @@ func newReader(t *testing.T) *reader {
 	check(t, err)
 	etcd, err := process.FreeAddr()
 	check(t, err)
+	standalone, err := process.FreeAddr()
+	check(t, err)
 	bin := t.TempDir()
 	sh := startShell(t, t.TempDir(), "CHECKOUT="+checkout, "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"),
-		"TMPDIR="+t.TempDir(), "UNDERSTUDY_ETCD="+etcd, "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
+		"TMPDIR="+t.TempDir(), "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
 		"UNDERSTUDYCTL_TIMEOUT=1m")
 	sh.run(`(cd "$CHECKOUT"` + "\n" + readBlocks(t, "quickstart.md")[0].content + ")\n")
-	return &reader{shell: sh, etcd: etcd, pids: map[string]string{}}
+	return &reader{shell: sh, etcd: etcd, standalone: standalone, pids: map[string]string{}}
 }
 
 // follow writes or edits each named file, runs each sh block, and waits for the lines of each text
@@ -110,7 +113,7 @@ func (r *reader) follow(blocks []block) {
 		case b.file != "":
 			check(r.t, os.WriteFile(r.path(b.file), []byte(b.content), 0o600))
 		case b.language == "sh":
-			commands := strings.ReplaceAll(b.content, "127.0.0.1:2379", r.etcd)
+			commands := r.useFreePorts(b.content)
 			if id := processID.FindStringSubmatch(commands); id != nil {
 				commands = strings.Replace(commands, id[2], r.pids[id[2]], 1)
 			}
@@ -137,6 +140,17 @@ func (r *reader) follow(blocks []block) {
 			return nil
 		}))
 	}
+}
+
+// useFreePorts replaces the default addresses in commands. It names etcd only once that runs,
+// because the variable would make go run . -dev join a group.
+func (r *reader) useFreePorts(commands string) string {
+	return strings.NewReplacer(
+		"127.0.0.1:2379", r.etcd,
+		"127.0.0.1:7381", r.standalone,
+		"go run . -dev", "go run . -dev -listen "+r.standalone,
+		"understudyctl dev", "export UNDERSTUDY_ETCD="+r.etcd+"\nunderstudyctl dev",
+	).Replace(commands)
 }
 
 func (r *reader) expectLines(lines string) {

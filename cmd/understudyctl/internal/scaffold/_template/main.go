@@ -1,4 +1,4 @@
-// This program runs one replica of the service. Run it with -help for its settings.
+// This program runs one replica of the service. Try it with -dev; -help lists its settings.
 package main
 
 //go:generate go run github.com/bufbuild/buf/cmd/buf@v1.75.0 generate

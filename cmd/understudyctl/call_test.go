@@ -1,0 +1,42 @@
+package main
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/reflection"
+
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+func TestCallWithSeedsNeedsNoStore(t *testing.T) {
+	t.Parallel()
+	r, err := replica.New(t.Context(), "shop", replica.Tables(items), replica.WithStore(memory.NewStore()),
+		replica.WithName("r"), replica.WithLogger(slog.New(slog.DiscardHandler)))
+	must(t, err)
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	r.Registrar(s).RegisterService(&shopDesc, struct{}{})
+	reflection.Register(s)
+
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	go func() { _ = r.Serve(context.Background(), s, lis) }()
+	t.Cleanup(func() { _ = r.Stop(context.Background()) })
+	must(t, r.Ready(t.Context()))
+
+	want := func(code int, pattern string, flags ...string) {
+		t.Helper()
+		args := []string{"call", "shop", "Add", `{"name":"a"}`, "--timeout", "1m"}
+		wantOutput(t, code, pattern, append(args, flags...)...)
+	}
+	const stopped = "127.0.0.1:1"
+	want(exitOK, `^{"name":"a"}`, "--seeds", stopped+","+lis.Addr().String())
+	want(exitFailed, "at 127.0.0.1:1: .*refused", "--seeds", stopped)
+	want(exitFailed, "a certificate is required", "--seeds", "192.0.2.1:1")
+	want(exitUsage, "--seeds excludes --etcd", "--seeds", stopped, "--etcd", stopped)
+}
