@@ -278,8 +278,8 @@ func (c *config) complete(target string) error {
 	if c.MemoryLimit == 0 {
 		c.MemoryLimit = defaultMemoryLimit(debug.SetMemoryLimit(-1), memlimit.FromCgroup)
 	}
-	if c.Health != nil {
-		c.Health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
+	for _, h := range c.Health {
+		h.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	}
 	return nil
 }

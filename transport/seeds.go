@@ -28,7 +28,7 @@ import (
 // One reachable seed is enough, even while etcd is down. The client learns the other replicas from
 // it, connects to them directly, and uses them as further seeds. Discovery uses the connection's
 // credentials and is subject to replica.WithSessionAuth. For a sharded service, a seed may belong
-// to any shard.
+// to any shard. Repeated options add up.
 func WithSeeds(addrs ...string) Option {
 	addrs = slices.Clone(addrs)
 	return func(c *config) {
@@ -37,7 +37,7 @@ func WithSeeds(addrs ...string) Option {
 			_, port, err := net.SplitHostPort(addr)
 			c.check("WithSeeds", err == nil && port != "", fmt.Sprintf("%q is not host:port", addr))
 		}
-		c.seeds = addrs
+		c.seeds = append(c.seeds, addrs...)
 	}
 }
 

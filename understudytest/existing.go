@@ -10,6 +10,7 @@ import (
 // The [Register] function is then also called for each replay, from another goroutine.
 func LogReplay(maxBytes int) Option {
 	return func(c *Cluster) {
+		c.tables = nil
 		c.stateKind = func(register registration) replica.Kind {
 			return replica.LogReplay(func(s grpc.ServiceRegistrar) { register(s) }, maxBytes)
 		}
@@ -18,7 +19,10 @@ func LogReplay(maxBytes int) Option {
 
 // Stateless declares that the service keeps no state; see [replica.Stateless].
 func Stateless() Option {
-	return func(c *Cluster) { c.stateKind = func(registration) replica.Kind { return replica.Stateless() } }
+	return func(c *Cluster) {
+		c.tables = nil
+		c.stateKind = func(registration) replica.Kind { return replica.Stateless() }
+	}
 }
 
 // Compare checks that all in-sync replicas have the same snapshot or, if calls are given, the same

@@ -212,6 +212,7 @@ func recordShop(t *testing.T, actions ...string) (r recording) {
 		c.AddReplica()
 		s.self = c.Dial("self")
 		start := func() {
+			understudytest.Stateless()(c) // discards the tables of the previous start
 			for _, o := range s.options() {
 				o(c)
 			}
@@ -372,6 +373,7 @@ func TestReplayFileReportsTheFirstProblem(t *testing.T) {
 		}
 	}
 
+	primaryOnly := understudytest.ReplicaOptions(replica.WithPrimaryOnly("/test.Shop/Buy"))
 	for name, test := range map[string]struct {
 		release func(*shop)
 		edit    func(*pb.JournalRecord)
@@ -382,7 +384,7 @@ func TestReplayFileReportsTheFirstProblem(t *testing.T) {
 		"missing effect":    {release: func(s *shop) { s.effects = 0 }, want: "waited for a side effect"},
 		"further effect":    {release: func(s *shop) { s.effects = 2 }, want: "the primary did not perform"},
 		"missing migration": {release: func(s *shop) { s.migrates = false }, want: "does not have the migration"},
-		"other options":     {option: understudytest.ReplicaOptions(), want: "method options differ"},
+		"other options":     {option: primaryOnly, want: "method options differ"},
 		"no difference":     {option: understudytest.ExpectDifference(2), want: "expected one at entry 2"},
 		"no entries":        {edit: (*pb.JournalRecord).Reset, want: "no entries"},
 		"gap":               {edit: sale((*pb.JournalRecord).Reset), want: "lacks entry"},

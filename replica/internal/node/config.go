@@ -66,7 +66,7 @@ type Config struct {
 	Store          election.Election
 	Dial           func(context.Context, string) (net.Conn, error)
 	Clock          clock.Clock
-	Health         *health.Server
+	Health         []*health.Server
 	Build          uint64 // identifies the executable
 	Protocol       uint32 // the newest supported protocol version
 	Journal        journal.Journal

@@ -167,6 +167,17 @@ type rowGroup struct {
 }
 
 func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
+	declared := understudytest.ReplicaOptions(
+		replica.WithKey(rowsRun, "oneofs..."), replica.WithKey(rowsGet, "oneofs..."),
+		replica.WithKey(rowsEdit, "row..."),
+		replica.WithKey(rowsQuery, "row..."), replica.WithKey(rowsPost, "oneofs..."),
+		replica.WithKey(rowsWatch, "value..."), replica.WithPrincipal(replica.Anonymous),
+		replica.WithKey(rowsPrimary, "oneofs..."), replica.WithPrimaryOnly(rowsPrimary))
+	return newBareRowGroup(t, n, append([]understudytest.Option{declared}, opts...)...)
+}
+
+// newBareRowGroup is like newRowGroup, but declares no keys or other replica options.
+func newBareRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
 	g := &rowGroup{t: t, released: make(chan struct{})}
 	starts := 0
 	g.release = sync.OnceFunc(func() { close(g.released) })
@@ -175,12 +186,7 @@ func newRowGroup(t testing.TB, n int, opts ...understudytest.Option) *rowGroup {
 		r.RegisterService(&rowStreamsDesc, &rowStreams{rowService: rowService{g, starts}})
 		testservice.AddTimers(r, later.Handle((&rowService{g, starts}).fire))
 		starts++
-	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose),
-		understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."), replica.WithKey(rowsGet, "oneofs..."),
-			replica.WithKey(rowsEdit, "row..."),
-			replica.WithKey(rowsQuery, "row..."), replica.WithKey(rowsPost, "oneofs..."),
-			replica.WithKey(rowsWatch, "value..."), replica.WithPrincipal(replica.Anonymous),
-			replica.WithKey(rowsPrimary, "oneofs..."), replica.WithPrimaryOnly(rowsPrimary))}, opts...)...)
+	}, append([]understudytest.Option{understudytest.Tables(rowTable), understudytest.Logger(verbose)}, opts...)...)
 	return g
 }
 

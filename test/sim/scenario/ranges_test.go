@@ -241,7 +241,7 @@ func TestIndexIsAddedAndRemovedInRollingUpgrade(t *testing.T) {
 	withRanges(t, 2, func(t *testing.T, g *rowGroup) {
 		writes := 0
 		roll := func(declared ...understudy.Declaration) {
-			understudytest.Tables(declared...)(g.Cluster)
+			onlyTables(declared...)(g.Cluster)
 			for i := range 2 {
 				g.Kill(i)
 				g.Start(i)
@@ -259,7 +259,15 @@ func TestIndexIsAddedAndRemovedInRollingUpgrade(t *testing.T) {
 		roll(rowTable)
 		_, err := g.call(time.Second, rangesGet, "a", "sorted")
 		wantStatus(t, err, codes.FailedPrecondition)
-	}, understudytest.Tables(rowTable))
+	}, onlyTables(rowTable))
+}
+
+// onlyTables is like understudytest.Tables, but replaces the earlier declarations.
+func onlyTables(declared ...understudy.Declaration) understudytest.Option {
+	return func(c *understudytest.Cluster) {
+		understudytest.Stateless()(c)
+		understudytest.Tables(declared...)(c)
+	}
 }
 
 func TestIndexFollowsItsSlot(t *testing.T) {

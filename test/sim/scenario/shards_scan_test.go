@@ -12,12 +12,15 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -137,10 +140,14 @@ func (s streamWithValue) Context() context.Context {
 // dialStale returns a connection that never receives another shard map.
 func (g scanGroup) dialStale(host string) *grpc.ClientConn {
 	link := g.Store().Client(g.Group())
-	understudytest.ClientOptions(transport.WithStore(link))(g.Cluster)
-	defer understudytest.ClientOptions()(g.Cluster)
-	conn := g.Dial(host)
-	_, err := transport.Groups(g.t.Context(), conn)
+	conn, err := grpc.NewClient("replicated:///"+g.Group(), append(
+		interceptor.DialOptions(transport.WithStore(link), transport.WithClock(clock.Monotonic())),
+		grpc.WithContextDialer(g.Network().Dialer(host)),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	mustSucceed(g.t, err)
+	g.t.Cleanup(func() { _ = conn.Close() })
+
+	_, err = transport.Groups(g.t.Context(), conn)
 	mustSucceed(g.t, err)
 	link.Partition()
 	return conn

@@ -340,7 +340,15 @@ func TestSlotsCedeAbortsItsStreams(t *testing.T) {
 }
 
 func TestSlotsLimitStreamsWithoutKey(t *testing.T) {
-	withShards(t, func(t *testing.T, a, b shard) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		service := newBareRowGroup(t, 0,
+			understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."), replica.WithIncomingMetadata("row")))
+		defer service.release()
+		a := service.addShard("a")
+		b := service.addShard("b")
+		mustSucceed(t, a.adopt(allSlots(1)))
+
 		edit := a.open(a.conn, rowsEdit, "other").send("add:1").want("1")
 		wait := a.start(rowsRun, "other", "add:2 sleep:1s", "12")
 		a.moveTo(b, slotsOf("k", 2))
@@ -356,7 +364,7 @@ func TestSlotsLimitStreamsWithoutKey(t *testing.T) {
 		a.open(a.conn, rowsEdit, "k").send("add:1").wantCode(codes.FailedPrecondition)
 		b.open(b.conn, rowsEdit, "k").send("add:1").want("1")
 		a.wantEqualReplicas()
-	}, understudytest.ReplicaOptions(replica.WithKey(rowsRun, "oneofs..."), replica.WithIncomingMetadata("row")))
+	})
 }
 
 func TestSlotsTimersFireOnceAtTheOwner(t *testing.T) {

@@ -128,8 +128,8 @@ func TestIndexEntriesCountAsGrowth(t *testing.T) {
 // The call fits its allowance only without the index. A replica that counted its own indexes, or
 // those of a later primary, would disagree with the log on whether the call asks for space.
 func TestReplicasWithDifferentIndexesAgreeOnGrowth(t *testing.T) {
-	plain := understudytest.Tables(rowTable)
-	indexed := understudytest.Tables(rowTable, understudy.NewIndex(rowTable, 0, "value"))
+	plain := onlyTables(rowTable)
+	indexed := onlyTables(rowTable, understudy.NewIndex(rowTable, 0, "value"))
 	for name, releases := range map[string][2]understudytest.Option{
 		"added":   {plain, indexed},
 		"removed": {indexed, plain},

@@ -46,7 +46,7 @@ func TestWriteWithOversizedReplySurvives(t *testing.T) {
 		for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
 			t.Run(fmt.Sprint(name, " at ", level), func(t *testing.T) {
 				run(t, func(t *testing.T) {
-					c := newLedgers(t, understudytest.Level(level), understudytest.ServerOptions(tc.server...))
+					c := newBareLedgers(t, understudytest.Level(level), understudytest.ServerOptions(tc.server...))
 					conn := c.Dial("client")
 					expect(t, call(conn, "Add", "a"), "1")
 					time.Sleep(200 * time.Millisecond)
@@ -80,7 +80,7 @@ func TestRejectedRetryReportsOnlyAStableExecution(t *testing.T) {
 			defer func() { <-ctx.Done() }()
 			return next(ctx, req)
 		}
-		c := newLedgers(t, understudytest.Level(understudy.Stable),
+		c := newBareLedgers(t, understudytest.Level(understudy.Stable),
 			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(once)))
 		conn := c.Dial("client")
 		expect(t, call(conn, "Add", "a"), "1")

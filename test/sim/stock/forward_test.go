@@ -72,7 +72,7 @@ func TestInterceptorsAndSessionAuthRunOnceAtTheEntry(t *testing.T) {
 			}
 			return reply, err
 		}
-		c := newLedgers(t, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(observe)),
+		c := newBareLedgers(t, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(observe)),
 			withOptions(replica.WithRequiredIdempotencyKey(), replica.WithSessionAuth(func(ctx context.Context) error {
 				_, err := authenticate(ctx)
 				return err
@@ -275,7 +275,8 @@ func TestDrainFailsNoUnaryCall(t *testing.T) {
 
 func TestLibraryClientsPrincipalIsVerified(t *testing.T) {
 	run(t, func(t *testing.T) {
-		c := newLedgers(t, understudytest.ReplicaOptions(replica.WithPrincipal(userOf)),
+		c := understudytest.New(t, 3, registerLedger, understudytest.Level(understudy.Reflected), withAuthentication,
+			understudytest.ReplicaOptions(replica.WithPrincipal(userOf)),
 			understudytest.ClientOptions(transport.WithPrincipal(func(context.Context) string { return "ada" })))
 		conn := c.Dial("client")
 		expect(t, call(conn, "Add", "a", "user", "ada"), "1")

@@ -50,7 +50,7 @@ func TestInterceptorsSeeTheRealReadOnce(t *testing.T) {
 			}
 			return next(srv, authenticatedStream{ss, identify(ss.Context(), first)})
 		}
-		c := newLedgers(t, withOptions(replica.WithPassive(replica.Warm)),
+		c := newBareLedgers(t, withOptions(replica.WithPassive(replica.Warm)),
 			understudytest.ServerOptions(grpc.UnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)))
 
 		for entry := range 2 {
@@ -78,7 +78,7 @@ func (userTagger) HandleConn(context.Context, stats.ConnStats)                  
 
 func TestReadHasTheValuesOfStatsHandlers(t *testing.T) {
 	run(t, func(t *testing.T) {
-		c := newLedgers(t, understudytest.ServerOptions(grpc.StatsHandler(userTagger{})))
+		c := newBareLedgers(t, understudytest.ServerOptions(grpc.StatsHandler(userTagger{})))
 		for entry := range 2 {
 			conn := c.DialStock("client", []int{entry})
 			expect(t, call(conn, "Count", "", "trace", "ada"), "0/ada/ada")
@@ -141,7 +141,7 @@ func TestEntryInterceptsReadsWithOpaqueCredentials(t *testing.T) {
 			p, _ := peer.FromContext(ctx)
 			return p.AuthInfo.AuthType()
 		}
-		c := newLedgers(t, withOptions(replica.WithPrincipal(authType)), understudytest.ServerOptions(
+		c := newBareLedgers(t, withOptions(replica.WithPrincipal(authType)), understudytest.ServerOptions(
 			grpc.Creds(opaqueCreds{insecure.NewCredentials()}),
 			grpc.ChainUnaryInterceptor(authenticateUnary), grpc.ChainStreamInterceptor(authenticateStream)))
 		conn := c.DialStock("client", []int{1})
@@ -176,7 +176,7 @@ func TestUnverifiedReadsExhaustOnlyTheirConnection(t *testing.T) {
 			_, err := testservice.Receive(ss)
 			return err
 		}
-		c := newLedgers(t, withOptions(replica.WithMemoryLimit(16<<20)),
+		c := newBareLedgers(t, withOptions(replica.WithMemoryLimit(16<<20)),
 			understudytest.ServerOptions(grpc.ChainStreamInterceptor(await)))
 
 		const streams = 100

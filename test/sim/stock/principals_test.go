@@ -48,7 +48,7 @@ func TestPassiveEntryServesReadsThatNeedContextValues(t *testing.T) {
 			}
 			return wrapperspb.String(reply.(text).Value + "!"), nil
 		}
-		c := newLedgers(t, withOptions(replica.WithPassive(replica.Warm)), understudytest.ServerOptions(
+		c := newBareLedgers(t, withOptions(replica.WithPassive(replica.Warm)), understudytest.ServerOptions(
 			grpc.ChainUnaryInterceptor(authenticateUnary, observe), grpc.ChainStreamInterceptor(authenticateStream)))
 		conn := c.DialStock("client", []int{1})
 		var trailer metadata.MD

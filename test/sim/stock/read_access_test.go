@@ -75,7 +75,7 @@ func TestInterceptorsSeeTheValuesOfATapHandle(t *testing.T) {
 		identify := grpc.InTapHandle(func(ctx context.Context, info *tap.Info) (context.Context, error) {
 			return withCookie(ctx, info.Header["cookie"]), nil
 		})
-		c := newLedgers(t, understudytest.ServerOptions(append(checkThenAuthenticate(denyEve), identify)...))
+		c := newBareLedgers(t, understudytest.ServerOptions(append(checkThenAuthenticate(denyEve), identify)...))
 
 		for entry := range 2 {
 			expectCookiesChecked(t, c.DialStock("client", []int{entry}))
@@ -165,7 +165,7 @@ func TestSessionAuthRejectsAReadBeforeItIsForwarded(t *testing.T) {
 			_, err := authenticate(ctx)
 			return err
 		})
-		c := newLedgers(t, withOptions(admit), understudytest.ServerOptions(checkThenAuthenticate(count)...))
+		c := newBareLedgers(t, withOptions(admit), understudytest.ServerOptions(checkThenAuthenticate(count)...))
 		conn := c.DialStock("client", []int{1})
 
 		expectReads(t, conn, "Unauthenticated", "user", "mallory")

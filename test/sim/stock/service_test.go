@@ -170,12 +170,18 @@ func run(t *testing.T, f func(*testing.T)) {
 // newLedgers starts three replicas that accept stock clients. Replica 0 is the primary. The
 // group's level is Reflected, so that only the forwarding rules protect the calls.
 func newLedgers(t *testing.T, opts ...understudytest.Option) *understudytest.Cluster {
+	return newBareLedgers(t, append([]understudytest.Option{withAuthentication}, opts...)...)
+}
+
+// newBareLedgers is like newLedgers, without the interceptors that authenticate callers.
+func newBareLedgers(t *testing.T, opts ...understudytest.Option) *understudytest.Cluster {
 	return understudytest.New(t, 3, registerLedger, append([]understudytest.Option{
 		understudytest.Level(understudy.Reflected), understudytest.ReplicaOptions(replica.WithStockClients(userOf)),
-		understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary),
-			grpc.ChainStreamInterceptor(authenticateStream)),
 	}, opts...)...)
 }
+
+var withAuthentication = understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary),
+	grpc.ChainStreamInterceptor(authenticateStream))
 
 func registerLedger(s grpc.ServiceRegistrar) replica.Snapshotter {
 	l := new(ledger)

@@ -28,7 +28,7 @@ func TestClientCertificateIdentifiesTheCaller(t *testing.T) {
 			name := p.AuthInfo.(credentials.TLSInfo).State.VerifiedChains[0][0].Subject.CommonName
 			return next(context.WithValue(ctx, userKey{}, name), req)
 		}
-		c := newLedgers(t, withOptions(replica.WithPassive(replica.Cold)),
+		c := newBareLedgers(t, withOptions(replica.WithPassive(replica.Cold)),
 			understudytest.ServerOptions(grpc.Creds(server), grpc.UnaryInterceptor(identify)))
 		for i := range 2 {
 			conn := c.DialStock("client", []int{i}, grpc.WithTransportCredentials(client),
