@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
@@ -84,6 +85,38 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 			t.Errorf("%s: %v", addr, err)
 		}
 	}
+}
+
+func TestNewReportsEveryProblem(t *testing.T) {
+	t.Parallel()
+	twice := understudy.NewTable[*wrapperspb.StringValue]("twice")
+	kind := replica.Tables(nil, twice, twice,
+		understudy.NewIndex(twice, 0, "one"), understudy.NewIndex(twice, 0, "two"))
+	_, err := replica.New(t.Context(), "etcd:///greeter", kind,
+		nil, replica.WithMinInSync(0), replica.WithDevelopment(), replica.WithJournal(nil))
+	wantErrorContains(t, "New", err, "declaration 0", "two tables", `"one"`, `"two"`, "no etcd endpoint", "option 0",
+		"WithMinInSync", "WithJournal")
+}
+
+func TestServeReportsEveryProblem(t *testing.T) {
+	t.Parallel()
+	r, err := replica.New(t.Context(), "g", replica.Stateless(), replica.WithName("a"),
+		replica.WithStore(memory.NewStore()), replica.WithReadOnly("/no.S/One", "/no.S/Two"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := grpc.NewServer(grpc.MaxConcurrentStreams(1), grpc.MaxRecvMsgSize(1))
+	s.RegisterService(&grpc.ServiceDesc{ServiceName: "test.Plain"}, nil)
+	r.Registrar(s).RegisterService(&grpc.ServiceDesc{ServiceName: "test.Undeclared", Streams: []grpc.StreamDesc{
+		{StreamName: "First", ServerStreams: true}, {StreamName: "Second", ServerStreams: true},
+	}}, nil)
+
+	lis, err := net.Listen("tcp", ":0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), "MaxConcurrentStreams", "MaxRecvMsgSize", "test.Plain",
+		"/First", "/Second", "/One", "/Two", "Unary", "WithAdvertiseAddr", "WithInsecurePeers")
 }
 
 func TestNewFailsWithCanceledContext(t *testing.T) {

@@ -44,15 +44,11 @@ type Replica struct {
 // etcd://host:port[,host:port]/group. It does not block or send anything, so an unreachable etcd is
 // reported by Serve.
 //
-// New fails if the target or an option is invalid. If ctx is already done, the error wraps its
-// cause.
+// New fails if the target, kind or an option is invalid, and the error lists all those problems. If
+// ctx is already done, the error wraps its cause.
 func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replica, error) {
 	if ctx.Err() != nil {
 		return nil, fmt.Errorf("replica: New: %w", context.Cause(ctx))
-	}
-	state, err := kind.newState()
-	if err != nil {
-		return nil, fmt.Errorf("replica: New: %w", err)
 	}
 	r := new(Replica)
 	c := &r.config
@@ -65,17 +61,28 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	c.Server.Unreplicated[pb.Connection_ServiceDesc.ServiceName] = true
 	for i, o := range opts {
 		if o == nil {
-			return nil, fmt.Errorf("replica: New: option %d is nil", i)
+			c.errs = append(c.errs, fmt.Errorf("replica: New: option %d is nil", i))
+			continue
 		}
 		o(c)
 	}
-	c.check("WithDevelopment", !c.Development || c.Journal.Durability() == journal.InMemory,
+
+	state, err := kind.newState()
+	if err != nil {
+		c.errs = append(c.errs, fmt.Errorf("replica: New: %w", err))
+	}
+	parsed := c.resolveTarget(target)
+	c.resolveName()
+
+	isDurable := c.Journal != nil && c.Journal.Durability() != journal.InMemory
+	c.check("WithDevelopment", !c.Development || !isDurable,
 		"it discards the state, so it cannot be used with a journal")
+	c.check("WithEtcd", c.Groups == nil || c.etcd == nil, "it and WithStore are mutually exclusive")
 	c.check("WithShard", c.shard == "" || kind.tables != nil, "only a service with Tables can be sharded")
 	if err := errors.Join(c.errs...); err != nil {
 		return nil, err
 	}
-	if err := c.complete(target); err != nil {
+	if err := c.complete(parsed); err != nil {
 		return nil, err
 	}
 	r.stateQuota.Store(int64(c.stateQuota))
@@ -129,7 +136,8 @@ func (r *Replica) KeepaliveOptions() []grpc.ServerOption {
 //
 // Serve also fails if a service of s is neither registered through Registrar nor declared
 // unreplicated, s lacks the replica's interceptors, the name is in use, the group is incompatible
-// (see [MismatchError]), or etcd does not respond within 10 s.
+// (see [MismatchError]), or etcd does not respond within 10 s. The error lists all problems with
+// s, its services and the listeners, which Serve checks before it contacts etcd.
 func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) error {
 	err := r.node.Serve(ctx, s, lis)
 	if m := new(node.MismatchError); errors.As(err, &m) {
@@ -223,48 +231,62 @@ func (r *Replica) Stop(ctx context.Context) error {
 	return r.node.Stop(ctx)
 }
 
-// complete parses target, fills in defaults and validates the configuration.
-func (c *config) complete(target string) error {
+// resolveTarget parses target, and derives the names of the service and the group. It records its
+// errors for New.
+func (c *config) resolveTarget(target string) locator.Target {
 	if c.Groups != nil && election.ValidName(target) == nil {
 		target = "etcd:///" + target
 	}
 	t, err := locator.Parse("etcd", target)
 	if err != nil {
-		return fmt.Errorf("replica: %w", err)
+		c.errs = append(c.errs, fmt.Errorf("replica: %w", err))
+		return t
 	}
+	if c.Groups == nil && len(t.Endpoints) == 0 {
+		c.errs = append(c.errs,
+			fmt.Errorf("replica: target %q has no etcd endpoint; use etcd://host:port[,host:port]/group", target))
+	}
+
 	c.Service = t.Group
 	c.Group = t.Group
-	if c.shard != "" {
+	if election.ValidName(c.shard) == nil { // otherwise there is none, or WithShard has reported it
 		c.Group += "." + c.shard
-		if err := election.ValidName(c.Group); err != nil {
-			return fmt.Errorf("replica: WithShard: %w", err)
-		}
+		err := election.ValidName(c.Group)
+		c.check("WithShard", err == nil, fmt.Sprint(err))
 	}
-	if c.Name == "" {
-		if c.Name, err = os.Hostname(); err != nil {
-			return fmt.Errorf("replica: get hostname: %w; set a name with replica.WithName", err)
-		}
+	return t
+}
+
+// resolveName uses the hostname unless an option has set a name. It records its error for New.
+func (c *config) resolveName() {
+	if c.Name != "" {
+		return
 	}
-	if err := election.ValidName(c.Name); err != nil {
-		return fmt.Errorf("replica: hostname is not a valid replica name: %w; set one with replica.WithName", err)
+
+	name, err := os.Hostname()
+	if err == nil {
+		err = election.ValidName(name)
 	}
+	if err != nil {
+		c.errs = append(c.errs,
+			fmt.Errorf("replica: hostname is not a valid replica name: %w; set one with replica.WithName", err))
+	}
+	c.Name = name
+}
+
+// complete fills in the defaults of a valid configuration, and opens its store.
+func (c *config) complete(t locator.Target) (err error) {
 	if c.Log == nil {
 		c.Log = logs.Default()
 	}
-	storeLog := c.Log.Logger // the store adds the group itself
+	storeLog := c.Log.During(logs.Outage).Logger // the store adds the group itself
 	c.Log = c.Log.With("group", c.Group)
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}
 	// One executable can run as several service versions, which must count as different builds.
 	c.Build += uint64(crc32.ChecksumIEEE([]byte(c.Versions.Own)))
-	if c.Groups != nil && c.etcd != nil {
-		return errors.New("replica: WithEtcd and WithStore are mutually exclusive")
-	}
 	if c.Groups == nil {
-		if len(t.Endpoints) == 0 {
-			return fmt.Errorf("replica: target %q has no etcd endpoint; use etcd://host:port[,host:port]/group", target)
-		}
 		creds := cmp.Or(c.etcd, &locator.Credentials{})
 		c.Etcd, err = election.Connect(t.Endpoints, creds.TLS, creds.Username, creds.Password,
 			election.WithPrefix(t.Prefix))

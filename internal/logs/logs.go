@@ -63,6 +63,7 @@ func (l *Logger) Flush(timeout time.Duration) {
 type handler struct {
 	queue   *queue // nil if records are discarded
 	warning *lastWarning
+	fault   Fault    // see During
 	parent  *handler // nil for the root handler
 	derive  func(slog.Handler) slog.Handler
 	user    slog.Handler // after New, accessed only by the queue's goroutine
@@ -75,7 +76,7 @@ func (h *handler) Enabled(_ context.Context, l slog.Level) bool {
 
 // Handle implements slog.Handler.
 func (h *handler) Handle(_ context.Context, r slog.Record) error {
-	h.warning.record(r)
+	h.warning.record(h.fault, r)
 	if h.queue != nil {
 		h.queue.add(line{h, r.Clone(), 0})
 	}
@@ -93,7 +94,7 @@ func (h *handler) WithGroup(name string) slog.Handler {
 }
 
 func (h *handler) derived(with func(slog.Handler) slog.Handler) *handler {
-	return &handler{queue: h.queue, warning: h.warning, parent: h, derive: with}
+	return &handler{queue: h.queue, warning: h.warning, fault: h.fault, parent: h, derive: with}
 }
 
 // userHandler returns the user's handler with h's attributes and groups applied.

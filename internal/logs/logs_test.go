@@ -179,3 +179,21 @@ func TestLastWarning(t *testing.T) {
 		}
 	}
 }
+
+func TestLastWarningSkipsFaultsThatHaveEnded(t *testing.T) {
+	t.Parallel()
+	l := New(nil)
+	l.Error("panicked")
+	l.During(StateFull).Error("full")
+	l.During(Outage).With("replica", "a").Warn("cannot join")
+
+	for want, current := range map[string][]Fault{
+		"cannot join": {StateFull, Outage},
+		"full":        {StateFull},
+		"panicked":    nil,
+	} {
+		if _, got := l.LastWarning(current...); got != want {
+			t.Errorf("LastWarning(%v) = %q, want %q", current, got, want)
+		}
+	}
+}

@@ -2,32 +2,85 @@ package logs
 
 import (
 	"log/slog"
+	"slices"
 	"strings"
-	"sync/atomic"
+	"sync"
 	"time"
 )
 
 // maxWarningLen limits the text that LastWarning returns, in bytes.
 const maxWarningLen = 1024
 
-// lastWarning holds the latest record at level Warn or above, even if logging is disabled.
-type lastWarning struct{ last atomic.Pointer[slog.Record] }
+// A Fault is a condition that can end, and for which a replica's status shows whether it has. A
+// warning about a fault that has ended would mislead an operator.
+type Fault int
 
-func (w *lastWarning) record(r slog.Record) {
-	if r.Level >= slog.LevelWarn {
-		r = r.Clone()
-		w.last.Store(&r)
-	}
+// The faults.
+const (
+	noFault Fault = iota // the warning reports an event, such as a panic or a loss of data
+
+	Outage           // the replica is not ready, cannot use the store, or lacks a peer
+	StateNearlyFull  // the state is close to its quota
+	StateFull        // the state has reached its quota
+	ArchiveFailing   // an upload to the archive fails
+	MigrationFailing // a migration that has started cannot continue
+	OutboxBlocked    // one-way calls wait for another group
+)
+
+// During returns a Logger whose warnings LastWarning reports only while f lasts.
+func (l *Logger) During(f Fault) *Logger {
+	h := l.Handler().(*handler).derived(func(user slog.Handler) slog.Handler { return user })
+	h.fault = f
+
+	derived := *l
+	derived.Logger = slog.New(h)
+	return &derived
 }
 
-// LastWarning returns the latest record at level Warn or above, or zero values. Loggers related by
-// With share it. The text omits stack traces and is truncated to 1 KiB. Formatting the attributes
-// may run user code, so the caller must not hold a lock.
-func (l *Logger) LastWarning() (at time.Time, text string) {
-	r := l.warning.last.Load()
-	if r == nil {
+// lastWarning holds the latest record at level Warn or above for each fault, even if logging is
+// disabled.
+type lastWarning struct {
+	mu       sync.Mutex // guards warnings
+	warnings []warning  // oldest first
+}
+
+type warning struct {
+	fault  Fault
+	record slog.Record
+}
+
+func (l *lastWarning) record(f Fault, r slog.Record) {
+	if r.Level < slog.LevelWarn {
+		return
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.warnings = slices.DeleteFunc(l.warnings, func(w warning) bool { return w.fault == f })
+	l.warnings = append(l.warnings, warning{f, r.Clone()})
+}
+
+func (l *lastWarning) latest(current []Fault) (slog.Record, bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, w := range slices.Backward(l.warnings) {
+		if w.fault == noFault || slices.Contains(current, w.fault) {
+			return w.record, true
+		}
+	}
+	return slog.Record{}, false
+}
+
+// LastWarning returns the latest record at level Warn or above, or zero values. It skips those
+// about a fault that is not current. Derived loggers share the records. The text omits stack traces
+// and is truncated to 1 KiB. Formatting the attributes may run user code, so the caller must not
+// hold a lock.
+func (l *Logger) LastWarning(current ...Fault) (at time.Time, text string) {
+	r, ok := l.warning.latest(current)
+	if !ok {
 		return time.Time{}, ""
 	}
+
 	var b strings.Builder
 	b.WriteString(r.Message)
 	r.Attrs(func(a slog.Attr) bool {

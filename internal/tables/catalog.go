@@ -1,7 +1,7 @@
 package tables
 
 import (
-	"cmp"
+	"errors"
 	"fmt"
 	"reflect"
 	"strings"
@@ -39,20 +39,22 @@ type Catalog struct {
 // Declare returns the catalog of the given declarations. Only the order of migrations matters.
 func Declare[D Declaration](declared ...D) (*Catalog, error) {
 	c := NewCatalog()
-	return c, cmp.Or(DeclareIn(c, declared...), c.resolveIndexes(), c.checkMigrations())
+	return c, errors.Join(DeclareIn(c, declared...), c.resolveIndexes(), c.checkMigrations())
 }
 
 // DeclareIn adds declarations to c. It does not resolve indexes.
 func DeclareIn[D Declaration](c *Catalog, declared ...D) error {
+	var errs []error
 	for i, d := range declared {
 		if v := reflect.ValueOf(d); !v.IsValid() || v.IsZero() || reflect.Indirect(v).IsZero() {
-			return fmt.Errorf("declaration %d is nil or a zero value", i)
+			errs = append(errs, fmt.Errorf("declaration %d is nil or a zero value", i))
+			continue
 		}
 		if err := d.declare(c); err != nil {
-			return err
+			errs = append(errs, err)
 		}
 	}
-	return nil
+	return errors.Join(errs...)
 }
 
 // AddTable declares a table. Its name may be reserved.

@@ -44,15 +44,17 @@ type index struct {
 }
 
 func (c *Catalog) resolveIndexes() error {
+	var errs []error
 	c.indexes = map[string][]*index{}
 	for i, declared := range c.declaredIndexes {
 		x := &index{Index: declared, number: uint32(i)}
 		if err := x.resolve(c); err != nil {
-			return fmt.Errorf("%v: %w", declared, err)
+			errs = append(errs, fmt.Errorf("%v: %w", declared, err))
+			continue
 		}
 		c.indexes[x.Table] = append(c.indexes[x.Table], x)
 	}
-	return nil
+	return errors.Join(errs...)
 }
 
 func (x *index) resolve(c *Catalog) error {

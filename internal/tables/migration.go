@@ -2,6 +2,7 @@ package tables
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -52,17 +53,20 @@ func (m *Migration) AddTable(table string, convert func(ctx context.Context, key
 }
 
 func (c *Catalog) checkMigrations() error {
+	var errs []error
 	for _, m := range c.Migrations {
 		for _, table := range m.Tables {
 			if m.Finished {
-				return fmt.Errorf("migration %q is declared as finished, but has a function", m.Name)
+				errs = append(errs, fmt.Errorf("migration %q is declared as finished, but has a function", m.Name))
+				break
 			}
 			if c.Tables[table] == nil {
-				return fmt.Errorf("migration %q converts table %q, which is not declared", m.Name, table)
+				errs = append(errs,
+					fmt.Errorf("migration %q converts table %q, which is not declared", m.Name, table))
 			}
 		}
 	}
-	return nil
+	return errors.Join(errs...)
 }
 
 // MigrationRow returns the row that tells handlers about a migration that has started. Because it

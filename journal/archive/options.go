@@ -51,29 +51,30 @@ func WithRecipients(recipients ...age.Recipient) Option {
 
 func newConfig(opts []Option) (config, error) {
 	c := config{interval: time.Second, baseInterval: 6 * time.Hour, buffer: 32 << 20}
-	for i, o := range opts {
-		if o == nil {
-			return c, fmt.Errorf("option %d is nil", i)
+	var errs []error
+	check := func(ok bool, problem string) {
+		if !ok {
+			errs = append(errs, errors.New(problem))
 		}
-		o(&c)
 	}
 
-	switch {
-	case c.interval <= 0:
-		return c, errors.New("WithInterval: the interval must be positive")
-	case c.baseInterval <= 0:
-		return c, errors.New("WithBaseInterval: the interval must be positive")
-	case c.retention < 0:
-		return c, errors.New("WithRetention: the period must not be negative")
-	case c.buffer <= 0:
-		return c, errors.New("WithBuffer: the size must be positive")
-	case slices.Contains(c.recipients, nil):
-		return c, errors.New("WithRecipients: a recipient is nil")
+	for i, o := range opts {
+		check(o != nil, fmt.Sprintf("option %d is nil", i))
+		if o != nil {
+			o(&c)
+		}
 	}
+
+	check(c.interval > 0, "WithInterval: the interval must be positive")
+	check(c.baseInterval > 0, "WithBaseInterval: the interval must be positive")
+	check(c.retention >= 0, "WithRetention: the period must not be negative")
+	check(c.buffer > 0, "WithBuffer: the size must be positive")
 
 	// age refuses some combinations of recipients, which would fail every upload.
-	if err := writeObject(io.Discard, c.recipients, new(pb.ArchiveObject), nil); err != nil {
-		return c, fmt.Errorf("WithRecipients: %w", err)
+	if slices.Contains(c.recipients, nil) {
+		errs = append(errs, errors.New("WithRecipients: a recipient is nil"))
+	} else if err := writeObject(io.Discard, c.recipients, new(pb.ArchiveObject), nil); err != nil {
+		errs = append(errs, fmt.Errorf("WithRecipients: %w", err))
 	}
-	return c, nil
+	return c, errors.Join(errs...)
 }

@@ -179,6 +179,10 @@ func logMessage(call *ast.CallExpr) (ast.Expr, bool) {
 		recv = x.Name
 	case *ast.SelectorExpr:
 		recv = x.Sel.Name
+	case *ast.CallExpr:
+		if method, ok := x.Fun.(*ast.SelectorExpr); ok && method.Sel.Name == "During" {
+			recv = "log"
+		}
 	}
 	switch {
 	case !strings.EqualFold(recv, "log"):

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/retry"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
@@ -105,7 +106,8 @@ func (s *Sender) deliver(target string) {
 
 func (d *delivery) report(err error) {
 	if d.ctx.Err() == nil && !errors.As(err, new(interruptedError)) {
-		d.log.RateLimited(d.cfg.Clock(), slog.LevelWarn, "cannot deliver the outbox; retrying",
+		d.log.During(logs.OutboxBlocked).RateLimited(d.cfg.Clock(), slog.LevelWarn,
+			"cannot deliver the outbox; retrying",
 			"target", d.target, "err", err)
 	}
 }
@@ -417,7 +419,8 @@ func (s *Sender) backOff(m *message, err error) (delay time.Duration, ok bool) {
 	if !ok {
 		return 0, false
 	}
-	s.log.RateLimited(s.cfg.Clock(), slog.LevelWarn, "outbox call failed temporarily; resending",
+	s.log.During(logs.OutboxBlocked).RateLimited(s.cfg.Clock(), slog.LevelWarn,
+		"outbox call failed temporarily; resending",
 		append(m.logAttrs(), "err", err)...)
 	return delay, true
 }

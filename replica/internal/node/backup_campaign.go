@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -175,7 +176,7 @@ func (c *campaign) abstain() error {
 			return err
 		}
 	} else if c.TimedOut() {
-		c.in.log.RateLimited(c.in.n.clock(), slog.LevelWarn,
+		c.in.log.During(logs.Outage).RateLimited(c.in.n.clock(), slog.LevelWarn,
 			"primary is unreachable but still registered; check this replica's network",
 			"primary", c.View.Primary.String(), "peer_witnesses", len(c.Witnesses()), "clients", c.Clients.Total)
 	}
@@ -223,7 +224,8 @@ func (c *campaign) elect() (*electionResult, error) {
 	case errors.Is(err, election.ErrElectionLost), errors.Is(err, election.ErrNotInSync),
 		errors.Is(err, election.ErrNotRegistered), errors.Is(err, election.ErrPrimary), c.ctx.Err() != nil:
 	default:
-		in.log.RateLimited(in.n.clock(), slog.LevelWarn, "campaign failed; the group has no primary", "err", err)
+		in.log.During(logs.Outage).RateLimited(in.n.clock(), slog.LevelWarn,
+			"campaign failed; the group has no primary", "err", err)
 	}
 	return nil, c.pause(nil)
 }

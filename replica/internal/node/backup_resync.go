@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
@@ -49,7 +50,8 @@ func (in *incarnation) resolveMismatches() {
 			failures = 0
 		}
 		if err != nil && in.ctx.Err() == nil {
-			in.log.Warn("cannot resynchronise with the primary; keeping the current state", "err", err)
+			in.log.During(logs.Outage).Warn(
+				"cannot resynchronise with the primary; keeping the current state", "err", err)
 		}
 	}
 }

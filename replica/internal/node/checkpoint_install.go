@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -176,7 +177,7 @@ func (in *incarnation) handleRestoreError(err error) {
 	switch {
 	case in.ctx.Err() != nil:
 	case in.m.HasLastCopy():
-		in.log.Error("cannot restore what may be the only copy of the state; retrying", "err", err)
+		in.log.During(logs.Outage).Error("cannot restore what may be the only copy of the state; retrying", "err", err)
 		_ = in.pause(in.m.Timeouts().Step())
 	default:
 		in.end(err)

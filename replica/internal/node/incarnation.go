@@ -152,7 +152,7 @@ func (in *incarnation) awaitGoroutines() {
 			return
 		}
 		if !warned {
-			in.log.Warn("cannot rejoin until user code returns", "method", in.n.app.Executing())
+			in.log.During(logs.Outage).Warn("cannot rejoin until user code returns", "method", in.n.app.Executing())
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -270,7 +271,7 @@ func (in *incarnation) outliveJournal(cause error) {
 }
 
 func (in *incarnation) logLastCopy(cause error) {
-	in.log.RateLimited(in.n.clock(), slog.LevelError,
+	in.log.During(logs.Outage).RateLimited(in.n.clock(), slog.LevelError,
 		"journal has failed and no other replica can serve; keeping the state in memory and refusing writes",
 		"err", cause,
 		"remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)

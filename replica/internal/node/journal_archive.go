@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
@@ -24,7 +25,8 @@ func (n *Node) startArchiver() (stop func()) {
 	release, _ := proto.Marshal(schema.WithoutFiles(n.app.Release())) // cannot fail: no invalid UTF-8
 	ctx, stop := context.WithCancel(context.Background())
 	go archiver.Archive(ctx, journal.ArchiveSource{
-		Log: n.log.Logger, Versions: n.config.Versions.String(), Build: n.config.Build, Schema: release,
+		Log:      n.log.During(logs.ArchiveFailing).Logger,
+		Versions: n.config.Versions.String(), Build: n.config.Build, Schema: release,
 		Role: n.archiveRole, RequestCheckpoint: func() { n.archiveNeedsCheckpoint.Store(true) },
 	})
 	return stop

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -192,7 +193,7 @@ func (p *primaryLoop) evictFailed() {
 	// In a gap, wait for contact with the store to resume.
 	if failed := p.primary.Backups.CheckMembers(); len(failed) > 0 && !p.primary.IsInGap() && !p.in.mustKeepMembers() {
 		if err := p.evict(failed); err != nil {
-			p.in.log.Warn("cannot evict backup", "member", failed[0].Member.String(), "err", err)
+			p.in.log.During(logs.Outage).Warn("cannot evict backup", "member", failed[0].Member.String(), "err", err)
 		}
 	}
 	for _, m := range p.primary.Backups.UnresolvedEvictions() {

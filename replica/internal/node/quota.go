@@ -5,6 +5,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
@@ -30,11 +31,13 @@ func (w *quotaWatch) tick() {
 	case s.Enforced && s.Bytes >= s.Quota && !w.full:
 		w.warned = true
 		w.full = true
-		w.in.log.Error("state has reached its memory quota; refusing calls that grow it", "bytes", s.Bytes,
+		w.in.log.During(logs.StateFull).Error(
+			"state has reached its memory quota; refusing calls that grow it", "bytes", s.Bytes,
 			"quota", s.Quota)
 	case quota.IsNearlyFull(s.Bytes, s.Quota) && !w.warned:
 		w.warned = true
-		w.in.log.Warn("state is approaching its memory quota", "bytes", s.Bytes, "quota", s.Quota,
+		w.in.log.During(logs.StateNearlyFull).Warn(
+			"state is approaching its memory quota", "bytes", s.Bytes, "quota", s.Quota,
 			"enforced", s.Enforced)
 	}
 }

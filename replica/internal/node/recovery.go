@@ -8,6 +8,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -64,7 +65,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 		return err
 	case errors.Is(err, errBelowWatermark):
 		in.staleJournal.Store(true)
-		in.log.Error("journal of the only in-sync replica is stale; refusing to serve", "err", err,
+		in.log.During(logs.Outage).Error("journal of the only in-sync replica is stale; refusing to serve", "err", err,
 			"remedy", "to keep the data, restart with the current directory, or stop all replicas and use "+
 				"understudyctl snapshot restore with the newest directory; to discard "+
 				"the missing writes, use understudyctl force-recover --accept-stale")
@@ -75,7 +76,8 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 		return nil
 	}
 	if log.Copied {
-		in.log.Warn("journal is a copy and may be stale; it must be compared with all in-sync replicas")
+		in.log.During(logs.Outage).Warn(
+			"journal is a copy and may be stale; it must be compared with all in-sync replicas")
 		in.soleCopy.Store(len(view.InSync) == 1)
 	}
 	rec.Staleness = member.Staleness{Copied: log.Copied, Behind: in.n.behind}

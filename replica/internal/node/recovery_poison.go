@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -252,7 +253,8 @@ func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 		wait = min(4*wait, maxPoisonDelay)
 	}
 	g.push(e) // a restart while waiting neither counts nor resets the count
-	g.in.log.Error("crash loop: the process died repeatedly while executing one entry", "entry", e.ID,
+	g.in.log.During(logs.Outage).Error(
+		"crash loop: the process died repeatedly while executing one entry", "entry", e.ID,
 		"method", e.Method, "crashes", e.Crashes, "retry_in", wait, "remedy", g.remedy(e))
 	g.delayed.Store(&e)
 	defer g.delayed.Store(nil)

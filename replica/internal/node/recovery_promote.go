@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -152,7 +153,8 @@ func (in *incarnation) requestHandover(ctx context.Context) error {
 // awaitPromotion reports that this quarantined replica cannot replace the primary, and waits
 // briefly for an operator or for a primary of an epoch above epoch.
 func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
-	in.log.RateLimited(in.n.clock(), slog.LevelError, "quarantined replica will not serve as primary",
+	in.log.During(logs.Outage).RateLimited(in.n.clock(), slog.LevelError,
+		"quarantined replica will not serve as primary",
 		"quarantine", in.n.quarantine.Reason())
 	ctx, cancel := context.WithTimeout(in.ctx, member.PollInterval)
 	defer cancel()

@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -39,7 +40,8 @@ func (in *incarnation) proofLoop() {
 
 		action, proof := r.Next()
 		if in.m.AwaitsOperator() {
-			in.log.RateLimited(in.n.clock(), slog.LevelError, "group lacks acknowledged writes; refusing to serve",
+			in.log.During(logs.Outage).RateLimited(in.n.clock(), slog.LevelError,
+				"group lacks acknowledged writes; refusing to serve",
 				"holder", proof.Holder, "order_num", proof.OrderNum, "last", r.Log.Last, "remedy", member.ProofRemedy)
 		}
 

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
@@ -42,21 +44,21 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	defer n.closeResources()
 	defer lis.Close()
 
-	var err error
-	if n.maxRequest, err = n.Server.Check(s); err != nil {
-		return err
-	}
+	// The errors are reported together, so that the user need not start once for each mistake.
+	var serverErr error
+	n.maxRequest, serverErr = n.Server.Check(s)
 	peerLis, err := n.listenPeers(lis)
 	if err != nil {
-		return err
+		return errors.Join(serverErr, err)
 	}
 	defer peerLis.Close()
-	if err := n.resolveAddresses(lis.Addr(), peerLis.Addr()); err != nil {
+
+	addressErr := n.resolveAddresses(lis.Addr(), peerLis.Addr())
+	peerErr := n.peerAuth.Check(ctx, cmp.Or(n.peerAddr, peerLis.Addr().String()), isLoopback(peerLis.Addr()))
+	if err := errors.Join(serverErr, addressErr, peerErr); err != nil {
 		return err
 	}
-	if err := n.peerAuth.Check(ctx, n.peerAddr, isLoopback(peerLis.Addr())); err != nil {
-		return err
-	}
+
 	if err := n.checkStore(ctx); err != nil {
 		if ctx.Err() != nil { // stopped during the check
 			return nil
@@ -223,7 +225,7 @@ func (n *Node) recordIncarnationEnd(in *incarnation, cause error) (pause time.Du
 	if failed >= joinErrorThreshold {
 		level = slog.LevelError
 	}
-	in.log.Log(in.ctx, level, "cannot join the group; retrying as a new incarnation", "err", cause,
+	in.log.During(logs.Outage).Log(in.ctx, level, "cannot join the group; retrying as a new incarnation", "err", cause,
 		"failures", failed, "retry_in", pause)
 	return pause
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
@@ -91,7 +92,7 @@ func (s *starter) report(step lifecycle.StartStep) error {
 		return startError{step.Err}
 	case step.Action == lifecycle.StartJoin && !step.InSync.IsZero() && !s.contents.IsEmpty() &&
 		!slices.Contains(s.Journal.Incarnations, step.InSync.Incarnation):
-		in.log.Warn("journal is from an earlier incarnation and cannot be used for a takeover",
+		in.log.During(logs.Outage).Warn("journal is from an earlier incarnation and cannot be used for a takeover",
 			"in_sync", step.InSync.String())
 	case step.Replaces != 0 && s.Plan.Replaces != 0 && !s.View.Group.Reserved:
 		for _, r := range s.Poll {

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
@@ -36,7 +37,8 @@ func (s *storeRepairer) poll() {
 		s.next = now + repairDelay
 	case now >= s.next:
 		if err := s.repair(); err != nil {
-			s.in.log.RateLimited(now, slog.LevelError, "cannot repair the group's record in the store", "err", err)
+			s.in.log.During(logs.Outage).RateLimited(now, slog.LevelError,
+				"cannot repair the group's record in the store", "err", err)
 		}
 		s.next = s.in.n.clock() + repairInterval
 	}

@@ -6,6 +6,7 @@ import (
 	"io"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
@@ -32,7 +33,7 @@ func (in *incarnation) takeOver(e electionResult) error {
 	}
 	primary, err := to.reconcile()
 	if errors.As(err, &in.n.behind) {
-		in.log.Warn("log is stale; yielding to a peer instead of becoming primary", "err", err)
+		in.log.During(logs.Outage).Warn("log is stale; yielding to a peer instead of becoming primary", "err", err)
 	}
 	if err != nil {
 		return err
@@ -59,7 +60,8 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 		w.Waited = in.m.RunTime() - began
 		if w.Waited > w.Timeouts.Recovery() && w.Timeout() > w.Waited && !warned {
 			warned = true
-			in.log.Warn("waiting for an in-sync replica whose journal may be newer", "peer", m.String(), "err", err)
+			in.log.During(logs.Outage).Warn(
+				"waiting for an in-sync replica whose journal may be newer", "peer", m.String(), "err", err)
 		}
 		switch next := to.act(w, err); {
 		case next.IsZero():
@@ -119,7 +121,7 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 // evict removes a peer from the in-sync set, and reports whether that has succeeded.
 func (to *takeover) evict(w lifecycle.PeerWait, cause error) bool {
 	if w.Behind {
-		to.in.log.Warn("evicting a peer whose log is stale", "peer", w.Peer.String(), "err", cause)
+		to.in.log.During(logs.Outage).Warn("evicting a peer whose log is stale", "peer", w.Peer.String(), "err", cause)
 	} else {
 		to.in.log.Info("evicting an unresponsive in-sync peer", "peer", w.Peer.String(), "err", cause)
 	}

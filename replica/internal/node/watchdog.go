@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
@@ -44,7 +45,7 @@ func (in *incarnation) watchdog() {
 		blocked += slowTurnThreshold
 		if slow.blocksAll && blocked == stuckTurnThreshold {
 			in.stuck.Store(new(fmt.Sprintf("a handler is stuck in %s; its stack is in the log", slow.method)))
-			in.log.Error("handler is stuck; failing readiness", "method", slow.method,
+			in.log.During(logs.Outage).Error("handler is stuck; failing readiness", "method", slow.method,
 				"stack", executor.HandlerStacks())
 		}
 	}

@@ -194,6 +194,11 @@ func TestFailingJoinsBackOff(t *testing.T) {
 		log.want(t, "level=ERROR", "cannot join the group", "failures=7 ")
 		fixed.Store(true)
 		awaitStatus(t, c, 1, time.Minute, joined)
+
+		time.Sleep(time.Second)
+		if w := c.Replica(1).Status().LastWarning; w.Text != "" {
+			t.Errorf("the replica has joined, but its status has the warning %q", w.Text)
+		}
 	})
 }
 

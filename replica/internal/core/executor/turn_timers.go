@@ -38,13 +38,14 @@ func (a *App) timerMethods() map[string]*Method {
 
 // CheckTimerReserves returns an error if TimerReserves names a timer that is not declared.
 func (a *App) CheckTimerReserves() error {
+	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(a.TimerReserves)) {
 		if a.catalog.Timers[name] == nil {
-			return fmt.Errorf("replica: WithReserve names %q, which is neither a registered timer "+
-				"nor of the form /package.Service/Method", name)
+			errs = append(errs, fmt.Errorf("replica: WithReserve names %q, which is neither a registered timer "+
+				"nor of the form /package.Service/Method", name))
 		}
 	}
-	return nil
+	return errors.Join(errs...)
 }
 
 // NewTimerTurn returns the turn for a wake entry.

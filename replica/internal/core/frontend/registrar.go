@@ -55,7 +55,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		name := "/" + desc.ServiceName + "/" + desc.Methods[i].MethodName
 		m := executor.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)
 		if !wire.ValidMethod(name) {
-			g.server.setRegisterErr(fmt.Errorf(
+			g.server.addRegisterErr(fmt.Errorf(
 				"replica: cannot replicate method %q: its name is not UTF-8 or exceeds %d bytes", name,
 				wire.MaxMethod,
 			))
@@ -99,14 +99,14 @@ func (g *registrar) checkService(service string) bool {
 		abort(fmt.Errorf("replica: service %s was registered after Serve was called; register all services first",
 			service))
 	case g.taken:
-		s.setRegisterErr(
+		s.addRegisterErr(
 			fmt.Errorf(
 				"replica: service %s is registered on a server that serves another replica: each replica needs a "+
 					"grpc.Server of its own", service,
 			),
 		)
 	case twice:
-		s.setRegisterErr(fmt.Errorf("replica: service %s is registered twice on one server", service))
+		s.addRegisterErr(fmt.Errorf("replica: service %s is registered twice on one server", service))
 	default:
 		return true
 	}
@@ -133,7 +133,7 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 		err = s.config.AddMetadata(m.MetadataEntry())
 	}
 	if err != nil {
-		s.setRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
+		s.addRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
 	}
 	// An existing handler that blocks can only be declared read-only, even if it writes.
 	if m.ReadOnly && m.ClientStreams && s.app.HasReplayLog() {
@@ -169,16 +169,16 @@ func (s *Server) checkSupported(m *executor.Method) error {
 
 // checkDeclarations returns an error if an option names an unknown method or service.
 func (s *Server) checkDeclarations() error {
+	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(s.config.Methods)) {
 		if s.app.Method(name) == nil && !s.services[name] {
-			return fmt.Errorf("replica: an option names %q, which is not a replicated method or service", name)
+			errs = append(errs,
+				fmt.Errorf("replica: an option names %q, which is not a replicated method or service", name))
 		}
 	}
-	return nil
+	return errors.Join(errs...)
 }
 
-func (s *Server) setRegisterErr(err error) {
-	if s.registerErr == nil {
-		s.registerErr = err
-	}
+func (s *Server) addRegisterErr(err error) {
+	s.registerErrs = append(s.registerErrs, err)
 }

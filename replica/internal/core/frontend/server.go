@@ -90,10 +90,10 @@ type Server struct {
 	transport     grpcprobe.Transport
 
 	// Constant after CloseRegistration.
-	services    map[string]bool         // the replicated ones
-	registrars  []grpc.ServiceRegistrar // of those services
-	registerErr error                   // the first registration error
-	connected   bool                    // the Connection service is registered
+	services     map[string]bool         // the replicated ones
+	registrars   []grpc.ServiceRegistrar // of those services
+	registerErrs []error                 // for Check to report
+	connected    bool                    // the Connection service is registered
 
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
@@ -169,84 +169,83 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 	return s.interceptStream
 }
 
-// Check verifies the limits, codec, services and interceptors of gs. It returns the maximum
-// request size in bytes, or 0 if that is unknown.
+// Check verifies the limits, codec, services and interceptors of gs, and reports all problems. It
+// returns the maximum request size in bytes, or 0 if that is unknown.
 func (s *Server) Check(gs *grpc.Server) (int, error) {
 	limits := s.prober.ServerLimits(gs)
-	maxRequest, err := checkLimits(limits)
-	if err != nil {
-		return 0, err
-	}
+	maxRequest, limitsErr := checkLimits(limits)
 	if limits.MaxHeaderListSize != grpcprobe.Unknown {
 		s.maxHeaderSize = int(min(limits.MaxHeaderListSize, math.MaxInt32))
 	}
 	s.maxSendSize = int(min(limits.MaxSendMsgSize, math.MaxInt32))
 	s.transport = s.prober.ServerTransport(gs)
 	forced := s.prober.ForcedCodec(gs)
-	if err := checkCodec(forced); err != nil {
-		return 0, err
-	}
 	s.codecForced.Store(forced != nil)
 	s.unaryChain, s.streamChain = s.prober.Interceptors(gs)
 	s.onlyInterceptor.Store(reflect.ValueOf(s.unaryChain).Pointer() == reflect.ValueOf(s.interceptUnary).Pointer())
 	hasOther := slices.ContainsFunc(s.registrars, func(r grpc.ServiceRegistrar) bool { return r != gs })
 	s.knowsInterceptors.Store(s.unaryChain != nil && s.streamChain != nil && !hasOther)
 	s.app.BindReplies = !s.onlyInterceptor.Load() || s.config.Principal != nil
-	services := gs.GetServiceInfo()
-	_, connected := services[pb.Connection_ServiceDesc.ServiceName]
-	switch {
-	case s.registerErr != nil:
-		return 0, s.registerErr
-	case len(s.services) > 0 && !connected:
-		return 0, errors.New(
-			"replica: the services are registered on another server; pass the same server to Registrar and Serve",
-		)
-	case len(s.services) > 0 && !s.hasUnary.Load():
-		return 0, errors.New("replica: " + missingInterceptor("Unary"))
-	case len(s.services) > 0 && !s.hasStream.Load():
-		return 0, errors.New("replica: " + missingInterceptor("Stream"))
-	}
-	if err := errors.Join(s.checkDeclarations(), s.app.CheckTimerReserves(), s.app.CheckEnv()); err != nil {
+
+	err := errors.Join(limitsErr, checkCodec(forced), s.checkServices(gs), s.checkDeclarations(),
+		s.app.CheckTimerReserves(), s.app.CheckEnv())
+	if err != nil {
 		return 0, err
 	}
-	for name := range services {
-		if !s.services[name] && !s.config.Unreplicated[name] {
-			return 0, fmt.Errorf(
-				"replica: service %s is neither registered through Replica.Registrar nor declared with "+
-					"replica.WithUnreplicated", name,
-			)
-		}
-	}
+
 	if len(s.services) == 0 {
 		s.log.Warn("no replicated service is registered; use Replica.Registrar")
 	}
 	return maxRequest, nil
 }
 
+// checkServices returns the errors of the registration, and one for each way in which a call to gs
+// could reach a handler without being replicated.
+func (s *Server) checkServices(gs *grpc.Server) error {
+	errs := slices.Clone(s.registerErrs)
+	services := gs.GetServiceInfo()
+	for _, name := range slices.Sorted(maps.Keys(services)) {
+		if !s.services[name] && !s.config.Unreplicated[name] {
+			errs = append(errs, fmt.Errorf("replica: service %s is neither registered through Replica.Registrar "+
+				"nor declared with replica.WithUnreplicated", name))
+		}
+	}
+	if len(s.services) == 0 {
+		return errors.Join(errs...)
+	}
+
+	if _, connected := services[pb.Connection_ServiceDesc.ServiceName]; !connected {
+		errs = append(errs, errors.New(
+			"replica: the services are registered on another server; pass the same server to Registrar and Serve"))
+	}
+	if !s.hasUnary.Load() {
+		errs = append(errs, errors.New("replica: "+missingInterceptor("Unary")))
+	}
+	if !s.hasStream.Load() {
+		errs = append(errs, errors.New("replica: "+missingInterceptor("Stream")))
+	}
+	return errors.Join(errs...)
+}
+
 // checkLimits rejects server limits that would break session streams. It returns the maximum
 // request size in bytes, or 0 if that is unknown.
 func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
+	var errs []error
 	if n := l.MaxConcurrentStreams; n < 2 {
-		return 0, fmt.Errorf(
-			"replica: grpc.MaxConcurrentStreams(%d) is too low: each client's session occupies one stream; "+
-				"use at least 2", n,
-		)
+		errs = append(errs, fmt.Errorf("replica: grpc.MaxConcurrentStreams(%d) is too low: "+
+			"each client's session occupies one stream; use at least 2", n))
 	}
+
+	const tooLow = "replica: grpc.%s(%d) is too low: session streams need at least %d"
 	if n := l.MaxSendMsgSize; n < wire.MinMessageLimit {
-		return 0, fmt.Errorf(
-			"replica: grpc.MaxSendMsgSize(%d) is too low: session streams need at "+
-				"least %d", n, wire.MinMessageLimit,
-		)
+		errs = append(errs, fmt.Errorf(tooLow, "MaxSendMsgSize", n, wire.MinMessageLimit))
 	}
-	n := l.MaxRecvMsgSize
-	if n == grpcprobe.Unknown {
-		return 0, nil
+	if n := l.MaxRecvMsgSize; n < wire.MinMessageLimit {
+		errs = append(errs, fmt.Errorf(tooLow, "MaxRecvMsgSize", n, wire.MinMessageLimit))
 	}
-	if n < wire.MinMessageLimit {
-		return 0, fmt.Errorf(
-			"replica: grpc.MaxRecvMsgSize(%d) is too low: session streams need at "+
-				"least %d", n, wire.MinMessageLimit,
-		)
+
+	if l.MaxRecvMsgSize != grpcprobe.Unknown {
+		maxRequest = int(l.MaxRecvMsgSize)
 	}
-	return int(n), nil
+	return maxRequest, errors.Join(errs...)
 }

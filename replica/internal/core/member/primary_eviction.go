@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
@@ -36,19 +37,20 @@ func (b *Backups) apply(r membership.Result) {
 		case membership.Reset:
 			b.closeStream(p, a.Cause)
 		case membership.Drop:
-			m.Log.Warn("disconnected joiner", "joiner", name, "err", a.Cause)
+			m.Log.During(logs.Outage).Warn("disconnected joiner", "joiner", name, "err", a.Cause)
 			b.closeStream(p, a.Cause)
 		case membership.Stream:
 			b.catchUp(b.streamOf(p))
 		case membership.PermitPause:
 			signal(b.streamOf(p).out.wake)
 		case membership.Retain:
-			m.Log.Warn("failed member retained; calls stop until it resumes or another replica joins",
+			m.Log.During(logs.Outage).Warn(
+				"failed member retained; calls stop until it resumes or another replica joins",
 				"member", name, "min_in_sync", m.floor().Size(), "err", a.Cause)
 		case membership.Resume:
 			m.Log.Info("retained member resumed acknowledging entries after its failure", "member", name)
 		case membership.Revoke:
-			m.Log.Warn("retained member is no longer eligible for election as primary",
+			m.Log.During(logs.Outage).Warn("retained member is no longer eligible for election as primary",
 				"member", name, "err", membership.ErrBlocksJoiner)
 		case membership.Throttle:
 			m.logThrottled(slog.LevelInfo, "throttling calls until a joiner has caught up", "joiner", name,
@@ -115,7 +117,8 @@ func (b *Backups) FinishEviction(failed FailedMember) {
 	}
 	m.Stats.Evictions.Add(1)
 	if probation > 0 {
-		m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", failed.Member.String(),
+		m.Log.During(logs.Outage).Warn(
+			"replica was evicted repeatedly; delaying its readmission", "member", failed.Member.String(),
 			"probation", probation)
 	}
 	m.Log.Info("evicted member", "member", failed.Member.String(), "err", failed.Cause)
@@ -167,7 +170,7 @@ func (b *Backups) WarnIfUnprotected() {
 	}
 	b.unprotected = true
 	slices.Sort(causes)
-	b.m.Log.Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
+	b.m.Log.During(logs.Outage).Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
 }
 
 // WarnIfAlone logs a warning, once per epoch, if the group runs with one copy. Every group starts
@@ -182,7 +185,7 @@ func (b *Backups) WarnIfAlone() {
 		b.aloneSince = now
 	case !b.warnedAlone && now-b.aloneSince >= b.m.Timeouts().Recovery() && !b.m.view.Group.Development:
 		b.warnedAlone = true
-		b.m.Log.Warn("group runs with one copy; start more replicas")
+		b.m.Log.During(logs.Outage).Warn("group runs with one copy; start more replicas")
 	}
 }
 

@@ -3,6 +3,7 @@ package member
 import (
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
 )
 
@@ -18,7 +19,7 @@ func (m *State) RecordStoreRead(start time.Duration, err error) {
 	m.contact.RecordRead(lease.Read{Start: start, End: now, RunTime: m.runTimeAt(now), Err: err}, m.Timeouts())
 	switch {
 	case before.Err() == nil && m.contact.Err() != nil && m.storeErr == nil:
-		m.Log.Warn("cannot read etcd; do not restart replicas until it is back", "err", err)
+		m.Log.During(logs.Outage).Warn("cannot read etcd; do not restart replicas until it is back", "err", err)
 	case before.Err() != nil && m.contact.Err() == nil:
 		m.Log.Info("etcd is readable again", "outage", before.Age(now))
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
@@ -41,7 +42,8 @@ func (m *State) ObserveView(view election.State) {
 	switch {
 	case view.StoreError != nil:
 		if before == nil || before.Error() != view.StoreError.Error() {
-			m.Log.Error("etcd data is stale; keeping state and log, and suspending failover", "err", view.StoreError)
+			m.Log.During(logs.Outage).Error(
+				"etcd data is stale; keeping state and log, and suspending failover", "err", view.StoreError)
 		}
 	case before != nil:
 		m.Log.Info("etcd data is no longer stale")
@@ -155,7 +157,8 @@ func (m *State) logDown() {
 
 	// This build refuses the journals that errDown recommends.
 	if m.view.Group.Protocol == format.RetiredProtocol {
-		m.Log.Error("cannot join a group of a retired protocol", "group_id", id, "remedy", format.RetiredRemedy)
+		m.Log.During(logs.Outage).Error(
+			"cannot join a group of a retired protocol", "group_id", id, "remedy", format.RetiredRemedy)
 		return
 	}
 	m.Log.Error(errDown.Error(), "group_id", id)

@@ -15,6 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -68,7 +69,8 @@ func (t *Task) Run(pr *member.Primary, guard executor.Guard) {
 		}
 		r.leaveGuard()
 		pause = min(max(2*pause, time.Second), maxRetryInterval)
-		m.Log.Error("migration failed; retrying", "migration", next.GetName(), "err", err, "retry_in", pause)
+		m.Log.During(logs.MigrationFailing).Error(
+			"migration failed; retrying", "migration", next.GetName(), "err", err, "retry_in", pause)
 	}
 }
 
