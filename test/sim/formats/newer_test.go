@@ -102,10 +102,10 @@ func restartWithNewerJournal(t *testing.T, makeNewer func(*testing.T, *savedJour
 	c := understudytest.New(t, 2, registerNotebook, d.option())
 	wantReply(t.Context(), t, c.Dial("client"), notebookAdd, "a", "a;")
 	if evicted {
-		c.Kill(1)
+		killWithDisks(c, d, 1)
 		c.AwaitInSync(1)
 	} else {
-		c.PowerCut(0, 1)
+		killWithDisks(c, d, 0, 1)
 	}
 	newer := d.save(t, "replica1")
 	makeNewer(t, &newer)
@@ -136,7 +136,7 @@ func TestNewerJournalIsNotRestored(t *testing.T) {
 				d := newDisks(t)
 				c := understudytest.New(t, 1, registerNotebook, d.option())
 				wantReply(t.Context(), t, c.Dial("client"), notebookAdd, "a", "a;")
-				c.Kill(0)
+				killWithDisks(c, d, 0)
 				newer := d.save(t, "replica0")
 				makeNewer(t, &newer)
 				newer.writeTo(t, d.open("copy"))

@@ -124,6 +124,18 @@ func restartEach(c *understudytest.Cluster) {
 	}
 }
 
+// killWithDisks kills replicas of c. The cluster does not know their disks, so Kill alone could let
+// a replica replace its log with a checkpoint while it stops.
+func killWithDisks(c *understudytest.Cluster, d disks, replicas ...int) {
+	for _, i := range replicas {
+		c.Crash(i)
+		d[fmt.Sprint("replica", i)].Crash()
+	}
+	for _, i := range replicas {
+		c.Kill(i)
+	}
+}
+
 // finalize activates a protocol, like understudyctl finalize-upgrade.
 func finalize(t *testing.T, c *understudytest.Cluster, protocol uint32) error {
 	t.Helper()
@@ -192,7 +204,7 @@ func upgradeAndReplay(
 	stamp("889")
 
 	// The journals span both protocols, and the record has only the later one.
-	c.PowerCut(0, 1, 2)
+	killWithDisks(c, d, 0, 1, 2)
 	contents, err := d.open("replica0").Load()
 	check(t, err)
 	var file bytes.Buffer
