@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/anypb"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/numbering"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -43,10 +44,6 @@ type Topic[V proto.Message] struct {
 	// field is lazy, because a generated package has no descriptors before its init functions run.
 	field func() (protoreflect.FieldDescriptor, error)
 }
-
-// maxTrimmed is the number of old events that one Append deletes. It bounds the writes of a call
-// after a release has lowered keep.
-const maxTrimmed = 16
 
 // NewTopic declares a topic that keeps the newest keep events of each key. field names the uint64
 // field of V that holds an event's number. The topic's tables are named name and name + ".last".
@@ -145,7 +142,7 @@ func (t *Topic[V]) trim(ctx context.Context, key string, end uint64) {
 	var rows []string
 	for row := range t.events.tx(ctx).Rows(t.query(key, 1, end)) {
 		rows = append(rows, row)
-		if len(rows) == maxTrimmed {
+		if len(rows) == format.MaxTrimmedEvents {
 			break
 		}
 	}

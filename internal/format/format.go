@@ -3,7 +3,8 @@
 //
 // The protocol version, wire.Protocol, covers content: all messages, log entries and replicated
 // state, whether they are sent or stored. Each checkpoint, journal record of entries and snapshot
-// file names the protocol that was active when it was written.
+// file names the protocol that was active when it was written. replay.go has the constants that
+// determine what an entry does.
 //
 // The constants below cover the containers of that content. A reader must find a container's
 // version before it can tell newer data from corrupt data, so each constant names the parts that no

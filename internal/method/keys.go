@@ -17,11 +17,12 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/dynamicpb"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/tables"
 )
 
 // MaxKeys is the maximum number of distinct keys of a call.
-const MaxKeys = 64
+const MaxKeys = format.MaxKeys
 
 // SplitKey splits the comma-separated value of a key option.
 func SplitKey(option string) []string { return strings.Split(strings.ReplaceAll(option, " ", ""), ",") }

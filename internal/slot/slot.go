@@ -10,10 +10,12 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
 // Count is the number of slots.
-const Count = 4096
+const Count = format.Slots
 
 // ID identifies a slot. It is less than Count.
 type ID uint16

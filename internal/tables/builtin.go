@@ -27,12 +27,7 @@ const (
 	GroupOutbox = groupPrefix + "outbox"
 )
 
-const (
-	groupPrefix = Reserved + "group."
-	// The library derives its names and keys from the service's, so they have higher limits.
-	maxReservedTable = 255
-	maxReservedKey   = MaxKey + 4*MaxTable
-)
+const groupPrefix = Reserved + "group."
 
 // IsGroupTable reports whether a table's rows belong to no slot, and therefore never move.
 func IsGroupTable(table string) bool { return strings.HasPrefix(table, groupPrefix) }

@@ -65,12 +65,9 @@ func (tx *Tx) Growth(indexes []*pb.IndexLayout) int {
 
 // MaxGrowth returns an upper bound on Growth, without reading the writes.
 func (tx *Tx) MaxGrowth(indexes []*pb.IndexLayout) int {
-	// The ratio of a footprint to the encoded size of its write is highest for the smallest row.
-	const rowRatio = 32
-
-	ratio := int64(rowRatio)
+	ratio := int64(format.MaxCostRatio)
 	for _, x := range indexes {
-		ratio += rowRatio
+		ratio += format.MaxCostRatio
 		for _, c := range x.GetColumns() {
 			// A text column's default size is at least 2, so this covers escaped text too.
 			ratio += 2 * int64(c.GetDefaultSize())
@@ -87,9 +84,9 @@ func entryFootprint(x *pb.IndexLayout, key string, row []byte) int {
 		return 0
 	}
 
-	size := entryNumberSize + len(key)
+	size := format.IndexNumberSize + len(key)
 	if x.GetDepth() > 0 {
-		size += entrySlotSize + len(above) + 1 // a zero byte ends the segments
+		size += format.IndexSlotSize + len(above) + 1 // a zero byte ends the segments
 	}
 	for _, c := range x.GetColumns() {
 		size += columnSize(c, row)
@@ -99,8 +96,6 @@ func entryFootprint(x *pb.IndexLayout, key string, row []byte) int {
 
 // columnSize returns the number of bytes that column.appendField appends for a row.
 func columnSize(c *pb.ColumnLayout, row []byte) int {
-	const terminatorSize = 2
-
 	field := row
 	found := false
 	for _, tag := range c.GetTextPath() {
@@ -112,5 +107,5 @@ func columnSize(c *pb.ColumnLayout, row []byte) int {
 	}
 
 	escapes := bytes.Count(field, []byte{0})
-	return len(field) + escapes + terminatorSize
+	return len(field) + escapes + format.IndexTerminatorSize
 }

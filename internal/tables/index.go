@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
@@ -136,20 +137,14 @@ func (x *index) rowKey(rest string) string {
 	return rest
 }
 
-// The sizes of the fixed parts of an entry's ID.
-const (
-	entryNumberSize = 5 // a zero byte and the index's number
-	entrySlotSize   = 2
-)
-
 // rowOfEntry returns the ID of the row to which an entry belongs.
 func (c *Catalog) rowOfEntry(id rowID) rowID {
-	number := binary.BigEndian.Uint32([]byte(id[1:entryNumberSize]))
+	number := binary.BigEndian.Uint32([]byte(id[1:format.IndexNumberSize]))
 	x := c.index(c.declaredIndexes[number])
 
-	rest := string(id[entryNumberSize:])
+	rest := string(id[format.IndexNumberSize:])
 	if x.Depth > 0 {
-		_, rest, _ = strings.Cut(rest[entrySlotSize:], "\x00")
+		_, rest, _ = strings.Cut(rest[format.IndexSlotSize:], "\x00")
 	}
 	return newRowID(x.Table, x.rowKey(rest))
 }

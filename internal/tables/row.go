@@ -6,25 +6,26 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
-// Size limits, in bytes. They determine which calls fail, so all replicas need the same values.
+// Size limits, in bytes.
 const (
-	MaxTable  = 128            // the name of a table
-	MaxKey    = 1 << 10        // a key
-	MaxValue  = 4<<20 + 64<<10 // an encoded value: gRPC's default request, and fields that a handler adds
-	MaxWrites = 16 << 20       // the encoded writes of one transaction
+	MaxTable  = format.MaxTable  // the name of a table
+	MaxKey    = format.MaxKey    // a key
+	MaxValue  = format.MaxValue  // an encoded value
+	MaxWrites = format.MaxWrites // the encoded writes of one transaction
 )
 
 // MaxSegments limits the segments of a key, each of which is a node in the lock table.
-const MaxSegments = 64
+const MaxSegments = format.MaxSegments
 
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
 	maxLength := MaxTable
 	if IsReserved(name) {
-		maxLength = maxReservedTable
+		maxLength = format.MaxReservedTable
 	}
 
 	hasValidLength := name != "" && len(name) <= maxLength
@@ -38,7 +39,7 @@ func CheckTable(name string) error {
 
 // checkStored returns an error unless a stored row may have the table and the key.
 func checkStored(table, key string) error {
-	if IsReserved(table) && key != "" && len(key) <= maxReservedKey {
+	if IsReserved(table) && key != "" && len(key) <= format.MaxReservedKey {
 		return CheckTable(table)
 	}
 	return cmp.Or(CheckTable(table), CheckKey(key))

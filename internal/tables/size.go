@@ -38,11 +38,6 @@ func footprint(id rowID, value []byte) int {
 // whose encoded lengths vary, therefore count as a constant. The keys that its handler holds count
 // as at least the timer's own, which is the longest that a call with one key can store.
 func timerSize(key string, value []byte) int {
-	const (
-		numbersSize   = 28
-		keyHeaderSize = 3 // the tag and the length
-	)
-
 	keysSize := 0
 	for rest := value; len(rest) > 0; {
 		_, wireType, n := protowire.ConsumeField(rest)
@@ -54,7 +49,7 @@ func timerSize(key string, value []byte) int {
 		}
 		rest = rest[n:]
 	}
-	return numbersSize + max(keysSize, keyHeaderSize+len(key))
+	return format.TimerNumbersSize + max(keysSize, format.TimerKeyOverhead+len(key))
 }
 
 // footprint returns the cost of an existing row and its index entries.

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -50,14 +51,14 @@ func (c *Catalog) MarkLease(name string) { c.leases = append(c.leases, name) }
 // IsLease reports whether a timer gets a grace period after an outage. name is a result of TimerOf.
 func (c *Catalog) IsLease(name string) bool { return name == "" || slices.Contains(c.leases, name) }
 
-// MaxTerm limits pb.Timer.TermMs to the longest grace period. All replicas need the same value.
-const MaxTerm = 30 * time.Second
+// MaxTerm limits pb.Timer.TermMs to the longest grace period.
+const MaxTerm = format.MaxTerm
 
 // NewTimer returns a timer that is set at now, and due at the given time.
 func NewTimer(now, at time.Time) *pb.Timer {
-	const maxSeconds = 1 << 42 // about 140,000 years; UnixMicro would overflow soon after
+	seconds := min(max(at.Unix(), -format.MaxTimerSeconds), format.MaxTimerSeconds)
 	return &pb.Timer{
-		DueUs:  min(max(at.Unix(), -maxSeconds), maxSeconds)*1e6 + int64(at.Nanosecond()/1e3),
+		DueUs:  seconds*1e6 + int64(at.Nanosecond()/1e3),
 		TermMs: uint32(min(max(at.Sub(now), 0), MaxTerm).Milliseconds()),
 		SetUs:  now.UnixMicro(),
 	}

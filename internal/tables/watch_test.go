@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/types/known/typepb"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
 // randomReader returns a function that makes some reads, and returns what they have found.
@@ -47,7 +49,8 @@ func randomReader(r *rand.Rand, x *Index, key func() string, reads int) func(*Tx
 	}
 }
 
-// The test repeats the reads to compare. Only reads that exceed maxSpans may give a false positive.
+// The test repeats the reads to compare. Only reads that exceed format.MaxSpans may give a
+// false positive.
 func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(200) {
@@ -62,7 +65,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 		isExact := seed%100 > 0
 		if !isExact {
 			keys = 1000
-			reads = 5 * maxSpans
+			reads = 5 * format.MaxSpans
 		}
 		key := func() string { return fmt.Sprintf("%c/%d", 'a'+r.IntN(2), r.IntN(keys)) }
 		write := func() {
@@ -84,7 +87,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 			return read(tx), tx.TakeReads()
 		}
 		initial, recorded := record(db.Begin(nil))
-		if len(recorded.spans) > maxSpans+1 {
+		if len(recorded.spans) > format.MaxSpans+1 {
 			t.Fatalf("seed %d: %d spans", seed, len(recorded.spans))
 		}
 		notices := 0

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
@@ -114,7 +115,7 @@ func (t *Turn) End() {
 }
 
 // MaxEffects is the maximum number of side effects in one turn.
-const MaxEffects = 1 << 16
+const MaxEffects = format.MaxEffects
 
 // NextEffect returns the 1-based number of the turn's next side effect.
 func (p *Position) NextEffect() int {
@@ -132,7 +133,7 @@ func EffectID(group uint64, o orderstate.OrderInfo, number int) string {
 }
 
 // SkippedEffects is how many side-effect numbers are reserved for a handler skipped after a crash.
-const SkippedEffects = MaxEffects / 2
+const SkippedEffects = format.SkippedEffects
 
 // SkipEffects advances the side-effect counter when a handler that crashed is skipped. Later
 // handlers for the same log entry then reuse neither its idempotency keys nor its logged results.

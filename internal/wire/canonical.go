@@ -10,16 +10,11 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
-const (
-	anyName = "google.protobuf.Any"
-	// maxAnyDepth bounds the work for nested Any values, each of which is decoded separately.
-	maxAnyDepth = 8
-	// maxSortDepth bounds the work for nested messages, each of which may be copied. Most protobuf
-	// libraries cannot decode deeper ones.
-	maxSortDepth = 100
-)
+const anyName = "google.protobuf.Any"
 
 var deterministic = proto.MarshalOptions{AllowPartial: true, Deterministic: true}
 
@@ -33,7 +28,7 @@ var deterministic = proto.MarshalOptions{AllowPartial: true, Deterministic: true
 // type is linked into the program. It returns encoded itself if m holds no Any.
 func Canonical(m proto.Message, encoded []byte) []byte {
 	l := layoutOf(m.ProtoReflect().Descriptor())
-	l.sort(encoded, maxSortDepth)
+	l.sort(encoded, format.MaxSortDepth)
 	if !l.mayHoldAny {
 		return encoded
 	}
@@ -42,7 +37,7 @@ func Canonical(m proto.Message, encoded []byte) []byte {
 	if !found {
 		return encoded
 	}
-	return reencode(m.ProtoReflect().Type(), encoded, maxAnyDepth, false)
+	return reencode(m.ProtoReflect().Type(), encoded, format.MaxAnyDepth, false)
 }
 
 // KnownFields returns the canonical encoding of the fields that t declares, given a deterministic
@@ -50,7 +45,7 @@ func Canonical(m proto.Message, encoded []byte) []byte {
 // fields may have been encoded by different releases. The result is encoded itself if that has no
 // unknown field and no Any.
 func KnownFields(t protoreflect.MessageType, encoded []byte) []byte {
-	if layoutOf(t.Descriptor()).isFullyKnown(encoded, maxSortDepth) {
+	if layoutOf(t.Descriptor()).isFullyKnown(encoded, format.MaxSortDepth) {
 		return encoded
 	}
 	return ReencodeKnownFields(t, encoded)
@@ -58,7 +53,7 @@ func KnownFields(t protoreflect.MessageType, encoded []byte) []byte {
 
 // ReencodeKnownFields is like KnownFields for any encoding.
 func ReencodeKnownFields(t protoreflect.MessageType, encoded []byte) []byte {
-	return reencode(t, encoded, maxAnyDepth, true)
+	return reencode(t, encoded, format.MaxAnyDepth, true)
 }
 
 // MarshalInput encodes a handler's input with sorted maps and sorted nested fields. A release that
@@ -69,7 +64,7 @@ func MarshalInput(m proto.Message) ([]byte, error) {
 	}
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if l := layoutOf(m.ProtoReflect().Descriptor()); len(l.nested) > 0 {
-		l.sort(b, maxSortDepth)
+		l.sort(b, format.MaxSortDepth)
 	}
 	return b, err
 }
@@ -227,7 +222,7 @@ func reencode(t protoreflect.MessageType, encoded []byte, depth int, discardUnkn
 	if err != nil {
 		return encoded
 	}
-	layoutOf(m.Descriptor()).sort(b, maxSortDepth)
+	layoutOf(m.Descriptor()).sort(b, format.MaxSortDepth)
 	return b
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -35,11 +36,11 @@ const (
 	// maxHeaderRead limits an incoming header.
 	maxHeaderRead = 8 << 10
 	// MaxMessage is the maximum size of a request.
-	MaxMessage = 64 << 20
+	MaxMessage = format.MaxMessage
 	// MaxInMessage is the maximum size of a message that has a header prefix.
 	MaxInMessage = 64 << 10
 	// MaxMethod is the maximum length of a full method name.
-	MaxMethod = 1 << 10
+	MaxMethod = format.MaxMethod
 	// ChunkSize is the maximum payload of a frame or other internal stream message.
 	ChunkSize = 256 << 10
 	// StreamWindow and ConnWindow are the HTTP/2 flow-control windows. They are static because

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -97,7 +98,7 @@ var rejectionTag = protowire.AppendTag(nil, headerField-2, protowire.BytesType)
 // maxRejectionText limits the text that ParseRejection returns, in bytes. Any client can send a
 // Rejection, and its text returns in a trailer. gRPC closes a connection whose trailer is too
 // large, and other clients may share that connection.
-const maxRejectionText = 1 << 10
+const maxRejectionText = format.MaxRejectionText
 
 // Rejection returns what a client or an entry replica sends in place of a message that the server
 // rejects with err. As in gRPC, the call must fail only when the handler receives that message:

@@ -6,6 +6,8 @@ import (
 	"math/bits"
 
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/understudy-rpc/understudy/internal/format"
 )
 
 // PortableSum returns a hash of an encoded message that does not depend on the schema with which it
@@ -23,7 +25,7 @@ import (
 // the order of its elements is ignored too. Journals store these sums: changing their definition
 // changes the disk format.
 func PortableSum(encoded []byte) uint32 {
-	return uint32(sumValue(encoded, maxSortDepth).sum >> 32)
+	return uint32(sumValue(encoded, format.MaxSortDepth).sum >> 32)
 }
 
 // A valueSum is the hash of one value of a field.
@@ -45,8 +47,7 @@ func sumValue(b []byte, depth int) valueSum {
 // isPadding reports whether b is a long repetition of one byte. That often parses as a list of
 // numbers, which takes much longer to hash.
 func isPadding(b []byte) bool {
-	const minPadding = 64
-	return len(b) >= minPadding && bytes.Equal(b[1:], b[:len(b)-1])
+	return len(b) >= format.MinPadding && bytes.Equal(b[1:], b[:len(b)-1])
 }
 
 // sumMessage hashes the fields up to the end of b or of a group, and returns their size. The size

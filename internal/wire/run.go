@@ -20,7 +20,7 @@ const (
 	// attempts on average.
 	digestSize = 6
 	// MaxRun is the maximum length of a run, a batch of consecutive order entries.
-	MaxRun = 1 << 16
+	MaxRun = format.MaxRun
 	// minEntry is the minimum size of a packed entry: flags, time, digest.
 	minEntry = 2 + digestSize
 	// maxEntry is the maximum size: flags, sub-kind, session, seqNum, epoch, time, timeout, quota
@@ -163,7 +163,7 @@ const (
 	flagFirst   = 1 << 4
 	flagTimeout = 1 << 5
 	flagQuota   = 1 << 6
-	tableSize   = 32
+	tableSize   = format.RunSessions
 )
 
 type table struct {

@@ -1,5 +1,7 @@
 package wire
 
+import "github.com/understudy-rpc/understudy/internal/format"
+
 // A Window counts the messages in one direction of a streaming call for which the receiver has not
 // yet given credit. Both directions of ordered and read-only calls follow one rule:
 //
@@ -20,15 +22,15 @@ type Window struct {
 }
 
 const (
-	// WindowSize is the cost at which a Window is full, in bytes.
-	WindowSize = 128<<10 + creditSize
+	// WindowSize is the cost at which a Window is full, in bytes: 128 KiB and creditSize.
+	WindowSize = format.WindowSize
 	// creditSize is the cost at which a Window needs a credit, in bytes.
 	creditSize = 32 << 10
 )
 
 // WindowCost returns how much of a Window a message of size bytes uses. As in gRPC, that includes a
 // prefix of five bytes, so empty messages fill a window too.
-func WindowCost(size int) int { return size + 5 }
+func WindowCost(size int) int { return size + format.WindowOverhead }
 
 // IsFull reports whether the sender must wait for a credit before it sends the next message.
 func (w Window) IsFull() bool { return w.Used >= WindowSize }

@@ -3,28 +3,19 @@
 package timers
 
 import (
-	"time"
-
+	"github.com/understudy-rpc/understudy/internal/format"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-)
-
-// The schedule on which a timer is retried. All replicas need the same values.
-const (
-	minDelay    = time.Second
-	maxDelay    = time.Hour
-	maxAttempts = 20
-	quotaDelay  = 10 * time.Second
 )
 
 // Fail updates a timer whose handler has failed at nowUs. It keeps only the status code, because
 // the text of an error may differ between releases.
 func Fail(t *pb.Timer, code uint32, nowUs int64, mayRetry bool) {
-	delay := min(minDelay<<min(t.GetAttempts(), maxAttempts), maxDelay)
+	delay := min(format.MinTimerDelay<<min(t.GetAttempts(), format.MaxTimerAttempts), format.MaxTimerDelay)
 	t.Attempts = t.GetAttempts() + 1
 	t.Code = code
 	t.SetUs = nowUs
 	t.DueUs = nowUs
-	t.Dead = !mayRetry || t.GetAttempts() >= maxAttempts
+	t.Dead = !mayRetry || t.GetAttempts() >= format.MaxTimerAttempts
 	if !t.GetDead() {
 		t.DueUs += delay.Microseconds()
 	}
@@ -33,5 +24,5 @@ func Fail(t *pb.Timer, code uint32, nowUs int64, mayRetry bool) {
 // Postpone updates a timer that the state quota has refused at nowUs. That uses no attempt.
 func Postpone(t *pb.Timer, nowUs int64) {
 	t.SetUs = nowUs
-	t.DueUs = nowUs + quotaDelay.Microseconds()
+	t.DueUs = nowUs + format.TimerQuotaDelay.Microseconds()
 }

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
@@ -212,7 +213,7 @@ func (st *Stream) admitWrites() {
 	f := t.flags()
 	tx := st.turn.Tx
 	bound := tx.MaxGrowth(t.growth.indexes)
-	if bound == 0 || t.growth.streamed+bound <= f.Allowance()/8 {
+	if bound == 0 || t.growth.streamed+bound <= f.Allowance()/format.UnmeasuredDivisor {
 		t.growth.streamed += bound // far from the limit, the exact growth is not worth measuring
 		return
 	}

@@ -3,6 +3,7 @@ package idempotency
 import (
 	"errors"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -24,7 +25,7 @@ func ToProto(rows []*Row) []*pb.IdempotentCall {
 // SizeOf returns what the encoded rows would add to Table.Size.
 func SizeOf(all []*pb.IdempotentCall) (bytes int) {
 	for _, p := range all {
-		bytes += rowOverhead + len(p.GetReply())
+		bytes += format.RecordOverhead + len(p.GetReply())
 	}
 	return bytes
 }

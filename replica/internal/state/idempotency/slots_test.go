@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
@@ -43,11 +44,11 @@ func TestMovedRowsKeepTheTableConsistent(t *testing.T) {
 		}
 		c := callOf(key)
 		c.SetSlot(id)
-		_ = from.Admit(c, now.Microseconds(), maxBytes) // ages the quota
+		_ = from.Admit(c, now.Microseconds(), format.MaxRecordsSize) // ages the quota
 		at, known := executed[id][key]
 		row := from.find(c)
-		found := row != nil && !row.isOlder(maxRetention, now.Microseconds())
-		if found && !known || !found && known && now-at <= minRetention {
+		found := row != nil && !row.isOlder(format.MaxRecordRetention, now.Microseconds())
+		if found && !known || !found && known && now-at <= format.MinRecordRetention {
 			t.Fatalf("step %d: found = %v for a key that was executed (%v) at %v", step, found, known, at)
 		}
 		from.execute(c, now)

@@ -23,21 +23,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
-)
-
-// These limits are part of the protocol: replicas with different values would diverge.
-const (
-	minRetention  = 2 * time.Minute
-	maxRetention  = 24 * time.Hour
-	maxBytes      = 64 << 20
-	maxRows       = 100_000 // unless more are younger than minRetention
-	expiryBatches = 16      // rows beyond maxRows are expired after each such part of it
-	maxReply      = 64 << 10
-	rowOverhead   = 160 // bytes charged for a row in addition to its reply
-	trimmedPerRow = 16  // see quota.TrimRecords
 )
 
 // A Row records an executed call. It is immutable.
@@ -52,7 +41,7 @@ type Row struct {
 	imported bool                // from another group; it uses no quota, so that a move cannot block new calls
 }
 
-func (r *Row) size() int { return rowOverhead + len(r.Reply) }
+func (r *Row) size() int { return format.RecordOverhead + len(r.Reply) }
 
 func (r *Row) isOlder(age time.Duration, now int64) bool { return now-r.time > age.Microseconds() }
 
@@ -92,8 +81,8 @@ type Table struct {
 
 // NewTable returns an empty table.
 func NewTable(log Log) *Table {
-	return &Table{log: log, limit: maxBytes, maxRows: maxRows, byID: map[rowKey]*Row{}, young: map[uint64]int{},
-		parked: map[uint64]*parkedCalls{}, attempts: map[Hash]int{}}
+	return &Table{log: log, limit: format.MaxRecordsSize, maxRows: format.MaxRecords,
+		byID: map[rowKey]*Row{}, young: map[uint64]int{}, parked: map[uint64]*parkedCalls{}, attempts: map[Hash]int{}}
 }
 
 // Admit returns an *admission.Error if c has a new key and the rows that must be kept fill its
@@ -107,7 +96,7 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.settle()
-	for t.aged < t.settled && t.rows[t.aged].isOlder(minRetention, now) {
+	for t.aged < t.settled && t.rows[t.aged].isOlder(format.MinRecordRetention, now) {
 		t.age()
 	}
 	if t.lookUp(c) != nil {
@@ -116,17 +105,17 @@ func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	own := t.young[c.principal]
 	limit := min(t.limit, maxBytes)
 	u := admission.Usage{Capacity: limit, Own: own, Others: t.youngBytes - own, Users: len(t.young)}
-	fits := u.Fits(rowOverhead) && t.youngBytes < limit/2*3 // a reply can far exceed a minimum share
+	fits := u.Fits(format.RecordOverhead) && t.youngBytes < limit/2*3 // a reply can far exceed a minimum share
 	if !fits && (c.principal != anonymous || t.youngBytes >= limit) {
 		return admission.Reject(admission.Keys, time.Second,
 			"idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d of %d; "+
-				"retry later", minRetention, own, t.youngBytes, limit)
+				"retry later", format.MinRecordRetention, own, t.youngBytes, limit)
 	}
 	p := t.parked[c.principal]
 	if p == nil {
 		return nil
 	}
-	const maxRow = rowOverhead + maxReply
+	const maxRow = format.RecordOverhead + format.MaxRecordedReply
 	u.Capacity = limit / 2 * 3
 	u.Own = own + p.count*maxRow
 	u.Others += (t.totalParked - p.count) * maxRow
@@ -202,11 +191,11 @@ func (t *Table) Attempts(c *Call) int {
 func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
 	r := t.find(c)
 	switch {
-	case r == nil || r.isOlder(maxRetention, o.Time):
+	case r == nil || r.isOlder(format.MaxRecordRetention, o.Time):
 		return nil
 	case r.IsInAnySlot() && t.isAfter(r, o.OrderNum): // the lock of the key does not delay a move
 		return nil
-	case r.isOlder(minRetention, o.Time): // an earlier entry that is still running may expire it
+	case r.isOlder(format.MinRecordRetention, o.Time): // an earlier entry that is still running may expire it
 		t.log.AwaitExecuted(o.OrderNum - 1)
 		return t.find(c)
 	}
@@ -225,7 +214,7 @@ func (t *Table) find(c *Call) *Row {
 func (t *Table) Put(c *Call, o orderstate.OrderInfo, reply []byte) {
 	r := &Row{Call: *c, Reply: reply, orderNum: o.OrderNum, time: o.Time,
 		trims: quota.Flags(o.Quota)&quota.TrimRecords != 0}
-	if len(reply) > maxReply {
+	if len(reply) > format.MaxRecordedReply {
 		r.Reply = nil
 		r.Dropped = true
 	}
@@ -274,13 +263,13 @@ func (t *Table) settle() {
 		t.bytes += t.rows[t.settled].size()
 		t.pending -= t.rows[t.settled].size()
 		t.settled++
-		for t.rows[0].isOlder(maxRetention, now) {
+		for t.rows[0].isOlder(format.MaxRecordRetention, now) {
 			t.expireOldest()
 		}
-		for n := 0; trims && n < trimmedPerRow && t.rows[0].isOlder(minRetention, now); n++ {
+		for n := 0; trims && n < format.MaxTrimmedRecords && t.rows[0].isOlder(format.MinRecordRetention, now); n++ {
 			t.expireOldest()
 		}
-		if t.settled > t.maxRows && t.settled%max(t.maxRows/expiryBatches, 1) == 0 {
+		if t.settled > t.maxRows && t.settled%max(t.maxRows/format.RecordExpiryBatches, 1) == 0 {
 			t.expireFromLargest(now)
 		}
 		t.dropReplies(now)
@@ -306,7 +295,7 @@ func (t *Table) expireFromLargest(now int64) {
 	}
 	excess := t.settled - t.maxRows // level is rounded down, to 0 if there are many principals
 	t.deleteSettled(func(r *Row) bool {
-		expire := excess > 0 && r.isOlder(minRetention, now) && counts[r.principal] > level
+		expire := excess > 0 && r.isOlder(format.MinRecordRetention, now) && counts[r.principal] > level
 		if expire {
 			counts[r.principal]--
 			excess--
@@ -349,7 +338,7 @@ func (t *Table) dropReplies(now int64) {
 		if len(r.Reply) == 0 {
 			continue
 		}
-		if !r.isOlder(minRetention, now) {
+		if !r.isOlder(format.MinRecordRetention, now) {
 			return
 		}
 		for t.aged <= t.trimmed {

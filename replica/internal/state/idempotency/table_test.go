@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -25,7 +26,7 @@ type replica struct {
 func newReplica(rows int) *replica {
 	r := &replica{running: map[*Call]orderstate.OrderInfo{}}
 	r.Table = NewTable(r)
-	r.limit = rows * rowOverhead
+	r.limit = rows * format.RecordOverhead
 	r.maxRows = rows
 	return r
 }
@@ -78,10 +79,10 @@ func TestConcurrentAndRestoredReplicasAgree(t *testing.T) {
 	for i := range 5000 {
 		now += time.Duration(random.IntN(40)) * time.Second
 		if random.IntN(50) == 0 {
-			now += maxRetention - minRetention
+			now += format.MaxRecordRetention - format.MinRecordRetention
 		}
 		c := callOf(random.IntN(15), strconv.Itoa(random.IntN(6)/5))
-		_ = serial.Admit(c, now.Microseconds(), maxBytes) // only the primary checks the quota
+		_ = serial.Admit(c, now.Microseconds(), format.MaxRecordsSize) // only the primary checks the quota
 		if want, got := serial.execute(c, now), concurrent.begin(c, now); got != want {
 			t.Fatalf("call %d: duplicate = %v, want %v", i, got, want)
 		}
@@ -104,12 +105,12 @@ func TestRetention(t *testing.T) {
 		now       time.Duration
 		duplicate bool
 	}{
-		{1, 0, false}, {2, 0, false}, {3, minRetention, false},
-		{1, minRetention, true}, // kept although the table is over its limit
+		{1, 0, false}, {2, 0, false}, {3, format.MinRecordRetention, false},
+		{1, format.MinRecordRetention, true}, // kept although the table is over its limit
 		{4, time.Hour, false},
 		{1, time.Hour, false}, // expired for space
-		{4, time.Hour + maxRetention, true},
-		{4, time.Hour + maxRetention + time.Second, false},
+		{4, time.Hour + format.MaxRecordRetention, true},
+		{4, time.Hour + format.MaxRecordRetention + time.Second, false},
 	} {
 		if got := r.execute(callOf(step.key), step.now); got != step.duplicate {
 			t.Errorf("step %d: duplicate = %v, want %v", i, got, step.duplicate)
@@ -120,7 +121,7 @@ func TestRetention(t *testing.T) {
 func TestQuota(t *testing.T) {
 	r := newReplica(16)
 	fill := func(principal ...string) (n int) {
-		for ; r.Admit(callOf(n, principal...), 0, maxBytes) == nil; n++ {
+		for ; r.Admit(callOf(n, principal...), 0, format.MaxRecordsSize) == nil; n++ {
 			r.execute(callOf(n, principal...), 0)
 		}
 		return n
@@ -128,21 +129,21 @@ func TestQuota(t *testing.T) {
 	if got, want := [...]int{fill("ada"), fill("bob"), fill()}, [...]int{10, 3, 3}; got != want {
 		t.Errorf("admitted %v calls, want %v", got, want)
 	}
-	if err := r.Admit(callOf(0, "ada"), 0, maxBytes); err != nil {
+	if err := r.Admit(callOf(0, "ada"), 0, format.MaxRecordsSize); err != nil {
 		t.Errorf("retry in a full table: %v", err)
 	}
-	later := minRetention.Microseconds() + 1
-	if err := r.Admit(callOf(99, "ada"), later, maxBytes); err != nil || len(r.young) > 0 {
+	later := format.MinRecordRetention.Microseconds() + 1
+	if err := r.Admit(callOf(99, "ada"), later, format.MaxRecordsSize); err != nil || len(r.young) > 0 {
 		t.Errorf("after the minimum retention: %v, with the usage %v", err, r.young)
 	}
 }
 
 func TestNewcomerFindsRoomInAFullTable(t *testing.T) {
 	r := newReplica(1000)
-	for n := 0; r.Admit(callOf(n), 0, maxBytes) == nil; n++ {
+	for n := 0; r.Admit(callOf(n), 0, format.MaxRecordsSize) == nil; n++ {
 		r.execute(callOf(n), 0)
 	}
-	if err := r.Admit(callOf(0, "ada"), 0, maxBytes); err != nil || len(r.Rows()) != 1000 {
+	if err := r.Admit(callOf(0, "ada"), 0, format.MaxRecordsSize); err != nil || len(r.Rows()) != 1000 {
 		t.Errorf("after %d anonymous calls: %v; want 1000 and no error", len(r.Rows()), err)
 	}
 }
@@ -202,7 +203,7 @@ func TestManyPrincipalsLoseOnlyTheOldestKeys(t *testing.T) {
 // A minimum share admits a row of any size.
 func TestNewPrincipalsCannotGrowTheTableWithoutLimit(t *testing.T) {
 	r := newReplica(100_000)
-	r.reply = make([]byte, maxReply)
+	r.reply = make([]byte, format.MaxRecordedReply)
 	for n := 0; r.Admit(callOf(0, strconv.Itoa(n)), 0, r.limit) == nil; n++ {
 		r.execute(callOf(0, strconv.Itoa(n)), 0)
 	}

@@ -5,13 +5,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-)
-
-const (
-	maxExpiredSessions = 4096
-	maxExpiredCalls    = 8192 // per record, which therefore has at most 3 KiB
 )
 
 // expiredSessions records how the calls of recently expired sessions ended, so that a client that
@@ -29,7 +25,7 @@ func (e *expiredSessions) add(record *pb.ExpiredSession) {
 	if e.byNumber == nil {
 		e.byNumber = map[orderstate.Session]*pb.ExpiredSession{}
 	}
-	if len(e.list) == maxExpiredSessions {
+	if len(e.list) == format.MaxExpiredSessions {
 		delete(e.byNumber, orderstate.Session(e.list[0].GetSession()))
 		e.list = e.list[1:]
 	}
@@ -44,7 +40,7 @@ func (e *expiredSessions) setOutcome(id orderstate.MessageID, r *Reply) {
 		return
 	}
 	i := uint64(id.SeqNum) - record.GetAnsweredUpTo() - 1
-	if i >= maxExpiredCalls { // the client violated the protocol, so every outcome becomes unknown
+	if i >= format.MaxExpiredCalls { // the client violated the protocol, so every outcome becomes unknown
 		record.AnsweredUpTo = 1<<64 - 1
 		record.Executed = nil
 		record.Failed = nil

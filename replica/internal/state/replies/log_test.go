@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
@@ -90,11 +91,11 @@ func TestExpiredSessionRecordsHowItsCallsEnded(t *testing.T) {
 	if got := l.ExpiredSession(nonce); !proto.Equal(got, want) {
 		t.Errorf("the record is %v, want %v", got, want)
 	}
-	for n := range orderstate.Session(maxExpiredSessions) {
+	for n := range orderstate.Session(format.MaxExpiredSessions) {
 		l.Open(n+2, orderstate.Nonce{2})
 		l.Expire(n+2, nil)
 	}
-	if got := l.ExpiredSession(nonce); got != nil || len(l.expired.byNumber) != maxExpiredSessions {
+	if got := l.ExpiredSession(nonce); got != nil || len(l.expired.byNumber) != format.MaxExpiredSessions {
 		t.Errorf("%d records remain, and the first is %v", len(l.expired.byNumber), got)
 	}
 }
