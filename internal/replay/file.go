@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/proto"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // File is a snapshot file whose checkpoint an executor has restored. It must be closed, and is not
@@ -16,6 +18,8 @@ type File interface {
 	// Hash returns the hash with which replicas compare their states. It covers the service's
 	// state, timers, outboxes, idempotency records, parked turns and open streams.
 	Hash() ([]byte, error)
+	// Inspect describes the state after the latest step.
+	Inspect() (State, error)
 	// Close ends the handlers that have not returned.
 	Close()
 }
@@ -40,4 +44,21 @@ type Step struct {
 type Write struct {
 	Table, Key    string
 	Before, After proto.Message
+}
+
+// State is what all builds of one protocol must agree on after a step, apart from the text of
+// errors. The tests of the golden files compare it. It shares memory with the executor, so the
+// caller must not modify it, or use it after the next step.
+type State struct {
+	Header  *pb.CheckpointHeader // the replicated tables, the parked turns and the streams
+	Service []byte               // the service's part of a checkpoint
+	Digest  uint64               // of all outputs so far, without their metadata
+
+	RowsCost, RecordsCost int // in the state quota, in bytes
+
+	// The remaining fields describe the step's turn, if it has one.
+	Reply      *pb.LoggedReply // nil while the turn is parked
+	EffectKeys []string        // the idempotency keys of the side effects that it waits for
+	Tasks      []string        // the IDs by which an operator could skip its handlers
+	Admitted   int             // the bytes that it was granted, or has counted in a stream's allowance
 }

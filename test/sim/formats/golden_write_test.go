@@ -56,6 +56,13 @@ func TestThisBuildWritesValidGoldenFiles(t *testing.T) {
 	}
 	check(t, os.WriteFile(filepath.Join(dir, wireFile), recordWire(t), 0o644))
 	checkGolden(t, dir)
+
+	// Recording all programs takes too long for every run.
+	if *writeGolden {
+		writePrograms(t, dir, programs).checkComplete(t)
+	} else {
+		writePrograms(t, dir, []program{{name: "sample", quota: smallQuota, run: runWaits}})
+	}
 	if *writeGolden && !t.Failed() {
 		check(t, os.MkdirAll("testdata", 0o755))
 		if err := os.Mkdir(goldenDir(wire.Protocol), 0o755); err != nil {

@@ -41,6 +41,17 @@ func (t *Turn) hasUsedEffectKeys() bool {
 	return t.effects != nil && len(t.effects.names) > 0
 }
 
+// effectID returns the idempotency key with which a primary performs p, or "" if it has none.
+func (t *Turn) effectID(p *pendingEffect) string {
+	switch {
+	case p.Speculative: // a failover could change the ID
+		return ""
+	case p.key != nil:
+		return p.key()
+	}
+	return turn.EffectID(t.m.group(), t.entry, p.number)
+}
+
 // effectKey returns the idempotency key of a unary handler's side effect. It identifies the call by
 // what the caller repeats, if anything, and otherwise by the log entry.
 func (t *Turn) effectKey(name string, earlier int) string {

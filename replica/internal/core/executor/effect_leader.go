@@ -201,13 +201,7 @@ func (a attempt) freeQuota() int {
 
 // perform calls the effect's function. It returns nil if the next primary must continue.
 func (a attempt) perform(ctx context.Context) *pb.EffectResult {
-	switch {
-	case a.p.Speculative: // a failover could change the ID
-	case a.p.key != nil:
-		a.info.ID = a.p.key()
-	default:
-		a.info.ID = turn.EffectID(a.t.m.group(), a.t.entry, a.p.number)
-	}
+	a.info.ID = a.t.effectID(a.p)
 	if a.p.Call == nil {
 		return resultToProto(a.p.Do(ctx, a.info))
 	}

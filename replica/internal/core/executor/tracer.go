@@ -28,11 +28,13 @@ import (
 type Tracer struct {
 	m       *Machine
 	checked *pb.Schema // the last schema record that checkSchema has accepted
+	turn    *Turn      // of the latest step; may be nil
 
 	mu         sync.Mutex // guards the fields below, which the handlers of the running step set
 	changes    []tables.Change
 	difference string
 	unverified bool
+	tasks      []Task
 }
 
 // NewTracer restores c into app, which must not be serving. h is the header of its snapshot file.
@@ -44,7 +46,7 @@ func NewTracer(app *App, h *pb.SnapshotHeader, c *checkpoint.Checkpoint) (*Trace
 
 	tr := &Tracer{m: New(app, budget.Unbounded())}
 	tr.m.Verify = tr.compare
-	tr.m.SetGuard(skipListGuard{ids: h.GetSkipped()})
+	tr.m.SetGuard(skipListGuard{ids: h.GetSkipped(), onEnter: tr.addTask})
 	if err := tr.restore(h.GetSecret(), c); err != nil {
 		tr.Close()
 		return nil, err
@@ -58,11 +60,13 @@ func NewTracer(app *App, h *pb.SnapshotHeader, c *checkpoint.Checkpoint) (*Trace
 // skipListGuard skips the tasks that an operator has skipped in the original execution.
 type skipListGuard struct {
 	noGuard
-	ids []string
+	ids     []string
+	onEnter func(Task)
 }
 
 // Enter implements Guard.
 func (g skipListGuard) Enter(t Task) (id string, run bool) {
+	g.onEnter(t)
 	return "", len(g.ids) == 0 || !slices.Contains(g.ids, t.ID())
 }
 
@@ -113,13 +117,15 @@ func (tr *Tracer) Step(e Entry) (replay.Step, error) {
 		return s, err
 	}
 
+	tr.tasks = nil // no handler is running
 	started, err := tr.m.stepTurn(context.Background(), e)
 	if err != nil {
 		return s, err
 	}
 
-	if t := cmp.Or(started, resumed); t != nil {
-		tr.describeTurn(&s, t)
+	tr.turn = cmp.Or(started, resumed)
+	if tr.turn != nil {
+		tr.describeTurn(&s, tr.turn)
 	}
 	tr.takeOutput(&s)
 	return s, nil
@@ -217,6 +223,12 @@ func (tr *Tracer) addChange(c tables.Change) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
 	tr.changes = append(tr.changes, c)
+}
+
+func (tr *Tracer) addTask(t Task) {
+	tr.mu.Lock()
+	defer tr.mu.Unlock()
+	tr.tasks = append(tr.tasks, t)
 }
 
 // takeOutput moves the results of compare and addChange to s.

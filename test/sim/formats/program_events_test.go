@@ -1,0 +1,156 @@
+package formats
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// An event reports whether something has happened in a step.
+type event func(tracedStep) bool
+
+// requiredEvents must all occur in the golden programs. A recorder ignores errors, so a program
+// could otherwise stop covering a feature unnoticed.
+var requiredEvents = map[string]event{
+	"a grant of space": func(s tracedStep) bool { return s.state.Admitted > 0 && s.Reply != nil },
+	"a refusal of space": func(s tracedStep) bool {
+		return s.Call < s.Entry && failsWith(codes.ResourceExhausted)(s)
+	},
+	"an invalid operation": failsWith(codes.InvalidArgument),
+	"a principal":          func(s tracedStep) bool { return s.Principal != "" },
+	"a panic":              failsWith(codes.Internal),
+	"a temporary failure":  func(s tracedStep) bool { return s.state.Reply.GetRetryable() },
+	"a waiting call":       func(s tracedStep) bool { return s.state.Reply.GetWaitMs() > 0 },
+	"a moved key":          func(s tracedStep) bool { return s.state.Reply.GetMoved() },
+	"parallel effects":     func(s tracedStep) bool { return len(s.state.EffectKeys) > 1 },
+	"a nested call":        func(s tracedStep) bool { return len(s.state.Header.GetCaller().GetIssued()) > 0 },
+	"an expired session":   func(s tracedStep) bool { return len(s.state.Header.GetExpiredSessions()) == 1 },
+	"a step of the time":   func(s tracedStep) bool { return s.state.Header.GetSteppedUs() > 0 },
+	"a migration":          func(s tracedStep) bool { return s.Method == "migration set-flags" && len(s.Writes) > 0 },
+	"an expired row":       func(s tracedStep) bool { return s.Method == tables.TTLTable && len(s.Writes) == 2 },
+
+	"the flag Exceeded":    parksWithFlag(1),
+	"the flag StopEffects": parksWithFlag(2),
+	"the flag TrimRecords": parksWithFlag(4),
+
+	"an escaped name":    writesKey(".~"),
+	"a negative integer": writesKey("/-1"),
+	"an indexed row":     writesTable("indexed"),
+	"a group's timer":    writesTable(tables.GroupTimers),
+	"a one-way call":     writesTable(tables.Outbox),
+	"a group's outbox":   writesTable(tables.GroupOutbox),
+	"a dead letter":      writes((*pb.OneWayCall).GetDead),
+
+	"a failed timer":         writes(func(t *pb.Timer) bool { return t.GetAttempts() == 1 && !t.GetDead() }),
+	"an unrepeatable timer":  writes(func(t *pb.Timer) bool { return t.GetAttempts() == 1 && t.GetDead() }),
+	"a timer's last attempt": writes(func(t *pb.Timer) bool { return t.GetAttempts() == format.MaxTimerAttempts }),
+	"an extended lease":      writes(func(t *pb.Timer) bool { return t.GetExtensions() > 1 }),
+	"a postponed timer": writes(func(t *pb.Timer) bool {
+		return t.GetDueUs()-t.GetSetUs() == format.TimerQuotaDelay.Microseconds()
+	}),
+
+	"a deleted topic":     writes(func(c *pb.TopicCounter) bool { return c.GetDeleted() > 0 }),
+	"a jump of a topic":   writes(func(c *pb.TopicCounter) bool { return len(c.GetJumps()) > 0 }),
+	"lost events":         writes(func(c *pb.TopicCounter) bool { return c.GetValue() > 1<<40 }),
+	"a removed tombstone": func(s tracedStep) bool { return len(s.state.Header.GetDiscarded().GetDeletedUpTo()) > 0 },
+
+	"a dropped reply":    hasRecord((*pb.IdempotentCall).GetDropped),
+	"an imported record": hasRecord((*pb.IdempotentCall).GetImported),
+	"the largest reply": hasRecord(func(r *pb.IdempotentCall) bool {
+		return len(r.GetReply()) == format.MaxRecordedReply && r.GetOrderNum() > 1
+	}),
+	"too many records": func(s tracedStep) bool {
+		return len(s.state.Header.GetIdempotentCalls()) == format.MaxRecords
+	},
+	"a repeated reply": func(s tracedStep) bool {
+		return slices.ContainsFunc(s.state.Reply.GetTrailer(), func(e *pb.MetadataEntry) bool {
+			return e.GetKey() == "idempotent-replayed"
+		})
+	},
+
+	"a full window":  blocksIn("send window"),
+	"a blocked Recv": blocksIn("a message"),
+	"a blocked Wait": blocksIn("a condition"),
+	"a cleanup":      runsTask("cleanup-"),
+	"a Resume entry": runsTask("resume-"),
+
+	"exactly a stream's allowance":   func(s tracedStep) bool { return s.state.Admitted == smallQuota/2 },
+	"a byte over a call's allowance": func(s tracedStep) bool { return s.state.Admitted == smallQuota/128+1 },
+}
+
+func failsWith(code codes.Code) event {
+	return func(s tracedStep) bool { return status.Code(s.Err) == code }
+}
+
+func parksWithFlag(bit uint32) event {
+	return func(s tracedStep) bool {
+		return slices.ContainsFunc(s.state.Header.GetParkedTurns(), func(t *pb.ParkedTurn) bool {
+			return t.GetQuota()&bit != 0
+		})
+	}
+}
+
+func hasWrite(match func(replay.Write) bool) event {
+	return func(s tracedStep) bool { return slices.ContainsFunc(s.Writes, match) }
+}
+
+func writesKey(part string) event {
+	return hasWrite(func(w replay.Write) bool { return strings.Contains(w.Key, part) })
+}
+
+func writesTable(name string) event {
+	return hasWrite(func(w replay.Write) bool { return w.Table == name })
+}
+
+func writes[M proto.Message](match func(M) bool) event {
+	return hasWrite(func(w replay.Write) bool {
+		m, ok := w.After.(M)
+		return ok && match(m)
+	})
+}
+
+func hasRecord(match func(*pb.IdempotentCall) bool) event {
+	return func(s tracedStep) bool { return slices.ContainsFunc(s.state.Header.GetIdempotentCalls(), match) }
+}
+
+func anyHasPrefix(all []string, prefix string) bool {
+	return slices.ContainsFunc(all, func(s string) bool { return strings.HasPrefix(s, prefix) })
+}
+
+func blocksIn(reason string) event {
+	return func(s tracedStep) bool {
+		return slices.ContainsFunc(s.state.Header.GetStreams(), func(stream *pb.StreamState) bool {
+			return anyHasPrefix(stream.GetWaits(), reason)
+		})
+	}
+}
+
+func runsTask(prefix string) event {
+	return func(s tracedStep) bool { return anyHasPrefix(s.state.Tasks, prefix) }
+}
+
+// An eventSet holds the names of the events that have occurred.
+type eventSet map[string]bool
+
+func (seen eventSet) add(s tracedStep) {
+	for name, occurs := range requiredEvents {
+		seen[name] = seen[name] || occurs(s)
+	}
+}
+
+func (seen eventSet) checkComplete(t *testing.T) {
+	for name := range requiredEvents {
+		if !seen[name] {
+			t.Errorf("no golden program has %s", name)
+		}
+	}
+}

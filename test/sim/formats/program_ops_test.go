@@ -1,0 +1,403 @@
+package formats
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/understudy-rpc/understudy"
+)
+
+// A handler executes one script. It notes every result of the library, and returns or sends the
+// notes, so that another result changes its output.
+type handler struct {
+	*interpreter
+	stream   grpc.ServerStream // nil in a unary call
+	progress *script           // the operations that have not ended, and the notes
+	lastRead *row
+}
+
+func userOf(ctx context.Context) string {
+	return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
+}
+
+func millis(o *op) time.Duration { return time.Duration(o.GetN()) * time.Millisecond }
+
+func (h *handler) note(values ...any) {
+	h.progress.Notes = fmt.Appendln(h.progress.GetNotes(), values...)
+}
+
+func (h *handler) noteRow(key string, r *row) {
+	h.note(key, r != nil, crc32.ChecksumIEEE(encode(r)))
+}
+
+// noteError omits the text, which any release may change.
+func (h *handler) noteError(err error) {
+	h.note(uint32(status.Code(err)))
+	for _, detail := range status.Convert(err).Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok {
+			h.note(info.GetDomain(), info.GetReason(), info.GetMetadata())
+		}
+	}
+}
+
+func (h *handler) noteTime(at time.Time, ok bool) { h.note(at.UnixMicro(), at.Location(), ok) }
+
+// runScript removes each operation after it has ended, so that a resumed stream repeats the one in
+// which it was blocked.
+func (h *handler) runScript(ctx context.Context) error {
+	for len(h.progress.GetOps()) > 0 {
+		if err := h.execute(ctx, h.progress.GetOps()[0]); err != nil {
+			return err
+		}
+		h.progress.Ops = h.progress.GetOps()[1:]
+	}
+	return nil
+}
+
+func (h *handler) executeBody(ctx context.Context, o *op) {
+	for _, inner := range o.GetBody() {
+		h.noteError(h.execute(ctx, inner))
+	}
+}
+
+// execute returns the error with which the handler must end, if any.
+func (h *handler) execute(ctx context.Context, o *op) error {
+	family, verb, _ := strings.Cut(o.GetName(), ".")
+	switch family {
+	case "row":
+		h.useRow(ctx, verb, o)
+	case "own":
+		h.useOwnState(ctx, verb, o)
+	case "scan":
+		h.scan(ctx, verb, o)
+	case "timer":
+		h.useTimer(ctx, verb, o)
+	case "topic":
+		h.useTopic(ctx, verb, o)
+	case "turn":
+		h.useTurn(ctx, verb, o)
+	case "effect":
+		h.perform(ctx, verb, o)
+	case "stream":
+		h.useStream(ctx, verb, o)
+	case "fail":
+		return h.fail(ctx, verb, o)
+	}
+	return nil
+}
+
+func (h *handler) useRow(ctx context.Context, verb string, o *op) {
+	table := rowTables[o.GetTarget()]
+	key := string(o.GetKey())
+	switch verb {
+	case "put":
+		table.Put(ctx, key, o.GetRow())
+	case "fill":
+		table.Put(ctx, key, &row{Data: make([]byte, o.GetN())})
+	case "notes":
+		table.Put(ctx, key, &row{Number: uint64(crc32.ChecksumIEEE(h.progress.GetNotes()))})
+	case "ttl":
+		table.Put(ctx, key, o.GetRow(), understudy.KeepTTL(), understudy.TTL(millis(o)))
+	case "keep":
+		table.Put(ctx, key, o.GetRow(), understudy.KeepTTL())
+	case "copy":
+		rowTables[oddTable].Put(ctx, key, o.GetRow(), table.TTLOf(ctx, key))
+	case "delete":
+		table.Delete(ctx, key)
+	case "expiry":
+		h.noteTime(table.Expiry(ctx, key))
+	case "get":
+		r, found := table.Get(ctx, key)
+		h.lastRead = r
+		h.note(found)
+		h.noteRow(key, r)
+	case "migration":
+		h.note(setFlags.Started(ctx), setFlags.Done(ctx))
+	}
+}
+
+func (h *handler) useOwnState(ctx context.Context, verb string, o *op) {
+	key := strconv.Quote(string(o.GetKey()))
+	switch verb {
+	case "put":
+		h.own.Entries[key] = &row{Number: uint64(crc32.ChecksumIEEE(h.progress.GetNotes()))}
+	case "delete":
+		delete(h.own.GetEntries(), key)
+	case "env":
+		random := make([]byte, 5)
+		_, err := h.env.Read(random)
+		h.noteError(err)
+		h.note(random, h.env.Now().UnixMicro())
+	case "record":
+		h.noteError(understudy.RecordWrite(ctx, o.GetKey(), func() error { return h.ApplyWrite(o.GetKey()) }))
+	}
+}
+
+func (h *handler) exists(ctx context.Context, o *op) bool {
+	if h.own != nil {
+		return h.own.GetEntries()[strconv.Quote(string(o.GetKey()))] != nil
+	}
+	_, found := rowTables[plainTable].Get(ctx, string(o.GetKey()))
+	return found
+}
+
+// scan reads at most n rows, unless n is 0. The body has the options, and what to do at each row.
+func (h *handler) scan(ctx context.Context, verb string, o *op) {
+	key := string(o.GetKey())
+	left := o.GetN()
+	visit := func(key string, r *row) bool {
+		h.noteRow(key, r)
+		h.executeBody(ctx, o)
+		left--
+		return left != 0
+	}
+
+	switch verb {
+	case "table":
+		rowTables[o.GetTarget()].Scan(ctx, key, scanOptions(o, nil)...)(visit)
+	case "index":
+		x := indexes[o.GetTarget()]
+		x.Scan(ctx, key, scanOptions(o, x.fields)...)(visit)
+	case "keys":
+		x := indexes[o.GetTarget()]
+		h.note(slices.Collect(x.ScanKeys(ctx, key, scanOptions(o, x.fields)...)))
+	case "clear":
+		table := rowTables[o.GetTarget()]
+		for found := range table.ScanKeys(ctx, key, scanOptions(o, nil)...) {
+			table.Delete(ctx, found)
+			if !visit(found, nil) {
+				break
+			}
+		}
+	}
+}
+
+// scanOptions returns the options in the body of a scan. Each has n values: the fields of its row,
+// and then its key.
+func scanOptions(scan *op, fields []string) (options []understudy.ScanOption) {
+	for _, o := range scan.GetBody() {
+		verb, isOption := strings.CutPrefix(o.GetName(), "option.")
+		if !isOption {
+			continue
+		}
+
+		var values []any
+		for i := range int(o.GetN()) {
+			if i < len(fields) {
+				values = append(values, fieldValue(o.GetRow(), fields[i]))
+			} else {
+				values = append(values, string(o.GetKey()))
+			}
+		}
+
+		switch verb {
+		case "equal":
+			options = append(options, understudy.Equal(values...))
+			fields = fields[min(len(values), len(fields)):]
+		case "after":
+			options = append(options, understudy.After(values...))
+		case "before":
+			options = append(options, understudy.Before(values...))
+		case "reverse":
+			options = append(options, understudy.Reverse())
+		case "typed": // a value that may have another type than the field
+			all := []any{1, -1, uint(1), 1.5, "a", time.Second, time.Unix(1, 0), o.GetRow().GetColor()}
+			options = append(options, understudy.After(all[o.GetTarget()]))
+		}
+	}
+	return options
+}
+
+func fieldValue(r *row, path string) any {
+	v := protoreflect.ValueOfMessage(r.ProtoReflect())
+	for name := range strings.SplitSeq(strings.TrimPrefix(path, "-"), ".") {
+		v = v.Message().Get(v.Message().Descriptor().Fields().ByName(protoreflect.Name(name)))
+	}
+	if m, ok := v.Interface().(protoreflect.Message); ok {
+		return m.Interface()
+	}
+	return v.Interface()
+}
+
+func (h *handler) useTimer(ctx context.Context, verb string, o *op) {
+	timer := timers[o.GetTarget()]
+	key := string(o.GetKey())
+	switch verb {
+	case "set":
+		timer.Set(ctx, key, understudy.Now(ctx).Add(millis(o)))
+		h.storeScript(ctx, key, o.GetBody())
+	case "at":
+		timer.Set(ctx, key, time.Unix(o.GetN(), 1999))
+	case "cancel":
+		timer.Cancel(ctx, key)
+	case "due":
+		h.noteTime(timer.Due(ctx, key))
+	}
+}
+
+func (h *handler) useTopic(ctx context.Context, verb string, o *op) {
+	topic := topics[o.GetTarget()]
+	key := string(o.GetKey())
+	noteEvent := func(event *row, err error) {
+		h.noteRow(key, event)
+		h.noteError(err)
+	}
+
+	switch verb {
+	case "append":
+		for range o.GetN() {
+			event := proto.CloneOf(o.GetRow())
+			topic.Append(ctx, key, event)
+			h.note(event.GetNumber())
+		}
+	case "ttl":
+		topic.Append(ctx, key, new(row), understudy.TTL(millis(o)))
+	case "delete":
+		topic.Delete(ctx, key)
+	case "read":
+		last := topic.Last(ctx, key)
+		for i := range uint64(8) {
+			noteEvent(topic.Next(ctx, key, i))
+			noteEvent(topic.At(ctx, key, last+2-i))
+		}
+	}
+}
+
+func (h *handler) useTurn(ctx context.Context, verb string, o *op) {
+	name := string(o.GetKey())
+	switch verb {
+	case "context":
+		incoming, _ := metadata.FromIncomingContext(ctx)
+		method, _ := grpc.Method(ctx)
+		_, hasDeadline := ctx.Deadline()
+		h.note(map[string][]string(incoming), method, hasDeadline, ctx.Err() != nil)
+		h.note(understudy.Rand(ctx).Uint64(), understudy.Principal(ctx), understudy.StreamID(ctx))
+		h.noteTime(understudy.Now(ctx), true)
+	case "key":
+		key := understudy.Key(name, o.GetN(), int8(o.GetN()), uint64(o.GetN()), o.GetKey(), 1.5)
+		h.note(key, understudy.Key(name), understudy.Key(), understudy.SplitKey(key), understudy.SplitKey(name))
+	case "metadata":
+		h.noteError(grpc.SetHeader(ctx, metadata.Pairs("header-bin", name, "understudy-bin", "x", "grpc-status", "1")))
+		h.noteError(grpc.SetTrailer(ctx, metadata.Pairs("trailer-bin", name)))
+	case "header":
+		h.noteError(grpc.SendHeader(ctx, nil))
+	case "pairs": // these may be invalid
+		h.noteError(grpc.SetHeader(ctx, metadata.MD{name: {"v"}}))
+		h.noteError(grpc.SetTrailer(ctx, metadata.MD{"k": {name}}))
+	case "pad":
+		h.progress.Notes = make([]byte, o.GetN())
+	case "invalid": // the reply cannot be encoded
+		h.lastRead = &row{Text: "\xff"}
+	case "go": // runs each operation of the body in a goroutine, and waits for the first n
+		var waits []func()
+		for i, inner := range o.GetBody() {
+			waits = append(waits, understudy.Go(ctx, func(ctx context.Context) {
+				h.noteError(h.execute(ctx, inner))
+				h.note(i)
+			}))
+		}
+		for _, wait := range waits[:o.GetN()] {
+			wait()
+		}
+	}
+}
+
+func (h *handler) perform(ctx context.Context, verb string, o *op) {
+	request := &script{Keys: []string{"a"}, Ops: o.GetBody()}
+	switch verb {
+	case "do": // takes n milliseconds, and returns the code in target
+		result, err := understudy.SideEffect(ctx, string(o.GetKey()), func(ctx context.Context) ([]byte, error) {
+			select {
+			case <-time.After(millis(o)):
+			case <-ctx.Done():
+			}
+			return []byte("done"), status.Error(codes.Code(o.GetTarget()), "effect")
+		})
+		h.note(result)
+		h.noteError(err)
+	case "call":
+		reply := new(row)
+		var header, trailer metadata.MD
+		h.noteError(h.callee.Invoke(ctx, interpreterPrefix+string(o.GetKey()), request, reply,
+			grpc.Header(&header), grpc.Trailer(&trailer)))
+		h.note(reply.GetData(), header.Get("header-bin"), trailer.Get("trailer-bin"))
+	case "post":
+		method := cmp.Or(string(o.GetKey()), "Post")
+		h.noteError(h.callee.Invoke(ctx, interpreterPrefix+method, request, new(emptypb.Empty)))
+	}
+}
+
+// useStream continues after an error, as a handler does that cleans up.
+func (h *handler) useStream(ctx context.Context, verb string, o *op) {
+	switch verb {
+	case "send":
+		err := h.stream.SendMsg(&row{Data: h.progress.GetNotes()})
+		h.progress.Notes = nil
+		h.noteError(err)
+	case "fill":
+		h.noteError(h.stream.SendMsg(&row{Data: make([]byte, o.GetN())}))
+	case "invalid":
+		h.noteError(h.stream.SendMsg(&row{Text: "\xff"}))
+	case "header":
+		h.noteError(h.stream.SendHeader(metadata.Pairs("sent", "yes")))
+		h.stream.SetTrailer(metadata.Pairs("sent", "yes"))
+	case "receive":
+		h.noteError(h.stream.RecvMsg(new(script)))
+	case "wait": // for a row, while the condition also reads what the body does
+		h.noteError(understudy.Wait(ctx, millis(o), func() bool {
+			h.evaluations.Add(1)
+			reader := &handler{interpreter: h.interpreter, progress: new(script)}
+			reader.executeBody(ctx, o)
+			return h.exists(ctx, o)
+		}))
+	case "forget": // the stream is no longer resumable
+		understudy.StreamState(ctx, nil)
+	case "deadline":
+		limited, cancel := context.WithTimeout(ctx, time.Hour)
+		defer cancel()
+		h.noteError(understudy.Wait(limited, 0, func() bool { return true }))
+	}
+}
+
+func (h *handler) fail(ctx context.Context, verb string, o *op) error {
+	switch verb {
+	case "code":
+		return status.Error(codes.Code(o.GetN()), "script \xff")
+	case "details":
+		s, err := status.New(codes.NotFound, "script").WithDetails(&row{Data: h.progress.GetNotes()})
+		if err != nil {
+			return err
+		}
+		return s.Err()
+	case "plain":
+		return errors.New("script")
+	case "context":
+		return context.DeadlineExceeded
+	case "panic":
+		panic("script")
+	case "exit":
+		runtime.Goexit()
+	case "retry": // for n microseconds
+		if !h.exists(ctx, o) {
+			return understudy.RetryOnChange(nil, time.Duration(o.GetN())*time.Microsecond)
+		}
+	}
+	return nil
+}
