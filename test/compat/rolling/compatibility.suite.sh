@@ -1,13 +1,12 @@
-# Suite: Rolls a group under load from the commit that froze the formats to this tree, and back.
+# Suite: Rolls a group under load from the previous release to this tree, and back.
 # Duration: 3 minutes
-# Needs: git, with all history
+# Needs: git, with all history and tags
 #
-# FROM selects another commit. By default it is the one that froze the previous protocol, or the
-# first protocol while there is no other, because a build works only with those two.
+# Before the first release, the baseline is the commit that froze the formats. FROM selects another
+# commit. The suite fails if there is no baseline.
 
 if [ -z "${FROM:-}" ]; then
-	protocols=$(find test/sim/formats/testdata -maxdepth 1 -name 'protocol*' | wc -l)
-	FROM=$(tools/frozen.sh $((protocols > 1 ? protocols : 2))) # the first one is protocol 2
+	FROM=$(tools/frozen.sh)
 fi
 echo "compatibility: building $(git log -1 --format='%h (%s)' "$FROM")"
 mkdir "$SCRATCH/old"
