@@ -461,7 +461,8 @@ func (l layer) allows(dir string) bool {
 	case !ok:
 		return false
 	case own.dir == l.dir:
-		return l.dir != "internal" // helpers may not import each other
+		// Helpers may not import each other, except for the constants of the protocol.
+		return l.dir != "internal" || dir == "internal/format"
 	case own.dir == "internal": // any layer may import a helper
 		return !slices.Contains(standardOnly, l.dir)
 	}
