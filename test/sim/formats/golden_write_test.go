@@ -82,7 +82,7 @@ func writeFiles(t *testing.T, dir string, run func(*testing.T, disks) *understud
 		snapshot, err := c.SaveSnapshot()
 		check(t, err)
 		check(t, os.WriteFile(filepath.Join(dir, snapshotFile), snapshot, 0o644))
-		c.Kill(0)
+		killWithDisks(c, d, 0)
 		saved = d.save(t, "replica0")
 		view := c.View()
 		stored, err := record.Record{}.Update(view.Revision-1, view)
