@@ -214,6 +214,17 @@ type originalStore struct {
 	groupless bool // the damage removed the group ID, so a new process would bootstrap a new group
 }
 
+// isSuperseded reports whether the damaged store has a newer record of a group than the original.
+// The group has then continued, because the damage left its record alone or went undetected.
+func (o *originalStore) isSuperseded(g *run) bool {
+	now := g.cluster.View()
+	original := o.views[g]
+	if now.Epoch != original.Epoch {
+		return now.Epoch > original.Epoch
+	}
+	return now.InSyncRevision > original.InSyncRevision
+}
+
 // storeBackup is an earlier copy of the store, for a rollback.
 type storeBackup struct {
 	*memory.Backup
@@ -230,9 +241,8 @@ func (n *nemesis) backup() *storeBackup {
 	return &storeBackup{n.r.cluster.Store().Backup(), n.r.cluster.View()}
 }
 
-// restoreStore undoes damageStore and bumps the revision, as an operator must. If no reachable
-// process detected the rollback, a group may have started a new epoch in the older store. Its
-// record is then kept, because switching copies again would be a second rollback.
+// restoreStore undoes damageStore and bumps the revision, as an operator must. It keeps the record
+// of each group that has continued, because switching copies again would be a second rollback.
 func (n *nemesis) restoreStore() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -243,9 +253,7 @@ func (n *nemesis) restoreStore() {
 	store := n.r.cluster.Store()
 	n.original = nil
 
-	stale := slices.DeleteFunc(slices.Clone(n.r.groups), func(g *run) bool {
-		return g.cluster.View().Epoch > original.views[g].Epoch
-	})
+	stale := slices.DeleteFunc(slices.Clone(n.r.groups), original.isSuperseded)
 	if slices.Contains(stale, n.r) {
 		period := stalePeriod{span{original.from, n.r.elapsed()}, original.views[n.r].Epoch}
 		n.stalePeriods = append(n.stalePeriods, period)
@@ -253,7 +261,7 @@ func (n *nemesis) restoreStore() {
 
 	if len(stale) < len(n.r.groups) {
 		n.r.coverage.add("the group continued in a rolled-back store", 1)
-		n.r.trace("store kept: a group has a new epoch in it; restoring the records of %d others", len(stale))
+		n.r.trace("store kept: a group has continued in it; restoring the records of %d others", len(stale))
 		for _, g := range stale {
 			restoreRecord(store, g.cluster.Group(), original.views[g])
 		}
@@ -294,7 +302,7 @@ func (n *nemesis) view() election.State {
 }
 
 func (n *nemesis) lockedView() election.State {
-	if n.original != nil {
+	if n.original != nil && !n.original.isSuperseded(n.r) {
 		return n.original.views[n.r]
 	}
 	return n.r.cluster.View()
