@@ -287,6 +287,10 @@ func TestIndexFollowsItsSlot(t *testing.T) {
 		b.want(rangesRun, "k", "pop sorted", "13")
 		b.moveTo(a, slotsOf("k", 3))
 		a.want(rangesEverything, "", "sorted", "23")
+
+		// An entry that the first move had left behind would list this row a second time.
+		a.want(rangesRun, "k", "k/2=4", "")
+		a.want(rangesEverything, "", "sorted", "234")
 	})
 }
 
