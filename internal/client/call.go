@@ -123,7 +123,8 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		}
 	}
 
-	// The client must be able to list all its ordered streams in one message.
+	// The client must be able to list all its ordered streams in one message. A replica rejects a
+	// longer list, which would interrupt the session's other calls too.
 	readOnly := mayRead && r.ReadOnly
 	isOrderedStream := r.stream != nil && !readOnly
 	if isOrderedStream && len(s.calls.open) >= wire.MaxStreams {
@@ -162,6 +163,7 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 
 	c = s.newCall(ctx, r, readOnly)
 	if r.OneWay != nil {
+		// The next one-way call may now follow this one, without waiting for its reply.
 		cl.oneWay.bind(c)
 	}
 	c.prepare(first, true)

@@ -366,6 +366,7 @@ func (s *Sender) finishBatch(
 	// entries, its successor would find a delivered call without a ticket, and deliver it again.
 	var loggedBy orderstate.OrderNum
 	err = s.update(func() (err error) {
+		// The callee refuses every further call of an ended session, so the outbox would stall.
 		if ended {
 			s.addRetirement(entry, sess)
 		}
