@@ -254,7 +254,7 @@ func TestKeepChangesWithAMigration(t *testing.T) {
 			declared ...understudy.Declaration,
 		) understudytest.Release {
 			return understudytest.Release{Version: version, Tables: declared,
-				Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+				RegisterState: func(s grpc.ServiceRegistrar) replica.Snapshotter {
 					newspb.RegisterNewsServer(s, changingNews{news{subscribe: everyArticle}, long, isShort})
 					return nil
 				}}

@@ -9,8 +9,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Register is a function that registers a service. It runs whenever a replica starts. Usually it is
-// the function that the program passes to server.Main:
+// Register permits the two forms of a function that registers a service. The function runs whenever
+// a replica starts. Usually it is the one that the program passes to server.Main:
 //
 //	func(grpc.ServiceRegistrar)
 //
@@ -19,42 +19,43 @@ import (
 //
 //	func(grpc.ServiceRegistrar) replica.Snapshotter
 //
-// Any other value fails the test.
-type Register any
+// A nil function fails the test.
+type Register interface {
+	~func(grpc.ServiceRegistrar) | ~func(grpc.ServiceRegistrar) replica.Snapshotter
+}
 
 // registration is the common form of Register functions. It returns nil unless the service has its
 // own snapshots.
 type registration = func(grpc.ServiceRegistrar) replica.Snapshotter
 
-// registerFunc converts r to the common form, and fails the test if r is not a valid [Register].
-func registerFunc(t testing.TB, r Register) registration {
+// releaseOf returns a release that has only a register function.
+func releaseOf[R Register](register R) *Release {
+	r := new(Release)
+
+	// Unlike a type switch, an assignment accepts named function types.
+	field := reflect.ValueOf(&r.Register)
+	if reflect.TypeFor[R]().NumOut() > 0 {
+		field = reflect.ValueOf(&r.RegisterState)
+	}
+	field.Elem().Set(reflect.ValueOf(register))
+	return r
+}
+
+// registration returns the register function of r. It fails the test unless r has exactly one.
+func (r *Release) registration(t testing.TB) registration {
 	t.Helper()
-	if f, ok := convertFunc[registration](r); ok {
-		return f
+	switch {
+	case r.Register != nil && r.RegisterState != nil:
+		t.Fatal("understudytest: the release has both Register and RegisterState; set only one")
+	case r.RegisterState != nil:
+		return r.RegisterState
+	case r.Register == nil:
+		t.Fatal("understudytest: the register function is nil; " +
+			"pass a func(grpc.ServiceRegistrar), which may return a replica.Snapshotter")
 	}
-	f, ok := convertFunc[func(grpc.ServiceRegistrar)](r)
-	if !ok {
-		t.Fatalf("understudytest: the register function is nil or has the wrong type (%T); "+
-			"pass a func(grpc.ServiceRegistrar), which may return a replica.Snapshotter", r)
-	}
+
 	return func(s grpc.ServiceRegistrar) replica.Snapshotter {
-		f(s)
+		r.Register(s)
 		return nil
 	}
-}
-
-// returnsState reports whether r has the form for a service with its own snapshots.
-func returnsState(r Register) bool {
-	_, ok := convertFunc[registration](r)
-	return ok
-}
-
-// convertFunc returns r as the function type F, unless r is nil or has another signature. Unlike a
-// type assertion, it accepts named function types.
-func convertFunc[F any](r Register) (f F, ok bool) {
-	v := reflect.ValueOf(r)
-	if v.Kind() != reflect.Func || v.IsNil() || !v.CanConvert(reflect.TypeFor[F]()) {
-		return f, false
-	}
-	return reflect.TypeAssert[F](v.Convert(reflect.TypeFor[F]()))
 }

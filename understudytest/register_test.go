@@ -40,27 +40,37 @@ func TestRegisterAcceptsBothFormsAndNamedTypes(t *testing.T) {
 		calls++
 		return nil
 	}
-	for _, f := range []understudytest.Register{register, plain(register), registerState, withState(registerState)} {
-		synctest.Test(t, func(t *testing.T) {
-			calls = 0
-			understudytest.New(t, 2, f, understudytest.Tables(pages))
-			understudytest.Dial(understudytest.Context(t, pages), f)
-			if calls != 3 {
-				t.Errorf("%T was called %d times, want once for each of two replicas and once for Dial", f, calls)
-			}
-		})
-	}
+	checkRegisterIsCalled(t, register, &calls)
+	checkRegisterIsCalled(t, plain(register), &calls)
+	checkRegisterIsCalled(t, registerState, &calls)
+	checkRegisterIsCalled(t, withState(registerState), &calls)
+}
+
+func checkRegisterIsCalled[R understudytest.Register](t *testing.T, f R, calls *int) {
+	synctest.Test(t, func(t *testing.T) {
+		*calls = 0
+		understudytest.New(t, 2, f, understudytest.Tables(pages))
+		understudytest.Dial(understudytest.Context(t, pages), f)
+		if *calls != 3 {
+			t.Errorf("%T was called %d times, want once for each of two replicas and once for Dial", f, *calls)
+		}
+	})
 }
 
 func TestInvalidRegisterFailsTheTest(t *testing.T) {
-	var nilFunc func(grpc.ServiceRegistrar)
-	for _, f := range []understudytest.Register{nil, nilFunc, "register", func(*grpc.Server) {}} {
-		synctest.Test(t, func(t *testing.T) {
-			const want = "pass a func(grpc.ServiceRegistrar)"
-			wantPanic(t, want, func() { understudytest.New(fatalPanics{t}, 1, f, understudytest.Tables(pages)) })
-			wantPanic(t, want, func() { understudytest.Dial(understudytest.Context(fatalPanics{t}, pages), f) })
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		const want = "pass a func(grpc.ServiceRegistrar)"
+		var f func(grpc.ServiceRegistrar)
+		wantPanic(t, want, func() { understudytest.New(fatalPanics{t}, 1, f, understudytest.Tables(pages)) })
+		wantPanic(t, want, func() { understudytest.Dial(understudytest.Context(fatalPanics{t}, pages), f) })
+		wantPanic(t, want, func() { understudytest.Release{}.Start(fatalPanics{t}, 1) })
+
+		both := understudytest.Release{
+			Register:      func(grpc.ServiceRegistrar) {},
+			RegisterState: func(grpc.ServiceRegistrar) replica.Snapshotter { return nil },
+		}
+		wantPanic(t, "set only one", func() { both.Start(fatalPanics{t}, 1) })
+	})
 }
 
 func TestServiceWithoutDeclaredStateFailsTheTest(t *testing.T) {

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/replica"
 )
@@ -15,8 +17,12 @@ import (
 type Release struct {
 	// Version is passed to replica.WithVersion. A release is declared compatible with all others,
 	// so that the test shows whether it is.
-	Version  string
-	Register Register
+	Version string
+	// Register registers the service whenever a replica starts.
+	Register func(grpc.ServiceRegistrar)
+	// RegisterState replaces Register for a service with its own snapshots. It registers a new
+	// instance, and returns its state. Exactly one of the two fields must be set.
+	RegisterState func(grpc.ServiceRegistrar) replica.Snapshotter
 	// Tables is passed to replica.Tables. If it is nil, the cluster's options apply.
 	Tables []understudy.Declaration
 	// Options follow those of [ReplicaOptions].
@@ -26,7 +32,7 @@ type Release struct {
 // Start is like [New] for a cluster that runs r.
 func (r Release) Start(t testing.TB, n int, opts ...Option) *Cluster {
 	t.Helper()
-	return New(t, n, r.Register, append(slices.Clip(opts), func(c *Cluster) { c.release = &r })...)
+	return New(t, n, r.registration(t), append(slices.Clip(opts), func(c *Cluster) { c.release = &r })...)
 }
 
 // options returns the replica options of r. All releases list the empty version, which makes them

@@ -32,7 +32,9 @@ import (
 // Replay blocks each Send that a full window could block, up to 100 in one turn.
 //
 // Replay creates its own synctest bubble and passes opts to [New].
-func Replay(t *testing.T, register Register, calls func(ctx context.Context, conn *grpc.ClientConn), opts ...Option) {
+func Replay[R Register](
+	t *testing.T, register R, calls func(ctx context.Context, conn *grpc.ClientConn), opts ...Option,
+) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		r := &replayer{t: t, strays: map[string]bool{}}
@@ -116,7 +118,7 @@ func (r *replayer) newExecutor() replay.Replayer {
 func (c *Cluster) newOfflineReplica(hooks *replay.Hooks) (*replica.Replica, *grpc.Server) {
 	c.t.Helper()
 	late := &lateState{}
-	kind := c.kind(&Release{Register: c.register}, late)
+	kind := c.kind(c.unversioned, late)
 	r, err := replica.New(replay.NewContext(context.Background(), hooks), "etcd:///"+group, kind,
 		append([]replica.Option{replica.WithName("replay"), replica.WithStore(memory.NewStore()),
 			replica.WithLogger(c.log)}, c.replica...)...)
@@ -125,7 +127,7 @@ func (c *Cluster) newOfflineReplica(hooks *replay.Hooks) (*replica.Replica, *grp
 	}
 
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	late.Snapshotter = registerFunc(c.t, c.register)(r.Registrar(s))
+	late.Snapshotter = c.unversioned.registration(c.t)(r.Registrar(s))
 	return r, s
 }
 

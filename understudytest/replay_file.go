@@ -36,9 +36,9 @@ import (
 //
 // Of opts, [Tables], [Stateless], [LogReplay], [ReplicaOptions] and [Logger] apply. Range over the
 // result in the test's goroutine; a test that never does so fails.
-func ReplayFile(t testing.TB, path string, register Register, opts ...Option) iter.Seq[Step] {
+func ReplayFile[R Register](t testing.TB, path string, register R, opts ...Option) iter.Seq[Step] {
 	t.Helper()
-	c := &Cluster{t: t, register: register, log: slog.New(slog.DiscardHandler)}
+	c := &Cluster{t: t, unversioned: releaseOf(register), log: slog.New(slog.DiscardHandler)}
 	for _, o := range opts {
 		o(c)
 	}

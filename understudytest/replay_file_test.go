@@ -97,7 +97,7 @@ var shopDesc = testservice.Describe("test.Shop",
 
 // newShop returns a shop whose connection leads to a group without replicas.
 func newShop(t testing.TB) *shop {
-	return &shop{self: understudytest.New(t, 0, nil).Dial("replay"), effects: 1}
+	return &shop{self: understudytest.New(t, 0, func(grpc.ServiceRegistrar) {}).Dial("replay"), effects: 1}
 }
 
 func (s *shop) register(r grpc.ServiceRegistrar) { r.RegisterService(&shopDesc, s) }

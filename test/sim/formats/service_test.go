@@ -170,7 +170,7 @@ func (*store) read(ctx context.Context, key *text) (*text, error) {
 
 func (s *store) release() understudytest.Release {
 	r := understudytest.Release{
-		Register: func(r grpc.ServiceRegistrar) replica.Snapshotter {
+		RegisterState: func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			r.RegisterService(&storeDesc, s)
 			return nil
 		},

@@ -33,8 +33,8 @@ type floorGroup struct {
 }
 
 // runFloor runs a subtest on a group of n replicas that has acknowledged one write.
-func runFloor(
-	t *testing.T, name string, n int, register understudytest.Register, test func(*testing.T, floorGroup),
+func runFloor[R understudytest.Register](
+	t *testing.T, name string, n int, register R, test func(*testing.T, floorGroup),
 	opts ...understudytest.Option,
 ) {
 	t.Run(name, func(t *testing.T) {

@@ -19,7 +19,7 @@ import (
 
 // registerHanging returns a service whose handler blocks on the given host for the name "hang", and
 // a function that unblocks it.
-func registerHanging(host int) (understudytest.Register, func()) {
+func registerHanging(host int) (registerState, func()) {
 	unblock := make(chan struct{})
 	return registerHooked(func(h *hooked) {
 		h.handle = func(ctx context.Context, name string) (int64, error) {

@@ -54,7 +54,7 @@ func (h *hooked) Restore(r io.Reader) error {
 
 // registerHooked calls change on each new service before it serves. hooked.host counts process
 // starts, so it equals the replica's index unless replicas restart.
-func registerHooked(change func(*hooked)) understudytest.Register {
+func registerHooked(change func(*hooked)) registerState {
 	next := 0
 	return func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		h := &hooked{host: next}
@@ -115,3 +115,6 @@ func (l *logRecorder) wantNone(t *testing.T, phrases ...string) {
 		}
 	}
 }
+
+// registerState registers a service with its own snapshots.
+type registerState = func(grpc.ServiceRegistrar) replica.Snapshotter

@@ -40,8 +40,8 @@ func newDiskGroup(t *testing.T, d disks.Durability, opts ...replica.Option) *dis
 }
 
 // newDiskGroupOf is like newDiskGroup for another service.
-func newDiskGroupOf(
-	t *testing.T, register understudytest.Register, d disks.Durability, opts ...replica.Option,
+func newDiskGroupOf[R understudytest.Register](
+	t *testing.T, register R, d disks.Durability, opts ...replica.Option,
 ) *diskGroup {
 	g, journals := newDisks(t, d)
 	g.Cluster = understudytest.New(t, 3, register, understudytest.Level(understudy.Stable), g.log.option(),

@@ -25,7 +25,7 @@ func (*unreadableNotepad) Restore(io.Reader) error { return errors.New("unknown 
 
 func TestFailedLoadNamesItsCause(t *testing.T) {
 	t.Parallel()
-	unreadable := understudytest.Release{Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+	unreadable := understudytest.Release{RegisterState: func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		n := new(unreadableNotepad)
 		s.RegisterService(&notepadDesc, &n.notepad)
 		return n

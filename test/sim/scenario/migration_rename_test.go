@@ -38,7 +38,7 @@ func TestRenameKeepsTTLsAndTimers(t *testing.T) {
 	}}
 	release := func(version string, declared ...understudy.Declaration) understudytest.Release {
 		return understudytest.Release{Version: version, Tables: append(declared, customers, later.Handle(markFired)),
-			Register: func(s grpc.ServiceRegistrar) replica.Snapshotter {
+			RegisterState: func(s grpc.ServiceRegistrar) replica.Snapshotter {
 				s.RegisterService(&funcsDesc, f)
 				return nil
 			}}

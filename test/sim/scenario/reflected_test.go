@@ -9,8 +9,8 @@ import (
 
 // newReflected starts a cluster at Reflected, unless opts select another level. That level leaves
 // the most to a takeover, because a reply does not wait for the backups.
-func newReflected(
-	t testing.TB, n int, register understudytest.Register, opts ...understudytest.Option,
+func newReflected[R understudytest.Register](
+	t testing.TB, n int, register R, opts ...understudytest.Option,
 ) *understudytest.Cluster {
 	t.Helper()
 	return understudytest.New(t, n, register,

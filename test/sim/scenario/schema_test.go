@@ -204,7 +204,7 @@ func withLog(r understudytest.Release, writes bool, opts ...replica.Option) unde
 			}
 			return in, nil
 		}))
-	register := r.Register.(func(grpc.ServiceRegistrar))
+	register := r.Register
 	r.Options = opts
 	if writes {
 		r.Tables = append(slices.Clip(r.Tables), log)

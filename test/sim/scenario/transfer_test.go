@@ -24,7 +24,7 @@ var smallMemory = replica.WithMemoryLimit(32 << 20)
 func ready(s replica.Status) bool { return s.NotReadyReason == "" }
 
 // registerPadded returns a ledger whose snapshots start with padding, which Restore verifies.
-func registerPadded(t *testing.T, padding []byte) understudytest.Register {
+func registerPadded(t *testing.T, padding []byte) registerState {
 	return registerHooked(func(h *hooked) {
 		h.snapshot = func() (func(io.Writer) error, error) {
 			write, err := h.ledger.Snapshot()
@@ -52,7 +52,7 @@ func registerPadded(t *testing.T, padding []byte) understudytest.Register {
 type delays struct{ handle, snapshot, encode, restore time.Duration }
 
 // registerDelayed returns a ledger that calls of before each operation to determine its duration.
-func registerDelayed(t *testing.T, of func(host int) delays) understudytest.Register {
+func registerDelayed(t *testing.T, of func(host int) delays) registerState {
 	sleep := func(d time.Duration) {
 		select {
 		case <-time.After(d):
