@@ -1,5 +1,6 @@
 // Package grpcprobe reaches by reflection what grpc-go does not export. If a new version of grpc-go
-// renames something, the probe logs a warning and returns a conservative result.
+// renames something, the probe returns a conservative result, and a Prober also logs a warning.
+// docs/reference/compatibility.md lists what each failure costs.
 package grpcprobe
 
 import (

@@ -1,4 +1,4 @@
-package forward
+package grpcprobe
 
 import (
 	"context"
@@ -7,7 +7,7 @@ import (
 )
 
 // MayHaveUserValues reports whether ctx may hold other values than those of gRPC and net/http,
-// which a Reader would lack. A context cannot list its values, so the function inspects its
+// which a forwarded read would lack. A context cannot list its values, so the function inspects its
 // ancestors. It returns true if ctx is nil or has an ancestor of an unknown type.
 func MayHaveUserValues(ctx context.Context) bool {
 	for v := concrete(reflect.ValueOf(ctx)); v.IsValid(); {
