@@ -2,10 +2,6 @@
 # Duration: seconds
 # Needs: Go
 
-if [ -z "$(find proto -name '*.proto' 2>/dev/null)" ]; then
-	echo "check-generated: skipped: no .proto files"
-	exit 0
-fi
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 mkdir "$tmp/tree" "$tmp/generated"

@@ -3,7 +3,8 @@
 # the branch and the tags unchanged. Usage: make release VERSION=vX.Y.Z
 #
 # It writes the commands' archives, the chart and their checksums to dist/VERSION. TARGETS replaces
-# the targets in .goreleaser.yaml, as in TARGETS=linux_amd64. If it is empty, nothing is built.
+# the targets in .goreleaser.yaml, as in TARGETS=linux_amd64. If it is empty, the release is only a
+# trial: nothing is built, and tools/baseline does not move.
 #
 # The modules share one version because they import the root module's internal packages.
 # A release has two commits:
@@ -88,6 +89,10 @@ rewrite README.md '^\*\*Status: [^*]*\*\*' "**Status: $version.**"
 rewrite CHANGELOG.md '^## Unreleased$' "&\\
 \\
 ## $version ($(date -u +%F))"
+if [ -n "${TARGETS-all}" ]; then
+	# Later changes must keep what this release has added.
+	(cd "$tree" && tools/suite.sh breaking apidiff freeze)
+fi
 git -C "$tree" commit --quiet --all --message "all: release $version"
 library_commit=$(git -C "$tree" rev-parse HEAD)
 

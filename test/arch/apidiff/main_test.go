@@ -1,0 +1,73 @@
+package main
+
+import (
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"go/types"
+	"strings"
+	"testing"
+)
+
+func featuresOf(t *testing.T, source string) []string {
+	t.Helper()
+	files := token.NewFileSet()
+	file, err := parser.ParseFile(files, "p.go", "package p; "+source, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	pkg, err := new(types.Config).Check("p", files, []*ast.File{file}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return describe(pkg)
+}
+
+func TestOnlyIncompatibleChangesFail(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		before, after string
+		compatible    bool
+	}{
+		{"func F() {}", "func F() {}; func G() {}", true},
+		{"var F func(a, b int) (err error)", "var F func(int, int) error", true},
+		{"type T struct{ A int }", "type T struct{ A, B, c int }", true},
+		{"type T int; func (*T) M() {}", "type T int; func (T) M() {}", true},
+		{"type I interface{ m() }", "type I interface{ m(); N() }", true},
+
+		{"", "func F() {}", false}, // an empty baseline
+		{"func F() {}", "func f() {}", false},
+		{"func F(chan int) {}", "func F(int) {}", false},
+		{"func F([]int) {}", "func F(...int) {}", false},
+		{"func F[T any]() {}", "func F[T comparable]() {}", false},
+		{"const ( A = iota; B )", "const ( B = iota; A )", false},
+		{"var V = 1", "var V = 1.0", false},
+		{"type T = int", "type T int", false},
+		{"type T[V any] struct{}", "type T[V comparable] struct{}", false},
+		{"type T struct{ A int }", "type T struct{ A uint }", false},
+		{"type T struct{}", "type T struct{ a []int }", false},
+		{"type T struct{ u }; type u struct{ A int }", "type T struct{ u }; type u struct{}", false},
+		{"type T struct{ u }; type u int; func (u) M() {}", "type T struct{ u }; type u int", false},
+		{"type T int; func (T) M() {}", "type T int; func (*T) M() {}", false},
+		{"type I interface{ M() }", "type I interface{ M(); N() }", false},
+		{"type I interface{ M() }", "type I interface{ M(); n() }", false},
+		{"type C interface{ int | uint }", "type C interface{ int }", false},
+	} {
+		err := compare(strings.Join(featuresOf(t, c.before), "\n"), featuresOf(t, c.after))
+		if (err == nil) != c.compatible {
+			t.Errorf("%q to %q: got %v, want compatible = %v", c.before, c.after, err, c.compatible)
+		}
+	}
+}
+
+func TestLongestEntryOfThePromiseApplies(t *testing.T) {
+	t.Parallel()
+	p := parsePromise("| `a`, `a.T.*` | `a.T`, `a.T.Close` | Not `b` |\n")
+	for name, want := range map[string]bool{
+		"a.F": false, "a.T": true, "a.T.*": false, "a.T.Open": false, "a.T.Close": true, "a/b.F": true, "b.F": true,
+	} {
+		if got := p.covers(name); got != want {
+			t.Errorf("covers(%q) = %v, want %v", name, got, want)
+		}
+	}
+}
