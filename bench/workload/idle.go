@@ -65,7 +65,7 @@ func Idle(args []string, out, errOut io.Writer) error {
 func parseIdle(args []string, errOut io.Writer) (cfg idleConfig, err error) {
 	groups := "1,50"
 	err = cli.Parse("idle", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&cfg.base, "base", cmp.Or(os.Getenv("BASE"), "5cf3076"), baseUsage)
+		f.StringVar(&cfg.base, "base", cmp.Or(os.Getenv("BASE"), "HEAD"), baseUsage)
 		f.StringVar(&cfg.programs[atBase], "base-program", "", "a bench `binary` to use instead of building -base")
 		f.StringVar(&groups, "groups", groups, "comma-separated `numbers` of groups, which share three processes")
 		f.IntVar(&cfg.rounds, "rounds", 5, "number of measurement windows")

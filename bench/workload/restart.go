@@ -20,14 +20,12 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// restartBase is the last revision whose checkpoint policy considered only the size of the log.
-const restartBase = "eaf1319e"
-
-// minFullLog is the size in bytes up to which both revisions let a log grow, whatever the state.
+// minFullLog is the size in bytes up to which a replica lets a log grow, whatever the state.
 const minFullLog = 96 << 20
 
 // restartConfig holds the flags of the restart benchmark.
 type restartConfig struct {
+	base        string
 	baseProgram string
 	records     int
 	replicas    int
@@ -35,12 +33,11 @@ type restartConfig struct {
 	profiles    string // a directory, or empty
 }
 
-// longestLog returns the number of updates at which a revision aborts streams to compact its log.
-// The base allows three times the size of the state. The working tree also charges each entry
-// 2 KiB, so an update counts three times. See docs/internals/storage.md.
-func (cfg restartConfig) longestLog(revision int) int {
-	perRecord := [2]int{atBase: 3, atTree: 1}[revision]
-	return max(perRecord*cfg.records, minFullLog/system.RecordSize)
+// longestLog returns the number of updates at which a replica aborts streams to compact its log.
+// It allows three times the size of the state, but also charges each entry 2 KiB, so an update
+// counts three times. See docs/internals/storage.md.
+func (cfg restartConfig) longestLog() int {
+	return max(cfg.records, minFullLog/system.RecordSize)
 }
 
 // restartSample describes one restart of all replicas.
@@ -51,7 +48,7 @@ type restartSample struct {
 }
 
 // Restart kills all replicas of the YCSB service when they have the longest log that the checkpoint
-// policy allows, in the working tree and at restartBase in turn. It prints the time until they
+// policy allows, in the working tree and at a base commit in turn. It prints the time until they
 // serve again, and their memory use, as name=value lines.
 func Restart(args []string, out, errOut io.Writer) (err error) {
 	cfg, err := parseRestart(args, errOut)
@@ -67,7 +64,7 @@ func Restart(args []string, out, errOut io.Writer) (err error) {
 			return err
 		}
 		defer os.RemoveAll(dir)
-		if programs, err = buildBoth(ctx, dir, restartBase); err != nil {
+		if programs, err = buildBoth(ctx, dir, cfg.base); err != nil {
 			return err
 		}
 	}
@@ -85,7 +82,7 @@ func Restart(args []string, out, errOut io.Writer) (err error) {
 			return err
 		}
 		fleets[i] = started[0]
-		if err := growLog(ctx, fleets[i], cfg.records, cfg.longestLog(i)); err != nil {
+		if err := growLog(ctx, fleets[i], cfg.records, cfg.longestLog()); err != nil {
 			return fmt.Errorf("grow the log: %w", err)
 		}
 	}
@@ -97,7 +94,8 @@ func parseRestart(args []string, errOut io.Writer) (cfg restartConfig, err error
 		f.IntVar(&cfg.records, "records", 100_000, "size of the state, as a number of records of 1 KB")
 		f.IntVar(&cfg.replicas, "replicas", 3, "number of replicas")
 		f.IntVar(&cfg.rounds, "rounds", 3, "number of restarts per revision")
-		f.StringVar(&cfg.baseProgram, "base-program", "", "a bench `binary` to use instead of building "+restartBase)
+		f.StringVar(&cfg.base, "base", cmp.Or(os.Getenv("BASE"), "HEAD"), baseUsage)
+		f.StringVar(&cfg.baseProgram, "base-program", "", "a bench `binary` to use instead of building -base")
 		f.StringVar(&cfg.profiles, "profiles", "", "profile the first replica's restarts into this `directory`")
 	}, func() error {
 		return cli.ErrorIf(min(cfg.records, cfg.replicas, cfg.rounds) < 1,
@@ -168,7 +166,7 @@ func compareRestarts(ctx context.Context, cfg restartConfig, fleets [2]*fleet.Fl
 			if err != nil {
 				return fmt.Errorf("%s: %w", name, err)
 			}
-			fmt.Fprintf(progress, "%s: %d entries, %.1f s, %.1f s of CPU\n", name, cfg.longestLog(i),
+			fmt.Fprintf(progress, "%s: %d entries, %.1f s, %.1f s of CPU\n", name, cfg.longestLog(),
 				s.elapsed.Seconds(), s.cpu.Seconds())
 			samples[round][i] = s
 		}
