@@ -130,7 +130,7 @@ func (heldTxn) Commit() (*clientv3.TxnResponse, error) {
 }
 
 func openEtcd(t *testing.T) electiontest.Factory {
-	addr := embeddedEtcd(t)
+	addr := contractEtcd(t)
 	direct := dialEtcd(t, addr)
 	var mu sync.Mutex // guards links
 	var links []*proxy
