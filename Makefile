@@ -1,4 +1,5 @@
 SHELL := bash
+# The make of macOS ignores this variable, so recipes with several commands must not rely on it.
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
@@ -37,7 +38,7 @@ help: ## list the targets
 test: ## test every public package and one failover of real processes; RACE=-race detects data races
 	@GORACE=atexit_sleep_ms=0 $(GOTEST) $(RACE) ./...
 	@for m in $(filter-out .,$(PUBLIC_MODULES)); do \
-		(cd $$m && $(GOTEST) $(RACE) -count=1 ./...); \
+		(cd $$m && $(GOTEST) $(RACE) -count=1 ./...) || exit 1; \
 	done
 	@cd test && $(GOTEST) $(RACE) -count=1 ./system/failover
 
@@ -45,7 +46,7 @@ check: ## run everything that CI runs (30 minutes with an empty cache); needs a 
 	@.ci/run
 
 lint: ## run the linters, and check the baselines and the mutants' anchors; LINTED selects modules
-	@unformatted=$$(gofmt -l .); \
+	@unformatted=$$(gofmt -l .) || exit 1; \
 	if [ -n "$$unformatted" ]; then printf 'run gofmt -w on these files:\n%s\n' "$$unformatted"; exit 1; fi
 	@linter=$(GOLANGCI_LINT); failed=0; for m in $(LINTED); do \
 		echo "lint: $$m"; \
@@ -62,6 +63,7 @@ generate: ## regenerate the Go code in proto/ and in the template of init, and t
 simulate: SEEDS = 200
 simulate: export GOGC ?= 400
 simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k replays one with a trace
+	@[ "$(or $(SEED),$(SEEDS))" != 0 ] || { echo "simulate: SEED and SEEDS must be positive" >&2; exit 2; }
 	@dir=$$(mktemp -d); trap 'rm -rf "$$dir"' EXIT; \
 	go -C test/sim/simulation test -c -o "$$dir/simulation.test" .; \
 	"$$dir/simulation.test" -test.timeout 0 \
@@ -79,7 +81,7 @@ chaos: ## kill, pause and partition real processes for DURATION (2m); SEED=k rep
 	@go -C test run ./system/chaos/cmd/chaos -duration $(DURATION) $(if $(SEED),-seed $(SEED)) $(CHAOSFLAGS)
 
 fuzz: ## run each fuzz target for FUZZTIME (10m); make test runs only the saved corpus
-	@for m in $(PUBLIC_MODULES); do \
+	@set -eo pipefail; for m in $(PUBLIC_MODULES); do \
 		go -C $$m test -list '^Fuzz' ./... \
 		| awk '/^Fuzz/ {name[n++] = $$1} /^ok/ {for (i = 0; i < n; i++) print $$2, name[i]; n = 0}' \
 		| while read -r pkg name; do \
@@ -90,8 +92,6 @@ fuzz: ## run each fuzz target for FUZZTIME (10m); make test runs only the saved 
 
 suite: ## run the suites in NAME="x y"; without NAME, list them with their durations and prerequisites
 	@tools/suite.sh $(NAME)
-
-test-differential: ; @tools/suite.sh differential
 
 bench: ## run the benchmark NAME with BENCHFLAGS; without NAME, list them with their durations and prerequisites
 	@go -C bench run . $(NAME) $(BENCHFLAGS)

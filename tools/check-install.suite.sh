@@ -1,4 +1,4 @@
-# Suite: Installs a trial release of HEAD from a local proxy, and cross-compiles it.
+# Suite: Installs a trial release of the working tree from a local proxy, and cross-compiles it.
 # Duration: minutes
 # Needs: git
 #
@@ -6,7 +6,6 @@
 # runs each install command in an empty directory, and tests the module of understudyctl init. Then
 # it executes the steps of that module's Dockerfile, and cross-compiles the modules for PLATFORMS, a
 # list of GOOS/GOARCH pairs. An empty list skips both, because each compiles all dependencies again.
-# Uncommitted changes are not checked.
 
 platforms=${PLATFORMS-darwin/arm64 windows/amd64}
 root=$(go list -m)
@@ -39,14 +38,15 @@ run() {
 
 # Make a trial release, ignoring the user's git hooks and signing configuration.
 mkdir "$tmp/repo"
-git archive HEAD | tar -x -C "$tmp/repo"
+checkout=$PWD
 cd "$tmp/repo"
 export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1 GOWORK=off
 git init --quiet
 git config user.name check-install
 git config user.email check-install@example.com
-git add --all --force
+git --work-tree "$checkout" add --all
 git commit --quiet --message snapshot
+git reset --quiet --hard
 run env TARGETS= tools/release.sh "$version" # the suite release checks the binaries
 
 # Publish each tag. A module's archive excludes the modules nested in it.

@@ -8,6 +8,10 @@
 if [ -z "${FROM:-}" ]; then
 	FROM=$(tools/frozen.sh)
 fi
+if git diff --quiet "$FROM" --; then
+	echo "compatibility: this tree equals $FROM, so there is no second build; set FROM to another commit" >&2
+	exit 1
+fi
 echo "compatibility: building $(git log -1 --format='%h (%s)' "$FROM")"
 mkdir "$SCRATCH/old"
 git archive "$FROM" | tar -x -C "$SCRATCH/old"

@@ -19,6 +19,13 @@ func main() {
 	walks := flag.Int("walks", 5000, "number of random walks after an incomplete search")
 	states := flag.Int("states", 0, "maximum number of states per scope (default: the scope's own bound)")
 	flag.Parse()
+	for _, name := range flag.Args() {
+		if !slices.ContainsFunc(modelcheck.Scopes, func(s modelcheck.Scope) bool { return s.Name == name }) {
+			fmt.Printf("unknown scope %q; see test/model/modelcheck/scopes.go\n", name)
+			os.Exit(2)
+		}
+	}
+
 	failed := false
 	total := 0
 	for _, scope := range modelcheck.Scopes {

@@ -125,31 +125,41 @@ func TestScripts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	var hasRun atomic.Bool
+	t.Cleanup(func() {
+		if !hasRun.Load() {
+			t.Error("no script has run; check -scripts and -only")
+		}
+	})
+
 	var next atomic.Int64
 	for worker := range runtime.GOMAXPROCS(0) {
 		t.Run(fmt.Sprint("worker ", worker), func(t *testing.T) {
 			t.Parallel()
 			for n := next.Add(1); n <= int64(*scripts) && !summary.isFull(); n = next.Add(1) {
-				checkSeed(t, *first+uint64(n-1), wanted)
+				if checkSeed(t, *first+uint64(n-1), wanted) {
+					hasRun.Store(true)
+				}
 			}
 		})
 	}
 }
 
-func checkSeed(t *testing.T, seed uint64, wanted *regexp.Regexp) {
+// checkSeed runs the script of a seed if it matches wanted, and reports whether it has.
+func checkSeed(t *testing.T, seed uint64, wanted *regexp.Regexp) bool {
 	var c *comparison
 	attempts := 0
 	for c == nil {
 		s := Generate(seed, attempts)
 		if !wanted.MatchString(s.String()) {
-			return
+			return false
 		}
 		c = check(t, s)
 		attempts++
 	}
 	summary.add(c, attempts)
 	if len(c.differences) == 0 {
-		return
+		return true
 	}
 	shrink(c.script, *shrinks, func(s Script) bool {
 		smaller := check(t, s)
@@ -163,6 +173,7 @@ func checkSeed(t *testing.T, seed uint64, wanted *regexp.Regexp) {
 	fmt.Printf("seed %d shrinks to this script; run it with -run GivenScript -script '%v'\n%s\n\n",
 		seed, c.script, strings.Join(c.differences, "\n"))
 	t.Fail()
+	return true
 }
 
 func checkJSON(t *testing.T, text string) {

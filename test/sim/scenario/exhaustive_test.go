@@ -6,9 +6,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"os"
 	"slices"
-	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -198,10 +196,7 @@ func faultStride() int {
 	if testing.Short() {
 		n = 7
 	}
-	if s := os.Getenv("UNDERSTUDY_EVERY"); s != "" {
-		n, _ = strconv.Atoi(s)
-	}
-	return n
+	return sampleSetting("UNDERSTUDY_EVERY", n)
 }
 
 // The primary crashes before and after each message on each of its links, including the messages

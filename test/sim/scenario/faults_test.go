@@ -6,9 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"slices"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -271,11 +269,7 @@ func steps(n int) int {
 	if testing.Short() {
 		n = max(1, n/4)
 	}
-	if s := os.Getenv("UNDERSTUDY_SEEDS"); s != "" {
-		k, _ := strconv.Atoi(s)
-		return k
-	}
-	return n
+	return sampleSetting("UNDERSTUDY_SEEDS", n)
 }
 
 // forEachLevel runs test in fake time for each level and each k below steps(n). Tests use k to vary
@@ -407,9 +401,7 @@ func TestSuccessorCrashDuringTakeoverLosesNothing(t *testing.T) {
 	if testing.Short() {
 		stride = 31
 	}
-	if s := os.Getenv("UNDERSTUDY_EVERY"); s != "" {
-		stride, _ = strconv.Atoi(s)
-	}
+	stride = sampleSetting("UNDERSTUDY_EVERY", stride)
 	for _, level := range levels {
 		for _, n := range []int{3, 5} {
 			name := fmt.Sprintf("%v/%d replicas", level, n)

@@ -3,8 +3,6 @@ package scenario
 import (
 	"context"
 	"fmt"
-	"os"
-	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -108,9 +106,7 @@ func TestCrashDuringHandoverLosesNothing(t *testing.T) {
 	if testing.Short() {
 		stride = 23
 	}
-	if s := os.Getenv("UNDERSTUDY_EVERY"); s != "" {
-		stride, _ = strconv.Atoi(s)
-	}
+	stride = sampleSetting("UNDERSTUDY_EVERY", stride)
 	for _, level := range levels {
 		for i := range 3 {
 			victim := fmt.Sprintf("replica%d", i)

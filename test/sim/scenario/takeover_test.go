@@ -72,7 +72,7 @@ func TestTakeoverDoesNotTimeOutClientThatAlreadyKnowsEpoch(t *testing.T) {
 				}
 			}
 			if c.Replica(3).Status().Role == replica.RoleTakingOver {
-				t.Skip("replica 3 was elected")
+				t.Fatal("replica 3 was elected, so the scenario tests nothing")
 			}
 			time.Sleep(10 * time.Microsecond)
 		}

@@ -109,6 +109,9 @@ func TestSimulate(t *testing.T) {
 			})
 		}
 	}
+	if *workerCount == 0 && summary.Seeds == 0 {
+		t.Error("no seed has run; check -seeds and -only")
+	}
 	if *seeds < minCoverageSeeds || *workerCount > 0 || *only != "" {
 		return
 	}

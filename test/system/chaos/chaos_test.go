@@ -19,6 +19,16 @@ import (
 
 var dir = flag.String("chaos.dir", "", "directory with the binaries built by the parent test process")
 
+// checkNamespaces is CheckNamespaces, but fails the test on a machine that is meant to have them.
+func checkNamespaces(t *testing.T) error {
+	t.Helper()
+	err := CheckNamespaces()
+	if err != nil && os.Getenv("UNDERSTUDY_REQUIRE_NAMESPACES") != "" {
+		t.Fatal(err)
+	}
+	return err
+}
+
 // inside reports whether the test runs in private namespaces. If not, it first reruns the test
 // there.
 func inside(t *testing.T, args ...string) bool {
@@ -26,7 +36,7 @@ func inside(t *testing.T, args ...string) bool {
 	if Inside() {
 		return true
 	}
-	if err := CheckNamespaces(); err != nil {
+	if err := checkNamespaces(t); err != nil {
 		t.Skip(err)
 	}
 	if err := Enter(append([]string{"-test.run=^" + t.Name() + "$", "-test.v"}, args...), os.Stdout); err != nil {
@@ -46,7 +56,7 @@ func TestShortChaosRun(t *testing.T) {
 		if err := Build(c.Bin, false, ""); err != nil {
 			t.Fatal(err)
 		}
-		if err := CheckNamespaces(); err == nil {
+		if err := checkNamespaces(t); err == nil {
 			inside(t, "-chaos.dir="+c.Bin)
 			c.Duration = 2 * time.Second
 			c.Levels = c.Levels[1:]
