@@ -6,8 +6,10 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . election/kubernetes journal/disk journal/archive understudyotel server cmd/understudyctl cmd/understudyvet
+# Most dependencies of these modules serve no other check, so CI leaves their lint to the nightly run.
+HEAVY_MODULES := test/compat/services bench tools
 # test/compat/conformance only builds with code that its suite generates, so that suite lints it.
-MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/etcdapi test/compat/services bench tools
+MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/etcdapi $(HEAVY_MODULES)
 
 # The module that understudyctl init writes.
 export TEMPLATE := cmd/understudyctl/internal/scaffold/_template
@@ -42,7 +44,7 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	done
 	@cd test && $(GOTEST) $(RACE) -count=1 ./system/failover
 
-check: ## run everything that CI runs (30 minutes with an empty cache); needs a C compiler
+check: ## run everything that CI runs (about 35 minutes with an empty cache); needs a C compiler
 	@.ci/run
 
 lint: ## run the linters, and check the baselines and the mutants' anchors; LINTED selects modules

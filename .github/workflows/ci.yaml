@@ -19,11 +19,14 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the compatibility checks compare with earlier commits and tags
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"
           check-latest: true
           cache-dependency-path: "**/*.sum"
+      # Ubuntu restricts user namespaces, without which the chaos tests omit their network faults.
+      - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+        env:
+          UNDERSTUDY_REQUIRE_NAMESPACES: "1"
