@@ -18,6 +18,10 @@ import (
 func TestScenarios(t *testing.T) {
 	scripts, err := filepath.Glob("testdata/*.txt")
 	must(t, err)
+	if len(scripts) == 0 {
+		t.Fatal("testdata has no scripts")
+	}
+
 	for _, script := range scripts {
 		t.Run(strings.TrimSuffix(filepath.Base(script), ".txt"), func(t *testing.T) {
 			var w *world

@@ -206,8 +206,8 @@ func TestGivenScript(t *testing.T) {
 // TestSavedScripts runs the shrunk scripts of faults that were fixed.
 func TestSavedScripts(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.json")
-	if err != nil {
-		t.Fatal(err)
+	if err != nil || len(files) == 0 {
+		t.Fatal("no scripts", err)
 	}
 	for _, file := range files {
 		t.Run(filepath.Base(file), func(t *testing.T) {
