@@ -95,7 +95,7 @@ func describeInterface(name string, t *types.Interface) []string {
 var parameterName = regexp.MustCompile(`(\(|, )\w+ `)
 
 // singleResult matches a result that has parentheses only because it had a name.
-var singleResult = regexp.MustCompile(`\) \(([^(),]+)\)`)
+var singleResult = regexp.MustCompile(`\) \(((?:[^(),]|\([^()]*\))+)\)`)
 
 // format prints t without the names of parameters, on which no program depends.
 func format(t types.Type) string {
