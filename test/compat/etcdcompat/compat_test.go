@@ -124,6 +124,9 @@ func TestGatewayWithFrozenMember(t *testing.T) {
 		follower = m[1]
 	}
 	e.check(follower.cmd.Process.Signal(syscall.SIGSTOP))
+
+	// On a busy machine, the member could answer all reads before the signal takes effect.
+	e.must(syscall.Wait4(follower.cmd.Process.Pid, nil, syscall.WUNTRACED, nil))
 	for _, store := range stores {
 		start := time.Now()
 		e.must(store.Read(e.ctx))
