@@ -23,10 +23,12 @@ func TestReattachAfterEtcdIsLost(t *testing.T) {
 			e := newEnv(t)
 			old := e.startCluster(1)[0]
 			var replicas []*replica.Replica
+			var exits []<-chan error
 			for _, name := range []string{"a", "b", "c"} {
-				r, _ := e.serve(old.addr+"/g", name)
+				r, exit := e.serve(old.addr+"/g", name)
 				e.check(r.Ready(e.ctx))
 				replicas = append(replicas, r)
+				exits = append(exits, exit)
 			}
 			call := e.connect(old.addr + "/g")
 			call()
@@ -49,6 +51,7 @@ func TestReattachAfterEtcdIsLost(t *testing.T) {
 			crash, cancel := context.WithCancel(e.ctx)
 			cancel()
 			_ = replicas[0].Stop(crash)
+			<-exits[0] // until then, the old primary could answer the next call
 			call()
 			after, err := store.Read(e.ctx)
 			if err != nil || after.Group != before.Group || after.Epoch <= uint64(before.Revision) {
