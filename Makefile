@@ -20,7 +20,7 @@ GOLANGCI_LINT    = $$(go -C $(CURDIR)/tools tool -modfile=lint.mod -n golangci-l
 GOVULNCHECK      = $$(go -C $(CURDIR)/tools tool -modfile=vuln.mod -n govulncheck)
 
 # Fault tests run a sample: SEEDS random schedules, and one in EVERY injection points.
-export GOTEST = env UNDERSTUDY_SEEDS=$(SEEDS) UNDERSTUDY_EVERY=$(EVERY) go test $(TESTFLAGS)
+export GOTEST = env UNDERSTUDY_SCHEDULES=$(SEEDS) UNDERSTUDY_EVERY=$(EVERY) go test $(TESTFLAGS)
 
 SEEDS     ?= 2
 EVERY     ?= 29

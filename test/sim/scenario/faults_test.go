@@ -264,12 +264,12 @@ func (l *load) settle(alive []int, allowed ...codes.Code) {
 var levels = []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable}
 
 // steps returns how many fault timings to try: n by default, fewer with -short, or the value of
-// UNDERSTUDY_SEEDS.
+// UNDERSTUDY_SCHEDULES.
 func steps(n int) int {
 	if testing.Short() {
 		n = max(1, n/4)
 	}
-	return sampleSetting("UNDERSTUDY_SEEDS", n)
+	return sampleSetting("UNDERSTUDY_SCHEDULES", n)
 }
 
 // forEachLevel runs test in fake time for each level and each k below steps(n). Tests use k to vary
