@@ -78,7 +78,13 @@ func (c *comparison) compareClient(i, copy int) {
 		c.failf("client of call %d.%d, event %d:\n\tgRPC:  %v\n\tgroup: %v", i, copy, n, narrow.at(n), got.at(n))
 		return
 	}
-	slack := c.script.slack(c.script.Calls[i])
+
+	// A retry interceptor makes several calls in sequence, and the group replicates each. Only plain
+	// gRPC's run tells how many, because each message of a stream resets the interceptor's limit.
+	call := c.script.Calls[i]
+	retries := max(len(c.oracle.narrow.servers[0].runs[i])/call.Copies-1, 0)
+	slack := c.script.slack(call) + time.Duration(retries)*roundTrip
+
 	for n, e := range got.events {
 		earliest := min(narrow.events[n].at, wide.events[n].at)
 		if e.at > narrow.events[n].at+slack || e.at < earliest-tick/4 {
@@ -129,10 +135,12 @@ func (c Call) roundTrips() int {
 	return min(messages, steps+messages/minBatch)
 }
 
+// roundTrip is that of a replicated message, with some margin.
+const roundTrip = time.Millisecond
+
 // slack returns the delay that replication explains. It is far below a tick, and for a small call
 // below the library's timers, unless the primary is killed, memory is short or a link is slow.
 func (s Script) slack(c Call) time.Duration {
-	const roundTrip = time.Millisecond // of a replicated message, with some margin
 	const failover = 150 * time.Millisecond
 	slack := 10*time.Millisecond + time.Duration(c.roundTrips())*roundTrip
 	for _, other := range s.Calls { // they share the connections' windows, and maybe a key
