@@ -10,6 +10,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/anypb"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/format"
@@ -32,7 +35,9 @@ var programs = []program{
 	{name: "allowances", quota: smallQuota, run: runAllowances},
 	{name: "limits", quota: largeQuota, run: runLimits},
 	{name: "scans", quota: largeQuota, run: runScans},
+	{name: "sort-order", quota: largeQuota, run: runSortOrder},
 	{name: "failures", quota: largeQuota, run: runFailures},
+	{name: "error-details", quota: largeQuota, run: runErrorDetails},
 	{name: "timers", quota: largeQuota, run: runTimers},
 	{name: "windows", quota: largeQuota, run: runWindows},
 	{name: "waits", quota: largeQuota, run: runWaits},
@@ -366,6 +371,67 @@ func runScans(r *recorder) {
 	}
 }
 
+// runSortOrder sorts the extreme and the adjacent values of each type that the indexes have.
+func runSortOrder(r *recorder) {
+	negativeZero := math.Copysign(0, -1)
+	var floats []*row
+	for _, f := range []float64{
+		math.NaN(), math.Copysign(math.NaN(), -1), math.Inf(-1), -math.MaxFloat64, -math.SmallestNonzeroFloat64,
+		negativeZero, 0, math.SmallestNonzeroFloat32, 1, math.Nextafter(1, 2), math.MaxFloat32, math.Inf(1),
+	} {
+		floats = append(floats, &row{Wide: f, Narrow: float32(f)})
+	}
+	r.sortBy(floats, "wide", "-narrow")
+
+	var integers []*row
+	for _, n := range []int64{math.MinInt64, math.MinInt32, -1, 0, 1, math.MaxInt32, math.MaxInt64 - 1, math.MaxInt64} {
+		integers = append(integers, &row{Signed: n, Number: uint64(n), Zigzag: int32(n), Color: programpb.Row_Color(n)})
+		integers = append(integers, &row{Fixed: int32(n), Flag: true}) // zigzag would otherwise decide the order
+	}
+	r.sortBy(integers, "-signed", "number", "zigzag", "color")
+
+	times := []*row{{}}
+	for _, d := range []time.Duration{math.MinInt64, -time.Second, -1, 0, 1, time.Second - 1, time.Second} {
+		times = append(times, &row{Time: timestamppb.New(time.Unix(0, int64(d))), Span: durationpb.New(d)})
+	}
+	r.sortBy(times, "time", "-span")
+
+	var texts []*row
+	for _, s := range []string{"", "\x00", "\x00\x00", "\x00\x01", "\x01", "A", "a", "a\x00", "a ", "é"} {
+		texts = append(texts, &row{Text: s, Data: []byte(s), Child: &row{Text: s}})
+	}
+	r.sortBy(texts, "text", "-data", "child.text")
+}
+
+// sortBy stores the rows, and scans each index that has one of the fields: first as a whole, and
+// then for the values of each row.
+func (r *recorder) sortBy(rows []*row, fields ...string) {
+	// Keys break ties. With only one key for each value, a new tie could leave the order unchanged.
+	var ops []*op
+	for i, value := range slices.Concat(rows, rows) {
+		ops = append(ops, putRow(indexedTable, fmt.Sprintf("a/x/%02d", i), value))
+	}
+
+	isSelected := func(field string) bool { return slices.Contains(fields, field) }
+	for i, x := range indexes {
+		if !slices.ContainsFunc(x.fields, isSelected) {
+			continue
+		}
+
+		key := []string{"", "a", "a/x"}[x.depth]
+		ops = append(ops, at(i, do("scan.keys", key, 0)), send)
+		for _, value := range rows {
+			equal := do("option.equal", "", len(x.fields))
+			equal.Row = value
+			ops = append(ops, at(i, do("scan.keys", key, 0, equal)))
+		}
+	}
+
+	// A unary handler clones its script, and proto.Clone turns a negative zero into a positive one.
+	r.stream("ServeAll", onA(append(ops, send)...))
+	r.run(at(indexedTable, do("scan.clear", "a", 0)))
+}
+
 // runFailures crosses the ways to fail with what the handler has done before, because both decide
 // whether a retry runs it again.
 func runFailures(r *recorder) {
@@ -434,6 +500,30 @@ func runFailures(r *recorder) {
 	r.run(do("effect.post", "", 0, do("fail.retry", "a/ready", 1000), pay), do("effect.post", "", 0))
 	time.Sleep(200 * time.Millisecond)
 	r.run(do("effect.call", "Run", 0, r.write("a/ready")))
+}
+
+// runErrorDetails fails with details that a replica must encode again, keep as they are, or drop.
+func runErrorDetails(r *recorder) {
+	const rowURL = "type.googleapis.com/programs.Row"
+	entry := func(key string) []byte { return encode(&row{Entries: map[string]*row{key: {}}}) }
+	unsorted := slices.Concat(entry("b"), entry("a"), encode(&row{Text: "t"}))
+
+	for i, detail := range []*anypb.Any{
+		{TypeUrl: rowURL, Value: unsorted},
+		{TypeUrl: rowURL, Value: slices.Concat(unknownFields(), unsorted)},
+		{TypeUrl: rowURL, Value: unsorted[:len(unsorted)-1]},
+		{TypeUrl: "example.com/programs.Row", Value: unsorted},
+		{TypeUrl: "type.googleapis.com/programs.Unknown", Value: unsorted},
+		{TypeUrl: "\xff"},
+	} {
+		failure := do("fail.encoded", detail.GetTypeUrl(), 0)
+		failure.Row = &row{Data: detail.GetValue()}
+
+		for range 2 {
+			r.call("Run", onA(failure), "idempotency-key", fmt.Sprint(i))
+		}
+		r.stream("Serve", onA(failure))
+	}
 }
 
 func runTimers(r *recorder) {

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/anypb"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy"
@@ -386,6 +387,10 @@ func (h *handler) fail(ctx context.Context, verb string, o *op) error {
 			return err
 		}
 		return s.Err()
+	case "encoded": // the key is the type URL of a detail, and the row's data is its value
+		s := status.New(codes.NotFound, "script").Proto()
+		s.Details = []*anypb.Any{{TypeUrl: string(o.GetKey()), Value: o.GetRow().GetData()}}
+		return status.ErrorProto(s)
 	case "plain":
 		return errors.New("script")
 	case "context":
