@@ -61,7 +61,7 @@ func (s *supervisor) run(ctx context.Context, etcd, prefix string, firstPort int
 		}
 	}
 	s.printf(s.out, "call any replica: %s %s %s\n", replicas[0].addr, replicas[1].addr, replicas[2].addr)
-	s.printf(s.out, "Go clients need: UNDERSTUDY_DEV=true UNDERSTUDY_ETCD=%s\n", etcd)
+	s.printf(s.out, "Go clients need: UNDERSTUDY_DEV=true UNDERSTUDY_ETCD=%s (unset UNDERSTUDY_SEEDS)\n", etcd)
 	<-ctx.Done()
 	return nil
 }

@@ -35,7 +35,12 @@ var processID = regexp.MustCompile(`(process|kill -9|kill) (\d+)`)
 
 func TestQuickstart(t *testing.T) {
 	r := newReader(t)
-	r.follow(readBlocks(t, "quickstart.md")[1:])
+	blocks := readBlocks(t, "quickstart.md")[1:]
+
+	// A reader may export the variable that go run . -dev prints.
+	banner := slices.IndexFunc(blocks, func(b block) bool { return strings.Contains(b.content, "UNDERSTUDY_SEEDS=") })
+	export := block{language: "sh", content: "export UNDERSTUDY_SEEDS=127.0.0.1:7381\n"}
+	r.follow(slices.Insert(blocks, banner+1, export))
 }
 
 func TestTutorial(t *testing.T) {
