@@ -25,6 +25,7 @@ func describe(pkg *types.Package) (features []string) {
 			features = append(features, name+" "+format(object.Type()))
 		case *types.TypeName:
 			features = append(features, describeType(name, object.Type())...)
+			features = append(features, describeSealed(name, object.Type(), pkg)...)
 		}
 	}
 	return features
@@ -39,7 +40,7 @@ func describeType(name string, t types.Type) (features []string) {
 	switch underlying := t.Underlying().(type) {
 	case *types.Struct:
 		features = append(features, name+" struct")
-		features = append(features, describeFields(name, underlying)...)
+		features = append(features, describeFields(name, t)...)
 		if types.Comparable(t) {
 			features = append(features, name+" comparable")
 		}
@@ -60,32 +61,96 @@ func describeType(name string, t types.Type) (features []string) {
 	return features
 }
 
-func describeFields(name string, s *types.Struct) (features []string) {
-	for field := range s.Fields() {
-		if field.Exported() {
-			features = append(features, name+"."+field.Name()+" field "+format(field.Type()))
+// describeFields lists the exported fields that a selector on t reaches. A promoted field is
+// unreachable if another field or a method shadows it, or makes it ambiguous.
+func describeFields(name string, t types.Type) (features []string) {
+	fields := map[*types.Var]bool{}
+	collectFields(t, fields)
+
+	for field := range fields {
+		selected, path, _ := types.LookupFieldOrMethod(t, true, nil, field.Name())
+		if !field.Exported() || selected != field {
+			continue
 		}
-		if inner, ok := field.Type().Underlying().(*types.Struct); ok && field.Embedded() {
-			for _, feature := range describeFields(name, inner) {
-				features = append(features, feature+" (promoted)")
+
+		feature := name + "." + field.Name() + " field " + format(field.Type())
+		if len(path) > 1 {
+			feature += " (promoted)"
+		}
+		features = append(features, feature)
+	}
+	return features
+}
+
+// collectFields adds the fields of t, and of the structs that it embeds, to fields.
+func collectFields(t types.Type, fields map[*types.Var]bool) {
+	switch t := t.Underlying().(type) {
+	case *types.Pointer:
+		collectFields(t.Elem(), fields)
+	case *types.Struct:
+		for field := range t.Fields() {
+			seen := fields[field] // a struct can embed a pointer to itself
+			fields[field] = true
+			if field.Embedded() && !seen {
+				collectFields(field.Type(), fields)
 			}
+		}
+	}
+}
+
+// describeSealed lists the sealed interfaces of pkg that t or its pointer implements. No other
+// feature shows that, because it depends on unexported methods.
+func describeSealed(name string, t types.Type, pkg *types.Package) (features []string) {
+	// Implements needs an instance of a generic type, and a method's receiver is one.
+	if named, ok := t.(*types.Named); ok && named.NumMethods() > 0 {
+		t = named.Method(0).Signature().Recv().Type()
+		if pointer, ok := t.(*types.Pointer); ok {
+			t = pointer.Elem()
+		}
+	}
+
+	for _, other := range pkg.Scope().Names() {
+		object, ok := pkg.Scope().Lookup(other).(*types.TypeName)
+		if !ok || !object.Exported() || object.Type() == t {
+			continue
+		}
+		sealed, ok := object.Type().Underlying().(*types.Interface)
+		if !ok || !isSealed(sealed) {
+			continue
+		}
+
+		if types.Implements(t, sealed) {
+			features = append(features, name+" implements "+other)
+		}
+		if types.Implements(types.NewPointer(t), sealed) {
+			features = append(features, name+" pointer implements "+other)
 		}
 	}
 	return features
 }
 
+// isSealed reports whether t has an unexported method, so that users cannot implement it.
+func isSealed(t *types.Interface) bool {
+	for method := range t.Methods() {
+		if !method.Exported() {
+			return true
+		}
+	}
+	return false
+}
+
 // describeInterface lists all methods in one feature, because a new one breaks the user's
-// implementations. There are none if a method is unexported.
+// implementations. There are none if the interface is sealed.
 func describeInterface(name string, t *types.Interface) []string {
 	if !t.IsMethodSet() {
 		return []string{name + " constraint " + format(t)}
 	}
+	if isSealed(t) {
+		return []string{name + " interface"}
+	}
 
 	var methods []string
 	for method := range t.Methods() {
-		if !method.Exported() {
-			return []string{name + " interface"}
-		}
 		methods = append(methods, method.Name())
 	}
 	return []string{name + " interface", name + ".* are " + strings.Join(methods, ", ")}
@@ -97,7 +162,10 @@ var parameterName = regexp.MustCompile(`(\(|, )\w+ `)
 // singleResult matches a result that has parentheses only because it had a name.
 var singleResult = regexp.MustCompile(`\) \(((?:[^(),]|\([^()]*\))+)\)`)
 
-// format prints t without the names of parameters, on which no program depends.
+// unexportedType matches the qualified name of an unexported type, and captures what follows it.
+var unexportedType = regexp.MustCompile(`\w[\w./-]*\.[a-z_]\w*([^\w./-]|$)`)
+
+// format prints t without the names of parameters and unexported types, which no program can use.
 func format(t types.Type) string {
 	text := parameterName.ReplaceAllStringFunc(types.TypeString(t, qualify), func(match string) string {
 		name := strings.TrimLeft(match, "(, ")
@@ -106,6 +174,7 @@ func format(t types.Type) string {
 		}
 		return strings.TrimSuffix(match, name)
 	})
+	text = unexportedType.ReplaceAllString(text, "unexported$1")
 	return singleResult.ReplaceAllString(text, ") $1")
 }
 

@@ -25,6 +25,10 @@ func featuresOf(t *testing.T, source string) []string {
 
 func TestOnlyIncompatibleChangesFail(t *testing.T) {
 	t.Parallel()
+	const (
+		inner  = "type u struct{ A int }; "
+		sealed = "type I interface{ m() }; type T[V any] struct{}; "
+	)
 	for _, c := range []struct {
 		before, after string
 		compatible    bool
@@ -34,6 +38,9 @@ func TestOnlyIncompatibleChangesFail(t *testing.T) {
 		{"type T struct{ A int }", "type T struct{ A, B, c int }", true},
 		{"type T int; func (*T) M() {}", "type T int; func (T) M() {}", true},
 		{"type I interface{ m() }", "type I interface{ m(); N() }", true},
+		{"type O func(*a); type a int", "type O func(*b); type b int", true},
+		{"type T struct{ *T }", "type T struct{ *T; A int }", true},
+		{sealed + "func (*T[V]) m() {}", sealed + "func (T[V]) m() {}", true},
 
 		{"", "func F() {}", false}, // an empty baseline
 		{"func F() {}", "func f() {}", false},
@@ -52,6 +59,12 @@ func TestOnlyIncompatibleChangesFail(t *testing.T) {
 		{"type I interface{ M() }", "type I interface{ M(); N() }", false},
 		{"type I interface{ M() }", "type I interface{ M(); n() }", false},
 		{"type C interface{ int | uint }", "type C interface{ int }", false},
+		{"func F(...int) {}", "func F(...uint) {}", false},
+		{inner + "type T struct{ u }", inner + "type T struct{ u; A string }", false},
+		{inner + "type T struct{ u }", inner + "type T struct{ u; v }; type v u", false},
+		{inner + "type T struct{ *u }", inner + "type T struct{ *u }; func (T) A() {}", false},
+		{sealed + "func (*T[V]) m() {}", sealed, false},
+		{sealed + "func (T[V]) m() {}", sealed + "func (*T[V]) m() {}", false},
 	} {
 		err := compare(strings.Join(featuresOf(t, c.before), "\n"), featuresOf(t, c.after))
 		if (err == nil) != c.compatible {
