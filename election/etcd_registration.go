@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 func (e *etcd) Register(ctx context.Context, replica Replica, displaces Member) (Registration, error) {
@@ -177,7 +178,8 @@ func (r *registration) run(ctx context.Context, l *lease) {
 		if ctx.Err() != nil || r.loseIfNameTaken(err) {
 			return
 		}
-		r.e.log.Warn("registration lapsed; re-registering", "replica", r.replica.Member, "err", err)
+		r.e.log.During(logs.Outage).Warn("registration lapsed; re-registering",
+			"replica", r.replica.Member, "err", err)
 		l = r.reregister(ctx)
 		if l == nil {
 			return
@@ -201,7 +203,7 @@ func (r *registration) reregister(ctx context.Context) *lease {
 		if ctx.Err() != nil || r.loseIfNameTaken(err) {
 			return nil
 		}
-		r.e.log.Warn("re-registration failed; retrying", "replica", r.replica.Member, "err", err)
+		r.e.log.During(logs.Outage).Warn("re-registration failed; retrying", "replica", r.replica.Member, "err", err)
 	}
 }
 

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 // defaultRelistInterval is how often Watch rereads the group even without an error. An etcd watch
@@ -49,7 +51,7 @@ func (w *watcher) run(ctx context.Context) {
 			}
 		}
 		if err != nil && ctx.Err() == nil {
-			w.e.log.Warn("etcd watch failed; retrying", "err", err)
+			w.e.log.During(logs.Outage).Warn("etcd watch failed; retrying", "err", err)
 			w.deliver(Contents{Err: err})
 			delay.wait(ctx)
 		}

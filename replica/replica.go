@@ -56,6 +56,7 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	c.Build = buildID()
 	c.Journal = new(journal.Memory)
 	c.Protocol = wire.Protocol
+	c.CurrentFaults = r.currentFaults
 	c.Server.Metadata = []string{wire.IdempotencyKey}
 	c.Server.Unreplicated = method.UnreplicatedServices()
 	c.Server.Unreplicated[pb.Connection_ServiceDesc.ServiceName] = true
@@ -279,7 +280,7 @@ func (c *config) complete(t locator.Target) (err error) {
 	if c.Log == nil {
 		c.Log = logs.Default()
 	}
-	storeLog := c.Log.During(logs.Outage).Logger // the store adds the group itself
+	storeLog := c.Log.Logger // the store adds the group itself
 	c.Log = c.Log.With("group", c.Group)
 	if c.Clock == nil {
 		c.Clock = clock.System()

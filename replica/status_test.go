@@ -1,12 +1,18 @@
 package replica_test
 
 import (
+	"io"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 func TestHealthyGroupShowsNoWarningAboutAPastOutage(t *testing.T) {
@@ -54,4 +60,58 @@ func TestHealthyGroupShowsNoWarningAboutAPastOutage(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Nobody reads the status between the two incidents.
+func TestPastWarningDoesNotReturnInALaterIncident(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, registerRecorder, understudytest.Journals(journal.Sync))
+		c.Store().SetDown(true)
+		time.Sleep(20 * time.Second)
+		c.Store().SetDown(false)
+		time.Sleep(2 * time.Minute)
+
+		c.Kill(2)
+		time.Sleep(10 * time.Second)
+		if w := c.Replica(0).Status().LastWarning; w.Text != "" {
+			t.Errorf("LastWarning = %v, want none", w)
+		}
+	})
+}
+
+// hungRestore is a state whose Restore blocks until done is closed.
+type hungRestore struct {
+	replica.Snapshotter
+	done <-chan struct{}
+}
+
+func (h hungRestore) Restore(r io.Reader) error {
+	<-h.done
+	return h.Snapshotter.Restore(r)
+}
+
+func TestPrimaryShowsWhyANewReplicaCannotJoin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		done := make(chan struct{})
+		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+			return hungRestore{registerRecorder(s), done}
+		})
+		c.Start(c.AddReplica())
+		time.Sleep(time.Second)
+		link := simnet.Link{From: "replica1", To: "replica0"}
+		c.Network().Partition(link)
+		time.Sleep(2 * time.Minute)
+
+		if w := c.Replica(0).Status().LastWarning; !strings.Contains(w.Text, "disconnected joiner") {
+			t.Errorf("LastWarning = %v, want the joiner's failure", w)
+		}
+
+		close(done)
+		c.Network().Heal(link)
+		c.AwaitInSync(2)
+		time.Sleep(time.Second)
+		if w := c.Replica(0).Status().LastWarning; strings.Contains(w.Text, "joiner") {
+			t.Errorf("LastWarning = %v, but the replica has joined", w)
+		}
+	})
 }

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 // A monitor removes the registrations whose heartbeats have stopped. A wrong removal is safe: the
@@ -95,7 +97,7 @@ func (g *group) observe(ctx context.Context, before map[entry]observation) map[e
 		var l lease
 		if err := g.store.get(ctx, leases, g.leaseName(e.Name), &l); err != nil {
 			if !isTransient(err) {
-				g.log.Warn("cannot expire registrations", "err", err)
+				g.log.During(logs.Outage).Warn("cannot expire registrations", "err", err)
 			}
 			return nil
 		}

@@ -13,6 +13,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 // registration implements election.Registration. Its run goroutine maintains it.
@@ -126,7 +127,8 @@ func (reg *registration) run(ctx context.Context) {
 			return
 		}
 		if err != nil && !failing && ctx.Err() == nil {
-			reg.g.log.Warn("cannot renew the registration; retrying", "replica", reg.replica.Member, "err", err)
+			reg.g.log.During(logs.Outage).Warn("cannot renew the registration; retrying",
+				"replica", reg.replica.Member, "err", err)
 		}
 		failing = err != nil
 	}
@@ -158,7 +160,8 @@ func (reg *registration) maintain(ctx context.Context) error {
 		return nil
 	})
 	if err == nil {
-		reg.g.log.Warn("registration lapsed; re-registering", "replica", reg.replica.Member, "err", errExpired)
+		reg.g.log.During(logs.Outage).Warn("registration lapsed; re-registering",
+			"replica", reg.replica.Member, "err", errExpired)
 	} else if !errors.Is(err, errUnchanged) {
 		return err
 	}

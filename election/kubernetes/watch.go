@@ -13,6 +13,7 @@ import (
 	"k8s.io/apimachinery/pkg/watch"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 // watchTimeout is the minimum lifetime of a watch request. It limits the effect of a watch that has
@@ -35,7 +36,7 @@ func (g *group) Watch(ctx context.Context, send func(election.Contents), done fu
 			start := time.Now()
 			if err := w.watch(ctx); err != nil && ctx.Err() == nil && !w.failing {
 				w.failing = true
-				g.log.Warn("Kubernetes watch failed; restarting", "err", err)
+				g.log.During(logs.Outage).Warn("Kubernetes watch failed; restarting", "err", err)
 				send(election.Contents{Err: err})
 			}
 			if time.Since(start) > time.Second {

@@ -26,6 +26,14 @@ type Logger struct {
 
 // New returns a Logger that forwards to user, or discards records if user is nil.
 func New(user *slog.Logger) *Logger {
+	// A store receives its replica's Logger as a slog.Logger. Wrapping it again would hide the
+	// store's calls of During from the replica.
+	if user != nil {
+		if h, ok := user.Handler().(*handler); ok {
+			return &Logger{Logger: user, queue: h.queue, warning: h.warning, limiter: &rateLimiter{}}
+		}
+	}
+
 	h := &handler{warning: &lastWarning{}}
 	if user != nil && user.Handler() != slog.DiscardHandler {
 		h.queue = &queue{}

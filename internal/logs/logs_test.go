@@ -197,3 +197,31 @@ func TestLastWarningSkipsFaultsThatHaveEnded(t *testing.T) {
 		}
 	}
 }
+
+func TestStoreChoosesTheFaultOfItsWarnings(t *testing.T) {
+	t.Parallel()
+	replica := New(nil)
+	store := New(replica.Logger)
+	store.Warn("malformed key")
+	store.During(Outage).Warn("watch failed")
+
+	for want, current := range map[string][]Fault{"watch failed": {Outage}, "malformed key": nil} {
+		if _, got := replica.LastWarning(current...); got != want {
+			t.Errorf("LastWarning(%v) = %q, want %q", current, got, want)
+		}
+	}
+}
+
+func TestPruningRemovesOnlyWarningsThatHaveEnded(t *testing.T) {
+	t.Parallel()
+	l := New(nil)
+	l.During(StateFull).Error("full")
+	l.During(Outage).Warn("cannot join")
+
+	for i, want := range []string{"cannot join", "full"} {
+		l.PruneWarnings([]Fault{StateFull})
+		if _, got := l.LastWarning(StateFull, Outage); got != want {
+			t.Errorf("LastWarning after %d calls = %q, want %q", i+1, got, want)
+		}
+	}
+}

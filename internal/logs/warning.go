@@ -20,6 +20,7 @@ const (
 	noFault Fault = iota // the warning reports an event, such as a panic or a loss of data
 
 	Outage           // the replica is not ready, cannot use the store, or lacks a peer
+	JoinFailing      // a replica has failed to join this primary, and has not joined since
 	StateNearlyFull  // the state is close to its quota
 	StateFull        // the state has reached its quota
 	ArchiveFailing   // an upload to the archive fails
@@ -47,6 +48,11 @@ type lastWarning struct {
 type warning struct {
 	fault  Fault
 	record slog.Record
+	ended  bool // the last call of PruneWarnings did not find the fault
+}
+
+func (w warning) applies(current []Fault) bool {
+	return w.fault == noFault || slices.Contains(current, w.fault)
 }
 
 func (l *lastWarning) record(f Fault, r slog.Record) {
@@ -57,18 +63,32 @@ func (l *lastWarning) record(f Fault, r slog.Record) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.warnings = slices.DeleteFunc(l.warnings, func(w warning) bool { return w.fault == f })
-	l.warnings = append(l.warnings, warning{f, r.Clone()})
+	l.warnings = append(l.warnings, warning{fault: f, record: r.Clone()})
 }
 
 func (l *lastWarning) latest(current []Fault) (slog.Record, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, w := range slices.Backward(l.warnings) {
-		if w.fault == noFault || slices.Contains(current, w.fault) {
+		if w.applies(current) {
 			return w.record, true
 		}
 	}
 	return slog.Record{}, false
+}
+
+// PruneWarnings removes the warnings about faults that have ended, so that they do not return
+// during a later incident. A fault must be absent in two consecutive calls, because it may have
+// begun after the caller determined current.
+func (l *Logger) PruneWarnings(current []Fault) {
+	last := l.warning
+	last.mu.Lock()
+	defer last.mu.Unlock()
+
+	last.warnings = slices.DeleteFunc(last.warnings, func(w warning) bool { return w.ended && !w.applies(current) })
+	for i, w := range last.warnings {
+		last.warnings[i].ended = !w.applies(current)
+	}
 }
 
 // LastWarning returns the latest record at level Warn or above, or zero values. It skips those

@@ -62,6 +62,7 @@ type Config struct {
 	PeerListener   net.Listener
 	PeerAuth       peerauth.Config
 	Log            *logs.Logger
+	CurrentFaults  func() []logs.Fault
 	OnFailover     func(Failover)
 	Store          election.Election
 	Dial           func(context.Context, string) (net.Conn, error)
@@ -78,7 +79,7 @@ func (c *Config) checkCompatible(view election.State) error {
 	switch g := view.Group; {
 	case g.Protocol == format.RetiredProtocol && view.IsDown():
 		return nil // an operator needs a running replica to restore the group's snapshot
-	case !wire.Supports(c.Protocol, g.Protocol):
+	case !g.Reserved && !wire.Supports(c.Protocol, g.Protocol): // a reservation has no state to misread
 		return mismatchedProtocol(c.Protocol, g.Protocol)
 	case levelErr != nil: // a later release has set it
 		return &MismatchError{Field: "level", Local: c.Level.String(), Group: g.Level}

@@ -12,6 +12,9 @@ import (
 // stuckTurnThreshold is how long a handler may block the replica before readiness fails.
 const stuckTurnThreshold = 5 * time.Second
 
+// warningPruneTicks is the number of watchdog ticks between two calls of PruneWarnings.
+const warningPruneTicks = 30
+
 // slowHandler identifies a handler that blocks other calls. The zero value means that none does.
 type slowHandler struct {
 	method    string
@@ -20,7 +23,8 @@ type slowHandler struct {
 }
 
 // watchdog reports slow handlers in the log and to clients, and fails readiness while one is stuck.
-// It also reports the replica's faults to clients, and watches the size of the state.
+// It also reports the replica's faults to clients, watches the size of the state, and removes the
+// warnings about faults that have ended.
 func (in *incarnation) watchdog() {
 	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
 		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
@@ -30,7 +34,11 @@ func (in *incarnation) watchdog() {
 	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
 	var fault string
 	state := quotaWatch{in: in}
-	for in.awaitTick(slowTurnThreshold) == nil {
+	for tick := 1; in.awaitTick(slowTurnThreshold) == nil; tick++ {
+		if tick%warningPruneTicks == 0 {
+			in.log.PruneWarnings(in.n.config.CurrentFaults())
+		}
+
 		state.tick()
 		fault = in.m.AnnounceFault(fault)
 		slow := in.logSlowHandlers(pollTurn)

@@ -36,6 +36,8 @@ type Backups struct {
 	warnedAlone bool          // running with one copy was logged
 	unprotected bool          // the loss of the last backup was logged
 	lastLoss    string        // why the most recent backup was lost
+	// failedJoiner names the last replica that failed to join, until it has joined.
+	failedJoiner string
 }
 
 // streamOf returns the stream of p, or nil. p may be nil.

@@ -37,7 +37,8 @@ func (b *Backups) apply(r membership.Result) {
 		case membership.Reset:
 			b.closeStream(p, a.Cause)
 		case membership.Drop:
-			m.Log.During(logs.Outage).Warn("disconnected joiner", "joiner", name, "err", a.Cause)
+			b.failedJoiner = p.Member.Name
+			m.Log.During(logs.JoinFailing).Warn("disconnected joiner", "joiner", name, "err", a.Cause)
 			b.closeStream(p, a.Cause)
 		case membership.Stream:
 			b.catchUp(b.streamOf(p))

@@ -47,6 +47,7 @@ type Status struct {
 	Slow        []membership.Slowness // at the primary
 	Unreachable string                // at the primary: see replica.Status
 	Risks       []string              // at the primary: see replica.Status
+	JoinFailing bool                  // at the primary: the last joiner that failed has not joined since
 }
 
 // Transfer is the progress of a joiner. See replica.TransferStatus.
@@ -129,6 +130,7 @@ func (m *State) Status() Status {
 		now := m.runTime()
 		s.Unreachable = pr.describeBlocked()
 		s.Risks = pr.risks()
+		s.JoinFailing = pr.Backups.failedJoiner != ""
 		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
 		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
 			s.ThrottledBy = p.Member.Name
