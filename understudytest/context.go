@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -109,6 +110,7 @@ func (u *unit) run(name string, begin func() *tables.Tx, handler func(*turn.Turn
 	u.use(nil)
 	u.orderNum++
 	env := turn.New(name, orderstate.OrderInfo{OrderNum: u.orderNum, Time: u.nowUs.Load()}, u.secret)
+	env.Protocol = wire.Protocol
 	env.Tx = begin()
 	defer env.Tx.End()
 	defer func() {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -90,6 +91,7 @@ func (s *unitStream) startWriter(keys []string) {
 	u := s.conn.unit
 	h := &unitWriter{client: s, unit: u}
 	s.env = turn.NewStreaming(s.name, &u.scheduler.position, h)
+	s.env.Protocol = wire.Protocol
 	s.env.Effects = h
 	s.env.Tx = u.db.Begin(keys)
 	h.ctx, h.abort = context.WithCancelCause(withCallers(s.conn.handlerContext(s.ctx, s.options, s.env), []*unit{u}))

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/live"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -34,6 +35,7 @@ func (s *unitStream) startReader(keys []string) {
 	now := func() time.Time { return time.UnixMicro(u.nowUs.Load()) }
 	unlimited := tables.Allowance{Account: new(budget.Account), Limit: func() int { return math.MaxInt }}
 	s.env = turn.NewStreamingRead(s.name, nil, now)
+	s.env.Protocol = wire.Protocol
 	s.env.Tx = u.db.BeginLongRead(keys, unlimited)
 
 	ctx, cancel := context.WithCancel(s.conn.handlerContext(s.ctx, s.options, s.env))

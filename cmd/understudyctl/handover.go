@@ -197,7 +197,7 @@ func (g *group) replace(ctx context.Context, w io.Writer, name string, old uint6
 		if len(view.Replicas) > 0 { // it may be serving, and have the only copy of the state
 			return fmt.Errorf("%w; to discard its state, stop it first", err)
 		}
-		reservation := restore.Reservation{Protocol: wire.Protocol, Discards: old}
+		reservation := restore.Reservation{Protocol: wire.EarliestSupported(wire.Protocol), Discards: old}
 		if _, err := reservation.Create(ctx, g.store, view); err != nil {
 			return err
 		}

@@ -117,7 +117,7 @@ func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 	}
 	view, err := r.readOnce(ctx)
 	if errors.Is(err, errNoPrimary) {
-		protocol := max(source.protocol, format.FirstProtocol) // no replica could join a retired one
+		protocol := max(source.protocol, wire.EarliestSupported(wire.Protocol))
 		_, err = restore.Reservation{Protocol: protocol}.Create(ctx, r.store, view)
 	}
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// A reservation with a newer protocol would keep this version's replicas from using the name.
+// A snapshot with a newer protocol must be refused before the group's name is reserved.
 func TestRestoreOfANewerSnapshotReservesNothing(t *testing.T) {
 	t.Parallel()
 	g := &group{

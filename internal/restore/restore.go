@@ -21,7 +21,8 @@ import (
 // A Reservation is a placeholder for a group that an operator is about to re-create in an empty
 // store. It is always down, so starting replicas wait instead of serving an empty state.
 type Reservation struct {
-	// Protocol is the version that the new group will use.
+	// Protocol is the version that clients and operators see until the new group exists. The
+	// replica that creates that group chooses its protocol.
 	Protocol uint32
 	// Discards is the ID of a group that the store has lost, or 0. Its surviving replicas end their
 	// roles, and its clients receive DataLoss.

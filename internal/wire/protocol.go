@@ -55,6 +55,9 @@ func Supports(newest, active uint32) bool {
 	return newest == active || newest == active+1
 }
 
+// EarliestSupported returns the earliest version that a build with the given newest one supports.
+func EarliestSupported(newest uint32) uint32 { return max(newest-1, format.FirstProtocol) }
+
 // DescribeUnsupported returns, for an error message, the versions that a build supports and how to
 // resolve the mismatch with the active version.
 func DescribeUnsupported(newest, active uint32) string {

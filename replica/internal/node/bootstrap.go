@@ -31,30 +31,31 @@ func (in *incarnation) bootstrapState(view election.State, group election.Group)
 
 // initialProtocol returns the protocol of the group that this replica is about to create in place
 // of view.Group, which may be zero. Only finalize-upgrade may end the chance of a rollback, so it
-// is the newest one only if the service has none yet.
-func (in *incarnation) initialProtocol(view election.State) (uint32, error) {
+// is the newest one only for the first group of a new service.
+func (in *incarnation) initialProtocol(view election.State) (protocol uint32, err error) {
 	newest := in.n.config.Protocol
-	replaced := view.Group
 
 	// With a later protocol than the other shards, this one could never return its slots to them.
-	hasPredecessor := !replaced.IsZero() && !replaced.Reserved
-	if !hasPredecessor && in.n.recovered == nil {
-		protocol, err := in.serviceProtocol(view)
-		switch {
-		case err != nil:
+	inherited := view.Group.Protocol
+	if view.Group.IsZero() || view.Group.Reserved {
+		inherited, err = in.serviceProtocol(view)
+		if err != nil {
 			return 0, fmt.Errorf("replica: read the protocol of service %s: %w", in.n.config.Service, err)
-		case wire.Supports(newest, protocol):
-			return protocol, nil
-		case protocol != 0:
-			return 0, mismatchedProtocol(newest, protocol)
 		}
 	}
 
-	if !wire.Supports(newest, replaced.Protocol) {
+	isReplacement := !view.Group.IsZero() || in.n.recovered != nil
+	switch {
+	case isReplacement:
+		inherited = min(inherited, newest) // an upgrade of the other shards must not prevent a restore
+		return max(wire.EarliestSupported(newest), inherited, in.n.recovered.GetProtocol()), nil
+	case inherited == 0:
 		return newest, nil
+	case wire.Supports(newest, inherited):
+		return inherited, nil
+	default:
+		return 0, mismatchedProtocol(newest, inherited)
 	}
-	// A restored state may use the features of a later protocol than the group that it replaces.
-	return max(replaced.Protocol, in.n.recovered.GetProtocol()), nil
 }
 
 // serviceProtocol returns the earliest protocol among the groups of this replica's service, or 0 if

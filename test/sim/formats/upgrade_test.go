@@ -230,9 +230,11 @@ func upgradeAndReplay(
 		t.Errorf("the last reply of ReplayFile is %q, want 889", last)
 	}
 
-	restored := understudytest.New(t, 1, register, opts...)
-	restored.Kill(0)
-	check(t, restored.RestoreSnapshot(0, file.Bytes())())
+	restored := understudytest.New(t, 0, register, opts...)
+	check(t, restored.RestoreSnapshot(restored.AddReplica(), file.Bytes())())
+	if got := restored.View().Group.Protocol; got != 9 {
+		t.Errorf("the restored group has protocol %d, but its log has activated 9", got)
+	}
 	wantReply(t.Context(), t, restored.Dial("client"), stamperStamp, "k", "8899")
 }
 
@@ -341,6 +343,66 @@ func TestAddedShardTakesTheProtocolOfItsService(t *testing.T) {
 			if err := refused.AwaitExit(0); !errors.As(err, new(*replica.MismatchError)) {
 				t.Errorf("a shard of build %d has exited with %v, want a MismatchError", unsupported, err)
 			}
+		}
+	})
+}
+
+func TestRestoreIntoAnEmptyStoreDoesNotFinalizeAnUpgrade(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		useBuild(t, 7)
+		snapshot, err := understudytest.New(t, 1, registerStamper, keyedStamper()...).SaveSnapshot()
+		check(t, err)
+
+		useBuild(t, 9)
+		for _, reserved := range []uint32{7, 9, 10} { // depends on the release of understudyctl
+			c := understudytest.New(t, 0, registerStamper, keyedStamper()...)
+			_, err := restore.Reservation{Protocol: reserved}.Create(t.Context(), c.Store().Client(c.Group()), c.View())
+			check(t, err)
+			check(t, c.RestoreSnapshot(c.AddReplica(), snapshot)())
+			wantReply(t.Context(), t, c.Dial("client"), stamperStamp, "k", "8")
+		}
+	})
+}
+
+func TestReplacementOfALostShardDoesNotFinalizeAnUpgrade(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		useBuild(t, 9)
+		for others, want := range []uint32{8, 9} { // without and with a shard that has protocol 9
+			shard := understudytest.New(t, others, registerStamper, keyedStamper()...).AddShard("lost", 0)
+			check(t, shard.ReplaceGroup(shard.AddReplica(), 0xdead))
+			if got := shard.View().Group.Protocol; got != want {
+				t.Errorf("with %d other shards, the protocol is %d, want %d", others, got, want)
+			}
+		}
+	})
+}
+
+func TestCallsWithoutAnEntryHaveAProtocol(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		protocolOf := func(ctx context.Context) *text {
+			return wrapperspb.String(fmt.Sprint(turn.FromContext(ctx).Protocol))
+		}
+		desc := testservice.Describe("formats.Reader",
+			testservice.Unary("Get", func(_ *stamper, ctx context.Context, _ *text) (*text, error) {
+				return protocolOf(ctx), nil
+			}),
+			testservice.Streaming[*stamper, *text, *text]("Watch", false, true,
+				func(_ *stamper, s grpc.ServerStream) error { return s.SendMsg(protocolOf(s.Context())) }).ReadOnly())
+		const get, watch = "/formats.Reader/Get", "/formats.Reader/Watch"
+
+		useBuild(t, 8)
+		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) { r.RegisterService(&desc, new(stamper)) },
+			understudytest.Tables(rows), understudytest.ReplicaOptions(replica.WithReadOnly(get)))
+		conn := c.Dial("client")
+		wantReply(t.Context(), t, conn, get, "k", "8")
+
+		stream, err := conn.NewStream(t.Context(), &desc.Streams[0], watch)
+		check(t, err)
+		check(t, stream.SendMsg(new(text)))
+		reply := new(text)
+		check(t, stream.RecvMsg(reply))
+		if reply.Value != "8" {
+			t.Errorf("the read-only stream has protocol %s, want 8", reply.Value)
 		}
 	})
 }

@@ -93,6 +93,7 @@ func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample,
 	defer cancel()
 	for i, c := range p {
 		t := turn.NewRead(c.method.Name, orderstate.OrderInfo{OrderNum: s.Executed, Time: now})
+		t.Protocol = m.Protocol()
 		caller := metadata.Join(c.caller, metadata.Pairs(wire.GroupKey, string(ownGroup)))
 		out := &hashingStream{Turn: t, ctx: metadata.NewIncomingContext(t.ReadContext(ctx), caller),
 			request: c.payload, hash: sha256.New()}

@@ -133,6 +133,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 		}
 		// The batch has no entry yet, so a random secret makes the IDs of its timers unique.
 		env := turn.New(b.held[0].Method, orderstate.OrderInfo{Time: b.m.Now()}, []byte(rand.Text()))
+		env.Protocol = b.m.Executor.Protocol()
 		env.Discarded.Store(b.m.Executor.Discarded())
 		env.Tx = rows.Begin(locked)
 		env.Tx.KeepsTTL = true
