@@ -44,7 +44,7 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	done
 	@cd test && $(GOTEST) $(RACE) -count=1 ./system/failover
 
-check: ## run everything that CI runs (about 35 minutes with an empty cache); needs a C compiler
+check: ## run everything that CI runs; needs a C compiler
 	@.ci/run
 
 lint: ## run the linters, and check the baselines and the mutants' anchors; LINTED selects modules

@@ -264,7 +264,7 @@ func TestCommandsNameADamagedObject(t *testing.T) {
 func TestEncryptedArchiveNeedsTheIdentity(t *testing.T) {
 	t.Parallel()
 	newIdentity := func() (age.Recipient, string) {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := age.GenerateX25519Identity() //nolint:staticcheck // many operators have such keys
 		must(t, err)
 		file := filepath.Join(t.TempDir(), "key")
 		must(t, os.WriteFile(file, []byte(identity.String()), 0o600))

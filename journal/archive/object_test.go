@@ -120,7 +120,7 @@ func (discardingStore) Put(_ context.Context, _ string, r io.Reader, _ int64) er
 // It is not parallel, because it measures the allocations of the process.
 func TestBaseIsStreamedAndChecked(t *testing.T) {
 	const size = 32 << 20
-	key, err := age.GenerateX25519Identity()
+	key, err := age.GenerateX25519Identity() //nolint:staticcheck // many operators have such keys
 	check(t, err)
 	j, err := Wrap(fakedisk.NewUnlimited(journal.Sync, 0).Open(), discardingStore{}, WithRecipients(key.Recipient()))
 	check(t, err)

@@ -89,7 +89,7 @@ func TestVerifyNamesEachDamagedOrMissingObject(t *testing.T) {
 
 func TestRetentionKeepsPeriodWithoutPrivateKey(t *testing.T) {
 	inFakeTime(t, func(t *testing.T) {
-		key, err := age.GenerateX25519Identity()
+		key, err := age.GenerateX25519Identity() //nolint:staticcheck // many operators have such keys
 		check(t, err)
 		time.Sleep(58 * time.Minute) // the log spans two hours
 		w := newWorld(t, 1, WithBaseInterval(time.Second), WithRetention(time.Minute), WithRecipients(key.Recipient()))

@@ -79,8 +79,8 @@ func (c *comparison) compareClient(i, copy int) {
 		return
 	}
 
-	// A retry interceptor makes several calls in sequence, and the group replicates each. Only plain
-	// gRPC's run tells how many, because each message of a stream resets the interceptor's limit.
+	// A retry interceptor makes several calls in sequence, and the group replicates each. Only
+	// plain gRPC tells how many, because each message of a stream resets the retry limit.
 	call := c.script.Calls[i]
 	retries := max(len(c.oracle.narrow.servers[0].runs[i])/call.Copies-1, 0)
 	slack := c.script.slack(call) + time.Duration(retries)*roundTrip
