@@ -124,15 +124,15 @@ func (r *run) startGroup(g *run, create func(n int) *understudytest.Cluster) {
 	}
 	r.migrations = nil
 	if g != r {
-		understudytest.Tables(r.plan.tables()...)(r.cluster) // a shard inherits the tables
+		replaceTables(r.cluster, r.plan.tables()) // a shard inherits the tables
 	}
 	g.cluster = create(1)
 	g.oldRelease = g.cluster.Replica(0)
 	var functions []understudy.Declaration
 	r.migrations, functions = r.declareMigrations()
-	upgrade := understudytest.Tables(append(r.plan.tables(), functions...)...)
-	upgrade(r.cluster)
-	upgrade(g.cluster)
+	upgraded := append(r.plan.tables(), functions...)
+	replaceTables(r.cluster, upgraded)
+	replaceTables(g.cluster, upgraded)
 	g.addReplicas(1)
 }
 
@@ -177,4 +177,10 @@ func (r *run) awaitMigrations() {
 			}
 		}
 	}
+}
+
+// replaceTables sets the declarations of the replicas that c starts from now on.
+func replaceTables(c *understudytest.Cluster, declared []understudy.Declaration) {
+	understudytest.Stateless()(c) // Tables alone would add to the earlier declarations
+	understudytest.Tables(declared...)(c)
 }
