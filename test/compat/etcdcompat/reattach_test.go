@@ -51,7 +51,8 @@ func TestReattachAfterEtcdIsLost(t *testing.T) {
 			crash, cancel := context.WithCancel(e.ctx)
 			cancel()
 			_ = replicas[0].Stop(crash)
-			<-exits[0] // until then, the old primary could answer the next call
+			// Until it exits, the old primary could answer the next call.
+			t.Logf("the old primary exited: %v", <-exits[0])
 			call()
 			after, err := store.Read(e.ctx)
 			if err != nil || after.Group != before.Group || after.Epoch <= uint64(before.Revision) {
