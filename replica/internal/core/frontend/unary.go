@@ -391,6 +391,10 @@ func (c *call) turnAs(ctx context.Context, req any, i *executor.Invocation) (any
 	if !c.served.CompareAndSwap(nil, reply) { // an interceptor invoked the handler twice
 		reply = cmp.Or(c.served.Load(), reply)
 	}
+	if err := checkMetadataSize(reply.Header, reply.Trailer); err != nil {
+		return nil, err
+	}
+
 	switch {
 	case !c.setFlag(metadataSet):
 	case !c.carrier.config().forwarded, i.Method.ReadOnly: // serveForwardedRead calls forwardMetadata

@@ -143,7 +143,7 @@ func responseSize(value any) int {
 
 // marshalStatus encodes the status that gRPC's server would send for err.
 func marshalStatus(err error) []byte {
-	st, ok := status.FromError(err)
+	st, ok := status.FromError(limitStatus(err))
 	if !ok {
 		st = status.FromContextError(err)
 	}
@@ -169,9 +169,6 @@ func deliverable(header, trailer metadata.MD) (_, _ metadata.MD, err error) {
 	return header, trailer, err
 }
 
-// maxClientHeaderSize is the default limit of gRPC's client for a header or a trailer, in bytes.
-const maxClientHeaderSize = 16 << 20
-
 // deliverableFields returns md without the keys that gRPC drops. It fails if HTTP/2 rejects a field
 // (RFC 9113, section 8.2.1), which is more lenient than turn.CheckMetadata.
 func deliverableFields(md metadata.MD) (metadata.MD, error) {
@@ -190,8 +187,8 @@ func deliverableFields(md metadata.MD) (metadata.MD, error) {
 		}
 		fields = withValues(fields, key, values...)
 	}
-	if size := headerSize(fields); size > maxClientHeaderSize {
-		return nil, status.Errorf(codes.Internal, "understudy: invalid response metadata: %d bytes", size)
+	if err := checkMetadataSize(fields); err != nil {
+		return nil, err
 	}
 	return fields, nil
 }

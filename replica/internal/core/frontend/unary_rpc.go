@@ -85,7 +85,7 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 		defer c.handleGoexit(ctx, &returned)
 		value, err := s.serveRPC(ctx, c)
 		returned = true
-		return value, err
+		return value, limitStatus(err)
 	}
 }
 
