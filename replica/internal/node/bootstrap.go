@@ -32,23 +32,25 @@ func (in *incarnation) bootstrapState(view election.State, group election.Group)
 // initialProtocol returns the protocol of the group that this replica is about to create in place
 // of view.Group, which may be zero. Only finalize-upgrade may end the chance of a rollback, so it
 // is the newest one only for the first group of a new service.
-func (in *incarnation) initialProtocol(view election.State) (protocol uint32, err error) {
+func (in *incarnation) initialProtocol(view election.State) (uint32, error) {
 	newest := in.n.config.Protocol
 
-	// With a later protocol than the other shards, this one could never return its slots to them.
-	inherited := view.Group.Protocol
-	if view.Group.IsZero() || view.Group.Reserved {
-		inherited, err = in.serviceProtocol(view)
-		if err != nil {
-			return 0, fmt.Errorf("replica: read the protocol of service %s: %w", in.n.config.Service, err)
+	// A replacement ignores the other shards. One that is already finalized must not finalize this
+	// one, and one whose record is damaged must not prevent a restore.
+	isReplacement := !view.Group.IsZero() || in.n.recovered != nil
+	if isReplacement {
+		protocol := max(wire.EarliestSupported(newest), in.n.recovered.GetProtocol())
+		if !view.Group.Reserved { // a reservation only has the protocol of understudyctl
+			protocol = max(protocol, min(view.Group.Protocol, newest))
 		}
+		return protocol, nil
 	}
 
-	isReplacement := !view.Group.IsZero() || in.n.recovered != nil
+	// With a later protocol than the other shards, this one could never return its slots to them.
+	inherited, err := in.serviceProtocol(view)
 	switch {
-	case isReplacement:
-		inherited = min(inherited, newest) // an upgrade of the other shards must not prevent a restore
-		return max(wire.EarliestSupported(newest), inherited, in.n.recovered.GetProtocol()), nil
+	case err != nil:
+		return 0, fmt.Errorf("replica: read the protocol of service %s: %w", in.n.config.Service, err)
 	case inherited == 0:
 		return newest, nil
 	case wire.Supports(newest, inherited):

@@ -367,12 +367,28 @@ func TestRestoreIntoAnEmptyStoreDoesNotFinalizeAnUpgrade(t *testing.T) {
 func TestReplacementOfALostShardDoesNotFinalizeAnUpgrade(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		useBuild(t, 9)
-		for others, want := range []uint32{8, 9} { // without and with a shard that has protocol 9
+		for others := range 2 { // without and with a shard that has protocol 9
 			shard := understudytest.New(t, others, registerStamper, keyedStamper()...).AddShard("lost", 0)
 			check(t, shard.ReplaceGroup(shard.AddReplica(), 0xdead))
-			if got := shard.View().Group.Protocol; got != want {
-				t.Errorf("with %d other shards, the protocol is %d, want %d", others, got, want)
+			if got := shard.View().Group.Protocol; got != 8 {
+				t.Errorf("with %d other shards, the protocol is %d, want 8", others, got)
 			}
+		}
+	})
+}
+
+func TestRestoreBesideAFinalizedShardDoesNotFinalizeAnUpgrade(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		useBuild(t, 8)
+		original := understudytest.New(t, 1, registerStamper, keyedStamper()...).AddShard("lost", 1)
+		snapshot, err := original.SaveSnapshot()
+		check(t, err)
+
+		useBuild(t, 9)
+		shard := understudytest.New(t, 1, registerStamper, keyedStamper()...).AddShard("lost", 0)
+		check(t, shard.RestoreSnapshot(shard.AddReplica(), snapshot)())
+		if got := shard.View().Group.Protocol; got != 8 {
+			t.Errorf("the restored shard has protocol %d, want 8", got)
 		}
 	})
 }
