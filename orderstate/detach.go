@@ -203,8 +203,8 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 
 // CanReply reports whether a reply that depends on the entries up to k may be sent to session n.
 // Every required backup must have the session attached or hold those entries, and all session
-// openings, effect results and forwarded requests among them must be stable. Check again after
-// Acknowledge, Remove and Attach.
+// openings, commands (such as effect results) and forwarded requests among them must be stable.
+// Check again after Acknowledge, Remove and Attach.
 func (p *Primary) CanReply(n Session, k OrderNum) bool {
 	// No client could supply such an entry's message. If the primary crashed, the new log would end
 	// before it, and omit the result that the client has accepted.

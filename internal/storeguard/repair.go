@@ -61,10 +61,16 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 		return want, ErrDiverged
 	}
 
-	// If the in-sync set has a change that this primary neither read nor wrote, a second primary
-	// made it, and either one may have been elected from a restored store. Repair then only if the
-	// operator has chosen this primary, by restoring the record of its epoch after a rollback.
-	foreignChange := g.known.InSyncRevision > want.InSyncRevision && g.wroteAfter < want.InSyncRevision
+	// A peer or a client may report a change of the in-sync set that this primary has never read.
+	// Unless that is its own last write, a second primary made it. For example, the predecessor
+	// evicted this replica and acknowledged more writes; a restored store then forgot the eviction,
+	// and elected this replica. A repair would discard those writes.
+	unreadChange := g.known.InSyncRevision > want.InSyncRevision
+	wroteSinceRead := g.wroteAfter >= want.InSyncRevision
+	foreignChange := unreadChange && !wroteSinceRead
+
+	// If a rollback removed this epoch and the store has it again, the operator has switched back
+	// to this primary's copy of the data. That accepts the loss of the other copy's history.
 	chosen := g.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
 	if foreignChange && !chosen {
 		return want, ErrDiverged

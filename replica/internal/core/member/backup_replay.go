@@ -59,12 +59,18 @@ func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []
 		}
 
 		// After an election, Next returns nothing until the epoch start is known. The new primary
-		// may drop the last entries, and a backup cannot undo what it has executed. The prefix
-		// bypasses Next, so it waits here. An early replay has no primary to wait for.
+		// may drop the last entries, and a backup cannot undo what it has executed. An early replay
+		// has no primary to wait for.
 		next = role.state.Next
 		if role.replaysEarly {
 			next = role.state.NextHeld
-		} else if !role.state.Started() && m.prefix.remaining() > 0 {
+		}
+
+		// The prefix is stable, so executing it early would lose nothing. It waits like a short log,
+		// because a handler that crashes the process would otherwise keep this replica from
+		// answering the peers that recover the group.
+		awaitsEpochStart := !role.replaysEarly && !role.state.Started()
+		if awaitsEpochStart && m.prefix.remaining() > 0 {
 			return turns
 		}
 	case *Primary:

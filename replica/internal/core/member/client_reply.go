@@ -138,7 +138,7 @@ func (o pendingOutput) isReplicated() bool {
 	// At Stable the entry must survive a crash of both the primary and the client. The output may
 	// leave early only if the client can wait for the backups' acknowledgements itself. It receives
 	// none for a read, while the primary collects them, or from a backup where it is detached.
-	// In those cases it could not tell when the output is safe to accept, so the primary waits.
+	// In those cases its call would stall, so the primary waits for the backups instead.
 	return !o.needsStable && !o.mayLackAcks(o.k) && o.state.Attached(o.session)
 }
 

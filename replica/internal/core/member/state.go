@@ -108,7 +108,7 @@ func (m *State) Close() {
 // changes describes the effects of an event, so that notify can wake the right waiters.
 type changes struct {
 	orderstate.Changes
-	state       bool // infrequent: role, epoch, serving, lease, membership or store view
+	state       bool // infrequent: role, epoch, serving, lease, membership, store view or a takeover's progress
 	executed    bool // entries were executed
 	acked       bool // a joiner acknowledged entries
 	runnable    bool // entries already in the log may now be executed
