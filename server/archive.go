@@ -62,8 +62,19 @@ func (c Config) parseArchive(o options) (archiveConfig, error) {
 	}
 	store, err := o.openArchive(c.Archive)
 	p.AddIf(err != nil, "-archive: %w", err)
+
+	// An invalid configuration must not open the real journal, so an empty one tries the options.
+	if len(p) == 0 {
+		_, err = archive.Wrap(new(emptyJournal), store, opts...)
+		p.AddIf(err != nil, "WithArchive: %w", err)
+	}
 	return archiveConfig{store, opts}, errors.Join(p...)
 }
+
+// emptyJournal stores nothing, but claims the durability that archive.Wrap requires.
+type emptyJournal struct{ journal.Memory }
+
+func (*emptyJournal) Durability() journal.Durability { return journal.Sync }
 
 var errNoArchiveStore = errors.New("-archive is set, but this program includes no store for it; " +
 	"pass the option WithArchive(s3.Open), from package journal/archive/s3")

@@ -125,7 +125,7 @@ func (c Config) withDefaults() Config {
 
 // check returns everything that is unsafe or contradictory about c, which has its defaults.
 func (c Config) check() error {
-	p := settings.Common(c.Config).Check()
+	p := append(settings.Common(c.Config).Check(), c.checkAddresses()...)
 	if c.Dev {
 		p = append(p, c.checkDevelopment()...)
 	} else {
@@ -147,6 +147,25 @@ func (c Config) check() error {
 	return errors.Join(p...)
 }
 
+// checkAddresses refuses the addresses on which no process could listen.
+func (c Config) checkAddresses() (p settings.Problems) {
+	const malformed = "%s is %q, which is not host:port, such as 127.0.0.1:7381"
+	p.AddIf(!isListenAddress(c.Listen), malformed, "-listen", c.Listen)
+	p.AddIf(!isListenAddress(c.Peers), malformed, "-peers", c.Peers)
+	p.AddIf(c.Monitoring != off && !isListenAddress(c.Monitoring), malformed, "-monitoring", c.Monitoring)
+	return p
+}
+
+func isListenAddress(addr string) bool {
+	_, port, err := net.SplitHostPort(addr)
+	if err != nil {
+		return false
+	}
+
+	_, err = net.LookupPort("tcp", port)
+	return err == nil
+}
+
 // checkDevelopment refuses whatever would let other hosts reach a replica that has no TLS, or would
 // let a disposable state overwrite the directory or the bucket of a real group.
 func (c Config) checkDevelopment() (p settings.Problems) {
@@ -155,11 +174,12 @@ func (c Config) checkDevelopment() (p settings.Problems) {
 	p.AddIf(c.Archive != "", discards, "-archive")
 
 	const exposed = "-dev has no TLS, but %s is reachable from other hosts; use 127.0.0.1, or remove -dev"
-	isExposed := func(addr string) bool { return !settings.IsLoopback(settings.Host(addr)) }
+	isRemote := func(addr string) bool { return !settings.IsLoopback(settings.Host(addr)) }
+	isExposed := func(addr string) bool { return isListenAddress(addr) && isRemote(addr) } // see checkAddresses
 	p.AddIf(isExposed(c.Listen), exposed, "-listen")
 	p.AddIf(isExposed(c.Peers), exposed, "-peers")
-	p.AddIf(c.Advertise != "" && isExposed(c.Advertise), exposed, "-advertise")
-	p.AddIf(c.Monitoring != off && isExposed(c.Monitoring), exposed, "-monitoring")
+	p.AddIf(c.Advertise != "" && isRemote(c.Advertise), exposed, "-advertise")
+	p.AddIf(isExposed(c.Monitoring), exposed, "-monitoring")
 	return p
 }
 

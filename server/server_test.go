@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -368,6 +369,13 @@ func TestMainRunsAProcess(t *testing.T) {
 		cmd.Stderr = out
 		return cmd, out
 	}
+	taken, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer taken.Close()
+
+	const listen = "-etcd 127.0.0.1:1 -insecure -in-memory -listen "
 	for _, c := range []struct {
 		args, want string
 		code       int
@@ -375,7 +383,8 @@ func TestMainRunsAProcess(t *testing.T) {
 		{"--help", "understudyctl create counter", 0},
 		{"", "set -journal", 2},
 		{"serve", "unexpected argument", 2},
-		{"-etcd 127.0.0.1:1 -insecure -in-memory -listen 127.0.0.1:x", `"level":"ERROR","msg":"replica failed"`, 1},
+		{listen + "127.0.0.1:x", "not host:port", 2},
+		{listen + taken.Addr().String(), `"level":"ERROR","msg":"replica failed"`, 1},
 	} {
 		cmd, out := command(strings.Fields(c.args)...)
 		_ = cmd.Run()

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 	"github.com/understudy-rpc/understudy/server/client"
@@ -90,6 +91,14 @@ func TestOneStartReportsEveryProblem(t *testing.T) {
 	cmd.Env = append(os.Environ(), runMain+"=1", "UNDERSTUDY_JOURNAL="+t.TempDir(), "UNDERSTUDY_IN_MEMORY=perhaps")
 	out, err := cmd.CombinedOutput()
 	wantMentions(t, fmt.Sprint(string(out), err), "=perhaps", "contradicts -journal", "UNDERSTUDY_JOURNAL", "status 2")
+}
+
+func TestMalformedAddressesAndArchiveOptionsAreReportedInTheFirstStart(t *testing.T) {
+	t.Parallel()
+	c := server.Config{Service: "counter", Listen: "127.0.0.1:99999", Peers: "7382", Archive: t.TempDir()}
+	err := server.Run(context.Background(), c, replica.Tables(totals), register,
+		server.WithArchive(archive.OpenDir, archive.WithBuffer(0)))
+	wantMentions(t, fmt.Sprint(err), "set -journal", `-listen is "127.0.0.1:99999"`, `-peers is "7382"`, "WithBuffer")
 }
 
 func TestClientRefusesUnsafeSeeds(t *testing.T) {

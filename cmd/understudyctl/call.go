@@ -50,6 +50,11 @@ that runs alone with -dev.`,
 			if hasStore && len(flags.seeds) > 0 {
 				return usageError{errors.New("--seeds excludes --etcd and --kubernetes; also check their variables")}
 			}
+			for _, seed := range flags.seeds {
+				if _, port, err := net.SplitHostPort(seed); err != nil || port == "" {
+					return usageError{fmt.Errorf("--seeds has %q, which is not host:port", seed)}
+				}
+			}
 
 			input := io.Reader(strings.NewReader("{}"))
 			if len(args) == 3 && args[2] == "-" {

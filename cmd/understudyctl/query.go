@@ -34,7 +34,8 @@ func (q *statusQuery) run(ctx context.Context, g *group) (s *groupStatus, err er
 	if len(q.addresses) > 0 {
 		s, err = g.collectByAddress(ctx, q.addresses)
 	} else if s, err = g.collectStatus(ctx); err != nil && !errors.Is(err, errNoPrimary) {
-		err = fmt.Errorf("%w; to query the replicas directly, pass a peer address in --address", err)
+		err = fmt.Errorf("%w; to query the replicas directly, pass a peer address in --address "+
+			"(a service that runs alone with -dev supports only understudyctl call)", err)
 	}
 	if err == nil {
 		s.expect(q.expect)

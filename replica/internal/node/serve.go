@@ -205,7 +205,7 @@ func (n *Node) checkStore(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 		defer cancel()
 		if reason := p.Problem(ctx); reason != nil {
-			return fmt.Errorf("replica: election store is unreachable: %w: %w", err, reason)
+			err = fmt.Errorf("%w: %w", err, reason)
 		}
 	}
 	return fmt.Errorf("replica: election store is unreachable: %w; check its address, and that it is running", err)

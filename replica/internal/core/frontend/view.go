@@ -60,7 +60,8 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	defer cancel()
 	directory := s.config.Directory(reading, req.GetGroup())
 	if directory == nil {
-		return status.Errorf(codes.FailedPrecondition, "understudy: the seed belongs to group %q", s.config.Group)
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: the seed belongs to group %q; correct the group's name or the seed", s.config.Group)
 	}
 	view, err := directory.Read(reading)
 	return sendViews(ctx, stream, directory, view, err != nil, m.Context().Done())
