@@ -74,6 +74,23 @@ var sessionEdits = map[string]edit{
 	},
 }
 
+var schemaEdits = map[string]edit{
+	// The earlier release had other names, and also a field, a table and a method of its own.
+	"renamed": func(h *pb.CheckpointHeader, _ []int64) {
+		record := h.GetSchema()
+		for _, table := range record.GetTables() {
+			table.Message += "Old"
+			for _, field := range table.GetFields() {
+				field.Name += "_old"
+			}
+			table.Fields = append(table.Fields, &pb.FieldSchema{Path: "20", Name: "gone", Oneof: "programs.Row.choice"})
+		}
+
+		record.Tables = append(record.Tables, &pb.TableSchema{Name: "gone", Message: "programs.Row"})
+		record.Methods = append(record.Methods, &pb.MethodOptions{Method: "/programs.Old/Gone", Key: []string{"name"}})
+	},
+}
+
 var streamEdits = map[string]edit{
 	"bad-sequence": editChats(func(s *pb.StreamState) { s.Inputs++ }),
 	"closed":       editChats(func(s *pb.StreamState) { s.Closed = len(s.GetQueue()) > 0 }),

@@ -85,6 +85,58 @@ var requiredEvents = map[string]event{
 
 	"exactly a stream's allowance":   func(s tracedStep) bool { return s.state.Admitted == smallQuota/2 },
 	"a byte over a call's allowance": func(s tracedStep) bool { return s.state.Admitted == smallQuota/128+1 },
+
+	"a goroutine that writes and panics": func(s tracedStep) bool {
+		return hasLabel(s, "goroutine fail.panic") && strings.HasSuffix(s.Method, "Serve")
+	},
+	"a run of invalid bytes in a message": func(s tracedStep) bool {
+		return strings.Contains(string(s.state.Reply.GetStatus()), ownPrefix+"\uFFFD\uFFFD")
+	},
+	"another request for a dropped reply": func(s tracedStep) bool {
+		isRefused := hasLabel(s, "other") && failsWith(codes.InvalidArgument)(s)
+		return isRefused && hasRecord((*pb.IdempotentCall).GetDropped)(s)
+	},
+	"turns that end out of order": func(s tracedStep) bool {
+		isEarlier := func(t *pb.ParkedTurn) bool { return t.GetOrderNum() < s.Call }
+		hasResumed := s.Call < s.Entry && s.Reply != nil
+		return hasResumed && slices.ContainsFunc(s.state.Header.GetParkedTurns(), isEarlier)
+	},
+	"a migration of several batches": func(s tracedStep) bool {
+		return slices.ContainsFunc(s.state.Header.GetSchema().GetMigrations(), func(m *pb.Migration) bool {
+			return m.GetRows() > 256
+		})
+	},
+
+	"a partial installation": func(s tracedStep) bool {
+		return hasSlot(pb.SlotState_SLOT_STATE_RECEIVING)(s) && hasRecord((*pb.IdempotentCall).GetImported)(s)
+	},
+	"a suspended slot": hasSlot(pb.SlotState_SLOT_STATE_SUSPENDED),
+
+	"a retried timer":        revives((*pb.Timer).GetDead),
+	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
+}
+
+// hasLabel reports whether the step's request is a result of labeled.
+func hasLabel(s tracedStep, label string) bool {
+	request, ok := s.Request.(*script)
+	return ok && string(request.GetId()) == label
+}
+
+func hasSlot(state pb.SlotState) event {
+	return func(s tracedStep) bool {
+		return slices.ContainsFunc(s.state.Header.GetShard().GetSlots(), func(record *pb.Slot) bool {
+			return record.GetState() == state
+		})
+	}
+}
+
+// revives matches a write that replaces a dead letter with a live row.
+func revives[M proto.Message](isDead func(M) bool) event {
+	return hasWrite(func(w replay.Write) bool {
+		before, existed := w.Before.(M)
+		after, exists := w.After.(M)
+		return existed && exists && isDead(before) && !isDead(after)
+	})
 }
 
 func failsWith(code codes.Code) event {

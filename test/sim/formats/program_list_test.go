@@ -46,6 +46,19 @@ var programs = []program{
 	{name: "sessions", quota: largeQuota, run: runSessions, edits: sessionEdits},
 	{name: "unfinished", quota: largeQuota, run: runUnfinished, edits: streamEdits, skips: true},
 	{name: "unfinished-snapshotter", kind: inSnapshotter, quota: largeQuota, run: runUnfinished, skips: true},
+	{name: "endings", quota: largeQuota, run: runEndings},
+	{name: "endings-snapshotter", kind: inSnapshotter, quota: largeQuota, run: runEndings},
+	{name: "two-errors", quota: smallQuota, run: runTwoErrors},
+	{name: "messages", quota: largeQuota, run: runMessages},
+	{name: "reused-keys", quota: largeQuota, run: runReusedKeys},
+	{name: "several-keys", quota: largeQuota, run: runSeveralKeys},
+	{name: "dead-letters", quota: largeQuota, run: runDeadLetters},
+	{name: "installations", quota: largeQuota, run: runInstallations},
+	{name: "suspended", quota: largeQuota, run: runSuspended},
+	{name: "releases", quota: largeQuota, run: runReleases, upgrades: true, edits: schemaEdits},
+	{name: "dense", quota: largeQuota, run: runDenseCalls},
+	{name: "dense-quota", quota: smallQuota, run: runDenseFullGroup},
+	{name: "dense-snapshotter", kind: inSnapshotter, quota: largeQuota, run: runDenseOwnState},
 }
 
 // around has the offsets that reach both sides of a threshold.

@@ -100,6 +100,8 @@ func (h *handler) execute(ctx context.Context, o *op) error {
 		h.useStream(ctx, verb, o)
 	case "fail":
 		return h.fail(ctx, verb, o)
+	case "block": // lets one goroutine execute several operations
+		h.executeBody(ctx, o)
 	}
 	return nil
 }
@@ -333,6 +335,16 @@ func (h *handler) perform(ctx context.Context, verb string, o *op) {
 		})
 		h.note(result)
 		h.noteError(err)
+	case "message": // fails with the code n, and with the key in its message
+		_, err := understudy.SideEffect(ctx, "message", func(context.Context) ([]byte, error) {
+			return []byte("partial"), status.Error(codes.Code(o.GetN()), ownPrefix+string(o.GetKey()))
+		})
+		h.noteError(err)
+		h.note(ownText(status.Convert(err).Message()))
+	case "relay": // notes the message of the callee's error
+		err := h.callee.Invoke(ctx, interpreterPrefix+"Run", request, new(row))
+		h.noteError(err)
+		h.note(ownText(status.Convert(err).Message()))
 	case "call":
 		reply := new(row)
 		var header, trailer metadata.MD
@@ -368,6 +380,8 @@ func (h *handler) useStream(ctx context.Context, verb string, o *op) {
 			reader.executeBody(ctx, o)
 			return h.exists(ctx, o)
 		}))
+	case "trailer": // the key may be invalid
+		h.stream.SetTrailer(metadata.MD{string(o.GetKey()): {"1", "2"}, "k\xfe": {"3"}})
 	case "forget": // the stream is no longer resumable
 		understudy.StreamState(ctx, nil)
 	case "deadline":
@@ -391,6 +405,21 @@ func (h *handler) fail(ctx context.Context, verb string, o *op) error {
 		s := status.New(codes.NotFound, "script").Proto()
 		s.Details = []*anypb.Any{{TypeUrl: string(o.GetKey()), Value: o.GetRow().GetData()}}
 		return status.ErrorProto(s)
+	case "message":
+		return status.Error(codes.Code(o.GetN()), ownPrefix+string(o.GetKey()))
+	case "text":
+		return errors.New(ownPrefix + string(o.GetKey()))
+	case "long":
+		return status.Error(codes.NotFound, ownPrefix+strings.Repeat("é", int(o.GetN())))
+	case "wrapped":
+		return fmt.Errorf("script: %w", status.Error(codes.Code(o.GetN()), "script"))
+	case "canceled":
+		return fmt.Errorf("script: %w", context.Canceled)
+	case "ok":
+		return okError{}
+	case "wait": // like retry, with an error of its own
+		cause := status.Error(codes.NotFound, ownPrefix+string(o.GetKey()))
+		return understudy.RetryOnChange(cause, millis(o))
 	case "plain":
 		return errors.New("script")
 	case "context":
@@ -406,3 +435,10 @@ func (h *handler) fail(ctx context.Context, verb string, o *op) error {
 	}
 	return nil
 }
+
+// An okError is an error whose status claims success.
+type okError struct{}
+
+func (okError) Error() string { return "script" }
+
+func (okError) GRPCStatus() *status.Status { return status.New(codes.OK, "script") }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"errors"
+	"flag"
 	"fmt"
 	"io/fs"
 	"maps"
@@ -50,6 +51,25 @@ func TestGoldenProgramsOfEveryProtocolReplayExactly(t *testing.T) {
 
 	if len(replayed) == len(programs) { // unless one has failed, or -run has selected some
 		seen.checkComplete(t)
+	}
+}
+
+var addPrograms = flag.Bool("add-programs", false, "record the programs that the newest protocol has no file for")
+
+// To cover more of the newest protocol, add a program and run this test with -add-programs. It
+// never replaces a file, because that holds what an earlier build did.
+func TestEveryProgramHasAGoldenFile(t *testing.T) {
+	dir := goldenDir(wire.Protocol)
+	for _, p := range programs {
+		_, err := os.Stat(p.file(dir))
+		switch {
+		case !errors.Is(err, fs.ErrNotExist):
+			check(t, err)
+		case *addPrograms:
+			writePrograms(t, dir, []program{p})
+		default:
+			t.Errorf("%v; run go test -run %s -add-programs", err, t.Name())
+		}
 	}
 }
 

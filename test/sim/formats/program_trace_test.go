@@ -173,14 +173,26 @@ func describeStreams(streams []*pb.StreamState) string {
 	return fmt.Sprintf("%x", sum)
 }
 
-// withoutText returns r without the text of its error, which any release may change. r may be nil.
+// ownPrefix begins the messages of errors that a trace covers. A handler's own message is its
+// output, whereas any release may change the library's wording.
+const ownPrefix = "own: "
+
+// ownText returns message if it begins with ownPrefix, and otherwise "".
+func ownText(message string) string {
+	if !strings.HasPrefix(message, ownPrefix) {
+		return ""
+	}
+	return message
+}
+
+// withoutText returns r without the text of its error, unless ownText keeps that. r may be nil.
 func withoutText(r *pb.LoggedReply) *pb.LoggedReply {
 	s := new(spb.Status)
 	if len(r.GetStatus()) == 0 || proto.Unmarshal(r.GetStatus(), s) != nil {
 		return r
 	}
 
-	s.Message = ""
+	s.Message = ownText(s.GetMessage())
 	r = proto.CloneOf(r)
 	r.Status = encode(s)
 	return r

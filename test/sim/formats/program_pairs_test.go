@@ -1,0 +1,214 @@
+package formats
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+)
+
+// The programs in this file combine two things that are simple on their own, because the order in
+// which a replica handles them decides the result.
+
+func block(ops ...*op) *op { return do("block", "", 0, ops...) }
+
+// spawn executes ops in one goroutine, and waits for it.
+func spawn(ops ...*op) *op { return do("turn.go", "", 1, block(ops...)) }
+
+// detach executes ops in one goroutine, and does not wait for it.
+func detach(ops ...*op) *op { return do("turn.go", "", 0, block(ops...)) }
+
+// labeled returns a script under the key "a" that an event can recognize.
+func labeled(label string, ops ...*op) *script {
+	s := onA(ops...)
+	s.Id = []byte(label)
+	return s
+}
+
+// runEndings ends handlers and their goroutines in each way, while they have uncommitted writes.
+func runEndings(r *recorder) {
+	hasTables := r.program.kind == inTables
+
+	// A write of the value that a row already has would hide a missing rollback.
+	writes := 0
+	write := func() *op {
+		writes++
+		return block(observe, r.write(fmt.Sprint("a/", writes%7)), do("timer.at", "a/timer", 1<<32+writes))
+	}
+	wait := do("stream.wait", "a/never", 20)
+	receive := do("stream.receive", "", 0)
+
+	for _, end := range []*op{
+		block(), failWith(codes.NotFound), do("fail.panic", "", 0), do("fail.exit", "", 0),
+		do("fail.retry", "a/never", 1000), at(undeclaredTimer, do("timer.due", "a", 0)),
+	} {
+		for _, ops := range [][]*op{
+			{write(), end},
+			{write(), spawn(write(), end), write()},
+			{write(), detach(write(), end), write()},
+			{detach(write(), pay, write()), write(), end},
+			{spawn(write(), spawn(write(), end), write()), pay, write()},
+		} {
+			s := labeled("goroutine "+end.GetName(), ops...)
+			r.call("Run", s)
+			r.stream("Serve", s)
+			r.run(do("timer.set", "a", 0, ops...))
+			time.Sleep(20 * time.Millisecond)
+			r.run(do("timer.cancel", "a", 0))
+		}
+
+		// Each operation of a stream commits the writes before it.
+		for _, commit := range []*op{send, wait, receive, do("stream.header", "", 0), do("stream.invalid", "", 0)} {
+			r.stream("Chat", onA(write(), commit, write(), end), onA(write()))
+			r.stream("Chat", onA(detach(write(), commit, write(), end), write(), wait, write(), send), onA(write()))
+		}
+
+		// The handler cleans up after its client has canceled the call.
+		for _, method := range []string{"Serve", "ServeAll"} {
+			blocked := do("stream.wait", "a/never", 0)
+			ctx, cancel := context.WithCancel(r.callContext(callTimeout))
+			r.open(ctx, method, onA(detach(blocked, write()), write(), blocked, write(), send, write(), end))
+			cancel()
+			time.Sleep(50 * time.Millisecond)
+		}
+
+		if hasTables {
+			r.call("Post", onA(write(), do("effect.post", "", 0), spawn(write(), end)))
+			r.stream("Serve", onA(write(), do("effect.post", "", 0), spawn(do("effect.post", "", 0), end), send))
+		}
+	}
+}
+
+// runTwoErrors gives a handler each ordered pair of reasons to fail.
+func runTwoErrors(r *recorder) {
+	first := []*op{
+		do("row.get", "b", 0), do("row.get", "", 0), at(undeclaredTable, do("row.put", "b", 0)),
+		do("row.fill", "a/huge", 2*smallQuota), putRow(plainTable, "a", &row{Child: new(row)}),
+		do("turn.invalid", "", 0), spawn(do("fail.panic", "", 0)), detach(do("fail.exit", "", 0)),
+	}
+	last := []*op{
+		do("fail.message", "last", int(codes.NotFound)), failWith(codes.Unavailable), do("fail.wait", "last", 1),
+		do("fail.panic", "", 0), do("fail.exit", "", 0),
+	}
+
+	for _, a := range first {
+		for _, b := range slices.Concat(first, last) {
+			s := onA(do("turn.metadata", "m", 0), a, b)
+			r.call("Run", s)
+			r.stream("Serve", s)
+			r.run(pay, a, b)
+		}
+	}
+
+	// One operation has two invalid arguments.
+	for _, key := range []string{"", "b", "b//", "a/\x00", "b/\x00"} {
+		for _, o := range []*op{
+			at(undeclaredTable, do("row.ttl", key, -1)), at(plainTable, do("row.ttl", key, 1<<50)),
+			do("row.put", key, 0), do("row.fill", key, format.MaxValue+1),
+			at(undeclaredTable, do("scan.table", key, 0)),
+			at(undeclaredTimer, do("timer.at", key, 1<<60)), at(len(indexes)-1, do("scan.index", key, 0)),
+			do("topic.append", key, 1),
+		} {
+			r.run(o)
+		}
+	}
+}
+
+// runMessages covers the text of a handler's own errors, wherever a replica stores it.
+func runMessages(r *recorder) {
+	failures := []*op{
+		do("fail.wrapped", "", int(codes.NotFound)), do("fail.wrapped", "", int(codes.Unavailable)),
+		do("fail.canceled", "", 0), do("fail.ok", "", 0), do("fail.message", "unknown code", 99),
+		do("fail.wait", "cause", 1), do("fail.long", "", 3000), do("fail.long", "", format.MaxRecordedReply),
+	}
+	for _, text := range []string{"\xff\xfe", "", "a\xe2\x82b\xed\xa0\x80\xc0", " é\uFFFD\u00a0%41\x00\n "} {
+		failures = append(failures, do("fail.message", text, int(codes.NotFound)), do("fail.text", text, 0))
+		r.run(do("effect.message", text, int(codes.NotFound)), do("effect.message", text, int(codes.Unavailable)))
+	}
+
+	for i, failure := range failures {
+		s := onA(do("turn.metadata", "m", 0), failure)
+		for _, method := range []string{"Run", "Run", "Decide", "Decide"} {
+			r.call(method, s, "idempotency-key", fmt.Sprint(method, i))
+		}
+		r.stream("Serve", s)
+		r.run(do("effect.relay", "", 0, failure), do("effect.post", "", 0, failure))
+		r.run(do("timer.set", "a", 0, failure))
+		time.Sleep(20 * time.Millisecond)
+		r.run(do("timer.cancel", "a", 0))
+	}
+
+	for _, name := range []string{"A", "\xff\xfe", "k\xff", "grpc-status", "understudy-x", "idempotent-replayed", "k"} {
+		pairs := do("turn.pairs", name, 0)
+		r.call("Run", onA(pairs, pairs), "idempotency-key", fmt.Sprintf("%x", name))
+		r.stream("Serve", onA(pairs, do("stream.trailer", name, 0), send, pairs))
+	}
+}
+
+// runReusedKeys crosses the ways to end a call with the ways to use its idempotency key again.
+func runReusedKeys(r *recorder) {
+	large := do("turn.pad", "", format.MaxRecordedReply)
+	for i, ops := range [][]*op{
+		{observe, do("turn.metadata", "m", 0)}, {large}, {large, do("fail.details", "", 0)},
+		{pay, failWith(codes.NotFound)}, {pay, failWith(codes.Unavailable)}, {do("fail.panic", "", 0)},
+		{do("fail.retry", "a/never", 1000)}, {do("effect.do", "slow", 200)},
+	} {
+		for _, method := range []string{"Run", "Decide", "Global", "Post", "Serve"} {
+			use := func(method string, s *script, user string) {
+				pairs := []string{"idempotency-key", fmt.Sprint(i), "user", user}
+				if method == "Serve" {
+					r.open(r.callContext(callTimeout, pairs...), method, s).finish()
+					return
+				}
+				r.call(method, s, pairs...)
+			}
+
+			// Each principal has its own keys. A slow first call is still parked at the second.
+			user := method
+			r.background(func() { use(method, onA(ops...), user) })
+			use(method, labeled("other", ops...), user)
+			use(method, onA(ops...), user)
+			use("Claim", on("b", ops...), user)
+			use("Serve", onA(ops...), user)
+			r.calls.Wait()
+		}
+	}
+}
+
+// runSeveralKeys makes calls whose first, last, smallest and largest keys differ.
+func runSeveralKeys(r *recorder) {
+	post := do("effect.post", "", 0, observe)
+	for i, keys := range [][]string{
+		{"a", "b"}, {"b", "a"}, {"b", "c", "a"}, {"a/x", "b/y", "a"}, {"b/y", "a/x", "b/y"}, {"a/x", "a/y"},
+	} {
+		var writes []*op
+		for _, key := range keys {
+			writes = append(writes, observe, r.write(key), at(indexedTable, do("row.ttl", key+"/ttl", 50)),
+				at(shortTopic, do("topic.append", key, 1)))
+		}
+
+		// A timer's handler holds the keys of the call that has set it.
+		ops := slices.Concat(writes, []*op{post, pay, post})
+		for _, key := range keys {
+			ops = append(ops, do("timer.set", key+"/timer", 30, append(slices.Clone(writes), post)...))
+		}
+
+		for _, method := range []string{"Run", "Decide", "Post", "Global"} {
+			r.call(method, &script{Keys: keys, Ops: ops}, "idempotency-key", fmt.Sprint(method, i))
+			time.Sleep(100 * time.Millisecond)
+		}
+	}
+
+	// These turns end in the opposite order, and so do the side effects in each.
+	for i, key := range []string{"a", "b", "c"} {
+		delay := 300 - 100*i
+		effects := do("turn.go", "", 2, block(do("effect.do", "pay", delay), observe, r.write(key)),
+			block(do("effect.do", "pay", delay/2), observe, post))
+		s := on(key, at(shortTopic, do("topic.append", key, 1)), effects, do("timer.set", key, 1))
+		r.background(func() { r.call("Run", s, "idempotency-key", key) })
+	}
+}
