@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -112,6 +113,16 @@ var requiredEvents = map[string]event{
 	},
 	"a suspended slot": hasSlot(pb.SlotState_SLOT_STATE_SUSPENDED),
 
+	"a stream over its share": func(s tracedStep) bool {
+		return writesKey("a/evicted")(s) && hasEndedStream(s, codes.ResourceExhausted)
+	},
+	"an ordered read": func(s tracedStep) bool { return s.Method == interpreterPrefix+"Read" },
+	"a parked turn of a shard": func(s tracedStep) bool {
+		return slices.ContainsFunc(s.state.Header.GetParkedTurns(), func(t *pb.ParkedTurn) bool {
+			return len(t.GetOwnedSlots()) > 0
+		})
+	},
+
 	"a retried timer":        revives((*pb.Timer).GetDead),
 	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
 }
@@ -120,6 +131,13 @@ var requiredEvents = map[string]event{
 func hasLabel(s tracedStep, label string) bool {
 	request, ok := s.Request.(*script)
 	return ok && string(request.GetId()) == label
+}
+
+func hasEndedStream(s tracedStep, code codes.Code) bool {
+	return slices.ContainsFunc(s.state.Header.GetStreams(), func(stream *pb.StreamState) bool {
+		end := new(spb.Status)
+		return proto.Unmarshal(stream.GetEnd().GetStatus(), end) == nil && end.GetCode() == int32(code)
+	})
 }
 
 func hasSlot(state pb.SlotState) event {

@@ -59,6 +59,9 @@ var programs = []program{
 	{name: "dense", quota: largeQuota, run: runDenseCalls},
 	{name: "dense-quota", quota: smallQuota, run: runDenseFullGroup},
 	{name: "dense-snapshotter", kind: inSnapshotter, quota: largeQuota, run: runDenseOwnState},
+	{name: "memory", quota: largeQuota, run: runOverShare, memory: 16 << 20},
+	{name: "resumed", quota: largeQuota, run: runResumed},
+	{name: "ordered-reads", quota: largeQuota, run: runOrderedReads},
 }
 
 // around has the offsets that reach both sides of a threshold.

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // The programs in this file combine two things that are simple on their own, because the order in
@@ -210,5 +211,65 @@ func runSeveralKeys(r *recorder) {
 			block(do("effect.do", "pay", delay/2), observe, post))
 		s := on(key, at(shortTopic, do("topic.append", key, 1)), effects, do("timer.set", key, 1))
 		r.background(func() { r.call("Run", s, "idempotency-key", key) })
+	}
+}
+
+// runOverShare makes the primary abort streams whose client does not read them.
+func runOverShare(r *recorder) {
+	s := onA(do("stream.fill", "", 3<<20), do("stream.wait", "a/never", 0), observe, r.write("a/evicted"))
+	for range 5 {
+		r.open(r.callContext(time.Second), "Serve", s)
+	}
+	time.Sleep(2 * time.Second)
+}
+
+// runResumed restores a shard that has parked turns, and streams that deviate while they resume.
+func runResumed(r *recorder) {
+	r.InitShards()
+	r.operator().export("gone", 2)
+
+	// A resumed handler repeats the whole block in which it was blocked.
+	ctx := r.callContext(time.Minute)
+	wait := do("stream.wait", "a/go", 0)
+	clearNotes := do("turn.pad", "", 0) // they would differ by how often the block has run
+	var streams []clientStream
+	for _, repeated := range []*op{
+		block(), r.write("a/repeated"), do("timer.at", "a", 1<<32), send, do("stream.header", "", 0), detach(wait),
+	} {
+		s := onA(block(repeated, wait), clearNotes, observe, r.write("a/after"), send)
+		streams = append(streams, r.open(ctx, "Serve", s))
+	}
+
+	slow := do("effect.do", "slow", 30_000)
+	for i, ops := range [][]*op{
+		{do("turn.go", "", 2, slow, block(pay, observe, r.write("0"))), do("scan.table", "0", 0)},
+		{do("effect.post", "", 0), do("timer.set", "1", 1), do("turn.metadata", "m", 0), slow},
+		{r.write("2"), slow, do("fail.panic", "", 0)},
+	} {
+		key := fmt.Sprint(i)
+		r.background(func() { r.call("Run", on(key, ops...), "idempotency-key", key) })
+	}
+
+	r.restart()
+	r.run(r.write("a/go"))
+	for _, s := range streams {
+		s.finish()
+	}
+	time.Sleep(40 * time.Second)
+}
+
+// runOrderedReads separates the client from a backup, so that the primary must log its reads.
+func runOrderedReads(r *recorder) {
+	r.Start(r.AddReplica())
+	r.AwaitInSync(2)
+	r.call("Run", onA(r.write("a")), "idempotency-key", "used")
+
+	r.Network().Refuse(simnet.Link{From: "client", To: "replica1"})
+	r.Network().Reset("client", "replica1")
+	for _, o := range []*op{do("row.get", "a", 0), r.write("a/read"), failWith(codes.NotFound), observe} {
+		time.Sleep(200 * time.Millisecond)
+		r.call("Read", onA(o))
+		r.call("Read", onA(o), "idempotency-key", "used")
+		r.run(observe, r.write("a"))
 	}
 }

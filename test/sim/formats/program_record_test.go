@@ -36,6 +36,7 @@ type program struct {
 	quota int // in bytes
 	run   func(*recorder)
 
+	memory   int             // the memory limit in bytes, or 0 for the default
 	upgrades bool            // the group starts with the release before the latest
 	edits    map[string]edit // each has a trace of its own; see recorder.beginEdits
 	skips    bool            // likewise for a skip of each task
@@ -109,6 +110,9 @@ func (r *recorder) start() {
 func (r *recorder) release(isLatest bool) understudytest.Release {
 	s := newInterpreter(inTables, r.callee)
 	options := append(interpreterOptions(inTables, isLatest), replica.WithStateQuota(r.program.quota))
+	if r.program.memory > 0 {
+		options = append(options, replica.WithMemoryLimit(r.program.memory))
+	}
 	if r.callee != nil {
 		options = append(options, replica.WithCallees(r.callee))
 	}
