@@ -393,26 +393,29 @@ func TestRestoreBesideAFinalizedShardDoesNotFinalizeAnUpgrade(t *testing.T) {
 	})
 }
 
+func protocolOf(ctx context.Context) *text {
+	return wrapperspb.String(fmt.Sprint(turn.FromContext(ctx).Protocol))
+}
+
+// readerDesc is global because Describe panics if a repeated test registers the service again.
+var readerDesc = testservice.Describe("formats.Reader",
+	testservice.Unary("Get", func(_ *stamper, ctx context.Context, _ *text) (*text, error) {
+		return protocolOf(ctx), nil
+	}),
+	testservice.Streaming[*stamper, *text, *text]("Watch", false, true,
+		func(_ *stamper, s grpc.ServerStream) error { return s.SendMsg(protocolOf(s.Context())) }).ReadOnly())
+
 func TestCallsWithoutAnEntryHaveAProtocol(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		protocolOf := func(ctx context.Context) *text {
-			return wrapperspb.String(fmt.Sprint(turn.FromContext(ctx).Protocol))
-		}
-		desc := testservice.Describe("formats.Reader",
-			testservice.Unary("Get", func(_ *stamper, ctx context.Context, _ *text) (*text, error) {
-				return protocolOf(ctx), nil
-			}),
-			testservice.Streaming[*stamper, *text, *text]("Watch", false, true,
-				func(_ *stamper, s grpc.ServerStream) error { return s.SendMsg(protocolOf(s.Context())) }).ReadOnly())
 		const get, watch = "/formats.Reader/Get", "/formats.Reader/Watch"
 
 		useBuild(t, 8)
-		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) { r.RegisterService(&desc, new(stamper)) },
+		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) { r.RegisterService(&readerDesc, new(stamper)) },
 			understudytest.Tables(rows), understudytest.ReplicaOptions(replica.WithReadOnly(get)))
 		conn := c.Dial("client")
 		wantReply(t.Context(), t, conn, get, "k", "8")
 
-		stream, err := conn.NewStream(t.Context(), &desc.Streams[0], watch)
+		stream, err := conn.NewStream(t.Context(), &readerDesc.Streams[0], watch)
 		check(t, err)
 		check(t, stream.SendMsg(new(text)))
 		reply := new(text)
