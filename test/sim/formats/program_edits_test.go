@@ -91,6 +91,29 @@ var schemaEdits = map[string]edit{
 	},
 }
 
+// The latest release changes only the key of Rekeyed. These edits make it change another or none.
+var keyEdits = map[string]edit{
+	"none":         changeKeyOf(""),
+	"read":         changeKeyOf("Read"),
+	"stream":       changeKeyOf("Serve"),
+	"one-way":      changeKeyOf("Post"),
+	"primary-only": changeKeyOf("Decide"),
+	"keyless":      changeKeyOf("Global"),
+}
+
+func changeKeyOf(method string) edit {
+	return func(h *pb.CheckpointHeader, _ []int64) {
+		for _, o := range h.GetSchema().GetMethods() {
+			switch o.GetMethod() {
+			case interpreterPrefix + "Rekeyed":
+				o.Key = []string{"keys..."}
+			case interpreterPrefix + method:
+				o.Key = []string{"id"}
+			}
+		}
+	}
+}
+
 var streamEdits = map[string]edit{
 	"bad-sequence": editChats(func(s *pb.StreamState) { s.Inputs++ }),
 	"closed":       editChats(func(s *pb.StreamState) { s.Closed = len(s.GetQueue()) > 0 }),

@@ -123,6 +123,10 @@ var requiredEvents = map[string]event{
 		})
 	},
 
+	"a retired session with open calls": func(s tracedStep) bool {
+		return len(s.state.Header.GetCaller().GetRetired()) > 0
+	},
+
 	"a retried timer":        revives((*pb.Timer).GetDead),
 	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
 }

@@ -62,6 +62,11 @@ var programs = []program{
 	{name: "memory", quota: largeQuota, run: runOverShare, memory: 16 << 20},
 	{name: "resumed", quota: largeQuota, run: runResumed},
 	{name: "ordered-reads", quota: largeQuota, run: runOrderedReads},
+	{name: "lowered-keep", quota: largeQuota, run: runLoweredKeep},
+	{name: "aborted", quota: largeQuota, run: runAborted},
+	{name: "late-errors", quota: largeQuota, run: runLateErrors},
+	{name: "ended-session", quota: largeQuota, run: runEndedSession},
+	{name: "changed-keys", quota: largeQuota, run: runChangedKeys, upgrades: true, edits: keyEdits},
 }
 
 // around has the offsets that reach both sides of a threshold.

@@ -273,3 +273,92 @@ func runOrderedReads(r *recorder) {
 		r.run(observe, r.write("a"))
 	}
 }
+
+// runLoweredKeep applies each operation of a topic while it has more events than it keeps.
+func runLoweredKeep(r *recorder) {
+	for _, events := range []int{1, 2, 10, 40} {
+		for _, verb := range []string{"append", "ttl", "delete", "read"} {
+			key := fmt.Sprint("a/", verb, events)
+			r.run(at(longTopic, do("topic.append", key, events)))
+			r.run(at(shortenedTopic, do("topic."+verb, key, 1)))
+
+			// A release may raise keep again, and then sees what the operation has left.
+			r.run(at(shortenedTopic, do("topic.read", key, 0)), at(longTopic, do("topic.read", key, 0)))
+			r.run(at(longTopic, do("topic.append", key, 1)), at(longTopic, do("topic.read", key, 0)))
+		}
+	}
+}
+
+// runAborted uses each operation in a stream that its client has canceled, or let time out.
+func runAborted(r *recorder) {
+	r.run(r.write("a/present"))
+	ops := []*op{
+		send, do("stream.receive", "", 0), do("stream.header", "", 0), do("stream.invalid", "", 0),
+		do("stream.deadline", "", 0), do("turn.metadata", "m", 0), observe, pay, do("effect.call", "Run", 0),
+		do("effect.post", "", 0), spawn(send), do("timer.set", "a/timer", 3_600_000),
+	}
+	for _, timeout := range []int{-1, 0, 5} {
+		ops = append(ops, do("stream.wait", "a/never", timeout), do("stream.wait", "a/present", timeout))
+	}
+
+	const timeout = 100 * time.Millisecond
+	for _, o := range ops {
+		s := onA(do("stream.wait", "a/never", 0), o, r.write("a/aborted"))
+		r.open(r.callContext(timeout), "Serve", s)
+		time.Sleep(2 * timeout)
+
+		ctx, cancel := context.WithCancel(r.callContext(callTimeout))
+		r.open(ctx, "Chat", s)
+		cancel()
+		time.Sleep(timeout)
+	}
+}
+
+// runLateErrors exceeds the limits of a transaction after each kind of side effect. The effect
+// decides whether the error may claim that nothing was executed.
+func runLateErrors(r *recorder) {
+	var tooManyWrites []*op
+	for i := range 4 {
+		tooManyWrites = append(tooManyWrites, do("row.fill", fmt.Sprint("a/", i), format.MaxWrites/4))
+	}
+	failures := []*op{
+		block(tooManyWrites...), do("row.fill", "a", format.MaxValue), do("row.get", "b", 0),
+		at(undeclaredTable, do("row.put", "a", 0)),
+	}
+
+	for i, before := range []*op{block(), pay, do("effect.call", "Run", 0), do("effect.post", "", 0)} {
+		for j, failure := range failures {
+			r.run(before, failure)
+			for range 2 {
+				r.call("Run", onA(before, failure), "idempotency-key", fmt.Sprint(i, j))
+			}
+		}
+	}
+}
+
+// runEndedSession stops the group until the callee has expired a session that has open calls.
+func runEndedSession(r *recorder) {
+	post := do("effect.post", "", 0, do("effect.do", "slow", 10_000))
+	for _, key := range []string{"a", "b"} {
+		nested := do("effect.call", "Run", 0, do("effect.do", "slow", 10_000))
+		r.background(func() { r.call("Run", on(key, post, nested, r.write(key))) })
+	}
+	r.run(post)
+
+	r.awaitUpload()
+	r.Kill(0)
+	time.Sleep(5 * time.Minute)
+	r.Start(0)
+	r.Primary()
+	time.Sleep(time.Minute)
+	r.run(do("effect.call", "Run", 0), do("effect.post", "", 0))
+}
+
+// runChangedKeys logs the schema of a second release while the group has idempotency records.
+func runChangedKeys(r *recorder) {
+	use := func() { r.call("Run", onA(observe), "idempotency-key", "before") }
+	use()
+	r.beginEdits()
+	check(r.t, r.Deploy(r.release(true)))
+	use()
+}
