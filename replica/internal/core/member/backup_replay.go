@@ -66,8 +66,8 @@ func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []
 			next = role.state.NextHeld
 		}
 
-		// The prefix is stable, so executing it early would lose nothing. It waits like a short log,
-		// because a handler that crashes the process would otherwise keep this replica from
+		// The prefix is stable, so executing it early would lose nothing. It waits like a short
+		// log, because a handler that crashes the process would otherwise keep this replica from
 		// answering the peers that recover the group.
 		awaitsEpochStart := !role.replaysEarly && !role.state.Started()
 		if awaitsEpochStart && m.prefix.remaining() > 0 {
