@@ -19,22 +19,22 @@ import (
 func ExampleMigration() {
 	pageViews := understudy.NewTable[*wrapperspb.Int64Value]("page-views")
 	rename := understudy.NewMigration("rename-visits")
-	move := func(ctx context.Context, key string, n *wrapperspb.Int64Value) error {
+	move := func(ctx context.Context, key understudy.Path, n *wrapperspb.Int64Value) error {
 		pageViews.Put(ctx, key, n)
 		visits.Delete(ctx, key)
 		return nil
 	}
 
 	first := serviceOf(func(ctx context.Context, page string) string {
-		n, _ := visits.Get(ctx, page)
-		visits.Put(ctx, page, wrapperspb.Int64(n.Value+1))
+		n, _ := visits.Get(ctx, understudy.Key(page))
+		visits.Put(ctx, understudy.Key(page), wrapperspb.Int64(n.Value+1))
 		return fmt.Sprint(n.Value+1, " visits")
 	})
 	second := serviceOf(func(ctx context.Context, page string) string {
 		if !rename.Done(ctx) { // a real service would serve both forms
 			return "migrating"
 		}
-		n, _ := pageViews.Get(ctx, page)
+		n, _ := pageViews.Get(ctx, understudy.Key(page))
 		return fmt.Sprint(n.Value, " page views")
 	})
 

@@ -23,7 +23,9 @@ func ExampleWait() {
 		ping: func(_ context.Context, req *testpb.PingRequest) { messages = append(messages, req.GetValue()) },
 		list: func(stream grpc.ServerStreamingServer[testpb.PingListResponse]) error {
 			for next := 0; ; next++ {
-				err := understudy.Wait(stream.Context(), 0, func() bool { return len(messages) > next })
+				err := understudy.Wait(stream.Context(), understudy.NoTimeout, func() bool {
+					return len(messages) > next
+				})
 				if err != nil {
 					return err // the call has ended
 				}
@@ -59,7 +61,9 @@ func ExampleGo() {
 			closed := false
 			wait := understudy.Go(stream.Context(), func(ctx context.Context) {
 				for {
-					err := understudy.Wait(ctx, 0, func() bool { return len(questions) > 0 || closed })
+					err := understudy.Wait(ctx, understudy.NoTimeout, func() bool {
+						return len(questions) > 0 || closed
+					})
 					if err != nil || len(questions) == 0 {
 						return
 					}
@@ -151,7 +155,8 @@ func ExampleStreamID() {
 			if err := stream.Send(&testpb.PingListResponse{Counter: int32(len(seats))}); err != nil {
 				return err
 			}
-			return understudy.Wait(stream.Context(), 0, func() bool { return false }) // until the call ends
+			// Block until the call ends.
+			return understudy.Wait(stream.Context(), understudy.NoTimeout, func() bool { return false })
 		},
 	})
 	defer stop()

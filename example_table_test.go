@@ -76,6 +76,18 @@ func ExampleKey() {
 	// understudy: invalid key in "value/sleep_time_ms": a name is empty
 }
 
+// A key can be a part of a longer key. A string is always a name, unless it is converted.
+func ExamplePath() {
+	home := understudy.Key("homes", "ada")
+	file := "notes/todo"
+
+	fmt.Println(understudy.Key(home, file))
+	fmt.Println(understudy.Key(home, understudy.Path(file)))
+	// Output:
+	// homes/ada/notes.~todo
+	// homes/ada/notes/todo
+}
+
 func ExampleSplitKey() {
 	fmt.Printf("%q\n", understudy.SplitKey(understudy.Key("markets", "BTC/USD")))
 	// Output: ["markets" "BTC/USD"]
@@ -140,7 +152,7 @@ func ExampleTable_stream() {
 		}
 		count, _ := visits.Get(ctx, understudy.Key(req.Value))
 		visits.Put(ctx, understudy.Key(req.Value), wrapperspb.Int64(count.Value+1))
-		if err := understudy.Wait(ctx, 0, func() bool {
+		if err := understudy.Wait(ctx, understudy.NoTimeout, func() bool {
 			count, _ = visits.Get(ctx, understudy.Key(req.Value))
 			return count.Value >= 2
 		}); err != nil {

@@ -23,17 +23,17 @@ var (
 // A seat is freed unless its holder pays in time.
 func ExampleTimer() {
 	freed := make(chan string)
-	free := func(ctx context.Context, seat string) error {
+	free := func(ctx context.Context, seat understudy.Path) error {
 		holds.Delete(ctx, seat)
-		freed <- seat // only for this example: a handler must not block
+		freed <- understudy.SplitKey(seat)[0] // only for this example: a handler must not block
 		return nil
 	}
 	hold := func(_ any, ctx context.Context, _ *testpb.PingRequest) (*testpb.PingResponse, error) {
 		for _, seat := range []string{"1A", "1B"} {
-			holds.Put(ctx, seat, wrapperspb.String("ada"))
-			holdEnd.Set(ctx, seat, understudy.Now(ctx).Add(10*time.Millisecond))
+			holds.Put(ctx, understudy.Key(seat), wrapperspb.String("ada"))
+			holdEnd.Set(ctx, understudy.Key(seat), understudy.Now(ctx).Add(10*time.Millisecond))
 		}
-		holdEnd.Cancel(ctx, "1A") // paid
+		holdEnd.Cancel(ctx, understudy.Key("1A")) // paid
 		return new(testpb.PingResponse), nil
 	}
 	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping", hold))

@@ -18,15 +18,16 @@ import (
 func ExampleRetryOnChange() {
 	call, stop := serveTable(func(ctx context.Context, request string) error {
 		verb, name, _ := strings.Cut(request, " ")
+		key := understudy.Key(name)
 		if verb == "visit" {
-			visits.Put(ctx, name, wrapperspb.Int64(1))
+			visits.Put(ctx, key, wrapperspb.Int64(1))
 			return nil
 		}
-		count, _ := visits.Get(ctx, name)
+		count, _ := visits.Get(ctx, key)
 		if count.Value == 0 {
 			return understudy.RetryOnChange(status.Error(codes.NotFound, "no visitor"), 20*time.Second)
 		}
-		visits.Delete(ctx, name)
+		visits.Delete(ctx, key)
 		return nil
 	})
 	defer stop()

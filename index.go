@@ -39,13 +39,13 @@ func NewIndex[V proto.Message](t *Table[V], depth int, fields ...string) *Index[
 
 // Scan is like [Table.Scan], but in the order of the index. key must have as many segments as the
 // index has depth, so it is empty for depth 0.
-func (x *Index[V]) Scan(ctx context.Context, key string, opts ...ScanOption) iter.Seq2[string, V] {
-	return x.table.scan(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: key}, opts)
+func (x *Index[V]) Scan(ctx context.Context, key Path, opts ...ScanOption) iter.Seq2[Path, V] {
+	return x.table.scan(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: string(key)}, opts)
 }
 
 // ScanKeys is like [Index.Scan], but yields only the keys of the rows, and decodes no value.
-func (x *Index[V]) ScanKeys(ctx context.Context, key string, opts ...ScanOption) iter.Seq[string] {
-	return x.table.scanKeys(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: key}, opts)
+func (x *Index[V]) ScanKeys(ctx context.Context, key Path, opts ...ScanOption) iter.Seq[Path] {
+	return x.table.scanKeys(ctx, tables.Query{Table: x.table.name, Index: x.index, Key: string(key)}, opts)
 }
 
 // A ScanOption restricts or reverses a scan. Of two options of one kind, the later applies. The
@@ -75,6 +75,11 @@ func Equal(values ...any) ScanOption {
 // To paginate, pass the remaining fields and the key of the previous page's last row. An empty row
 // key includes all rows with those fields, so an empty page token selects the first page. Any other
 // row key must be a whole key at or below the scanned one, or the call fails with InvalidArgument.
+// A page token therefore cannot reach other rows, and it is safe to convert one to a [Path]:
+//
+//	jobs.Scan(ctx, understudy.Key(req.Queue), understudy.After(understudy.Path(req.PageToken)))
+//
+// A row key of type string counts as that conversion. To start after a name, pass a [Key].
 func After(values ...any) ScanOption {
 	return ScanOption{func(q *tables.Query) { q.After = values }}
 }

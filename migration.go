@@ -50,12 +50,13 @@ func NewMigration(name string) *Migration {
 // side effects, because it runs again if its batch of up to 256 rows does not commit. If f fails,
 // panics or takes 10 s for a row, the batch is rolled back and retried until it succeeds, for
 // example under a corrected release. replica.Status reports the error.
-func (t *Table[V]) Migrate(m *Migration, f func(ctx context.Context, key string, value V) error) Declaration {
+func (t *Table[V]) Migrate(m *Migration, f func(ctx context.Context, key Path, value V) error) Declaration {
 	return declaration(func(c *tables.Catalog) error {
 		if m == nil || f == nil {
 			return fmt.Errorf("Migrate of table %q has a nil argument", t.name)
 		}
-		return c.AddMigration(m.name).AddTable(t.name, func(ctx context.Context, key string) error {
+		return c.AddMigration(m.name).AddTable(t.name, func(ctx context.Context, row string) error {
+			key := Path(row)
 			if value, ok := t.Get(ctx, key); ok { // f may have deleted it for an earlier row
 				return f(ctx, key, value)
 			}

@@ -73,12 +73,15 @@ func NewLeaseTimer(name string) *Timer {
 // letter, which an operator can retry or discard. It does so at once if a retry could repeat work:
 // if the service has no tables, a nested call may have been executed, or two side effects had the
 // same name. Set and Cancel replace a dead letter too.
-func (t *Timer) Handle(f func(ctx context.Context, key string) error) Declaration {
+func (t *Timer) Handle(f func(ctx context.Context, key Path) error) Declaration {
 	return declaration(func(c *tables.Catalog) error {
 		if t.isLease {
 			c.MarkLease(t.name)
 		}
-		return c.AddTimer(t.name, f)
+		if f == nil {
+			return c.AddTimer(t.name, nil) // reports the error
+		}
+		return c.AddTimer(t.name, func(ctx context.Context, key string) error { return f(ctx, Path(key)) })
 	})
 }
 
@@ -88,19 +91,19 @@ func (t *Timer) Handle(f func(ctx context.Context, key string) error) Declaratio
 // A timer fires at most about 25 ms late unless it has to wait: for its keys, for a group that is
 // unavailable, or because 2,000 handlers of the same Timer are running. Timers that hold the same
 // keys fire in the order of their times, and then of their names and keys.
-func (t *Timer) Set(ctx context.Context, key string, at time.Time) {
+func (t *Timer) Set(ctx context.Context, key Path, at time.Time) {
 	row := tables.NewTimer(Now(ctx), at)
 	if current := turn.FromContext(ctx); current != nil {
 		row.SetBy = uint64(current.OrderNum())
 		row.Id = current.ID()
 	}
-	t.transact(ctx, func(tx *tables.Tx) { tx.SetTimer(t.name, key, row) })
+	t.transact(ctx, func(tx *tables.Tx) { tx.SetTimer(t.name, string(key), row) })
 }
 
 // Cancel removes the timer of key, if it has one. Once the call has committed, the handler does not
 // run, even if the timer was already due.
-func (t *Timer) Cancel(ctx context.Context, key string) {
-	t.transact(ctx, func(tx *tables.Tx) { tx.SetTimer(t.name, key, nil) })
+func (t *Timer) Cancel(ctx context.Context, key Path) {
+	t.transact(ctx, func(tx *tables.Tx) { tx.SetTimer(t.name, string(key), nil) })
 }
 
 // Due returns when the timer of key fires, in UTC and to the microsecond. It returns false if none
@@ -108,9 +111,9 @@ func (t *Timer) Cancel(ctx context.Context, key string) {
 //
 // The time has passed if the timer is waiting to fire. A retry or the extension of a lease replaces
 // it with a later one, so only the handler can tell that a lease has ended.
-func (t *Timer) Due(ctx context.Context, key string) (at time.Time, ok bool) {
+func (t *Timer) Due(ctx context.Context, key Path) (at time.Time, ok bool) {
 	var row *pb.Timer
-	t.transact(ctx, func(tx *tables.Tx) { row = tx.Timer(t.name, key) })
+	t.transact(ctx, func(tx *tables.Tx) { row = tx.Timer(t.name, string(key)) })
 	return dueTime(row)
 }
 
@@ -159,13 +162,13 @@ func KeepTTL() PutOption { return PutOption{kind: keptTTL} }
 
 // Expiry returns when the [TTL] of key ends, like [Timer.Due]. It returns false if the row has no
 // TTL or does not exist.
-func (t *Table[V]) Expiry(ctx context.Context, key string) (at time.Time, ok bool) {
-	return dueTime(t.tx(ctx).TTL(t.name, key))
+func (t *Table[V]) Expiry(ctx context.Context, key Path) (at time.Time, ok bool) {
+	return dueTime(t.tx(ctx).TTL(t.name, string(key)))
 }
 
 // TTLOf returns an option that gives a row the TTL that key has now, with the same time and grace
 // period, or no TTL if key has none. Use it to move a row to another table or key, before you
 // delete the original.
-func (t *Table[V]) TTLOf(ctx context.Context, key string) PutOption {
-	return PutOption{kind: copiedTTL, copied: t.tx(ctx).TTL(t.name, key)}
+func (t *Table[V]) TTLOf(ctx context.Context, key Path) PutOption {
+	return PutOption{kind: copiedTTL, copied: t.tx(ctx).TTL(t.name, string(key))}
 }

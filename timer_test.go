@@ -16,20 +16,20 @@ func TestDueFollowsSetCancelAndFiring(t *testing.T) {
 		timer := understudy.NewLeaseTimer("timer")
 		want := func(ctx context.Context, want time.Time) {
 			t.Helper()
-			if got, ok := timer.Due(ctx, key); !got.Equal(want) || ok == want.IsZero() {
+			if got, ok := timer.Due(ctx, understudy.Path(key)); !got.Equal(want) || ok == want.IsZero() {
 				t.Errorf("Due(%q) = %v, %v; want %v", key, got, ok, want)
 			}
 		}
-		ctx := understudytest.Context(t, timer.Handle(func(ctx context.Context, _ string) error {
+		ctx := understudytest.Context(t, timer.Handle(func(ctx context.Context, _ understudy.Path) error {
 			want(ctx, time.Time{})
 			return nil
 		}))
 		at := understudy.Now(ctx).Add(time.Hour)
-		timer.Set(ctx, key, at)
+		timer.Set(ctx, understudy.Path(key), at)
 		want(ctx, at)
-		timer.Cancel(ctx, key)
+		timer.Cancel(ctx, understudy.Path(key))
 		want(ctx, time.Time{})
-		timer.Set(ctx, key, at)
+		timer.Set(ctx, understudy.Path(key), at)
 		if err := understudytest.FireTimers(ctx, time.Hour); err != nil {
 			t.Fatal(err)
 		}
@@ -48,7 +48,7 @@ func TestTTLOfCopiesATTLOrItsAbsence(t *testing.T) {
 		"expiring": understudy.Now(ctx).Add(time.Hour), "permanent": {}, "missing": {},
 	} {
 		target.Put(ctx, "copy", row, understudy.TTL(time.Minute))
-		target.Put(ctx, "copy", row, source.TTLOf(ctx, key))
+		target.Put(ctx, "copy", row, source.TTLOf(ctx, understudy.Path(key)))
 		if got, ok := target.Expiry(ctx, "copy"); !got.Equal(want) || ok == want.IsZero() {
 			t.Errorf("the copy of %q expires at %v, %v; want %v", key, got, ok, want)
 		}

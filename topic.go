@@ -91,7 +91,7 @@ func canHoldNumber(f protoreflect.FieldDescriptor) bool {
 // Append sets the number field of v to the next number of key, and stores a copy of v. The oldest
 // event of key expires if there are now more than keep. With the option [TTL], v also expires after
 // that time.
-func (t *Topic[V]) Append(ctx context.Context, key string, v V, opts ...PutOption) {
+func (t *Topic[V]) Append(ctx context.Context, key Path, v V, opts ...PutOption) {
 	field, err := t.field()
 	if err != nil {
 		t.last.tx(ctx).Fail(status.Errorf(codes.FailedPrecondition, "understudy: %v", err))
@@ -112,7 +112,7 @@ func (t *Topic[V]) Append(ctx context.Context, key string, v V, opts ...PutOptio
 	if m := v.ProtoReflect(); m.IsValid() { // Put rejects nil
 		m.Set(field, protoreflect.ValueOfUint64(number))
 	}
-	t.events.Put(ctx, tables.EventKey(key, number), v, opts...)
+	t.events.Put(ctx, eventKey(key, number), v, opts...)
 	t.last.Put(ctx, key, counter)
 }
 
@@ -125,20 +125,20 @@ func (t *Topic[V]) Append(ctx context.Context, key string, v V, opts ...PutOptio
 //
 // The keys of the deleted rows count toward the 16 MiB that a call may write. That allows about
 // 100,000 events with a TTL if key and the topic's name have 20 bytes each.
-func (t *Topic[V]) Delete(ctx context.Context, key string) {
+func (t *Topic[V]) Delete(ctx context.Context, key Path) {
 	last := t.Last(ctx, key)
 	if last == 0 {
 		return
 	}
 
 	for row := range t.events.tx(ctx).Rows(t.query(key, 1, last)) {
-		t.events.Delete(ctx, row)
+		t.events.Delete(ctx, Path(row))
 	}
 	t.last.Put(ctx, key, &pb.TopicCounter{Deleted: last})
 }
 
 // trim deletes the oldest events of key whose numbers are at most end.
-func (t *Topic[V]) trim(ctx context.Context, key string, end uint64) {
+func (t *Topic[V]) trim(ctx context.Context, key Path, end uint64) {
 	var rows []string
 	for row := range t.events.tx(ctx).Rows(t.query(key, 1, end)) {
 		rows = append(rows, row)
@@ -147,19 +147,19 @@ func (t *Topic[V]) trim(ctx context.Context, key string, end uint64) {
 		}
 	}
 	for _, row := range rows {
-		t.events.Delete(ctx, row)
+		t.events.Delete(ctx, Path(row))
 	}
 }
 
 // Last returns the number of the newest event of key, even if that has expired, or 0 if key has
 // never had one or was deleted. It is the position of a subscriber that starts now.
-func (t *Topic[V]) Last(ctx context.Context, key string) uint64 {
+func (t *Topic[V]) Last(ctx context.Context, key Path) uint64 {
 	return t.counter(ctx, key).GetValue()
 }
 
 // counter returns the counter of key, which is empty if key has none.
-func (t *Topic[V]) counter(ctx context.Context, key string) *pb.TopicCounter {
-	if strings.Contains("/"+key+"/", "//") && key != "" { // Get rejects the empty key
+func (t *Topic[V]) counter(ctx context.Context, key Path) *pb.TopicCounter {
+	if strings.Contains("/"+string(key)+"/", "//") && key != "" { // Get rejects the empty key
 		t.last.tx(ctx).Fail(status.Error(codes.InvalidArgument, "understudy: invalid key: a segment is empty"))
 	}
 	counter, _ := t.last.Get(ctx, key)
@@ -169,7 +169,7 @@ func (t *Topic[V]) counter(ctx context.Context, key string) *pb.TopicCounter {
 // Next returns the event of key that follows the position after, or nil if after is the newest.
 // Position 0 selects the oldest event that is kept, or nil if there is none. For other positions
 // Next fails like [Topic.At] with the number after+1, so it never skips an event.
-func (t *Topic[V]) Next(ctx context.Context, key string, after uint64) (V, error) {
+func (t *Topic[V]) Next(ctx context.Context, key Path, after uint64) (V, error) {
 	counter := t.counter(ctx, key)
 	if after == 0 {
 		after = t.firstKept(ctx, key, 0, counter) - 1
@@ -191,12 +191,12 @@ func (t *Topic[V]) Next(ctx context.Context, key string, after uint64) (V, error
 // the position, or of the oldest kept event if the position is in the future; it is last+1 if there
 // is none. A subscriber that accepts the loss continues at the position first-1. Different TTLs may
 // have left more gaps after first.
-func (t *Topic[V]) At(ctx context.Context, key string, number uint64) (V, error) {
+func (t *Topic[V]) At(ctx context.Context, key Path, number uint64) (V, error) {
 	return t.next(ctx, key, number-1, t.counter(ctx, key)) // 0 wraps around to a position in the future
 }
 
 // next returns the event of key that follows the position after.
-func (t *Topic[V]) next(ctx context.Context, key string, after uint64, counter *pb.TopicCounter) (none V, _ error) {
+func (t *Topic[V]) next(ctx context.Context, key Path, after uint64, counter *pb.TopicCounter) (none V, _ error) {
 	last := counter.GetValue()
 	if after == last {
 		return none, t.last.tx(ctx).Err()
@@ -205,7 +205,7 @@ func (t *Topic[V]) next(ctx context.Context, key string, after uint64, counter *
 	number, isValid := numbering.Next(counter, after)
 	isKept := after < last && number > numbering.ExpiredUpTo(counter, t.keep)
 	if isValid && isKept {
-		if v, ok := t.events.Get(ctx, tables.EventKey(key, number)); ok {
+		if v, ok := t.events.Get(ctx, eventKey(key, number)); ok {
 			return v, nil
 		}
 	}
@@ -228,11 +228,11 @@ func (t *Topic[V]) next(ctx context.Context, key string, after uint64, counter *
 
 // firstKept returns the number of the first kept event of key that follows the position after, or
 // Last+1 if there is none. It ignores the events beyond keep that Append has yet to delete.
-func (t *Topic[V]) firstKept(ctx context.Context, key string, after uint64, counter *pb.TopicCounter) uint64 {
+func (t *Topic[V]) firstKept(ctx context.Context, key Path, after uint64, counter *pb.TopicCounter) uint64 {
 	last := counter.GetValue()
 	after = max(after, numbering.ExpiredUpTo(counter, t.keep))
 	for row := range t.events.tx(ctx).Rows(t.query(key, after+1, last)) {
-		if number, err := strconv.ParseUint(row[len(key+tables.EventSeparator):], 10, 64); err == nil {
+		if number, err := strconv.ParseUint(row[len(key)+len(tables.EventSeparator):], 10, 64); err == nil {
 			return number
 		}
 	}
@@ -241,10 +241,13 @@ func (t *Topic[V]) firstKept(ctx context.Context, key string, after uint64, coun
 
 // query selects the events of key whose numbers are from first to last. Its callers need only the
 // keys of the rows, so they avoid Table.Scan, which decodes the values.
-func (t *Topic[V]) query(key string, first, last uint64) tables.Query {
-	return tables.Query{Table: t.events.name, Key: key,
-		After: []any{tables.EventKey(key, first-1)}, Before: []any{tables.EventKey(key, last+1)}}
+func (t *Topic[V]) query(key Path, first, last uint64) tables.Query {
+	return tables.Query{Table: t.events.name, Key: string(key),
+		After: []any{eventKey(key, first-1)}, Before: []any{eventKey(key, last+1)}}
 }
+
+// eventKey returns the key of the row that holds an event.
+func eventKey(key Path, number uint64) Path { return Path(tables.EventKey(string(key), number)) }
 
 // outOfRange returns the error that Topic.At describes.
 func outOfRange(reason, cause string, first, last uint64) error {

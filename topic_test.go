@@ -82,7 +82,7 @@ func (m modelTopic) at(after uint64, keep int, now time.Time) (result string, fi
 }
 
 func TestTopicMatchesAModel(t *testing.T) {
-	keys := []string{"a", "ab", "a/b", understudy.Key("a", 1), understudy.Key("a", 2, 1), understudy.Key("a/")}
+	keys := []understudy.Path{"a", "ab", "a/b", understudy.Key("a", 1), understudy.Key("a", 2, 1), understudy.Key("a/")}
 	for _, keep := range []int{1, 2, 5, math.MaxInt} {
 		random := rand.New(rand.NewPCG(1, uint64(keep)))
 		topic := newTopic(keep)
@@ -90,7 +90,7 @@ func TestTopicMatchesAModel(t *testing.T) {
 		models := map[string]modelTopic{}
 		for step := range 400 {
 			key := keys[random.IntN(len(keys))]
-			ctx := understudytest.WithKeys(all, key)
+			ctx := understudytest.RestrictToKeys(all, key)
 			e := &event{Name: fmt.Sprint("step ", step), Rows: 99}
 			switch ttl := time.Duration(1+random.IntN(20)) * time.Second; random.IntN(8) {
 			case 0, 1, 2:
@@ -99,12 +99,12 @@ func TestTopicMatchesAModel(t *testing.T) {
 				}
 			case 3:
 				topic.Append(ctx, key, e)
-				models[key] = append(models[key], modelEvent{payload: e.GetName()})
+				models[string(key)] = append(models[string(key)], modelEvent{payload: e.GetName()})
 			default:
 				topic.Append(ctx, key, e, understudy.TTL(ttl))
-				models[key] = append(models[key], modelEvent{e.GetName(), understudy.Now(ctx).Add(ttl)})
+				models[string(key)] = append(models[string(key)], modelEvent{e.GetName(), understudy.Now(ctx).Add(ttl)})
 			}
-			models[key].check(ctx, t, topic, key, keep)
+			models[string(key)].check(ctx, t, topic, string(key), keep)
 		}
 	}
 }
@@ -112,19 +112,19 @@ func TestTopicMatchesAModel(t *testing.T) {
 func (m modelTopic) check(ctx context.Context, t *testing.T, topic *understudy.Topic[*event], key string, keep int) {
 	t.Helper()
 	last := uint64(len(m))
-	if got := topic.Last(ctx, key); got != last {
+	if got := topic.Last(ctx, understudy.Path(key)); got != last {
 		t.Fatalf("keep %d: Last(%q) = %d, want %d", keep, key, got, last)
 	}
 	for i := range last + 4 {
 		after := i - 1 // the first is the largest position
 		want, first := m.at(after, keep, understudy.Now(ctx))
-		if got := describeEvent(topic.At(ctx, key, after+1)); got != want {
+		if got := describeEvent(topic.At(ctx, understudy.Path(key), after+1)); got != want {
 			t.Fatalf("keep %d: At(%q, %d) = %s, want %s", keep, key, after+1, got, want)
 		}
 		if after == 0 {
 			want, _ = m.at(first-1, keep, understudy.Now(ctx))
 		}
-		if got := describeEvent(topic.Next(ctx, key, after)); got != want {
+		if got := describeEvent(topic.Next(ctx, understudy.Path(key), after)); got != want {
 			t.Fatalf("keep %d: Next(%q, %d) = %s, want %s", keep, key, after, got, want)
 		}
 	}
@@ -323,8 +323,11 @@ func TestOnlyItsOwnKeyWakesATopicsSubscriber(t *testing.T) {
 			t.Fatalf("Next(%d) = %s", after, got)
 		}
 		watch := db.Watch(tx.TakeReads(), nil, func(int) {})
-		for _, key := range []string{"b", "ab", "a/b", understudy.Key("a", after+1), "a"} {
-			if err := db.commit(func(ctx context.Context) { topic.Append(ctx, key, new(event)) }); err != nil {
+		for _, key := range []string{"b", "ab", "a/b", string(understudy.Key("a", after+1)), "a"} {
+			if err := db.commit(func(ctx context.Context) {
+				topic.Append(ctx, understudy.Path(key),
+					new(event))
+			}); err != nil {
 				t.Fatal(err)
 			}
 			if watch.IsStale() != (key == "a") {
@@ -340,15 +343,15 @@ func TestInvalidUseOfATopicFailsTheCall(t *testing.T) {
 	db := newTopicDB(t, topic)
 	for key, want := range map[string]codes.Code{
 		"": codes.InvalidArgument, "a/": codes.InvalidArgument, "/a": codes.InvalidArgument,
-		"a//1": codes.InvalidArgument, understudy.Key(""): codes.InvalidArgument, "b": codes.FailedPrecondition,
+		"a//1": codes.InvalidArgument, string(understudy.Key("")): codes.InvalidArgument, "b": codes.FailedPrecondition,
 		"a/" + strings.Repeat("x", 1000): codes.OK, "a/" + strings.Repeat("x", 1001): codes.InvalidArgument,
 		"a" + strings.Repeat("/x", 61): codes.OK, "a" + strings.Repeat("/x", 62): codes.InvalidArgument,
 	} {
 		err := db.commit(func(ctx context.Context) {
-			topic.Append(ctx, key, new(event))
-			topic.Append(ctx, key, new(event))
+			topic.Append(ctx, understudy.Path(key), new(event))
+			topic.Append(ctx, understudy.Path(key), new(event))
 			for after := range uint64(3) {
-				if _, err := topic.Next(ctx, key, after); status.Code(err) != want {
+				if _, err := topic.Next(ctx, understudy.Path(key), after); status.Code(err) != want {
 					t.Errorf("Next(%.20q, %d): %v, want %v", key, after, err, want)
 				}
 			}

@@ -50,7 +50,7 @@ func TestClientsShareOneLogin(t *testing.T) {
 	defer s.Stop()
 	var wg sync.WaitGroup
 	read := func(password string, mayFail bool) *clientv3.Client {
-		client, err := DialAs([]string{lis.Addr().String()}, nil, "root", password)
+		client, err := Dial([]string{lis.Addr().String()}, nil, "root", password)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -31,7 +31,7 @@ type sharedClient struct {
 	users   int // guarded by sharedClients
 }
 
-// Connect is like [DialAs] followed by [NewEtcdStore], but reuses the client of an open EtcdConn
+// Connect is like [Dial] followed by [NewEtcdStore], but reuses the client of an open EtcdConn
 // with equal endpoints and credentials, including the tls pointer. It does not wait for a
 // connection. The caller must close the result after its registrations and watches.
 func Connect(endpoints []string, tls *tls.Config, username, password string, opts ...EtcdOption) (*EtcdConn, error) {
@@ -80,7 +80,7 @@ func acquireClient(endpoints []string, a account) (*sharedClient, error) {
 	a.endpoints = strings.Join(endpoints, ",")
 	c := sharedClients.open[a]
 	if c == nil {
-		client, err := DialAs(endpoints, a.tls, a.user, a.password)
+		client, err := Dial(endpoints, a.tls, a.user, a.password)
 		if err != nil {
 			return nil, err
 		}

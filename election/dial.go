@@ -14,8 +14,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/protocodec"
 )
 
-// Dial returns a plaintext etcd client for [NewEtcd]. Endpoints have the form host:port. Dial does
-// not wait for a connection and fails only if the endpoints are unusable. The client
+// Dial returns an etcd client for [NewEtcdStore]. Endpoints have the form host:port. Dial does
+// not wait for a connection and fails only if the arguments are unusable. The client
 //
 //   - logs nothing and ignores the proxy environment variables,
 //   - never goes idle, and tries to reconnect at least once a second,
@@ -25,18 +25,17 @@ import (
 //     without a response,
 //   - rejects responses larger than 8 MiB.
 //
-// NewEtcd accepts any etcd client, but these settings are recommended.
-func Dial(endpoints []string) (*clientv3.Client, error) { return DialAs(endpoints, nil, "", "") }
-
-// DialAs is like [Dial], but uses TLS if tls is not nil and authenticates if username is not empty.
-// It authenticates on the first request and reuses the token until etcd rejects it. Unlike
-// clientv3.New, it therefore succeeds while etcd is unavailable. Clients of one process with equal
-// arguments, including the tls pointer, share the token. At most one of their logins is in flight,
-// and a rejected login is repeated only after a backoff of 1 to 8 s.
+// The client uses TLS if tls is not nil, and authenticates if username is not empty. It
+// authenticates on the first request and reuses the token until etcd rejects it. Unlike
+// clientv3.New, Dial therefore succeeds while etcd is unavailable. Clients of one process with
+// equal arguments, including the tls pointer, share the token. At most one of their logins is in
+// flight, and a rejected login is repeated only after a backoff of 1 to 8 s.
 //
 // A replica needs only read and write permission on the prefix /understudy/<group>/, and a client
 // only read permission. Leases need no extra permission.
-func DialAs(endpoints []string, tls *tls.Config, username, password string) (*clientv3.Client, error) {
+//
+// NewEtcdStore accepts any etcd client, but these settings are recommended.
+func Dial(endpoints []string, tls *tls.Config, username, password string) (*clientv3.Client, error) {
 	if (username == "") != (password == "") {
 		return nil, errors.New("election: dial: etcd username and password must be set together")
 	}

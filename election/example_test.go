@@ -13,7 +13,7 @@ import (
 // A starting replica registers and tries to create its group. This example needs a running etcd.
 func ExampleNewEtcd() {
 	ctx := context.Background()
-	client, err := election.Dial([]string{"127.0.0.1:2379"})
+	client, err := election.Dial([]string{"127.0.0.1:2379"}, nil, "", "")
 	if err != nil {
 		fmt.Println(err)
 		return
@@ -43,9 +43,9 @@ func ExampleNewEtcd() {
 	}
 }
 
-// DialAs connects and authenticates lazily, so it succeeds even if etcd is not running yet.
-func ExampleDialAs() {
-	client, err := election.DialAs([]string{"127.0.0.1:2379"}, &tls.Config{}, "greeter", "secret")
+// Dial connects and authenticates lazily, so it succeeds even if etcd is not running yet.
+func ExampleDial() {
+	client, err := election.Dial([]string{"127.0.0.1:2379"}, &tls.Config{}, "greeter", "secret")
 	if err != nil {
 		fmt.Println(err)
 		return
@@ -71,7 +71,7 @@ func ExampleParseEntryID() {
 	// Output: 42 <nil>
 }
 
-// Connections with equal arguments share one etcd client. Like DialAs, Connect does not need etcd
+// Connections with equal arguments share one etcd client. Like Dial, Connect does not need etcd
 // to be running.
 func ExampleConnect() {
 	conn, err := election.Connect([]string{"127.0.0.1:2379"}, nil, "", "")

@@ -10,9 +10,9 @@ import (
 // in-sync backup. The group's state is then lost, unless an unreachable member is still running.
 var ErrLastInSync = node.ErrLastInSync
 
-// MismatchError is returned by [Replica.Serve] if the replica's configuration is incompatible with
+// IncompatibleError is returned by [Replica.Serve] if the replica's configuration is incompatible with
 // its group's. Retrying with the same configuration does not help.
-type MismatchError struct {
+type IncompatibleError struct {
 	// Field is "protocol", "level", "version", "durability", "mode", a full method name, or "table"
 	// or "migration" followed by a space and the name. It is "format" if a version of
 	// Understudy that this one cannot read has written the journal, the log or the group's record;
@@ -24,7 +24,7 @@ type MismatchError struct {
 	cause error
 }
 
-// Error describes the mismatch.
-func (e *MismatchError) Error() string {
-	return cmp.Or[error](e.cause, &node.MismatchError{Field: e.Field, Local: e.Local, Group: e.Group}).Error()
+// Error describes the difference.
+func (e *IncompatibleError) Error() string {
+	return cmp.Or[error](e.cause, &node.IncompatibleError{Field: e.Field, Local: e.Local, Group: e.Group}).Error()
 }

@@ -38,7 +38,7 @@ func ExampleWithStockClients() {
 		return metadata.ValueFromIncomingContext(ctx, "x-user")[0] // checked by verifyUser
 	}
 	r, err := replica.New(ctx, "etcd:///shop", replica.Stateless(), pingStreams,
-		replica.WithStore(memory.NewStore()), replica.WithStockClients(principal))
+		replica.WithStore(memory.NewStore()), replica.WithStockClients(), replica.WithPrincipal(principal))
 	if err != nil {
 		fmt.Println(err)
 		return

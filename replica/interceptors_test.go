@@ -217,7 +217,7 @@ func TestInterceptorMayNotModifyRequest(t *testing.T) {
 		})
 	synctest.Test(t, func(t *testing.T) {
 		c := startPings(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(modify)),
-			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+			understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 		for _, conn := range []*grpc.ClientConn{c.Dial("client"), c.DialStock("stock", []int{1})} {
 			_, err := send(t.Context(), conn, "x")
 			wantStatus(t, "the call", err, codes.Internal, "changed the request")

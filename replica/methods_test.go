@@ -121,9 +121,9 @@ func refusedStart(c *understudytest.Cluster, i int) error {
 
 func checkMethodMismatch(t *testing.T, err error, method string) {
 	t.Helper()
-	if m := new(replica.MismatchError); !errors.As(err, &m) || m.Field != method ||
+	if m := new(replica.IncompatibleError); !errors.As(err, &m) || m.Field != method ||
 		!strings.Contains(err.Error(), method) {
-		t.Errorf("Serve() = %v, want a MismatchError for %s", err, method)
+		t.Errorf("Serve() = %v, want an IncompatibleError for %s", err, method)
 	}
 }
 

@@ -123,7 +123,7 @@ func withWallets(t *testing.T, n int, d disks.Durability, test func(*testing.T, 
 			started++
 			a := &wallet{id: started}
 			s.RegisterService(&walletDesc, a)
-			replica.RegisterTimers(s, walletTimer.Handle(func(context.Context, string) error { return nil }))
+			replica.RegisterTimers(s, walletTimer.Handle(func(context.Context, understudy.Path) error { return nil }))
 			return a
 		}, understudytest.Logger(slog.New(slog.NewTextHandler(&g.log, nil))), understudytest.Journals(d),
 			understudytest.Level(understudy.Stable), understudytest.EachReplica(func(host string) []replica.Option {

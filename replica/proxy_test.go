@@ -66,7 +66,7 @@ func TestPeerAndEtcdConnectionsIgnoreProxy(t *testing.T) {
 func dialUnreachable(t *testing.T, addr string) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	client, err := election.Dial([]string{addr})
+	client, err := election.Dial([]string{addr}, nil, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -148,7 +148,7 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {
 			wantHealth(t, name+" with a store that was emptied", h, healthpb.HealthCheckResponse_SERVING)
 		}
-		wantErrorContains(t, "a backup with a store that was emptied", errors.New(b.Status().Degraded),
+		wantErrorContains(t, "a backup with a store that was emptied", errors.New(b.Status().StoreOutage),
 			"the store is stale")
 		p.store.Restore(backup)
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {

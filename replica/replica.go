@@ -79,6 +79,8 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	c.check("WithDevelopment", !c.Development || !isDurable,
 		"it discards the state, so it cannot be used with a journal")
 	c.check("WithEtcd", c.Groups == nil || c.etcd == nil, "it and WithStore are mutually exclusive")
+	c.check("WithStockClients", !c.StockClients || c.Server.Principal != nil,
+		"callers need a principal; add replica.WithPrincipal, with replica.Anonymous if they all trust each other")
 	c.check("WithShard", c.shard == "" || kind.tables != nil, "only a service with Tables can be sharded")
 	if err := errors.Join(c.errs...); err != nil {
 		return nil, err
@@ -137,19 +139,19 @@ func (r *Replica) KeepaliveOptions() []grpc.ServerOption {
 //
 // Serve also fails if a service of s is neither registered through Registrar nor declared
 // unreplicated, s lacks the replica's interceptors, the name is in use, the group is incompatible
-// (see [MismatchError]), or etcd does not respond within 10 s. The error lists all problems with
+// (see [IncompatibleError]), or etcd does not respond within 10 s. The error lists all problems with
 // s, its services and the listeners, which Serve checks before it contacts etcd.
 func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) error {
 	err := r.node.Serve(ctx, s, lis)
-	if m := new(node.MismatchError); errors.As(err, &m) {
-		return &MismatchError{Field: m.Field, Local: m.Local, Group: m.Group, cause: err}
+	if m := new(node.IncompatibleError); errors.As(err, &m) {
+		return &IncompatibleError{Field: m.Field, Local: m.Local, Group: m.Group, cause: err}
 	}
 	return err
 }
 
 // Ready blocks until the replica is an in-sync backup connected to the primary, or a serving
 // primary with a valid lease. An outage of etcd does not make it unready. In a rolling restart the
-// next replica may then be stopped, unless [Status.UnsafeToRestart] is set.
+// next replica may then be stopped, unless [Status.StoreOutage] is set.
 //
 // [WithMinInSync] is ignored, so the first replica of a new group becomes ready on its own.
 //

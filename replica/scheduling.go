@@ -63,7 +63,7 @@ func ByDeadline() Policy {
 
 // ByFairShare returns the default policy: principals take turns, so that one's backlog does not
 // delay the others. The calls of one principal run in the order in which the primary gets them. See
-// [WithPrincipal] and [WithStockClients]; an anonymous client connection counts as a principal.
+// [WithPrincipal]; an anonymous client connection counts as a principal.
 func ByFairShare() Policy { return func(c WaitingCall) time.Duration { return -c.Deficit } }
 
 // WithScheduling sets the policy that orders waiting calls while this replica is the primary. The

@@ -226,7 +226,7 @@ func TestServeTimesOutWithoutStore(t *testing.T) {
 	})
 }
 
-// A replica with an incompatible version gets a MismatchError that contains both values.
+// A replica with an incompatible version gets an IncompatibleError that contains both values.
 func TestMismatchedReplicasAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -238,11 +238,11 @@ func TestMismatchedReplicasAreRefused(t *testing.T) {
 		} {
 			_, ended := p.start(field, &recorder{}, opts...)
 			err := <-ended
-			var mismatch *replica.MismatchError
-			if !errors.As(err, &mismatch) || mismatch.Field != field {
-				t.Errorf("different %s: got %v, want MismatchError", field, err)
+			var refusal *replica.IncompatibleError
+			if !errors.As(err, &refusal) || refusal.Field != field {
+				t.Errorf("different %s: got %v, want IncompatibleError", field, err)
 			}
-			wantErrorContains(t, field, err, "the group's "+field, mismatch.Group, mismatch.Local)
+			wantErrorContains(t, field, err, "the group's "+field, refusal.Group, refusal.Local)
 		}
 		good, _ := p.start("b", &recorder{}, replica.WithVersion("1"))
 		waitFor(t, "backup", func() bool { return inSync(good) })
@@ -294,8 +294,8 @@ func TestUnsupportedGroupProtocolIsRejected(t *testing.T) {
 			}
 			_, ended := p.start("a", &recorder{})
 			err = <-ended
-			if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
-				t.Errorf("Serve = %v, want a protocol MismatchError", err)
+			if refusal := new(replica.IncompatibleError); !errors.As(err, &refusal) || refusal.Field != "protocol" {
+				t.Errorf("Serve = %v, want a protocol IncompatibleError", err)
 			}
 			wantErrorContains(t, "protocol", err, "the group's protocol", strconv.FormatUint(uint64(protocol), 10),
 				"this replica supports 2")

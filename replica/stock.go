@@ -37,8 +37,9 @@ func WithPrincipal(f PrincipalFunc) Option {
 }
 
 // WithStockClients makes the replica accept unary and streaming calls from ordinary gRPC clients in
-// any language, directly or through a load balancer. It includes [WithPrincipal]. By default such
-// calls fail with FailedPrecondition.
+// any language, directly or through a load balancer. By default such calls fail with
+// FailedPrecondition. [New] fails without [WithPrincipal], because stock clients retry with
+// idempotency keys, and the principal keeps one caller from receiving another's reply.
 //
 // The replica that receives a call runs [WithSessionAuth] and the server's interceptors, and
 // forwards the call to the primary at level Stable. The call survives the failure of any other
@@ -50,12 +51,7 @@ func WithPrincipal(f PrincipalFunc) Option {
 //
 // The replicas authenticate a unary call in the same way again before they repeat the call after
 // understudy.RetryOnChange, or more than a second after the last authentication.
-func WithStockClients(principal PrincipalFunc) Option {
-	return func(c *config) {
-		WithPrincipal(principal)(c)
-		c.StockClients = true
-	}
-}
+func WithStockClients() Option { return func(c *config) { c.StockClients = true } }
 
 // WithRequiredIdempotencyKey fails a stock client's unary call with InvalidArgument unless it has
 // an idempotency key or is read-only. Use it behind proxies, which can resend a call unnoticed.

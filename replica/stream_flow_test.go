@@ -89,7 +89,8 @@ func (b bidiCase) start(t *testing.T, declare func(...string) replica.Option) *u
 	return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 		testpb.RegisterTestServiceServer(r, b)
 	}, understudytest.Stateless(), understudytest.ServerOptions(b.server...), understudytest.ReplicaOptions(
-		replica.WithStockClients(replica.Anonymous), declare(testpb.TestService_PingStream_FullMethodName,
+		replica.WithStockClients(),
+		replica.WithPrincipal(replica.Anonymous), declare(testpb.TestService_PingStream_FullMethodName,
 			testpb.TestService_PingList_FullMethodName, testpb.TestService_PingClientStream_FullMethodName)))
 }
 

@@ -89,7 +89,8 @@ func newUnaryEnv(t *testing.T, hook unaryHook, server []grpc.ServerOption, opts 
 		understudytest.Load(func() (int, int) { return (*env.load.Load())() }),
 		understudytest.ReplicaOptions(replica.WithKey(unaryWrite, "name"), replica.WithKey(unaryRead, "name"),
 			replica.WithKey(unaryAtPrimary, "name"), replica.WithPrimaryOnly(unaryAtPrimary),
-			replica.WithStockClients(replica.Anonymous), replica.WithIncomingMetadata("user")))...)
+			replica.WithStockClients(),
+			replica.WithPrincipal(replica.Anonymous), replica.WithIncomingMetadata("user")))...)
 	plain := grpc.NewServer(server...)
 	register(plain)
 	lis, err := env.c.Network().Listen("plain")

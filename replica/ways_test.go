@@ -543,7 +543,7 @@ func newWayEnv(t *testing.T, w way, p policy) *wayEnv {
 }
 
 func (e *wayEnv) replicaOptions(host string) []replica.Option {
-	opts := []replica.Option{replica.WithStockClients(e.principal),
+	opts := []replica.Option{replica.WithStockClients(), replica.WithPrincipal(e.principal),
 		replica.WithIncomingMetadata("x-user"), replica.WithOneWay(vaultPost)}
 	if e.passive && host == "replica2" {
 		opts = append(opts, replica.WithPassive(replica.Warm))

@@ -234,8 +234,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		return err
 	}
 
-	opts := append([]replica.Option{replica.WithStockClients(principalOf), replica.WithPeerRoles(c.peerRole)},
-		o.replica...)
+	opts := append(c.defaultReplicaOptions(), o.replica...)
 	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, creds.acceptPeers),
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
 	opts = append(opts, c.replicaOptions(location, lis.clients.Addr().String())...)
@@ -286,12 +285,21 @@ func (c Config) checkReplica(kind replica.Kind, o options, location settings.Loc
 
 	const anyListener = "127.0.0.1:1"
 	ctx := context.Background()
-	opts := slices.Concat(o.replica, c.replicaOptions(location, anyListener))
+	opts := slices.Concat(c.defaultReplicaOptions(), o.replica, c.replicaOptions(location, anyListener))
 	r, err := replica.New(ctx, "etcd://"+location.Target, kind, opts...)
 	if err != nil {
 		return err
 	}
 	return r.Stop(ctx)
+}
+
+// defaultReplicaOptions returns the options that precede those of [WithReplicaOptions].
+func (c Config) defaultReplicaOptions() []replica.Option {
+	return []replica.Option{
+		replica.WithStockClients(),
+		replica.WithPrincipal(principalOf),
+		replica.WithPeerRoles(c.peerRole),
+	}
 }
 
 // replicaOptions translates the settings that need no cleanup. clients is the listener's address.

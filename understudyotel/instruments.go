@@ -66,7 +66,7 @@ var replicaMetrics = []metricDef[replica.Status]{
 	{"understudy.replica.store.stale", upDownCounter, "", "1 while etcd's data is stale.",
 		scalar(func(s replica.Status) int64 { return boolToInt(s.StoreError != "") })},
 	{"understudy.replica.store.degraded", upDownCounter, "", "1 while this replica or its primary cannot use etcd.",
-		scalar(func(s replica.Status) int64 { return boolToInt(s.Degraded != "") })},
+		scalar(func(s replica.Status) int64 { return boolToInt(s.StoreOutage != "") })},
 	{"understudy.replica.store.read_age", durationGauge, "s", "Time since the last successful read of etcd.",
 		scalar(func(s replica.Status) int64 { return int64(s.StoreReadAge) })},
 	{"understudy.replica.certificate.expiring", upDownCounter, "", "1 while the peer certificate is about to expire.",

@@ -24,7 +24,7 @@ import (
 // migrations are done, as in a new group. Use [Dial] to run calls on the tables as a group would.
 //
 // The test can also use the context itself, to prepare or inspect rows, or to call a function that
-// is not a method. Such use may access every key, unless [WithKeys] restricts it, and is never
+// is not a method. Such use may access every key, unless it follows [RestrictToKeys], and is never
 // rolled back. An invalid table operation then fails the test when the test ends.
 //
 // The context has a clock for [understudy.Now], which starts at the current time. It advances, and
@@ -48,15 +48,20 @@ func Context(t testing.TB, declared ...understudy.Declaration) context.Context {
 		}
 	})
 	u.nowUs.Store(time.Now().UnixMicro())
-	return WithKeys(turn.WithClock(context.WithValue(t.Context(), unitKey{}, u), &u.nowUs))
+	return RestrictToKeys(turn.WithClock(context.WithValue(t.Context(), unitKey{}, u), &u.nowUs))
 }
 
-// WithKeys returns a context on the tables of ctx, which must derive from [Context], that is
+// RestrictToKeys returns a context on the tables of ctx, which must derive from [Context], that is
 // restricted to the given keys. As in a group, it is invalid to use a row or timer that they do not
 // cover. Without keys, everything is covered.
-func WithKeys(ctx context.Context, keys ...string) context.Context {
+func RestrictToKeys(ctx context.Context, keys ...understudy.Path) context.Context {
+	var covering []string
+	for _, key := range keys {
+		covering = append(covering, string(key))
+	}
+
 	u := ctx.Value(unitKey{}).(*unit)
-	tx := u.db.Begin(append([]string(nil), keys...))
+	tx := u.db.Begin(covering)
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.all = append(u.all, tx)

@@ -50,7 +50,7 @@ func (editor) edit(s grpc.ServerStream) error {
 			return err
 		}
 
-		pages.Put(ctx, name, wrapperspb.String(""))
+		pages.Put(ctx, understudy.Path(name), wrapperspb.String(""))
 		switch name {
 		case "refuse":
 			return status.Error(codes.OutOfRange, "refused")
@@ -76,10 +76,10 @@ func (editor) await(s grpc.ServerStream) error {
 		}
 	})
 
-	var names []string
+	var names []understudy.Path
 	err := understudy.Wait(ctx, 2*time.Second, func() bool {
 		names = slices.Sorted(pages.ScanKeys(ctx, ""))
-		return wanted.Load() != nil && slices.Contains(names, *wanted.Load())
+		return wanted.Load() != nil && slices.Contains(names, understudy.Key(*wanted.Load()))
 	})
 	if err != nil {
 		return err

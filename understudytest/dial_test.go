@@ -42,7 +42,7 @@ func (n *notebook) register(s grpc.ServiceRegistrar) {
 func (n *notebook) write(ctx context.Context, req *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
 	md, _ := metadata.FromIncomingContext(ctx)
 	seen := fmt.Sprint(md["shared"], md["private"], ctx.Value(interceptedKey{}))
-	pages.Put(ctx, req.Value, wrapperspb.String(seen))
+	pages.Put(ctx, understudy.Path(req.Value), wrapperspb.String(seen))
 	if err := grpc.SetTrailer(ctx, metadata.Pairs("wrote", req.Value)); err != nil {
 		return nil, err
 	}
@@ -68,7 +68,7 @@ func (n *notebook) write(ctx context.Context, req *wrapperspb.StringValue) (*wra
 func (*notebook) list(ctx context.Context, _ *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
 	rows := new(wrapperspb.StringValue)
 	for key, note := range pages.Scan(ctx, "") {
-		rows.Value += key + "=" + note.Value + ";"
+		rows.Value += string(key) + "=" + note.Value + ";"
 	}
 	return rows, nil
 }
@@ -175,7 +175,7 @@ func TestScanKeysCopiesNoValue(t *testing.T) {
 	for i := range rows {
 		pages.Put(ctx, understudy.Key("a", i), wrapperspb.String(strings.Repeat("x", size)))
 	}
-	pages.Get(understudytest.WithKeys(ctx), "a") // commits the rows
+	pages.Get(understudytest.RestrictToKeys(ctx), "a") // commits the rows
 
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)

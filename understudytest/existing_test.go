@@ -120,8 +120,8 @@ func startNotes(t *testing.T, add addFunc, opts ...understudytest.Option) notesG
 	c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		n := &notes{add: add, env: replica.NewEnv(s)}
 		s.RegisterService(&notesDesc, n)
-		replica.RegisterTimers(s, noteTimer.Handle(func(ctx context.Context, text string) error {
-			_, err := add(ctx, n, text)
+		replica.RegisterTimers(s, noteTimer.Handle(func(ctx context.Context, text understudy.Path) error {
+			_, err := add(ctx, n, string(text))
 			return err
 		}))
 		return n

@@ -68,7 +68,7 @@ func (*gauge) set(ctx context.Context, in *number) (*number, error) {
 }
 
 func startGauge(t *testing.T, name string, callee *grpc.ClientConn) *understudytest.Cluster {
-	opts := []replica.Option{replica.WithStockClients(replica.Anonymous),
+	opts := []replica.Option{replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
 		replica.WithPrimaryOnly("/test.Gauge/SetOnPrimary"), replica.WithKey("/test.Gauge/SetEach", "gauge")}
 	if callee != nil {
 		opts = append(opts, replica.WithCallees(callee))

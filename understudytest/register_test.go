@@ -82,7 +82,7 @@ func TestServiceWithoutDeclaredStateFailsTheTest(t *testing.T) {
 }
 
 func TestRegisterTimersRejectsServiceWithTables(t *testing.T) {
-	handler := understudy.NewTimer("tick").Handle(func(context.Context, string) error { return nil })
+	handler := understudy.NewTimer("tick").Handle(func(context.Context, understudy.Path) error { return nil })
 	synctest.Test(t, func(t *testing.T) {
 		register := func(s grpc.ServiceRegistrar) {
 			wantPanic(t, "to replica.Tables", func() { replica.RegisterTimers(s, handler) })

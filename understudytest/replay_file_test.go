@@ -103,13 +103,13 @@ func newShop(t testing.TB) *shop {
 func (s *shop) register(r grpc.ServiceRegistrar) { r.RegisterService(&shopDesc, s) }
 
 func (s *shop) tables() []understudy.Declaration {
-	all := []understudy.Declaration{stocks, deliveryTimer.Handle(func(ctx context.Context, key string) error {
-		return s.self.Invoke(ctx, "/test.Shop/Deliver", wrapperspb.String(key), new(emptypb.Empty))
+	all := []understudy.Declaration{stocks, deliveryTimer.Handle(func(ctx context.Context, key understudy.Path) error {
+		return s.self.Invoke(ctx, "/test.Shop/Deliver", wrapperspb.String(string(key)), new(emptypb.Empty))
 	})}
 	if !s.migrates {
 		return all
 	}
-	return append(all, stocks.Migrate(dozens, func(ctx context.Context, key string, n *count) error {
+	return append(all, stocks.Migrate(dozens, func(ctx context.Context, key understudy.Path, n *count) error {
 		s.performed.Add(1)
 		stocks.Put(ctx, key, wrapperspb.Int64(12*n.GetValue()))
 		return nil
@@ -126,9 +126,9 @@ func (s *shop) options() []understudytest.Option {
 
 func (s *shop) change(ctx context.Context, in *item, by int64) *count {
 	time.Sleep(s.pause)
-	n, _ := stocks.Get(ctx, in.GetValue())
+	n, _ := stocks.Get(ctx, understudy.Path(in.GetValue()))
 	n = wrapperspb.Int64(n.GetValue() + by)
-	stocks.Put(ctx, in.GetValue(), n)
+	stocks.Put(ctx, understudy.Path(in.GetValue()), n)
 	return n
 }
 
@@ -171,7 +171,7 @@ func (s *shop) count(ctx context.Context, in *item) (*count, error) {
 }
 
 func (s *shop) order(ctx context.Context, in *item) (*count, error) {
-	deliveryTimer.Set(ctx, in.GetValue(), understudy.Now(ctx).Add(time.Millisecond))
+	deliveryTimer.Set(ctx, understudy.Path(in.GetValue()), understudy.Now(ctx).Add(time.Millisecond))
 	return new(count), nil
 }
 

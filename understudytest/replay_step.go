@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/replay"
 )
 
@@ -30,7 +31,7 @@ type Step struct {
 	// NAME". It is empty for the library's other entries, such as the opening of a session.
 	Method string
 	// Keys are the keys of the call. They are nil if it locks the whole state.
-	Keys []string
+	Keys []understudy.Path
 	// Principal is the caller, or empty if it is anonymous.
 	Principal string
 
@@ -58,19 +59,24 @@ type Step struct {
 
 // A Write is the change of one row.
 type Write struct {
-	Table, Key string
+	Table string
+	Key   understudy.Path
 	// Before is nil if the row is new, and After is nil if it was deleted.
 	Before, After proto.Message
 }
 
 func newStep(rows context.Context, s replay.Step) Step {
 	step := Step{
-		Entry: s.Entry, Call: s.Call, Time: s.Time, Method: s.Method, Keys: s.Keys, Principal: s.Principal,
+		Entry: s.Entry, Call: s.Call, Time: s.Time, Method: s.Method, Principal: s.Principal,
 		Request: s.Request, Reply: s.Reply, Err: s.Err, Difference: s.Difference, Unverified: s.Unverified,
 		rows: rows,
 	}
+	for _, key := range s.Keys {
+		step.Keys = append(step.Keys, understudy.Path(key))
+	}
 	for _, w := range s.Writes {
-		step.Writes = append(step.Writes, Write(w))
+		write := Write{Table: w.Table, Key: understudy.Path(w.Key), Before: w.Before, After: w.After}
+		step.Writes = append(step.Writes, write)
 	}
 	return step
 }

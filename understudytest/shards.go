@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
@@ -30,12 +31,12 @@ func (c *Cluster) Balance(added ...*Cluster) {
 	c.withMover(func(ctx context.Context, m *mover.Mover) error { return m.Run(ctx, mover.Balance(), groups...) })
 }
 
-// TakeKeys moves the slots of the given keys to c's group. Pass a name through understudy.Key.
-func (c *Cluster) TakeKeys(keys ...string) {
+// TakeKeys moves the slots of the given keys to c's group.
+func (c *Cluster) TakeKeys(keys ...understudy.Path) {
 	c.t.Helper()
 	var slots []int
 	for _, key := range keys {
-		slots = append(slots, int(slot.Of(key)))
+		slots = append(slots, int(slot.Of(string(key))))
 	}
 	c.withMover(func(ctx context.Context, m *mover.Mover) error {
 		return m.Run(ctx, mover.To(c.group, slots), c.group)

@@ -20,7 +20,7 @@ func TestFireTimersRunsEachTimerAtItsTime(t *testing.T) {
 	tick := understudy.NewTimer("tick")
 	var fired []string
 	var start time.Time
-	ctx := understudytest.Context(t, rows, tick.Handle(func(ctx context.Context, key string) error {
+	ctx := understudytest.Context(t, rows, tick.Handle(func(ctx context.Context, key understudy.Path) error {
 		fired = append(fired, fmt.Sprint(key, "@", understudy.Now(ctx).Sub(start).Minutes()))
 		tick.Cancel(ctx, "canceled")
 		if key == "repeated" {
@@ -32,7 +32,7 @@ func TestFireTimersRunsEachTimerAtItsTime(t *testing.T) {
 	start = understudy.Now(ctx)
 	for key, minutes := range map[string]time.Duration{"past": -1, "repeated": 2, "": 3, "a": 40, "b": 40,
 		"canceled": 4, "late": 61} {
-		tick.Set(ctx, key, start.Add(minutes*time.Minute))
+		tick.Set(ctx, understudy.Path(key), start.Add(minutes*time.Minute))
 	}
 	rows.Put(ctx, "long", wrapperspb.String(""), understudy.TTL(2*time.Hour))
 	want := []string{"past@0", "repeated@2", "@3", "repeated@31", "a@40", "b@40", "repeated@60"}
@@ -40,7 +40,7 @@ func TestFireTimersRunsEachTimerAtItsTime(t *testing.T) {
 		t.Errorf("FireTimers returned %v and fired %q, want %q", err, fired, want)
 	}
 	for key, want := range map[string]bool{"short": false, "long": true} {
-		if _, found := rows.Get(ctx, key); found != want {
+		if _, found := rows.Get(ctx, understudy.Path(key)); found != want {
 			t.Errorf("row %q exists: %v, want %v", key, found, want)
 		}
 	}
@@ -57,7 +57,7 @@ func TestFireTimersStopsAtAnErrorOrAnEndlessChain(t *testing.T) {
 	for _, result := range []error{failure, nil} {
 		tick := understudy.NewTimer("tick")
 		runs := 0
-		ctx := understudytest.Context(t, tick.Handle(func(ctx context.Context, key string) error {
+		ctx := understudytest.Context(t, tick.Handle(func(ctx context.Context, key understudy.Path) error {
 			runs++
 			tick.Set(ctx, key, understudy.Now(ctx))
 			return result
@@ -75,7 +75,7 @@ func TestFireTimersStopsAtAnErrorOrAnEndlessChain(t *testing.T) {
 func TestFireTimersRollsBackAFailedHandlerAndRunsItAgain(t *testing.T) {
 	tick := understudy.NewTimer("tick")
 	result := errors.New("failure")
-	ctx := understudytest.Context(t, pages, tick.Handle(func(ctx context.Context, key string) error {
+	ctx := understudytest.Context(t, pages, tick.Handle(func(ctx context.Context, key understudy.Path) error {
 		pages.Put(ctx, key, wrapperspb.String(""))
 		return result
 	}))
@@ -120,12 +120,12 @@ func TestWithKeysLimitsCallsAndTheirTimers(t *testing.T) {
 	rows := understudy.NewTable[*wrapperspb.StringValue]("rows")
 	tick := understudy.NewTimer("tick")
 	r := &recorder{TB: t}
-	ctx := understudytest.Context(r, rows, tick.Handle(func(ctx context.Context, _ string) error {
+	ctx := understudytest.Context(r, rows, tick.Handle(func(ctx context.Context, _ understudy.Path) error {
 		rows.Get(ctx, "timer")
 		return nil
 	}))
 	rows.Put(ctx, "a/1", wrapperspb.String("x"))
-	call := understudytest.WithKeys(ctx, "a")
+	call := understudytest.RestrictToKeys(ctx, "a")
 	row, _ := rows.Get(call, "a/1")
 	rows.Put(call, "a/2", row)
 	tick.Set(call, "a", understudy.Now(ctx))

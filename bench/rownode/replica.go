@@ -37,7 +37,7 @@ var (
 func fill(_ any, ctx context.Context, first *wrapperspb.Int64Value) (*kv.PutReply, error) {
 	for i := range BatchRows {
 		row := newRow(int(first.GetValue())+i, 0)
-		records.Put(ctx, row.GetKey(), row)
+		records.Put(ctx, understudy.Path(row.GetKey()), row)
 	}
 	return new(kv.PutReply), nil
 }
@@ -46,10 +46,10 @@ type updater struct{ kv.UnimplementedKVServer }
 
 // Put fails for a missing row, so the load also checks the restarts that precede it.
 func (updater) Put(ctx context.Context, row *kv.Record) (*kv.PutReply, error) {
-	if old, _ := records.Get(ctx, row.GetKey()); old.GetKey() != row.GetKey() {
+	if old, _ := records.Get(ctx, understudy.Path(row.GetKey())); old.GetKey() != row.GetKey() {
 		return nil, status.Errorf(codes.DataLoss, "row %s is missing", row.GetKey())
 	}
-	records.Put(ctx, row.GetKey(), row)
+	records.Put(ctx, understudy.Path(row.GetKey()), row)
 	return new(kv.PutReply), nil
 }
 

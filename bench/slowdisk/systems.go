@@ -54,12 +54,12 @@ var table = understudy.NewTable[*kv.Record]("records")
 type tableService struct{ kv.UnimplementedKVServer }
 
 func (tableService) Get(ctx context.Context, req *kv.GetRequest) (*kv.Record, error) {
-	r, _ := table.Get(ctx, req.GetKey())
+	r, _ := table.Get(ctx, understudy.Key(req.GetKey()))
 	return r, nil
 }
 
 func (tableService) Put(ctx context.Context, r *kv.Record) (*kv.PutReply, error) {
-	table.Put(ctx, r.GetKey(), r)
+	table.Put(ctx, understudy.Key(r.GetKey()), r)
 	return new(kv.PutReply), nil
 }
 

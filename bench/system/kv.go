@@ -40,13 +40,13 @@ func tableKVOptions() []replica.Option {
 
 // Get implements kv.KVServer.
 func (tableKV) Get(ctx context.Context, req *kv.GetRequest) (*kv.Record, error) {
-	r, _ := recordTable.Get(ctx, req.GetKey())
+	r, _ := recordTable.Get(ctx, understudy.Key(req.GetKey()))
 	return r, nil
 }
 
 // Put implements kv.KVServer.
 func (s tableKV) Put(ctx context.Context, r *kv.Record) (*kv.PutReply, error) {
-	recordTable.Put(ctx, r.GetKey(), r)
+	recordTable.Put(ctx, understudy.Key(r.GetKey()), r)
 	s.app.countWrite()
 	return new(kv.PutReply), nil
 }
@@ -54,7 +54,7 @@ func (s tableKV) Put(ctx context.Context, r *kv.Record) (*kv.PutReply, error) {
 // PutAll implements kv.KVServer.
 func (s tableKV) PutAll(ctx context.Context, all *kv.Records) (*kv.PutReply, error) {
 	for _, r := range all.GetRecords() {
-		recordTable.Put(ctx, r.GetKey(), r)
+		recordTable.Put(ctx, understudy.Key(r.GetKey()), r)
 	}
 	s.app.countWrite()
 	return new(kv.PutReply), nil

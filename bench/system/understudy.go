@@ -108,7 +108,7 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter.Meter) 
 		options = append(options, replica.WithPrincipal(principalOf))
 	}
 	if replicaMode.stock {
-		options = append(options, replica.WithStockClients(replica.Anonymous))
+		options = append(options, replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
 	}
 	kind, methods := app.replication()
 	r, err := replica.New(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, kind, append(options, methods...)...)

@@ -12,7 +12,6 @@ import (
 	"os"
 	"os/signal"
 	"runtime"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -51,7 +50,7 @@ func (*jobService) Enqueue(ctx context.Context, j *jobs.Job) (*jobs.Reply, error
 
 func (s *jobService) Dequeue(ctx context.Context, q *jobs.Queue) (*jobs.Job, error) {
 	s.dequeues.Add(1)
-	for key, j := range jobRows.Scan(ctx, q.Queue) {
+	for key, j := range jobRows.Scan(ctx, understudy.Key(q.Queue)) {
 		jobRows.Delete(ctx, key)
 		return j, nil
 	}
@@ -66,19 +65,19 @@ func (*jobService) SetTimers(ctx context.Context, t *jobs.Timers) (*jobs.Reply, 
 }
 
 func (*jobService) Fired(ctx context.Context, q *jobs.Queue) (*jobs.Tally, error) {
-	t, _ := jobTimerTally.Get(ctx, q.Queue)
+	t, _ := jobTimerTally.Get(ctx, understudy.Key(q.Queue))
 	return t, nil
 }
 
-func fireJobTimer(ctx context.Context, key string) error {
-	queue, _, _ := strings.Cut(key, "/")
+func fireJobTimer(ctx context.Context, key understudy.Path) error {
+	queue := understudy.Key(understudy.SplitKey(key)[0])
 	t, _ := jobTimerTally.Get(ctx, queue)
 	addToTally(t, key)
 	jobTimerTally.Put(ctx, queue, t)
 	return nil
 }
 
-func addToTally(t *jobs.Tally, key string) {
+func addToTally(t *jobs.Tally, key understudy.Path) {
 	hash := sha256.Sum256([]byte(key))
 	t.Count++
 	t.Checksum += binary.BigEndian.Uint64(hash[:])

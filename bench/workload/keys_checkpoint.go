@@ -38,7 +38,7 @@ func (s *rowService) Add(ctx context.Context, r *counter.AddRequest) (*counter.A
 	for i := range r.GetDelta() {
 		row := &counter.AddRequest{Key: r.GetKey() + "/" + system.Key(int(i)), Delta: i, Padding: make([]byte, 80)}
 		if s.rows == nil {
-			rowTable.Put(ctx, row.Key, row)
+			rowTable.Put(ctx, understudy.Path(row.Key), row)
 		} else {
 			s.rows[row.Key] = row
 		}

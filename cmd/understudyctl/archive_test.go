@@ -21,6 +21,7 @@ import (
 	"filippo.io/age"
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
@@ -34,9 +35,9 @@ type depot struct{ offset int32 }
 
 var depotDesc = testservice.Describe("test.Depot",
 	testservice.Unary("Add", func(d *depot, ctx context.Context, in *item) (*item, error) {
-		row, _ := items.Get(ctx, in.GetName())
+		row, _ := items.Get(ctx, understudy.Path(in.GetName()))
 		row.Number += in.GetNumber() + d.offset
-		items.Put(ctx, in.GetName(), row)
+		items.Put(ctx, understudy.Path(in.GetName()), row)
 		return row, nil
 	}),
 	testservice.Unary("Audit", (*depot).echo),

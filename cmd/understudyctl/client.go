@@ -142,7 +142,7 @@ func (c *cluster) connectEtcd() (err error) {
 			return err
 		}
 	}
-	client, err := election.DialAs(c.etcd, etcdTLS, c.user, strings.TrimRight(string(password), "\r\n"))
+	client, err := election.Dial(c.etcd, etcdTLS, c.user, strings.TrimRight(string(password), "\r\n"))
 	if err != nil {
 		return err
 	}

@@ -67,8 +67,8 @@ func (s *groupStatus) assess() {
 		if problem != "" {
 			s.addProblem(problem)
 		}
-		if r.Status != nil && r.Status.Degraded != "" {
-			s.addProblem(fmt.Sprintf("%s is unsafe to restart: %s", r.Name, r.Status.Degraded))
+		if r.Status != nil && r.Status.StoreOutage != "" {
+			s.addProblem(fmt.Sprintf("%s is unsafe to restart: %s", r.Name, r.Status.StoreOutage))
 		}
 	}
 	canTakeOver := func(r replicaStatus) bool {

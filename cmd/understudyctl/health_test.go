@@ -29,7 +29,7 @@ func TestHealth(t *testing.T) {
 			`degraded.*migration m is failing: row x.*migration m has converted 7 rows`},
 		{[]st{{MinInSync: 2}}, `degraded.*a +primary +yes +no .*refuses writes until 2`},
 		{[]st{{}, {Ineligible: "marked never-primary"}}, `degraded.*no backup is ready.*b is marked never-primary`},
-		{[]st{{Degraded: "no etcd"}, {}}, `degraded.*a +primary +yes +yes.*unsafe to restart: no etcd`},
+		{[]st{{StoreOutage: "no etcd"}, {}}, `degraded.*a +primary +yes +yes.*unsafe to restart: no etcd`},
 		{[]st{{}, {NotReadyReason: "x", Transfer: &replica.TransferStatus{CheckpointBytes: 3 << 20, Backlog: 7}}},
 			`degraded.*b is joining.*3.0 MiB.* 7 entries`},
 		{[]st{{Restart: &replica.RestartStatus{Phase: replica.RestartReplaying, Elapsed: 6e9, Entries: 9,

@@ -54,7 +54,7 @@ func TestRestoreOfARetiredSnapshot(t *testing.T) {
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	r.Registrar(s).RegisterService(&notebookDesc, n)
 	alarm := understudy.NewTimer("alarm")
-	replica.RegisterTimers(r.Registrar(s), alarm.Handle(func(context.Context, string) error { return nil }))
+	replica.RegisterTimers(r.Registrar(s), alarm.Handle(func(context.Context, understudy.Path) error { return nil }))
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
 	go func() { _ = r.Serve(context.Background(), s, lis) }()

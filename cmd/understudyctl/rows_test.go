@@ -51,7 +51,7 @@ func addItems(_ any, ctx context.Context, in *item) (*item, error) {
 func listItems(_ any, stream grpc.ServerStream) error {
 	in := new(item)
 	err := stream.RecvMsg(in)
-	for _, row := range items.Scan(stream.Context(), in.GetName()) {
+	for _, row := range items.Scan(stream.Context(), understudy.Path(in.GetName())) {
 		if err == nil {
 			err = stream.SendMsg(row)
 		}
@@ -61,11 +61,11 @@ func listItems(_ any, stream grpc.ServerStream) error {
 
 var shopDesc = testservice.Describe("test.Shop", testservice.Unary("Add", addItems),
 	testservice.Unary("Post", func(_ any, ctx context.Context, in *item) (*emptypb.Empty, error) {
-		items.Put(ctx, in.GetName()+"/\xff", in)
+		items.Put(ctx, understudy.Path(in.GetName()+"/\xff"), in)
 		return new(emptypb.Empty), nil
 	}).OneWay(),
 	testservice.Unary("Remind", func(_ any, ctx context.Context, in *item) (*item, error) {
-		reminder.Set(ctx, in.GetName(), understudy.Now(ctx).Add(time.Hour))
+		reminder.Set(ctx, understudy.Path(in.GetName()), understudy.Now(ctx).Add(time.Hour))
 		return new(item), nil
 	}),
 	testservice.Unary("Count", func(_ any, ctx context.Context, in *item) (*item, error) {
@@ -105,7 +105,9 @@ func serveShop(t *testing.T, etcd string, kind replica.Kind, opts []replica.Opti
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), server...)...)
 	r.Registrar(s).RegisterService(&shopDesc, struct{}{})
 	if server != nil {
-		replica.RegisterTimers(r.Registrar(s), reminder.Handle(func(context.Context, string) error { return nil }))
+		replica.RegisterTimers(r.Registrar(s), reminder.Handle(func(context.Context, understudy.Path) error {
+			return nil
+		}))
 	}
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
@@ -273,8 +275,8 @@ func TestKeyArgumentIsFormattedLikeKey(t *testing.T) {
 	for text, want := range map[string]string{
 		``:              "",
 		`a/b/`:          "a/b/",
-		`#"BTC/USD"`:    understudy.Key("BTC/USD"),
-		`#"a\"/"/#7/b`:  understudy.Key(`a"/`, 7, "b"),
+		`#"BTC/USD"`:    string(understudy.Key("BTC/USD")),
+		`#"a\"/"/#7/b`:  string(understudy.Key(`a"/`, 7, "b")),
 		`##"a/b"`:       `#"a/b"`,
 		`#"a/b`:         `#"a/b`,
 		`#"a"b/BTC.~US`: `#"a"b/BTC.~US`,

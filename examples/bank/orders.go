@@ -40,7 +40,7 @@ func schedulePayment(ctx context.Context, o *bankpb.StandingOrder) {
 }
 
 // pay makes the next transfer of an order.
-func (a *Accounts) pay(ctx context.Context, key string) error {
+func (a *Accounts) pay(ctx context.Context, key understudy.Path) error {
 	o, _ := OrderTable.Get(ctx, key)
 	t := nextPayment(o)
 	o.Times--

@@ -33,7 +33,7 @@ func match(ctx context.Context, taker *pb.Order) ([]*pb.Trade, error) {
 }
 
 // makers returns the other side of the taker's book in price-time priority.
-func makers(ctx context.Context, taker *pb.Order) iter.Seq2[string, *pb.Order] {
+func makers(ctx context.Context, taker *pb.Order) iter.Seq2[understudy.Path, *pb.Order] {
 	if taker.Side == pb.Side_BUY {
 		return lowestFirst.Scan(ctx, understudy.Key(taker.Symbol), understudy.Equal(pb.Side_SELL))
 	}

@@ -109,7 +109,7 @@ func (Service) Cancel(ctx context.Context, req *pb.CancelRequest) (*pb.Order, er
 }
 
 // expire handles the end of an order's TTL.
-func expire(ctx context.Context, key string) error {
+func expire(ctx context.Context, key understudy.Path) error {
 	order, _ := Orders.Get(ctx, key)
 	removeFromBook(ctx, order)
 	return nil

@@ -35,7 +35,7 @@ func (Service) GetDepth(ctx context.Context, req *pb.DepthRequest) (*pb.Depth, e
 }
 
 // best returns the first levels of one side of a book.
-func best(side iter.Seq2[string, *pb.Level]) []*pb.Level {
+func best(side iter.Seq2[understudy.Path, *pb.Level]) []*pb.Level {
 	var first []*pb.Level
 	for _, level := range side {
 		first = append(first, level)

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -40,7 +41,7 @@ func TestSayHelloCountsEachName(t *testing.T) {
 		}
 	}
 	for name, want := range map[string]uint64{"ann": 2, "ben": 1} {
-		if got, _ := counts.Get(ctx, name); got.Value != want {
+		if got, _ := counts.Get(ctx, understudy.Key(name)); got.Value != want {
 			t.Errorf("count of %s = %d, want %d", name, got.Value, want)
 		}
 	}

@@ -85,13 +85,13 @@ func (Service) Get(ctx context.Context, req *pb.GetRequest) (*pb.Lock, error) {
 	return lock, nil
 }
 
-func isHeld(ctx context.Context, key string, token uint64) bool {
+func isHeld(ctx context.Context, key understudy.Path, token uint64) bool {
 	lock, _ := Locks.Get(ctx, key)
 	return lock.Owner != "" && lock.Token == token
 }
 
 // free handles the end of a lease. Its write wakes the first waiting call.
-func free(ctx context.Context, key string) error {
+func free(ctx context.Context, key understudy.Path) error {
 	lock, _ := Locks.Get(ctx, key)
 	lock.Owner = ""
 	Locks.Put(ctx, key, lock)

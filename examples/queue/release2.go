@@ -31,7 +31,7 @@ func (s Service2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job,
 }
 
 // limit gives a job maxAttempts further leases, unless it has a limit already.
-func limit(ctx context.Context, key string, j *pb.Job) error {
+func limit(ctx context.Context, key understudy.Path, j *pb.Job) error {
 	if j.MaxAttempts == 0 {
 		j.MaxAttempts = j.Attempt + maxAttempts
 		Jobs.Put(ctx, key, j, understudy.KeepTTL())
@@ -40,7 +40,7 @@ func limit(ctx context.Context, key string, j *pb.Job) error {
 }
 
 // requeueOrFail handles the end of a lease.
-func requeueOrFail(ctx context.Context, key string) error {
+func requeueOrFail(ctx context.Context, key understudy.Path) error {
 	if j, _ := Jobs.Get(ctx, key); j.MaxAttempts > 0 && j.Attempt >= j.MaxAttempts {
 		enter(ctx, j, pb.State_FAILED, understudy.TTL(keepFinished))
 		return nil

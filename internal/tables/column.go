@@ -155,7 +155,7 @@ func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
 		if v.Kind() == reflect.String {
 			b = appendText(b, []byte(v.String()))
 		} else if isBytes(v) {
-			b = appendText(b, v.Bytes())
+			b = appendText(b, bytesOf(v))
 		}
 	case protoreflect.FloatKind, protoreflect.DoubleKind:
 		if v.CanInt() {

@@ -1,6 +1,7 @@
 package tables
 
 import (
+	"cmp"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -16,38 +17,53 @@ const (
 	typeMark  = "\x00(unsupported type)"
 )
 
-// Key implements understudy.Key.
+// Key is [Join] for callers whose parts include no key.
 func Key(parts ...any) string {
+	type unused string
+	return string(Join[unused](parts))
+}
+
+// Join implements understudy.Key. A part of type P is a key, which is not escaped again.
+func Join[P ~string](parts []any) P {
 	if len(parts) == 0 {
 		return emptyMark
 	}
 	if name, ok := parts[0].(string); ok && len(parts) == 1 {
-		return NameKey(name)
+		return P(NameKey(name))
 	}
+
 	b := make([]byte, 0, 64)
 	for i, part := range parts {
 		if i > 0 {
 			b = append(b, '/')
 		}
-		switch v := reflect.ValueOf(part); {
-		case v.Kind() == reflect.String:
-			b = append(b, NameKey(v.String())...)
-		case v.CanUint():
-			b = appendPadded(b, v.Uint())
-		case v.CanInt():
-			if v.Int() < 0 { // '-' sorts before the digits, and two's complement keeps the order
-				b = append(b, '-')
-			}
-			b = appendPadded(b, uint64(v.Int()))
-		case !isBytes(v):
-			b = append(b, typeMark...)
-		case v.Len() == 0:
-			b = append(b, emptyMark...)
-		default:
-			b = hex.AppendEncode(b, v.Bytes())
+		if key, isKey := part.(P); isKey {
+			b = append(b, cmp.Or(key, emptyMark)...)
+		} else {
+			b = appendSegment(b, reflect.ValueOf(part))
 		}
 	}
-	return string(b)
+	return P(b)
+}
+
+func appendSegment(b []byte, part reflect.Value) []byte {
+	switch {
+	case part.Kind() == reflect.String:
+		return append(b, NameKey(part.String())...)
+	case part.CanUint():
+		return appendPadded(b, part.Uint())
+	case part.CanInt():
+		if part.Int() < 0 { // '-' sorts before the digits, and two's complement keeps the order
+			b = append(b, '-')
+		}
+		return appendPadded(b, uint64(part.Int()))
+	case !isBytes(part):
+		return append(b, typeMark...)
+	case part.Len() == 0:
+		return append(b, emptyMark...)
+	default:
+		return hex.AppendEncode(b, bytesOf(part))
+	}
 }
 
 // NameKey is Key for one string. It escapes the name, so that the result is one segment:
@@ -119,8 +135,21 @@ func unescape(segment string) string {
 	return string(name)
 }
 
+// isBytes reports whether v is a slice or an array of bytes.
 func isBytes(v reflect.Value) bool {
-	return v.Kind() == reflect.Slice && v.Type().Elem().Kind() == reflect.Uint8
+	isSequence := v.Kind() == reflect.Slice || v.Kind() == reflect.Array
+	return isSequence && v.Type().Elem().Kind() == reflect.Uint8
+}
+
+// bytesOf returns the content of a slice or an array of bytes.
+func bytesOf(v reflect.Value) []byte {
+	if v.Kind() == reflect.Slice {
+		return v.Bytes()
+	}
+
+	array := reflect.New(v.Type()).Elem() // Bytes panics unless an array is addressable
+	array.Set(v)
+	return array.Bytes()
 }
 
 func appendPadded(b []byte, n uint64) []byte {

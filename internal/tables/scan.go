@@ -3,6 +3,7 @@ package tables
 import (
 	"fmt"
 	"iter"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -237,10 +238,13 @@ func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ err
 	if len(values) <= len(columns) {
 		return spanOf(id), false, nil
 	}
-	key, ok := values[len(columns)].(string)
+
+	bound := reflect.ValueOf(values[len(columns)])
+	if bound.Kind() != reflect.String {
+		return s, false, fmt.Errorf("the row key has type %T, want understudy.Path", values[len(columns)])
+	}
+	key := bound.String()
 	switch err := CheckBound(scanned, key); {
-	case !ok:
-		return s, false, fmt.Errorf("the row key has type %T, want string", values[len(columns)])
 	case err != nil:
 		return s, false, err
 	case key == "":

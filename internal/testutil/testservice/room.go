@@ -77,7 +77,8 @@ func (r *Room) talk(stream grpc.ServerStream) error {
 	for {
 		me.save()
 		if me.sent < me.own {
-			_ = understudy.Wait(ctx, 0, func() bool { return me.sent >= me.own }) // Receive returns the error too
+			_ = understudy.Wait(ctx, understudy.NoTimeout,
+				func() bool { return me.sent >= me.own }) // Receive returns the error too
 		}
 		text, err := Receive(stream)
 		switch {
@@ -98,7 +99,8 @@ func (r *Room) talk(stream grpc.ServerStream) error {
 
 // sendLines sends all past and future lines, once the member has a name.
 func (r *Room) sendLines(ctx context.Context, me *member, stream grpc.ServerStream) {
-	for understudy.Wait(ctx, 0, func() bool { return me.name != "" && len(r.lines) > me.sent }) == nil {
+	for understudy.Wait(ctx, understudy.NoTimeout,
+		func() bool { return me.name != "" && len(r.lines) > me.sent }) == nil {
 		if Send(stream, r.lines[me.sent]) != nil {
 			return
 		}

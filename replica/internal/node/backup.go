@@ -38,7 +38,7 @@ func (in *incarnation) runBackup() error {
 		switch {
 		case in.ctx.Err() != nil:
 			return context.Cause(in.ctx)
-		case errors.As(err, new(*MismatchError)), errors.Is(err, format.ErrNewer), in.hasJournalFailed():
+		case errors.As(err, new(*IncompatibleError)), errors.Is(err, format.ErrNewer), in.hasJournalFailed():
 			return err
 		case !now.Joined && !in.wasAdmitted(now):
 			return fmt.Errorf("replica: state transfer failed: %w", err)
@@ -144,11 +144,11 @@ func (in *incarnation) receiveFrom(stream upstream) (*pb.ReplicateResponse, erro
 		return resp, nil
 	}
 	if own := in.n.config.Protocol; !wire.Supports(own, w.GetProtocol()) {
-		return nil, mismatchedProtocol(own, w.GetProtocol())
+		return nil, incompatibleProtocol(own, w.GetProtocol())
 	}
 	in.welcome.Store(w)
 	methods := schema.CheckMethods(w.GetSchema(), in.m.Release, in.n.app.CanUseKeys)
-	return resp, mismatchedSchema(cmp.Or(methods, schema.Check(w.GetSchema(), in.m.Release)))
+	return resp, incompatibleSchema(cmp.Or(methods, schema.Check(w.GetSchema(), in.m.Release)))
 }
 
 var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")

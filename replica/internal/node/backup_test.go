@@ -74,9 +74,9 @@ func TestBackupRejectsUnsupportedProtocol(t *testing.T) {
 	stream := &fakeUpstream{ctx: t.Context(), responses: make(chan *pb.ReplicateResponse, 1)}
 	stream.responses <- &pb.ReplicateResponse{Welcome: &pb.ReplicateWelcome{Protocol: 2}}
 	_, err := (&incarnation{n: &Node{config: Config{Protocol: 1}}}).receiveFrom(stream)
-	if mismatch := new(MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" ||
-		mismatch.Local != "1" || mismatch.Group != "2" {
-		t.Errorf("got %v, want a MismatchError for protocols 1 and 2", err)
+	if refusal := new(IncompatibleError); !errors.As(err, &refusal) || refusal.Field != "protocol" ||
+		refusal.Local != "1" || refusal.Group != "2" {
+		t.Errorf("got %v, want an IncompatibleError for protocols 1 and 2", err)
 	}
 }
 

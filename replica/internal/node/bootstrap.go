@@ -56,7 +56,7 @@ func (in *incarnation) initialProtocol(view election.State) (uint32, error) {
 	case wire.Supports(newest, inherited):
 		return inherited, nil
 	default:
-		return 0, mismatchedProtocol(newest, inherited)
+		return 0, incompatibleProtocol(newest, inherited)
 	}
 }
 

@@ -126,9 +126,9 @@ func (in *incarnation) decodeStaged(
 	return c, past, saved, err
 }
 
-// checkSchema returns a MismatchError if this release must not restore c.
+// checkSchema returns an IncompatibleError if this release must not restore c.
 func (in *incarnation) checkSchema(c *checkpoint.Checkpoint) error {
-	return mismatchedSchema(schema.CheckState(c.Header.GetSchema(), in.m.Release))
+	return incompatibleSchema(schema.CheckState(c.Header.GetSchema(), in.m.Release))
 }
 
 // restoreNow calls restore as soon as it has the state lock.
@@ -214,7 +214,7 @@ func (in *incarnation) installJournal(
 		if err := extend(rec); err != nil {
 			return err
 		}
-		if err := mismatchedSchema(rec.Conflict()); err != nil {
+		if err := incompatibleSchema(rec.Conflict()); err != nil {
 			return err
 		}
 		in.guard.cover(rec)

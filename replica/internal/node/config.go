@@ -73,23 +73,23 @@ type Config struct {
 	Journal        journal.Journal
 }
 
-// checkCompatible returns a MismatchError if the replica cannot join the group of view.
+// checkCompatible returns an IncompatibleError if the replica cannot join the group of view.
 func (c *Config) checkCompatible(view election.State) error {
 	_, levelErr := understudy.ParseLevel(view.Group.Level)
 	switch g := view.Group; {
 	case g.Protocol == format.RetiredProtocol && view.IsDown():
 		return nil // an operator needs a running replica to restore the group's snapshot
 	case !g.Reserved && !wire.Supports(c.Protocol, g.Protocol): // a reservation has no state to misread
-		return mismatchedProtocol(c.Protocol, g.Protocol)
+		return incompatibleProtocol(c.Protocol, g.Protocol)
 	case levelErr != nil: // a later release has set it
-		return &MismatchError{Field: "level", Local: c.Level.String(), Group: g.Level}
+		return &IncompatibleError{Field: "level", Local: c.Level.String(), Group: g.Level}
 	case !member.VersionsCompatible(c.Versions.String(), view.Versions):
 		group, _, _ := strings.Cut(view.Versions, ",")
-		return &MismatchError{Field: "version", Local: c.Versions.Own, Group: group}
+		return &IncompatibleError{Field: "version", Local: c.Versions.Own, Group: group}
 	case !record.Durability(durabilityOf(c.Journal)).Satisfies(g.Durability):
-		return &MismatchError{Field: "durability", Local: durabilityOf(c.Journal), Group: g.Durability}
+		return &IncompatibleError{Field: "durability", Local: durabilityOf(c.Journal), Group: g.Durability}
 	case g.Development && !c.Development && !view.IsDown(): // an operator may replace a group that is down
-		return &MismatchError{Field: "mode", Local: "production", Group: "development",
+		return &IncompatibleError{Field: "mode", Local: "production", Group: "development",
 			text: "replica: the group was created with WithDevelopment, so its state is disposable; add that option, " +
 				"or stop its replicas and run understudyctl snapshot restore or replace-group"}
 	}

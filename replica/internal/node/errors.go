@@ -20,37 +20,37 @@ var (
 var ErrLastInSync = errors.New("replica: stopped the last in-sync replica that was available; " +
 	"the group's state is lost unless an unreachable member is still running")
 
-// MismatchError reports that the replica's configuration is incompatible with the group's.
-type MismatchError struct {
+// IncompatibleError reports that the replica's configuration is incompatible with the group's.
+type IncompatibleError struct {
 	Field, Local, Group string
 
 	text string // overrides the default message
 }
 
-func mismatchedProtocol(local, group uint32) error {
-	return &MismatchError{Field: "protocol", Local: strconv.FormatUint(uint64(local), 10),
+func incompatibleProtocol(local, group uint32) error {
+	return &IncompatibleError{Field: "protocol", Local: strconv.FormatUint(uint64(local), 10),
 		Group: strconv.FormatUint(uint64(group), 10), text: fmt.Sprintf(
 			"replica: the group's protocol is %d, but this replica supports %s", group,
 			wire.DescribeUnsupported(local, group))}
 }
 
-// mismatchedFormat converts an error for a newer or retired format, and returns others unchanged.
-func mismatchedFormat(err error) error {
+// incompatibleFormat converts an error for a newer or retired format, and returns others unchanged.
+func incompatibleFormat(err error) error {
 	if !errors.Is(err, format.ErrNewer) && !errors.Is(err, format.ErrRetired) {
 		return err
 	}
-	return &MismatchError{Field: "format", text: err.Error()}
+	return &IncompatibleError{Field: "format", text: err.Error()}
 }
 
-// mismatchedSchema returns the error for a conflict, or nil if c is nil.
-func mismatchedSchema(c *schema.Conflict) error {
+// incompatibleSchema returns the error for a conflict, or nil if c is nil.
+func incompatibleSchema(c *schema.Conflict) error {
 	if c == nil {
 		return nil
 	}
-	return &MismatchError{Field: c.Subject, Local: c.Local, Group: c.Group, text: c.Text}
+	return &IncompatibleError{Field: c.Subject, Local: c.Local, Group: c.Group, text: c.Text}
 }
 
-func (e *MismatchError) Error() string {
+func (e *IncompatibleError) Error() string {
 	if e.text != "" {
 		return e.text
 	}

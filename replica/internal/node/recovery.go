@@ -29,7 +29,7 @@ func (in *incarnation) openJournal(view election.State, contents journal.Content
 	}()
 	log, err := in.readJournal(contents, func() {})
 	if own := in.n.config.Protocol; err != nil && view.Group.Protocol > own {
-		return mismatchedProtocol(own, view.Group.Protocol) // the same error as without a journal
+		return incompatibleProtocol(own, view.Group.Protocol) // the same error as without a journal
 	}
 	if err != nil {
 		return err
@@ -38,7 +38,8 @@ func (in *incarnation) openJournal(view election.State, contents journal.Content
 
 	// A recovery would replay this journal by other rules, and a join would overwrite it.
 	if log.Protocol == format.RetiredProtocol {
-		return mismatchedFormat(fmt.Errorf("replica: the journal has protocol %d: %w", log.Protocol, format.ErrRetired))
+		return incompatibleFormat(fmt.Errorf("replica: the journal has protocol %d: %w", log.Protocol,
+			format.ErrRetired))
 	}
 
 	in.proof = in.proofOf(log)
@@ -61,7 +62,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 	switch {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
-	case errors.As(err, new(*MismatchError)), errors.As(err, new(journalError)), errors.Is(err, format.ErrNewer):
+	case errors.As(err, new(*IncompatibleError)), errors.As(err, new(journalError)), errors.Is(err, format.ErrNewer):
 		return err
 	case errors.Is(err, errBelowWatermark):
 		in.staleJournal.Store(true)

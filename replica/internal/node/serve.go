@@ -145,7 +145,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		n.incarnation.Store(in)
 		n.Server.SetMember(in.m)
 		n.forwarded.SetMember(in.m)
-		err := mismatchedFormat(in.run())
+		err := incompatibleFormat(in.run())
 		if failure := in.journalErr.Load(); failure != nil {
 			err = *failure
 			<-in.ctx.Done() // even an evicted replica may hold the last copy; see outliveJournal
@@ -181,7 +181,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 
 // isFatal reports whether the error that ended an incarnation must also stop the replica.
 func isFatal(err error) bool {
-	isMisconfigured := errors.As(err, new(*MismatchError)) ||
+	isMisconfigured := errors.As(err, new(*IncompatibleError)) ||
 		errors.As(err, new(*election.NameTakenError)) ||
 		errors.Is(err, election.ErrUnsupported)
 	return isMisconfigured || errors.As(err, new(startError)) || errors.As(err, new(journalError))
@@ -196,7 +196,7 @@ func (n *Node) checkStore(ctx context.Context) error {
 		return nil
 	}
 	if errors.Is(err, format.ErrNewer) {
-		return mismatchedFormat(err)
+		return incompatibleFormat(err)
 	}
 	if errors.Is(err, election.ErrAccessDenied) {
 		return fmt.Errorf("replica: %w; check the user, password and role (replica.WithEtcd), or RBAC", err)

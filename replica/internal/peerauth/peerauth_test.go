@@ -350,7 +350,7 @@ func TestRenewedCertificatesCauseNoFailover(t *testing.T) {
 		ca := newAuthority(year)
 		g := newGroup(t, 3, func(host string) *tls.Config {
 			return ca.renewing(func() *tls.Certificate { return ca.issue(host, lifetime, replicaUnit) })
-		}, replica.WithStockClients(func(context.Context) string { return "" }))
+		}, replica.WithStockClients(), replica.WithPrincipal(func(context.Context) string { return "" }))
 		events := g.Replica(0).Status().Events
 		conns := []*grpc.ClientConn{g.Dial("client"), g.DialStock("stock", []int{1})}
 		for start := time.Now(); time.Since(start) < 4*lifetime; time.Sleep(100 * time.Millisecond) {

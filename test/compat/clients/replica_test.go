@@ -104,7 +104,7 @@ func runReplica(target, tlsDir, name, addr, peerAddr string) error {
 	state := new(service)
 	r, err := replica.New(ctx, target, replica.State(state), replica.WithName(name),
 		replica.WithPeerListener(peers, clientCreds, serverCreds), replica.WithMinInSync(2),
-		replica.WithStockClients(replica.Anonymous), replica.WithRequiredIdempotencyKey())
+		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous), replica.WithRequiredIdempotencyKey())
 	if err != nil {
 		return err
 	}

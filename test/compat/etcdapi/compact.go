@@ -34,7 +34,7 @@ func (kvService) Compact(ctx context.Context, req *pb.CompactionRequest) (*pb.Co
 }
 
 // prune visits one batch of revisions, and sets its timer again if more remain.
-func prune(ctx context.Context, _ string) error {
+func prune(ctx context.Context, _ understudy.Path) error {
 	compacted := loadRevision(ctx, compactedRow)
 	pruned := loadRevision(ctx, prunedRow)
 

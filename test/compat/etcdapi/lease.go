@@ -97,7 +97,7 @@ func (leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeRequest)
 }
 
 // expireLease deletes a lease, and all its keys in one revision.
-func expireLease(ctx context.Context, name string) error {
+func expireLease(ctx context.Context, name understudy.Path) error {
 	lease, found := leases.Get(ctx, name)
 	if !found {
 		return rpctypes.ErrGRPCLeaseNotFound

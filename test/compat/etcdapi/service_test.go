@@ -175,7 +175,7 @@ func TestFullGroupCanDeleteAndCompact(t *testing.T) {
 // startGroup starts three replicas, and connects a stock client to a backup.
 func startGroup(t *testing.T, opts ...replica.Option) (*understudytest.Cluster, *client) {
 	anonymous := func(context.Context) string { return "" }
-	opts = append(opts, replica.WithStockClients(anonymous))
+	opts = append(opts, replica.WithStockClients(), replica.WithPrincipal(anonymous))
 	group := understudytest.New(t, 3, Register,
 		understudytest.Tables(Tables...), understudytest.ReplicaOptions(append(opts, Options...)...))
 

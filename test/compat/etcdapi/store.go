@@ -36,7 +36,7 @@ const (
 	prunedRow    = "pruned"    // the last revision that prune has visited
 )
 
-func loadRevision(ctx context.Context, row string) int64 {
+func loadRevision(ctx context.Context, row understudy.Path) int64 {
 	revision, _ := revisions.Get(ctx, row)
 	return revision.Value
 }
@@ -51,7 +51,7 @@ func headerAt(revision int64) *pb.ResponseHeader {
 }
 
 // headName hashes the key, because a key may be longer than the name of a row.
-func headName(key []byte) string {
+func headName(key []byte) understudy.Path {
 	sum := sha256.Sum256(key)
 	return understudy.Key(sum[:])
 }

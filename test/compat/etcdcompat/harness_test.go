@@ -173,7 +173,7 @@ func (s *server) logins() int {
 }
 
 func (e *env) dialAs(user, password string, addrs ...string) *clientv3.Client {
-	client, err := election.DialAs(addrs, nil, user, password)
+	client, err := election.Dial(addrs, nil, user, password)
 	e.check(err)
 	e.Cleanup(func() { _ = client.Close() })
 	return client

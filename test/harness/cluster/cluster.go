@@ -102,7 +102,7 @@ func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Clu
 	} else {
 		c.logs = t.TempDir()
 	}
-	client, err := election.DialAs(strings.Split(c.Endpoints(), ","), nil, "root", EtcdPassword)
+	client, err := election.Dial(strings.Split(c.Endpoints(), ","), nil, "root", EtcdPassword)
 	if err != nil {
 		cancel()
 		t.Fatal(err)

@@ -31,7 +31,7 @@ type Launcher struct {
 func NewLauncher(t *testing.T) *Launcher {
 	t.Helper()
 	l := &Launcher{Etcd: etcdproc.Start(t), t: t}
-	client, err := election.Dial([]string{l.Etcd.Addr()})
+	client, err := election.Dial([]string{l.Etcd.Addr()}, nil, "", "")
 	l.check(err)
 	t.Cleanup(func() { _ = client.Close() }) // the test has no further use for etcd
 	l.store = election.NewEtcdStore(client)

@@ -23,7 +23,7 @@ func (r *Runner) isSharded() bool { return len(r.MovedKeys) > 0 }
 
 // withMover calls f with the mover that understudyctl shards uses.
 func (c *cluster) withMover(f func(*mover.Mover) error) error {
-	client, err := election.Dial(strings.Split(c.etcd, ","))
+	client, err := election.Dial(strings.Split(c.etcd, ","), nil, "", "")
 	if err != nil {
 		return err
 	}

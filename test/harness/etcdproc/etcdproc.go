@@ -4,7 +4,7 @@
 // test/harness/cmd/etcd on first use.
 //
 //	etcd := etcdproc.Start(t)
-//	client, err := election.Dial([]string{etcd.Addr()})
+//	client, err := election.Dial([]string{etcd.Addr()}, nil, "", "")
 //	etcd.Kill()     // SIGKILL
 //	etcd.Restart()  // same data, same port
 //	etcd.Stop()     // SIGSTOP: connections stay open and requests hang

@@ -124,8 +124,8 @@ func (*Service) transfer(ctx context.Context, in *request) (*emptypb.Empty, erro
 	return new(emptypb.Empty), nil
 }
 
-func refund(ctx context.Context, key string) error {
-	parts := strings.Split(key, "/")
+func refund(ctx context.Context, key understudy.Path) error {
+	parts := strings.Split(string(key), "/")
 	move(ctx, parts[0], parts[1], -1)
 	return nil
 }
@@ -136,7 +136,7 @@ func move(ctx context.Context, fromKey, toKey string, units int) {
 	to := load[account](ctx, accounts, toKey)
 	from.Balance -= int64(units)
 	from.Pending += units
-	accounts.Put(ctx, fromKey, wrapperspb.Bytes(encode(from)))
+	accounts.Put(ctx, understudy.Path(fromKey), wrapperspb.Bytes(encode(from)))
 	noise, _ := understudy.SideEffect(ctx, "noise", func(context.Context) ([]byte, error) { // any logged result will do
 		time.Sleep(time.Millisecond)
 		return []byte{byte(rand.Uint32())}, nil
@@ -145,7 +145,7 @@ func move(ctx context.Context, fromKey, toKey string, units int) {
 	for _, b := range noise {
 		to.Hash = 31*to.Hash + from.Hash + int64(b)
 	}
-	accounts.Put(ctx, toKey, wrapperspb.Bytes(encode(to)))
+	accounts.Put(ctx, understudy.Path(toKey), wrapperspb.Bytes(encode(to)))
 }
 
 // DumpTables is like Service.Dump after UseTables. ctx must come from Replica.ReadContext.
@@ -176,7 +176,7 @@ func DumpTables(ctx context.Context) Dump {
 
 // load returns a row's value, or the zero value if there is no row.
 func load[T any](ctx context.Context, t *jsonTable, key string) (v T) {
-	if row, found := t.Get(ctx, key); found {
+	if row, found := t.Get(ctx, understudy.Path(key)); found {
 		v = decode[T](row.Value)
 	}
 	return v

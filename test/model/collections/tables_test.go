@@ -118,9 +118,9 @@ func (s *service) handle(ctx context.Context, req *wrapperspb.StringValue) (*wra
 	return req, nil
 }
 
-func (s *service) fire(ctx context.Context, key string) error {
+func (s *service) fire(ctx context.Context, key understudy.Path) error {
 	s.trace.add("timer %q fires at %d", key, understudy.Now(ctx).Sub(s.start)/time.Second)
-	s.trace.run(handler{s, ctx}, timerOps(key), "")
+	s.trace.run(handler{s, ctx}, timerOps(string(key)), "")
 	return nil
 }
 
@@ -136,19 +136,19 @@ func (h handler) perform(o op) (v value, found bool) {
 	delay := time.Duration(o.Seconds) * time.Second
 	switch o.Kind {
 	case get:
-		field, found = table.Get(h.ctx, o.Key)
+		field, found = table.Get(h.ctx, understudy.Path(o.Key))
 	case put:
-		table.Put(h.ctx, o.Key, field)
+		table.Put(h.ctx, understudy.Path(o.Key), field)
 	case putTTL:
-		table.Put(h.ctx, o.Key, field, understudy.TTL(delay))
+		table.Put(h.ctx, understudy.Path(o.Key), field, understudy.TTL(delay))
 	case putKeepTTL:
-		table.Put(h.ctx, o.Key, field, understudy.KeepTTL())
+		table.Put(h.ctx, understudy.Path(o.Key), field, understudy.KeepTTL())
 	case remove:
-		table.Delete(h.ctx, o.Key)
+		table.Delete(h.ctx, understudy.Path(o.Key))
 	case setTimer:
-		h.timer.Set(h.ctx, o.Key, understudy.Now(h.ctx).Add(delay))
+		h.timer.Set(h.ctx, understudy.Path(o.Key), understudy.Now(h.ctx).Add(delay))
 	case cancelTimer:
-		h.timer.Cancel(h.ctx, o.Key)
+		h.timer.Cancel(h.ctx, understudy.Path(o.Key))
 	}
 	return value{field.Name, field.Number}, found
 }
@@ -159,12 +159,12 @@ func (h handler) scan(table int, q query, yield func(string, value) bool) {
 	if q.Reverse {
 		opts = append(opts, understudy.Reverse())
 	}
-	rows := h.tables[table].Scan(h.ctx, q.Key, opts...)
-	keys := h.tables[table].ScanKeys(h.ctx, q.Key, opts...)
+	rows := h.tables[table].Scan(h.ctx, understudy.Path(q.Key), opts...)
+	keys := h.tables[table].ScanKeys(h.ctx, understudy.Path(q.Key), opts...)
 	if q.Indexed {
 		depth := len(strings.FieldsFunc(q.Key, func(r rune) bool { return r == '/' }))
-		rows = h.indexes[table][depth].Scan(h.ctx, q.Key, opts...)
-		keys = h.indexes[table][depth].ScanKeys(h.ctx, q.Key, opts...)
+		rows = h.indexes[table][depth].Scan(h.ctx, understudy.Path(q.Key), opts...)
+		keys = h.indexes[table][depth].ScanKeys(h.ctx, understudy.Path(q.Key), opts...)
 	}
 
 	nextKey, stop := iter.Pull(keys)
@@ -173,7 +173,7 @@ func (h handler) scan(table int, q query, yield func(string, value) bool) {
 		if alone, _ := nextKey(); alone != key {
 			key += ", but ScanKeys yields " + alone
 		}
-		if !yield(key, value{field.Name, field.Number}) {
+		if !yield(string(key), value{field.Name, field.Number}) {
 			return
 		}
 	}

@@ -24,7 +24,7 @@ var schemaPatches = []patch{
 	{"schema: the record keeps removed fields", scenario, incompatible + "/reused", []edit{
 		{checks, "merged.Tables = append(", `if MUTANT { fields = t.GetFields() }`}}},
 	{"schema: a checkpoint is checked before it is restored", scenario, "TestSchemaPassiveBackupRefuses", []edit{
-		{"replica/internal/node/checkpoint_install.go", "return mismatchedSchema(schema.CheckState(",
+		{"replica/internal/node/checkpoint_install.go", "return incompatibleSchema(schema.CheckState(",
 			`if MUTANT { return nil }`}}},
 	{"schema: a recovered log is checked", scenario, noRollback, []edit{
 		{member + "/schema.go", "last := &(*l)[len(*l)-1]", `if MUTANT { return }`}}},

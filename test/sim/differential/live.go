@@ -25,7 +25,7 @@ const topicKey = string(SharedKey)
 // appendEvents appends the events of a publisher on a group. They roll back if the call fails.
 func (h *handler) appendEvents() {
 	for range h.call.Publish {
-		events.Append(h.ctx, topicKey, new(wrapperspb.UInt64Value))
+		events.Append(h.ctx, understudy.Path(topicKey), new(wrapperspb.UInt64Value))
 	}
 }
 
@@ -62,7 +62,7 @@ func (h *handler) awaitEvent(number uint32) (newest uint32, err error) {
 	if h.replicated {
 		var last uint64
 		err := understudy.Wait(h.ctx, 0, func() bool {
-			last = events.Last(h.ctx, topicKey)
+			last = events.Last(h.ctx, understudy.Path(topicKey))
 			return last >= uint64(number)
 		})
 		if err != nil {
@@ -105,13 +105,13 @@ func (h *handler) follow(end uint32) error {
 			return nil, errFollowed
 		}
 		if h.call.Live == FollowLatest {
-			newest, err := sequenceOf(events.Last(ctx, topicKey))
+			newest, err := sequenceOf(events.Last(ctx, understudy.Path(topicKey)))
 			if err != nil || newest <= start {
 				return nil, err
 			}
 			return h.response(min(newest, end)), nil
 		}
-		event, err := events.Next(ctx, topicKey, uint64(position))
+		event, err := events.Next(ctx, understudy.Path(topicKey), uint64(position))
 		if event == nil {
 			return nil, err
 		}

@@ -122,9 +122,9 @@ func restartWithNewerJournal(t *testing.T, makeNewer func(*testing.T, *savedJour
 
 func wantFormatMismatch(t *testing.T, err error) {
 	t.Helper()
-	if mismatch, ok := errors.AsType[*replica.MismatchError](err); !ok || mismatch.Field != "format" ||
+	if refusal, ok := errors.AsType[*replica.IncompatibleError](err); !ok || refusal.Field != "format" ||
 		!strings.Contains(err.Error(), upgradeRemedy) {
-		t.Errorf("Serve returned %v, want a MismatchError that asks for an upgrade", err)
+		t.Errorf("Serve returned %v, want an IncompatibleError that asks for an upgrade", err)
 	}
 }
 

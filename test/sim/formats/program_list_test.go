@@ -342,7 +342,7 @@ func runLimits(r *recorder) {
 		r.call("Named", on(name))
 		r.run(do("turn.key", name, math.MinInt64), do("turn.key", name+"\xff", 0))
 	}
-	r.call("Nested", onA(putRow(plainTable, understudy.Key(-2), &row{Signed: -2}), observe))
+	r.call("Nested", onA(putRow(plainTable, string(understudy.Key(-2)), &row{Signed: -2}), observe))
 	for _, name := range []string{"A", "é", "\xff"} {
 		r.stream("Serve", onA(do("turn.pairs", name, 0), r.write("a")))
 	}
@@ -677,7 +677,7 @@ func runShards(r *recorder) {
 	other := r.AddShard("other", 1)
 	r.awaitUpload()
 
-	for round, target := range []interface{ TakeKeys(...string) }{other, r} {
+	for round, target := range []interface{ TakeKeys(...understudy.Path) }{other, r} {
 		keyed := func() {
 			for _, key := range []string{"a", "b"} {
 				r.call("Run", on(key, observe, pay, do("effect.post", "", 0)), "idempotency-key", fmt.Sprint(round))

@@ -111,23 +111,23 @@ func (h *handler) useRow(ctx context.Context, verb string, o *op) {
 	key := string(o.GetKey())
 	switch verb {
 	case "put":
-		table.Put(ctx, key, o.GetRow())
+		table.Put(ctx, understudy.Path(key), o.GetRow())
 	case "fill":
-		table.Put(ctx, key, &row{Data: make([]byte, o.GetN())})
+		table.Put(ctx, understudy.Path(key), &row{Data: make([]byte, o.GetN())})
 	case "notes":
-		table.Put(ctx, key, &row{Number: uint64(crc32.ChecksumIEEE(h.progress.GetNotes()))})
+		table.Put(ctx, understudy.Path(key), &row{Number: uint64(crc32.ChecksumIEEE(h.progress.GetNotes()))})
 	case "ttl":
-		table.Put(ctx, key, o.GetRow(), understudy.KeepTTL(), understudy.TTL(millis(o)))
+		table.Put(ctx, understudy.Path(key), o.GetRow(), understudy.KeepTTL(), understudy.TTL(millis(o)))
 	case "keep":
-		table.Put(ctx, key, o.GetRow(), understudy.KeepTTL())
+		table.Put(ctx, understudy.Path(key), o.GetRow(), understudy.KeepTTL())
 	case "copy":
-		rowTables[oddTable].Put(ctx, key, o.GetRow(), table.TTLOf(ctx, key))
+		rowTables[oddTable].Put(ctx, understudy.Path(key), o.GetRow(), table.TTLOf(ctx, understudy.Path(key)))
 	case "delete":
-		table.Delete(ctx, key)
+		table.Delete(ctx, understudy.Path(key))
 	case "expiry":
-		h.noteTime(table.Expiry(ctx, key))
+		h.noteTime(table.Expiry(ctx, understudy.Path(key)))
 	case "get":
-		r, found := table.Get(ctx, key)
+		r, found := table.Get(ctx, understudy.Path(key))
 		h.lastRead = r
 		h.note(found)
 		h.noteRow(key, r)
@@ -157,7 +157,7 @@ func (h *handler) exists(ctx context.Context, o *op) bool {
 	if h.own != nil {
 		return h.own.GetEntries()[strconv.Quote(string(o.GetKey()))] != nil
 	}
-	_, found := rowTables[plainTable].Get(ctx, string(o.GetKey()))
+	_, found := rowTables[plainTable].Get(ctx, understudy.Path(o.GetKey()))
 	return found
 }
 
@@ -165,8 +165,8 @@ func (h *handler) exists(ctx context.Context, o *op) bool {
 func (h *handler) scan(ctx context.Context, verb string, o *op) {
 	key := string(o.GetKey())
 	left := o.GetN()
-	visit := func(key string, r *row) bool {
-		h.noteRow(key, r)
+	visit := func(key understudy.Path, r *row) bool {
+		h.noteRow(string(key), r)
 		h.executeBody(ctx, o)
 		left--
 		return left != 0
@@ -174,16 +174,16 @@ func (h *handler) scan(ctx context.Context, verb string, o *op) {
 
 	switch verb {
 	case "table":
-		rowTables[o.GetTarget()].Scan(ctx, key, scanOptions(o, nil)...)(visit)
+		rowTables[o.GetTarget()].Scan(ctx, understudy.Path(key), scanOptions(o, nil)...)(visit)
 	case "index":
 		x := indexes[o.GetTarget()]
-		x.Scan(ctx, key, scanOptions(o, x.fields)...)(visit)
+		x.Scan(ctx, understudy.Path(key), scanOptions(o, x.fields)...)(visit)
 	case "keys":
 		x := indexes[o.GetTarget()]
-		h.note(slices.Collect(x.ScanKeys(ctx, key, scanOptions(o, x.fields)...)))
+		h.note(slices.Collect(x.ScanKeys(ctx, understudy.Path(key), scanOptions(o, x.fields)...)))
 	case "clear":
 		table := rowTables[o.GetTarget()]
-		for found := range table.ScanKeys(ctx, key, scanOptions(o, nil)...) {
+		for found := range table.ScanKeys(ctx, understudy.Path(key), scanOptions(o, nil)...) {
 			table.Delete(ctx, found)
 			if !visit(found, nil) {
 				break
@@ -244,14 +244,14 @@ func (h *handler) useTimer(ctx context.Context, verb string, o *op) {
 	key := string(o.GetKey())
 	switch verb {
 	case "set":
-		timer.Set(ctx, key, understudy.Now(ctx).Add(millis(o)))
+		timer.Set(ctx, understudy.Path(key), understudy.Now(ctx).Add(millis(o)))
 		h.storeScript(ctx, key, o.GetBody())
 	case "at":
-		timer.Set(ctx, key, time.Unix(o.GetN(), 1999))
+		timer.Set(ctx, understudy.Path(key), time.Unix(o.GetN(), 1999))
 	case "cancel":
-		timer.Cancel(ctx, key)
+		timer.Cancel(ctx, understudy.Path(key))
 	case "due":
-		h.noteTime(timer.Due(ctx, key))
+		h.noteTime(timer.Due(ctx, understudy.Path(key)))
 	}
 }
 
@@ -267,18 +267,18 @@ func (h *handler) useTopic(ctx context.Context, verb string, o *op) {
 	case "append":
 		for range o.GetN() {
 			event := proto.CloneOf(o.GetRow())
-			topic.Append(ctx, key, event)
+			topic.Append(ctx, understudy.Path(key), event)
 			h.note(event.GetNumber())
 		}
 	case "ttl":
-		topic.Append(ctx, key, new(row), understudy.TTL(millis(o)))
+		topic.Append(ctx, understudy.Path(key), new(row), understudy.TTL(millis(o)))
 	case "delete":
-		topic.Delete(ctx, key)
+		topic.Delete(ctx, understudy.Path(key))
 	case "read":
-		last := topic.Last(ctx, key)
+		last := topic.Last(ctx, understudy.Path(key))
 		for i := range uint64(8) {
-			noteEvent(topic.Next(ctx, key, i))
-			noteEvent(topic.At(ctx, key, last+2-i))
+			noteEvent(topic.Next(ctx, understudy.Path(key), i))
+			noteEvent(topic.At(ctx, understudy.Path(key), last+2-i))
 		}
 	}
 }
@@ -295,7 +295,8 @@ func (h *handler) useTurn(ctx context.Context, verb string, o *op) {
 		h.noteTime(understudy.Now(ctx), true)
 	case "key":
 		key := understudy.Key(name, o.GetN(), int8(o.GetN()), uint64(o.GetN()), o.GetKey(), 1.5)
-		h.note(key, understudy.Key(name), understudy.Key(), understudy.SplitKey(key), understudy.SplitKey(name))
+		h.note(key, understudy.Key(name), understudy.Key(), understudy.SplitKey(key),
+			understudy.SplitKey(understudy.Path(name)))
 	case "metadata":
 		h.noteError(grpc.SetHeader(ctx, metadata.Pairs("header-bin", name, "understudy-bin", "x", "grpc-status", "1")))
 		h.noteError(grpc.SetTrailer(ctx, metadata.Pairs("trailer-bin", name)))

@@ -79,11 +79,11 @@ func (r *recorder) drawCall(g generator, pairs []string) func() {
 	switch method {
 	case "Named":
 		s.Name = pick(g, oddNames...)
-		sc.key = understudy.Key(s.GetName())
+		sc.key = string(understudy.Key(s.GetName()))
 	case "Joined":
 		s.Number = pick[int64](g, -1, 0, 7, math.MinInt64)
 		s.Id = []byte(pick(g, oddNames...))
-		sc.key = understudy.Key(s.GetName(), s.GetNumber(), s.GetId())
+		sc.key = string(understudy.Key(s.GetName(), s.GetNumber(), s.GetId()))
 	case "Serve", "Work", "ServeAll", "Chat":
 		sc.isStream = true
 	}
@@ -131,9 +131,10 @@ func (g generator) op(sc scope) *op {
 
 func (g generator) key(sc scope) string {
 	if g.oneIn(80) {
-		return pick(g, "", "other", sc.key+"x", sc.key+"/\x00", sc.key+"//", understudy.Key(""), understudy.Key(1.5))
+		return string(pick(g, "", "other", understudy.Path(sc.key+"x"), understudy.Path(sc.key+"/\x00"),
+			understudy.Path(sc.key+"//"), understudy.Key(""), understudy.Key(1.5)))
 	}
-	return sc.key + pick(g, "", "/x", "/x", "/y", "/x/1", "/x/\xff", "/"+understudy.Key(-3))
+	return sc.key + string(pick(g, "", "/x", "/x", "/y", "/x/1", "/x/\xff", "/"+understudy.Key(-3)))
 }
 
 func (g generator) delay() int {

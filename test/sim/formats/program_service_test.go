@@ -166,11 +166,12 @@ func (s *interpreter) chat(stream grpc.ServerStream) error {
 	}
 }
 
-func (s *interpreter) fire(ctx context.Context, key string) error {
+func (s *interpreter) fire(ctx context.Context, key understudy.Path) error {
 	stored := new(script)
 	if s.own == nil {
-		stored, _ = timerScripts.Get(ctx, scriptKey(key))
-	} else if err := proto.Unmarshal(s.own.GetEntries()["timer "+strconv.Quote(key)].GetData(), stored); err != nil {
+		stored, _ = timerScripts.Get(ctx, understudy.Path(scriptKey(string(key))))
+	} else if err := proto.Unmarshal(s.own.GetEntries()["timer "+strconv.Quote(string(key))].GetData(),
+		stored); err != nil {
 		return err
 	}
 
@@ -181,7 +182,7 @@ func (s *interpreter) fire(ctx context.Context, key string) error {
 // storeScript sets what the timers of a key do.
 func (s *interpreter) storeScript(ctx context.Context, key string, ops []*op) {
 	if s.own == nil {
-		timerScripts.Put(ctx, scriptKey(key), &script{Ops: ops})
+		timerScripts.Put(ctx, understudy.Path(scriptKey(key)), &script{Ops: ops})
 		return
 	}
 	s.own.Entries["timer "+strconv.Quote(key)] = &row{Data: encode(&script{Ops: ops})}
@@ -257,7 +258,7 @@ func (s *interpreter) declarations(isLatest bool) []understudy.Declaration {
 		all = append(all, x.Index)
 	}
 	table := rowTables[indexedTable]
-	return append(all, table.Migrate(setFlags, func(ctx context.Context, key string, r *row) error {
+	return append(all, table.Migrate(setFlags, func(ctx context.Context, key understudy.Path, r *row) error {
 		r.Flag = true
 		table.Put(ctx, key, r)
 		return nil
@@ -266,7 +267,8 @@ func (s *interpreter) declarations(isLatest bool) []understudy.Declaration {
 
 // interpreterOptions returns the options of the latest release, or of the one before it.
 func interpreterOptions(kind stateKind, isLatest bool) []replica.Option {
-	options := []replica.Option{replica.WithStockClients(userOf), replica.WithIncomingMetadata("note")}
+	options := []replica.Option{replica.WithStockClients(),
+		replica.WithPrincipal(userOf), replica.WithIncomingMetadata("note")}
 	if kind != inReplayLog {
 		options = append(options, replica.WithPrimaryOnly(interpreterPrefix+"Decide", interpreterPrefix+"Settle"))
 	}

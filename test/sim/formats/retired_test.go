@@ -156,8 +156,8 @@ func TestRunningGroupOfRetiredProtocolIsRefused(t *testing.T) {
 		c.Start(c.AddReplica())
 		err = c.AwaitExit(1)
 		wantRetired(t, err)
-		if !errors.As(err, new(*replica.MismatchError)) {
-			t.Errorf("Serve returned %v, want a MismatchError", err)
+		if !errors.As(err, new(*replica.IncompatibleError)) {
+			t.Errorf("Serve returned %v, want an IncompatibleError", err)
 		}
 	})
 }

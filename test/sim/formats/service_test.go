@@ -56,7 +56,7 @@ var storeDesc = testservice.Describe("formats.Store",
 	testservice.Streaming[*store, *text, *text]("Watch", false, true, (*store).watch))
 
 func put(ctx context.Context, key, value string, opts ...understudy.PutOption) {
-	rows.Put(ctx, key, wrapperspb.String(value), opts...)
+	rows.Put(ctx, understudy.Path(key), wrapperspb.String(value), opts...)
 }
 
 // fill writes one of each kind of row, and returns how often it has run for the key.
@@ -65,16 +65,16 @@ func (*store) fill(ctx context.Context, key *text) (*text, error) {
 	put(ctx, key.Value+"/leased", "banana", understudy.TTL(24*time.Hour))
 	// A replay that draws other values differs from the logged checksum.
 	put(ctx, key.Value+"/random", fmt.Sprint(understudy.Rand(ctx).Uint64(), understudy.Now(ctx).UnixMicro()))
-	alarm.Set(ctx, key.Value+"/early", understudy.Now(ctx).Add(time.Millisecond))
-	alarm.Set(ctx, key.Value+"/late", understudy.Now(ctx).Add(time.Hour))
+	alarm.Set(ctx, understudy.Path(key.Value+"/early"), understudy.Now(ctx).Add(time.Millisecond))
+	alarm.Set(ctx, understudy.Path(key.Value+"/late"), understudy.Now(ctx).Add(time.Hour))
 	for range 3 {
-		events.Append(ctx, key.Value, new(wrapperspb.UInt64Value))
+		events.Append(ctx, understudy.Path(key.Value), new(wrapperspb.UInt64Value))
 	}
-	return wrapperspb.String(fmt.Sprint(events.Last(ctx, key.Value) / 3)), nil
+	return wrapperspb.String(fmt.Sprint(events.Last(ctx, understudy.Path(key.Value)) / 3)), nil
 }
 
-func fire(ctx context.Context, key string) error {
-	put(ctx, key, "fired")
+func fire(ctx context.Context, key understudy.Path) error {
+	put(ctx, string(key), "fired")
 	return nil
 }
 
@@ -113,13 +113,13 @@ func (s *store) post(ctx context.Context, key *text) (*text, error) {
 // reuse appends an event, deletes its key, and returns the event's number.
 func (*store) reuse(ctx context.Context, key *text) (*text, error) {
 	event := new(wrapperspb.UInt64Value)
-	reused.Append(ctx, key.Value, event)
-	reused.Delete(ctx, key.Value)
+	reused.Append(ctx, understudy.Path(key.Value), event)
+	reused.Delete(ctx, understudy.Path(key.Value))
 	return wrapperspb.String(fmt.Sprint(event.Value)), nil
 }
 
 func (*store) await(ctx context.Context, key *text) (*text, error) {
-	if row, ok := rows.Get(ctx, key.Value+"/plain"); ok {
+	if row, ok := rows.Get(ctx, understudy.Path(key.Value+"/plain")); ok {
 		return row, nil
 	}
 	return nil, understudy.RetryOnChange(nil, time.Hour)
@@ -141,7 +141,7 @@ func (s *store) watch(stream grpc.ServerStream) error {
 	}
 	s.lastProgress.Store(progress.Value)
 	return understudy.Wait(ctx, time.Hour, func() bool {
-		_, ok := rows.Get(ctx, key.Value+"/plain")
+		_, ok := rows.Get(ctx, understudy.Path(key.Value+"/plain"))
 		return ok
 	})
 }
@@ -149,20 +149,21 @@ func (s *store) watch(stream grpc.ServerStream) error {
 // read describes the state of a key.
 func (*store) read(ctx context.Context, key *text) (*text, error) {
 	var parts []string
-	for name, row := range byValue.Scan(ctx, key.Value) {
-		if strings.HasSuffix(name, "/random") {
+	for name, row := range byValue.Scan(ctx, understudy.Path(key.Value)) {
+		if strings.HasSuffix(string(name), "/random") {
 			continue
 		}
-		part := strings.TrimPrefix(name, key.Value+"/") + "=" + row.Value
+		part := strings.TrimPrefix(string(name), key.Value+"/") + "=" + row.Value
 		if _, ok := rows.Expiry(ctx, name); ok {
 			part += "(ttl)"
 		}
 		parts = append(parts, part)
 	}
-	if _, ok := alarm.Due(ctx, key.Value+"/late"); ok {
+	if _, ok := alarm.Due(ctx, understudy.Path(key.Value+"/late")); ok {
 		parts = append(parts, "timer")
 	}
-	if event, err := events.At(ctx, key.Value, events.Last(ctx, key.Value)); err == nil {
+	if event, err := events.At(ctx, understudy.Path(key.Value),
+		events.Last(ctx, understudy.Path(key.Value))); err == nil {
 		parts = append(parts, fmt.Sprint("event=", event.Value))
 	}
 	return wrapperspb.String(strings.Join(parts, " ")), nil
@@ -182,10 +183,11 @@ func (s *store) release() understudytest.Release {
 		r.Options = append(r.Options, replica.WithKey(storePrefix+method, "value"))
 	}
 	if s.migrates {
-		r.Tables = append(r.Tables, rows.Migrate(upperCase, func(ctx context.Context, key string, row *text) error {
-			put(ctx, key, strings.ToUpper(row.Value), rows.TTLOf(ctx, key))
-			return nil
-		}))
+		r.Tables = append(r.Tables,
+			rows.Migrate(upperCase, func(ctx context.Context, key understudy.Path, row *text) error {
+				put(ctx, string(key), strings.ToUpper(row.Value), rows.TTLOf(ctx, key))
+				return nil
+			}))
 	}
 	return r
 }
@@ -247,7 +249,7 @@ func (n *notebook) Restore(r io.Reader) error {
 func registerNotebook(r grpc.ServiceRegistrar) replica.Snapshotter {
 	n := new(notebook)
 	r.RegisterService(&notebookDesc, n)
-	replica.RegisterTimers(r, alarm.Handle(func(context.Context, string) error {
+	replica.RegisterTimers(r, alarm.Handle(func(context.Context, understudy.Path) error {
 		n.notes += "reminded;"
 		return nil
 	}))

@@ -53,9 +53,9 @@ func (s *stamper) stamp(ctx context.Context, key *text) (*text, error) {
 		return wrapperspb.String(s.notes), nil
 	}
 
-	row, _ := rows.Get(ctx, key.Value)
+	row, _ := rows.Get(ctx, understudy.Path(key.Value))
 	row = wrapperspb.String(fmt.Sprint(row.GetValue(), env.Protocol))
-	rows.Put(ctx, key.Value, row)
+	rows.Put(ctx, understudy.Path(key.Value), row)
 	return row, nil
 }
 
@@ -340,8 +340,8 @@ func TestAddedShardTakesTheProtocolOfItsService(t *testing.T) {
 			useBuild(t, unsupported)
 			refused := c.AddShard(fmt.Sprint("build", unsupported), 0)
 			refused.Start(refused.AddReplica())
-			if err := refused.AwaitExit(0); !errors.As(err, new(*replica.MismatchError)) {
-				t.Errorf("a shard of build %d has exited with %v, want a MismatchError", unsupported, err)
+			if err := refused.AwaitExit(0); !errors.As(err, new(*replica.IncompatibleError)) {
+				t.Errorf("a shard of build %d has exited with %v, want an IncompatibleError", unsupported, err)
 			}
 		}
 	})

@@ -80,7 +80,8 @@ func newGroup(t *testing.T, opts ...replica.Option) *group {
 		understudytest.Load(fakeload.Quiet),
 		understudytest.EachReplica(func(host string) []replica.Option {
 			disk := g.disks[host[len(host)-1]-'0']
-			return []replica.Option{replica.WithJournal(disk.Open()), replica.WithStockClients(replica.Anonymous)}
+			return []replica.Option{replica.WithJournal(disk.Open()), replica.WithStockClients(),
+				replica.WithPrincipal(replica.Anonymous)}
 		}))
 	return g
 }

@@ -51,11 +51,11 @@ func (d drill) wantUndisturbed(limit time.Duration) {
 	}
 }
 
-func (d drill) wantDegraded(want bool) {
+func (d drill) wantStoreOutage(want bool) {
 	d.t.Helper()
 	for i := range d.before.InSync {
 		s := d.Replica(i).Status()
-		if s.NotReadyReason != "" || (s.Degraded != "") != want || s.UnsafeToRestart != want {
+		if s.NotReadyReason != "" || (s.StoreOutage != "") != want {
 			d.t.Errorf("status %+v, want ready and degraded=%v", s, want)
 		}
 	}
@@ -84,14 +84,14 @@ func TestGroupServesDuringStoreOutage(t *testing.T) {
 			time.Sleep(11 * time.Second) // past the warning about one copy
 			d.Store().SetDown(true)
 			time.Sleep(time.Minute)
-			d.wantDegraded(true)
+			d.wantStoreOutage(true)
 			s := d.Replica(0).Status()
 			if s.StoreReadAge < time.Minute || !strings.Contains(s.LastWarning.Text, "etcd") {
 				t.Errorf("last read %v ago, last warning %q; want the outage", s.StoreReadAge, s.LastWarning.Text)
 			}
 			d.Store().SetDown(false)
 			d.wantUndisturbed(100 * time.Millisecond)
-			d.wantDegraded(false)
+			d.wantStoreOutage(false)
 		})
 	}
 }
@@ -106,7 +106,7 @@ func TestReplicaCutOffFromStoreKeepsItsRole(t *testing.T) {
 			d.Network().Reset("replica0", "client0")
 			d.call(d.Dial("new"), "new client")
 			time.Sleep(20 * time.Second)
-			if !d.Replica(tc.cutOff).Status().UnsafeToRestart {
+			if d.Replica(tc.cutOff).Status().StoreOutage == "" {
 				t.Errorf("%+v: the replica is not reported as unsafe to restart", tc)
 			}
 			d.Link(tc.cutOff).Heal()
@@ -270,7 +270,7 @@ func TestWithoutBootstrapCreatesNoSecondGroup(t *testing.T) {
 			t.Errorf("the new replica is not ready because %q, want it to wait for the group", reason)
 		}
 		d.Kill(2) // it would join once the record is back
-		d.wantDegraded(true)
+		d.wantStoreOutage(true)
 		d.Store().Restore(good)
 		d.wantUndisturbed(100 * time.Millisecond)
 	}, understudytest.EachReplica(func(host string) []replica.Option {

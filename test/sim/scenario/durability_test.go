@@ -64,8 +64,8 @@ func TestRollingRestartRaisesDurability(t *testing.T) {
 					g.wantAdd(conn, 4)
 					g.AwaitInSync(3)
 					g.restartWith(2, tc.from)
-					if err := g.AwaitExit(2); !errors.As(err, new(*replica.MismatchError)) {
-						t.Errorf("Serve with the former durability returned %v, want a MismatchError", err)
+					if err := g.AwaitExit(2); !errors.As(err, new(*replica.IncompatibleError)) {
+						t.Errorf("Serve with the former durability returned %v, want an IncompatibleError", err)
 					}
 				})
 			})

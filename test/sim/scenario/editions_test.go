@@ -33,12 +33,13 @@ type taskService struct {
 }
 
 func (taskService) Put(ctx context.Context, task *editionspb.Task) (*editionspb.Task, error) {
-	taskTable.Put(ctx, task.GetOwner().GetTeam()+"/"+task.GetName(), task)
+	taskTable.Put(ctx, understudy.Path(task.GetOwner().GetTeam()+"/"+task.GetName()), task)
 	return task, nil
 }
 
 func (taskService) List(req *editionspb.Task, stream grpc.ServerStreamingServer[editionspb.Task]) error {
-	for _, task := range tasksByRank.Scan(stream.Context(), req.GetOwner().GetTeam(), understudy.After(1)) {
+	for _, task := range tasksByRank.Scan(stream.Context(), understudy.Path(req.GetOwner().GetTeam()),
+		understudy.After(1)) {
 		if err := stream.Send(task); err != nil {
 			return err
 		}
@@ -67,7 +68,7 @@ func TestEditionsAndTheOpaqueAPIWork(t *testing.T) {
 			return nil
 		}
 		c := understudytest.New(t, 3, register, understudytest.Tables(taskTable, tasksByRank),
-			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
+			understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
 				replica.WithKey(editionspb.Tasks_Put_FullMethodName, "owner.team/name")))
 		library := editionspb.NewTasksClient(c.Dial("library"))
 		stock := editionspb.NewTasksClient(c.DialStock("stock", []int{1}))

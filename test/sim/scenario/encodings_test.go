@@ -59,7 +59,8 @@ func copierOf[V proto.Message](version string, callee **grpc.ClientConn) underst
 			return v, (*callee).Invoke(ctx, copierStore, v, v)
 		}))
 	return understudytest.Release{Version: version, Tables: []understudy.Declaration{rows},
-		Options: []replica.Option{replica.WithStockClients(replica.Anonymous), replica.WithKey(copierEcho, "key")},
+		Options: []replica.Option{replica.WithStockClients(),
+			replica.WithPrincipal(replica.Anonymous), replica.WithKey(copierEcho, "key")},
 		Register: func(s grpc.ServiceRegistrar) {
 			var v V
 			s.RegisterService(&desc, struct{}{})

@@ -350,7 +350,7 @@ func TestGracefulStopIsNotAnEviction(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				stopped := tc.stopped
 				c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose), tc.option,
-					understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+					understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 				l := startLoad(t, c, 2, time.Millisecond)
 				time.Sleep(time.Second)
 				if stopped != c.Primary() { // a primary needs the store for its handover

@@ -64,7 +64,8 @@ func (s *teller) register(r grpc.ServiceRegistrar) replica.Snapshotter {
 }
 
 func (s *teller) options(string) []replica.Option {
-	return []replica.Option{replica.WithCallees(s.bank), replica.WithStockClients(replica.Anonymous),
+	return []replica.Option{replica.WithCallees(s.bank), replica.WithStockClients(),
+		replica.WithPrincipal(replica.Anonymous),
 		replica.WithKey(tellerCredit, "value"), replica.WithKey(tellerBalance, "value")}
 }
 

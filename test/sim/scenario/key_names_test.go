@@ -40,7 +40,8 @@ func TestEveryNameHasItsOwnRangeAndShard(t *testing.T) {
 		c := understudytest.New(t, 0, func(s grpc.ServiceRegistrar) {
 			s.RegisterService(&visitorsDesc, struct{}{})
 		}, understudytest.Tables(visitorRows), understudytest.ReplicaOptions(
-			replica.WithKey(visitorsVisit, "value"), replica.WithStockClients(replica.Anonymous)))
+			replica.WithKey(visitorsVisit, "value"), replica.WithStockClients(),
+			replica.WithPrincipal(replica.Anonymous)))
 		s1 := c.AddShard("s1", 1)
 		s2 := c.AddShard("s2", 1)
 		c.InitShards()

@@ -77,7 +77,7 @@ func (*rowStreams) watch(stream grpc.ServerStream) error {
 	understudy.StreamState(ctx, sent)
 	key, err := testservice.Receive(stream)
 	current := func() string {
-		row, _ := rowTable.Get(ctx, key)
+		row, _ := rowTable.Get(ctx, understudy.Path(key))
 		return row.GetValue()
 	}
 	for err == nil {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -23,7 +24,7 @@ const fillRow = "/test.Filler/Fill"
 var fillerDesc = testservice.Describe("test.Filler",
 	testservice.Unary("Fill", func(_ struct{}, ctx context.Context, key *script) (*script, error) {
 		time.Sleep(10 * time.Millisecond) // until all calls have been admitted
-		rowTable.Put(ctx, key.GetValue(), wrapperspb.String(strings.Repeat("x", 512<<10)))
+		rowTable.Put(ctx, understudy.Path(key.GetValue()), wrapperspb.String(strings.Repeat("x", 512<<10)))
 		return new(script), nil
 	}),
 	testservice.Unary("Unused", (*rowService).run).ReadOnly()) // makes Describe register the descriptor

@@ -64,7 +64,7 @@ func (s *rowService) run(ctx context.Context, in *rowScript) (*script, error) {
 	}
 	out := new(script)
 	for _, key := range in.GetOneofs() {
-		row, _ := rowTable.Get(ctx, key)
+		row, _ := rowTable.Get(ctx, understudy.Path(key))
 		out.Value += row.GetValue()
 	}
 	return out, nil
@@ -79,12 +79,12 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 	switch op, arg, _ := strings.Cut(op, ":"); op {
 	case "add":
 		for _, key := range keys {
-			row, _ := rowTable.Get(ctx, key)
-			rowTable.Put(ctx, key, wrapperspb.String(row.GetValue()+arg))
+			row, _ := rowTable.Get(ctx, understudy.Path(key))
+			rowTable.Put(ctx, understudy.Path(key), wrapperspb.String(row.GetValue()+arg))
 		}
 	case "delete":
 		for _, key := range keys {
-			rowTable.Delete(ctx, key)
+			rowTable.Delete(ctx, understudy.Path(key))
 		}
 	case "random":
 		return s.execute(ctx, fmt.Sprint("add:", rand.Uint64()), keys)
@@ -128,7 +128,7 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 		return s.execute(ctx, "timer:add:t", []string{arg})
 	case "scan": // appends to every row
 		for key := range rowTable.Scan(ctx, "") {
-			_ = s.execute(ctx, "add:"+arg, []string{key})
+			_ = s.execute(ctx, "add:"+arg, []string{string(key)})
 		}
 	case "fill": // appends that many bytes
 		n, _ := strconv.Atoi(arg)
@@ -147,11 +147,11 @@ func (s *rowService) execute(ctx context.Context, op string, keys []string) erro
 func setScriptTimer(ctx context.Context, d time.Duration, ops string, keys []string) {
 	now := understudy.Now(ctx)
 	query := url.Values{"a": {ops}, "key": keys, "time": {now.Format(time.RFC3339Nano)}}
-	later.Set(ctx, keys[0]+"/"+query.Encode(), now.Add(d))
+	later.Set(ctx, understudy.Path(keys[0]+"/"+query.Encode()), now.Add(d))
 }
 
-func (s *rowService) fire(ctx context.Context, key string) error {
-	query, _ := url.ParseQuery(path.Base(key))
+func (s *rowService) fire(ctx context.Context, key understudy.Path) error {
+	query, _ := url.ParseQuery(path.Base(string(key)))
 	_, err := s.run(ctx, &rowScript{Name: query.Get("a"), Oneofs: query["key"]})
 	return err
 }

@@ -58,7 +58,7 @@ func (s *nameTally) add(ctx context.Context, name *wrapperspb.StringValue) (*wra
 
 // releases returns two releases that differ only in the key of Add.
 func (s *nameTally) releases() (keyless, keyed understudytest.Release) {
-	idle := nameTallyTimer.Handle(func(context.Context, string) error { return nil })
+	idle := nameTallyTimer.Handle(func(context.Context, understudy.Path) error { return nil })
 	keyless = understudytest.Release{Version: "1", Tables: []understudy.Declaration{nameTallyRows, idle},
 		Options: []replica.Option{replica.WithPrincipal(replica.Anonymous)},
 		Register: func(r grpc.ServiceRegistrar) {
@@ -237,8 +237,8 @@ func TestShardRefusesOtherKeys(t *testing.T) {
 		shard := c.AddShard("s1", 2)
 		c.InitShards()
 		err := shard.Deploy(keyed, 1-shard.Primary())
-		if _, ok := errors.AsType[*replica.MismatchError](err); !ok {
-			t.Errorf("Deploy() = %v, want a MismatchError", err)
+		if _, ok := errors.AsType[*replica.IncompatibleError](err); !ok {
+			t.Errorf("Deploy() = %v, want an IncompatibleError", err)
 		}
 	})
 }

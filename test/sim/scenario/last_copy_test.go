@@ -139,7 +139,7 @@ func TestRolloutStallsDuringStoreOutage(t *testing.T) {
 // the only eligible copy of the state.
 func TestStoppingBackupDoesNotCampaign(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d := newDeployment(t, 2, disks.InMemory, replica.WithStockClients(replica.Anonymous),
+		d := newDeployment(t, 2, disks.InMemory, replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
 			replica.WithDrainDelay(3*time.Second))
 		d.add(0, "Ann")
 		time.AfterFunc(100*time.Millisecond, func() {

@@ -108,7 +108,7 @@ func (s editingStream) SendMsg(v any) error {
 // editingNewsroom wraps the streams of its subscribers.
 func editingNewsroom(edit func(*newspb.Article)) newsroom {
 	return newsroom{follow: func(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
-		return headlines.Follow(editingStream{s, edit}, req.Channel, req.After)
+		return headlines.Follow(editingStream{s, edit}, understudy.Path(req.Channel), req.After)
 	}}
 }
 
@@ -169,7 +169,7 @@ func TestSubscribersOfATopicAreIndependent(t *testing.T) {
 		}
 		return understudy.Follow(s, func(ctx context.Context, last *newspb.Article) (*newspb.Article, error) {
 			time.Sleep(cost)
-			return headlines.Next(ctx, req.Channel, last.GetNumber())
+			return headlines.Next(ctx, understudy.Path(req.Channel), last.GetNumber())
 		})
 	}}.run(t, "evaluator of a greedy caller", 1, func(g *newsGroup) {
 		greedy := g.Dial("greedy")

@@ -35,10 +35,10 @@ type newsroom struct {
 // Publish appends an article, or deletes the channel if the article has no title.
 func (n newsroom) Publish(ctx context.Context, a *newspb.Article) (*newspb.Article, error) {
 	if a.Title == "" {
-		headlines.Delete(ctx, a.Channel)
+		headlines.Delete(ctx, understudy.Path(a.Channel))
 		return a, nil
 	}
-	headlines.Append(ctx, a.Channel, a)
+	headlines.Append(ctx, understudy.Path(a.Channel), a)
 	if n.afterAppend != nil {
 		return a, n.afterAppend(ctx, a)
 	}
@@ -54,12 +54,12 @@ func (n newsroom) Subscribe(req *newspb.SubscribeRequest, s newspb.News_Subscrib
 	if n.follow != nil {
 		return n.follow(req, s)
 	}
-	return headlines.Follow(s, req.Channel, req.After)
+	return headlines.Follow(s, understudy.Path(req.Channel), req.After)
 }
 
 func (n newsroom) release(version string) understudytest.Release {
 	return understudytest.Release{Version: version, Tables: []understudy.Declaration{headlines},
-		Options: []replica.Option{replica.WithStockClients(replica.Anonymous),
+		Options: []replica.Option{replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
 			replica.WithKey(newspb.News_Publish_FullMethodName, "channel"),
 			replica.WithKey(newspb.News_Subscribe_FullMethodName, "channel")},
 		Register: func(r grpc.ServiceRegistrar) { newspb.RegisterNewsServer(r, n) }}
@@ -297,7 +297,7 @@ func TestNumbersJumpOnlyIfARecoveryIsForced(t *testing.T) {
 func TestPromotionEndsOpenSubscriptions(t *testing.T) {
 	t.Parallel()
 	twice := newsroom{afterAppend: func(ctx context.Context, a *newspb.Article) error {
-		headlines.Append(ctx, a.Channel, a)
+		headlines.Append(ctx, understudy.Path(a.Channel), a)
 		return nil
 	}}
 	newsroom{}.run(t, "forced", 3, func(g *newsGroup) {
@@ -323,7 +323,8 @@ func TestPromotionRefusesPositionsAfterTheMismatch(t *testing.T) {
 	t.Parallel()
 	twice := newsroom{afterAppend: func(ctx context.Context, a *newspb.Article) error {
 		if a.Title == "differs" {
-			headlines.Append(ctx, a.Channel, &newspb.Article{Title: "extra"}, understudy.TTL(time.Minute))
+			headlines.Append(ctx, understudy.Path(a.Channel), &newspb.Article{Title: "extra"},
+				understudy.TTL(time.Minute))
 		}
 		return nil
 	}}.release("2")
@@ -410,7 +411,7 @@ func TestPromotionRenumbersTheKeyOfAParkedTurn(t *testing.T) {
 	}
 	twice := newsroom{afterAppend: func(ctx context.Context, a *newspb.Article) error {
 		if a.Title == "differs" {
-			headlines.Append(ctx, a.Channel, &newspb.Article{Title: "extra"})
+			headlines.Append(ctx, understudy.Path(a.Channel), &newspb.Article{Title: "extra"})
 		}
 		return wait(ctx, a)
 	}}.release("1")

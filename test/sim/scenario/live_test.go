@@ -75,19 +75,19 @@ type feedGroup struct {
 
 // serveAppend adds Number events.
 func (*feedGroup) serveAppend(ctx context.Context, req *feedItem) (*feedItem, error) {
-	count, _ := feedCounts.Get(ctx, req.Name)
+	count, _ := feedCounts.Get(ctx, understudy.Path(req.Name))
 	n := count.GetNumber()
 	for range req.Number {
 		n++
 		feedItems.Put(ctx, understudy.Key(req.Name, n),
 			&feedItem{Number: n, DefaultValue: req.DefaultValue, Options: req.Options})
 	}
-	feedCounts.Put(ctx, req.Name, &feedItem{Number: n})
+	feedCounts.Put(ctx, understudy.Path(req.Name), &feedItem{Number: n})
 	return &feedItem{Number: n}, nil
 }
 
 func (*feedGroup) serveSet(ctx context.Context, req *feedItem) (*feedItem, error) {
-	feedValues.Put(ctx, req.Name, &feedItem{Number: req.Number, DefaultValue: req.DefaultValue})
+	feedValues.Put(ctx, understudy.Path(req.Name), &feedItem{Number: req.Number, DefaultValue: req.DefaultValue})
 	return req, nil
 }
 
@@ -100,7 +100,7 @@ func (g *feedGroup) serveEvents(req *feedItem, s feedServer) error {
 				return nil, err
 			}
 		}
-		if v, _ := feedValues.Get(ctx, req.Name); v.GetNumber() < 0 {
+		if v, _ := feedValues.Get(ctx, understudy.Path(req.Name)); v.GetNumber() < 0 {
 			return nil, status.Error(codes.PermissionDenied, "revoked")
 		}
 		if item, ok := feedItems.Get(ctx, understudy.Key(req.Name, max(req.Number, last.GetNumber())+1)); ok {
@@ -113,7 +113,7 @@ func (g *feedGroup) serveEvents(req *feedItem, s feedServer) error {
 // serveLatest sends the key's value, which is an empty message at first.
 func (*feedGroup) serveLatest(req *feedItem, s feedServer) error {
 	return understudy.Follow(s, func(ctx context.Context, _ *feedItem) (*feedItem, error) {
-		v, _ := feedValues.Get(ctx, req.Name)
+		v, _ := feedValues.Get(ctx, understudy.Path(req.Name))
 		return &feedItem{Number: v.GetNumber()}, nil
 	})
 }
@@ -136,14 +136,14 @@ func (*feedGroup) serveLoop(req *feedItem, s feedServer) error {
 	understudy.LastDelivered(ctx, last)
 	for {
 		err := understudy.Wait(ctx, time.Duration(req.OneofIndex)*time.Second, func() bool {
-			count, _ := feedCounts.Get(ctx, req.Name)
+			count, _ := feedCounts.Get(ctx, understudy.Path(req.Name))
 			return count.GetNumber() > last.Number
 		})
 		if err != nil {
 			return err
 		}
 		after := understudy.After(understudy.Key(req.Name, last.Number))
-		for _, last = range feedItems.Scan(ctx, req.Name, after) {
+		for _, last = range feedItems.Scan(ctx, understudy.Path(req.Name), after) {
 			if err := s.Send(last); err != nil {
 				return err
 			}
@@ -153,7 +153,7 @@ func (*feedGroup) serveLoop(req *feedItem, s feedServer) error {
 
 // feedOptions returns the replicas' options for test.Feed, followed by more.
 func feedOptions(more ...replica.Option) understudytest.Option {
-	opts := []replica.Option{replica.WithStockClients(replica.Anonymous)}
+	opts := []replica.Option{replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)}
 	for _, method := range []string{feedAppend, feedSet, feedEvents, feedLatest, feedLoop, feedOrdered} {
 		opts = append(opts, replica.WithKey(method, "name"))
 	}

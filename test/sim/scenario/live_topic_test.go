@@ -56,14 +56,14 @@ type bulletinRelease1 struct{}
 
 func (bulletinRelease1) post(ctx context.Context, req *feedItem) (*oldBulletin, error) {
 	b := new(oldBulletin)
-	oldBulletins.Append(ctx, req.Name, b)
+	oldBulletins.Append(ctx, understudy.Path(req.Name), b)
 	return b, nil
 }
 
 func (bulletinRelease1) watch(req *feedItem, s grpc.ServerStream) error {
 	return understudy.Follow(&grpc.GenericServerStream[feedItem, oldBulletin]{ServerStream: s},
 		func(ctx context.Context, last *oldBulletin) (*oldBulletin, error) {
-			return oldBulletins.Next(ctx, req.Name, last.GetValue())
+			return oldBulletins.Next(ctx, understudy.Path(req.Name), last.GetValue())
 		})
 }
 
@@ -79,18 +79,18 @@ func (bulletinRelease2) post(ctx context.Context, req *feedItem) (*oldBulletin, 
 	if req.Number > 0 {
 		opts = append(opts, understudy.TTL(time.Duration(req.Number)*time.Second))
 	}
-	newBulletins.Append(ctx, req.Name, b, opts...)
+	newBulletins.Append(ctx, understudy.Path(req.Name), b, opts...)
 	return wrapperspb.UInt64(b.Epoch), nil
 }
 
 func (bulletinRelease2) watch(req *feedItem, s grpc.ServerStream) error {
 	return understudy.Follow(&grpc.GenericServerStream[feedItem, newBulletin]{ServerStream: s},
 		func(ctx context.Context, last *newBulletin) (*newBulletin, error) {
-			return newBulletins.Next(ctx, req.Name, last.GetEpoch())
+			return newBulletins.Next(ctx, understudy.Path(req.Name), last.GetEpoch())
 		})
 }
 
-func addText(ctx context.Context, key string, b *newBulletin) error {
+func addText(ctx context.Context, key understudy.Path, b *newBulletin) error {
 	if b.Primary == "" {
 		b.Primary = "converted"
 		bulletinRows.Put(ctx, key, b)
@@ -100,7 +100,7 @@ func addText(ctx context.Context, key string, b *newBulletin) error {
 
 func bulletinRelease(service bulletinService, declared ...understudy.Declaration) understudytest.Release {
 	return understudytest.Release{Version: fmt.Sprintf("%T", service), Tables: declared,
-		Options: []replica.Option{replica.WithStockClients(replica.Anonymous),
+		Options: []replica.Option{replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
 			replica.WithKey(bulletinPost, "name"), replica.WithKey(bulletinWatch, "name")},
 		Register: func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&bulletinDesc, service)

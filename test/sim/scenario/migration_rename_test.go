@@ -21,7 +21,7 @@ func TestRenameKeepsTTLsAndTimers(t *testing.T) {
 	customers := rowTable
 	trialEnd := understudy.NewTimer("trial-end")
 	rename := understudy.NewMigration("rename")
-	move := func(ctx context.Context, key string, u *wrapperspb.StringValue) error {
+	move := func(ctx context.Context, key understudy.Path, u *wrapperspb.StringValue) error {
 		customers.Put(ctx, key, u, users.TTLOf(ctx, key))
 		users.Delete(ctx, key)
 		if at, ok := trialEnd.Due(ctx, key); ok {
@@ -30,7 +30,7 @@ func TestRenameKeepsTTLsAndTimers(t *testing.T) {
 		}
 		return nil
 	}
-	f := funcs{"create": func(ctx context.Context, _ string) error {
+	f := funcs{"create": func(ctx context.Context, _ understudy.Path) error {
 		users.Put(ctx, "guest", wrapperspb.String("row"), understudy.TTL(40*time.Second))
 		users.Put(ctx, "trial", wrapperspb.String("row"))
 		trialEnd.Set(ctx, "trial", understudy.Now(ctx).Add(40*time.Second))

@@ -48,15 +48,15 @@ const walletRows = 700 // more than two batches
 // walletKey puts half of the rows below one root.
 func walletKey(i int) string {
 	if i%2 == 0 {
-		return understudy.Key("shared", i)
+		return string(understudy.Key("shared", i))
 	}
 	return fmt.Sprint("key", i)
 }
 
 func (wallet) fill(ctx context.Context, in *script) (*script, error) {
 	for i := range walletRows {
-		dollars.Put(ctx, walletKey(i), wrapperspb.Int64(1))
-		visits.Put(ctx, walletKey(i), wrapperspb.Int64(0))
+		dollars.Put(ctx, understudy.Path(walletKey(i)), wrapperspb.Int64(1))
+		visits.Put(ctx, understudy.Path(walletKey(i)), wrapperspb.Int64(0))
 	}
 	return in, nil
 }
@@ -64,11 +64,11 @@ func (wallet) fill(ctx context.Context, in *script) (*script, error) {
 // get returns a balance in cents.
 func (w wallet) get(ctx context.Context, key *script) (*wrapperspb.Int64Value, error) {
 	if w.version > 1 {
-		if n, ok := cents.Get(ctx, key.Value); ok || toCents.Done(ctx) {
+		if n, ok := cents.Get(ctx, understudy.Path(key.Value)); ok || toCents.Done(ctx) {
 			return n, nil
 		}
 	}
-	n, _ := dollars.Get(ctx, key.Value)
+	n, _ := dollars.Get(ctx, understudy.Path(key.Value))
 	return wrapperspb.Int64(100 * n.Value), nil
 }
 
@@ -77,12 +77,12 @@ func (w wallet) add(ctx context.Context, key *script) (*wrapperspb.Int64Value, e
 	n, _ := w.get(ctx, key)
 	n.Value += 100
 	if w.version == 1 || !toCents.Started(ctx) {
-		dollars.Put(ctx, key.Value, wrapperspb.Int64(n.Value/100))
+		dollars.Put(ctx, understudy.Path(key.Value), wrapperspb.Int64(n.Value/100))
 		return n, nil
 	}
-	cents.Put(ctx, key.Value, n)
+	cents.Put(ctx, understudy.Path(key.Value), n)
 	if w.version == 2 {
-		dollars.Delete(ctx, key.Value)
+		dollars.Delete(ctx, understudy.Path(key.Value))
 	}
 	return n, nil
 }
@@ -123,14 +123,14 @@ func (g *wallets) v(version int, before func(key string) error) understudytest.R
 	r.Tables = [][]understudy.Declaration{
 		1: {dollars, visits},
 		2: {dollars, visits, cents,
-			dollars.Migrate(toCents, func(ctx context.Context, key string, n *wrapperspb.Int64Value) error {
+			dollars.Migrate(toCents, func(ctx context.Context, key understudy.Path, n *wrapperspb.Int64Value) error {
 				cents.Put(ctx, key, wrapperspb.Int64(100*n.Value))
 				dollars.Delete(ctx, key)
-				return before(key)
+				return before(string(key))
 			}),
-			visits.Migrate(countVisits, func(ctx context.Context, key string, n *wrapperspb.Int64Value) error {
+			visits.Migrate(countVisits, func(ctx context.Context, key understudy.Path, n *wrapperspb.Int64Value) error {
 				visits.Put(ctx, key, wrapperspb.Int64(n.Value+1))
-				return before(key)
+				return before(string(key))
 			})},
 		3: {visits, cents, toCents.Finished(), countVisits.Finished()},
 	}[version]
@@ -321,11 +321,11 @@ func TestMigrationWaitsOnlyForTheKeysOfItsBatch(t *testing.T) {
 	withWallets(t, func(t *testing.T, g *wallets) {
 		deployOK(t, g.Cluster, g.v(2, slowly))
 		awaitMigration(t, g.Cluster, 0, isMidway)
-		var last string
+		var last understudy.Path
 		for last = range dollars.Scan(g.Replica(g.Primary()).ReadContext(t.Context()), "") {
 		}
 		var calls sync.WaitGroup
-		calls.Go(func() { g.want("Hold", last, 200) })
+		calls.Go(func() { g.want("Hold", string(last), 200) })
 		time.Sleep(10 * time.Second)
 		g.want("Add", "other", 100)
 		if m := g.Replica(g.Primary()).Status().Migrations[0]; m.Rows != walletRows-1 {
@@ -419,7 +419,7 @@ func expiringOf(hasTimer, migrates bool) understudytest.Release {
 	desc := testservice.Describe("test.Expiring", testservice.Unary("Set",
 		func(_ any, ctx context.Context, key *script) (*script, error) {
 			visits.Put(ctx, "a", wrapperspb.Int64(0), understudy.TTL(time.Minute))
-			reminder.Set(ctx, key.Value, understudy.Now(ctx).Add(time.Minute))
+			reminder.Set(ctx, understudy.Path(key.Value), understudy.Now(ctx).Add(time.Minute))
 			return key, nil
 		}))
 	r := understudytest.Release{Tables: []understudy.Declaration{visits},
@@ -427,11 +427,11 @@ func expiringOf(hasTimer, migrates bool) understudytest.Release {
 			s.RegisterService(&desc, struct{}{})
 		}}
 	if hasTimer {
-		r.Tables = append(r.Tables, reminder.Handle(func(context.Context, string) error { return nil }))
+		r.Tables = append(r.Tables, reminder.Handle(func(context.Context, understudy.Path) error { return nil }))
 	}
 	if migrates {
 		r.Tables = append(r.Tables,
-			visits.Migrate(countVisits, func(ctx context.Context, key string, n *wrapperspb.Int64Value) error {
+			visits.Migrate(countVisits, func(ctx context.Context, key understudy.Path, n *wrapperspb.Int64Value) error {
 				visits.Put(ctx, key, wrapperspb.Int64(n.Value+1))
 				return nil
 			}))

@@ -52,7 +52,7 @@ var interpreterDesc = testservice.Describe("test.Interpreter",
 	}))
 
 func (in *interpreter) run(ctx context.Context, req *typepb.Type) (_ *wrapperspb.StringValue, err error) {
-	row, _ := words.Get(ctx, req.Name)
+	row, _ := words.Get(ctx, understudy.Path(req.Name))
 	for _, instruction := range req.Oneofs {
 		switch op, arg, _ := strings.Cut(instruction, " "); op {
 		case "add":
@@ -78,7 +78,7 @@ func (in *interpreter) run(ctx context.Context, req *typepb.Type) (_ *wrapperspb
 			return nil, err
 		}
 	}
-	words.Put(ctx, req.Name, row)
+	words.Put(ctx, understudy.Path(req.Name), row)
 	return row, nil
 }
 

@@ -121,7 +121,8 @@ func TestNeverPrimaryAfterPowerCut(t *testing.T) {
 
 func TestSnapshotRestoreKeepsIdempotencyKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newRollbackTest(t, understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+		c := newRollbackTest(t, understudytest.ReplicaOptions(replica.WithStockClients(),
+			replica.WithPrincipal(replica.Anonymous)))
 		wantAdd := func(key string, want int) {
 			t.Helper()
 			ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", key)

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	disks "github.com/understudy-rpc/understudy/journal"
@@ -48,7 +49,7 @@ func withCallee(dial func() *grpc.ClientConn) (_ understudytest.Option, current 
 }
 
 // addTo adds to the number in a row, and returns the sum.
-func addTo(ctx context.Context, key string, delta int) int {
+func addTo(ctx context.Context, key understudy.Path, delta int) int {
 	row, _ := rowTable.Get(ctx, key)
 	n, _ := strconv.Atoi(row.GetValue())
 	rowTable.Put(ctx, key, wrapperspb.String(strconv.Itoa(n+delta)))
@@ -72,11 +73,12 @@ func newNumbering(t *testing.T, after func(ctx context.Context, process int) err
 	n.rowGroup = newFuncs(t, 2, func() funcs {
 		process := started
 		started++
-		next := func(ctx context.Context, key string) error {
-			return conn.Invoke(ctx, methodPost, &rowScript{Name: key, Oneofs: []string{fmt.Sprint(addTo(ctx, key, 1))}},
+		next := func(ctx context.Context, key understudy.Path) error {
+			return conn.Invoke(ctx, methodPost,
+				&rowScript{Name: string(key), Oneofs: []string{fmt.Sprint(addTo(ctx, key, 1))}},
 				new(emptypb.Empty))
 		}
-		return funcs{"next": next, "next and more": func(ctx context.Context, key string) error {
+		return funcs{"next": next, "next and more": func(ctx context.Context, key understudy.Path) error {
 			return cmp.Or(next(ctx, key), after(ctx, process))
 		}}
 	}, eachReplica(replica.WithCallees(conn)), understudytest.WallClocks(func(host string) func() time.Time {
@@ -140,8 +142,9 @@ func TestOneWayCallRequiresWithCallees(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newAppenders(t, "callee", succeed).Dial("caller")
 		g := newFuncs(t, 2, func() funcs {
-			return funcs{"post": func(ctx context.Context, key string) error {
-				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{key}}, new(emptypb.Empty))
+			return funcs{"post": func(ctx context.Context, key understudy.Path) error {
+				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{string(key)}},
+					new(emptypb.Empty))
 			}}
 		})
 		for _, method := range []string{funcsRun, funcsPrimary} {
@@ -178,11 +181,11 @@ func TestNewGroupDoesNotRepeatTheCallsOfItsRows(t *testing.T) {
 				var o outage
 				callee := newAppenders(t, "callee", func(context.Context, string, string) error { return o.err() })
 				conn := callee.Dial("caller")
-				send := func(ctx context.Context, key string) error {
+				send := func(ctx context.Context, key understudy.Path) error {
 					if key == "call" {
-						return conn.Invoke(ctx, methodRun, parseScript(key+" x"), new(script))
+						return conn.Invoke(ctx, methodRun, parseScript(string(key+" x")), new(script))
 					}
-					return conn.Invoke(ctx, methodPost, parseScript(key+" x"), new(emptypb.Empty))
+					return conn.Invoke(ctx, methodPost, parseScript(string(key+" x")), new(emptypb.Empty))
 				}
 				g := newFuncs(t, 2, func() funcs {
 					return funcs{"send": send, "fire": send, "soon": setIn(10 * time.Second), "late": setIn(time.Hour)}
@@ -309,8 +312,9 @@ func TestDeadCallsMoveAndAreRetriedOrDiscarded(t *testing.T) {
 		callee := receiverFaults["inner interceptor"](t, &o, understudytest.ClientOptions())
 		conn := callee.Dial("caller")
 		g := newFuncs(t, 1, func() funcs {
-			return funcs{"post": func(ctx context.Context, key string) error {
-				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{key}}, new(emptypb.Empty))
+			return funcs{"post": func(ctx context.Context, key understudy.Path) error {
+				return conn.Invoke(ctx, methodPost, &rowScript{Name: "log", Oneofs: []string{string(key)}},
+					new(emptypb.Empty))
 			}}
 		}, eachReplica(replica.WithCallees(conn)), log.option())
 		o.start(codes.InvalidArgument)
@@ -373,11 +377,11 @@ func withBank(t *testing.T, test func(t *testing.T, g *rowGroup, shards []shard,
 		g = newFuncs(t, 0, func() funcs {
 			self := dial()
 			return funcs{
-				"pay": func(ctx context.Context, key string) error {
+				"pay": func(ctx context.Context, key understudy.Path) error {
 					addTo(ctx, key, -1)
-					return postFunc(ctx, self, "credit", map[string]string{"a": "b", "b": "a"}[key])
+					return postFunc(ctx, self, "credit", map[string]string{"a": "b", "b": "a"}[string(key)])
 				},
-				"credit": func(ctx context.Context, key string) error { addTo(ctx, key, 1); return nil },
+				"credit": func(ctx context.Context, key understudy.Path) error { addTo(ctx, key, 1); return nil },
 			}
 		}, callee)
 		shards := []shard{g.addShard("a"), g.addShard("b")}
@@ -494,16 +498,19 @@ func TestRestoredGroupGivesNoSecondTicket(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		callee := newFuncs(t, 2, func() funcs {
-			return funcs{"add": func(ctx context.Context, key string) error { addTo(ctx, key, 1); return nil }}
+			return funcs{"add": func(ctx context.Context, key understudy.Path) error { addTo(ctx, key, 1); return nil }}
 		})
 		callee.InitShards()
 		second := callee.AddShard("second", 1)
 		conn := callee.Dial("caller")
 		g := newFuncs(t, 2, func() funcs {
 			return funcs{
-				"post": func(ctx context.Context, key string) error { return postFunc(ctx, conn, "add", key) },
-				"call": func(ctx context.Context, key string) error {
-					return conn.Invoke(ctx, funcsRun, &rowScript{Name: "add", Oneofs: []string{key}}, new(script))
+				"post": func(ctx context.Context, key understudy.Path) error {
+					return postFunc(ctx, conn, "add", string(key))
+				},
+				"call": func(ctx context.Context, key understudy.Path) error {
+					return conn.Invoke(ctx, funcsRun, &rowScript{Name: "add", Oneofs: []string{string(key)}},
+						new(script))
 				},
 			}
 		}, eachReplica(replica.WithCallees(conn)), understudytest.Name("front"))

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -49,7 +50,7 @@ func TestCompareNamesTheRows(t *testing.T) {
 }
 
 func TestDeadLettersAreReportedOnlyOnceStable(t *testing.T) {
-	fail := func(ctx context.Context, _ string) error {
+	fail := func(ctx context.Context, _ understudy.Path) error {
 		_ = sleepInEffect(ctx, 0)
 		_ = sleepInEffect(ctx, 0) // the repeated name rules out a retry
 		return errInjected

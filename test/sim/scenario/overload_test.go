@@ -59,9 +59,9 @@ type chores struct {
 
 func (s *chores) work(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
 	time.Sleep(time.Duration(in.GetNumber())*time.Millisecond + time.Duration(s.extra.Load()))
-	n, _ := choreCounts.Get(ctx, in.GetName())
+	n, _ := choreCounts.Get(ctx, understudy.Path(in.GetName()))
 	n.Value++
-	choreCounts.Put(ctx, in.GetName(), n)
+	choreCounts.Put(ctx, understudy.Path(in.GetName()), n)
 	return n, nil
 }
 
@@ -82,7 +82,7 @@ func (*chores) callOut(ctx context.Context, in *chore) (*wrapperspb.Int64Value, 
 }
 
 func (*chores) read(ctx context.Context, in *chore) (*wrapperspb.Int64Value, error) {
-	n, _ := choreCounts.Get(ctx, in.GetName())
+	n, _ := choreCounts.Get(ctx, understudy.Path(in.GetName()))
 	return n, nil
 }
 
@@ -128,7 +128,7 @@ func withChoreClients(t *testing.T, client []transport.Option, test func(*choreG
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := &choreGroup{t: t}
-		options := []replica.Option{replica.WithStockClients(func(ctx context.Context) string {
+		options := []replica.Option{replica.WithStockClients(), replica.WithPrincipal(func(ctx context.Context) string {
 			return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
 		})}
 		for _, method := range []string{choreWork, chorePost, choreCallOut, choreRead, choreRelay, choreTake,

@@ -207,7 +207,7 @@ func runPartition(t *testing.T, d topology, delay time.Duration) {
 func reportsProblem(c *understudytest.Cluster) bool {
 	return slices.ContainsFunc(allExcept(3), func(i int) bool {
 		s := c.Replica(i).Status()
-		return s.NotReadyReason != "" || s.Degraded != "" || s.Unreachable != "" || len(s.Retained) > 0
+		return s.NotReadyReason != "" || s.StoreOutage != "" || s.Unreachable != "" || len(s.Retained) > 0
 	})
 }
 

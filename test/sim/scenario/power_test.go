@@ -410,9 +410,9 @@ func TestJournalOfAnotherReplicaIsRejected(t *testing.T) {
 		journals["replica1"].Crash()
 		journals["replica1"] = fakedisk.New(disks.Async, 0)
 		c.Start(1)
-		if mismatch := new(replica.MismatchError); !errors.As(c.AwaitExit(1), &mismatch) ||
-			mismatch.Field != "durability" {
-			t.Errorf("Serve with an Async journal returned %v, want a durability mismatch", mismatch)
+		if refusal := new(replica.IncompatibleError); !errors.As(c.AwaitExit(1), &refusal) ||
+			refusal.Field != "durability" {
+			t.Errorf("Serve with an Async journal returned %v, want a durability mismatch", refusal)
 		}
 	})
 }

@@ -155,8 +155,8 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 	restart(t, c, backup)
 	err = c.AwaitExit(backup)
 	wantError("an old replica", err, "the group's protocol is 3, but this replica supports 2", "newer version")
-	if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
-		t.Errorf("the old replica exited with %v, want a protocol MismatchError", err)
+	if refusal := new(replica.IncompatibleError); !errors.As(err, &refusal) || refusal.Field != "protocol" {
+		t.Errorf("the old replica exited with %v, want a protocol IncompatibleError", err)
 	}
 	wire.Protocol = next + 1 // also supports version 3
 	c.Start(backup)

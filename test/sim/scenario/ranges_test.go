@@ -48,32 +48,32 @@ func (s ranges) run(ctx context.Context, in *rowScript) (*script, error) {
 	for op := range strings.FieldsSeq(in.GetName()) {
 		switch key, value, isPut := strings.Cut(op, "="); {
 		case isPut:
-			rowTable.Put(ctx, key, wrapperspb.String(value))
+			rowTable.Put(ctx, understudy.Path(key), wrapperspb.String(value))
 		case op[0] == '+': // slowly, and at another speed on each replica
-			row, _ := rowTable.Get(ctx, op[1:])
+			row, _ := rowTable.Get(ctx, understudy.Path(op[1:]))
 			time.Sleep(rand.N(2 * time.Millisecond))
-			rowTable.Put(ctx, op[1:], wrapperspb.String(row.GetValue()+in.GetEdition()))
+			rowTable.Put(ctx, understudy.Path(op[1:]), wrapperspb.String(row.GetValue()+in.GetEdition()))
 		case op == "hold":
 			<-s.released
 		case op == "scan":
-			for _, row := range rowTable.Scan(ctx, first) {
+			for _, row := range rowTable.Scan(ctx, understudy.Path(first)) {
 				out.Value += row.GetValue()
 			}
 		case op == "sorted":
 			for _, row := range map[bool]*understudy.Index[*script]{false: byValue, true: allByValue}[first == ""].
-				Scan(ctx, first) {
+				Scan(ctx, understudy.Path(first)) {
 				out.Value += row.GetValue()
 			}
 		case op == "page": // the two rows after the one with the value and key in Edition
 			value, key, _ := strings.Cut(in.GetEdition(), ",")
 			for key, row := range allByValue.Scan(ctx, "", understudy.After(value, key)) {
-				out.Value += row.GetValue() + "," + key + " "
+				out.Value += row.GetValue() + "," + string(key) + " "
 				if strings.Count(out.Value, " ") == 2 {
 					break
 				}
 			}
 		case op == "pop":
-			for key, row := range byValue.Scan(ctx, first) {
+			for key, row := range byValue.Scan(ctx, understudy.Path(first)) {
 				rowTable.Delete(ctx, key)
 				out.Value += row.GetValue()
 				break
@@ -92,7 +92,7 @@ func (ranges) list(stream grpc.ServerStream) error {
 		return err
 	}
 	for key, row := range rowTable.Scan(ctx, "a", understudy.After(last.Value)) {
-		last.Value = key
+		last.Value = string(key)
 		if stream.SendMsg(row) != nil {
 			break
 		}
@@ -149,7 +149,7 @@ func TestRangesOverlappingTurnsRunAsIfSerially(t *testing.T) {
 		stop.Store(true)
 		callers.Wait()
 		for i, key := range []string{"a/1", "a/2"} {
-			row, _ := rowTable.Get(g.Replica(0).ReadContext(t.Context()), key)
+			row, _ := rowTable.Get(g.Replica(0).ReadContext(t.Context()), understudy.Path(key))
 			if n := int(calls[i].Load()); len(row.GetValue()) != n+20 || n >= 1000 {
 				t.Errorf("row %s has %d of %d+20 writes; at 1000, its calls have starved the key above it",
 					key, len(row.GetValue()), n)

@@ -76,7 +76,7 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 		case "go":
 			understudy.Go(ctx, func(ctx context.Context) { _, _ = s.run(ctx, nested) })
 		case "timer":
-			later.Set(ctx, nested.GetValue(), understudy.Now(ctx).Add(2*time.Second))
+			later.Set(ctx, understudy.Path(nested.GetValue()), understudy.Now(ctx).Add(2*time.Second))
 		case "call":
 			err = s.callee.Invoke(ctx, scriptRun, nested, out)
 		case "read":
@@ -147,8 +147,8 @@ func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts 
 			s.callee = callee.dial()
 		}
 		r.RegisterService(&scriptDesc, s)
-		replica.RegisterTimers(r, later.Handle(func(ctx context.Context, steps string) error {
-			_, err := s.run(ctx, wrapperspb.String(steps))
+		replica.RegisterTimers(r, later.Handle(func(ctx context.Context, steps understudy.Path) error {
+			_, err := s.run(ctx, wrapperspb.String(string(steps)))
 			return err
 		}))
 		return s

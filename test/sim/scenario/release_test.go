@@ -126,12 +126,12 @@ func newDeployment(t *testing.T, n int, durability disks.Durability, opts ...rep
 		s.RegisterService(&guestListDesc, g)
 		if g.defect != "drops" {
 			s.RegisterService(&guestAddDesc, g)
-			replica.RegisterTimers(s, later.Handle(func(ctx context.Context, name string) error {
-				_, err := g.add(ctx, wrapperspb.String(name))
+			replica.RegisterTimers(s, later.Handle(func(ctx context.Context, name understudy.Path) error {
+				_, err := g.add(ctx, wrapperspb.String(string(name)))
 				return err
 			}))
 		}
-		replica.RegisterTimers(s, listLater.Handle(func(context.Context, string) error { return nil }))
+		replica.RegisterTimers(s, listLater.Handle(func(context.Context, understudy.Path) error { return nil }))
 		return g
 	}, understudytest.Level(understudy.Stable), understudytest.Journals(durability), understudytest.Logger(verbose),
 		understudytest.EachReplica(func(string) []replica.Option {

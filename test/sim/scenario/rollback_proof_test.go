@@ -273,7 +273,7 @@ func TestCallersLearnThatARecoveryWaitsForAnOperator(t *testing.T) {
 		t.Run(fmt.Sprint(inSync), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithMinInSync(2),
-					replica.WithStockClients(replica.Anonymous))
+					replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
 				if inSync == 2 {
 					c.Kill(2)
 					c.AwaitInSync(2)

@@ -135,11 +135,11 @@ func TestSchemaCompatibleChangeQuarantinesNobody(t *testing.T) {
 	}
 }
 
-// wantRefused checks that err is a MismatchError for field, whose message contains text.
+// wantRefused checks that err is an IncompatibleError for field, whose message contains text.
 func wantRefused(t *testing.T, err error, field, text string) {
 	t.Helper()
-	if m := new(replica.MismatchError); !errors.As(err, &m) || m.Field != field {
-		t.Fatalf("got %v, want a MismatchError for %s", err, field)
+	if m := new(replica.IncompatibleError); !errors.As(err, &m) || m.Field != field {
+		t.Fatalf("got %v, want an IncompatibleError for %s", err, field)
 	}
 	wantOutcome(t, err, text)
 }

@@ -87,7 +87,7 @@ func TestShardsUnusedShardIsReachableWhileTheStoreIsDown(t *testing.T) {
 					if row, _ := rowTable.Get(owner.Replica(1).ReadContext(t.Context()), "b"); row.GetValue() != "1" {
 						t.Errorf("the row is %q, want 1", row.GetValue())
 					}
-				}, eachReplica(replica.WithStockClients(replica.Anonymous)))
+				}, eachReplica(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 			})
 		}
 	}

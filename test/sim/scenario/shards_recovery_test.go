@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
@@ -145,8 +146,8 @@ func TestShardsExplainACedeThatTimesOut(t *testing.T) {
 // passThrough moves a key to another shard by way of a third, which it drains and stops.
 func (g *rowGroup) passThrough(key string, to shard) (drained shard) {
 	drained = g.addShard("drained")
-	drained.TakeKeys(key)
-	to.TakeKeys(key)
+	drained.TakeKeys(understudy.Path(key))
+	to.TakeKeys(understudy.Path(key))
 	drained.Drain()
 	drained.Kill(0)
 	drained.Kill(1)
@@ -313,7 +314,7 @@ func TestShardsForwardToOthersWhileOneIsReplaced(t *testing.T) {
 		stock.want(rowsRun, "b", "add:2", "2")
 		time.Sleep(5 * time.Second)
 		edit.send("add:2").want("12")
-	}, withDisks, eachReplica(replica.WithStockClients(replica.Anonymous)))
+	}, withDisks, eachReplica(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 }
 
 // A deployment may repeat shards init, which must not pre-empt the restore of a lost group.

@@ -36,7 +36,7 @@ type scanner struct{ self *grpc.ClientConn }
 
 var scanDesc = testservice.Describe("test.Scan",
 	testservice.Unary("Put", func(_ *scanner, ctx context.Context, key *script) (*script, error) {
-		rowTable.Put(ctx, key.GetValue(), new(script))
+		rowTable.Put(ctx, understudy.Path(key.GetValue()), new(script))
 		return key, nil
 	}),
 	testservice.Unary("Read", (*scanner).read).ReadOnly(),
@@ -70,7 +70,7 @@ var scanDesc = testservice.Describe("test.Scan",
 func (*scanner) read(ctx context.Context, _ *script) (*script, error) {
 	keys := new(script)
 	for key := range rowTable.Scan(ctx, "") {
-		keys.Value += key
+		keys.Value += string(key)
 	}
 	return keys, nil
 }
@@ -105,7 +105,7 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 			return newReflected(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 				s := &scanner{conn()}
 				r.RegisterService(&scanDesc, s)
-				testservice.AddTimers(r, later.Handle(func(ctx context.Context, _ string) error {
+				testservice.AddTimers(r, later.Handle(func(ctx context.Context, _ understudy.Path) error {
 					_, err := s.write(ctx, new(script))
 					return err
 				}))
@@ -113,7 +113,8 @@ func withScans(t *testing.T, test func(t *testing.T, g scanGroup)) {
 			}, understudytest.Name(name), understudytest.Tables(rowTable), understudytest.Logger(verbose), withDisks,
 				understudytest.ServerOptions(grpc.ChainStreamInterceptor(addValue)), callee,
 				understudytest.ReplicaOptions(replica.WithKey(scanService+"Put", "value..."),
-					replica.WithPrimaryOnly(scanService+"Primary"), replica.WithStockClients(replica.Anonymous)))
+					replica.WithPrimaryOnly(scanService+"Primary"), replica.WithStockClients(),
+					replica.WithPrincipal(replica.Anonymous)))
 		}
 		rows := &rowGroup{t: t, Cluster: start(func() *grpc.ClientConn { return nil }, "test")}
 		rows.conn = rows.Dial("client")

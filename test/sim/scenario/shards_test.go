@@ -431,7 +431,7 @@ func TestShardsRouteTheCallsOfStockClients(t *testing.T) {
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "understudy-group", a.Group())
 		mustSucceed(t, viaB.conn.Invoke(ctx, rowsAll, &rowScript{Name: "scan:2"}, new(script)))
 		viaB.want(rowsGet, "b", "", "12")
-	}, eachReplica(replica.WithStockClients(replica.Anonymous)),
+	}, eachReplica(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)),
 		understudytest.ServerOptions(grpc.ChainUnaryInterceptor(addValue)))
 }
 

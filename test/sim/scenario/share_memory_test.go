@@ -37,7 +37,7 @@ func (g *shareGroup) checkHeap(before int) {
 
 // put replaces a row with a large value.
 func (shareService) put(ctx context.Context, in *shareRequest) (*script, error) {
-	rowTable.Put(ctx, in.GetName(), wrapperspb.String(strings.Repeat("x", 1e6)))
+	rowTable.Put(ctx, understudy.Path(in.GetName()), wrapperspb.String(strings.Repeat("x", 1e6)))
 	return new(script), nil
 }
 

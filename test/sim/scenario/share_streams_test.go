@@ -64,12 +64,12 @@ func nextInBurst(feed string, last *script) *script {
 }
 
 func (burstService) start(ctx context.Context, in *shareRequest) (*script, error) {
-	rowTable.Put(ctx, in.GetName(), new(script))
+	rowTable.Put(ctx, understudy.Path(in.GetName()), new(script))
 	return new(script), nil
 }
 
 func isFeedStarted(ctx context.Context, feed string) bool {
-	_, ok := rowTable.Get(ctx, feed)
+	_, ok := rowTable.Get(ctx, understudy.Path(feed))
 	return ok
 }
 

@@ -103,7 +103,8 @@ func withShares(t *testing.T, test func(*shareGroup)) {
 			r.RegisterService(&shareDesc, s)
 			r.RegisterService(&burstDesc, g.burst)
 		}, understudytest.Tables(rowTable), understudytest.ClientOptions(transport.WithPrincipal(declared)),
-			understudytest.ReplicaOptions(replica.WithStockClients(verified), replica.WithMemoryLimit(shareLimit),
+			understudytest.ReplicaOptions(replica.WithStockClients(),
+				replica.WithPrincipal(verified), replica.WithMemoryLimit(shareLimit),
 				replica.WithKey(shareHold, "name"), replica.WithKey(shareFollow, "name"),
 				replica.WithKey(shareCollect, "key"), replica.WithKey(burstStart, "name"),
 				replica.WithKey(burstOrdered, "name")))
@@ -386,7 +387,7 @@ func countAbortedSlowStreams(t *testing.T, n int, delay time.Duration) int {
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, shareService{})
 		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ForceServerCodecV2(slow)),
-			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
+			understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
 				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name"),
 				replica.WithKey(shareCollect, "key")))
 		conn := c.DialStock("ada", []int{1})
@@ -444,7 +445,7 @@ func TestStockStreamsInsideInterceptorsAreCharged(t *testing.T) {
 		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&shareDesc, shareService{})
 		}, understudytest.Tables(rowTable), understudytest.ServerOptions(grpc.ChainStreamInterceptor(block)),
-			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous),
+			understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
 				replica.WithMemoryLimit(shareLimit), replica.WithKey(shareFollow, "name"),
 				replica.WithKey(shareCollect, "key")))
 		ctx, cancel := context.WithCancel(t.Context())

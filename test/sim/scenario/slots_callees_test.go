@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/replica"
@@ -24,7 +25,7 @@ func TestMoveIsRefusedIfTheTargetCannotDeliverTheOutbox(t *testing.T) {
 		conn := callee.Dial("caller")
 		options := []replica.Option{replica.WithCallees(conn)}
 		g := newFuncs(t, 0, func() funcs {
-			return funcs{"post": func(ctx context.Context, _ string) error {
+			return funcs{"post": func(ctx context.Context, _ understudy.Path) error {
 				return conn.Invoke(ctx, rowsPost, &rowScript{Name: "add:x", Oneofs: []string{"a"}}, new(emptypb.Empty))
 			}}
 		}, understudytest.EachReplica(func(string) []replica.Option { return options }))

@@ -131,7 +131,8 @@ func TestCallsDoNotWaitForTheSlowestDisk(t *testing.T) {
 func TestStockWritesDoNotWaitForTheSlowestDisk(t *testing.T) {
 	for through := range 2 {
 		synctest.Test(t, func(t *testing.T) {
-			g := newQuorumGroup(t, understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+			g := newQuorumGroup(t, understudytest.ReplicaOptions(replica.WithStockClients(),
+				replica.WithPrincipal(replica.Anonymous)))
 			g.conn = g.DialStock("stock", []int{through})
 			g.write() // opens the forwarding session
 			g.writeWithout(2)

@@ -38,7 +38,7 @@ func (f funcs) serve(stream grpc.ServerStream) error {
 		if err != nil {
 			return err
 		}
-		if err := f[name](ctx, key); err != nil {
+		if err := f[name](ctx, understudy.Path(key)); err != nil {
 			return err
 		}
 		if err := testservice.Send(stream, name); err != nil {
@@ -76,14 +76,14 @@ var (
 		understudy.NewIndex(doneTable, 0, "value"), understudy.NewIndex(doneTable, 0, "-value"))
 )
 
-func putKilobyte(ctx context.Context, key string) error {
+func putKilobyte(ctx context.Context, key understudy.Path) error {
 	putText(ctx, key, strings.Repeat("x", 1000))
 	return nil
 }
 
 // moveRows returns a handler that moves up to n rows below its key to doneTable.
-func moveRows(n int) func(context.Context, string) error {
-	return func(ctx context.Context, key string) error {
+func moveRows(n int) func(context.Context, understudy.Path) error {
+	return func(ctx context.Context, key understudy.Path) error {
 		moved := 0
 		for rowKey, row := range rowTable.Scan(ctx, key) {
 			rowTable.Delete(ctx, rowKey)
@@ -177,8 +177,8 @@ func TestClientCannotPoseAsAnOutboxToUseTheReserve(t *testing.T) {
 // A longer term and a later entry both lengthen the encoding of a timer.
 func TestFullGroupRenewsLeasesWithoutADeclaration(t *testing.T) {
 	t.Parallel()
-	lease := func(d time.Duration) func(context.Context, string) error {
-		return func(ctx context.Context, key string) error {
+	lease := func(d time.Duration) func(context.Context, understudy.Path) error {
+		return func(ctx context.Context, key understudy.Path) error {
 			putText(ctx, key, "", understudy.TTL(d))
 			return setIn(d)(ctx, key)
 		}

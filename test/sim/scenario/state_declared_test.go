@@ -21,11 +21,12 @@ import (
 // The test follows the runbook for the state quota.
 func TestRollingUpgradeThatDeclaresTheReserveRescuesAFullGroup(t *testing.T) {
 	t.Parallel()
-	f := funcs{"add": putKilobyte, "lease": setIn(time.Hour), "ack": func(ctx context.Context, key string) error {
-		rowTable.Delete(ctx, key)
-		later.Cancel(ctx, key)
-		return nil
-	}}
+	f := funcs{"add": putKilobyte, "lease": setIn(time.Hour),
+		"ack": func(ctx context.Context, key understudy.Path) error {
+			rowTable.Delete(ctx, key)
+			later.Cancel(ctx, key)
+			return nil
+		}}
 	release := understudytest.Release{
 		Version:  "1",
 		Register: func(r grpc.ServiceRegistrar) { r.RegisterService(&funcsDesc, f) },
@@ -125,11 +126,11 @@ func TestLeasesEndAfterClaimsHaveTakenTheirSpace(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			lease := func(ctx context.Context, key string) error {
+			lease := func(ctx context.Context, key understudy.Path) error {
 				tt.timer.Set(ctx, key, understudy.Now(ctx).Add(time.Second))
 				return nil
 			}
-			end := tt.timer.Handle(func(ctx context.Context, key string) error {
+			end := tt.timer.Handle(func(ctx context.Context, key understudy.Path) error {
 				putText(ctx, key+"/event", "ended", understudy.TTL(time.Second))
 				return nil
 			})
@@ -149,15 +150,15 @@ func TestLeasesEndAfterClaimsHaveTakenTheirSpace(t *testing.T) {
 func TestWaitingStreamUsesTheReserveOfItsOwnMethod(t *testing.T) {
 	f := funcs{
 		"add": putKilobyte,
-		"signal": func(ctx context.Context, key string) error {
+		"signal": func(ctx context.Context, key understudy.Path) error {
 			putText(ctx, key, "1")
 			return nil
 		},
-		"reset": func(ctx context.Context, key string) error {
+		"reset": func(ctx context.Context, key understudy.Path) error {
 			putText(ctx, key, "0")
 			return nil
 		},
-		"await": func(ctx context.Context, key string) error {
+		"await": func(ctx context.Context, key understudy.Path) error {
 			err := understudy.Wait(ctx, time.Minute, func() bool {
 				row, _ := rowTable.Get(ctx, key)
 				return row.GetValue() == "1"
@@ -193,13 +194,13 @@ func TestWaitingStreamUsesTheReserveOfItsOwnMethod(t *testing.T) {
 
 // The second waiter undoes the change, so the first sees it only if it resumes in the same turn.
 func TestFullGroupWakesStreamsWithEqualDeclarationsInTheSameTurn(t *testing.T) {
-	set := func(text string) func(context.Context, string) error {
-		return func(ctx context.Context, key string) error {
+	set := func(text string) func(context.Context, understudy.Path) error {
+		return func(ctx context.Context, key understudy.Path) error {
 			putText(ctx, key, text)
 			return nil
 		}
 	}
-	await := func(ctx context.Context, key string) error {
+	await := func(ctx context.Context, key understudy.Path) error {
 		return understudy.Wait(ctx, 10*time.Second, func() bool {
 			row, _ := rowTable.Get(ctx, key)
 			return row.GetValue() == "1"
@@ -231,7 +232,7 @@ func TestLargeDeliveryFromAnotherShardUsesTheReserveOfAGroupWithSpace(t *testing
 		c.InitShards()
 		first := strings.Repeat("a", 200)
 		second := strings.Repeat("b", 200)
-		target.TakeKeys(first, second)
+		target.TakeKeys(understudy.Path(first), understudy.Path(second))
 
 		conn := c.Dial("client")
 		payAccount(t, conn, first, transport.CallGroup("test.s1"))
@@ -248,7 +249,7 @@ func TestFullShardFetchesTheKeyOfASender(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var self *grpc.ClientConn
-		f := funcs{"add": putKilobyte, "store": markFired, "post": func(ctx context.Context, _ string) error {
+		f := funcs{"add": putKilobyte, "store": markFired, "post": func(ctx context.Context, _ understudy.Path) error {
 			return self.Invoke(ctx, funcsPost, &rowScript{Name: "store", Oneofs: []string{"inbox"}}, new(emptypb.Empty))
 		}}
 		g := newFuncs(t, 0, func() funcs { return f }, understudytest.EachReplica(func(string) []replica.Option {
@@ -278,12 +279,12 @@ func TestDeliveryFromAnotherShardUsesTheReserve(t *testing.T) {
 		c.AddShard("s1", 1)
 		full := c.AddShard("s2", 1)
 		c.InitShards()
-		accounts := []string{"new", "a", "b", "c", "d", "e", "f", "g", "h"}
+		accounts := []understudy.Path{"new", "a", "b", "c", "d", "e", "f", "g", "h"}
 		full.TakeKeys(accounts...)
 
 		conn := c.Dial("client")
 		for _, account := range accounts[1:] {
-			payAccount(t, conn, account, transport.CallGroup("test.s1"))
+			payAccount(t, conn, string(account), transport.CallGroup("test.s1"))
 		}
 		wantCredits(t, conn, "h", 1)
 		setStateQuota(t, full, primaryStatus(full).State.Bytes, 0)

@@ -314,14 +314,14 @@ func TestQuotaLimitsYoungIdempotencyRecords(t *testing.T) {
 	}, withSmallQuota)
 }
 
-func growRow(ctx context.Context, key string) error {
+func growRow(ctx context.Context, key understudy.Path) error {
 	return appendTo(ctx, key, strings.Repeat("x", smallQuota/4))
 }
 
 func TestQuotaPostponesTimersWithoutUsingAttemptsAndLetsRowsExpire(t *testing.T) {
 	t.Parallel()
 	withFuncs(t, 2, funcs{"fire": growRow, "set": setIn(time.Second),
-		"fill": func(ctx context.Context, key string) error {
+		"fill": func(ctx context.Context, key understudy.Path) error {
 			rowTable.Put(ctx, key, wrapperspb.String(strings.Repeat("x", 1000)), understudy.TTL(4*time.Minute))
 			return nil
 		},
@@ -346,7 +346,7 @@ func TestQuotaBoundsTheOutboxAndDelaysDeliveries(t *testing.T) {
 		setStateQuota(t, callee.Cluster, smallQuota/2, 0, 1) // deliveries may use the reserve
 		conn := callee.Dial("caller")
 		g := newFuncs(t, 2, func() funcs {
-			return funcs{"post": func(ctx context.Context, _ string) error {
+			return funcs{"post": func(ctx context.Context, _ understudy.Path) error {
 				return conn.Invoke(ctx, rowsPost, &rowScript{Name: "add:x", Oneofs: []string{"a"}}, new(emptypb.Empty))
 			}}
 		}, eachReplica(replica.WithCallees(conn), replica.WithStateQuota(8<<10)))
@@ -368,10 +368,11 @@ func TestQuotaBoundsTheOutboxAndDelaysDeliveries(t *testing.T) {
 func TestQuotaPausesAMigrationThatGrows(t *testing.T) {
 	withWallets(t, func(t *testing.T, g *wallets) {
 		r := g.v(2, nil)
-		r.Tables[3] = dollars.Migrate(toCents, func(ctx context.Context, key string, n *wrapperspb.Int64Value) error {
-			cents.Put(ctx, key, wrapperspb.Int64(100*n.Value))
-			return nil
-		})
+		r.Tables[3] = dollars.Migrate(toCents,
+			func(ctx context.Context, key understudy.Path, n *wrapperspb.Int64Value) error {
+				cents.Put(ctx, key, wrapperspb.Int64(100*n.Value))
+				return nil
+			})
 		r.Options = append(r.Options, replica.WithStateQuota(primaryStatus(g.Cluster).State.Bytes+1))
 		mustSucceed(t, g.Deploy(r))
 		awaitMigration(t, g.Cluster, 0, func(m replica.MigrationStatus) bool {

@@ -47,34 +47,34 @@ func workerOptions(quota int) []replica.Option {
 }
 
 // A jobStep changes the job with the given key. The value of a job starts with its state.
-type jobStep func(ctx context.Context, key string)
+type jobStep func(ctx context.Context, key understudy.Path)
 
-func putText(ctx context.Context, key, text string, opts ...understudy.PutOption) {
+func putText(ctx context.Context, key understudy.Path, text string, opts ...understudy.PutOption) {
 	rowTable.Put(ctx, key, wrapperspb.String(text), opts...)
 }
 
 func setJobState(state string, opts ...understudy.PutOption) jobStep {
-	return func(ctx context.Context, key string) {
+	return func(ctx context.Context, key understudy.Path) {
 		job, _ := rowTable.Get(ctx, key)
 		putText(ctx, key, state+job.GetValue()[1:], opts...)
 	}
 }
 
-func countCall(ctx context.Context, _ string) {
+func countCall(ctx context.Context, _ understudy.Path) {
 	row, _ := rowTable.Get(ctx, "q/count")
 	n, _ := strconv.Atoi(row.GetValue()) // 0 at first
 	putText(ctx, "q/count", strconv.Itoa(n+1))
 }
 
-func logEvent(ctx context.Context, key string) {
-	countCall(ctx, key)
+func logEvent(ctx context.Context, key understudy.Path) {
+	countCall(ctx, understudy.Path(string(key)))
 	row, _ := rowTable.Get(ctx, "q/count")
-	putText(ctx, "q/event/"+row.GetValue(), "event", understudy.TTL(time.Second))
+	putText(ctx, understudy.Path("q/event/"+row.GetValue()), "event", understudy.TTL(time.Second))
 }
 
 // onFirstJob returns a handler that applies steps to the first job in the given state.
-func onFirstJob(state string, steps []jobStep) func(context.Context, string) error {
-	return func(ctx context.Context, _ string) error {
+func onFirstJob(state string, steps []jobStep) func(context.Context, understudy.Path) error {
+	return func(ctx context.Context, _ understudy.Path) error {
 		for key, job := range rowTable.Scan(ctx, "q/job") {
 			if strings.HasPrefix(job.GetValue(), state) {
 				for _, step := range steps {
@@ -90,14 +90,22 @@ func onFirstJob(state string, steps []jobStep) func(context.Context, string) err
 // Each kind of call is repeated until it is refused, so it takes all the space that it can get.
 func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 	const quota = 16 << 10
-	setLease := func(ctx context.Context, key string) { later.Set(ctx, key, understudy.Now(ctx).Add(time.Hour)) }
-	endLease := func(ctx context.Context, key string) { later.Cancel(ctx, key) }
-	remove := func(ctx context.Context, key string) { rowTable.Delete(ctx, key) }
-	leaseRow := func(key string) string { return strings.Replace(key, "job", "lease", 1) }
-	addRow := func(ctx context.Context, key string) { putText(ctx, leaseRow(key), "w", understudy.TTL(time.Hour)) }
-	removeRow := func(ctx context.Context, key string) { rowTable.Delete(ctx, leaseRow(key)) }
-	grow := func(ctx context.Context, _ string) { _ = appendTo(ctx, "q/log", strings.Repeat("x", 400)) }
-	effect := func(ctx context.Context, _ string) { _ = sleepInEffect(ctx, time.Millisecond) } // it cannot fail
+	setLease := func(ctx context.Context, key understudy.Path) {
+		later.Set(ctx, key, understudy.Now(ctx).Add(time.Hour))
+	}
+	endLease := func(ctx context.Context, key understudy.Path) { later.Cancel(ctx, key) }
+	remove := func(ctx context.Context, key understudy.Path) { rowTable.Delete(ctx, key) }
+	leaseRow := func(key understudy.Path) understudy.Path {
+		return understudy.Path(strings.Replace(string(key), "job", "lease", 1))
+	}
+	addRow := func(ctx context.Context, key understudy.Path) {
+		putText(ctx, leaseRow(key), "w", understudy.TTL(time.Hour))
+	}
+	removeRow := func(ctx context.Context, key understudy.Path) { rowTable.Delete(ctx, leaseRow(key)) }
+	grow := func(ctx context.Context, _ understudy.Path) { _ = appendTo(ctx, "q/log", strings.Repeat("x", 400)) }
+	effect := func(ctx context.Context, _ understudy.Path) {
+		_ = sleepInEffect(ctx, time.Millisecond) // it cannot fail
+	}
 	leased := setJobState("L")
 	done := setJobState("D", understudy.TTL(time.Second))
 	for name, tt := range map[string]struct {
@@ -123,7 +131,7 @@ func TestFullQueueDrainsWhileProducersPush(t *testing.T) {
 			}
 
 			withFuncs(t, 2, funcs{
-				"add": func(ctx context.Context, _ string) error {
+				"add": func(ctx context.Context, _ understudy.Path) error {
 					for _, step := range tt.add {
 						step(ctx, "")
 					}
@@ -188,8 +196,8 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 				var self *grpc.ClientConn
 				released := make(chan struct{})
 				text := strings.Repeat("x", tt.size)
-				store := func(ctx context.Context, key string) error { return appendTo(ctx, key, text) }
-				f := funcs{text: store, "post": func(ctx context.Context, key string) error {
+				store := func(ctx context.Context, key understudy.Path) error { return appendTo(ctx, key, text) }
+				f := funcs{text: store, "post": func(ctx context.Context, key understudy.Path) error {
 					for i := range tt.fanOut {
 						request := &rowScript{Name: text, Oneofs: []string{fmt.Sprint("inbox/", key, "/", i)}}
 						if err := self.Invoke(ctx, funcsPost, request, new(emptypb.Empty)); err != nil {
@@ -197,7 +205,7 @@ func TestFullOutboxToTheOwnGroupDrains(t *testing.T) {
 						}
 					}
 					return nil
-				}, "hold": func(ctx context.Context, _ string) error {
+				}, "hold": func(ctx context.Context, _ understudy.Path) error {
 					_, err := understudy.SideEffect(ctx, "hold", func(context.Context) ([]byte, error) {
 						<-released
 						return nil, nil
@@ -295,10 +303,14 @@ func TestOneLargeCallCannotExceedTheQuota(t *testing.T) {
 
 // The producer's calls are updates, like a lease, and it repeats them until they are refused.
 func TestQueueDrainsWhileAProducerAppendsToOneRow(t *testing.T) {
-	setLease := func(ctx context.Context, key string) { later.Set(ctx, key, understudy.Now(ctx).Add(time.Hour)) }
-	endLease := func(ctx context.Context, key string) { later.Cancel(ctx, key) }
-	remove := func(ctx context.Context, key string) { rowTable.Delete(ctx, key) }
-	effect := func(ctx context.Context, _ string) { _ = sleepInEffect(ctx, time.Millisecond) } // it cannot fail
+	setLease := func(ctx context.Context, key understudy.Path) {
+		later.Set(ctx, key, understudy.Now(ctx).Add(time.Hour))
+	}
+	endLease := func(ctx context.Context, key understudy.Path) { later.Cancel(ctx, key) }
+	remove := func(ctx context.Context, key understudy.Path) { rowTable.Delete(ctx, key) }
+	effect := func(ctx context.Context, _ understudy.Path) {
+		_ = sleepInEffect(ctx, time.Millisecond) // it cannot fail
+	}
 	for name, lease := range map[string][]jobStep{
 		"a timer":                     {setJobState("L"), setLease},
 		"a timer after a side effect": {effect, setJobState("L"), setLease},
@@ -306,11 +318,11 @@ func TestQueueDrainsWhileAProducerAppendsToOneRow(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			withFuncs(t, 2, funcs{
-				"add": func(ctx context.Context, key string) error {
+				"add": func(ctx context.Context, key understudy.Path) error {
 					putText(ctx, "q/job/"+key, "R"+strings.Repeat("x", 1000))
 					return nil
 				},
-				"append": func(ctx context.Context, _ string) error {
+				"append": func(ctx context.Context, _ understudy.Path) error {
 					return appendTo(ctx, "q/log", strings.Repeat("x", 80))
 				},
 				"lease": onFirstJob("R", lease),

@@ -35,7 +35,7 @@ func TestSteadyPrimaryReadsStoreRarely(t *testing.T) {
 				before := reads.Load()
 				for range 600 {
 					time.Sleep(100 * time.Millisecond)
-					d.wantDegraded(false)
+					d.wantStoreOutage(false)
 				}
 				if got := reads.Load() - before; got < want-1 || got > want+1 {
 					t.Errorf("the primary of %d replicas read the store %d times in a minute, want %d",
@@ -97,7 +97,7 @@ func TestSteadyPrimaryDetectsOutage(t *testing.T) {
 			time.Sleep(3*time.Second + offset)
 			d.Store().SetDown(true)
 			time.Sleep(3200 * time.Millisecond) // includes the heartbeat that notifies the backups
-			d.wantDegraded(true)
+			d.wantStoreOutage(true)
 			d.Store().SetDown(false)
 			d.wantUndisturbed(100 * time.Millisecond)
 		})

@@ -36,10 +36,10 @@ import (
 type appender func(ctx context.Context, key, word string) error
 
 func (f appender) run(ctx context.Context, req *typepb.Type) (*wrapperspb.StringValue, error) {
-	row, _ := words.Get(ctx, req.Name)
+	row, _ := words.Get(ctx, understudy.Path(req.Name))
 	for _, word := range req.Oneofs {
 		row.Value += word + ","
-		words.Put(ctx, req.Name, row)
+		words.Put(ctx, understudy.Path(req.Name), row)
 		if err := f(ctx, req.Name, word); err != nil {
 			return nil, err
 		}
@@ -55,7 +55,7 @@ func appenderOptions(more ...replica.Option) understudytest.Option {
 	return understudytest.ReplicaOptions(append(more, replica.WithKey(methodRun, "name..."),
 		replica.WithKey(methodPost, "name..."), replica.WithKey(methodRunOnPrimary, "name..."),
 		replica.WithOneWay(methodPost), replica.WithPrimaryOnly(methodRunOnPrimary),
-		replica.WithStockClients(replica.Anonymous))...)
+		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))...)
 }
 
 func newAppenders(t *testing.T, name string, f appender, opts ...understudytest.Option) *understudytest.Cluster {
@@ -455,7 +455,7 @@ func TestSideEffectOfAKeylessCallKeepsItsKeyAfterARestore(t *testing.T) {
 		c := newReflected(t, 2, func(r grpc.ServiceRegistrar) {
 			r.RegisterService(&interpreterDesc, payThenCheck(&p, new(outage)))
 		}, understudytest.Tables(words), understudytest.Logger(verbose), withDisks,
-			understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+			understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 		g := shard{&rowGroup{t: t, Cluster: c}, c.Group()}
 		restore := g.save()
 		mustSucceed(t, callWithKey(t.Context(), g.Dial("client"), methodRun, "1", "ada"))

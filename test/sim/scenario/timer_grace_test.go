@@ -20,8 +20,8 @@ import (
 // These tests measure when a lease ends that no client renews.
 
 // putWithTTL writes a row whose key is its TTL, such as "10s".
-func putWithTTL(ctx context.Context, key string) error {
-	ttl, err := time.ParseDuration(key)
+func putWithTTL(ctx context.Context, key understudy.Path) error {
+	ttl, err := time.ParseDuration(string(key))
 	if err != nil {
 		return err
 	}
@@ -75,7 +75,7 @@ func (g *rowGroup) awaitPlainTimer() time.Time {
 	return time.Time{}
 }
 
-func storeNow(ctx context.Context, key string) error {
+func storeNow(ctx context.Context, key understudy.Path) error {
 	return appendTo(ctx, key, understudy.Now(ctx).Format(time.RFC3339Nano))
 }
 
@@ -221,8 +221,10 @@ func TestLeaseWaitsForABlockedRenewal(t *testing.T) {
 	t.Parallel()
 	f := funcs{
 		"acquire": acquireLease,
-		"renew":   func(ctx context.Context, _ string) error { return leaseFuncs["renew"](ctx, "ada/session") },
-		"hold":    func(ctx context.Context, _ string) error { return sleepInEffect(ctx, 4*leaseTerm) },
+		"renew": func(ctx context.Context, _ understudy.Path) error {
+			return leaseFuncs["renew"](ctx, "ada/session")
+		},
+		"hold": func(ctx context.Context, _ understudy.Path) error { return sleepInEffect(ctx, 4*leaseTerm) },
 	}
 	for name, c := range map[string]struct {
 		method, keys, held string
@@ -262,7 +264,7 @@ func TestLeaseGetsGracePeriodsWhileItsRenewalStaysBlocked(t *testing.T) {
 	}{{40 * time.Second, "held"}, {190 * time.Second, ""}} {
 		f := funcs{
 			"acquire": acquireLease,
-			"hold":    func(ctx context.Context, _ string) error { return sleepInEffect(ctx, c.blocked) },
+			"hold":    func(ctx context.Context, _ understudy.Path) error { return sleepInEffect(ctx, c.blocked) },
 		}
 		withFuncs(t, 1, f, func(t *testing.T, g *rowGroup) {
 			g.want(funcsRun, "ada/session", "acquire", "held")
@@ -281,7 +283,7 @@ func TestLeaseGetsGracePeriodsWhileItsRenewalStaysBlocked(t *testing.T) {
 
 func TestEarlierStepDoesNotDelayTheRetryOfADeadLease(t *testing.T) {
 	t.Parallel()
-	die := func(ctx context.Context, _ string) error { // two side effects with one name allow no retry
+	die := func(ctx context.Context, _ understudy.Path) error { // two side effects with one name allow no retry
 		return errors.Join(sleepInEffect(ctx, 0), sleepInEffect(ctx, time.Millisecond), errInjected)
 	}
 	w := new(wallClocks)

@@ -27,7 +27,7 @@ var leaseTimer = understudy.NewLeaseTimer("lease")
 // otherwise with a TTL.
 var leaseFuncs = funcs{
 	"acquire": acquireLease,
-	"renew": func(ctx context.Context, key string) error {
+	"renew": func(ctx context.Context, key understudy.Path) error {
 		if _, ok := rowTable.Get(ctx, key); !ok {
 			return errInjected
 		}
@@ -35,11 +35,11 @@ var leaseFuncs = funcs{
 	},
 	"set":  setIn(leaseTerm),
 	"fire": markFired,
-	"hold": func(ctx context.Context, _ string) error { return sleepInEffect(ctx, 2*leaseTerm) },
+	"hold": func(ctx context.Context, _ understudy.Path) error { return sleepInEffect(ctx, 2*leaseTerm) },
 }
 
-func acquireLease(ctx context.Context, key string) error {
-	if strings.HasPrefix(key, "timer") {
+func acquireLease(ctx context.Context, key understudy.Path) error {
+	if strings.HasPrefix(string(key), "timer") {
 		rowTable.Put(ctx, key, wrapperspb.String("held"))
 		leaseTimer.Set(ctx, key, understudy.Now(ctx).Add(leaseTerm))
 	} else {
@@ -49,7 +49,7 @@ func acquireLease(ctx context.Context, key string) error {
 }
 
 func withLeases(t *testing.T, n int, test func(*testing.T, *rowGroup), opts ...understudytest.Option) {
-	expire := func(ctx context.Context, key string) error {
+	expire := func(ctx context.Context, key understudy.Path) error {
 		rowTable.Delete(ctx, key)
 		return nil
 	}
@@ -241,11 +241,13 @@ func TestSlowTimersDelayNoOtherDeclaration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newFuncs(t, 1, func() funcs {
 			return funcs{
-				"set": func(ctx context.Context, key string) error {
+				"set": func(ctx context.Context, key understudy.Path) error {
 					rowTable.Put(ctx, key+"/child", wrapperspb.String(""), understudy.TTL(time.Second))
 					return setIn(0)(ctx, key)
 				},
-				"fire":    func(ctx context.Context, _ string) error { return sleepInEffect(ctx, 30*time.Second) },
+				"fire": func(ctx context.Context, _ understudy.Path) error {
+					return sleepInEffect(ctx, 30*time.Second)
+				},
 				"acquire": acquireLease,
 			}
 		}, understudytest.Tables(rowTable, leaseTimer.Handle(markFired)))
@@ -273,10 +275,10 @@ func TestSlowTimersDelayNoOtherDeclaration(t *testing.T) {
 type leaseLedger struct{ *ledger }
 
 func (leaseLedger) add(ctx context.Context, name string) (int64, error) {
-	at, ok := leaseTimer.Due(ctx, name)
+	at, ok := leaseTimer.Due(ctx, understudy.Path(name))
 	if !ok {
 		at = understudy.Now(ctx).Add(leaseTerm)
-		leaseTimer.Set(ctx, name, at)
+		leaseTimer.Set(ctx, understudy.Path(name), at)
 	}
 	return at.Sub(understudy.Now(ctx)).Milliseconds(), nil
 }
@@ -287,7 +289,7 @@ func TestLeaseWithoutTablesIsExtendedOnEveryReplica(t *testing.T) {
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			l := leaseLedger{&ledger{}}
 			r.RegisterService(&counterDesc, l)
-			replica.RegisterTimers(r, leaseTimer.Handle(func(context.Context, string) error { return nil }))
+			replica.RegisterTimers(r, leaseTimer.Handle(func(context.Context, understudy.Path) error { return nil }))
 			return l
 		}, understudytest.Logger(verbose))
 		conn := c.Dial("client")

@@ -30,7 +30,7 @@ var manyTimers = flag.Int("timers", 10_000, "the number of timers in the tests o
 
 // funcs is a service whose request names one of its functions. The reply is the row of the first
 // key. The function "fire" handles the timer later.
-type funcs map[string]func(ctx context.Context, key string) error
+type funcs map[string]func(ctx context.Context, key understudy.Path) error
 
 const (
 	funcsRun, funcsAll      = "/test.Funcs/Run", "/test.Funcs/All" // with and without keys
@@ -47,7 +47,7 @@ var funcsDesc = testservice.Describe("test.Funcs",
 	}).OneWay())
 
 func (f funcs) run(ctx context.Context, in *rowScript) (*script, error) {
-	key := in.GetOneofs()[0]
+	key := understudy.Path(in.GetOneofs()[0])
 	if in.GetName() != "" {
 		if err := f[in.GetName()](ctx, key); err != nil {
 			return nil, err
@@ -77,20 +77,20 @@ func withFuncs(t *testing.T, n int, f funcs, test func(*testing.T, *rowGroup), o
 	synctest.Test(t, func(t *testing.T) { test(t, newFuncs(t, n, func() funcs { return f }, opts...)) })
 }
 
-func appendTo(ctx context.Context, key, text string) error {
+func appendTo(ctx context.Context, key understudy.Path, text string) error {
 	row, _ := rowTable.Get(ctx, key)
 	rowTable.Put(ctx, key, wrapperspb.String(row.GetValue()+text))
 	return nil
 }
 
-func setIn(d time.Duration) func(context.Context, string) error {
-	return func(ctx context.Context, key string) error {
+func setIn(d time.Duration) func(context.Context, understudy.Path) error {
+	return func(ctx context.Context, key understudy.Path) error {
 		later.Set(ctx, key, understudy.Now(ctx).Add(d))
 		return nil
 	}
 }
 
-func markFired(ctx context.Context, key string) error { return appendTo(ctx, key, "fired") }
+func markFired(ctx context.Context, key understudy.Path) error { return appendTo(ctx, key, "fired") }
 
 func sleepInEffect(ctx context.Context, d time.Duration) error {
 	_, err := understudy.SideEffect(ctx, "sleep", func(context.Context) ([]byte, error) {
@@ -118,13 +118,17 @@ func (g *rowGroup) handOver() {
 func TestTimerIsReplacedCanceledAndRolledBack(t *testing.T) {
 	t.Parallel()
 	withFuncs(t, 2, funcs{"fire": markFired, "soon": setIn(time.Second), "late": setIn(time.Minute),
-		"cancel":          func(ctx context.Context, key string) error { later.Cancel(ctx, key); return nil },
-		"cancel and fail": func(ctx context.Context, key string) error { later.Cancel(ctx, key); return errInjected },
-		"set and fail": func(ctx context.Context, key string) error {
+		"cancel": func(ctx context.Context, key understudy.Path) error { later.Cancel(ctx, key); return nil },
+		"cancel and fail": func(ctx context.Context, key understudy.Path) error {
+			later.Cancel(ctx, key)
+			return errInjected
+		},
+		"set and fail": func(ctx context.Context, key understudy.Path) error {
 			later.Set(ctx, key, time.Time{})
 			return errInjected
 		},
-		"cancel slowly": func(ctx context.Context, key string) error { // the timer is due, and waits for the key
+		"cancel slowly": func(ctx context.Context, key understudy.Path) error {
+			// The timer is due, and waits for the key.
 			later.Cancel(ctx, key)
 			return sleepInEffect(ctx, 2*time.Second)
 		},
@@ -153,10 +157,10 @@ func TestTimerIsReplacedCanceledAndRolledBack(t *testing.T) {
 
 func TestTimerRejectsInvalidUse(t *testing.T) {
 	t.Parallel()
-	set := func(timer *understudy.Timer, key string) func(context.Context, string) error {
-		return func(ctx context.Context, own string) error {
-			timer.Set(ctx, key, time.Time{})
-			return appendTo(ctx, own, "written")
+	set := func(timer *understudy.Timer, key string) func(context.Context, understudy.Path) error {
+		return func(ctx context.Context, own understudy.Path) error {
+			timer.Set(ctx, understudy.Path(key), time.Time{})
+			return appendTo(ctx, understudy.Path(own), "written")
 		}
 	}
 	withFuncs(t, 2, funcs{"fire": markFired, "key is empty": set(later, ""), "is not covered": set(later, "ab"),
@@ -185,7 +189,7 @@ func TestFailedTimerIsRetriedWithTheSameKeys(t *testing.T) {
 		g := newFuncs(t, 2, func() funcs {
 			started++
 			text := fmt.Sprint("the wording of release ", started)
-			return funcs{"set": setIn(0), "fire": func(ctx context.Context, key string) error {
+			return funcs{"set": setIn(0), "fire": func(ctx context.Context, key understudy.Path) error {
 				_, _ = understudy.SideEffect(ctx, "pay", func(ctx context.Context) ([]byte, error) {
 					mu.Lock()
 					defer mu.Unlock()
@@ -233,10 +237,10 @@ func TestTimerIsNotRetriedAfterANestedCall(t *testing.T) {
 	withRows(t, func(t *testing.T, callee *rowGroup) {
 		conn := callee.Dial("front")
 		g := newFuncs(t, 1, func() funcs {
-			return funcs{"set": setIn(0), "fire": func(ctx context.Context, key string) error {
-				method := map[string]string{"write": rowsRun, "read": rowsGet, "post": rowsPost}[key]
+			return funcs{"set": setIn(0), "fire": func(ctx context.Context, key understudy.Path) error {
+				method := map[string]string{"write": rowsRun, "read": rowsGet, "post": rowsPost}[string(key)]
 				ops := map[bool]string{true: "add:1"}[key != "read"]
-				_ = conn.Invoke(ctx, method, &rowScript{Name: ops, Oneofs: []string{key}}, new(script))
+				_ = conn.Invoke(ctx, method, &rowScript{Name: ops, Oneofs: []string{string(key)}}, new(script))
 				return errInjected
 			}}
 		}, understudytest.Name("front"))
@@ -265,15 +269,15 @@ func TestTimerWithoutTablesIsNotRetried(t *testing.T) {
 
 func TestRowExpiresUnlessItIsWrittenAgain(t *testing.T) {
 	t.Parallel()
-	put := func(opts ...understudy.PutOption) func(context.Context, string) error {
-		return func(ctx context.Context, key string) error {
+	put := func(opts ...understudy.PutOption) func(context.Context, understudy.Path) error {
+		return func(ctx context.Context, key understudy.Path) error {
 			rowTable.Put(ctx, key, wrapperspb.String("row"), opts...)
 			return nil
 		}
 	}
 	withFuncs(t, 2, funcs{"ttl": put(understudy.TTL(time.Second)), "extend": put(understudy.TTL(time.Hour)),
 		"put": put(), "keep": put(understudy.KeepTTL()),
-		"replace": func(ctx context.Context, key string) error {
+		"replace": func(ctx context.Context, key understudy.Path) error {
 			rowTable.Delete(ctx, key)
 			return put(understudy.KeepTTL())(ctx, key)
 		},
@@ -299,7 +303,7 @@ func TestPrimaryOnlyTimerReachesEveryKindOfBackup(t *testing.T) {
 		nil, {replica.WithPassive(replica.Warm)}, {replica.WithPassive(replica.Cold)},
 	} {
 		withFuncs(t, 2, funcs{"fire": markFired, "set": setIn(20 * time.Second),
-			"overrun": func(ctx context.Context, key string) error {
+			"overrun": func(ctx context.Context, key understudy.Path) error {
 				later.Set(ctx, key, time.Time{})
 				time.Sleep(2 * time.Second)
 				return nil
@@ -320,17 +324,17 @@ func TestPrimaryOnlyTimerReachesEveryKindOfBackup(t *testing.T) {
 // devices sets timers in batches, and counts per tenant how often they have fired.
 func devices(perTenant int, periodic bool) funcs {
 	return funcs{
-		"set": func(ctx context.Context, tenant string) error {
+		"set": func(ctx context.Context, tenant understudy.Path) error {
 			for i := range perTenant {
 				later.Set(ctx, understudy.Key(tenant, i), understudy.Now(ctx).Add(15*time.Second))
 			}
 			return nil
 		},
-		"fire": func(ctx context.Context, device string) error {
+		"fire": func(ctx context.Context, device understudy.Path) error {
 			if periodic {
-				later.Set(ctx, device, understudy.Now(ctx).Add(time.Hour))
+				later.Set(ctx, understudy.Path(device), understudy.Now(ctx).Add(time.Hour))
 			}
-			addTo(ctx, slot.Root(device), 1)
+			addTo(ctx, understudy.Path(slot.Root(string(device))), 1)
 			return nil
 		},
 	}
@@ -377,9 +381,9 @@ func TestPeriodicTimersSurviveADrain(t *testing.T) {
 	withFuncs(t, 1, devices(devicesPerTenant, true), func(t *testing.T, g *rowGroup) {
 		g.InitShards()
 		second := g.AddShard("s2", 1)
-		var half []string
+		var half []understudy.Path
 		for i := range *manyTimers / devicesPerTenant / 2 {
-			half = append(half, fmt.Sprint("tenant", i))
+			half = append(half, understudy.Key(fmt.Sprint("tenant", i)))
 		}
 		second.TakeKeys(half...)
 		check := g.setManyTimers()

@@ -26,8 +26,8 @@ func registerAlarm(r grpc.ServiceRegistrar, a interface {
 	add(context.Context, string) (int64, error)
 }) {
 	r.RegisterService(&counterDesc, a)
-	replica.RegisterTimers(r, later.Handle(func(ctx context.Context, name string) error {
-		_, err := a.add(ctx, name)
+	replica.RegisterTimers(r, later.Handle(func(ctx context.Context, name understudy.Path) error {
+		_, err := a.add(ctx, string(name))
 		return err
 	}))
 }
@@ -41,7 +41,7 @@ func (a *alarm) add(ctx context.Context, name string) (int64, error) {
 		if err != nil {
 			return 0, err
 		}
-		later.Set(ctx, what+" after "+after, understudy.Now(ctx).Add(d))
+		later.Set(ctx, understudy.Path(what+" after "+after), understudy.Now(ctx).Add(d))
 	}
 	return a.ledger.add(ctx, name)
 }

@@ -108,7 +108,7 @@ func TestWorkingStockClientsOutweighABlockedClient(t *testing.T) {
 				t.Errorf("got %d handovers, want %d", n, wantHandovers)
 			}
 			g.wantCode(write, codes.OK) // at the latest once the stock client is idle
-		}, understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+		}, understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 	}
 }
 

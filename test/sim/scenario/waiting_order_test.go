@@ -43,7 +43,7 @@ type mutexKind struct {
 }
 
 func setMutexRow(ctx context.Context, key string, value int32) bool {
-	mutexRows.Put(ctx, key, wrapperspb.Int32(value))
+	mutexRows.Put(ctx, understudy.Path(key), wrapperspb.Int32(value))
 	return true
 }
 
@@ -51,29 +51,29 @@ var (
 	// ownerMutex has a row while it is locked.
 	ownerMutex = mutexKind{
 		func(ctx context.Context, key string, caller int32) bool {
-			_, held := mutexRows.Get(ctx, key)
+			_, held := mutexRows.Get(ctx, understudy.Path(key))
 			return !held && setMutexRow(ctx, key, caller)
 		},
-		func(ctx context.Context, key string, _ int32) { mutexRows.Delete(ctx, key) },
+		func(ctx context.Context, key string, _ int32) { mutexRows.Delete(ctx, understudy.Path(key)) },
 	}
 	// counterMutex is locked while its row is odd.
 	counterMutex = mutexKind{
 		func(ctx context.Context, key string, _ int32) bool {
-			row, _ := mutexRows.Get(ctx, key)
+			row, _ := mutexRows.Get(ctx, understudy.Path(key))
 			return row.Value%2 == 0 && setMutexRow(ctx, key, row.Value+1)
 		},
 		func(ctx context.Context, key string, _ int32) {
-			row, _ := mutexRows.Get(ctx, key)
+			row, _ := mutexRows.Get(ctx, understudy.Path(key))
 			setMutexRow(ctx, key, row.Value+1)
 		},
 	}
 	// scanMutex has a row below its key for the holder.
 	scanMutex = mutexKind{
 		func(ctx context.Context, key string, caller int32) bool {
-			for range mutexRows.Scan(ctx, key) {
+			for range mutexRows.Scan(ctx, understudy.Path(key)) {
 				return false
 			}
-			return setMutexRow(ctx, understudy.Key(key, caller), 0)
+			return setMutexRow(ctx, string(understudy.Key(key, caller)), 0)
 		},
 		func(ctx context.Context, key string, caller int32) {
 			mutexRows.Delete(ctx, understudy.Key(key, caller))
@@ -82,7 +82,7 @@ var (
 	// sequencer admits the caller whose number is in its row, and then the next number.
 	sequencer = mutexKind{
 		func(ctx context.Context, key string, caller int32) bool {
-			row, _ := mutexRows.Get(ctx, key)
+			row, _ := mutexRows.Get(ctx, understudy.Path(key))
 			return row.Value == caller && setMutexRow(ctx, key, caller+1)
 		},
 		func(ctx context.Context, key string, next int32) { setMutexRow(ctx, key, next) },
@@ -125,7 +125,7 @@ func withMutex(t *testing.T, n int, kind mutexKind, test func(*mutexGroup), opts
 			r.RegisterService(&mutexDesc, g)
 		}, append([]understudytest.Option{understudytest.Tables(mutexRows), understudytest.Logger(verbose),
 			understudytest.ReplicaOptions(replica.WithKey(mutexLock, "name"), replica.WithKey(mutexUnlock, "name"),
-				replica.WithStockClients(replica.Anonymous))}, opts...)...)
+				replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))}, opts...)...)
 		g.conn = g.Dial("client")
 		test(g)
 	})
@@ -344,7 +344,7 @@ func TestWaitersForDifferentValuesOfARowAreAllWoken(t *testing.T) {
 func TestWaitersThatKeepFailingDoNotBlockANewcomer(t *testing.T) {
 	t.Parallel()
 	unlucky := mutexKind{func(ctx context.Context, key string, caller int32) bool {
-		mutexRows.Get(ctx, key)
+		mutexRows.Get(ctx, understudy.Path(key))
 		time.Sleep(time.Millisecond) // the first waiter is woken again before the last has run
 		return caller == firstHolder
 	}, sequencer.unlock}

@@ -56,7 +56,7 @@ func (s *jobService) do(ctx context.Context, in *jobRequest) (*script, error) {
 	switch op {
 	case "put": // the jobs are rows below the key, or the row of the key itself
 		for name := range strings.SplitSeq(arg, ",") {
-			jobTable.Put(ctx, strings.TrimSuffix(in.GetName()+"/"+name, "/"), &script{Value: name})
+			jobTable.Put(ctx, understudy.Path(strings.TrimSuffix(in.GetName()+"/"+name, "/")), &script{Value: name})
 		}
 		return new(script), nil
 	case "hold":
@@ -73,12 +73,12 @@ func (s *jobService) do(ctx context.Context, in *jobRequest) (*script, error) {
 	case "nested":
 		return new(script), s.self.Invoke(ctx, jobsDo, &jobRequest{Name: arg, TypeUrl: "take", Number: 60}, new(script))
 	case "scribble":
-		jobTable.Put(ctx, in.GetName(), new(script))
+		jobTable.Put(ctx, understudy.Path(in.GetName()), new(script))
 	}
 	if s.index == 0 {
 		s.runs.Add(1)
 	}
-	for key, job := range jobTable.Scan(ctx, in.GetName()) {
+	for key, job := range jobTable.Scan(ctx, understudy.Path(in.GetName())) {
 		if op == "take" && (arg == "" || arg == job.GetValue()) {
 			jobTable.Delete(ctx, key)
 		} else if op != "look" {
@@ -117,8 +117,8 @@ func (s *jobService) watch(stream grpc.ServerStream) error {
 	next := func() string {
 		s.conditions.Add(1)
 		if in.GetTypeUrl() != "no tables" {
-			for key := range jobTable.Scan(ctx, in.GetName(), understudy.After(last.GetValue())) {
-				return key
+			for key := range jobTable.Scan(ctx, understudy.Path(in.GetName()), understudy.After(last.GetValue())) {
+				return string(key)
 			}
 		}
 		return ""
@@ -140,15 +140,15 @@ func (s *jobService) watch(stream grpc.ServerStream) error {
 // sendWhenTaken sends the key of each job once the job is gone. It waits inside a scan.
 func sendWhenTaken(stream grpc.ServerStream, queue string, last *script) error {
 	ctx := stream.Context()
-	for key := range jobTable.Scan(ctx, queue, understudy.After(last.GetValue())) {
+	for key := range jobTable.Scan(ctx, understudy.Path(queue), understudy.After(last.GetValue())) {
 		isGone := func() bool { _, found := jobTable.Get(ctx, key); return !found }
 		if err := understudy.Wait(ctx, 0, isGone); err != nil {
 			return err
 		}
-		if err := stream.SendMsg(&script{Value: key}); err != nil {
+		if err := stream.SendMsg(&script{Value: string(key)}); err != nil {
 			return err
 		}
-		last.Value = key
+		last.Value = string(key)
 	}
 	return nil
 }
@@ -171,7 +171,8 @@ func withJobs(t *testing.T, n int, test func(*testing.T, *jobGroup), opts ...und
 		starts := 0
 		g.release = sync.OnceFunc(func() { close(g.released) })
 		defer g.release()
-		options := []replica.Option{replica.WithPrimaryOnly(jobsPrimary), replica.WithStockClients(replica.Anonymous)}
+		options := []replica.Option{replica.WithPrimaryOnly(jobsPrimary), replica.WithStockClients(),
+			replica.WithPrincipal(replica.Anonymous)}
 		for _, method := range []string{jobsDo, jobsLook, jobsPrimary, jobsPost, jobsWatch} {
 			options = append(options, replica.WithKey(method, "name..."))
 		}

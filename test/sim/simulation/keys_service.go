@@ -164,7 +164,7 @@ func (s *Service) readKeyed(ctx context.Context, r Request, reply Reply) (string
 func (s *Service) readRows(ctx context.Context, cells []int) Cells {
 	state := s.Cells
 	for _, cell := range cells {
-		change, _ := changes.Get(ctx, keyOf(cell))
+		change, _ := changes.Get(ctx, understudy.Path(keyOf(cell)))
 		state[cell] += change.GetValue()
 	}
 	return state
@@ -174,9 +174,9 @@ func (s *Service) applyToRows(ctx context.Context, r Request) Result {
 	state, result := s.readRows(ctx, r.cells()).Apply(r)
 	for _, cell := range r.cells() {
 		if change := state[cell] - s.Cells[cell]; change != 0 {
-			changes.Put(ctx, keyOf(cell), wrapperspb.Int64(change))
+			changes.Put(ctx, understudy.Path(keyOf(cell)), wrapperspb.Int64(change))
 		} else {
-			changes.Delete(ctx, keyOf(cell))
+			changes.Delete(ctx, understudy.Path(keyOf(cell)))
 		}
 	}
 	return result
@@ -187,17 +187,17 @@ func (s *Service) applyToRows(ctx context.Context, r Request) Result {
 func (s *Service) appendToRows(ctx context.Context, e Entry) (index int) {
 	s.publish(ctx, e)
 	for _, cell := range e.Request.cells() {
-		length, _ := lengths.Get(ctx, keyOf(cell))
+		length, _ := lengths.Get(ctx, understudy.Path(keyOf(cell)))
 		e.Effect += addRecent(ctx, cell, length.GetValue()+1)
 	}
 	line := text(e) + "\n"
 	for _, cell := range e.Request.cells() {
 		key := keyOf(cell)
-		length, _ := lengths.Get(ctx, key)
+		length, _ := lengths.Get(ctx, understudy.Path(key))
 		page := pages[int(length.GetValue())%len(pages)]
-		lines, _ := page.Get(ctx, key)
-		page.Put(ctx, key, wrapperspb.Bytes(append(lines.GetValue(), line...)))
-		lengths.Put(ctx, key, wrapperspb.Int64(length.GetValue()+1))
+		lines, _ := page.Get(ctx, understudy.Path(key))
+		page.Put(ctx, understudy.Path(key), wrapperspb.Bytes(append(lines.GetValue(), line...)))
+		lengths.Put(ctx, understudy.Path(key), wrapperspb.Int64(length.GetValue()+1))
 		if cell == e.Request.Cell {
 			index = int(length.GetValue()) + 1
 		}
@@ -218,7 +218,7 @@ func (s *Service) entry(ctx context.Context, cell, i int) (e Entry) {
 	if s.keys == nil {
 		return s.Ledger[i]
 	}
-	page, _ := pages[i%len(pages)].Get(ctx, keyOf(cell))
+	page, _ := pages[i%len(pages)].Get(ctx, understudy.Path(keyOf(cell)))
 	if err := json.Unmarshal(bytes.Split(page.GetValue(), []byte("\n"))[i/len(pages)], &e); err != nil {
 		e.Request.ID = "malformed entry: " + err.Error()
 	}

@@ -63,7 +63,7 @@ func (r *run) declareMigrations() (all []*understudy.Migration, functions []unde
 	for i := range c.Count {
 		m := understudy.NewMigration(fmt.Sprint("migration", i))
 		all, functions = append(all, m), append(functions,
-			formats.Migrate(m, func(ctx context.Context, key string, f *durationpb.Duration) error {
+			formats.Migrate(m, func(ctx context.Context, key understudy.Path, f *durationpb.Duration) error {
 				if int(f.Nanos) <= i {
 					f.Seconds++
 				}
@@ -72,7 +72,7 @@ func (r *run) declareMigrations() (all []*understudy.Migration, functions []unde
 			}))
 		for _, page := range pages[:c.Pages] { // without its lock, this would undo the writes of calls
 			functions = append(functions,
-				page.Migrate(m, func(ctx context.Context, key string, lines *wrapperspb.BytesValue) error {
+				page.Migrate(m, func(ctx context.Context, key understudy.Path, lines *wrapperspb.BytesValue) error {
 					page.Put(ctx, key, lines)
 					return work()
 				}))
@@ -94,8 +94,9 @@ func (s *Service) checkFormats(ctx context.Context, r Request) (marks string) {
 		marks = migratingMark
 	}
 	for _, cell := range r.cells() {
-		if f, ok := formats.Get(ctx, keyOf(cell)); !ok {
-			formats.Put(ctx, keyOf(cell), &durationpb.Duration{Seconds: started, Nanos: int32(started)})
+		if f, ok := formats.Get(ctx, understudy.Path(keyOf(cell))); !ok {
+			formats.Put(ctx, understudy.Path(keyOf(cell)),
+				&durationpb.Duration{Seconds: started, Nanos: int32(started)})
 		} else if f.Seconds < done || f.Seconds > started {
 			marks += fmt.Sprintf("%s %d, started %d, done %d;", badFormatMark, f.Seconds, started, done)
 		}

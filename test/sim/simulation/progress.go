@@ -89,11 +89,11 @@ func progressOptions() (opts []replica.Option) {
 // listRows returns the keys of the jobs and sessions below the request's key.
 func listRows(_ any, ctx context.Context, in *keyedRequest) (*wrapperspb.StringValue, error) {
 	keys := ""
-	for key := range jobs.Scan(ctx, in.GetEdition()) {
-		keys += " " + key
+	for key := range jobs.Scan(ctx, understudy.Path(in.GetEdition())) {
+		keys += " " + string(key)
 	}
-	for key := range sessions.Scan(ctx, in.GetEdition()) {
-		keys += " " + key
+	for key := range sessions.Scan(ctx, understudy.Path(in.GetEdition())) {
+		keys += " " + string(key)
 	}
 	return wrapperspb.String(keys), nil
 }

@@ -26,7 +26,7 @@ func abandonRow(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, e
 	if err != nil {
 		return nil, err
 	}
-	sessions.Put(ctx, in.GetEdition()+"/row", new(emptypb.Empty), understudy.TTL(ttl))
+	sessions.Put(ctx, understudy.Path(in.GetEdition()+"/row"), new(emptypb.Empty), understudy.TTL(ttl))
 	return new(emptypb.Empty), nil
 }
 

@@ -47,21 +47,21 @@ var lockHolders = understudy.NewTable[*wrapperspb.StringValue]("lock holders")
 
 // hold takes a lock that does not expire.
 func hold(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	lockHolders.Put(ctx, in.GetEdition(), wrapperspb.String(in.GetName()))
+	lockHolders.Put(ctx, understudy.Path(in.GetEdition()), wrapperspb.String(in.GetName()))
 	return new(emptypb.Empty), nil
 }
 
 func lock(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	if _, held := lockHolders.Get(ctx, in.GetEdition()); held {
+	if _, held := lockHolders.Get(ctx, understudy.Path(in.GetEdition())); held {
 		return nil, understudy.RetryOnChange(status.Error(codes.NotFound, "the lock is held"), time.Hour)
 	}
-	lockHolders.Put(ctx, in.GetEdition(), wrapperspb.String(in.GetName()), understudy.TTL(lockTTL))
+	lockHolders.Put(ctx, understudy.Path(in.GetEdition()), wrapperspb.String(in.GetName()), understudy.TTL(lockTTL))
 	return new(emptypb.Empty), nil
 }
 
 func unlock(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	if holder, _ := lockHolders.Get(ctx, in.GetEdition()); holder.GetValue() == in.GetName() {
-		lockHolders.Delete(ctx, in.GetEdition())
+	if holder, _ := lockHolders.Get(ctx, understudy.Path(in.GetEdition())); holder.GetValue() == in.GetName() {
+		lockHolders.Delete(ctx, understudy.Path(in.GetEdition()))
 	}
 	return new(emptypb.Empty), nil
 }

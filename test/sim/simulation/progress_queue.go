@@ -41,7 +41,7 @@ var (
 func queueKey(queue int) string { return fmt.Sprint(queue, "/jobs") }
 
 func (s *Service) storeJob(ctx context.Context, key, payload string) {
-	jobs.Put(ctx, key, &typepb.Field{DefaultValue: payload})
+	jobs.Put(ctx, understudy.Path(key), &typepb.Field{DefaultValue: payload})
 	s.progress.Shape.report(ctx, key)
 }
 
@@ -78,37 +78,37 @@ func (s *Service) deliverJob(ctx context.Context, in *keyedRequest) (*emptypb.Em
 }
 
 func (s *Service) leaseJob(ctx context.Context, in *keyedRequest) (*wrapperspb.StringValue, error) {
-	for key, job := range jobsByLease.Scan(ctx, in.GetEdition(), understudy.Equal(false)) {
+	for key, job := range jobsByLease.Scan(ctx, understudy.Path(in.GetEdition()), understudy.Equal(false)) {
 		job.Packed = true
 		jobs.Put(ctx, key, job)
 		jobLease.Set(ctx, key, understudy.Now(ctx).Add(jobLeaseTime))
-		s.progress.Shape.report(ctx, key)
-		return wrapperspb.String(key), nil
+		s.progress.Shape.report(ctx, string(key))
+		return wrapperspb.String(string(key)), nil
 	}
 	return nil, understudy.RetryOnChange(status.Error(codes.NotFound, "no job"), time.Hour)
 }
 
-func (p *Progress) returnJob(ctx context.Context, key string) error {
-	job, _ := jobs.Get(ctx, key)
+func (p *Progress) returnJob(ctx context.Context, key understudy.Path) error {
+	job, _ := jobs.Get(ctx, understudy.Path(key))
 	job.Packed = false
-	jobs.Put(ctx, key, job)
-	p.Shape.report(ctx, key)
+	jobs.Put(ctx, understudy.Path(key), job)
+	p.Shape.report(ctx, string(key))
 	return nil
 }
 
 func (s *Service) acknowledgeJob(ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
 	key := in.GetName()
-	job, ok := jobs.Get(ctx, key)
+	job, ok := jobs.Get(ctx, understudy.Path(key))
 	if !ok { // the lease had ended, and another worker has finished the job
 		return new(emptypb.Empty), nil
 	}
-	jobs.Delete(ctx, key)
-	jobLease.Cancel(ctx, key)
+	jobs.Delete(ctx, understudy.Path(key))
+	jobLease.Cancel(ctx, understudy.Path(key))
 
 	shape := s.progress.Shape
 	shape.report(ctx, key)
 	if shape.KeepsFinished {
-		finishedJobs.Put(ctx, key, job, understudy.TTL(leftoverTTL))
+		finishedJobs.Put(ctx, understudy.Path(key), job, understudy.TTL(leftoverTTL))
 	}
 	if shape.Notifies {
 		notice := &keyedRequest{Edition: queueOf(key) + "-notices"}
@@ -119,9 +119,9 @@ func (s *Service) acknowledgeJob(ctx context.Context, in *keyedRequest) (*emptyp
 
 // storeNotice adds less than the notice's row in the outbox. All notices of a queue share one row.
 func storeNotice(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	count, _ := finishedJobs.Get(ctx, in.GetEdition())
+	count, _ := finishedJobs.Get(ctx, understudy.Path(in.GetEdition()))
 	count.Number++
-	finishedJobs.Put(ctx, in.GetEdition(), count)
+	finishedJobs.Put(ctx, understudy.Path(in.GetEdition()), count)
 	return new(emptypb.Empty), nil
 }
 

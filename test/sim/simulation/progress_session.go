@@ -35,12 +35,12 @@ var sessions = understudy.NewTable[*emptypb.Empty]("sessions")
 func sessionKey(i int) string { return fmt.Sprint(len(Cells{})-1-i%len(Cells{}), "/sessions/", i) }
 
 func openSession(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	sessions.Put(ctx, in.GetEdition(), new(emptypb.Empty), understudy.TTL(sessionTTL))
+	sessions.Put(ctx, understudy.Path(in.GetEdition()), new(emptypb.Empty), understudy.TTL(sessionTTL))
 	return new(emptypb.Empty), nil
 }
 
 func renewSession(s any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	if _, ok := sessions.Get(ctx, in.GetEdition()); !ok {
+	if _, ok := sessions.Get(ctx, understudy.Path(in.GetEdition())); !ok {
 		return nil, status.Error(codes.NotFound, "the session has expired")
 	}
 	return openSession(s, ctx, in)

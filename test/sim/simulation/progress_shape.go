@@ -86,7 +86,7 @@ func (q QueueShape) report(ctx context.Context, job string) {
 	if q.EventTTL {
 		opts = append(opts, understudy.TTL(leftoverTTL))
 	}
-	q.feed().Append(ctx, queueOf(job), &jobEvent{StringValue: make([]byte, q.EventSize)}, opts...)
+	q.feed().Append(ctx, understudy.Path(queueOf(job)), &jobEvent{StringValue: make([]byte, q.EventSize)}, opts...)
 }
 
 // request returns a request with a job's key in Name. The call holds only that key, unless it has

@@ -19,7 +19,7 @@ var (
 // indexedLength returns the length of a cell's ledger according to the index. Reads, the conditions
 // of streams and the final comparison of the replicas all use it.
 func indexedLength(ctx context.Context, cell int) int {
-	for _, n := range newestFirst.Scan(ctx, keyOf(cell)) {
+	for _, n := range newestFirst.Scan(ctx, understudy.Path(keyOf(cell))) {
 		return int(n.GetValue())
 	}
 	return 0
@@ -31,15 +31,15 @@ func addRecent(ctx context.Context, cell int, n int64) (problem string) {
 	const rows = 5
 	key := keyOf(cell)
 	before := indexedLength(ctx, cell)
-	recent.Put(ctx, key+"/"+understudy.Key(n%rows), wrapperspb.Int64(n))
+	recent.Put(ctx, understudy.Key(understudy.Path(key), n%rows), wrapperspb.Int64(n))
 	if n%3 == 0 {
-		recent.Delete(ctx, key+"/"+understudy.Key((n+2)%rows))
+		recent.Delete(ctx, understudy.Key(understudy.Path(key), (n+2)%rows))
 	}
 	var scanned, indexed []int64
-	for _, row := range recent.Scan(ctx, key) {
+	for _, row := range recent.Scan(ctx, understudy.Path(key)) {
 		scanned = append(scanned, row.GetValue())
 	}
-	for _, row := range newestFirst.Scan(ctx, key, understudy.Reverse()) {
+	for _, row := range newestFirst.Scan(ctx, understudy.Path(key), understudy.Reverse()) {
 		indexed = append(indexed, row.GetValue())
 	}
 	slices.Sort(scanned)

@@ -494,7 +494,7 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 		opts = append(opts, replica.WithKey(fullMethod(oneWay), keysField))
 	}
 	if r.plan.Stock {
-		opts = append(opts, replica.WithStockClients(principalOf))
+		opts = append(opts, replica.WithStockClients(), replica.WithPrincipal(principalOf))
 		if r.plan.Greedy {
 			opts = append(opts, replica.WithMemoryLimit(greedyMemory))
 		}

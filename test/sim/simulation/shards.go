@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
@@ -134,7 +135,7 @@ func (r *run) startShards() {
 	}
 	r.cluster.InitShards()
 	for cell, g := range r.groups[1:] {
-		g.cluster.TakeKeys(keyOf(cell + 1))
+		g.cluster.TakeKeys(understudy.Path(keyOf(cell + 1)))
 	}
 }
 

@@ -420,7 +420,8 @@ func (s *subscriber) describeLag() string {
 		return ""
 	}
 	if position == 0 && s.method == everyEvent { // this position also waits if all events have expired
-		if oldest, err := s.r.plan.Subscribers.topic().Next(rows, keyOf(s.cell), 0); oldest == nil && err == nil {
+		if oldest, err := s.r.plan.Subscribers.topic().Next(rows, understudy.Path(keyOf(s.cell)), 0); oldest == nil &&
+			err == nil {
 			return ""
 		}
 	}

@@ -90,7 +90,7 @@ func (s *Service) publish(ctx context.Context, e Entry) {
 	for _, cell := range e.Request.cells() {
 		event := &topicEvent{IdentifierValue: proto.String(text(e.seen())),
 			NegativeIntValue: proto.Int64(int64(indexedLength(ctx, cell) + 1))}
-		s.events.Append(ctx, keyOf(cell), event, opts...)
+		s.events.Append(ctx, understudy.Path(keyOf(cell)), event, opts...)
 	}
 }
 
@@ -197,7 +197,7 @@ func (s *Service) followTopic(stream grpc.ServerStream) error {
 	ctx := stream.Context()
 	events := &paddedEvents{ServerStream: stream, padding: make([]byte, s.subscribers.Padding), last: new(topicEvent)}
 	understudy.LastDelivered(ctx, events.last)
-	err = s.events.Follow(events, keyOf(c.Cell), c.Token)
+	err = s.events.Follow(events, understudy.Path(keyOf(c.Cell)), c.Token)
 	if status.Code(err) != codes.OutOfRange {
 		return err
 	}
@@ -212,7 +212,7 @@ func (s *Service) followTopic(stream grpc.ServerStream) error {
 
 func (s *Service) currentValue(ctx context.Context, c Cursor) (*Update, error) {
 	u := s.describeCell(ctx, c.Cell)
-	u.Token = s.events.Last(ctx, keyOf(c.Cell))
+	u.Token = s.events.Last(ctx, understudy.Path(keyOf(c.Cell)))
 	return u, nil
 }
 
@@ -221,7 +221,7 @@ func (s *Service) nextEvent(ctx context.Context, c Cursor) (*Update, error) {
 	if c.Token == 0 && c.After > 0 {
 		c.Token = tokenOf(ctx, c.Cell, c.After)
 	}
-	event, err := s.events.Next(ctx, keyOf(c.Cell), c.Token)
+	event, err := s.events.Next(ctx, understudy.Path(keyOf(c.Cell)), c.Token)
 	if status.Code(err) == codes.OutOfRange {
 		return nil, s.describeRefusal(ctx, c, status.Convert(err))
 	}
@@ -264,7 +264,7 @@ var eventCounters = understudy.NewTable[*pb.TopicCounter]("events.last")
 // tokenOf returns the topic's number for an index. It counts from the newest event, because the
 // counter forgets the jumps among expired ones.
 func tokenOf(ctx context.Context, cell, index int) uint64 {
-	counter, _ := eventCounters.Get(ctx, keyOf(cell))
+	counter, _ := eventCounters.Get(ctx, understudy.Path(keyOf(cell)))
 	token := counter.GetValue() + uint64(index-indexedLength(ctx, cell))
 	for _, j := range slices.Backward(counter.GetJumps()) {
 		if token <= j.GetTo() {
@@ -276,7 +276,7 @@ func tokenOf(ctx context.Context, cell, index int) uint64 {
 
 // indexOfToken is the inverse of tokenOf.
 func indexOfToken(ctx context.Context, cell int, token uint64) int {
-	counter, _ := eventCounters.Get(ctx, keyOf(cell))
+	counter, _ := eventCounters.Get(ctx, understudy.Path(keyOf(cell)))
 	behind := counter.GetValue() - token
 	for _, j := range counter.GetJumps() {
 		if token <= j.GetFrom() {

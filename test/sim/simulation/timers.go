@@ -32,18 +32,18 @@ func (r Request) timerSucceedsAfter() time.Duration {
 func setTimers(ctx context.Context, r Request) {
 	key := keyOf(r.Cell) + "/" + r.ID
 	now := understudy.Now(ctx)
-	timerJobs.Put(ctx, key,
+	timerJobs.Put(ctx, understudy.Path(key),
 		&typepb.Type{Name: text(r.timer()), Edition: now.Add(r.timerSucceedsAfter()).Format(time.RFC3339Nano)})
-	jobTimer.Set(ctx, key, now) // replaced
-	jobTimer.Set(ctx, key, now.Add(r.Timer))
-	canceledTimer.Set(ctx, key, now.Add(r.Timer+time.Microsecond))
-	expiring.Put(ctx, key, wrapperspb.Bool(true), understudy.TTL(r.Timer))
+	jobTimer.Set(ctx, understudy.Path(key), now) // replaced
+	jobTimer.Set(ctx, understudy.Path(key), now.Add(r.Timer))
+	canceledTimer.Set(ctx, understudy.Path(key), now.Add(r.Timer+time.Microsecond))
+	expiring.Put(ctx, understudy.Path(key), wrapperspb.Bool(true), understudy.TTL(r.Timer))
 }
 
-func (s *Service) fireJob(ctx context.Context, key string) error {
-	job, _ := timerJobs.Get(ctx, key)
-	timerJobs.Delete(ctx, key)
-	canceledTimer.Cancel(ctx, key)
+func (s *Service) fireJob(ctx context.Context, key understudy.Path) error {
+	job, _ := timerJobs.Get(ctx, understudy.Path(key))
+	timerJobs.Delete(ctx, understudy.Path(key))
+	canceledTimer.Cancel(ctx, understudy.Path(key))
 	_, err := s.do(ctx, job.GetName())
 	if from, _ := time.Parse(time.RFC3339Nano, job.GetEdition()); err == nil &&
 		understudy.Now(ctx).Before(from.Truncate(time.Microsecond)) {
@@ -53,19 +53,19 @@ func (s *Service) fireJob(ctx context.Context, key string) error {
 }
 
 // fireCanceled leaves a row behind, unless it fires because the job has failed.
-func (*Service) fireCanceled(ctx context.Context, key string) error {
-	if _, pending := timerJobs.Get(ctx, key); !pending {
-		expiring.Put(ctx, key+" was canceled", wrapperspb.Bool(true))
+func (*Service) fireCanceled(ctx context.Context, key understudy.Path) error {
+	if _, pending := timerJobs.Get(ctx, understudy.Path(key)); !pending {
+		expiring.Put(ctx, understudy.Path(key+" was canceled"), wrapperspb.Bool(true))
 	}
 	return nil
 }
 
 // countLeftovers returns the number of a cell's rows that should not remain at the end of a run.
 func countLeftovers(ctx context.Context, cell int) (n int) {
-	for range timerJobs.Scan(ctx, keyOf(cell)) {
+	for range timerJobs.Scan(ctx, understudy.Path(keyOf(cell))) {
 		n++
 	}
-	for range expiring.Scan(ctx, keyOf(cell)) {
+	for range expiring.Scan(ctx, understudy.Path(keyOf(cell))) {
 		n++
 	}
 	return n

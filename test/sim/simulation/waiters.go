@@ -40,20 +40,20 @@ var (
 
 // A request has the ID of its call in Name, and the queue in Edition.
 func putToken(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-	tokens.Put(ctx, in.GetEdition()+"/"+in.GetName(), new(emptypb.Empty))
+	tokens.Put(ctx, understudy.Path(in.GetEdition()+"/"+in.GetName()), new(emptypb.Empty))
 	return new(emptypb.Empty), nil
 }
 
 func awaitToken(timeout time.Duration, take bool) func(any, context.Context, *keyedRequest) (*emptypb.Empty, error) {
 	return func(_ any, ctx context.Context, in *keyedRequest) (*emptypb.Empty, error) {
-		for key, token := range tokens.Scan(ctx, in.GetEdition()) {
+		for key, token := range tokens.Scan(ctx, understudy.Path(in.GetEdition())) {
 			receipt := in.GetEdition() + "/" + in.GetName()
-			if _, repeated := receipts.Get(ctx, receipt); repeated {
+			if _, repeated := receipts.Get(ctx, understudy.Path(receipt)); repeated {
 				return nil, status.Error(codes.AlreadyExists, "two attempts of the call have committed")
 			}
 			if take {
 				tokens.Delete(ctx, key)
-				receipts.Put(ctx, receipt, token)
+				receipts.Put(ctx, understudy.Path(receipt), token)
 			}
 			return token, nil
 		}

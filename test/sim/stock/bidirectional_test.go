@@ -51,8 +51,8 @@ var boardDesc = testservice.Describe("stock.Board",
 
 // post stores a notice under its first letter, and returns the length of the previous one.
 func (board) post(ctx context.Context, notice text) (text, error) {
-	previous, _ := notices.Get(ctx, notice.Value[:1])
-	notices.Put(ctx, notice.Value[:1], notice)
+	previous, _ := notices.Get(ctx, understudy.Path(notice.Value[:1]))
+	notices.Put(ctx, understudy.Path(notice.Value[:1]), notice)
 	return wrapperspb.String(strconv.Itoa(len(previous.Value))), nil
 }
 
@@ -97,7 +97,7 @@ func (board) await(s grpc.ServerStream) error {
 		}
 
 		err := understudy.Wait(ctx, 0, func() bool {
-			_, found := notices.Get(ctx, letter.Value)
+			_, found := notices.Get(ctx, understudy.Path(letter.Value))
 			return found
 		})
 		if err != nil {
@@ -147,7 +147,7 @@ func (b board) watch(s grpc.ServerStream) error {
 			if letter == "" {
 				return !isOpen
 			}
-			notice, _ = notices.Get(ctx, letter)
+			notice, _ = notices.Get(ctx, understudy.Path(letter))
 			return last == nil || notice.Value != last.Value
 		})
 		if err != nil {
@@ -165,7 +165,7 @@ func (b board) watch(s grpc.ServerStream) error {
 func newBoards(t *testing.T, b board, opts ...understudytest.Option) *understudytest.Cluster {
 	register := func(s grpc.ServiceRegistrar) { s.RegisterService(&boardDesc, b) }
 	return understudytest.New(t, 3, register, append(opts, understudytest.Tables(notices),
-		understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))...)
+		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))...)
 }
 
 // dialEachWay returns a library client, and stock clients of the primary and of a backup.

@@ -227,7 +227,7 @@ func TestStreamsOfEachKind(t *testing.T) {
 			room := testservice.NewRoom()
 			s.RegisterService(&testservice.RoomDesc, room)
 			return room
-		}, withOptions(replica.WithStockClients(replica.Anonymous)))
+		}, withOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 		conn := c.DialStock("client", []int{1})
 		send := func(method string, messages ...string) grpc.ClientStream {
 			stream := open(t, conn, "/test.Room/"+method)
@@ -342,7 +342,8 @@ func TestForwardingVerifiesPeersByAddress(t *testing.T) {
 		c = understudytest.New(t, 0, registerLedger, understudytest.EachReplica(func(host string) []replica.Option {
 			lis, _ := c.Network().Listen(host)
 			creds := namedCreds{insecure.NewCredentials()}
-			return []replica.Option{replica.WithStockClients(userOf), replica.WithPeerListener(lis, creds, creds)}
+			return []replica.Option{replica.WithStockClients(),
+				replica.WithPrincipal(userOf), replica.WithPeerListener(lis, creds, creds)}
 		}))
 		c.Start(c.AddReplica())
 		expect(t, call(c.DialStock("client", []int{0}), "Add", "a"), "1")

@@ -144,7 +144,8 @@ func serveHTTP(
 
 	began := time.Now()
 	r, err := replica.New(t.Context(), "queue", replica.Tables(jobs), replica.WithStore(memory.NewStore()),
-		replica.WithName("replica"), replica.WithMinInSync(1), replica.WithStockClients(userOf),
+		replica.WithName("replica"), replica.WithMinInSync(1), replica.WithStockClients(),
+		replica.WithPrincipal(userOf),
 		replica.WithPeerListener(listen(), nil, nil), replica.WithInsecurePeers(),
 		replica.WithPeerDialer(network.Dialer("replica")), replica.WithLogger(slog.New(slog.DiscardHandler)),
 		replica.WithClock(func() time.Duration { return time.Since(began) }))

@@ -100,7 +100,8 @@ func TestSilentWaiterEndsWithoutEffect(t *testing.T) {
 func TestQuietWaiterIsServedWithoutPings(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) { s.RegisterService(&queueDesc, struct{}{}) },
-			understudytest.Tables(jobs), withOptions(replica.WithStockClients(replica.Anonymous)),
+			understudytest.Tables(jobs), withOptions(replica.WithStockClients(),
+				replica.WithPrincipal(replica.Anonymous)),
 			understudytest.ServerOptions(grpc.KeepaliveParams(keepalive.ServerParameters{Time: math.MaxInt64})))
 		quiet := awaitJob(c, "quiet", 1)
 		time.Sleep(5 * time.Second)

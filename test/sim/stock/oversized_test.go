@@ -111,7 +111,7 @@ func dialOversized(t *testing.T, client string) (_ *grpc.ClientConn, opened *ato
 
 	c := understudytest.New(t, 2, register, understudytest.Level(understudy.Stable),
 		understudytest.ServerOptions(grpc.ChainStreamInterceptor(count)),
-		understudytest.ReplicaOptions(replica.WithStockClients(replica.Anonymous)))
+		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
 	if client == "stock" {
 		return c.DialStock("client", []int{1}), opened
 	}

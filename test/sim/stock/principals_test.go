@@ -68,7 +68,7 @@ func TestPrimaryIdentifiesTheCallerOfARead(t *testing.T) {
 	run(t, func(t *testing.T) {
 		conn := newLedgers(t, understudytest.EachReplica(func(host string) []replica.Option {
 			return []replica.Option{replica.WithPassive(replica.Cold),
-				replica.WithStockClients(func(context.Context) string { return host })}
+				replica.WithStockClients(), replica.WithPrincipal(func(context.Context) string { return host })}
 		})).DialStock("client", []int{1})
 		expect(t, call(conn, "Count", "", "user", "ada"), "0/replica0/ada")
 		expect(t, exchange(open(t, conn, "/stock.Ledger/CountEach", "user", "ada"), ""), "0/replica0/ada")

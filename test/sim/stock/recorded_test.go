@@ -40,7 +40,8 @@ func TestStreamsRevealNoUnreplicatedWrites(t *testing.T) {
 					l := registerLedger(s).(*ledger)
 					s.RegisterService(&recorderDesc, recorder{l})
 					return l
-				}, withOptions(replica.WithStockClients(userOf), replica.WithPrimaryOnly("stock.Recorder")),
+				}, withOptions(replica.WithStockClients(),
+					replica.WithPrincipal(userOf), replica.WithPrimaryOnly("stock.Recorder")),
 					understudytest.ServerOptions(grpc.ChainStreamInterceptor(authenticateStream)))
 				conn := c.DialStock("client", []int{0})
 				counts := open(t, conn, "/stock.Ledger/CountEach", metadata...)

@@ -87,7 +87,7 @@ func newQueues(t *testing.T, p *policy) *understudytest.Cluster {
 	}
 	return understudytest.New(t, 3, register, understudytest.Tables(jobs),
 		understudytest.ServerOptions(grpc.ChainUnaryInterceptor(p.intercept)),
-		understudytest.ReplicaOptions(replica.WithStockClients(p.principal),
+		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(p.principal),
 			replica.WithSessionAuth(p.authenticateSession)))
 }
 

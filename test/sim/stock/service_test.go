@@ -176,7 +176,8 @@ func newLedgers(t *testing.T, opts ...understudytest.Option) *understudytest.Clu
 // newBareLedgers is like newLedgers, without the interceptors that authenticate callers.
 func newBareLedgers(t *testing.T, opts ...understudytest.Option) *understudytest.Cluster {
 	return understudytest.New(t, 3, registerLedger, append([]understudytest.Option{
-		understudytest.Level(understudy.Reflected), understudytest.ReplicaOptions(replica.WithStockClients(userOf)),
+		understudytest.Level(understudy.Reflected), understudytest.ReplicaOptions(replica.WithStockClients(),
+			replica.WithPrincipal(userOf)),
 	}, opts...)...)
 }
 

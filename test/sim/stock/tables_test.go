@@ -27,9 +27,9 @@ var roomsDesc = testservice.Describe("stock.Rooms",
 
 func (r rooms) visit(ctx context.Context, room text) (text, error) {
 	time.Sleep(r.delay)
-	row, _ := visitors.Get(ctx, room.Value)
+	row, _ := visitors.Get(ctx, understudy.Path(room.Value))
 	row.Value += "+" + understudy.Principal(ctx)
-	visitors.Put(ctx, room.Value, row)
+	visitors.Put(ctx, understudy.Path(room.Value), row)
 	if room.Value == "slow" {
 		pause(ctx)
 	}
@@ -37,7 +37,7 @@ func (r rooms) visit(ctx context.Context, room text) (text, error) {
 }
 
 func (rooms) visited(ctx context.Context, room text) (text, error) {
-	row, _ := visitors.Get(ctx, room.Value)
+	row, _ := visitors.Get(ctx, understudy.Path(room.Value))
 	return row, nil
 }
 
@@ -52,7 +52,8 @@ func TestKeysWithConcurrentTurns(t *testing.T) {
 					s.RegisterService(&roomsDesc, rooms{})
 				}, understudytest.Tables(visitors), withOptions(extra...),
 					understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary)),
-					understudytest.ReplicaOptions(replica.WithStockClients(userOf), replica.WithKey(visit, "value"),
+					understudytest.ReplicaOptions(replica.WithStockClients(),
+						replica.WithPrincipal(userOf), replica.WithKey(visit, "value"),
 						replica.WithKey(visited, "value")))
 				start := func(entry int, method, room, k string) <-chan string {
 					conn := c.DialStock("client", []int{entry})
@@ -88,7 +89,8 @@ func TestReadAtABackupIsNotAheadOfThePrimary(t *testing.T) {
 			s.RegisterService(&roomsDesc, rooms{delay})
 			delay = 0
 		}, understudytest.Tables(visitors), understudytest.ServerOptions(grpc.ChainUnaryInterceptor(authenticateUnary)),
-			understudytest.ReplicaOptions(replica.WithStockClients(userOf), replica.WithKey(visit, "value")))
+			understudytest.ReplicaOptions(replica.WithStockClients(),
+				replica.WithPrincipal(userOf), replica.WithKey(visit, "value")))
 		conn := c.DialStock("client", []int{1})
 		room := wrapperspb.String("room")
 		write := async(func() string { return invoke(withMetadata(), conn, visit, room) })

@@ -198,7 +198,7 @@ func describeProblem(s replica.Status) string {
 	case len(s.Slow) > 0:
 		return fmt.Sprintf("%s is slow (%s)", s.Slow[0].Name, s.Slow[0].Cause)
 	}
-	return cmp.Or(s.Unreachable, s.NotReadyReason, s.Degraded)
+	return cmp.Or(s.Unreachable, s.NotReadyReason, s.StoreOutage)
 }
 
 // checkPauses checks each client's longest pause between two times. It reports whether a client

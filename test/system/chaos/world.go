@@ -136,7 +136,7 @@ func (w *world) start(ctx context.Context) error {
 		}
 	}
 	var err error
-	if w.etcd, err = election.Dial(strings.Split(w.endpoints(), ",")); err != nil {
+	if w.etcd, err = election.Dial(strings.Split(w.endpoints(), ","), nil, "", ""); err != nil {
 		return err
 	}
 	for _, g := range w.groups {

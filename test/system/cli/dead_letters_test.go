@@ -13,7 +13,7 @@ import (
 var addLater = understudy.NewTimer("add")
 
 // fire fails until Add has been called.
-func (c *counter) fire(context.Context, string) error {
+func (c *counter) fire(context.Context, understudy.Path) error {
 	if c.Load() == 0 {
 		return status.Error(codes.NotFound, "too early")
 	}

@@ -18,7 +18,7 @@ func TestReattach(t *testing.T) {
 	env.setEnv()
 	defer env.start("a")() // stop before the second etcd does
 	env.call(1)
-	client, err := election.DialAs([]string{env.etcd.Addr}, env.tls, "", "")
+	client, err := election.Dial([]string{env.etcd.Addr}, env.tls, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,7 +51,7 @@ func TestReattach(t *testing.T) {
 func TestReplaceGroupReservesOnlyTheNameOfAStoppedGroup(t *testing.T) {
 	env := newTestEnv(t)
 	env.setEnv()
-	client, err := election.DialAs([]string{env.etcd.Addr}, env.tls, "", "")
+	client, err := election.Dial([]string{env.etcd.Addr}, env.tls, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -35,7 +35,7 @@ var counterDesc = testservice.Describe("test.Counter",
 	}),
 	testservice.Unary("AddLater", func(_ *counter, ctx context.Context, in *emptypb.Empty) (*emptypb.Empty, error) {
 		for _, key := range []string{"a/1", "a/2", "b"} {
-			addLater.Set(ctx, key, understudy.Now(ctx))
+			addLater.Set(ctx, understudy.Path(key), understudy.Now(ctx))
 		}
 		return in, nil
 	}))

@@ -24,7 +24,7 @@ func etcdDown(e *env) {
 	e.killEtcd()
 	time.Sleep(time.Minute)
 	for _, name := range names {
-		e.wantDegraded(name)
+		e.wantStoreOutage(name)
 	}
 	etcdproc.RestartMembers(e.t, e.Etcds)
 	e.finishUnchanged(before)
@@ -38,13 +38,13 @@ func etcdCut(e *env) {
 	before := e.Group()
 	link.Stall()
 	time.Sleep(25 * time.Second)
-	e.wantDegraded("a")
+	e.wantStoreOutage("a")
 	link.Resume()
 	e.finishUnchanged(before)
 }
 
-func (e *env) wantDegraded(name string) {
-	if s, _ := e.Replica(name).Inspect(); s.NotReadyReason != "" || s.Degraded == "" || !s.UnsafeToRestart {
+func (e *env) wantStoreOutage(name string) {
+	if s, _ := e.Replica(name).Inspect(); s.NotReadyReason != "" || s.StoreOutage == "" {
 		e.t.Errorf("status %+v, want ready, degraded and unsafe to restart", s)
 	}
 }

@@ -87,7 +87,7 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	admin, err := election.DialAs([]string{addr}, clientTLS, "", "")
+	admin, err := election.Dial([]string{addr}, clientTLS, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +141,7 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 		}
 	}
 
-	watcher, err := election.DialAs([]string{addr}, clientTLS, "client", "secret")
+	watcher, err := election.Dial([]string{addr}, clientTLS, "client", "secret")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -191,7 +191,7 @@ func TestEtcdAuthTokenIsReused(t *testing.T) {
 	}
 	addr := etcd.Addr
 	peers := etcd.Server.Peers[0].Addr().String()
-	admin, err := election.Dial([]string{addr})
+	admin, err := election.Dial([]string{addr}, nil, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -205,7 +205,7 @@ func TestEtcdAuthTokenIsReused(t *testing.T) {
 	if err = errors.Join(err, admin.Close()); err != nil {
 		t.Fatal(err)
 	}
-	client, err := election.DialAs([]string{addr}, nil, "root", "secret")
+	client, err := election.Dial([]string{addr}, nil, "root", "secret")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -52,7 +52,7 @@ func useFastTimings(cfg *embed.Config) {
 // dialEtcd returns a client that is closed when the test ends.
 func dialEtcd(t *testing.T, addrs ...string) *clientv3.Client {
 	t.Helper()
-	client, err := election.Dial(addrs)
+	client, err := election.Dial(addrs, nil, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -404,7 +404,7 @@ func TestElectionLeaksNoGoroutines(t *testing.T) {
 	addr := etcdproc.Start(t).Addr() // an embedded etcd would start goroutines in this process
 	ctx := electionContext(t)
 	before := goleak.IgnoreCurrent()
-	client, err := election.Dial([]string{addr})
+	client, err := election.Dial([]string{addr}, nil, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}

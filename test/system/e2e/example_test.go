@@ -19,7 +19,7 @@ func Example_listGroups() {
 		log.Panic(err)
 	}
 	defer func() { _ = etcd.Stop() }()
-	client, err := election.Dial([]string{etcd.Addr})
+	client, err := election.Dial([]string{etcd.Addr}, nil, "", "")
 	if err != nil {
 		log.Panic(err)
 	}

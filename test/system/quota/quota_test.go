@@ -49,18 +49,18 @@ var (
 	blobsDesc = testservice.Describe("test.Blobs",
 		testservice.Unary("Put", func(_ any, ctx context.Context, in *request) (*emptypb.Empty, error) {
 			for i, value := range in.GetOneofs() {
-				blobs.Put(ctx, in.GetName()+"/"+strconv.Itoa(i), wrapperspb.String(value))
+				blobs.Put(ctx, understudy.Path(in.GetName()+"/"+strconv.Itoa(i)), wrapperspb.String(value))
 			}
 			return new(emptypb.Empty), nil
 		}),
 		testservice.Unary("Remove", func(_ any, ctx context.Context, in *request) (*emptypb.Empty, error) {
-			for key := range blobs.Scan(ctx, in.GetName()) {
+			for key := range blobs.Scan(ctx, understudy.Path(in.GetName())) {
 				blobs.Delete(ctx, key)
 			}
 			return new(emptypb.Empty), nil
 		}),
 		testservice.Unary("Get", func(_ any, ctx context.Context, in *request) (*emptypb.Empty, error) {
-			blobs.Get(ctx, in.GetName()+"/0")
+			blobs.Get(ctx, understudy.Path(in.GetName()+"/0"))
 			return new(emptypb.Empty), nil
 		}).ReadOnly())
 )

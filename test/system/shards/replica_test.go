@@ -47,30 +47,30 @@ type lists struct{}
 
 // annotate is the method that release 2 adds, with the table notes.
 var annotate = testservice.Unary("Annotate", func(_ lists, ctx context.Context, r *request) (*row, error) {
-	notes.Put(ctx, r.GetName(), wrapperspb.String(r.GetDefaultValue()))
+	notes.Put(ctx, understudy.Path(r.GetName()), wrapperspb.String(r.GetDefaultValue()))
 	return new(row), nil
 })
 
 var listsMethods = []testservice.Method{
 	// Append adds a word to the row, and returns the number of words.
 	testservice.Unary("Append", func(_ lists, ctx context.Context, r *request) (*row, error) {
-		list, _ := rows.Get(ctx, r.GetName())
+		list, _ := rows.Get(ctx, understudy.Path(r.GetName()))
 		list.Value += r.GetDefaultValue() + " "
-		rows.Put(ctx, r.GetName(), list)
+		rows.Put(ctx, understudy.Path(r.GetName()), list)
 		return wrapperspb.String(strconv.Itoa(strings.Count(list.Value, " "))), nil
 	}),
 	testservice.Unary("Put", func(_ lists, ctx context.Context, r *request) (*row, error) {
-		rows.Put(ctx, r.GetName(), wrapperspb.String(r.GetDefaultValue()))
+		rows.Put(ctx, understudy.Path(r.GetName()), wrapperspb.String(r.GetDefaultValue()))
 		return new(row), nil
 	}),
 	testservice.Unary("Get", func(_ lists, ctx context.Context, r *request) (*row, error) {
-		list, _ := rows.Get(ctx, r.GetName())
+		list, _ := rows.Get(ctx, understudy.Path(r.GetName()))
 		return list, nil
 	}).ReadOnly(),
 	testservice.Unary("Fill", func(_ lists, ctx context.Context, r *fillRequest) (*row, error) {
 		size, err := strconv.Atoi(r.GetName())
 		for _, key := range r.GetOneofs() {
-			rows.Put(ctx, key, wrapperspb.String(strings.Repeat("x", size)))
+			rows.Put(ctx, understudy.Path(key), wrapperspb.String(strings.Repeat("x", size)))
 		}
 		return new(row), err
 	}),
@@ -154,7 +154,7 @@ func runReplica(args []string) {
 		}
 		defer j.Close()
 		opts = append(opts, replica.WithJournal(j), replica.WithoutBootstrap(),
-			replica.WithStockClients(replica.Anonymous))
+			replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
 	}
 	r, err := replica.New(context.Background(), *target, kind, opts...)
 	if err != nil {

@@ -34,7 +34,7 @@ var (
 type keyHandler func(ctx context.Context, key string) error
 
 func (h keyHandler) call(ctx context.Context, key *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
-	testRows.Put(ctx, key.Value, key)
+	testRows.Put(ctx, understudy.Path(key.Value), key)
 	return key, h(ctx, key.Value)
 }
 

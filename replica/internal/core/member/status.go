@@ -39,7 +39,7 @@ type Status struct {
 	// ColdCheckpoint is the last entry in the checkpoint of a cold backup.
 	ColdCheckpoint orderstate.OrderNum
 
-	Degraded     string        // why the store cannot be used, or ""
+	StoreOutage  string        // why the store cannot be used, or ""
 	StoreReadAge time.Duration // since the start of the last successful read
 
 	Transfer    *Transfer             // nil unless the member is a joiner that is connected to the primary
@@ -109,7 +109,7 @@ func (m *State) Status() Status {
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
 		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(), Standing: m.standing(),
-		Degraded: m.degradedReason(), StoreReadAge: m.contact.Age(m.Clock()), MinInSync: m.minInSync,
+		StoreOutage: m.storeOutageReason(), StoreReadAge: m.contact.Age(m.Clock()), MinInSync: m.minInSync,
 	}
 	if h := m.role.history(); h != nil {
 		s.Sessions = h.OpenSessions()

@@ -54,12 +54,12 @@ func TestBriefReadFailureIsNotDegraded(t *testing.T) {
 	unavailable := errors.New("unavailable")
 	g.run("advance 2s")
 	pr.m.RecordStoreRead(g.now, unavailable)
-	if pr.m.degradedReason() != "" {
+	if pr.m.storeOutageReason() != "" {
 		t.Error("degraded by one immediate failure after a skipped read")
 	}
 	g.run("advance 1s")
 	pr.m.RecordStoreRead(g.now, unavailable)
-	if pr.m.degradedReason() == "" {
+	if pr.m.storeOutageReason() == "" {
 		t.Error("not degraded after a second of failures")
 	}
 }

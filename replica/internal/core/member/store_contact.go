@@ -44,8 +44,8 @@ func (m *State) shouldReplacePrimary() bool {
 		m.contact.ShouldReplacePrimary(m.Timeouts(), m.clients.countBlocked(m.knownPrimary.Incarnation) > 0)
 }
 
-// degradedReason returns why the group may be unable to change its members, or "".
-func (m *State) degradedReason() string {
+// storeOutageReason returns why the group may be unable to change its members, or "".
+func (m *State) storeOutageReason() string {
 	switch {
 	case m.storeErr != nil:
 		return m.storeErr.Error()

@@ -32,8 +32,8 @@ var table, items = understudy.NewTable[*order]("orders"), understudy.NewTable[*t
 var expiry = understudy.NewTimer("expiry")
 
 func (orders) place(ctx context.Context, o *order) (*order, error) {
-	table.Put(ctx, o.Value, o)
-	expiry.Set(ctx, o.Value, understudy.Now(ctx).Add(time.Hour))
+	table.Put(ctx, understudy.Path(o.Value), o)
+	expiry.Set(ctx, understudy.Path(o.Value), understudy.Now(ctx).Add(time.Hour))
 	for i := 0; i < 30 && o.Value == "order-0"; i++ { // more than a page
 		item := &typepb.Field{Name: fmt.Sprint("article ", i), Number: int32(i%4 + 1), JsonName: "<b>fragile</b>"}
 		items.Put(ctx, understudy.Key(o.Value, i), item)
@@ -42,7 +42,7 @@ func (orders) place(ctx context.Context, o *order) (*order, error) {
 }
 
 func (orders) get(ctx context.Context, o *order) (*order, error) {
-	stored, _ := table.Get(ctx, o.Value)
+	stored, _ := table.Get(ctx, understudy.Path(o.Value))
 	return stored, nil
 }
 
@@ -90,7 +90,7 @@ func serve(ctx context.Context, group, name string) error {
 	if err != nil {
 		return err
 	}
-	ignore := func(context.Context, string) error { return nil }
+	ignore := func(context.Context, understudy.Path) error { return nil }
 	r, err := replica.New(ctx, "etcd://"+group, replica.Tables(table, items, expiry.Handle(ignore)),
 		replica.WithName(name), replica.WithVersion("1.4"), replica.WithPrincipal(principal),
 		replica.WithDevelopment(), replica.WithLevel(understudy.Stable),

@@ -78,7 +78,8 @@ func run() error {
 			return nil
 		})
 		flags.BoolFunc("stock-clients", "accept anonymous stock clients", func(string) error {
-			replicaOptions = append(replicaOptions, replica.WithStockClients(replica.Anonymous))
+			replicaOptions = append(replicaOptions, replica.WithStockClients(),
+				replica.WithPrincipal(replica.Anonymous))
 			return nil
 		})
 		flags.Func("memory", "memory limit in bytes", func(s string) error {

@@ -51,8 +51,8 @@ type balance struct{ Available, Reserved int64 }
 
 // replicaState holds a replica's rows.
 type replicaState struct {
-	Balances map[string]balance // by account/asset
-	Book     map[uint64]int64   // the remaining quantity of each order
+	Balances map[understudy.Path]balance // by account/asset
+	Book     map[uint64]int64            // the remaining quantity of each order
 }
 
 // verifyFeed checks that a feed has the trades of the replies, in the order of their numbers.
@@ -110,8 +110,8 @@ func verify(o observations, states map[string]replicaState) demo.Verdict {
 
 // settle applies the deposits and the trades. It returns the holding of each account/asset, and the
 // quantity of each order that was neither traded nor canceled.
-func settle(o observations, v *demo.Verdict) (holdings map[string]int64, open map[uint64]int64) {
-	holdings = map[string]int64{}
+func settle(o observations, v *demo.Verdict) (holdings map[understudy.Path]int64, open map[uint64]int64) {
+	holdings = map[understudy.Path]int64{}
 	for _, account := range o.Accounts {
 		holdings[understudy.Key(account, exchange.Cash)] = deposit
 		holdings[understudy.Key(account, symbol)] = deposit
@@ -164,8 +164,8 @@ func verifyBook(name string, o observations, open map[uint64]int64, s replicaSta
 
 // verifyBalances checks that a replica has exactly the given holdings, so that it has conserved
 // both assets, and that it has reserved the cost of its book.
-func verifyBalances(name string, o observations, holdings map[string]int64, s replicaState, v *demo.Verdict) {
-	reserved := map[string]int64{}
+func verifyBalances(name string, o observations, holdings map[understudy.Path]int64, s replicaState, v *demo.Verdict) {
+	reserved := map[understudy.Path]int64{}
 	for id, remaining := range s.Book {
 		if order := o.Orders[id]; order.IsBuy {
 			reserved[understudy.Key(order.Account, exchange.Cash)] += remaining * order.Price

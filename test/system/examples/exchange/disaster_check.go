@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/understudy-rpc/understudy"
 	pb "github.com/understudy-rpc/understudy/examples/exchange/exchangepb"
 	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
@@ -62,13 +63,13 @@ func readLines[T any](ctx context.Context, command string) (values []T, _ error)
 
 // state returns the rows that verify audits.
 func (d dump) state() (s replicaState, err error) {
-	s = replicaState{Balances: map[string]balance{}, Book: map[uint64]int64{}}
+	s = replicaState{Balances: map[understudy.Path]balance{}, Book: map[uint64]int64{}}
 	for id, value := range d {
 		switch id.table {
 		case "balances":
 			b := new(pb.Balance)
 			err = errors.Join(err, protojson.Unmarshal([]byte(value), b))
-			s.Balances[id.key] = balance{b.Available, b.Reserved}
+			s.Balances[understudy.Path(id.key)] = balance{b.Available, b.Reserved}
 		case "orders":
 			o := new(pb.Order)
 			err = errors.Join(err, protojson.Unmarshal([]byte(value), o))

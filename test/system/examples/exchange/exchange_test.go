@@ -87,7 +87,7 @@ func TestCheckerFindsLostAndCreatedMoney(t *testing.T) {
 			},
 			Trades: []trade{{Number: 1, Maker: 1, Taker: 2, Price: 100, Quantity: 2}},
 		}
-		s := replicaState{Book: map[uint64]int64{1: 3}, Balances: map[string]balance{
+		s := replicaState{Book: map[uint64]int64{1: 3}, Balances: map[understudy.Path]balance{
 			"ada/USD": {deposit - 200, 0}, "ada/ACME": {deposit + 2, 0},
 			"bob/USD": {deposit + 200, 0}, "bob/ACME": {deposit - 5, 3},
 		}}

@@ -88,7 +88,7 @@ func prepare(r *demo.Runner) (stop func(), err error) {
 }
 
 func readState(ctx context.Context) replicaState {
-	s := replicaState{Balances: map[string]balance{}, Book: map[uint64]int64{}}
+	s := replicaState{Balances: map[understudy.Path]balance{}, Book: map[uint64]int64{}}
 	for key, b := range exchange.Balances.Scan(ctx, "") {
 		s.Balances[key] = balance{b.Available, b.Reserved}
 	}
