@@ -111,7 +111,7 @@ func (d *directory) read(contents journal.Contents, durability string) error {
 			d.Epoch = max(d.Epoch, r.GetEpoch())
 		}
 	}
-	return format.Check(d.Path+" has protocol", d.Protocol, wire.Protocol)
+	return format.CheckProtocol(d.Path+" has protocol", d.Protocol, wire.Protocol)
 }
 
 func (d *directory) readCheckpoint(open func() (journal.File, error)) error {

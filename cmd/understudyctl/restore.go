@@ -90,9 +90,6 @@ func withSource(path string, stdin io.Reader, use func(restoreSource) error) err
 		})
 	}
 	return withSnapshotFile(path, stdin, func(f *os.File, info *snapshotInfo) error {
-		if info.restoreErr != nil { // refuse it before the group's name is reserved
-			return info.restoreErr
-		}
 		return use(restoreSource{info.Group, info.Protocol, info.LastEntry, info.Bytes, func(w io.Writer) error {
 			_, err := io.Copy(w, f)
 			return err
@@ -112,7 +109,7 @@ func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 		return fmt.Errorf("the snapshot belongs to group %q, not to %q", source.group, r.name)
 	}
 	// The reservation names the protocol, so check that before it is written.
-	if err := format.Check("the snapshot has protocol", source.protocol, wire.Protocol); err != nil {
+	if err := format.CheckProtocol("the snapshot has protocol", source.protocol, wire.Protocol); err != nil {
 		return err
 	}
 	view, err := r.readOnce(ctx)

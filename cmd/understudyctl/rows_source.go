@@ -230,7 +230,7 @@ func loadRows(r *io.SectionReader) (*tables.DB, *pb.CheckpointHeader, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := format.Check("the snapshot has protocol", a.CheckpointHeader.GetProtocol(), wire.Protocol); err != nil {
+	if err := format.CheckProtocol("the snapshot has protocol", a.CheckpointHeader.GetProtocol(), wire.Protocol); err != nil {
 		return nil, nil, err
 	}
 	for _, err := range a.Records {

@@ -313,8 +313,7 @@ type snapshotInfo struct {
 	Bytes       int64
 	Checksum    string // SHA-256 of the file without its last 32 bytes
 
-	restoreErr error      // why this build cannot restore the file, or nil
-	origin     [][]string // further rows of the table, for a file that was just saved from an archive
+	origin [][]string // further rows of the table, for a file that was just saved from an archive
 }
 
 // readSnapshotInfo verifies all of f.
@@ -330,7 +329,7 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 	h := a.Header
 	info := &snapshotInfo{
 		Group: h.GetGroup(), ID: fmt.Sprintf("%x", h.GetGroupId()), Versions: h.GetVersions(),
-		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(), restoreErr: a.CheckRestorable(),
+		Protocol: h.GetProtocol(), SavedAt: time.UnixMicro(h.GetSavedAt()).UTC(),
 		LastEntry:   a.CheckpointHeader.GetExecuted(),
 		ParkedTurns: len(a.CheckpointHeader.GetParkedTurns()),
 		IsShard:     a.CheckpointHeader.GetShard() != nil, Bytes: stat.Size(), Checksum: fmt.Sprintf("%x", a.Checksum),

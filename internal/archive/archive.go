@@ -18,6 +18,7 @@ import (
 	"fmt"
 	"io"
 	"iter"
+	"math"
 
 	"google.golang.org/protobuf/proto"
 
@@ -33,7 +34,8 @@ const (
 	footerSize = lengthSize + sha256.Size
 )
 
-// The errors of Open for invalid input. It returns format.ErrNewer for a later format.
+// The errors of Open for invalid input. It returns format.ErrNewer for a later format, and
+// format.ErrOlder for a protocol that was never released.
 var (
 	ErrFormat  = errors.New("not an Understudy snapshot")
 	ErrCorrupt = errors.New("the snapshot is truncated or corrupt")
@@ -103,6 +105,11 @@ func Open(r *io.SectionReader) (*Archive, error) {
 		return nil, err
 	}
 	a.CheckpointHeader = c.Header
+
+	// The newest protocol that a caller accepts is its own decision.
+	if err := format.CheckProtocol("the snapshot has protocol", c.Header.GetProtocol(), math.MaxUint32); err != nil {
+		return nil, err
+	}
 	return a, nil
 }
 
@@ -135,29 +142,6 @@ func verify(r *io.SectionReader) ([]byte, error) {
 		return nil, fmt.Errorf("%w: checksum mismatch", ErrCorrupt)
 	}
 	return footer, nil
-}
-
-// CheckRestorable returns an error that wraps format.ErrRetired if the archive has the retired
-// protocol and is more than a state at rest. This build would replay its entries, or continue its
-// handlers, by other rules than those that produced the replies.
-func (a *Archive) CheckRestorable() error {
-	h := a.CheckpointHeader
-	if h.GetProtocol() != format.RetiredProtocol {
-		return nil
-	}
-
-	if a.records.Size() > 0 {
-		return fmt.Errorf("the journal has protocol %d: %w", h.GetProtocol(), format.ErrRetired)
-	}
-	if len(h.GetParkedTurns()) > 0 {
-		return fmt.Errorf("the snapshot has an unfinished call: %w", format.ErrRetired)
-	}
-	for _, s := range h.GetStreams() {
-		if !s.GetEnded() {
-			return fmt.Errorf("the snapshot has an open stream of %s: %w", s.GetMethod(), format.ErrRetired)
-		}
-	}
-	return nil
 }
 
 // Records iterates over the journal records, and stops after an error.

@@ -18,9 +18,9 @@ import (
 
 // The newest version of each container. A build reads it and all earlier ones that were released.
 const (
-	// Directory is the version of the data directory of module journal/disk. Versions below 5 are
-	// retired. The file UNDERSTUDY always exists, and GROUP is always a line of JSON with the
-	// number Format, followed by a line with its CRC.
+	// Directory is the version of the data directory of module journal/disk. The file UNDERSTUDY
+	// always exists, and GROUP is always a line of JSON with the number Format, followed by a line
+	// with its CRC.
 	Directory = 5
 	// Checkpoint is the version of package checkpoint's encoding. That always starts with the magic
 	// string and the version, and ends with a CRC of all preceding bytes.
@@ -36,21 +36,16 @@ const (
 	Record = 1
 )
 
-// RetiredProtocol is the protocol of the builds before the first release. A retired version is one
-// that no release reads or speaks. The one exception is a snapshot file from which no handler has
-// to continue; see archive.Archive.CheckRestorable.
-const RetiredProtocol = 1
-
 // FirstProtocol is the protocol, and the client protocol, of the first release.
 const FirstProtocol = 2
 
-// RetiredRemedy says how to move a group from a retired version to this build.
-const RetiredRemedy = "to keep the data, run understudyctl snapshot save with the old build while no call or " +
-	"stream is open, and restore that file with this build and empty directories"
+// FirstDirectory is the version of the data directory in the first release.
+const FirstDirectory = 5
 
-// ErrRetired is wrapped by every error for data of a retired version. Such data is not corrupt: a
-// caller must not skip, move, replace or delete it.
-var ErrRetired = errors.New("it was written by a build of Understudy that precedes the first release; " + RetiredRemedy)
+// ErrOlder is wrapped by every error for data that precedes the first release. Such data is not
+// corrupt: a caller must not skip, move, replace or delete it.
+var ErrOlder = errors.New("it was written by a build of Understudy that precedes the first release; " +
+	"save a snapshot with that build, and convert it by restoring and saving it with revision 84e41c1b")
 
 // ErrNewer is wrapped by every error for data that only a later build can read. Such data is not
 // corrupt: a caller must not skip, move, replace or delete it.
@@ -63,4 +58,13 @@ func Check(subject string, version, newest uint32) error {
 		return nil
 	}
 	return fmt.Errorf("%s %d, but this build reads up to %d: %w", subject, version, newest, ErrNewer)
+}
+
+// CheckProtocol is like Check for a protocol. It also returns an error that wraps ErrOlder if that
+// precedes FirstProtocol. It accepts 0, which stands for data that names no protocol.
+func CheckProtocol(subject string, protocol, newest uint32) error {
+	if protocol != 0 && protocol < FirstProtocol {
+		return fmt.Errorf("%s %d: %w", subject, protocol, ErrOlder)
+	}
+	return Check(subject, protocol, newest)
 }

@@ -10,7 +10,7 @@ import (
 // Protocol is the newest protocol version that this build supports. It covers the messages among
 // replicas, what each log entry does, and the content of journals and checkpoints; see package
 // format. A build also works with the previous version, which allows rolling upgrades, and reads
-// stored data of all earlier ones, except for format.RetiredProtocol.
+// stored data of all earlier ones, back to format.FirstProtocol.
 //
 // A version becomes active in two steps. An operator raises it in the group's record, which
 // excludes the replicas that lack it. The next primary then logs a pb.Activation, so that every
@@ -49,7 +49,7 @@ func ClientProtocolOf(protocol uint32) uint32 {
 // Supports reports whether a build with the given newest version supports the active version.
 // Both are protocols, or both are client protocols.
 func Supports(newest, active uint32) bool {
-	if active <= format.RetiredProtocol {
+	if active < format.FirstProtocol {
 		return false
 	}
 	return newest == active || newest == active+1
@@ -68,8 +68,8 @@ func DescribeUnsupported(newest, active uint32) string {
 	if newest < active {
 		return numbers + "; rebuild it with a newer version of Understudy"
 	}
-	if active == format.RetiredProtocol {
-		return numbers + "; " + format.RetiredRemedy
+	if active < format.FirstProtocol {
+		return numbers + "; " + format.ErrOlder.Error()
 	}
 	return fmt.Sprintf("%s; first upgrade all replicas to a release that supports %d, then run "+
 		"understudyctl finalize-upgrade", numbers, active+1)

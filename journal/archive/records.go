@@ -141,7 +141,7 @@ func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 func decodeSegment(s segment, m *pb.ArchiveSegment) (log []logEntry, err error) {
 	seal := wire.NewSeal(m.GetSecret())
 	for _, r := range m.GetRecords() {
-		if err := format.Check("the segment has protocol", r.GetProtocol(), wire.Protocol); err != nil {
+		if err := format.CheckProtocol("the segment has protocol", r.GetProtocol(), wire.Protocol); err != nil {
 			return nil, err
 		}
 		if log, err = appendEntries(log, s.after.entry, seal, r); err != nil {

@@ -10,7 +10,6 @@ import (
 	"io/fs"
 	"os"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -175,27 +174,11 @@ func (d directory) checkFormat() error {
 	isIntact := ok && json.Unmarshal(line, &g) == nil // otherwise scan reports the corruption
 	switch {
 	case !isIntact:
-		return d.checkLayout()
-	case g.Format < format.Directory:
-		return fmt.Errorf("%s has format %d: %w", d.path, g.Format, format.ErrRetired)
+		return nil
+	case g.Format < format.FirstDirectory:
+		return fmt.Errorf("%s has format %d: %w", d.path, g.Format, format.ErrOlder)
 	}
 	return format.Check(d.path+" has format", g.Format, format.Directory)
-}
-
-// checkLayout recognizes a retired format without GROUP, by the Pebble database in its log/.
-// Open would otherwise move or remove those files.
-func (d directory) checkLayout() error {
-	names, err := d.fs.List(d.join(logName))
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-
-	for _, name := range names {
-		if strings.HasPrefix(name, "MANIFEST-") {
-			return fmt.Errorf("%s has format 4 or below: %w", d.path, format.ErrRetired)
-		}
-	}
-	return nil
 }
 
 func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {

@@ -259,7 +259,7 @@ func TestOtherFormatsAreRejected(t *testing.T) {
 	line, _, _ := strings.Cut(string(now), "\n")
 	must(t, fs.Remove(d.join(holderName))) // so that the listing shows if Open writes it
 	for other, want := range map[string]string{
-		strings.Replace(line, `"Format":5`, `"Format":4`, 1): "snapshot save with the old build",
+		strings.Replace(line, `"Format":5`, `"Format":4`, 1): "revision 84e41c1b",
 		strings.Replace(line, `"Format":5`, `"Format":6`, 1): "format 6, but this build reads up to 5",
 		`{"Format":6,"Group":{"ID":7}}`:                      "upgrade to that version",
 	} {
@@ -396,7 +396,7 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 		_, err := vfs.Clone(mem, vfs.Default, testDir, dir)
 		must(t, err)
 	}
-	for n := 5; n <= format.Directory; n++ {
+	for n := format.FirstDirectory; n <= format.Directory; n++ {
 		mem := vfs.NewCrashableMem()
 		exists, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
 		must(t, err)
@@ -405,28 +405,5 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 			continue
 		}
 		checkFixture(t, mem)
-	}
-}
-
-// The fixture has format 4, whose log was a Pebble database.
-func TestRetiredLayoutIsRefusedAndLeftUntouched(t *testing.T) {
-	t.Parallel()
-	for _, missing := range [][]string{nil, {groupName}, {groupName, durableName}} {
-		mem := vfs.NewCrashableMem()
-		_, err := vfs.Clone(vfs.Default, mem, "testdata/retired", testDir)
-		must(t, err)
-		for _, name := range missing {
-			must(t, mem.Remove(mem.PathJoin(testDir, name)))
-		}
-
-		before := mem.String()
-		_, openErr := openIn(mem, Sync)
-		_, _, inspectErr := inspectMem(t, mem)
-		if !errors.Is(openErr, format.ErrRetired) || !errors.Is(inspectErr, format.ErrRetired) {
-			t.Errorf("without %v: Open = %v, Inspect = %v; want ErrRetired", missing, openErr, inspectErr)
-		}
-		if after := mem.String(); after != before {
-			t.Errorf("without %v: Open changed the directory from\n%s\nto\n%s", missing, before, after)
-		}
 	}
 }

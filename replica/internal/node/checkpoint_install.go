@@ -115,7 +115,7 @@ func (in *incarnation) decodeStaged(
 	s *transfer.Staged,
 ) (c *checkpoint.Checkpoint, past executor.ProtocolState, saved executor.SavedState, err error) {
 	if c, err = s.Checkpoint(); err == nil {
-		err = format.Check("the checkpoint has protocol", c.Header.GetProtocol(), in.n.config.Protocol)
+		err = format.CheckProtocol("the checkpoint has protocol", c.Header.GetProtocol(), in.n.config.Protocol)
 	}
 	if err == nil {
 		err = in.checkSchema(c)

@@ -13,7 +13,6 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/clock"
-	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -77,8 +76,6 @@ type Config struct {
 func (c *Config) checkCompatible(view election.State) error {
 	_, levelErr := understudy.ParseLevel(view.Group.Level)
 	switch g := view.Group; {
-	case g.Protocol == format.RetiredProtocol && view.IsDown():
-		return nil // an operator needs a running replica to restore the group's snapshot
 	case !g.Reserved && !wire.Supports(c.Protocol, g.Protocol): // a reservation has no state to misread
 		return incompatibleProtocol(c.Protocol, g.Protocol)
 	case levelErr != nil: // a later release has set it

@@ -34,9 +34,9 @@ func incompatibleProtocol(local, group uint32) error {
 			wire.DescribeUnsupported(local, group))}
 }
 
-// incompatibleFormat converts an error for a newer or retired format, and returns others unchanged.
+// incompatibleFormat converts an error for a newer or older format, and returns others unchanged.
 func incompatibleFormat(err error) error {
-	if !errors.Is(err, format.ErrNewer) && !errors.Is(err, format.ErrRetired) {
+	if !errors.Is(err, format.ErrNewer) && !errors.Is(err, format.ErrOlder) {
 		return err
 	}
 	return &IncompatibleError{Field: "format", text: err.Error()}

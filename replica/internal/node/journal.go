@@ -47,11 +47,11 @@ func (in *incarnation) loadJournal() (journal.Contents, error) {
 	return contents, nil
 }
 
-// readJournal is like wal.Read, but fails if a newer build has written the journal. The callers
-// would otherwise treat it as corrupt, and replace it.
+// readJournal is like wal.Read, but fails if the journal has a version that this build does not
+// read. The callers would otherwise treat it as corrupt, and replace it.
 func (in *incarnation) readJournal(contents journal.Contents, progress func()) (*wal.Log, error) {
 	log := wal.Read(contents, progress)
-	err := format.Check("the journal has protocol", log.Protocol, in.n.config.Protocol)
+	err := format.CheckProtocol("the journal has protocol", log.Protocol, in.n.config.Protocol)
 	if errors.Is(log.Err, format.ErrNewer) {
 		err = log.Err
 	}

@@ -36,12 +36,6 @@ func (in *incarnation) openJournal(view election.State, contents journal.Content
 	}
 	defer log.Close()
 
-	// A recovery would replay this journal by other rules, and a join would overwrite it.
-	if log.Protocol == format.RetiredProtocol {
-		return incompatibleFormat(fmt.Errorf("replica: the journal has protocol %d: %w", log.Protocol,
-			format.ErrRetired))
-	}
-
 	in.proof = in.proofOf(log)
 	in.m.LoadQuarantine(log)
 	if step.Action != lifecycle.StartRecover {

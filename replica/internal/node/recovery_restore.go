@@ -207,9 +207,6 @@ func (n *Node) openArchive(file *io.SectionReader) (*archive.Archive, error) {
 	if err := n.config.checkArchive(a.Header); err != nil {
 		return nil, err
 	}
-	if err := a.CheckRestorable(); err != nil {
-		return nil, fmt.Errorf("replica: restore snapshot: %w", err)
-	}
 	if err := n.checkArchiveFits(a); err != nil {
 		return nil, err
 	}
@@ -227,7 +224,7 @@ func (c *Config) checkArchive(h *pb.SnapshotHeader) error {
 	case h.GetGroup() != c.Group:
 		return fmt.Errorf("replica: restore snapshot: it belongs to group %q, not to %q", h.GetGroup(), c.Group)
 	case h.GetProtocol() > c.Protocol:
-		return incompatibleFormat(format.Check("the snapshot's protocol is", h.GetProtocol(), c.Protocol))
+		return incompatibleFormat(format.CheckProtocol("the snapshot's protocol is", h.GetProtocol(), c.Protocol))
 	case h.Versions != nil && !member.VersionsCompatible(c.Versions.String(), h.GetVersions()):
 		return fmt.Errorf("replica: restore snapshot: it has the service versions %q, but this replica has %q; "+
 			"run a compatible release", h.GetVersions(), c.Versions.String())

@@ -36,9 +36,6 @@ func (n *Node) openReplayFile(s *grpc.Server, r *io.SectionReader) (replay.File,
 	if err != nil {
 		return nil, err
 	}
-	if err := file.CheckRestorable(); err != nil {
-		return nil, err
-	}
 	secret := file.Header.GetSecret()
 	if len(secret) != secretSize {
 		return nil, archive.ErrCorrupt
@@ -48,7 +45,7 @@ func (n *Node) openReplayFile(s *grpc.Server, r *io.SectionReader) (replay.File,
 	if err != nil {
 		return nil, err
 	}
-	if err := format.Check("the checkpoint has protocol", c.Header.GetProtocol(), n.config.Protocol); err != nil {
+	if err := format.CheckProtocol("the checkpoint has protocol", c.Header.GetProtocol(), n.config.Protocol); err != nil {
 		return nil, err
 	}
 
@@ -108,7 +105,7 @@ func (f *replayFile) records(yield func(wal.Record, error) bool) {
 			record, err = wal.Decode(b)
 		}
 		if err == nil {
-			err = format.Check("the log has protocol", record.GetProtocol(), f.protocol)
+			err = format.CheckProtocol("the log has protocol", record.GetProtocol(), f.protocol)
 		}
 		if !yield(record, err) {
 			return

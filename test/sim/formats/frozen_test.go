@@ -17,7 +17,7 @@ import (
 
 // If this test fails, the change would make users lose data. Fix the change, and not the files.
 func TestGoldenFilesOfEveryProtocolAreReadable(t *testing.T) {
-	for protocol := uint32(format.RetiredProtocol + 1); protocol <= wire.Protocol; protocol++ {
+	for protocol := uint32(format.FirstProtocol); protocol <= wire.Protocol; protocol++ {
 		dir := goldenDir(protocol)
 		if _, err := os.Stat(dir); err != nil {
 			t.Fatalf("%v; run go test -run TestThisBuildWritesValidGoldenFiles -golden", err)
@@ -48,7 +48,7 @@ func TestGoldenFilesHaveEveryCommandAndKindOfState(t *testing.T) {
 			}
 		})
 	}
-	for protocol := uint32(format.RetiredProtocol + 1); protocol <= wire.Protocol; protocol++ {
+	for protocol := uint32(format.FirstProtocol); protocol <= wire.Protocol; protocol++ {
 		for _, name := range []string{tablesDir, snapshotterDir, logReplayDir} {
 			for _, m := range readFiles(t, filepath.Join(goldenDir(protocol), name)).messages(t) {
 				add(m)

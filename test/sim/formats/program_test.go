@@ -36,7 +36,7 @@ const protocolRemedy = "this build would diverge from the released ones; undo th
 func TestGoldenProgramsOfEveryProtocolReplayExactly(t *testing.T) {
 	seen := eventSet{}
 	replayed := map[string]bool{}
-	for protocol := uint32(format.RetiredProtocol + 1); protocol <= wire.Protocol; protocol++ {
+	for protocol := uint32(format.FirstProtocol); protocol <= wire.Protocol; protocol++ {
 		for _, p := range programs {
 			file := p.file(goldenDir(protocol))
 			if _, err := os.Stat(file); err != nil && protocol < wire.Protocol { // the program is newer

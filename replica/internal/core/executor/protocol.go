@@ -27,7 +27,7 @@ import (
 // protocolSection is the replicatedTable with the protocol of the next entry.
 type protocolSection struct{ version atomic.Uint32 }
 
-// set stores a version. The state of a retired snapshot continues with the first released one.
+// set stores a version. A checkpoint that names none continues with the first released one.
 func (s *protocolSection) set(version uint32) { s.version.Store(max(version, format.FirstProtocol)) }
 
 // Save implements replicatedTable.

@@ -9,7 +9,6 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
@@ -153,15 +152,7 @@ func (m *State) FindPrimary() error {
 
 // logDown tells an operator how to resume the group, which is down.
 func (m *State) logDown() {
-	id := fmt.Sprintf("%x", m.view.Group.ID)
-
-	// This build refuses the journals that errDown recommends.
-	if m.view.Group.Protocol == format.RetiredProtocol {
-		m.Log.During(logs.Outage).Error(
-			"cannot join a group of a retired protocol", "group_id", id, "remedy", format.RetiredRemedy)
-		return
-	}
-	m.Log.Error(errDown.Error(), "group_id", id)
+	m.Log.Error(errDown.Error(), "group_id", fmt.Sprintf("%x", m.view.Group.ID))
 }
 
 // Identity returns the ID and the secret of the member's group, or zero values before it joins.
