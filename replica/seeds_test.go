@@ -2,8 +2,10 @@ package replica_test
 
 import (
 	"context"
+	"net"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -83,4 +85,54 @@ func TestSeedRefusalIsReported(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestWrongGroupNameFailsAtOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newReflected(t, 2, registerTurnstile)
+		first := c.View().Replicas[0].Addr
+		second := c.View().Replicas[1].Addr
+
+		// An unreachable seed may have the group, so the name is not necessarily wrong.
+		for want, seeds := range map[codes.Code][]string{
+			codes.FailedPrecondition: {first, second},
+			codes.Unavailable:        {first, "nowhere:1"},
+		} {
+			conn := dialGroup(t, "other", simulatedDialOptions(c, transport.WithSeeds(seeds...))...)
+			for range 2 {
+				began := time.Now()
+				_, err := callTurnstile(t.Context(), conn, "Pass")
+				took := time.Since(began)
+
+				namesGroup := strings.Contains(status.Convert(err).Message(), `belongs to group "test"`)
+				if status.Code(err) != want || !namesGroup || took > 100*time.Millisecond {
+					t.Errorf("seeds %v: got %v after %v, want %v at once", seeds, err, took, want)
+				}
+			}
+		}
+	})
+}
+
+func TestClientRecoversFromASeedOfAnotherService(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newReflected(t, 2, registerTurnstile)
+		other := newReflected(t, 1, registerTurnstile, understudytest.Name("other"))
+		var network atomic.Pointer[simnet.Network]
+		dial := grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			return network.Load().Dialer("client")(ctx, addr)
+		})
+		conn := dialGroup(t, "test", append(simulatedDialOptions(c, transport.WithSeeds("replica0:1")), dial)...)
+
+		network.Store(other.Network())
+		if _, err := callTurnstile(t.Context(), conn, "Pass"); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("got %v, want FailedPrecondition", err)
+		}
+
+		network.Store(c.Network())
+		other.Kill(0)
+		time.Sleep(5 * time.Second)
+		wantTurnstile(t, conn, "Pass", "1")
+	})
 }

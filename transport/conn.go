@@ -100,9 +100,12 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 		}
 	})
 	defer diagnosis.Stop()
+	seedRefusal := c.home.seeds.refusal()
 	select {
 	case err := <-refused:
 		return err
+	case <-seedRefusal.Done():
+		return context.Cause(seedRefusal)
 	case <-c.lifecycle.ready:
 	case <-c.lifecycle.ctx.Done():
 	case <-ctx.Done():

@@ -101,6 +101,19 @@ func (c *groupConn) watchStore() error {
 	return nil
 }
 
+// acceptedRecord returns the latest record that the guard has accepted, or zero if there is none.
+// The caller must not modify it.
+func (c *groupConn) acceptedRecord() (view election.State) {
+	c.mu.Lock()
+	guard := c.guard
+	c.mu.Unlock()
+
+	if guard != nil {
+		view, _ = guard.Latest()
+	}
+	return view
+}
+
 // openStore returns the source of the group's record. The Closer may be nil.
 func (c *groupConn) openStore() (election.Election, io.Closer, error) {
 	if c.cfg.seeds != nil {

@@ -61,13 +61,11 @@ func (p *addressPublisher) setSeed(a route.Address) error {
 }
 
 // replicaAddrs returns the published addresses of the replicas of all groups.
-func (p *addressPublisher) replicaAddrs() (addrs []string) {
+func (p *addressPublisher) replicaAddrs() (addrs []route.Address) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(p.groups)) {
-		for _, a := range p.groups[id].replicas {
-			addrs = append(addrs, a.Addr)
-		}
+		addrs = append(addrs, p.groups[id].replicas...)
 	}
 	return addrs
 }

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
@@ -29,6 +31,11 @@ import (
 // it, connects to them directly, and uses them as further seeds. Discovery uses the connection's
 // credentials and is subject to replica.WithSessionAuth. For a sharded service, a seed may belong
 // to any shard. Repeated options add up.
+//
+// A learned address may pass to another deployment, so only the addresses given here can announce
+// that the group was restored or replaced. Until the client has found its group, calls fail at once
+// if a seed has another service and no seed has the group: with FailedPrecondition, or with
+// Unavailable if some seeds are unreachable.
 func WithSeeds(addrs ...string) Option {
 	addrs = slices.Clone(addrs)
 	return func(c *config) {
@@ -59,12 +66,27 @@ type seedStore struct {
 	mu      sync.Mutex // guards the fields below
 	current *seed      // nil before Watch
 	problem error      // why the previous seed was abandoned
+
+	refused       context.Context // see refusal; nil until that is called
+	cancelRefused context.CancelCauseFunc
+}
+
+// A candidate is an address that may supply the record.
+//
+// An address is not an identity: once its replica has stopped, it may pass to another deployment of
+// the service, even to one that was restored from this group's backup and names it as its
+// predecessor. Only a configured seed may therefore announce another group ID. A learned address
+// must show the ID of the group whose record has listed it.
+type candidate struct {
+	addr     string
+	listedBy *groupConn // nil for a configured seed
 }
 
 // seed is one connection to a replica that supplies the record.
 type seed struct {
-	route.Address // the name is unique, and is not a valid replica name
-	abandon       context.CancelCauseFunc
+	candidate
+	name    string // of the connection; unique, and not a valid replica name
+	abandon context.CancelCauseFunc
 }
 
 // Watch implements election.Election. It tries the seeds and the known replicas in rotation.
@@ -73,15 +95,19 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 	go func() {
 		defer close(out)
 		var newest election.State
+		failures := map[string]error{} // of each seed, until the first record arrives
 		backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 		for n := 0; ctx.Err() == nil; n++ {
-			addrs := s.candidates(newest)
-			to := route.Address{Group: s.c.id, Name: "seed/" + strconv.Itoa(n), Addr: addrs[n%len(addrs)]}
-			err := s.follow(ctx, to, func(view election.State, cached bool) {
+			candidates := s.candidates()
+			to := candidates[n%len(candidates)]
+			err := s.follow(ctx, to, "seed/"+strconv.Itoa(n), func(view election.State, cached bool) {
 				if !cached {
 					backoff.Reset()
 				} else if view.Revision <= newest.Revision {
 					return
+				}
+				if newest.Revision == 0 {
+					s.setRefusal(nil)
 				}
 				newest = view
 				select {
@@ -89,7 +115,12 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 				case <-ctx.Done():
 				}
 			})
-			s.setProblem(fmt.Errorf("seed %s: %w", to.Addr, err))
+
+			s.setProblem(fmt.Errorf("seed %s: %w", to.addr, err))
+			if newest.Revision == 0 {
+				failures[to.addr] = err
+				s.setRefusal(findRefusal(s.c.cfg.seeds, failures))
+			}
 			select {
 			case <-time.After(backoff.Next()):
 			case <-ctx.Done():
@@ -99,37 +130,68 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 	return out
 }
 
-func (s *seedStore) candidates(view election.State) []string {
-	addrs := slices.Clone(s.c.cfg.seeds)
-	for _, r := range view.Addressable() {
-		if !slices.Contains(addrs, r.Addr) {
-			addrs = append(addrs, r.Addr)
+// findRefusal returns the status for calls if every seed has failed, and one of them because it has
+// another group. Otherwise it returns nil.
+func findRefusal(seeds []string, failures map[string]error) error {
+	var refusing []string
+	for _, addr := range seeds {
+		if failures[addr] == nil {
+			return nil
+		}
+		if status.Code(failures[addr]) == codes.FailedPrecondition {
+			refusing = append(refusing, addr)
 		}
 	}
+
+	if len(refusing) == 0 {
+		return nil
+	}
+	return statusSeedRefused(refusing[0], failures[refusing[0]], len(refusing) == len(seeds))
+}
+
+// candidates returns the configured seeds, and then the learned addresses.
+func (s *seedStore) candidates() (all []candidate) {
+	add := func(addr string, listedBy *groupConn) {
+		if !slices.ContainsFunc(all, func(c candidate) bool { return c.addr == addr }) {
+			all = append(all, candidate{addr, listedBy})
+		}
+	}
+
+	for _, addr := range s.c.cfg.seeds {
+		add(addr, nil)
+	}
+	for _, r := range s.c.acceptedRecord().Addressable() {
+		add(r.Addr, s.c)
+	}
 	if s.c.isSharded() { // any replica of the service supplies the record of any of its groups
-		for _, addr := range s.c.addresses.replicaAddrs() {
-			if !slices.Contains(addrs, addr) {
-				addrs = append(addrs, addr)
+		for _, a := range s.c.addresses.replicaAddrs() {
+			if g := s.c.groupByID(a.Group); g != nil {
+				add(a.Addr, g)
 			}
 		}
 	}
-	return addrs
+	return all
 }
 
 // follow connects to a seed and delivers its records. It returns the reason to try another seed.
-func (s *seedStore) follow(ctx context.Context, to route.Address, deliver func(election.State, bool)) (err error) {
+func (s *seedStore) follow(
+	ctx context.Context, to candidate, name string, deliver func(election.State, bool),
+) (err error) {
 	ctx, abandon := context.WithCancelCause(ctx)
 	defer func() { abandon(err); err = context.Cause(ctx) }()
 	silence := time.AfterFunc(seedTimeout, func() { abandon(errSeedSilent) })
 	defer silence.Stop()
-	s.setCurrent(&seed{to, abandon})
-	if err := s.c.addresses.setSeed(to); err != nil {
+
+	from := &seed{to, name, abandon}
+	s.setCurrent(from)
+	if err := s.c.addresses.setSeed(route.Address{Group: s.c.id, Name: name, Addr: to.addr}); err != nil {
 		return err
 	}
-	stream, err := s.open(ctx, to.Name)
+	stream, err := s.open(ctx, from, s.c.name)
 	if err != nil {
 		return err
 	}
+
 	for {
 		msg, err := stream.Recv()
 		if err != nil {
@@ -139,7 +201,7 @@ func (s *seedStore) follow(ctx context.Context, to route.Address, deliver func(e
 		if len(msg.GetRecord()) == 0 {
 			continue
 		}
-		view, err := groupview.Unmarshal(msg.GetRecord(), msg.GetRevision())
+		view, err := s.decode(ctx, from, msg)
 		if err != nil {
 			return err
 		}
@@ -150,14 +212,64 @@ func (s *seedStore) follow(ctx context.Context, to route.Address, deliver func(e
 	}
 }
 
-// open starts a View stream on the named connection.
-func (s *seedStore) open(ctx context.Context, name string) (pb.Connection_ViewClient, error) {
+// decode returns the record in a seed's message, or an error if the seed may belong to another
+// deployment; see candidate.
+func (s *seedStore) decode(ctx context.Context, from *seed, msg *pb.ViewResponse) (election.State, error) {
+	view, err := groupview.Unmarshal(msg.GetRecord(), msg.GetRevision())
+	if err != nil || from.listedBy == nil {
+		return view, err
+	}
+
+	want := s.c.acceptedRecord().Group.ID
+	got := view.Group.ID
+
+	// The client knows no ID for a shard that it has never used, or for a record that has only the
+	// shard map. The replica then shows which deployment it belongs to with its own group's record.
+	if want == 0 {
+		want = from.listedBy.acceptedRecord().Group.ID
+		if got, err = s.readGroupID(ctx, from, from.listedBy.name); err != nil {
+			return election.State{}, err
+		}
+	}
+
+	if got != want || want == 0 {
+		return election.State{}, fmt.Errorf("the address now belongs to group %x instead of %x, and only a "+
+			"configured seed may announce another group", got, want)
+	}
+	return view, nil
+}
+
+// readGroupID returns the ID that the named group has according to a seed.
+func (s *seedStore) readGroupID(ctx context.Context, from *seed, group string) (uint64, error) {
+	msg, err := s.readOnce(ctx, from, group)
+	if err != nil {
+		return 0, err
+	}
+	view, err := groupview.Unmarshal(msg.GetRecord(), msg.GetRevision())
+	return view.Group.ID, err
+}
+
+// readOnce returns a seed's first message about the named group.
+func (s *seedStore) readOnce(ctx context.Context, from *seed, group string) (*pb.ViewResponse, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	stream, err := s.open(ctx, from, group)
+	if err != nil {
+		return nil, err
+	}
+	return stream.Recv()
+}
+
+// open starts a View stream for the named group on a seed's connection.
+func (s *seedStore) open(ctx context.Context, from *seed, group string) (pb.Connection_ViewClient, error) {
 	select {
 	case <-s.c.lifecycle.bound:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	return s.c.openView(ctx, &route.Choice{Group: s.c.id, Replica: name, Wait: true}, &pb.ViewRequest{Group: s.c.name})
+	to := &route.Choice{Group: s.c.id, Replica: from.name, Wait: true}
+	return s.c.openView(ctx, to, &pb.ViewRequest{Group: group})
 }
 
 // openView starts a View stream and sends req. The ClientConn must be bound.
@@ -180,30 +292,49 @@ func (s *seedStore) Read(ctx context.Context) (_ election.State, err error) {
 	if from == nil {
 		return election.State{}, errSeedSilent
 	}
-	ctx, cancel := context.WithCancel(ctx)
 	defer func() {
-		cancel()
 		if err != nil {
 			from.abandon(err)
 		}
 	}()
-	stream, err := s.open(ctx, from.Name)
+
+	msg, err := s.readOnce(ctx, from, s.c.name)
 	if err != nil {
 		return election.State{}, err
 	}
-	switch msg, err := stream.Recv(); {
-	case err != nil:
-		return election.State{}, err
-	case msg.GetCached():
+	if msg.GetCached() {
 		return election.State{}, errSeedCached
-	default:
-		return groupview.Unmarshal(msg.GetRecord(), msg.GetRevision())
+	}
+	return s.decode(ctx, from, msg)
+}
+
+// refusal returns a context that ends when calls should stop waiting for the first record. Its
+// cause is their status; see findRefusal.
+func (s *seedStore) refusal() context.Context {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.refused == nil {
+		s.refused, s.cancelRefused = context.WithCancelCause(context.Background())
+	}
+	return s.refused
+}
+
+// setRefusal fails the calls that wait for the first record with err, and later ones too. If err is
+// nil, later calls wait again, because a seed's address may have returned to the group.
+func (s *seedStore) setRefusal(err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.refused == nil || s.refused.Err() != nil {
+		s.refused, s.cancelRefused = context.WithCancelCause(context.Background())
+	}
+	if err != nil {
+		s.cancelRefused(err)
 	}
 }
 
 // recordDial abandons the current seed if the connection to it has failed.
 func (s *seedStore) recordDial(name string, err error) {
-	if from := s.currentSeed(); err != nil && from != nil && from.Name == name {
+	if from := s.currentSeed(); err != nil && from != nil && from.name == name {
 		from.abandon(err)
 	}
 }

@@ -73,7 +73,12 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 		cancel()
 		sender.Wait()
 		renew := accepted && !welcomed && isRejection(err)
-		if renew {
+
+		// The replica may belong to another group, and have received an address to which a stale
+		// DNS record still led. Only a new connection resolves the name again.
+		hasReason := unsupported || refusal != pb.RejectReason_REJECT_REASON_UNSPECIFIED
+		mayBeMisdirected := !welcomed && !hasReason && status.Code(err) == codes.FailedPrecondition
+		if renew || mayBeMisdirected {
 			l.Reconnect()
 		}
 

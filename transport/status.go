@@ -53,6 +53,17 @@ func statusDenied(err error) error {
 		"was sent; check the user, password and role (transport.WithEtcd), or RBAC (%v)", err)
 }
 
+// statusSeedRefused is for a client that has never received a record, and whose group a seed does
+// not have. Unless all seeds have refused it, one that is unreachable may have the group.
+func statusSeedRefused(addr string, refusal error, byAll bool) error {
+	code := codes.Unavailable
+	if byAll {
+		code = codes.FailedPrecondition
+	}
+	return status.Errorf(code, "understudy: no seed supplies the group; nothing was sent (seed %s: %s)", addr,
+		status.Convert(refusal).Message())
+}
+
 func statusNewerRecord(err error) error {
 	return status.Errorf(codes.FailedPrecondition, "understudy: nothing was sent: %v", err)
 }

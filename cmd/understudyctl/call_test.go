@@ -39,4 +39,8 @@ func TestCallWithSeedsNeedsNoStore(t *testing.T) {
 	want(exitFailed, "at 127.0.0.1:1: .*refused", "--seeds", stopped)
 	want(exitFailed, "a certificate is required", "--seeds", "192.0.2.1:1")
 	want(exitUsage, "--seeds excludes --etcd", "--seeds", stopped, "--etcd", stopped)
+
+	// The message of a timeout would also name the group, but has another code.
+	wantOutput(t, exitFailed, `FailedPrecondition: .*belongs to group "shop"`,
+		"call", "shpo", "Add", "--timeout", "1m", "--seeds", lis.Addr().String())
 }

@@ -1,0 +1,178 @@
+package scenario
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// stableName is the only seed of an addressPlan's clients.
+const stableName = "production:1"
+
+// survivesPowerCut makes a group keep its acknowledged writes through a power cut.
+var survivesPowerCut = []understudytest.Option{
+	understudytest.Journals(journal.Sync), understudytest.Level(understudy.Stable),
+}
+
+// An addressPlan connects clients to one of several deployments, whose replicas have the same
+// addresses.
+type addressPlan struct {
+	mu       sync.Mutex
+	owner    *rowGroup // of the replicas' addresses
+	seed     *rowGroup // to which stableName leads; nil for none
+	seedAddr string
+}
+
+func (p *addressPlan) set(owner, seed *rowGroup) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.owner = owner
+	p.seed = seed
+}
+
+func (p *addressPlan) dial(ctx context.Context, addr string) (net.Conn, error) {
+	p.mu.Lock()
+	to := p.owner
+	if addr == stableName {
+		to = p.seed
+		addr = p.seedAddr
+	}
+	p.mu.Unlock()
+
+	if to == nil {
+		return nil, errors.New("no route to host")
+	}
+	return to.Network().Dialer("seeded")(ctx, addr)
+}
+
+func (p *addressPlan) connect(t *testing.T) *grpc.ClientConn {
+	options := interceptor.DialOptions(transport.WithSeeds(stableName), transport.WithClock(clock.Monotonic()),
+		transport.WithLogger(verbose))
+	conn, err := grpc.NewClient("replicated:///test", append(options, grpc.WithContextDialer(p.dial),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	mustSucceed(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	return conn
+}
+
+// caller returns a client of g that uses the plan, directly or through the handler of another
+// group, and the method that runs a script.
+func (p *addressPlan) caller(t *testing.T, g *rowGroup, isNested bool) (_ *rowGroup, method string) {
+	if !isNested {
+		return g.withConn(p.connect(t)), rowsRun
+	}
+
+	callee, conn := withCallee(func() *grpc.ClientConn { return p.connect(t) })
+	register := func(r grpc.ServiceRegistrar) { r.RegisterService(&relayDesc, &relay{conn()}) }
+	front := newReflected(t, 1, register, understudytest.Name("front"), understudytest.Tables(rowTable), callee,
+		understudytest.ReplicaOptions(replica.WithKey(relayRun, "oneofs...")))
+	return &rowGroup{Cluster: front, t: t, conn: front.Dial("client")}, relayRun
+}
+
+// restoredCopy returns another deployment that has the state of g, and lists g as its predecessor.
+func restoredCopy(t *testing.T, g *rowGroup) *rowGroup {
+	snapshot, err := g.SaveSnapshot()
+	mustSucceed(t, err)
+
+	restored := newRowGroup(t, 0, survivesPowerCut...)
+	mustSucceed(t, restored.RestoreSnapshot(restored.AddReplica(), snapshot)())
+	restored.Start(restored.AddReplica())
+	restored.AwaitInSync(2)
+	restored.conn = restored.Dial("checker")
+	return restored
+}
+
+func TestOnlyAConfiguredSeedAnnouncesAnotherGroup(t *testing.T) {
+	for name, isNested := range map[string]bool{"direct": false, "nested": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				production := newRowGroup(t, 2, survivesPowerCut...)
+				plan := &addressPlan{owner: production, seed: production, seedAddr: "replica0:1"}
+				client, method := plan.caller(t, production, isNested)
+				client.want(method, "k", "add:1", "1")
+				staging := restoredCopy(t, production)
+
+				// Staging has the addresses while production is down.
+				plan.set(staging, nil)
+				production.PowerCut(0, 1)
+				time.Sleep(20 * time.Second)
+				plan.set(production, production)
+				production.Start(0)
+				production.Start(1)
+				time.Sleep(20 * time.Second)
+
+				client.want(method, "k", "add:2", "12")
+				staging.want(rowsGet, "k", "", "1")
+
+				// The operator replaces production with the copy.
+				plan.set(staging, staging)
+				production.PowerCut(0, 1)
+				time.Sleep(20 * time.Second)
+				_, _ = client.call(time.Minute, method, "other", "") // may report the loss
+				client.want(method, "k", "add:3", "13")
+			})
+		})
+	}
+}
+
+// newShardedDeployment returns a service whose shards a and b own the keys of the same names.
+func newShardedDeployment(t *testing.T) (g *rowGroup, a, b shard) {
+	g = newRowGroup(t, 0, survivesPowerCut...)
+	a = g.addShard("a")
+	b = g.addShard("b")
+	g.InitShards()
+	a.TakeKeys("a")
+	b.TakeKeys("b")
+	g.conn = g.Dial("checker")
+	return g, a, b
+}
+
+// The client knows no ID for the shard map, or for a shard that it has never called.
+func TestReusedAddressSuppliesNoShard(t *testing.T) {
+	for name, isNested := range map[string]bool{"direct": false, "nested": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				production, a, b := newShardedDeployment(t)
+				staging, _, _ := newShardedDeployment(t)
+				plan := &addressPlan{owner: production, seed: production, seedAddr: "a-replica0:1"}
+				client, method := plan.caller(t, production, isNested)
+				client.want(method, "a", "add:1", "1")
+
+				plan.set(staging, nil)
+				a.PowerCut(0, 1)
+				b.PowerCut(0, 1)
+				time.Sleep(20 * time.Second)
+				_, _ = client.call(20*time.Second, method, "b", "")
+				time.Sleep(20 * time.Second)
+
+				// The stable name stays unreachable, so the client depends on what it has learned.
+				plan.set(production, nil)
+				for _, s := range []shard{a, b} {
+					s.Start(0)
+					s.Start(1)
+				}
+				time.Sleep(20 * time.Second)
+
+				client.want(method, "a", "add:2", "12")
+				client.want(method, "b", "add:1", "1")
+				production.want(rowsGet, "b", "", "1")
+				staging.want(rowsGet, "b", "", "")
+			})
+		})
+	}
+}
