@@ -78,6 +78,10 @@ func (c *Config) checkCompatible(view election.State) error {
 	switch g := view.Group; {
 	case !g.Reserved && !wire.Supports(c.Protocol, g.Protocol): // a reservation has no state to misread
 		return incompatibleProtocol(c.Protocol, g.Protocol)
+	case c.Development && !g.Development: // it could become the primary of production's data
+		return &IncompatibleError{Field: "mode", Local: "development", Group: "production",
+			text: "replica: the group was created without WithDevelopment (-dev), so its state is not disposable; " +
+				"remove that option, or use another etcd or group name"}
 	case levelErr != nil: // a later release has set it
 		return &IncompatibleError{Field: "level", Local: c.Level.String(), Group: g.Level}
 	case !member.VersionsCompatible(c.Versions.String(), view.Versions):

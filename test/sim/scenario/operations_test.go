@@ -118,6 +118,10 @@ func TestRestartOfWholeGroup(t *testing.T) {
 				c.Start(0)
 				c.Start(1)
 				time.Sleep(5 * time.Second)
+				if tt.devAfter && !tt.devBefore && !tt.newStore {
+					wantOutcome(t, c.AwaitExit(0), "WithDevelopment")
+					wantOutcome(t, c.AwaitExit(1), "WithDevelopment")
+				}
 				began := time.Now()
 				_, err := add(ctx, conn, "after")
 				if tt.wantErr == "" {

@@ -34,6 +34,29 @@ func TestProductionReplicaRefusesDevelopmentGroup(t *testing.T) {
 	})
 }
 
+func TestDevelopmentReplicaRefusesProductionGroup(t *testing.T) {
+	for _, durability := range []journals.Durability{journals.InMemory, journals.Sync} {
+		for state, stopped := range map[string][]int{"running": nil, "down": {0, 1}} {
+			t.Run(durability.String()+"/"+state, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					development := []replica.Option{replica.WithDevelopment(), replica.WithJournal(new(journals.Memory))}
+					c := newReflected(t, 2, registerLedger, understudytest.Journals(durability),
+						replicaOptions{"replica2": development}.option())
+					c.PowerCut(stopped...)
+					time.Sleep(10 * time.Second)
+
+					c.Start(c.AddReplica())
+					time.Sleep(time.Second)
+					if _, isRegistered := c.View().Replica("replica2"); isRegistered {
+						t.Fatal("the development replica is registered in the production group")
+					}
+					wantOutcome(t, c.AwaitExit(2), "WithDevelopment")
+				})
+			})
+		}
+	}
+}
+
 func TestDevelopmentReplicaCreatesNoSecondGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRollbackTest(t, replicaOptions{"replica3": {replica.WithDevelopment()}}.option())
@@ -41,6 +64,7 @@ func TestDevelopmentReplicaCreatesNoSecondGroup(t *testing.T) {
 		c.Start(c.AddReplica())
 		time.Sleep(time.Second)
 		c.wantReattach(0, "")
+		wantOutcome(t, c.AwaitExit(3), "WithDevelopment")
 	})
 }
 
