@@ -7,6 +7,12 @@ const (
 	MinMessageLimit = 1 << 20
 	// DefaultReceiveLimit is gRPC's default limit for a received message, in bytes.
 	DefaultReceiveLimit = 4 << 20
+
+	// MaxHeaderListSize limits a header or a trailer on each connection that the library makes or
+	// serves, in bytes. grpc-go has announced a default of 8 KiB, above which the receiver may
+	// close the connection. A client would take that for a failure of the primary. An explicit
+	// limit is also sent to the other side, which then fails only the oversized call.
+	MaxHeaderListSize = 16 << 20
 )
 
 // MaxCompressedSize bounds the size of a message after compression, which enlarges random bytes.

@@ -60,6 +60,7 @@ type incarnation struct {
 
 	startReason  atomic.Pointer[string] // why the incarnation has not registered yet, or nil
 	joinAccepted atomic.Bool            // the primary has sent its welcome to this joiner
+	creating     atomic.Bool            // bootstrap may have created a group, but cannot lead it yet
 
 	welcome atomic.Pointer[pb.ReplicateWelcome] // of the latest primary, or nil
 	held    atomic.Pointer[measuredState]       // see measureHeld

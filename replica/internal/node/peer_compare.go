@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -40,7 +41,7 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 	}
 	ctx, cancel := context.WithTimeout(ctx, membership.PauseTimeout)
 	defer cancel()
-	c := comparison{backups: primary.Backups.InSyncBackups(), calls: calls, reads: reads}
+	c := comparison{backups: primary.Backups.ListedBackups(), calls: calls, reads: reads}
 	if len(c.backups) == 0 {
 		return nil, errors.New("the group has no in-sync backup")
 	}
@@ -160,7 +161,8 @@ func (in *incarnation) pauseBackups(
 			peer, err := in.peers.Client(r.PeerAddr)
 			b.err = err
 			if err == nil {
-				b.stream, b.err = peer.HashState(ctx)
+				// The connection to a backup that has just restarted may still wait to reconnect.
+				b.stream, b.err = peer.HashState(ctx, grpc.WaitForReady(true))
 			}
 			b.exchange(&pb.HashStateRequest{Group: in.m.Group(), Epoch: uint64(e)})
 		})

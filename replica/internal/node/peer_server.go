@@ -28,6 +28,7 @@ func newPeerServer(n *Node) *grpc.Server {
 	s := grpc.NewServer(append(n.peerAuth.ServerOptions(),
 		grpc.ForceServerCodecV2(wire.Codec{}),
 		grpc.MaxRecvMsgSize(maxPeerMessage), grpc.MaxSendMsgSize(maxPeerMessage),
+		grpc.MaxHeaderListSize(wire.MaxHeaderListSize),
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
 	)...)
 	pb.RegisterPeerServer(s, &peerServer{n: n})
@@ -199,11 +200,23 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 }
 
 // admitBackup registers a backup's stream with the primary. During a takeover it sends heartbeats
-// until the start of the new epoch is decided.
+// until the start of the new epoch is decided, and likewise while this replica creates the group.
 func (in *incarnation) admitBackup(
 	ctx context.Context, hello *pb.ReplicateHello, closeStream context.CancelCauseFunc,
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) (*member.BackupStream, error) {
+	// The store names the creator as the primary before that has initialized its state and journal.
+	// A rejection would make the joiners of a healthy new group report a failure.
+	const creationPollInterval = 10 * time.Millisecond
+	for in.creating.Load() {
+		if closedWithin(creationPollInterval, ctx.Done()) {
+			return nil, context.Cause(ctx)
+		}
+		if err := stream.Send(&pb.ReplicateResponse{}); err != nil {
+			return nil, err
+		}
+	}
+
 	for {
 		bs, err := in.m.AcceptBackup(ctx, hello, closeStream)
 		switch {

@@ -141,6 +141,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		group = group.Replacing(old, replaced)
 	}
 
+	in.creating.Store(true)
+	defer in.creating.Store(false)
 	epoch, err := in.n.store.Create(in.ctx, group, in.registration())
 
 	// A Create with an unknown outcome may have committed, so ErrExists from a retry may refer to
@@ -191,6 +193,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err != nil {
 		return err
 	}
+	in.creating.Store(false)
 
 	if group.Recovered {
 		in.log.Warn("recovered the group from a journal", "replaced", fmt.Sprintf("%x", old),

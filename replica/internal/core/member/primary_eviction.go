@@ -155,6 +155,16 @@ func (b *Backups) InSyncBackups() []election.Member {
 	return b.tracker.Peers.Members()
 }
 
+// ListedBackups returns those of InSyncBackups that Status.InSync lists. It omits a backup that has
+// failed and is retained, or whose removal the store has already reported.
+func (b *Backups) ListedBackups() []election.Member {
+	b.m.mu.Lock()
+	defer b.m.mu.Unlock()
+	return slices.DeleteFunc(b.tracker.Peers.Members(), func(m election.Member) bool {
+		return !b.m.view.IsInSync(m) || b.tracker.Peers.Get(m).IsRetained()
+	})
+}
+
 // WarnIfUnprotected logs a warning when the primary loses the last backup that could take over.
 func (b *Backups) WarnIfUnprotected() {
 	b.m.mu.Lock()
