@@ -38,8 +38,9 @@ func StreamServerInterceptor(r Replica) grpc.StreamServerInterceptor {
 }
 
 // ServerOptions is shorthand for chaining [UnaryServerInterceptor] and [StreamServerInterceptor].
-// It also sets static flow-control windows of 1 MiB per stream and 4 MiB per connection, which
-// later options can override. List it before the options that add other interceptors.
+// It also sets static flow-control windows of 1 MiB per stream and 4 MiB per connection, and a
+// header limit of 16 MiB, which later options can override. List it before the options that add
+// other interceptors.
 //
 // With replica.WithStockClients, it also makes the server ping a client that has sent nothing for
 // 1 s, so that the waiting calls of a dead client take nothing. A later grpc.KeepaliveParams
@@ -48,6 +49,7 @@ func ServerOptions(r Replica) []grpc.ServerOption {
 	opts := []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(UnaryServerInterceptor(r)), grpc.ChainStreamInterceptor(StreamServerInterceptor(r)),
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
+		grpc.MaxHeaderListSize(wire.MaxHeaderListSize),
 	}
 	return append(opts, r.KeepaliveOptions()...)
 }

@@ -24,13 +24,15 @@ func DialOptions(opts ...Option) []grpc.DialOption {
 }
 
 // ConnOptions returns the connection settings that are recommended with [NewResolver]: no proxy, no
-// idle timeout, a reconnect backoff of at most 1 s, and fixed flow-control windows (1 MiB per
-// stream, 4 MiB per connection). They are required if HTTPS_PROXY is set, or if the program calls
+// idle timeout, a reconnect backoff of at most 1 s, a header limit of 16 MiB, and fixed
+// flow-control windows (1 MiB per stream, 4 MiB per connection). They are required if HTTPS_PROXY
+// is set, if a response may exceed gRPC's default header limit, or if the program calls
 // ClientConn.Connect and may make no call within gRPC's idle timeout.
 func ConnOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithNoProxy(),
 		grpc.WithIdleTimeout(0),
+		grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow), grpc.WithStaticConnWindowSize(wire.ConnWindow),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			// The first reconnect is immediate. A crashed process takes a while to restart, and

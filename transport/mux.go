@@ -32,7 +32,7 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 	if !granted || len(r.Message) > wire.MaxInMessage {
 		return
 	}
-	c.probeOnce.Do(func() { c.probed = c.prober.ClientTransport(r.conn) })
+	c.probeOnce.Do(func() { c.probed = c.prober.ClientTransport(r.conn, wire.MaxHeaderListSize) })
 	failFast, multiplex := canMultiplex(r.opts)
 	if !multiplex || c.probed.Obstacle != "" || !c.prober.IsFinalInvoker(r.invoker) {
 		return

@@ -157,5 +157,6 @@ func (c *Cluster) command(name string, f func(context.Context, pb.AdminClient) e
 // dialPeer connects a host to the peer port of r.
 func (c *Cluster) dialPeer(host string, r election.Replica) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithContextDialer(c.net.Dialer(host)),
+		grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 }

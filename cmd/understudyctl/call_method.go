@@ -20,6 +20,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/inspect"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -109,7 +110,8 @@ func (g *group) reflectMethod(
 		return nil, err
 	}
 	conn, err := grpc.NewClient("passthrough:///"+r.Addr, grpc.WithTransportCredentials(g.clientCredentials()),
-		grpc.WithAuthority(g.name), grpc.WithNoProxy(), g.dialOption(r))
+		grpc.WithAuthority(g.name), grpc.WithNoProxy(), grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize),
+		g.dialOption(r))
 	if err != nil {
 		return nil, err
 	}

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 )
@@ -247,7 +248,7 @@ func (g *group) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
 		creds = credentials.NewTLS(config)
 	}
 	return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy(),
-		g.dialOption(r))
+		grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize), g.dialOption(r))
 }
 
 // callAdmin connects to the Admin service of r and calls do.

@@ -128,10 +128,18 @@ func (p *Prober) ServerTransport(s *grpc.Server) Transport {
 	return p.transport(s, "opts.statsHandlers", "opts.inTapHandle", "opts.cp")
 }
 
-// ClientTransport returns the options of conn that concern its transport.
-func (p *Prober) ClientTransport(conn *grpc.ClientConn) Transport {
-	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.copts.PerRPCCredentials", "dopts.compressorV0",
-		"dopts.copts.MaxHeaderListSize")
+// ClientTransport returns the options of conn that concern its transport. A header limit is an
+// obstacle only if it is below minHeaderLimit bytes.
+func (p *Prober) ClientTransport(conn *grpc.ClientConn, minHeaderLimit uint32) Transport {
+	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.copts.PerRPCCredentials", "dopts.compressorV0")
+
+	const limitPath = "dopts.copts.MaxHeaderListSize"
+	if v := field(conn, limitPath); !v.IsValid() || v.Type() != reflect.TypeFor[*uint32]() {
+		return p.unknownTransport(limitPath)
+	} else if limit := v.Interface().(*uint32); limit != nil && *limit < minHeaderLimit {
+		t.Obstacle = "MaxHeaderListSize"
+	}
+
 	const path = "dopts.copts.CredsBundle"
 	if v := field(conn, path); !v.IsValid() {
 		return p.unknownTransport(path)

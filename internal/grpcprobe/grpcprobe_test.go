@@ -39,7 +39,7 @@ func TestProbesMatchLinkedGRPC(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = conn.Close() }()
-	if got := p.ClientTransport(conn); got.Obstacle != "" {
+	if got := p.ClientTransport(conn, 1); got.Obstacle != "" {
 		t.Errorf("ClientTransport = %v, want no obstacle", got)
 	}
 	if err := conn.Invoke(t.Context(), "/a/b", nil, nil); err != nil || !slices.Equal(got, []bool{false, false, true}) {

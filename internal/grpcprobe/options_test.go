@@ -109,13 +109,13 @@ func TestClientTransportFindsEachOption(t *testing.T) {
 	t.Parallel()
 	compressor := grpc.WithCompressor(grpc.NewGZIPCompressor()) //nolint:staticcheck // deprecated, but it works
 	for want, option := range map[string]grpc.DialOption{
-		"":                  grpc.EmptyDialOption{},
+		"":                  grpc.WithMaxHeaderListSize(2),
 		"PerRPCCredentials": grpc.WithPerRPCCredentials(token{}),
 		"compressorV0":      compressor,
 		"MaxHeaderListSize": grpc.WithMaxHeaderListSize(1),
 		"CredsBundle":       grpc.WithCredentialsBundle(tokenBundle{insecure.NewBundle()}),
 	} {
-		got := newProber(t).ClientTransport(newClient(t, option, grpc.WithStatsHandler(tagger{})))
+		got := newProber(t).ClientTransport(newClient(t, option, grpc.WithStatsHandler(tagger{})), 2)
 		if got.Obstacle != want || len(got.Stats) != 1 {
 			t.Errorf("ClientTransport = %+v, want one stats handler and the obstacle %q", got, want)
 		}

@@ -91,6 +91,7 @@ func (p *Pool) Conn(addr string) (*grpc.ClientConn, error) {
 	c := &peerConn{cfg: &p.cfg, lastUsed: p.cfg.Clock()}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
 		grpc.WithTransportCredentials(p.cfg.Credentials), grpc.WithIdleTimeout(0),
+		grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow), grpc.WithStaticConnWindowSize(wire.ConnWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(p.cfg.MaxMessage),
 			grpc.MaxCallSendMsgSize(p.cfg.MaxMessage)),

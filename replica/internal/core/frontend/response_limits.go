@@ -9,10 +9,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// gRPC's client closes its connection if a header or a trailer exceeds 16 MiB. The library's client
-// would take that for a failure of the primary. It would ask for the same response again and again,
-// and each time interrupt all other calls on the connection. These limits, in bytes, keep a trailer
-// smaller, although HTTP/2 carries a status both in base64 and with up to three bytes for each one.
+// A header or a trailer above wire.MaxHeaderListSize cannot be sent, so the client would not learn
+// the outcome of its call. These limits, in bytes, keep a trailer smaller, although HTTP/2 carries
+// a status both in base64 and with up to three bytes for each one.
 const (
 	maxStatusSize       = 1 << 20
 	maxResponseMetadata = 8 << 20

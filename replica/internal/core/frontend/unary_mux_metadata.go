@@ -15,8 +15,8 @@ import (
 // that they would deliver unchanged, and makes the client send any other call as an RPC.
 
 const (
-	// defaultMaxHeaderSize applies without grpc.MaxHeaderListSize. It is the lower of the two
-	// defaults between which an environment variable of grpc-go chooses.
+	// defaultMaxHeaderSize applies unless grpc.MaxHeaderListSize is below the library's limit. It
+	// is the lower of the two defaults between which an environment variable of grpc-go chooses.
 	defaultMaxHeaderSize = 8 << 10
 	// transportHeaderSize covers the headers of an RPC that are not part of its metadata: :method,
 	// :scheme, te, grpc-timeout, and :path without its value.
