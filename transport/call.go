@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -244,6 +245,11 @@ func (c *serviceConn) statusOf(ctx context.Context, err error) error {
 		return errJustSharded
 	}
 	if c.cfg.forwarding { // the replica chooses the status for its stock client
+		e, ok := errors.AsType[*client.Error](err)
+		if ok && e.Kind == client.Canceled && errors.Is(context.Cause(ctx), errDefaultTimeout) {
+			return fmt.Errorf("call without a deadline timed out after %v; set a longer deadline (%w)",
+				c.cfg.timeout, err)
+		}
 		return err
 	}
 	if errors.Is(err, client.ErrClosed) {

@@ -16,6 +16,13 @@ type Reader struct {
 	// Unverified means that the server's interceptors have not seen the call, so the primary must
 	// run them.
 	Unverified bool
+	// NeedsInterceptors means that the entry replica has skipped interceptors of the user's for an
+	// unverified call, so a primary without any must refuse it.
+	NeedsInterceptors bool
+	// LacksValues means that the entry replica's interceptors may have added context values, which
+	// are not forwarded. A primary with interceptors must refuse the call, because its handler may
+	// depend on such values.
+	LacksValues bool
 
 	Peer     string      // from PeerCodec.Encode
 	Metadata metadata.MD // including the keys that gRPC would not let a client set, such as :authority
@@ -26,6 +33,13 @@ var errMalformedReader = errors.New("malformed description of a stock client")
 // lengthSize is the size of the length that precedes each string of an encoded Reader, in bytes.
 const lengthSize = 4
 
+// The keys that encode the flags of a Reader. A release without them ignores them, like all keys
+// with this prefix. A client that sends one can only make the primary refuse its call.
+const (
+	needsInterceptorsKey = "understudy-needs-interceptors"
+	lacksValuesKey       = "understudy-lacks-values"
+)
+
 // Encode returns one byte for Unverified, and then the peer and each pair of a key and a value.
 func (r Reader) Encode() string {
 	const typicalSize = 512
@@ -35,6 +49,12 @@ func (r Reader) Encode() string {
 	}
 
 	b = appendString(b, r.Peer)
+	if r.NeedsInterceptors {
+		b = appendString(appendString(b, needsInterceptorsKey), "")
+	}
+	if r.LacksValues {
+		b = appendString(appendString(b, lacksValuesKey), "")
+	}
 	for key, values := range r.Metadata {
 		for _, v := range values {
 			b = appendString(appendString(b, key), v)
@@ -60,7 +80,14 @@ func DecodeReader(encoded string) (Reader, error) {
 		if !hasKey || !hasValue {
 			return Reader{}, errMalformedReader
 		}
-		r.Metadata[key] = append(r.Metadata[key], value)
+		switch key {
+		case needsInterceptorsKey:
+			r.NeedsInterceptors = true
+		case lacksValuesKey:
+			r.LacksValues = true
+		default:
+			r.Metadata[key] = append(r.Metadata[key], value)
+		}
 		rest = afterValue
 	}
 	return r, nil

@@ -95,12 +95,13 @@ type Server struct {
 	registerErrs []error                 // for Check to report
 	connected    bool                    // the Connection service is registered
 
-	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
-	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
-	member              atomic.Pointer[member.State]                // nil until SetMember
-	onlyInterceptor     atomic.Bool                                 // the unary chain has no interceptor of the user's
-	codecForced         atomic.Bool                                 // by grpc.ForceServerCodec
-	unreplicatedCalls   atomic.Int64                                // unary calls in progress
+	hasUnary, hasStream   atomic.Bool                                 // the interceptor was requested
+	chain                 atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
+	member                atomic.Pointer[member.State]                // nil until SetMember
+	onlyInterceptor       atomic.Bool                                 // the unary chain has no interceptor of the user's
+	onlyStreamInterceptor atomic.Bool                                 // nor has the stream chain
+	codecForced           atomic.Bool                                 // by grpc.ForceServerCodec
+	unreplicatedCalls     atomic.Int64                                // unary calls in progress
 
 	mu            sync.Mutex    // guards the fields below
 	memberChanged chan struct{} // closed and replaced by SetMember
@@ -174,8 +175,8 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 func (s *Server) Check(gs *grpc.Server) (int, error) {
 	limits := s.prober.ServerLimits(gs)
 	maxRequest, limitsErr := checkLimits(limits)
-	if limits.MaxHeaderListSize != grpcprobe.Unknown {
-		s.maxHeaderSize = int(min(limits.MaxHeaderListSize, math.MaxInt32))
+	if limits.MaxHeaderListSize < wire.MaxHeaderListSize { // the user has chosen it
+		s.maxHeaderSize = int(limits.MaxHeaderListSize)
 	}
 	s.maxSendSize = int(min(limits.MaxSendMsgSize, math.MaxInt32))
 	s.transport = s.prober.ServerTransport(gs)
@@ -183,6 +184,8 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	s.codecForced.Store(forced != nil)
 	s.unaryChain, s.streamChain = s.prober.Interceptors(gs)
 	s.onlyInterceptor.Store(reflect.ValueOf(s.unaryChain).Pointer() == reflect.ValueOf(s.interceptUnary).Pointer())
+	s.onlyStreamInterceptor.Store(
+		reflect.ValueOf(s.streamChain).Pointer() == reflect.ValueOf(s.interceptStream).Pointer())
 	hasOther := slices.ContainsFunc(s.registrars, func(r grpc.ServiceRegistrar) bool { return r != gs })
 	s.knowsInterceptors.Store(s.unaryChain != nil && s.streamChain != nil && !hasOther)
 	s.app.BindReplies = !s.onlyInterceptor.Load() || s.config.Principal != nil
@@ -197,6 +200,15 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 		s.log.Warn("no replicated service is registered; use Replica.Registrar")
 	}
 	return maxRequest, nil
+}
+
+// hasUserInterceptors reports whether the chain for m's kind of call may have an interceptor
+// besides the library's.
+func (s *Server) hasUserInterceptors(m *executor.Method) bool {
+	if m.IsStreaming() {
+		return !s.onlyStreamInterceptor.Load()
+	}
+	return !s.onlyInterceptor.Load()
 }
 
 // checkServices returns the errors of the registration, and one for each way in which a call to gs

@@ -45,16 +45,17 @@ func (s *Server) admitStock(ctx context.Context, conn admission.User) error {
 }
 
 // describeStock collects what the handler needs to know about a stock call. ctx is the context
-// after the server's interceptors, unless the call is an unverified read.
+// after the server's interceptors, unless the call is an unverified read. For hasValues, see
+// describeRead.
 func (s *Server) describeStock(
-	ctx context.Context, m *executor.Method, unverified bool,
+	ctx context.Context, m *executor.Method, mode checkMode, hasValues bool,
 ) (r forward.Request, err error) {
 	r.Method = m.Name
 	r.Retryable = m.ReadOnly
 	if names := metadata.ValueFromIncomingContext(ctx, wire.GroupKey); len(names) > 0 {
 		r.Group = names[0]
 	}
-	if !unverified {
+	if mode != atPrimary {
 		if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
 			return r, err
 		}
@@ -63,7 +64,7 @@ func (s *Server) describeStock(
 		r.Caller = withValues(r.Caller, wire.GroupKey, r.Group)
 	}
 	if m.ReadOnly {
-		err = s.describeRead(ctx, m, &r, unverified)
+		err = s.describeRead(ctx, m, &r, mode, hasValues)
 		return r, err
 	}
 	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
@@ -122,7 +123,6 @@ type stockCall struct {
 	arrival    admission.Charge // of Server.arrive
 	arrived    sync.Once        // frees arrival
 	compared   atomic.Bool      // like the flag of a call
-	unverified bool             // see Server.forwardsUnverified
 	chain      grpc.UnaryServerInterceptor
 	invocation executor.Invocation
 }
@@ -132,16 +132,16 @@ func (c *stockCall) runChain(
 ) (any, error) {
 	c.rpc = ctx
 	c.invocation.Req = req
-	c.unverified = c.server.forwardsUnverified(ctx, c.invocation.Method)
-	if c.unverified {
-		c.compared.Store(true) // no interceptor can have changed the request
-		return c.serve(ctx, req)
+	if c.server.forwardsUnverified(ctx, c.invocation.Method) {
+		return c.forwardUnverified(req, info)
 	}
-	return c.chain(ctx, req, info, c.serve)
+	return c.chain(ctx, req, info, func(ctx context.Context, req any) (any, error) {
+		return c.serveIntercepted(ctx, req, atEntry)
+	})
 }
 
-// serve is the innermost link of the chain.
-func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
+// serveIntercepted is the innermost link of the chain.
+func (c *stockCall) serveIntercepted(ctx context.Context, req any, mode checkMode) (any, error) {
 	m := c.invocation.Method
 
 	// Replicas execute the client's bytes, so they would silently ignore an interceptor's change.
@@ -153,15 +153,18 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 		return nil, errInterceptorChanged(m.Name)
 	}
 	c.compared.Store(true)
+	return c.serve(ctx, mode)
+}
 
-	if m.ReadOnly && ctx != c.rpc {
-		return nil, errValuesNotForwarded
-	}
-	if c.unverified {
+// serve passes the call to the primary, and returns its reply.
+func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
+	m := c.invocation.Method
+	hasValues := m.ReadOnly && ctx != c.rpc
+	if mode == atPrimary {
 		ctx = context.WithValue(ctx, stockRPCKey{}, c.rpc)
 	}
 
-	r, err := c.server.describeStock(ctx, m, c.unverified)
+	r, err := c.server.describeStock(ctx, m, mode, hasValues)
 	if err != nil {
 		return nil, err
 	}
@@ -180,6 +183,9 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	}
 	r.Size = len(c.request.Bytes)
 	r.Credentials = c
+	if mode == atPrimary {
+		r.Credentials = unverifiedCall{c}
+	}
 	if !m.ReadOnly {
 		r.ClientAddr = c.conn.Name
 	}
@@ -190,7 +196,7 @@ func (c *stockCall) serve(ctx context.Context, req any) (any, error) {
 	defer call.End()
 
 	var header, trailer metadata.MD
-	reply := newReply(m, c.unverified)
+	reply := newReply(m, mode)
 	err = call.Invoke(ctx, c.request, reply, grpc.Header(&header), grpc.Trailer(&trailer))
 	if err == nil || len(header) > 1 { // a header with only the content type keeps an error from being trailers-only
 		header = handlerMetadata(header)
@@ -213,9 +219,6 @@ func (c *stockCall) Verify(principal string) error {
 	ctx = withoutResponse(ctx, c.rpc)
 	if err := c.server.authenticate(ctx); err != nil {
 		return err
-	}
-	if c.unverified { // the primary runs the interceptors for each attempt
-		return nil
 	}
 
 	var admitted atomic.Bool // an interceptor may call its handler on another goroutine
@@ -243,6 +246,16 @@ func (c *stockCall) Verify(principal string) error {
 		return errInterceptorExited
 	}
 	return cmp.Or(err, errNotAdmittedAgain)
+}
+
+// unverifiedCall is a stockCall whose interceptors the primary runs for each attempt.
+type unverifiedCall struct{ *stockCall }
+
+// Verify implements forward.Credentials.
+func (c unverifiedCall) Verify(string) error {
+	ctx, cancel := context.WithTimeout(c.rpc, reauthTimeout)
+	defer cancel()
+	return c.server.authenticate(withoutResponse(ctx, c.rpc))
 }
 
 // addFingerprint lets a retry match the call even if it encodes the request differently.
