@@ -57,8 +57,8 @@ func (e *StaleError) Error() string {
 		return text
 	}
 	return text + fmt.Sprintf("; group %x keeps its state and cannot fail over until the store is repaired"+
-		" (to keep the data, restore etcd's latest data, run understudyctl reattach,"+
-		" or use understudyctl snapshot restore;"+
+		" (to keep the data, restore etcd's latest data if no group in it has continued,"+
+		" run understudyctl reattach, or use understudyctl snapshot restore;"+
 		" to discard it, run understudyctl replace-group with --replaces %[1]x)", e.Group)
 }
 

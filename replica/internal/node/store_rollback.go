@@ -69,8 +69,8 @@ func (s *storeRepairer) repair() error {
 	}
 	for _, m := range members {
 		if !poll.Confirms(m) {
-			return fmt.Errorf("replica: no confirmation of the epoch from %v; reconnect that replica, restore "+
-				"the store's latest data, or use understudyctl reattach", m)
+			return fmt.Errorf("replica: no confirmation of the epoch from %v; reconnect that replica, use "+
+				"understudyctl reattach, or restore the store's latest data if no group in it has continued", m)
 		}
 	}
 	if err := store.Reassert(ctx, stale, claim); err != nil {

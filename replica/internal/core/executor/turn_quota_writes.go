@@ -24,8 +24,9 @@ func (e quotaError) Error() string { return e.GRPCStatus().Err().Error() }
 // GRPCStatus returns the status that the caller receives.
 func (e quotaError) GRPCStatus() *status.Status {
 	return status.Newf(codes.ResourceExhausted, "understudy: state quota exceeded: %s could grow the state; "+
-		"delete rows, or give the replicas more memory; a method that claims or finishes work needs the option "+
-		"understudy.v1.reserve (replica.WithReserve)", e.method)
+		"delete rows, or raise the quota with more memory or replica.WithStateQuota; the option "+
+		"understudy.v1.reserve (replica.WithReserve) helps only a method that claims or finishes work, and not "+
+		"an outbox whose deliveries add more calls than they free", e.method)
 }
 
 // discardAfterEffect fails the transaction of a call that lacks space after a side effect. txError
