@@ -39,9 +39,9 @@ func TestDevelopmentReplicaRefusesProductionGroup(t *testing.T) {
 		for state, stopped := range map[string][]int{"running": nil, "down": {0, 1}} {
 			t.Run(durability.String()+"/"+state, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					development := []replica.Option{replica.WithDevelopment(), replica.WithJournal(new(journals.Memory))}
+					noDisk := replica.WithJournal(new(journals.Memory))
 					c := newReflected(t, 2, registerLedger, understudytest.Journals(durability),
-						replicaOptions{"replica2": development}.option())
+						replicaOptions{"replica2": {replica.WithDevelopment(), noDisk}}.option())
 					c.PowerCut(stopped...)
 					time.Sleep(10 * time.Second)
 

@@ -84,6 +84,9 @@ type Server struct {
 	// a registrar that wraps the server, could apply other checks.
 	knowsInterceptors atomic.Bool
 
+	// Set if the unary or the stream chain has no interceptor of the user's.
+	onlyInterceptor, onlyStreamInterceptor atomic.Bool
+
 	// For multiplexed calls. Constant after Check.
 	maxHeaderSize int // bytes
 	maxSendSize   int // bytes
@@ -95,13 +98,11 @@ type Server struct {
 	registerErrs []error                 // for Check to report
 	connected    bool                    // the Connection service is registered
 
-	hasUnary, hasStream   atomic.Bool                                 // the interceptor was requested
-	chain                 atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
-	member                atomic.Pointer[member.State]                // nil until SetMember
-	onlyInterceptor       atomic.Bool                                 // the unary chain has no interceptor of the user's
-	onlyStreamInterceptor atomic.Bool                                 // nor has the stream chain
-	codecForced           atomic.Bool                                 // by grpc.ForceServerCodec
-	unreplicatedCalls     atomic.Int64                                // unary calls in progress
+	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
+	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
+	member              atomic.Pointer[member.State]                // nil until SetMember
+	codecForced         atomic.Bool                                 // by grpc.ForceServerCodec
+	unreplicatedCalls   atomic.Int64                                // unary calls in progress
 
 	mu            sync.Mutex    // guards the fields below
 	memberChanged chan struct{} // closed and replaced by SetMember
