@@ -172,7 +172,7 @@ func TestUnaryMetadataAndInterceptorsMatchPlainGRPC(t *testing.T) {
 		"/set=content-type,x set=user-agent,x trailer=grpc-status,5", "/set=te,1 fail", "set=te,1 fail",
 		"set=a!,é", "/set=a!,é trailer=b~,é", "set=Upper,1", "/set=Upper,1", "/set=INVALID,1", "set=INVALID,1",
 		"/trailer=a,\x01", "trailer=a,\x01", "/set=,1",
-		"compress=gzip", "compress=unknown", "//compress=gzip", "send compress=gzip", "/send/compress=gzip",
+		"compress=unknown", "send compress=gzip", "/send/compress=gzip",
 	}
 	synctest.Test(t, func(t *testing.T) {
 		s := &unaryScripts{results: map[string]string{}}
@@ -202,6 +202,32 @@ func TestUnaryMetadataAndInterceptorsMatchPlainGRPC(t *testing.T) {
 	})
 }
 
+// An interceptor can select a compressor only on the client's own RPC. The call works in any case.
+func TestInterceptorSelectsACompressorUnlessTheCallIsMultiplexedOrForwarded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &unaryScripts{results: map[string]string{}}
+		env := newUnaryEnv(t, s.handle, []grpc.ServerOption{grpc.ChainUnaryInterceptor(s.intercept)})
+		plain := env.dialPlain()
+		for _, way := range unaryWays {
+			conn := env.dial(way)
+			for _, method := range unaryMethods {
+				isMultiplexed := way.entry == nil && way.name != "quiet"
+				isStockRead := way.entry != nil && method == unaryRead
+				want := s.observe(t, plain, method, "compress=gzip", 1)
+				if isMultiplexed || isStockRead {
+					want = strings.Replace(want, "[true]", "[false]", 1)
+				}
+
+				env.warmUp(conn, method)
+				if got := s.observe(t, conn, method, "compress=gzip", 1); got != want {
+					t.Errorf("%s, %s:\n got %s\nwant %s", way.name, method, got, want)
+				}
+			}
+		}
+	})
+}
+
 // requestOfSize returns a request whose encoding has the given size. Its padding repeats pattern.
 func requestOfSize(size int, pattern string) *unaryRequest {
 	padding := strings.Repeat(pattern, size/len(pattern)+1)
@@ -211,9 +237,9 @@ func requestOfSize(size int, pattern string) *unaryRequest {
 }
 
 // requestForReply returns a request whose reply has an encoding of the given size.
-func requestForReply(size int, script string) *unaryRequest {
+func requestForReply(size int) *unaryRequest {
 	overhead := proto.Size(wrapperspb.String(strings.Repeat("x", size-8))) - (size - 8)
-	return &unaryRequest{Number: int32(size - overhead), TypeUrl: script}
+	return &unaryRequest{Number: int32(size - overhead)}
 }
 
 // Each call has metadata that the library's client embeds in its request.
@@ -236,8 +262,7 @@ func TestUnarySizeLimitsMatchPlainGRPC(t *testing.T) {
 		return []sized{{call(limit - 1), opts}, {call(limit), opts}, {call(limit + 1), opts}}
 	}
 	request := func(size int) *unaryRequest { return requestOfSize(size, "x") }
-	reply := func(size int) *unaryRequest { return requestForReply(size, "") }
-	compressedReply := func(size int) *unaryRequest { return requestForReply(size, "compress=gzip") }
+	reply := requestForReply
 	incompressible := []sized{{requestOfSize(2*limit, string(noise)), []grpc.CallOption{compress}}}
 	for name, tt := range map[string]struct {
 		server []grpc.ServerOption
@@ -258,7 +283,7 @@ func TestUnarySizeLimitsMatchPlainGRPC(t *testing.T) {
 			server: []grpc.ServerOption{grpc.MaxRecvMsgSize(serverLimit), grpc.MaxSendMsgSize(serverLimit)},
 			calls: [][]sized{
 				around(serverLimit, request)[1:], around(serverLimit, request, compress)[1:],
-				around(serverLimit, reply)[1:], around(serverLimit, compressedReply)[2:],
+				around(serverLimit, reply)[1:],
 			}},
 		"defaults": {calls: [][]sized{around(4<<20, request)[1:], around(4<<20, reply)[1:]}},
 	} {

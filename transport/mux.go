@@ -7,7 +7,6 @@ import (
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
@@ -103,7 +102,7 @@ func (r *request) unpack(err error) (end error) {
 	if err != nil {
 		return err
 	}
-	if size := receivedSize(a, maxSize); size > maxSize {
+	if size := len(a.GetMessage()); size > maxSize {
 		return statusReplyTooLarge(fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", size, maxSize))
 	}
 	m := messageOf(r.response)
@@ -114,16 +113,6 @@ func (r *request) unpack(err error) (end error) {
 		return statusUnmarshal(err)
 	}
 	return nil
-}
-
-// receivedSize returns the size of a reply's message that gRPC would compare with limit. gRPC
-// checks a compressed message both before and after it decompresses it.
-func receivedSize(r *pb.Reply, limit int) int {
-	size := len(r.GetMessage())
-	if names := wire.MetadataFromProto(r.GetTrailer())[wire.CompressorKey]; len(names) > 0 && size <= limit {
-		size = wire.TransmittedSize(r.GetMessage(), encoding.GetCompressor(names[0]), limit)
-	}
-	return size
 }
 
 // isTrailersOnly reports whether gRPC would send a reply without a header.
@@ -140,7 +129,6 @@ func headerOf(r *pb.Reply) metadata.MD {
 // trailerOf returns the trailer that gRPC's client would report for a reply.
 func trailerOf(r *pb.Reply) metadata.MD {
 	md := wire.MetadataFromProto(r.GetTrailer())
-	delete(md, wire.CompressorKey)
 	if len(r.GetStatus()) > 0 {
 		var st spb.Status
 		if proto.Unmarshal(r.GetStatus(), &st) == nil && len(st.GetDetails()) > 0 {

@@ -1,6 +1,9 @@
 // Package grpcprobe reaches by reflection what grpc-go does not export. If a new version of grpc-go
 // renames something, the probe returns a conservative result, and a Prober also logs a warning.
 // docs/reference/compatibility.md lists what each failure costs.
+//
+// Do not add a probe. Users choose the version of grpc-go, so no test can cover theirs in advance.
+// Where gRPC has no API, state a limit in docs/concepts/differences.md instead.
 package grpcprobe
 
 import (
@@ -14,7 +17,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/mem"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/stats"
 )
 
@@ -100,7 +102,7 @@ func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
 // only one. The function does nothing if the chain is empty, consists of own, or cannot be found.
 // Like RegisterService, it must be called before s serves.
 //
-// Only this function and BeforeRejection change an object of gRPC's.
+// Only this function changes an object of gRPC's.
 func WrapStreamInterceptors(
 	s *grpc.Server, own grpc.StreamServerInterceptor,
 	wrap func(grpc.StreamServerInterceptor) grpc.StreamServerInterceptor,
@@ -122,9 +124,6 @@ type Transport struct {
 
 // ServerTransport returns the options of s that concern its transport.
 func (p *Prober) ServerTransport(s *grpc.Server) Transport {
-	if compressionStreamType == nil {
-		return p.unknownTransport("transport.ServerStream")
-	}
 	return p.transport(s, "opts.statsHandlers", "opts.inTapHandle", "opts.cp")
 }
 
@@ -243,28 +242,4 @@ func SendCompressor(rpc context.Context) string {
 		return s.SendCompress()
 	}
 	return ""
-}
-
-// IncomingMetadata is like metadata.FromIncomingContext, but the result is a read-only original.
-func IncomingMetadata(ctx context.Context) metadata.MD {
-	md, _ := ctx.Value(incomingKey).(metadata.MD)
-	return md
-}
-
-// incomingKey is the unexported context key of the incoming metadata.
-var incomingKey = func() any {
-	spy := &keySpy{Context: context.Background()}
-	metadata.FromIncomingContext(spy)
-	return spy.key
-}()
-
-// keySpy is a context that records the last key that was looked up.
-type keySpy struct {
-	context.Context
-	key any
-}
-
-func (s *keySpy) Value(key any) any {
-	s.key = key
-	return nil
 }

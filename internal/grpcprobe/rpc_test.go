@@ -5,15 +5,17 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
-	"slices"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 )
+
+type wrappedStream struct{ grpc.ServerStream }
 
 func TestProbesDescribeAnRPC(t *testing.T) {
 	t.Parallel()
@@ -23,9 +25,6 @@ func TestProbesDescribeAnRPC(t *testing.T) {
 		}
 		if got := SendCompressor(stream.Context()); got != gzip.Name {
 			t.Errorf("SendCompressor = %q, want gzip", got)
-		}
-		if got := IncomingMetadata(stream.Context()); !slices.Equal(got["user"], []string{"ada"}) {
-			t.Errorf("IncomingMetadata = %v, want user=ada", got)
 		}
 	}))
 	check(t, call(t, s, grpc.UseCompressor(gzip.Name)))
@@ -42,7 +41,7 @@ func TestUntaggedContextLacksOnlyTheTagsOfTheRPC(t *testing.T) {
 			t.Error("the context has the value of TagRPC")
 		case ctx.Value(connTag{}) == nil:
 			t.Error("the context lacks the value of TagConn")
-		case IncomingMetadata(ctx)["user"] == nil:
+		case metadata.ValueFromIncomingContext(ctx, "user") == nil:
 			t.Error("the context lacks the metadata")
 		}
 	}))
@@ -92,41 +91,6 @@ func TestStandardContextsHaveNoUserValues(t *testing.T) {
 
 	if MayHaveUserValues(ctx) {
 		t.Errorf("MayHaveUserValues(%v) = true", ctx)
-	}
-}
-
-// compressionContext is the context of a call that is not an RPC.
-type compressionContext struct {
-	context.Context
-	stream CompressionStream
-}
-
-func (c *compressionContext) Value(any) any {
-	if !NeedsCompressionStream() {
-		return nil
-	}
-	if c.stream == nil {
-		c.stream = NewCompressionStream([]string{"other", gzip.Name})
-	}
-	return c.stream
-}
-
-func TestCompressionStreamServesOnlyTheTwoFunctions(t *testing.T) {
-	t.Parallel()
-	ctx := &compressionContext{Context: t.Context()}
-	accepted, err := grpc.ClientSupportedCompressors(ctx)
-	check(t, err)
-	if !slices.Equal(accepted, []string{"other", gzip.Name}) {
-		t.Errorf("ClientSupportedCompressors = %q, want other and gzip", accepted)
-	}
-
-	check(t, grpc.SetSendCompressor(ctx, gzip.Name))
-	if got := ctx.stream.SendCompress(); got != gzip.Name {
-		t.Errorf("SendCompress = %q, want gzip", got)
-	}
-
-	if grpc.ServerTransportStreamFromContext(ctx) != nil {
-		t.Error("another function has received the stream, which has no connection")
 	}
 }
 

@@ -1,6 +1,7 @@
 package differential
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -106,7 +107,7 @@ func (s Script) isValid() bool {
 		if !s.isDeclarable(c) || s.hasRace(c) || s.dependsOnReadAhead(c) || s.dependsOnRestart(c) {
 			return false
 		}
-		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) {
+		if s.dependsOnTurns(i) || s.dependsOnCompressedWindow(c) || s.dependsOnSelectedCompressor(c) {
 			return false
 		}
 		mayBeDetached := s.Cold && !s.Way.isStock() && s.Bandwidth != Bandwidth{}
@@ -225,16 +226,14 @@ func (s Script) mayExceedMaxRecv(size int) bool {
 }
 
 // dependsOnReadAhead reports whether the server may reject a message of c while the handler is
-// doing something other than receiving it. See readAhead.
+// doing something other than receiving it. See readAhead and missedAnswers.
 func (s Script) dependsOnReadAhead(c Call) bool {
 	if !c.Kind.clientStreams() || !c.Invalid && !s.mayExceedMaxRecv(usageOf(c.Client).largest) {
 		return false
 	}
-	if !c.Invalid && s.Way.isStock() {
-		return false
-	}
-	if !c.Invalid && !s.Cold && s.Kill == 0 && !c.Compress {
-		return false // the client knows the limit, and the size on the wire
+	knowsLimit := !s.Way.isStock() && !s.Cold && s.Kill == 0
+	if !c.Invalid && knowsLimit && !c.Compress {
+		return false // the client rejects the message, because it also knows the size on the wire
 	}
 	return len(c.Handler) == 0 || c.Handler[0].Op != Drain
 }
@@ -250,6 +249,26 @@ func (s Script) dependsOnCompressedWindow(c Call) bool {
 		return u.messages > 1 && u.bytes >= 128*KiB
 	}
 	return fillsWindow(c.Client) || fillsWindow(c.Handler)
+}
+
+// dependsOnSelectedCompressor reports whether an interceptor may fail to select a compressor for c,
+// and the compressed size of a response would matter to a limit or a slow link. See noCompressor.
+func (s Script) dependsOnSelectedCompressor(c Call) bool {
+	mayBeMultiplexed := c.Kind == Unary && !s.Way.isStock() && s.Way != Quiet
+	isStockRead := c.Class == ReadOnly && s.Way.isStock()
+	mayFail := mayBeMultiplexed || isStockRead
+	if !s.has("compress") || !mayFail || c.Compress { // gRPC responds with the client's compressor
+		return false
+	}
+	if c.Repetitive && s.Bandwidth != (Bandwidth{}) {
+		return true
+	}
+
+	const maxFraming = 64 // what gzip adds to a small message, in bytes
+	size := usageOf(c.Handler).largest
+	size += size/1000 + maxFraming
+	exceedsMaxSend := s.MaxSend > 0 && size > s.MaxSend
+	return exceedsMaxSend || size > cmp.Or(c.MaxRecv, sizes.DefaultLimit)
 }
 
 // dependsOnRestart reports whether a second run of c's handler could change the outcome. See

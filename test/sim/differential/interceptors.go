@@ -90,7 +90,10 @@ var serverInterceptors = map[string]func() serverInterceptor{
 		})
 	},
 	"compress": func() serverInterceptor {
-		return before(func(ctx context.Context) error { return grpc.SetSendCompressor(ctx, gzip.Name) })
+		return before(func(ctx context.Context) error {
+			_ = grpc.SetSendCompressor(ctx, gzip.Name) // see noCompressor
+			return nil
+		})
 	},
 	"single-use token": func() serverInterceptor {
 		var used sync.Map

@@ -4,7 +4,7 @@ package differential
 var Limits = []Difference{
 	defaultTimeout, slowRead, fixedLimits, minimumLimits, earlyReceiveLimit, lateSendLimit, uncompressedWindow,
 	lateHeader, changedRequest, addedResponse, outerAnswer, repeatedRead, repeatedCheck, forwardedRead,
-	sessionStreams, protobufOnly, serviceConfig,
+	sessionStreams, protobufOnly, serviceConfig, missedAnswers, noCompressor,
 }
 
 var (
@@ -85,5 +85,17 @@ var (
 		"A library client takes its service config from `transport.WithServiceConfig`, not from gRPC's " +
 			"option.",
 		"The library's resolver supplies the config that selects its balancer.",
+	}
+	missedAnswers = Difference{
+		"An oversized or malformed request fails a stream when it arrives, so the client gets the error but " +
+			"may miss the answers to earlier requests.",
+		"Replicas read ahead, and gRPC [ends the stream inside " +
+			"`RecvMsg`](../../findings/grpc-go-recv-error-ends-the-stream.sh).",
+	}
+	noCompressor = Difference{
+		"`grpc.SetSendCompressor` and `grpc.ClientSupportedCompressors` return an error in a multiplexed " +
+			"call, in a stock client's read, and in the second run for its write. Interceptors should ignore " +
+			"that error.",
+		"They work only with gRPC's own stream of the client's RPC.",
 	}
 )

@@ -301,6 +301,8 @@ func validateStream(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, nex
 	return next(srv, validatingStream{ss})
 }
 
+// The client always gets the error. Only an interceptor's rejection must follow the earlier answers,
+// because gRPC ends the stream at once for its own.
 func TestRejectedRequestFollowsTheEarlierAnswers(t *testing.T) {
 	const limit, earlier = 1 << 20, 3
 	oversized := wrapperspb.String(strings.Repeat("x", limit))
@@ -328,7 +330,9 @@ func TestRejectedRequestFollowsTheEarlierAnswers(t *testing.T) {
 						}
 						_ = s.SendMsg(tc.request) // likewise
 
-						if answers, err := countAnswers(s); answers != earlier || status.Code(err) != tc.want {
+						answers, err := countAnswers(s)
+						hasMissedAnswers := answers < earlier && tc.want == codes.InvalidArgument
+						if hasMissedAnswers || answers > earlier || status.Code(err) != tc.want {
 							t.Errorf("way %d, %s: got %d answers and %v", way, method, answers, err)
 						}
 					}

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -201,8 +200,6 @@ func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	if err == nil || len(header) > 1 { // a header with only the content type keeps an error from being trailers-only
 		header = handlerMetadata(header)
 	}
-	selectCompressor(ctx, trailer[stockCompressorKey])
-	delete(trailer, stockCompressorKey)
 	setMetadata(ctx, header, handlerMetadata(trailer))
 	if err != nil {
 		return nil, err
@@ -279,8 +276,8 @@ func handlerMetadata(md metadata.MD) metadata.MD {
 	return md
 }
 
-// withoutResponse returns a context for a second run of the interceptors. They can set metadata and
-// select a compressor as in their first run, but that does not affect the response of rpc.
+// withoutResponse returns a context for a second run of the interceptors. They can set metadata as
+// in their first run, but that does not affect the response of rpc.
 func withoutResponse(ctx, rpc context.Context) context.Context {
 	return &noResponseContext{Context: ctx, rpc: rpc}
 }
@@ -294,9 +291,6 @@ type noResponseContext struct {
 func (c *noResponseContext) Value(key any) any {
 	if !turn.IsStreamKey(key) {
 		return c.Context.Value(key)
-	}
-	if grpcprobe.NeedsCompressionStream() {
-		return grpcprobe.NewCompressionStream(metadata.ValueFromIncomingContext(c.rpc, "grpc-accept-encoding"))
 	}
 	return discardMetadata{grpc.ServerTransportStreamFromContext(c.rpc)}
 }

@@ -84,13 +84,6 @@ func (r *response) take() (header, trailer metadata.MD) {
 	return r.head, r.trailer
 }
 
-// isHeaderOpen reports whether the header can still change.
-func (r *response) isHeaderOpen() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return !r.headerSent && !r.closed
-}
-
 // encode closes r and puts its metadata into reply, with the message or the status of err. It
 // returns the error that the client receives.
 func (r *response) encode(reply *pb.Reply, message []byte, err error) error {

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -96,7 +95,7 @@ func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
 	c.request = c.raw.Bytes
-	if prefix := grpcprobe.IncomingMetadata(ctx)[wire.PrefixKey]; len(prefix) > 0 {
+	if prefix := metadata.ValueFromIncomingContext(ctx, wire.PrefixKey); len(prefix) > 0 {
 		c.request = slices.Concat([]byte(prefix[0]), c.request)
 		c.raw.Init(nil) // frees the first copy
 	}
