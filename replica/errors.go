@@ -10,8 +10,8 @@ import (
 // in-sync backup. The group's state is then lost, unless an unreachable member is still running.
 var ErrLastInSync = node.ErrLastInSync
 
-// IncompatibleError is returned by [Replica.Serve] if the replica's configuration is incompatible with
-// its group's. Retrying with the same configuration does not help.
+// IncompatibleError is returned by [Replica.Serve] if the replica's configuration is incompatible
+// with its group's. Retrying with the same configuration does not help.
 type IncompatibleError struct {
 	// Field is "protocol", "level", "version", "durability", "mode", a full method name, or "table"
 	// or "migration" followed by a space and the name. It is "format" if a version of

@@ -139,8 +139,8 @@ func (r *Replica) KeepaliveOptions() []grpc.ServerOption {
 //
 // Serve also fails if a service of s is neither registered through Registrar nor declared
 // unreplicated, s lacks the replica's interceptors, the name is in use, the group is incompatible
-// (see [IncompatibleError]), or etcd does not respond within 10 s. The error lists all problems with
-// s, its services and the listeners, which Serve checks before it contacts etcd.
+// (see [IncompatibleError]), or etcd does not respond within 10 s. The error lists all problems
+// with s, its services and the listeners, which Serve checks before it contacts etcd.
 func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) error {
 	err := r.node.Serve(ctx, s, lis)
 	if m := new(node.IncompatibleError); errors.As(err, &m) {

@@ -89,10 +89,27 @@ func TestReceiveLimitMeasuresTheCompressionThatTheServerChose(t *testing.T) {
 		handler: func(s serverEnd) error { return sendResponses(s, 1) }, // gzip adds more than 20 bytes
 		server:  []grpc.ServerOption{grpc.ChainStreamInterceptor(compress)},
 		call:    []grpc.CallOption{grpc.MaxCallRecvMsgSize(10)},
+		ways:    []string{"plain", "ordered", "read-only", "stock ordered"},
 	}.run(t, func(t *testing.T, s clientEnd) {
 		_, err := s.Recv()
 		wantStatus(t, "the response", err, codes.ResourceExhausted)
 	})
+}
+
+// A compressor would apply to the connection between the replicas, and not to the client's.
+func TestInterceptorOfAForwardedReadCannotSelectACompressor(t *testing.T) {
+	t.Parallel()
+	compress := func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+		if grpc.SetSendCompressor(s.Context(), gzip.Name) == nil {
+			t.Error("SetSendCompressor has succeeded")
+		}
+		return next(srv, s)
+	}
+	bidiCase{
+		handler: func(s serverEnd) error { return sendResponses(s, 1) },
+		server:  []grpc.ServerOption{grpc.ChainStreamInterceptor(compress)},
+		ways:    []string{"stock read-only"},
+	}.run(t, func(t *testing.T, s clientEnd) { wantResponses(t, s, 1) })
 }
 
 // The handler's status arrives together with a response that the client cannot receive.

@@ -47,8 +47,8 @@ func (r *Release) options() []replica.Option {
 //
 // Deploy first starts those that are stopped, all at once. It then restarts the others gracefully,
 // one at a time, and waits until each is ready. It ends at the first replica that is quarantined,
-// is not ready after a minute, or whose Serve returns an error, such as an [replica.IncompatibleError],
-// and returns the cause.
+// is not ready after a minute, or whose Serve returns an error, such as a
+// [replica.IncompatibleError], and returns the cause.
 func (c *Cluster) Deploy(r Release, replicas ...int) error {
 	c.t.Helper()
 	var shards []*Cluster

@@ -230,7 +230,8 @@ func loadRows(r *io.SectionReader) (*tables.DB, *pb.CheckpointHeader, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := format.CheckProtocol("the snapshot has protocol", a.CheckpointHeader.GetProtocol(), wire.Protocol); err != nil {
+	protocol := a.CheckpointHeader.GetProtocol()
+	if err := format.CheckProtocol("the snapshot has protocol", protocol, wire.Protocol); err != nil {
 		return nil, nil, err
 	}
 	for _, err := range a.Records {

@@ -45,7 +45,8 @@ func (n *Node) openReplayFile(s *grpc.Server, r *io.SectionReader) (replay.File,
 	if err != nil {
 		return nil, err
 	}
-	if err := format.CheckProtocol("the checkpoint has protocol", c.Header.GetProtocol(), n.config.Protocol); err != nil {
+	err = format.CheckProtocol("the checkpoint has protocol", c.Header.GetProtocol(), n.config.Protocol)
+	if err != nil {
 		return nil, err
 	}
 

@@ -301,8 +301,8 @@ func validateStream(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, nex
 	return next(srv, validatingStream{ss})
 }
 
-// The client always gets the error. Only an interceptor's rejection must follow the earlier answers,
-// because gRPC ends the stream at once for its own.
+// The client always gets the error. Only an interceptor's rejection must follow the earlier
+// answers, because gRPC ends the stream at once for its own.
 func TestRejectedRequestFollowsTheEarlierAnswers(t *testing.T) {
 	const limit, earlier = 1 << 20, 3
 	oversized := wrapperspb.String(strings.Repeat("x", limit))
