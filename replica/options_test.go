@@ -37,6 +37,7 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 		substr []string
 	}{
 		{nil, []string{"option 2", "nil"}},
+		{replica.WithStockClients(), []string{"WithStockClients", "add replica.WithPrincipal"}},
 		{replica.WithName(""), []string{"WithName", "is empty"}},
 		{replica.WithName("a/b"), []string{"WithName", "'/'"}},
 		{replica.WithAdvertiseAddr(""), []string{"WithAdvertiseAddr", "host:port"}},

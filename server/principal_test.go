@@ -103,6 +103,14 @@ func TestAnonymousGroupAcceptsTheDefaultClient(t *testing.T) {
 	check(t, checkPrincipal(t.Context(), d.dial(d.ca.Issue(t.TempDir(), "none", "ada")), ""))
 }
 
+func TestEnablingStockClientsAgainKeepsTheDefaultPrincipal(t *testing.T) {
+	t.Parallel()
+	d := newDeployment(t)
+	d.startPair(server.WithReplicaOptions(replica.WithStockClients()))
+	conn := d.dial(d.ca.Issue(t.TempDir(), "none", "ada"))
+	check(t, checkPrincipal(t.Context(), conn, "OU=understudy-none;DNS:ada"))
+}
+
 func TestNestedCallsNeedTheServiceAsTheFirstName(t *testing.T) {
 	t.Parallel()
 	d := newDeployment(t)

@@ -74,7 +74,8 @@ type options struct {
 // WithReplicaOptions adds options of package replica, such as keys and the service's version. They
 // may replace two defaults: the peer roles, and the principal function, which returns the
 // transport.CertificatePrincipal of a client's verified certificate, or "" if it has none.
-// A setting of [Config] overrides the corresponding option.
+// A setting of [Config] overrides the corresponding option: Journal overrides replica.WithJournal,
+// and Peers, which has a default, always overrides replica.WithPeerListener.
 func WithReplicaOptions(opts ...replica.Option) Option {
 	return func(o *options) { o.replica = append(o.replica, opts...) }
 }
@@ -234,7 +235,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		return err
 	}
 
-	opts := append(c.defaultReplicaOptions(), o.replica...)
+	opts := append(c.defaultReplicaOptions(location), o.replica...)
 	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, creds.acceptPeers),
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
 	opts = append(opts, c.replicaOptions(location, lis.clients.Addr().String())...)
@@ -285,7 +286,7 @@ func (c Config) checkReplica(kind replica.Kind, o options, location settings.Loc
 
 	const anyListener = "127.0.0.1:1"
 	ctx := context.Background()
-	opts := slices.Concat(c.defaultReplicaOptions(), o.replica, c.replicaOptions(location, anyListener))
+	opts := slices.Concat(c.defaultReplicaOptions(location), o.replica, c.replicaOptions(location, anyListener))
 	r, err := replica.New(ctx, "etcd://"+location.Target, kind, opts...)
 	if err != nil {
 		return err
@@ -294,12 +295,16 @@ func (c Config) checkReplica(kind replica.Kind, o options, location settings.Loc
 }
 
 // defaultReplicaOptions returns the options that precede those of [WithReplicaOptions].
-func (c Config) defaultReplicaOptions() []replica.Option {
-	return []replica.Option{
+func (c Config) defaultReplicaOptions(location settings.Location) []replica.Option {
+	opts := []replica.Option{
 		replica.WithStockClients(),
 		replica.WithPrincipal(principalOf),
 		replica.WithPeerRoles(c.peerRole),
 	}
+	if location.Store == nil { // makes New reject replica.WithStore, which would override -etcd
+		opts = append(opts, replica.WithEtcd(nil, "", ""))
+	}
+	return opts
 }
 
 // replicaOptions translates the settings that need no cleanup. clients is the listener's address.
@@ -315,7 +320,7 @@ func (c Config) replicaOptions(location settings.Location, clients string) (opts
 		advertise = net.JoinHostPort(advertise, port)
 	}
 	addIf(location.Store != nil, replica.WithStore(location.Store))
-	addIf(location.Store == nil, replica.WithEtcd(location.TLS, location.User, location.Password))
+	addIf(location.HasCredentials(), replica.WithEtcd(location.TLS, location.User, location.Password))
 	addIf(c.Dev, replica.WithDevelopment())
 	addIf(!c.Dev, replica.WithoutBootstrap())
 	addIf(c.Insecure, replica.WithInsecurePeers())

@@ -128,16 +128,17 @@ func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 		o.transport = slices.Insert(o.transport, 0, transport.WithPrincipal(identity.Principal)) // opts may replace it
 	}
 
-	var store transport.Option
 	switch {
 	case location.Seeds != nil:
-		store = transport.WithSeeds(location.Seeds...)
+		o.transport = append(o.transport, transport.WithSeeds(location.Seeds...))
 	case location.Store != nil:
-		store = transport.WithStore(location.Store)
+		o.transport = append(o.transport, transport.WithStore(location.Store))
+	case location.HasCredentials():
+		o.transport = append(o.transport, transport.WithEtcd(location.TLS, location.User, location.Password))
 	default:
-		store = transport.WithEtcd(location.TLS, location.User, location.Password)
+		o.transport = slices.Insert(o.transport, 0, transport.WithEtcd(nil, "", "")) // opts may replace it
 	}
 
-	o.grpc = append(o.grpc, transport.DialOptions(append(o.transport, store)...)...)
+	o.grpc = append(o.grpc, transport.DialOptions(o.transport...)...)
 	return grpc.NewClient("replicated://"+location.Target, append(o.grpc, grpc.WithTransportCredentials(creds))...)
 }

@@ -184,6 +184,10 @@ type Location struct {
 	User, Password string
 }
 
+// HasCredentials reports whether the settings configure TLS or a user for etcd. Only then may they
+// replace the credentials from an option, which would otherwise silently become plaintext.
+func (l Location) HasCredentials() bool { return l.TLS != nil || l.User != "" }
+
 // A Connector returns the store in a Kubernetes namespace.
 type Connector func(namespace string) (election.Store, error)
 

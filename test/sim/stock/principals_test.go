@@ -64,6 +64,24 @@ func TestPassiveEntryServesReadsThatNeedContextValues(t *testing.T) {
 	})
 }
 
+// Two callers with the same idempotency key must not share a stored reply.
+func TestOrderOfOptionsDoesNotChangeThePrincipal(t *testing.T) {
+	for name, opts := range map[string][]replica.Option{
+		"principal first": {replica.WithPrincipal(userOf), replica.WithStockClients()},
+		"principal last":  {replica.WithStockClients(), replica.WithPrincipal(userOf)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(t *testing.T) {
+				c := understudytest.New(t, 3, registerLedger, withAuthentication, withOptions(opts...))
+				conn := c.DialStock("client", []int{1})
+				expect(t, call(conn, "Add", "a", key, "k", "user", "ada"), "1")
+				expect(t, call(conn, "Add", "a", key, "k", "user", "eve"), "2")
+				expect(t, call(conn, "Add", "a", key, "k", "user", "ada"), "1")
+			})
+		})
+	}
+}
+
 func TestPrimaryIdentifiesTheCallerOfARead(t *testing.T) {
 	run(t, func(t *testing.T) {
 		conn := newLedgers(t, understudytest.EachReplica(func(host string) []replica.Option {

@@ -1,0 +1,70 @@
+package server_test
+
+import (
+	"context"
+	"crypto/tls"
+	"io"
+	"net"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server"
+	"github.com/understudy-rpc/understudy/server/client"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// listenAsEtcd returns a listener that stands in for etcd.
+func listenAsEtcd(t *testing.T) net.Listener {
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	t.Cleanup(func() { _ = lis.Close() }) // nothing was written
+	return lis
+}
+
+// wantTLS checks that the next connection to lis begins with a TLS handshake.
+func wantTLS(t *testing.T, lis net.Listener) {
+	t.Helper()
+	conn, err := lis.Accept()
+	check(t, err)
+	defer conn.Close()
+
+	const handshakeRecord = 22
+	first := make([]byte, 1)
+	_, err = io.ReadFull(conn, first)
+	check(t, err)
+	if first[0] != handshakeRecord {
+		t.Errorf("the connection to etcd begins with %q, want a TLS handshake", first)
+	}
+}
+
+func TestReplicaKeepsTheEtcdCredentialsOfAnOption(t *testing.T) {
+	t.Parallel()
+	etcd := listenAsEtcd(t)
+	c := newDeployment(t).config("a")
+	c.Store = nil
+	c.Etcd = etcd.Addr().String()
+
+	ctx, cancel := context.WithCancel(t.Context())
+	stopped := make(chan error, 1)
+	withTLS := server.WithReplicaOptions(replica.WithEtcd(new(tls.Config), "", ""))
+	go func() {
+		stopped <- server.Run(ctx, c, replica.Tables(totals), register, withTLS)
+		_ = etcd.Close() // in case Run has failed before it connected
+	}()
+
+	wantTLS(t, etcd)
+	cancel()
+	<-stopped // Run may report that etcd has never answered
+}
+
+func TestClientKeepsTheEtcdCredentialsOfAnOption(t *testing.T) {
+	t.Parallel()
+	etcd := listenAsEtcd(t)
+	c := client.Config{Etcd: etcd.Addr().String(), Insecure: true}
+
+	conn, err := c.Dial("counter", client.WithTransportOptions(transport.WithEtcd(new(tls.Config), "", "")))
+	check(t, err)
+	defer conn.Close()
+	conn.Connect()
+	wantTLS(t, etcd)
+}
