@@ -1,5 +1,5 @@
-# Suite: Checks the imports, the API listing and the documentation.
+# Suite: Checks the imports and the documentation.
 # Duration: seconds
 # Needs: Go
 
-go -C test test -count=1 ./arch
+go -C test test -count=1 ./arch/...

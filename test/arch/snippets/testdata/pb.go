@@ -1,0 +1,91 @@
+// Package pb stands in for the reader's generated code. Only the use of Understudy is checked, so
+// most messages share one type.
+package pb
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+)
+
+type Message struct {
+	proto.Message
+
+	Account, Channel, Customer, Name, Queue, Seat, Symbol string
+	PageToken, NextPageToken                              string
+
+	After, Count, Id, LastId                        uint64
+	Amount, Balance, Cents, Dollars, ID, TTL, Value int64
+
+	Due, Updated   *timestamppb.Timestamp
+	Header         *Message
+	Accounts, Jobs []*Message
+}
+
+func (*Message) GetCents() int64     { return 0 }
+func (*Message) GetJobs() []*Message { return nil }
+func (*Message) GetName() string     { return "" }
+
+type (
+	Account                = Message
+	Article                = Message
+	Counts                 = Message
+	DepositRequest         = Message
+	Depth                  = Message
+	HelloRequest           = Message
+	Hold                   = Message
+	Job                    = Message
+	LeaseKeepAliveResponse = Message
+	Market                 = Message
+	Page                   = Message
+	Posting                = Message
+	Receipt                = Message
+	SubscribeRequest       = Message
+	Summary                = Message
+	TakeRequest            = Message
+	User                   = Message
+	WatchRequest           = Message
+)
+
+type ListAllRequest struct{ After *Job }
+
+type HelloReply struct{ Message string }
+
+func (*HelloReply) GetMessage() string { return "" }
+
+const State_READY = 1
+
+const (
+	Bank_Get_FullMethodName             = ""
+	Bank_Transfer_FullMethodName        = ""
+	Greeter_SayHello_FullMethodName     = ""
+	Lease_LeaseKeepAlive_FullMethodName = ""
+	Queue_Ack_FullMethodName            = ""
+	Queue_Dequeue_FullMethodName        = ""
+	Watch_Watch_FullMethodName          = ""
+)
+
+type (
+	Chat_UploadServer          = grpc.ClientStreamingServer[Message, Message]
+	Exchange_WatchDepthServer  = grpc.ServerStreamingServer[Message]
+	Lease_LeaseKeepAliveServer = grpc.BidiStreamingServer[Message, Message]
+	News_SubscribeServer       = grpc.ServerStreamingServer[Message]
+	Watch_WatchServer          = grpc.BidiStreamingServer[Message, Message]
+)
+
+type Client interface {
+	ListAll(context.Context, *ListAllRequest, ...grpc.CallOption) (*Page, error)
+	Post(context.Context, *Message, ...grpc.CallOption) (*Message, error)
+	Publish(context.Context, *Message, ...grpc.CallOption) (*Message, error)
+	Record(context.Context, *Message, ...grpc.CallOption) (*Message, error)
+	SayHello(context.Context, *Message, ...grpc.CallOption) (*HelloReply, error)
+	Subscribe(context.Context, *Message, ...grpc.CallOption) (grpc.ServerStreamingClient[Message], error)
+	Total(context.Context, *Message, ...grpc.CallOption) (*Message, error)
+	Transfer(context.Context, *Message, ...grpc.CallOption) (*Message, error)
+}
+
+var NewGreeterClient, NewLedgerClient, NewNewsClient func(grpc.ClientConnInterface) Client
+
+var RegisterBankServer, RegisterGreeterServer, RegisterGuestBookServer func(grpc.ServiceRegistrar, any)

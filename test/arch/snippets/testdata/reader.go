@@ -1,0 +1,153 @@
+// Stand-ins for the reader's own code. A snippet that declares a name replaces the whole
+// declaration here, so a name that some snippet declares must not share one with other names.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server"
+	"github.com/understudy-rpc/understudy/server/client"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+
+	"example.com/pb"
+	helloworld "example.com/pb"
+)
+
+// Variables of the code around a snippet.
+var (
+	ctx    context.Context
+	t      *testing.T
+	c      *understudytest.Cluster
+	step   understudytest.Step
+	r      *replica.Replica
+	store  *memory.Store
+	lis    net.Listener
+	conn   *grpc.ClientConn
+	stream grpc.ServerStream
+	key    understudy.Path
+	b      bank
+	audit  pb.Client
+	cfg    struct{ notifier string }
+	fee    int64
+	events []*pb.Message
+
+	etcd, name, orderID                               string
+	a, account, event, from, list, page, req, session *pb.Message
+)
+
+// The state.
+var accounts *understudy.Table[*pb.Account]
+var articles *understudy.Topic[*pb.Article]
+var byState *understudy.Index[*pb.Job]
+var counts *understudy.Table[*wrapperspb.UInt64Value]
+var fees *understudy.Migration
+var holdEnd *understudy.Timer
+var jobs *understudy.Table[*pb.Job]
+var tables []understudy.Declaration
+
+var (
+	approvals, customers, locks, receipts, sessions, users *understudy.Table[*pb.Message]
+
+	lines              *understudy.Topic[*pb.Message]
+	planEnd, trialEnd  *understudy.Timer
+	rename             *understudy.Migration
+	tablesV1, tablesV2 []understudy.Declaration
+)
+
+// Services.
+type (
+	bank         struct{ audit, ledger pb.Client }
+	chat         struct{}
+	exchange     struct{}
+	greeter      struct{ counts map[string]uint64 }
+	leaseService struct{}
+	news         struct{}
+	queue        struct{}
+	watchService struct{}
+)
+
+func (g *greeter) Snapshot() (func(io.Writer) error, error) { return nil, nil }
+func (g *greeter) Restore(io.Reader) error                  { return nil }
+
+var register func(grpc.ServiceRegistrar)
+var registerV1, registerV2 func(grpc.ServiceRegistrar)
+
+// Interceptors.
+var authenticate grpc.UnaryServerInterceptor
+
+var (
+	authorize, logCall grpc.UnaryServerInterceptor
+	authenticateStream grpc.StreamServerInterceptor
+	isValid            func(token string) bool
+	verifyToken        func(context.Context) (string, error)
+
+	timeout struct {
+		UnaryClientInterceptor func(time.Duration) grpc.UnaryClientInterceptor
+	}
+)
+
+type userKey struct{}
+
+// Helpers.
+var receive func(context.Context, pb.Watch_WatchServer, chan<- *pb.WatchRequest)
+
+var (
+	charge         func(idempotencyKey string) []byte
+	compareJobs    func(a, b *pb.Job) int
+	depth          func(ctx context.Context, symbol string) *pb.Depth
+	greeting       func(name string, count uint64) *pb.HelloReply
+	headerAt       func(revision int64) *pb.Message
+	newestRevision func(context.Context) int64
+	newWatchers    func() *watchers
+	notifyInterval time.Duration
+	renew          func(ctx context.Context, id int64) int64
+)
+
+type number = pb.Message
+
+type watchers struct {
+	responses      []*pb.Message
+	handle         func(context.Context, *pb.WatchRequest)
+	step           func(context.Context) bool
+	notifyProgress func()
+}
+
+// An existing service with its own storage.
+type (
+	guestStore interface {
+		Add(ctx context.Context, name string) error
+	}
+	recordingStore struct{ Store guestStore }
+	guestBook      struct {
+		Server any
+		store  guestStore
+	}
+)
+
+var guests struct {
+	NewMemoryStore func() guestStore
+	NewServer      func(guestStore) any
+}
