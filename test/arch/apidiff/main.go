@@ -1,4 +1,4 @@
-// Command apidiff checks that the Go API is compatible with a committed baseline. It runs in the
+// Command apidiff checks that the Go API equals a committed baseline. It runs in the
 // repository's root, and its arguments are the directories of the modules.
 //
 // Like the files in Go's own api directory, the baseline has one line for each feature on which a
@@ -13,8 +13,10 @@ import (
 	"go/importer"
 	"go/token"
 	"io"
+	"maps"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -25,16 +27,20 @@ const (
 	promiseFile  = "docs/reference/api.md"
 )
 
+// maxNames limits the promise, because each name that it covers must be kept.
+const maxNames = 520
+
 func main() {
 	write := flag.Bool("w", false, "replace the baseline with the current API")
+	add := flag.Bool("add", false, "like -w, but fail if that would remove a line")
 	flag.Parse()
-	if err := run(flag.Args(), *write); err != nil {
+	if err := run(flag.Args(), *write, *add); err != nil {
 		fmt.Fprintln(os.Stderr, "apidiff:", err)
 		os.Exit(1)
 	}
 }
 
-func run(dirs []string, write bool) error {
+func run(dirs []string, write, add bool) error {
 	var current []string
 	for _, dir := range dirs {
 		if strings.HasPrefix(dir, "cmd/") { // commands have no API
@@ -46,15 +52,31 @@ func run(dirs []string, write bool) error {
 		}
 		current = append(current, features...)
 	}
-	if write {
-		return writeBaseline(current)
-	}
 
-	baseline, err := os.ReadFile(baselineFile)
+	page, err := os.ReadFile(promiseFile)
 	if err != nil {
 		return err
 	}
-	return compare(string(baseline), current)
+	covered, err := parsePromise(string(page)).apply(current)
+	if err != nil {
+		return err
+	}
+
+	if !write {
+		baseline, err := os.ReadFile(baselineFile)
+		if err != nil {
+			return err
+		}
+		if err := compare(string(baseline), covered); err != nil {
+			return err
+		}
+		if !add {
+			return checkListed(string(baseline), covered)
+		}
+	}
+
+	fmt.Printf("apidiff: %d names are promised, of at most %d\n", len(namesOf(covered)), maxNames)
+	return os.WriteFile(baselineFile, []byte(strings.Join(covered, "\n")+"\n"), 0o644)
 }
 
 // describeModule returns the features of the public packages of the module in dir.
@@ -100,20 +122,28 @@ func compare(baseline string, current []string) error {
 	return nil
 }
 
-// writeBaseline stores the features that the compatibility promise covers.
-func writeBaseline(features []string) error {
-	page, err := os.ReadFile(promiseFile)
-	if err != nil {
-		return err
-	}
-	p := parsePromise(string(page))
-
-	features = slices.DeleteFunc(features, func(feature string) bool {
-		name, _, _ := strings.Cut(feature, " ")
-		return !p.covers(name)
+// checkListed returns an error that lists the features of current that baseline lacks.
+func checkListed(baseline string, current []string) error {
+	listed := strings.Split(baseline, "\n")
+	added := slices.DeleteFunc(slices.Clone(current), func(feature string) bool {
+		return slices.Contains(listed, feature)
 	})
-	slices.Sort(features)
-	return os.WriteFile(baselineFile, []byte(strings.Join(features, "\n")+"\n"), 0o644)
+	if len(added) > 0 {
+		return fmt.Errorf("these were added; run make generate to promise them, or exclude them in %s:\n\t%s",
+			promiseFile, strings.Join(added, "\n\t"))
+	}
+	return nil
+}
+
+// namesOf returns the names that have the given features. The method set T.* is not a name.
+func namesOf(features []string) map[string]bool {
+	names := map[string]bool{}
+	for _, feature := range features {
+		if name, _, _ := strings.Cut(feature, " "); !strings.HasSuffix(name, ".*") {
+			names[name] = true
+		}
+	}
+	return names
 }
 
 // A promise has the entries of the table in promiseFile. The value is false for an excluded name.
@@ -134,6 +164,43 @@ func parsePromise(page string) promise {
 		}
 	}
 	return p
+}
+
+// qualifiedName matches the name of a type in a feature.
+var qualifiedName = regexp.MustCompile(`\w[\w./-]*\.[A-Z]\w*`)
+
+// apply returns the features that p covers, sorted. It fails if p is too large or out of date, or
+// if a user of the covered names would depend on an excluded type.
+func (p promise) apply(features []string) (covered []string, _ error) {
+	exported := namesOf(features)
+	var errs []error
+	for _, feature := range features {
+		name, description, _ := strings.Cut(feature, " ")
+		if !p.covers(name) {
+			continue
+		}
+
+		covered = append(covered, feature)
+		for _, mentioned := range qualifiedName.FindAllString(description, -1) {
+			if exported[mentioned] && !p.covers(mentioned) {
+				errs = append(errs, fmt.Errorf("%s is promised, but mentions the excluded type %s", name, mentioned))
+			}
+		}
+	}
+
+	if n := len(namesOf(covered)); n > maxNames {
+		errs = append(errs, fmt.Errorf("%d names are promised, but the limit is %d", n, maxNames))
+	}
+	for _, entry := range slices.Sorted(maps.Keys(p)) {
+		prefix := strings.TrimSuffix(entry, ".*") + "."
+		isParent := slices.ContainsFunc(features, func(f string) bool { return strings.HasPrefix(f, prefix) })
+		if !exported[entry] && !isParent {
+			errs = append(errs, fmt.Errorf("%s lists %s, which does not exist", promiseFile, entry))
+		}
+	}
+
+	slices.Sort(covered)
+	return covered, errors.Join(errs...)
 }
 
 // covers applies the longest entry that matches name. A name without an entry is covered.

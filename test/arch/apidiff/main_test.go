@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -81,6 +82,41 @@ func TestLongestEntryOfThePromiseApplies(t *testing.T) {
 	} {
 		if got := p.covers(name); got != want {
 			t.Errorf("covers(%q) = %v, want %v", name, got, want)
+		}
+	}
+}
+
+func TestAdditionFailsUntilItIsListed(t *testing.T) {
+	t.Parallel()
+	baseline := strings.Join(featuresOf(t, "func F() {}"), "\n")
+	if err := checkListed(baseline, featuresOf(t, "func F() {}; func g() {}")); err != nil {
+		t.Error(err)
+	}
+	if err := checkListed(baseline, featuresOf(t, "func F() {}; func G() {}")); err == nil {
+		t.Error("a new function has passed")
+	}
+}
+
+func TestInvalidPromiseIsRejected(t *testing.T) {
+	t.Parallel()
+	var many strings.Builder
+	for i := range maxNames + 1 {
+		fmt.Fprintf(&many, "; var V%d int", i)
+	}
+
+	p := parsePromise("| `p.X` | | |\n")
+	for source, want := range map[string]string{
+		"type X struct{ A int }; func (X) M(X) {}; func F() {}": "<nil>",
+
+		"type X int; func F(...X) {}":                 "p.F is promised, but mentions the excluded type p.X",
+		"type X int; type T struct{ A map[int][]*X }": "p.T.A is promised",
+		"type X int; type I interface{ M() X }":       "p.I.M is promised",
+		"type X int; const C X = 1":                   "p.C is promised",
+		"type X int" + many.String():                  "521 names",
+		"type Y int":                                  "p.X, which does not exist",
+	} {
+		if _, err := p.apply(featuresOf(t, source)); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%.60q: got %v, want %q", source, err, want)
 		}
 	}
 }

@@ -1,0 +1,6 @@
+# Suite: Adds the new names of the Go API to tools/baseline. make generate includes it.
+# Duration: seconds
+# Needs: Go
+
+go -C test build -o "$SCRATCH/" ./arch/apidiff
+"$SCRATCH/apidiff" -add $PUBLIC_MODULES
