@@ -104,7 +104,7 @@ func (p *primaryLoop) abortUnresumed() {
 	// A restart from the old checkpoint would need an operator to accept the same loss again.
 	if in.n.hasJournal() {
 		at, _ := in.m.CheckpointDue()
-		if err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {
+		if _, err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("cannot write checkpoint", "err", err)
 		}
 	}

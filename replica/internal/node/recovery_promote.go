@@ -58,7 +58,7 @@ func (in *incarnation) checkpointPromoted(ctx context.Context) {
 	in.spawn(func() {
 		defer close(done)
 		at, _ := in.m.CheckpointDue()
-		if err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {
+		if _, err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("cannot checkpoint the promoted state", "err", err)
 		}
 	})

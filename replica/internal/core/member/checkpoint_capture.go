@@ -70,10 +70,7 @@ type Captured struct {
 
 // Capture takes a snapshot between two turns.
 func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error) {
-	m.mu.Lock()
-	o.AtLeast = max(o.AtLeast, m.prefix.end()) // the log cannot describe the sessions before that
-	m.mu.Unlock()
-	if err := m.awaitCapturable(ctx, o); err != nil {
+	if err := m.AwaitCapturable(ctx, o); err != nil {
 		return nil, err
 	}
 	type result struct {
@@ -119,8 +116,13 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 	}
 }
 
-// awaitCapturable waits until the replica has executed the entries that o requires. It acquires mu.
-func (m *State) awaitCapturable(ctx context.Context, o CaptureOptions) error {
+// AwaitCapturable waits until the replica has executed the entries that o requires. It is the first
+// step of Capture.
+func (m *State) AwaitCapturable(ctx context.Context, o CaptureOptions) error {
+	m.mu.Lock()
+	o.AtLeast = max(o.AtLeast, m.prefix.end()) // the log cannot describe the sessions before that
+	m.mu.Unlock()
+
 	if !o.AnyEpoch {
 		return m.awaitExecuted(ctx, o.Epoch, o.AtLeast)
 	}
