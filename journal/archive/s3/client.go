@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
 	"strings"
 	"time"
 
@@ -73,6 +74,9 @@ var errNoCredentials = errors.New("no credentials")
 // credentials.Credentials serializes the calls.
 type credentialChain struct {
 	current credentials.Provider // nil unless the last retrieval succeeded
+	// hasFile stays true once a credentials file has been seen. A tool that replaces the file may
+	// remove it for a moment, and a role's credentials would then be used until they expire.
+	hasFile bool
 }
 
 // IsExpired implements credentials.Provider.
@@ -86,9 +90,10 @@ func (c *credentialChain) Retrieve() (credentials.Value, error) {
 // RetrieveWithCredContext implements credentials.Provider.
 func (c *credentialChain) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	c.current = nil
+	c.hasFile = c.hasFile || hasCredentialsFile()
 
 	var failures []string
-	for _, source := range credentialSources() {
+	for _, source := range credentialSources(c.hasFile) {
 		value, err := source.provider.RetrieveWithCredContext(cc)
 		switch {
 		case err != nil:
@@ -109,9 +114,23 @@ type credentialSource struct {
 	provider credentials.Provider
 }
 
-// credentialSources returns the sources to try. If a variable selects one, it is the only one, so
-// that its failure does not make the process use another identity.
-func credentialSources() []credentialSource {
+// hasCredentialsFile reports whether a variable names a credentials file, or the default one exists.
+func hasCredentialsFile() bool {
+	if os.Getenv("AWS_SHARED_CREDENTIALS_FILE") != "" {
+		return true
+	}
+
+	home, err := os.UserHomeDir()
+	if err != nil {
+		return false
+	}
+	_, err = os.Stat(filepath.Join(home, ".aws", "credentials"))
+	return err == nil
+}
+
+// credentialSources returns the sources to try. If a variable or a file selects one, it is the only
+// one, so that its failure does not make the process use another identity.
+func credentialSources(hasFile bool) []credentialSource {
 	isSet := func(name string) bool { return os.Getenv(name) != "" }
 	profile := credentialSource{"profile", new(credentials.FileAWSCredentials)}
 	role := &credentials.IAM{Client: &http.Client{Timeout: roleTimeout}}
@@ -122,7 +141,7 @@ func credentialSources() []credentialSource {
 	case isSet("AWS_WEB_IDENTITY_TOKEN_FILE"):
 		role.Endpoint = os.Getenv("AWS_ENDPOINT_URL_STS")
 		return []credentialSource{{"web identity", role}}
-	case isSet("AWS_PROFILE"):
+	case isSet("AWS_PROFILE"), hasFile:
 		return []credentialSource{profile}
 	case isSet("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"), isSet("AWS_CONTAINER_CREDENTIALS_FULL_URI"):
 		return []credentialSource{profile, {"container role", role}}

@@ -16,10 +16,15 @@ import (
 	"testing"
 	"testing/iotest"
 
+	"github.com/minio/minio-go/v7"
+
 	"github.com/understudy-rpc/understudy/journal/archive"
 )
 
-var bucketURL = flag.String("bucket", "", "run the contract tests below this s3:// `URL`, instead of in a directory")
+var (
+	bucketURL = flag.String("bucket", "", "run the contract tests below this s3:// `URL`, instead of in a directory")
+	versioned = flag.Bool("versioned", false, "also create a bucket with versioning, test it, and remove it")
+)
 
 func check(t *testing.T, err error) {
 	t.Helper()
@@ -196,6 +201,64 @@ func TestContractListSpansPages(t *testing.T) {
 	wantList(t, s, "bank/", names...)
 }
 
+// The retention deletes the oldest segments of an hour. With versioning each leaves a marker, and a
+// server that counts those against a page can end the listing before the remaining segments.
+func TestContractListSpansDeletedKeys(t *testing.T) {
+	if *bucketURL == "" {
+		t.Skip("a directory has no pages; run make suite NAME=buckets")
+	}
+	t.Run("given bucket", func(t *testing.T) { checkListAfterDeletions(t, openEmpty(t)) })
+	t.Run("versioned bucket", func(t *testing.T) { checkListAfterDeletions(t, openVersioned(t)) })
+}
+
+func checkListAfterDeletions(t *testing.T, s archive.Store) {
+	const objects, deleted = 1300, 1100
+	var names []string
+	for i := range objects {
+		names = append(names, fmt.Sprintf("%04d", i))
+		check(t, put(t.Context(), s, "bank/"+names[i]))
+	}
+
+	for i, name := range names[:deleted] {
+		check(t, s.Delete(t.Context(), "bank/"+name))
+
+		// The markers first fill a part of a page, and finally more than a page.
+		if i+1 != 100 && i+1 != deleted {
+			continue
+		}
+		listed, err := s.List(t.Context(), "bank/")
+		check(t, err)
+		slices.Sort(listed)
+		if want := names[i+1:]; !slices.Equal(listed, want) {
+			t.Errorf("after %d deletions the server lists %d objects, want %d", i+1, len(listed), len(want))
+		}
+	}
+}
+
+// openVersioned returns a new bucket with versioning. It leaves the given bucket alone, because
+// versioning cannot be removed from a bucket again.
+func openVersioned(t *testing.T) archive.Store {
+	if !*versioned {
+		t.Skip("pass -versioned, with a key that may create buckets")
+	}
+	s := open(t, "s3://contract-"+strings.ToLower(rand.Text())).(*store)
+	client := s.client.Client
+	check(t, client.MakeBucket(t.Context(), s.bucket, minio.MakeBucketOptions{}))
+
+	t.Cleanup(func() {
+		ctx := context.Background()
+		versions := client.ListObjects(ctx, s.bucket, minio.ListObjectsOptions{Recursive: true, WithVersions: true})
+		for failure := range client.RemoveObjects(ctx, s.bucket, versions, minio.RemoveObjectsOptions{}) {
+			t.Logf("cannot delete %s: %v", failure.ObjectName, failure.Err)
+		}
+		if err := client.RemoveBucket(ctx, s.bucket); err != nil {
+			t.Logf("cannot remove the bucket %s: %v", s.bucket, err)
+		}
+	})
+	check(t, client.EnableVersioning(t.Context(), s.bucket))
+	return s
+}
+
 func TestContractDeleteIsIdempotent(t *testing.T) {
 	s := openEmpty(t)
 	check(t, put(t.Context(), s, "bank/1"))
@@ -245,7 +308,7 @@ func TestContractMissingStoreIsNotEmpty(t *testing.T) {
 	wantRemedy(t, err, "create")
 }
 
-func TestContractWrongKeyNamesTheRemedy(t *testing.T) {
+func TestContractWrongKeyIsRefused(t *testing.T) {
 	if *bucketURL == "" {
 		t.Skip("a directory has no key; run make suite NAME=buckets")
 	}
@@ -253,7 +316,7 @@ func TestContractWrongKeyNamesTheRemedy(t *testing.T) {
 		t.Run(variable, func(t *testing.T) {
 			t.Setenv(variable, "wrong")
 			for _, err := range tryAll(t.Context(), openEmpty(t)) {
-				wantRemedy(t, err, variable)
+				wantRemedy(t, err, "HTTP 403")
 			}
 		})
 	}

@@ -7,29 +7,30 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/http"
 	"net/url"
 
 	"github.com/minio/minio-go/v7"
 )
 
-// An action is an operation of the store.
-type action struct {
-	verb       string
-	permission string // in an IAM policy
-}
+// An action is an operation of the store, as a verb.
+type action string
 
-var (
-	actionPut    = action{"upload", "s3:PutObject"}
-	actionGet    = action{"download", "s3:GetObject"}
-	actionList   = action{"list", "s3:ListBucket"}
-	actionDelete = action{"delete", "s3:DeleteObject"}
+const (
+	actionPut    action = "upload"
+	actionGet    action = "download"
+	actionList   action = "list"
+	actionDelete action = "delete"
 )
 
 // explain adds the object, the server and, if one is known, the remedy to err.
 func (s *store) explain(a action, name string, err error) error {
-	err = fmt.Errorf("%s s3://%s/%s%s at %s: %w", a.verb, s.bucket, s.prefix, name, s.client.EndpointURL(), err)
-	if remedy := remedyFor(a, err); remedy != "" {
+	remedy := remedyFor(err)
+	if reply, ok := errors.AsType[minio.ErrorResponse](err); ok { // its text is only the server's message
+		err = fmt.Errorf("%w (%s, HTTP %d)", err, reply.Code, reply.StatusCode)
+	}
+
+	err = fmt.Errorf("%s s3://%s/%s%s at %s: %w", a, s.bucket, s.prefix, name, s.client.EndpointURL(), err)
+	if remedy != "" {
 		return fmt.Errorf("%w; %s", err, remedy)
 	}
 	return err
@@ -40,14 +41,15 @@ const (
 	checkKey      = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the profile or role"
 )
 
-func remedyFor(a action, err error) string {
+func remedyFor(err error) string {
 	if reply, ok := errors.AsType[minio.ErrorResponse](err); ok {
-		return remedyForReply(a, reply)
+		return remedyForCode(reply.Code)
 	}
 
 	switch {
 	case errors.Is(err, errNoCredentials):
-		return "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give the process a role"
+		return "repair the source that is configured; without one, set AWS_ACCESS_KEY_ID and " +
+			"AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give the process a role"
 	case errors.As(err, new(*tls.CertificateVerificationError)):
 		return "set AWS_CA_BUNDLE to the server's CA, and use a host name of its certificate"
 	case errors.Is(err, errNoETag), errors.Is(err, io.EOF), errors.As(err, new(*xml.SyntaxError)):
@@ -60,8 +62,10 @@ func remedyFor(a action, err error) string {
 	return ""
 }
 
-func remedyForReply(a action, reply minio.ErrorResponse) string {
-	switch reply.Code {
+// remedyForCode knows only the error codes that have one cause. An HTTP status has many, and so has
+// AccessDenied: Garage replies with it to a wrong key, a missing permission and a full bucket.
+func remedyForCode(code string) string {
+	switch code {
 	case "NoSuchBucket":
 		return "check the bucket's name and AWS_ENDPOINT_URL, or create the bucket"
 	case "InvalidAccessKeyId", "SignatureDoesNotMatch":
@@ -73,12 +77,5 @@ func remedyForReply(a action, reply minio.ErrorResponse) string {
 	case "RequestTimeTooSkewed":
 		return "correct this machine's clock"
 	}
-
-	switch {
-	case reply.StatusCode == http.StatusForbidden: // Garage has no separate code for a wrong key
-		return checkKey + ", and allow it " + a.permission
-	case reply.StatusCode >= http.StatusInternalServerError:
-		return "check the server's health and its free space"
-	}
-	return checkEndpoint
+	return ""
 }

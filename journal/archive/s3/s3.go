@@ -30,7 +30,8 @@ import (
 //   - AWS_CA_BUNDLE is a file with the CAs of the server. The default is those of the system.
 //   - The credentials come from the first source that is configured: AWS_ACCESS_KEY_ID and
 //     AWS_SECRET_ACCESS_KEY, a web identity token, the shared files with AWS_PROFILE, the
-//     container's role, or the instance's role. Temporary credentials are renewed.
+//     container's role, or the instance's role. Temporary credentials are renewed. If
+//     AWS_SHARED_CREDENTIALS_FILE is set or ~/.aws/credentials exists, neither role is used.
 //
 // Open fails only for a malformed setting. It sends no request, so that an outage of the bucket
 // cannot prevent a replica's start. The store is safe for concurrent use. Each Put buffers at most

@@ -179,10 +179,8 @@ func TestFailuresNameTheRemedy(t *testing.T) {
 	for _, c := range []struct{ endpoint, remedy string }{
 		{refuse(404, "NoSuchBucket"), "create the bucket"},
 		{refuse(403, "SignatureDoesNotMatch"), "AWS_SECRET_ACCESS_KEY"},
-		{refuse(403, "AccessDenied"), "allow it s3:"},
 		{refuse(403, "RequestTimeTooSkewed"), "clock"},
 		{refuse(400, "AuthorizationHeaderMalformed"), "AWS_REGION"},
-		{refuse(507, "XMinioStorageFull"), "free space"},
 		{website, "AWS_ENDPOINT_URL"},
 		{strings.Replace(website, "http", "https", 1), "AWS_ENDPOINT_URL"},
 		{"http://127.0.0.1:1", "AWS_ENDPOINT_URL"},
@@ -194,6 +192,19 @@ func TestFailuresNameTheRemedy(t *testing.T) {
 		wantRemedy(t, err, "s3://acme/prod/a at "+c.endpoint)
 		_, err = s.List(t.Context(), "")
 		wantRemedy(t, err, c.remedy)
+	}
+}
+
+// Servers report a full bucket with all of these.
+func TestFailuresQuoteTheServerAndGuessNoRemedy(t *testing.T) {
+	for status, code := range map[int]string{
+		400: "XMinioAdminBucketQuotaExceeded", 403: "AccessDenied", 507: "XMinioStorageFull",
+	} {
+		isolate(t, serve(t, reply(status, "<Error><Code>"+code+"</Code><Message>No room</Message></Error>")))
+		err := put(t.Context(), open(t, "s3://acme"), "a")
+		if want := fmt.Sprintf("No room (%s, HTTP %d)", code, status); !strings.HasSuffix(fmt.Sprint(err), want) {
+			t.Errorf("got %v, want an error that ends with %q", err, want)
+		}
 	}
 }
 
@@ -263,6 +274,33 @@ func TestReplacedCredentialsFileNeedsNoRestart(t *testing.T) {
 		check(t, put(t.Context(), s, "a"))
 		if !server.hasHeader("Credential=" + keyID + "/") {
 			t.Errorf("no request has the key %s", keyID)
+		}
+	}
+}
+
+func TestUnusableCredentialsFileDoesNotSelectTheRole(t *testing.T) {
+	role := serve(t, reply(200, `{"Code": "Success", "AccessKeyId": "role", "SecretAccessKey": "secret",
+		"Expiration": "2999-01-01T00:00:00Z"}`))
+	for _, isNamed := range []bool{true, false} {
+		server := record(t, 0)
+		setenv(t, "AWS_ACCESS_KEY_ID=", "AWS_SECRET_ACCESS_KEY=", "AWS_CONTAINER_CREDENTIALS_FULL_URI="+role)
+		file := filepath.Join(os.Getenv("HOME"), ".aws", "credentials")
+		if isNamed {
+			file = filepath.Join(t.TempDir(), "keys")
+			t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
+		}
+		check(t, os.MkdirAll(filepath.Dir(file), 0o700))
+		s := open(t, "s3://acme")
+
+		check(t, os.WriteFile(file, nil, 0o600))
+		wantRemedy(t, put(t.Context(), s, "a"), "no credentials")
+		check(t, os.WriteFile(file, []byte(profile("default", "first")), 0o600))
+		check(t, put(t.Context(), s, "a"))
+		check(t, os.Remove(file))
+		wantRemedy(t, put(t.Context(), s, "a"), "no credentials")
+
+		if server.hasHeader("Credential=role/") {
+			t.Errorf("with %s, a request has the role's key", file)
 		}
 	}
 }
