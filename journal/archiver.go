@@ -37,7 +37,8 @@ type ArchiveRole struct {
 	Skipped []string // the IDs of the tasks that this process has skipped at an operator's request
 }
 
-// ArchiveStatus is the progress of an [Archiver]. Only a primary reports more than the gaps.
+// ArchiveStatus is the progress of an [Archiver]. Only a primary reports more than the gaps and
+// the failed audits.
 type ArchiveStatus struct {
 	Timeline string // the name of the current timeline, or empty if it is not known yet
 	Uploaded uint64 // the last entry in that timeline
@@ -45,10 +46,16 @@ type ArchiveStatus struct {
 	// Lag is the age of the oldest entry that is not uploaded, or 0 if there is none. If the
 	// timeline's first base has failed, no entry counts as uploaded. A new primary that cannot
 	// read the archive counts from its takeover.
-	Lag   time.Duration
-	Error string // why an upload or the retention is failing, or empty
+	Lag time.Duration
+	// Error is empty unless a request fails, the latest audit has failed, or another writer has used
+	// the group's archive within the last hour.
+	Error string
 	// Gaps counts the timelines that this process has started because it could not continue the
 	// previous one. LastGap describes the latest of them, or is empty.
 	Gaps    uint64
 	LastGap string
+	// FailedAudits counts the audits in which this process has found that the archive does not lead
+	// to its state. LastFailedAudit describes the latest of them, and outlasts the repair.
+	FailedAudits    uint64
+	LastFailedAudit string
 }

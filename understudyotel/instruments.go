@@ -121,6 +121,8 @@ var replicaMetrics = []metricDef[replica.Status]{
 		ofArchive(func(s journal.ArchiveStatus) int64 { return boolToInt(s.Error != "") })},
 	{"understudy.replica.archive.gaps", counter, "{gap}", "Timelines that this process began after a gap.",
 		ofArchive(func(s journal.ArchiveStatus) int64 { return int64(s.Gaps) })},
+	{"understudy.replica.archive.failed_audits", counter, "{audit}", "Audits that could not find the latest state.",
+		ofArchive(func(s journal.ArchiveStatus) int64 { return int64(s.FailedAudits) })},
 	{"understudy.replica.live_reads.open", upDownCounter, "{stream}", "Read-only streams in Follow or Wait.",
 		scalar(func(s replica.Status) int64 { return int64(s.LiveReads.Open) })},
 	{"understudy.replica.live_reads.queued", upDownCounter, "{stream}", "Live reads that wait for a processor.",

@@ -143,6 +143,10 @@ func (a *archiveFlags) excludes(t archive.Timeline) bool {
 
 // describeGap describes the end of a superseded timeline.
 func describeGap(t archive.Timeline) string {
+	if t.Overlaps {
+		return fmt.Sprintf("timeline %s ends at %s, after the start of the next one; the group was rolled back, "+
+			"or a copy of it has written one of them", t.Name, describePosition(t.Last))
+	}
 	return fmt.Sprintf("timeline %s ends at %s, and a gap or a rollback separates it from the next one",
 		t.Name, describePosition(t.Last))
 }

@@ -312,6 +312,7 @@ func TestExportRefusesAPointBeforeAMove(t *testing.T) {
 		e.want(exitOK, "one-way calls", save+after.Time)
 	}
 	e.want(exitOK, "", "snapshot save depot FILE --from ARCHIVE --ignore-moves --at "+before.Time)
+	e.wantListedPointsExport("depot")
 
 	// A restore can be undone, but only until the restored shard moves a slot.
 	stop()
@@ -326,4 +327,44 @@ func TestExportRefusesAPointBeforeAMove(t *testing.T) {
 	e.want(exitOK, "", "shards move depot depot --key ada")
 	e.add("ada", 4)
 	e.want(exitFailed, "moves slots.*--ignore-moves", save)
+	e.wantListedPointsExport("depot")
+}
+
+// wantListedPointsExport saves every point of a group that snapshot status lists as restorable.
+func (e *archiveEnv) wantListedPointsExport(group string) {
+	e.t.Helper()
+	var all archiveReport
+	must(e.t, json.Unmarshal([]byte(e.await(".+", "snapshot status ARCHIVE -o json")[0]), &all))
+
+	points := 0
+	for _, t := range all {
+		if t.Group != group {
+			continue
+		}
+		for _, r := range t.Ranges {
+			for k := r.First.Entry; k <= r.Last.Entry; k++ {
+				const save = "snapshot save %s FILE --from ARCHIVE --timeline %s --before %d"
+				e.want(exitOK, "", fmt.Sprintf(save, group, t.Timeline, k+1))
+				points++
+			}
+		}
+	}
+	if points == 0 {
+		e.t.Errorf("snapshot status lists no point of %s", group)
+	}
+}
+
+func TestExportWarnsIfItEndsLongBeforeTheRequestedTime(t *testing.T) {
+	t.Parallel()
+	e := newArchiveEnv(t)
+	stop := e.start()
+	e.await(restorable, "snapshot status ARCHIVE")
+	entry := e.add("ada", 1)
+	stop()
+
+	const save = "snapshot save depot FILE --from ARCHIVE --at "
+	e.want(exitOK, `before --at.*idle.*not uploaded.*clock`, save+formatEntryTime(time.Now().Add(time.Hour)))
+	if code, _, errOut := ctl(e.args(save + entry.Time)...); code != exitOK || strings.Contains(errOut, "--at") {
+		t.Errorf("the time of an entry: exit code %d, %s", code, errOut)
+	}
 }

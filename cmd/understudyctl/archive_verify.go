@@ -17,14 +17,17 @@ type archiveReport []timelineReport
 
 // timelineReport is the result of verifying one timeline.
 type timelineReport struct {
-	Group, ID  string // ID is hexadecimal
-	Timeline   string
-	Ranges     []restorableRange
-	Problems   []objectProblem
-	Gap        string `json:",omitempty"` // set if the group has continued in another timeline
-	Objects    int
-	Bytes      int64
-	Unverified int // entries without a checksum
+	Group, ID string // ID is hexadecimal
+	Timeline  string
+	Ranges    []restorableRange
+	// ReplayRanges precede a possible move of slots, so snapshot save needs --ignore-moves for them.
+	ReplayRanges []restorableRange `json:",omitempty"`
+	Problems     []objectProblem
+	Warnings     []string `json:",omitempty"`
+	Gap          string   `json:",omitempty"` // set if the group has continued in another timeline
+	Objects      int
+	Bytes        int64
+	Unverified   int // entries without a checksum
 }
 
 // restorableRange is a part of a timeline in which every entry can be the last one of a restore.
@@ -48,7 +51,7 @@ func (a *archiveFlags) verify(cmd *cobra.Command, location string, p *printer) e
 
 		var all archiveReport
 		for _, t := range timelines {
-			report, err := r.Verify(ctx, t)
+			report, err := verifyTimeline(ctx, r, t)
 			if err != nil {
 				return fmt.Errorf("verify timeline %s of %s: %w", t.Name, t.Group, err)
 			}
@@ -63,6 +66,23 @@ func (a *archiveFlags) verify(cmd *cobra.Command, location string, p *printer) e
 		}
 		return nil
 	})
+}
+
+// verifyTimeline is like Reader.Verify, but also applies the check that snapshot save adds to
+// Reader.Export.
+func verifyTimeline(ctx context.Context, r *archive.Reader, t archive.Timeline) (archive.Report, error) {
+	report, err := r.Verify(ctx, t)
+	if err != nil || !report.Sharded || len(report.Ranges) == 0 {
+		return report, err
+	}
+
+	err = checkMovesOfSuccessors(ctx, r, t)
+	if errors.Is(err, archive.ErrSlotsMoved) || isDamage(err) {
+		report.ReplayRanges = append(report.ReplayRanges, report.Ranges...)
+		report.Ranges = nil
+		return report, nil
+	}
+	return report, err
 }
 
 // timelinesOfAllGroups returns the timelines that --timeline allows. It fails if there is none, so
@@ -94,30 +114,37 @@ func (a *archiveFlags) timelinesOfAllGroups(ctx context.Context, r *archive.Read
 
 func newTimelineReport(t archive.Timeline, r archive.Report) timelineReport {
 	report := timelineReport{
-		Group:      t.Group,
-		ID:         fmt.Sprintf("%x", t.GroupID),
-		Timeline:   t.Name,
-		Ranges:     []restorableRange{},
-		Problems:   []objectProblem{},
-		Objects:    r.Objects,
-		Bytes:      r.Bytes,
-		Unverified: r.Unverified,
+		Group:        t.Group,
+		ID:           fmt.Sprintf("%x", t.GroupID),
+		Timeline:     t.Name,
+		Ranges:       describeRanges(r.Ranges),
+		ReplayRanges: describeRanges(r.ReplayRanges),
+		Problems:     []objectProblem{},
+		Warnings:     r.Warnings,
+		Objects:      r.Objects,
+		Bytes:        r.Bytes,
+		Unverified:   r.Unverified,
 	}
 	if t.Superseded {
 		report.Gap = describeGap(t)
 	}
 
-	for _, span := range r.Ranges {
-		var releases []string
-		for _, release := range span.Releases {
-			releases = append(releases, release.String())
-		}
-		report.Ranges = append(report.Ranges, restorableRange{span.First, span.Last, releases})
-	}
 	for _, p := range r.Problems {
 		report.Problems = append(report.Problems, objectProblem{p.Object, p.Err.Error()})
 	}
 	return report
+}
+
+func describeRanges(ranges []archive.Range) []restorableRange {
+	described := []restorableRange{}
+	for _, r := range ranges {
+		var releases []string
+		for _, release := range r.Releases {
+			releases = append(releases, release.String())
+		}
+		described = append(described, restorableRange{r.First, r.Last, releases})
+	}
+	return described
 }
 
 func (all archiveReport) table(b *strings.Builder) {
@@ -135,6 +162,10 @@ func (t timelineReport) rows() [][]string {
 		{"timeline", t.Timeline},
 		{"objects", fmt.Sprintf("%d (%s)", t.Objects, formatBytes(uint64(t.Bytes)))},
 	}
+	for _, r := range t.ReplayRanges {
+		rows = append(rows, []string{"replay only", describePosition(r.First) + " to " + describePosition(r.Last) +
+			"; slots may have moved since"})
+	}
 	if len(t.Ranges) == 0 {
 		rows = append(rows, []string{"restorable", "nothing"})
 	}
@@ -149,6 +180,9 @@ func (t timelineReport) rows() [][]string {
 	}
 	if t.Gap != "" {
 		rows = append(rows, []string{"gap", t.Gap})
+	}
+	for _, warning := range t.Warnings {
+		rows = append(rows, []string{"warning", warning})
 	}
 	for _, p := range t.Problems {
 		rows = append(rows, []string{"problem", p.Object + ": " + p.Error})

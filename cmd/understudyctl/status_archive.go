@@ -36,6 +36,9 @@ func (s *groupStatus) archiveNotes() (notes []string) {
 		if a.Gaps > 0 {
 			add("gaps found by %s: %d; the last: %s", r.Name, a.Gaps, a.LastGap)
 		}
+		if a.FailedAudits > 0 {
+			add("failed audits at %s: %d; the last: %s", r.Name, a.FailedAudits, a.LastFailedAudit)
+		}
 	}
 	return notes
 }

@@ -24,6 +24,11 @@ func TestStatusNotesTheArchive(t *testing.T) {
 				"archive: error at a: denied",
 				"archive: gaps found by b: 2; the last: after 5",
 			}},
+		{&journal.ArchiveStatus{FailedAudits: 1, LastFailedAudit: "no base"}, &journal.ArchiveStatus{},
+			[]string{
+				"archive: the primary knows of no base yet; no entry is waiting",
+				"archive: failed audits at a: 1; the last: no base",
+			}},
 		{nil, &journal.ArchiveStatus{}, []string{"archive: a uploads nothing as the primary; set -archive there too"}},
 	} {
 		s := groupStatus{Primary: "a", Replicas: []replicaStatus{

@@ -219,7 +219,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Requests to the archive of {{ $labels.understudy_group }} keep failing.
+          summary: The archive of {{ $labels.understudy_group }} keeps reporting an error.
           runbook: docs/operations/runbooks/archive-lag.md
       # A new process can find a gap before its first scrape, which increase would miss.
       - alert: UnderstudyArchiveGap
@@ -230,3 +230,13 @@ groups:
         annotations:
           summary: The archive of {{ $labels.understudy_group }} has a gap that cannot be restored.
           runbook: docs/operations/runbooks/archive-lag.md
+      # A repair can be faster than a scrape, but it neither brings back the history nor stops the cause.
+      - alert: UnderstudyArchiveAuditFailed
+        expr: >-
+          understudy_replica_archive_failed_audits_total > 0
+          unless understudy_replica_archive_failed_audits_total
+          == understudy_replica_archive_failed_audits_total offset 15m
+        labels: {severity: warning}
+        annotations:
+          summary: An audit has found that the archive of {{ $labels.understudy_group }} lacked its latest state.
+          runbook: docs/operations/runbooks/archive-audit.md

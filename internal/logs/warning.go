@@ -23,7 +23,7 @@ const (
 	JoinFailing      // a replica has failed to join this primary, and has not joined since
 	StateNearlyFull  // the state is close to its quota
 	StateFull        // the state has reached its quota
-	ArchiveFailing   // an upload to the archive fails
+	ArchiveFailing   // an upload to the archive fails, or its audit has failed
 	MigrationFailing // a migration that has started cannot continue
 	OutboxBlocked    // one-way calls wait for another group
 )

@@ -13,6 +13,9 @@
 // A primary starts a new timeline if its log does not continue the latest one: after a restore, a
 // rollback, or an outage of the store that has outlasted the buffer. The old timeline stays.
 //
+// Every few minutes the primary audits the store: it checks that a base and a log lead to its own
+// state. If not, it reports that and uploads a base; see [WithAuditInterval].
+//
 // The objects contain whole requests and the group's secret; see [WithRecipients].
 // docs/internals/archive.md describes the format.
 package archive

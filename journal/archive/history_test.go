@@ -1,11 +1,10 @@
 package archive
 
 import (
-	"context"
 	"crypto/hmac"
 	"crypto/sha256"
+	"errors"
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
@@ -33,6 +32,9 @@ func TestRollbackStartsTimeline(t *testing.T) {
 		time.Sleep(15 * time.Second)
 
 		all := w.timelines(2)
+		if _, err := Select(all, "", Point{}); !errors.Is(err, ErrAmbiguous) {
+			t.Errorf("a rollback looks like a copy of the volumes, but the latest point needs no name: %v", err)
+		}
 		w.restore(all[0], Point{}, 8)
 		w.restore(all[1], Point{}, 13)
 	})
@@ -43,7 +45,7 @@ func TestEmptiedBucketGetsNewBase(t *testing.T) {
 		w := newWorld(t, 1)
 		w.add(2, 2*time.Second)
 		w.bucket.objects.Clear()
-		w.add(12, listInterval/10)
+		w.add(12, defaultAuditInterval/10)
 		w.restore(w.timelines(1)[0], Point{}, w.count)
 	})
 }
@@ -58,12 +60,7 @@ func TestPromotedStateNeedsItsOwnBase(t *testing.T) {
 		w.add(1, 2*time.Second)
 		before := Point{Time: time.Now().Add(-time.Second)}
 
-		w.bucket.inject(func(_ context.Context, op, name string) error {
-			if op == "put" && strings.Contains(name, baseDir) {
-				return errUnavailable
-			}
-			return nil
-		})
+		w.bucket.inject(refuseBases)
 		check(t, w.Replica(2).Promote(t.Context(), true))
 		time.Sleep(3 * time.Second)
 		w.refuseExport(w.timelines(1)[0], Point{}, ErrNotArchived)
@@ -80,7 +77,7 @@ func TestPromotedStateNeedsItsOwnBase(t *testing.T) {
 // The restored group has another etcd, which knows of no skip.
 func TestRestoreSkipsOnlySkippedCall(t *testing.T) {
 	inFakeTime(t, func(t *testing.T) {
-		w := newWorld(t, 1)
+		w := newWorld(t, 1, frequentAudits)
 		w.add(2, 2*time.Second)
 		b := w.journals[0].buffer.Load()
 		store := w.Store().Client(w.Group())
@@ -104,6 +101,10 @@ func TestRestoreSkipsOnlySkippedCall(t *testing.T) {
 		check(t, store.Skip(t.Context(), newestID(), true))
 		w.Start(0)
 		w.add(1, 3*time.Second)
+
+		// The audit must replace a deleted skip.
+		w.bucket.deleteAll(skipPrefix)
+		time.Sleep(repairTime)
 
 		if skipped := w.restore(w.timelines(1)[0], Point{}, 3).Skipped; len(skipped) != 1 {
 			t.Errorf("the skips are %v", skipped)

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/understudy-rpc/understudy/journal"
 )
 
 // list returns the children of dir that parse accepts, sorted by name. Other objects are not ours.
@@ -27,6 +29,14 @@ func list[T any](ctx context.Context, s Store, dir string, parse func(child stri
 	return all, nil
 }
 
+// timelinesOf returns the timelines of a group's ID, oldest first.
+func timelinesOf(ctx context.Context, s Store, owner journal.Owner) ([]timelineID, error) {
+	ids, err := list(ctx, s, owner.Service+"/", parseTimeline)
+	ids = slices.DeleteFunc(ids, func(id timelineID) bool { return id.group != owner.Group })
+	slices.SortFunc(ids, timelineID.compare)
+	return ids, err
+}
+
 // timelineDir lists the objects of one timeline.
 type timelineDir struct {
 	store Store
@@ -41,8 +51,12 @@ func newTimelineDir(s Store, group, timeline string) timelineDir {
 func (d timelineDir) bases(ctx context.Context) ([]base, error) {
 	dir := d.path + baseDir
 	all, err := list(ctx, d.store, dir, func(child string) (base, bool) { return parseBase(dir + child) })
-	slices.SortStableFunc(all, func(a, b base) int { return cmp.Compare(a.number, b.number) })
+	sortBases(all)
 	return all, err
+}
+
+func sortBases(all []base) {
+	slices.SortStableFunc(all, func(a, b base) int { return cmp.Compare(a.number, b.number) })
 }
 
 // meta returns the names of the releases, oldest first, and of the skips.
@@ -114,6 +128,24 @@ func (d timelineDir) extent(ctx context.Context) (e extent, ok bool, err error) 
 		return extent{}, false, err
 	}
 	return extent{start: chain(append(oldest, newest...))[0].after, head: head}, true, nil
+}
+
+// contents returns the bases and the extent of the log. If the end of the log has been deleted, the
+// extent ends at the newest base. ok is false if the timeline has neither, as when a failed upload
+// has left an empty directory.
+func (d timelineDir) contents(ctx context.Context) (bases []base, e extent, ok bool, err error) {
+	if bases, err = d.bases(ctx); err != nil {
+		return nil, extent{}, false, err
+	}
+	if e, ok, err = d.extent(ctx); err != nil || len(bases) == 0 {
+		return nil, e, ok, err
+	}
+
+	newest := slices.MaxFunc(bases, func(a, b base) int { return a.at.compare(b.at) }).at
+	if !ok || newest.compare(e.head.last) > 0 {
+		e = extent{start: newest, head: segment{after: newest, last: newest}}
+	}
+	return bases, e, true, nil
 }
 
 func (d timelineDir) firstNonEmpty(ctx context.Context, hours iter.Seq2[int, string]) ([]segment, error) {

@@ -2,12 +2,16 @@ package archive
 
 import (
 	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"math/rand/v2"
 	"path"
 	"slices"
 	"strings"
 	"time"
+
+	"filippo.io/age"
 
 	"github.com/understudy-rpc/understudy/election/record"
 )
@@ -19,6 +23,8 @@ import (
 //	    base/NUMBER-ENTRY-TIME-UPLOADED-BUILD-PROMOTED.RANDOM   a base
 //	    meta/release-CREATED-BUILD.RANDOM                       the descriptors of a release
 //	    meta/skip-ID.RANDOM                                     a task that an operator has skipped
+//
+// In the name of an encrypted object, RANDOM ends with a dash and the fingerprint of the recipients.
 const (
 	logDir  = "log/"
 	baseDir = "base/"
@@ -33,7 +39,38 @@ const (
 
 // unique returns name with a random suffix. Each attempt to upload gets its own, because some
 // servers delete an object when its replacement is interrupted.
-func unique(name string) string { return fmt.Sprintf("%s.%016x", name, rand.Uint64()) }
+func unique(name, fingerprint string) string {
+	name = fmt.Sprintf("%s.%016x", name, rand.Uint64())
+	if fingerprint == "" {
+		return name
+	}
+	return name + "-" + fingerprint
+}
+
+// fingerprintOf returns the fingerprint that was passed to unique.
+func fingerprintOf(name string) string {
+	_, fingerprint, _ := strings.Cut(path.Ext(name), "-")
+	return fingerprint
+}
+
+// fingerprintRecipients identifies a set of public keys. It is empty for the empty set.
+func fingerprintRecipients(recipients []age.Recipient) string {
+	if len(recipients) == 0 {
+		return ""
+	}
+
+	var keys []string
+	for _, r := range recipients {
+		key := fmt.Sprintf("%T", r) // its fields may hold a passphrase
+		if public, ok := r.(fmt.Stringer); ok {
+			key = public.String()
+		}
+		keys = append(keys, key)
+	}
+	slices.Sort(keys)
+	sum := sha256.Sum256([]byte(strings.Join(slices.Compact(keys), "\n")))
+	return hex.EncodeToString(sum[:8])
+}
 
 // stem is the inverse of unique.
 func stem(name string) string { return strings.TrimSuffix(name, path.Ext(name)) }
@@ -97,6 +134,14 @@ type segment struct {
 func (s segment) stem() string {
 	return fmt.Sprintf("%s%s%d-%d-%d-%d-%d", logDir, hourOf(s.last.time),
 		s.after.entry, s.after.time, s.last.entry, s.last.time, s.move)
+}
+
+// mayHave reports whether p is one of the ends of s, or can be an entry between them.
+func (s segment) mayHave(p position) bool {
+	hasEntry := s.after.entry < p.entry && p.entry < s.last.entry
+	hasTime := s.after.time <= p.time && p.time <= s.last.time
+	isInside := hasEntry && hasTime
+	return p == s.after || p == s.last || isInside
 }
 
 func parseSegment(name string) (s segment, ok bool) {

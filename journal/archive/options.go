@@ -16,20 +16,30 @@ import (
 type Option func(*config)
 
 type config struct {
-	interval     time.Duration
-	baseInterval time.Duration
-	retention    time.Duration
-	buffer       int
-	recipients   []age.Recipient
+	interval      time.Duration
+	baseInterval  time.Duration
+	auditInterval time.Duration
+	retention     time.Duration
+	buffer        int
+	recipients    []age.Recipient
+	fingerprint   string // of the recipients
 }
 
+const defaultAuditInterval = 3 * time.Minute
+
 // WithInterval sets how often the primary uploads its new entries. The default is one second. An
-// idle group sends no requests.
+// idle group uploads nothing.
 func WithInterval(d time.Duration) Option { return func(c *config) { c.interval = d } }
 
 // WithBaseInterval sets how often an active group uploads the journal's checkpoint as a base. The
 // default is six hours. A long log, a new release and a promotion also make a base due.
 func WithBaseInterval(d time.Duration) Option { return func(c *config) { c.baseInterval = d } }
+
+// WithAuditInterval sets how often the primary checks that the store has a base and a log that lead
+// to its state, for the current recipients. The default is three minutes, also in an idle group.
+// An audit lists the names of the objects since the latest base, and downloads nothing. If it fails,
+// the primary reports that in its status, and uploads a base.
+func WithAuditInterval(d time.Duration) Option { return func(c *config) { c.auditInterval = d } }
 
 // WithRetention makes the primary delete the objects that no restore to the last d needs. The
 // period ends at the newest entry, so nothing expires while the group is idle. Earlier timelines
@@ -44,13 +54,18 @@ func WithBuffer(bytes int) Option { return func(c *config) { c.buffer = bytes } 
 
 // WithRecipients encrypts each new object to the given public keys. A [Reader] then needs one of
 // the private keys; the replicas need none. The names of the objects still reveal the group's name,
-// order numbers and times. By default nothing is encrypted.
+// order numbers, times and a fingerprint of the public keys. By default nothing is encrypted.
+//
+// After a change of the recipients the primary uploads a base, so that the new keys alone restore
+// the later points. It compares recipients by their method String, which all of age's public keys
+// have. It cannot detect a change between two recipients of a type without that method.
 func WithRecipients(recipients ...age.Recipient) Option {
 	return func(c *config) { c.recipients = append(c.recipients, recipients...) }
 }
 
 func newConfig(opts []Option) (config, error) {
-	c := config{interval: time.Second, baseInterval: 6 * time.Hour, buffer: 32 << 20}
+	c := config{interval: time.Second, baseInterval: 6 * time.Hour, auditInterval: defaultAuditInterval,
+		buffer: 32 << 20}
 	var errs []error
 	check := func(ok bool, problem string) {
 		if !ok {
@@ -67,6 +82,7 @@ func newConfig(opts []Option) (config, error) {
 
 	check(c.interval > 0, "WithInterval: the interval must be positive")
 	check(c.baseInterval > 0, "WithBaseInterval: the interval must be positive")
+	check(c.auditInterval > 0, "WithAuditInterval: the interval must be positive")
 	check(c.retention >= 0, "WithRetention: the period must not be negative")
 	check(c.buffer > 0, "WithBuffer: the size must be positive")
 
@@ -76,5 +92,6 @@ func newConfig(opts []Option) (config, error) {
 	} else if err := writeObject(io.Discard, c.recipients, new(pb.ArchiveObject), nil); err != nil {
 		errs = append(errs, fmt.Errorf("WithRecipients: %w", err))
 	}
+	c.fingerprint = fingerprintRecipients(c.recipients)
 	return c, errors.Join(errs...)
 }

@@ -74,6 +74,12 @@ type Timeline struct {
 	// Superseded means that the same group has continued in another timeline. Either the archive
 	// has a gap after Last, or the group was rolled back.
 	Superseded bool
+	// Overlaps means that the timeline is superseded, but has entries that are later than the start
+	// of its successor. Either the group was rolled back, or a copy of its volumes has written one of
+	// the two. The archive cannot tell which of them is the real group.
+	Overlaps bool
+
+	successorStart Position // if Superseded
 }
 
 // Point selects an entry of a timeline. The zero Point selects the last. Set at most one field.
@@ -111,6 +117,15 @@ func (t Timeline) has(p Point) bool {
 	}
 }
 
+// start returns a position that is no later than the one at which t began. The retention advances
+// First, but the name keeps the second of the creation.
+func (t Timeline) start() Position {
+	if created := t.Created.Add(time.Second); created.Before(t.First.Time) {
+		return Position{Time: created}
+	}
+	return t.First
+}
+
 func (t Timeline) describe() string {
 	return fmt.Sprintf("%s (entries %d to %d, until %s)", t.Name, t.First.Entry, t.Last.Entry,
 		t.Last.Time.Format(time.RFC3339))
@@ -122,6 +137,7 @@ func (t Timeline) describe() string {
 // Otherwise it fails with [ErrNotArchived] or [ErrAmbiguous], and lists the candidates. It does not
 // prefer the newest timeline, because a test restore may have created that. A time also needs a
 // name if a group with another ID may have served then, even if that group's timelines lack it.
+// So does any point from the start of an overlap on; see [Timeline.Overlaps].
 func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	if err := p.check(); err != nil {
 		return Timeline{}, err
@@ -151,6 +167,14 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 			"then; the timelines are %s", ErrAmbiguous, selected.Name, strings.Join(known, ", "))
 	}
 
+	if name == "" && len(matches) == 1 {
+		if other, ok := findOverlap(all, selected.GroupID, p); ok {
+			return Timeline{}, fmt.Errorf("archive: %w: %s has entries that are later than the start of its "+
+				"successor, so the group was rolled back or a copy of it has used the archive; the timelines are %s",
+				ErrAmbiguous, other.Name, strings.Join(known, ", "))
+		}
+	}
+
 	switch len(matches) {
 	case 0:
 		return Timeline{}, fmt.Errorf("archive: %w; the timelines are %s", ErrNotArchived, strings.Join(known, ", "))
@@ -159,6 +183,17 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	default:
 		return Timeline{}, fmt.Errorf("archive: %w: %s", ErrAmbiguous, strings.Join(matches, ", "))
 	}
+}
+
+// findOverlap returns a timeline of the group ID whose overlap with its successor begins by p. Each
+// writer may have continued in further timelines, so no later point is certain either.
+func findOverlap(all []Timeline, groupID uint64, p Point) (Timeline, bool) {
+	for _, t := range all {
+		if t.GroupID == groupID && t.Overlaps && p.includes(t.successorStart) {
+			return t, true
+		}
+	}
+	return Timeline{}, false
 }
 
 // hasRival reports whether another group than that of t may have served at the time of p. If that
@@ -205,7 +240,11 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 	slices.SortStableFunc(ids, timelineID.compare)
 
 	var all []Timeline
-	later := map[uint64]timelineID{} // the next timeline of each group ID
+	type successor struct {
+		number uint64
+		start  Position
+	}
+	later := map[uint64]successor{} // the next timeline of each group ID
 	for _, id := range slices.Backward(ids) {
 		known, err := knownPositions(ctx, newTimelineDir(r.Store, group, id.String()))
 		if err != nil {
@@ -223,12 +262,15 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 			continue
 		}
 
-		all = append(all, Timeline{
+		t := Timeline{
 			Group: group, Name: id.String(), GroupID: id.group, Created: id.created, Superseded: hasLater,
-			First: slices.MinFunc(known, position.compare).public(),
-			Last:  slices.MaxFunc(known, position.compare).public(),
-		})
-		later[id.group] = id
+			First:          slices.MinFunc(known, position.compare).public(),
+			Last:           slices.MaxFunc(known, position.compare).public(),
+			successorStart: next.start,
+		}
+		t.Overlaps = t.Superseded && t.Last.Time.After(next.start.Time)
+		all = append(all, t)
+		later[id.group] = successor{number: id.number, start: t.start()}
 	}
 
 	slices.Reverse(all)
@@ -263,7 +305,8 @@ type Descriptors struct {
 }
 
 // Descriptors returns the descriptors of the releases in t, oldest first. Those of a primary that
-// failed before its first upload are absent.
+// failed before its first upload are absent. So are those that the identities cannot decrypt: they
+// never expire, and would keep an old key necessary.
 func (r *Reader) Descriptors(ctx context.Context, t Timeline) ([]Descriptors, error) {
 	d := r.newDownload(t)
 	names, err := d.meta(ctx)
@@ -283,7 +326,7 @@ func (r *Reader) Descriptors(ctx context.Context, t Timeline) ([]Descriptors, er
 				Methods: release.GetMethods(), Files: files})
 			return damaged(proto.Unmarshal(release.GetFiles(), files))
 		})
-		if err != nil {
+		if err != nil && !errors.Is(err, ErrEncrypted) {
 			return nil, err
 		}
 	}

@@ -45,9 +45,10 @@ type Exported struct {
 // Export writes a snapshot file with the state of t at a point, for understudyctl snapshot restore
 // or a replay. The file is not encrypted. After an error the caller must discard the output.
 //
-// Export starts at the newest intact base of the release that accepted the last entry. It fails
-// with [ErrNotArchived] if no base leads to the point, with [ErrDamaged] or [ErrMissing] if an
-// object on the way is unusable, and with [ErrSlotsMoved] as described in [ExportOptions].
+// Export starts at the newest readable base of the release that accepted the last entry. It fails
+// with [ErrNotArchived] if no base leads to the point, with [ErrDamaged], [ErrMissing] or
+// [ErrEncrypted] if an object on the way is unusable, and with [ErrSlotsMoved] as described in
+// [ExportOptions].
 func (r *Reader) Export(ctx context.Context, w io.Writer, t Timeline, o ExportOptions) (Exported, error) {
 	if err := errors.Join(o.To.check(), o.From.check()); err != nil {
 		return Exported{}, err
@@ -112,13 +113,17 @@ func (x *export) plan(ctx context.Context) (base, error) {
 		if err == nil && i < len(candidates)-1 {
 			_, err = x.checkBase(ctx, b)
 		}
-		if !isProblem(err) {
+		if !isUnusable(err) {
 			return b, err
 		}
 		problem = cmp.Or(problem, err)
 	}
 	return base{}, problem
 }
+
+// isUnusable reports whether err concerns one object, which an export may be able to avoid. After a
+// change of the recipients, each key decrypts only some of them.
+func isUnusable(err error) bool { return isProblem(err) || errors.Is(err, ErrEncrypted) }
 
 // rankBases moves the bases of release to the front, and removes those from before a promotion.
 func rankBases(newestFirst []base, release Release) []base {
@@ -181,7 +186,7 @@ func (x *export) findLast(ctx context.Context, newest base) error {
 	}
 
 	e, err := x.entry(ctx, k)
-	if isProblem(err) && k == newest.at.entry { // the base suffices
+	if isUnusable(err) && k == newest.at.entry { // the base suffices
 		x.result.Last = newest.at.public()
 		x.result.Release.Build = newest.build
 		return nil
@@ -267,27 +272,6 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 	return nil
 }
 
-// checkMoves returns ErrSlotsMoved unless the log shows that no slot has moved after the point.
-func (x *export) checkMoves(sharded bool) error {
-	last := x.result.Last.Entry
-	at := last
-	hasGap := x.timeline.Superseded
-	var move uint64
-	for _, s := range x.between(last, math.MaxUint64) {
-		hasGap = hasGap || s.after.entry > at
-		at = s.last.entry
-		move = max(move, s.move)
-	}
-
-	if move > last {
-		return fmt.Errorf("archive: %w: entry %d changes its slots; choose a later point", ErrSlotsMoved, move)
-	}
-	if sharded && hasGap {
-		return fmt.Errorf("archive: %w: the later log has a gap; choose a later point", ErrSlotsMoved)
-	}
-	return nil
-}
-
 // write writes the file.
 func (x *export) write(ctx context.Context, w io.Writer, b base) error {
 	x.result.Base = b.at.public()
@@ -300,7 +284,7 @@ func (x *export) write(ctx context.Context, w io.Writer, b base) error {
 			return fmt.Errorf("%w: it is no base", ErrDamaged)
 		}
 		if !x.options.IgnoreMoves {
-			failure = x.checkMoves(described.GetSharded())
+			failure = findMoves(x.timeline, x.segments, described.GetSharded()).check(x.result.Last.Entry)
 		}
 		if failure == nil {
 			copyCheckpoint := func(w io.Writer) error { return checkpoint.Copy(w, body) }

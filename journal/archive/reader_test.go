@@ -261,6 +261,29 @@ func TestPointBeforeMoveIsRefused(t *testing.T) {
 	})
 }
 
+func TestVerifyWarnsOfSupersededTimelineWithoutBase(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 1, WithBuffer(8<<10))
+		w.bucket.inject(refuseBases)
+		w.add(2, 2*time.Second)
+		report, err := w.reader.Verify(t.Context(), w.timelines(1)[0])
+		check(t, err)
+		if len(report.Problems) != 1 {
+			t.Errorf("the current timeline has no base, but the report is %+v", report)
+		}
+
+		w.bucket.inject(refuse)
+		w.add(100, 10*time.Millisecond)
+		w.bucket.inject(nil)
+		time.Sleep(30 * time.Second)
+		report, err = w.reader.Verify(t.Context(), w.timelines(2)[0])
+		check(t, err)
+		if len(report.Problems) != 0 || len(report.Warnings) != 1 {
+			t.Errorf("the report of the superseded timeline is %+v", report)
+		}
+	})
+}
+
 // A replaced group or a test restore must not supply a time that the live group lacks.
 func TestSelectDoesNotFallBackToAnotherGroup(t *testing.T) {
 	t.Parallel()
@@ -298,7 +321,8 @@ func TestRepeatedStartIsNoTimeline(t *testing.T) {
 		timeline := w.timelines(1)[0]
 
 		abandoned := timelineID{created: timeline.Created.Add(-time.Second), group: timeline.GroupID, number: 1}
-		name := unique(newTimelineDir(w.reader.Store, timeline.Group, abandoned.String()).path + segment{}.stem())
+		dir := newTimelineDir(w.reader.Store, timeline.Group, abandoned.String())
+		name := unique(dir.path+segment{}.stem(), "")
 		check(t, w.bucket.Put(t.Context(), name, strings.NewReader(""), 0))
 
 		if got := w.timelines(1)[0]; got.Name != timeline.Name || got.Superseded {

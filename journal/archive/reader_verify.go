@@ -15,8 +15,14 @@ import (
 
 // Report is the result of [Reader.Verify].
 type Report struct {
-	Ranges     []Range // in log order
-	Problems   []Problem
+	Ranges []Range // in log order
+	// ReplayRanges precede Ranges. Slots may have moved after their points, so [Reader.Export]
+	// accepts those only with IgnoreMoves.
+	ReplayRanges []Range
+	Problems     []Problem
+	// Warnings describe what limits the ranges, although no object has been damaged or lost.
+	Warnings   []string
+	Sharded    bool // the group is a shard
 	Objects    int
 	Unverified int // requests whose output a replay cannot compare with the primary's
 	Bytes      int64
@@ -62,15 +68,14 @@ func (r *Reader) Verify(ctx context.Context, t Timeline) (Report, error) {
 	if err := v.checkBases(ctx, bases); err != nil {
 		return Report{}, err
 	}
-	for _, name := range meta {
-		if err := v.note(v.read(ctx, name, func(*pb.ArchiveObject, io.Reader) error { return nil })); err != nil {
-			return Report{}, err
-		}
+	if err := v.checkMeta(ctx, meta); err != nil {
+		return Report{}, err
 	}
 	if err := v.checkSegments(ctx, t, bases, segments); err != nil {
 		return Report{}, err
 	}
-	v.checkReferences(bases, meta)
+	v.checkReferences(t, bases, meta)
+	v.separateReplayRanges()
 
 	v.report.Objects = v.progress.Objects
 	v.report.Bytes = v.progress.Bytes
@@ -86,6 +91,7 @@ type verification struct {
 	secret       []byte       // of a base
 	at           position     // the last entry that was checked
 	isRestorable bool         // the last range of the report ends there
+	moves        moves
 
 	references map[string]bool // of all segments
 	retention  int64           // the shortest period of any segment, in microseconds; or 0
@@ -111,6 +117,7 @@ func (v *verification) checkBases(ctx context.Context, bases []base) error {
 		if err == nil {
 			h := described.GetSnapshot()
 			v.secret = h.GetSecret()
+			v.report.Sharded = v.report.Sharded || described.GetSharded()
 			v.intact = append(v.intact, intactBase{b.at, Release{Version: ownVersion(h.GetVersions()), Build: b.build}})
 		}
 		if err := v.note(err); err != nil {
@@ -121,8 +128,21 @@ func (v *verification) checkBases(ctx context.Context, bases []base) error {
 	return nil
 }
 
+// checkMeta checks the releases and the skips. They never expire and no restore decrypts them, so
+// their checksum suffices if they were encrypted to an old key.
+func (v *verification) checkMeta(ctx context.Context, names []string) error {
+	for _, name := range names {
+		err := v.note(v.read(ctx, name, func(*pb.ArchiveObject, io.Reader) error { return nil }))
+		if err != nil && !errors.Is(err, ErrEncrypted) {
+			return err
+		}
+	}
+	return nil
+}
+
 func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []base, all []segment) error {
 	linked := chain(all)
+	v.moves = findMoves(t, linked, v.report.Sharded)
 	v.at.entry = neededAfter(bases)
 	for s := range v.loadAll(ctx, all) {
 		if s.err == nil && v.secret != nil && !bytes.Equal(s.message.GetSecret(), v.secret) {
@@ -171,6 +191,9 @@ func (v *verification) follow(s loadedSegment) {
 		if e.isPromotion() {
 			v.isRestorable = false
 		}
+		if v.isRestorable && uint64(e.OrderNum) == v.moves.last { // the earlier points are only for a replay
+			v.startRange(e.position(), e.release)
+		}
 		if v.isRestorable {
 			r := &v.report.Ranges[len(v.report.Ranges)-1]
 			r.Last = e.position().public()
@@ -188,7 +211,7 @@ func (v *verification) reach(p position) {
 	v.addLoneBases(p.entry)
 	for len(v.intact) > 0 && v.intact[0].at.entry == p.entry {
 		if !v.isRestorable && v.intact[0].at == p {
-			v.startRange(v.intact[0])
+			v.startRange(v.intact[0].at, v.intact[0].release)
 			v.isRestorable = true
 		}
 		v.intact = v.intact[1:]
@@ -198,18 +221,32 @@ func (v *verification) reach(p position) {
 // addLoneBases adds a range for each base before the given entry that no intact segment continues.
 func (v *verification) addLoneBases(before uint64) {
 	for len(v.intact) > 0 && v.intact[0].at.entry < before {
-		v.startRange(v.intact[0])
+		v.startRange(v.intact[0].at, v.intact[0].release)
 		v.intact = v.intact[1:]
 	}
 }
 
-func (v *verification) startRange(b intactBase) {
-	r := Range{First: b.at.public(), Last: b.at.public(), Releases: []Release{b.release}}
+func (v *verification) startRange(at position, release Release) {
+	r := Range{First: at.public(), Last: at.public(), Releases: []Release{release}}
 	v.report.Ranges = append(v.report.Ranges, r)
 }
 
+// separateReplayRanges removes the ranges that Export refuses by default. No range spans the last
+// move or a gap, so its first point decides.
+func (v *verification) separateReplayRanges() {
+	all := v.report.Ranges
+	v.report.Ranges = nil
+	for _, r := range all {
+		if v.moves.check(r.First.Entry) == nil {
+			v.report.Ranges = append(v.report.Ranges, r)
+		} else {
+			v.report.ReplayRanges = append(v.report.ReplayRanges, r)
+		}
+	}
+}
+
 // checkReferences reports the referenced objects that neither exist nor have expired.
-func (v *verification) checkReferences(bases []base, meta []string) {
+func (v *verification) checkReferences(t Timeline, bases []base, meta []string) {
 	for _, name := range meta {
 		delete(v.references, name)
 	}
@@ -229,7 +266,12 @@ func (v *verification) checkReferences(bases []base, meta []string) {
 			v.report.Problems = append(v.report.Problems, Problem{Object: name, Err: ErrMissing})
 		}
 	}
-	if !namesBase {
+
+	switch {
+	case namesBase:
+	case t.Superseded: // no base will follow, so a problem would fail every later verification
+		v.report.Warnings = append(v.report.Warnings, "the timeline was superseded before it got a base")
+	default:
 		v.report.Problems = append(v.report.Problems, Problem{Object: v.path + baseDir,
 			Err: fmt.Errorf("%w: the timeline has no base; its upload may not have finished", ErrMissing)})
 	}

@@ -13,7 +13,7 @@ import (
 type expiry struct {
 	oldest base     // the earliest upload that stays
 	bases  []base   // the uploads before it
-	cutoff position // the segments that end before it expire
+	cutoff position // the segments that end at or before it expire
 }
 
 // expire returns what no restore to the time horizon or later needs. all is in the order of upload,
@@ -109,7 +109,7 @@ func (d timelineDir) prune(ctx context.Context, e expiry) error {
 			return err
 		}
 		for _, s := range segments {
-			if s.last.compare(e.cutoff) >= 0 {
+			if s.last.compare(e.cutoff) > 0 {
 				return nil
 			}
 			if err := d.store.Delete(ctx, s.name); err != nil {

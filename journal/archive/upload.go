@@ -22,7 +22,7 @@ import (
 const logInterval = time.Minute
 
 // uploader copies one replica's buffer to the store. One goroutine uploads the segments and owns
-// the fields; it starts a job for each base and for the retention.
+// the fields; it starts a job for each base, each audit and the retention.
 //
 // The primary uploads once per interval. A backup flushes once per epoch, and when it stops,
 // because a new primary that has just joined lacks the last entries of its predecessor.
@@ -32,8 +32,9 @@ type uploader struct {
 	stopped   chan struct{}          // closed when run returns
 	published atomic.Pointer[report] // nil unless run has completed a step
 
-	buffer *buffer
-	role   journal.ArchiveRole
+	buffer    *buffer
+	role      journal.ArchiveRole
+	roleSince time.Time
 	// hasJoined means that the replica has been ready with this buffer. Until then its log may have
 	// stable entries that the group has discarded in a forced recovery.
 	hasJoined bool
@@ -44,7 +45,8 @@ type uploader struct {
 	misses   int            // consecutive listings whose timeline this log did not continue
 	starting timelineStart
 
-	baseJob, retentionJob job
+	baseJob, auditJob, retentionJob job
+	audits                          auditState
 
 	err      error // of the last step
 	loggedAt time.Time
@@ -103,6 +105,8 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 	b := u.journal.buffer.Load()
 	if b != u.buffer || role.Epoch != u.role.Epoch || role.Primary != u.role.Primary {
 		u.closeTimeline()
+		u.roleSince = time.Now()
+		u.audits.repairs = repairBackoff{}
 		u.misses = 0
 		u.flushTo = b.logState().last
 		b.restartLag()
@@ -164,7 +168,7 @@ func (u *uploader) finish(ctx context.Context) error {
 
 // extend adds the next segment to the timeline. See buffer.next for overdue.
 func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool, err error) {
-	if u.needsListing() {
+	if u.timeline == nil || u.mustLeaveTimeline() {
 		if err := u.openTimeline(ctx); err != nil {
 			return false, err
 		}
@@ -228,7 +232,7 @@ func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSeg
 		}
 	}
 
-	s.name = unique(t.dir.path + s.stem())
+	s.name = unique(t.dir.path+s.stem(), u.journal.config.fingerprint)
 	if err := u.put(ctx, &pb.ArchiveObject{Name: s.name, Kind: &pb.ArchiveObject_Segment{Segment: m}}); err != nil {
 		return err
 	}
@@ -237,7 +241,8 @@ func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSeg
 	return nil
 }
 
-// putRelease uploads the descriptors of this build, unless the timeline has them.
+// putRelease uploads the descriptors of this build, unless the timeline has them for the current
+// recipients.
 func (u *uploader) putRelease(ctx context.Context) error {
 	if slices.ContainsFunc(u.timeline.meta, u.isOwnRelease) {
 		return nil
@@ -259,7 +264,8 @@ func (u *uploader) putRelease(ctx context.Context) error {
 }
 
 func (u *uploader) isOwnRelease(name string) bool {
-	return isRelease(name) && strings.HasSuffix(stem(name), fmt.Sprintf("-%x", u.source.Build))
+	isOwnBuild := strings.HasSuffix(stem(name), fmt.Sprintf("-%x", u.source.Build))
+	return isRelease(name) && isOwnBuild && fingerprintOf(name) == u.journal.config.fingerprint
 }
 
 // ownVersion returns the first of a release's versions. The others are those that it can replace.
@@ -271,7 +277,7 @@ func ownVersion(versions string) string {
 // putSkips uploads the IDs of the skipped tasks. Otherwise only etcd would have them, and a restore
 // would crash in the task again. The task's entry can be in the store long before it is skipped.
 func (u *uploader) putSkips(ctx context.Context) error {
-	for _, id := range u.role.Skipped {
+	for _, id := range slices.Concat(u.timeline.skips, u.role.Skipped) {
 		isSame := func(name string) bool { return strings.HasSuffix(stem(name), skipPrefix+id) }
 		if slices.ContainsFunc(u.timeline.meta, isSame) {
 			continue
@@ -285,7 +291,7 @@ func (u *uploader) putSkips(ctx context.Context) error {
 
 func (u *uploader) putMeta(ctx context.Context, name string, m *pb.ArchiveObject) error {
 	t := u.timeline
-	m.Name = unique(t.dir.path + metaDir + name)
+	m.Name = unique(t.dir.path+metaDir+name, u.journal.config.fingerprint)
 	if err := u.put(ctx, m); err != nil {
 		return err
 	}
@@ -314,15 +320,16 @@ type report struct {
 }
 
 func (u *uploader) publish() {
-	r := &report{ArchiveStatus: journal.ArchiveStatus{Gaps: u.gaps, LastGap: u.lastGap}}
+	r := &report{ArchiveStatus: journal.ArchiveStatus{Gaps: u.gaps, LastGap: u.lastGap,
+		FailedAudits: u.audits.failures, LastFailedAudit: u.audits.lastFailure}}
 	defer u.published.Store(r)
 	if !u.role.Primary {
 		return
 	}
 
 	r.buffer = u.buffer
-	if err := u.failure(); err != nil {
-		r.Error = err.Error()
+	if err := errors.Join(u.auditError(), u.failure()); err != nil {
+		r.Error = strings.ReplaceAll(err.Error(), "\n", "; ")
 	}
 	if t := u.timeline; t != nil {
 		r.Timeline = t.id.String()
@@ -350,11 +357,12 @@ func (u *uploader) status() journal.ArchiveStatus {
 	return s
 }
 
+// failure returns the error of a request that is being retried, or nil.
 func (u *uploader) failure() error {
 	if !u.role.Primary {
 		return u.err
 	}
-	return cmp.Or(u.err, u.baseJob.err, u.retentionJob.err)
+	return cmp.Or(u.err, u.baseJob.err, u.auditJob.err, u.retentionJob.err)
 }
 
 func (u *uploader) logFailure() {

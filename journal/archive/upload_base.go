@@ -26,7 +26,7 @@ const (
 const fullCheckInterval = 100 * time.Millisecond
 
 var (
-	errOldCheckpoint = errors.New("archive: the timeline has no base yet; waiting for the next checkpoint")
+	errOldCheckpoint = errors.New("archive: the timeline needs a base; waiting for the next checkpoint")
 	errDiskFull      = errors.New("the journal's disk is full")
 )
 
@@ -35,17 +35,20 @@ func usableBases(all []base, start position) []base {
 	return slices.DeleteFunc(slices.Clone(all), func(b base) bool { return b.at.entry < start.entry })
 }
 
-// isBaseDue reports whether a primary of the given build should upload its checkpoint c.
-func (t *openTimeline) isBaseDue(c summary, build uint64, interval time.Duration) bool {
+// isBaseDue reports whether the primary should upload its checkpoint c.
+func (t *openTimeline) isBaseDue(c summary, interval time.Duration) bool {
+	// After a failed audit only scheduleRepair decides, because it backs off.
+	if t.needsBase || t.fault != nil {
+		return t.needsBase
+	}
 	usable := usableBases(t.bases, t.start)
 	if len(usable) == 0 {
 		return true
 	}
 
-	// A new release has executed everything after its own checkpoint, so it alone can restore the
-	// later points. The log does not lead to a promoted state at all.
+	// The log does not lead to a promoted state.
 	latest := usable[len(usable)-1]
-	if latest.build != build || latest.promoted < c.promoted {
+	if latest.promoted < c.promoted {
 		return true
 	}
 	if c.at.entry <= latest.at.entry {
@@ -57,6 +60,9 @@ func (t *openTimeline) isBaseDue(c summary, build uint64, interval time.Duration
 	return isOld || weight >= max(minBaseWeight, baseRatio*c.size)
 }
 
+// earliestBase returns the earliest entry at which a new base would lead to the head.
+func (t *openTimeline) earliestBase() uint64 { return max(t.start.entry, t.intactFrom) }
+
 // startBase starts to upload the journal's checkpoint, if that is due.
 func (u *uploader) startBase(ctx context.Context) {
 	t := u.timeline
@@ -66,10 +72,10 @@ func (u *uploader) startBase(ctx context.Context) {
 	case c.err != nil:
 		u.baseJob.err = fmt.Errorf("archive: read the checkpoint: %w", c.err)
 		return
-	case !t.isBaseDue(c, u.source.Build, u.journal.config.baseInterval):
+	case !t.isBaseDue(c, u.journal.config.baseInterval):
 		u.baseJob.err = nil
 		return
-	case c.at.entry < t.start.entry:
+	case c.at.entry < t.earliestBase():
 		// An idle group would otherwise stay without a restorable point for a long time.
 		u.source.RequestCheckpoint()
 		u.baseJob.err = errOldCheckpoint
@@ -82,7 +88,7 @@ func (u *uploader) startBase(ctx context.Context) {
 	if n := len(t.bases); n > 0 {
 		b.number = t.bases[n-1].number + 1
 	}
-	b.name = unique(t.dir.path + b.stem())
+	b.name = unique(t.dir.path+b.stem(), u.journal.config.fingerprint)
 
 	owner := u.buffer.owner
 	header := &pb.SnapshotHeader{Group: owner.Service, GroupId: owner.Group, Replica: owner.Replica,
@@ -101,6 +107,13 @@ func (u *uploader) startBase(ctx context.Context) {
 		t.loggedBytes = 0
 		if !slices.Contains(t.bases, b) { // a listing may have found it first
 			t.bases = append(t.bases, b)
+		}
+
+		if b.at.entry >= t.earliestBase() { // otherwise an audit has failed during the upload
+			t.needsBase = false
+		}
+		if t.fault != nil { // only an audit can show that the repair has worked
+			t.auditAt = time.Time{}
 		}
 	})
 }

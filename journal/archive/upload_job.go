@@ -6,8 +6,12 @@ import (
 	"time"
 )
 
-// maxJobBackoff limits the pause after a failed job. Each attempt may transfer a whole base.
-const maxJobBackoff = 5 * time.Minute
+const (
+	// maxTransferBackoff limits the pause after a failed job that may transfer a whole base.
+	maxTransferBackoff = 5 * time.Minute
+	// maxAuditBackoff is shorter, because the status shows the failure until the next attempt.
+	maxAuditBackoff = 10 * time.Second
+)
 
 // job is slow work on a timeline, which runs in its own goroutine so that the segments do not wait
 // for it. Only the uploader's goroutine uses the fields.
@@ -36,7 +40,7 @@ func (j *job) start(ctx context.Context, t *openTimeline, work func(context.Cont
 }
 
 // collect takes the result of a job that has ended. t is the current timeline, or nil.
-func (j *job) collect(t *openTimeline, interval time.Duration) {
+func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {
 	if j.isRunning() && t != nil && t.dir.path != j.path { // the new timeline must not wait for it
 		j.cancel(errors.New("its timeline has ended"))
 	}
@@ -51,7 +55,7 @@ func (j *job) collect(t *openTimeline, interval time.Duration) {
 
 	if j.err != nil {
 		j.retryAt = time.Now().Add(j.backoff)
-		j.backoff = min(max(2*j.backoff, interval), maxJobBackoff)
+		j.backoff = min(max(2*j.backoff, minBackoff), maxBackoff)
 		return
 	}
 	j.backoff = 0
@@ -62,16 +66,26 @@ func (j *job) collect(t *openTimeline, interval time.Duration) {
 
 // superviseJobs collects the jobs that have ended, and starts those that are due.
 func (u *uploader) superviseJobs(ctx context.Context) {
-	u.baseJob.collect(u.timeline, u.journal.config.interval)
-	u.retentionJob.collect(u.timeline, u.journal.config.interval)
+	interval := u.journal.config.interval
+	u.baseJob.collect(u.timeline, interval, maxTransferBackoff)
+	u.retentionJob.collect(u.timeline, interval, maxTransferBackoff)
+	u.auditJob.collect(u.timeline, interval, maxAuditBackoff)
 
 	if !u.role.Primary || u.timeline == nil || u.err != nil {
 		return
 	}
-	if u.retentionJob.mayStart() && !u.baseJob.isRunning() { // it would not keep the log of that base
+
+	// The retention would not keep the log of a base that is being uploaded, and an audit would miss
+	// the log of a base that it has listed. After a failed audit the old objects may be the only
+	// ones that restore, or belong to another writer.
+	mayDelete := !u.baseJob.isRunning() && !u.auditJob.isRunning() && u.timeline.fault == nil
+	if u.retentionJob.mayStart() && mayDelete {
 		u.startRetention(ctx)
 	}
 	if u.baseJob.mayStart() {
 		u.startBase(ctx)
+	}
+	if u.auditJob.mayStart() {
+		u.startAudit(ctx)
 	}
 }

@@ -1,20 +1,16 @@
 package archive
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"time"
 )
 
-const (
-	// maxMisses is how often a replica tries to continue a timeline. Meanwhile another replica may
-	// upload the entries that this one lacks.
-	maxMisses = 10
-	// listInterval is how often an active primary lists the store. It would otherwise not notice
-	// that the bucket was emptied, and would upload segments without a base.
-	listInterval = 10 * time.Minute
-)
+// maxMisses is how often a replica tries to continue a timeline. Meanwhile another replica may
+// upload the entries that this one lacks.
+const maxMisses = 10
 
 // openTimeline is an uploader's knowledge of the timeline that it extends.
 type openTimeline struct {
@@ -23,10 +19,18 @@ type openTimeline struct {
 	extent
 	bases []base
 	meta  []string
+	skips []string // the IDs that meta had at first, so that a deleted one can be uploaded again
 
-	opened, listed time.Time
-	loggedBytes    int64  // of the requests that this uploader has added since its last base
-	prunedTo       uint64 // the cutoff of its last retention job
+	opened      time.Time
+	loggedBytes int64  // of the requests that this uploader has added since its last base
+	prunedTo    uint64 // the cutoff of its last retention job
+
+	auditAt     time.Time // when the next audit is due
+	auditedTo   position  // the head at the last audit
+	fault       error     // what that audit has found, or nil
+	intactFrom  uint64    // an audit has found that the log from an earlier base is unusable
+	needsBase   bool      // a base is due, however recent the last one is
+	isAbandoned bool      // a new timeline is due
 }
 
 func (u *uploader) closeTimeline() {
@@ -34,49 +38,30 @@ func (u *uploader) closeTimeline() {
 	u.unsent = nil
 }
 
-func (u *uploader) needsListing() bool {
-	t := u.timeline
-	if t == nil {
-		return true
-	}
-	isActive := u.buffer.logState().stable > t.head.last.entry
-	return isActive && time.Since(t.listed) >= listInterval
+// mustLeaveTimeline reports whether to start a new timeline now, although the log continues the
+// current one. Until the replica may do that, it keeps extending the current one.
+func (u *uploader) mustLeaveTimeline() bool {
+	return u.timeline != nil && u.timeline.isAbandoned && u.role.Ready
 }
 
 // openTimeline finds the latest timeline of the group's ID, or starts a new one. Its error wraps
 // errDiscontinuous if it can do neither yet.
 func (u *uploader) openTimeline(ctx context.Context) error {
-	owner := u.buffer.owner
-	ids, err := list(ctx, u.journal.store, owner.Service+"/", parseTimeline)
+	latest, err := u.findLatestTimeline(ctx)
 	if err != nil {
 		return err
 	}
-	ids = slices.DeleteFunc(ids, func(id timelineID) bool { return id.group != owner.Group })
-	slices.SortFunc(ids, timelineID.compare)
 
-	var latest *openTimeline
-	for _, id := range slices.Backward(ids) {
-		t := u.newTimeline(id)
-		e, ok, err := t.dir.extent(ctx)
-		if err != nil {
-			return err
-		}
-		if ok { // otherwise a failed upload has left an empty directory
-			t.extent = e
-			latest = t
-			break
-		}
+	isOwnStart := latest != nil && latest.id.String() == u.starting.timeline
+	if u.mustLeaveTimeline() && !isOwnStart {
+		return u.startTimeline(ctx, cmp.Or(latest, u.timeline))
 	}
 	if latest != nil && u.buffer.continues(latest.head.last) {
 		return u.continueTimeline(ctx, latest)
 	}
 
-	u.misses++
-	if latest == nil {
-		latest = u.timeline // not nil if its objects have been deleted
-	}
-
 	// Without a lease this primary may have a successor, whose entries it cannot know.
+	u.misses++
 	if !u.role.Primary || !u.role.Ready {
 		return fmt.Errorf("archive: %w; waiting for a primary with a lease", errDiscontinuous)
 	}
@@ -87,29 +72,61 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	return u.startTimeline(ctx, latest)
 }
 
-func (u *uploader) newTimeline(id timelineID) *openTimeline {
-	dir := newTimelineDir(u.journal.store, u.buffer.owner.Service, id.String())
-	return &openTimeline{id: id, dir: dir, opened: time.Now(), listed: time.Now()}
+// findLatestTimeline returns nil if the group's ID has no timeline.
+func (u *uploader) findLatestTimeline(ctx context.Context) (latest *openTimeline, _ error) {
+	ids, err := timelinesOf(ctx, u.journal.store, u.buffer.owner)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, id := range slices.Backward(ids) {
+		t := u.newTimeline(id)
+		bases, e, ok, err := t.dir.contents(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if ok {
+			t.bases = bases
+			t.extent = e
+			latest = t
+			break
+		}
+	}
+	return latest, nil
 }
 
+func (u *uploader) newTimeline(id timelineID) *openTimeline {
+	dir := newTimelineDir(u.journal.store, u.buffer.owner.Service, id.String())
+	return &openTimeline{id: id, dir: dir, opened: time.Now(), needsBase: true}
+}
+
+// continueTimeline opens an existing timeline.
 func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err error) {
-	if t.bases, err = t.dir.bases(ctx); err != nil {
-		return err
-	}
 	if t.meta, err = t.dir.meta(ctx); err != nil {
 		return err
 	}
+	for _, name := range t.meta {
+		if id, _, ok := parseSkip(name); ok {
+			t.skips = append(t.skips, id)
+		}
+	}
 
-	if old := u.timeline; old != nil && old.dir.path == t.dir.path {
-		t.opened = old.opened
-		t.loggedBytes = old.loggedBytes
-		t.prunedTo = old.prunedTo
+	// A new release has executed everything after its own checkpoint, so it alone can restore the
+	// later points.
+	if usable := usableBases(t.bases, t.start); len(usable) > 0 {
+		t.needsBase = usable[len(usable)-1].build != u.source.Build
 	}
 	u.setTimeline(t)
 	return nil
 }
 
 func (u *uploader) setTimeline(t *openTimeline) {
+	// The first audit is due at once, unless it would only find that the first base is still due.
+	if len(t.bases) == 0 {
+		t.auditAt = time.Now().Add(u.journal.config.auditInterval)
+	}
+	t.auditedTo = t.head.last
+
 	u.timeline = t
 	u.unsent = nil
 	u.misses = 0
@@ -121,8 +138,8 @@ func (u *uploader) setTimeline(t *openTimeline) {
 		u.gaps++
 		u.lastGap = u.starting.gap
 		u.source.Log.Error("the archive has a gap; started a new timeline", "gap", u.lastGap,
-			"remedy", "the points in between cannot be restored; unless the group was rolled back, "+
-				"repair the store or raise archive.WithBuffer")
+			"remedy", "the points in between cannot be restored; unless the group was rolled back "+
+				"or an audit has failed, repair the store or raise archive.WithBuffer")
 	}
 	u.starting = timelineStart{}
 }

@@ -63,6 +63,13 @@ func hang(ctx context.Context, _, _ string) error {
 
 func refuse(context.Context, string, string) error { return errUnavailable }
 
+func refuseBases(_ context.Context, op, name string) error {
+	if op == "put" && strings.Contains(name, baseDir) {
+		return errUnavailable
+	}
+	return nil
+}
+
 // flaky fails a fifth of the puts, half of them after storing the object.
 func flaky(_ context.Context, op, _ string) error {
 	if op != "list" && rand.N(10) == 0 {
@@ -109,6 +116,15 @@ func (b *bucket) Delete(ctx context.Context, name string) error {
 		b.objects.Delete(name)
 	}
 	return err
+}
+
+// deleteAll deletes the objects whose names contain part.
+func (b *bucket) deleteAll(part string) {
+	for name := range b.objects.Range {
+		if strings.Contains(name.(string), part) {
+			b.objects.Delete(name)
+		}
+	}
 }
 
 // flip inverts a bit in the middle of an object.
@@ -168,11 +184,39 @@ type world struct {
 	client   testpb.TestServiceClient
 	disks    []*fakedisk.Disk
 	journals []*Journal
-	count    int32 // the last reply
+	options  []Option // of the replicas that start from now on
+	count    int32    // the last reply
 }
 
 func newWorld(t *testing.T, replicas int, opts ...Option) *world {
-	w := &world{t: t, bucket: new(bucket), journals: make([]*Journal, replicas)}
+	w := newEmptyWorld(t, new(bucket), replicas, opts)
+	for i := range replicas {
+		w.disks = append(w.disks, fakedisk.NewUnlimited(journal.Sync, 200*time.Microsecond))
+		w.Start(w.AddReplica())
+		w.AwaitInSync(i + 1)
+	}
+	w.client = testpb.NewTestServiceClient(w.Dial("client"))
+	return w
+}
+
+// copyVolumes copies the disk and the record of a group with one replica. The result starts the
+// copy on a network of its own, with the same bucket.
+func (w *world) copyVolumes() (start func() *world) {
+	clone := newEmptyWorld(w.t, w.bucket, 1, w.options)
+	clone.disks = append(clone.disks, w.disks[0].Snapshot())
+	clone.Store().Restore(w.Store().Backup())
+
+	return func() *world {
+		clone.Start(clone.AddReplica())
+		check(w.t, clone.Replica(0).Ready(w.t.Context()))
+		clone.AwaitInSync(1)
+		clone.client = testpb.NewTestServiceClient(clone.Dial("client"))
+		return clone
+	}
+}
+
+func newEmptyWorld(t *testing.T, b *bucket, replicas int, opts []Option) *world {
+	w := &world{t: t, bucket: b, journals: make([]*Journal, replicas), options: opts}
 	w.reader = &Reader{Store: w.bucket}
 	t.Cleanup(func() {
 		for _, d := range w.disks {
@@ -182,17 +226,11 @@ func newWorld(t *testing.T, replicas int, opts ...Option) *world {
 
 	w.Cluster = release("1").Start(t, 0, understudytest.EachReplica(func(host string) []replica.Option {
 		i := int(host[len(host)-1] - '0')
-		j, err := Wrap(w.disks[i].Open(), w.bucket, opts...)
+		j, err := Wrap(w.disks[i].Open(), w.bucket, w.options...)
 		check(t, err)
 		w.journals[i] = j
 		return []replica.Option{replica.WithJournal(j), replica.WithMinInSync(min(replicas, 2))}
 	}))
-	for i := range replicas {
-		w.disks = append(w.disks, fakedisk.NewUnlimited(journal.Sync, 200*time.Microsecond))
-		w.Start(w.AddReplica())
-		w.AwaitInSync(i + 1)
-	}
-	w.client = testpb.NewTestServiceClient(w.Dial("client"))
 	return w
 }
 

@@ -29,6 +29,7 @@ func healthy() map[string]string {
 			"state_size_bytes": "100x120", "state_quota_bytes": "1000x120",
 			"journal_size_bytes": "100x120", "journal_free_bytes": "1000x120",
 			"archive_lag_seconds": "1x120", "archive_failing": "0x120", "archive_gaps_total": "1x120",
+			"archive_failed_audits_total": "1x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values
 		}
@@ -98,6 +99,7 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyArchiveGap":        {"understudy_replica_archive_gaps_total" + a: "_x90 1x30"},
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 
+		"UnderstudyArchiveAuditFailed":  {"understudy_replica_archive_failed_audits_total" + a: "0x90 1x30"},
 		"UnderstudyCertificateExpiring": {"understudy_replica_certificate_expiring" + a: "1x120"},
 		"UnderstudyStateNearQuota":      {"understudy_replica_state_size_bytes" + a: "850x120"},
 		"UnderstudyStateQuotaExceeded":  {"understudy_replica_state_size_bytes" + a: "1000x120"},

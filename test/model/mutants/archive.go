@@ -20,5 +20,5 @@ var archivePatches = []patch{
 	{"archive: a failed upload is repeated", simulation, failingBucket, []edit{
 		{archiveModule + "/upload.go", `return fmt.Errorf("archive: upload: %w", err)`, `if MUTANT { return nil }`}}},
 	{"archive: a gap is reported", simulation, failingBucket, []edit{
-		{archiveModule + "/reader.go", "all = append(all, Timeline{", `if MUTANT { hasLater = false }`}}},
+		{archiveModule + "/reader.go", "t := Timeline{", `if MUTANT { hasLater = false }`}}},
 }

@@ -183,8 +183,12 @@ function openWorkCard(group) {
 function archiveProblems({ Name, Status: status }) {
   if (!status) return [];
   if (!status.Archive) return [`${Name} uploads nothing as the primary; set -archive there too`];
-  const { Error: error, Gaps, LastGap } = status.Archive;
-  return [error && `Error at ${Name}: ${error}`, Gaps && `Gaps found by ${Name}: ${Gaps}; the last: ${LastGap}`];
+  const { Error: error, Gaps, LastGap, FailedAudits, LastFailedAudit } = status.Archive;
+  return [
+    error && `Error at ${Name}: ${error}`,
+    Gaps && `Gaps found by ${Name}: ${Gaps}; the last: ${LastGap}`,
+    FailedAudits && `Failed audits at ${Name}: ${FailedAudits}; the last: ${LastFailedAudit}`,
+  ];
 }
 
 function archiveCard(group) {

@@ -1,0 +1,47 @@
+package archive
+
+import (
+	"fmt"
+	"math"
+)
+
+// moves describes where a group may have gained or lost slots. A restore to an earlier point would
+// disagree with the other shards about those slots.
+type moves struct {
+	last   uint64 // the last entry that is known to move slots, or 0
+	gapEnd uint64 // the last entry of a shard that the log lacks, which may have moved some; or 0
+}
+
+// findMoves examines the end of the chain of t.
+func findMoves(t Timeline, linked []segment, sharded bool) moves {
+	var m moves
+	var at uint64
+	for _, s := range linked {
+		if s.after.entry > at {
+			m.gapEnd = s.after.entry
+		}
+		at = s.last.entry
+		m.last = max(m.last, s.move)
+	}
+
+	switch {
+	case !sharded:
+		m.gapEnd = 0
+	case t.Superseded:
+		m.gapEnd = math.MaxUint64
+	case at < t.Last.Entry:
+		m.gapEnd = t.Last.Entry
+	}
+	return m
+}
+
+// check returns ErrSlotsMoved unless the log shows that no slot has moved after entry k.
+func (m moves) check(k uint64) error {
+	if k < m.last {
+		return fmt.Errorf("archive: %w: entry %d changes its slots; choose a later point", ErrSlotsMoved, m.last)
+	}
+	if k < m.gapEnd {
+		return fmt.Errorf("archive: %w: the later log has a gap; choose a later point", ErrSlotsMoved)
+	}
+	return nil
+}

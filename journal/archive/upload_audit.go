@@ -1,0 +1,153 @@
+package archive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+)
+
+const (
+	// otherWriterPeriod is how long the status reports another writer. A repair does not stop that
+	// writer, so the error must outlast the repair until an operator has seen it.
+	otherWriterPeriod = time.Hour
+	otherWriterRemedy = "give any copy of this group's volumes its own location and credentials"
+
+	// repairBackoffFactor is the growth of the pause between two repairs. With the defaults the
+	// pauses are 3 minutes, 30 minutes, 5 hours, and then the base interval.
+	repairBackoffFactor = 10
+)
+
+// auditState is what an uploader remembers of its audits, across timelines.
+type auditState struct {
+	failures    uint64
+	lastFailure string
+
+	otherWriter   error // the latest evidence of one, or nil
+	otherWriterAt time.Time
+
+	repairs repairBackoff
+}
+
+// repairBackoff spaces the repairs. Each uploads a whole base, and would otherwise be repeated at
+// every audit while a rule of the bucket or another writer keeps undoing it.
+type repairBackoff struct {
+	last  time.Time
+	pause time.Duration
+}
+
+// take reports whether a repair may begin now, and if so counts it.
+func (b *repairBackoff) take(c config) bool {
+	elapsed := time.Since(b.last)
+	if elapsed < b.pause {
+		return false
+	}
+
+	if hasLasted := elapsed/2 > max(c.baseInterval, c.auditInterval); hasLasted {
+		b.pause = 0
+	}
+	b.last = time.Now()
+	b.pause = min(max(repairBackoffFactor*b.pause, c.auditInterval), c.baseInterval)
+	return true
+}
+
+// startAudit starts an audit of the timeline, if one is due.
+func (u *uploader) startAudit(ctx context.Context) {
+	t := u.timeline
+	if time.Now().Before(t.auditAt) {
+		u.auditJob.err = nil
+		return
+	}
+
+	a := &audit{store: u.journal.store, buffer: u.buffer, id: t.id, head: t.head.last, since: t.auditedTo.time,
+		fingerprint: u.journal.config.fingerprint, promoted: u.buffer.logState().checkpoint.promoted,
+		epoch: u.role.Epoch, tookOver: u.roleSince}
+	began := time.Now()
+	knownBases := slices.Clone(t.bases)
+	knownMeta := slices.Clone(t.meta)
+
+	u.auditJob.start(ctx, t, a.run, func(current *openTimeline) {
+		if current != t { // it has been opened again, in another role
+			return
+		}
+
+		hasNewBase := slices.ContainsFunc(t.bases, func(b base) bool { return !slices.Contains(knownBases, b) })
+		t.bases = reconcile(t.bases, knownBases, a.bases)
+		sortBases(t.bases)
+		t.meta = reconcile(t.meta, knownMeta, a.meta)
+
+		// In both cases the audit stays due. A primary without a lease may have a successor, whose
+		// uploads it cannot tell from those of another writer.
+		mayHaveMissedBase := !a.hasBase && hasNewBase
+		mayBeDeposed := a.takeover != nil && !u.hasLease()
+		if mayHaveMissedBase || mayBeDeposed {
+			return
+		}
+
+		t.auditAt = began.Add(u.journal.config.auditInterval)
+		t.auditedTo = a.head
+		t.fault = a.fault()
+		if t.fault != nil {
+			u.reportFailedAudit(t.fault)
+			u.scheduleRepair(a.findings)
+		}
+	})
+}
+
+// hasLease reports whether the replica is still the only primary.
+func (u *uploader) hasLease() bool {
+	now := u.source.Role()
+	return now.Primary && now.Ready && now.Epoch == u.role.Epoch
+}
+
+// reconcile returns the objects of a listing, with the uploads and deletions that have changed the
+// uploader's knowledge from before to now during that listing.
+func reconcile[T comparable](now, before, listed []T) []T {
+	all := slices.DeleteFunc(slices.Clone(listed), func(object T) bool {
+		return slices.Contains(before, object) && !slices.Contains(now, object)
+	})
+	for _, object := range now {
+		if !slices.Contains(before, object) && !slices.Contains(all, object) {
+			all = append(all, object)
+		}
+	}
+	return all
+}
+
+func (u *uploader) reportFailedAudit(fault error) {
+	u.audits.failures++
+	u.audits.lastFailure = fault.Error()
+
+	remedy := "the primary uploads a base; unless the recipients have changed, find out what deletes objects"
+	if errors.Is(fault, errOtherWriter) {
+		remedy = otherWriterRemedy
+		u.audits.otherWriter = fault
+		u.audits.otherWriterAt = time.Now()
+	}
+	u.source.Log.Error("the archive has failed its audit", "err", fault, "remedy", remedy)
+}
+
+// scheduleRepair makes a base or a new timeline due, unless the last repair is too recent.
+func (u *uploader) scheduleRepair(f findings) {
+	t := u.timeline
+	if f.takeover != nil {
+		// A base would not help, because readers follow the newest entry of the newest timeline.
+		t.isAbandoned = t.isAbandoned || u.audits.repairs.take(u.journal.config)
+		return
+	}
+
+	t.intactFrom = f.intactFrom.entry
+	t.needsBase = t.needsBase || u.audits.repairs.take(u.journal.config)
+}
+
+// auditError returns what the audits have found, as long as it matters.
+func (u *uploader) auditError() error {
+	if u.audits.otherWriter != nil && time.Since(u.audits.otherWriterAt) < otherWriterPeriod {
+		return fmt.Errorf("archive: audit: %w; %s", u.audits.otherWriter, otherWriterRemedy)
+	}
+	if t := u.timeline; t != nil && t.fault != nil {
+		return fmt.Errorf("archive: audit: the latest state cannot be restored: %w", t.fault)
+	}
+	return nil
+}
