@@ -3,8 +3,11 @@ package simulation
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"log/slog"
+	"path"
 	"slices"
 	"strings"
 	"testing"
@@ -32,12 +35,14 @@ const (
 	replayedOutbox    = "an archived log changed an outbox"
 	replayedMigration = "an archived log had a migration"
 
-	gapLogged = "the archive has a gap; started a new timeline"
+	gapLogged   = "the archive has a gap; started a new timeline"
+	auditLogged = "the archive has failed its audit"
 )
 
 var archiveEvents = []string{
 	bucketRefused, bucketDelayed, bucketFailedAfter, pointMatched, pointRestored, pointOfNewRelease, archiveExpired,
-	archiveSuperseded, gapLogged, replayedStream, replayedTimer, replayedOutbox, replayedMigration,
+	archiveSuperseded, gapLogged, replayedStream, replayedTimer, replayedOutbox, replayedMigration, bucketLostObject,
+	auditLogged,
 }
 
 // CheckArchive returns the violations in the bucket that a run has left. It must be called in a new
@@ -45,9 +50,16 @@ var archiveEvents = []string{
 func CheckArchive(t testing.TB, rec *Record) []string {
 	time.Sleep(time.Until(rec.Began.Add(rec.Virtual)))
 	rec.Plan.Upgrade.useLibrary(t)
-	c := &archiveChecker{t: t, rec: rec, reader: &archive.Reader{Store: rec.Archive.bucket}}
+	c := &archiveChecker{t: t, rec: rec, violations: rec.Archive.violations,
+		reader: &archive.Reader{Store: rec.Archive.bucket, Identities: rec.Archive.keys}}
 	for _, name := range rec.Archive.bucket.replaced {
 		c.failf("%s was written twice", name)
+	}
+
+	for _, gap := range rec.Archive.gaps {
+		if !c.mayHaveRolledBack() && !c.hasLostObjectIn(gap.group) {
+			c.failf("needless gap: %s", gap.description)
+		}
 	}
 
 	for _, p := range rec.Archive.points {
@@ -95,6 +107,16 @@ func (c *archiveChecker) failf(format string, args ...any) {
 	c.violations = append(c.violations, "archive: "+fmt.Sprintf(format, args...))
 }
 
+// mayHaveRolledBack reports whether a group may have discarded stable entries.
+func (c *archiveChecker) mayHaveRolledBack() bool {
+	return c.rec.Loss.Possible || c.rec.Coverage.Counts()[forcedByCommand] > 0
+}
+
+// hasLostObjectIn reports whether a BucketDeletion has removed an object of a group or a timeline.
+func (c *archiveChecker) hasLostObjectIn(dir ...string) bool {
+	return hasNameIn(c.rec.Archive.bucket.lost, path.Join(dir...)+"/")
+}
+
 // checkGroup verifies the timelines of a group, and adds them to c.timelines.
 func (c *archiveChecker) checkGroup(group string) {
 	all, err := c.reader.Timelines(c.t.Context(), group)
@@ -109,14 +131,17 @@ func (c *archiveChecker) checkGroup(group string) {
 			c.failf("verify %s: %v", t.Name, err)
 		}
 
-		// The bucket loses nothing, so a timeline can lack only the base whose upload never ended.
 		for _, p := range report.Problems {
-			if len(report.Ranges) > 0 || !strings.HasSuffix(p.Object, "/base/") {
+			// A restore can destroy a group before the upload of its timeline's first base.
+			neverGotBase := len(report.Ranges) == 0 && strings.HasSuffix(p.Object, "/base/") && !t.Superseded
+			wasDeleted := errors.Is(p.Err, archive.ErrMissing) && c.hasLostObjectIn(group, t.Name)
+			if !neverGotBase && !wasDeleted {
 				c.failf("verify %s: %v", p.Object, p.Err)
 			}
 		}
+		c.checkRanges(t, report.Ranges)
 
-		verified := verifiedTimeline{t, report.Ranges}
+		verified := verifiedTimeline{t, slices.Concat(report.ReplayRanges, report.Ranges)}
 		c.timelines = append(c.timelines, verified)
 		c.checkRetention(verified)
 		if t.Superseded {
@@ -133,6 +158,16 @@ func (c *archiveChecker) checkGroup(group string) {
 	}
 }
 
+// checkRanges checks that the first point of each restorable range needs no IgnoreMoves.
+func (c *archiveChecker) checkRanges(t archive.Timeline, ranges []archive.Range) {
+	for _, r := range ranges {
+		options := archive.ExportOptions{To: archive.Point{Before: r.First.Entry + 1}}
+		if _, err := c.reader.Export(c.t.Context(), io.Discard, t, options); err != nil {
+			c.failf("entry %d begins a restorable range of %s, but: %v", r.First.Entry, t.Name, err)
+		}
+	}
+}
+
 // checkGap checks that a time in the gap after t does not silently select an older state.
 func (c *archiveChecker) checkGap(t archive.Timeline) {
 	c.rec.Coverage.add(archiveSuperseded, 1)
@@ -144,8 +179,7 @@ func (c *archiveChecker) checkGap(t archive.Timeline) {
 
 // checkRetention checks that the deletions from t have left the whole period restorable.
 func (c *archiveChecker) checkRetention(t verifiedTimeline) {
-	isOwn := func(name string) bool { return strings.Contains(name, t.Name+"/") }
-	if !slices.ContainsFunc(c.rec.Archive.bucket.deleted, isOwn) {
+	if !c.hasExpired(t) || c.hasLostObjectIn(t.Group, t.Name) {
 		return
 	}
 
@@ -154,6 +188,11 @@ func (c *archiveChecker) checkRetention(t verifiedTimeline) {
 	if period == 0 || len(t.ranges) == 0 || t.Last.Time.Sub(t.ranges[0].First.Time) < period {
 		c.failf("a retention of %v has left only %v of %s", period, t.ranges, t.Name)
 	}
+}
+
+// hasExpired reports whether the retention has deleted an object of t.
+func (c *archiveChecker) hasExpired(t verifiedTimeline) bool {
+	return hasNameIn(c.rec.Archive.bucket.deleted, t.Group+"/"+t.Name+"/")
 }
 
 // checkPoint exports p from each timeline of its group. An export may fail outside the ranges that
@@ -179,12 +218,66 @@ func (c *archiveChecker) checkPoint(p point) {
 		}
 	}
 
-	if !isArchived {
-		c.rec.Coverage.add(pointMissing, 1)
+	if isArchived {
+		return
 	}
-	if !isArchived && p.isFinal {
+
+	c.rec.Coverage.add(pointMissing, 1)
+	switch {
+	case p.isFinal:
 		c.failf("no timeline has the final %v", p)
+	case p.isStable && !c.mayBeMissing(p):
+		c.failf("no timeline has the stable %v, and nothing explains that", p)
 	}
+}
+
+// mayBeMissing reports whether the archive has a cause for lacking a stable point.
+func (c *archiveChecker) mayBeMissing(p point) bool {
+	if c.mayHaveRolledBack() || c.hasLostObjectIn(p.group) {
+		return true
+	}
+
+	timelines := slices.DeleteFunc(slices.Clone(c.timelines), func(t verifiedTimeline) bool {
+		return t.Group != p.group || t.GroupID != p.groupID
+	})
+	isAfterAll := true
+	for _, t := range timelines {
+		isBeforeFirstBase := len(t.ranges) == 0 || p.entry < t.ranges[0].First.Entry
+		switch {
+		case p.entry > t.Last.Entry:
+			continue
+		case !isBeforeFirstBase:
+			// Only a promotion interrupts the ranges of a timeline.
+			counts := c.rec.Coverage.Counts()
+			return counts[promoted]+counts[promotedReplay] > 0
+		}
+		isAfterAll = false
+	}
+
+	// The uploads of a group end when a disaster destroys it.
+	isFinalID := slices.ContainsFunc(c.rec.Archive.points, func(q point) bool {
+		return q.isFinal && q.groupID == p.groupID
+	})
+	if isAfterAll {
+		return !isFinalID
+	}
+
+	// The point precedes a first base. checkRetention and checkStart have checked the first two causes.
+	hasGap := len(timelines) > 1 && p.entry > timelines[0].First.Entry
+	return slices.ContainsFunc(timelines, c.hasExpired) || hasGap || c.wasFirstBaseDelayed(timelines[0])
+}
+
+// wasFirstBaseDelayed reports whether a fault may have kept a group from uploading the checkpoint
+// with which its first timeline t should have begun.
+func (c *archiveChecker) wasFirstBaseDelayed(t verifiedTimeline) bool {
+	const uploadIntervals = 3
+	config := c.rec.Plan.Archive
+	created := t.Created.Sub(c.rec.Began) // rounded down to a second
+	deadline := created + time.Second + uploadIntervals*config.Interval
+
+	bucketFailed := slices.ContainsFunc(config.Faults, func(f BucketFault) bool { return f.At < deadline })
+	groupFailed := slices.ContainsFunc(c.rec.Plan.Faults, func(f Fault) bool { return f.At < deadline })
+	return bucketFailed || groupFailed || c.rec.Disaster.overlaps(created, deadline)
 }
 
 // export exports p. For a final point it starts at the oldest possible base, so that the replay

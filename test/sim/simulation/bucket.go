@@ -26,7 +26,29 @@ const (
 	bucketRefused     = "the bucket refused a request"
 	bucketDelayed     = "the bucket delayed a request"
 	bucketFailedAfter = "a request to the bucket failed after it had taken effect"
+	bucketLostObject  = "the bucket lost an object"
 )
+
+// maxBucketLatency is the duration of the slowest request under bucketSlow.
+const maxBucketLatency = time.Second
+
+// The kinds of BucketDeletion.
+const (
+	deleteAll    = "all"
+	deleteBases  = "bases"
+	deleteLog    = "log"
+	deleteOldest = "oldest" // the older half, as a lifecycle rule would
+	deleteNewest = "newest" // the last upload
+	deleteRandom = "random" // each object with a chance of a fifth
+)
+
+var deletionKinds = []string{deleteAll, deleteBases, deleteLog, deleteOldest, deleteNewest, deleteRandom}
+
+// BucketDeletion removes objects of all groups from the bucket, without the replicas' knowledge.
+type BucketDeletion struct {
+	At   time.Duration
+	Kind string
+}
 
 // BucketFault is a fault of the archive's bucket that starts at At and lasts for For.
 type BucketFault struct {
@@ -35,13 +57,17 @@ type BucketFault struct {
 	Replicas int // a bit mask of the affected replicas, in each shard
 }
 
+func (f BucketFault) affects(replica int) bool { return f.Replicas>>replica&1 == 1 }
+
 // bucket is an archive.Store in memory that never fails. It lists in random order, as some S3
 // servers do.
 type bucket struct {
 	mu       sync.Mutex // guards the fields below
 	random   rng
 	objects  map[string][]byte
-	deleted  []string
+	uploaded []string // in the order of their upload
+	deleted  []string // by the replicas
+	lost     []string // by a BucketDeletion
 	replaced []string // the names that were written twice, which an uploader must never do
 }
 
@@ -58,6 +84,7 @@ func (b *bucket) Put(_ context.Context, name string, r io.Reader, _ int64) error
 		b.replaced = append(b.replaced, name)
 	}
 	b.objects[name] = data
+	b.uploaded = append(b.uploaded, name)
 	return nil
 }
 
@@ -97,40 +124,75 @@ func (b *bucket) Delete(_ context.Context, name string) error {
 	return nil
 }
 
+// lose applies a BucketDeletion, and returns the names of its objects.
+func (b *bucket) lose(kind string) (lost []string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	stored := slices.DeleteFunc(slices.Clone(b.uploaded), func(name string) bool { return b.objects[name] == nil })
+	d := newRNG(uint64(len(stored)), 7004) // the listings use b.random in no fixed order
+
+	for i, name := range stored {
+		isSelected := map[string]bool{
+			deleteAll:    true,
+			deleteBases:  strings.Contains(name, "/base/"),
+			deleteLog:    strings.Contains(name, "/log/"),
+			deleteOldest: i < len(stored)/2,
+			deleteNewest: i == len(stored)-1,
+			deleteRandom: d.percent(20),
+		}
+		if isSelected[kind] {
+			delete(b.objects, name)
+			lost = append(lost, name)
+		}
+	}
+	b.lost = append(b.lost, lost...)
+	return lost
+}
+
+// hasUploadIn reports whether an object has ever been uploaded below dir.
+func (b *bucket) hasUploadIn(dir string) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return hasNameIn(b.uploaded, dir)
+}
+
+func hasNameIn(names []string, dir string) bool {
+	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, dir) })
+}
+
 // clone returns a copy that later requests do not change.
 func (b *bucket) clone() *bucket {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return &bucket{random: newRNG(b.random.Uint64(), 0), objects: maps.Clone(b.objects),
-		deleted: slices.Clone(b.deleted), replaced: slices.Clone(b.replaced)}
+		deleted: slices.Clone(b.deleted), lost: slices.Clone(b.lost), replaced: slices.Clone(b.replaced)}
 }
 
 // bucketClient is one process's connection to the bucket. It injects the plan's faults.
 type bucketClient struct {
-	r          *run
-	replica    int
-	hasCrashed func() bool
+	r       *run
+	process *archiveProcess
 }
 
 var errBucket = errors.New("the bucket is unavailable")
 
 // request runs apply under the current fault, if there is one.
 func (c *bucketClient) request(ctx context.Context, apply func(*bucket) error) error {
-	if c.hasCrashed() {
+	if c.process.hasCrashed() {
 		return errBucket
 	}
 
 	r := c.r
 	d := newRNG(r.plan.Seed, uint64(time.Now().UnixNano()))
 	latency := d.between(time.Millisecond, 5*time.Millisecond)
-	kind, remaining := r.archive.fault(c.replica)
+	kind, remaining := r.archive.fault(hostIndex(c.process.host))
 	switch kind {
 	case bucketGone:
 		r.coverage.add(bucketRefused, 1)
 		return errBucket
 	case bucketSlow:
 		r.coverage.add(bucketDelayed, 1)
-		latency = d.between(latency, time.Second)
+		latency = d.between(latency, maxBucketLatency)
 	case bucketHangs:
 		r.coverage.add(bucketDelayed, 1)
 		latency = remaining
@@ -157,8 +219,15 @@ func (c *bucketClient) Put(ctx context.Context, name string, r io.Reader, size i
 	if err != nil {
 		return err
 	}
+
+	elements := strings.Split(name, "/")
+	group, timeline := elements[0], elements[1]
+	if !c.r.archive.bucket.hasUploadIn(group+"/"+timeline+"/") && !c.process.hasCrashed() {
+		c.r.checkStart(c.process, timeline)
+	}
+
 	return c.request(ctx, func(b *bucket) error {
-		c.r.trace("bucket replica%d puts %s", c.replica, withoutRandomSuffix(name))
+		c.r.trace("bucket %s puts %s", c.process.host, withoutRandomSuffix(name))
 		return b.Put(ctx, name, bytes.NewReader(data), size)
 	})
 }
@@ -183,7 +252,7 @@ func (c *bucketClient) List(ctx context.Context, dir string) ([]string, error) {
 // Delete implements archive.Store.
 func (c *bucketClient) Delete(ctx context.Context, name string) error {
 	return c.request(ctx, func(b *bucket) error {
-		c.r.trace("bucket replica%d deletes %s", c.replica, withoutRandomSuffix(name))
+		c.r.trace("bucket %s deletes %s", c.process.host, withoutRandomSuffix(name))
 		return b.Delete(ctx, name)
 	})
 }

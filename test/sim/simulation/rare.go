@@ -225,7 +225,7 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 		h.c.recordOutboxFailure(r)
 	case quotaDiscarded:
 		h.c.recordDiscard(r)
-	case mismatched, negativeAccount, gapLogged, activated:
+	case mismatched, negativeAccount, gapLogged, auditLogged, activated:
 		h.c.add(r.Message, 1)
 	case "recovered state from journal":
 		h.c.add(recovered, 1)

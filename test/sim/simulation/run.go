@@ -372,7 +372,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	r.began = time.Now()
 	r.env = map[string]*hostEnv{}
 	if p.Archive != nil {
-		r.archive = newArchiveRun(p.Seed)
+		r.archive = newArchiveRun(t, p)
 	}
 	r.addShards()
 	for _, g := range r.groups {
