@@ -47,8 +47,8 @@ type ArchiveStatus struct {
 	// timeline's first base has failed, no entry counts as uploaded. A new primary that cannot
 	// read the archive counts from its takeover.
 	Lag time.Duration
-	// Error is empty unless a request fails, the latest audit has failed, or another writer has used
-	// the group's archive within the last hour.
+	// Error is empty unless a request fails, the latest audit has failed, or another writer has
+	// used the group's archive within the last hour.
 	Error string
 	// Gaps counts the timelines that this process has started because it could not continue the
 	// previous one. LastGap describes the latest of them, or is empty.

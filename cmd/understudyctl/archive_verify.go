@@ -20,7 +20,8 @@ type timelineReport struct {
 	Group, ID string // ID is hexadecimal
 	Timeline  string
 	Ranges    []restorableRange
-	// ReplayRanges precede a possible move of slots, so snapshot save needs --ignore-moves for them.
+	// ReplayRanges precede a possible move of slots, so snapshot save needs --ignore-moves for
+	// them.
 	ReplayRanges []restorableRange `json:",omitempty"`
 	Problems     []objectProblem
 	Warnings     []string `json:",omitempty"`

@@ -16,7 +16,8 @@ type audit struct {
 	buffer *buffer
 	id     timelineID
 	head   position // the last entry that the primary had uploaded when the audit began
-	// since is the time of the previous audit's head. Later segments may be those of another writer.
+	// since is the time of the previous audit's head. Later segments may be those of another
+	// writer.
 	since       int64
 	fingerprint string // of the primary's recipients
 	promoted    uint64 // pb.Discarded.PromotedEpoch of its checkpoint

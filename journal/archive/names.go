@@ -24,7 +24,8 @@ import (
 //	    meta/release-CREATED-BUILD.RANDOM                       the descriptors of a release
 //	    meta/skip-ID.RANDOM                                     a task that an operator has skipped
 //
-// In the name of an encrypted object, RANDOM ends with a dash and the fingerprint of the recipients.
+// In the name of an encrypted object, RANDOM ends with a dash and the fingerprint of the
+// recipients.
 const (
 	logDir  = "log/"
 	baseDir = "base/"

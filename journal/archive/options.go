@@ -37,8 +37,8 @@ func WithBaseInterval(d time.Duration) Option { return func(c *config) { c.baseI
 
 // WithAuditInterval sets how often the primary checks that the store has a base and a log that lead
 // to its state, for the current recipients. The default is three minutes, also in an idle group.
-// An audit lists the names of the objects since the latest base, and downloads nothing. If it fails,
-// the primary reports that in its status, and uploads a base.
+// An audit lists the names of the objects since the latest base, and downloads nothing. If it
+// fails, the primary reports that in its status, and uploads a base.
 func WithAuditInterval(d time.Duration) Option { return func(c *config) { c.auditInterval = d } }
 
 // WithRetention makes the primary delete the objects that no restore to the last d needs. The

@@ -75,8 +75,8 @@ type Timeline struct {
 	// has a gap after Last, or the group was rolled back.
 	Superseded bool
 	// Overlaps means that the timeline is superseded, but has entries that are later than the start
-	// of its successor. Either the group was rolled back, or a copy of its volumes has written one of
-	// the two. The archive cannot tell which of them is the real group.
+	// of its successor. Either the group was rolled back, or a copy of its volumes has written one
+	// of the two. The archive cannot tell which of them is the real group.
 	Overlaps bool
 
 	successorStart Position // if Superseded

@@ -8,12 +8,13 @@ import (
 // moves describes where a group may have gained or lost slots. A restore to an earlier point would
 // disagree with the other shards about those slots.
 type moves struct {
-	last   uint64 // the last entry that is known to move slots, or 0
-	gapEnd uint64 // the last entry of a shard that the log lacks, which may have moved some; or 0
+	sharded bool
+	last    uint64 // the last entry that is known to move slots, or 0
+	gapEnd  uint64 // the last entry of a shard that the log lacks, which may have moved some; or 0
 }
 
 // findMoves examines the end of the chain of t.
-func findMoves(t Timeline, linked []segment, sharded bool) moves {
+func findMoves(t Timeline, linked []segment, hasShardedBase bool) moves {
 	var m moves
 	var at uint64
 	for _, s := range linked {
@@ -24,8 +25,9 @@ func findMoves(t Timeline, linked []segment, sharded bool) moves {
 		m.last = max(m.last, s.move)
 	}
 
+	m.sharded = hasShardedBase || m.last > 0 // a group can become a shard after its base
 	switch {
-	case !sharded:
+	case !m.sharded:
 		m.gapEnd = 0
 	case t.Superseded:
 		m.gapEnd = math.MaxUint64

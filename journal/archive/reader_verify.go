@@ -143,6 +143,7 @@ func (v *verification) checkMeta(ctx context.Context, names []string) error {
 func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []base, all []segment) error {
 	linked := chain(all)
 	v.moves = findMoves(t, linked, v.report.Sharded)
+	v.report.Sharded = v.moves.sharded
 	v.at.entry = neededAfter(bases)
 	for s := range v.loadAll(ctx, all) {
 		if s.err == nil && v.secret != nil && !bytes.Equal(s.message.GetSecret(), v.secret) {

@@ -75,9 +75,9 @@ func (u *uploader) superviseJobs(ctx context.Context) {
 		return
 	}
 
-	// The retention would not keep the log of a base that is being uploaded, and an audit would miss
-	// the log of a base that it has listed. After a failed audit the old objects may be the only
-	// ones that restore, or belong to another writer.
+	// The retention would not keep the log of a base that is being uploaded, and an audit would
+	// miss the log of a base that it has listed. After a failed audit the old objects may be the
+	// only ones that restore, or belong to another writer.
 	mayDelete := !u.baseJob.isRunning() && !u.auditJob.isRunning() && u.timeline.fault == nil
 	if u.retentionJob.mayStart() && mayDelete {
 		u.startRetention(ctx)

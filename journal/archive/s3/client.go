@@ -114,7 +114,8 @@ type credentialSource struct {
 	provider credentials.Provider
 }
 
-// hasCredentialsFile reports whether a variable names a credentials file, or the default one exists.
+// hasCredentialsFile reports whether a variable names a credentials file, or the default one
+// exists.
 func hasCredentialsFile() bool {
 	if os.Getenv("AWS_SHARED_CREDENTIALS_FILE") != "" {
 		return true

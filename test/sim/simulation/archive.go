@@ -26,7 +26,8 @@ type Archive struct {
 	// The options of package archive.
 	Interval, BaseInterval, Retention time.Duration
 	Buffer                            int
-	// AuditInterval is 0 for the default, which is longer than a run. The status is then not watched.
+	// AuditInterval is 0 for the default, which is longer than a run. The status is then not
+	// watched.
 	AuditInterval time.Duration `json:",omitempty"`
 
 	Deletions []BucketDeletion `json:",omitempty"`

@@ -262,7 +262,8 @@ func (c *archiveChecker) mayBeMissing(p point) bool {
 		return !isFinalID
 	}
 
-	// The point precedes a first base. checkRetention and checkStart have checked the first two causes.
+	// The point precedes a first base. checkRetention and checkStart have checked the first two
+	// causes.
 	hasGap := len(timelines) > 1 && p.entry > timelines[0].First.Entry
 	return slices.ContainsFunc(timelines, c.hasExpired) || hasGap || c.wasFirstBaseDelayed(timelines[0])
 }
