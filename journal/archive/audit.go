@@ -156,16 +156,12 @@ func (a *audit) isUsable(b base) bool {
 // checkBranches examines the recent segments that are not in the chain. Most are harmless: repeated
 // uploads, the flushes of backups, and those that the primary has added during the audit.
 func (a *audit) checkBranches(all, linked []segment) {
-	isLinked := map[string]bool{}
-	for _, s := range linked {
-		isLinked[s.name] = true
-	}
-
+	isLinked := setOf(linked)
 	for _, s := range slices.Backward(all) {
 		if s.last.time < a.since || errors.Is(a.takeover, errOtherWriter) {
 			return
 		}
-		if isLinked[s.name] || !a.isForeign(s.last) {
+		if isLinked[s] || !a.isForeign(s.last) {
 			continue
 		}
 

@@ -64,15 +64,15 @@ func (u *uploader) startAudit(ctx context.Context) {
 		fingerprint: u.journal.config.fingerprint, promoted: u.buffer.logState().checkpoint.promoted,
 		epoch: u.role.Epoch, tookOver: u.roleSince}
 	began := time.Now()
-	knownBases := slices.Clone(t.bases)
-	knownMeta := slices.Clone(t.meta)
+	knownBases := setOf(t.bases)
+	knownMeta := setOf(t.meta)
 
 	u.auditJob.start(ctx, t, a.run, func(current *openTimeline) {
 		if current != t { // it has been opened again, in another role
 			return
 		}
 
-		hasNewBase := slices.ContainsFunc(t.bases, func(b base) bool { return !slices.Contains(knownBases, b) })
+		hasNewBase := slices.ContainsFunc(t.bases, func(b base) bool { return !knownBases[b] })
 		t.bases = reconcile(t.bases, knownBases, a.bases)
 		sortBases(t.bases)
 		t.meta = reconcile(t.meta, knownMeta, a.meta)
@@ -103,16 +103,25 @@ func (u *uploader) hasLease() bool {
 
 // reconcile returns the objects of a listing, with the uploads and deletions that have changed the
 // uploader's knowledge from before to now during that listing.
-func reconcile[T comparable](now, before, listed []T) []T {
-	all := slices.DeleteFunc(slices.Clone(listed), func(object T) bool {
-		return slices.Contains(before, object) && !slices.Contains(now, object)
-	})
+func reconcile[T comparable](now []T, before map[T]bool, listed []T) []T {
+	isKnown := setOf(now)
+	isListed := setOf(listed)
+
+	all := slices.DeleteFunc(slices.Clone(listed), func(object T) bool { return before[object] && !isKnown[object] })
 	for _, object := range now {
-		if !slices.Contains(before, object) && !slices.Contains(all, object) {
+		if !before[object] && !isListed[object] {
 			all = append(all, object)
 		}
 	}
 	return all
+}
+
+func setOf[T comparable](all []T) map[T]bool {
+	set := make(map[T]bool, len(all))
+	for _, element := range all {
+		set[element] = true
+	}
+	return set
 }
 
 func (u *uploader) reportFailedAudit(fault error) {
