@@ -265,7 +265,7 @@ func (s Script) dependsOnSelectedCompressor(c Call) bool {
 	}
 
 	const maxFraming = 64 // what gzip adds to a small message, in bytes
-	size := usageOf(c.Handler).largest
+	size := max(c.Reply, usageOf(c.Handler).largest)
 	size += size/1000 + maxFraming
 	exceedsMaxSend := s.MaxSend > 0 && size > s.MaxSend
 	return exceedsMaxSend || size > cmp.Or(c.MaxRecv, sizes.DefaultLimit)
