@@ -28,7 +28,9 @@ import (
 // otherwise be used twice: after the group may have lost writes, as in a restore, and after
 // [Topic.Delete]. A subscriber whose position belongs to a discarded event therefore gets an error.
 // Kept events keep their numbers, except those that a promoted replica has appended after its
-// mismatch. All numbers are below 2^53. Do not use them to count events.
+// mismatch. All numbers are below 2^53. Do not use them to count events. After a loss other than
+// a restore, a call that was waiting for a side effect can reuse a number; see
+// docs/concepts/positions.md.
 //
 // A Topic consists of two tables, and the rules of [Table] apply: it holds no data, is safe for
 // concurrent use, and commits or rolls back with the call. One of the call's keys must cover key,

@@ -48,6 +48,26 @@ func (s *DB) recordAppend(r record, entry uint64) {
 //
 // No transaction that writes a topic may be open.
 func (s *DB) RenumberEvents(entry, lostUpTo uint64) {
+	s.renumberEvents(lostUpTo, func(table, key string, number uint64) bool {
+		return s.appended != nil && *s.appended.of(newRowID(table, EventKey(key, number))) > entry
+	})
+}
+
+// RenumberEventsSince is like RenumberEvents for the events that were appended after kept was
+// captured. It moves no other event.
+func (s *DB) RenumberEventsSince(kept Snapshot, lostUpTo uint64) {
+	s.renumberEvents(lostUpTo, func(table, key string, number uint64) bool {
+		counter := new(pb.TopicCounter)
+		_ = proto.Unmarshal(kept.Get(table+CounterSuffix, key), counter) // without one, all events are new
+		return number > counter.GetValue()
+	})
+}
+
+// An eventFilter selects events by their numbers. It is called with DB.mu held.
+type eventFilter func(table, key string, number uint64) bool
+
+// renumberEvents moves the newest events of each key, as far back as isSuspect selects them.
+func (s *DB) renumberEvents(lostUpTo uint64, isSuspect eventFilter) {
 	for row := range s.All(s.catalog.IsCounterTable) {
 		counter := new(pb.TopicCounter)
 		if proto.Unmarshal(row.Value, counter) != nil {
@@ -55,12 +75,18 @@ func (s *DB) RenumberEvents(entry, lostUpTo uint64) {
 		}
 
 		table := strings.TrimSuffix(row.Table, CounterSuffix)
-		numbers := s.findAppended(table, row.Key, counter, entry)
+		numbers := s.findNewest(table, row.Key, counter, isSuspect)
 		if len(numbers) == 0 {
 			continue
 		}
 
-		after := numbering.Previous(counter, numbers[len(numbers)-1])
+		// No lost event had these numbers, and the handler may have stored them in its own rows.
+		oldest := numbers[len(numbers)-1]
+		if oldest > lostUpTo {
+			continue
+		}
+
+		after := numbering.Previous(counter, oldest)
 		numbering.Renumber(counter, after, uint64(len(numbers)), lostUpTo)
 		for i, number := range numbers {
 			s.moveEvent(table, row.Key, number, counter.GetValue()-uint64(i))
@@ -70,25 +96,20 @@ func (s *DB) RenumberEvents(entry, lostUpTo uint64) {
 	}
 }
 
-// findAppended returns the numbers of the events of key that may have been appended after the given
-// log entry, newest first.
-func (s *DB) findAppended(table, key string, counter *pb.TopicCounter, entry uint64) (numbers []uint64) {
+// findNewest returns the numbers of the events of key, newest first, until filter rejects one.
+func (s *DB) findNewest(table, key string, counter *pb.TopicCounter, filter eventFilter) (numbers []uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.appended == nil {
-		return nil
-	}
 
 	oldest := spanOf([]byte(newRowID(table, key+EventSeparator))).first(s.live.rows, false).id
 	for number := counter.GetValue(); number > 0; number = numbering.Previous(counter, number) {
-		id := newRowID(table, EventKey(key, number))
-		if *s.appended.of(id) <= entry {
+		if !filter(table, key, number) {
 			break
 		}
 		numbers = append(numbers, number)
 
 		// This event and all before it have expired, so every earlier position fails anyway.
-		if oldest == "" || id < oldest {
+		if oldest == "" || newRowID(table, EventKey(key, number)) < oldest {
 			break
 		}
 	}

@@ -35,6 +35,7 @@ type Record struct {
 	Streams        []StreamCall
 	Subscriptions  []Subscription
 	Lagging        []string        // describes the subscribers that did not catch up after the faults
+	KeptEvents     eventsByCell    // the events that the topic has at the end
 	Gone           map[string]bool // clients that crashed or closed
 	Replicas       []snapshot
 	Failovers      []replica.Failover
@@ -89,8 +90,10 @@ type run struct {
 	lifted   time.Duration // see Record.QuotaLifted
 	leaked   int           // stream handlers still running at the end
 	lagging  []string      // see Record.Lagging
-	sample   []byte        // a snapshot file; see saveSample
-	defect   string        // Upgrade.Defect for replicas that start from now on
+
+	keptEvents eventsByCell // see Record.KeptEvents
+	sample     []byte       // a snapshot file; see saveSample
+	defect     string       // Upgrade.Defect for replicas that start from now on
 
 	migrations []*understudy.Migration // of the replicas that start from now on
 	oldRelease *replica.Replica        // the process without migrations, or nil
@@ -718,6 +721,7 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.Streams = r.streams
 	rec.Subscriptions = r.subscriptions
 	rec.Lagging = r.lagging
+	rec.KeptEvents = r.keptEvents
 	rec.Gone = r.left
 	rec.Failovers = r.failovers
 	rec.ClientsCutOff = r.clientsCutOff

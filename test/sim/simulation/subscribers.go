@@ -26,7 +26,8 @@ import (
 // Subscription records one live read as its subscriber observed it.
 type Subscription struct {
 	Cursor
-	From         Seen // the event from which Token comes
+	From         Seen   // the event from which Token comes
+	FromEffect   string // the Effect of that event
 	ID           string
 	Method       string
 	Host         string
@@ -149,6 +150,7 @@ func (s *subscriber) run(ctx context.Context, stop <-chan struct{}) {
 			sub.After = s.chooseStart(stop)
 			sub.Token = s.last.Token
 			sub.From = s.last.Event
+			sub.FromEffect = s.last.Effect
 			sub.IsShared = r.plan.Subscribers.Broadcast && sub.Token != 0
 			if r.plan.Subscribers.Broadcast && !sub.IsShared && !isClosed(stop) {
 				lifetime = min(lifetime, 200*time.Millisecond) // so that it soon returns with a token
@@ -245,11 +247,10 @@ func (s *subscriber) receiveUpdate(stream grpc.ClientStream, sub *Subscription) 
 		return Update{}, status.Errorf(codes.Internal, "an event has %d bytes of padding", n)
 	}
 
-	u := Update{Number: int(event.GetNegativeIntValue()), Token: event.GetPositiveIntValue()}
-	if err := json.Unmarshal([]byte(event.GetIdentifierValue()), &u.Event); err != nil {
+	u, err := updateOf(event)
+	if err != nil {
 		return Update{}, status.Error(codes.Internal, err.Error())
 	}
-	u.State = Version{u.Number, u.Event}
 	return u, nil
 }
 
@@ -350,6 +351,23 @@ func (w *subscribers) finish() {
 		}
 	}
 	r.reopenLostPositions()
+	r.recordKeptEvents()
+}
+
+// recordKeptEvents records the events that the topic has at the end, which no subscriber may have
+// read.
+func (r *run) recordKeptEvents() {
+	for cell := range r.keptEvents {
+		owner := r.ownerOf(cell).cluster
+		rows := owner.Replica(owner.Primary()).ReadContext(context.Background())
+		for _, event := range eventRows.Scan(rows, keyOf(cell)) {
+			u, err := updateOf(event)
+			if err != nil {
+				r.t.Fatalf("cannot decode an event: %v", err)
+			}
+			r.keptEvents[cell] = append(r.keptEvents[cell], u)
+		}
+	}
 }
 
 // reopenLostPositions returns with the position of each subscription whose last update was lost.

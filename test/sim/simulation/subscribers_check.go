@@ -42,6 +42,7 @@ func (v *verifier) checkSubscriptions() {
 	if len(v.rec.Subscriptions) == 0 {
 		return
 	}
+	v.checkNumbers()
 	sightings := v.sightings()
 	for _, s := range v.rec.Subscriptions {
 		v.checkSubscriptionEnd(s)
@@ -103,6 +104,15 @@ func (v *verifier) checkStaleness(s Subscription, sightings []sighting) {
 // final ledger lacks.
 func (v *verifier) startsAtLostEvent(s Subscription) bool {
 	return s.Token != 0 && !v.hasState(s.Cell, Version{s.After, s.From})
+}
+
+// startsAtRepeatedCall reports whether a subscription was opened at the event of a call that a
+// restore has finished again, with other results of its side effects.
+func (v *verifier) startsAtRepeatedCall(s Subscription) bool {
+	if s.Token == 0 || s.After == 0 || !v.rec.Discarded.overlaps(0, s.Ended) {
+		return false
+	}
+	return !strings.HasPrefix(v.ledgerOf(s.Cell)[s.After-1].Effect, s.FromEffect)
 }
 
 // checkUpdates checks the updates of a subscription in order. It stops at the first violation,
@@ -193,6 +203,8 @@ func (v *verifier) checkRange(s Subscription, u ReceivedUpdate, position int) {
 	case v.startsAtLostEvent(s):
 		v.rec.Coverage.add(lostPositionRefused, 1)
 	case u.IsRenumbered && v.hasPromotion():
+	case u.IsRenumbered && v.startsAtRepeatedCall(s):
+		v.rec.Coverage.add(lostPositionRefused, 1)
 	case kept.Reason == "POSITION_IN_FUTURE" && position > kept.Last:
 		v.rec.Coverage.add(futureRefused, 1)
 		v.checkExpired(s, u, 0, kept.First)

@@ -69,7 +69,7 @@ func (p *Plan) drawSubscribers() {
 }
 
 // topicEvent avoids generated code. PositiveIntValue holds the topic's number. NegativeIntValue and
-// IdentifierValue hold the index and the Seen of the ledger entry.
+// IdentifierValue hold the index and the Seen of the ledger entry, and AggregateValue its Effect.
 type topicEvent = descriptorpb.UninterpretedOption
 
 func (s *Subscribers) topic() *understudy.Topic[*topicEvent] {
@@ -88,7 +88,7 @@ func (s *Service) publish(ctx context.Context, e Entry) {
 		opts = append(opts, understudy.TTL(s.subscribers.TTL))
 	}
 	for _, cell := range e.Request.cells() {
-		event := &topicEvent{IdentifierValue: proto.String(text(e.seen())),
+		event := &topicEvent{IdentifierValue: proto.String(text(e.seen())), AggregateValue: proto.String(e.Effect),
 			NegativeIntValue: proto.Int64(int64(indexedLength(ctx, cell) + 1))}
 		s.events.Append(ctx, understudy.Path(keyOf(cell)), event, opts...)
 	}
@@ -129,6 +129,7 @@ type Update struct {
 	Value  int64   // of the cell, in that snapshot
 	Number int     `json:",omitempty"` // of the event; 0 if the update has none
 	Event  Seen    `json:",omitzero"`
+	Effect string  `json:",omitempty"` // of the event; differs if a recovery has finished the call again
 	Token  uint64  `json:",omitempty"` // the topic's number of the event, or of a value's newest event
 	// IsRenumbered is set in a refusal if the entry at the cursor now has a higher token.
 	IsRenumbered bool `json:",omitempty"`
@@ -231,6 +232,7 @@ func (s *Service) nextEvent(ctx context.Context, c Cursor) (*Update, error) {
 	u := s.describeCell(ctx, c.Cell)
 	u.Number = int(event.GetNegativeIntValue())
 	u.Token = event.GetPositiveIntValue()
+	u.Effect = event.GetAggregateValue()
 	if err := json.Unmarshal([]byte(event.GetIdentifierValue()), &u.Event); err != nil {
 		return nil, err
 	}
@@ -284,6 +286,18 @@ func indexOfToken(ctx context.Context, cell int, token uint64) int {
 		}
 	}
 	return indexedLength(ctx, cell) - int(behind)
+}
+
+// eventRows reads the events of the topic, which declares this table.
+var eventRows = understudy.NewTable[*topicEvent]("events")
+
+// updateOf returns the Update that consists of an event alone.
+func updateOf(event *topicEvent) (Update, error) {
+	u := Update{Number: int(event.GetNegativeIntValue()), Token: event.GetPositiveIntValue(),
+		Effect: event.GetAggregateValue()}
+	err := json.Unmarshal([]byte(event.GetIdentifierValue()), &u.Event)
+	u.State = Version{u.Number, u.Event}
+	return u, err
 }
 
 // describeCell returns an Update without an event. It reads an index and two tables.

@@ -56,6 +56,33 @@ func (m *Machine) BootstrapLoss(now time.Time) {
 	m.discarded.record.Store(&pb.Discarded{LostUpTo: m.LostUpTo(now), DeletedUpTo: m.Discarded().GetDeletedUpTo()})
 }
 
+// RecoverLoss is BootstrapLoss for a recovery that has yet to finish the lost group's calls, whose
+// events must not take the numbers of lost ones. No step may be running.
+//
+// The parked turns receive the new bound too. That is safe only because no replica will ever replay
+// them. But they may have appended already, so the caller must call renumber once no turn is open.
+// firstMismatch is the first entry whose replay has differed from the lost group's, or 0.
+func (m *Machine) RecoverLoss(now time.Time, firstMismatch orderstate.OrderNum) (renumber func()) {
+	m.BootstrapLoss(now)
+	record := m.Discarded()
+
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	for _, t := range m.steps.open {
+		t.discarded = record
+		t.env.Discarded.Store(record)
+		if t.stream != nil {
+			t.stream.runtime.position.Discarded.Store(record)
+		}
+	}
+
+	if firstMismatch != 0 { // subscribers may know other events under the numbers of the replayed ones
+		return func() { m.rows.RenumberEvents(uint64(firstMismatch-1), record.GetLostUpTo()) }
+	}
+	kept := m.rows.Capture()
+	return func() { m.rows.RenumberEventsSince(kept, record.GetLostUpTo()) }
+}
+
 // MergeDiscarded makes the primary raise the group's record to the values in d, which may be nil.
 // It orders no entry if the record has them.
 func (m *Machine) MergeDiscarded(ctx context.Context, d *pb.Discarded) error {

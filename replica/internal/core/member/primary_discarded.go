@@ -43,6 +43,12 @@ func (pr *Primary) recordDiscarded() error {
 		d.LostUpTo = max(d.LostUpTo, m.LostUpTo())
 	}
 
+	// A parked turn keeps the bound of its own entry, and only a promotion renumbers its events.
+	raisesBound := d.LostUpTo > m.Executor.Discarded().GetLostUpTo()
+	if method := m.Executor.ParkedMethod(); method != "" && raisesBound && !pr.isPromoted {
+		m.Log.Warn("an unfinished call may give its events the numbers of lost ones", "method", method)
+	}
+
 	m.mu.Unlock()
 	err := m.Executor.MergeDiscarded(pr.Ctx, d)
 	m.mu.Lock()

@@ -45,6 +45,10 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.CheckpointHeader, error
 	past := executor.ProtocolState{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
 	m.mu.Unlock()
 
+	renumber, err := r.recordLoss(ctx)
+	if err != nil {
+		return nil, err
+	}
 	if err := r.settle(m.ctx); err != nil {
 		return nil, err
 	}
@@ -57,8 +61,29 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.CheckpointHeader, error
 		return nil, err
 	}
 	defer m.Executor.UnlockState()
+	renumber()
 	past.Executed = m.Executor.Executed()
 	return m.Executor.Export(past)
+}
+
+// recordLoss keeps the unfinished calls from using the numbers of lost events (the unique positions
+// rule). See executor.Machine.RecoverLoss.
+func (r *GroupRecovery) recordLoss(ctx context.Context) (renumber func(), err error) {
+	m := r.m
+	if !m.Executor.App().Catalog().HasTopics() {
+		return func() {}, nil
+	}
+
+	if err := m.Executor.LockState(ctx); err != nil { // waits for the running steps
+		return nil, err
+	}
+	defer m.Executor.UnlockState()
+
+	var firstMismatch orderstate.OrderNum
+	if mismatch := m.Quarantine.Evidence().State; mismatch != nil { // an operator has promoted this replica
+		firstMismatch = max(mismatch.First, 1)
+	}
+	return m.Executor.RecoverLoss(m.Wall(), firstMismatch), nil
 }
 
 // settle completes the open turns, by performing their side effects. The group has no primary to
