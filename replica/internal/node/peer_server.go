@@ -205,6 +205,9 @@ func (in *incarnation) admitBackup(
 	ctx context.Context, hello *pb.ReplicateHello, closeStream context.CancelCauseFunc,
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) (*member.BackupStream, error) {
+	sentWall := hello.GetWall()
+	arrivedAt := in.n.clock()
+
 	// The store names the creator as the primary before that has initialized its state and journal.
 	// A rejection would make the joiners of a healthy new group report a failure.
 	const creationPollInterval = 10 * time.Millisecond
@@ -218,6 +221,12 @@ func (in *incarnation) admitBackup(
 	}
 
 	for {
+		// The wait for a takeover would make the peer's wall clock look slow. In a group that has
+		// restarted, that clock could then hold back the group's time.
+		if sentWall != 0 {
+			hello.Wall = sentWall + (in.n.clock() - arrivedAt).Microseconds()
+		}
+
 		bs, err := in.m.AcceptBackup(ctx, hello, closeStream)
 		switch {
 		case bs != nil || err != nil:

@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -51,12 +53,12 @@ var allReplicas = []string{"replica0", "replica1", "replica2"}
 
 // withWallClocks runs test against n replicas with journals. They have executed a call with the
 // idempotency key "id".
-func withWallClocks(t *testing.T, n int, test func(*testing.T, shard, *wallClocks)) {
+func withWallClocks(t *testing.T, n int, test func(*testing.T, shard, *wallClocks), opts ...understudytest.Option) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := &wallClocks{Handler: verbose.Handler()}
-		g := shard{newRowGroup(t, n, withDisks, understudytest.WallClocks(w.of), understudytest.Logger(slog.New(w))),
-			"test"}
+		opts = append(opts, withDisks, understudytest.WallClocks(w.of), understudytest.Logger(slog.New(w)))
+		g := shard{newRowGroup(t, n, opts...), "test"}
 		g.conn = g.Dial("client")
 		g.wantOnce("id", "k", "add:1", "1")
 		test(t, g, w)
@@ -165,6 +167,35 @@ func TestWallClocksOfJoinersCountAfterAnOutage(t *testing.T) {
 		})
 		g.wantNow(0)
 	})
+}
+
+// The takeover waits for the missing member, while the other replicas' reports of their clocks age.
+func TestTimeIsCurrentAfterAStartWithoutAMember(t *testing.T) {
+	for _, order := range [][]int{{0, 1, 2}, {2, 1, 0}, {2, 0, 1}} {
+		for missing := range 3 {
+			t.Run(fmt.Sprint(order, " without ", missing), func(t *testing.T) {
+				withWallClocks(t, 3, func(t *testing.T, g shard, w *wallClocks) {
+					_ = g.conn.Close()
+					for _, i := range order {
+						g.Stop(i)
+					}
+					time.Sleep(time.Minute)
+
+					for i := range 3 {
+						if i != missing {
+							g.Start(i)
+						}
+					}
+					g.AwaitInSync(2)
+					g.conn = g.Dial("client")
+					g.wantNow(0)
+					if got := w.warnings.Load(); got != 0 {
+						t.Errorf("%d warnings about correct wall clocks", got)
+					}
+				}, understudytest.Level(understudy.Stable))
+			})
+		}
+	}
 }
 
 func TestWallClockOfTheFirstPrimaryIsOutvoted(t *testing.T) {
