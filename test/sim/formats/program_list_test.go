@@ -67,6 +67,7 @@ var programs = []program{
 	{name: "late-errors", quota: largeQuota, run: runLateErrors},
 	{name: "ended-session", quota: largeQuota, run: runEndedSession},
 	{name: "changed-keys", quota: largeQuota, run: runChangedKeys, upgrades: true, edits: keyEdits},
+	{name: "nanoseconds", quota: largeQuota, run: runNanoseconds},
 }
 
 // around has the offsets that reach both sides of a threshold.

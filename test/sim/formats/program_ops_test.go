@@ -118,6 +118,8 @@ func (h *handler) useRow(ctx context.Context, verb string, o *op) {
 		table.Put(ctx, understudy.Path(key), &row{Number: uint64(crc32.ChecksumIEEE(h.progress.GetNotes()))})
 	case "ttl":
 		table.Put(ctx, understudy.Path(key), o.GetRow(), understudy.KeepTTL(), understudy.TTL(millis(o)))
+	case "ttl-ns":
+		table.Put(ctx, understudy.Path(key), o.GetRow(), understudy.TTL(time.Duration(o.GetN())))
 	case "keep":
 		table.Put(ctx, understudy.Path(key), o.GetRow(), understudy.KeepTTL())
 	case "copy":
@@ -248,6 +250,10 @@ func (h *handler) useTimer(ctx context.Context, verb string, o *op) {
 		h.storeScript(ctx, key, o.GetBody())
 	case "at":
 		timer.Set(ctx, understudy.Path(key), time.Unix(o.GetN(), 1999))
+	case "set-ns":
+		timer.Set(ctx, understudy.Path(key), understudy.Now(ctx).Add(time.Duration(o.GetN())))
+	case "at-ns":
+		timer.Set(ctx, understudy.Path(key), time.Unix(0, o.GetN()))
 	case "cancel":
 		timer.Cancel(ctx, understudy.Path(key))
 	case "due":
@@ -272,6 +278,8 @@ func (h *handler) useTopic(ctx context.Context, verb string, o *op) {
 		}
 	case "ttl":
 		topic.Append(ctx, understudy.Path(key), new(row), understudy.TTL(millis(o)))
+	case "ttl-ns":
+		topic.Append(ctx, understudy.Path(key), new(row), understudy.TTL(time.Duration(o.GetN())))
 	case "delete":
 		topic.Delete(ctx, understudy.Path(key))
 	case "read":
