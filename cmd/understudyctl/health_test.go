@@ -66,6 +66,22 @@ func TestStatusShowsARestartBeforeTheReplicaRegisters(t *testing.T) {
 	}
 }
 
+func TestStatusNamesARefusedJournalInsteadOfARestore(t *testing.T) {
+	stopped := election.Member{Name: "a", Incarnation: 1}
+	s := groupStatus{Down: true, Replicas: []replicaStatus{{Name: "a", InSync: true, Status: &replica.Status{
+		Role: replica.RoleJoining, NotReadyReason: "method options differ",
+		Restart: &replica.RestartStatus{Phase: replica.RestartRefused},
+	}}}}
+	s.markGone(election.State{InSync: []election.Member{stopped}, Unregistered: []election.Replica{{Member: stopped}}})
+	s.assess()
+
+	var out strings.Builder
+	s.table(&out)
+	if got := out.String(); !strings.Contains(got, "method options differ") || strings.Contains(got, "restore") {
+		t.Errorf("want the mismatch, and no advice to restore the group:\n%s", got)
+	}
+}
+
 func TestPlaintextHintNeedsFailedHandshake(t *testing.T) {
 	for err, want := range map[error]bool{
 		status.Error(codes.Unavailable, "error reading server preface: EOF"): true,

@@ -138,6 +138,17 @@ type KeyCheck func(o *pb.MethodOptions) bool
 // Every replica executes a call with the keys in the record. They may therefore differ from those
 // of release, if canUse accepts them and the record does not mark them as fixed.
 func CheckMethods(record, release *pb.Schema, canUse KeyCheck) *Conflict {
+	return checkMethods(record, release, canUse, "to change them, stop one replica at a time until all have "+
+		"stopped, and start the new release on their journals; to avoid that downtime, add a new method instead")
+}
+
+// CheckLoggedMethods is CheckMethods for the record under which a journal's entries were logged.
+func CheckLoggedMethods(record, release *pb.Schema, canUse KeyCheck) *Conflict {
+	return checkMethods(record, release, canUse, "the journal has calls that only the old release can replay: "+
+		"start the old release, stop one replica at a time, and then start this release again")
+}
+
+func checkMethods(record, release *pb.Schema, canUse KeyCheck, remedy string) *Conflict {
 	declared := byMethod(release)
 	for _, o := range record.GetMethods() {
 		own := declared[o.GetMethod()]
@@ -153,8 +164,7 @@ func CheckMethods(record, release *pb.Schema, canUse KeyCheck) *Conflict {
 			local := describeOptions(own)
 			group := describeOptions(o)
 			return conflict(o.GetMethod(), local, group, "replica: method options differ: %s has %q in this release, "+
-				"but %q in the group; keep the old options and add a new method, or stop all replicas gracefully "+
-				"before the change", o.GetMethod(), local, group)
+				"but %q in the group; %s", o.GetMethod(), local, group, remedy)
 		}
 	}
 	return nil

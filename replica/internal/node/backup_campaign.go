@@ -55,7 +55,7 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 		}
 		select {
 		case <-in.n.stopping: // its election could remove the only replica that keeps the state
-			c.Standing |= membership.NeverPrimary
+			c.Standing |= membership.Stopping
 		default:
 		}
 		action, reason := c.Next()

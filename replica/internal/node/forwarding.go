@@ -100,5 +100,11 @@ func (n *Node) drainStockClients(s *grpc.Server) {
 	}
 	closedWithin(n.config.DrainDelay, ctx.Done())
 	go s.GracefulStop() // sends GOAWAY; drainServer completes it
-	f.Drain(ctx)
+
+	// A failover may take a while. But if the other replicas have stopped too, no reply ever comes.
+	draining, stop := withIdleTimeout(ctx, n.Timeouts().Reconcile(), func() bool {
+		return n.current().m.MayFinishCalls()
+	})
+	defer stop()
+	f.Drain(draining)
 }

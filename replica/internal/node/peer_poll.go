@@ -54,7 +54,7 @@ func toResponse(group string, asked election.Replica, result peer.Result) lifecy
 	return lifecycle.Response{Asked: asked,
 		From:  election.Member{Name: p.GetReplica(), Incarnation: p.GetIncarnation()},
 		Epoch: p.GetAcknowledgedEpoch(), PrimaryConnected: p.GetPrimaryConnected(), TakingOver: p.GetTakingOver(),
-		Standing:   membership.Standing(p.GetStanding()),
+		Standing: membership.Standing(p.GetStanding()), FinalEntry: p.GetFinalOrderNum(),
 		KnowsGroup: p.GetStoreVersion() != nil, StoreRevision: p.GetStoreVersion().GetRevision(),
 		Generation: p.GetPreviousGeneration()}
 }

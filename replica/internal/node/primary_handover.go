@@ -250,7 +250,7 @@ func (in *incarnation) resign(mayWait func() bool) {
 		pings = (&primaryLoop{in, primary}).pingSuccessors(in.ctx, "")
 	}
 	ctx, cancel := withIdleTimeout(in.ctx, in.m.Timeouts().Step(), func() bool {
-		return mayWait() && in.machine.InSideEffect()
+		return mayWait() && in.machine.InSideEffect() && in.m.MayStabilize()
 	})
 	defer cancel()
 	readCtx, stop := context.WithTimeout(ctx, in.m.Timeouts().Step()/2)
@@ -258,37 +258,16 @@ func (in *incarnation) resign(mayWait func() bool) {
 	seen, err := in.n.store.Read(readCtx)
 	first, offerErr := primary.Handover.Offer(ctx, true)
 	to, successorErr := primary.Handover.Successor(pings)
+	isRetained := in.mustRetainPrimary(seen, in.m.Status().InSync)
 	if err = errors.Join(err, offerErr, successorErr); err == nil {
-		leaveInSync := !in.mustRetainPrimary(seen, in.m.Status().InSync)
-		err = (&primaryLoop{in, primary}).commitHandover(ctx, seen, to, first, leaveInSync, election.Group{})
+		err = (&primaryLoop{in, primary}).commitHandover(ctx, seen, to, first, !isRetained, election.Group{})
 	}
 	if err != nil {
 		in.log.Info("stopping without handover", "err", err)
 		return
 	}
 	in.log.Info("handed over before stopping", "to", to.String())
-}
-
-// announceStop tells the primary that this backup is about to stop. The primary then evicts the
-// backup as soon as its stream ends, and does not count that as a failure. During a takeover it
-// first waits for its stream. It takes at most one step, and half of the time that stop has left.
-func (in *incarnation) announceStop(stop context.Context) {
-	limit := in.m.Timeouts().Step()
-	if deadline, ok := stop.Deadline(); ok {
-		limit = min(limit, time.Until(deadline)/2)
-	}
-	ctx, cancel := context.WithTimeout(in.ctx, limit)
-	defer cancel()
-
-	for ctx.Err() == nil {
-		primary, req, connected := in.m.LeaveRequest()
-		if req == nil {
-			return
-		}
-		r := in.poll(ctx, peer.Query{Request: req, Timeout: limit}, primary)[0]
-		isAnnounced := r.PrimaryConnected && connected
-		if !r.IsAlive() || isAnnounced || closedWithin(stopPollInterval, ctx.Done()) {
-			return
-		}
+	if isRetained { // the successor needs this replica's acknowledgements until its log has ended
+		primary.Handover.StepDown()
 	}
 }

@@ -41,7 +41,23 @@ func (in *incarnation) openJournal(view election.State, contents journal.Content
 	if step.Action != lifecycle.StartRecover {
 		return nil
 	}
-	return in.recoverOwnJournal(view, log, step.InSync)
+
+	err = in.recoverOwnJournal(view, log, step.InSync)
+	if errors.As(err, new(*IncompatibleError)) && view.IsDown() {
+		in.reportRefusal(err)
+	}
+	return err
+}
+
+// reportRefusal delays the exit of a replica whose journal refuses this release, and shows the
+// cause in its status meanwhile. An operator would otherwise see only a group that is down, and
+// might restore a snapshot over intact journals.
+func (in *incarnation) reportRefusal(cause error) {
+	delay := in.m.Timeouts().Recovery()
+	in.log.Error("this release cannot use the journal; exiting", "err", cause, "exit_in", delay)
+	in.startReason.Store(new(cause.Error()))
+	in.refuseRestart()
+	_ = in.pause(delay) // the caller returns cause in any case
 }
 
 // recoverOwnJournal restores the journal of an in-sync incarnation, on whose behalf this replica

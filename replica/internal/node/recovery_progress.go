@@ -22,6 +22,7 @@ const (
 	RestartRestoring RestartPhase = "restoring"
 	RestartWaiting   RestartPhase = "waiting"
 	RestartReplaying RestartPhase = "replaying"
+	RestartRefused   RestartPhase = "refused"
 )
 
 // RestartStatus has the fields of replica.RestartStatus, which documents them.
@@ -39,6 +40,7 @@ type restart struct {
 	extent   atomic.Pointer[journalExtent] // nil until the journal has been scanned
 	restored atomic.Int64                  // the bytes that Restore has read
 	loaded   atomic.Bool                   // the state is installed, and the log can be executed
+	refused  atomic.Bool                   // this release cannot use the journal
 }
 
 // journalExtent describes the contents of a journal.
@@ -56,6 +58,13 @@ func (in *incarnation) beginRestart() {
 
 // abandonRestart ends the reports, because the replica will not use the journal's state.
 func (in *incarnation) abandonRestart() { in.restart.Store(nil) }
+
+// refuseRestart reports that the restart has failed, until abandonRestart is called.
+func (in *incarnation) refuseRestart() {
+	if r := in.restart.Load(); r != nil {
+		r.refused.Store(true)
+	}
+}
 
 // setExtent records the contents of log, which must have a checkpoint.
 func (r *restart) setExtent(log *wal.Log) {
@@ -86,6 +95,11 @@ func (in *incarnation) restartStatus() *RestartStatus {
 		return nil
 	}
 	s := &RestartStatus{Phase: RestartReading, Elapsed: in.n.clock() - r.began, RestoredBytes: r.restored.Load()}
+	if r.refused.Load() {
+		s.Phase = RestartRefused
+		return s
+	}
+
 	loaded := r.loaded.Load() // first, because it implies that there is an extent
 	e := r.extent.Load()
 	if e == nil {
@@ -125,7 +139,7 @@ func (in *incarnation) logRestart(r *restart) {
 			}
 			return
 		}
-		if s.Elapsed >= next && s.Phase != RestartWaiting {
+		if s.Elapsed >= next && s.Phase != RestartWaiting && s.Phase != RestartRefused {
 			in.log.Info("restarting from journal", "phase", string(s.Phase), "elapsed", s.Elapsed,
 				"restored_bytes", s.RestoredBytes, "checkpoint_bytes", s.CheckpointBytes,
 				"replayed", s.Replayed, "entries", s.Entries)

@@ -105,11 +105,8 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 			if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
 				n.awaitSuccessor(in)
 			}
-			in.resign(n.stopMayWait)
-			in.checkpointAndEnd(n.stopContext(), n.stopMayWait, func() {
-				in.announceStop(n.stopContext()) // last, because a new primary would not know of it
-				end(reason)
-			})
+			n.isLeaving.Store(true)
+			in.leave(n.stopContext(), func() { end(reason) })
 			in.recordFinalWatermark(n.stopContext())
 		}
 		end(reason)
@@ -149,6 +146,12 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		if failure := in.journalErr.Load(); failure != nil {
 			err = *failure
 			<-in.ctx.Done() // even an evicted replica may hold the last copy; see outliveJournal
+		}
+
+		// A graceful stop ends with an eviction. A new incarnation would join again, and could
+		// replace the journal while the stop writes its checkpoint.
+		if n.isLeaving.Load() {
+			<-ctx.Done()
 		}
 
 		pause := member.RetryInterval

@@ -65,7 +65,7 @@ func TestRestoredCallTakesNoLostNumber(t *testing.T) {
 			return nil
 		}
 		attempt, err := awaitProvider(ctx, &attempts)
-		headlines.Append(ctx, a.Channel, &newspb.Article{Title: "attempt " + attempt})
+		headlines.Append(ctx, understudy.Key(a.Channel), &newspb.Article{Title: "attempt " + attempt})
 		return err
 	}}
 
@@ -123,7 +123,7 @@ func TestRestoreKeepsTheNumbersOfOtherKeys(t *testing.T) {
 	var attempts atomic.Int32
 	n := newsroom{afterAppend: func(ctx context.Context, a *newspb.Article) error {
 		for i := range keys {
-			headlines.Append(ctx, fmt.Sprint("a/", a.Title, i), new(newspb.Article))
+			headlines.Append(ctx, understudy.Key("a", fmt.Sprint(a.Title, i)), new(newspb.Article))
 		}
 		_, err := awaitProvider(ctx, &attempts)
 		return err
@@ -136,8 +136,8 @@ func TestRestoreKeepsTheNumbersOfOtherKeys(t *testing.T) {
 
 		rows := g.Replica(0).ReadContext(g.t.Context())
 		for i := range keys {
-			kept := headlines.Last(rows, fmt.Sprint("a/kept", i))
-			unfinished := headlines.Last(rows, fmt.Sprint("a/unfinished", i))
+			kept := headlines.Last(rows, understudy.Key("a", fmt.Sprint("kept", i)))
+			unfinished := headlines.Last(rows, understudy.Key("a", fmt.Sprint("unfinished", i)))
 			if kept != 1 || unfinished == 1 {
 				g.t.Fatalf("the kept event %d has the number %d, and the unfinished one %d", i, kept, unfinished)
 			}
@@ -188,7 +188,7 @@ func TestPromotionDuringARestoreRefusesPositionsAfterTheMismatch(t *testing.T) {
 	t.Parallel()
 	twice := newsroom{afterAppend: func(ctx context.Context, a *newspb.Article) error {
 		if a.Title == "differs" {
-			headlines.Append(ctx, a.Channel, &newspb.Article{Title: "extra"})
+			headlines.Append(ctx, understudy.Key(a.Channel), &newspb.Article{Title: "extra"})
 		}
 		return nil
 	}}.release("1")

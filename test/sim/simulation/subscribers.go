@@ -360,7 +360,7 @@ func (r *run) recordKeptEvents() {
 	for cell := range r.keptEvents {
 		owner := r.ownerOf(cell).cluster
 		rows := owner.Replica(owner.Primary()).ReadContext(context.Background())
-		for _, event := range eventRows.Scan(rows, keyOf(cell)) {
+		for _, event := range eventRows.Scan(rows, understudy.Path(keyOf(cell))) {
 			u, err := updateOf(event)
 			if err != nil {
 				r.t.Fatalf("cannot decode an event: %v", err)

@@ -16,6 +16,7 @@ func (m *State) floor() membership.Floor {
 
 func (m *State) markStopping() {
 	m.stopping = true
+	m.upstream.scheduleAck() // the primary must not hand over to this replica
 	m.notify(changes{state: true})
 }
 

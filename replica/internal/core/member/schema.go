@@ -134,7 +134,7 @@ func (l *schemaLog) add(o orderstate.OrderInfo, h *orderstate.History) {
 func (rec *Recovery) Conflict() *schema.Conflict {
 	canUseKeys := rec.m.Executor.App().CanUseKeys
 	for _, v := range rec.schemas {
-		if c := schema.CheckMethods(v.record, rec.m.Release, canUseKeys); c != nil && v.used {
+		if c := schema.CheckLoggedMethods(v.record, rec.m.Release, canUseKeys); c != nil && v.used {
 			return c
 		}
 		if c := schema.Check(v.record, rec.m.Release); c != nil {

@@ -20,6 +20,7 @@ func (m *State) standing() membership.Standing {
 	s := membership.Quarantined.If(m.Quarantined()) |
 		membership.NeverPrimary.If(m.NeverPrimary.Load()) |
 		membership.JournalFailed.If(m.journalFailed) |
+		membership.Stopping.If(m.stopping) |
 		membership.Passive.If(m.Standby != SemiActive)
 	if bk := m.backup(); bk != nil {
 		lag := bk.lag

@@ -18,6 +18,7 @@ type Response struct {
 	PrimaryConnected bool          // it is, or is connected to, the primary of the epoch in the request
 	TakingOver       bool          // it is in a takeover, needs a second journal for one, or has stopped
 	Standing         membership.Standing
+	FinalEntry       uint64 // for a backup that is leaving: the primary's last entry, if it orders no more
 
 	// The remaining fields are set only if the replica knows the group with the requested ID.
 	KnowsGroup    bool

@@ -59,7 +59,7 @@ func (tr *Tracker) CheckMembers(in Input) (r Result) {
 			continue
 		}
 		r.add(Evict, p, evict[p])
-		if p.stream.open {
+		if p.stream.open && !p.isStopping() {
 			tr.rejoinBy = in.Now + tr.timeouts.Reconcile()
 		}
 	}
@@ -71,7 +71,7 @@ func (tr *Tracker) checkMember(p *Peer, in Input) error {
 	switch {
 	case p.stage != InSync: // an eviction must not overtake the write that adds the member
 		return nil
-	case p.HasLeft():
+	case p.IsLeaving():
 		return ErrLeft
 	case in.Now > tr.deadline(p), !p.stream.open && p.retained:
 		return ErrHeartbeatTimeout

@@ -120,6 +120,7 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 		}
 		switch {
 		case !p.stream.open || in.Floor.Stopping:
+		case p.IsLeaving(): // its last acknowledgements let both replicas write a checkpoint
 		case errors.Is(cause, ErrHeartbeatTimeout): // it may still receive heartbeats, and suspect nothing
 			r.add(Reset, p, cause)
 		default:
@@ -154,6 +155,17 @@ func (tr *Tracker) countInSync() int {
 
 // IsBelow reports whether too few replicas are available to order a new request.
 func (tr *Tracker) IsBelow(f Floor) bool { return f.Size() > 1 && tr.Available() < f.Size() }
+
+// MayStabilize reports whether a new entry can become stable without another replica's start. A
+// retained member without a stream prevents that.
+func (tr *Tracker) MayStabilize() bool {
+	return !tr.Peers.has(func(p *Peer) bool { return p.retained && !p.stream.open })
+}
+
+// HasStoppingBackup reports whether a connected member has begun a graceful stop.
+func (tr *Tracker) HasStoppingBackup(now time.Duration) bool {
+	return tr.Peers.has(func(p *Peer) bool { return p.stage == InSync && p.isStopping() && tr.isConnected(p, now) })
+}
 
 func (tr *Tracker) hasRetained(f Floor) bool { return f.Size() > 1 && tr.Peers.has((*Peer).IsRetained) }
 

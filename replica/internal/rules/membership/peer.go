@@ -138,8 +138,11 @@ func isRegistered(view record.State, m record.Member) bool {
 	return ok && r.Member == m
 }
 
-// HasLeft reports whether an in-sync peer has announced a graceful stop, and has then disconnected.
-func (p *Peer) HasLeft() bool { return p.stage == InSync && p.leaving && p.lostAt != 0 }
+// IsLeaving reports whether an in-sync peer has asked to leave at the end of a graceful stop. It
+// keeps acknowledging entries for a short time, until it is evicted or the log has ended.
+func (p *Peer) IsLeaving() bool { return p.stage == InSync && p.leaving }
+
+func (p *Peer) isStopping() bool { return p.leaving || p.standing.Has(Stopping) }
 
 // Peers holds the other replicas. A takeover starts with the in-sync ones, and then passes the set
 // to its Tracker.
@@ -240,8 +243,8 @@ func (ps Peers) RecordPing(incarnation uint64, now time.Duration) {
 	}
 }
 
-// RecordLeaving records that a peer is about to stop, so that the primary does not wait for it to
-// reopen its stream.
+// RecordLeaving records that a peer is about to stop, so that the primary evicts or retains it
+// without waiting for a failure.
 func (ps Peers) RecordLeaving(incarnation uint64) {
 	for _, p := range ps {
 		if p.Member.Incarnation == incarnation {

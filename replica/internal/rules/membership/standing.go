@@ -25,6 +25,8 @@ const (
 	Lagging
 	// JournalFailed means that the replica can store nothing more, and keeps its state in memory.
 	JournalFailed
+	// Stopping means that the replica has begun a graceful stop.
+	Stopping
 )
 
 // descriptions completes the sentence "The replica is ..." for each condition, in their order.
@@ -35,6 +37,7 @@ var descriptions = []string{
 	"passive",
 	"lagging",
 	"running with a failed journal",
+	"stopping",
 }
 
 // If returns s if applies is true, and otherwise the zero Standing.
@@ -53,7 +56,7 @@ func (s Standing) Has(c Standing) bool { return s&c != 0 }
 func (s Standing) Obstacles() Standing { return s &^ (LogIncomplete | Passive | Lagging) }
 
 // Faults returns the obstacles in s that no operator has chosen.
-func (s Standing) Faults() Standing { return s.Obstacles() &^ NeverPrimary }
+func (s Standing) Faults() Standing { return s.Obstacles() &^ (NeverPrimary | Stopping) }
 
 // MayLead reports whether the replica may become primary, by a campaign or by a handover.
 func (s Standing) MayLead() bool { return s.Obstacles() == 0 }

@@ -153,7 +153,8 @@ func (tr *Tracker) Donor(view record.State, avoid string, f Floor) (record.Repli
 // the state if the primary stopped.
 func (tr *Tracker) HasBackup(now time.Duration) bool {
 	return tr.Peers.has(func(p *Peer) bool {
-		return p.stage == InSync && tr.isConnected(p, now) && !p.mayBeEvicted() && !p.revoked
+		mayLeave := p.mayBeEvicted() || p.isStopping()
+		return p.stage == InSync && tr.isConnected(p, now) && !mayLeave && !p.revoked
 	})
 }
 
@@ -163,7 +164,7 @@ func (tr *Tracker) HasBackup(now time.Duration) bool {
 func (tr *Tracker) ExpectsBackup(now time.Duration) (joins, returns bool) {
 	joins = tr.Peers.has(func(p *Peer) bool {
 		mayBecomeAvailable := p.IsJoining() || p.mayBeEvicted()
-		return mayBecomeAvailable && tr.isConnected(p, now)
+		return mayBecomeAvailable && tr.isConnected(p, now) && !p.isStopping()
 	})
 	return joins, now < tr.rejoinBy
 }
