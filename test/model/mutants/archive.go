@@ -6,6 +6,7 @@ const (
 	archiveModule = "journal/archive"
 
 	failingBucket = savedPlan + "archive-outlives-a-failing-bucket"
+	newKey        = savedPlan + "archive-outlives-a-new-key"
 )
 
 func init() { patches = append(patches, archivePatches...) }
@@ -21,4 +22,9 @@ var archivePatches = []patch{
 		{archiveModule + "/upload.go", `return fmt.Errorf("archive: upload: %w", err)`, `if MUTANT { return nil }`}}},
 	{"archive: a gap is reported", simulation, failingBucket, []edit{
 		{archiveModule + "/reader.go", "t := Timeline{", `if MUTANT { hasLater = false }`}}},
+	{"archive: a new primary continues the timeline", simulation, newKey, []edit{
+		{archiveModule + "/upload_timeline.go", "isOwnStart := latest != nil",
+			`if MUTANT && latest != nil { latest.head.last.time++ }`}}},
+	{"archive: the audit compares the recipients", simulation, newKey, []edit{
+		{archiveModule + "/names.go", "var keys []string", `if MUTANT { return "" }`}}},
 }

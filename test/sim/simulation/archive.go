@@ -109,7 +109,7 @@ type ArchiveRecord struct {
 	bucket     *bucket
 	keys       []age.Identity
 	points     []point
-	gaps       []needlessGap
+	gaps       []string // see checkStart
 	violations []string // that were found during the run
 }
 
@@ -150,7 +150,7 @@ type archiveRun struct {
 	isHealed   bool                       // the faults have been ended early
 	journals   map[string]*archiveProcess // of each host's latest process
 	points     []point
-	gaps       []needlessGap
+	gaps       []string // see checkStart
 	violations []string
 }
 
@@ -232,7 +232,7 @@ func (a *archiveRun) primaryOf(g *run) *archiveProcess {
 	return nil
 }
 
-func (a *archiveRun) addGap(gap needlessGap) {
+func (a *archiveRun) addGap(gap string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.gaps = append(a.gaps, gap)

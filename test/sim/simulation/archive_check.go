@@ -57,8 +57,8 @@ func CheckArchive(t testing.TB, rec *Record) []string {
 	}
 
 	for _, gap := range rec.Archive.gaps {
-		if !c.mayHaveRolledBack() && !c.hasLostObjectIn(gap.group) {
-			c.failf("needless gap: %s", gap.description)
+		if !c.mayHaveRolledBack() {
+			c.failf("needless gap: %s", gap)
 		}
 	}
 
@@ -114,7 +114,7 @@ func (c *archiveChecker) mayHaveRolledBack() bool {
 
 // hasLostObjectIn reports whether a BucketDeletion has removed an object of a group or a timeline.
 func (c *archiveChecker) hasLostObjectIn(dir ...string) bool {
-	return hasNameIn(c.rec.Archive.bucket.lost, path.Join(dir...)+"/")
+	return c.rec.Archive.bucket.hasLostObjectIn(path.Join(dir...) + "/")
 }
 
 // checkGroup verifies the timelines of a group, and adds them to c.timelines.

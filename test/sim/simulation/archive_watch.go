@@ -104,15 +104,9 @@ func (r *run) latestTimeline(group string, id uint64) (archive.Timeline, error) 
 	return all[i], nil
 }
 
-// needlessGap is the start of a timeline although a replica could have continued the previous one.
-// Only a change of the history or of the bucket can justify it, which CheckArchive knows.
-type needlessGap struct {
-	group       string
-	description string
-}
-
 // checkStart is called before p uploads the first object of a timeline. It looks for a replica that
 // has had the entries after the previous timeline, and the time and the access to upload them.
+// Only a rollback justifies such a gap, which CheckArchive knows.
 func (r *run) checkStart(p *archiveProcess, timeline string) {
 	// A primary waits for ten intervals before it accepts a gap, and a flush takes two or three.
 	const waitIntervals, flushIntervals = 10, 5
@@ -122,7 +116,8 @@ func (r *run) checkStart(p *archiveProcess, timeline string) {
 	previous, err := r.latestTimeline(group, groupIDOf(timeline))
 	mayHaveOverflowed := config.Buffer < largeBuffer
 	isRepair := strings.Contains(p.ArchiveStatus().LastFailedAudit, "late upload")
-	if err != nil || mayHaveOverflowed || isRepair {
+	hasLostObject := r.archive.bucket.hasLostObjectIn(group + "/")
+	if err != nil || mayHaveOverflowed || isRepair || hasLostObject {
 		return
 	}
 
@@ -136,8 +131,8 @@ func (r *run) checkStart(p *archiveProcess, timeline string) {
 		couldUpload := isReady && hadTime && hadAccess
 		canContinue := isStarter || couldUpload
 		if hasEntries && canContinue {
-			r.archive.addGap(needlessGap{group, fmt.Sprintf("%s started %s, but %s had the entries after %d of %s",
-				p.host, timeline, witness.host, previous.Last.Entry, previous.Name)})
+			r.archive.addGap(fmt.Sprintf("%s started %s, but %s had the entries after %d of %s",
+				p.host, timeline, witness.host, previous.Last.Entry, previous.Name))
 			return
 		}
 	}

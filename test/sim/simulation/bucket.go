@@ -156,6 +156,13 @@ func (b *bucket) hasUploadIn(dir string) bool {
 	return hasNameIn(b.uploaded, dir)
 }
 
+// hasLostObjectIn reports whether a BucketDeletion has removed an object below dir.
+func (b *bucket) hasLostObjectIn(dir string) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return hasNameIn(b.lost, dir)
+}
+
 func hasNameIn(names []string, dir string) bool {
 	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, dir) })
 }

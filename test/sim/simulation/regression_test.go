@@ -74,6 +74,7 @@ func TestDecodePlanAcceptsGeneratedPlans(t *testing.T) {
 var requiredEvents = map[string]string{
 	"subscribers-outlive-a-restore.json":     lostPositionRefused,
 	"archive-outlives-a-failing-bucket.json": gapLogged,
+	"archive-outlives-a-new-key.json":        auditLogged,
 }
 
 // TestRegressions runs the saved plans that have found bugs. README.md describes each.
