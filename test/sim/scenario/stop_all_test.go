@@ -135,7 +135,7 @@ func TestSimultaneousStopLeavesJournalsForTheNextRelease(t *testing.T) {
 				t.Fatalf("%s is missing from %v", name, guests)
 			}
 		}
-		if slices.Sort(guests); len(slices.Compact(guests)) != len(strings.Fields(list)) {
+		if distinct := slices.Compact(slices.Sorted(slices.Values(guests))); len(distinct) != len(guests) {
 			t.Errorf("a call was executed twice: %s", list)
 		}
 	})

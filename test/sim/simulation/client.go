@@ -294,6 +294,9 @@ func (r *run) call(conn *grpc.ClientConn, m Call, deadline time.Duration) Call {
 	if m.Err != nil {
 		m.Outcome = outcomeOf(m.Code)
 	}
+	if m.hasShortenedStatus() {
+		m.Outcome = Unknown
+	}
 	r.recordCall(m)
 	return m
 }

@@ -5,6 +5,8 @@ import (
 	"hash/fnv"
 	"strings"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/understudy-rpc/understudy/test/harness/sizes"
 )
 
@@ -36,6 +38,17 @@ func (p Plan) resize(r Request) Request {
 		r.Pad = strings.Repeat("x", max(0, missing))
 	}
 	return r
+}
+
+// maxStatusSize is the documented size above which a status loses its details.
+const maxStatusSize = 1 << 20
+
+// hasShortenedStatus reports whether the handler has failed with a reply in its status that the
+// library had to drop. The call then shows nothing about its result.
+func (c Call) hasShortenedStatus() bool {
+	const overhead = 256 // at most what a status adds to the reply in its details
+	isOversized := c.Request.ReplySize+overhead > maxStatusSize
+	return isOversized && c.Code == codes.FailedPrecondition && strings.Contains(c.Err.Error(), "understudy: shortened")
 }
 
 // withoutPad empties the field Pad of an encoded Request. No handler reads it, and parsing it took
