@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/corpus"
 )
 
 var a255 = Member{Name: "a", Incarnation: 255}
@@ -85,6 +87,7 @@ func TestMalformedRegistrationsAreIgnored(t *testing.T) {
 
 // Any registration that decodes must survive a round trip. Package record fuzzes the record.
 func FuzzDecode(f *testing.F) {
+	corpus.Add(f)
 	f.Add("replicas/a", []byte(encodeReplica(Replica{Member: a255, Addr: "h:1", PeerAddr: "h:2"})))
 	f.Add("record", []byte(`{"group":{"id":"1"}}`))
 	f.Fuzz(func(t *testing.T, rest string, value []byte) {

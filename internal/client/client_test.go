@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/testutil/corpus"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -88,6 +89,7 @@ func newInFlightCall(ctx context.Context, s *session) *call {
 
 // FuzzStream checks that no message from a replica makes the client panic or send invalid data.
 func FuzzStream(f *testing.F) {
+	corpus.Add(f)
 	for _, msg := range []*pb.AttachResponse{
 		{},
 		{Welcome: &pb.Welcome{ClientProtocol: wire.ClientProtocol(), Session: 1, Token: 1, Group: 1, Replica: "a",
@@ -137,6 +139,7 @@ func FuzzStream(f *testing.F) {
 // FuzzReplyHeader checks that no reply header causes a panic, and that only valid ones are
 // accepted.
 func FuzzReplyHeader(f *testing.F) {
+	corpus.Add(f)
 	for _, h := range []*pb.Header{
 		{},
 		{SourceEpoch: 10, OrderNum: 2, Stable: 2, LeaseRemainingUs: 1e6},

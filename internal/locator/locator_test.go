@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/corpus"
 )
 
 func TestParseTarget(t *testing.T) {
@@ -39,6 +41,7 @@ func TestParseTarget(t *testing.T) {
 
 // FuzzTarget checks that every accepted target names a group.
 func FuzzTarget(f *testing.F) {
+	corpus.Add(f)
 	f.Add("replicated://127.0.0.1:2379,[::1]:1/greeter")
 	f.Fuzz(func(t *testing.T, s string) {
 		if target, err := Parse("replicated", s); err == nil && target.Group == "" {

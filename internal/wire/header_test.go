@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/corpus"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -249,6 +250,7 @@ func TestEpochStartsRoundTrip(t *testing.T) {
 // FuzzParseHeader checks that Parse agrees with the protobuf library, that headers round-trip, and
 // that a valid request is above its own low-water mark.
 func FuzzParseHeader(f *testing.F) {
+	corpus.Add(f)
 	for _, h := range []*Header{{}, request, reply, full(), {SourceEpoch: 3, OrderNum: 9, RejectReason: 1, Level: -5}} {
 		f.Add(h.MetadataValue(), false)
 		f.Add(marshal(f, asProto(h)), true)

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/corpus"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -38,6 +39,7 @@ func TestSplitBoundsPartsOfEverySection(t *testing.T) {
 
 // FuzzHistory checks that every accepted checkpoint header survives a round trip.
 func FuzzHistory(f *testing.F) {
+	corpus.Add(f)
 	reply := &replies.Reply{OrderNum: 3, Payload: []byte("reply"), Header: metadata.Pairs("a", "b"),
 		Trailer: metadata.Pairs("c-bin", "\xff")}
 	logged := func(q orderstate.SeqNum, r *replies.Reply) *pb.LoggedReply {

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/corpus"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -36,6 +37,7 @@ func sealedRun(n int) *pb.Run {
 
 // FuzzUpstreamReceive fuzzes the messages from a primary to a backup.
 func FuzzUpstreamReceive(f *testing.F) {
+	corpus.Add(f)
 	for _, m := range []*pb.ReplicateResponse{
 		{},
 		{SourceOrderInfo: []*pb.Run{sealedRun(3)}, Stable: 2},
@@ -68,6 +70,7 @@ func FuzzUpstreamReceive(f *testing.F) {
 
 // FuzzSessionStreamReceive fuzzes the messages from a client to a backup.
 func FuzzSessionStreamReceive(f *testing.F) {
+	corpus.Add(f)
 	frame := &pb.Frame{Group: 7, Session: 1, SeqNum: 1, Outstanding: 1, Method: "/a/b", Message: []byte("x")}
 	for _, m := range []*pb.AttachRequest{
 		{},
@@ -98,6 +101,7 @@ func FuzzSessionStreamReceive(f *testing.F) {
 
 // FuzzBackupStreamReceive fuzzes the messages from a backup to the primary.
 func FuzzBackupStreamReceive(f *testing.F) {
+	corpus.Add(f)
 	for _, m := range []*pb.ReplicateRequest{
 		{},
 		{Restored: true, Acknowledgement: &pb.Acknowledgement{Epoch: 1, OrderNum: 1}},
