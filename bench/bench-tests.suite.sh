@@ -1,6 +1,7 @@
 # Suite: Tests the benchmarks' own code, with short runs.
 # Duration: minutes
 # Needs: Linux
+# Runs: nightly
 
 cd bench
 $GOTEST -count=1 -p 1 ./...

@@ -1,6 +1,7 @@
 # Suite: Runs the CPU-bound tests, the examples and the benchmarks' tests with the race detector.
 # Duration: 20 minutes
 # Needs: a C compiler
+# Runs: weekly
 
 (cd bench && $GOTEST -race ./...)
 (cd examples && $GOTEST -race ./...)

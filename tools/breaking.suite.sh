@@ -1,6 +1,7 @@
 # Suite: Checks that proto/ is compatible with tools/baseline. make lint includes it.
 # Duration: seconds
 # Needs: Go
+# Runs: ci
 
 # In the baseline, each file follows a line "-- path --".
 baseline=tools/baseline/proto.txt

@@ -1,6 +1,7 @@
 # Suite: Fails if the generated code in proto/ or in the template of init is out of date. make lint includes it.
 # Duration: seconds
 # Needs: Go
+# Runs: ci
 
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT

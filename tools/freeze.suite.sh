@@ -1,6 +1,7 @@
 # Suite: Makes the current Go API and proto/ the baselines of the suites apidiff and breaking.
 # Duration: seconds
 # Needs: Go
+# Runs: manual, because it writes files
 
 go -C test build -o "$SCRATCH/" ./arch/apidiff
 "$SCRATCH/apidiff" -w $PUBLIC_MODULES

@@ -1,6 +1,7 @@
 # Suite: Adds the inputs that make fuzz has found to the files testdata/*.corpus, which make test runs.
 # Duration: seconds
 # Needs: a run of make fuzz
+# Runs: manual, because it writes files
 
 cache=$(go env GOCACHE)/fuzz/$(go list -m)
 for file in $(find . -path '*/testdata/*.corpus'); do

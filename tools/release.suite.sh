@@ -1,6 +1,7 @@
 # Suite: Builds a trial release of HEAD, and publishes it to a local remote.
 # Duration: 20 minutes
 # Needs: Linux, git, micromamba
+# Runs: weekly
 #
 # It works in a temporary repository, with a stub in place of gh, so nothing leaves the machine.
 # Cross-compiling takes most of the time. TARGETS=linux_amd64 builds only that target; the list must

@@ -1,11 +1,15 @@
 #!/usr/bin/env bash
 # Runs the named suites, or lists all of them. Usage: make suite [NAME="x y"]
+# With --runs WHEN, it prints the suites that run then, as the JSON matrix of a workflow.
 #
 # A suite is a file NAME.suite.sh beside the code that it tests. It begins with these lines:
 #
 #	# Suite: What it does.
 #	# Duration: 3 minutes
 #	# Needs: Linux
+#	# Runs: weekly
+#
+# The last line is ci (.ci/run includes it), nightly, weekly, or "manual, because" and a reason.
 #
 # It runs in the repository's root under bash -euo pipefail. Its environment has the variables of
 # make's command line, those that the Makefile exports, and SCRATCH, an empty temporary directory.
@@ -19,20 +23,35 @@ find_suites() {
 
 # header prints the value of the line $2 in the header of the script $1.
 header() {
-	sed -n "1,3s/^# $2: //p" "$1"
+	sed -n "1,4s/^# $2: //p" "$1"
 }
 
 list() {
-	local format='%-16s %-14s %-27s %s\n' script
-	printf "$format" NAME DURATION NEEDS DESCRIPTION
+	local format='%-16s %-8s %-14s %-27s %s\n' script
+	printf "$format" NAME RUNS DURATION NEEDS DESCRIPTION
 	for script in $(find_suites '*'); do
-		printf "$format" "$(basename "$script" .suite.sh)" \
+		printf "$format" "$(basename "$script" .suite.sh)" "$(header "$script" Runs | cut -d, -f1)" \
 			"$(header "$script" Duration)" "$(header "$script" Needs)" "$(header "$script" Suite)"
 	done | sort
 }
 
+# matrix prints the command and the prerequisites of each suite whose header has "Runs: $1".
+matrix() {
+	local script
+	for script in $(find_suites '*' | sort); do
+		if [ "$(header "$script" Runs)" = "$1" ]; then
+			printf '{"command":"make suite NAME=%s","needs":"%s"}\n' \
+				"$(basename "$script" .suite.sh)" "$(header "$script" Needs)"
+		fi
+	done | paste -s -d , - | sed 's/.*/[&]/'
+}
+
 if [ $# = 0 ]; then
 	list
+	exit
+fi
+if [ "$1" = --runs ]; then
+	matrix "$2"
 	exit
 fi
 

@@ -1,5 +1,6 @@
 # Suite: Checks that memory stays bounded under faults for DURATION (10m); writes docs/memory.svg.
 # Duration: 10 minutes
-# Needs: Linux, cgroups
+# Needs: Linux, root, cgroups
+# Runs: weekly
 
 go -C bench run ./soak -duration "${DURATION:-10m}"

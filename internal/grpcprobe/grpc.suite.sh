@@ -1,6 +1,7 @@
 # Suite: Tests the probes of grpc-go's private names with the version GRPC (latest), as a user would.
 # Duration: 1 minute
 # Needs: Go
+# Runs: nightly
 
 module=$(go list -m)
 checkout=$PWD

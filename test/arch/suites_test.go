@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"testing/fstest"
@@ -35,6 +36,78 @@ func TestSuiteCheckDetectsImportsOfOtherSuites(t *testing.T) {
 			t.Errorf("%s imports %s: %q, want %d", c.from, c.to, got, c.found)
 		}
 	}
+}
+
+// A suite that no workflow runs stops working unnoticed, and the claims that rest on it with it.
+func TestEverySuiteDeclaresWhenItRuns(t *testing.T) {
+	t.Parallel()
+	for _, v := range checkSchedules(t, os.DirFS("../..")) {
+		t.Error(v)
+	}
+}
+
+func TestScheduleCheckDetectsSuitesThatNeverRun(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		line, readme string
+		found        int
+	}{
+		{"# Runs: weekly", "make suite NAME=a", 0},
+		{"# Runs: manual, because it needs a cluster", "", 0},
+		{"# Runs: manual, because it needs a cluster", "make suite NAME=a", 1},
+		{"# Runs: manual", "", 1},
+		{"# Runs: monthly", "", 1},
+		{"# Runs: ci", "", 1}, // nothing calls it
+		{"", "", 1},
+	} {
+		fsys := fstest.MapFS{"README.md": {Data: []byte(c.readme)}, "Makefile": {}, ".ci/run": {},
+			"x/a.suite.sh": {Data: []byte("# Suite: A.\n# Duration: seconds\n# Needs: Go\n" + c.line + "\n")}}
+		if got := checkSchedules(t, fsys); len(got) != c.found {
+			t.Errorf("header %q, README %q: %q, want %d", c.line, c.readme, got, c.found)
+		}
+	}
+}
+
+// runsLine matches the header of a suite, which tools/suite.sh describes.
+var runsLine = regexp.MustCompile(`^(?:.*\n){3}# Runs: (ci|nightly|weekly|manual, because .+)\n`)
+
+// checkSchedules reports each suite that does not declare when it runs, or does not run then.
+func checkSchedules(t *testing.T, fsys fs.FS) (found []string) {
+	t.Helper()
+	read := func(name string) string {
+		data, err := fs.ReadFile(fsys, name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return string(data)
+	}
+	readme := read("README.md")
+	ci := read(".ci/run") + read("Makefile")
+
+	err := fs.WalkDir(fsys, ".", func(file string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		name, isSuite := strings.CutSuffix(entry.Name(), ".suite.sh")
+		if !isSuite {
+			return nil
+		}
+
+		call := regexp.MustCompile(`(make suite NAME=|suite\.sh ([\w-]+ )*)` + name + `(\s|$)`)
+		switch runs := runsLine.FindStringSubmatch(read(file)); {
+		case runs == nil:
+			found = append(found, file+` lacks its fourth line, "# Runs: WHEN"; see tools/suite.sh`)
+		case runs[1] == "ci" && !call.MatchString(ci):
+			found = append(found, file+" is declared to run in CI, but neither .ci/run nor the Makefile calls it")
+		case strings.HasPrefix(runs[1], "manual") && call.MatchString(readme):
+			found = append(found, file+" supports a claim of the README, so a workflow must run it")
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return found
 }
 
 // checkSuiteImports reports each import of a suite's package from outside that suite. Shared code

@@ -1,6 +1,7 @@
 # Suite: Runs the tests with real processes that need only Go, and the examples, as CI does.
 # Duration: 8 minutes
 # Needs: a C compiler
+# Runs: ci
 #
 # These tests have deadlines in real time, so do not run them beside CPU-bound work.
 

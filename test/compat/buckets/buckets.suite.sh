@@ -1,6 +1,7 @@
 # Suite: Runs the contract tests of the archive's stores against a directory, SeaweedFS and Garage.
 # Duration: 1 minute
 # Needs: Linux, micromamba
+# Runs: weekly
 
 go -C journal/archive test -c -o "$SCRATCH/contract" ./s3
 echo directory

@@ -1,6 +1,7 @@
 # Suite: Kills 20 replicas under stock Go, Python and Node clients, nginx and HAProxy.
 # Duration: minutes
 # Needs: Debian 12, npm, micromamba
+# Runs: weekly
 #
 # It installs the clients and proxies in the user's cache directory.
 

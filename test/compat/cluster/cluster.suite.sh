@@ -1,6 +1,7 @@
 # Suite: Follows the Kubernetes guide under load on a cluster with four nodes.
 # Duration: 10 minutes
 # Needs: root, cgroup v1, micromamba
+# Runs: manual, because hosted runners lack cgroup v1
 #
 # It starts a cluster, builds the images, runs steps.sh in it, and stops it. STEPS selects steps.
 # With KEEP=1 it leaves the cluster running, and continues with one that runs. README.md

@@ -1,6 +1,7 @@
 # Suite: Runs the Connect conformance suite against a replicated service.
 # Duration: 2 minutes
 # Needs: Go
+# Runs: weekly
 
 go -C test/compat/conformance mod download connectrpc.com/conformance # go list needs the directory
 module=$(go -C test/compat/conformance list -m -f '{{.Dir}}' connectrpc.com/conformance)

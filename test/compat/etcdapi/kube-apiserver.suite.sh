@@ -1,6 +1,7 @@
 # Suite: Runs etcd's client and kube-apiserver on a service with the etcd API, through 12 kills.
 # Duration: 3 minutes
 # Needs: Linux, micromamba
+# Runs: weekly
 #
 # It installs etcd and kube-apiserver from conda-forge in the user's cache directory. SUITEFLAGS
 # adds flags; -h lists them.

@@ -1,6 +1,7 @@
 # Suite: Tests the election contract, passwords, learners and gateways against each supported etcd.
 # Duration: 10 minutes
 # Needs: Go
+# Runs: nightly
 #
 # ETCD names a program to test instead. Otherwise the suite builds the releases in VERSIONS from
 # their Go modules, and keeps them in the user's cache directory.

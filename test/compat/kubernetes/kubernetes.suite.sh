@@ -1,6 +1,7 @@
 # Suite: Tests the Kubernetes store and the Helm chart against a real API server.
 # Duration: minutes
 # Needs: Linux, micromamba
+# Runs: weekly
 #
 # It installs kube-apiserver, kubectl and helm from conda-forge in the user's cache directory.
 # KUBERNETESFLAGS adds flags of go test.

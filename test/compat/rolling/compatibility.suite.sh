@@ -1,6 +1,7 @@
 # Suite: Rolls a group under load from the previous release to this tree, and back.
 # Duration: 3 minutes
 # Needs: git, with all history and tags
+# Runs: nightly
 #
 # Before the first release, the baseline is the commit that froze the formats. FROM selects another
 # commit. The suite fails if there is no baseline.

@@ -1,6 +1,7 @@
 # Suite: Compares SCRIPTS (20000) new random calls with plain gRPC.
 # Duration: 13 minutes
 # Needs: Go
+# Runs: weekly
 #
 # FIRST sets the first seed, and DIFFERENTIALFLAGS adds flags of the test.
 

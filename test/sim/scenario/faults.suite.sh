@@ -1,5 +1,6 @@
 # Suite: Injects a crash or a partition at every message of each scenario.
 # Duration: up to an hour
 # Needs: Go
+# Runs: weekly
 
 go -C test test -timeout 60m -v ./sim/scenario

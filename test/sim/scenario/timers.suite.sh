@@ -1,5 +1,6 @@
 # Suite: Fires a million timers across a failover, and again after a drain.
 # Duration: minutes
 # Needs: Go
+# Runs: weekly
 
 go -C test test -count=1 -parallel 1 -run 'TestManyTimers|TestPeriodicTimers' ./sim/scenario -timers 1000000

@@ -1,6 +1,7 @@
 # Suite: Runs the availability drills with real processes.
 # Duration: minutes
 # Needs: Go
+# Runs: weekly
 #
 # DRILLS="freeze reset" selects drills.
 

@@ -1,6 +1,7 @@
 # Suite: Follows the quickstart and the tutorial, and executes the steps of init's Dockerfile.
 # Duration: 5 minutes
 # Needs: git, OpenSSL 3
+# Runs: weekly
 #
 # CI follows only the quickstart, because the rest builds buf and compiles everything without cgo.
 

@@ -1,5 +1,6 @@
 # Suite: Grows a service to 4 shards and shrinks it to 2, while primaries and the mover are killed.
 # Duration: minutes
 # Needs: Go
+# Runs: weekly
 
 test/system/shards/run.sh 'TestProcedures|TestResize'

@@ -1,6 +1,7 @@
 # Suite: Kills the exchange example's primaries under Go and Python subscribers for DURATION (20s), and audits it.
 # Duration: 1 minute
 # Needs: micromamba
+# Runs: weekly
 #
 # It installs Python and grpcio in the user's cache directory.
 

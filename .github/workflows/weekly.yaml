@@ -1,0 +1,19 @@
+name: Weekly
+
+on:
+  schedule:
+    - cron: "43 5 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  weekly:
+    uses: ./.github/workflows/scheduled.yaml
+    with:
+      when: weekly
+      commands: |
+        make explore
+        make chaos DURATION=10m
+        make fuzz FUZZTIME=5m
