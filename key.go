@@ -37,6 +37,21 @@ type Path string
 // uses it.
 func Key(parts ...any) Path { return tables.Join[Path](parts) }
 
+// ResourceKey returns the key that a path template selects in a resource name. It equals the key of
+// the key option "field:template". Each capture becomes one name, as if it were passed to [Key]:
+//
+//	ResourceKey("projects/{project}/**", "projects/p/topics/t")             // Key("p")
+//	ResourceKey("projects/{project}/topics/{topic}", "projects/p/topics/t") // Key("p", "t")
+//	ResourceKey("{project=projects/*}/**", "projects/p/topics/t")           // Key("projects/p")
+//
+// The notation is that of google.api.routing (AIP-4222), with one or more captures. A segment is a
+// literal, * for any segment that is not empty, or, at the end, ** for the rest of the name, which
+// may be absent. {x} stands for {x=*}. The names of captures only document the template.
+//
+// If the template is malformed, the whole name does not match, or a capture is empty, the result is
+// an invalid key, which fails the call that uses it with InvalidArgument.
+func ResourceKey(template, name string) Path { return Path(tables.ResourceKey(template, name)) }
+
 // SplitKey is the inverse of [Key]: it returns the names in key, one for each segment, or nil if
 // key is empty. Use it on the keys that a scan yields or a timer receives. Integers and bytes keep
 // the form that Key gave them; strconv.ParseUint reads an integer that is not negative.

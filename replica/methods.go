@@ -16,9 +16,16 @@ import (
 // its key is [understudy.Key] of its value, so a string is one name even if it contains a slash. A
 // string field with the suffix "...", as in "path...", holds a whole key instead, which is used as
 // it is. A field may be repeated or nested, as in "items.sku". Slashes join fields that are not
-// repeated into one key: "seller/id" stands for understudy.Key(seller, id). For a client-streaming
-// method, name one metadata entry instead. A call fails with InvalidArgument unless it has 1 to 64
-// valid keys.
+// repeated into one key: "seller/id" stands for understudy.Key(seller, id). A call fails with
+// InvalidArgument unless it has 1 to 64 valid keys.
+//
+// A path template after a colon selects the key in a resource name: "name:projects/{project}/**"
+// stands for [understudy.ResourceKey] of that template and the field. A call whose field does not
+// match fails with InvalidArgument. Of joined fields, only the last can have a template.
+//
+// A client-streaming method has one key. Name the metadata entry that holds it, or pass
+// "@first_message" and a field of the stream's first message. In that case the stream opens only
+// with that message, and fails with InvalidArgument if the client closes it without one.
 //
 // Until a service is sharded, a rolling upgrade may add, change or remove the keys of a unary
 // method, provided that both releases have the fields. All replicas then use the keys of the

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/client"
@@ -130,7 +131,23 @@ func (c *serviceConn) invoke(
 	if r.Sleeper != nil {
 		err = c.retryOnChange(callerCtx, r, multiplex, err)
 	}
-	return r.unpack(err)
+	return replaceEmptyReply(r.unpack(err), resp)
+}
+
+// replaceEmptyReply returns err, unless that is understudy.ErrEmptyReply. It then empties resp.
+func replaceEmptyReply(err error, resp any) error {
+	if err == nil || !turn.IsEmptyReply(err) {
+		return err
+	}
+
+	m := messageOf(resp)
+	if m == nil {
+		return statusUnmarshal(errors.New("the destination is not a protobuf message"))
+	}
+	if err := proto.Unmarshal(nil, m); err != nil { // the message has a required field
+		return statusUnmarshal(err)
+	}
+	return nil
 }
 
 // callOwner sends r in this process's session with the group that owns its keys.

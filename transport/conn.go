@@ -113,7 +113,7 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 		if !diagnosis.Stop() {
 			reason += <-problem
 		}
-		return statusCanceled(ctx, false, reason)
+		return c.statusUnsent(ctx, reason)
 	}
 	return c.lifecycle.err()
 }

@@ -145,6 +145,16 @@ func statusCanceled(ctx context.Context, sent bool, reason string) error {
 	return status.Errorf(status.FromContextError(err).Code(), "understudy: %v; %s (%s)", err, outcome, reason)
 }
 
+// statusUnsent is statusCanceled for a call that has not begun. An entry replica passes the result
+// to its stock client, which retries only after Unavailable.
+func (c *serviceConn) statusUnsent(ctx context.Context, reason string) error {
+	err := statusCanceled(ctx, false, reason)
+	if c.cfg.forwarding && errors.Is(context.Cause(ctx), errDefaultTimeout) {
+		return status.Error(codes.Unavailable, status.Convert(err).Message())
+	}
+	return err
+}
+
 // statusExternal converts an error that did not come from a replica's middleware. It replaces codes
 // that would wrongly promise that the call was not executed: ResourceExhausted, and any rejection
 // if the call had an earlier attempt.

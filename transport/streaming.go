@@ -18,6 +18,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -29,6 +30,7 @@ import (
 type streamingCall struct {
 	c          *serviceConn
 	ctx        context.Context // the caller's context, with the call's timeouts
+	openCtx    context.Context // ctx with the metadata for the attempts; nil until the call begins
 	cancel     context.CancelCauseFunc
 	desc       *grpc.StreamDesc
 	conn       *grpc.ClientConn
@@ -40,6 +42,9 @@ type streamingCall struct {
 	timeout    *time.Timer         // default timeout; nil if it does not apply
 
 	oversized atomic.Bool // gRPC has rejected a response for its size, so the call has had a header
+
+	// firstMessageKey is the method's key option if that refers to the first message, or else nil.
+	firstMessageKey []string
 
 	request          client.Request
 	to               destination
@@ -107,7 +112,8 @@ func newRecvState() recvState {
 	return recvState{served: make(chan struct{}), headerReady: make(chan struct{}), finished: make(chan struct{})}
 }
 
-// newStream creates a streaming call. Without client streaming, the call begins only in SendMsg.
+// newStream creates a streaming call. If it needs its first message to open, it begins only in
+// SendMsg.
 func (c *serviceConn) newStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts []grpc.CallOption,
@@ -130,14 +136,18 @@ func (c *serviceConn) newStream(
 		err = s.configure(opts)
 	}
 	if err == nil && desc.ClientStreams {
-		err = s.begin(nil)
+		err = s.learnKeyOption()
+	}
+	beginsNow := desc.ClientStreams && s.firstMessageKey == nil
+	if err == nil && beginsNow {
+		err = s.begin(s.ctx, nil)
 	}
 	if err != nil {
 		s.end(err)
 		return nil, s.statusOf(err)
 	}
-	if !desc.ClientStreams {
-		context.AfterFunc(s.ctx, func() { s.failBeforeStart(statusCanceled(s.ctx, false, "nothing was sent yet")) })
+	if !beginsNow {
+		context.AfterFunc(s.ctx, func() { s.failBeforeStart(s.c.statusUnsent(s.ctx, "nothing was sent yet")) })
 	}
 	return s, nil
 }
@@ -170,7 +180,7 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 	return nil
 }
 
-// failBeforeStart ends the call if its only request message has not been sent yet.
+// failBeforeStart ends the call if its first message has not been sent yet.
 func (s *streamingCall) failBeforeStart(reason error) {
 	if s.claimStart() {
 		s.failed = reason
@@ -211,7 +221,8 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 }
 
 // begin starts the call. message is the only request of a method without client streaming.
-func (s *streamingCall) begin(message []byte) error {
+func (s *streamingCall) begin(ctx context.Context, message []byte) error {
+	s.openCtx = ctx
 	s.request.Message = message
 	s.to.message = message
 	l, err := s.open(client.Position{})
@@ -232,7 +243,7 @@ func (s *streamingCall) begin(message []byte) error {
 // open begins a leg at the group that owns the call's key.
 func (s *streamingCall) open(from client.Position) (*leg, error) {
 	for {
-		g, err := s.to.locate(s.ctx, s.c)
+		g, err := s.to.locate(s.openCtx, s.c)
 		if err != nil {
 			return nil, err
 		}
@@ -242,10 +253,10 @@ func (s *streamingCall) open(from client.Position) (*leg, error) {
 		if s.to.group == "" { // a drained group may stop before a stalled stream has received Moved
 			s.request.HasMoved = func() bool { return !s.c.currentTable().routesTo(g) }
 		}
-		call, err := g.client.ResumeStream(s.ctx, &s.request, from)
+		call, err := g.client.ResumeStream(s.openCtx, &s.request, from)
 		if errors.Is(err, client.ErrPinned) {
 			err = g.overflow(&s.request, func(cl *client.Client) (err error) {
-				call, err = cl.ResumeStream(s.ctx, &s.request, from)
+				call, err = cl.ResumeStream(s.openCtx, &s.request, from)
 				return err
 			})
 		}
@@ -520,6 +531,11 @@ func (s *streamingCall) SendMsg(v any) error {
 	case s.desc.ClientStreams && s.ctx.Err() != nil:
 		return io.EOF
 	case s.desc.ClientStreams:
+		if s.sendLeg == nil {
+			if err := s.beginWithFirst(m, message); err != nil {
+				return err
+			}
+		}
 		s.sendLeg, err = s.sendLeg.send(func(st *client.Stream) error { return st.Send(s.ctx, message) })
 		if err != nil {
 			return io.EOF
@@ -533,7 +549,7 @@ func (s *streamingCall) SendMsg(v any) error {
 		return s.abort(status.Errorf(codes.Internal,
 			"understudy: %s takes one message; call SendMsg exactly once", s.request.Method))
 	}
-	err = s.begin(message)
+	err = s.begin(s.ctx, message)
 	if err == nil {
 		return nil
 	}
@@ -552,10 +568,14 @@ func (s *streamingCall) abort(err error) error {
 
 // CloseSend implements grpc.ClientStream.
 func (s *streamingCall) CloseSend() error {
-	if s.desc.ClientStreams {
+	switch {
+	case s.desc.ClientStreams && s.sendLeg == nil:
+		s.closed = true
+		s.failBeforeStart(method.ErrNoFirstMessage)
+	case s.desc.ClientStreams:
 		s.closed = true
 		s.sendLeg, _ = s.sendLeg.send((*client.Stream).Close)
-	} else {
+	default:
 		s.failBeforeStart(status.Errorf(codes.Internal,
 			"understudy: %s takes one message; call SendMsg exactly once", s.request.Method))
 	}
@@ -748,7 +768,7 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 		select {
 		case <-s.begun:
 		case <-s.ctx.Done():
-			return part, nil, statusCanceled(s.ctx, false, "nothing was sent yet")
+			return part, nil, s.c.statusUnsent(s.ctx, "nothing was sent yet")
 		}
 	}
 	if s.failed != nil {

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
@@ -49,7 +50,8 @@ func (c *unitConn) NewStream(
 		requests: newMessageQueue(), responses: newMessageQueue(), demand: make(chan struct{}, 1)}
 	s.ctx, s.cancel = context.WithCancel(ctx)
 	c.unit.t.Cleanup(s.cancel)
-	if m.desc.ClientStreams {
+	s.awaitsKey = options.HasKeyInFirstMessage()
+	if m.desc.ClientStreams && !s.awaitsKey {
 		md, _ := metadata.FromOutgoingContext(ctx)
 		s.start(options.MetadataKeys(md))
 	}
@@ -67,6 +69,8 @@ type unitStream struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 	closed  bool // the client can send no more
+
+	awaitsKey bool // the handler starts with the first message
 
 	requests  *messageQueue
 	responses *messageQueue
@@ -123,12 +127,21 @@ func (s *unitStream) SendMsg(req any) error {
 		s.start(s.options.Keys(request))
 		return s.CloseSend()
 	}
+	if s.awaitsKey {
+		s.awaitsKey = false
+		s.start(s.options.Keys(request))
+	}
 	s.conn.unit.runStreams()
 	return nil
 }
 
 // CloseSend implements grpc.ClientStream.
 func (s *unitStream) CloseSend() error {
+	if s.awaitsKey {
+		s.awaitsKey = false
+		s.start(nil, method.ErrNoFirstMessage)
+	}
+
 	s.closed = true
 	s.requests.end(nil)
 	s.conn.unit.runStreams()

@@ -31,6 +31,29 @@ func SplitKey(option string) []string { return strings.Split(strings.ReplaceAll(
 // key. Any other value is one name.
 const pathSuffix = "..."
 
+// templateSeparator separates a string field from its tables.Template, which extends to the end of
+// the option's element. No field has it in its name, so a release without templates refuses it.
+const templateSeparator = ":"
+
+// firstMessage is an element of the key option of a client-streaming method. It means that the
+// other element names fields of the first message, and not a metadata entry. A release without it
+// would accept any single element as an entry's name, but refuses two.
+const firstMessage = "@first_message"
+
+// FirstMessageEntry is the metadata entry in which a client or an entry replica sends the key that
+// it has found in a stream's first message. The log stores it like any key that is metadata.
+const FirstMessageEntry = "understudy-key-bin"
+
+// ErrNoFirstMessage fails a stream that was closed before the message that holds its key.
+var ErrNoFirstMessage = status.Error(codes.InvalidArgument,
+	"understudy: the stream's key is in its first message, but the client has closed it without one")
+
+var errKeyNotSent = status.Error(codes.InvalidArgument, "understudy: the stream's key is in its first message, "+
+	"but the client or its entry replica has not extracted it; upgrade their library")
+
+// IsFromFirstMessage reports whether a key option takes a stream's key from its first message.
+func IsFromFirstMessage(key []string) bool { return slices.Contains(key, firstMessage) }
+
 // fieldPath leads from a request through nested messages to a key field. Any field may be repeated.
 type fieldPath []protoreflect.FieldDescriptor
 
@@ -41,15 +64,31 @@ func (p fieldPath) isRepeated() bool {
 // keyField is a field that a key option names.
 type keyField struct {
 	fieldPath
-	isPath bool // see pathSuffix
+	isPath   bool             // see pathSuffix
+	template *tables.Template // nil unless the field holds a resource name
 }
 
+// errNoMatch is frozen, because replicas compare the replies that contain it.
+var errNoMatch = errors.New("the field does not match the template")
+
 // keyOf returns the key for a value of f.
-func (f keyField) keyOf(v protoreflect.Value) string {
+func (f keyField) keyOf(v protoreflect.Value) (string, error) {
 	if text, ok := v.Interface().(string); ok {
-		return stringKey(text, f.isPath)
+		return f.keyOfString(text)
 	}
-	return tables.Key(v.Interface())
+	return tables.Key(v.Interface()), nil
+}
+
+func (f keyField) keyOfString(value string) (string, error) {
+	if f.template == nil {
+		return stringKey(value, f.isPath), nil
+	}
+
+	key, ok := f.template.Key(value)
+	if !ok {
+		return "", errNoMatch
+	}
+	return key, nil
 }
 
 func stringKey(value string, isPath bool) string {
@@ -63,32 +102,60 @@ func stringKey(value string, isPath bool) string {
 type keyFields []keyField
 
 func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.StreamDesc) error {
+	clientStreams := stream != nil && stream.ClientStreams
 	switch {
 	case !o.IsKeyed():
 		return nil
-	case stream != nil && stream.ClientStreams:
-		if len(o.Key) != 1 || o.MetadataEntry() == "" {
-			return errors.New("a client-streaming method must name exactly one metadata entry")
-		}
-		o.Key[0] = strings.ToLower(o.Key[0])
-		return nil
+	case o.HasKeyInFirstMessage() && !clientStreams:
+		return fmt.Errorf("%s is only for client-streaming methods", firstMessage)
+	case clientStreams && !o.HasKeyInFirstMessage():
+		return o.resolveMetadataEntry()
 	case desc == nil:
 		return errors.New("the method's protobuf descriptor is not linked into the program")
 	}
-	var err error
-	if o.request, err = protoregistry.GlobalTypes.FindMessageByName(desc.Input().FullName()); err != nil {
-		o.request = dynamicpb.NewMessageType(desc.Input())
+
+	request, err := protoregistry.GlobalTypes.FindMessageByName(desc.Input().FullName())
+	if err != nil {
+		request = dynamicpb.NewMessageType(desc.Input())
 	}
-	for _, name := range o.Key {
-		fields, err := parseFields(o.request.Descriptor(), name)
+	if err := o.resolveFields(request); err != nil {
+		return err
+	}
+	if stream != nil && !o.ReadOnly && o.IsMultiKey() {
+		return errors.New("an ordered stream can have at most one key")
+	}
+	return nil
+}
+
+func (o *Options) resolveMetadataEntry() error {
+	// No entry has these characters in its name, so every call would fail.
+	resemblesField := strings.ContainsAny(o.Key[0], "@{")
+	if len(o.Key) != 1 || o.MetadataEntry() == "" || resemblesField {
+		return fmt.Errorf("a client-streaming method must name exactly one metadata entry, or %s and one field",
+			firstMessage)
+	}
+
+	o.Key[0] = strings.ToLower(o.Key[0])
+	return nil
+}
+
+// resolveFields prepares o to extract keys from messages of the given type.
+func (o *Options) resolveFields(request protoreflect.MessageType) error {
+	o.request = request
+	o.elements = slices.DeleteFunc(slices.Clone(o.Key), func(element string) bool { return element == firstMessage })
+	for _, element := range o.elements {
+		fields, err := parseFields(request.Descriptor(), element)
 		if err != nil {
 			return err
 		}
 		o.fields = append(o.fields, fields)
 	}
-	if stream != nil && !o.ReadOnly && o.IsMultiKey() {
-		return errors.New("an ordered stream can have at most one key")
+
+	hasOneKey := len(o.fields) == 1 && !o.IsMultiKey()
+	if o.HasKeyInFirstMessage() && !hasOneKey {
+		return fmt.Errorf("%s needs exactly one key, whose field is not repeated", firstMessage)
 	}
+
 	f := o.fields[0][0].fieldPath[0]
 	if !o.IsMultiKey() && len(o.fields[0]) == 1 && f.Kind() == protoreflect.StringKind && f.ContainingOneof() == nil {
 		o.plain = f.Number()
@@ -98,7 +165,38 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 
 // MetadataEntry returns the name of the entry that holds the key of a keyed client-streaming
 // method.
-func (o *Options) MetadataEntry() string { return strings.TrimSuffix(o.Key[0], pathSuffix) }
+func (o *Options) MetadataEntry() string {
+	if o.HasKeyInFirstMessage() {
+		return FirstMessageEntry
+	}
+	return strings.TrimSuffix(o.Key[0], pathSuffix)
+}
+
+// HasKeyInFirstMessage reports whether the caller must pass the first message of a stream to Keys,
+// and send the result in MetadataEntry.
+func (o *Options) HasKeyInFirstMessage() bool { return IsFromFirstMessage(o.Key) }
+
+// FirstMessageKey returns the key that the option key selects in the first message of a stream.
+// encoded is the encoding of first, whose type is used unless the method's descriptor is linked
+// into the program. Errors are statuses.
+func FirstMessageKey(fullMethod string, key []string, first proto.Message, encoded []byte) (string, error) {
+	o := &Options{Key: key}
+	var err error
+	if desc := descriptor(fullMethod); desc != nil || first == nil {
+		err = o.resolveKey(desc, &grpc.StreamDesc{ClientStreams: true})
+	} else {
+		err = o.resolveFields(first.ProtoReflect().Type())
+	}
+	if err != nil {
+		return "", status.Errorf(codes.FailedPrecondition, "understudy: find the key of %s: %v", fullMethod, err)
+	}
+
+	keys, err := o.Keys(encoded)
+	if err != nil {
+		return "", err
+	}
+	return keys[0], nil
+}
 
 // IsMultiKey reports whether a call can have several keys.
 func (o *Options) IsMultiKey() bool {
@@ -108,7 +206,9 @@ func (o *Options) IsMultiKey() bool {
 	return len(o.fields) > 1
 }
 
-func parseFields(request protoreflect.MessageDescriptor, joined string) (keyFields, error) {
+func parseFields(request protoreflect.MessageDescriptor, element string) (keyFields, error) {
+	joined, template, hasTemplate := strings.Cut(element, templateSeparator)
+
 	var fields keyFields
 	for part := range strings.SplitSeq(joined, "/") {
 		dotted, isPath := strings.CutSuffix(part, pathSuffix)
@@ -121,9 +221,25 @@ func parseFields(request protoreflect.MessageDescriptor, joined string) (keyFiel
 		case isPath && path[len(path)-1].Kind() != protoreflect.StringKind:
 			return nil, fmt.Errorf("field %q is not a string, so it cannot hold a path", dotted)
 		}
-		fields = append(fields, keyField{path, isPath})
+		fields = append(fields, keyField{fieldPath: path, isPath: isPath})
+	}
+
+	if hasTemplate {
+		if err := fields[len(fields)-1].setTemplate(template); err != nil {
+			return nil, fmt.Errorf("invalid template in %q: %w", element, err)
+		}
 	}
 	return fields, nil
+}
+
+func (f *keyField) setTemplate(text string) error {
+	if f.isPath || f.fieldPath[len(f.fieldPath)-1].Kind() != protoreflect.StringKind {
+		return fmt.Errorf("it must follow a string field without the suffix %q", pathSuffix)
+	}
+
+	template, err := tables.ParseTemplate(text)
+	f.template = &template
+	return err
 }
 
 func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath, error) {
@@ -159,8 +275,8 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 		return nil, nil
 	}
 	if value, ok := scanKey(request, o.plain); ok {
-		key := stringKey(value, o.fields[0][0].isPath)
-		if tables.CheckKey(key) == nil {
+		key, err := o.fields[0][0].keyOfString(value)
+		if err == nil && tables.CheckKey(key) == nil {
 			return []string{key}, nil
 		}
 	}
@@ -168,16 +284,16 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 	// encoding repeats a field or sets several members of a oneof.
 	m := o.request.New()
 	if proto.Unmarshal(request, m.Interface()) != nil {
-		return nil, invalidKey(fmt.Errorf("the request is not a valid %s", m.Descriptor().FullName()), o.Key...)
+		return nil, invalidKey(fmt.Errorf("the request is not a valid %s", m.Descriptor().FullName()), o.elements...)
 	}
 	var keys keySet
 	for i, fields := range o.fields {
 		if err := keys.addFields(protoreflect.ValueOfMessage(m), fields); err != nil {
-			return nil, invalidKey(err, o.Key[i])
+			return nil, invalidKey(err, o.elements[i])
 		}
 	}
 	if len(keys) == 0 {
-		return nil, invalidKey(errors.New("the request has no key"), o.Key...)
+		return nil, invalidKey(errors.New("the request has no key"), o.elements...)
 	}
 	return keys, nil
 }
@@ -209,10 +325,15 @@ func (o *Options) MetadataKeys(md metadata.MD) ([]string, error) {
 		return nil, nil
 	}
 	values := md.Get(o.MetadataEntry())
+	if len(values) == 0 && o.HasKeyInFirstMessage() {
+		return nil, errKeyNotSent
+	}
 	if len(values) != 1 {
 		return nil, invalidKey(fmt.Errorf("the call's metadata has %d values, want 1", len(values)), o.Key...)
 	}
-	key := stringKey(values[0], strings.HasSuffix(o.Key[0], pathSuffix))
+
+	isPath := o.HasKeyInFirstMessage() || strings.HasSuffix(o.Key[0], pathSuffix)
+	key := stringKey(values[0], isPath)
 	if err := tables.CheckKey(key); err != nil {
 		return nil, invalidKey(err, o.Key...)
 	}
@@ -238,7 +359,11 @@ func (s *keySet) addFields(request protoreflect.Value, fields keyFields) error {
 		for _, field := range f.fieldPath {
 			v = v.Message().Get(field)
 		}
-		parts[i] = f.keyOf(v)
+		part, err := f.keyOf(v)
+		if err != nil {
+			return err
+		}
+		parts[i] = part
 	}
 	return s.add(strings.Join(parts, "/"))
 }
@@ -246,7 +371,11 @@ func (s *keySet) addFields(request protoreflect.Value, fields keyFields) error {
 // collect adds the keys of f in v. rest is the part of f's path that leads there from v.
 func (s *keySet) collect(v protoreflect.Value, f keyField, rest fieldPath) error {
 	if len(rest) == 0 {
-		return s.add(f.keyOf(v))
+		key, err := f.keyOf(v)
+		if err != nil {
+			return err
+		}
+		return s.add(key)
 	}
 	v = v.Message().Get(rest[0])
 	if !rest[0].IsList() {

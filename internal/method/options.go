@@ -22,14 +22,15 @@ import (
 type Options struct {
 	ReadOnly, OneWay, PrimaryOnly, Ordered, Internal bool
 	// Key lists the paths of the request fields that hold a call's keys. For a client-streaming
-	// method it holds the name of a metadata entry.
+	// method it holds the name of a metadata entry, or firstMessage and a field.
 	Key []string
 	// Reserve is not part of the schema record, because only the primary reads it.
 	Reserve pb.Reserve
 
-	request protoreflect.MessageType // set by Resolve if Key names fields
-	fields  []keyFields              // parallel to Key
-	plain   protoreflect.FieldNumber // of the only key field if scanKey can read it, otherwise 0
+	request  protoreflect.MessageType // set by Resolve if Key names fields
+	elements []string                 // Key without firstMessage
+	fields   []keyFields              // parallel to elements
+	plain    protoreflect.FieldNumber // of the only key field if scanKey can read it, otherwise 0
 }
 
 // IsKeyed reports whether the method has a key option.

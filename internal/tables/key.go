@@ -15,6 +15,11 @@ import (
 const (
 	emptyMark = "\x00(empty name)"
 	typeMark  = "\x00(unsupported type)"
+
+	// These are not UTF-8, so a request's string cannot contain them. An older release would report
+	// a zero byte, and its reply would differ.
+	templateMark = "\x00\xff(malformed template)"
+	mismatchMark = "\x00\xff(no match)"
 )
 
 // Key is [Join] for callers whose parts include no key.
@@ -168,6 +173,10 @@ func CheckKey(key string) error {
 		return errors.New("a name is empty")
 	case zero >= 0 && strings.HasPrefix(key[zero:], typeMark):
 		return errors.New("an argument of understudy.Key has an unsupported type")
+	case zero >= 0 && strings.HasPrefix(key[zero:], templateMark):
+		return errors.New("the template of understudy.ResourceKey is malformed")
+	case zero >= 0 && strings.HasPrefix(key[zero:], mismatchMark):
+		return errors.New("a resource name does not have the expected form")
 	case zero >= 0:
 		return errors.New("key has a zero byte")
 	case len(key) > MaxKey:

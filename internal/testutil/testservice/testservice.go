@@ -9,6 +9,7 @@
 package testservice
 
 import (
+	"cmp"
 	"context"
 
 	"google.golang.org/grpc"
@@ -98,6 +99,13 @@ func (m Method) OneWay() Method {
 func (m Method) Internal() Method {
 	m = m.OneWay()
 	proto.SetExtension(m.options, pb.E_Internal, true)
+	return m
+}
+
+// Key returns m with the option key. Call it after ReadOnly or OneWay.
+func (m Method) Key(option string) Method {
+	m.options = proto.CloneOf(cmp.Or(m.options, new(descriptorpb.MethodOptions)))
+	proto.SetExtension(m.options, pb.E_Key, option)
 	return m
 }
 

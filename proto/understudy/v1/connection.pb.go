@@ -1757,7 +1757,7 @@ type MethodOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The full method name.
 	Method string `protobuf:"bytes,1,opt,name=method,proto3" json:"method,omitempty"`
-	// Sorted field paths, or the name of a metadata entry.
+	// The sorted elements of the option understudy.v1.key.
 	Key         []string `protobuf:"bytes,2,rep,name=key,proto3" json:"key,omitempty"`
 	ReadOnly    bool     `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	OneWay      bool     `protobuf:"varint,4,opt,name=one_way,json=oneWay,proto3" json:"one_way,omitempty"`

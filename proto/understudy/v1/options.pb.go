@@ -141,7 +141,9 @@ var (
 	// and calls that cover no common row run concurrently. A field is a string, bytes or an integer, and may be
 	// repeated or nested ("items.sku"). Its key is understudy.Key of its value, so a string is one name. A string
 	// field with the suffix "..." ("path...") holds a whole key instead. Slashes join fields into one key
-	// ("seller/id"). A client-streaming method names one metadata entry instead. Requires tables.
+	// ("seller/id"). A path template after a colon selects the key in a resource name
+	// ("name:projects/{project}/**"), like understudy.ResourceKey. A client-streaming method names one metadata entry,
+	// or a field of its first message ("@first_message,name"). Requires tables.
 	//
 	// optional string key = 51871;
 	E_Key = &file_understudy_v1_options_proto_extTypes[0]

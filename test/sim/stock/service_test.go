@@ -216,7 +216,7 @@ func call(conn *grpc.ClientConn, method, in string, pairs ...string) string {
 	return invoke(withMetadata(pairs...), conn, "/stock.Ledger/"+method, wrapperspb.String(in))
 }
 
-func invoke(ctx context.Context, conn *grpc.ClientConn, method string, in any, opts ...grpc.CallOption) string {
+func invoke(ctx context.Context, conn grpc.ClientConnInterface, method string, in any, opts ...grpc.CallOption) string {
 	var out wrapperspb.StringValue
 	err := conn.Invoke(ctx, method, in, &out, opts...)
 	return outcome(out.Value, err)
