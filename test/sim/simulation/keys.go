@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -19,6 +21,10 @@ type Keys struct {
 	EffectPct      int           // percentage of calls with side effects
 	TimerPct       int           // percentage of calls that schedule a timer
 	QuotaStep      int           `json:",omitempty"` // bytes by which a small state quota rises; 0 for none
+
+	Templates     bool   `json:",omitempty"` // path templates select the keys of the ledger's methods
+	FirstMessage  bool   `json:",omitempty"` // a client stream has its key in its first message
+	KeylessStream string `json:",omitempty"` // the streaming method that locks all keys, if any
 
 	Migrations Migrations `json:",omitzero"`
 }
@@ -65,6 +71,7 @@ func (p *Plan) useKeys(d rng) {
 		Policy: oneOf(d, "reception", "priority", "deadline", "fair share"), Limit: oneOf(d, 0, 0, 2),
 		Jitter: oneOf[time.Duration](d, 150, 400, 1000) * time.Microsecond, KeylessPct: oneOf(d, 0, 5, 20),
 	}
+	p.Keys.drawNotation(newRNG(p.Seed, 2801))
 	if p.Scope == Backup {
 		return // entries that only the primary has make replies wait for the faulty backup
 	}
@@ -75,17 +82,55 @@ func (p *Plan) useKeys(d rng) {
 	}
 }
 
+// drawNotation selects where the methods find their keys.
+func (k *Keys) drawNotation(d rng) {
+	k.Templates = d.percent(40)
+	k.FirstMessage = d.percent(50)
+	if d.percent(30) {
+		k.KeylessStream = oneOf(d, "Chat", "Follow", "Upload", "Watch")
+	}
+}
+
+// unaryKey returns the key option of the ledger's unary methods. The template selects the root, so
+// that all calls lock the key above the cell.
+func (k *Keys) unaryKey() string {
+	if k.Templates {
+		return "oneofs:{root}/**"
+	}
+	return keysField
+}
+
+// streamKey returns the key option of one of the ledger's streaming methods, or "" if it has none.
+func (k *Keys) streamKey(s grpc.StreamDesc) string {
+	field := streamKeyField
+	if k.Templates {
+		field = "edition:{root}/{child=cell}"
+	}
+
+	switch {
+	case s.StreamName == k.KeylessStream:
+		return ""
+	case !s.ClientStreams:
+		return field
+	case k.FirstMessage && s.StreamName != "ResumeWrongly": // its key lets all handlers read cellHeader
+		return "@first_message," + field
+	default:
+		return cellHeader + "..."
+	}
+}
+
 // keyOptions returns the method and scheduling options of a plan with Keys.
 func (p Plan) keyOptions() []replica.Option {
 	opts := []replica.Option{
-		replica.WithKey(fullMethod(keyedDo), keysField), replica.WithKey(fullMethod(primaryOnly), keysField),
+		replica.WithKey(fullMethod(keyedDo), p.Keys.unaryKey()),
+		replica.WithKey(fullMethod(primaryOnly), p.Keys.unaryKey()),
 		replica.WithPrimaryOnly(fullMethod(primaryOnly)), replica.WithScheduling(policies[p.Keys.Policy]),
 	}
 	if p.Keys.Limit > 0 {
 		opts = append(opts, replica.WithConcurrencyLimit(fullMethod(keyedDo), p.Keys.Limit))
 	}
 	if p.ReadPct > 0 {
-		opts = append(opts, replica.WithKey(fullMethod(keyedRead), keysField))
+		opts = append(opts, replica.WithKey(fullMethod(keyedRead), p.Keys.unaryKey()))
 	}
 	if p.hasWaiters() {
 		opts = append(opts, p.waiterOptions()...)
@@ -98,11 +143,9 @@ func (p Plan) keyOptions() []replica.Option {
 	}
 	if p.StreamWorkers > 0 {
 		for _, s := range streamsDesc.Streams {
-			key := streamKeyField
-			if s.ClientStreams {
-				key = cellHeader + "..."
+			if key := p.Keys.streamKey(s); key != "" {
+				opts = append(opts, replica.WithKey("/"+streamService+"/"+s.StreamName, key))
 			}
-			opts = append(opts, replica.WithKey("/"+streamService+"/"+s.StreamName, key))
 		}
 	}
 	return opts

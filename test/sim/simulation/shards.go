@@ -82,6 +82,7 @@ func (p *Plan) drawShards(d rng) {
 		p.useKeys(d)
 	}
 	p.Keys.KeylessPct, p.Stock = 0, p.Stock || d.percent(30)
+	p.Keys.KeylessStream = "" // it could not follow its cell to another group
 	for i, f := range p.Faults {
 		if f.Kind == "keys deleted" { // restoring the store afterwards would roll back the other groups
 			p.Faults[i].Kind = "store emptied"

@@ -14,7 +14,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/transport"
@@ -170,7 +169,11 @@ func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 		} else {
 			s.recordSent(r, opensSession)
 		}
-		if s.stream.SendMsg(wrapperspb.String(text(r))) != nil {
+		message := &keyedRequest{Name: text(r)}
+		if k == 0 && p.Keys != nil && p.Keys.FirstMessage {
+			message.Edition = keyOf(s.Cell)
+		}
+		if s.stream.SendMsg(message) != nil {
 			return
 		}
 		if s.Final || d.percent(50) {
