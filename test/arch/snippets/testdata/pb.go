@@ -14,42 +14,54 @@ type Message struct {
 	proto.Message
 
 	Account, Channel, Customer, Name, Queue, Seat, Symbol string
+	Mailbox, Text                                         string
 	PageToken, NextPageToken                              string
 
-	After, Count, Id, LastId                        uint64
-	Amount, Balance, Cents, Dollars, ID, TTL, Value int64
+	After, Count, Credit, Id, LastId       uint64
+	Amount, Balance, Cents, Dollars, Value int64
 
 	Due, Updated   *timestamppb.Timestamp
-	Header         *Message
+	Letter         *Message
 	Accounts, Jobs []*Message
 }
 
 func (*Message) GetCents() int64     { return 0 }
+func (*Message) GetCredit() uint32   { return 0 }
 func (*Message) GetJobs() []*Message { return nil }
 func (*Message) GetName() string     { return "" }
 
 type (
-	Account                = Message
-	Article                = Message
-	Counts                 = Message
-	DepositRequest         = Message
-	Depth                  = Message
-	HelloRequest           = Message
-	Hold                   = Message
-	Job                    = Message
-	LeaseKeepAliveResponse = Message
-	Market                 = Message
-	Page                   = Message
-	Posting                = Message
-	Receipt                = Message
-	SubscribeRequest       = Message
-	Summary                = Message
-	TakeRequest            = Message
-	User                   = Message
-	WatchRequest           = Message
+	Account          = Message
+	Article          = Message
+	Counts           = Message
+	DepositRequest   = Message
+	Depth            = Message
+	HelloRequest     = Message
+	Hold             = Message
+	Job              = Message
+	Letter           = Message
+	Market           = Message
+	Page             = Message
+	Posting          = Message
+	PullRequest      = Message
+	PullResponse     = Message
+	Receipt          = Message
+	SendRequest      = Message
+	SubscribeRequest = Message
+	Summary          = Message
+	TakeRequest      = Message
+	User             = Message
 )
 
 type ListAllRequest struct{ After *Job }
+
+type Progress struct {
+	proto.Message
+
+	Mailbox string
+	Credit  uint64
+	Sending *Letter
+}
 
 type HelloReply struct{ Message string }
 
@@ -58,21 +70,22 @@ func (*HelloReply) GetMessage() string { return "" }
 const State_READY = 1
 
 const (
-	Bank_Get_FullMethodName             = ""
-	Bank_Transfer_FullMethodName        = ""
-	Greeter_SayHello_FullMethodName     = ""
-	Lease_LeaseKeepAlive_FullMethodName = ""
-	Queue_Ack_FullMethodName            = ""
-	Queue_Dequeue_FullMethodName        = ""
-	Watch_Watch_FullMethodName          = ""
+	Bank_Get_FullMethodName           = ""
+	Bank_Transfer_FullMethodName      = ""
+	Greeter_SayHello_FullMethodName   = ""
+	Mail_CountLetters_FullMethodName  = ""
+	Mail_Pull_FullMethodName          = ""
+	Mail_Send_FullMethodName          = ""
+	Mail_StreamingPull_FullMethodName = ""
+	Queue_Ack_FullMethodName          = ""
+	Queue_Dequeue_FullMethodName      = ""
 )
 
 type (
-	Chat_UploadServer          = grpc.ClientStreamingServer[Message, Message]
-	Exchange_WatchDepthServer  = grpc.ServerStreamingServer[Message]
-	Lease_LeaseKeepAliveServer = grpc.BidiStreamingServer[Message, Message]
-	News_SubscribeServer       = grpc.ServerStreamingServer[Message]
-	Watch_WatchServer          = grpc.BidiStreamingServer[Message, Message]
+	Chat_UploadServer         = grpc.ClientStreamingServer[Message, Message]
+	Exchange_WatchDepthServer = grpc.ServerStreamingServer[Message]
+	Mail_StreamingPullServer  = grpc.BidiStreamingServer[Message, Message]
+	News_SubscribeServer      = grpc.ServerStreamingServer[Message]
 )
 
 type Client interface {

@@ -66,6 +66,8 @@ var counts *understudy.Table[*wrapperspb.UInt64Value]
 var fees *understudy.Migration
 var holdEnd *understudy.Timer
 var jobs *understudy.Table[*pb.Job]
+var lastIDs *understudy.Table[*wrapperspb.UInt64Value]
+var letters *understudy.Table[*pb.Letter]
 var tables []understudy.Declaration
 
 var (
@@ -79,14 +81,13 @@ var (
 
 // Services.
 type (
-	bank         struct{ audit, ledger pb.Client }
-	chat         struct{}
-	exchange     struct{}
-	greeter      struct{ counts map[string]uint64 }
-	leaseService struct{}
-	news         struct{}
-	queue        struct{}
-	watchService struct{}
+	bank     struct{ audit, ledger pb.Client }
+	chat     struct{}
+	exchange struct{}
+	greeter  struct{ counts map[string]uint64 }
+	Service  struct{}
+	news     struct{}
+	queue    struct{}
 )
 
 func (g *greeter) Snapshot() (func(io.Writer) error, error) { return nil, nil }
@@ -112,28 +113,18 @@ var (
 type userKey struct{}
 
 // Helpers.
-var receive func(context.Context, pb.Watch_WatchServer, chan<- *pb.WatchRequest)
+const mailboxName, projectName = "", ""
 
 var (
-	charge         func(idempotencyKey string) []byte
-	compareJobs    func(a, b *pb.Job) int
-	depth          func(ctx context.Context, symbol string) *pb.Depth
-	greeting       func(name string, count uint64) *pb.HelloReply
-	headerAt       func(revision int64) *pb.Message
-	newestRevision func(context.Context) int64
-	newWatchers    func() *watchers
-	notifyInterval time.Duration
-	renew          func(ctx context.Context, id int64) int64
+	charge      func(idempotencyKey string) []byte
+	compareJobs func(a, b *pb.Job) int
+	depth       func(ctx context.Context, symbol string) *pb.Depth
+	greeting    func(name string, count uint64) *pb.HelloReply
+	oldest      func(context.Context, understudy.Path) *pb.Letter
+	pullTimeout time.Duration
 )
 
 type number = pb.Message
-
-type watchers struct {
-	responses      []*pb.Message
-	handle         func(context.Context, *pb.WatchRequest)
-	step           func(context.Context) bool
-	notifyProgress func()
-}
 
 // An existing service with its own storage.
 type (
