@@ -1,5 +1,24 @@
-// Package election elects at most one primary per epoch and durably records which replicas are
-// eligible.
+// Package election provides the [Store] in which replicas elect their primary, and in which clients
+// find it. The Store holds a small record for each group, and none of the service's state.
+//
+// Most programs do not import this package: a target such as etcd://127.0.0.1:2379/greeter makes
+// replica.New connect to etcd itself. To choose the etcd client or another kind of store, create a
+// Store, and give it to the replicas and to their clients:
+//
+//	client, err := election.Dial([]string{"127.0.0.1:2379"}, tlsConfig, "greeter", password)
+//	store := election.NewEtcdStore(client, election.WithPrefix("/shop/"))
+//
+//	r, err := replica.New(ctx, "greeter", kind, replica.WithStore(store))
+//	options := interceptor.DialOptions(transport.WithStore(store))
+//
+// Package election/kubernetes provides a Store in the Kubernetes API, and package election/memory
+// one for tests in virtual time.
+//
+// # How a primary is elected
+//
+// The rest of this package serves the library, its tools and new implementations of Store.
+// [Store.Open] returns the [Election] of one group, which elects at most one primary per epoch and
+// durably records which replicas are eligible. Epochs of different groups are not comparable.
 //
 // Package [record] defines what is stored for a group and the rules for changing it. An [Election]
 // applies those rules to a [Backend], which offers only compare-and-swap and leases. In etcd, each
@@ -11,7 +30,7 @@
 // A replica registers, then either creates the group or waits for the primary to add it to the
 // in-sync set. When the primary fails, the in-sync replicas campaign:
 //
-//	e := election.NewEtcd(client, "greeter")
+//	e := store.Open("greeter", election.Config{})
 //	self, err := e.Register(ctx, me, election.Member{})
 //	epoch, err := e.Create(ctx, group, self)            // ErrExists: join the group instead
 //	state, err := e.Read(ctx)
@@ -20,9 +39,7 @@
 // A registration lease is only a liveness hint. Safety depends on the epoch that every message
 // carries and on the primary's lease, which its backups or a read of the record renew.
 //
-// [NewEtcd] is the default implementation. Package kubernetes uses the Kubernetes API instead, and
-// package memory is for tests in virtual time. Package electiontest checks all three against the
-// same contract. Epochs of different groups are not comparable.
+// Package electiontest checks the three implementations against the same contract.
 package election
 
 import (

@@ -10,8 +10,25 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// A starting replica registers and tries to create its group. This example needs a running etcd.
-func ExampleNewEtcd() {
+// A program creates a Store to choose the etcd client that it uses. Dial connects and
+// authenticates lazily, so it succeeds even if etcd is not running yet.
+func Example() {
+	client, err := election.Dial([]string{"127.0.0.1:2379"}, &tls.Config{}, "greeter", "secret")
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	defer client.Close()
+
+	store := election.NewEtcdStore(client, election.WithPrefix("/shop/"))
+	_ = store // pass it to replica.WithStore, and to transport.WithStore in clients
+	fmt.Println(client.Endpoints())
+	// Output: [127.0.0.1:2379]
+}
+
+// These are the steps with which the library starts a replica: it registers, and tries to create
+// the group. This example needs a running etcd.
+func ExampleElection() {
 	ctx := context.Background()
 	client, err := election.Dial([]string{"127.0.0.1:2379"}, nil, "", "")
 	if err != nil {
@@ -20,7 +37,7 @@ func ExampleNewEtcd() {
 	}
 	defer client.Close()
 
-	e := election.NewEtcd(client, "greeter")
+	e := election.NewEtcdStore(client).Open("greeter", election.Config{})
 	me := election.Replica{
 		Member: election.Member{Name: "host-1", Incarnation: rand.Uint64() | 1},
 		Addr:   "host-1:7000", PeerAddr: "host-1:7001",
@@ -43,19 +60,10 @@ func ExampleNewEtcd() {
 	}
 }
 
-// Dial connects and authenticates lazily, so it succeeds even if etcd is not running yet.
 func ExampleDial() {
-	client, err := election.Dial([]string{"127.0.0.1:2379"}, &tls.Config{}, "greeter", "secret")
-	if err != nil {
-		fmt.Println(err)
-		return
-	}
-	defer client.Close()
-
-	store := election.NewEtcdStore(client, election.WithPrefix("/shop/"))
-	_ = store // pass it to replica.WithStore
-	fmt.Println(client.Endpoints())
-	// Output: [127.0.0.1:2379]
+	_, err := election.Dial([]string{"127.0.0.1:2379"}, nil, "greeter", "")
+	fmt.Println(err)
+	// Output: election: dial: etcd username and password must be set together
 }
 
 func ExampleValidName() {

@@ -2,6 +2,15 @@
 // the patent, plus takeover. It ensures that replicas execute messages at most once, in the same
 // order and without silent loss. See docs/internals/protocol.md for the specification.
 //
+// Programs do not import this package. The interceptors of package interceptor drive it, and the
+// comment of that package follows one call through the code. docs/internals/patent-map.md maps the
+// patent's terms and figures.
+//
+// The primary gives each message the next order number ([Primary.Order]), and attaches the
+// resulting order entries to its replies ([Primary.Multicast]). The client stores those entries
+// ([Source.Receive]), and reflects them to the backups ([Source.Multicast]). A backup executes a
+// message once it has the message, its entry and all earlier entries ([Backup.Receive]).
+//
 // There is one type per role:
 //
 //	Source    a client or calling group; reflects the order   FIG. 8, 9

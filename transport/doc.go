@@ -9,7 +9,8 @@
 //
 // Each call is an ordinary RPC to the primary, and the client sends the backups a copy of the
 // request. While the primary is busy, calls are multiplexed on one stream instead, and the primary
-// relays the requests (see [WithFanOut]).
+// relays the requests (see [WithFanOut]). The comment of package interceptor follows one call
+// through the code.
 //
 // # Errors and retries
 //
