@@ -44,6 +44,8 @@ type findings struct {
 
 var errOtherWriter = errors.New("another writer")
 
+// run lists the store and fills in a.findings. It fails only if a listing fails; audit.fault
+// returns what is wrong with the archive.
 func (a *audit) run(ctx context.Context) (err error) {
 	if err := a.checkSuccessors(ctx); err != nil {
 		return err
@@ -74,21 +76,27 @@ func (a *audit) checkSuccessors(ctx context.Context) error {
 		if id.compare(a.id) <= 0 {
 			continue
 		}
-		_, _, ok, err := a.dirOf(id).contents(ctx)
+
+		_, _, hasObjects, err := a.dirOf(id).contents(ctx)
 		if err != nil {
 			return err
 		}
-		if ok {
-			isLate := id.epoch < a.epoch && !id.created.After(a.tookOver)
-			a.noteTakeover(isLate, fmt.Sprintf("superseded timeline %v with %v", a.id, id))
+		if !hasObjects { // a failed upload can leave an empty directory, which readers ignore
+			continue
 		}
+
+		// A former primary may have begun the upload before this primary took over.
+		isLate := id.epoch < a.epoch && !id.created.After(a.tookOver)
+		a.noteTakeover(isLate, fmt.Sprintf("superseded timeline %v with %v", a.id, id))
 	}
 	return nil
 }
 
+// noteTakeover records in a.takeover that readers would prefer someone else's objects. isLate means
+// that a former primary has uploaded them, and what completes the sentence "It has ...".
 func (a *audit) noteTakeover(isLate bool, what string) {
 	switch {
-	case errors.Is(a.takeover, errOtherWriter):
+	case errors.Is(a.takeover, errOtherWriter): // keep the finding that needs an operator
 	case isLate:
 		a.takeover = fmt.Errorf("a late upload of a former primary has %s", what)
 	default:
@@ -104,19 +112,27 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 		return err
 	}
 
+	// next is the earliest segment of the chain so far. It starts as an empty segment at the head,
+	// so that the chain leads to the primary's entry even if the store has newer ones.
 	next := segment{after: a.head, last: a.head}
 	a.reach(next)
+
 	for _, hour := range slices.Backward(hours) {
-		if a.hasVerdict() && hour < hourOf(a.since) {
+		// The verdict on the log does not end the audit, because another writer may have added a
+		// segment in any hour since the previous audit.
+		wasAudited := hour < hourOf(a.since)
+		if a.hasVerdict() && wasAudited {
 			break
 		}
+
 		all, err := dir.segmentsOf(ctx, hour)
 		if err != nil {
 			return err
 		}
 
 		linked := chain(append(all, next))
-		for _, s := range slices.Backward(linked[:len(linked)-1]) {
+		earlier := linked[:len(linked)-1] // the last element is next
+		for _, s := range slices.Backward(earlier) {
 			a.follow(s)
 		}
 		a.checkBranches(all, linked)
@@ -125,13 +141,14 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 	return nil
 }
 
+// hasVerdict reports whether the walk along the chain has ended, at a usable base or at a fault.
 func (a *audit) hasVerdict() bool { return a.hasBase || a.logFault != nil }
 
 // follow checks the segment that precedes intactFrom in the chain.
 func (a *audit) follow(s segment) {
 	isEmpty := s.after == s.last // no restore reads it
 	switch {
-	case a.hasVerdict():
+	case a.hasVerdict(): // no earlier segment can change it
 	case s.last != a.intactFrom:
 		a.logFault = fmt.Errorf("lacks entries %d to %d", s.last.entry+1, a.intactFrom.entry)
 	case !isEmpty && fingerprintOf(s.name) != a.fingerprint:
@@ -141,7 +158,7 @@ func (a *audit) follow(s segment) {
 	}
 }
 
-// reach adds s to the intact part of the log.
+// reach adds s to the intact part of the log, and checks whether a usable base lies within s.
 func (a *audit) reach(s segment) {
 	a.intactFrom = s.after
 	a.hasBase = slices.ContainsFunc(a.bases, func(b base) bool { return s.mayHave(b.at) && a.isUsable(b) })
@@ -158,17 +175,19 @@ func (a *audit) isUsable(b base) bool {
 func (a *audit) checkBranches(all, linked []segment) {
 	isLinked := setOf(linked)
 	for _, s := range slices.Backward(all) {
-		if s.last.time < a.since || errors.Is(a.takeover, errOtherWriter) {
+		wasAudited := s.last.time < a.since // and so were the remaining segments, which are older
+		if wasAudited || errors.Is(a.takeover, errOtherWriter) {
 			return
 		}
 		if isLinked[s] || !a.isForeign(s.last) {
 			continue
 		}
 
-		// A predecessor can deliver entries that a rollback has discarded. Readers ignore them once
-		// the timeline has a newer entry.
+		// A former primary can deliver entries that a rollback has discarded. Readers ignore such a
+		// late upload once the timeline has a newer entry.
 		isLate := s.last.time <= a.tookOver.UnixMicro()
-		if !isLate || s.last.compare(a.head) > 0 {
+		isNewest := s.last.compare(a.head) > 0
+		if !isLate || isNewest {
 			a.noteTakeover(isLate, fmt.Sprintf("extended timeline %v to entry %d", a.id, s.last.entry))
 		}
 	}
@@ -182,7 +201,8 @@ func (a *audit) isForeign(p position) bool {
 
 	// The buffer may have dropped the entry, but the times of one log never decrease.
 	isOutOfOrder := p.entry <= a.head.entry && p.time > a.head.time
-	return isOutOfOrder || p.entry > a.buffer.logState().last
+	isBeyondLog := p.entry > a.buffer.logState().last
+	return isOutOfOrder || isBeyondLog
 }
 
 // fault returns why the latest point does not restore the primary's state, or nil if it does.

@@ -63,38 +63,28 @@ func newBuffer(owner journal.Owner, origin summary, limit int) *buffer {
 		state: logState{checkpoint: origin, last: origin.at.entry}}
 }
 
-// append adds a record, and removes the oldest ones if necessary. It returns true whenever another
-// quarter of the buffer has been filled.
+// append adds an encoded pb.JournalRecord, and removes the oldest records if the buffer is full. It
+// returns true whenever another quarter of the buffer has been filled, so that the caller can
+// request an upload before anything is dropped.
 func (b *buffer) append(data []byte) (isFilling bool) {
-	r := bufferedRecord{data: data, appended: time.Now()}
-	var stable uint64
-	visitFields(data, func(number protowire.Number, value []byte) {
-		switch number {
-		case recordOrderField:
-			first := varint(lastField(value, runFirstField))
-			r.first = cmp.Or(r.first, first)
-			r.last = first + varint(lastField(value, runCountField)) - 1
-		case recordStableField:
-			stable = varint(value)
-		}
-	})
+	first, last, stable := peekRecord(data)
+	r := bufferedRecord{data: data, first: first, last: last, appended: time.Now()}
 
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.records = append(b.records, r)
 	b.size += r.size()
-	if r.last != 0 {
+	if r.hasEntries() {
 		b.newestSize = r.size()
 		b.state.last = max(b.state.last, r.last)
 		b.state.pendingSince = cmp.Or(b.state.pendingSince, r.appended)
 	}
 	b.state.stable = max(b.state.stable, min(stable, b.state.last))
 
+	// The newest record does not count. Otherwise a request that is larger than the buffer would be
+	// dropped at once, and always cause a gap.
 	for b.size-b.newestSize > b.limit {
-		b.size -= b.records[0].size()
-		b.dropped = max(b.dropped, b.records[0].last)
-		b.records[0] = bufferedRecord{}
-		b.records = b.records[1:]
+		b.dropOldest()
 	}
 
 	b.unreported += r.size()
@@ -105,10 +95,41 @@ func (b *buffer) append(data []byte) (isFilling bool) {
 	return true
 }
 
+// peekRecord returns the first and the last entry of an encoded pb.JournalRecord, and its stable
+// point. Each is 0 if the record has none. It does not decode the requests, because it runs in
+// every Append.
+func peekRecord(data []byte) (first, last, stable uint64) {
+	visitFields(data, func(number protowire.Number, value []byte) {
+		switch number {
+		case recordOrderField: // one run of consecutive entries; a record can have several
+			runFirst := varint(lastField(value, runFirstField))
+			runCount := varint(lastField(value, runCountField))
+			first = cmp.Or(first, runFirst)
+			last = runFirst + runCount - 1
+		case recordStableField:
+			stable = varint(value)
+		}
+	})
+	return first, last, stable
+}
+
+// dropOldest removes the oldest record. The caller must hold mu.
+func (b *buffer) dropOldest() {
+	b.size -= b.records[0].size()
+	b.dropped = max(b.dropped, b.records[0].last)
+
+	b.records[0] = bufferedRecord{} // or the array would keep the record's data in memory
+	b.records = b.records[1:]
+}
+
+func (r bufferedRecord) hasEntries() bool { return r.last != 0 }
+
+// size returns the bytes of memory that r occupies.
 func (r bufferedRecord) size() int { return cap(r.data) + recordOverhead }
 
-// commit records a new checkpoint. A replica commits only stable entries, and one that is stopping
-// may write no record that shows this.
+// commit records a new checkpoint, and advances the stable point to it. A replica commits only
+// checkpoints of stable entries, and a stopping replica may append no further record that would
+// carry the stable point.
 func (b *buffer) commit(c summary) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -122,14 +143,16 @@ func (b *buffer) logState() logState {
 	return b.state
 }
 
-// restartLag counts the lag from now. A new primary does not know yet what has been uploaded.
+// restartLag makes the status count the archive's lag from now. A new primary does not know yet
+// which of its entries have been uploaded.
 func (b *buffer) restartLag() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.state.pendingSince = time.Now()
 }
 
-// setUploaded counts the lag from the entry after k.
+// setUploaded records that the store has the entries up to k. The archive's lag then counts from
+// the time at which entry k+1 was appended, or is zero if there is no such entry.
 func (b *buffer) setUploaded(k uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -173,6 +196,7 @@ func (b *buffer) position(k uint64) (position, bool) {
 		}
 	}
 
+	// Decoding after k-1 skips the record's earlier entries, so log[0] is entry k.
 	for _, r := range b.recordsFrom(k, 1) {
 		if log, err := b.decode(nil, k-1, r); err == nil && len(log) > 0 {
 			return log[0].position(), true
@@ -181,24 +205,31 @@ func (b *buffer) position(k uint64) (position, bool) {
 	return position{}, false
 }
 
-// continues reports whether p is an entry of this log, and the buffer has what follows it.
+// continues reports whether this replica can extend a timeline that ends at p: p is an entry of the
+// replica's log, and the buffer still has the entries after p, if there are any.
 func (b *buffer) continues(p position) bool {
-	if own, ok := b.position(p.entry); !ok || own != p {
+	own, ok := b.position(p.entry)
+	if !ok || own != p { // after a rollback, the same order number is another entry
 		return false
 	}
-	return p.entry >= b.logState().last || b.recordsFrom(p.entry+1, 1) != nil
+
+	isLast := p.entry >= b.logState().last
+	return isLast || b.recordsFrom(p.entry+1, 1) != nil
 }
 
-// next returns the stable entries that follow entry after, as many as fit in a segment. It returns
-// errDiscontinuous if the buffer lacks the first of them.
+// next returns the stable entries that follow entry after, as many as fit in a segment. isFull
+// reports that they have reached a segment's limit. next returns errDiscontinuous if the buffer
+// lacks entry after+1.
 //
-// A checksum is logged after its entry. next omits the entries that still wait for theirs, unless
-// they were appended by the time overdue.
+// The checksum of an entry's output is logged in a later record than the entry. next holds back the
+// entries that still wait for a checksum, unless they were appended by the time overdue.
 func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull bool, err error) {
 	stable := b.logState().stable
 	if stable <= after {
 		return nil, false, nil
 	}
+
+	// Take more records than a segment holds, because the later ones have its last checksums.
 	records := b.recordsFrom(after+1, 2*maxSegmentRecords)
 	if records == nil {
 		return nil, false, errDiscontinuous
@@ -208,9 +239,11 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 	size := 0
 	checksums := new(pb.Checksums)
 	for i, r := range records {
-		if !isFull && r.last != 0 {
+		// Collect entries until the segment is full.
+		if !isFull && r.hasEntries() {
 			log, err = b.decode(log, after, r)
-			if errors.Is(err, errDiscontinuous) { // the next call reports it
+			if errors.Is(err, errDiscontinuous) {
+				// Return the entries before the missing one now. The next call reports the error.
 				complete = stable
 				break
 			}
@@ -221,6 +254,7 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 			isFull = size >= maxSegmentBytes || len(log) >= maxSegmentEntries || i >= maxSegmentRecords
 		}
 
+		// Collect checksums from every record.
 		if err := proto.Unmarshal(lastField(r.data, recordChecksumsField), checksums); err != nil {
 			return nil, false, err
 		}
@@ -228,13 +262,18 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 		if n := uint64(len(checksums.GetValues())); n > 0 {
 			complete = max(complete, checksums.GetFirst()+n-1)
 		}
-		if !r.appended.After(overdue) {
+
+		if isOverdue := !r.appended.After(overdue); isOverdue {
 			complete = max(complete, r.last)
 		}
 	}
-	return log[:min(uint64(len(log)), stable-after, complete-after)], isFull, nil
+
+	// A failover can replace an unstable entry, so the archive must not have one.
+	last := min(after+uint64(len(log)), stable, complete)
+	return log[:last-after], isFull, nil
 }
 
+// decode appends the entries of r to log, which starts at entry after+1; see appendEntries.
 func (b *buffer) decode(log []logEntry, after uint64, r bufferedRecord) ([]logEntry, error) {
 	decoded := new(pb.JournalRecord)
 	if err := proto.Unmarshal(r.data, decoded); err != nil {

@@ -96,6 +96,7 @@ func (d dirStore) Put(ctx context.Context, name string, r io.Reader, size int64)
 		return err
 	}
 
+	// The rename publishes the object atomically, so a reader never sees a part of it.
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
 		return err
 	}

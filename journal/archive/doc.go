@@ -18,4 +18,18 @@
 //
 // The objects contain whole requests and the group's secret; see [WithRecipients].
 // docs/internals/archive.md describes the format.
+//
+// # Reading the code
+//
+// A record passes from journal.go to the memory of buffer.go, from which the uploader in upload*.go
+// writes it to the store. reader*.go reads it back. Both sides use names.go for the names of the
+// objects, and object.go and records.go for their content. The code uses these terms:
+//
+//	position  an entry's order number and time; a rollback reuses numbers, but at other times
+//	head      the last segment of a timeline, or that segment's last entry
+//	chain     the segments that lead to the head, without duplicates and discarded branches
+//	hole      entries that the chain of one timeline lacks, because a segment is missing
+//	gap       entries that were never uploaded, between two timelines
+//	flush     a backup's upload of the entries that the timeline lacks
+//	meta      the objects that are neither segments nor bases: releases and skipped tasks
 package archive

@@ -97,6 +97,7 @@ func (j *Journal) Append(parts ...[]byte) uint64 {
 	return j.Journal.Append(parts...)
 }
 
+// requestUpload wakes the uploader before its interval has passed. It never blocks.
 func (j *Journal) requestUpload() {
 	select {
 	case j.wake <- struct{}{}:
@@ -106,6 +107,7 @@ func (j *Journal) requestUpload() {
 
 // Reset implements journal.Journal.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.CheckpointWriter) error {
+	// The wrapped journal accepts only its own kind of writer, so unwrap c.
 	origin := summarize(nil)
 	if own, ok := c.(*checkpointWriter); ok {
 		c = own.CheckpointWriter
@@ -196,6 +198,7 @@ type checkpointWriter struct {
 
 // Commit implements journal.CheckpointWriter.
 func (c *checkpointWriter) Commit(upTo uint64) error {
+	// Load the buffer first, so that a concurrent Reset cannot give its new buffer this checkpoint.
 	b := c.journal.buffer.Load()
 	s := summarize(c.Read)
 	if err := c.CheckpointWriter.Commit(upTo); err != nil {
@@ -230,6 +233,7 @@ func summarize(open func() (journal.File, error)) summary {
 	return summarizeFile(f)
 }
 
+// summarizeFile is like summarize for an open checkpoint, which it does not close.
 func summarizeFile(f journal.File) summary {
 	h, err := checkpoint.Peek(f, f.Size(), "executed", "last_time", "protocol", "discarded", "shard")
 	return summary{err: err, at: position{entry: h.GetExecuted(), time: h.GetLastTime()}, size: f.Size(),

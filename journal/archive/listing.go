@@ -29,7 +29,8 @@ func list[T any](ctx context.Context, s Store, dir string, parse func(child stri
 	return all, nil
 }
 
-// timelinesOf returns the timelines of a group's ID, oldest first.
+// timelinesOf returns the timelines of the owner's group, oldest first. It omits those of other
+// groups with the same name, such as the group that a restore has replaced.
 func timelinesOf(ctx context.Context, s Store, owner journal.Owner) ([]timelineID, error) {
 	ids, err := list(ctx, s, owner.Service+"/", parseTimeline)
 	ids = slices.DeleteFunc(ids, func(id timelineID) bool { return id.group != owner.Group })
@@ -75,7 +76,8 @@ func (d timelineDir) hours(ctx context.Context) ([]string, error) {
 	})
 }
 
-// segmentsOf returns the segments of one hour, sorted by their ends, and then by their lengths.
+// segmentsOf returns the segments of one hour, sorted by their last entries. Of two segments that
+// end at the same entry, the longer one comes last, so that chain prefers it.
 func (d timelineDir) segmentsOf(ctx context.Context, hour string) ([]segment, error) {
 	dir := d.path + logDir + hour
 	all, err := list(ctx, d.store, dir, func(child string) (segment, bool) { return parseSegment(dir + child) })
@@ -85,7 +87,8 @@ func (d timelineDir) segmentsOf(ctx context.Context, hour string) ([]segment, er
 	return all, err
 }
 
-// segmentsSince returns the segments that end at the given time or later, sorted likewise.
+// segmentsSince returns the segments that end at or after a time in Unix microseconds, sorted as by
+// segmentsOf.
 func (d timelineDir) segmentsSince(ctx context.Context, micros int64) ([]segment, error) {
 	hours, err := d.hours(ctx)
 	if err != nil {
@@ -110,44 +113,55 @@ type extent struct {
 	head  segment  // the last segment
 }
 
-// extent lists only the first and the last hour. ok is false if the timeline has no segment.
+// extent returns where the timeline's log starts and ends. It lists only the first and the last
+// hour that have segments, however long the log is. ok is false if the timeline has no segment.
 func (d timelineDir) extent(ctx context.Context) (e extent, ok bool, err error) {
 	hours, err := d.hours(ctx)
 	if err != nil {
 		return extent{}, false, err
 	}
+
 	newest, err := d.firstNonEmpty(ctx, slices.Backward(hours))
 	if len(newest) == 0 {
 		return extent{}, false, err
 	}
 	head := newest[len(newest)-1]
 
-	earlier, _ := slices.BinarySearch(hours, hourOf(head.last.time))
-	oldest, err := d.firstNonEmpty(ctx, slices.All(hours[:earlier]))
+	headHour, _ := slices.BinarySearch(hours, hourOf(head.last.time))
+	oldest, err := d.firstNonEmpty(ctx, slices.All(hours[:headHour]))
 	if err != nil {
 		return extent{}, false, err
 	}
-	return extent{start: chain(append(oldest, newest...))[0].after, head: head}, true, nil
+
+	// chain treats the hours in between as a hole, and continues in the oldest hour.
+	first := chain(append(oldest, newest...))[0]
+	return extent{start: first.after, head: head}, true, nil
 }
 
 // contents returns the bases and the extent of the log. If the end of the log has been deleted, the
 // extent ends at the newest base. ok is false if the timeline has neither, as when a failed upload
 // has left an empty directory.
 func (d timelineDir) contents(ctx context.Context) (bases []base, e extent, ok bool, err error) {
-	if bases, err = d.bases(ctx); err != nil {
+	bases, err = d.bases(ctx)
+	if err != nil {
 		return nil, extent{}, false, err
 	}
-	if e, ok, err = d.extent(ctx); err != nil || len(bases) == 0 {
-		return nil, e, ok, err
+	e, hasLog, err := d.extent(ctx)
+	if err != nil || len(bases) == 0 {
+		return nil, e, hasLog, err
 	}
 
+	// A base is uploaded only after the log has reached it. If it is newer than the log, segments
+	// have been deleted, and the timeline can continue from the base.
 	newest := slices.MaxFunc(bases, func(a, b base) int { return a.at.compare(b.at) }).at
-	if !ok || newest.compare(e.head.last) > 0 {
+	if !hasLog || newest.compare(e.head.last) > 0 {
 		e = extent{start: newest, head: segment{after: newest, last: newest}}
 	}
 	return bases, e, true, nil
 }
 
+// firstNonEmpty returns the segments of the first of hours that has any, or nil. A store may list
+// an empty directory.
 func (d timelineDir) firstNonEmpty(ctx context.Context, hours iter.Seq2[int, string]) ([]segment, error) {
 	for _, hour := range hours {
 		if segments, err := d.segmentsOf(ctx, hour); err != nil || len(segments) > 0 {

@@ -73,7 +73,7 @@ func fingerprintRecipients(recipients []age.Recipient) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-// stem is the inverse of unique.
+// stem returns a name without the suffix that unique has added.
 func stem(name string) string { return strings.TrimSuffix(name, path.Ext(name)) }
 
 // position identifies an entry. A rollback reuses order numbers, but at other times.
@@ -82,10 +82,13 @@ type position struct {
 	time  int64 // in Unix microseconds
 }
 
+// compare orders positions by time first, because the entries after a rollback are newer than the
+// discarded ones, although their order numbers may be lower.
 func (p position) compare(q position) int {
 	return cmp.Or(cmp.Compare(p.time, q.time), cmp.Compare(p.entry, q.entry))
 }
 
+// public converts p for the API. The initial state of a group has no time.
 func (p position) public() Position {
 	if p.time == 0 {
 		return Position{Entry: p.entry}
@@ -110,11 +113,15 @@ func (id timelineID) String() string {
 	return fmt.Sprintf("%s-%016x-%d-%d", id.created.UTC().Format(createdLayout), id.group, id.number, id.epoch)
 }
 
+// compare orders the timelines of one group ID. A later timeline supersedes an earlier one.
 func (id timelineID) compare(other timelineID) int {
 	return cmp.Or(cmp.Compare(id.number, other.number), cmp.Compare(id.epoch, other.epoch),
 		id.created.Compare(other.created))
 }
 
+// parseTimeline is the inverse of timelineID.String, for a directory name that ends with a slash.
+// Like the other parsers, it formats the result again and compares, because Sscanf also accepts
+// names that this package never writes.
 func parseTimeline(name string) (id timelineID, ok bool) {
 	created, rest, _ := strings.Cut(name, "-")
 	_, err := fmt.Sscanf(rest, "%x-%d-%d", &id.group, &id.number, &id.epoch)
@@ -132,6 +139,7 @@ type segment struct {
 	move        uint64 // the last entry that changes the group's slots, or 0
 }
 
+// stem returns the name of s within its timeline, without the suffix that unique adds.
 func (s segment) stem() string {
 	return fmt.Sprintf("%s%s%d-%d-%d-%d-%d", logDir, hourOf(s.last.time),
 		s.after.entry, s.after.time, s.last.entry, s.last.time, s.move)
@@ -145,6 +153,7 @@ func (s segment) mayHave(p position) bool {
 	return p == s.after || p == s.last || isInside
 }
 
+// parseSegment parses the full name of an object. ok is false unless that is a segment's name.
 func parseSegment(name string) (s segment, ok bool) {
 	s.name = name
 	_, err := fmt.Sscanf(path.Base(name), "%d-%d-%d-%d-%d.",
@@ -163,10 +172,12 @@ type base struct {
 	promoted uint64   // pb.Discarded.PromotedEpoch
 }
 
+// stem returns the name of b within its timeline, without the suffix that unique adds.
 func (b base) stem() string {
 	return fmt.Sprintf("%s%d-%d-%d-%d-%x-%d", baseDir, b.number, b.at.entry, b.at.time, b.uploaded, b.build, b.promoted)
 }
 
+// parseBase parses the full name of an object. ok is false unless that is a base's name.
 func parseBase(name string) (b base, ok bool) {
 	b.name = name
 	_, err := fmt.Sscanf(path.Base(name), "%d-%d-%d-%d-%x-%d.",
@@ -194,8 +205,9 @@ func chain(all []segment) []segment {
 	for _, s := range slices.Backward(all) {
 		if len(linked) > 0 {
 			next := linked[len(linked)-1]
-			isEarlier := s.last.entry < next.after.entry && s.last.time <= next.after.time
-			if s.last != next.after && !isEarlier {
+			isPredecessor := s.last == next.after
+			precedesHole := s.last.entry < next.after.entry && s.last.time <= next.after.time
+			if !isPredecessor && !precedesHole { // s is a duplicate, or on another branch
 				continue
 			}
 		}

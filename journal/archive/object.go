@@ -40,7 +40,11 @@ const (
 func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, body func(io.Writer) error) error {
 	sum := &footer{hash: sha256.New()}
 	out := io.MultiWriter(w, sum)
-	isEncrypted := byte(min(len(recipients), 1))
+
+	var isEncrypted byte
+	if len(recipients) > 0 {
+		isEncrypted = 1
+	}
 	if _, err := out.Write(append([]byte(magic), format.Archive, isEncrypted)); err != nil {
 		return err
 	}
@@ -64,6 +68,8 @@ func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, b
 			return err
 		}
 	}
+
+	// The compression writes its last bytes to the encryption, so it must be closed first.
 	if err := compressed.Close(); err != nil {
 		return err
 	}
@@ -87,13 +93,16 @@ func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.Arch
 		err = use(m, body)
 	}
 
-	// Damage or a broken connection can cause any of the errors above, so they take precedence.
+	// Read up to the footer even after an error. Damage or a broken connection can cause any of the
+	// errors above, so the result of this read takes precedence.
 	if _, err := io.Copy(io.Discard, checked); err != nil {
 		return err
 	}
 	return err
 }
 
+// openPayload reads an object's prefix and message. It returns the message, and a reader for the
+// decrypted and decompressed rest of the payload, which is the checkpoint of a base.
 func openPayload(r io.Reader, keys []age.Identity) (*pb.ArchiveObject, io.Reader, error) {
 	prefix := make([]byte, prefixSize)
 	if _, err := io.ReadFull(r, prefix); err != nil || string(prefix[:len(magic)]) != magic {
@@ -144,6 +153,7 @@ func (f *footer) Write(b []byte) (int, error) {
 	return f.hash.Write(b)
 }
 
+// bytes returns the encoded footer: the length, followed by the hash.
 func (f *footer) bytes() []byte { return f.hash.Sum(binary.LittleEndian.AppendUint64(nil, f.size)) }
 
 // checkedReader reads an object up to its footer, and returns io.EOF only if the footer matches.
@@ -164,6 +174,8 @@ func (c *checkedReader) Read(b []byte) (int, error) {
 		return 0, c.err
 	}
 
+	// The length of the object is unknown, so always hold back as many bytes as a footer has. If no
+	// more than those are left, they must be the footer.
 	rest, err := c.r.Peek(footerSize + 1)
 	if err != nil {
 		c.err = err

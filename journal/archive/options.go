@@ -63,6 +63,7 @@ func WithRecipients(recipients ...age.Recipient) Option {
 	return func(c *config) { c.recipients = append(c.recipients, recipients...) }
 }
 
+// newConfig applies opts to the defaults. Its error lists all invalid options.
 func newConfig(opts []Option) (config, error) {
 	c := config{interval: time.Second, baseInterval: 6 * time.Hour, auditInterval: defaultAuditInterval,
 		buffer: 32 << 20}

@@ -88,6 +88,7 @@ type Point struct {
 	Time   time.Time // the last entry at or before this time
 }
 
+// check returns an error if both fields of p are set.
 func (p Point) check() error {
 	if p.Before != 0 && !p.Time.IsZero() {
 		return errors.New("archive: a point has either an entry or a time")
@@ -106,7 +107,7 @@ func (p Point) includes(q Position) bool {
 // has reports whether p is within the range of t.
 func (t Timeline) has(p Point) bool {
 	switch {
-	case !p.includes(t.First):
+	case !p.includes(t.First): // p precedes the timeline
 		return false
 	case p.Before != 0:
 		return p.Before-1 <= t.Last.Entry
@@ -126,6 +127,7 @@ func (t Timeline) start() Position {
 	return t.First
 }
 
+// describe returns the name and the range of t, for an error message.
 func (t Timeline) describe() string {
 	return fmt.Sprintf("%s (entries %d to %d, until %s)", t.Name, t.First.Entry, t.Last.Entry,
 		t.Last.Time.Format(time.RFC3339))
@@ -162,12 +164,14 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 		}
 	}
 
-	if name == "" && len(matches) == 1 && hasRival(all, selected, p) {
+	// Without a name, even a single match may not be the history that the caller means.
+	isInferred := name == "" && len(matches) == 1
+	if isInferred && hasRival(all, selected, p) {
 		return Timeline{}, fmt.Errorf("archive: %w: only %s has that time, but it may not be the group that served "+
 			"then; the timelines are %s", ErrAmbiguous, selected.Name, strings.Join(known, ", "))
 	}
 
-	if name == "" && len(matches) == 1 {
+	if isInferred {
 		if other, ok := findOverlap(all, selected.GroupID, p); ok {
 			return Timeline{}, fmt.Errorf("archive: %w: %s has entries that are later than the start of its "+
 				"successor, so the group was rolled back or a copy of it has used the archive; the timelines are %s",
@@ -185,8 +189,9 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	}
 }
 
-// findOverlap returns a timeline of the group ID whose overlap with its successor begins by p. Each
-// writer may have continued in further timelines, so no later point is certain either.
+// findOverlap returns a timeline of the group ID that overlaps its successor, if that successor
+// starts at or before p. The group then has two histories. Each may have continued in further
+// timelines, so no point after the start of the overlap is certain.
 func findOverlap(all []Timeline, groupID uint64, p Point) (Timeline, bool) {
 	for _, t := range all {
 		if t.GroupID == groupID && t.Overlaps && p.includes(t.successorStart) {
@@ -196,13 +201,15 @@ func findOverlap(all []Timeline, groupID uint64, p Point) (Timeline, bool) {
 	return Timeline{}, false
 }
 
-// hasRival reports whether another group than that of t may have served at the time of p. If that
-// time has expired there, or lies in a gap, t would supply the state of a replaced group or a test.
+// hasRival reports whether a group with another ID than that of t may have served at the time of p.
+// That group's timelines can lack the time, because of the retention or a gap. Selecting t would
+// then restore the wrong group: one that had been replaced, or a test restore.
 func hasRival(all []Timeline, t Timeline, p Point) bool {
 	if p.Time.IsZero() {
 		return false
 	}
 
+	// After the last entry of t, any other group may have replaced it.
 	mayHaveEnded := p.Time.After(t.Last.Time)
 	return slices.ContainsFunc(all, func(other Timeline) bool {
 		mayHaveServed := mayHaveEnded || !other.Created.After(p.Time)
@@ -239,6 +246,7 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 	}
 	slices.SortStableFunc(ids, timelineID.compare)
 
+	// Visit the newest timeline first, so that each timeline's successor is known.
 	var all []Timeline
 	type successor struct {
 		number uint64
@@ -254,8 +262,9 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 			continue
 		}
 
-		// An upload that starts a timeline can arrive after a primary has started it again. It
-		// holds no data and marks no gap, but would fail every verification for its lack of a base.
+		// The empty segment that starts a timeline can arrive late, after a primary has started
+		// another timeline with the same number. Omit such a leftover: it holds no data and marks
+		// no gap, but has no base, so every verification of it would fail.
 		next, hasLater := later[id.group]
 		hasOnlyStart := len(known) == 2 && known[0] == known[1]
 		if hasLater && next.number == id.number && hasOnlyStart {

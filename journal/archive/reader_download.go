@@ -48,6 +48,7 @@ func (d *download) expect(n int) {
 	d.progress.TotalObjects = max(d.progress.TotalObjects, d.progress.Objects+n)
 }
 
+// advance adds downloaded objects and bytes to the progress, and reports it.
 func (d *download) advance(objects, bytes int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -64,7 +65,8 @@ func (d *download) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// read calls readObject. Its error is an *objectError.
+// read downloads the named object, and passes it to use as readObject does. Its error is an
+// *objectError, which wraps ErrMissing if the store has no such object.
 func (d *download) read(ctx context.Context, name string, use func(*pb.ArchiveObject, io.Reader) error) error {
 	d.expect(1)
 	defer d.advance(1, 0)
@@ -100,6 +102,8 @@ type loadedSegment struct {
 	err     error // if not nil, message and log are nil
 }
 
+// load downloads and decodes a segment. The result has the error, if any, so that a caller can
+// continue after a damaged segment.
 func (d *download) load(ctx context.Context, s segment) loadedSegment {
 	loaded := loadedSegment{segment: s}
 	err := d.read(ctx, s.name, func(m *pb.ArchiveObject, _ io.Reader) (err error) {
@@ -122,13 +126,16 @@ func (d *download) loadAll(ctx context.Context, segments []segment) iter.Seq[loa
 		defer cancel()
 		d.expect(len(segments))
 
-		var queue []chan loadedSegment
+		var queue []chan loadedSegment // the downloads that have started, from segments[i] on
 		for i := range segments {
-			for _, s := range segments[i+len(queue) : min(i+prefetch, len(segments))] {
+			started := i + len(queue)
+			wanted := min(i+prefetch, len(segments))
+			for _, s := range segments[started:wanted] {
 				result := make(chan loadedSegment, 1)
 				queue = append(queue, result)
 				running.Go(func() { result <- d.load(ctx, s) })
 			}
+
 			if !yield(<-queue[0]) {
 				return
 			}

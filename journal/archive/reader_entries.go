@@ -53,13 +53,15 @@ func (r *Reader) Entries(ctx context.Context, t Timeline, since, until time.Time
 			return
 		}
 
+		// Stop at the first segment that ends after the range, because it may start within it.
 		end := Point{Time: until}
 		segments := chain(all)
 		if i := slices.IndexFunc(segments, func(s segment) bool { return !end.includes(s.last.public()) }); i >= 0 {
 			segments = segments[:i+1]
 		}
 
-		// The entries before the first segment do not matter if they are older than the range.
+		// at is the entry after which the next segment must start, or else there is a hole. The
+		// entries before the first segment do not matter if they are older than the range.
 		at := neededAfter(bases)
 		if len(segments) > 0 && segments[0].after.time < since.UnixMicro() {
 			at = segments[0].after.entry
@@ -67,10 +69,13 @@ func (r *Reader) Entries(ctx context.Context, t Timeline, since, until time.Time
 
 		streams := openStreams{}
 		for s := range d.loadAll(ctx, segments) {
-			if s.after.entry > at && !yield(Entry{}, d.missingBefore(s, at)) {
+			followsHole := s.after.entry > at
+			if followsHole && !yield(Entry{}, d.missingBefore(s, at)) {
 				return
 			}
 			at = s.last.entry
+
+			// Continue after a damaged or missing segment, but not after a failure of the store.
 			if s.err != nil {
 				if !yield(Entry{}, s.err) || !isProblem(s.err) {
 					return
@@ -91,7 +96,8 @@ func (r *Reader) Entries(ctx context.Context, t Timeline, since, until time.Time
 // openStreams holds the first input of each stream, because only that has the method and metadata.
 type openStreams map[orderstate.MessageID]Entry
 
-// describe converts the next entry of the log.
+// describe converts the next entry of the log for the API. It must see the entries in order,
+// because it tracks the open streams.
 func (streams openStreams) describe(logged *logEntry) Entry {
 	e := Entry{Position: logged.position().public(), Kind: logged.Kind, Session: uint64(logged.Session),
 		SeqNum: uint64(logged.SeqNum), Release: logged.release, HasChecksum: logged.checksum != 0}
@@ -102,12 +108,14 @@ func (streams openStreams) describe(logged *logEntry) Entry {
 	case orderstate.Request:
 		streams.describeRequest(&e, logged)
 		e.Principal = wire.Principal(e.Metadata)
-	case orderstate.Expire:
+	case orderstate.Expire: // the session has ended, and its streams with it
 		maps.DeleteFunc(streams, func(id orderstate.MessageID, _ Entry) bool { return id.Session == logged.Session })
 	}
 	return e
 }
 
+// describeRequest fills in the method, the metadata and the message of e, which is a unary call or
+// an input of a stream.
 func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 	e.Method = logged.message.GetMethod()
 	e.Message = logged.message.GetMessage()
@@ -123,11 +131,13 @@ func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 
 	e.Input = input.Type
 	e.Message = message
-	if input.Stream == 0 {
+	if opensStream := input.Stream == 0; opensStream {
 		e.Metadata = input.Caller
 		streams[logged.Message()] = Entry{Method: e.Method, Metadata: e.Metadata}
 		return
 	}
+
+	// A later input names its stream by the sequence number of the opening.
 	opening := streams[orderstate.MessageID{Session: logged.Session, SeqNum: input.Stream}]
 	e.Method = opening.Method
 	e.Metadata = opening.Metadata

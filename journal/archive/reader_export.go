@@ -82,38 +82,58 @@ type export struct {
 	result      Exported
 }
 
-// plan finds the last entry and the skips, and returns the base.
+// plan decides the content of the file. It stores the last entry and the skipped tasks in x.result,
+// and returns the base at which the file starts.
 func (x *export) plan(ctx context.Context) (base, error) {
-	bases, err := x.bases(ctx)
+	bases, err := x.basesBeforePoint(ctx)
 	if err != nil {
 		return base{}, err
 	}
-	bases = slices.DeleteFunc(bases, func(b base) bool {
-		return !x.options.To.includes(b.at.public()) || !x.options.From.includes(b.at.public())
-	})
-	if len(bases) == 0 {
-		return base{}, fmt.Errorf("archive: %w: no base of timeline %s precedes it; choose a later point",
-			ErrNotArchived, x.timeline.Name)
-	}
-	slices.Reverse(bases)
-	slices.SortStableFunc(bases, func(a, b base) int { return b.at.compare(a.at) })
-
 	if err := x.findLast(ctx, bases[0]); err != nil {
 		return base{}, err
 	}
 	if err := x.findSkips(ctx); err != nil {
 		return base{}, err
 	}
+	return x.chooseBase(ctx, rankBases(bases, x.result.Release))
+}
 
+// basesBeforePoint returns the bases at or before both points of the options, newest first. It
+// fails if there is none.
+func (x *export) basesBeforePoint(ctx context.Context) ([]base, error) {
+	bases, err := x.bases(ctx)
+	if err != nil {
+		return nil, err
+	}
+	bases = slices.DeleteFunc(bases, func(b base) bool {
+		return !x.options.To.includes(b.at.public()) || !x.options.From.includes(b.at.public())
+	})
+	if len(bases) == 0 {
+		return nil, fmt.Errorf("archive: %w: no base of timeline %s precedes it; choose a later point",
+			ErrNotArchived, x.timeline.Name)
+	}
+
+	// Of two bases at the same position, the later upload comes first.
+	slices.Reverse(bases)
+	slices.SortStableFunc(bases, func(a, b base) int { return b.at.compare(a.at) })
+	return bases, nil
+}
+
+// chooseBase returns the first candidate that is readable, and from which the log leads to the last
+// entry. If there is none, it returns the problem of the first candidate.
+func (x *export) chooseBase(ctx context.Context, candidates []base) (base, error) {
 	var problem error
-	candidates := rankBases(bases, x.result.Release)
 	for i, b := range candidates {
 		err := x.checkLog(ctx, b)
-		// Damage shows only at the end of a download, when it is too late to use another base.
-		if err == nil && i < len(candidates)-1 {
+
+		// Damage shows only at the end of a download. By then write has produced output, and cannot
+		// switch to another base. So download the base once more if there is an alternative.
+		hasAlternative := i < len(candidates)-1
+		if err == nil && hasAlternative {
 			_, err = x.checkBase(ctx, b)
 		}
-		if !isUnusable(err) {
+
+		if !isUnusable(err) { // b is usable, or the store has failed
 			return b, err
 		}
 		problem = cmp.Or(problem, err)
@@ -125,12 +145,13 @@ func (x *export) plan(ctx context.Context) (base, error) {
 // change of the recipients, each key decrypts only some of them.
 func isUnusable(err error) bool { return isProblem(err) || errors.Is(err, ErrEncrypted) }
 
-// rankBases moves the bases of release to the front, and removes those from before a promotion.
+// rankBases returns the bases in the order in which to try them. Those of release come first,
+// because a restore from one of them needs no other release.
 func rankBases(newestFirst []base, release Release) []base {
 	var own, others []base
 	for _, b := range newestFirst {
 		switch {
-		case b.promoted != newestFirst[0].promoted:
+		case b.promoted != newestFirst[0].promoted: // no log leads from b to the promoted state
 		case b.build == release.Build:
 			own = append(own, b)
 		default:
@@ -140,7 +161,7 @@ func rankBases(newestFirst []base, release Release) []base {
 	return append(own, others...)
 }
 
-// listFrom extends x.segments back to b.
+// listFrom lists more of the log if necessary, so that x.segments reaches back to b.
 func (x *export) listFrom(ctx context.Context, b base) error {
 	if b.at.time >= x.listedSince {
 		return nil
@@ -154,11 +175,12 @@ func (x *export) listFrom(ctx context.Context, b base) error {
 // between returns the segments that have any of the entries (after, last].
 func (x *export) between(after, last uint64) []segment {
 	return slices.DeleteFunc(slices.Clone(x.segments), func(s segment) bool {
-		return max(s.after.entry, after) >= min(s.last.entry, last)
+		overlaps := max(s.after.entry, after) < min(s.last.entry, last)
+		return !overlaps
 	})
 }
 
-// entry reads entry k.
+// entry downloads the segment that has entry k, and returns that entry.
 func (x *export) entry(ctx context.Context, k uint64) (*logEntry, error) {
 	i := slices.IndexFunc(x.segments, func(s segment) bool { return s.last.entry >= k })
 	if i < 0 {
@@ -169,13 +191,14 @@ func (x *export) entry(ctx context.Context, k uint64) (*logEntry, error) {
 	if s.err != nil {
 		return nil, s.err
 	}
-	if s.after.entry >= k {
+	if s.after.entry >= k { // k is in a hole before s
 		return nil, x.missingBefore(s, k-1)
 	}
 	return &s.log[k-s.after.entry-1], nil
 }
 
-// findLast finds the last entry of the file, and the release that accepted it.
+// findLast sets x.result.Last to the last entry of the file, and x.result.Release to the release
+// that accepted that entry. newest is the latest base at or before the point.
 func (x *export) findLast(ctx context.Context, newest base) error {
 	if err := x.listFrom(ctx, newest); err != nil {
 		return err
@@ -185,8 +208,10 @@ func (x *export) findLast(ctx context.Context, newest base) error {
 		return err
 	}
 
+	// If the point is exactly at the base, the file needs no segment. The one with entry k may have
+	// expired, or be damaged.
 	e, err := x.entry(ctx, k)
-	if isUnusable(err) && k == newest.at.entry { // the base suffices
+	if isUnusable(err) && k == newest.at.entry {
 		x.result.Last = newest.at.public()
 		x.result.Release.Build = newest.build
 		return nil
@@ -199,32 +224,39 @@ func (x *export) findLast(ctx context.Context, newest base) error {
 	return nil
 }
 
-// resolve returns the order number of the point, which is known to include entry k.
+// resolve returns the order number of the last entry that the point x.options.To includes. The
+// caller knows that the point includes entry k.
 func (x *export) resolve(ctx context.Context, k uint64) (uint64, error) {
 	to := x.options.To
 	if to.Before != 0 {
 		return to.Before - 1, nil
 	}
 
-	// Only the first entry after the point proves that no earlier one is missing.
+	// The point is a time. Look for the first entry after that time, because only that entry proves
+	// that no earlier one is missing.
 	for _, s := range x.segments {
 		if to.includes(s.last.public()) {
 			k = s.last.entry
 			continue
 		}
+
 		loaded := x.load(ctx, s)
 		if loaded.err != nil {
 			return 0, loaded.err
 		}
-		if !to.includes(s.after.public()) {
+		if !to.includes(s.after.public()) { // the time is in a hole before s
 			return 0, x.missingBefore(loaded, k)
 		}
-		later := slices.IndexFunc(loaded.log, func(e logEntry) bool { return !to.includes(e.position().public()) })
-		return s.after.entry + uint64(later), nil
+
+		isLater := func(e logEntry) bool { return !to.includes(e.position().public()) }
+		included := slices.IndexFunc(loaded.log, isLater)
+		return s.after.entry + uint64(included), nil
 	}
 	return 0, x.missing("", k, x.timeline.Last.Entry)
 }
 
+// findSkips sets x.result.Skipped to the skipped tasks that the file's entries or its base have
+// created. Without their IDs, the restored group would crash in those tasks again.
 func (x *export) findSkips(ctx context.Context) error {
 	names, err := x.meta(ctx)
 	for _, name := range names {
@@ -244,10 +276,10 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 		return err
 	}
 
-	at := b.at
+	at := b.at // the log is known to lead from b to here
 	for _, s := range x.between(b.at.entry, x.result.Last.Entry) {
 		start := s.after
-		if start.entry > at.entry {
+		if start.entry > at.entry { // a hole precedes s
 			return x.missingBefore(x.load(ctx, s), at.entry)
 		}
 		if start.entry < at.entry { // the base is inside the segment
@@ -257,6 +289,8 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 			}
 			start = e.position()
 		}
+
+		// The same order number at another time is an entry from the other side of a rollback.
 		if start != at {
 			return &objectError{Object: b.name, Err: errOtherHistory}
 		}
@@ -266,18 +300,23 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 	if at.entry < x.result.Last.Entry {
 		return x.missing("", at.entry, x.result.Last.Entry)
 	}
-	if b.at.entry >= x.result.Last.Entry && b.at.public() != x.result.Last {
+
+	// If the file needs no segment, the loop has compared nothing.
+	needsNoLog := b.at.entry >= x.result.Last.Entry
+	if needsNoLog && b.at.public() != x.result.Last {
 		return &objectError{Object: b.name, Err: errOtherHistory}
 	}
 	return nil
 }
 
-// write writes the file.
+// write writes the snapshot file: a header, the checkpoint of b, and the entries after b.
 func (x *export) write(ctx context.Context, w io.Writer, b base) error {
 	x.result.Base = b.at.public()
 	x.expect(1 + len(x.between(b.at.entry, x.result.Last.Entry)))
 
-	var failure error // not one of the base, if the download then verifies that
+	// x.read would blame the base for any error that the callback returns. So failure keeps the
+	// other errors apart, and counts only if the base turns out to be intact.
+	var failure error
 	err := x.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
 		described := m.GetBase()
 		if described.GetSnapshot() == nil {
@@ -295,18 +334,24 @@ func (x *export) write(ctx context.Context, w io.Writer, b base) error {
 	return cmp.Or(err, failure)
 }
 
-// header decides which release the file needs, and returns the file's header.
+// header returns the header of a file that starts at b. described is the description that was
+// uploaded with b. header also settles x.result.Release, the release with which to restore the
+// file.
 func (x *export) header(b base, described *pb.ArchiveBase) *pb.SnapshotHeader {
 	h := proto.CloneOf(described.GetSnapshot())
+
+	// The release that uploaded the base can restore every entry that it has executed, even if an
+	// older release accepted that entry.
 	uploader := Release{Version: ownVersion(h.GetVersions()), Build: b.build}
-	if x.result.Last.Entry <= max(described.GetExecuted(), b.at.entry) {
+	executedByUploader := max(described.GetExecuted(), b.at.entry)
+	if x.result.Last.Entry <= executedByUploader {
 		x.result.Release = uploader
 	}
 	if x.result.Release.Version != uploader.Version {
 		h.Versions = new(x.result.Release.Version)
 	}
 
-	h.SavedAt = max(x.result.Last.Time.UnixMicro(), 0)
+	h.SavedAt = max(x.result.Last.Time.UnixMicro(), 0) // the zero Time is negative
 	h.Skipped = x.result.Skipped
 	return h
 }
@@ -330,11 +375,14 @@ func (x *export) records(ctx context.Context, b base, described *pb.ArchiveBase)
 	}
 }
 
-// selectEntries returns the entries of s that belong in the file, and adds them to the result.
+// selectEntries returns the entries of s that belong in the file. It notes their versions, and
+// counts the unverified ones, in x.result. described is the description of the file's base.
 func (x *export) selectEntries(s loadedSegment, described *pb.ArchiveBase) ([]logEntry, error) {
 	if s.err != nil {
 		return nil, s.err
 	}
+
+	// All objects of one history have the group's secret.
 	if !bytes.Equal(s.message.GetSecret(), described.GetSnapshot().GetSecret()) {
 		return nil, &objectError{Object: s.name, Err: errOtherHistory}
 	}
@@ -350,6 +398,7 @@ func (x *export) selectEntries(s loadedSegment, described *pb.ArchiveBase) ([]lo
 				"lead; choose a point before it, or after the next base", ErrNotArchived, e.OrderNum)
 		}
 
+		// The base's release has executed this entry, so a restore with it needs no consent.
 		if uint64(e.OrderNum) <= described.GetExecuted() {
 			e.version = ownVersion(described.GetSnapshot().GetVersions())
 		}

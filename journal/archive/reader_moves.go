@@ -13,12 +13,13 @@ type moves struct {
 	gapEnd  uint64 // the last entry of a shard that the log lacks, which may have moved some; or 0
 }
 
-// findMoves examines the end of the chain of t.
+// findMoves returns the last move of slots and the last hole in linked, which is the end of the
+// chain of t. It needs only the names of the segments.
 func findMoves(t Timeline, linked []segment, hasShardedBase bool) moves {
 	var m moves
-	var at uint64
+	var at uint64 // the last entry of the previous segment
 	for _, s := range linked {
-		if s.after.entry > at {
+		if followsHole := s.after.entry > at; followsHole {
 			m.gapEnd = s.after.entry
 		}
 		at = s.last.entry
@@ -27,11 +28,11 @@ func findMoves(t Timeline, linked []segment, hasShardedBase bool) moves {
 
 	m.sharded = hasShardedBase || m.last > 0 // a group can become a shard after its base
 	switch {
-	case !m.sharded:
+	case !m.sharded: // it has no slots that could move in a hole
 		m.gapEnd = 0
-	case t.Superseded:
+	case t.Superseded: // slots may have moved at any time after the end of t
 		m.gapEnd = math.MaxUint64
-	case at < t.Last.Entry:
+	case at < t.Last.Entry: // the last segments are missing
 		m.gapEnd = t.Last.Entry
 	}
 	return m

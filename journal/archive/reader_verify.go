@@ -50,7 +50,8 @@ type Problem struct {
 func (r *Reader) Verify(ctx context.Context, t Timeline) (Report, error) {
 	v := &verification{download: r.newDownload(t), references: map[string]bool{}}
 
-	// Objects refer only to earlier ones. In this order, no concurrent upload seems to be missing.
+	// List the segments first. A segment refers to bases and meta objects that were uploaded before
+	// it, so the later listings have all of those, even while the group uploads.
 	segments, err := v.segmentsSince(ctx, 0)
 	if err != nil {
 		return Report{}, err
@@ -111,6 +112,7 @@ func (v *verification) note(err error) error {
 	return err
 }
 
+// checkBases downloads the bases. It reports the damaged ones, and stores the others in v.intact.
 func (v *verification) checkBases(ctx context.Context, bases []base) error {
 	for _, b := range bases {
 		described, err := v.checkBase(ctx, b)
@@ -140,13 +142,18 @@ func (v *verification) checkMeta(ctx context.Context, names []string) error {
 	return nil
 }
 
+// checkSegments downloads all segments, and reports the damaged ones. It builds the report's ranges
+// from those of the chain, and collects the references of all for checkReferences.
 func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []base, all []segment) error {
 	linked := chain(all)
 	v.moves = findMoves(t, linked, v.report.Sharded)
 	v.report.Sharded = v.moves.sharded
 	v.at.entry = neededAfter(bases)
+
 	for s := range v.loadAll(ctx, all) {
-		if s.err == nil && v.secret != nil && !bytes.Equal(s.message.GetSecret(), v.secret) {
+		// All objects of one history have the group's secret.
+		hasOtherSecret := v.secret != nil && !bytes.Equal(s.message.GetSecret(), v.secret)
+		if s.err == nil && hasOtherSecret {
 			s = loadedSegment{segment: s.segment, err: &objectError{Object: s.name, Err: errOtherHistory}}
 		}
 		if err := v.note(s.err); err != nil {
@@ -159,54 +166,67 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 		if period := s.message.GetRetentionUs(); period > 0 {
 			v.retention = min(cmp.Or(v.retention, period), period)
 		}
-		if s.segment == linked[0] { // the last segment is always linked
+
+		// The chain ends with the last element of all, so linked is never empty here.
+		if s.segment == linked[0] {
 			v.follow(s)
 			linked = linked[1:]
 		}
 	}
 
-	if v.at.entry < t.Last.Entry {
-		_ = v.note(v.missing("", v.at.entry, t.Last.Entry)) // it is a problem
+	if v.at.entry < t.Last.Entry { // the last segments are missing
+		_ = v.note(v.missing("", v.at.entry, t.Last.Entry)) // note returns nil for ErrMissing
 	}
 	v.addLoneBases(t.Last.Entry + 1)
 	return nil
 }
 
-// follow extends the ranges by the next segment of the chain.
+// follow extends the ranges by the next segment of the chain. A hole or a damaged segment ends the
+// current range, and the next intact base starts another.
 func (v *verification) follow(s loadedSegment) {
-	if s.after.entry > v.at.entry {
-		_ = v.note(v.missingBefore(s, v.at.entry)) // it is a problem
+	if followsHole := s.after.entry > v.at.entry; followsHole {
+		_ = v.note(v.missingBefore(s, v.at.entry)) // note returns nil for ErrMissing
 		v.isRestorable = false
 	}
 	v.reach(s.after)
 
-	if s.err != nil && s.last != s.after {
+	isEmpty := s.last == s.after // no restore reads it
+	if s.err != nil && !isEmpty {
 		v.isRestorable = false
 		v.reach(s.last)
 	}
+
 	for i := range s.log {
-		e := &s.log[i]
-		if e.isUnverified() {
-			v.report.Unverified++
-		}
-		if e.isPromotion() {
-			v.isRestorable = false
-		}
-		if v.isRestorable && uint64(e.OrderNum) == v.moves.last { // the earlier points are only for a replay
-			v.startRange(e.position(), e.release)
-		}
-		if v.isRestorable {
-			r := &v.report.Ranges[len(v.report.Ranges)-1]
-			r.Last = e.position().public()
-			if !slices.Contains(r.Releases, e.release) {
-				r.Releases = append(r.Releases, e.release)
-			}
-		}
-		v.reach(e.position())
+		v.followEntry(&s.log[i])
 	}
 }
 
-// reach advances to p, and starts a range if that needs a base and has one.
+// followEntry adds the next entry of the chain to the current range, if there is one.
+func (v *verification) followEntry(e *logEntry) {
+	if e.isUnverified() {
+		v.report.Unverified++
+	}
+	if e.isPromotion() { // the log does not lead to the promoted state
+		v.isRestorable = false
+	}
+
+	// Export refuses the points before the last move of slots, so those need a range of their own.
+	if v.isRestorable && uint64(e.OrderNum) == v.moves.last {
+		v.startRange(e.position(), e.release)
+	}
+
+	if v.isRestorable {
+		r := &v.report.Ranges[len(v.report.Ranges)-1]
+		r.Last = e.position().public()
+		if !slices.Contains(r.Releases, e.release) {
+			r.Releases = append(r.Releases, e.release)
+		}
+	}
+	v.reach(e.position())
+}
+
+// reach advances the walk along the chain to p, and removes the bases up to p from v.intact. If no
+// range is open and a base is exactly at p, that base starts a range.
 func (v *verification) reach(p position) {
 	v.at = p
 	v.addLoneBases(p.entry)
@@ -219,7 +239,8 @@ func (v *verification) reach(p position) {
 	}
 }
 
-// addLoneBases adds a range for each base before the given entry that no intact segment continues.
+// addLoneBases handles the bases before the given entry that the walk has skipped, because they lie
+// in a hole or a damaged segment. Each restores only its own point, and becomes a range of one.
 func (v *verification) addLoneBases(before uint64) {
 	for len(v.intact) > 0 && v.intact[0].at.entry < before {
 		v.startRange(v.intact[0].at, v.intact[0].release)
@@ -227,13 +248,14 @@ func (v *verification) addLoneBases(before uint64) {
 	}
 }
 
+// startRange adds a range that so far consists of one point.
 func (v *verification) startRange(at position, release Release) {
 	r := Range{First: at.public(), Last: at.public(), Releases: []Release{release}}
 	v.report.Ranges = append(v.report.Ranges, r)
 }
 
-// separateReplayRanges removes the ranges that Export refuses by default. No range spans the last
-// move or a gap, so its first point decides.
+// separateReplayRanges moves the ranges that Export refuses by default to Report.ReplayRanges. No
+// range spans the last move or a hole, so the first point of a range decides for all its points.
 func (v *verification) separateReplayRanges() {
 	all := v.report.Ranges
 	v.report.Ranges = nil
@@ -246,34 +268,57 @@ func (v *verification) separateReplayRanges() {
 	}
 }
 
-// checkReferences reports the referenced objects that neither exist nor have expired.
+// checkReferences reports the bases and meta objects that have been lost. Each segment names the
+// latest base, the release and the skips at the time of its upload. Such an object is lost if the
+// listings bases and meta lack it, unless it is a base that the retention has deleted.
 func (v *verification) checkReferences(t Timeline, bases []base, meta []string) {
+	absent := maps.Clone(v.references)
 	for _, name := range meta {
-		delete(v.references, name)
+		delete(absent, name)
 	}
-	var expiredUpTo uint64
 	for _, b := range bases {
-		delete(v.references, b.name)
-		if v.retention > 0 && b.uploaded <= v.at.time-v.retention {
-			expiredUpTo = b.number
-		}
+		delete(absent, b.name)
 	}
 
-	namesBase := len(bases) > 0
-	for _, name := range slices.Sorted(maps.Keys(v.references)) {
+	expiredUpTo := v.lastExpiredBase(bases)
+	hadBase := len(bases) > 0
+	for _, name := range slices.Sorted(maps.Keys(absent)) {
 		b, isBase := parseBase(name)
-		namesBase = namesBase || isBase
-		if !isBase || b.number > expiredUpTo {
+		hadBase = hadBase || isBase
+
+		hasExpired := isBase && b.number <= expiredUpTo
+		if !hasExpired {
 			v.report.Problems = append(v.report.Problems, Problem{Object: name, Err: ErrMissing})
 		}
 	}
 
-	switch {
-	case namesBase:
-	case t.Superseded: // no base will follow, so a problem would fail every later verification
-		v.report.Warnings = append(v.report.Warnings, "the timeline was superseded before it got a base")
-	default:
-		v.report.Problems = append(v.report.Problems, Problem{Object: v.path + baseDir,
-			Err: fmt.Errorf("%w: the timeline has no base; its upload may not have finished", ErrMissing)})
+	if !hadBase {
+		v.reportNoBase(t)
 	}
+}
+
+// lastExpiredBase returns the number up to which the retention may have deleted bases, or 0. The
+// retention keeps the last base that was uploaded before its period, and deletes the earlier ones.
+func (v *verification) lastExpiredBase(bases []base) (number uint64) {
+	if v.retention == 0 {
+		return 0
+	}
+
+	horizon := v.at.time - v.retention
+	for _, b := range bases {
+		if b.uploaded <= horizon {
+			number = b.number
+		}
+	}
+	return number
+}
+
+// reportNoBase reports that the first base of t was never uploaded.
+func (v *verification) reportNoBase(t Timeline) {
+	if t.Superseded { // no base will follow, so a problem would fail every later verification
+		v.report.Warnings = append(v.report.Warnings, "the timeline was superseded before it got a base")
+		return
+	}
+	v.report.Problems = append(v.report.Problems, Problem{Object: v.path + baseDir,
+		Err: fmt.Errorf("%w: the timeline has no base; its upload may not have finished", ErrMissing)})
 }

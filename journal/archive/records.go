@@ -39,14 +39,16 @@ func (e *logEntry) position() position { return position{entry: uint64(e.OrderNu
 // isUnverified reports whether e is a request whose output a replay cannot compare.
 func (e *logEntry) isUnverified() bool { return e.Kind == orderstate.Request && e.checksum == 0 }
 
-// appendEntries authenticates the entries of r, and appends those that follow the log. log holds
-// consecutive entries from after+1 on. It returns errDiscontinuous if r starts later.
+// appendEntries authenticates the entries of r, and appends the new ones to log, which holds
+// consecutive entries from after+1 on. It returns errDiscontinuous if an entry is missing between
+// log and r.
 func appendEntries(log []logEntry, after uint64, seal *wire.Seal, r *pb.JournalRecord) ([]logEntry, error) {
 	runs, err := wire.RunsFromProto(r.GetOrder())
 	if err != nil {
 		return log, err
 	}
 
+	// The record has one message for each entry of a kind that has one, in the same order.
 	messages := r.GetMessages()
 	for _, sealed := range runs {
 		run, err := seal.Open(sealed)
@@ -67,7 +69,8 @@ func appendEntries(log []logEntry, after uint64, seal *wire.Seal, r *pb.JournalR
 				messages = messages[1:]
 			}
 
-			// The records that a replica copies from a peer overlap its own.
+			// Skip an entry that log has already. The records that a replica copies from a peer
+			// overlap its own.
 			switch next := after + uint64(len(log)) + 1; {
 			case uint64(info.OrderNum) == next:
 				log = append(log, e)
@@ -85,7 +88,8 @@ var errDiscontinuous = errors.New("the log does not continue the timeline")
 func addChecksums(log []logEntry, after uint64, c *pb.Checksums) {
 	for i, sum := range c.GetValues() {
 		k := c.GetFirst() + uint64(i)
-		if sum != 0 && k > after && k-after <= uint64(len(log)) {
+		isInLog := k > after && k-after <= uint64(len(log))
+		if sum != 0 && isInLog {
 			e := &log[k-after-1]
 			e.checksum = sum
 			e.setRelease(c) // a backup can log an entry before it knows the new primary's release
@@ -93,6 +97,8 @@ func addChecksums(log []logEntry, after uint64, c *pb.Checksums) {
 	}
 }
 
+// setRelease sets the release that accepted e, if c names it. c lists releases in log order, each
+// with its first entry, so the last one that starts at or before e applies.
 func (e *logEntry) setRelease(c *pb.Checksums) {
 	for _, r := range c.GetReleases() {
 		if r.GetFirst() <= uint64(e.OrderNum) {
@@ -102,7 +108,9 @@ func (e *logEntry) setRelease(c *pb.Checksums) {
 	e.version = e.release.Version
 }
 
-// encodeRecords seals stable entries again, so that a log can start and end inside an original run.
+// encodeRecords encodes stable entries as journal records, each with one sealed run of entries of
+// the same origin. The original records cannot serve: a seal covers a whole run, but a segment or
+// an export can start and end inside one.
 func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 	var records []*pb.JournalRecord
 	for len(log) > 0 {
@@ -115,6 +123,7 @@ func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 		r := &pb.JournalRecord{Protocol: from.protocol, Version: from.version,
 			Checksums: &pb.Checksums{First: uint64(first), Releases: []*pb.Release{release}}}
 
+		// Fill the record. The first entry always fits, so the outer loop makes progress.
 		size := 0
 		for _, e := range log[:min(len(log), maxRecordEntries)] {
 			if e.origin != from || size >= maxRecordBytes {
@@ -137,7 +146,8 @@ func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 	return records
 }
 
-// decodeSegment returns the entries of m, after it has checked them against their MACs and s.
+// decodeSegment returns the entries of m. It checks the MACs of the entries and their messages, and
+// that the entries end where the name s claims.
 func decodeSegment(s segment, m *pb.ArchiveSegment) (log []logEntry, err error) {
 	seal := wire.NewSeal(m.GetSecret())
 	for _, r := range m.GetRecords() {
@@ -160,10 +170,13 @@ func decodeSegment(s segment, m *pb.ArchiveSegment) (log []logEntry, err error) 
 		if err != nil {
 			return nil, err
 		}
+
+		// A valid MAC does not show that the message belongs to this entry.
 		if message.MessageID != e.Message() || message.Digest != e.Digest {
 			return nil, fmt.Errorf("entry %d does not match its message", e.OrderNum)
 		}
 	}
+
 	if last != s.last {
 		return nil, fmt.Errorf("its last entry, %d, does not match its name", last.entry)
 	}

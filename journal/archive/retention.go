@@ -16,11 +16,13 @@ type expiry struct {
 	cutoff position // the segments that end at or before it expire
 }
 
-// expire returns what no restore to the time horizon or later needs. all is in the order of upload,
-// and start is where the log begins. ok is false if nothing can have expired.
+// expire returns the objects that no restore to the time horizon or later needs. horizon is in Unix
+// microseconds, all has the bases in the order of their upload, and start is where the log begins.
+// ok is false if nothing can have expired.
 //
-// It keeps the last base that was uploaded by the horizon. The position of a base does not suffice:
-// that of a new release can precede entries which the old release accepted, and should restore.
+// It keeps the last base that was uploaded by the horizon, and all later ones. The time of the
+// upload counts, not the base's position. A new release's first base can be positioned before
+// entries that the old release accepted, and those points need the old release's base.
 func expire(all []base, start position, horizon int64) (e expiry, ok bool) {
 	for _, b := range usableBases(all, start) {
 		if b.uploaded <= horizon {
@@ -34,6 +36,9 @@ func expire(all []base, start position, horizon int64) (e expiry, ok bool) {
 
 	i := slices.Index(all, e.oldest)
 	e.bases = slices.Clone(all[:i])
+
+	// Keep the log of every remaining base. A later upload can have an earlier position, because a
+	// new primary uploads its own checkpoint.
 	e.cutoff = e.oldest.at
 	for _, b := range usableBases(all[i:], start) {
 		if b.at.entry < e.cutoff.entry {
@@ -61,7 +66,8 @@ func (u *uploader) startRetention(ctx context.Context) {
 		return
 	}
 
-	// Both clocks must agree that the period has passed, in case one has jumped ahead.
+	// The period must have passed both by the time of the log and by this machine's clock, in case
+	// one of them has jumped ahead.
 	horizon := min(t.head.last.time, time.Now().UnixMicro()) - period.Microseconds()
 	e, ok := expire(t.bases, t.start, horizon)
 	isDone := len(e.bases) == 0 && e.cutoff.entry <= t.prunedTo
@@ -77,6 +83,7 @@ func (u *uploader) startRetention(ctx context.Context) {
 		}
 		return nil
 	}
+
 	t.start = e.cutoff // from now on an earlier checkpoint is useless as a base
 	u.retentionJob.start(ctx, t, prune, func(t *openTimeline) {
 		t.bases = slices.DeleteFunc(t.bases, func(b base) bool { return slices.Contains(e.bases, b) })
@@ -88,6 +95,7 @@ func (u *uploader) startRetention(ctx context.Context) {
 // prune deletes the bases first, and then the segments from the oldest on. If it is interrupted,
 // every remaining base therefore still has its log.
 func (d timelineDir) prune(ctx context.Context, e expiry) error {
+	// The oldest remaining base replaces the expired ones, so it must be intact before they go.
 	if len(e.bases) > 0 {
 		if err := d.checkFooter(ctx, e.oldest.name); err != nil {
 			return fmt.Errorf("check their replacement %s: %w", e.oldest.name, err)
@@ -109,7 +117,7 @@ func (d timelineDir) prune(ctx context.Context, e expiry) error {
 			return err
 		}
 		for _, s := range segments {
-			if s.last.compare(e.cutoff) > 0 {
+			if s.last.compare(e.cutoff) > 0 { // a remaining base needs s and all later segments
 				return nil
 			}
 			if err := d.store.Delete(ctx, s.name); err != nil {

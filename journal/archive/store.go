@@ -41,6 +41,7 @@ type timeoutStore struct{ store Store }
 
 // Put implements Store.
 func (s timeoutStore) Put(ctx context.Context, name string, r io.Reader, size int64) error {
+	// No fixed timeout fits an object of unknown size, so only a stall ends its upload.
 	if size < 0 {
 		ctx, watched := watchTransfer(ctx)
 		defer watched.stop()
@@ -86,6 +87,8 @@ type watchedTransfer struct {
 	cancel context.CancelCauseFunc
 }
 
+// watchTransfer returns the context for a transfer, and the watchedTransfer that cancels it. The
+// caller must set the field r, and finally call stop or Close.
 func watchTransfer(ctx context.Context) (context.Context, *watchedTransfer) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(stallTimeout, func() { cancel(fmt.Errorf("no progress for %v", stallTimeout)) })

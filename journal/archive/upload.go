@@ -61,6 +61,8 @@ type sealedSegment struct {
 	hasMore bool // later entries are probably waiting
 }
 
+// run uploads until ctx ends. Each iteration waits until a step is due, reads the replica's role,
+// uploads at most one segment, supervises the jobs, and publishes the status.
 func (u *uploader) run(ctx context.Context) {
 	defer close(u.stopped)
 	defer u.published.Store(nil)
@@ -87,12 +89,15 @@ func (u *uploader) run(ctx context.Context) {
 	}
 }
 
-// await waits until the next step is due. After a failure that always takes until the next tick.
+// await waits until the next step is due: at the next tick, or when the journal requests an upload.
 func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
+	// After a failure only the tick counts. A busy journal would otherwise cause rapid retries, and
+	// use up maxMisses before a backup has had time to flush.
 	var wake <-chan struct{}
 	if u.err == nil && u.misses == 0 {
 		wake = u.journal.wake
 	}
+
 	select {
 	case <-tick:
 	case <-wake:
@@ -100,10 +105,15 @@ func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
 	}
 }
 
-// observe forgets the timeline if another replica may have extended it.
+// observe adopts the replica's current role and buffer.
 func (u *uploader) observe(role journal.ArchiveRole) {
 	b := u.journal.buffer.Load()
-	if b != u.buffer || role.Epoch != u.role.Epoch || role.Primary != u.role.Primary {
+	wasReset := b != u.buffer
+	hasNewRole := role.Epoch != u.role.Epoch || role.Primary != u.role.Primary
+
+	// Another replica may have extended the timeline, or the log may no longer continue it. So the
+	// next upload must list the store again.
+	if wasReset || hasNewRole {
 		u.closeTimeline()
 		u.roleSince = time.Now()
 		u.audits.repairs = repairBackoff{}
@@ -112,7 +122,7 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 		b.restartLag()
 	}
 
-	if b != u.buffer {
+	if wasReset {
 		u.hasJoined = false
 	}
 	u.hasJoined = u.hasJoined || role.Ready || role.Primary
@@ -122,10 +132,18 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 
 // step uploads at most one segment, and reports whether the next step should follow at once.
 func (u *uploader) step(ctx context.Context) (hasMore bool, err error) {
+	// An entry waits at most half an interval for the checksum of its output.
 	overdue := time.Now().Add(-u.journal.config.interval / 2)
 	if u.role.Primary {
 		return u.extend(ctx, overdue)
 	}
+	return u.flush(ctx, overdue)
+}
+
+// flush is the step of a backup. It uploads until the timeline has the entries that the backup had
+// when the epoch began, and gives up if the backup's log does not continue the timeline.
+func (u *uploader) flush(ctx context.Context, overdue time.Time) (hasMore bool, err error) {
+	// The log of a backup that is not ready may have entries that the group has discarded.
 	if u.flushTo == 0 || !u.role.Ready {
 		return false, nil
 	}
@@ -136,6 +154,7 @@ func (u *uploader) step(ctx context.Context) (hasMore bool, err error) {
 		u.flushTo = 0
 		u.closeTimeline()
 	}
+
 	if errors.Is(err, errDiscontinuous) { // only the primary starts a timeline, and reports the gap
 		return false, nil
 	}
@@ -149,12 +168,16 @@ func (u *uploader) finish(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	if !u.hasJoined || u.buffer != u.journal.buffer.Load() {
+
+	// Until the replica has been ready with this log, the log may have entries that the group has
+	// discarded.
+	wasReset := u.buffer != u.journal.buffer.Load()
+	if !u.hasJoined || wasReset {
 		return nil
 	}
 
 	u.role.Skipped = u.source.Role().Skipped
-	u.role.Ready = false // it must not start a timeline, for which it would upload no base
+	u.role.Ready = false // a stopping replica must not start a timeline, which would get no base
 	for {
 		hasMore, err := u.extend(ctx, time.Now())
 		if errors.Is(err, errDiscontinuous) { // usually the successor has uploaded later entries
@@ -166,7 +189,8 @@ func (u *uploader) finish(ctx context.Context) error {
 	}
 }
 
-// extend adds the next segment to the timeline. See buffer.next for overdue.
+// extend adds the next segment to the timeline, which it opens or starts if necessary. hasMore
+// reports that further entries are probably waiting. See buffer.next for overdue.
 func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool, err error) {
 	if u.timeline == nil || u.mustLeaveTimeline() {
 		if err := u.openTimeline(ctx); err != nil {
@@ -175,6 +199,7 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 	}
 	t := u.timeline
 
+	// A segment refers to the release and to the skips, so those are uploaded first.
 	if u.role.Primary {
 		if err := u.putRelease(ctx); err != nil {
 			return false, err
@@ -199,13 +224,15 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 
 	s := u.unsent
 	if err := u.putSegment(ctx, t, s); err != nil {
-		s.hasMore = true
+		s.hasMore = true // entries accumulate until the retry succeeds
 		return false, err
 	}
 	u.unsent = nil
 	return s.hasMore, nil
 }
 
+// seal encodes log, which must not be empty, as the segment that follows the timeline's head. It
+// also adds the size of the requests to loggedBytes, which decides when a base is due.
 func (u *uploader) seal(log []logEntry) *sealedSegment {
 	s := &sealedSegment{records: encodeRecords(u.buffer.seal, log)}
 	s.after = u.timeline.head.last
@@ -219,10 +246,12 @@ func (u *uploader) seal(log []logEntry) *sealedSegment {
 	return s
 }
 
-// putSegment makes s the head of t.
+// putSegment uploads s, and makes it the head of t.
 func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSegment) error {
 	m := &pb.ArchiveSegment{Records: s.records, Secret: u.buffer.owner.Secret, Previous: t.head.name,
 		RetentionUs: u.journal.config.retention.Microseconds()}
+
+	// The references let Reader.Verify notice and name an object that has been deleted.
 	if n := len(t.bases); n > 0 {
 		m.References = append(m.References, t.bases[n-1].name)
 	}
@@ -263,6 +292,8 @@ func (u *uploader) putRelease(ctx context.Context) error {
 	return u.putMeta(ctx, name, &pb.ArchiveObject{Kind: &pb.ArchiveObject_Release{Release: release}})
 }
 
+// isOwnRelease reports whether the named object has the descriptors of this build, encrypted to the
+// current recipients.
 func (u *uploader) isOwnRelease(name string) bool {
 	isOwnBuild := strings.HasSuffix(stem(name), fmt.Sprintf("-%x", u.source.Build))
 	return isRelease(name) && isOwnBuild && fingerprintOf(name) == u.journal.config.fingerprint
@@ -289,6 +320,7 @@ func (u *uploader) putSkips(ctx context.Context) error {
 	return nil
 }
 
+// putMeta uploads a release or a skip to the timeline. name is its name within metaDir.
 func (u *uploader) putMeta(ctx context.Context, name string, m *pb.ArchiveObject) error {
 	t := u.timeline
 	m.Name = unique(t.dir.path+metaDir+name, u.journal.config.fingerprint)
@@ -319,6 +351,7 @@ type report struct {
 	baselessSince time.Time // zero unless the timeline's first base has failed
 }
 
+// publish stores a report for status, which other goroutines call. A backup reports only counters.
 func (u *uploader) publish() {
 	r := &report{ArchiveStatus: journal.ArchiveStatus{Gaps: u.gaps, LastGap: u.lastGap,
 		FailedAudits: u.audits.failures, LastFailedAudit: u.audits.lastFailure}}
@@ -341,7 +374,7 @@ func (u *uploader) publish() {
 	}
 }
 
-// status may be called from any goroutine.
+// status returns the last report, with the lag as of now. Any goroutine may call it.
 func (u *uploader) status() journal.ArchiveStatus {
 	r := u.published.Load()
 	if r == nil {
@@ -349,6 +382,9 @@ func (u *uploader) status() journal.ArchiveStatus {
 	}
 
 	s := r.ArchiveStatus
+
+	// The lag is the age of the oldest entry that is not uploaded. Without a base nothing can be
+	// restored, so the lag then counts from the opening of the timeline.
 	if r.buffer != nil {
 		if since := cmp.Or(r.baselessSince, r.buffer.logState().pendingSince); !since.IsZero() {
 			s.Lag = time.Since(since)
@@ -365,6 +401,7 @@ func (u *uploader) failure() error {
 	return cmp.Or(u.err, u.baseJob.err, u.auditJob.err, u.retentionJob.err)
 }
 
+// logFailure logs the current failure, at most once per logInterval.
 func (u *uploader) logFailure() {
 	err := u.failure()
 	if err == nil || errors.Is(err, errDiscontinuous) { // a gap is logged once it is certain

@@ -44,9 +44,12 @@ func (b *repairBackoff) take(c config) bool {
 		return false
 	}
 
+	// If the last repair has held for twice the longest pause, this is a new fault, and the backoff
+	// starts again.
 	if hasLasted := elapsed/2 > max(c.baseInterval, c.auditInterval); hasLasted {
 		b.pause = 0
 	}
+
 	b.last = time.Now()
 	b.pause = min(max(repairBackoffFactor*b.pause, c.auditInterval), c.baseInterval)
 	return true
@@ -64,11 +67,13 @@ func (u *uploader) startAudit(ctx context.Context) {
 		fingerprint: u.journal.config.fingerprint, promoted: u.buffer.logState().checkpoint.promoted,
 		epoch: u.role.Epoch, tookOver: u.roleSince}
 	began := time.Now()
+
+	// Other jobs can upload and delete objects during the audit, so remember what was known before.
 	knownBases := setOf(t.bases)
 	knownMeta := setOf(t.meta)
 
 	u.auditJob.start(ctx, t, a.run, func(current *openTimeline) {
-		if current != t { // it has been opened again, in another role
+		if current != t { // t was closed and opened again, so the findings are out of date
 			return
 		}
 
@@ -77,8 +82,9 @@ func (u *uploader) startAudit(ctx context.Context) {
 		sortBases(t.bases)
 		t.meta = reconcile(t.meta, knownMeta, a.meta)
 
-		// In both cases the audit stays due. A primary without a lease may have a successor, whose
-		// uploads it cannot tell from those of another writer.
+		// Discard a doubtful result, and leave the audit due. The listing may have preceded the
+		// upload of a base. And a primary without a lease may have a successor, whose uploads it
+		// cannot tell from those of another writer.
 		mayHaveMissedBase := !a.hasBase && hasNewBase
 		mayBeDeposed := a.takeover != nil && !u.hasLease()
 		if mayHaveMissedBase || mayBeDeposed {
@@ -101,15 +107,19 @@ func (u *uploader) hasLease() bool {
 	return now.Primary && now.Ready && now.Epoch == u.role.Epoch
 }
 
-// reconcile returns the objects of a listing, with the uploads and deletions that have changed the
-// uploader's knowledge from before to now during that listing.
+// reconcile returns the objects that the store has now. listed is a listing of the store, which may
+// have missed concurrent changes. before and now are the objects that the uploader knew before and
+// after that listing, so their difference is what the uploader has changed meanwhile.
 func reconcile[T comparable](now []T, before map[T]bool, listed []T) []T {
 	isKnown := setOf(now)
 	isListed := setOf(listed)
 
-	all := slices.DeleteFunc(slices.Clone(listed), func(object T) bool { return before[object] && !isKnown[object] })
+	wasDeleted := func(object T) bool { return before[object] && !isKnown[object] }
+	all := slices.DeleteFunc(slices.Clone(listed), wasDeleted)
+
 	for _, object := range now {
-		if !before[object] && !isListed[object] {
+		wasUploaded := !before[object]
+		if wasUploaded && !isListed[object] {
 			all = append(all, object)
 		}
 	}
@@ -124,6 +134,7 @@ func setOf[T comparable](all []T) map[T]bool {
 	return set
 }
 
+// reportFailedAudit logs the fault that an audit has found, and records it for the status.
 func (u *uploader) reportFailedAudit(fault error) {
 	u.audits.failures++
 	u.audits.lastFailure = fault.Error()
@@ -150,7 +161,8 @@ func (u *uploader) scheduleRepair(f findings) {
 	t.needsBase = t.needsBase || u.audits.repairs.take(u.journal.config)
 }
 
-// auditError returns what the audits have found, as long as it matters.
+// auditError returns the finding that the status shows, or nil. Another writer is shown for
+// otherWriterPeriod, and any other fault until an audit passes.
 func (u *uploader) auditError() error {
 	if u.audits.otherWriter != nil && time.Since(u.audits.otherWriterAt) < otherWriterPeriod {
 		return fmt.Errorf("archive: audit: %w; %s", u.audits.otherWriter, otherWriterRemedy)

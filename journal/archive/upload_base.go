@@ -30,7 +30,8 @@ var (
 	errDiskFull      = errors.New("the journal's disk is full")
 )
 
-// usableBases returns the bases that a log from start on continues.
+// usableBases returns the bases at or after start, where the timeline's log begins. No log leads
+// from an earlier base to the head.
 func usableBases(all []base, start position) []base {
 	return slices.DeleteFunc(slices.Clone(all), func(b base) bool { return b.at.entry < start.entry })
 }
@@ -46,18 +47,20 @@ func (t *openTimeline) isBaseDue(c summary, interval time.Duration) bool {
 		return true
 	}
 
-	// The log does not lead to a promoted state.
+	// A promotion has replaced the group's state since the latest base, and the log does not lead
+	// to the promoted state.
 	latest := usable[len(usable)-1]
 	if latest.promoted < c.promoted {
 		return true
 	}
-	if c.at.entry <= latest.at.entry {
+	if c.at.entry <= latest.at.entry { // c would not shorten any restore
 		return false
 	}
 
 	weight := t.loggedBytes + int64(c.at.entry-latest.at.entry)*entryWeight
 	isOld := t.head.last.time-latest.uploaded >= interval.Microseconds()
-	return isOld || weight >= max(minBaseWeight, baseRatio*c.size)
+	isLogHeavy := weight >= max(minBaseWeight, baseRatio*c.size)
+	return isOld || isLogHeavy
 }
 
 // earliestBase returns the earliest entry at which a new base would lead to the head.
@@ -76,11 +79,13 @@ func (u *uploader) startBase(ctx context.Context) {
 		u.baseJob.err = nil
 		return
 	case c.at.entry < t.earliestBase():
-		// An idle group would otherwise stay without a restorable point for a long time.
+		// No log leads from c to the head, so the base must be a newer checkpoint. Request one, or
+		// an idle group would stay without a restorable point for a long time.
 		u.source.RequestCheckpoint()
 		u.baseJob.err = errOldCheckpoint
 		return
-	case c.at.entry > t.head.last.entry: // only the uploaded entries are known to be stable
+	case c.at.entry > t.head.last.entry:
+		// Wait until the segments reach c. Only the uploaded entries are known to be stable.
 		return
 	}
 
@@ -129,6 +134,7 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 	defer cancel(nil)
 	go j.cancelOnFullDisk(ctx, cancel, c)
 
+	// The checkpoint may not fit in memory, so a goroutine encodes it while the store reads it.
 	r, w := io.Pipe()
 	defer r.Close()
 	stop := context.AfterFunc(ctx, func() { _ = w.CloseWithError(context.Cause(ctx)) }) // frees f if Put hangs
@@ -141,6 +147,7 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 		}))
 	}()
 
+	// The cause of a cancellation, such as errDiskFull, explains more than the store's error.
 	err = j.store.Put(ctx, m.GetName(), r, -1)
 	if err != nil && ctx.Err() != nil {
 		return context.Cause(ctx)

@@ -28,8 +28,11 @@ type job struct {
 
 func (j *job) isRunning() bool { return j.done != nil }
 
+// mayStart reports whether the job is idle, and the backoff after its last failure has passed.
 func (j *job) mayStart() bool { return !j.isRunning() && !time.Now().Before(j.retryAt) }
 
+// start runs work for t in a new goroutine. If work succeeds, a later call of collect runs apply in
+// the uploader's goroutine, so only apply may change the timeline.
 func (j *job) start(ctx context.Context, t *openTimeline, work func(context.Context) error, apply func(*openTimeline)) {
 	done := make(chan error, 1)
 	ctx, j.cancel = context.WithCancelCause(ctx)
@@ -39,15 +42,18 @@ func (j *job) start(ctx context.Context, t *openTimeline, work func(context.Cont
 	go func() { done <- work(ctx) }()
 }
 
-// collect takes the result of a job that has ended. t is the current timeline, or nil.
+// collect takes the job's result if it has ended, and never blocks. After a success it runs the
+// job's apply function; after a failure it schedules the retry. t is the current timeline, or nil.
 func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {
-	if j.isRunning() && t != nil && t.dir.path != j.path { // the new timeline must not wait for it
+	// The result would be useless, and the new timeline's job would have to wait for it.
+	hasTimelineEnded := t != nil && t.dir.path != j.path
+	if j.isRunning() && hasTimelineEnded {
 		j.cancel(errors.New("its timeline has ended"))
 	}
 
 	select {
 	case j.err = <-j.done:
-	default:
+	default: // the job is still running, or was never started
 		return
 	}
 	j.cancel(nil)
@@ -58,6 +64,7 @@ func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {
 		j.backoff = min(max(2*j.backoff, minBackoff), maxBackoff)
 		return
 	}
+
 	j.backoff = 0
 	if t != nil && t.dir.path == j.path {
 		j.apply(t)
@@ -71,13 +78,16 @@ func (u *uploader) superviseJobs(ctx context.Context) {
 	u.retentionJob.collect(u.timeline, interval, maxTransferBackoff)
 	u.auditJob.collect(u.timeline, interval, maxAuditBackoff)
 
+	// Only the primary starts jobs, and only while its segments reach the store.
 	if !u.role.Primary || u.timeline == nil || u.err != nil {
 		return
 	}
 
-	// The retention would not keep the log of a base that is being uploaded, and an audit would
-	// miss the log of a base that it has listed. After a failed audit the old objects may be the
-	// only ones that restore, or belong to another writer.
+	// The retention must not start in three cases:
+	//   - During the upload of a base, because it could delete the log that the base needs.
+	//   - During an audit, which would take the deleted log of a listed base for a fault.
+	//   - After a failed audit, because the old objects may be the only ones that restore, or may
+	//     belong to another writer.
 	mayDelete := !u.baseJob.isRunning() && !u.auditJob.isRunning() && u.timeline.fault == nil
 	if u.retentionJob.mayStart() && mayDelete {
 		u.startRetention(ctx)

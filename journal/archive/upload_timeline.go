@@ -33,6 +33,7 @@ type openTimeline struct {
 	isAbandoned bool      // a new timeline is due
 }
 
+// closeTimeline forgets the timeline, so that the next upload lists the store again.
 func (u *uploader) closeTimeline() {
 	u.timeline = nil
 	u.unsent = nil
@@ -52,15 +53,19 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 		return err
 	}
 
+	// Replace a timeline that an audit has abandoned, unless the latest timeline is already this
+	// uploader's replacement, whose upload has succeeded despite an error.
 	isOwnStart := latest != nil && latest.id.String() == u.starting.timeline
 	if u.mustLeaveTimeline() && !isOwnStart {
 		return u.startTimeline(ctx, cmp.Or(latest, u.timeline))
 	}
+
 	if latest != nil && u.buffer.continues(latest.head.last) {
 		return u.continueTimeline(ctx, latest)
 	}
 
-	// Without a lease this primary may have a successor, whose entries it cannot know.
+	// The group has no timeline, or this log does not continue it. Only a primary with a lease may
+	// start one. Without a lease it may have a successor, whose entries it cannot know.
 	u.misses++
 	if !u.role.Primary || !u.role.Ready {
 		return fmt.Errorf("archive: %w; waiting for a primary with a lease", errDiscontinuous)
@@ -72,20 +77,21 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	return u.startTimeline(ctx, latest)
 }
 
-// findLatestTimeline returns nil if the group's ID has no timeline.
-func (u *uploader) findLatestTimeline(ctx context.Context) (latest *openTimeline, _ error) {
+// findLatestTimeline returns the newest timeline of the group's ID that has any objects, or nil.
+func (u *uploader) findLatestTimeline(ctx context.Context) (*openTimeline, error) {
 	ids, err := timelinesOf(ctx, u.journal.store, u.buffer.owner)
 	if err != nil {
 		return nil, err
 	}
 
+	var latest *openTimeline
 	for _, id := range slices.Backward(ids) {
 		t := u.newTimeline(id)
-		bases, e, ok, err := t.dir.contents(ctx)
+		bases, e, hasObjects, err := t.dir.contents(ctx)
 		if err != nil {
 			return nil, err
 		}
-		if ok {
+		if hasObjects {
 			t.bases = bases
 			t.extent = e
 			latest = t
@@ -100,7 +106,7 @@ func (u *uploader) newTimeline(id timelineID) *openTimeline {
 	return &openTimeline{id: id, dir: dir, opened: time.Now(), needsBase: true}
 }
 
-// continueTimeline opens an existing timeline.
+// continueTimeline makes an existing timeline the one that the uploader extends.
 func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err error) {
 	if t.meta, err = t.dir.meta(ctx); err != nil {
 		return err
@@ -111,8 +117,8 @@ func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err e
 		}
 	}
 
-	// A new release has executed everything after its own checkpoint, so it alone can restore the
-	// later points.
+	// After an upgrade a base is due. The new release has executed everything after its own
+	// checkpoint, so with that base it restores the later points without the old release.
 	if usable := usableBases(t.bases, t.start); len(usable) > 0 {
 		t.needsBase = usable[len(usable)-1].build != u.source.Build
 	}
@@ -120,6 +126,8 @@ func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err e
 	return nil
 }
 
+// setTimeline makes t the timeline that the uploader extends. It reports a gap if this uploader has
+// started t after an earlier timeline.
 func (u *uploader) setTimeline(t *openTimeline) {
 	// The first audit is due at once, unless it would only find that the first base is still due.
 	if len(t.bases) == 0 {
@@ -147,15 +155,17 @@ func (u *uploader) setTimeline(t *openTimeline) {
 // timelineStart is an attempt to start a timeline after a gap.
 type timelineStart struct{ timeline, gap string }
 
-// startTimeline uploads an empty segment, so that the entries need not wait for the first base.
-// previous is nil for the first timeline of the group's ID.
+// startTimeline starts a timeline by uploading an empty segment, so that the entries need not wait
+// for the first base. previous is nil for the first timeline of the group's ID.
 func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) error {
-	// A joiner's checkpoint can hold unstable entries, but they are stable once it serves.
+	// Start at the journal's checkpoint, which becomes the first base. A joiner's checkpoint can
+	// hold unstable entries, but they are stable once that replica serves as the primary.
 	state := u.buffer.logState()
 	start := state.checkpoint.at
 	if !u.buffer.continues(start) {
-		// The first base will be the next checkpoint. Waiting for that could take forever, because
-		// the buffer may overflow again while it is being written.
+		// The buffer no longer reaches back to the checkpoint, so start at the stable point. The
+		// next checkpoint will be the first base. Waiting for that checkpoint could take forever,
+		// because the buffer may overflow again while the checkpoint is being written.
 		var ok bool
 		if start, ok = u.buffer.position(state.stable); !ok {
 			return fmt.Errorf("archive: the buffer lacks the stable entry %d; raise archive.WithBuffer", state.stable)

@@ -41,6 +41,7 @@ const (
 	checkKey      = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the profile or role"
 )
 
+// remedyFor returns what an operator can do about err, or "" if err has no single likely cause.
 func remedyFor(err error) string {
 	if reply, ok := errors.AsType[minio.ErrorResponse](err); ok {
 		return remedyForCode(reply.Code)

@@ -42,6 +42,7 @@ func (s *store) Put(ctx context.Context, name string, r io.Reader, size int64) e
 	return nil
 }
 
+// putWhole uploads an object that is smaller than a part, in one request.
 func (s *store) putWhole(ctx context.Context, key string, data []byte) error {
 	info, err := s.client.PutObject(ctx, s.bucket, key, bytes.NewReader(data), int64(len(data)), contentMD5(data), "",
 		minio.PutObjectOptions{DisableContentSha256: true})
@@ -82,6 +83,7 @@ func (s *store) putMultipart(ctx context.Context, key string, data []byte, rest 
 	return err
 }
 
+// putPart uploads one part, and returns what CompleteMultipartUpload needs to know about it.
 func (s *store) putPart(ctx context.Context, key, upload string, number int, data []byte) (minio.CompletePart, error) {
 	part, err := s.client.PutObjectPart(ctx, s.bucket, key, upload, number, bytes.NewReader(data), int64(len(data)),
 		minio.PutObjectPartOptions{Md5Base64: contentMD5(data), DisableContentSha256: true})
