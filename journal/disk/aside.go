@@ -27,12 +27,14 @@ func (a aside) name() string { return fmt.Sprintf(asideFormat, a.sequence, a.ent
 func (j *Journal) SetAside(entries uint64) (string, error) {
 	j.head.mu.Lock() // the checkpoint must not change during the copy
 	defer j.head.mu.Unlock()
+
 	if err := j.queue.flush(); err != nil {
 		return "", err
 	}
-	if j.head.state.ResetAt == 0 {
+	if j.head.state.isEmpty() {
 		return "", errEmpty
 	}
+
 	location, err := j.setAside(entries)
 	if err != nil {
 		return "", fmt.Errorf("disk: set aside the journal: %w", err)
@@ -40,16 +42,21 @@ func (j *Journal) SetAside(entries uint64) (string, error) {
 	return location, nil
 }
 
+// setAside saves a copy of the journal, and returns its path. The caller holds j.head.mu.
 func (j *Journal) setAside(entries uint64) (string, error) {
 	d := j.dir
 	earlier, err := d.listAside()
 	if err != nil {
 		return "", err
 	}
-	next := aside{1, entries}
+
+	next := aside{sequence: 1, entries: entries}
 	for _, a := range earlier {
 		next.sequence = max(next.sequence, a.sequence+1)
 	}
+
+	// The copy gets its final name only when it is complete, so that a crash cannot leave a partial
+	// copy that looks usable. Such a crash leaves the temporary directory instead.
 	temp := directory{d.fs, d.join(asideTemp)}
 	if err := d.fs.RemoveAll(temp.path); err != nil {
 		return "", err
@@ -60,6 +67,8 @@ func (j *Journal) setAside(entries uint64) (string, error) {
 	if err := errors.Join(d.fs.Rename(temp.path, d.join(next.name())), d.sync()); err != nil {
 		return "", err
 	}
+
+	// Of the earlier copies, keep only the first, which has the most entries.
 	for _, a := range earlier[min(1, len(earlier)):] {
 		_ = d.fs.RemoveAll(d.join(a.name())) // the next call retries
 	}
@@ -69,13 +78,18 @@ func (j *Journal) setAside(entries uint64) (string, error) {
 // listAside returns the journals that were set aside, the one with the most entries first.
 func (d directory) listAside() ([]aside, error) {
 	names, err := d.fs.List(d.path)
+
 	var all []aside
 	for _, name := range names {
 		var a aside
-		if _, err := fmt.Sscanf(name, asideFormat, &a.sequence, &a.entries); err == nil && a.name() == name {
+		_, parseErr := fmt.Sscanf(name, asideFormat, &a.sequence, &a.entries)
+
+		// Sscanf ignores a suffix, but a copy that an operator has renamed must not be removed.
+		if parseErr == nil && a.name() == name {
 			all = append(all, a)
 		}
 	}
+
 	slices.SortFunc(all, func(a, b aside) int {
 		return cmp.Or(cmp.Compare(b.entries, a.entries), cmp.Compare(a.sequence, b.sequence))
 	})
@@ -90,6 +104,7 @@ func (j *Journal) copyTo(to directory) error {
 	if err := to.writeOwner(j.head.owner, j.Durability()); err != nil {
 		return err
 	}
+
 	if err := to.mkdir(checkpointsName); err != nil {
 		return err
 	}
@@ -102,10 +117,14 @@ func (j *Journal) copyTo(to directory) error {
 			return err
 		}
 	}
+
+	// Read the number before copying the log, which may grow meanwhile. If the copy's index were
+	// ahead of its log, Open would take the copy for corrupt.
 	durable := j.queue.durableUpTo()
 	if err := j.dir.copyLog(to, j.head.state); err != nil {
 		return err
 	}
+
 	index, err := openDurableIndex(to)
 	if err != nil {
 		return err

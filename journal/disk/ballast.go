@@ -35,8 +35,12 @@ func (b *ballast) reserve() error {
 	if err == nil {
 		err = errors.Join(f.Preallocate(0, ballastSize), f.Close())
 	}
+
 	full := errors.Is(err, syscall.ENOSPC)
 	b.freed.Store(full)
+
+	// The journal works without a ballast. A partly allocated one would only take the last free
+	// space.
 	if full || errors.Is(err, syscall.EOPNOTSUPP) {
 		_ = b.dir.fs.Remove(b.dir.join(ballastName))
 		return nil

@@ -36,11 +36,14 @@ type checkpointWriter struct {
 	committed bool  // the log may refer to the file, so Close must not remove it
 }
 
+// newCheckpointWriter creates the file for the checkpoint with the given number. resetAt is the
+// current state.ResetAt, with which Commit detects a later Reset.
 func newCheckpointWriter(j *Journal, resetAt, number uint64) (*checkpointWriter, error) {
 	f, err := j.dir.fs.Create(j.dir.join(checkpointsName, checkpointName(number)), vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, fmt.Errorf("disk: %w", err)
 	}
+
 	// Sync incrementally, so that a large checkpoint does not stall the log's next fsync.
 	f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: 1 << 20})
 	return &checkpointWriter{
@@ -54,6 +57,7 @@ func (c *checkpointWriter) Write(b []byte) (int, error) {
 	if c.finished {
 		return 0, errors.New("disk: write checkpoint: already finished")
 	}
+
 	_, _ = c.crc.Write(b)
 	n, err := c.buf.Write(b)
 	c.size += int64(n)
@@ -61,6 +65,7 @@ func (c *checkpointWriter) Write(b []byte) (int, error) {
 	return n, c.err
 }
 
+// setErr records err, unless it is nil or c has failed already.
 func (c *checkpointWriter) setErr(err error) {
 	if err != nil && c.err == nil {
 		c.err = fmt.Errorf("disk: write checkpoint: %w", err)
@@ -84,13 +89,19 @@ func (c *checkpointWriter) Commit(upTo uint64) error {
 	if err != nil {
 		return err
 	}
+
+	// After an I/O error the stored state may refer to the file, so Close must keep it. Only a
+	// refusal proves that the state is unchanged.
 	err = c.j.head.commit(c.resetAt, file, upTo)
-	c.committed = !errors.Is(err, errEmpty) && !errors.Is(err, errReplaced)
+	wasRefused := errors.Is(err, errEmpty) || errors.Is(err, errReplaced)
+	c.committed = !wasRefused
+
 	c.j.ballast.restore(err)
 	return err
 }
 
-// finish makes the file durable.
+// finish makes the file and its name durable, closes it, and returns its description for the state.
+// Later calls only return the description.
 func (c *checkpointWriter) finish() (*checkpointFile, error) {
 	if !c.finished {
 		c.finished = true
@@ -103,11 +114,13 @@ func (c *checkpointWriter) finish() (*checkpointFile, error) {
 			c.setErr(c.j.dir.sync(checkpointsName))
 		}
 	}
+
 	id := fileID(c.j.dir.join(checkpointsName, checkpointName(c.number)))
-	return &checkpointFile{c.number, c.size, c.crc.Sum32(), id}, c.err
+	return &checkpointFile{Number: c.number, Size: c.size, CRC: c.crc.Sum32(), FileID: id}, c.err
 }
 
-// isCopy reports whether a checkpoint's file is a copy of the original. It returns false if unsure.
+// isCopy reports whether the checkpoint's file is not the one that the journal wrote, as after an
+// operator has restored the directory from a backup. It returns false if either ID is unknown.
 func (d directory) isCopy(c *checkpointFile) bool {
 	id := fileID(d.join(checkpointsName, checkpointName(c.Number)))
 	return c.FileID != "" && id != "" && id != c.FileID
@@ -120,13 +133,15 @@ func (c *checkpointWriter) Close() error {
 		c.setErr(errors.New("closed"))
 		_ = c.file.Close()
 	}
+
 	if !c.committed {
-		c.committed = true
+		c.committed = true // so that a second Close does nothing
 		c.j.dir.removeCheckpoint(c.number)
 	}
 	return nil
 }
 
+// openCheckpoint opens the checkpoint with the given number for reading.
 func (d directory) openCheckpoint(number uint64) (journal.File, error) {
 	f, err := d.fs.Open(d.join(checkpointsName, checkpointName(number)), vfs.SequentialReadsOption)
 	if err != nil {
@@ -139,6 +154,7 @@ func (d directory) openCheckpoint(number uint64) (journal.File, error) {
 	return file{f, info.Size()}, nil
 }
 
+// file is an open checkpoint. It implements journal.File.
 type file struct {
 	vfs.File
 	size int64
@@ -159,22 +175,26 @@ func (d directory) verify(c *checkpointFile) error {
 		return err
 	}
 	defer f.Close()
+
 	crc := crc32.New(castagnoli)
-	switch size, err := io.Copy(crc, io.NewSectionReader(f, 0, f.Size())); {
-	case err != nil:
+	size, err := io.Copy(crc, io.NewSectionReader(f, 0, f.Size()))
+	if err != nil {
 		return err
-	case size != c.Size || crc.Sum32() != c.CRC:
+	}
+	if size != c.Size || crc.Sum32() != c.CRC {
 		return fmt.Errorf("checkpoint %s has the wrong size or checksum", checkpointName(c.Number))
 	}
 	return nil
 }
 
-// pruneCheckpoints removes every checkpoint but kept, and returns the highest number found.
+// pruneCheckpoints removes the checkpoints that a crash has left: all except kept, which may be
+// nil. It returns the highest number that it has found, so that the journal does not reuse a name.
 func (d directory) pruneCheckpoints(kept *checkpointFile) (highest uint64, err error) {
 	names, err := d.fs.List(d.join(checkpointsName))
 	if err != nil {
 		return 0, err
 	}
+
 	slices.Sort(names)
 	for _, name := range names {
 		number, err := strconv.ParseUint(strings.TrimSuffix(name, ".checkpoint"), 10, 64)

@@ -13,9 +13,10 @@ import (
 // The crash record's file holds a CRC of the rest, one byte of length, and the padded record. It is
 // overwritten in place and never synced.
 const (
-	crashName   = "EXECUTING"
-	crashHeader = 5
-	crashSize   = crashHeader + journal.MaxCrashRecord
+	crashName    = "EXECUTING"
+	crashCRCSize = 4
+	crashHeader  = crashCRCSize + 1
+	crashSize    = crashHeader + journal.MaxCrashRecord
 )
 
 // crashFile is the file that stores the crash record. The first SetCrashRecord opens it.
@@ -33,6 +34,7 @@ func (j *Journal) SetCrashRecord(record []byte) {
 	if c.closed || j.failure.get() != nil {
 		return
 	}
+
 	if c.file == nil {
 		file, err := j.dir.fs.OpenReadWrite(j.dir.join(crashName), vfs.WriteCategoryUnspecified)
 		if err != nil {
@@ -40,9 +42,11 @@ func (j *Journal) SetCrashRecord(record []byte) {
 		}
 		c.file = file
 	}
+
 	var b [crashSize]byte
-	b[4] = byte(copy(b[crashHeader:], record))
-	binary.BigEndian.PutUint32(b[:], crc32.Checksum(b[4:], castagnoli))
+	length := copy(b[crashHeader:], record) // truncates a record above journal.MaxCrashRecord
+	b[crashCRCSize] = byte(length)
+	binary.BigEndian.PutUint32(b[:], crc32.Checksum(b[crashCRCSize:], castagnoli))
 	_, _ = c.file.WriteAt(b[:], 0) // a lost record only delays the detection of a crash loop
 }
 
@@ -50,14 +54,22 @@ func (j *Journal) SetCrashRecord(record []byte) {
 func (j *Journal) CrashRecord() []byte {
 	j.crash.mu.Lock()
 	defer j.crash.mu.Unlock()
+
 	b, err := j.dir.read(crashName)
-	if err != nil || len(b) != crashSize || b[4] > journal.MaxCrashRecord ||
-		binary.BigEndian.Uint32(b) != crc32.Checksum(b[4:], castagnoli) {
+	if err != nil || len(b) != crashSize {
 		return nil
 	}
-	return b[crashHeader:][:b[4]]
+
+	// The file is never synced, so a power loss can leave it torn.
+	length := b[crashCRCSize]
+	isIntact := binary.BigEndian.Uint32(b) == crc32.Checksum(b[crashCRCSize:], castagnoli)
+	if !isIntact || length > journal.MaxCrashRecord {
+		return nil
+	}
+	return b[crashHeader:][:length]
 }
 
+// close closes the file, and makes later calls of SetCrashRecord do nothing.
 func (c *crashFile) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

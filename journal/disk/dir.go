@@ -41,22 +41,27 @@ func (d directory) has(name string) (bool, error) {
 
 // mkdirAll durably creates the directory and any missing parents.
 func (d directory) mkdirAll() error {
-	var made []string
+	var missing []string
 	for path := d.path; ; path = d.fs.PathDir(path) {
 		exists, err := directory{d.fs, path}.has("")
 		if err != nil {
 			return err
 		}
-		if exists || path == d.fs.PathDir(path) {
+		isRoot := path == d.fs.PathDir(path)
+		if exists || isRoot {
 			break
 		}
-		made = append(made, path)
+		missing = append(missing, path)
 	}
+
 	if err := d.fs.MkdirAll(d.path, 0o700); err != nil {
 		return err
 	}
-	for _, path := range made {
-		if err := (directory{d.fs, d.fs.PathDir(path)}).sync(); err != nil {
+
+	// A new directory survives a power loss only once its parent is synced.
+	for _, path := range missing {
+		parent := directory{d.fs, d.fs.PathDir(path)}
+		if err := parent.sync(); err != nil {
 			return err
 		}
 	}
@@ -103,7 +108,9 @@ func (d directory) write(name string, content []byte) error {
 	if err != nil {
 		return err
 	}
-	if f.Fd() != vfs.InvalidFd {
+
+	// Restrict the permissions before writing, because GROUP contains the group's secret.
+	if isOnDisk := f.Fd() != vfs.InvalidFd; isOnDisk {
 		err = os.Chmod(next, 0o600)
 	}
 	if err == nil {
@@ -115,6 +122,8 @@ func (d directory) write(name string, content []byte) error {
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err
 	}
+
+	// The content is durable, so a crash leaves either the old file or the whole new one.
 	if err := d.fs.Rename(next, d.join(name)); err != nil {
 		return err
 	}
@@ -133,6 +142,7 @@ type groupFile struct {
 
 const groupName = "GROUP"
 
+// writeOwner durably writes the file GROUP.
 func (d directory) writeOwner(o journal.Owner, durability journal.Durability) error {
 	b, err := encodeOwner(o, durability)
 	if err != nil {
@@ -141,6 +151,7 @@ func (d directory) writeOwner(o journal.Owner, durability journal.Durability) er
 	return d.write(groupName, b)
 }
 
+// encodeOwner returns the content of the file GROUP.
 func encodeOwner(o journal.Owner, durability journal.Durability) ([]byte, error) {
 	b, err := json.Marshal(groupFile{
 		Format: format.Directory, Group: strconv.FormatUint(o.Group, 16), Service: o.Service, Replica: o.Replica,
@@ -152,6 +163,7 @@ func encodeOwner(o journal.Owner, durability journal.Durability) ([]byte, error)
 	return withCRC(b), nil
 }
 
+// withCRC appends a second line with the CRC-32C of line, which must not contain a newline.
 func withCRC(line []byte) []byte {
 	return fmt.Appendf(line, "\n%08x\n", crc32.Checksum(line, castagnoli))
 }
@@ -169,6 +181,7 @@ func (d directory) checkFormat() error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	var g struct{ Format uint32 }
 	line, ok := withoutCRC(b)
 	isIntact := ok && json.Unmarshal(line, &g) == nil // otherwise scan reports the corruption
@@ -181,15 +194,18 @@ func (d directory) checkFormat() error {
 	return format.Check(d.path+" has format", g.Format, format.Directory)
 }
 
+// decodeOwner is the inverse of encodeOwner.
 func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 	line, ok := withoutCRC(b)
 	if !ok {
 		return o, "", errors.New("GROUP has the wrong checksum")
 	}
+
 	var g groupFile
 	if err := json.Unmarshal(line, &g); err != nil {
 		return o, "", fmt.Errorf("GROUP is malformed: %w", err)
 	}
+
 	id, err := strconv.ParseUint(g.Group, 16, 64)
 	if err != nil || id == 0 {
 		return o, "", fmt.Errorf("GROUP is malformed: invalid group ID %q", g.Group)
@@ -197,12 +213,14 @@ func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 	return journal.Owner{Group: id, Service: g.Service, Replica: g.Replica, Secret: g.Secret}, g.Durability, nil
 }
 
-// quarantine moves the named files to a new subdirectory. It deletes nothing.
+// quarantine moves the named files to a new subdirectory, so that the journal can start empty. It
+// deletes nothing, because an operator may still recover data from them. A file may be missing.
 func (d directory) quarantine(names []string) error {
 	to := "corrupt-" + time.Now().UTC().Format("2006-01-02T15.04.05.000000000")
 	if err := d.mkdir(to); err != nil {
 		return err
 	}
+
 	for _, name := range names {
 		exists, err := d.has(name)
 		if exists {

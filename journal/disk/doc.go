@@ -25,4 +25,15 @@
 // Corruption inside a file is found by the next Open, with one exception. If the power fails and a
 // record of the last second is also corrupt, Open may take it for an unfinished write, and drop it
 // and all later records.
+//
+// # Reading the code
+//
+// Append adds a record to the queue in queue.go. The goroutine Journal.writeLoop passes all queued
+// records to the logWriter in log.go, which appends them to the last segment. After a sync, the
+// durableIndex stores the number of the last synced record. The guard in guard.go then checks that
+// the files are still in place, and only then do the records count as durable.
+//
+// Reset, AddIncarnation and the commit of a checkpoint change the metadata in head.go. Such a
+// change passes through the same queue, so it is ordered with the records. open.go verifies a
+// directory, and segment.go reads its log.
 package disk

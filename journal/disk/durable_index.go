@@ -40,8 +40,14 @@ func (d directory) readDurableIndex() (upTo uint64, slot int, err error) {
 		return 0, 0, err
 	}
 
-	for i := 0; i < slotCount && i*slotStride+slotSize <= len(b); i++ {
-		if n, ok := decodeSlot(b[i*slotStride:][:slotSize]); ok && n > upTo {
+	for i := range slotCount {
+		start := i * slotStride
+		if start+slotSize > len(b) { // the slot has never been written
+			break
+		}
+
+		n, isValid := decodeSlot(b[start : start+slotSize])
+		if isValid && n > upTo {
 			upTo = n
 			slot = i
 		}
@@ -65,6 +71,7 @@ func openDurableIndex(d directory) (*durableIndex, error) {
 		return nil, errors.Join(err, f.Close())
 	}
 
+	// Write to the next slot, so that a torn write cannot destroy the number that was just read.
 	x := &durableIndex{file: f, slot: (slot + 1) % slotCount}
 	x.upTo.Store(upTo)
 	return x, nil
@@ -119,6 +126,7 @@ func encodeSlot(upTo uint64) []byte {
 	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
+// decodeSlot is the inverse of encodeSlot. ok is false if the slot is torn or was never written.
 func decodeSlot(b []byte) (upTo uint64, ok bool) {
 	if len(b) != slotSize || crc32.Checksum(b[:8], castagnoli) != binary.BigEndian.Uint32(b[8:]) {
 		return 0, false

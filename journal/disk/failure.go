@@ -11,6 +11,7 @@ type failure struct {
 
 func newFailure() *failure { return &failure{done: make(chan struct{})} }
 
+// set stores err and closes f.done, unless f has an error already.
 func (f *failure) set(err error) {
 	f.once.Do(func() {
 		f.err = err

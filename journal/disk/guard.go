@@ -33,9 +33,9 @@ type guard struct {
 
 // expectation describes a file as the journal has left it.
 type expectation struct {
-	info       os.FileInfo
+	info       os.FileInfo // identifies the file, whatever its path refers to later
 	open       io.ReaderAt // nil unless the journal is appending to the file
-	head, tail sample
+	head, tail sample      // the first and the latest bytes; empty if only the identity is checked
 	// checked holds the bytes that ended the file at the last check, if it has grown since. If the
 	// file was overwritten by an older copy and then appended to, tail matches but checked does
 	// not.
@@ -50,16 +50,19 @@ type sample struct {
 	data   [sampleSize]byte
 }
 
+// newSample returns a sample with a copy of the first bytes of b, which is at offset in its file.
 func newSample(offset int64, b []byte) sample {
 	s := sample{offset: offset}
 	s.size = copy(s.data[:], b)
 	return s
 }
 
+// readSample reads a sample of the given size. The result is shorter if the file ends before that.
 func readSample(r io.ReaderAt, offset int64, size int) (s sample, err error) {
 	s.offset = offset
-	if s.size, err = r.ReadAt(s.data[:size], offset); errors.Is(err, io.EOF) {
-		err = nil
+	s.size, err = r.ReadAt(s.data[:size], offset)
+	if errors.Is(err, io.EOF) {
+		return s, nil
 	}
 	return s, err
 }
@@ -67,6 +70,7 @@ func readSample(r io.ReaderAt, offset int64, size int) (s sample, err error) {
 // newGuard returns a guard for the files that d has now, and for those created through the guard.
 func newGuard(d directory) (*guard, error) {
 	g := &guard{FS: d.fs, dir: d.path, files: map[string]*expectation{}}
+
 	paths := []string{d.join(markerName), d.join(lockName), d.join(groupName)}
 	for _, sub := range []string{logName, checkpointsName} {
 		entries, _ := os.ReadDir(d.join(sub)) // fails for an in-memory directory
@@ -76,6 +80,7 @@ func newGuard(d directory) (*guard, error) {
 			}
 		}
 	}
+
 	for _, path := range paths {
 		if err := g.addExisting(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, err
@@ -84,6 +89,7 @@ func newGuard(d directory) (*guard, error) {
 	return g, nil
 }
 
+// addExisting expects the file at path to stay as it is now.
 func (g *guard) addExisting(path string) error {
 	info, err := os.Stat(path)
 	if err != nil {
@@ -91,40 +97,61 @@ func (g *guard) addExisting(path string) error {
 	}
 	e := &expectation{info: info}
 	g.put(path, e)
-	if filepath.Base(path) == lockName { // closing any descriptor of the file would free the lock
+
+	// Take no sample of LOCK. Closing any descriptor of that file would free the process's lock.
+	if filepath.Base(path) == lockName {
 		return nil
 	}
+
 	f, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	if e.head, err = readSample(f, 0, sampleSize); err == nil {
-		e.tail, err = readSample(f, max(0, info.Size()-sampleSize), sampleSize)
+
+	e.head, err = readSample(f, 0, sampleSize)
+	if err != nil {
+		return err
 	}
+	e.tail, err = readSample(f, max(0, info.Size()-sampleSize), sampleSize)
 	return err
 }
 
-// put sets the expected state of the file at path, and returns the previous one. Either may be nil.
+// put sets the expected state of the file at path, and returns the previous one or nil. If e is
+// nil, the guard stops checking the path.
 func (g *guard) put(path string, e *expectation) *expectation {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	previous := g.files[path]
 	delete(g.files, path)
-	if dir := filepath.Dir(path); e != nil && (dir == filepath.Clean(g.dir) ||
-		dir == filepath.Join(g.dir, logName) || dir == filepath.Join(g.dir, checkpointsName)) {
+	if e != nil && g.covers(path) {
 		g.files[path] = e
 	}
 	return previous
 }
 
-// track opens a file for writing, and starts to check it.
+// covers reports whether path is in one of the journal's own directories. The copies of SetAside
+// are not, because an operator may move or delete them.
+func (g *guard) covers(path string) bool {
+	dir := filepath.Dir(path)
+	return dir == filepath.Clean(g.dir) || dir == filepath.Join(g.dir, logName) ||
+		dir == filepath.Join(g.dir, checkpointsName)
+}
+
+// track calls open, which opens path for writing, and starts to check that file.
 func (g *guard) track(path string, open func() (vfs.File, error)) (vfs.File, error) {
+	// open may replace the file, which a concurrent check must not report.
 	g.put(path, nil)
+
 	f, err := open()
-	if err != nil || f.Fd() == vfs.InvalidFd {
+	if err != nil {
 		return f, err
 	}
+	if isInMemory := f.Fd() == vfs.InvalidFd; isInMemory {
+		return f, nil
+	}
+
 	info, err := os.Stat(path)
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
@@ -146,8 +173,10 @@ func (g *guard) OpenReadWrite(path string, c vfs.DiskWriteCategory, opts ...vfs.
 
 // Rename implements vfs.FS.
 func (g *guard) Rename(from, to string) error {
+	// Forget both paths first, so that a concurrent check does not report the journal's own rename.
 	e := g.put(from, nil)
 	g.put(to, nil)
+
 	err := g.FS.Rename(from, to)
 	if err == nil {
 		g.put(to, e)
@@ -163,10 +192,21 @@ func (g *guard) Remove(path string) error {
 
 // checkWritten checks the files that were written since their last check. It costs three system
 // calls for each, and precedes every report that records are durable.
-func (g *guard) checkWritten() error { return g.check(false) }
+func (g *guard) checkWritten() error {
+	return g.check(func(path string, e *expectation) error {
+		if !e.dirty {
+			return nil
+		}
+		return e.check(path, &e.checked, &e.tail)
+	})
+}
 
-// checkAll checks all files.
-func (g *guard) checkAll() error { return g.check(true) }
+// checkAll checks all files, and also compares their first bytes.
+func (g *guard) checkAll() error {
+	return g.check(func(path string, e *expectation) error {
+		return e.check(path, &e.checked, &e.tail, &e.head)
+	})
+}
 
 // checkAround calls create, which creates a file by its path, between two checks of all files. If
 // the directory has been replaced, the first check leaves the other directory unchanged. The second
@@ -181,18 +221,14 @@ func (g *guard) checkAround(create func() error) error {
 	return g.checkAll()
 }
 
-func (g *guard) check(all bool) error {
+// check calls checkFile for each file, with mu held. It returns the first error, with a remedy for
+// the operator.
+func (g *guard) check(checkFile func(path string, e *expectation) error) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	for path, e := range g.files {
-		var err error
-		switch {
-		case all:
-			err = e.check(path, &e.checked, &e.tail, &e.head)
-		case e.dirty:
-			err = e.check(path, &e.checked, &e.tail)
-		}
-		if err != nil {
+		if err := checkFile(path, e); err != nil {
 			return fmt.Errorf("storage changed while the journal was open: %w; "+
 				"put the original directory back if it still exists, and restart the process", err)
 		}
@@ -200,17 +236,21 @@ func (g *guard) check(all bool) error {
 	return nil
 }
 
-// check verifies that path still refers to the same file, and that the sampled bytes are unchanged.
+// check verifies that path still refers to the same file, and that the file still has the bytes of
+// the given samples. The caller holds guard.mu.
 func (e *expectation) check(path string, samples ...*sample) error {
+	// After a deletion, a rename or an unmount, the path refers to another file or to none.
 	info, err := os.Stat(path)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case !os.SameFile(info, e.info):
+	}
+	if !os.SameFile(info, e.info) {
 		return fmt.Errorf("%s was replaced", path)
-	case e.head.size == 0:
+	}
+	if hasSamples := e.head.size > 0; !hasSamples {
 		return nil
 	}
+
 	r := e.open
 	if r == nil {
 		f, err := os.Open(path)
@@ -223,6 +263,8 @@ func (e *expectation) check(path string, samples ...*sample) error {
 		defer f.Close()
 		r = f
 	}
+
+	// Copying a backup over the file keeps its identity, so only the content reveals that.
 	for _, want := range samples {
 		got, err := readSample(r, want.offset, want.size)
 		if err != nil {
@@ -232,6 +274,7 @@ func (e *expectation) check(path string, samples ...*sample) error {
 			return fmt.Errorf("%s was overwritten", path)
 		}
 	}
+
 	e.checked = sample{}
 	e.dirty = false
 	return nil
@@ -247,22 +290,24 @@ type guardedFile struct {
 
 // Write implements vfs.File.
 func (f *guardedFile) Write(b []byte) (int, error) {
-	skip := max(0, len(b)-sampleSize)
-	// Write may modify b
+	// Take the samples first, because a vfs.File may modify b.
+	tailStart := max(0, len(b)-sampleSize)
 	head := newSample(f.offset, b)
-	tail := newSample(f.offset+int64(skip), b[skip:])
+	tail := newSample(f.offset+int64(tailStart), b[tailStart:])
+
 	n, err := f.File.Write(b)
 	f.offset += int64(n)
 	if err != nil || n == 0 {
 		return n, err
 	}
+
 	f.guard.mu.Lock()
 	defer f.guard.mu.Unlock()
 	e := f.expected
-	if e.head.size == 0 {
+	if isFirstWrite := e.head.size == 0; isFirstWrite {
 		e.head = head
 	}
-	if !e.dirty {
+	if !e.dirty { // keep the bytes that ended the file at the last check
 		e.checked = e.tail
 	}
 	e.tail = tail
@@ -273,7 +318,7 @@ func (f *guardedFile) Write(b []byte) (int, error) {
 // Close implements vfs.File.
 func (f *guardedFile) Close() error {
 	f.guard.mu.Lock()
-	f.expected.open = nil
+	f.expected.open = nil // later checks open the file by its path
 	f.guard.mu.Unlock()
 	return f.File.Close()
 }

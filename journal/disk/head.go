@@ -41,6 +41,9 @@ type checkpointFile struct {
 	FileID string `json:",omitempty"` // see fileID
 }
 
+// isEmpty reports whether s is the state before the first Reset.
+func (s state) isEmpty() bool { return s.ResetAt == 0 }
+
 func (s state) encode() []byte {
 	b, err := json.Marshal(s)
 	if err != nil {
@@ -49,6 +52,7 @@ func (s state) encode() []byte {
 	return b
 }
 
+// decodeState is the inverse of state.encode. It rejects a state that no journal would have stored.
 func decodeState(b []byte) (s state, err error) {
 	if err := json.Unmarshal(b, &s); err != nil {
 		return s, fmt.Errorf("the log's state is malformed: %w", err)
@@ -107,64 +111,78 @@ func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkp
 	})
 }
 
+// addIncarnation appends an incarnation to the state, unless it is the last one already.
 func (h *head) addIncarnation(incarnation uint64) error {
 	return h.change(func(s *state) error {
 		if len(s.Incarnations) == 0 {
 			return errEmpty
 		}
+
+		// Clone the slice, because the result of head.read shares it.
 		s.Incarnations = slices.Compact(append(slices.Clone(s.Incarnations), incarnation))
 		return nil
 	})
 }
 
-// commit replaces the checkpoint, unless the journal has been reset since resetAt.
+// commit replaces the checkpoint, and discards the records up to the number upTo.
 func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) error {
 	return h.change(func(s *state) error {
 		switch {
-		case s.ResetAt == 0:
+		case s.isEmpty():
 			return errEmpty
-		case s.ResetAt != resetAt:
+		case s.ResetAt != resetAt: // the checkpoint is of a state that a Reset has since replaced
 			return errReplaced
 		}
+
 		s.CompactedTo = max(s.CompactedTo, upTo)
 		s.Checkpoint = checkpoint
 		return nil
 	})
 }
 
-// change edits the state and waits until it is durable, along with all earlier records.
+// change calls edit with a copy of the state, and waits until the result is durable, along with all
+// earlier records. It then removes the files that the new state no longer needs. If edit fails,
+// nothing changes.
 func (h *head) change(edit func(*state) error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	next := h.state
-	before := h.state.Checkpoint
 	if err := edit(&next); err != nil {
 		return err
 	}
-	n := h.queue.addChange(func(n uint64) *change {
-		if next.ResetAt == 0 {
-			next.ResetAt = n
-			next.CompactedTo = n
-		}
-		next.CompactedTo = min(next.CompactedTo, n)
 
-		// A replica repeats AddIncarnation to sync an Async journal, which should cost one sync.
+	// The change takes a number in the sequence of the records, which only the queue can assign.
+	number := h.queue.addChange(func(number uint64) *change {
+		if isReset := next.ResetAt == 0; isReset { // it discards all earlier records
+			next.ResetAt = number
+			next.CompactedTo = number
+		}
+
+		// Records that are appended later must not count as discarded.
+		next.CompactedTo = min(next.CompactedTo, number)
+
+		// A replica repeats AddIncarnation to sync an Async journal. Do not write an unchanged
+		// state, so that this costs only the sync of the log.
 		if bytes.Equal(next.encode(), h.state.encode()) {
 			return &change{}
 		}
 		return &change{state: &next}
 	})
+
 	h.queue.requestSync()
-	if _, err := h.queue.waitDurable(context.Background(), n-1); err != nil {
+	if _, err := h.queue.waitDurable(context.Background(), number-1); err != nil {
 		return err
 	}
 
-	if next.CompactedTo > h.state.CompactedTo {
+	// Only now can no crash bring back the previous state, which needs these files.
+	previous := h.state
+	h.state = next
+	if next.CompactedTo > previous.CompactedTo {
 		h.dir.pruneSegments(next.CompactedTo)
 	}
-	h.state = next
-	if before != nil && before != next.Checkpoint {
-		h.dir.removeCheckpoint(before.Number)
+	if previous.Checkpoint != nil && previous.Checkpoint != next.Checkpoint {
+		h.dir.removeCheckpoint(previous.Checkpoint.Number)
 	}
 	return nil
 }
@@ -174,7 +192,7 @@ func (h *head) setOwner(owner journal.Owner) error {
 	switch has := h.owner; {
 	case owner.Group == 0:
 		return errors.New("disk: the owner has no group ID; set journal.Owner.Group")
-	case has.Group == 0:
+	case has.Group == 0: // the journal has no owner yet
 		if err := h.dir.writeOwner(owner, h.durability); err != nil {
 			return err
 		}

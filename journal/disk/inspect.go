@@ -25,12 +25,16 @@ func Inspect(dir string, visit func(contents journal.Contents, durability string
 			return visitErr
 		})
 	}
+
+	// The caller's own error is returned unwrapped.
 	if err != nil && visitErr == nil {
 		return fmt.Errorf("disk: %w", err)
 	}
 	return visitErr
 }
 
+// inspect verifies the directory, and calls visit with its contents and durability. Like Open, it
+// reports corruption in the contents and not as an error, but it quarantines nothing.
 func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	names, err := d.fs.List(d.path)
 	if err != nil {
@@ -39,6 +43,7 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	if !slices.Contains(names, markerName) {
 		return fmt.Errorf("%s is not a journal directory: it has no file %s", d.path, markerName)
 	}
+
 	found, err := d.scan("")
 	contents := journal.Contents{Owner: found.owner}
 	if corruption := (*corruptionError)(nil); errors.As(err, &corruption) {
@@ -48,9 +53,10 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	if err != nil {
 		return err
 	}
-	if found.state.ResetAt == 0 {
+	if found.state.isEmpty() {
 		return visit(contents, found.durability)
 	}
+
 	contents.Incarnations = found.state.Incarnations
 	contents.Records = d.records(found.state.CompactedTo, found.end.last)
 	if c := found.state.Checkpoint; c != nil {

@@ -67,13 +67,15 @@ func (j *Journal) Load() (journal.Contents, error) {
 		return journal.Contents{}, err
 	}
 
-	// In the opposite order, the records after a concurrent Reset could extend the earlier state.
+	// Read the last number before the state. In the opposite order, a Reset between the two reads
+	// would pair the old state with records that belong to the new one.
 	last := j.queue.durableUpTo()
 	owner, s := j.head.read()
 	p := journal.Contents{Owner: owner, Incarnations: slices.Clone(s.Incarnations), Corrupt: j.corrupt}
 	if p.IsEmpty() {
 		return p, nil
 	}
+
 	p.Records = j.dir.records(s.CompactedTo, last)
 	if s.Checkpoint != nil {
 		p.Copied = j.dir.isCopy(s.Checkpoint)
@@ -87,6 +89,7 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint jour
 	if checkpoint == nil {
 		return j.head.reset(owner, incarnation, nil)
 	}
+
 	c, ok := checkpoint.(*checkpointWriter)
 	if !ok || c.j != j {
 		return errors.New("disk: reset: the checkpoint belongs to another journal")
@@ -95,8 +98,12 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint jour
 	if err != nil {
 		return err
 	}
+
+	// After an I/O error the stored state may refer to the file, so closing c must keep it.
 	err = j.head.reset(owner, incarnation, file)
-	c.committed = !errors.As(err, new(*journal.OwnerError))
+	wasRefused := errors.As(err, new(*journal.OwnerError))
+	c.committed = !wasRefused
+
 	j.ballast.restore(err)
 	return err
 }
@@ -117,7 +124,9 @@ func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error)
 
 // Synced implements journal.Journal.
 func (j *Journal) Synced() uint64 {
-	return min(j.index.upTo.Load(), j.queue.durableUpTo()) // the index is set before the guard's check
+	// The index alone is not enough, because it advances before the guard has checked that the
+	// records are in the right files.
+	return min(j.index.upTo.Load(), j.queue.durableUpTo())
 }
 
 // NewCheckpoint implements journal.Journal.
@@ -152,11 +161,11 @@ func (j *Journal) start() {
 
 // writeLoop implements group commit: on each sync request it writes all queued entries together.
 func (j *Journal) writeLoop() {
-	var spare []entry
+	var spare []entry // the previous batch, whose array the queue reuses
 	for open := true; open; {
 		select {
 		case <-j.queue.syncRequested:
-		case <-j.open.Done():
+		case <-j.open.Done(): // write the remaining entries, and then return
 			open = false
 		case <-j.failure.done:
 			return
@@ -165,6 +174,7 @@ func (j *Journal) writeLoop() {
 		if j.Durability() == Sync { // the write includes the sync, so flushLoop need not wake
 			j.queue.stopFlushTimer()
 		}
+
 		entries, last := j.queue.take(spare)
 		if len(entries) > 0 {
 			if err := j.write(entries, last); err != nil {
@@ -173,16 +183,19 @@ func (j *Journal) writeLoop() {
 			}
 			j.queue.setDurable(last)
 		}
-		clear(entries)
+
+		clear(entries) // or the array would keep the records in memory
 		spare = entries
 	}
 }
 
-// write makes entries durable. last is the number of the last one.
+// write makes entries durable: it passes them to the operating system, and at Sync it also syncs
+// them. last is the number of the last entry.
 func (j *Journal) write(entries []entry, last uint64) error {
 	if err := j.failure.get(); err != nil {
 		return err
 	}
+
 	if err := j.log.write(entries); err != nil {
 		return fmt.Errorf("write log: %w", err)
 	}
@@ -191,6 +204,9 @@ func (j *Journal) write(entries []entry, last uint64) error {
 			return err
 		}
 	}
+
+	// A write also succeeds if the file has been deleted or replaced, but a restart would not find
+	// it.
 	return j.guard.checkWritten()
 }
 
@@ -212,6 +228,8 @@ func (j *Journal) flushLoop() {
 		if j.queue.flushContext(j.open) != nil {
 			return
 		}
+
+		// At Async, writeLoop has only passed the records to the operating system.
 		if j.Durability() == Async {
 			j.fail(j.syncLog(j.queue.durableUpTo()))
 		}
@@ -253,6 +271,9 @@ func (j *Journal) fail(err error) {
 // process exits, because a write to it may still be in progress.
 func (j *Journal) Close() error {
 	j.close()
+
+	// A write to a failed disk can hang, so shut down in a goroutine, and stop waiting for it if
+	// the journal has failed.
 	j.once.Do(func() { go j.shutdown() })
 	select {
 	case <-j.ended:
@@ -261,14 +282,17 @@ func (j *Journal) Close() error {
 		if err := j.failure.get(); !errors.Is(err, errClosed) {
 			return err
 		}
-		<-j.ended
+		<-j.ended // shutdown itself has set errClosed, and has only the files left to close
 		return j.err
 	}
 }
 
+// shutdown waits for the goroutines, syncs the log and closes the files. Unless the journal has
+// failed, it then frees the directory's lock and closes j.ended.
 func (j *Journal) shutdown() {
 	j.running.Wait()
 	j.crash.close()
+
 	if j.failure.get() == nil {
 		j.fail(j.syncLog(j.queue.durableUpTo()))
 		j.fail(j.index.sync())

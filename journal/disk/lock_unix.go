@@ -22,10 +22,13 @@ func (d directory) checkUnlocked() error {
 		return err
 	}
 	defer f.Close()
+
+	// F_GETLK only asks whether the lock could be taken, and changes Type to F_UNLCK if so.
 	lock := unix.Flock_t{Type: unix.F_WRLCK, Whence: io.SeekStart}
 	if err := unix.FcntlFlock(f.Fd(), unix.F_GETLK, &lock); err != nil || lock.Type == unix.F_UNLCK {
 		return err
 	}
+
 	holder, _ := d.read(holderName)
 	return fmt.Errorf("%s is in use by %s", d.path, strings.TrimSpace(string(holder)))
 }

@@ -56,8 +56,9 @@ func (d directory) sealLog(end logEnd) error {
 	return d.sync(logName)
 }
 
-// newLogWriter starts a segment after the record last of a sealed log. If that segment exists, it
-// holds no data and is replaced.
+// newLogWriter returns a writer that continues a sealed log after the record with the number last.
+// It always starts a new segment. If a segment of that name exists, it holds no valid record, and
+// is replaced.
 func newLogWriter(d directory, g *guard, last uint64, segmentSize int64) (*logWriter, error) {
 	w := &logWriter{
 		dir: d, guard: g, segmentSize: segmentSize, last: last, buf: bufio.NewWriterSize(nil, writeBufferSize),
@@ -86,6 +87,7 @@ func (w *logWriter) write(entries []entry) error {
 
 // append buffers the concatenation of parts as the next record.
 func (w *logWriter) append(parts [][]byte) error {
+	// Sync a full segment before creating the next, so that only the last can have a torn tail.
 	if w.records.Size() >= w.segmentSize {
 		if err := w.flushAndSync(); err != nil {
 			return err
@@ -119,7 +121,7 @@ func (w *logWriter) apply(c *change) error {
 	if err := w.flushAndSync(); err != nil {
 		return err
 	}
-	if c.state == nil {
+	if c.state == nil { // the caller needs only the sync
 		return nil
 	}
 	return w.guard.checkAround(func() error { return w.dir.writeState(*c.state) })
@@ -177,8 +179,9 @@ func (w *logWriter) sync() error {
 	if w.syncErr != nil {
 		return w.syncErr
 	}
+
 	flushed := w.flushed.Load()
-	if flushed == w.synced {
+	if flushed == w.synced { // nothing has been written since the last sync
 		return nil
 	}
 
@@ -190,7 +193,7 @@ func (w *logWriter) sync() error {
 	return w.syncErr
 }
 
-// trim frees the unused space of the last segment.
+// trim frees the space that was preallocated for the last segment, and is still unused.
 func (w *logWriter) trim() { resize(w.file, w.records.Size()) }
 
 func (w *logWriter) close() error { return w.file.Close() }

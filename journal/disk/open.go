@@ -53,8 +53,10 @@ func open(d directory, durability journal.Durability, wait time.Duration, segmen
 	if durability != Async && durability != Sync {
 		return nil, fmt.Errorf("invalid durability %v; use Async or Sync", durability)
 	}
+
 	reserve := &ballast{dir: d}
 	d.fs = reserve.wrapFS()
+
 	if err := d.claim(); err != nil {
 		return nil, err
 	}
@@ -62,6 +64,9 @@ func open(d directory, durability journal.Durability, wait time.Duration, segmen
 	if err != nil {
 		return nil, err
 	}
+
+	// Corruption does not fail Open. The journal starts empty, so that the replica can fetch the
+	// state from its group.
 	found, err := d.scan(durability.String())
 	corruption := (*corruptionError)(nil)
 	switch {
@@ -70,6 +75,7 @@ func open(d directory, durability journal.Durability, wait time.Duration, segmen
 	case err == nil && found.owner.Group == 0:
 		err = d.clean()
 	}
+
 	var j *Journal
 	if err == nil {
 		j, err = load(d, found, durability, segmentSize)
@@ -80,6 +86,7 @@ func open(d directory, durability journal.Durability, wait time.Duration, segmen
 	if err := reserve.reserve(); err != nil {
 		return nil, errors.Join(err, j.closeFiles(), lock.Close())
 	}
+
 	j.lock = lock
 	j.ballast = reserve
 	if corruption != nil {
@@ -95,6 +102,7 @@ func (d directory) claim() error {
 	if err := d.mkdirAll(); err != nil {
 		return err
 	}
+
 	names, err := d.fs.List(d.path)
 	if err != nil {
 		return err
@@ -102,6 +110,9 @@ func (d directory) claim() error {
 	if slices.Contains(names, markerName) {
 		return d.checkFormat()
 	}
+
+	// Without the marker the directory must be empty, or a wrong path could destroy other files.
+	// A crash can leave the marker's temporary file, and a new volume has lost+found.
 	for _, name := range names {
 		if name != markerName+nextSuffix && name != "lost+found" {
 			return fmt.Errorf("%s contains %s and is not a journal directory; use an empty directory", d.path, name)
@@ -113,24 +124,23 @@ func (d directory) claim() error {
 // lock locks the directory, retrying for up to wait, and records this process in HOLDER.
 func (d directory) lock(wait time.Duration) (io.Closer, error) {
 	const pause = 100 * time.Millisecond
-	for {
-		lock, err := d.fs.Lock(d.join(lockName))
-		if err == nil {
-			host, _ := os.Hostname()
-			err := d.write(holderName, fmt.Appendf(nil, "process %d on %s, since %s\n", os.Getpid(), host,
-				time.Now().UTC().Format(time.RFC3339)))
-			if err != nil {
-				return nil, errors.Join(err, lock.Close())
-			}
-			return lock, nil
-		}
-		if wait <= 0 {
-			holder, _ := d.read(holderName)
-			return nil, fmt.Errorf("%s is in use by %s: %w", d.path, strings.TrimSpace(string(holder)), err)
-		}
+
+	lock, err := d.fs.Lock(d.join(lockName))
+	for ; err != nil && wait > 0; wait -= pause {
 		time.Sleep(pause)
-		wait -= pause
+		lock, err = d.fs.Lock(d.join(lockName))
 	}
+	if err != nil {
+		holder, _ := d.read(holderName) // it only improves the message
+		return nil, fmt.Errorf("%s is in use by %s: %w", d.path, strings.TrimSpace(string(holder)), err)
+	}
+
+	host, _ := os.Hostname()
+	holder := fmt.Appendf(nil, "process %d on %s, since %s\n", os.Getpid(), host, time.Now().UTC().Format(time.RFC3339))
+	if err := d.write(holderName, holder); err != nil {
+		return nil, errors.Join(err, lock.Close())
+	}
+	return lock, nil
 }
 
 // corruptionError reports missing or corrupt data.
@@ -145,12 +155,16 @@ func (e *corruptionError) Error() string {
 }
 func (e *corruptionError) Unwrap() error { return e.cause }
 
-// asCorruption wraps err in a corruptionError, unless it is a system error that may be transient.
+// asCorruption wraps an error of reading the directory in a corruptionError. Open then quarantines
+// the log, the checkpoints, the durable index, and the files in names.
 func (d directory) asCorruption(err error, names ...string) error {
-	if errno := syscall.Errno(0); errors.As(err, &errno) && errno != syscall.ENOENT {
+	// An I/O error or a missing permission may be temporary, and the data intact. Of the system's
+	// errors, only a missing file shows that data is lost.
+	errno, isSystemError := errors.AsType[syscall.Errno](err)
+	if isSystemError && errno != syscall.ENOENT {
 		return err
 	}
-	return &corruptionError{d.path, err, append(names, logName, checkpointsName, durableName)}
+	return &corruptionError{dir: d.path, cause: err, names: append(names, logName, checkpointsName, durableName)}
 }
 
 // scanResult describes the verified contents of a directory.
@@ -161,9 +175,9 @@ type scanResult struct {
 	end        logEnd // zero if there is no state
 }
 
-// scan verifies the directory. It leaves no file open, and writes nothing.
-// With a corruptionError it also returns the part that is intact. durability, if not empty, must
-// match the stored value.
+// scan verifies the directory, and returns what it holds. It leaves no file open, and writes
+// nothing. Together with a corruptionError it returns the owner, if that is intact. durability, if
+// not empty, must match the stored value.
 func (d directory) scan(durability string) (scanResult, error) {
 	if err := d.checkFormat(); err != nil { // the previous holder of the lock may have changed it
 		return scanResult{}, err
@@ -176,12 +190,16 @@ func (d directory) scan(durability string) (scanResult, error) {
 	if err != nil {
 		return scanResult{}, err
 	}
+
+	// GROUP is written before the first record. So it has been lost if any record was synced, and
+	// otherwise the journal is new.
 	if owner.Group == 0 && durable > 0 {
 		return scanResult{}, d.asCorruption(errors.New("file GROUP is missing"))
 	}
 	if owner.Group == 0 {
 		return scanResult{}, nil
 	}
+
 	s, end, err := d.check(durable)
 	if err != nil {
 		return scanResult{owner: owner, durability: stored}, d.asCorruption(err)
@@ -189,7 +207,8 @@ func (d directory) scan(durability string) (scanResult, error) {
 	return scanResult{owner, stored, s, end}, nil
 }
 
-// readOwner reads GROUP. It returns a zero owner if the file does not exist.
+// readOwner returns the owner and the durability that are stored in GROUP, or zeros if that file
+// does not exist. It fails if durability is not empty and differs from the stored one.
 func (d directory) readOwner(durability string) (owner journal.Owner, stored string, err error) {
 	exists, err := d.has(groupName)
 	if err != nil || !exists {
@@ -199,6 +218,7 @@ func (d directory) readOwner(durability string) (owner journal.Owner, stored str
 	if err != nil {
 		return owner, "", err
 	}
+
 	owner, stored, err = decodeOwner(b)
 	switch {
 	case err != nil:
@@ -216,7 +236,8 @@ func (d directory) clean() error {
 	return errors.Join(d.fs.RemoveAll(d.join(logName)), d.fs.RemoveAll(d.join(checkpointsName)), d.sync())
 }
 
-// check verifies the log, which must reach the record durable, and the checkpoint.
+// check verifies the state, the log and the checkpoint, and returns the state and the end of the
+// log. durable is the number in the durable index.
 func (d directory) check(durable uint64) (state, logEnd, error) {
 	s, err := d.readState()
 	if err != nil {
@@ -227,7 +248,7 @@ func (d directory) check(durable uint64) (state, logEnd, error) {
 		return state{}, logEnd{}, err
 	}
 
-	if s.ResetAt == 0 {
+	if s.isEmpty() {
 		// A crash during the first Reset leaves at most that change's own record.
 		if durable > 0 || end.last > 1 {
 			return state{}, logEnd{}, errors.New("file log/STATE is missing")
@@ -235,6 +256,8 @@ func (d directory) check(durable uint64) (state, logEnd, error) {
 		return state{}, logEnd{}, nil
 	}
 
+	// The log may end with a torn write, but not before a record that is known to have been synced.
+	// Both the index and the state are written only after such a sync.
 	if err := end.checkReaches(max(durable, s.CompactedTo)); err != nil {
 		return state{}, logEnd{}, err
 	}
@@ -253,12 +276,15 @@ func load(d directory, found scanResult, durability journal.Durability, segmentS
 		return nil, err
 	}
 
+	// A crash can leave files that the state no longer needs, or does not refer to yet.
 	d.pruneSegments(found.state.CompactedTo)
 	highest, err := d.pruneCheckpoints(found.state.Checkpoint)
 	if err != nil {
 		return nil, err
 	}
 
+	// The journal must change its files through the guard, which would otherwise report those
+	// changes as someone else's.
 	g, err := newGuard(d)
 	if err != nil {
 		return nil, err
@@ -275,7 +301,7 @@ func load(d directory, found scanResult, durability journal.Durability, segmentS
 	}
 
 	j := &Journal{dir: d, failure: newFailure(), guard: g, index: index, log: log}
-	j.queue = newQueue(j.failure, found.state.ResetAt > 0, found.end.last)
+	j.queue = newQueue(j.failure, !found.state.isEmpty(), found.end.last)
 	j.head = &head{dir: d, durability: durability, queue: j.queue, owner: found.owner, state: found.state}
 	j.lastCheckpoint.Store(highest)
 	if err := index.set(found.end.last); err != nil { // sealLog has synced these records

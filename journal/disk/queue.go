@@ -37,6 +37,7 @@ type change struct {
 	state *state // nil if the metadata stays the same
 }
 
+// newQueue returns an empty queue for a log whose records up to the number last are durable.
 func newQueue(f *failure, hasState bool, last uint64) *queue {
 	q := &queue{
 		failure: f, hasState: hasState, last: last, durable: last,
@@ -46,6 +47,7 @@ func newQueue(f *failure, hasState bool, last uint64) *queue {
 	return q
 }
 
+// signal wakes the receiver of c, unless a signal is pending already. It never blocks.
 func signal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -53,7 +55,8 @@ func signal(c chan struct{}) {
 	}
 }
 
-// add appends a record, and returns its number.
+// add appends a record, and returns its number. Before the first Reset it drops the record, which
+// would belong to no state.
 func (q *queue) add(record [][]byte) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -66,13 +69,15 @@ func (q *queue) add(record [][]byte) uint64 {
 // append assigns e the next number, and queues e unless the journal failed. The caller holds mu.
 func (q *queue) append(e entry) uint64 {
 	q.last++
-	if q.failure.get() != nil {
+	if q.failure.get() != nil { // no writer would take e, so the queue would grow without limit
 		return q.last
 	}
+
 	q.entries = append(q.entries, e)
 	for _, part := range e.record {
 		q.bytes += len(part)
 	}
+
 	if !q.timerSet {
 		q.timerSet = true
 		q.flushTimer.Reset(flushInterval / 2) // leave time for the sync itself
@@ -83,12 +88,13 @@ func (q *queue) append(e entry) uint64 {
 	return q.last
 }
 
-// addChange appends the change that c builds from its entry number, and returns that number.
-func (q *queue) addChange(c func(number uint64) *change) uint64 {
+// addChange appends a metadata change, and returns its number. The change can depend on that
+// number, so build creates it, with mu held.
+func (q *queue) addChange(build func(number uint64) *change) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.hasState = true
-	return q.append(entry{change: c(q.last + 1)})
+	return q.append(entry{change: build(q.last + 1)})
 }
 
 // requestSync wakes the writer if entries are queued.
@@ -118,13 +124,14 @@ func (q *queue) take(into []entry) (entries []entry, last uint64) {
 	return entries, q.last
 }
 
-// setDurable records that the entries up to a number are durable.
+// setDurable records that the entries up to a number are durable, and wakes the waiters.
 func (q *queue) setDurable(upTo uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.failure.get() != nil { // the failure may have affected these entries
 		return
 	}
+
 	q.durable = upTo
 	if q.advanced != nil {
 		close(q.advanced)
@@ -150,30 +157,36 @@ func (q *queue) flushContext(ctx context.Context) error {
 	if last == durable {
 		return q.failure.get()
 	}
+
 	q.requestSync()
 	_, err := q.waitDurable(ctx, last-1)
 	return err
 }
 
-// waitDurable blocks until the highest durable number exceeds above.
+// waitDurable blocks until the highest durable number exceeds above, and returns that number. It
+// fails if the journal fails or ctx ends first.
 func (q *queue) waitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		if err := q.failure.get(); err != nil {
 			return 0, err
 		}
+
+		// Take the number and the channel under one lock, so that no advance is missed.
 		q.mu.Lock()
 		durable := q.durable
 		if q.advanced == nil {
 			q.advanced = make(chan struct{})
 		}
-		moved := q.advanced
+		advanced := q.advanced
 		q.mu.Unlock()
+
 		if durable > above {
 			return durable, nil
 		}
+
 		select {
-		case <-moved:
-		case <-q.failure.done:
+		case <-advanced:
+		case <-q.failure.done: // the next iteration returns the error
 		case <-ctx.Done():
 			return 0, context.Cause(ctx)
 		}

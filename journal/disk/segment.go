@@ -42,8 +42,9 @@ func parseSegment(name string) (s segment, ok bool) {
 	return s, err == nil && first > 0 && s.name() == name
 }
 
-// listSegments returns the segments in order, split before the one with the record compactedTo.
-// That record is obsolete too, but keeping it means that an intact log is never empty.
+// listSegments returns the segments in order. live starts with the segment that has the record
+// compactedTo, and obsolete has the earlier ones. That record is discarded too, but keeping it
+// means that an intact log is never empty, so a lost log is always noticed.
 func (d directory) listSegments(compactedTo uint64) (obsolete, live []segment, err error) {
 	names, err := d.fs.List(d.join(logName))
 	if err != nil {
@@ -58,6 +59,7 @@ func (d directory) listSegments(compactedTo uint64) (obsolete, live []segment, e
 	}
 	slices.Sort(all)
 
+	// The record is in the segment before the first one that starts after it.
 	later, _ := slices.BinarySearch(all, segment(compactedTo+1))
 	split := max(later-1, 0)
 	return all[:split], all[split:], nil
@@ -94,7 +96,8 @@ var errStopped = errors.New("the iteration was stopped")
 func (d directory) records(compactedTo, last uint64) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		end, err := d.readLog(compactedTo, last, func(number uint64, data []byte) error {
-			if number <= compactedTo || len(data) == 0 {
+			isMetadataChange := len(data) == 0
+			if number <= compactedTo || isMetadataChange {
 				return nil
 			}
 			if !yield(bytes.Clone(data), nil) {
@@ -136,6 +139,8 @@ func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, er
 		defer files[i].Close()
 	}
 
+	// The first segment may start with discarded records. If it starts after record compactedTo+1,
+	// the loop reports the missing records.
 	end := logEnd{last: min(compactedTo, live[0].first()-1)}
 	for i, s := range live {
 		if end.last >= limit {
@@ -145,6 +150,7 @@ func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, er
 			return logEnd{}, fmt.Errorf("the log is missing records %d to %d", end.last+1, s.first()-1)
 		}
 
+		// A segment ends where its successor starts, whatever else its file contains.
 		segmentLimit := limit
 		if i+1 < len(live) {
 			segmentLimit = min(limit, live[i+1].first()-1)
@@ -175,8 +181,9 @@ func (s segment) read(file io.Reader, limit uint64, visit visitor) (logEnd, erro
 			return logEnd{}, err
 		}
 
-		// The reader takes a few zeros at the end of a block for padding. If a power loss has left
-		// them in place of a record's start, it skips that record and returns the next one.
+		// Stop at a record with an unexpected number. Pebble's reader takes a few zeros at the end
+		// of a block for padding. If a power loss has left zeros in place of a record's start, that
+		// reader skips the record without an error, and returns the next one.
 		b := buf.Bytes()
 		if len(b) < numberSize || binary.BigEndian.Uint64(b) != end.last+1 {
 			break

@@ -104,9 +104,11 @@ func (f *recordedFile) Write(b []byte) (int, error) {
 	return n, err
 }
 
+// synced calls sync, and records how many bytes of the file a power loss now preserves. It takes
+// the size first, because a concurrent write may miss the sync.
 func (f *recordedFile) synced(sync func() error) error {
 	size := f.written.Load()
-	if size == 0 {
+	if size == 0 { // the file was written with WriteAt, or by an earlier process
 		info, err := f.File.Stat()
 		if err != nil {
 			return err
