@@ -15,7 +15,8 @@ func (b *Builder[K]) Add(key K, value []byte) {
 		b.flush()
 	}
 
-	if cellSize(string(key), value) == 0 {
+	// A cell is a copy, but a large row refers to the value, which the caller may reuse.
+	if cellSize(string(key), value) == noCell {
 		value = bytes.Clone(value)
 	}
 	b.pending.order = append(b.pending.order, b.pending.store(string(key), value))
@@ -27,13 +28,15 @@ func (b *Builder[K]) Map() *Map[K] {
 	return new(b.built) // a pointer into b would keep the large rows of b.pending in memory
 }
 
+// flush appends the pending rows to the Map as a page, and empties b.pending.
 func (b *Builder[K]) flush() {
 	p := &b.pending
-	packed := p.pack(p.order, 0, b.built.generation)
+	packed := p.pack(p.order, noCell, b.built.generation)
 
 	if b.built.root == nil {
 		b.built.replace("", entry{page: packed})
 	} else {
+		// The tree has no insertion, so replace the last page with itself and the new page.
 		bound, last := b.built.find(packed.key(0))
 		b.built.replace(bound, entry{bound: bound, page: last}, packed.entry())
 	}

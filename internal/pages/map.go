@@ -12,6 +12,11 @@
 // offsets. A page is rewritten without its dead cells when it is full or a quarter of it is unused.
 // A large row, whose key or value exceeds 255 bytes, stays outside the cells.
 //
+// [Map.Fork] turns a Map into a snapshot, and returns a copy of the next generation. Each node and
+// page records the generation that created it. A Map owns those of its own generation, and changes
+// them in place. It shares the others with its snapshots, and copies them before a write. A
+// [ReleaseFunc] learns how much shared memory the Map stops using, which only snapshots then keep.
+//
 // The layout depends on the order of the writes, so replicas must not base a shared decision on it.
 package pages
 
@@ -84,7 +89,7 @@ func (m *Map[K]) Ascend(from K, yield func(K, []byte) bool) {
 func (m *Map[K]) Descend(from K, yield func(K, []byte) bool) {
 	m.root.walk(string(from), descending, func(_ string, p *page) bool {
 		end, found := p.search(string(from))
-		if found {
+		if found { // the range includes from
 			end++
 		}
 
@@ -110,10 +115,14 @@ func (m *Map[K]) Set(key K, value []byte) (old []byte) {
 		return nil
 	}
 
+	// The page's bound may share a large key's memory. Keep that string, because the caller's equal
+	// string would be a second copy.
 	oldKey, old := p.row(i)
 	if len(oldKey) > maxInline {
-		stored = oldKey // the bound may share it, so an equal string would be a second copy
+		stored = oldKey
 	}
+
+	// The new value is appended, because a snapshot may still read the old cell.
 	m.releaseRow(p, i)
 	p.order[i] = p.store(stored, value)
 	m.shrink(bound, p)
@@ -137,7 +146,8 @@ func (m *Map[K]) Delete(key K) (old []byte) {
 	p.order = slices.Delete(p.order, i, i+1)
 	m.rows--
 
-	// A deleted key can have megabytes, so it must not stay in memory as a bound.
+	// A page's first key is also its bound in the tree. The deleted key can have megabytes, so
+	// replace the bound with the next key. If the page is now empty, shrink removes it.
 	wasBound := i == 0 && bound != ""
 	if wasBound && len(p.order) > 0 {
 		e := p.entry()
@@ -149,11 +159,12 @@ func (m *Map[K]) Delete(key K) (old []byte) {
 	return old
 }
 
-// makeRoom is like find, but m owns the page, and it has room for a row with the given cellSize.
+// makeRoom prepares a write. It returns the page to which key belongs and that page's bound, after
+// ensuring that m owns the page, and that the page has room for a row with the given cellSize.
 func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 	bound, p = m.find(key)
 	switch {
-	case p == nil:
+	case p == nil: // this is the first write
 		m.rewrite("", new(page), size)
 	case p.hasRoom(size):
 		return bound, m.own(bound, p)
@@ -161,10 +172,14 @@ func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 		m.rewrite(bound, p, size)
 		m.releasePage(p)
 	}
+
+	// The rewrite may have split the page, so look for the half to which key belongs.
 	return m.find(key)
 }
 
-// own returns p if m may change it, and otherwise replaces it with a copy.
+// own returns a page with the rows of p that m may change. If a snapshot shares p, own replaces p
+// in the tree with a copy. The copy has its own order and large rows, but usually shares the cells:
+// it only appends to them, beyond the length that the snapshot sees.
 func (m *Map[K]) own(bound string, p *page) *page {
 	if p.generation == m.generation {
 		return p
@@ -180,7 +195,8 @@ func (m *Map[K]) own(bound string, p *page) *page {
 	}
 	m.releaseRefs(p)
 
-	// Two forks of one Map would append to the same array, and overwrite each other's cells.
+	// Only the first copy of p may use the spare capacity of its cells. Two forks of one Map would
+	// otherwise append to the same array, and overwrite each other's cells.
 	if p.spareTaken.Swap(true) {
 		owned.cells = cloneWithSpare(p.cells)
 		owned.cellsGeneration = m.generation
@@ -191,8 +207,8 @@ func (m *Map[K]) own(bound string, p *page) *page {
 	return owned
 }
 
-// rewrite stores the rows of p at bound, in one or two new pages. Each has room for a row with the
-// given cellSize.
+// rewrite replaces the page at bound with a new page that has the rows of p, and no dead cells. If
+// p is too heavy, it creates two pages. Each has room for a further row whose cellSize is room.
 func (m *Map[K]) rewrite(bound string, p *page, room int) {
 	if p.weight() <= maxWeight {
 		m.replace(bound, entry{bound: bound, page: p.pack(p.order, room, m.generation)})
@@ -208,28 +224,36 @@ func (m *Map[K]) rewrite(bound string, p *page, room int) {
 // shrink frees the memory that p no longer needs. Without it, the few rows that survive a mass
 // deletion would each keep a whole page.
 func (m *Map[K]) shrink(bound string, p *page) {
+	hasPredecessor := bound != ""
 	switch {
-	case bound != "" && p.weight() < minWeight:
-		m.replace(bound) // removes p
-		previousBound, previous := m.find(bound)
-
-		merged := &page{cells: make([]byte, 0, previous.liveBytes+p.liveBytes)}
-		merged.appendRows(previous, previous.order)
-		merged.appendRows(p, p.order)
-		m.rewrite(previousBound, merged, 0)
-		m.releasePage(previous)
-		m.releasePage(p)
-
+	case hasPredecessor && p.weight() < minWeight:
+		m.mergeWithPrevious(bound, p)
 	case p.isSparse():
-		m.rewrite(bound, p, 0)
+		m.rewrite(bound, p, noCell)
 		m.releasePage(p)
 	}
+}
+
+// mergeWithPrevious moves the rows of p, which is at bound, to the preceding page. If the result is
+// too heavy, it is split evenly.
+func (m *Map[K]) mergeWithPrevious(bound string, p *page) {
+	// Once p is removed, its bound belongs to the preceding page.
+	m.replace(bound)
+	previousBound, previous := m.find(bound)
+
+	merged := &page{cells: make([]byte, 0, previous.liveBytes+p.liveBytes)}
+	merged.appendRows(previous, previous.order)
+	merged.appendRows(p, p.order)
+	m.rewrite(previousBound, merged, noCell)
+
+	m.releasePage(previous)
+	m.releasePage(p)
 }
 
 // releaseRow ends the use of the i-th row of p. The caller must then replace or delete p.order[i].
 func (m *Map[K]) releaseRow(p *page, i int) {
 	r := p.order[i]
-	if r < firstLarge {
+	if !r.isLarge() { // the dead cell stays in memory until the page is rewritten
 		p.liveBytes -= len(p.cell(r))
 		return
 	}
@@ -244,12 +268,15 @@ func (m *Map[K]) releasePage(p *page) {
 	m.release(p.cellsGeneration, cap(p.cells))
 }
 
-// releaseRefs ends the use of a page, apart from its cells and large rows.
+// releaseRefs ends the use of the memory that own copies: the page itself, and its arrays order and
+// large. The cells and the data of the large rows stay in use.
 func (m *Map[K]) releaseRefs(p *page) { m.release(p.generation, headerSize+p.refsSize()) }
 
-// release reports memory that was allocated in the given generation, if an ancestor has it.
+// release reports that m has stopped using memory that was allocated in the generation since.
 func (m *Map[K]) release(since Generation, bytes int) {
-	if m.onRelease != nil && since < m.generation {
+	// No snapshot has the memory of m's own generation, so the garbage collector frees that.
+	isShared := since < m.generation
+	if isShared && m.onRelease != nil {
 		m.onRelease(since, bytes)
 	}
 }

@@ -28,12 +28,16 @@ type entry struct {
 	child *node
 }
 
+// entry returns the entry with which a parent refers to n.
 func (n *node) entry() entry { return entry{bound: n.entries[0].bound, child: n} }
 
+// heapSize estimates the bytes of n itself, without its pages and children. It counts the node's
+// own fields as one more entry.
 func (n *node) heapSize() int { return (1 + cap(n.entries)) * int(unsafe.Sizeof(entry{})) }
 
 // search returns the position of the entry to which key belongs, or 0 if key precedes all.
 func (n *node) search(key string) int {
+	// That is the first entry whose successor starts after key, or else the last entry.
 	return sort.Search(len(n.entries)-1, func(i int) bool { return n.entries[i+1].bound > key })
 }
 
@@ -43,8 +47,8 @@ const (
 	descending = -1
 )
 
-// walk visits the page to which from belongs, and those beyond it, until visit returns false. It
-// reports whether it has reached the end. n may be nil.
+// walk visits the page to which the key from belongs, and then the following pages in the given
+// direction. It stops and returns false as soon as visit returns false. n may be nil.
 func (n *node) walk(from string, direction int, visit func(bound string, p *page) bool) bool {
 	if n == nil {
 		return true
@@ -61,7 +65,7 @@ func (n *node) walk(from string, direction int, visit func(bound string, p *page
 	return more
 }
 
-// find returns the page to which key belongs, or nil if m has no page.
+// find returns the page to which key belongs and that page's bound, or nil if m has no page.
 func (m *Map[K]) find(key string) (bound string, p *page) {
 	e := entry{child: m.root}
 	for e.child != nil {
@@ -70,7 +74,9 @@ func (m *Map[K]) find(key string) (bound string, p *page) {
 	return e.bound, e.page
 }
 
-// replace stores up to two pages instead of the one at bound. They must keep the bounds sorted.
+// replace is the only operation that changes the tree. It replaces the page at bound with the given
+// entries: none to remove the page, one to exchange it, or two to split it. The caller must keep
+// the bounds sorted.
 func (m *Map[K]) replace(bound string, with ...entry) {
 	if m.root == nil {
 		m.root = &node{m.generation, append([]entry(nil), with...)}
@@ -78,7 +84,7 @@ func (m *Map[K]) replace(bound string, with ...entry) {
 	}
 
 	m.root = m.replaceBelow(m.root, bound, with)
-	if len(m.root.entries) > maxEntries {
+	if len(m.root.entries) > maxEntries { // the tree grows by one level
 		m.root = &node{m.generation, m.root.split()}
 	}
 }
@@ -86,18 +92,19 @@ func (m *Map[K]) replace(bound string, with ...entry) {
 // replaceBelow is replace for a subtree. It returns n or its copy, which the caller must remove if
 // it is empty, and split if it is too large.
 func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
-	if n.generation != m.generation {
+	if n.generation != m.generation { // a snapshot shares n
 		m.release(n.generation, n.heapSize())
 		n = &node{m.generation, slices.Clone(n.entries)}
 	}
 
 	i := n.search(bound)
-	if n.entries[i].child == nil {
+	if isLeaf := n.entries[i].child == nil; isLeaf {
 		n.splice(i, with...)
 		return n
 	}
 
-	switch child := m.replaceBelow(n.entries[i].child, bound, with); {
+	child := m.replaceBelow(n.entries[i].child, bound, with)
+	switch {
 	case len(child.entries) == 0:
 		n.splice(i)
 	case len(child.entries) > maxEntries:
@@ -108,7 +115,8 @@ func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
 	return n
 }
 
-// splice replaces the i-th entry. A new length gets a new array, so that a node also shrinks.
+// splice replaces the i-th entry of n with any number of entries. If the length changes, splice
+// allocates a new array, so that a node that loses entries also frees their memory.
 func (n *node) splice(i int, with ...entry) {
 	if len(with) == 1 {
 		n.entries[i] = with[0]

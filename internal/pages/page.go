@@ -13,6 +13,7 @@ const (
 	maxInline  = 255 // the longest key, and the longest value, of a cell
 	cellHeader = 2   // the lengths of the key and of the value
 	maxCell    = cellHeader + 2*maxInline
+	noCell     = 0 // the cellSize of a large row
 
 	maxWeight = 16 << 10      // a heavier page is split
 	minWeight = maxWeight / 3 // a lighter page is merged with its predecessor
@@ -35,8 +36,8 @@ type page struct {
 	// cells is append-only, so the copies of a page share it. Each sees its own length.
 	cells           []byte
 	cellsGeneration Generation
-	liveBytes       int         // of the cells in order
-	spareTaken      atomic.Bool // a copy of the page may append to cells
+	liveBytes       int         // the size of the cells to which order refers
+	spareTaken      atomic.Bool // a copy of the page has taken the spare capacity of cells
 }
 
 // A ref is the offset of a cell, or firstLarge plus an index of page.large.
@@ -45,6 +46,8 @@ type ref uint16
 // firstLarge exceeds every offset, even while two pages are merged.
 const firstLarge ref = 2 * maxWeight
 
+func (r ref) isLarge() bool { return r >= firstLarge }
+
 // A largeRow is a row whose key or value does not fit a cell.
 type largeRow struct {
 	key        string
@@ -52,23 +55,24 @@ type largeRow struct {
 	generation Generation
 }
 
-// heapSize includes an eighth for the allocator's size classes.
+// heapSize estimates the bytes of the row's key and value. It adds an eighth, because the allocator
+// rounds sizes up.
 func (r largeRow) heapSize() int {
 	size := len(r.key) + len(r.value)
 	return size + size/8
 }
 
-// cellSize returns the size of a row's cell, or 0 if the row is large.
+// cellSize returns the bytes that a row takes in page.cells, or noCell if the row is large.
 func cellSize(key string, value []byte) int {
 	if len(key) > maxInline || len(value) > maxInline {
-		return 0
+		return noCell
 	}
 	return cellHeader + len(key) + len(value)
 }
 
 // DetachKey returns a key equal to one that a Map has returned, but that keeps no page in memory.
 func DetachKey[K ~string](key K) K {
-	if len(key) > maxInline {
+	if len(key) > maxInline { // it is in no cell, but has its own allocation
 		return key
 	}
 	return K(strings.Clone(string(key)))
@@ -82,17 +86,22 @@ func DetachValue(value []byte) []byte {
 	return bytes.Clone(value)
 }
 
-// cell returns the encoded cell at an offset.
+// cell returns the encoded cell at the offset r: the key's length, the value's length, the key and
+// the value.
 func (p *page) cell(r ref) []byte {
 	rest := p.cells[r:]
-	size := cellHeader + int(rest[0]) + int(rest[1])
+	keySize := int(rest[0])
+	valueSize := int(rest[1])
+
+	// Limit the capacity, so that appending to a value cannot overwrite the next cell.
+	size := cellHeader + keySize + valueSize
 	return rest[:size:size]
 }
 
-// row returns the i-th row.
+// row returns the i-th row in the order of the keys. The results share the page's memory.
 func (p *page) row(i int) (key string, value []byte) {
 	r := p.order[i]
-	if r >= firstLarge {
+	if r.isLarge() {
 		large := &p.large[r-firstLarge]
 		return large.key, large.value
 	}
@@ -109,7 +118,8 @@ func (p *page) key(i int) string {
 	return key
 }
 
-// search returns the position at which key is, or would be inserted.
+// search returns the position in p.order at which key is, or would be inserted. It is a binary
+// search.
 func (p *page) search(key string) (i int, found bool) {
 	for end := len(p.order); i < end; {
 		middle := (i + end) / 2
@@ -122,16 +132,19 @@ func (p *page) search(key string) (i int, found bool) {
 	return i, i < len(p.order) && p.key(i) == key
 }
 
-// entry returns the entry for p, unless p is the first page.
+// entry returns the entry with which a node refers to p. p must not be empty, nor the Map's first
+// page, whose bound is "". The bound is detached, or it would keep the cells in memory after p has
+// been rewritten.
 func (p *page) entry() entry { return entry{bound: DetachKey(p.key(0)), page: p} }
 
-// weight decides when p is split or merged.
+// weight measures how full p is, and so decides when p is split or merged. A cell weighs its size
+// in bytes, and a large row weighs largeWeight.
 func (p *page) weight() int { return p.liveBytes + len(p.large)*largeWeight }
 
-// middle returns the position that divides the weight of p in half.
+// middle returns the position in p.order at which to split p into halves of about equal weight.
 func (p *page) middle() (i int) {
 	for rest := p.weight() / 2; rest > 0; i++ {
-		if r := p.order[i]; r >= firstLarge {
+		if r := p.order[i]; r.isLarge() {
 			rest -= largeWeight
 		} else {
 			rest -= len(p.cell(r))
@@ -140,33 +153,42 @@ func (p *page) middle() (i int) {
 	return i
 }
 
-// hasRoom reports whether p can take a further row with the given cellSize without allocating.
+// hasRoom reports whether a row with the given cellSize can be added to p in place. Otherwise the
+// caller must rewrite p. Letting append grow an array would keep the dead cells, and leave much of
+// the new array unused.
 func (p *page) hasRoom(size int) bool {
-	if p.weight() > maxWeight || len(p.order) == cap(p.order) {
+	if p.weight() > maxWeight { // p must be split first
 		return false
 	}
-	if size == 0 {
+
+	// Every row needs an element of order, and then either an element of large or a cell.
+	if len(p.order) == cap(p.order) {
+		return false
+	}
+	if size == noCell {
 		return len(p.large) < cap(p.large)
 	}
 	return len(p.cells)+size <= cap(p.cells)
 }
 
-// isSparse reports whether more than about a quarter of the memory of p is unused. It is false for
-// a result of pack, or else every write would rewrite the page.
+// isSparse reports whether more than about a quarter of the memory of p is unused.
 func (p *page) isSparse() bool {
+	// pack leaves up to maxCell bytes spare even in a tiny page. If such a page counted as sparse,
+	// every write would rewrite it.
 	const tolerance = maxCell * 3 / 2
 
+	allocated := cap(p.cells) + p.refsSize()
 	used := p.liveBytes + len(p.order)*refSize + len(p.large)*largeRowSize
-	return cap(p.cells)+p.refsSize() > used+used/3+tolerance
+	return allocated > used+used/3+tolerance
 }
 
 // refsSize returns the bytes of the arrays that a copy of p does not share.
 func (p *page) refsSize() int { return cap(p.order)*refSize + cap(p.large)*largeRowSize }
 
-// store appends a row. The caller must add the result to p.order.
+// store appends a row to the cells or the large rows. The caller must add the result to p.order.
 func (p *page) store(key string, value []byte) ref {
 	size := cellSize(key, value)
-	if size == 0 {
+	if size == noCell {
 		return p.storeLarge(largeRow{key, value, p.generation})
 	}
 
@@ -178,6 +200,7 @@ func (p *page) store(key string, value []byte) ref {
 	return offset
 }
 
+// storeLarge is like store for a large row.
 func (p *page) storeLarge(row largeRow) ref {
 	p.large = append(p.large, row)
 	return firstLarge + ref(len(p.large)-1)
@@ -188,6 +211,7 @@ func (p *page) storeLarge(row largeRow) ref {
 func (p *page) removeLarge(r ref) largeRow {
 	removed := p.large[r-firstLarge]
 
+	// Fill the hole with the last large row, and redirect the ref to that row.
 	last := len(p.large) - 1
 	p.large[r-firstLarge] = p.large[last]
 	p.order[slices.Index(p.order, firstLarge+ref(last))] = r
@@ -195,10 +219,10 @@ func (p *page) removeLarge(r ref) largeRow {
 	return removed
 }
 
-// appendRows adds some rows of another page, which must follow those of p.
+// appendRows copies the given rows of the page from to p. Their keys must follow those of p.
 func (p *page) appendRows(from *page, rows []ref) {
 	for _, r := range rows {
-		if r >= firstLarge {
+		if r.isLarge() {
 			p.order = append(p.order, p.storeLarge(from.large[r-firstLarge]))
 			continue
 		}
@@ -210,27 +234,31 @@ func (p *page) appendRows(from *page, rows []ref) {
 	}
 }
 
-// pack returns a new page with some rows of p. It has room for a row with the given cellSize.
+// pack returns a new page of generation g with the given rows of p, and without dead cells. The new
+// page has room for a further row whose cellSize is room.
 func (p *page) pack(rows []ref, room int, g Generation) *page {
 	cellBytes := 0
 	largeRows := 0
 	for _, r := range rows {
-		if r >= firstLarge {
+		if r.isLarge() {
 			largeRows++
 		} else {
 			cellBytes += len(p.cell(r))
 		}
 	}
 
+	// Leave room for several such rows, so that even a tiny page is not rewritten for each write.
+	spareBytes := min(16*room, maxCell)
 	packed := &page{
 		generation:      g,
 		order:           allocate[ref](len(rows), 1),
-		cells:           allocate[byte](cellBytes, min(16*room, maxCell)), // even a tiny page takes several writes
+		cells:           allocate[byte](cellBytes, spareBytes),
 		cellsGeneration: g,
 	}
-	if largeRows > 0 || room == 0 {
+	if largeRows > 0 || room == noCell {
 		packed.large = allocate[largeRow](largeRows, 1)
 	}
+
 	packed.appendRows(p, rows)
 	return packed
 }
