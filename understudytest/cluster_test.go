@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -126,6 +127,47 @@ func TestReplicaThatNeverStartedCausesNoPanic(t *testing.T) {
 				got := recordFatal(func() { tt.use(c) })
 				if !strings.Contains(got, tt.fatal) || tt.fatal == "" && got != "" {
 					t.Errorf("failed with %q, want %q", got, tt.fatal)
+				}
+			})
+		})
+	}
+}
+
+func TestNewReportsTheErrorOfServeAtOnce(t *testing.T) {
+	undeclared := func(s grpc.ServiceRegistrar) {
+		testpb.RegisterTestServiceServer(s, &testpb.TestPingService{})
+	}
+	secondFails := understudytest.EachReplica(func(host string) []replica.Option {
+		if host == "replica1" {
+			return []replica.Option{replica.WithReadOnly("/no.Such/Method")}
+		}
+		return nil
+	})
+
+	for name, tt := range map[string]struct {
+		start func(testing.TB)
+		want  string
+	}{
+		"an undeclared streaming method": {
+			func(t testing.TB) { understudytest.New(t, 3, undeclared, understudytest.Stateless()) },
+			"/testing.testpb.v1.TestService/PingList",
+		},
+		"a later replica": {
+			func(t testing.TB) { understudytest.New(t, 3, registerCounter, secondFails) },
+			"/no.Such/Method",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				began := time.Now()
+				got := recordFatal(func() { tt.start(fatalRecorder{t}) })
+
+				firstLine, _, _ := strings.Cut(got, "\n")
+				if !strings.Contains(firstLine, tt.want) {
+					t.Errorf("failed with %q, want a first line that names %s", got, tt.want)
+				}
+				if took := time.Since(began); took > time.Second {
+					t.Errorf("failed after %v of fake time, want at once", took)
 				}
 			})
 		})
