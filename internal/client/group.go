@@ -132,19 +132,29 @@ func (g *group) observeVersion(m *pb.StoreVersion) {
 		InSyncRevision: m.InSyncRevision})
 }
 
-// checkAvailable returns an error if the group was replaced or is down.
+// checkAvailable returns an error if the group cannot serve calls: it was replaced, it does not
+// exist, or it is down. It returns nil if a call should proceed or wait, as during a failover.
 func (cl *Client) checkAvailable() error {
 	g := &cl.group
-	switch {
-	case g.replacedErr != nil:
+	if g.replacedErr != nil {
 		return g.replacedErr
-	case g.absent:
+	}
+	if g.absent {
 		return errNoGroup
-	case g.storeErr != nil:
+	}
+
+	// A stale store cannot show whether the group is down.
+	if g.storeErr != nil {
 		return cl.checkRecreated()
-	case g.downSince.IsZero() || slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }):
+	}
+	if isRegistered := g.downSince.IsZero(); isRegistered {
 		return nil
-	case slices.ContainsFunc(g.unregistered, cl.mayBeReachable):
+	}
+
+	// No in-sync replica is registered. But a replica also loses its registration if it is only cut
+	// off from the store, and can then still serve. So the client's own connections must fail too.
+	isConnected := slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up })
+	if isConnected || slices.ContainsFunc(g.unregistered, cl.mayBeReachable) {
 		return nil
 	}
 	return errDown(g.downSince, g.inSync)

@@ -393,7 +393,8 @@ func TestRetryOnChangeWakesAllReaders(t *testing.T) {
 	})
 }
 
-// Trap 6.
+// A waiting call completes once its job exists, even if the notice of the change races with the
+// reply, reaches a call that cannot use it, or is lost with a connection or a primary.
 func TestRetryOnChangeLosesNoWakeUp(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, *jobGroup){
 		// The reply waits for a slow backup, but the notice does not.
@@ -481,7 +482,8 @@ func TestRetryOnChangeLosesNoWakeUp(t *testing.T) {
 	}
 }
 
-// Trap 5.
+// A call whose wait times out stores no reply under its idempotency key. Two later calls with
+// that key take one job between them, wherever the primary crashes, and the second job remains.
 func TestRetryOnChangeTakesOneJobPerIdempotencyKey(t *testing.T) {
 	for kill := range 12 {
 		t.Run(strconv.Itoa(kill), func(t *testing.T) {
@@ -509,7 +511,8 @@ func TestRetryOnChangeTakesOneJobPerIdempotencyKey(t *testing.T) {
 	}
 }
 
-// Trap 12.
+// A waiting call follows its key to another shard, whether one slot moves or the whole shard is
+// drained, and a write at the new shard wakes it.
 func TestRetryOnChangeFollowsADrainedSlot(t *testing.T) {
 	withJobs(t, 0, func(_ *testing.T, g *jobGroup) {
 		a := g.AddShard("a", 1)

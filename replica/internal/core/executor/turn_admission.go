@@ -24,17 +24,29 @@ type Arrival struct {
 	Delayed    bool // it has waited already
 }
 
-// describeCall returns the locks.Call for a request that has to wait. m may be nil.
+// describeCall returns what the lock table needs to know about a request that has to wait: the user
+// as whom it takes turns with other requests, and whether and when it may be shed. m may be nil.
 func (a *App) describeCall(ctx context.Context, m *Method, caller metadata.MD, from Arrival) *locks.Call {
 	c := &locks.Call{Sheddable: from.Sheddable}
-	if from.Connection != 0 && wire.Principal(caller) == "" { // every unverified read names its connection
+
+	// The anonymous stock clients of an entry replica share its session. Tell them apart by their
+	// connections, or one of them could delay all the others. An unverified read always names its
+	// connection, so a principal that reaches UserOf has been verified.
+	principal := wire.Principal(caller)
+	isAnonymousStockClient := from.Connection != 0 && principal == ""
+	if isAnonymousStockClient {
 		c.User = admission.ForwardedUser(from.Connection)
 	} else {
-		c.User = admission.UserOf(wire.Principal(caller), uint64(from.Session)) // the server has verified it
+		c.User = admission.UserOf(principal, uint64(from.Session))
 	}
+
+	// The call expires once it could no longer finish before its deadline. from.At is on the App's
+	// clock, so convert it to the clock of the deadline.
 	if deadline, ok := ctx.Deadline(); ok && m != nil {
 		arrived := time.Now().Add(from.At - a.clock())
-		c.Expires = arrived.Add(admission.MaxDelay(deadline.Sub(arrived), time.Duration(m.runTime.Load())))
+		timeout := deadline.Sub(arrived)
+		expectedRunTime := time.Duration(m.runTime.Load())
+		c.Expires = arrived.Add(admission.MaxDelay(timeout, expectedRunTime))
 	}
 	return c
 }

@@ -70,14 +70,20 @@ func (m *State) AnnounceFault(previous string) string {
 	return fault
 }
 
-// faultError returns the error for a client that gets no stream from a replica with a fault. It
-// returns nil if the replica has none, or is a primary that serves despite it.
+// faultError returns the error with which this replica refuses a client's session stream because of
+// a fault, so that the client can report the cause. It returns nil if the replica has no fault, or
+// serves despite it. The caller must hold mu.
 func (m *State) faultError() error {
-	if pr := m.servingPrimary(); pr != nil && !pr.refuted {
+	// A serving primary accepts clients even with a fault, such as a failed journal. The exception
+	// is a refuted primary: its log is known to lack stable entries, so its state is out of date.
+	pr := m.servingPrimary()
+	if pr != nil && !pr.refuted {
 		return nil
 	}
-	if fault := m.fault(); fault != "" {
-		return status.Errorf(codes.Unavailable, "understudy: this replica is %s (see understudyctl status)", fault)
+
+	fault := m.fault()
+	if fault == "" {
+		return nil
 	}
-	return nil
+	return status.Errorf(codes.Unavailable, "understudy: this replica is %s (see understudyctl status)", fault)
 }

@@ -39,14 +39,19 @@ func (l *Latency) Observe(took, now time.Duration) {
 	}
 }
 
-// Value returns the latency, or 0 if it is unknown. pending is the age of an operation in progress,
-// which counts once it has filled two windows.
+// Value returns the latency at the time now, or 0 if it is unknown. pending is how long the
+// operation in progress has been running, or 0 if there is none.
 func (l *Latency) Value(pending, now time.Duration) time.Duration {
+	// Old samples do not describe the present. Of two recent windows the lower mean counts, so that
+	// one slow operation does not make the member slow.
 	var measured time.Duration
-	if now-l.last <= latencyExpiry {
+	if isRecent := now-l.last <= latencyExpiry; isRecent {
 		measured = min(l.means[0], l.means[1])
 	}
-	if pending >= 2*latencyWindow {
+
+	// An operation that hangs never reaches Observe. It counts once it has lasted for two windows,
+	// as slow operations that finish would.
+	if isStuck := pending >= 2*latencyWindow; isStuck {
 		return max(measured, pending)
 	}
 	return measured
