@@ -47,7 +47,7 @@ func WithPrincipal(f PrincipalFunc) Option {
 // key. See docs/guides/stock-clients.md.
 //
 // For a read-only call, the primary runs the interceptors instead, with the client's metadata and
-// peer. See docs/guides/stock-reads.md.
+// peer. See "Intercept reads" in docs/guides/stock-clients.md.
 //
 // The replicas authenticate a unary call in the same way again before they repeat the call after
 // understudy.RetryOnChange, or more than a second after the last authentication.

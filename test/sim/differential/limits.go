@@ -67,9 +67,9 @@ var (
 		"The caller's credentials may have been revoked while the call waited.",
 	}
 	forwardedRead = Difference{
-		"A [stock client's read](../guides/stock-reads.md#limits) can pass the stats handlers of two " +
-			"replicas. It lacks the context values of tap handlers and HTTP middleware. With those or with " +
-			"credentials such as ALTS, it fails if an interceptor adds a value.",
+		"A [stock client's read](../internals/interceptors.md#limits-of-a-forwarded-read) can pass the stats " +
+			"handlers of two replicas. It lacks the context values of tap handlers and HTTP middleware. " +
+			"With those or with credentials such as ALTS, it fails if an interceptor adds a value.",
 		"The primary runs the read, and only metadata, addresses and certificates are forwarded.",
 	}
 	sessionStreams = Difference{

@@ -153,7 +153,7 @@ func TestMetadataOfAReadIsLimitedBeforeItIsForwarded(t *testing.T) {
 	})
 }
 
-// It follows "Before authentication" in docs/guides/stock-reads.md.
+// It follows "Before authentication" in docs/internals/interceptors.md.
 func TestSessionAuthRejectsAReadBeforeItIsForwarded(t *testing.T) {
 	run(t, func(t *testing.T) {
 		var runs atomic.Int32

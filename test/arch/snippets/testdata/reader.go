@@ -16,6 +16,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -109,6 +110,8 @@ var (
 		UnaryClientInterceptor func(time.Duration) grpc.UnaryClientInterceptor
 	}
 )
+
+var creds credentials.TransportCredentials
 
 type userKey struct{}
 
