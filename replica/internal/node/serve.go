@@ -151,6 +151,8 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		// A graceful stop ends with an eviction. A new incarnation would join again, and could
 		// replace the journal while the stop writes its checkpoint.
 		if n.isLeaving.Load() {
+			// The stop would otherwise discard its snapshot, and wait in vain for a later one.
+			in.end(err)
 			<-ctx.Done()
 		}
 

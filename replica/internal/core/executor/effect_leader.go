@@ -38,8 +38,9 @@ type EffectLog interface {
 	Group() uint64
 }
 
-// ErrPaused is returned by EffectLog.OrderCommand during a handover, which may still be aborted.
-var ErrPaused = errors.New("replica: ordering is paused for a handover")
+// ErrPaused is returned by EffectLog.OrderCommand during a handover, which may still be aborted, and
+// after a stop of the last backup, until another replica starts.
+var ErrPaused = errors.New("replica: ordering is paused")
 
 // ErrNotDurable is returned by EffectLog.AwaitEffect if the entry is not durable, and the journal
 // has failed or its disk hangs. The handler receives it, because a waiting one could block the

@@ -383,6 +383,11 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		return ErrNotPrimary
 	}
 
+	// Likewise the last backup may have stopped, and the entry would prevent a final checkpoint.
+	if pr.hasLogEnded() {
+		return ErrNotPrimary
+	}
+
 	// Drop has promised that this attempt never runs, so the client may already have an error which
 	// implies that the call had no effect.
 	if r.stage == requestDropped {

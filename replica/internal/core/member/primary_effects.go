@@ -40,7 +40,7 @@ func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 
 		// During a handover the result could not be ordered, so the successor would repeat the
 		// effect. A quarantined replica would act on a state that may be wrong.
-		return !pr.Handover.paused && !m.Quarantined()
+		return !pr.isHoldingResults() && !m.Quarantined()
 	})
 	if err != nil || ctx.Err() != nil || pr.Ctx.Err() != nil {
 		return m.effectWaitError(ctx)
@@ -69,7 +69,7 @@ func (m *State) OrderCommand(
 	switch {
 	case pr == nil || pr.Ctx.Err() != nil || ctx.Err() != nil:
 		return ErrNotPrimary
-	case pr.Handover.paused:
+	case pr.isHoldingResults():
 		return executor.ErrPaused
 	}
 	if step := executor.TimeStep(payload); step != 0 {

@@ -4,27 +4,42 @@ import (
 	"context"
 
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // A checkpoint needs entries that the peers have confirmed. Replicas that stop together therefore
 // answer each other until the log has ended (the final checkpoint rule).
 
-// finalEntry returns the last entry of a primary that orders nothing more unless another replica
-// starts, and otherwise 0.
-func (m *State) finalEntry() orderstate.OrderNum {
+// endLog promises a leaving backup that this primary orders nothing more unless another replica
+// starts, and returns the last entry. It returns 0 if it cannot promise that yet, or if leaver is
+// nil.
+func (m *State) endLog(leaver *membership.Peer) orderstate.OrderNum {
 	pr := m.primary()
-	if pr == nil || !pr.served {
+	if pr == nil || !pr.served || leaver == nil {
 		return 0
 	}
 
 	hasResigned := m.stopping && !pr.serving
 	admitsCalls := !hasResigned && !pr.Backups.belowFloor()
-	expectsResults := m.Executor.HasOpenTurns() && !pr.Handover.paused
+
+	// The backup waits for only one step. With tables, a checkpoint can hold the turns that are
+	// still open, and the next start repeats their side effects, as a successor would.
+	mayLeaveTurns := m.Executor.HasTables() && leaver.LeavingFor(m.runTime()) > m.Timeouts().Step()/2
+	expectsResults := m.Executor.HasOpenTurns() && !pr.isHoldingResults() && !mayLeaveTurns
 	if admitsCalls || expectsResults {
 		return 0
 	}
+
+	leaver.RecordFinalEntry()
 	return pr.state.Last()
 }
+
+// hasLogEnded reports whether the promise of endLog holds. No replica could confirm another entry,
+// so it would keep this primary from its own final checkpoint.
+func (pr *Primary) hasLogEnded() bool { return pr.Backups.tracker.HasLogEnded(pr.m.floor()) }
+
+// isHoldingResults reports whether side effects neither start nor have their results ordered.
+func (pr *Primary) isHoldingResults() bool { return pr.Handover.paused || pr.hasLogEnded() }
 
 // MayStabilize reports whether the group can make a new entry stable, as far as this replica knows.
 // Otherwise a call that waits for replication or for a side effect's result may wait forever.

@@ -127,7 +127,7 @@ func (pr *Primary) CheckTime() {
 		}
 	}
 
-	if pr.serving && !pr.isOver() && !pr.Handover.paused {
+	if pr.serving && !pr.isOver() && !pr.isHoldingResults() {
 		_ = pr.adjustTime(pr.Ctx) // fails only if the epoch has ended
 	}
 }

@@ -162,6 +162,14 @@ func (tr *Tracker) MayStabilize() bool {
 	return !tr.Peers.has(func(p *Peer) bool { return p.retained && !p.stream.open })
 }
 
+// HasLogEnded reports whether the primary must order nothing, because a member that the floor needs
+// has learned its last entry and will acknowledge no other. A joiner ends that: its snapshot may
+// need further entries, and it will acknowledge them.
+func (tr *Tracker) HasLogEnded(f Floor) bool {
+	hasPromised := tr.Peers.has(func(p *Peer) bool { return p.stage == InSync && p.knowsEnd })
+	return hasPromised && tr.IsBelow(f) && !tr.Peers.has((*Peer).IsJoining)
+}
+
 // HasStoppingBackup reports whether a connected member has begun a graceful stop.
 func (tr *Tracker) HasStoppingBackup(now time.Duration) bool {
 	return tr.Peers.has(func(p *Peer) bool { return p.stage == InSync && p.isStopping() && tr.isConnected(p, now) })

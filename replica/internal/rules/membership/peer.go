@@ -36,6 +36,8 @@ type Peer struct {
 	lostAt     time.Duration // when its stream ended; 0 if it is connected or never was
 	pinged     bool          // it has pinged the primary since then
 	leaving    bool          // it has announced a graceful stop
+	leavingAt  time.Duration // when it first did that
+	knowsEnd   bool          // the primary has then named its last entry
 	reconnects reconnects
 
 	inEpoch         bool                // it has sent an acknowledgement in this epoch
@@ -244,11 +246,23 @@ func (ps Peers) RecordPing(incarnation uint64, now time.Duration) {
 }
 
 // RecordLeaving records that a peer is about to stop, so that the primary evicts or retains it
-// without waiting for a failure.
-func (ps Peers) RecordLeaving(incarnation uint64) {
+// without waiting for a failure. It returns nil for an unknown peer.
+func (ps Peers) RecordLeaving(incarnation uint64, now time.Duration) *Peer {
 	for _, p := range ps {
-		if p.Member.Incarnation == incarnation {
-			p.leaving = true
+		if p.Member.Incarnation != incarnation {
+			continue
 		}
+		if !p.leaving {
+			p.leaving = true
+			p.leavingAt = now
+		}
+		return p
 	}
+	return nil
 }
+
+// LeavingFor returns how long ago a leaving peer has first asked to leave.
+func (p *Peer) LeavingFor(now time.Duration) time.Duration { return now - p.leavingAt }
+
+// RecordFinalEntry records that the primary has named its last entry to a leaving peer.
+func (p *Peer) RecordFinalEntry() { p.knowsEnd = true }
