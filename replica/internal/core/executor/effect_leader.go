@@ -38,8 +38,8 @@ type EffectLog interface {
 	Group() uint64
 }
 
-// ErrPaused is returned by EffectLog.OrderCommand during a handover, which may still be aborted, and
-// after a stop of the last backup, until another replica starts.
+// ErrPaused is returned by EffectLog.OrderCommand during a handover, which may still be aborted,
+// and after a stop of the last backup, until another replica starts.
 var ErrPaused = errors.New("replica: ordering is paused")
 
 // ErrNotDurable is returned by EffectLog.AwaitEffect if the entry is not durable, and the journal
