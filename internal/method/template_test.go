@@ -1,6 +1,7 @@
 package method
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
@@ -64,6 +65,19 @@ func TestInvalidTemplatesAndFirstMessagesAreRefused(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: got %v, want %q", c.option, err, c.want)
 		}
+	}
+}
+
+// An older client opens the stream at once, without the entry.
+func TestStreamWithoutExtractedKeyIsRefused(t *testing.T) {
+	o, err := Declarations{attach: {Key: SplitKey("tick,@first_message")}}.Resolve(attach,
+		&grpc.StreamDesc{ClientStreams: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := o.MetadataKeys(nil); !errors.Is(err, errKeyNotSent) {
+		t.Errorf("got %v, want %v", err, errKeyNotSent)
 	}
 }
 

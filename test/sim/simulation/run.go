@@ -91,6 +91,7 @@ type run struct {
 	leaked   int           // stream handlers still running at the end
 	lagging  []string      // see Record.Lagging
 
+	lastOwners sync.Map     // slot to the name of a group; see lastOwner
 	keptEvents eventsByCell // see Record.KeptEvents
 	sample     []byte       // a snapshot file; see saveSample
 	defect     string       // Upgrade.Defect for replicas that start from now on

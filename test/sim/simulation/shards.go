@@ -82,7 +82,9 @@ func (p *Plan) drawShards(d rng) {
 		p.useKeys(d)
 	}
 	p.Keys.KeylessPct, p.Stock = 0, p.Stock || d.percent(30)
-	p.Keys.KeylessStream = "" // it could not follow its cell to another group
+	if p.Keys.KeylessStream == "Chat" { // the final chat must succeed, wherever its cell has moved
+		p.Keys.KeylessStream = "Follow"
+	}
 	for i, f := range p.Faults {
 		if f.Kind == "keys deleted" { // restoring the store afterwards would roll back the other groups
 			p.Faults[i].Kind = "store emptied"
@@ -137,7 +139,22 @@ func (r *run) startShards() {
 	r.cluster.InitShards()
 	for cell, g := range r.groups[1:] {
 		g.cluster.TakeKeys(understudy.Path(keyOf(cell + 1)))
+		r.lastOwners.Store(int(slot.Of(keyOf(cell+1))), g.cluster.Group())
 	}
+}
+
+// lastOwner returns the group to which a cell was last reported to have moved. A keyless stream
+// must name a group, and fails if that does not own the cell.
+func (r *run) lastOwner(cell int) string {
+	if name, ok := r.lastOwners.Load(int(slot.Of(keyOf(cell)))); ok {
+		return name.(string)
+	}
+	return r.cluster.Group()
+}
+
+// isInAnotherShard reports whether a keyless stream has used a row that its group does not own.
+func isInAnotherShard(err error) bool {
+	return status.Code(err) == codes.FailedPrecondition && strings.Contains(err.Error(), "belongs to another shard")
 }
 
 // groupOf returns the run of the group to which a replica's host belongs.
@@ -158,6 +175,9 @@ func (r *run) newMover() *mover.Mover {
 		},
 		OnMoved: func(m mover.Move, _ int) {
 			r.coverage.add(slotMoved, 1)
+			for _, id := range m.Slots {
+				r.lastOwners.Store(id, m.To)
+			}
 			r.trace("moved  %v", m)
 		}})
 }

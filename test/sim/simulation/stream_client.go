@@ -84,6 +84,11 @@ func (c *client) runStreamWorker(worker int, stop <-chan struct{}) {
 	}
 }
 
+// namesGroupFor reports whether a streaming method has no key although its service is sharded.
+func (p Plan) namesGroupFor(method string) bool {
+	return p.Shards != nil && p.Keys.KeylessStream == method
+}
+
 // runStream makes one streaming call and records it. It stops sending when stop is closed.
 func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opensSession bool, d rng, stop <-chan struct{}) {
 	deadline := r.plan.deadline(d)
@@ -100,6 +105,9 @@ func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opensSession boo
 	if r.plan.Keys != nil {
 		call.Cell = oneOf(d, 0, 0, 1, 2)
 		ctx = metadata.AppendToOutgoingContext(ctx, cellHeader, keyOf(call.Cell))
+	}
+	if r.plan.namesGroupFor(call.Method) {
+		opts = append(opts, transport.CallGroup(r.lastOwner(call.Cell)))
 	}
 	call.Began = r.elapsed()
 	t := &activeStream{StreamCall: call, r: r, cancel: cancel}
@@ -265,6 +273,8 @@ func (s *activeStream) finish() {
 			c.Outcome = Unknown
 			c.Overrun = true
 			s.r.coverage.add(streamOutmoved, 1)
+		case s.r.plan.namesGroupFor(s.Method) && isInAnotherShard(s.Err): // the first row fails, so nothing commits
+			c.Outcome = Rejected
 		case isQuotaError(s.Err): // the stream keeps its earlier commits
 			c.Outcome = Unknown
 		// A joining replica aborts the streams that it cannot resume.
