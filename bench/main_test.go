@@ -13,14 +13,13 @@ func TestCommandLine(t *testing.T) {
 		"more", "-callers 1",
 		"calls -systems paxos", "calls -systems plain", "calls -callers 0", "calls -callers 1,x", "calls -rounds 0",
 		"calls -window 0s", "calls -replicas 0", "calls -request 10", "calls -delay -1ms", "calls -bound -1s",
-		"calls -deadline -1s", "calls more", "bench -rounds 0",
+		"calls -deadline -1s", "calls more",
 		"peers -window 0s", "peers -systems plain", "scale -bound 0s", "scale more", "streams -rounds 0",
 		"failover -runs -1", "failover -peers paxos", "defaults -only cpu,more", "stock -only more",
 		"revisions -base=", "revisions -rounds 5", "revisions -callers x", "revisions -limit 0", "revisions -kills 5",
 		"rows -base=", "rows -base x -rows 1000",
 		"server", "server paxos", "server plain -groups 0",
 		"client", "client plain", "client plain -servers x -sessions 0",
-		"breakdown", "breakdown x -of time",
 	} {
 		if code := dispatch(strings.Fields(line), io.Discard, io.Discard); code != 2 {
 			t.Errorf("%s: exit code %d, want 2", line, code)

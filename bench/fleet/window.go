@@ -2,10 +2,8 @@ package fleet
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
@@ -184,13 +182,13 @@ func (f *Fleet) Profile(ctx context.Context, dir string, callers int, warmUp, d 
 	}
 	parts = append(parts, "client")
 	for i, p := range f.processes() {
-		path := filepath.Join(dir, ProfileInfo{System: f.System.Name, Callers: callers}.Base()+"-"+parts[i])
+		path := filepath.Join(dir, fmt.Sprintf("%s-%d-%s", f.System.Name, callers, parts[i]))
 		if _, err := p.Request(ctx, control.Command{Do: control.DoStartProfile, Path: path},
 			control.RequestTimeout); err != nil {
 			return err
 		}
 	}
-	r, after, err := f.Burst(ctx, callers, d)
+	_, after, err := f.Burst(ctx, callers, d)
 	if err != nil {
 		return err
 	}
@@ -200,26 +198,7 @@ func (f *Fleet) Profile(ctx context.Context, dir string, callers int, warmUp, d 
 	if Disturbed(v, after) {
 		return ErrDisturbed
 	}
-	return writeProfileInfo(dir, ProfileInfo{System: f.System.Name, Callers: callers, Calls: r.Calls, Processes: parts})
-}
-
-// ProfileInfo describes the profiles of one burst. It is stored next to them as JSON.
-type ProfileInfo struct {
-	System    string   `json:"system"`
-	Callers   int      `json:"callers"`
-	Calls     int      `json:"calls"`
-	Processes []string `json:"parts"` // process names, as in <base>-<process>.cpu.pprof
-}
-
-// Base returns the prefix of the file names.
-func (p ProfileInfo) Base() string { return fmt.Sprintf("%s-%d", p.System, p.Callers) }
-
-func writeProfileInfo(dir string, p ProfileInfo) error {
-	b, err := json.Marshal(p)
-	if err != nil {
-		return err
-	}
-	return os.WriteFile(filepath.Join(dir, p.Base()+".json"), b, 0o644)
+	return nil
 }
 
 // AwaitIdle waits until the servers use less than a fifth of a core, so that their background work

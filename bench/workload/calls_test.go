@@ -7,7 +7,6 @@ import (
 	"io"
 	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -63,19 +62,6 @@ func TestBench(t *testing.T) {
 		}
 	}
 
-	var table bytes.Buffer
-	for of := range profileKinds {
-		if err := Breakdown([]string{dir, "-of", of}, &table, io.Discard); err != nil {
-			t.Error(err)
-		}
-	}
-	t.Log(table.String())
-	for _, p := range []string{"plain client", "plain primary", "reflected backups", "reflected client",
-		"reflected primary"} {
-		if strings.Count(table.String(), p) != len(profileKinds) {
-			t.Errorf("column %q is missing from a breakdown", p)
-		}
-	}
 	if mutexes, _ := filepath.Glob(filepath.Join(dir, "*.mutex.pprof")); len(mutexes) != 6 {
 		t.Errorf("mutex profiles = %q, want 6 files", mutexes)
 	}
