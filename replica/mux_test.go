@@ -142,7 +142,7 @@ func TestMultiplexingEligibilityAndStats(t *testing.T) {
 			"WaitForReady":    {opts: []grpc.CallOption{grpc.WaitForReady(true)}},
 			"call level":      {opts: []grpc.CallOption{transport.CallLevel(3)}},
 			"a compressor":    {rpcs: 1, opts: []grpc.CallOption{grpc.UseCompressor(gzip.Name)}},
-			"credentials":     {rpcs: 1, opts: []grpc.CallOption{grpc.PerRPCCredentials(token("x"))}},
+			"credentials":     {opts: []grpc.CallOption{grpc.PerRPCCredentials(token("x"))}},
 			"grpc.Peer":       {rpcs: 1, opts: []grpc.CallOption{grpc.Peer(new(peer.Peer))}},
 			"a large request": {rpcs: 1, size: wire.MaxInMessage + 1},
 		} {
@@ -283,19 +283,6 @@ func TestMultiplexedRepliesAreSplitIntoBatches(t *testing.T) {
 		}
 		if n, m := len(s.calls.pings()), len(s.own.pings()); n != 400 || m != 0 {
 			t.Errorf("got %d multiplexed attempts and %d RPCs, want 400 and 0", n, m)
-		}
-	})
-}
-
-// Per-RPC credentials can change between calls, so each call needs its own RPC.
-func TestPerRPCCredentialsDisableMultiplexing(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		s := newMuxEnv(t, nil)
-		conn := s.dial(t, grpc.WithPerRPCCredentials(token("x")))
-		mustSend(t, conn, "second")
-		if n := len(s.rpcs.pings()); n != 1 {
-			t.Errorf("server handled %d RPCs, want 1", n)
 		}
 	})
 }

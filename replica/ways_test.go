@@ -2,6 +2,7 @@ package replica_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -50,6 +51,7 @@ type way struct {
 	detached    bool          // the client cannot reach a backup, so its reads are ordered
 	passive     bool          // replica 2 is passive
 	values      bool          // an interceptor sets a context value
+	tokens      bool          // the client has per-RPC credentials, also on its session stream
 
 	// The call has an earlier attempt if one of these is set.
 	fault func(*understudytest.Cluster) // strikes while the handler runs
@@ -76,6 +78,15 @@ var ways = []way{
 		load: fakeload.Crowded},
 	{name: "multiplexed repeat by key", via: "order", method: vaultWrite, multiplexed: true, load: fakeload.Busy,
 		keyed: true},
+
+	{name: "multiplexed with a token", via: "order", method: vaultWrite, multiplexed: true, load: fakeload.Busy,
+		tokens: true},
+	{name: "multiplexed read with a token", via: "executeRead", method: vaultRead, multiplexed: true,
+		load: fakeload.Busy, tokens: true},
+	{name: "multiplexed one-way with a token", via: "order", method: vaultPost, multiplexed: true,
+		load: fakeload.Busy, tokens: true},
+	{name: "multiplexed with a token, then a failover", via: "repeat", method: vaultWrite, multiplexed: true,
+		load: fakeload.Busy, tokens: true, fault: killPrimary},
 
 	{name: "repeated attempt", via: "repeat", method: vaultWrite, fault: breakConnection},
 	{name: "repeated multiplexed", via: "repeat", method: vaultWrite, multiplexed: true, load: fakeload.Busy,
@@ -263,6 +274,28 @@ var checks = map[string]func(*testing.T, way){
 			}})
 		e.beforeLastAttempt = func() { creds.version.Add(1) }
 		e.wantReply(e.call(asUser(t, "ada")), "secret")
+		if w.multiplexed && !e.multiplexed.Load() {
+			t.Error("the call was not multiplexed")
+		}
+	},
+	"call has only its own token": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{client: []grpc.DialOption{grpc.WithPerRPCCredentials(contextToken{})},
+			admit: wantToken(t, "ada's")})
+		e.wantReply(e.call(withToken(asUser(t, "ada"), "ada's")), "secret")
+		if w.multiplexed && !e.multiplexed.Load() {
+			t.Error("the call was not multiplexed")
+		}
+	},
+	"call without a token inherits none": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{client: []grpc.DialOption{grpc.WithPerRPCCredentials(contextToken{})},
+			admit: wantToken(t)})
+		e.wantReply(e.call(withToken(asUser(t, "ada"), "")), "secret")
+	},
+	"failing credentials stop the call": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{client: []grpc.DialOption{grpc.WithPerRPCCredentials(contextToken{})}})
+		r := e.call(withTokenFunc(asUser(t, "ada"), func() (string, error) { return "", errors.New("no token") }))
+		e.wantNotExecuted(r)
+		wantStatus(t, "the call", r.err, codes.Unauthenticated, "no token")
 	},
 	"tap handle rejects the last attempt": func(t *testing.T, w way) {
 		var revoked atomic.Bool
@@ -469,6 +502,23 @@ func (c *rotatingToken) GetRequestMetadata(_ context.Context, uri ...string) (ma
 
 func (*rotatingToken) RequireTransportSecurity() bool { return false }
 
+// apiKey is a credential that every call and every session stream has.
+type apiKey struct{ token }
+
+func (apiKey) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"x-api-key": "key"}, nil
+}
+
+// wantToken returns a policy that expects exactly these tokens of a contextToken.
+func wantToken(t *testing.T, want ...string) func(context.Context) (context.Context, error) {
+	return func(ctx context.Context) (context.Context, error) {
+		if got := metadata.ValueFromIncomingContext(ctx, "token"); !slices.Equal(got, want) {
+			t.Errorf("the interceptor saw the tokens %q, want %q", got, want)
+		}
+		return ctx, nil
+	}
+}
+
 // policy is what the server enforces, for unary and streaming calls alike. All fields are optional.
 type policy struct {
 	server  grpc.ServerOption
@@ -519,6 +569,9 @@ func newWayEnv(t *testing.T, w way, p policy) *wayEnv {
 		understudytest.Load(w.load))
 	if w.detached {
 		e.c.Network().Refuse(simnet.Link{From: "client", To: "replica2"})
+	}
+	if w.tokens {
+		p.client = append(p.client, grpc.WithPerRPCCredentials(apiKey{}))
 	}
 	if w.stock != nil {
 		e.conn = e.c.DialStock("client", w.stock, p.client...)

@@ -39,6 +39,7 @@ type request struct {
 	canonical         bool      // a retry by another process must have the same bytes
 	forwarded         bool      // the call is a stock client's
 	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
+	credentialsErr    error     // why the per-RPC credentials have failed; the result of the next attempt
 	stats             muxStats  // active during a multiplexed attempt
 }
 
@@ -75,8 +76,15 @@ type attempt struct {
 
 // Invoke implements client.Attempt.
 func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
-	r.stats.end(nil, nil, errRetriedAsRPC)
 	r.muxReply = nil
+	if err := r.credentialsErr; err != nil {
+		// gRPC asks the credentials after it has picked a connection, so the result is that of an
+		// RPC that may have been sent.
+		r.credentialsErr = nil
+		return client.AttemptResult{Err: err, Failure: failureOf(err), Sent: true}
+	}
+
+	r.stats.end(nil, nil, errRetriedAsRPC)
 	if r.forwarded {
 		if err := client.AuthorizeAttempt(ctx, false); err != nil {
 			return deniedAttempt(err)

@@ -37,6 +37,9 @@ type serviceConn struct {
 	addresses addressPublisher
 	work      sync.WaitGroup
 
+	authority       string // of the ClientConn; set before the connection is ready
+	lastCredentials atomic.Pointer[encodedCredentials]
+
 	// home is the group that has the target's name. Its record holds the shard map and its client
 	// queues the one-way calls, so a sharded service needs it even if no such group exists.
 	home      *groupConn
@@ -236,7 +239,7 @@ func (c *serviceConn) sharedRedials() *redials {
 
 // openTarget starts to watch the target's record. publish passes the replicas' addresses to the
 // ClientConn.
-func (c *serviceConn) openTarget(target string, publish func([]route.Address) error) error {
+func (c *serviceConn) openTarget(target, authority string, publish func([]route.Address) error) error {
 	t, err := locator.Parse(route.Scheme, target)
 	if err != nil {
 		c.lifecycle.fail(err)
@@ -247,6 +250,7 @@ func (c *serviceConn) openTarget(target string, publish func([]route.Address) er
 	}
 	c.mu.Lock()
 	c.target = t
+	c.authority = authority
 	c.addresses.publish = publish
 	c.home.name = t.Group
 	c.byName[t.Group] = c.home

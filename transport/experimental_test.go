@@ -41,6 +41,7 @@ var experimental = map[string]string{
 	"grpc.TrailerCallOption":        "to hide the protocol header from callers",
 	"grpc.PeerCallOption":           "to avoid writing to a caller's variable after the call has returned",
 	"grpc.OnFinishCallOption":       "to run the callback once per call, not per attempt",
+	"grpc.PerRPCCredsCallOption":    "to multiplex calls that have per-RPC credentials",
 	"ClientConn.Connect":            "to start the resolver before the first RPC",
 }
 

@@ -24,21 +24,35 @@ import (
 func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Client) {
 	r.Mux = nil
 	r.Metadata = nil
+	r.Credentials = client.Credentials{}
+	r.credentialsErr = nil
 	if c.cfg.fanOut {
 		return
 	}
-	on, granted := cl.UseGrant(&r.Request)
+
+	c.probeOnce.Do(func() { c.probed = c.prober.ClientTransport(r.conn, wire.MaxHeaderListSize) })
+	creds := perRPCCredentials{dial: c.probed.Credentials, call: callCredentialsOf(r.opts)}
+	if creds.exist() && r.SeqNum != 0 {
+		// The calls with later tickets wait until this one has begun, so credentials that block
+		// would delay them too. An RPC asks the credentials after that.
+		return
+	}
+	on, granted := cl.UseGrant(&r.Request, creds.exist())
 	if !granted || len(r.Message) > wire.MaxInMessage {
 		return
 	}
-	c.probeOnce.Do(func() { c.probed = c.prober.ClientTransport(r.conn, wire.MaxHeaderListSize) })
 	failFast, multiplex := canMultiplex(r.opts)
 	if !multiplex || c.probed.Obstacle != "" || !c.prober.IsFinalInvoker(r.invoker) {
 		return
 	}
+	primary, _ := on.(*peer.Peer)
+	if creds.exist() && !creds.allow(primary) { // let gRPC report the error
+		return
+	}
+
 	if handlers := c.probed.Stats; len(handlers) > 0 {
 		ctx = r.stats.begin(ctx, handlers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
-			on.(*peer.Peer), r.message, len(r.Message))
+			primary, r.message, len(r.Message))
 	}
 	md, _ := metadata.FromOutgoingContext(ctx)
 	delete(md, wire.ChainKey)
@@ -47,6 +61,20 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 			return
 		}
 		r.Metadata = wire.MetadataToProto(md)
+	}
+
+	if creds.exist() {
+		fetched, err := r.fetchCredentials(ctx, creds, c.authority, primary)
+		if err != nil {
+			r.stats.end(nil, nil, err)
+			r.credentialsErr = err
+			return
+		}
+		encoded, ok := c.encodeCredentials(fetched)
+		if !ok {
+			return
+		}
+		r.Credentials = cl.NewCredentials(encoded, on)
 	}
 	r.Mux = r
 }
@@ -59,7 +87,7 @@ func canMultiplex(opts []grpc.CallOption) (failFast, multiplex bool) {
 		case grpc.FailFastCallOption:
 			failFast = o.FailFast
 		case grpc.StaticMethodCallOption, levelOption, groupOption, grpc.HeaderCallOption, grpc.TrailerCallOption,
-			grpc.MaxRecvMsgSizeCallOption, grpc.MaxSendMsgSizeCallOption:
+			grpc.MaxRecvMsgSizeCallOption, grpc.MaxSendMsgSizeCallOption, grpc.PerRPCCredsCallOption:
 		case grpc.ForceCodecCallOption, grpc.ForceCodecV2CallOption: // see hasCustomCodec
 		default:
 			return failFast, false

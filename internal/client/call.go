@@ -247,7 +247,7 @@ func (c *call) canMultiplex(l *Link) bool {
 	}
 	return c.Mux != nil && len(c.Message) <= wire.MaxInMessage && len(c.session.poison) == 0 &&
 		l != nil && l.session == c.session && l.grants[c.Method] != grant{} &&
-		l.sender.ackEpoch == 0 && l.cursor.isFlushed()
+		l.sender.ackEpoch == 0 && l.cursor.isFlushed() && c.Credentials.allowMux(l)
 }
 
 // prepareMux queues the call's frame on l.
@@ -262,6 +262,7 @@ func (c *call) prepareMux(l *Link) {
 		f.Connection = c.connection()
 		f.OrderNum = uint64(c.rank)
 	}
+	c.Credentials.isUsed = true
 	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
 	c.startKeepalive()

@@ -78,14 +78,14 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	size := 0
 	for _, r := range f.from(c.next) {
-		if metadata, ok := r.muxMetadata(); ok {
+		if r.isMultiplexed() {
 			if size >= wire.ChunkSize {
 				return msgs, false
 			}
 			if len(msgs) == 0 {
 				msgs = append(msgs, newMuxRequest(s, len(f.from(c.next))))
 			}
-			size += addMuxCall(msgs[0], r.frame, metadata)
+			size += addMuxCall(msgs[0], r.frame, r.call.Request)
 			c.sent = r.frame.SeqNum
 		}
 		c.next++
@@ -100,14 +100,26 @@ func newMuxRequest(s *orderstate.Source, calls int) *pb.AttachRequest {
 }
 
 // addMuxCall appends a multiplexed call to msg, and returns its approximate size in bytes.
-func addMuxCall(msg *pb.AttachRequest, f *pb.Frame, metadata []*pb.MetadataEntry) (size int) {
+func addMuxCall(msg *pb.AttachRequest, f *pb.Frame, r *Request) (size int) {
 	msg.Frames = append(msg.Frames, f)
-	if len(metadata) > 0 {
-		md := &pb.CallMetadata{CallId: wire.CallID(f), Entries: metadata}
-		msg.Metadata = append(msg.Metadata, md)
-		size = proto.Size(md)
+	size = len(f.Message) + frameOverhead
+	credentials := r.Credentials.metadata
+	if len(r.Metadata) == 0 && credentials == nil {
+		return size
 	}
-	return size + len(f.Message) + frameOverhead
+
+	md := &pb.CallMetadata{CallId: wire.CallID(f), Entries: r.Metadata}
+	if credentials != nil {
+		// Consecutive calls usually have the same token, which the message then contains once.
+		n := len(msg.Credentials)
+		if n == 0 || msg.Credentials[n-1] != credentials {
+			msg.Credentials = append(msg.Credentials, credentials)
+			size += proto.Size(credentials)
+		}
+		md.Credentials = uint32(len(msg.Credentials))
+	}
+	msg.Metadata = append(msg.Metadata, md)
+	return size + proto.Size(md)
 }
 
 // newBatch returns an empty list with room for the frames from seqNum on.

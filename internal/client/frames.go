@@ -99,14 +99,9 @@ func (f *frames) from(seqNum uint64) []*retained {
 	return f.list[min(max(seqNum, f.base)-f.base, uint64(len(f.list))):]
 }
 
-// muxMetadata reports whether the request is a multiplexed call, and returns its gRPC metadata.
-func (r *retained) muxMetadata() (metadata []*pb.MetadataEntry, ok bool) {
-	switch c := r.call; {
-	case r.frame == nil || c == nil:
-		return nil, false
-	default:
-		return c.Metadata, c.attempt.link != nil
-	}
+// isMultiplexed reports whether the request is a multiplexed call that waits for its reply.
+func (r *retained) isMultiplexed() bool {
+	return r.frame != nil && r.call != nil && r.call.attempt.link != nil
 }
 
 // inFlight iterates over the unary calls that have not ended.

@@ -30,7 +30,7 @@ func (l *Link) recordGrant(method string, sent time.Duration) {
 }
 
 // SetConn stores the driver's description of the current stream's connection, for UseGrant, and
-// that connection's meter.
+// that connection's meter. conn must be comparable.
 func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
@@ -41,11 +41,14 @@ func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 
 // UseGrant reports whether r may be multiplexed, and on which connection. After false the caller
 // must send r as an RPC, because that may be the one that renews the grant.
-func (cl *Client) UseGrant(r *Request) (conn any, ok bool) {
+func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	l := cl.primaryLink()
 	if l == nil || len(l.grants) == 0 || cl.session.reads.large[r.Method] {
+		return nil, false
+	}
+	if hasCredentials && !l.peer.acceptsCredentials { // an older replica would ignore them
 		return nil, false
 	}
 	if o, _ := cl.MethodOptions(r.Method); o.OneWay && r.MayEnqueue { // Call returns ErrOneWay

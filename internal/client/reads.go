@@ -67,7 +67,7 @@ func (l *Link) takeReads(msgs []*pb.AttachRequest) (_ []*pb.AttachRequest, all b
 		f.Message = c.Message
 		f.Level = c.level
 		f.TimeoutUs = c.timeoutUs()
-		size += addMuxCall(msgs[0], f, c.Metadata)
+		size += addMuxCall(msgs[0], f, c.Request)
 	}
 	l.sender.reads = slices.Delete(queue, 0, n)
 	return msgs, n == len(queue)

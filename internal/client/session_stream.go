@@ -249,7 +249,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	if s.knownEpoch < n.epoch || cl.level == pb.Level_LEVEL_UNSPECIFIED {
 		cl.level = max(cl.level, w.Level) // until an epoch start gives it; a backup's may be outdated
 	}
-	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting}
+	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting, w.AcceptsCredentials}
 	l.number = w.Session
 	cl.methods.merge(w.Methods)
 	if s.number != 0 && s.token == 0 { // a group recovered from a journal issues a new token for the session

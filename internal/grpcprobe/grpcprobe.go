@@ -11,6 +11,7 @@ import (
 	"math"
 	"reflect"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 
@@ -118,6 +119,8 @@ func WrapStreamInterceptors(
 // omit for a multiplexed call.
 type Transport struct {
 	Stats []stats.Handler
+	// Credentials are a client's per-RPC credentials, in the order in which gRPC applies them.
+	Credentials []credentials.PerRPCCredentials
 	// Obstacle names a feature that only works with RPCs, or is empty if there is none.
 	Obstacle string
 }
@@ -130,7 +133,7 @@ func (p *Prober) ServerTransport(s *grpc.Server) Transport {
 // ClientTransport returns the options of conn that concern its transport. A header limit is an
 // obstacle only if it is below minHeaderLimit bytes.
 func (p *Prober) ClientTransport(conn *grpc.ClientConn, minHeaderLimit uint32) Transport {
-	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.copts.PerRPCCredentials", "dopts.compressorV0")
+	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.compressorV0")
 
 	const limitPath = "dopts.copts.MaxHeaderListSize"
 	if v := field(conn, limitPath); !v.IsValid() || v.Type() != reflect.TypeFor[*uint32]() {
@@ -139,11 +142,22 @@ func (p *Prober) ClientTransport(conn *grpc.ClientConn, minHeaderLimit uint32) T
 		t.Obstacle = "MaxHeaderListSize"
 	}
 
-	const path = "dopts.copts.CredsBundle"
-	if v := field(conn, path); !v.IsValid() {
-		return p.unknownTransport(path)
-	} else if b, ok := v.Interface().(credentials.Bundle); ok && b.PerRPCCredentials() != nil {
-		t.Obstacle = "CredsBundle"
+	const credentialsPath = "dopts.copts.PerRPCCredentials"
+	v := field(conn, credentialsPath)
+	if !v.IsValid() || v.Type() != reflect.TypeOf(t.Credentials) {
+		return p.unknownTransport(credentialsPath)
+	}
+	t.Credentials = slices.Clone(v.Interface().([]credentials.PerRPCCredentials))
+
+	const bundlePath = "dopts.copts.CredsBundle"
+	v = field(conn, bundlePath)
+	if !v.IsValid() || v.Type() != reflect.TypeFor[credentials.Bundle]() {
+		return p.unknownTransport(bundlePath)
+	}
+	if bundle, ok := v.Interface().(credentials.Bundle); ok {
+		if bundled := bundle.PerRPCCredentials(); bundled != nil {
+			t.Credentials = append(t.Credentials, bundled)
+		}
 	}
 	return t
 }

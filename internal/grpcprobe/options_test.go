@@ -110,14 +110,25 @@ func TestClientTransportFindsEachOption(t *testing.T) {
 	compressor := grpc.WithCompressor(grpc.NewGZIPCompressor()) //nolint:staticcheck // deprecated, but it works
 	for want, option := range map[string]grpc.DialOption{
 		"":                  grpc.WithMaxHeaderListSize(2),
-		"PerRPCCredentials": grpc.WithPerRPCCredentials(token{}),
 		"compressorV0":      compressor,
 		"MaxHeaderListSize": grpc.WithMaxHeaderListSize(1),
-		"CredsBundle":       grpc.WithCredentialsBundle(tokenBundle{insecure.NewBundle()}),
 	} {
 		got := newProber(t).ClientTransport(newClient(t, option, grpc.WithStatsHandler(tagger{})), 2)
 		if got.Obstacle != want || len(got.Stats) != 1 {
 			t.Errorf("ClientTransport = %+v, want one stats handler and the obstacle %q", got, want)
+		}
+	}
+}
+
+func TestClientTransportFindsCredentials(t *testing.T) {
+	t.Parallel()
+	for name, option := range map[string]grpc.DialOption{
+		"option": grpc.WithPerRPCCredentials(token{}),
+		"bundle": grpc.WithCredentialsBundle(tokenBundle{insecure.NewBundle()}),
+	} {
+		got := newProber(t).ClientTransport(newClient(t, option), 2)
+		if got.Obstacle != "" || len(got.Credentials) != 1 {
+			t.Errorf("%s: ClientTransport = %+v, want one credential and no obstacle", name, got)
 		}
 	}
 }

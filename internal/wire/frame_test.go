@@ -84,9 +84,10 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 		OpenStreams: &pb.OpenStreams{UpTo: 10, Open: []uint64{11}}, CallEpoch: 12, HeldUpTo: 13,
 		Cancelled: []uint64{14}, Metadata: []*pb.CallMetadata{{CallId: 15}}, Witness: 16,
 		DeadlockProbes: []*pb.DeadlockProbe{{}}, UnreachablePrimary: 17, Discarded: []uint64{18}, Receiving: true,
+		Credentials: []*pb.Credentials{{}},
 	}
-	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 19 {
-		t.Errorf("AttachRequest has %d fields, want 19; update this test", fields)
+	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 20 {
+		t.Errorf("AttachRequest has %d fields, want 20; update this test", fields)
 	}
 	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 15 {
 		t.Errorf("Frame has %d fields, want 15; update withoutMessage", fields)

@@ -193,7 +193,10 @@ type AttachRequest struct {
 	// that are not ordered. At most 8,192.
 	Discarded []uint64 `protobuf:"varint,18,rep,packed,name=discarded,proto3" json:"discarded,omitempty"`
 	// With `ping`: the connection is carrying bulk data, so the client has not stopped reading; see internal/traffic.
-	Receiving     bool `protobuf:"varint,19,opt,name=receiving,proto3" json:"receiving,omitempty"`
+	Receiving bool `protobuf:"varint,19,opt,name=receiving,proto3" json:"receiving,omitempty"`
+	// The per-RPC credentials of the multiplexed calls in this message; see CallMetadata.credentials. They mean nothing
+	// to a later message. Sent only after Welcome.accepts_credentials.
+	Credentials   []*Credentials `protobuf:"bytes,20,rep,name=credentials,proto3" json:"credentials,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -361,19 +364,74 @@ func (x *AttachRequest) GetReceiving() bool {
 	return false
 }
 
+func (x *AttachRequest) GetCredentials() []*Credentials {
+	if x != nil {
+		return x.Credentials
+	}
+	return nil
+}
+
+// Credentials is the metadata that a client's per-RPC credentials have returned for one or more calls.
+type Credentials struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Entries       []*MetadataEntry       `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Credentials) Reset() {
+	*x = Credentials{}
+	mi := &file_understudy_v1_connection_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Credentials) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Credentials) ProtoMessage() {}
+
+func (x *Credentials) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_connection_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Credentials.ProtoReflect.Descriptor instead.
+func (*Credentials) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Credentials) GetEntries() []*MetadataEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
 // CallMetadata is the gRPC metadata of a multiplexed call, for the server's interceptors.
 type CallMetadata struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in Reply.
-	CallId        uint64           `protobuf:"varint,1,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
-	Entries       []*MetadataEntry `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
+	CallId  uint64           `protobuf:"varint,1,opt,name=call_id,json=callId,proto3" json:"call_id,omitempty"`
+	Entries []*MetadataEntry `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`
+	// The position of the call's credentials in AttachRequest.credentials, counting from 1; 0 if it has none. Their values
+	// precede those of `entries`.
+	Credentials   uint32 `protobuf:"varint,3,opt,name=credentials,proto3" json:"credentials,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CallMetadata) Reset() {
 	*x = CallMetadata{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[3]
+	mi := &file_understudy_v1_connection_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -385,7 +443,7 @@ func (x *CallMetadata) String() string {
 func (*CallMetadata) ProtoMessage() {}
 
 func (x *CallMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[3]
+	mi := &file_understudy_v1_connection_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -398,7 +456,7 @@ func (x *CallMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallMetadata.ProtoReflect.Descriptor instead.
 func (*CallMetadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *CallMetadata) GetCallId() uint64 {
@@ -413,6 +471,13 @@ func (x *CallMetadata) GetEntries() []*MetadataEntry {
 		return x.Entries
 	}
 	return nil
+}
+
+func (x *CallMetadata) GetCredentials() uint32 {
+	if x != nil {
+		return x.Credentials
+	}
+	return 0
 }
 
 // OpenStreams lists a session's active streaming calls. The client has finished with every other
@@ -430,7 +495,7 @@ type OpenStreams struct {
 
 func (x *OpenStreams) Reset() {
 	*x = OpenStreams{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[4]
+	mi := &file_understudy_v1_connection_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -442,7 +507,7 @@ func (x *OpenStreams) String() string {
 func (*OpenStreams) ProtoMessage() {}
 
 func (x *OpenStreams) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[4]
+	mi := &file_understudy_v1_connection_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -455,7 +520,7 @@ func (x *OpenStreams) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenStreams.ProtoReflect.Descriptor instead.
 func (*OpenStreams) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *OpenStreams) GetUpTo() uint64 {
@@ -492,7 +557,7 @@ type CompletedCalls struct {
 
 func (x *CompletedCalls) Reset() {
 	*x = CompletedCalls{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[5]
+	mi := &file_understudy_v1_connection_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -504,7 +569,7 @@ func (x *CompletedCalls) String() string {
 func (*CompletedCalls) ProtoMessage() {}
 
 func (x *CompletedCalls) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[5]
+	mi := &file_understudy_v1_connection_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -517,7 +582,7 @@ func (x *CompletedCalls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompletedCalls.ProtoReflect.Descriptor instead.
 func (*CompletedCalls) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CompletedCalls) GetUpTo() uint64 {
@@ -565,7 +630,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[6]
+	mi := &file_understudy_v1_connection_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -577,7 +642,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[6]
+	mi := &file_understudy_v1_connection_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -590,7 +655,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Hello) GetNonce() []byte {
@@ -680,7 +745,7 @@ type StoreVersion struct {
 
 func (x *StoreVersion) Reset() {
 	*x = StoreVersion{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[7]
+	mi := &file_understudy_v1_connection_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -692,7 +757,7 @@ func (x *StoreVersion) String() string {
 func (*StoreVersion) ProtoMessage() {}
 
 func (x *StoreVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[7]
+	mi := &file_understudy_v1_connection_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -705,7 +770,7 @@ func (x *StoreVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreVersion.ProtoReflect.Descriptor instead.
 func (*StoreVersion) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StoreVersion) GetRevision() int64 {
@@ -781,7 +846,7 @@ type Frame struct {
 
 func (x *Frame) Reset() {
 	*x = Frame{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[8]
+	mi := &file_understudy_v1_connection_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -793,7 +858,7 @@ func (x *Frame) String() string {
 func (*Frame) ProtoMessage() {}
 
 func (x *Frame) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[8]
+	mi := &file_understudy_v1_connection_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -806,7 +871,7 @@ func (x *Frame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frame.ProtoReflect.Descriptor instead.
 func (*Frame) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Frame) GetGroup() uint64 {
@@ -931,7 +996,7 @@ type OrderRequest struct {
 
 func (x *OrderRequest) Reset() {
 	*x = OrderRequest{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	mi := &file_understudy_v1_connection_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1008,7 @@ func (x *OrderRequest) String() string {
 func (*OrderRequest) ProtoMessage() {}
 
 func (x *OrderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	mi := &file_understudy_v1_connection_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1021,7 @@ func (x *OrderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OrderRequest.ProtoReflect.Descriptor instead.
 func (*OrderRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *OrderRequest) GetEpoch() uint64 {
@@ -1045,7 +1110,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[10]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1057,7 +1122,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[10]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1070,7 +1135,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AttachResponse) GetWelcome() *Welcome {
@@ -1249,7 +1314,7 @@ type Probe struct {
 
 func (x *Probe) Reset() {
 	*x = Probe{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1326,7 @@ func (x *Probe) String() string {
 func (*Probe) ProtoMessage() {}
 
 func (x *Probe) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1339,7 @@ func (x *Probe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Probe.ProtoReflect.Descriptor instead.
 func (*Probe) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Probe) GetStamp() uint64 {
@@ -1310,7 +1375,7 @@ type Replies struct {
 
 func (x *Replies) Reset() {
 	*x = Replies{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1322,7 +1387,7 @@ func (x *Replies) String() string {
 func (*Replies) ProtoMessage() {}
 
 func (x *Replies) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1335,7 +1400,7 @@ func (x *Replies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replies.ProtoReflect.Descriptor instead.
 func (*Replies) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Replies) GetCommon() *Header {
@@ -1384,7 +1449,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1396,7 +1461,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1409,7 +1474,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Reply) GetCallId() uint64 {
@@ -1528,7 +1593,7 @@ type ReplyChunk struct {
 
 func (x *ReplyChunk) Reset() {
 	*x = ReplyChunk{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1540,7 +1605,7 @@ func (x *ReplyChunk) String() string {
 func (*ReplyChunk) ProtoMessage() {}
 
 func (x *ReplyChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1553,7 +1618,7 @@ func (x *ReplyChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplyChunk.ProtoReflect.Descriptor instead.
 func (*ReplyChunk) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReplyChunk) GetCallId() uint64 {
@@ -1612,14 +1677,16 @@ type Welcome struct {
 	// The session named by Hello.expired_nonce; absent if the replica has no record of it.
 	Expired *ExpiredSession `protobuf:"bytes,15,opt,name=expired,proto3" json:"expired,omitempty"`
 	// The replica's methods. Their options override those in the client's descriptors.
-	Methods       []*MethodOptions `protobuf:"bytes,16,rep,name=methods,proto3" json:"methods,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Methods []*MethodOptions `protobuf:"bytes,16,rep,name=methods,proto3" json:"methods,omitempty"`
+	// The replica reads AttachRequest.credentials. Otherwise a call with per-RPC credentials must be an RPC.
+	AcceptsCredentials bool `protobuf:"varint,17,opt,name=accepts_credentials,json=acceptsCredentials,proto3" json:"accepts_credentials,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1631,7 +1698,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1644,7 +1711,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Welcome) GetSession() uint64 {
@@ -1752,6 +1819,13 @@ func (x *Welcome) GetMethods() []*MethodOptions {
 	return nil
 }
 
+func (x *Welcome) GetAcceptsCredentials() bool {
+	if x != nil {
+		return x.AcceptsCredentials
+	}
+	return false
+}
+
 // MethodOptions are the effective options of a method, whether they were set in its descriptor or in Go.
 type MethodOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1770,7 +1844,7 @@ type MethodOptions struct {
 
 func (x *MethodOptions) Reset() {
 	*x = MethodOptions{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +1856,7 @@ func (x *MethodOptions) String() string {
 func (*MethodOptions) ProtoMessage() {}
 
 func (x *MethodOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +1869,7 @@ func (x *MethodOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MethodOptions.ProtoReflect.Descriptor instead.
 func (*MethodOptions) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MethodOptions) GetMethod() string {
@@ -1860,7 +1934,7 @@ type ExpiredSession struct {
 
 func (x *ExpiredSession) Reset() {
 	*x = ExpiredSession{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1872,7 +1946,7 @@ func (x *ExpiredSession) String() string {
 func (*ExpiredSession) ProtoMessage() {}
 
 func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1885,7 +1959,7 @@ func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiredSession.ProtoReflect.Descriptor instead.
 func (*ExpiredSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ExpiredSession) GetSession() uint64 {
@@ -1940,7 +2014,7 @@ type Acknowledgement struct {
 
 func (x *Acknowledgement) Reset() {
 	*x = Acknowledgement{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1952,7 +2026,7 @@ func (x *Acknowledgement) String() string {
 func (*Acknowledgement) ProtoMessage() {}
 
 func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1965,7 +2039,7 @@ func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledgement.ProtoReflect.Descriptor instead.
 func (*Acknowledgement) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Acknowledgement) GetEpoch() uint64 {
@@ -1996,7 +2070,7 @@ type NewEpoch struct {
 
 func (x *NewEpoch) Reset() {
 	*x = NewEpoch{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2008,7 +2082,7 @@ func (x *NewEpoch) String() string {
 func (*NewEpoch) ProtoMessage() {}
 
 func (x *NewEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2021,7 +2095,7 @@ func (x *NewEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NewEpoch.ProtoReflect.Descriptor instead.
 func (*NewEpoch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *NewEpoch) GetEpoch() uint64 {
@@ -2076,7 +2150,7 @@ type EpochStart struct {
 
 func (x *EpochStart) Reset() {
 	*x = EpochStart{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[20]
+	mi := &file_understudy_v1_connection_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2088,7 +2162,7 @@ func (x *EpochStart) String() string {
 func (*EpochStart) ProtoMessage() {}
 
 func (x *EpochStart) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[20]
+	mi := &file_understudy_v1_connection_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2101,7 +2175,7 @@ func (x *EpochStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochStart.ProtoReflect.Descriptor instead.
 func (*EpochStart) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *EpochStart) GetEpoch() uint64 {
@@ -2177,7 +2251,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[21]
+	mi := &file_understudy_v1_connection_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2189,7 +2263,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[21]
+	mi := &file_understudy_v1_connection_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2202,7 +2276,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Start) GetEpoch() uint64 {
@@ -2232,7 +2306,7 @@ type RequiredSet struct {
 
 func (x *RequiredSet) Reset() {
 	*x = RequiredSet{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[22]
+	mi := &file_understudy_v1_connection_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2318,7 @@ func (x *RequiredSet) String() string {
 func (*RequiredSet) ProtoMessage() {}
 
 func (x *RequiredSet) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[22]
+	mi := &file_understudy_v1_connection_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2331,7 @@ func (x *RequiredSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequiredSet.ProtoReflect.Descriptor instead.
 func (*RequiredSet) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RequiredSet) GetEpoch() uint64 {
@@ -2293,7 +2367,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
 	"\x06cached\x18\x03 \x01(\bR\x06cached\x12\x14\n" +
-	"\x05slots\x18\x04 \x01(\tR\x05slots\"\xbd\x06\n" +
+	"\x05slots\x18\x04 \x01(\tR\x05slots\"\xfb\x06\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
@@ -2317,10 +2391,14 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x0fdeadlock_probes\x18\x10 \x03(\v2\x1c.understudy.v1.DeadlockProbeR\x0edeadlockProbes\x12/\n" +
 	"\x13unreachable_primary\x18\x11 \x01(\x06R\x12unreachablePrimary\x12\x1c\n" +
 	"\tdiscarded\x18\x12 \x03(\x04R\tdiscarded\x12\x1c\n" +
-	"\treceiving\x18\x13 \x01(\bR\treceiving\"_\n" +
+	"\treceiving\x18\x13 \x01(\bR\treceiving\x12<\n" +
+	"\vcredentials\x18\x14 \x03(\v2\x1a.understudy.v1.CredentialsR\vcredentials\"E\n" +
+	"\vCredentials\x126\n" +
+	"\aentries\x18\x01 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"\x81\x01\n" +
 	"\fCallMetadata\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x126\n" +
-	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"P\n" +
+	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\x12 \n" +
+	"\vcredentials\x18\x03 \x01(\rR\vcredentials\"P\n" +
 	"\vOpenStreams\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x12\n" +
 	"\x04open\x18\x02 \x03(\x04R\x04open\x12\x18\n" +
@@ -2436,7 +2514,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\acall_id\x18\x01 \x01(\x04R\x06callId\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x12\x1a\n" +
 	"\bmetadata\x18\x03 \x01(\fR\bmetadata\x12!\n" +
-	"\fmessage_size\x18\x04 \x01(\rR\vmessageSize\"\xdd\x04\n" +
+	"\fmessage_size\x18\x04 \x01(\rR\vmessageSize\"\x8e\x05\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -2456,7 +2534,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vmax_waiting\x18\r \x01(\x04R\n" +
 	"maxWaiting\x127\n" +
 	"\aexpired\x18\x0f \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\x126\n" +
-	"\amethods\x18\x10 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xaf\x01\n" +
+	"\amethods\x18\x10 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x12/\n" +
+	"\x13accepts_credentials\x18\x11 \x01(\bR\x12acceptsCredentials\"\xaf\x01\n" +
 	"\rMethodOptions\x12\x16\n" +
 	"\x06method\x18\x01 \x01(\tR\x06method\x12\x10\n" +
 	"\x03key\x18\x02 \x03(\tR\x03key\x12\x1b\n" +
@@ -2515,84 +2594,87 @@ func file_understudy_v1_connection_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_connection_proto_rawDescData
 }
 
-var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_understudy_v1_connection_proto_goTypes = []any{
 	(*ViewRequest)(nil),     // 0: understudy.v1.ViewRequest
 	(*ViewResponse)(nil),    // 1: understudy.v1.ViewResponse
 	(*AttachRequest)(nil),   // 2: understudy.v1.AttachRequest
-	(*CallMetadata)(nil),    // 3: understudy.v1.CallMetadata
-	(*OpenStreams)(nil),     // 4: understudy.v1.OpenStreams
-	(*CompletedCalls)(nil),  // 5: understudy.v1.CompletedCalls
-	(*Hello)(nil),           // 6: understudy.v1.Hello
-	(*StoreVersion)(nil),    // 7: understudy.v1.StoreVersion
-	(*Frame)(nil),           // 8: understudy.v1.Frame
-	(*OrderRequest)(nil),    // 9: understudy.v1.OrderRequest
-	(*AttachResponse)(nil),  // 10: understudy.v1.AttachResponse
-	(*Probe)(nil),           // 11: understudy.v1.Probe
-	(*Replies)(nil),         // 12: understudy.v1.Replies
-	(*Reply)(nil),           // 13: understudy.v1.Reply
-	(*ReplyChunk)(nil),      // 14: understudy.v1.ReplyChunk
-	(*Welcome)(nil),         // 15: understudy.v1.Welcome
-	(*MethodOptions)(nil),   // 16: understudy.v1.MethodOptions
-	(*ExpiredSession)(nil),  // 17: understudy.v1.ExpiredSession
-	(*Acknowledgement)(nil), // 18: understudy.v1.Acknowledgement
-	(*NewEpoch)(nil),        // 19: understudy.v1.NewEpoch
-	(*EpochStart)(nil),      // 20: understudy.v1.EpochStart
-	(*Start)(nil),           // 21: understudy.v1.Start
-	(*RequiredSet)(nil),     // 22: understudy.v1.RequiredSet
-	(*Run)(nil),             // 23: understudy.v1.Run
-	(*DeadlockProbe)(nil),   // 24: understudy.v1.DeadlockProbe
-	(*MetadataEntry)(nil),   // 25: understudy.v1.MetadataEntry
-	(Level)(0),              // 26: understudy.v1.Level
-	(*Header)(nil),          // 27: understudy.v1.Header
-	(RejectReason)(0),       // 28: understudy.v1.RejectReason
+	(*Credentials)(nil),     // 3: understudy.v1.Credentials
+	(*CallMetadata)(nil),    // 4: understudy.v1.CallMetadata
+	(*OpenStreams)(nil),     // 5: understudy.v1.OpenStreams
+	(*CompletedCalls)(nil),  // 6: understudy.v1.CompletedCalls
+	(*Hello)(nil),           // 7: understudy.v1.Hello
+	(*StoreVersion)(nil),    // 8: understudy.v1.StoreVersion
+	(*Frame)(nil),           // 9: understudy.v1.Frame
+	(*OrderRequest)(nil),    // 10: understudy.v1.OrderRequest
+	(*AttachResponse)(nil),  // 11: understudy.v1.AttachResponse
+	(*Probe)(nil),           // 12: understudy.v1.Probe
+	(*Replies)(nil),         // 13: understudy.v1.Replies
+	(*Reply)(nil),           // 14: understudy.v1.Reply
+	(*ReplyChunk)(nil),      // 15: understudy.v1.ReplyChunk
+	(*Welcome)(nil),         // 16: understudy.v1.Welcome
+	(*MethodOptions)(nil),   // 17: understudy.v1.MethodOptions
+	(*ExpiredSession)(nil),  // 18: understudy.v1.ExpiredSession
+	(*Acknowledgement)(nil), // 19: understudy.v1.Acknowledgement
+	(*NewEpoch)(nil),        // 20: understudy.v1.NewEpoch
+	(*EpochStart)(nil),      // 21: understudy.v1.EpochStart
+	(*Start)(nil),           // 22: understudy.v1.Start
+	(*RequiredSet)(nil),     // 23: understudy.v1.RequiredSet
+	(*Run)(nil),             // 24: understudy.v1.Run
+	(*DeadlockProbe)(nil),   // 25: understudy.v1.DeadlockProbe
+	(*MetadataEntry)(nil),   // 26: understudy.v1.MetadataEntry
+	(Level)(0),              // 27: understudy.v1.Level
+	(*Header)(nil),          // 28: understudy.v1.Header
+	(RejectReason)(0),       // 29: understudy.v1.RejectReason
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
-	6,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
-	8,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
-	23, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
-	9,  // 3: understudy.v1.AttachRequest.order_request:type_name -> understudy.v1.OrderRequest
-	5,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
-	4,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
-	3,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	24, // 7: understudy.v1.AttachRequest.deadlock_probes:type_name -> understudy.v1.DeadlockProbe
-	25, // 8: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
-	7,  // 9: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
-	26, // 10: understudy.v1.Frame.level:type_name -> understudy.v1.Level
-	5,  // 11: understudy.v1.OrderRequest.settle:type_name -> understudy.v1.CompletedCalls
-	15, // 12: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	18, // 13: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	19, // 14: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	20, // 15: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	22, // 16: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	23, // 17: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
-	7,  // 18: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
-	12, // 19: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
-	11, // 20: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
-	5,  // 21: understudy.v1.AttachResponse.settled:type_name -> understudy.v1.CompletedCalls
-	14, // 22: understudy.v1.AttachResponse.reply_chunk:type_name -> understudy.v1.ReplyChunk
-	27, // 23: understudy.v1.Replies.common:type_name -> understudy.v1.Header
-	13, // 24: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	28, // 25: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
-	25, // 26: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	25, // 27: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	26, // 28: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	19, // 29: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	20, // 30: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	22, // 31: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	17, // 32: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	16, // 33: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
-	21, // 34: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	26, // 35: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	2,  // 36: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	0,  // 37: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
-	10, // 38: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	1,  // 39: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
-	38, // [38:40] is the sub-list for method output_type
-	36, // [36:38] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	7,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
+	9,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
+	24, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
+	10, // 3: understudy.v1.AttachRequest.order_request:type_name -> understudy.v1.OrderRequest
+	6,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
+	5,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
+	4,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
+	25, // 7: understudy.v1.AttachRequest.deadlock_probes:type_name -> understudy.v1.DeadlockProbe
+	3,  // 8: understudy.v1.AttachRequest.credentials:type_name -> understudy.v1.Credentials
+	26, // 9: understudy.v1.Credentials.entries:type_name -> understudy.v1.MetadataEntry
+	26, // 10: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	8,  // 11: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
+	27, // 12: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	6,  // 13: understudy.v1.OrderRequest.settle:type_name -> understudy.v1.CompletedCalls
+	16, // 14: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
+	19, // 15: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	20, // 16: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	21, // 17: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	23, // 18: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	24, // 19: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	8,  // 20: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
+	13, // 21: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
+	12, // 22: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
+	6,  // 23: understudy.v1.AttachResponse.settled:type_name -> understudy.v1.CompletedCalls
+	15, // 24: understudy.v1.AttachResponse.reply_chunk:type_name -> understudy.v1.ReplyChunk
+	28, // 25: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	14, // 26: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
+	29, // 27: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
+	26, // 28: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	26, // 29: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	27, // 30: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	20, // 31: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	21, // 32: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	23, // 33: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	18, // 34: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	17, // 35: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
+	22, // 36: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	27, // 37: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	2,  // 38: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	0,  // 39: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
+	11, // 40: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	1,  // 41: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
+	40, // [40:42] is the sub-list for method output_type
+	38, // [38:40] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }
@@ -2602,14 +2684,14 @@ func file_understudy_v1_connection_proto_init() {
 	}
 	file_understudy_v1_header_proto_init()
 	file_understudy_v1_nested_proto_init()
-	file_understudy_v1_connection_proto_msgTypes[10].OneofWrappers = []any{}
+	file_understudy_v1_connection_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_connection_proto_rawDesc), len(file_understudy_v1_connection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

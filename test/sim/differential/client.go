@@ -126,6 +126,9 @@ func (k *caller) options() []grpc.CallOption {
 	if c.Compress {
 		opts = append(opts, grpc.UseCompressor(gzip.Name))
 	}
+	if c.Token.Option {
+		opts = append(opts, grpc.PerRPCCredentials(tokenSource{source: CallOption, needsTLS: c.Token.NeedsTLS}))
+	}
 	if c.MaxRecv > 0 {
 		opts = append(opts, grpc.MaxCallRecvMsgSize(c.MaxRecv))
 	}
@@ -138,7 +141,7 @@ func (k *caller) options() []grpc.CallOption {
 // call makes one copy of call i.
 func (cl *client) call(ctx context.Context, i, copy int) outcome {
 	c := cl.script.Calls[i]
-	ctx, cancel := context.WithCancel(outgoingContext(ctx, c, i, copy))
+	ctx, cancel := context.WithCancel(cl.script.withToken(outgoingContext(ctx, c, i, copy), i, copy))
 	defer cancel()
 	if c.Timeout > 0 {
 		ctx, cancel = context.WithTimeout(ctx, c.Timeout)

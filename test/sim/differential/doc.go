@@ -22,6 +22,7 @@
 //	live.go          the handlers of live reads and of their publisher
 //	interceptors.go  the interceptors that a script can name
 //	program.go       generated server interceptors
+//	credentials.go   per-RPC credentials, and the server's check of their tokens
 //	bandwidth.go     slow links, and the delay that they explain
 //	run.go           a script on plain gRPC, and on a group
 //	compare.go       the differences between two runs

@@ -388,6 +388,7 @@ func (g *generator) drawOptions() {
 	})
 	g.maybe(30, g.drawBandwidth)
 	g.drawProgram()
+	g.drawCredentials()
 }
 
 func (g *generator) drawCallOptions(i int) {

@@ -21,6 +21,17 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 	for _, a := range slices.Concat(actionsBefore, actionsAfter, []Action{AnswerRead}) {
 		missing["action "+string(a)] = true
 	}
+	tokenFeatures := func(s Script, t Token) map[string]bool {
+		return map[string]bool{
+			"dial credentials": s.Credentials == DialOption, "bundle": s.Credentials == Bundle,
+			"call credentials": t.Option, "own token": t.Own, "blocking credentials": t.Block > 0,
+			"failing credentials": t.Failure != "", "token with TLS": t.NeedsTLS && s.Secure,
+			"token without TLS": t.NeedsTLS && !s.Secure, "token and kill": t.Own && s.Kill > 0,
+		}
+	}
+	for name := range tokenFeatures(Script{}, Token{}) {
+		missing[name] = true
+	}
 	combination := func(way Way, kind Kind, class Class, tables, kill bool) string {
 		return fmt.Sprintf("%s, %s, %s, tables=%t, kill=%t", way, kind, class, tables, kill)
 	}
@@ -47,6 +58,11 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 		for _, c := range s.Calls {
 			delete(missing, combination(s.Way, c.Kind, c.Class, s.Tables, s.Kill > 0))
 			delete(missing, liveRead(s.Way, c.Live, s.Kill > 0))
+			for name, has := range tokenFeatures(s, c.Token) {
+				if has && s.Way == Busy && c.Kind == Unary {
+					delete(missing, name)
+				}
+			}
 		}
 		for _, name := range s.ServerInterceptors {
 			delete(missing, "server "+name)

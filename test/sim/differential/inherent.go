@@ -128,7 +128,7 @@ func (s Script) isValid() bool {
 		if s.ClientInterceptor == "validator" && s.InnerClient && mayBeTooLarge { // the limit precedes the attempts
 			return false
 		}
-		if !s.definesProgram(c) {
+		if !s.definesProgram(c) || !s.definesToken(c) {
 			return false
 		}
 		if c.Result.Panic && !s.has("recovery") {

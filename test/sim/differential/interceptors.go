@@ -132,6 +132,11 @@ func (s Script) serverOptions() []grpc.ServerOption {
 	if s.MaxSend > 0 {
 		opts = append(opts, grpc.MaxSendMsgSize(s.MaxSend))
 	}
+	if s.hasCredentials() {
+		check := before(checkTokens)
+		opts = append(opts, grpc.ChainUnaryInterceptor(selector.UnaryServerInterceptor(check.unary, scriptedMethods)),
+			grpc.ChainStreamInterceptor(selector.StreamServerInterceptor(check.stream, scriptedMethods)))
+	}
 	for i, name := range s.ServerInterceptors {
 		newInterceptor := serverInterceptors[name]
 		if name == generatedInterceptor {
@@ -266,8 +271,13 @@ type unlimited struct{}
 
 func (unlimited) Limit(context.Context) error { return nil }
 
-// dialOptions returns the script's client interceptors. They follow the library's options.
+// dialOptions returns the script's credentials and client interceptors. They follow the library's
+// options.
 func (s Script) dialOptions() []grpc.DialOption {
+	return append(s.credentialOptions(), s.clientInterceptorOptions()...)
+}
+
+func (s Script) clientInterceptorOptions() []grpc.DialOption {
 	interceptor, ok := clientInterceptors[s.ClientInterceptor]
 	switch {
 	case !ok:

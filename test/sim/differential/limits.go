@@ -4,7 +4,7 @@ package differential
 var Limits = []Difference{
 	defaultTimeout, slowRead, fixedLimits, minimumLimits, earlyReceiveLimit, lateSendLimit, uncompressedWindow,
 	lateHeader, changedRequest, addedResponse, outerAnswer, repeatedRead, repeatedCheck, forwardedRead,
-	sessionStreams, protobufOnly, serviceConfig, missedAnswers, noCompressor,
+	sessionStreams, protobufOnly, serviceConfig, missedAnswers, noCompressor, lateCredentials,
 }
 
 var (
@@ -97,5 +97,10 @@ var (
 			"call, in a stock client's read, and in the second run for its write. Interceptors should ignore " +
 			"that error.",
 		"They work only with gRPC's own stream of the client's RPC.",
+	}
+	lateCredentials = Difference{
+		"If per-RPC credentials fail, a library client's stream reports that when it is read, not in " +
+			"`NewStream`.",
+		"The client opens the stream's RPC in the background, so that it can retry it.",
 	}
 )

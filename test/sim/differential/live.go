@@ -183,7 +183,7 @@ func (s Script) publisher() Call {
 
 // waited returns for how long the pauses of c and its waits for events can last.
 func (s Script) waited(c Call) time.Duration {
-	d := c.usage().paused
+	d := c.usage().paused + time.Duration(c.Token.Block)*tick
 	if c.Live != NotLive {
 		d += max(0, s.publisher().lastStart()-c.Start)
 	}

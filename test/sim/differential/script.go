@@ -43,6 +43,9 @@ type Script struct {
 	ClientInterceptor string `json:",omitempty"`
 	InnerClient       bool   `json:",omitempty"`
 
+	Secure      bool   `json:",omitempty"` // the connection counts as one with TLS
+	Credentials Source `json:",omitempty"` // of the connection's per-RPC credentials, if it has any
+
 	Calls []Call // at most maxCalls; they share one connection
 }
 
@@ -124,6 +127,8 @@ type Call struct {
 	Interval time.Duration `json:",omitempty"` // between the starts of the copies
 	Timeout  time.Duration `json:",omitempty"` // 0 for no deadline
 	Cancel   time.Duration `json:",omitempty"` // after the start; 0 for never
+
+	Token Token `json:",omitzero"`
 
 	Metadata   int  `json:",omitempty"` // the size of a replicated metadata value; 0 for none
 	BadToken   bool `json:",omitempty"` // makes interceptors such as "auth" reject the call
@@ -279,7 +284,7 @@ func usageOf(steps []Step) usage {
 
 // usage returns the usage of one copy of the call, on both sides.
 func (c Call) usage() usage {
-	u := usage{bytes: c.Metadata}
+	u := usage{bytes: c.Metadata + 2*c.Token.Size}
 	u.addMessages(1, c.Request)
 	u.addMessages(1, c.Reply)
 	u.addSteps(c.Client)

@@ -38,6 +38,7 @@ func simplifications(s *Script) []func() {
 		reset(&s.Kill), reset(&s.Journals), reset(&s.SmallMemory), reset(&s.Cold), reset(&s.MaxRecv), reset(&s.MaxSend),
 		reset(&s.OuterServer), reset(&s.ClientInterceptor), reset(&s.InnerClient), reset(&s.Level),
 		reset(&s.Bandwidth.Up), reset(&s.Bandwidth.Down), reset(&s.Bandwidth.Peers),
+		reset(&s.Credentials), reset(&s.Secure),
 		func() { s.Way = Quiet },
 		func() {
 			s.Tables = false
@@ -51,6 +52,8 @@ func simplifications(s *Script) []func() {
 			func() { c.Copies = 1 }, halve(&c.Copies),
 			reset(&c.Start), reset(&c.Timeout), reset(&c.Cancel), reset(&c.Metadata), reset(&c.BadToken),
 			reset(&c.Compress), reset(&c.Repetitive), reset(&c.MaxRecv), reset(&c.MaxSend), reset(&c.Invalid),
+			reset(&c.Token), reset(&c.Token.NeedsTLS), reset(&c.Token.Own), reset(&c.Token.Size),
+			reset(&c.Token.Block), reset(&c.Token.Failure),
 			reset(&c.Result), reset(&c.Result.Length), reset(&c.Request), reset(&c.Reply),
 			halve(&c.Request), halve(&c.Reply), reset(&c.Live), halve(&c.Publish))
 		edits = append(edits, simplifySteps(&c.Client)...)

@@ -69,10 +69,10 @@ func (b Builder) OverrideAuthority(t resolver.Target) string {
 
 // Build implements resolver.Builder.
 func (b Builder) Build(
-	t resolver.Target, cc resolver.ClientConn, _ resolver.BuildOptions,
+	t resolver.Target, cc resolver.ClientConn, opts resolver.BuildOptions,
 ) (resolver.Resolver, error) {
 	c := b.client(cc)
-	err := c.Open(b.originalTarget(t), func(all []Address) error { return publish(c, cc, all) })
+	err := c.Open(b.originalTarget(t), opts.Authority, func(all []Address) error { return publish(c, cc, all) })
 	if err != nil {
 		return nil, err
 	}

@@ -21,9 +21,9 @@ const policy = "understudy"
 // A Client holds the callbacks of one ClientConn's resolver and balancer. The On callbacks must not
 // block.
 type Client struct {
-	// Open is called when the ClientConn first connects. publish updates its replicas and returns
-	// once they are in use.
-	Open func(target string, publish func([]Address) error) error
+	// Open is called when the ClientConn first connects. authority is the :authority of its RPCs.
+	// publish updates its replicas and returns once they are in use.
+	Open func(target, authority string, publish func([]Address) error) error
 	// OnBalanced is called after the balancer has received a list of replicas.
 	OnBalanced func()
 	// OnDisconnect is called when a connection is lost. It must call connect, now or later.

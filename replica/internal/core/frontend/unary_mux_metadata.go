@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // The metadata of a multiplexed call does not pass through HTTP/2 and gRPC's transport, which
@@ -22,6 +23,46 @@ const (
 	// :scheme, te, grpc-timeout, and :path without its value.
 	transportHeaderSize = 256
 )
+
+// callMetadata is a part of a multiplexed call's metadata. The zero value is empty.
+type callMetadata struct {
+	md       metadata.MD // immutable
+	size     int         // see headerSize
+	needsRPC bool        // md is not plain
+}
+
+func decodeMetadata(entries []*pb.MetadataEntry) callMetadata {
+	if len(entries) == 0 {
+		return callMetadata{}
+	}
+	md := wire.MetadataFromProto(entries)
+	return callMetadata{md: md, size: headerSize(md), needsRPC: !isPlainMetadata(md)}
+}
+
+// credentialsDecoder decodes the credentials in one message of a client. It decodes each at most
+// once, however many calls refer to it.
+type credentialsDecoder struct {
+	list    []*pb.Credentials
+	decoded map[uint32]callMetadata // by position
+}
+
+// decode returns the credentials at a position, which member.SessionStream.Receive has checked. It
+// counts from 1, and 0 stands for none.
+func (d *credentialsDecoder) decode(position uint32) callMetadata {
+	if position == 0 {
+		return callMetadata{}
+	}
+	if md, ok := d.decoded[position]; ok {
+		return md
+	}
+
+	if d.decoded == nil {
+		d.decoded = map[uint32]callMetadata{}
+	}
+	md := decodeMetadata(d.list[position-1].GetEntries())
+	d.decoded[position] = md
+	return md
+}
 
 // isPlainMetadata reports whether md has valid syntax and no key with a meaning to HTTP/2 (RFC
 // 9113, section 8.2), to gRPC or to the protocol.
@@ -48,6 +89,16 @@ func isReservedKey(key string) bool {
 		return false
 	}
 	return strings.HasPrefix(key, "grpc-")
+}
+
+// isProxyKey reports whether proxies commonly use a key to tell a server who the client is.
+func isProxyKey(key string) bool {
+	switch key {
+	case "forwarded", "via", "x-real-ip":
+		return true
+	}
+	return strings.HasPrefix(key, "x-forwarded-") || strings.HasPrefix(key, "x-envoy-") ||
+		strings.HasPrefix(key, "l5d-")
 }
 
 // headerSize returns the size of md in bytes, as SETTINGS_MAX_HEADER_LIST_SIZE counts it.

@@ -14,8 +14,15 @@ import (
 )
 
 // checkCalls validates multiplexed calls. Their metadata must be in the same order as the frames.
-func (cm *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) error {
-	for _, f := range frames {
+func (cm *common) checkCalls(req *pb.AttachRequest) error {
+	metadata := req.GetMetadata()
+	for _, md := range metadata {
+		if uint64(md.GetCredentials()) > uint64(len(req.GetCredentials())) {
+			return fmt.Errorf("call %d refers to credentials that its message lacks", md.GetCallId())
+		}
+	}
+
+	for _, f := range req.GetFrames() {
 		if f.GetRemainingBytes() > 0 || len(f.GetMessage()) > wire.MaxInMessage || f.GetGroup() != cm.group {
 			return errors.New("invalid multiplexed call: the frame is incomplete, too large, or for another group")
 		}

@@ -226,6 +226,8 @@ func (cl *clients) newWelcome(cs *SessionStream, token uint64) *pb.Welcome {
 		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),
 		MaxWaiting: uint64(cl.m.Memory.RetryBufferLimit()), Methods: cl.m.Release.GetMethods(),
 		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.electedAt),
+
+		AcceptsCredentials: true,
 	}
 	switch role := cl.m.role.(type) {
 	case *Primary:

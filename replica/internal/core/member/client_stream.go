@@ -24,7 +24,7 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 	}
 	frames := req.GetFrames()
 	if req.GetCallEpoch() != 0 {
-		if err = cm.checkCalls(frames, req.GetMetadata()); err != nil {
+		if err = cm.checkCalls(req); err != nil {
 			return b, err
 		}
 		frames = nil

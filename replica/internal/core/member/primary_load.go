@@ -114,6 +114,15 @@ func (cs *SessionStream) grant(r *Request, rpc RPC) bool {
 	return true
 }
 
+// RevokeGrants makes all later calls of the stream RPCs. obstacle is the reason, for the log.
+func (cs *SessionStream) RevokeGrants(obstacle string) {
+	cs.m.mu.Lock()
+	defer cs.m.mu.Unlock()
+	cs.Grants.Conn = nil
+	cs.Grants.Obstacle = obstacle
+	clear(cs.Grants.grantedAt)
+}
+
 // CountMultiplexed counts multiplexed calls that have been accepted.
 func (cs *SessionStream) CountMultiplexed(calls int) { cs.m.Stats.Multiplexed.Add(uint64(calls)) }
 
