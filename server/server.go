@@ -46,6 +46,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/procmem"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server/internal/settings"
@@ -127,8 +128,9 @@ Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_
 //
 // Main parses flag.CommandLine, so register can read the program's own flags. It makes
 // slog.Default write JSON to standard error, or text in development mode. Unless GOMEMLIMIT is set,
-// it keeps that limit at 90 % of the cgroup's. A standalone replica (see [Config]) prints its
-// address and a call to try on standard output.
+// it keeps that limit at 90 % of the cgroup's. Unless GOGC is set, it lets a small heap grow between
+// collections by 64 MiB, or by an eighth of the memory limit if that is less. A standalone replica
+// (see [Config]) prints its address and a call to try on standard output.
 func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
 	c := Config{Service: service}
 	level := slog.LevelInfo
@@ -166,6 +168,7 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 	} else if !errors.Is(err, memlimit.ErrCgroupsNotSupported) && !errors.Is(err, memlimit.ErrNoCgroup) {
 		slog.Warn("cannot derive the memory limit; set GOMEMLIMIT", "err", err)
 	}
+	procmem.KeepHeadroom()
 
 	if err := Run(ctx, c, kind, register, opts...); errors.Is(err, errInvalidConfig) {
 		exitWithUsage(err)

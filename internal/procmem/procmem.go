@@ -1,4 +1,4 @@
-// Package procmem reads the memory limit of the process.
+// Package procmem reads the memory limit of the process, and gives its heap room within that.
 package procmem
 
 import (

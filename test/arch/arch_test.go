@@ -45,7 +45,7 @@ var layers = []layer{
 	{"journal", nil,
 		"it stores opaque bytes, so a journal can be read without a replica"},
 	{"internal/numbering", []string{"proto"}, "its decisions depend only on their arguments"},
-	{"internal/procmem", nil, "it only reads the limits of the process"},
+	{"internal/procmem", nil, "it only concerns the memory of the process"},
 	{"internal/grpcprobe", nil, "reflection on grpc-go's private names, and nothing else"},
 	{"internal/locator", []string{"election"}, "clients and replicas parse targets alike"},
 	{"internal/groupview", []string{"election"}, "clients and replicas share the encoding of the group's record"},

@@ -28,6 +28,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/procmem"
 	"github.com/understudy-rpc/understudy/internal/testutil/newspb"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
@@ -76,8 +77,9 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// runReplica serves with the default limits.
+// runReplica serves with the default limits, and with the heap's headroom of server.Main.
 func runReplica(name string) error {
+	procmem.KeepHeadroom()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return err
@@ -144,7 +146,7 @@ func (g *group) check(err error) {
 func (g *group) start(i int) {
 	name := fmt.Sprint("r", i)
 	args := []string{"REPLICA_NAME=" + name, "REPLICA_TARGET=" + g.launcher.Target("blobs"),
-		"REPLICA_PEERS=" + g.peers[i], fmt.Sprintf("GOMEMLIMIT=%dMiB", g.limitMiB*9/10)}
+		"REPLICA_PEERS=" + g.peers[i], fmt.Sprintf("GOMEMLIMIT=%dMiB", g.limitMiB*9/10), "GOGC="}
 	if g.journals {
 		args = append(args, "REPLICA_JOURNAL="+filepath.Join(g.dir, name))
 	}
