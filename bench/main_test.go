@@ -15,6 +15,7 @@ func TestCommandLine(t *testing.T) {
 		"calls -window 0s", "calls -replicas 0", "calls -request 10", "calls -delay -1ms", "calls -bound -1s",
 		"calls -deadline -1s", "calls more",
 		"peers -window 0s", "peers -systems plain", "scale -bound 0s", "scale more", "streams -rounds 0",
+		"large -rounds 0",
 		"failover -runs -1", "failover -peers paxos", "defaults -only cpu,more", "stock -only more",
 		"revisions -base=", "revisions -rounds 5", "revisions -callers x", "revisions -limit 0", "revisions -kills 5",
 		"rows -base=", "rows -base x -rows 1000",

@@ -43,11 +43,10 @@ const (
 // Start starts the servers, waits for them to form a group, and starts the client. The caller
 // must call Stop even if it returns an error.
 func Start(ctx context.Context, s system.System, cfg Config, etcd string) (f *Fleet, err error) {
-	f = &Fleet{System: s, cfg: cfg, common: []string{
-		"-etcd", etcd, "-group", fmt.Sprintf("bench-%s-%x", s.Name, time.Now().UnixNano()),
-	}}
+	group := fmt.Sprintf("bench-%s-%x", s.Name, time.Now().UnixNano())
+	f = &Fleet{System: s, cfg: cfg, common: []string{"-etcd", etcd, "-group", group}}
 	f.common = appendFlag(f.common, "-delay", cfg.Delay)
-	if cfg.Program == "" && !cfg.NoBallast { // older revisions lack the flag
+	if cfg.Program == "" && !cfg.NoBallast && !s.Production { // older revisions lack the flag
 		f.common = append(f.common, "-ballast")
 	}
 	if !s.Raft && cfg.Groups > 1 {
@@ -55,6 +54,11 @@ func Start(ctx context.Context, s system.System, cfg Config, etcd string) (f *Fl
 	}
 	if f.Dir, err = os.MkdirTemp("", "bench-"+s.Name+"-"); err != nil {
 		return f, err
+	}
+	if s.Prepare != nil {
+		if err := s.Prepare(ctx, system.Target{Etcd: etcd, Group: group, Dir: f.Dir}); err != nil {
+			return f, err
+		}
 	}
 	count := 1
 	if s.Replicated {
@@ -131,6 +135,9 @@ func (f *Fleet) startClient(name string) (*control.Child, error) {
 	args = appendFlag(args, "-sessions", f.cfg.Sessions)
 	args = appendFlag(args, "-think", f.cfg.Think)
 	args = appendFlag(args, "-attempt", f.cfg.Attempt)
+	if f.System.Prepare != nil {
+		args = append(args, "-folder", f.Dir)
+	}
 	if f.cfg.Streams && !f.System.Unary {
 		args = append(args, "-streams")
 	}

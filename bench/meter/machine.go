@@ -69,6 +69,19 @@ func (m Machine) String() string {
 	return s + "; revision " + cmp.Or(m.Revision, "unknown")
 }
 
+// DescribeSHA tells whether the processor has SHA-256 instructions, as the end of the sentence "The
+// processor ...". They make the digest of a large request several times faster.
+func DescribeSHA() string {
+	features := strings.Fields(cmp.Or(firstLine("/proc/cpuinfo", "flags"), firstLine("/proc/cpuinfo", "Features")))
+	switch {
+	case len(features) == 0:
+		return "may or may not have SHA instructions"
+	case slices.Contains(features, "sha_ni"), slices.Contains(features, "sha2"):
+		return "has SHA instructions"
+	}
+	return "has no SHA instructions"
+}
+
 // LoadAverage returns the 1, 5 and 15 minute load averages, which include the benchmark's own load.
 func LoadAverage() string {
 	fields := strings.Fields(firstLine("/proc/loadavg", ""))

@@ -3,6 +3,7 @@ package system
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
 	"sync/atomic"
 
@@ -47,7 +48,7 @@ type nodeStarter func(cfg serverConfig, app *adder, m *meter.Meter) (addr string
 type startNode func(ctx context.Context, self control.Peer, all []control.Peer) (consensusNode, error)
 
 // raftSystem returns a system whose nodes are created by starter.
-func raftSystem(name string, starter nodeStarter) System {
+func raftSystem(name string, starter nodeStarter, opts ...grpc.ServerOption) System {
 	return System{
 		Name: name, Replicated: true, Raft: true, Dial: dialPlain,
 		server: func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
@@ -55,9 +56,10 @@ func raftSystem(name string, starter nodeStarter) System {
 			if err != nil {
 				return nil, err
 			}
-			s := &consensusServer{adder: app, server: grpc.NewServer(serverCredentials(cfg.tls)...), name: cfg.name,
-				addr: addr, start: start}
+			s := &consensusServer{adder: app, name: cfg.name, addr: addr, start: start}
+			s.server = grpc.NewServer(append(serverCredentials(cfg.tls), opts...)...)
 			counter.RegisterCounterServer(s.server, s)
+			counter.RegisterStreamsServer(s.server, s)
 			if app.KV {
 				kv.RegisterKVServer(s.server, raftKV{server: s})
 			}
@@ -106,6 +108,29 @@ func (s *consensusServer) Add(ctx context.Context, r *counter.AddRequest) (*coun
 		return nil, asStatus(err)
 	}
 	return &counter.AddReply{Value: value}, nil
+}
+
+// AddEach implements counter.StreamsServer. Each message is a log entry. Unlike Understudy's
+// streams, this one ends with its leader.
+func (s *consensusServer) AddEach(stream grpc.BidiStreamingServer[counter.AddRequest, counter.AddReply]) error {
+	for {
+		r, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+
+		reply, err := s.Add(stream.Context(), r)
+		if err != nil {
+			return err
+		}
+		reply.Padding = r.GetPadding()
+		if err := stream.Send(reply); err != nil {
+			return err
+		}
+	}
 }
 
 // callDownstream logs the request and then calls the second service. This models the extra commit

@@ -31,7 +31,10 @@ type System struct {
 	Disk       bool // servers persist their logs
 	stock      bool // the client does not use the library
 	External   bool // the state is in another program, so only control.DoTotals reports it
+	Production bool // set up as the guides say, and so without ballast; see production.go
 	Workload   Workload
+	// Prepare, if not nil, runs once before the servers start. The client then gets Target.Dir too.
+	Prepare func(ctx context.Context, cfg Target) error
 	// server creates a server for app. It must route peer connections through m.
 	server func(cfg serverConfig, app *adder, m *meter.Meter) (server, error)
 	// Dial creates a client connection through m.
@@ -65,7 +68,8 @@ func (l *eventLog) Write(b []byte) (int, error) {
 type Target struct {
 	Etcd, Group string
 	Servers     []string // host:port, the primary's first
-	tls         bool     // set by withTLS
+	Dir         string   // the fleet's directory
+	tls         bool     // set by productionRaft
 }
 
 // Check returns an error unless a system has this name.

@@ -5,42 +5,26 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/pem"
+	"errors"
 	"math/big"
-	"net"
+	"os"
+	"path/filepath"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-
-	"github.com/understudy-rpc/understudy/bench/meter"
 )
 
-// withTLS returns s with TLS on all connections except those to etcd. Only Understudy and
-// hashicorp/raft support it.
-func withTLS(s System) System {
-	newServer := s.server
-	dial := s.Dial
-	s.Name += "-tls"
-	s.server = func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
-		cfg.tls = true
-		return newServer(cfg, app, m)
-	}
-	s.Dial = func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
-		cfg.tls = true
-		return dial(cfg, m)
-	}
-	return s
-}
-
-// tlsConfig returns the configuration for both ends of mutual TLS. All processes derive the same
-// self-signed certificate from a fixed key, which is acceptable only on loopback.
-var tlsConfig = sync.OnceValue(func() *tls.Config {
+// newCertificate returns a self-signed certificate. All processes derive the same one from a fixed
+// key, which is acceptable only on loopback.
+func newCertificate(unit, dnsName string) tls.Certificate {
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1),
-		Subject:      pkix.Name{CommonName: "bench", OrganizationalUnit: []string{"understudy-replica"}},
-		IPAddresses:  []net.IP{net.IPv4(127, 0, 0, 1)},
+		Subject:      pkix.Name{CommonName: dnsName, OrganizationalUnit: []string{unit}},
+		DNSNames:     []string{dnsName},
 		NotBefore:    time.Unix(0, 0), NotAfter: time.Date(9999, 1, 1, 0, 0, 0, 0, time.UTC),
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
@@ -48,14 +32,42 @@ var tlsConfig = sync.OnceValue(func() *tls.Config {
 	if err != nil {
 		panic(err)
 	}
-	cert, err := x509.ParseCertificate(der)
+	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
 		panic(err)
 	}
+	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}
+}
+
+// writeCertificates creates a directory for the flag -tls of package server.
+func writeCertificates(dir string, own tls.Certificate, trusted ...tls.Certificate) error {
+	encode := func(c tls.Certificate) []byte {
+		return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.Leaf.Raw})
+	}
+	var roots []byte
+	for _, c := range trusted {
+		roots = append(roots, encode(c)...)
+	}
+	key, err := x509.MarshalPKCS8PrivateKey(own.PrivateKey)
+	if err != nil {
+		return err
+	}
+	key = pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
+
+	return errors.Join(os.Mkdir(dir, 0o700),
+		os.WriteFile(filepath.Join(dir, "ca.crt"), roots, 0o600),
+		os.WriteFile(filepath.Join(dir, "tls.crt"), encode(own), 0o600),
+		os.WriteFile(filepath.Join(dir, "tls.key"), key, 0o600))
+}
+
+// tlsConfig returns the configuration for both ends of a Raft system's mutual TLS.
+var tlsConfig = sync.OnceValue(func() *tls.Config {
+	const name = "raft"
+	cert := newCertificate("bench", name)
 	roots := x509.NewCertPool()
-	roots.AddCert(cert)
-	return &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}},
-		ServerName: "127.0.0.1", RootCAs: roots, ClientCAs: roots, ClientAuth: tls.RequireAndVerifyClientCert}
+	roots.AddCert(cert.Leaf)
+	return &tls.Config{Certificates: []tls.Certificate{cert}, ServerName: name, RootCAs: roots, ClientCAs: roots,
+		ClientAuth: tls.RequireAndVerifyClientCert}
 })
 
 func clientCredentials(useTLS bool) grpc.DialOption {
@@ -69,5 +81,5 @@ func serverCredentials(useTLS bool) []grpc.ServerOption {
 	if !useTLS {
 		return nil
 	}
-	return []grpc.ServerOption{grpc.Creds(credentials.NewTLS(&tls.Config{Certificates: tlsConfig().Certificates}))}
+	return []grpc.ServerOption{grpc.Creds(credentials.NewTLS(tlsConfig()))}
 }

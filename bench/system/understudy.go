@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/understudy-rpc/understudy"
@@ -35,6 +34,7 @@ type mode struct {
 	passive    bool
 	stock      bool
 	principals bool
+	principal  bool // every caller has the principal fixedPrincipal
 	rpcs       bool // never multiplex
 	disk       journal.Durability
 }
@@ -52,8 +52,7 @@ func understudyIn(replicaMode mode, name string, opts ...transport.Option) Syste
 			return newReplicas(cfg, replicaMode, app, m)
 		},
 		Dial: func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
-			options := append(interceptor.DialOptions(opts...), grpc.WithContextDialer(m.Dial),
-				clientCredentials(cfg.tls))
+			options := append(interceptor.DialOptions(opts...), grpc.WithContextDialer(m.Dial), InsecureCredentials)
 			return grpc.NewClient("replicated://"+cfg.Etcd+"/"+cfg.Group, options...)
 		},
 	}
@@ -85,12 +84,8 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter.Meter) 
 			return nil, err
 		}
 	}
-	var peerTLS credentials.TransportCredentials
-	if cfg.tls {
-		peerTLS = credentials.NewTLS(tlsConfig())
-	}
 	options := []replica.Option{replica.WithJournal(j), replica.WithName(cfg.name),
-		replica.WithPeerListener(m.ListenPeers(peers), peerTLS, peerTLS), replica.WithPeerDialer(m.DialPeer),
+		replica.WithPeerListener(m.ListenPeers(peers), nil, nil), replica.WithPeerDialer(m.DialPeer),
 		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
 	if !replicaMode.unset {
 		options = append(options, replica.WithLevel(replicaMode.level))
@@ -107,6 +102,9 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter.Meter) 
 	if replicaMode.principals {
 		options = append(options, replica.WithPrincipal(principalOf))
 	}
+	if replicaMode.principal {
+		options = append(options, replica.WithStockClients(), replica.WithPrincipal(fixedPrincipal))
+	}
 	if replicaMode.stock {
 		options = append(options, replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
 	}
@@ -115,7 +113,7 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter.Meter) 
 	if err != nil {
 		return nil, errors.Join(err, j.Close())
 	}
-	s := grpc.NewServer(append(interceptor.ServerOptions(r), serverCredentials(cfg.tls)...)...)
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	app.register(r.Registrar(s))
 	return &replicaServer{app, r, s, logged, takeover, j}, nil
 }
@@ -135,11 +133,17 @@ func (s *replicaServer) evictions() uint64 {
 }
 
 func (s *replicaServer) status() control.GroupStatus {
-	now := s.replica.Status()
+	st := statusOf(s.replica, s.logged)
+	st.Evictions = s.evictions()
+	return st
+}
+
+func statusOf(r *replica.Replica, logged *eventLog) control.GroupStatus {
+	now := r.Status()
 	st := control.GroupStatus{IsLeader: now.Role == replica.RolePrimary, Epoch: now.Epoch,
-		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Ordered: now.Ordered,
+		Events: logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Ordered: now.Ordered,
 		Executed: now.Executed, Ready: now.NotReadyReason == "",
-		Rejections: now.Rejections.Overload + now.Rejections.Share, Evictions: s.evictions(),
+		Rejections: now.Rejections.Overload + now.Rejections.Share,
 		MemoryUsed: float64(now.Memory.Used()) / float64(max(1, now.Memory.Limit))}
 	if now.Archive != nil {
 		st.Archive = *now.Archive
@@ -156,6 +160,9 @@ const PrincipalKey = "user"
 func principalOf(ctx context.Context) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, PrincipalKey), "")
 }
+
+// fixedPrincipal stands for the name in a client's certificate.
+func fixedPrincipal(context.Context) string { return "CN=bench" }
 
 var declarePrincipal = transport.WithPrincipal(func(ctx context.Context) string {
 	md, _ := metadata.FromOutgoingContext(ctx)

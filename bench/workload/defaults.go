@@ -25,14 +25,21 @@ import (
 type ratio struct{ prefix, system, baseline string }
 
 var (
-	toRaft      = ratio{"", "default", "hashicorp"}
-	tlsToRaft   = ratio{"tls_", "default-tls", "hashicorp-tls"}
-	stockToRaft = ratio{"stock_", "default-stock", "hashicorp"}
-	fsyncToRaft = ratio{"fsync_", "sync", "hashicorp-disk"}
+	toRaft        = ratio{"", "main", "hashicorp-tls"}
+	stockToRaft   = ratio{"stock_", "main-stock", "hashicorp-tls"}
+	fsyncToRaft   = ratio{"fsync_", "main-journal", "hashicorp-tls-disk"}
+	ycsbToRaft    = ratio{"", "kv-main", "kv-hashicorp-tls"}
+	libraryToRaft = ratio{"library_", "default", "hashicorp"}
 
-	ycsbToRaft    = ratio{"", "kv-journal", "kv-hashicorp-fsync"}
-	tlsYCSBToRaft = ratio{"tls_", "kv-journal-tls", "kv-hashicorp-fsync-tls"}
+	// The ratios with rpc_ show what multiplexing gains.
+	tokenRatios = []ratio{
+		{"token_", "main-token", "hashicorp-token"},
+		{"rpc_token_", "main-token-rpc", "hashicorp-token"},
+		{"unique_token_", "main-unique-token", "hashicorp-unique-token"},
+		{"rpc_unique_token_", "main-unique-token-rpc", "hashicorp-unique-token"},
+	}
 
+	// These systems have the bare library, because the connections of server.Main cannot be delayed.
 	latencyRatios = []ratio{
 		{"reflected_", "reflected", "plain"}, {"stable_", "default", "plain"}, {"raft_", "hashicorp", "plain"},
 	}
@@ -51,10 +58,9 @@ type cpuLoad struct {
 // name returns the name of a figure under this load.
 func (l cpuLoad) name(quantity string) string { return fmt.Sprintf(l.pattern, quantity) }
 
-func atRate(rate int, ratios ...ratio) cpuLoad {
+func atRate(rate int) cpuLoad {
 	return cpuLoad{part: "rates", pattern: fmt.Sprintf("%%s_%d_per_s", rate),
-		title: fmt.Sprintf("%d calls/s with Poisson arrivals", rate), load: fleet.Load{Rate: float64(rate)},
-		ratios: ratios}
+		title: fmt.Sprintf("%d calls/s with Poisson arrivals", rate), load: fleet.Load{Rate: float64(rate)}}
 }
 
 // burstLoad rests for longer than a primary needs to leave the busy mode.
@@ -62,19 +68,26 @@ var burstLoad = fleet.Load{
 	Callers: 16, WarmUp: time.Millisecond, Rest: 1100 * time.Millisecond, For: 200 * time.Millisecond,
 }
 
+var manyCallers = cpuLoad{
+	"cpu", "%s_64", "64 callers on one connection", fleet.Load{Callers: 64}, 1, []ratio{stockToRaft, libraryToRaft},
+}
+
 var cpuLoads = []cpuLoad{
-	atRate(100), atRate(400), atRate(800, tlsToRaft), atRate(2000), atRate(4000),
+	atRate(100), atRate(400), atRate(800), atRate(2000), atRate(4000),
 	{"cpu", "burst_%s", "16 callers for 200 ms, after a rest", burstLoad, 1, nil},
 	{"cpu", "%s_2", "2 callers", fleet.Load{Callers: 2}, 1, nil},
-	{"cpu", "%s_64", "64 callers on one connection", fleet.Load{Callers: 64}, 1, []ratio{tlsToRaft, stockToRaft}},
-	{"cpu", "%s_64_connections", "64 callers on 64 connections", fleet.Load{Callers: 64}, 64, []ratio{tlsToRaft}},
+	manyCallers,
+	{"cpu", "%s_64_connections", "64 callers on 64 connections", fleet.Load{Callers: 64}, 64, nil},
 }
+
+// tokenLoads are the loads under which tokenRatios are measured.
+var tokenLoads = []cpuLoad{atRate(800), manyCallers}
 
 // The parts of the benchmark, in the order in which they run. The optional ones run only on
 // request.
 var (
-	defaultParts  = []string{"slowdisk", "lone", "rates", "cpu", "latency", "ycsb"}
-	optionalParts = []string{"ycsb-tls", "disk", "slowest"}
+	defaultParts  = []string{"slowdisk", "lone", "rates", "cpu", "tokens", "latency", "ycsb"}
+	optionalParts = []string{"disk", "slowest"}
 )
 
 // defaultsRun is a run of the defaults benchmark.
@@ -93,8 +106,8 @@ func Defaults(args []string, out, errOut io.Writer) error {
 	known := slices.Concat(defaultParts, optionalParts)
 	only := strings.Join(defaultParts, ",")
 	err := cli.Parse("defaults", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&only, "only", only, "comma-separated `parts` to measure; ycsb-tls is ycsb without and with "+
-			"TLS, disk is only its last step, and slowest finds the slowest of 3,000 lone calls")
+		f.StringVar(&only, "only", only, "comma-separated `parts` to measure; disk is only the last step of "+
+			"ycsb, and slowest finds the slowest of 3,000 lone calls")
 		f.IntVar(&d.rounds, "rounds", 12, "number of measurement windows per system and load")
 		f.DurationVar(&d.window, "window", 400*time.Millisecond,
 			"duration of one window, except in bursts and YCSB; those of lone calls are five times as long")
@@ -137,11 +150,13 @@ func (d *defaultsRun) run(ctx context.Context) (err error) {
 	step("slowdisk", func() error { return runProgram(ctx, d.out, d.progress, "go", "run", "./slowdisk") })
 	step("lone", func() error { return d.measureLoneCPU(ctx) })
 	for _, l := range cpuLoads {
-		step(l.part, func() error { return d.measureCPU(ctx, l) })
+		step(l.part, func() error { return d.measureCPU(ctx, l, append([]ratio{toRaft}, l.ratios...)) })
+	}
+	for _, l := range tokenLoads {
+		step("tokens", func() error { return d.measureCPU(ctx, l, tokenRatios) })
 	}
 	step("latency", func() error { return d.measureLatency(ctx) })
 	step("ycsb", func() error { return d.measureYCSB(ctx, ycsbWorkloads, ycsbToRaft) })
-	step("ycsb-tls", func() error { return d.measureYCSB(ctx, ycsbWorkloads, ycsbToRaft, tlsYCSBToRaft) })
 	step("disk", func() error { return d.measureYCSB(ctx, nil, ycsbToRaft) })
 	step("slowest", func() error { return d.measureSlowestCall(ctx) })
 	return errors.Join(err, context.Cause(ctx))
@@ -181,11 +196,10 @@ func (d *defaultsRun) measureCounter(
 	return windows, err
 }
 
-func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad) error {
+func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad, ratios []ratio) error {
 	fmt.Fprintln(d.progress, l.title)
 	cfg := fleet.DefaultConfig()
 	cfg.Sessions = l.sessions
-	ratios := append([]ratio{toRaft}, l.ratios...)
 	windows, err := d.measureCounter(ctx, ratios, cfg, l.load)
 	if err != nil {
 		return err
@@ -197,7 +211,6 @@ func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad) error {
 // printCPU prints the ratios, and the absolute figures behind the first one.
 func (d *defaultsRun) printCPU(l cpuLoad, windows measure.Windows, ratios ...ratio) {
 	cpu := measure.FindMetric("cpu")
-	writes := measure.FindMetric("writes")
 	for _, r := range ratios {
 		printMedian(d.out, r.prefix+l.name("cpu_x_raft"), windows.Ratios(cpu, r.system, r.baseline))
 	}
@@ -205,7 +218,6 @@ func (d *defaultsRun) printCPU(l cpuLoad, windows measure.Windows, ratios ...rat
 	r := ratios[0]
 	for _, s := range []struct{ prefix, system string }{{r.prefix, r.system}, {"raft_" + r.prefix, r.baseline}} {
 		printMedian(d.out, s.prefix+l.name("cpu_us"), windows.Values(cpu, s.system))
-		fmt.Fprintf(d.out, "%s=%.2f\n", s.prefix+l.name("writes"), stats.Median(windows.Values(writes, s.system)))
 	}
 }
 
@@ -266,9 +278,9 @@ func (d *defaultsRun) measureLatency(ctx context.Context) error {
 }
 
 // measureYCSB gives every system the same operations, and compares their total times. A median of
-// the windows would hide the checkpoints. The first ratio also gives the disk figures.
-func (d *defaultsRun) measureYCSB(ctx context.Context, workloads []ycsbWorkload, ratios ...ratio) error {
-	lineup, err := d.start(ctx, ratios, fleet.DefaultConfig())
+// the windows would hide the checkpoints. It also gives the disk figures.
+func (d *defaultsRun) measureYCSB(ctx context.Context, workloads []ycsbWorkload, r ratio) error {
+	lineup, err := d.start(ctx, []ratio{r}, fleet.DefaultConfig())
 	defer lineup.Stop()
 	if err != nil {
 		return err
@@ -290,12 +302,10 @@ func (d *defaultsRun) measureYCSB(ctx context.Context, workloads []ycsbWorkload,
 		if err != nil {
 			return err
 		}
-		for _, r := range ratios {
-			ours := times[r.system]
-			theirs := times[r.baseline]
-			low, high := stats.RatioInterval(theirs, ours)
-			printEstimate(d.out, r.prefix+"ycsb_"+w.name+"_fsync_x_raft", stats.Sum(theirs)/stats.Sum(ours), low, high)
-		}
+		ours := times[r.system]
+		theirs := times[r.baseline]
+		low, high := stats.RatioInterval(theirs, ours)
+		printEstimate(d.out, r.prefix+"ycsb_"+w.name+"_fsync_x_raft", stats.Sum(theirs)/stats.Sum(ours), low, high)
 	}
 	err = errors.Join(d.writeAmplification(ctx, "", disks[0]), d.writeAmplification(ctx, "raft_", disks[1]))
 	for _, f := range lineup.Fleets {

@@ -47,7 +47,8 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 		t.Skip("starts processes")
 	}
 	var output strings.Builder
-	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200", "-only", "lone,rates,cpu,latency,ycsb"}
+	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200",
+		"-only", "lone,rates,cpu,tokens,latency,ycsb"}
 	if err := Defaults(short, &output, io.Discard); err != nil {
 		t.Fatal(err)
 	}
@@ -69,7 +70,7 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 	rounded := fmt.Sprintf("| × %.1f |", all.get("stock_cpu_x_raft_64"))
 	checkPage(t, filepath.Join(dir, report.ReadmeFile), "before\n", "\nafter", rounded)
 	checkPage(t, filepath.Join(dir, report.ReferenceFile), "before\n", "\nafter",
-		all.ratio("tls_cpu_x_raft_800_per_s"),
+		all.ratio("unique_token_cpu_x_raft_800_per_s"),
 		fmt.Sprintf("%.2f", all.get("fsync_cpu_x_raft_30_per_s")),
 		fmt.Sprintf("%.2f", all.get("reflected_latency_x_plain")))
 	if err := all.checkComplete(); err != nil {

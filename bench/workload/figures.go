@@ -1,6 +1,7 @@
 package workload
 
 import (
+	"flag"
 	"fmt"
 	"io"
 	"slices"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
+	"github.com/understudy-rpc/understudy/bench/report"
 )
 
 // printEstimate prints a figure and the bounds of its confidence interval as name=value lines.
@@ -24,6 +26,19 @@ func printMedian(out io.Writer, name string, values []float64) {
 		low, high = stats.MedianInterval(values)
 	}
 	printEstimate(out, name, mid, low, high)
+}
+
+// referenceVar declares the flag that names the page in which a benchmark replaces its section.
+func referenceVar(f *flag.FlagSet, file *string) {
+	f.StringVar(file, "reference", report.ReferenceFile, "`page` whose section is replaced; empty to write none")
+}
+
+// publish replaces a section of the reference, unless file is empty.
+func publish(file, section, body string) error {
+	if file == "" {
+		return nil
+	}
+	return report.ReplaceSection(file, section, body)
 }
 
 // figures holds the values of name=value lines, and records the names that were needed but absent.

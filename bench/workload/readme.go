@@ -25,6 +25,7 @@ type figureRow struct{ name, title string }
 var readmeRows = []figureRow{
 	{"cpu_x_raft_800_per_s", "CPU per call at 800 calls/s"},
 	{"cpu_x_raft_64", "CPU per call with 64 callers on one connection"},
+	{"token_cpu_x_raft_64", "The same with a bearer token"},
 	{"stock_cpu_x_raft_64", "CPU per call with 64 callers of a stock gRPC client"},
 	{"ycsb_b_fsync_x_raft", "Throughput with fsync and 95 % reads"},
 	{"ycsb_a_fsync_x_raft", "Throughput with fsync and 50 % reads"},
@@ -34,7 +35,8 @@ var readmeRows = []figureRow{
 var referenceRows = []figureRow{
 	{"fsync_cpu_x_raft_30_per_s", "CPU per call at 30 calls/s, with disks"},
 	{"stock_cpu_x_raft_64", "CPU per call with 64 callers of a [stock client](../guides/stock-clients.md)"},
-	{"stable_latency_x_plain", "Median latency at `Stable`, with 100 calls/s and 1 ms per network hop"},
+	{"library_cpu_x_raft_64", "CPU per call with 64 callers of the bare library; no TLS or principal, and ballast"},
+	{"stable_latency_x_plain", "Median latency of the bare library at `Stable`, with 100 calls/s and 1 ms per network hop"},
 	{"reflected_latency_x_plain", "The same at `Reflected`"},
 	{"raft_latency_x_plain", "The same with hashicorp/raft"},
 	{"ycsb_a_fsync_x_raft", "Throughput of YCSB A (50 % reads), with disks"},
@@ -45,9 +47,10 @@ var referenceRows = []figureRow{
 	{"raft_disk_bytes_per_update_byte", "The same with hashicorp/raft"},
 }
 
-const referenceIntroduction = "`make bench NAME=defaults`, at revision %s. The replicas have the default options, " +
-	"and `disk.Sync` journals where a row\nmentions a disk. A name that contains `_x_raft` is a ratio to " +
-	"hashicorp/raft, and one with `_x_plain` to a plain gRPC server.\nParentheses hold 95 %% confidence " +
+const referenceIntroduction = "`make bench NAME=defaults`, at revision %s. The replicas run `server.Main` with " +
+	"mutual TLS and a principal, and have\njournals where a row mentions a disk. Raft's servers have the same TLS, " +
+	"tokens, stream workers and heap headroom. No process\nhas ballast. A name that contains `_x_raft` is a ratio " +
+	"to hashicorp/raft, and one with `_x_plain` to a plain gRPC server.\nParentheses hold 95 %% confidence " +
 	"intervals.\n\n"
 
 // Readme writes the main README's table and plot, and a section each of the benchmark reference and
@@ -108,7 +111,7 @@ func revisionOf(output string) string {
 
 // readmeSection rounds its figures to one decimal. The reference has their intervals.
 func readmeSection(all *figures) string {
-	rows := [][]string{{"Measurement", "Relative to hashicorp/raft"}}
+	rows := [][]string{{"`server.Main` with mutual TLS", "Relative to hashicorp/raft"}}
 	for _, r := range readmeRows {
 		rows = append(rows, []string{r.title, fmt.Sprintf("× %.1f", all.get(r.name))})
 	}
@@ -116,7 +119,7 @@ func readmeSection(all *figures) string {
 	var b strings.Builder
 	report.WriteTable(&b, rows)
 	b.WriteString("![CPU per call against load, for Understudy and hashicorp/raft](bench/plots/defaults.svg)\n\n")
-	fmt.Fprintf(&b, "With 1 ms per network hop, a call takes %.1f times as long as with plain gRPC. "+
+	fmt.Fprintf(&b, "With 1 ms per network hop and no TLS, a call takes %.1f times as long as with plain gRPC. "+
 		"With hashicorp/raft it takes %.1f times.\n",
 		all.get("stable_latency_x_plain"), all.get("raft_latency_x_plain"))
 	return b.String()
@@ -125,17 +128,27 @@ func readmeSection(all *figures) string {
 func referenceSection(all *figures, revision string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, referenceIntroduction, revision)
-	rows := [][]string{{"Load", "Name", "CPU per call", "With TLS", "µs per call", "Raft's", "Socket writes per call",
-		"Raft's"}}
+	rows := [][]string{{"Load", "Name", "CPU per call", "µs per call", "Raft's"}}
 	for _, l := range cpuLoads {
 		name := l.name("cpu_x_raft")
-		row := []string{l.title, "`" + name + "`", all.ratio(name), all.optionalRatio("tls_" + name)}
-		for _, quantity := range []string{l.name("cpu_us"), l.name("writes")} {
-			row = append(row, report.Number(all.get(quantity)), report.Number(all.get("raft_"+quantity)))
+		us := l.name("cpu_us")
+		rows = append(rows, []string{l.title, "`" + name + "`", all.ratio(name), report.Number(all.get(us)),
+			report.Number(all.get("raft_" + us))})
+	}
+	report.WriteTable(&b, rows)
+
+	rows = [][]string{{"With a token of 800 bytes", "Name", "CPU per call", "Without multiplexing",
+		"A new token for each call", "The same without multiplexing"}}
+	for _, l := range tokenLoads {
+		name := l.name("cpu_x_raft")
+		row := []string{l.title, "`token_" + name + "`"}
+		for _, r := range tokenRatios {
+			row = append(row, all.ratio(r.prefix+name))
 		}
 		rows = append(rows, row)
 	}
 	report.WriteTable(&b, rows)
+
 	rows = [][]string{{"Meaning", "Name", "Value"}}
 	for _, r := range referenceRows {
 		value := cmp.Or(all.optionalRatio(r.name), "not measured") // some need a disk, or an extra build

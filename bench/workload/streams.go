@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/control"
@@ -24,6 +25,7 @@ type streamsConfig struct {
 	system       string
 	rounds, runs int
 	window       time.Duration
+	reference    string
 }
 
 const (
@@ -32,12 +34,16 @@ const (
 	idleFor       = time.Second
 )
 
-// Streams compares streaming calls with plain gRPC's. A
-// missed target is printed but is not an error.
+// streamsPeer is the Raft system beside which messages are measured.
+const streamsPeer = "hashicorp"
+
+// Streams compares streaming calls with those of plain gRPC and hashicorp/raft. It prints a table,
+// and writes that into the reference.
 func Streams(args []string, out, errOut io.Writer) error {
 	cfg := streamsConfig{}
 	err := cli.Parse("streams", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&cfg.system, "system", "reflected", "`name` of the system to measure")
+		f.StringVar(&cfg.system, "system", "stable", "`name` of the system to measure")
+		referenceVar(f, &cfg.reference)
 		f.IntVar(&cfg.rounds, "rounds", 7, "number of windows per measurement")
 		f.IntVar(&cfg.runs, "runs", 5, "number of runs for the memory and failover measurements")
 		f.DurationVar(&cfg.window, "window", 250*time.Millisecond, "duration of one measurement window")
@@ -53,72 +59,75 @@ func Streams(args []string, out, errOut io.Writer) error {
 	ctx, cancel := cli.Interruptible(20 * time.Minute)
 	defer cancel()
 	cond := meter.Observe(ctx)
-	var all []report.Row
-	for _, part := range []func(context.Context, io.Writer) ([]report.Row, error){
+	rows := [][]string{{"Measurement", "Plain gRPC", "Understudy", "hashicorp/raft"}}
+	for _, part := range []func(context.Context, io.Writer) ([][]string, error){
 		cfg.measureMessages, cfg.measureOpenStreams, cfg.measureFailover,
 	} {
 		found, err := part(ctx, errOut)
 		if err != nil {
 			return err
 		}
-		all = append(all, found...)
+		rows = append(rows, found...)
 	}
 	cond.End(ctx)
-	fmt.Fprintf(out, "\n%v\n3 replicas of system %s. Each stream repeatedly sends %d bytes and waits for the "+
-		"echo. × is the ratio to plain gRPC streams in the adjacent windows: median (min-max).\n\n", cond,
-		cfg.system, cfg.load().Request)
-	return report.WriteRows(out, cfg.system, all)
+
+	var b strings.Builder
+	fmt.Fprintf(&b, "`make bench NAME=streams`, at revision %s, with the system `%s`. Each caller sends %d bytes and "+
+		"awaits the echo.\nCells show the median and the range, and × marks a ratio to plain gRPC.\n\n",
+		meter.ThisMachine().Revision, cfg.system, cfg.load().Request)
+	report.WriteTable(&b, rows)
+	fmt.Fprintf(out, "%s# %v\n", &b, cond)
+	return publish(cfg.reference, "streams", b.String())
+}
+
+// spread formats the median and the range of values, each with the given format.
+func spread(format string, values []float64) string {
+	mid, low, high := stats.Spread(values)
+	return fmt.Sprintf(format+" ("+format+"–"+format+")", mid, low, high)
 }
 
 // load returns a configuration with one stream per caller.
 func (cfg streamsConfig) load() measure.Plan {
 	return measure.Plan{
 		Config:  fleet.Config{Replicas: 3, Request: 100, Streams: true},
-		Systems: []string{cfg.system, "unary"}, Callers: []int{1, 16, 64}, Rounds: cfg.rounds,
+		Systems: []string{cfg.system, streamsPeer}, Callers: []int{1, 16, 64}, Rounds: cfg.rounds,
 		Window: cfg.window, WarmUp: cfg.window / 5,
 	}
 }
 
 // measureMessages measures CPU, latency and throughput per message.
-func (cfg streamsConfig) measureMessages(ctx context.Context, progress io.Writer) ([]report.Row, error) {
+func (cfg streamsConfig) measureMessages(ctx context.Context, progress io.Writer) ([][]string, error) {
 	load := cfg.load()
 	one, err := measure.Run(ctx, load, progress)
 	if err != nil {
 		return nil, err
 	}
-	load.Systems = load.Systems[:1]
 	load.Callers = []int{singleStreams}
 	load.Sessions = singleStreams
 	many, err := measure.Run(ctx, load, progress)
 	if err != nil {
 		return nil, err
 	}
-	cpu := measure.FindMetric("cpu")
-	p50 := measure.FindMetric("p50")
-	row := func(label string, r *measure.Result, m measure.Metric, callers int, goal float64) report.Row {
-		rounds := r.RoundsFor(cfg.system, callers)
-		return report.Row{Label: label, Plain: measure.FigureOf(m, rounds).Plain, Format: "×%.2f",
-			Values: m.Ratios(rounds), Goal: goal}
+
+	row := func(title string, r *measure.Result, m measure.Metric, callers int) []string {
+		ours := r.RoundsFor(cfg.system, callers)
+		theirs := r.RoundsFor(streamsPeer, callers)
+		return []string{title, report.Number(measure.FigureOf(m, ours).Plain),
+			"× " + spread("%.2f", m.Ratios(ours)), "× " + spread("%.2f", m.Ratios(theirs))}
 	}
-	unary := one.RoundsFor("unary", 64)
-	return []report.Row{
-		row("CPU, µs/message: 1 stream", one, cpu, 1, 2.2),
-		row("  16 streams of one client", one, cpu, 16, 4.5),
-		row("  64 streams of one client", one, cpu, 64, 3.5),
-		{Label: "  64 streams, relative to 64 unary callers", Plain: measure.FigureOf(cpu, unary).Value,
-			Format: "×%.2f",
-			Values: measure.RelativeRatios(cpu, one.RoundsFor(cfg.system, 64), unary), Goal: 1},
-		row("  16 clients of one stream each", many, cpu, singleStreams, 2.8),
-		row("p50, µs: 1 stream", one, p50, 1, 1.3),
-		row("messages/s: 1 stream", one, measure.CallRate, 1, 0),
-		row("  16 streams of one client", one, measure.CallRate, 16, 0),
-		row("  64 streams of one client", one, measure.CallRate, 64, 0),
-		row("  16 clients of one stream each", many, measure.CallRate, singleStreams, 0),
+	cpu := measure.FindMetric("cpu")
+	return [][]string{
+		row("CPU per message with one stream, in µs", one, cpu, 1),
+		row("The same with 16 streams of one client", one, cpu, 16),
+		row("The same with 64 streams of one client", one, cpu, 64),
+		row("The same with 16 clients of one stream each", many, cpu, singleStreams),
+		row("Median latency with one stream, in µs", one, measure.FindMetric("p50"), 1),
+		row("Messages per second with 64 streams of one client", one, measure.CallRate, 64),
 	}, nil
 }
 
 // measureOpenStreams measures the memory of an idle stream and a slow reader's effect on others.
-func (cfg streamsConfig) measureOpenStreams(ctx context.Context, progress io.Writer) (found []report.Row, err error) {
+func (cfg streamsConfig) measureOpenStreams(ctx context.Context, progress io.Writer) (_ [][]string, err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return nil, err
@@ -140,14 +149,10 @@ func (cfg streamsConfig) measureOpenStreams(ctx context.Context, progress io.Wri
 		fmt.Fprintf(progress, "%s: p99 with a slow reader ×%.2f; KiB per idle stream %.1f\n", f.System.Name,
 			slowdowns[i], sizes[i])
 	}
-	plain := stats.Median(sizes[0])
-	for i := range sizes[1] {
-		sizes[1][i] -= plain
-	}
-	return []report.Row{
-		{Label: "p99 with a slow reader, × baseline", Plain: stats.Median(slowdowns[0]), Format: "×%.2f",
-			Values: slowdowns[1], Goal: 1.2},
-		{Label: "extra KiB per idle stream on the primary", Plain: plain, Format: "%.1f", Values: sizes[1], Goal: 12},
+	return [][]string{
+		{"p99 beside a slowly read stream, relative to none", spread("%.2f", slowdowns[0]),
+			spread("%.2f", slowdowns[1]), ""},
+		{"Memory per idle stream at the primary, in KiB", spread("%.1f", sizes[0]), spread("%.1f", sizes[1]), ""},
 	}, nil
 }
 
@@ -207,7 +212,7 @@ func idleStreams(ctx context.Context, f *fleet.Fleet, runs int) (sizes []float64
 
 // measureFailover measures how long one client's streams take to resume after the primary is
 // killed.
-func (cfg streamsConfig) measureFailover(ctx context.Context, progress io.Writer) (found []report.Row, err error) {
+func (cfg streamsConfig) measureFailover(ctx context.Context, progress io.Writer) (_ [][]string, err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return nil, err
@@ -228,8 +233,8 @@ func (cfg streamsConfig) measureFailover(ctx context.Context, progress io.Writer
 		took = append(took, float64(d)/float64(time.Millisecond))
 		fmt.Fprintf(progress, "kill -9: %d streams resumed within %v\n", manyStreams, d)
 	}
-	return []report.Row{{Label: fmt.Sprintf("ms to resume %d streams after kill -9", manyStreams), Format: "%.0f",
-		Values: took, Goal: 300}}, nil
+	title := fmt.Sprintf("Time until %d streams have resumed after `kill -9`, in ms", manyStreams)
+	return [][]string{{title, "", spread("%.0f", took), "They fail"}}, nil
 }
 
 // kill opens streams, kills the primary, and returns the time until every stream has completed

@@ -1,0 +1,168 @@
+package system
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/understudy-rpc/understudy/bench/control"
+	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/procmem"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/replica"
+	mainserver "github.com/understudy-rpc/understudy/server"
+	"github.com/understudy-rpc/understudy/server/client"
+)
+
+// The production systems are set up as the guides say: the replicas run server.Main with mutual
+// TLS, and so with a principal. Raft's servers get the same TLS, tokens, stream workers and
+// headroom for the heap. No process has ballast.
+
+// streamWorkers equals the number that server.Main passes to grpc.NumStreamWorkers.
+const streamWorkers = 64
+
+// The directories of a fleet's certificates.
+const (
+	replicaTLSDir = "replica-tls"
+	clientTLSDir  = "client-tls"
+)
+
+// deployment describes how a production system differs from the default one.
+type deployment struct {
+	tokens  tokens
+	journal bool // otherwise -in-memory
+	rpcs    bool // never multiplex
+	stock   bool // the client is a plain gRPC connection to the primary
+}
+
+// mainSystem returns a system whose replicas run server.Main.
+func mainSystem(name string, d deployment) System {
+	return System{
+		Name: name, Replicated: true, Production: true, Disk: d.journal, stock: d.stock,
+		Prepare: prepareDeployment, Dial: d.dial,
+		server: func(cfg serverConfig, app *adder, _ *meter.Meter) (server, error) { return d.start(cfg, app) },
+	}
+}
+
+// productionRaft returns a Raft system with the settings of a mainSystem.
+func productionRaft(name string, starter nodeStarter, t tokens) System {
+	s := raftSystem(name, starter, append(t.serverOptions(), grpc.NumStreamWorkers(streamWorkers))...)
+	s.Production = true
+
+	newServer := s.server
+	s.server = func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
+		procmem.KeepHeadroom()
+		cfg.tls = true
+		return newServer(cfg, app, m)
+	}
+	s.Dial = func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
+		cfg.tls = true
+		return dialServer(cfg, m, t.dialOptions()...)
+	}
+	return s
+}
+
+// prepareDeployment issues the certificates, and does what understudyctl create does.
+func prepareDeployment(ctx context.Context, t Target) error {
+	ofReplica := newCertificate("understudy-replica", t.Group)
+	ofClient := newCertificate("bench", "client")
+	for dir, own := range map[string]tls.Certificate{replicaTLSDir: ofReplica, clientTLSDir: ofClient} {
+		if err := writeCertificates(filepath.Join(t.Dir, dir), own, ofReplica, ofClient); err != nil {
+			return err
+		}
+	}
+
+	etcd, err := clientv3.New(clientv3.Config{Endpoints: []string{t.Etcd}, Context: ctx})
+	if err != nil {
+		return err
+	}
+	defer etcd.Close()
+	return election.NewEtcdStore(etcd).Open(t.Group, election.Config{}).AllowCreate(ctx)
+}
+
+func (d deployment) dial(t Target, m *meter.Meter) (*grpc.ClientConn, error) {
+	options := append(d.tokens.dialOptions(), grpc.WithContextDialer(m.Dial))
+	if !d.stock {
+		config := client.Config{Etcd: t.Etcd, TLS: filepath.Join(t.Dir, clientTLSDir)}
+		return config.Dial(t.Group, client.WithDialOptions(options...))
+	}
+
+	roots := x509.NewCertPool()
+	roots.AddCert(newCertificate("understudy-replica", t.Group).Leaf)
+	creds := credentials.NewTLS(&tls.Config{
+		Certificates: []tls.Certificate{newCertificate("bench", "client")}, RootCAs: roots, ServerName: t.Group,
+	})
+	return grpc.NewClient("passthrough:///"+t.Servers[0], append(options, grpc.WithTransportCredentials(creds))...)
+}
+
+// mainServer is a replica that server.Main runs. Main opens its own ports, so the meter neither
+// counts nor delays the replica's traffic.
+type mainServer struct {
+	*adder
+	addr    string
+	replica *replica.Replica
+	logged  *eventLog
+	stopped chan struct{}
+}
+
+// start runs server.Main in the background. It must be called only once in a process.
+func (d deployment) start(cfg serverConfig, app *adder) (server, error) {
+	if cfg.delay > 0 || cfg.groups > 1 || cfg.tight {
+		return nil, errors.New("a system with server.Main supports neither -delay, -groups nor -tight")
+	}
+	addr, err := process.FreeAddr()
+	if err != nil {
+		return nil, err
+	}
+
+	storage := "-in-memory"
+	if d.journal {
+		storage = "-journal=" + filepath.Join(cfg.dir, cfg.name)
+	}
+	os.Args = []string{os.Args[0], storage, "-name", cfg.name, "-etcd", cfg.etcd,
+		"-tls", filepath.Join(cfg.dir, replicaTLSDir), "-listen", addr, "-peers", cfg.peers,
+		"-monitoring", control.AnyPort}
+
+	s := &mainServer{adder: app, addr: addr, logged: new(eventLog), stopped: make(chan struct{})}
+	kind, options := app.replication()
+	options = append(options, replica.WithLogger(slog.New(slog.NewTextHandler(s.logged, nil))))
+	if d.tokens != noTokens {
+		options = append(options, replica.WithSessionAuth(checkToken))
+	}
+	if d.rpcs {
+		options = append(options, replica.WithoutMultiplexing())
+	}
+
+	started := make(chan *replica.Replica, 1)
+	go func() {
+		defer close(s.stopped)
+		mainserver.Main(cfg.group, kind, app.register, mainserver.WithReplicaOptions(options...),
+			mainserver.WithServerOptions(d.tokens.serverOptions()...),
+			mainserver.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { started <- r }))
+	}()
+	s.replica = <-started // Main ends the process if it fails
+	return s, nil
+}
+
+// serve does not stop the replica, because the process ends next.
+func (s *mainServer) serve(ctx context.Context, _ net.Listener) error {
+	select {
+	case <-ctx.Done():
+	case <-s.stopped:
+	}
+	return nil
+}
+
+func (s *mainServer) clientAddr() string { return s.addr }
+
+func (s *mainServer) status() control.GroupStatus { return statusOf(s.replica, s.logged) }
