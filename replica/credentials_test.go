@@ -107,7 +107,7 @@ func TestConcurrentCallsKeepTheirTokensThroughFaults(t *testing.T) {
 		dial grpc.DialOption
 		call grpc.CallOption
 	}{
-		"dial option": {grpc.WithPerRPCCredentials(contextToken{}), grpc.EmptyCallOption{}},
+		"dial option": {grpc.WithPerRPCCredentials(contextToken{}), grpc.WaitForReady(true)},
 		"call option": {grpc.EmptyDialOption{}, grpc.PerRPCCredentials(contextToken{})},
 	} {
 		t.Run(name, func(t *testing.T) {

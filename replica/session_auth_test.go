@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -100,6 +101,46 @@ func TestRotatingCredentialsKeepSessionAndFailNoCall(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The session stream's token expires long before the tokens of the calls that the stream carries.
+func TestRenewedTokensFailNoMultiplexedCall(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var expiries atomic.Int32
+		checkSession := func(ctx context.Context) error {
+			err := checkExpiry(ctx)
+			if err != nil {
+				expiries.Add(1)
+			}
+			return err
+		}
+		checkCall := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			if err := checkExpiry(ctx); err != nil {
+				return nil, err
+			}
+			return next(ctx, req)
+		}
+		c := startPings(t, nil, understudytest.Load(fakeload.Busy),
+			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(checkCall)),
+			understudytest.ReplicaOptions(replica.WithSessionAuth(checkSession)))
+
+		conn := c.Dial("client", grpc.WithPerRPCCredentials(freshToken{}))
+		var values []string
+		for start := time.Now(); time.Since(start) < 70*time.Second; {
+			values = append(values, fmt.Sprint(len(values)))
+			mustSend(t, conn, values[len(values)-1])
+			if (time.Since(start)+time.Second/10)%time.Minute > time.Second/5 { // call densely around the expiry
+				time.Sleep(100 * time.Millisecond)
+			}
+		}
+
+		if n := int(c.Replica(0).Status().Multiplexed); n < len(values)/2 || expiries.Load() < 3 {
+			t.Errorf("%d of %d calls were multiplexed, with %d expiries; want most, and one expiry per replica",
+				n, len(values), expiries.Load())
+		}
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
+	})
 }
 
 // The client keeps all its streams open, and calls with the session's token.

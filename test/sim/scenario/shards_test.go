@@ -101,6 +101,38 @@ func TestShardsServeARunningClientThroughGrowthAndDrain(t *testing.T) {
 	}
 }
 
+// Each call has a token that names its key, also when the client repeats it at another shard.
+func TestShardsKeepEachCallsToken(t *testing.T) {
+	addToken := func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
+		next grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
+		token := feedToken(req.(*rowScript).GetOneofs()[0])
+		return next(ctx, method, req, reply, conn, append(opts, grpc.PerRPCCredentials(token))...)
+	}
+	checkToken := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		script, ok := req.(*rowScript)
+		got := metadata.ValueFromIncomingContext(ctx, "token")
+		if ok && script.GetOneofs()[0] != "a" && !slices.Equal(got, script.GetOneofs()) {
+			return nil, status.Errorf(codes.Unauthenticated, "got the tokens %q", got)
+		}
+		return next(ctx, req)
+	}
+
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		conn := g.Dial("tokens", grpc.WithUnaryInterceptor(addToken))
+		stop := g.withConn(conn).keepAdding("k1", "k2", "k3", "k4")
+		defer stop()
+		b := g.addShard("b")
+		g.InitShards()
+		g.Balance()
+		g.Drain()
+		time.Sleep(50 * time.Millisecond)
+		if b.Replica(0).Status().Multiplexed == 0 {
+			t.Error("the new shard has served no multiplexed call")
+		}
+	}, understudytest.Load(fakeload.Busy), understudytest.ServerOptions(grpc.ChainUnaryInterceptor(checkToken)))
+}
+
 func TestShardsCallStaysWithItsGroupUntilItAnswers(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		g.want(rowsRun, "a", "", "")
