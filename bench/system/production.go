@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
@@ -82,7 +83,7 @@ func prepareDeployment(ctx context.Context, t Target) error {
 		}
 	}
 
-	etcd, err := clientv3.New(clientv3.Config{Endpoints: []string{t.Etcd}, Context: ctx})
+	etcd, err := clientv3.New(clientv3.Config{Endpoints: []string{t.Etcd}, Context: ctx, Logger: zap.NewNop()})
 	if err != nil {
 		return err
 	}

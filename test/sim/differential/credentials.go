@@ -75,7 +75,9 @@ func (s Script) definesToken(c Call) bool {
 		return true
 	case t.NeedsTLS && !t.Option, s.Credentials == "" && !t.Option:
 		return false
-	case t.Block == 0 && t.Failure == "" && !t.NeedsTLS:
+	}
+	isRefused := t.NeedsTLS && !s.Secure
+	if t.Block == 0 && t.Failure == "" && !isRefused {
 		return true
 	}
 
@@ -85,8 +87,11 @@ func (s Script) definesToken(c Call) bool {
 		return false
 	}
 
-	if c.Kind != Unary && !s.Way.isStock() && hasOp(c.Client, Pause) { // see lateCredentials
-		return t.Block == 0 && t.Failure == "" && s.Secure
+	mayBeTooLarge := c.MaxSend > 0 || s.mayExceedMaxRecv(max(c.Request, usageOf(c.Client).largest))
+	actsBeforeReading := hasOp(c.Client, Pause) || hasOp(c.Client, Cancel) || hasOp(c.Client, Header)
+	dependsOnOrder := mayBeTooLarge || actsBeforeReading
+	if dependsOnOrder && !s.Way.isStock() { // see lateCredentials
+		return false
 	}
 
 	// A kill and a slow link are timed against calls that start without delay.

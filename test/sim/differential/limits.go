@@ -99,8 +99,8 @@ var (
 		"They work only with gRPC's own stream of the client's RPC.",
 	}
 	lateCredentials = Difference{
-		"If per-RPC credentials fail, a library client's stream reports that when it is read, not in " +
-			"`NewStream`.",
-		"The client opens the stream's RPC in the background, so that it can retry it.",
+		"A library client asks per-RPC credentials later than gRPC does. A request above a size limit fails " +
+			"first, and a stream reports their error when it is read, not in `NewStream`.",
+		"The client checks a request once before all attempts, and opens a stream's RPC in the background.",
 	}
 )
