@@ -128,9 +128,9 @@ Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_
 //
 // Main parses flag.CommandLine, so register can read the program's own flags. It makes
 // slog.Default write JSON to standard error, or text in development mode. Unless GOMEMLIMIT is set,
-// it keeps that limit at 90 % of the cgroup's. Unless GOGC is set, it lets a small heap grow between
-// collections by 64 MiB, or by an eighth of the memory limit if that is less. A standalone replica
-// (see [Config]) prints its address and a call to try on standard output.
+// it keeps that limit at 90 % of the cgroup's. Unless GOGC is set, it lets a small heap grow
+// between collections by 64 MiB, or by an eighth of the memory limit if that is less. A standalone
+// replica (see [Config]) prints its address and a call to try on standard output.
 func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
 	c := Config{Service: service}
 	level := slog.LevelInfo

@@ -39,7 +39,7 @@ var (
 		{"rpc_unique_token_", "main-unique-token-rpc", "hashicorp-unique-token"},
 	}
 
-	// These systems have the bare library, because the connections of server.Main cannot be delayed.
+	// These systems have the bare library, because the ports of server.Main cannot have a delay.
 	latencyRatios = []ratio{
 		{"reflected_", "reflected", "plain"}, {"stable_", "default", "plain"}, {"raft_", "hashicorp", "plain"},
 	}

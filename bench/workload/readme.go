@@ -35,8 +35,8 @@ var readmeRows = []figureRow{
 var referenceRows = []figureRow{
 	{"fsync_cpu_x_raft_30_per_s", "CPU per call at 30 calls/s, with disks"},
 	{"stock_cpu_x_raft_64", "CPU per call with 64 callers of a [stock client](../guides/stock-clients.md)"},
-	{"library_cpu_x_raft_64", "CPU per call with 64 callers of the bare library; no TLS or principal, and ballast"},
-	{"stable_latency_x_plain", "Median latency of the bare library at `Stable`, with 100 calls/s and 1 ms per network hop"},
+	{"library_cpu_x_raft_64", "CPU per call with 64 callers of the bare library, with ballast and no TLS"},
+	{"stable_latency_x_plain", "Median latency of the bare library at `Stable`, with 100 calls/s and 1 ms per hop"},
 	{"reflected_latency_x_plain", "The same at `Reflected`"},
 	{"raft_latency_x_plain", "The same with hashicorp/raft"},
 	{"ycsb_a_fsync_x_raft", "Throughput of YCSB A (50 % reads), with disks"},
