@@ -1,6 +1,7 @@
 package replay
 
 import (
+	"io"
 	"iter"
 	"time"
 
@@ -15,6 +16,15 @@ type File interface {
 	// Steps executes the entries after the checkpoint, and stops after an error. It may be used
 	// only once.
 	Steps() iter.Seq2[Step, error]
+	// Continue executes a further record, which holds the checksums of its own entries. It first
+	// adds skipped to the file's skips. Its steps have no Request, Reply or Writes, because a row
+	// that cannot be decoded would look like a deletion there. It stops after an error.
+	Continue(record *pb.JournalRecord, skipped []string) iter.Seq2[Step, error]
+	// Rows captures the encoded rows of all tables, each as a change that creates it.
+	Rows() iter.Seq[Change]
+	// Save writes the current state as a snapshot file without entries. Steps must have executed
+	// the whole file, and Continue nothing.
+	Save(w io.Writer) error
 	// Hash returns the hash with which replicas compare their states. It covers the service's
 	// state, timers, outboxes, idempotency records, parked turns and open streams.
 	Hash() ([]byte, error)
@@ -35,6 +45,7 @@ type Step struct {
 	Request, Reply proto.Message
 	Err            error
 	Writes         []Write
+	Changes        []Change // the encoded form of Writes
 
 	Difference string
 	Unverified bool
@@ -44,6 +55,13 @@ type Step struct {
 type Write struct {
 	Table, Key    string
 	Before, After proto.Message
+}
+
+// Change is a [Write] with encoded rows, which must not be modified. A row is nil if it does not
+// exist.
+type Change struct {
+	Table, Key    string
+	Before, After []byte
 }
 
 // State is what all builds of one protocol must agree on after a step, apart from the text of

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
@@ -64,6 +65,78 @@ func (f *replayFile) Steps() iter.Seq2[replay.Step, error] {
 			yield(replay.Step{}, err)
 		}
 	}
+}
+
+// Continue implements replay.File.
+func (f *replayFile) Continue(record *pb.JournalRecord, skipped []string) iter.Seq2[replay.Step, error] {
+	return func(yield func(replay.Step, error) bool) {
+		var entries []executor.Entry
+		err := format.CheckProtocol("the log has protocol", record.GetProtocol(), f.protocol)
+		if err == nil {
+			entries, err = f.nextEntries(wal.Record{JournalRecord: record})
+		}
+		if err != nil {
+			yield(replay.Step{Entry: uint64(f.Executed()) + 1}, err)
+			return
+		}
+
+		f.AddSkips(skipped)
+		f.AddChecksums(record.GetChecksums())
+		for _, e := range entries {
+			step, err := f.StepEncoded(e)
+			if !yield(step, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// Save implements replay.File.
+func (f *replayFile) Save(w io.Writer) error {
+	protocol, err := f.protocolState()
+	if err != nil {
+		return err
+	}
+	state, err := f.Snapshot(protocol)
+	if err != nil {
+		return err
+	}
+	return archive.Write(w, f.file.Header, state.Write, nil)
+}
+
+// protocolState returns the epochs and the sessions at the end of the file. The tracer does not
+// track them, so this reads the log again, as a recovery would.
+func (f *replayFile) protocolState() (executor.ProtocolState, error) {
+	h, err := f.History(f.file.CheckpointHeader)
+	if err != nil {
+		return executor.ProtocolState{}, err
+	}
+	backup, err := orderstate.RecoverBackup(h, 0, false)
+	if err != nil {
+		return executor.ProtocolState{}, err
+	}
+
+	for record, err := range f.records {
+		var entries wal.Entries
+		if err == nil {
+			entries, err = record.Open(f.seal)
+		}
+		if err == nil {
+			err = backup.Replay(entries.Starts, entries.Order, entries.Messages)
+		}
+		if err != nil {
+			return executor.ProtocolState{}, err
+		}
+		backup.SkipStable(backup.Last())
+	}
+
+	last := h.Last()
+	if last != f.Executed() {
+		return executor.ProtocolState{}, fmt.Errorf("the state is at entry %d, but the file ends at %d",
+			f.Executed(), last)
+	}
+	return executor.ProtocolState{Executed: last, Stable: last, Synced: last, LastTime: h.LastTime(),
+		Starts: h.Starts(), Sessions: h.SessionStates(last)}, nil
 }
 
 // execute executes the entries until yield returns false.

@@ -38,12 +38,16 @@ func (m *Machine) InSnapshotOrRestore() bool {
 // Snapshot captures the state. protocol must be as of Executed. The caller must hold the state
 // lock.
 func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
+	return m.snapshot(protocol, m.streams.states)
+}
+
+func (m *Machine) snapshot(protocol ProtocolState, streams func() ([]*pb.StreamState, error)) (*Snapshot, error) {
 	h, finish, err := m.saveTables(protocol)
 	if err == nil {
 		err = m.saveParked(h)
 	}
 	if err == nil {
-		h.Streams, err = m.streams.states()
+		h.Streams, err = streams()
 	}
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)

@@ -22,16 +22,16 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
-// Tracer executes a recorded log for a test, one entry at a time, and describes each step. Its
-// machine never leads, so it performs no side effect, sends no call and fires no timer by itself.
-// Nothing in it has a timeout. A Tracer is not safe for concurrent use.
+// Tracer executes a recorded log for a test or a mirror, one entry at a time, and describes each
+// step. Its machine never leads, so it performs no side effect, sends no call and fires no timer by
+// itself. Nothing in it has a timeout. A Tracer is not safe for concurrent use.
 type Tracer struct {
 	m       *Machine
 	checked *pb.Schema // the last schema record that checkSchema has accepted
 	turn    *Turn      // of the latest step; may be nil
 
 	mu         sync.Mutex // guards the fields below, which the handlers of the running step set
-	changes    []tables.Change
+	changes    []replay.Change
 	difference string
 	unverified bool
 	tasks      []Task
@@ -88,6 +88,13 @@ func (tr *Tracer) restore(secret []byte, c *checkpoint.Checkpoint) error {
 	}
 }
 
+// AddSkips adds to the tasks that an operator has skipped. No step may be running.
+func (tr *Tracer) AddSkips(ids []string) {
+	guard := tr.m.guard.(skipListGuard)
+	guard.ids = slices.Compact(slices.Sorted(slices.Values(slices.Concat(guard.ids, ids))))
+	tr.m.SetGuard(guard)
+}
+
 // Executed returns the last entry that the state includes.
 func (tr *Tracer) Executed() orderstate.OrderNum { return tr.m.Executed() }
 
@@ -104,6 +111,32 @@ func (tr *Tracer) AddChecksums(c *pb.Checksums) {
 
 // Step executes the next entry. The caller must have added its checksum, if there is one.
 func (tr *Tracer) Step(e Entry) (replay.Step, error) {
+	s, err := tr.StepEncoded(e)
+	if err != nil {
+		return s, err
+	}
+
+	if tr.turn != nil {
+		tr.decodeMessages(&s, tr.turn)
+	}
+	for _, c := range s.Changes {
+		s.Writes = append(s.Writes, replay.Write{
+			Table: c.Table, Key: c.Key, Before: tr.decodeRow(c.Table, c.Before), After: tr.decodeRow(c.Table, c.After),
+		})
+	}
+	return s, nil
+}
+
+// censusEntries is the number of entries after which the ledger forgets the users that have left.
+const censusEntries = 1 << 14
+
+// StepEncoded is like Step, but decodes no request, reply or row.
+func (tr *Tracer) StepEncoded(e Entry) (replay.Step, error) {
+	// In a replica, the member does this. Without it, each past session would keep a map entry.
+	if e.OrderNum%censusEntries == 0 {
+		tr.m.Ledger.Balances()
+	}
+
 	s := replay.Step{Entry: uint64(e.OrderNum), Call: uint64(e.OrderNum), Time: time.UnixMicro(e.Time).UTC()}
 
 	var resumed *Turn
@@ -125,7 +158,7 @@ func (tr *Tracer) Step(e Entry) (replay.Step, error) {
 
 	tr.turn = cmp.Or(started, resumed)
 	if tr.turn != nil {
-		tr.describeTurn(&s, tr.turn)
+		describeTurn(&s, tr.turn)
 	}
 	tr.takeOutput(&s)
 	return s, nil
@@ -155,14 +188,23 @@ func (tr *Tracer) openTurn(k orderstate.OrderNum) *Turn {
 }
 
 // describeTurn adds the call of t to s. The turn is parked or has ended.
-func (tr *Tracer) describeTurn(s *replay.Step, t *Turn) {
+func describeTurn(s *replay.Step, t *Turn) {
 	s.Call = uint64(t.entry.OrderNum)
 	s.Method = *t.name
 	s.Keys = slices.Clone(t.keys)
 	s.Principal = t.principal
 
 	if t.stream != nil {
-		describeStream(s, t.stream, t.input)
+		s.Call = uint64(t.stream.openedAt)
+		s.Method = t.stream.Method.Name
+		s.Principal = wire.Principal(t.stream.caller)
+	}
+}
+
+// decodeMessages adds the request and the result of t to s. The turn is parked or has ended.
+func (tr *Tracer) decodeMessages(s *replay.Step, t *Turn) {
+	if t.stream != nil {
+		decodeInput(s, t.stream, t.input)
 		return
 	}
 	if t.isInput() { // its stream has ended
@@ -186,11 +228,8 @@ func (tr *Tracer) describeTurn(s *replay.Step, t *Turn) {
 	}
 }
 
-// describeStream adds a streaming call to s. in is nil if the entry aborts or resumes the call.
-func describeStream(s *replay.Step, st *Stream, in *streamInput) {
-	s.Call = uint64(st.openedAt)
-	s.Method = st.Method.Name
-	s.Principal = wire.Principal(st.caller)
+// decodeInput adds the request of a stream to s. in is nil if the entry aborts or resumes the call.
+func decodeInput(s *replay.Step, st *Stream, in *streamInput) {
 	if in == nil {
 		return
 	}
@@ -222,7 +261,7 @@ func (tr *Tracer) compare(r verify.Result) {
 func (tr *Tracer) addChange(c tables.Change) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
-	tr.changes = append(tr.changes, c)
+	tr.changes = append(tr.changes, replay.Change{Table: c.Table, Key: c.Key, Before: c.Old, After: c.Value})
 }
 
 func (tr *Tracer) addTask(t Task) {
@@ -238,11 +277,7 @@ func (tr *Tracer) takeOutput(s *replay.Step) {
 
 	s.Difference = tr.difference
 	s.Unverified = tr.unverified
-	for _, c := range tr.changes {
-		s.Writes = append(s.Writes, replay.Write{
-			Table: c.Table, Key: c.Key, Before: tr.decodeRow(c.Table, c.Old), After: tr.decodeRow(c.Table, c.Value),
-		})
-	}
+	s.Changes = tr.changes
 
 	tr.changes = nil
 	tr.difference = ""

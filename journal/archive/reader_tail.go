@@ -1,0 +1,176 @@
+package archive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"slices"
+
+	snapshot "github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// ErrDiscarded means that a timeline has continued from before a position.
+var ErrDiscarded = errors.New("a rollback has discarded the entry")
+
+// TimelineNames returns the sorted names of a group's timelines, with one request. Unlike
+// [Reader.Timelines], it includes those that are still empty.
+func (r *Reader) TimelineNames(ctx context.Context, group string) ([]string, error) {
+	return list(ctx, r.Store, group+"/", func(child string) (string, bool) {
+		id, ok := parseTimeline(child)
+		return id.String(), ok
+	})
+}
+
+// NamedTimeline returns a timeline with only the fields that follow from its name. They suffice to
+// read it, even after the retention has deleted some of it.
+func NamedTimeline(group, name string) (Timeline, error) {
+	id, ok := parseTimeline(name + "/")
+	if !ok {
+		return Timeline{}, fmt.Errorf("archive: %q is not the name of a timeline", name)
+	}
+	return Timeline{Group: group, Name: name, GroupID: id.group, Created: id.created}, nil
+}
+
+// Base is a checkpoint in a timeline.
+type Base struct {
+	Position
+	name string
+}
+
+// Bases returns the bases of t, newest first.
+func (r *Reader) Bases(ctx context.Context, t Timeline) ([]Base, error) {
+	all, err := r.newDownload(t).bases(ctx)
+	slices.SortStableFunc(all, func(a, b base) int { return a.at.compare(b.at) })
+
+	var bases []Base
+	for _, b := range slices.Backward(all) {
+		bases = append(bases, Base{Position: b.at.public(), name: b.name})
+	}
+	return bases, err
+}
+
+// WriteBase writes b as a snapshot file that has no entries, and all skips of t. After an error
+// the caller must discard the output.
+func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base) error {
+	d := r.newDownload(t)
+	meta, err := d.meta(ctx)
+	if err != nil {
+		return err
+	}
+
+	var failure error // not one of the base, if the download then verifies that
+	err = d.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
+		header := m.GetBase().GetSnapshot()
+		if header == nil {
+			return fmt.Errorf("%w: it is no base", ErrDamaged)
+		}
+		header.Skipped = skipsIn(meta)
+		failure = snapshot.Write(w, header, func(w io.Writer) error { return checkpoint.Copy(w, body) }, nil)
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return failure
+}
+
+func skipsIn(names []string) (ids []string) {
+	for _, name := range names {
+		if id, _, ok := parseSkip(name); ok {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
+// Record holds consecutive entries that one release has accepted, and their checksums.
+type Record struct {
+	Log     *pb.JournalRecord
+	Release Release
+	Skipped []string // the IDs of understudyctl skip that its uploader knew
+}
+
+// Tail iterates over the entries of t that follow a position, as far as the store has them now.
+//
+// Where the log does not continue, the last error wraps [ErrMissing], [ErrDamaged], [ErrDiscarded]
+// or, at a promotion, [ErrNotArchived]. ErrMissing can be temporary, because a listing may omit a
+// segment that arrives meanwhile.
+func (r *Reader) Tail(ctx context.Context, t Timeline, after Position) iter.Seq2[Record, error] {
+	at := position{entry: after.Entry}
+	if !after.Time.IsZero() {
+		at.time = after.Time.UnixMicro()
+	}
+
+	return func(yield func(Record, error) bool) {
+		if err := r.newDownload(t).tail(ctx, at, func(r Record) bool { return yield(r, nil) }); err != nil {
+			yield(Record{}, err)
+		}
+	}
+}
+
+func (d *download) tail(ctx context.Context, at position, yield func(Record) bool) error {
+	all, err := d.segmentsSince(ctx, at.time)
+	if err != nil {
+		return err
+	}
+
+	segments := chain(all)
+	for len(segments) > 0 && segments[0].last.entry <= at.entry {
+		// An entry that is later than the position but has no higher number is of another history.
+		if segments[0].last.time != at.time {
+			return discarded(at)
+		}
+		segments = segments[1:]
+	}
+
+	for s := range d.loadAll(ctx, segments) {
+		log, err := d.entriesAfter(s, at)
+		for _, record := range encodeRecords(wire.NewSeal(s.message.GetSecret()), log) {
+			release := record.GetChecksums().GetReleases()[0]
+			if !yield(Record{Log: record, Release: Release{Version: release.GetVersion(), Build: release.GetBuild()},
+				Skipped: skipsIn(s.message.GetReferences())}) {
+				return nil
+			}
+		}
+		if err != nil {
+			return err
+		}
+		at = s.last
+	}
+	return nil
+}
+
+// entriesAfter returns the entries of s that follow at. At a promotion, it returns both the earlier
+// entries and an error.
+func (d *download) entriesAfter(s loadedSegment, at position) ([]logEntry, error) {
+	if s.err != nil {
+		return nil, s.err
+	}
+	if s.after.entry > at.entry {
+		return nil, d.missingBefore(s, at.entry)
+	}
+
+	// After a failover, the position can be inside a segment of the other writer.
+	known := at.entry - s.after.entry
+	start := s.after
+	if known > 0 {
+		start = s.log[known-1].position()
+	}
+	if start != at {
+		return nil, discarded(at)
+	}
+
+	log := s.log[known:]
+	if i := slices.IndexFunc(log, func(e logEntry) bool { return e.isPromotion() }); i >= 0 {
+		return log[:i], fmt.Errorf("archive: %w: entry %d promotes a replica's state, to which the log does not lead",
+			ErrNotArchived, log[i].OrderNum)
+	}
+	return log, nil
+}
+
+func discarded(at position) error { return fmt.Errorf("archive: entry %d: %w", at.entry, ErrDiscarded) }
