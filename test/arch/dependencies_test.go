@@ -16,8 +16,9 @@ func TestUsersCompileOnlyWhatTheyUse(t *testing.T) {
 		banned []string // import paths, including subpackages
 	}{
 		{"interceptor", []string{module + "/replica"}},
-		{"journal/archive", []string{module + "/replica", module + "/journal/disk", "github.com/minio"}},
-		{"server", []string{"k8s.io", "github.com/minio/minio-go"}},
+		{"journal/archive", []string{module + "/replica", module + "/journal/disk", "github.com/minio",
+			"github.com/jackc"}},
+		{"server", []string{"k8s.io", "github.com/minio/minio-go", "github.com/jackc"}},
 		{"examples/chat/cmd/chat", []string{"k8s.io", "github.com/minio/minio-go"}},
 		{"server/client", []string{"k8s.io", module + "/replica", module + "/journal"}},
 	} {

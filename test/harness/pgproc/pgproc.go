@@ -1,0 +1,131 @@
+//go:build unix
+
+// Package pgproc runs PostgreSQL as a process, with one empty database. It installs the pinned
+// programs from conda-forge on first use, which needs micromamba.
+package pgproc
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+)
+
+const (
+	release      = "postgresql=18.6"
+	startTimeout = 2 * time.Minute
+)
+
+// A Server is one PostgreSQL server on a loopback address. It requires no password.
+type Server struct {
+	bin, dir, port string
+	proc           *process.Process
+}
+
+// Start creates a database in dir, and waits until it accepts queries. The working directory must
+// be in a module that requires Understudy.
+func Start(ctx context.Context, dir string) (*Server, error) {
+	root, err := output(ctx, "go", "list", "-m", "-f", "{{.Dir}}", "github.com/understudy-rpc/understudy")
+	if err != nil {
+		return nil, err
+	}
+	bin, err := output(ctx, filepath.Join(root, "tools", "conda.sh"), release)
+	if err != nil {
+		return nil, err
+	}
+	addr, err := process.FreeAddr()
+	if err != nil {
+		return nil, err
+	}
+
+	s := &Server{bin: bin, dir: dir}
+	_, s.port, _ = strings.Cut(addr, ":")
+	_, err = output(ctx, s.command("initdb", "-D", dir, "-U", "postgres", "-A", "trust", "-E", "UTF8",
+		"--no-locale", "--no-sync")...)
+	if err != nil {
+		return nil, err
+	}
+	return s, s.start(ctx)
+}
+
+// command returns the command line of one of the server's programs. They refuse to run as root, so
+// root runs them under another ID in a user namespace.
+func (s *Server) command(program string, args ...string) []string {
+	line := append([]string{filepath.Join(s.bin, program)}, args...)
+	if os.Geteuid() != 0 {
+		return line
+	}
+	return append([]string{"unshare", "--map-user=1", "--map-group=1"}, line...)
+}
+
+func (s *Server) start(ctx context.Context) (err error) {
+	line := s.command("postgres", "-D", s.dir, "-h", "127.0.0.1", "-p", s.port, "-k", "")
+	if s.proc, err = process.Start(process.Spec{Name: "postgres", Program: line[0], Args: line[1:]}); err != nil {
+		return err
+	}
+
+	err = process.Poll(ctx, startTimeout, func() error {
+		_, err := s.Query(ctx, "SELECT 1")
+		return err
+	})
+	if err != nil {
+		s.Close()
+		return fmt.Errorf("start postgres: %w\n%s", err, s.proc.Log())
+	}
+	return nil
+}
+
+// URL returns the location of the database.
+func (s *Server) URL() string { return "postgres://postgres@127.0.0.1:" + s.port + "/postgres" }
+
+// Env returns the variables, as NAME=value, with which a client uses the database.
+func (s *Server) Env() []string {
+	return []string{"PGHOST=127.0.0.1", "PGPORT=" + s.port, "PGUSER=postgres", "PGDATABASE=postgres"}
+}
+
+// Query runs psql, and returns one line for each row, with | between the columns.
+func (s *Server) Query(ctx context.Context, sql string) (string, error) {
+	return output(ctx, filepath.Join(s.bin, "psql"), "-XqAt", s.URL(), "-c", sql)
+}
+
+// QueryInt runs a query whose result is one integer.
+func (s *Server) QueryInt(ctx context.Context, sql string) (int, error) {
+	text, err := s.Query(ctx, sql)
+	if err != nil {
+		return 0, err
+	}
+	return strconv.Atoi(text)
+}
+
+// Crash ends the server as Close does, and waits until it has recovered from its log.
+func (s *Server) Crash(ctx context.Context) error {
+	s.Close()
+	return s.start(ctx)
+}
+
+// Close ends all processes of the server at once, without a checkpoint. SIGKILL would reach only
+// the first of them, and leave the shared memory behind.
+func (s *Server) Close() {
+	if !s.proc.Exited() {
+		_ = syscall.Kill(s.proc.PID(), syscall.SIGQUIT) // it may have exited meanwhile
+	}
+	<-s.proc.Done
+}
+
+func output(ctx context.Context, line ...string) (string, error) {
+	var stderr strings.Builder
+	cmd := exec.CommandContext(ctx, line[0], line[1:]...)
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("%s: %w\n%s", cmd, err, &stderr)
+	}
+	return strings.TrimSpace(string(out)), nil
+}
