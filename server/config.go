@@ -43,6 +43,14 @@ type Config struct {
 	Archive          string        // -archive: s3://BUCKET/PREFIX or a directory; see WithArchive
 	ArchiveRetention time.Duration // -archive-retention: how far back restores reach; unlimited by default
 	ArchiveRecipient string        // -archive-recipient: comma-separated age public keys; none by default
+	ArchiveIdentity  string        // -archive-identity: a file with age private keys, for a mirror or an export
+
+	// -mirror: the location of a sink, such as postgres://USER@HOST/DATABASE. It makes the process
+	// a mirror of Archive instead of a replica; see WithMirror.
+	Mirror         string
+	MirrorAccept   string        // -mirror-accept: a group ID in hexadecimal; see mirror.WithAccept
+	MirrorHistory  time.Duration // -mirror-history: see mirror.WithHistory; 0 by default
+	MirrorInterval time.Duration // -mirror-interval: the time between polls; 1 s by default
 
 	ClientCA         string // -client-ca: a file with the CAs of clients; ca.crt in TLS by default
 	AnonymousClients bool   // -anonymous-clients: accept clients without a certificate
@@ -95,6 +103,16 @@ func (c *Config) declare(f *flag.FlagSet) {
 		"delete what no restore within this period needs, such as 168h (default: keep everything)")
 	f.StringVar(&c.ArchiveRecipient, "archive-recipient", c.ArchiveRecipient,
 		"encrypt the archive to these comma-separated public `keys` from age-keygen")
+	f.StringVar(&c.ArchiveIdentity, "archive-identity", c.ArchiveIdentity,
+		"`file` with the private keys of an encrypted archive, for a mirror or an export")
+	f.StringVar(&c.Mirror, "mirror", c.Mirror,
+		"instead of serving, mirror the tables from -archive to this `location`: postgres://USER@HOST/DATABASE")
+	f.StringVar(&c.MirrorAccept, "mirror-accept", c.MirrorAccept,
+		"after a restore, let the mirror replace its rows with those of the group with this `ID`")
+	f.DurationVar(&c.MirrorHistory, "mirror-history", c.MirrorHistory,
+		"fill an empty mirror with at least this much history, such as 24h (default: since the newest base)")
+	f.DurationVar(&c.MirrorInterval, "mirror-interval", c.MirrorInterval,
+		"time between the mirror's polls of the archive (default 1s)")
 	f.StringVar(&c.ClientCA, "client-ca", c.ClientCA, "`file` with the CAs of clients (default: ca.crt in -tls)")
 	f.BoolVar(&c.AnonymousClients, "anonymous-clients", c.AnonymousClients,
 		"accept clients without a certificate, for a service with an interceptor and replica.WithSessionAuth")
@@ -137,6 +155,9 @@ func (c Config) check() error {
 	p.AddIf(c.Archive == "" && hasArchiveSettings,
 		"the -archive-* settings have no effect without -archive; set it, or remove them")
 	p.AddIf(c.ArchiveRetention < 0, "-archive-retention is negative; remove it to keep everything")
+	hasMirrorSettings := c.MirrorAccept+c.ArchiveIdentity != "" || c.MirrorHistory != 0 || c.MirrorInterval != 0
+	p.AddIf(hasMirrorSettings,
+		"-archive-identity and the -mirror-* settings have no effect without -mirror; set it, or remove them")
 
 	hasClientSettings := c.ClientCA != "" || c.AnonymousClients
 	p.AddIf(c.TLS == "" && hasClientSettings,

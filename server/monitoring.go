@@ -2,8 +2,10 @@ package server
 
 import (
 	"encoding/json"
+	"net"
 	"net/http"
 	"os"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
@@ -38,11 +40,24 @@ func newMonitor() (*monitor, error) {
 // maxScrapes limits the concurrent requests for metrics, whose port has no authentication.
 const maxScrapes = 8
 
+// serveHTTP serves the monitoring port until the result is closed.
+func serveHTTP(lis net.Listener, handler http.Handler) *http.Server {
+	web := &http.Server{Handler: handler, ReadTimeout: 10 * time.Second, WriteTimeout: time.Minute}
+	go func() { _ = web.Serve(lis) }() // if it fails, so do the probes
+	return web
+}
+
+// newMetricsMux serves the metrics of a registry and of the process.
+func newMetricsMux(registry *prometheus.Registry) *http.ServeMux {
+	mux := http.NewServeMux()
+	mux.Handle("GET /metrics", promhttp.HandlerFor(prometheus.Gatherers{registry, prometheus.DefaultGatherer},
+		promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
+	return mux
+}
+
 // handler serves the metrics of r and of the process, and the readiness of r.
 func (m *monitor) handler(r *replica.Replica) http.Handler {
-	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(prometheus.Gatherers{m.registry, prometheus.DefaultGatherer},
-		promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
+	mux := newMetricsMux(m.registry)
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, req *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
 		resp, _ := m.health.Check(req.Context(), new(healthpb.HealthCheckRequest))

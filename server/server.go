@@ -28,7 +28,6 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"net/http"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -48,6 +47,7 @@ import (
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/procmem"
 	"github.com/understudy-rpc/understudy/journal/archive"
+	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
@@ -67,9 +67,18 @@ type options struct {
 
 	openArchive func(location string) (archive.Store, error)
 	archive     []archive.Option
+	openSink    func(location, service, shard string) (mirror.Sink, error)
 
 	banner   io.Writer         // receives the banner of a standalone replica
 	problems settings.Problems // found before run, which reports them with its own
+}
+
+func newOptions(opts []Option) options {
+	o := options{banner: os.Stderr}
+	for _, opt := range opts {
+		opt(&o)
+	}
+	return o
 }
 
 // WithReplicaOptions adds options of package replica, such as keys and the service's version. They
@@ -118,6 +127,11 @@ Then run this once for each new group:  understudyctl create %[2]s
 To develop with one process:            go run . -dev
 To develop with three replicas:         understudyctl dev -- go run .
 
+With an archive, the same program can instead:
+
+  mirror the tables to SQL      %[1]s -archive LOCATION -mirror postgres://USER@HOST/DATABASE
+  save the rows at a point      %[1]s export -archive LOCATION -before ENTRY -out FILE
+
 Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_ETCD_TLS.
 
 `
@@ -131,6 +145,10 @@ Each of the server's flags has an environment variable: -etcd-tls is UNDERSTUDY_
 // it keeps that limit at 90 % of the cgroup's. Unless GOGC is set, it lets a small heap grow
 // between collections by 64 MiB, or by an eighth of the memory limit if that is less. A standalone
 // replica (see [Config]) prints its address and a call to try on standard output.
+//
+// With -mirror the process is a mirror; see [WithMirror]. If the first argument is "export", Main
+// writes the state at a point of the archive to a snapshot file, and returns; see
+// docs/operations/runbooks/bad-call.md.
 func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
 	c := Config{Service: service}
 	level := slog.LevelInfo
@@ -142,7 +160,15 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 		flag.PrintDefaults()
 	}
 
-	err := errors.Join(settings.FromEnvironment(process), c.Parse(flag.CommandLine, os.Args[1:]))
+	args := os.Args[1:]
+	run := Run
+	isExport := len(args) > 0 && args[0] == "export"
+	if isExport {
+		args = args[1:]
+		run = declareExport(flag.CommandLine).run
+	}
+
+	err := errors.Join(settings.FromEnvironment(process), c.Parse(flag.CommandLine, args))
 	if flag.NArg() > 0 {
 		// The flags after the argument were not parsed, so further checks would miss them.
 		exitWithUsage(errors.Join(err, fmt.Errorf("server: unexpected argument %q", flag.Arg(0))))
@@ -154,7 +180,7 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 
 	logOptions := &slog.HandlerOptions{Level: level}
 	var handler slog.Handler = slog.NewJSONHandler(os.Stderr, logOptions)
-	if c.Dev {
+	if c.Dev || isExport {
 		handler = slog.NewTextHandler(os.Stderr, logOptions)
 	}
 	slog.SetDefault(slog.New(handler))
@@ -170,9 +196,17 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 	}
 	procmem.KeepHeadroom()
 
-	if err := Run(ctx, c, kind, register, opts...); errors.Is(err, errInvalidConfig) {
+	switch err := run(ctx, c, kind, register, opts...); {
+	case err == nil:
+	case errors.Is(err, errInvalidConfig):
 		exitWithUsage(err)
-	} else if err != nil {
+	case isExport:
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	case c.Mirror != "":
+		slog.Error("mirror failed", "err", err)
+		os.Exit(1)
+	default:
 		slog.Error("replica failed", "err", err)
 		os.Exit(1)
 	}
@@ -200,18 +234,18 @@ func exitWithUsage(err error) {
 // Run returns nil after a graceful stop. If c is unsafe or contradictory, or if replica.New would
 // reject kind or an option, it fails before it opens a port or a journal. The error then lists all
 // those problems. Run also returns the errors of replica.Replica.Serve and Stop.
+//
+// If c.Mirror is set, Run runs a mirror instead, and returns the errors of mirror.Run.
 func Run(ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) error {
-	o := options{banner: os.Stderr}
-	for _, opt := range opts {
-		opt(&o)
-	}
-
 	c = c.withDefaults()
 	run := c.run
-	if c.isStandalone() {
+	switch {
+	case c.Mirror != "":
+		run = c.runMirror
+	case c.isStandalone():
 		run = c.runStandalone
 	}
-	if err := run(ctx, kind, register, o); err != nil {
+	if err := run(ctx, kind, register, newOptions(opts)); err != nil {
 		return fmt.Errorf("server: %w", err)
 	}
 	return nil
@@ -273,9 +307,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		hook(r, s)
 	}
 	if lis.monitoring != nil {
-		web := &http.Server{Handler: m.handler(r), ReadTimeout: 10 * time.Second, WriteTimeout: time.Minute}
-		go func() { _ = web.Serve(lis.monitoring) }() // if it fails, so do the probes
-		defer web.Close()
+		defer serveHTTP(lis.monitoring, m.handler(r)).Close()
 	}
 	return c.serve(ctx, r, s, lis.clients)
 }

@@ -14,6 +14,7 @@ import (
 	"filippo.io/age"
 	"github.com/spf13/cobra"
 
+	"github.com/understudy-rpc/understudy/internal/timetext"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/s3"
 )
@@ -155,7 +156,7 @@ func describePosition(p archive.Position) string {
 	if p.Time.IsZero() {
 		return fmt.Sprintf("entry %d", p.Entry)
 	}
-	return fmt.Sprintf("entry %d (%s)", p.Entry, formatEntryTime(p.Time))
+	return fmt.Sprintf("entry %d (%s)", p.Entry, timetext.Format(p.Time))
 }
 
 // progressInterval is the time before the first line of progress, and between two lines.

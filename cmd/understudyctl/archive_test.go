@@ -25,6 +25,7 @@ import (
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/internal/timetext"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
@@ -363,7 +364,7 @@ func TestExportWarnsIfItEndsLongBeforeTheRequestedTime(t *testing.T) {
 	stop()
 
 	const save = "snapshot save depot FILE --from ARCHIVE --at "
-	e.want(exitOK, `before --at.*idle.*not uploaded.*clock`, save+formatEntryTime(time.Now().Add(time.Hour)))
+	e.want(exitOK, `before --at.*idle.*not uploaded.*clock`, save+timetext.Format(time.Now().Add(time.Hour)))
 	if code, _, errOut := ctl(e.args(save + entry.Time)...); code != exitOK || strings.Contains(errOut, "--at") {
 		t.Errorf("the time of an entry: exit code %d, %s", code, errOut)
 	}

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 
 	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/timetext"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -69,7 +70,7 @@ func newLogDecoder(descriptors []archive.Descriptors) *logDecoder {
 // describe returns the fields that a logFilter needs. It does not decode the request, which only
 // the selected entries need.
 func (d *logDecoder) describe(archived archive.Entry) *logEntry {
-	e := &logEntry{Entry: archived.Entry, Time: formatEntryTime(archived.Time)}
+	e := &logEntry{Entry: archived.Entry, Time: timetext.Format(archived.Time)}
 	switch archived.Kind {
 	case orderstate.Request:
 		d.describeRequest(e, archived)

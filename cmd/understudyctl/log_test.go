@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/descriptorpb"
 
+	"github.com/understudy-rpc/understudy/internal/timetext"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -104,13 +105,13 @@ func TestTimesWithoutAZoneAreInUTC(t *testing.T) {
 		"2026-03-01T14:00:00+01:00":   "2026-03-01T13:00:00.000000Z",
 		"2026-03-01T14:00:00.000001Z": "2026-03-01T14:00:00.000001Z",
 	} {
-		if got, err := parseTime(text, now); err != nil || formatEntryTime(got) != want {
-			t.Errorf("parseTime(%q) = %v, %v; want %s", text, got, err, want)
+		if got, err := timetext.Parse(text, now); err != nil || timetext.Format(got) != want {
+			t.Errorf("timetext.Parse(%q) = %v, %v; want %s", text, got, err, want)
 		}
 	}
 	for _, text := range []string{"", "23:00", "21128", "-1h", "0001-01-01", "noon"} {
-		if got, err := parseTime(text, now); err == nil {
-			t.Errorf("parseTime(%q) = %v, want an error", text, got)
+		if got, err := timetext.Parse(text, now); err == nil {
+			t.Errorf("timetext.Parse(%q) = %v, want an error", text, got)
 		}
 	}
 }

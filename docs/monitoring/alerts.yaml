@@ -230,6 +230,17 @@ groups:
         annotations:
           summary: The archive of {{ $labels.understudy_group }} has a gap that cannot be restored.
           runbook: docs/operations/runbooks/archive-lag.md
+      # The range keeps the last value of a mirror that has exited, so this also fires for a day after you remove one.
+      - alert: UnderstudyMirrorStopped
+        expr: >-
+          time() - max without (instance, pod, node, pod_template_hash) (
+            max_over_time(understudy_mirror_last_poll_timestamp_seconds[1d])
+          ) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The mirror of {{ $labels.understudy_group }} has stopped or is behind, so its rows are stale.
+          runbook: docs/operations/runbooks/mirror.md
       # A repair can be faster than a scrape, but it neither brings back the history nor stops the cause.
       - alert: UnderstudyArchiveAuditFailed
         expr: >-

@@ -12,9 +12,12 @@ import (
 	"github.com/prometheus/prometheus/storage"
 )
 
+const mirrorPolled = `understudy_mirror_last_poll_timestamp_seconds{understudy_group="g"}`
+
 // healthy returns 20 minutes of samples from a healthy group, in promtool notation.
 func healthy() map[string]string {
 	series := map[string]string{`understudy_client_sessions_lost_total{understudy_group="g"}`: "0x120"}
+	series[mirrorPolled] = "0+10x120"
 	for _, name := range []string{"a", "b", "c"} {
 		of := fmt.Sprintf(`understudy_group="g",understudy_replica_name=%q`, name)
 		for metric, values := range map[string]string{
@@ -97,6 +100,7 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyArchiveLagging":    {"understudy_replica_archive_lag_seconds" + a: "0+10x120"},
 		"UnderstudyArchiveFailing":    {"understudy_replica_archive_failing" + a: "1x120"},
 		"UnderstudyArchiveGap":        {"understudy_replica_archive_gaps_total" + a: "_x90 1x30"},
+		"UnderstudyMirrorStopped":     {mirrorPolled: "0+10x10"}, // it has exited
 		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 
 		"UnderstudyArchiveAuditFailed":  {"understudy_replica_archive_failed_audits_total" + a: "0x90 1x30"},

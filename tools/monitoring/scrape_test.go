@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -19,8 +20,8 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// perMigration has a series for each migration, and the greeter declares none.
-const perMigration = "understudy_replica_migration_failing"
+// The greeter declares no migration and has no mirror. Package server tests the latter's metrics.
+var absent = []string{"understudy_replica_migration_failing", "understudy_mirror_last_poll_timestamp_seconds"}
 
 // Every alert and dashboard query must parse, and must select series that the greeter demo exports
 // while its primaries are killed.
@@ -34,7 +35,7 @@ func TestGreeterExportsQueriedMetrics(t *testing.T) {
 			return
 		}
 		parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
-			if s, ok := n.(*parser.VectorSelector); ok && s.Name != perMigration {
+			if s, ok := n.(*parser.VectorSelector); ok && !slices.Contains(absent, s.Name) {
 				missing[where+": "+s.String()] = s.LabelMatchers
 			}
 			return nil

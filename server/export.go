@@ -1,0 +1,109 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/internal/timetext"
+	"github.com/understudy-rpc/understudy/journal/archive"
+	"github.com/understudy-rpc/understudy/journal/archive/mirror"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+const exportUsage = `Usage: %s export -archive LOCATION -out FILE [-before ENTRY | -at TIME] [flags]
+
+Executes the archive's log up to a point, by default the latest, and writes that state to a snapshot
+file. understudyctl get, scan and snapshot restore accept the file. It performs no side effects, and
+fails if an output differs from the primary's.
+
+The file has production's data and the group's secret, unencrypted.
+
+`
+
+// exportCommand holds the flags of the command export. They have no environment variables.
+type exportCommand struct {
+	out, timeline string
+	point         archive.Point
+	ignoreMoves   bool
+}
+
+// declareExport declares the command's flags. It also accepts those of a replica, and ignores the
+// ones that it does not need, so that it runs in a replica's environment.
+func declareExport(flags *flag.FlagSet) *exportCommand {
+	x := new(exportCommand)
+	own := new(flag.FlagSet)
+	own.StringVar(&x.out, "out", "", "the snapshot `file` to write")
+	own.Uint64Var(&x.point.Before, "before", 0, "save the state just before this `entry`")
+	own.Func("at", "save the state at this `time`: 2026-03-01T14:00 or 14:00 in UTC, or a duration before now",
+		func(text string) (err error) {
+			x.point.Time, err = timetext.Parse(text, time.Now())
+			return err
+		})
+	own.StringVar(&x.timeline, "timeline", "", "the timeline's `name`, if several have the point")
+	own.BoolVar(&x.ignoreMoves, "ignore-moves", false,
+		"allow a point of a shard before a move of its slots; do not restore such a file")
+	own.VisitAll(func(f *flag.Flag) { flags.Var(f.Value, f.Name, f.Usage) })
+
+	flags.Usage = func() {
+		shared := new(flag.FlagSet)
+		new(Config).declare(shared)
+		own.String("archive", "", "the archive's `location`: s3://BUCKET/PREFIX or a directory")
+		for _, name := range []string{"archive-identity", "service", "shard"} {
+			own.String(name, "", shared.Lookup(name).Usage)
+		}
+
+		fmt.Fprintf(flags.Output(), exportUsage, filepath.Base(os.Args[0]))
+		own.SetOutput(flags.Output())
+		own.PrintDefaults()
+	}
+	return x
+}
+
+// run has the signature of Run.
+func (x *exportCommand) run(
+	ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option,
+) error {
+	o := newOptions(opts)
+	source, p := c.openSource(kind, o)
+	p.AddIf(x.out == "", "no file is configured; set -out")
+	p.AddIf(x.point.Before != 0 && !x.point.Time.IsZero(), "-before contradicts -at; remove either")
+	if err := errors.Join(append(o.problems, p...)...); err != nil {
+		return fmt.Errorf("export: %w:\n%w", errInvalidConfig, err)
+	}
+	if x.ignoreMoves {
+		source.options = append(source.options, mirror.IgnoreMoves())
+	}
+
+	// A failure must not destroy an earlier file. Only the owner can read a temporary one.
+	file, err := os.CreateTemp(filepath.Dir(x.out), "."+filepath.Base(x.out)+"-*")
+	if err != nil {
+		return fmt.Errorf("export: %w", err)
+	}
+	defer os.Remove(file.Name())
+	defer file.Close()
+
+	exported, err := mirror.Export(ctx, file, source.store, x.timeline, x.point, c.Service, kind, register,
+		source.options...)
+	if err != nil {
+		return withRemedy(err)
+	}
+	if err = file.Sync(); err == nil {
+		err = os.Rename(file.Name(), x.out)
+	}
+	if err != nil {
+		return fmt.Errorf("export: %w", err)
+	}
+
+	fmt.Fprintf(o.banner, "wrote %s with the state after entry %d (%s)\n", x.out, exported.Last.Entry,
+		timetext.Format(exported.Last.Time))
+	fmt.Fprintf(o.banner, "executed %d entries, of which %d had no checksum; a restore needs %v\n",
+		exported.Last.Entry-exported.Base.Entry, exported.Unverified, exported.Release)
+	return nil
+}
