@@ -110,6 +110,24 @@ archive:
   # Gives the replicas a role instead: {eks.amazonaws.com/role-arn: ARN}.
   serviceAccountAnnotations: {}
 
+# If secretName is set, each shard gets a mirror, which copies its tables from the archive to
+# PostgreSQL. It needs archive.url, and server.WithMirror in your program. See docs/guides/mirror.md.
+mirror:
+  # A Secret with UNDERSTUDY_MIRROR, such as postgres://USER:PASSWORD@HOST/DATABASE. It can also hold
+  # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY of a key that only reads, which replaces the archive's.
+  secretName: ""
+  # Required. Set it to each release of image once the replicas run that.
+  image: ""
+  # For an encrypted archive: a Secret whose key identity is the file from age-keygen.
+  identitySecretName: ""
+  # After a restore, the ID that the mirror has logged, by group: {exchange: "4f1c06d4b8a3e57a"}.
+  accept: {}
+  # Gives the mirrors a role; see archive.serviceAccountAnnotations.
+  serviceAccountAnnotations: {}
+  # Replace args and env, which may hold settings that only a replica accepts.
+  args: []
+  env: []
+
 # Each pod serves /metrics on its port "monitoring". These resources need the Prometheus Operator.
 monitoring:
   podMonitor: false

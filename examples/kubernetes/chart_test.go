@@ -358,6 +358,32 @@ func TestArchiveSettingsReachTheReplicas(t *testing.T) {
 	}
 }
 
+func TestEachShardGetsAMirror(t *testing.T) {
+	values := append([]string{twoShards, `networkPolicy.enabled=true`, `mirror.secretName="sql"`,
+		`mirror.image="greeter:1"`, `mirror.identitySecretName="age"`, `mirror.accept={"greeter.s1": "4f1c"}`,
+	}, archiveValues...)
+	c := newCluster(t)
+	c.install(values...)
+
+	for name, wants := range map[string][]string{
+		"greeter-mirror":    {"greeter:1", "s3://acme/prod", "UNDERSTUDY_MIRROR", "UNDERSTUDY_ARCHIVE_IDENTITY"},
+		"greeter-s1-mirror": {"UNDERSTUDY_SHARD", "4f1c"},
+	} {
+		out := c.run("kubectl", "get", "deployment", name, "-o", "jsonpath={.spec.template}")
+		for _, want := range wants {
+			if !strings.Contains(out, want) {
+				t.Errorf("%s lacks %s", name, want)
+			}
+		}
+		// A mirror refuses the settings of a replica.
+		for _, refused := range []string{"_KUBERNETES", "_JOURNAL", "_RETENTION", "_RECIPIENT"} {
+			if strings.Contains(out, refused) {
+				t.Errorf("%s has UNDERSTUDY…%s", name, refused)
+			}
+		}
+	}
+}
+
 func TestShards(t *testing.T) {
 	c := newCluster(t)
 	c.install("replicas=2")

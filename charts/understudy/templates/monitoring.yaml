@@ -8,7 +8,9 @@ metadata:
   labels: {{ toJson $labels }}
 spec:
   selector:
-    matchLabels: {{- include "understudy.replicaLabels" . | nindent 6 }}
+    matchLabels: {{- include "understudy.labels" . | nindent 6 }}
+    matchExpressions:
+      - {key: app.kubernetes.io/component, operator: In, values: [replica, mirror]}
   podMetricsEndpoints:
     - {port: monitoring, interval: 10s}
 {{- end }}
