@@ -70,6 +70,11 @@ func CheckArchive(t testing.TB, rec *Record) []string {
 	for _, p := range rec.Archive.points {
 		c.checkPoint(p)
 	}
+	for _, p := range rec.Archive.points {
+		if p.isFinal && rec.Plan.Keys != nil { // other plans have no tables
+			c.checkMirror(p)
+		}
+	}
 	c.restoreOne()
 	return c.violations
 }

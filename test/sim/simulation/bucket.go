@@ -69,6 +69,25 @@ type bucket struct {
 	deleted  []string // by the replicas
 	lost     []string // by a BucketDeletion
 	replaced []string // the names that were written twice, which an uploader must never do
+	history  []bucketEvent
+}
+
+// bucketEvent is the upload of an object or, if data is nil, its deletion.
+type bucketEvent struct {
+	name string
+	data []byte
+}
+
+// repeat applies a part of another bucket's history.
+func (b *bucket) repeat(events []bucketEvent) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, e := range events {
+		b.objects[e.name] = e.data
+		if e.data == nil {
+			delete(b.objects, e.name)
+		}
+	}
 }
 
 // Put implements archive.Store.
@@ -85,6 +104,7 @@ func (b *bucket) Put(_ context.Context, name string, r io.Reader, _ int64) error
 	}
 	b.objects[name] = data
 	b.uploaded = append(b.uploaded, name)
+	b.history = append(b.history, bucketEvent{name, data})
 	return nil
 }
 
@@ -121,6 +141,7 @@ func (b *bucket) Delete(_ context.Context, name string) error {
 	defer b.mu.Unlock()
 	delete(b.objects, name)
 	b.deleted = append(b.deleted, name)
+	b.history = append(b.history, bucketEvent{name: name})
 	return nil
 }
 
@@ -143,6 +164,7 @@ func (b *bucket) lose(kind string) (lost []string) {
 		if isSelected[kind] {
 			delete(b.objects, name)
 			lost = append(lost, name)
+			b.history = append(b.history, bucketEvent{name: name})
 		}
 	}
 	b.lost = append(b.lost, lost...)
@@ -172,6 +194,7 @@ func (b *bucket) clone() *bucket {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return &bucket{random: newRNG(b.random.Uint64(), 0), objects: maps.Clone(b.objects),
+		history: slices.Clone(b.history),
 		deleted: slices.Clone(b.deleted), lost: slices.Clone(b.lost), replaced: slices.Clone(b.replaced)}
 }
 

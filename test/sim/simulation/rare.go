@@ -174,7 +174,7 @@ var Rare = slices.Concat([]string{
 	raised,
 	promoted,
 	promotedReplay,
-}, progressEvents, subscriberEvents, archiveEvents)
+}, progressEvents, subscriberEvents, archiveEvents, mirrorEvents)
 
 func (c Coverage) failover(f replica.Failover) {
 	if f.SessionsAwaited > 0 {
