@@ -70,6 +70,24 @@ func (Service) Deposit(ctx context.Context, req *pb.DepositRequest) (*pb.Balance
 	return balance(ctx, req.Account, req.Asset), nil
 }
 
+func (Service) Withdraw(ctx context.Context, req *pb.DepositRequest) (*pb.Balance, error) {
+	if err := checkNames(req.Account, req.Asset); err != nil {
+		return nil, err
+	}
+	if req.Amount <= 0 {
+		return nil, status.Error(codes.InvalidArgument, "the amount must be positive")
+	}
+	if available := balance(ctx, req.Account, req.Asset).Available; available < req.Amount {
+		return nil, status.Errorf(codes.FailedPrecondition, "only %d of %s is available", available, req.Asset)
+	}
+
+	total, _ := supply.Get(ctx, understudy.Key(req.Asset))
+	total.Value -= req.Amount
+	supply.Put(ctx, understudy.Key(req.Asset), total)
+	credit(ctx, req.Account, req.Asset, -req.Amount)
+	return balance(ctx, req.Account, req.Asset), nil
+}
+
 func (Service) GetBalance(ctx context.Context, req *pb.GetBalanceRequest) (*pb.Balance, error) {
 	if err := checkNames(req.Account, req.Asset); err != nil {
 		return nil, err

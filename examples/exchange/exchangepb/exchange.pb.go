@@ -903,9 +903,10 @@ const file_exchangepb_exchange_proto_rawDesc = "" +
 	"\x04Side\x12\x14\n" +
 	"\x10SIDE_UNSPECIFIED\x10\x00\x12\a\n" +
 	"\x03BUY\x10\x01\x12\b\n" +
-	"\x04SELL\x10\x022\xb0\x03\n" +
+	"\x04SELL\x10\x022\xe9\x03\n" +
 	"\bExchange\x126\n" +
-	"\aDeposit\x12\x18.exchange.DepositRequest\x1a\x11.exchange.Balance\x128\n" +
+	"\aDeposit\x12\x18.exchange.DepositRequest\x1a\x11.exchange.Balance\x127\n" +
+	"\bWithdraw\x12\x18.exchange.DepositRequest\x1a\x11.exchange.Balance\x128\n" +
 	"\x05Place\x12\x16.exchange.PlaceRequest\x1a\x17.exchange.PlaceResponse\x122\n" +
 	"\x06Cancel\x12\x17.exchange.CancelRequest\x1a\x0f.exchange.Order\x12A\n" +
 	"\n" +
@@ -958,21 +959,23 @@ var file_exchangepb_exchange_proto_depIdxs = []int32{
 	2,  // 8: exchange.PlaceResponse.order:type_name -> exchange.Order
 	3,  // 9: exchange.PlaceResponse.trades:type_name -> exchange.Trade
 	6,  // 10: exchange.Exchange.Deposit:input_type -> exchange.DepositRequest
-	7,  // 11: exchange.Exchange.Place:input_type -> exchange.PlaceRequest
-	9,  // 12: exchange.Exchange.Cancel:input_type -> exchange.CancelRequest
-	10, // 13: exchange.Exchange.GetBalance:input_type -> exchange.GetBalanceRequest
-	11, // 14: exchange.Exchange.GetDepth:input_type -> exchange.DepthRequest
-	11, // 15: exchange.Exchange.WatchDepth:input_type -> exchange.DepthRequest
-	12, // 16: exchange.Exchange.WatchTrades:input_type -> exchange.WatchTradesRequest
-	1,  // 17: exchange.Exchange.Deposit:output_type -> exchange.Balance
-	8,  // 18: exchange.Exchange.Place:output_type -> exchange.PlaceResponse
-	2,  // 19: exchange.Exchange.Cancel:output_type -> exchange.Order
-	1,  // 20: exchange.Exchange.GetBalance:output_type -> exchange.Balance
-	5,  // 21: exchange.Exchange.GetDepth:output_type -> exchange.Depth
-	5,  // 22: exchange.Exchange.WatchDepth:output_type -> exchange.Depth
-	3,  // 23: exchange.Exchange.WatchTrades:output_type -> exchange.Trade
-	17, // [17:24] is the sub-list for method output_type
-	10, // [10:17] is the sub-list for method input_type
+	6,  // 11: exchange.Exchange.Withdraw:input_type -> exchange.DepositRequest
+	7,  // 12: exchange.Exchange.Place:input_type -> exchange.PlaceRequest
+	9,  // 13: exchange.Exchange.Cancel:input_type -> exchange.CancelRequest
+	10, // 14: exchange.Exchange.GetBalance:input_type -> exchange.GetBalanceRequest
+	11, // 15: exchange.Exchange.GetDepth:input_type -> exchange.DepthRequest
+	11, // 16: exchange.Exchange.WatchDepth:input_type -> exchange.DepthRequest
+	12, // 17: exchange.Exchange.WatchTrades:input_type -> exchange.WatchTradesRequest
+	1,  // 18: exchange.Exchange.Deposit:output_type -> exchange.Balance
+	1,  // 19: exchange.Exchange.Withdraw:output_type -> exchange.Balance
+	8,  // 20: exchange.Exchange.Place:output_type -> exchange.PlaceResponse
+	2,  // 21: exchange.Exchange.Cancel:output_type -> exchange.Order
+	1,  // 22: exchange.Exchange.GetBalance:output_type -> exchange.Balance
+	5,  // 23: exchange.Exchange.GetDepth:output_type -> exchange.Depth
+	5,  // 24: exchange.Exchange.WatchDepth:output_type -> exchange.Depth
+	3,  // 25: exchange.Exchange.WatchTrades:output_type -> exchange.Trade
+	18, // [18:26] is the sub-list for method output_type
+	10, // [10:18] is the sub-list for method input_type
 	10, // [10:10] is the sub-list for extension type_name
 	10, // [10:10] is the sub-list for extension extendee
 	0,  // [0:10] is the sub-list for field type_name

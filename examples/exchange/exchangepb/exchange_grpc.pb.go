@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Exchange_Deposit_FullMethodName     = "/exchange.Exchange/Deposit"
+	Exchange_Withdraw_FullMethodName    = "/exchange.Exchange/Withdraw"
 	Exchange_Place_FullMethodName       = "/exchange.Exchange/Place"
 	Exchange_Cancel_FullMethodName      = "/exchange.Exchange/Cancel"
 	Exchange_GetBalance_FullMethodName  = "/exchange.Exchange/GetBalance"
@@ -41,6 +42,8 @@ type ExchangeClient interface {
 	// Place matches a limit order with the best prices in the book, and with the oldest orders at each
 	// price. The remainder stays in the book. Place fails with FailedPrecondition if the account
 	// cannot cover the whole order, or if the order would make more than 1,000 trades.
+	// Withdraw takes an amount from an available balance. It also reverses a mistaken deposit.
+	Withdraw(ctx context.Context, in *DepositRequest, opts ...grpc.CallOption) (*Balance, error)
 	Place(ctx context.Context, in *PlaceRequest, opts ...grpc.CallOption) (*PlaceResponse, error)
 	// Cancel removes an order from the book, and returns it with the quantity that was left. It fails
 	// with NotFound if the account has no such order in the book.
@@ -68,6 +71,16 @@ func (c *exchangeClient) Deposit(ctx context.Context, in *DepositRequest, opts .
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Balance)
 	err := c.cc.Invoke(ctx, Exchange_Deposit_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *exchangeClient) Withdraw(ctx context.Context, in *DepositRequest, opts ...grpc.CallOption) (*Balance, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Balance)
+	err := c.cc.Invoke(ctx, Exchange_Withdraw_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -165,6 +178,8 @@ type ExchangeServer interface {
 	// Place matches a limit order with the best prices in the book, and with the oldest orders at each
 	// price. The remainder stays in the book. Place fails with FailedPrecondition if the account
 	// cannot cover the whole order, or if the order would make more than 1,000 trades.
+	// Withdraw takes an amount from an available balance. It also reverses a mistaken deposit.
+	Withdraw(context.Context, *DepositRequest) (*Balance, error)
 	Place(context.Context, *PlaceRequest) (*PlaceResponse, error)
 	// Cancel removes an order from the book, and returns it with the quantity that was left. It fails
 	// with NotFound if the account has no such order in the book.
@@ -190,6 +205,9 @@ type UnimplementedExchangeServer struct{}
 
 func (UnimplementedExchangeServer) Deposit(context.Context, *DepositRequest) (*Balance, error) {
 	return nil, status.Error(codes.Unimplemented, "method Deposit not implemented")
+}
+func (UnimplementedExchangeServer) Withdraw(context.Context, *DepositRequest) (*Balance, error) {
+	return nil, status.Error(codes.Unimplemented, "method Withdraw not implemented")
 }
 func (UnimplementedExchangeServer) Place(context.Context, *PlaceRequest) (*PlaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Place not implemented")
@@ -244,6 +262,24 @@ func _Exchange_Deposit_Handler(srv interface{}, ctx context.Context, dec func(in
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ExchangeServer).Deposit(ctx, req.(*DepositRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Exchange_Withdraw_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DepositRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ExchangeServer).Withdraw(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Exchange_Withdraw_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ExchangeServer).Withdraw(ctx, req.(*DepositRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -352,6 +388,10 @@ var Exchange_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Deposit",
 			Handler:    _Exchange_Deposit_Handler,
+		},
+		{
+			MethodName: "Withdraw",
+			Handler:    _Exchange_Withdraw_Handler,
 		},
 		{
 			MethodName: "Place",

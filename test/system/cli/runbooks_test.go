@@ -49,8 +49,10 @@ var incidents = map[string]func(*incident){
 func runbookCommands(t *testing.T) (commands []string) {
 	const docs = "../../../docs/operations/"
 	files, _ := filepath.Glob(docs + "runbooks/*.md")
-	// make suite NAME=disaster runs the commands of this page, which depend on each other.
-	files = slices.DeleteFunc(files, func(file string) bool { return filepath.Base(file) == "bad-call.md" })
+	// make suite NAME=disaster runs the commands of these pages, which depend on each other.
+	files = slices.DeleteFunc(files, func(file string) bool {
+		return slices.Contains([]string{"bad-call.md", "roll-back.md"}, filepath.Base(file))
+	})
 	pattern := regexp.MustCompile("(?s)```sh\n(.*?)```|`((?:understudyctl|etcdctl|etcdutl) [^` ]+ [^`]+)`")
 	for _, file := range append(files, docs+"backup.md", docs+"tls.md") {
 		text, err := os.ReadFile(file)
