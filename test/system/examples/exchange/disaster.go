@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -66,8 +67,8 @@ func runDisaster(dir string) (ok bool, err error) {
 	defer func() { err = errors.Join(err, d.site.destroy()) }()
 
 	for _, step := range []func(context.Context) error{
-		d.start, d.tradeUntilBadCall, d.tradeUntilDisaster, d.findBadCall, d.restoreBeforeBadCall,
-		d.verifyState, d.verifyOpenStreams, d.verifyPositions, d.undoRestore,
+		d.start, d.tradeUntilBadCall, d.tradeAfterBadCall, d.findBadCall, d.repair, d.destroy,
+		d.restoreBeforeBadCall, d.verifyState, d.verifyOpenStreams, d.verifyPositions, d.undoRestore,
 	} {
 		if err := step(ctx); err != nil {
 			for name, p := range d.site.replicas {
@@ -99,16 +100,7 @@ func (d *disaster) report() (ok bool) {
 
 // start creates the group, and starts the traders and the subscribers.
 func (d *disaster) start(ctx context.Context) error {
-	if err := d.site.startEtcd(ctx); err != nil {
-		return err
-	}
-	if _, err := shell(ctx, "understudyctl create exchange"); err != nil {
-		return err
-	}
-	if err := d.site.startReplicas(replicaNames...); err != nil {
-		return err
-	}
-	if _, err := awaitHealthy(ctx); err != nil {
+	if err := d.site.create(ctx); err != nil {
 		return err
 	}
 
@@ -148,16 +140,21 @@ func (l *load) awaitTrades(ctx context.Context, n int) error {
 	return await(ctx, func() error { return demo.ErrorIf(count() < want, "the traders make too few trades") })
 }
 
+// awaitExpiry waits until the book has no order with a TTL.
+func awaitExpiry(ctx context.Context) error {
+	return await(ctx, func() error {
+		timers, err := shell(ctx, "understudyctl scan exchange understudy.timer.expiry")
+		return errors.Join(err, demo.ErrorIf(timers != "", "an order has not expired"))
+	})
+}
+
 // tradeUntilBadCall makes the bad call while the traders pause, so that the checker knows which
 // calls precede it without reading the archive.
 func (d *disaster) tradeUntilBadCall(ctx context.Context) error {
 	if err := d.tradeThroughKills(ctx); err != nil {
 		return err
 	}
-	err := await(ctx, func() error {
-		timers, err := shell(ctx, "understudyctl scan exchange understudy.timer.expiry")
-		return errors.Join(err, demo.ErrorIf(timers != "", "an order has not expired"))
-	})
+	err := awaitExpiry(ctx)
 	if err != nil {
 		return err
 	}
@@ -178,15 +175,70 @@ func (d *disaster) tradeUntilBadCall(ctx context.Context) error {
 	return err
 }
 
-// tradeUntilDisaster takes the subscribers past the bad call, and destroys the site while their
-// streams are open. It does not wait for an upload.
-func (d *disaster) tradeUntilDisaster(ctx context.Context) error {
+// tradeAfterBadCall makes the calls that a repair must keep, and that a restore discards.
+func (d *disaster) tradeAfterBadCall(ctx context.Context) error {
 	for i := range disasterTraders {
 		d.load.startTrader(fmt.Sprint("late", i))
 	}
-	if err := d.tradeThroughKills(ctx); err != nil {
+	return d.tradeThroughKills(ctx)
+}
+
+// repair reads the rows before the bad call, and reverses it. The group must then pass the audit
+// against all replies, including those after the bad call.
+func (d *disaster) repair(ctx context.Context) error {
+	r := d.runbook
+	if _, err := r.run(ctx, stepExportBefore, `wrote before.snap`); err != nil {
 		return err
 	}
+	exported, err := readDump(ctx, "--snapshot before.snap")
+	if err != nil {
+		return err
+	}
+	verifyDump("the export", exported, d.rows, &d.replies.Verdict)
+
+	var available [2]int64
+	if _, err := r.run(ctx, stepExportAfter, `wrote after.snap`); err != nil {
+		return err
+	}
+	for i, step := range []runbookStep{stepGetBefore, stepGetAfter} {
+		found, err := r.run(ctx, step, `"available": *"(\d+)"`)
+		if err != nil {
+			return err
+		}
+		available[i], _ = strconv.ParseInt(found[1], 10, 64) // the comparison below reports an error
+	}
+	if available[1]-available[0] != badAmount {
+		return fmt.Errorf("the exports have the balances %v, which do not differ by the bad amount", available)
+	}
+
+	// The second call has the same idempotency key, and must change nothing.
+	for _, step := range []runbookStep{stepRepair, stepRepair, stepGetRepaired} {
+		if _, err := r.run(ctx, step, `"available"`); err != nil {
+			return err
+		}
+	}
+	return d.verifyRepair(ctx)
+}
+
+func (d *disaster) verifyRepair(ctx context.Context) error {
+	rows, err := readDump(ctx, "")
+	if err != nil {
+		return err
+	}
+	state, err := rows.state()
+	if err != nil {
+		return err
+	}
+
+	v := verify(d.load.observed, map[string]replicaState{"the repaired group": state})
+	v.Print(os.Stdout)
+	fmt.Printf("repaired: lost=%d duplicated=%d later_trades=%d\n", v.Lost, v.Duplicated,
+		len(d.load.observed.Trades)-len(d.replies.Trades))
+	return demo.ErrorIf(v.Lost+v.Duplicated > 0, "the repaired group fails the audit")
+}
+
+// destroy destroys the site while the subscribers, which are past the bad call, have open streams.
+func (d *disaster) destroy(ctx context.Context) error {
 	if err := await(ctx, d.load.checkCaughtUp); err != nil {
 		return err
 	}
@@ -214,14 +266,14 @@ func (d *disaster) findBadCall(ctx context.Context) error {
 	r.timeline = found[1]
 	r.entry = found[2]
 
-	if _, err := r.run(ctx, stepSaveIncident, `ends with +entry `+r.entry+` `); err != nil {
-		return err
-	}
-	_, err = r.run(ctx, stepSaveBefore, `needs release +\S`)
+	_, err = r.run(ctx, stepSaveIncident, `ends with +entry `+r.entry+` `)
 	return err
 }
 
 func (d *disaster) restoreBeforeBadCall(ctx context.Context) error {
+	if _, err := d.runbook.run(ctx, stepSaveBefore, `needs release +\S`); err != nil {
+		return err
+	}
 	if err := d.site.startEtcd(ctx); err != nil {
 		return err
 	}
@@ -240,29 +292,11 @@ func (d *disaster) restoreBeforeBadCall(ctx context.Context) error {
 }
 
 // restore runs a restore command, and starts the replicas while it waits.
-func (d *disaster) restore(ctx context.Context, step runbookStep) error {
-	restored := make(chan error, 1)
-	go func() {
+func (d *disaster) restore(ctx context.Context, step runbookStep) (err error) {
+	d.runbook.groupID, err = d.site.restore(ctx, func() error {
 		_, err := d.runbook.run(ctx, step, `is the primary of the restored group`)
-		restored <- err
-	}()
-
-	err := await(ctx, func() error {
-		out, _ := shell(ctx, "understudyctl status exchange") // it fails because there is no primary
-		return demo.ErrorIf(!strings.Contains(out, "group exchange ("), "the group's name is not reserved")
+		return err
 	})
-	if err != nil {
-		return err
-	}
-	if err := d.site.startReplicas(replicaNames...); err != nil {
-		return err
-	}
-	if err := <-restored; err != nil {
-		return err
-	}
-
-	st, err := awaitHealthy(ctx)
-	d.runbook.groupID = st.ID
 	return err
 }
 
@@ -270,7 +304,7 @@ func (d *disaster) restore(ctx context.Context, step runbookStep) error {
 func (d *disaster) verifyState(ctx context.Context) error {
 	states := map[string]replicaState{}
 	for _, name := range replicaNames {
-		rows, err := readDump(ctx, name)
+		rows, err := readDump(ctx, "--replica="+name)
 		if err != nil {
 			return err
 		}
@@ -352,8 +386,8 @@ func (d *disaster) verifyPositions(ctx context.Context) error {
 	return nil
 }
 
-// undoRestore returns to the end of the old timeline, whose supply of cash has the bad deposit and
-// those of the later traders.
+// undoRestore returns to the end of the old timeline, whose supply of cash has the deposits of the
+// later traders, and the repair.
 func (d *disaster) undoRestore(ctx context.Context) error {
 	if _, err := d.runbook.run(ctx, stepSaveOldTimeline, `ends with`); err != nil {
 		return err
@@ -369,7 +403,7 @@ func (d *disaster) undoRestore(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	want := fmt.Sprintf(`"%d"`, int64(len(d.load.observed.Accounts))*deposit+badAmount)
+	want := fmt.Sprintf(`"%d"`, int64(len(d.load.observed.Accounts))*deposit)
 	if got := rows[rowID{"supply", exchange.Cash}]; got != want {
 		d.verdict.Lost++
 		d.verdict.Addf("the supply of cash at the end of the old timeline is %s, want %s", got, want)

@@ -1,4 +1,4 @@
-# Suite: Makes a bad call to the exchange, destroys every disk, and restores it from SeaweedFS with the runbook.
+# Suite: Makes a bad call to the exchange, repairs it, destroys every disk, and restores it, all with the runbooks.
 # Duration: 2 minutes
 # Needs: micromamba
 # Runs: weekly

@@ -21,9 +21,9 @@ type dump map[rowID]string
 
 type rowID struct{ table, key string }
 
-// readDump reads the rows of the named replica, or of the primary if the name is empty.
-func readDump(ctx context.Context, replica string) (dump, error) {
-	tables, err := readLines[struct{ Table string }](ctx, "understudyctl tables exchange --replica="+replica)
+// readDump reads the rows that the given flags of understudyctl select, by default the primary's.
+func readDump(ctx context.Context, source string) (dump, error) {
+	tables, err := readLines[struct{ Table string }](ctx, "understudyctl tables exchange "+source)
 	if err != nil {
 		return nil, err
 	}
@@ -34,7 +34,7 @@ func readDump(ctx context.Context, replica string) (dump, error) {
 	}
 	d := dump{}
 	for _, t := range tables {
-		rows, err := readLines[row](ctx, "understudyctl scan exchange "+t.Table+" --limit 0 --replica="+replica)
+		rows, err := readLines[row](ctx, "understudyctl scan exchange "+t.Table+" --limit 0 "+source)
 		if err != nil {
 			return nil, err
 		}

@@ -5,18 +5,25 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"strconv"
 	"strings"
 )
 
-// runbookPath is relative to this package, in which the suite starts.
-const runbookPath = "../../../../docs/operations/runbooks/bad-call.md"
+// runbookDir is relative to this package, in which the suite starts.
+const runbookDir = "../../../../docs/operations/runbooks/"
 
-// A runbookStep is the position of a command in the runbook.
+// A runbookStep is the position of a command in bad-call.md, followed by roll-back.md.
 type runbookStep int
 
 const (
 	stepVerify runbookStep = iota
 	stepFind
+	stepExportBefore
+	stepExportAfter
+	stepGetBefore
+	stepGetAfter
+	stepRepair
+	stepGetRepaired
 	stepSaveIncident
 	stepSaveBefore
 	stepRestoreIntoEmptyEtcd
@@ -37,9 +44,13 @@ type runbook struct {
 var shellBlock = regexp.MustCompile("(?s)```sh\n(.*?)```")
 
 func readRunbook() (*runbook, error) {
-	text, err := os.ReadFile(runbookPath)
-	if err != nil {
-		return nil, err
+	var text []byte
+	for _, name := range []string{"bad-call.md", "roll-back.md"} {
+		page, err := os.ReadFile(runbookDir + name)
+		if err != nil {
+			return nil, err
+		}
+		text = append(text, page...)
 	}
 
 	r := new(runbook)
@@ -56,8 +67,9 @@ func readRunbook() (*runbook, error) {
 
 // run runs and prints a command. Its output must match pattern, whose submatches run returns.
 func (r *runbook) run(ctx context.Context, step runbookStep, pattern string) ([]string, error) {
-	command := strings.NewReplacer("s3://acme/prod", archiveURL, "21128", r.entry, "TIMELINE", r.timeline,
-		"ID", r.groupID).Replace(r.commands[step])
+	entry, _ := strconv.Atoi(r.entry) // it is empty until a command has found it
+	command := strings.NewReplacer("s3://acme/prod", archiveURL, "21128", r.entry, "21129", strconv.Itoa(entry+1),
+		"TIMELINE", r.timeline, "ID", r.groupID).Replace(r.commands[step])
 	fmt.Println("$", command)
 	out, err := shell(ctx, command)
 	if err != nil {

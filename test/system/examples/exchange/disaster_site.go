@@ -35,6 +35,7 @@ type site struct {
 	addrs    map[string]string // of "etcd", and of each replica's client port
 	etcd     *etcdnode.Node    // nil while it is destroyed
 	replicas map[string]*process.Process
+	release  string // if not empty, the processes run this argument of serve instead of exchange
 }
 
 func newSite(dir string) (s *site, err error) {
@@ -54,16 +55,61 @@ func (s *site) startEtcd(ctx context.Context) (err error) {
 
 func (s *site) startReplicas(names ...string) error {
 	for _, name := range names {
-		p, err := process.Start(process.Spec{Name: name, Program: "exchange", Args: []string{
-			"-name", name, "-insecure", "-listen", s.addrs[name], "-peers", "127.0.0.1:0", "-monitoring", "off",
-			"-journal", filepath.Join(s.dir, "journals", name), "-archive", archiveURL,
-		}})
+		p, err := s.start(name, "-name", name, "-insecure", "-listen", s.addrs[name], "-peers", "127.0.0.1:0",
+			"-monitoring", "off", "-journal", filepath.Join(s.dir, "journals", name), "-archive", archiveURL)
 		if err != nil {
 			return err
 		}
 		s.replicas[name] = p
 	}
 	return nil
+}
+
+// start starts the service's program.
+func (s *site) start(name string, args ...string) (*process.Process, error) {
+	if s.release == "" {
+		return process.Start(process.Spec{Name: name, Program: "exchange", Args: args})
+	}
+	return process.Start(process.Spec{Name: name, Args: append([]string{"serve", s.release}, args...)})
+}
+
+// create starts etcd and a new group.
+func (s *site) create(ctx context.Context) error {
+	if err := s.startEtcd(ctx); err != nil {
+		return err
+	}
+	if _, err := shell(ctx, "understudyctl create exchange"); err != nil {
+		return err
+	}
+	if err := s.startReplicas(replicaNames...); err != nil {
+		return err
+	}
+	_, err := awaitHealthy(ctx)
+	return err
+}
+
+// restore calls command, which restores the group, and starts the replicas while it waits. It
+// returns the ID of the new group.
+func (s *site) restore(ctx context.Context, command func() error) (id string, _ error) {
+	restored := make(chan error, 1)
+	go func() { restored <- command() }()
+
+	err := await(ctx, func() error {
+		out, _ := shell(ctx, "understudyctl status exchange") // it fails because there is no primary
+		return demo.ErrorIf(!strings.Contains(out, "group exchange ("), "the group's name is not reserved")
+	})
+	if err != nil {
+		return "", err
+	}
+	if err := s.startReplicas(replicaNames...); err != nil {
+		return "", err
+	}
+	if err := <-restored; err != nil {
+		return "", err
+	}
+
+	st, err := awaitHealthy(ctx)
+	return st.ID, err
 }
 
 // destroyReplicas kills all replicas at once, and deletes their disks.

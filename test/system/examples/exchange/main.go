@@ -1,7 +1,8 @@
 // Command exchange is the suite of examples/exchange. It kills primaries under traders and
 // subscribers, and then audits the feeds and the balances. ../README.md lists the checks.
 //
-// With the arguments "disaster DIR" it runs the suite of disaster.suite.sh instead.
+// With the arguments "disaster DIR" or "mirror DIR" it runs the suite of that name instead, and
+// with "mirror-bench DIR FLAGS" the benchmark mirror.
 package main
 
 import (
@@ -44,12 +45,29 @@ var suite = driver.Suite{
 }
 
 func main() {
-	if len(os.Args) != 3 || os.Args[1] != "disaster" {
+	var command string
+	if len(os.Args) >= 3 {
+		command = os.Args[1]
+	}
+
+	var ok bool
+	var err error
+	switch command {
+	case "disaster":
+		ok, err = runDisaster(os.Args[2])
+	case "mirror":
+		ok, err = runMirror(os.Args[2])
+	case "mirror-bench":
+		ok = true
+		err = runMirrorBench(os.Args[2], os.Args[3:])
+	case "serve":
+		serve()
+		return
+	default:
 		suite.Main()
 		return
 	}
 
-	ok, err := runDisaster(os.Args[2])
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 	}

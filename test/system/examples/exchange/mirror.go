@@ -1,0 +1,319 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	pb "github.com/understudy-rpc/understudy/examples/exchange/exchangepb"
+	"github.com/understudy-rpc/understudy/test/harness/demo"
+)
+
+const mirrorTimeout = 15 * time.Minute
+
+// mirrorSuite is one run of mirror.suite.sh. ../README.md lists its steps and its checks.
+type mirrorSuite struct {
+	*mirroredSite
+	dir string
+
+	stopSums        func()
+	sums, wrongSums int // valid after stopSums
+
+	verdict                 demo.Verdict
+	rows, differing, resets int
+}
+
+// runMirror runs the suite with its files in dir, and reports whether all checks have passed.
+func runMirror(dir string) (ok bool, err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), mirrorTimeout)
+	defer cancel()
+
+	m := &mirrorSuite{dir: dir, stopSums: func() {}}
+	err = withMirroredSite(ctx, dir, func(s *mirroredSite) error {
+		m.mirroredSite = s
+		defer func() { m.stopSums() }()
+		for _, step := range []func(context.Context) error{
+			m.testSink, m.startAll, m.startSums, m.tradeThroughFaults, m.compareRows, m.restoreLatest, m.compareRows,
+			m.auditHistory, m.runDocumentedQueries,
+		} {
+			if err := step(ctx); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return false, err
+	}
+
+	t := m.load.Tally()
+	for _, f := range t.Failures {
+		fmt.Printf("%d calls failed like this: %s\n", f.Count, f.First)
+	}
+	v := m.verdict
+	v.Print(os.Stdout)
+	fmt.Printf("calls=%d failed=%d trades=%d rows=%d sums=%d wrong_sums=%d lost=%d duplicated=%d differing=%d "+
+		"resets=%d\n", t.Calls, t.Failed, len(m.load.observed.Trades), m.rows, m.sums, m.wrongSums, v.Lost,
+		v.Duplicated, m.differing, m.resets)
+	return t.Failed+m.wrongSums+v.Lost+v.Duplicated+m.differing == 0 && m.resets == 1 && m.sums > 0, nil
+}
+
+// testSink runs those tests of package postgres that need a server, in a database of their own.
+func (m *mirrorSuite) testSink(ctx context.Context) error {
+	if _, err := m.database.Query(ctx, "CREATE DATABASE tests"); err != nil {
+		return err
+	}
+
+	args := []string{"-C", "../../../../journal/archive", "test", "-count=1", "-tags", "postgres", "./mirror/postgres"}
+	if limit := os.Getenv("FUZZTIME"); limit != "0" { // the fuzzer first runs the other tests
+		args = append(args, "-fuzz", "FuzzRowsAndKeys", "-fuzztime", limit, "-fuzzminimizetime", "1x")
+	}
+	cmd := exec.CommandContext(ctx, "go", args...)
+	cmd.Env = append(append(os.Environ(), m.database.Env()...), "PGDATABASE=tests")
+	cmd.Stdout = os.Stdout
+	cmd.Stderr = os.Stderr
+	return cmd.Run()
+}
+
+// countImbalances counts the assets whose balances do not add up to their supply.
+const countImbalances = `
+SELECT count(*) FROM exchange.supply s
+FULL JOIN (SELECT _names[2] AS asset, sum(available + reserved) FROM exchange.balances GROUP BY 1) b ON asset = _key
+WHERE s.value IS DISTINCT FROM b.sum`
+
+// startSums keeps checking that the database has a state that the group had.
+func (m *mirrorSuite) startSums(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	m.stopSums = func() {
+		cancel()
+		running.Wait()
+	}
+
+	running.Go(func() {
+		for ctx.Err() == nil {
+			if n, err := m.database.QueryInt(ctx, countImbalances); err == nil { // else the server is down
+				m.sums++
+				m.wrongSums += min(n, 1)
+			}
+			time.Sleep(200 * time.Millisecond)
+		}
+	})
+	return nil
+}
+
+// trade runs new traders, makes each fault after further trades, and waits for the mirror.
+func (m *mirrorSuite) trade(ctx context.Context, faults ...func(context.Context) error) (err error) {
+	for range disasterTraders {
+		m.load.startTrader(fmt.Sprint("trader", len(m.load.observed.Accounts)))
+	}
+
+	err = m.load.awaitTrades(ctx, tradesPerKill)
+	for i := 0; err == nil && i < len(faults); i++ {
+		if err = faults[i](ctx); err == nil {
+			err = m.load.awaitTrades(ctx, tradesPerKill)
+		}
+	}
+	m.load.stopTraders()
+	if err != nil {
+		return err
+	}
+	return m.awaitMirror(ctx)
+}
+
+func (m *mirrorSuite) tradeThroughFaults(ctx context.Context) error {
+	return m.trade(ctx, m.killPrimary, m.killMirror, m.killDatabase, m.killMirror, m.killPrimary, m.killDatabase,
+		m.migrate, m.killPrimary, m.killMirror)
+}
+
+func (m *mirrorSuite) killMirror(context.Context) error {
+	if m.mirror.Exited() {
+		return errors.New("the mirror has exited")
+	}
+	fmt.Println("killing the mirror")
+	m.mirror.KillAndWait()
+	return m.startMirror()
+}
+
+func (m *mirrorSuite) killDatabase(ctx context.Context) error {
+	fmt.Println("killing the database")
+	return m.database.Crash(ctx)
+}
+
+// migrate upgrades the group, and then the mirror, which must have stopped at the migration.
+func (m *mirrorSuite) migrate(ctx context.Context) error {
+	fmt.Println("upgrading to a release with a migration")
+	if err := m.upgrade(ctx, migratingRelease); err != nil {
+		return err
+	}
+	if err := m.expectExit(ctx, migratingRelease); err != nil {
+		return err
+	}
+
+	if err := m.startMirror(); err != nil {
+		return err
+	}
+	return m.awaitSQL(ctx,
+		fmt.Sprintf("SELECT count(*) = %d FROM exchange.opening", 2*len(m.load.observed.Accounts)))
+}
+
+func (m *mirrorSuite) expectExit(ctx context.Context, want string) error {
+	line, err := m.awaitMirrorExit(ctx)
+	if err != nil {
+		return err
+	}
+	fmt.Println("the mirror has exited:", line)
+	return demo.ErrorIf(!strings.Contains(line, want), "the mirror's error lacks %q", want)
+}
+
+// restoreLatest destroys the site, restores it from an export, and continues to trade.
+func (m *mirrorSuite) restoreLatest(ctx context.Context) error {
+	fmt.Println("destroying the replicas and etcd, and restoring an export")
+	if err := m.destroy(); err != nil {
+		return err
+	}
+	file := filepath.Join(m.dir, "latest.snap")
+	export, err := m.start("export", "export", "-archive", archiveURL, "-out", file)
+	if err != nil {
+		return err
+	}
+	<-export.Done
+	if export.Err != nil {
+		return fmt.Errorf("export: %w\n%s", export.Err, export.Log())
+	}
+
+	if err := m.startEtcd(ctx); err != nil {
+		return err
+	}
+	id, err := m.restore(ctx, func() error {
+		_, err := shell(ctx, "understudyctl snapshot restore exchange "+file)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	if err := m.expectExit(ctx, id); err != nil {
+		return err
+	}
+	if err := errors.Join(m.startMirror("-mirror-accept", id), m.connect(ctx)); err != nil {
+		return err
+	}
+	if err := m.awaitSQL(ctx, "SELECT count(*) > 1 FROM understudy.resets"); err != nil {
+		return err
+	}
+	return m.trade(ctx, m.killPrimary)
+}
+
+// mirroredTables has the row type of each table that the database must have.
+var mirroredTables = map[string]proto.Message{
+	"balances": new(pb.Balance), "opening": new(pb.Balance), "orders": new(pb.Order), "levels": new(pb.Level),
+	"trades": new(pb.Trade), "supply": new(wrapperspb.Int64Value), "last-id": new(wrapperspb.UInt64Value),
+}
+
+// compareRows compares the database with the primary's rows, once no order can expire any more.
+func (m *mirrorSuite) compareRows(ctx context.Context) error {
+	if err := awaitExpiry(ctx); err != nil {
+		return err
+	}
+	want, err := readDump(ctx, "")
+	if err != nil {
+		return err
+	}
+	if err := m.awaitSQL(ctx, "SELECT count(expire_time) = 0 FROM exchange.orders"); err != nil {
+		return err
+	}
+	out, err := m.database.Query(ctx, "SELECT tbl, key, value FROM understudy.rows")
+	if err != nil {
+		return err
+	}
+
+	m.rows = 0
+	for line := range strings.Lines(out) {
+		columns := strings.SplitN(line, "|", 3)
+		id := rowID{columns[0], columns[1]}
+		if !isSameRow(mirroredTables[id.table], columns[2], want[id]) {
+			m.differing++
+			m.verdict.Addf("the database has %s, but the group has %q", line, want[id])
+		}
+		m.rows++
+		delete(want, id)
+	}
+	for id := range want {
+		if mirroredTables[id.table] != nil {
+			m.differing++
+			m.verdict.Addf("the database lacks the row %q", id)
+		}
+	}
+	return nil
+}
+
+func isSameRow(row proto.Message, a, b string) bool {
+	if row == nil {
+		return false
+	}
+	x := proto.Clone(row)
+	y := proto.Clone(row)
+	return protojson.Unmarshal([]byte(a), x) == nil && protojson.Unmarshal([]byte(b), y) == nil && proto.Equal(x, y)
+}
+
+// auditHistory checks that the history has exactly the trades of the replies.
+func (m *mirrorSuite) auditHistory(ctx context.Context) error {
+	out, err := m.database.Query(ctx, `SELECT number, maker_order, taker_order, price, quantity
+		FROM exchange_history.trades WHERE NOT _deleted AND _method = '/exchange.Exchange/Place'`)
+	if err != nil {
+		return err
+	}
+
+	surplus := map[string]int{}
+	for line := range strings.FieldsSeq(out) {
+		surplus[line]++
+	}
+	for _, t := range m.load.observed.Trades {
+		surplus[fmt.Sprintf("%d|%d|%d|%d|%d", t.Number, t.Maker, t.Taker, t.Price, t.Quantity)]--
+	}
+	for trade, n := range surplus {
+		if n != 0 {
+			m.verdict.Lost += max(-n, 0)
+			m.verdict.Duplicated += max(n, 0)
+			m.verdict.Addf("the history has the trade %s %+d times more than the replies", trade, n)
+		}
+	}
+
+	m.resets, err = m.database.QueryInt(ctx, "SELECT count(old_timeline) FROM understudy.resets")
+	return err
+}
+
+var sqlBlock = regexp.MustCompile("(?s)```sql\n(.*?)```")
+
+// runDocumentedQueries runs the SQL of the guide and the runbook, and undoes its changes.
+func (m *mirrorSuite) runDocumentedQueries(ctx context.Context) error {
+	for _, page := range []string{runbookDir + "../../guides/mirror.md", runbookDir + "mirror.md"} {
+		text, err := os.ReadFile(page)
+		if err != nil {
+			return err
+		}
+		for _, block := range sqlBlock.FindAllStringSubmatch(string(text), -1) {
+			query := strings.ReplaceAll(block[1], "ada/", "trader0/")
+			out, err := m.database.Query(ctx, "BEGIN;"+strings.Replace(query, "SELECT", "SELECT 1,", 1)+"ROLLBACK")
+			if err != nil {
+				return err
+			}
+			if strings.HasPrefix(query, "SELECT") && out == "" {
+				return fmt.Errorf("%s: this query has found nothing: %s", page, query)
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,9 @@
+# Suite: Mirrors the exchange to PostgreSQL through kills, an upgrade and a restore; fuzzes the sink for FUZZTIME (20s).
+# Duration: 4 minutes
+# Needs: Linux, micromamba
+# Runs: weekly
+
+go -C cmd/understudyctl build -o "$SCRATCH/bin/" .
+
+export PATH=$SCRATCH/bin:$PATH FUZZTIME=${FUZZTIME:-20s}
+go -C test/system/examples/exchange run . mirror "$SCRATCH"
