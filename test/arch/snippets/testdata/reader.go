@@ -27,6 +27,8 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/journal/archive/mirror/postgres"
+	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 	"github.com/understudy-rpc/understudy/server/client"

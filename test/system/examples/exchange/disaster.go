@@ -166,7 +166,7 @@ func (d *disaster) tradeUntilBadCall(ctx context.Context) error {
 	d.replies = l.observed
 	d.replies.Orders = maps.Clone(l.observed.Orders)
 	d.replies.Trades = slices.Clone(l.observed.Trades)
-	if d.rows, err = readDump(ctx, ""); err != nil {
+	if d.rows, err = readDump(ctx, "exchange"); err != nil {
 		return err
 	}
 
@@ -221,7 +221,7 @@ func (d *disaster) repair(ctx context.Context) error {
 }
 
 func (d *disaster) verifyRepair(ctx context.Context) error {
-	rows, err := readDump(ctx, "")
+	rows, err := readDump(ctx, "exchange")
 	if err != nil {
 		return err
 	}
@@ -304,7 +304,7 @@ func (d *disaster) restore(ctx context.Context, step runbookStep) (err error) {
 func (d *disaster) verifyState(ctx context.Context) error {
 	states := map[string]replicaState{}
 	for _, name := range replicaNames {
-		rows, err := readDump(ctx, "--replica="+name)
+		rows, err := readDump(ctx, "exchange --replica="+name)
 		if err != nil {
 			return err
 		}
@@ -399,7 +399,7 @@ func (d *disaster) undoRestore(ctx context.Context) error {
 		return err
 	}
 
-	rows, err := readDump(ctx, "")
+	rows, err := readDump(ctx, "exchange")
 	if err != nil {
 		return err
 	}

@@ -21,9 +21,9 @@ type dump map[rowID]string
 
 type rowID struct{ table, key string }
 
-// readDump reads the rows that the given flags of understudyctl select, by default the primary's.
+// readDump reads the rows that the given arguments of understudyctl select.
 func readDump(ctx context.Context, source string) (dump, error) {
-	tables, err := readLines[struct{ Table string }](ctx, "understudyctl tables exchange "+source)
+	tables, err := readLines[struct{ Table string }](ctx, "understudyctl tables "+source)
 	if err != nil {
 		return nil, err
 	}
@@ -34,7 +34,7 @@ func readDump(ctx context.Context, source string) (dump, error) {
 	}
 	d := dump{}
 	for _, t := range tables {
-		rows, err := readLines[row](ctx, "understudyctl scan exchange "+t.Table+" --limit 0 "+source)
+		rows, err := readLines[row](ctx, "understudyctl scan "+source+" "+t.Table+" --limit 0")
 		if err != nil {
 			return nil, err
 		}

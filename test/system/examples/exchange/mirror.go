@@ -227,7 +227,7 @@ func (m *mirrorSuite) compareRows(ctx context.Context) error {
 	if err := awaitExpiry(ctx); err != nil {
 		return err
 	}
-	want, err := readDump(ctx, "")
+	want, err := readDump(ctx, "exchange")
 	if err != nil {
 		return err
 	}
