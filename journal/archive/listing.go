@@ -33,10 +33,72 @@ func list[T any](ctx context.Context, s Store, dir string, parse func(child stri
 // groups with the same name, such as the group that a restore has replaced.
 func timelinesOf(ctx context.Context, s Store, owner journal.Owner) ([]timelineID, error) {
 	ids, err := list(ctx, s, owner.Service+"/", parseTimeline)
+	if err != nil {
+		return nil, err
+	}
+
 	ids = slices.DeleteFunc(ids, func(id timelineID) bool { return id.group != owner.Group })
 	slices.SortFunc(ids, timelineID.compare)
-	return ids, err
+	return withoutLeftovers(ctx, s, owner.Service, ids)
 }
+
+// withoutLeftovers removes the leftovers from ids, which must be sorted by timelineID.compare.
+//
+// The empty segment that starts a timeline can arrive late, so that several timelines get the same
+// number. Those that have only their start are leftovers: they hold no data and mark no gap. If all
+// have only their start, the last one stays.
+func withoutLeftovers(ctx context.Context, s Store, group string, ids []timelineID) ([]timelineID, error) {
+	keyOf := func(id timelineID) [2]uint64 { return [2]uint64{id.group, id.number} }
+	byNumber := map[[2]uint64][]timelineID{}
+	for _, id := range ids {
+		byNumber[keyOf(id)] = append(byNumber[keyOf(id)], id)
+	}
+
+	var kept []timelineID
+	for _, id := range ids {
+		sameNumber := byNumber[keyOf(id)]
+		if id != sameNumber[0] { // it was examined together with the first
+			continue
+		}
+
+		used, err := usedTimelines(ctx, s, group, sameNumber)
+		if err != nil {
+			return nil, err
+		}
+		kept = append(kept, used...)
+	}
+	return kept, nil
+}
+
+// usedTimelines returns the timelines of one number that are no leftovers. It sends no request if
+// there is only one.
+func usedTimelines(ctx context.Context, s Store, group string, sameNumber []timelineID) ([]timelineID, error) {
+	if len(sameNumber) == 1 {
+		return sameNumber, nil
+	}
+
+	var withData, lastStarted []timelineID
+	for _, id := range sameNumber {
+		bases, e, hasObjects, err := newTimelineDir(s, group, id.String()).contents(ctx)
+		switch {
+		case err != nil:
+			return nil, err
+		case !hasObjects:
+		case hasOnlyStart(bases, e):
+			lastStarted = []timelineID{id}
+		default:
+			withData = append(withData, id)
+		}
+	}
+
+	if len(withData) == 0 {
+		return lastStarted, nil
+	}
+	return withData, nil
+}
+
+// hasOnlyStart reports whether a timeline with these contents has neither a base nor an entry.
+func hasOnlyStart(bases []base, e extent) bool { return len(bases) == 0 && e.start == e.head.last }
 
 // timelineDir lists the objects of one timeline.
 type timelineDir struct {

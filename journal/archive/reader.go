@@ -245,14 +245,13 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 		return nil, err
 	}
 	slices.SortStableFunc(ids, timelineID.compare)
+	if ids, err = withoutLeftovers(ctx, r.Store, group, ids); err != nil {
+		return nil, err
+	}
 
 	// Visit the newest timeline first, so that each timeline's successor is known.
 	var all []Timeline
-	type successor struct {
-		number uint64
-		start  Position
-	}
-	later := map[uint64]successor{} // the next timeline of each group ID
+	later := map[uint64]Position{} // the start of the next timeline of each group ID
 	for _, id := range slices.Backward(ids) {
 		known, err := knownPositions(ctx, newTimelineDir(r.Store, group, id.String()))
 		if err != nil {
@@ -262,24 +261,16 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 			continue
 		}
 
-		// The empty segment that starts a timeline can arrive late, after a primary has started
-		// another timeline with the same number. Omit such a leftover: it holds no data and marks
-		// no gap, but has no base, so every verification of it would fail.
-		next, hasLater := later[id.group]
-		hasOnlyStart := len(known) == 2 && known[0] == known[1]
-		if hasLater && next.number == id.number && hasOnlyStart {
-			continue
-		}
-
+		successorStart, hasLater := later[id.group]
 		t := Timeline{
 			Group: group, Name: id.String(), GroupID: id.group, Created: id.created, Superseded: hasLater,
 			First:          slices.MinFunc(known, position.compare).public(),
 			Last:           slices.MaxFunc(known, position.compare).public(),
-			successorStart: next.start,
+			successorStart: successorStart,
 		}
-		t.Overlaps = t.Superseded && t.Last.Time.After(next.start.Time)
+		t.Overlaps = t.Superseded && t.Last.Time.After(successorStart.Time)
 		all = append(all, t)
-		later[id.group] = successor{number: id.number, start: t.start()}
+		later[id.group] = t.start()
 	}
 
 	slices.Reverse(all)

@@ -201,7 +201,7 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 
 	// A segment refers to the release and to the skips, so those are uploaded first.
 	if u.role.Primary {
-		if err := u.putRelease(ctx); err != nil {
+		if err := u.putRelease(ctx, t); err != nil {
 			return false, err
 		}
 	}
@@ -270,10 +270,9 @@ func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSeg
 	return nil
 }
 
-// putRelease uploads the descriptors of this build, unless the timeline has them for the current
-// recipients.
-func (u *uploader) putRelease(ctx context.Context) error {
-	if slices.ContainsFunc(u.timeline.meta, u.isOwnRelease) {
+// putRelease uploads the descriptors of this build, unless t has them for the current recipients.
+func (u *uploader) putRelease(ctx context.Context, t *openTimeline) error {
+	if slices.ContainsFunc(t.meta, u.isOwnRelease) {
 		return nil
 	}
 
@@ -289,7 +288,7 @@ func (u *uploader) putRelease(ctx context.Context) error {
 	release := &pb.ArchiveRelease{Build: u.source.Build, Version: ownVersion(u.source.Versions),
 		Methods: schema.GetMethods(), Files: files}
 	name := fmt.Sprintf("%s%s-%x", releasePrefix, time.Now().UTC().Format(createdLayout), u.source.Build)
-	return u.putMeta(ctx, name, &pb.ArchiveObject{Kind: &pb.ArchiveObject_Release{Release: release}})
+	return u.putMeta(ctx, t, name, &pb.ArchiveObject{Kind: &pb.ArchiveObject_Release{Release: release}})
 }
 
 // isOwnRelease reports whether the named object has the descriptors of this build, encrypted to the
@@ -313,16 +312,15 @@ func (u *uploader) putSkips(ctx context.Context) error {
 		if slices.ContainsFunc(u.timeline.meta, isSame) {
 			continue
 		}
-		if err := u.putMeta(ctx, skipPrefix+id, new(pb.ArchiveObject)); err != nil {
+		if err := u.putMeta(ctx, u.timeline, skipPrefix+id, new(pb.ArchiveObject)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// putMeta uploads a release or a skip to the timeline. name is its name within metaDir.
-func (u *uploader) putMeta(ctx context.Context, name string, m *pb.ArchiveObject) error {
-	t := u.timeline
+// putMeta uploads a release or a skip to t. name is its name within metaDir.
+func (u *uploader) putMeta(ctx context.Context, t *openTimeline, name string, m *pb.ArchiveObject) error {
 	m.Name = unique(t.dir.path+metaDir+name, u.journal.config.fingerprint)
 	if err := u.put(ctx, m); err != nil {
 		return err

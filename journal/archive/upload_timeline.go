@@ -12,6 +12,8 @@ import (
 // upload the entries that this one lacks.
 const maxMisses = 10
 
+var errNoLease = fmt.Errorf("archive: %w; waiting for a primary with a lease", errDiscontinuous)
+
 // openTimeline is an uploader's knowledge of the timeline that it extends.
 type openTimeline struct {
 	id  timelineID
@@ -60,6 +62,11 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 		return u.startTimeline(ctx, cmp.Or(latest, u.timeline))
 	}
 
+	if latest != nil && hasOnlyStart(latest.bases, latest.extent) {
+		if err := u.confirm(ctx, latest); err != nil {
+			return err
+		}
+	}
 	if latest != nil && u.buffer.continues(latest.head.last) {
 		return u.continueTimeline(ctx, latest)
 	}
@@ -68,13 +75,33 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	// start one. Without a lease it may have a successor, whose entries it cannot know.
 	u.misses++
 	if !u.role.Primary || !u.role.Ready {
-		return fmt.Errorf("archive: %w; waiting for a primary with a lease", errDiscontinuous)
+		return errNoLease
 	}
 	if latest != nil && u.misses < maxMisses {
 		return fmt.Errorf("archive: %w at entry %d; waiting for another replica to close the gap",
 			errDiscontinuous, latest.head.last.entry)
 	}
 	return u.startTimeline(ctx, latest)
+}
+
+// confirm returns nil if the uploader may extend t, which has only its start.
+//
+// That start may have arrived after a successor has listed the store. The successor then starts its
+// own timeline, and entries in both would look like two histories. A primary that has a lease after
+// it has seen the start knows that every successor will see it too. It tells the backups so by
+// uploading its release, even if it needs their flush before it can continue t.
+func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
+	if t.meta, err = t.dir.meta(ctx); err != nil {
+		return err
+	}
+	if slices.ContainsFunc(t.meta, isRelease) {
+		return nil
+	}
+
+	if !u.hasLease() {
+		return errNoLease
+	}
+	return u.putRelease(ctx, t)
 }
 
 // findLatestTimeline returns the newest timeline of the group's ID that has any objects, or nil.
@@ -158,6 +185,11 @@ type timelineStart struct{ timeline, gap string }
 // startTimeline starts a timeline by uploading an empty segment, so that the entries need not wait
 // for the first base. previous is nil for the first timeline of the group's ID.
 func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) error {
+	// The role was read before the listing, which can outlast the lease.
+	if !u.hasLease() {
+		return errNoLease
+	}
+
 	// Start at the journal's checkpoint, which becomes the first base. A joiner's checkpoint can
 	// hold unstable entries, but they are stable once that replica serves as the primary.
 	state := u.buffer.logState()
@@ -185,6 +217,12 @@ func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) er
 	if err := u.putSegment(ctx, t, &sealedSegment{segment: segment{after: start, last: start}}); err != nil {
 		return err
 	}
+
+	// If the upload has outlasted the lease, a successor may have missed it; see confirm.
+	if !u.hasLease() {
+		return errNoLease
+	}
+
 	u.source.Log.Info("started a timeline in the archive", "timeline", id.String(), "order_num", start.entry)
 	u.setTimeline(t)
 	return nil

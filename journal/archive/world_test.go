@@ -189,7 +189,11 @@ type world struct {
 }
 
 func newWorld(t *testing.T, replicas int, opts ...Option) *world {
-	w := newEmptyWorld(t, new(bucket), replicas, opts)
+	return newWorldWith(t, new(bucket), replicas, opts...)
+}
+
+func newWorldWith(t *testing.T, b *bucket, replicas int, opts ...Option) *world {
+	w := newEmptyWorld(t, b, replicas, opts)
 	for i := range replicas {
 		w.disks = append(w.disks, fakedisk.NewUnlimited(journal.Sync, 200*time.Microsecond))
 		w.Start(w.AddReplica())

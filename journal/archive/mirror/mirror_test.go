@@ -464,3 +464,28 @@ func TestExportAtEveryEntry(t *testing.T) {
 		}
 	})
 }
+
+// The start of a deposed primary's timeline can arrive after the mirror has filled its sink.
+func TestLateStartOfATimelineCausesNoReset(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newWorld(t, 3)
+		p := w.start()
+		w.add(3)
+		w.expect(0)
+
+		start := w.bucket.segments()[0]
+		timeline := p.status.Load().Position.Timeline
+		withoutEpoch := timeline[:strings.LastIndexByte(timeline, '-')+1]
+		for _, epoch := range []string{"0", "99"} {
+			w.bucket.objects.Store(strings.Replace(start, timeline, withoutEpoch+epoch, 1), []byte("unread"))
+		}
+
+		w.add(3)
+		w.kill(w.Primary())
+		w.add(3)
+		w.expect(0)
+		if s := p.status.Load(); s.Position.Timeline != timeline || s.Err != nil {
+			t.Errorf("got the status %+v", s)
+		}
+	})
+}

@@ -1,0 +1,147 @@
+package archive
+
+import (
+	"context"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// isStart reports whether a request uploads the empty segment that starts a timeline.
+func isStart(op, name string) bool {
+	s, ok := parseSegment(name)
+	return op == "put" && ok && s.after == s.last
+}
+
+// newWorldWithoutTimeline returns a group of three that has not reached its bucket yet.
+func newWorldWithoutTimeline(t *testing.T) *world {
+	b := new(bucket)
+	b.inject(refuse)
+	w := newWorldWith(t, b, 3, frequentAudits)
+	w.add(3, time.Second)
+	return w
+}
+
+// delayStarts makes each of the next n uploads of a start wait until its channel is closed. It then
+// takes effect, even if the uploader has crashed.
+func (w *world) delayStarts(n int) []chan struct{} {
+	arrivals := make([]chan struct{}, n)
+	for i := range arrivals {
+		arrivals[i] = make(chan struct{})
+	}
+
+	var starts atomic.Int32
+	w.bucket.inject(func(ctx context.Context, op, name string) error {
+		if !isStart(op, name) {
+			return nil
+		}
+		i := int(starts.Add(1)) - 1
+		if i >= n {
+			return nil
+		}
+
+		select {
+		case <-arrivals[i]:
+			return nil
+		case <-ctx.Done():
+			go func() {
+				<-arrivals[i]
+				w.bucket.objects.Store(name, []byte("no reader opens a leftover"))
+			}()
+			return ctx.Err()
+		}
+	})
+	time.Sleep(2 * time.Second)
+	return arrivals
+}
+
+// expectOneHistory checks that neither the status nor a restore shows a trace of a second timeline.
+func (w *world) expectOneHistory() {
+	w.t.Helper()
+	w.add(3, time.Second)
+	time.Sleep(repairTime)
+
+	if s := w.status(); s.Error != "" || s.FailedAudits != 0 || s.Gaps != 0 {
+		w.t.Errorf("the status is %+v", s)
+	}
+	timeline, err := Select(w.timelines(1), "", Point{})
+	check(w.t, err)
+	w.verify(timeline, 1)
+	w.restore(timeline, Point{}, w.count)
+}
+
+// The first start arrives after the successor's listing, and before the successor's own start.
+func TestFailoverDuringSlowStartLeavesOneTimeline(t *testing.T) {
+	t.Parallel()
+	for name, failOver := range map[string]func(*world){
+		"handover": (*world).handOver,
+		"stop":     func(w *world) { w.stop(w.Primary()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			inFakeTime(t, func(t *testing.T) {
+				w := newWorldWithoutTimeline(t)
+				arrivals := w.delayStarts(2)
+				failOver(w)
+				for _, arrival := range arrivals {
+					w.add(2, time.Second)
+					close(arrival)
+				}
+				w.expectOneHistory()
+			})
+		})
+	}
+}
+
+// A primary has continued one start, and then the start of a later epoch arrives.
+func TestLateStartSupersedesNothing(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 3, frequentAudits)
+		w.add(2, 2*time.Second)
+		timeline := w.timelines(1)[0]
+
+		id, _ := parseTimeline(timeline.Name + "/")
+		id.epoch++
+		dir := newTimelineDir(w.bucket, timeline.Group, id.String())
+		check(t, w.bucket.Put(t.Context(), unique(dir.path+segment{}.stem(), ""), strings.NewReader(""), 0))
+		w.expectOneHistory()
+
+		w.kill(w.Primary())
+		w.expectOneHistory()
+	})
+}
+
+// The listing of the first primary returns after it has been deposed.
+func TestDeposedPrimaryStartsNoTimeline(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorldWithoutTimeline(t)
+		answered := make(chan struct{})
+		w.bucket.inject(func(context.Context, string, string) error {
+			<-answered
+			return nil
+		})
+		time.Sleep(2 * time.Second)
+
+		w.handOver()
+		w.add(2, time.Second)
+		w.bucket.inject(func(_ context.Context, op, name string) error {
+			if isStart(op, name) { // both primaries act on their listings before either start arrives
+				time.Sleep(time.Millisecond)
+			}
+			return nil
+		})
+		close(answered)
+		w.expectOneHistory()
+
+		names, err := w.reader.TimelineNames(t.Context(), w.Group())
+		if err != nil || len(names) != 1 {
+			t.Errorf("got the directories %q, %v; want one", names, err)
+		}
+	})
+}
+
+func (w *world) handOver() {
+	w.t.Helper()
+	successor := w.Replica((w.Primary() + 1) % 3)
+	check(w.t, w.Replica(w.Primary()).Handover(w.t.Context(), successor.Status().Name))
+}
