@@ -22,6 +22,9 @@ const (
 	// transportHeaderSize covers the headers of an RPC that are not part of its metadata: :method,
 	// :scheme, te, grpc-timeout, and :path without its value.
 	transportHeaderSize = 256
+	// maxCredentialsSize limits a call's credentials even if the server accepts larger headers. A
+	// message lists them once, but each of its calls gets a copy before any is charged for memory.
+	maxCredentialsSize = defaultMaxHeaderSize
 )
 
 // callMetadata is a part of a multiplexed call's metadata. The zero value is empty.
