@@ -131,16 +131,25 @@ func (c *serviceConn) invoke(
 	if r.Sleeper != nil {
 		err = c.retryOnChange(callerCtx, r, multiplex, err)
 	}
-	return replaceEmptyReply(r.unpack(err), resp)
+	return r.replaceEmptyReply(r.unpack(err))
 }
 
-// replaceEmptyReply returns err, unless that is understudy.ErrEmptyReply. It then empties resp.
-func replaceEmptyReply(err error, resp any) error {
+// replaceEmptyReply returns err, unless that is understudy.ErrEmptyReply. It then empties the
+// response.
+func (r *request) replaceEmptyReply(err error) error {
 	if err == nil || !turn.IsEmptyReply(err) {
 		return err
 	}
 
-	m := messageOf(resp)
+	// A caller may pass the trailer to its own client, whose gRPC would fail the call because the
+	// details contradict the status.
+	for _, o := range r.opts {
+		if o, ok := o.(grpc.TrailerCallOption); ok {
+			delete(*o.TrailerAddr, wire.StatusDetailsKey)
+		}
+	}
+
+	m := messageOf(r.response)
 	if m == nil {
 		return statusUnmarshal(errors.New("the destination is not a protobuf message"))
 	}

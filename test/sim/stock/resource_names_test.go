@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -302,6 +303,20 @@ func TestLongPollEndsWithEmptyReply(t *testing.T) {
 	})
 }
 
+// A gateway passes a trailer to its own client, whose gRPC fails a call if the details in the
+// trailer contradict the status.
+func TestEmptyReplyHasNoStatusDetails(t *testing.T) {
+	forEachClient(t, func(t *testing.T, conn *grpc.ClientConn, _ *understudytest.Cluster) {
+		for _, method := range []string{claim, poll} {
+			var trailer metadata.MD
+			expect(t, invoke(t.Context(), conn, method, wrapperspb.String(farCounter), grpc.Trailer(&trailer)), "")
+			if details := trailer.Get("grpc-status-details-bin"); len(details) > 0 {
+				t.Errorf("%s has succeeded, but its trailer has the details %q", method, details)
+			}
+		}
+	})
+}
+
 func TestOutageEndsStreamWithUnavailable(t *testing.T) {
 	for _, method := range []string{incrementEach, readEach, incrementOnce} {
 		for name, opensFirst := range map[string]bool{"open": true, "new": false} {
@@ -363,6 +378,21 @@ func TestRetryPolicyDoesNotRepeatExecutedStream(t *testing.T) {
 			})
 		})
 	}
+}
+
+// An entry replica that dies sends no header, so gRPC retries the stream.
+func TestIdempotencyKeyStopsRetryOfStreamWhoseReplicaDied(t *testing.T) {
+	run(t, func(t *testing.T) {
+		_, near, _ := newCounterShards(t)
+		conn := near.DialStock("stock", []int{1, 2}, withRetries)
+		stream := open(t, conn, upload, key, "k")
+		_ = testservice.Send(stream, farCounter)
+		time.Sleep(time.Second)
+
+		near.Kill(1)
+		expect(t, outcome(testservice.Receive(stream)), "Aborted")
+		expect(t, invoke(t.Context(), conn, poll, wrapperspb.String(farCounter)), "+")
+	})
 }
 
 func TestRollingUpgradeAddsTemplate(t *testing.T) {
