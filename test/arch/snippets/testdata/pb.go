@@ -102,3 +102,4 @@ type Client interface {
 var NewGreeterClient, NewLedgerClient, NewNewsClient func(grpc.ClientConnInterface) Client
 
 var RegisterBankServer, RegisterGreeterServer, RegisterGuestBookServer func(grpc.ServiceRegistrar, any)
+var RegisterMailServer func(grpc.ServiceRegistrar, any)

@@ -96,11 +96,13 @@ type (
 func (g *greeter) Snapshot() (func(io.Writer) error, error) { return nil, nil }
 func (g *greeter) Restore(io.Reader) error                  { return nil }
 
+var MethodOptions []replica.Option
 var register func(grpc.ServiceRegistrar)
 var registerV1, registerV2 func(grpc.ServiceRegistrar)
 
 // Interceptors.
 var authenticate grpc.UnaryServerInterceptor
+var UseRequestID grpc.UnaryServerInterceptor
 
 var (
 	authorize, logCall grpc.UnaryServerInterceptor
