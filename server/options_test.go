@@ -54,7 +54,9 @@ func TestReplicaKeepsTheEtcdCredentialsOfAnOption(t *testing.T) {
 
 	wantTLS(t, etcd)
 	cancel()
-	<-stopped // Run may report that etcd has never answered
+	if err := <-stopped; err != nil { // etcd has never answered
+		t.Log(err)
+	}
 }
 
 func TestClientKeepsTheEtcdCredentialsOfAnOption(t *testing.T) {
