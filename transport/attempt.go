@@ -39,7 +39,6 @@ type request struct {
 	canonical         bool      // a retry by another process must have the same bytes
 	forwarded         bool      // the call is a stock client's
 	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
-	credentialsErr    error     // why the per-RPC credentials have failed; the result of the next attempt
 	stats             muxStats  // active during a multiplexed attempt
 }
 
@@ -77,11 +76,11 @@ type attempt struct {
 // Invoke implements client.Attempt.
 func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	r.muxReply = nil
-	if err := r.credentialsErr; err != nil {
+	if creds := r.Credentials; creds != nil && creds.Err != nil {
 		// gRPC asks the credentials after it has picked a connection, so the result is that of an
 		// RPC that may have been sent.
-		r.credentialsErr = nil
-		return client.AttemptResult{Err: err, Failure: failureOf(err), Sent: true}
+		r.Credentials = nil
+		return client.AttemptResult{Err: creds.Err, Failure: failureOf(creds.Err), Sent: true}
 	}
 
 	r.stats.end(nil, nil, errRetriedAsRPC)

@@ -24,8 +24,7 @@ import (
 func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Client) {
 	r.Mux = nil
 	r.Metadata = nil
-	r.Credentials = client.Credentials{}
-	r.credentialsErr = nil
+	r.Credentials = nil
 	if c.cfg.fanOut {
 		return
 	}
@@ -67,7 +66,7 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 		fetched, err := r.fetchCredentials(ctx, creds, c.authority, primary)
 		if err != nil {
 			r.stats.end(nil, nil, err)
-			r.credentialsErr = err
+			r.Credentials = &client.Credentials{Err: err}
 			return
 		}
 		encoded, ok := c.encodeCredentials(fetched)

@@ -262,7 +262,9 @@ func (c *call) prepareMux(l *Link) {
 		f.Connection = c.connection()
 		f.OrderNum = uint64(c.rank)
 	}
-	c.Credentials.isUsed = true
+	if c.Credentials != nil {
+		c.Credentials.isUsed = true
+	}
 	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l, blocked: true}
 	c.wake = make(chan struct{}, 1)
 	c.startKeepalive()

@@ -15,7 +15,7 @@ func TestMessageHasRepeatedCredentialsOnce(t *testing.T) {
 	calls := []*pb.Credentials{ada, ada, nil, ada, eve, nil, eve, ada}
 	msg := new(pb.AttachRequest)
 	for i, c := range calls {
-		addMuxCall(msg, &pb.Frame{SeqNum: uint64(i + 1)}, &Request{Credentials: Credentials{metadata: c}})
+		addMuxCall(msg, &pb.Frame{SeqNum: uint64(i + 1)}, &Request{Credentials: &Credentials{metadata: c}})
 	}
 
 	got := make([]*pb.Credentials, len(calls))
@@ -33,14 +33,14 @@ func TestCredentialsServeOnePromptAttemptOnTheirConnection(t *testing.T) {
 	cl := &Client{elapsed: func() time.Duration { return now }}
 	link := &Link{client: cl, conn: "first"}
 	fresh := cl.NewCredentials(nil, link.conn)
-	used := fresh
+	used := *fresh
 	used.isUsed = true
 
 	if !fresh.allowMux(link) || used.allowMux(link) || fresh.allowMux(&Link{client: cl, conn: "second"}) {
 		t.Error("only unused credentials of the same connection may be multiplexed")
 	}
 	now += maxCredentialsAge
-	if fresh.allowMux(link) || !new(Credentials).allowMux(link) {
+	if fresh.allowMux(link) || !(*Credentials)(nil).allowMux(link) {
 		t.Error("only a call without credentials may be multiplexed after a long wait")
 	}
 }

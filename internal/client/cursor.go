@@ -103,7 +103,10 @@ func newMuxRequest(s *orderstate.Source, calls int) *pb.AttachRequest {
 func addMuxCall(msg *pb.AttachRequest, f *pb.Frame, r *Request) (size int) {
 	msg.Frames = append(msg.Frames, f)
 	size = len(f.Message) + frameOverhead
-	credentials := r.Credentials.metadata
+	var credentials *pb.Credentials
+	if r.Credentials != nil {
+		credentials = r.Credentials.metadata
+	}
 	if len(r.Metadata) == 0 && credentials == nil {
 		return size
 	}
