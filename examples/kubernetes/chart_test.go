@@ -43,6 +43,7 @@ func TestDryRun(t *testing.T) {
 		{`etcd={"endpoints": ["a:2379", "b:2379"], "secretName": "etcd"}`, `job.args=["groups"]`,
 			"journal.enabled=false"},
 		archiveValues,
+		mirrorValues,
 	} {
 		file := filepath.Join(c.dir, "rendered.yaml")
 		render := []string{"helm", "template", "--dry-run=server"} // the hook needs access to the server
@@ -57,6 +58,7 @@ func TestDryRun(t *testing.T) {
 		`archive.retention="7d"`,
 		`archive.recipient="age1a"`,
 		`archive.url="s3://acme",journal.enabled=false`,
+		`mirror={"secretName": "sql", "image": "greeter:0"}`,
 		`backup.schedule="0 * * * *"`,
 		fmt.Sprintf(`service=%q`, strings.Repeat("x", 53)),
 	} {
@@ -358,28 +360,26 @@ func TestArchiveSettingsReachTheReplicas(t *testing.T) {
 	}
 }
 
-func TestEachShardGetsAMirror(t *testing.T) {
-	values := append([]string{twoShards, `networkPolicy.enabled=true`, `mirror.secretName="sql"`,
-		`mirror.image="greeter:1"`, `mirror.identitySecretName="age"`, `mirror.accept={"greeter.s1": "4f1c"}`,
-	}, archiveValues...)
-	c := newCluster(t)
-	c.install(values...)
+var mirrorValues = append([]string{twoShards, `networkPolicy.enabled=true`, `mirror.secretName="sql"`,
+	`mirror.image="greeter:0"`, `mirror.identitySecretName="age"`, `mirror.accept={"greeter.s1": "4f1c"}`,
+}, archiveValues...)
 
-	for name, wants := range map[string][]string{
-		"greeter-mirror":    {"greeter:1", "s3://acme/prod", "UNDERSTUDY_MIRROR", "UNDERSTUDY_ARCHIVE_IDENTITY"},
-		"greeter-s1-mirror": {"UNDERSTUDY_SHARD", "4f1c"},
-	} {
-		out := c.run("kubectl", "get", "deployment", name, "-o", "jsonpath={.spec.template}")
-		for _, want := range wants {
-			if !strings.Contains(out, want) {
-				t.Errorf("%s lacks %s", name, want)
-			}
-		}
+func TestEachShardGetsAMirror(t *testing.T) {
+	render := []string{"helm", "template", "--show-only", "templates/mirror.yaml"}
+	out := newCluster(t).run(append(render, release(mirrorValues)...)...)
+	for text, want := range map[string]int{
+		"kind: Deployment":   2,
+		`image: "greeter:0"`: 2,
+
+		`UNDERSTUDY_ARCHIVE, value: "s3://acme/prod"`: 2,
+		`UNDERSTUDY_MIRROR_ACCEPT, value: "4f1c"`:     1,
+		`UNDERSTUDY_ARCHIVE_IDENTITY`:                 2,
+
 		// A mirror refuses the settings of a replica.
-		for _, refused := range []string{"_KUBERNETES", "_JOURNAL", "_RETENTION", "_RECIPIENT"} {
-			if strings.Contains(out, refused) {
-				t.Errorf("%s has UNDERSTUDY…%s", name, refused)
-			}
+		"_KUBERNETES": 0, "_JOURNAL": 0, "_RETENTION": 0, "_RECIPIENT": 0,
+	} {
+		if got := strings.Count(out, text); got != want {
+			t.Errorf("the manifests have %s %d times, want %d", text, got, want)
 		}
 	}
 }
