@@ -139,7 +139,8 @@ func TestOtherOutputIsNotSkippedAfterAFailedCommit(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newWorld(t, 1)
 		w.start().stop()
-		w.add(3)
+		w.ping("get") // has the same output in both releases, and so is committed
+		w.add(1)
 		time.Sleep(settle)
 
 		failures := 0
@@ -427,8 +428,8 @@ func TestExportWritesAPlainSnapshot(t *testing.T) {
 		check(t, w.export(&file, point, w.service.release("1")))
 		opened, err := snapshot.Open(io.NewSectionReader(bytes.NewReader(file.Bytes()), 0, int64(file.Len())))
 		check(t, err)
-		for range opened.Records {
-			t.Fatal("the file has entries")
+		for _, err := range opened.Records {
+			t.Fatalf("the file has entries, with the error %v", err)
 		}
 
 		w.restore(file.Bytes())
