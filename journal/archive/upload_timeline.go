@@ -50,10 +50,12 @@ func (u *uploader) mustLeaveTimeline() bool {
 // openTimeline finds the latest timeline of the group's ID, or starts a new one. Its error wraps
 // errDiscontinuous if it can do neither yet.
 func (u *uploader) openTimeline(ctx context.Context) error {
+	began := time.Now()
 	latest, err := u.findLatestTimeline(ctx)
 	if err != nil {
 		return err
 	}
+	isStoreSlow := time.Since(began) > u.journal.config.interval/2
 
 	// Replace a timeline that an audit has abandoned, unless the latest timeline is already this
 	// uploader's replacement, whose upload has succeeded despite an error.
@@ -80,6 +82,11 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	if latest != nil && u.misses < maxMisses {
 		return fmt.Errorf("archive: %w at entry %d; waiting for another replica to close the gap",
 			errDiscontinuous, latest.head.last.entry)
+	}
+
+	// A slow store may still be receiving a predecessor's start, or have received it since.
+	if isStoreSlow && u.misses < maxMisses {
+		return fmt.Errorf("archive: %w; the store is slow, so a timeline may still appear", errDiscontinuous)
 	}
 	return u.startTimeline(ctx, latest)
 }

@@ -8,10 +8,10 @@ import (
 	"time"
 )
 
-// isStart reports whether a request uploads the empty segment that starts a timeline.
+// isStart reports whether a request has stored the empty segment that starts a timeline.
 func isStart(op, name string) bool {
 	s, ok := parseSegment(name)
-	return op == "put" && ok && s.after == s.last
+	return op == "stored" && ok && s.after == s.last
 }
 
 // newWorldWithoutTimeline returns a group of three that has not reached its bucket yet.
@@ -41,14 +41,18 @@ func (w *world) delayStarts(n int) []chan struct{} {
 			return nil
 		}
 
+		data, _ := w.bucket.objects.LoadAndDelete(name)
+		stored := make(chan struct{})
+		go func() {
+			<-arrivals[i]
+			w.bucket.objects.Store(name, data)
+			close(stored)
+		}()
+
 		select {
-		case <-arrivals[i]:
+		case <-stored:
 			return nil
 		case <-ctx.Done():
-			go func() {
-				<-arrivals[i]
-				w.bucket.objects.Store(name, []byte("no reader opens a leftover"))
-			}()
 			return ctx.Err()
 		}
 	})
@@ -124,19 +128,15 @@ func TestDeposedPrimaryStartsNoTimeline(t *testing.T) {
 
 		w.handOver()
 		w.add(2, time.Second)
-		w.bucket.inject(func(_ context.Context, op, name string) error {
-			if isStart(op, name) { // both primaries act on their listings before either start arrives
+		w.bucket.inject(func(_ context.Context, op, _ string) error {
+			if op == "put" { // both primaries act on their listings before either start arrives
 				time.Sleep(time.Millisecond)
 			}
 			return nil
 		})
 		close(answered)
 		w.expectOneHistory()
-
-		names, err := w.reader.TimelineNames(t.Context(), w.Group())
-		if err != nil || len(names) != 1 {
-			t.Errorf("got the directories %q, %v; want one", names, err)
-		}
+		w.expectOneDirectory()
 	})
 }
 
@@ -144,4 +144,33 @@ func (w *world) handOver() {
 	w.t.Helper()
 	successor := w.Replica((w.Primary() + 1) % 3)
 	check(w.t, w.Replica(w.Primary()).Handover(w.t.Context(), successor.Status().Name))
+}
+
+// The first start arrives while the store delays its answer to the successor's listing.
+func TestSlowListingIsRepeatedBeforeTheFirstStart(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorldWithoutTimeline(t)
+		arrival := w.delayStarts(1)[0]
+		w.bucket.inject(func(context.Context, string, string) error {
+			time.Sleep(3 * time.Second)
+			return nil
+		})
+		w.kill(w.Primary())
+		w.add(1, 1500*time.Millisecond)
+
+		close(arrival)
+		w.bucket.inject(nil)
+		time.Sleep(3 * time.Second)
+		w.expectOneHistory()
+		w.expectOneDirectory()
+	})
+}
+
+// expectOneDirectory checks that the bucket does not even have a leftover.
+func (w *world) expectOneDirectory() {
+	w.t.Helper()
+	names, err := w.reader.TimelineNames(w.t.Context(), w.Group())
+	if err != nil || len(names) != 1 {
+		w.t.Errorf("got the directories %q, %v; want one", names, err)
+	}
 }
