@@ -95,11 +95,18 @@ func (u *uploader) startBase(ctx context.Context) {
 	}
 	b.name = unique(t.dir.path+b.stem(), u.journal.config.fingerprint)
 
+	// A replica is promoted because it may not have reproduced the log. So its release cannot vouch
+	// for the entries between an earlier checkpoint and the promotion.
+	executed := state.stable
+	if c.promoted < u.role.Promoted {
+		executed = c.at.entry
+	}
+
 	owner := u.buffer.owner
 	header := &pb.SnapshotHeader{Group: owner.Service, GroupId: owner.Group, Replica: owner.Replica,
 		Secret: owner.Secret, Versions: new(u.source.Versions), Protocol: c.protocol}
 	m := &pb.ArchiveObject{Name: b.name, Kind: &pb.ArchiveObject_Base{
-		Base: &pb.ArchiveBase{Snapshot: header, Executed: state.stable, Sharded: c.sharded},
+		Base: &pb.ArchiveBase{Snapshot: header, Executed: executed, Sharded: c.sharded},
 	}}
 
 	upload := func(ctx context.Context) error {

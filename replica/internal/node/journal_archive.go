@@ -46,10 +46,11 @@ func (n *Node) archiveRole() journal.ArchiveRole {
 
 	notReady, _ := in.m.NotReadyReason()
 	return journal.ArchiveRole{
-		Epoch:   uint64(in.m.Status().Epoch),
-		Primary: in.m.ServingPrimary() != nil,
-		Ready:   notReady == "",
-		Skipped: n.skipped.list(),
+		Epoch:    uint64(in.m.Status().Epoch),
+		Primary:  in.m.ServingPrimary() != nil,
+		Ready:    notReady == "",
+		Skipped:  n.skipped.list(),
+		Promoted: in.m.Executor.Discarded().GetPromotedEpoch(),
 	}
 }
 
