@@ -169,6 +169,64 @@ func TestViewsFollowReleasesAndNeverStopTheSink(t *testing.T) {
 	}
 }
 
+// A view that is dropped loses its grants, so a report that briefly locks it must not cause that.
+func TestLockedViewKeepsItsGrants(t *testing.T) {
+	d := newDatabase(t)
+	d.commit()
+	d.query(`GRANT SELECT ON SERVICE.rows TO PUBLIC`)
+	d.restart()
+
+	d.query(`BEGIN; SELECT FROM SERVICE.rows`)
+	done := make(chan error, 1)
+	go func() {
+		done <- d.sink.Commit(t.Context(), mirror.Batch{From: d.at, To: d.at, Tables: d.tables,
+			Changes: slices.Values([]mirror.Change{})})
+	}()
+
+	// The report ends once the sink has finished, or waits to drop the view.
+	const isDropping = `SELECT pg_stat_clear_snapshot(); SELECT count(*) FROM pg_stat_activity
+		WHERE wait_event_type = 'Lock' AND query LIKE '%DROP VIEW%SERVICE%'`
+	poll := time.Tick(10 * time.Millisecond)
+	for len(done) == 0 && d.query(isDropping) == "0" {
+		<-poll
+	}
+	d.query(`COMMIT`)
+	check(t, <-done)
+	d.expect(`SELECT has_table_privilege('public', 'SERVICE.rows', 'SELECT')`, "t")
+}
+
+func TestViewIsRetriedInAnIdleGroup(t *testing.T) {
+	d := newDatabase(t)
+	d.query(`CREATE SCHEMA SERVICE; CREATE TABLE SERVICE.rows ()`)
+	d.commit(mirror.Change{Table: "rows", Key: "a", After: []byte{}})
+	d.query(`DROP TABLE SERVICE.rows`)
+
+	d.sink.(*sink).views.retryAt = time.Now()
+	_, err := d.sink.Position(t.Context())
+	check(t, err)
+	d.expect(`SELECT _key FROM SERVICE.rows`, "a")
+}
+
+// Hiding the function that version 16 has added imitates an older server.
+func TestOldServerIsNamedAsTheCause(t *testing.T) {
+	var log strings.Builder
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
+
+	d := newDatabase(t)
+	const rename = `ALTER FUNCTION pg_catalog.%s(text, text) RENAME TO %s`
+	d.query(fmt.Sprintf(rename, "pg_input_is_valid", "hidden"))
+	defer d.query(fmt.Sprintf(rename, "hidden", "pg_input_is_valid"))
+
+	d.commit(mirror.Change{Table: "rows", Key: "a", After: []byte{}})
+	d.sink.(*sink).views.retryAt = time.Now()
+	d.commit()
+	d.expect(`SELECT key FROM understudy.rows WHERE service = 'SERVICE'`, "a")
+	if got := strings.Count(log.String(), "the views need PostgreSQL 16"); got != 2 {
+		t.Errorf("got %d reports that name the version, want one for each of two views: %s", got, &log)
+	}
+}
+
 func TestForcedResetRepeatsNoHistory(t *testing.T) {
 	d := newDatabase(t)
 	d.commit(mirror.Change{Table: "rows", Key: "a", After: []byte{}})

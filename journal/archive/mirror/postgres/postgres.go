@@ -49,7 +49,7 @@ func Open(location, service, shard string) (mirror.Sink, error) {
 	config.DefaultQueryExecMode = pgx.QueryExecModeDescribeExec
 	config.RuntimeParams["client_encoding"] = "UTF8"
 	return &sink{config: config, service: service, shard: shard,
-		views: views{log: slog.Default(), current: map[view]bool{}}}, nil
+		views: views{log: slog.Default(), current: map[view]bool{}, failure: map[view]string{}}}, nil
 }
 
 type sink struct {
@@ -111,6 +111,9 @@ func (s *sink) Close() error {
 // Position implements mirror.Sink.
 func (s *sink) Position(ctx context.Context) (p mirror.Position, _ error) {
 	err := s.use(ctx, func(conn *pgx.Conn) error {
+		// An idle group causes no commits, so the polls retry the views that have failed.
+		s.views.update(ctx, conn, s.service)
+
 		var at time.Time
 		err := conn.QueryRow(ctx, `SELECT timeline, entry, time FROM understudy.positions
 			WHERE service = $1 AND shard = $2`, s.service, s.shard).Scan(&p.Timeline, &p.Entry, &at)
@@ -126,7 +129,8 @@ func (s *sink) Position(ctx context.Context) (p mirror.Position, _ error) {
 // Commit implements mirror.Sink.
 func (s *sink) Commit(ctx context.Context, b mirror.Batch) error {
 	return s.use(ctx, func(conn *pgx.Conn) error {
-		s.views.update(ctx, conn, s.service, b.Tables)
+		s.views.tables = b.Tables
+		s.views.update(ctx, conn, s.service)
 
 		// A mirror whose machine has failed must not keep the position locked.
 		begin := pgx.TxOptions{BeginQuery: `BEGIN ISOLATION LEVEL READ COMMITTED;

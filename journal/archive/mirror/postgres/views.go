@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
@@ -20,10 +22,23 @@ const (
 	maxIdentifier = 63
 )
 
+// The SQLSTATE codes of the errors that need special handling.
+const (
+	undefinedFunction      = "42883"
+	invalidTableDefinition = "42P16"
+)
+
+func hasCode(err error, code string) bool {
+	serverErr, ok := errors.AsType[*pgconn.PgError](err)
+	return ok && serverErr.Code == code
+}
+
 // views updates the views of a service's tables once in each process.
 type views struct {
 	log     *slog.Logger
-	current map[view]bool // the views that have this release's columns
+	tables  map[string]protoreflect.MessageType // of the last batch
+	current map[view]bool                       // the views that have this release's columns
+	failure map[view]string                     // the last error that was logged
 	retryAt time.Time
 }
 
@@ -34,28 +49,38 @@ type view struct {
 }
 
 // update logs its errors. A report that locks a view or depends on it must not stop the mirror.
-func (all *views) update(
-	ctx context.Context, conn *pgx.Conn, service string, tables map[string]protoreflect.MessageType,
-) {
+func (all *views) update(ctx context.Context, conn *pgx.Conn, service string) {
 	if time.Now().Before(all.retryAt) {
 		return
 	}
 
-	for _, table := range slices.Sorted(maps.Keys(tables)) {
+	for _, table := range slices.Sorted(maps.Keys(all.tables)) {
 		for _, v := range []view{{service, table, false}, {service, table, true}} {
 			if all.current[v] {
 				continue
 			}
-			err := v.create(ctx, conn, tables[table].Descriptor())
+			err := v.create(ctx, conn, all.tables[table].Descriptor())
 			if conn.IsClosed() { // the commit reports that, and its retry continues here
 				return
 			}
 			if err != nil {
-				all.log.Warn("cannot update a view; its table is still mirrored", "view", v.name(), "err", err)
+				all.report(v, err)
 				all.retryAt = time.Now().Add(viewRetryInterval)
 			}
 			all.current[v] = err == nil
 		}
+	}
+}
+
+// report logs each error once, because some persist for as long as the mirror runs.
+func (all *views) report(v view, err error) {
+	if hasCode(err, undefinedFunction) {
+		err = fmt.Errorf("the views need PostgreSQL 16 or newer; upgrade it, or query understudy.rows: %w", err)
+	}
+
+	if all.failure[v] != err.Error() {
+		all.failure[v] = err.Error()
+		all.log.Warn("cannot update a view; its table is still mirrored", "view", v.name(), "err", err)
 	}
 }
 
@@ -80,11 +105,13 @@ func (v view) create(ctx context.Context, conn *pgx.Conn, row protoreflect.Messa
 		CREATE SCHEMA IF NOT EXISTS ` + pgx.Identifier{v.schema()}.Sanitize() + ";"
 	create := "CREATE OR REPLACE VIEW " + v.name() + " AS " + v.query(row)
 
-	// A replacement keeps the grants and the dependent views, but can only append columns.
-	if _, err := conn.Exec(ctx, prepare+create); err == nil {
-		return nil
+	// A replacement keeps the grants and the dependent views, but can only append columns. After
+	// another error, such as a lock timeout, dropping the view would lose its grants needlessly.
+	_, err := conn.Exec(ctx, prepare+create)
+	if !hasCode(err, invalidTableDefinition) {
+		return err
 	}
-	_, err := conn.Exec(ctx, prepare+"DROP VIEW IF EXISTS "+v.name()+";"+create)
+	_, err = conn.Exec(ctx, prepare+"DROP VIEW IF EXISTS "+v.name()+";"+create)
 	return err
 }
 
