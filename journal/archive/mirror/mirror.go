@@ -272,6 +272,8 @@ func (m *mirror) readPosition(ctx context.Context) error {
 	case at.isZero(): // an operator has deleted the position to force a reset
 		m.status.Position = at
 		m.pending = nil
+		// The reset discards the history after its base, which may need an earlier release.
+		m.options.history = 0
 	default:
 		return fmt.Errorf("%w from entry %d to %d; run only one mirror for each sink",
 			ErrConflict, m.status.Position.Entry, at.Entry)

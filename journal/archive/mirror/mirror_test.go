@@ -283,6 +283,27 @@ func TestDeletedPositionForcesAReset(t *testing.T) {
 	})
 }
 
+// An older base would discard history that this release may be unable to deliver again.
+func TestForcedResetIgnoresTheHistoryOption(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
+		w.addBases(3)
+		w.start(WithHistory(time.Hour))
+		w.expect(0)
+
+		w.sink.inspect(func() {
+			w.sink.position = Position{}
+			w.sink.history = nil
+		})
+		w.expect(1)
+		w.sink.inspect(func() {
+			if got := len(w.sink.history); got >= 10 {
+				t.Errorf("%d changes were delivered again, want only those after the newest base", got)
+			}
+		})
+	})
+}
+
 // A rollback reuses the number of the sink's entry at another time.
 func TestPositionOfAnotherHistoryCausesAReset(t *testing.T) {
 	inBubble(t, func(t *testing.T) {

@@ -56,7 +56,8 @@ func WithInterval(d time.Duration) Option { return func(o *options) { o.interval
 
 // WithHistory makes an empty sink start at a base that is at least d old, or else at the oldest
 // base of the newest timeline. The sink then receives the changes since that base, which needs the
-// releases that have made them. By default it starts at the newest base.
+// releases that have made them. By default it starts at the newest base, as it always does if its
+// position is deleted while the mirror runs.
 func WithHistory(d time.Duration) Option { return func(o *options) { o.history = d } }
 
 // IgnoreMoves lets [Export] write a point of a shard that precedes a move of slots. Such a file is
