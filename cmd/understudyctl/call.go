@@ -127,6 +127,10 @@ func describeCallError(ctx context.Context, err error, serverStreams bool) error
 		return err
 	}
 	message := oneLine(s.Message())
+	if s.Code() == codes.PermissionDenied { // the replica's remedy is for Go programs
+		message = strings.Replace(message, "use transport.WithPrincipal", "use --principal", 1)
+	}
+
 	deadline, ok := ctx.Deadline()
 	expired := ok && !time.Now().Before(deadline) // ctx.Err can lag behind the deadline
 	if serverStreams && expired && s.Code() == codes.DeadlineExceeded {

@@ -94,3 +94,11 @@ func TestCallNamesTheTimeoutOnlyIfItEndedAStream(t *testing.T) {
 		}
 	}
 }
+
+func TestUndeclaredPrincipalNamesTheFlag(t *testing.T) {
+	refusal := status.Error(codes.PermissionDenied,
+		`understudy: the caller is authenticated as "ops" but declares the principal []; use transport.WithPrincipal`)
+	if err := describeCallError(t.Context(), refusal, false); !strings.HasSuffix(err.Error(), "use --principal") {
+		t.Errorf("got %q, want it to name --principal", err)
+	}
+}
