@@ -171,14 +171,20 @@ func (s *session) wakeNext() {
 	}
 }
 
-// requestOrder asks the primary for what a reply has been waiting for since heldAt: order entries,
+// requestOrder asks the primary for what the held reply of c is waiting for: order entries,
 // or else the stable point, which replaces the acknowledgement of a backup that cannot reach this
-// client. An acknowledgement gets more time, because it may be waiting for a disk.
-func (s *session) requestOrder(order orderstate.OrderNum, heldAt, now time.Duration) {
+// client.
+func (s *session) requestOrder(c *call, now time.Duration) {
+	order := c.reply.header.OrderNum
 	held := s.order.HeldUpTo()
-	if held >= order && now-heldAt < orderRequestInterval {
+
+	// At Stable an acknowledgement gets more time, because it may be waiting for a disk. At a lower
+	// level none is on its way: the primary does not know that its reply has outlasted the lease.
+	expectsAcks := held >= order && c.isStable()
+	if expectsAcks && now-c.heldAt < orderRequestInterval {
 		return
 	}
+
 	q := orderRequest{s.order.Epoch(), held, now}
 	if last := s.lastRequest; q.epoch == last.epoch && q.held == last.held && now-last.at < orderRequestInterval {
 		return
