@@ -55,7 +55,11 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	keepsUp := next.Executed > last.Executed || next.Executed >= executed
 	hasResumed := last.Paused && !next.Paused
 	awaitsState := next.Standing.Has(Quarantined) && next.Resyncing
-	if keepsUp || hasResumed || awaitsState {
+
+	// On a slow link, a large request can take longer to arrive than execution may stall.
+	held, _ := tr.order.Acknowledged(p.ID)
+	awaitsRequest := next.Receiving && next.Executed >= held
+	if keepsUp || hasResumed || awaitsState || awaitsRequest {
 		s.progressAt = now
 	}
 	if next.Paused {
