@@ -460,7 +460,7 @@ func (v *verifier) checkLiveness() {
 			continue
 		}
 		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.isPoison(c)
-		if must && c.Outcome != Accepted && !excused {
+		if must && !c.wasAnswered() && !excused {
 			v.failf("liveness: all faults ended at %v: %v", p.HealAt, c)
 		}
 
@@ -508,7 +508,7 @@ func (v *verifier) checkHostileImpact() {
 		if took := c.Ended - c.Began; took > maxLatencyHostile && !c.OpensSession {
 			v.failf("hostile client: another client's call took %v: %v", took, c)
 		}
-		if c.Outcome != Accepted && !missedDeadline(c.Err) && c.Code != codes.Canceled && !c.Overrun {
+		if !c.wasAnswered() && !missedDeadline(c.Err) && c.Code != codes.Canceled && !c.Overrun {
 			v.failf("hostile client: another client's call failed: %v", c)
 		}
 	}

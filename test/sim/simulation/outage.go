@@ -35,7 +35,7 @@ func (v *verifier) checkOutage() {
 			continue
 		}
 		shortDeadline := missedDeadline(c.Err) && p.ShortDeadlinePct > 0
-		if c.Outcome != Accepted && !shortDeadline || c.Ended-c.Began > 500*time.Millisecond {
+		if !c.wasAnswered() && !shortDeadline || c.Ended-c.Began > 500*time.Millisecond {
 			v.failf("store outage: a call failed or was delayed: %v", c)
 		}
 	}

@@ -51,6 +51,9 @@ func (c Call) hasShortenedStatus() bool {
 	return isOversized && c.Code == codes.FailedPrecondition && strings.Contains(c.Err.Error(), "understudy: shortened")
 }
 
+// wasAnswered reports whether the caller has received the handler's result.
+func (c Call) wasAnswered() bool { return c.Outcome == Accepted || c.hasShortenedStatus() }
+
 // withoutPad empties the field Pad of an encoded Request. No handler reads it, and parsing it took
 // a tenth of the simulation's time. Anything but padding stays, so damage still reaches the parser.
 func withoutPad(encoded string) []byte {
