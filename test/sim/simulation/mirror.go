@@ -116,7 +116,8 @@ func (m *mirrorRun) start() {
 func (m *mirrorRun) stop() {
 	if m.cancel != nil {
 		m.cancel()
-		<-m.exited
+		for range m.exited { // the result of a canceled run says nothing about the sink
+		}
 		m.cancel = nil
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -279,4 +280,21 @@ func FuzzRowsAndKeys(f *testing.F) {
 		d.query(`DELETE FROM understudy.changes WHERE service = 'SERVICE'`)
 	})
 	d.t = f
+}
+
+// centsOf reads the field cents without decoding the others.
+func centsOf(row []byte) (cents int64, ok bool) {
+	for len(row) > 0 {
+		number, kind, size := protowire.ConsumeField(row)
+		if size < 0 {
+			return 0, false
+		}
+		if number == 1 && kind == protowire.VarintType {
+			_, _, tagSize := protowire.ConsumeTag(row)
+			value, _ := protowire.ConsumeVarint(row[tagSize:])
+			cents = int64(value)
+		}
+		row = row[size:]
+	}
+	return cents, true
 }

@@ -114,23 +114,6 @@ func unusualRows(t testing.TB, rowType protoreflect.MessageType) (rows [][]byte)
 // withCents returns a row whose field cents is 7, unless fields replaces that.
 func withCents(fields []byte) []byte { return append([]byte{1 << 3, 7}, fields...) }
 
-// centsOf reads the field cents without decoding the others.
-func centsOf(row []byte) (cents int64, ok bool) {
-	for len(row) > 0 {
-		number, kind, size := protowire.ConsumeField(row)
-		if size < 0 {
-			return 0, false
-		}
-		if number == 1 && kind == protowire.VarintType {
-			_, _, tagSize := protowire.ConsumeTag(row)
-			value, _ := protowire.ConsumeVarint(row[tagSize:])
-			cents = int64(value)
-		}
-		row = row[size:]
-	}
-	return cents, true
-}
-
 func fromText(t testing.TB, stored string) string {
 	digits, isEncoded := strings.CutPrefix(stored, `\x`)
 	if !isEncoded {
