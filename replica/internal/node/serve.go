@@ -151,7 +151,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		// A graceful stop ends with an eviction. A new incarnation would join again, and could
 		// replace the journal while the stop writes its checkpoint.
 		if n.isLeaving.Load() {
-			// The stop would otherwise discard its snapshot, and wait in vain for a later one.
+			// The stop would otherwise discard its snapshot, although no later one can follow.
 			in.end(err)
 			<-ctx.Done()
 		}

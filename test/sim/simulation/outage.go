@@ -35,7 +35,8 @@ func (v *verifier) checkOutage() {
 			continue
 		}
 		shortDeadline := missedDeadline(c.Err) && p.ShortDeadlinePct > 0
-		if !c.wasAnswered() && !shortDeadline || c.Ended-c.Began > 500*time.Millisecond {
+		hasFailed := !c.wasAnswered() && !shortDeadline
+		if hasFailed || c.Ended-c.Began > 500*time.Millisecond {
 			v.failf("store outage: a call failed or was delayed: %v", c)
 		}
 	}
