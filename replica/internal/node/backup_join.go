@@ -71,7 +71,7 @@ func (in *incarnation) fetchState(
 			}
 			return state.startAt(past, start)
 		},
-		commit: func() error { return in.resetJournal(staged.Uncommitted, w, diverged) },
+		commit: func() error { return in.resetJournal(staged, w, diverged) },
 	})
 	return state, err
 }

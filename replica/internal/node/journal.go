@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/transfer"
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
@@ -88,8 +89,9 @@ func (in *incarnation) claimJournal() error {
 }
 
 // resetJournal replaces the journal's contents with the checkpoint that a joiner has fetched. The
-// replica must not become in-sync before that is durable. c is nil without a journal.
-func (in *incarnation) resetJournal(c journal.CheckpointWriter, w *pb.ReplicateWelcome, d divergence) error {
+// replica must not become in-sync before that is durable. It does nothing without a journal.
+func (in *incarnation) resetJournal(staged *transfer.Staged, w *pb.ReplicateWelcome, d divergence) error {
+	c := staged.Uncommitted
 	if c == nil {
 		return nil
 	}
@@ -99,7 +101,12 @@ func (in *incarnation) resetJournal(c journal.CheckpointWriter, w *pb.ReplicateW
 	j := in.n.config.Journal
 	owner := in.owner(w.GetGroup(), w.GetSecret())
 	former, retained := in.retainedIncarnation()
+
+	// Reset may outlast the incarnation. If the caller closed c meanwhile, that would delete a file
+	// to which the journal is about to refer.
+	staged.Uncommitted = nil
 	return journalIO(in.ctx, func() error {
+		defer c.Close()
 		if !retained {
 			return j.Reset(owner, in.self.Incarnation, c)
 		}
