@@ -135,11 +135,11 @@ func needsOperator(err error) bool {
 // report logs the result of a poll if it differs from the previous one, and publishes the status.
 func (m *mirror) report(began time.Time, err error) {
 	entry := m.status.Position.Entry
-	wasWaiting := m.status.Err != nil
+	wasBehind := m.status.Err != nil || m.status.Polled.IsZero() // it was waiting, or has just started
 	switch {
 	case err != nil && fmt.Sprint(m.status.Err) != err.Error():
 		m.options.log.Warn("the mirror is waiting", "entry", entry, "err", err)
-	case err == nil && (wasWaiting || m.status.Polled.IsZero()):
+	case err == nil && wasBehind:
 		m.options.log.Info("the mirror has caught up", "timeline", m.status.Position.Timeline, "entry", entry)
 	}
 
