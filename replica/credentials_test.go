@@ -53,20 +53,20 @@ func withToken(ctx context.Context, token string) context.Context {
 func (contextToken) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	f, ok := ctx.Value(tokenKey{}).(func() (string, error))
 	if !ok {
-		return map[string]string{"token": "connection"}, nil
+		return map[string]string{"authorization": "connection"}, nil
 	}
 	token, err := f()
 	if token == "" {
 		return nil, err
 	}
-	return map[string]string{"token": token}, err
+	return map[string]string{"authorization": token}, err
 }
 
 // checkPingToken is a server interceptor that accepts the Ping "USER/N" only with the token
 // "secret of USER". Other Pings pass.
 func checkPingToken(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	user, _, hasUser := strings.Cut(req.(*testpb.PingRequest).GetValue(), "/")
-	got := metadata.ValueFromIncomingContext(ctx, "token")
+	got := metadata.ValueFromIncomingContext(ctx, "authorization")
 	if hasUser && !slices.Equal(got, []string{"secret of " + user}) {
 		return nil, status.Errorf(codes.Unauthenticated, "%s has the tokens %q", user, got)
 	}
@@ -262,19 +262,28 @@ func TestCallsWithCredentialsRemainRPCsAtOlderReplica(t *testing.T) {
 // The stream interceptor stands for a proxy that the addresses do not reveal.
 func TestPrimaryChecksCallsAgainstStreamMetadata(t *testing.T) {
 	t.Parallel()
-	for key, mayMultiplex := range map[string]bool{
-		"authorization": true, "x-api-key": true, "x-forwarded-client-cert": false, "x-real-ip": false,
+	for name, tt := range map[string]struct {
+		key          string
+		values       []string // of the call; the stream has "stream's"
+		mayMultiplex bool
+	}{
+		"another token":          {"authorization", []string{"call's"}, true},
+		"the stream's value":     {"x-user", []string{"stream's"}, true},
+		"another value":          {"x-user", []string{"call's"}, false},
+		"an additional value":    {"x-user", []string{"call's", "stream's"}, false},
+		"a proxy's key":          {"x-real-ip", []string{"stream's"}, false},
+		"a proxy's key's prefix": {"x-forwarded-client-cert", []string{"stream's"}, false},
 	} {
-		t.Run(key, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newMuxEnv(t, nil)
 				conn := s.dial(t, grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc,
 					conn *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption,
 				) (grpc.ClientStream, error) {
-					return next(metadata.AppendToOutgoingContext(ctx, key, "stream's"), desc, conn, method, opts...)
+					return next(metadata.AppendToOutgoingContext(ctx, tt.key, "stream's"), desc, conn, method, opts...)
 				}))
 
-				withKey := metadata.AppendToOutgoingContext(t.Context(), key, "call's")
+				withKey := metadata.NewOutgoingContext(t.Context(), metadata.MD{tt.key: tt.values})
 				var got []bool
 				for i, ctx := range []context.Context{withKey, t.Context(), withKey, withKey} {
 					before := s.c.Replica(0).Status().Multiplexed
@@ -283,7 +292,7 @@ func TestPrimaryChecksCallsAgainstStreamMetadata(t *testing.T) {
 					}
 					got = append(got, s.c.Replica(0).Status().Multiplexed > before)
 				}
-				if want := []bool{mayMultiplex, false, false, false}; !slices.Equal(got, want) {
+				if want := []bool{tt.mayMultiplex, false, false, false}; !slices.Equal(got, want) {
 					t.Errorf("multiplexed: got %v, want %v", got, want)
 				}
 			})

@@ -28,7 +28,7 @@ const credentialLifetime = 45 * time.Second
 type freshToken struct{ token }
 
 func (freshToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return map[string]string{"issued": time.Now().Format(time.RFC3339)}, nil
+	return map[string]string{"authorization": time.Now().Format(time.RFC3339)}, nil
 }
 
 // handshakeTime stands for a client certificate that is issued for each connection.
@@ -43,7 +43,7 @@ func (*handshakeTime) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context
 // checkExpiry checks the token, or else the connection's certificate.
 func checkExpiry(ctx context.Context) error {
 	issued, _ := ctx.Value(issuedKey{}).(time.Time)
-	if values := metadata.ValueFromIncomingContext(ctx, "issued"); len(values) > 0 {
+	if values := metadata.ValueFromIncomingContext(ctx, "authorization"); len(values) > 0 {
 		issued, _ = time.Parse(time.RFC3339, values[0])
 	}
 	if time.Since(issued) > credentialLifetime {

@@ -204,7 +204,7 @@ var checks = map[string]func(*testing.T, way){
 			md.Set("x-user", userOf(md))
 			return metadata.NewIncomingContext(ctx, md), nil
 		}})
-		e.call(metadata.AppendToOutgoingContext(t.Context(), "authorization", "eve", "x-user", "ada"))
+		e.call(metadata.AppendToOutgoingContext(t.Context(), "x-login", "eve", "x-user", "ada"))
 		for _, v := range e.visits() {
 			if v.user != "eve" {
 				t.Errorf("the handler saw %+v, but the interceptor set the user eve", v)
@@ -456,10 +456,10 @@ func peerHost(ctx context.Context) string {
 	return host
 }
 
-func userOf(md metadata.MD) string { return strings.Join(md["authorization"], ",") }
+func userOf(md metadata.MD) string { return strings.Join(md["x-login"], ",") }
 
 func asUser(t *testing.T, user string) context.Context {
-	return metadata.AppendToOutgoingContext(t.Context(), "authorization", user, "x-user", user)
+	return metadata.AppendToOutgoingContext(t.Context(), "x-login", user, "x-user", user)
 }
 
 // tagger is a stats.Handler that tags each context, and records the methods that have succeeded.
@@ -512,7 +512,7 @@ func (apiKey) GetRequestMetadata(context.Context, ...string) (map[string]string,
 // wantToken returns a policy that expects exactly these tokens of a contextToken.
 func wantToken(t *testing.T, want ...string) func(context.Context) (context.Context, error) {
 	return func(ctx context.Context) (context.Context, error) {
-		if got := metadata.ValueFromIncomingContext(ctx, "token"); !slices.Equal(got, want) {
+		if got := metadata.ValueFromIncomingContext(ctx, "authorization"); !slices.Equal(got, want) {
 			t.Errorf("the interceptor saw the tokens %q, want %q", got, want)
 		}
 		return ctx, nil

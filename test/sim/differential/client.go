@@ -19,6 +19,8 @@ const (
 	keyHeader   = "x-key"
 	userHeader  = "x-user"
 	tokenHeader = "x-token" // differs for each call
+
+	passwordHeader = "x-password" // for authenticate; a script's credentials use credentialHeader
 )
 
 // An event is one observation of a client.
@@ -107,9 +109,9 @@ func (s Script) timeLimit() time.Duration {
 }
 
 func outgoingContext(ctx context.Context, c Call, i, copy int) context.Context {
-	md := metadata.Pairs("authorization", "bearer good", tokenHeader, fmt.Sprint(i, ".", copy))
+	md := metadata.Pairs(passwordHeader, "good", tokenHeader, fmt.Sprint(i, ".", copy))
 	if c.BadToken {
-		md.Set("authorization", "bearer bad")
+		md.Set(passwordHeader, "bad")
 	}
 	if c.Metadata > 0 {
 		md.Append(userHeader, strings.Repeat("u", c.Metadata), "second")

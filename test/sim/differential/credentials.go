@@ -51,7 +51,7 @@ type Token struct {
 }
 
 const (
-	credentialHeader = "x-credential"
+	credentialHeader = "authorization"
 	// The caller tells the server which tokens to expect, and their lowest generation.
 	ownersHeader     = "x-owners"
 	generationHeader = "x-generation"

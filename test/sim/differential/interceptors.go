@@ -3,6 +3,7 @@ package differential
 import (
 	"context"
 	"net/netip"
+	"strings"
 	"sync"
 	"time"
 
@@ -205,10 +206,7 @@ func (s rewritingStream) SendMsg(v any) error {
 type userKey struct{}
 
 func authenticate(ctx context.Context) (context.Context, error) {
-	token, err := auth.AuthFromMD(ctx, "bearer")
-	if err != nil {
-		return nil, err
-	}
+	token := strings.Join(metadata.ValueFromIncomingContext(ctx, passwordHeader), ",")
 	if token != "good" {
 		return nil, status.Error(codes.Unauthenticated, scriptPrefix+"bad token")
 	}

@@ -2,6 +2,7 @@ package frontend
 
 import (
 	"encoding/base64"
+	"slices"
 	"strings"
 
 	"google.golang.org/grpc/metadata"
@@ -92,6 +93,19 @@ func isReservedKey(key string) bool {
 		return false
 	}
 	return strings.HasPrefix(key, "grpc-")
+}
+
+// matchesStream reports whether a call's values for a key of the session stream are acceptable.
+// The call has them from its credentials and from its own metadata.
+//
+// A proxy may have set the key on the stream, to tell the server's interceptors who the client is.
+// The proxy cannot see a multiplexed call, so a client that could choose the value could forge an
+// identity. Only a token may differ from the stream's, because it expires and the server checks it.
+func matchesStream(key string, ofStream, ofCredentials, own []string) bool {
+	if key == "authorization" {
+		return len(ofCredentials) > 0 || len(own) > 0
+	}
+	return slices.Equal(slices.Concat(ofCredentials, own), ofStream)
 }
 
 // isProxyKey reports whether proxies commonly use a key to tell a server who the client is.
