@@ -291,10 +291,9 @@ func (c *serviceConn) statusOf(ctx context.Context, err error) error {
 
 // metadataPrefix implements client.Prefix.
 func metadataPrefix(ctx context.Context, keys []string) []byte {
-	outgoing, _ := metadata.FromOutgoingContext(ctx)
 	var md metadata.MD // allocated lazily, because it is usually empty
 	for _, k := range keys {
-		if values := outgoing[k]; len(values) > 0 {
+		if values := metadata.ValueFromOutgoingContext(ctx, k); len(values) > 0 {
 			if md == nil {
 				md = metadata.MD{}
 			}

@@ -34,6 +34,5 @@ func (c *config) declarePrincipal(ctx context.Context) context.Context {
 }
 
 func hasIdempotencyKey(ctx context.Context) bool {
-	md, _ := metadata.FromOutgoingContext(ctx)
-	return len(md[wire.IdempotencyKey]) > 0
+	return len(metadata.ValueFromOutgoingContext(ctx, wire.IdempotencyKey)) > 0
 }

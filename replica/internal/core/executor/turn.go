@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
@@ -34,6 +35,9 @@ type Turn struct {
 	name         *string    // of the method, for diagnostics; never nil
 	invalid      error      // why the request has no valid keys
 	fromLog      bool       // another primary ordered the entry
+
+	caller  metadata.MD // the metadata that the payload of body embeds; immutable
+	message []byte      // the rest of that payload
 
 	keys       []string          // cover the rows that the handler may access; nil for all
 	isGlobal   bool              // the request has an idempotency key, no keys, and names no group
@@ -127,6 +131,7 @@ func (m *Machine) newRequestTurn(request *orderstate.Message, keysOf keysFunc) *
 	t.answeredUpTo = request.AnsweredUpTo
 	t.arrival.Session = request.Session
 	t.name = &t.body.Method
+	t.splitPayload()
 	if t.body.Method != "" {
 		t.bind(m.app.methods[t.body.Method], t.body.Payload, keysOf)
 	}
@@ -137,6 +142,16 @@ func (m *Machine) newRequestTurn(request *orderstate.Message, keysOf keysFunc) *
 		t.bindIdempotencyKey()
 	}
 	return t
+}
+
+// splitPayload sets t.caller and t.message. A turn decodes its metadata only here, because every
+// request of a caller with a principal has some.
+func (t *Turn) splitPayload() {
+	var err error
+	t.caller, t.message, err = wire.SplitMetadata(t.body.Payload)
+	if err != nil { // the primary rejects such requests
+		t.message = t.body.Payload
+	}
 }
 
 // NewOpenTurn returns the turn for an entry that opens the session with the given nonce.
@@ -406,12 +421,8 @@ func (t *Turn) runRequest() {
 	case t.live != nil:
 		t.runOnce(t.live.Caller, t.live)
 	default:
-		caller, message, err := wire.SplitMetadata(t.body.Payload)
-		if err != nil { // the primary rejects such requests
-			message = t.body.Payload
-		}
-		t.replayed = replayedCall{t.method, message}
-		t.runOnce(caller, &t.replayed)
+		t.replayed = replayedCall{t.method, t.message}
+		t.runOnce(t.caller, &t.replayed)
 	}
 }
 

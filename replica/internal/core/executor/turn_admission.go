@@ -62,17 +62,16 @@ func (t *Turn) describe(ctx context.Context) (caller metadata.MD) {
 	if t.body == nil || t.fromLog {
 		return nil
 	}
-	caller, _, _ = wire.SplitMetadata(t.body.Payload) // the server has validated a unary request
 	if t.call == nil {
-		t.call = t.m.app.describeCall(ctx, t.method, t.principalSource(caller), t.arrival)
+		t.call = t.m.app.describeCall(ctx, t.method, t.principalSource(), t.arrival)
 	}
-	return caller
+	return t.caller
 }
 
 // principalSource returns the metadata that names the principal of the turn's request.
-func (t *Turn) principalSource(caller metadata.MD) metadata.MD {
+func (t *Turn) principalSource() metadata.MD {
 	if t.input == nil {
-		return caller
+		return t.caller
 	}
 	if st := t.m.streams.get(t.streamOf(t.input)); st != nil && !t.input.opens() {
 		return st.caller

@@ -39,21 +39,20 @@ func (t *Turn) bindIdempotencyKey() {
 	if t.scope == scopeNone {
 		return
 	}
-	caller, request, _ := wire.SplitMetadata(t.body.Payload) // the primary rejects malformed requests
-	t.principal = wire.Principal(caller)
-	t.idempotent = idempotency.NewCall(t.method.Name, caller, request)
-	if id := caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
+	t.principal = wire.Principal(t.caller)
+	t.idempotent = idempotency.NewCall(t.method.Name, t.caller, t.message)
+	if id := t.caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
 		t.isMessage = true
 		if t.idempotent == nil {
-			t.idempotent = idempotency.NewMessage(t.method.Name, caller, request)
+			t.idempotent = idempotency.NewMessage(t.method.Name, t.caller, t.message)
 		}
 	}
 	if t.idempotent == nil {
 		return
 	}
 	if t.keys == nil && t.scope == scopeKeys {
-		t.isGlobal = scopeOf(caller) == "" && !t.isMessage // an outbox keeps such calls with one group
-		t.idempotent.SetScope(scopeOf(caller))
+		t.isGlobal = scopeOf(t.caller) == "" && !t.isMessage // an outbox keeps such calls with one group
+		t.idempotent.SetScope(scopeOf(t.caller))
 	}
 	if keys := t.slotKeys(); keys != nil {
 		t.idempotent.SetSlot(slot.Of(keys[0]))

@@ -76,7 +76,7 @@ func (t *Turn) lockRequest(ctx, epoch context.Context) error {
 	}
 	var caller metadata.MD
 	if t.TryLock() { // it may still wait for readers
-		caller, _, _ = wire.SplitMetadata(t.body.Payload)
+		caller = t.caller
 	} else {
 		caller = t.describe(ctx)
 	}

@@ -3,7 +3,6 @@ package executor
 import (
 	"context"
 	"errors"
-	"maps"
 	"slices"
 
 	"google.golang.org/grpc"
@@ -66,20 +65,20 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	}
 	if principal := caller[wire.PrincipalKey]; len(principal) > 0 {
 		ctx = turn.WithPrincipal(ctx, principal[0])
-		caller = maps.Clone(caller)
-		delete(caller, wire.PrincipalKey) // a handler that passes its metadata on has its own principal
 	}
-	for _, key := range [...]string{wire.MessageKey, wire.ConnectionKey} { // nor does it pass on these
-		if _, ok := caller[key]; ok {
-			caller = maps.Clone(caller)
-			delete(caller, key)
+
+	visible, ok := metadata.FromIncomingContext(ctx) // a read-only handler also sees the RPC's
+	if !ok {
+		visible = metadata.MD{}
+	}
+	for key, values := range caller {
+		// A handler that passes its metadata on must not pass on its caller's identity.
+		isIdentity := key == wire.PrincipalKey || key == wire.MessageKey || key == wire.ConnectionKey
+		if !isIdentity {
+			visible[key] = values
 		}
 	}
-	if md, ok := metadata.FromIncomingContext(ctx); ok { // a read-only handler also sees the RPC's
-		maps.Copy(md, caller)
-		caller = md
-	}
-	return metadata.NewIncomingContext(ctx, caller)
+	return metadata.NewIncomingContext(ctx, visible)
 }
 
 // runUnary runs a unary handler, its coroutines, and the streaming handlers that it unblocks.

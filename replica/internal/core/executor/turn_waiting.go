@@ -44,8 +44,7 @@ func (t *Turn) yields() bool {
 	if t.arrival.Rank == 0 && !t.method.waits.Load() {
 		return false
 	}
-	caller, _, _ := wire.SplitMetadata(t.body.Payload) // the server has validated a unary request
-	return len(caller[wire.ChainKey]) == 0
+	return len(t.caller[wire.ChainKey]) == 0
 }
 
 // awaitClaim waits until no claim blocks that of the turn, if it has one.
