@@ -18,13 +18,14 @@
 // both. A unary call takes these steps:
 //
 //  1. The client interceptor fans the call out. It queues a copy of the request for every backup,
-//     on a long-lived session stream (call.enqueue in internal/client/admission.go), and sends an
-//     ordinary RPC to the primary (request.Invoke in transport/attempt.go).
+//     on a long-lived session stream (call.enqueue in internal/client/admission.go, which calls
+//     session.fanOut), and sends an ordinary RPC to the primary (request.Invoke in
+//     transport/attempt.go).
 //  2. The server interceptor admits the request, gives it the next order number, and runs the
 //     handler (call.process and call.order in replica/internal/core/frontend/unary.go).
 //  3. The server interceptor attaches the order to the reply. The trailer understudy-bin carries
-//     the order entries that the client lacks (call.respond in the same file, and
-//     Primary.prepareHeader in replica/internal/core/member/client_reply.go).
+//     the order entries that the client lacks (call.respond in the same file; prepareHeader selects
+//     them and sealHeader writes them, both in replica/internal/core/member/client_reply.go).
 //  4. The client interceptor stores those entries, and returns the reply. At the default level it
 //     first waits until the backups hold the request and its entry (call.handleResult and
 //     call.decide in internal/client/call.go).
@@ -39,10 +40,10 @@
 // # The patent's figures
 //
 // The method is that of the patent "Consistent Message Ordering for Semi-Active and Passive
-// Replication". Its algorithms are in package orderstate:
+// Replication". Its algorithms are in primary.go, source.go and backup.go of package orderstate:
 //
-//	FIG. 7   the primary orders a message  Primary.Order and Primary.appendEntry
-//	FIG. 8   the order is attached         Primary.Multicast (reply), Source.Multicast (request)
+//	FIG. 7   the primary orders a message  Primary.OrderWithTimeout and Primary.appendEntry
+//	FIG. 8   the order is attached         Primary.Multicast (step 3), Source.Multicast (step 5)
 //	FIG. 9   attached order is received    Primary.Receive (request), Source.Receive (reply)
 //	FIG. 10  a backup follows the order    Backup.Receive
 //

@@ -47,7 +47,8 @@ func (c *call) chooseRelay(size int) bool {
 	return true
 }
 
-// fanOut sends the frames up to a seqNum to every replica, including those that were relayed.
+// fanOut makes the session's links send the frames up to a seqNum to their replicas, including the
+// frames that were relayed.
 func (s *session) fanOut(upTo uint64, urgent bool) {
 	if upTo <= s.frames.fanOutUpTo {
 		return
