@@ -47,8 +47,10 @@ type source struct {
 	options []mirror.Option
 }
 
-// openSource validates the settings with which a process reads the archive. It sends no request.
+// openSource validates the settings with which a process reads the archive, and opens the archive's
+// store. It sends no request. The source is usable only if there are no problems.
 func (c Config) openSource(kind replica.Kind, o options) (s source, p settings.Problems) {
+	// The handlers must execute with the options that they have in the replicas.
 	opts := slices.Concat([]replica.Option{replica.WithStockClients(), replica.WithPrincipal(principalOf)}, o.replica)
 	if c.Shard != "" {
 		opts = append(opts, replica.WithShard(c.Shard))
@@ -77,6 +79,7 @@ func (c Config) openSource(kind replica.Kind, o options) (s source, p settings.P
 	return s, p
 }
 
+// readIdentities reads the private keys of an encrypted archive from a file in age's format.
 func readIdentities(path string) ([]age.Identity, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -86,7 +89,8 @@ func readIdentities(path string) ([]age.Identity, error) {
 	return age.ParseIdentities(f)
 }
 
-// withRemedy adds the flag that resolves an error of package archive.
+// withRemedy adds to an error of package archive the flag that resolves the error. It returns other
+// errors, and nil, unchanged.
 func withRemedy(err error) error {
 	switch {
 	case errors.Is(err, archive.ErrEncrypted):
@@ -100,7 +104,7 @@ func withRemedy(err error) error {
 	}
 }
 
-// parseMirror validates the settings that only a mirror has.
+// parseMirror validates the settings that only a mirror has, and converts them to options.
 func (c Config) parseMirror() (opts []mirror.Option, p settings.Problems) {
 	// A process that was meant to be a replica must not silently become a mirror.
 	const contradicts = "-mirror makes this process a mirror, which contradicts %s; remove either"
@@ -109,6 +113,7 @@ func (c Config) parseMirror() (opts []mirror.Option, p settings.Problems) {
 	p.AddIf(c.Dev, contradicts, "-dev")
 	p.AddIf(c.ArchiveRetention != 0 || c.ArchiveRecipient != "", contradicts,
 		"-archive-retention and -archive-recipient")
+
 	p.AddIf(c.MirrorInterval < 0 || c.MirrorHistory < 0, "-mirror-interval and -mirror-history must not be negative")
 	p = append(p, c.checkAddresses()...)
 
@@ -127,9 +132,11 @@ func (c Config) parseMirror() (opts []mirror.Option, p settings.Problems) {
 var errNoSink = errors.New("-mirror is set, but this program includes no sink for it; " +
 	"pass the option WithMirror(postgres.Open), from package journal/archive/mirror/postgres")
 
+// runMirror runs the process as a mirror, until ctx is done or an error needs an operator.
 func (c Config) runMirror(
 	ctx context.Context, kind replica.Kind, register func(grpc.ServiceRegistrar), o options,
 ) error {
+	// Report all problems together, so that the operator need not restart once for each.
 	source, sourceProblems := c.openSource(kind, o)
 	opts, mirrorProblems := c.parseMirror()
 	p := slices.Concat(o.problems, sourceProblems, mirrorProblems)
@@ -148,19 +155,23 @@ func (c Config) runMirror(
 		defer closer.Close()
 	}
 
+	// The mirror's goroutine stores the status, and the requests for metrics load it.
 	var status atomic.Pointer[mirror.Status]
 	status.Store(new(mirror.Status))
 	opts = append(opts, mirror.WithStatusHook(func(s mirror.Status) { status.Store(&s) }))
+
 	if c.Monitoring != off {
 		lis, err := net.Listen("tcp", c.Monitoring)
 		if err != nil {
 			return fmt.Errorf("%w; change -monitoring", err)
 		}
+
 		group := c.Service
 		if source.shard != "" {
 			group += "." + source.shard
 		}
-		defer serveHTTP(lis, newMetricsMux(newMirrorMetrics(group, status.Load))).Close()
+		monitoring := serveHTTP(lis, newMetricsMux(newMirrorMetrics(group, status.Load)))
+		defer monitoring.Close()
 	}
 
 	opts = append(opts, source.options...)

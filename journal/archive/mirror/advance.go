@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"time"
 
@@ -19,7 +20,8 @@ const (
 	maxBatchBytes   = 4 << 20
 )
 
-// advance delivers the entries that follow the sink's position in its timeline.
+// advance delivers the entries that follow the sink's position in the sink's timeline. If that
+// timeline is not the newest, its end is a dead end, which advance returns as an error.
 func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 	if m.status.Position.isZero() {
 		return errEmptySink
@@ -29,21 +31,22 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 		return fmt.Errorf("the sink's position is invalid: %w", err)
 	}
 
-	var end error // the result once the timeline is finished
+	var superseded error // the result once the timeline is finished
 	if t.Name != newest.Name {
-		end = fmt.Errorf("%w: the group has continued in timeline %s", archive.ErrNotArchived, newest.Name)
+		superseded = fmt.Errorf("%w: the group has continued in timeline %s", archive.ErrNotArchived, newest.Name)
 	}
 
 	if m.state == nil {
-		// Look ahead first. At a dead end such as a promotion, this release may be unable to
-		// execute the old entries, and need not.
+		// Look ahead before rebuilding the state. At a dead end such as a promotion, a reset
+		// replaces the state anyway, and this release may be unable to execute the old entries.
 		hasMore, err := m.peek(ctx, t, m.status.Position.inLog())
 		if err != nil {
 			return err
 		}
-		if !hasMore && end != nil {
-			return end
+		if !hasMore && superseded != nil {
+			return superseded
 		}
+
 		if err := m.loadEarlierBase(ctx, t); err != nil {
 			return err
 		}
@@ -51,14 +54,17 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 
 	b := &batcher{mirror: m}
 	err = b.executeTail(ctx, t)
-	// The entries before an obstacle are delivered first. A failed commit is already pending.
+
+	// Deliver the collected entries even if a later entry has failed. But if a commit has failed,
+	// its batch is still pending, and the next poll must resolve that batch first.
 	if m.pending == nil {
 		err = cmp.Or(b.flush(ctx), err)
 	}
-	return cmp.Or(err, end)
+	return cmp.Or(err, superseded)
 }
 
-// peek reports whether the log has an entry that follows p.
+// peek reports whether the log has an entry that follows p. It returns an error if p is a dead end,
+// or if the store fails.
 func (m *mirror) peek(ctx context.Context, t archive.Timeline, p archive.Position) (bool, error) {
 	for _, err := range m.reader.Tail(ctx, t, p) {
 		return err == nil, err
@@ -66,7 +72,7 @@ func (m *mirror) peek(ctx context.Context, t archive.Timeline, p archive.Positio
 	return false, nil
 }
 
-// batcher collects the changes of verified entries.
+// batcher executes entries, collects the changes of the verified ones, and commits them in batches.
 type batcher struct {
 	*mirror
 	changes []Change
@@ -74,6 +80,8 @@ type batcher struct {
 	last    Position // the entry at which changes end; zero if the sink has every executed entry
 }
 
+// executeTail executes all records of t that follow the state's position. The caller must flush the
+// last batch.
 func (b *batcher) executeTail(ctx context.Context, t archive.Timeline) error {
 	for record, err := range b.reader.Tail(ctx, t, b.executed.inLog()) {
 		if err != nil {
@@ -86,10 +94,12 @@ func (b *batcher) executeTail(ctx context.Context, t archive.Timeline) error {
 	return nil
 }
 
+// execute executes the entries of one record, and commits a batch whenever one is full.
 func (b *batcher) execute(ctx context.Context, record archive.Record) error {
 	for step, err := range b.state.Continue(record.Log, record.Skipped) {
 		if err = cmp.Or(err, b.verify(step, record.Release)); err != nil {
-			b.closeState() // it has the effects of this entry, so a retry would pass over it
+			// The state already has the effects of this entry, so a retry would skip the entry.
+			b.closeState()
 			return fmt.Errorf("%w: entry %d of %v: %w; run the mirror with that release",
 				ErrRelease, step.Entry, record.Release, err)
 		}
@@ -97,11 +107,13 @@ func (b *batcher) execute(ctx context.Context, record archive.Record) error {
 			return err
 		}
 
-		if len(b.changes) >= maxBatchChanges || b.size >= maxBatchBytes {
+		isFull := len(b.changes) >= maxBatchChanges || b.size >= maxBatchBytes
+		if isFull {
 			if err := b.flush(ctx); err != nil {
 				return err
 			}
 		}
+
 		if err := ctx.Err(); err != nil {
 			return err
 		}
@@ -109,26 +121,38 @@ func (b *batcher) execute(ctx context.Context, record archive.Record) error {
 	return nil
 }
 
-// verify returns an error unless the rows of a step are known to be those of the group.
+// verify returns an error unless the rows of a step are known to be those of the group. accepted is
+// the release with which the primary accepted the entry.
 func (b *batcher) verify(step replay.Step, accepted archive.Release) error {
-	// An upgraded mirror executes old entries again, but does not deliver them.
+	// Without a checksum, only an equal version shows that the mirror computes the primary's rows.
+	// Entries that the sink already has are exempt: an upgraded mirror executes them again to
+	// rebuild its state, but does not deliver them.
 	isNew := step.Entry > b.status.Position.Entry
-	if step.Unverified && isNew && accepted.Version != b.Version {
+	isOtherVersion := accepted.Version != b.Version
+	if step.Unverified && isNew && isOtherVersion {
 		return fmt.Errorf("it has no checksum, and the mirror has version %q", b.Version)
 	}
+
 	return checkOutput(step)
 }
 
-// add records that the state has executed a step, and collects its changes if they are new.
+// add records that the state has executed a step, and collects the step's changes unless the sink
+// already has them.
 func (b *batcher) add(step replay.Step) error {
 	b.executed = Position{Timeline: b.executed.Timeline, Entry: step.Entry, UnixMicro: step.Time.UnixMicro()}
 	b.executing.Store(step.Entry + 1)
 
+	// If the sink's last entry has another time in the log, a rollback has reused its number.
+	// Discard the state, or the next poll would apply the later entries to the rows of the
+	// discarded history.
 	delivered := b.status.Position
-	if step.Entry == delivered.Entry && b.executed != delivered {
-		b.closeState() // or the next poll would deliver the later entries of this other history
+	isRolledBack := step.Entry == delivered.Entry && b.executed != delivered
+	if isRolledBack {
+		b.closeState()
 		return fmt.Errorf("entry %d: %w", step.Entry, archive.ErrDiscarded)
 	}
+
+	// After a restart, the entries up to the sink's position only rebuild the state.
 	if step.Entry <= delivered.Entry {
 		return nil
 	}
@@ -137,16 +161,25 @@ func (b *batcher) add(step replay.Step) error {
 	if step.Unverified {
 		b.status.Unverified++
 	}
+	b.collectChanges(step)
+	return nil
+}
+
+// collectChanges appends the changes of a step to the batch. It omits the library's internal
+// tables, and deletions of rows that did not exist.
+func (b *batcher) collectChanges(step replay.Step) {
 	for _, c := range step.Changes {
 		deletesNothing := c.Before == nil && c.After == nil
 		if deletesNothing || b.IsInternal(c.Table) {
 			continue
 		}
-		b.changes = append(b.changes, Change{Entry: step.Entry, Call: step.Call, Time: step.Time, Method: step.Method,
-			Principal: step.Principal, Table: c.Table, Key: understudy.Path(c.Key), Before: c.Before, After: c.After})
+
+		b.changes = append(b.changes, Change{
+			Entry: step.Entry, Call: step.Call, Time: step.Time, Method: step.Method, Principal: step.Principal,
+			Table: c.Table, Key: understudy.Path(c.Key), Before: c.Before, After: c.After,
+		})
 		b.size += len(c.Key) + len(c.Before) + len(c.After)
 	}
-	return nil
 }
 
 // flush commits the collected entries, if there are any.
@@ -156,20 +189,24 @@ func (b *batcher) flush(ctx context.Context) error {
 	}
 
 	b.pending = &Batch{From: b.status.Position, To: b.last, Changes: slices.Values(b.changes), Tables: b.Tables}
-	*b = batcher{mirror: b.mirror}
+	*b = batcher{mirror: b.mirror} // the pending batch owns the changes now, even if its commit fails
 	return b.commit(ctx)
 }
 
-// reset replaces the sink's rows with those of a base that is past the obstacle.
+// reset replaces the sink's rows with those of a base of t that is past the dead end. bases are
+// sorted newest first, and cause is the error that describes the dead end.
 func (m *mirror) reset(ctx context.Context, t archive.Timeline, bases []archive.Base, cause error) error {
 	from := m.status.Position
+	wantsHistory := from.isZero() && m.options.history > 0
+	isSameHistory := from.Timeline == t.Name && !errors.Is(cause, archive.ErrDiscarded)
 	switch {
-	case from.isZero() && m.options.history > 0:
+	case wantsHistory:
 		bases = preferOlderThan(bases, time.Now().Add(-m.options.history))
-	case from.Timeline == t.Name && !errors.Is(cause, archive.ErrDiscarded):
-		// An earlier base would lead to the same obstacle, and repeat the changes before it.
+	case isSameHistory:
+		// An earlier base would lead to the same dead end, and repeat the changes on the way there.
 		bases = slices.DeleteFunc(bases, func(b archive.Base) bool { return b.Entry <= from.Entry })
 	}
+
 	if err := m.load(ctx, t, bases); err != nil {
 		return fmt.Errorf("%s; %w", cause.Error(), err)
 	}
@@ -181,29 +218,43 @@ func (m *mirror) reset(ctx context.Context, t archive.Timeline, bases []archive.
 		m.options.log.Warn("replacing all rows of the sink", "from", from.Entry, "to", to.Entry, "err", cause)
 	}
 
+	m.pending = &Batch{From: from, To: to, Reset: cause.Error(), Changes: m.rowsAsChanges(to), Tables: m.Tables}
+	return m.commit(ctx)
+}
+
+// rowsAsChanges captures the rows of the state, each as a change that creates the row at the given
+// position. It omits the library's internal tables.
+func (m *mirror) rowsAsChanges(at Position) iter.Seq[Change] {
 	rows := m.state.Rows()
-	changes := func(yield func(Change) bool) {
+	return func(yield func(Change) bool) {
 		for row := range rows {
-			c := Change{Entry: to.Entry, Time: to.inLog().Time, Table: row.Table, Key: understudy.Path(row.Key),
-				After: row.After}
-			if !m.IsInternal(row.Table) && !yield(c) {
+			if m.IsInternal(row.Table) {
+				continue
+			}
+
+			c := Change{
+				Entry: at.Entry, Time: at.inLog().Time,
+				Table: row.Table, Key: understudy.Path(row.Key), After: row.After,
+			}
+			if !yield(c) {
 				return
 			}
 		}
 	}
-	m.pending = &Batch{From: from, To: to, Reset: cause.Error(), Changes: changes, Tables: m.Tables}
-	return m.commit(ctx)
 }
 
-// preferOlderThan reorders bases, which are sorted newest first. The result has those up to the
-// limit, newest first, and then the later ones, oldest first.
+// preferOlderThan sorts bases in the order in which to try them for a history that begins at limit:
+// first the bases up to limit, newest first, and then the later bases, oldest first. The argument
+// must be sorted newest first, and is modified.
 func preferOlderThan(bases []archive.Base, limit time.Time) []archive.Base {
 	i := slices.IndexFunc(bases, func(b archive.Base) bool { return !b.Time.After(limit) })
 	if i < 0 {
 		i = len(bases)
 	}
-	slices.Reverse(bases[:i])
-	return slices.Concat(bases[i:], bases[:i])
+
+	newer, older := bases[:i], bases[i:]
+	slices.Reverse(newer)
+	return slices.Concat(older, newer)
 }
 
 // loadEarlierBase loads the newest base from which the log leads to the sink's position.
@@ -213,29 +264,39 @@ func (m *mirror) loadEarlierBase(ctx context.Context, t archive.Timeline) error 
 		return err
 	}
 
+	// Compare the times too. After a rollback, a base with a lower entry number can belong to
+	// another history than the sink's rows do.
 	at := m.status.Position
-	return m.load(ctx, t, slices.DeleteFunc(bases, func(b archive.Base) bool {
+	candidates := slices.DeleteFunc(bases, func(b archive.Base) bool {
 		isEarlier := b.Entry < at.Entry && !b.Time.After(at.inLog().Time)
-		return !isEarlier && newPosition(t.Name, b.Position) != at
-	}))
+		isAtPosition := newPosition(t.Name, b.Position) == at
+		return !isEarlier && !isAtPosition
+	})
+	return m.load(ctx, t, candidates)
 }
 
-// load restores the first intact base after which the log has no immediate obstacle.
+// load restores the first of bases that is intact and is not itself a dead end. If there is none,
+// it returns the reason for which it has rejected the first base.
 func (m *mirror) load(ctx context.Context, t archive.Timeline, bases []archive.Base) error {
-	var problem error
+	var firstErr error
 	for _, b := range bases {
 		_, err := m.peek(ctx, t, b.Position)
 		if err == nil {
 			err = m.restore(ctx, t, b)
 		}
+
+		// Stop after a success, and after an error such as an outage of the store, which is no
+		// reason to settle for another base.
 		if !isDeadEnd(err) {
 			return err
 		}
-		problem = cmp.Or(problem, err)
+		firstErr = cmp.Or(firstErr, err)
 	}
-	return cmp.Or(problem, fmt.Errorf("%w: timeline %s has no usable base yet", archive.ErrNotArchived, t.Name))
+	return cmp.Or(firstErr, fmt.Errorf("%w: timeline %s has no usable base yet", archive.ErrNotArchived, t.Name))
 }
 
+// restore downloads a base, and replaces the mirror's state with the base's. A failed download
+// leaves the old state in place.
 func (m *mirror) restore(ctx context.Context, t archive.Timeline, b archive.Base) (err error) {
 	spool := newSpool()
 	defer spool.Close()

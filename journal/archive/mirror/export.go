@@ -18,10 +18,11 @@ import (
 const progressInterval = time.Second
 
 // Export writes the state at a point of the archive as a snapshot file without entries, whose rows
-// understudyctl can read. timeline may be empty if only one has the point; see archive.Select. The
-// other arguments are those of [Run]. It logs its progress, and performs no side effects.
+// understudyctl can read. timeline may be empty if only one timeline has the point; see
+// archive.Select. The other arguments are those of [Run]. Export logs its progress, and performs no
+// side effects.
 //
-// It fails with [ErrRelease] if an output differs from the primary's, or if another version has
+// Export fails with [ErrRelease] if an output differs from the primary's, or if another version has
 // accepted an entry that has no checksum. The file is not encrypted. After an error the caller must
 // discard the output.
 func Export(
@@ -36,6 +37,7 @@ func Export(
 	x := &export{release: r, reported: time.Now()}
 	spool := newSpool()
 	defer spool.Close()
+
 	exported, err := x.download(ctx, spool, store, timeline, point)
 	if err == nil {
 		err = r.runUntilDone(ctx, &x.executing, func(ctx context.Context) error {
@@ -51,11 +53,11 @@ func Export(
 // export is one call of Export.
 type export struct {
 	*release
-	reported  time.Time
-	executing atomic.Uint64
+	reported  time.Time     // when the progress was last logged
+	executing atomic.Uint64 // the entry that is executed now or next
 }
 
-// download writes a base, and the entries from there to the point.
+// download writes a snapshot file to w, with a base and the entries from that base to the point.
 func (x *export) download(
 	ctx context.Context, w io.Writer, store archive.Store, timeline string, point archive.Point,
 ) (archive.Exported, error) {
@@ -82,6 +84,8 @@ func (x *export) execute(ctx context.Context, w io.Writer, file *io.SectionReade
 	mismatch := func(err error) error {
 		return fmt.Errorf("%w: %w; use the program of %v", ErrRelease, err, e.Release)
 	}
+
+	// Without a checksum, another version could compute different rows, and nothing would notice.
 	isSameVersion := e.Release.Version == x.Version && len(e.OtherVersions) == 0
 	if e.Unverified > 0 && !isSameVersion {
 		return mismatch(fmt.Errorf("%d entries have no checksum, and this is version %q", e.Unverified, x.Version))
@@ -111,6 +115,7 @@ func (x *export) execute(ctx context.Context, w io.Writer, file *io.SectionReade
 	return s.Save(w)
 }
 
+// isReportDue reports whether it is time to log the progress. If so, it starts the next interval.
 func (x *export) isReportDue() bool {
 	if time.Since(x.reported) < progressInterval {
 		return false

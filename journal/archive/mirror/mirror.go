@@ -15,10 +15,15 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// The errors of [Run] that need an operator wrap these, or archive.ErrEncrypted.
+// The errors of [Run] that need an operator include these and archive.ErrEncrypted. Test for them
+// with errors.Is.
 var (
-	ErrRelease  = errors.New("this release does not reproduce the log")
+	// ErrRelease means that this program cannot load a base, or cannot show that it executes an
+	// entry as the primary did. Run the release that wrote the base or accepted the entry.
+	ErrRelease = errors.New("this release does not reproduce the log")
+	// ErrReplaced means that a restore has created a group with a new ID; see [WithAccept].
 	ErrReplaced = errors.New("the archive has a group with another ID")
+	// ErrConflict means that the sink has a position that this mirror has not committed.
 	ErrConflict = errors.New("another writer has changed the sink's position")
 )
 
@@ -49,23 +54,28 @@ func Run(
 	if o.interval <= 0 || o.history < 0 {
 		return errors.New("mirror: the interval must be positive, and the history must not be negative")
 	}
+
 	r, err := newRelease(service, kind, register, o)
 	if err != nil {
 		return fmt.Errorf("mirror: %w", err)
 	}
 
 	m := &mirror{release: r, sink: sink, reader: &archive.Reader{Store: timedStore{store}, Identities: o.identities}}
-	if err := r.runUntilDone(ctx, &m.executing, m.run); err != nil && ctx.Err() == nil {
+	err = r.runUntilDone(ctx, &m.executing, m.run)
+	isStopRequested := ctx.Err() != nil // a stop interrupts requests, whose errors are no failure
+	if err != nil && !isStopRequested {
 		return fmt.Errorf("mirror: %w", err)
 	}
 	return nil
 }
 
-// runUntilDone runs f, which must return once ctx is done unless a handler hangs. Nothing can
-// interrupt a handler, so f runs in a goroutine that is then abandoned.
+// runUntilDone returns the result of f, which must return once ctx is done unless a handler hangs.
+// Nothing can interrupt a handler, so f runs in a goroutine, which is abandoned stopTimeout after
+// ctx is done. The warning then names the entry that f has stored in executing.
 func (r *release) runUntilDone(ctx context.Context, executing *atomic.Uint64, f func(context.Context) error) error {
 	done := make(chan error, 1)
 	go func() { done <- f(ctx) }()
+
 	select {
 	case err := <-done:
 		return err
@@ -88,21 +98,23 @@ type mirror struct {
 	sink   Sink
 
 	timelines   []archive.Timeline // oldest first
-	basesListed time.Time
+	basesListed time.Time          // when poll last listed the bases
 
 	status  Status
 	hasRead bool   // status.Position has been read from the sink
 	pending *Batch // a batch whose commit has not been confirmed
 
 	state     *state        // nil until a base is loaded
-	executed  Position      // of state; behind the sink's after a restart
-	executing atomic.Uint64 // the next entry of state
+	executed  Position      // the position of state; behind the sink's position after a restart
+	executing atomic.Uint64 // the entry that state executes now or next
 }
 
+// run polls the archive until ctx is done or an error needs an operator. After any other error it
+// polls again, with exponential backoff.
 func (m *mirror) run(ctx context.Context) error {
 	defer m.closeState()
 
-	backoff := 1
+	backoff := 1 // the pause after the next failure, in intervals
 	for {
 		began := time.Now()
 		err := m.poll(ctx)
@@ -127,17 +139,20 @@ func (m *mirror) run(ctx context.Context) error {
 	}
 }
 
+// needsOperator reports whether err is an error that no retry can resolve.
 func needsOperator(err error) bool {
 	fatal := []error{ErrRelease, ErrReplaced, ErrConflict, archive.ErrEncrypted, format.ErrNewer}
 	return slices.ContainsFunc(fatal, func(target error) bool { return errors.Is(err, target) })
 }
 
-// report logs the result of a poll if it differs from the previous one, and publishes the status.
+// report records the result of the poll that started at began, and calls the status hook. It logs
+// only a result that differs from the previous one, so that an outage does not flood the log.
 func (m *mirror) report(began time.Time, err error) {
 	entry := m.status.Position.Entry
-	wasBehind := m.status.Err != nil || m.status.Polled.IsZero() // it was waiting, or has just started
+	isNewError := err != nil && fmt.Sprint(m.status.Err) != err.Error()
+	wasBehind := m.status.Err != nil || m.status.Polled.IsZero() // the mirror was waiting, or has just started
 	switch {
-	case err != nil && fmt.Sprint(m.status.Err) != err.Error():
+	case isNewError:
 		m.options.log.Warn("the mirror is waiting", "entry", entry, "err", err)
 	case err == nil && wasBehind:
 		m.options.log.Info("the mirror has caught up", "timeline", m.status.Position.Timeline, "entry", entry)
@@ -150,8 +165,10 @@ func (m *mirror) report(began time.Time, err error) {
 	m.options.onStatus(m.status)
 }
 
-// poll delivers what the archive has now.
+// poll brings the sink up to date with what the archive has now.
 func (m *mirror) poll(ctx context.Context) error {
+	// If the previous poll's commit has failed, find out whether the sink has the batch, and
+	// otherwise commit the batch again.
 	if err := m.readPosition(ctx); err != nil {
 		return err
 	}
@@ -159,24 +176,33 @@ func (m *mirror) poll(ctx context.Context) error {
 		return err
 	}
 
-	// This listing precedes that of the log, so an old timeline is finished before it is left.
+	// List the timelines before the log. In the other order, the mirror could leave an old timeline
+	// without the segments that arrived between the two listings.
 	newest, err := m.newestTimeline(ctx)
 	if err != nil {
 		return err
 	}
+
+	// A log whose end has been deleted causes no error, so check the bases periodically too.
 	err = m.advance(ctx, newest)
 	isBaseCheckDue := err == nil && time.Since(m.basesListed) >= baseCheckInterval
-	if !isDeadEnd(err) && !isBaseCheckDue {
-		return err
+	if isDeadEnd(err) || isBaseCheckDue {
+		return m.resetIfDeadEnd(ctx, newest)
 	}
+	return err
+}
 
-	// A listing can miss a segment that arrives meanwhile. A base follows its segments, so only a
-	// hole that remains after the bases were listed is real.
+// resetIfDeadEnd lists the bases and follows the log once more. If the log does not continue from
+// the sink's position, it resets the sink from a base, and delivers the entries after that base.
+func (m *mirror) resetIfDeadEnd(ctx context.Context, newest archive.Timeline) error {
 	bases, err := m.reader.Bases(ctx, newest)
 	if err != nil {
 		return err
 	}
 	m.basesListed = time.Now()
+
+	// A listing can miss a segment that arrives meanwhile, which must not cause a reset. A base is
+	// uploaded after its segments, so only a hole that remains after the bases were listed is real.
 	cause := m.advance(ctx, newest)
 	if cause == nil {
 		cause = checkEndOfLog(m.status.Position, bases)
@@ -200,15 +226,23 @@ func checkEndOfLog(end Position, newestFirst []archive.Base) error {
 	if len(newestFirst) == 0 {
 		return nil
 	}
-	if b := newestFirst[0]; b.Entry > end.Entry && !b.Time.Before(end.inLog().Time) {
-		return fmt.Errorf("%w: the log lacks entries %d to %d", archive.ErrMissing, end.Entry+1, b.Entry)
+
+	// A rollback reuses entry numbers, so a base with a higher number but an earlier time is not
+	// ahead of the log.
+	base := newestFirst[0]
+	hasHigherEntry := base.Entry > end.Entry
+	hasEarlierTime := base.Time.Before(end.inLog().Time)
+	if hasHigherEntry && !hasEarlierTime {
+		return fmt.Errorf("%w: the log lacks entries %d to %d", archive.ErrMissing, end.Entry+1, base.Entry)
 	}
 	return nil
 }
 
+// errEmptySink counts as a dead end, so that an ordinary reset fills an empty sink.
 var errEmptySink = errors.New("the sink has no position")
 
-// isDeadEnd reports whether err means that the log does not continue from a position.
+// isDeadEnd reports whether err is a dead end: the log does not continue from a position, so the
+// mirror can only proceed from a base.
 func isDeadEnd(err error) bool {
 	causes := []error{
 		archive.ErrMissing, archive.ErrDamaged, archive.ErrNotArchived, archive.ErrDiscarded, errEmptySink,
@@ -224,8 +258,9 @@ func (m *mirror) newestTimeline(ctx context.Context) (archive.Timeline, error) {
 		return archive.Timeline{}, err
 	}
 
-	isUnknown := func(t archive.Timeline) bool { return !slices.Contains(names, t.Name) }
-	if len(names) != len(m.timelines) || slices.ContainsFunc(m.timelines, isUnknown) {
+	isDeleted := func(t archive.Timeline) bool { return !slices.Contains(names, t.Name) }
+	haveNamesChanged := len(names) != len(m.timelines) || slices.ContainsFunc(m.timelines, isDeleted)
+	if haveNamesChanged {
 		if m.timelines, err = m.reader.Timelines(ctx, m.Group); err != nil {
 			return archive.Timeline{}, err
 		}
@@ -240,8 +275,11 @@ func (m *mirror) newestTimeline(ctx context.Context) (archive.Timeline, error) {
 		m.Group)
 }
 
-// checkGroupID keeps a test restore, which has used the same archive, from replacing the rows.
+// checkGroupID returns ErrReplaced if newest belongs to another group than the sink's rows do,
+// unless the operator has accepted that group. Otherwise a test restore that writes to the same
+// archive would replace the rows.
 func (m *mirror) checkGroupID(newest archive.Timeline) error {
+	// An empty sink names no timeline. Expect the group of the oldest timeline then.
 	previous := m.timelines[0]
 	if t, err := archive.NamedTimeline(m.Group, m.status.Position.Timeline); err == nil {
 		previous = t
@@ -258,6 +296,7 @@ func (m *mirror) checkGroupID(newest archive.Timeline) error {
 func (m *mirror) readPosition(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+
 	at, err := m.sink.Position(ctx)
 	if err != nil {
 		return sinkError("read the position", err)
@@ -265,29 +304,37 @@ func (m *mirror) readPosition(ctx context.Context) error {
 
 	switch {
 	case m.pending != nil && at == m.pending.To:
+		// The commit has returned an error, but the sink has stored the batch.
 		m.confirm()
 	case at == m.status.Position:
+		// Nothing has changed. A pending batch stays pending.
 	case !m.hasRead:
+		// The mirror has just started, and resumes at the sink's position.
 		m.status.Position = at
-	case at.isZero(): // an operator has deleted the position to force a reset
+	case at.isZero():
+		// An operator has deleted the position to force a reset.
 		m.status.Position = at
 		m.pending = nil
-		// The reset discards the history after its base, which may need an earlier release.
+		// Reset from the newest base. A reset discards the sink's history after its base, and
+		// delivering that history again may need an earlier release.
 		m.options.history = 0
 	default:
 		return fmt.Errorf("%w from entry %d to %d; run only one mirror for each sink",
 			ErrConflict, m.status.Position.Entry, at.Entry)
 	}
+
 	m.hasRead = true
 	return nil
 }
 
-// commit commits the pending batch, if there is one. After an error it stays pending.
+// commit commits the pending batch, if there is one. After an error the batch stays pending.
 func (m *mirror) commit(ctx context.Context) error {
 	if m.pending == nil {
 		return nil
 	}
-	// After a stop, the handler that has delayed it may return. The sink may be closed by then.
+
+	// A handler that Run has abandoned may still return, and lead here. The caller of Run may have
+	// closed the sink by then.
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -301,19 +348,25 @@ func (m *mirror) commit(ctx context.Context) error {
 
 // confirm records that the sink has the pending batch.
 func (m *mirror) confirm() {
-	if m.pending.Reset != "" && !m.pending.From.isZero() {
+	isReset := m.pending.Reset != ""
+	wasEmpty := m.pending.From.isZero()
+	if isReset && !wasEmpty {
 		m.status.Resets++
 	}
+
 	m.status.Position = m.pending.To
 	m.pending = nil
 	m.options.onStatus(m.status)
 }
 
-// sinkError does not wrap err, so that no error of a sink can look like a dead end of the log.
+// sinkError describes a failed operation of the sink. It does not wrap err, so that no error of a
+// sink can look like a dead end of the log and cause a reset.
 func sinkError(operation string, err error) error {
 	return errors.New(operation + " in the sink: " + err.Error())
 }
 
+// closeState discards the state, if there is one. The mirror must load a base before it executes
+// another entry.
 func (m *mirror) closeState() {
 	m.state.close()
 	m.state = nil

@@ -26,6 +26,7 @@ type options struct {
 
 const defaultInterval = time.Second
 
+// newOptions applies opts to the defaults.
 func newOptions(opts []Option) options {
 	o := options{interval: defaultInterval, log: slog.Default(), onStatus: func(Status) {}}
 	for _, opt := range opts {
@@ -55,9 +56,9 @@ func WithAccept(groupID uint64) Option { return func(o *options) { o.accepted = 
 func WithInterval(d time.Duration) Option { return func(o *options) { o.interval = d } }
 
 // WithHistory makes an empty sink start at a base that is at least d old, or else at the oldest
-// base of the newest timeline. The sink then receives the changes since that base, which needs the
-// releases that have made them. By default it starts at the newest base, as it always does if its
-// position is deleted while the mirror runs.
+// base of the newest timeline. The sink then receives the changes since that base, for which the
+// mirror needs the releases that have made them. By default an empty sink starts at the newest
+// base. So does a sink whose position is deleted while the mirror runs, whatever d is.
 func WithHistory(d time.Duration) Option { return func(o *options) { o.history = d } }
 
 // IgnoreMoves lets [Export] write a point of a shard that precedes a move of slots. Such a file is
@@ -74,7 +75,7 @@ func WithStatusHook(f func(Status)) Option { return func(o *options) { o.onStatu
 type Status struct {
 	Position Position // of the sink
 	// Polled is the start of the last poll that has delivered everything in the archive, or zero.
-	// It also ages while the mirror is slower than the group.
+	// Polled also falls behind while the mirror is slower than the group.
 	Polled time.Time
 	Err    error // of the last poll
 

@@ -12,8 +12,8 @@
 //     from the newest base at or before that position.
 //   - It delivers an entry only if the output matches the primary's checksum or, without a
 //     checksum, if the versions are equal.
-//   - If its own code is the obstacle, it exits. If the log does not continue, it finishes the
-//     timeline and then resets the sink from a later base.
+//   - If its own code cannot reproduce an entry, it exits. If the log does not continue, it
+//     finishes the timeline and then resets the sink from a later base.
 //   - It changes to another group ID only with consent, because a test restore looks like a real
 //     one.
 //
@@ -48,11 +48,13 @@ type Sink interface {
 // A Position identifies a state of the group. Compare positions with ==. The zero value is the
 // position of an empty sink.
 type Position struct {
-	Timeline  string // its name in the archive
+	Timeline  string // the timeline's name in the archive
 	Entry     uint64 // the last entry that the state includes
 	UnixMicro int64  // the group's time at that entry; a rollback reuses numbers, but at other times
 }
 
+// newPosition converts a position in a timeline's log. The initial state of a new group has no
+// time, which becomes a UnixMicro of 0.
 func newPosition(timeline string, p archive.Position) Position {
 	if p.Time.IsZero() {
 		return Position{Timeline: timeline, Entry: p.Entry}
@@ -62,6 +64,7 @@ func newPosition(timeline string, p archive.Position) Position {
 
 func (p Position) isZero() bool { return p == Position{} }
 
+// inLog returns p as a position in its timeline's log. It is the inverse of newPosition.
 func (p Position) inLog() archive.Position {
 	if p.UnixMicro == 0 {
 		return archive.Position{Entry: p.Entry}
@@ -73,12 +76,12 @@ func (p Position) inLog() archive.Position {
 type Batch struct {
 	From, To Position
 	// Reset, if not empty, is the reason why the changes replace all rows. The first batch is a
-	// reset. Its changes have no Call, Method, Principal or Before. A reset can go back in a
-	// timeline, so a sink that keeps a history should delete that timeline's changes after To.
+	// reset. The changes of a reset have no Call, Method, Principal or Before. A reset can go back
+	// in a timeline, so a sink that keeps a history should delete that timeline's changes after To.
 	Reset string
 	// Changes yields the changes in the order of their execution, and may yield none. Those of a
-	// reset are the whole state, so avoid collecting them. It may be used repeatedly until Commit
-	// returns.
+	// reset are the whole state, so avoid collecting them. The iterator may be used repeatedly
+	// until Commit returns.
 	Changes iter.Seq[Change]
 	// Tables has the row type of each table and topic that the mirror's release declares. A change
 	// can also name a table that only an earlier release has declared. Do not modify the map.
@@ -99,7 +102,7 @@ type Change struct {
 	Table string
 	Key   understudy.Path // any bytes; see understudy.SplitKey
 	// Before and After hold the row in the binary protobuf encoding. Before is nil for a new row,
-	// and After for a deleted one. A row without any field is empty but not nil. They must not be
-	// modified.
+	// and After for a deleted one. A row without any field is empty but not nil. Do not modify
+	// either slice.
 	Before, After []byte
 }

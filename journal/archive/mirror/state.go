@@ -26,7 +26,9 @@ type release struct {
 	options  options
 }
 
-// newRelease returns the errors of replica.New, and one for a service without tables.
+// newRelease reads the service's description, such as its group name and its tables, from a
+// temporary replica. It returns the errors of replica.New, and an error for a service without
+// tables.
 func newRelease(name string, kind replica.Kind, register func(grpc.ServiceRegistrar), o options) (*release, error) {
 	r := &release{name: name, kind: kind, register: register, options: o}
 	process, hooks, err := r.newReplica()
@@ -44,17 +46,20 @@ func newRelease(name string, kind replica.Kind, register func(grpc.ServiceRegist
 	return r, nil
 }
 
-// Check returns the errors with which [Run] would refuse a service, or else the name of the shard
-// that the options select. That is empty for an unsharded service.
+// Check returns the error with which [Run] would refuse a service, or else the name of the shard
+// that the options select. The name is empty for an unsharded service.
 func Check(service string, kind replica.Kind, opts ...Option) (shard string, err error) {
 	r, err := newRelease(service, kind, nil, newOptions(opts))
 	if err != nil {
 		return "", err
 	}
+
+	// The group's name is SERVICE or SERVICE.SHARD.
 	return strings.TrimPrefix(strings.TrimPrefix(r.Group, service), "."), nil
 }
 
-// newReplica returns a replica that never serves, and so opens no port and contacts no store.
+// newReplica returns a replica that never serves, and so opens no port and contacts no store. The
+// hooks give access to the replica's executor.
 func (r *release) newReplica() (*replica.Replica, *replay.Hooks, error) {
 	hooks := new(replay.Hooks)
 	opts := slices.Concat(r.options.replica, []replica.Option{
@@ -92,11 +97,12 @@ func (s *state) close() {
 	if s == nil {
 		return
 	}
-	if s.File != nil {
+
+	if s.File != nil { // nil if open has failed
 		s.Close()
 	}
 	s.server.Stop()
-	_ = s.process.Stop(context.Background()) // it has never served, so it has nothing to hand over
+	_ = s.process.Stop(context.Background()) // the replica has never served, so it has nothing to hand over
 }
 
 // checkOutput returns an error if the output of a step differs from the primary's.
@@ -107,8 +113,8 @@ func checkOutput(step replay.Step) error {
 	return fmt.Errorf("the output of %s differs from the primary's: %s", step.Method, step.Difference)
 }
 
-// newSpool returns a temporary file for a snapshot. That holds the group's secret, so the spool
-// unlinks it at once.
+// newSpool returns a temporary file for a snapshot. A snapshot holds the group's secret, so the
+// spool unlinks the file at once.
 func newSpool() *checkpoint.Spool {
 	const maxMemory = 1 << 20
 	return checkpoint.NewSpool("", maxMemory, nil)

@@ -15,7 +15,8 @@ const requestTimeout = time.Minute
 
 var errStalled = errors.New("the store has not responded in time")
 
-// timedStore fails the reads that stall. Otherwise one dead connection would stop the mirror.
+// timedStore is a store whose reads fail if they stall. Otherwise one dead connection would stop
+// the mirror.
 type timedStore struct{ archive.Store }
 
 // List implements archive.Store.
@@ -25,7 +26,8 @@ func (s timedStore) List(ctx context.Context, dir string) ([]string, error) {
 	return s.Store.List(ctx, dir)
 }
 
-// Get implements archive.Store.
+// Get implements archive.Store. The timeout applies to the request and to each Read separately, so
+// that a large download may take any time as long as it progresses.
 func (s timedStore) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(requestTimeout, func() { cancel(errStalled) })
@@ -39,6 +41,7 @@ func (s timedStore) Get(ctx context.Context, name string) (io.ReadCloser, error)
 	return &timedObject{object: object, timer: timer, cancel: cancel}, nil
 }
 
+// timedObject is a download that is canceled if one Read takes longer than requestTimeout.
 type timedObject struct {
 	object io.ReadCloser
 	timer  *time.Timer // cancels the download
@@ -47,6 +50,7 @@ type timedObject struct {
 
 // Read implements io.Reader.
 func (o *timedObject) Read(b []byte) (int, error) {
+	// The timer runs only during a Read, so that a slow caller does not look like a stalled store.
 	o.timer.Reset(requestTimeout)
 	defer o.timer.Stop()
 	return o.object.Read(b)

@@ -22,8 +22,8 @@ import (
 // return an empty sink, and a function that reads that sink's rows.
 //
 // The rows are those of the table "notes", and have the type wrapperspb.StringValue. The function
-// returns their values by key. The tests compare only keys and values in ASCII. They also commit
-// others, which a sink may store in any way but must not refuse.
+// rows returns their values by key. The tests compare only keys and values in ASCII. The tests also
+// commit other keys and values, which a sink may store in any way but must not refuse.
 func Run(t *testing.T, open func(*testing.T) (sink mirror.Sink, rows func() map[string]string)) {
 	for _, test := range []struct {
 		name string
@@ -39,19 +39,24 @@ func Run(t *testing.T, open func(*testing.T) (sink mirror.Sink, rows func() map[
 		t.Run(test.name, func(t *testing.T) {
 			h := &harness{t: t, want: map[string]string{}}
 			h.sink, h.rows = open(t)
-			h.check()
+			h.check() // the sink must start empty
+
+			// Every test starts with these two rows.
 			h.commit(h.reset(put("a", "1"), put("b", "2")))
 			test.run(h)
 		})
 	}
 }
 
+// testChanges checks that a sink applies changes in order, even several changes of one row in one
+// batch.
 func testChanges(h *harness) {
 	h.commit(h.batch(put("a", "3"), put("c", "4"), remove("b")))
 	h.commit(h.batch(put("d", "5"), remove("d"), remove("a"), put("a", "6"), put("a", "7")))
-	h.commit(h.batch(put("empty", ""))) // its encoding is empty, but it is no deletion
+	h.commit(h.batch(put("empty", ""))) // an empty encoding is not a deletion
 }
 
+// testPosition checks that a sink returns exactly the position that was committed.
 func testPosition(h *harness) {
 	h.commit(h.batch()) // an entry need not change a row
 
@@ -66,6 +71,8 @@ func testPosition(h *harness) {
 	h.commit(h.batch(put("a", "1")))
 }
 
+// testOtherPosition checks that a sink refuses a repeated batch, and a batch whose From differs
+// from the sink's position in any field.
 func testOtherPosition(h *harness) {
 	first := h.batch(put("a", "3"))
 	h.commit(first)
@@ -86,6 +93,8 @@ func testOtherPosition(h *harness) {
 	h.commit(h.batch(put("a", "5")))
 }
 
+// testReset checks that a reset removes the rows that it does not contain, and that a reset may
+// move the position back.
 func testReset(h *harness) {
 	earlier := h.at
 	h.commit(h.batch(put("c", "3")))
@@ -96,7 +105,8 @@ func testReset(h *harness) {
 	h.commit(back)
 }
 
-// testInterruption cancels a commit between two changes. The sink may complete it or not.
+// testInterruption cancels a commit between two changes. The sink may store the whole batch or
+// nothing, but not a part.
 func testInterruption(h *harness) {
 	const count = 2000
 	for _, newBatch := range []func(...mirror.Change) mirror.Batch{h.batch, h.reset} {
@@ -119,15 +129,22 @@ func testInterruption(h *harness) {
 
 		err := h.sink.Commit(ctx, interrupted)
 		cancel()
-		if err == nil || h.position() == whole.To {
+
+		// A commit can return an error although the sink has stored the batch.
+		isStored := err == nil || h.position() == whole.To
+		if isStored {
 			h.expect(whole)
 			continue
 		}
+
+		// Otherwise the sink must be unchanged, and must accept a retry.
 		h.check()
 		h.commit(whole)
 	}
 }
 
+// testUnusualValues checks that no key, row or principal that a client can choose makes a commit
+// fail.
 func testUnusualValues(h *harness) {
 	var changes []mirror.Change
 	for _, s := range []string{"\x00", "\xff\xfe", `'"\`, `\x00`, "\U0010ffff", strings.Repeat("\x80", 1024)} {
@@ -141,12 +158,15 @@ func testUnusualValues(h *harness) {
 	}
 
 	for _, newBatch := range []func(...mirror.Change) mirror.Batch{h.batch, h.reset} {
+		// A sink may store these values in any form, so do not compare the rows.
 		b := newBatch(changes...)
 		if err := h.sink.Commit(h.t.Context(), b); err != nil {
 			h.t.Fatalf("a client's value has stopped the sink: %v", err)
 		}
 		h.at = b.To
 	}
+
+	// The sink must also be able to remove those rows.
 	h.commit(h.reset(put("a", "1")))
 }
 
@@ -154,7 +174,8 @@ const table = "notes"
 
 var tables = map[string]protoreflect.MessageType{table: new(wrapperspb.StringValue).ProtoReflect().Type()}
 
-// encode returns a wrapperspb.StringValue. Unlike proto.Marshal, it accepts invalid UTF-8.
+// encode returns the encoding of a wrapperspb.StringValue. Unlike proto.Marshal, it accepts invalid
+// UTF-8.
 func encode(value string) []byte {
 	if value == "" {
 		return []byte{}
@@ -162,11 +183,12 @@ func encode(value string) []byte {
 	return protowire.AppendString(protowire.AppendTag(nil, 1, protowire.BytesType), value)
 }
 
+// decode is the inverse of encode.
 func decode(row []byte) string {
 	if len(row) == 0 {
 		return ""
 	}
-	value, _ := protowire.ConsumeString(row[1:])
+	value, _ := protowire.ConsumeString(row[1:]) // the first byte is the field's tag
 	return value
 }
 
@@ -176,7 +198,7 @@ func put(key, value string) mirror.Change {
 
 func remove(key string) mirror.Change { return mirror.Change{Table: table, Key: understudy.Path(key)} }
 
-// harness holds a sink, and the state that it must have.
+// harness holds a sink, and the position and the rows that the sink must have.
 type harness struct {
 	t    *testing.T
 	sink mirror.Sink
@@ -194,8 +216,10 @@ func (h *harness) next() mirror.Position {
 	return mirror.Position{Timeline: h.at.Timeline, Entry: h.at.Entry + 1, UnixMicro: h.at.UnixMicro + 1}
 }
 
-// batch returns the next batch, and fills in the other fields of its changes.
+// batch returns the next batch without committing it. It fills in the fields of the changes that
+// put and remove leave empty.
 func (h *harness) batch(changes ...mirror.Change) mirror.Batch {
+	// rows follows the changes, and so supplies the Before of each.
 	rows := map[understudy.Path][]byte{}
 	for key, value := range h.want {
 		rows[understudy.Path(key)] = encode(value)
@@ -228,6 +252,7 @@ func (h *harness) reset(rows ...mirror.Change) mirror.Batch {
 	return mirror.Batch{From: h.at, To: to, Reset: "a test", Changes: slices.Values(changes), Tables: tables}
 }
 
+// commit commits b, and checks that the sink has stored it.
 func (h *harness) commit(b mirror.Batch) {
 	h.t.Helper()
 	if err := h.sink.Commit(h.t.Context(), b); err != nil {
@@ -236,7 +261,7 @@ func (h *harness) commit(b mirror.Batch) {
 	h.expect(b)
 }
 
-// expect checks that the sink has stored b.
+// expect applies b to the expected state, and checks that the sink has that state.
 func (h *harness) expect(b mirror.Batch) {
 	h.t.Helper()
 	if b.Reset != "" {
@@ -253,6 +278,7 @@ func (h *harness) expect(b mirror.Batch) {
 	h.check()
 }
 
+// refuse checks that committing b fails, and leaves the sink unchanged.
 func (h *harness) refuse(b mirror.Batch) {
 	h.t.Helper()
 	if err := h.sink.Commit(h.t.Context(), b); err == nil {
@@ -270,6 +296,7 @@ func (h *harness) position() mirror.Position {
 	return at
 }
 
+// check fails the test unless the sink has the expected position and rows.
 func (h *harness) check() {
 	h.t.Helper()
 	if at := h.position(); at != h.at {

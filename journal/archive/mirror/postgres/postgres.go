@@ -45,13 +45,17 @@ func Open(location, service, shard string) (mirror.Sink, error) {
 	if config.ConnectTimeout == 0 {
 		config.ConnectTimeout = connectTimeout
 	}
-	// The plan of a prepared statement may date from the time when the tables were empty.
+
+	// Prepare no statements. A cached plan may date from the time when the tables were empty, and
+	// would be slow once they are large.
 	config.DefaultQueryExecMode = pgx.QueryExecModeDescribeExec
 	config.RuntimeParams["client_encoding"] = "UTF8"
+
 	return &sink{config: config, service: service, shard: shard,
 		views: views{log: slog.Default(), current: map[view]bool{}, failure: map[view]string{}}}, nil
 }
 
+// sink implements mirror.Sink for one group, over a single connection.
 type sink struct {
 	config         *pgx.ConnConfig
 	service, shard string
@@ -60,7 +64,8 @@ type sink struct {
 	views views
 }
 
-// use calls f with a connection. After an error it closes that, which also ends a transaction.
+// use calls f with the connection, and connects first if necessary. After any error it closes the
+// connection, so that the next call cannot inherit a broken connection or an open transaction.
 func (s *sink) use(ctx context.Context, f func(*pgx.Conn) error) (err error) {
 	if s.conn == nil {
 		err = s.connect(ctx)
@@ -75,6 +80,8 @@ func (s *sink) use(ctx context.Context, f func(*pgx.Conn) error) (err error) {
 	return nil
 }
 
+// connect sets s.conn, checks the database's encoding, and creates the tables if they do not exist.
+// After an error the caller must close the sink.
 func (s *sink) connect(ctx context.Context) (err error) {
 	if s.conn, err = pgx.ConnectConfig(ctx, s.config); err != nil {
 		return err
@@ -85,7 +92,8 @@ func (s *sink) connect(ctx context.Context) (err error) {
 		return fmt.Errorf("the database has the encoding %s; create one with UTF8", encoding)
 	}
 
-	// Even an index that exists cannot be declared without waiting for the other shards' commits.
+	// Run the schema only if the tables are missing. CREATE INDEX IF NOT EXISTS waits for the other
+	// shards' commits even if the index exists.
 	var exists bool
 	err = s.conn.QueryRow(ctx, `SELECT to_regclass('understudy.positions') IS NOT NULL`).Scan(&exists)
 	if err != nil || exists {
@@ -118,7 +126,7 @@ func (s *sink) Position(ctx context.Context) (p mirror.Position, _ error) {
 		err := conn.QueryRow(ctx, `SELECT timeline, entry, time FROM understudy.positions
 			WHERE service = $1 AND shard = $2`, s.service, s.shard).Scan(&p.Timeline, &p.Entry, &at)
 		if errors.Is(err, pgx.ErrNoRows) {
-			return nil
+			return nil // an empty sink has the zero position
 		}
 		p.UnixMicro = at.UnixMicro()
 		return err
@@ -132,7 +140,8 @@ func (s *sink) Commit(ctx context.Context, b mirror.Batch) error {
 		s.views.tables = b.Tables
 		s.views.update(ctx, conn, s.service)
 
-		// A mirror whose machine has failed must not keep the position locked.
+		// Without the timeout, a mirror whose machine fails during the transaction would keep the
+		// position locked, and block its successor.
 		begin := pgx.TxOptions{BeginQuery: `BEGIN ISOLATION LEVEL READ COMMITTED;
 			SET LOCAL idle_in_transaction_session_timeout = '1min'`}
 		return pgx.BeginTxFunc(ctx, conn, begin, func(tx pgx.Tx) error {
@@ -147,8 +156,10 @@ func (s *sink) Commit(ctx context.Context, b mirror.Batch) error {
 	})
 }
 
-// movePosition changes the position, which also locks out the group's other writers until tx ends.
+// movePosition changes the group's position to the position to, and fails unless the stored
+// position is from. The row's lock also excludes the group's other writers until tx ends.
 func (s *sink) movePosition(ctx context.Context, tx pgx.Tx, from, to mirror.Position) error {
+	// An empty sink has no row, so the first batch inserts the row, and later batches update it.
 	query := `INSERT INTO understudy.positions (service, shard, timeline, entry, time)
 		VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING`
 	args := []any{s.service, s.shard, to.Timeline, to.Entry, time.UnixMicro(to.UnixMicro)}
@@ -159,13 +170,23 @@ func (s *sink) movePosition(ctx context.Context, tx pgx.Tx, from, to mirror.Posi
 	}
 
 	result, err := tx.Exec(ctx, query, args...)
-	if err == nil && result.RowsAffected() != 1 {
+	if err != nil {
+		return err
+	}
+
+	// Neither statement affects a row if the position has moved. Applying the batch then could
+	// repeat or skip changes.
+	if result.RowsAffected() != 1 {
 		return fmt.Errorf("the position is no longer entry %d", from.Entry)
 	}
-	return err
+	return nil
 }
 
-// recordReset also deletes the changes that will be delivered again.
+// recordReset deletes a group's rows, and adds the reset to understudy.resets. It also deletes the
+// changes after the new position, which the mirror will deliver again.
+//
+// $1 and $2 are the service and the shard, $3 to $5 the new position, $6 and $7 the old timeline
+// and entry, and $8 the reason.
 const recordReset = `
 WITH old_rows AS (
 	DELETE FROM understudy.rows WHERE service = $1 AND shard = $2
@@ -175,8 +196,11 @@ WITH old_rows AS (
 INSERT INTO understudy.resets (service, shard, timeline, entry, time, old_timeline, old_entry, reason)
 VALUES ($1, $2, $3, $4, $5, nullif($6, ''), CASE WHEN $6 <> '' THEN $7::bigint END, $8)`
 
+// rowColumns are the columns of understudy.rows, in the order in which replaceRows supplies them.
 var rowColumns = []string{"service", "shard", "tbl", "key", "names", "value", "raw"}
 
+// replaceRows applies a reset: it replaces the group's rows with those of b. The new rows do not
+// appear in the history of changes.
 func (s *sink) replaceRows(ctx context.Context, tx pgx.Tx, b mirror.Batch) error {
 	_, err := tx.Exec(ctx, recordReset, s.service, s.shard, b.To.Timeline, b.To.Entry, time.UnixMicro(b.To.UnixMicro),
 		b.From.Timeline, b.From.Entry, toText(b.Reset))
@@ -191,11 +215,14 @@ func (s *sink) replaceRows(ctx context.Context, tx pgx.Tx, b mirror.Batch) error
 	return err
 }
 
+// changeColumns are the columns of understudy.changes, in the order in which applyChanges supplies
+// them.
 var changeColumns = append([]string{
 	"timeline", "entry", "call", "time", "method", "principal", "deleted", "old_value", "old_raw",
 }, rowColumns...)
 
-// updateRows applies the last change of each row, among those whose ID is in ($3, $4].
+// updateRows applies to understudy.rows the last change of each row, among the changes of service
+// $1 and shard $2 whose ID is in ($3, $4].
 const updateRows = `
 WITH latest AS (
 	SELECT DISTINCT ON (tbl, key) * FROM understudy.changes
@@ -208,11 +235,13 @@ INSERT INTO understudy.rows (service, shard, tbl, key, names, value, raw)
 SELECT service, shard, tbl, key, names, value, raw FROM latest WHERE NOT deleted
 ON CONFLICT (service, tbl, key, shard) DO UPDATE SET value = excluded.value, raw = excluded.raw`
 
-// applyChanges appends to the history, and derives the rows from that, so that it sends each value
-// once.
+// applyChanges appends the changes of b to the history. The database then derives the rows from
+// the history, so that the sink sends each value only once.
 func (s *sink) applyChanges(ctx context.Context, tx pgx.Tx, b mirror.Batch) error {
-	var before, last int64
-	if err := tx.QueryRow(ctx, `SELECT nextval('understudy.changes_id_seq')`).Scan(&before); err != nil {
+	// The changes will get IDs in (beforeID, lastID]. Other groups can get IDs in that range too,
+	// so updateRows also selects by service and shard.
+	var beforeID, lastID int64
+	if err := tx.QueryRow(ctx, `SELECT nextval('understudy.changes_id_seq')`).Scan(&beforeID); err != nil {
 		return err
 	}
 
@@ -229,14 +258,15 @@ func (s *sink) applyChanges(ctx context.Context, tx pgx.Tx, b mirror.Batch) erro
 		return err
 	}
 
-	if err := tx.QueryRow(ctx, `SELECT currval('understudy.changes_id_seq')`).Scan(&last); err != nil {
+	if err := tx.QueryRow(ctx, `SELECT currval('understudy.changes_id_seq')`).Scan(&lastID); err != nil {
 		return err
 	}
-	_, err = tx.Exec(ctx, updateRows, s.service, s.shard, before, last)
+	_, err = tx.Exec(ctx, updateRows, s.service, s.shard, beforeID, lastID)
 	return err
 }
 
-// copyChanges streams changes into a table, and returns their number.
+// copyChanges streams changes into a table with COPY, and returns their number. toValues returns a
+// change's value for each of the columns.
 func copyChanges(
 	ctx context.Context, tx pgx.Tx, table string, columns []string,
 	changes iter.Seq[mirror.Change], toValues func(mirror.Change) []any,
@@ -247,7 +277,7 @@ func copyChanges(
 	return tx.CopyFrom(ctx, pgx.Identifier{"understudy", table}, columns, pgx.CopyFromFunc(func() ([]any, error) {
 		c, ok := next()
 		if !ok {
-			return nil, nil // the end
+			return nil, nil // pgx ends the copy at a nil row
 		}
 		return toValues(c), nil
 	}))

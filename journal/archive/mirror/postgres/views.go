@@ -24,10 +24,11 @@ const (
 
 // The SQLSTATE codes of the errors that need special handling.
 const (
-	undefinedFunction      = "42883"
-	invalidTableDefinition = "42P16"
+	undefinedFunction      = "42883" // a server before version 16 lacks pg_input_is_valid
+	invalidTableDefinition = "42P16" // CREATE OR REPLACE VIEW cannot change the existing columns
 )
 
+// hasCode reports whether err is an error of the server with the given SQLSTATE code.
 func hasCode(err error, code string) bool {
 	serverErr, ok := errors.AsType[*pgconn.PgError](err)
 	return ok && serverErr.Code == code
@@ -39,7 +40,7 @@ type views struct {
 	tables  map[string]protoreflect.MessageType // of the last batch
 	current map[view]bool                       // the views that have this release's columns
 	failure map[view]string                     // the last error that was logged
-	retryAt time.Time
+	retryAt time.Time                           // after a failure, update does nothing until then
 }
 
 // view is the view of a table's rows, or of their history.
@@ -48,7 +49,9 @@ type view struct {
 	isHistory      bool
 }
 
-// update logs its errors. A report that locks a view or depends on it must not stop the mirror.
+// update creates or replaces the views that do not have this release's columns yet. It logs errors
+// instead of returning them, because a user's query that locks a view, or a user's view that
+// depends on one, must not stop the mirror.
 func (all *views) update(ctx context.Context, conn *pgx.Conn, service string) {
 	if time.Now().Before(all.retryAt) {
 		return
@@ -59,8 +62,11 @@ func (all *views) update(ctx context.Context, conn *pgx.Conn, service string) {
 			if all.current[v] {
 				continue
 			}
+
 			err := v.create(ctx, conn, all.tables[table].Descriptor())
-			if conn.IsClosed() { // the commit reports that, and its retry continues here
+			if conn.IsClosed() {
+				// A lost connection is no fault of the view. The caller's next statement reports
+				// the loss, and the caller's retry resumes with this view.
 				return
 			}
 			if err != nil {
@@ -72,7 +78,8 @@ func (all *views) update(ctx context.Context, conn *pgx.Conn, service string) {
 	}
 }
 
-// report logs each error once, because some persist for as long as the mirror runs.
+// report logs the error of a view unless it repeats that view's last error. Some errors persist for
+// as long as the mirror runs.
 func (all *views) report(v view, err error) {
 	if hasCode(err, undefinedFunction) {
 		err = fmt.Errorf("the views need PostgreSQL 16 or newer; upgrade it, or query understudy.rows: %w", err)
@@ -84,6 +91,7 @@ func (all *views) report(v view, err error) {
 	}
 }
 
+// schema returns the unquoted name of the PostgreSQL schema that contains v.
 func (v view) schema() string {
 	if v.isHistory {
 		return v.service + "_history"
@@ -91,10 +99,13 @@ func (v view) schema() string {
 	return v.service
 }
 
+// name returns the qualified name of v, quoted for use in SQL.
 func (v view) name() string { return pgx.Identifier{v.schema(), v.table}.Sanitize() }
 
+// create creates or replaces v, with columns for the fields of the row type.
 func (v view) create(ctx context.Context, conn *pgx.Conn, row protoreflect.MessageDescriptor) error {
-	// Two tables with the same beginning would overwrite each other's view.
+	// PostgreSQL truncates a long name, so two tables whose names have the same beginning would
+	// overwrite each other's view.
 	if len(v.schema()) > maxIdentifier || len(v.table) > maxIdentifier {
 		return fmt.Errorf("its name is longer than %d bytes; query understudy.rows instead", maxIdentifier)
 	}
@@ -105,8 +116,9 @@ func (v view) create(ctx context.Context, conn *pgx.Conn, row protoreflect.Messa
 		CREATE SCHEMA IF NOT EXISTS ` + pgx.Identifier{v.schema()}.Sanitize() + ";"
 	create := "CREATE OR REPLACE VIEW " + v.name() + " AS " + v.query(row)
 
-	// A replacement keeps the grants and the dependent views, but can only append columns. After
-	// another error, such as a lock timeout, dropping the view would lose its grants needlessly.
+	// Try a replacement first. It keeps the grants and the dependent views, but can only append
+	// columns. Drop the view only if the columns are the problem: after another error, such as a
+	// lock timeout, dropping the view would lose its grants needlessly.
 	_, err := conn.Exec(ctx, prepare+create)
 	if !hasCode(err, invalidTableDefinition) {
 		return err
@@ -115,18 +127,18 @@ func (v view) create(ctx context.Context, conn *pgx.Conn, row protoreflect.Messa
 	return err
 }
 
-// query returns the definition of v. The columns that are no fields begin with an underscore, so
-// that a field may be called key or time.
+// query returns the SELECT statement that defines v. The names of the columns that are not fields
+// of the row begin with an underscore, so that a field may be called key or time.
 func (v view) query(row protoreflect.MessageDescriptor) string {
 	source := "understudy.rows"
-	own := []string{"key", "names", "shard"}
+	metadata := []string{"key", "names", "shard"}
 	if v.isHistory {
 		source = "understudy.changes"
-		own = append(own, "id", "timeline", "entry", "call", "time", "method", "principal", "deleted")
+		metadata = append(metadata, "id", "timeline", "entry", "call", "time", "method", "principal", "deleted")
 	}
 
 	var selected []string
-	for _, name := range own {
+	for _, name := range metadata {
 		selected = append(selected, name+" AS _"+name)
 	}
 	for _, c := range columnsOf(row) {
@@ -135,11 +147,13 @@ func (v view) query(row protoreflect.MessageDescriptor) string {
 		}
 		selected = append(selected, c.read("value")+" AS "+pgx.Identifier{c.name}.Sanitize())
 	}
+
 	return fmt.Sprintf("SELECT %s FROM %s WHERE service = %s AND tbl = %s",
 		strings.Join(selected, ", "), source, quote(v.service), quote(v.table))
 }
 
-// quote returns a string constant, whatever standard_conforming_strings is.
+// quote returns s as an SQL string constant. The form E'...' has the same meaning under either
+// value of the server's setting standard_conforming_strings.
 func quote(s string) string { return "E'" + strings.NewReplacer(`\`, `\\`, `'`, `''`).Replace(s) + "'" }
 
 // column is a column of a view.
@@ -149,6 +163,8 @@ type column struct {
 	sqlType string
 }
 
+// columnsOf returns a column for each field of a row type. A type whose JSON form has no fields,
+// such as Timestamp, gets the single column "value".
 func columnsOf(row protoreflect.MessageDescriptor) (columns []column) {
 	if hasOwnJSON(row) {
 		return []column{{name: "value", path: "'{}'", sqlType: messageType(row)}}
@@ -162,9 +178,11 @@ func columnsOf(row protoreflect.MessageDescriptor) (columns []column) {
 	return columns
 }
 
-// read returns the expression that reads c from a JSON value. It yields NULL in place of an error,
-// because the history has rows of earlier releases, and the planner may evaluate it for the rows of
-// other tables.
+// read returns the SQL expression that extracts c from the jsonb column with the name value.
+//
+// The expression yields NULL for a value of another type, where a plain cast would fail the whole
+// query. Such values occur because the history has rows of earlier releases, and because the
+// planner may evaluate the expression for the rows of other tables.
 func (c column) read(value string) string {
 	text := "(" + value + " #>> " + c.path + ")"
 	switch c.sqlType {
@@ -172,7 +190,7 @@ func (c column) read(value string) string {
 		return value + " #> " + c.path
 	case "text":
 		return text
-	case "bytea":
+	case "bytea": // JSON holds bytes in base64
 		return fmt.Sprintf("CASE WHEN %[1]s ~ '^[A-Za-z0-9+/]*={0,2}$' AND length(%[1]s) %% 4 = 0 "+
 			"THEN decode(%[1]s, 'base64') END", text)
 	default:
@@ -180,6 +198,8 @@ func (c column) read(value string) string {
 	}
 }
 
+// fieldType returns the SQL type of a field's column. PostgreSQL has no unsigned integers, so an
+// unsigned field gets the next larger type.
 func fieldType(field protoreflect.FieldDescriptor) string {
 	if field.IsList() || field.IsMap() {
 		return "jsonb"
@@ -201,11 +221,13 @@ func fieldType(field protoreflect.FieldDescriptor) string {
 		return "bytea"
 	case protoreflect.MessageKind, protoreflect.GroupKind:
 		return messageType(field.Message())
-	default:
+	default: // a string, or the name of an enum's value
 		return "text"
 	}
 }
 
+// messageType returns the SQL type of a column that holds a message. A wrapper such as Int64Value
+// has the type of the value that it wraps.
 func messageType(m protoreflect.MessageDescriptor) string {
 	switch {
 	case m.FullName() == "google.protobuf.Timestamp":
@@ -219,7 +241,8 @@ func messageType(m protoreflect.MessageDescriptor) string {
 	}
 }
 
-// hasOwnJSON reports whether the JSON form of a message is not an object with its fields.
+// hasOwnJSON reports whether m is a well-known type with a special JSON form, in place of an object
+// with its fields. For example, a Timestamp is a string.
 func hasOwnJSON(m protoreflect.MessageDescriptor) bool {
 	name, isWellKnown := strings.CutPrefix(m.ParentFile().Path(), "google/protobuf/")
 	return isWellKnown && slices.Contains([]string{
