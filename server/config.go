@@ -48,7 +48,7 @@ type Config struct {
 	// -mirror: the location of a sink, such as postgres://USER@HOST/DATABASE. It makes the process
 	// a mirror of Archive instead of a replica; see WithMirror.
 	Mirror         string
-	MirrorAccept   string        // -mirror-accept: a group ID in hexadecimal; see mirror.WithAccept
+	MirrorAccept   string        // -mirror-accept: in hexadecimal; see mirror.WithAcceptedGroup
 	MirrorHistory  time.Duration // -mirror-history: see mirror.WithHistory; 0 by default
 	MirrorInterval time.Duration // -mirror-interval: the time between polls; 1 s by default
 

@@ -124,7 +124,7 @@ func (c Config) parseMirror() (opts []mirror.Option, p settings.Problems) {
 	if c.MirrorAccept != "" {
 		id, err := strconv.ParseUint(c.MirrorAccept, 16, 64)
 		p.AddIf(err != nil, "-mirror-accept is %q, which is not a group's ID in hexadecimal", c.MirrorAccept)
-		opts = append(opts, mirror.WithAccept(id))
+		opts = append(opts, mirror.WithAcceptedGroup(id))
 	}
 	return opts, p
 }

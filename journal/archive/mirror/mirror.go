@@ -21,7 +21,7 @@ var (
 	// ErrRelease means that this program cannot load a base, or cannot show that it executes an
 	// entry as the primary did. Run the release that wrote the base or accepted the entry.
 	ErrRelease = errors.New("this release does not reproduce the log")
-	// ErrReplaced means that a restore has created a group with a new ID; see [WithAccept].
+	// ErrReplaced means that a restore has created a group with a new ID; see [WithAcceptedGroup].
 	ErrReplaced = errors.New("the archive has a group with another ID")
 	// ErrConflict means that the sink has a position that this mirror has not committed.
 	ErrConflict = errors.New("another writer has changed the sink's position")
@@ -43,7 +43,7 @@ const (
 //
 // Run logs and retries the failures of the store and of the sink. It returns an error only if an
 // operator must act: the arguments are invalid, the archive needs another key or another release,
-// the group has been restored (see [WithAccept]), or another mirror writes to the sink.
+// the group has been restored (see [WithAcceptedGroup]), or another mirror writes to the sink.
 //
 // If a handler hangs, Run returns without it 3 s after ctx is done, and leaks its goroutine.
 func Run(

@@ -266,8 +266,8 @@ func TestRestoreNeedsConsent(t *testing.T) {
 		w.add(1)
 		id := w.View().Group.ID
 		p.expectExit(ErrReplaced, fmt.Sprintf("-mirror-accept %016x", id))
-		w.start(WithAccept(id+1)).expectExit(ErrReplaced, "")
-		w.start(WithAccept(id))
+		w.start(WithAcceptedGroup(id+1)).expectExit(ErrReplaced, "")
+		w.start(WithAcceptedGroup(id))
 		w.expect(1)
 	})
 }

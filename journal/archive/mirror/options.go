@@ -36,8 +36,9 @@ func newOptions(opts []Option) options {
 }
 
 // WithReplicaOptions passes the options that determine how the replicas execute a call: the
-// version, the shard, the keys and other method options, and the replicated interceptors. Do not
-// pass a store, a journal or a listener.
+// version, the shard, the keys and other method options, and the replicated interceptors. If the
+// replicas run server.Main, they also have replica.WithStockClients and replica.WithPrincipal. Do
+// not pass a store, a journal or a listener.
 func WithReplicaOptions(opts ...replica.Option) Option {
 	return func(o *options) { o.replica = append(o.replica, opts...) }
 }
@@ -47,9 +48,10 @@ func WithIdentities(identities ...age.Identity) Option {
 	return func(o *options) { o.identities = append(o.identities, identities...) }
 }
 
-// WithAccept allows the mirror to reset its sink from the group with the given ID, which a restore
-// has created. By default a restore makes [Run] fail with an error that names the ID.
-func WithAccept(groupID uint64) Option { return func(o *options) { o.accepted = groupID } }
+// WithAcceptedGroup allows the mirror to reset its sink from the group with the given ID, which a
+// restore has created. By default a restore makes [Run] fail with an error that has the ID in
+// hexadecimal.
+func WithAcceptedGroup(id uint64) Option { return func(o *options) { o.accepted = id } }
 
 // WithInterval sets the time between two polls of the archive, which must be positive. The default
 // is 1 s. Each poll makes three listings, one of them of up to an hour of segments.

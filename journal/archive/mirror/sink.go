@@ -42,6 +42,9 @@ type Sink interface {
 	// Commit stores the changes of b and the position b.To in one atomic step. It must fail and
 	// change nothing unless the position is b.From. After an error the batch may or may not be
 	// stored; the mirror finds out with Position.
+	//
+	// ctx has no deadline, because a reset can be of any size. A sink must therefore detect a dead
+	// connection itself. Until Commit returns, the mirror's position only grows older.
 	Commit(ctx context.Context, b Batch) error
 }
 
@@ -84,7 +87,8 @@ type Batch struct {
 	// until Commit returns.
 	Changes iter.Seq[Change]
 	// Tables has the row type of each table and topic that the mirror's release declares. A change
-	// can also name a table that only an earlier release has declared. Do not modify the map.
+	// can also name a table that only an earlier release has declared, for which the map has no
+	// entry. Do not modify the map.
 	Tables map[string]protoreflect.MessageType
 }
 

@@ -95,8 +95,8 @@ func (m *mirrorRun) start() {
 		opts = append(opts, replica.WithShard(shard))
 	}
 	options := []mirror.Option{
-		mirror.WithReplicaOptions(opts...), mirror.WithIdentities(m.rec.Archive.keys...), mirror.WithAccept(m.accepted),
-		mirror.WithInterval(5 * time.Second), mirror.WithHistory(time.Hour),
+		mirror.WithReplicaOptions(opts...), mirror.WithIdentities(m.rec.Archive.keys...),
+		mirror.WithAcceptedGroup(m.accepted), mirror.WithInterval(5 * time.Second), mirror.WithHistory(time.Hour),
 		mirror.WithLogger(slog.New(slog.DiscardHandler)), mirror.WithStatusHook(m.setStatus),
 	}
 
