@@ -23,13 +23,39 @@
 //
 // A record passes from journal.go to the memory of buffer.go, from which the uploader in upload*.go
 // writes it to the store. reader*.go reads it back. Both sides use names.go for the names of the
-// objects, and object.go and records.go for their content. The code uses these terms:
+// objects, and object.go and records.go for their content.
 //
-//	position  an entry's order number and time; a rollback reuses numbers, but at other times
-//	head      the last segment of a timeline, or that segment's last entry
-//	chain     the segments that lead to the head, without duplicates and discarded branches
-//	hole      entries that the chain of one timeline lacks, because a segment is missing
-//	gap       entries that were never uploaded, between two timelines
-//	flush     a backup's upload of the entries that the timeline lacks
-//	meta      the objects that are neither segments nor bases: releases and skipped tasks
+// Terms of the group's log:
+//
+//	stable     describes an entry that survives a failover; the stable point is the last one
+//	rollback   a return of the group to an earlier state, which discards even stable entries
+//	position   an entry's order number and time; a rollback reuses numbers, but at other times
+//	release    an executable and its version; its build is a checksum of both
+//	promotion  an operator's order that the group adopt the state of a replica that has diverged;
+//	           replaying the log does not yield that state, so later points need a later base
+//	skip       an operator's order not to run a task (an entry's handler) that crashes replicas
+//	move       an entry that changes which slots (hash buckets of keys) a shard owns
+//
+// Terms of the archive:
+//
+//	segment    an object with the entries (after, last]; a timeline begins with an empty one
+//	base       an object with a checkpoint; a restore loads it, and replays the later entries
+//	meta       the other objects: each holds a release's method descriptors, or names a skip
+//	recipient  a public key to which the objects are encrypted
+//	head       the last segment of a timeline, or that segment's last entry
+//	chain      the segments that lead to the head, without duplicates and without branches,
+//	           which hold the discarded entries of a rollback or those of another writer
+//	hole       entries that the chain of one timeline lacks, because a segment is missing
+//	gap        entries that were never uploaded, between two timelines
+//	point      the state after one entry, which a restore can ask for
+//	range      consecutive points that can be restored, from a base up to a hole, a damaged
+//	           segment, a promotion or the head
+//	flush      a backup's upload of the entries that the timeline lacks
+//	lag        the age of the oldest entry that is not uploaded
+//	repair     the base or the new timeline that the primary uploads after a failed audit
+//	retention  the deletion of the objects that only old points need; see [WithRetention]
+//
+// A replica's log continues a timeline if it has the timeline's head, and the replica's buffer has
+// all later entries. Another writer is a process that uploads a different history under the group's
+// ID, usually from a copy of the group's volumes.
 package archive
