@@ -10,30 +10,33 @@ type Builder[K ~string] struct {
 
 // Add adds a row whose key exceeds all earlier ones. value must not be nil, and is not retained.
 func (b *Builder[K]) Add(key K, value []byte) {
-	// The margin lets a page take some insertions before it is split.
+	// End the page before it is full, so that it can take some insertions before it is split.
 	if b.pending.weight() > maxWeight*7/8 {
 		b.flush()
 	}
 
-	// A cell is a copy, but a large row refers to the value, which the caller may reuse.
-	if cellSize(string(key), value) == noCell {
+	// store copies a small row into a cell, but keeps the slice of a large row, which the caller
+	// may reuse.
+	if isLarge := cellSize(string(key), value) == noCell; isLarge {
 		value = bytes.Clone(value)
 	}
 	b.pending.order = append(b.pending.order, b.pending.store(string(key), value))
 }
 
-// Map returns the rows. b must not be used afterwards.
+// Map returns a Map with the added rows. b must not be used afterwards.
 func (b *Builder[K]) Map() *Map[K] {
 	b.flush()
-	return new(b.built) // a pointer into b would keep the large rows of b.pending in memory
+
+	// Return a copy, because a pointer into b would keep the large rows of b.pending in memory.
+	return new(b.built)
 }
 
 // flush appends the pending rows to the Map as a page, and empties b.pending.
 func (b *Builder[K]) flush() {
 	p := &b.pending
-	packed := p.pack(p.order, noCell, b.built.generation)
+	packed := p.pack(p.order, noCell, b.built.generation) // reserve no room for a further cell
 
-	if b.built.root == nil {
+	if b.built.root == nil { // this is the first page, whose bound is ""
 		b.built.replace("", entry{page: packed})
 	} else {
 		// The tree has no insertion, so replace the last page with itself and the new page.

@@ -12,10 +12,16 @@
 // offsets. A page is rewritten without its dead cells when it is full or a quarter of it is unused.
 // A large row, whose key or value exceeds 255 bytes, stays outside the cells.
 //
+// A cell is dead once its row is replaced or deleted, like b=1 above. A page's weight measures its
+// live rows in bytes; a heavy page is split, and a light one is merged with its predecessor. The
+// tree finds a page by its bound, which is the page's first key, or "" for the first page. A key
+// belongs to the last page whose bound does not exceed it.
+//
 // [Map.Fork] turns a Map into a snapshot, and returns a copy of the next generation. Each node and
 // page records the generation that created it. A Map owns those of its own generation, and changes
 // them in place. It shares the others with its snapshots, and copies them before a write. A
 // [ReleaseFunc] learns how much shared memory the Map stops using, which only snapshots then keep.
+// To release memory means to report it in this way; only the garbage collector frees it.
 //
 // The layout depends on the order of the writes, so replicas must not base a shared decision on it.
 package pages
@@ -37,8 +43,9 @@ type Map[K ~string] struct {
 	onRelease  ReleaseFunc
 }
 
-// A ReleaseFunc learns that a Map has stopped using an estimated number of heap bytes, which its
-// ancestors from the given generation on still use. It must not access the Map.
+// A ReleaseFunc learns that a Map has stopped using an estimated number of heap bytes. The
+// snapshots from which the Map descends still use them if their generation is at least since. A
+// ReleaseFunc must not access the Map.
 type ReleaseFunc func(since Generation, bytes int)
 
 // Fork returns a copy of m with the next generation, in constant time. m becomes a snapshot, and
@@ -56,7 +63,7 @@ func (m *Map[K]) Len() int { return m.rows }
 // Get returns the value of key, or nil if there is none.
 func (m *Map[K]) Get(key K) []byte {
 	_, p := m.find(string(key))
-	if p == nil {
+	if p == nil { // m has never been written
 		return nil
 	}
 
@@ -89,7 +96,7 @@ func (m *Map[K]) Ascend(from K, yield func(K, []byte) bool) {
 func (m *Map[K]) Descend(from K, yield func(K, []byte) bool) {
 	m.root.walk(string(from), descending, func(_ string, p *page) bool {
 		end, found := p.search(string(from))
-		if found { // the range includes from
+		if found { // include the row whose key is from
 			end++
 		}
 
@@ -115,8 +122,8 @@ func (m *Map[K]) Set(key K, value []byte) (old []byte) {
 		return nil
 	}
 
-	// The page's bound may share a large key's memory. Keep that string, because the caller's equal
-	// string would be a second copy.
+	// The row exists. If its key is large, keep the stored string: the page's bound may share that
+	// string's memory, and the caller's equal string would be a second copy.
 	oldKey, old := p.row(i)
 	if len(oldKey) > maxInline {
 		stored = oldKey
@@ -125,14 +132,14 @@ func (m *Map[K]) Set(key K, value []byte) (old []byte) {
 	// The new value is appended, because a snapshot may still read the old cell.
 	m.releaseRow(p, i)
 	p.order[i] = p.store(stored, value)
-	m.shrink(bound, p)
+	m.shrink(bound, p) // the new value may be smaller than the old one
 	return old
 }
 
 // Delete removes a row, and returns its value or nil.
 func (m *Map[K]) Delete(key K) (old []byte) {
 	bound, p := m.find(string(key))
-	if p == nil {
+	if p == nil { // m has never been written
 		return nil
 	}
 	i, found := p.search(string(key))
@@ -146,8 +153,9 @@ func (m *Map[K]) Delete(key K) (old []byte) {
 	p.order = slices.Delete(p.order, i, i+1)
 	m.rows--
 
-	// A page's first key is also its bound in the tree. The deleted key can have megabytes, so
-	// replace the bound with the next key. If the page is now empty, shrink removes it.
+	// Except in the first page, a page's first key is also its bound. The bound would keep a
+	// deleted key in memory, which can have megabytes, so replace the bound with the next key. If
+	// the page is now empty, shrink removes it.
 	wasBound := i == 0 && bound != ""
 	if wasBound && len(p.order) > 0 {
 		e := p.entry()
@@ -159,8 +167,9 @@ func (m *Map[K]) Delete(key K) (old []byte) {
 	return old
 }
 
-// makeRoom prepares a write. It returns the page to which key belongs and that page's bound, after
-// ensuring that m owns the page, and that the page has room for a row with the given cellSize.
+// makeRoom prepares the write of a row with the given key, whose cellSize is size. It returns the
+// page to which key belongs and that page's bound, after ensuring that m owns the page and that the
+// row fits.
 func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 	bound, p = m.find(key)
 	switch {
@@ -168,7 +177,7 @@ func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 		m.rewrite("", new(page), size)
 	case p.hasRoom(size):
 		return bound, m.own(bound, p)
-	default:
+	default: // p is full
 		m.rewrite(bound, p, size)
 		m.releasePage(p)
 	}
@@ -177,9 +186,9 @@ func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 	return m.find(key)
 }
 
-// own returns a page with the rows of p that m may change. If a snapshot shares p, own replaces p
-// in the tree with a copy. The copy has its own order and large rows, but usually shares the cells:
-// it only appends to them, beyond the length that the snapshot sees.
+// own returns a page that m may change, with the rows of the page p at bound. If a snapshot shares
+// p, own replaces p in the tree with a copy. The copy has its own order and large rows, but usually
+// shares the cells: it only appends to them, beyond the length that the snapshot sees.
 func (m *Map[K]) own(bound string, p *page) *page {
 	if p.generation == m.generation {
 		return p
@@ -208,21 +217,22 @@ func (m *Map[K]) own(bound string, p *page) *page {
 }
 
 // rewrite replaces the page at bound with a new page that has the rows of p, and no dead cells. If
-// p is too heavy, it creates two pages. Each has room for a further row whose cellSize is room.
-func (m *Map[K]) rewrite(bound string, p *page, room int) {
+// p is too heavy, rewrite creates two pages. Each has room for a further row whose cellSize is
+// nextSize; noCell reserves no room for a cell. The caller must release the replaced page.
+func (m *Map[K]) rewrite(bound string, p *page, nextSize int) {
 	if p.weight() <= maxWeight {
-		m.replace(bound, entry{bound: bound, page: p.pack(p.order, room, m.generation)})
+		m.replace(bound, entry{bound: bound, page: p.pack(p.order, nextSize, m.generation)})
 		return
 	}
 
 	middle := p.middle()
-	left := p.pack(p.order[:middle], room, m.generation)
-	right := p.pack(p.order[middle:], room, m.generation)
+	left := p.pack(p.order[:middle], nextSize, m.generation)
+	right := p.pack(p.order[middle:], nextSize, m.generation)
 	m.replace(bound, entry{bound: bound, page: left}, right.entry())
 }
 
-// shrink frees the memory that p no longer needs. Without it, the few rows that survive a mass
-// deletion would each keep a whole page.
+// shrink merges or rewrites the page p at bound if a write has left it with too much unused memory.
+// Without shrink, the few rows that survive a mass deletion would each keep a whole page.
 func (m *Map[K]) shrink(bound string, p *page) {
 	hasPredecessor := bound != ""
 	switch {
@@ -237,10 +247,12 @@ func (m *Map[K]) shrink(bound string, p *page) {
 // mergeWithPrevious moves the rows of p, which is at bound, to the preceding page. If the result is
 // too heavy, it is split evenly.
 func (m *Map[K]) mergeWithPrevious(bound string, p *page) {
-	// Once p is removed, its bound belongs to the preceding page.
+	// Remove p from the tree. Its bound then belongs to the preceding page, so find returns that
+	// page.
 	m.replace(bound)
 	previousBound, previous := m.find(bound)
 
+	// merged is only temporary: rewrite copies its rows to one or two new pages.
 	merged := &page{cells: make([]byte, 0, previous.liveBytes+p.liveBytes)}
 	merged.appendRows(previous, previous.order)
 	merged.appendRows(p, p.order)
@@ -250,7 +262,8 @@ func (m *Map[K]) mergeWithPrevious(bound string, p *page) {
 	m.releasePage(p)
 }
 
-// releaseRow ends the use of the i-th row of p. The caller must then replace or delete p.order[i].
+// releaseRow takes the i-th row out of the weight of p, which m must own, and releases the row's
+// memory if the row is large. The caller must then replace or delete p.order[i].
 func (m *Map[K]) releaseRow(p *page, i int) {
 	r := p.order[i]
 	if !r.isLarge() { // the dead cell stays in memory until the page is rewritten
@@ -262,21 +275,23 @@ func (m *Map[K]) releaseRow(p *page, i int) {
 	m.release(removed.generation, removed.heapSize())
 }
 
-// releasePage ends the use of a page whose rows have moved to other pages.
+// releasePage releases the memory of a page whose rows have moved to other pages. The keys and
+// values of its large rows stay in use there.
 func (m *Map[K]) releasePage(p *page) {
 	m.releaseRefs(p)
 	m.release(p.cellsGeneration, cap(p.cells))
 }
 
-// releaseRefs ends the use of the memory that own copies: the page itself, and its arrays order and
-// large. The cells and the data of the large rows stay in use.
+// releaseRefs releases the parts of p that Map.own copies: the struct itself, and the arrays
+// p.order and p.large. The cells, and the keys and values of the large rows, stay in use.
 func (m *Map[K]) releaseRefs(p *page) { m.release(p.generation, headerSize+p.refsSize()) }
 
-// release reports that m has stopped using memory that was allocated in the generation since.
-func (m *Map[K]) release(since Generation, bytes int) {
+// release tells m's ReleaseFunc that m has stopped using some bytes that were allocated in the
+// given generation, if a snapshot shares them.
+func (m *Map[K]) release(allocatedIn Generation, bytes int) {
 	// No snapshot has the memory of m's own generation, so the garbage collector frees that.
-	isShared := since < m.generation
+	isShared := allocatedIn < m.generation
 	if isShared && m.onRelease != nil {
-		m.onRelease(since, bytes)
+		m.onRelease(allocatedIn, bytes)
 	}
 }

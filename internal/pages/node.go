@@ -75,8 +75,8 @@ func (m *Map[K]) find(key string) (bound string, p *page) {
 }
 
 // replace is the only operation that changes the tree. It replaces the page at bound with the given
-// entries: none to remove the page, one to exchange it, or two to split it. The caller must keep
-// the bounds sorted.
+// entries: none to remove the page, one to exchange it, or two to split it. In an empty tree, the
+// entries become the root. The caller must keep the bounds sorted.
 func (m *Map[K]) replace(bound string, with ...entry) {
 	if m.root == nil {
 		m.root = &node{m.generation, append([]entry(nil), with...)}
@@ -89,8 +89,9 @@ func (m *Map[K]) replace(bound string, with ...entry) {
 	}
 }
 
-// replaceBelow is replace for a subtree. It returns n or its copy, which the caller must remove if
-// it is empty, and split if it is too large.
+// replaceBelow is replace for the subtree with the root n. It returns n, or a copy if a snapshot
+// shares n. The caller must remove the returned node if it is empty, and split it if it is too
+// large.
 func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
 	if n.generation != m.generation { // a snapshot shares n
 		m.release(n.generation, n.heapSize())
@@ -103,6 +104,7 @@ func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
 		return n
 	}
 
+	// The child may come back as a copy or with another bound, so always replace its entry.
 	child := m.replaceBelow(n.entries[i].child, bound, with)
 	switch {
 	case len(child.entries) == 0:
@@ -125,7 +127,8 @@ func (n *node) splice(i int, with ...entry) {
 	n.entries = slices.Concat(n.entries[:i], with, n.entries[i+1:])
 }
 
-// split returns the entries for two new nodes, each with half of n.
+// split returns the entries for two new nodes, each with half of n. Each has its own array, or an
+// unchanged half would keep the former pages of the other in memory.
 func (n *node) split() []entry {
 	middle := len(n.entries) / 2
 	left := &node{n.generation, slices.Clone(n.entries[:middle])}

@@ -46,6 +46,7 @@ type ref uint16
 // firstLarge exceeds every offset, even while two pages are merged.
 const firstLarge ref = 2 * maxWeight
 
+// isLarge reports whether r refers to a large row instead of a cell.
 func (r ref) isLarge() bool { return r >= firstLarge }
 
 // A largeRow is a row whose key or value does not fit a cell.
@@ -70,9 +71,9 @@ func cellSize(key string, value []byte) int {
 	return cellHeader + len(key) + len(value)
 }
 
-// DetachKey returns a key equal to one that a Map has returned, but that keeps no page in memory.
+// DetachKey returns a string equal to key that keeps no page in memory. key must come from a Map.
 func DetachKey[K ~string](key K) K {
-	if len(key) > maxInline { // it is in no cell, but has its own allocation
+	if len(key) > maxInline { // such a key is never in a cell, so it has its own allocation
 		return key
 	}
 	return K(strings.Clone(string(key)))
@@ -80,7 +81,7 @@ func DetachKey[K ~string](key K) K {
 
 // DetachValue is like DetachKey for a value, which may be nil. The result must not be modified.
 func DetachValue(value []byte) []byte {
-	if len(value) > maxInline {
+	if len(value) > maxInline { // such a value is never in a cell, so it has its own allocation
 		return value
 	}
 	return bytes.Clone(value)
@@ -107,12 +108,14 @@ func (p *page) row(i int) (key string, value []byte) {
 	}
 
 	// A cell never changes, so a string may share its bytes. A copy would make each checkpoint
-	// allocate once per row.
+	// allocate once per row. The key is sliced from a string that starts at the cell's header,
+	// because an empty key may have no byte of its own to point to.
 	cell := p.cell(r)
 	keyEnd := cellHeader + int(cell[0])
 	return unsafe.String(&cell[0], keyEnd)[cellHeader:], cell[keyEnd:]
 }
 
+// key returns the key of the i-th row. It shares the page's memory.
 func (p *page) key(i int) string {
 	key, _ := p.row(i)
 	return key
@@ -133,8 +136,8 @@ func (p *page) search(key string) (i int, found bool) {
 }
 
 // entry returns the entry with which a node refers to p. p must not be empty, nor the Map's first
-// page, whose bound is "". The bound is detached, or it would keep the cells in memory after p has
-// been rewritten.
+// page, whose bound is "". The bound goes through DetachKey, or it would keep the cells in memory
+// after p has been rewritten.
 func (p *page) entry() entry { return entry{bound: DetachKey(p.key(0)), page: p} }
 
 // weight measures how full p is, and so decides when p is split or merged. A cell weighs its size
@@ -182,10 +185,11 @@ func (p *page) isSparse() bool {
 	return allocated > used+used/3+tolerance
 }
 
-// refsSize returns the bytes of the arrays that a copy of p does not share.
+// refsSize returns the bytes of p.order and p.large, the arrays that a copy of p does not share.
 func (p *page) refsSize() int { return cap(p.order)*refSize + cap(p.large)*largeRowSize }
 
-// store appends a row to the cells or the large rows. The caller must add the result to p.order.
+// store appends a row to the cells, or to the large rows if it does not fit a cell, and returns its
+// ref. The caller must add that ref to p.order.
 func (p *page) store(key string, value []byte) ref {
 	size := cellSize(key, value)
 	if size == noCell {
@@ -206,12 +210,12 @@ func (p *page) storeLarge(row largeRow) ref {
 	return firstLarge + ref(len(p.large)-1)
 }
 
-// removeLarge removes a large row, and moves the last one to its index. The caller must then
-// replace or delete the row's element of p.order.
+// removeLarge removes the large row r from p.large, and returns it. The caller must then replace or
+// delete the row's element of p.order.
 func (p *page) removeLarge(r ref) largeRow {
 	removed := p.large[r-firstLarge]
 
-	// Fill the hole with the last large row, and redirect the ref to that row.
+	// Fill the hole with the last large row, and update that row's ref in p.order.
 	last := len(p.large) - 1
 	p.large[r-firstLarge] = p.large[last]
 	p.order[slices.Index(p.order, firstLarge+ref(last))] = r
@@ -235,8 +239,8 @@ func (p *page) appendRows(from *page, rows []ref) {
 }
 
 // pack returns a new page of generation g with the given rows of p, and without dead cells. The new
-// page has room for a further row whose cellSize is room.
-func (p *page) pack(rows []ref, room int, g Generation) *page {
+// page has room for a further row whose cellSize is nextSize.
+func (p *page) pack(rows []ref, nextSize int, g Generation) *page {
 	cellBytes := 0
 	largeRows := 0
 	for _, r := range rows {
@@ -248,14 +252,17 @@ func (p *page) pack(rows []ref, room int, g Generation) *page {
 	}
 
 	// Leave room for several such rows, so that even a tiny page is not rewritten for each write.
-	spareBytes := min(16*room, maxCell)
+	spareBytes := min(16*nextSize, maxCell)
 	packed := &page{
 		generation:      g,
 		order:           allocate[ref](len(rows), 1),
 		cells:           allocate[byte](cellBytes, spareBytes),
 		cellsGeneration: g,
 	}
-	if largeRows > 0 || room == noCell {
+
+	// A page that has only cells needs no array for large rows.
+	nextIsLarge := nextSize == noCell
+	if largeRows > 0 || nextIsLarge {
 		packed.large = allocate[largeRow](largeRows, 1)
 	}
 
@@ -263,9 +270,9 @@ func (p *page) pack(rows []ref, room int, g Generation) *page {
 	return packed
 }
 
-// allocate returns an empty slice for n elements and at least minSpare more. The spare sixteenth
-// spreads the cost of a rewrite over many writes. Grow adds the rest of the allocator's size class,
-// which is about as much again.
+// allocate returns an empty slice with room for n elements and at least minSpare more. It leaves at
+// least a sixteenth of n spare, which spreads the cost of a page's rewrite over many writes. Grow
+// rounds the capacity up to the allocator's size class, which adds about as much again.
 func allocate[E any](n, minSpare int) []E {
 	return slices.Grow([]E(nil), n+max(n/16, minSpare))
 }

@@ -14,7 +14,8 @@ const (
 	asideTemp   = "ahead" + nextSuffix  // a copy that is not complete yet
 )
 
-// aside identifies a copy of the journal that SetAside saved.
+// aside identifies a copy of the journal that SetAside saved. sequence numbers the copies, and
+// entries counts the log entries in the copy that the group does not have.
 type aside struct{ sequence, entries uint64 }
 
 func (a aside) name() string { return fmt.Sprintf(asideFormat, a.sequence, a.entries) }
@@ -28,6 +29,7 @@ func (j *Journal) SetAside(entries uint64) (string, error) {
 	j.head.mu.Lock() // the checkpoint must not change during the copy
 	defer j.head.mu.Unlock()
 
+	// The copy is made from the files, so the queued records must reach them first.
 	if err := j.queue.flush(); err != nil {
 		return "", err
 	}
@@ -42,7 +44,9 @@ func (j *Journal) SetAside(entries uint64) (string, error) {
 	return location, nil
 }
 
-// setAside saves a copy of the journal, and returns its path. The caller holds j.head.mu.
+// setAside saves a copy of the journal, removes all earlier copies but one, and returns the path of
+// the new copy. entries is the number of log entries that the group does not have. The caller holds
+// j.head.mu.
 func (j *Journal) setAside(entries uint64) (string, error) {
 	d := j.dir
 	earlier, err := d.listAside()
@@ -50,13 +54,15 @@ func (j *Journal) setAside(entries uint64) (string, error) {
 		return "", err
 	}
 
+	// Number the new copy after all earlier ones, so that its name is unused.
 	next := aside{sequence: 1, entries: entries}
 	for _, a := range earlier {
 		next.sequence = max(next.sequence, a.sequence+1)
 	}
 
 	// The copy gets its final name only when it is complete, so that a crash cannot leave a partial
-	// copy that looks usable. Such a crash leaves the temporary directory instead.
+	// copy that looks usable. Such a crash leaves the temporary directory instead, so remove that
+	// first.
 	temp := directory{d.fs, d.join(asideTemp)}
 	if err := d.fs.RemoveAll(temp.path); err != nil {
 		return "", err
@@ -68,14 +74,16 @@ func (j *Journal) setAside(entries uint64) (string, error) {
 		return "", err
 	}
 
-	// Of the earlier copies, keep only the first, which has the most entries.
+	// Bound the disk space of the copies. Of the earlier ones keep only the first, which has the
+	// most entries that the group lacks.
 	for _, a := range earlier[min(1, len(earlier)):] {
 		_ = d.fs.RemoveAll(d.join(a.name())) // the next call retries
 	}
 	return d.join(next.name()), nil
 }
 
-// listAside returns the journals that were set aside, the one with the most entries first.
+// listAside returns the copies that SetAside has saved in d. The one with the most entries is
+// first, and the older one wins a tie.
 func (d directory) listAside() ([]aside, error) {
 	names, err := d.fs.List(d.path)
 
@@ -84,7 +92,8 @@ func (d directory) listAside() ([]aside, error) {
 		var a aside
 		_, parseErr := fmt.Sscanf(name, asideFormat, &a.sequence, &a.entries)
 
-		// Sscanf ignores a suffix, but a copy that an operator has renamed must not be removed.
+		// Sscanf ignores a suffix, so compare the whole name. A copy that an operator has renamed
+		// must not be listed, or setAside would remove it.
 		if parseErr == nil && a.name() == name {
 			all = append(all, a)
 		}
@@ -118,8 +127,8 @@ func (j *Journal) copyTo(to directory) error {
 		}
 	}
 
-	// Read the number before copying the log, which may grow meanwhile. If the copy's index were
-	// ahead of its log, Open would take the copy for corrupt.
+	// Read the number of the last durable record before copying the log, which may grow meanwhile.
+	// If the copy's durable index were ahead of its log, Open would take the copy for corrupt.
 	durable := j.queue.durableUpTo()
 	if err := j.dir.copyLog(to, j.head.state); err != nil {
 		return err
@@ -143,8 +152,10 @@ func (d directory) copyLog(to directory, current state) error {
 	}
 
 	for i, s := range live {
+		// Finished segments never change, so they can be shared. A hard link to the last segment
+		// would also receive the journal's later records.
 		copyFile := vfs.LinkOrCopy
-		if i == len(live)-1 { // a link would also receive the journal's later records
+		if i == len(live)-1 {
 			copyFile = vfs.Copy
 		}
 		if err := copyFile(d.fs, d.join(logName, s.name()), to.join(logName, s.name())); err != nil {

@@ -11,8 +11,8 @@ import (
 // ballast is a file that reserves disk space. It is deleted when a write finds the disk full, so
 // that the write can be retried instead of failing the journal.
 type ballast struct {
-	dir   directory // accessed directly, without the disk-full handling that wrapFS adds
-	freed atomic.Bool
+	dir   directory   // accessed directly, without the disk-full handling that wrapFS adds
+	freed atomic.Bool // the disk was full, so the file does not exist
 }
 
 const (
@@ -20,7 +20,8 @@ const (
 	ballastSize = 64 << 20
 )
 
-// wrapFS returns a file system that frees the ballast when the disk is full.
+// wrapFS returns a file system that deletes the ballast and retries when an operation finds the
+// disk full.
 func (b *ballast) wrapFS() vfs.FS {
 	return vfs.OnDiskFull(b.dir.fs, func() {
 		b.freed.Store(true)
@@ -28,7 +29,8 @@ func (b *ballast) wrapFS() vfs.FS {
 	})
 }
 
-// reserve allocates the ballast. It does nothing if the disk is full or cannot preallocate.
+// reserve allocates the ballast. If the disk is full or cannot preallocate, reserve leaves no file
+// and returns nil. It sets b.freed to whether the disk is full.
 func (b *ballast) reserve() error {
 	// Preallocate even if the file exists: copying a directory does not copy reserved disk space.
 	f, err := b.dir.fs.OpenReadWrite(b.dir.join(ballastName), vfs.WriteCategoryUnspecified)
@@ -48,10 +50,11 @@ func (b *ballast) reserve() error {
 	return err
 }
 
-// restore recreates a deleted ballast file after a journal update, which may have freed disk space.
-// change is the update's error; restore does nothing unless it is nil.
-func (b *ballast) restore(change error) {
-	if change == nil && b.freed.Load() {
-		_ = b.reserve() // on failure, the next call of restore tries again
+// restoreAfter tries to recreate a deleted ballast after a Reset or a Commit, which frees disk
+// space by discarding records. updateErr is the result of that call. If the call failed, it has
+// freed nothing, so restoreAfter does nothing.
+func (b *ballast) restoreAfter(updateErr error) {
+	if updateErr == nil && b.freed.Load() {
+		_ = b.reserve() // on failure, the next call tries again
 	}
 }

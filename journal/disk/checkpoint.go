@@ -20,8 +20,8 @@ const checkpointsName = "checkpoints"
 
 func checkpointName(number uint64) string { return strconv.FormatUint(number, 10) + ".checkpoint" }
 
-// checkpointWriter writes a checkpoint to its own file. The log refers to the file only once it is
-// complete and durable.
+// checkpointWriter writes a checkpoint to its own file. The journal's state refers to the file only
+// once the file is complete and synced.
 type checkpointWriter struct {
 	j       *Journal
 	resetAt uint64 // state.ResetAt when the checkpoint was started
@@ -33,7 +33,7 @@ type checkpointWriter struct {
 	size      int64
 	err       error // first write error, which invalidates the file
 	finished  bool  // the file is closed
-	committed bool  // the log may refer to the file, so Close must not remove it
+	committed bool  // the state may refer to the file, so Close must not remove it
 }
 
 // newCheckpointWriter creates the file for the checkpoint with the given number. resetAt is the
@@ -52,13 +52,14 @@ func newCheckpointWriter(j *Journal, resetAt, number uint64) (*checkpointWriter,
 	}, nil
 }
 
-// Write implements journal.CheckpointWriter.
+// Write implements journal.CheckpointWriter. It fails after Commit, Reset or Close, and after any
+// earlier write error.
 func (c *checkpointWriter) Write(b []byte) (int, error) {
 	if c.finished {
 		return 0, errors.New("disk: write checkpoint: already finished")
 	}
 
-	_, _ = c.crc.Write(b)
+	_, _ = c.crc.Write(b) // a hash never fails
 	n, err := c.buf.Write(b)
 	c.size += int64(n)
 	c.setErr(err)
@@ -74,6 +75,7 @@ func (c *checkpointWriter) setErr(err error) {
 
 // Read implements journal.CheckpointWriter.
 func (c *checkpointWriter) Read() (journal.File, error) {
+	// The reader opens the file separately, so it would miss the buffered bytes.
 	if !c.finished {
 		c.setErr(c.buf.Flush())
 	}
@@ -90,18 +92,19 @@ func (c *checkpointWriter) Commit(upTo uint64) error {
 		return err
 	}
 
-	// After an I/O error the stored state may refer to the file, so Close must keep it. Only a
-	// refusal proves that the state is unchanged.
-	err = c.j.head.commit(c.resetAt, file, upTo)
+	// After an I/O error the stored state may refer to the file, so Close must keep the file. Only
+	// a refusal proves that the state is unchanged.
+	err = c.j.head.commitCheckpoint(c.resetAt, file, upTo)
 	wasRefused := errors.Is(err, errEmpty) || errors.Is(err, errReplaced)
 	c.committed = !wasRefused
 
-	c.j.ballast.restore(err)
+	c.j.ballast.restoreAfter(err) // the discarded records may have freed enough space
 	return err
 }
 
-// finish makes the file and its name durable, closes it, and returns its description for the state.
-// Later calls only return the description.
+// finish syncs the file and its name, and closes the file even after an error. It returns the
+// description that the journal's state stores, and the first error of any write. Later calls only
+// return the same results.
 func (c *checkpointWriter) finish() (*checkpointFile, error) {
 	if !c.finished {
 		c.finished = true
@@ -130,7 +133,7 @@ func (d directory) isCopy(c *checkpointFile) bool {
 func (c *checkpointWriter) Close() error {
 	if !c.finished {
 		c.finished = true
-		c.setErr(errors.New("closed"))
+		c.setErr(errors.New("closed")) // a later Commit must not accept the incomplete file
 		_ = c.file.Close()
 	}
 
@@ -168,8 +171,9 @@ func (d directory) removeCheckpoint(number uint64) {
 	_ = d.fs.Remove(d.join(checkpointsName, checkpointName(number)))
 }
 
-// verify checks a checkpoint's size and CRC.
-func (d directory) verify(c *checkpointFile) error {
+// verifyCheckpoint reads a checkpoint's file, and returns an error unless it has the size and the
+// CRC in c.
+func (d directory) verifyCheckpoint(c *checkpointFile) error {
 	f, err := d.openCheckpoint(c.Number)
 	if err != nil {
 		return err

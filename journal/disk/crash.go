@@ -26,11 +26,16 @@ type crashFile struct {
 	closed bool
 }
 
-// SetCrashRecord implements journal.CrashRecorder.
+// SetCrashRecord implements journal.CrashRecorder. It overwrites the file EXECUTING with record,
+// which names the entry that the replica is executing. It ignores errors, because a lost record
+// only delays the detection of a crash loop.
 func (j *Journal) SetCrashRecord(record []byte) {
 	c := &j.crash
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// The directory may no longer be this journal's: Close frees its lock, and a failure can mean
+	// that it was replaced.
 	if c.closed || j.failure.get() != nil {
 		return
 	}
@@ -43,14 +48,16 @@ func (j *Journal) SetCrashRecord(record []byte) {
 		c.file = file
 	}
 
+	// The file holds a CRC of the rest, one byte of length, and the padded record.
 	var b [crashSize]byte
 	length := copy(b[crashHeader:], record) // truncates a record above journal.MaxCrashRecord
 	b[crashCRCSize] = byte(length)
 	binary.BigEndian.PutUint32(b[:], crc32.Checksum(b[crashCRCSize:], castagnoli))
-	_, _ = c.file.WriteAt(b[:], 0) // a lost record only delays the detection of a crash loop
+	_, _ = c.file.WriteAt(b[:], 0)
 }
 
-// CrashRecord implements journal.CrashRecorder.
+// CrashRecord implements journal.CrashRecorder. It returns the record from the last SetCrashRecord,
+// which may be that of an earlier process, or nil if the file is missing or invalid.
 func (j *Journal) CrashRecord() []byte {
 	j.crash.mu.Lock()
 	defer j.crash.mu.Unlock()

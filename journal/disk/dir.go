@@ -26,11 +26,12 @@ type directory struct {
 	path string
 }
 
+// join returns the path of a file in d, given the elements of the file's relative path.
 func (d directory) join(names ...string) string {
 	return d.fs.PathJoin(append([]string{d.path}, names...)...)
 }
 
-// has reports whether the named file exists.
+// has reports whether the named file exists. The name "" stands for d itself.
 func (d directory) has(name string) (bool, error) {
 	_, err := d.fs.Stat(d.join(name))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -41,6 +42,7 @@ func (d directory) has(name string) (bool, error) {
 
 // mkdirAll durably creates the directory and any missing parents.
 func (d directory) mkdirAll() error {
+	// List the directories that MkdirAll will create, because their parents need a sync.
 	var missing []string
 	for path := d.path; ; path = d.fs.PathDir(path) {
 		exists, err := directory{d.fs, path}.has("")
@@ -76,7 +78,8 @@ func (d directory) mkdir(name string) error {
 	return d.sync()
 }
 
-// sync makes the entries of the directory, or of a subdirectory, durable.
+// sync makes the creations, renames and removals of files in a directory survive a power loss. The
+// directory is d, or its subdirectory with the path elements below.
 func (d directory) sync(below ...string) error {
 	dir, err := d.fs.OpenDir(d.join(below...))
 	if err != nil {
@@ -88,7 +91,8 @@ func (d directory) sync(below ...string) error {
 // maxSmallFile bounds the bytes that read returns. Only STATE grows, by 21 bytes per restart.
 const maxSmallFile = 64 << 20
 
-// read reads a small file.
+// read returns the content of a small file. It ignores anything after maxSmallFile bytes, so that a
+// corrupt file cannot exhaust the memory.
 func (d directory) read(name string) ([]byte, error) {
 	f, err := d.fs.Open(d.join(name))
 	if err != nil {
@@ -123,7 +127,8 @@ func (d directory) write(name string, content []byte) error {
 		return err
 	}
 
-	// The content is durable, so a crash leaves either the old file or the whole new one.
+	// The content is synced, so a crash during the rename leaves either the old file or the whole
+	// new one.
 	if err := d.fs.Rename(next, d.join(name)); err != nil {
 		return err
 	}
@@ -174,8 +179,9 @@ func withoutCRC(b []byte) (line []byte, ok bool) {
 	return line, ok && string(crc) == fmt.Sprintf("%08x\n", crc32.Checksum(line, castagnoli))
 }
 
-// checkFormat returns an error if the directory has another format. It writes nothing, and
-// decodes only the version, because a later format may change the other fields.
+// checkFormat returns an error if GROUP names a format that this release cannot read. It accepts a
+// missing or corrupt GROUP, which scan handles. It writes nothing, and decodes only the version,
+// because a later format may change the other fields.
 func (d directory) checkFormat() error {
 	b, err := d.read(groupName)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -184,7 +190,7 @@ func (d directory) checkFormat() error {
 
 	var g struct{ Format uint32 }
 	line, ok := withoutCRC(b)
-	isIntact := ok && json.Unmarshal(line, &g) == nil // otherwise scan reports the corruption
+	isIntact := ok && json.Unmarshal(line, &g) == nil
 	switch {
 	case !isIntact:
 		return nil
@@ -207,14 +213,15 @@ func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 	}
 
 	id, err := strconv.ParseUint(g.Group, 16, 64)
-	if err != nil || id == 0 {
+	if err != nil || id == 0 { // 0 would mean that the journal has no owner
 		return o, "", fmt.Errorf("GROUP is malformed: invalid group ID %q", g.Group)
 	}
 	return journal.Owner{Group: id, Service: g.Service, Replica: g.Replica, Secret: g.Secret}, g.Durability, nil
 }
 
 // quarantine moves the named files to a new subdirectory, so that the journal can start empty. It
-// deletes nothing, because an operator may still recover data from them. A file may be missing.
+// deletes nothing, because an operator may still recover data from the files. It skips those that
+// do not exist.
 func (d directory) quarantine(names []string) error {
 	to := "corrupt-" + time.Now().UTC().Format("2006-01-02T15.04.05.000000000")
 	if err := d.mkdir(to); err != nil {

@@ -36,4 +36,19 @@
 // Reset, AddIncarnation and the commit of a checkpoint change the metadata in head.go. Such a
 // change passes through the same queue, so it is ordered with the records. open.go verifies a
 // directory, and segment.go reads its log.
+//
+// The code uses these terms:
+//
+//   - The state is the metadata in STATE. It names the checkpoint, the last discarded record and
+//     the incarnations, which are the runs of the replica that have written the journal. A journal
+//     has no state before its first Reset. The type head holds the current state in memory.
+//   - The owner is the replica to which the journal belongs. The first Reset stores it in GROUP.
+//   - An entry of the queue is a record or a metadata change. Both share one sequence of numbers.
+//   - A record is synced once it survives a power loss. It is durable once it may be acknowledged:
+//     at Sync when it is synced, and at Async as soon as the operating system has it.
+//   - A write is torn if a crash or a power loss has left only a part of it.
+//   - A segment is one file of the log. It is obsolete if it ends before the last discarded record,
+//     and live otherwise.
+//   - A sample is a copy of a few bytes of a file, with which the guard detects an overwrite.
+//   - A journal fails permanently when a write to its log or a check of its files fails.
 package disk

@@ -33,7 +33,9 @@ const (
 	slotStride  = 4096 // bytes between the starts of two slots
 )
 
-// readDurableIndex returns the number in the index and its slot, or zeros if there is none.
+// readDurableIndex returns the highest valid record number in the file DURABLE, and the slot that
+// holds it. The file has several slots, so that a torn write leaves an older number intact. Both
+// results are zero if the file is missing or has no valid slot.
 func (d directory) readDurableIndex() (upTo uint64, slot int, err error) {
 	b, err := d.read(durableName)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -55,7 +57,7 @@ func (d directory) readDurableIndex() (upTo uint64, slot int, err error) {
 	return upTo, slot, nil
 }
 
-// openDurableIndex opens or creates the index.
+// openDurableIndex opens or creates the index, and syncs what it holds.
 func openDurableIndex(d directory) (*durableIndex, error) {
 	upTo, slot, err := d.readDurableIndex()
 	if err != nil {
@@ -66,7 +68,8 @@ func openDurableIndex(d directory) (*durableIndex, error) {
 		return nil, err
 	}
 
-	// The file may be new, or the previous process may have crashed before it synced the slot.
+	// The number that was just read must survive a power loss. The file may be new, or the previous
+	// process may have crashed before it synced the slot.
 	if err := errors.Join(f.SyncData(), d.sync()); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
@@ -77,12 +80,12 @@ func openDurableIndex(d directory) (*durableIndex, error) {
 	return x, nil
 }
 
-// set records that the log is synced up to a record number. The number survives a process crash at
-// once, and a power loss after the next sync.
+// set records that the log is synced up to the record upTo. The number survives a process crash at
+// once, and a power loss after the next call of x.sync.
 func (x *durableIndex) set(upTo uint64) error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if upTo <= x.upTo.Load() {
+	if upTo <= x.upTo.Load() { // the file has this number or a later one already
 		return nil
 	}
 
@@ -94,8 +97,8 @@ func (x *durableIndex) set(upTo uint64) error {
 	return nil
 }
 
-// sync makes the last number survive a power loss. It may run concurrently with set, but not with
-// itself.
+// sync makes the number from the last call of set survive a power loss. It may run concurrently
+// with set, but not with itself.
 func (x *durableIndex) sync() error {
 	if !x.advanceSlot() {
 		return nil
@@ -103,7 +106,9 @@ func (x *durableIndex) sync() error {
 	return x.file.SyncData()
 }
 
-// advanceSlot directs later writes to the next slot. It returns false if there is nothing to sync.
+// advanceSlot directs later writes to the next slot, so that they cannot tear the slot that is
+// about to be synced. If nothing was written since its last call, it does nothing and returns
+// false.
 func (x *durableIndex) advanceSlot() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -121,6 +126,7 @@ func (x *durableIndex) close() error { return x.file.Close() }
 // slotSize is the size of an 8-byte record number and its 4-byte CRC.
 const slotSize = 12
 
+// encodeSlot returns the content of a slot: the record number, followed by its CRC.
 func encodeSlot(upTo uint64) []byte {
 	b := binary.BigEndian.AppendUint64(nil, upTo)
 	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))

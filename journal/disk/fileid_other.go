@@ -8,7 +8,7 @@ import (
 )
 
 // fileID returns a value that distinguishes an immutable file from copies that do not preserve its
-// modification time, or "" if there is none.
+// modification time, or "" if the file cannot be examined.
 func fileID(path string) string {
 	info, err := os.Stat(path)
 	if err != nil {

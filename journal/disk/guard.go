@@ -25,17 +25,17 @@ const sampleSize = 256
 // copies made by SetAside.
 type guard struct {
 	vfs.FS
-	dir string
+	dir string // the journal's directory
 
-	mu    sync.Mutex // guards files and their fields
-	files map[string]*expectation
+	mu    sync.Mutex              // guards files and their fields
+	files map[string]*expectation // by path
 }
 
 // expectation describes a file as the journal has left it.
 type expectation struct {
-	info       os.FileInfo // identifies the file, whatever its path refers to later
-	open       io.ReaderAt // nil unless the journal is appending to the file
-	head, tail sample      // the first and the latest bytes; empty if only the identity is checked
+	info        os.FileInfo // identifies the file, whatever its path refers to later
+	open        io.ReaderAt // nil unless the journal is appending to the file
+	first, tail sample      // the first and the latest bytes; empty if only the identity is checked
 	// checked holds the bytes that ended the file at the last check, if it has grown since. If the
 	// file was overwritten by an older copy and then appended to, tail matches but checked does
 	// not.
@@ -81,6 +81,8 @@ func newGuard(d directory) (*guard, error) {
 		}
 	}
 
+	// Skip missing files. GROUP does not exist before the first Reset, and an in-memory directory
+	// has no files on the disk.
 	for _, path := range paths {
 		if err := g.addExisting(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, err
@@ -89,14 +91,15 @@ func newGuard(d directory) (*guard, error) {
 	return g, nil
 }
 
-// addExisting expects the file at path to stay as it is now.
+// addExisting records the identity and the first and last bytes of the file at path, so that later
+// checks report a change to them.
 func (g *guard) addExisting(path string) error {
 	info, err := os.Stat(path)
 	if err != nil {
 		return err
 	}
 	e := &expectation{info: info}
-	g.put(path, e)
+	g.expect(path, e)
 
 	// Take no sample of LOCK. Closing any descriptor of that file would free the process's lock.
 	if filepath.Base(path) == lockName {
@@ -109,7 +112,7 @@ func (g *guard) addExisting(path string) error {
 	}
 	defer f.Close()
 
-	e.head, err = readSample(f, 0, sampleSize)
+	e.first, err = readSample(f, 0, sampleSize)
 	if err != nil {
 		return err
 	}
@@ -117,9 +120,10 @@ func (g *guard) addExisting(path string) error {
 	return err
 }
 
-// put sets the expected state of the file at path, and returns the previous one or nil. If e is
-// nil, the guard stops checking the path.
-func (g *guard) put(path string, e *expectation) *expectation {
+// expect makes the guard check the file at path against e, and returns the previous expectation or
+// nil. If e is nil, or the path is outside the journal's own directories, the guard does not check
+// the path.
+func (g *guard) expect(path string, e *expectation) *expectation {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -131,24 +135,26 @@ func (g *guard) put(path string, e *expectation) *expectation {
 	return previous
 }
 
-// covers reports whether path is in one of the journal's own directories. The copies of SetAside
-// are not, because an operator may move or delete them.
+// covers reports whether path is in one of the journal's own directories. The copies that SetAside
+// makes do not count, because an operator may move or delete them.
 func (g *guard) covers(path string) bool {
 	dir := filepath.Dir(path)
 	return dir == filepath.Clean(g.dir) || dir == filepath.Join(g.dir, logName) ||
 		dir == filepath.Join(g.dir, checkpointsName)
 }
 
-// track calls open, which opens path for writing, and starts to check that file.
+// track calls open, which opens path for writing, and starts to check that file. The returned file
+// reports its writes to the guard.
 func (g *guard) track(path string, open func() (vfs.File, error)) (vfs.File, error) {
-	// open may replace the file, which a concurrent check must not report.
-	g.put(path, nil)
+	// Stop checking the path first. open may replace the file, and a concurrent check would take
+	// that for a change by someone else.
+	g.expect(path, nil)
 
 	f, err := open()
 	if err != nil {
 		return f, err
 	}
-	if isInMemory := f.Fd() == vfs.InvalidFd; isInMemory {
+	if isInMemory := f.Fd() == vfs.InvalidFd; isInMemory { // package os cannot see such a file
 		return f, nil
 	}
 
@@ -157,43 +163,46 @@ func (g *guard) track(path string, open func() (vfs.File, error)) (vfs.File, err
 		return nil, errors.Join(err, f.Close())
 	}
 	e := &expectation{info: info, open: f}
-	g.put(path, e)
+	g.expect(path, e)
 	return &guardedFile{File: f, guard: g, expected: e}, nil
 }
 
-// Create implements vfs.FS.
+// Create implements vfs.FS. The guard checks the new file from now on.
 func (g *guard) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	return g.track(path, func() (vfs.File, error) { return g.FS.Create(path, c) })
 }
 
-// OpenReadWrite implements vfs.FS.
+// OpenReadWrite implements vfs.FS. The guard checks the file from now on.
 func (g *guard) OpenReadWrite(path string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
 	return g.track(path, func() (vfs.File, error) { return g.FS.OpenReadWrite(path, c, opts...) })
 }
 
-// Rename implements vfs.FS.
+// Rename implements vfs.FS. After a successful rename, the guard checks the file under its new
+// path.
 func (g *guard) Rename(from, to string) error {
 	// Forget both paths first, so that a concurrent check does not report the journal's own rename.
-	e := g.put(from, nil)
-	g.put(to, nil)
+	e := g.expect(from, nil)
+	g.expect(to, nil)
 
 	err := g.FS.Rename(from, to)
 	if err == nil {
-		g.put(to, e)
+		g.expect(to, e)
 	}
 	return err
 }
 
-// Remove implements vfs.FS.
+// Remove implements vfs.FS. It stops checking the path first, so that a concurrent check does not
+// report the journal's own removal.
 func (g *guard) Remove(path string) error {
-	g.put(path, nil)
+	g.expect(path, nil)
 	return g.FS.Remove(path)
 }
 
-// checkWritten checks the files that were written since their last check. It costs three system
-// calls for each, and precedes every report that records are durable.
+// checkWritten returns an error if a file that the journal has written since its last check was
+// deleted, replaced or overwritten. It precedes every report that records are durable, so it skips
+// the other files, and compares only the latest bytes. It costs three system calls per file.
 func (g *guard) checkWritten() error {
-	return g.check(func(path string, e *expectation) error {
+	return g.checkEach(func(path string, e *expectation) error {
 		if !e.dirty {
 			return nil
 		}
@@ -201,16 +210,18 @@ func (g *guard) checkWritten() error {
 	})
 }
 
-// checkAll checks all files, and also compares their first bytes.
+// checkAll returns an error if any of the files was deleted, replaced or overwritten. It compares
+// both the first and the latest bytes of each.
 func (g *guard) checkAll() error {
-	return g.check(func(path string, e *expectation) error {
-		return e.check(path, &e.checked, &e.tail, &e.head)
+	return g.checkEach(func(path string, e *expectation) error {
+		return e.check(path, &e.checked, &e.tail, &e.first)
 	})
 }
 
 // checkAround calls create, which creates a file by its path, between two checks of all files. If
-// the directory has been replaced, the first check leaves the other directory unchanged. The second
-// covers a replacement during the call, which checkWritten cannot detect from the new file alone.
+// the journal's directory has been replaced, the first check keeps create from writing to the
+// replacement. The second check detects a replacement during the call. checkWritten would miss
+// that, because the new file itself is where the guard expects it.
 func (g *guard) checkAround(create func() error) error {
 	if err := g.checkAll(); err != nil {
 		return err
@@ -221,9 +232,9 @@ func (g *guard) checkAround(create func() error) error {
 	return g.checkAll()
 }
 
-// check calls checkFile for each file, with mu held. It returns the first error, with a remedy for
-// the operator.
-func (g *guard) check(checkFile func(path string, e *expectation) error) error {
+// checkEach calls checkFile for each file, with mu held. It returns the first error, with a remedy
+// for the operator.
+func (g *guard) checkEach(checkFile func(path string, e *expectation) error) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -237,7 +248,7 @@ func (g *guard) check(checkFile func(path string, e *expectation) error) error {
 }
 
 // check verifies that path still refers to the same file, and that the file still has the bytes of
-// the given samples. The caller holds guard.mu.
+// the given samples. If the samples match, it marks the file as checked. The caller holds guard.mu.
 func (e *expectation) check(path string, samples ...*sample) error {
 	// After a deletion, a rename or an unmount, the path refers to another file or to none.
 	info, err := os.Stat(path)
@@ -247,10 +258,14 @@ func (e *expectation) check(path string, samples ...*sample) error {
 	if !os.SameFile(info, e.info) {
 		return fmt.Errorf("%s was replaced", path)
 	}
-	if hasSamples := e.head.size > 0; !hasSamples {
+
+	// Only the identity is known of LOCK, of an empty file, and of one that is written with
+	// WriteAt.
+	if hasSamples := e.first.size > 0; !hasSamples {
 		return nil
 	}
 
+	// Use the journal's own descriptor if it has one, and otherwise open the file.
 	r := e.open
 	if r == nil {
 		f, err := os.Open(path)
@@ -288,26 +303,30 @@ type guardedFile struct {
 	offset   int64
 }
 
-// Write implements vfs.File.
+// Write implements vfs.File. It updates the samples with which the guard compares the file, and
+// marks the file for the next checkWritten.
 func (f *guardedFile) Write(b []byte) (int, error) {
 	// Take the samples first, because a vfs.File may modify b.
 	tailStart := max(0, len(b)-sampleSize)
-	head := newSample(f.offset, b)
+	first := newSample(f.offset, b)
 	tail := newSample(f.offset+int64(tailStart), b[tailStart:])
 
 	n, err := f.File.Write(b)
 	f.offset += int64(n)
-	if err != nil || n == 0 {
+	if err != nil || n == 0 { // the samples do not describe the file's new end
 		return n, err
 	}
 
 	f.guard.mu.Lock()
 	defer f.guard.mu.Unlock()
 	e := f.expected
-	if isFirstWrite := e.head.size == 0; isFirstWrite {
-		e.head = head
+	if isFirstWrite := e.first.size == 0; isFirstWrite {
+		e.first = first
 	}
-	if !e.dirty { // keep the bytes that ended the file at the last check
+
+	// Keep the bytes that ended the file at the last check. If an older copy has overwritten the
+	// file since that check, the bytes of this write match, and only the earlier bytes differ.
+	if !e.dirty {
 		e.checked = e.tail
 	}
 	e.tail = tail

@@ -27,7 +27,7 @@ type head struct {
 // state is the journal's metadata. The zero value describes an empty journal. Its field names, and
 // those of checkpointFile, are part of the on-disk format.
 type state struct {
-	ResetAt      uint64          // entry number of the last Reset; 0 until change assigns it
+	ResetAt      uint64          // entry number of the last Reset; 0 until head.update assigns it
 	CompactedTo  uint64          // records up to this number are discarded
 	Incarnations []uint64        // oldest first
 	Checkpoint   *checkpointFile `json:",omitempty"`
@@ -44,6 +44,7 @@ type checkpointFile struct {
 // isEmpty reports whether s is the state before the first Reset.
 func (s state) isEmpty() bool { return s.ResetAt == 0 }
 
+// encode returns s as one line of JSON.
 func (s state) encode() []byte {
 	b, err := json.Marshal(s)
 	if err != nil {
@@ -58,6 +59,8 @@ func decodeState(b []byte) (s state, err error) {
 		return s, fmt.Errorf("the log's state is malformed: %w", err)
 	}
 
+	// A stored state stems from a Reset, which discards all earlier records and sets one
+	// incarnation.
 	hasValidPositions := s.ResetAt != 0 && s.CompactedTo >= s.ResetAt
 	hasValidCheckpoint := s.Checkpoint == nil || s.Checkpoint.Size >= 0
 	if !hasValidPositions || !hasValidCheckpoint || len(s.Incarnations) == 0 {
@@ -103,30 +106,36 @@ func (h *head) read() (journal.Owner, state) {
 	return h.owner, h.state
 }
 
-// reset replaces the journal's metadata with a single incarnation and the given checkpoint.
+// reset replaces the state with a single incarnation and the given checkpoint, which may be nil,
+// and discards all records. It stores the owner if the journal has none, and returns an OwnerError
+// if the journal has another.
 func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkpointFile) error {
-	return h.change(func(s *state) error {
+	return h.update(func(s *state) error {
+		// ResetAt is left at 0, by which update recognizes a reset.
 		*s = state{Incarnations: []uint64{incarnation}, Checkpoint: checkpoint}
 		return h.setOwner(owner)
 	})
 }
 
-// addIncarnation appends an incarnation to the state, unless it is the last one already.
+// addIncarnation appends an incarnation to the state, unless it is the last one already. It returns
+// errEmpty before the first Reset.
 func (h *head) addIncarnation(incarnation uint64) error {
-	return h.change(func(s *state) error {
+	return h.update(func(s *state) error {
 		if len(s.Incarnations) == 0 {
 			return errEmpty
 		}
 
-		// Clone the slice, because the result of head.read shares it.
+		// Clone the slice, because the result of head.read shares it. Compact drops the repetition.
 		s.Incarnations = slices.Compact(append(slices.Clone(s.Incarnations), incarnation))
 		return nil
 	})
 }
 
-// commit replaces the checkpoint, and discards the records up to the number upTo.
-func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) error {
-	return h.change(func(s *state) error {
+// commitCheckpoint replaces the checkpoint, and discards the records up to the number upTo. resetAt
+// is the value that state.ResetAt had when the checkpoint was started. It returns errEmpty before
+// the first Reset, and errReplaced if another Reset has happened since the checkpoint was started.
+func (h *head) commitCheckpoint(resetAt uint64, checkpoint *checkpointFile, upTo uint64) error {
+	return h.update(func(s *state) error {
 		switch {
 		case s.isEmpty():
 			return errEmpty
@@ -134,16 +143,16 @@ func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) e
 			return errReplaced
 		}
 
-		s.CompactedTo = max(s.CompactedTo, upTo)
+		s.CompactedTo = max(s.CompactedTo, upTo) // discarded records cannot come back
 		s.Checkpoint = checkpoint
 		return nil
 	})
 }
 
-// change calls edit with a copy of the state, and waits until the result is durable, along with all
-// earlier records. It then removes the files that the new state no longer needs. If edit fails,
-// nothing changes.
-func (h *head) change(edit func(*state) error) error {
+// update calls edit with a copy of the state, stores the result, and waits until it is synced,
+// along with all earlier records. It then removes the files that the new state no longer needs. If
+// edit fails, nothing changes.
+func (h *head) update(edit func(*state) error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -159,7 +168,8 @@ func (h *head) change(edit func(*state) error) error {
 			next.CompactedTo = number
 		}
 
-		// Records that are appended later must not count as discarded.
+		// The caller of Commit may pass a number beyond the log's end. Records that are appended
+		// later must not count as discarded.
 		next.CompactedTo = min(next.CompactedTo, number)
 
 		// A replica repeats AddIncarnation to sync an Async journal. Do not write an unchanged
@@ -171,11 +181,11 @@ func (h *head) change(edit func(*state) error) error {
 	})
 
 	h.queue.requestSync()
-	if _, err := h.queue.waitDurable(context.Background(), number-1); err != nil {
+	if _, err := h.queue.waitDurable(context.Background(), number-1); err != nil { // waits for number
 		return err
 	}
 
-	// Only now can no crash bring back the previous state, which needs these files.
+	// Remove files only now, when no crash can bring back the previous state, which needs them.
 	previous := h.state
 	h.state = next
 	if next.CompactedTo > previous.CompactedTo {
@@ -187,18 +197,19 @@ func (h *head) change(edit func(*state) error) error {
 	return nil
 }
 
-// setOwner stores the first owner, and returns an OwnerError for any different one.
+// setOwner stores the owner if the journal has none yet, and returns an OwnerError if the journal
+// belongs to another replica. The caller holds mu.
 func (h *head) setOwner(owner journal.Owner) error {
-	switch has := h.owner; {
-	case owner.Group == 0:
+	switch current := h.owner; {
+	case owner.Group == 0: // 0 is reserved for a journal without an owner
 		return errors.New("disk: the owner has no group ID; set journal.Owner.Group")
-	case has.Group == 0: // the journal has no owner yet
+	case current.Group == 0: // the journal has no owner yet
 		if err := h.dir.writeOwner(owner, h.durability); err != nil {
 			return err
 		}
 		h.owner = owner
-	case has.Group != owner.Group || has.Service != owner.Service || has.Replica != owner.Replica:
-		return &journal.OwnerError{Has: has, Wants: owner}
+	case current.Group != owner.Group || current.Service != owner.Service || current.Replica != owner.Replica:
+		return &journal.OwnerError{Has: current, Wants: owner}
 	}
 	return nil
 }

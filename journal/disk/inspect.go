@@ -26,7 +26,7 @@ func Inspect(dir string, visit func(contents journal.Contents, durability string
 		})
 	}
 
-	// The caller's own error is returned unwrapped.
+	// Prefix only the errors of this package. An error from visit is returned unchanged.
 	if err != nil && visitErr == nil {
 		return fmt.Errorf("disk: %w", err)
 	}
@@ -44,7 +44,7 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 		return fmt.Errorf("%s is not a journal directory: it has no file %s", d.path, markerName)
 	}
 
-	found, err := d.scan("")
+	found, err := d.scan("") // accept any durability
 	contents := journal.Contents{Owner: found.owner}
 	if corruption := (*corruptionError)(nil); errors.As(err, &corruption) {
 		contents.Corrupt = corruption

@@ -50,46 +50,49 @@ type Journal struct {
 	crash          crashFile
 	lastCheckpoint atomic.Uint64 // highest checkpoint number used
 
-	open    context.Context // canceled by Close
-	close   context.CancelFunc
-	running sync.WaitGroup
-	once    sync.Once
-	ended   chan struct{}
-	err     error // result of Close
+	open       context.Context // canceled by Close
+	cancelOpen context.CancelFunc
+	running    sync.WaitGroup
+	once       sync.Once     // starts shutdown
+	ended      chan struct{} // closed when shutdown has released the directory
+	err        error         // result of Close
 }
 
 // Durability implements journal.Journal.
 func (j *Journal) Durability() journal.Durability { return j.head.durability }
 
-// Load implements journal.Journal. The result includes all records appended so far.
+// Load implements journal.Journal. It first waits until all appended records are durable, so that
+// the result includes them.
 func (j *Journal) Load() (journal.Contents, error) {
 	if err := j.queue.flush(); err != nil {
 		return journal.Contents{}, err
 	}
 
-	// Read the last number before the state. In the opposite order, a Reset between the two reads
-	// would pair the old state with records that belong to the new one.
+	// Read the number of the last record before the state. In the opposite order, a Reset between
+	// the two reads would pair the old state with records that belong to the new state.
 	last := j.queue.durableUpTo()
 	owner, s := j.head.read()
-	p := journal.Contents{Owner: owner, Incarnations: slices.Clone(s.Incarnations), Corrupt: j.corrupt}
-	if p.IsEmpty() {
-		return p, nil
+
+	contents := journal.Contents{Owner: owner, Incarnations: slices.Clone(s.Incarnations), Corrupt: j.corrupt}
+	if contents.IsEmpty() {
+		return contents, nil
 	}
 
-	p.Records = j.dir.records(s.CompactedTo, last)
+	contents.Records = j.dir.records(s.CompactedTo, last)
 	if s.Checkpoint != nil {
-		p.Copied = j.dir.isCopy(s.Checkpoint)
-		p.Checkpoint = func() (journal.File, error) { return j.dir.openCheckpoint(s.Checkpoint.Number) }
+		contents.Copied = j.dir.isCopy(s.Checkpoint)
+		contents.Checkpoint = func() (journal.File, error) { return j.dir.openCheckpoint(s.Checkpoint.Number) }
 	}
-	return p, nil
+	return contents, nil
 }
 
-// Reset implements journal.Journal.
+// Reset implements journal.Journal. checkpoint must be nil or come from j.NewCheckpoint.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint journal.CheckpointWriter) error {
 	if checkpoint == nil {
 		return j.head.reset(owner, incarnation, nil)
 	}
 
+	// The state can refer only to a file in this journal's own directory.
 	c, ok := checkpoint.(*checkpointWriter)
 	if !ok || c.j != j {
 		return errors.New("disk: reset: the checkpoint belongs to another journal")
@@ -99,12 +102,13 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint jour
 		return err
 	}
 
-	// After an I/O error the stored state may refer to the file, so closing c must keep it.
+	// After an I/O error the stored state may refer to the file, so closing c must keep the file.
+	// Only a refusal proves that the state is unchanged.
 	err = j.head.reset(owner, incarnation, file)
 	wasRefused := errors.As(err, new(*journal.OwnerError))
 	c.committed = !wasRefused
 
-	j.ballast.restore(err)
+	j.ballast.restoreAfter(err) // the discarded records may have freed enough space
 	return err
 }
 
@@ -124,8 +128,8 @@ func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error)
 
 // Synced implements journal.Journal.
 func (j *Journal) Synced() uint64 {
-	// The index alone is not enough, because it advances before the guard has checked that the
-	// records are in the right files.
+	// The durable index alone is not enough, because it advances before the guard has checked that
+	// the files with these records are still in place.
 	return min(j.index.upTo.Load(), j.queue.durableUpTo())
 }
 
@@ -134,10 +138,11 @@ func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	if err := j.failure.get(); err != nil {
 		return nil, err
 	}
+
 	_, s := j.head.read()
 	c, err := newCheckpointWriter(j, s.ResetAt, j.lastCheckpoint.Add(1))
 	if err != nil {
-		return nil, err
+		return nil, err // a nil c would be a non-nil interface value
 	}
 	return c, nil
 }
@@ -149,17 +154,20 @@ func (j *Journal) Full() bool { return j.ballast.freed.Load() }
 
 // start starts the background goroutines, which Close stops.
 func (j *Journal) start() {
-	j.open, j.close = context.WithCancel(context.Background())
+	j.open, j.cancelOpen = context.WithCancel(context.Background())
 	j.ended = make(chan struct{})
 	j.running.Go(j.writeLoop)
 	j.running.Go(j.flushLoop)
 
-	// Each has its own goroutine, or a slow sync would delay the detection of a changed file.
+	// Each periodic task has its own goroutine, or a slow sync of the index would delay the
+	// detection of a changed file.
 	j.running.Go(func() { j.repeat(j.guard.checkAll) })
 	j.running.Go(func() { j.repeat(j.index.sync) })
 }
 
-// writeLoop implements group commit: on each sync request it writes all queued entries together.
+// writeLoop implements group commit: on each sync request it writes all queued entries together,
+// and marks them as durable. It runs until Close, or until the journal fails, as it does if a write
+// fails.
 func (j *Journal) writeLoop() {
 	var spare []entry // the previous batch, whose array the queue reuses
 	for open := true; open; {
@@ -171,7 +179,8 @@ func (j *Journal) writeLoop() {
 			return
 		}
 
-		if j.Durability() == Sync { // the write includes the sync, so flushLoop need not wake
+		// At Sync the write below also syncs the entries, so flushLoop need not wake for them.
+		if j.Durability() == Sync {
 			j.queue.stopFlushTimer()
 		}
 
@@ -192,6 +201,8 @@ func (j *Journal) writeLoop() {
 // write makes entries durable: it passes them to the operating system, and at Sync it also syncs
 // them. last is the number of the last entry.
 func (j *Journal) write(entries []entry, last uint64) error {
+	// Another goroutine may have failed the journal, for example because its directory was
+	// replaced. The files must then stay as they are.
 	if err := j.failure.get(); err != nil {
 		return err
 	}
@@ -206,12 +217,13 @@ func (j *Journal) write(entries []entry, last uint64) error {
 	}
 
 	// A write also succeeds if the file has been deleted or replaced, but a restart would not find
-	// it.
+	// these entries.
 	return j.guard.checkWritten()
 }
 
-// syncLog syncs the log, which is written up to a number, and stores that in the durable index. The
-// index must never be ahead of the synced log, or a power loss would look like corruption.
+// syncLog syncs the log, which must be written up to the record upTo, and then stores upTo in the
+// durable index. If the index were ahead of the synced log, a power loss would look like
+// corruption.
 func (j *Journal) syncLog(upTo uint64) error {
 	if err := j.log.sync(); err != nil {
 		return fmt.Errorf("write log: %w", err)
@@ -219,31 +231,36 @@ func (j *Journal) syncLog(upTo uint64) error {
 	return j.index.set(upTo)
 }
 
-// flushLoop syncs records within flushInterval, even without a request or at Async.
+// flushLoop syncs each record within flushInterval of its Append. That bounds what a power loss can
+// destroy if no caller requests a sync, or if the durability is Async.
 func (j *Journal) flushLoop() {
 	for j.await(j.queue.flushTimer) {
-		j.queue.stopFlushTimer()
+		j.queue.stopFlushTimer() // so that the next Append starts the timer again
 
-		// After Close, writeLoop may have left entries in the queue, so stop waiting then.
+		// Close must end this wait: writeLoop may exit without taking the last entries, and Close
+		// would then wait for this goroutine forever.
 		if j.queue.flushContext(j.open) != nil {
 			return
 		}
 
-		// At Async, writeLoop has only passed the records to the operating system.
+		// At Async, writeLoop counts records as durable once the operating system has them, so sync
+		// them here.
 		if j.Durability() == Async {
 			j.fail(j.syncLog(j.queue.durableUpTo()))
 		}
 	}
 }
 
-// repeat calls task every checkInterval, even if the journal is idle. An error fails the journal.
+// repeat calls task every checkInterval until the journal is closed or fails, even if the journal
+// is idle. An error from task fails the journal.
 func (j *Journal) repeat(task func() error) {
-	now := clock.System()
-	timer := time.NewTimer(now.UntilTick(checkInterval))
+	// UntilTick aligns the timer with the process's other periodic tasks, which saves wake-ups.
+	systemClock := clock.System()
+	timer := time.NewTimer(systemClock.UntilTick(checkInterval))
 	defer timer.Stop()
 
 	for j.await(timer) {
-		timer.Reset(now.UntilTick(checkInterval))
+		timer.Reset(systemClock.UntilTick(checkInterval))
 		j.fail(task())
 	}
 }
@@ -260,7 +277,8 @@ func (j *Journal) await(timer *time.Timer) bool {
 	}
 }
 
-// fail fails the journal unless err is nil.
+// fail makes err the permanent error of the journal, unless err is nil or the journal has failed
+// already.
 func (j *Journal) fail(err error) {
 	if err != nil {
 		j.failure.set(fmt.Errorf("disk: %w", err))
@@ -270,7 +288,7 @@ func (j *Journal) fail(err error) {
 // Close implements journal.Journal. The directory of a failed journal stays locked until the
 // process exits, because a write to it may still be in progress.
 func (j *Journal) Close() error {
-	j.close()
+	j.cancelOpen() // stops the background goroutines
 
 	// A write to a failed disk can hang, so shut down in a goroutine, and stop waiting for it if
 	// the journal has failed.
@@ -293,17 +311,20 @@ func (j *Journal) shutdown() {
 	j.running.Wait()
 	j.crash.close()
 
+	// At Async the last records are not synced yet, and at either durability the index is not.
 	if j.failure.get() == nil {
 		j.fail(j.syncLog(j.queue.durableUpTo()))
 		j.fail(j.index.sync())
 	}
+
+	// A failed journal keeps the lock, because a write to the directory may still be in progress.
 	if j.failure.get() != nil {
 		_ = j.closeFiles() // Close returns the failure
 		return
 	}
 
 	j.log.trim()
-	j.failure.set(errClosed)
+	j.failure.set(errClosed) // later calls return this error
 
 	j.head.mu.Lock() // SetAside or a compaction may still be using the directory
 	defer j.head.mu.Unlock()

@@ -15,7 +15,7 @@ import (
 // checkUnlocked returns an error that names the holder if another process has locked the directory.
 func (d directory) checkUnlocked() error {
 	f, err := os.Open(d.join(lockName))
-	if errors.Is(err, os.ErrNotExist) {
+	if errors.Is(err, os.ErrNotExist) { // no process has opened the journal here
 		return nil
 	}
 	if err != nil {
@@ -29,6 +29,6 @@ func (d directory) checkUnlocked() error {
 		return err
 	}
 
-	holder, _ := d.read(holderName)
+	holder, _ := d.read(holderName) // it only improves the message
 	return fmt.Errorf("%s is in use by %s", d.path, strings.TrimSpace(string(holder)))
 }

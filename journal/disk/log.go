@@ -38,17 +38,20 @@ type logWriter struct {
 	syncErr error      // the result of that sync
 }
 
-// sealLog makes the log durable as Open has found it. A process that crashed may have left records
-// and metadata only in the page cache. If a power loss dropped them later, the next segment would
-// follow a gap, or the previous metadata would refer to files that Open has removed.
+// sealLog syncs the log that Open has found, after truncating its last segment at end. A process
+// that crashed may have left records and metadata only in the page cache. If a power loss dropped
+// them later, the next segment would follow a gap, or the previous metadata would refer to files
+// that Open has removed.
 func (d directory) sealLog(end logEnd) error {
-	if end.segment != 0 {
+	if hasSegment := end.segment != 0; hasSegment {
 		f, err := d.fs.OpenReadWrite(d.join(logName, end.segment.name()), vfs.WriteCategoryUnspecified)
 		if err != nil {
 			return err
 		}
 
-		resize(f, end.offset) // or each restart of a crash loop would keep a whole segment's space
+		// Free the preallocated space, or each restart of a crash loop would keep a whole segment's
+		// worth of it.
+		resize(f, end.offset)
 		if err := errors.Join(f.Sync(), f.Close()); err != nil {
 			return err
 		}
@@ -56,9 +59,9 @@ func (d directory) sealLog(end logEnd) error {
 	return d.sync(logName)
 }
 
-// newLogWriter returns a writer that continues a sealed log after the record with the number last.
-// It always starts a new segment. If a segment of that name exists, it holds no valid record, and
-// is replaced.
+// newLogWriter returns a writer that continues the log after the record with the number last. The
+// caller must have called sealLog. The writer always starts a new segment. If a file with that
+// segment's name exists, it holds no valid record, and is replaced.
 func newLogWriter(d directory, g *guard, last uint64, segmentSize int64) (*logWriter, error) {
 	w := &logWriter{
 		dir: d, guard: g, segmentSize: segmentSize, last: last, buf: bufio.NewWriterSize(nil, writeBufferSize),
@@ -73,6 +76,7 @@ func newLogWriter(d directory, g *guard, last uint64, segmentSize int64) (*logWr
 // segment.
 func (w *logWriter) write(entries []entry) error {
 	for _, e := range entries {
+		// A metadata change is logged as an empty record, so that the log's numbers have no gaps.
 		if err := w.append(e.record); err != nil {
 			return err
 		}
@@ -85,7 +89,8 @@ func (w *logWriter) write(entries []entry) error {
 	return w.flush()
 }
 
-// append buffers the concatenation of parts as the next record.
+// append buffers the next record, which consists of its number and the concatenation of parts. If
+// the current segment is full, append first starts a new one.
 func (w *logWriter) append(parts [][]byte) error {
 	// Sync a full segment before creating the next, so that only the last can have a torn tail.
 	if w.records.Size() >= w.segmentSize {
@@ -115,13 +120,14 @@ func (w *logWriter) append(parts [][]byte) error {
 	return nil
 }
 
-// apply makes a metadata change durable after all earlier records and before any later one.
-// Otherwise a crash could leave the records that follow a Reset in the state that precedes it.
+// apply syncs the earlier records and then stores the metadata change c, before any later record is
+// written. Otherwise a crash could leave the records that follow a Reset together with the state
+// from before that Reset.
 func (w *logWriter) apply(c *change) error {
 	if err := w.flushAndSync(); err != nil {
 		return err
 	}
-	if c.state == nil { // the caller needs only the sync
+	if c.state == nil { // the metadata is unchanged, and only the sync was needed
 		return nil
 	}
 	return w.guard.checkAround(func() error { return w.dir.writeState(*c.state) })
@@ -134,9 +140,13 @@ func (w *logWriter) startSegment() error {
 		return err
 	}
 
-	// A sync is faster if it does not have to allocate blocks or to update the file's size.
+	// Give the file its full size now. A sync is faster if it does not have to allocate blocks or
+	// to update the size.
 	_ = f.Preallocate(0, w.segmentSize) // if the disk is full, a write reports that
 	resize(f, w.segmentSize)
+
+	// Syncing a file does not sync its name, so a power loss could otherwise drop the whole
+	// segment.
 	if err := w.dir.sync(logName); err != nil {
 		return errors.Join(err, f.Close())
 	}
@@ -148,7 +158,7 @@ func (w *logWriter) startSegment() error {
 	defer w.mu.Unlock()
 	previous := w.file
 	w.file = f
-	if previous == nil {
+	if previous == nil { // this is the writer's first segment
 		return nil
 	}
 	return previous.Close()
@@ -175,11 +185,13 @@ func (w *logWriter) sync() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	// The kernel reports a lost write only once, so another sync would appear to succeed.
+	// Keep returning the error of a failed sync. The kernel reports a lost write only once, so
+	// another sync would appear to succeed.
 	if w.syncErr != nil {
 		return w.syncErr
 	}
 
+	// Read the number before the sync, which may miss the records that are flushed meanwhile.
 	flushed := w.flushed.Load()
 	if flushed == w.synced { // nothing has been written since the last sync
 		return nil

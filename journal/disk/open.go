@@ -54,8 +54,9 @@ func open(d directory, durability journal.Durability, wait time.Duration, segmen
 		return nil, fmt.Errorf("invalid durability %v; use Async or Sync", durability)
 	}
 
-	reserve := &ballast{dir: d}
-	d.fs = reserve.wrapFS()
+	// From here on, a write that finds the disk full frees the ballast and is retried.
+	spareSpace := &ballast{dir: d}
+	d.fs = spareSpace.wrapFS()
 
 	if err := d.claim(); err != nil {
 		return nil, err
@@ -72,32 +73,32 @@ func open(d directory, durability journal.Durability, wait time.Duration, segmen
 	switch {
 	case errors.As(err, &corruption):
 		err = d.quarantine(corruption.names)
-	case err == nil && found.owner.Group == 0:
-		err = d.clean()
+	case err == nil && found.owner.Group == 0: // the journal has never been reset
+		err = d.removeUnowned()
 	}
 
 	var j *Journal
 	if err == nil {
-		j, err = load(d, found, durability, segmentSize)
+		j, err = openForWriting(d, found, durability, segmentSize)
 	}
 	if err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
-	if err := reserve.reserve(); err != nil {
+	if err := spareSpace.reserve(); err != nil {
 		return nil, errors.Join(err, j.closeFiles(), lock.Close())
 	}
 
 	j.lock = lock
-	j.ballast = reserve
-	if corruption != nil {
+	j.ballast = spareSpace
+	if corruption != nil { // a nil pointer would be a non-nil error
 		j.corrupt = corruption
 	}
 	j.start()
 	return j, nil
 }
 
-// claim creates the directory and its marker file. It rejects a directory with unrelated files or
-// another format.
+// claim makes d a journal directory: it creates the directory and its marker file unless they
+// exist. It rejects a directory that has unrelated files, or a journal in an unsupported format.
 func (d directory) claim() error {
 	if err := d.mkdirAll(); err != nil {
 		return err
@@ -121,7 +122,9 @@ func (d directory) claim() error {
 	return d.write(markerName, []byte(markerText))
 }
 
-// lock locks the directory, retrying for up to wait, and records this process in HOLDER.
+// lock locks the directory, and records this process in HOLDER. While the lock is taken it retries
+// for up to wait, because the holder may be about to exit, and then returns an error that names the
+// holder.
 func (d directory) lock(wait time.Duration) (io.Closer, error) {
 	const pause = 100 * time.Millisecond
 
@@ -155,8 +158,9 @@ func (e *corruptionError) Error() string {
 }
 func (e *corruptionError) Unwrap() error { return e.cause }
 
-// asCorruption wraps an error of reading the directory in a corruptionError. Open then quarantines
-// the log, the checkpoints, the durable index, and the files in names.
+// asCorruption wraps an error of reading the directory in a corruptionError, for which Open
+// quarantines the log, the checkpoints, the durable index, and the files in names. An error that
+// does not prove a loss of data is returned unchanged.
 func (d directory) asCorruption(err error, names ...string) error {
 	// An I/O error or a missing permission may be temporary, and the data intact. Of the system's
 	// errors, only a missing file shows that data is lost.
@@ -179,7 +183,9 @@ type scanResult struct {
 // nothing. Together with a corruptionError it returns the owner, if that is intact. durability, if
 // not empty, must match the stored value.
 func (d directory) scan(durability string) (scanResult, error) {
-	if err := d.checkFormat(); err != nil { // the previous holder of the lock may have changed it
+	// Open has checked the format before, but another process may have changed it while Open was
+	// waiting for the lock.
+	if err := d.checkFormat(); err != nil {
 		return scanResult{}, err
 	}
 	owner, stored, err := d.readOwner(durability)
@@ -191,8 +197,8 @@ func (d directory) scan(durability string) (scanResult, error) {
 		return scanResult{}, err
 	}
 
-	// GROUP is written before the first record. So it has been lost if any record was synced, and
-	// otherwise the journal is new.
+	// GROUP names the owner, and is written before the first record. So a missing GROUP has been
+	// lost if any record was synced. Otherwise the journal is new.
 	if owner.Group == 0 && durable > 0 {
 		return scanResult{}, d.asCorruption(errors.New("file GROUP is missing"))
 	}
@@ -200,7 +206,7 @@ func (d directory) scan(durability string) (scanResult, error) {
 		return scanResult{}, nil
 	}
 
-	s, end, err := d.check(durable)
+	s, end, err := d.verifyData(durable)
 	if err != nil {
 		return scanResult{owner: owner, durability: stored}, d.asCorruption(err)
 	}
@@ -208,7 +214,8 @@ func (d directory) scan(durability string) (scanResult, error) {
 }
 
 // readOwner returns the owner and the durability that are stored in GROUP, or zeros if that file
-// does not exist. It fails if durability is not empty and differs from the stored one.
+// does not exist. It returns a corruptionError if GROUP is malformed, and another error if
+// durability is not empty and differs from the stored one.
 func (d directory) readOwner(durability string) (owner journal.Owner, stored string, err error) {
 	exists, err := d.has(groupName)
 	if err != nil || !exists {
@@ -230,15 +237,16 @@ func (d directory) readOwner(durability string) (owner journal.Owner, stored str
 	return owner, stored, nil
 }
 
-// clean removes the files of a journal without an owner. They hold no data, because the owner is
-// written before the first state.
-func (d directory) clean() error {
+// removeUnowned removes the log and the checkpoints of a journal without an owner. They hold no
+// committed data, because the first Reset stores the owner before the state.
+func (d directory) removeUnowned() error {
 	return errors.Join(d.fs.RemoveAll(d.join(logName)), d.fs.RemoveAll(d.join(checkpointsName)), d.sync())
 }
 
-// check verifies the state, the log and the checkpoint, and returns the state and the end of the
-// log. durable is the number in the durable index.
-func (d directory) check(durable uint64) (state, logEnd, error) {
+// verifyData verifies the state, the log and the checkpoint, and returns the state and the end of
+// the log. durable is the number in the durable index. Both results are zero if no Reset has
+// completed.
+func (d directory) verifyData(durable uint64) (state, logEnd, error) {
 	s, err := d.readState()
 	if err != nil {
 		return state{}, logEnd{}, err
@@ -249,7 +257,8 @@ func (d directory) check(durable uint64) (state, logEnd, error) {
 	}
 
 	if s.isEmpty() {
-		// A crash during the first Reset leaves at most that change's own record.
+		// A crash during the first Reset leaves no STATE, and at most the record of that Reset.
+		// Anything more shows that the Reset completed, and that STATE was lost afterwards.
 		if durable > 0 || end.last > 1 {
 			return state{}, logEnd{}, errors.New("file log/STATE is missing")
 		}
@@ -257,18 +266,21 @@ func (d directory) check(durable uint64) (state, logEnd, error) {
 	}
 
 	// The log may end with a torn write, but not before a record that is known to have been synced.
-	// Both the index and the state are written only after such a sync.
+	// The journal stores a number in the index or in the state only after it has synced that
+	// record.
 	if err := end.checkReaches(max(durable, s.CompactedTo)); err != nil {
 		return state{}, logEnd{}, err
 	}
 	if s.Checkpoint != nil {
-		return s, end, d.verify(s.Checkpoint)
+		return s, end, d.verifyCheckpoint(s.Checkpoint)
 	}
 	return s, end, nil
 }
 
-// load opens a scanned directory for writing.
-func load(d directory, found scanResult, durability journal.Durability, segmentSize int64) (*Journal, error) {
+// openForWriting returns the Journal for a directory whose contents scan has returned as found. It
+// syncs the existing log, removes unneeded files, and starts a new segment. The caller must start
+// the goroutines.
+func openForWriting(d directory, found scanResult, durability journal.Durability, segmentSize int64) (*Journal, error) {
 	if err := errors.Join(d.mkdir(checkpointsName), d.mkdir(logName)); err != nil {
 		return nil, err
 	}
@@ -301,10 +313,13 @@ func load(d directory, found scanResult, durability journal.Durability, segmentS
 	}
 
 	j := &Journal{dir: d, failure: newFailure(), guard: g, index: index, log: log}
-	j.queue = newQueue(j.failure, !found.state.isEmpty(), found.end.last)
+	hasState := !found.state.isEmpty()
+	j.queue = newQueue(j.failure, hasState, found.end.last)
 	j.head = &head{dir: d, durability: durability, queue: j.queue, owner: found.owner, state: found.state}
 	j.lastCheckpoint.Store(highest)
-	if err := index.set(found.end.last); err != nil { // sealLog has synced these records
+
+	// The index may lag behind the log after a crash. sealLog has now synced all the records.
+	if err := index.set(found.end.last); err != nil {
 		return nil, errors.Join(err, j.closeFiles())
 	}
 	return j, nil

@@ -6,19 +6,21 @@ import (
 	"time"
 )
 
-// maxQueuedBytes is the size of the queued records above which they are written without a request.
+// maxQueuedBytes is the size of the queued records above which writeLoop writes them, even if no
+// caller has requested a sync.
 const maxQueuedBytes = 1 << 20
 
-// queue buffers entries for the writer and tracks which are durable.
+// queue buffers entries for the writer, which is Journal.writeLoop, and tracks which entries are
+// durable.
 type queue struct {
 	failure *failure
 
 	mu       sync.Mutex
-	entries  []entry // not yet taken by the writer
-	bytes    int     // total size of entries
-	hasState bool    // records are dropped until the first Reset
-	last     uint64  // number of the last appended entry
-	durable  uint64
+	entries  []entry       // not yet taken by the writer
+	bytes    int           // total size of entries
+	hasState bool          // records are dropped until the first Reset
+	last     uint64        // number of the last appended entry
+	durable  uint64        // number of the last durable entry
 	advanced chan struct{} // closed when durable advances; nil without waiters
 	timerSet bool          // flushTimer was started since the last stopFlushTimer
 
@@ -38,12 +40,13 @@ type change struct {
 }
 
 // newQueue returns an empty queue for a log whose records up to the number last are durable.
+// hasState is false if the journal has never been reset.
 func newQueue(f *failure, hasState bool, last uint64) *queue {
 	q := &queue{
 		failure: f, hasState: hasState, last: last, durable: last,
 		flushTimer: time.NewTimer(flushInterval), syncRequested: make(chan struct{}, 1),
 	}
-	q.stopFlushTimer()
+	q.stopFlushTimer() // the first entry starts the timer
 	return q
 }
 
@@ -55,8 +58,8 @@ func signal(c chan struct{}) {
 	}
 }
 
-// add appends a record, and returns its number. Before the first Reset it drops the record, which
-// would belong to no state.
+// add appends a record, and returns its number. Before the first Reset the journal has no state to
+// which the record could apply, so add drops the record and returns the last number.
 func (q *queue) add(record [][]byte) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -66,7 +69,8 @@ func (q *queue) add(record [][]byte) uint64 {
 	return q.append(entry{record: record})
 }
 
-// append assigns e the next number, and queues e unless the journal failed. The caller holds mu.
+// append assigns e the next number and returns it. Unless the journal has failed, append queues e
+// and schedules its write. The caller holds mu.
 func (q *queue) append(e entry) uint64 {
 	q.last++
 	if q.failure.get() != nil { // no writer would take e, so the queue would grow without limit
@@ -78,22 +82,26 @@ func (q *queue) append(e entry) uint64 {
 		q.bytes += len(part)
 	}
 
+	// Only the first entry starts the timer, or a steady stream of entries would postpone the sync
+	// forever.
 	if !q.timerSet {
 		q.timerSet = true
 		q.flushTimer.Reset(flushInterval / 2) // leave time for the sync itself
 	}
+
+	// Write a large batch early, so that it does not accumulate in memory.
 	if q.bytes > maxQueuedBytes {
 		signal(q.syncRequested)
 	}
 	return q.last
 }
 
-// addChange appends a metadata change, and returns its number. The change can depend on that
-// number, so build creates it, with mu held.
+// addChange appends the metadata change that build returns, and returns the number of that entry.
+// The change can depend on its own number, so build receives the number, and runs with mu held.
 func (q *queue) addChange(build func(number uint64) *change) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.hasState = true
+	q.hasState = true // a journal's first change is always a Reset
 	return q.append(entry{change: build(q.last + 1)})
 }
 
@@ -106,7 +114,8 @@ func (q *queue) requestSync() {
 	}
 }
 
-// stopFlushTimer stops the timer until the next entry. The caller must sync all earlier entries.
+// stopFlushTimer stops flushTimer until the next entry is appended. The timer then no longer covers
+// the earlier entries, so the caller must have them synced.
 func (q *queue) stopFlushTimer() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -114,7 +123,8 @@ func (q *queue) stopFlushTimer() {
 	q.timerSet = false
 }
 
-// take returns the queued entries and the number of the last. It reuses into as the next buffer.
+// take empties the queue, and returns its entries and the number of the last one. The queue reuses
+// the array of into for later entries.
 func (q *queue) take(into []entry) (entries []entry, last uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -128,7 +138,10 @@ func (q *queue) take(into []entry) (entries []entry, last uint64) {
 func (q *queue) setDurable(upTo uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.failure.get() != nil { // the failure may have affected these entries
+
+	// The journal may have failed during the write, for example because a file was replaced. The
+	// entries may then be lost, and must not be acknowledged.
+	if q.failure.get() != nil {
 		return
 	}
 
@@ -139,13 +152,15 @@ func (q *queue) setDurable(upTo uint64) {
 	}
 }
 
+// durableUpTo returns the number of the last durable entry.
 func (q *queue) durableUpTo() uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.durable
 }
 
-// flush blocks until all appended entries are durable.
+// flush requests a sync, and blocks until all appended entries are durable. It returns the
+// journal's error if the journal is closed or fails.
 func (q *queue) flush() error { return q.flushContext(context.Background()) }
 
 // flushContext is like flush, but returns the cause of ctx if that ends first.
@@ -154,12 +169,13 @@ func (q *queue) flushContext(ctx context.Context) error {
 	last := q.last
 	durable := q.durable
 	q.mu.Unlock()
-	if last == durable {
+
+	if last == durable { // there is nothing to wait for
 		return q.failure.get()
 	}
 
 	q.requestSync()
-	_, err := q.waitDurable(ctx, last-1)
+	_, err := q.waitDurable(ctx, last-1) // returns once last is durable
 	return err
 }
 

@@ -31,20 +31,23 @@ const (
 	numberSize    = 8 // bytes of the big-endian number that starts a record
 )
 
+// first returns the number of the segment's first record.
 func (s segment) first() uint64 { return uint64(s) }
 
 func (s segment) name() string { return fmt.Sprintf("%020d%s", s.first(), segmentSuffix) }
 
-// parseSegment is the inverse of segment.name.
+// parseSegment is the inverse of segment.name. ok is false for any other file name. No segment
+// starts at 0, because the first record has the number 1.
 func parseSegment(name string) (s segment, ok bool) {
 	first, err := strconv.ParseUint(strings.TrimSuffix(name, segmentSuffix), 10, 64)
 	s = segment(first)
 	return s, err == nil && first > 0 && s.name() == name
 }
 
-// listSegments returns the segments in order. live starts with the segment that has the record
-// compactedTo, and obsolete has the earlier ones. That record is discarded too, but keeping it
-// means that an intact log is never empty, so a lost log is always noticed.
+// listSegments returns the segments in order. compactedTo is the number of the last discarded
+// record. live starts with the segment that has that record, and obsolete has the earlier segments.
+// Keeping one discarded record means that an intact log is never empty, so Open always notices a
+// lost log.
 func (d directory) listSegments(compactedTo uint64) (obsolete, live []segment, err error) {
 	names, err := d.fs.List(d.join(logName))
 	if err != nil {
@@ -59,13 +62,14 @@ func (d directory) listSegments(compactedTo uint64) (obsolete, live []segment, e
 	}
 	slices.Sort(all)
 
-	// The record is in the segment before the first one that starts after it.
+	// Record compactedTo is in the segment before the first one that starts after that record.
 	later, _ := slices.BinarySearch(all, segment(compactedTo+1))
 	split := max(later-1, 0)
 	return all[:split], all[split:], nil
 }
 
-// pruneSegments removes the obsolete segments. If that fails, the next call retries.
+// pruneSegments removes the segments that end before the record compactedTo. It ignores errors,
+// because the next call removes what is left.
 func (d directory) pruneSegments(compactedTo uint64) {
 	obsolete, _, _ := d.listSegments(compactedTo)
 	for _, s := range obsolete {
@@ -83,7 +87,8 @@ type logEnd struct {
 // visitor receives a record, whose data is valid only during the call. An error ends the read.
 type visitor func(number uint64, data []byte) error
 
-// findLogEnd verifies the live segments, and returns the end of their valid records.
+// findLogEnd reads the segments from the record compactedTo on, and returns the position after the
+// last valid record. A gap between segments is an error.
 func (d directory) findLogEnd(compactedTo uint64) (logEnd, error) {
 	return d.readLog(compactedTo, math.MaxUint64, func(uint64, []byte) error { return nil })
 }
@@ -122,15 +127,17 @@ func (e logEnd) checkReaches(durable uint64) error {
 	return nil
 }
 
-// readLog visits the records of the live segments up to the number limit. A gap between segments is
-// an error. The caller must check that the log does not end too early.
+// readLog visits the records up to the number limit, starting with the segment that has the record
+// compactedTo, and returns the position after the last one. A gap between segments is an error. The
+// caller must check that the log does not end too early.
 func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, error) {
 	_, live, err := d.listSegments(compactedTo)
 	if err != nil || len(live) == 0 {
 		return logEnd{}, err
 	}
 
-	// Open all files first, so that a checkpoint that removes them does not interrupt the read.
+	// Open all files first, so that the read can finish even if the commit of a checkpoint removes
+	// them meanwhile.
 	files := make([]vfs.File, len(live))
 	for i, s := range live {
 		if files[i], err = d.fs.Open(d.join(logName, s.name())); err != nil {
@@ -139,8 +146,8 @@ func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, er
 		defer files[i].Close()
 	}
 
-	// The first segment may start with discarded records. If it starts after record compactedTo+1,
-	// the loop reports the missing records.
+	// The first segment may start with discarded records, so accept any start up to record
+	// compactedTo+1. For a later start, the loop reports the missing records.
 	end := logEnd{last: min(compactedTo, live[0].first()-1)}
 	for i, s := range live {
 		if end.last >= limit {
@@ -150,7 +157,7 @@ func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, er
 			return logEnd{}, fmt.Errorf("the log is missing records %d to %d", end.last+1, s.first()-1)
 		}
 
-		// A segment ends where its successor starts, whatever else its file contains.
+		// A segment ends where its successor starts, so ignore any later records in its file.
 		segmentLimit := limit
 		if i+1 < len(live) {
 			segmentLimit = min(limit, live[i+1].first()-1)
@@ -162,8 +169,9 @@ func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, er
 	return end, nil
 }
 
-// read visits the segment's records up to the number limit. It stops without an error at the first
-// invalid record, because the file alone does not show whether that is torn or corrupt.
+// read visits the segment's records up to the number limit, and returns the position after the last
+// one. It stops without an error at the first invalid record, because the file alone does not show
+// whether that record is torn or corrupt.
 func (s segment) read(file io.Reader, limit uint64, visit visitor) (logEnd, error) {
 	end := logEnd{last: s.first() - 1, segment: s}
 	records := record.NewReader(file, 0)

@@ -15,7 +15,8 @@ func (j *Journal) Stats() journal.Stats {
 	}
 }
 
-// size returns the total length of the files in d and its subdirectories.
+// size returns the total bytes of the files in d and its subdirectories. It skips what it cannot
+// read.
 func (d directory) size() (bytes int64) {
 	names, _ := d.fs.List(d.path)
 	for _, name := range names {

@@ -11,6 +11,7 @@ import (
 // before opening a journal. It exists only with the build tag disturbed.
 var Disturb = func() error { return nil }
 
+// newFS returns a file system that calls Disturb before each write.
 func newFS(string) (vfs.FS, error) {
 	return errorfs.Wrap(vfs.Default, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind.ReadOrWrite() != errorfs.OpIsWrite {

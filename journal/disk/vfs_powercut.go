@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/powercut"
 )
 
+// newFS returns a file system that records which data in dir a power loss would preserve.
 func newFS(dir string) (vfs.FS, error) {
 	r, err := powercut.NewRecorder(dir)
 	return recorded{vfs.Default, r}, err
@@ -23,30 +24,35 @@ type recorded struct {
 	r *powercut.Recorder
 }
 
-// file wraps a file that was opened for writing.
-func (l recorded) file(f vfs.File, name string, err error) (vfs.File, error) {
+// wrapFile takes the results of opening a file for writing. It returns err if that is not nil, and
+// otherwise a file that records its syncs.
+func (l recorded) wrapFile(f vfs.File, name string, err error) (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
 	return &recordedFile{File: f, r: l.r, number: l.r.Number(name)}, nil
 }
 
+// Create implements vfs.FS. It records the new file, and later its syncs.
 func (l recorded) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := l.FS.Create(name, c)
 	if err == nil {
 		err = l.r.Created(name)
 	}
-	return l.file(f, name, err)
+	return l.wrapFile(f, name, err)
 }
 
+// OpenReadWrite implements vfs.FS. It records the file's creation if the file is new, and later its
+// syncs.
 func (l recorded) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
 	f, err := l.FS.OpenReadWrite(name, c, opts...)
-	if err == nil && l.r.Number(name) == 0 {
+	if err == nil && l.r.Number(name) == 0 { // the recorder does not know the file, so it is new
 		err = l.r.Created(name)
 	}
-	return l.file(f, name, err)
+	return l.wrapFile(f, name, err)
 }
 
+// OpenDir implements vfs.FS. The result records the directory's syncs.
 func (l recorded) OpenDir(name string) (vfs.File, error) {
 	f, err := l.FS.OpenDir(name)
 	if err != nil {
@@ -55,18 +61,22 @@ func (l recorded) OpenDir(name string) (vfs.File, error) {
 	return recordedDir{f, l.r, name}, nil
 }
 
+// Link implements vfs.FS. It records the link as a rename that keeps the old name.
 func (l recorded) Link(from, to string) error {
 	err := l.FS.Link(from, to)
 	if err == nil {
-		l.r.Renamed(from, to, true)
+		const keepOld = true
+		l.r.Renamed(from, to, keepOld)
 	}
 	return err
 }
 
+// Rename implements vfs.FS, and records the rename.
 func (l recorded) Rename(from, to string) error {
 	err := l.FS.Rename(from, to)
 	if err == nil {
-		l.r.Renamed(from, to, false)
+		const keepOld = false
+		l.r.Renamed(from, to, keepOld)
 	}
 	return err
 }
@@ -91,10 +101,12 @@ func (l recorded) MkdirAll(name string, perm os.FileMode) error {
 	return errors.Join(l.FS.MkdirAll(name, perm), l.r.CreatedDir(name))
 }
 
+// recordedFile is a file that records how many of its bytes each sync has made safe from a power
+// loss.
 type recordedFile struct {
 	vfs.File
 	r       *powercut.Recorder
-	number  int
+	number  int          // identifies the file to r, even after a rename
 	written atomic.Int64 // bytes passed to Write; a preallocated file is larger
 }
 
@@ -104,9 +116,9 @@ func (f *recordedFile) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// synced calls sync, and records how many bytes of the file a power loss now preserves. It takes
-// the size first, because a concurrent write may miss the sync.
-func (f *recordedFile) synced(sync func() error) error {
+// syncAndRecord calls sync, and records how many bytes of the file a power loss now preserves. It
+// takes the size first, because the sync may miss a concurrent write.
+func (f *recordedFile) syncAndRecord(sync func() error) error {
 	size := f.written.Load()
 	if size == 0 { // the file was written with WriteAt, or by an earlier process
 		info, err := f.File.Stat()
@@ -121,9 +133,11 @@ func (f *recordedFile) synced(sync func() error) error {
 	return f.r.SyncedFile(f.number, size)
 }
 
-func (f *recordedFile) Sync() error     { return f.synced(f.File.Sync) }
-func (f *recordedFile) SyncData() error { return f.synced(f.File.SyncData) }
+func (f *recordedFile) Sync() error     { return f.syncAndRecord(f.File.Sync) }
+func (f *recordedFile) SyncData() error { return f.syncAndRecord(f.File.SyncData) }
 
+// SyncTo implements vfs.File. It records only a full sync, because a partial one merely starts to
+// write the data, and guarantees nothing after a power loss.
 func (f *recordedFile) SyncTo(length int64) (full bool, err error) {
 	if full, err = f.File.SyncTo(length); full && err == nil {
 		err = f.r.SyncedFile(f.number, length)
@@ -131,6 +145,8 @@ func (f *recordedFile) SyncTo(length int64) (full bool, err error) {
 	return full, err
 }
 
+// recordedDir is a directory that records its syncs, after which its file names survive a power
+// loss.
 type recordedDir struct {
 	vfs.File
 	r    *powercut.Recorder
