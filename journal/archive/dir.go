@@ -32,8 +32,9 @@ func OpenDir(location string) (Store, error) {
 		location = strings.TrimPrefix(location, "file://")
 	}
 
-	// A mistyped URL, such as s3:/acme, is also a valid relative path. The error omits most of it,
-	// because a URL can contain a password.
+	// A mistyped URL, such as s3:/acme, is also a valid relative path, so reject a colon in the
+	// first element, except in a Windows drive name. The error quotes only the scheme, because a
+	// URL can contain a password.
 	first, _, _ := strings.Cut(strings.TrimPrefix(location, filepath.VolumeName(location)), "/")
 	if scheme, _, isURL := strings.Cut(first, ":"); isURL {
 		return nil, fmt.Errorf("open the archive: cannot use this %s: URL; give a directory or, if the program "+
@@ -52,7 +53,9 @@ func OpenDir(location string) (Store, error) {
 
 type dirStore struct{ root string }
 
-// locate returns the file of an object, after the checks that precede every operation.
+// locate returns the path of the file for an object. It fails if ctx has ended, if the name could
+// lead outside the root directory, or if that directory is inaccessible, as when a volume is not
+// mounted.
 func (d dirStore) locate(ctx context.Context, name string) (string, error) {
 	if err := ctx.Err(); err != nil {
 		return "", err
@@ -69,6 +72,7 @@ func (d dirStore) locate(ctx context.Context, name string) (string, error) {
 	return d.file(name), err
 }
 
+// file converts the name of an object to the path of its file, without any check.
 func (d dirStore) file(name string) string { return filepath.Join(d.root, filepath.FromSlash(name)) }
 
 // Put implements Store. A file gets its name only when it is complete and durable.
@@ -82,6 +86,8 @@ func (d dirStore) Put(ctx context.Context, name string, r io.Reader, size int64)
 	if err != nil {
 		return fmt.Errorf("%w; check the permissions and the free space of the directory", err)
 	}
+
+	// These clean up after a failure. After a success, the file is already closed and renamed.
 	defer os.Remove(temp.Name())
 	defer temp.Close()
 
@@ -92,6 +98,8 @@ func (d dirStore) Put(ctx context.Context, name string, r io.Reader, size int64)
 	if size >= 0 && written != size {
 		return fmt.Errorf("write %s: the source has %d bytes instead of %d", file, written, size)
 	}
+
+	// Sync before the rename, or a power loss could leave a partial file under the final name.
 	if err := errors.Join(temp.Sync(), temp.Close(), ctx.Err()); err != nil {
 		return err
 	}
@@ -106,7 +114,8 @@ func (d dirStore) Put(ctx context.Context, name string, r io.Reader, size int64)
 	return d.syncParents(name)
 }
 
-// createTemp creates a file in incompleteDir, and removes those that dead writers have left.
+// createTemp creates a temporary file in incompleteDir. It also removes the files there that have
+// not been written for abandonedAge, which crashed writers have left behind.
 func (d dirStore) createTemp() (*os.File, error) {
 	dir := d.file(incompleteDir)
 	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
@@ -126,8 +135,9 @@ func (d dirStore) createTemp() (*os.File, error) {
 	return os.CreateTemp(dir, "")
 }
 
-// syncParents syncs every directory that leads to an object. Another writer may have created one of
-// them without having synced it yet.
+// syncParents syncs every directory from the object's own up to the root, so that the object
+// survives a power loss. That includes directories which already existed, because another writer
+// may have created one without having synced it yet.
 func (d dirStore) syncParents(name string) error {
 	for name != "." {
 		name = path.Dir(name)
@@ -152,6 +162,8 @@ func (d dirStore) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Reads fail once ctx has ended, as Store requires. Close closes the file.
 	return struct {
 		io.Reader
 		io.Closer
@@ -165,14 +177,14 @@ func (d dirStore) List(ctx context.Context, dir string) ([]string, error) {
 		return nil, err
 	}
 	entries, err := os.ReadDir(file)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err != nil && !errors.Is(err, fs.ErrNotExist) { // a missing dir has no children
 		return nil, err
 	}
 
 	var names []string
 	for _, entry := range entries {
 		switch name := entry.Name(); {
-		case strings.Contains(name, "+"): // incompleteDir, or the lost+found of a volume
+		case strings.Contains(name, "+"): // omit incompleteDir and a volume's lost+found
 		case entry.IsDir():
 			names = append(names, name+"/")
 		default:
@@ -192,6 +204,7 @@ func (d dirStore) Delete(ctx context.Context, name string) error {
 		return err
 	}
 
+	// os.Remove refuses a directory that is not empty, so this cannot delete another object.
 	for dir := path.Dir(name); dir != "."; dir = path.Dir(dir) {
 		if os.Remove(d.file(dir)) != nil {
 			break // it has other objects

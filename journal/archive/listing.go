@@ -12,7 +12,8 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// list returns the children of dir that parse accepts, sorted by name. Other objects are not ours.
+// list lists dir, and returns the parsed children in the order of their names, without repetitions.
+// It omits the children that parse rejects, because this package has not written them.
 func list[T any](ctx context.Context, s Store, dir string, parse func(child string) (T, bool)) ([]T, error) {
 	children, err := s.List(ctx, dir)
 	if err != nil {
@@ -29,8 +30,9 @@ func list[T any](ctx context.Context, s Store, dir string, parse func(child stri
 	return all, nil
 }
 
-// timelinesOf returns the timelines of the owner's group, oldest first. It omits those of other
-// groups with the same name, such as the group that a restore has replaced.
+// timelinesOf returns the timelines of the owner's group, oldest first and without leftovers (see
+// withoutLeftovers). It omits the timelines of other groups with the same name, such as the group
+// that a restore has replaced.
 func timelinesOf(ctx context.Context, s Store, owner journal.Owner) ([]timelineID, error) {
 	ids, err := list(ctx, s, owner.Service+"/", parseTimeline)
 	if err != nil {
@@ -42,11 +44,12 @@ func timelinesOf(ctx context.Context, s Store, owner journal.Owner) ([]timelineI
 	return withoutLeftovers(ctx, s, owner.Service, ids)
 }
 
-// withoutLeftovers removes the leftovers from ids, which must be sorted by timelineID.compare.
+// withoutLeftovers returns ids without the leftovers. ids must be sorted by timelineID.compare.
 //
-// The empty segment that starts a timeline can arrive late, so that several timelines get the same
-// number. Those that have only their start are leftovers: they hold no data and mark no gap. If all
-// have only their start, the last one stays.
+// A primary creates a timeline by uploading an empty segment. That upload can arrive after the
+// primary's successor has listed the store, and then both create a timeline with the same number.
+// Among such timelines, one that has nothing but its empty segment is a leftover: it holds no data
+// and marks no gap. If none of them has data, the last one stays.
 func withoutLeftovers(ctx context.Context, s Store, group string, ids []timelineID) ([]timelineID, error) {
 	keyOf := func(id timelineID) [2]uint64 { return [2]uint64{id.group, id.number} }
 	byNumber := map[[2]uint64][]timelineID{}
@@ -57,7 +60,9 @@ func withoutLeftovers(ctx context.Context, s Store, group string, ids []timeline
 	var kept []timelineID
 	for _, id := range ids {
 		sameNumber := byNumber[keyOf(id)]
-		if id != sameNumber[0] { // it was examined together with the first
+
+		// Examine the timelines of each number together and only once, at the first of them.
+		if id != sameNumber[0] {
 			continue
 		}
 
@@ -70,8 +75,9 @@ func withoutLeftovers(ctx context.Context, s Store, group string, ids []timeline
 	return kept, nil
 }
 
-// usedTimelines returns the timelines of one number that are no leftovers. It sends no request if
-// there is only one.
+// usedTimelines returns those of several timelines with the same number that have a base or an
+// entry. If none has, it returns the last one that has its initial, empty segment. It returns a
+// single timeline as it is, without reading the store.
 func usedTimelines(ctx context.Context, s Store, group string, sameNumber []timelineID) ([]timelineID, error) {
 	if len(sameNumber) == 1 {
 		return sameNumber, nil
@@ -83,7 +89,7 @@ func usedTimelines(ctx context.Context, s Store, group string, sameNumber []time
 		switch {
 		case err != nil:
 			return nil, err
-		case !hasObjects:
+		case !hasObjects: // an empty directory is not a timeline
 		case hasOnlyStart(bases, e):
 			lastStarted = []timelineID{id}
 		default:
@@ -97,7 +103,8 @@ func usedTimelines(ctx context.Context, s Store, group string, sameNumber []time
 	return withData, nil
 }
 
-// hasOnlyStart reports whether a timeline with these contents has neither a base nor an entry.
+// hasOnlyStart reports whether a timeline has only the empty segment with which a primary creates
+// it, and so neither a base nor an entry. bases and e are the results of timelineDir.contents.
 func hasOnlyStart(bases []base, e extent) bool { return len(bases) == 0 && e.start == e.head.last }
 
 // timelineDir lists the objects of one timeline.
@@ -118,11 +125,13 @@ func (d timelineDir) bases(ctx context.Context) ([]base, error) {
 	return all, err
 }
 
+// sortBases sorts bases in the order of their upload.
 func sortBases(all []base) {
 	slices.SortStableFunc(all, func(a, b base) int { return cmp.Compare(a.number, b.number) })
 }
 
-// meta returns the names of the releases, oldest first, and of the skips.
+// meta returns the full names of the timeline's meta objects: the descriptors of releases, oldest
+// first, and then the skipped tasks.
 func (d timelineDir) meta(ctx context.Context) ([]string, error) {
 	dir := d.path + metaDir
 	return list(ctx, d.store, dir, func(child string) (string, bool) {
@@ -130,7 +139,8 @@ func (d timelineDir) meta(ctx context.Context) ([]string, error) {
 	})
 }
 
-// hours returns the subdirectories of the log, oldest first.
+// hours returns the subdirectories of the log, oldest first. Each holds the segments that end in
+// one hour.
 func (d timelineDir) hours(ctx context.Context) ([]string, error) {
 	return list(ctx, d.store, d.path+logDir, func(child string) (string, bool) {
 		_, err := time.Parse(hourLayout, child)
@@ -158,6 +168,8 @@ func (d timelineDir) segmentsSince(ctx context.Context, micros int64) ([]segment
 	}
 
 	var all []segment
+
+	// A segment is stored under the hour in which it ends, so the earlier hours need no listing.
 	first, _ := slices.BinarySearch(hours, hourOf(micros))
 	for _, hour := range hours[first:] {
 		segments, err := d.segmentsOf(ctx, hour)
@@ -184,30 +196,34 @@ func (d timelineDir) extent(ctx context.Context) (e extent, ok bool, err error) 
 	}
 
 	newest, err := d.firstNonEmpty(ctx, slices.Backward(hours))
-	if len(newest) == 0 {
+	if err != nil || len(newest) == 0 {
 		return extent{}, false, err
 	}
 	head := newest[len(newest)-1]
 
+	// Search only the hours before the head's. If they are all empty, newest is the whole log.
 	headHour, _ := slices.BinarySearch(hours, hourOf(head.last.time))
 	oldest, err := d.firstNonEmpty(ctx, slices.All(hours[:headHour]))
 	if err != nil {
 		return extent{}, false, err
 	}
 
-	// chain treats the hours in between as a hole, and continues in the oldest hour.
+	// oldest[0] may be a duplicate or lie on a discarded branch, so take the first segment from the
+	// chain. chain walks back from the head, and crosses the unlisted hours as it would cross a
+	// hole.
 	first := chain(append(oldest, newest...))[0]
 	return extent{start: first.after, head: head}, true, nil
 }
 
-// contents returns the bases and the extent of the log. If the end of the log has been deleted, the
-// extent ends at the newest base. ok is false if the timeline has neither, as when a failed upload
-// has left an empty directory.
+// contents returns the timeline's bases and the extent of its log. If the end of the log has been
+// deleted, the extent is empty and lies at the newest base. ok is false if the timeline has neither
+// a base nor a segment, as when a failed upload has left an empty directory.
 func (d timelineDir) contents(ctx context.Context) (bases []base, e extent, ok bool, err error) {
 	bases, err = d.bases(ctx)
 	if err != nil {
 		return nil, extent{}, false, err
 	}
+
 	e, hasLog, err := d.extent(ctx)
 	if err != nil || len(bases) == 0 {
 		return nil, e, hasLog, err

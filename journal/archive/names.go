@@ -38,8 +38,9 @@ const (
 	hourLayout    = "2006-01-02T15/"
 )
 
-// unique returns name with a random suffix. Each attempt to upload gets its own, because some
-// servers delete an object when its replacement is interrupted.
+// unique returns name with a random suffix, followed by the fingerprint of the recipients if the
+// object is encrypted. Each attempt to upload gets its own name, because some servers delete an
+// object when its replacement is interrupted.
 func unique(name, fingerprint string) string {
 	name = fmt.Sprintf("%s.%016x", name, rand.Uint64())
 	if fingerprint == "" {
@@ -48,13 +49,16 @@ func unique(name, fingerprint string) string {
 	return name + "-" + fingerprint
 }
 
-// fingerprintOf returns the fingerprint that was passed to unique.
+// fingerprintOf returns the fingerprint of the recipients that unique has added to an object's
+// name. It is empty if the object is not encrypted.
 func fingerprintOf(name string) string {
 	_, fingerprint, _ := strings.Cut(path.Ext(name), "-")
 	return fingerprint
 }
 
-// fingerprintRecipients identifies a set of public keys. It is empty for the empty set.
+// fingerprintRecipients returns a short hash of a set of public keys, or "" for the empty set.
+// Names include the hash, so that a replica, which cannot decrypt, can tell which objects were
+// encrypted to other keys than its own.
 func fingerprintRecipients(recipients []age.Recipient) string {
 	if len(recipients) == 0 {
 		return ""
@@ -62,12 +66,16 @@ func fingerprintRecipients(recipients []age.Recipient) string {
 
 	var keys []string
 	for _, r := range recipients {
-		key := fmt.Sprintf("%T", r) // its fields may hold a passphrase
+		// A recipient's String method returns its public key. Without that method, use only the
+		// type's name, because the fields may hold a passphrase.
+		key := fmt.Sprintf("%T", r)
 		if public, ok := r.(fmt.Stringer); ok {
 			key = public.String()
 		}
 		keys = append(keys, key)
 	}
+
+	// Neither the order of the keys nor a repeated key may change the fingerprint.
 	slices.Sort(keys)
 	sum := sha256.Sum256([]byte(strings.Join(slices.Compact(keys), "\n")))
 	return hex.EncodeToString(sum[:8])
@@ -88,7 +96,8 @@ func (p position) compare(q position) int {
 	return cmp.Or(cmp.Compare(p.time, q.time), cmp.Compare(p.entry, q.entry))
 }
 
-// public converts p for the API. The initial state of a group has no time.
+// public converts p to the exported type. The initial state of a group has the time 0, which
+// becomes the zero Time and not the year 1970.
 func (p position) public() Position {
 	if p.time == 0 {
 		return Position{Entry: p.entry}
@@ -96,7 +105,7 @@ func (p position) public() Position {
 	return Position{Entry: p.entry, Time: time.UnixMicro(p.time).UTC()}
 }
 
-// hourOf returns the subdirectory for the segments that end at the given time.
+// hourOf returns the subdirectory for the segments that end at a time in Unix microseconds.
 func hourOf(micros int64) string { return time.UnixMicro(micros).UTC().Format(hourLayout) }
 
 // timelineID is the parsed name of a timeline.
@@ -109,6 +118,7 @@ type timelineID struct {
 	epoch uint64
 }
 
+// String returns the name of the timeline's directory, without a slash.
 func (id timelineID) String() string {
 	return fmt.Sprintf("%s-%016x-%d-%d", id.created.UTC().Format(createdLayout), id.group, id.number, id.epoch)
 }
@@ -145,7 +155,8 @@ func (s segment) stem() string {
 		s.after.entry, s.after.time, s.last.entry, s.last.time, s.move)
 }
 
-// mayHave reports whether p is one of the ends of s, or can be an entry between them.
+// mayHave reports whether p is one of the ends of s, or can be an entry between them. It cannot be
+// certain, because the name of s gives only the positions of its ends.
 func (s segment) mayHave(p position) bool {
 	hasEntry := s.after.entry < p.entry && p.entry < s.last.entry
 	hasTime := s.after.time <= p.time && p.time <= s.last.time
@@ -153,7 +164,8 @@ func (s segment) mayHave(p position) bool {
 	return p == s.after || p == s.last || isInside
 }
 
-// parseSegment parses the full name of an object. ok is false unless that is a segment's name.
+// parseSegment parses the full name of an object. ok is false unless segment.stem produces that
+// name, and the segment does not end before it starts.
 func parseSegment(name string) (s segment, ok bool) {
 	s.name = name
 	_, err := fmt.Sscanf(path.Base(name), "%d-%d-%d-%d-%d.",
@@ -168,8 +180,8 @@ type base struct {
 	number   uint64   // orders the uploads; a new primary's checkpoint may precede the last base
 	at       position // the last entry that the checkpoint includes
 	uploaded int64    // the time of the timeline's last entry when the upload began
-	build    uint64   // the uploader's
-	promoted uint64   // pb.Discarded.PromotedEpoch
+	build    uint64   // of the release that has uploaded the base
+	promoted uint64   // the epoch of the last promotion before the checkpoint, or 0
 }
 
 // stem returns the name of b within its timeline, without the suffix that unique adds.
@@ -185,9 +197,11 @@ func parseBase(name string) (b base, ok bool) {
 	return b, err == nil && strings.HasSuffix(stem(name), b.stem())
 }
 
+// isRelease reports whether the named object holds the descriptors of a release.
 func isRelease(name string) bool { return strings.HasPrefix(path.Base(name), releasePrefix) }
 
-// parseSkip returns the ID of a skipped task, and the entry that has created the task.
+// parseSkip parses the name of an object that records a task which an operator has skipped. It
+// returns the task's ID, and the entry that has created the task. ok is false for any other name.
 func parseSkip(name string) (id string, entry uint64, ok bool) {
 	id, ok = strings.CutPrefix(path.Base(stem(name)), skipPrefix)
 	entry, err := record.ParseEntryID(id)
@@ -204,7 +218,7 @@ func chain(all []segment) []segment {
 	var linked []segment
 	for _, s := range slices.Backward(all) {
 		if len(linked) > 0 {
-			next := linked[len(linked)-1]
+			next := linked[len(linked)-1] // the earliest segment so far, which s must precede
 			isPredecessor := s.last == next.after
 			precedesHole := s.last.entry < next.after.entry && s.last.time <= next.after.time
 			if !isPredecessor && !precedesHole { // s is a duplicate, or on another branch

@@ -36,7 +36,9 @@ const (
 	maxMessageSize = 1 << 30  // of an ArchiveObject
 )
 
-// writeObject encodes an object in one pass. body writes what follows the message, and may be nil.
+// writeObject writes an object to w in one pass: the prefix, the payload and the footer. The
+// payload is m, followed by what body writes; body may be nil. It is compressed and, if there are
+// recipients, encrypted.
 func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, body func(io.Writer) error) error {
 	sum := &footer{hash: sha256.New()}
 	out := io.MultiWriter(w, sum)
@@ -49,14 +51,14 @@ func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, b
 		return err
 	}
 
-	finish := func() error { return nil }
+	closeEncryption := func() error { return nil }
 	if len(recipients) > 0 {
 		encrypted, err := age.Encrypt(out, recipients...)
 		if err != nil {
 			return err
 		}
 		out = encrypted
-		finish = encrypted.Close
+		closeEncryption = encrypted.Close
 	}
 
 	compressed := s2.NewWriter(out, s2.WriterConcurrency(1), s2.WriterBlockSize(blockSize))
@@ -73,19 +75,23 @@ func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, b
 	if err := compressed.Close(); err != nil {
 		return err
 	}
-	if err := finish(); err != nil {
+	if err := closeEncryption(); err != nil {
 		return err
 	}
 
+	// The footer bypasses out, because it is neither encrypted nor part of its own checksum.
 	_, err := w.Write(sum.bytes())
 	return err
 }
 
-// readObject decodes an object in one pass, and passes it to use. That data is verified only once
+// readObject decodes the named object from r in one pass, and calls use with its message and the
+// rest of its payload. The checksum comes last, so the caller may trust what use has read only once
 // readObject has returned nil.
 func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.ArchiveObject, io.Reader) error) error {
 	checked := newCheckedReader(r)
 	m, body, err := openPayload(checked, keys)
+
+	// Readers take an object's position from its name, so a renamed object must be refused.
 	if err == nil && m.GetName() != name {
 		err = fmt.Errorf("%w: it was uploaded as %.300q", ErrDamaged, m.GetName())
 	}
@@ -102,7 +108,8 @@ func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.Arch
 }
 
 // openPayload reads an object's prefix and message. It returns the message, and a reader for the
-// decrypted and decompressed rest of the payload, which is the checkpoint of a base.
+// decrypted and decompressed rest of the payload, which is the checkpoint of a base. It fails with
+// ErrDamaged, with format.ErrNewer, or with ErrEncrypted if no key fits.
 func openPayload(r io.Reader, keys []age.Identity) (*pb.ArchiveObject, io.Reader, error) {
 	prefix := make([]byte, prefixSize)
 	if _, err := io.ReadFull(r, prefix); err != nil || string(prefix[:len(magic)]) != magic {
@@ -133,7 +140,8 @@ func openPayload(r io.Reader, keys []age.Identity) (*pb.ArchiveObject, io.Reader
 	return m, body, damaged(proto.Unmarshal(encoded.Bytes(), m))
 }
 
-// damaged wraps a decoding error in ErrDamaged, unless it is nil or concerns a newer format.
+// damaged wraps a decoding error in ErrDamaged. It returns nil for nil. It also leaves
+// format.ErrNewer as it is, because an object that a newer release has written is not damaged.
 func damaged(err error) error {
 	if err == nil || errors.Is(err, format.ErrNewer) {
 		return err
@@ -147,7 +155,7 @@ type footer struct {
 	size uint64
 }
 
-// Write implements io.Writer.
+// Write implements io.Writer. It adds b to the length and the hash.
 func (f *footer) Write(b []byte) (int, error) {
 	f.size += uint64(len(b))
 	return f.hash.Write(b)
@@ -168,7 +176,8 @@ func newCheckedReader(r io.Reader) *checkedReader {
 	return &checkedReader{r: bufio.NewReaderSize(r, 32<<10), sum: footer{hash: sha256.New()}}
 }
 
-// Read implements io.Reader.
+// Read implements io.Reader. It never returns the footer's bytes. At the end it returns io.EOF if
+// the footer matches what was read, and ErrDamaged otherwise.
 func (c *checkedReader) Read(b []byte) (int, error) {
 	if c.err != nil {
 		return 0, c.err

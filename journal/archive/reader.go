@@ -96,7 +96,8 @@ func (p Point) check() error {
 	return nil
 }
 
-// includes reports whether the state at p includes the entry at q.
+// includes reports whether the entry at q is at or before the point p, so that the state at p
+// reflects it. The zero Point includes every entry.
 func (p Point) includes(q Position) bool {
 	if p.Before != 0 {
 		return q.Entry < p.Before
@@ -104,23 +105,26 @@ func (p Point) includes(q Position) bool {
 	return p.Time.IsZero() || !q.Time.After(p.Time)
 }
 
-// has reports whether p is within the range of t.
+// has reports whether the point p lies between the first and the last entry of t. A time after the
+// last entry also counts, unless t is superseded.
 func (t Timeline) has(p Point) bool {
 	switch {
 	case !p.includes(t.First): // p precedes the timeline
 		return false
-	case p.Before != 0:
+	case p.Before != 0: // p selects entry Before-1
 		return p.Before-1 <= t.Last.Entry
 	default:
-		// An idle group uploads nothing, so a later time selects the last entry. That would be
-		// wrong if the group is known to have continued.
+		// p is a time, or zero. An idle group uploads nothing, so a time after the last entry
+		// selects that entry. That would be wrong if the group has continued in another timeline.
 		return !t.Superseded || !p.Time.After(t.Last.Time)
 	}
 }
 
-// start returns a position that is no later than the one at which t began. The retention advances
-// First, but the name keeps the second of the creation.
+// start estimates the position at which t began. That is t.First until the retention deletes old
+// objects, which advances t.First. So if t.First is later than the creation of t, start returns the
+// time of the creation, without an entry.
 func (t Timeline) start() Position {
+	// Created comes from the timeline's name, which omits fractions of a second, so round it up.
 	if created := t.Created.Add(time.Second); created.Before(t.First.Time) {
 		return Position{Time: created}
 	}
@@ -134,12 +138,15 @@ func (t Timeline) describe() string {
 }
 
 // Select returns the one timeline among all that has the point p and, unless name is empty, that
-// name. The zero Point is in a superseded timeline only if that is named.
+// name. Without a name, the zero Point selects only among the timelines that are not superseded.
 //
-// Otherwise it fails with [ErrNotArchived] or [ErrAmbiguous], and lists the candidates. It does not
-// prefer the newest timeline, because a test restore may have created that. A time also needs a
-// name if a group with another ID may have served then, even if that group's timelines lack it.
-// So does any point from the start of an overlap on; see [Timeline.Overlaps].
+// If no timeline or several match, Select fails with [ErrNotArchived] or [ErrAmbiguous], and lists
+// the candidates. It does not prefer the newest timeline, because a test restore may have created
+// that.
+//
+// Without a name, even a single match is ambiguous in two cases: if p is a time at which a group
+// with another ID may have served, even though that group's timelines lack the time; and if p is at
+// or after the start of an overlap (see [Timeline.Overlaps]).
 func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	if err := p.check(); err != nil {
 		return Timeline{}, err
@@ -189,9 +196,10 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	}
 }
 
-// findOverlap returns a timeline of the group ID that overlaps its successor, if that successor
-// starts at or before p. The group then has two histories. Each may have continued in further
-// timelines, so no point after the start of the overlap is certain.
+// findOverlap returns a timeline with the given group ID that overlaps its successor (see
+// Timeline.Overlaps), if that successor starts at or before p. The group then has two histories.
+// Each may have continued in further timelines, so no point after the start of the overlap is
+// certain.
 func findOverlap(all []Timeline, groupID uint64, p Point) (Timeline, bool) {
 	for _, t := range all {
 		if t.GroupID == groupID && t.Overlaps && p.includes(t.successorStart) {
@@ -209,7 +217,8 @@ func hasRival(all []Timeline, t Timeline, p Point) bool {
 		return false
 	}
 
-	// After the last entry of t, any other group may have replaced it.
+	// Within t, only a group that existed at the time of p is a rival. After the last entry of t,
+	// any other group may have replaced the group of t.
 	mayHaveEnded := p.Time.After(t.Last.Time)
 	return slices.ContainsFunc(all, func(other Timeline) bool {
 		mayHaveServed := mayHaveEnded || !other.Created.After(p.Time)
@@ -224,6 +233,7 @@ func (r *Reader) Groups(ctx context.Context) ([]string, error) {
 		return nil, err
 	}
 
+	// A directory without a timeline is not a group: the store may hold other data too.
 	var groups []string
 	for _, dir := range dirs {
 		ids, err := list(ctx, r.Store, dir+"/", parseTimeline)
@@ -251,28 +261,30 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 
 	// Visit the newest timeline first, so that each timeline's successor is known.
 	var all []Timeline
-	later := map[uint64]Position{} // the start of the next timeline of each group ID
+	successorStarts := map[uint64]Position{} // by group ID: where the timeline visited last began
 	for _, id := range slices.Backward(ids) {
 		known, err := knownPositions(ctx, newTimelineDir(r.Store, group, id.String()))
 		if err != nil {
 			return nil, err
 		}
-		if len(known) == 0 {
+		if len(known) == 0 { // an empty directory, which a failed upload can leave
 			continue
 		}
 
-		successorStart, hasLater := later[id.group]
+		successorStart, hasSuccessor := successorStarts[id.group]
 		t := Timeline{
-			Group: group, Name: id.String(), GroupID: id.group, Created: id.created, Superseded: hasLater,
+			Group: group, Name: id.String(), GroupID: id.group, Created: id.created, Superseded: hasSuccessor,
 			First:          slices.MinFunc(known, position.compare).public(),
 			Last:           slices.MaxFunc(known, position.compare).public(),
 			successorStart: successorStart,
 		}
 		t.Overlaps = t.Superseded && t.Last.Time.After(successorStart.Time)
 		all = append(all, t)
-		later[id.group] = t.start()
+		successorStarts[id.group] = t.start()
 	}
 
+	// Numbers order only the timelines of one group ID, so sort by the time of creation. The
+	// reversal keeps timelines that were created in the same second in the order of their numbers.
 	slices.Reverse(all)
 	slices.SortStableFunc(all, func(a, b Timeline) int { return a.Created.Compare(b.Created) })
 	return all, nil
@@ -304,9 +316,10 @@ type Descriptors struct {
 	Files   *descriptorpb.FileDescriptorSet // the methods' files and their imports
 }
 
-// Descriptors returns the descriptors of the releases in t, oldest first. Those of a primary that
-// failed before its first upload are absent. So are those that the identities cannot decrypt: they
-// never expire, and would keep an old key necessary.
+// Descriptors returns the descriptors of the releases in t, oldest first. A release is absent if
+// its primary failed before its first upload. Descriptors also omits the objects that r.Identities
+// cannot decrypt: descriptors never expire, so an error would force the caller to keep every old
+// key.
 func (r *Reader) Descriptors(ctx context.Context, t Timeline) ([]Descriptors, error) {
 	d := r.newDownload(t)
 	names, err := d.meta(ctx)

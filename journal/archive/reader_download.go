@@ -25,7 +25,8 @@ func (e *objectError) Error() string { return fmt.Sprintf("archive: read %s: %v"
 
 func (e *objectError) Unwrap() error { return e.Err }
 
-// isProblem reports whether err is a fault of the archive's content, which a retry cannot remove.
+// isProblem reports whether err means that an object is damaged or missing. Unlike a failure of the
+// store, that is a fault of the archive itself, which a retry cannot remove.
 func isProblem(err error) bool { return errors.Is(err, ErrDamaged) || errors.Is(err, ErrMissing) }
 
 // download reads the objects of a timeline for one operation of a Reader.
@@ -41,7 +42,8 @@ func (r *Reader) newDownload(t Timeline) *download {
 	return &download{timelineDir: newTimelineDir(r.Store, t.Group, t.Name), reader: r}
 }
 
-// expect announces that n more objects will be read.
+// expect raises the total in the progress so that it covers at least n more objects than have been
+// read. It does not add n, so announcing an object twice does not count it twice.
 func (d *download) expect(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -59,14 +61,17 @@ func (d *download) advance(objects, bytes int) {
 	}
 }
 
-// Write implements io.Writer. It counts downloaded bytes.
+// Write implements io.Writer. It discards b, and adds its length to the progress. read copies each
+// download here.
 func (d *download) Write(b []byte) (int, error) {
 	d.advance(0, len(b))
 	return len(b), nil
 }
 
-// read downloads the named object, and passes it to use as readObject does. Its error is an
-// *objectError, which wraps ErrMissing if the store has no such object.
+// read downloads the named object, counts it in the progress, and calls use with its message and
+// the rest of its payload. The caller may trust that data only once read has returned nil. Any
+// error, including one from use, is an *objectError, which wraps ErrMissing if the store has no
+// such object.
 func (d *download) read(ctx context.Context, name string, use func(*pb.ArchiveObject, io.Reader) error) error {
 	d.expect(1)
 	defer d.advance(1, 0)
@@ -85,7 +90,8 @@ func (d *download) read(ctx context.Context, name string, use func(*pb.ArchiveOb
 	return nil
 }
 
-// checkBase verifies a base, and returns its description.
+// checkBase downloads a base, verifies its checksums, and returns its header. It discards the
+// checkpoint.
 func (d *download) checkBase(ctx context.Context, b base) (header *pb.ArchiveBase, err error) {
 	err = d.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
 		header = m.GetBase()
@@ -117,9 +123,12 @@ func (d *download) load(ctx context.Context, s segment) loadedSegment {
 	return loaded
 }
 
-// loadAll yields the given segments in order, and downloads the next ones meanwhile.
+// loadAll downloads the given segments, up to prefetch at a time, and yields them in order. A
+// failed download does not end the iteration: its result has the error.
 func (d *download) loadAll(ctx context.Context, segments []segment) iter.Seq[loadedSegment] {
 	return func(yield func(loadedSegment) bool) {
+		// If the caller stops early, cancel the remaining downloads and then wait for them, so that
+		// none reports progress after the operation has returned.
 		var running sync.WaitGroup
 		defer running.Wait()
 		ctx, cancel := context.WithCancel(ctx)
@@ -128,6 +137,7 @@ func (d *download) loadAll(ctx context.Context, segments []segment) iter.Seq[loa
 
 		var queue []chan loadedSegment // the downloads that have started, from segments[i] on
 		for i := range segments {
+			// Start downloads until prefetch of them are queued, and then wait for the oldest.
 			started := i + len(queue)
 			wanted := min(i+prefetch, len(segments))
 			for _, s := range segments[started:wanted] {
@@ -144,13 +154,14 @@ func (d *download) loadAll(ctx context.Context, segments []segment) iter.Seq[loa
 	}
 }
 
-// missingBefore returns the error for a hole between entry after and s.
+// missingBefore returns the ErrMissing for the hole between order number after and the segment s.
+// Each segment records its predecessor's name, so the error can name the missing object.
 func (d *download) missingBefore(s loadedSegment, after uint64) error {
 	return d.missing(s.message.GetPrevious(), after, s.after.entry)
 }
 
-// missing returns the error for the absent entries (after, last]. name is that of the segment with
-// the last of them, or empty if it is unknown.
+// missing returns an ErrMissing for the absent entries (after, last]. name is the segment that
+// should hold the last of them. If name is empty, the error names the log's directory instead.
 func (d *download) missing(name string, after, last uint64) error {
 	return &objectError{Object: cmp.Or(name, d.path+logDir),
 		Err: fmt.Errorf("%w: the log lacks entries %d to %d", ErrMissing, after+1, last)}

@@ -53,15 +53,18 @@ func (r *Reader) Entries(ctx context.Context, t Timeline, since, until time.Time
 			return
 		}
 
-		// Stop at the first segment that ends after the range, because it may start within it.
+		// Keep the segments up to and including the first that ends after until, because that one
+		// may still have earlier entries.
 		end := Point{Time: until}
 		segments := chain(all)
 		if i := slices.IndexFunc(segments, func(s segment) bool { return !end.includes(s.last.public()) }); i >= 0 {
 			segments = segments[:i+1]
 		}
 
-		// at is the entry after which the next segment must start, or else there is a hole. The
-		// entries before the first segment do not matter if they are older than the range.
+		// at is the entry after which the next segment must start, or else there is a hole. The log
+		// must reach back to the oldest base; earlier segments may have expired. If the first
+		// segment starts before the time since, the caller has not asked for anything that precedes
+		// it.
 		at := neededAfter(bases)
 		if len(segments) > 0 && segments[0].after.time < since.UnixMicro() {
 			at = segments[0].after.entry
@@ -96,8 +99,8 @@ func (r *Reader) Entries(ctx context.Context, t Timeline, since, until time.Time
 // openStreams holds the first input of each stream, because only that has the method and metadata.
 type openStreams map[orderstate.MessageID]Entry
 
-// describe converts the next entry of the log for the API. It must see the entries in order,
-// because it tracks the open streams.
+// describe converts an entry of the log to the exported type. It also records the streams that the
+// entry opens, and forgets those of an expired session, so it must see the entries in log order.
 func (streams openStreams) describe(logged *logEntry) Entry {
 	e := Entry{Position: logged.position().public(), Kind: logged.Kind, Session: uint64(logged.Session),
 		SeqNum: uint64(logged.SeqNum), Release: logged.release, HasChecksum: logged.checksum != 0}
@@ -115,13 +118,15 @@ func (streams openStreams) describe(logged *logEntry) Entry {
 }
 
 // describeRequest fills in the method, the metadata and the message of e, which is a unary call or
-// an input of a stream.
+// an input of a stream. If e opens a stream, it records that in streams for the later inputs.
 func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 	e.Method = logged.message.GetMethod()
 	e.Message = logged.message.GetMessage()
 
 	input, message, err := wire.ParseInput(e.Message)
-	if err != nil { // a unary call; if its metadata is malformed, the caller gets the raw bytes
+	if err != nil {
+		// The message is not an input of a stream, so it is a unary call. If its metadata is
+		// malformed, e keeps the raw bytes.
 		if md, request, err := wire.SplitMetadata(e.Message); err == nil {
 			e.Metadata = md
 			e.Message = request
@@ -137,7 +142,8 @@ func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 		return
 	}
 
-	// A later input names its stream by the sequence number of the opening.
+	// A later input names its stream by the sequence number of the input that opened it. If that
+	// input precedes the entries that were read, the method and the metadata stay empty.
 	opening := streams[orderstate.MessageID{Session: logged.Session, SeqNum: input.Stream}]
 	e.Method = opening.Method
 	e.Metadata = opening.Metadata

@@ -35,8 +35,9 @@ type Exported struct {
 	Base, Last Position // the file has the state at Base, and the entries from there to Last
 	Release    Release  // the release with which to restore it
 	// OtherVersions lists the versions that accepted entries which Release is not known to have
-	// executed. A restore then needs an operator's consent. Without From, that happens only if the
-	// first base of Release was not uploaded before its next checkpoint.
+	// executed. An operator must then complete the restore with understudyctl promote. Without
+	// From, that happens only if the first base of Release was not uploaded before its next
+	// checkpoint.
 	OtherVersions []string
 	Unverified    int      // entries whose output a replay cannot compare with the primary's
 	Skipped       []string // the IDs of understudyctl skip, which also apply to the file
@@ -56,7 +57,10 @@ func (r *Reader) Export(ctx context.Context, w io.Writer, t Timeline, o ExportOp
 	if !t.has(o.To) {
 		return Exported{}, fmt.Errorf("archive: %w; the timeline is %s", ErrNotArchived, t.describe())
 	}
-	if o.To.includes(t.Last) { // ignore what was uploaded after the caller's listing
+
+	// The group may have uploaded more since the caller listed t. Fix the point at t.Last, so that
+	// the file ends at the entry that the caller has seen.
+	if o.To.includes(t.Last) {
 		o.To = Point{Before: t.Last.Entry + 1}
 	}
 
@@ -78,12 +82,12 @@ type export struct {
 	options  ExportOptions
 
 	segments    []segment // the chain from the time listedSince on
-	listedSince int64
+	listedSince int64     // in Unix microseconds; math.MaxInt64 before the first listing
 	result      Exported
 }
 
-// plan decides the content of the file. It stores the last entry and the skipped tasks in x.result,
-// and returns the base at which the file starts.
+// plan decides the content of the file. It stores the last entry, that entry's release and the
+// skipped tasks in x.result, and returns the base at which the file starts.
 func (x *export) plan(ctx context.Context) (base, error) {
 	bases, err := x.basesBeforePoint(ctx)
 	if err != nil {
@@ -98,8 +102,8 @@ func (x *export) plan(ctx context.Context) (base, error) {
 	return x.chooseBase(ctx, rankBases(bases, x.result.Release))
 }
 
-// basesBeforePoint returns the bases at or before both points of the options, newest first. It
-// fails if there is none.
+// basesBeforePoint returns the bases that are at or before both options.To and options.From, newest
+// first. It fails with ErrNotArchived if there is none.
 func (x *export) basesBeforePoint(ctx context.Context) ([]base, error) {
 	bases, err := x.bases(ctx)
 	if err != nil {
@@ -113,21 +117,24 @@ func (x *export) basesBeforePoint(ctx context.Context) ([]base, error) {
 			ErrNotArchived, x.timeline.Name)
 	}
 
-	// Of two bases at the same position, the later upload comes first.
+	// bases is in the order of upload. Reverse it before the stable sort, so that of two bases at
+	// the same position, the later upload comes first.
 	slices.Reverse(bases)
 	slices.SortStableFunc(bases, func(a, b base) int { return b.at.compare(a.at) })
 	return bases, nil
 }
 
-// chooseBase returns the first candidate that is readable, and from which the log leads to the last
-// entry. If there is none, it returns the problem of the first candidate.
+// chooseBase returns the first candidate that is readable, and from which the log leads to the
+// file's last entry. If there is none, it returns the error of the first candidate. It stops at
+// once if the store fails.
 func (x *export) chooseBase(ctx context.Context, candidates []base) (base, error) {
 	var problem error
 	for i, b := range candidates {
 		err := x.checkLog(ctx, b)
 
-		// Damage shows only at the end of a download. By then write has produced output, and cannot
-		// switch to another base. So download the base once more if there is an alternative.
+		// Damage shows only at the end of a download. By then x.write has produced output, and
+		// cannot switch to another base. So if there is an alternative, check this base with an
+		// extra download first.
 		hasAlternative := i < len(candidates)-1
 		if err == nil && hasAlternative {
 			_, err = x.checkBase(ctx, b)
@@ -141,17 +148,20 @@ func (x *export) chooseBase(ctx context.Context, candidates []base) (base, error
 	return base{}, problem
 }
 
-// isUnusable reports whether err concerns one object, which an export may be able to avoid. After a
-// change of the recipients, each key decrypts only some of them.
+// isUnusable reports whether err means that one object is damaged, missing or encrypted to another
+// key, so that an export may still succeed with other objects. The last case arises after a change
+// of the recipients, when each key decrypts only some of the objects.
 func isUnusable(err error) bool { return isProblem(err) || errors.Is(err, ErrEncrypted) }
 
-// rankBases returns the bases in the order in which to try them. Those of release come first,
-// because a restore from one of them needs no other release.
+// rankBases returns the bases in the order in which an export should try them. Those that release
+// has uploaded come first, because a restore from one of them needs no other release. It omits the
+// bases from before the latest promotion, because replaying the log from them does not produce the
+// promoted state.
 func rankBases(newestFirst []base, release Release) []base {
 	var own, others []base
 	for _, b := range newestFirst {
 		switch {
-		case b.promoted != newestFirst[0].promoted: // no log leads from b to the promoted state
+		case b.promoted != newestFirst[0].promoted: // omit b: a promotion has followed it
 		case b.build == release.Build:
 			own = append(own, b)
 		default:
@@ -161,7 +171,8 @@ func rankBases(newestFirst []base, release Release) []base {
 	return append(own, others...)
 }
 
-// listFrom lists more of the log if necessary, so that x.segments reaches back to b.
+// listFrom makes x.segments reach back to the base b. It lists the log again, unless an earlier
+// call has already covered the time of b.
 func (x *export) listFrom(ctx context.Context, b base) error {
 	if b.at.time >= x.listedSince {
 		return nil
@@ -180,7 +191,8 @@ func (x *export) between(after, last uint64) []segment {
 	})
 }
 
-// entry downloads the segment that has entry k, and returns that entry.
+// entry downloads the segment that has the entry with order number k, and returns that entry. It
+// fails with ErrMissing if no segment of x.segments has it.
 func (x *export) entry(ctx context.Context, k uint64) (*logEntry, error) {
 	i := slices.IndexFunc(x.segments, func(s segment) bool { return s.last.entry >= k })
 	if i < 0 {
@@ -198,18 +210,18 @@ func (x *export) entry(ctx context.Context, k uint64) (*logEntry, error) {
 }
 
 // findLast sets x.result.Last to the last entry of the file, and x.result.Release to the release
-// that accepted that entry. newest is the latest base at or before the point.
+// that accepted that entry. newest is the newest base at which the file may start.
 func (x *export) findLast(ctx context.Context, newest base) error {
 	if err := x.listFrom(ctx, newest); err != nil {
 		return err
 	}
-	k, err := x.resolve(ctx, newest.at.entry)
+	k, err := x.lastOrderNum(ctx, newest.at.entry)
 	if err != nil {
 		return err
 	}
 
-	// If the point is exactly at the base, the file needs no segment. The one with entry k may have
-	// expired, or be damaged.
+	// If the point is exactly at the base, the file needs no segment. So if the segment with entry
+	// k has expired or is unreadable, take the position and the release from the base.
 	e, err := x.entry(ctx, k)
 	if isUnusable(err) && k == newest.at.entry {
 		x.result.Last = newest.at.public()
@@ -224,16 +236,17 @@ func (x *export) findLast(ctx context.Context, newest base) error {
 	return nil
 }
 
-// resolve returns the order number of the last entry that the point x.options.To includes. The
-// caller knows that the point includes entry k.
-func (x *export) resolve(ctx context.Context, k uint64) (uint64, error) {
+// lastOrderNum returns the order number of the last entry that the point x.options.To includes. k
+// is an entry that the point is known to include. If the point is a time, lastOrderNum downloads
+// the segment around that time, and fails with ErrMissing if the log lacks it.
+func (x *export) lastOrderNum(ctx context.Context, k uint64) (uint64, error) {
 	to := x.options.To
 	if to.Before != 0 {
 		return to.Before - 1, nil
 	}
 
-	// The point is a time. Look for the first entry after that time, because only that entry proves
-	// that no earlier one is missing.
+	// The point is a time. Look for the first entry after that time, whose predecessor is the
+	// answer. The last entry found before the time would not do, because later ones may be missing.
 	for _, s := range x.segments {
 		if to.includes(s.last.public()) {
 			k = s.last.entry
@@ -255,8 +268,9 @@ func (x *export) resolve(ctx context.Context, k uint64) (uint64, error) {
 	return 0, x.missing("", k, x.timeline.Last.Entry)
 }
 
-// findSkips sets x.result.Skipped to the skipped tasks that the file's entries or its base have
-// created. Without their IDs, the restored group would crash in those tasks again.
+// findSkips sets x.result.Skipped to the IDs of the tasks that an operator has skipped, and that
+// were created at or before the file's last entry. Without those IDs, the restored group would
+// crash in the tasks again.
 func (x *export) findSkips(ctx context.Context) error {
 	names, err := x.meta(ctx)
 	for _, name := range names {
@@ -264,13 +278,15 @@ func (x *export) findSkips(ctx context.Context) error {
 			x.result.Skipped = append(x.result.Skipped, id)
 		}
 	}
-	x.result.Skipped = slices.Compact(x.result.Skipped)
+	x.result.Skipped = slices.Compact(x.result.Skipped) // a skip can be uploaded more than once
 	return err
 }
 
 var errOtherHistory = fmt.Errorf("%w: it belongs to another history than the rest of the timeline", ErrDamaged)
 
-// checkLog returns an error unless the listed segments lead from b to the last entry.
+// checkLog returns an error unless the log leads from the base b to the file's last entry:
+// ErrMissing for a hole, and errOtherHistory if b lies on a branch that a rollback has discarded.
+// It mostly compares names, and so does not detect every damaged segment.
 func (x *export) checkLog(ctx context.Context, b base) error {
 	if err := x.listFrom(ctx, b); err != nil {
 		return err
@@ -282,7 +298,7 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 		if start.entry > at.entry { // a hole precedes s
 			return x.missingBefore(x.load(ctx, s), at.entry)
 		}
-		if start.entry < at.entry { // the base is inside the segment
+		if start.entry < at.entry { // b is inside s, so compare b with the entry of s at its number
 			e, err := x.entry(ctx, at.entry)
 			if err != nil {
 				return err
@@ -301,7 +317,7 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 		return x.missing("", at.entry, x.result.Last.Entry)
 	}
 
-	// If the file needs no segment, the loop has compared nothing.
+	// If the file ends at b, the loop has compared nothing, so compare b with the last entry here.
 	needsNoLog := b.at.entry >= x.result.Last.Entry
 	if needsNoLog && b.at.public() != x.result.Last {
 		return &objectError{Object: b.name, Err: errOtherHistory}
@@ -309,44 +325,49 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 	return nil
 }
 
-// write writes the snapshot file: a header, the checkpoint of b, and the entries after b.
+// write writes the snapshot file to w: a header, the checkpoint of b, and the entries after b. It
+// completes x.result on the way. Unless IgnoreMoves is set, it fails with ErrSlotsMoved if the
+// shard may have gained or lost slots after the file's last entry.
 func (x *export) write(ctx context.Context, w io.Writer, b base) error {
 	x.result.Base = b.at.public()
-	x.expect(1 + len(x.between(b.at.entry, x.result.Last.Entry)))
+	x.expect(1 + len(x.between(b.at.entry, x.result.Last.Entry))) // the base and the segments
 
-	// x.read would blame the base for any error that the callback returns. So failure keeps the
-	// other errors apart, and counts only if the base turns out to be intact.
+	// x.read would blame the base for any error that the callback returns, even for one of w or of
+	// a segment. So the callback stores those in failure. An error of x.read takes precedence,
+	// because a damaged base can cause the others.
 	var failure error
 	err := x.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
-		described := m.GetBase()
-		if described.GetSnapshot() == nil {
+		baseInfo := m.GetBase()
+		if baseInfo.GetSnapshot() == nil {
 			return fmt.Errorf("%w: it is no base", ErrDamaged)
 		}
 		if !x.options.IgnoreMoves {
-			failure = findMoves(x.timeline, x.segments, described.GetSharded()).check(x.result.Last.Entry)
+			failure = findMoves(x.timeline, x.segments, baseInfo.GetSharded()).check(x.result.Last.Entry)
 		}
 		if failure == nil {
 			copyCheckpoint := func(w io.Writer) error { return checkpoint.Copy(w, body) }
-			failure = snapshot.Write(w, x.header(b, described), copyCheckpoint, x.records(ctx, b, described))
+			failure = snapshot.Write(w, x.header(b, baseInfo), copyCheckpoint, x.records(ctx, b, baseInfo))
 		}
 		return nil
 	})
 	return cmp.Or(err, failure)
 }
 
-// header returns the header of a file that starts at b. described is the description that was
-// uploaded with b. header also settles x.result.Release, the release with which to restore the
-// file.
-func (x *export) header(b base, described *pb.ArchiveBase) *pb.SnapshotHeader {
-	h := proto.CloneOf(described.GetSnapshot())
+// header returns the header of a file that starts at the base b. baseInfo is the message that was
+// uploaded with b. If the release that uploaded b has executed all of the file's entries, header
+// also makes it x.result.Release, the release with which to restore the file.
+func (x *export) header(b base, baseInfo *pb.ArchiveBase) *pb.SnapshotHeader {
+	h := proto.CloneOf(baseInfo.GetSnapshot())
 
 	// The release that uploaded the base can restore every entry that it has executed, even if an
 	// older release accepted that entry.
 	uploader := Release{Version: ownVersion(h.GetVersions()), Build: b.build}
-	executedByUploader := max(described.GetExecuted(), b.at.entry)
+	executedByUploader := max(baseInfo.GetExecuted(), b.at.entry)
 	if x.result.Last.Entry <= executedByUploader {
 		x.result.Release = uploader
 	}
+
+	// The header still has the uploader's versions, but must name the one that restores the file.
 	if x.result.Release.Version != uploader.Version {
 		h.Versions = new(x.result.Release.Version)
 	}
@@ -356,12 +377,13 @@ func (x *export) header(b base, described *pb.ArchiveBase) *pb.SnapshotHeader {
 	return h
 }
 
-// records iterates over the encoded records of the file, and stops after an error.
-func (x *export) records(ctx context.Context, b base, described *pb.ArchiveBase) iter.Seq2[[]byte, error] {
+// records downloads the entries from the base b to the file's last entry, and yields them as
+// encoded journal records. It stops after an error.
+func (x *export) records(ctx context.Context, b base, baseInfo *pb.ArchiveBase) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
-		seal := wire.NewSeal(described.GetSnapshot().GetSecret())
+		seal := wire.NewSeal(baseInfo.GetSnapshot().GetSecret())
 		for s := range x.loadAll(ctx, x.between(b.at.entry, x.result.Last.Entry)) {
-			log, err := x.selectEntries(s, described)
+			log, err := x.selectEntries(s, baseInfo)
 			if err != nil {
 				yield(nil, err)
 				return
@@ -375,15 +397,19 @@ func (x *export) records(ctx context.Context, b base, described *pb.ArchiveBase)
 	}
 }
 
-// selectEntries returns the entries of s that belong in the file. It notes their versions, and
-// counts the unverified ones, in x.result. described is the description of the file's base.
-func (x *export) selectEntries(s loadedSegment, described *pb.ArchiveBase) ([]logEntry, error) {
+// selectEntries returns the entries of s that belong in the file. baseInfo describes the file's
+// base. An entry that the base's release has executed gets that release's version. selectEntries
+// also updates x.result.OtherVersions and x.result.Unverified.
+//
+// It fails if s could not be read, if s belongs to another history than the base, or if one of the
+// selected entries is a promotion.
+func (x *export) selectEntries(s loadedSegment, baseInfo *pb.ArchiveBase) ([]logEntry, error) {
 	if s.err != nil {
 		return nil, s.err
 	}
 
 	// All objects of one history have the group's secret.
-	if !bytes.Equal(s.message.GetSecret(), described.GetSnapshot().GetSecret()) {
+	if !bytes.Equal(s.message.GetSecret(), baseInfo.GetSnapshot().GetSecret()) {
 		return nil, &objectError{Object: s.name, Err: errOtherHistory}
 	}
 
@@ -398,9 +424,10 @@ func (x *export) selectEntries(s loadedSegment, described *pb.ArchiveBase) ([]lo
 				"lead; choose a point before it, or after the next base", ErrNotArchived, e.OrderNum)
 		}
 
-		// The base's release has executed this entry, so a restore with it needs no consent.
-		if uint64(e.OrderNum) <= described.GetExecuted() {
-			e.version = ownVersion(described.GetSnapshot().GetVersions())
+		// A restore waits for an operator's approval if an entry has another version than the
+		// restoring release. The base's release has already executed this entry, so it needs none.
+		if uint64(e.OrderNum) <= baseInfo.GetExecuted() {
+			e.version = ownVersion(baseInfo.GetSnapshot().GetVersions())
 		}
 		if e.version != result.Release.Version && !slices.Contains(result.OtherVersions, e.version) {
 			result.OtherVersions = append(result.OtherVersions, e.version)

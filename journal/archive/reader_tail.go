@@ -17,8 +17,8 @@ import (
 // ErrDiscarded means that a timeline has continued from before a position.
 var ErrDiscarded = errors.New("a rollback has discarded the entry")
 
-// TimelineNames returns the sorted names of a group's timelines, with one request. Unlike
-// [Reader.Timelines], it includes those that are still empty.
+// TimelineNames returns the sorted names of a group's timelines, with one call of Store.List.
+// Unlike [Reader.Timelines], it includes those that are still empty.
 func (r *Reader) TimelineNames(ctx context.Context, group string) ([]string, error) {
 	return list(ctx, r.Store, group+"/", func(child string) (string, bool) {
 		id, ok := parseTimeline(child)
@@ -26,8 +26,9 @@ func (r *Reader) TimelineNames(ctx context.Context, group string) ([]string, err
 	})
 }
 
-// NamedTimeline returns a timeline with only the fields that follow from its name. They suffice to
-// read it, even after the retention has deleted some of it.
+// NamedTimeline returns a Timeline with only the fields that follow from its name, without reading
+// the store. Those fields suffice to read the timeline, even after the retention has deleted some
+// of its objects. It fails if name is not the name of a timeline.
 func NamedTimeline(group, name string) (Timeline, error) {
 	id, ok := parseTimeline(name + "/")
 	if !ok {
@@ -54,8 +55,8 @@ func (r *Reader) Bases(ctx context.Context, t Timeline) ([]Base, error) {
 	return bases, err
 }
 
-// WriteBase writes b as a snapshot file that has no entries, and all skips of t. After an error
-// the caller must discard the output.
+// WriteBase writes b as a snapshot file that has no entries. The file's header lists all tasks that
+// an operator has skipped in t. After an error the caller must discard the output.
 func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base) error {
 	d := r.newDownload(t)
 	meta, err := d.meta(ctx)
@@ -63,7 +64,10 @@ func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base)
 		return err
 	}
 
-	var failure error // not one of the base, if the download then verifies that
+	// d.read would blame the base for any error that the callback returns, even for one of w. So
+	// the callback stores that in failure. An error of d.read takes precedence, because a damaged
+	// base can cause the other.
+	var failure error
 	err = d.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
 		header := m.GetBase().GetSnapshot()
 		if header == nil {
@@ -79,6 +83,8 @@ func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base)
 	return failure
 }
 
+// skipsIn returns the IDs of the skipped tasks that the named objects record. It ignores the names
+// of other objects.
 func skipsIn(names []string) (ids []string) {
 	for _, name := range names {
 		if id, _, ok := parseSkip(name); ok {
@@ -95,14 +101,15 @@ type Record struct {
 	Skipped []string // the IDs of understudyctl skip that its uploader knew
 }
 
-// Tail iterates over the entries of t that follow a position, as far as the store has them now.
+// Tail iterates over the entries of t that follow the position after, as far as the store has them
+// now.
 //
-// Where the log does not continue, the last error wraps [ErrMissing], [ErrDamaged], [ErrDiscarded]
-// or, at a promotion, [ErrNotArchived]. ErrMissing can be temporary, because a listing may omit a
-// segment that arrives meanwhile.
+// If the log does not continue, the iteration ends with an error that wraps [ErrMissing],
+// [ErrDamaged], [ErrDiscarded] or, at a promotion, [ErrNotArchived]. ErrMissing can be temporary,
+// because a listing may omit a segment that arrives meanwhile.
 func (r *Reader) Tail(ctx context.Context, t Timeline, after Position) iter.Seq2[Record, error] {
 	at := position{entry: after.Entry}
-	if !after.Time.IsZero() {
+	if !after.Time.IsZero() { // the initial state has the time 0, but the zero Time is negative
 		at.time = after.Time.UnixMicro()
 	}
 
@@ -113,15 +120,19 @@ func (r *Reader) Tail(ctx context.Context, t Timeline, after Position) iter.Seq2
 	}
 }
 
+// tail implements [Reader.Tail]. It passes the entries after the position at to yield, as records,
+// until the log ends or yield returns false. It returns the error that prevents it from continuing.
 func (d *download) tail(ctx context.Context, at position, yield func(Record) bool) error {
 	all, err := d.segmentsSince(ctx, at.time)
 	if err != nil {
 		return err
 	}
 
+	// Drop the segments that have no entry after the position.
 	segments := chain(all)
 	for len(segments) > 0 && segments[0].last.entry <= at.entry {
-		// An entry that is later than the position but has no higher number is of another history.
+		// All listed segments end at or after the position's time. If this one ends later, although
+		// at no higher order number, then a rollback has reused the position's number.
 		if segments[0].last.time != at.time {
 			return discarded(at)
 		}
@@ -129,9 +140,10 @@ func (d *download) tail(ctx context.Context, at position, yield func(Record) boo
 	}
 
 	for s := range d.loadAll(ctx, segments) {
+		// At a promotion there are both entries and an error, so yield the entries first.
 		log, err := d.entriesAfter(s, at)
 		for _, record := range encodeRecords(wire.NewSeal(s.message.GetSecret()), log) {
-			release := record.GetChecksums().GetReleases()[0]
+			release := record.GetChecksums().GetReleases()[0] // encodeRecords sets exactly one
 			if !yield(Record{Log: record, Release: Release{Version: release.GetVersion(), Build: release.GetBuild()},
 				Skipped: skipsIn(s.message.GetReferences())}) {
 				return nil
@@ -145,8 +157,9 @@ func (d *download) tail(ctx context.Context, at position, yield func(Record) boo
 	return nil
 }
 
-// entriesAfter returns the entries of s that follow at. At a promotion, it returns both the earlier
-// entries and an error.
+// entriesAfter returns the entries of s that follow the position at. It fails if s could not be
+// read, if a hole precedes s, or if a rollback has discarded the position. If s has a promotion, it
+// returns both the entries before the promotion and an error.
 func (d *download) entriesAfter(s loadedSegment, at position) ([]logEntry, error) {
 	if s.err != nil {
 		return nil, s.err
@@ -155,12 +168,15 @@ func (d *download) entriesAfter(s loadedSegment, at position) ([]logEntry, error
 		return nil, d.missingBefore(s, at.entry)
 	}
 
-	// After a failover, the position can be inside a segment of the other writer.
+	// Skip the entries that the caller has already. After a failover, two replicas may have
+	// uploaded the same entries in different segments, so the position can be inside s.
 	known := at.entry - s.after.entry
 	start := s.after
 	if known > 0 {
 		start = s.log[known-1].position()
 	}
+
+	// The same order number at another time is an entry from the other side of a rollback.
 	if start != at {
 		return nil, discarded(at)
 	}
@@ -173,4 +189,5 @@ func (d *download) entriesAfter(s loadedSegment, at position) ([]logEntry, error
 	return log, nil
 }
 
+// discarded returns the ErrDiscarded for the entry at a position.
 func discarded(at position) error { return fmt.Errorf("archive: entry %d: %w", at.entry, ErrDiscarded) }

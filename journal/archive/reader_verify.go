@@ -83,19 +83,21 @@ func (r *Reader) Verify(ctx context.Context, t Timeline) (Report, error) {
 	return v.report, nil
 }
 
-// verification is one call of Verify.
+// verification is one call of Verify. It walks along the chain, entry by entry, and builds the
+// report's ranges: the parts of the log in which every point can be restored. A range starts at an
+// intact base, and is open until a hole, a damaged segment or a promotion ends it.
 type verification struct {
 	*download
 	report Report
 
-	intact       []intactBase // those that the log has not reached yet, in log order
-	secret       []byte       // of a base
+	intact       []intactBase // the undamaged bases that the walk has not reached, in log order
+	secret       []byte       // the group's, from an intact base; nil if there is none
 	at           position     // the last entry that was checked
-	isRestorable bool         // the last range of the report ends there
-	moves        moves
+	isRestorable bool         // the report's last range is open, and ends at that entry
+	moves        moves        // where the shard may have gained or lost slots
 
-	references map[string]bool // of all segments
-	retention  int64           // the shortest period of any segment, in microseconds; or 0
+	references map[string]bool // the names of the bases and meta objects that segments refer to
+	retention  int64           // the shortest retention period in any segment, in microseconds; or 0
 }
 
 type intactBase struct {
@@ -103,8 +105,9 @@ type intactBase struct {
 	release Release
 }
 
-// note adds a fault of the archive to the report. It returns any other error.
-func (v *verification) note(err error) error {
+// recordProblem adds err to the report's problems and returns nil, if err means that an object is
+// damaged or missing. It returns any other error, which must end the verification.
+func (v *verification) recordProblem(err error) error {
 	if e, ok := errors.AsType[*objectError](err); ok && isProblem(err) {
 		v.report.Problems = append(v.report.Problems, Problem(*e))
 		return nil
@@ -112,17 +115,18 @@ func (v *verification) note(err error) error {
 	return err
 }
 
-// checkBases downloads the bases. It reports the damaged ones, and stores the others in v.intact.
+// checkBases downloads the bases. It reports the damaged ones, and stores the others in v.intact,
+// in log order. From those it also learns the group's secret, and whether the group is a shard.
 func (v *verification) checkBases(ctx context.Context, bases []base) error {
 	for _, b := range bases {
-		described, err := v.checkBase(ctx, b)
+		baseInfo, err := v.checkBase(ctx, b)
 		if err == nil {
-			h := described.GetSnapshot()
+			h := baseInfo.GetSnapshot()
 			v.secret = h.GetSecret()
-			v.report.Sharded = v.report.Sharded || described.GetSharded()
+			v.report.Sharded = v.report.Sharded || baseInfo.GetSharded()
 			v.intact = append(v.intact, intactBase{b.at, Release{Version: ownVersion(h.GetVersions()), Build: b.build}})
 		}
-		if err := v.note(err); err != nil {
+		if err := v.recordProblem(err); err != nil {
 			return err
 		}
 	}
@@ -130,11 +134,12 @@ func (v *verification) checkBases(ctx context.Context, bases []base) error {
 	return nil
 }
 
-// checkMeta checks the releases and the skips. They never expire and no restore decrypts them, so
-// their checksum suffices if they were encrypted to an old key.
+// checkMeta downloads the named meta objects, and reports the damaged ones. It tolerates
+// ErrEncrypted, which shows that the checksum has matched: meta objects never expire, so they may
+// be encrypted to an old key, and no restore decrypts them.
 func (v *verification) checkMeta(ctx context.Context, names []string) error {
 	for _, name := range names {
-		err := v.note(v.read(ctx, name, func(*pb.ArchiveObject, io.Reader) error { return nil }))
+		err := v.recordProblem(v.read(ctx, name, func(*pb.ArchiveObject, io.Reader) error { return nil }))
 		if err != nil && !errors.Is(err, ErrEncrypted) {
 			return err
 		}
@@ -142,13 +147,14 @@ func (v *verification) checkMeta(ctx context.Context, names []string) error {
 	return nil
 }
 
-// checkSegments downloads all segments, and reports the damaged ones. It builds the report's ranges
-// from those of the chain, and collects the references of all for checkReferences.
+// checkSegments downloads all segments, including those outside the chain, and reports the damaged
+// and missing ones. It builds the report's ranges from the chain. For checkReferences, it collects
+// the names that the segments refer to, and their shortest retention period.
 func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []base, all []segment) error {
 	linked := chain(all)
 	v.moves = findMoves(t, linked, v.report.Sharded)
 	v.report.Sharded = v.moves.sharded
-	v.at.entry = neededAfter(bases)
+	v.at.entry = neededAfter(bases) // the log before the oldest base may have expired
 
 	for s := range v.loadAll(ctx, all) {
 		// All objects of one history have the group's secret.
@@ -156,7 +162,7 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 		if s.err == nil && hasOtherSecret {
 			s = loadedSegment{segment: s.segment, err: &objectError{Object: s.name, Err: errOtherHistory}}
 		}
-		if err := v.note(s.err); err != nil {
+		if err := v.recordProblem(s.err); err != nil {
 			return err
 		}
 
@@ -167,33 +173,37 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 			v.retention = min(cmp.Or(v.retention, period), period)
 		}
 
-		// The chain ends with the last element of all, so linked is never empty here.
+		// linked holds the rest of the chain, in the same order as all. Both end with the same
+		// segment, so linked is never empty here.
 		if s.segment == linked[0] {
-			v.follow(s)
+			v.followSegment(s)
 			linked = linked[1:]
 		}
 	}
 
 	if v.at.entry < t.Last.Entry { // the last segments are missing
-		_ = v.note(v.missing("", v.at.entry, t.Last.Entry)) // note returns nil for ErrMissing
+		_ = v.recordProblem(v.missing("", v.at.entry, t.Last.Entry)) // it returns nil for ErrMissing
 	}
+
+	// The bases that remain lie beyond the last readable entry.
 	v.addLoneBases(t.Last.Entry + 1)
 	return nil
 }
 
-// follow extends the ranges by the next segment of the chain. A hole or a damaged segment ends the
-// current range, and the next intact base starts another.
-func (v *verification) follow(s loadedSegment) {
+// followSegment advances the walk over the next segment of the chain, and reports a hole before it.
+// A hole or a damaged segment ends the open range, and the next intact base starts another.
+func (v *verification) followSegment(s loadedSegment) {
 	if followsHole := s.after.entry > v.at.entry; followsHole {
-		_ = v.note(v.missingBefore(s, v.at.entry)) // note returns nil for ErrMissing
+		_ = v.recordProblem(v.missingBefore(s, v.at.entry)) // it returns nil for ErrMissing
 		v.isRestorable = false
 	}
-	v.reach(s.after)
+	v.advanceAndStartRanges(s.after)
 
-	isEmpty := s.last == s.after // no restore reads it
+	// Jump over a damaged segment. An empty one ends no range, because no restore reads it.
+	isEmpty := s.last == s.after
 	if s.err != nil && !isEmpty {
 		v.isRestorable = false
-		v.reach(s.last)
+		v.advanceAndStartRanges(s.last)
 	}
 
 	for i := range s.log {
@@ -201,16 +211,20 @@ func (v *verification) follow(s loadedSegment) {
 	}
 }
 
-// followEntry adds the next entry of the chain to the current range, if there is one.
+// followEntry advances the walk over the next entry of the chain. If a range is open, it extends
+// that range to e, unless e is a promotion, which ends the range. It also counts e in the report if
+// e is a request without a checksum.
 func (v *verification) followEntry(e *logEntry) {
 	if e.isUnverified() {
 		v.report.Unverified++
 	}
-	if e.isPromotion() { // the log does not lead to the promoted state
+	if e.isPromotion() { // replaying the log does not produce the promoted state
 		v.isRestorable = false
 	}
 
-	// Export refuses the points before the last move of slots, so those need a range of their own.
+	// By default, Export refuses the points before the last entry at which the shard has gained or
+	// lost slots. Split the range at that entry, so that the report can list those points
+	// separately.
 	if v.isRestorable && uint64(e.OrderNum) == v.moves.last {
 		v.startRange(e.position(), e.release)
 	}
@@ -222,15 +236,18 @@ func (v *verification) followEntry(e *logEntry) {
 			r.Releases = append(r.Releases, e.release)
 		}
 	}
-	v.reach(e.position())
+	v.advanceAndStartRanges(e.position())
 }
 
-// reach advances the walk along the chain to p, and removes the bases up to p from v.intact. If no
-// range is open and a base is exactly at p, that base starts a range.
-func (v *verification) reach(p position) {
+// advanceAndStartRanges advances the walk along the chain to p, and removes the bases up to p from
+// v.intact. A base that the walk has jumped over becomes a range of one point. A base exactly at p
+// opens a range, unless one is open already.
+func (v *verification) advanceAndStartRanges(p position) {
 	v.at = p
 	v.addLoneBases(p.entry)
 	for len(v.intact) > 0 && v.intact[0].at.entry == p.entry {
+		// Compare the time too: with the same order number at another time, the base is from the
+		// other side of a rollback, and the chain does not continue it.
 		if !v.isRestorable && v.intact[0].at == p {
 			v.startRange(v.intact[0].at, v.intact[0].release)
 			v.isRestorable = true
@@ -239,8 +256,9 @@ func (v *verification) reach(p position) {
 	}
 }
 
-// addLoneBases handles the bases before the given entry that the walk has skipped, because they lie
-// in a hole or a damaged segment. Each restores only its own point, and becomes a range of one.
+// addLoneBases removes the bases before the given order number from v.intact, and adds a range of
+// one point for each. The walk has jumped over them, because they lie in a hole or a damaged
+// segment, so each restores only its own point.
 func (v *verification) addLoneBases(before uint64) {
 	for len(v.intact) > 0 && v.intact[0].at.entry < before {
 		v.startRange(v.intact[0].at, v.intact[0].release)
@@ -248,14 +266,15 @@ func (v *verification) addLoneBases(before uint64) {
 	}
 }
 
-// startRange adds a range that so far consists of one point.
+// startRange appends a range to the report that so far consists of one point.
 func (v *verification) startRange(at position, release Release) {
 	r := Range{First: at.public(), Last: at.public(), Releases: []Release{release}}
 	v.report.Ranges = append(v.report.Ranges, r)
 }
 
-// separateReplayRanges moves the ranges that Export refuses by default to Report.ReplayRanges. No
-// range spans the last move or a hole, so the first point of a range decides for all its points.
+// separateReplayRanges transfers to Report.ReplayRanges the ranges that Export refuses by default,
+// because the shard may have gained or lost slots after them. No range spans the last such change
+// or a hole, so the first point of a range decides for all its points.
 func (v *verification) separateReplayRanges() {
 	all := v.report.Ranges
 	v.report.Ranges = nil
@@ -269,8 +288,9 @@ func (v *verification) separateReplayRanges() {
 }
 
 // checkReferences reports the bases and meta objects that have been lost. Each segment names the
-// latest base, the release and the skips at the time of its upload. Such an object is lost if the
-// listings bases and meta lack it, unless it is a base that the retention has deleted.
+// latest base, the release and the skipped tasks at the time of its upload. Such an object is lost
+// if it is in neither bases nor meta, which list what the store has now, unless it is a base that
+// the retention has deleted. checkReferences also reports a timeline that never had a base.
 func (v *verification) checkReferences(t Timeline, bases []base, meta []string) {
 	absent := maps.Clone(v.references)
 	for _, name := range meta {
@@ -298,22 +318,24 @@ func (v *verification) checkReferences(t Timeline, bases []base, meta []string) 
 }
 
 // lastExpiredBase returns the number up to which the retention may have deleted bases, or 0. The
-// retention keeps the last base that was uploaded before its period, and deletes the earlier ones.
+// retention period ends at the timeline's last entry. The retention keeps the last base that was
+// uploaded before that period, and deletes the earlier ones.
 func (v *verification) lastExpiredBase(bases []base) (number uint64) {
-	if v.retention == 0 {
+	if v.retention == 0 { // nothing expires
 		return 0
 	}
 
-	horizon := v.at.time - v.retention
+	periodStart := v.at.time - v.retention
 	for _, b := range bases {
-		if b.uploaded <= horizon {
+		if b.uploaded <= periodStart {
 			number = b.number
 		}
 	}
 	return number
 }
 
-// reportNoBase reports that the first base of t was never uploaded.
+// reportNoBase reports that the first base of t was never uploaded: as a problem or, if t is
+// superseded, as a warning.
 func (v *verification) reportNoBase(t Timeline) {
 	if t.Superseded { // no base will follow, so a problem would fail every later verification
 		v.report.Warnings = append(v.report.Warnings, "the timeline was superseded before it got a base")

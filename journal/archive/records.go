@@ -31,17 +31,18 @@ type origin struct {
 	epoch    orderstate.Start
 	protocol uint32
 	release  Release // of the primary that accepted the entry
-	version  string  // pb.JournalRecord.Version: a restore with another one needs consent
+	version  string  // the version that can restore the entry without an operator's approval
 }
 
 func (e *logEntry) position() position { return position{entry: uint64(e.OrderNum), time: e.Time} }
 
-// isUnverified reports whether e is a request whose output a replay cannot compare.
+// isUnverified reports whether e is a request without the checksum of the primary's output. A
+// replay can execute such a request, but cannot check its result.
 func (e *logEntry) isUnverified() bool { return e.Kind == orderstate.Request && e.checksum == 0 }
 
 // appendEntries authenticates the entries of r, and appends the new ones to log, which holds
-// consecutive entries from after+1 on. It returns errDiscontinuous if an entry is missing between
-// log and r.
+// consecutive entries from order number after+1 on. It returns errDiscontinuous if an entry is
+// missing between log and r, and another error if r is malformed or a MAC is wrong.
 func appendEntries(log []logEntry, after uint64, seal *wire.Seal, r *pb.JournalRecord) ([]logEntry, error) {
 	runs, err := wire.RunsFromProto(r.GetOrder())
 	if err != nil {
@@ -84,7 +85,9 @@ func appendEntries(log []logEntry, after uint64, seal *wire.Seal, r *pb.JournalR
 
 var errDiscontinuous = errors.New("the log does not continue the timeline")
 
-// addChecksums stores those checksums of c that belong to log, which starts at entry after+1.
+// addChecksums copies the output checksums in c to the matching entries of log, which starts at
+// order number after+1. It also updates the release of those entries. It ignores the checksums of
+// other entries, and the value 0, which means unknown.
 func addChecksums(log []logEntry, after uint64, c *pb.Checksums) {
 	for i, sum := range c.GetValues() {
 		k := c.GetFirst() + uint64(i)
@@ -97,8 +100,9 @@ func addChecksums(log []logEntry, after uint64, c *pb.Checksums) {
 	}
 }
 
-// setRelease sets the release that accepted e, if c names it. c lists releases in log order, each
-// with its first entry, so the last one that starts at or before e applies.
+// setRelease sets the release that accepted e, if c names it, and resets e.version to the version
+// of e's release. c lists releases in log order, each with its first entry, so the last one that
+// starts at or before e applies.
 func (e *logEntry) setRelease(c *pb.Checksums) {
 	for _, r := range c.GetReleases() {
 		if r.GetFirst() <= uint64(e.OrderNum) {
@@ -108,9 +112,10 @@ func (e *logEntry) setRelease(c *pb.Checksums) {
 	e.version = e.release.Version
 }
 
-// encodeRecords encodes stable entries as journal records, each with one sealed run of entries of
-// the same origin. The original records cannot serve: a seal covers a whole run, but a segment or
-// an export can start and end inside one.
+// encodeRecords encodes stable entries as journal records. Each record has one run, which is a
+// sequence of consecutive entries of the same origin under one MAC. The journal's original records
+// cannot be reused: a MAC covers a whole run, but a segment or an export can start and end inside
+// one.
 func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 	var records []*pb.JournalRecord
 	for len(log) > 0 {
@@ -123,7 +128,8 @@ func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 		r := &pb.JournalRecord{Protocol: from.protocol, Version: from.version,
 			Checksums: &pb.Checksums{First: uint64(first), Releases: []*pb.Release{release}}}
 
-		// Fill the record. The first entry always fits, so the outer loop makes progress.
+		// Fill the record until the origin changes or a limit is reached. The first entry always
+		// fits, so the outer loop makes progress.
 		size := 0
 		for _, e := range log[:min(len(log), maxRecordEntries)] {
 			if e.origin != from || size >= maxRecordBytes {
@@ -138,7 +144,8 @@ func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 		}
 
 		run.Count = len(run.Entries)
-		r.Order = []*pb.Run{wire.RunToProto(seal.Close(run), false)}
+		const envelopeOnly = false // the record needs the sealed entries too
+		r.Order = []*pb.Run{wire.RunToProto(seal.Close(run), envelopeOnly)}
 		r.Stable = uint64(run.Last())
 		records = append(records, r)
 		log = log[run.Count:]
@@ -146,8 +153,9 @@ func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 	return records
 }
 
-// decodeSegment returns the entries of m. It checks the MACs of the entries and their messages, and
-// that the entries end where the name s claims.
+// decodeSegment returns the entries of m, which is the content of the segment s. It fails if a
+// record has a newer protocol, if the MAC of an entry or a message is wrong, or if the entries are
+// not those that the name of s claims.
 func decodeSegment(s segment, m *pb.ArchiveSegment) (log []logEntry, err error) {
 	seal := wire.NewSeal(m.GetSecret())
 	for _, r := range m.GetRecords() {
@@ -160,6 +168,7 @@ func decodeSegment(s segment, m *pb.ArchiveSegment) (log []logEntry, err error) 
 		addChecksums(log, s.after.entry, r.GetChecksums())
 	}
 
+	// appendEntries has authenticated the entries, but not their messages.
 	last := s.after
 	for _, e := range log {
 		last = e.position()
@@ -198,18 +207,20 @@ const (
 	discardedPromotedField = 3
 )
 
-// movesSlots reports whether e changes which slots the group owns.
+// movesSlots reports whether e is a command that changes which slots the group owns. A slot is a
+// part of the key space, and belongs to one shard at a time.
 func (e *logEntry) movesSlots() bool {
 	return e.commandField(commandShardField, shardSlotsField) != nil
 }
 
-// isPromotion reports whether the group continues from e with the state of a quarantined replica.
-// The log does not lead to that state.
+// isPromotion reports whether e is the command with which the group adopts the state of a
+// quarantined replica. Replaying the log does not produce that state.
 func (e *logEntry) isPromotion() bool {
 	return varint(e.commandField(commandRowsField, rowsDiscardedField, discardedPromotedField)) != 0
 }
 
-// commandField returns a nested field of the pb.Command of e, or nil if there is none.
+// commandField returns the encoded value of a nested field of the pb.Command in e. path has the
+// field numbers, outermost first. The result is nil if e is not a command, or lacks the field.
 func (e *logEntry) commandField(path ...protowire.Number) []byte {
 	if e.Kind != orderstate.Command {
 		return nil
@@ -221,7 +232,8 @@ func (e *logEntry) commandField(path ...protowire.Number) []byte {
 	return value
 }
 
-// lastField returns the last value of a field in an encoded message, or nil.
+// lastField returns the value of a field in an encoded protobuf message, or nil. If the field
+// occurs several times, it returns the last value.
 func lastField(encoded []byte, number protowire.Number) (last []byte) {
 	visitFields(encoded, func(n protowire.Number, value []byte) {
 		if n == number {
@@ -231,7 +243,8 @@ func lastField(encoded []byte, number protowire.Number) (last []byte) {
 	return last
 }
 
-// visitFields visits the values in an encoded message, up to the first malformed one.
+// visitFields calls visit for each field of an encoded protobuf message, and silently stops at the
+// first malformed one. The value has neither its tag nor a length prefix.
 func visitFields(encoded []byte, visit func(number protowire.Number, value []byte)) {
 	for len(encoded) > 0 {
 		number, kind, tagSize := protowire.ConsumeTag(encoded)
@@ -252,7 +265,7 @@ func visitFields(encoded []byte, visit func(number protowire.Number, value []byt
 	}
 }
 
-// varint decodes a value of visitFields. It returns 0 for nil.
+// varint decodes the value of an integer field, as visitFields passes it. It returns 0 for nil.
 func varint(value []byte) uint64 {
 	v, _ := protowire.ConsumeVarint(value)
 	return v

@@ -39,7 +39,7 @@ const (
 // timeoutStore gives every request a timeout, so that one dead connection cannot stop the uploads.
 type timeoutStore struct{ store Store }
 
-// Put implements Store.
+// Put implements Store. Its timeout grows with the size of the object.
 func (s timeoutStore) Put(ctx context.Context, name string, r io.Reader, size int64) error {
 	// No fixed timeout fits an object of unknown size, so only a stall ends its upload.
 	if size < 0 {
@@ -54,7 +54,8 @@ func (s timeoutStore) Put(ctx context.Context, name string, r io.Reader, size in
 	return s.store.Put(ctx, name, r, size)
 }
 
-// Get implements Store.
+// Get implements Store. The size of the object is unknown, so the download has no fixed timeout. It
+// is canceled if it stalls, and closing the result stops the timer.
 func (s timeoutStore) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	ctx, watched := watchTransfer(ctx)
 	r, err := s.store.Get(ctx, name)
@@ -95,7 +96,7 @@ func watchTransfer(ctx context.Context) (context.Context, *watchedTransfer) {
 	return ctx, &watchedTransfer{timer: timer, cancel: cancel}
 }
 
-// Read implements io.Reader.
+// Read implements io.Reader. Each call counts as progress, and restarts the timer.
 func (t *watchedTransfer) Read(b []byte) (int, error) {
 	t.timer.Reset(stallTimeout)
 	return t.r.Read(b)
@@ -107,6 +108,7 @@ func (t *watchedTransfer) Close() error {
 	return t.r.Close()
 }
 
+// stop ends the watch: it stops the timer, and releases the transfer's context.
 func (t *watchedTransfer) stop() {
 	t.timer.Stop()
 	t.cancel(nil)

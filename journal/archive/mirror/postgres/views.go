@@ -110,8 +110,9 @@ func (v view) create(ctx context.Context, conn *pgx.Conn, row protoreflect.Messa
 		return fmt.Errorf("its name is longer than %d bytes; query understudy.rows instead", maxIdentifier)
 	}
 
-	// The statements of one request form a transaction. The advisory lock orders the mirrors of
-	// several shards.
+	// The statements of one Exec form a transaction. The advisory lock keeps the mirrors of several
+	// shards from creating the same schema or view at once, which would fail. lock_timeout keeps a
+	// user's long query on the view from blocking the mirror.
 	prepare := `SELECT pg_advisory_xact_lock(hashtext('understudy')); SET LOCAL lock_timeout = '1s';
 		CREATE SCHEMA IF NOT EXISTS ` + pgx.Identifier{v.schema()}.Sanitize() + ";"
 	create := "CREATE OR REPLACE VIEW " + v.name() + " AS " + v.query(row)
