@@ -8,21 +8,24 @@ import (
 	"time"
 )
 
-// An audit checks that a restore of the latest point would yield the state of a primary, with only
-// the keys of its recipients. It reads names and no content, so it needs no key and no permission
-// to download. It shares only the buffer with the uploader, and runs in its own goroutine.
+// An audit checks that a restore of the latest point would yield the primary's state, with only the
+// keys of the current recipients. It walks the chain backwards from the head until it finds a base,
+// and looks for the objects of another writer. The embedded findings hold the result.
+//
+// It reads names and no content, so it needs no key and no permission to download. It shares only
+// the buffer with the uploader, and runs in its own goroutine.
 type audit struct {
 	store  Store
 	buffer *buffer
 	id     timelineID
 	head   position // the last entry that the primary had uploaded when the audit began
-	// since is the time of the previous audit's head. Later segments may be those of another
-	// writer.
-	since       int64
-	fingerprint string // of the primary's recipients
-	promoted    uint64 // pb.Discarded.PromotedEpoch of its checkpoint
-	epoch       uint64
-	tookOver    time.Time
+	// since is the time of the previous audit's head, in Unix microseconds. Only the later segments
+	// still need to be checked for another writer.
+	since        int64
+	fingerprint  string    // of the primary's recipients
+	promoted     uint64    // the epoch of the latest promotion in its checkpoint, or 0
+	epoch        uint64    // the primary's
+	primarySince time.Time // when it took over
 
 	findings
 }
@@ -34,12 +37,12 @@ type findings struct {
 
 	// intactFrom is the earliest entry from which the log is known to lead to the head.
 	intactFrom position
-	hasBase    bool  // a base is at or after intactFrom
-	logFault   error // why the log before intactFrom is unusable, or nil if it was not followed
+	hasBase    bool  // a usable base is at or after intactFrom
+	logFault   error // why the log before intactFrom is unusable, or nil if no fault was found
 
-	// takeover is not nil if readers would prefer objects that do not lead to the primary's state.
-	// It wraps errOtherWriter, unless they are a predecessor's late upload.
-	takeover error
+	// conflict is not nil if readers would prefer someone else's objects, which do not lead to the
+	// primary's state. It wraps errOtherWriter, unless they are a former primary's late upload.
+	conflict error
 }
 
 var errOtherWriter = errors.New("another writer")
@@ -47,7 +50,7 @@ var errOtherWriter = errors.New("another writer")
 // run lists the store and fills in a.findings. It fails only if a listing fails; audit.fault
 // returns what is wrong with the archive.
 func (a *audit) run(ctx context.Context) (err error) {
-	if err := a.checkSuccessors(ctx); err != nil {
+	if err := a.checkLaterTimelines(ctx); err != nil {
 		return err
 	}
 
@@ -65,8 +68,9 @@ func (a *audit) dirOf(id timelineID) timelineDir {
 	return newTimelineDir(a.store, a.buffer.owner.Service, id.String())
 }
 
-// checkSuccessors looks for a timeline that supersedes the primary's.
-func (a *audit) checkSuccessors(ctx context.Context) error {
+// checkLaterTimelines sets a.conflict if the store has a later timeline than the primary's, because
+// readers would prefer that one. It fails only if a listing fails.
+func (a *audit) checkLaterTimelines(ctx context.Context) error {
 	ids, err := timelinesOf(ctx, a.store, a.buffer.owner)
 	if err != nil {
 		return err
@@ -85,27 +89,30 @@ func (a *audit) checkSuccessors(ctx context.Context) error {
 			continue
 		}
 
-		// A former primary may have begun the upload before this primary took over.
-		isLate := id.epoch < a.epoch && !id.created.After(a.tookOver)
-		a.noteTakeover(isLate, fmt.Sprintf("superseded timeline %v with %v", a.id, id))
+		// A former primary may have begun to upload the timeline before this primary took over.
+		// That needs a repair too, but is no evidence of another writer.
+		isLate := id.epoch < a.epoch && !id.created.After(a.primarySince)
+		a.noteConflict(isLate, fmt.Sprintf("superseded timeline %v with %v", a.id, id))
 	}
 	return nil
 }
 
-// noteTakeover records in a.takeover that readers would prefer someone else's objects. isLate means
-// that a former primary has uploaded them, and what completes the sentence "It has ...".
-func (a *audit) noteTakeover(isLate bool, what string) {
+// noteConflict records in a.conflict that readers would prefer someone else's objects. isLate means
+// that they are a former primary's late upload, and not another writer's. what describes the action
+// for the error message, as in "extended timeline T to entry 7".
+func (a *audit) noteConflict(isLate bool, what string) {
 	switch {
-	case errors.Is(a.takeover, errOtherWriter): // keep the finding that needs an operator
+	case errors.Is(a.conflict, errOtherWriter): // keep it, because only an operator can stop a writer
 	case isLate:
-		a.takeover = fmt.Errorf("a late upload of a former primary has %s", what)
+		a.conflict = fmt.Errorf("a late upload of a former primary has %s", what)
 	default:
-		a.takeover = fmt.Errorf("%w has %s", errOtherWriter, what)
+		a.conflict = fmt.Errorf("%w has %s", errOtherWriter, what)
 	}
 }
 
-// checkLog follows the chain backwards from the head, as a reader does, until it reaches a base. It
-// holds the names of only one hour at a time.
+// checkLog follows the chain backwards from the head, as a reader does, until it reaches a usable
+// base or a fault, and checks the recent segments for another writer. It stores the results in
+// a.findings, and fails only if a listing fails. To bound its memory, it lists one hour at a time.
 func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 	hours, err := dir.hours(ctx)
 	if err != nil {
@@ -115,11 +122,11 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 	// next is the earliest segment of the chain so far. It starts as an empty segment at the head,
 	// so that the chain leads to the primary's entry even if the store has newer ones.
 	next := segment{after: a.head, last: a.head}
-	a.reach(next)
+	a.markIntact(next)
 
 	for _, hour := range slices.Backward(hours) {
-		// The verdict on the log does not end the audit, because another writer may have added a
-		// segment in any hour since the previous audit.
+		// Even after the walk has found a base or a fault, list every hour back to the previous
+		// audit, because another writer may have added a segment in any of them.
 		wasAudited := hour < hourOf(a.since)
 		if a.hasVerdict() && wasAudited {
 			break
@@ -130,6 +137,7 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 			return err
 		}
 
+		// Appending next makes chain link this hour's segments to those of the later hours.
 		linked := chain(append(all, next))
 		earlier := linked[:len(linked)-1] // the last element is next
 		for _, s := range slices.Backward(earlier) {
@@ -144,51 +152,57 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 // hasVerdict reports whether the walk along the chain has ended, at a usable base or at a fault.
 func (a *audit) hasVerdict() bool { return a.hasBase || a.logFault != nil }
 
-// follow checks the segment that precedes intactFrom in the chain.
+// follow takes one step backwards along the chain, to s. If s ends where the intact log begins, and
+// the current recipients can read it, follow adds it to the intact log. Otherwise it sets logFault.
 func (a *audit) follow(s segment) {
-	isEmpty := s.after == s.last // no restore reads it
+	isEmpty := s.after == s.last // no restore reads it, so its recipients do not matter
 	switch {
-	case a.hasVerdict(): // no earlier segment can change it
+	case a.hasVerdict(): // the walk has ended, so ignore s
 	case s.last != a.intactFrom:
 		a.logFault = fmt.Errorf("lacks entries %d to %d", s.last.entry+1, a.intactFrom.entry)
 	case !isEmpty && fingerprintOf(s.name) != a.fingerprint:
 		a.logFault = fmt.Errorf("has entry %d only for other recipients", s.last.entry)
 	default:
-		a.reach(s)
+		a.markIntact(s)
 	}
 }
 
-// reach adds s to the intact part of the log, and checks whether a usable base lies within s.
-func (a *audit) reach(s segment) {
+// markIntact extends the intact part of the log backwards over s, and sets hasBase if a usable base
+// lies within s or at one of its ends.
+func (a *audit) markIntact(s segment) {
 	a.intactFrom = s.after
 	a.hasBase = slices.ContainsFunc(a.bases, func(b base) bool { return s.mayHave(b.at) && a.isUsable(b) })
 }
 
-// isUsable reports whether the primary's keys decrypt b, and no later promotion has replaced its
-// state.
+// isUsable reports whether b is encrypted to the current recipients, and no later promotion has
+// replaced its state.
 func (a *audit) isUsable(b base) bool {
 	return fingerprintOf(b.name) == a.fingerprint && b.promoted >= a.promoted
 }
 
-// checkBranches examines the recent segments that are not in the chain. Most are harmless: repeated
-// uploads, the flushes of backups, and those that the primary has added during the audit.
+// checkBranches sets a.conflict if a segment since the previous audit ends with an entry that the
+// primary's log does not have. all has the segments of one hour, oldest first, and linked has those
+// in the chain. Most segments outside the chain are harmless: repeated uploads, the flushes of
+// backups, and those that the primary has added during the audit.
 func (a *audit) checkBranches(all, linked []segment) {
 	isLinked := setOf(linked)
 	for _, s := range slices.Backward(all) {
-		wasAudited := s.last.time < a.since // and so were the remaining segments, which are older
-		if wasAudited || errors.Is(a.takeover, errOtherWriter) {
+		// Stop at the segments that the previous audit has checked, or at the worst finding.
+		wasAudited := s.last.time < a.since
+		hasFoundWriter := errors.Is(a.conflict, errOtherWriter)
+		if wasAudited || hasFoundWriter {
 			return
 		}
 		if isLinked[s] || !a.isForeign(s.last) {
 			continue
 		}
 
-		// A former primary can deliver entries that a rollback has discarded. Readers ignore such a
-		// late upload once the timeline has a newer entry.
-		isLate := s.last.time <= a.tookOver.UnixMicro()
+		// A former primary's late upload can hold entries that a rollback has discarded. It is a
+		// conflict only while it is newer than the head, because readers follow the newest entry.
+		isLate := s.last.time <= a.primarySince.UnixMicro()
 		isNewest := s.last.compare(a.head) > 0
 		if !isLate || isNewest {
-			a.noteTakeover(isLate, fmt.Sprintf("extended timeline %v to entry %d", a.id, s.last.entry))
+			a.noteConflict(isLate, fmt.Sprintf("extended timeline %v to entry %d", a.id, s.last.entry))
 		}
 	}
 }
@@ -199,17 +213,19 @@ func (a *audit) isForeign(p position) bool {
 		return own != p
 	}
 
-	// The buffer may have dropped the entry, but the times of one log never decrease.
+	// The buffer lacks the entry, perhaps because it has dropped it. Two cases are still certain:
+	// the times of one log never decrease, and a log has no entry after its last.
 	isOutOfOrder := p.entry <= a.head.entry && p.time > a.head.time
 	isBeyondLog := p.entry > a.buffer.logState().last
 	return isOutOfOrder || isBeyondLog
 }
 
-// fault returns why the latest point does not restore the primary's state, or nil if it does.
+// fault returns why the latest point does not restore the primary's state, or nil if it does. Call
+// it after run has succeeded.
 func (a *audit) fault() error {
 	switch {
-	case a.takeover != nil:
-		return a.takeover
+	case a.conflict != nil:
+		return a.conflict
 	case a.hasBase:
 		return nil
 	case len(a.bases) == 0:

@@ -25,16 +25,17 @@ const (
 	maxSegmentRecords = 1 << 13
 )
 
-// buffer holds the newest records of one state of a journal, because a checkpoint removes them from
-// the journal at once. They stay encoded, so a backup spends almost no time on them.
+// buffer holds a copy of a journal's newest records in memory for the upload, because a checkpoint
+// removes them from the journal at once. They stay encoded, so a backup spends almost no time on
+// them. Journal.Reset replaces the whole buffer.
 //
 // It is safe for concurrent use. The replica appends under its own mutex, so nothing slow happens
 // under mu.
 type buffer struct {
 	owner  journal.Owner
-	seal   *wire.Seal
-	origin summary // the checkpoint at which the buffer began
-	limit  int     // in bytes
+	seal   *wire.Seal // authenticates entries with the group's secret
+	origin summary    // the checkpoint at which the buffer began
+	limit  int        // in bytes
 
 	mu         sync.Mutex // guards the fields below
 	records    []bufferedRecord
@@ -47,8 +48,8 @@ type buffer struct {
 
 // logState is the extent of a replica's log.
 type logState struct {
-	checkpoint   summary // the journal's current one
-	last, stable uint64
+	checkpoint   summary   // the journal's current one
+	last, stable uint64    // the last entry, and the last stable one
 	pendingSince time.Time // when the oldest entry that is not uploaded was appended, or zero
 }
 
@@ -79,10 +80,12 @@ func (b *buffer) append(data []byte) (isFilling bool) {
 		b.state.last = max(b.state.last, r.last)
 		b.state.pendingSince = cmp.Or(b.state.pendingSince, r.appended)
 	}
+
+	// Keep the stable point within the log, or next would take the entries beyond it for lost.
 	b.state.stable = max(b.state.stable, min(stable, b.state.last))
 
-	// The newest record does not count. Otherwise a request that is larger than the buffer would be
-	// dropped at once, and always cause a gap.
+	// The newest record with entries does not count against the limit. Otherwise a request that is
+	// larger than the buffer would be dropped at once, and always cause a gap.
 	for b.size-b.newestSize > b.limit {
 		b.dropOldest()
 	}
@@ -113,7 +116,7 @@ func peekRecord(data []byte) (first, last, stable uint64) {
 	return first, last, stable
 }
 
-// dropOldest removes the oldest record. The caller must hold mu.
+// dropOldest removes the oldest record, whether or not it was uploaded. The caller must hold mu.
 func (b *buffer) dropOldest() {
 	b.size -= b.records[0].size()
 	b.dropped = max(b.dropped, b.records[0].last)
@@ -143,8 +146,8 @@ func (b *buffer) logState() logState {
 	return b.state
 }
 
-// restartLag makes the status count the archive's lag from now. A new primary does not know yet
-// which of its entries have been uploaded.
+// restartLag makes the status count the archive's lag from now. A new primary does not know which
+// of its entries have been uploaded until it has listed the store and called setUploaded.
 func (b *buffer) restartLag() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -152,7 +155,8 @@ func (b *buffer) restartLag() {
 }
 
 // setUploaded records that the store has the entries up to k. The archive's lag then counts from
-// the time at which entry k+1 was appended, or is zero if there is no such entry.
+// the time at which entry k+1 was appended, or is zero if there is no such entry yet. If the buffer
+// has dropped entry k+1, the lag keeps growing.
 func (b *buffer) setUploaded(k uint64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -188,7 +192,8 @@ func (b *buffer) recordsFrom(k uint64, n int) []bufferedRecord {
 	return slices.Clone(b.records[i:min(i+n, len(b.records))])
 }
 
-// position returns the position of entry k, if a record or a checkpoint has it.
+// position returns the position of entry k. It reports false unless a buffered record holds that
+// entry, or the journal's checkpoint or the buffer's origin ends with it.
 func (b *buffer) position(k uint64) (position, bool) {
 	for _, c := range []summary{b.origin, b.logState().checkpoint} {
 		if c.err == nil && c.at.entry == k {
@@ -196,7 +201,8 @@ func (b *buffer) position(k uint64) (position, bool) {
 		}
 	}
 
-	// Decoding after k-1 skips the record's earlier entries, so log[0] is entry k.
+	// recordsFrom returns at most one record here. decode skips its entries up to k-1, so log[0] is
+	// entry k.
 	for _, r := range b.recordsFrom(k, 1) {
 		if log, err := b.decode(nil, k-1, r); err == nil && len(log) > 0 {
 			return log[0].position(), true
@@ -217,19 +223,21 @@ func (b *buffer) continues(p position) bool {
 	return isLast || b.recordsFrom(p.entry+1, 1) != nil
 }
 
-// next returns the stable entries that follow entry after, as many as fit in a segment. isFull
-// reports that they have reached a segment's limit. next returns errDiscontinuous if the buffer
-// lacks entry after+1.
+// next returns the stable entries from after+1 on, as many as fit in a segment. isFull reports that
+// they have reached a segment's limit. next returns errDiscontinuous if the buffer lacks entry
+// after+1.
 //
-// The checksum of an entry's output is logged in a later record than the entry. next holds back the
-// entries that still wait for a checksum, unless they were appended by the time overdue.
+// The checksum of an entry's output, with which a replay verifies it, is logged in a later record
+// than the entry. next holds back the entries that still wait for a checksum, unless they were
+// appended at or before the time overdue.
 func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull bool, err error) {
 	stable := b.logState().stable
 	if stable <= after {
 		return nil, false, nil
 	}
 
-	// Take more records than a segment holds, because the later ones have its last checksums.
+	// Take more records than a segment holds, because the checksums of its last entries are in the
+	// records that follow.
 	records := b.recordsFrom(after+1, 2*maxSegmentRecords)
 	if records == nil {
 		return nil, false, errDiscontinuous
@@ -263,6 +271,8 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 			complete = max(complete, checksums.GetFirst()+n-1)
 		}
 
+		// Stop waiting for the checksums of an old record, or a slow call would hold up the
+		// archive.
 		if isOverdue := !r.appended.After(overdue); isOverdue {
 			complete = max(complete, r.last)
 		}
@@ -273,7 +283,8 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 	return log[:last-after], isFull, nil
 }
 
-// decode appends the entries of r to log, which starts at entry after+1; see appendEntries.
+// decode authenticates the entries of r, and appends the new ones to log, which holds consecutive
+// entries from after+1 on. It returns errDiscontinuous if an entry is missing between log and r.
 func (b *buffer) decode(log []logEntry, after uint64, r bufferedRecord) ([]logEntry, error) {
 	decoded := new(pb.JournalRecord)
 	if err := proto.Unmarshal(r.data, decoded); err != nil {

@@ -57,11 +57,14 @@ func Wrap(j journal.Journal, s Store, opts ...Option) (*Journal, error) {
 		return nil, fmt.Errorf("archive: load the journal: %w", err)
 	}
 
-	// The previous process may not have uploaded the end of its log.
+	// Fill the buffer with the journal's records, because the previous process may not have
+	// uploaded the last of them.
 	b := newBuffer(contents.Owner, summarize(contents.Checkpoint), c.buffer)
 	if contents.Records != nil {
 		for record, err := range contents.Records {
-			if err != nil { // the replica reports it, and replaces the journal
+			// A damaged log must not fail Wrap. The replica finds the same error when it loads the
+			// journal, reports it, and replaces the journal's content.
+			if err != nil {
 				break
 			}
 			b.append(bytes.Clone(record))
@@ -73,14 +76,14 @@ func Wrap(j journal.Journal, s Store, opts ...Option) (*Journal, error) {
 	return wrapped, nil
 }
 
-// Archive implements journal.Archiver. Only the replica calls it.
+// Archive implements journal.Archiver. It uploads until ctx ends. Only the replica calls it.
 func (j *Journal) Archive(ctx context.Context, source journal.ArchiveSource) {
 	u := &uploader{journal: j, source: source, stopped: make(chan struct{})}
 	j.uploader.Store(u)
 	u.run(ctx)
 }
 
-// ArchiveStatus implements journal.Archiver.
+// ArchiveStatus implements journal.Archiver. It returns the zero status unless Archive is running.
 func (j *Journal) ArchiveStatus() journal.ArchiveStatus {
 	if u := j.uploader.Load(); u != nil {
 		return u.status()
@@ -88,9 +91,11 @@ func (j *Journal) ArchiveStatus() journal.ArchiveStatus {
 	return journal.ArchiveStatus{}
 }
 
-// Append implements journal.Journal.
+// Append implements journal.Journal. It also copies the record to the buffer for the upload, and
+// wakes the uploader early if the buffer is filling up. It never waits for the store.
 func (j *Journal) Append(parts ...[]byte) uint64 {
-	// A part can be a slice of a much larger allocation, which the buffer must not keep alive.
+	// Concat copies the parts. A part can be a slice of a much larger allocation, which the buffer
+	// must not keep alive.
 	if isFilling := j.buffer.Load().append(slices.Concat(parts...)); isFilling {
 		j.requestUpload()
 	}
@@ -101,13 +106,15 @@ func (j *Journal) Append(parts ...[]byte) uint64 {
 func (j *Journal) requestUpload() {
 	select {
 	case j.wake <- struct{}{}:
-	default:
+	default: // a request is already pending
 	}
 }
 
-// Reset implements journal.Journal.
+// Reset implements journal.Journal. It also empties the buffer, so entries that have not been
+// uploaded yet are left to the other replicas.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.CheckpointWriter) error {
-	// The wrapped journal accepts only its own kind of writer, so unwrap c.
+	// The wrapped journal accepts only its own kind of writer, so unwrap c. origin is the
+	// checkpoint at which the new buffer begins; a nil c leaves it without one.
 	origin := summarize(nil)
 	if own, ok := c.(*checkpointWriter); ok {
 		c = own.CheckpointWriter
@@ -122,14 +129,16 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.Check
 	return nil
 }
 
-// NewCheckpoint implements journal.Journal.
+// NewCheckpoint implements journal.Journal. It also wakes the uploader, and wraps the writer so
+// that the uploader learns of the commit.
 func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	c, err := j.Journal.NewCheckpoint()
 	if err != nil {
 		return nil, err
 	}
 
-	// Once the checkpoint is committed, a crash loses this replica's copy of the earlier entries.
+	// The commit will remove the earlier entries from the disk. Upload them now, because a crash
+	// would then lose the only copy that this replica has, in the buffer.
 	j.requestUpload()
 	return &checkpointWriter{CheckpointWriter: c, journal: j}, nil
 }
@@ -139,14 +148,17 @@ func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 func (j *Journal) Close() error {
 	j.closeOnce.Do(func() {
 		u := j.uploader.Load()
-		if u == nil {
+		if u == nil { // the replica has never served
 			return
 		}
 
 		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 		defer cancel()
+
+		// Upload in another goroutine, because a store may hang despite ctx, as a directory on an
+		// unresponsive mount does.
 		done := make(chan error, 1)
-		go func() { done <- u.finish(ctx) }() // a directory on a hung mount cannot obey ctx
+		go func() { done <- u.finish(ctx) }()
 
 		var err error
 		select {
@@ -161,20 +173,23 @@ func (j *Journal) Close() error {
 	return j.Journal.Close()
 }
 
-// Full reports whether the wrapped journal has a method Full that returns true.
+// Full reports whether the wrapped journal's disk is full, so that the replica can free space with
+// a checkpoint. It returns false if that journal has no method Full.
 func (j *Journal) Full() bool {
 	inner, ok := j.Journal.(interface{ Full() bool })
 	return ok && inner.Full()
 }
 
-// SetCrashRecord implements journal.CrashRecorder. It does nothing unless the wrapped journal does.
+// SetCrashRecord implements journal.CrashRecorder. It passes record to the wrapped journal, and
+// does nothing if that is no CrashRecorder.
 func (j *Journal) SetCrashRecord(record []byte) {
 	if inner, ok := j.Journal.(journal.CrashRecorder); ok {
 		inner.SetCrashRecord(record)
 	}
 }
 
-// CrashRecord implements journal.CrashRecorder.
+// CrashRecord implements journal.CrashRecorder. It returns the wrapped journal's record, or nil if
+// that journal is no CrashRecorder.
 func (j *Journal) CrashRecord() []byte {
 	if inner, ok := j.Journal.(journal.CrashRecorder); ok {
 		return inner.CrashRecord()
@@ -196,7 +211,8 @@ type checkpointWriter struct {
 	journal *Journal
 }
 
-// Commit implements journal.CheckpointWriter.
+// Commit implements journal.CheckpointWriter. After a successful commit it records the checkpoint
+// in the buffer, where the uploader finds it as the candidate for the next base.
 func (c *checkpointWriter) Commit(upTo uint64) error {
 	// Load the buffer first, so that a concurrent Reset cannot give its new buffer this checkpoint.
 	b := c.journal.buffer.Load()
@@ -214,13 +230,14 @@ type summary struct {
 	at       position
 	size     int64
 	protocol uint32
-	promoted uint64 // pb.Discarded.PromotedEpoch
+	promoted uint64 // the epoch of the latest promotion in its state, or 0
 	sharded  bool
 }
 
 var errNoCheckpoint = errors.New("the journal has no checkpoint")
 
-// summarize reads the header of a checkpoint. open may be nil.
+// summarize opens a checkpoint with open, and reads its header. A nil open means that there is no
+// checkpoint. That and any failure are reported in the summary's field err.
 func summarize(open func() (journal.File, error)) summary {
 	if open == nil {
 		return summary{err: errNoCheckpoint}

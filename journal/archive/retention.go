@@ -11,14 +11,14 @@ import (
 
 // expiry lists what the retention deletes.
 type expiry struct {
-	oldest base     // the earliest upload that stays
-	bases  []base   // the uploads before it
+	oldest base     // the earliest uploaded base that stays
+	bases  []base   // the bases uploaded before it, which expire
 	cutoff position // the segments that end at or before it expire
 }
 
-// expire returns the objects that no restore to the time horizon or later needs. horizon is in Unix
-// microseconds, all has the bases in the order of their upload, and start is where the log begins.
-// ok is false if nothing can have expired.
+// expire returns the objects that no restore to the time horizon or later needs; it deletes
+// nothing. horizon is in Unix microseconds, all has the bases in the order of their upload, and
+// start is where the log begins. ok is false if no usable base is as old as the horizon.
 //
 // It keeps the last base that was uploaded by the horizon, and all later ones. The time of the
 // upload counts, not the base's position. A new release's first base can be positioned before
@@ -48,8 +48,9 @@ func expire(all []base, start position, horizon int64) (e expiry, ok bool) {
 	return e, true
 }
 
-// neededAfter returns the entry after which the bases need the log. Earlier segments may have
-// expired, so their absence is no fault.
+// neededAfter returns the entry of the earliest base, or math.MaxUint64 if there is no base. A
+// restore needs only the log after that entry. Earlier segments may have expired, so their absence
+// is no fault.
 func neededAfter(bases []base) uint64 {
 	entry := uint64(math.MaxUint64)
 	for _, b := range bases {
@@ -58,11 +59,11 @@ func neededAfter(bases []base) uint64 {
 	return entry
 }
 
-// startRetention starts to delete the expired objects, if there are any.
+// startRetention starts a job that deletes the timeline's expired objects, if there are any.
 func (u *uploader) startRetention(ctx context.Context) {
 	t := u.timeline
 	period := u.journal.config.retention
-	if period == 0 {
+	if period == 0 { // keep everything
 		return
 	}
 
@@ -70,9 +71,9 @@ func (u *uploader) startRetention(ctx context.Context) {
 	// one of them has jumped ahead.
 	horizon := min(t.head.last.time, time.Now().UnixMicro()) - period.Microseconds()
 	e, ok := expire(t.bases, t.start, horizon)
-	isDone := len(e.bases) == 0 && e.cutoff.entry <= t.prunedTo
-	if !ok || isDone {
-		u.retentionJob.err = nil
+	isAlreadyDeleted := len(e.bases) == 0 && e.cutoff.entry <= t.prunedTo
+	if !ok || isAlreadyDeleted {
+		u.retentionJob.err = nil // no retry is pending, so the status must not show an old error
 		return
 	}
 
@@ -84,16 +85,19 @@ func (u *uploader) startRetention(ctx context.Context) {
 		return nil
 	}
 
-	t.start = e.cutoff // from now on an earlier checkpoint is useless as a base
+	// Advance the log's start before the job runs, so that startBase uploads no checkpoint whose
+	// log is being deleted.
+	t.start = e.cutoff
 	u.retentionJob.start(ctx, t, prune, func(t *openTimeline) {
 		t.bases = slices.DeleteFunc(t.bases, func(b base) bool { return slices.Contains(e.bases, b) })
-		t.start = e.cutoff
+		t.start = e.cutoff // again, because the uploader may have reopened the timeline
 		t.prunedTo = e.cutoff.entry
 	})
 }
 
-// prune deletes the bases first, and then the segments from the oldest on. If it is interrupted,
-// every remaining base therefore still has its log.
+// prune deletes the expired objects e: the bases first, and then the segments from the oldest on.
+// If it is interrupted, every remaining base therefore still has its log. It deletes nothing if
+// bases have expired and the oldest remaining one is damaged.
 func (d timelineDir) prune(ctx context.Context, e expiry) error {
 	// The oldest remaining base replaces the expired ones, so it must be intact before they go.
 	if len(e.bases) > 0 {

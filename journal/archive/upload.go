@@ -21,8 +21,9 @@ import (
 // logInterval is the minimum time between two warnings about failed uploads.
 const logInterval = time.Minute
 
-// uploader copies one replica's buffer to the store. One goroutine uploads the segments and owns
-// the fields; it starts a job for each base, each audit and the retention.
+// uploader copies one replica's buffer to the store. One goroutine owns the fields and works in
+// steps, each of which uploads at most one segment. It starts a job (another goroutine) for each
+// base, each audit and the retention.
 //
 // The primary uploads once per interval. A backup flushes once per epoch, and when it stops,
 // because a new primary that has just joined lacks the last entries of its predecessor.
@@ -34,24 +35,24 @@ type uploader struct {
 
 	buffer    *buffer
 	role      journal.ArchiveRole
-	roleSince time.Time
-	// hasJoined means that the replica has been ready with this buffer. Until then its log may have
-	// stable entries that the group has discarded in a forced recovery.
+	roleSince time.Time // when the role or the buffer last changed
+	// hasJoined means that the replica has been the primary or an in-sync backup with this buffer.
+	// Until then its log may have stable entries that the group has discarded in a rollback.
 	hasJoined bool
 	flushTo   uint64 // a backup uploads until the timeline has this entry; 0 once it has
 
 	timeline *openTimeline  // nil until the store has been listed in this epoch
 	unsent   *sealedSegment // its next segment, kept so that a retry decodes nothing
-	misses   int            // consecutive listings whose timeline this log did not continue
-	starting timelineStart
+	misses   int            // consecutive listings that found no timeline that this log continues
+	starting timelineStart  // the last attempt to start a timeline after a gap
 
 	baseJob, auditJob, retentionJob job
 	audits                          auditState
 
-	err      error // of the last step
-	loggedAt time.Time
-	gaps     uint64
-	lastGap  string
+	err      error     // of the last step
+	loggedAt time.Time // of the last warning about a failure
+	gaps     uint64    // how many this uploader has reported
+	lastGap  string    // describes the latest one
 }
 
 // sealedSegment is a segment that is ready for its upload.
@@ -78,11 +79,15 @@ func (u *uploader) run(ctx context.Context) {
 		}
 
 		u.observe(u.source.Role())
-		u.publish() // the step may block until its timeout, while the lag grows
+
+		// Publish the role before the step. The step may block until the store times out, and
+		// meanwhile a new primary's status must already show the growing lag.
+		u.publish()
 		hasMore, u.err = u.step(ctx)
-		if ctx.Err() != nil {
+		if ctx.Err() != nil { // the step was canceled, which is no failure to report
 			return
 		}
+
 		u.superviseJobs(ctx)
 		u.publish()
 		u.logFailure()
@@ -91,8 +96,9 @@ func (u *uploader) run(ctx context.Context) {
 
 // await waits until the next step is due: at the next tick, or when the journal requests an upload.
 func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
-	// After a failure only the tick counts. A busy journal would otherwise cause rapid retries, and
-	// use up maxMisses before a backup has had time to flush.
+	// After a failed step or a miss (see u.misses), wait for the tick. A busy journal would
+	// otherwise cause rapid retries, and a new primary would reach maxMisses and accept a gap
+	// before a backup has had time to flush.
 	var wake <-chan struct{}
 	if u.err == nil && u.misses == 0 {
 		wake = u.journal.wake
@@ -105,10 +111,11 @@ func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
 	}
 }
 
-// observe adopts the replica's current role and buffer.
+// observe copies the replica's current role and buffer into u. If the epoch, the role or the buffer
+// has changed, it resets the state of the uploads, which also makes a backup's flush due.
 func (u *uploader) observe(role journal.ArchiveRole) {
 	b := u.journal.buffer.Load()
-	wasReset := b != u.buffer
+	wasReset := b != u.buffer // Journal.Reset has replaced the log, or this is the first step
 	hasNewRole := role.Epoch != u.role.Epoch || role.Primary != u.role.Primary
 
 	// Another replica may have extended the timeline, or the log may no longer continue it. So the
@@ -122,7 +129,7 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 		b.restartLag()
 	}
 
-	if wasReset {
+	if wasReset { // the replica must join the group with the new log before finish may upload it
 		u.hasJoined = false
 	}
 	u.hasJoined = u.hasJoined || role.Ready || role.Primary
@@ -132,7 +139,8 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 
 // step uploads at most one segment, and reports whether the next step should follow at once.
 func (u *uploader) step(ctx context.Context) (hasMore bool, err error) {
-	// An entry waits at most half an interval for the checksum of its output.
+	// Entries that were appended before overdue are uploaded even if the checksum of their output
+	// has not been logged yet, so that a slow call cannot hold up the archive.
 	overdue := time.Now().Add(-u.journal.config.interval / 2)
 	if u.role.Primary {
 		return u.extend(ctx, overdue)
@@ -140,10 +148,12 @@ func (u *uploader) step(ctx context.Context) (hasMore bool, err error) {
 	return u.flush(ctx, overdue)
 }
 
-// flush is the step of a backup. It uploads until the timeline has the entries that the backup had
-// when the epoch began, and gives up if the backup's log does not continue the timeline.
+// flush is the step of a backup. It uploads the next segment until the timeline has entry flushTo,
+// the last one that the backup had when the epoch began. It gives up after maxMisses listings whose
+// timeline the backup's log does not continue, and does not report that as an error.
 func (u *uploader) flush(ctx context.Context, overdue time.Time) (hasMore bool, err error) {
-	// The log of a backup that is not ready may have entries that the group has discarded.
+	// Do nothing if this epoch's flush is over. Wait while the backup is not in sync, because its
+	// log may then have entries that the group has discarded.
 	if u.flushTo == 0 || !u.role.Ready {
 		return false, nil
 	}
@@ -161,7 +171,9 @@ func (u *uploader) flush(ctx context.Context, overdue time.Time) (hasMore bool, 
 	return hasMore, err
 }
 
-// finish uploads the remaining stable entries once run has returned.
+// finish waits until run has returned, and then uploads the remaining stable entries of a stopping
+// replica. It returns nil without uploading if the log may be out of date or does not continue the
+// timeline. It does not retry a failed upload.
 func (u *uploader) finish(ctx context.Context) error {
 	select {
 	case <-u.stopped:
@@ -169,18 +181,22 @@ func (u *uploader) finish(ctx context.Context) error {
 		return ctx.Err()
 	}
 
-	// Until the replica has been ready with this log, the log may have entries that the group has
-	// discarded.
+	// A log with which the replica has never joined the group may have entries that the group has
+	// discarded. That includes a log that Journal.Reset has installed after the last step.
 	wasReset := u.buffer != u.journal.buffer.Load()
 	if !u.hasJoined || wasReset {
 		return nil
 	}
 
-	u.role.Skipped = u.source.Role().Skipped
-	u.role.Ready = false // a stopping replica must not start a timeline, which would get no base
+	u.role.Skipped = u.source.Role().Skipped // a task may have been skipped after the last step
+
+	// A stopping replica must not start a timeline, which would get no base.
+	u.role.Ready = false
+
 	for {
+		// Make every entry overdue, because a stopped replica logs no further checksum.
 		hasMore, err := u.extend(ctx, time.Now())
-		if errors.Is(err, errDiscontinuous) { // usually the successor has uploaded later entries
+		if errors.Is(err, errDiscontinuous) { // usually the next primary has uploaded later entries
 			return nil
 		}
 		if !hasMore {
@@ -189,8 +205,12 @@ func (u *uploader) finish(ctx context.Context) error {
 	}
 }
 
-// extend adds the next segment to the timeline, which it opens or starts if necessary. hasMore
-// reports that further entries are probably waiting. See buffer.next for overdue.
+// extend uploads the next segment, if there are new stable entries. Before that it opens or starts
+// the timeline if necessary, and uploads any missing meta objects. hasMore reports that further
+// entries are probably waiting. The error wraps errDiscontinuous if the log does not continue the
+// timeline.
+//
+// An entry that was appended after the time overdue waits for the checksum of its output.
 func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool, err error) {
 	if u.timeline == nil || u.mustLeaveTimeline() {
 		if err := u.openTimeline(ctx); err != nil {
@@ -199,7 +219,8 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 	}
 	t := u.timeline
 
-	// A segment refers to the release and to the skips, so those are uploaded first.
+	// A segment refers to the release and to the skips, so upload those first. A backup uploads no
+	// release, because confirm takes one as proof that a primary has seen the timeline.
 	if u.role.Primary {
 		if err := u.putRelease(ctx, t); err != nil {
 			return false, err
@@ -209,9 +230,12 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 		return false, err
 	}
 
+	// Build the next segment, unless a failed upload has left one to retry.
 	if u.unsent == nil {
 		log, isFull, err := u.buffer.next(t.head.last.entry, overdue)
 		if err != nil {
+			// This replica cannot supply the next entry. List the store again in the next step:
+			// another replica may have uploaded it, or else a new timeline is needed.
 			u.closeTimeline()
 			return false, fmt.Errorf("archive: read entry %d from the buffer: %w", t.head.last.entry+1, err)
 		}
@@ -238,6 +262,7 @@ func (u *uploader) seal(log []logEntry) *sealedSegment {
 	s.after = u.timeline.head.last
 	s.last = log[len(log)-1].position()
 	for i := range log {
+		// The segment's name shows its last move, so that an export finds moves without a download.
 		if log[i].movesSlots() {
 			s.move = uint64(log[i].OrderNum)
 		}
@@ -246,12 +271,14 @@ func (u *uploader) seal(log []logEntry) *sealedSegment {
 	return s
 }
 
-// putSegment uploads s, and makes it the head of t.
+// putSegment uploads s under a new name. If that succeeds, it makes s the head of t, and stops
+// counting the entries of s in the lag.
 func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSegment) error {
 	m := &pb.ArchiveSegment{Records: s.records, Secret: u.buffer.owner.Secret, Previous: t.head.name,
 		RetentionUs: u.journal.config.retention.Microseconds()}
 
-	// The references let Reader.Verify notice and name an object that has been deleted.
+	// Name the latest base, the skips and this build's release, so that Reader.Verify can notice
+	// and name one that has been deleted.
 	if n := len(t.bases); n > 0 {
 		m.References = append(m.References, t.bases[n-1].name)
 	}
@@ -270,7 +297,8 @@ func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSeg
 	return nil
 }
 
-// putRelease uploads the descriptors of this build, unless t has them for the current recipients.
+// putRelease uploads the protobuf descriptors of this build's methods, with which a tool can decode
+// the archived requests. It does nothing if t already has them for the current recipients.
 func (u *uploader) putRelease(ctx context.Context, t *openTimeline) error {
 	if slices.ContainsFunc(t.meta, u.isOwnRelease) {
 		return nil
@@ -298,15 +326,18 @@ func (u *uploader) isOwnRelease(name string) bool {
 	return isRelease(name) && isOwnBuild && fingerprintOf(name) == u.journal.config.fingerprint
 }
 
-// ownVersion returns the first of a release's versions. The others are those that it can replace.
+// ownVersion returns a release's own version, which is the first in the comma-separated list
+// versions. The others are the versions that the release is compatible with.
 func ownVersion(versions string) string {
 	own, _, _ := strings.Cut(versions, ",")
 	return own
 }
 
-// putSkips uploads the IDs of the skipped tasks. Otherwise only etcd would have them, and a restore
-// would crash in the task again. The task's entry can be in the store long before it is skipped.
+// putSkips uploads the IDs of the skipped tasks that the timeline lacks. Otherwise only etcd would
+// have them, and a restore would crash in the task again. The IDs need objects of their own,
+// because the task's entry can be in the store long before an operator skips it.
 func (u *uploader) putSkips(ctx context.Context) error {
+	// Include the skips that the timeline had when it was opened, in case one has been deleted.
 	for _, id := range slices.Concat(u.timeline.skips, u.role.Skipped) {
 		isSame := func(name string) bool { return strings.HasSuffix(stem(name), skipPrefix+id) }
 		if slices.ContainsFunc(u.timeline.meta, isSame) {
@@ -319,7 +350,8 @@ func (u *uploader) putSkips(ctx context.Context) error {
 	return nil
 }
 
-// putMeta uploads a release or a skip to t. name is its name within metaDir.
+// putMeta uploads m, a release or a skip, and adds it to t.meta. It sets m.Name to name within the
+// timeline's metaDir, plus a unique suffix.
 func (u *uploader) putMeta(ctx context.Context, t *openTimeline, name string, m *pb.ArchiveObject) error {
 	m.Name = unique(t.dir.path+metaDir+name, u.journal.config.fingerprint)
 	if err := u.put(ctx, m); err != nil {
@@ -329,7 +361,7 @@ func (u *uploader) putMeta(ctx context.Context, t *openTimeline, name string, m 
 	return nil
 }
 
-// put uploads an object that fits in memory.
+// put encodes m in memory, encrypts it if there are recipients, and uploads it under m.Name.
 func (u *uploader) put(ctx context.Context, m *pb.ArchiveObject) error {
 	var encoded bytes.Buffer
 	err := writeObject(&encoded, u.journal.config.recipients, m, nil)
@@ -346,33 +378,39 @@ func (u *uploader) put(ctx context.Context, m *pb.ArchiveObject) error {
 type report struct {
 	journal.ArchiveStatus
 	buffer        *buffer   // nil unless the replica is the primary
-	baselessSince time.Time // zero unless the timeline's first base has failed
+	baselessSince time.Time // when the timeline was opened, if its first base has failed; else zero
 }
 
-// publish stores a report for status, which other goroutines call. A backup reports only counters.
+// publish copies the uploader's state to u.published, so that other goroutines can call u.status
+// without a data race. A backup publishes only its gaps and failed audits.
 func (u *uploader) publish() {
 	r := &report{ArchiveStatus: journal.ArchiveStatus{Gaps: u.gaps, LastGap: u.lastGap,
 		FailedAudits: u.audits.failures, LastFailedAudit: u.audits.lastFailure}}
-	defer u.published.Store(r)
+	defer u.published.Store(r) // only once r is complete
 	if !u.role.Primary {
 		return
 	}
 
 	r.buffer = u.buffer
 	if err := errors.Join(u.auditError(), u.failure()); err != nil {
-		r.Error = strings.ReplaceAll(err.Error(), "\n", "; ")
+		r.Error = strings.ReplaceAll(err.Error(), "\n", "; ") // errors.Join separates them by newlines
 	}
+
 	if t := u.timeline; t != nil {
 		r.Timeline = t.id.String()
 		r.Uploaded = t.head.last.entry
 		r.Bases = len(usableBases(t.bases, t.start))
+
+		// A timeline without a base cannot be restored, so the status must report a lag even if all
+		// entries are uploaded. A first base whose upload is merely in progress does not count.
 		if r.Bases == 0 && u.baseJob.err != nil {
 			r.baselessSince = t.opened
 		}
 	}
 }
 
-// status returns the last report, with the lag as of now. Any goroutine may call it.
+// status returns the state that publish has stored last, with the lag as of now. It returns the
+// zero status while run is not running. Any goroutine may call it.
 func (u *uploader) status() journal.ArchiveStatus {
 	r := u.published.Load()
 	if r == nil {
@@ -383,7 +421,7 @@ func (u *uploader) status() journal.ArchiveStatus {
 
 	// The lag is the age of the oldest entry that is not uploaded. Without a base nothing can be
 	// restored, so the lag then counts from the opening of the timeline.
-	if r.buffer != nil {
+	if isPrimary := r.buffer != nil; isPrimary {
 		if since := cmp.Or(r.baselessSince, r.buffer.logState().pendingSince); !since.IsZero() {
 			s.Lag = time.Since(since)
 		}
@@ -391,8 +429,11 @@ func (u *uploader) status() journal.ArchiveStatus {
 	return s
 }
 
-// failure returns the error of a request that is being retried, or nil.
+// failure returns the error of the last step or, on the primary, of a job's last attempt. It
+// returns nil if nothing has failed.
 func (u *uploader) failure() error {
+	// A backup never retries a job, so it would report an error from its time as the primary
+	// indefinitely.
 	if !u.role.Primary {
 		return u.err
 	}
@@ -402,9 +443,13 @@ func (u *uploader) failure() error {
 // logFailure logs the current failure, at most once per logInterval.
 func (u *uploader) logFailure() {
 	err := u.failure()
-	if err == nil || errors.Is(err, errDiscontinuous) { // a gap is logged once it is certain
+
+	// errDiscontinuous is normal after a failover, until a backup has flushed. If it does end in a
+	// gap, setTimeline logs that.
+	if err == nil || errors.Is(err, errDiscontinuous) {
 		return
 	}
+
 	if time.Since(u.loggedAt) >= logInterval {
 		u.loggedAt = time.Now()
 		u.source.Log.Warn("cannot update the archive; retrying", "err", err)

@@ -33,12 +33,13 @@ type auditState struct {
 // repairBackoff spaces the repairs. Each uploads a whole base, and would otherwise be repeated at
 // every audit while a rule of the bucket or another writer keeps undoing it.
 type repairBackoff struct {
-	last  time.Time
-	pause time.Duration
+	last  time.Time     // when the last repair began
+	pause time.Duration // the minimum time from then to the next one
 }
 
-// take reports whether a repair may begin now, and if so counts it.
-func (b *repairBackoff) take(c config) bool {
+// tryBegin reports whether the pause after the last repair has passed. If so, it records that a
+// repair begins now, and lengthens the pause, from the audit interval up to the base interval.
+func (b *repairBackoff) tryBegin(c config) bool {
 	elapsed := time.Since(b.last)
 	if elapsed < b.pause {
 		return false
@@ -55,17 +56,18 @@ func (b *repairBackoff) take(c config) bool {
 	return true
 }
 
-// startAudit starts an audit of the timeline, if one is due.
+// startAudit starts an audit of the timeline, if one is due. When the audit has ended, the uploader
+// updates its lists of the timeline's objects, and reports any fault and schedules its repair.
 func (u *uploader) startAudit(ctx context.Context) {
 	t := u.timeline
 	if time.Now().Before(t.auditAt) {
-		u.auditJob.err = nil
+		u.auditJob.err = nil // no retry is pending, so the status must not show an old error
 		return
 	}
 
 	a := &audit{store: u.journal.store, buffer: u.buffer, id: t.id, head: t.head.last, since: t.auditedTo.time,
 		fingerprint: u.journal.config.fingerprint, promoted: u.buffer.logState().checkpoint.promoted,
-		epoch: u.role.Epoch, tookOver: u.roleSince}
+		epoch: u.role.Epoch, primarySince: u.roleSince}
 	began := time.Now()
 
 	// Other jobs can upload and delete objects during the audit, so remember what was known before.
@@ -77,16 +79,19 @@ func (u *uploader) startAudit(ctx context.Context) {
 			return
 		}
 
+		// Adopt the audit's listing, so that the uploader notices deleted objects and replaces
+		// them.
 		hasNewBase := slices.ContainsFunc(t.bases, func(b base) bool { return !knownBases[b] })
 		t.bases = reconcile(t.bases, knownBases, a.bases)
 		sortBases(t.bases)
 		t.meta = reconcile(t.meta, knownMeta, a.meta)
 
-		// Discard a doubtful result, and leave the audit due. The listing may have preceded the
-		// upload of a base. And a primary without a lease may have a successor, whose uploads it
-		// cannot tell from those of another writer.
+		// Discard a doubtful result, and leave the audit due so that it runs again. The audit may
+		// have found no base only because it listed the store just before one arrived. And a
+		// primary without a lease may have been replaced, and would take the new primary for
+		// another writer.
 		mayHaveMissedBase := !a.hasBase && hasNewBase
-		mayBeDeposed := a.takeover != nil && !u.hasLease()
+		mayBeDeposed := a.conflict != nil && !u.hasLease()
 		if mayHaveMissedBase || mayBeDeposed {
 			return
 		}
@@ -101,15 +106,18 @@ func (u *uploader) startAudit(ctx context.Context) {
 	})
 }
 
-// hasLease reports whether the replica is still the only primary.
+// hasLease reports whether the replica is still the primary of u.role.Epoch and has a valid lease,
+// so that no other replica can have taken over. It asks the replica, because u.role dates from the
+// beginning of the step.
 func (u *uploader) hasLease() bool {
 	now := u.source.Role()
 	return now.Primary && now.Ready && now.Epoch == u.role.Epoch
 }
 
 // reconcile returns the objects that the store has now. listed is a listing of the store, which may
-// have missed concurrent changes. before and now are the objects that the uploader knew before and
-// after that listing, so their difference is what the uploader has changed meanwhile.
+// have missed the uploader's concurrent uploads and deletions, so reconcile applies those to it.
+// They are the difference between before and now, the objects that the uploader knew before and
+// after the listing.
 func reconcile[T comparable](now []T, before map[T]bool, listed []T) []T {
 	isKnown := setOf(now)
 	isListed := setOf(listed)
@@ -140,6 +148,7 @@ func (u *uploader) reportFailedAudit(fault error) {
 	u.audits.lastFailure = fault.Error()
 
 	remedy := "the primary uploads a base; unless the recipients have changed, find out what deletes objects"
+	// Remember another writer, so that auditError still shows it after the repair.
 	if errors.Is(fault, errOtherWriter) {
 		remedy = otherWriterRemedy
 		u.audits.otherWriter = fault
@@ -148,21 +157,26 @@ func (u *uploader) reportFailedAudit(fault error) {
 	u.source.Log.Error("the archive has failed its audit", "err", fault, "remedy", remedy)
 }
 
-// scheduleRepair makes a base or a new timeline due, unless the last repair is too recent.
+// scheduleRepair makes the repair for the findings of a failed audit due: a new timeline if someone
+// else's objects conflict with the primary's, and otherwise a base. It schedules nothing if that
+// repair is already due, or if the last one is too recent.
 func (u *uploader) scheduleRepair(f findings) {
 	t := u.timeline
-	if f.takeover != nil {
-		// A base would not help, because readers follow the newest entry of the newest timeline.
-		t.isAbandoned = t.isAbandoned || u.audits.repairs.take(u.journal.config)
+	if f.conflict != nil {
+		// A base would not help, because readers follow the newest entry of the newest timeline,
+		// and that may be someone else's.
+		t.isAbandoned = t.isAbandoned || u.audits.repairs.tryBegin(u.journal.config)
 		return
 	}
 
+	// The new base must not precede the intact part of the log, or it would not lead to the head.
 	t.intactFrom = f.intactFrom.entry
-	t.needsBase = t.needsBase || u.audits.repairs.take(u.journal.config)
+	t.needsBase = t.needsBase || u.audits.repairs.tryBegin(u.journal.config)
 }
 
-// auditError returns the finding that the status shows, or nil. Another writer is shown for
-// otherWriterPeriod, and any other fault until an audit passes.
+// auditError returns the audit failure that the status shows, or nil. It returns the evidence of
+// another writer for otherWriterPeriod, even after a repair, because a repair does not stop that
+// writer. It returns any other fault until an audit passes.
 func (u *uploader) auditError() error {
 	if u.audits.otherWriter != nil && time.Since(u.audits.otherWriterAt) < otherWriterPeriod {
 		return fmt.Errorf("archive: audit: %w; %s", u.audits.otherWriter, otherWriterRemedy)

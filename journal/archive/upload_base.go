@@ -36,12 +36,15 @@ func usableBases(all []base, start position) []base {
 	return slices.DeleteFunc(slices.Clone(all), func(b base) bool { return b.at.entry < start.entry })
 }
 
-// isBaseDue reports whether the primary should upload its checkpoint c.
+// isBaseDue reports whether the primary should upload its checkpoint c as a base. interval is the
+// age at which the latest base is replaced; see WithBaseInterval.
 func (t *openTimeline) isBaseDue(c summary, interval time.Duration) bool {
-	// After a failed audit only scheduleRepair decides, because it backs off.
+	// needsBase always makes a base due. After a failed audit nothing else does: scheduleRepair
+	// sets needsBase with a backoff, which the rules below would bypass.
 	if t.needsBase || t.fault != nil {
 		return t.needsBase
 	}
+
 	usable := usableBases(t.bases, t.start)
 	if len(usable) == 0 {
 		return true
@@ -57,16 +60,21 @@ func (t *openTimeline) isBaseDue(c summary, interval time.Duration) bool {
 		return false
 	}
 
+	// Bound the log that a restore must replay, both by its age and by its weight, which estimates
+	// the cost of the replay.
 	weight := t.loggedBytes + int64(c.at.entry-latest.at.entry)*entryWeight
 	isOld := t.head.last.time-latest.uploaded >= interval.Microseconds()
 	isLogHeavy := weight >= max(minBaseWeight, baseRatio*c.size)
 	return isOld || isLogHeavy
 }
 
-// earliestBase returns the earliest entry at which a new base would lead to the head.
+// earliestBase returns the earliest entry at which a new base would lead to the head. Before it,
+// the log is either not in the timeline, or an audit has found it unusable.
 func (t *openTimeline) earliestBase() uint64 { return max(t.start.entry, t.intactFrom) }
 
-// startBase starts to upload the journal's checkpoint, if that is due.
+// startBase starts a job that uploads the journal's checkpoint as a base, if one is due. If the
+// checkpoint is unreadable or too old, it sets baseJob.err instead, for the status to show. It also
+// asks the replica to replace a checkpoint that is too old.
 func (u *uploader) startBase(ctx context.Context) {
 	t := u.timeline
 	state := u.buffer.logState()
@@ -76,7 +84,7 @@ func (u *uploader) startBase(ctx context.Context) {
 		u.baseJob.err = fmt.Errorf("archive: read the checkpoint: %w", c.err)
 		return
 	case !t.isBaseDue(c, u.journal.config.baseInterval):
-		u.baseJob.err = nil
+		u.baseJob.err = nil // no retry is pending, so the status must not show an old error
 		return
 	case c.at.entry < t.earliestBase():
 		// No log leads from c to the head, so the base must be a newer checkpoint. Request one, or
@@ -95,8 +103,9 @@ func (u *uploader) startBase(ctx context.Context) {
 	}
 	b.name = unique(t.dir.path+b.stem(), u.journal.config.fingerprint)
 
-	// A replica is promoted because it may not have reproduced the log. So its release cannot vouch
-	// for the entries between an earlier checkpoint and the promotion.
+	// The base declares that this release has executed the entries up to executed, so that it can
+	// restore them whichever release accepted them. That is not certain if a promotion follows c,
+	// because a replica is promoted when it may have failed to reproduce the log.
 	executed := state.stable
 	if c.promoted < u.role.Promoted {
 		executed = c.at.entry
@@ -121,16 +130,22 @@ func (u *uploader) startBase(ctx context.Context) {
 			t.bases = append(t.bases, b)
 		}
 
-		if b.at.entry >= t.earliestBase() { // otherwise an audit has failed during the upload
+		// An audit during the upload may have found that no log leads from b to the head. Then
+		// another base is still needed.
+		if b.at.entry >= t.earliestBase() {
 			t.needsBase = false
 		}
-		if t.fault != nil { // only an audit can show that the repair has worked
+
+		// Make an audit due at once, because only an audit can show that the repair has worked.
+		if t.fault != nil {
 			t.auditAt = time.Time{}
 		}
 	})
 }
 
-// putBase streams the checkpoint c to the store.
+// putBase uploads a base that consists of the description m and the checkpoint c. It fails if the
+// journal has replaced c before the upload, if c is corrupt, and with errDiskFull if the upload
+// keeps a full disk from freeing c.
 func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) error {
 	f, err := j.openCheckpoint(c)
 	if err != nil {
@@ -144,8 +159,11 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 	// The checkpoint may not fit in memory, so a goroutine encodes it while the store reads it.
 	r, w := io.Pipe()
 	defer r.Close()
-	stop := context.AfterFunc(ctx, func() { _ = w.CloseWithError(context.Cause(ctx)) }) // frees f if Put hangs
+
+	// If Put hangs despite a cancellation, the goroutine would block on the pipe and keep f open.
+	stop := context.AfterFunc(ctx, func() { _ = w.CloseWithError(context.Cause(ctx)) })
 	defer stop()
+
 	go func() {
 		defer f.Close()
 		// If the disk has corrupted the checkpoint, the error makes the store discard the object.
@@ -154,17 +172,20 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 		}))
 	}()
 
+	const unknownSize = -1
+	err = j.store.Put(ctx, m.GetName(), r, unknownSize)
+
 	// The cause of a cancellation, such as errDiskFull, explains more than the store's error.
-	err = j.store.Put(ctx, m.GetName(), r, -1)
 	if err != nil && ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
 	return err
 }
 
-// cancelOnFullDisk cancels the upload of c if the disk is full and c has been replaced, because the
-// open file still occupies the disk. The uploader's goroutine cannot do that: the store that stalls
-// the base may block it too.
+// cancelOnFullDisk polls until ctx ends, and cancels the upload of the checkpoint c if the disk is
+// full and a newer checkpoint has replaced c. The disk cannot free c while the upload has it open.
+//
+// It needs its own goroutine, because a store that stalls the base may block the uploader's too.
 func (j *Journal) cancelOnFullDisk(ctx context.Context, cancel context.CancelCauseFunc, c summary) {
 	ticker := time.NewTicker(fullCheckInterval)
 	defer ticker.Stop()
@@ -184,7 +205,8 @@ func (j *Journal) cancelOnFullDisk(ctx context.Context, cancel context.CancelCau
 	}
 }
 
-// openCheckpoint opens the journal's checkpoint, and fails unless that is still c.
+// openCheckpoint opens the journal's checkpoint. It fails if a newer checkpoint has replaced c,
+// because the name and the description of the base were derived from c.
 func (j *Journal) openCheckpoint(c summary) (journal.File, error) {
 	contents, err := j.Load()
 	if err != nil {

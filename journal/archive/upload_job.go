@@ -21,8 +21,8 @@ type job struct {
 	path   string              // of its timeline
 	apply  func(*openTimeline) // records its success
 
-	err     error // of the last attempt
-	backoff time.Duration
+	err     error         // of the last attempt
+	backoff time.Duration // the pause after the next failure; the first retry has none
 	retryAt time.Time
 }
 
@@ -43,9 +43,12 @@ func (j *job) start(ctx context.Context, t *openTimeline, work func(context.Cont
 }
 
 // collect takes the job's result if it has ended, and never blocks. After a success it runs the
-// job's apply function; after a failure it schedules the retry. t is the current timeline, or nil.
+// job's apply function; after a failure it schedules the retry, with a pause that doubles from
+// minBackoff to maxBackoff. t is the current timeline, or nil. collect cancels a job that works on
+// another timeline.
 func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {
-	// The result would be useless, and the new timeline's job would have to wait for it.
+	// The result of a job for an earlier timeline is useless, and would only delay the same job for
+	// t. A nil t proves nothing, because the uploader may open the same timeline again.
 	hasTimelineEnded := t != nil && t.dir.path != j.path
 	if j.isRunning() && hasTimelineEnded {
 		j.cancel(errors.New("its timeline has ended"))
@@ -56,7 +59,7 @@ func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {
 	default: // the job is still running, or was never started
 		return
 	}
-	j.cancel(nil)
+	j.cancel(nil) // releases the context
 	j.done = nil
 
 	if j.err != nil {
@@ -66,12 +69,12 @@ func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {
 	}
 
 	j.backoff = 0
-	if t != nil && t.dir.path == j.path {
+	if t != nil && t.dir.path == j.path { // the result describes only the job's own timeline
 		j.apply(t)
 	}
 }
 
-// superviseJobs collects the jobs that have ended, and starts those that are due.
+// superviseJobs collects the results of the jobs that have ended, and starts the jobs that are due.
 func (u *uploader) superviseJobs(ctx context.Context) {
 	interval := u.journal.config.interval
 	u.baseJob.collect(u.timeline, interval, maxTransferBackoff)
@@ -85,7 +88,7 @@ func (u *uploader) superviseJobs(ctx context.Context) {
 
 	// The retention must not start in three cases:
 	//   - During the upload of a base, because it could delete the log that the base needs.
-	//   - During an audit, which would take the deleted log of a listed base for a fault.
+	//   - During an audit, which might list a base, miss its deleted log, and report a fault.
 	//   - After a failed audit, because the old objects may be the only ones that restore, or may
 	//     belong to another writer.
 	mayDelete := !u.baseJob.isRunning() && !u.auditJob.isRunning() && u.timeline.fault == nil

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// maxMisses is how often a replica tries to continue a timeline. Meanwhile another replica may
-// upload the entries that this one lacks.
+// maxMisses is how many times a replica lists the store in search of a timeline that its log
+// continues. Meanwhile another replica may upload the entries that this one lacks.
 const maxMisses = 10
 
 var errNoLease = fmt.Errorf("archive: %w; waiting for a primary with a lease", errDiscontinuous)
@@ -20,19 +20,19 @@ type openTimeline struct {
 	dir timelineDir
 	extent
 	bases []base
-	meta  []string
-	skips []string // the IDs that meta had at first, so that a deleted one can be uploaded again
+	meta  []string // the names of the releases and the skips
+	skips []string // the IDs of the skips at the opening, so that a deleted one is uploaded again
 
 	opened      time.Time
 	loggedBytes int64  // of the requests that this uploader has added since its last base
-	prunedTo    uint64 // the cutoff of its last retention job
+	prunedTo    uint64 // the retention has deleted the segments that end by this entry
 
 	auditAt     time.Time // when the next audit is due
 	auditedTo   position  // the head at the last audit
 	fault       error     // what that audit has found, or nil
-	intactFrom  uint64    // an audit has found that the log from an earlier base is unusable
+	intactFrom  uint64    // an audit has found that the log before this entry is unusable
 	needsBase   bool      // a base is due, however recent the last one is
-	isAbandoned bool      // a new timeline is due
+	isAbandoned bool      // an audit has found someone else's objects, so a new timeline is due
 }
 
 // closeTimeline forgets the timeline, so that the next upload lists the store again.
@@ -41,14 +41,16 @@ func (u *uploader) closeTimeline() {
 	u.unsent = nil
 }
 
-// mustLeaveTimeline reports whether to start a new timeline now, although the log continues the
-// current one. Until the replica may do that, it keeps extending the current one.
+// mustLeaveTimeline reports whether to start a new timeline now, because an audit has found someone
+// else's objects in conflict with the current one. Only a primary with a lease (role.Ready) may
+// start one. Until it has a lease, it keeps extending the current timeline.
 func (u *uploader) mustLeaveTimeline() bool {
 	return u.timeline != nil && u.timeline.isAbandoned && u.role.Ready
 }
 
-// openTimeline finds the latest timeline of the group's ID, or starts a new one. Its error wraps
-// errDiscontinuous if it can do neither yet.
+// openTimeline sets u.timeline to the group's latest timeline if the replica's log continues it,
+// and otherwise to a new one. If it can do neither yet, its error wraps errDiscontinuous, and the
+// caller tries again later.
 func (u *uploader) openTimeline(ctx context.Context) error {
 	began := time.Now()
 	latest, err := u.findLatestTimeline(ctx)
@@ -57,51 +59,61 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	}
 	isStoreSlow := time.Since(began) > u.journal.config.interval/2
 
-	// Replace a timeline that an audit has abandoned, unless the latest timeline is already this
-	// uploader's replacement, whose upload has succeeded despite an error.
+	// Replace a timeline that an audit has made the uploader abandon. Do not do it twice: an
+	// earlier attempt may have reached the store although it returned an error, and is then the
+	// latest timeline.
 	isOwnStart := latest != nil && latest.id.String() == u.starting.timeline
 	if u.mustLeaveTimeline() && !isOwnStart {
-		return u.startTimeline(ctx, cmp.Or(latest, u.timeline))
+		return u.startTimeline(ctx, cmp.Or(latest, u.timeline)) // latest is nil if all objects are gone
 	}
 
+	// A timeline that has only its first, empty segment may be the late upload of a deposed
+	// primary. If the next primary has missed it and starts its own, extending it would create two
+	// histories.
 	if latest != nil && hasOnlyStart(latest.bases, latest.extent) {
 		if err := u.confirm(ctx, latest); err != nil {
 			return err
 		}
 	}
+
 	if latest != nil && u.buffer.continues(latest.head.last) {
 		return u.continueTimeline(ctx, latest)
 	}
 
 	// The group has no timeline, or this log does not continue it. Only a primary with a lease may
-	// start one. Without a lease it may have a successor, whose entries it cannot know.
+	// start one. Without a lease it may have been replaced, and the timeline may merely be ahead of
+	// its log.
 	u.misses++
 	if !u.role.Primary || !u.role.Ready {
 		return errNoLease
 	}
+
+	// A new timeline means a gap, so first give a backup time to flush the missing entries.
 	if latest != nil && u.misses < maxMisses {
 		return fmt.Errorf("archive: %w at entry %d; waiting for another replica to close the gap",
 			errDiscontinuous, latest.head.last.entry)
 	}
 
-	// A slow store may still be receiving a predecessor's start, or have received it since.
+	// The listing found no timeline. But a slow store may still be receiving the first segment of a
+	// former primary's timeline, or may have received it during the listing.
 	if isStoreSlow && u.misses < maxMisses {
 		return fmt.Errorf("archive: %w; the store is slow, so a timeline may still appear", errDiscontinuous)
 	}
 	return u.startTimeline(ctx, latest)
 }
 
-// confirm returns nil if the uploader may extend t, which has only its start.
+// confirm returns nil if the uploader may extend t, which has only its first, empty segment. It
+// returns errNoLease if no primary has confirmed t and this replica cannot. It also loads t.meta.
 //
-// That start may have arrived after a successor has listed the store. The successor then starts its
-// own timeline, and entries in both would look like two histories. A primary that has a lease after
-// it has seen the start knows that every successor will see it too. It tells the backups so by
-// uploading its release, even if it needs their flush before it can continue t.
+// That segment may have arrived after a later primary listed the store. That primary then starts
+// its own timeline, and entries in both would look like two histories. A primary that still has its
+// lease after it has seen the segment knows that every later primary will see it too. It confirms t
+// to the backups by uploading its release, even if it needs their flush before it can continue t.
 func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 	if t.meta, err = t.dir.meta(ctx); err != nil {
 		return err
 	}
-	if slices.ContainsFunc(t.meta, isRelease) {
+	if slices.ContainsFunc(t.meta, isRelease) { // a primary has confirmed t
 		return nil
 	}
 
@@ -111,7 +123,8 @@ func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 	return u.putRelease(ctx, t)
 }
 
-// findLatestTimeline returns the newest timeline of the group's ID that has any objects, or nil.
+// findLatestTimeline returns the newest timeline of the group's ID, with its bases and the extent
+// of its log, or nil if there is none. It ignores the empty directories that failed uploads leave.
 func (u *uploader) findLatestTimeline(ctx context.Context) (*openTimeline, error) {
 	ids, err := timelinesOf(ctx, u.journal.store, u.buffer.owner)
 	if err != nil {
@@ -135,12 +148,15 @@ func (u *uploader) findLatestTimeline(ctx context.Context) (*openTimeline, error
 	return latest, nil
 }
 
+// newTimeline returns the uploader's initial knowledge of a timeline: it has no objects, and so
+// needs a base. newTimeline does not access the store.
 func (u *uploader) newTimeline(id timelineID) *openTimeline {
 	dir := newTimelineDir(u.journal.store, u.buffer.owner.Service, id.String())
 	return &openTimeline{id: id, dir: dir, opened: time.Now(), needsBase: true}
 }
 
-// continueTimeline makes an existing timeline the one that the uploader extends.
+// continueTimeline makes an existing timeline the one that the uploader extends. It lists the
+// timeline's meta objects, and decides whether a new base is due.
 func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err error) {
 	if t.meta, err = t.dir.meta(ctx); err != nil {
 		return err
@@ -151,8 +167,9 @@ func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err e
 		}
 	}
 
-	// After an upgrade a base is due. The new release has executed everything after its own
-	// checkpoint, so with that base it restores the later points without the old release.
+	// A base is due if the latest one is from another build, as after an upgrade. The new release
+	// has executed everything after its own checkpoint, so with that base it restores the later
+	// points without the old release.
 	if usable := usableBases(t.bases, t.start); len(usable) > 0 {
 		t.needsBase = usable[len(usable)-1].build != u.source.Build
 	}
@@ -163,7 +180,8 @@ func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err e
 // setTimeline makes t the timeline that the uploader extends. It reports a gap if this uploader has
 // started t after an earlier timeline.
 func (u *uploader) setTimeline(t *openTimeline) {
-	// The first audit is due at once, unless it would only find that the first base is still due.
+	// The zero auditAt makes the first audit due at once. Postpone it if t has no base yet, because
+	// it would fail before the first base has had time to arrive.
 	if len(t.bases) == 0 {
 		t.auditAt = time.Now().Add(u.journal.config.auditInterval)
 	}
@@ -174,8 +192,8 @@ func (u *uploader) setTimeline(t *openTimeline) {
 	u.misses = 0
 	u.buffer.setUploaded(t.head.last.entry)
 
-	// The upload that started t may have succeeded despite an error, so startTimeline cannot report
-	// the gap itself.
+	// Report the gap here and not in startTimeline. That function can fail although its upload has
+	// reached the store, and the uploader then finds t in a later listing.
 	if t.id.String() == u.starting.timeline {
 		u.gaps++
 		u.lastGap = u.starting.gap
@@ -187,18 +205,24 @@ func (u *uploader) setTimeline(t *openTimeline) {
 }
 
 // timelineStart is an attempt to start a timeline after a gap.
-type timelineStart struct{ timeline, gap string }
+type timelineStart struct {
+	timeline string // the name of the new timeline
+	gap      string // describes the gap for the log and the status
+}
 
-// startTimeline starts a timeline by uploading an empty segment, so that the entries need not wait
-// for the first base. previous is nil for the first timeline of the group's ID.
+// startTimeline creates a timeline, and makes it the one that the uploader extends. It uploads an
+// empty segment, so that the entries need not wait for the first base. previous is the timeline
+// that the new one supersedes, or nil. It returns errNoLease unless the replica has the primary's
+// lease both before and after the upload.
 func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) error {
-	// The role was read before the listing, which can outlast the lease.
+	// The lease may have expired while the caller listed the store. A deposed primary's timeline
+	// could supersede that of the new primary.
 	if !u.hasLease() {
 		return errNoLease
 	}
 
-	// Start at the journal's checkpoint, which becomes the first base. A joiner's checkpoint can
-	// hold unstable entries, but they are stable once that replica serves as the primary.
+	// Start at the journal's checkpoint, which becomes the first base. The checkpoint of a replica
+	// that has just joined can hold unstable entries, but they are stable once it is the primary.
 	state := u.buffer.logState()
 	start := state.checkpoint.at
 	if !u.buffer.continues(start) {
@@ -214,6 +238,8 @@ func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) er
 	id := timelineID{created: time.Now(), group: u.buffer.owner.Group, number: 1, epoch: u.role.Epoch}
 	if previous != nil {
 		id.number = previous.id.number + 1
+
+		// setTimeline reports this gap once the new timeline is known to exist.
 		u.starting = timelineStart{timeline: id.String(),
 			gap: fmt.Sprintf("timeline %v ends at entry %d, and %v starts after entry %d",
 				previous.id, previous.head.last.entry, id, start.entry)}
@@ -225,7 +251,8 @@ func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) er
 		return err
 	}
 
-	// If the upload has outlasted the lease, a successor may have missed it; see confirm.
+	// If the lease has expired during the upload, the next primary may have missed this timeline
+	// and started its own. Entries in both would look like two histories.
 	if !u.hasLease() {
 		return errNoLease
 	}
