@@ -15,8 +15,8 @@ func (b *Builder[K]) Add(key K, value []byte) {
 		b.flush()
 	}
 
-	// store copies a small row into a cell, but keeps the slice of a large row, which the caller
-	// may reuse.
+	// The caller may reuse value. page.store copies a small row into a cell, but retains the value
+	// of a large row, so clone that value here.
 	if isLarge := cellSize(string(key), value) == noCell; isLarge {
 		value = bytes.Clone(value)
 	}
@@ -39,11 +39,13 @@ func (b *Builder[K]) flush() {
 	if b.built.root == nil { // this is the first page, whose bound is ""
 		b.built.replace("", entry{page: packed})
 	} else {
-		// The tree has no insertion, so replace the last page with itself and the new page.
+		// The tree has no operation that inserts a page. So find the last page, and replace it with
+		// two: itself and the new page.
 		bound, last := b.built.find(packed.key(0))
 		b.built.replace(bound, entry{bound: bound, page: last}, packed.entry())
 	}
 	b.built.rows += len(packed.order)
 
+	// Empty the pending page, but keep its arrays for the next one.
 	*p = page{order: p.order[:0], large: p.large[:0], cells: p.cells[:0]}
 }

@@ -43,9 +43,9 @@ type Map[K ~string] struct {
 	onRelease  ReleaseFunc
 }
 
-// A ReleaseFunc learns that a Map has stopped using an estimated number of heap bytes. The
-// snapshots from which the Map descends still use them if their generation is at least since. A
-// ReleaseFunc must not access the Map.
+// A ReleaseFunc learns that a Map has stopped using memory that it shared with its snapshots. bytes
+// is the estimated size, and since is the generation that allocated the memory. The Map's snapshots
+// of that generation or a later one still use it. A ReleaseFunc must not access the Map.
 type ReleaseFunc func(since Generation, bytes int)
 
 // Fork returns a copy of m with the next generation, in constant time. m becomes a snapshot, and
@@ -122,8 +122,9 @@ func (m *Map[K]) Set(key K, value []byte) (old []byte) {
 		return nil
 	}
 
-	// The row exists. If its key is large, keep the stored string: the page's bound may share that
-	// string's memory, and the caller's equal string would be a second copy.
+	// The row exists. If its key is large, reuse the stored string instead of the caller's. The
+	// page's bound may share the stored string, so switching strings would keep the key in memory
+	// twice.
 	oldKey, old := p.row(i)
 	if len(oldKey) > maxInline {
 		stored = oldKey
@@ -153,9 +154,9 @@ func (m *Map[K]) Delete(key K) (old []byte) {
 	p.order = slices.Delete(p.order, i, i+1)
 	m.rows--
 
-	// Except in the first page, a page's first key is also its bound. The bound would keep a
-	// deleted key in memory, which can have megabytes, so replace the bound with the next key. If
-	// the page is now empty, shrink removes it.
+	// If the deleted key was the page's bound, make the next key the bound. Otherwise the tree
+	// would keep the deleted key in memory, and a key can have megabytes. The first page keeps its
+	// bound "". A page that is now empty needs no new bound, because shrink removes it.
 	wasBound := i == 0 && bound != ""
 	if wasBound && len(p.order) > 0 {
 		e := p.entry()
@@ -167,13 +168,12 @@ func (m *Map[K]) Delete(key K) (old []byte) {
 	return old
 }
 
-// makeRoom prepares the write of a row with the given key, whose cellSize is size. It returns the
-// page to which key belongs and that page's bound, after ensuring that m owns the page and that the
-// row fits.
+// makeRoom returns the page to which key belongs, and that page's bound. It ensures that m owns the
+// page, and that the page has room for one more row. size is the cellSize of that row.
 func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 	bound, p = m.find(key)
 	switch {
-	case p == nil: // this is the first write
+	case p == nil: // this is the first write, so create the first page
 		m.rewrite("", new(page), size)
 	case p.hasRoom(size):
 		return bound, m.own(bound, p)
@@ -186,9 +186,12 @@ func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 	return m.find(key)
 }
 
-// own returns a page that m may change, with the rows of the page p at bound. If a snapshot shares
-// p, own replaces p in the tree with a copy. The copy has its own order and large rows, but usually
-// shares the cells: it only appends to them, beyond the length that the snapshot sees.
+// own returns a version of the page p that m may change. bound is the bound of p. If m owns p
+// already, that is p itself. Otherwise a snapshot shares p, so own replaces p in the tree with a
+// copy.
+//
+// The copy has its own arrays order and large, but usually shares the cells with p. That is safe,
+// because the copy only appends cells, and the snapshot never reads beyond its own length.
 func (m *Map[K]) own(bound string, p *page) *page {
 	if p.generation == m.generation {
 		return p
@@ -204,8 +207,9 @@ func (m *Map[K]) own(bound string, p *page) *page {
 	}
 	m.releaseRefs(p)
 
-	// Only the first copy of p may use the spare capacity of its cells. Two forks of one Map would
-	// otherwise append to the same array, and overwrite each other's cells.
+	// A snapshot can be forked twice, and each fork then copies p. If both copies appended to the
+	// shared cells, they would overwrite each other's rows. So only the first copy shares the
+	// cells, and a later one clones them.
 	if p.spareTaken.Swap(true) {
 		owned.cells = cloneWithSpare(p.cells)
 		owned.cellsGeneration = m.generation
@@ -217,8 +221,11 @@ func (m *Map[K]) own(bound string, p *page) *page {
 }
 
 // rewrite replaces the page at bound with a new page that has the rows of p, and no dead cells. If
-// p is too heavy, rewrite creates two pages. Each has room for a further row whose cellSize is
-// nextSize; noCell reserves no room for a cell. The caller must release the replaced page.
+// p is too heavy, rewrite splits the rows between two new pages. The caller must release the
+// replaced page.
+//
+// Each new page has room for one more row, whose cellSize is nextSize. A caller that adds no cell
+// passes noCell.
 func (m *Map[K]) rewrite(bound string, p *page, nextSize int) {
 	if p.weight() <= maxWeight {
 		m.replace(bound, entry{bound: bound, page: p.pack(p.order, nextSize, m.generation)})
@@ -262,8 +269,9 @@ func (m *Map[K]) mergeWithPrevious(bound string, p *page) {
 	m.releasePage(p)
 }
 
-// releaseRow takes the i-th row out of the weight of p, which m must own, and releases the row's
-// memory if the row is large. The caller must then replace or delete p.order[i].
+// releaseRow accounts for the removal of the i-th row of p, which m must own. It reduces the weight
+// of p. If the row is large, it also removes the row from p.large and releases its memory. The
+// caller must then replace or delete p.order[i].
 func (m *Map[K]) releaseRow(p *page, i int) {
 	r := p.order[i]
 	if !r.isLarge() { // the dead cell stays in memory until the page is rewritten
@@ -286,10 +294,10 @@ func (m *Map[K]) releasePage(p *page) {
 // p.order and p.large. The cells, and the keys and values of the large rows, stay in use.
 func (m *Map[K]) releaseRefs(p *page) { m.release(p.generation, headerSize+p.refsSize()) }
 
-// release tells m's ReleaseFunc that m has stopped using some bytes that were allocated in the
-// given generation, if a snapshot shares them.
+// release reports to m's ReleaseFunc that m has stopped using some bytes, which the generation
+// allocatedIn allocated. It reports nothing if no snapshot shares them.
 func (m *Map[K]) release(allocatedIn Generation, bytes int) {
-	// No snapshot has the memory of m's own generation, so the garbage collector frees that.
+	// Memory that m itself has allocated is in no snapshot, so the garbage collector frees it.
 	isShared := allocatedIn < m.generation
 	if isShared && m.onRelease != nil {
 		m.onRelease(allocatedIn, bytes)

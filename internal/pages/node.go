@@ -74,9 +74,9 @@ func (m *Map[K]) find(key string) (bound string, p *page) {
 	return e.bound, e.page
 }
 
-// replace is the only operation that changes the tree. It replaces the page at bound with the given
-// entries: none to remove the page, one to exchange it, or two to split it. In an empty tree, the
-// entries become the root. The caller must keep the bounds sorted.
+// replace replaces the page at bound with the given entries: none to remove the page, one to
+// exchange it, or two to split it. In an empty tree, the entries become the root. The caller must
+// keep the bounds sorted. No other operation changes the tree.
 func (m *Map[K]) replace(bound string, with ...entry) {
 	if m.root == nil {
 		m.root = &node{m.generation, append([]entry(nil), with...)}
@@ -127,8 +127,9 @@ func (n *node) splice(i int, with ...entry) {
 	n.entries = slices.Concat(n.entries[:i], with, n.entries[i+1:])
 }
 
-// split returns the entries for two new nodes, each with half of n. Each has its own array, or an
-// unchanged half would keep the former pages of the other in memory.
+// split returns the entries for two new nodes, each with half of the entries of n. Each node gets
+// its own array. With a shared array, a half that never changes would keep pages in memory that the
+// other half has long replaced.
 func (n *node) split() []entry {
 	middle := len(n.entries) / 2
 	left := &node{n.generation, slices.Clone(n.entries[:middle])}

@@ -107,9 +107,11 @@ func (p *page) row(i int) (key string, value []byte) {
 		return large.key, large.value
 	}
 
-	// A cell never changes, so a string may share its bytes. A copy would make each checkpoint
-	// allocate once per row. The key is sliced from a string that starts at the cell's header,
-	// because an empty key may have no byte of its own to point to.
+	// Return the key without copying it, or each checkpoint would allocate once per row. That is
+	// safe, because a cell never changes.
+	//
+	// unsafe.String needs a pointer to a byte, and an empty key has none. So start the string at
+	// the cell's header, and then slice the header off.
 	cell := p.cell(r)
 	keyEnd := cellHeader + int(cell[0])
 	return unsafe.String(&cell[0], keyEnd)[cellHeader:], cell[keyEnd:]
@@ -135,9 +137,11 @@ func (p *page) search(key string) (i int, found bool) {
 	return i, i < len(p.order) && p.key(i) == key
 }
 
-// entry returns the entry with which a node refers to p. p must not be empty, nor the Map's first
-// page, whose bound is "". The bound goes through DetachKey, or it would keep the cells in memory
-// after p has been rewritten.
+// entry returns the entry with which a node refers to p. Its bound is the first key of p, so p must
+// not be empty. p must not be the Map's first page either, whose bound is always "".
+//
+// The bound is detached from the cells. Otherwise it would keep them in memory after p has been
+// rewritten.
 func (p *page) entry() entry { return entry{bound: DetachKey(p.key(0)), page: p} }
 
 // weight measures how full p is, and so decides when p is split or merged. A cell weighs its size
@@ -156,9 +160,9 @@ func (p *page) middle() (i int) {
 	return i
 }
 
-// hasRoom reports whether a row with the given cellSize can be added to p in place. Otherwise the
-// caller must rewrite p. Letting append grow an array would keep the dead cells, and leave much of
-// the new array unused.
+// hasRoom reports whether a row with the given cellSize fits the spare capacity of p. If not, the
+// caller must rewrite p, and must not let append grow the arrays. A grown array would keep the dead
+// cells, and much of it would be unused.
 func (p *page) hasRoom(size int) bool {
 	if p.weight() > maxWeight { // p must be split first
 		return false
@@ -176,13 +180,13 @@ func (p *page) hasRoom(size int) bool {
 
 // isSparse reports whether more than about a quarter of the memory of p is unused.
 func (p *page) isSparse() bool {
-	// pack leaves up to maxCell bytes spare even in a tiny page. If such a page counted as sparse,
-	// every write would rewrite it.
+	// Tolerate a fixed amount of unused memory. page.pack leaves up to maxCell bytes spare even in
+	// a tiny page. If that made the page sparse, every write would rewrite it.
 	const tolerance = maxCell * 3 / 2
 
 	allocated := cap(p.cells) + p.refsSize()
 	used := p.liveBytes + len(p.order)*refSize + len(p.large)*largeRowSize
-	return allocated > used+used/3+tolerance
+	return allocated > used+used/3+tolerance // a third of used is a quarter of the sum
 }
 
 // refsSize returns the bytes of p.order and p.large, the arrays that a copy of p does not share.
@@ -251,7 +255,8 @@ func (p *page) pack(rows []ref, nextSize int, g Generation) *page {
 		}
 	}
 
-	// Leave room for several such rows, so that even a tiny page is not rewritten for each write.
+	// Leave room for 16 cells of nextSize, so that even a tiny page is not rewritten for each
+	// write. Limit that room to maxCell bytes, which still fits any one cell.
 	spareBytes := min(16*nextSize, maxCell)
 	packed := &page{
 		generation:      g,
@@ -270,10 +275,12 @@ func (p *page) pack(rows []ref, nextSize int, g Generation) *page {
 	return packed
 }
 
-// allocate returns an empty slice with room for n elements and at least minSpare more. It leaves at
-// least a sixteenth of n spare, which spreads the cost of a page's rewrite over many writes. Grow
-// rounds the capacity up to the allocator's size class, which adds about as much again.
+// allocate returns an empty slice with room for n elements and some spare ones. The spare room is
+// at least minSpare, and at least a sixteenth of n. A page can thus take many writes before its
+// next rewrite.
 func allocate[E any](n, minSpare int) []E {
+	// Unlike make, Grow rounds the capacity up to the allocator's size class. That adds about
+	// another sixteenth, which would be allocated anyway.
 	return slices.Grow([]E(nil), n+max(n/16, minSpare))
 }
 

@@ -20,8 +20,11 @@ type aside struct{ sequence, entries uint64 }
 
 func (a aside) name() string { return fmt.Sprintf(asideFormat, a.sequence, a.entries) }
 
-// SetAside implements journal.Journal. The copy is a subdirectory that Open and Inspect accept. It
-// shares the checkpoint and the finished segments by hard links where the file system has those.
+// SetAside implements journal.Journal. It saves a copy of the journal for an operator, and returns
+// the copy's path. entries is the number of log entries that the group does not have.
+//
+// The copy is a subdirectory that Open and Inspect accept. It shares the checkpoint and the
+// finished segments by hard links where the file system has those.
 //
 // At most two copies remain: the new one, and the earlier one with the most entries. Move or rename
 // a copy to keep it indefinitely.
@@ -60,9 +63,9 @@ func (j *Journal) setAside(entries uint64) (string, error) {
 		next.sequence = max(next.sequence, a.sequence+1)
 	}
 
-	// The copy gets its final name only when it is complete, so that a crash cannot leave a partial
-	// copy that looks usable. Such a crash leaves the temporary directory instead, so remove that
-	// first.
+	// Write the copy to a temporary directory, and rename that when it is complete. A crash then
+	// cannot leave a partial copy that looks usable. An earlier crash may have left the temporary
+	// directory, so remove it first.
 	temp := directory{d.fs, d.join(asideTemp)}
 	if err := d.fs.RemoveAll(temp.path); err != nil {
 		return "", err
@@ -74,8 +77,8 @@ func (j *Journal) setAside(entries uint64) (string, error) {
 		return "", err
 	}
 
-	// Bound the disk space of the copies. Of the earlier ones keep only the first, which has the
-	// most entries that the group lacks.
+	// Bound the disk space of the copies. Keep only earlier[0], which has the most entries that the
+	// group lacks.
 	for _, a := range earlier[min(1, len(earlier)):] {
 		_ = d.fs.RemoveAll(d.join(a.name())) // the next call retries
 	}
@@ -127,8 +130,9 @@ func (j *Journal) copyTo(to directory) error {
 		}
 	}
 
-	// Read the number of the last durable record before copying the log, which may grow meanwhile.
-	// If the copy's durable index were ahead of its log, Open would take the copy for corrupt.
+	// The log may grow during the copy, so read the number of the last durable record first. If it
+	// were read afterwards, it could name a record that the copy lacks. Open would then report the
+	// copy as corrupt.
 	durable := j.queue.durableUpTo()
 	if err := j.dir.copyLog(to, j.head.state); err != nil {
 		return err
@@ -141,7 +145,8 @@ func (j *Journal) copyTo(to directory) error {
 	return errors.Join(index.set(durable), index.sync(), index.close())
 }
 
-// copyLog writes a durable copy of the live segments and of the metadata to a new directory.
+// copyLog writes a durable copy of the live segments to a new directory, and stores current as its
+// state.
 func (d directory) copyLog(to directory, current state) error {
 	if err := to.mkdir(logName); err != nil {
 		return err

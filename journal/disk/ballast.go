@@ -29,8 +29,9 @@ func (b *ballast) wrapFS() vfs.FS {
 	})
 }
 
-// reserve allocates the ballast. If the disk is full or cannot preallocate, reserve leaves no file
-// and returns nil. It sets b.freed to whether the disk is full.
+// reserve creates the ballast and allocates its disk space. If the disk is full or does not support
+// preallocation, reserve leaves no file and returns nil. It sets b.freed if the disk is full, and
+// clears it otherwise.
 func (b *ballast) reserve() error {
 	// Preallocate even if the file exists: copying a directory does not copy reserved disk space.
 	f, err := b.dir.fs.OpenReadWrite(b.dir.join(ballastName), vfs.WriteCategoryUnspecified)
@@ -50,9 +51,9 @@ func (b *ballast) reserve() error {
 	return err
 }
 
-// restoreAfter tries to recreate a deleted ballast after a Reset or a Commit, which frees disk
-// space by discarding records. updateErr is the result of that call. If the call failed, it has
-// freed nothing, so restoreAfter does nothing.
+// restoreAfter tries to recreate a deleted ballast. The journal calls it after a Reset or a Commit,
+// because those free disk space by discarding records. updateErr is the result of the Reset or
+// Commit. A failed one has freed nothing, so restoreAfter then does nothing.
 func (b *ballast) restoreAfter(updateErr error) {
 	if updateErr == nil && b.freed.Load() {
 		_ = b.reserve() // on failure, the next call tries again

@@ -27,13 +27,13 @@ type checkpointWriter struct {
 	resetAt uint64 // state.ResetAt when the checkpoint was started
 	number  uint64
 
-	file      vfs.File
-	buf       *bufio.Writer
-	crc       hash.Hash32
-	size      int64
-	err       error // first write error, which invalidates the file
-	finished  bool  // the file is closed
-	committed bool  // the state may refer to the file, so Close must not remove it
+	file     vfs.File
+	buf      *bufio.Writer
+	crc      hash.Hash32
+	size     int64
+	err      error // first write error, which invalidates the file
+	finished bool  // the file is closed
+	keepFile bool  // the state may refer to the file, so Close must not remove it
 }
 
 // newCheckpointWriter creates the file for the checkpoint with the given number. resetAt is the
@@ -73,7 +73,7 @@ func (c *checkpointWriter) setErr(err error) {
 	}
 }
 
-// Read implements journal.CheckpointWriter.
+// Read implements journal.CheckpointWriter. It opens the bytes written so far for reading.
 func (c *checkpointWriter) Read() (journal.File, error) {
 	// The reader opens the file separately, so it would miss the buffered bytes.
 	if !c.finished {
@@ -85,26 +85,29 @@ func (c *checkpointWriter) Read() (journal.File, error) {
 	return c.j.dir.openCheckpoint(c.number)
 }
 
-// Commit implements journal.CheckpointWriter.
+// Commit implements journal.CheckpointWriter. It makes this file the journal's checkpoint, and
+// discards the records up to the number upTo. It fails if the journal has no state, or has been
+// reset since the checkpoint was started.
 func (c *checkpointWriter) Commit(upTo uint64) error {
 	file, err := c.finish()
 	if err != nil {
 		return err
 	}
 
-	// After an I/O error the stored state may refer to the file, so Close must keep the file. Only
-	// a refusal proves that the state is unchanged.
+	// A commit that fails with an I/O error may still have stored the new state. If Close then
+	// removed the file, that state would have no checkpoint. So Close may remove the file only if
+	// the commit was refused before it wrote anything.
 	err = c.j.head.commitCheckpoint(c.resetAt, file, upTo)
 	wasRefused := errors.Is(err, errEmpty) || errors.Is(err, errReplaced)
-	c.committed = !wasRefused
+	c.keepFile = !wasRefused
 
 	c.j.ballast.restoreAfter(err) // the discarded records may have freed enough space
 	return err
 }
 
-// finish syncs the file and its name, and closes the file even after an error. It returns the
-// description that the journal's state stores, and the first error of any write. Later calls only
-// return the same results.
+// finish makes the file survive a power loss, by syncing the file and its directory. It closes the
+// file even after an error. It returns the file's description for the journal's state, and the
+// first error that c has met. A repeated call returns the same results.
 func (c *checkpointWriter) finish() (*checkpointFile, error) {
 	if !c.finished {
 		c.finished = true
@@ -129,7 +132,8 @@ func (d directory) isCopy(c *checkpointFile) bool {
 	return c.FileID != "" && id != "" && id != c.FileID
 }
 
-// Close implements journal.CheckpointWriter.
+// Close implements journal.CheckpointWriter. It closes the file, and removes it unless a Commit or
+// a Reset may have stored it in the state. It always returns nil.
 func (c *checkpointWriter) Close() error {
 	if !c.finished {
 		c.finished = true
@@ -137,8 +141,8 @@ func (c *checkpointWriter) Close() error {
 		_ = c.file.Close()
 	}
 
-	if !c.committed {
-		c.committed = true // so that a second Close does nothing
+	if !c.keepFile {
+		c.keepFile = true // so that a second Close does nothing
 		c.j.dir.removeCheckpoint(c.number)
 	}
 	return nil
@@ -191,15 +195,16 @@ func (d directory) verifyCheckpoint(c *checkpointFile) error {
 	return nil
 }
 
-// pruneCheckpoints removes the checkpoints that a crash has left: all except kept, which may be
-// nil. It returns the highest number that it has found, so that the journal does not reuse a name.
+// pruneCheckpoints removes all checkpoint files except kept, which may be nil. Such files remain
+// after a crash. It returns the highest number that it has found, so that the journal does not
+// reuse a file name.
 func (d directory) pruneCheckpoints(kept *checkpointFile) (highest uint64, err error) {
 	names, err := d.fs.List(d.join(checkpointsName))
 	if err != nil {
 		return 0, err
 	}
 
-	slices.Sort(names)
+	slices.Sort(names) // makes the order of the removals deterministic
 	for _, name := range names {
 		number, err := strconv.ParseUint(strings.TrimSuffix(name, ".checkpoint"), 10, 64)
 		if err != nil || name != checkpointName(number) {

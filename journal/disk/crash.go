@@ -34,8 +34,8 @@ func (j *Journal) SetCrashRecord(record []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// The directory may no longer be this journal's: Close frees its lock, and a failure can mean
-	// that it was replaced.
+	// Do not write to a directory that may belong to someone else. After Close, another process may
+	// have locked it. After a failure, it may have been replaced.
 	if c.closed || j.failure.get() != nil {
 		return
 	}

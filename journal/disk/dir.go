@@ -78,10 +78,10 @@ func (d directory) mkdir(name string) error {
 	return d.sync()
 }
 
-// sync makes the creations, renames and removals of files in a directory survive a power loss. The
-// directory is d, or its subdirectory with the path elements below.
-func (d directory) sync(below ...string) error {
-	dir, err := d.fs.OpenDir(d.join(below...))
+// sync makes the creations, renames and removals of files in d survive a power loss. With
+// arguments, it syncs that subdirectory of d instead.
+func (d directory) sync(subdirectory ...string) error {
+	dir, err := d.fs.OpenDir(d.join(subdirectory...))
 	if err != nil {
 		return err
 	}
@@ -179,15 +179,16 @@ func withoutCRC(b []byte) (line []byte, ok bool) {
 	return line, ok && string(crc) == fmt.Sprintf("%08x\n", crc32.Checksum(line, castagnoli))
 }
 
-// checkFormat returns an error if GROUP names a format that this release cannot read. It accepts a
-// missing or corrupt GROUP, which scan handles. It writes nothing, and decodes only the version,
-// because a later format may change the other fields.
+// checkFormat returns an error if GROUP names a format that this release cannot read. It writes
+// nothing. It returns nil if GROUP is missing or corrupt, because directory.scan handles those
+// cases.
 func (d directory) checkFormat() error {
 	b, err := d.read(groupName)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 
+	// Decode only the version, because a later format may change the other fields.
 	var g struct{ Format uint32 }
 	line, ok := withoutCRC(b)
 	isIntact := ok && json.Unmarshal(line, &g) == nil

@@ -44,11 +44,15 @@
 //     has no state before its first Reset. The type head holds the current state in memory.
 //   - The owner is the replica to which the journal belongs. The first Reset stores it in GROUP.
 //   - An entry of the queue is a record or a metadata change. Both share one sequence of numbers.
+//   - A record is discarded once a checkpoint or a Reset has replaced it. The number of the last
+//     such record is called compactedTo.
+//   - The durable index is the number in DURABLE. Open treats a shorter log as corrupt.
 //   - A record is synced once it survives a power loss. It is durable once it may be acknowledged:
 //     at Sync when it is synced, and at Async as soon as the operating system has it.
 //   - A write is torn if a crash or a power loss has left only a part of it.
 //   - A segment is one file of the log. It is obsolete if it ends before the last discarded record,
 //     and live otherwise.
 //   - A sample is a copy of a few bytes of a file, with which the guard detects an overwrite.
+//   - The ballast is the file BALLAST. The journal deletes it to keep writing to a full disk.
 //   - A journal fails permanently when a write to its log or a check of its files fails.
 package disk

@@ -11,13 +11,16 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// durableIndex is a file that records how far the log is synced. Without it, a corrupt or missing
-// tail would look like one that was never written. The journal writes the index after it has synced
-// the log, but syncs the index only every checkInterval, so a power loss can set it back that far.
+// durableIndex is a file that records how far the log is synced. Without it, Open could not tell a
+// lost end of the log from one that was never written.
 //
-// The file has three slots, of which the highest valid one counts. One is being written,
-// one may be being synced, and one is durable. So a write never waits for a sync, and a power loss
-// that tears the first two leaves the third intact.
+// The journal writes the index after each sync of the log, but syncs the index only every
+// checkInterval. So a power loss can set the index back by that time.
+//
+// The file stores the number in three slots, and the highest valid number counts. The slots rotate
+// through three roles: set writes the first, sync may be syncing the second, and the third is
+// synced already. So set never waits for a sync. A power loss may tear the first two slots, but
+// leaves the third intact.
 type durableIndex struct {
 	file vfs.File
 	upTo atomic.Uint64 // the highest number in the file
@@ -57,7 +60,7 @@ func (d directory) readDurableIndex() (upTo uint64, slot int, err error) {
 	return upTo, slot, nil
 }
 
-// openDurableIndex opens or creates the index, and syncs what it holds.
+// openDurableIndex opens or creates the file DURABLE, and syncs it.
 func openDurableIndex(d directory) (*durableIndex, error) {
 	upTo, slot, err := d.readDurableIndex()
 	if err != nil {
@@ -100,15 +103,15 @@ func (x *durableIndex) set(upTo uint64) error {
 // sync makes the number from the last call of set survive a power loss. It may run concurrently
 // with set, but not with itself.
 func (x *durableIndex) sync() error {
-	if !x.advanceSlot() {
+	if wasWritten := x.advanceSlot(); !wasWritten {
 		return nil
 	}
 	return x.file.SyncData()
 }
 
-// advanceSlot directs later writes to the next slot, so that they cannot tear the slot that is
-// about to be synced. If nothing was written since its last call, it does nothing and returns
-// false.
+// advanceSlot prepares the sync of the current slot. It directs later writes to the next slot, so
+// that they cannot tear the one that is being synced. If the current slot has not been written, it
+// does nothing and returns false.
 func (x *durableIndex) advanceSlot() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -16,13 +16,14 @@ import (
 // sampleSize is the number of bytes that are compared at each end of a file.
 const sampleSize = 256
 
-// guard is a file layer that detects changes made behind the journal's back. Writes to an open file
-// still succeed after its directory was deleted, renamed, replaced or unmounted, but a restart
-// would not find them. So guard checks that each path still refers to the same file, and that the
-// file still has the first and the latest bytes that the journal wrote.
+// guard is a file system that detects when someone else changes the journal's files. Suppose that
+// an operator deletes, renames, replaces or unmounts the directory. Writes to the open files still
+// succeed, but a restart would not find the data. So guard checks that each path still refers to
+// the same file. It also checks that the file still has the first and the latest bytes that the
+// journal wrote.
 //
-// It ignores in-memory files, and those that recovery does not need, such as the ballast and the
-// copies made by SetAside.
+// It ignores in-memory files. It also ignores files that recovery does not need, such as the
+// ballast and the copies made by SetAside.
 type guard struct {
 	vfs.FS
 	dir string // the journal's directory
@@ -34,13 +35,10 @@ type guard struct {
 // expectation describes a file as the journal has left it.
 type expectation struct {
 	info        os.FileInfo // identifies the file, whatever its path refers to later
-	open        io.ReaderAt // nil unless the journal is appending to the file
+	reader      io.ReaderAt // the journal's own descriptor of the file, or nil if it has none
 	first, tail sample      // the first and the latest bytes; empty if only the identity is checked
-	// checked holds the bytes that ended the file at the last check, if it has grown since. If the
-	// file was overwritten by an older copy and then appended to, tail matches but checked does
-	// not.
-	checked sample
-	dirty   bool // written since the last check
+	checkedTail sample      // the tail as of the last check; empty unless the file has grown since
+	dirty       bool        // written since the last check
 }
 
 // sample is a part of a file's contents.
@@ -120,9 +118,9 @@ func (g *guard) addExisting(path string) error {
 	return err
 }
 
-// expect makes the guard check the file at path against e, and returns the previous expectation or
-// nil. If e is nil, or the path is outside the journal's own directories, the guard does not check
-// the path.
+// expect sets what the guard expects of the file at path, and returns the previous expectation or
+// nil. A nil e makes the guard stop checking the path. The guard never checks a path outside the
+// journal's own directories.
 func (g *guard) expect(path string, e *expectation) *expectation {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -162,7 +160,7 @@ func (g *guard) track(path string, open func() (vfs.File, error)) (vfs.File, err
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
-	e := &expectation{info: info, open: f}
+	e := &expectation{info: info, reader: f}
 	g.expect(path, e)
 	return &guardedFile{File: f, guard: g, expected: e}, nil
 }
@@ -198,30 +196,36 @@ func (g *guard) Remove(path string) error {
 	return g.FS.Remove(path)
 }
 
-// checkWritten returns an error if a file that the journal has written since its last check was
-// deleted, replaced or overwritten. It precedes every report that records are durable, so it skips
-// the other files, and compares only the latest bytes. It costs three system calls per file.
+// checkWritten returns an error if a file that the journal has written since the last check was
+// deleted, replaced or overwritten. It runs before every report that records are durable, so it
+// must be cheap. It therefore skips the other files, and does not compare a file's first bytes. It
+// costs three system calls per file.
 func (g *guard) checkWritten() error {
 	return g.checkEach(func(path string, e *expectation) error {
 		if !e.dirty {
 			return nil
 		}
-		return e.check(path, &e.checked, &e.tail)
+
+		// Compare the tail as of the last check too. If an older copy has overwritten the file and
+		// the journal has appended to it since, the current tail still matches.
+		return e.check(path, &e.checkedTail, &e.tail)
 	})
 }
 
 // checkAll returns an error if any of the files was deleted, replaced or overwritten. It compares
-// both the first and the latest bytes of each.
+// all samples of each file: its tail as of the last check, its current tail, and its first bytes.
 func (g *guard) checkAll() error {
 	return g.checkEach(func(path string, e *expectation) error {
-		return e.check(path, &e.checked, &e.tail, &e.first)
+		return e.check(path, &e.checkedTail, &e.tail, &e.first)
 	})
 }
 
-// checkAround calls create, which creates a file by its path, between two checks of all files. If
-// the journal's directory has been replaced, the first check keeps create from writing to the
-// replacement. The second check detects a replacement during the call. checkWritten would miss
-// that, because the new file itself is where the guard expects it.
+// checkAround checks all files, calls create, and checks all files again. create must create a file
+// by its path.
+//
+// If an operator has replaced the journal's directory, create would write to the replacement. The
+// first check prevents that. The second check detects a replacement during create. checkWritten
+// would miss it, because it looks only at the new file, which is at the expected path.
 func (g *guard) checkAround(create func() error) error {
 	if err := g.checkAll(); err != nil {
 		return err
@@ -247,8 +251,9 @@ func (g *guard) checkEach(checkFile func(path string, e *expectation) error) err
 	return nil
 }
 
-// check verifies that path still refers to the same file, and that the file still has the bytes of
-// the given samples. If the samples match, it marks the file as checked. The caller holds guard.mu.
+// check returns an error unless path still refers to the same file, and the file still has the
+// bytes of the given samples. If the samples match, it clears e.dirty and e.checkedTail. The caller
+// holds guard.mu.
 func (e *expectation) check(path string, samples ...*sample) error {
 	// After a deletion, a rename or an unmount, the path refers to another file or to none.
 	info, err := os.Stat(path)
@@ -259,14 +264,14 @@ func (e *expectation) check(path string, samples ...*sample) error {
 		return fmt.Errorf("%s was replaced", path)
 	}
 
-	// Only the identity is known of LOCK, of an empty file, and of one that is written with
-	// WriteAt.
+	// Some files have no samples to compare: LOCK, an empty file, and a file that the journal
+	// writes with WriteAt.
 	if hasSamples := e.first.size > 0; !hasSamples {
 		return nil
 	}
 
 	// Use the journal's own descriptor if it has one, and otherwise open the file.
-	r := e.open
+	r := e.reader
 	if r == nil {
 		f, err := os.Open(path)
 		if errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
@@ -290,7 +295,7 @@ func (e *expectation) check(path string, samples ...*sample) error {
 		}
 	}
 
-	e.checked = sample{}
+	e.checkedTail = sample{}
 	e.dirty = false
 	return nil
 }
@@ -324,10 +329,11 @@ func (f *guardedFile) Write(b []byte) (int, error) {
 		e.first = first
 	}
 
-	// Keep the bytes that ended the file at the last check. If an older copy has overwritten the
-	// file since that check, the bytes of this write match, and only the earlier bytes differ.
+	// The first write after a check saves the previous tail for the next check. Suppose that an
+	// operator has just overwritten the file with an older copy. The bytes of this write then still
+	// match, and only the previous tail reveals the change.
 	if !e.dirty {
-		e.checked = e.tail
+		e.checkedTail = e.tail
 	}
 	e.tail = tail
 	e.dirty = true
@@ -337,7 +343,7 @@ func (f *guardedFile) Write(b []byte) (int, error) {
 // Close implements vfs.File.
 func (f *guardedFile) Close() error {
 	f.guard.mu.Lock()
-	f.expected.open = nil // later checks open the file by its path
+	f.expected.reader = nil // later checks open the file by its path
 	f.guard.mu.Unlock()
 	return f.File.Close()
 }

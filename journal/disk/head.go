@@ -13,7 +13,8 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// head holds the journal's owner and metadata. Changes are serialized and return once durable.
+// head holds the journal's owner and current state in memory. It makes one change at a time, and
+// each change returns once it is synced.
 type head struct {
 	dir        directory
 	durability journal.Durability
@@ -59,8 +60,8 @@ func decodeState(b []byte) (s state, err error) {
 		return s, fmt.Errorf("the log's state is malformed: %w", err)
 	}
 
-	// A stored state stems from a Reset, which discards all earlier records and sets one
-	// incarnation.
+	// Every stored state descends from a Reset. A Reset sets ResetAt, discards the records up to
+	// that number, and stores one incarnation.
 	hasValidPositions := s.ResetAt != 0 && s.CompactedTo >= s.ResetAt
 	hasValidCheckpoint := s.Checkpoint == nil || s.Checkpoint.Size >= 0
 	if !hasValidPositions || !hasValidCheckpoint || len(s.Incarnations) == 0 {
@@ -111,7 +112,8 @@ func (h *head) read() (journal.Owner, state) {
 // if the journal has another.
 func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkpointFile) error {
 	return h.update(func(s *state) error {
-		// ResetAt is left at 0, by which update recognizes a reset.
+		// Leave ResetAt and CompactedTo at 0. update then sets both to the number that this change
+		// gets in the log.
 		*s = state{Incarnations: []uint64{incarnation}, Checkpoint: checkpoint}
 		return h.setOwner(owner)
 	})
@@ -121,11 +123,12 @@ func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkp
 // errEmpty before the first Reset.
 func (h *head) addIncarnation(incarnation uint64) error {
 	return h.update(func(s *state) error {
-		if len(s.Incarnations) == 0 {
+		if len(s.Incarnations) == 0 { // the journal has never been reset
 			return errEmpty
 		}
 
-		// Clone the slice, because the result of head.read shares it. Compact drops the repetition.
+		// Clone the slice, because callers of head.read may still use it. Compact drops the new
+		// element if it equals the previous one.
 		s.Incarnations = slices.Compact(append(slices.Clone(s.Incarnations), incarnation))
 		return nil
 	})
@@ -149,9 +152,11 @@ func (h *head) commitCheckpoint(resetAt uint64, checkpoint *checkpointFile, upTo
 	})
 }
 
-// update calls edit with a copy of the state, stores the result, and waits until it is synced,
-// along with all earlier records. It then removes the files that the new state no longer needs. If
-// edit fails, nothing changes.
+// update changes the journal's state. It calls edit with a copy of the state, and stores the
+// result. It waits until the new state and all earlier records are synced. It then removes the
+// segments and the checkpoint that the new state no longer needs.
+//
+// If edit returns an error, nothing changes. update also fails if the journal is closed or fails.
 func (h *head) update(edit func(*state) error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -161,31 +166,35 @@ func (h *head) update(edit func(*state) error) error {
 		return err
 	}
 
-	// The change takes a number in the sequence of the records, which only the queue can assign.
+	// Queue the change behind the earlier records. Like a record, it gets a number in the log. The
+	// new state depends on that number, so the callback completes the state.
 	number := h.queue.addChange(func(number uint64) *change {
-		if isReset := next.ResetAt == 0; isReset { // it discards all earlier records
+		// head.reset leaves ResetAt at 0. A reset discards all records up to its own number.
+		if isReset := next.ResetAt == 0; isReset {
 			next.ResetAt = number
 			next.CompactedTo = number
 		}
 
-		// The caller of Commit may pass a number beyond the log's end. Records that are appended
-		// later must not count as discarded.
+		// The caller of Commit may pass a number beyond the log's end. Limit it, or records that
+		// are appended later would count as discarded.
 		next.CompactedTo = min(next.CompactedTo, number)
 
-		// A replica repeats AddIncarnation to sync an Async journal. Do not write an unchanged
-		// state, so that this costs only the sync of the log.
+		// A replica forces a sync at Async by calling AddIncarnation with its current incarnation.
+		// That leaves the state unchanged, so only sync the log, and do not rewrite STATE.
 		if bytes.Equal(next.encode(), h.state.encode()) {
 			return &change{}
 		}
 		return &change{state: &next}
 	})
 
+	// Wait until the change itself is durable. waitDurable waits for a number above its argument.
 	h.queue.requestSync()
-	if _, err := h.queue.waitDurable(context.Background(), number-1); err != nil { // waits for number
+	if _, err := h.queue.waitDurable(context.Background(), number-1); err != nil {
 		return err
 	}
 
-	// Remove files only now, when no crash can bring back the previous state, which needs them.
+	// Remove the old files only now. Until the new state is synced, a crash would bring back the
+	// previous state, which needs them.
 	previous := h.state
 	h.state = next
 	if next.CompactedTo > previous.CompactedTo {
@@ -197,8 +206,9 @@ func (h *head) update(edit func(*state) error) error {
 	return nil
 }
 
-// setOwner stores the owner if the journal has none yet, and returns an OwnerError if the journal
-// belongs to another replica. The caller holds mu.
+// setOwner stores the owner in GROUP if the journal has none yet. It returns an OwnerError if the
+// journal belongs to another replica, and another error if owner has no group ID. The caller holds
+// mu.
 func (h *head) setOwner(owner journal.Owner) error {
 	switch current := h.owner; {
 	case owner.Group == 0: // 0 is reserved for a journal without an owner

@@ -33,8 +33,9 @@ func Inspect(dir string, visit func(contents journal.Contents, durability string
 	return visitErr
 }
 
-// inspect verifies the directory, and calls visit with its contents and durability. Like Open, it
-// reports corruption in the contents and not as an error, but it quarantines nothing.
+// inspect verifies the directory, and calls visit with its contents and durability. If the data is
+// corrupt, inspect still calls visit, and passes the cause in Contents.Corrupt. Unlike Open, it
+// does not move the corrupt files.
 func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	names, err := d.fs.List(d.path)
 	if err != nil {

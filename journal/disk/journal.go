@@ -50,26 +50,27 @@ type Journal struct {
 	crash          crashFile
 	lastCheckpoint atomic.Uint64 // highest checkpoint number used
 
-	open       context.Context // canceled by Close
-	cancelOpen context.CancelFunc
-	running    sync.WaitGroup
-	once       sync.Once     // starts shutdown
-	ended      chan struct{} // closed when shutdown has released the directory
-	err        error         // result of Close
+	background     context.Context // of the background goroutines; canceled by Close
+	stopBackground context.CancelFunc
+	running        sync.WaitGroup // counts the background goroutines
+	shutdownOnce   sync.Once
+	unlocked       chan struct{} // closed when shutdown has freed the directory's lock
+	closeErr       error         // result of Close; set before unlocked is closed
 }
 
 // Durability implements journal.Journal.
 func (j *Journal) Durability() journal.Durability { return j.head.durability }
 
-// Load implements journal.Journal. It first waits until all appended records are durable, so that
-// the result includes them.
+// Load implements journal.Journal. It returns the owner, the incarnations, the checkpoint and the
+// records. It first waits until all appended records are durable, so that the result includes them.
 func (j *Journal) Load() (journal.Contents, error) {
 	if err := j.queue.flush(); err != nil {
 		return journal.Contents{}, err
 	}
 
-	// Read the number of the last record before the state. In the opposite order, a Reset between
-	// the two reads would pair the old state with records that belong to the new state.
+	// Read the last record's number first, and the state second. Suppose that Load read the state
+	// first, and another goroutine then reset the journal and appended records. Load would return
+	// the old state together with those new records.
 	last := j.queue.durableUpTo()
 	owner, s := j.head.read()
 
@@ -86,7 +87,9 @@ func (j *Journal) Load() (journal.Contents, error) {
 	return contents, nil
 }
 
-// Reset implements journal.Journal. checkpoint must be nil or come from j.NewCheckpoint.
+// Reset implements journal.Journal. It replaces the state with checkpoint and incarnation, and
+// discards all records. checkpoint must be nil or come from j.NewCheckpoint. Reset returns a
+// *journal.OwnerError if the journal has another owner.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint journal.CheckpointWriter) error {
 	if checkpoint == nil {
 		return j.head.reset(owner, incarnation, nil)
@@ -102,11 +105,12 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint jour
 		return err
 	}
 
-	// After an I/O error the stored state may refer to the file, so closing c must keep the file.
-	// Only a refusal proves that the state is unchanged.
+	// A reset that fails with an I/O error may still have stored the new state. If c.Close then
+	// removed the file, that state would have no checkpoint. So c.Close may remove the file only if
+	// the reset was refused before it wrote anything.
 	err = j.head.reset(owner, incarnation, file)
 	wasRefused := errors.As(err, new(*journal.OwnerError))
-	c.committed = !wasRefused
+	c.keepFile = !wasRefused
 
 	j.ballast.restoreAfter(err) // the discarded records may have freed enough space
 	return err
@@ -126,10 +130,12 @@ func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error)
 	return j.queue.waitDurable(ctx, above)
 }
 
-// Synced implements journal.Journal.
+// Synced implements journal.Journal. It returns a number up to which the records survive a power
+// loss.
 func (j *Journal) Synced() uint64 {
-	// The durable index alone is not enough, because it advances before the guard has checked that
-	// the files with these records are still in place.
+	// A record counts only if it is synced and its file is still in place. The index shows that it
+	// is synced. The queue shows that the guard has checked the file. Either can be ahead of the
+	// other.
 	return min(j.index.upTo.Load(), j.queue.durableUpTo())
 }
 
@@ -154,8 +160,8 @@ func (j *Journal) Full() bool { return j.ballast.freed.Load() }
 
 // start starts the background goroutines, which Close stops.
 func (j *Journal) start() {
-	j.open, j.cancelOpen = context.WithCancel(context.Background())
-	j.ended = make(chan struct{})
+	j.background, j.stopBackground = context.WithCancel(context.Background())
+	j.unlocked = make(chan struct{})
 	j.running.Go(j.writeLoop)
 	j.running.Go(j.flushLoop)
 
@@ -165,21 +171,22 @@ func (j *Journal) start() {
 	j.running.Go(func() { j.repeat(j.index.sync) })
 }
 
-// writeLoop implements group commit: on each sync request it writes all queued entries together,
-// and marks them as durable. It runs until Close, or until the journal fails, as it does if a write
-// fails.
+// writeLoop writes the queued entries to the log. On each sync request it writes all of them as one
+// batch (group commit), and marks them as durable. A failed write fails the journal. writeLoop
+// returns after Close, or when the journal fails.
 func (j *Journal) writeLoop() {
 	var spare []entry // the previous batch, whose array the queue reuses
 	for open := true; open; {
 		select {
 		case <-j.queue.syncRequested:
-		case <-j.open.Done(): // write the remaining entries, and then return
+		case <-j.background.Done(): // write the remaining entries, and then return
 			open = false
 		case <-j.failure.done:
 			return
 		}
 
-		// At Sync the write below also syncs the entries, so flushLoop need not wake for them.
+		// In Sync mode the write below also syncs the entries. Stop the timer, or it would wake
+		// flushLoop to sync them again.
 		if j.Durability() == Sync {
 			j.queue.stopFlushTimer()
 		}
@@ -198,8 +205,9 @@ func (j *Journal) writeLoop() {
 	}
 }
 
-// write makes entries durable: it passes them to the operating system, and at Sync it also syncs
-// them. last is the number of the last entry.
+// write makes entries durable. It passes them to the operating system, and in Sync mode it also
+// syncs them. It then checks that the written files are still in place. last is the number of the
+// last entry.
 func (j *Journal) write(entries []entry, last uint64) error {
 	// Another goroutine may have failed the journal, for example because its directory was
 	// replaced. The files must then stay as they are.
@@ -221,9 +229,11 @@ func (j *Journal) write(entries []entry, last uint64) error {
 	return j.guard.checkWritten()
 }
 
-// syncLog syncs the log, which must be written up to the record upTo, and then stores upTo in the
-// durable index. If the index were ahead of the synced log, a power loss would look like
-// corruption.
+// syncLog syncs the log, and then stores upTo in the durable index. The records up to the number
+// upTo must have been written already.
+//
+// The order matters. If the index were stored first, a power loss could leave a log that ends
+// before upTo, and Open would report that log as corrupt.
 func (j *Journal) syncLog(upTo uint64) error {
 	if err := j.log.sync(); err != nil {
 		return fmt.Errorf("write log: %w", err)
@@ -231,20 +241,22 @@ func (j *Journal) syncLog(upTo uint64) error {
 	return j.index.set(upTo)
 }
 
-// flushLoop syncs each record within flushInterval of its Append. That bounds what a power loss can
-// destroy if no caller requests a sync, or if the durability is Async.
+// flushLoop syncs each record within flushInterval of its Append. That limits what a power loss can
+// destroy in two cases: no caller requests a sync, or the durability is Async. It returns after
+// Close, or when the journal fails.
 func (j *Journal) flushLoop() {
 	for j.await(j.queue.flushTimer) {
 		j.queue.stopFlushTimer() // so that the next Append starts the timer again
 
-		// Close must end this wait: writeLoop may exit without taking the last entries, and Close
-		// would then wait for this goroutine forever.
-		if j.queue.flushContext(j.open) != nil {
+		// Have writeLoop write the queued entries, and wait for that. The context ends the wait on
+		// Close. writeLoop may then have exited without taking the last entries, so this goroutine
+		// would wait forever, and Close would wait for this goroutine.
+		if j.queue.flushContext(j.background) != nil {
 			return
 		}
 
-		// At Async, writeLoop counts records as durable once the operating system has them, so sync
-		// them here.
+		// In Async mode writeLoop has only passed the records to the operating system, so sync them
+		// here.
 		if j.Durability() == Async {
 			j.fail(j.syncLog(j.queue.durableUpTo()))
 		}
@@ -270,7 +282,7 @@ func (j *Journal) await(timer *time.Timer) bool {
 	select {
 	case <-timer.C:
 		return true
-	case <-j.open.Done():
+	case <-j.background.Done():
 		return false
 	case <-j.failure.done:
 		return false
@@ -285,33 +297,39 @@ func (j *Journal) fail(err error) {
 	}
 }
 
-// Close implements journal.Journal. The directory of a failed journal stays locked until the
+// Close implements journal.Journal. It syncs all appended records, closes the files, and unlocks
+// the directory.
+//
+// If the journal has failed, Close returns that error. The directory then stays locked until the
 // process exits, because a write to it may still be in progress.
 func (j *Journal) Close() error {
-	j.cancelOpen() // stops the background goroutines
+	j.stopBackground()
 
-	// A write to a failed disk can hang, so shut down in a goroutine, and stop waiting for it if
-	// the journal has failed.
-	j.once.Do(func() { go j.shutdown() })
+	// shutdown waits for the background goroutines, and one of them may hang in a write to a failed
+	// disk. So run shutdown in its own goroutine, and stop waiting for it if the journal fails.
+	j.shutdownOnce.Do(func() { go j.shutdown() })
 	select {
-	case <-j.ended:
-		return j.err
+	case <-j.unlocked:
+		return j.closeErr
 	case <-j.failure.done:
 		if err := j.failure.get(); !errors.Is(err, errClosed) {
 			return err
 		}
-		<-j.ended // shutdown itself has set errClosed, and has only the files left to close
-		return j.err
+
+		// The journal has not failed: shutdown itself has set errClosed, and is about to finish.
+		<-j.unlocked
+		return j.closeErr
 	}
 }
 
 // shutdown waits for the goroutines, syncs the log and closes the files. Unless the journal has
-// failed, it then frees the directory's lock and closes j.ended.
+// failed, it then frees the directory's lock and closes j.unlocked.
 func (j *Journal) shutdown() {
 	j.running.Wait()
 	j.crash.close()
 
-	// At Async the last records are not synced yet, and at either durability the index is not.
+	// Sync what the background goroutines have left unsynced: the last records in Async mode, and
+	// the index in both modes.
 	if j.failure.get() == nil {
 		j.fail(j.syncLog(j.queue.durableUpTo()))
 		j.fail(j.index.sync())
@@ -323,13 +341,15 @@ func (j *Journal) shutdown() {
 		return
 	}
 
-	j.log.trim()
+	j.log.freeUnusedSpace()
 	j.failure.set(errClosed) // later calls return this error
 
-	j.head.mu.Lock() // SetAside or a compaction may still be using the directory
+	// Wait for a SetAside, Reset or Commit that is still using the directory. Once the directory is
+	// unlocked, another process may open it.
+	j.head.mu.Lock()
 	defer j.head.mu.Unlock()
-	j.err = errors.Join(j.closeFiles(), j.lock.Close())
-	close(j.ended)
+	j.closeErr = errors.Join(j.closeFiles(), j.lock.Close())
+	close(j.unlocked)
 }
 
 func (j *Journal) closeFiles() error { return errors.Join(j.log.close(), j.index.close()) }

@@ -38,10 +38,13 @@ type logWriter struct {
 	syncErr error      // the result of that sync
 }
 
-// sealLog syncs the log that Open has found, after truncating its last segment at end. A process
-// that crashed may have left records and metadata only in the page cache. If a power loss dropped
-// them later, the next segment would follow a gap, or the previous metadata would refer to files
-// that Open has removed.
+// sealLog prepares the log that Open has found for new records. It truncates the last segment at
+// end, and syncs that segment and the directory log/.
+//
+// The previous process may have crashed before it synced its last records or the rename of STATE.
+// Open has read them from the page cache, but a power loss could still drop them. The log would
+// then have a gap before the next segment. Or the older STATE would return, and refer to files that
+// Open has removed.
 func (d directory) sealLog(end logEnd) error {
 	if hasSegment := end.segment != 0; hasSegment {
 		f, err := d.fs.OpenReadWrite(d.join(logName, end.segment.name()), vfs.WriteCategoryUnspecified)
@@ -49,8 +52,8 @@ func (d directory) sealLog(end logEnd) error {
 			return err
 		}
 
-		// Free the preallocated space, or each restart of a crash loop would keep a whole segment's
-		// worth of it.
+		// Free the space that was preallocated beyond the last record. Each restart starts a new
+		// segment, so a crash loop would otherwise fill the disk.
 		resize(f, end.offset)
 		if err := errors.Join(f.Sync(), f.Close()); err != nil {
 			return err
@@ -59,9 +62,11 @@ func (d directory) sealLog(end logEnd) error {
 	return d.sync(logName)
 }
 
-// newLogWriter returns a writer that continues the log after the record with the number last. The
-// caller must have called sealLog. The writer always starts a new segment. If a file with that
-// segment's name exists, it holds no valid record, and is replaced.
+// newLogWriter returns a writer whose first record gets the number last+1. The caller must have
+// called sealLog.
+//
+// The writer always starts a new segment. A file with that segment's name may exist, if the
+// previous process wrote no valid record to it. The writer replaces such a file.
 func newLogWriter(d directory, g *guard, last uint64, segmentSize int64) (*logWriter, error) {
 	w := &logWriter{
 		dir: d, guard: g, segmentSize: segmentSize, last: last, buf: bufio.NewWriterSize(nil, writeBufferSize),
@@ -72,8 +77,8 @@ func newLogWriter(d directory, g *guard, last uint64, segmentSize int64) (*logWr
 	return w, nil
 }
 
-// write passes entries to the operating system. It syncs only for a metadata change or a new
-// segment.
+// write appends entries to the log, and passes them to the operating system. It syncs the log only
+// when an entry is a metadata change, or when a segment is full.
 func (w *logWriter) write(entries []entry) error {
 	for _, e := range entries {
 		// A metadata change is logged as an empty record, so that the log's numbers have no gaps.
@@ -81,7 +86,7 @@ func (w *logWriter) write(entries []entry) error {
 			return err
 		}
 		if e.change != nil {
-			if err := w.apply(e.change); err != nil {
+			if err := w.applyChange(e.change); err != nil {
 				return err
 			}
 		}
@@ -120,10 +125,11 @@ func (w *logWriter) append(parts [][]byte) error {
 	return nil
 }
 
-// apply syncs the earlier records and then stores the metadata change c, before any later record is
-// written. Otherwise a crash could leave the records that follow a Reset together with the state
-// from before that Reset.
-func (w *logWriter) apply(c *change) error {
+// applyChange syncs the records written so far, and then stores the new state of c in STATE. It
+// must finish before any later record is written. Suppose that c is a Reset, and the process
+// crashed with later records on the disk but STATE unchanged. Open would then combine those records
+// with the state from before the Reset.
+func (w *logWriter) applyChange(c *change) error {
 	if err := w.flushAndSync(); err != nil {
 		return err
 	}
@@ -191,7 +197,8 @@ func (w *logWriter) sync() error {
 		return w.syncErr
 	}
 
-	// Read the number before the sync, which may miss the records that are flushed meanwhile.
+	// Read the number before the sync. Another goroutine may flush more records during the sync,
+	// and those must not count as synced.
 	flushed := w.flushed.Load()
 	if flushed == w.synced { // nothing has been written since the last sync
 		return nil
@@ -205,7 +212,7 @@ func (w *logWriter) sync() error {
 	return w.syncErr
 }
 
-// trim frees the space that was preallocated for the last segment, and is still unused.
-func (w *logWriter) trim() { resize(w.file, w.records.Size()) }
+// freeUnusedSpace frees the space that was preallocated for the last segment, and is still unused.
+func (w *logWriter) freeUnusedSpace() { resize(w.file, w.records.Size()) }
 
 func (w *logWriter) close() error { return w.file.Close() }

@@ -48,7 +48,8 @@ func Open(dir string, durability journal.Durability) (*Journal, error) {
 	return j, nil
 }
 
-// open implements Open. Tests pass a shorter wait for the lock, and smaller segments.
+// open implements Open. wait is how long it waits for the directory's lock. Tests pass a shorter
+// wait, and smaller segments.
 func open(d directory, durability journal.Durability, wait time.Duration, segmentSize int64) (*Journal, error) {
 	if durability != Async && durability != Sync {
 		return nil, fmt.Errorf("invalid durability %v; use Async or Sync", durability)
@@ -66,8 +67,8 @@ func open(d directory, durability journal.Durability, wait time.Duration, segmen
 		return nil, err
 	}
 
-	// Corruption does not fail Open. The journal starts empty, so that the replica can fetch the
-	// state from its group.
+	// Verify the stored data. Corruption does not fail Open: move the corrupt files away and start
+	// empty, so that the replica can fetch the state from its group.
 	found, err := d.scan(durability.String())
 	corruption := (*corruptionError)(nil)
 	switch {
@@ -112,8 +113,9 @@ func (d directory) claim() error {
 		return d.checkFormat()
 	}
 
-	// Without the marker the directory must be empty, or a wrong path could destroy other files.
-	// A crash can leave the marker's temporary file, and a new volume has lost+found.
+	// Without the marker the directory must be empty, or a wrong path could destroy someone's
+	// files. Two names are harmless: the marker's temporary file, which a crash can leave, and
+	// lost+found, which a new volume has.
 	for _, name := range names {
 		if name != markerName+nextSuffix && name != "lost+found" {
 			return fmt.Errorf("%s contains %s and is not a journal directory; use an empty directory", d.path, name)
@@ -122,9 +124,9 @@ func (d directory) claim() error {
 	return d.write(markerName, []byte(markerText))
 }
 
-// lock locks the directory, and records this process in HOLDER. While the lock is taken it retries
-// for up to wait, because the holder may be about to exit, and then returns an error that names the
-// holder.
+// lock locks the directory, and records this process in HOLDER. If another process holds the lock,
+// that process may be about to exit, so lock retries for up to wait. It then returns an error that
+// names the holder.
 func (d directory) lock(wait time.Duration) (io.Closer, error) {
 	const pause = 100 * time.Millisecond
 
@@ -158,9 +160,11 @@ func (e *corruptionError) Error() string {
 }
 func (e *corruptionError) Unwrap() error { return e.cause }
 
-// asCorruption wraps an error of reading the directory in a corruptionError, for which Open
-// quarantines the log, the checkpoints, the durable index, and the files in names. An error that
-// does not prove a loss of data is returned unchanged.
+// asCorruption classifies an error from reading the directory. If err shows that data is lost, it
+// returns a corruptionError, and otherwise err itself.
+//
+// The corruptionError lists the files that Open must quarantine: the log, the checkpoints, the
+// durable index, and those in names.
 func (d directory) asCorruption(err error, names ...string) error {
 	// An I/O error or a missing permission may be temporary, and the data intact. Of the system's
 	// errors, only a missing file shows that data is lost.
@@ -179,9 +183,11 @@ type scanResult struct {
 	end        logEnd // zero if there is no state
 }
 
-// scan verifies the directory, and returns what it holds. It leaves no file open, and writes
-// nothing. Together with a corruptionError it returns the owner, if that is intact. durability, if
-// not empty, must match the stored value.
+// scan verifies the directory, and returns what it holds. It writes nothing, and leaves no file
+// open. It fails if durability is not empty and differs from the stored one.
+//
+// If data is missing or corrupt, scan returns a corruptionError. The result then still has the
+// owner and the durability, provided that GROUP is intact.
 func (d directory) scan(durability string) (scanResult, error) {
 	// Open has checked the format before, but another process may have changed it while Open was
 	// waiting for the lock.
@@ -197,8 +203,8 @@ func (d directory) scan(durability string) (scanResult, error) {
 		return scanResult{}, err
 	}
 
-	// GROUP names the owner, and is written before the first record. So a missing GROUP has been
-	// lost if any record was synced. Otherwise the journal is new.
+	// There is no owner if GROUP is missing. The journal writes GROUP before its first record. So
+	// if any record was synced, GROUP has been lost. Otherwise the journal is new.
 	if owner.Group == 0 && durable > 0 {
 		return scanResult{}, d.asCorruption(errors.New("file GROUP is missing"))
 	}
@@ -244,8 +250,7 @@ func (d directory) removeUnowned() error {
 }
 
 // verifyData verifies the state, the log and the checkpoint, and returns the state and the end of
-// the log. durable is the number in the durable index. Both results are zero if no Reset has
-// completed.
+// the log. Both are zero if no Reset has completed. durable is the number in the durable index.
 func (d directory) verifyData(durable uint64) (state, logEnd, error) {
 	s, err := d.readState()
 	if err != nil {
@@ -257,17 +262,18 @@ func (d directory) verifyData(durable uint64) (state, logEnd, error) {
 	}
 
 	if s.isEmpty() {
-		// A crash during the first Reset leaves no STATE, and at most the record of that Reset.
-		// Anything more shows that the Reset completed, and that STATE was lost afterwards.
+		// STATE is missing. That is harmless after a crash during the first Reset, which leaves at
+		// most record 1, the record of the Reset itself. A later record, or a number in the durable
+		// index, shows that the Reset completed. STATE has then been lost.
 		if durable > 0 || end.last > 1 {
 			return state{}, logEnd{}, errors.New("file log/STATE is missing")
 		}
 		return state{}, logEnd{}, nil
 	}
 
-	// The log may end with a torn write, but not before a record that is known to have been synced.
-	// The journal stores a number in the index or in the state only after it has synced that
-	// record.
+	// A crash may tear the end of the log, but cannot remove a synced record. Two records are known
+	// to be synced: durable and s.CompactedTo. The journal stores each of these numbers only after
+	// it has synced that record.
 	if err := end.checkReaches(max(durable, s.CompactedTo)); err != nil {
 		return state{}, logEnd{}, err
 	}
@@ -277,9 +283,9 @@ func (d directory) verifyData(durable uint64) (state, logEnd, error) {
 	return s, end, nil
 }
 
-// openForWriting returns the Journal for a directory whose contents scan has returned as found. It
-// syncs the existing log, removes unneeded files, and starts a new segment. The caller must start
-// the goroutines.
+// openForWriting returns the Journal for a verified directory. found is the result of
+// directory.scan. It syncs the existing log, removes unneeded files, and starts a new segment. The
+// caller must call Journal.start.
 func openForWriting(d directory, found scanResult, durability journal.Durability, segmentSize int64) (*Journal, error) {
 	if err := errors.Join(d.mkdir(checkpointsName), d.mkdir(logName)); err != nil {
 		return nil, err
@@ -318,7 +324,8 @@ func openForWriting(d directory, found scanResult, durability journal.Durability
 	j.head = &head{dir: d, durability: durability, queue: j.queue, owner: found.owner, state: found.state}
 	j.lastCheckpoint.Store(highest)
 
-	// The index may lag behind the log after a crash. sealLog has now synced all the records.
+	// Bring the index up to date, because a crash can leave it behind the log. That is safe,
+	// because sealLog has synced all the records.
 	if err := index.set(found.end.last); err != nil {
 		return nil, errors.Join(err, j.closeFiles())
 	}

@@ -59,7 +59,8 @@ func signal(c chan struct{}) {
 }
 
 // add appends a record, and returns its number. Before the first Reset the journal has no state to
-// which the record could apply, so add drops the record and returns the last number.
+// which the record could apply. add then drops the record, and returns the number of the last
+// entry.
 func (q *queue) add(record [][]byte) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -82,8 +83,8 @@ func (q *queue) append(e entry) uint64 {
 		q.bytes += len(part)
 	}
 
-	// Only the first entry starts the timer, or a steady stream of entries would postpone the sync
-	// forever.
+	// Start the timer that syncs e, unless it is running already. If each entry restarted it, a
+	// steady stream of entries would postpone the sync forever.
 	if !q.timerSet {
 		q.timerSet = true
 		q.flushTimer.Reset(flushInterval / 2) // leave time for the sync itself
@@ -96,8 +97,8 @@ func (q *queue) append(e entry) uint64 {
 	return q.last
 }
 
-// addChange appends the metadata change that build returns, and returns the number of that entry.
-// The change can depend on its own number, so build receives the number, and runs with mu held.
+// addChange appends a metadata change, and returns its number. It calls build with that number to
+// create the change, because the new state can contain the number. build runs with mu held.
 func (q *queue) addChange(build func(number uint64) *change) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -114,8 +115,8 @@ func (q *queue) requestSync() {
 	}
 }
 
-// stopFlushTimer stops flushTimer until the next entry is appended. The timer then no longer covers
-// the earlier entries, so the caller must have them synced.
+// stopFlushTimer stops flushTimer until the next entry is appended. flushLoop will not wake for the
+// entries that are queued already, so the caller must ensure that they get synced.
 func (q *queue) stopFlushTimer() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -123,13 +124,13 @@ func (q *queue) stopFlushTimer() {
 	q.timerSet = false
 }
 
-// take empties the queue, and returns its entries and the number of the last one. The queue reuses
-// the array of into for later entries.
-func (q *queue) take(into []entry) (entries []entry, last uint64) {
+// take empties the queue, and returns its entries and the number of the last one. spare is a slice
+// that the caller no longer uses. The queue stores later entries in it, to save allocations.
+func (q *queue) take(spare []entry) (entries []entry, last uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	entries = q.entries
-	q.entries = into[:0]
+	q.entries = spare[:0]
 	q.bytes = 0
 	return entries, q.last
 }
@@ -187,7 +188,8 @@ func (q *queue) waitDurable(ctx context.Context, above uint64) (uint64, error) {
 			return 0, err
 		}
 
-		// Take the number and the channel under one lock, so that no advance is missed.
+		// Read the number and the channel under one lock. If setDurable ran between the two reads,
+		// this goroutine would miss its wake-up.
 		q.mu.Lock()
 		durable := q.durable
 		if q.advanced == nil {

@@ -44,10 +44,12 @@ func parseSegment(name string) (s segment, ok bool) {
 	return s, err == nil && first > 0 && s.name() == name
 }
 
-// listSegments returns the segments in order. compactedTo is the number of the last discarded
-// record. live starts with the segment that has that record, and obsolete has the earlier segments.
-// Keeping one discarded record means that an intact log is never empty, so Open always notices a
-// lost log.
+// listSegments returns the segments in order, in two groups. compactedTo is the number of the last
+// discarded record. live starts with the segment that contains this record, and obsolete has the
+// earlier segments.
+//
+// The last discarded record is kept on purpose. An intact log is then never empty, so Open can tell
+// that an empty log has been lost.
 func (d directory) listSegments(compactedTo uint64) (obsolete, live []segment, err error) {
 	names, err := d.fs.List(d.join(logName))
 	if err != nil {
@@ -62,7 +64,8 @@ func (d directory) listSegments(compactedTo uint64) (obsolete, live []segment, e
 	}
 	slices.Sort(all)
 
-	// Record compactedTo is in the segment before the first one that starts after that record.
+	// Find the first segment that starts after the record compactedTo. The segment before it, if
+	// there is one, contains that record.
 	later, _ := slices.BinarySearch(all, segment(compactedTo+1))
 	split := max(later-1, 0)
 	return all[:split], all[split:], nil
@@ -127,9 +130,12 @@ func (e logEnd) checkReaches(durable uint64) error {
 	return nil
 }
 
-// readLog visits the records up to the number limit, starting with the segment that has the record
-// compactedTo, and returns the position after the last one. A gap between segments is an error. The
-// caller must check that the log does not end too early.
+// readLog calls visit for each record of the live segments, up to the number limit. That includes
+// the discarded records in the first live segment. It returns the position after the last visited
+// record.
+//
+// A gap between two segments is an error. A log that ends before limit is not, so the caller must
+// check the returned position.
 func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, error) {
 	_, live, err := d.listSegments(compactedTo)
 	if err != nil || len(live) == 0 {
@@ -146,8 +152,9 @@ func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, er
 		defer files[i].Close()
 	}
 
-	// The first segment may start with discarded records, so accept any start up to record
-	// compactedTo+1. For a later start, the loop reports the missing records.
+	// Each segment must start directly after end.last. The first segment may start anywhere up to
+	// the record compactedTo+1, because the earlier records are discarded. If it starts later,
+	// end.last is compactedTo, and the loop reports the gap.
 	end := logEnd{last: min(compactedTo, live[0].first()-1)}
 	for i, s := range live {
 		if end.last >= limit {
@@ -170,8 +177,8 @@ func (d directory) readLog(compactedTo, limit uint64, visit visitor) (logEnd, er
 }
 
 // read visits the segment's records up to the number limit, and returns the position after the last
-// one. It stops without an error at the first invalid record, because the file alone does not show
-// whether that record is torn or corrupt.
+// one. It stops without an error at the first invalid record. That record may be a harmless torn
+// write or corruption, and only the caller can tell which.
 func (s segment) read(file io.Reader, limit uint64, visit visitor) (logEnd, error) {
 	end := logEnd{last: s.first() - 1, segment: s}
 	records := record.NewReader(file, 0)
@@ -189,9 +196,10 @@ func (s segment) read(file io.Reader, limit uint64, visit visitor) (logEnd, erro
 			return logEnd{}, err
 		}
 
-		// Stop at a record with an unexpected number. Pebble's reader takes a few zeros at the end
-		// of a block for padding. If a power loss has left zeros in place of a record's start, that
-		// reader skips the record without an error, and returns the next one.
+		// Stop at a record with an unexpected number, which follows a torn write. A power loss can
+		// leave zeros in place of a record's start. At the end of a block, Pebble's reader takes
+		// these zeros for padding. It then skips the torn record without an error, and returns the
+		// next one.
 		b := buf.Bytes()
 		if len(b) < numberSize || binary.BigEndian.Uint64(b) != end.last+1 {
 			break

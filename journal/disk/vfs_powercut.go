@@ -117,10 +117,12 @@ func (f *recordedFile) Write(b []byte) (int, error) {
 }
 
 // syncAndRecord calls sync, and records how many bytes of the file a power loss now preserves. It
-// takes the size first, because the sync may miss a concurrent write.
+// reads the size before the sync, because bytes that are written during the sync may not be
+// preserved.
 func (f *recordedFile) syncAndRecord(sync func() error) error {
 	size := f.written.Load()
-	if size == 0 { // the file was written with WriteAt, or by an earlier process
+	if size == 0 {
+		// Write has counted nothing, so the content stems from WriteAt or from an earlier process.
 		info, err := f.File.Stat()
 		if err != nil {
 			return err
