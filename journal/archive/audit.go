@@ -19,9 +19,9 @@ type audit struct {
 	buffer *buffer
 	id     timelineID
 	head   position // the last entry that the primary had uploaded when the audit began
-	// since is the time of the previous audit's head, in Unix microseconds. Only the later segments
-	// still need to be checked for another writer.
-	since        int64
+	// auditedUntil is the time of the previous audit's head, in Unix microseconds. Only the later
+	// segments still need to be checked for another writer.
+	auditedUntil int64
 	fingerprint  string    // of the primary's recipients
 	promoted     uint64    // the epoch of the latest promotion in its checkpoint, or 0
 	epoch        uint64    // the primary's
@@ -89,45 +89,52 @@ func (a *audit) checkLaterTimelines(ctx context.Context) error {
 			continue
 		}
 
-		// A former primary may have begun to upload the timeline before this primary took over.
-		// That needs a repair too, but is no evidence of another writer.
-		isLate := id.epoch < a.epoch && !id.created.After(a.primarySince)
-		a.noteConflict(isLate, fmt.Sprintf("superseded timeline %v with %v", a.id, id))
+		// A former primary may have created the timeline before this primary took over, and its
+		// upload arrived late. That needs a repair too, but is no evidence of another writer.
+		isFormerPrimary := id.epoch < a.epoch && !id.created.After(a.primarySince)
+		a.noteConflict(isFormerPrimary, fmt.Sprintf("superseded timeline %v with %v", a.id, id))
 	}
 	return nil
 }
 
-// noteConflict records in a.conflict that readers would prefer someone else's objects. isLate means
-// that they are a former primary's late upload, and not another writer's. what describes the action
-// for the error message, as in "extended timeline T to entry 7".
-func (a *audit) noteConflict(isLate bool, what string) {
+// noteConflict records in a.conflict that readers would prefer someone else's objects.
+// isFormerPrimary means that a former primary has uploaded them late; otherwise another writer has.
+// what describes the upload for the error message, as in "extended timeline T to entry 7".
+func (a *audit) noteConflict(isFormerPrimary bool, what string) {
 	switch {
-	case errors.Is(a.conflict, errOtherWriter): // keep it, because only an operator can stop a writer
-	case isLate:
+	case errors.Is(a.conflict, errOtherWriter):
+		// Keep the earlier evidence of another writer, because only an operator can stop one.
+	case isFormerPrimary:
 		a.conflict = fmt.Errorf("a late upload of a former primary has %s", what)
 	default:
 		a.conflict = fmt.Errorf("%w has %s", errOtherWriter, what)
 	}
 }
 
-// checkLog follows the chain backwards from the head, as a reader does, until it reaches a usable
-// base or a fault, and checks the recent segments for another writer. It stores the results in
-// a.findings, and fails only if a listing fails. To bound its memory, it lists one hour at a time.
+// checkLog checks that an intact log leads from a base to the head. It walks the chain backwards,
+// as a reader does, until it finds a base (see isUsable) or a fault. It also checks the segments
+// since the previous audit for another writer.
+//
+// checkLog stores the results in a.findings, and fails only if a listing fails. To bound its
+// memory, it lists the segments of one hour at a time.
 func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 	hours, err := dir.hours(ctx)
 	if err != nil {
 		return err
 	}
 
-	// next is the earliest segment of the chain so far. It starts as an empty segment at the head,
-	// so that the chain leads to the primary's entry even if the store has newer ones.
-	next := segment{after: a.head, last: a.head}
-	a.markIntact(next)
+	// earliest is the oldest segment of the chain so far. Begin with an imaginary empty segment at
+	// the head, so that the chain leads to the primary's entry even if the store has newer ones.
+	earliest := segment{after: a.head, last: a.head}
+
+	// Look for a base at the head itself. Such a base needs no log, so a missing earlier segment
+	// must not fail the audit.
+	a.markIntact(earliest)
 
 	for _, hour := range slices.Backward(hours) {
 		// Even after the walk has found a base or a fault, list every hour back to the previous
 		// audit, because another writer may have added a segment in any of them.
-		wasAudited := hour < hourOf(a.since)
+		wasAudited := hour < hourOf(a.auditedUntil)
 		if a.hasVerdict() && wasAudited {
 			break
 		}
@@ -137,14 +144,15 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 			return err
 		}
 
-		// Appending next makes chain link this hour's segments to those of the later hours.
-		linked := chain(append(all, next))
-		earlier := linked[:len(linked)-1] // the last element is next
-		for _, s := range slices.Backward(earlier) {
-			a.follow(s)
+		// chain works backwards from the last segment of its list. With earliest at the end, it
+		// picks the segments of this hour that lead to the chain so far.
+		linked := chain(append(all, earliest))
+		added := linked[:len(linked)-1] // without earliest
+		for _, s := range slices.Backward(added) {
+			a.follow(s) // does nothing once the walk has found a base or a fault
 		}
 		a.checkBranches(all, linked)
-		next = linked[0]
+		earliest = linked[0]
 	}
 	return nil
 }
@@ -153,7 +161,8 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 func (a *audit) hasVerdict() bool { return a.hasBase || a.logFault != nil }
 
 // follow takes one step backwards along the chain, to s. If s ends where the intact log begins, and
-// the current recipients can read it, follow adds it to the intact log. Otherwise it sets logFault.
+// the current recipients can read s, follow adds s to the intact log. Otherwise it sets logFault.
+// It does nothing if the walk has already found a base or a fault.
 func (a *audit) follow(s segment) {
 	isEmpty := s.after == s.last // no restore reads it, so its recipients do not matter
 	switch {
@@ -180,15 +189,19 @@ func (a *audit) isUsable(b base) bool {
 	return fingerprintOf(b.name) == a.fingerprint && b.promoted >= a.promoted
 }
 
-// checkBranches sets a.conflict if a segment since the previous audit ends with an entry that the
-// primary's log does not have. all has the segments of one hour, oldest first, and linked has those
-// in the chain. Most segments outside the chain are harmless: repeated uploads, the flushes of
-// backups, and those that the primary has added during the audit.
+// checkBranches looks for segments that someone else has added since the previous audit, and
+// records them in a.conflict. all has the segments of one hour, oldest first, and linked has those
+// of them that are in the chain.
+//
+// A segment outside the chain is not suspect in itself. It can be a repeated upload, a backup's
+// flush, or one that the primary has added during the audit. It is someone else's only if the
+// primary's log does not have its last entry.
 func (a *audit) checkBranches(all, linked []segment) {
 	isLinked := setOf(linked)
 	for _, s := range slices.Backward(all) {
-		// Stop at the segments that the previous audit has checked, or at the worst finding.
-		wasAudited := s.last.time < a.since
+		// Stop at the segments that the previous audit has checked. Also stop once another writer
+		// is found, because no further finding would change a.conflict.
+		wasAudited := s.last.time < a.auditedUntil
 		hasFoundWriter := errors.Is(a.conflict, errOtherWriter)
 		if wasAudited || hasFoundWriter {
 			return
@@ -197,12 +210,13 @@ func (a *audit) checkBranches(all, linked []segment) {
 			continue
 		}
 
-		// A former primary's late upload can hold entries that a rollback has discarded. It is a
-		// conflict only while it is newer than the head, because readers follow the newest entry.
-		isLate := s.last.time <= a.primarySince.UnixMicro()
+		// If the last entry of s predates this primary's takeover, s is a former primary's late
+		// upload of entries that a rollback has discarded. Readers follow the newest entry, so such
+		// a segment is harmless unless it is newer than the head.
+		isFormerPrimary := s.last.time <= a.primarySince.UnixMicro()
 		isNewest := s.last.compare(a.head) > 0
-		if !isLate || isNewest {
-			a.noteConflict(isLate, fmt.Sprintf("extended timeline %v to entry %d", a.id, s.last.entry))
+		if !isFormerPrimary || isNewest {
+			a.noteConflict(isFormerPrimary, fmt.Sprintf("extended timeline %v to entry %d", a.id, s.last.entry))
 		}
 	}
 }
@@ -213,8 +227,9 @@ func (a *audit) isForeign(p position) bool {
 		return own != p
 	}
 
-	// The buffer lacks the entry, perhaps because it has dropped it. Two cases are still certain:
-	// the times of one log never decrease, and a log has no entry after its last.
+	// The buffer lacks the entry, perhaps because it has dropped it. The entry is still certainly
+	// foreign in two cases. It has a later time than the head but no later number, although the
+	// times of one log never decrease. Or its number is beyond the end of the primary's log.
 	isOutOfOrder := p.entry <= a.head.entry && p.time > a.head.time
 	isBeyondLog := p.entry > a.buffer.logState().last
 	return isOutOfOrder || isBeyondLog

@@ -81,7 +81,8 @@ func (b *buffer) append(data []byte) (isFilling bool) {
 		b.state.pendingSince = cmp.Or(b.state.pendingSince, r.appended)
 	}
 
-	// Keep the stable point within the log, or next would take the entries beyond it for lost.
+	// Never move the stable point beyond the last entry. buffer.next would look for the later
+	// entries, and report them as missing.
 	b.state.stable = max(b.state.stable, min(stable, b.state.last))
 
 	// The newest record with entries does not count against the limit. Otherwise a request that is
@@ -130,9 +131,9 @@ func (r bufferedRecord) hasEntries() bool { return r.last != 0 }
 // size returns the bytes of memory that r occupies.
 func (r bufferedRecord) size() int { return cap(r.data) + recordOverhead }
 
-// commit records a new checkpoint, and advances the stable point to it. A replica commits only
-// checkpoints of stable entries, and a stopping replica may append no further record that would
-// carry the stable point.
+// commit records the journal's new checkpoint c, and advances the stable point to c. That is safe,
+// because a replica commits only checkpoints of stable entries. It is needed because the stable
+// point otherwise arrives in a later record, which a stopping replica may never append.
 func (b *buffer) commit(c summary) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -192,8 +193,9 @@ func (b *buffer) recordsFrom(k uint64, n int) []bufferedRecord {
 	return slices.Clone(b.records[i:min(i+n, len(b.records))])
 }
 
-// position returns the position of entry k. It reports false unless a buffered record holds that
-// entry, or the journal's checkpoint or the buffer's origin ends with it.
+// position returns the position of entry k. It reports false if the buffer does not know that
+// position. The buffer knows those of its records' entries, and of the last entry in two
+// checkpoints: the journal's current one, and the one at which the buffer began.
 func (b *buffer) position(k uint64) (position, bool) {
 	for _, c := range []summary{b.origin, b.logState().checkpoint} {
 		if c.err == nil && c.at.entry == k {
@@ -227,10 +229,11 @@ func (b *buffer) continues(p position) bool {
 // they have reached a segment's limit. next returns errDiscontinuous if the buffer lacks entry
 // after+1.
 //
-// The checksum of an entry's output, with which a replay verifies it, is logged in a later record
-// than the entry. next holds back the entries that still wait for a checksum, unless they were
-// appended at or before the time overdue.
-func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull bool, err error) {
+// A replay verifies each entry with the checksum of its output, which is logged in a later record.
+// So next holds back an entry whose checksum has not arrived, and all entries after it. An entry
+// that was appended at or before checksumCutoff has waited long enough, and is returned without
+// one.
+func (b *buffer) next(after uint64, checksumCutoff time.Time) (log []logEntry, isFull bool, err error) {
 	stable := b.logState().stable
 	if stable <= after {
 		return nil, false, nil
@@ -243,7 +246,7 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 		return nil, false, errDiscontinuous
 	}
 
-	complete := after // no entry up to this one waits for its checksum
+	ready := after // no entry up to this one waits for its checksum
 	size := 0
 	checksums := new(pb.Checksums)
 	for i, r := range records {
@@ -251,8 +254,10 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 		if !isFull && r.hasEntries() {
 			log, err = b.decode(log, after, r)
 			if errors.Is(err, errDiscontinuous) {
-				// Return the entries before the missing one now. The next call reports the error.
-				complete = stable
+				// An entry is missing before r. Return the earlier entries now, without waiting for
+				// their checksums. The next call starts at the missing entry, and reports the
+				// error.
+				ready = stable
 				break
 			}
 			if err != nil {
@@ -268,18 +273,19 @@ func (b *buffer) next(after uint64, overdue time.Time) (log []logEntry, isFull b
 		}
 		addChecksums(log, after, checksums)
 		if n := uint64(len(checksums.GetValues())); n > 0 {
-			complete = max(complete, checksums.GetFirst()+n-1)
+			ready = max(ready, checksums.GetFirst()+n-1)
 		}
 
 		// Stop waiting for the checksums of an old record, or a slow call would hold up the
 		// archive.
-		if isOverdue := !r.appended.After(overdue); isOverdue {
-			complete = max(complete, r.last)
+		if isOverdue := !r.appended.After(checksumCutoff); isOverdue {
+			ready = max(ready, r.last)
 		}
 	}
 
-	// A failover can replace an unstable entry, so the archive must not have one.
-	last := min(after+uint64(len(log)), stable, complete)
+	// Return the collected entries that are ready and stable. A failover can replace an unstable
+	// entry, so the archive must not have one.
+	last := min(after+uint64(len(log)), stable, ready)
 	return log[:last-after], isFull, nil
 }
 

@@ -137,8 +137,8 @@ func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 		return nil, err
 	}
 
-	// The commit will remove the earlier entries from the disk. Upload them now, because a crash
-	// would then lose the only copy that this replica has, in the buffer.
+	// Committing the checkpoint will remove the earlier entries from the disk. This replica then
+	// has them only in the buffer, which a crash would lose. So upload them now.
 	j.requestUpload()
 	return &checkpointWriter{CheckpointWriter: c, journal: j}, nil
 }
@@ -214,7 +214,8 @@ type checkpointWriter struct {
 // Commit implements journal.CheckpointWriter. After a successful commit it records the checkpoint
 // in the buffer, where the uploader finds it as the candidate for the next base.
 func (c *checkpointWriter) Commit(upTo uint64) error {
-	// Load the buffer first, so that a concurrent Reset cannot give its new buffer this checkpoint.
+	// Load the buffer before the commit. If Reset replaces the log meanwhile, the new buffer must
+	// not receive this checkpoint of the old log.
 	b := c.journal.buffer.Load()
 	s := summarize(c.Read)
 	if err := c.CheckpointWriter.Commit(upTo); err != nil {

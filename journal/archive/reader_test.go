@@ -251,7 +251,7 @@ func TestPointBeforeMoveIsRefused(t *testing.T) {
 		move.Kind = orderstate.Command
 		move.OrderNum = orderstate.OrderNum(head.entry + 1)
 		move.Time = head.time + 1
-		check(t, u.putSegment(t.Context(), u.timeline, u.seal([]logEntry{move})))
+		check(t, u.putSegment(t.Context(), u.timeline, u.buildSegment([]logEntry{move})))
 
 		timeline := w.timelines(1)[0]
 		before := Point{Before: head.entry + 1}

@@ -16,15 +16,18 @@ type expiry struct {
 	cutoff position // the segments that end at or before it expire
 }
 
-// expire returns the objects that no restore to the time horizon or later needs; it deletes
-// nothing. horizon is in Unix microseconds, all has the bases in the order of their upload, and
-// start is where the log begins. ok is false if no usable base is as old as the horizon.
+// expire returns the objects that are not needed to restore any point at or after horizon, a time
+// in Unix microseconds. It deletes nothing. all has the bases in the order of their upload, and
+// start is where the timeline's log begins.
 //
-// It keeps the last base that was uploaded by the horizon, and all later ones. The time of the
-// upload counts, not the base's position. A new release's first base can be positioned before
-// entries that the old release accepted, and those points need the old release's base.
+// expire keeps the last base that was uploaded at or before horizon and still has its log, and all
+// bases uploaded later. If there is no such base, nothing expires and ok is false.
+//
+// The time of the upload counts, not the base's position. After an upgrade, the new release may
+// upload a checkpoint at entry 100 although the old release accepted the entries up to 120.
+// Restoring entries 101 to 120 may then still need the old release's base.
 func expire(all []base, start position, horizon int64) (e expiry, ok bool) {
-	for _, b := range usableBases(all, start) {
+	for _, b := range basesWithLog(all, start) {
 		if b.uploaded <= horizon {
 			e.oldest = b
 			ok = true
@@ -37,10 +40,11 @@ func expire(all []base, start position, horizon int64) (e expiry, ok bool) {
 	i := slices.Index(all, e.oldest)
 	e.bases = slices.Clone(all[:i])
 
-	// Keep the log of every remaining base. A later upload can have an earlier position, because a
-	// new primary uploads its own checkpoint.
+	// Keep the log of every remaining base. A base that was uploaded later can be at an earlier
+	// entry, because a new primary uploads its own checkpoint, which may be older than its
+	// predecessor's.
 	e.cutoff = e.oldest.at
-	for _, b := range usableBases(all[i:], start) {
+	for _, b := range basesWithLog(all[i:], start) {
 		if b.at.entry < e.cutoff.entry {
 			e.cutoff = b.at
 		}
@@ -67,8 +71,9 @@ func (u *uploader) startRetention(ctx context.Context) {
 		return
 	}
 
-	// The period must have passed both by the time of the log and by this machine's clock, in case
-	// one of them has jumped ahead.
+	// Keep every point from horizon on. Count the period back from the head's time or from this
+	// machine's clock, whichever is earlier. A clock that has jumped ahead then deletes nothing
+	// early.
 	horizon := min(t.head.last.time, time.Now().UnixMicro()) - period.Microseconds()
 	e, ok := expire(t.bases, t.start, horizon)
 	isAlreadyDeleted := len(e.bases) == 0 && e.cutoff.entry <= t.prunedTo

@@ -96,9 +96,10 @@ func (u *uploader) run(ctx context.Context) {
 
 // await waits until the next step is due: at the next tick, or when the journal requests an upload.
 func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
-	// After a failed step or a miss (see u.misses), wait for the tick. A busy journal would
-	// otherwise cause rapid retries, and a new primary would reach maxMisses and accept a gap
-	// before a backup has had time to flush.
+	// Ignore the journal's requests if the last step has failed, or has found no timeline that this
+	// log continues (a miss). A busy journal would otherwise cause rapid retries. A new primary
+	// would then use up its maxMisses and accept a gap, before a backup has had time to flush the
+	// missing entries.
 	var wake <-chan struct{}
 	if u.err == nil && u.misses == 0 {
 		wake = u.journal.wake
@@ -112,14 +113,15 @@ func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
 }
 
 // observe copies the replica's current role and buffer into u. If the epoch, the role or the buffer
-// has changed, it resets the state of the uploads, which also makes a backup's flush due.
+// has changed, the uploader starts over: it forgets the timeline, and a backup must flush the
+// entries that it has now.
 func (u *uploader) observe(role journal.ArchiveRole) {
 	b := u.journal.buffer.Load()
 	wasReset := b != u.buffer // Journal.Reset has replaced the log, or this is the first step
 	hasNewRole := role.Epoch != u.role.Epoch || role.Primary != u.role.Primary
 
-	// Another replica may have extended the timeline, or the log may no longer continue it. So the
-	// next upload must list the store again.
+	// What the uploader knows of the timeline is out of date. Another replica may have extended the
+	// timeline, or this replica's log may no longer continue it.
 	if wasReset || hasNewRole {
 		u.closeTimeline()
 		u.roleSince = time.Now()
@@ -129,7 +131,9 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 		b.restartLag()
 	}
 
-	if wasReset { // the replica must join the group with the new log before finish may upload it
+	// A new log may have entries that the group has discarded. So finish must not upload that log
+	// until the replica has been the primary or an in-sync backup with it.
+	if wasReset {
 		u.hasJoined = false
 	}
 	u.hasJoined = u.hasJoined || role.Ready || role.Primary
@@ -139,26 +143,28 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 
 // step uploads at most one segment, and reports whether the next step should follow at once.
 func (u *uploader) step(ctx context.Context) (hasMore bool, err error) {
-	// Entries that were appended before overdue are uploaded even if the checksum of their output
-	// has not been logged yet, so that a slow call cannot hold up the archive.
-	overdue := time.Now().Add(-u.journal.config.interval / 2)
+	// An entry is normally uploaded with the checksum of its output, which is logged later. Wait at
+	// most half an interval for that checksum, so that a slow call cannot hold up the archive.
+	checksumCutoff := time.Now().Add(-u.journal.config.interval / 2)
 	if u.role.Primary {
-		return u.extend(ctx, overdue)
+		return u.extend(ctx, checksumCutoff)
 	}
-	return u.flush(ctx, overdue)
+	return u.flush(ctx, checksumCutoff)
 }
 
-// flush is the step of a backup. It uploads the next segment until the timeline has entry flushTo,
-// the last one that the backup had when the epoch began. It gives up after maxMisses listings whose
-// timeline the backup's log does not continue, and does not report that as an error.
-func (u *uploader) flush(ctx context.Context, overdue time.Time) (hasMore bool, err error) {
+// flush is the step of a backup. It uploads the next segment, as extend does, until the timeline
+// has entry flushTo. That is the last entry that the backup had when the epoch began.
+//
+// If the backup's log does not continue the timeline, flush returns no error, and gives up after
+// maxMisses attempts.
+func (u *uploader) flush(ctx context.Context, checksumCutoff time.Time) (hasMore bool, err error) {
 	// Do nothing if this epoch's flush is over. Wait while the backup is not in sync, because its
 	// log may then have entries that the group has discarded.
 	if u.flushTo == 0 || !u.role.Ready {
 		return false, nil
 	}
 
-	hasMore, err = u.extend(ctx, overdue)
+	hasMore, err = u.extend(ctx, checksumCutoff)
 	isFlushed := u.timeline != nil && u.timeline.head.last.entry >= u.flushTo
 	if isFlushed || u.misses >= maxMisses {
 		u.flushTo = 0
@@ -190,11 +196,12 @@ func (u *uploader) finish(ctx context.Context) error {
 
 	u.role.Skipped = u.source.Role().Skipped // a task may have been skipped after the last step
 
-	// A stopping replica must not start a timeline, which would get no base.
+	// A stopping replica must not start a timeline, because it would never upload that timeline's
+	// base. Only a replica that is Ready starts one.
 	u.role.Ready = false
 
 	for {
-		// Make every entry overdue, because a stopped replica logs no further checksum.
+		// Wait for no entry's checksum, because a stopped replica logs no further ones.
 		hasMore, err := u.extend(ctx, time.Now())
 		if errors.Is(err, errDiscontinuous) { // usually the next primary has uploaded later entries
 			return nil
@@ -210,8 +217,8 @@ func (u *uploader) finish(ctx context.Context) error {
 // entries are probably waiting. The error wraps errDiscontinuous if the log does not continue the
 // timeline.
 //
-// An entry that was appended after the time overdue waits for the checksum of its output.
-func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool, err error) {
+// An entry whose output has no checksum yet is held back if it was appended after checksumCutoff.
+func (u *uploader) extend(ctx context.Context, checksumCutoff time.Time) (hasMore bool, err error) {
 	if u.timeline == nil || u.mustLeaveTimeline() {
 		if err := u.openTimeline(ctx); err != nil {
 			return false, err
@@ -219,8 +226,9 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 	}
 	t := u.timeline
 
-	// A segment refers to the release and to the skips, so upload those first. A backup uploads no
-	// release, because confirm takes one as proof that a primary has seen the timeline.
+	// A segment names the meta objects, so upload those first. Only the primary uploads its
+	// release's descriptors, because confirm takes them as proof that a primary has seen the
+	// timeline.
 	if u.role.Primary {
 		if err := u.putRelease(ctx, t); err != nil {
 			return false, err
@@ -232,7 +240,7 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 
 	// Build the next segment, unless a failed upload has left one to retry.
 	if u.unsent == nil {
-		log, isFull, err := u.buffer.next(t.head.last.entry, overdue)
+		log, isFull, err := u.buffer.next(t.head.last.entry, checksumCutoff)
 		if err != nil {
 			// This replica cannot supply the next entry. List the store again in the next step:
 			// another replica may have uploaded it, or else a new timeline is needed.
@@ -242,7 +250,7 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 		if len(log) == 0 {
 			return false, nil
 		}
-		u.unsent = u.seal(log)
+		u.unsent = u.buildSegment(log)
 		u.unsent.hasMore = isFull
 	}
 
@@ -255,9 +263,10 @@ func (u *uploader) extend(ctx context.Context, overdue time.Time) (hasMore bool,
 	return s.hasMore, nil
 }
 
-// seal encodes log, which must not be empty, as the segment that follows the timeline's head. It
-// also adds the size of the requests to loggedBytes, which decides when a base is due.
-func (u *uploader) seal(log []logEntry) *sealedSegment {
+// buildSegment encodes log, which must not be empty, as the segment that follows the timeline's
+// head. It also adds the size of the requests to the timeline's loggedBytes, which decides when a
+// base is due.
+func (u *uploader) buildSegment(log []logEntry) *sealedSegment {
 	s := &sealedSegment{records: encodeRecords(u.buffer.seal, log)}
 	s.after = u.timeline.head.last
 	s.last = log[len(log)-1].position()
@@ -277,8 +286,8 @@ func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSeg
 	m := &pb.ArchiveSegment{Records: s.records, Secret: u.buffer.owner.Secret, Previous: t.head.name,
 		RetentionUs: u.journal.config.retention.Microseconds()}
 
-	// Name the latest base, the skips and this build's release, so that Reader.Verify can notice
-	// and name one that has been deleted.
+	// Record the names of the latest base, the skips and this build's release in the segment. If
+	// one of those objects is deleted later, Reader.Verify can then report which one is missing.
 	if n := len(t.bases); n > 0 {
 		m.References = append(m.References, t.bases[n-1].name)
 	}
@@ -333,11 +342,13 @@ func ownVersion(versions string) string {
 	return own
 }
 
-// putSkips uploads the IDs of the skipped tasks that the timeline lacks. Otherwise only etcd would
-// have them, and a restore would crash in the task again. The IDs need objects of their own,
-// because the task's entry can be in the store long before an operator skips it.
+// putSkips uploads a meta object for each skipped task that the timeline does not name yet.
+// Otherwise only etcd would know of the skip, and a restore without that etcd would run the task
+// and crash. A skip cannot be part of the task's segment, because that segment may have been
+// uploaded long before the operator skips the task.
 func (u *uploader) putSkips(ctx context.Context) error {
-	// Include the skips that the timeline had when it was opened, in case one has been deleted.
+	// u.role has only the skips of this process. Add those that the timeline had when it was
+	// opened, so that they too are uploaded again if someone deletes their objects.
 	for _, id := range slices.Concat(u.timeline.skips, u.role.Skipped) {
 		isSame := func(name string) bool { return strings.HasSuffix(stem(name), skipPrefix+id) }
 		if slices.ContainsFunc(u.timeline.meta, isSame) {
@@ -399,7 +410,7 @@ func (u *uploader) publish() {
 	if t := u.timeline; t != nil {
 		r.Timeline = t.id.String()
 		r.Uploaded = t.head.last.entry
-		r.Bases = len(usableBases(t.bases, t.start))
+		r.Bases = len(basesWithLog(t.bases, t.start))
 
 		// A timeline without a base cannot be restored, so the status must report a lag even if all
 		// entries are uploaded. A first base whose upload is merely in progress does not count.
@@ -419,11 +430,15 @@ func (u *uploader) status() journal.ArchiveStatus {
 
 	s := r.ArchiveStatus
 
-	// The lag is the age of the oldest entry that is not uploaded. Without a base nothing can be
-	// restored, so the lag then counts from the opening of the timeline.
+	// Only the primary reports a lag, because a backup does not upload continuously.
+	//
+	// The lag normally counts from pendingSince, when the oldest entry that is not uploaded was
+	// appended. If the timeline has no base and the upload of one has failed, it counts from
+	// baselessSince instead. Otherwise the lag could be zero although nothing can be restored.
 	if isPrimary := r.buffer != nil; isPrimary {
-		if since := cmp.Or(r.baselessSince, r.buffer.logState().pendingSince); !since.IsZero() {
-			s.Lag = time.Since(since)
+		lagStart := cmp.Or(r.baselessSince, r.buffer.logState().pendingSince)
+		if !lagStart.IsZero() {
+			s.Lag = time.Since(lagStart)
 		}
 	}
 	return s

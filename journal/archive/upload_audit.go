@@ -37,8 +37,9 @@ type repairBackoff struct {
 	pause time.Duration // the minimum time from then to the next one
 }
 
-// tryBegin reports whether the pause after the last repair has passed. If so, it records that a
-// repair begins now, and lengthens the pause, from the audit interval up to the base interval.
+// tryBegin reports whether a repair may begin now, because the pause after the last one has passed.
+// If so, it records the new repair, and lengthens the next pause. The first pause is the audit
+// interval, and the longest is the base interval.
 func (b *repairBackoff) tryBegin(c config) bool {
 	elapsed := time.Since(b.last)
 	if elapsed < b.pause {
@@ -56,8 +57,9 @@ func (b *repairBackoff) tryBegin(c config) bool {
 	return true
 }
 
-// startAudit starts an audit of the timeline, if one is due. When the audit has ended, the uploader
-// updates its lists of the timeline's objects, and reports any fault and schedules its repair.
+// startAudit starts a job that audits the timeline, if an audit is due. When the job has ended, the
+// uploader updates its lists of the timeline's bases and meta objects. If the audit has found a
+// fault, the uploader reports the fault and schedules a repair.
 func (u *uploader) startAudit(ctx context.Context) {
 	t := u.timeline
 	if time.Now().Before(t.auditAt) {
@@ -65,12 +67,13 @@ func (u *uploader) startAudit(ctx context.Context) {
 		return
 	}
 
-	a := &audit{store: u.journal.store, buffer: u.buffer, id: t.id, head: t.head.last, since: t.auditedTo.time,
-		fingerprint: u.journal.config.fingerprint, promoted: u.buffer.logState().checkpoint.promoted,
-		epoch: u.role.Epoch, primarySince: u.roleSince}
+	a := &audit{store: u.journal.store, buffer: u.buffer, id: t.id, head: t.head.last,
+		auditedUntil: t.auditedTo.time, fingerprint: u.journal.config.fingerprint,
+		promoted: u.buffer.logState().checkpoint.promoted, epoch: u.role.Epoch, primarySince: u.roleSince}
 	began := time.Now()
 
-	// Other jobs can upload and delete objects during the audit, so remember what was known before.
+	// The uploader can upload and delete objects while the audit lists them. Remember the objects
+	// that it knows now, so that reconcile can tell those changes from the audit's findings.
 	knownBases := setOf(t.bases)
 	knownMeta := setOf(t.meta)
 
@@ -86,10 +89,11 @@ func (u *uploader) startAudit(ctx context.Context) {
 		sortBases(t.bases)
 		t.meta = reconcile(t.meta, knownMeta, a.meta)
 
-		// Discard a doubtful result, and leave the audit due so that it runs again. The audit may
-		// have found no base only because it listed the store just before one arrived. And a
-		// primary without a lease may have been replaced, and would take the new primary for
-		// another writer.
+		// Discard the result in two cases. The audit then stays due, and runs again.
+		//
+		// First, the audit may have listed the store just before a new base arrived, and so found
+		// no base. Second, a primary that has lost its lease may have a successor, whose uploads
+		// would look like those of another writer.
 		mayHaveMissedBase := !a.hasBase && hasNewBase
 		mayBeDeposed := a.conflict != nil && !u.hasLease()
 		if mayHaveMissedBase || mayBeDeposed {
@@ -114,18 +118,18 @@ func (u *uploader) hasLease() bool {
 	return now.Primary && now.Ready && now.Epoch == u.role.Epoch
 }
 
-// reconcile returns the objects that the store has now. listed is a listing of the store, which may
-// have missed the uploader's concurrent uploads and deletions, so reconcile applies those to it.
-// They are the difference between before and now, the objects that the uploader knew before and
-// after the listing.
-func reconcile[T comparable](now []T, before map[T]bool, listed []T) []T {
-	isKnown := setOf(now)
+// reconcile corrects listed, a listing of the store, for the uploads and deletions that the
+// uploader made while the listing ran. before and after are the objects that the uploader knew
+// before and after the listing. The result is listed without the deleted objects, and with the
+// uploaded ones.
+func reconcile[T comparable](after []T, before map[T]bool, listed []T) []T {
+	isKnown := setOf(after)
 	isListed := setOf(listed)
 
 	wasDeleted := func(object T) bool { return before[object] && !isKnown[object] }
 	all := slices.DeleteFunc(slices.Clone(listed), wasDeleted)
 
-	for _, object := range now {
+	for _, object := range after {
 		wasUploaded := !before[object]
 		if wasUploaded && !isListed[object] {
 			all = append(all, object)
@@ -157,14 +161,14 @@ func (u *uploader) reportFailedAudit(fault error) {
 	u.source.Log.Error("the archive has failed its audit", "err", fault, "remedy", remedy)
 }
 
-// scheduleRepair makes the repair for the findings of a failed audit due: a new timeline if someone
-// else's objects conflict with the primary's, and otherwise a base. It schedules nothing if that
-// repair is already due, or if the last one is too recent.
+// scheduleRepair marks the timeline for a repair after a failed audit. The repair is a new timeline
+// if readers would prefer someone else's objects (f.conflict), and otherwise a new base.
+// scheduleRepair schedules nothing if that repair is already due, or the last repair is too recent.
 func (u *uploader) scheduleRepair(f findings) {
 	t := u.timeline
 	if f.conflict != nil {
-		// A base would not help, because readers follow the newest entry of the newest timeline,
-		// and that may be someone else's.
+		// A base would not help. Readers follow the newest entry of the newest timeline, and that
+		// entry may be someone else's.
 		t.isAbandoned = t.isAbandoned || u.audits.repairs.tryBegin(u.journal.config)
 		return
 	}

@@ -30,29 +30,30 @@ var (
 	errDiskFull      = errors.New("the journal's disk is full")
 )
 
-// usableBases returns the bases at or after start, where the timeline's log begins. No log leads
-// from an earlier base to the head.
-func usableBases(all []base, start position) []base {
+// basesWithLog returns the bases from which the timeline still has a log: those at or after start,
+// where its log begins. No log leads from an earlier base to the head.
+func basesWithLog(all []base, start position) []base {
 	return slices.DeleteFunc(slices.Clone(all), func(b base) bool { return b.at.entry < start.entry })
 }
 
 // isBaseDue reports whether the primary should upload its checkpoint c as a base. interval is the
 // age at which the latest base is replaced; see WithBaseInterval.
 func (t *openTimeline) isBaseDue(c summary, interval time.Duration) bool {
-	// needsBase always makes a base due. After a failed audit nothing else does: scheduleRepair
-	// sets needsBase with a backoff, which the rules below would bypass.
+	// needsBase always makes a base due. After a failed audit (t.fault), only needsBase does. The
+	// rules below could otherwise upload a base each time one is deleted, without the pause that
+	// scheduleRepair keeps between repairs.
 	if t.needsBase || t.fault != nil {
 		return t.needsBase
 	}
 
-	usable := usableBases(t.bases, t.start)
-	if len(usable) == 0 {
+	bases := basesWithLog(t.bases, t.start)
+	if len(bases) == 0 {
 		return true
 	}
 
 	// A promotion has replaced the group's state since the latest base, and the log does not lead
 	// to the promoted state.
-	latest := usable[len(usable)-1]
+	latest := bases[len(bases)-1]
 	if latest.promoted < c.promoted {
 		return true
 	}
@@ -60,16 +61,18 @@ func (t *openTimeline) isBaseDue(c summary, interval time.Duration) bool {
 		return false
 	}
 
-	// Bound the log that a restore must replay, both by its age and by its weight, which estimates
-	// the cost of the replay.
+	// Limit how much log a restore must replay. Upload a base if the latest one is old, or if the
+	// log after it is costly to replay. The weight estimates that cost from the log's bytes and
+	// entries.
 	weight := t.loggedBytes + int64(c.at.entry-latest.at.entry)*entryWeight
 	isOld := t.head.last.time-latest.uploaded >= interval.Microseconds()
 	isLogHeavy := weight >= max(minBaseWeight, baseRatio*c.size)
 	return isOld || isLogHeavy
 }
 
-// earliestBase returns the earliest entry at which a new base would lead to the head. Before it,
-// the log is either not in the timeline, or an audit has found it unusable.
+// earliestBase returns the earliest entry at which a new base would be useful. A restore from an
+// earlier base could not reach the head: the timeline lacks the entries in between, or an audit has
+// found them unusable.
 func (t *openTimeline) earliestBase() uint64 { return max(t.start.entry, t.intactFrom) }
 
 // startBase starts a job that uploads the journal's checkpoint as a base, if one is due. If the
@@ -103,11 +106,13 @@ func (u *uploader) startBase(ctx context.Context) {
 	}
 	b.name = unique(t.dir.path+b.stem(), u.journal.config.fingerprint)
 
-	// The base declares that this release has executed the entries up to executed, so that it can
-	// restore them whichever release accepted them. That is not certain if a promotion follows c,
-	// because a replica is promoted when it may have failed to reproduce the log.
+	// The base records the last entry that this release has executed. This release can restore the
+	// entries up to that one, even those that an older release has accepted.
+	//
+	// If the replica was promoted after c, claim no entry after c. A promoted replica has diverged,
+	// so this release may not reproduce those entries.
 	executed := state.stable
-	if c.promoted < u.role.Promoted {
+	if wasPromotedLater := c.promoted < u.role.Promoted; wasPromotedLater {
 		executed = c.at.entry
 	}
 
@@ -144,8 +149,8 @@ func (u *uploader) startBase(ctx context.Context) {
 }
 
 // putBase uploads a base that consists of the description m and the checkpoint c. It fails if the
-// journal has replaced c before the upload, if c is corrupt, and with errDiskFull if the upload
-// keeps a full disk from freeing c.
+// journal has already replaced c, if c is corrupt, or if the store fails. It also gives up with
+// errDiskFull if the journal's disk needs the space of c; see cancelOnFullDisk.
 func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) error {
 	f, err := j.openCheckpoint(c)
 	if err != nil {
@@ -160,7 +165,8 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 	r, w := io.Pipe()
 	defer r.Close()
 
-	// If Put hangs despite a cancellation, the goroutine would block on the pipe and keep f open.
+	// Close the pipe when ctx ends. If the store's Put ignores the cancellation and stops reading,
+	// the goroutine below would otherwise block on the pipe, and keep f open.
 	stop := context.AfterFunc(ctx, func() { _ = w.CloseWithError(context.Cause(ctx)) })
 	defer stop()
 
@@ -182,10 +188,11 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 	return err
 }
 
-// cancelOnFullDisk polls until ctx ends, and cancels the upload of the checkpoint c if the disk is
-// full and a newer checkpoint has replaced c. The disk cannot free c while the upload has it open.
+// cancelOnFullDisk cancels the upload of the checkpoint c if the disk is full and a newer
+// checkpoint has replaced c. The upload has the file of c open, which keeps the disk from freeing
+// that space. cancelOnFullDisk polls until then, or until ctx ends.
 //
-// It needs its own goroutine, because a store that stalls the base may block the uploader's too.
+// The uploader's goroutine cannot do this check, because a stalled store may block it too.
 func (j *Journal) cancelOnFullDisk(ctx context.Context, cancel context.CancelCauseFunc, c summary) {
 	ticker := time.NewTicker(fullCheckInterval)
 	defer ticker.Stop()

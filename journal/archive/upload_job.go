@@ -42,13 +42,14 @@ func (j *job) start(ctx context.Context, t *openTimeline, work func(context.Cont
 	go func() { done <- work(ctx) }()
 }
 
-// collect takes the job's result if it has ended, and never blocks. After a success it runs the
-// job's apply function; after a failure it schedules the retry, with a pause that doubles from
-// minBackoff to maxBackoff. t is the current timeline, or nil. collect cancels a job that works on
-// another timeline.
+// collect takes the job's result if the job has ended, and never blocks. After a success it runs
+// the job's apply function. After a failure it schedules a retry: the first at once, and later ones
+// after a pause that doubles from minBackoff to maxBackoff.
+//
+// t is the uploader's current timeline, or nil. collect cancels a job for any other timeline.
 func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {
-	// The result of a job for an earlier timeline is useless, and would only delay the same job for
-	// t. A nil t proves nothing, because the uploader may open the same timeline again.
+	// A job for an earlier timeline is useless, and the same job for t cannot start while it runs.
+	// Do not cancel the job if t is nil, because the uploader may open the job's timeline again.
 	hasTimelineEnded := t != nil && t.dir.path != j.path
 	if j.isRunning() && hasTimelineEnded {
 		j.cancel(errors.New("its timeline has ended"))

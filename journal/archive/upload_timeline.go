@@ -41,9 +41,9 @@ func (u *uploader) closeTimeline() {
 	u.unsent = nil
 }
 
-// mustLeaveTimeline reports whether to start a new timeline now, because an audit has found someone
-// else's objects in conflict with the current one. Only a primary with a lease (role.Ready) may
-// start one. Until it has a lease, it keeps extending the current timeline.
+// mustLeaveTimeline reports whether the uploader must start a new timeline now. That is the repair
+// after an audit has found that readers would prefer someone else's objects. Only a primary with a
+// lease (role.Ready) may start a timeline, so one without a lease keeps extending the current one.
 func (u *uploader) mustLeaveTimeline() bool {
 	return u.timeline != nil && u.timeline.isAbandoned && u.role.Ready
 }
@@ -59,17 +59,16 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	}
 	isStoreSlow := time.Since(began) > u.journal.config.interval/2
 
-	// Replace a timeline that an audit has made the uploader abandon. Do not do it twice: an
-	// earlier attempt may have reached the store although it returned an error, and is then the
-	// latest timeline.
-	isOwnStart := latest != nil && latest.id.String() == u.starting.timeline
-	if u.mustLeaveTimeline() && !isOwnStart {
+	// If an audit has found someone else's objects, start a new timeline, but only once. An earlier
+	// attempt may have reached the store although it returned an error. The latest timeline is then
+	// this uploader's own, and the code below continues it.
+	isOwnAttempt := latest != nil && latest.id.String() == u.starting.timeline
+	if u.mustLeaveTimeline() && !isOwnAttempt {
 		return u.startTimeline(ctx, cmp.Or(latest, u.timeline)) // latest is nil if all objects are gone
 	}
 
 	// A timeline that has only its first, empty segment may be the late upload of a deposed
-	// primary. If the next primary has missed it and starts its own, extending it would create two
-	// histories.
+	// primary. It is not safe to extend until a primary with a lease has seen it; see confirm.
 	if latest != nil && hasOnlyStart(latest.bases, latest.extent) {
 		if err := u.confirm(ctx, latest); err != nil {
 			return err
@@ -94,8 +93,9 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 			errDiscontinuous, latest.head.last.entry)
 	}
 
-	// The listing found no timeline. But a slow store may still be receiving the first segment of a
-	// former primary's timeline, or may have received it during the listing.
+	// The listing found no timeline. But a former primary may have started one whose first segment
+	// a slow store has not listed yet. List again, to continue that timeline instead of starting a
+	// second one.
 	if isStoreSlow && u.misses < maxMisses {
 		return fmt.Errorf("archive: %w; the store is slow, so a timeline may still appear", errDiscontinuous)
 	}
@@ -103,12 +103,17 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 }
 
 // confirm returns nil if the uploader may extend t, which has only its first, empty segment. It
-// returns errNoLease if no primary has confirmed t and this replica cannot. It also loads t.meta.
+// also loads t.meta.
 //
-// That segment may have arrived after a later primary listed the store. That primary then starts
-// its own timeline, and entries in both would look like two histories. A primary that still has its
-// lease after it has seen the segment knows that every later primary will see it too. It confirms t
-// to the backups by uploading its release, even if it needs their flush before it can continue t.
+// Suppose that primary A is deposed, and its segment arrives after its successor B has listed the
+// store. B then starts another timeline, and entries in both would look like two histories.
+//
+// A primary that still has its lease after seeing t rules this out, because every later primary
+// will see t too. That primary marks t as confirmed by uploading its release's descriptors. It does
+// so even if its own log does not continue t, because the backups flush the missing entries only to
+// a confirmed timeline.
+//
+// confirm returns errNoLease if t is unconfirmed and this replica lacks the primary's lease.
 func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 	if t.meta, err = t.dir.meta(ctx); err != nil {
 		return err
@@ -167,11 +172,10 @@ func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err e
 		}
 	}
 
-	// A base is due if the latest one is from another build, as after an upgrade. The new release
-	// has executed everything after its own checkpoint, so with that base it restores the later
-	// points without the old release.
-	if usable := usableBases(t.bases, t.start); len(usable) > 0 {
-		t.needsBase = usable[len(usable)-1].build != u.source.Build
+	// After an upgrade, the latest base is from another build, so upload a new one. With its own
+	// base, the new release can restore the later points without the old release.
+	if bases := basesWithLog(t.bases, t.start); len(bases) > 0 {
+		t.needsBase = bases[len(bases)-1].build != u.source.Build
 	}
 	u.setTimeline(t)
 	return nil
@@ -180,8 +184,8 @@ func (u *uploader) continueTimeline(ctx context.Context, t *openTimeline) (err e
 // setTimeline makes t the timeline that the uploader extends. It reports a gap if this uploader has
 // started t after an earlier timeline.
 func (u *uploader) setTimeline(t *openTimeline) {
-	// The zero auditAt makes the first audit due at once. Postpone it if t has no base yet, because
-	// it would fail before the first base has had time to arrive.
+	// The first audit is normally due at once, because auditAt is zero. Postpone that audit if t
+	// has no base yet, or it would fail before the first base has had time to arrive.
 	if len(t.bases) == 0 {
 		t.auditAt = time.Now().Add(u.journal.config.auditInterval)
 	}
@@ -192,8 +196,9 @@ func (u *uploader) setTimeline(t *openTimeline) {
 	u.misses = 0
 	u.buffer.setUploaded(t.head.last.entry)
 
-	// Report the gap here and not in startTimeline. That function can fail although its upload has
-	// reached the store, and the uploader then finds t in a later listing.
+	// u.starting names t if this uploader has started t after a gap. startTimeline cannot report
+	// the gap itself: its upload may return an error and still reach the store. The uploader then
+	// finds t in a later listing, and only setTimeline runs.
 	if t.id.String() == u.starting.timeline {
 		u.gaps++
 		u.lastGap = u.starting.gap
@@ -221,14 +226,15 @@ func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) er
 		return errNoLease
 	}
 
-	// Start at the journal's checkpoint, which becomes the first base. The checkpoint of a replica
-	// that has just joined can hold unstable entries, but they are stable once it is the primary.
+	// Start at the journal's checkpoint, which becomes the first base. The archive must have only
+	// stable entries. A backup that has just joined can have a checkpoint with unstable ones, but
+	// those became stable when this replica took over.
 	state := u.buffer.logState()
 	start := state.checkpoint.at
 	if !u.buffer.continues(start) {
-		// The buffer no longer reaches back to the checkpoint, so start at the stable point. The
-		// next checkpoint will be the first base. Waiting for that checkpoint could take forever,
-		// because the buffer may overflow again while the checkpoint is being written.
+		// The buffer has dropped entries that follow the checkpoint, so start at the stable point.
+		// The next checkpoint will be the first base. Do not wait for that checkpoint before
+		// starting: the buffer may overflow again while each checkpoint is being written.
 		var ok bool
 		if start, ok = u.buffer.position(state.stable); !ok {
 			return fmt.Errorf("archive: the buffer lacks the stable entry %d; raise archive.WithBuffer", state.stable)
