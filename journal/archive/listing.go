@@ -30,9 +30,11 @@ func list[T any](ctx context.Context, s Store, dir string, parse func(child stri
 	return all, nil
 }
 
-// timelinesOf returns the timelines of the owner's group, oldest first and without leftovers (see
-// withoutLeftovers). It omits the timelines of other groups with the same name, such as the group
-// that a restore has replaced.
+// timelinesOf returns the timelines of the owner's group, oldest first. It omits the empty ones
+// that a race between two primaries has left (see withoutLeftovers).
+//
+// It also omits the timelines with another group ID. They share the directory, because a restore
+// creates a group with the same name and a new ID.
 func timelinesOf(ctx context.Context, s Store, owner journal.Owner) ([]timelineID, error) {
 	ids, err := list(ctx, s, owner.Service+"/", parseTimeline)
 	if err != nil {
@@ -44,12 +46,13 @@ func timelinesOf(ctx context.Context, s Store, owner journal.Owner) ([]timelineI
 	return withoutLeftovers(ctx, s, owner.Service, ids)
 }
 
-// withoutLeftovers returns ids without the leftovers. ids must be sorted by timelineID.compare.
+// withoutLeftovers returns ids without the empty timelines that a race between two primaries has
+// left. ids must be sorted by timelineID.compare, and group is the group's name.
 //
-// A primary creates a timeline by uploading an empty segment. That upload can arrive after the
-// primary's successor has listed the store, and then both create a timeline with the same number.
-// Among such timelines, one that has nothing but its empty segment is a leftover: it holds no data
-// and marks no gap. If none of them has data, the last one stays.
+// A primary creates a timeline by uploading an empty segment. Suppose that it is deposed during
+// that upload. Its successor lists the store, does not see the timeline yet, and creates another
+// with the same number. The timeline that never gets data is a leftover. Without this filter, it
+// could seem to supersede the real timeline, or to mark a gap.
 func withoutLeftovers(ctx context.Context, s Store, group string, ids []timelineID) ([]timelineID, error) {
 	keyOf := func(id timelineID) [2]uint64 { return [2]uint64{id.group, id.number} }
 	byNumber := map[[2]uint64][]timelineID{}
@@ -75,9 +78,11 @@ func withoutLeftovers(ctx context.Context, s Store, group string, ids []timeline
 	return kept, nil
 }
 
-// usedTimelines returns those of several timelines with the same number that have a base or an
-// entry. If none has, it returns the last one that has its initial, empty segment. It returns a
-// single timeline as it is, without reading the store.
+// usedTimelines returns those timelines in sameNumber that have data: a base or an entry. If none
+// has data yet, it returns the last one that has its initial, empty segment.
+//
+// A timeline whose number is unique cannot be a leftover, so it is returned without reading the
+// store.
 func usedTimelines(ctx context.Context, s Store, group string, sameNumber []timelineID) ([]timelineID, error) {
 	if len(sameNumber) == 1 {
 		return sameNumber, nil
@@ -181,7 +186,7 @@ func (d timelineDir) segmentsSince(ctx context.Context, micros int64) ([]segment
 	return slices.DeleteFunc(all, func(s segment) bool { return s.last.time < micros }), nil
 }
 
-// extent is the range of a timeline's log.
+// extent holds the two ends of a timeline's log.
 type extent struct {
 	start position // the entry that precedes the first segment
 	head  segment  // the last segment
@@ -208,16 +213,18 @@ func (d timelineDir) extent(ctx context.Context) (e extent, ok bool, err error) 
 		return extent{}, false, err
 	}
 
-	// oldest[0] may be a duplicate or lie on a discarded branch, so take the first segment from the
-	// chain. chain walks back from the head, and crosses the unlisted hours as it would cross a
-	// hole.
+	// oldest[0] may be a duplicate or lie on a discarded branch, so take the first segment of the
+	// chain instead. The hours between oldest and newest were not listed. That does no harm,
+	// because chain skips them like a hole.
 	first := chain(append(oldest, newest...))[0]
 	return extent{start: first.after, head: head}, true, nil
 }
 
-// contents returns the timeline's bases and the extent of its log. If the end of the log has been
-// deleted, the extent is empty and lies at the newest base. ok is false if the timeline has neither
-// a base nor a segment, as when a failed upload has left an empty directory.
+// contents returns the timeline's bases and the extent of its log. ok is false if the timeline has
+// neither a base nor a segment, as when a failed upload has left an empty directory.
+//
+// If the newest base lies beyond the end of the log, the returned extent starts and ends at that
+// base.
 func (d timelineDir) contents(ctx context.Context) (bases []base, e extent, ok bool, err error) {
 	bases, err = d.bases(ctx)
 	if err != nil {
@@ -229,8 +236,9 @@ func (d timelineDir) contents(ctx context.Context) (bases []base, e extent, ok b
 		return nil, e, hasLog, err
 	}
 
-	// A base is uploaded only after the log has reached it. If it is newer than the log, segments
-	// have been deleted, and the timeline can continue from the base.
+	// A base is uploaded only after the log has reached it. So if the log ends before the base,
+	// someone has deleted the last segments. A restore from the base does not need those, so the
+	// uploader can continue the timeline there.
 	newest := slices.MaxFunc(bases, func(a, b base) int { return a.at.compare(b.at) }).at
 	if !hasLog || newest.compare(e.head.last) > 0 {
 		e = extent{start: newest, head: segment{after: newest, last: newest}}

@@ -38,9 +38,12 @@ const (
 	hourLayout    = "2006-01-02T15/"
 )
 
-// unique returns name with a random suffix, followed by the fingerprint of the recipients if the
-// object is encrypted. Each attempt to upload gets its own name, because some servers delete an
-// object when its replacement is interrupted.
+// unique returns name with a random suffix. If the object is encrypted, the suffix ends with the
+// fingerprint of the recipients.
+//
+// The suffix gives each attempt to upload its own name. An attempt can store its object and still
+// report a failure. A retry under the same name would replace that object, and some servers delete
+// an object when its replacement is interrupted.
 func unique(name, fingerprint string) string {
 	name = fmt.Sprintf("%s.%016x", name, rand.Uint64())
 	if fingerprint == "" {
@@ -113,8 +116,10 @@ type timelineID struct {
 	created time.Time
 	group   uint64
 	number  uint64 // orders the timelines of one group ID, whatever the replicas' clocks show
-	// epoch is that of the primary that started the timeline. A deposed primary's upload can arrive
-	// late, and in its successor's timeline it would look like the start of a log with a gap.
+	// epoch is that of the primary that started the timeline. The first segment of a deposed
+	// primary can arrive after its successor has started a timeline with the same number. The epoch
+	// keeps the two apart. In one directory, the late segment would look like the start of a log
+	// with a hole.
 	epoch uint64
 }
 
@@ -146,7 +151,7 @@ func parseTimeline(name string) (id timelineID, ok bool) {
 type segment struct {
 	name        string // in the store
 	after, last position
-	move        uint64 // the last entry that changes the group's slots, or 0
+	move        uint64 // the last entry that changes the shard's slots, or 0
 }
 
 // stem returns the name of s within its timeline, without the suffix that unique adds.
@@ -208,18 +213,22 @@ func parseSkip(name string) (id string, entry uint64, ok bool) {
 	return id, entry, ok && err == nil
 }
 
-// chain returns the segments that lead to the newest entry, in log order. all must be sorted as by
-// timelineDir.segmentsOf.
+// chain returns the segments that lead to the newest entry, in log order. all must be sorted by the
+// segments' last entries, as timelineDir.segmentsOf does.
 //
-// Each segment starts where another one ends, so two writers create two branches. Following the
-// links backwards omits both the duplicates and the entries that a rollback has discarded. If a
-// segment is missing, the result continues with the newest earlier one, and so has a hole.
+// Each segment starts where its predecessor ends. chain follows these links backwards from the
+// newest segment. It thereby omits the duplicates, and the entries that a rollback has discarded.
+// If a predecessor is missing, chain continues with the newest earlier segment, so the result has a
+// hole.
 func chain(all []segment) []segment {
 	var linked []segment
 	for _, s := range slices.Backward(all) {
 		if len(linked) > 0 {
 			next := linked[len(linked)-1] // the earliest segment so far, which s must precede
 			isPredecessor := s.last == next.after
+
+			// A segment that ends at a lower order number but at a later time is not before a hole.
+			// It is on the other side of a rollback.
 			precedesHole := s.last.entry < next.after.entry && s.last.time <= next.after.time
 			if !isPredecessor && !precedesHole { // s is a duplicate, or on another branch
 				continue

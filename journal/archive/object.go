@@ -84,9 +84,12 @@ func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, b
 	return err
 }
 
-// readObject decodes the named object from r in one pass, and calls use with its message and the
-// rest of its payload. The checksum comes last, so the caller may trust what use has read only once
-// readObject has returned nil.
+// readObject decodes the named object from r in one pass. It calls use with the object's message
+// and the rest of its payload. It returns the error of use, of r or of the decoding, such as
+// ErrDamaged.
+//
+// The checksum is at the end of the object, so use receives data that is not verified yet. The
+// caller may trust that data only after readObject has returned nil.
 func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.ArchiveObject, io.Reader) error) error {
 	checked := newCheckedReader(r)
 	m, body, err := openPayload(checked, keys)
@@ -99,8 +102,9 @@ func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.Arch
 		err = use(m, body)
 	}
 
-	// Read up to the footer even after an error. Damage or a broken connection can cause any of the
-	// errors above, so the result of this read takes precedence.
+	// Verify the footer even after an error, and prefer the error of this read. Damage or a broken
+	// connection can cause any of the errors above. A damaged object could otherwise be reported as
+	// a missing key, and a broken connection as damage.
 	if _, err := io.Copy(io.Discard, checked); err != nil {
 		return err
 	}

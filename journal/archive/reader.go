@@ -120,10 +120,10 @@ func (t Timeline) has(p Point) bool {
 	}
 }
 
-// start estimates the position at which t began. That is t.First until the retention deletes old
-// objects, which advances t.First. So if t.First is later than the creation of t, start returns the
-// time of the creation, without an entry.
-func (t Timeline) start() Position {
+// estimateStart estimates the position at which t began. At first that is t.First, but the
+// retention advances t.First when it deletes old objects. So if t.First is later than the creation
+// of t, the result is the time of the creation, with the order number 0.
+func (t Timeline) estimateStart() Position {
 	// Created comes from the timeline's name, which omits fractions of a second, so round it up.
 	if created := t.Created.Add(time.Second); created.Before(t.First.Time) {
 		return Position{Time: created}
@@ -131,22 +131,23 @@ func (t Timeline) start() Position {
 	return t.First
 }
 
-// describe returns the name and the range of t, for an error message.
+// describe returns the name of t and its first and last entry, for an error message.
 func (t Timeline) describe() string {
 	return fmt.Sprintf("%s (entries %d to %d, until %s)", t.Name, t.First.Entry, t.Last.Entry,
 		t.Last.Time.Format(time.RFC3339))
 }
 
-// Select returns the one timeline among all that has the point p and, unless name is empty, that
-// name. Without a name, the zero Point selects only among the timelines that are not superseded.
+// Select returns the one timeline among all that has the point p. If name is not empty, the
+// timeline must also have that name. Without a name, the zero Point selects only among the
+// timelines that are not superseded.
 //
 // If no timeline or several match, Select fails with [ErrNotArchived] or [ErrAmbiguous], and lists
 // the candidates. It does not prefer the newest timeline, because a test restore may have created
 // that.
 //
-// Without a name, even a single match is ambiguous in two cases: if p is a time at which a group
-// with another ID may have served, even though that group's timelines lack the time; and if p is at
-// or after the start of an overlap (see [Timeline.Overlaps]).
+// Without a name, even a single match is ambiguous in two cases. The first is that p is a time at
+// which a group with another ID may have served. That group's timelines may merely lack the time.
+// The second is that p is at or after the start of an overlap (see [Timeline.Overlaps]).
 func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	if err := p.check(); err != nil {
 		return Timeline{}, err
@@ -173,7 +174,7 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 
 	// Without a name, even a single match may not be the history that the caller means.
 	isInferred := name == "" && len(matches) == 1
-	if isInferred && hasRival(all, selected, p) {
+	if isInferred && otherGroupMayHaveServed(all, selected, p) {
 		return Timeline{}, fmt.Errorf("archive: %w: only %s has that time, but it may not be the group that served "+
 			"then; the timelines are %s", ErrAmbiguous, selected.Name, strings.Join(known, ", "))
 	}
@@ -196,10 +197,11 @@ func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	}
 }
 
-// findOverlap returns a timeline with the given group ID that overlaps its successor (see
-// Timeline.Overlaps), if that successor starts at or before p. The group then has two histories.
-// Each may have continued in further timelines, so no point after the start of the overlap is
-// certain.
+// findOverlap reports whether the group with the given ID has two histories at the point p. If so,
+// it returns the timeline that overlaps its successor (see Timeline.Overlaps).
+//
+// The histories fork where that successor starts. Each may have continued in further timelines, so
+// every point from the fork on is ambiguous, even after the overlapping timeline has ended.
 func findOverlap(all []Timeline, groupID uint64, p Point) (Timeline, bool) {
 	for _, t := range all {
 		if t.GroupID == groupID && t.Overlaps && p.includes(t.successorStart) {
@@ -209,16 +211,20 @@ func findOverlap(all []Timeline, groupID uint64, p Point) (Timeline, bool) {
 	return Timeline{}, false
 }
 
-// hasRival reports whether a group with another ID than that of t may have served at the time of p.
-// That group's timelines can lack the time, because of the retention or a gap. Selecting t would
-// then restore the wrong group: one that had been replaced, or a test restore.
-func hasRival(all []Timeline, t Timeline, p Point) bool {
+// otherGroupMayHaveServed reports whether, at the time of p, the clients may have used another
+// group than that of t. The other group has the same name but another ID, because a restore has
+// created one of the two. The result is false if p is not a time.
+//
+// Suppose that the live group's timelines lack the time, because of the retention or a gap. The
+// only match t may then belong to a test restore, or to a group that had been replaced. Selecting t
+// would restore the wrong data.
+func otherGroupMayHaveServed(all []Timeline, t Timeline, p Point) bool {
 	if p.Time.IsZero() {
 		return false
 	}
 
-	// Within t, only a group that existed at the time of p is a rival. After the last entry of t,
-	// any other group may have replaced the group of t.
+	// If p lies within t, only a group that already existed at that time counts. If p is after the
+	// last entry of t, every other group counts, because it may have replaced the group of t.
 	mayHaveEnded := p.Time.After(t.Last.Time)
 	return slices.ContainsFunc(all, func(other Timeline) bool {
 		mayHaveServed := mayHaveEnded || !other.Created.After(p.Time)
@@ -280,11 +286,12 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 		}
 		t.Overlaps = t.Superseded && t.Last.Time.After(successorStart.Time)
 		all = append(all, t)
-		successorStarts[id.group] = t.start()
+		successorStarts[id.group] = t.estimateStart()
 	}
 
-	// Numbers order only the timelines of one group ID, so sort by the time of creation. The
-	// reversal keeps timelines that were created in the same second in the order of their numbers.
+	// A timeline's number orders it only among those of its group ID, so sort by the time of
+	// creation. all is in descending order of the numbers. Reverse it first, so that the stable
+	// sort leaves the timelines of the same second in ascending order.
 	slices.Reverse(all)
 	slices.SortStableFunc(all, func(a, b Timeline) int { return a.Created.Compare(b.Created) })
 	return all, nil
@@ -317,9 +324,10 @@ type Descriptors struct {
 }
 
 // Descriptors returns the descriptors of the releases in t, oldest first. A release is absent if
-// its primary failed before its first upload. Descriptors also omits the objects that r.Identities
-// cannot decrypt: descriptors never expire, so an error would force the caller to keep every old
-// key.
+// its primary failed before its first upload.
+//
+// Descriptors omits the objects that r.Identities cannot decrypt. These objects never expire, so an
+// error would force the caller to keep every old key.
 func (r *Reader) Descriptors(ctx context.Context, t Timeline) ([]Descriptors, error) {
 	d := r.newDownload(t)
 	names, err := d.meta(ctx)

@@ -42,8 +42,9 @@ func (r *Reader) newDownload(t Timeline) *download {
 	return &download{timelineDir: newTimelineDir(r.Store, t.Group, t.Name), reader: r}
 }
 
-// expect raises the total in the progress so that it covers at least n more objects than have been
-// read. It does not add n, so announcing an object twice does not count it twice.
+// expect announces that n more objects will be read, and raises the total of the progress if it is
+// too low for that. It does not simply add n, because an operation and read both announce the same
+// object.
 func (d *download) expect(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -68,10 +69,12 @@ func (d *download) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// read downloads the named object, counts it in the progress, and calls use with its message and
-// the rest of its payload. The caller may trust that data only once read has returned nil. Any
-// error, including one from use, is an *objectError, which wraps ErrMissing if the store has no
-// such object.
+// read downloads the named object, and counts it in the progress. It calls use with the object's
+// message and the rest of its payload. The checksum is verified last, so the caller may trust that
+// data only after read has returned nil.
+//
+// Every error is an *objectError, including an error from use. It wraps ErrMissing if the store has
+// no such object.
 func (d *download) read(ctx context.Context, name string, use func(*pb.ArchiveObject, io.Reader) error) error {
 	d.expect(1)
 	defer d.advance(1, 0)

@@ -34,7 +34,7 @@ type Entry struct {
 }
 
 // Entries iterates over the entries of t from the time since to the time until, inclusive. A zero
-// time is no bound. It downloads only that range, and holds a few segments in memory.
+// time is no bound. It downloads only that period, and holds a few segments in memory.
 //
 // In place of a damaged or missing segment it yields an error that wraps [ErrDamaged] or
 // [ErrMissing], and then continues. Any other error ends the iteration.
@@ -61,22 +61,23 @@ func (r *Reader) Entries(ctx context.Context, t Timeline, since, until time.Time
 			segments = segments[:i+1]
 		}
 
-		// at is the entry after which the next segment must start, or else there is a hole. The log
-		// must reach back to the oldest base; earlier segments may have expired. If the first
-		// segment starts before the time since, the caller has not asked for anything that precedes
-		// it.
-		at := neededAfter(bases)
+		// A segment that starts after the entry expectedAfter follows a hole. The first segment
+		// must reach back to the oldest base. The log before that base may have expired.
+		expectedAfter := neededAfter(bases)
+
+		// If the first segment starts before the time since, the caller has asked for no earlier
+		// entry, so no hole can precede it.
 		if len(segments) > 0 && segments[0].after.time < since.UnixMicro() {
-			at = segments[0].after.entry
+			expectedAfter = segments[0].after.entry
 		}
 
 		streams := openStreams{}
 		for s := range d.loadAll(ctx, segments) {
-			followsHole := s.after.entry > at
-			if followsHole && !yield(Entry{}, d.missingBefore(s, at)) {
+			followsHole := s.after.entry > expectedAfter
+			if followsHole && !yield(Entry{}, d.missingBefore(s, expectedAfter)) {
 				return
 			}
-			at = s.last.entry
+			expectedAfter = s.last.entry
 
 			// Continue after a damaged or missing segment, but not after a failure of the store.
 			if s.err != nil {

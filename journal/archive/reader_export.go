@@ -86,8 +86,8 @@ type export struct {
 	result      Exported
 }
 
-// plan decides the content of the file. It stores the last entry, that entry's release and the
-// skipped tasks in x.result, and returns the base at which the file starts.
+// plan decides the content of the snapshot file, and returns the base at which the file starts. It
+// stores the file's last entry, that entry's release and the skipped tasks in x.result.
 func (x *export) plan(ctx context.Context) (base, error) {
 	bases, err := x.basesBeforePoint(ctx)
 	if err != nil {
@@ -124,9 +124,9 @@ func (x *export) basesBeforePoint(ctx context.Context) ([]base, error) {
 	return bases, nil
 }
 
-// chooseBase returns the first candidate that is readable, and from which the log leads to the
-// file's last entry. If there is none, it returns the error of the first candidate. It stops at
-// once if the store fails.
+// chooseBase returns the first candidate that is readable, and from which the log leads to the last
+// entry of the snapshot file. If no candidate qualifies, it returns the error of the first. If the
+// store fails, it returns that error at once.
 func (x *export) chooseBase(ctx context.Context, candidates []base) (base, error) {
 	var problem error
 	for i, b := range candidates {
@@ -153,10 +153,11 @@ func (x *export) chooseBase(ctx context.Context, candidates []base) (base, error
 // of the recipients, when each key decrypts only some of the objects.
 func isUnusable(err error) bool { return isProblem(err) || errors.Is(err, ErrEncrypted) }
 
-// rankBases returns the bases in the order in which an export should try them. Those that release
-// has uploaded come first, because a restore from one of them needs no other release. It omits the
-// bases from before the latest promotion, because replaying the log from them does not produce the
-// promoted state.
+// rankBases returns the bases in the order in which an export should try them. The bases that the
+// given release has uploaded come first, because a restore from one of them needs no other release.
+//
+// It omits the bases from before the latest promotion. Replaying the log from them would not
+// produce the promoted state.
 func rankBases(newestFirst []base, release Release) []base {
 	var own, others []base
 	for _, b := range newestFirst {
@@ -191,9 +192,9 @@ func (x *export) between(after, last uint64) []segment {
 	})
 }
 
-// entry downloads the segment that has the entry with order number k, and returns that entry. It
-// fails with ErrMissing if no segment of x.segments has it.
-func (x *export) entry(ctx context.Context, k uint64) (*logEntry, error) {
+// loadEntry downloads the segment that has the entry with order number k, and returns that entry.
+// It fails with ErrMissing if no segment of x.segments has it.
+func (x *export) loadEntry(ctx context.Context, k uint64) (*logEntry, error) {
 	i := slices.IndexFunc(x.segments, func(s segment) bool { return s.last.entry >= k })
 	if i < 0 {
 		return nil, x.missing("", k-1, k)
@@ -209,8 +210,8 @@ func (x *export) entry(ctx context.Context, k uint64) (*logEntry, error) {
 	return &s.log[k-s.after.entry-1], nil
 }
 
-// findLast sets x.result.Last to the last entry of the file, and x.result.Release to the release
-// that accepted that entry. newest is the newest base at which the file may start.
+// findLast sets x.result.Last to the last entry of the snapshot file, and x.result.Release to the
+// release that accepted that entry. newest is the newest base at which the file may start.
 func (x *export) findLast(ctx context.Context, newest base) error {
 	if err := x.listFrom(ctx, newest); err != nil {
 		return err
@@ -222,7 +223,7 @@ func (x *export) findLast(ctx context.Context, newest base) error {
 
 	// If the point is exactly at the base, the file needs no segment. So if the segment with entry
 	// k has expired or is unreadable, take the position and the release from the base.
-	e, err := x.entry(ctx, k)
+	e, err := x.loadEntry(ctx, k)
 	if isUnusable(err) && k == newest.at.entry {
 		x.result.Last = newest.at.public()
 		x.result.Release.Build = newest.build
@@ -236,20 +237,24 @@ func (x *export) findLast(ctx context.Context, newest base) error {
 	return nil
 }
 
-// lastOrderNum returns the order number of the last entry that the point x.options.To includes. k
-// is an entry that the point is known to include. If the point is a time, lastOrderNum downloads
-// the segment around that time, and fails with ErrMissing if the log lacks it.
-func (x *export) lastOrderNum(ctx context.Context, k uint64) (uint64, error) {
+// lastOrderNum returns the order number of the last entry that the point x.options.To includes. If
+// the point is a time, it downloads the segment around that time, and fails with ErrMissing if the
+// log lacks that segment.
+//
+// lastKnown is an entry that the point is known to include. It serves only to name the missing
+// entries in the error.
+func (x *export) lastOrderNum(ctx context.Context, lastKnown uint64) (uint64, error) {
 	to := x.options.To
 	if to.Before != 0 {
 		return to.Before - 1, nil
 	}
 
-	// The point is a time. Look for the first entry after that time, whose predecessor is the
-	// answer. The last entry found before the time would not do, because later ones may be missing.
+	// The point is a time. Find the first entry after that time, and return its predecessor.
+	// Returning the last entry found before the time would be wrong: a hole may follow that entry,
+	// and hide others that the point includes.
 	for _, s := range x.segments {
 		if to.includes(s.last.public()) {
-			k = s.last.entry
+			lastKnown = s.last.entry
 			continue
 		}
 
@@ -258,19 +263,20 @@ func (x *export) lastOrderNum(ctx context.Context, k uint64) (uint64, error) {
 			return 0, loaded.err
 		}
 		if !to.includes(s.after.public()) { // the time is in a hole before s
-			return 0, x.missingBefore(loaded, k)
+			return 0, x.missingBefore(loaded, lastKnown)
 		}
 
+		// s starts at or before the time and ends after it, so IndexFunc finds an entry.
 		isLater := func(e logEntry) bool { return !to.includes(e.position().public()) }
 		included := slices.IndexFunc(loaded.log, isLater)
 		return s.after.entry + uint64(included), nil
 	}
-	return 0, x.missing("", k, x.timeline.Last.Entry)
+	return 0, x.missing("", lastKnown, x.timeline.Last.Entry)
 }
 
-// findSkips sets x.result.Skipped to the IDs of the tasks that an operator has skipped, and that
-// were created at or before the file's last entry. Without those IDs, the restored group would
-// crash in the tasks again.
+// findSkips sets x.result.Skipped to the IDs of the tasks that an operator has skipped. Without
+// those IDs, the restored group would crash in the same tasks again. It omits the tasks that were
+// created after x.result.Last, where the export ends.
 func (x *export) findSkips(ctx context.Context) error {
 	names, err := x.meta(ctx)
 	for _, name := range names {
@@ -278,15 +284,20 @@ func (x *export) findSkips(ctx context.Context) error {
 			x.result.Skipped = append(x.result.Skipped, id)
 		}
 	}
-	x.result.Skipped = slices.Compact(x.result.Skipped) // a skip can be uploaded more than once
+
+	// A skip can be uploaded more than once. meta sorts the names, so the duplicates are adjacent.
+	x.result.Skipped = slices.Compact(x.result.Skipped)
 	return err
 }
 
 var errOtherHistory = fmt.Errorf("%w: it belongs to another history than the rest of the timeline", ErrDamaged)
 
-// checkLog returns an error unless the log leads from the base b to the file's last entry:
-// ErrMissing for a hole, and errOtherHistory if b lies on a branch that a rollback has discarded.
-// It mostly compares names, and so does not detect every damaged segment.
+// checkLog checks that the log leads from the base b to x.result.Last, where the export ends. It
+// returns ErrMissing for a hole. It returns errOtherHistory if b lies on a branch that a rollback
+// has discarded.
+//
+// It downloads a segment only if b lies inside it, or to name a missing one. So it does not detect
+// every damaged segment.
 func (x *export) checkLog(ctx context.Context, b base) error {
 	if err := x.listFrom(ctx, b); err != nil {
 		return err
@@ -299,7 +310,7 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 			return x.missingBefore(x.load(ctx, s), at.entry)
 		}
 		if start.entry < at.entry { // b is inside s, so compare b with the entry of s at its number
-			e, err := x.entry(ctx, at.entry)
+			e, err := x.loadEntry(ctx, at.entry)
 			if err != nil {
 				return err
 			}
@@ -332,42 +343,46 @@ func (x *export) write(ctx context.Context, w io.Writer, b base) error {
 	x.result.Base = b.at.public()
 	x.expect(1 + len(x.between(b.at.entry, x.result.Last.Entry))) // the base and the segments
 
-	// x.read would blame the base for any error that the callback returns, even for one of w or of
-	// a segment. So the callback stores those in failure. An error of x.read takes precedence,
-	// because a damaged base can cause the others.
-	var failure error
+	// x.read attributes every error of the callback to the base. The base is not at fault if w
+	// fails or a segment is damaged, so the callback stores such errors in exportErr. The error of
+	// x.read takes precedence, because a damaged base can make the callback fail too.
+	var exportErr error
 	err := x.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
 		baseInfo := m.GetBase()
 		if baseInfo.GetSnapshot() == nil {
 			return fmt.Errorf("%w: it is no base", ErrDamaged)
 		}
 		if !x.options.IgnoreMoves {
-			failure = findMoves(x.timeline, x.segments, baseInfo.GetSharded()).check(x.result.Last.Entry)
+			exportErr = findMoves(x.timeline, x.segments, baseInfo.GetSharded()).check(x.result.Last.Entry)
 		}
-		if failure == nil {
+		if exportErr == nil {
 			copyCheckpoint := func(w io.Writer) error { return checkpoint.Copy(w, body) }
-			failure = snapshot.Write(w, x.header(b, baseInfo), copyCheckpoint, x.records(ctx, b, baseInfo))
+			exportErr = snapshot.Write(w, x.header(b, baseInfo), copyCheckpoint, x.records(ctx, b, baseInfo))
 		}
 		return nil
 	})
-	return cmp.Or(err, failure)
+	return cmp.Or(err, exportErr)
 }
 
-// header returns the header of a file that starts at the base b. baseInfo is the message that was
-// uploaded with b. If the release that uploaded b has executed all of the file's entries, header
-// also makes it x.result.Release, the release with which to restore the file.
+// header returns the header of a snapshot file that starts at the base b. baseInfo is the message
+// that was uploaded with b.
+//
+// It may also change x.result.Release, the release with which to restore the file. So far that is
+// the release that accepted the file's last entry.
 func (x *export) header(b base, baseInfo *pb.ArchiveBase) *pb.SnapshotHeader {
 	h := proto.CloneOf(baseInfo.GetSnapshot())
 
-	// The release that uploaded the base can restore every entry that it has executed, even if an
-	// older release accepted that entry.
+	// A release can restore every entry that it has executed, even if an older release accepted the
+	// entry. So if the release that uploaded b has executed all of the file's entries, choose that
+	// release.
 	uploader := Release{Version: ownVersion(h.GetVersions()), Build: b.build}
 	executedByUploader := max(baseInfo.GetExecuted(), b.at.entry)
 	if x.result.Last.Entry <= executedByUploader {
 		x.result.Release = uploader
 	}
 
-	// The header still has the uploader's versions, but must name the one that restores the file.
+	// h was copied from the base, so it lists the uploader's versions. It must name the version
+	// that restores the file.
 	if x.result.Release.Version != uploader.Version {
 		h.Versions = new(x.result.Release.Version)
 	}
@@ -397,9 +412,9 @@ func (x *export) records(ctx context.Context, b base, baseInfo *pb.ArchiveBase) 
 	}
 }
 
-// selectEntries returns the entries of s that belong in the file. baseInfo describes the file's
-// base. An entry that the base's release has executed gets that release's version. selectEntries
-// also updates x.result.OtherVersions and x.result.Unverified.
+// selectEntries returns the entries of s that belong in the snapshot file, each labeled with the
+// version that can restore it. It also updates x.result.OtherVersions and x.result.Unverified.
+// baseInfo describes the base at which the file starts.
 //
 // It fails if s could not be read, if s belongs to another history than the base, or if one of the
 // selected entries is a promotion.
@@ -408,7 +423,7 @@ func (x *export) selectEntries(s loadedSegment, baseInfo *pb.ArchiveBase) ([]log
 		return nil, s.err
 	}
 
-	// All objects of one history have the group's secret.
+	// One history has one secret, so a segment with another secret cannot continue the base.
 	if !bytes.Equal(s.message.GetSecret(), baseInfo.GetSnapshot().GetSecret()) {
 		return nil, &objectError{Object: s.name, Err: errOtherHistory}
 	}
@@ -424,8 +439,10 @@ func (x *export) selectEntries(s loadedSegment, baseInfo *pb.ArchiveBase) ([]log
 				"lead; choose a point before it, or after the next base", ErrNotArchived, e.OrderNum)
 		}
 
-		// A restore waits for an operator's approval if an entry has another version than the
-		// restoring release. The base's release has already executed this entry, so it needs none.
+		// A restore waits for an operator's approval if an entry is labeled with another version
+		// than that of the restoring release. The release that uploaded the base needs no approval
+		// for an entry that it has already executed. So label such an entry with that release's
+		// version.
 		if uint64(e.OrderNum) <= baseInfo.GetExecuted() {
 			e.version = ownVersion(baseInfo.GetSnapshot().GetVersions())
 		}

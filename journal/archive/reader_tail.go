@@ -64,23 +64,23 @@ func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base)
 		return err
 	}
 
-	// d.read would blame the base for any error that the callback returns, even for one of w. So
-	// the callback stores that in failure. An error of d.read takes precedence, because a damaged
-	// base can cause the other.
-	var failure error
+	// d.read attributes every error of the callback to the base. The base is not at fault if w
+	// fails, so the callback stores that error in writeErr. The error of d.read takes precedence,
+	// because a damaged base can make the write fail too.
+	var writeErr error
 	err = d.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
 		header := m.GetBase().GetSnapshot()
 		if header == nil {
 			return fmt.Errorf("%w: it is no base", ErrDamaged)
 		}
 		header.Skipped = skipsIn(meta)
-		failure = snapshot.Write(w, header, func(w io.Writer) error { return checkpoint.Copy(w, body) }, nil)
+		writeErr = snapshot.Write(w, header, func(w io.Writer) error { return checkpoint.Copy(w, body) }, nil)
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	return failure
+	return writeErr
 }
 
 // skipsIn returns the IDs of the skipped tasks that the named objects record. It ignores the names
@@ -131,8 +131,9 @@ func (d *download) tail(ctx context.Context, at position, yield func(Record) boo
 	// Drop the segments that have no entry after the position.
 	segments := chain(all)
 	for len(segments) > 0 && segments[0].last.entry <= at.entry {
-		// All listed segments end at or after the position's time. If this one ends later, although
-		// at no higher order number, then a rollback has reused the position's number.
+		// This segment ends at or before the caller's order number, so it should not end after the
+		// caller's time. If it does, the group was rolled back, and has reused the order numbers.
+		// It cannot end before that time, because segmentsSince omits such segments.
 		if segments[0].last.time != at.time {
 			return discarded(at)
 		}

@@ -90,11 +90,11 @@ type verification struct {
 	*download
 	report Report
 
-	intact       []intactBase // the undamaged bases that the walk has not reached, in log order
-	secret       []byte       // the group's, from an intact base; nil if there is none
-	at           position     // the last entry that was checked
-	isRestorable bool         // the report's last range is open, and ends at that entry
-	moves        moves        // where the shard may have gained or lost slots
+	intact      []intactBase // the undamaged bases that the walk has not reached, in log order
+	secret      []byte       // the group's, from an intact base; nil if there is none
+	at          position     // the last entry that was checked
+	isRangeOpen bool         // the report's last range ends at that entry, and can be extended
+	moves       moves        // where the shard may have gained or lost slots
 
 	references map[string]bool // the names of the bases and meta objects that segments refer to
 	retention  int64           // the shortest retention period in any segment, in microseconds; or 0
@@ -134,9 +134,11 @@ func (v *verification) checkBases(ctx context.Context, bases []base) error {
 	return nil
 }
 
-// checkMeta downloads the named meta objects, and reports the damaged ones. It tolerates
-// ErrEncrypted, which shows that the checksum has matched: meta objects never expire, so they may
-// be encrypted to an old key, and no restore decrypts them.
+// checkMeta downloads the named meta objects, and reports the damaged ones.
+//
+// It accepts an object that it cannot decrypt. Meta objects never expire, so one may be encrypted
+// to an old key. That does no harm, because no restore decrypts a meta object. Its checksum is
+// still verified: read returns ErrEncrypted only if the checksum matches.
 func (v *verification) checkMeta(ctx context.Context, names []string) error {
 	for _, name := range names {
 		err := v.recordProblem(v.read(ctx, name, func(*pb.ArchiveObject, io.Reader) error { return nil }))
@@ -148,8 +150,9 @@ func (v *verification) checkMeta(ctx context.Context, names []string) error {
 }
 
 // checkSegments downloads all segments, including those outside the chain, and reports the damaged
-// and missing ones. It builds the report's ranges from the chain. For checkReferences, it collects
-// the names that the segments refer to, and their shortest retention period.
+// and missing ones. It walks along the chain to build the report's ranges.
+//
+// It also fills in v.moves, v.references and v.retention for the later steps of Verify.
 func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []base, all []segment) error {
 	linked := chain(all)
 	v.moves = findMoves(t, linked, v.report.Sharded)
@@ -157,7 +160,8 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 	v.at.entry = neededAfter(bases) // the log before the oldest base may have expired
 
 	for s := range v.loadAll(ctx, all) {
-		// All objects of one history have the group's secret.
+		// One history has only one secret, so a segment with another secret than the bases belongs
+		// to another history. Treat it as damaged.
 		hasOtherSecret := v.secret != nil && !bytes.Equal(s.message.GetSecret(), v.secret)
 		if s.err == nil && hasOtherSecret {
 			s = loadedSegment{segment: s.segment, err: &objectError{Object: s.name, Err: errOtherHistory}}
@@ -173,8 +177,9 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 			v.retention = min(cmp.Or(v.retention, period), period)
 		}
 
-		// linked holds the rest of the chain, in the same order as all. Both end with the same
-		// segment, so linked is never empty here.
+		// Only the segments of the chain extend the ranges. linked holds those that are still to
+		// come, in the same order as all. Both slices end with the same segment, so linked is never
+		// empty here.
 		if s.segment == linked[0] {
 			v.followSegment(s)
 			linked = linked[1:]
@@ -195,14 +200,14 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 func (v *verification) followSegment(s loadedSegment) {
 	if followsHole := s.after.entry > v.at.entry; followsHole {
 		_ = v.recordProblem(v.missingBefore(s, v.at.entry)) // it returns nil for ErrMissing
-		v.isRestorable = false
+		v.isRangeOpen = false
 	}
 	v.advanceAndStartRanges(s.after)
 
 	// Jump over a damaged segment. An empty one ends no range, because no restore reads it.
 	isEmpty := s.last == s.after
 	if s.err != nil && !isEmpty {
-		v.isRestorable = false
+		v.isRangeOpen = false
 		v.advanceAndStartRanges(s.last)
 	}
 
@@ -219,17 +224,16 @@ func (v *verification) followEntry(e *logEntry) {
 		v.report.Unverified++
 	}
 	if e.isPromotion() { // replaying the log does not produce the promoted state
-		v.isRestorable = false
+		v.isRangeOpen = false
 	}
 
-	// By default, Export refuses the points before the last entry at which the shard has gained or
-	// lost slots. Split the range at that entry, so that the report can list those points
-	// separately.
-	if v.isRestorable && uint64(e.OrderNum) == v.moves.last {
+	// By default, Export refuses the points before a shard's last move. Start a new range at that
+	// move, so that separateReplayRanges can list the earlier points apart.
+	if v.isRangeOpen && uint64(e.OrderNum) == v.moves.lastMove {
 		v.startRange(e.position(), e.release)
 	}
 
-	if v.isRestorable {
+	if v.isRangeOpen {
 		r := &v.report.Ranges[len(v.report.Ranges)-1]
 		r.Last = e.position().public()
 		if !slices.Contains(r.Releases, e.release) {
@@ -239,18 +243,20 @@ func (v *verification) followEntry(e *logEntry) {
 	v.advanceAndStartRanges(e.position())
 }
 
-// advanceAndStartRanges advances the walk along the chain to p, and removes the bases up to p from
-// v.intact. A base that the walk has jumped over becomes a range of one point. A base exactly at p
-// opens a range, unless one is open already.
+// advanceAndStartRanges advances the walk to the entry p, and starts ranges at the bases up to p.
+// It removes those bases from v.intact.
+//
+// A base exactly at p opens a range, unless one is open already. A base before p lies in a part of
+// the log that is missing or damaged, so it becomes a range of one point.
 func (v *verification) advanceAndStartRanges(p position) {
 	v.at = p
 	v.addLoneBases(p.entry)
 	for len(v.intact) > 0 && v.intact[0].at.entry == p.entry {
-		// Compare the time too: with the same order number at another time, the base is from the
-		// other side of a rollback, and the chain does not continue it.
-		if !v.isRestorable && v.intact[0].at == p {
+		// Compare the time too. A base with the same order number but another time is from the
+		// other side of a rollback, so the next entries do not apply to it.
+		if !v.isRangeOpen && v.intact[0].at == p {
 			v.startRange(v.intact[0].at, v.intact[0].release)
-			v.isRestorable = true
+			v.isRangeOpen = true
 		}
 		v.intact = v.intact[1:]
 	}
@@ -273,8 +279,10 @@ func (v *verification) startRange(at position, release Release) {
 }
 
 // separateReplayRanges transfers to Report.ReplayRanges the ranges that Export refuses by default,
-// because the shard may have gained or lost slots after them. No range spans the last such change
-// or a hole, so the first point of a range decides for all its points.
+// because the shard may have gained or lost slots after them.
+//
+// Checking the first point of a range suffices. followEntry has split the ranges at the last move,
+// and no range spans a hole.
 func (v *verification) separateReplayRanges() {
 	all := v.report.Ranges
 	v.report.Ranges = nil
@@ -287,10 +295,12 @@ func (v *verification) separateReplayRanges() {
 	}
 }
 
-// checkReferences reports the bases and meta objects that have been lost. Each segment names the
-// latest base, the release and the skipped tasks at the time of its upload. Such an object is lost
-// if it is in neither bases nor meta, which list what the store has now, unless it is a base that
-// the retention has deleted. checkReferences also reports a timeline that never had a base.
+// checkReferences reports the bases and meta objects that have been lost. It also reports a
+// timeline that never had a base. bases and meta list what the store has now.
+//
+// Each segment names the latest base, the release and the skips at the time of its upload, and
+// v.references has all those names. An object is lost if a segment names it, but the store lacks
+// it. The exception is a base that the retention has deleted.
 func (v *verification) checkReferences(t Timeline, bases []base, meta []string) {
 	absent := maps.Clone(v.references)
 	for _, name := range meta {
@@ -300,13 +310,13 @@ func (v *verification) checkReferences(t Timeline, bases []base, meta []string) 
 		delete(absent, b.name)
 	}
 
-	expiredUpTo := v.lastExpiredBase(bases)
+	oldestRetained := v.oldestRetainedBase(bases)
 	hadBase := len(bases) > 0
 	for _, name := range slices.Sorted(maps.Keys(absent)) {
 		b, isBase := parseBase(name)
 		hadBase = hadBase || isBase
 
-		hasExpired := isBase && b.number <= expiredUpTo
+		hasExpired := isBase && b.number <= oldestRetained
 		if !hasExpired {
 			v.report.Problems = append(v.report.Problems, Problem{Object: name, Err: ErrMissing})
 		}
@@ -317,10 +327,12 @@ func (v *verification) checkReferences(t Timeline, bases []base, meta []string) 
 	}
 }
 
-// lastExpiredBase returns the number up to which the retention may have deleted bases, or 0. The
-// retention period ends at the timeline's last entry. The retention keeps the last base that was
-// uploaded before that period, and deletes the earlier ones.
-func (v *verification) lastExpiredBase(bases []base) (number uint64) {
+// oldestRetainedBase returns the number of the oldest base that the retention must keep, or 0 if no
+// base can have expired. The absence of an earlier base is no fault.
+//
+// The retention period ends at the timeline's last entry. The retention keeps the last base that
+// was uploaded before that period, and all later ones.
+func (v *verification) oldestRetainedBase(bases []base) (number uint64) {
 	if v.retention == 0 { // nothing expires
 		return 0
 	}

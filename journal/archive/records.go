@@ -40,16 +40,19 @@ func (e *logEntry) position() position { return position{entry: uint64(e.OrderNu
 // replay can execute such a request, but cannot check its result.
 func (e *logEntry) isUnverified() bool { return e.Kind == orderstate.Request && e.checksum == 0 }
 
-// appendEntries authenticates the entries of r, and appends the new ones to log, which holds
-// consecutive entries from order number after+1 on. It returns errDiscontinuous if an entry is
-// missing between log and r, and another error if r is malformed or a MAC is wrong.
+// appendEntries authenticates the entries of r, and appends those that log lacks. log holds
+// consecutive entries, of which the first has the order number after+1.
+//
+// It returns errDiscontinuous if an entry is missing between log and r. It returns another error if
+// r is malformed, or if a MAC is wrong.
 func appendEntries(log []logEntry, after uint64, seal *wire.Seal, r *pb.JournalRecord) ([]logEntry, error) {
 	runs, err := wire.RunsFromProto(r.GetOrder())
 	if err != nil {
 		return log, err
 	}
 
-	// The record has one message for each entry of a kind that has one, in the same order.
+	// The record stores the entries in runs, which are sequences under one MAC. It stores their
+	// messages apart, in the same order. Some kinds of entries have no message.
 	messages := r.GetMessages()
 	for _, sealed := range runs {
 		run, err := seal.Open(sealed)
@@ -100,9 +103,11 @@ func addChecksums(log []logEntry, after uint64, c *pb.Checksums) {
 	}
 }
 
-// setRelease sets the release that accepted e, if c names it, and resets e.version to the version
-// of e's release. c lists releases in log order, each with its first entry, so the last one that
-// starts at or before e applies.
+// setRelease sets the release that accepted e, if c names that release. It also sets e.version,
+// because by default the release that accepted an entry is the one that can restore it.
+//
+// c lists the releases in log order, each with its first entry. So the last release that starts at
+// or before e has accepted e.
 func (e *logEntry) setRelease(c *pb.Checksums) {
 	for _, r := range c.GetReleases() {
 		if r.GetFirst() <= uint64(e.OrderNum) {
@@ -112,10 +117,11 @@ func (e *logEntry) setRelease(c *pb.Checksums) {
 	e.version = e.release.Version
 }
 
-// encodeRecords encodes stable entries as journal records. Each record has one run, which is a
-// sequence of consecutive entries of the same origin under one MAC. The journal's original records
-// cannot be reused: a MAC covers a whole run, but a segment or an export can start and end inside
-// one.
+// encodeRecords encodes stable entries as journal records. Each record has one run: consecutive
+// entries that have the same origin, under one new MAC.
+//
+// The journal's original records cannot be reused. A segment or an export can start or end inside
+// one of their runs, and the MAC of a run is not valid for a part of it.
 func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 	var records []*pb.JournalRecord
 	for len(log) > 0 {
@@ -213,8 +219,8 @@ func (e *logEntry) movesSlots() bool {
 	return e.commandField(commandShardField, shardSlotsField) != nil
 }
 
-// isPromotion reports whether e is the command with which the group adopts the state of a
-// quarantined replica. Replaying the log does not produce that state.
+// isPromotion reports whether e is the command of a promotion, with which the group adopts the
+// state of a replica that has diverged. Replaying the log does not produce that state.
 func (e *logEntry) isPromotion() bool {
 	return varint(e.commandField(commandRowsField, rowsDiscardedField, discardedPromotedField)) != 0
 }
