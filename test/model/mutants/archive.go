@@ -21,7 +21,7 @@ var archivePatches = []patch{
 	{"archive: a failed upload is repeated", simulation, failingBucket, []edit{
 		{archiveModule + "/upload.go", `return fmt.Errorf("archive: upload: %w", err)`, `if MUTANT { return nil }`}}},
 	{"archive: a gap is reported", simulation, failingBucket, []edit{
-		{archiveModule + "/reader.go", "t := Timeline{", `if MUTANT { hasLater = false }`}}},
+		{archiveModule + "/reader.go", "t := Timeline{", `if MUTANT { hasSuccessor = false }`}}},
 	{"archive: a new primary continues the timeline", simulation, newKey, []edit{
 		{archiveModule + "/upload_timeline.go", "isOwnStart := latest != nil",
 			`if MUTANT && latest != nil { latest.head.last.time++ }`}}},
