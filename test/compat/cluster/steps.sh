@@ -142,6 +142,7 @@ step_reinstall() {
 	touch "$results/suspend"
 	helm get values greeter -o yaml >values.yaml
 	helm uninstall greeter --cascade foreground --wait
+	kubectl wait --for=delete statefulset -l app.kubernetes.io/instance=greeter --timeout=5m # as in the guide
 	helm install greeter charts/understudy -f values.yaml
 	has_no_hook
 	await 120 is_healthy
