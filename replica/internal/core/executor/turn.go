@@ -144,8 +144,8 @@ func (m *Machine) newRequestTurn(request *orderstate.Message, keysOf keysFunc) *
 	return t
 }
 
-// splitPayload sets t.caller and t.message. A turn decodes its metadata only here, because every
-// request of a caller with a principal has some.
+// splitPayload sets t.caller and t.message. The turn keeps them, because every request of a caller
+// with a principal has metadata, and several steps of the turn need it.
 func (t *Turn) splitPayload() {
 	var err error
 	t.caller, t.message, err = wire.SplitMetadata(t.body.Payload)
