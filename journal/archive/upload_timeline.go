@@ -48,9 +48,10 @@ func (u *uploader) mustLeaveTimeline() bool {
 	return u.timeline != nil && u.timeline.isAbandoned && u.role.Ready
 }
 
-// openTimeline sets u.timeline to the group's latest timeline if the replica's log continues it,
-// and otherwise to a new one. If it can do neither yet, its error wraps errDiscontinuous, and the
-// caller tries again later.
+// openTimeline sets u.timeline to the group's latest timeline if the replica's log continues it.
+// It starts a new timeline if the log does not, or if an audit has found another writer's objects.
+// If it must first wait for a lease, a backup or a slow store, its error wraps errDiscontinuous,
+// and the caller tries again later.
 func (u *uploader) openTimeline(ctx context.Context) error {
 	began := time.Now()
 	latest, err := u.findLatestTimeline(ctx)
@@ -59,9 +60,9 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	}
 	isStoreSlow := time.Since(began) > u.journal.config.interval/2
 
-	// If an audit has found someone else's objects, start a new timeline, but only once. An earlier
-	// attempt may have reached the store although it returned an error. The latest timeline is then
-	// this uploader's own, and the code below continues it.
+	// If an audit has found someone else's objects, start a new timeline. An earlier attempt may
+	// have reached the store although it returned an error. The code below then continues that
+	// timeline, or each retry would create another one.
 	isOwnAttempt := latest != nil && latest.id.String() == u.starting.timeline
 	if u.mustLeaveTimeline() && !isOwnAttempt {
 		return u.startTimeline(ctx, cmp.Or(latest, u.timeline)) // latest is nil if all objects are gone
@@ -93,9 +94,8 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 			errDiscontinuous, latest.head.last.entry)
 	}
 
-	// The listing found no timeline. But a former primary may have started one whose first segment
-	// a slow store has not listed yet. List again, to continue that timeline instead of starting a
-	// second one.
+	// A slow store may not yet list a timeline that a former primary has just started. List again,
+	// or this primary would start a second timeline beside that one.
 	if isStoreSlow && u.misses < maxMisses {
 		return fmt.Errorf("archive: %w; the store is slow, so a timeline may still appear", errDiscontinuous)
 	}

@@ -56,6 +56,6 @@ func (b *ballast) reserve() error {
 // Commit. A failed one has freed nothing, so restoreAfter then does nothing.
 func (b *ballast) restoreAfter(updateErr error) {
 	if updateErr == nil && b.freed.Load() {
-		_ = b.reserve() // on failure, the next call tries again
+		_ = b.reserve() // if the disk is still full, the next call tries again
 	}
 }
