@@ -5,6 +5,7 @@ package shards
 import (
 	"bufio"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -124,7 +125,7 @@ type load struct {
 }
 
 // listModel describes a list by its length. An operation's input is the appended word, or "" for a
-// read, and its output is the resulting length.
+// read, and its output is the resulting length, or nil if the call has failed.
 var listModel = porcupine.Model{
 	Init: func() any { return 0 },
 	Step: func(state, input, output any) (bool, any) {
@@ -132,7 +133,7 @@ var listModel = porcupine.Model{
 		if input != "" {
 			length++
 		}
-		return output == length, length
+		return output == nil || output == length, length
 	},
 }
 
@@ -178,16 +179,20 @@ func (l *load) record(conn *grpc.ClientConn, caller, key int, word string, start
 	op.Return = int64(time.Since(start))
 	l.calls.Add(1)
 	l.perCaller[caller].Add(1)
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.slowest = max(l.slowest, time.Duration(op.Return-op.Call))
 	if err != nil {
 		if l.failed.Add(1) <= 10 {
 			l.t.Errorf("caller %d, %s: %v", caller, keyName(key), err)
 		}
-		return
+		// The failure fails the test. But the call may still take effect, and a history without it
+		// would then also report a violation that has not happened.
+		op.Output = nil
+		op.Return = math.MaxInt64
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
 	l.histories[key] = append(l.histories[key], op)
-	l.slowest = max(l.slowest, time.Duration(op.Return-op.Call))
 }
 
 // takeSlowest waits for the calls in progress, and returns the longest duration of any call since
@@ -229,7 +234,8 @@ func (l *load) compareRows(conn *grpc.ClientConn) (lost, duplicated int) {
 			}
 		}
 		for _, op := range history {
-			if op.Input != "" && count[op.Input] == 0 {
+			isAcknowledgedWrite := op.Input != "" && op.Output != nil
+			if isAcknowledgedWrite && count[op.Input] == 0 {
 				lost++
 			}
 		}
