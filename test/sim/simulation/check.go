@@ -536,7 +536,8 @@ func (v *verifier) checkLatency() {
 		}
 	}
 	for _, c := range v.rec.Calls {
-		if took := c.Ended - c.Began; took > limit && !c.Stable && !c.OpensSession && !v.mayAwaitSpace(c) {
+		awaitsBackups := c.Stable || c.OpensSession || c.hasReplyNearLimit()
+		if took := c.Ended - c.Began; took > limit && !awaitsBackups && !v.mayAwaitSpace(c) {
 			v.failf("slow-backup isolation: with one faulty backup a call took %v: %v", took, c)
 		}
 	}

@@ -40,6 +40,13 @@ func (p Plan) resize(r Request) Request {
 	return r
 }
 
+// hasReplyNearLimit reports whether c is a write whose reply, at any level, waits for the backups
+// because of its size; see docs/concepts/levels.md.
+func (c Call) hasReplyNearLimit() bool {
+	const nearLimit = sizes.DefaultLimit / 8 * 7
+	return !c.Request.Read && c.Request.ReplySize > nearLimit
+}
+
 // maxStatusSize is the documented size above which a status loses its details.
 const maxStatusSize = 1 << 20
 
