@@ -340,6 +340,31 @@ func TestBackupWithFailedJournalAndNoStoreDoesNotBlockCalls(t *testing.T) {
 	})
 }
 
+// No backup can be elected without the store, so the primary keeps its state and refuses writes.
+func TestPrimaryWithFailedJournalRefusesWritesUntilTheStoreReturns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newDiskGroup(t, disks.Sync)
+		conn := g.Dial("client")
+		g.wantAdd(conn, 1)
+
+		for i := range 3 {
+			g.Link(i).Partition()
+		}
+		g.disk(0).Break()
+		time.Sleep(10 * time.Second)
+		_, err := add(t.Context(), conn, "x")
+		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "journal has failed") {
+			t.Errorf("got error %v, want Unavailable because of the journal", err)
+		}
+
+		for i := range 3 {
+			g.Link(i).Heal()
+		}
+		wantOutcome(t, g.AwaitExit(0), "the disk is broken")
+		g.wantAdd(conn, 2) // the refused write was not executed
+	})
+}
+
 func TestReplicaWithFailedJournalExitsOnceAnotherCanServe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newDiskGroup(t, disks.Sync)

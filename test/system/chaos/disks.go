@@ -193,15 +193,22 @@ func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 	return r.diskFaulty
 }
 
-// recordSoleDiskFailure marks the group as down if n has a failing disk and is the only in-sync
-// replica. allowDiskFailure cannot foresee that n evicts the others in a partition.
-func (n *node) recordSoleDiskFailure(ctx context.Context) {
+// recordUnmaskedDiskFailure marks the group as down if n has a failing disk, and no other replica
+// can take its place. allowDiskFailure cannot foresee the later faults that cause this: n evicts
+// the others in a partition, or n is the primary and etcd fails before a successor is elected.
+func (n *node) recordUnmaskedDiskFailure(ctx context.Context) {
 	if n.diskFailsAt == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, time.Second) // etcd may be down
-	defer cancel()
-	if s, err := n.group.read(ctx); err == nil && len(s.InSync) == 1 && s.InSync[0].Name == n.host {
+
+	s, err := n.group.read(ctx)
+	isSoleMember := err == nil && len(s.InSync) == 1 && s.InSync[0].Name == n.host
+
+	primary, _ := n.group.primary()
+	cannotElect := err != nil || n.w.etcdStale
+	isStuckPrimary := primary == n && cannotElect
+
+	if isSoleMember || isStuckPrimary {
 		n.group.outage.begin(n.diskFailsAt)
 	}
 }
