@@ -23,7 +23,7 @@ var archivePatches = []patch{
 	{"archive: a gap is reported", simulation, failingBucket, []edit{
 		{archiveModule + "/reader.go", "t := Timeline{", `if MUTANT { hasSuccessor = false }`}}},
 	{"archive: a new primary continues the timeline", simulation, newKey, []edit{
-		{archiveModule + "/upload_timeline.go", "isOwnStart := latest != nil",
+		{archiveModule + "/upload_timeline.go", "isOwnAttempt := latest != nil",
 			`if MUTANT && latest != nil { latest.head.last.time++ }`}}},
 	{"archive: the audit compares the recipients", simulation, newKey, []edit{
 		{archiveModule + "/names.go", "var keys []string", `if MUTANT { return "" }`}}},
