@@ -153,6 +153,16 @@ func (s Script) slack(c Call) time.Duration {
 			slack += usageOf(c.Handler).paused
 		}
 	}
+
+	// Credentials that block for most of the primary's lease make the reply late. The client then
+	// waits for the backups, whose journals delay their writes at the lower levels.
+	const lease = time.Second
+	const flushDelay = 25 * time.Millisecond
+	isReplyLate := time.Duration(c.Token.Block)*tick > lease*3/4
+	if isReplyLate && s.Journals && s.Level != "" {
+		slack += flushDelay
+	}
+
 	if s.isOverload() {
 		slack += 10 * time.Second
 	}
