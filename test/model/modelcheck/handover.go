@@ -2,8 +2,9 @@ package modelcheck
 
 // handover is the progress of a primary's handover.
 type handover struct {
-	to    int8
-	stage stage
+	to          int8
+	stage       stage
+	reconnected uint8 // a bit per client whose new stream waits until the primary serves again
 }
 
 type stage uint8
@@ -54,7 +55,7 @@ func (w *world) startHandover(i, to int8) {
 	w.g().left.Handovers--
 	r := w.r(i)
 	r.serving = false
-	r.handover = handover{to, draining}
+	r.handover = handover{to: to, stage: draining}
 	w.multicast(i, r.primary.Push(r.primary.Stable()), w.held(i))
 }
 
@@ -99,6 +100,15 @@ func (w *world) resolveHandover(i int8) {
 	if !without(r14Certain) {
 		w.g().offer = offer{}
 	}
+
+	// The real primary's Welcome waits until it serves, and carries the epoch's start. A client
+	// that lost the start with its previous stream would otherwise never retry its calls.
+	for j := range int8(w.scope.Sources) {
+		if r.handover.reconnected&(1<<j) != 0 {
+			w.sendClientStart(i, j)
+		}
+	}
+
 	r.serving = true
 	r.handover = handover{}
 	w.sendReplies(i)

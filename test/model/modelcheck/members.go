@@ -139,6 +139,8 @@ func (w *world) connectSource(i, j int8) {
 	}
 	if r.serving {
 		w.sendClientStart(i, j)
+	} else if r.handover.stage != noHandover {
+		w.r(i).handover.reconnected |= 1 << j
 	}
 	if s.primaryID != i || !s.ready {
 		return

@@ -138,7 +138,8 @@ func (r *replica) appendTo(b []byte) []byte {
 	}
 	b = appendInts(b, uint64(len(r.executed)), uint64(len(r.replies)), uint64(r.primaryID), uint64(r.acked.epoch),
 		uint64(r.acked.k), uint64(r.joining), uint64(r.ended), uint64(r.epochAcks), uint64(r.joinedAt),
-		uint64(r.handover.to), uint64(r.handover.stage), r.effectResult, uint64(r.caller))
+		uint64(r.handover.to), uint64(r.handover.stage), uint64(r.handover.reconnected), r.effectResult,
+		uint64(r.caller))
 	for _, t := range r.executed {
 		b = t.appendTo(b)
 	}

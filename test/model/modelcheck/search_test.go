@@ -71,3 +71,17 @@ func TestTraceDescribesSteps(t *testing.T) {
 		}
 	}
 }
+
+// The reset drops the epoch's start, so the client can learn it only from its new stream.
+func TestClientThatReconnectsDuringAbortedHandoverResumes(t *testing.T) {
+	t.Parallel()
+	scope := Scope{Name: "reconnect", Level: Stable, Replicas: 3, Sources: 1, Calls: [2]int{1}, Outstanding: 1,
+		Epochs: 3, Faults: Faults{Crashes: 1, Resets: 1, Handovers: 1},
+		Begin: []string{
+			"C1 calls", "S1 crashes", "S3 is elected", "S3→S2", "S2→S3", "S3→S2", "S2→S3",
+			"S3 stops serving to hand over to S2", "stream S3–C1 is reset",
+		}}
+	if r := Search(scope, Limits{}); r.Violation != nil || !r.Complete {
+		t.Error(r)
+	}
+}
