@@ -243,8 +243,13 @@ func (r *request) encode(l limits) error {
 	case len(r.Message) > wire.MaxMessage:
 		return statusTooLarge(len(r.Message), wire.MaxMessage)
 	}
-	if size := wire.TransmittedSize(r.Message, compressorOf(r.opts), l.send); size > l.send {
+
+	compressor := compressorOf(r.opts)
+	if size := wire.TransmittedSize(r.Message, compressor, l.send); size > l.send {
 		return statusTooLarge(size, l.send)
+	}
+	if compressor != nil {
+		r.CompressedSize = func(message []byte) int { return wire.TransmittedSize(message, compressor, 0) }
 	}
 	return nil
 }

@@ -55,6 +55,28 @@ func (cl *Client) checkSize(size int) error {
 	return nil
 }
 
+// measureCompressed sets r.compressed if compression could enlarge r beyond the primary's limit, so
+// that checkSize rejects r before it is sent. If the primary failed before its own rejection
+// arrived, the outcome would be unknown, because the next primary may have another limit.
+//
+// The caller must not hold the lock, because the compressor is user code.
+func (cl *Client) measureCompressed(r *Request) {
+	if r.CompressedSize == nil || r.compressed > 0 || r.size() <= wire.MaxInMessage {
+		return
+	}
+	if r.MaybeExecuted { // a rejection would promise that the call was not executed
+		return
+	}
+
+	cl.mu.Lock()
+	limit := cl.maxRequest()
+	cl.mu.Unlock()
+
+	if r.size() <= limit && wire.MaxCompressedSize(r.size()) > limit {
+		r.compressed = r.CompressedSize(r.Message[r.PrefixSize:])
+	}
+}
+
 // maxRequest returns the primary's limit on the size of a message, or math.MaxInt if it is unknown.
 func (cl *Client) maxRequest() int {
 	if l := cl.primaryLink(); l != nil && l.peer.maxRequest > 0 {

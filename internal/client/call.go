@@ -76,6 +76,7 @@ func (cl *Client) begin(ctx context.Context, r *Request, mayRead bool, first *pr
 		<-o.predecessorTried
 	}
 	for {
+		cl.measureCompressed(r)
 		c, until, err := cl.tryBegin(ctx, r, mayRead, &p, first)
 		if r.OneWay != nil {
 			r.OneWay.markTried()
@@ -172,15 +173,16 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 
 // admitRequest applies the admission rule for r's kind of call.
 func (cl *Client) admitRequest(r *Request) (admissionWait, error) {
+	size := max(r.size(), r.compressed) // gRPC applies its receive limit to both
 	switch {
 	case r.Nested:
-		return cl.admitNested(r.size())
+		return cl.admitNested(size)
 	case r.stream != nil:
 		return cl.admit(r.stream.requestSize, r.MaybeExecuted)
 	case r.OneWay != nil:
-		return cl.admitOneWay(r.size())
+		return cl.admitOneWay(size)
 	default:
-		return cl.admit(r.size(), r.MaybeExecuted)
+		return cl.admit(size, r.MaybeExecuted)
 	}
 }
 
