@@ -46,8 +46,8 @@ func (b *repairBackoff) tryBegin(c config) bool {
 		return false
 	}
 
-	// If the last repair has held for twice the longest pause, this is a new fault. Start the backoff
-	// again, or the old fault would delay the repairs of the new one.
+	// If the last repair has held for twice the longest pause, this is a new fault. Start the
+	// backoff again, or the old fault would delay the repairs of the new one.
 	if hasLasted := elapsed/2 > max(c.baseInterval, c.auditInterval); hasLasted {
 		b.pause = 0
 	}
