@@ -73,7 +73,7 @@ func (cl *Client) measureCompressed(r *Request) {
 	cl.mu.Unlock()
 
 	if r.size() <= limit && wire.MaxCompressedSize(r.size()) > limit {
-		r.compressed = r.CompressedSize(r.Message[r.PrefixSize:])
+		r.compressed = int32(min(r.CompressedSize(r.Message[r.PrefixSize:]), math.MaxInt32))
 	}
 }
 

@@ -173,7 +173,7 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 
 // admitRequest applies the admission rule for r's kind of call.
 func (cl *Client) admitRequest(r *Request) (admissionWait, error) {
-	size := max(r.size(), r.compressed) // gRPC applies its receive limit to both
+	size := max(r.size(), int(r.compressed)) // gRPC applies its receive limit to both
 	switch {
 	case r.Nested:
 		return cl.admitNested(size)
