@@ -137,7 +137,7 @@ func checkMovesOfSuccessors(ctx context.Context, r *archive.Reader, t archive.Ti
 	}
 
 	for _, later := range all {
-		if later.GroupID == t.GroupID || later.Created.Before(t.Created) {
+		if later.GroupID == t.GroupID || precedes(later, t) {
 			continue
 		}
 		for entry, err := range r.Entries(ctx, later, time.Time{}, time.Time{}) {
@@ -151,6 +151,18 @@ func checkMovesOfSuccessors(ctx context.Context, r *archive.Reader, t archive.Ti
 		}
 	}
 	return nil
+}
+
+// precedes reports whether timeline a is known to have been created before b.
+//
+// Created omits fractions of a second. Within one second, a is the earlier one if it has no entry
+// after the point at which b starts. Otherwise the moves of a group could count against the group
+// that has replaced it.
+func precedes(a, b archive.Timeline) bool {
+	if a.Created.Equal(b.Created) {
+		return !a.Last.Time.After(b.First.Time)
+	}
+	return a.Created.Before(b.Created)
 }
 
 // isMove reports whether a slot starts to leave or to enter the group at an entry. The adoption

@@ -331,6 +331,28 @@ func TestExportRefusesAPointBeforeAMove(t *testing.T) {
 	e.wantListedPointsExport("depot")
 }
 
+func TestTimelinesOfOneSecondAreOrderedByTheirEntries(t *testing.T) {
+	t.Parallel()
+	second := time.Unix(1000, 0)
+	timeline := func(first, last time.Duration) archive.Timeline {
+		return archive.Timeline{
+			Created: second,
+			First:   archive.Position{Time: second.Add(first)},
+			Last:    archive.Position{Time: second.Add(last)},
+		}
+	}
+	original := timeline(0, 100*time.Millisecond)
+	restored := timeline(100*time.Millisecond, 900*time.Millisecond)
+	overlapping := timeline(50*time.Millisecond, 900*time.Millisecond)
+
+	if !precedes(original, restored) || precedes(restored, original) {
+		t.Error("want the original timeline to precede the one that was restored from its last entry")
+	}
+	if precedes(original, overlapping) || precedes(overlapping, original) {
+		t.Error("want no order between timelines that overlap")
+	}
+}
+
 // wantListedPointsExport saves every point of a group that snapshot status lists as restorable.
 func (e *archiveEnv) wantListedPointsExport(group string) {
 	e.t.Helper()
