@@ -14,16 +14,18 @@ import (
 )
 
 // An etcd client spreads requests round-robin, so a hung member stalls a share of them for at least
-// the 12 s that keepalive needs to notice. Slow requests are therefore hedged. The first hedge
-// sends two attempts, so that one reaches another member. Later hedges send one, with exponential
+// the 12 s that keepalive needs to notice. Slow requests are therefore hedged, with exponential
 // backoff to avoid overloading etcd. Earlier attempts keep running in case etcd is merely slow.
+//
+// Every hedge sends two attempts at once, so that one reaches another member. Concurrent requests
+// advance the round-robin too, so single attempts can all reach the hung member, until a lease
+// expires.
 const (
 	// hedgeDelay is the shortest wait before the first hedge. It is jittered and doubles each time.
 	hedgeDelay = 100 * time.Millisecond
-	// attemptTimeout bounds each attempt, except the first if the caller has a deadline.
+	// attemptTimeout bounds each attempt, except the first if the caller has a deadline. It thereby
+	// limits a request to about 15 attempts in flight.
 	attemptTimeout = 5 * time.Second
-	// maxAttemptsInFlight limits concurrent attempts per request. The oldest are canceled first.
-	maxAttemptsInFlight = 7
 )
 
 // A latencyEstimate tracks how long successful attempts take. A hung member does not raise it, but
@@ -68,33 +70,23 @@ func hedge[T any](
 	type result struct {
 		resp      T
 		err       error
-		id        int
 		took      time.Duration
-		abandoned bool // canceled or timed out by hedge itself
+		abandoned bool // timed out by hedge itself
 	}
 	results := make(chan result)
 	returned := make(chan struct{})
 	defer close(returned)
-	outstanding := map[int]context.CancelFunc{}
-	oldest := 0
+	outstanding := 0
 	limit := attemptTimeout
 	delay := latency.hedgeDelay()
 	if deadline, ok := ctx.Deadline(); ok { // let the first attempt run until the deadline: etcd may only be slow
-		oldest = 1
 		limit = max(attemptTimeout, time.Until(deadline))
 		delay = max(hedgeDelay, min(delay, time.Until(deadline)/3)) // the estimate may be outdated
 	}
 	startAttempt := func() {
-		for ; len(outstanding) >= maxAttemptsInFlight; oldest++ {
-			if abandon := outstanding[oldest]; abandon != nil {
-				abandon()
-				delete(outstanding, oldest)
-			}
-		}
 		attemptCtx, abandon := context.WithTimeout(ctx, limit)
 		limit = attemptTimeout
-		id := counts.started
-		outstanding[id] = abandon
+		outstanding++
 		counts.started++
 		go func() {
 			defer abandon()
@@ -105,7 +97,7 @@ func hedge[T any](
 				return err
 			})
 			select {
-			case results <- result{resp, err, id, time.Since(start), attemptCtx.Err() != nil && ctx.Err() == nil}:
+			case results <- result{resp, err, time.Since(start), attemptCtx.Err() != nil && ctx.Err() == nil}:
 			case <-returned:
 			}
 		}()
@@ -115,14 +107,14 @@ func hedge[T any](
 	defer timer.Stop()
 	for {
 		var done <-chan struct{} // nil while attempts are in flight: they fail on their own when ctx is done
-		if len(outstanding) == 0 {
+		if outstanding == 0 {
 			done = ctx.Done()
 		}
 		select {
 		case <-done:
 			return resp, counts, cmp.Or(err, ctx.Err())
 		case r := <-results:
-			delete(outstanding, r.id)
+			outstanding--
 			v := classify(r.resp, r.err)
 			if v == attemptSucceeded {
 				latency.observe(r.took)
@@ -137,16 +129,14 @@ func hedge[T any](
 				counts.rejected++
 				timer.Reset(r.took + hedgeDelay) // the outcome is known only if the others respond too
 			}
-			if len(outstanding) == 0 {
+			if outstanding == 0 {
 				return resp, counts, err
 			}
 		case <-timer.C:
 			if counts.rejected > 0 {
 				return resp, counts, err
 			}
-			if counts.started == 1 {
-				startAttempt()
-			}
+			startAttempt()
 			startAttempt()
 			delay = max(delay, min(2*delay, time.Second))
 			timer.Reset(jitter(delay))

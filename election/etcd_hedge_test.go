@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -71,12 +72,12 @@ func TestHedge(t *testing.T) {
 		{"one hangs", time.Second, []fakeMember{never, quick}, attemptSucceeded, 3, hedgeDelay + time.Millisecond},
 		{"two hang", time.Second, []fakeMember{never, never, quick}, attemptSucceeded, 3,
 			hedgeDelay + time.Millisecond},
-		{"slow", 2 * time.Second, []fakeMember{{after: 900 * time.Millisecond}}, attemptSucceeded, 5,
+		{"slow", 2 * time.Second, []fakeMember{{after: 900 * time.Millisecond}}, attemptSucceeded, 7,
 			900 * time.Millisecond},
-		{"slow, one hangs", 2 * time.Second, []fakeMember{never, {after: 900 * time.Millisecond}}, attemptSucceeded, 5,
+		{"slow, one hangs", 2 * time.Second, []fakeMember{never, {after: 900 * time.Millisecond}}, attemptSucceeded, 7,
 			time.Second},
-		{"all hang", time.Second, []fakeMember{never}, attemptInconclusive, 5, time.Second},
-		{"prolonged hang", time.Minute, append(slices.Repeat([]fakeMember{never}, 9), quick), attemptSucceeded, 10,
+		{"all hang", time.Second, []fakeMember{never}, attemptInconclusive, 7, time.Second},
+		{"prolonged hang", time.Minute, append(slices.Repeat([]fakeMember{never}, 15), quick), attemptSucceeded, 17,
 			5501 * time.Millisecond},
 		{"connection refused", time.Second, []fakeMember{{time.Millisecond, attemptInconclusive}}, attemptInconclusive,
 			1, time.Millisecond},
@@ -164,4 +165,41 @@ func TestHedgeAvoidsHungMemberAfterSlowPeriod(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Concurrent requests share the client's round-robin, so they decide which member the next attempt
+// reaches. Here they send the whole first hedge to the hung member, and the first attempt of every
+// later hedge too. A renewal must still succeed before its lease expires.
+func TestHedgeAvoidsHungMemberAmongConcurrentRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), DefaultTTL*2/3)
+		defer cancel()
+
+		var (
+			mu          sync.Mutex
+			lastAttempt time.Time
+		)
+		start := time.Now()
+		reachesHungMember := func() bool {
+			mu.Lock()
+			defer mu.Unlock()
+
+			beforeSecondHedge := time.Since(start) < 2*hedgeDelay
+			firstOfHedge := time.Now().After(lastAttempt)
+			lastAttempt = time.Now()
+			return beforeSecondHedge || firstOfHedge
+		}
+
+		_, err := hedgeIdempotent(ctx, new(etcd), func(ctx context.Context) (struct{}, error) {
+			if reachesHungMember() {
+				<-ctx.Done()
+			}
+			return struct{}{}, ctx.Err()
+		})
+
+		took := time.Since(start)
+		if err != nil || took > 4*hedgeDelay {
+			t.Errorf("hedge returned after %v with error %v, want the second hedge to succeed", took, err)
+		}
+	})
 }
