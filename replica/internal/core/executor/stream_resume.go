@@ -210,7 +210,7 @@ func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.Mess
 			return err
 		}
 		if failure, ok := without[st.ID]; ok {
-			st.markUnresumed(s, failure)
+			st.markUnresumed(failure)
 		}
 		ss.put(st)
 		if s.GetEnded() {
@@ -241,7 +241,8 @@ func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.Mess
 		st.turn.RestoreMetadata(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
 		if err := st.checkResumed(s); err != nil {
 			failures = append(failures, ResumeFailure{ID: st.ID, Method: st.Method.Name, openedAt: st.openedAt,
-				key: st.runtime.key, cause: err, hasState: st.resume.state != nil && st.resume.mismatchedType == ""})
+				key: st.runtime.key, cause: err, hasState: st.resume.state != nil && st.resume.mismatchedType == "",
+				hadCondition: slices.Contains(s.GetWaits(), waitsForCondition)})
 			continue
 		}
 		if len(s.GetWaitsSince()) != len(st.coroutines) || len(s.GetWaitDeadlines()) != len(st.coroutines) {
@@ -255,7 +256,7 @@ func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.Mess
 		}
 	}
 	if len(failures) > 0 {
-		return &ResumeError{failures}
+		return &ResumeError{firstCauses(failures)}
 	}
 
 	for _, rt := range ss.runtimes() {

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -453,6 +454,38 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 		if after := s.received(host); before != "" || after != "all have left OK" {
 			t.Errorf("%s: host received %q, then %q; want output only after the guest left", name, before, after)
 		}
+	}
+}
+
+// Without tables, a handler that writes while it resumes can wake the correct handlers of other
+// streams. Those must keep their handlers, or a recovery would lose their writes too.
+func TestWrongResumeIsNotBlamedOnWaitingHandlers(t *testing.T) {
+	t.Parallel()
+	const wrongStream = 4 // the StreamID of the second stream
+	handle := func(r *chatState, stream grpc.ServerStream) error {
+		ctx := stream.Context()
+		if understudy.StreamID(ctx) != wrongStream {
+			return broadcast(r, stream)
+		}
+
+		if understudy.StreamState(ctx, new(wrapperspb.BoolValue)) {
+			r.lines = append(r.lines, "written while resuming")
+			return nil
+		}
+		return echo(r, stream)
+	}
+	s := newScript(t, true, handle)
+	s.open(1, "")
+	s.open(2, "")
+	s.open(3, "")
+
+	_, err := s.join(handle)
+	failed, ok := errors.AsType[*ResumeError](err)
+	if !ok {
+		t.Fatalf("got %v, want a ResumeError", err)
+	}
+	if len(failed.Failures) != 1 || failed.Failures[0].openedAt != wrongStream {
+		t.Errorf("got the failures %v, want only that of stream %d", failed.Failures, wrongStream)
 	}
 }
 

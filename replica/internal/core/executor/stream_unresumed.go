@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/orderstate"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
@@ -25,10 +24,11 @@ type ResumeFailure struct {
 	ID     orderstate.MessageID
 	Method string
 
-	openedAt orderstate.OrderNum
-	key      string
-	cause    error
-	hasState bool // the handler has decoded its StreamState
+	openedAt     orderstate.OrderNum
+	key          string
+	cause        error
+	hasState     bool // the handler has decoded its StreamState
+	hadCondition bool // the handler was in Wait at the checkpoint
 }
 
 // String names the stream by its understudy.StreamID, and gives the cause.
@@ -52,6 +52,17 @@ func (e *ResumeError) Error() string {
 		e.Failures[0])
 }
 
+// firstCauses omits the failures that the others may have caused. A handler that resumes wrongly
+// can change the state, and thereby end the Wait of a correct one, whose later writes a recovery
+// would then lose. The next restore shows whether an omitted handler fails on its own.
+func firstCauses(failures []ResumeFailure) []ResumeFailure {
+	independent := slices.DeleteFunc(slices.Clone(failures), func(f ResumeFailure) bool { return f.hadCondition })
+	if len(independent) == 0 {
+		return failures
+	}
+	return independent
+}
+
 // WithoutHandlers returns a copy of s whose Restore also leaves the streams of e unresumed.
 func (s SavedState) WithoutHandlers(e *ResumeError) SavedState {
 	all := map[orderstate.MessageID]ResumeFailure{}
@@ -72,9 +83,9 @@ type unresumed struct {
 	abortErr   error // set by restartForCleanup
 }
 
-// markUnresumed makes a stream that was decoded from s an unresumed one.
-func (st *Stream) markUnresumed(s *pb.StreamState, f ResumeFailure) {
-	st.unresumed = &unresumed{ResumeFailure: f, mayWait: slices.Contains(s.GetWaits(), waitsForCondition)}
+// markUnresumed makes a stream that was decoded from a checkpoint an unresumed one.
+func (st *Stream) markUnresumed(f ResumeFailure) {
+	st.unresumed = &unresumed{ResumeFailure: f, mayWait: f.hadCondition}
 	st.out.lacksOutputs = true
 	st.runtime.handlers[st] = struct{}{}
 	st.runtime.unresumed = append(st.runtime.unresumed, st)
