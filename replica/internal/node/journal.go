@@ -269,29 +269,39 @@ func (in *incarnation) outliveJournal(cause error) {
 
 	for wait := journalFailureDelay - lastCopyInterval; in.pause(wait) == nil; wait = lastCopyInterval {
 		in.m.LeavePrimary(cause)
-		if in.canPeerServe() {
+		canServe, storeErr := in.canPeerServe()
+		if canServe {
 			return
 		}
 		in.m.SetJournalFailed(true)
-		in.logLastCopy(cause)
+		in.logLastCopy(cause, storeErr)
 	}
 }
 
-func (in *incarnation) logLastCopy(cause error) {
+// logLastCopy tells the operator how to save this replica's state. storeErr is the error of
+// canPeerServe, and may be nil.
+func (in *incarnation) logLastCopy(cause, storeErr error) {
+	attrs := []any{"err", cause}
+	remedy := "before you stop this replica, run understudyctl snapshot save --from " + in.n.peerAddr
+	if storeErr != nil { // the peers may be healthy, but none can be elected
+		attrs = append(attrs, "store_err", storeErr)
+		remedy = "repair the election store; " + remedy
+	}
+
 	in.log.During(logs.Outage).RateLimited(in.n.clock(), slog.LevelError,
 		"journal has failed and no other replica can serve; keeping the state in memory and refusing writes",
-		"err", cause,
-		"remedy", "before you stop this replica, run understudyctl snapshot save --from "+in.n.peerAddr)
+		append(attrs, "remedy", remedy)...)
 }
 
-// canPeerServe asks the other eligible replicas whether one of them can serve the group.
-func (in *incarnation) canPeerServe() bool {
+// canPeerServe asks the other eligible replicas whether one of them can serve the group. It
+// returns false and an error if it cannot read them from the store.
+func (in *incarnation) canPeerServe() (bool, error) {
 	view, err := in.n.store.ReadOnce(in.ctx)
 	if err != nil {
-		return false
+		return false, err
 	}
 	peers := slices.DeleteFunc(in.others(view.Replicas), func(r election.Replica) bool { return !view.Eligible(r) })
-	return in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe()
+	return in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe(), nil
 }
 
 // hasJournalFailed reports whether outliveJournal has been called.
@@ -314,12 +324,16 @@ var errDiskStalled = errors.New("replica: journal write timed out: the disk is s
 // write completes. A primary then admits joiners without waiting for its own disk.
 func (in *incarnation) diskWatchdog() {
 	for in.awaitTick(member.PollInterval) == nil {
+		if !in.m.CheckDiskStall() {
+			continue
+		}
+
+		canServe, storeErr := in.canPeerServe()
 		switch {
-		case !in.m.CheckDiskStall():
-		case in.canPeerServe():
+		case canServe:
 			in.end(errDiskStalled)
 		case in.m.SetDiskHung():
-			in.logLastCopy(errDiskStalled)
+			in.logLastCopy(errDiskStalled, storeErr)
 			_ = in.pause(lastCopyInterval) // spare the store; awaitTick returns the error
 		}
 	}

@@ -356,6 +356,7 @@ func TestPrimaryWithFailedJournalRefusesWritesUntilTheStoreReturns(t *testing.T)
 		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "journal has failed") {
 			t.Errorf("got error %v, want Unavailable because of the journal", err)
 		}
+		g.log.want(t, "journal has failed and no other replica can serve", "store_err=", "repair the election store")
 
 		for i := range 3 {
 			g.Link(i).Heal()
