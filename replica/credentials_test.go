@@ -300,6 +300,45 @@ func TestPrimaryChecksCallsAgainstStreamMetadata(t *testing.T) {
 	}
 }
 
+// A header that differs for each call does not prevent multiplexing if the session stream lacks it.
+func TestTracingHeaderIsMultiplexedIfSessionStreamLacksIt(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		skipsAttach bool
+		want        int
+	}{
+		"on every stream": {skipsAttach: false, want: 0},
+		"not on Attach":   {skipsAttach: true, want: 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := newMuxEnv(t, nil)
+				conn := s.dial(t, grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc,
+					conn *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption,
+				) (grpc.ClientStream, error) {
+					skip := tt.skipsAttach && method == pb.Connection_Attach_FullMethodName
+					if !skip {
+						ctx = metadata.AppendToOutgoingContext(ctx, "b3", "stream's")
+					}
+					return next(ctx, desc, conn, method, opts...)
+				}))
+
+				before := s.c.Replica(0).Status().Multiplexed
+				for _, span := range []string{"1", "2", "3"} {
+					ctx := metadata.AppendToOutgoingContext(t.Context(), "b3", span)
+					if _, err := send(ctx, conn, span); err != nil {
+						t.Fatal(err)
+					}
+				}
+
+				if got := int(s.c.Replica(0).Status().Multiplexed - before); got != tt.want {
+					t.Errorf("%d calls were multiplexed, want %d", got, tt.want)
+				}
+			})
+		})
+	}
+}
+
 func TestCallCannotReferToCredentialsOfEarlierMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

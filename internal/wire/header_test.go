@@ -343,6 +343,17 @@ func runsToProto(as []orderstate.Announcement, envelope bool) []*pb.Run {
 	return rs
 }
 
+// docs/concepts/levels.md states from which size a write's reply waits for the backups.
+func TestRepliesNearTheDefaultLimitMayExceedIt(t *testing.T) {
+	t.Parallel()
+	var h Header
+	for size, want := range map[int]bool{3584 << 10: false, 3640 << 10: false, 3641 << 10: true} {
+		if got := h.MayExceedReceiveLimit(size); got != want {
+			t.Errorf("MayExceedReceiveLimit(%d KiB) = %t, want %t", size>>10, got, want)
+		}
+	}
+}
+
 func TestHeaderNeverOverstatesTheReceiveLimit(t *testing.T) {
 	t.Parallel()
 	for _, limit := range []int{-1, 0, 1, 1<<16 - 1, 1 << 16, DefaultReceiveLimit, DefaultReceiveLimit + 1, 1 << 30} {
