@@ -70,6 +70,7 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 	var refusal pb.RejectReason // from the replica's trailer; a bare status could come from a proxy
 	unsupported := false        // by a client interceptor
 	defer func() {
+		restarted := ctx.Err() != nil
 		cancel()
 		sender.Wait()
 		renew := accepted && !welcomed && isRejection(err)
@@ -88,6 +89,7 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 			Err: err, Graceful: refusal == pb.RejectReason_REJECT_REASON_NOT_PRIMARY,
 			SessionUnknown: refusal == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION && hello.Session != 0,
 			Rejected:       isIncompatible || isDenied,
+			Restarted:      restarted,
 
 			UnderReplicated: refusal == pb.RejectReason_REJECT_REASON_UNDER_REPLICATED,
 		})

@@ -325,7 +325,11 @@ func (cl *Client) HandleReconnect(name string) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	for _, l := range cl.links {
-		if l.Name == name && l.restart != nil {
+		if l.Name != name {
+			continue
+		}
+		l.reopening = true
+		if l.restart != nil {
 			l.restart()
 		}
 	}

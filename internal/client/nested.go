@@ -51,7 +51,10 @@ func (cl *Client) Open(ctx context.Context) (at Session, err error) {
 // client must first have received that replica's Welcome. Until then, the replica may reject the
 // calls that the group's former primary has settled (the settlement rule).
 func (cl *Client) maySendToPrimary() bool {
-	return !cl.primary.IsZero() && (cl.callerEpoch == 0 || slices.ContainsFunc(cl.links, (*Link).isPrimary))
+	if cl.primary.IsZero() || cl.isReopeningPrimary() {
+		return false
+	}
+	return cl.callerEpoch == 0 || slices.ContainsFunc(cl.links, (*Link).isPrimary)
 }
 
 // HasSession reports whether at is still the client's current session.

@@ -72,6 +72,30 @@ func (s Script) transferTime() time.Duration {
 	return duration(3*up, b.Up) + duration(down, b.Down) + duration(2*(up+down), b.Peers)
 }
 
+// restartTime returns the delay of one reconnection of the entry replica, which then sends the
+// requests of s twice more. It reconnects if multiplexed replies fill the window of its session
+// stream during a slow upload; see the limits of slow links in docs/internals/protocol.md.
+func (s Script) restartTime() time.Duration {
+	if s.Way != StockBusy || s.Bandwidth.Peers == 0 {
+		return 0
+	}
+
+	var requests, replies int
+	for _, c := range s.Calls {
+		requests += c.Copies * (c.Request + usageOf(c.Client).bytes)
+		if c.Kind == Unary {
+			replies += c.Copies * (c.Reply + 3*c.Result.Length)
+		}
+	}
+
+	const window, pingTimeout = 64 * KiB, 500 * time.Millisecond
+	upload := time.Duration(requests) * 8 * time.Microsecond / time.Duration(s.Bandwidth.Peers)
+	if replies < window || upload < pingTimeout {
+		return 0
+	}
+	return 2 * upload
+}
+
 // dependsOnBandwidth reports whether the slow links of s could change its outcome on any server,
 // because they move a message past a deadline, a cancellation or the end of a pause.
 func (s Script) dependsOnBandwidth() bool {

@@ -104,7 +104,7 @@ func (s Script) timeLimit() time.Duration {
 	if s.Kill > 0 || s.isOverload() {
 		latest += 10 * time.Second
 	}
-	latest += s.transferTime()
+	latest += s.transferTime() + s.restartTime()
 	return latest.Truncate(tick) + 4*tick + tick/2
 }
 

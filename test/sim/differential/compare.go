@@ -166,7 +166,7 @@ func (s Script) slack(c Call) time.Duration {
 	if s.isOverload() {
 		slack += 10 * time.Second
 	}
-	return slack + s.transferTime()
+	return slack + s.transferTime() + s.restartTime()
 }
 
 // excuse returns the listed difference that explains why a call has failed on the group. What

@@ -226,6 +226,36 @@ func TestSlowLinkOfAClientCausesNoRetry(t *testing.T) {
 	}
 }
 
+// An upload that takes several seconds loses its connection. If its retry went ahead of the new
+// session stream, that stream would time out, and the upload would start again and again.
+func TestSlowUploadCompletesAfterAReconnection(t *testing.T) {
+	t.Parallel()
+	for _, sender := range []string{"writer", "replica1"} {
+		for _, method := range []string{bulkWrite, bulkRead, bulkStream, bulkReadStream} {
+			for name, interrupt := range map[string]func(n *simnet.Network, a, b string){
+				"reset":     (*simnet.Network).Reset,
+				"half-open": (*simnet.Network).HalfOpen,
+			} {
+				runBulk(t, fmt.Sprint(sender, method, "/", name), func(t *testing.T, g bulkGroup) {
+					conn := g.conn
+					if sender == "replica1" { // it forwards a stock client's calls
+						conn = g.DialStock("stock", []int{1})
+					}
+					g.exchange(conn, method, 0, 0)
+
+					g.Network().SetBandwidth(simnet.Link{From: sender, To: "replica0"}, simnet.Mbit)
+					time.AfterFunc(time.Second, func() { interrupt(g.Network(), sender, "replica0") })
+					g.exchange(conn, method, 500_000, 0)
+
+					if lines := g.log.lines("unresponsive"); len(lines) > 1 {
+						t.Errorf("a client reconnected %d times, want at most once", len(lines))
+					}
+				})
+			}
+		}
+	}
+}
+
 // The replies exceed the session's queue at the primary, which must not take the client for one
 // that has stopped reading.
 func TestSlowLinkDrainsAFullReplyQueue(t *testing.T) {
