@@ -40,12 +40,17 @@ var noStreamRetries grpc.CallOption = retry.Disable()
 func (c *groupConn) maintainStream(l *client.Link) {
 	backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 	for welcomed := false; l.Ctx.Err() == nil; {
+		ctx, restart := context.WithCancel(l.Ctx)
 		var err error
-		welcomed, err = c.attach(l, welcomed)
+		welcomed, err = c.attach(ctx, l, l.Begin(restart), welcomed)
+		restarted := ctx.Err() != nil
+		restart()
 		if l.Ctx.Err() != nil {
 			break
 		}
-		if welcomed {
+
+		// After a restart on a new connection, the calls wait only briefly for the next stream.
+		if welcomed || restarted {
 			backoff.Reset()
 		}
 		c.cfg.log.Info("session stream ended", "replica", l.Name, "addr", l.Addr, "err", err)
@@ -62,15 +67,15 @@ func (c *groupConn) maintainStream(l *client.Link) {
 //
 // If the replica accepted the previous stream and rejects this one, the connection's certificate
 // may have expired. The rejection then counts only if it recurs on a new connection.
-func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err error) {
-	ctx, cancel := context.WithCancel(l.Ctx)
+func (c *groupConn) attach(
+	ctx context.Context, l *client.Link, hello *pb.Hello, accepted bool,
+) (welcomed bool, err error) {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	hello := l.Begin(cancel)
 	var sender sync.WaitGroup
 	var refusal pb.RejectReason // from the replica's trailer; a bare status could come from a proxy
 	unsupported := false        // by a client interceptor
 	defer func() {
-		restarted := ctx.Err() != nil
 		cancel()
 		sender.Wait()
 		renew := accepted && !welcomed && isRejection(err)
@@ -89,7 +94,6 @@ func (c *groupConn) attach(l *client.Link, accepted bool) (welcomed bool, err er
 			Err: err, Graceful: refusal == pb.RejectReason_REJECT_REASON_NOT_PRIMARY,
 			SessionUnknown: refusal == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION && hello.Session != 0,
 			Rejected:       isIncompatible || isDenied,
-			Restarted:      restarted,
 
 			UnderReplicated: refusal == pb.RejectReason_REJECT_REASON_UNDER_REPLICATED,
 		})

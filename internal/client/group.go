@@ -308,6 +308,9 @@ func (cl *Client) RecordDial(name, addr string, err error) {
 	for _, l := range cl.links {
 		if l.Name == name && l.Addr == addr {
 			l.dialErr = err
+			if err == nil {
+				l.awaitWelcomeUntil = cl.elapsed() + cl.keepaliveInterval()
+			}
 			if err != nil && !l.up {
 				cl.confirmProbes(l)
 			}
@@ -325,11 +328,7 @@ func (cl *Client) HandleReconnect(name string) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	for _, l := range cl.links {
-		if l.Name != name {
-			continue
-		}
-		l.reopening = true
-		if l.restart != nil {
+		if l.Name == name && l.restart != nil {
 			l.restart()
 		}
 	}

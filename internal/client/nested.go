@@ -51,7 +51,7 @@ func (cl *Client) Open(ctx context.Context) (at Session, err error) {
 // client must first have received that replica's Welcome. Until then, the replica may reject the
 // calls that the group's former primary has settled (the settlement rule).
 func (cl *Client) maySendToPrimary() bool {
-	if cl.primary.IsZero() || cl.isReopeningPrimary() {
+	if cl.primary.IsZero() || slices.ContainsFunc(cl.links, (*Link).awaitsNewStream) {
 		return false
 	}
 	return cl.callerEpoch == 0 || slices.ContainsFunc(cl.links, (*Link).isPrimary)

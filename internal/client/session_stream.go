@@ -49,7 +49,6 @@ type StreamEnd struct {
 	Graceful       bool // the replica closed the stream and did not crash
 	Rejected       bool // the replica rejects this client
 	SessionUnknown bool // the replica does not know the session in the Hello
-	Restarted      bool // the client has canceled the stream
 
 	UnderReplicated bool // the primary has too few replicas to open a session
 }
@@ -73,7 +72,6 @@ func (l *Link) End(e StreamEnd) {
 	}
 	l.restart = nil
 	l.session = nil
-	l.reopening = l.up || e.Restarted
 	l.up = false
 	l.streamErr = e.Err
 	l.rejected = e.Rejected
@@ -102,11 +100,13 @@ func (l *Link) End(e StreamEnd) {
 	}
 }
 
-// isReopeningPrimary reports whether the stream to the primary was interrupted, and the primary has
-// neither welcomed nor refused the next one. Attempts must wait for that. On a slow link, the new
-// stream would otherwise time out behind a large request, and each reconnection would repeat both.
-func (cl *Client) isReopeningPrimary() bool {
-	return slices.ContainsFunc(cl.links, func(l *Link) bool { return l.reopening && l.Name == cl.primary.Name })
+// awaitsNewStream reports whether l has a new connection to the primary, on which the session
+// stream must go before any attempt. On a slow link, the stream would otherwise time out behind a
+// large request, and each reconnection would repeat both. The wait is brief, because the primary
+// can serve calls while it delays or refuses the stream.
+func (l *Link) awaitsNewStream() bool {
+	cl := l.client
+	return l.awaitWelcomeUntil != 0 && l.Name == cl.primary.Name && cl.elapsed() < l.awaitWelcomeUntil
 }
 
 // recordGracefulClose records that m closed its stream deliberately, so that the interrupted calls
@@ -167,7 +167,7 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		if err := l.handleWelcome(s, msg.Welcome); err != nil {
 			return err
 		}
-		l.reopening = false
+		l.awaitWelcomeUntil = 0
 	}
 	if err := s.applyUpdate(n); err != nil {
 		return err

@@ -7,6 +7,7 @@ import (
 	"io"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -254,6 +255,29 @@ func TestSlowUploadCompletesAfterAReconnection(t *testing.T) {
 			}
 		}
 	}
+}
+
+// Retries wait for a new session stream only briefly, because the primary can serve them without it.
+func TestStalledSessionStreamDelaysCallsBriefly(t *testing.T) {
+	t.Parallel()
+	var stallsNext atomic.Bool
+	auth := replica.WithSessionAuth(func(ctx context.Context) error {
+		if stallsNext.Swap(false) {
+			<-ctx.Done()
+		}
+		return ctx.Err()
+	})
+	runBulk(t, "reset", func(t *testing.T, g bulkGroup) {
+		time.Sleep(time.Second) // the backups welcome their streams
+		stallsNext.Store(true)
+		g.Network().Reset("writer", "replica0")
+
+		began := time.Now()
+		g.exchange(g.conn, bulkWrite, 0, 0)
+		if took := time.Since(began); took > 500*time.Millisecond {
+			t.Errorf("the call took %v, want at most 500ms", took)
+		}
+	}, bulkOptions(auth))
 }
 
 // The replies exceed the session's queue at the primary, which must not take the client for one
