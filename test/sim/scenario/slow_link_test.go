@@ -257,7 +257,7 @@ func TestSlowUploadCompletesAfterAReconnection(t *testing.T) {
 	}
 }
 
-// Retries wait for a new session stream only briefly, because the primary can serve them without it.
+// Calls wait for a new session stream only briefly, because the primary can serve them without it.
 func TestStalledSessionStreamDelaysCallsBriefly(t *testing.T) {
 	t.Parallel()
 	var stallsNext atomic.Bool
