@@ -40,10 +40,12 @@ func (s Script) transferTime() time.Duration {
 
 	up := perSession
 	down := perSession
+	tokens := 0
 	for _, c := range s.Calls {
 		overhead := perCall + c.usage().messages*perMessage
 		up += c.Copies * (overhead + c.Request + usageOf(c.Client).bytes + 2*c.Metadata)
 		down += c.Copies * (overhead + c.Reply + usageOf(c.Handler).bytes + 3*c.Result.Length)
+		tokens += c.Copies * 2 * c.Token.Size // one from the connection, and one from the call option
 		for _, step := range c.Handler {
 			if step.Op != Send { // base64 and HPACK can enlarge metadata
 				down += c.Copies * step.Size
@@ -67,9 +69,9 @@ func (s Script) transferTime() time.Duration {
 	}
 
 	// The library's client sends a request to three replicas. A stock client's request is forwarded
-	// and then relayed, and so is the response of a primary-only handler.
+	// and then relayed, and so is the response of a primary-only handler. No backup gets a token.
 	b := s.Bandwidth
-	return duration(3*up, b.Up) + duration(down, b.Down) + duration(2*(up+down), b.Peers)
+	return duration(3*up+tokens, b.Up) + duration(down, b.Down) + duration(2*(up+down)+tokens, b.Peers)
 }
 
 // restartTime returns the delay of one reconnection of the entry replica, which then sends the
