@@ -35,7 +35,7 @@ type Call struct {
 	Stable       bool // the call ran at level Stable
 	OpensSession bool // the call may have had to wait for its session to open
 	Final        bool // made after all faults had ended
-	Overrun      bool // its stream was aborted by a move or a joining replica
+	Overrun      bool // its stream was ended by a move or a joining replica
 	Waits        bool // its handler waits for a token, which may never come
 	Buffered     bool // the reply may have been accepted before Recv returned it
 	Began, Ended time.Duration

@@ -275,6 +275,7 @@ func (s *activeStream) finish() {
 			s.r.coverage.add(streamOutmoved, 1)
 		case s.r.plan.namesGroupFor(s.Method) && isInAnotherShard(s.Err): // the first row fails, so nothing commits
 			c.Outcome = Rejected
+			c.Overrun = true
 		case isQuotaError(s.Err): // the stream keeps its earlier commits
 			c.Outcome = Unknown
 		// A joining replica aborts the streams that it cannot resume.
