@@ -281,7 +281,12 @@ func (d *disaster) restoreBeforeBadCall(ctx context.Context) error {
 		return err
 	}
 
-	if _, err := d.runbook.run(ctx, stepStatus, `primary`); err != nil {
+	// The group is degraded while a client reports that it has not reached the new primary yet.
+	checkStatus := func() error {
+		_, err := d.runbook.run(ctx, stepStatus, `primary`)
+		return err
+	}
+	if err := await(ctx, checkStatus); err != nil {
 		return err
 	}
 	if _, err := d.runbook.run(ctx, stepGetBalance, `"available"`); err != nil {
