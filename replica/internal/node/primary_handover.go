@@ -27,8 +27,12 @@ func (n *Node) Handover(ctx context.Context, to string, raise election.Group) er
 	}
 	primary := in.m.ServingPrimary()
 	if primary == nil {
-		return fmt.Errorf("replica: Handover: %s is not the primary (last known primary: %q)", n.config.Name,
-			in.m.Status().Primary)
+		name := n.config.Name
+		known := in.m.Status().Primary
+		if known == name {
+			return fmt.Errorf("replica: Handover: %s is the last known primary, but does not serve now", name)
+		}
+		return fmt.Errorf("replica: Handover: %s is not the primary (last known primary: %q)", name, known)
 	}
 	done := make(chan error, 1)
 	in.spawn(func() { done <- (&primaryLoop{in, primary}).handOver(ctx, to, raise) })

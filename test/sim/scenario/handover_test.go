@@ -230,6 +230,26 @@ func TestStoppingPrimaryDoesNotEvictBackups(t *testing.T) {
 	})
 }
 
+// The takeover waits for a client that has stalled, so the elected replica does not serve yet.
+func TestHandoverDuringATakeoverSaysSo(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newReflected(t, 2, registerLedger)
+		if _, err := add(t.Context(), c.Dial("client"), "x"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		c.Network().Pause("client")
+		defer c.Network().Resume("client")
+		c.Kill(0)
+		awaitStatus(t, c, 1, time.Minute, func(s replica.Status) bool { return s.Primary == "replica1" })
+
+		err := c.Replica(1).Handover(t.Context(), "")
+		if err == nil || !strings.Contains(err.Error(), "replica1 is the last known primary, but does not serve now") {
+			t.Errorf("Handover = %v, want an error that the takeover is incomplete", err)
+		}
+	})
+}
+
 // An impossible handover returns an error that gives the reason, and calls continue.
 func TestHandoverErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
