@@ -88,6 +88,9 @@ func (v view) checkInSync() error {
 	if !ok {
 		return fmt.Errorf("no primary")
 	}
+	if reason := primary.status.NotReadyReason; reason != "" { // it may still be taking over
+		return fmt.Errorf("%s is not ready: %s", primary.name, reason)
+	}
 	for _, r := range v {
 		switch {
 		case !r.up:

@@ -201,11 +201,13 @@ func (r *Runner) handleEvent(e event) {
 }
 
 // runLoad runs the load and the failure scenario until the duration elapses or the run is
-// interrupted.
+// interrupted. A scenario with a fixed number of steps completes them, even if that takes longer.
 func (r *Runner) runLoad(ctx context.Context) error {
 	limit := r.Duration
 	sharded := r.isSharded() && !r.NoKill
-	if sharded {
+	hasSteps := r.Scenario == handover || r.Scenario == powerCut
+	repeats := hasSteps && !r.NoKill && !sharded
+	if sharded || repeats {
 		limit += overrunTimeout / 2
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
@@ -228,18 +230,25 @@ func (r *Runner) runLoad(ctx context.Context) error {
 		elapsed = nil
 		working.Go(func() { ended <- r.runShards(ctx) })
 	}
+	var repeating sync.WaitGroup
 	for i, g := range r.cluster.groups {
 		switch {
 		case r.NoKill, sharded:
 		case r.Scenario == handover:
-			working.Go(func() { r.handOver(ctx, g) })
+			repeating.Go(func() { r.handOver(ctx, g) })
 		case r.Scenario == upgrade:
 			working.Go(func() { r.rollingUpgrade(ctx, g, minCompared) })
 		case r.Scenario == powerCut:
-			working.Go(func() { r.cutPower(ctx, g) })
+			repeating.Go(func() { r.cutPower(ctx, g) })
 		default:
 			working.Go(func() { r.killPrimaries(ctx, g, r.killInterval(i)) })
 		}
+	}
+	if repeats {
+		working.Go(func() {
+			repeating.Wait()
+			ended <- nil
+		})
 	}
 	select {
 	case <-elapsed:

@@ -69,18 +69,28 @@ func (c *cluster) compile(ctx context.Context) (program string, err error) {
 	return program, process.Build(ctx, program, ".", "-tags", "powercut")
 }
 
+// repeat calls step n times at regular intervals, each time with a view in which all replicas are
+// in-sync. It takes r.Duration, or longer if the machine is too slow for that.
+func (r *Runner) repeat(ctx context.Context, g group, n int, step func(view)) {
+	interval := r.Duration / time.Duration(n+1)
+	for i := range n {
+		due := r.began.Add(interval * time.Duration(i+1))
+		if sleep(ctx, time.Until(due)) != nil {
+			return
+		}
+
+		v, err := g.await(ctx, view.checkInSync)
+		if err != nil { // ctx has ended
+			return
+		}
+		step(v)
+	}
+	_ = sleep(ctx, interval) // the load continues after the last step; an error only ends that early
+}
+
 // cutPower runs the power-cut scenario. The replicas restart with only the data they had synced.
 func (r *Runner) cutPower(ctx context.Context, g group) {
-	for i := range powerCuts {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(time.Until(r.began.Add(r.Duration * time.Duration(i+1) / (powerCuts + 1)))):
-		}
-		v, err := g.await(ctx, view.checkInSync)
-		if err != nil {
-			return
-		}
+	r.repeat(ctx, g, powerCuts, func(v view) {
 		primary, _ := v.primary()
 		for _, m := range g {
 			if at, ok := m.kill(); ok && m.name == primary.name {
@@ -90,7 +100,7 @@ func (r *Runner) cutPower(ctx context.Context, g group) {
 			}
 		}
 		r.logf("power cut")
-	}
+	})
 }
 
 // rollingUpgrade restarts the group's replicas with version 2 one at a time, the primary last.
@@ -134,16 +144,7 @@ func (v view) checkCompared(n uint64) error {
 
 // handOver runs the handover scenario.
 func (r *Runner) handOver(ctx context.Context, g group) {
-	for i := range handovers {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(time.Until(r.began.Add(r.Duration * time.Duration(i+1) / (handovers + 1)))):
-		}
-		v, err := g.await(ctx, view.checkInSync)
-		if err != nil { // ctx has ended
-			return
-		}
+	r.repeat(ctx, g, handovers, func(v view) {
 		primary, _ := v.primary()
 		for _, m := range g {
 			if m.name != primary.name {
@@ -156,5 +157,5 @@ func (r *Runner) handOver(ctx context.Context, g group) {
 				r.logf("handover from %s failed: %v", m.name, err)
 			}
 		}
-	}
+	})
 }
