@@ -256,7 +256,10 @@ func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.Mess
 		}
 	}
 	if len(failures) > 0 {
-		return &ResumeError{firstCauses(failures)}
+		if !ss.app.HasTables() { // with tables, commit drops the writes of a handler that resumes
+			failures = firstCauses(failures)
+		}
+		return &ResumeError{failures}
 	}
 
 	for _, rt := range ss.runtimes() {
