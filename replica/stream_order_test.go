@@ -3,6 +3,7 @@ package replica_test
 import (
 	"context"
 	"fmt"
+	"os"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -135,11 +136,14 @@ func TestStreamsAtTheHeaderLimitResume(t *testing.T) {
 	}
 	for name, inject := range faults {
 		for _, level := range streamLevels {
+			// A crowded primary sends an output only once it is stable, and then without entries.
+			sendsNoEntries := level == understudy.Stable && os.Getenv("UNDERSTUDY_LOAD") == "crowded"
 			for _, streams := range []int{8, 9} {
+				repeats := streams == 8 && !sendsNoEntries
 				t.Run(fmt.Sprintf("%s/%v/%d", name, level, streams), func(t *testing.T) {
 					synctest.Test(t, func(t *testing.T) {
 						e := openEchoStreams(t, level, streams)
-						e.wantRepeatedEntries(t, streams == 8)
+						e.wantRepeatedEntries(t, repeats)
 						var exchanging sync.WaitGroup
 						exchanging.Go(func() { e.exchange(t, 20) })
 						for e.messages.Load() < 50 && !t.Failed() {
@@ -147,7 +151,7 @@ func TestStreamsAtTheHeaderLimitResume(t *testing.T) {
 						}
 						inject(e.cluster)
 						exchanging.Wait()
-						e.wantRepeatedEntries(t, streams == 8)
+						e.wantRepeatedEntries(t, repeats)
 					})
 				})
 			}
