@@ -3,6 +3,7 @@ package simulation
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -77,8 +78,13 @@ func (c *counts) countDetached() {
 	}
 }
 
-// Counts returns the number of occurrences of each event.
-func (c Coverage) Counts() map[string]int { return c.n }
+// Counts returns the number of occurrences of each event. It returns a copy, because running
+// replicas still count events.
+func (c Coverage) Counts() map[string]int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return maps.Clone(c.n)
+}
 
 // Rare lists the events that must each occur at least once in a run of many seeds.
 var Rare = slices.Concat([]string{
