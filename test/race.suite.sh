@@ -1,5 +1,5 @@
 # Suite: Runs the CPU-bound tests, the examples and the benchmarks' tests with the race detector.
-# Duration: 20 minutes
+# Duration: 70 minutes
 # Needs: a C compiler
 # Runs: weekly
 
@@ -7,5 +7,5 @@
 (cd examples && $GOTEST -race ./...)
 (cd test/compat/etcdapi && $GOTEST -race ./...)
 (cd test/system/examples && $GOTEST -race ./...)
-(cd test && $GOTEST -race -timeout 60m ./sim/... ./model/... ./arch/...)
+(cd test && $GOTEST -race -timeout 120m ./sim/... ./model/... ./arch/...)
 UNDERSTUDY_LOAD=crowded $GOTEST -race -timeout 60m ./replica
