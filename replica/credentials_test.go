@@ -259,6 +259,19 @@ func TestCallsWithCredentialsRemainRPCsAtOlderReplica(t *testing.T) {
 	})
 }
 
+// withStreamHeader adds a header with the value "stream's" to every stream but those of the method
+// skip, which may be empty.
+func withStreamHeader(key, skip string) grpc.DialOption {
+	return grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc,
+		conn *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		if method != skip {
+			ctx = metadata.AppendToOutgoingContext(ctx, key, "stream's")
+		}
+		return next(ctx, desc, conn, method, opts...)
+	})
+}
+
 // The stream interceptor stands for a proxy that the addresses do not reveal.
 func TestPrimaryChecksCallsAgainstStreamMetadata(t *testing.T) {
 	t.Parallel()
@@ -277,11 +290,7 @@ func TestPrimaryChecksCallsAgainstStreamMetadata(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newMuxEnv(t, nil)
-				conn := s.dial(t, grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc,
-					conn *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption,
-				) (grpc.ClientStream, error) {
-					return next(metadata.AppendToOutgoingContext(ctx, tt.key, "stream's"), desc, conn, method, opts...)
-				}))
+				conn := s.dial(t, withStreamHeader(tt.key, ""))
 
 				withKey := metadata.NewOutgoingContext(t.Context(), metadata.MD{tt.key: tt.values})
 				var got []bool
@@ -304,24 +313,16 @@ func TestPrimaryChecksCallsAgainstStreamMetadata(t *testing.T) {
 func TestTracingHeaderIsMultiplexedIfSessionStreamLacksIt(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
-		skipsAttach bool
-		want        int
+		skip string
+		want int
 	}{
-		"on every stream": {skipsAttach: false, want: 0},
-		"not on Attach":   {skipsAttach: true, want: 3},
+		"on every stream": {skip: "", want: 0},
+		"not on Attach":   {skip: pb.Connection_Attach_FullMethodName, want: 3},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newMuxEnv(t, nil)
-				conn := s.dial(t, grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc,
-					conn *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption,
-				) (grpc.ClientStream, error) {
-					skip := tt.skipsAttach && method == pb.Connection_Attach_FullMethodName
-					if !skip {
-						ctx = metadata.AppendToOutgoingContext(ctx, "b3", "stream's")
-					}
-					return next(ctx, desc, conn, method, opts...)
-				}))
+				conn := s.dial(t, withStreamHeader("b3", tt.skip))
 
 				before := s.c.Replica(0).Status().Multiplexed
 				for _, span := range []string{"1", "2", "3"} {
