@@ -29,8 +29,9 @@ func (n *Node) Handover(ctx context.Context, to string, raise election.Group) er
 	if primary == nil {
 		name := n.config.Name
 		known := in.m.Status().Primary
-		if known == name {
-			return fmt.Errorf("replica: Handover: %s is the last known primary, but does not serve now", name)
+		if known == name { // it may be taking over, and the error below would contradict itself
+			return fmt.Errorf("replica: Handover: %s is the last known primary, but does not serve now; "+
+				"retry once a primary is ready", name)
 		}
 		return fmt.Errorf("replica: Handover: %s is not the primary (last known primary: %q)", name, known)
 	}
