@@ -252,14 +252,15 @@ func (m *Map[K]) shrink(bound string, p *page) {
 }
 
 // mergeWithPrevious moves the rows of p, which is at bound, to the preceding page. If the result is
-// too heavy, it is split evenly.
+// too heavy, it is split evenly. p must not be the first page.
 func (m *Map[K]) mergeWithPrevious(bound string, p *page) {
 	// Remove p from the tree. Its bound then belongs to the preceding page, so find returns that
 	// page.
 	m.replace(bound)
 	previousBound, previous := m.find(bound)
 
-	// merged is only temporary: rewrite copies its rows to one or two new pages.
+	// merged is only temporary: rewrite copies its rows to one or two new pages. They need no room
+	// for a further row, hence noCell.
 	merged := &page{cells: make([]byte, 0, previous.liveBytes+p.liveBytes)}
 	merged.appendRows(previous, previous.order)
 	merged.appendRows(p, p.order)

@@ -36,9 +36,9 @@ type findings struct {
 	meta  []string
 
 	// intactFrom is the earliest entry from which the log is known to lead to the head.
-	intactFrom position
-	hasBase    bool  // a usable base is at or after intactFrom
-	logFault   error // why the log before intactFrom is unusable, or nil if no fault was found
+	intactFrom  position
+	reachesBase bool  // a usable base is at or after intactFrom
+	logFault    error // why the log before intactFrom is unusable, or nil if no fault was found
 
 	// conflict is not nil if readers would prefer someone else's objects, which do not lead to the
 	// primary's state. It wraps errOtherWriter, unless they are a former primary's late upload.
@@ -158,7 +158,7 @@ func (a *audit) checkLog(ctx context.Context, dir timelineDir) error {
 }
 
 // hasVerdict reports whether the walk along the chain has ended, at a usable base or at a fault.
-func (a *audit) hasVerdict() bool { return a.hasBase || a.logFault != nil }
+func (a *audit) hasVerdict() bool { return a.reachesBase || a.logFault != nil }
 
 // follow takes one step backwards along the chain, to s. If s ends where the intact log begins, and
 // the current recipients can read s, follow adds s to the intact log. Otherwise it sets logFault.
@@ -176,11 +176,11 @@ func (a *audit) follow(s segment) {
 	}
 }
 
-// markIntact extends the intact part of the log backwards over s, and sets hasBase if a usable base
-// lies within s or at one of its ends.
+// markIntact extends the intact part of the log backwards over s, and sets reachesBase if a usable
+// base lies within s or at one of its ends.
 func (a *audit) markIntact(s segment) {
 	a.intactFrom = s.after
-	a.hasBase = slices.ContainsFunc(a.bases, func(b base) bool { return s.mayHave(b.at) && a.isUsable(b) })
+	a.reachesBase = slices.ContainsFunc(a.bases, func(b base) bool { return s.mayHave(b.at) && a.isUsable(b) })
 }
 
 // isUsable reports whether b is encrypted to the current recipients, and no later promotion has
@@ -237,19 +237,22 @@ func (a *audit) isForeign(p position) bool {
 
 // fault returns why the latest point does not restore the primary's state, or nil if it does. Call
 // it after run has succeeded.
+//
+// A restore needs a usable base and an intact log from that base to the head. If the audit's walk
+// backwards from the head has reached no such base, the error names what is missing.
 func (a *audit) fault() error {
 	switch {
-	case a.conflict != nil:
+	case a.conflict != nil: // a restore would read someone else's objects, even if ours are intact
 		return a.conflict
-	case a.hasBase:
+	case a.reachesBase:
 		return nil
 	case len(a.bases) == 0:
 		return fmt.Errorf("timeline %v has no base", a.id)
-	case !slices.ContainsFunc(a.bases, a.isUsable):
+	case !slices.ContainsFunc(a.bases, a.isUsable): // each has other recipients, or precedes a promotion
 		return fmt.Errorf("timeline %v has no base for the current recipients and state", a.id)
-	case a.logFault != nil:
+	case a.logFault != nil: // the walk has stopped at a missing or unreadable segment
 		return fmt.Errorf("timeline %v %w, and has no later base", a.id, a.logFault)
-	default:
+	default: // the walk has run out of segments at intactFrom
 		return fmt.Errorf("timeline %v has no log from a base to entry %d", a.id, a.intactFrom.entry)
 	}
 }

@@ -307,7 +307,8 @@ func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSeg
 }
 
 // putRelease uploads the protobuf descriptors of this build's methods, with which a tool can decode
-// the archived requests. It does nothing if t already has them for the current recipients.
+// the archived requests. It does nothing if t already has them for the current recipients, whose
+// fingerprint putMeta appends to the object's name.
 func (u *uploader) putRelease(ctx context.Context, t *openTimeline) error {
 	if slices.ContainsFunc(t.meta, u.isOwnRelease) {
 		return nil

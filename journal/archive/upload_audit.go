@@ -67,9 +67,22 @@ func (u *uploader) startAudit(ctx context.Context) {
 		return
 	}
 
-	a := &audit{store: u.journal.store, buffer: u.buffer, id: t.id, head: t.head.last,
-		auditedUntil: t.auditedTo.time, fingerprint: u.journal.config.fingerprint,
-		promoted: u.buffer.logState().checkpoint.promoted, epoch: u.role.Epoch, primarySince: u.roleSince}
+	// The audit runs in its own goroutine, so it gets copies of the uploader's fields.
+	a := &audit{
+		store:        u.journal.store,
+		buffer:       u.buffer,
+		id:           t.id,
+		head:         t.head.last,
+		auditedUntil: t.auditedTo.time,
+
+		// A base is usable only if it has the current recipients and the latest promotion.
+		fingerprint: u.journal.config.fingerprint,
+		promoted:    u.buffer.logState().checkpoint.promoted,
+
+		// These tell a former primary's late upload from that of another writer.
+		epoch:        u.role.Epoch,
+		primarySince: u.roleSince,
+	}
 	began := time.Now()
 
 	// The uploader can upload and delete objects while the audit lists them. Remember the objects
@@ -94,7 +107,7 @@ func (u *uploader) startAudit(ctx context.Context) {
 		// First, the audit may have listed the store just before a new base arrived, and so found
 		// no base. Second, a primary that has lost its lease may have a successor, whose uploads
 		// would look like those of another writer.
-		mayHaveMissedBase := !a.hasBase && hasNewBase
+		mayHaveMissedBase := !a.reachesBase && hasNewBase
 		mayBeDeposed := a.conflict != nil && !u.hasLease()
 		if mayHaveMissedBase || mayBeDeposed {
 			return

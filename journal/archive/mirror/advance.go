@@ -189,7 +189,12 @@ func (b *batcher) flush(ctx context.Context) error {
 	}
 
 	b.pending = &Batch{From: b.status.Position, To: b.last, Changes: slices.Values(b.changes), Tables: b.Tables}
-	*b = batcher{mirror: b.mirror} // the pending batch owns the changes now, even if its commit fails
+
+	// The pending batch owns the changes now, even if its commit fails.
+	b.changes = nil
+	b.size = 0
+	b.last = Position{}
+
 	return b.commit(ctx)
 }
 

@@ -92,6 +92,9 @@ func (x *export) execute(ctx context.Context, w io.Writer, file *io.SectionReade
 	}
 
 	x.options.log.Info("executing the log", "from", e.Base.Entry, "to", e.Last.Entry)
+
+	// Steps executes an entry before it yields it. Record each entry's number in advance, so that
+	// an error can name the entry whose handler fails or hangs.
 	x.executing.Store(e.Base.Entry + 1)
 	s, err := x.open(file)
 	if err != nil {
