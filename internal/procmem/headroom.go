@@ -23,7 +23,7 @@ const (
 // would collect dozens of times per second. The runtime's memory limit takes precedence.
 //
 // KeepHeadroom adjusts the GC percentage of the process after each collection. It does nothing if
-// GOGC is set, and stops once the program calls debug.SetGCPercent itself.
+// GOGC is set, and pauses while the program has set another percentage with debug.SetGCPercent.
 func KeepHeadroom() {
 	if os.Getenv("GOGC") != "" {
 		return
@@ -44,12 +44,14 @@ func adjustGC(last gcSetting) {
 	}
 	metrics.Read(samples)
 	value := func(i int) uint64 { return samples[i].Value.Uint64() }
-	if value(0) != uint64(last.percent) { // the program has chosen its own
-		return
-	}
 
-	limit := min(uint64(last.limit), value(1))
-	percent := gcPercent(value(2)+value(3)+value(4), limit)
+	// Leave the program's own percentage alone, but keep checking. The program may restore the one
+	// for a small heap, which would let a large heap grow to 17 times its size.
+	percent := last.percent
+	if isOurs := value(0) == uint64(last.percent); isOurs {
+		limit := min(uint64(last.limit), value(1))
+		percent = gcPercent(value(2)+value(3)+value(4), limit)
+	}
 	if percent != last.percent { // the call stops the world
 		debug.SetGCPercent(percent)
 	}

@@ -2,6 +2,8 @@ package procmem
 
 import (
 	"math"
+	"os"
+	"os/exec"
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
@@ -47,9 +49,43 @@ func collectUntil(t *testing.T, what string, ok func(percent int) bool) {
 	}
 }
 
-// The test is not parallel, because it changes the process.
+// runInChild runs the test again in a child process, because the adjustments never end. It returns
+// false in that child, where the test must continue.
+func runInChild(t *testing.T) bool {
+	t.Helper()
+	if os.Getenv("PROCMEM_TEST") == t.Name() {
+		return false
+	}
+
+	child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
+	child.Env = append(os.Environ(), "PROCMEM_TEST="+t.Name(), "GOGC=")
+	if output, err := child.CombinedOutput(); err != nil {
+		t.Errorf("%v\n%s", err, output)
+	}
+	return true
+}
+
+func TestHeadroomFollowsTheHeapAfterATemporaryChoice(t *testing.T) {
+	if runInChild(t) {
+		return
+	}
+
+	// A collection ends while the program has its own percentage. The program then restores ours.
+	const raised = 1600
+	debug.SetGCPercent(50)
+	adjustGC(gcSetting{percent: raised, limit: math.MaxInt})
+	debug.SetGCPercent(raised)
+
+	state := make([]byte, maxHeadroom)
+	collectUntil(t, "large heap", func(percent int) bool { return percent == defaultGCPercent })
+	runtime.KeepAlive(state)
+}
+
 func TestHeadroomFollowsTheHeapUnlessTheUserChooses(t *testing.T) {
-	defer debug.SetGCPercent(debug.SetGCPercent(defaultGCPercent))
+	if runInChild(t) {
+		return
+	}
+
 	t.Setenv("GOGC", "100")
 	KeepHeadroom()
 	if got := currentGCPercent(); got != defaultGCPercent {
