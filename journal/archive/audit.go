@@ -176,8 +176,9 @@ func (a *audit) follow(s segment) {
 	}
 }
 
-// markIntact extends the intact part of the log backwards over s, and sets reachesBase if a usable
-// base lies within s or at one of its ends.
+// markIntact records that the log leads from the start of s to the head. It sets reachesBase if a
+// usable base (see isUsable) lies within s or at one of its ends. The caller must have checked that
+// the log leads from the end of s to the head.
 func (a *audit) markIntact(s segment) {
 	a.intactFrom = s.after
 	a.reachesBase = slices.ContainsFunc(a.bases, func(b base) bool { return s.mayHave(b.at) && a.isUsable(b) })
@@ -185,6 +186,9 @@ func (a *audit) markIntact(s segment) {
 
 // isUsable reports whether b is encrypted to the current recipients, and no later promotion has
 // replaced its state.
+//
+// Each field promoted is the epoch of the latest promotion in a checkpoint: that of b, or the
+// primary's. A lower epoch in b thus means that a promotion has followed b.
 func (a *audit) isUsable(b base) bool {
 	return fingerprintOf(b.name) == a.fingerprint && b.promoted >= a.promoted
 }
@@ -248,7 +252,7 @@ func (a *audit) fault() error {
 		return nil
 	case len(a.bases) == 0:
 		return fmt.Errorf("timeline %v has no base", a.id)
-	case !slices.ContainsFunc(a.bases, a.isUsable): // each has other recipients, or precedes a promotion
+	case !slices.ContainsFunc(a.bases, a.isUsable): // for other recipients, or before a promotion
 		return fmt.Errorf("timeline %v has no base for the current recipients and state", a.id)
 	case a.logFault != nil: // the walk has stopped at a missing or unreadable segment
 		return fmt.Errorf("timeline %v %w, and has no later base", a.id, a.logFault)

@@ -59,6 +59,8 @@ type bufferedRecord struct {
 	appended    time.Time
 }
 
+// newBuffer returns an empty buffer for the log that follows the checkpoint origin. limit is in
+// bytes.
 func newBuffer(owner journal.Owner, origin summary, limit int) *buffer {
 	return &buffer{owner: owner, seal: wire.NewSeal(owner.Secret), origin: origin, limit: limit,
 		state: logState{checkpoint: origin, last: origin.at.entry}}

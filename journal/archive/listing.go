@@ -78,8 +78,9 @@ func withoutLeftovers(ctx context.Context, s Store, group string, ids []timeline
 	return kept, nil
 }
 
-// usedTimelines returns those timelines in sameNumber that have data: a base or an entry. If none
-// has data yet, it returns the last one that has its initial, empty segment.
+// usedTimelines returns the timelines that are not leftovers, among some that share a group ID and
+// a number. Those are the ones that have data: a base or an entry. If none has data yet, it returns
+// the last one that has its initial, empty segment. group is the group's name.
 //
 // A timeline whose number is unique cannot be a leftover, so it is returned without reading the
 // store.
@@ -118,6 +119,8 @@ type timelineDir struct {
 	path  string // ends with a slash
 }
 
+// newTimelineDir returns the directory of a timeline, given the names of the group and the
+// timeline. It does not access the store.
 func newTimelineDir(s Store, group, timeline string) timelineDir {
 	return timelineDir{store: s, path: group + "/" + timeline + "/"}
 }

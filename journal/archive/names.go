@@ -22,7 +22,7 @@ import (
 //	    log/HOUR/ENTRY-TIME-ENTRY-TIME-MOVE.RANDOM              a segment
 //	    base/NUMBER-ENTRY-TIME-UPLOADED-BUILD-PROMOTED.RANDOM   a base
 //	    meta/release-CREATED-BUILD.RANDOM                       the descriptors of a release
-//	    meta/skip-ID.RANDOM                                     a task that an operator has skipped
+//	    meta/skip-ID.RANDOM                                     a skipped task
 //
 // In the name of an encrypted object, RANDOM ends with a dash and the fingerprint of the
 // recipients.
@@ -84,7 +84,8 @@ func fingerprintRecipients(recipients []age.Recipient) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-// stem returns a name without the suffix that unique has added.
+// stem returns an object's name without the random suffix and the fingerprint that unique has
+// added.
 func stem(name string) string { return strings.TrimSuffix(name, path.Ext(name)) }
 
 // position identifies an entry. A rollback reuses order numbers, but at other times.
@@ -114,7 +115,7 @@ func hourOf(micros int64) string { return time.UnixMicro(micros).UTC().Format(ho
 // timelineID is the parsed name of a timeline.
 type timelineID struct {
 	created time.Time
-	group   uint64
+	group   uint64 // the group ID
 	number  uint64 // orders the timelines of one group ID, whatever the replicas' clocks show
 	// epoch is that of the primary that started the timeline. The first segment of a deposed
 	// primary can arrive after its successor has started a timeline with the same number. The epoch

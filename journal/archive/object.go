@@ -91,6 +91,7 @@ func writeObject(w io.Writer, recipients []age.Recipient, m *pb.ArchiveObject, b
 // The checksum is at the end of the object, so use receives data that is not verified yet. The
 // caller may trust that data only after readObject has returned nil.
 func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.ArchiveObject, io.Reader) error) error {
+	// checked verifies the footer when it reaches the end, and repeats its first error forever.
 	checked := newCheckedReader(r)
 	m, body, err := openPayload(checked, keys)
 
@@ -114,6 +115,8 @@ func readObject(r io.Reader, name string, keys []age.Identity, use func(*pb.Arch
 // openPayload reads an object's prefix and message. It returns the message, and a reader for the
 // decrypted and decompressed rest of the payload, which is the checkpoint of a base. It fails with
 // ErrDamaged, with format.ErrNewer, or with ErrEncrypted if no key fits.
+//
+// openPayload also reports a failure of r as ErrDamaged or ErrEncrypted. readObject corrects that.
 func openPayload(r io.Reader, keys []age.Identity) (*pb.ArchiveObject, io.Reader, error) {
 	prefix := make([]byte, prefixSize)
 	if _, err := io.ReadFull(r, prefix); err != nil || string(prefix[:len(magic)]) != magic {
@@ -141,7 +144,7 @@ func openPayload(r io.Reader, keys []age.Identity) (*pb.ArchiveObject, io.Reader
 		return nil, nil, damaged(err)
 	}
 	m := new(pb.ArchiveObject)
-	return m, body, damaged(proto.Unmarshal(encoded.Bytes(), m))
+	return m, body, damaged(proto.Unmarshal(encoded.Bytes(), m)) // damaged(nil) is nil
 }
 
 // damaged wraps a decoding error in ErrDamaged. It returns nil for nil. It also leaves
@@ -198,6 +201,6 @@ func (c *checkedReader) Read(b []byte) (int, error) {
 		return 0, c.err
 	}
 
-	n, _ := c.r.Read(b[:min(len(b), c.r.Buffered()-footerSize)]) // cannot fail: the data is buffered
+	n, _ := c.r.Read(b[:min(len(b), c.r.Buffered()-footerSize)]) // buffered, so it cannot fail
 	return c.sum.Write(b[:n])
 }

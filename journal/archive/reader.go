@@ -64,8 +64,8 @@ func (r Release) String() string {
 
 // Timeline describes one history of a group.
 type Timeline struct {
-	Group   string
-	Name    string
+	Group   string // the group's name
+	Name    string // of the timeline's directory
 	GroupID uint64 // a restore creates a group with a new ID
 	Created time.Time
 	// The timeline has the entries after First, up to Last. [Reader.Verify] finds out which of them
@@ -254,21 +254,28 @@ func (r *Reader) Groups(ctx context.Context) ([]string, error) {
 	return groups, nil
 }
 
-// Timelines returns the timelines of a group, oldest first. It reads only names, and needs no key.
+// Timelines returns the timelines of the named group, oldest first. After a restore they have
+// several group IDs. An unknown name has no timelines.
+//
+// Timelines reads only the names of objects, so it needs no key, and fails only if a listing fails.
 func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error) {
 	ids, err := list(ctx, r.Store, group+"/", parseTimeline)
 	if err != nil {
 		return nil, err
 	}
+
+	// Sort by number, and drop the leftovers, or an empty timeline could seem to supersede the one
+	// that has the entries.
 	slices.SortStableFunc(ids, timelineID.compare)
 	if ids, err = withoutLeftovers(ctx, r.Store, group, ids); err != nil {
 		return nil, err
 	}
 
-	// Visit the newest timeline first, so that each timeline's successor is known.
+	// Visit the highest number first, so that each timeline's successor is known.
 	var all []Timeline
 	successorStarts := map[uint64]Position{} // by group ID: where the timeline visited last began
 	for _, id := range slices.Backward(ids) {
+		// known has the two ends of the timeline's log, and the positions of its bases.
 		known, err := knownPositions(ctx, newTimelineDir(r.Store, group, id.String()))
 		if err != nil {
 			return nil, err
@@ -286,6 +293,10 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 		}
 		t.Overlaps = t.Superseded && t.Last.Time.After(successorStart.Time)
 		all = append(all, t)
+
+		// t.First may not be where t began, because the retention deletes the oldest objects. Too
+		// late a start would hide an overlap with the preceding timeline, so estimateStart falls
+		// back on the time at which t was created.
 		successorStarts[id.group] = t.estimateStart()
 	}
 
@@ -297,8 +308,8 @@ func (r *Reader) Timelines(ctx context.Context, group string) ([]Timeline, error
 	return all, nil
 }
 
-// knownPositions returns the ends of a timeline's log, and the positions of its bases. A base can
-// be restored even if the segments around it have been deleted.
+// knownPositions returns the ends of a timeline's log and the positions of its bases, unsorted. The
+// bases count because one can be restored even if the segments around it have been deleted.
 func knownPositions(ctx context.Context, d timelineDir) ([]position, error) {
 	bases, err := d.bases(ctx)
 	if err != nil {
@@ -345,6 +356,8 @@ func (r *Reader) Descriptors(ctx context.Context, t Timeline) ([]Descriptors, er
 			files := new(descriptorpb.FileDescriptorSet)
 			all = append(all, Descriptors{Release: Release{Version: release.GetVersion(), Build: release.GetBuild()},
 				Methods: release.GetMethods(), Files: files})
+
+			// Fill in files, to which the new element points. damaged(nil) is nil.
 			return damaged(proto.Unmarshal(release.GetFiles(), files))
 		})
 		if err != nil && !errors.Is(err, ErrEncrypted) {

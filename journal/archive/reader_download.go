@@ -74,7 +74,8 @@ func (d *download) Write(b []byte) (int, error) {
 // data only after read has returned nil.
 //
 // Every error is an *objectError, including an error from use. It wraps ErrMissing if the store has
-// no such object.
+// no such object. If the download breaks off or the footer does not match, that error replaces the
+// error from use, so use may report every failure as damage.
 func (d *download) read(ctx context.Context, name string, use func(*pb.ArchiveObject, io.Reader) error) error {
 	d.expect(1)
 	defer d.advance(1, 0)
@@ -93,11 +94,16 @@ func (d *download) read(ctx context.Context, name string, use func(*pb.ArchiveOb
 	return nil
 }
 
-// checkBase downloads a base, verifies its checksums, and returns its header. It discards the
-// checkpoint.
+// checkBase downloads the base b to verify it, and returns its header, which is valid only if err
+// is nil. The error wraps ErrDamaged, ErrMissing or ErrEncrypted if b is unusable. A failure of the
+// store or the network wraps none of them.
 func (d *download) checkBase(ctx context.Context, b base) (header *pb.ArchiveBase, err error) {
 	err = d.read(ctx, b.name, func(m *pb.ArchiveObject, body io.Reader) error {
 		header = m.GetBase()
+
+		// Copy verifies the checkpoint's checksum as it reads, and damaged(nil) is nil. A broken
+		// connection also fails Copy, but d.read then returns the connection's error instead of
+		// this ErrDamaged.
 		return damaged(checkpoint.Copy(io.Discard, body))
 	})
 	return header, err
@@ -118,7 +124,7 @@ func (d *download) load(ctx context.Context, s segment) loadedSegment {
 	err := d.read(ctx, s.name, func(m *pb.ArchiveObject, _ io.Reader) (err error) {
 		loaded.message = m.GetSegment()
 		loaded.log, err = decodeSegment(s, loaded.message)
-		return damaged(err)
+		return damaged(err) // nil if err is nil
 	})
 	if err != nil {
 		return loadedSegment{segment: s, err: err}
@@ -158,7 +164,8 @@ func (d *download) loadAll(ctx context.Context, segments []segment) iter.Seq[loa
 }
 
 // missingBefore returns the ErrMissing for the hole between order number after and the segment s.
-// Each segment records its predecessor's name, so the error can name the missing object.
+// Each segment records its predecessor's name, so the error names the missing object. If s could
+// not be loaded, the error names the log's directory instead, and omits s.err.
 func (d *download) missingBefore(s loadedSegment, after uint64) error {
 	return d.missing(s.message.GetPrevious(), after, s.after.entry)
 }

@@ -58,8 +58,8 @@ func (r *Reader) Export(ctx context.Context, w io.Writer, t Timeline, o ExportOp
 		return Exported{}, fmt.Errorf("archive: %w; the timeline is %s", ErrNotArchived, t.describe())
 	}
 
-	// The group may have uploaded more since the caller listed t. Fix the point at t.Last, so that
-	// the file ends at the entry that the caller has seen.
+	// The group may have uploaded more since the caller listed t. If the point is at or after
+	// t.Last, fix it at t.Last, so that the file ends at the entry that the caller has seen.
 	if o.To.includes(t.Last) {
 		o.To = Point{Before: t.Last.Entry + 1}
 	}
@@ -93,12 +93,16 @@ func (x *export) plan(ctx context.Context) (base, error) {
 	if err != nil {
 		return base{}, err
 	}
+
+	// bases is not empty, and has the newest base first.
 	if err := x.findLast(ctx, bases[0]); err != nil {
 		return base{}, err
 	}
 	if err := x.findSkips(ctx); err != nil {
 		return base{}, err
 	}
+
+	// Prefer the bases of the release that findLast has found, so that a restore needs no other.
 	return x.chooseBase(ctx, rankBases(bases, x.result.Release))
 }
 
@@ -172,8 +176,11 @@ func rankBases(newestFirst []base, release Release) []base {
 	return append(own, others...)
 }
 
-// listFrom makes x.segments reach back to the base b. It lists the log again, unless an earlier
-// call has already covered the time of b.
+// listFrom makes x.segments, the cached part of the chain, reach from the base b to the head. It
+// lists the store, unless an earlier call has already covered the time of b.
+//
+// After an error the caller must end the export. A failed listing empties x.segments but still
+// counts as covering b, so a second call would return nil, and the log would seem to be missing.
 func (x *export) listFrom(ctx context.Context, b base) error {
 	if b.at.time >= x.listedSince {
 		return nil
@@ -184,7 +191,8 @@ func (x *export) listFrom(ctx context.Context, b base) error {
 	return err
 }
 
-// between returns the segments that have any of the entries (after, last].
+// between returns the segments that have any of the entries (after, last]. It searches only
+// x.segments, so listFrom must have covered those entries.
 func (x *export) between(after, last uint64) []segment {
 	return slices.DeleteFunc(slices.Clone(x.segments), func(s segment) bool {
 		overlaps := max(s.after.entry, after) < min(s.last.entry, last)
@@ -197,7 +205,7 @@ func (x *export) between(after, last uint64) []segment {
 func (x *export) loadEntry(ctx context.Context, k uint64) (*logEntry, error) {
 	i := slices.IndexFunc(x.segments, func(s segment) bool { return s.last.entry >= k })
 	if i < 0 {
-		return nil, x.missing("", k-1, k)
+		return nil, x.missing("", k-1, k) // the missing segment's name is unknown
 	}
 
 	s := x.load(ctx, x.segments[i])
@@ -213,6 +221,7 @@ func (x *export) loadEntry(ctx context.Context, k uint64) (*logEntry, error) {
 // findLast sets x.result.Last to the last entry of the snapshot file, and x.result.Release to the
 // release that accepted that entry. newest is the newest base at which the file may start.
 func (x *export) findLast(ctx context.Context, newest base) error {
+	// Fill x.segments, which lastOrderNum and loadEntry search.
 	if err := x.listFrom(ctx, newest); err != nil {
 		return err
 	}
@@ -307,6 +316,8 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 	for _, s := range x.between(b.at.entry, x.result.Last.Entry) {
 		start := s.after
 		if start.entry > at.entry { // a hole precedes s
+
+			// Download s only because it records the name of its missing predecessor.
 			return x.missingBefore(x.load(ctx, s), at.entry)
 		}
 		if start.entry < at.entry { // b is inside s, so compare b with the entry of s at its number
@@ -356,6 +367,8 @@ func (x *export) write(ctx context.Context, w io.Writer, b base) error {
 			exportErr = findMoves(x.timeline, x.segments, baseInfo.GetSharded()).check(x.result.Last.Entry)
 		}
 		if exportErr == nil {
+			// Copy also verifies the checkpoint. x.records downloads the segments while Write
+			// consumes them.
 			copyCheckpoint := func(w io.Writer) error { return checkpoint.Copy(w, body) }
 			exportErr = snapshot.Write(w, x.header(b, baseInfo), copyCheckpoint, x.records(ctx, b, baseInfo))
 		}
@@ -398,6 +411,7 @@ func (x *export) records(ctx context.Context, b base, baseInfo *pb.ArchiveBase) 
 	return func(yield func([]byte, error) bool) {
 		seal := wire.NewSeal(baseInfo.GetSnapshot().GetSecret())
 		for s := range x.loadAll(ctx, x.between(b.at.entry, x.result.Last.Entry)) {
+			// selectEntries returns the error of a failed download, and also updates x.result.
 			log, err := x.selectEntries(s, baseInfo)
 			if err != nil {
 				yield(nil, err)

@@ -5,9 +5,7 @@ import (
 	"math"
 )
 
-// moves describes where in its log a shard may have gained or lost slots, which are the parts of
-// the key space that it owns. A shard that is restored to a point before such a move would disagree
-// with the other shards about who owns those slots.
+// moves describes where in its log a shard may have gained or lost slots.
 type moves struct {
 	sharded  bool
 	lastMove uint64 // the last entry that is known to move slots, or 0

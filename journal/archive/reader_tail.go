@@ -27,8 +27,11 @@ func (r *Reader) TimelineNames(ctx context.Context, group string) ([]string, err
 }
 
 // NamedTimeline returns a Timeline with only the fields that follow from its name, without reading
-// the store. Those fields suffice to read the timeline, even after the retention has deleted some
-// of its objects. It fails if name is not the name of a timeline.
+// the store. It fails if name is not the name of a timeline.
+//
+// Those fields suffice to read the timeline's bases and entries, even after the retention has
+// deleted some of its objects. Do not pass the result to [Select], [Reader.Export] or
+// [Reader.Verify], which need the other fields from [Reader.Timelines].
 func NamedTimeline(group, name string) (Timeline, error) {
 	id, ok := parseTimeline(name + "/")
 	if !ok {
@@ -74,6 +77,8 @@ func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base)
 			return fmt.Errorf("%w: it is no base", ErrDamaged)
 		}
 		header.Skipped = skipsIn(meta)
+
+		// Copy also verifies the checkpoint. The final nil means that no records follow it.
 		writeErr = snapshot.Write(w, header, func(w io.Writer) error { return checkpoint.Copy(w, body) }, nil)
 		return nil
 	})
@@ -158,9 +163,13 @@ func (d *download) tail(ctx context.Context, at position, yield func(Record) boo
 	return nil
 }
 
-// entriesAfter returns the entries of s that follow the position at. It fails if s could not be
-// read, if a hole precedes s, or if a rollback has discarded the position. If s has a promotion, it
-// returns both the entries before the promotion and an error.
+// entriesAfter returns the entries of s that follow the position at. For the segment (40, 95] and a
+// position at entry 60, those are the entries 61 to 95. The caller must ensure that at.entry <=
+// s.last.entry, or entriesAfter panics; tail does so by dropping the earlier segments.
+//
+// It fails if s could not be read, if a hole lies between at and s, or if a rollback has discarded
+// the position. If a promotion follows the position in s, it returns both the entries before the
+// promotion and an error.
 func (d *download) entriesAfter(s loadedSegment, at position) ([]logEntry, error) {
 	if s.err != nil {
 		return nil, s.err

@@ -66,6 +66,9 @@ func (r *Reader) Verify(ctx context.Context, t Timeline) (Report, error) {
 	}
 	v.expect(len(segments) + len(bases) + len(meta))
 
+	// Each check adds its problems to v.report. The order matters: checkSegments starts the ranges
+	// at the bases that checkBases has found intact, and collects the references and the moves for
+	// the last two calls.
 	if err := v.checkBases(ctx, bases); err != nil {
 		return Report{}, err
 	}
@@ -97,9 +100,10 @@ type verification struct {
 	moves       moves        // where the shard may have gained or lost slots
 
 	references map[string]bool // the names of the bases and meta objects that segments refer to
-	retention  int64           // the shortest retention period in any segment, in microseconds; or 0
+	retention  int64           // the shortest retention in any segment, in microseconds; or 0
 }
 
+// intactBase is a base that has passed checkBase, with the release that uploaded it.
 type intactBase struct {
 	at      position
 	release Release
@@ -126,6 +130,8 @@ func (v *verification) checkBases(ctx context.Context, bases []base) error {
 			v.report.Sharded = v.report.Sharded || baseInfo.GetSharded()
 			v.intact = append(v.intact, intactBase{b.at, Release{Version: ownVersion(h.GetVersions()), Build: b.build}})
 		}
+
+		// A damaged or missing base goes into the report. Only another error ends the verification.
 		if err := v.recordProblem(err); err != nil {
 			return err
 		}
@@ -166,6 +172,8 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 		if s.err == nil && hasOtherSecret {
 			s = loadedSegment{segment: s.segment, err: &objectError{Object: s.name, Err: errOtherHistory}}
 		}
+
+		// A problem goes into the report, and the loop continues with an s that has no content.
 		if err := v.recordProblem(s.err); err != nil {
 			return err
 		}
@@ -187,21 +195,24 @@ func (v *verification) checkSegments(ctx context.Context, t Timeline, bases []ba
 	}
 
 	if v.at.entry < t.Last.Entry { // the last segments are missing
-		_ = v.recordProblem(v.missing("", v.at.entry, t.Last.Entry)) // it returns nil for ErrMissing
+		_ = v.recordProblem(v.missing("", v.at.entry, t.Last.Entry)) // returns nil for ErrMissing
 	}
 
-	// The bases that remain lie beyond the last readable entry.
+	// The bases that remain lie beyond the last readable entry, so each is a range of one point.
 	v.addLoneBases(t.Last.Entry + 1)
 	return nil
 }
 
-// followSegment advances the walk over the next segment of the chain, and reports a hole before it.
-// A hole or a damaged segment ends the open range, and the next intact base starts another.
+// followSegment advances Verify's walk along the chain over the next segment, s, and reports a hole
+// before s. The entries of s extend the report's last range while that range is open. A hole or a
+// damaged segment closes it, and the next intact base opens another.
 func (v *verification) followSegment(s loadedSegment) {
 	if followsHole := s.after.entry > v.at.entry; followsHole {
-		_ = v.recordProblem(v.missingBefore(s, v.at.entry)) // it returns nil for ErrMissing
+		_ = v.recordProblem(v.missingBefore(s, v.at.entry)) // returns nil for ErrMissing
 		v.isRangeOpen = false
 	}
+
+	// Set v.at to the start of s. If no range is open and an intact base is there, this opens one.
 	v.advanceAndStartRanges(s.after)
 
 	// Jump over a damaged segment. An empty one ends no range, because no restore reads it.
@@ -216,9 +227,11 @@ func (v *verification) followSegment(s loadedSegment) {
 	}
 }
 
-// followEntry advances the walk over the next entry of the chain. If a range is open, it extends
-// that range to e, unless e is a promotion, which ends the range. It also counts e in the report if
-// e is a request without a checksum.
+// followEntry advances Verify's walk along the chain over the next entry, e. Usually the report's
+// last range is open: it ends just before e, and followEntry extends it to e. A promotion closes
+// that range instead, and the shard's last move splits it.
+//
+// followEntry also counts e in the report if e is a request without the checksum of its output.
 func (v *verification) followEntry(e *logEntry) {
 	if e.isUnverified() {
 		v.report.Unverified++
@@ -227,8 +240,9 @@ func (v *verification) followEntry(e *logEntry) {
 		v.isRangeOpen = false
 	}
 
-	// By default, Export refuses the points before a shard's last move. Start a new range at that
-	// move, so that separateReplayRanges can list the earlier points apart.
+	// A shard that is restored to a point before its last move would own the wrong slots, so those
+	// points must become a replay range. Leave them in the current range, and append a new one that
+	// starts at the move. That range needs no base, because the log still leads to it.
 	if v.isRangeOpen && uint64(e.OrderNum) == v.moves.lastMove {
 		v.startRange(e.position(), e.release)
 	}
@@ -240,14 +254,17 @@ func (v *verification) followEntry(e *logEntry) {
 			r.Releases = append(r.Releases, e.release)
 		}
 	}
+
+	// Set v.at to e. If no range is open and an intact base is at e, this opens a range there.
 	v.advanceAndStartRanges(e.position())
 }
 
-// advanceAndStartRanges advances the walk to the entry p, and starts ranges at the bases up to p.
-// It removes those bases from v.intact.
+// advanceAndStartRanges advances Verify's walk along the chain to the entry p, and starts ranges at
+// the bases up to p. It removes those bases from v.intact, the undamaged bases that lie ahead.
 //
-// A base exactly at p opens a range, unless one is open already. A base before p lies in a part of
-// the log that is missing or damaged, so it becomes a range of one point.
+// A base exactly at p opens a range, which the next entries extend, unless one is open already. A
+// base before p lies in a part of the log that is missing or damaged, so it becomes a range of one
+// point.
 func (v *verification) advanceAndStartRanges(p position) {
 	v.at = p
 	v.addLoneBases(p.entry)
@@ -272,7 +289,8 @@ func (v *verification) addLoneBases(before uint64) {
 	}
 }
 
-// startRange appends a range to the report that so far consists of one point.
+// startRange appends a range to the report that so far consists of one point. It leaves
+// v.isRangeOpen as it is, so the caller decides whether the next entries extend the range.
 func (v *verification) startRange(at position, release Release) {
 	r := Range{First: at.public(), Last: at.public(), Releases: []Release{release}}
 	v.report.Ranges = append(v.report.Ranges, r)
@@ -287,7 +305,7 @@ func (v *verification) separateReplayRanges() {
 	all := v.report.Ranges
 	v.report.Ranges = nil
 	for _, r := range all {
-		if v.moves.check(r.First.Entry) == nil {
+		if v.moves.check(r.First.Entry) == nil { // no move can have followed that point
 			v.report.Ranges = append(v.report.Ranges, r)
 		} else {
 			v.report.ReplayRanges = append(v.report.ReplayRanges, r)

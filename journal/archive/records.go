@@ -55,6 +55,7 @@ func appendEntries(log []logEntry, after uint64, seal *wire.Seal, r *pb.JournalR
 	// messages apart, in the same order. Some kinds of entries have no message.
 	messages := r.GetMessages()
 	for _, sealed := range runs {
+		// Open verifies the run's MAC.
 		run, err := seal.Open(sealed)
 		if err != nil {
 			return log, err
@@ -149,6 +150,7 @@ func encodeRecords(seal *wire.Seal, log []logEntry) []*pb.JournalRecord {
 			}
 		}
 
+		// Complete the record. seal.Close computes the run's MAC; the seal stays usable.
 		run.Count = len(run.Entries)
 		const envelopeOnly = false // the record needs the sealed entries too
 		r.Order = []*pb.Run{wire.RunToProto(seal.Close(run), envelopeOnly)}
@@ -181,12 +183,14 @@ func decodeSegment(s segment, m *pb.ArchiveSegment) (log []logEntry, err error) 
 		if e.message == nil {
 			continue
 		}
+
+		// MessageFromProto computes the message's digest with the group's secret.
 		message, err := seal.MessageFromProto(e.message)
 		if err != nil {
 			return nil, err
 		}
 
-		// A valid MAC does not show that the message belongs to this entry.
+		// The entry's MAC covers e.Digest, so an altered or swapped message cannot match.
 		if message.MessageID != e.Message() || message.Digest != e.Digest {
 			return nil, fmt.Errorf("entry %d does not match its message", e.OrderNum)
 		}
@@ -213,8 +217,7 @@ const (
 	discardedPromotedField = 3
 )
 
-// movesSlots reports whether e is a command that changes which slots the group owns. A slot is a
-// part of the key space, and belongs to one shard at a time.
+// movesSlots reports whether e is a move: a command that changes which slots the group owns.
 func (e *logEntry) movesSlots() bool {
 	return e.commandField(commandShardField, shardSlotsField) != nil
 }

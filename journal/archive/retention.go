@@ -75,7 +75,7 @@ func (u *uploader) startRetention(ctx context.Context) {
 	// machine's clock, whichever is earlier. A clock that has jumped ahead then deletes nothing
 	// early.
 	horizon := min(t.head.last.time, time.Now().UnixMicro()) - period.Microseconds()
-	e, ok := expire(t.bases, t.start, horizon)
+	e, ok := expire(t.bases, t.start, horizon) // only selects the objects
 	isAlreadyDeleted := len(e.bases) == 0 && e.cutoff.entry <= t.prunedTo
 	if !ok || isAlreadyDeleted {
 		u.retentionJob.err = nil // no retry is pending, so the status must not show an old error
@@ -93,6 +93,8 @@ func (u *uploader) startRetention(ctx context.Context) {
 	// Advance the log's start before the job runs, so that startBase uploads no checkpoint whose
 	// log is being deleted.
 	t.start = e.cutoff
+
+	// The callback runs in the uploader's goroutine, and only if prune has succeeded.
 	u.retentionJob.start(ctx, t, prune, func(t *openTimeline) {
 		t.bases = slices.DeleteFunc(t.bases, func(b base) bool { return slices.Contains(e.bases, b) })
 		t.start = e.cutoff // again, because the uploader may have reopened the timeline
@@ -144,6 +146,8 @@ func (d timelineDir) checkFooter(ctx context.Context, name string) error {
 		return err
 	}
 	defer r.Close()
+
+	// At the end of the object, the reader returns ErrDamaged unless the footer matches.
 	_, err = io.Copy(io.Discard, newCheckedReader(r))
 	return err
 }

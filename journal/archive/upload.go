@@ -55,7 +55,8 @@ type uploader struct {
 	lastGap  string    // describes the latest one
 }
 
-// sealedSegment is a segment that is ready for its upload.
+// sealedSegment is a segment whose entries are encoded as records with MACs. putSegment names,
+// encrypts and uploads it.
 type sealedSegment struct {
 	segment
 	records []*pb.JournalRecord
@@ -142,6 +143,8 @@ func (u *uploader) observe(role journal.ArchiveRole) {
 }
 
 // step uploads at most one segment, and reports whether the next step should follow at once.
+//
+// The primary uploads all new stable entries in this way, and a backup only those of its flush.
 func (u *uploader) step(ctx context.Context) (hasMore bool, err error) {
 	// An entry is normally uploaded with the checksum of its output, which is logged later. Wait at
 	// most half an interval for that checksum, so that a slow call cannot hold up the archive.
@@ -164,6 +167,7 @@ func (u *uploader) flush(ctx context.Context, checksumCutoff time.Time) (hasMore
 		return false, nil
 	}
 
+	// extend also sets u.timeline if the log continues a timeline, and counts the misses.
 	hasMore, err = u.extend(ctx, checksumCutoff)
 	isFlushed := u.timeline != nil && u.timeline.head.last.entry >= u.flushTo
 	if isFlushed || u.misses >= maxMisses {
@@ -280,8 +284,9 @@ func (u *uploader) buildSegment(log []logEntry) *sealedSegment {
 	return s
 }
 
-// putSegment uploads s under a new name. If that succeeds, it makes s the head of t, and stops
-// counting the entries of s in the lag.
+// putSegment uploads s, whose entries are already encoded, as the next segment of t. If that
+// succeeds, it makes s the head of t, and stops counting the entries of s in the lag. After an
+// error t is unchanged, and the caller may retry with the same s.
 func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSegment) error {
 	m := &pb.ArchiveSegment{Records: s.records, Secret: u.buffer.owner.Secret, Previous: t.head.name,
 		RetentionUs: u.journal.config.retention.Microseconds()}
@@ -297,10 +302,14 @@ func (u *uploader) putSegment(ctx context.Context, t *openTimeline, s *sealedSeg
 		}
 	}
 
+	// Give each attempt its own name, with a random suffix. A failed attempt may still have stored
+	// its object, and some servers delete an object when its replacement is interrupted. A
+	// duplicate does no harm, because the chain omits it.
 	s.name = unique(t.dir.path+s.stem(), u.journal.config.fingerprint)
 	if err := u.put(ctx, &pb.ArchiveObject{Name: s.name, Kind: &pb.ArchiveObject_Segment{Segment: m}}); err != nil {
 		return err
 	}
+
 	t.head = s.segment
 	u.buffer.setUploaded(s.last.entry)
 	return nil
@@ -405,7 +414,7 @@ func (u *uploader) publish() {
 
 	r.buffer = u.buffer
 	if err := errors.Join(u.auditError(), u.failure()); err != nil {
-		r.Error = strings.ReplaceAll(err.Error(), "\n", "; ") // errors.Join separates them by newlines
+		r.Error = strings.ReplaceAll(err.Error(), "\n", "; ") // errors.Join inserts newlines
 	}
 
 	if t := u.timeline; t != nil {

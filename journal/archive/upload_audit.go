@@ -90,6 +90,7 @@ func (u *uploader) startAudit(ctx context.Context) {
 	knownBases := setOf(t.bases)
 	knownMeta := setOf(t.meta)
 
+	// The callback runs in the uploader's goroutine, and only if a.run could list the store.
 	u.auditJob.start(ctx, t, a.run, func(current *openTimeline) {
 		if current != t { // t was closed and opened again, so the findings are out of date
 			return
@@ -177,6 +178,9 @@ func (u *uploader) reportFailedAudit(fault error) {
 // scheduleRepair marks the timeline for a repair after a failed audit. The repair is a new timeline
 // if readers would prefer someone else's objects (f.conflict), and otherwise a new base.
 // scheduleRepair schedules nothing if that repair is already due, or the last repair is too recent.
+//
+// A successful tryBegin lengthens the pause between repairs, so it is not called for a repair that
+// is already due.
 func (u *uploader) scheduleRepair(f findings) {
 	t := u.timeline
 	if f.conflict != nil {

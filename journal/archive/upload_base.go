@@ -129,6 +129,8 @@ func (u *uploader) startBase(ctx context.Context) {
 		}
 		return nil
 	}
+
+	// The callback runs in the uploader's goroutine, and only if the upload has succeeded.
 	u.baseJob.start(ctx, t, upload, func(t *openTimeline) {
 		t.loggedBytes = 0
 		if !slices.Contains(t.bases, b) { // a listing may have found it first
@@ -172,7 +174,9 @@ func (j *Journal) putBase(ctx context.Context, c summary, m *pb.ArchiveObject) e
 
 	go func() {
 		defer f.Close()
-		// If the disk has corrupted the checkpoint, the error makes the store discard the object.
+
+		// Copy verifies the checkpoint's checksum. If the disk has corrupted the checkpoint, the
+		// error makes the store discard the object. A nil error closes the pipe with io.EOF.
 		_ = w.CloseWithError(writeObject(w, j.config.recipients, m, func(w io.Writer) error {
 			return checkpoint.Copy(w, io.NewSectionReader(f, 0, f.Size()))
 		}))

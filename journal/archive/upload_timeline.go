@@ -65,7 +65,7 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	// timeline, or each retry would create another one.
 	isOwnAttempt := latest != nil && latest.id.String() == u.starting.timeline
 	if u.mustLeaveTimeline() && !isOwnAttempt {
-		return u.startTimeline(ctx, cmp.Or(latest, u.timeline)) // latest is nil if all objects are gone
+		return u.startTimeline(ctx, cmp.Or(latest, u.timeline)) // no latest if all objects are gone
 	}
 
 	// A timeline that has only its first, empty segment may be the late upload of a deposed
@@ -130,6 +130,8 @@ func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 
 // findLatestTimeline returns the newest timeline of the group's ID, with its bases and the extent
 // of its log, or nil if there is none. It ignores the empty directories that failed uploads leave.
+//
+// It does not list the meta objects or set u.timeline; continueTimeline does both.
 func (u *uploader) findLatestTimeline(ctx context.Context) (*openTimeline, error) {
 	ids, err := timelinesOf(ctx, u.journal.store, u.buffer.owner)
 	if err != nil {
