@@ -80,7 +80,10 @@ type Timeline struct {
 	Overlaps bool
 
 	successorStart Position // if Superseded
+	isUnlisted     bool     // it comes from NamedTimeline, so First and Last are unknown
 }
+
+var errUnlisted = errors.New("archive: the timeline's last entry is unknown; get the timeline from Reader.Timelines")
 
 // Point selects an entry of a timeline. The zero Point selects the last. Set at most one field.
 type Point struct {

@@ -54,6 +54,9 @@ func (r *Reader) Export(ctx context.Context, w io.Writer, t Timeline, o ExportOp
 	if err := errors.Join(o.To.check(), o.From.check()); err != nil {
 		return Exported{}, err
 	}
+	if t.isUnlisted { // the initial state would pass for the latest one
+		return Exported{}, errUnlisted
+	}
 	if !t.has(o.To) {
 		return Exported{}, fmt.Errorf("archive: %w; the timeline is %s", ErrNotArchived, t.describe())
 	}
@@ -178,17 +181,19 @@ func rankBases(newestFirst []base, release Release) []base {
 
 // listFrom makes x.segments, the cached part of the chain, reach from the base b to the head. It
 // lists the store, unless an earlier call has already covered the time of b.
-//
-// After an error the caller must end the export. A failed listing empties x.segments but still
-// counts as covering b, so a second call would return nil, and the log would seem to be missing.
 func (x *export) listFrom(ctx context.Context, b base) error {
 	if b.at.time >= x.listedSince {
 		return nil
 	}
+
 	all, err := x.segmentsSince(ctx, b.at.time)
+	if err != nil {
+		return err
+	}
+
 	x.segments = chain(all)
 	x.listedSince = b.at.time
-	return err
+	return nil
 }
 
 // between returns the segments that have any of the entries (after, last]. It searches only
@@ -316,7 +321,6 @@ func (x *export) checkLog(ctx context.Context, b base) error {
 	for _, s := range x.between(b.at.entry, x.result.Last.Entry) {
 		start := s.after
 		if start.entry > at.entry { // a hole precedes s
-
 			// Download s only because it records the name of its missing predecessor.
 			return x.missingBefore(x.load(ctx, s), at.entry)
 		}

@@ -30,14 +30,14 @@ func (r *Reader) TimelineNames(ctx context.Context, group string) ([]string, err
 // the store. It fails if name is not the name of a timeline.
 //
 // Those fields suffice to read the timeline's bases and entries, even after the retention has
-// deleted some of its objects. Do not pass the result to [Select], [Reader.Export] or
-// [Reader.Verify], which need the other fields from [Reader.Timelines].
+// deleted some of its objects. [Reader.Export] and [Reader.Verify] refuse the result, because they
+// need the other fields from [Reader.Timelines].
 func NamedTimeline(group, name string) (Timeline, error) {
 	id, ok := parseTimeline(name + "/")
 	if !ok {
 		return Timeline{}, fmt.Errorf("archive: %q is not the name of a timeline", name)
 	}
-	return Timeline{Group: group, Name: name, GroupID: id.group, Created: id.created}, nil
+	return Timeline{Group: group, Name: name, GroupID: id.group, Created: id.created, isUnlisted: true}, nil
 }
 
 // Base is a checkpoint in a timeline.

@@ -87,6 +87,24 @@ func TestVerifyNamesEachDamagedOrMissingObject(t *testing.T) {
 	})
 }
 
+func TestExportAndVerifyRefuseATimelineWithoutItsEnd(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 1)
+		w.add(3, 5*time.Second)
+		listed := w.timelines(1)[0]
+		named, err := NamedTimeline(listed.Group, listed.Name)
+		check(t, err)
+
+		exported, err := w.reader.Export(t.Context(), io.Discard, named, ExportOptions{})
+		if !errors.Is(err, errUnlisted) {
+			t.Errorf("Export ends at entry %d of %d, with the error %v", exported.Last.Entry, listed.Last.Entry, err)
+		}
+		if _, err := w.reader.Verify(t.Context(), named); !errors.Is(err, errUnlisted) {
+			t.Errorf("Verify returned %v, want %v", err, errUnlisted)
+		}
+	})
+}
+
 func TestRetentionKeepsPeriodWithoutPrivateKey(t *testing.T) {
 	inFakeTime(t, func(t *testing.T) {
 		key, err := age.GenerateX25519Identity() //nolint:staticcheck // many operators have such keys

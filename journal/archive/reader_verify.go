@@ -48,6 +48,10 @@ type Problem struct {
 // Faults of the archive are in the report. Verify fails only if it cannot tell: if the store
 // fails, a key is missing ([ErrEncrypted]), or an object has a newer format.
 func (r *Reader) Verify(ctx context.Context, t Timeline) (Report, error) {
+	if t.isUnlisted { // missing segments at the end would go unnoticed
+		return Report{}, errUnlisted
+	}
+
 	v := &verification{download: r.newDownload(t), references: map[string]bool{}}
 
 	// List the segments first. A segment refers to bases and meta objects that were uploaded before
