@@ -129,6 +129,30 @@ func TestInterceptorCannotDenyThatHandlerSucceeded(t *testing.T) {
 	})
 }
 
+// gRPC runs the interceptor of grpc.UnaryInterceptor before all chained ones, such as Understudy's.
+func TestEarlierInterceptorCannotDenyThatHandlerSucceeded(t *testing.T) {
+	t.Parallel()
+	results := map[codes.Code]codes.Code{codes.Unavailable: codes.OK, codes.ResourceExhausted: codes.Internal}
+	for code, want := range results {
+		synctest.Test(t, func(t *testing.T) {
+			var attempts atomic.Int32
+			failOnce := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
+				reply, err := h(ctx, req)
+				if attempts.Add(1) == 1 {
+					return nil, status.Error(code, "the audit log is down")
+				}
+				return reply, err
+			}
+			c := startPings(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(onValue("x", failOnce))))
+
+			_, err := send(t.Context(), c.Dial("client"), "x")
+			if status.Code(err) != want || attempts.Load() == 0 {
+				t.Errorf("after %v and %d attempts, the call returned %v, want %v", code, attempts.Load(), err, want)
+			}
+		})
+	}
+}
+
 // The primary does not notice that the first RPC is broken. That RPC opens the call while the
 // second one is in a slow interceptor.
 func TestStreamAttachesToCallThatAnEarlierRPCOpened(t *testing.T) {
