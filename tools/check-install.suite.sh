@@ -1,7 +1,7 @@
 # Suite: Installs a trial release of the working tree from a local proxy, and cross-compiles it.
 # Duration: minutes
 # Needs: git
-# Runs: ci
+# Runs: nightly
 #
 # It releases PUBLIC_MODULES in a temporary repository, serves the tags from a file:// module proxy,
 # runs each install command in an empty directory, and tests the module of understudyctl init. Then
