@@ -1,5 +1,5 @@
 # Suite: Injects a crash or a partition at every message of each scenario.
-# Duration: up to an hour
+# Duration: 15 minutes
 # Needs: Go
 # Runs: weekly
 
