@@ -6,10 +6,11 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . election/kubernetes journal/disk journal/archive understudyotel server cmd/understudyctl cmd/understudyvet
-# Most dependencies of these modules serve no other check, so CI leaves their lint to the nightly run.
-HEAVY_MODULES := test/compat/services bench tools
+# The linters analyse every dependency, and these modules have large ones, such as the etcd server.
+# CI therefore leaves their lint to the nightly run.
 # test/compat/conformance only builds with code that its suite generates, so that suite lints it.
-MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/etcdapi $(HEAVY_MODULES)
+HEAVY_MODULES := examples test test/system/examples test/compat/etcdapi test/compat/services bench tools
+MODULES := $(PUBLIC_MODULES) $(HEAVY_MODULES)
 
 # The module that understudyctl init writes.
 export TEMPLATE := cmd/understudyctl/internal/scaffold/_template
