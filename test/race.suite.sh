@@ -1,5 +1,5 @@
 # Suite: Runs the CPU-bound tests, the examples and the benchmarks' tests with the race detector.
-# Duration: 70 minutes
+# Duration: 2 hours
 # Needs: a C compiler
 # Runs: weekly
 
@@ -7,5 +7,20 @@
 (cd examples && $GOTEST -race ./...)
 (cd test/compat/etcdapi && $GOTEST -race ./...)
 (cd test/system/examples && $GOTEST -race ./...)
-(cd test && $GOTEST -race -timeout 120m ./sim/... ./model/... ./arch/...)
 UNDERSTUDY_LOAD=crowded $GOTEST -race -timeout 60m ./replica
+
+cd test
+$GOTEST -race ./model/... ./arch/...
+
+# The race detector of Go 1.26.8 has crashed in these long tests; -cpu 1 avoids that (see "Common
+# failures" in docs/guides/testing.md). The detector does not need parallel execution to find a race.
+sim_test="$GOTEST -race -timeout 60m -cpu 1 -parallel 1"
+others=$(go list ./sim/... | grep -v '/scenario$')
+$sim_test $others
+
+# The scenarios take hours on one core, so each core tests batches of them.
+go test -race -list '^Test' ./sim/scenario |
+	grep '^Test' |
+	xargs -n 30 |
+	sed 's/ /|/g; s/.*/-run=^(&)$/' |
+	xargs -n 1 -P "$(getconf _NPROCESSORS_ONLN)" $sim_test ./sim/scenario
