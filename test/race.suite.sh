@@ -3,10 +3,12 @@
 # Needs: a C compiler
 # Runs: weekly
 
-(cd bench && $GOTEST -race ./...)
-(cd examples && $GOTEST -race ./...)
-(cd test/compat/etcdapi && $GOTEST -race ./...)
-(cd test/system/examples && $GOTEST -race ./...)
+# These tests have deadlines in real time. With the race detector, one package can saturate two
+# cores, so the packages run one at a time. Do not run them beside CPU-bound work.
+for module in bench examples test/compat/etcdapi test/system/examples; do
+	(cd $module && $GOTEST -race -p 1 ./...)
+done
+
 UNDERSTUDY_LOAD=crowded $GOTEST -race -timeout 60m ./replica
 
 cd test
