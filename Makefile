@@ -6,11 +6,8 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . election/kubernetes journal/disk journal/archive understudyotel server cmd/understudyctl cmd/understudyvet
-# The linters analyse every dependency, and these modules have large ones, such as the etcd server.
-# CI therefore leaves their lint to the nightly run.
 # test/compat/conformance only builds with code that its suite generates, so that suite lints it.
-HEAVY_MODULES := examples test test/system/examples test/compat/etcdapi test/compat/services bench tools
-MODULES := $(PUBLIC_MODULES) $(HEAVY_MODULES)
+MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/etcdapi test/compat/services bench tools
 
 # The module that understudyctl init writes.
 export TEMPLATE := cmd/understudyctl/internal/scaffold/_template
@@ -45,15 +42,18 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	done
 	@cd test && $(GOTEST) $(RACE) -count=1 ./system/failover
 
+check: SEEDS = 1
 check: ## run everything that CI runs; needs a C compiler
 	@.ci/run
+	@$(MAKE) lint
+	@tools/suite.sh system
 
 lint: ## run the linters, and check the baselines and the mutants' anchors; LINTED selects modules
 	@unformatted=$$(gofmt -l .) || exit 1; \
 	if [ -n "$$unformatted" ]; then printf 'run gofmt -w on these files:\n%s\n' "$$unformatted"; exit 1; fi
-	@linter=$(GOLANGCI_LINT); failed=0; for m in $(LINTED); do \
+	@failed=0; for m in $(LINTED); do \
 		echo "lint: $$m"; \
-		(cd $$m && "$$linter" run ./...) || failed=1; \
+		(cd $$m && "$(GOLANGCI_LINT)" run ./...) || failed=1; \
 	done; exit $$failed
 	@$(BUF) lint
 	@tools/suite.sh breaking check-generated apidiff anchors

@@ -9,7 +9,7 @@
 #	# Needs: Linux
 #	# Runs: weekly
 #
-# The last line is ci (.ci/run includes it), nightly, weekly, or "manual, because" and a reason.
+# The last line is ci (make check includes it), nightly, weekly, or "manual, because" and a reason.
 #
 # It runs in the repository's root under bash -euo pipefail. Its environment has the variables of
 # make's command line, those that the Makefile exports, and SCRATCH, an empty temporary directory.

@@ -14,8 +14,17 @@ concurrency:
 
 jobs:
   check:
+    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # make check runs the same commands, one after another.
+        command:
+          - .ci/run
+          - make lint
+          - make suite NAME=system SEEDS=1
     steps:
       - uses: actions/checkout@v5
         with:
@@ -27,6 +36,6 @@ jobs:
           cache-dependency-path: "**/*.sum"
       # Ubuntu restricts user namespaces, without which the chaos tests omit their network faults.
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      - run: ${{ matrix.command }}
         env:
           UNDERSTUDY_REQUIRE_NAMESPACES: "1"

@@ -13,10 +13,8 @@ jobs:
     uses: ./.github/workflows/scheduled.yaml
     with:
       when: nightly
-      # Each run takes new seeds, and make simulate SEED=k replays one that has failed. make lint
-      # includes the modules that .ci/run omits.
+      # Each run takes new seeds, and make simulate SEED=k replays one that has failed.
       commands: |
         make simulate SEEDS=1000 SIMULATEFLAGS="-first $((GITHUB_RUN_NUMBER * 1000))"
         make mutants
         make vulncheck
-        make lint
