@@ -79,6 +79,34 @@ func TestReceiveLimitDoesNotApplyToTheHeader(t *testing.T) {
 	}}.run(t, func(t *testing.T, s clientEnd) { wantResponses(t, s, 1) })
 }
 
+// A library client reads ahead, so it rejects an oversized response earlier than a plain client
+// does. The caller must still receive the same responses and the same error.
+func TestOversizedResponseEndsAStreamWhenItArrives(t *testing.T) {
+	t.Parallel()
+	handler := func(s serverEnd) error {
+		if err := sendResponses(s, 1, 1, 4<<20); err != nil {
+			return err
+		}
+		_, err := s.Recv() // keeps the stream open
+		return err
+	}
+
+	for way, endsEarly := range map[string]bool{"plain": false, "ordered": true, "read-only": true} {
+		bidiCase{handler: handler, ways: []string{way}}.run(t, func(t *testing.T, s clientEnd) {
+			time.Sleep(time.Second) // a slow caller, in fake time
+			if hasEnded := s.Context().Err() != nil; hasEnded != endsEarly {
+				t.Errorf("the stream has ended before the first Recv: %t, want %t", hasEnded, endsEarly)
+			}
+
+			received, err := countMessages(s.Recv)
+			if received != 2 {
+				t.Errorf("received %d responses before the oversized one, want 2", received)
+			}
+			wantStatus(t, "the oversized response", err, codes.ResourceExhausted)
+		})
+	}
+}
+
 func TestReceiveLimitMeasuresTheCompressionThatTheServerChose(t *testing.T) {
 	t.Parallel()
 	compress := func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
