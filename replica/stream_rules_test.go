@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -79,30 +80,101 @@ func TestReceiveLimitDoesNotApplyToTheHeader(t *testing.T) {
 	}}.run(t, func(t *testing.T, s clientEnd) { wantResponses(t, s, 1) })
 }
 
-// A library client reads ahead, so it rejects an oversized response earlier than a plain client
-// does. The caller must still receive the same responses and the same error.
-func TestOversizedResponseEndsAStreamWhenItArrives(t *testing.T) {
-	t.Parallel()
-	handler := func(s serverEnd) error {
-		if err := sendResponses(s, 1, 1, 4<<20); err != nil {
+// sendOversized returns a handler that sends responses of the given sizes, and then one above
+// gRPC's default limit. It keeps the stream open until it receives a request.
+func sendOversized(before ...int) func(serverEnd) error {
+	return func(s serverEnd) error {
+		if err := sendResponses(s, append(slices.Clone(before), 4<<20)...); err != nil {
 			return err
 		}
-		_, err := s.Recv() // keeps the stream open
+
+		_, err := s.Recv()
 		return err
 	}
+}
 
-	for way, endsEarly := range map[string]bool{"plain": false, "ordered": true, "read-only": true} {
-		bidiCase{handler: handler, ways: []string{way}}.run(t, func(t *testing.T, s clientEnd) {
-			time.Sleep(time.Second) // a slow caller, in fake time
-			if hasEnded := s.Context().Err() != nil; hasEnded != endsEarly {
-				t.Errorf("the stream has ended before the first Recv: %t, want %t", hasEnded, endsEarly)
-			}
+// wantOversized checks that the caller receives n responses, and then the receive limit's error.
+func wantOversized(t *testing.T, s clientEnd, n int) {
+	t.Helper()
+	received, err := countMessages(s.Recv)
+	if received != n {
+		t.Errorf("received %d responses before the oversized one, want %d", received, n)
+	}
+	wantStatus(t, "the oversized response", err, codes.ResourceExhausted)
+}
 
-			received, err := countMessages(s.Recv)
-			if received != 2 {
-				t.Errorf("received %d responses before the oversized one, want 2", received)
-			}
-			wantStatus(t, "the oversized response", err, codes.ResourceExhausted)
+// A library client reads ahead, and so does its Header method. Neither may end the stream.
+func TestOversizedResponseEndsAStreamWhenItIsRead(t *testing.T) {
+	t.Parallel()
+	for name, before := range map[string][]int{"first": nil, "third": {1, 1}} {
+		t.Run(name, func(t *testing.T) {
+			bidiCase{handler: sendOversized(before...)}.run(t, func(t *testing.T, s clientEnd) {
+				if header, err := s.Header(); header == nil {
+					t.Errorf("Header returned no header, and %v", err)
+				}
+
+				time.Sleep(time.Second) // a slow caller, in fake time
+				if s.Context().Err() != nil {
+					t.Error("the stream has ended before the first Recv")
+				}
+
+				wantOversized(t, s, len(before))
+				if s.Context().Err() == nil {
+					t.Error("the stream is still open after Recv has failed")
+				}
+			})
+		})
+	}
+}
+
+// Neither the handler's later responses nor its success may hide that a response is missing.
+func TestOversizedResponseFailsAStreamWhoseHandlerSucceeds(t *testing.T) {
+	t.Parallel()
+	finished := make(chan error, 1)
+	bidiCase{
+		handler: func(s serverEnd) error { return sendResponses(s, 1, 2000, 1) },
+		call:    []grpc.CallOption{grpc.MaxCallRecvMsgSize(1000), grpc.OnFinish(func(err error) { finished <- err })},
+	}.run(t, func(t *testing.T, s clientEnd) {
+		time.Sleep(time.Second) // a slow caller, in fake time
+		wantOversized(t, s, 1)
+		wantStatus(t, "OnFinish", <-finished, codes.ResourceExhausted)
+	})
+}
+
+// Once Recv has failed, the caller may read what options such as grpc.Trailer have stored.
+func TestStreamHasFinishedWhenRecvRejectsAResponse(t *testing.T) {
+	t.Parallel()
+	var hasFinished atomic.Bool
+	onFinish := grpc.OnFinish(func(error) { hasFinished.Store(true) })
+
+	bidiCase{handler: sendOversized(), call: []grpc.CallOption{onFinish}}.run(t, func(t *testing.T, s clientEnd) {
+		hasFinished.Store(false)
+		wantOversized(t, s, 0)
+		if !hasFinished.Load() {
+			t.Error("Recv has returned before OnFinish")
+		}
+	})
+}
+
+func TestUnreadOversizedResponseSurvivesAFailover(t *testing.T) {
+	t.Parallel()
+	for name, declare := range map[string]func(...string) replica.Option{
+		"ordered":   replica.WithOrdered,
+		"read-only": replica.WithReadOnly,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := bidiCase{handler: sendOversized(1, 1)}.start(t, declare)
+				s, err := testpb.NewTestServiceClient(c.Dial("client")).PingStream(t.Context())
+				if err != nil {
+					t.Fatal(err)
+				}
+
+				time.Sleep(time.Second) // the caller is slow before and after the failover, in fake time
+				c.Kill(c.Primary())
+				time.Sleep(5 * time.Second)
+				wantOversized(t, s, 2)
+			})
 		})
 	}
 }
@@ -140,12 +212,14 @@ func TestInterceptorOfAForwardedReadCannotSelectACompressor(t *testing.T) {
 	}.run(t, func(t *testing.T, s clientEnd) { wantResponses(t, s, 1) })
 }
 
-// The handler's status arrives together with a response that the client cannot receive.
+// The handler's status arrives together with a response that gRPC rejects. The primary sends that
+// response because it does not know the limit, which an inner interceptor has lowered.
 func TestReceiveErrorOfAStreamIsNotRetried(t *testing.T) {
 	t.Parallel()
 	for _, code := range []codes.Code{codes.NotFound, codes.ResourceExhausted} {
 		late := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 			streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+			opts = append(slices.Clone(opts), grpc.MaxCallRecvMsgSize(4<<20))
 			stream, err := streamer(ctx, desc, conn, method, opts...)
 			return lateReader{stream}, err
 		}
@@ -158,7 +232,7 @@ func TestReceiveErrorOfAStreamIsNotRetried(t *testing.T) {
 				grpc.WithStaticStreamWindowSize(8 << 20), grpc.WithStaticConnWindowSize(8 << 20),
 			}
 			conn := c.Dial("client", append(largeWindow, grpc.WithChainStreamInterceptor(late))...)
-			_, err := echoOnce(t, conn, "x")
+			_, err := echoOnce(t, conn, "x", grpc.MaxCallRecvMsgSize(8<<20))
 			wantStatus(t, "the call", err, codes.ResourceExhausted, "larger than max")
 		})
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -341,7 +342,16 @@ func (s *streamingCall) statusOf(err error) error {
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Kind == client.External {
 		return e.Cause
 	}
+	if e, ok := errors.AsType[*client.OversizedError](err); ok {
+		return s.statusOversized(e.Size)
+	}
 	return s.c.statusOf(s.ctx, err)
+}
+
+// statusOversized returns the status for a response of size bytes, which exceeds the receive limit.
+func (s *streamingCall) statusOversized(size int) error {
+	return status.Errorf(codes.ResourceExhausted,
+		"understudy: a message has %d bytes; the receive limit is %d", size, s.limits.receive)
 }
 
 // end runs the finish callbacks and frees the context. It must be called once.
@@ -365,6 +375,9 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 	config := s.conn.GetMethodConfig(s.request.Method)
 	l := limitsOf(nil, config.MaxReqSize, config.MaxRespSize)
 	h.BodyFollows = min(l.send, l.receive) < maxSizeWithHeader // the header could push a message over a limit
+
+	// A limit of 0 in the header would mean that the client declares none.
+	h.ReceiveLimit = uint32(min(max(s.limits.receive, 1), math.MaxInt32))
 	ctx = withHeader(to.WithParent(ctx), &h)
 	// Always open a bidirectional stream, or gRPC would reject the extra control messages.
 	both := &grpc.StreamDesc{StreamName: s.desc.StreamName, ClientStreams: true, ServerStreams: true}
@@ -661,7 +674,7 @@ func (s *streamingCall) RecvMsg(v any) error {
 	s.replied = true
 	switch err := s.decodeNext(v); {
 	case err == nil:
-		return s.abort(status.Errorf(codes.Internal,
+		return s.failReceive(status.Errorf(codes.Internal,
 			"understudy: %s has sent more than one message; expected exactly one response",
 			s.request.Method))
 	case errors.Is(err, io.EOF):
@@ -676,23 +689,43 @@ func (s *streamingCall) decodeNext(v any) error {
 	if s.recvErr != nil {
 		return s.recvErr
 	}
+
 	message, err := s.nextMessage()
-	if err != nil {
+	switch {
+	case isOmitted(err):
+		s.recvErr = s.statusOf(err)
+	case err != nil:
 		return err
+	default:
+		s.recvErr = s.decode(message, v)
 	}
-	s.recvErr = s.decode(message, v)
+
 	if s.recvErr != nil {
-		return s.abort(s.recvErr)
+		return s.failReceive(s.recvErr)
 	}
 	return nil
 }
 
+// failReceive aborts the call with an error of RecvMsg, and returns that error. It waits for the
+// finish callbacks, or they would write a grpc.Trailer destination while the caller reads it.
+func (s *streamingCall) failReceive(err error) error {
+	err = s.abort(err)
+	<-s.finished
+	return err
+}
+
+// isOmitted reports whether err stands for a response that the primary has omitted for its size.
+// The call stays open until RecvMsg reaches that response, as it does in gRPC.
+func isOmitted(err error) bool {
+	_, ok := errors.AsType[*client.OversizedError](err)
+	return ok
+}
+
 // decode applies the receive limit to a message, and unmarshals it into v.
 func (s *streamingCall) decode(message []byte, v any) error {
-	size := max(len(message), wire.TransmittedSize(message, s.recvCompressor, s.limits.receive))
-	if size > s.limits.receive {
-		return status.Errorf(codes.ResourceExhausted,
-			"understudy: a message has %d bytes; the receive limit is %d", size, s.limits.receive)
+	size := wire.ReceivedSize(message, s.recvCompressor, s.limits.receive)
+	if size > s.limits.receive { // the primary of an earlier build does not omit such a message
+		return s.statusOversized(size)
 	}
 	m := messageOf(v)
 	if m == nil {
@@ -721,10 +754,11 @@ func (s *streamingCall) nextMessage() ([]byte, error) {
 // recvOutput reads the next message or header metadata. The caller holds s.receiving.
 func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error) {
 	part, message, err := s.awaitOutput()
+	hasOutput := err == nil || isOmitted(err)
 	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
 	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
 		// gRPC sends no header before the status if it has nothing but the content type.
-		if s.isServed() && (err == nil || s.oversized.Load() || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
+		if s.isServed() && (hasOutput || s.oversized.Load() || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
 			s.header = s.interceptorHeader
 		}
 		// The entry replica's first send implies the header, unless it exceeds the send limit.
@@ -744,7 +778,7 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 			return nil, false, status.Errorf(codes.Internal, "understudy: decode header metadata: %v", err)
 		}
 	}
-	if err != nil {
+	if !hasOutput {
 		<-s.finished
 	}
 	return message, err == nil && !isHeader, err
@@ -775,7 +809,7 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 		return part, nil, s.failed
 	}
 	part, message, err = s.receiveFromLegs()
-	if err != nil && !errors.Is(err, io.EOF) {
+	if err != nil && !errors.Is(err, io.EOF) && !isOmitted(err) {
 		err = s.statusOf(err)
 	}
 	return part, message, err

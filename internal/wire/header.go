@@ -90,6 +90,7 @@ type StreamFields struct {
 	Number, Accepted, Received uint64
 	Tick, WindowCost           uint64
 	ServedEpoch                orderstate.Epoch
+	ReceiveLimit, OmittedSize  uint32
 	Resumption                 pb.Resumption
 	BodyFollows                bool
 }
@@ -138,6 +139,8 @@ const (
 	fieldLoggedKiB
 	fieldServedEpoch
 	fieldReceiveLimitBits
+	fieldReceiveLimit
+	fieldOmittedSize
 )
 
 const (
@@ -187,6 +190,8 @@ func (h *Header) appendNumbers(b []byte) []byte {
 		b = appendNumber(b, fieldBodyFollows, protowire.EncodeBool(s.BodyFollows))
 		b = appendNumber(b, fieldResumption, uint64(s.Resumption))
 		b = appendNumber(b, fieldServedEpoch, uint64(s.ServedEpoch))
+		b = appendNumber(b, fieldReceiveLimit, uint64(s.ReceiveLimit))
+		b = appendNumber(b, fieldOmittedSize, uint64(s.OmittedSize))
 	}
 	b = appendNumber(b, fieldAfter, uint64(h.After))
 	b = appendNumber(b, fieldMoved, protowire.EncodeBool(h.Moved))
@@ -216,7 +221,7 @@ func (h *Header) Size() int {
 }
 
 // maxNumbersSize is the maximum encoded size of all numeric fields.
-const maxNumbersSize = fieldReceiveLimitBits * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldOmittedSize * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -410,6 +415,10 @@ func (s *StreamFields) set(field protowire.Number, v uint64) {
 		s.Resumption = pb.Resumption(int32(v))
 	case fieldServedEpoch:
 		s.ServedEpoch = orderstate.Epoch(v)
+	case fieldReceiveLimit:
+		s.ReceiveLimit = uint32(v)
+	case fieldOmittedSize:
+		s.OmittedSize = uint32(v)
 	}
 }
 

@@ -37,6 +37,7 @@ func asProto(h *Header) *pb.Header {
 		After: uint64(h.After), Moved: h.Moved, Retryable: h.Retryable, Granted: h.Granted,
 		HasQuorum: h.HasQuorum, NoShed: h.NoShed, WaitMs: h.WaitMs, ReadNumber: h.ReadNumber, Connection: h.Connection,
 		LoggedKib: uint32(h.LoggedKiB), ReceiveLimitBits: uint32(h.ReceiveLimitBits),
+		ReceiveLimit: stream.ReceiveLimit, OmittedSize: stream.OmittedSize,
 	}
 }
 
@@ -75,7 +76,7 @@ func full() *Header {
 		HasQuorum: true, NoShed: true, WaitMs: 17, ReadNumber: 18, Connection: 19, LoggedKiB: 20, ReceiveLimitBits: 22,
 		StreamFields: &StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, Stream: 12, Number: 13,
 			Accepted: 14, Received: 15, Tick: 16, WindowCost: 20, BodyFollows: true, ServedEpoch: 21,
-			Resumption: pb.Resumption_RESUMPTION_FOLLOW},
+			Resumption: pb.Resumption_RESUMPTION_FOLLOW, ReceiveLimit: 23, OmittedSize: 24},
 		DestOrderInfo: []orderstate.Announcement{{Envelope: envelope},
 			{Envelope: orderstate.Envelope{Epoch: 9, EpochFirst: 9, First: math.MaxUint64, Count: 1}}},
 		SourceOrderInfo: []orderstate.Announcement{{Envelope: envelope, Sealed: []byte("sealed")}},

@@ -34,6 +34,15 @@ func TransmittedSize(message []byte, c encoding.Compressor, limit int) int {
 	return int(size)
 }
 
+// ReceivedSize returns the size of message that decides whether it exceeds a receive limit. gRPC
+// applies that limit both before and after it decompresses the message with c, which may be nil.
+func ReceivedSize(message []byte, c encoding.Compressor, limit int) int {
+	if len(message) > limit {
+		return len(message)
+	}
+	return max(len(message), TransmittedSize(message, c, limit))
+}
+
 // byteCounter is an io.Writer that only counts.
 type byteCounter int
 

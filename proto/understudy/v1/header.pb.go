@@ -401,8 +401,14 @@ type Header struct {
 	// Request of a unary write: the number of binary digits in the client's receive limit, or 0 for gRPC's default. The
 	// primary sends a reply that may exceed the limit only once its entry is stable.
 	ReceiveLimitBits uint32 `protobuf:"varint,39,opt,name=receive_limit_bits,json=receiveLimitBits,proto3" json:"receive_limit_bits,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// RPC metadata of a streaming call: the size of the largest response that the caller accepts, in bytes, or 0 if the
+	// client does not understand omitted_size. A primary may ignore it, so the client checks each response too.
+	ReceiveLimit uint32 `protobuf:"varint,40,opt,name=receive_limit,json=receiveLimit,proto3" json:"receive_limit,omitempty"`
+	// Output: the size of a response above receive_limit, in bytes. The output has no payload, and the call fails with
+	// RESOURCE_EXHAUSTED when the caller reads it. 0 for any other output.
+	OmittedSize   uint32 `protobuf:"varint,41,opt,name=omitted_size,json=omittedSize,proto3" json:"omitted_size,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Header) Reset() {
@@ -708,6 +714,20 @@ func (x *Header) GetReceiveLimitBits() uint32 {
 	return 0
 }
 
+func (x *Header) GetReceiveLimit() uint32 {
+	if x != nil {
+		return x.ReceiveLimit
+	}
+	return 0
+}
+
+func (x *Header) GetOmittedSize() uint32 {
+	if x != nil {
+		return x.OmittedSize
+	}
+	return 0
+}
+
 // Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
 // client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
@@ -847,7 +867,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xac\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xf4\n" +
 	"\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
@@ -899,7 +919,9 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
 	"logged_kib\x18% \x01(\rR\tloggedKib\x12!\n" +
 	"\fserved_epoch\x18& \x01(\x04R\vservedEpoch\x12,\n" +
-	"\x12receive_limit_bits\x18' \x01(\rR\x10receiveLimitBits\"\x80\x01\n" +
+	"\x12receive_limit_bits\x18' \x01(\rR\x10receiveLimitBits\x12#\n" +
+	"\rreceive_limit\x18( \x01(\rR\freceiveLimit\x12!\n" +
+	"\fomitted_size\x18) \x01(\rR\vomittedSize\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +
