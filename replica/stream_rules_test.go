@@ -156,6 +156,54 @@ func TestStreamHasFinishedWhenRecvRejectsAResponse(t *testing.T) {
 	})
 }
 
+// Stats handlers and inner interceptors see only the RPC, and must not count the call as a success.
+func TestRPCWithAnOversizedResponseFails(t *testing.T) {
+	t.Parallel()
+	returns := func(s serverEnd) error { return sendResponses(s, 4<<20) }
+	for want, handler := range map[codes.Code]func(serverEnd) error{
+		codes.ResourceExhausted: returns,
+		codes.Canceled:          sendOversized(),
+	} {
+		for _, declare := range []func(...string) replica.Option{replica.WithOrdered, replica.WithReadOnly} {
+			synctest.Test(t, func(t *testing.T) {
+				finished := make(chan error, 1)
+				onFinish := withInnerOption(grpc.OnFinish(func(err error) { finished <- err }))
+				conn := bidiCase{handler: handler}.start(t, declare).Dial("client", onFinish)
+				s, err := testpb.NewTestServiceClient(conn).PingStream(t.Context())
+				if err != nil {
+					t.Fatal(err)
+				}
+
+				time.Sleep(time.Second) // a slow caller, in fake time
+				wantOversized(t, s, 0)
+				wantStatus(t, "the RPC", <-finished, want)
+			})
+		}
+	}
+}
+
+// withInnerOption returns an interceptor that adds option to each attempt of PingStream.
+func withInnerOption(option grpc.CallOption) grpc.DialOption {
+	return grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn,
+		method string, streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+		if method == testpb.TestService_PingStream_FullMethodName {
+			opts = append(slices.Clone(opts), option)
+		}
+		return streamer(ctx, desc, conn, method, opts...)
+	})
+}
+
+func TestInnerInterceptorCannotRaiseTheReceiveLimitOfAStream(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := bidiCase{handler: sendOversized()}.start(t, replica.WithOrdered)
+		conn := c.Dial("client", withInnerOption(grpc.MaxCallRecvMsgSize(8<<20)))
+
+		_, err := echoOnce(t, conn, "x")
+		wantStatus(t, "the call", err, codes.ResourceExhausted, "the receive limit is 4194304")
+	})
+}
+
 func TestUnreadOversizedResponseSurvivesAFailover(t *testing.T) {
 	t.Parallel()
 	for name, declare := range map[string]func(...string) replica.Option{
@@ -173,6 +221,11 @@ func TestUnreadOversizedResponseSurvivesAFailover(t *testing.T) {
 				time.Sleep(time.Second) // the caller is slow before and after the failover, in fake time
 				c.Kill(c.Primary())
 				time.Sleep(5 * time.Second)
+
+				canResume := name == "ordered" // the handler does not call LastDelivered
+				if isOpen := s.Context().Err() == nil; isOpen != canResume {
+					t.Errorf("the stream is open after the failover: %t, want %t", isOpen, canResume)
+				}
 				wantOversized(t, s, 2)
 			})
 		})
@@ -219,7 +272,6 @@ func TestReceiveErrorOfAStreamIsNotRetried(t *testing.T) {
 	for _, code := range []codes.Code{codes.NotFound, codes.ResourceExhausted} {
 		late := func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 			streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-			opts = append(slices.Clone(opts), grpc.MaxCallRecvMsgSize(4<<20))
 			stream, err := streamer(ctx, desc, conn, method, opts...)
 			return lateReader{stream}, err
 		}
@@ -231,7 +283,8 @@ func TestReceiveErrorOfAStreamIsNotRetried(t *testing.T) {
 			largeWindow := []grpc.DialOption{
 				grpc.WithStaticStreamWindowSize(8 << 20), grpc.WithStaticConnWindowSize(8 << 20),
 			}
-			conn := c.Dial("client", append(largeWindow, grpc.WithChainStreamInterceptor(late))...)
+			lowerLimit := withInnerOption(grpc.MaxCallRecvMsgSize(4 << 20))
+			conn := c.Dial("client", append(largeWindow, lowerLimit, grpc.WithChainStreamInterceptor(late))...)
 			_, err := echoOnce(t, conn, "x", grpc.MaxCallRecvMsgSize(8<<20))
 			wantStatus(t, "the call", err, codes.ResourceExhausted, "larger than max")
 		})

@@ -104,7 +104,7 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	var prefix []byte
 	prefix, a.body = r.split()
 	if !r.ReadOnly {
-		h.SetReceiveLimit(r.limits.receive)
+		h.SetReplyLimit(r.limits.receive)
 	}
 	ctx = withHeader(ctx, &h)
 	if len(prefix) > 0 {

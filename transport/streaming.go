@@ -342,7 +342,7 @@ func (s *streamingCall) statusOf(err error) error {
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Kind == client.External {
 		return e.Cause
 	}
-	if e, ok := errors.AsType[*client.OversizedError](err); ok {
+	if e, ok := errors.AsType[*client.OmittedError](err); ok {
 		return s.statusOversized(e.Size)
 	}
 	return s.c.statusOf(s.ctx, err)
@@ -707,7 +707,8 @@ func (s *streamingCall) decodeNext(v any) error {
 }
 
 // failReceive aborts the call with an error of RecvMsg, and returns that error. It waits for the
-// finish callbacks, or they would write a grpc.Trailer destination while the caller reads it.
+// finish callbacks, or they would write a grpc.Trailer destination while the caller reads it. The
+// callbacks run once the attempt's interceptors have returned.
 func (s *streamingCall) failReceive(err error) error {
 	err = s.abort(err)
 	<-s.finished
@@ -717,7 +718,7 @@ func (s *streamingCall) failReceive(err error) error {
 // isOmitted reports whether err stands for a response that the primary has omitted for its size.
 // The call stays open until RecvMsg reaches that response, as it does in gRPC.
 func isOmitted(err error) bool {
-	_, ok := errors.AsType[*client.OversizedError](err)
+	_, ok := errors.AsType[*client.OmittedError](err)
 	return ok
 }
 

@@ -70,7 +70,7 @@ type Header struct {
 	After                 uint16 // SeqNum minus that of the call that must precede this one; 0 if none
 	LoggedKiB             uint16
 	Code                  uint8 // a codes.Code
-	ReceiveLimitBits      uint8 // see SetReceiveLimit
+	ReceiveLimitBits      uint8 // see SetReplyLimit
 	Relay, Moved          bool
 	Retryable, Granted    bool
 	HasQuorum, NoShed     bool
@@ -267,18 +267,18 @@ func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
 // maxLimitBits bounds Header.ReceiveLimitBits, so that the limit fits in an int on every platform.
 const maxLimitBits = 31
 
-// SetReceiveLimit declares the size of the largest reply that the client accepts, in bytes. The
+// SetReplyLimit declares the size of the largest unary reply that the client accepts, in bytes. The
 // header rounds it down to a power of two, so that it takes one byte in each call's state.
-func (h *Header) SetReceiveLimit(limit int) {
+func (h *Header) SetReplyLimit(limit int) {
 	h.ReceiveLimitBits = 0
 	if limit != DefaultReceiveLimit {
 		h.ReceiveLimitBits = uint8(min(bits.Len(uint(max(limit, 1))), maxLimitBits))
 	}
 }
 
-// MayExceedReceiveLimit reports whether the client may reject a reply that has size bytes before
+// MayExceedReplyLimit reports whether the client may reject a reply that has size bytes before
 // any compression.
-func (h *Header) MayExceedReceiveLimit(size int) bool {
+func (h *Header) MayExceedReplyLimit(size int) bool {
 	limit := DefaultReceiveLimit
 	if h.ReceiveLimitBits > 0 {
 		limit = 1 << (h.ReceiveLimitBits - 1)

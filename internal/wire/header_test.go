@@ -349,8 +349,8 @@ func TestRepliesNearTheDefaultLimitMayExceedIt(t *testing.T) {
 	t.Parallel()
 	var h Header
 	for size, want := range map[int]bool{3584 << 10: false, 3640 << 10: false, 3641 << 10: true} {
-		if got := h.MayExceedReceiveLimit(size); got != want {
-			t.Errorf("MayExceedReceiveLimit(%d KiB) = %t, want %t", size>>10, got, want)
+		if got := h.MayExceedReplyLimit(size); got != want {
+			t.Errorf("MayExceedReplyLimit(%d KiB) = %t, want %t", size>>10, got, want)
 		}
 	}
 }
@@ -359,11 +359,11 @@ func TestHeaderNeverOverstatesTheReceiveLimit(t *testing.T) {
 	t.Parallel()
 	for _, limit := range []int{-1, 0, 1, 1<<16 - 1, 1 << 16, DefaultReceiveLimit, DefaultReceiveLimit + 1, 1 << 30} {
 		var h Header
-		h.SetReceiveLimit(limit)
-		if !h.MayExceedReceiveLimit(limit + 1) {
+		h.SetReplyLimit(limit)
+		if !h.MayExceedReplyLimit(limit + 1) {
 			t.Errorf("a reply of %d bytes seems to fit the limit %d", limit+1, limit)
 		}
-		if limit > 1 && h.MayExceedReceiveLimit(limit/4) {
+		if limit > 1 && h.MayExceedReplyLimit(limit/4) {
 			t.Errorf("a reply of %d bytes seems to exceed the limit %d", limit/4, limit)
 		}
 	}

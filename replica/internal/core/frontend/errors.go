@@ -26,6 +26,9 @@ var errInstalledTwice = status.Error(codes.Internal,
 var errResponseAdded = status.Error(codes.Internal, "understudy: a server interceptor added a response to a "+
 	"stream, or delayed one; send it in the handler, or use replica.WithReplicatedStreamInterceptor")
 
+var errResponseOmitted = status.Error(codes.ResourceExhausted,
+	"understudy: a response exceeds the client's receive limit")
+
 func errInterceptorChanged(method string) error {
 	return status.Errorf(codes.Internal,
 		"understudy: a server interceptor changed the request of %s, but replicas execute the original; "+

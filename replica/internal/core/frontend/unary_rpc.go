@@ -109,7 +109,7 @@ func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 	// interceptors, because they may enlarge the reply.
 	logged := c.logged.Load()
 	isWrite := logged != nil && !c.invocation.Method.ReadOnly
-	if isWrite && c.header.MayExceedReceiveLimit(responseSize(value)) {
+	if isWrite && c.header.MayExceedReplyLimit(responseSize(value)) {
 		if err := c.req.AwaitStable(ctx, logged.OrderNum); err != nil {
 			return c.respond(ctx, s.member.Load(), result{}, err)
 		}
