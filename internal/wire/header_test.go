@@ -257,6 +257,7 @@ func FuzzParseHeader(f *testing.F) {
 		f.Add(marshal(f, asProto(h)), true)
 	}
 	f.Add("\x3a\xff\xff\xff\xff\x0f", false)
+	f.Add(marshal(f, &pb.Header{LoggedKib: math.MaxUint16 + 1}), false) // must saturate, and not wrap to 0
 	f.Fuzz(func(t *testing.T, value string, inMessage bool) {
 		h := newStreamHeader() // Parse must overwrite existing values
 		h.Session = 77
@@ -280,6 +281,7 @@ func FuzzParseHeader(f *testing.F) {
 		known := proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal([]byte(value), p)
 		p.LeaseRemainingUs, p.Code = uint64(clampLeaseUs(p.LeaseRemainingUs)), uint32(StatusCode(p.Code))
 		p.ReceiveLimitBits = min(p.ReceiveLimitBits, maxLimitBits)
+		p.LoggedKib = min(p.LoggedKib, math.MaxUint16)
 		p.After = uint64(Distance(p.After))
 		if err != nil {
 			_, dest := RunsFromProto(p.DestOrderInfo)
