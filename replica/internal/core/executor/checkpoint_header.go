@@ -158,6 +158,12 @@ func split(h *pb.CheckpointHeader) []*pb.CheckpointHeader {
 func copyFields(from protoreflect.Message, part func(bytes int) protoreflect.Message) {
 	const overhead = 8 // of a tag and a length
 	part(overhead)     // an empty message differs from an absent one
+
+	// Range skips unknown fields, so the parts would lack what a later build has added.
+	if unknown := from.GetUnknown(); len(unknown) > 0 {
+		part(len(unknown)).SetUnknown(unknown)
+	}
+
 	from.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
 		case f.IsList():

@@ -64,6 +64,7 @@ func FuzzHistory(f *testing.F) {
 		}
 		f.Add(b)
 	}
+	f.Add([]byte("\x52\x02\x78\x01")) // a store version with the unknown field 15
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var m pb.CheckpointHeader
 		if proto.Unmarshal(b, &m) != nil {
