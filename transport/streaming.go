@@ -351,7 +351,8 @@ func (s *streamingCall) statusOf(err error) error {
 // statusOversized returns the status for a response of size bytes, which exceeds the receive limit.
 func (s *streamingCall) statusOversized(size int) error {
 	return status.Errorf(codes.ResourceExhausted,
-		"understudy: a message has %d bytes; the receive limit is %d", size, s.limits.receive)
+		"understudy: a message has %d bytes; the receive limit is %d, so raise it on the client, or send less",
+		size, s.limits.receive)
 }
 
 // end runs the finish callbacks and frees the context. It must be called once.
@@ -759,8 +760,12 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
 	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
 		// gRPC sends no header before the status if it has nothing but the content type.
-		if s.isServed() && (hasOutput || s.oversized.Load() || s.headerIsFinal || hasUserKeys(s.interceptorHeader)) {
-			s.header = s.interceptorHeader
+		if s.isServed() { // until then, an attempt may still write the interceptors' header
+			handlerHasSent := hasOutput || s.oversized.Load()
+			interceptorHasHeader := s.headerIsFinal || hasUserKeys(s.interceptorHeader)
+			if handlerHasSent || interceptorHasHeader {
+				s.header = s.interceptorHeader
+			}
 		}
 		// The entry replica's first send implies the header, unless it exceeds the send limit.
 		if s.c.cfg.forwarding && err == nil && !isHeader && !s.headerIsFinal && !hasUserKeys(s.header) {
