@@ -27,12 +27,15 @@ type Release struct {
 	Tables []understudy.Declaration
 	// Options follow those of [ReplicaOptions].
 	Options []replica.Option
+
+	build func(*Process) Release // see Calling
 }
 
 // Start is like [New] for a cluster that runs r.
 func (r Release) Start(t testing.TB, n int, opts ...Option) *Cluster {
 	t.Helper()
-	return New(t, n, r.registration(t), append(slices.Clip(opts), func(c *Cluster) { c.release = &r })...)
+	var unused registration // every replica runs a release
+	return New(t, n, unused, append(slices.Clip(opts), func(c *Cluster) { c.release = &r })...)
 }
 
 // options returns the replica options of r. All releases list the empty version, which makes them
