@@ -111,6 +111,14 @@ func (t *Takeover) MergeSession(order []Run) error { return t.merge(order) }
 // FinishSession stops waiting for session n, which has sent all its state or timed out.
 func (t *Takeover) FinishSession(n Session) { delete(t.sessions, n) }
 
+// AwaitOnlyMessages makes the takeover wait for session n only while one of its ordered messages is
+// missing. Call it for a session that accepts only stable replies, whose entries the replicas hold.
+func (t *Takeover) AwaitOnlyMessages(n Session) {
+	if _, isAwaited := t.sessions[n]; isAwaited {
+		t.sessions[n] = false
+	}
+}
+
 // merge adds entries of earlier epochs, except those that a later epoch has discarded. If two have
 // the same order number, it keeps the one from the higher epoch (the log selection rule).
 func (t *Takeover) merge(order []Run) error {

@@ -41,8 +41,16 @@ func (c *groupConn) maintainStream(l *client.Link) {
 	backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 	for welcomed := false; l.Ctx.Err() == nil; {
 		ctx, restart := context.WithCancel(l.Ctx)
+		hello := l.Begin(restart)
+
+		// Once handlers use the connection, this process may fail together with the called group's
+		// primary, whose successor must not wait for it (the calling group rule).
+		isGroupSession := hello.SourceEpoch != 0
+		isUsedByHandlers := c.home.callee.Load() != nil
+		hello.StaysDetached = isUsedByHandlers && !isGroupSession
+
 		var err error
-		welcomed, err = c.attach(ctx, l, l.Begin(restart), welcomed)
+		welcomed, err = c.attach(ctx, l, hello, welcomed)
 		restarted := ctx.Err() != nil
 		restart()
 		if l.Ctx.Err() != nil {

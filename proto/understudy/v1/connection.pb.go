@@ -623,7 +623,10 @@ type Hello struct {
 	UnreachablePrimary uint64 `protobuf:"fixed64,9,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
 	// The client's end of the connection, as host:port. If the replica sees another address, there may be a proxy
 	// between them, and it grants no multiplexing.
-	LocalAddr     string `protobuf:"bytes,10,opt,name=local_addr,json=localAddr,proto3" json:"local_addr,omitempty"`
+	LocalAddr string `protobuf:"bytes,10,opt,name=local_addr,json=localAddr,proto3" json:"local_addr,omitempty"`
+	// The client is a replica whose handlers call this group, so it may fail together with the primary. Backups do not
+	// attach its session, and the primary confirms each of its reads with a read round.
+	StaysDetached bool `protobuf:"varint,11,opt,name=stays_detached,json=staysDetached,proto3" json:"stays_detached,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -726,6 +729,13 @@ func (x *Hello) GetLocalAddr() string {
 		return x.LocalAddr
 	}
 	return ""
+}
+
+func (x *Hello) GetStaysDetached() bool {
+	if x != nil {
+		return x.StaysDetached
+	}
+	return false
 }
 
 // StoreVersion identifies a state of the group's record in etcd. Replicas sign the versions that
@@ -2405,7 +2415,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\asession\x18\x03 \x01(\x04R\asession\";\n" +
 	"\x0eCompletedCalls\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x14\n" +
-	"\x05above\x18\x02 \x01(\fR\x05above\"\xf1\x02\n" +
+	"\x05above\x18\x02 \x01(\fR\x05above\"\x98\x03\n" +
 	"\x05Hello\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -2419,7 +2429,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x13unreachable_primary\x18\t \x01(\x06R\x12unreachablePrimary\x12\x1d\n" +
 	"\n" +
 	"local_addr\x18\n" +
-	" \x01(\tR\tlocalAddr\"\x9c\x01\n" +
+	" \x01(\tR\tlocalAddr\x12%\n" +
+	"\x0estays_detached\x18\v \x01(\bR\rstaysDetached\"\x9c\x01\n" +
 	"\fStoreVersion\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12(\n" +

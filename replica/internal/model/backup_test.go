@@ -175,7 +175,7 @@ func (w *world) campaign(i uint8, waited time.Duration) {
 	c := lifecycle.Candidate{Self: r.expand(i), Epoch: uint64(r.acknowledged), Acknowledged: r.follows.expand(),
 		AcknowledgedEpoch: uint64(r.acknowledged), Standing: w.standing(i), Read: true, Replayed: true, Listened: true,
 		PreVote: lifecycle.PreVote{View: view, LogIncomplete: w.isIncomplete(i), Stable: true, MinInSync: w.minInSync,
-			Recovering: r.recovering, Clients: lifecycle.Clients{Total: 1, Waited: waited}}}
+			Recovering: r.recovering, Clients: lifecycle.Clients{Total: 1, OnlyGroups: w.callingGroup, Waited: waited}}}
 	clientHasPrimary := w.member(r.follows.index) == r.follows && w.reachesClient(r.follows.index)
 	if w.reachesClient(i) && !clientHasPrimary {
 		c.Clients.Witnesses = 1
@@ -223,7 +223,10 @@ func (w *world) ping(i uint8, m record.Member, epoch uint64) lifecycle.Ping {
 func (w *world) checkCampaign(waited time.Duration) {
 	p := w.store.primaryMember()
 	side := w.count(func(i uint8, _ *replica) bool { return w.store.inSync[i] != 0 && w.reaches(p.index, i) })
-	if w.member(p.index) == p && w.reachesClient(p.index) && (waited == 0 || side >= w.minInSync) {
+	isLive := w.member(p.index) == p && w.reachesClient(p.index)
+	canServe := side >= w.minInSync
+	isEarly := waited == 0 && !w.callingGroup // the calling group rule has no delay
+	if isLive && (canServe || isEarly) {
 		w.violation = "a live primary is deposed"
 	}
 }

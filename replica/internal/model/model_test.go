@@ -29,6 +29,7 @@ type scope struct {
 	// turn. The search then cannot check for deadlocks.
 	maxElections uint8
 
+	callingGroup      bool // the client is another group
 	sideEffect        bool // the first write has one
 	expiry            bool // the registration of a stopped replica can expire
 	allDisks          bool // replies wait for every disk, as they do without synced journals
@@ -48,6 +49,8 @@ var scopes = []scope{
 	{name: "partition", size: 3, minInSync: 1, faults: []fault{partition, partition}, writes: 1},
 	{name: "floor", size: 3, minInSync: 2, faults: []fault{crash, crash, diskLoss}, writes: 1},
 	{name: "isolation", size: 3, minInSync: 2, faults: []fault{partition}, writes: 2},
+	{name: "caller", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 1, callingGroup: true},
+	{name: "callerlow", size: 3, minInSync: 1, faults: []fault{partition}, writes: 1, callingGroup: true},
 	{name: "race", size: 3, minInSync: 2, faults: []fault{partition, partition}, maxElections: 1, allDisks: true},
 	{name: "effect", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, sideEffect: true},
 	{name: "power", size: 3, minInSync: 2, faults: []fault{power, diskLoss}, writes: 1, slowDisks: true},

@@ -31,6 +31,11 @@ func (w *world) elect(i int8) {
 	}
 	w.beginEpoch(i, 0)
 	t, err := w.r(i).backup.BeginTakeover(g.epoch, w.peers(i), !w.stableIn(g.epoch))
+	for j := range int8(w.scope.Sources) {
+		if err == nil && w.isGroupClient(j) { // the calling group rule
+			t.AwaitOnlyMessages(sessionOf(j))
+		}
+	}
 	w.takeOver(i, t, err)
 }
 

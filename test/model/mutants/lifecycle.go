@@ -71,6 +71,9 @@ var lifecyclePatches = []patch{
 	{"lifecycle: pre-vote: two isolated backups need a client", model, inScope("partition"), []edit{
 		{lifecycle + "/prevote.go", "c := v.Clients",
 			`if MUTANT && v.HasMajority() && !v.isVetoed() { return Witnessed }`}}},
+	{"lifecycle: N6 calling group: a primary that can serve is not deposed", model, inScope("callerlow"), []edit{
+		{lifecycle + "/prevote.go", "c := v.Clients",
+			`if MUTANT && v.Clients.OnlyGroups && v.HasMajority() && !v.isVetoed() { return Witnessed }`}}},
 	{"lifecycle: peer wait: a recovered peer is adopted", model, inScope("restart"), []edit{
 		{lifecycle + "/peerwait.go", "timeout := w.Timeout()", `if MUTANT { recovered = false }`}}},
 

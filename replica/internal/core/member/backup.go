@@ -33,6 +33,7 @@ type backup struct {
 	recovering bool    // restarted from its journal and not caught up yet
 
 	primaryClients int  // sessions connected to the primary, as it last reported
+	primaryCalling int  // how many of those belong to calling groups
 	replaysEarly   bool // the primary is lost, and this backup replays its log to verify it before campaigning
 
 	lag       time.Duration // as measured when the last replication stream ended
@@ -58,7 +59,7 @@ func newBackup(m *State, b *orderstate.Backup, start *pb.EpochStart) *backup {
 // isAttachable reports whether a client may count as connected to this backup. It must have no
 // active fetchPenalty, and have acknowledged the epoch, which it does after sending its entries.
 func (bk *backup) isAttachable(cs *SessionStream) bool {
-	if cs == nil || cs.acknowledged < bk.state.Epoch() {
+	if cs == nil || cs.staysDetached || cs.acknowledged < bk.state.Epoch() {
 		return false
 	}
 	s := bk.penalties[cs.session]
@@ -312,6 +313,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	u.recordRecv()
 	if resp.TurnTimeUs != nil { // set only in the last part of a split message
 		bk.primaryClients = int(min(resp.GetClients(), maxReportedClients))
+		bk.primaryCalling = int(min(resp.GetCallingGroups(), maxReportedClients))
 		u.mayPause = resp.GetMayPause()
 		u.lag.head = max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
 		u.receiveStamp(resp)

@@ -13,10 +13,11 @@ import (
 // A Suspicion is a backup's evidence that one primary has failed. It is discarded when a message
 // arrives from the primary. Its fields are guarded by the member's mu.
 type Suspicion struct {
-	m       *State
-	primary election.Member
-	began   time.Duration
-	clients int // number of clients that a takeover would affect
+	m          *State
+	primary    election.Member
+	began      time.Duration
+	clients    int  // number of clients that a takeover would affect
+	onlyGroups bool // all of them are calling groups
 
 	probed    map[orderstate.Session]time.Duration // when each client was last probed
 	witnesses map[orderstate.Session]time.Duration // clients that confirmed the failure, with the probe's time
@@ -41,6 +42,7 @@ func (m *State) Suspect(primary election.Member) *Suspicion {
 		}
 		if bk := m.backup(); bk != nil {
 			s.clients = bk.countClients()
+			s.onlyGroups = bk.hasOnlyCallingGroups()
 		}
 		m.suspicion = s
 	}
@@ -64,6 +66,17 @@ func (bk *backup) countClients() int {
 		}
 	}
 	return max(attached, min(bk.primaryClients, len(sessions)))
+}
+
+// hasOnlyCallingGroups reports whether every session that countClients considers is a calling
+// group's.
+func (bk *backup) hasOnlyCallingGroups() bool {
+	for _, s := range bk.history().Sessions() {
+		if !bk.state.Detached(s) && !bk.m.clients.isCallingGroup(s) {
+			return false
+		}
+	}
+	return bk.primaryClients <= bk.primaryCalling
 }
 
 // Probe asks up to limit clients to check the primary. It skips clients that it asked within the
@@ -142,7 +155,8 @@ func (s *Suspicion) ContinueWait() lifecycle.Clients {
 
 func (s *Suspicion) evidence() lifecycle.Clients {
 	now := s.m.runTime()
-	c := lifecycle.Clients{Total: s.clients, Witnesses: len(s.witnesses), Waited: now - s.waitingSince}
+	c := lifecycle.Clients{Total: s.clients, OnlyGroups: s.onlyGroups, Witnesses: len(s.witnesses),
+		Waited: now - s.waitingSince}
 	if len(s.m.clients.attached) == len(s.m.clients.bySession) { // every stream has a session
 		return c
 	}

@@ -55,12 +55,15 @@ type MuxReply struct {
 	Request *Request
 	Reply   *pb.Reply
 
-	chunks []*pb.ReplyChunk // the content of a large reply
-	size   int              // the memory that the reply holds, in bytes
+	chunks []*pb.ReplyChunk     // the content of a large reply
+	size   int                  // the memory that the reply holds, in bytes
+	round  orderstate.ReadRound // see Request.beginRound
 }
 
 func (r MuxReply) output() pendingOutput {
-	return r.Request.output(orderstate.OrderNum(r.Reply.OrderNum))
+	o := r.Request.output(orderstate.OrderNum(r.Reply.OrderNum))
+	o.round = r.round
+	return o
 }
 
 // heldReplies are the replies to multiplexed calls that may not be sent yet. They need no
@@ -88,6 +91,7 @@ func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	m := cs.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	r.round = r.Request.beginRound()
 	if cs.tryReply(ctx, r) {
 		return
 	}

@@ -24,6 +24,14 @@ func (r *Request) output(k orderstate.OrderNum) pendingOutput {
 	return pendingOutput{Primary: r.primary, session: r.Session, k: k, stable: r.stable, needsStable: r.SeqNum == 0}
 }
 
+// beginRound returns the read round that the reply to r must wait for, or 0 if it needs none.
+func (r *Request) beginRound() orderstate.ReadRound {
+	if !r.needsRound || r.primary == nil || r.primary.isOver() {
+		return 0
+	}
+	return r.primary.beginRound()
+}
+
 // outputKind identifies the point at which an output is checked.
 type outputKind uint8
 
@@ -47,6 +55,8 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 		return ErrNotPrimary
 	case kind != muxBatch && !o.isSafe():
 		return errPending
+	case o.round > 0 && o.mayBeStale():
+		return errPending // the round will show whether a backup has taken over
 	case kind == muxReply && o.needsStable && o.mayBeStale():
 		return errRetryOrdered // as for an RPC, below
 	case kind == muxReply:
@@ -89,7 +99,8 @@ func (o pendingOutput) mayBeStale() bool {
 // servesReads reports whether a session's read-only streams can rely on this primary for the latest
 // writes (the staleness bound rule).
 func (pr *Primary) servesReads(s orderstate.Session) bool {
-	return pr.serving && pr.lease.IsValid(pr.m.Clock()) && !pendingOutput{Primary: pr, session: s}.mayBeStale()
+	reachesBackups := pr.state.Attached(s) || pr.m.clients.neverAttaches(s)
+	return pr.serving && pr.lease.IsValid(pr.m.Clock()) && reachesBackups
 }
 
 // isSafe reports whether the output's entries are as replicated and durable as its level requires.
@@ -183,7 +194,9 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	pr := r.primary
 	m := r.primary.m
 	m.mu.Lock()
-	err := r.output(h.OrderNum).awaitSendable(ctx, rpcReply, r)
+	output := r.output(h.OrderNum)
+	output.round = r.beginRound()
+	err := output.awaitSendable(ctx, rpcReply, r)
 	r.free()
 	if err != nil {
 		m.mu.Unlock()

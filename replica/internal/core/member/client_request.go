@@ -36,6 +36,7 @@ type Request struct {
 	noShed     bool // see wire.Header
 	throttled  bool // it has waited for a peer to catch up, or for a quota
 	streaming  bool // an RPC or an input of a streaming call
+	needsRound bool // a unary read that a read round confirms, because its session stays detached
 	MidStream  bool // belongs to an open stream, so it waits for MinInSync instead of failing
 }
 
@@ -181,6 +182,13 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		if err := r.checkRead(pr); err != nil {
 			return 0, err
 		}
+
+		// Below the floor, the round would wait for a failed member until the call's deadline.
+		r.needsRound = !r.streaming && m.clients.staysDetached(id.Session)
+		if r.needsRound {
+			return orderstate.Fresh, pr.Backups.floorError()
+		}
+
 		// checkSend would refuse the reply, and the retry would run the handler a second time.
 		if !r.streaming && (pendingOutput{Primary: pr, session: id.Session}).mayBeStale() {
 			return 0, errRetryOrdered

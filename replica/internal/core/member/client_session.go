@@ -29,7 +29,7 @@ func (m *State) NewSessionStream(
 	copy(expired[:], hello.GetExpiredNonce())
 	return &SessionStream{
 		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(),
-		protocol: hello.GetClientProtocol(), host: host, bytes: bytes,
+		protocol: hello.GetClientProtocol(), host: host, bytes: bytes, staysDetached: hello.GetStaysDetached(),
 		session: orderstate.Session(hello.GetSession()), expired: expired,
 		out:                newSendQueue[pb.AttachResponse](&m.Memory.Queues, cancelStream),
 		knownEpoch:         orderstate.Epoch(hello.GetKnownEpoch()),
@@ -180,11 +180,8 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 		}
 	}
 
-	cl.bySession[cs.session] = cs
+	cl.bind(cs)
 	cl.chargeSession(cs.session, cs)
-	if cs.nonce.IsForwarding() {
-		cl.forwarding[cs.session] = struct{}{}
-	}
 	delete(cl.absent, cs.session)
 	cs.bound = true
 	cs.activeAt = cl.m.Clock()
@@ -202,6 +199,37 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 		cs.announceRelay(pr)
 	}
 	return nil
+}
+
+// bind makes cs the stream of its session, in place of any other.
+func (cl *clients) bind(cs *SessionStream) {
+	cl.unbind(cs.session)
+	cl.bySession[cs.session] = cs
+	cl.known[cs.session].staysDetached = cs.staysDetached
+
+	switch {
+	case cs.nonce.IsForwarding():
+		cl.forwarding[cs.session] = struct{}{}
+	case cs.isCallingGroup():
+		cl.calling[cs.session] = struct{}{}
+	}
+}
+
+// unbind records that a session has no stream.
+func (cl *clients) unbind(s orderstate.Session) {
+	delete(cl.bySession, s)
+	delete(cl.forwarding, s)
+	delete(cl.calling, s)
+}
+
+// logAttrs identifies a session's client in a log record, as far as this replica knows it.
+func (cl *clients) logAttrs(s orderstate.Session) []any {
+	host := "unknown" // the client has never connected to this process
+	if info := cl.known[s]; info != nil && info.host != nil {
+		host = info.host.User.Name
+	}
+	return []any{"session", uint64(s), "connected", cl.bySession[s] != nil, "host", host,
+		"calling_group", cl.isCallingGroup(s)}
 }
 
 // fenceCaller rejects a deposed primary of a calling group (the group session rule).
@@ -299,8 +327,7 @@ func (cs *SessionStream) Detach() {
 	if !cs.bound || cl.bySession[cs.session] != cs {
 		return
 	}
-	delete(cl.bySession, cs.session)
-	delete(cl.forwarding, cs.session)
+	cl.unbind(cs.session)
 	cl.absent[cs.session] = m.runTime()
 	switch role := m.role.(type) {
 	case *Primary:
@@ -336,8 +363,7 @@ func (cs *SessionStream) CloseSession(ctx context.Context) {
 		}
 		o, v, _ := pr.state.Expire(cs.session, at)
 		if v == orderstate.Fresh {
-			delete(cl.bySession, cs.session)
-			delete(cl.forwarding, cs.session)
+			cl.unbind(cs.session)
 		}
 		last = pr.state.Last()
 		return o, true

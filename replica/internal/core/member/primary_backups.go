@@ -191,7 +191,7 @@ func (b *Backups) updateAttached(bs *BackupStream, req *pb.ReplicateRequest) {
 // allAttached reports whether all clients of the primary are also attached to the backup.
 func (b *Backups) allAttached(bs *BackupStream) bool {
 	for s := range b.m.clients.bySession {
-		if !b.pr.state.AttachedAt(bs.peer.ID, s) && !b.pr.state.History().IsForwarding(s) {
+		if !b.pr.state.AttachedAt(bs.peer.ID, s) && !b.m.clients.neverAttaches(s) {
 			return false
 		}
 	}

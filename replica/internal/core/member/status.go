@@ -139,7 +139,7 @@ func (m *State) Status() Status {
 			s.Streams += info.countRPCs()
 		}
 		for _, n := range pr.state.History().Sessions() {
-			if !pr.state.History().IsForwarding(n) {
+			if !m.clients.neverAttaches(n) {
 				s.Detached += len(pr.state.DetachedAt(n))
 			}
 		}

@@ -148,7 +148,8 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	// a stale read from the old primary, or if a handover may just have changed the level.
 	t.wasStable = m.level() == understudy.Stable
 	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
-	waitForSessions := !t.wasStable || m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
+	mayHoldWrites := !t.wasStable || m.level() != understudy.Stable || e.View.FirstOrderNum != 0
+	waitForSessions := mayHoldWrites || m.HasReadOnly
 
 	if e.View.FirstOrderNum != 0 {
 		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
@@ -160,8 +161,10 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	if t.state, err = b.BeginTakeover(e.Epoch, peers, waitForSessions); err != nil {
 		return err
 	}
+	t.skipGroupSessions(mayHoldWrites)
+
 	for _, s := range b.History().Sessions() {
-		if waitForSessions && b.Detached(s) {
+		if waitForSessions && b.Detached(s) && !m.clients.staysDetached(s) {
 			m.logThrottled(slog.LevelInfo, "takeover skips detached session", "session", uint64(s))
 		}
 	}
@@ -331,7 +334,7 @@ func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration 
 		}
 		if passed > limit {
 			t.m.logThrottled(slog.LevelInfo, "takeover timed out waiting for session",
-				"session", uint64(s), "connected", hasStream)
+				t.m.clients.logAttrs(s)...)
 			t.SessionsTimedOut++
 			t.awaited--
 			t.markAnswered(s)

@@ -25,9 +25,10 @@ type PreVote struct {
 
 // Clients summarizes what the group's clients have told a candidate.
 type Clients struct {
-	Total     int  // the clients that a takeover would affect
-	Witnesses int  // those that have confirmed the primary's failure
-	Newcomer  bool // a client that has no session yet cannot connect to the primary
+	Total      int  // the clients that a takeover would affect
+	OnlyGroups bool // all of them are replicas of calling groups
+	Witnesses  int  // those that have confirmed the primary's failure
+	Newcomer   bool // a client that has no session yet cannot connect to the primary
 	// Waited is how long the candidate has waited for them, over all attempts without a veto.
 	Waited time.Duration
 }
@@ -66,6 +67,12 @@ func (v PreVote) Verdict() Verdict {
 	// Even a majority of the replicas can be isolated, so a client must confirm the failure.
 	// The winner would otherwise abandon the clients of a live primary, and lose their last writes.
 	case v.HasMajority() && isCorroborated:
+		return Witnessed
+
+	// A calling group's primary may have failed too, and its backups would wait for this group as
+	// their witness. It can lose nothing, because it accepts only stable replies. And if the
+	// primary is still running, MinInSync forbids it to serve (the calling group rule).
+	case c.OnlyGroups && v.outnumbersPrimary():
 		return Witnessed
 
 	case c.Witnesses > c.Total/2:

@@ -185,12 +185,14 @@ func (c *Comparison) difference(a, b Digest) Digest {
 
 // describe names the parts of the output that a difference of two digests involves.
 func (d Digest) describe() string {
+	// One sum covers all of these, so the digests cannot show which of them differs.
+	const messages = "messages (replies, rows, side effects or nested requests)"
 	switch {
 	case d.Rest == 0:
-		return "messages"
+		return messages
 	case d.Messages == 0:
 		return "status or metadata"
 	default:
-		return "messages, and status or metadata"
+		return messages + ", and status or metadata"
 	}
 }
