@@ -180,6 +180,18 @@ func errReplyDiscarded(number, seqNum uint64) error {
 		number)
 }
 
+// errRequestChanged is the error for a retry that differs from the attempt that the group has
+// logged. Each primary of a calling group builds the request of a nested call itself.
+func errRequestChanged(method string, isNested bool) error {
+	if !isNested {
+		return errorf(Unknown, "understudy: the outcome of %s is unknown: its retry differs from the first attempt; "+
+			"a client interceptor must send the same request in every attempt", method)
+	}
+	return errorf(Unknown, "understudy: the outcome of the nested call %s is unknown: the previous primary sent it "+
+		"under another principal, or with other metadata or another request; give all replicas of the calling "+
+		"group the same principal, as server.NewCallee does, and keep the call deterministic", method)
+}
+
 func errNoHeader(method string, headerErr error) error {
 	return errorf(ProtocolViolation,
 		"understudy: received a reply to %s without a valid header (%v); check that the server is a replica",

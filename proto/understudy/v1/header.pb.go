@@ -243,6 +243,8 @@ const (
 	RejectReason_REJECT_REASON_PUSHBACK RejectReason = 9
 	// Like REJECT_REASON_PUSHBACK, but the attempt may fit as soon as another call of its user has ended.
 	RejectReason_REJECT_REASON_SHARE RejectReason = 10
+	// An earlier attempt with this seq_num had another request, principal or embedded metadata.
+	RejectReason_REJECT_REASON_REQUEST_CHANGED RejectReason = 11
 )
 
 // Enum value maps for RejectReason.
@@ -259,6 +261,7 @@ var (
 		8:  "REJECT_REASON_REPEAT_DENIED",
 		9:  "REJECT_REASON_PUSHBACK",
 		10: "REJECT_REASON_SHARE",
+		11: "REJECT_REASON_REQUEST_CHANGED",
 	}
 	RejectReason_value = map[string]int32{
 		"REJECT_REASON_UNSPECIFIED":      0,
@@ -272,6 +275,7 @@ var (
 		"REJECT_REASON_REPEAT_DENIED":    8,
 		"REJECT_REASON_PUSHBACK":         9,
 		"REJECT_REASON_SHARE":            10,
+		"REJECT_REASON_REQUEST_CHANGED":  11,
 	}
 )
 
@@ -953,7 +957,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +
 	"\fLEVEL_DIRECT\x10\x02\x12\x10\n" +
-	"\fLEVEL_STABLE\x10\x03*\xdd\x02\n" +
+	"\fLEVEL_STABLE\x10\x03*\x80\x03\n" +
 	"\fRejectReason\x12\x1d\n" +
 	"\x19REJECT_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REJECT_REASON_NOT_PRIMARY\x10\x01\x12!\n" +
@@ -966,7 +970,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x1bREJECT_REASON_REPEAT_DENIED\x10\b\x12\x1a\n" +
 	"\x16REJECT_REASON_PUSHBACK\x10\t\x12\x17\n" +
 	"\x13REJECT_REASON_SHARE\x10\n" +
-	"BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x12!\n" +
+	"\x1dREJECT_REASON_REQUEST_CHANGED\x10\vBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_header_proto_rawDescOnce sync.Once

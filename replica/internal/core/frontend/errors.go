@@ -85,9 +85,9 @@ func StatusOf(err error) error {
 	return status.Error(codes.Unavailable, err.Error())
 }
 
-// errRequestChanged has the reason of a discarded reply, because the client cannot obtain this one
-// either.
-var errRequestChanged = &member.RejectedError{Reason: pb.RejectReason_REJECT_REASON_ANSWERED,
+// errRequestChanged refuses the logged reply to an attempt that the interceptors would take for
+// another call. The group keeps only a hash of the request, so it cannot tell what differs.
+var errRequestChanged = &member.RejectedError{Reason: pb.RejectReason_REJECT_REASON_REQUEST_CHANGED,
 	Code: codes.FailedPrecondition, Text: "understudy: the request differs from the first attempt of its call, " +
 		"which was executed; a client interceptor must send the same request in every attempt"}
 
