@@ -170,7 +170,14 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 	if err := r.encode(limitsOf(g.opts, g.to.conn.GetMethodConfig(g.method).MaxReqSize, nil)); err != nil {
 		return nil, err
 	}
+
+	// The outbox is a part of the state, so every journal and backup would expose the token. And
+	// once the token had expired, the call would block the later ones.
 	md, _ := metadata.FromOutgoingContext(g.ctx)
+	if len(md[wire.AuthorizationKey]) > 0 {
+		return nil, statusTokenInOutbox(g.method)
+	}
+
 	md = metadata.Join(md)
 	delete(md, wire.ChainKey) // no handler waits for the call
 	md.Set(wire.MessageKey, id)
@@ -386,6 +393,11 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 			others, _ := splitOnFinish(n.opts) // deliver runs the callbacks on every replica
 			opts := append(withoutResultOptions(others), grpc.Header(&o.Header), grpc.Trailer(&o.Trailer))
 			invoke(ctx, info, &o, m, opts)
+
+			// A server may echo or renew the caller's token, and the result enters the log.
+			o.Header.Delete(wire.AuthorizationKey)
+			o.Trailer.Delete(wire.AuthorizationKey)
+
 			if o.Err == nil {
 				o.Message, o.Err = wire.MarshalInput(m) // a backup may copy its unknown fields too
 			}

@@ -81,7 +81,13 @@ func withWatchError(err, cause error) error {
 func statusNoTurn(method string) error {
 	return status.Errorf(codes.FailedPrecondition,
 		"understudy: call %s: every replica would make this call; pass the handler's context, as required by "+
-			"transport.WithHandlerCallsOnly", method)
+			"server.Callee and transport.WithHandlerCallsOnly", method)
+}
+
+func statusTokenInOutbox(method string) error {
+	return status.Errorf(codes.FailedPrecondition,
+		"understudy: call %s: the outbox would store the authorization metadata of this one-way call; "+
+			"send the token with the dial option grpc.WithPerRPCCredentials instead", method)
 }
 
 func statusExited(method string) error {

@@ -15,6 +15,9 @@ const (
 	MessageKey = "understudy-message"
 )
 
+// AuthorizationKey is the metadata key of a caller's credentials. The library never stores it.
+const AuthorizationKey = "authorization"
+
 // CallIDKey is the metadata key in which a handler's call to an ordinary gRPC server carries
 // understudy.IdempotencyKey.
 const CallIDKey = "understudy-call-id"
