@@ -50,7 +50,7 @@ type caller struct {
 	oneWay     *client.OneWay
 	queued     func()
 	resend     func(error) (time.Duration, bool)
-	result     *turn.EffectResult // receives NoEffect and Retryable, if the call has a ticket
+	result     *turn.EffectResult // receives NoEffect, Retryable and EmptyReply, if the call has a ticket
 }
 
 // invoke makes a replicated unary call.
@@ -131,7 +131,12 @@ func (c *serviceConn) invoke(
 	if r.Sleeper != nil {
 		err = c.retryOnChange(callerCtx, r, multiplex, err)
 	}
-	return r.replaceEmptyReply(r.unpack(err))
+
+	err = r.unpack(err)
+	if from.ticket != nil {
+		from.result.EmptyReply = turn.IsEmptyReply(err)
+	}
+	return r.replaceEmptyReply(err)
 }
 
 // replaceEmptyReply returns err, unless that is understudy.ErrEmptyReply. It then empties the

@@ -103,3 +103,27 @@ func TestErrorKindAfterPossibleExecution(t *testing.T) {
 		})
 	}
 }
+
+func TestOneWayCallIsRetriedForADay(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		c := &call{Request: &Request{OneWay: new(OneWay)}, session: cl.session}
+		reject := func() verdict {
+			cl.mu.Lock()
+			defer cl.mu.Unlock()
+			c.reply = reply{header: &wire.Header{SourceEpoch: cl.session.order.Epoch()}, err: errors.New("quota")}
+			return c.classify(&AttemptResult{Failure: FailureExhausted, Sent: true})
+		}
+
+		for hour := range 24 {
+			if v := reject(); v != verdictRetry {
+				t.Fatalf("after %d hours the verdict is %d, want a retry", hour, v)
+			}
+			time.Sleep(time.Hour)
+		}
+		if v := reject(); v != verdictRejected {
+			t.Errorf("after a day the verdict is %d, want a rejection", v)
+		}
+	})
+}

@@ -19,6 +19,9 @@ const (
 	maxOneWayWindow = 512
 	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect.
 	firstSessionTimeout = time.Second
+	// executedRetryTimeout limits how long a one-way call that was executed delays the later ones,
+	// while the server refuses it the reply. Only the handler's result is still unknown then.
+	executedRetryTimeout = 30 * time.Second
 )
 
 // oneWayQueue holds the one-way calls (¶45) that were accepted and have not finished.
@@ -64,6 +67,10 @@ type OneWay struct {
 	started bool
 	call    *call         // nil until the call enters a session
 	wake    chan struct{} // signals that the call may be able to proceed
+
+	// retryUntil is when a rejection of the call becomes final, on the Client's clock. It is 0 before
+	// the first rejection.
+	retryUntil time.Duration
 
 	// tried is closed once this call has requested admission to a session. It first waits for
 	// predecessorTried, so requests are made in queue order however the goroutines are scheduled.
@@ -329,9 +336,23 @@ func (c *call) predecessor() uint64 {
 	return 0
 }
 
-// isRetryable reports whether c is a one-way call and the primary's rejection may be temporary.
-func (c *call) isRetryable(f Failure) bool {
-	return c.OneWay != nil && f != FailureOther && len(c.Message) <= wire.MaxMessage
+// retryOneWay records a rejection, and reports whether c is a call of the client's own queue that
+// should be retried. Such a call has no deadline, so it would block the queue without end unless
+// timeout limited its retries. For a call from an outbox, Request.Resend decides instead.
+func (c *call) retryOneWay(f Failure, timeout time.Duration) bool {
+	o := c.OneWay
+	if o == nil || c.Resend != nil {
+		return false
+	}
+	if f == FailureOther || len(c.Message) > wire.MaxMessage { // another attempt would fail likewise
+		return false
+	}
+
+	now := c.session.client.elapsed()
+	if o.retryUntil == 0 || now+timeout < o.retryUntil {
+		o.retryUntil = now + timeout
+	}
+	return now < o.retryUntil
 }
 
 // awaitWindow holds a one-way call whose attempt failed until it may retry, and reports whether it

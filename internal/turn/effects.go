@@ -69,6 +69,7 @@ type EffectResult struct {
 	OneWay          bool // Message is the value of a row of the outbox, which the turn must write
 	NoEffect        bool // a call to another group has changed nothing there, and never will
 	Retryable       bool // the callee has failed temporarily, and has rolled the call back
+	EmptyReply      bool // the handler has returned ErrEmptyReply, so Err is nil even if Retryable is set
 }
 
 // effectGuard rejects a unary handler's side effect if another is running or the handler has

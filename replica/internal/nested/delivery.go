@@ -332,6 +332,12 @@ func (s *Sender) finishBatch(
 	for i, res := range results {
 		m := batch[i]
 
+		// ErrEmptyReply has a temporary code, so the callee has postponed the later calls. But it is
+		// the handler's final answer, and resending the call would block them.
+		if res.EmptyReply {
+			res.Retryable = false
+		}
+
 		// Without an error, finalRow would delete the call as delivered, although it had no effect.
 		if res.Retryable && res.Err == nil {
 			res.Err = errHidden
@@ -344,7 +350,7 @@ func (s *Sender) finishBatch(
 			// The replaced group may have resent it with a new ticket before it was lost.
 			resend = false
 			res.Err = errInherited
-		} else if i == firstRetryable {
+		} else if resend && i == firstRetryable {
 			delay, resend = s.backOff(m, res.Err)
 		}
 
