@@ -53,9 +53,10 @@ func WithPrincipal(f PrincipalFunc) Option {
 // understudy.RetryOnChange, or more than a second after the last authentication.
 func WithStockClients() Option { return func(c *config) { c.StockClients = true } }
 
-// WithRequiredIdempotencyKey fails a stock client's unary call with InvalidArgument unless it has
-// an idempotency key or is read-only. Use it behind proxies, which can resend a call unnoticed.
-// Library clients need no key.
+// WithRequiredIdempotencyKey fails a stock client's unary call or ordered stream with
+// InvalidArgument unless it has an idempotency key. Without a key, a retry by the client's gRPC
+// library or by a proxy can repeat any call unnoticed. Read-only methods and library clients need
+// no key. By default none is required.
 func WithRequiredIdempotencyKey() Option { return func(c *config) { c.Server.RequireKey = true } }
 
 // WithDrainDelay sets how long a stopping replica keeps accepting stock clients after it reports

@@ -78,7 +78,7 @@ func (s *Server) describeStock(
 		r.Caller = withValues(r.Caller, wire.IdempotencyKey, key...)
 	}
 	r.Retryable = len(key) > 0
-	if !r.Retryable && s.config.RequireKey && !m.IsStreaming() {
+	if !r.Retryable && s.config.RequireKey {
 		return r, status.Errorf(codes.InvalidArgument, "understudy: %s requires idempotency-key metadata", m.Name)
 	}
 	return r, idempotency.CheckKey(key)
