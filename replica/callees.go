@@ -11,7 +11,7 @@ import (
 // WithCallees gives the replica the connections on which its handlers call other groups. It is
 // required for each group to which they make one-way calls, which otherwise fail with
 // FailedPrecondition. Those calls wait in a replicated outbox, and any primary must be able to
-// deliver them before a handler has run.
+// deliver them before a handler has run. With package server, use server.WithCallees instead.
 //
 // Each connection must have interceptor.DialOptions, or New returns an error. Interceptors that
 // precede Understudy's see one canceled call, which is not sent. The replica does not close conns.

@@ -20,8 +20,7 @@ import (
 // With Dev and no store, the replica is standalone: it keeps the group's record in its own memory,
 // so it needs no other process, and nothing replicates it. Clients find it through Seeds.
 type Config struct {
-	// Config locates the store and the certificates. [Config.Dial] connects to another service with
-	// the same settings, for nested calls.
+	// Config locates the store and the certificates. A [Callee] uses the same settings.
 	client.Config
 
 	Service string // -service: the name that clients dial; required

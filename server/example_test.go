@@ -32,7 +32,7 @@ var counterService = testservice.Describe("test.Counter", testservice.Unary("Add
 
 func register(s grpc.ServiceRegistrar) { s.RegisterService(&counterService, counter{}) }
 
-func add(ctx context.Context, conn *grpc.ClientConn, n int64) (int64, error) {
+func add(ctx context.Context, conn grpc.ClientConnInterface, n int64) (int64, error) {
 	total := new(wrapperspb.Int64Value)
 	err := conn.Invoke(ctx, "/test.Counter/Add", wrapperspb.Int64(n), total)
 	return total.GetValue(), err

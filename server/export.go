@@ -71,6 +71,10 @@ func (x *exportCommand) run(
 	ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option,
 ) error {
 	o := newOptions(opts)
+	disconnect, err := c.connectCallees(&o, dialOffline)
+	defer disconnect()
+	o.problems.AddIf(err != nil, "%w", err)
+
 	source, p := c.openSource(kind, o)
 	p.AddIf(x.out == "", "no file is configured; set -out")
 	p.AddIf(x.point.Before != 0 && !x.point.Time.IsZero(), "-before contradicts -at; remove either")

@@ -136,6 +136,10 @@ var errNoSink = errors.New("-mirror is set, but this program includes no sink fo
 func (c Config) runMirror(
 	ctx context.Context, kind replica.Kind, register func(grpc.ServiceRegistrar), o options,
 ) error {
+	disconnect, err := c.connectCallees(&o, dialOffline)
+	defer disconnect()
+	o.problems.AddIf(err != nil, "%w", err)
+
 	// Report all problems together, so that the operator need not restart once for each.
 	source, sourceProblems := c.openSource(kind, o)
 	opts, mirrorProblems := c.parseMirror()

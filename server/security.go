@@ -106,8 +106,15 @@ var principals sync.Map
 // would not give it the principal of its service. A new primary could then not retry the calls of
 // the previous one.
 //
-// A standalone replica finds its own service at Listen, and another one at Seeds.
+// A standalone replica finds its own service at Listen, and another one at Seeds. A mirror sends no
+// calls, so its connection needs neither a store nor certificates.
+//
+// Most programs declare a [Callee] instead.
 func (c Config) Dial(service string, opts ...client.Option) (*grpc.ClientConn, error) {
+	if c.Mirror != "" {
+		return dialOffline(service, opts...)
+	}
+
 	if c.isStandalone() && service == c.Service {
 		c.Seeds = c.withDefaults().Listen
 		if strings.HasSuffix(c.Seeds, ":0") {

@@ -64,13 +64,16 @@ type options struct {
 	grpc       []grpc.ServerOption
 	hooks      []func(*replica.Replica, *grpc.Server)
 	kubernetes settings.Connector
+	callees    []*Callee
+	dial       dialFunc // connects the callees of a standalone replica; otherwise nil
 
 	openArchive func(location string) (archive.Store, error)
 	archive     []archive.Option
 	openSink    func(location, service, shard string) (mirror.Sink, error)
 
-	banner   io.Writer         // receives the banner of a standalone replica
-	problems settings.Problems // found before run, which reports them with its own
+	mainService string            // the name that Main has received, which -service may replace
+	banner      io.Writer         // receives the banner of a standalone replica
+	problems    settings.Problems // found before run, which reports them with its own
 }
 
 func newOptions(opts []Option) options {
@@ -108,7 +111,8 @@ func WithKubernetes[S election.Store](connect func(namespace string) (S, error))
 }
 
 // WithStartHook calls f once, after the services are registered and before the replica starts. f
-// must not block.
+// must not block. A mirror and an export do not call it, and neither does a process whose
+// configuration is invalid, so use it to open what only a replica needs, such as a database.
 func WithStartHook(f func(*replica.Replica, *grpc.Server)) Option {
 	return func(o *options) { o.hooks = append(o.hooks, f) }
 }
@@ -174,6 +178,7 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 		exitWithUsage(errors.Join(err, fmt.Errorf("server: unexpected argument %q", flag.Arg(0))))
 	}
 	opts = append(slices.Clip(opts), func(o *options) {
+		o.mainService = service
 		o.banner = os.Stdout
 		o.problems.AddIf(err != nil, "%w", err)
 	})
@@ -258,6 +263,17 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	archiving, archiveErr := c.parseArchive(o)
 	replicaErr := c.checkReplica(kind, o, location, locationErr == nil)
 	if err := errors.Join(append(o.problems, c.check(), credsErr, locationErr, archiveErr, replicaErr)...); err != nil {
+		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
+	}
+
+	// The callees use the same settings, so before this point they would repeat the problems above.
+	dial := c.Dial
+	if o.dial != nil {
+		dial = o.dial
+	}
+	disconnect, err := c.connectCallees(&o, dial)
+	defer disconnect()
+	if err != nil {
 		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
 	}
 

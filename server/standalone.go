@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/election/memory"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server/client"
 	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
 
@@ -40,9 +41,18 @@ func (c Config) runStandalone(
 	o.problems.AddIf(c.Shard != "",
 		"-shard needs a store that other processes can reach; remove it, or run understudyctl dev and set -etcd")
 
+	outside := c
 	store := memory.NewStore()
 	c.Store = store
 	c.Seeds = "" // they are only for Dial
+
+	// The new store has only this service. Others are at the seeds, or in the development etcd.
+	o.dial = func(service string, opts ...client.Option) (*grpc.ClientConn, error) {
+		if service == c.Service {
+			return c.Dial(service, opts...)
+		}
+		return outside.Dial(service, opts...)
+	}
 
 	// The program's options are written for production. With them the replica may wait for backups
 	// or for understudyctl create, and neither can reach this store.

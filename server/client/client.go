@@ -13,6 +13,7 @@ import (
 	"slices"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -122,6 +123,12 @@ func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 	}
 
 	creds := insecure.NewCredentials()
+	if _, isOffline := c.Store.(settings.OfflineStore); isOffline {
+		creds = credentials.NewTLS(nil) // without TLS, gRPC would reject the per-RPC credentials in opts
+
+		// The caller's options may name another store, and none of them affects a replay.
+		o.transport = []transport.Option{transport.WithHandlerCallsOnly()}
+	}
 	if source != nil {
 		identity := source.NewIdentity()
 		creds = identity.Credentials(service)

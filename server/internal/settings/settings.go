@@ -188,6 +188,9 @@ type Location struct {
 // replace the credentials from an option, which would otherwise silently become plaintext.
 func (l Location) HasCredentials() bool { return l.TLS != nil || l.User != "" }
 
+// An OfflineStore is the empty store of a client that never connects to a replica.
+type OfflineStore struct{ election.Store }
+
 // A Connector returns the store in a Kubernetes namespace.
 type Connector func(namespace string) (election.Store, error)
 

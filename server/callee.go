@@ -1,0 +1,144 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server/client"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// A Callee is a replicated service that the program's handlers call (FIG. 1). Pass it to a
+// generated client in place of a connection, and to [WithCallees]:
+//
+//	ledger := server.NewCallee("ledger")
+//	b := bank{ledger: pb.NewLedgerClient(ledger)}
+//	server.Main("bank", kind, b.register, server.WithCallees(ledger))
+//
+// [Main] and [Run] connect it once they know their settings, with the replica's own store and
+// certificate. The called service sees every replica of "bank" as the principal "DNS:bank". A
+// mirror and an export read the results of calls from the log, so they connect to nothing.
+//
+// A call must have a handler's context, or it fails with FailedPrecondition. A Callee is safe for
+// concurrent use, but serves only one Run at a time. See docs/guides/nested-calls.md, which also
+// shows how to call a service with another store or CA.
+type Callee struct {
+	service string
+	options []client.Option
+	conn    atomic.Pointer[grpc.ClientConn] // nil unless Main or Run is using the Callee
+}
+
+// NewCallee declares a service, which may be sharded, and may be the program's own. It reads no
+// settings and sends nothing. [Main] and [Run] report an invalid name.
+//
+// If service is the name that Main receives, the flag -service changes both.
+func NewCallee(service string, opts ...client.Option) *Callee {
+	return &Callee{service: service, options: slices.Clone(opts)}
+}
+
+// WithCallees connects the callees before the services are registered, and closes them after the
+// replica has stopped. The replica delivers its one-way calls through them. A called service need
+// not be running yet.
+func WithCallees(callees ...*Callee) Option {
+	return func(o *options) { o.callees = append(o.callees, callees...) }
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (c *Callee) Invoke(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
+	conn := c.conn.Load()
+	if conn == nil {
+		return c.errNotConnected()
+	}
+	return conn.Invoke(ctx, method, req, reply, opts...)
+}
+
+// NewStream implements grpc.ClientConnInterface. Only a read-only handler can open a stream.
+func (c *Callee) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	conn := c.conn.Load()
+	if conn == nil {
+		return nil, c.errNotConnected()
+	}
+	return conn.NewStream(ctx, desc, method, opts...)
+}
+
+func (c *Callee) errNotConnected() error {
+	return status.Errorf(codes.FailedPrecondition,
+		"server: the callee %q is not connected; pass it to server.WithCallees, and call it only from handlers",
+		c.service)
+}
+
+// A dialFunc is Config.Dial or dialOffline.
+type dialFunc func(service string, opts ...client.Option) (*grpc.ClientConn, error)
+
+// dialOffline returns a connection for a process that only executes the log. Its handlers' calls
+// must pass through the same interceptors as in a replica, which supply the logged results. The
+// connection's store is empty, so it can reach no group.
+func dialOffline(service string, opts ...client.Option) (*grpc.ClientConn, error) {
+	return client.Config{Store: settings.OfflineStore{Store: memory.NewStore()}, Insecure: true}.Dial(service, opts...)
+}
+
+// connectCallees connects the callees of o, and adds them to its replica options. The caller must
+// call disconnect, even after an error.
+func (c Config) connectCallees(o *options, dial dialFunc) (disconnect func(), _ error) {
+	var connected []*Callee
+	var p settings.Problems
+	for _, callee := range o.callees {
+		if slices.Contains(connected, callee) {
+			continue
+		}
+
+		conn, err := c.connectCallee(callee, o, dial)
+		if err != nil {
+			p = append(p, fmt.Errorf("WithCallees: %w", err))
+			continue
+		}
+		connected = append(connected, callee)
+		o.replica = append(o.replica, replica.WithCallees(conn))
+	}
+
+	return func() {
+		for _, callee := range connected {
+			_ = callee.conn.Swap(nil).Close() // fails only if it is closed already
+		}
+	}, errors.Join(p...)
+}
+
+func (c Config) connectCallee(callee *Callee, o *options, dial dialFunc) (*grpc.ClientConn, error) {
+	if callee == nil {
+		return nil, errors.New("a callee is nil; create it with NewCallee")
+	}
+
+	// A copy of the service under another name must call itself, and not the original.
+	service := callee.service
+	if o.mainService != "" && service == o.mainService {
+		service = c.Service
+	}
+
+	opts := []client.Option{client.WithTransportOptions(transport.WithHandlerCallsOnly())}
+	if o.kubernetes != nil {
+		opts = append(opts, client.WithKubernetes(o.kubernetes))
+	}
+	conn, err := dial(service, append(opts, callee.options...)...)
+	if err != nil {
+		return nil, fmt.Errorf("%q: %w", service, err)
+	}
+
+	// If two replicas shared the connection, the first to stop would close it under the other.
+	if !callee.conn.CompareAndSwap(nil, conn) {
+		_ = conn.Close() // it has sent nothing
+		return nil, fmt.Errorf("another Run is using the callee %q; call NewCallee for each", service)
+	}
+	return conn, nil
+}
