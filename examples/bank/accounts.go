@@ -1,7 +1,7 @@
 // Package bank shows handlers that call other services. A replicated accounts service records each
-// transfer in a replicated ledger, and reports it to an unreplicated notifier. Failovers in either
-// group neither lose nor duplicate a transfer. The directory cmd has a command for each of the
-// three.
+// transfer in a replicated ledger, and reports it to an unreplicated notifier. The ledger calls
+// back to settle the transfer. Failovers in either group, or in both, neither lose nor duplicate a
+// transfer. The directory cmd has a command for each of the three services.
 package bank
 
 import (
@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/understudy-rpc/understudy"
@@ -39,6 +40,7 @@ var AccountKeys = []replica.Option{
 	replica.WithKey(bankpb.Accounts_Transfer_FullMethodName, "from", "to"),
 	replica.WithKey(bankpb.Accounts_Order_FullMethodName, "transfer.memo", "transfer.from", "transfer.to"),
 	replica.WithKey(bankpb.Accounts_Statement_FullMethodName, "account"),
+	replica.WithKey(bankpb.Accounts_Settle_FullMethodName, "from"),
 }
 
 // Tables returns the declarations of the service's tables and its timer.
@@ -82,16 +84,29 @@ func (a *Accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	// The ledger executes this call once, even across a failover in either group. If the ledger is
-	// unreachable and the call fails, the payer's next transfer resends the postings.
+
+	// The ledger executes this call once, even across a failover in either group. After a timeout
+	// its outcome is unknown, so the payer's next transfer resends the postings, and the ledger
+	// recognizes them by their numbers.
 	if _, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted}); err == nil {
 		payer.Unposted = nil
 		AccountTable.Put(ctx, understudy.Key(req.GetFrom()), payer)
 	}
+
 	// The notifier may receive this call more than once. Notification is best effort, so an error
 	// does not fail the transfer.
 	_, _ = a.notifier.Notify(ctx, &bankpb.Notice{Text: Describe(p)})
 	return p, nil
+}
+
+// Settle is the ledger's callback. The ledger's outbox delivers it once for each posting, so the
+// handler need not check for duplicates.
+func (a *Accounts) Settle(ctx context.Context, p *bankpb.Posting) (*emptypb.Empty, error) {
+	payer := GetAccount(ctx, p.GetFrom())
+	payer.Settled++
+	payer.UnsettledAmount -= p.GetAmount()
+	AccountTable.Put(ctx, understudy.Key(p.GetFrom()), payer)
+	return &emptypb.Empty{}, nil
 }
 
 func checkTransfer(req *bankpb.TransferRequest) error {
@@ -123,6 +138,7 @@ func move(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, *b
 	p := &bankpb.Posting{Number: from.LastPosting, At: timestamppb.New(understudy.Now(ctx)), From: req.GetFrom(),
 		To: req.GetTo(), Amount: amount, Memo: req.GetMemo()}
 	from.Unposted = append(from.Unposted, p)
+	from.UnsettledAmount += amount
 	addEntry(from, p, -amount)
 	addEntry(to, p, amount)
 	AccountTable.Put(ctx, understudy.Key(req.GetFrom()), from)

@@ -20,6 +20,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -31,20 +32,39 @@ type bank struct {
 	accounts, ledger *understudytest.Cluster
 	notices          *bytes.Buffer // what the notifier has delivered
 	client           bankpb.AccountsClient
+	resent           uint64 // the number of postings that the ledger should have skipped
 }
 
 func newBank(t *testing.T) *bank {
 	b := &bank{notices: new(bytes.Buffer)}
-	b.ledger = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) {
-		bankpb.RegisterLedgerServer(s, Ledger{})
-	}, understudytest.Tables(PostingTable, PayerTable))
+	notifier := startNotifier(t, b.notices)
+	stock := understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
+
+	b.accounts = understudytest.Calling(func(p *understudytest.Process) understudytest.Release {
+		a := NewAccounts(p.Dial("ledger"), notifier)
+		return understudytest.Release{Register: a.Register, Tables: a.Tables(), Options: AccountKeys}
+	}).Start(t, 3, understudytest.Name("accounts"), stock)
+
+	b.ledger = understudytest.Calling(func(p *understudytest.Process) understudytest.Release {
+		l := NewLedger(p.Dial("accounts"))
+		return understudytest.Release{Register: l.Register, Tables: l.Tables()}
+	}).Start(t, 3, understudytest.Name("ledger"), understudytest.Beside(b.accounts))
+
+	// The client enters at a backup, so that its connection survives the primary.
+	backup := (b.accounts.Primary() + 1) % 3
+	b.client = bankpb.NewAccountsClient(b.accounts.DialStock("client", []int{backup}))
+	return b
+}
+
+// startNotifier starts a notifier that writes to out, and returns the handlers' connection to it.
+func startNotifier(t *testing.T, out *bytes.Buffer) *grpc.ClientConn {
 	net := simnet.New()
 	lis, err := net.Listen("notifier")
 	if err != nil {
 		t.Fatal(err)
 	}
 	server := grpc.NewServer()
-	bankpb.RegisterNotifierServer(server, NewNotifier(b.notices))
+	bankpb.RegisterNotifierServer(server, NewNotifier(out))
 	go func() { _ = server.Serve(lis) }()
 	t.Cleanup(server.Stop)
 	notifier, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(interceptor.ExternalDialOptions(),
@@ -53,21 +73,30 @@ func newBank(t *testing.T) *bank {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = notifier.Close() })
-	accounts := NewAccounts(b.ledger.Dial("accounts"), notifier)
-	b.accounts = understudytest.New(t, 3, accounts.Register,
-		understudytest.Tables(accounts.Tables()...), understudytest.ReplicaOptions(AccountKeys...))
-	b.client = bankpb.NewAccountsClient(b.accounts.Dial("client"))
-	return b
+	return notifier
 }
 
 func (b *bank) transfer(t *testing.T, amount int64, memo string) (*bankpb.Posting, error) {
 	return b.client.Transfer(t.Context(), &bankpb.TransferRequest{From: "ada", To: "ben", Amount: amount, Memo: memo})
 }
 
+// awaitCallbacks waits until the ledger has delivered its outbox.
+func (b *bank) awaitCallbacks(t *testing.T) {
+	t.Helper()
+	deadline := time.Now().Add(time.Minute)
+	for b.ledger.Replica(b.ledger.Primary()).Status().Outbox.Calls > 0 {
+		if time.Now().After(deadline) {
+			t.Fatal("the ledger's outbox is stuck")
+		}
+		time.Sleep(time.Millisecond)
+	}
+}
+
 // expectPayments checks that ada has made exactly these payments to ben, according to the ledger,
 // the notifier and the given accounts replicas. It returns their descriptions.
 func (b *bank) expectPayments(t *testing.T, amount int64, memos []string, live ...int) []string {
 	t.Helper()
+	b.awaitCallbacks(t)
 	b.accounts.AwaitExecuted()
 	b.ledger.AwaitExecuted()
 	paid := amount * int64(len(memos))
@@ -78,6 +107,10 @@ func (b *bank) expectPayments(t *testing.T, amount int64, memos []string, live .
 			if got, want := GetAccount(ctx, owner).Balance, OpeningBalance+changes[owner]; got != want {
 				t.Errorf("replica %d: %s has %d, want %d", i, owner, got, want)
 			}
+		}
+		if ada := GetAccount(ctx, "ada"); ada.Settled != uint64(len(memos)) || ada.UnsettledAmount != 0 {
+			t.Errorf("replica %d: %d of %d postings are settled, and an amount of %d is not",
+				i, ada.Settled, len(memos), ada.UnsettledAmount)
 		}
 	}
 	notices := strings.Split(strings.TrimSpace(b.notices.String()), "\n")
@@ -96,15 +129,57 @@ func (b *bank) expectPayments(t *testing.T, amount int64, memos []string, live .
 		for _, p := range PostingTable.Scan(ctx, "") {
 			posted = append(posted, Describe(p))
 		}
-		if payer, _ := PayerTable.Get(ctx, "ada"); payer.Duplicates > 0 || !slices.Equal(posted, notices) {
-			t.Errorf("ledger replica %d has %q and %d duplicates, want %q", i, posted, payer.Duplicates, notices)
+		if payer, _ := PayerTable.Get(ctx, "ada"); payer.Duplicates != b.resent || !slices.Equal(posted, notices) {
+			t.Errorf("ledger replica %d has %q and %d duplicates, want %q and %d",
+				i, posted, payer.Duplicates, notices, b.resent)
 		}
 	}
 	return notices
 }
 
-// Transfers succeed while the ledger is unreachable and are posted after it returns. A transfer
-// with insufficient funds has no effect.
+// One machine can run both primaries. A stock client cannot witness a failure, and each group's
+// only other client has failed too, so the backups must not wait for any client.
+func TestBothPrimariesFailTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBank(t)
+		if _, err := b.transfer(t, 5, "before"); err != nil {
+			t.Fatal(err)
+		}
+		b.awaitCallbacks(t)
+
+		// KillPrimaries returns after it has cleaned up, which takes longer than the failovers.
+		survivor := b.accounts.Replica((b.accounts.Primary() + 1) % 3)
+		began := time.Now()
+		cleanedUp := make(chan []int)
+		go func() { cleanedUp <- understudytest.KillPrimaries(b.accounts, b.ledger) }()
+		synctest.Wait()
+
+		if _, err := b.transfer(t, 5, "after"); err != nil {
+			t.Error(err)
+		}
+		isSettled := func() bool { return GetAccount(survivor.ReadContext(t.Context()), "ada").Settled == 2 }
+		for !isSettled() && time.Since(began) < time.Minute {
+			time.Sleep(time.Millisecond)
+		}
+
+		took := time.Since(began)
+		t.Logf("the failovers, a transfer and its callback took %v", took)
+		if took >= 100*time.Millisecond {
+			t.Error("want less than 100 ms")
+		}
+
+		killed := <-cleanedUp
+		b.accounts.Start(killed[0])
+		b.ledger.Start(killed[1])
+		b.accounts.AwaitInSync(3)
+		b.ledger.AwaitInSync(3)
+		b.expectPayments(t, 5, []string{"before", "after"}, 0, 1, 2)
+	})
+}
+
+// Transfers succeed while the ledger's replies do not arrive. The outcome of Post is then unknown,
+// so the next transfer resends the posting, and the ledger skips it. A transfer with insufficient
+// funds has no effect.
 func TestLedgerCatchesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBank(t)
@@ -121,19 +196,24 @@ func TestLedgerCatchesUp(t *testing.T) {
 		if _, err := b.transfer(t, OpeningBalance, "too much"); status.Code(err) != codes.FailedPrecondition {
 			t.Errorf("overdraft: got %v, want FailedPrecondition", err)
 		}
+
 		forEachLink := func(f func(simnet.Link)) {
 			for i := range 9 {
-				caller := fmt.Sprint("accounts", i/3)
-				callee := fmt.Sprint("replica", i%3)
-				f(simnet.Link{From: caller, To: callee})
-				f(simnet.Link{From: callee, To: caller})
+				f(simnet.Link{From: fmt.Sprint("ledger-replica", i/3), To: fmt.Sprint("replica", i%3)})
 			}
 		}
 		forEachLink(b.ledger.Network().Partition)
 		pay("meanwhile")
+		b.accounts.AwaitExecuted()
+		ctx := b.accounts.Replica(b.accounts.Primary()).ReadContext(t.Context())
+		if unposted := GetAccount(ctx, "ada").Unposted; len(unposted) != 1 {
+			t.Fatalf("during the partition, ada's unacknowledged postings are %v, want one", unposted)
+		}
+
 		forEachLink(b.ledger.Network().Heal)
 		time.Sleep(2 * time.Second)
 		pay("after")
+		b.resent = 1
 		posted := b.expectPayments(t, 1000, []string{"before", "meanwhile", "after"}, 0, 1, 2)
 		if !slices.Equal(posted, receipts) {
 			t.Errorf("the ledger has %q, want the receipts %q", posted, receipts)

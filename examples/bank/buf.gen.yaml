@@ -2,6 +2,7 @@
 version: v2
 inputs:
   - directory: .
+    paths: [bankpb]
 plugins:
   - local: [go, tool, -modfile=../../tools/go.mod, protoc-gen-go]
     out: .

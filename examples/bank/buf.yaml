@@ -2,3 +2,5 @@
 version: v2
 modules:
   - path: .
+    excludes: [include]
+  - path: include # links to the library's options.proto

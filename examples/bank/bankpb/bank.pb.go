@@ -7,6 +7,7 @@
 package bankpb
 
 import (
+	_ "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
@@ -487,9 +488,13 @@ type Account struct {
 	// The number of the newest posting that this account paid.
 	LastPosting uint64 `protobuf:"varint,3,opt,name=last_posting,json=lastPosting,proto3" json:"last_posting,omitempty"`
 	// Postings paid by this account that the ledger has not acknowledged.
-	Unposted      []*Posting `protobuf:"bytes,4,rep,name=unposted,proto3" json:"unposted,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unposted []*Posting `protobuf:"bytes,4,rep,name=unposted,proto3" json:"unposted,omitempty"`
+	// The number of postings paid by this account that the ledger has settled.
+	Settled uint64 `protobuf:"varint,5,opt,name=settled,proto3" json:"settled,omitempty"`
+	// The total amount of the others.
+	UnsettledAmount int64 `protobuf:"varint,6,opt,name=unsettled_amount,json=unsettledAmount,proto3" json:"unsettled_amount,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Account) Reset() {
@@ -550,6 +555,20 @@ func (x *Account) GetUnposted() []*Posting {
 	return nil
 }
 
+func (x *Account) GetSettled() uint64 {
+	if x != nil {
+		return x.Settled
+	}
+	return 0
+}
+
+func (x *Account) GetUnsettledAmount() int64 {
+	if x != nil {
+		return x.UnsettledAmount
+	}
+	return 0
+}
+
 // Payer is the ledger's record of the postings that one account paid.
 type Payer struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -608,7 +627,7 @@ var File_bankpb_bank_proto protoreflect.FileDescriptor
 
 const file_bankpb_bank_proto_rawDesc = "" +
 	"\n" +
-	"\x11bankpb/bank.proto\x12\x04bank\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"a\n" +
+	"\x11bankpb/bank.proto\x12\x04bank\x1a\x1egoogle/protobuf/duration.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1bunderstudy/v1/options.proto\"a\n" +
 	"\x0fTransferRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x16\n" +
@@ -636,22 +655,25 @@ const file_bankpb_bank_proto_rawDesc = "" +
 	"\aposting\x18\x02 \x01(\v2\r.bank.PostingR\aposting\x12\x18\n" +
 	"\abalance\x18\x03 \x01(\x03R\abalance\"\x1c\n" +
 	"\x06Notice\x12\x12\n" +
-	"\x04text\x18\x01 \x01(\tR\x04text\"\x98\x01\n" +
+	"\x04text\x18\x01 \x01(\tR\x04text\"\xdd\x01\n" +
 	"\aAccount\x12\x18\n" +
 	"\abalance\x18\x01 \x01(\x03R\abalance\x12%\n" +
 	"\aentries\x18\x02 \x03(\v2\v.bank.EntryR\aentries\x12!\n" +
 	"\flast_posting\x18\x03 \x01(\x04R\vlastPosting\x12)\n" +
-	"\bunposted\x18\x04 \x03(\v2\r.bank.PostingR\bunposted\"J\n" +
+	"\bunposted\x18\x04 \x03(\v2\r.bank.PostingR\bunposted\x12\x18\n" +
+	"\asettled\x18\x05 \x01(\x04R\asettled\x12)\n" +
+	"\x10unsettled_amount\x18\x06 \x01(\x03R\x0funsettledAmount\"J\n" +
 	"\x05Payer\x12!\n" +
 	"\flast_posting\x18\x01 \x01(\x04R\vlastPosting\x12\x1e\n" +
 	"\n" +
 	"duplicates\x18\x02 \x01(\x04R\n" +
-	"duplicates2\xe8\x01\n" +
+	"duplicates2\x9f\x02\n" +
 	"\bAccounts\x120\n" +
 	"\bTransfer\x12\x15.bank.TransferRequest\x1a\r.bank.Posting\x124\n" +
 	"\x05Order\x12\x13.bank.StandingOrder\x1a\x16.google.protobuf.Empty\x12;\n" +
 	"\x06Orders\x12\x16.google.protobuf.Empty\x1a\x14.bank.StandingOrders\"\x03\x90\x02\x01\x127\n" +
-	"\tStatement\x12\x16.bank.StatementRequest\x1a\v.bank.Entry\"\x03\x90\x02\x010\x012;\n" +
+	"\tStatement\x12\x16.bank.StatementRequest\x1a\v.bank.Entry\"\x03\x90\x02\x010\x01\x125\n" +
+	"\x06Settle\x12\r.bank.Posting\x1a\x16.google.protobuf.Empty\"\x04\x80\xaa\x19\x012;\n" +
 	"\x06Ledger\x121\n" +
 	"\x04Post\x12\x11.bank.PostRequest\x1a\x16.google.protobuf.Empty2:\n" +
 	"\bNotifier\x12.\n" +
@@ -698,16 +720,18 @@ var file_bankpb_bank_proto_depIdxs = []int32{
 	1,  // 9: bank.Accounts.Order:input_type -> bank.StandingOrder
 	12, // 10: bank.Accounts.Orders:input_type -> google.protobuf.Empty
 	5,  // 11: bank.Accounts.Statement:input_type -> bank.StatementRequest
-	4,  // 12: bank.Ledger.Post:input_type -> bank.PostRequest
-	7,  // 13: bank.Notifier.Notify:input_type -> bank.Notice
-	3,  // 14: bank.Accounts.Transfer:output_type -> bank.Posting
-	12, // 15: bank.Accounts.Order:output_type -> google.protobuf.Empty
-	2,  // 16: bank.Accounts.Orders:output_type -> bank.StandingOrders
-	6,  // 17: bank.Accounts.Statement:output_type -> bank.Entry
-	12, // 18: bank.Ledger.Post:output_type -> google.protobuf.Empty
-	12, // 19: bank.Notifier.Notify:output_type -> google.protobuf.Empty
-	14, // [14:20] is the sub-list for method output_type
-	8,  // [8:14] is the sub-list for method input_type
+	3,  // 12: bank.Accounts.Settle:input_type -> bank.Posting
+	4,  // 13: bank.Ledger.Post:input_type -> bank.PostRequest
+	7,  // 14: bank.Notifier.Notify:input_type -> bank.Notice
+	3,  // 15: bank.Accounts.Transfer:output_type -> bank.Posting
+	12, // 16: bank.Accounts.Order:output_type -> google.protobuf.Empty
+	2,  // 17: bank.Accounts.Orders:output_type -> bank.StandingOrders
+	6,  // 18: bank.Accounts.Statement:output_type -> bank.Entry
+	12, // 19: bank.Accounts.Settle:output_type -> google.protobuf.Empty
+	12, // 20: bank.Ledger.Post:output_type -> google.protobuf.Empty
+	12, // 21: bank.Notifier.Notify:output_type -> google.protobuf.Empty
+	15, // [15:22] is the sub-list for method output_type
+	8,  // [8:15] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name

@@ -24,6 +24,7 @@ const (
 	Accounts_Order_FullMethodName     = "/bank.Accounts/Order"
 	Accounts_Orders_FullMethodName    = "/bank.Accounts/Orders"
 	Accounts_Statement_FullMethodName = "/bank.Accounts/Statement"
+	Accounts_Settle_FullMethodName    = "/bank.Accounts/Settle"
 )
 
 // AccountsClient is the client API for Accounts service.
@@ -40,6 +41,8 @@ type AccountsClient interface {
 	Orders(ctx context.Context, in *emptypb.Empty, opts ...grpc.CallOption) (*StandingOrders, error)
 	// Statement streams the recent entries of an account.
 	Statement(ctx context.Context, in *StatementRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Entry], error)
+	// Settle reports that the ledger has recorded a posting. Only the ledger may call it.
+	Settle(ctx context.Context, in *Posting, opts ...grpc.CallOption) (*emptypb.Empty, error)
 }
 
 type accountsClient struct {
@@ -99,6 +102,16 @@ func (c *accountsClient) Statement(ctx context.Context, in *StatementRequest, op
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Accounts_StatementClient = grpc.ServerStreamingClient[Entry]
 
+func (c *accountsClient) Settle(ctx context.Context, in *Posting, opts ...grpc.CallOption) (*emptypb.Empty, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(emptypb.Empty)
+	err := c.cc.Invoke(ctx, Accounts_Settle_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AccountsServer is the server API for Accounts service.
 // All implementations must embed UnimplementedAccountsServer
 // for forward compatibility.
@@ -113,6 +126,8 @@ type AccountsServer interface {
 	Orders(context.Context, *emptypb.Empty) (*StandingOrders, error)
 	// Statement streams the recent entries of an account.
 	Statement(*StatementRequest, grpc.ServerStreamingServer[Entry]) error
+	// Settle reports that the ledger has recorded a posting. Only the ledger may call it.
+	Settle(context.Context, *Posting) (*emptypb.Empty, error)
 	mustEmbedUnimplementedAccountsServer()
 }
 
@@ -134,6 +149,9 @@ func (UnimplementedAccountsServer) Orders(context.Context, *emptypb.Empty) (*Sta
 }
 func (UnimplementedAccountsServer) Statement(*StatementRequest, grpc.ServerStreamingServer[Entry]) error {
 	return status.Error(codes.Unimplemented, "method Statement not implemented")
+}
+func (UnimplementedAccountsServer) Settle(context.Context, *Posting) (*emptypb.Empty, error) {
+	return nil, status.Error(codes.Unimplemented, "method Settle not implemented")
 }
 func (UnimplementedAccountsServer) mustEmbedUnimplementedAccountsServer() {}
 func (UnimplementedAccountsServer) testEmbeddedByValue()                  {}
@@ -221,6 +239,24 @@ func _Accounts_Statement_Handler(srv interface{}, stream grpc.ServerStream) erro
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Accounts_StatementServer = grpc.ServerStreamingServer[Entry]
 
+func _Accounts_Settle_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Posting)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccountsServer).Settle(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Accounts_Settle_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccountsServer).Settle(ctx, req.(*Posting))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Accounts_ServiceDesc is the grpc.ServiceDesc for Accounts service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -239,6 +275,10 @@ var Accounts_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Orders",
 			Handler:    _Accounts_Orders_Handler,
+		},
+		{
+			MethodName: "Settle",
+			Handler:    _Accounts_Settle_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{
@@ -261,7 +301,7 @@ const (
 //
 // Ledger keeps a permanent record of all transfers.
 type LedgerClient interface {
-	// Post appends postings, skipping those already recorded.
+	// Post appends postings, skipping those already recorded. Only the accounts service may call it.
 	Post(ctx context.Context, in *PostRequest, opts ...grpc.CallOption) (*emptypb.Empty, error)
 }
 
@@ -289,7 +329,7 @@ func (c *ledgerClient) Post(ctx context.Context, in *PostRequest, opts ...grpc.C
 //
 // Ledger keeps a permanent record of all transfers.
 type LedgerServer interface {
-	// Post appends postings, skipping those already recorded.
+	// Post appends postings, skipping those already recorded. Only the accounts service may call it.
 	Post(context.Context, *PostRequest) (*emptypb.Empty, error)
 	mustEmbedUnimplementedLedgerServer()
 }

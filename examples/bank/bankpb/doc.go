@@ -1,4 +1,4 @@
-// Package bankpb is generated from bank.proto. It contains no replication-specific code.
+// Package bankpb is generated from bank.proto.
 package bankpb
 
 // The buf configuration is in the parent directory.

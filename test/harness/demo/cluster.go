@@ -21,7 +21,7 @@ type cluster struct {
 	cfg         Config
 	etcd        string   // host:port[,host:port]
 	name        string   // name of the first group in etcd
-	groups      []group  // Runner.Group, then Runner.Downstream if set; or the shards
+	groups      []group  // Runner.Group, or the shards
 	journalRoot string   // parent directory of the journals; empty without journals
 	cleanups    []func() // run by stop in reverse order
 }
@@ -52,7 +52,7 @@ func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 	var supervising sync.WaitGroup
 	c.cleanups = append(c.cleanups, supervising.Wait, cancel)
 	total := cfg.Replicas
-	if r.Downstream != "" || r.isSharded() {
+	if r.isSharded() {
 		total *= 2
 	}
 	c.groups = make([]group, total/cfg.Replicas)
@@ -64,13 +64,9 @@ func (c *cluster) start(ctx context.Context, r *Runner, name string) error {
 		}
 		m := &member{name: string(rune('a' + i)), onEvent: r.handleEvent, logf: r.logf, restartDelay: restartDelay,
 			program: program}
-		subcommand := "replica"
 		group := name
 		groupIndex := i / cfg.Replicas
-		if groupIndex > 0 && r.Downstream != "" {
-			subcommand, group = r.Downstream, DownstreamName(name, r.Downstream)
-		}
-		m.args = c.args(subcommand, group, "--name", m.name, "--peers", peers, "--level", cfg.Level.String())
+		m.args = c.args("replica", group, "--name", m.name, "--peers", peers, "--level", cfg.Level.String())
 		if r.isSharded() {
 			m.args = append(m.args, "--shard", shardNames[groupIndex])
 		}
@@ -174,6 +170,3 @@ func (c *cluster) await(ctx, interrupt context.Context) error {
 	}
 	return nil
 }
-
-// DownstreamName returns the group name of the downstream service, given the first group's name.
-func DownstreamName(group, downstream string) string { return group + "-" + downstream }

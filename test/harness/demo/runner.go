@@ -35,10 +35,6 @@ import (
 type Runner struct {
 	Config
 	Group string // name of the replica group
-	// Downstream optionally names a second service that the first one's handlers call. It is also
-	// the subcommand that starts that service's replicas, with the flags of ReplicaConfig.
-	// DownstreamName returns its group name.
-	Downstream string
 	// MovedKeys, if set, runs the service on two shards, whose replicas get the flag --shard. The
 	// demo then moves these keys and upgrades the service, for longer than Duration if necessary.
 	MovedKeys []string
@@ -231,7 +227,7 @@ func (r *Runner) runLoad(ctx context.Context) error {
 		working.Go(func() { ended <- r.runShards(ctx) })
 	}
 	var repeating sync.WaitGroup
-	for i, g := range r.cluster.groups {
+	for _, g := range r.cluster.groups {
 		switch {
 		case r.NoKill, sharded:
 		case r.Scenario == handover:
@@ -241,7 +237,7 @@ func (r *Runner) runLoad(ctx context.Context) error {
 		case r.Scenario == powerCut:
 			repeating.Go(func() { r.cutPower(ctx, g) })
 		default:
-			working.Go(func() { r.killPrimaries(ctx, g, r.killInterval(i)) })
+			working.Go(func() { r.killPrimaries(ctx, g, r.KillEvery) })
 		}
 	}
 	if repeats {
@@ -412,7 +408,7 @@ func (r *Runner) compare(ctx context.Context, observed json.RawMessage) (Verdict
 	states := map[string]json.RawMessage{}
 	first := ""
 	var errs []error
-	for i, g := range r.cluster.groups { // the upstream group must settle first
+	for i, g := range r.cluster.groups {
 		v, err := g.await(settling, view.checkConverged)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("replicas did not converge: %w", err))

@@ -42,18 +42,9 @@ func (r *Runner) describeScenario() string {
 		return "the service is upgraded"
 	case r.Scenario == powerCut:
 		return fmt.Sprintf("the power is cut %d times", powerCuts)
-	case r.Downstream != "":
-		return fmt.Sprintf("the primary is killed every %v, the %s primary every %v",
-			r.KillEvery, r.Downstream, r.killInterval(1))
 	default:
 		return fmt.Sprintf("the primary is killed every %v", r.KillEvery)
 	}
-}
-
-// killInterval returns the interval between kills in a group. The second group's is 1.5 times the
-// first's, so every third kill in the first group hits both primaries at once.
-func (r *Runner) killInterval(group int) time.Duration {
-	return r.KillEvery * time.Duration(2+group) / 2
 }
 
 // compile rebuilds this program with the powercut tag, which makes journals record which data was

@@ -1,18 +1,21 @@
-// Command ledger runs one replica of the bank's ledger.
+// Command ledger runs one replica of the bank's ledger, or its mirror.
 package main
 
 import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/examples/bank"
-	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
+	"github.com/understudy-rpc/understudy/journal/archive/mirror/postgres"
 	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 )
 
 func main() {
-	server.Main("ledger", replica.Tables(bank.PostingTable, bank.PayerTable), func(s grpc.ServiceRegistrar) {
-		bankpb.RegisterLedgerServer(s, bank.Ledger{})
-	}, server.WithArchive(s3.Open))
+	accounts := server.NewCallee("accounts")
+	ledger := bank.NewLedger(accounts)
+	server.Main("ledger", replica.Tables(ledger.Tables()...), ledger.Register,
+		server.WithCallees(accounts),
+		server.WithServerOptions(grpc.ChainUnaryInterceptor(bank.Authorize)),
+		server.WithArchive(s3.Open), server.WithMirror(postgres.Open))
 }

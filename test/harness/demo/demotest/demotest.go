@@ -5,23 +5,22 @@ import (
 	"context"
 	"fmt"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
-// outputWatcher collects a demo's output and calls stop once all patterns match it.
+// outputWatcher collects a demo's output and calls stop once the pattern matches it.
 type outputWatcher struct {
 	strings.Builder
-	patterns []*regexp.Regexp
-	stop     func()
+	pattern *regexp.Regexp
+	stop    func()
 }
 
 func (w *outputWatcher) Write(b []byte) (int, error) {
 	n, err := w.Builder.Write(b)
-	if !slices.ContainsFunc(w.patterns, func(r *regexp.Regexp) bool { return !r.MatchString(w.String()) }) {
+	if w.pattern.MatchString(w.String()) {
 		w.stop()
 	}
 	return n, err
@@ -42,10 +41,9 @@ func rejoinPattern(names string) *regexp.Regexp {
 		tookOver, restarted, restarted, tookOver, names, one))
 }
 
-// CheckFailover runs the demo, with three replica processes per group, until each group's primary
-// has been killed and has rejoined. It fails the test if any call failed, was lost or was
-// duplicated. The caller's TestMain must run the example's subcommands, because the demo
-// re-executes the test binary.
+// CheckFailover runs the demo, with three replica processes, until the primary has been killed and
+// has rejoined. It fails the test if any call failed, was lost or was duplicated. The caller's
+// TestMain must run the example's subcommands, because the demo re-executes the test binary.
 func CheckFailover(t *testing.T, runner *demo.Runner) {
 	t.Helper()
 	if testing.Short() {
@@ -53,10 +51,7 @@ func CheckFailover(t *testing.T, runner *demo.Runner) {
 	}
 	interrupt, end := context.WithCancel(t.Context())
 	defer end()
-	out := &outputWatcher{patterns: []*regexp.Regexp{rejoinPattern("a b c")}, stop: end}
-	if runner.Downstream != "" {
-		out.patterns = append(out.patterns, rejoinPattern("d e f"))
-	}
+	out := &outputWatcher{pattern: rejoinPattern("a b c"), stop: end}
 	ok, err := runner.Run(t.Context(), interrupt, out)
 	if err != nil || !ok {
 		t.Errorf("Run() = %v, %v; want true, nil", ok, err)

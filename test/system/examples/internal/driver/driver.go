@@ -59,22 +59,11 @@ type Load interface {
 	Serve(ctx context.Context, in io.Reader, out io.Writer, l demo.Load) error
 }
 
-// Downstream is the value of Runner.Downstream for a suite with two services.
-const Downstream = "downstream"
-
 // Process holds the flags of a replica process.
 type Process struct {
 	demo.ReplicaConfig
-	IsDownstream bool   // whether the replica belongs to the second service
-	External     string // host:port in the flag --external, which Runner.ReplicaArgs may add
 
-	listen  string // host:port in the flag --listen, which Runner.ReplicaArgs may add
-	journal string // empty: the state is in memory only
-}
-
-// DialDownstream connects the handlers of the first service to the second.
-func (p *Process) DialDownstream() (*grpc.ClientConn, error) {
-	return dial(p.ProcessConfig, demo.DownstreamName(p.Group, Downstream), transport.WithHandlerCallsOnly())
+	listen string // host:port in the flag --listen, which Runner.ReplicaArgs may add
 }
 
 // Main runs the suite, or the child process that the command line names, and exits. The exit code
@@ -138,9 +127,9 @@ func (s Suite) exitIfChild() {
 	if len(os.Args) < 2 {
 		return
 	}
-	switch name := os.Args[1]; name {
-	case "replica", Downstream:
-		os.Exit(s.runReplica(name, os.Args[2:]))
+	switch os.Args[1] {
+	case "replica":
+		os.Exit(s.runReplica(os.Args[2:]))
 	case "client":
 		if err := s.runClient(os.Args[2:]); err != nil {
 			log.Fatal(err)
@@ -150,14 +139,12 @@ func (s Suite) exitIfChild() {
 }
 
 // runReplica is like server.Main, but reports to the parent process and returns the exit code.
-func (s Suite) runReplica(command string, args []string) int {
-	p := &Process{IsDownstream: command == Downstream}
-	flags := flag.NewFlagSet(s.Name+" "+command, flag.ExitOnError)
+func (s Suite) runReplica(args []string) int {
+	p := new(Process)
+	flags := flag.NewFlagSet(s.Name+" replica", flag.ExitOnError)
 	p.Flags(flags, s.Name)
 	flags.StringVar(&p.Shard, "shard", "", "the shard's `name`")
 	flags.StringVar(&p.listen, "listen", "127.0.0.1:0", "`host:port` for clients")
-	flags.StringVar(&p.journal, "journal", "", "journal `directory` (default: state is in memory only)")
-	flags.StringVar(&p.External, "external", "", "`host:port` of an unreplicated service")
 	parse(flags, args, p.Check)
 	slog.SetDefault(demo.Logger(os.Stderr, p.Verbose))
 	service, err := s.Service(p)
@@ -166,7 +153,7 @@ func (s Suite) runReplica(command string, args []string) int {
 		return 1
 	}
 	cfg := server.Config{Config: plaintext(p.ProcessConfig), Service: p.Group, Listen: p.listen,
-		Peers: p.Peers, Monitoring: "off", Journal: p.journal, InMemory: p.journal == ""}
+		Peers: p.Peers, Monitoring: "off", InMemory: true}
 	r := new(demo.Replica)
 	r.State = func() any { return service.State(r.ReadContext()) }
 	serve := func(ctx context.Context, onFailover func(replica.Failover)) error {
@@ -188,7 +175,7 @@ func (s Suite) runClient(args []string) error {
 		s.ClientFlags(flags)
 	}
 	parse(flags, args, cfg.Check)
-	conn, err := dial(cfg, cfg.Group)
+	conn, err := dial(cfg)
 	if err != nil {
 		return err
 	}
@@ -205,9 +192,9 @@ func parse(flags *flag.FlagSet, args []string, check func() error) {
 	}
 }
 
-func dial(c demo.ProcessConfig, service string, opts ...transport.Option) (*grpc.ClientConn, error) {
-	opts = append(opts, transport.WithLogger(demo.Logger(os.Stderr, c.Verbose)))
-	return plaintext(c).Dial(service, client.WithTransportOptions(opts...))
+func dial(c demo.ProcessConfig) (*grpc.ClientConn, error) {
+	logger := transport.WithLogger(demo.Logger(os.Stderr, c.Verbose))
+	return plaintext(c).Dial(c.Group, client.WithTransportOptions(logger))
 }
 
 func plaintext(c demo.ProcessConfig) client.Config {

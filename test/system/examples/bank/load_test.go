@@ -1,4 +1,4 @@
-package main
+package bank
 
 import (
 	"context"
@@ -42,16 +42,15 @@ type load struct {
 
 // receipts lists the acknowledged operations, all of which must appear in the ledger.
 type receipts struct {
-	Transfers []*bankpb.Posting `json:"transfers"`
-	Payments  []string          `json:"payments"` // memos of the standing order payments
+	Transfers []*bankpb.Posting
+	Payments  []string // memos of the standing order payments
 }
 
 func newLoad(a bankpb.AccountsClient, callers int) *load {
 	return &load{accounts: a, callers: callers, stopping: make(chan struct{})}
 }
 
-// Start implements demo.Load.
-func (l *load) Start() {
+func (l *load) start() {
 	for caller := range l.callers {
 		l.wg.Go(func() {
 			for n := 1; !l.sleep(0); n++ {
@@ -85,8 +84,15 @@ func (l *load) sleep(d time.Duration) bool {
 	}
 }
 
-// Stop implements demo.Load. It waits for the standing orders to finish and returns the receipts.
-func (l *load) Stop() any {
+// transfers returns the number of acknowledged transfers.
+func (l *load) transfers() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.receipts.Transfers)
+}
+
+// stop waits for the standing orders to finish and returns the receipts.
+func (l *load) stop() receipts {
 	close(l.stopping)
 	l.wg.Wait()
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)

@@ -1,7 +1,6 @@
-package main
+package bank
 
 import (
-	"context"
 	"maps"
 	"slices"
 
@@ -10,38 +9,8 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/demo"
 )
 
-// state is a replica's final state. Accounts replicas set Balances; ledger replicas set Ledger.
-type state struct {
-	Balances map[string]int64 `json:"balances,omitempty"`
-	Ledger   *ledgerDump      `json:"ledger,omitempty"`
-}
-
-type ledgerDump struct {
-	Postings   []*bankpb.Posting // ascending for each payer
-	Duplicates uint64
-}
-
-func dumpAccounts(ctx context.Context) state {
-	balances := map[string]int64{}
-	for _, owner := range bank.Owners {
-		balances[owner] = bank.GetAccount(ctx, owner).Balance
-	}
-	return state{Balances: balances}
-}
-
-func dumpLedger(ctx context.Context) state {
-	l := new(ledgerDump)
-	for _, p := range bank.PostingTable.Scan(ctx, "") {
-		l.Postings = append(l.Postings, p)
-	}
-	for _, payer := range bank.PayerTable.Scan(ctx, "") {
-		l.Duplicates += payer.Duplicates
-	}
-	return state{Ledger: l}
-}
-
 // audit checks the callers' receipts against the accounts, the ledger and the notifier.
-func (n *notifier) audit(callers receipts, replicas map[string]state, _ string) demo.Verdict {
+func (n *notifier) audit(callers receipts, replicas map[string]state) demo.Verdict {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	a := auditor{Verdict: n.verdict}
@@ -60,6 +29,7 @@ func (n *notifier) audit(callers receipts, replicas map[string]state, _ string) 
 		return a.Verdict
 	}
 	a.checkBalances(replicas, ledger.Postings)
+	a.checkCallbacks(replicas, ledger.Postings)
 	a.checkPostings(callers, ledger)
 	a.checkNotices(n.notices, ledger.Postings)
 	a.Addf("%d transfers, %d notifications, %d redelivered", len(ledger.Postings), len(n.notices), n.redelivered)
@@ -101,6 +71,32 @@ func (a *auditor) checkBalances(replicas map[string]state, postings []*bankpb.Po
 		}
 		if got := replicas[name].Balances; !maps.Equal(got, want) {
 			a.reportLost("replica %s: balances are %v, but the ledger implies %v", name, got, want)
+		}
+	}
+}
+
+// checkCallbacks checks that the accounts service has executed one callback for each posting.
+func (a *auditor) checkCallbacks(replicas map[string]state, postings []*bankpb.Posting) {
+	posted := map[string]uint64{}
+	for _, p := range postings {
+		posted[p.From]++
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(replicas)) {
+		if replicas[name].Ledger != nil {
+			continue
+		}
+		for _, owner := range bank.Owners {
+			const finding = "replica %s: %s has %+v after %d postings"
+			got := replicas[name].Settlements[owner]
+
+			// The amount shows a lost callback even if a duplicate has corrected the count.
+			switch {
+			case got.Settled > posted[owner]:
+				a.reportDuplicate(finding, name, owner, got, posted[owner])
+			case got.Settled < posted[owner] || got.UnsettledAmount != 0:
+				a.reportLost(finding, name, owner, got, posted[owner])
+			}
 		}
 	}
 }
