@@ -23,6 +23,9 @@ type Message struct {
 	Due, Updated   *timestamppb.Timestamp
 	Letter         *Message
 	Accounts, Jobs []*Message
+
+	LastPosting, Number uint64
+	Postings, Unposted  []*Message
 }
 
 func (*Message) GetCents() int64     { return 0 }
@@ -42,10 +45,9 @@ type (
 	Letter           = Message
 	Market           = Message
 	Page             = Message
-	Posting          = Message
+	PostRequest      = Message
 	PullRequest      = Message
 	PullResponse     = Message
-	Receipt          = Message
 	SendRequest      = Message
 	SubscribeRequest = Message
 	Summary          = Message
@@ -73,6 +75,7 @@ const (
 	Bank_Get_FullMethodName           = ""
 	Bank_Transfer_FullMethodName      = ""
 	Greeter_SayHello_FullMethodName   = ""
+	Ledger_Post_FullMethodName        = ""
 	Mail_CountLetters_FullMethodName  = ""
 	Mail_Pull_FullMethodName          = ""
 	Mail_Send_FullMethodName          = ""
@@ -94,6 +97,7 @@ type Client interface {
 	Publish(context.Context, *Message, ...grpc.CallOption) (*Message, error)
 	Record(context.Context, *Message, ...grpc.CallOption) (*Message, error)
 	SayHello(context.Context, *Message, ...grpc.CallOption) (*HelloReply, error)
+	Settle(context.Context, *Message, ...grpc.CallOption) (*Message, error)
 	Subscribe(context.Context, *Message, ...grpc.CallOption) (grpc.ServerStreamingClient[Message], error)
 	Total(context.Context, *Message, ...grpc.CallOption) (*Message, error)
 	Transfer(context.Context, *Message, ...grpc.CallOption) (*Message, error)

@@ -74,7 +74,7 @@ var letters *understudy.Table[*pb.Letter]
 var tables []understudy.Declaration
 
 var (
-	approvals, customers, locks, receipts, sessions, users *understudy.Table[*pb.Message]
+	approvals, customers, locks, sessions, users *understudy.Table[*pb.Message]
 
 	lines              *understudy.Topic[*pb.Message]
 	planEnd, trialEnd  *understudy.Timer
@@ -99,6 +99,25 @@ func (g *greeter) Restore(io.Reader) error                  { return nil }
 var MethodOptions []replica.Option
 var register func(grpc.ServiceRegistrar)
 var registerV1, registerV2 func(grpc.ServiceRegistrar)
+
+// The bank example.
+type bankService struct {
+	accounts pb.Client
+	Register func(grpc.ServiceRegistrar)
+	Tables   func() []understudy.Declaration
+}
+
+func (bank) register(grpc.ServiceRegistrar) {}
+
+var (
+	NewAccounts    func(ledger, notifier grpc.ClientConnInterface) bankService
+	NewLedger      func(accounts grpc.ClientConnInterface) bankService
+	isCaller       func(ctx context.Context, principal string) bool
+	l              bankService
+	notifier       *grpc.ClientConn
+	payer, posting *pb.Message
+	tokenSource    credentials.PerRPCCredentials
+)
 
 // Interceptors.
 var authenticate grpc.UnaryServerInterceptor
