@@ -7,7 +7,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/retry"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 const (
@@ -45,6 +47,10 @@ type oneWayQueue struct {
 	lastErr          error  // of the most recent failure
 	loss             error  // data loss that may include finished calls, until Flush returns it
 
+	// executedRetries limits the retries of calls that were executed. All share it until one gets
+	// its reply, because a whole window of them would otherwise delay the queue for hours.
+	executedRetries retryTimer
+
 	// expired is the session that just expired with one-way calls pending; nil once the next opens.
 	expired *session
 }
@@ -68,9 +74,7 @@ type OneWay struct {
 	call    *call         // nil until the call enters a session
 	wake    chan struct{} // signals that the call may be able to proceed
 
-	// retryUntil is when a rejection of the call becomes final, on the Client's clock. It is 0 before
-	// the first rejection.
-	retryUntil time.Duration
+	retries retryTimer // limits the retries while the call has not been executed
 
 	// tried is closed once this call has requested admission to a session. It first waits for
 	// predecessorTried, so requests are made in queue order however the goroutines are scheduled.
@@ -158,6 +162,7 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	}
 	// The primary may not have ordered a retryable call, so the later ones must not wait for it.
 	if c := o.call; c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0 && !c.reply.isRetryable() {
+		q.executedRetries = retryTimer{}
 		q.window = min(q.window+1, maxOneWayWindow)
 		if len(q.calls) == 1 {
 			q.window = maxOneWayWindow
@@ -338,8 +343,8 @@ func (c *call) predecessor() uint64 {
 
 // retryOneWay records a rejection, and reports whether c is a call of the client's own queue that
 // should be retried. Such a call has no deadline, so it would block the queue without end unless
-// timeout limited its retries. For a call from an outbox, Request.Resend decides instead.
-func (c *call) retryOneWay(f Failure, timeout time.Duration) bool {
+// a timeout ended its retries. For a call from an outbox, Request.Resend decides instead.
+func (c *call) retryOneWay(f Failure, wasExecuted bool) bool {
 	o := c.OneWay
 	if o == nil || c.Resend != nil {
 		return false
@@ -348,11 +353,25 @@ func (c *call) retryOneWay(f Failure, timeout time.Duration) bool {
 		return false
 	}
 
-	now := c.session.client.elapsed()
-	if o.retryUntil == 0 || now+timeout < o.retryUntil {
-		o.retryUntil = now + timeout
+	cl := c.session.client
+	if wasExecuted {
+		return cl.oneWay.executedRetries.advance(cl.elapsed()) < executedRetryTimeout
 	}
-	return now < o.retryUntil
+	return o.retries.advance(cl.elapsed()) < retry.Timeout
+}
+
+// A retryTimer measures the time since the first of a series of rejections.
+type retryTimer struct {
+	isRunning bool
+	start     time.Duration // on the Client's clock
+}
+
+// advance records a rejection, and returns the time since the first.
+func (t *retryTimer) advance(now time.Duration) time.Duration {
+	if !t.isRunning {
+		*t = retryTimer{isRunning: true, start: now}
+	}
+	return now - t.start
 }
 
 // awaitWindow holds a one-way call whose attempt failed until it may retry, and reports whether it
@@ -385,6 +404,10 @@ func (c *call) awaitResend(final verdict) verdict {
 	}
 	delay, ok := c.Resend(c.reply.err)
 	if !ok {
+		// The rejection alone would suggest that the call had no effect, and may be made again.
+		if h := c.reply.header; h != nil && h.RejectReason == pb.RejectReason_REJECT_REASON_REPEAT_DENIED {
+			c.reply.err = errRepeatDenied(c.reply.err)
+		}
 		return final
 	}
 	select {

@@ -59,6 +59,7 @@ type delivery struct {
 	flying  map[CallID]bool // the calls of those batches
 	routes  map[CallID]turn.Route
 	results chan *batch
+	limit   int // calls in a new batch; see nextLimit
 }
 
 // A batch is a list of calls to one group that get their tickets together.
@@ -81,7 +82,7 @@ type pendingCall struct {
 // deliver sends the calls to target, until none is left or the epoch ends.
 func (s *Sender) deliver(target string) {
 	d := &delivery{Sender: s, target: target, busy: map[string]bool{}, flying: map[CallID]bool{},
-		routes: map[CallID]turn.Route{}, results: make(chan *batch)}
+		routes: map[CallID]turn.Route{}, results: make(chan *batch), limit: maxBatch}
 	for s.ctx.Err() == nil {
 		pending := d.pendingCalls()
 		if len(pending) == 0 && len(d.busy) == 0 {
@@ -243,6 +244,10 @@ func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 
 // start sends a batch in a new goroutine, which delays its result after a failure.
 func (d *delivery) start(b *batch) {
+	if !b.ticketed { // calls that have their tickets already must be resent together
+		b.calls = b.calls[:min(len(b.calls), d.limit)]
+	}
+
 	d.busy[b.to.Name()] = true
 	for _, m := range b.calls {
 		d.flying[m.id()] = true
@@ -268,6 +273,7 @@ func (d *delivery) start(b *batch) {
 
 func (d *delivery) finish(b *batch) {
 	delete(d.busy, b.to.Name())
+	d.limit = nextLimit(d.limit, b.results)
 	for i, m := range b.calls {
 		delete(d.flying, m.id())
 		if b.results != nil && b.results[i].Moved {
@@ -276,6 +282,16 @@ func (d *delivery) finish(b *batch) {
 			delete(d.routes, m.id())
 		}
 	}
+}
+
+// nextLimit returns how many calls the batch after one with the given results may have. The callee
+// postpones the rest of a batch after ErrEmptyReply. If a handler returns that often, full batches
+// would send each call up to maxBatch times.
+func nextLimit(limit int, results []turn.EffectResult) int {
+	if i := slices.IndexFunc(results, func(res turn.EffectResult) bool { return res.EmptyReply }); i >= 0 {
+		return i + 1
+	}
+	return min(2*limit, maxBatch)
 }
 
 // deliverBatch sends a batch and logs its results. It returns the delay before the next batch.

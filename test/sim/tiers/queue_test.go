@@ -34,18 +34,21 @@ func rejectBad(code codes.Code, allowed int32) understudytest.Option {
 }
 
 func TestRejectedRetryDoesNotBlockTheQueue(t *testing.T) {
+	const bad = 5 // calls, which share one timeout
 	for code, limit := range map[codes.Code]time.Duration{
 		codes.Unauthenticated:   time.Second,
 		codes.ResourceExhausted: time.Minute, // it may be temporary
 	} {
 		bubble(t, code.String(), func(t *testing.T) {
-			c := release("test", dialWith()).Start(t, 3, rejectBad(code, 1))
+			c := release("test", dialWith()).Start(t, 3, rejectBad(code, bad))
 			conn := c.Dial("client")
 			mustCall(t, conn, "Add", "first")
 
 			c.Network().Partition(simnet.Link{From: "replica0", To: "client"})
-			mustCall(t, conn, "Post", "bad")
-			awaitCount(t, c, "bad", 1)
+			for range bad {
+				mustCall(t, conn, "Post", "bad")
+			}
+			awaitCount(t, c, "bad", bad)
 			c.AwaitExecuted()
 			c.Kill(0)
 			for range 10 {
@@ -55,12 +58,12 @@ func TestRejectedRetryDoesNotBlockTheQueue(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			defer cancel()
 			err := transport.Flush(ctx, conn)
-			if e, ok := errors.AsType[*transport.FlushError](err); !ok || e.Failed != 1 {
-				t.Fatalf("Flush = %v, want one failed call", err)
+			if e, ok := errors.AsType[*transport.FlushError](err); !ok || e.Failed != bad {
+				t.Fatalf("Flush = %v, want %d failed calls", err, bad)
 			}
 			wantMentions(t, err.Error(), "Unknown", "was executed", "rejected by the test")
 			awaitCount(t, c, "later", 10)
-			awaitCount(t, c, "bad", 1)
+			awaitCount(t, c, "bad", bad)
 		})
 	}
 }
@@ -78,20 +81,38 @@ func TestOutboxBacksOffAfterEveryRejection(t *testing.T) {
 	}
 }
 
+// An operator would retry a dead letter that claims a rejection, and so repeat the call.
+func TestDeadLetterOfAnExecutedCallIsUnknown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t, 3, dialWith(), rejectBad(codes.InvalidArgument, 2))
+		conn := p.front.Dial("client")
+		mustCall(t, conn, "PostThere", "first")
+		await(t, "an empty outbox", func() bool { return p.front.Replica(0).Status().Outbox.Calls == 0 })
+
+		p.front.Network().Partition(simnet.Link{From: "back-replica0", To: "replica0"})
+		mustCall(t, conn, "PostThere", "bad")
+		awaitCount(t, p.back, "bad", 1)
+		p.front.Kill(0)
+
+		await(t, "a dead letter", func() bool { return strings.Contains(p.log.String(), "is a dead letter") })
+		wantMentions(t, p.log.String(), "code = Unknown desc = understudy: the call was executed")
+	})
+}
+
 func TestEmptyReplyDoesNotBlockTheOutbox(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPair(t, 3, dialWith())
 		conn := p.front.Dial("client")
 
-		// The calls wait, so that they leave in one batch.
+		// The calls queue up. If each batch had all of them, their delivery would take minutes.
 		p.back.Network().Slow(simnet.Link{From: "replica0", To: "back-replica0"}, 20*time.Millisecond)
-		for range 10 {
+		for range 50 {
 			mustCall(t, conn, "PostThere", ignored)
 			mustCall(t, conn, "PostThere", "a")
 		}
 
 		await(t, "an empty outbox", func() bool { return p.front.Replica(0).Status().Outbox.Calls == 0 })
-		awaitCount(t, p.back, "a", 10)
+		awaitCount(t, p.back, "a", 50)
 		if log := p.log.String(); strings.Contains(log, "outbox call failed") {
 			t.Errorf("the outbox has reported a failure:\n%s", log)
 		}
