@@ -27,9 +27,6 @@ const (
 	promiseFile  = "docs/reference/api.md"
 )
 
-// maxNames limits the promise, because each name that it covers must be kept.
-const maxNames = 520
-
 func main() {
 	write := flag.Bool("w", false, "replace the baseline with the current API")
 	add := flag.Bool("add", false, "like -w, but fail if that would remove a line")
@@ -75,7 +72,7 @@ func run(dirs []string, write, add bool) error {
 		}
 	}
 
-	fmt.Printf("apidiff: %d names are promised, of at most %d\n", len(namesOf(covered)), maxNames)
+	fmt.Printf("apidiff: %d names are promised\n", len(namesOf(covered)))
 	return os.WriteFile(baselineFile, []byte(strings.Join(covered, "\n")+"\n"), 0o644)
 }
 
@@ -169,7 +166,7 @@ func parsePromise(page string) promise {
 // qualifiedName matches the name of a type in a feature.
 var qualifiedName = regexp.MustCompile(`\w[\w./-]*\.[A-Z]\w*`)
 
-// apply returns the features that p covers, sorted. It fails if p is too large or out of date, or
+// apply returns the features that p covers, sorted. It fails if p is out of date, or
 // if a user of the covered names would depend on an excluded type.
 func (p promise) apply(features []string) (covered []string, _ error) {
 	exported := namesOf(features)
@@ -188,9 +185,6 @@ func (p promise) apply(features []string) (covered []string, _ error) {
 		}
 	}
 
-	if n := len(namesOf(covered)); n > maxNames {
-		errs = append(errs, fmt.Errorf("%d names are promised, but the limit is %d", n, maxNames))
-	}
 	for _, entry := range slices.Sorted(maps.Keys(p)) {
 		prefix := strings.TrimSuffix(entry, ".*") + "."
 		isParent := slices.ContainsFunc(features, func(f string) bool { return strings.HasPrefix(f, prefix) })

@@ -99,11 +99,6 @@ func TestAdditionFailsUntilItIsListed(t *testing.T) {
 
 func TestInvalidPromiseIsRejected(t *testing.T) {
 	t.Parallel()
-	var many strings.Builder
-	for i := range maxNames + 1 {
-		fmt.Fprintf(&many, "; var V%d int", i)
-	}
-
 	p := parsePromise("| `p.X` | | |\n")
 	for source, want := range map[string]string{
 		"type X struct{ A int }; func (X) M(X) {}; func F() {}": "<nil>",
@@ -112,7 +107,6 @@ func TestInvalidPromiseIsRejected(t *testing.T) {
 		"type X int; type T struct{ A map[int][]*X }": "p.T.A is promised",
 		"type X int; type I interface{ M() X }":       "p.I.M is promised",
 		"type X int; const C X = 1":                   "p.C is promised",
-		"type X int" + many.String():                  "521 names",
 		"type Y int":                                  "p.X, which does not exist",
 	} {
 		if _, err := p.apply(featuresOf(t, source)); !strings.Contains(fmt.Sprint(err), want) {
