@@ -52,6 +52,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 		v.failf("liveness: the group did not recover")
 		return v.violations
 	}
+	rec.Calls = append(rec.Calls, rec.callbacks()...)
 	v.checkAgreement()
 	v.checkReinterpreted()
 	v.checkLedger()
@@ -459,7 +460,7 @@ func (v *verifier) checkLiveness() {
 		if p.hasQuota() && lacksSpace && !c.Final && c.Began < v.rec.QuotaLifted {
 			continue
 		}
-		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.isPoison(c)
+		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.isPoison(c) || c.brokeDeadlock()
 		if must && !c.wasAnswered() && !excused {
 			v.failf("liveness: all faults ended at %v: %v", p.HealAt, c)
 		}

@@ -132,6 +132,9 @@ func (p Plan) keyOptions() []replica.Option {
 	if p.ReadPct > 0 {
 		opts = append(opts, replica.WithKey(fullMethod(keyedRead), p.Keys.unaryKey()))
 	}
+	if p.hasLookups() {
+		opts = append(opts, replica.WithKey(orderedLookup, keysField), replica.WithKey(readOnlyLookup, keysField))
+	}
 	if p.hasWaiters() {
 		opts = append(opts, p.waiterOptions()...)
 	}

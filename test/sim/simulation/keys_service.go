@@ -132,6 +132,9 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 		s.coverage.recordNestedCall(r.ID, e.OrderNum)
 		e.Move = s.nested.move(ctx, r)
 	}
+	if s.mutual.callsBack(r) {
+		e.Move = s.nested.callBack(ctx, r)
+	}
 	s.shuffle(d)
 	index := s.appendToRows(ctx, e)
 	if r.Rollback {

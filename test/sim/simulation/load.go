@@ -204,6 +204,7 @@ func (r *run) restoreSample(t testing.TB) error {
 func newFreshRun(t testing.TB, p Plan) *run {
 	p.Disks = journal.InMemory
 	fresh := newRun(p)
+	fresh.t = t
 	fresh.began = time.Now()
 	fresh.quotaLifted.Store(true)
 	if p.Second != nil {

@@ -155,6 +155,8 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		return n.drop(f.Mode, hosts[:1], hosts[1:])
 	case isolate:
 		return n.isolate(f.Mode, hosts[:f.K], hosts[f.K:])
+	case isolateWithCaller:
+		return n.isolateWithCaller(hosts[0], hosts[1])
 	case "slow":
 		link := simnet.Link{From: hosts[0], To: hosts[1]}
 		c.Network().Slow(link, f.Extra)
@@ -193,8 +195,9 @@ func (n *nemesis) host(role string) string {
 	switch {
 	case role == "primary":
 		return primary
-	case role == caller:
-		return n.r.first.nestedClientOf(n.r.first.nemesis.view().Primary.Name).host
+	case role == caller, role == otherPrimary:
+		other := n.r.other()
+		return other.nestedClientOf(other.nemesis.view().Primary.Name).host
 	case strings.HasPrefix(role, "client"):
 		return n.r.clients[hostIndex(role)].host()
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// A Rejection is a period in which the second group fails the first group's one-way calls.
+// A Rejection is a period in which a group fails the other group's one-way calls.
 type Rejection struct {
 	At, For time.Duration
 	Code    codes.Code
@@ -55,7 +55,7 @@ func (r *run) rejection(inHandler bool) error {
 	return nil
 }
 
-// rejectOneWay is the second group's server interceptor.
+// rejectOneWay is the called group's server interceptor.
 func (r *run) rejectOneWay(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
@@ -116,20 +116,7 @@ func (c *counts) copyOutboxFailures() []outboxFailure {
 func (v *verifier) checkOutbox() {
 	one := v.rec
 	two := v.rec.Second
-	poisoned := 0 // each may explain one call that was never executed
-	for _, f := range one.Coverage.outboxFailures {
-		poison := f.isPoison(two.Plan.Disks)
-		poisoned += boolToInt(poison)
-		if strings.Contains(f.err, rejectionText) || !two.Loss.Possible && !poison {
-			v.failf("outbox: a call failed: %s", f.err)
-		}
-	}
-	// A primary that loses its epoch may leave a dead letter without having logged its cause.
-	logged := len(one.Coverage.outboxFailures)
-	mayFail := two.Loss.Possible || two.Plan.Disks != journal.InMemory
-	if one.DeadCalls > logged && !mayFail {
-		v.failf("outbox: %d calls are dead letters", one.DeadCalls)
-	}
+	poisoned := v.checkDeadLetters(one, two)
 	arrived := map[string]int{} // 1-based index in the second group's ledger
 	for i, e := range two.Replicas[0].Ledger {
 		arrived[e.Request.ID] = i + 1
@@ -154,4 +141,23 @@ func (v *verifier) checkOutbox() {
 		}
 		latest[cells] = at
 	}
+}
+
+// checkDeadLetters checks that no call in the outbox of from has failed without a cause in to. It
+// returns the number of poison calls, each of which may explain one call that was never executed.
+func (v *verifier) checkDeadLetters(from, to *Record) (poisoned int) {
+	for _, f := range from.Coverage.outboxFailures {
+		poison := f.isPoison(to.Plan.Disks)
+		poisoned += boolToInt(poison)
+		if strings.Contains(f.err, rejectionText) || !to.Loss.Possible && !poison {
+			v.failf("outbox: a call failed: %s", f.err)
+		}
+	}
+	// A primary that loses its epoch may leave a dead letter without having logged its cause.
+	logged := len(from.Coverage.outboxFailures)
+	mayFail := to.Loss.Possible || to.Plan.Disks != journal.InMemory
+	if from.DeadCalls > logged && !mayFail {
+		v.failf("outbox: %d calls are dead letters", from.DeadCalls)
+	}
+	return poisoned
 }

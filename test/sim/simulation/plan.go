@@ -62,7 +62,9 @@ type Plan struct {
 	Disks journal.Durability `json:",omitempty"`
 	// Second is the plan of a group that this group's handlers call, or nil.
 	Second *Plan `json:",omitempty"`
-	// Rejections are the periods in which a second group fails one-way calls.
+	// Mutual is set, also in Second, if the two groups call each other.
+	Mutual *Mutual `json:",omitempty"`
+	// Rejections are the periods in which a called group fails one-way calls.
 	Rejections []Rejection `json:",omitempty"`
 	// Upgrade is a deployment that follows the faults, or nil.
 	Upgrade *Upgrade `json:",omitempty"`
@@ -201,6 +203,9 @@ func (p Plan) String() string {
 	if p.Upgrade != nil {
 		fmt.Fprintf(&b, "  upgrade %+v\n", *p.Upgrade)
 	}
+	if p.Mutual != nil {
+		fmt.Fprintf(&b, "  mutual %+v\n", *p.Mutual)
+	}
 	for _, f := range p.Rejections {
 		fmt.Fprintf(&b, "  rejection %+v\n", f)
 	}
@@ -252,6 +257,7 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawSubscribers()
 	p.drawLoads()
 	p.drawArchive()
+	p.drawMutual()
 	return p
 }
 

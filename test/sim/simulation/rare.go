@@ -180,7 +180,7 @@ var Rare = slices.Concat([]string{
 	raised,
 	promoted,
 	promotedReplay,
-}, progressEvents, subscriberEvents, archiveEvents, mirrorEvents)
+}, progressEvents, subscriberEvents, archiveEvents, mirrorEvents, mutualEvents)
 
 func (c Coverage) failover(f replica.Failover) {
 	if f.SessionsAwaited > 0 {

@@ -24,7 +24,7 @@ import (
 // faultKinds lists the values of Fault.Kind that nemesis.inject supports.
 var faultKinds = []string{
 	"crash", "crash at message", "stop", "pause", "handover", "clock jump", "client crash", "client close",
-	"partition", "drop", "slow", "reset", isolate, lowBandwidth,
+	"partition", "drop", "slow", "reset", isolate, isolateWithCaller, lowBandwidth,
 	"power cut", "disk lost", "disk fails", "disk hangs", "disk full", slowDisk, staleDirectory,
 	"store down", "store partition", "store slow", "store hangs", "late commit",
 	"store emptied", "store rollback", "keys deleted",

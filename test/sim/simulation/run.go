@@ -57,7 +57,7 @@ type Record struct {
 	Progress       *ProgressRecord // nil unless the plan has Progress
 	Archive        *ArchiveRecord  // nil unless the plan has an Archive, and the run was completed
 	Second         *Record         // nil without a second group
-	Moves          map[string]move // second group only: timing of the first group's nested calls
+	Moves          map[string]move // timing of the other group's nested calls
 
 	StreamMemory     []string // the replicas that hold memory for streams after all have ended
 	NegativeAccounts int      // how often a replica has logged negativeAccount
@@ -120,6 +120,10 @@ type run struct {
 	processes             int           // number of replica processes started
 	nested                *nestedClient // of the process that is starting
 
+	created, drained phase        // see newCluster and drainCallbacks
+	storeLinks       sync.Map     // by host; see dialMutual
+	log              *slog.Logger // nil in a fresh run
+
 	progress  *progress                   // nil unless the plan has Progress
 	self      *grpc.ClientConn            // of the process that is starting; see dialSelf
 	selfConns map[string]*grpc.ClientConn // by host
@@ -176,7 +180,9 @@ func Run(t testing.TB, p Plan, log io.Writer) Record {
 	r.second.first = r
 	second := make(chan Record)
 	go func() { second <- r.second.play(t, log) }()
-	<-r.second.started.reached
+	if p.Mutual == nil { // otherwise newCluster waits
+		<-r.second.started.reached
+	}
 	rec := r.play(t, log)
 	other := <-second
 	return rec.with(&other)
@@ -185,7 +191,7 @@ func Run(t testing.TB, p Plan, log io.Writer) Record {
 func newRun(p Plan) *run {
 	return &run{plan: p, left: map[string]bool{}, coverage: newCoverage(), moves: map[string]move{},
 		coldStates: map[int]snapshot{}, selfConns: map[string]*grpc.ClientConn{},
-		started: newPhase(), healed: newPhase(), over: newPhase()}
+		started: newPhase(), healed: newPhase(), over: newPhase(), created: newPhase(), drained: newPhase()}
 }
 
 // play runs one group through its workload, faults and final calls.
@@ -199,6 +205,8 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		cancel()
 		r.started.signal()
 		r.healed.signal()
+		r.created.signal()
+		r.drained.signal()
 		r.over.signal()
 		aborted := recover()
 		if aborted != nil && aborted != any(failures) {
@@ -283,12 +291,16 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	waiters.finish()
 	r.awaitInSync()
 	if r.first != nil { // the first group may call this one until it finishes
+		r.drainCallbacks()
 		<-r.first.over.reached
 	}
 	if p.Keys != nil {
 		r.awaitBackground()
 	}
 	r.awaitHandlers()
+	if r.second != nil {
+		r.drainCallbacks()
+	}
 	subscribers.finish()
 	if p.Shards != nil {
 		r.checkLayout()
@@ -319,6 +331,9 @@ func (r *run) startWorkers(workers *sync.WaitGroup, stop <-chan struct{}) {
 		for k := range p.StreamWorkers {
 			workers.Go(func() { c.runStreamWorker(i*p.StreamWorkers+k, stop) })
 		}
+	}
+	if p.hasLookups() {
+		workers.Go(func() { r.clients[0].runLookups(stop) })
 	}
 	if p.Stock {
 		workers.Go(func() { r.runStock(stop) })
@@ -374,6 +389,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		handler = slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug})
 	}
 	r.began = time.Now()
+	r.log = slog.New(r.coverage.handler(handler))
 	r.env = map[string]*hostEnv{}
 	if p.Archive != nil {
 		r.archive = newArchiveRun(t, p)
@@ -391,7 +407,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		})
 	}
 	opts := []understudytest.Option{
-		understudytest.Level(p.Level), understudytest.Logger(slog.New(r.coverage.handler(handler))),
+		understudytest.Level(p.Level), understudytest.Logger(r.log),
 		understudytest.Clocks(r.clock),
 		understudytest.WallClocks(r.wall), understudytest.WrapElection(r.wrapElection),
 		understudytest.EachReplica(r.replicaOptions),
@@ -414,7 +430,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		interceptors = append(interceptors, authenticateToken)
 	}
 	opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(interceptors...)))
-	r.startGroup(r, func(n int) *understudytest.Cluster { return understudytest.New(t, n, r.register, opts...) })
+	r.startGroup(r, func(n int) *understudytest.Cluster { return r.newCluster(t, n, opts) })
 	if p.Replace {
 		r.replaceGroup()
 	}
@@ -448,7 +464,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	r.started.signal()
 	if r.first != nil {
 		<-r.first.started.reached
-		time.Sleep(617 * time.Microsecond) // stagger the two groups
+		time.Sleep(secondGroupDelay) // stagger the two groups
 	}
 	r.began = time.Now() // the plan's times are relative to this
 }
@@ -472,7 +488,7 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 		state.process = first.process
 		r.coverage.add(logReplayed, 1)
 	}
-	if r.first != nil && r.first.plan.Keys != nil {
+	if r.receivesOneWay() {
 		state.endOneWay = r.failOneWay
 		s.RegisterService(&oneWayDesc, state)
 	}
@@ -483,7 +499,7 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	r.processes++
 	opts = append(opts, r.quotaOption(host))
-	r.nested = r.dialSecond()
+	r.nested = r.dialCallee()
 	if r.nested != nil {
 		opts = append(opts, replica.WithCallees(r.nested.conn))
 	}
@@ -494,7 +510,7 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	if r.plan.Keys != nil {
 		opts = append(opts, r.plan.keyOptions()...)
 	}
-	if r.plan.Shards != nil && r.first != nil && r.first.plan.Keys != nil {
+	if r.plan.Shards != nil && r.receivesOneWay() {
 		opts = append(opts, replica.WithKey(fullMethod(oneWay), keysField))
 	}
 	if r.plan.Stock {
@@ -649,9 +665,9 @@ func (r *run) hosts() []string {
 	for _, c := range r.clients {
 		hosts = append(hosts, c.host())
 	}
-	if r.first != nil {
-		for i := range r.first.plan.Replicas {
-			hosts = append(hosts, r.first.nestedClient(i).host)
+	if r.first != nil || r.plan.Mutual != nil {
+		for i := range r.other().plan.Replicas {
+			hosts = append(hosts, r.other().nestedClient(i).host)
 		}
 	}
 	return hosts

@@ -86,28 +86,32 @@ type MoveResult struct {
 // queued is the result of a one-way call, which has no reply.
 var queued = MoveResult{codes.Unknown, "queued in the outbox"}
 
-// nestedClient connects a replica of the first group to the second group. It has its own host on
-// the second group's network.
+// nestedClient connects a replica to the group that its handlers call. It has its own host on that
+// group's network.
 type nestedClient struct {
 	to   *run
 	host string
 	conn *grpc.ClientConn
 }
 
-// dialSecond connects a starting replica to the second group. It returns nil if there is none.
-func (r *run) dialSecond() *nestedClient {
+// dialCallee connects a starting replica to the group that it calls. It returns nil without one.
+func (r *run) dialCallee() *nestedClient {
+	host := fmt.Sprint(caller, r.processes)
+	if r.plan.Mutual != nil {
+		return &nestedClient{to: r.other(), host: host, conn: r.dialMutual(host)}
+	}
 	if r.second == nil {
 		return nil
 	}
-	a := &nestedClient{to: r.second, host: fmt.Sprint(caller, r.processes)}
+	a := &nestedClient{to: r.second, host: host}
 	a.conn = a.to.cluster.Dial(a.host, r.dialOptions()...)
 	return a
 }
 
-// nestedClient returns replica i's connection to the second group, or nil.
+// nestedClient returns replica i's connection to the other group, or nil.
 func (r *run) nestedClient(i int) *nestedClient { return r.cluster.State(i).(*Service).nested }
 
-// inject mirrors a fault of the replica's process on the second group's network. c may be nil.
+// inject mirrors a fault of the replica's process on the other group's network. c may be nil.
 func (c *nestedClient) inject(fault func(n *simnet.Network, host string)) {
 	if c != nil {
 		fault(c.to.cluster.Network(), c.host)
@@ -186,14 +190,8 @@ func (r *Record) nestedCalls() (calls []Call) {
 		}
 		when := r.Second.Moves[e.Request.ID]
 		c := Call{Worker: -1000, Host: "the first group", Request: e.Request.nested(), Stable: true,
-			Began: when.from, Ended: when.to, Code: e.Move.Code, FirstFailed: when.failed[e.Move.Text]}
-		if c.Code != codes.OK {
-			c.Outcome = outcomeOf(c.Code)
-			c.Err = status.Error(c.Code, e.Move.Text)
-		} else if err := json.Unmarshal([]byte(e.Move.Text), &c.Reply); err != nil {
-			c.Outcome = Unexpected
-			c.Err = err
-		}
+			Began: when.from, Ended: when.to, FirstFailed: when.failed[e.Move.Text]}
+		c.setResult(e.Move)
 		calls = append(calls, c)
 	}
 	for _, request := range r.discardedMoves() {
@@ -203,6 +201,22 @@ func (r *Record) nestedCalls() (calls []Call) {
 			Err: status.Error(codes.Canceled, "the first group has discarded the result")})
 	}
 	return calls
+}
+
+// setResult sets the outcome of a nested call.
+func (c *Call) setResult(result MoveResult) {
+	c.Code = result.Code
+	if c.Code != codes.OK {
+		c.Outcome = outcomeOf(c.Code)
+		c.Err = status.Error(c.Code, result.Text)
+	} else if err := json.Unmarshal([]byte(result.Text), &c.Reply); err != nil {
+		c.Outcome = Unexpected
+		c.Err = err
+	}
+
+	if c.brokeDeadlock() { // checkMutual requires a cause
+		c.Outcome = Rejected
+	}
 }
 
 // discardedMoves returns the moves whose writes the state quota discarded after their nested calls.
@@ -241,6 +255,7 @@ func (v *verifier) checkSecondGroup(timeout time.Duration) {
 		return
 	}
 	v.checkOutbox()
+	v.checkMutual()
 	money := int64(0)
 	arrived := map[string]bool{}
 	for _, e := range two.Replicas[0].Ledger {

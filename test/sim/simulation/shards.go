@@ -54,6 +54,7 @@ func DrawSharded(seed uint64, live bool) Plan {
 	p.drawSubscribers()
 	p.drawLoads()
 	p.drawArchive()
+	p.drawMutual()
 	return p
 }
 

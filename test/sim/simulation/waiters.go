@@ -63,6 +63,9 @@ func awaitToken(timeout time.Duration, take bool) func(any, context.Context, *ke
 
 // hasWaiters excludes the plans that check latency.
 func (p Plan) hasWaiters() bool {
+	if p.Clients == 0 {
+		return false
+	}
 	return p.Keys != nil && p.Progress == nil && p.Scope != Backup && !p.Hostile && newRNG(p.Seed, 3950).percent(50)
 }
 
