@@ -47,6 +47,7 @@ type Record struct {
 	Disaster       span          // when the plan's Disaster was in progress
 	Discarded      span          // a restore may have discarded the writes of the calls that overlap it
 	Disconnects    []disconnect
+	Ownership      ownership
 	Loss           Loss
 	LeakedHandlers int // stream handlers still running after all callers finished
 	DeadCalls      int // the dead letters that the outboxes of all shards hold at the end
@@ -140,6 +141,7 @@ type run struct {
 
 	disconnects   []disconnect
 	subscriptions []Subscription
+	ownership     ownership
 
 	streamMemory []string // see Record.StreamMemory
 }
@@ -752,6 +754,7 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.QuotaLifted = r.lifted
 	rec.Moves = maps.Clone(r.moves)
 	rec.Disconnects = r.disconnects
+	rec.Ownership = r.ownership
 	return rec
 }
 

@@ -172,6 +172,7 @@ func (r *run) newMover() *mover.Mover {
 		Dial: func(to election.Replica) (*grpc.ClientConn, error) {
 			return grpc.NewClient("passthrough:///"+to.PeerAddr, r.dialOptions()[0],
 				grpc.WithContextDialer(r.cluster.Network().Dialer(moverHost)),
+				grpc.WithUnaryInterceptor(r.recordSlotMoves),
 				grpc.WithTransportCredentials(insecure.NewCredentials()))
 		},
 		OnMoved: func(m mover.Move, _ int) {
@@ -270,7 +271,9 @@ func (r *run) settleOnce(ctx context.Context, m *mover.Mover) error {
 		if len(g.In(pb.SlotState_SLOT_STATE_SUSPENDED)) == 0 {
 			continue
 		}
-		if _, err := m.Adopt(ctx, g.Name); err != nil {
+		_, err := m.Adopt(ctx, g.Name)
+		r.recordAdoption(g.Name)
+		if err != nil {
 			return err
 		}
 		r.coverage.add(slotsAdopted, 1)

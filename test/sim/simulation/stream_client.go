@@ -26,7 +26,8 @@ type StreamCall struct {
 	Method       string
 	ID           string
 	Host         string
-	Cell         int // the stream's key; 0 without tables
+	Cell         int    // the stream's key; 0 without tables
+	Group        string // the shard that a keyless stream has named
 	Stable       bool
 	Final        bool // made after all faults had ended
 	Began, Ended time.Duration
@@ -107,7 +108,8 @@ func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opensSession boo
 		ctx = metadata.AppendToOutgoingContext(ctx, cellHeader, keyOf(call.Cell))
 	}
 	if r.plan.namesGroupFor(call.Method) {
-		opts = append(opts, transport.CallGroup(r.lastOwner(call.Cell)))
+		call.Group = r.lastOwner(call.Cell)
+		opts = append(opts, transport.CallGroup(call.Group))
 	}
 	call.Began = r.elapsed()
 	t := &activeStream{StreamCall: call, r: r, cancel: cancel}
@@ -275,7 +277,7 @@ func (s *activeStream) finish() {
 			s.r.coverage.add(streamOutmoved, 1)
 		case s.r.plan.namesGroupFor(s.Method) && isInAnotherShard(s.Err): // the first row fails, so nothing commits
 			c.Outcome = Rejected
-			c.Overrun = true
+			c.Overrun = true // checkRowHasMoved requires a move
 		case isQuotaError(s.Err): // the stream keeps its earlier commits
 			c.Outcome = Unknown
 		// A joining replica aborts the streams that it cannot resume.

@@ -3,6 +3,7 @@
 package chaos
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"testing"
@@ -11,6 +12,9 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/cluster"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
@@ -69,6 +73,51 @@ func TestUnavailableRequiresAnOutage(t *testing.T) {
 		nested := g.checkNestedCalls()
 		if len(client) != test.client || len(nested) != test.nested {
 			t.Errorf("%+v: got the violations %v and %v", test, client, nested)
+		}
+	}
+}
+
+// slowStore is a store whose reads time out.
+type slowStore struct{ election.Election }
+
+func (slowStore) Read(context.Context) (election.State, error) {
+	return election.State{}, context.DeadlineExceeded
+}
+
+func TestPrimaryDiskFailureIsAnOutageOnlyWhileEtcdHasFailed(t *testing.T) {
+	t.Parallel()
+	const diskFailsAt = 5
+	for _, test := range []struct {
+		name     string
+		killed   int // etcd nodes, beginning with a
+		dropped  []pair
+		stale    bool
+		at, want time.Duration // when the fault of etcd and the outage begin
+	}{
+		{name: "only a slow read", at: 7},
+		{name: "one node killed", killed: 1, at: 7},
+		{name: "one node cut off", dropped: []pair{{"a", "b"}, {"a", "c"}}, at: 7},
+		{name: "two nodes killed", killed: 2, at: 7, want: 7},
+		{name: "the survivors are partitioned", killed: 1, dropped: []pair{{"b", "c"}}, at: 7, want: 7},
+		{name: "stale after the disk failure", stale: true, at: 7, want: 7},
+		{name: "stale before the disk failure", stale: true, at: 3, want: diskFailsAt},
+	} {
+		w := &world{etcdStale: test.stale}
+		g := &group{w: w, store: slowStore{}}
+		w.etcds = w.nodes(nil, []string{"a", "b", "c"})
+		g.replicas = w.nodes(g, []string{"primary"})
+		for _, n := range slices.Concat(w.etcds[test.killed:], g.replicas) {
+			n.process = new(process.Process)
+		}
+		primary := g.replicas[0]
+		primary.status.Role = replica.RolePrimary
+		primary.diskFailsAt = diskFailsAt
+
+		p := phase{w: w, dropped: test.dropped}
+		p.recordEtcdFailure(test.at)
+		p.recordUnmaskedDiskFailure(t.Context(), primary)
+		if g.outage.from != test.want {
+			t.Errorf("%s: the outage begins at %v, want %v", test.name, g.outage.from, test.want)
 		}
 	}
 }

@@ -196,20 +196,19 @@ func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 // recordUnmaskedDiskFailure marks the group as down if n has a failing disk, and no other replica
 // can take its place. allowDiskFailure cannot foresee the later faults that cause this: n evicts
 // the others in a partition, or n is the primary and etcd fails before a successor is elected.
-func (n *node) recordUnmaskedDiskFailure(ctx context.Context) {
+func (p *phase) recordUnmaskedDiskFailure(ctx context.Context, n *node) {
 	if n.diskFailsAt == 0 {
 		return
 	}
 
-	s, err := n.group.read(ctx)
-	isSoleMember := err == nil && len(s.InSync) == 1 && s.InSync[0].Name == n.host
-
-	primary, _ := n.group.primary()
-	cannotElect := err != nil || n.w.etcdStale
-	isStuckPrimary := primary == n && cannotElect
-
-	if isSoleMember || isStuckPrimary {
+	if s, err := n.group.read(ctx); err == nil && len(s.InSync) == 1 && s.InSync[0].Name == n.host {
 		n.group.outage.begin(n.diskFailsAt)
+	}
+
+	// A failed read does not show that etcd has failed: it may only have been slow. Until an
+	// injected fault has disabled etcd, the group must fail over.
+	if primary, _ := n.group.primary(); primary == n && p.etcdFailedAt != 0 {
+		n.group.outage.begin(max(n.diskFailsAt, p.etcdFailedAt))
 	}
 }
 

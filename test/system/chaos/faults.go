@@ -254,6 +254,7 @@ func (p *phase) drop(pairs []pair) error {
 			p.replicaImpaired = true
 		}
 	}
+	p.dropped = append(p.dropped, pairs...)
 	return p.w.net.drop(pairs)
 }
 

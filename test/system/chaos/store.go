@@ -66,6 +66,30 @@ func (w *world) isEtcdHealthy() bool {
 	return !w.etcdStale && !slices.ContainsFunc(w.etcds, func(n *node) bool { return !n.isRunning() })
 }
 
+// recordEtcdFailure sets p.etcdFailedAt if the fault injected at the given time has left etcd with
+// stale data or without a quorum.
+func (p *phase) recordEtcdFailure(at time.Duration) {
+	hasFailed := p.w.etcdStale || !p.hasEtcdQuorum()
+	if hasFailed && p.etcdFailedAt == 0 {
+		p.etcdFailedAt = at
+	}
+}
+
+// hasEtcdQuorum reports whether a running etcd node can exchange messages with a majority.
+func (p *phase) hasEtcdQuorum() bool {
+	return slices.ContainsFunc(p.w.etcds, func(leader *node) bool {
+		votes := 0
+		for _, n := range p.w.etcds {
+			isCutOff := slices.Contains(p.dropped, pair{leader.host, n.host}) ||
+				slices.Contains(p.dropped, pair{n.host, leader.host})
+			if n.isRunning() && !isCutOff {
+				votes++
+			}
+		}
+		return leader.isRunning() && votes > len(p.w.etcds)/2
+	})
+}
+
 // replaceData restarts etcd from the named backup, or empty if the name is "", until the phase
 // heals.
 func (p *phase) replaceData(copied string) error {
