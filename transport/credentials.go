@@ -38,6 +38,12 @@ type perRPCCredentials struct {
 	call credentials.PerRPCCredentials   // from a call option; may be nil
 }
 
+// credentialsOf returns the credentials of a call with opts. c.probed is set afterwards.
+func (c *serviceConn) credentialsOf(conn *grpc.ClientConn, opts []grpc.CallOption) perRPCCredentials {
+	c.probeOnce.Do(func() { c.probed = c.prober.ClientTransport(conn, wire.MaxHeaderListSize) })
+	return perRPCCredentials{dial: c.probed.Credentials, call: callCredentialsOf(opts)}
+}
+
 // callCredentialsOf returns the credentials in opts, or nil. As in gRPC, the last option counts.
 func callCredentialsOf(opts []grpc.CallOption) (last credentials.PerRPCCredentials) {
 	for _, o := range opts {

@@ -29,8 +29,7 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 		return
 	}
 
-	c.probeOnce.Do(func() { c.probed = c.prober.ClientTransport(r.conn, wire.MaxHeaderListSize) })
-	creds := perRPCCredentials{dial: c.probed.Credentials, call: callCredentialsOf(r.opts)}
+	creds := c.credentialsOf(r.conn, r.opts)
 	if creds.exist() && r.SeqNum != 0 {
 		// The calls with later tickets wait until this one has begun, so credentials that block
 		// would delay them too. An RPC asks the credentials after that.

@@ -44,6 +44,10 @@ type streamingCall struct {
 
 	oversized atomic.Bool // gRPC has rejected a response for its size, so the call has had a header
 
+	// opened receives nil when gRPC has created an attempt's stream, or else the call's status.
+	// Only the first value counts. It is nil without per-RPC credentials; see awaitCredentials.
+	opened chan error
+
 	// firstMessageKey is the method's key option if that refers to the first message, or else nil.
 	firstMessageKey []string
 
@@ -149,8 +153,34 @@ func (c *serviceConn) newStream(
 	}
 	if !beginsNow {
 		context.AfterFunc(s.ctx, func() { s.failBeforeStart(s.c.statusUnsent(s.ctx, "nothing was sent yet")) })
+		return s, nil
+	}
+
+	if err := s.awaitCredentials(); err != nil {
+		return nil, err
 	}
 	return s, nil
+}
+
+// awaitCredentials waits until an attempt has passed the call's per-RPC credentials, if it has any,
+// so that the caller receives their error as early as in gRPC. It returns the status of a call that
+// has ended instead. Call it at most once, after begin has succeeded.
+//
+// It does not ask the credentials itself. They would issue two tokens, and would lack what later
+// interceptors add to the context.
+func (s *streamingCall) awaitCredentials() error {
+	if s.opened == nil {
+		return nil
+	}
+	return <-s.opened
+}
+
+// reportOpened ends awaitCredentials with err. It does not block.
+func (s *streamingCall) reportOpened(err error) {
+	select {
+	case s.opened <- err:
+	default:
+	}
 }
 
 // configure applies the call options and the method's service config.
@@ -172,6 +202,9 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 	}
 	s.limits = limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	s.compressor = compressorOf(opts)
+	if s.c.credentialsOf(s.conn, opts).exist() {
+		s.opened = make(chan error, 1)
+	}
 	switch {
 	case hasCustomCodec(opts):
 		return statusCodec(s.request.Method)
@@ -363,6 +396,7 @@ func (s *streamingCall) end(err error) {
 	if err != nil {
 		err = s.statusOf(err)
 	}
+	defer s.reportOpened(err)
 	defer close(s.finished)
 	for _, f := range slices.Backward(s.finish) {
 		f(err)
@@ -386,6 +420,7 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 	if err != nil {
 		return client.AttemptResult{Err: err, Failure: failureOf(err), Sent: to.Picked()}
 	}
+	s.reportOpened(nil)
 	s.leg.SetCarrier(&carrier{call: s, stream: stream, separateBody: h.BodyFollows})
 	if s.desc.ClientStreams {
 		go s.leg.Flush() // the primary may read the inputs only once this goroutine reads the outputs
@@ -565,7 +600,7 @@ func (s *streamingCall) SendMsg(v any) error {
 	}
 	err = s.begin(s.ctx, message)
 	if err == nil {
-		return nil
+		return s.awaitCredentials() // generated code returns this error in place of the stream
 	}
 	s.end(err)
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Kind == client.TooLarge {

@@ -47,5 +47,8 @@ func (s *streamingCall) beginWithFirst(first proto.Message, message []byte) erro
 		s.end(err)
 		return io.EOF
 	}
+	if s.awaitCredentials() != nil {
+		return io.EOF
+	}
 	return nil
 }

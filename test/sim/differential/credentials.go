@@ -88,10 +88,7 @@ func (s Script) definesToken(c Call) bool {
 	}
 
 	mayBeTooLarge := c.MaxSend > 0 || s.mayExceedMaxRecv(max(c.Request, usageOf(c.Client).largest))
-	actsBeforeReading := hasOp(c.Client, Pause) || hasOp(c.Client, Cancel) || hasOp(c.Client, Header)
-	failsBeforeReading := mayBeTooLarge || sendsAfterClose(c.Client)
-	dependsOnOrder := failsBeforeReading || actsBeforeReading
-	if dependsOnOrder && !s.Way.isStock() { // see lateCredentials
+	if mayBeTooLarge && !c.Kind.clientStreams() && !s.Way.isStock() { // see requestBeforeCredentials
 		return false
 	}
 

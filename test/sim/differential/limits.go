@@ -4,7 +4,7 @@ package differential
 var Limits = []Difference{
 	defaultTimeout, slowRead, fixedLimits, minimumLimits, earlyReceiveLimit, lateSendLimit, uncompressedWindow,
 	lateHeader, changedRequest, addedResponse, outerAnswer, repeatedRead, repeatedCheck, forwardedRead,
-	sessionStreams, protobufOnly, serviceConfig, missedAnswers, noCompressor, lateCredentials,
+	sessionStreams, protobufOnly, serviceConfig, missedAnswers, noCompressor, requestBeforeCredentials,
 }
 
 var (
@@ -98,9 +98,9 @@ var (
 			"that error.",
 		"They work only with gRPC's own stream of the client's RPC.",
 	}
-	lateCredentials = Difference{
-		"A library client asks per-RPC credentials later than gRPC does. A request above a size limit fails " +
-			"first, and a stream reports their error when it is read, not in `NewStream`.",
-		"The client checks a request once before all attempts, and opens a stream's RPC in the background.",
+	requestBeforeCredentials = Difference{
+		"A library client checks a call's only request, or a first message with the key, before it asks per-RPC " +
+			"credentials. If both fail, the call has the message's error.",
+		"The message can select the shard, so the RPC starts only after it.",
 	}
 )
