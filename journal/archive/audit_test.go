@@ -348,3 +348,59 @@ func TestLateUploadOfPredecessorIsNoOtherWriter(t *testing.T) {
 		})
 	}
 }
+
+// The stream has no StreamState, and so postpones the checkpoint that has the promoted state.
+func TestAuditFindsAPromotionThatTheCheckpointLacks(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 3, frequentAudits)
+		w.add(2, 2*time.Second)
+		w.stop(2)
+		w.StartRelease(2, release("tens"))
+		w.AwaitInSync(3)
+
+		ctx, closeStream := context.WithCancel(t.Context())
+		go func() {
+			for ctx.Err() == nil {
+				if stream, err := w.client.PingStream(ctx); err == nil {
+					_, _ = stream.Recv() // it returns when the stream fails
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+		}()
+		time.Sleep(time.Second)
+		w.add(1, 2*time.Second)
+		check(t, w.Replica(2).Promote(t.Context(), true))
+
+		w.add(3, repairTime)
+		if s := w.status(); s.FailedAudits == 0 {
+			t.Errorf("the promoted state had no base, but the status is %+v", s)
+		}
+
+		closeStream()
+		w.add(2, repairTime)
+		w.wantRepaired()
+	})
+}
+
+func TestOverdueAuditIsReported(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 1, frequentAudits)
+		w.add(2, 2*time.Second)
+
+		mounted := make(chan struct{})
+		w.bucket.inject(func(context.Context, string, string) error {
+			<-mounted
+			return nil
+		})
+		time.Sleep(repairTime + maxAuditIntervals*auditInterval)
+		if s := w.status(); !strings.Contains(s.Error, "has not finished") {
+			t.Errorf("the store hangs, but the status is %+v", s)
+		}
+
+		close(mounted)
+		time.Sleep(repairTime)
+		if s := w.status(); s.Error != "" {
+			t.Errorf("the store has recovered, but the status is %+v", s)
+		}
+	})
+}

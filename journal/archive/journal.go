@@ -91,6 +91,17 @@ func (j *Journal) ArchiveStatus() journal.ArchiveStatus {
 	return journal.ArchiveStatus{}
 }
 
+// UploadedTime returns the group's time at the last entry in the archive. It returns the zero time
+// unless the replica is the primary and has found its timeline. It is safe for concurrent use.
+func (j *Journal) UploadedTime() time.Time {
+	if u := j.uploader.Load(); u != nil {
+		if r := u.published.Load(); r != nil {
+			return r.uploadedTime
+		}
+	}
+	return time.Time{}
+}
+
 // Append implements journal.Journal. It also copies the record to the buffer for the upload, and
 // wakes the uploader early if the buffer is filling up. It never waits for the store.
 func (j *Journal) Append(parts ...[]byte) uint64 {

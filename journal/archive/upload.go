@@ -400,6 +400,7 @@ type report struct {
 	journal.ArchiveStatus
 	buffer        *buffer   // nil unless the replica is the primary
 	baselessSince time.Time // when the timeline was opened, if its first base has failed; else zero
+	uploadedTime  time.Time // the group's time at the entry Uploaded
 }
 
 // publish copies the uploader's state to u.published, so that other goroutines can call u.status
@@ -420,6 +421,7 @@ func (u *uploader) publish() {
 	if t := u.timeline; t != nil {
 		r.Timeline = t.id.String()
 		r.Uploaded = t.head.last.entry
+		r.uploadedTime = t.head.last.public().Time
 		r.Bases = len(basesWithLog(t.bases, t.start))
 
 		// A timeline without a base cannot be restored, so the status must report a lag even if all
@@ -454,15 +456,15 @@ func (u *uploader) status() journal.ArchiveStatus {
 	return s
 }
 
-// failure returns the error of the last step or, on the primary, of a job's last attempt. It
-// returns nil if nothing has failed.
+// failure returns the error of the last step or, on the primary, of a job's last attempt or
+// an overdue audit. It returns nil if nothing has failed.
 func (u *uploader) failure() error {
 	// A backup never retries a job, so it would report an error from its time as the primary
 	// indefinitely.
 	if !u.role.Primary {
 		return u.err
 	}
-	return cmp.Or(u.err, u.baseJob.err, u.auditJob.err, u.retentionJob.err)
+	return cmp.Or(u.err, u.baseJob.err, u.auditJob.err, u.retentionJob.err, u.overdueAuditError())
 }
 
 // logFailure logs the current failure, at most once per logInterval.

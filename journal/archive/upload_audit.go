@@ -17,10 +17,14 @@ const (
 	// repairBackoffFactor is the growth of the pause between two repairs. With the defaults the
 	// pauses are 3 minutes, 30 minutes, 5 hours, and then the base interval.
 	repairBackoffFactor = 10
+
+	// maxAuditIntervals is the number of intervals after which a running audit is overdue.
+	maxAuditIntervals = 2
 )
 
 // auditState is what an uploader remembers of its audits, across timelines.
 type auditState struct {
+	began       time.Time // of the latest audit
 	failures    uint64
 	lastFailure string
 
@@ -75,15 +79,17 @@ func (u *uploader) startAudit(ctx context.Context) {
 		head:         t.head.last,
 		auditedUntil: t.auditedTo.time,
 
-		// A base is usable only if it has the current recipients and the latest promotion.
+		// A base is usable only if it has the current recipients and the latest promotion. The
+		// checkpoint can lack that promotion for as long as an open stream postpones the next one.
 		fingerprint: u.journal.config.fingerprint,
-		promoted:    u.buffer.logState().checkpoint.promoted,
+		promoted:    max(u.buffer.logState().checkpoint.promoted, u.role.Promoted),
 
 		// These tell a former primary's late upload from that of another writer.
 		epoch:        u.role.Epoch,
 		primarySince: u.roleSince,
 	}
 	began := time.Now()
+	u.audits.began = began
 
 	// The uploader can upload and delete objects while the audit lists them. Remember the objects
 	// that it knows now, so that reconcile can tell those changes from the audit's findings.
@@ -204,6 +210,16 @@ func (u *uploader) auditError() error {
 	}
 	if t := u.timeline; t != nil && t.fault != nil {
 		return fmt.Errorf("archive: audit: the latest state cannot be restored: %w", t.fault)
+	}
+	return nil
+}
+
+// overdueAuditError returns an error if the running audit is overdue. A store can hang and ignore
+// its context, as a lost mount does. An idle group sends no other request, and would look healthy.
+func (u *uploader) overdueAuditError() error {
+	limit := maxAuditIntervals * u.journal.config.auditInterval
+	if u.auditJob.isRunning() && time.Since(u.audits.began) > limit {
+		return fmt.Errorf("archive: audit: it has not finished within %v; check that the store responds", limit)
 	}
 	return nil
 }

@@ -82,6 +82,11 @@ func (u *uploader) startBase(ctx context.Context) {
 	t := u.timeline
 	state := u.buffer.logState()
 	c := state.checkpoint
+
+	// A base from before a promotion would not repair a failed audit, and the next repair would have
+	// to wait for its backoff.
+	isUselessRepair := t.fault != nil && c.promoted < u.role.Promoted
+
 	switch {
 	case c.err != nil:
 		u.baseJob.err = fmt.Errorf("archive: read the checkpoint: %w", c.err)
@@ -89,7 +94,7 @@ func (u *uploader) startBase(ctx context.Context) {
 	case !t.isBaseDue(c, u.journal.config.baseInterval):
 		u.baseJob.err = nil // no retry is pending, so the status must not show an old error
 		return
-	case c.at.entry < t.earliestBase():
+	case c.at.entry < t.earliestBase() || isUselessRepair:
 		// No log leads from c to the head, so the base must be a newer checkpoint. Request one, or
 		// an idle group would stay without a restorable point for a long time.
 		u.source.RequestCheckpoint()
