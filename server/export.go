@@ -109,5 +109,8 @@ func (x *exportCommand) run(
 		timetext.Format(exported.Last.Time))
 	fmt.Fprintf(o.banner, "executed %d entries, of which %d had no checksum; a restore needs %v\n",
 		exported.Last.Entry-exported.Base.Entry, exported.Unverified, exported.Release)
+	if warning := exported.DistanceWarning(x.point.Time); warning != "" {
+		fmt.Fprintln(os.Stderr, warning)
+	}
 	return nil
 }

@@ -120,7 +120,9 @@ func (e *exporter) export(cmd *cobra.Command, group, location, path string) (inf
 				{"ends with", describePosition(exported.Last)},
 				{"needs release", exported.Release.String()},
 			}
-			printDistance(cmd.ErrOrStderr(), e.at.Time, timeline, exported.Last)
+			if warning := exported.DistanceWarning(e.at.Time); warning != "" {
+				fmt.Fprintln(cmd.ErrOrStderr(), warning)
+			}
 			printExportWarnings(cmd.ErrOrStderr(), timeline, exported, info.IsShard)
 			return nil
 		})
@@ -174,26 +176,6 @@ func isMove(entry archive.Entry) bool {
 	return slices.ContainsFunc(changedSlots(entry.Message), func(s *pb.Slot) bool {
 		return s.GetState() == pb.SlotState_SLOT_STATE_CEDED || s.GetState() == pb.SlotState_SLOT_STATE_RECEIVING
 	})
-}
-
-// maxSilentDistance is how far the last entry may precede --at without a warning.
-const maxSilentDistance = 5 * time.Second
-
-// printDistance warns if the last entry of an export is much earlier than at, which may be zero.
-// The archive cannot tell an idle group from the other causes.
-func printDistance(w io.Writer, at time.Time, t archive.Timeline, last archive.Position) {
-	distance := at.Sub(last.Time)
-	if distance <= maxSilentDistance {
-		return
-	}
-
-	causes := "the group was idle or down"
-	if last.Entry == t.Last.Entry {
-		causes += ", its later entries were not uploaded"
-	}
-	fmt.Fprintf(w, "the file ends with %s, which is %v before --at; either %s, or its clock differed from yours; "+
-		"check the entry with log, and use --before to select one exactly\n",
-		describePosition(last), distance.Round(time.Second), causes)
 }
 
 // printExportWarnings writes what an operator must know before restoring an export.

@@ -10,6 +10,7 @@ import (
 	"iter"
 	"math"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -41,6 +42,29 @@ type Exported struct {
 	OtherVersions []string
 	Unverified    int      // entries whose output a replay cannot compare with the primary's
 	Skipped       []string // the IDs of understudyctl skip, which also apply to the file
+
+	isLatest bool // Last is the last entry of its timeline
+}
+
+// maxSilentDistance is how far the last entry may precede the requested time without a warning.
+const maxSilentDistance = 5 * time.Second
+
+// DistanceWarning returns a warning for the operator if the file ends much earlier than the
+// requested time at, which may be zero. Otherwise it returns the empty string. The archive cannot
+// tell an idle group from the other causes.
+func (e Exported) DistanceWarning(at time.Time) string {
+	distance := at.Sub(e.Last.Time)
+	if distance <= maxSilentDistance {
+		return ""
+	}
+
+	causes := "the group was idle or down"
+	if e.isLatest {
+		causes += ", its later entries were not uploaded"
+	}
+	return fmt.Sprintf("the file ends with entry %d, which is %v before --at; either %s, or its clock differed "+
+		"from yours; check the entry with understudyctl log, and use --before to select one exactly",
+		e.Last.Entry, distance.Round(time.Second), causes)
 }
 
 // Export writes a snapshot file with the state of t at a point, for understudyctl snapshot restore
@@ -75,6 +99,7 @@ func (r *Reader) Export(ctx context.Context, w io.Writer, t Timeline, o ExportOp
 	if err := x.write(ctx, w, b); err != nil {
 		return Exported{}, err
 	}
+	x.result.isLatest = x.result.Last.Entry == t.Last.Entry
 	return x.result, nil
 }
 
