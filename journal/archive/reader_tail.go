@@ -43,6 +43,8 @@ func NamedTimeline(group, name string) (Timeline, error) {
 // Base is a checkpoint in a timeline.
 type Base struct {
 	Position
+	Build uint64 // of the release that has uploaded it; see [Release]
+
 	name string
 }
 
@@ -53,7 +55,7 @@ func (r *Reader) Bases(ctx context.Context, t Timeline) ([]Base, error) {
 
 	var bases []Base
 	for _, b := range slices.Backward(all) {
-		bases = append(bases, Base{Position: b.at.public(), name: b.name})
+		bases = append(bases, Base{Position: b.at.public(), Build: b.build, name: b.name})
 	}
 	return bases, err
 }

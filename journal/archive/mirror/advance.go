@@ -3,13 +3,14 @@ package mirror
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
+	"io"
 	"iter"
 	"slices"
-	"time"
+	"strings"
 
 	"github.com/understudy-rpc/understudy"
+	snapshot "github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/journal/archive"
 )
@@ -50,6 +51,10 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 		if err := m.loadEarlierBase(ctx, t); err != nil {
 			return err
 		}
+	}
+
+	if err := m.rewriteIfDue(ctx); err != nil {
+		return err
 	}
 
 	b := &batcher{mirror: m}
@@ -100,10 +105,12 @@ func (b *batcher) execute(ctx context.Context, record archive.Record) error {
 		if err = cmp.Or(err, b.verify(step, record.Release)); err != nil {
 			// The state already has the effects of this entry, so a retry would skip the entry.
 			b.closeState()
-			return fmt.Errorf("%w: entry %d of %v: %w; run the mirror with that release",
-				ErrRelease, step.Entry, record.Release, err)
+			return b.releaseError(step.Entry, record.Release, err)
 		}
 		if err := b.add(step); err != nil {
+			return err
+		}
+		if err := b.rewriteIfDue(ctx); err != nil {
 			return err
 		}
 
@@ -119,6 +126,19 @@ func (b *batcher) execute(ctx context.Context, record archive.Record) error {
 		}
 	}
 	return nil
+}
+
+// releaseError returns the ErrRelease for an entry that the mirror cannot reproduce. accepted is the
+// release with which the primary accepted the entry.
+func (m *mirror) releaseError(entry uint64, accepted archive.Release, cause error) error {
+	remedy := "run the mirror with that release"
+
+	// That release may have delivered all that it can, and named this one. The two would then name
+	// each other without end, because no base lies between their entries.
+	if delivered := m.status.Position.Entry; entry <= delivered {
+		remedy += fmt.Sprintf("; if it stops at entry %d, force a reset with the group's release", delivered+1)
+	}
+	return fmt.Errorf("%w: entry %d of %v: %w; %s", ErrRelease, entry, accepted, cause, remedy)
 }
 
 // verify returns an error unless the rows of a step are known to be those of the group. accepted is
@@ -146,7 +166,7 @@ func (b *batcher) add(step replay.Step) error {
 	// Discard the state, or the next poll would apply the later entries to the rows of the
 	// discarded history.
 	delivered := b.status.Position
-	isRolledBack := step.Entry == delivered.Entry && b.executed != delivered
+	isRolledBack := step.Entry == delivered.Entry && !b.executed.isAt(delivered)
 	if isRolledBack {
 		b.closeState()
 		return fmt.Errorf("entry %d: %w", step.Entry, archive.ErrDiscarded)
@@ -165,12 +185,12 @@ func (b *batcher) add(step replay.Step) error {
 	return nil
 }
 
-// collectChanges appends the changes of a step to the batch. It omits the library's internal
-// tables, and deletions of rows that did not exist.
+// collectChanges appends the changes of a step to the batch. It omits the tables that are not
+// delivered, and deletions of rows that did not exist.
 func (b *batcher) collectChanges(step replay.Step) {
 	for _, c := range step.Changes {
 		deletesNothing := c.Before == nil && c.After == nil
-		if deletesNothing || b.IsInternal(c.Table) {
+		if deletesNothing || !b.isDelivered(c.Table) {
 			continue
 		}
 
@@ -188,7 +208,7 @@ func (b *batcher) flush(ctx context.Context) error {
 		return nil
 	}
 
-	b.pending = &Batch{From: b.status.Position, To: b.last, Changes: slices.Values(b.changes), Tables: b.Tables}
+	b.pending = b.newBatch(b.last, slices.Values(b.changes))
 
 	// The pending batch owns the changes now, even if its commit fails.
 	b.changes = nil
@@ -198,42 +218,41 @@ func (b *batcher) flush(ctx context.Context) error {
 	return b.commit(ctx)
 }
 
-// reset replaces the sink's rows with those of a base of t that is past the dead end. bases are
-// sorted newest first, and cause is the error that describes the dead end.
-func (m *mirror) reset(ctx context.Context, t archive.Timeline, bases []archive.Base, cause error) error {
-	from := m.status.Position
-	wantsHistory := from.isZero() && m.options.history > 0
-	isSameHistory := from.Timeline == t.Name && !errors.Is(cause, archive.ErrDiscarded)
-	switch {
-	case wantsHistory:
-		bases = preferOlderThan(bases, time.Now().Add(-m.options.history))
-	case isSameHistory:
-		// An earlier base would lead to the same dead end, and repeat the changes on the way there.
-		bases = slices.DeleteFunc(bases, func(b archive.Base) bool { return b.Entry <= from.Entry })
+// newBatch returns a batch that leads from the sink's position to the entry at to.
+func (m *mirror) newBatch(to Position, changes iter.Seq[Change]) *Batch {
+	to.Schema = m.schema.hash
+	return &Batch{
+		From: m.status.Position, To: to, Changes: changes, Tables: m.schema.tables, NoHistory: m.schema.noHistory,
+	}
+}
+
+// rewriteIfDue commits all rows again if the sink has stored them under another schema. It does
+// nothing until the state has reached the sink's position.
+func (m *mirror) rewriteIfDue(ctx context.Context) error {
+	at := m.status.Position
+	if at.Schema == m.schema.hash || !m.executed.isAt(at) {
+		return nil
 	}
 
-	if err := m.load(ctx, t, bases); err != nil {
-		return fmt.Errorf("%s; %w", cause.Error(), err)
-	}
-
-	to := m.executed
-	if from.isZero() {
-		m.options.log.Info("filling the sink", "timeline", to.Timeline, "entry", to.Entry)
-	} else {
-		m.options.log.Warn("replacing all rows of the sink", "from", from.Entry, "to", to.Entry, "err", cause)
-	}
-
-	m.pending = &Batch{From: from, To: to, Reset: cause.Error(), Changes: m.rowsAsChanges(to), Tables: m.Tables}
+	m.options.log.Info("rewriting the rows of the sink", "entry", at.Entry, "schema", m.schema.hash)
+	m.pending = m.newBatch(at, m.rowsAsChanges(at))
+	m.pending.Rewrite = true
 	return m.commit(ctx)
 }
 
+// isDelivered reports whether the sink receives a table's rows. It receives neither the library's
+// internal tables nor the excluded ones.
+func (m *mirror) isDelivered(table string) bool {
+	return !m.IsInternal(table) && !m.schema.excluded[table]
+}
+
 // rowsAsChanges captures the rows of the state, each as a change that creates the row at the given
-// position. It omits the library's internal tables.
+// position. It omits the tables that are not delivered.
 func (m *mirror) rowsAsChanges(at Position) iter.Seq[Change] {
 	rows := m.state.Rows()
 	return func(yield func(Change) bool) {
 		for row := range rows {
-			if m.IsInternal(row.Table) {
+			if !m.isDelivered(row.Table) {
 				continue
 			}
 
@@ -248,20 +267,6 @@ func (m *mirror) rowsAsChanges(at Position) iter.Seq[Change] {
 	}
 }
 
-// preferOlderThan sorts bases in the order in which to try them for a history that begins at limit:
-// first the bases up to limit, newest first, and then the later bases, oldest first. The argument
-// must be sorted newest first, and is modified.
-func preferOlderThan(bases []archive.Base, limit time.Time) []archive.Base {
-	i := slices.IndexFunc(bases, func(b archive.Base) bool { return !b.Time.After(limit) })
-	if i < 0 {
-		i = len(bases)
-	}
-
-	newer, older := bases[:i], bases[i:]
-	slices.Reverse(newer)
-	return slices.Concat(older, newer)
-}
-
 // loadEarlierBase loads the newest base from which the log leads to the sink's position.
 func (m *mirror) loadEarlierBase(ctx context.Context, t archive.Timeline) error {
 	bases, err := m.reader.Bases(ctx, t)
@@ -274,7 +279,7 @@ func (m *mirror) loadEarlierBase(ctx context.Context, t archive.Timeline) error 
 	at := m.status.Position
 	candidates := slices.DeleteFunc(bases, func(b archive.Base) bool {
 		isEarlier := b.Entry < at.Entry && !b.Time.After(at.inLog().Time)
-		isAtPosition := newPosition(t.Name, b.Position) == at
+		isAtPosition := newPosition(t.Name, b.Position).isAt(at)
 		return !isEarlier && !isAtPosition
 	})
 	return m.load(ctx, t, candidates)
@@ -312,8 +317,20 @@ func (m *mirror) restore(ctx context.Context, t archive.Timeline, b archive.Base
 	m.closeState() // two states may not fit in memory
 	m.executing.Store(b.Entry + 1)
 	if m.state, err = m.open(spool.Reader()); err != nil {
-		return fmt.Errorf("%w: the base at entry %d: %w", ErrRelease, b.Entry, err)
+		return fmt.Errorf("%w: the base at entry %d of %v: %w; run the mirror with that release, or force a reset",
+			ErrRelease, b.Entry, releaseOfBase(b, spool.Reader()), err)
 	}
 	m.executed = newPosition(t.Name, b.Position)
 	return nil
+}
+
+// releaseOfBase returns the release that has uploaded b, whose snapshot is in file. The version is
+// empty if this program cannot read the file's header.
+func releaseOfBase(b archive.Base, file *io.SectionReader) archive.Release {
+	release := archive.Release{Build: b.Build}
+	if opened, err := snapshot.Open(file); err == nil {
+		// The uploader's own version precedes the compatible ones.
+		release.Version, _, _ = strings.Cut(opened.Header.GetVersions(), ",")
+	}
+	return release
 }

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net"
 	"os"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -17,6 +18,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
@@ -30,11 +32,17 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// memorySink keeps the table "notes" in a map.
+// memorySink keeps the table "notes" in a map, with a history of the edited keys.
 type memorySink struct {
 	mu       sync.Mutex
 	position mirror.Position
 	notes    map[string]string
+	history  []edit
+}
+
+type edit struct {
+	key string
+	at  mirror.Position
 }
 
 func (s *memorySink) Position(context.Context) (mirror.Position, error) {
@@ -50,24 +58,46 @@ func (s *memorySink) Commit(_ context.Context, b mirror.Batch) error {
 		return errors.New("the position has changed")
 	}
 
-	if b.Reset != "" {
+	if b.ReplacesRows() {
 		s.notes = map[string]string{}
+		s.history = slices.DeleteFunc(s.history, func(e edit) bool { return b.Discards("notes", e.at) })
 	}
+
 	for c := range b.Changes {
-		switch {
-		case c.Table != "notes":
-		case c.After == nil:
+		if c.Table != "notes" {
+			continue
+		}
+
+		if c.After == nil {
 			delete(s.notes, string(c.Key))
-		default:
-			note := new(wrapperspb.StringValue)
-			if err := proto.Unmarshal(c.After, note); err != nil {
-				note.Value = "unreadable" // an error would stop the mirror at this row
-			}
-			s.notes[string(c.Key)] = note.Value
+		} else {
+			s.notes[string(c.Key)] = decodeNote(b.Tables["notes"], c.After)
+		}
+
+		if !b.ReplacesRows() && !b.NoHistory["notes"] {
+			at := mirror.Position{Timeline: b.To.Timeline, Entry: c.Entry, UnixMicro: c.Time.UnixMicro()}
+			s.history = append(s.history, edit{key: string(c.Key), at: at})
 		}
 	}
 	s.position = b.To
 	return nil
+}
+
+func decodeNote(rowType protoreflect.MessageType, row []byte) string {
+	note := rowType.New()
+	if err := proto.Unmarshal(row, note.Interface()); err != nil {
+		return "unreadable" // an error would stop the mirror at this row
+	}
+	return note.Get(note.Descriptor().Fields().ByName("value")).String()
+}
+
+func (s *memorySink) editedKeys() (keys []string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, e := range s.history {
+		keys = append(keys, e.key)
+	}
+	return keys
 }
 
 func (s *memorySink) rows() map[string]string {
@@ -77,9 +107,9 @@ func (s *memorySink) rows() map[string]string {
 }
 
 func TestMemorySink(t *testing.T) {
-	mirrortest.Run(t, func(*testing.T) (mirror.Sink, func() map[string]string) {
+	mirrortest.Run(t, func(*testing.T) (mirror.Sink, mirrortest.Contents) {
 		sink := new(memorySink)
-		return sink, sink.rows
+		return sink, mirrortest.Contents{Rows: sink.rows, History: sink.editedKeys}
 	})
 }
 

@@ -1,6 +1,7 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -104,8 +105,11 @@ type mirror struct {
 	hasRead bool   // status.Position has been read from the sink
 	pending *Batch // a batch whose commit has not been confirmed
 
+	deleted     Position // the last position that an operator has deleted from the sink
+	lastDeadEnd Position // the From of the last reset
+
 	state     *state        // nil until a base is loaded
-	executed  Position      // the position of state; behind the sink's position after a restart
+	executed  Position      // the position of state, without a Schema; behind the sink's after a restart
 	executing atomic.Uint64 // the entry that state executes now or next
 }
 
@@ -187,67 +191,9 @@ func (m *mirror) poll(ctx context.Context) error {
 	err = m.advance(ctx, newest)
 	isBaseCheckDue := err == nil && time.Since(m.basesListed) >= baseCheckInterval
 	if isDeadEnd(err) || isBaseCheckDue {
-		return m.resetIfDeadEnd(ctx, newest)
+		return m.resetAtDeadEnds(ctx, newest)
 	}
 	return err
-}
-
-// resetIfDeadEnd lists the bases and follows the log once more. If the log does not continue from
-// the sink's position, it resets the sink from a base, and delivers the entries after that base.
-func (m *mirror) resetIfDeadEnd(ctx context.Context, newest archive.Timeline) error {
-	bases, err := m.reader.Bases(ctx, newest)
-	if err != nil {
-		return err
-	}
-	m.basesListed = time.Now()
-
-	// A listing can miss a segment that arrives meanwhile, which must not cause a reset. A base is
-	// uploaded after its segments, so only a hole that remains after the bases were listed is real.
-	cause := m.advance(ctx, newest)
-	if cause == nil {
-		cause = checkEndOfLog(m.status.Position, bases)
-	}
-	if !isDeadEnd(cause) {
-		return cause
-	}
-
-	if err := m.checkGroupID(newest); err != nil {
-		return err
-	}
-	if err := m.reset(ctx, newest, bases, cause); err != nil {
-		return err
-	}
-	return m.advance(ctx, newest)
-}
-
-// checkEndOfLog returns an error if a base is ahead of the log, whose end has then been deleted.
-// Without this check, the sink of an idle group would lack those entries and look healthy.
-func checkEndOfLog(end Position, newestFirst []archive.Base) error {
-	if len(newestFirst) == 0 {
-		return nil
-	}
-
-	// A rollback reuses entry numbers, so a base with a higher number but an earlier time is not
-	// ahead of the log.
-	base := newestFirst[0]
-	hasHigherEntry := base.Entry > end.Entry
-	hasEarlierTime := base.Time.Before(end.inLog().Time)
-	if hasHigherEntry && !hasEarlierTime {
-		return fmt.Errorf("%w: the log lacks entries %d to %d", archive.ErrMissing, end.Entry+1, base.Entry)
-	}
-	return nil
-}
-
-// errEmptySink counts as a dead end, so that an ordinary reset fills an empty sink.
-var errEmptySink = errors.New("the sink has no position")
-
-// isDeadEnd reports whether err is a dead end: the log does not continue from a position, so the
-// mirror can only proceed from a base.
-func isDeadEnd(err error) bool {
-	causes := []error{
-		archive.ErrMissing, archive.ErrDamaged, archive.ErrNotArchived, archive.ErrDiscarded, errEmptySink,
-	}
-	return slices.ContainsFunc(causes, func(target error) bool { return errors.Is(err, target) })
 }
 
 // newestTimeline returns the timeline that the group writes. It lists the timelines' contents only
@@ -279,17 +225,20 @@ func (m *mirror) newestTimeline(ctx context.Context) (archive.Timeline, error) {
 // unless the operator has accepted that group. Otherwise a test restore that writes to the same
 // archive would replace the rows.
 func (m *mirror) checkGroupID(newest archive.Timeline) error {
-	// An empty sink names no timeline. Expect the group of the oldest timeline then.
-	previous := m.timelines[0]
-	if t, err := archive.NamedTimeline(m.Group, m.status.Position.Timeline); err == nil {
-		previous = t
-	}
-
-	if newest.GroupID == previous.GroupID || newest.GroupID == m.options.accepted {
+	// An empty sink names no group. Expect the group of the oldest timeline then.
+	previous := cmp.Or(m.status.Position.GroupID(), m.deleted.GroupID())
+	expected := cmp.Or(previous, m.timelines[0].GroupID)
+	if newest.GroupID == expected || newest.GroupID == m.options.accepted {
 		return nil
 	}
+
+	// The newest timeline may have been production's for a long time, so do not suggest deleting it.
+	if previous == 0 {
+		return fmt.Errorf("%w: the sink is empty, and a restore has followed %016x; if understudyctl status shows "+
+			"the newest ID, restart with -mirror-accept %016x", ErrReplaced, expected, newest.GroupID)
+	}
 	return fmt.Errorf("%w: if a restore has replaced %016x, restart with -mirror-accept %016x; if it was a test, "+
-		"delete its timeline %s", ErrReplaced, previous.GroupID, newest.GroupID, newest.Name)
+		"delete its timeline %s", ErrReplaced, previous, newest.GroupID, newest.Name)
 }
 
 // readPosition reads the sink's position, which also resolves the outcome of a failed commit.
@@ -313,11 +262,19 @@ func (m *mirror) readPosition(ctx context.Context) error {
 		m.status.Position = at
 	case at.isZero():
 		// An operator has deleted the position to force a reset.
+		m.deleted = m.status.Position
 		m.status.Position = at
 		m.pending = nil
 		// Reset from the newest base. A reset discards the sink's history after its base, and
 		// delivering that history again may need an earlier release.
 		m.options.history = 0
+	case at.Schema == "" && at.isAt(m.status.Position):
+		// The sink or an operator has requested a rewrite, which needs the state at this position.
+		m.status.Position = at
+		if m.pending != nil {
+			m.pending = nil
+			m.closeState() // it includes the pending batch
+		}
 	default:
 		return fmt.Errorf("%w from entry %d to %d; run only one mirror for each sink",
 			ErrConflict, m.status.Position.Entry, at.Entry)
@@ -352,6 +309,7 @@ func (m *mirror) confirm() {
 	wasEmpty := m.pending.From.isZero()
 	if isReset && !wasEmpty {
 		m.status.Resets++
+		m.lastDeadEnd = m.pending.From
 	}
 
 	m.status.Position = m.pending.To

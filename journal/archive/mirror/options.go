@@ -21,6 +21,8 @@ type options struct {
 	log        *slog.Logger
 	onStatus   func(Status)
 
+	excludedTables, excludedHistory []string
+
 	ignoreMoves bool
 }
 
@@ -62,6 +64,20 @@ func WithInterval(d time.Duration) Option { return func(o *options) { o.interval
 // mirror needs the releases that have made them. By default an empty sink starts at the newest
 // base. So does a sink whose position is deleted while the mirror runs, whatever d is.
 func WithHistory(d time.Duration) Option { return func(o *options) { o.history = d } }
+
+// ExcludeTables keeps the named tables and topics from the sink. The sink deletes the rows that it
+// has of them, and keeps their history. If a later call of [Run] includes a table again, the sink
+// receives its current rows. Run fails if the release does not declare one of the names.
+func ExcludeTables(names ...string) Option {
+	return func(o *options) { o.excludedTables = append(o.excludedTables, names...) }
+}
+
+// ExcludeHistory makes the sink store only the current rows of the named tables and topics. The
+// sink keeps the history that it already has. [Run] fails if the release does not declare one of
+// the names.
+func ExcludeHistory(names ...string) Option {
+	return func(o *options) { o.excludedHistory = append(o.excludedHistory, names...) }
+}
 
 // IgnoreMoves lets [Export] write a point of a shard that precedes a move of slots. Such a file is
 // good for reading rows, but not for a restore; see archive.ExportOptions.

@@ -13,7 +13,9 @@
 //   - It delivers an entry only if the output matches the primary's checksum or, without a
 //     checksum, if the versions are equal.
 //   - If its own code cannot reproduce an entry, it exits. If the log does not continue, it
-//     finishes the timeline and then resets the sink from a later base.
+//     finishes the timeline and then resets the sink from the base that skips the fewest changes.
+//   - If the sink's rows were written with other row types or exclusions, it writes them again
+//     before it continues. Such a rewrite adds nothing to the history.
 //   - It changes to another group ID only with consent, because a test restore looks like a real
 //     one.
 //
@@ -54,6 +56,26 @@ type Position struct {
 	Timeline  string // the timeline's name in the archive
 	Entry     uint64 // the last entry that the state includes
 	UnixMicro int64  // the group's time at that entry; a rollback reuses numbers, but at other times
+	// Schema is a hash of the row types and the exclusions with which the rows were written, in at
+	// most 64 ASCII characters. If it differs from the mirror's, the mirror rewrites the rows. A
+	// sink may clear it at any time to request a rewrite.
+	Schema string
+}
+
+// GroupID returns the ID of the group that has written p's timeline, or 0 if p names no timeline. A
+// restore creates a group with a new ID.
+func (p Position) GroupID() uint64 {
+	t, err := archive.NamedTimeline("", p.Timeline)
+	if err != nil {
+		return 0
+	}
+	return t.GroupID
+}
+
+// isAt reports whether p and q are equal apart from their schemas.
+func (p Position) isAt(q Position) bool {
+	p.Schema = q.Schema
+	return p == q
 }
 
 // newPosition converts a position in a timeline's log. The initial state of a new group has no
@@ -79,17 +101,38 @@ func (p Position) inLog() archive.Position {
 type Batch struct {
 	From, To Position
 	// Reset, if not empty, is the reason why the changes replace all rows. The first batch is a
-	// reset. The changes of a reset have no Call, Method, Principal or Before. A reset can go back
-	// in a timeline, so a sink that keeps a history should delete that timeline's changes after To.
+	// reset. A reset can go back in the log; see [Batch.Discards].
 	Reset string
+	// Rewrite means that the changes replace all rows although the state is the same: From and To
+	// differ only in their Schema. A sink that decodes rows thereby stores all of them as the
+	// mirror's release sees them. A batch is never both a reset and a rewrite.
+	Rewrite bool
 	// Changes yields the changes in the order of their execution, and may yield none. Those of a
-	// reset are the whole state, so avoid collecting them. The iterator may be used repeatedly
-	// until Commit returns.
+	// reset or a rewrite are the whole state, so avoid collecting them. They have no Call, Method,
+	// Principal or Before, and belong in no history. The iterator may be used repeatedly until
+	// Commit returns.
 	Changes iter.Seq[Change]
-	// Tables has the row type of each table and topic that the mirror's release declares. A change
-	// can also name a table that only an earlier release has declared, for which the map has no
-	// entry. Do not modify the map.
+	// Tables has the row type of each table and topic that the mirror's release declares, apart
+	// from the excluded ones. A change can also name a table that only another release declares,
+	// for which the map has no entry. Do not modify the map.
 	Tables map[string]protoreflect.MessageType
+	// NoHistory has the tables whose history the sink must leave as it is: those of [ExcludeTables]
+	// and [ExcludeHistory]. Do not modify the map.
+	NoHistory map[string]bool
+}
+
+// ReplacesRows reports whether b is a reset or a rewrite. The sink must then delete the group's
+// rows in all tables, even those that b does not name, before it stores the changes.
+func (b Batch) ReplacesRows() bool { return b.Reset != "" || b.Rewrite }
+
+// Discards reports whether a sink that keeps a history must delete a change when it commits b. at
+// has the change's entry and time, and the timeline of the batch that has delivered it.
+//
+// A batch that replaces the rows discards the changes after b.To in every timeline with the same
+// group ID. Either the group has lost them, or the mirror will deliver them again.
+func (b Batch) Discards(table string, at Position) bool {
+	isLater := at.Entry > b.To.Entry && at.UnixMicro >= b.To.UnixMicro
+	return b.ReplacesRows() && !b.NoHistory[table] && isLater && at.GroupID() == b.To.GroupID()
 }
 
 // A Change creates, replaces or deletes one row of a table, or one event of a topic.

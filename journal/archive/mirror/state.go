@@ -24,11 +24,12 @@ type release struct {
 	kind     replica.Kind
 	register func(grpc.ServiceRegistrar)
 	options  options
+	schema   schema
 }
 
 // newRelease reads the service's description, such as its group name and its tables, from a
 // temporary replica. It returns the errors of replica.New, and an error for a service without
-// tables.
+// tables or an unknown excluded table.
 func newRelease(name string, kind replica.Kind, register func(grpc.ServiceRegistrar), o options) (*release, error) {
 	r := &release{name: name, kind: kind, register: register, options: o}
 	process, hooks, err := r.newReplica()
@@ -42,6 +43,10 @@ func newRelease(name string, kind replica.Kind, register func(grpc.ServiceRegist
 	r.Service = hooks.Service
 	if r.Tables == nil {
 		return nil, errors.New("the service has no tables, and so no rows; declare its state with replica.Tables")
+	}
+
+	if r.schema, err = newSchema(r.Tables, o); err != nil {
+		return nil, err
 	}
 	return r, nil
 }

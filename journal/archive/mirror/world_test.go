@@ -177,10 +177,16 @@ type checkingSink struct {
 	mu       sync.Mutex
 	position Position
 	rows     map[string][]byte // by "table key"
-	history  []Change
+	history  []pastChange
+	rewrites int
 	resets   []string
 	// fault, if not nil, runs before and after a commit is stored.
 	fault func(isStored bool) error
+}
+
+type pastChange struct {
+	Change
+	at Position
 }
 
 func (s *checkingSink) Position(context.Context) (Position, error) {
@@ -201,8 +207,16 @@ func (s *checkingSink) Commit(_ context.Context, b Batch) error {
 		}
 	}
 
-	if b.Reset != "" {
+	if b.ReplacesRows() {
 		s.rows = map[string][]byte{}
+		s.history = slices.DeleteFunc(s.history, func(c pastChange) bool { return b.Discards(c.Table, c.at) })
+	} else if b.From.Schema != b.To.Schema {
+		s.t.Errorf("the schema changes without a rewrite, from %+v to %+v", b.From, b.To)
+	}
+	if b.Rewrite {
+		s.rewrites++
+	}
+	if b.Reset != "" {
 		s.resets = append(s.resets, b.Reset)
 	}
 	for c := range b.Changes {
@@ -229,8 +243,9 @@ func (s *checkingSink) apply(c Change, b Batch) {
 	if c.After == nil {
 		delete(s.rows, id)
 	}
-	if b.Reset == "" {
-		s.history = append(s.history, c)
+	if !b.ReplacesRows() && !b.NoHistory[c.Table] {
+		at := Position{Timeline: b.To.Timeline, Entry: c.Entry, UnixMicro: c.Time.UnixMicro()}
+		s.history = append(s.history, pastChange{c, at})
 	}
 }
 
@@ -338,6 +353,18 @@ func (w *world) expect(resets int) {
 	w.sink.inspect(func() {
 		if len(w.sink.resets) != 1+resets {
 			w.t.Errorf("got the resets %q, want %d after the first", w.sink.resets, resets)
+		}
+	})
+}
+
+// expectHistory checks the number of changes in the sink's history, and the number of rewrites.
+func (w *world) expectHistory(changes, rewrites int) {
+	w.t.Helper()
+	w.sink.inspect(func() {
+		w.t.Helper()
+		if len(w.sink.history) != changes || w.sink.rewrites != rewrites {
+			w.t.Errorf("got %d changes and %d rewrites, want %d and %d",
+				len(w.sink.history), w.sink.rewrites, changes, rewrites)
 		}
 	})
 }

@@ -348,8 +348,10 @@ func (s *mirrorSink) Commit(_ context.Context, b mirror.Batch) error {
 	}
 
 	last := b.From.Entry // the rows include the entries up to this one
-	if b.Reset != "" {
+	if b.ReplacesRows() {
 		s.rows = sinkRows{}
+	}
+	if b.Reset != "" {
 		s.resets += boolToInt(b.From != mirror.Position{})
 		s.lastReason = b.Reset
 		last = b.To.Entry
@@ -357,7 +359,7 @@ func (s *mirrorSink) Commit(_ context.Context, b mirror.Batch) error {
 	for c := range b.Changes {
 		s.keepSamples(b.To.Timeline, last, c.Entry)
 		s.apply(c)
-		s.moved += boolToInt(b.Reset == "" && c.Method == "")
+		s.moved += boolToInt(!b.ReplacesRows() && c.Method == "")
 		last = c.Entry
 	}
 	s.keepSamples(b.To.Timeline, last, b.To.Entry)

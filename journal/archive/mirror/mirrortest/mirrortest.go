@@ -2,29 +2,29 @@
 package mirrortest
 
 import (
-	"context"
 	"fmt"
-	"maps"
-	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	"google.golang.org/protobuf/encoding/protowire"
-	"google.golang.org/protobuf/reflect/protoreflect"
-	"google.golang.org/protobuf/types/known/wrapperspb"
-
-	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 )
 
+// Contents reads what a sink has stored of the table "notes".
+type Contents struct {
+	// Rows returns each row's string field "value" by key. The number of that field varies: it is
+	// the one in the row type that mirror.Batch.Tables had last.
+	Rows func() map[string]string
+	// History returns the key of each change in the history, oldest first. It is nil if the sink
+	// keeps no history.
+	History func() []string
+}
+
 // Run runs the contract tests as subtests of t, one at a time. For each it calls open, which must
-// return an empty sink, and a function that reads that sink's rows.
+// return an empty sink, and the functions that read it.
 //
-// The rows are those of the table "notes", and have the type wrapperspb.StringValue. The function
-// rows returns their values by key. The tests compare only keys and values in ASCII. The tests also
-// commit other keys and values, which a sink may store in any way but must not refuse.
-func Run(t *testing.T, open func(*testing.T) (sink mirror.Sink, rows func() map[string]string)) {
+// The tests compare only keys and values in ASCII. They also commit other keys and values, which a
+// sink may store in any way but must not refuse.
+func Run(t *testing.T, open func(*testing.T) (mirror.Sink, Contents)) {
 	for _, test := range []struct {
 		name string
 		run  func(*harness)
@@ -33,12 +33,15 @@ func Run(t *testing.T, open func(*testing.T) (sink mirror.Sink, rows func() map[
 		{"KeepsThePositionExactly", testPosition},
 		{"RefusesABatchFromAnotherPosition", testOtherPosition},
 		{"ResetReplacesAllRows", testReset},
+		{"RewriteFollowsARelease", testRewrite},
+		{"HistoryHasEachChangeOnce", testHistoryAfterReset},
+		{"ExclusionsKeepTheHistory", testExclusions},
 		{"InterruptedCommitIsAtomic", testInterruption},
 		{"AcceptsAnyKeyAndRow", testUnusualValues},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			h := &harness{t: t, want: map[string]string{}}
-			h.sink, h.rows = open(t)
+			h := &harness{t: t, tables: newTables(t, "value")}
+			h.sink, h.contents = open(t)
 			h.check() // the sink must start empty
 
 			// Every test starts with these two rows.
@@ -66,7 +69,7 @@ func testPosition(h *harness) {
 
 	// The initial state of a new group has no time.
 	b = h.reset()
-	b.To = mirror.Position{Timeline: "20260301T140000Z-4f1c06d4b8a3e57a-2-9"}
+	b.To = mirror.Position{Timeline: "20260301T140000Z-4f1c06d4b8a3e57a-2-9", Schema: h.at.Schema}
 	h.commit(b)
 	h.commit(h.batch(put("a", "1")))
 }
@@ -84,6 +87,7 @@ func testOtherPosition(h *harness) {
 		func(p *mirror.Position) { p.Timeline += "0" },
 		func(p *mirror.Position) { p.Entry++ },
 		func(p *mirror.Position) { p.UnixMicro++ },
+		func(p *mirror.Position) { p.Schema += "0" },
 	} {
 		for _, b := range []mirror.Batch{h.batch(put("a", "wrong")), h.reset(put("c", "wrong"))} {
 			alter(&b.From)
@@ -105,41 +109,86 @@ func testReset(h *harness) {
 	h.commit(back)
 }
 
+// testRewrite checks a release that gives a field's name to another field, and its rollback. The
+// rows must follow, and the history must stay as it is.
+func testRewrite(h *harness) {
+	// The group has written the new field before the mirror knew it.
+	both := mirror.Change{Table: table, Key: "a", After: append(encode(1, "old"), encode(2, "new")...)}
+	h.commit(h.batch(both))
+
+	h.tables = newTables(h.t, "previous", "value")
+	h.commit(h.rewrite("second"))
+	h.commit(h.batch(mirror.Change{Table: table, Key: "c", After: encode(2, "3")}))
+
+	h.tables = newTables(h.t, "value")
+	h.commit(h.rewrite("first"))
+	h.commit(h.batch(put("b", "4")))
+}
+
+// testHistoryAfterReset checks that a reset deletes exactly the changes that would be repeated.
+func testHistoryAfterReset(h *harness) {
+	h.commit(h.batch(put("kept", "1")))
+	base := h.at
+
+	for _, timeline := range []string{
+		base.Timeline,                           // after a forced reset
+		"20260301T150000Z-4f1c06d4b8a3e57a-2-9", // after an accepted loss
+		"20260301T160000Z-4f1c06d4b8a3e57a-1-9", // in a moved archive
+		"20260301T170000Z-0000000000000777-1-1", // after a restore, which deletes nothing
+	} {
+		h.commit(h.batch(put("later", "1")))
+		b := h.reset(put("kept", "1"))
+		b.To = base
+		b.To.Timeline = timeline
+		h.commit(b)
+	}
+
+	if want := 2; len(h.history) != want {
+		h.t.Fatalf("Batch.Discards has left %d changes, want %d", len(h.history), want)
+	}
+}
+
+// testExclusions leaves out a table's history, then the table, and then includes both again.
+func testExclusions(h *harness) {
+	base := h.at
+	h.commit(h.batch(put("a", "3")))
+
+	h.noHistory = map[string]bool{table: true}
+	h.commit(h.rewrite("no history"))
+	h.commit(h.batch(put("c", "4"), remove("b")))
+
+	// The mirror will not deliver the history again, so even a reset must keep it.
+	back := h.reset(put("a", "1"))
+	back.To.Entry = base.Entry
+	back.To.UnixMicro = base.UnixMicro
+	h.commit(back)
+	h.commit(h.batch(put("a", "3")))
+
+	tables, rows := h.tables, h.rows
+	h.tables = nil
+	h.rows = nil
+	h.commit(h.rewrite("no table"))
+
+	h.tables = tables
+	h.rows = rows
+	h.noHistory = nil
+	h.commit(h.rewrite("first"))
+	h.commit(h.batch(put("d", "5")))
+}
+
 // testInterruption cancels a commit between two changes. The sink may store the whole batch or
 // nothing, but not a part.
 func testInterruption(h *harness) {
 	const count = 2000
 	for _, newBatch := range []func(...mirror.Change) mirror.Batch{h.batch, h.reset} {
-		var changes []mirror.Change
-		for i := range count {
-			changes = append(changes, put(fmt.Sprint("key", i), fmt.Sprint(h.at.Entry)))
-		}
-
-		whole := newBatch(changes...)
-		interrupted := whole
-		ctx, cancel := context.WithCancel(h.t.Context())
-		interrupted.Changes = func(yield func(mirror.Change) bool) {
-			for c := range whole.Changes {
-				if !yield(c) {
-					return
-				}
-				cancel()
+		// A sink may inspect the changes in one pass, and store them in the next.
+		for _, cancelAfter := range []int{count / 2, count + count/2} {
+			var changes []mirror.Change
+			for i := range count {
+				changes = append(changes, put(fmt.Sprint("key", i), fmt.Sprint(h.at.Entry)))
 			}
+			h.interrupt(newBatch(changes...), cancelAfter)
 		}
-
-		err := h.sink.Commit(ctx, interrupted)
-		cancel()
-
-		// A commit can return an error although the sink has stored the batch.
-		isStored := err == nil || h.position() == whole.To
-		if isStored {
-			h.expect(whole)
-			continue
-		}
-
-		// Otherwise the sink must be unchanged, and must accept a retry.
-		h.check()
-		h.commit(whole)
 	}
 }
 
@@ -166,143 +215,7 @@ func testUnusualValues(h *harness) {
 		h.at = b.To
 	}
 
-	// The sink must also be able to remove those rows.
+	// The sink must also be able to remove those rows. Its history keeps their keys in any form.
+	h.contents.History = nil
 	h.commit(h.reset(put("a", "1")))
-}
-
-const table = "notes"
-
-var tables = map[string]protoreflect.MessageType{table: new(wrapperspb.StringValue).ProtoReflect().Type()}
-
-// encode returns the encoding of a wrapperspb.StringValue. Unlike proto.Marshal, it accepts invalid
-// UTF-8.
-func encode(value string) []byte {
-	if value == "" {
-		return []byte{}
-	}
-	return protowire.AppendString(protowire.AppendTag(nil, 1, protowire.BytesType), value)
-}
-
-// decode is the inverse of encode.
-func decode(row []byte) string {
-	if len(row) == 0 {
-		return ""
-	}
-	value, _ := protowire.ConsumeString(row[1:]) // the first byte is the field's tag
-	return value
-}
-
-func put(key, value string) mirror.Change {
-	return mirror.Change{Table: table, Key: understudy.Path(key), After: encode(value)}
-}
-
-func remove(key string) mirror.Change { return mirror.Change{Table: table, Key: understudy.Path(key)} }
-
-// harness holds a sink, and the position and the rows that the sink must have.
-type harness struct {
-	t    *testing.T
-	sink mirror.Sink
-	rows func() map[string]string
-
-	at   mirror.Position
-	want map[string]string
-}
-
-// next returns the position of the next entry.
-func (h *harness) next() mirror.Position {
-	if h.at == (mirror.Position{}) {
-		return mirror.Position{Timeline: "20260301T140000Z-4f1c06d4b8a3e57a-1-3", Entry: 7, UnixMicro: 1772373600123457}
-	}
-	return mirror.Position{Timeline: h.at.Timeline, Entry: h.at.Entry + 1, UnixMicro: h.at.UnixMicro + 1}
-}
-
-// batch returns the next batch without committing it. It fills in the fields of the changes that
-// put and remove leave empty.
-func (h *harness) batch(changes ...mirror.Change) mirror.Batch {
-	// rows follows the changes, and so supplies the Before of each.
-	rows := map[understudy.Path][]byte{}
-	for key, value := range h.want {
-		rows[understudy.Path(key)] = encode(value)
-	}
-
-	to := h.next()
-	changes = slices.Clone(changes)
-	for i := range changes {
-		c := &changes[i]
-		c.Entry = to.Entry
-		c.Call = to.Entry
-		c.Time = time.UnixMicro(to.UnixMicro).UTC()
-		c.Method = "/notes.Notes/Edit"
-		if c.Table == table {
-			c.Before = rows[c.Key]
-			rows[c.Key] = c.After
-		}
-	}
-	return mirror.Batch{From: h.at, To: to, Changes: slices.Values(changes), Tables: tables}
-}
-
-// reset returns the next batch as a reset.
-func (h *harness) reset(rows ...mirror.Change) mirror.Batch {
-	to := h.next()
-	var changes []mirror.Change
-	for _, c := range rows {
-		changes = append(changes, mirror.Change{Entry: to.Entry, Time: time.UnixMicro(to.UnixMicro).UTC(),
-			Table: c.Table, Key: c.Key, After: c.After})
-	}
-	return mirror.Batch{From: h.at, To: to, Reset: "a test", Changes: slices.Values(changes), Tables: tables}
-}
-
-// commit commits b, and checks that the sink has stored it.
-func (h *harness) commit(b mirror.Batch) {
-	h.t.Helper()
-	if err := h.sink.Commit(h.t.Context(), b); err != nil {
-		h.t.Fatalf("commit from %+v to %+v: %v", b.From, b.To, err)
-	}
-	h.expect(b)
-}
-
-// expect applies b to the expected state, and checks that the sink has that state.
-func (h *harness) expect(b mirror.Batch) {
-	h.t.Helper()
-	if b.Reset != "" {
-		clear(h.want)
-	}
-	for c := range b.Changes {
-		if c.After == nil {
-			delete(h.want, string(c.Key))
-		} else {
-			h.want[string(c.Key)] = decode(c.After)
-		}
-	}
-	h.at = b.To
-	h.check()
-}
-
-// refuse checks that committing b fails, and leaves the sink unchanged.
-func (h *harness) refuse(b mirror.Batch) {
-	h.t.Helper()
-	if err := h.sink.Commit(h.t.Context(), b); err == nil {
-		h.t.Fatalf("the sink is at %+v, but has accepted a batch from %+v", h.at, b.From)
-	}
-	h.check()
-}
-
-func (h *harness) position() mirror.Position {
-	h.t.Helper()
-	at, err := h.sink.Position(h.t.Context())
-	if err != nil {
-		h.t.Fatalf("read the position: %v", err)
-	}
-	return at
-}
-
-// check fails the test unless the sink has the expected position and rows.
-func (h *harness) check() {
-	h.t.Helper()
-	if at := h.position(); at != h.at {
-		h.t.Fatalf("the position is %+v, want %+v", at, h.at)
-	}
-	if got := h.rows(); !maps.Equal(got, h.want) {
-		h.t.Fatalf("the rows are %.500s, want %.500s", fmt.Sprint(got), fmt.Sprint(h.want))
-	}
 }

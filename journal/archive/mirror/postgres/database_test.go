@@ -9,7 +9,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"log/slog"
 	"math"
 	"math/rand/v2"
 	"os"
@@ -19,6 +18,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -32,12 +32,12 @@ import (
 
 // database is a sink for a new service, and a connection that reads it.
 type database struct {
-	t       testing.TB
-	sink    mirror.Sink
-	conn    *pgx.Conn
-	service string
-	at      mirror.Position
-	tables  map[string]protoreflect.MessageType
+	t                        testing.TB
+	sink                     mirror.Sink
+	conn                     *pgx.Conn
+	location, service, shard string
+	at                       mirror.Position
+	tables                   map[string]protoreflect.MessageType
 }
 
 func newDatabase(t testing.TB) *database {
@@ -55,7 +55,7 @@ func newDatabase(t testing.TB) *database {
 }
 
 func (d *database) restart() {
-	sink, err := Open("", d.service, "")
+	sink, err := Open(d.location, d.service, d.shard)
 	check(d.t, err)
 	d.t.Cleanup(func() { check(d.t, sink.(io.Closer).Close()) })
 	d.sink = sink
@@ -64,24 +64,63 @@ func (d *database) restart() {
 // commit commits the changes as the next entry. The first batch is an empty reset.
 func (d *database) commit(changes ...mirror.Change) {
 	d.t.Helper()
+	check(d.t, d.tryCommit(changes...))
+}
+
+func (d *database) tryCommit(changes ...mirror.Change) error {
 	if d.at.Entry == 0 {
-		d.commitBatch(mirror.Batch{Reset: "empty", To: mirror.Position{Timeline: "t", Entry: 1}})
+		first := mirror.Batch{Reset: "empty", To: mirror.Position{Timeline: "t", Entry: 1, Schema: "first"}}
+		if err := d.commitBatch(first); err != nil {
+			return err
+		}
 	}
 
-	to := mirror.Position{Timeline: "t", Entry: d.at.Entry + 1, UnixMicro: d.at.UnixMicro + 1}
+	to := d.at
+	to.Entry++
+	to.UnixMicro++
 	for i := range changes {
 		changes[i].Entry = to.Entry
 		changes[i].Time = time.UnixMicro(to.UnixMicro)
 	}
-	d.commitBatch(mirror.Batch{From: d.at, To: to}, changes...)
+	return d.commitBatch(mirror.Batch{From: d.at, To: to}, changes...)
 }
 
-func (d *database) commitBatch(b mirror.Batch, changes ...mirror.Change) {
-	d.t.Helper()
+// rewrite replaces the rows under a new schema, at the sink's position.
+func (d *database) rewrite(rows ...mirror.Change) error {
+	b := mirror.Batch{From: d.position(), To: d.at, Rewrite: true}
+	b.To.Schema = fmt.Sprint(rand.Uint64())
+	return d.commitBatch(b, rows...)
+}
+
+func (d *database) commitBatch(b mirror.Batch, changes ...mirror.Change) error {
 	b.Changes = slices.Values(changes)
 	b.Tables = d.tables
-	check(d.t, d.sink.Commit(context.Background(), b))
-	d.at = b.To
+	err := d.sink.Commit(context.Background(), b)
+	if err == nil {
+		d.at = b.To
+	}
+	return err
+}
+
+func (d *database) position() mirror.Position {
+	at, err := d.sink.Position(context.Background())
+	check(d.t, err)
+	return at
+}
+
+// declare sets the row type of the table rows.
+func (d *database) declare(fields ...string) { d.tables["rows"] = newRowType(d.t, fields...) }
+
+// put returns a change of the table rows.
+func (d *database) put(key understudy.Path, text string) mirror.Change {
+	return mirror.Change{Table: "rows", Key: key, After: append([]byte{}, parseRow(d.t, d.tables["rows"], text)...)}
+}
+
+func (d *database) expectError(err error, want string) {
+	d.t.Helper()
+	if !strings.Contains(fmt.Sprint(err), strings.ReplaceAll(want, "SERVICE", d.service)) {
+		d.t.Fatalf("got the error %v, want one with %q", err, want)
+	}
 }
 
 // query returns the text of a query's rows. It replaces SERVICE with the name of the service.
@@ -106,21 +145,30 @@ func (d *database) expect(sql, want string) {
 }
 
 func TestContract(t *testing.T) {
-	mirrortest.Run(t, func(t *testing.T) (mirror.Sink, func() map[string]string) {
+	mirrortest.Run(t, func(t *testing.T) (mirror.Sink, mirrortest.Contents) {
 		d := newDatabase(t)
-		return d.sink, func() map[string]string {
-			rows := map[string]string{}
-			lines := d.query(`SELECT key, value #>> '{}' FROM understudy.rows WHERE service = 'SERVICE'`)
-			for line := range strings.Lines(lines) {
-				key, value, _ := strings.Cut(strings.TrimSuffix(line, "\n"), "|")
-				rows[key] = value
+		read := func(query string) []string {
+			if d.query(`SELECT to_regclass('SERVICE.notes')`) == "" {
+				return nil
 			}
-			return rows
+			return strings.Fields(d.query(query))
+		}
+
+		return d.sink, mirrortest.Contents{
+			Rows: func() map[string]string {
+				rows := map[string]string{}
+				for _, line := range read(`SELECT _key, coalesce(value, 'NULL') FROM SERVICE.notes`) {
+					key, value, _ := strings.Cut(line, "|")
+					rows[key] = value
+				}
+				return rows
+			},
+			History: func() []string { return read(`SELECT _key FROM SERVICE_history.notes ORDER BY _id`) },
 		}
 	})
 }
 
-func TestViewsHaveTypedColumns(t *testing.T) {
+func TestTablesHaveTypedColumns(t *testing.T) {
 	d := newDatabase(t)
 	d.tables["last-id"] = new(wrapperspb.UInt64Value).ProtoReflect().Type()
 	row := parseRow(t, d.tables["rows"], `cents: -5 key: "k" time {seconds: 60} ttl {seconds: 90 nanos: 500000000}
@@ -141,91 +189,22 @@ func TestViewsHaveTypedColumns(t *testing.T) {
 	d.expect(`SELECT _key, value - 1 FROM SERVICE."last-id"`, `ACME|18446744073709551614`)
 }
 
-func TestViewsFollowReleasesAndNeverStopTheSink(t *testing.T) {
-	var log strings.Builder
-	defer slog.SetDefault(slog.Default())
-	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
-
+func TestLastInstantOfADayKeepsItsDate(t *testing.T) {
 	d := newDatabase(t)
-	release := func(text string, fields ...string) {
-		d.tables["rows"] = newRowType(t, fields...)
-		d.restart()
-		d.commit(mirror.Change{Table: "rows", Key: "a", After: parseRow(t, d.tables["rows"], text)})
-	}
-	release(`cents: "many"`, "cents string")
-	release(`cents: 1`, "cents int64")
-	d.query(`CREATE VIEW SERVICE.report AS SELECT sum(cents) FROM SERVICE.rows`)
-	release(`cents: 2 owner: "ada"`, "cents int64", "owner string")
-	d.expect(`SELECT cents, owner FROM SERVICE_history.rows ORDER BY _id`, "|\n1|\n2|ada")
-	if log.Len() > 0 {
-		t.Fatalf("an update has failed: %s", &log)
-	}
-
-	// The report depends on a column that this release removes.
-	d.tables[strings.Repeat("x", 64)] = d.tables["rows"]
-	release(`owner: "bob"`, "owner string")
-	d.expect(`SELECT owner FROM SERVICE.rows`, "bob")
-	if got := strings.Count(log.String(), "cannot update a view"); got != 3 {
-		t.Errorf("got %d reports, want one for the dependent view and two for the long name: %s", got, &log)
-	}
+	d.commit(d.put("a", `time {seconds: 86399 nanos: 999999999}`), d.put("b", `time {seconds: -1 nanos: 999999999}`))
+	d.expect(`SELECT time::date FROM SERVICE.rows ORDER BY _key`, "1970-01-01\n1969-12-31")
 }
 
-// A view that is dropped loses its grants, so a report that briefly locks it must not cause that.
-func TestLockedViewKeepsItsGrants(t *testing.T) {
+func TestHistoriesShareTheirOrderAndTheirPruning(t *testing.T) {
 	d := newDatabase(t)
-	d.commit()
-	d.query(`GRANT SELECT ON SERVICE.rows TO PUBLIC`)
-	d.restart()
+	d.commit(d.put("a", ""), mirror.Change{Table: "undeclared", Key: "b", After: []byte{8, 1}}, d.put("c", ""))
+	d.commit(d.put("d", ""))
 
-	d.query(`BEGIN; SELECT FROM SERVICE.rows`)
-	done := make(chan error, 1)
-	go func() {
-		done <- d.sink.Commit(t.Context(), mirror.Batch{From: d.at, To: d.at, Tables: d.tables,
-			Changes: slices.Values([]mirror.Change{})})
-	}()
-
-	// The report ends once the sink has finished, or waits to drop the view.
-	const isDropping = `SELECT pg_stat_clear_snapshot(); SELECT count(*) FROM pg_stat_activity
-		WHERE wait_event_type = 'Lock' AND query LIKE '%DROP VIEW%SERVICE%'`
-	poll := time.Tick(10 * time.Millisecond)
-	for len(done) == 0 && d.query(isDropping) == "0" {
-		<-poll
-	}
-	d.query(`COMMIT`)
-	check(t, <-done)
-	d.expect(`SELECT has_table_privilege('public', 'SERVICE.rows', 'SELECT')`, "t")
-}
-
-func TestViewIsRetriedInAnIdleGroup(t *testing.T) {
-	d := newDatabase(t)
-	d.query(`CREATE SCHEMA SERVICE; CREATE TABLE SERVICE.rows ()`)
-	d.commit(mirror.Change{Table: "rows", Key: "a", After: []byte{}})
-	d.query(`DROP TABLE SERVICE.rows`)
-
-	d.sink.(*sink).views.retryAt = time.Now()
-	_, err := d.sink.Position(t.Context())
-	check(t, err)
-	d.expect(`SELECT _key FROM SERVICE.rows`, "a")
-}
-
-// Hiding the function that version 16 has added imitates an older server.
-func TestOldServerIsNamedAsTheCause(t *testing.T) {
-	var log strings.Builder
-	defer slog.SetDefault(slog.Default())
-	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
-
-	d := newDatabase(t)
-	const rename = `ALTER FUNCTION pg_catalog.%s(text, text) RENAME TO %s`
-	d.query(fmt.Sprintf(rename, "pg_input_is_valid", "hidden"))
-	defer d.query(fmt.Sprintf(rename, "hidden", "pg_input_is_valid"))
-
-	d.commit(mirror.Change{Table: "rows", Key: "a", After: []byte{}})
-	d.sink.(*sink).views.retryAt = time.Now()
-	d.commit()
-	d.expect(`SELECT key FROM understudy.rows WHERE service = 'SERVICE'`, "a")
-	if got := strings.Count(log.String(), "the views need PostgreSQL 16"); got != 2 {
-		t.Errorf("got %d reports that name the version, want one for each of two views: %s", got, &log)
-	}
+	const changes = `SELECT _key, _raw FROM (SELECT _id, _key, _raw FROM SERVICE_history.rows
+		UNION SELECT _id, _key, _raw FROM SERVICE_history.undeclared) c ORDER BY _id`
+	d.expect(changes, "a|\nb|\\x0801\nc|\nd|")
+	d.expect(`SELECT understudy.prune_history('SERVICE', '1970-01-01 00:00:00.000002')`, "3")
+	d.expect(changes, "d|")
 }
 
 func TestForcedResetRepeatsNoHistory(t *testing.T) {
@@ -235,7 +214,7 @@ func TestForcedResetRepeatsNoHistory(t *testing.T) {
 	d.commit(mirror.Change{Table: "rows", Key: "b", After: []byte{}})
 
 	d.query(`DELETE FROM understudy.positions WHERE service = 'SERVICE'`)
-	d.commitBatch(mirror.Batch{Reset: "empty", To: base}, mirror.Change{Table: "rows", Key: "a", After: []byte{}})
+	check(t, d.commitBatch(mirror.Batch{Reset: "empty", To: base}, d.put("a", "")))
 	d.commit(mirror.Change{Table: "rows", Key: "b", After: []byte{}})
 	d.expect(`SELECT _key FROM SERVICE_history.rows ORDER BY _id`, "a\nb")
 }
@@ -266,20 +245,50 @@ func FuzzRowsAndKeys(f *testing.F) {
 			d.expect(`SELECT cents FROM SERVICE.rows`, fmt.Sprint(want))
 		}
 
-		var stored string
-		var value, raw []byte
-		check(t, d.conn.QueryRow(t.Context(), `SELECT key, value, raw FROM understudy.rows WHERE service = $1`,
-			d.service).Scan(&stored, &value, &raw))
-		if fromText(t, stored) != key {
+		if stored := d.query(`SELECT _key FROM SERVICE.rows`); fromText(t, stored) != key {
 			t.Errorf("the key %q is stored as %q", key, stored)
 		}
-		checkExact(t, rowType, row, value, raw)
+		d.checkExact(row)
 
 		d.commit(mirror.Change{Table: "rows", Key: understudy.Path(key), Before: row})
 		d.expect(`SELECT count(*) FROM SERVICE.rows`, "0")
-		d.query(`DELETE FROM understudy.changes WHERE service = 'SERVICE'`)
+		d.query(`DELETE FROM SERVICE_history.rows`)
 	})
 	d.t = f
+}
+
+// selectAsJSON converts the columns of allFields back to protobuf's JSON format.
+const selectAsJSON = `SELECT to_jsonb(r) - '{_key,_names,_shard,_raw}'::text[] || jsonb_build_object(
+	'ttl', extract(epoch FROM ttl) || 's',
+	'data', replace(encode(data, 'base64'), E'\n', ''),
+	'ratio', ratio::text,
+	'kind', CASE WHEN kind LIKE 'TYPE%' THEN to_jsonb(kind) ELSE kind::jsonb END) FROM SERVICE.rows r`
+
+// checkExact checks that _raw is the table's only row or, if that is NULL, that the other columns
+// are equivalent to the row.
+func (d *database) checkExact(row []byte) {
+	if raw := d.query(`SELECT _raw FROM SERVICE.rows`); raw != "" {
+		if fromText(d.t, raw) != string(row) {
+			d.t.Errorf("_raw is %.100s, want %.100x", raw, row)
+		}
+		return
+	}
+
+	got, want := d.tables["rows"].New(), d.tables["rows"].New()
+	check(d.t, protojson.Unmarshal([]byte(d.query(selectAsJSON)), got.Interface()))
+	check(d.t, proto.Unmarshal(row, want.Interface()))
+	for field, v := range want.Range {
+		if field.Name() == "time" || field.Name() == "ttl" { // their columns have microseconds
+			nanos := field.Message().Fields().ByName("nanos")
+			v.Message().Set(nanos, protoreflect.ValueOfInt32(int32(v.Message().Get(nanos).Int())/1000*1000))
+		}
+	}
+
+	// The comparison is in JSON, because an Any has several encodings. jsonb has no negative zero.
+	text := strings.NewReplacer(" ", "", "-0,", "0,", "-0}", "0}", "-0]", "0]")
+	if text.Replace(jsonFormat.Format(got.Interface())) != text.Replace(jsonFormat.Format(want.Interface())) {
+		d.t.Errorf("_raw is NULL, but the columns %.300v differ from %.300v", got, want)
+	}
 }
 
 // centsOf reads the field cents without decoding the others.

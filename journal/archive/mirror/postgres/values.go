@@ -1,20 +1,20 @@
 package postgres
 
 import (
-	"bytes"
 	"encoding/hex"
 	"encoding/json"
+	"strconv"
 	"strings"
+	"time"
 	"unicode/utf8"
 
-	"google.golang.org/protobuf/encoding/protojson"
+	"github.com/jackc/pgx/v5/pgtype"
 	"google.golang.org/protobuf/encoding/protowire"
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
-	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 )
 
 // Clients choose the keys and the rows, so no function in this file can fail. Otherwise one call
@@ -43,74 +43,72 @@ func toNames(key understudy.Path) []string {
 	return names
 }
 
-// The limits of one row in JSON. They are far below those of jsonb.
-const (
-	maxDepth    = 200 // in messages
-	maxJSONSize = 16 << 20
-)
-
-var (
-	// Without the default values, a query for a balance of 0 would find nothing.
-	jsonFormat = protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true, AllowPartial: true}
-	wireFormat = proto.UnmarshalOptions{AllowPartial: true, RecursionLimit: maxDepth}
-)
-
-// toJSON converts an encoded row to the columns value and raw. row is nil if the row does not
-// exist, and t is nil for an unknown table. raw is nil if value holds the whole row. Otherwise raw
-// is the encoded row, so that nothing is lost.
-func toJSON(t protoreflect.MessageType, row []byte) (value, raw []byte) {
-	if row == nil || t == nil {
-		return nil, row
-	}
-
-	c := converter{remaining: maxJSONSize}
-	value, ok := c.convert(t, row)
-	if !ok {
-		value = convertFields(t, row)
-	}
-	hadZero := replaceZeros(value)
-
-	isExact := ok && !hadZero && !c.hasUnknown
-	if !isExact {
-		return value, row
-	}
-	return value, nil
+// rowFormat describes how one release stores the rows of a table.
+type rowFormat struct {
+	rowType   protoreflect.MessageType // nil if the release does not declare the table
+	fields    []field                  // those that have a column
+	columns   []string                 // their columns' names, and then _raw
+	isPartial bool                     // some field has no column
 }
 
-// convertFields returns a JSON object with those fields of a row that can be converted alone. If
-// one bad field removed the whole value, a client could hide a row from a sum.
-func convertFields(t protoreflect.MessageType, row []byte) []byte {
-	// The JSON form of a type such as Timestamp has no fields to salvage.
-	if hasOwnJSON(t.Descriptor()) {
-		return nil
+// appendValues appends a value for each of f.columns to dst. row is nil if the row does not exist.
+// The fields' values take at most space bytes in a page.
+//
+// The value of _raw is NULL if the other columns hold the whole row. Otherwise it is the encoded
+// row, so that nothing is lost.
+func (f rowFormat) appendValues(dst []any, row []byte, space int) []any {
+	start := len(dst)
+	dst = append(dst, make([]any, len(f.columns))...)
+	if row == nil {
+		return dst
 	}
 
+	values := dst[start : len(dst)-1]
+	isExact := f.rowType != nil && f.convert(values, row)
+	hasOmitted := fitInPage(values, space)
+	if !isExact || hasOmitted || f.isPartial {
+		dst[len(dst)-1] = row
+	}
+	return dst
+}
+
+// convert sets values to those of f.fields in an encoded row, and reports whether they are exact.
+func (f rowFormat) convert(values []any, row []byte) (isExact bool) {
+	c := converter{remaining: maxJSONSize}
+	m := f.rowType.New()
+	if err := wireFormat.Unmarshal(row, m.Interface()); err == nil {
+		for i, field := range f.fields {
+			values[i] = c.fieldValue(m, field)
+		}
+		return !c.isLossy && len(m.GetUnknown()) == 0 && !hasExtensions(m)
+	}
+
+	// Decode each field alone. If one bad field made all columns NULL, a client could hide a row
+	// from a sum.
 	encoded := splitFields(row)
-	object := map[string]json.RawMessage{}
-	remaining := maxJSONSize
-	fields := t.Descriptor().Fields()
-	for i := range fields.Len() {
-		field := fields.Get(i)
-
-		// Lists and messages share one size limit. A scalar has its own: it is no larger than the
-		// row, and must not be displaced by a list that precedes it.
-		limit := remaining
-		isScalar := field.Message() == nil && !field.IsList()
-		if isScalar {
-			limit = maxJSONSize
+	for i, field := range f.fields {
+		if field.number == wholeRow {
+			continue
 		}
-
-		if value := convertField(t, field, encoded[field.Number()], limit); value != nil {
-			object[field.TextName()] = value
-			remaining -= len(value)
+		m := f.rowType.New()
+		if err := wireFormat.Unmarshal(encoded[field.number], m.Interface()); err == nil {
+			values[i] = c.fieldValue(m, field)
 		}
 	}
+	return false
+}
 
-	var value bytes.Buffer
-	encoder := json.NewEncoder(&value)
-	encoder.SetEscapeHTML(false)
-	_ = encoder.Encode(object) // cannot fail, because convertField has parsed each value
-	return value.Bytes()
+// hasExtensions reports whether m has an extension field, for which a table has no column.
+func hasExtensions(m protoreflect.Message) bool {
+	if m.Descriptor().ExtensionRanges().Len() == 0 {
+		return false
+	}
+	for field := range m.Range {
+		if field.IsExtension() {
+			return true
+		}
+	}
+	return false
 }
 
 // splitFields returns the encoding of each field of a row, including the tags. It ignores the rest
@@ -128,198 +126,158 @@ func splitFields(row []byte) map[protowire.Number][]byte {
 	return encoded
 }
 
-// convertField returns the JSON value of one encoded field of t. It returns nil if the field has no
-// value, cannot be converted, or needs more than about limit bytes.
-func convertField(
-	t protoreflect.MessageType, field protoreflect.FieldDescriptor, encoded []byte, limit int,
-) json.RawMessage {
-	// protojson converts only whole messages, so convert a row that has no other field.
-	c := converter{remaining: limit}
-	row, ok := c.convert(t, encoded)
-	if !ok {
-		return nil
-	}
-
-	var object map[string]json.RawMessage
-	if err := json.Unmarshal(row, &object); err != nil {
-		return nil
-	}
-	return object[field.TextName()]
-}
-
-// converter converts a row to JSON if the result stays within the limits. It measures the row
-// first, because a small row could otherwise exhaust the memory: a few bytes can become many field
-// names, and each nested Any is decoded from a copy.
-//
-// Each fits method subtracts the estimated JSON size of its argument from remaining, and reports
-// whether the row is still within the limits. depth is the number of enclosing messages.
+// converter converts the fields of one row to values that pgx can encode. nil stands for NULL.
 type converter struct {
-	remaining  int  // the bytes of JSON that the rest of the row may take
-	hasUnknown bool // the row has unknown fields, which JSON omits
+	remaining int  // the bytes of JSON that the rest of the row may take
+	isLossy   bool // the values lack something that the row has
 }
 
-// convert returns an encoded row as JSON. ok is false if the row is malformed, exceeds the limits,
-// or has a value that JSON cannot hold, such as an Any of an unknown type or a timestamp that is
-// out of range.
-func (c *converter) convert(t protoreflect.MessageType, row []byte) (value []byte, ok bool) {
-	m := t.New()
-	if err := wireFormat.Unmarshal(row, m.Interface()); err != nil {
-		return nil, false
-	}
-	if !c.fitsMessage(m, 0) {
-		return nil, false
-	}
-
-	value, err := jsonFormat.Marshal(m.Interface())
-	return value, err == nil
+// omit returns NULL in place of a value that its column cannot hold.
+func (c *converter) omit() any {
+	c.isLossy = true
+	return nil
 }
 
-// valueSize is about the size of a number in JSON, and of the punctuation around a field.
-const valueSize = 8
-
-// fitsMessage measures the field names and the values of m, and records whether m has unknown
-// fields.
-func (c *converter) fitsMessage(m protoreflect.Message, depth int) bool {
-	if depth > maxDepth {
-		return false
-	}
-	c.hasUnknown = c.hasUnknown || len(m.GetUnknown()) > 0
-
-	// Count the names. A field without presence appears in JSON even if it has its default value.
-	fields := m.Descriptor().Fields()
-	for i := range fields.Len() {
-		field := fields.Get(i)
-		appearsInJSON := !field.HasPresence() || m.Has(field)
-		if appearsInJSON {
-			c.remaining -= len(field.Name()) + valueSize
-		}
-	}
-
-	// Count the values of the fields that are set.
-	fits := true
-	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
-		fits = c.fitsField(field, v, depth)
-		return fits
-	})
-	if !fits {
-		return false
-	}
-
-	// JSON expands the message inside an Any, which has so far been counted only as bytes.
-	if m.Descriptor().FullName() == "google.protobuf.Any" {
-		url := m.Get(fields.ByName("type_url")).String()
-		encoded := m.Get(fields.ByName("value")).Bytes()
-		return c.fitsAny(url, encoded, depth)
-	}
-	return c.remaining >= 0
-}
-
-// fitsAny measures the message inside an Any. It also returns false if the message is malformed or
-// has an unknown type, because JSON cannot hold such a message.
-func (c *converter) fitsAny(url string, encoded []byte, depth int) bool {
-	if url == "" {
-		return true // an empty Any has no message to measure
-	}
-
-	t, err := protoregistry.GlobalTypes.FindMessageByURL(url)
-	if err != nil {
-		return false
-	}
-
-	m := t.New()
-	if err := wireFormat.Unmarshal(encoded, m.Interface()); err != nil {
-		return false
-	}
-	return c.fitsMessage(m, depth+1)
-}
-
-// fitsField measures the value of a field, which may be a list or a map. It stops at the first
-// element that does not fit.
-func (c *converter) fitsField(field protoreflect.FieldDescriptor, v protoreflect.Value, depth int) bool {
-	fits := true
-	switch {
-	case field.IsList():
-		for i := 0; fits && i < v.List().Len(); i++ {
-			fits = c.fitsValue(field, v.List().Get(i), depth)
-		}
-	case field.IsMap():
-		v.Map().Range(func(key protoreflect.MapKey, v protoreflect.Value) bool {
-			fits = c.fitsValue(field.MapKey(), key.Value(), depth) && c.fitsValue(field.MapValue(), v, depth)
-			return fits
-		})
+// fieldValue returns the value of a field's column in the row m.
+func (c *converter) fieldValue(m protoreflect.Message, f field) any {
+	switch d := f.descriptor; {
+	case f.number == wholeRow:
+		return c.messageValue(m)
+	case d.IsList() || d.IsMap():
+		return c.collectionJSON(m, d)
+	case d.HasPresence() && !m.Has(d):
+		return nil
 	default:
-		fits = c.fitsValue(field, v, depth)
+		return c.singularValue(d, m.Get(d))
 	}
-	return fits
 }
 
-// fitsValue measures a single value: a scalar, a message, or one element of a list or a map.
-func (c *converter) fitsValue(field protoreflect.FieldDescriptor, v protoreflect.Value, depth int) bool {
-	c.remaining -= valueSize
-	switch field.Kind() {
+// singularValue converts v to the type that fieldType returns for its field.
+func (c *converter) singularValue(d protoreflect.FieldDescriptor, v protoreflect.Value) any {
+	switch d.Kind() {
 	case protoreflect.MessageKind, protoreflect.GroupKind:
-		return c.fitsMessage(v.Message(), depth+1)
+		return c.messageValue(v.Message())
 	case protoreflect.StringKind:
-		c.remaining -= len(v.String())
+		return c.textValue(v.String())
 	case protoreflect.BytesKind:
-		c.remaining -= len(v.Bytes())
+		if v.Bytes() == nil {
+			return []byte{} // pgx would encode a nil slice as NULL
+		}
+		return v.Bytes()
 	case protoreflect.EnumKind:
-		if name := field.Enum().Values().ByNumber(v.Enum()); name != nil {
-			c.remaining -= len(name.Name())
+		if known := d.Enum().Values().ByNumber(v.Enum()); known != nil {
+			return string(known.Name())
 		}
-	default: // valueSize covers a number or a boolean
-	}
-	return c.remaining >= 0
-}
-
-// replaceZeros replaces each U+0000 in a JSON text with U+FFFD, because jsonb cannot store U+0000.
-// It modifies value in place, and reports whether it has replaced anything.
-func replaceZeros(value []byte) (replaced bool) {
-	for {
-		_, escaped, ok := bytes.Cut(value, []byte{'\\'})
-		if !ok {
-			return replaced
-		}
-		if bytes.HasPrefix(escaped, []byte("u0000")) {
-			copy(escaped, "ufffd")
-			replaced = true
-		}
-
-		// Skip the escaped character, so that the second backslash of \\u0000 starts no escape.
-		value = escaped[1:]
+		return strconv.Itoa(int(v.Enum()))
+	case protoreflect.FloatKind:
+		// Widen the shortest decimal form, so that 0.1 does not become 0.10000000149011612.
+		wide, _ := strconv.ParseFloat(strconv.FormatFloat(v.Float(), 'g', -1, 32), 64) // the text is valid
+		return wide
+	default:
+		return v.Interface()
 	}
 }
 
-// converted is the result of toJSON.
-type converted struct{ value, raw []byte }
-
-// jsonCache holds the latest conversion of each row. It saves converting a row twice, because the
-// After of one change is the Before of the row's next change. A cache is valid only for the
-// consecutive changes of one batch.
-type jsonCache map[rowID]converted
-
-type rowID struct {
-	table string
-	key   understudy.Path
+// textValue replaces U+0000, which text cannot store. A string of proto2 may also be invalid UTF-8.
+func (c *converter) textValue(s string) any {
+	if !utf8.ValidString(s) {
+		return c.omit()
+	}
+	if strings.Contains(s, "\x00") {
+		c.isLossy = true
+		return strings.ReplaceAll(s, "\x00", "\ufffd")
+	}
+	return s
 }
 
-// maxCachedSize is the size in bytes of the largest JSON value in a jsonCache. It bounds the whole
-// cache, because a batch has a limited number of changes.
-const maxCachedSize = 4 << 10
+// messageValue converts m to the type that messageType returns for it. It truncates times to
+// microseconds, because rounding would give the last instant of a day the next day's date.
+func (c *converter) messageValue(m protoreflect.Message) any {
+	c.isLossy = c.isLossy || len(m.GetUnknown()) > 0
 
-// convert returns the row before and after c, and caches the row after c.
-func (cache jsonCache) convert(t protoreflect.MessageType, c mirror.Change) (before, after converted) {
-	id := rowID{c.Table, c.Key}
-	before, ok := cache[id]
-	if !ok {
-		before.value, before.raw = toJSON(t, c.Before)
+	switch d := m.Descriptor(); {
+	case d.FullName() == timestampName:
+		seconds, nanos := secondsAndNanos(m)
+		t := timestamppb.Timestamp{Seconds: seconds, Nanos: nanos}
+		if !t.IsValid() {
+			return c.omit()
+		}
+		return t.AsTime().Truncate(time.Microsecond)
+	case d.FullName() == durationName:
+		seconds, nanos := secondsAndNanos(m)
+		duration := durationpb.Duration{Seconds: seconds, Nanos: nanos}
+		if !duration.IsValid() {
+			return c.omit()
+		}
+		return pgtype.Interval{Microseconds: seconds*1e6 + int64(nanos)/1e3, Valid: true}
+	case isWrapper(d):
+		wrapped := d.Fields().Get(0)
+		return c.singularValue(wrapped, m.Get(wrapped))
+	default:
+		return c.messageJSON(m)
+	}
+}
+
+// secondsAndNanos returns the fields of a Timestamp or a Duration, which may be a dynamic message.
+func secondsAndNanos(m protoreflect.Message) (seconds int64, nanos int32) {
+	fields := m.Descriptor().Fields()
+	return m.Get(fields.ByName("seconds")).Int(), int32(m.Get(fields.ByName("nanos")).Int())
+}
+
+// PostgreSQL refuses a row of more than 8,160 bytes. It moves long values out of the page first, so
+// only a row with hundreds of columns can be too large. These sizes are in bytes.
+const (
+	// pageSpace is what the row's header and the mirror's own columns leave for the fields.
+	pageSpace = 7600
+	// maxInlineSize is the size of the largest value that PostgreSQL cannot move out of the page.
+	maxInlineSize = 24
+	// alignment is the largest multiple at which a value must begin.
+	alignment = 8
+)
+
+// fitInPage replaces values with NULL until the rest takes at most space bytes in a page, and
+// reports whether it has replaced any. It keeps the values of a fixed size first, so that a client
+// cannot displace a number with strings.
+func fitInPage(values []any, space int) (hasOmitted bool) {
+	if len(values)*maxInlineSize <= space {
+		return false
 	}
 
-	after.value, after.raw = toJSON(t, c.After)
-	if len(after.value) <= maxCachedSize {
-		cache[id] = after
-	} else {
-		delete(cache, id) // or the row's next change would start from a stale value
+	for _, wantsFixed := range []bool{true, false} {
+		for i, v := range values {
+			size, isFixed := sizeInPage(v)
+			if isFixed != wantsFixed {
+				continue
+			}
+
+			if size <= space {
+				space -= size
+			} else {
+				values[i] = nil
+				hasOmitted = true
+			}
+		}
 	}
-	return before, after
+	return hasOmitted
+}
+
+// sizeInPage returns an upper bound for the bytes that v needs in a page, including padding.
+func sizeInPage(v any) (size int, isFixed bool) {
+	// A short value of variable size has a header of one byte.
+	withHeader := func(length int) int { return min((length/alignment+1)*alignment, maxInlineSize) }
+
+	switch v := v.(type) {
+	case nil:
+		return 0, true
+	case string:
+		return withHeader(len(v)), false
+	case []byte:
+		return withHeader(len(v)), false
+	case json.RawMessage:
+		return maxInlineSize, false
+	case uint64, pgtype.Interval:
+		return 2 * alignment, true
+	default:
+		return alignment, true
+	}
 }

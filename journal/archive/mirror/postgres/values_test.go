@@ -3,12 +3,12 @@ package postgres
 import (
 	"bytes"
 	"encoding/hex"
-	"encoding/json"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"testing"
 
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -124,39 +124,53 @@ func fromText(t testing.TB, stored string) string {
 	return string(decoded)
 }
 
-// checkExact checks that raw is the row or, if that is nil, that value is equivalent to it.
-func checkExact(t testing.TB, rowType protoreflect.MessageType, row, value, raw []byte) {
-	t.Helper()
-	if raw != nil {
-		if !bytes.Equal(raw, row) {
-			t.Errorf("raw is %.100x, want %.100x", raw, row)
-		}
-		return
-	}
-
-	got := rowType.New().Interface()
-	want := rowType.New().Interface()
-	check(t, protojson.Unmarshal(value, got))
-	check(t, proto.Unmarshal(row, want))
-	// The comparison is in JSON, because an Any has several encodings. jsonb has no negative zero.
-	text := strings.NewReplacer(" ", "", "-0,", "0,", "-0}", "0}", "-0]", "0]")
-	if text.Replace(jsonFormat.Format(got)) != text.Replace(jsonFormat.Format(want)) {
-		t.Errorf("raw is null, but the value %.300s differs from %.300v", value, want)
-	}
-}
-
 func TestUnusualFieldIsOmittedAlone(t *testing.T) {
 	t.Parallel()
 	rowType := newRowType(t, allFields...)
+	format := newPlan(newTable("bank", "rows"), rowType, true).format
 	for i, fields := range unusualRows(t, rowType) {
 		row := withCents(fields)
-		value, raw := toJSON(rowType, row)
-		checkExact(t, rowType, row, value, raw)
+		values := format.appendValues(nil, row, pageSpace)
 
-		var got struct{ Cents string }
-		check(t, json.Unmarshal(value, &got))
-		if got.Cents != "7" || raw == nil || len(value) > 1000 {
-			t.Errorf("row %d has the value %.300s and %d raw bytes", i, value, len(raw))
+		raw, _ := values[len(values)-1].([]byte)
+		text := fmt.Sprint(values[:len(values)-1])
+		if values[0] != int64(7) || !bytes.Equal(raw, row) || len(text) > 1000 {
+			t.Errorf("row %d has the values %.300s and %d raw bytes", i, text, len(raw))
+		}
+	}
+}
+
+func TestColumnNamesFollowTheLastRelease(t *testing.T) {
+	t.Parallel()
+	long := strings.Repeat("n", 58)
+	for _, c := range []struct {
+		releases []string // the fields of each
+		want     string   // the columns, by field number and type
+	}{
+		{[]string{"a bool,b bool", "b bool,a bool"}, "b a"},
+		{[]string{"a bool,b bool", "b bool"}, "b b_2"},
+		{[]string{"a bool,b bool", "b bool", "a bool,b bool"}, "a b"},
+		{[]string{"a .google.protobuf.Field.Kind", "a int32"}, "a a_1"},
+		{[]string{"xmin bool,xmin_1 bool,_key bool,raw bool,_raw bool"}, "xmin_1_2 xmin_1 _key_3 raw _raw_5"},
+		{[]string{"a bool,_old_a bool"}, "a _old_a_2"},
+		{[]string{long + "a bool," + long + "b bool"}, long + "a " + long[:56] + "_2"},
+	} {
+		table := newTable("bank", "rows")
+		for _, release := range c.releases {
+			fields := fieldsOf(newRowType(t, strings.Split(release, ",")...))
+			table.columns = nameColumns(table, fields)
+			again, kept := nameColumns(table, fields), nameColumns(table, nil)
+			if !maps.Equal(again, table.columns) || !maps.Equal(kept, table.columns) {
+				t.Errorf("%q: the names %v are not stable", c.releases, table.columns)
+			}
+		}
+
+		var names []string
+		for _, id := range slices.SortedFunc(maps.Keys(table.columns), columnID.compare) {
+			names = append(names, table.columns[id])
+		}
+		if got := strings.Join(names, " "); got != c.want {
+			t.Errorf("%q: got the columns %q, want %q", c.releases, got, c.want)
 		}
 	}
 }
