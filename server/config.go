@@ -51,6 +51,9 @@ type Config struct {
 	MirrorHistory  time.Duration // -mirror-history: see mirror.WithHistory; 0 by default
 	MirrorInterval time.Duration // -mirror-interval: the time between polls; 1 s by default
 
+	MirrorExclude        string // -mirror-exclude: comma-separated names; see mirror.ExcludeTables
+	MirrorExcludeHistory string // -mirror-exclude-history: the same for mirror.ExcludeHistory
+
 	ClientCA         string // -client-ca: a file with the CAs of clients; ca.crt in TLS by default
 	AnonymousClients bool   // -anonymous-clients: accept clients without a certificate
 
@@ -108,6 +111,10 @@ func (c *Config) declare(f *flag.FlagSet) {
 		"instead of serving, mirror the tables from -archive to this `location`: postgres://USER@HOST/DATABASE")
 	f.StringVar(&c.MirrorAccept, "mirror-accept", c.MirrorAccept,
 		"after a restore, let the mirror replace its rows with those of the group with this `ID`")
+	f.StringVar(&c.MirrorExclude, "mirror-exclude", c.MirrorExclude,
+		"leave these comma-separated `tables` out of the mirror")
+	f.StringVar(&c.MirrorExcludeHistory, "mirror-exclude-history", c.MirrorExcludeHistory,
+		"mirror only the current rows of these comma-separated `tables`")
 	f.DurationVar(&c.MirrorHistory, "mirror-history", c.MirrorHistory,
 		"fill an empty mirror with at least this much history, such as 24h (default: since the newest base)")
 	f.DurationVar(&c.MirrorInterval, "mirror-interval", c.MirrorInterval,
@@ -154,7 +161,8 @@ func (c Config) check() error {
 	p.AddIf(c.Archive == "" && hasArchiveSettings,
 		"the -archive-* settings have no effect without -archive; set it, or remove them")
 	p.AddIf(c.ArchiveRetention < 0, "-archive-retention is negative; remove it to keep everything")
-	hasMirrorSettings := c.MirrorAccept+c.ArchiveIdentity != "" || c.MirrorHistory != 0 || c.MirrorInterval != 0
+	hasMirrorSettings := c.MirrorAccept+c.MirrorExclude+c.MirrorExcludeHistory+c.ArchiveIdentity != "" ||
+		c.MirrorHistory != 0 || c.MirrorInterval != 0
 	p.AddIf(hasMirrorSettings,
 		"-archive-identity and the -mirror-* settings have no effect without -mirror; set it, or remove them")
 

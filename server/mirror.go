@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -31,6 +32,9 @@ import (
 // open receives the value of -mirror, and should send no request, so that the mirror can start
 // while the sink is down. shard is empty for an unsharded service. If the sink implements
 // io.Closer, it is closed when the mirror stops.
+//
+// The option also declares that each group with an archive should have a mirror. Its replicas export
+// the metric with which the alert UnderstudyMirrorStopped finds a stale or missing one.
 //
 // A mirror needs no store, certificates or journal, and opens only the monitoring port. It calls
 // the function that registers the services once for each base that it loads, and no start hook.
@@ -55,7 +59,11 @@ func (c Config) openSource(kind replica.Kind, o options) (s source, p settings.P
 	if c.Shard != "" {
 		opts = append(opts, replica.WithShard(c.Shard))
 	}
-	s.options = []mirror.Option{mirror.WithReplicaOptions(opts...)}
+	s.options = []mirror.Option{
+		mirror.WithReplicaOptions(opts...),
+		mirror.ExcludeTables(splitTables(c.MirrorExclude)...),
+		mirror.ExcludeHistory(splitTables(c.MirrorExcludeHistory)...),
+	}
 
 	var err error
 	s.shard, err = mirror.Check(c.Service, kind, s.options...)
@@ -77,6 +85,16 @@ func (c Config) openSource(kind replica.Kind, o options) (s source, p settings.P
 		s.options = append(s.options, mirror.WithIdentities(identities...))
 	}
 	return s, p
+}
+
+// splitTables returns the names in a comma-separated list, which may be empty.
+func splitTables(list string) (names []string) {
+	for name := range strings.SplitSeq(list, ",") {
+		if trimmed := strings.TrimSpace(name); trimmed != "" {
+			names = append(names, trimmed)
+		}
+	}
+	return names
 }
 
 // readIdentities reads the private keys of an encrypted archive from a file in age's format.
@@ -204,6 +222,8 @@ func newMirrorMetrics(group string, status func() *mirror.Status) *prometheus.Re
 		}
 		return 0
 	})
+	gauge("position_timestamp_seconds", "The group's time at that entry, or 0 if there is none.",
+		func() float64 { return unixSeconds(time.UnixMicro(status().Position.UnixMicro)) })
 	gauge("last_poll_timestamp_seconds", "The start of the last poll that has delivered everything, or 0.",
 		func() float64 { return float64(max(status().Polled.Unix(), 0)) })
 	counter("resets_total", "Replacements of all rows, apart from the filling of an empty sink.",
@@ -212,3 +232,17 @@ func newMirrorMetrics(group string, status func() *mirror.Status) *prometheus.Re
 		func() float64 { return float64(status().Unverified) })
 	return registry
 }
+
+// newMirrorTarget returns the metric in which a replica states the position that its group's mirror
+// should reach. A mirror cannot know that, because it may follow an archive that the group has
+// left. The metric is a time, because a restore and a rollback reuse the numbers of entries.
+func newMirrorTarget(group string, j *archive.Journal) prometheus.Collector {
+	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name:        "understudy_replica_mirror_target_timestamp_seconds",
+		Help:        "The group's time at the last uploaded entry, or 0 on a backup.",
+		ConstLabels: prometheus.Labels{"understudy_group": group},
+	}, func() float64 { return unixSeconds(j.UploadedTime()) })
+}
+
+// unixSeconds returns t with the log's precision, or 0 for the zero time.
+func unixSeconds(t time.Time) float64 { return float64(max(t.UnixMicro(), 0)) / 1e6 }

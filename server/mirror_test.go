@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 	"github.com/understudy-rpc/understudy/replica"
@@ -48,16 +50,17 @@ func TestMirrorNeedsOnlyTheArchive(t *testing.T) {
 	d := newDeployment(t)
 	c := d.config("a")
 	c.Archive = t.TempDir()
+	c.Monitoring = freeAddr(t)
 	withArchive := server.WithArchive(archive.OpenDir, archive.WithInterval(50*time.Millisecond))
 	d.create(c.Service)
-	d.start(c, withArchive)
+	sink := new(totalSink)
+	d.start(c, withArchive, server.WithMirror(sink.open))
 	conn, err := c.Dial(c.Service)
 	check(t, err)
 	defer conn.Close()
 	total, err := add(t.Context(), conn, 5)
 	check(t, err)
 
-	sink := new(totalSink)
 	m := server.Config{Service: c.Service, Archive: c.Archive, Mirror: "memory", Monitoring: freeAddr(t),
 		MirrorInterval: 50 * time.Millisecond}
 	d.start(m, withArchive, server.WithMirror(sink.open))
@@ -68,6 +71,16 @@ func TestMirrorNeedsOnlyTheArchive(t *testing.T) {
 			return fmt.Errorf("the sink has the total %d, want %d", sink.total.Value, total)
 		}
 		return nil
+	})
+
+	// The alert compares these two metrics, so they must be exactly equal once the group is idle.
+	poll(t, func() error {
+		sink.mu.Lock()
+		sample := fmt.Sprintf("{understudy_group=%q} %g\n", c.Service, float64(sink.position.UnixMicro)/1e6)
+		sink.mu.Unlock()
+		return errors.Join(
+			get(c.Monitoring, "/metrics", 200, "understudy_replica_mirror_target_timestamp_seconds"+sample),
+			get(m.Monitoring, "/metrics", 200, "understudy_mirror_position_timestamp_seconds"+sample))
 	})
 
 	for _, page := range []string{"reference/metrics.md", "monitoring/alerts.yaml"} {
@@ -94,4 +107,14 @@ func TestMirrorReportsEveryProblem(t *testing.T) {
 	c.Mirror = ""
 	err = server.Run(t.Context(), c, replica.Stateless(), register)
 	wantMentions(t, fmt.Sprint(err), "no effect without -mirror")
+}
+
+func TestMirrorRefusesAnUnknownExcludedTable(t *testing.T) {
+	t.Parallel()
+	kind := replica.Tables(understudy.NewTable[*wrapperspb.Int64Value]("users"))
+	for _, c := range []server.Config{{MirrorExclude: "users, user"}, {MirrorExcludeHistory: "user"}} {
+		c.Service = "counter"
+		c.Mirror = "postgres://"
+		wantMentions(t, fmt.Sprint(server.Run(t.Context(), c, kind, register)), `exclude "user"`, "it has users")
+	}
 }

@@ -292,6 +292,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, creds.acceptPeers),
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
 	opts = append(opts, c.replicaOptions(location, lis.clients.Addr().String())...)
+	var archived *archive.Journal
 	if c.Journal != "" {
 		j, err := openJournal(c.Journal, archiving)
 		if err != nil {
@@ -299,6 +300,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		}
 		defer j.Close()
 		opts = append(opts, replica.WithJournal(j))
+		archived, _ = j.(*archive.Journal) // nil without an archive
 	}
 	r, err := replica.New(context.WithoutCancel(ctx), "etcd://"+location.Target, kind, opts...)
 	if err != nil {
@@ -306,6 +308,9 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	}
 	if err := m.observer.Replica(r); err != nil {
 		return errors.Join(err, r.Stop(ctx))
+	}
+	if expectsMirror := archived != nil && o.openSink != nil; expectsMirror {
+		m.registry.MustRegister(newMirrorTarget(r.Status().Group, archived))
 	}
 
 	// Stock clients need keepalive to leave a frozen replica, and grpc-go's default policy

@@ -230,16 +230,27 @@ groups:
         annotations:
           summary: The archive of {{ $labels.understudy_group }} has a gap that cannot be restored.
           runbook: docs/operations/runbooks/archive-lag.md
-      # The range keeps the last value of a mirror that has exited, so this also fires for a day after you remove one.
+      # Replicas with server.WithMirror and an archive export the target. The alert fires unless a running mirror has what
+      # the primary had uploaded two minutes ago. Scrape both in one job, or add each label that differs to every "without".
       - alert: UnderstudyMirrorStopped
         expr: >-
-          time() - max without (instance, pod, node, pod_template_hash) (
-            max_over_time(understudy_mirror_last_poll_timestamp_seconds[1d])
-          ) > 300
+          max without (
+            instance, pod, node, container, app_kubernetes_io_component,
+            apps_kubernetes_io_pod_index, controller_revision_hash, statefulset_kubernetes_io_pod_name
+          ) (understudy_replica_mirror_target_timestamp_seconds offset 2m)
+          unless
+          max without (
+            instance, pod, node, container, app_kubernetes_io_component,
+            apps_kubernetes_io_pod_index, controller_revision_hash, statefulset_kubernetes_io_pod_name
+          ) (understudy_replica_mirror_target_timestamp_seconds offset 2m)
+          <= max without (instance, pod, node, container, app_kubernetes_io_component, pod_template_hash) (
+            understudy_mirror_position_timestamp_seconds
+            and time() - understudy_mirror_last_poll_timestamp_seconds < 300
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The mirror of {{ $labels.understudy_group }} has stopped or is behind, so its rows are stale.
+          summary: The mirror of {{ $labels.understudy_group }} is missing, stopped or behind, so its rows are stale.
           runbook: docs/operations/runbooks/mirror.md
       # A repair can be faster than a scrape, but it neither brings back the history nor stops the cause.
       - alert: UnderstudyArchiveAuditFailed

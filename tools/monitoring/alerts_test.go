@@ -12,12 +12,23 @@ import (
 	"github.com/prometheus/prometheus/storage"
 )
 
-const mirrorPolled = `understudy_mirror_last_poll_timestamp_seconds{understudy_group="g"}`
+const (
+	ofMirror       = `{understudy_group="g",container="mirror",pod="m",pod_template_hash="1"}`
+	mirrorPolled   = "understudy_mirror_last_poll_timestamp_seconds" + ofMirror
+	mirrorPosition = "understudy_mirror_position_timestamp_seconds" + ofMirror
+
+	targetMetric  = "understudy_replica_mirror_target_timestamp_seconds"
+	primaryTarget = targetMetric + `{understudy_group="g",container="replica",pod="a"}`
+	backupTarget  = targetMetric + `{understudy_group="g",container="replica",pod="b"}`
+)
 
 // healthy returns 20 minutes of samples from a healthy group, in promtool notation.
 func healthy() map[string]string {
 	series := map[string]string{`understudy_client_sessions_lost_total{understudy_group="g"}`: "0x120"}
 	series[mirrorPolled] = "0+10x120"
+	series[mirrorPosition] = "0+10x120"
+	series[primaryTarget] = "2+10x120"
+	series[backupTarget] = "0x120"
 	for _, name := range []string{"a", "b", "c"} {
 		of := fmt.Sprintf(`understudy_group="g",understudy_replica_name=%q`, name)
 		for metric, values := range map[string]string{
@@ -149,5 +160,49 @@ func TestAlerts(t *testing.T) {
 		if got := strings.Join(raised, " "); got != want {
 			t.Errorf("fired alerts = %q, want %q", got, want)
 		}
+	}
+}
+
+func TestOneAlertCoversEveryStaleMirror(t *testing.T) {
+	t.Parallel()
+	var expr string
+	for _, r := range alerts(t) {
+		if r.Alert == "UnderstudyMirrorStopped" {
+			expr = r.Expr
+		}
+	}
+	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 100_000, Timeout: time.Minute, Parser: parse})
+	defer engine.Close()
+
+	const never = "_x120"
+	for _, c := range []struct {
+		name   string
+		series map[string]string
+		alerts int
+	}{
+		{"an idle group", map[string]string{primaryTarget: "7x120", mirrorPosition: "7x120"}, 0},
+		{"a first call after a pause", map[string]string{primaryTarget: "7x112 1130x7", mirrorPosition: "7x120"}, 0},
+		{"a service without a mirror",
+			map[string]string{primaryTarget: never, backupTarget: never, mirrorPosition: never, mirrorPolled: never}, 0},
+		{"a mirror that has long been dead", map[string]string{mirrorPosition: never, mirrorPolled: never}, 1},
+		{"a shard without a mirror", map[string]string{targetMetric + `{understudy_group="g.s2"}`: "7x120"}, 1},
+		{"an archive that the group has left", map[string]string{mirrorPosition: "7x120"}, 1},
+		{"the same with one later call", map[string]string{primaryTarget: "7.1x120", mirrorPosition: "7x120"}, 1},
+		{"a blocked rewrite in an idle group",
+			map[string]string{primaryTarget: "7x120", mirrorPosition: "7x120", mirrorPolled: "0x120"}, 1},
+	} {
+		series := healthy()
+		maps.Copy(series, c.series)
+		described := append(describe("prod", series), describe("staging", healthy())...)
+		store := &storage.MockQueryable{MockQuerier: loadSeries(t, described)}
+
+		q, err := engine.NewInstantQuery(t.Context(), store, nil, expr, time.Unix(0, 0).Add(19*time.Minute))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if result, err := q.Exec(t.Context()).Vector(); err != nil || len(result) != c.alerts {
+			t.Errorf("%s: got %v, %v; want %d alerts", c.name, result, err, c.alerts)
+		}
+		q.Close()
 	}
 }

@@ -21,7 +21,10 @@ import (
 )
 
 // The greeter declares no migration and has no mirror. Package server tests the latter's metrics.
-var absent = []string{"understudy_replica_migration_failing", "understudy_mirror_last_poll_timestamp_seconds"}
+var absent = []string{
+	"understudy_replica_migration_failing", "understudy_replica_mirror_target_timestamp_seconds",
+	"understudy_mirror_position_timestamp_seconds", "understudy_mirror_last_poll_timestamp_seconds",
+}
 
 // Every alert and dashboard query must parse, and must select series that the greeter demo exports
 // while its primaries are killed.
