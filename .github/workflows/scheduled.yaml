@@ -61,6 +61,8 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
       - if: contains(matrix.check.needs, 'nftables')
         run: sudo apt-get update -qq && sudo apt-get install -y -qq iproute2 nftables
+      - if: contains(matrix.check.needs, 'pgbouncer')
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq pgbouncer
       # Ubuntu restricts user namespaces, which the network faults and Chromium's sandbox need.
       - if: ${{ !job.container.id }}
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0

@@ -13,13 +13,16 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 )
 
-// Mirror prints name=value lines: the CPU time and the lag of a mirror of the exchange, and the
-// cost of its first filling. The program of the suite mirror does the work, because it already runs
-// the exchange, the bucket and the database.
+// Mirror prints name=value lines that compare two revisions of a mirror of the exchange: its CPU
+// time and lag, the size of its history, and the cost of its first filling and of a sum. The program
+// of the suite mirror does the work, because it already runs the exchange, the bucket and the
+// database.
 func Mirror(args []string, out, errOut io.Writer) error {
+	var base string
 	var callers, rows int
 	var window time.Duration
 	err := cli.Parse("mirror", args, errOut, func(f *flag.FlagSet) {
+		f.StringVar(&base, "base", "166e54c1", "the `commit` to compare with; the default stores JSON under views")
 		f.IntVar(&callers, "callers", 32, "number of concurrent callers while the CPU time is measured")
 		f.IntVar(&rows, "rows", 1_000_000, "number of rows of the first filling; 0 omits it")
 		f.DurationVar(&window, "window", 20*time.Second, "duration of the load for the lag, and of that for the CPU")
@@ -41,11 +44,15 @@ func Mirror(args []string, out, errOut io.Writer) error {
 	}
 	defer os.RemoveAll(dir)
 
+	programs, err := buildPackage(ctx, dir, base, "../test/system/examples/exchange")
+	if err != nil {
+		return err
+	}
+
 	bin := filepath.Join(dir, "bin")
 	for _, line := range [][]string{
 		{"go", "-C", "../cmd/understudyctl", "build", "-o", bin + "/", "."},
-		{"go", "-C", "../test/system/examples/exchange", "build", "-o", bin + "/suite", "."},
-		{bin + "/suite", "mirror-bench", dir,
+		{programs[atTree], "mirror-bench", dir, "-before", programs[atBase],
 			fmt.Sprint("-callers=", callers), fmt.Sprint("-rows=", rows), fmt.Sprint("-window=", window)},
 	} {
 		cmd := exec.CommandContext(ctx, line[0], line[1:]...)

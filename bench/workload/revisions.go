@@ -116,8 +116,9 @@ func buildBoth(ctx context.Context, dir, commit string) (programs [2]string, err
 	return buildPackage(ctx, dir, commit, ".")
 }
 
-// buildPackage is like buildBoth for any main package of this module. It first copies the shared
-// directories of the module from the working tree to the commit, which may lack them.
+// buildPackage is like buildBoth for the main package in any directory, relative to this module. It
+// first copies the shared directories of the module from the working tree to the commit, which may
+// lack them.
 func buildPackage(ctx context.Context, dir, commit, pkg string, shared ...string) (programs [2]string, err error) {
 	top, err := output(ctx, ".", "git", "rev-parse", "--show-toplevel")
 	if err != nil {
@@ -144,7 +145,7 @@ func buildPackage(ctx context.Context, dir, commit, pkg string, shared ...string
 
 	for i, from := range [2]string{atBase: tree, atTree: top} {
 		programs[i] = filepath.Join(dir, [2]string{atBase: "base", atTree: "tree"}[i])
-		_, err := output(ctx, filepath.Join(from, "bench"), "go", "build", "-buildvcs=false", "-o", programs[i], pkg)
+		_, err := output(ctx, filepath.Join(from, "bench", pkg), "go", "build", "-buildvcs=false", "-o", programs[i])
 		if err != nil {
 			return programs, err
 		}

@@ -55,10 +55,14 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 	return s, s.start(ctx)
 }
 
-// command returns the command line of one of the server's programs. They refuse to run as root, so
-// root runs them under another ID in a user namespace.
+// command returns the command line of one of the server's programs.
 func (s *Server) command(program string, args ...string) []string {
-	line := append([]string{filepath.Join(s.bin, program)}, args...)
+	return withoutRoot(append([]string{filepath.Join(s.bin, program)}, args...))
+}
+
+// withoutRoot adapts the command line of a program that refuses to run as root. Root runs it under
+// another ID in a user namespace.
+func withoutRoot(line []string) []string {
 	if os.Geteuid() != 0 {
 		return line
 	}
@@ -83,7 +87,9 @@ func (s *Server) start(ctx context.Context) (err error) {
 }
 
 // URL returns the location of the database.
-func (s *Server) URL() string { return "postgres://postgres@127.0.0.1:" + s.port + "/postgres" }
+func (s *Server) URL() string { return urlOf(s.port) }
+
+func urlOf(port string) string { return "postgres://postgres@127.0.0.1:" + port + "/postgres" }
 
 // Env returns the variables, as NAME=value, with which a client uses the database.
 func (s *Server) Env() []string {

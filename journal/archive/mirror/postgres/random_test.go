@@ -89,8 +89,8 @@ func (s faultySink) Commit(ctx context.Context, b mirror.Batch) error {
 	return s.Sink.Commit(ctx, b)
 }
 
-// drawnRow lets a table have a dynamic row type. NewTable reads the type from the zero value, so
-// that has the type in declaredType.
+// drawnRow lets a table have a dynamic row type. A starting replica or mirror reads the type from
+// the zero value, which has the type of the release that was built last.
 type drawnRow struct{ message protoreflect.Message }
 
 var declaredType protoreflect.MessageType
@@ -342,8 +342,10 @@ func (r *randomRun) verify() error {
 			return fmt.Errorf("shard %s with the columns %v: %w", s.name, names, err)
 		}
 	}
-	if got := r.query(`SELECT count(*) FROM understudy.resets WHERE service = 'SERVICE'`); got != fmt.Sprint(len(r.shards)) {
-		return fmt.Errorf("%d shards have had %s resets", len(r.shards), got)
+
+	resets := r.query(`SELECT count(*) FROM understudy.resets WHERE service = 'SERVICE'`)
+	if resets != fmt.Sprint(len(r.shards)) {
+		return fmt.Errorf("%d shards have had %s resets", len(r.shards), resets)
 	}
 	return nil
 }

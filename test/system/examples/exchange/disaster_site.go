@@ -32,6 +32,7 @@ var replicaNames = []string{"a", "b", "c"}
 // exchange and understudyctl from the PATH.
 type site struct {
 	dir      string
+	archive  string            // the location with which processes start
 	addrs    map[string]string // of "etcd", and of each replica's client port
 	etcd     *etcdnode.Node    // nil while it is destroyed
 	replicas map[string]*process.Process
@@ -39,7 +40,7 @@ type site struct {
 }
 
 func newSite(dir string) (s *site, err error) {
-	s = &site{dir: dir, addrs: map[string]string{}, replicas: map[string]*process.Process{}}
+	s = &site{dir: dir, archive: archiveURL, addrs: map[string]string{}, replicas: map[string]*process.Process{}}
 	for _, name := range append([]string{"etcd"}, replicaNames...) {
 		if s.addrs[name], err = process.FreeAddr(); err != nil {
 			return nil, err
@@ -56,7 +57,7 @@ func (s *site) startEtcd(ctx context.Context) (err error) {
 func (s *site) startReplicas(names ...string) error {
 	for _, name := range names {
 		p, err := s.start(name, "-name", name, "-insecure", "-listen", s.addrs[name], "-peers", "127.0.0.1:0",
-			"-monitoring", "off", "-journal", filepath.Join(s.dir, "journals", name), "-archive", archiveURL)
+			"-monitoring", "off", "-journal", filepath.Join(s.dir, "journals", name), "-archive", s.archive)
 		if err != nil {
 			return err
 		}

@@ -17,7 +17,10 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/understudy-rpc/understudy/examples/exchange/exchangepb"
+	"github.com/understudy-rpc/understudy/journal/archive"
+	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/test/harness/demo"
+	"github.com/understudy-rpc/understudy/test/harness/pgproc"
 )
 
 const mirrorTimeout = 15 * time.Minute
@@ -25,7 +28,8 @@ const mirrorTimeout = 15 * time.Minute
 // mirrorSuite is one run of mirror.suite.sh. ../README.md lists its steps and its checks.
 type mirrorSuite struct {
 	*mirroredSite
-	dir string
+	dir    string
+	pooler *pgproc.Pooler
 
 	stopSums        func()
 	sums, wrongSums int // valid after stopSums
@@ -40,8 +44,14 @@ func runMirror(dir string) (ok bool, err error) {
 	defer cancel()
 
 	m := &mirrorSuite{dir: dir, stopSums: func() {}}
-	err = withMirroredSite(ctx, dir, func(s *mirroredSite) error {
+	err = withMirroredSite(ctx, dir, func(s *mirroredSite) (err error) {
 		m.mirroredSite = s
+		if m.pooler, err = s.database.StartPooler(ctx); err != nil {
+			return err
+		}
+		defer m.pooler.Close()
+		m.sinkURL = m.pooler.URL()
+
 		defer func() { m.stopSums() }()
 		for _, step := range []func(context.Context) error{
 			m.testSink, m.startAll, m.startSums, m.tradeThroughFaults, m.compareRows, m.restoreLatest, m.compareRows,
@@ -66,7 +76,9 @@ func runMirror(dir string) (ok bool, err error) {
 	fmt.Printf("calls=%d failed=%d trades=%d rows=%d sums=%d wrong_sums=%d lost=%d duplicated=%d differing=%d "+
 		"resets=%d\n", t.Calls, t.Failed, len(m.load.observed.Trades), m.rows, m.sums, m.wrongSums, v.Lost,
 		v.Duplicated, m.differing, m.resets)
-	return t.Failed+m.wrongSums+v.Lost+v.Duplicated+m.differing == 0 && m.resets == 1 && m.sums > 0, nil
+
+	const wantResets = 2 // for the move of the archive, and for the restore
+	return t.Failed+m.wrongSums+v.Lost+v.Duplicated+m.differing == 0 && m.resets == wantResets && m.sums > 0, nil
 }
 
 // testSink runs those tests of package postgres that need a server, in a database of their own.
@@ -80,7 +92,7 @@ func (m *mirrorSuite) testSink(ctx context.Context) error {
 		args = append(args, "-fuzz", "FuzzRowsAndKeys", "-fuzztime", limit, "-fuzzminimizetime", "1x")
 	}
 	cmd := exec.CommandContext(ctx, "go", args...)
-	cmd.Env = append(append(os.Environ(), m.database.Env()...), "PGDATABASE=tests")
+	cmd.Env = append(append(os.Environ(), m.database.Env()...), "PGDATABASE=tests", "POOLER_PORT="+m.pooler.Port)
 	cmd.Stdout = os.Stdout
 	cmd.Stderr = os.Stderr
 	return cmd.Run()
@@ -134,7 +146,7 @@ func (m *mirrorSuite) trade(ctx context.Context, faults ...func(context.Context)
 
 func (m *mirrorSuite) tradeThroughFaults(ctx context.Context) error {
 	return m.trade(ctx, m.killPrimary, m.killMirror, m.killDatabase, m.killMirror, m.killPrimary, m.killDatabase,
-		m.migrate, m.killPrimary, m.killMirror)
+		m.moveArchive, m.migrate, m.killPrimary, m.renameFields, m.killMirror)
 }
 
 func (m *mirrorSuite) killMirror(context.Context) error {
@@ -168,6 +180,67 @@ func (m *mirrorSuite) migrate(ctx context.Context) error {
 		fmt.Sprintf("SELECT count(*) = %d FROM exchange.opening", 2*len(m.load.observed.Accounts)))
 }
 
+// moveArchive restarts the replicas with an empty archive, and then the mirror.
+func (m *mirrorSuite) moveArchive(ctx context.Context) error {
+	fmt.Println("moving the archive")
+	m.archive += "-moved"
+	if err := m.upgrade(ctx, m.release); err != nil {
+		return err
+	}
+
+	// The mirror must first finish the old archive, whose entries may precede the new one.
+	store, err := s3.Open(archiveURL)
+	if err != nil {
+		return err
+	}
+	timelines, err := (&archive.Reader{Store: store}).Timelines(ctx, "exchange")
+	if err != nil {
+		return err
+	}
+	last := timelines[len(timelines)-1].Last.Entry
+	if err := m.awaitSQL(ctx, fmt.Sprintf("SELECT entry >= %d FROM understudy.positions", last)); err != nil {
+		return err
+	}
+
+	if err := m.killMirror(ctx); err != nil {
+		return err
+	}
+	return m.awaitSQL(ctx, "SELECT count(*) > 1 FROM understudy.resets")
+}
+
+// renameFields upgrades the group and the mirror. A sum must stay the same in the renamed column,
+// in its history, and in a view of the old name.
+func (m *mirrorSuite) renameFields(ctx context.Context) error {
+	fmt.Println("upgrading to a release that renames fields")
+	sum, err := m.database.QueryInt(ctx,
+		"CREATE VIEW report AS SELECT sum(available) FROM exchange.opening; TABLE report")
+	if err != nil {
+		return err
+	}
+
+	if err := m.upgrade(ctx, renamingRelease); err != nil {
+		return err
+	}
+
+	// Each release refuses the other's entries that have no checksum. So the old mirror must pass the
+	// upgrade, or exit at such an entry.
+	isPastUpgrade := fmt.Sprintf("SELECT time > to_timestamp(%d) FROM understudy.positions", time.Now().Unix())
+	err = await(ctx, func() error {
+		out, err := m.database.Query(ctx, isPastUpgrade)
+		return errors.Join(err, demo.ErrorIf(out != "t" && !m.mirror.Exited(), "the mirror is behind the upgrade"))
+	})
+	if err != nil {
+		return err
+	}
+
+	m.mirror.KillAndWait()
+	if err := m.startMirror(); err != nil {
+		return err
+	}
+	return m.awaitSQL(ctx, fmt.Sprintf(`SELECT %d = ALL (TABLE report
+		UNION SELECT sum(price) FROM exchange.opening UNION SELECT sum(price) FROM exchange_history.opening)`, sum))
+}
+
 func (m *mirrorSuite) expectExit(ctx context.Context, want string) error {
 	line, err := m.awaitMirrorExit(ctx)
 	if err != nil {
@@ -184,7 +257,7 @@ func (m *mirrorSuite) restoreLatest(ctx context.Context) error {
 		return err
 	}
 	file := filepath.Join(m.dir, "latest.snap")
-	export, err := m.start("export", "export", "-archive", archiveURL, "-out", file)
+	export, err := m.start("export", "export", "-archive", m.archive, "-out", file)
 	if err != nil {
 		return err
 	}
@@ -210,7 +283,7 @@ func (m *mirrorSuite) restoreLatest(ctx context.Context) error {
 	if err := errors.Join(m.startMirror("-mirror-accept", id), m.connect(ctx)); err != nil {
 		return err
 	}
-	if err := m.awaitSQL(ctx, "SELECT count(*) > 1 FROM understudy.resets"); err != nil {
+	if err := m.awaitSQL(ctx, "SELECT count(*) > 2 FROM understudy.resets"); err != nil {
 		return err
 	}
 	return m.trade(ctx, m.killPrimary)
@@ -218,8 +291,21 @@ func (m *mirrorSuite) restoreLatest(ctx context.Context) error {
 
 // mirroredTables has the row type of each table that the database must have.
 var mirroredTables = map[string]proto.Message{
-	"balances": new(pb.Balance), "opening": new(pb.Balance), "orders": new(pb.Order), "levels": new(pb.Level),
+	"balances": new(pb.Balance), "opening": new(pb.Level), "orders": new(pb.Order), "levels": new(pb.Level),
 	"trades": new(pb.Trade), "supply": new(wrapperspb.Int64Value), "last-id": new(wrapperspb.UInt64Value),
+}
+
+// selectAllRows returns a query for the table, the key and the JSON form of each row.
+func selectAllRows() string {
+	var queries []string
+	for table, row := range mirroredTables {
+		value := "to_jsonb(r) - '{_key,_names,_shard,_raw}'::text[]"
+		if isWrapper := proto.MessageName(row).Parent() == "google.protobuf"; isWrapper {
+			value = "to_jsonb(value)"
+		}
+		queries = append(queries, fmt.Sprintf("SELECT '%s', _key, %s FROM exchange.%[1]q r", table, value))
+	}
+	return strings.Join(queries, " UNION ALL ")
 }
 
 // compareRows compares the database with the primary's rows, once no order can expire any more.
@@ -234,7 +320,7 @@ func (m *mirrorSuite) compareRows(ctx context.Context) error {
 	if err := m.awaitSQL(ctx, "SELECT count(expire_time) = 0 FROM exchange.orders"); err != nil {
 		return err
 	}
-	out, err := m.database.Query(ctx, "SELECT tbl, key, value FROM understudy.rows")
+	out, err := m.database.Query(ctx, selectAllRows())
 	if err != nil {
 		return err
 	}
@@ -297,16 +383,19 @@ func (m *mirrorSuite) auditHistory(ctx context.Context) error {
 
 var sqlBlock = regexp.MustCompile("(?s)```sql\n(.*?)```")
 
-// runDocumentedQueries runs the SQL of the guide and the runbook, and undoes its changes.
+// runDocumentedQueries runs the SQL of the guides and the runbook, and undoes its changes.
 func (m *mirrorSuite) runDocumentedQueries(ctx context.Context) error {
-	for _, page := range []string{runbookDir + "../../guides/mirror.md", runbookDir + "mirror.md"} {
-		text, err := os.ReadFile(page)
+	for _, page := range []string{"../../guides/mirror.md", "../mirror.md", "mirror.md"} {
+		text, err := os.ReadFile(runbookDir + page)
 		if err != nil {
 			return err
 		}
 		for _, block := range sqlBlock.FindAllStringSubmatch(string(text), -1) {
 			query := strings.ReplaceAll(block[1], "ada/", "trader0/")
-			out, err := m.database.Query(ctx, "BEGIN;"+strings.Replace(query, "SELECT", "SELECT 1,", 1)+"ROLLBACK")
+			if columns, ok := strings.CutPrefix(query, "SELECT"); ok {
+				query = "SELECT 1," + columns // psql prints nothing for a single NULL
+			}
+			out, err := m.database.Query(ctx, "BEGIN;"+query+"ROLLBACK")
 			if err != nil {
 				return err
 			}

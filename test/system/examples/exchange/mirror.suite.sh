@@ -1,6 +1,6 @@
-# Suite: Mirrors the exchange to PostgreSQL through kills, an upgrade and a restore; fuzzes the sink for FUZZTIME (20s).
-# Duration: 4 minutes
-# Needs: Linux, micromamba
+# Suite: Mirrors the exchange to PostgreSQL through kills, upgrades and a restore; fuzzes the sink for FUZZTIME (20s).
+# Duration: 5 minutes
+# Needs: Linux, micromamba, pgbouncer
 # Runs: weekly
 
 go -C cmd/understudyctl build -o "$SCRATCH/bin/" .

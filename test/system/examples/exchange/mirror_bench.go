@@ -8,6 +8,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
@@ -19,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/test/harness/demo"
+	"github.com/understudy-rpc/understudy/test/harness/pgproc"
 )
 
 // mirrorBench is one run of make bench NAME=mirror, which documents the flags.
@@ -26,11 +28,44 @@ type mirrorBench struct {
 	*mirroredSite
 	callers, rows int
 	window        time.Duration
+
+	// The mirrors of this tree and of the revision before it follow the same archive.
+	mirrors [2]*benchedMirror
+}
+
+// benchedMirror is the mirror of one revision, with a database server of its own.
+type benchedMirror struct {
+	program  string // empty for this one
+	database *pgproc.Server
+	process  *process.Process
+}
+
+func (m *benchedMirror) start(release string) (err error) {
+	m.process, err = process.Start(process.Spec{Name: "mirror", Program: m.program,
+		Args: []string{"serve", release, "-archive", archiveURL, "-mirror", m.database.URL(), "-monitoring", "off"}})
+	return err
+}
+
+func (m *benchedMirror) stop() {
+	if m.process != nil {
+		m.process.KillAndWait()
+	}
+}
+
+// awaitFilling waits until the mirror has caught up.
+func (m *benchedMirror) awaitFilling(ctx context.Context) error {
+	hasCaughtUp := func() bool { return strings.Contains(m.process.Log(), "has caught up") }
+	err := process.Poll(ctx, mirrorTimeout, func() error {
+		return demo.ErrorIf(!hasCaughtUp() && !m.process.Exited(), "the mirror has not caught up")
+	})
+	return errors.Join(err, demo.ErrorIf(!hasCaughtUp(), "the mirror's log ends with:\n%s", m.process.Log()))
 }
 
 func runMirrorBench(dir string, args []string) error {
-	b := new(mirrorBench)
+	tree, before := new(benchedMirror), new(benchedMirror)
+	b := &mirrorBench{mirrors: [2]*benchedMirror{tree, before}}
 	flags := flag.NewFlagSet("mirror-bench", flag.ExitOnError)
+	flags.StringVar(&before.program, "before", "", "")
 	flags.IntVar(&b.callers, "callers", 1, "")
 	flags.IntVar(&b.rows, "rows", 0, "")
 	flags.DurationVar(&b.window, "window", time.Second, "")
@@ -40,15 +75,85 @@ func runMirrorBench(dir string, args []string) error {
 
 	ctx, cancel := context.WithTimeout(context.Background(), mirrorTimeout)
 	defer cancel()
-	return withMirroredSite(ctx, dir, func(s *mirroredSite) error {
+	return withMirroredSite(ctx, dir, func(s *mirroredSite) (err error) {
 		b.mirroredSite = s
-		for _, step := range []func(context.Context) error{b.startAll, b.measureLag, b.measureCPU, b.measureFilling} {
+		tree.database = s.database
+		if before.database, err = pgproc.Start(ctx, filepath.Join(dir, "database-before")); err != nil {
+			return err
+		}
+		defer before.database.Close()
+		defer b.stopMirrors()
+
+		for _, step := range []func(context.Context) error{
+			b.startGroup, b.startMirrors, b.measureLag, b.measureCPU, b.measureHistory, b.measureFilling, b.measureSum,
+		} {
 			if err := step(ctx); err != nil {
 				return err
 			}
 		}
 		return nil
 	})
+}
+
+// startMirrors starts both mirrors together. The lag depends on the offset between the uploads and
+// the polls, which is then about the same for both.
+func (b *mirrorBench) startMirrors(ctx context.Context) error {
+	if err := b.awaitBase(ctx, time.Time{}); err != nil {
+		return err
+	}
+	for _, m := range b.mirrors {
+		if err := m.start(b.release); err != nil {
+			return err
+		}
+	}
+	return errors.Join(b.mirrors[0].awaitFilling(ctx), b.mirrors[1].awaitFilling(ctx))
+}
+
+func (b *mirrorBench) stopMirrors() {
+	for _, m := range b.mirrors {
+		m.stop()
+	}
+}
+
+// awaitMirrors waits until both mirrors have the last order.
+func (b *mirrorBench) awaitMirrors(ctx context.Context) error {
+	for _, m := range b.mirrors {
+		if err := awaitTrue(ctx, m.database, b.lastOrderQuery()); err != nil {
+			return fmt.Errorf("%w; the mirror's log ends with:\n%s", err, m.process.Log())
+		}
+	}
+	return nil
+}
+
+// figure is a measurement of this tree's mirror, and of the one before.
+type figure [2]float64
+
+func (f figure) print(name string) { fmt.Printf("%s=%.2f\n%[1]s_before=%.2[3]f\n", name, f[0], f[1]) }
+
+func (f figure) printRatio(name string) { fmt.Printf("%s_x_before=%.2f\n", name, f[0]/f[1]) }
+
+// queryBoth runs a query whose result is one number in both databases.
+func (b *mirrorBench) queryBoth(ctx context.Context, query string) (f figure, _ error) {
+	for i, m := range b.mirrors {
+		out, err := m.database.Query(ctx, query)
+		if err != nil {
+			return f, err
+		}
+		if f[i], err = strconv.ParseFloat(out, 64); err != nil {
+			return f, err
+		}
+	}
+	return f, nil
+}
+
+// execBoth runs statements in both databases.
+func (b *mirrorBench) execBoth(ctx context.Context, statements string) error {
+	for _, m := range b.mirrors {
+		if _, err := m.database.Query(ctx, statements); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // recordCommits notes when each position is committed. A deferred trigger runs last.
@@ -62,12 +167,12 @@ CREATE CONSTRAINT TRIGGER record_commit AFTER UPDATE ON understudy.positions INI
 // lagP99 is in seconds, and thus in the default intervals of the archive and of the mirror.
 const lagP99 = `
 SELECT round(percentile_disc(0.99) WITHIN GROUP (ORDER BY extract(epoch FROM
-	(SELECT time FROM commits WHERE entry >= c.entry ORDER BY entry LIMIT 1) - c.time)), 2)
-FROM understudy.changes c`
+	(SELECT time FROM commits WHERE entry >= c._entry ORDER BY entry LIMIT 1) - c._time)), 2)
+FROM exchange_history.balances c`
 
 // measureLag measures the time from an entry to its commit, under traders that pause.
 func (b *mirrorBench) measureLag(ctx context.Context) error {
-	if _, err := b.database.Query(ctx, recordCommits); err != nil {
+	if err := b.execBoth(ctx, recordCommits); err != nil {
 		return err
 	}
 	for i := range disasterTraders {
@@ -76,21 +181,21 @@ func (b *mirrorBench) measureLag(ctx context.Context) error {
 	time.Sleep(b.window)
 	b.load.stopTraders()
 
-	if err := b.awaitMirror(ctx); err != nil {
+	if err := b.awaitMirrors(ctx); err != nil {
 		return err
 	}
-	lag, err := b.database.Query(ctx, lagP99)
-	fmt.Printf("lag_p99_x_interval=%s\n", lag)
+	lag, err := b.queryBoth(ctx, lagP99)
+	lag.print("lag_p99_x_interval")
 	return err
 }
 
-// measureCPU compares the mirror with the backups, under callers that never pause.
+// measureCPU compares the mirrors with the backups, under callers that never pause.
 func (b *mirrorBench) measureCPU(ctx context.Context) error {
 	st, err := awaitHealthy(ctx)
 	if err != nil {
 		return err
 	}
-	measured := []*process.Process{b.mirror}
+	measured := []*process.Process{b.mirrors[0].process, b.mirrors[1].process}
 	for name, p := range b.replicas {
 		if name != st.Primary {
 			measured = append(measured, p)
@@ -103,7 +208,7 @@ func (b *mirrorBench) measureCPU(ctx context.Context) error {
 		return err
 	}
 	b.placeOrders(ctx)
-	if err := b.awaitMirror(ctx); err != nil {
+	if err := b.awaitMirrors(ctx); err != nil {
 		return err
 	}
 	after, err := readCPU(measured)
@@ -115,10 +220,10 @@ func (b *mirrorBench) measureCPU(ctx context.Context) error {
 		return errors.Join(errors.New("a failover or a failed call has disturbed the measurement"), err)
 	}
 	orders := b.load.observed.Placed - placed
-	mirror := after[0] - before[0]
-	backup := (after[1] - before[1] + after[2] - before[2]) / 2
-	fmt.Printf("cpu_x_backup=%.2f\n", mirror.Seconds()/backup.Seconds())
-	fmt.Printf("cpu_us_per_order=%d\n", mirror.Microseconds()/int64(orders))
+	used := func(i int) float64 { return float64((after[i] - before[i]).Microseconds()) }
+	backup := (used(2) + used(3)) / 2
+	figure{used(0) / backup, used(1) / backup}.print("cpu_x_backup")
+	figure{used(0) / float64(orders), used(1) / float64(orders)}.print("cpu_us_per_order")
 	fmt.Printf("orders_per_second=%.0f\n", float64(orders)/b.window.Seconds())
 	return nil
 }
@@ -148,46 +253,112 @@ func (b *mirrorBench) deposit(account, asset string, amount int) {
 	})
 }
 
-// measureFilling measures the first filling of an empty database from a large base.
+// historyBytes is the size of the history with its indexes, per change. Revision 166e54c1 has it in
+// understudy.changes.
+const historyBytes = `
+SELECT sum(pg_total_relation_size(oid)) / sum(reltuples) FROM pg_class
+WHERE relkind = 'r' AND (relnamespace = 'exchange_history'::regnamespace OR oid = to_regclass('understudy.changes'))`
+
+// measureHistory compares the sizes of the two histories, which have the same changes.
+func (b *mirrorBench) measureHistory(ctx context.Context) error {
+	b.stopMirrors()
+	if err := b.execBoth(ctx, "VACUUM ANALYZE"); err != nil {
+		return err
+	}
+
+	size, err := b.queryBoth(ctx, historyBytes)
+	if err != nil {
+		return err
+	}
+	size.print("history_bytes_per_change")
+	size.printRatio("history_bytes")
+	return nil
+}
+
+// measureFilling measures the first filling of an empty database from a large base, for one mirror
+// at a time.
 func (b *mirrorBench) measureFilling(ctx context.Context) error {
 	if b.rows == 0 {
 		return nil
 	}
-	b.mirror.KillAndWait()
 	if err := b.uploadLargeBase(ctx); err != nil {
 		return err
 	}
-	if _, err := b.database.Query(ctx, "DROP SCHEMA understudy CASCADE"); err != nil {
+	if err := b.execBoth(ctx, "DROP SCHEMA understudy, exchange, exchange_history CASCADE"); err != nil {
 		return err
 	}
 
-	began := time.Now()
-	if err := b.startMirror(); err != nil {
-		return err
-	}
-	err := process.Poll(ctx, mirrorTimeout, func() error {
-		return demo.ErrorIf(!strings.Contains(b.mirror.Log(), "has caught up"), "the mirror has not caught up")
-	})
-	if err != nil {
-		return err
-	}
-	elapsed := time.Since(began)
-
-	rows, err := b.database.QueryInt(ctx, "SELECT count(*) FROM understudy.rows")
-	mirror, peakErr := readPeakMiB(b.mirror)
-	err = errors.Join(err, peakErr, demo.ErrorIf(rows < b.rows, "the database has only %d rows", rows))
 	replica := math.MaxInt
 	for _, p := range b.replicas {
-		peak, peakErr := readPeakMiB(p)
-		err = errors.Join(err, peakErr)
+		peak, err := readPeakMiB(p)
+		if err != nil {
+			return err
+		}
 		replica = min(replica, peak)
 	}
 
-	fmt.Printf("filling_rows=%d\n", rows)
-	fmt.Printf("filling_seconds=%.1f\n", elapsed.Seconds())
-	fmt.Printf("filling_memory_mib=%d\n", mirror)
-	fmt.Printf("filling_memory_x_replica=%.2f\n", float64(mirror)/float64(replica))
-	return err
+	var seconds, memory figure
+	for i, m := range b.mirrors {
+		began := time.Now()
+		if err := m.start(b.release); err != nil {
+			return err
+		}
+		if err := m.awaitFilling(ctx); err != nil {
+			return err
+		}
+		seconds[i] = time.Since(began).Seconds()
+
+		peak, err := readPeakMiB(m.process)
+		if err != nil {
+			return err
+		}
+		memory[i] = float64(peak)
+		m.stop()
+
+		// An autovacuum would otherwise run during a later measurement.
+		if _, err := m.database.Query(ctx, "VACUUM ANALYZE"); err != nil {
+			return err
+		}
+	}
+
+	seconds.print("filling_seconds")
+	memory.print("filling_memory_mib")
+	figure{memory[0] / float64(replica), memory[1] / float64(replica)}.print("filling_memory_x_replica")
+
+	rows, err := b.queryBoth(ctx, "SELECT count(*) FROM exchange.balances")
+	return errors.Join(err, demo.ErrorIf(min(rows[0], rows[1]) < float64(b.rows), "the databases have %v rows", rows))
+}
+
+const (
+	sumOfBalances = `sum(available + reserved) FROM exchange.balances`
+
+	// sumCPU is the mean CPU time of that sum in milliseconds. The first field of schedstat has the
+	// time of the server's process in nanoseconds, and would lack that of parallel workers.
+	sumCPU = `SET max_parallel_workers_per_gather = 0;
+CREATE TEMP VIEW cpu AS SELECT split_part(pg_read_file('/proc/self/schedstat'), ' ', 1)::bigint / 1e6;
+CREATE TEMP TABLE began AS TABLE cpu;
+DO 'BEGIN FOR i IN 1..5 LOOP PERFORM ` + sumOfBalances + `; END LOOP; END';
+SELECT ((TABLE cpu) - (TABLE began)) / 5`
+)
+
+// measureSum compares the databases' CPU time for a sum over a table.
+func (b *mirrorBench) measureSum(ctx context.Context) error {
+	// This also fills the caches.
+	sum, err := b.queryBoth(ctx, "SELECT "+sumOfBalances)
+	if err != nil {
+		return err
+	}
+	if sum[0] != sum[1] {
+		return fmt.Errorf("the databases have the sums %v", sum)
+	}
+
+	cpu, err := b.queryBoth(ctx, sumCPU)
+	if err != nil {
+		return err
+	}
+	cpu.print("sum_cpu_ms")
+	cpu.printRatio("sum_cpu")
+	return nil
 }
 
 // uploadLargeBase creates the rows, and deploys another version, which makes a base due.
@@ -202,7 +373,11 @@ func (b *mirrorBench) uploadLargeBase(ctx context.Context) error {
 		return err
 	}
 	b.deposit("last", exchange.Cash, 1)
+	return b.awaitBase(ctx, filled)
+}
 
+// awaitBase waits until the archive has a base that is not older than since.
+func (b *mirrorBench) awaitBase(ctx context.Context, since time.Time) error {
 	store, err := s3.Open(archiveURL)
 	if err != nil {
 		return err
@@ -213,8 +388,11 @@ func (b *mirrorBench) uploadLargeBase(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		if len(timelines) == 0 {
+			return errors.New("the archive is empty")
+		}
 		bases, err := reader.Bases(ctx, timelines[len(timelines)-1])
-		return errors.Join(err, demo.ErrorIf(len(bases) == 0 || bases[0].Time.Before(filled), "no base has the rows"))
+		return errors.Join(err, demo.ErrorIf(len(bases) == 0 || bases[0].Time.Before(since), "no base is that new"))
 	})
 }
 

@@ -24,9 +24,14 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/s3proc"
 )
 
-// migratingRelease copies each balance to the table opening. Other releases differ only in their
-// version.
-const migratingRelease = "migrating"
+// Other releases than these differ only in their version.
+const (
+	// migratingRelease copies each balance to the table opening.
+	migratingRelease = "migrating"
+	// renamingRelease follows it, and renames both fields of that table: a Level has the numbers and
+	// the types of a Balance.
+	renamingRelease = "renaming"
+)
 
 // serve runs the command "serve RELEASE ARGS": server.Main of the exchange in that release.
 func serve() {
@@ -37,10 +42,18 @@ func serve() {
 	}
 
 	tables := exchange.Tables
-	if release == migratingRelease {
+	switch release {
+	case migratingRelease:
 		opening := understudy.NewTable[*pb.Balance]("opening")
 		copyBalance := func(ctx context.Context, key understudy.Path, b *pb.Balance) error {
 			opening.Put(ctx, key, b)
+			return nil
+		}
+		tables = append(tables, opening, exchange.Balances.Migrate(understudy.NewMigration("open"), copyBalance))
+	case renamingRelease:
+		opening := understudy.NewTable[*pb.Level]("opening")
+		copyBalance := func(ctx context.Context, key understudy.Path, b *pb.Balance) error {
+			opening.Put(ctx, key, &pb.Level{Price: b.Available, Quantity: b.Reserved})
 			return nil
 		}
 		tables = append(tables, opening, exchange.Balances.Migrate(understudy.NewMigration("open"), copyBalance))
@@ -48,7 +61,7 @@ func serve() {
 
 	register := func(s grpc.ServiceRegistrar) { pb.RegisterExchangeServer(s, fillableService{}) }
 	server.Main("exchange", replica.Tables(tables...), register,
-		server.WithReplicaOptions(replica.WithVersion(release), replica.WithCompatibleVersions("1")),
+		server.WithReplicaOptions(replica.WithVersion(release), replica.WithCompatibleVersions("1", migratingRelease)),
 		server.WithArchive(s3.Open), server.WithMirror(postgres.Open))
 }
 
@@ -71,6 +84,7 @@ func (s fillableService) Deposit(ctx context.Context, req *pb.DepositRequest) (*
 type mirroredSite struct {
 	*site
 	database *pgproc.Server
+	sinkURL  string // the mirror's location of that database
 	mirror   *process.Process
 	load     *load // without subscribers
 }
@@ -95,6 +109,7 @@ func withMirroredSite(ctx context.Context, dir string, f func(*mirroredSite) err
 		return err
 	}
 	s.release = "1"
+	s.sinkURL = s.database.URL()
 
 	if err = f(s); err != nil {
 		for name, p := range s.replicas {
@@ -110,13 +125,21 @@ func withMirroredSite(ctx context.Context, dir string, f func(*mirroredSite) err
 	return errors.Join(err, s.destroy())
 }
 
-// startAll starts the group and the mirror, and waits for the first filling.
-func (s *mirroredSite) startAll(ctx context.Context) error {
+// startGroup starts the group, and connects the load.
+func (s *mirroredSite) startGroup(ctx context.Context) error {
 	if err := s.create(ctx); err != nil {
 		return err
 	}
 	s.load = &load{observed: observations{Orders: map[uint64]order{}}}
-	if err := errors.Join(s.connect(ctx), s.startMirror()); err != nil {
+	return s.connect(ctx)
+}
+
+// startAll starts the group and the mirror, and waits for the first filling.
+func (s *mirroredSite) startAll(ctx context.Context) error {
+	if err := s.startGroup(ctx); err != nil {
+		return err
+	}
+	if err := s.startMirror(); err != nil {
 		return err
 	}
 	return s.awaitSQL(ctx, "SELECT count(*) = 1 FROM understudy.resets")
@@ -135,21 +158,30 @@ func (s *mirroredSite) connect(ctx context.Context) error {
 
 func (s *mirroredSite) startMirror(args ...string) (err error) {
 	s.mirror, err = s.start("mirror",
-		append(args, "-archive", archiveURL, "-mirror", s.database.URL(), "-monitoring", "off")...)
+		append(args, "-archive", s.archive, "-mirror", s.sinkURL, "-monitoring", "off")...)
 	return err
 }
 
 // awaitSQL waits until a query returns true.
 func (s *mirroredSite) awaitSQL(ctx context.Context, query string) error {
+	return awaitTrue(ctx, s.database, query)
+}
+
+func awaitTrue(ctx context.Context, database *pgproc.Server, query string) error {
 	return await(ctx, func() error {
-		out, err := s.database.Query(ctx, query)
+		out, err := database.Query(ctx, query)
 		return errors.Join(err, demo.ErrorIf(out != "t", "%s: got %q", query, out))
 	})
 }
 
 // awaitMirror waits until the mirror has the last order. The traders must have stopped.
 func (s *mirroredSite) awaitMirror(ctx context.Context) error {
-	return s.awaitSQL(ctx, fmt.Sprintf(`SELECT value >= %d FROM exchange."last-id"`, s.load.observed.Placed))
+	return s.awaitSQL(ctx, s.lastOrderQuery())
+}
+
+// lastOrderQuery returns a query whose result is true once the database has the last order.
+func (s *mirroredSite) lastOrderQuery() string {
+	return fmt.Sprintf(`SELECT value >= %d FROM exchange."last-id"`, s.load.observed.Placed)
 }
 
 // awaitMirrorExit waits until the mirror has exited, and returns the last line of its log.
