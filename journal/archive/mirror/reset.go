@@ -45,10 +45,29 @@ func (m *mirror) resetAtDeadEnds(ctx context.Context, newest archive.Timeline) e
 		if err := m.checkGroupID(newest); err != nil {
 			return err
 		}
+		if err := m.checkNotLeft(newest); err != nil {
+			return err
+		}
 		if err := m.reset(ctx, remaining, cause); err != nil {
 			return err
 		}
 	}
+}
+
+// checkNotLeft returns an error if the sink has come from another archive, and is ahead of this one.
+// The mirror may have been restarted with the location from before a move. A reset would then
+// delete all history since the move.
+func (m *mirror) checkNotLeft(newest archive.Timeline) error {
+	at := m.status.Position
+	hasTimeline := slices.ContainsFunc(m.timelines, func(t archive.Timeline) bool { return t.Name == at.Timeline })
+	isAhead := at.GroupID() == newest.GroupID && at.inLog().Time.After(newest.Last.Time)
+	if hasTimeline || !isAhead {
+		return nil
+	}
+
+	m.timelines = nil // the next poll must find out whether the archive has grown
+	return fmt.Errorf("the archive lacks timeline %s, and ends before the sink's position; "+
+		"use the location that the replicas have now", at.Timeline)
 }
 
 // remainingTimelines returns the timelines that can have changes after the position at, in the

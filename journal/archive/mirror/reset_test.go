@@ -22,12 +22,17 @@ func TestMovedArchiveLosesAndRepeatsNoHistory(t *testing.T) {
 		p.stop()
 
 		w.kill(0)
+		old := w.bucket
 		w.bucket = new(bucket)
 		w.Start(0)
 		w.addBases(3)
 
-		w.start()
+		w.start().stop()
 		w.expect(1)
+		w.expectHistory(35, 0)
+
+		// A rollback of the mirror's configuration must not delete the history since the move.
+		w.startWith(old, w.service.release("1")).expectWait("ends before the sink's position")
 		w.expectHistory(35, 0)
 	})
 }

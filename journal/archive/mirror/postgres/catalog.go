@@ -5,6 +5,7 @@ import (
 	_ "embed"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -23,31 +24,43 @@ var errUnversionedLayout = errors.New("the database has the earlier layout, with
 // and changes nothing in it.
 func openCatalog(ctx context.Context, conn *pgx.Conn) error {
 	return transact(ctx, conn, func(ctx context.Context, tx pgx.Tx) error {
+		if exists, err := findCatalog(ctx, tx); exists || err != nil {
+			return err
+		}
+
 		// The mirrors of several shards may start together, and only one can create the catalog.
 		if _, err := tx.Exec(ctx, `SELECT pg_advisory_xact_lock(hashtext('understudy'))`); err != nil {
 			return err
 		}
-
-		// Query pg_tables, because the cache behind to_regclass may date from before the lock.
-		var hasVersion, hasPositions bool
-		err := tx.QueryRow(ctx, `SELECT 'layout' = ANY (names), 'positions' = ANY (names)
-			FROM (SELECT ARRAY(SELECT tablename FROM pg_tables WHERE schemaname = 'understudy') AS names) t`,
-		).Scan(&hasVersion, &hasPositions)
-		switch {
-		case err != nil:
+		if exists, err := findCatalog(ctx, tx); exists || err != nil {
 			return err
-		case hasVersion:
-			return checkVersion(ctx, tx)
-		case hasPositions:
-			return errUnversionedLayout
 		}
 
 		if _, err := tx.Exec(ctx, catalogSchema); err != nil {
 			return err
 		}
-		_, err = tx.Exec(ctx, `INSERT INTO understudy.layout VALUES ($1)`, layoutVersion)
+		_, err := tx.Exec(ctx, `INSERT INTO understudy.layout VALUES ($1)`, layoutVersion)
 		return err
 	})
+}
+
+// findCatalog reports whether the catalog exists. It returns an error for another layout.
+func findCatalog(ctx context.Context, tx pgx.Tx) (exists bool, _ error) {
+	// Query pg_tables, because the cache behind to_regclass can miss a table that is newer than tx.
+	var names []string
+	const query = `SELECT array_agg(tablename::text) FROM pg_tables WHERE schemaname = 'understudy'`
+	if err := tx.QueryRow(ctx, query).Scan(&names); err != nil {
+		return false, err
+	}
+
+	switch {
+	case slices.Contains(names, "layout"):
+		return true, checkVersion(ctx, tx)
+	case slices.Contains(names, "positions"):
+		return false, errUnversionedLayout
+	default:
+		return false, nil
+	}
 }
 
 // checkVersion returns an error unless the database has the layout that this package writes.
