@@ -33,8 +33,8 @@ import (
 // while the sink is down. shard is empty for an unsharded service. If the sink implements
 // io.Closer, it is closed when the mirror stops.
 //
-// The option also declares that each group with an archive should have a mirror. Its replicas export
-// the metric with which the alert UnderstudyMirrorStopped finds a stale or missing one.
+// The option also declares that each group with an archive should have a mirror. Its replicas
+// export the metric with which the alert UnderstudyMirrorStopped finds a stale or missing one.
 //
 // A mirror needs no store, certificates or journal, and opens only the monitoring port. It calls
 // the function that registers the services once for each base that it loads, and no start hook.

@@ -14,9 +14,9 @@ import (
 )
 
 // Mirror prints name=value lines that compare two revisions of a mirror of the exchange: its CPU
-// time and lag, the size of its history, and the cost of its first filling and of a sum. The program
-// of the suite mirror does the work, because it already runs the exchange, the bucket and the
-// database.
+// time and lag, the size of its history, and the cost of its first filling and of a sum. The
+// program of the suite mirror does the work, because it already runs the exchange, the bucket and
+// the database.
 func Mirror(args []string, out, errOut io.Writer) error {
 	var base string
 	var callers, rows int

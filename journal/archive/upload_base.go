@@ -83,8 +83,8 @@ func (u *uploader) startBase(ctx context.Context) {
 	state := u.buffer.logState()
 	c := state.checkpoint
 
-	// A base from before a promotion would not repair a failed audit, and the next repair would have
-	// to wait for its backoff.
+	// A base from before a promotion would not repair a failed audit, and the next repair would
+	// have to wait for its backoff.
 	isUselessRepair := t.fault != nil && c.promoted < u.role.Promoted
 
 	switch {

@@ -182,8 +182,9 @@ func TestOneAlertCoversEveryStaleMirror(t *testing.T) {
 	}{
 		{"an idle group", map[string]string{primaryTarget: "7x120", mirrorPosition: "7x120"}, 0},
 		{"a first call after a pause", map[string]string{primaryTarget: "7x112 1130x7", mirrorPosition: "7x120"}, 0},
-		{"a service without a mirror",
-			map[string]string{primaryTarget: never, backupTarget: never, mirrorPosition: never, mirrorPolled: never}, 0},
+		{"a service without a mirror", map[string]string{
+			primaryTarget: never, backupTarget: never, mirrorPosition: never, mirrorPolled: never,
+		}, 0},
 		{"a mirror that has long been dead", map[string]string{mirrorPosition: never, mirrorPolled: never}, 1},
 		{"a shard without a mirror", map[string]string{targetMetric + `{understudy_group="g.s2"}`: "7x120"}, 1},
 		{"an archive that the group has left", map[string]string{mirrorPosition: "7x120"}, 1},

@@ -128,8 +128,8 @@ func (b *batcher) execute(ctx context.Context, record archive.Record) error {
 	return nil
 }
 
-// releaseError returns the ErrRelease for an entry that the mirror cannot reproduce. accepted is the
-// release with which the primary accepted the entry.
+// releaseError returns the ErrRelease for an entry that the mirror cannot reproduce. accepted is
+// the release with which the primary accepted the entry.
 func (m *mirror) releaseError(entry uint64, accepted archive.Release, cause error) error {
 	remedy := "run the mirror with that release"
 

@@ -232,7 +232,8 @@ func (m *mirror) checkGroupID(newest archive.Timeline) error {
 		return nil
 	}
 
-	// The newest timeline may have been production's for a long time, so do not suggest deleting it.
+	// The newest timeline may have been production's for a long time, so do not suggest deleting
+	// it.
 	if previous == 0 {
 		return fmt.Errorf("%w: the sink is empty, and a restore has followed %016x; if understudyctl status shows "+
 			"the newest ID, restart with -mirror-accept %016x", ErrReplaced, expected, newest.GroupID)

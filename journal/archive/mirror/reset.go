@@ -54,8 +54,8 @@ func (m *mirror) resetAtDeadEnds(ctx context.Context, newest archive.Timeline) e
 	}
 }
 
-// checkNotLeft returns an error if the sink has come from another archive, and is ahead of this one.
-// The mirror may have been restarted with the location from before a move. A reset would then
+// checkNotLeft returns an error if the sink has come from another archive, and is ahead of this
+// one. The mirror may have been restarted with the location from before a move. A reset would then
 // delete all history since the move.
 func (m *mirror) checkNotLeft(newest archive.Timeline) error {
 	at := m.status.Position

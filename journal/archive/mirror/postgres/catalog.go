@@ -126,7 +126,8 @@ LATERAL (SELECT array_agg(attname::text) FILTER (WHERE NOT attisdropped) AS colu
 	FROM pg_attribute WHERE attrelid = to_regclass(history_table) AND attnum > 0) h
 WHERE service = $1 AND (tbl = ANY ($2) OR $3)`
 
-	selectColumns = `SELECT tbl, field, type, name FROM understudy.columns WHERE service = $1 AND (tbl = ANY ($2) OR $3)`
+	selectColumns = `
+SELECT tbl, field, type, name FROM understudy.columns WHERE service = $1 AND (tbl = ANY ($2) OR $3)`
 )
 
 // readCatalog describes the named tables of a service, even those that the catalog lacks. If

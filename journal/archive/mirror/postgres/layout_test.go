@@ -99,7 +99,9 @@ func TestFailedRewriteRequestsAnother(t *testing.T) {
 }
 
 func TestDroppedObjectsAreFilledByEveryShard(t *testing.T) {
-	for _, drop := range []string{`ALTER TABLE SERVICE.rows DROP cents`, `DROP SCHEMA SERVICE, SERVICE_history CASCADE`} {
+	for _, drop := range []string{
+		`ALTER TABLE SERVICE.rows DROP cents`, `DROP SCHEMA SERVICE, SERVICE_history CASCADE`,
+	} {
 		d := newDatabase(t)
 		other := d.newShard("s2", allFields...)
 		d.commit(d.put("a", "cents: 1"))

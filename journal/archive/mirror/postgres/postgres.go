@@ -46,8 +46,8 @@ func Open(location, service, shard string) (mirror.Sink, error) {
 		config.ConnectTimeout = connectTimeout
 	}
 
-	// Send each statement in one round trip, and cache nothing. Between two round trips a pooler may
-	// switch to a server connection on which another program has prepared a statement. A cached
+	// Send each statement in one round trip, and cache nothing. Between two round trips a pooler
+	// may switch to a server connection on which another program has prepared a statement. A cached
 	// plan or description could also outlive the layout for which it was made.
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec
 	config.RuntimeParams["client_encoding"] = "UTF8"
@@ -80,8 +80,8 @@ func (s *sink) use(ctx context.Context, f func(*pgx.Conn) error) (err error) {
 	return nil
 }
 
-// connect sets s.conn, checks the database's encoding, and creates the catalog if it does not exist.
-// After an error the caller must close the sink.
+// connect sets s.conn, checks the database's encoding, and creates the catalog if it does not
+// exist. After an error the caller must close the sink.
 func (s *sink) connect(ctx context.Context) (err error) {
 	if s.conn, err = pgx.ConnectConfig(ctx, s.config); err != nil {
 		return err

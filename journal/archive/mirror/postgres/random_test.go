@@ -284,7 +284,8 @@ func (r *randomRun) restartMirror(s *randomShard, release modelRelease) {
 	r.t.Cleanup(s.stopMirror)
 	time.Sleep(settle)
 
-	// A release may differ only in a type that no field uses, so the schema decides whether it is new.
+	// A release may differ only in a type that no field uses, so the schema decides whether it is
+	// new.
 	schema := r.query(`SELECT schema FROM understudy.positions WHERE service = 'SERVICE' AND shard = '` + s.name + `'`)
 	if schema != s.schema && fmt.Sprint(release) != fmt.Sprint(s.mirrored) {
 		r.naming = release

@@ -222,8 +222,8 @@ func (m *mirrorSuite) renameFields(ctx context.Context) error {
 		return err
 	}
 
-	// Each release refuses the other's entries that have no checksum. So the old mirror must pass the
-	// upgrade, or exit at such an entry.
+	// Each release refuses the other's entries that have no checksum. So the old mirror must pass
+	// the upgrade, or exit at such an entry.
 	isPastUpgrade := fmt.Sprintf("SELECT time > to_timestamp(%d) FROM understudy.positions", time.Now().Unix())
 	err = await(ctx, func() error {
 		out, err := m.database.Query(ctx, isPastUpgrade)

@@ -28,8 +28,8 @@ import (
 const (
 	// migratingRelease copies each balance to the table opening.
 	migratingRelease = "migrating"
-	// renamingRelease follows it, and renames both fields of that table: a Level has the numbers and
-	// the types of a Balance.
+	// renamingRelease follows it, and renames both fields of that table: a Level has the numbers
+	// and the types of a Balance.
 	renamingRelease = "renaming"
 )
 
