@@ -61,12 +61,11 @@ const (
 	_key text COLLATE "C" NOT NULL, _names text[] NOT NULL, _shard text NOT NULL, _raw bytea,
 	CONSTRAINT %s PRIMARY KEY (_key, _shard))`
 
+	// The columns of a fixed size come first, where they need no padding.
 	createHistory = `CREATE TABLE %v (
-	_key text COLLATE "C" NOT NULL, _names text[] NOT NULL, _shard text NOT NULL,
-	_id bigint NOT NULL, _timeline text NOT NULL, _entry bigint NOT NULL, _call bigint NOT NULL,
-	_time timestamptz NOT NULL, _method text NOT NULL, _principal text NOT NULL, _deleted boolean NOT NULL,
-	_old__raw bytea, _raw bytea,
-	CONSTRAINT %s PRIMARY KEY (_id))`
+	_id bigint NOT NULL, _entry bigint NOT NULL, _call bigint NOT NULL, _time timestamptz NOT NULL,
+	_deleted boolean NOT NULL, _timeline text NOT NULL, _method text NOT NULL, _principal text NOT NULL,
+	_key text COLLATE "C" NOT NULL, _names text[] NOT NULL, _shard text NOT NULL, _old__raw bytea, _raw bytea)`
 )
 
 // createRelations creates the missing relations, with only the mirror's own columns.
@@ -82,9 +81,13 @@ func (p *plan) createRelations() {
 	}
 	if !t.history.exists() {
 		p.addStatement(`CREATE SCHEMA IF NOT EXISTS %s`, quote(t.history.id[0]))
-		p.addStatement(createHistory, t.history, index("id"))
+		p.addStatement(createHistory, t.history)
 		p.addStatement(`CREATE INDEX %s ON %v (_key, _time)`, index("key"), t.history)
-		p.addStatement(`CREATE INDEX %s ON %v USING brin (_time)`, index("time"), t.history)
+		p.addStatement(`CREATE INDEX %s ON %v USING brin (_time, _id)`, index("time"), t.history)
+
+		// A history has no primary key, whose index the mirror would never read. Without another
+		// identity, PostgreSQL refuses deletions once an administrator publishes the table.
+		p.addStatement(`ALTER TABLE %v REPLICA IDENTITY FULL`, t.history)
 	}
 }
 
