@@ -40,7 +40,7 @@ func TestEveryFieldIsStored(t *testing.T) {
 	proof := record.Proof{Holder: "c", Group: math.MaxUint64, Epoch: 7, OrderNum: math.MaxUint64}
 	full := record.Replica{Member: record.Member{Name: "c", Incarnation: math.MaxUint64}, Addr: "c:1", PeerAddr: "c:2",
 		Host: "h", RecoveredFrom: 3, Durability: "sync", Proof: proof,
-		Passive: true, Versions: `2 "quoted",1`, Protocol: 4}
+		Passive: true, Versions: `2 "quoted",1`, Protocol: 4, SupportsQuorumCommit: true}
 	want := running()
 	want.Group = record.Group{ID: math.MaxUint64, Protocol: 1, ClientProtocol: 2,
 		Level: "stable", FailureTimeout: time.Second,

@@ -9,11 +9,14 @@ import (
 type Durability string
 
 // durabilities lists the known durabilities, weakest first.
-var durabilities = []string{"", "async", "sync"}
+var durabilities = []string{"", "async", Synced}
 
 // Satisfies reports whether d is at least the required durability. An unknown durability is
 // comparable only with itself.
 func (d Durability) Satisfies(required string) bool {
+	if required == QuorumSynced {
+		required = Synced
+	}
 	if string(d) == required {
 		return true
 	}
@@ -26,6 +29,9 @@ func (d Durability) Satisfies(required string) bool {
 // registered replica has. It returns Group.Durability if that is stronger, or if an in-sync member
 // is not registered.
 func (s State) CommonDurability() string {
+	if s.Group.HasSyncedJournals() { // none is stronger, and only a handover may end quorum commit
+		return s.Group.Durability
+	}
 	for _, m := range s.InSync {
 		if _, ok := s.registered(m); !ok {
 			return s.Group.Durability
@@ -48,8 +54,12 @@ func (d Durability) apply(s State) (Group, error) {
 	return s.Group, nil
 }
 
-// checkDurability returns an *InvalidError if r is less durable than the group.
+// checkDurability returns an *InvalidError if r is less durable than the group, or lacks support
+// for its quorum commit.
 func (s State) checkDurability(r Replica) error {
+	if s.Group.HasQuorumCommit() && !r.SupportsQuorumCommit {
+		return invalidQuorumCommit("is on, but %s does not support it; upgrade that replica", r.Name)
+	}
 	if Durability(r.Durability).Satisfies(s.Group.Durability) {
 		return nil
 	}

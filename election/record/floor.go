@@ -17,7 +17,7 @@ func (g Group) Floor() int { return max(g.MinInSync, 1) }
 // Lowering the floor ends that for new entries, but not for those that were acknowledged before.
 func (g Group) JournalsMayLag() bool {
 	hadFloor := g.MinInSync > 1 || g.FloorLowered
-	return g.Level == "Stable" && g.Durability == "sync" && hadFloor
+	return g.Level == "Stable" && g.HasSyncedJournals() && hadFloor
 }
 
 // needsPrimaryJournal reports whether too few copies of a write could remain without the primary's

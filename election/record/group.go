@@ -33,7 +33,7 @@ type Group struct {
 	// lack entries from before; see JournalsMayLag. The Setting JournalsComplete clears it.
 	FloorLowered bool `json:"floorLowered,omitempty"`
 	// Durability is the journal durability that each in-sync replica has at least: "async", "sync",
-	// or empty for none. Configure can raise it. At most 128 bytes.
+	// or empty for none. Configure can raise it. See also [QuorumSynced]. At most 128 bytes.
 	Durability string `json:"durability,omitempty"`
 	// Replaces lists up to 16 earlier groups of this name that an operator replaced, discarding
 	// their state. It holds comma-separated hexadecimal IDs, newest first.
@@ -79,12 +79,15 @@ func (f Forced) apply(s State) (Group, error) {
 const maxReplaces = 16
 
 // Raised returns g with Level, Protocol, ClientProtocol and FailureTimeout overridden by the
-// nonzero values in by.
+// nonzero values in by. If both have synced journals, by also turns quorum commit on or off.
 func (g Group) Raised(by Group) Group {
 	g.Level = cmp.Or(by.Level, g.Level)
 	g.Protocol = cmp.Or(by.Protocol, g.Protocol)
 	g.ClientProtocol = cmp.Or(by.ClientProtocol, g.ClientProtocol)
 	g.FailureTimeout = cmp.Or(by.FailureTimeout, g.FailureTimeout)
+	if g.HasSyncedJournals() && by.HasSyncedJournals() {
+		g.Durability = by.Durability
+	}
 	return g
 }
 

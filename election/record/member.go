@@ -61,6 +61,8 @@ type Replica struct {
 	// Protocol is the newest protocol version that the replica supports, or 0 if unknown. The
 	// replica also supports the preceding version.
 	Protocol uint32 `json:"protocol,omitempty"`
+	// SupportsQuorumCommit is set if the replica's build obeys [QuorumSynced] in a takeover.
+	SupportsQuorumCommit bool `json:"supportsQuorumCommit,omitempty"`
 }
 
 // Is reports whether r is m or has recovered m's state from disk.

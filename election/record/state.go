@@ -78,7 +78,7 @@ func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	case !ok || r.Member != to:
 		return ErrNotRegistered
 	}
-	return s.checkProtocol(raise.Protocol)
+	return cmp.Or(s.checkProtocol(raise.Protocol), s.CheckQuorumChange(raise))
 }
 
 // maxRevision bounds the revision that Repair accepts, so that adding the offset cannot overflow.
@@ -114,21 +114,27 @@ func (s State) checkProtocol(protocol uint32) error {
 	if protocol == 0 {
 		return nil
 	}
-	var old []string
-	for _, r := range s.Replicas {
-		if r.Protocol < protocol {
-			old = append(old, r.Name)
-		}
-	}
-	for _, m := range s.InSync {
-		if r, ok := s.Replica(m.Name); !ok || r.Member != m {
-			old = append(old, m.Name)
-		}
-	}
+	old := s.lacking(func(r Replica) bool { return r.Protocol >= protocol })
 	if old == nil {
 		return nil
 	}
 	return fmt.Errorf("%w %d or are not registered: %s", ErrOutdated, protocol, strings.Join(old, ", "))
+}
+
+// lacking returns the names of the registered replicas without a capability, and those of the
+// in-sync members that are not registered.
+func (s State) lacking(isCapable func(Replica) bool) (names []string) {
+	for _, r := range s.Replicas {
+		if !isCapable(r) {
+			names = append(names, r.Name)
+		}
+	}
+	for _, m := range s.InSync {
+		if _, ok := s.registered(m); !ok {
+			names = append(names, m.Name)
+		}
+	}
+	return names
 }
 
 // IsInSync reports whether this incarnation of m is in sync.

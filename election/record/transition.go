@@ -235,6 +235,7 @@ func RemoveInSync(s State, epoch uint64, members ...Member) (Change, error) {
 // Handover makes `to` the primary of a new epoch (the atomic handover rule). first is that epoch's
 // first order number and must not be 0. The former primary stays in sync unless removeFormer is
 // set. A nonzero Level, Protocol, ClientProtocol or FailureTimeout in raise replaces the group's.
+// Its Durability can turn quorum commit on or off; see [State.CheckQuorumChange].
 //
 // Handover returns ErrDeposed if the epoch has changed since seen, and ErrStaleView if the in-sync
 // set or the successor's registration has. An unsuitable successor results in ErrNotInSync,

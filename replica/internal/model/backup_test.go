@@ -174,8 +174,9 @@ func (w *world) campaign(i uint8, waited time.Duration) {
 	view := w.view(w.store)
 	c := lifecycle.Candidate{Self: r.expand(i), Epoch: uint64(r.acknowledged), Acknowledged: r.follows.expand(),
 		AcknowledgedEpoch: uint64(r.acknowledged), Standing: w.standing(i), Read: true, Replayed: true, Listened: true,
-		PreVote: lifecycle.PreVote{View: view, LogIncomplete: w.isIncomplete(i), Stable: true, MinInSync: w.minInSync,
-			Recovering: r.recovering, Clients: lifecycle.Clients{Total: 1, OnlyGroups: w.callingGroup, Waited: waited}}}
+		PreVote: lifecycle.PreVote{View: view, LogIncomplete: w.isIncomplete(i), Stable: true,
+			MinInSync: w.floor().MinInSync, Recovering: r.recovering,
+			Clients: lifecycle.Clients{Total: 1, OnlyGroups: w.callingGroup, Waited: waited}}}
 	clientHasPrimary := w.member(r.follows.index) == r.follows && w.reachesClient(r.follows.index)
 	if w.reachesClient(i) && !clientHasPrimary {
 		c.Clients.Witnesses = 1
@@ -197,6 +198,7 @@ func (w *world) campaign(i uint8, waited time.Duration) {
 			return
 		case lifecycle.Elect:
 			w.checkCampaign(waited)
+			w.checkReachesSecondLog(i)
 			if w.maxElections > 0 {
 				if w.elections == w.maxElections {
 					return
@@ -224,7 +226,7 @@ func (w *world) checkCampaign(waited time.Duration) {
 	p := w.store.primaryMember()
 	side := w.count(func(i uint8, _ *replica) bool { return w.store.inSync[i] != 0 && w.reaches(p.index, i) })
 	isLive := w.member(p.index) == p && w.reachesClient(p.index)
-	canServe := side >= w.minInSync
+	canServe := side >= w.floor().MinInSync
 	isEarly := waited == 0 && !w.callingGroup // the calling group rule has no delay
 	if isLive && (canServe || isEarly) {
 		w.violation = "a live primary is deposed"

@@ -25,6 +25,11 @@
 //   - a primary that the client reaches is deposed only if it is below the floor;
 //   - without further faults, the group can acknowledge all writes.
 //
+// With quorum commit, the member with that one journal may also lack those writes in memory, and
+// those whose side effects have run. The tests then also check that a former primary can confirm no
+// read round while its successor serves, and that a candidate which reaches no peer deposes no
+// running primary.
+//
 // After a rollback, the checks of the copies give way to these: no epoch starts without an
 // acknowledged write while a running replica's journal proves the rollback, no primary replies
 // while it lacks a stable write of such a journal, and no joiner overwrites one. The group may then

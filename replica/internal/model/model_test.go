@@ -36,6 +36,9 @@ type scope struct {
 	evictsSlowDisk    bool // a disk that is behind counts as falling behind
 	slowDisks         bool // a sync is a step of its own
 	distrustsJournals bool // a recovered log counts as incomplete, as it does below Stable
+	quorumCommit      bool // the group starts with it
+	switches          bool // one handover may turn quorum commit on or off
+	lowersFloor       bool // an operator may lower the floor to 1
 }
 
 func (sc scope) allows(kind fault) bool {
@@ -58,6 +61,13 @@ var scopes = []scope{
 	{name: "slowcut", size: 3, minInSync: 2, faults: []fault{partition}, writes: 1, slowDisks: true},
 	{name: "rollback", size: 3, minInSync: 2, faults: []fault{power, rollback}, writes: 2, slowDisks: true},
 	{name: "evicted", size: 2, minInSync: 1, faults: []fault{crash, crash, rollback, crash}, writes: 2, expiry: true},
+	{name: "quorum", size: 3, minInSync: 2, faults: []fault{crash, crash, diskLoss}, writes: 1, quorumCommit: true},
+	{name: "quorumcut", size: 3, minInSync: 2, faults: []fault{partition}, writes: 1, sideEffect: true,
+		quorumCommit: true},
+	{name: "quorumon", size: 3, minInSync: 2, faults: []fault{crash}, writes: 1, switches: true},
+	{name: "quorumoff", size: 3, minInSync: 2, faults: []fault{crash}, writes: 1, quorumCommit: true, switches: true},
+	{name: "quorumfloor", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, quorumCommit: true,
+		lowersFloor: true},
 }
 
 var largeScopes = []scope{
@@ -77,6 +87,21 @@ var largeScopes = []scope{
 		sideEffect: true},
 	{name: "incomplete", size: 3, minInSync: 1, faults: []fault{crash, crash | power, crash}, writes: 1,
 		distrustsJournals: true},
+	{name: "quorumany", size: 3, minInSync: 2, faults: []fault{anyFault, anyFault &^ partition}, writes: 1,
+		expiry: true, quorumCommit: true},
+	{name: "quorumcuts", size: 3, minInSync: 2, faults: []fault{partition, partition}, writes: 1, maxElections: 2,
+		quorumCommit: true},
+	{name: "quorumeffect", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, slowDisks: true,
+		sideEffect: true, quorumCommit: true},
+	{name: "quorumslow", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 2, slowDisks: true,
+		evictsSlowDisk: true, quorumCommit: true},
+	{name: "quorumrollback", size: 3, minInSync: 2, faults: []fault{crash | power, rollback}, writes: 2,
+		quorumCommit: true},
+	{name: "quorumcaller", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 1, callingGroup: true,
+		quorumCommit: true},
+	{name: "quorumfour", size: 4, minInSync: 2, faults: []fault{crash | power}, writes: 1, quorumCommit: true},
+	{name: "quorumchanges", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, quorumCommit: true,
+		switches: true, lowersFloor: true},
 }
 
 func TestLifecycle(t *testing.T) {

@@ -53,13 +53,13 @@ func (w *world) serve(i uint8) {
 	}
 	w.heartbeat(i)
 	tr := w.tracker(i)
-	if w.inTurn(i) && tr.MayRunEffect(1, r.disk.has(effectWrite), w.input(w.facts(i))) {
+	if w.inTurn(i) && tr.MayRunEffect(1, r.disk.has(effectWrite), tr.input(w.facts(i))) {
 		w.effect = effectWrite
 	}
 	for k := range w.writes {
 		upTo := r.log.writes & (2<<k - 1)
 		if r.serving && w.hasLease(i) && !w.inTurn(i) && !w.acknowledged.has(upTo) &&
-			tr.Quorum() >= upTo.last() && tr.MayReply(upTo.last(), true, w.floor()) {
+			tr.Quorum() >= upTo.last() && tr.MayReply(upTo.last(), true, tr.floor) {
 			w.checkReply(i)
 			w.acknowledge(tr, upTo)
 		}
@@ -81,7 +81,7 @@ func (w *world) acknowledge(tr *tracker, upTo writes) {
 	if w.diskLost || w.rolledBack != 0 { // perhaps after its acknowledgement
 		copies++
 	}
-	if copies < w.minInSync {
+	if copies < tr.floor.MinInSync {
 		w.violation = "a write has too few copies"
 	}
 }
@@ -92,7 +92,7 @@ func (w *world) primarySteps(i uint8) {
 	if r.acknowledged != w.store.epoch {
 		w.try(step{actor: i, name: "step down"}, func() { w.stop(i) })
 	}
-	if r.serving && w.reachesClient(i) && w.next < 1<<w.writes && !w.inTurn(i) && !tr.IsBelow(w.floor()) {
+	if r.serving && w.reachesClient(i) && w.next < 1<<w.writes && !w.inTurn(i) && !tr.IsBelow(tr.floor) {
 		w.try(step{actor: i, name: "order a write"}, func() {
 			r.log.writes |= w.next
 			w.next = w.next << 1
@@ -161,7 +161,7 @@ func (w *world) admit(i uint8, m member) {
 	r := &w.replicas[i]
 	tr := w.tracker(i)
 	target := r.targets[m.index].last()
-	if !tr.MayAdmit(tr.peer(m), target, r.disk.last() >= target, w.input(w.facts(i))) || !w.isConfirmed(i) {
+	if !tr.MayAdmit(tr.peer(m), target, r.disk.last() >= target, tr.input(w.facts(i))) || !w.isConfirmed(i) {
 		return
 	}
 	r.targets[m.index] = 0

@@ -110,11 +110,8 @@ func (w *world) proofSteps(i uint8) {
 
 // finishCollecting ends a takeover that waits for no peer, if it may. See Takeover.Reconcile.
 func (w *world) finishCollecting(i uint8) {
-	r := &w.replicas[i]
-	wait := lifecycle.PeerWait{Recovering: r.recovering, View: w.view(w.store)}
-	wait.Logs, wait.HasUnseen = r.shownLogs()
 	switch {
-	case wait.NeedsAllJournals():
+	case w.peerWait(i).NeedsAllJournals():
 		w.stop(i)
 	case !w.isRefuted(i):
 		w.completeTakeover(i)
@@ -134,8 +131,12 @@ func (w *world) provenStable() (proven writes) {
 // checkStart tests the log with which replica i starts its epoch.
 func (w *world) checkStart(i uint8) {
 	r := &w.replicas[i]
+	known := w.provenStable()
+	if r.mayLag {
+		known |= r.disk.stable
+	}
 	hasSeenRollback := slices.ContainsFunc(r.shown[:], func(l shownLog) bool {
-		return l.isShown && !l.has(w.provenStable())
+		return l.isShown && !l.has(known)
 	})
 	hasSkippedPeer := slices.ContainsFunc(r.peers[:], func(p peer) bool { return p.state > answered })
 	switch {

@@ -44,7 +44,7 @@ type registration struct {
 
 func (r registration) expand(i uint8) record.Replica {
 	return record.Replica{Member: member{i, r.incarnation}.expand(), RecoveredFrom: uint64(r.recoveredFrom),
-		Addr: names[i], Durability: "sync", Proof: r.proof.proof()}
+		Addr: names[i], Durability: "sync", Proof: r.proof.proof(), SupportsQuorumCommit: true}
 }
 
 // A store is a compact record.State.
@@ -53,11 +53,13 @@ type store struct {
 	inSync         [maxReplicas]uint8
 	registered     [maxReplicas]registration
 	proof          writes
+	settings
 }
 
 func (s store) primaryMember() member { return member{s.primary, s.inSync[s.primary]} }
 
 func (s store) expand(g record.Group) record.State {
+	g = s.settings.apply(g)
 	g.Proof = s.proof.proof()
 	view := record.State{Revision: int64(s.epoch), Group: g, Primary: s.primaryMember().expand(),
 		Epoch: uint64(s.epoch), InSyncRevision: 1}
@@ -78,6 +80,7 @@ func (s store) expand(g record.Group) record.State {
 // commit stores the result of a transition, and returns its error.
 func (s *store) commit(c record.Change, err error) error {
 	if err == nil {
+		s.settings = settingsOf(c.Group)
 		s.primary, s.epoch, s.inSync = memberOf(c.Primary).index, uint8(c.Epoch), [maxReplicas]uint8{}
 		for _, m := range c.InSync {
 			s.inSync[memberOf(m).index] = uint8(m.Incarnation)
@@ -124,7 +127,8 @@ const (
 type peerState uint8
 
 const (
-	awaited peerState = iota
+	awaited   peerState = iota
+	dismissed           // awaited until the takeover has the logs that it needs, and then skipped
 	answered
 	retained
 	skipped
@@ -135,7 +139,7 @@ type peer struct {
 	state       peerState
 }
 
-func (p peer) isAwaited() bool { return p.incarnation != 0 && p.state == awaited }
+func (p peer) isAwaited() bool { return p.incarnation != 0 && p.state <= dismissed }
 
 // A replica is one process and its disk. Only the disk survives a crash.
 type replica struct {
@@ -155,6 +159,7 @@ type replica struct {
 
 	// These fields describe a replica that was elected.
 	electedAt tick
+	mayLag    bool                  // see lifecycle.MayLag
 	compared  bool                  // a peer has shown its log
 	shown     [maxReplicas]shownLog // including its own; tracked only if the scope has a rollback
 	peers     [maxReplicas]peer     // in a primary, only those that have yet to receive Prepare
@@ -178,6 +183,7 @@ type state struct {
 	faults    uint8
 	elections uint8 // counted only if the scope limits them
 	diskLost  bool
+	switched  bool // a handover has turned quorum commit on or off
 
 	rolledBack writes // what the volume has lost
 	undetected bool   // an epoch has started while no journal proved the rollback

@@ -13,13 +13,23 @@ func (w *world) elect(i uint8) {
 		w.checkCampaign(0)
 	}
 	former := w.store.primary
-	dismissed := !r.keepFormer
+	isDismissed := !r.keepFormer
 	r.campaign = 0
 	r.keepFormer = false
 	if w.store.commit(c, err) != nil {
 		return
 	}
+	w.beginTakeover(i, c.State)
+	if p := &r.peers[former]; p.incarnation != 0 && isDismissed && w.floor().JournalsMayLag {
+		p.state = dismissed
+	}
+}
+
+// beginTakeover makes replica i, the primary of the record elected, wait for its peers.
+func (w *world) beginTakeover(i uint8, elected record.State) {
+	r := &w.replicas[i]
 	r.role = takingOver
+	r.mayLag = lifecycle.MayLag(elected)
 	r.acknowledged = w.store.epoch
 	r.follows = member{}
 	r.electedAt = w.now
@@ -29,8 +39,27 @@ func (w *world) elect(i uint8) {
 			r.peers[j].incarnation = n
 		}
 	}
-	if p := &r.peers[former]; p.incarnation != 0 && dismissed && w.group.JournalsMayLag() {
-		p.state = skipped
+}
+
+// peerWait returns the inputs of the takeover of replica i that concern no particular peer.
+func (w *world) peerWait(i uint8) lifecycle.PeerWait {
+	r := &w.replicas[i]
+	wait := lifecycle.PeerWait{Waited: lifecycle.Forever, Epoch: uint64(r.acknowledged),
+		Acknowledged: uint64(r.acknowledged), Recovering: r.recovering, MayLag: r.mayLag,
+		LogIncomplete: w.isIncomplete(i), Compared: r.compared, View: w.view(w.store), MinInSync: w.floor().MinInSync}
+	wait.Logs, wait.HasUnseen = r.shownLogs()
+	if !r.recovering {
+		wait.Stable = r.disk.stable.last()
+	}
+	return wait
+}
+
+// skipDismissed does what the method of that name in package member does.
+func (w *world) skipDismissed(i uint8) {
+	for j, p := range w.replicas[i].peers {
+		if p.state == dismissed && !w.peerWait(i).NeedsJournals() {
+			w.replicas[i].peers[j].state = skipped
+		}
 	}
 }
 
@@ -63,7 +92,7 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	r := &w.replicas[i]
 	p := &w.replicas[i].peers[j]
 	responded := w.prepare(i, j)
-	r.compared = r.compared || responded && r.recovering
+	r.compared = r.compared || responded && w.peerWait(i).DependsOnPeers()
 	r.noteLog(j, w.replicas[j].log, responded && w.allows(rollback))
 	if responded && w.replicas[j].log.has(r.disk.checkpoint) {
 		w.merge(i, j)
@@ -71,16 +100,16 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	}
 	m := member{j, p.incarnation}.expand()
 	view := w.view(w.store)
-	wait := lifecycle.PeerWait{Peer: m, Behind: responded, Waited: lifecycle.Forever, Epoch: uint64(r.acknowledged),
-		Acknowledged: uint64(r.acknowledged), Awaited: p.state == awaited, Recovering: r.recovering,
-		LogIncomplete: w.isIncomplete(i), Compared: r.compared, View: view, MinInSync: w.minInSync}
-	wait.Logs, wait.HasUnseen = r.shownLogs()
+	wait := w.peerWait(i)
+	wait.Peer = m
+	wait.Behind = responded
+	wait.Awaited = p.isAwaited()
 	var err error
 	switch action := wait.Next(); action {
 	case lifecycle.AdoptPeer:
 		recovered, _ := wait.Recovered()
 		if err = w.store.commit(record.AddInSync(view, wait.Epoch, recovered)); err == nil {
-			p.incarnation = uint8(recovered.Incarnation)
+			*p = peer{uint8(recovered.Incarnation), awaited}
 		}
 	case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
 		peers, waiting := takeoverPeers(r.peers)
@@ -104,8 +133,9 @@ func (w *world) prepareOrEvict(i, j uint8) {
 func (w *world) merge(i, j uint8) {
 	r := &w.replicas[i]
 	from := &w.replicas[j]
+	common := r.log.writes & from.disk.checkpoint
 	switch {
-	case r.recovering && !r.log.has(from.disk.checkpoint), // see Takeover.compareLogs
+	case w.peerWait(i).MustYield(common.last(), from.disk.checkpoint.last()), // see Takeover.compareLogs
 		from.log.epoch > r.log.epoch && !from.log.has(r.log.writes):
 		w.stop(i)
 		return
@@ -125,8 +155,9 @@ func (w *world) completeTakeover(i uint8) {
 	r.follows = member{}
 	r.recovering = false
 	r.compared = false
+	r.mayLag = false
 	r.log.epoch = r.acknowledged
-	w.apply(i, begin{r.peers, r.disk.checkpoint.last(), r.log.last(), r.electedAt})
+	w.apply(i, begin{r.peers, r.disk.checkpoint.last(), r.log.last(), r.electedAt, w.floor()})
 	for j, p := range r.peers {
 		if p.state == answered {
 			r.peers[j] = peer{}

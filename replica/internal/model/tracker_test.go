@@ -43,6 +43,7 @@ type tracker struct {
 	*membership.Tracker
 	order *orderstate.Primary
 	lease lease.Lease
+	floor membership.Floor
 }
 
 // A trackerID is an index in model.trackers.
@@ -111,8 +112,8 @@ func (tr *tracker) peer(m member) *membership.Peer { return tr.Peers.Get(m.expan
 // facts is the part of membership.Input that varies.
 type facts struct{ serving, inTurn bool }
 
-func (m *model) input(f facts) membership.Input {
-	return membership.Input{Now: now, Floor: m.floor(), Serving: f.serving, MaxLogBytes: 1 << 20,
+func (tr *tracker) input(f facts) membership.Input {
+	return membership.Input{Now: now, Floor: tr.floor, Serving: f.serving, MaxLogBytes: 1 << 20,
 		MaxLogEntries: 1 << 20, EffectWaits: f.inTurn, SnapshotNeedsHandlers: true}
 }
 
@@ -124,7 +125,7 @@ func takeoverPeers(all [maxReplicas]peer) (peers membership.Peers, waiting []ord
 			continue
 		}
 		switch added := peers.AddInSync(member{uint8(i), p.incarnation}.expand()); p.state {
-		case awaited:
+		case awaited, dismissed:
 			waiting = append(waiting, added.ID)
 		case retained:
 			peers.RetainUnanswered(added, nil, membership.Floor{MinInSync: 2 * maxReplicas})
@@ -139,6 +140,7 @@ type begin struct {
 	peers            [maxReplicas]peer
 	checkpoint, last orderstate.OrderNum
 	electedAt        tick
+	floor            membership.Floor
 }
 
 func (c begin) run(m *model, tr *tracker) outcome {
@@ -154,8 +156,16 @@ func (c begin) run(m *model, tr *tracker) outcome {
 	former.SetDurable(0, 0)
 	tr.order = must(orderstate.NewPrimary(former.History(), trackerEpoch, 0, required, 0))
 	tr.Tracker, _ = membership.NewTracker(tr.order, peers, timeouts.Set{}, longAgo)
+	tr.floor = c.floor
 	tr.lease = lease.New(timeouts.Set{}, m.elapsed(c.electedAt))
 	tr.lease.Confirm(m.elapsed(c.electedAt))
+	return outcome{}
+}
+
+type setFloor struct{ membership.Floor }
+
+func (c setFloor) run(_ *model, tr *tracker) outcome {
+	tr.floor = c.Floor
 	return outcome{}
 }
 
@@ -170,14 +180,14 @@ type setDurable struct{ last orderstate.OrderNum }
 
 func (c setDurable) run(m *model, tr *tracker) outcome {
 	tr.order.SetDurable(trackerEpoch, c.last)
-	tr.UpdateQuorum(m.floor(), m.lagBegins())
+	tr.UpdateQuorum(tr.floor, m.lagBegins())
 	return outcome{}
 }
 
 type connect struct{ member }
 
-func (c connect) run(m *model, tr *tracker) outcome {
-	if p := tr.Connect(membership.Hello{Member: c.expand()}, m.input(facts{})); p.IsJoining() {
+func (c connect) run(_ *model, tr *tracker) outcome {
+	if p := tr.Connect(membership.Hello{Member: c.expand()}, tr.input(facts{})); p.IsJoining() {
 		p.RecordSnapshotRequest(longAgo)
 	}
 	return outcome{}
@@ -202,8 +212,8 @@ func (c report) run(m *model, tr *tracker) outcome {
 	if !c.started {
 		return outcome{}
 	}
-	r := must(tr.Acknowledge(p, membership.Ack{UpTo: c.durable, Held: c.held, HasClients: true}, m.floor()))
-	tr.UpdateQuorum(m.floor(), m.lagBegins())
+	r := must(tr.Acknowledge(p, membership.Ack{UpTo: c.durable, Held: c.held, HasClients: true}, tr.floor))
+	tr.UpdateQuorum(tr.floor, m.lagBegins())
 	return outcomeOf(r)
 }
 
@@ -229,8 +239,8 @@ func (c heartbeat) run(m *model, tr *tracker) outcome {
 
 type checkMembers struct{ facts }
 
-func (c checkMembers) run(m *model, tr *tracker) outcome {
-	return outcomeOf(tr.CheckMembers(m.input(c.facts)))
+func (c checkMembers) run(_ *model, tr *tracker) outcome {
+	return outcomeOf(tr.CheckMembers(tr.input(c.facts)))
 }
 
 type finishEviction struct {

@@ -15,6 +15,7 @@ type model struct {
 	views       memo[store, record.State]
 	trackers    []trackerNode
 	trackerIDs  memo[string, trackerID]
+	rounds      memo[readRound, bool]
 	outcomes    memo[trackerCall, outcome]
 	trackerKeys memo[trackerView, trackerID]
 	encodings   memo[string, trackerID]
@@ -29,12 +30,16 @@ func newModel(sc scope) *model {
 		trackers: make([]trackerNode, 1),
 		views:    memo[store, record.State]{}, trackerIDs: memo[string, trackerID]{},
 		outcomes: memo[trackerCall, outcome]{}, trackerKeys: memo[trackerView, trackerID]{},
-		encodings: memo[string, trackerID]{}}
+		encodings: memo[string, trackerID]{}, rounds: memo[readRound, bool]{}}
 }
 
-func (m *model) floor() membership.Floor {
-	return membership.Floor{MinInSync: m.minInSync, JournalsMayLag: m.group.JournalsMayLag()}
+func (m *model) floorOf(s settings) membership.Floor {
+	g := s.apply(m.group)
+	return membership.Floor{MinInSync: g.Floor(), JournalsMayLag: g.JournalsMayLag(), QuorumCommit: g.HasQuorumCommit()}
 }
+
+// floor returns the floor in the store.
+func (w *world) floor() membership.Floor { return w.floorOf(w.store.settings) }
 
 // view returns the result of reading s. The caller must not modify it.
 func (m *model) view(s store) record.State {
@@ -53,6 +58,7 @@ type world struct {
 // initial returns a group in which replica a serves, and the others are its backups.
 func (m *model) initial() state {
 	w := &world{model: m, state: state{store: store{epoch: 1}, next: 1}}
+	w.store.settings = settings{minInSync: uint8(m.minInSync), quorumCommit: m.quorumCommit}
 	for i := range m.size {
 		w.store.inSync[i] = 1
 		w.store.registered[i].incarnation = 1
@@ -81,6 +87,7 @@ func (m *model) steps(from state, visit func(step, state)) {
 		}
 		w.repairSteps(i)
 		w.proofSteps(i)
+		w.settingSteps(i)
 		switch w.replicas[i].role {
 		case down:
 			w.try(step{actor: i, name: "restart"}, func() { w.restart(i) })
@@ -121,6 +128,9 @@ func (w *world) settle() {
 		}
 		if r.role == backup && !r.connected && !w.isEligible(i) {
 			w.campaign(i, 0) // it finds that it was evicted
+		}
+		if r.role == takingOver {
+			w.skipDismissed(i)
 		}
 		if r.role == takingOver && !slices.ContainsFunc(r.peers[:], peer.isAwaited) {
 			w.finishCollecting(i)
@@ -252,24 +262,32 @@ func (w *world) count(match func(i uint8, r *replica) bool) (n int) {
 func (w *world) check() {
 	members := w.count(func(i uint8, _ *replica) bool { return w.store.inSync[i] != 0 })
 	lagging := w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(w.acknowledged) })
+	lackingEffect := w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(w.effect) })
+	f := w.floor()
+	oneMayLag := members >= 3 && members > f.MinInSync && f.JournalsMayLag
+	memberMayLag := oneMayLag && f.QuorumCommit
 	switch {
 	case w.rolledBack != 0: // see checkStart, checkJoin and checkReply
-	case lagging > 1, lagging > 0 && (members < 3 || members <= w.minInSync || !w.group.JournalsMayLag()),
-		w.count(func(i uint8, r *replica) bool { return w.isEligible(i) && !r.disk.has(w.effect) }) > 0:
+	case lagging > 1, lagging > 0 && !oneMayLag, lackingEffect > 1, lackingEffect > 0 && !memberMayLag:
 		w.violation = "too many eligible journals lack a write"
 	case w.count(func(i uint8, r *replica) bool {
+		isCurrentPrimary := r.role == primary && r.acknowledged == w.store.epoch
+		if memberMayLag && !isCurrentPrimary { // the case above limits their number
+			return false
+		}
 		return w.isEligible(i) && r.role >= backup && !r.recovering && !r.log.has(w.acknowledged)
 	}) > 0:
 		w.violation = "a running member lacks a write"
 	case w.count(func(i uint8, _ *replica) bool { return w.isEligible(i) }) == 0 && !w.revoked:
 		w.violation = "no replica is eligible"
-	case members < w.minInSync && !w.revoked:
+	case members < f.MinInSync && !w.revoked:
 		w.violation = "the in-sync set is below the floor"
 	}
 	for i := range w.size {
 		if r := &w.replicas[i]; r.role == primary && r.acknowledged < w.served && w.hasLease(i) {
 			w.violation = "a former primary has a lease"
 		}
+		w.checkReadRound(i)
 	}
 }
 
@@ -283,6 +301,6 @@ func (m *model) isFinal(s state) bool {
 		return true
 	}
 	return r.serving && r.acknowledged == s.store.epoch && s.next == 1<<m.writes && s.acknowledged.has(r.log.writes) &&
-		!w.tracker(i).IsBelow(m.floor()) ||
+		!w.tracker(i).IsBelow(w.floor()) ||
 		w.count(func(i uint8, _ *replica) bool { return w.isEligible(i) }) == 0
 }

@@ -301,7 +301,7 @@ func (in *incarnation) canPeerServe() (bool, error) {
 		return false, err
 	}
 	peers := slices.DeleteFunc(in.others(view.Replicas), func(r election.Replica) bool { return !view.Eligible(r) })
-	return in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe(), nil
+	return in.poll(in.ctx, identityQuery(in.m.Timeouts().Step()), peers...).CanServe(view), nil
 }
 
 // hasJournalFailed reports whether outliveJournal has been called.

@@ -78,11 +78,12 @@ var lifecyclePatches = []patch{
 		{lifecycle + "/peerwait.go", "timeout := w.Timeout()", `if MUTANT { recovered = false }`}}},
 
 	{"lifecycle: D9 disk quorum: a recovery needs a second journal", model, inScope("power"), []edit{
-		{lifecycle + "/peerwait.go", "return w.Recovering && !w.Compared", `if MUTANT { return false }`}}},
+		{lifecycle + "/peerwait.go", "wasSkipped := diskMayLag", `diskMayLag = diskMayLag && !MUTANT`}}},
 	{"lifecycle: D9 disk quorum: only one disk is skipped", model, inScope("power"), []edit{
-		{membership + "/quorum.go", "tr.quorum = max(", `if MUTANT { second = max(second, tr.order.Durable()) }`}}},
+		{membership + "/quorum.go", "// Any member can be elected",
+			`if MUTANT { point = max(point, tr.order.Durable()) }`}}},
 	{"lifecycle: D9 disk quorum: every replica holds the entry in memory", model, inScope("power"), []edit{
-		{membership + "/quorum.go", "tr.quorum = max(", `if MUTANT { held = second }`}}},
+		{membership + "/quorum.go", "tr.quorum = max(", `if MUTANT { point = tr.order.DurableAtAllButOne() }`}}},
 	{"lifecycle: D9 disk quorum: the other disks make up the floor", model, inScope("slow"), []edit{
 		{membership + "/quorum.go", "return f.JournalsMayLag && f.MinInSync",
 			`if MUTANT && tr.countInSync() == 1 && len(tr.Peers) == 1 { return true }`}}},

@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
+	"github.com/understudy-rpc/understudy/orderstate"
 )
 
 // PeerWait holds the inputs from which an elected replica decides what to do about an in-sync peer
@@ -22,6 +23,7 @@ type PeerWait struct {
 	Awaited       bool   // the takeover cannot end without a response or a decision about the peer
 	Recovering    bool   // this replica has recovered its journal, and has not served since
 	LogIncomplete bool   // that journal may lack acknowledged writes
+	MayLag        bool   // see [MayLag]
 	// Compared is set once a peer has shown a log that is not known to be incomplete, or once every
 	// peer has shown its log or was abandoned.
 	Compared bool
@@ -29,6 +31,8 @@ type PeerWait struct {
 	// is set while a peer has neither shown its log nor been abandoned.
 	Logs      []Log
 	HasUnseen bool
+	// Stable is the stable point that this replica has learned as a backup. It counts with MayLag.
+	Stable orderstate.OrderNum
 
 	View      record.State
 	Plan      Plan
@@ -37,6 +41,25 @@ type PeerWait struct {
 
 	// These fields record the actions that were performed since the Prepare.
 	AdoptionFailed, Forced bool
+}
+
+// MayLag reports whether the primary of elected, the record just after its election, may be the one
+// member for which replies did not wait (the quorum commit rule). A handover waits for all members.
+//
+// Another record would not do. An earlier one can lack the third member, and in a later one a
+// successor may have evicted this replica.
+func MayLag(elected record.State) bool { return elected.MembersMayLag() && elected.FirstOrderNum == 0 }
+
+// DependsOnPeers reports whether a peer may have acknowledged entries that this replica lacks.
+func (w PeerWait) DependsOnPeers() bool { return w.Recovering || w.MayLag }
+
+// MustYield reports whether this replica must leave the takeover to a peer. last is the end of its
+// own log, and unobtainable is the last entry that the peer has but cannot supply.
+//
+// A replica that has every acknowledged write continues, even if a joiner's checkpoint is ahead.
+// Abandoning the takeover would discard its state.
+func (w PeerWait) MustYield(last, unobtainable orderstate.OrderNum) bool {
+	return w.DependsOnPeers() && unobtainable > last
 }
 
 // A PeerAction is what an elected replica does about a peer.
@@ -68,7 +91,7 @@ func (w PeerWait) Next() PeerAction {
 	_, recovered := w.Recovered()
 	timeout := w.Timeout()
 	deposed := w.View.Epoch > w.Epoch
-	consented := w.Recovering && w.Plan.abandons(w.Peer.Name)
+	consented := w.DependsOnPeers() && w.Plan.abandons(w.Peer.Name)
 	hasNewerEpoch := deposed || w.Acknowledged > w.Epoch
 	timedOut := w.Waited > timeout
 
@@ -108,11 +131,13 @@ func (w PeerWait) Recovered() (record.Member, bool) {
 	return r.Member, r.Is(w.Peer) || wasAdopted
 }
 
-// NeedsSecondJournal reports whether this replica's disk may have been the slowest one, for which
-// replies did not wait (the disk quorum rule). Any other in-sync replica then has the missing
-// entries. An in-sync set of two has no such disk.
+// NeedsSecondJournal reports whether this replica or its disk may have been the slowest one, for
+// which replies did not wait (the quorum commit and disk quorum rules). Any other in-sync replica
+// then has the missing entries. In an in-sync set of two, replies wait for both.
 func (w PeerWait) NeedsSecondJournal() bool {
-	return w.Recovering && !w.Compared && !w.Complete && needsSecondJournal(w.View)
+	diskMayLag := w.Recovering && needsSecondJournal(w.View)
+	wasSkipped := diskMayLag || w.MayLag
+	return wasSkipped && !w.Compared && !w.Complete
 }
 
 // NeedsAllJournals reports whether an in-sync journal has lost stable entries, and another has yet
@@ -120,23 +145,32 @@ func (w PeerWait) NeedsSecondJournal() bool {
 // writes: they may be from the slowest disk, or from other volumes that were rolled back. The stale
 // peer stays in-sync meanwhile, so that a later takeover finds the same evidence.
 func (w PeerWait) NeedsAllJournals() bool {
-	isStale := func(l Log) bool { return len(l.Missing(w.View)) > 0 }
-	return w.Recovering && w.HasUnseen && !w.Complete && slices.ContainsFunc(w.Logs, isStale)
+	isStale := func(l Log) bool {
+		// A replica registers a proof only when it starts, so a running one uses its stable point.
+		lacksStable := w.MayLag && l.Last < w.Stable
+		return lacksStable || len(l.Missing(w.View)) > 0
+	}
+	return w.DependsOnPeers() && w.HasUnseen && !w.Complete && slices.ContainsFunc(w.Logs, isStale)
+}
+
+// NeedsJournals reports whether the takeover waits for a peer's log without a timeout.
+func (w PeerWait) NeedsJournals() bool {
+	return w.LogIncomplete || w.NeedsSecondJournal() || w.NeedsAllJournals()
 }
 
 func needsSecondJournal(view record.State) bool {
 	return view.Group.JournalsMayLag() && len(view.InSync) > 2
 }
 
-// Timeout returns how long the takeover waits for the peer. A replica that never restarted has
-// every acknowledged write, so it waits only as long as for any failure. A recovering one gives the
+// Timeout returns how long the takeover waits for the peer. Once a replica that never restarted has
+// every acknowledged write, it waits only as long as for any failure. A recovering one gives the
 // peer time to restart, because the peer's journal may be newer.
 func (w PeerWait) Timeout() time.Duration {
 	r, registered := w.View.Replica(w.Peer.Name)
 	switch {
-	case !w.Recovering, w.Plan.abandons(w.Peer.Name):
+	case !w.DependsOnPeers(), w.Plan.abandons(w.Peer.Name):
 		return w.Timeouts.Failure()
-	case w.LogIncomplete, w.NeedsSecondJournal(), w.NeedsAllJournals():
+	case w.NeedsJournals():
 		return Forever
 	case registered && !r.Is(w.Peer): // it has restarted without its journal
 		return w.Timeouts.Failure()
@@ -145,6 +179,10 @@ func (w PeerWait) Timeout() time.Duration {
 	// entries if this journal is stale. A recovered peer is about to be adopted.
 	case len(w.View.Replicas) < w.MinInSync, registered && r.Member != w.Peer:
 		return Forever
+	}
+
+	if !w.Recovering {
+		return w.Timeouts.Failure()
 	}
 	return w.Timeouts.Recovery()
 }

@@ -109,8 +109,17 @@ func (p Poll) Replacement() string {
 // CanServe reports whether one of the polled replicas, which must be eligible for election, can
 // serve the group without an operator. Only then may a replica with a failed journal exit. A
 // takeover may still need that replica's log, or wait for a lost journal.
-func (p Poll) CanServe() bool {
+func (p Poll) CanServe(view record.State) bool {
 	return slices.ContainsFunc(p, func(r Response) bool {
+		// With quorum commit, a lone backup may lack writes that only the caller still has.
+		isSecondLog := func(other Response) bool {
+			return other.IsAlive() && other.From != r.From && !other.Standing.Has(membership.LogIncomplete)
+		}
+		needsSecondLog := view.MembersMayLag() && r.From != view.Primary
+		if needsSecondLog && !slices.ContainsFunc(p, isSecondLog) {
+			return false
+		}
+
 		return r.IsAlive() && r.Standing.HasGoodCopy() && r.Standing.MayLead() && !r.TakingOver
 	})
 }

@@ -54,6 +54,8 @@ func (v PreVote) Verdict() Verdict {
 	restarted := nameHeld && !registered
 	c := v.Clients
 	isCorroborated := c.Witnesses > 0 || c.Total == 0 || restarted
+	diskMayLag := v.Recovering && needsSecondJournal(v.View)
+	needsPeer := diskMayLag || v.View.MembersMayLag()
 
 	switch {
 	case v.isVetoed():
@@ -61,7 +63,7 @@ func (v PreVote) Verdict() Verdict {
 
 	// The candidate could not finish its takeover. If it is a former primary that is cut off with
 	// its clients, it would depose each successor before that has evicted it.
-	case registered && v.Recovering && needsSecondJournal(v.View) && len(v.Witnesses()) == 0:
+	case registered && needsPeer && len(v.Witnesses()) == 0:
 		return Pending
 
 	// Even a majority of the replicas can be isolated, so a client must confirm the failure.

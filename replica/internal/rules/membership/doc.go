@@ -46,6 +46,9 @@
 // hold in memory, and that all but one have synced. It runs ahead only if the others still make up
 // a floor of at least two. At most one member's journal therefore lacks an acknowledged entry.
 //
+// Quorum commit drops the first condition, so that member may also lack the entry in memory. Side
+// effects and read rounds then do not wait for it either.
+//
 // An eviction must preserve that, so it waits until two remaining disks hold every acknowledged
 // entry. The quorum point stands still meanwhile. A takeover cannot count disks, so it skips a peer
 // that it would otherwise evict, and leaves the eviction to the Tracker.

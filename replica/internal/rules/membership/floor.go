@@ -18,6 +18,7 @@ type Floor struct {
 	MinInSync      int  // as configured
 	Stopping       bool // this replica has begun a graceful stop
 	JournalsMayLag bool // see record.Group.JournalsMayLag
+	QuorumCommit   bool // see record.Group.HasQuorumCommit
 }
 
 // Size returns the minimum. It is at least two while the primary is stopping, because another
@@ -211,14 +212,14 @@ func (tr *Tracker) MayReply(k orderstate.OrderNum, atStable bool, f Floor) bool 
 	return !tr.hasRetained(f) || tr.order.Stable() >= k
 }
 
-// MayRunEffect reports whether the step of entry k may run a side effect. Every replica that can be
-// elected must have the entry, and MinInSync replicas must have it unless that would deadlock.
+// MayRunEffect reports whether the step of entry k may run a side effect. Every later primary
+// must have the entry, and MinInSync replicas must have it unless that would deadlock.
 // isDurable reports whether the primary's journal has it.
 func (tr *Tracker) MayRunEffect(k orderstate.OrderNum, isDurable bool, in Input) bool {
 	if tr.isSnapshotOverdue(in) {
 		return tr.isStableWithout((*Peer).IsRevoked, k, isDurable)
 	}
-	return tr.order.Stable() >= k && 1+tr.Peers.count((*Peer).IsMember) >= in.Floor.MinInSync
+	return tr.Committed(in.Floor) >= k && 1+tr.Peers.count((*Peer).IsMember) >= in.Floor.MinInSync
 }
 
 // isSnapshotOverdue reports whether a joiner that the floor needs has waited too long for the

@@ -7,7 +7,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// ErrFallingBehind means that a replica's disk cannot keep up with the others.
+// ErrFallingBehind means that a replica's disk cannot keep up with the others. With quorum commit,
+// the cause can also be its network.
 var ErrFallingBehind = errors.New("replica: the disk keeps falling behind those of the other replicas")
 
 // Quorum returns the quorum point: the last entry that a reply at Stable may depend on. It is at
@@ -29,20 +30,16 @@ func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
 	}
 
 	if tr.SkipsSlowestDisk(f) {
-		held := tr.order.Last()
-		slowest := tr.order.Durable()
-		second := tr.order.Last()
-		for _, p := range tr.Peers {
-			if durable, required := tr.order.Acknowledged(p.ID); required {
-				held = min(held, p.held)
-				second = min(second, max(slowest, durable))
-				slowest = min(slowest, durable)
-			}
-		}
+		// A recovery after a power failure compares two journals, so only one disk may lack the
+		// entry.
+		point := tr.order.DurableAtAllButOne()
 
-		// Any member can be elected when the primary crashes, so all must hold the entry in memory.
-		// A recovery after a power failure compares two journals, so only one disk may lack it.
-		tr.quorum = max(tr.quorum, min(held, second))
+		// Any member can be elected when the primary crashes. Unless it then compares two logs as
+		// well, all must hold the entry in memory.
+		if !f.QuorumCommit {
+			point = min(point, tr.heldByAll())
+		}
+		tr.quorum = max(tr.quorum, point)
 	}
 
 	tr.diskLag.observe(tr.order.Durable(), tr.Quorum(), now)
@@ -54,6 +51,40 @@ func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
 			}
 		}
 	}
+}
+
+// heldByAll returns the last entry that every required replica holds in memory.
+func (tr *Tracker) heldByAll() orderstate.OrderNum {
+	held := tr.order.Last()
+	for _, p := range tr.Peers {
+		if _, required := tr.order.Acknowledged(p.ID); required {
+			held = min(held, p.held)
+		}
+	}
+	return held
+}
+
+// Committed returns the last entry that a side effect or a read index may depend on: the quorum
+// point with quorum commit, and otherwise the stable point.
+func (tr *Tracker) Committed(f Floor) orderstate.OrderNum {
+	if f.QuorumCommit {
+		return tr.Quorum()
+	}
+	return tr.order.Stable()
+}
+
+// SkipsSlowestBackup reports whether quorum commit is in effect now.
+func (tr *Tracker) SkipsSlowestBackup(f Floor) bool { return f.QuorumCommit && tr.SkipsSlowestDisk(f) }
+
+// ConfirmedRound returns the newest read round that began before any successor has served a call.
+func (tr *Tracker) ConfirmedRound(f Floor) orderstate.ReadRound {
+	// A successor has fenced itself and the member that supplied its second log, and one of the two
+	// must return the round. In an in-sync set of two, or one that an eviction may have reduced to
+	// two, it has fenced only itself.
+	if tr.SkipsSlowestBackup(f) {
+		return tr.order.RoundAtAllButOne()
+	}
+	return tr.order.ConfirmedRound()
 }
 
 // hasCopiesWithout reports whether the disks of the other members hold every entry that a client
