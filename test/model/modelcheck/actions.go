@@ -318,7 +318,10 @@ func (w *world) enabledReplicas(as []action) []action {
 		}
 		if w.record.primary == i && r.backup == nil {
 			for out := range int8(w.scope.Replicas) {
-				gone := !w.alive(out) || w.isRecovering(out) && r.primary != nil
+				gone := !w.alive(out) || w.isRecovering(out) && r.primary != nil || w.isFormerPrimary(out)
+				if w.mustKeep(i, out) {
+					continue
+				}
 				if out != i && w.counted(i, out) && (gone || left.Evictions > 0) && !w.waitsForRecovery(i) {
 					as = append(as, action{do: evict, x: i, y: out, optional: !gone})
 				}

@@ -163,6 +163,9 @@ func (r *replica) turnOf(id orderstate.MessageID) orderNum {
 func (w *world) sendReplies(i int8) {
 	canReply := func(o pendingReply) bool {
 		p := w.replicas[i].primary
+		if w.hasQuorum(i, o.orderNum) {
+			return true
+		}
 		return o.orderNum <= p.Last() && p.CanReply(sessionOf(o.source), o.orderNum) && w.isDurable(i, o.orderNum)
 	}
 	if !slices.ContainsFunc(w.replicas[i].replies, canReply) {
@@ -191,6 +194,7 @@ func (w *world) sendReplies(i int8) {
 		c.flight = w.intern(&packet{
 			kind: reply, epoch: p.Epoch(), k: o.orderNum, stable: p.Stable(), number: number, members: members,
 			sealed: []orderstate.Announcement{seal(run)}, turn: w.dependsOn(r, o),
+			hasQuorum: w.hasQuorum(i, o.orderNum),
 		})
 		w.checkPiggyback(i, o, run)
 		w.logf("S%d replies to %s with %s", i+1,
@@ -269,6 +273,9 @@ func (w *world) learn(j int8, p *packet) {
 		}
 	}
 	s.state.LearnStable(p.epoch, p.stable)
+	if p.hasQuorum {
+		s.state.LearnQuorum(p.epoch, p.k)
+	}
 }
 
 // acceptReplies completes the calls whose replies client j can now accept.

@@ -118,7 +118,7 @@ func (w *world) checkHoldsStable(i int8, r *replica) {
 
 // checkAccepted checks a reply that client j has accepted. It must be from the client's epoch, and
 // the client must have all unstable order entries up to it. At level Stable, every live in-sync
-// replica must have those entries too.
+// replica must have those entries too, except one with quorum commit.
 func (w *world) checkAccepted(j int8, reply orderstate.Reply) {
 	s := w.sources[j]
 	if reply.Epoch != s.state.Epoch() {
@@ -131,9 +131,14 @@ func (w *world) checkAccepted(j int8, reply orderstate.Reply) {
 			w.fail("missing order: C%d accepts %d without the announcement of %d", j+1, reply.OrderNum, k)
 		}
 	}
+	oneMayLag := w.membersMayLag(reply.Epoch)
 	for i := range int8(w.scope.Replicas) {
 		if r := w.replicas[i]; w.stableIn(reply.Epoch) && !w.record.restored && r.status == up && w.inSync(i) &&
 			r.history().Last() < reply.OrderNum {
+			if oneMayLag {
+				oneMayLag = false
+				continue
+			}
 			w.fail("C%d accepted entry %d, but in-sync S%d holds only %d", j+1, reply.OrderNum, i+1, r.history().Last())
 		}
 	}

@@ -79,6 +79,9 @@ func (w *world) commitHandover() {
 		g.inSync &^= 1 << g.primary
 	}
 	w.beginEpoch(o.to, o.first)
+	if w.scope.Switches && g.switched == 0 {
+		g.switched = g.epoch
+	}
 	if w.scope.Raises && g.raised == 0 {
 		g.raised = g.epoch
 	}
@@ -141,6 +144,7 @@ func (w *world) demote(i int8) {
 	r.primary = nil
 	r.handover = handover{}
 	r.replies = nil
+	r.joiners = 0
 	r.primaryID = i
 }
 

@@ -158,6 +158,11 @@ func (w *world) evict(i, out int8) {
 		w.remove(i, out)
 		return
 	}
+	if w.isFormerPrimary(out) { // it keeps running, and may still try to serve
+		w.g().inSync &^= 1 << out
+		w.remove(i, out)
+		return
+	}
 	if w.alive(out) && !w.isRecovering(out) {
 		w.g().left.Evictions--
 	}
@@ -207,6 +212,7 @@ func (w *world) remove(i, out int8) {
 	switch {
 	case r.primary != nil:
 		r.primary.Remove(replicaName(out))
+		w.setJoining(out, false)
 		if !without(r1bPushed) {
 			w.sendRequired(i)
 		}
@@ -252,6 +258,7 @@ func (w *world) join(n, donor int8) {
 	p := w.r(i).primary
 	if !without(r13Counted) {
 		p.Require(replicaName(n))
+		w.setJoining(n, true)
 		w.sendRequired(i)
 	}
 
@@ -305,6 +312,7 @@ func (w *world) admit(n int8) {
 	w.g().inSync |= 1 << n
 	w.g().offer = offer{}
 	w.r(n).joining = 0
+	w.setJoining(n, false)
 }
 
 // partition disconnects backup i from client j until heal.

@@ -63,11 +63,14 @@ type packet struct {
 	turn    turn  // an output's turn, or the last effect result that a reply depends on
 	tick    uint8 // number of a client's lease-timing message
 	left    uint8 // the primary's remaining lease when the client's message numbered tick arrived
+
+	hasQuorum bool // a reply's entry has reached the quorum point
 }
 
 func (p *packet) appendTo(b []byte) []byte {
 	b = appendInts(b, uint64(p.kind), uint64(p.epoch), uint64(p.first), uint64(p.k), uint64(p.stable), p.number,
 		uint64(p.session), uint64(len(p.members)))
+	b = appendBools(b, p.hasQuorum)
 	for _, m := range p.members {
 		b = append(b, m...)
 	}

@@ -36,6 +36,7 @@ type record struct {
 	observed     []turn   // effect results that accepted replies depend on
 	awaited      uint8    // the in-sync set at the last election, if the winner's log was incomplete
 	raised       epoch    // the epoch from which a handover raised the level to Stable, or 0
+	switched     epoch    // the epoch from which a handover turned quorum commit on or off, or 0
 }
 
 func (g *record) appendTo(b []byte) []byte {
@@ -45,7 +46,7 @@ func (g *record) appendTo(b []byte) []byte {
 	}
 	b = append(b, byte(g.epoch), byte(g.primary), g.inSync, byte(g.partitions), byte(g.partitions>>8), g.skipped,
 		byte(g.expiredBelow), byte(g.accepted), g.now, g.elected, g.awaited, byte(g.first),
-		byte(g.offer.epoch), byte(g.offer.to), byte(g.offer.first), byte(g.raised))
+		byte(g.offer.epoch), byte(g.offer.to), byte(g.offer.first), byte(g.raised), byte(g.switched))
 	for _, n := range [...]int{f.Crashes, f.ClientCrashes, f.Losses, f.Resets, f.Partitions, f.Depositions, f.Evictions,
 		f.Skips, f.Restores, f.Aborts, f.Barriers, f.Handovers, f.Restarts, f.LostDisks, f.Pulls, f.Timeouts} {
 		b = append(b, byte(n))
@@ -109,6 +110,7 @@ type replica struct {
 	answered      [maxSources]epoch    // the epoch acknowledged on each client's current stream
 	joinedAt      orderNum             // the order number of the snapshot that it joined with
 	ticked        [maxSources]tick     // in scopes with Time
+	joiners       uint8                // see setJoining
 	handover      handover
 	recovering    bool // restarted from disk, and not yet part of an epoch
 	logIncomplete bool // restarted, and may lack entries that peers have on disk; cleared once it has caught up
@@ -139,7 +141,7 @@ func (r *replica) appendTo(b []byte) []byte {
 	b = appendInts(b, uint64(len(r.executed)), uint64(len(r.replies)), uint64(r.primaryID), uint64(r.acked.epoch),
 		uint64(r.acked.k), uint64(r.joining), uint64(r.ended), uint64(r.epochAcks), uint64(r.joinedAt),
 		uint64(r.handover.to), uint64(r.handover.stage), uint64(r.handover.reconnected), r.effectResult,
-		uint64(r.caller))
+		uint64(r.caller), uint64(r.joiners))
 	for _, t := range r.executed {
 		b = t.appendTo(b)
 	}

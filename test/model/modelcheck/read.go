@@ -88,12 +88,12 @@ func (w *world) canServeRead(i, j int8) bool {
 	if r.primary.Epoch() < w.record.expiredBelow && !without(r10) { // a successor may have newer state
 		return false
 	}
-	if !r.primary.CanReply(sessionOf(j), r.primary.Last()) {
+	if !r.primary.CanReply(sessionOf(j), r.primary.Last()) && !w.hasQuorum(i, r.primary.Last()) {
 		return false
 	}
 	if w.scope.Rounds {
 		round := w.sources[j].read.round
-		return round > 0 && r.primary.ConfirmedRound() >= round
+		return round > 0 && w.confirmedRound(i) >= round
 	}
 	for _, backup := range r.primary.DetachedAt(sessionOf(j)) {
 		f := w.replicas[replicaNumber(backup)].asBackup()
@@ -152,7 +152,7 @@ func (w *world) serveRead(j int8) {
 	s.read.flight = w.intern(&packet{
 		kind: reply, epoch: p.epoch, k: primary.Last(), stable: primary.Stable(), number: number, members: members,
 		sealed: []orderstate.Announcement{seal(primary.Multicast(sessionOf(j), p.k, primary.Last(), nil))},
-		turn:   w.replicas[to].lastEffect(primary.Last()),
+		turn:   w.replicas[to].lastEffect(primary.Last()), hasQuorum: w.hasQuorum(to, primary.Last()),
 	})
 }
 

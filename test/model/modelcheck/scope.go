@@ -53,6 +53,9 @@ type Scope struct {
 	// Leaving makes a primary leave the in-sync set and stop after a handover.
 	Leaving bool
 	Raises  bool // the first handover raises the level to Stable
+	// QuorumCommit starts the group with that setting, and Switches makes the first handover turn
+	// it on or off. The primary holds a reply for the quorum point only if its session is detached.
+	QuorumCommit, Switches bool
 	// Time is the number of clock steps, for modelling the lease explicitly. A lease lasts 2 steps.
 	Time uint8
 }

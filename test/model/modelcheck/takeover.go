@@ -25,7 +25,7 @@ func (w *world) elect(i int8) {
 	if r.logIncomplete {
 		g.awaited = g.inSync
 	}
-	keepFormer := r.recovering || r.logIncomplete // the former primary may have the longest log
+	keepFormer := r.recovering || r.logIncomplete || w.membersMayLag(g.epoch) // it may have the longest log
 	if !without(r8Former) && (!keepFormer || without(d6Former)) {
 		g.inSync &^= 1 << g.primary
 	}
@@ -49,6 +49,9 @@ func (w *world) beginEpoch(i int8, first orderNum) {
 	g.offer = offer{}
 	for n := range int8(w.scope.Replicas) { // unfinished joins restart in the new epoch
 		if w.alive(n) && w.replicas[n].joining > 0 && !w.inSync(n) {
+			if w.scope.QuorumCommit { // it may keep answering the former primary
+				continue
+			}
 			w.end(n, absent)
 		}
 	}
@@ -240,6 +243,7 @@ func (w *world) completeTakeover(i int8) {
 	if r.takeover == nil {
 		return
 	}
+	w.skipPeer(i)
 	if peers, _ := r.takeover.Waiting(); len(peers) == 0 {
 		w.fetch(i) // peers may have received more messages since they responded (¶47)
 	}
