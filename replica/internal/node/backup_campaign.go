@@ -114,7 +114,15 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 		c.Yielded = !in.m.AwaitEpoch(ctx, orderstate.Epoch(c.View.Epoch)+1)
 		return c.Yielded, nil
 	case lifecycle.PollPeers:
-		c.Peers = in.poll(c.ctx, in.preVoteQuery(c.View.Epoch), c.Voters()...)
+		query := in.preVoteQuery(c.View.Epoch)
+		voters := c.Voters()
+
+		// The candidate needs this peer, which may be much farther away than the primary.
+		if c.View.MembersMayLag() && len(voters) == 1 {
+			query.Timeout = c.Timeouts.Failure()
+		}
+
+		c.Peers = in.poll(c.ctx, query, voters...)
 		c.Polled = true
 		if c.Verdict() != lifecycle.Vetoed {
 			c.Clients = c.suspicion.ContinueWait()

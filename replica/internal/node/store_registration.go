@@ -18,7 +18,7 @@ func (in *incarnation) register(view election.State) error {
 	me := election.Replica{Member: in.self, Addr: in.n.addr, PeerAddr: in.n.peerAddr, Host: hostID(),
 		Passive: in.n.config.Standby != member.SemiActive, RecoveredFrom: in.recoveredFrom,
 		Versions: in.n.config.Versions.String(), Durability: durabilityOf(in.n.config.Journal),
-		Protocol: in.n.config.Protocol, Proof: in.proof}
+		Protocol: in.n.config.Protocol, Proof: in.proof, SupportsQuorumCommit: true}
 	var displaces election.Member
 	var waiting error
 	for {

@@ -138,6 +138,10 @@ func (to *takeover) evict(w lifecycle.PeerWait, cause error) bool {
 
 // adopt replaces m in the in-sync set with the incarnation that recovered m's journal.
 func (to *takeover) adopt(m, restarted election.Member) error {
+	if !to.t.BeginAdoption(m) {
+		return errors.New("replica: the takeover no longer waits for the peer")
+	}
+
 	err := to.in.n.store.AddInSync(to.in.ctx, uint64(to.epoch), restarted)
 	switch {
 	case errors.Is(err, election.ErrDeposed):

@@ -90,7 +90,7 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 // mayBeStale reports whether a backup could have taken over unnoticed before a read. A forwarded
 // read has ruled that out with a read index.
 func (o pendingOutput) mayBeStale() bool {
-	if o.round > 0 && o.state.ConfirmedRound() >= o.round {
+	if o.round > 0 && o.confirmedRound() >= o.round {
 		return false
 	}
 	return !o.state.Attached(o.session) && !o.state.History().IsForwarding(o.session)
@@ -105,8 +105,8 @@ func (pr *Primary) servesReads(s orderstate.Session) bool {
 
 // isSafe reports whether the output's entries are as replicated and durable as its level requires.
 func (o pendingOutput) isSafe() bool {
-	// All replicas hold the entry, and only the slowest disk lacks it. After a power failure the
-	// recovery compares two journals, so it finds the entry (the disk quorum rule).
+	// Only the slowest disk or replica lacks the entry. A successor that may lack it compares two
+	// logs, so it finds the entry (the disk quorum and quorum commit rules).
 	if o.Backups.hasQuorum(o.k) {
 		return !o.m.Executor.Abandoned() && o.Backups.floorAllows(o.k, o.stable)
 	}

@@ -97,6 +97,7 @@ type common struct {
 	ownQuota       int      // see SetStateQuota; 0 means none; guarded by the member's mu
 	minInSync      int      // the group's floor, or 0 until it is known; guarded by the member's mu
 	journalsMayLag bool     // see election.Group; guarded by the member's mu
+	quorumCommit   bool     // see election.Group; guarded by the member's mu
 	run            runClock // guarded by the member's mu
 
 	replay    verify.Replay // guarded by the member's mu
@@ -131,6 +132,7 @@ func (cm *common) applyGroupRecord(g election.Group) {
 	}
 	cm.minInSync = g.Floor()
 	cm.journalsMayLag = g.JournalsMayLag()
+	cm.quorumCommit = g.HasQuorumCommit()
 	cm.adoptProtocol(g.Protocol)
 	cm.failureTimeout.Store(int64(g.FailureTimeout))
 }

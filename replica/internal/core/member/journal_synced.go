@@ -11,7 +11,7 @@ import "github.com/understudy-rpc/understudy/orderstate"
 // power failure, and stop the group on its return for a loss that Async permits.
 
 // syncsLate reports whether some replicas of the group may acknowledge entries without a sync.
-func (m *State) syncsLate() bool { return m.view.Group.Durability != "sync" }
+func (m *State) syncsLate() bool { return !m.view.Group.HasSyncedJournals() }
 
 // syncedPoint returns the synced point, as far as this replica knows it.
 func (m *State) syncedPoint() orderstate.OrderNum {

@@ -11,7 +11,10 @@ import (
 
 // floor returns the minimum size of the in-sync set.
 func (m *State) floor() membership.Floor {
-	return membership.Floor{MinInSync: m.minInSync, Stopping: m.stopping, JournalsMayLag: m.journalsMayLag}
+	// The settings of a later epoch do not show whether its primary has needed a second log.
+	quorumCommit := m.quorumCommit && orderstate.Epoch(m.view.Epoch) <= m.role.epoch()
+	return membership.Floor{MinInSync: m.minInSync, Stopping: m.stopping, JournalsMayLag: m.journalsMayLag,
+		QuorumCommit: quorumCommit}
 }
 
 func (m *State) markStopping() {

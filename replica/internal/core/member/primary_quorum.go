@@ -28,9 +28,10 @@ func (b *Backups) demandQuorum() {
 }
 
 // wantsQuorum reports whether the backups must report each entry for the quorum point. They always
-// do for a busy primary, where a batch of calls shares the messages.
+// do for a busy primary, where a batch of calls shares the messages, and with quorum commit, where
+// a stalled backup could not report that it is slow.
 func (b *Backups) wantsQuorum() bool {
-	isDemanded := b.pr.load.mode != load.Quiet || b.pr.state.Stable() < b.demandedUpTo
+	isDemanded := b.m.quorumCommit || b.pr.load.mode != load.Quiet || b.pr.state.Stable() < b.demandedUpTo
 	return isDemanded && b.tracker.SkipsSlowestDisk(b.m.floor())
 }
 

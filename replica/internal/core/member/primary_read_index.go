@@ -7,8 +7,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// readIndex waits until the entries ordered so far are stable and a new [orderstate.ReadRound] is
-// confirmed, and returns the stable point. It implements the read index rule, and acquires mu.
+// readIndex waits until the entries ordered so far are committed and a new [orderstate.ReadRound]
+// is confirmed, and returns the last committed entry (the read index rule). It acquires mu.
 func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowledgement, error) {
 	m := pr.m
 	p := pr.state
@@ -22,9 +22,9 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 	}
 
 	round := pr.beginRound()
-	if last := p.Last(); p.Stable() < last {
+	if last := p.Last(); pr.committed() < last {
 		m.notify(changes{Changes: orderstate.Changes{Push: true}})
-		if m.awaitReplication(ctx, func() bool { return pr.isOver() || p.Stable() >= last }) != nil {
+		if m.awaitReplication(ctx, func() bool { return pr.isOver() || pr.committed() >= last }) != nil {
 			return nil, WaitError(ctx)
 		}
 	}
@@ -32,11 +32,17 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 	// A takeover does not wait for forwarding sessions, so a successor can acknowledge writes
 	// during this primary's lease. The read would miss them. A backup that returns the round had
 	// not taken over when the read arrived.
-	err := m.awaitBackups(ctx, func() bool { return pr.isOver() || p.ConfirmedRound() >= round })
+	err := m.awaitBackups(ctx, func() bool { return pr.isOver() || pr.confirmedRound() >= round })
 	if err != nil || pr.isOver() {
 		return nil, WaitError(ctx)
 	}
-	return &pb.Acknowledgement{Epoch: uint64(p.Epoch()), OrderNum: uint64(p.Stable())}, nil
+	return &pb.Acknowledgement{Epoch: uint64(p.Epoch()), OrderNum: uint64(pr.committed())}, nil
+}
+
+func (pr *Primary) committed() orderstate.OrderNum { return pr.Backups.tracker.Committed(pr.m.floor()) }
+
+func (pr *Primary) confirmedRound() orderstate.ReadRound {
+	return pr.Backups.tracker.ConfirmedRound(pr.m.floor())
 }
 
 // beginRound begins a read round, and sends it to the backups.
@@ -78,7 +84,13 @@ func (bs *BackupStream) acknowledgeRound(req *pb.ReplicateRequest) {
 	bs.returnedRound = orderstate.ReadRound(req.GetReadRound())
 	bs.scheduleRound()
 
-	if ch := pr.state.AcknowledgeRound(bs.peer.ID, pr.Epoch, bs.returnedRound); ch.Replies {
-		pr.m.notify(changes{Changes: ch})
+	if bs.returnedRound <= pr.state.AcknowledgedRound(bs.peer.ID) {
+		return
+	}
+
+	before := pr.confirmedRound()
+	ch := pr.state.AcknowledgeRound(bs.peer.ID, pr.Epoch, bs.returnedRound)
+	if ch.Replies || pr.confirmedRound() > before {
+		pr.m.notify(changes{acked: true})
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy"
@@ -238,7 +239,7 @@ func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()
 
 func (bk *backup) mayLackWrites(behind bool) bool {
 	stale := bk.staleness.Copied || behind || bk.isRefuted()
-	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.Durability == "sync"
+	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.HasSyncedJournals()
 
 	// Only at Stable with synced journals does a reply wait for the disks. Otherwise a power
 	// failure can leave an acknowledged write in another replica's journal alone.
@@ -290,17 +291,53 @@ func (t *Takeover) hasCompared() bool {
 // hasUnseen returns lifecycle.PeerWait.HasUnseen.
 func (t *Takeover) hasUnseen() bool {
 	for _, p := range t.members {
-		if _, ok := t.shown[p.Member]; !ok && !slices.Contains(t.plan.Without, p.Member.Name) {
+		if t.isUnseen(p) {
 			return true
 		}
 	}
 	return false
 }
 
+// isUnseen reports whether p has neither shown its log nor been abandoned by an operator.
+func (t *Takeover) isUnseen(p *membership.Peer) bool {
+	_, isShown := t.shown[p.Member]
+	return !isShown && !slices.Contains(t.plan.Without, p.Member.Name)
+}
+
 // needsJournals reports whether the takeover waits for a peer's journal without a timeout.
-func (t *Takeover) needsJournals() bool {
-	w := t.peerWait(election.Member{})
-	return w.LogIncomplete || w.NeedsSecondJournal() || w.NeedsAllJournals()
+func (t *Takeover) needsJournals() bool { return t.peerWait(election.Member{}).NeedsJournals() }
+
+// awaitedLogs returns the sorted names of the peers for whose logs the takeover waits without a
+// timeout. Unlike missingJournals, it includes those that are running but have not answered.
+func (t *Takeover) awaitedLogs() (names []string) {
+	if !t.needsJournals() {
+		return nil
+	}
+	for _, p := range t.members {
+		if t.isUnseen(p) {
+			names = append(names, p.Member.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// describeWait returns the reason why a replica is not ready during its takeover.
+func (t *Takeover) describeWait() string {
+	if names := t.missingJournals(); len(names) > 0 {
+		reason := "it is waiting for in-sync replicas whose journals may be newer: " + strings.Join(names, ", ") +
+			"; start them with their directories or, if those are lost, use understudyctl force-recover"
+		if lifecycle.MayLag(t.election.View) {
+			reason += ", which can lose the last acknowledged writes, even if their side effects have happened"
+		}
+		return reason
+	}
+
+	if names := t.awaitedLogs(); len(names) > 0 && lifecycle.MayLag(t.election.View) {
+		return "it is waiting for a second log from " + strings.Join(names, " or ") +
+			"; if that lasts, check the network between the replicas"
+	}
+	return "it is the primary but is not serving"
 }
 
 // missingJournals returns the sorted names of the peers that have not returned with their journals,
@@ -349,6 +386,7 @@ func (t *Takeover) peerWait(peer election.Member) lifecycle.PeerWait {
 		Complete: t.isOver(), Awaited: !t.isOver() && p != nil && !p.IsRetained(),
 		Recovering: t.former.recovering, LogIncomplete: t.former.mayBeIncomplete(), Compared: t.hasCompared(),
 		Logs: slices.Collect(maps.Values(t.logs)), HasUnseen: t.hasUnseen(),
+		MayLag: lifecycle.MayLag(t.election.View), Stable: t.stable(),
 		View: m.view, Plan: t.plan, MinInSync: m.minInSync, Timeouts: m.Timeouts()}
 }
 
@@ -360,6 +398,18 @@ func (m *State) MarkForced() {
 	if t := m.takeover(); t != nil {
 		t.forced = true
 	}
+}
+
+// BeginAdoption reports whether the takeover still waits for peer, and makes it continue to. It
+// must precede the write that replaces peer in the in-sync set. If the takeover ended meanwhile,
+// the primary would not know of that member, which could later be elected without its writes.
+func (t *Takeover) BeginAdoption(peer election.Member) bool {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	if peer == t.dismissed {
+		t.dismissed = election.Member{}
+	}
+	return t.peerWait(peer).Awaited
 }
 
 // Adopt makes the takeover wait for recovered, which has replaced peer in the store's in-sync set.

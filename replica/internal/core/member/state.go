@@ -110,7 +110,7 @@ type changes struct {
 	orderstate.Changes
 	state       bool // infrequent: role, epoch, serving, lease, membership, store view or a takeover's progress
 	executed    bool // entries were executed
-	acked       bool // a joiner acknowledged entries
+	acked       bool // a joiner acknowledged entries, or the quorum point or a read round advanced
 	runnable    bool // entries already in the log may now be executed
 	compactable bool // less of the log must be retained
 }

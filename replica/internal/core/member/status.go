@@ -2,7 +2,6 @@ package member
 
 import (
 	"context"
-	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy"
@@ -209,7 +208,7 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 		case !role.inSync:
 			return "it is catching up and is not in-sync yet", false
 		case !m.upstream.isConnected() && role.isBehind():
-			return "its journal lacks entries that " + role.staleness.Behind.Peer + " has; see that replica", false
+			return role.staleness.Behind.describeWait(), false
 		case !m.upstream.isConnected():
 			return "it is not connected to the primary", false
 		case m.standby == nil && uint64(m.Executor.Executed()) < m.recovered.Load():
@@ -222,11 +221,7 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 			return "its backlog of unexecuted entries would delay a takeover", false
 		}
 	case *Takeover:
-		if names := role.missingJournals(); len(names) > 0 {
-			return "it is waiting for in-sync replicas whose journals may be newer: " + strings.Join(names, ", ") +
-				"; start them with their directories or, if those are lost, use understudyctl force-recover", false
-		}
-		return "it is the primary but is not serving", false
+		return role.describeWait(), false
 	case *Primary:
 		switch {
 		case !role.serving:

@@ -28,6 +28,7 @@ type Takeover struct {
 	election  Election
 	state     *orderstate.Takeover
 	members   membership.Peers                  // in-sync, and not evicted
+	dismissed election.Member                   // see skipDismissed; zero once that no longer applies
 	peerLogs  []peerLog                         // of the peers that have answered
 	plan      lifecycle.Plan                    // the member's, with the names passed to ForceRecover
 	shown     map[election.Member]bool          // peers that have shown their logs; false if known to be incomplete
@@ -117,12 +118,13 @@ func (m *State) BeginTakeover(e Election) (*Takeover, []election.Member, error) 
 	if err := t.begin(ids); err != nil {
 		return nil, nil, err
 	}
-	if p := t.members.Get(e.Dismissed); p != nil && m.journalsMayLag { // the store kept it only for its journal
-		p.Skip()
-		t.state.FinishPeer(p.ID)
-	}
 
 	m.role = t
+	if m.journalsMayLag { // the store kept it only for its journal
+		t.dismissed = e.Dismissed
+		t.skipDismissed()
+	}
+
 	m.knownPrimary = m.Self
 	m.electedAt = e.View.InSyncRevision
 	m.suspicion = nil
@@ -136,6 +138,20 @@ func (m *State) BeginTakeover(e Election) (*Takeover, []election.Member, error) 
 	t.SessionsAwaited = len(sessions)
 	t.markAcknowledged(sessions)
 	return t, peers, nil
+}
+
+// skipDismissed stops waiting for the former primary once the takeover does not need its log. Until
+// then, that replica can restart and supply the second log.
+func (t *Takeover) skipDismissed() {
+	// If an operator has abandoned it, the wait must end with the record of a forced recovery.
+	p := t.members.Get(t.dismissed)
+	if p == nil || !t.isUnseen(p) || t.needsJournals() {
+		return
+	}
+
+	t.dismissed = election.Member{}
+	p.Skip()
+	t.state.FinishPeer(p.ID)
 }
 
 // begin initializes the takeover. After a handover it waits for neither peers nor clients.
@@ -250,6 +266,7 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 	left := t.state.Missing(1)
 	fetchFailed := len(fetched) > 0 && len(left) > 0 && left[0] == fetched[0]
 	for {
+		t.skipDismissed()
 		peers, sessions := t.state.Waiting()
 		for s, isAwaited := range t.resending {
 			if isAwaited && !slices.Contains(sessions, s) {

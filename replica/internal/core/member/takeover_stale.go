@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
 // A replica that recovers from an older copy of its journal is in the in-sync set, but has only a
@@ -23,6 +24,17 @@ type BehindError struct {
 	Epoch  orderstate.Epoch    // of the takeover
 	Stable orderstate.OrderNum // the peer has all entries up to here
 	Last   orderstate.OrderNum // the end of this replica's log
+
+	Obstacles membership.Standing // what kept the peer from becoming primary when it answered
+}
+
+// describeWait returns the reason why a replica that has yielded is not ready.
+func (e BehindError) describeWait() string {
+	reason := "its journal lacks entries that " + e.Peer + " has; see that replica"
+	if e.Obstacles != 0 {
+		reason += ", which cannot take over while it is " + e.Obstacles.String()
+	}
+	return reason
 }
 
 func (e BehindError) Error() string {
@@ -84,10 +96,9 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 		t.logs[peer] = lifecycle.Log{Starts: starts, Last: orderstate.OrderNum(next - 1)}
 	}
 
-	// A member that never restarted has every acknowledged write, even if it was unreachable and a
-	// joiner's checkpoint is ahead. Abandoning the takeover would discard its state.
-	if base := t.unobtainable(resp); t.former.recovering && base > t.state.Last() {
-		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last()}
+	if base := t.unobtainable(resp); t.peerWait(peer).MustYield(t.state.Last(), base) {
+		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last(),
+			Obstacles: membership.Standing(resp.GetStanding()).Obstacles()}
 		t.m.end(err)
 		return err
 	}
@@ -116,14 +127,15 @@ func (t *Takeover) unobtainable(resp *pb.PrepareResponse) orderstate.OrderNum {
 	return orderstate.OrderNum(resp.GetCompactedTo())
 }
 
-// checkCollected returns an error if a recovering replica would start its epoch without entries
+// checkCollected returns an error if this replica would start its epoch without needed entries
 // that a peer may have. Either the peer failed after its answer, before it sent the requests, or a
 // proof arrived after the wait for the peer. The takeover must then start over and wait for it.
 func (t *Takeover) checkCollected() error {
-	if !t.former.recovering {
+	wait := t.peerWait(election.Member{})
+	if !wait.DependsOnPeers() {
 		return nil
 	}
-	if t.peerWait(election.Member{}).NeedsAllJournals() {
+	if wait.NeedsAllJournals() {
 		return errors.New("replica: takeover: an in-sync journal is stale, and a silent peer may be intact")
 	}
 
