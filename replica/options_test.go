@@ -56,6 +56,7 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 		{replica.WithVersion("a\nb"), []string{"WithVersion", "unprintable"}},
 		{replica.WithMinInSync(0), []string{"WithMinInSync", "0 replicas"}},
 		{replica.WithMinInSync(-3), []string{"WithMinInSync", "-3 replicas"}},
+		{replica.WithQuorumCommit(), []string{"WithQuorumCommit", "needs a journal with disk.Sync"}},
 		{replica.WithMemoryLimit(1 << 20), []string{"WithMemoryLimit", "1048576 bytes", "the minimum is 16777216"}},
 		{replica.WithPassive(7), []string{"WithPassive", "unknown standby mode 7"}},
 		{replica.WithPeerListener(nil, creds, creds), []string{"WithPeerListener", "listener is nil"}},

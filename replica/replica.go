@@ -82,6 +82,13 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	c.check("WithStockClients", !c.StockClients || c.Server.Principal != nil,
 		"callers need a principal; add replica.WithPrincipal, with replica.Anonymous if they all trust each other")
 	c.check("WithShard", c.shard == "" || kind.tables != nil, "only a service with Tables can be sharded")
+
+	// A mirror, a test or a development run takes the options of production, but has no journal.
+	c.QuorumCommit = c.QuorumCommit && !c.Development && !node.IsReplay(ctx)
+	if c.QuorumCommit && c.Journal != nil {
+		err := c.CheckQuorumCommit()
+		c.check("WithQuorumCommit", err == nil, fmt.Sprint(err))
+	}
 	if err := errors.Join(c.errs...); err != nil {
 		return nil, err
 	}

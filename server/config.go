@@ -39,6 +39,8 @@ type Config struct {
 	Journal  string // -journal: the directory of a journal with disk.Sync
 	InMemory bool   // -in-memory: no journal, so the state is lost when all replicas stop
 
+	QuorumCommit bool // -quorum-commit: see replica.WithQuorumCommit; off by default
+
 	Archive          string        // -archive: s3://BUCKET/PREFIX or a directory; see WithArchive
 	ArchiveRetention time.Duration // -archive-retention: how far back restores reach; unlimited by default
 	ArchiveRecipient string        // -archive-recipient: comma-separated age public keys; none by default
@@ -99,6 +101,8 @@ func (c *Config) declare(f *flag.FlagSet) {
 			" on the host of -listen)")
 	f.StringVar(&c.Journal, "journal", c.Journal, "`directory` in which this replica persists the state")
 	f.BoolVar(&c.InMemory, "in-memory", c.InMemory, "run without -journal; the state is lost when all replicas stop")
+	f.BoolVar(&c.QuorumCommit, "quorum-commit", c.QuorumCommit,
+		"in a new group, reply without waiting for the slowest backup; needs -journal")
 	f.StringVar(&c.Archive, "archive", c.Archive,
 		"continuously back up the group to this `location`: s3://BUCKET/PREFIX or a directory")
 	f.DurationVar(&c.ArchiveRetention, "archive-retention", c.ArchiveRetention,

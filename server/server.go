@@ -343,6 +343,9 @@ func (c Config) checkReplica(kind replica.Kind, o options, location settings.Loc
 	const anyListener = "127.0.0.1:1"
 	ctx := context.Background()
 	opts := slices.Concat(c.defaultReplicaOptions(location), o.replica, c.replicaOptions(location, anyListener))
+	if c.Journal != "" && !c.Dev { // some options need a synced journal
+		opts = append(opts, replica.WithJournal(new(emptyJournal)))
+	}
 	r, err := replica.New(ctx, "etcd://"+location.Target, kind, opts...)
 	if err != nil {
 		return err
@@ -379,6 +382,7 @@ func (c Config) replicaOptions(location settings.Location, clients string) (opts
 	addIf(location.HasCredentials(), replica.WithEtcd(location.TLS, location.User, location.Password))
 	addIf(c.Dev, replica.WithDevelopment())
 	addIf(!c.Dev, replica.WithoutBootstrap())
+	addIf(c.QuorumCommit, replica.WithQuorumCommit())
 	addIf(c.Insecure, replica.WithInsecurePeers())
 	addIf(c.Name != "", replica.WithName(c.Name))
 	addIf(c.Shard != "", replica.WithShard(c.Shard))

@@ -2,6 +2,7 @@ package understudyotel
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -59,6 +60,20 @@ var replicaMetrics = []metricDef[replica.Status]{
 		scalar(func(s replica.Status) int64 { return int64(s.Stable) })},
 	{"understudy.replica.lag", durationGauge, "s", "Time span of the entries received but not yet executed.",
 		scalar(func(s replica.Status) int64 { return int64(s.Lag) })},
+	{"understudy.replica.backup.ack_lag", durationGauge, "s", "Time that a backup takes to acknowledge an entry.",
+		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
+			for _, b := range s.Backups {
+				emit(int64(b.AckLag), peerKey.String(b.Name))
+			}
+		}},
+	{"understudy.replica.takeover.waiting", gauge, "", "1 while this replica's takeover waits for a peer's log.",
+		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
+			for _, peer := range slices.Concat(s.InSync, s.Retained) {
+				if peer != s.Name {
+					emit(boolToInt(slices.Contains(s.AwaitedLogs, peer)), peerKey.String(peer))
+				}
+			}
+		}},
 	{"understudy.replica.sessions", gauge, "{session}", "Number of open client sessions.",
 		scalar(func(s replica.Status) int64 { return int64(s.Sessions) })},
 	{"understudy.replica.sessions.detached", upDownCounter, "{session}", "Missing client-backup connections.",

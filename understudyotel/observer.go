@@ -31,6 +31,7 @@ const (
 	// useKey is a memory category of replica.MemoryStatus.
 	useKey = attribute.Key("understudy.memory.use")
 	// causeKey is a field of replica.Rejections: overload, share or quota.
+	peerKey  = attribute.Key("understudy.peer.name")
 	causeKey = attribute.Key("understudy.rejection.cause")
 	// methodKey is the full name of a gRPC method.
 	methodKey = attribute.Key("understudy.method")

@@ -22,6 +22,10 @@ createGroups: true
 # one, run understudyctl set-min-in-sync GROUP 1.
 replicas: 3
 
+# New groups reply without waiting for their slowest backup; see docs/operations/placement.md. For a
+# group that exists, also run understudyctl set-quorum-commit. It needs journal.enabled.
+quorumCommit: false
+
 # How long a stopping pod keeps serving stock clients, until every node has removed it from the Service.
 # At most 22s, because a graceful stop is limited to 25 s.
 drainDelay: 5s

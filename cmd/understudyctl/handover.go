@@ -179,7 +179,7 @@ This command requires an operator certificate: see --tls.`,
 				return err
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
-				return g.replace(ctx, cmd.OutOrStdout(), args[1], id)
+				return g.replace(ctx, cmd.OutOrStdout(), cmd.ErrOrStderr(), args[1], id)
 			})
 		},
 	}
@@ -188,7 +188,7 @@ This command requires an operator certificate: see --tls.`,
 }
 
 // replace makes the named replica replace the group with the ID old.
-func (g *group) replace(ctx context.Context, w io.Writer, name string, old uint64) error {
+func (g *group) replace(ctx context.Context, w, progress io.Writer, name string, old uint64) error {
 	view, err := g.read(ctx)
 	if errors.As(err, new(*shardedError)) && !slices.Contains(view.ShardMap.Groups, g.name) {
 		return err
@@ -218,6 +218,7 @@ func (g *group) replace(ctx context.Context, w io.Writer, name string, old uint6
 		resp, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: g.name, Replaces: old})
 		if err == nil {
 			fmt.Fprintf(w, "%s is the primary of the new group %x\n", r.Name, resp.GetId())
+			g.reportQuorumCommit(ctx, progress)
 		}
 		return err
 	})

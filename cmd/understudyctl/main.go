@@ -105,7 +105,7 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 i
 	root.AddCommand(newDev(a), newUI(a), newGroups(a), newHistory(a), newVersion(), newNeverPrimary(a), newForget(a))
 	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a),
 		newSetLevel(a), newFinalizeUpgrade(a), newSkip(a), newPromote(a), newCompare(a))
-	root.AddCommand(newCreate(a), newReattach(a), newSetFailureTimeout(a), newSetMinInSync(a))
+	root.AddCommand(newCreate(a), newReattach(a), newSetFailureTimeout(a), newSetMinInSync(a), newSetQuorumCommit(a))
 	root.AddCommand(newSnapshot(a), newBackup(a), newLog(), newShards(a), newDeadLetters(a))
 	root.AddCommand(newTables(a), newGet(a), newScan(a), newCall(a), newInit())
 	return root

@@ -31,6 +31,9 @@ normally needed only if a single one of three or more is left, or if one is stal
 but disks are left, use snapshot restore with the newest: see inspect. Only if no disk is left, see
 replace-group.
 
+With quorum commit, a replica that has never stopped also waits for a second one. Without it, that
+replica may lack the last acknowledged writes, even if their side effects have happened.
+
 If the group refuses to serve because its journals are stale, --accept-stale resumes from them. The
 missing writes are lost. A replica that still has them sets its journal aside, and joins.
 

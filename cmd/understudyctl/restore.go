@@ -137,6 +137,7 @@ func (r *restorer) restore(ctx context.Context, source restoreSource) error {
 		stopProgress()
 		if err == nil {
 			fmt.Fprintf(r.out, "%s is the primary of the restored group %x\n", to.Name, id)
+			r.reportQuorumCommit(ctx, r.progress)
 		}
 		return err
 	})

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"strconv"
 	"time"
 
@@ -78,6 +79,56 @@ This command requires an operator certificate: see --tls.`,
 	}
 }
 
+func newSetQuorumCommit(flags *globalFlags) *cobra.Command {
+	return &cobra.Command{
+		Use:   "set-quorum-commit GROUP {on | off}",
+		Short: "Let replies skip a group's slowest backup",
+		Long: `set-quorum-commit turns quorum commit on or off. With it, one slow or distant backup delays no call,
+but a failover needs two replicas. The change takes effect through a handover to another in-sync
+replica, and no call fails.
+
+The group needs the level stable, journals with disk.Sync, and a minimum of in-sync replicas other
+than 1. Every replica must be running a version of Understudy that supports quorum commit.
+
+Also set it with replica.WithQuorumCommit, so that it still applies if the group is ever re-created.
+
+This command requires an operator certificate: see --tls.`,
+		Example: `  understudyctl set-quorum-commit greeter on`,
+		Args:    usage(cobra.ExactArgs(2)),
+		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+			if len(args) != 1 {
+				return nil, cobra.ShellCompDirectiveNoFileComp
+			}
+			return []string{"on", "off"}, cobra.ShellCompDirectiveNoFileComp
+		},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			on := args[1] == "on"
+			if !on && args[1] != "off" {
+				return usageError{fmt.Errorf("%q is neither on nor off", args[1])}
+			}
+			return flags.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+				if st.Group.HasQuorumCommit() == on {
+					return nil, "quorum commit is already " + args[1]
+				}
+				return &pb.HandoverRequest{QuorumCommit: &on}, "quorum commit is " + args[1]
+			})
+		},
+	}
+}
+
+// reportQuorumCommit prints the setting of a group that has just been re-created. It comes from a
+// replica's options if the store has lost the old group's record, and may then have changed.
+func (g *group) reportQuorumCommit(ctx context.Context, w io.Writer) {
+	switch view, err := g.store.Read(ctx); {
+	case err != nil:
+		fmt.Fprintln(w, "cannot read whether quorum commit is on; see understudyctl status")
+	case view.Group.HasQuorumCommit():
+		fmt.Fprintln(w, "quorum commit is on")
+	case view.Group.HasSyncedJournals():
+		fmt.Fprintln(w, "quorum commit is off")
+	}
+}
+
 func newSetMinInSync(flags *globalFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "set-min-in-sync GROUP REPLICAS",
@@ -141,6 +192,14 @@ func (flags *globalFlags) raise(
 			fmt.Fprintf(cmd.OutOrStdout(), "the group's %s\n", result)
 			return nil
 		}
+
+		// A primary without support would ignore the field, hand over, and report success.
+		if req.GetQuorumCommit() {
+			if err := view.CheckQuorumChange(election.Group{Durability: record.QuorumSynced}); err != nil {
+				return err
+			}
+		}
+
 		req.Group = g.name
 		return g.mutate(ctx, primary, func(c pb.AdminClient) error {
 			resp, err := c.Handover(ctx, req)

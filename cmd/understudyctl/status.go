@@ -84,6 +84,7 @@ type groupStatus struct {
 	Replicas       []replicaStatus
 	Skipped        []string // the poison entries that an operator has skipped
 	Development    bool
+	QuorumCommit   bool
 	Shard          *replica.ShardStatus `json:",omitempty"` // nil unless the group is a shard
 	Reserved       bool                 // the group is a placeholder for snapshot restore or replace-group
 	Health         health
@@ -128,6 +129,7 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, ClientProtocol: view.Group.ClientProtocol,
 		Epoch: view.Epoch, Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped,
 		Development: view.Group.Development, Reserved: view.Group.Reserved, reservedFor: "snapshot restore",
+		QuorumCommit: view.Group.HasQuorumCommit(),
 	}
 	if view.Group.Replaces != "" { // only the reservation of replace-group discards a group
 		s.reservedFor = "replace-group"

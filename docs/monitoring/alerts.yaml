@@ -18,6 +18,15 @@ groups:
         annotations:
           summary: Group {{ $labels.understudy_group }} has no primary, so calls wait or fail.
           runbook: docs/operations/runbooks/no-primary.md
+      - alert: UnderstudyTakeoverWaits
+        expr: understudy_replica_takeover_waiting == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            Group {{ $labels.understudy_group }} waits for the log of {{ $labels.understudy_peer_name }}.
+            Start that replica with its disk; force-recover can lose the last acknowledged writes.
+          runbook: docs/operations/runbooks/second-log.md
       - alert: UnderstudyStoreStale
         expr: max without (instance, pod, node, understudy_replica_name) (understudy_replica_store_stale) == 1
         for: 10s

@@ -55,6 +55,7 @@ func healthy() map[string]string {
 			labels := fmt.Sprintf("{%s,understudy_rejection_cause=%q}", of, cause)
 			series["understudy_replica_rejections_total"+labels] = values
 		}
+		series["understudy_replica_takeover_waiting{"+of+`,understudy_peer_name="b"}`] = "0x120"
 		isPrimary := map[bool]string{true: "1x120", false: "0x120"}
 		series["understudy_replica_role{"+of+`,understudy_replica_role="primary"}`] = isPrimary[name == "a"]
 		series["understudy_replica_role{"+of+`,understudy_replica_role="backup"}`] = isPrimary[name != "a"]
@@ -83,12 +84,15 @@ func TestAlerts(t *testing.T) {
 		a         = `{understudy_group="g",understudy_replica_name="a"}`
 		isPrimary = `understudy_replica_role{understudy_group="g",understudy_replica_name="a",` +
 			`understudy_replica_role="primary"}`
+		waits = `understudy_replica_takeover_waiting{understudy_group="g",understudy_replica_name="a",` +
+			`understudy_peer_name="b"}`
 		shed = `understudy_replica_rejections_total{understudy_group="g",understudy_replica_name="a",` +
 			`understudy_rejection_cause="overload"}`
 	)
 	causes := map[string]map[string]string{
 		"":                            {},
 		"UnderstudyNoPrimary":         {isPrimary: "0x120"},
+		"UnderstudyTakeoverWaits":     {waits: "1x120"},
 		"UnderstudyStoreStale":        {"understudy_replica_store_stale" + a: "1x120"},
 		"UnderstudyDataLoss":          {`understudy_client_sessions_lost_total{understudy_group="g"}`: "0x90 1x30"},
 		"UnderstudyUnderReplicated":   {"understudy_replica_in_sync" + a: "1x120"},

@@ -93,6 +93,10 @@ spec:
             {{- else }}
             - {name: UNDERSTUDY_IN_MEMORY, value: "true"}
             {{- end }}
+            {{- if $.Values.quorumCommit }}
+            {{- if not $.Values.journal.enabled }}{{ fail "quorumCommit needs journal.enabled" }}{{ end }}
+            - {name: UNDERSTUDY_QUORUM_COMMIT, value: "true"}
+            {{- end }}
             {{- if $archive.url }}
             {{- if not $.Values.journal.enabled }}{{ fail "the archive needs journal.enabled" }}{{ end }}
             - {name: UNDERSTUDY_ARCHIVE, value: {{ quote $archive.url }}}

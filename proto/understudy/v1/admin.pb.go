@@ -408,8 +408,10 @@ type HandoverRequest struct {
 	Protocol uint32 `protobuf:"varint,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// If set, changes the group's failure timeout from the next epoch on.
 	FailureTimeoutNs int64 `protobuf:"varint,5,opt,name=failure_timeout_ns,json=failureTimeoutNs,proto3" json:"failure_timeout_ns,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// If set, turns quorum commit on or off from the next epoch on.
+	QuorumCommit  *bool `protobuf:"varint,6,opt,name=quorum_commit,json=quorumCommit,proto3,oneof" json:"quorum_commit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HandoverRequest) Reset() {
@@ -475,6 +477,13 @@ func (x *HandoverRequest) GetFailureTimeoutNs() int64 {
 		return x.FailureTimeoutNs
 	}
 	return 0
+}
+
+func (x *HandoverRequest) GetQuorumCommit() bool {
+	if x != nil && x.QuorumCommit != nil {
+		return *x.QuorumCommit
+	}
+	return false
 }
 
 type HandoverResponse struct {
@@ -1817,13 +1826,15 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\rForgetRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\"\x10\n" +
-	"\x0eForgetResponse\"\xad\x01\n" +
+	"\x0eForgetResponse\"\xe9\x01\n" +
 	"\x0fHandoverRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12*\n" +
 	"\x05level\x18\x03 \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1a\n" +
 	"\bprotocol\x18\x04 \x01(\rR\bprotocol\x12,\n" +
-	"\x12failure_timeout_ns\x18\x05 \x01(\x03R\x10failureTimeoutNs\"B\n" +
+	"\x12failure_timeout_ns\x18\x05 \x01(\x03R\x10failureTimeoutNs\x12(\n" +
+	"\rquorum_commit\x18\x06 \x01(\bH\x00R\fquorumCommit\x88\x01\x01B\x10\n" +
+	"\x0e_quorum_commit\"B\n" +
 	"\x10HandoverResponse\x12\x18\n" +
 	"\aprimary\x18\x01 \x01(\tR\aprimary\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"<\n" +
@@ -2058,6 +2069,7 @@ func file_understudy_v1_admin_proto_init() {
 	file_understudy_v1_schema_proto_init()
 	file_understudy_v1_shard_proto_init()
 	file_understudy_v1_status_proto_init()
+	file_understudy_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}
 	file_understudy_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

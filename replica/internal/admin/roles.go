@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -28,6 +29,12 @@ func (s *server) Handover(ctx context.Context, req *pb.HandoverRequest) (*pb.Han
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: unknown level %v", level)
 		}
 		raise.Level = level.String()
+	}
+	if req.QuorumCommit != nil {
+		raise.Durability = record.Synced
+		if req.GetQuorumCommit() {
+			raise.Durability = record.QuorumSynced
+		}
 	}
 	if err := s.node.Handover(ctx, req.GetTo(), raise); err != nil {
 		return nil, toStatus(ctx, err)

@@ -55,6 +55,7 @@ type Config struct {
 	NeverPrimary   bool
 	Development    bool
 	MinInSync      int        // for a new group; 0 means the default
+	QuorumCommit   bool       // for a new group
 	MemoryLimit    int        // bytes
 	StateQuota     func() int // bytes; nil means none
 	TimerReserves  map[string]pb.Reserve
@@ -95,6 +96,12 @@ func (c *Config) checkCompatible(view election.State) error {
 				"or stop its replicas and run understudyctl snapshot restore or replace-group"}
 	}
 	return nil
+}
+
+// CheckQuorumCommit returns an error if the other options do not allow quorum commit.
+func (c *Config) CheckQuorumCommit() error {
+	g := election.Group{Level: c.Level.String(), Durability: durabilityOf(c.Journal), MinInSync: c.MinInSync}
+	return g.CheckQuorumCommit()
 }
 
 // hasSnapshot reports whether equal snapshots imply equal states.

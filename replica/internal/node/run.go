@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -132,6 +133,9 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		Recovered:      in.n.recovered != nil,
 		FailureTimeout: in.n.config.FailureTimeout, MinInSync: in.n.config.MinInSync,
 		Development: in.n.config.Development}
+	if in.startsWithQuorumCommit(view.Group) {
+		group.Durability = record.QuorumSynced
+	}
 	if old != 0 {
 		replaced := view.Group
 		if origin := in.plan.origin; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
@@ -205,7 +209,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	in.n.loadFailure.Store(nil)
 	in.n.unresumed.record(nil)
 	in.finishCommand(nil)
-	in.log.Info("bootstrapped the group", "epoch", epoch)
+	in.log.Info("bootstrapped the group", "epoch", epoch, "quorum_commit", group.HasQuorumCommit())
 	if group.Durability == "" && !group.Development { // the durability never falls, so this is logged once
 		in.log.Warn("group runs without disks; add replica.WithJournal to survive a stop of all replicas")
 	}
@@ -215,6 +219,23 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		return err
 	}
 	return nil
+}
+
+// startsWithQuorumCommit reports whether a group that this replica creates has quorum commit. It
+// keeps the setting of the group that it replaces, if the store still has that group's record.
+func (in *incarnation) startsWithQuorumCommit(replaced election.Group) bool {
+	if replaced.IsZero() || replaced.Reserved || replaced.Development {
+		return in.n.config.QuorumCommit
+	}
+	if !replaced.HasQuorumCommit() {
+		return false
+	}
+
+	if err := in.n.config.CheckQuorumCommit(); err != nil {
+		in.log.Warn("turning quorum commit off in the new group; this replica's options do not allow it", "err", err)
+		return false
+	}
+	return true
 }
 
 // warnIfSettingsDiffer reports the options that an existing group overrides.
@@ -232,6 +253,9 @@ func (in *incarnation) warnIfSettingsDiffer(g election.Group) {
 	}
 	if c.MinInSync != 0 && c.MinInSync != g.Floor() {
 		warn("min-in-sync", g.Floor(), c.MinInSync)
+	}
+	if c.QuorumCommit != g.HasQuorumCommit() {
+		warn("quorum-commit", g.HasQuorumCommit(), c.QuorumCommit)
 	}
 	if group := timeouts.From(g.FailureTimeout).Failure(); c.FailureTimeout != 0 && c.FailureTimeout != group {
 		warn("failure-timeout", group, c.FailureTimeout)

@@ -137,6 +137,7 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitOK, `^the group's level is Direct from epoch \d+; [bc] is the primary\n$`, "set-level", "test",
 		"direct")
 	wantOutput(t, exitOK, `level is already Direct`, "set-level", "test", "direct")
+	wantOutput(t, exitFailed, `quorum commit needs the level Stable`, "set-quorum-commit", "test", "on")
 	wantOutput(t, exitFailed, `want 1 to 3 while 3 replicas are in-sync`, "set-min-in-sync", "test", "4")
 	wantOutput(t, exitOK, `in-sync replicas is 1\n$`, "set-min-in-sync", "test", "1")
 	waitForOutput(t, `"MinInSync": 1`, "status", "test", "--output", "json")

@@ -47,6 +47,10 @@ type Status struct {
 	Unreachable string                // at the primary: see replica.Status
 	Risks       []string              // at the primary: see replica.Status
 	JoinFailing bool                  // at the primary: the last joiner that failed has not joined since
+
+	QuorumCommit bool                   // the group's setting
+	Backups      []membership.BackupLag // at the primary
+	AwaitedLogs  []string               // during a takeover: see replica.Status
 }
 
 // Transfer is the progress of a joiner. See replica.TransferStatus.
@@ -109,6 +113,10 @@ func (m *State) Status() Status {
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
 		Transfer: m.transferStatus(), Outbox: m.Executor.Outbox(), Standing: m.standing(),
 		StoreOutage: m.storeOutageReason(), StoreReadAge: m.contact.Age(m.Clock()), MinInSync: m.minInSync,
+		QuorumCommit: m.quorumCommit,
+	}
+	if t := m.takeover(); t != nil {
+		s.AwaitedLogs = t.awaitedLogs()
 	}
 	if h := m.role.history(); h != nil {
 		s.Sessions = h.OpenSessions()
@@ -130,7 +138,8 @@ func (m *State) Status() Status {
 		s.Unreachable = pr.describeBlocked()
 		s.Risks = pr.risks()
 		s.JoinFailing = pr.Backups.failedJoiner != ""
-		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), now)
+		s.Slow = pr.Backups.tracker.Slow(m.Self.Name, m.diskLatency(now), m.floor(), now)
+		s.Backups = pr.Backups.tracker.Lags(m.level() == understudy.Stable, m.floor(), now)
 		if p := pr.Backups.tracker.ThrottledBy(); p != nil {
 			s.ThrottledBy = p.Member.Name
 		}

@@ -66,6 +66,7 @@ type stream struct {
 	ackTarget   orderstate.OrderNum // the entry whose acknowledgement is being timed, or 0
 	ackTargetAt time.Duration
 	roundTrips  Latency
+	answers     answerTimer
 	durable     orderstate.OrderNum // its latest acknowledgement, also while it is not required
 	diskLag     diskLag
 	backlog     backlog

@@ -133,7 +133,15 @@ func (l *diskLag) observe(durable, quorum orderstate.OrderNum, now time.Duration
 	}
 }
 
-func (l diskLag) exceeds(limit, now time.Duration) bool { return l.target != 0 && now-l.began > limit }
+// age returns how long the current round has lasted, or 0 if the disk is not behind.
+func (l diskLag) age(now time.Duration) time.Duration {
+	if l.target == 0 {
+		return 0
+	}
+	return now - l.began
+}
+
+func (l diskLag) exceeds(limit, now time.Duration) bool { return l.age(now) > limit }
 
 // isLagging reports whether a peer's disk is too far behind for a joiner to become required. The
 // limit is well below that for an eviction, so that a member does not come and go.

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
 )
 
 const (
@@ -15,6 +17,10 @@ const (
 	// those of the fastest member.
 	minSlowDisk    = 20 * time.Millisecond
 	slowDiskFactor = 5
+
+	// minDelay is the round trip from which a backup counts as delaying calls. It is above the few
+	// milliseconds between the zones of a region.
+	minDelay = 8 * time.Millisecond
 )
 
 // A Latency measures how long a repeated operation takes. It is the lower of the means of the last
@@ -57,6 +63,95 @@ func (l *Latency) Value(pending, now time.Duration) time.Duration {
 	return measured
 }
 
+// mean returns the mean of the last two windows. Unlike Value, it includes a single long delay.
+func (l *Latency) mean() time.Duration { return (l.means[0] + l.means[1]) / 2 }
+
+// An answerTimer measures how long a backup takes to report the entries that the primary waits for.
+// Echoes can miss its pauses: a throttled container may pause between any two heartbeats.
+//
+// It times one request at a time, so a pause is only one sample among many short ones. Each sample
+// therefore counts in proportion to its duration, as it does for the calls.
+type answerTimer struct {
+	target  orderstate.OrderNum // 0 while no request is being timed
+	askedAt time.Duration
+
+	began   time.Duration // of the current window
+	squares float64       // the sum of its squared samples
+	mean    time.Duration // of the previous window
+}
+
+// observe records a report that the backup holds the entries up to held.
+func (a *answerTimer) observe(held orderstate.OrderNum, now time.Duration) {
+	if a.target != 0 && held >= a.target {
+		took := float64(now - a.askedAt)
+		a.squares += took * took
+		a.target = 0
+	}
+
+	if window := now - a.began; window >= 2*latencyWindow {
+		a.mean = time.Duration(a.squares / float64(window))
+		a.squares = 0
+		a.began = now
+	}
+}
+
+// Ask records that the primary has asked a peer to acknowledge the log at once.
+func (tr *Tracker) Ask(p *Peer, now time.Duration) {
+	if a := &p.stream.answers; a.target == 0 && p.IsAvailable() && p.held < tr.order.Last() {
+		a.target = tr.order.Last()
+		a.askedAt = now
+	}
+}
+
+// meanRoundTrip returns the mean time in which the peer answers, including its pauses.
+func (s *stream) meanRoundTrip() time.Duration { return max(s.roundTrips.mean(), s.answers.mean) }
+
+// BackupLag converts to replica.BackupStatus, which documents the fields.
+type BackupLag struct {
+	Name              string
+	RoundTrip, AckLag time.Duration
+	DelaysCalls       bool
+}
+
+// Lags describes the available backups that are connected, sorted by name. atStable reports whether
+// the group has the level Stable; calls at the other levels wait for no backup.
+func (tr *Tracker) Lags(atStable bool, f Floor, now time.Duration) (lags []BackupLag) {
+	skipped := tr.skippedBackup(f)
+	for _, p := range tr.Peers {
+		s := &p.stream
+		if !p.IsAvailable() || !s.open {
+			continue
+		}
+
+		roundTrip := s.meanRoundTrip()
+		lags = append(lags, BackupLag{
+			Name:        p.Member.Name,
+			RoundTrip:   roundTrip,
+			AckLag:      max(roundTrip+s.report.DiskLatency, s.diskLag.age(now)),
+			DelaysCalls: atStable && p != skipped && roundTrip >= minDelay,
+		})
+	}
+
+	slices.SortFunc(lags, func(a, b BackupLag) int { return strings.Compare(a.Name, b.Name) })
+	return lags
+}
+
+// skippedBackup returns the backup with the longest round trips while quorum commit is in effect,
+// and otherwise nil.
+func (tr *Tracker) skippedBackup(f Floor) (slowest *Peer) {
+	if !tr.SkipsSlowestBackup(f) {
+		return nil
+	}
+
+	for _, m := range tr.Peers.Available() {
+		p := tr.Peers.Get(m)
+		if slowest == nil || p.stream.meanRoundTrip() > slowest.stream.meanRoundTrip() {
+			slowest = p
+		}
+	}
+	return slowest
+}
+
 // Slowness converts to replica.SlowMember, which documents the fields.
 type Slowness struct {
 	Name    string
@@ -69,14 +164,19 @@ type Slowness struct {
 //
 // A write or a round trip is slow if it takes a heartbeat interval. A disk is also slow if another
 // member's is much faster. That does not apply to round trips, because distance is no fault.
-func (tr *Tracker) Slow(primary string, disk, now time.Duration) []Slowness {
+func (tr *Tracker) Slow(primary string, disk time.Duration, f Floor, now time.Duration) []Slowness {
 	all := []Slowness{{primary, "disk", disk}}
 	limit := tr.timeouts.Heartbeat()
 	diskLimit := limit
+	skipped := tr.skippedBackup(f)
 	for _, p := range tr.Peers {
-		if p.IsAvailable() && p.stream.open {
-			all = append(all, Slowness{p.Member.Name, "disk", p.stream.report.DiskLatency},
-				Slowness{p.Member.Name, "network", p.stream.roundTrips.Value(0, now)})
+		if !p.IsAvailable() || !p.stream.open {
+			continue
+		}
+
+		all = append(all, Slowness{p.Member.Name, "disk", p.stream.report.DiskLatency})
+		if p != skipped || tr.isLagging(p, now) {
+			all = append(all, Slowness{p.Member.Name, "network", p.stream.roundTrips.Value(0, now)})
 		}
 	}
 

@@ -42,7 +42,7 @@ func TestDiskIsSlowByItselfOrByComparison(t *testing.T) {
 	} {
 		g := newGroup(t, Floor{}, "b")
 		g.heartbeat("b", Report{DiskLatency: disks[1]})
-		if got := fmt.Sprint(g.Slow("a", disks[0], g.in.Now)); got != want {
+		if got := fmt.Sprint(g.Slow("a", disks[0], g.in.Floor, g.in.Now)); got != want {
 			t.Errorf("%v: got %s, want %s", disks, got, want)
 		}
 	}

@@ -204,6 +204,7 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 	p.inEpoch = true
 	p.held = max(p.held, min(a.Held, tr.order.Last()))
 	p.stream.durable = a.UpTo
+	p.stream.answers.observe(p.held, p.stream.lastRecv)
 
 	if s := &p.stream; p.stage < Required {
 		if s.catchingUp || a.UpTo < s.received || a.UpTo > tr.order.Last() || tr.isOnProbation(p, f) {
