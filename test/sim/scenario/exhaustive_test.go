@@ -164,7 +164,7 @@ func runHistory(
 	arm func(*understudytest.Cluster, map[simnet.Link]int),
 ) (before, after map[simnet.Link]int) {
 	c := understudytest.New(t, 3, registerRecorder, understudytest.Level(level), understudytest.Logger(verbose),
-		passive(mix), understudytest.Load(load))
+		passive(mix), understudytest.Load(load), selectedQuorumCommit(level))
 	var conns []*grpc.ClientConn
 	for i := range clients {
 		conns = append(conns, c.Dial(fmt.Sprintf("client%d", i)))

@@ -2,5 +2,7 @@
 # Duration: 15 minutes
 # Needs: Go
 # Runs: weekly
+#
+# UNDERSTUDY_QUORUM_COMMIT=1 gives quorum commit to the groups at Stable that get those faults.
 
 go -C test test -timeout 60m -v ./sim/scenario

@@ -158,7 +158,7 @@ func TestPartitionsLoseNothingAndCallsResume(t *testing.T) {
 func runPartition(t *testing.T, d topology, delay time.Duration) {
 	const duration = 8 * time.Second
 	c := understudytest.New(t, 3, registerLedger, understudytest.Level(understudy.Stable), minInSync(2),
-		understudytest.Logger(verbose))
+		understudytest.Logger(verbose), selectedQuorumCommit(understudy.Stable))
 	stores := []*memory.Client{c.Link(0), c.Link(1), c.Link(2), c.Store().Client(c.Group())}
 	understudytest.ClientOptions(transport.WithStore(stores[siteClient]))(c)
 	l := startLoad(t, c, 1, 200*time.Millisecond)
@@ -196,6 +196,12 @@ func runPartition(t *testing.T, d topology, delay time.Duration) {
 	}
 	l.finish()
 	c.AwaitInSync(3)
+
+	// With journals, the former primary is still listed as in-sync during a takeover.
+	if primary := c.Replica(c.Primary()).Status(); primary.Name != c.View().Primary.Name {
+		time.Sleep(100 * time.Millisecond)
+		c.AwaitInSync(3)
+	}
 	if m := l.call(l.conns[0], "healed"); m.err != nil {
 		t.Errorf("call after the partition: %v", m.err)
 	}

@@ -133,7 +133,7 @@ func streamHistory(
 	t *testing.T, level understudy.Level, mix int, arm func(*understudytest.Cluster, map[simnet.Link]int),
 ) (before, after map[simnet.Link]int) {
 	c := understudytest.New(t, 3, registerRoom, understudytest.Level(level), understudytest.Logger(verbose),
-		passive(mix))
+		passive(mix), selectedQuorumCommit(level))
 	conns := []*grpc.ClientConn{c.Dial("client0"), c.Dial("client1")}
 	before = c.Network().Writes()
 	if arm != nil {

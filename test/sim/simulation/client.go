@@ -310,9 +310,12 @@ func (r *run) recordCall(m Call) {
 	if r.plan.needsCopies(m) {
 		m.Copies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began))
 		m.MinCopies = r.plan.MinInSync
+		if r.plan.Quorum != nil && m.Copies < len(r.cluster.View().InSync) {
+			r.coverage.add(memberLagged, 1)
+		}
 	} else if r.plan.needsReadCopies(m) {
 		// The write may be old, so a replica may have lost it in any restart since the run began.
-		m.MinCopies, m.Copies = len(r.cluster.View().InSync), r.copies.count(m.Reply.Saw.OrderNum, r.began)
+		m.MinCopies, m.Copies = minReadCopies(r.cluster.View()), r.copies.count(m.Reply.Saw.OrderNum, r.began)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()

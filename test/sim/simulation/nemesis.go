@@ -161,6 +161,10 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		link := simnet.Link{From: hosts[0], To: hosts[1]}
 		c.Network().Slow(link, f.Extra)
 		return func() { c.Network().Slow(link, 0) }
+	case distant:
+		return n.moveAway(hosts[0], f.Extra)
+	case switchQuorum:
+		return n.switchQuorumCommit()
 	case lowBandwidth:
 		return n.limitBandwidth(f, hosts)
 	case "reset":

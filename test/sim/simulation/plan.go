@@ -90,6 +90,8 @@ type Plan struct {
 	Loads Loads `json:",omitzero"`
 	// Archive uploads the log to a bucket, or is nil. It requires Disks.
 	Archive *Archive `json:",omitempty"`
+	// Quorum gives the group quorum commit, or is nil. It requires Stable, Sync and a floor.
+	Quorum *Quorum `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -124,7 +126,7 @@ func (f Fault) String() string {
 	switch f.Kind {
 	case "crash at message":
 		s += fmt.Sprintf(" k=%d before=%v", f.K, f.Before)
-	case "slow", "clock jump", "store slow", "store rollback", staleDirectory, slowDisk:
+	case "slow", "clock jump", "store slow", "store rollback", staleDirectory, slowDisk, distant:
 		s += fmt.Sprintf(" by %v", f.Extra)
 	case "keys deleted", "handover":
 		s += " " + f.Mode
@@ -190,6 +192,9 @@ func (p Plan) String() string {
 	fmt.Fprintf(&b, "  loads %+v\n", p.Loads)
 	if p.Archive != nil {
 		fmt.Fprintf(&b, "  archive %+v\n", *p.Archive)
+	}
+	if p.Quorum != nil {
+		fmt.Fprintf(&b, "  quorum commit %+v\n", *p.Quorum)
 	}
 	if p.hasRaces() {
 		b.WriteString("  reads that race with keyed writes\n")
@@ -289,6 +294,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawQuota()
 	p.drawSizes()
 	p.drawBandwidth()
+	p.drawQuorum()
 	return p
 }
 

@@ -242,7 +242,7 @@ func (r *run) promoteCanary(canary int) {
 	others := slices.Delete(slices.Clone(all), canary, canary+1)
 	restart := func() {}
 	if u.Strategy == promoteLast {
-		restart = r.terminate(others...)
+		restart = r.restartForSecondLog(canary, r.terminate(others...))
 	}
 	r.retry("promote", func(ctx context.Context) error {
 		return r.cluster.Replica(canary).Promote(ctx, u.Strategy == promoteForced)

@@ -418,6 +418,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.Load(p.load()),
 		understudytest.ClientOptions(p.clientOptions()...),
 	}
+	if p.Quorum != nil && p.Quorum.StartsOn {
+		opts = append(opts, understudytest.ReplicaOptions(replica.WithQuorumCommit()))
+	}
 	if p.Keys != nil {
 		opts = append(opts, understudytest.Tables(p.tables()...))
 	}

@@ -25,6 +25,7 @@ var (
 	save         = flag.String("save", "", "TestSeed: save the plan to this file, for use as a regression test")
 	verbose      = flag.Bool("log", false, "TestSeed: also print the logs of replicas and clients")
 	sharded      = flag.Bool("sharded", false, "make every seed move slots between shards")
+	quorum       = flag.Bool("quorum", false, "give every seed quorum commit")
 	only         = flag.String("only", "", "TestSimulate: skip the seeds whose printed plan does not match this regexp")
 	checkTimeout = flag.Duration("check-timeout", 20*time.Second, "time limit for each linearizability check")
 )
@@ -44,6 +45,9 @@ func TestMain(m *testing.M) {
 func isLivenessSeed(seed uint64) bool { return seed%3 == 0 }
 
 func planOf(seed uint64) Plan {
+	if *quorum {
+		return DrawQuorum(seed, isLivenessSeed(seed))
+	}
 	if *sharded {
 		return DrawSharded(seed, isLivenessSeed(seed))
 	}
@@ -80,8 +84,8 @@ func simulate(t *testing.T, seed uint64) totals {
 	if len(found) > 0 {
 		result.Failed = []uint64{seed}
 		// The testing package would hold this back until all seeds have run.
-		fmt.Printf("seed %d; to reproduce: make simulate SEED=%d SIMULATEFLAGS=-sharded=%v\n%v%s\n", seed, seed,
-			*sharded, p, strings.Join(found, "\n"))
+		fmt.Printf("seed %d; to reproduce: make simulate SEED=%d SIMULATEFLAGS='-sharded=%v -quorum=%v'\n%v%s\n",
+			seed, seed, *sharded, *quorum, p, strings.Join(found, "\n"))
 		t.Fail()
 	}
 	summary.add(result)
@@ -118,6 +122,9 @@ func TestSimulate(t *testing.T) {
 	events := Rare
 	if *sharded {
 		events = shardEvents
+	}
+	if *quorum {
+		events = []string{quorumSwitched, memberLagged}
 	}
 	for _, event := range events {
 		if summary.Coverage[event] == 0 {

@@ -14,6 +14,9 @@ import (
 // Fault.Extra earlier.
 const staleDirectory = "stale directory"
 
+// settleTime separates a staleDirectory fault from the earlier faults.
+const settleTime = 4 * time.Second
+
 // addStaleDirectories ends some plans with an outage, after which some but not all replicas have
 // older copies of their disks. The copies are taken during the other faults, so they can be from
 // earlier epochs and incarnations. The outage follows those faults, because an intact replica has
@@ -34,7 +37,7 @@ func (p *Plan) addStaleDirectories() {
 	for i := range p.Replicas - 1 {
 		roles = append(roles, fmt.Sprintf("backup%d", i))
 	}
-	at := p.HealAt + 4*time.Second
+	at := p.HealAt + settleTime
 	if d.percent(80) { // a full disk forces a checkpoint
 		for _, role := range roles {
 			p.Faults = append(p.Faults, Fault{At: at - 500*time.Millisecond, For: 100 * time.Millisecond,

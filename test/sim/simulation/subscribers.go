@@ -218,7 +218,7 @@ func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Sub
 		read := Call{Request: Request{Read: true}, Stable: sub.Stable, Buffered: u.At == u.WaitingSince,
 			Reply: new(Reply)}
 		if r.plan.needsReadCopies(read) && !isClosed(stop) { // an upgrade may follow stop
-			u.MinCopies = len(r.cluster.View().InSync)
+			u.MinCopies = minReadCopies(r.cluster.View())
 			u.Copies = r.copies.count(u.State.Last.OrderNum, r.began)
 		}
 		sub.Updates = append(sub.Updates, u)

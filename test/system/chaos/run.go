@@ -52,6 +52,9 @@ type Config struct {
 	Out      io.Writer          // receives one line per fault
 	// Tables makes the services use tables and keys at two of every three levels.
 	Tables bool
+	// QuorumCommit replaces each level and disk mode with Stable and Sync, and gives the groups a
+	// floor of 2 and quorum commit.
+	QuorumCommit bool
 }
 
 // A Report summarizes a run.
@@ -101,6 +104,9 @@ type scenario struct {
 	second bool   // there is a second group, which the first one's handlers call
 	disks  string // journal durability: Async, Sync, or empty for no disks
 	tables bool   // the services use tables and keys
+	dir    string // of its logs and data, in Config.Dir
+
+	quorumCommit bool
 }
 
 func (s scenario) String() string {
@@ -114,6 +120,9 @@ func (s scenario) String() string {
 	if s.disks != "" {
 		text += ", disk durability " + s.disks
 	}
+	if s.quorumCommit {
+		text += ", quorum commit"
+	}
 	return fmt.Sprintf("%s, at %v", text, s.level)
 }
 
@@ -124,12 +133,18 @@ func (c Config) scenarios(rng *rand.Rand) (all []scenario) {
 	disks := rng.Perm(3)
 	for i, level := range c.Levels {
 		s := scenario{level: level, second: c.Groups == 2 || c.Groups == 0 && seconds[i%3] > 0, disks: c.Disks,
-			tables: c.Tables && (c.Seed+uint64(i))%3 > 0}
+			tables: c.Tables && (c.Seed+uint64(i))%3 > 0, dir: level.String()}
 		switch s.disks {
 		case "":
 			s.disks = []string{"", "Async", "Sync"}[disks[i%3]]
 		case "none":
 			s.disks = ""
+		}
+		if c.QuorumCommit {
+			s.level = understudy.Stable
+			s.disks = "Sync"
+			s.quorumCommit = true
+			s.dir = fmt.Sprint("Quorum", i+1)
 		}
 		all = append(all, s)
 	}
@@ -141,7 +156,7 @@ func (r *Report) runScenario(
 	ctx context.Context, c Config, s scenario, drawn []faultKind, n network, rng *rand.Rand,
 	log func(string, ...any),
 ) (err error) {
-	w, err := newWorld(ctx, n, rng, s, c.Bin, filepath.Join(c.Dir, s.level.String()))
+	w, err := newWorld(ctx, n, rng, s, c.Bin, filepath.Join(c.Dir, s.dir))
 	defer func() {
 		r.add(w)
 		err = errors.Join(err, w.close())

@@ -68,6 +68,7 @@ func (t Trial) Run(ctx context.Context, bin, dir string, hold time.Duration) (re
 func (t Trial) newWorld(hosts *namespaceNet, bin, dir string) *world {
 	w := &world{net: hosts, scenario: scenario{level: understudy.Stable, disks: "Sync", tables: true},
 		bin: bin, dir: dir}
+	w.quorumCommit = t.QuorumCommit
 	g := &group{w: w, name: "trial"}
 	g.replicas, g.clients = w.nodes(g, trialReplicas), w.nodes(g, trialClients)
 	w.groups, w.etcds, w.replicas, w.clients = []*group{g}, w.nodes(nil, []string{hostEtcd}), g.replicas, g.clients

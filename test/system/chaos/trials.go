@@ -28,7 +28,8 @@ var (
 // Each client must be served within its maxPause although the fault lasts, unless it is listed in
 // blocked. docs/internals/protocol.md gives the reason for each such exception.
 type Trial struct {
-	Name string
+	Name         string
+	QuorumCommit bool // the group has quorum commit; the caller of Run may set it
 
 	inject   func(*trialRun) // starts the fault, and may keep it up until trialRun.holding is false
 	blocked  []string        // clients that need not be served; a status must then give a reason

@@ -316,6 +316,9 @@ func (n *node) launch() error {
 			"-group", n.group.name, "-name", n.host, "-host", addr, "-port", replicaPort, "-peer-port", peerPort,
 			"-level", n.w.level.String())
 		argv = append(argv, slices.Concat(n.diskArguments("journal"), n.args)...)
+		if n.w.quorumCommit {
+			argv = append(argv, "-min", "2", "-quorum-commit")
+		}
 		if n.w.tables {
 			argv = append(argv, "-tables")
 		}

@@ -77,6 +77,10 @@ func run() error {
 			replicaOptions = append(replicaOptions, replica.WithNeverPrimary())
 			return nil
 		})
+		flags.BoolFunc("quorum-commit", "create the group with quorum commit", func(string) error {
+			replicaOptions = append(replicaOptions, replica.WithQuorumCommit())
+			return nil
+		})
 		flags.BoolFunc("stock-clients", "accept anonymous stock clients", func(string) error {
 			replicaOptions = append(replicaOptions, replica.WithStockClients(),
 				replica.WithPrincipal(replica.Anonymous))

@@ -32,6 +32,7 @@ import (
 var (
 	hold     = flag.Duration("hold", chaos.MinHold, "duration of each fault")
 	parallel = flag.Int("parallel", 4, "number of trials that run at the same time")
+	quorum   = flag.Bool("quorum-commit", false, "give the group quorum commit")
 	bin      = flag.String("bin", "", "directory with prebuilt ledger and etcd binaries (default: build them)")
 	dir      = flag.String("dir", "", "directory for logs (default: temporary, kept after a failure)")
 )
@@ -44,6 +45,7 @@ func main() {
 	switch {
 	case err != nil:
 	case chaos.Inside():
+		trials[0].QuorumCommit = *quorum
 		err = json.NewEncoder(os.Stdout).Encode(trials[0].Run(ctx, *bin, *dir, *hold))
 	default:
 		err = buildAndRun(ctx, trials)
@@ -152,7 +154,8 @@ func runAll(ctx context.Context, trials []chaos.Trial) error {
 
 func runInNamespaces(t chaos.Trial, logs string) (res chaos.TrialResult) {
 	var out bytes.Buffer
-	err := chaos.Enter([]string{"-hold", hold.String(), "-bin", *bin, "-dir", logs, t.Name}, &out)
+	err := chaos.Enter([]string{"-hold", hold.String(), "-bin", *bin, "-dir", logs,
+		"-quorum-commit=" + fmt.Sprint(*quorum), t.Name}, &out)
 	if err == nil {
 		err = json.Unmarshal(out.Bytes(), &res)
 	}
