@@ -9,10 +9,14 @@
 //
 // The standard output has the ratios of the 99th percentiles, each from the scenario in which it is
 // highest. The standard error has the figures of every scenario.
+//
+// With -stragglers the disks are steady, one backup is distant or stalls, and Understudy has quorum
+// commit. That is the first part of make bench NAME=stragglers.
 package main
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"math/rand"
 	"os"
@@ -25,13 +29,14 @@ import (
 	"github.com/pingcap/go-ycsb/pkg/generator"
 
 	"github.com/understudy-rpc/understudy/bench/kv"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 const (
-	operations = 5000
-	interval   = time.Millisecond // mean time between two operations
-	records    = 100_000
-	syncTime   = time.Millisecond
+	seconds  = 5    // of load
+	diskRate = 1000 // operations per second while the disks are slow
+	records  = 100_000
+	syncTime = time.Millisecond
 )
 
 // A scenario gives the duration of a sync that begins now on the disk of replica i. Replica 0 is
@@ -50,21 +55,38 @@ var scenarios = []scenario{
 	}},
 }
 
+var stragglers = flag.Bool("stragglers", false, "measure slow replicas instead of slow disks")
+
 // Package synctest needs a test, so the command runs as one. It exits before PASS is printed.
 func main() {
 	testing.Main(nil, []testing.InternalTest{{Name: "slowdisk", F: func(t *testing.T) {
-		var write, read float64
-		for _, s := range scenarios {
-			ours := measure(t, s, "understudy", startUnderstudy)
-			raft := measure(t, s, "raft", startRaft)
-			write = max(write, ours.writes.percentile(99)/raft.writes.percentile(99))
-			read = max(read, ours.reads.percentile(99)/raft.reads.percentile(99))
+		compare := compareSlowDisks
+		if *stragglers {
+			compare = compareStragglers
 		}
-		if !t.Failed() {
-			fmt.Printf("slow_disk_write_p99_x_raft=%.2f\nslow_disk_read_p99_x_raft=%.2f\n", write, read)
+		if figures := compare(t); !t.Failed() {
+			fmt.Print(figures)
 			os.Exit(0)
 		}
 	}}}, nil, nil)
+}
+
+// compareSlowDisks returns the lines of the standard output.
+func compareSlowDisks(t *testing.T) string {
+	var worst ratios
+	for _, s := range scenarios {
+		tr := trial{scenario: s, rate: diskRate}
+		worst.add(tr.measure(t, "understudy", libraryCalls), tr.measure(t, "raft", raftCalls))
+	}
+	return fmt.Sprintf("slow_disk_write_p99_x_raft=%.2f\nslow_disk_read_p99_x_raft=%.2f\n", worst.write, worst.read)
+}
+
+// ratios holds the highest ratios of Understudy's 99th percentiles to Raft's.
+type ratios struct{ write, read float64 }
+
+func (r *ratios) add(ours, raft result) {
+	r.write = max(r.write, ours.writes.percentile(99)/raft.writes.percentile(99))
+	r.read = max(r.read, ours.reads.percentile(99)/raft.reads.percentile(99))
 }
 
 type latencies []time.Duration
@@ -76,15 +98,39 @@ func (l latencies) percentile(p int) float64 {
 
 type result struct{ reads, writes latencies }
 
-func measure(t *testing.T, s scenario, system string, start func(*testing.T, scenario) kv.KVClient) (r result) {
-	synctest.Test(t, func(t *testing.T) { r = offerLoad(t, start(t, s)) })
-	fmt.Fprintf(os.Stderr, "%-27s %-10s read p50 %5.2f p99 %5.2f ms, write p50 %5.2f p99 %5.2f ms\n", s.name, system,
+// A trial is one run of a system under load.
+type trial struct {
+	scenario
+	rate         int   // operations per second
+	fault        fault // of each group's network; may be nil
+	evicts       bool  // the fault outlasts the failure timeout
+	quorumCommit bool
+}
+
+// A system starts its groups, and returns a client and the network of each group.
+type system func(*testing.T, trial) (kv.KVClient, []*simnet.Network)
+
+func (tr trial) measure(t *testing.T, name string, start system) (r result) {
+	synctest.Test(t, func(t *testing.T) {
+		client, networks := start(t, tr)
+		var faults sync.WaitGroup
+		defer faults.Wait()
+		for _, n := range networks {
+			if tr.fault != nil {
+				faults.Go(func() { tr.fault(n) })
+			}
+		}
+		r = offerLoad(t, client, tr.rate)
+	})
+	fmt.Fprintf(os.Stderr, "%-27s %-10s read p50 %5.2f p99 %5.2f ms, write p50 %5.2f p99 %5.2f ms\n", tr.name, name,
 		r.reads.percentile(50), r.reads.percentile(99), r.writes.percentile(50), r.writes.percentile(99))
 	return r
 }
 
 // offerLoad starts operations in an open loop. The first fifth of them only warms the system up.
-func offerLoad(t *testing.T, client kv.KVClient) (r result) {
+func offerLoad(t *testing.T, client kv.KVClient, rate int) (r result) {
+	operations := seconds * rate
+	interval := time.Second / time.Duration(rate)
 	random := rand.New(rand.NewSource(1))
 	keys := generator.NewScrambledZipfian(0, records-1, generator.ZipfianConstant)
 	var mu sync.Mutex

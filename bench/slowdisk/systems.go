@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/bench/feed"
 	"github.com/understudy-rpc/understudy/bench/kv"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
@@ -63,25 +64,43 @@ func (tableService) Put(ctx context.Context, r *kv.Record) (*kv.PutReply, error)
 	return new(kv.PutReply), nil
 }
 
-func startUnderstudy(t *testing.T, s scenario) kv.KVClient {
-	c := understudytest.New(t, len(replicas), func(r grpc.ServiceRegistrar) replica.Snapshotter {
-		kv.RegisterKVServer(r, tableService{})
-		return nil
-	}, understudytest.Tables(table), understudytest.EachReplica(func(host string) []replica.Option {
-		return []replica.Option{replica.WithReadOnly(kv.KV_Get_FullMethodName),
-			replica.WithKey(kv.KV_Put_FullMethodName, "key"), replica.WithKey(kv.KV_Get_FullMethodName, "key"),
-			replica.WithJournal(&slowJournal{sync: func() time.Duration {
-				return s.sync(slices.Index(replicas, host))
-			}})}
-	}))
+func libraryCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
+	c := startUnderstudy(t, tr, tableService{})
+	return kv.NewKVClient(c.Dial(client)), []*simnet.Network{c.Network()}
+}
+
+func startUnderstudy(
+	t *testing.T, tr trial, service kv.KVServer, opts ...understudytest.Option,
+) *understudytest.Cluster {
+	options := func(host string) []replica.Option {
+		disk := &slowJournal{sync: func() time.Duration { return tr.sync(slices.Index(replicas, host)) }}
+		return []replica.Option{replica.WithJournal(disk), replica.WithReadOnly(kv.KV_Get_FullMethodName),
+			replica.WithKey(kv.KV_Put_FullMethodName, "key"), replica.WithKey(kv.KV_Get_FullMethodName, "key")}
+	}
+	opts = append(opts, understudytest.Tables(table, topic), understudytest.EachReplica(options))
+	if tr.quorumCommit {
+		opts = append(opts, understudytest.ReplicaOptions(replica.WithQuorumCommit()))
+	}
+
+	c := understudytest.New(t, len(replicas), func(r grpc.ServiceRegistrar) { register(r, service) }, opts...)
 	lengthenLinks(c.Network())
 	before := c.View()
 	t.Cleanup(func() {
-		if after := c.View(); after.Epoch != before.Epoch || after.InSyncRevision != before.InSyncRevision {
-			t.Errorf("the in-sync set changed from %v to %v", before.InSync, after.InSync)
+		after := c.View()
+		hasChanged := after.Epoch != before.Epoch || after.InSyncRevision != before.InSyncRevision
+		if hasChanged && !tr.evicts {
+			t.Errorf("%s: the in-sync set changed from %v to %v", tr.name, before.InSync, after.InSync)
 		}
 	})
-	return kv.NewKVClient(c.Dial(client))
+	return c
+}
+
+// register registers service, also as a feed if it is one.
+func register(r grpc.ServiceRegistrar, service kv.KVServer) {
+	kv.RegisterKVServer(r, service)
+	if f, ok := service.(feed.FeedServer); ok {
+		feed.RegisterFeedServer(r, f)
+	}
 }
 
 type slowStore struct {
@@ -128,7 +147,13 @@ func check(t *testing.T, err error) {
 	}
 }
 
-func startRaft(t *testing.T, s scenario) kv.KVClient {
+func raftCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
+	conn, n := startRaft(t, tr.scenario, func(s raftService) kv.KVServer { return s })
+	return kv.NewKVClient(conn), []*simnet.Network{n}
+}
+
+// startRaft returns a connection to the leader, which serves the result of extend.
+func startRaft(t *testing.T, s scenario, extend func(raftService) kv.KVServer) (*grpc.ClientConn, *simnet.Network) {
 	n := simnet.New()
 	lengthenLinks(n)
 	t.Cleanup(func() { time.Sleep(time.Minute) }) // until Raft's goroutines have timed out
@@ -149,14 +174,14 @@ func startRaft(t *testing.T, s scenario) kv.KVClient {
 	lis, err := n.Listen(replicas[0])
 	check(t, err)
 	server := grpc.NewServer()
-	kv.RegisterKVServer(server, raftService{leader: nodes[0]})
+	register(server, extend(raftService{leader: nodes[0]}))
 	go func() { _ = server.Serve(lis) }()
 	t.Cleanup(server.Stop)
 	conn, err := grpc.NewClient("passthrough:///"+lis.Addr().String(),
 		grpc.WithContextDialer(n.Dialer(client)), grpc.WithTransportCredentials(insecure.NewCredentials()))
 	check(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
-	return kv.NewKVClient(conn)
+	return conn, n
 }
 
 // startRaftNode uses the settings of the YCSB benchmark.

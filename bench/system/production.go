@@ -42,6 +42,7 @@ const (
 type deployment struct {
 	tokens  tokens
 	journal bool // otherwise -in-memory
+	quorum  bool // -quorum-commit
 	rpcs    bool // never multiplex
 	stock   bool // the client is a plain gRPC connection to the primary
 }
@@ -133,6 +134,9 @@ func (d deployment) start(cfg serverConfig, app *adder) (server, error) {
 	os.Args = []string{os.Args[0], storage, "-name", cfg.name, "-etcd", cfg.etcd,
 		"-tls", filepath.Join(cfg.dir, replicaTLSDir), "-listen", addr, "-peers", cfg.peers,
 		"-monitoring", control.AnyPort}
+	if d.quorum {
+		os.Args = append(os.Args, "-quorum-commit")
+	}
 
 	s := &mainServer{adder: app, addr: addr, logged: new(eventLog), stopped: make(chan struct{})}
 	kind, options := app.replication()

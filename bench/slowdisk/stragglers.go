@@ -1,0 +1,231 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/bench/feed"
+	"github.com/understudy-rpc/understudy/bench/kv"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+const straggler = "replica2"
+
+// A fault slows the straggler down. It runs beside the load.
+type fault func(*simnet.Network)
+
+// distance adds a delay to each direction of the straggler's links.
+func distance(delay time.Duration) fault {
+	return func(n *simnet.Network) {
+		for _, other := range []string{replicas[0], replicas[1], client} {
+			n.Slow(simnet.Link{From: straggler, To: other}, delay)
+			n.Slow(simnet.Link{From: other, To: straggler}, delay)
+		}
+	}
+}
+
+// stalls holds the straggler's traffic at the end of each period.
+func stalls(stall, period time.Duration) fault {
+	return func(n *simnet.Network) {
+		for range seconds * time.Second / period {
+			time.Sleep(period - stall)
+			n.Pause(straggler)
+			time.Sleep(stall)
+			n.Resume(straggler)
+		}
+	}
+}
+
+var stragglerFaults = []struct {
+	name   string
+	fault  fault
+	evicts bool
+}{
+	{name: "steady"},
+	{name: "5 ms away", fault: distance(5 * time.Millisecond)},
+	{name: "30 ms away", fault: distance(30 * time.Millisecond)},
+	{name: "stalls 50 of 100 ms", fault: stalls(50*time.Millisecond, 100*time.Millisecond)},
+	{name: "stalls 400 ms in 2 s", fault: stalls(400*time.Millisecond, 2*time.Second)},
+	{name: "hangs", fault: stalls(3*time.Second, 5*time.Second), evicts: true},
+}
+
+// compareStragglers returns the lines of the standard output.
+func compareStragglers(t *testing.T) string {
+	var calls, nested, subscriber ratios
+	for _, rate := range []int{50, 400} {
+		for _, f := range stragglerFaults {
+			tr := trial{scenario: scenarios[0], rate: rate, fault: f.fault, evicts: f.evicts, quorumCommit: true}
+			tr.name = fmt.Sprintf("%s, %d/s", f.name, rate)
+
+			raft := tr.measure(t, "raft", raftCalls)
+			calls.add(tr.measure(t, "library", libraryCalls), raft)
+			calls.add(tr.measure(t, "stock", stockCalls), raft)
+			nested.add(tr.measure(t, "nested", nestedCalls), tr.measure(t, "raft pair", raftNestedCalls))
+			subscriber.add(tr.measure(t, "feed", subscription), tr.measure(t, "raft feed", raftSubscription))
+		}
+	}
+
+	return fmt.Sprintf("straggler_write_p99_x_raft=%.2f\nstraggler_read_p99_x_raft=%.2f\n"+
+		"straggler_nested_p99_x_raft=%.2f\nstraggler_subscriber_p99_x_raft=%.2f\n",
+		calls.write, calls.read, nested.write, subscriber.write)
+}
+
+func stockCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
+	c := startUnderstudy(t, tr, tableService{},
+		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
+	return kv.NewKVClient(c.DialStock(client, []int{0})), []*simnet.Network{c.Network()}
+}
+
+// callingService writes each record to another group, and then to its own.
+type callingService struct {
+	tableService
+	callee kv.KVClient
+}
+
+func (s callingService) Put(ctx context.Context, r *kv.Record) (*kv.PutReply, error) {
+	if _, err := s.callee.Put(ctx, r); err != nil {
+		return nil, err
+	}
+	return s.tableService.Put(ctx, r)
+}
+
+func nestedCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
+	callee, networks := libraryCalls(t, tr)
+	c := startUnderstudy(t, tr, callingService{callee: callee}, understudytest.Name("caller"))
+	return kv.NewKVClient(c.Dial(client)), append(networks, c.Network())
+}
+
+// callingRaftService commits its intent, calls another group, and commits the result.
+type callingRaftService struct {
+	raftService
+	callee kv.KVClient
+}
+
+func (s callingRaftService) Put(ctx context.Context, r *kv.Record) (*kv.PutReply, error) {
+	if _, err := s.raftService.Put(ctx, r); err != nil {
+		return nil, err
+	}
+	if _, err := s.callee.Put(ctx, r); err != nil {
+		return nil, err
+	}
+	return s.raftService.Put(ctx, r)
+}
+
+func raftNestedCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
+	callee, networks := raftCalls(t, tr)
+	conn, n := startRaft(t, tr.scenario, func(s raftService) kv.KVServer { return callingRaftService{s, callee} })
+	return kv.NewKVClient(conn), append(networks, n)
+}
+
+// maxEvents exceeds the number of writes in a trial.
+const maxEvents = 10_000
+
+var topic = understudy.NewTopic[*feed.Event]("events", "number", maxEvents)
+
+type topicService struct {
+	tableService
+	feed.UnimplementedFeedServer
+}
+
+func (topicService) Publish(ctx context.Context, p *feed.Publication) (*feed.Position, error) {
+	topic.Append(ctx, understudy.Key(p.GetTopic()), p.GetEvent())
+	return new(feed.Position), nil
+}
+
+func (topicService) Subscribe(from *feed.Position, stream feed.Feed_SubscribeServer) error {
+	return topic.Follow(stream, understudy.Key(from.GetTopic()), from.GetNumber())
+}
+
+func subscription(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
+	c := startUnderstudy(t, tr, topicService{})
+	return newPublisher(t, c.Dial(client)), []*simnet.Network{c.Network()}
+}
+
+// raftFeed sends each event to its one subscriber as soon as the event is committed.
+type raftFeed struct {
+	raftService
+	feed.UnimplementedFeedServer
+	events chan *feed.Event
+}
+
+func (s raftFeed) Publish(_ context.Context, p *feed.Publication) (*feed.Position, error) {
+	if err := s.leader.Apply([]byte(p.GetTopic()), 0).Error(); err != nil {
+		return nil, err
+	}
+	s.events <- p.GetEvent()
+	return new(feed.Position), nil
+}
+
+func (s raftFeed) Subscribe(_ *feed.Position, stream feed.Feed_SubscribeServer) error {
+	for {
+		select {
+		case e := <-s.events:
+			if err := stream.Send(e); err != nil {
+				return err
+			}
+		case <-stream.Context().Done():
+			return nil
+		}
+	}
+}
+
+func raftSubscription(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
+	conn, n := startRaft(t, tr.scenario, func(s raftService) kv.KVServer {
+		return raftFeed{raftService: s, events: make(chan *feed.Event, maxEvents)}
+	})
+	return newPublisher(t, conn), []*simnet.Network{n}
+}
+
+// A publisher is a client whose Put publishes an event, and waits until a subscriber has it.
+type publisher struct {
+	kv.KVClient
+	feed     feed.FeedClient
+	lastID   atomic.Int64 // an event carries its ID in the field Began
+	received sync.Map     // a channel for each ID, which the subscriber closes
+}
+
+const topicName = "news"
+
+func newPublisher(t *testing.T, conn *grpc.ClientConn) *publisher {
+	p := &publisher{KVClient: kv.NewKVClient(conn), feed: feed.NewFeedClient(conn)}
+	stream, err := p.feed.Subscribe(t.Context(), &feed.Position{Topic: topicName})
+	check(t, err)
+
+	go func() {
+		for {
+			e, err := stream.Recv()
+			if err != nil { // Put reports a subscription that ends early
+				return
+			}
+			if received, ok := p.received.LoadAndDelete(e.GetBegan()); ok {
+				close(received.(chan struct{}))
+			}
+		}
+	}()
+	return p
+}
+
+func (p *publisher) Put(ctx context.Context, _ *kv.Record, _ ...grpc.CallOption) (*kv.PutReply, error) {
+	id := p.lastID.Add(1)
+	received := make(chan struct{})
+	p.received.Store(id, received)
+	if _, err := p.feed.Publish(ctx, &feed.Publication{Topic: topicName, Event: &feed.Event{Began: id}}); err != nil {
+		return nil, err
+	}
+
+	select {
+	case <-received:
+		return new(kv.PutReply), nil
+	case <-time.After(seconds * time.Second):
+		return nil, fmt.Errorf("the subscriber has not received event %d", id)
+	}
+}
