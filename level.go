@@ -22,7 +22,8 @@ const (
 	Direct
 	// Stable returns the reply only after every in-sync backup has acknowledged the request and its
 	// order. A call takes three message delays, or four under load from many connections. Stable
-	// tolerates any crashes that one in-sync replica survives.
+	// tolerates any crashes that one in-sync replica survives. With replica.WithQuorumCommit, it
+	// skips the slowest backup, and two replicas or their disks must survive.
 	Stable
 )
 
