@@ -44,6 +44,7 @@ func (c *serviceConn) routeUnreplicated(
 // client.Request documents the fields.
 type caller struct {
 	ticket     *turn.Ticket // nil unless the call is made in a calling group's session
+	principal  string
 	nested     bool
 	readOnly   bool // even if the descriptor does not declare it
 	mayEnqueue bool
@@ -100,6 +101,7 @@ func (c *serviceConn) invoke(
 		r.Session = sessionOf(t.Session)
 		r.MaybeExecuted = t.MaybeExecuted
 	}
+	r.Principal = from.principal
 	r.Queued = from.queued
 	r.Resend = from.resend
 	r.OneWay = from.oneWay
@@ -300,13 +302,14 @@ func (c *serviceConn) statusOf(ctx context.Context, err error) error {
 }
 
 // metadataPrefix implements client.Prefix.
-func metadataPrefix(ctx context.Context, keys []string) []byte {
-	var md metadata.MD // allocated lazily, because it is usually empty
+func metadataPrefix(ctx context.Context, keys []string, principal string) []byte {
+	md := metadata.MD{}
 	for _, k := range keys {
-		if values := metadata.ValueFromOutgoingContext(ctx, k); len(values) > 0 {
-			if md == nil {
-				md = metadata.MD{}
-			}
+		values := metadata.ValueFromOutgoingContext(ctx, k)
+		if k == wire.PrincipalKey && principal != "" {
+			values = append(values, principal)
+		}
+		if len(values) > 0 {
 			md[k] = values
 		}
 	}

@@ -22,15 +22,22 @@ func WithPrincipal(f func(context.Context) string) Option {
 	}
 }
 
-// declarePrincipal adds the caller's identity to the outgoing metadata.
-func (c *config) declarePrincipal(ctx context.Context) context.Context {
+// principalOf returns the identity that a call declares, or "".
+func (c *config) principalOf(ctx context.Context) string {
 	if c.principal == nil {
+		return ""
+	}
+	return c.principal(ctx)
+}
+
+// declarePrincipal adds an identity to the outgoing metadata, which an outbox stores with a nested
+// call, and which precedes the first message of a stream. Other replicated calls use
+// client.Request.Principal instead, because replicas read only the copy in their request.
+func declarePrincipal(ctx context.Context, name string) context.Context {
+	if name == "" {
 		return ctx
 	}
-	if name := c.principal(ctx); name != "" {
-		return metadata.AppendToOutgoingContext(ctx, wire.PrincipalKey, name)
-	}
-	return ctx
+	return metadata.AppendToOutgoingContext(ctx, wire.PrincipalKey, name)
 }
 
 func hasIdempotencyKey(ctx context.Context) bool {

@@ -37,10 +37,11 @@ func (c *serviceConn) unary(
 		}
 		return err
 	}
-	ctx = declareScope(c.cfg.declarePrincipal(ctx), opts)
+	principal := c.cfg.principalOf(ctx)
+	ctx = declareScope(ctx, opts)
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
-		return c.invokeNested(ctx, t, method, req, reply, conn, invoker, opts)
+		return c.invokeNested(declarePrincipal(ctx, principal), t, method, req, reply, conn, invoker, opts)
 	} else if t == nil && c.cfg.handlerCallsOnly {
 		return statusNoTurn(method)
 	} else if t != nil && t.Group != 0 {
@@ -56,15 +57,15 @@ func (c *serviceConn) unary(
 	case c.cfg.forwarding: // a stock client waits for one-way methods too
 		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{})
 	case c.isOneWay(method):
-		return c.invokeOneWay(ctx, method, req, conn, invoker, opts)
+		return c.invokeOneWay(ctx, principal, method, req, conn, invoker, opts)
 	default:
-		from := caller{nested: t != nil, mayEnqueue: true}
+		from := caller{principal: principal, nested: t != nil, mayEnqueue: true}
 		if err := c.invoke(ctx, method, req, reply, conn, invoker, opts, from); !errors.Is(err, client.ErrOneWay) {
 			return err
 		}
-		return c.invokeOneWay(ctx, method, req, conn, invoker, opts) // the option arrived with the session
+		return c.invokeOneWay(ctx, principal, method, req, conn, invoker, opts) // the option arrived with the session
 	}
-	ctx, err := c.routeUnreplicated(ctx, method, conn, opts)
+	ctx, err := c.routeUnreplicated(declarePrincipal(ctx, principal), method, conn, opts)
 	if err != nil {
 		return err
 	}
@@ -96,7 +97,8 @@ func (c *serviceConn) stream(
 		return nil, statusNoTurn(method)
 	}
 	if !c.cfg.isUnreplicated(method) {
-		return c.newStream(declareScope(c.cfg.declarePrincipal(ctx), opts), desc, conn, method, streamer, opts)
+		ctx = declarePrincipal(ctx, c.cfg.principalOf(ctx))
+		return c.newStream(declareScope(ctx, opts), desc, conn, method, streamer, opts)
 	}
 	ctx, err := c.routeUnreplicated(ctx, method, conn, opts)
 	if err != nil {

@@ -73,7 +73,7 @@ func (e *FlushError) Unwrap() error { return e.Err }
 
 // invokeOneWay accepts a one-way call into the queue. ctx limits only the wait for capacity.
 func (c *serviceConn) invokeOneWay(
-	ctx context.Context, method string, req any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
+	ctx context.Context, principal, method string, req any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) (err error) {
 	defer func() {
@@ -108,7 +108,7 @@ func (c *serviceConn) invokeOneWay(
 
 	dispatched := make(chan struct{})
 	markDispatched := sync.OnceFunc(func() { close(dispatched) })
-	call := &client.OneWay{Size: len(r.Message) + metadataSize(md)}
+	call := &client.OneWay{Size: len(r.Message) + metadataSize(md) + len(principal)}
 	call.Send = func() {
 		err := statusExited(method) // reported only if an interceptor calls runtime.Goexit
 		defer func() {
@@ -119,7 +119,7 @@ func (c *serviceConn) invokeOneWay(
 		defer cancel()
 		defer context.AfterFunc(c.lifecycle.ctx, cancel)()
 		err = c.invoke(ctx, method, req, new(emptypb.Empty), conn, invoker, opts,
-			caller{oneWay: call, queued: markDispatched})
+			caller{principal: principal, oneWay: call, queued: markDispatched})
 	}
 	if err := c.prepareOneWay(ctx, call, &r); err != nil {
 		return err

@@ -129,7 +129,7 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 	}
 	if keys := s.client.keys; len(keys) > 0 && !r.prefixed {
 		r.prefixed = true
-		if b := s.client.prefix(ctx, keys); len(b) > 0 {
+		if b := s.client.prefix(ctx, keys, r.Principal); len(b) > 0 {
 			r.PrefixSize = len(b)
 			r.Message = append(b, r.Message...)
 		}

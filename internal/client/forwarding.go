@@ -93,7 +93,7 @@ func originOf(ctx context.Context) Origin {
 }
 
 // forwardedPrefix is the Prefix of forwarding sessions.
-func forwardedPrefix(ctx context.Context, _ []string) []byte {
+func forwardedPrefix(ctx context.Context, _ []string, _ string) []byte {
 	return slices.Clip(originOf(ctx).Prefix)
 }
 

@@ -18,6 +18,9 @@ const (
 // AuthorizationKey is the metadata key of a caller's credentials. The library never stores it.
 const AuthorizationKey = "authorization"
 
+// MaxPrincipal is the maximum length of a principal, in bytes.
+const MaxPrincipal = 1024
+
 // CallIDKey is the metadata key in which a handler's call to an ordinary gRPC server carries
 // understudy.IdempotencyKey.
 const CallIDKey = "understudy-call-id"
@@ -36,4 +39,9 @@ func Principal(caller map[string][]string) string {
 		return p[0]
 	}
 	return ""
+}
+
+// HasOnlyPrincipal reports whether a request's embedded metadata is one principal and nothing else.
+func HasOnlyPrincipal(caller map[string][]string) bool {
+	return len(caller) == 1 && len(caller[PrincipalKey]) == 1
 }

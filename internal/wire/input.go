@@ -28,7 +28,7 @@ type Input struct {
 	Stream   orderstate.SeqNum // seqNum of the call's first message; 0 in the first message itself
 	Number   uint64            // position among the call's inputs, from 1
 	Accepted uint64            // the last output that the caller has consumed
-	Caller   metadata.MD       // metadata visible to the handler; first input only
+	Caller   metadata.MD       // metadata visible to the handler; first input only; immutable
 }
 
 // maxInputSize is the maximum encoded size of an Input, excluding Caller.

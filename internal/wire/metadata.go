@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -51,33 +50,6 @@ const (
 	// receive limit, and gRPC does not reveal it. A multiplexed reply has it in its trailer.
 	CompressorKey = "understudy-compressor"
 )
-
-// metadataTag starts a request that embeds caller metadata, as a field with the second-highest
-// valid number. Embedding replicates the metadata, so handlers on all replicas see the same.
-var metadataTag = string(protowire.AppendTag(nil, headerField-1, protowire.BytesType))
-
-// PrefixKey is the metadata key in which the RPC of a unary call carries the result of
-// MetadataPrefix, if that could make the message exceed a size limit.
-const PrefixKey = "understudy-prefix-bin"
-
-// MetadataPrefix returns the prefix that embeds md in a request.
-func MetadataPrefix(md metadata.MD) ([]byte, error) {
-	b, err := MarshalMetadata(md)
-	return protowire.AppendBytes([]byte(metadataTag), b), err
-}
-
-// SplitMetadata splits b into its embedded metadata, if any, and the remaining bytes.
-func SplitMetadata(b []byte) (md metadata.MD, message []byte, err error) {
-	if len(b) < len(metadataTag) || string(b[:len(metadataTag)]) != metadataTag {
-		return nil, b, nil
-	}
-	carried, n := protowire.ConsumeBytes(b[len(metadataTag):])
-	if n < 0 {
-		return nil, nil, errMalformedHeader
-	}
-	md, err = UnmarshalMetadata(carried)
-	return md, b[len(metadataTag)+n:], err
-}
 
 // MarshalMetadata encodes md deterministically.
 func MarshalMetadata(md metadata.MD) ([]byte, error) {

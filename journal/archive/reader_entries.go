@@ -129,7 +129,7 @@ func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 		// The message is not an input of a stream, so it is a unary call. If its metadata is
 		// malformed, e keeps the raw bytes.
 		if md, request, err := wire.SplitMetadata(e.Message); err == nil {
-			e.Metadata = md
+			e.Metadata = copyMetadata(md)
 			e.Message = request
 		}
 		return
@@ -138,7 +138,7 @@ func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 	e.Input = input.Type
 	e.Message = message
 	if opensStream := input.Stream == 0; opensStream {
-		e.Metadata = input.Caller
+		e.Metadata = copyMetadata(input.Caller)
 		streams[logged.Message()] = Entry{Method: e.Method, Metadata: e.Metadata}
 		return
 	}
@@ -148,4 +148,13 @@ func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 	opening := streams[orderstate.MessageID{Session: logged.Session, SeqNum: input.Stream}]
 	e.Method = opening.Method
 	e.Metadata = opening.Metadata
+}
+
+// copyMetadata returns a copy of md for the user. Package wire shares the original, so a change
+// to it could alter the principal of a call at a replica in this process.
+func copyMetadata(md metadata.MD) metadata.MD {
+	if md == nil {
+		return nil
+	}
+	return md.Copy()
 }

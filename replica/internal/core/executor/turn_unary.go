@@ -66,6 +66,9 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	if principal := caller[wire.PrincipalKey]; len(principal) > 0 {
 		ctx = turn.WithPrincipal(ctx, principal[0])
 	}
+	if wire.HasOnlyPrincipal(caller) { // there is no visible metadata to add
+		return ctx
+	}
 
 	visible, ok := metadata.FromIncomingContext(ctx) // a read-only handler also sees the RPC's
 	if !ok {
