@@ -10,15 +10,18 @@ import (
 
 const (
 	// maxBatch limits the calls whose replies are held back together.
-	maxBatch = 32
+	maxBatch = 128
 	// stallInterval is how often a batch is checked for progress. A call that blocks unexpectedly
 	// delays the others by at most two intervals.
 	stallInterval = time.Millisecond
-	// maxChecks ends a batch that makes progress, but whose calls are slow on average.
-	maxChecks = int(maxBatch * work.SlowTask / stallInterval)
+	// maxChecks limits how long a batch that makes progress holds back its replies.
+	maxChecks = 3
+	// minTimedOutCalls is how many calls a batch must have started at that limit. With fewer, they
+	// are slow on average, and the batch counts as stalled.
+	minTimedOutCalls = int(maxChecks * stallInterval / work.SlowTask)
 	// goodRun is the number of batched calls that outweigh a stall. Occasional stalls usually mean
 	// that the operating system has preempted the thread.
-	goodRun = 8 * maxBatch
+	goodRun = 256
 	// stallBackoff is how long calls run concurrently after a shorter run. A stream that mixes fast
 	// and blocking calls would otherwise stall again and again.
 	stallBackoff = 50 * stallInterval
@@ -126,17 +129,22 @@ func (r *batchRunner) next(b *batch) task {
 	return t
 }
 
-// check ends b if it has stalled: it has started no call since the previous check, or takes too
-// long overall.
+// check ends b if it has started no call since the previous check, or takes too long overall.
 func (r *batchRunner) check(b *batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	b.checks++
+	hasProgressed := b.started > b.checked
 	switch {
 	case r.current != b:
-	case b.started > b.checked && b.checks < maxChecks:
+	case hasProgressed && b.checks < maxChecks:
 		b.checked = b.started
 		b.timer.Reset(stallInterval)
+	case hasProgressed && b.started >= minTimedOutCalls:
+		// Fast calls can use up the time before the batch is full. A backoff would give each of
+		// them a goroutine, just when the load is highest.
+		r.served += b.started
+		r.end()
 	default:
 		if r.served < goodRun {
 			r.retryAt = time.Now().Add(stallBackoff)

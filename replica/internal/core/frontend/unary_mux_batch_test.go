@@ -127,6 +127,19 @@ func TestSlowCallsEndBatches(t *testing.T) {
 	})
 }
 
+func TestFastCallsContinueInANewBatchAfterTheTimeLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, trace := warmRunner(t)
+		fast := taskFunc(func() { time.Sleep(work.SlowTask * 7 / 10) })
+		r.add(slices.Repeat([]task{fast}, maxBatch))
+
+		time.Sleep(3 * time.Millisecond)
+		trace.want(t, "[][")
+		time.Sleep(stallBackoff)
+		trace.want(t, "[][][]")
+	})
+}
+
 // Under load, some concurrent calls wait long for a processor. That must not prevent batches, which
 // would reduce the load.
 func TestDelayedCallsDoNotPreventBatches(t *testing.T) {

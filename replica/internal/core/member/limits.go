@@ -25,7 +25,7 @@ const (
 const (
 	pendingSourceOrderMax = 64      // unsent order entries that trigger a send at Reflected (FIG. 7)
 	maxUnackedFrames      = 1 << 10 // client frames that trigger an acknowledgement
-	maxUnackedEntries     = 64      // entries that trigger a backup's acknowledgement
+	maxUnackedEntries     = 512     // entries that trigger a backup's acknowledgement
 	maxUnackedBytes       = 1 << 20 // with a larger log, a backup acknowledges every entry immediately
 	maxLog                = 1 << 18 // entries of the log
 	// maxOutstanding limits both a session's unordered requests and its unacknowledged replies.
