@@ -66,6 +66,10 @@ func (t *totals) add(c *comparison, attempts int) {
 	}
 	t.coverage["scripts drawn again, because gRPC leaves their outcome open"] += attempts - 1
 	t.coverage["multiplexed calls"] += int(c.got.multiplexed)
+	if c.script.Principals {
+		t.coverage["scripts with principals"]++
+		t.coverage["multiplexed calls in scripts with principals"] += int(c.got.multiplexed)
+	}
 	if c.script.hasCredentials() {
 		t.coverage["scripts with per-RPC credentials"]++
 		t.coverage["multiplexed calls in scripts with per-RPC credentials"] += int(c.got.multiplexed)

@@ -23,6 +23,7 @@
 //	interceptors.go  the interceptors that a script can name
 //	program.go       generated server interceptors
 //	credentials.go   per-RPC credentials, and the server's check of their tokens
+//	principals.go    the callers' identities
 //	bandwidth.go     slow links, and the delay that they explain
 //	run.go           a script on plain gRPC, and on a group
 //	compare.go       the differences between two runs

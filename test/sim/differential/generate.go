@@ -389,6 +389,7 @@ func (g *generator) drawOptions() {
 	g.maybe(30, g.drawBandwidth)
 	g.drawProgram()
 	g.drawCredentials()
+	g.maybe(40, func(s *Script) { s.Principals = true })
 }
 
 func (g *generator) drawCallOptions(i int) {

@@ -27,6 +27,7 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 			"call credentials": t.Option, "own token": t.Own, "blocking credentials": t.Block > 0,
 			"failing credentials": t.Failure != "", "token with TLS": t.NeedsTLS && s.Secure,
 			"token without TLS": t.NeedsTLS && !s.Secure, "token and kill": t.Own && s.Kill > 0,
+			"principal and token": s.Principals && t.Own, "principal and kill": s.Principals && s.Kill > 0,
 		}
 	}
 	for name := range tokenFeatures(Script{}, Token{}) {

@@ -45,6 +45,7 @@ type Script struct {
 
 	Secure      bool   `json:",omitempty"` // the connection counts as one with TLS
 	Credentials Source `json:",omitempty"` // of the connection's per-RPC credentials, if it has any
+	Principals  bool   `json:",omitempty"` // each copy of each call has its own principal
 
 	Calls []Call // at most maxCalls; they share one connection
 }
