@@ -48,6 +48,7 @@ type way struct {
 	load        fakeload.Func // nil for a quiet primary
 	multiplexed bool          // the first attempt
 	stock       []int         // the replica that a stock client calls; nil for a library client
+	local       bool          // that replica multiplexes the call on its stream to itself
 	detached    bool          // the client cannot reach a backup, so its reads are ordered
 	passive     bool          // replica 2 is passive
 	values      bool          // an interceptor sets a context value
@@ -100,11 +101,20 @@ var ways = []way{
 	{name: "stream after failover", via: "attach", method: vaultFollow, fault: killPrimary},
 	{name: "resumed read stream", via: "serveReadOnly", method: vaultWatch, fault: breakConnection},
 
-	{name: "stock at primary", via: "serve", method: vaultWrite, stock: []int{0}},
+	{name: "stock at primary", via: "serve", method: vaultWrite, stock: []int{0}, local: true},
+	{name: "stock at a crowded primary", via: "serve", method: vaultWrite, stock: []int{0}, local: true,
+		load: fakeload.Crowded},
+	{name: "stock at primary with a token", via: "serve", method: vaultWrite, stock: []int{0}, local: true,
+		tokens: true},
+	{name: "stock repeat by key at primary", via: "serve", method: vaultWrite, stock: []int{0}, local: true,
+		keyed: true},
+	{name: "stock stream at primary", via: "serveStockStream", method: vaultFollow, stock: []int{0}},
 	{name: "stock at backup", via: "serve", method: vaultWrite, stock: []int{1}},
 	{name: "stock repeat by key", via: "serve", method: vaultWrite, stock: []int{1}, keyed: true},
 	{name: "stock stream", via: "serveStockStream", method: vaultFollow, stock: []int{1}},
-	{name: "stock read at primary", via: "serve", method: vaultRead, stock: []int{0}},
+	{name: "stock read at primary", via: "serve", method: vaultRead, stock: []int{0}, local: true},
+	{name: "stock read with values at primary", via: "serve", method: vaultRead, stock: []int{0}, local: true,
+		values: true},
 	{name: "stock read at backup", via: "serve", method: vaultRead, stock: []int{1}},
 	{name: "stock read at a busy primary", via: "serve", method: vaultRead, stock: []int{1}, load: fakeload.Busy},
 	{name: "stock read with values", via: "serve", method: vaultRead, stock: []int{1}, values: true},
@@ -118,6 +128,9 @@ var ways = []way{
 var checks = map[string]func(*testing.T, way){
 	"handler sees the verified caller": func(t *testing.T, w way) {
 		e := newWayEnv(t, w, policy{})
+		if w.local { // an RPC of the replica to itself would time out
+			e.c.Network().Slow(simnet.Link{From: "replica0", To: "replica0"}, time.Minute)
+		}
 		e.wantReply(e.call(asUser(t, "ada")), "secret")
 		for _, v := range e.visits() {
 			if v.principal != "ada" || v.user != "ada" || v.peer != "" && v.peer != "client" {
@@ -126,6 +139,19 @@ var checks = map[string]func(*testing.T, way){
 		}
 		if w.multiplexed && !e.multiplexed.Load() {
 			t.Error("the call was not multiplexed")
+		}
+	},
+	"call does not inherit an earlier principal": func(t *testing.T, w way) {
+		e := newWayEnv(t, w, policy{})
+		e.wantReply(e.send(asUser(t, "eve")), "secret")
+		time.Sleep(2 * handlerTime) // the backups execute it too
+		earlier := len(e.visits())
+
+		e.wantReply(e.call(asUser(t, "ada")), "secret")
+		for _, v := range e.visits()[earlier:] {
+			if v.principal != "ada" {
+				t.Errorf("the handler saw %+v, want ada", v)
+			}
 		}
 	},
 	"interceptors see the caller's peer": func(t *testing.T, w way) {
@@ -350,7 +376,9 @@ var entryMethods = []string{"TakeTurn", "Read", "ServeReadStream", "AwaitReply",
 func TestEveryEntryPointHasAWay(t *testing.T) {
 	t.Parallel()
 	// These functions use other methods with the same names.
-	listed := map[string]bool{"Attach": true, "interceptStream": true, "View": true, "emitBegin": true, "tag": true}
+	listed := map[string]bool{
+		"serveSession": true, "interceptStream": true, "View": true, "emitBegin": true, "tag": true,
+	}
 	for _, w := range ways {
 		listed[w.via] = true
 	}

@@ -31,13 +31,13 @@ type request struct {
 	client.Request
 	message, response any
 	conn              *grpc.ClientConn
-	group             int                  // groupConn.id
-	local             *client.LocalReplica // nil unless a replica of that group forwards the call
+	group             int // groupConn.id
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
 	limits            limits
 	canonical         bool      // a retry by another process must have the same bytes
 	forwarded         bool      // the call is a stock client's
+	toOwnGroup        bool      // a replica of the called group forwards it
 	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
 	stats             muxStats  // active during a multiplexed attempt
 }
@@ -89,9 +89,6 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 			return deniedAttempt(err)
 		}
 	}
-	if r.local != nil && r.local.Name == replica {
-		return r.invokeLocal(ctx, h)
-	}
 	a := new(attempt)
 	a.request = r
 	a.Group = r.group
@@ -141,7 +138,7 @@ func deniedAttempt(err error) client.AttemptResult {
 // split returns the message for an RPC, and the embedded metadata if that must travel beside it.
 // gRPC's size limits would otherwise count bytes that the caller has not sent.
 func (r *request) split() (prefix, body []byte) {
-	if r.PrefixSize == 0 || r.local != nil ||
+	if r.PrefixSize == 0 || r.toOwnGroup ||
 		wire.MaxCompressedSize(len(r.Message)) <= min(r.limits.send, wire.MinMessageLimit) {
 		return nil, r.Message
 	}
@@ -174,19 +171,6 @@ func (a *attempt) classifySizeError(result *client.AttemptResult) {
 		result.Failure = client.FailureReplySize
 		result.Err = statusReplyTooLarge(text)
 	}
-}
-
-// invokeLocal passes an attempt to the replica in this process. Its reply has the form of a
-// multiplexed one.
-func (r *request) invokeLocal(ctx context.Context, h wire.Header) client.AttemptResult {
-	reply, header := r.local.Serve(ctx, r.Method, r.Message, h)
-	if reply == nil {
-		return client.AttemptResult{Err: status.FromContextError(ctx.Err()).Err(), Failure: client.FailureCanceled,
-			Sent: true}
-	}
-	end := client.AttemptResult{Header: header, Sent: true, Size: len(reply.Message)}
-	end.Failure, end.Err = r.HandleReply(reply, header)
-	return end
 }
 
 // withHeader puts h into the outgoing metadata, replacing any header inherited from another call.

@@ -211,10 +211,7 @@ func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, mul
 		c.began.Add(1)
 		defer c.ended.Add(1)
 	}
-	r.local = nil
-	if c.cfg.local != nil && c.cfg.local.Group == c.name {
-		r.local = c.cfg.local
-	}
+	r.toOwnGroup = c.hasLocalReplica()
 	if multiplex {
 		r.enableMux(ctx, c.serviceConn, cl)
 	}

@@ -36,7 +36,7 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 		return
 	}
 	on, granted := cl.UseGrant(&r.Request, creds.exist())
-	if !granted || len(r.Message) > wire.MaxInMessage {
+	if !granted {
 		return
 	}
 	failFast, multiplex := canMultiplex(r.opts)

@@ -108,21 +108,13 @@ func (c *groupConn) attach(
 	}()
 
 	to := &route.Choice{Group: c.id, Replica: l.Name, Wait: true}
-	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx), noStreamRetries,
-		grpc.MaxCallRecvMsgSize(maxStreamMessage),
-		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName),
-		grpc.ForceCodecV2(wire.Codec{}))
+	stream, err := c.openSessionStream(ctx, l, to, hello)
 	if status.Code(err) == codes.Unimplemented && !to.Picked() {
 		unsupported = true
 		return false, statusSessionUnsupported(err)
 	}
 	if err != nil {
 		return false, err
-	}
-	conn, _ := peer.FromContext(stream.Context())
-	l.SetConn(conn, to.Meter())
-	if conn != nil && conn.LocalAddr != nil {
-		hello.LocalAddr = strings.ToValidUTF8(conn.LocalAddr.String(), "?")
 	}
 	receive := func() (*pb.AttachResponse, error) {
 		msg, err := stream.Recv()
@@ -153,6 +145,34 @@ func (c *groupConn) attach(
 	}
 }
 
+// hasLocalReplica reports whether the connection forwards calls for a replica of this group.
+func (c *groupConn) hasLocalReplica() bool { return c.cfg.local != nil && c.cfg.local.Group == c.name }
+
+// openSessionStream opens a stream to the replica of l, and records its connection in l and hello.
+func (c *groupConn) openSessionStream(
+	ctx context.Context, l *client.Link, to *route.Choice, hello *pb.Hello,
+) (client.SessionStream, error) {
+	if c.hasLocalReplica() && c.cfg.local.Name == l.Name {
+		l.SetLocal()
+		return c.cfg.local.Attach(ctx), nil
+	}
+
+	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx), noStreamRetries,
+		grpc.MaxCallRecvMsgSize(maxStreamMessage),
+		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName),
+		grpc.ForceCodecV2(wire.Codec{}))
+	if err != nil {
+		return nil, err
+	}
+
+	conn, _ := peer.FromContext(stream.Context())
+	l.SetConn(conn, to.Meter())
+	if conn != nil && conn.LocalAddr != nil {
+		hello.LocalAddr = strings.ToValidUTF8(conn.LocalAddr.String(), "?")
+	}
+	return stream, nil
+}
+
 // isRejection reports whether a stream failed on authentication, authorization or protocol version.
 func isRejection(err error) bool {
 	if code := status.Code(err); code == codes.Unauthenticated || code == codes.PermissionDenied {
@@ -165,7 +185,7 @@ func isRejection(err error) bool {
 
 // send is a stream's send loop. It returns when ctx ends or a send fails; the receive loop reports
 // the error.
-func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient) {
+func send(ctx context.Context, l *client.Link, stream client.SessionStream) {
 	timer := time.NewTimer(linger)
 	defer timer.Stop()
 	for {

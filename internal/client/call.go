@@ -244,11 +244,16 @@ func (c *call) prepare(p *prepared, first bool) {
 
 // canMultiplex reports whether the call can use l, the link to the primary, which may be nil.
 func (c *call) canMultiplex(l *Link) bool {
-	if c.isReadOnly() && !c.session.canMultiplexRead(c.Method) {
+	if c.Mux == nil || l == nil || l.session != c.session {
 		return false
 	}
-	return c.Mux != nil && len(c.Message) <= wire.MaxInMessage && len(c.session.poison) == 0 &&
-		l != nil && l.session == c.session && l.grants[c.Method] != grant{} &&
+	if c.isReadOnly() && !l.canMultiplexRead(c.Method) {
+		return false
+	}
+
+	isGranted := l.isLocal || l.grants[c.Method] != grant{}
+	fits := len(c.Message) <= wire.MaxMultiplexedSize(l.isLocal)
+	return isGranted && fits && len(c.session.poison) == 0 &&
 		l.sender.ackEpoch == 0 && l.cursor.isFlushed() && c.Credentials.allowMux(l)
 }
 

@@ -4,8 +4,9 @@ import (
 	"context"
 	"slices"
 
+	"google.golang.org/grpc/metadata"
+
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -19,8 +20,25 @@ type ForwardingStore struct {
 // A LocalReplica is the replica in whose process a forwarding session runs.
 type LocalReplica struct {
 	Group, Name string
-	// Serve replaces the RPC of one attempt of a unary call. It returns nil if ctx ends first.
-	Serve func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
+	// Attach replaces the RPC of the session stream to that replica. The stream ends with ctx.
+	Attach func(ctx context.Context) SessionStream
+}
+
+// A SessionStream is the part of pb.Connection_AttachClient that a session needs.
+type SessionStream interface {
+	Send(*pb.AttachRequest) error
+	Recv() (*pb.AttachResponse, error)
+	CloseSend() error
+	Header() (metadata.MD, error)
+	Trailer() metadata.MD
+}
+
+// SetLocal records that the link's streams come from LocalReplica.Attach. The driver calls it in
+// place of SetConn.
+func (l *Link) SetLocal() {
+	l.client.mu.Lock()
+	defer l.client.mu.Unlock()
+	l.isLocal = true
 }
 
 type (

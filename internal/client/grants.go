@@ -45,6 +45,9 @@ func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) 
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	l := cl.primaryLink()
+	if l != nil && l.isLocal { // needs no grant
+		return nil, true
+	}
 	if l == nil || len(l.grants) == 0 || cl.session.reads.large[r.Method] {
 		return nil, false
 	}
@@ -62,5 +65,5 @@ func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) 
 		l.grants[r.Method] = grant{now + renewalInterval, g.expiresAt}
 		return nil, false
 	}
-	return l.conn, true
+	return l.conn, len(r.Message) <= wire.MaxInMessage
 }

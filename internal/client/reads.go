@@ -39,8 +39,9 @@ func (r *reads) remove(c *call) {
 
 // canMultiplexRead reports whether a read-only call may use the session's stream. The primary
 // has no handler for a read index there.
-func (s *session) canMultiplexRead(method string) bool {
-	return method != wire.ReadIndexMethod && !s.reads.large[method]
+func (l *Link) canMultiplexRead(method string) bool {
+	prefersRPC := l.session.reads.large[method] && !l.isLocal
+	return method != wire.ReadIndexMethod && !prefersRPC
 }
 
 // takeReads adds the queued read-only calls to msgs, which is the result of cursor.take. It reports

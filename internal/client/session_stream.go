@@ -105,6 +105,10 @@ func (l *Link) End(e StreamEnd) {
 // large request, and each reconnection would repeat both. The wait is brief, because the primary
 // can serve calls while it delays or refuses the stream.
 func (l *Link) awaitsNewStream() bool {
+	if l.isLocal { // the stream does not use the connection, so no Welcome would end the wait
+		return false
+	}
+
 	cl := l.client
 	return l.awaitWelcomeUntil != 0 && l.Name == cl.primary.Name && cl.elapsed() < l.awaitWelcomeUntil
 }

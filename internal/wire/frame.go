@@ -27,7 +27,7 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 		c := &pb.Frame{Message: rest[:n], RemainingBytes: uint32(len(rest) - n)}
 		if first {
 			c = withoutMessage(f)
-			c.Message = rest[:n]
+			c.Message = rest[:n:n] // an Assembler in this process must not append into f
 			c.RemainingBytes = uint32(len(rest) - n)
 		}
 		chunks = append(chunks, c)

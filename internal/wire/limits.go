@@ -51,3 +51,12 @@ func (n *byteCounter) Write(b []byte) (int, error) {
 	*n += byteCounter(len(b))
 	return len(b), nil
 }
+
+// MaxMultiplexedSize returns the maximum size of a multiplexed request, in bytes. On a socket, a
+// larger one would delay the stream's other calls. A replica's stream to itself copies no request.
+func MaxMultiplexedSize(isLocal bool) int {
+	if isLocal {
+		return MaxMessage
+	}
+	return MaxInMessage
+}

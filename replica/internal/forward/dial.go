@@ -13,8 +13,6 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/clock"
-	"github.com/understudy-rpc/understudy/internal/wire"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -27,9 +25,12 @@ type Config struct {
 	Creds                credentials.TransportCredentials
 	Dial                 func(context.Context, string) (net.Conn, error) // nil for TCP
 
-	// ServeLocal receives the unary calls for the replica itself; see client.LocalReplica.
-	ServeLocal func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header)
+	// AttachLocal opens a session stream to the replica itself; see client.LocalReplica.
+	AttachLocal func(context.Context) SessionStream
 }
+
+// SessionStream is the result of Config.AttachLocal.
+type SessionStream = client.SessionStream
 
 // The HTTP/2 flow control windows of a stream and of a connection to a peer, in bytes.
 const (
@@ -39,7 +40,7 @@ const (
 
 func (c Config) dial() (*grpc.ClientConn, error) {
 	store := client.ForwardingStore{Store: peerStores{c.Store, c},
-		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Serve: c.ServeLocal}}
+		Local: &client.LocalReplica{Group: c.Group, Name: c.Name, Attach: c.AttachLocal}}
 	opts := transport.DialOptions(transport.WithStore(store),
 		transport.WithLevel(understudy.Stable), transport.WithClock(c.Clock))
 	return grpc.NewClient("replicated:///"+c.Service, append(opts,

@@ -8,8 +8,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/wire"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 )
 
@@ -20,8 +18,8 @@ func (n *Node) newForwarder() *forward.Forwarder {
 	c := &n.config
 	return forward.New(forward.Config{Service: c.Service, Group: c.Group, Name: c.Name, Store: c.Groups,
 		View: n.latestView, Clock: c.Clock, Creds: n.peerAuth.DialCredentials(), Dial: c.Dial,
-		ServeLocal: func(ctx context.Context, method string, request []byte, h wire.Header) (*pb.Reply, *wire.Header) {
-			return n.forwarded.ServeLocal(ctx, method, request, h) // n.forwarded is set later
+		AttachLocal: func(ctx context.Context) forward.SessionStream {
+			return n.forwarded.AttachLocal(ctx) // n.forwarded is set later
 		}})
 }
 
@@ -48,7 +46,6 @@ func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	}()
 	return f.Conns.Listener(lis), func() {
 		f.Close()
-		n.forwarded.CloseLocal()
 		<-done
 	}
 }

@@ -68,7 +68,7 @@ var (
 	}
 	forwardedRead = Difference{
 		"A [stock client's read](../internals/interceptors.md#limits-of-a-forwarded-read) can pass the stats " +
-			"handlers of two replicas. It lacks the context values of tap handlers and HTTP middleware. " +
+			"handlers twice. It lacks the context values of tap handlers and HTTP middleware. " +
 			"With those or with credentials such as ALTS, it fails if an interceptor adds a value.",
 		"The primary runs the read, and only metadata, addresses and certificates are forwarded.",
 	}

@@ -1,6 +1,9 @@
 package stock
 
 import (
+	"strconv"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -8,10 +11,12 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// Only the session's stream uses the primary's connection to itself.
+// Once its session is open, only streams and retries use the primary's connection to itself.
 func TestPrimaryServesUnaryCallsInProcess(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := newLedgers(t)
@@ -26,11 +31,74 @@ func TestPrimaryServesUnaryCallsInProcess(t *testing.T) {
 			t.Errorf("got header %v, trailer %v and error %v; want the handler's metadata", header, trailer, err)
 		}
 		expect(t, call(conn, "Add", "fail"), "Unavailable")
-		expect(t, call(conn, "Add", "exit"), "Internal")
-		expect(t, call(conn, "Count", ""), "4//")
-		expect(t, call(conn, "Count", "", "user", "ada"), "4/ada/ada")
+		expect(t, call(conn, "Add", "large"), strings.Repeat("x", 65<<10))
+		expect(t, call(conn, "Add", strings.Repeat("x", 1<<20)), "5")
+		expect(t, call(conn, "Count", ""), "5//")
+		expect(t, call(conn, "Count", "", "user", "ada"), "5/ada/ada")
 		if took := time.Since(began); took >= 100*time.Millisecond {
 			t.Errorf("the calls took %v, so one has used the primary's connection to itself", took)
+		}
+		expect(t, call(conn, "Add", "exit"), "Internal") // a retry obtains the logged reply
+	})
+}
+
+// The replica's stream to itself may be ready before or after its connection to itself.
+func TestFirstCallsAtThePrimaryWaitForNoTimer(t *testing.T) {
+	for _, delay := range []time.Duration{0, 100 * time.Microsecond, time.Millisecond} {
+		t.Run(delay.String(), func(t *testing.T) {
+			run(t, func(t *testing.T) {
+				c := newLedgers(t)
+				c.Network().Slow(simnet.Link{From: "replica0", To: "replica0"}, delay)
+				conn := c.DialStock("client", []int{0})
+
+				began := time.Now()
+				expect(t, call(conn, "Add", "a"), "1")
+				expect(t, call(conn, "Add", "exit"), "Internal")
+				expect(t, exchange(open(t, conn, "/stock.Ledger/AddEach"), "b"), "3")
+				if took := time.Since(began); took > 50*time.Millisecond {
+					t.Errorf("the first calls took %v", took)
+				}
+			})
+		})
+	}
+}
+
+// Each request exceeds its user's share, which is allowed only while the user holds nothing else.
+// The first call is an RPC, and the second is multiplexed.
+func TestPrimaryChargesItsOwnStockCallOnce(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := newLedgers(t, withOptions(replica.WithMemoryLimit(64<<20)),
+			understudytest.ServerOptions(grpc.MaxRecvMsgSize(16<<20)))
+		conn := c.DialStock("client", []int{0})
+		for _, want := range []string{"1", "2"} {
+			expect(t, call(conn, "Add", strings.Repeat("x", 12<<20), "user", "ada"), want)
+			c.AwaitExecuted()
+		}
+	})
+}
+
+func TestConcurrentCallsAtThePrimaryKeepTheirPrincipals(t *testing.T) {
+	run(t, func(t *testing.T) {
+		const users = 1200 // more than a stream multiplexes at once, and than a replica caches
+		c := newLedgers(t)
+		conn := c.DialStock("client", []int{0})
+		expect(t, call(conn, "Count", ""), "0//")
+
+		var calls sync.WaitGroup
+		for i := range users {
+			calls.Go(func() { call(conn, "Add", strconv.Itoa(i), "user", strconv.Itoa(i)) })
+		}
+		calls.Wait()
+
+		for i := range 3 {
+			lines := strings.Fields(linesAt(c, i))
+			if len(lines) != users {
+				t.Errorf("replica %d has executed %d calls, want %d", i, len(lines), users)
+			}
+			for _, line := range lines {
+				principal, request, _ := strings.Cut(line, ":")
+				expect(t, principal, request)
+			}
 		}
 	})
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -45,7 +44,7 @@ func errHeader(err error) error {
 }
 
 // EndStream returns the final status of a stream, and adds any rejection reason to its trailer.
-func EndStream(stream grpc.ServerStream, err error) error {
+func EndStream(stream interface{ SetTrailer(metadata.MD) }, err error) error {
 	if r := new(member.RejectedError); errors.As(err, &r) {
 		stream.SetTrailer(RejectTrailer(r.Reason))
 	}

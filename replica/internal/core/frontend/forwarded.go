@@ -28,6 +28,7 @@ func (s *Server) NewForwarded() *Server {
 	f := New(config, s.app, s.log, s.stopped)
 	f.public = s
 	f.onlyInterceptor.Store(true)
+	f.captureChain(f.interceptForwarded) // no RPC has to precede the calls of a LocalStream
 	return f
 }
 

@@ -36,7 +36,6 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/signature"
-	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
 // Config holds the options of package replica that concern clients.
@@ -73,8 +72,7 @@ type Server struct {
 	public  *Server // set by NewForwarded to the server of the client port
 	peers   forward.PeerCodec
 
-	localWorkers work.Pool // see ServeLocal
-	arrivals     sync.Map  // see arriveStock; by the Done channel of the RPC
+	arrivals sync.Map // see arriveStock; by the Done channel of the RPC
 
 	// All interceptors of the gRPC server, or nil if they are unknown. Constant after Check.
 	unaryChain  grpc.UnaryServerInterceptor

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -19,14 +20,27 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
+// sessionStream is the replica's end of an Attach RPC or of a LocalStream.
+type sessionStream interface {
+	Context() context.Context
+	Send(*pb.AttachResponse) error
+	Recv() (*pb.AttachRequest, error)
+	SetTrailer(metadata.MD)
+}
+
 // Attach implements pb.ConnectionServer.
 func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse]) error {
-	ctx, cancel := context.WithCancelCause(stream.Context())
-	defer cancel(nil)
 	// Send the header first, so that the client sees a live connection while the stream waits.
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
+	return s.serveSession(stream, false)
+}
+
+// serveSession serves a session stream until it ends. The caller must then cancel its context.
+func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
+	ctx, cancel := context.WithCancelCause(stream.Context())
+	defer cancel(nil)
 	arrival, err := s.arrive(ctx, rpcSize(ctx))
 	if err != nil {
 		return err
@@ -55,7 +69,10 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err != nil {
 		return err
 	}
-	cs.TakeInflow = s.prober.Inflow(ctx).Take
+	cs.Local = isLocal
+	if !isLocal {
+		cs.TakeInflow = s.prober.Inflow(ctx).Take
+	}
 	calls := newMuxServer(ctx, s, cs, hello)
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
 	defer stop()
@@ -63,7 +80,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	sent := make(chan error, 1)
 	go func() { sent <- sendLoop(ctx, cs, stream) }()
 	received := make(chan error, 1)
-	go func() { // exits when gRPC cancels the stream after Attach returns
+	go func() { // exits when the stream is canceled after serveSession returns
 		err := receive(m, cs, calls, stream)
 		if !errors.Is(err, io.EOF) {
 			cancel(err) // also interrupts the wait for the session
@@ -135,10 +152,7 @@ func checkFirst(m *member.State, first *pb.AttachRequest) error {
 }
 
 // receive processes the client's messages until the stream ends.
-func receive(
-	m *member.State, cs *member.SessionStream, calls *muxServer,
-	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
-) error {
+func receive(m *member.State, cs *member.SessionStream, calls *muxServer, stream sessionStream) error {
 	defer calls.runner.close()
 	for {
 		req, err := stream.Recv()
@@ -157,10 +171,7 @@ func receive(
 }
 
 // sendLoop sends the queued responses to the client in batches.
-func sendLoop(
-	ctx context.Context, cs *member.SessionStream,
-	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
-) error {
+func sendLoop(ctx context.Context, cs *member.SessionStream, stream sessionStream) error {
 	for {
 		select {
 		case <-cs.Ready():

@@ -25,7 +25,7 @@ import (
 //
 //	admit → the user's interceptors → describe → forward to the primary
 //
-// The primary forwards to itself too, but without a socket (unary_local.go). A unary call is
+// The primary forwards to itself too, but without a socket (session_local.go). A unary call is
 // authenticated again before a late attempt; see forward.Call.Authorize.
 //
 // For a read-only call, the primary runs the interceptors instead (stock_read.go).
@@ -159,10 +159,6 @@ func (c *stockCall) serveIntercepted(ctx context.Context, req any, mode checkMod
 func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	m := c.invocation.Method
 	hasValues := m.ReadOnly && ctx != c.rpc
-	if mode == atPrimary {
-		ctx = context.WithValue(ctx, stockRPCKey{}, c.rpc)
-	}
-
 	r, err := c.server.describeStock(ctx, m, mode, hasValues)
 	if err != nil {
 		return nil, err

@@ -31,13 +31,12 @@ import (
 //
 // A repeated attempt takes the same steps, with the logged reply in place of order and execute.
 
-// carrier is the transport of one attempt of a unary call: rpcCarrier, muxCarrier or
-// localCarrier.
+// carrier is the transport of one attempt of a unary call: rpcCarrier or muxCarrier.
 type carrier interface {
 	// config returns the configuration of the server that received the call.
 	config() *Config
 	// size returns the memory to charge for an attempt whose request holds the given bytes.
-	size(ctx context.Context, request int) int
+	size(request int) int
 	// decode fills in c.header.
 	decode(ctx context.Context, c *call) error
 	// hold waits until it is safe to send the reply to the client, and completes c.replyHeader.
@@ -114,8 +113,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	}
 	var value any
 	size, tooLarge := s.expansion(c.invocation.Method, message)
-	needsCharge := tooLarge == nil && size > 0 && c.carrier.size(ctx, size) > 0 // a local write is charged already
-	if tooLarge != nil || needsCharge {
+	if tooLarge != nil || size > 0 {
 		value, err = c.serveExpanding(ctx, s.member.Load(), size, tooLarge)
 	} else {
 		value, err = c.invocation.Method.Invoke(ctx, message, runChain)
@@ -271,7 +269,7 @@ func (c *call) process(ctx context.Context, m *member.State, req any, next grpc.
 		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
 	}
 	caller := c.invocation.Caller
-	size := c.carrier.size(ctx, admission.MetadataSize(caller)+len(payload))
+	size := c.carrier.size(admission.MetadataSize(caller) + len(payload))
 	if c.flags.Load()&expands != 0 {
 		size += method.Expansion(c.invocation.Message)
 	}

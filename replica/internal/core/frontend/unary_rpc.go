@@ -25,7 +25,7 @@ type rpcCarrier struct {
 
 func (r rpcCarrier) config() *Config { return &r.server.config }
 
-func (r rpcCarrier) size(_ context.Context, request int) int { return r.bytes + request }
+func (r rpcCarrier) size(request int) int { return r.bytes + request }
 
 func (rpcCarrier) decode(ctx context.Context, c *call) error {
 	return readHeader(ctx, c.invocation.Method.Name, &c.header)
@@ -91,7 +91,7 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 	if s.isStock(ctx) {
 		growStack(0)
-		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.carrier.size(ctx, 0), c.chain)
+		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.carrier.size(0), c.chain)
 		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
 	c.request = c.raw.Bytes

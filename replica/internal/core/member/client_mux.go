@@ -14,7 +14,7 @@ import (
 )
 
 // checkCalls validates multiplexed calls. Their metadata must be in the same order as the frames.
-func (cm *common) checkCalls(req *pb.AttachRequest) error {
+func (cm *common) checkCalls(req *pb.AttachRequest, isLocal bool) error {
 	metadata := req.GetMetadata()
 	for _, md := range metadata {
 		if uint64(md.GetCredentials()) > uint64(len(req.GetCredentials())) {
@@ -22,8 +22,9 @@ func (cm *common) checkCalls(req *pb.AttachRequest) error {
 		}
 	}
 
+	maxSize := wire.MaxMultiplexedSize(isLocal)
 	for _, f := range req.GetFrames() {
-		if f.GetRemainingBytes() > 0 || len(f.GetMessage()) > wire.MaxInMessage || f.GetGroup() != cm.group {
+		if f.GetRemainingBytes() > 0 || len(f.GetMessage()) > maxSize || f.GetGroup() != cm.group {
 			return errors.New("invalid multiplexed call: the frame is incomplete, too large, or for another group")
 		}
 		if err := wire.CheckCall(f); err != nil {

@@ -47,6 +47,12 @@ func (cl *clients) admit(r *Request, info *sessionInfo, claimed string) (err err
 		a = cl.accountOf(r, info, claimed)
 		r.account.Store(a)
 	}
+
+	// A second charge would reject a call that has just been admitted as its user's last to fit.
+	if r.isChargedAtEntry(info, claimed) {
+		r.bytes = 0
+	}
+
 	if !r.MidStream {
 		err = cl.admitCall(r, a)
 	} else if r.bytes > maxFreeInput {
@@ -56,6 +62,19 @@ func (cl *clients) admit(r *Request, info *sessionInfo, claimed string) (err err
 		r.acquire()
 	}
 	return err
+}
+
+// isChargedAtEntry reports whether r is a unary call that this replica has forwarded to itself, and
+// has therefore charged to its user already. info may be nil.
+func (r *Request) isChargedAtEntry(info *sessionInfo, claimed string) bool {
+	if info == nil || !info.local || r.streaming || r.MidStream {
+		return false
+	}
+
+	// The entry replica charges an unverified read only to its connection. Its principal could hold
+	// a share for each connection, unless the read is charged here too.
+	mayBeUnverified := r.SeqNum == 0 && claimed == ""
+	return !mayBeUnverified
 }
 
 // admitCall checks a's share, if necessary after freeing the replies that r acknowledges.
@@ -224,6 +243,7 @@ func (cl *clients) chargeSession(s orderstate.Session, cs *SessionStream) {
 	info := cl.info(s, cs.nonce)
 	payer := info.payer
 	info.bytes = cs.bytes
+	info.local = cs.Local
 	if payer == nil {
 		info.host = cl.m.Executor.Ledger.Account(cs.host)
 		payer = info.host

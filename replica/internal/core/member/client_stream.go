@@ -18,13 +18,15 @@ type clientBatch struct {
 }
 
 // decodeClientBatch performs the checks that do not depend on the role. It does not need mu.
-func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assembler) (b clientBatch, err error) {
+func (cm *common) decodeClientBatch(
+	req *pb.AttachRequest, assembler *wire.Assembler, isLocal bool,
+) (b clientBatch, err error) {
 	if req.GetHello() != nil {
 		return b, errors.New("duplicate hello")
 	}
 	frames := req.GetFrames()
 	if req.GetCallEpoch() != 0 {
-		if err = cm.checkCalls(req); err != nil {
+		if err = cm.checkCalls(req, isLocal); err != nil {
 			return b, err
 		}
 		frames = nil
@@ -76,7 +78,7 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	m := cs.m
 	assembler := &cs.assembler
-	b, err := m.decodeClientBatch(req, assembler)
+	b, err := m.decodeClientBatch(req, assembler, cs.Local)
 	if err != nil {
 		return err
 	}

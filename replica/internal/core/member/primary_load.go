@@ -128,6 +128,10 @@ func (cs *SessionStream) CountMultiplexed(calls int) { cs.m.Stats.Multiplexed.Ad
 
 // IsGranted reports whether the client may multiplex a call of the method now.
 func (cs *SessionStream) IsGranted(method string) bool {
+	if cs.Local { // no proxy can be in between, and an RPC costs more at any load
+		return true
+	}
+
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
 	at, ok := cs.Grants.grantedAt[method]
