@@ -103,7 +103,8 @@ type hashicorpKV struct {
 
 	// Only Apply uses these fields.
 	logged        int     // bytes since the last snapshot
-	snapshotRatio float64 // of logged to the state's size, at which the next one is due
+	entries       int     // since the last snapshot
+	snapshotRatio float64 // of the log's weight to the state's size, at which the next one is due
 
 	recordsMu sync.RWMutex
 	records   map[string]*kv.Record
@@ -178,12 +179,17 @@ func (n *hashicorpKV) Apply(l *raft.Log) any {
 	return nil
 }
 
-// snapshotIfDue takes a snapshot when the log has twice the size of the state, and at least 32 MiB.
-// That is a third as often as Understudy does for these records.
+// snapshotIfDue takes a snapshot when the log weighs twice as much as the state, and has at least
+// 32 MiB. Understudy weighs its log in the same way to decide on a checkpoint.
 func (n *hashicorpKV) snapshotIfDue(entrySize int) {
+	const entryWeight = 2 << 10 // bytes, as in replica/internal/wal
 	n.logged += entrySize
-	if n.logged >= max(32<<20, int(n.snapshotRatio*float64(len(n.records)*RecordSize))) {
+	n.entries++
+
+	weight := float64(n.logged + n.entries*entryWeight)
+	if n.logged >= 32<<20 && weight >= n.snapshotRatio*float64(len(n.records)*RecordSize) {
 		n.logged = 0
+		n.entries = 0
 		n.snapshotRatio = 2
 		go n.raft.Snapshot() // waits for this goroutine, and logs a failure
 	}

@@ -45,6 +45,8 @@ type deployment struct {
 	quorum  bool // -quorum-commit
 	rpcs    bool // never multiplex
 	stock   bool // the client is a plain gRPC connection to the primary
+
+	idempotent bool // each call has a new idempotency key
 }
 
 // mainSystem returns a system whose replicas run server.Main.
@@ -54,6 +56,11 @@ func mainSystem(name string, d deployment) System {
 		Prepare: prepareDeployment, Dial: d.dial,
 		server: func(cfg serverConfig, app *adder, _ *meter.Meter) (server, error) { return d.start(cfg, app) },
 	}
+}
+
+// tableSystem is like mainSystem, with the counters in a keyed table, as in the main README.
+func tableSystem(name string, d deployment) System {
+	return withWorkload(mainSystem(name, d), Workload{Tables: true})
 }
 
 // productionRaft returns a Raft system with the settings of a mainSystem.
@@ -94,6 +101,9 @@ func prepareDeployment(ctx context.Context, t Target) error {
 
 func (d deployment) dial(t Target, m *meter.Meter) (*grpc.ClientConn, error) {
 	options := append(d.tokens.dialOptions(), grpc.WithContextDialer(m.Dial))
+	if d.idempotent {
+		options = append(options, grpc.WithUnaryInterceptor(addIdempotencyKey))
+	}
 	if !d.stock {
 		config := client.Config{Etcd: t.Etcd, TLS: filepath.Join(t.Dir, clientTLSDir)}
 		return config.Dial(t.Group, client.WithDialOptions(options...))

@@ -31,6 +31,19 @@ var (
 	ycsbToRaft    = ratio{"", "kv-main", "kv-hashicorp-tls"}
 	libraryToRaft = ratio{"library_", "default", "hashicorp"}
 
+	// Raft has neither the token nor the idempotency key of this stock client.
+	stockKeyToRaft = ratio{"stock_key_", "main-stock-key", "hashicorp-tls"}
+
+	// The systems with table_ keep their counters in a keyed table, and all others in a Go map.
+	tableToRaft = ratio{"table_", "main-table", "hashicorp-tls"}
+	tableRatios = []ratio{
+		tableToRaft,
+		{"table_token_", "main-table-token", "hashicorp-token"},
+		{"table_stock_", "main-table-stock", "hashicorp-tls"},
+		{"table_stock_key_", "main-table-stock-key", "hashicorp-tls"},
+	}
+	journalRatios = []ratio{fsyncToRaft, {"table_fsync_", "main-table-journal", "hashicorp-tls-disk"}}
+
 	// The ratios with rpc_ show what multiplexing gains.
 	tokenRatios = []ratio{
 		{"token_", "main-token", "hashicorp-token"},
@@ -59,7 +72,7 @@ type cpuLoad struct {
 func (l cpuLoad) name(quantity string) string { return fmt.Sprintf(l.pattern, quantity) }
 
 func atRate(rate int) cpuLoad {
-	return cpuLoad{part: "rates", pattern: fmt.Sprintf("%%s_%d_per_s", rate),
+	return cpuLoad{part: "rates", pattern: fmt.Sprintf("%%s_%d_per_s", rate), ratios: []ratio{tableToRaft},
 		title: fmt.Sprintf("%d calls/s with Poisson arrivals", rate), load: fleet.Load{Rate: float64(rate)}}
 }
 
@@ -69,7 +82,8 @@ var burstLoad = fleet.Load{
 }
 
 var manyCallers = cpuLoad{
-	"cpu", "%s_64", "64 callers on one connection", fleet.Load{Callers: 64}, 1, []ratio{stockToRaft, libraryToRaft},
+	"cpu", "%s_64", "64 callers on one connection", fleet.Load{Callers: 64}, 1,
+	[]ratio{stockToRaft, stockKeyToRaft, libraryToRaft},
 }
 
 var cpuLoads = []cpuLoad{
@@ -86,7 +100,7 @@ var tokenLoads = []cpuLoad{atRate(800), manyCallers}
 // The parts of the benchmark, in the order in which they run. The optional ones run only on
 // request.
 var (
-	defaultParts  = []string{"slowdisk", "lone", "rates", "cpu", "tokens", "latency", "ycsb"}
+	defaultParts  = []string{"slowdisk", "lone", "rates", "cpu", "tables", "journals", "tokens", "latency", "ycsb"}
 	optionalParts = []string{"disk", "slowest"}
 )
 
@@ -152,6 +166,8 @@ func (d *defaultsRun) run(ctx context.Context) (err error) {
 	for _, l := range cpuLoads {
 		step(l.part, func() error { return d.measureCPU(ctx, l, append([]ratio{toRaft}, l.ratios...)) })
 	}
+	step("tables", func() error { return d.measureCPU(ctx, manyCallers, tableRatios) })
+	step("journals", func() error { return d.measureCPU(ctx, atRate(800), journalRatios) })
 	for _, l := range tokenLoads {
 		step("tokens", func() error { return d.measureCPU(ctx, l, tokenRatios) })
 	}
@@ -208,17 +224,16 @@ func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad, ratios []ratio)
 	return nil
 }
 
-// printCPU prints the ratios, and the absolute figures behind the first one.
+// printCPU prints the ratios, and the absolute figures of their systems and of the first baseline.
 func (d *defaultsRun) printCPU(l cpuLoad, windows measure.Windows, ratios ...ratio) {
 	cpu := measure.FindMetric("cpu")
 	for _, r := range ratios {
 		printMedian(d.out, r.prefix+l.name("cpu_x_raft"), windows.Ratios(cpu, r.system, r.baseline))
+		printMedian(d.out, r.prefix+l.name("cpu_us"), windows.Values(cpu, r.system))
 	}
 
-	r := ratios[0]
-	for _, s := range []struct{ prefix, system string }{{r.prefix, r.system}, {"raft_" + r.prefix, r.baseline}} {
-		printMedian(d.out, s.prefix+l.name("cpu_us"), windows.Values(cpu, s.system))
-	}
+	first := ratios[0]
+	printMedian(d.out, "raft_"+first.prefix+l.name("cpu_us"), windows.Values(cpu, first.baseline))
 }
 
 // loneRate is so low that calls rarely share a message or a sync.

@@ -48,7 +48,7 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 	}
 	var output strings.Builder
 	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200",
-		"-only", "lone,rates,cpu,tokens,latency,ycsb"}
+		"-only", "lone,rates,cpu,tables,journals,tokens,latency,ycsb"}
 	if err := Defaults(short, &output, io.Discard); err != nil {
 		t.Fatal(err)
 	}
@@ -67,7 +67,7 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := parseFigures(output.String())
-	rounded := fmt.Sprintf("| × %.1f |", all.get("stock_cpu_x_raft_64"))
+	rounded := fmt.Sprintf("| × %.1f |", all.get("table_stock_cpu_x_raft_64"))
 	checkPage(t, filepath.Join(dir, report.ReadmeFile), "before\n", "\nafter", rounded)
 	checkPage(t, filepath.Join(dir, report.ReferenceFile), "before\n", "\nafter",
 		all.ratio("unique_token_cpu_x_raft_800_per_s"),

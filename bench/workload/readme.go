@@ -23,24 +23,26 @@ type figureRow struct{ name, title string }
 // readmeRows begin with the load that is closest to that of a service in production. They include
 // loads at which Raft wins, so that the selection does not mislead.
 var readmeRows = []figureRow{
-	{"cpu_x_raft_800_per_s", "CPU per call at 800 calls/s"},
-	{"cpu_x_raft_64", "CPU per call with 64 callers on one connection"},
-	{"token_cpu_x_raft_64", "The same with a bearer token"},
-	{"stock_cpu_x_raft_64", "CPU per call with 64 callers of a stock gRPC client"},
+	{"table_cpu_x_raft_800_per_s", "CPU per call at 800 calls/s"},
+	{"table_fsync_cpu_x_raft_800_per_s", "The same with fsync"},
+	{"table_cpu_x_raft_64", "CPU per call with 64 callers on one connection"},
+	{"table_token_cpu_x_raft_64", "The same with a bearer token"},
+	{"table_stock_cpu_x_raft_64", "CPU per call with 64 callers of a stock gRPC client"},
+	{"table_stock_key_cpu_x_raft_64", "The same with a token and an idempotency key, which Raft lacks"},
 	{"ycsb_b_fsync_x_raft", "Throughput with fsync and 95 % reads"},
 	{"ycsb_a_fsync_x_raft", "Throughput with fsync and 50 % reads"},
 }
 
-// referenceRows are the ratios of the reference, other than those of cpuLoads.
+// referenceRows are the ratios of the reference, other than those of readmeRows and cpuLoads.
 var referenceRows = []figureRow{
 	{"fsync_cpu_x_raft_30_per_s", "CPU per call at 30 calls/s, with disks"},
+	{"fsync_cpu_x_raft_800_per_s", "The same at 800 calls/s"},
 	{"stock_cpu_x_raft_64", "CPU per call with 64 callers of a [stock client](../guides/stock-clients.md)"},
+	{"stock_key_cpu_x_raft_64", "The same with a token and an idempotency key, which Raft lacks"},
 	{"library_cpu_x_raft_64", "CPU per call with 64 callers of the bare library, with ballast and no TLS"},
 	{"stable_latency_x_plain", "Median latency of the bare library at `Stable`, with 100 calls/s and 1 ms per hop"},
 	{"reflected_latency_x_plain", "The same at `Reflected`"},
 	{"raft_latency_x_plain", "The same with hashicorp/raft"},
-	{"ycsb_a_fsync_x_raft", "Throughput of YCSB A (50 % reads), with disks"},
-	{"ycsb_b_fsync_x_raft", "Throughput of YCSB B (95 % reads), with disks"},
 	{"slow_disk_write_p99_x_raft", "p99 latency of writes with slow disks, in fake time"},
 	{"slow_disk_read_p99_x_raft", "The same for reads"},
 	{"disk_bytes_per_update_byte", "Bytes that a replica writes to its disk per byte of an update"},
@@ -48,10 +50,10 @@ var referenceRows = []figureRow{
 }
 
 const referenceIntroduction = "`make bench NAME=defaults`, at revision %s. The replicas run `server.Main` with " +
-	"mutual TLS and a principal, and have\njournals where a row mentions a disk. Raft's servers have the same TLS, " +
-	"tokens, stream workers and heap headroom. No process\nhas ballast. A name that contains `_x_raft` is a ratio " +
-	"to hashicorp/raft, and one with `_x_plain` to a plain gRPC server.\nParentheses hold 95 %% confidence " +
-	"intervals.\n\n"
+	"mutual TLS and a principal, and have\njournals where a row mentions a disk or fsync. Raft's servers have the " +
+	"same TLS, tokens, stream workers and heap headroom. No process\nhas ballast. A name that contains `_x_raft` " +
+	"is a ratio to hashicorp/raft, and one with `_x_plain` to a plain gRPC server.\nParentheses hold 95 %% " +
+	"confidence intervals.\n\n"
 
 // Readme writes the main README's table and plot, and a section each of the benchmark reference and
 // the results file. It reads the output of Defaults from a file, or else runs that benchmark. It
@@ -111,7 +113,7 @@ func revisionOf(output string) string {
 
 // readmeSection rounds its figures to one decimal. The reference has their intervals.
 func readmeSection(all *figures) string {
-	rows := [][]string{{"`server.Main` with mutual TLS", "Relative to hashicorp/raft"}}
+	rows := [][]string{{"`server.Main` with mutual TLS and a keyed table", "Relative to hashicorp/raft"}}
 	for _, r := range readmeRows {
 		rows = append(rows, []string{r.title, fmt.Sprintf("× %.1f", all.get(r.name))})
 	}
@@ -128,7 +130,14 @@ func readmeSection(all *figures) string {
 func referenceSection(all *figures, revision string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, referenceIntroduction, revision)
-	rows := [][]string{{"Load", "Name", "CPU per call", "µs per call", "Raft's"}}
+	rows := [][]string{{"With a keyed table", "Name", "Relative to hashicorp/raft"}}
+	for _, r := range readmeRows {
+		rows = append(rows, []string{r.title, "`" + r.name + "`", all.ratio(r.name)})
+	}
+	report.WriteTable(&b, rows)
+
+	b.WriteString("In the CPU figures below, the state is a Go map, as it always is for Raft.\n\n")
+	rows = [][]string{{"Load", "Name", "CPU per call", "µs per call", "Raft's"}}
 	for _, l := range cpuLoads {
 		name := l.name("cpu_x_raft")
 		us := l.name("cpu_us")
@@ -162,7 +171,7 @@ func referenceSection(all *figures, revision string) string {
 func loadCurve(all *figures) report.Chart {
 	chart := report.Chart{Title: "CPU of the client and all servers, with 95 % confidence intervals",
 		X: "calls per second, with Poisson arrivals", Y: "µs per call", LogX: true, FromZero: true}
-	for _, s := range []struct{ prefix, title string }{{"", "Understudy"}, {"raft_", "hashicorp/raft"}} {
+	for _, s := range []struct{ prefix, title string }{{"table_", "Understudy"}, {"raft_", "hashicorp/raft"}} {
 		line := report.Line{Name: s.title}
 		for _, l := range cpuLoads {
 			if l.load.Rate == 0 {

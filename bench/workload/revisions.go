@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
 
@@ -30,6 +31,22 @@ type revisionsConfig struct {
 	base        string  // the commit to compare with
 	limit       float64 // highest acceptable CPU ratio
 	limitAllocs float64
+	withMain    bool // also compare mainFigures
+}
+
+// plans returns the comparisons, which run one after the other.
+func (cfg revisionsConfig) plans() []measure.Plan {
+	if !cfg.withMain {
+		return []measure.Plan{cfg.Plan}
+	}
+
+	ofMain := cfg.Plan
+	ofMain.Callers = []int{mainCallers}
+	ofMain.Systems = nil
+	for _, f := range mainFigures {
+		ofMain.Systems = append(ofMain.Systems, f.system)
+	}
+	return []measure.Plan{cfg.Plan, ofMain}
 }
 
 const baseUsage = "the `commit` that the working tree is compared with; $BASE sets the default"
@@ -55,38 +72,53 @@ func Revisions(args []string, out, errOut io.Writer) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := cli.Interruptible(cfg.Plan.Limit() + 10*time.Minute) // extra time for the builds
+
+	timeout := 10 * time.Minute // for the builds
+	var systems []string
+	for _, plan := range cfg.plans() {
+		timeout += plan.Limit()
+		systems = append(systems, plan.Systems...)
+	}
+
+	ctx, cancel := cli.Interruptible(timeout)
 	defer cancel()
 	dir, err := os.MkdirTemp("", "bench-revisions-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	programs, err := buildBoth(ctx, dir, cfg.base)
+	programs, err := buildSystems(ctx, dir, cfg.base, systems)
 	if err != nil {
 		return err
 	}
+
+	fmt.Fprintf(out, "%v, compared with %s\n", meter.ThisMachine(), cfg.base)
 	if cfg.kills > 0 {
-		fmt.Fprintf(out, "%v, compared with %s\n", meter.ThisMachine(), cfg.base)
 		return compareFailovers(ctx, cfg, programs, out, errOut)
 	}
-	r, err := compareRevisions(ctx, cfg.Plan, programs, errOut)
-	if err != nil {
-		return err
+
+	var regressions error
+	for _, plan := range cfg.plans() {
+		r, err := compareRevisions(ctx, plan, programs, errOut)
+		if err != nil {
+			return errors.Join(regressions, err)
+		}
+		regressions = errors.Join(regressions, r.evaluate(out, cfg.limit, cfg.limitAllocs))
+		r.printMainFigures(out)
 	}
-	fmt.Fprintf(out, "%v, compared with %s\n", meter.ThisMachine(), cfg.base)
-	return r.evaluate(out, cfg.limit, cfg.limitAllocs)
+	return regressions
 }
 
 func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 	cfg := revisionsConfig{Plan: measure.Plan{Config: fleet.DefaultConfig(), WarmUp: 100 * time.Millisecond}}
-	systems := "reflected,stable"
+	var systems string
 	callers := "1,16,64"
 	err := cli.Parse("revisions", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.base, "base", cmp.Or(os.Getenv("BASE"), "HEAD"), baseUsage)
 		f.IntVar(&cfg.kills, "kills", 0,
 			"compare the failover time instead, in this many kills per revision and system")
-		f.StringVar(&systems, "systems", systems, "comma-separated `names` of systems that exist in both revisions")
+		f.StringVar(&systems, "systems", "", "comma-separated `names` of systems (default reflected and stable, "+
+			"and then server.Main with 64 callers)")
 		f.StringVar(&callers, "callers", callers, cli.CallersUsage)
 		f.IntVar(&cfg.Rounds, "rounds", 20,
 			"number of measurement windows per revision, system and caller count")
@@ -97,7 +129,8 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 			"fail if the confidence interval of the median CPU ratio lies entirely above this")
 		f.Float64Var(&cfg.limitAllocs, "limit-allocs", 1.01, "like -limit, for allocations and allocated bytes")
 	}, func() (err error) {
-		cfg.Systems, err = system.ParseNames(systems)
+		cfg.withMain = systems == "" && cfg.kills == 0 && !cfg.Streams
+		cfg.Systems, err = system.ParseNames(cmp.Or(systems, "reflected,stable"))
 		return errors.Join(err, parseCallers(&cfg.Plan, callers),
 			cli.ErrorIf(cfg.base == "", "-base must not be empty"),
 			cli.ErrorIf(cfg.kills != 0 && cfg.kills < stats.MinSamples, "-kills must be 0, or at least %d",
@@ -114,6 +147,19 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 // flags.
 func buildBoth(ctx context.Context, dir, commit string) (programs [2]string, err error) {
 	return buildPackage(ctx, dir, commit, ".")
+}
+
+// buildSystems is like buildBoth. If commit lacks one of the named systems, it gets package system
+// from the working tree, which must then compile with that commit's library.
+func buildSystems(ctx context.Context, dir, commit string, names []string) (programs [2]string, err error) {
+	for _, name := range names {
+		_, err := output(ctx, ".", "git", "grep", "--quiet", "--fixed-strings", strconv.Quote(name), commit, "--",
+			":/bench")
+		if err != nil { // any cause other than a missing name fails the build too
+			return buildPackage(ctx, dir, commit, ".", "system")
+		}
+	}
+	return buildBoth(ctx, dir, commit)
 }
 
 // buildPackage is like buildBoth for the main package in any directory, relative to this module. It

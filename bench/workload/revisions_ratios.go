@@ -98,3 +98,26 @@ func (r ratios) pairsFor(system string, callers int) (pairs []windowPair) {
 	}
 	return pairs
 }
+
+// mainCallers is the number of callers with which mainFigures are measured.
+const mainCallers = 64
+
+// mainFigures are the systems with server.Main whose ratios have names.
+var mainFigures = []struct{ prefix, system string }{
+	{"token_", "main-token"}, {"table_", "main-table"}, {"stock_", "main-stock"},
+}
+
+// printMainFigures prints a name=value line for each ratio of mainFigures that r has measured.
+func (r ratios) printMainFigures(out io.Writer) {
+	for _, f := range mainFigures {
+		for _, metric := range []string{"cpu", "p99"} {
+			var all []float64
+			for _, p := range r.pairsFor(f.system, mainCallers) {
+				all = append(all, p.ratio(measure.FindMetric(metric)))
+			}
+			if len(all) > 0 {
+				printMedian(out, f.prefix+metric+"_x_before", all)
+			}
+		}
+	}
+}

@@ -81,3 +81,30 @@ func TestCompareRevisionsAlternatesOrder(t *testing.T) {
 		}
 	}
 }
+
+func TestDefaultComparisonNamesTheRatiosOfServerMain(t *testing.T) {
+	t.Parallel()
+	cfg, err := parseRevisions(nil, io.Discard)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var r ratios
+	for _, plan := range cfg.plans() {
+		for _, name := range plan.Systems {
+			base := fleet.Window{System: name, Callers: plan.Callers[0], LoadReport: control.LoadReport{Calls: 1},
+				Client: meter.Usage{User: time.Second}}
+			tree := base
+			tree.Client.User /= 2
+			r.pairs = append(r.pairs, windowPair{windows: [2]fleet.Window{atBase: base, atTree: tree}})
+		}
+	}
+
+	var out strings.Builder
+	r.printMainFigures(&out)
+	for _, name := range []string{"token_cpu_x_before", "table_cpu_x_before", "stock_cpu_x_before"} {
+		if got := parseFigures(out.String()).get(name); got != 0.5 {
+			t.Errorf("%s = %v, want 0.5", name, got)
+		}
+	}
+}
