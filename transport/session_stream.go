@@ -151,7 +151,7 @@ func (c *groupConn) hasLocalReplica() bool { return c.cfg.local != nil && c.cfg.
 // openSessionStream opens a stream to the replica of l, and records its connection in l and hello.
 func (c *groupConn) openSessionStream(
 	ctx context.Context, l *client.Link, to *route.Choice, hello *pb.Hello,
-) (client.SessionStream, error) {
+) (wire.SessionStream, error) {
 	if c.hasLocalReplica() && c.cfg.local.Name == l.Name {
 		l.SetLocal()
 		return c.cfg.local.Attach(ctx), nil
@@ -185,7 +185,7 @@ func isRejection(err error) bool {
 
 // send is a stream's send loop. It returns when ctx ends or a send fails; the receive loop reports
 // the error.
-func send(ctx context.Context, l *client.Link, stream client.SessionStream) {
+func send(ctx context.Context, l *client.Link, stream wire.SessionStream) {
 	timer := time.NewTimer(linger)
 	defer timer.Stop()
 	for {

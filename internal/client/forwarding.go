@@ -4,10 +4,8 @@ import (
 	"context"
 	"slices"
 
-	"google.golang.org/grpc/metadata"
-
 	"github.com/understudy-rpc/understudy/election"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // ForwardingStore is the election store of a replica that forwards the calls of stock clients.
@@ -21,16 +19,7 @@ type ForwardingStore struct {
 type LocalReplica struct {
 	Group, Name string
 	// Attach replaces the RPC of the session stream to that replica. The stream ends with ctx.
-	Attach func(ctx context.Context) SessionStream
-}
-
-// A SessionStream is the part of pb.Connection_AttachClient that a session needs.
-type SessionStream interface {
-	Send(*pb.AttachRequest) error
-	Recv() (*pb.AttachResponse, error)
-	CloseSend() error
-	Header() (metadata.MD, error)
-	Trailer() metadata.MD
+	Attach func(ctx context.Context) wire.SessionStream
 }
 
 // SetLocal records that the link's streams come from LocalReplica.Attach. The driver calls it in

@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -26,11 +27,8 @@ type Config struct {
 	Dial                 func(context.Context, string) (net.Conn, error) // nil for TCP
 
 	// AttachLocal opens a session stream to the replica itself; see client.LocalReplica.
-	AttachLocal func(context.Context) SessionStream
+	AttachLocal func(context.Context) wire.SessionStream
 }
-
-// SessionStream is the result of Config.AttachLocal.
-type SessionStream = client.SessionStream
 
 // The HTTP/2 flow control windows of a stream and of a connection to a peer, in bytes.
 const (

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 )
 
@@ -18,7 +19,7 @@ func (n *Node) newForwarder() *forward.Forwarder {
 	c := &n.config
 	return forward.New(forward.Config{Service: c.Service, Group: c.Group, Name: c.Name, Store: c.Groups,
 		View: n.latestView, Clock: c.Clock, Creds: n.peerAuth.DialCredentials(), Dial: c.Dial,
-		AttachLocal: func(ctx context.Context) forward.SessionStream {
+		AttachLocal: func(ctx context.Context) wire.SessionStream {
 			return n.forwarded.AttachLocal(ctx) // n.forwarded is set later
 		}})
 }
