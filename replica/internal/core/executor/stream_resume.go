@@ -200,63 +200,42 @@ func (out *sendQueue) restore(s *pb.StreamState) error {
 // as before. It returns a ResumeError if some do not. The streams in without get no handler. The
 // caller must hold the state lock.
 func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.MessageID]ResumeFailure) error {
-	var rewound []func()
-	var restarted []*pb.StreamState
-	// ss.get would miss an abandoned stream, which is removed as soon as its handler returns.
-	streamOf := map[*pb.StreamState]*Stream{}
-	for _, s := range states {
-		st, err := ss.streamFromProto(s)
-		if err != nil {
+	restarted, err := ss.recreate(states, without)
+	if err != nil {
+		return err
+	}
+
+	// Run the handlers until they block. All must be scheduled first, because a handler's condition
+	// may depend on other handlers.
+	for _, rt := range ss.runtimes() {
+		rt.runAll()
+	}
+	for _, r := range restarted {
+		r.endRewind()
+	}
+
+	// Compare each handler with the checkpoint. Collect all failures, so that the caller does not
+	// need another restore for each.
+	var failures []ResumeFailure
+	for _, r := range restarted {
+		// The handler may have set its header and trailer a second time, or skipped that code.
+		header := wire.MetadataFromProto(r.saved.GetHeader())
+		trailer := wire.MetadataFromProto(r.saved.GetTrailer())
+		r.stream.turn.RestoreMetadata(header, trailer)
+
+		if err := r.stream.checkResumed(r.saved); err != nil {
+			failures = append(failures, r.failure(err))
+			continue
+		}
+		if err := r.stream.restoreWaits(r.saved); err != nil {
 			return err
 		}
-		if failure, ok := without[st.ID]; ok {
-			st.markUnresumed(failure)
-		}
-		ss.put(st)
-		if s.GetEnded() {
-			st.abort(errStreamEnded)
-			continue
-		}
-		if st.unresumed != nil {
-			continue
-		}
-		finish, err := st.rewind(s.GetUndo())
-		if err != nil {
-			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
-		}
-		rewound = append(rewound, finish)
-		restarted = append(restarted, s)
-		streamOf[s] = st
-		st.resume.active = true
-		handler{st}.start()
 	}
-	for _, rt := range ss.runtimes() {
-		rt.runAll() // only now, because a handler's condition may depend on other handlers
-	}
-	callAll(rewound)
 
-	var failures []ResumeFailure
-	for _, s := range restarted {
-		st := streamOf[s]
-		st.turn.RestoreMetadata(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
-		if err := st.checkResumed(s); err != nil {
-			failures = append(failures, ResumeFailure{ID: st.ID, Method: st.Method.Name, openedAt: st.openedAt,
-				key: st.runtime.key, cause: err, hasState: st.resume.state != nil && st.resume.mismatchedType == "",
-				hadCondition: slices.Contains(s.GetWaits(), waitsForCondition)})
-			continue
-		}
-		if len(s.GetWaitsSince()) != len(st.coroutines) || len(s.GetWaitDeadlines()) != len(st.coroutines) {
-			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
-		}
-		for i, c := range st.coroutines {
-			c.waitSeq = s.GetWaitsSince()[i]
-			if c.wait != nil {
-				c.wait.deadline = cmp.Or(s.GetWaitDeadlines()[i], noDeadline)
-			}
-		}
-	}
 	if len(failures) > 0 {
-		if !ss.app.HasTables() { // with tables, commit drops the writes of a handler that resumes
+		// A faulty handler can make a correct one fail by changing the state. With tables it
+		// cannot, because Stream.commit drops the writes of a handler that resumes.
+		if !ss.app.HasTables() {
 			failures = firstCauses(failures)
 		}
 		return &ResumeError{failures}
@@ -264,6 +243,78 @@ func (ss *streams) restore(states []*pb.StreamState, without map[orderstate.Mess
 
 	for _, rt := range ss.runtimes() {
 		rt.finishRestore()
+	}
+	return nil
+}
+
+// restartedStream is a stream whose handler a restore runs again. It points to the stream because
+// streams.get would miss an abandoned one, which is removed as soon as its handler returns.
+type restartedStream struct {
+	stream    *Stream
+	saved     *pb.StreamState
+	endRewind func() // lets the handler see the current rows; see Stream.rewind
+}
+
+// recreate adds the streams of a checkpoint, and schedules their handlers without running them. It
+// returns the streams that have a handler: those that had not ended, and are not in without.
+func (ss *streams) recreate(
+	states []*pb.StreamState, without map[orderstate.MessageID]ResumeFailure,
+) (restarted []restartedStream, _ error) {
+	for _, s := range states {
+		st, err := ss.streamFromProto(s)
+		if err != nil {
+			return nil, err
+		}
+		if failure, ok := without[st.ID]; ok {
+			st.markUnresumed(failure)
+		}
+		ss.put(st)
+
+		if s.GetEnded() { // it remains only so that its client can fetch the last outputs
+			st.abort(errStreamEnded)
+			continue
+		}
+		if st.unresumed != nil {
+			continue
+		}
+
+		endRewind, err := st.rewind(s.GetUndo())
+		if err != nil {
+			return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
+		}
+		restarted = append(restarted, restartedStream{stream: st, saved: s, endRewind: endRewind})
+		st.resume.active = true
+		handler{st}.start()
+	}
+	return restarted, nil
+}
+
+// failure describes a handler that has not returned to its point in the checkpoint.
+func (r restartedStream) failure(cause error) ResumeFailure {
+	st := r.stream
+	return ResumeFailure{
+		ID:           st.ID,
+		Method:       st.Method.Name,
+		openedAt:     st.openedAt,
+		key:          st.runtime.key,
+		cause:        cause,
+		hasState:     st.resume.state != nil && st.resume.mismatchedType == "",
+		hadCondition: slices.Contains(r.saved.GetWaits(), waitsForCondition),
+	}
+}
+
+// restoreWaits gives each blocked coroutine its saved rank and deadline. It would otherwise wake in
+// another order, or time out in another turn, than on the other replicas.
+func (st *Stream) restoreWaits(s *pb.StreamState) error {
+	if len(s.GetWaitsSince()) != len(st.coroutines) || len(s.GetWaitDeadlines()) != len(st.coroutines) {
+		return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
+	}
+
+	for i, c := range st.coroutines {
+		c.waitSeq = s.GetWaitsSince()[i]
+		if c.wait != nil {
+			c.wait.deadline = cmp.Or(s.GetWaitDeadlines()[i], noDeadline)
+		}
 	}
 	return nil
 }

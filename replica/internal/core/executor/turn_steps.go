@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
@@ -69,19 +70,32 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	}
 	if s.ended {
 		m.app.replayLog.setChecksum(s.orderNum, r.Checksum)
-		took := m.app.clock() - t.began
-		m.turnTime.Add(int64(took))
-		t.recordStep(*s.method, took)
-		if t.method != nil && !t.runsAtPrimaryOnly() {
-			t.method.cost.Observe(took)
-		}
-		if t.scope == scopeKeys && t.effects != nil {
-			t.method.speed.SetSlow()
-		} else if t.scope == scopeKeys {
-			t.method.speed.Observe(took)
-		}
+		t.observeStepTime(*s.method, m.app.clock()-t.began)
 	}
 	return s
+}
+
+// observeStepTime adds the duration of a step to the statistics, and to the predictions by which
+// later turns of the method are scheduled.
+func (t *Turn) observeStepTime(method string, took time.Duration) {
+	t.m.turnTime.Add(int64(took))
+	t.recordStep(method, took)
+
+	// A primary-only handler runs between the steps, so primaryRun.start measures its cost.
+	if t.method != nil && !t.runsAtPrimaryOnly() {
+		t.method.cost.Observe(took)
+	}
+
+	// The speed decides whether a backup gives a keyed turn its own goroutine. A turn that parks
+	// needs one, however short its steps are.
+	if t.scope != scopeKeys {
+		return
+	}
+	if t.effects != nil {
+		t.method.speed.SetSlow()
+	} else {
+		t.method.speed.Observe(took)
+	}
 }
 
 // stepTable tracks the open turns and their steps. Steps begin in log order and end in any order.
