@@ -167,13 +167,19 @@ func (s *scheduler) depart(r *Request, o admission.Outcome) {
 // *admission.Error unless r has been granted its resource. The caller must hold t.mu, which await
 // unlocks.
 func (t *Table) await(ctx context.Context, r *Request, ended <-chan struct{}) error {
+	c := r.Call
+	canExpire := c != nil && c.Sheddable && !c.Expires.IsZero()
+	isInLine := r.line != nil // join may have shed or granted r already
+
 	var expired <-chan time.Time
-	var started uint64
-	if c := r.Call; r.line != nil && c != nil && c.Sheddable && !c.Expires.IsZero() {
+	var startedBefore uint64 // how many requests the line had granted when r began to wait
+	if canExpire && isInLine {
 		expired = time.After(time.Until(c.Expires))
-		started = r.line.Started
+		startedBefore = r.line.Started
 	}
-	for t.dispatchAndUnlock(); ; {
+	t.dispatchAndUnlock()
+
+	for {
 		select {
 		case <-ended:
 			return r.err
@@ -181,11 +187,13 @@ func (t *Table) await(ctx context.Context, r *Request, ended <-chan struct{}) er
 			if t.Cancel(r) {
 				return ctx.Err()
 			}
-			return r.err
+			return r.err // r was granted or shed just before
 		case <-expired:
+			// The call can no longer finish in time. If the line has moved, the cause is overload,
+			// so shed the call, which closes ended. Otherwise a handler is stuck, and the call
+			// times out instead, with an error that names that handler.
 			t.mu.Lock()
-			// Behind a stuck handler the call times out instead, with an error that names it.
-			if r.line != nil && r.line.Started > started {
+			if r.line != nil && r.line.Started > startedBefore {
 				t.s.shed(r, errExpired)
 			}
 			t.dispatchAndUnlock()

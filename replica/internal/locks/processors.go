@@ -194,46 +194,64 @@ func (t *Table) SetBarrier(f func()) {
 	t.s.barrier = f
 }
 
-// probe stops counting the handlers that seem to be blocked, until no request waits for a token.
-// It does not spin: a yield either takes long, or lets a request start.
+// probe stops counting the tokens of handlers that seem to be blocked, so that waiting requests can
+// use the idle processors. It runs in its own goroutine until no request waits for a token.
+//
+// Each round times a yield. A quick one shows that nothing else was runnable, so some handler that
+// holds a token is not computing. The loop does not spin: a round either yields for long, sleeps,
+// or gives up a token.
 func (t *Table) probe(barrier func()) {
-	var stops uint64
-	progressAt := time.Now()
+	var seenStops uint64     // processors.stops when it last changed
+	progressAt := time.Now() // when a token was last returned or went uncounted
 	stallTimeout := minStallTimeout
+
 	for waiting := true; waiting; {
 		began := time.Now()
-		barrier()
+		barrier() // a handler that waits for the library's own mutexes must not seem blocked
 		runtime.Gosched()
 		runtime.Gosched() // the scheduler sometimes prefers a goroutine that has just yielded
+
 		t.mu.Lock()
 		now := time.Now()
+		yieldTime := now.Sub(began)
 		p := &t.s.processors
-		grows := false
 		waiting = t.s.lines[resource{kind: processorResource}] != nil
-		took := now.Sub(began)
-		p.probing = waiting
+		p.probing = waiting // if false, the next request that waits starts another probe
+
+		isIdle := yieldTime < idleYield
+		isFakeTime := yieldTime <= 0 // in a simulation, where no thread is preempted
+		isAtLimit := p.uncounted >= p.maxUncounted && !isFakeTime
+		raisedLimit := false
 		switch {
-		case !waiting:
-		case took < idleYield && p.uncounted >= p.maxUncounted && took > 0: // in fake time no thread is preempted
+		case !waiting: // this is the last round
+		case isIdle && isAtLimit:
+			// The handlers may only be waiting for a preempted thread, and would all run at once
+			// when it resumes. So raise the limit a little, and pause before using it.
 			p.maxUncounted += 1 + p.maxUncounted/32
-			grows = true
-		case took < idleYield:
+			raisedLimit = true
+		case isIdle:
 			p.uncountOldest()
 			progressAt = now
-		case p.stops != stops:
-			stops = p.stops
+		case p.stops != seenStops:
+			// The processors are busy and handlers are ending, so the line advances by itself.
+			seenStops = p.stops
 			progressAt = now
 		case now.Sub(progressAt) > stallTimeout:
+			// The processors are busy, but no handler ends. If the handlers wait for a request in
+			// the line, that is a deadlock, so let one start. They may also just compute for long,
+			// so do that less and less often.
 			p.uncountOldest()
-			// the handlers may just compute for long
 			progressAt = now
 			stallTimeout = 2 * stallTimeout
 		}
-		if took >= growthInterval {
+
+		// A slow yield means that too much is runnable, which would delay heartbeats.
+		if yieldTime >= growthInterval {
 			p.maxUncounted = p.maxUncounted * 7 / 8
 		}
 		t.dispatchAndUnlock()
-		if grows {
+
+		if raisedLimit {
 			time.Sleep(growthInterval)
 		}
 	}

@@ -49,29 +49,45 @@ func (s *scheduler) node(key string) *node {
 	return s.nodes[key]
 }
 
-// update calls f for the nodes on the path to each of r's keys. isOwn marks the end of a path.
+// update calls f for the nodes on the path from the root to each of r's keys. isOwn marks the end
+// of a path, which is r's own key. update adds the missing nodes, and removes those that f leaves
+// unused, so that the tree does not grow with every key that was ever locked.
 func (s *scheduler) update(r *Request, f func(n *node, isOwn bool)) {
 	for _, own := range r.keys() {
 		for key := range path(own) {
 			n := s.node(key)
 			if n == nil {
-				if last := len(s.spare) - 1; last >= 0 {
-					n = s.spare[last]
-					s.spare = s.spare[:last]
-				} else {
-					n = new(node)
-				}
-				s.nodes[key] = n
+				n = s.addNode(key)
 			}
+
 			f(n, len(key) == len(own))
-			if key != "" && n.heldWithin == 0 && len(n.waitersWithin) == 0 {
-				delete(s.nodes, key)
-				if len(s.spare) < maxSpareNodes {
-					*n = node{}
-					s.spare = append(s.spare, n)
-				}
+
+			isUnused := n.heldWithin == 0 && len(n.waitersWithin) == 0
+			if isUnused && n != &s.root {
+				s.removeNode(key, n)
 			}
 		}
+	}
+}
+
+// addNode adds an empty node for key. It reuses a spare one if it can.
+func (s *scheduler) addNode(key string) (n *node) {
+	if last := len(s.spare) - 1; last >= 0 {
+		n = s.spare[last]
+		s.spare = s.spare[:last]
+	} else {
+		n = new(node)
+	}
+	s.nodes[key] = n
+	return n
+}
+
+// removeNode removes n, the node of key, and may keep it as a spare.
+func (s *scheduler) removeNode(key string, n *node) {
+	delete(s.nodes, key)
+	if len(s.spare) < maxSpareNodes {
+		*n = node{}
+		s.spare = append(s.spare, n)
 	}
 }
 

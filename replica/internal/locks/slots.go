@@ -83,12 +83,16 @@ func (s *scheduler) leaveSlotLocks(r *Request) {
 	s.grantSlotLocks()
 }
 
+// grantSlotLocks grants each slot lock whose slots no request holds. Overlapping slot locks exclude
+// each other, and are granted in their order of arrival.
 func (s *scheduler) grantSlotLocks() {
 	for i, f := range s.slotLocks {
-		if !f.held && f.holders == 0 &&
-			!slices.ContainsFunc(s.slotLocks[:i], func(earlier *slotLock) bool {
-				return earlier.slots.Overlaps(f.slots)
-			}) {
+		if f.held || f.holders != 0 {
+			continue
+		}
+
+		overlaps := func(earlier *slotLock) bool { return earlier.slots.Overlaps(f.slots) }
+		if !slices.ContainsFunc(s.slotLocks[:i], overlaps) {
 			f.held = true
 			close(f.granted)
 		}
