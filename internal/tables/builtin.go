@@ -81,17 +81,23 @@ func (s *DB) IsCurrent(r Row) bool {
 // All captures the rows of the matching tables in constant time, whether or not they are owned.
 func (s *DB) All(match func(table string) bool) iter.Seq[Row] { return rowsOf(s.pinRows(), match) }
 
+// rowsOf iterates over the rows of the matching tables.
 func rowsOf(rows *tree, match func(table string) bool) iter.Seq[Row] {
 	return func(yield func(Row) bool) {
 		for table := range tablesOf(rows) {
-			more := true
-			if match(table) {
-				rows.Ascend(rowID(table), func(id rowID, value []byte) bool {
-					r := record{id, value}.detach().row() // the primary's queues retain it
-					more = r.Table != table || yield(r)
-					return more && r.Table == table
-				})
+			if !match(table) {
+				continue
 			}
+
+			more := true
+			rows.Ascend(rowID(table), func(id rowID, value []byte) bool {
+				r := record{id, value}.detach().row() // the primary's queues retain it
+				if r.Table != table {
+					return false
+				}
+				more = yield(r)
+				return more
+			})
 			if !more {
 				return
 			}

@@ -141,13 +141,22 @@ func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint
 
 // appendValue appends the column of a row whose field has the given Go value. It returns false if
 // the field cannot have it.
+//
+// It encodes the bounds of a query, so it must produce the same bytes as appendField.
 func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
+	// An enum is an integer to package reflect, so the constant of an unrelated enum would silently
+	// select rows by its number.
+	if enum, isEnum := value.(protoreflect.Enum); isEnum {
+		want := c.field.Enum()
+		if want == nil || want.FullName() != enum.Descriptor().FullName() {
+			return b, false
+		}
+	}
+
+	// Each case appends nothing if the value does not suit the field. Every numeric field accepts
+	// an int, because that is the type of a constant such as 5.
 	start := len(b)
 	v := reflect.ValueOf(value)
-	if enum, ok := value.(protoreflect.Enum); ok &&
-		(c.field.Enum() == nil || c.field.Enum().FullName() != enum.Descriptor().FullName()) {
-		return b, false
-	}
 	switch kind := c.field.Kind(); kind {
 	case protoreflect.MessageKind, protoreflect.GroupKind:
 		b = c.appendTimeValue(b, value)

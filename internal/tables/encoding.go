@@ -184,13 +184,20 @@ var ErrOtherFormat = errors.New("the snapshot was not written by a service with 
 
 // readRows passes the rows to add, in ascending order. A value is valid only during the call.
 func (d *decoder) readRows(add func(record)) error {
-	if err := d.fill(len(magic) + 8); err != nil && !errors.Is(err, io.ErrUnexpectedEOF) {
+	// Input that is too short for the magic text and the row count is no I/O failure: a service
+	// without tables may have written a tiny snapshot.
+	err := d.fill(len(magic) + 8)
+	isTooShort := errors.Is(err, io.ErrUnexpectedEOF)
+	if err != nil && !isTooShort {
 		return err
-	} else if err != nil || !bytes.HasPrefix(d.buf, []byte(magic)) {
+	}
+	if isTooShort || !bytes.HasPrefix(d.buf, []byte(magic)) {
 		return ErrOtherFormat
 	}
+	count := binary.BigEndian.Uint64(d.buf[len(magic):])
+
 	var previous rowID
-	for i := range binary.BigEndian.Uint64(d.buf[len(magic):]) {
+	for i := range count {
 		r, err := d.readRecord()
 		if err != nil {
 			return fmt.Errorf("row %d: %w", i, err)

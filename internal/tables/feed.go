@@ -75,14 +75,25 @@ func (f *Feed) Take() iter.Seq[Change] {
 	}
 }
 
+// changes passes the item's changes to yield, and returns false as soon as yield does. A change of
+// the owned slots yields one for each row of a matching table that the group gains or loses.
 func (item feedItem) changes(match func(string) bool, yield func(Change) bool) bool {
 	if item.rows == nil {
 		return yield(item.Change)
 	}
+
 	for r := range rowsOf(item.rows, match) {
-		switch before, after := item.before(r), item.after(r); {
-		case !before && after && !yield(Change{Row: r}),
-			before && !after && !yield(Change{Row{Table: r.Table, Key: r.Key}, r.Value}):
+		wasOwned := item.before(r)
+		isOwned := item.after(r)
+		if wasOwned == isOwned {
+			continue
+		}
+
+		change := Change{Row: r}
+		if !isOwned { // to the reader, a row that has left the group is deleted
+			change = Change{Row: Row{Table: r.Table, Key: r.Key}, Old: r.Value}
+		}
+		if !yield(change) {
 			return false
 		}
 	}

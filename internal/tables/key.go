@@ -169,22 +169,31 @@ func CheckKey(key string) error {
 	switch zero := strings.IndexByte(key, 0); {
 	case key == "":
 		return errors.New("key is empty")
-	case zero >= 0 && strings.HasPrefix(key[zero:], emptyMark):
-		return errors.New("a name is empty")
-	case zero >= 0 && strings.HasPrefix(key[zero:], typeMark):
-		return errors.New("an argument of understudy.Key has an unsupported type")
-	case zero >= 0 && strings.HasPrefix(key[zero:], templateMark):
-		return errors.New("the template of understudy.ResourceKey is malformed")
-	case zero >= 0 && strings.HasPrefix(key[zero:], mismatchMark):
-		return errors.New("a resource name does not have the expected form")
 	case zero >= 0:
-		return errors.New("key has a zero byte")
+		return zeroByteError(key[zero:])
 	case len(key) > MaxKey:
 		return fmt.Errorf("key has %d bytes, the maximum is %d", len(key), MaxKey)
 	case len(key) >= MaxSegments && segments(key) > MaxSegments:
 		return fmt.Errorf("key has %d segments, the maximum is %d", segments(key), MaxSegments)
 	}
 	return nil
+}
+
+// zeroByteError explains the zero byte with which rest begins. Key and ResourceKey return no error,
+// so they put a mark that begins with a zero byte in place of an invalid argument.
+func zeroByteError(rest string) error {
+	switch {
+	case strings.HasPrefix(rest, emptyMark):
+		return errors.New("a name is empty")
+	case strings.HasPrefix(rest, typeMark):
+		return errors.New("an argument of understudy.Key has an unsupported type")
+	case strings.HasPrefix(rest, templateMark):
+		return errors.New("the template of understudy.ResourceKey is malformed")
+	case strings.HasPrefix(rest, mismatchMark):
+		return errors.New("a resource name does not have the expected form")
+	default:
+		return errors.New("key has a zero byte")
+	}
 }
 
 // CheckBound returns an error unless the row key bound can limit a scan below key. Any other bound

@@ -189,31 +189,44 @@ func (tx *Tx) checkScan(q Query) error {
 	return tx.checkTable(q.Table)
 }
 
-// narrow applies the conditions of q.
+// narrow reduces the span of c to the IDs that satisfy q.Equal, q.After and q.Before.
 func (c *cursor) narrow(q Query) error {
-	for i, values := range [...][]any{q.Equal, q.After, q.Before} {
-		if len(values) == 0 {
-			continue
-		}
-		if i > 0 {
-			values = slices.Concat(q.Equal, values)
-		}
-		s, isOpen, err := c.match(values, q.Key)
-		switch {
-		case err != nil:
+	if len(q.Equal) > 0 {
+		equal, isOpen, err := c.match(q.Equal, q.Key)
+		if err != nil {
 			return err
-		case i == 0 && isOpen: // no row has the empty key
-			s.hi = s.lo
-		case i == 1 && !isOpen:
-			s = span{s.hi, c.hi}
-		case i == 1:
-			s.hi = c.hi
-		case i == 2 && !isOpen:
-			s = span{c.lo, s.lo}
-		case i == 2:
-			s.lo = c.lo
 		}
-		c.span = span{max(c.lo, s.lo), min(c.hi, s.hi)}
+		if isOpen { // no row has the empty key, so nothing matches
+			equal.hi = equal.lo
+		}
+		c.span = span{max(c.lo, equal.lo), min(c.hi, equal.hi)}
+	}
+
+	// The bounds are exclusive, so the scan starts after the IDs that match After. But an empty row
+	// key is no bound: the rows that match the values before it are then included.
+	if len(q.After) > 0 {
+		bound, isOpen, err := c.match(slices.Concat(q.Equal, q.After), q.Key)
+		if err != nil {
+			return err
+		}
+		if isOpen {
+			c.lo = max(c.lo, bound.lo)
+		} else {
+			c.lo = max(c.lo, bound.hi)
+		}
+	}
+
+	// Likewise, the scan ends before the IDs that match Before.
+	if len(q.Before) > 0 {
+		bound, isOpen, err := c.match(slices.Concat(q.Equal, q.Before), q.Key)
+		if err != nil {
+			return err
+		}
+		if isOpen {
+			c.hi = min(c.hi, bound.hi)
+		} else {
+			c.hi = min(c.hi, bound.lo)
+		}
 	}
 	return nil
 }
