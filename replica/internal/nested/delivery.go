@@ -224,18 +224,27 @@ func (d *delivery) routeOf(callee turn.Callee, m *message) turn.Route {
 	return d.routes[m.id()]
 }
 
+// addToBatch adds p to the batch for the group to, which it creates if necessary. If p does not
+// belong in that batch, it stays in the queue for a later one.
 func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	i := slices.IndexFunc(batches, func(b *batch) bool { return b.to.Name() == to.Name() })
 	if i < 0 {
 		i = len(batches)
 		batches = append(batches, &batch{to: to, probe: p.failing})
 	}
-	switch b := batches[i]; {
-	case p.ticketed != "" && !b.ticketed:
+	b := batches[i]
+
+	hasTicket := p.ticketed != ""
+	hasRoom := len(b.calls) < maxBatch && b.bytes < maxBatchBytes
+	takesNewCalls := hasRoom && !b.ticketed && !b.probe
+	switch {
+	case hasTicket && !b.ticketed:
+		// Calls with tickets go first, and replace those without. deliverBatch would give a mixed
+		// batch new tickets, and the callee could then execute a call twice.
 		b.calls = []*message{p.message}
 		b.ticketed = true
-	case p.ticketed != "", len(b.calls) == 0,
-		!b.ticketed && !b.probe && len(b.calls) < maxBatch && b.bytes < maxBatchBytes:
+	case hasTicket, len(b.calls) == 0, takesNewCalls:
+		// An interrupted batch is resent as a whole, and even a probe takes one call.
 		b.calls = append(b.calls, p.message)
 		b.bytes += len(p.Value)
 	}

@@ -152,19 +152,32 @@ func (s *Sender) call(
 // Plan decides how to make a call. If necessary, it connects to learn the callee's method options.
 func (s *Sender) Plan(ctx context.Context, call turn.NestedCall, info turn.EffectInfo) (turn.Plan, error) {
 	plan, err := call.Plan(ctx, info)
-	if err != nil || plan == (turn.Plan{}) {
+	isPlain := plan == (turn.Plan{}) // the call needs neither a ticket nor the outbox
+	if err != nil || isPlain {
 		return plan, err
 	}
-	if err = s.cfg.Callees.checkUnique(call.Callee()); err == nil && plan.Tentative {
+
+	// Tickets and the outbox refer to the called group by its name, which must be unambiguous.
+	if err := s.cfg.Callees.checkUnique(call.Callee()); err != nil {
+		return plan, err
+	}
+
+	// A tentative plan lacks the callee's method options, which arrive when a channel opens.
+	if plan.Tentative {
 		open := func(ch turn.Channel) (turn.Session, error) { return call.Open(ctx, ch) }
-		if err = s.connect(route{callee: call.Callee()}, open); err == nil {
-			plan, err = call.Plan(ctx, info)
+		if err := s.connect(route{callee: call.Callee()}, open); err != nil {
+			return plan, err
+		}
+		if plan, err = call.Plan(ctx, info); err != nil {
+			return plan, err
 		}
 	}
-	if err == nil && plan.OneWay != nil {
-		err = s.cfg.Callees.checkDeclared(call.Callee())
+
+	// A later primary may have to deliver a one-way call, so every replica needs the connection.
+	if plan.OneWay != nil {
+		return plan, s.cfg.Callees.checkDeclared(call.Callee())
 	}
-	return plan, err
+	return plan, nil
 }
 
 // sendTicketed sends a call with the ticket in g, or with a new one if g is empty. It repeats the
