@@ -65,29 +65,41 @@ func NewLog(ledger *admission.Ledger) *Log {
 		waiting: map[orderstate.MessageID]*waiters{}}
 }
 
-// Put logs the reply to id, and removes the replies up to the client's low-water mark answeredUpTo.
-// reply is nil for a stream message. principal is the caller's, and may be empty.
+// Put logs r as the reply to id, and removes the replies up to the client's low-water mark
+// answeredUpTo. r is nil for a stream message, which has no reply. principal is the caller's, and
+// may be empty.
 func (l *Log) Put(id orderstate.MessageID, principal string, answeredUpTo orderstate.SeqNum, r *Reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if s := l.sessions[id.Session]; s != nil {
-		if answeredUpTo > s.compactedTo {
-			l.compact(s, answeredUpTo)
-			l.notifyFreed()
-		}
-		if r == nil {
-			s.hasStreams = true
-		} else if id.SeqNum > s.compactedTo { // the client may have abandoned the call while it ran
-			if r.Discarded && !r.parked {
-				r.opening = true
-			}
-			s.account = l.ledger.AccountOf(principal, uint64(id.Session), s.account)
-			l.store(s, id.SeqNum, r, s.account)
-		}
-	} else if r != nil {
-		l.expired.setOutcome(id, r)
+
+	s := l.sessions[id.Session]
+	if s != nil && answeredUpTo > s.compactedTo {
+		l.compact(s, answeredUpTo)
+		l.notifyFreed()
 	}
-	if w, ok := l.waiting[id]; ok && (r == nil || !r.parked) {
+
+	switch {
+	case s == nil:
+		// The session expired while the call ran. Its client may return and ask for the outcome.
+		if r != nil {
+			l.expired.setOutcome(id, r)
+		}
+	case r == nil:
+		s.hasStreams = true // so that Save does not take the missing reply for a lost one
+	case id.SeqNum <= s.compactedTo:
+	// The client abandoned the call while it ran, and will not ask for the reply.
+	default:
+		// Only the opening of a stream ends with a tombstone. store must keep that one for longer.
+		if r.Discarded && !r.parked {
+			r.opening = true
+		}
+		s.account = l.ledger.AccountOf(principal, uint64(id.Session), s.account)
+		l.store(s, id.SeqNum, r, s.account)
+	}
+
+	// Wake the callers of Await, unless the real reply has yet to follow.
+	isPlaceholder := r != nil && r.parked
+	if w, ok := l.waiting[id]; ok && !isPlaceholder {
 		close(w.logged)
 		delete(l.waiting, id)
 	}
@@ -144,15 +156,23 @@ func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.Se
 // code, so that the caller still learns that it may send the call again.
 func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *admission.Account) {
 	l.remove(s, q)
-	// The mark stands for the tombstone, so that an idle session holds none. A stream outlives the
-	// completion of its opening, and its next RPC waits for that one's tombstone.
+
+	// Up to completed.upTo, that number stands for the tombstones, so that an idle session holds
+	// none. The exception is a stream's opening: the stream outlives its completion, and the
+	// stream's next RPC waits for that tombstone.
 	if q <= s.completed.upTo && !r.opening {
 		return
 	}
+
 	size := r.Size()
+	mayBeRetried := !s.completed.has(q)
 	switch {
-	case r.Discarded, !s.completed.has(q) && (r.Moved || account.FitsReply(size)):
-	case r.Retryable && !s.completed.has(q):
+	case r.Discarded: // r has no contents to drop
+	case mayBeRetried && r.Moved:
+	// Keep it even if memory is short. Only this reply lets the client send the call to the slot's
+	// owner.
+	case mayBeRetried && account.FitsReply(size): // the usual case: keep all of r
+	case mayBeRetried && r.Retryable:
 		r = &Reply{OrderNum: r.OrderNum, Retryable: true, Status: &spb.Status{Code: r.Status.GetCode()}}
 		size = replyOverhead
 	default:
