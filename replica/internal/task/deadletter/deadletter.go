@@ -26,7 +26,8 @@ import (
 // pageSize is how many dead letters become durable together.
 const pageSize = 256
 
-// Process implements Admin.DeadLetters. ctx must be derived from pr.Ctx.
+// Process implements Admin.DeadLetters. It applies the action of req to each dead letter that req
+// selects, and passes a description of each to send. ctx must be derived from pr.Ctx.
 func Process(
 	ctx context.Context, pr *member.Primary, req *pb.DeadLettersRequest, send func(*pb.DeadLettersResponse) error,
 ) error {
@@ -34,9 +35,13 @@ func Process(
 	if _, known := pb.DeadLetterAction_name[int32(req.GetAction())]; !known {
 		return status.Errorf(codes.InvalidArgument, "understudy: unknown action on dead letters: %v", req.GetAction())
 	}
+	onlyLists := req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED
+	retry := req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY
+
 	match := func(table string) bool {
-		return (tables.IsTimerTable(table) || tables.IsOutboxTable(table)) &&
-			(req.GetTable() == "" || req.GetTable() == table)
+		canHaveDeadLetters := tables.IsTimerTable(table) || tables.IsOutboxTable(table)
+		isRequested := req.GetTable() == "" || req.GetTable() == table
+		return canHaveDeadLetters && isRequested
 	}
 	selects := func(row tables.Row) bool {
 		if req.GetInherited() {
@@ -58,19 +63,22 @@ func Process(
 			continue
 		}
 		letter := describe(row)
-		if letter != nil && req.GetAction() != pb.DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED {
-			k, err := resolve(ctx, pr, row, req.GetAction() == pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, selects)
+		if letter == nil { // the timer or the call is still pending
+			continue
+		}
+
+		if !onlyLists {
+			k, err := resolve(ctx, pr, row, retry, selects)
 			if err != nil {
-				return cmp.Or(flush(), err)
+				return cmp.Or(flush(), err) // still report those that were resolved
 			}
-			if k == 0 {
+			if k == 0 { // the row has changed or moved since the scan began
 				continue
 			}
 			last = max(last, k)
 		}
-		if letter != nil {
-			page = append(page, letter)
-		}
+
+		page = append(page, letter)
 		if len(page) == pageSize {
 			if err := flush(); err != nil {
 				return err
@@ -100,38 +108,49 @@ func resolve(
 	ctx context.Context, pr *member.Primary, row tables.Row, retry bool, selects func(tables.Row) bool,
 ) (_ orderstate.OrderNum, err error) {
 	m := pr.Member().Executor
-	next := tables.Row{Table: row.Table, Key: row.Key}
-	switch {
-	case !retry:
-	case tables.IsOutboxTable(row.Table):
-		call := nested.DecodeCall(row.Value)
-		call.Dead = false
-		call.Code = 0
-		call.Inherited = false
-		next.Value, err = nested.EncodeCall(call)
-	default:
-		timer := tables.DecodeTimer(row.Value)
-		timer.Dead = false
-		timer.Code = 0
-		timer.Attempts = 0
-		timer.DueUs = pr.Member().Now()
-		timer.SetUs = timer.GetDueUs() // otherwise an earlier step of the time would extend a lease
-		timer.MaybeFired = false
-		next.Value = tables.EncodeTimer(timer)
+	next := tables.Row{Table: row.Table, Key: row.Key} // without a value, it deletes the row
+	if retry {
+		if next.Value, err = pendingValue(pr, row); err != nil {
+			return 0, err
+		}
 	}
-	if err == nil {
-		err = pr.AwaitWritable(ctx)
+
+	// This wait can be long, so it precedes the lock.
+	if err := pr.AwaitWritable(ctx); err != nil {
+		return 0, err
 	}
+
+	// The lock excludes the handlers that can set the timer, and moves of its slot.
 	lock := &locks.Request{Method: pb.Admin_DeadLetters_FullMethodName, Keys: []string{row.Key}}
-	if err == nil {
-		err = m.App().Locks().Acquire(ctx, lock) // excludes the handlers that can set the timer, and moves
-	}
-	if err != nil {
+	if err := m.App().Locks().Acquire(ctx, lock); err != nil {
 		return 0, err
 	}
 	defer m.App().Locks().Free(lock)
+
+	// row was read without the lock. The update must not write to a slot that has left since then,
+	// overwrite a new timer, or repeat a call that another command has retried.
 	if !selects(row) || !bytes.Equal(m.Rows().Get(row.Table, row.Key), row.Value) {
 		return 0, nil
 	}
 	return pr.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Writes: next.Writes()}}})
+}
+
+// pendingValue returns the value that turns a dead letter into a call or a timer that is due now.
+func pendingValue(pr *member.Primary, row tables.Row) ([]byte, error) {
+	if tables.IsOutboxTable(row.Table) {
+		call := nested.DecodeCall(row.Value)
+		call.Dead = false
+		call.Code = 0
+		call.Inherited = false
+		return nested.EncodeCall(call)
+	}
+
+	timer := tables.DecodeTimer(row.Value)
+	timer.Dead = false
+	timer.Code = 0
+	timer.Attempts = 0
+	timer.DueUs = pr.Member().Now()
+	timer.SetUs = timer.GetDueUs() // otherwise an earlier step of the time would extend a lease
+	timer.MaybeFired = false
+	return tables.EncodeTimer(timer), nil
 }

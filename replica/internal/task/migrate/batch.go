@@ -95,29 +95,17 @@ func (b *batch) isFull(buffered int) bool {
 }
 
 // convertRows converts the rows that follow the cursor, until the batch is full or a root is busy.
-//
-// It includes ceded and suspended slots, which a group may yet serve. It skips those that are
-// being received: the start of the migration has failed that installation.
+// It adds their writes and the new cursor to b.update, and commits nothing.
 func (b *batch) convertRows(ctx context.Context) error {
 	progress := b.update.GetMigration()
-	rows := b.m.Executor.Rows()
 	if c := schema.CheckMigration(progress, b.app.Release()); c != nil { // an operator has promoted this replica
 		return convertError{errors.New(c.Text)}
 	}
 	table := progress.GetTables()[0]
 	convert := b.app.Catalog().Migration(progress.GetName()).Convert[table]
-	var keys []string
-	query := tables.Query{Table: table, After: []any{string(progress.GetAfter())}}
-	for key := range rows.Begin(nil).Rows(query) {
-		if b.app.Slots().Get(slot.Of(key)).State == slots.Receiving {
-			continue
-		}
-		keys = append(keys, key)
-		if len(keys) == maxBatchRows {
-			break
-		}
-	}
-	if len(keys) == 0 {
+
+	keys := b.nextKeys(table, string(progress.GetAfter()))
+	if len(keys) == 0 { // the table is done, so this step only moves the cursor to the next one
 		progress.Tables = progress.GetTables()[1:]
 		progress.After = nil
 	}
@@ -131,13 +119,10 @@ func (b *batch) convertRows(ctx context.Context) error {
 		if ok, err := b.lock(ctx, locked); !ok {
 			return err
 		}
-		// The batch has no entry yet, so a random secret makes the IDs of its timers unique.
-		env := turn.New(b.held[0].Method, orderstate.OrderInfo{Time: b.m.Now()}, []byte(rand.Text()))
-		env.Protocol = b.m.Executor.Protocol()
-		env.Discarded.Store(b.m.Executor.Discarded())
-		env.Tx = rows.Begin(locked)
-		env.Tx.KeepsTTL = true
-		for more := true; more; more = len(keys) > 0 && slot.Root(keys[0]) == root && !b.isFull(env.Tx.Size()) {
+
+		// Convert at least one row, so that the migration advances, and then the rest of its root.
+		env := b.newTurn(locked)
+		for more := true; more; {
 			key := keys[0]
 			if err := b.convertRow(ctx, env, convert, key); err != nil {
 				return convertError{fmt.Errorf("table %q row %.100q: %w", table, key, err)}
@@ -145,6 +130,9 @@ func (b *batch) convertRows(ctx context.Context) error {
 			keys = keys[1:]
 			progress.After = []byte(key)
 			progress.Rows++
+
+			hasSameRoot := len(keys) > 0 && slot.Root(keys[0]) == root
+			more = hasSameRoot && !b.isFull(env.Tx.Size())
 		}
 		growth += env.Tx.Growth(b.app.Release().GetIndexLayouts())
 		if !b.space.Raise(quota.Add, growth) {
@@ -156,6 +144,36 @@ func (b *batch) convertRows(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// nextKeys returns the keys of up to maxBatchRows rows of table that follow the key after.
+//
+// It includes ceded and suspended slots, which a group may yet serve. It skips those that are
+// being received: the start of the migration has failed that installation.
+func (b *batch) nextKeys(table, after string) (keys []string) {
+	query := tables.Query{Table: table, After: []any{after}}
+	for key := range b.m.Executor.Rows().Begin(nil).Rows(query) {
+		if b.app.Slots().Get(slot.Of(key)).State == slots.Receiving {
+			continue
+		}
+		keys = append(keys, key)
+		if len(keys) == maxBatchRows {
+			break
+		}
+	}
+	return keys
+}
+
+// newTurn returns the context in which the user's function converts the rows of the locked keys.
+func (b *batch) newTurn(locked []string) *turn.Turn {
+	// The batch has no entry yet, so a random secret makes the IDs of its timers unique.
+	env := turn.New(b.held[0].Method, orderstate.OrderInfo{Time: b.m.Now()}, []byte(rand.Text()))
+	env.Protocol = b.m.Executor.Protocol()
+	env.Discarded.Store(b.m.Executor.Discarded())
+
+	env.Tx = b.m.Executor.Rows().Begin(locked)
+	env.Tx.KeepsTTL = true // rewriting a row must not cancel its expiry
+	return env
 }
 
 // convertRow runs the user's function. After a timeout it leaves it running with a failed Tx.

@@ -82,17 +82,24 @@ type installation struct {
 var errNoSpace = status.Error(codes.ResourceExhausted,
 	"understudy: the group has no space for the slots; raise its state quota, delete rows, or move other slots away")
 
-// begin discards the data of any earlier attempt, and returns that of the first chunk.
+// begin selects the slots that the group has yet to install, and marks them as Receiving, which
+// discards the data of any earlier attempt. It returns the data of the first chunk. The slots must
+// be locked.
 func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *pb.SlotData, err error) {
 	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		switch {
 		case want.GetTo() != in.group:
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: slot %d was ceded to %q, not to %q",
 				want.GetId(), want.GetTo(), in.group)
-		case have.Generation > want.GetGeneration(),
-			have.Generation == want.GetGeneration() && have.State != slots.Receiving:
+		case have.Generation > want.GetGeneration():
+			// The call is late. Its data would overwrite the result of a later move.
+			return nil, nil
+		case have.Generation == want.GetGeneration() && have.State != slots.Receiving:
+			// This move has ended already. Repeating it would undo the writes since then, or give
+			// the slot a second owner.
 			return nil, nil
 		case have.State == slots.Owned:
+			// Receiving the slot would delete rows that this group serves.
 			return nil, errSlotState(codes.FailedPrecondition, "install", want, have)
 		}
 		return withState(want, slots.Receiving, ""), nil
@@ -100,17 +107,26 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *p
 	if err = cmp.Or(in.checkSharded(), err, in.checkToken(), in.checkSchema()); err != nil {
 		return nil, err
 	}
+
 	data, err = in.decode(first)
-	if err == nil && len(in.slots) > 0 { // the rows may have fields that this group has never stored
-		err = in.m.MergeSchema(ctx, schema.Merge(in.source, in.app.Release()))
+	if err != nil || len(in.slots) == 0 {
+		return data, err
 	}
-	if err == nil && len(in.slots) > 0 { // the keys must not reuse numbers that the source has discarded
-		d := first.GetDiscarded()
-		err = in.m.MergeDiscarded(ctx, &pb.Discarded{LostUpTo: d.GetLostUpTo(), DeletedUpTo: d.GetDeletedUpTo()})
+
+	// The rows may have fields that this group has never stored.
+	if err := in.m.MergeSchema(ctx, schema.Merge(in.source, in.app.Release())); err != nil {
+		return data, err
 	}
-	if err == nil && len(in.slots) > 0 {
-		in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots})
+
+	// The topics' keys must not reuse event numbers that the source has discarded, because a
+	// subscriber may still have such a number as its position.
+	d := first.GetDiscarded()
+	discarded := &pb.Discarded{LostUpTo: d.GetLostUpTo(), DeletedUpTo: d.GetDeletedUpTo()}
+	if err := in.m.MergeDiscarded(ctx, discarded); err != nil {
+		return data, err
 	}
+
+	in.began, err = in.order(ctx, &pb.ShardUpdate{Slots: in.slots})
 	return data, err
 }
 
