@@ -85,10 +85,14 @@ func (q *Queue[T]) Position(u User, arrival time.Duration) (queued int, deficit 
 	if own.count == 0 {
 		users++
 	}
+
+	// In a round robin, the user's nth call would start by the end of round n. If the queue is no
+	// longer than that, its end is already a fair position.
 	ahead := (own.count+1)*users - 1
 	if ahead == 0 || ahead >= len(q.waiters) {
 		return own.count, 0
 	}
+
 	due := q.waiters[ahead-1].Due
 	if own.count > 0 {
 		due = max(due, own.due)
@@ -115,18 +119,25 @@ func (q *Queue[T]) Add(w *Waiter[T], now time.Duration) {
 	}
 }
 
+// sample updates the limit from the rate at which calls have started, and counts the peaks of the
+// unserved demand.
 func (q *Queue[T]) sample(now time.Duration) {
 	q.limit = max(int(time.Duration(q.starts)*TargetDelay/(now-q.sampledAt)), minLength)
+
 	switch {
 	case q.isOverloaded() && q.shed > 0:
+		// The queue is short only because it sheds calls, which is no recovery.
 	case len(q.waiters) <= q.limit || q.demand < q.peak/2:
+		// The queue has recovered, so forget the calls that gave up.
 		q.demand = len(q.waiters)
 		q.peak = len(q.waiters)
 		q.peaks = 0
 	case q.demand > q.peak+q.limit/2:
+		// The margin keeps small fluctuations of a long queue from counting as growth.
 		q.peak = q.demand
 		q.peaks++
 	}
+
 	q.sampledAt = now
 	q.starts = 0
 	q.shed = 0

@@ -73,7 +73,7 @@ func (a *Account) RegisterSession(expire func() (freed int)) (unregister func())
 func (l *Ledger) Reclaim() (largest Balance, ended int) {
 	all, total := l.census()
 	capacity := l.Memory.MaxCallerLimit()
-	wanted := int(l.wanted.Swap(0))
+	wanted := int(l.wanted.Swap(0)) // what the smallest rejected user would have held, or 0
 	if total <= unreserved(capacity) && wanted == 0 {
 		return largest, 0
 	}
@@ -86,17 +86,23 @@ func (l *Ledger) Reclaim() (largest Balance, ended int) {
 		total += all[i].Bytes
 	}
 
+	// The equal parts leave room for one more user. The largest user comes first, so once one is
+	// spared, so are all the rest.
 	equalPart := unreserved(capacity) / (len(all) + 1)
 	for _, b := range sortBalances(all) {
 		if b.Bytes <= equalPart {
 			break
 		}
+
+		// Without the reserve, a new user would find no room. A rejection counts only against a
+		// much larger user, so that users of similar size do not end each other's streams.
 		reserveInUse := total > unreserved(capacity)
 		displacesSmallerUser := wanted > 0 && b.Bytes > 2*wanted
 		if !reserveInUse && !displacesSmallerUser {
 			break
 		}
 
+		// Streams go first, because the end of a session affects all calls of its client.
 		a := b.account
 		target := max(a.usage(capacity, total, b.Bytes).Share(), equalPart)
 		excess, streams := a.abortStreams(target)
@@ -109,7 +115,7 @@ func (l *Ledger) Reclaim() (largest Balance, ended int) {
 		}
 		ended += streams + sessions
 		if ended > 0 {
-			wanted = 0
+			wanted = 0 // one rejection reduces at most one user
 		}
 	}
 	return largest, ended
