@@ -130,6 +130,7 @@ func (t *Table) Return(call Call) *Claim {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	c := t.absent[call.absentKey()]
 	if c == nil || !slices.Equal(c.call.Keys, call.Keys) {
 		c = &Claim{table: t, call: call, gathers: true}
@@ -137,8 +138,9 @@ func (t *Table) Return(call Call) *Claim {
 		c.client.responseTime = time.Since(c.wokenAt)
 		c.endAbsence()
 	}
+
 	c.arrived = t.tick()
-	if c.positions == nil {
+	if c.positions == nil { // the claim is new, or has expired
 		c.join()
 	}
 	return c
@@ -149,19 +151,26 @@ func (t *Table) Return(call Call) *Claim {
 func (t *Table) Begin(call Call, c *Claim) (_ *Claim, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// An attempt that is in no line is a newcomer. It needs a claim only if an earlier call has one
+	// for its keys, or may be about to return after a failover.
 	if c == nil || c.positions == nil {
 		hasLine := func(key string) bool { return t.lines[lineKey{call.Method, key}] != nil }
 		gathers := slices.ContainsFunc(call.lineKeys(), t.isGathering)
 		if !gathers && !slices.ContainsFunc(call.lineKeys(), hasLine) {
 			return nil, true
 		}
+
 		call.Rank = newcomerRank
 		c = &Claim{table: t, call: call, arrived: t.tick(), gathers: gathers}
 		c.join()
 	}
+
 	if c.unblocked() != nil {
 		return c, false
 	}
+
+	// The attempt holds its keys, so the queue attributes the next commit to it.
 	if c.queue != nil {
 		c.queue.running = c
 	}
@@ -242,6 +251,9 @@ func (c *Claim) End() {
 	}
 	c.table.mu.Lock()
 	defer c.table.mu.Unlock()
+
+	// When the first call of a line succeeds, the others' earlier failures no longer show that they
+	// wait for something else; see blocker.
 	for _, p := range c.positions {
 		if !c.hasFailed && c.rank() != newcomerRank && p.element.Prev() == nil {
 			p.line.served = c.table.tick()
@@ -293,6 +305,9 @@ func (t *Table) updateLine(l *line) {
 	if first == nil {
 		delete(t.lines, l.key)
 	}
+
+	// Newcomers come last, so if one is first, no woken call is left to protect. Under steady load
+	// further newcomers would keep the line alive forever, so the timer dissolves it.
 	onlyNewcomers := first != nil && first.Value.(*Claim).rank() == newcomerRank
 	switch {
 	case onlyNewcomers && l.drain == nil:
@@ -300,6 +315,9 @@ func (t *Table) updateLine(l *line) {
 		timer = time.AfterFunc(drainTimeout, func() {
 			t.mu.Lock()
 			defer t.mu.Unlock()
+
+			// leave calls updateLine, which clears l.drain with the last claim. l.drain also
+			// differs if this timer was stopped too late.
 			for l.drain == timer {
 				l.claims.Front().Value.(*Claim).leave()
 			}

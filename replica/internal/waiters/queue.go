@@ -50,18 +50,23 @@ type queue struct {
 // queueFor returns the queue for an attempt, with the attempt's reads as its baseline.
 func (t *Table) queueFor(key queueKey, a Attempt, account *budget.Account) *queue {
 	q := t.queues[key]
-	var from *queue
+	var from *queue // the queue from which the call was woken
 	if a.Claim != nil {
 		from = a.Claim.queue
 	}
+
+	// A handoff can change which rows the handler reads, such as the first row of a scan. The other
+	// waiters would read the new rows too, so move their queue instead of waking each of them.
 	if q == nil && from != nil && from.mayPostpone() && from.watch.IsStale() {
-		// The handoff has changed which rows the handler reads, such as the first row of a scan.
 		q = from
 		delete(t.queues, q.key)
 		q.key = key
 		t.queues[key] = q
 	}
-	if q != nil && q.watch.IsStale() { // the change has not satisfied this call
+
+	// The rows have changed without satisfying this call. They may satisfy an earlier waiter, which
+	// no commit would wake for them once they are the baseline.
+	if q != nil && q.watch.IsStale() {
 		q.setBaseline(a.Reads, account)
 		if q.mayPostpone() {
 			q.postponeOutdated()
@@ -69,6 +74,7 @@ func (t *Table) queueFor(key queueKey, a Attempt, account *budget.Account) *queu
 			q.wakeOutdated()
 		}
 	}
+
 	q = t.queues[key] // waking the last waiter may have dropped it
 	if q == nil {
 		q = &queue{table: t, key: key, readOnly: a.ReadOnly, recheckDelay: minRecheckDelay}
@@ -119,24 +125,38 @@ func (q *queue) removeClaim(c *Claim) {
 	if q.running == c {
 		q.running = nil
 	}
-	if first := q.waiters.Front(); c.hasWritten && first != nil && first.Value.(*waiter).rank() < c.rank() {
+
+	// If c has succeeded while an earlier call still waits, the calls wait for different values.
+	// One call's failure then says nothing about the others, so their wake-up cannot be postponed.
+	first := q.waiters.Front()
+	hasOvertaken := first != nil && first.Value.(*waiter).rank() < c.rank()
+	if c.hasWritten && hasOvertaken {
 		q.selective = true
 	}
+
 	switch {
 	case !q.watch.IsStale():
-	case !c.hasWritten: // the number doubles, so that many dead clients delay a live one only briefly
+	// The rows are those on which the latest waiter has failed, so there is nothing to try.
+	case !c.hasWritten:
+		// c has not used its wake-up. The number doubles, so that many dead clients delay a live
+		// one only briefly.
 		q.wake(2)
-	case c.hasRestored && q.claims > 1: // it has taken one of several jobs, for which others were woken
-	case q.handedOff: // the rows satisfy one call after another, as those of a semaphore do
+	case c.hasRestored && q.claims > 1:
+	// c has taken one of several jobs, and other calls were already woken for the rest.
+	case q.handedOff:
+		// The rows satisfy one call after another, as those of a semaphore do.
 		q.wake(2)
 	default:
+		// Only an attempt can show whether the rows that c has left satisfy the next waiter.
 		q.wake(1)
 	}
+
 	q.handedOff = q.handedOff || c.hasWritten
 	q.claims--
 	q.dropIfUnused()
 }
 
+// mayPostpone reports whether one call's failure suggests that the outdated waiters would fail too.
 func (q *queue) mayPostpone() bool { return q.handedOff && !q.selective }
 
 // postponeOutdated wakes the outdated waiters unless it is called again in time. The delay is twice

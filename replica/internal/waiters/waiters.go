@@ -21,6 +21,12 @@
 // Waiters that have read the same rows form a queue, which decides whom a commit wakes (queue.go).
 // A woken writing call has a [Claim], which keeps later calls from overtaking it (claim.go). A new
 // primary gathers the waiting calls before it serves any of them (takeover.go).
+//
+// A line holds the claims on one key of one method, by rank. A newcomer is a call that has not
+// waited yet, and so comes last. A queue's baseline is what its latest waiter has read, and the
+// queue is stale while the rows differ from that. A handoff is a commit by a call that was woken
+// from the queue, like B's in step 4.
+//
 // test/model/modelcheck/waiters is a model of these rules.
 package waiters
 
@@ -133,10 +139,14 @@ func (c *Client) Add(id uint64, a Attempt, caller *admission.Account) error {
 	if len(a.Keys) > 0 {
 		key.slot = int(slot.Of(a.Keys[0]))
 	}
+
 	w := &waiter{call: a.Call, client: c, id: id, account: &caller.Parked}
 	if err := c.add(w, key, a, caller); err != nil {
 		return err
 	}
+
+	// No commit would wake a call whose reads are unknown. A read-only attempt holds no keys, so
+	// the change that it waits for may have come before its registration.
 	if a.Reads == nil || t.db.IsOutdated(a.Reads) {
 		w.wakeUp()
 	}
@@ -149,8 +159,9 @@ func (c *Client) add(w *waiter, key queueKey, a Attempt, caller *admission.Accou
 	defer t.mu.Unlock()
 	c.remove(w.id)
 	if c.waiting == nil {
-		return nil
+		return nil // c is closed
 	}
+
 	size := a.size() + 2*len(key.reads)
 	if err := caller.Admit(size); err != nil {
 		return err
