@@ -71,6 +71,7 @@ func (o *Outages) Observe(s *Sample, timeout time.Duration) {
 	o.findOutage(s, timeout)
 	o.findMoves(s)
 
+	// Forget the outages whose longest possible grace period has passed.
 	isOver := func(outage *Outage) bool { return outage.GetEndUs()+maxGracePeriod.Microseconds() < s.NowUs }
 	if outages := o.history.GetOutages(); len(outages) > 0 && isOver(outages[0]) {
 		h := o.edit()
@@ -107,6 +108,8 @@ func (o *Outages) findOutage(s *Sample, timeout time.Duration) {
 	// A gap between samples means that the process was not running.
 	wasDown := o.isDown || s.At-o.sampleAt > timeout
 
+	// Follow one entry at a time. Its commit proves that the group could write when that entry was
+	// the last. A new epoch starts over, because its log may lack the awaited entry.
 	provenAt := o.upAt
 	hasCommitted := s.Committed >= o.awaited && !s.Paused
 	if hasCommitted || o.isNewEpoch {
@@ -116,7 +119,9 @@ func (o *Outages) findOutage(s *Sample, timeout time.Duration) {
 		o.awaitedAt = s.At
 	}
 
-	o.isDown = !s.Writable || s.At-o.awaitedAt > timeout
+	// A primary that accepts writes but cannot commit them renews no lease either.
+	isStalled := s.At-o.awaitedAt > timeout
+	o.isDown = !s.Writable || isStalled
 	if o.isDown {
 		return
 	}
@@ -125,6 +130,8 @@ func (o *Outages) findOutage(s *Sample, timeout time.Duration) {
 		return
 	}
 
+	// The outage has ended. It counts from the last proof that the group could write, because the
+	// primary has noticed it only later, and the grace period would be too short.
 	outage := &Outage{EndUs: s.NowUs}
 	if !o.isStartUnknown {
 		outage.LengthUs = new((s.At - o.upAt).Microseconds())
@@ -187,7 +194,8 @@ func (o *Outages) Of(row tables.Row) (ended []*Outage, isDown bool) {
 	for _, outage := range o.history.GetOutages() {
 		_, isListed := slices.BinarySearch(outage.GetSlots(), uint32(id))
 		hasMoved := hasSlot && isListed
-		if hasMoved || len(outage.GetSlots()) == 0 {
+		affectsAll := len(outage.GetSlots()) == 0
+		if hasMoved || affectsAll {
 			ended = append(ended, outage)
 		}
 	}

@@ -62,6 +62,8 @@ type pool struct {
 	running, starting int
 }
 
+// canStart reports whether a lane of p may run now. Timers that wait for keys are exempt from
+// maxStarting, or a few keys that are held for long would delay the timers of all other held keys.
 func (p *pool) canStart() bool {
 	return p.ready.Len() > 0 && p.running < maxRunning && (p.starting < maxStarting || p.waitsForKeys)
 }
@@ -120,6 +122,8 @@ func (q *Queue) removeDue(d *dueItem) {
 	l.items.Remove(d.element)
 	d.element = nil
 	q.due.Delete(d)
+
+	// The first item selects the pool of a waiting lane. Finish reschedules a lane that is running.
 	if wasFirst && l.element != nil {
 		l.pool.ready.Remove(l.element)
 		q.schedule(l, false)

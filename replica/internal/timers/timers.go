@@ -1,5 +1,12 @@
 // Package timers decides which timer fires next, which lease gets a grace period, and what becomes
 // of a timer that has failed. The timers themselves are rows; see package tables.
+//
+// A lease is a TTL, or a timer that is declared as one, which a client keeps renewing. It must not
+// end because of an outage, in which the group cannot write, or because of a step, in which the
+// group's time jumps forward. [Outages] finds both, and [Extension] computes the later due time.
+//
+// In the [Queue], a lane holds the due timers with the same keys, and a pool limits how many lanes
+// of one declaration run at once. Names that end in Us are in microseconds.
 package timers
 
 import (
