@@ -89,6 +89,9 @@ func (w *Writer) exceeds(small, large float64) bool {
 	bytes := float64(w.logged)
 	entries := float64(w.written.Last) - float64(w.checkpointAt)
 	weight := bytes + entries*entryWeight
+
+	// The first threshold keeps a small state from being written after every few calls. The second
+	// keeps a large one from being written for a log that is cheap to replay in comparison.
 	exceedsSmall := bytes >= small*float64(budget.JournalLimit(w.limit)) || entries >= small*checkpointEntries
 	exceedsLarge := weight >= large*checkpointRatio*float64(w.checkpointSize) ||
 		entries >= large*float64(w.limit/entryMemory)

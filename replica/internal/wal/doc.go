@@ -7,5 +7,8 @@
 // An entry is written once it is in a record, and durable once the journal has confirmed that
 // record. A record of entries is in flight between those two moments.
 //
+// With journal.Async, a durable record has only reached the operating system. It is synced once it
+// would survive a power failure. An epoch start is the first order number of an epoch.
+//
 // A [Writer] appends every record, and tracks what is durable. [Read] summarizes a journal.
 package wal

@@ -43,16 +43,19 @@ func Read(c journal.Contents, progress func()) *Log {
 	if c.Checkpoint != nil {
 		l.Err = l.openCheckpoint(progress) // continue regardless: a quarantine must not be forgotten
 	}
+
 	for r, err := range decodeAll(c.Records, decodeWithoutMessages) {
 		progress()
 		if err != nil {
 			l.Err = cmp.Or(l.Err, err)
 			continue
 		}
+
 		l.Protocol = max(l.Protocol, r.GetProtocol())
 		l.Quarantine = cmp.Or(r.GetQuarantine(), l.Quarantine)
 		l.Stable = max(l.Stable, orderstate.OrderNum(r.GetStable()))
 		l.Synced = max(l.Synced, orderstate.OrderNum(r.GetSynced()))
+
 		// The run of an inherited entry can name a later epoch than the one that ordered it.
 		for _, s := range wire.StartsFromProto(r.GetStarts()) {
 			l.addStart(s)
@@ -64,6 +67,7 @@ func Read(c journal.Contents, progress func()) *Log {
 			l.Last = max(l.Last, lastOf(run))
 		}
 	}
+
 	l.Stable = min(l.Stable, l.Last) // a record may hold only a part of the stable entries
 	l.Synced = min(l.Synced, l.Stable)
 	return l

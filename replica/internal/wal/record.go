@@ -120,6 +120,7 @@ func encode(record *pb.JournalRecord, h *orderstate.History, entries []orderstat
 	}
 	options := proto.MarshalOptions{}
 	b, _ := options.MarshalAppend(make([]byte, 0, size), record) // cannot fail: no invalid UTF-8
+
 	var parts [][]byte
 	var p pb.LoggedMessage
 	for _, o := range entries {
@@ -127,6 +128,9 @@ func encode(record *pb.JournalRecord, h *orderstate.History, entries []orderstat
 		if !ok || !o.Kind.HasMessage() {
 			continue
 		}
+
+		// Marshal would copy the payload. So encode the message without it, and add the payload's
+		// tag and length by hand, after which its bytes can follow in a slice of their own.
 		wire.FillMessage(&p, msg)
 		body := p.Message
 		p.Message = nil
@@ -136,6 +140,7 @@ func encode(record *pb.JournalRecord, h *orderstate.History, entries []orderstat
 		b, _ = options.MarshalAppend(b, &p) // cannot fail: the method name is valid UTF-8
 		b = protowire.AppendTag(b, payloadField, protowire.BytesType)
 		b = protowire.AppendVarint(b, uint64(len(body)))
+
 		if len(body) <= maxCopyBytes {
 			b = append(b, body...)
 			continue

@@ -159,6 +159,7 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 	if err != nil {
 		return err
 	}
+
 	record := &pb.JournalRecord{Order: order, StoreVersion: b.Store, Checksums: b.Checksums, Version: b.Version,
 		Stable: uint64(b.Stable), Synced: uint64(b.Synced), Protocol: b.Protocol}
 	if w.HasNewEpoch(h) {
@@ -167,11 +168,13 @@ func (w *Writer) Write(h *orderstate.History, b Batch, seal *wire.Seal) error {
 		w.written.Epoch = max(w.written.Epoch, starts[len(starts)-1].Epoch)
 		w.starts = slices.Clone(h.Starts())
 	}
+
 	w.written.Last = b.Last
 	w.stable = b.Stable
 	w.synced = b.Synced
-	w.urgent = w.HasUnwritten(h)
+	w.urgent = w.HasUnwritten(h) // what did not fit in this record must not wait for another batch
 	w.held = h.Logged()
+
 	w.inFlight = true
 	w.number = w.appendToLog(record, h, b.Entries)
 	if b.Sync {
@@ -236,7 +239,9 @@ func (w *Writer) Copy(r Record) {
 	case !w.isOpen():
 	case r.GetStable() == 0:
 		w.journal.Append(r.Bytes)
-	default: // the last value of a field counts
+	default:
+		// In protobuf the last value of a field counts, so appending zeros clears both points
+		// without encoding the requests again.
 		var zeros []byte
 		for _, field := range []protowire.Number{stableField, syncedField} {
 			zeros = protowire.AppendTag(zeros, field, protowire.VarintType)
@@ -256,7 +261,8 @@ func (w *Writer) WriteStoreVersion(v *pb.StoreVersion) uint64 {
 func (w *Writer) SetQuarantine(q *pb.Quarantine) { w.quarantine = q }
 
 // WriteQuarantine appends q if its mismatches differ from the journal's, or if it has any and
-// repeat is set.
+// repeat is set. A checkpoint drops the earlier records, so the caller repeats q before it commits
+// one. A restart would otherwise forget the quarantine.
 func (w *Writer) WriteQuarantine(q *pb.Quarantine, repeat bool) uint64 {
 	same := proto.Equal(q.GetState(), w.quarantine.GetState()) && proto.Equal(q.GetRelease(), w.quarantine.GetRelease())
 	hasMismatch := q.GetState() != nil || q.GetRelease() != nil
