@@ -92,6 +92,8 @@ func (s *Sender) Send(write func(io.Writer) error) error {
 		sendErr = s.send(&pb.FetchCheckpointResponse{Chunk: chunk})
 		return sendErr
 	}))
+
+	// An error of the stream keeps its status. Any other comes from producing the checkpoint.
 	if err != nil && sendErr == nil {
 		return status.Errorf(codes.Internal, "understudy: writing the snapshot: %v", err)
 	}
@@ -121,9 +123,14 @@ func (s *Sender) KeepAlive(limit time.Duration, capturing func() bool) (stop fun
 			case <-ctx.Done():
 				return
 			}
+
 			if s.advanced.Swap(false) {
 				idle = 0
-			} else if idle < limit && (s.writing.Load() || capturing()) {
+				continue // the receiver has just had a message
+			}
+
+			// Stop at the limit, or a Snapshot that hangs would keep the receiver waiting forever.
+			if idle < limit && (s.writing.Load() || capturing()) {
 				_ = s.send(&pb.FetchCheckpointResponse{}) // a failure also ends the stream's context
 			}
 		}

@@ -105,12 +105,15 @@ func (st *Stager) Stage(write func(io.Writer) error) (*Staged, error) {
 	return s, nil
 }
 
+// store writes the checkpoint to the journal, without committing it, or else to a spool. The caller
+// must close s even after an error.
 func (st *Stager) store(s *Staged, write func(io.Writer) error) error {
 	if st.NewCheckpoint == nil {
 		spool := st.NewSpool()
 		s.data = spool
 		return write(spool)
 	}
+
 	w, err := st.NewCheckpoint()
 	if err != nil {
 		return err
@@ -119,6 +122,7 @@ func (st *Stager) store(s *Staged, write func(io.Writer) error) error {
 	if err := write(w); err != nil {
 		return err
 	}
+
 	file, err := w.Read()
 	if err == nil {
 		s.data = journalFile{file}
