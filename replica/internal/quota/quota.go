@@ -64,8 +64,10 @@ func (u Usage) Grants(r Request) bool {
 	case r.Growth <= 0:
 		return true
 	case excess+u.Streams+r.Growth > OwnOutbox.reserve(u.Quota):
+		// Even if the streams use all of their allowances, the state must fit the highest limit.
 		return false
 	case r.Class == Add && excess >= 0:
+		// New work may cross the quota, but may not begin above it.
 		return false
 	}
 	return excess+r.Growth <= r.Class.reserve(u.Quota)
@@ -82,17 +84,21 @@ const smallGrowth = 4 << 10
 func (u Usage) Decide(c Call) Flags {
 	f := u.commonFlags(c.Class)
 
-	excess := u.Size + u.Expected - u.Quota
+	// A side effect cannot be undone, so a call that may lack space afterwards must fail before it.
+	excess := u.Size + u.Expected - u.Quota // above the quota, once the calls in progress commit
 	isLargeProducer := c.Class < Claim && c.Expected > smallGrowth
 	isBurst := isLargeProducer && u.Expected >= u.Quota/16 && excess >= u.Quota/16
 	if isBurst || c.History.stopsEffects(c.Class, excess, u.Quota) {
 		f |= StopEffects
 	}
 
+	// In a full group all growth needs a Request, so that the limit of the call's class applies.
 	if u.isFull() {
 		return f.withAllowance(0)
 	}
-	// The sum of 1/(n + n²/1024) over all n is less than 8.
+
+	// The primary does not track these allowances, so they must be safe for any number of calls.
+	// The sum of 1/(n + n²/1024) over all n is less than 8, which keeps them below 8/128 quotas.
 	n := int64(c.Open + 1)
 	return f.withAllowance(int(int64(u.Quota/128) / (n + n*n/1024)))
 }
