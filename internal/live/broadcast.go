@@ -156,7 +156,7 @@ func (f *follower) evaluateShared(ctx context.Context, b *broadcast, shared *sha
 		hasMessages = len(f.batch.messages) > 0
 	}
 	if b.remove(shared) == 1 {
-		return nil
+		return nil // only the evaluator waits, so no copies are needed
 	}
 
 	for _, m := range f.batch.messages {
