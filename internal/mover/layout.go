@@ -108,6 +108,7 @@ type query struct {
 	target string
 }
 
+// survey is like Survey, with all the parameters of a query.
 func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 	l := &Layout{Service: m.cfg.Service, drained: m.cfg.Drained}
 	for _, name := range q.additional {
@@ -116,6 +117,7 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 				name, l.Service)
 		}
 	}
+
 	if err := m.retry(ctx, func() error {
 		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 		defer cancel()
@@ -125,11 +127,14 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 	}); err != nil {
 		return nil, fmt.Errorf("read the shard map: %w", err)
 	}
+
+	// A drain ends by removing the group from the map. One that is still there may own slots.
 	for _, name := range l.drained {
 		if slices.Contains(l.Map.Groups, name) {
 			return nil, fmt.Errorf("%s is in the shard map, so it was not drained and must respond", name)
 		}
 	}
+
 	names := slices.Concat(l.Map.Groups, q.additional)
 	if q.all {
 		existing, err := m.listGroups(ctx)
@@ -139,6 +144,8 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 		existing = slices.DeleteFunc(existing, func(name string) bool { return slices.Contains(l.drained, name) })
 		names = append(names, existing...)
 	}
+
+	// A record may show that a slot went to a group that the map omits. The next round reads that.
 	for ; len(names) > 0; names = l.unsurveyed() {
 		var wg sync.WaitGroup
 		for _, name := range names {
@@ -150,6 +157,8 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 		}
 		wg.Wait()
 	}
+
+	// The caller needs the groups that it has named. It decides itself about other silent ones.
 	for _, name := range q.additional {
 		if err := l.Group(name).Err; err != nil {
 			return nil, err
@@ -250,15 +259,23 @@ func (l *Layout) isSuperseded(ceded *pb.Slot) bool {
 // Holder returns the group to which a slot was last given, whether or not it serves the slot. It
 // returns "" if neither the groups nor the map know the slot.
 func (l *Layout) Holder(id int) string {
-	switch g, record := l.latest(id); {
-	case record == nil && l.Map.IsZero():
+	g, record := l.latest(id)
+	hasMap := !l.Map.IsZero()
+	isCeded := record.GetState() == pb.SlotState_SLOT_STATE_CEDED
+	wasDropped := record.GetState() == pb.SlotState_SLOT_STATE_UNSPECIFIED && record.GetTo() != ""
+
+	switch {
+	case record == nil && !hasMap:
 		return ""
-	case record == nil, !l.Map.IsZero() && slices.Contains(l.drained, record.GetTo()):
+	case record == nil:
 		return l.Map.Owner(id)
-	case record.GetState() == pb.SlotState_SLOT_STATE_CEDED && l.isSuperseded(record):
+	case hasMap && slices.Contains(l.drained, record.GetTo()):
+		// The drained group has passed the slot on, and is not asked where to.
+		return l.Map.Owner(id)
+	case isCeded && l.isSuperseded(record):
 		return g.Name // the source of the later move has lost its record, so g has the newest copy
-	case record.GetState() == pb.SlotState_SLOT_STATE_CEDED,
-		record.GetState() == pb.SlotState_SLOT_STATE_UNSPECIFIED && record.GetTo() != "":
+	case isCeded, wasDropped:
+		// g was the source of the last move, whose target has not reported a complete copy.
 		return record.GetTo()
 	default:
 		return g.Name

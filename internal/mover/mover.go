@@ -8,6 +8,18 @@
 // is updated, and the source drops the data. It never goes back: a timeout does not prove that the
 // target has not installed the slots, and a restore can make the target forget a refusal. If the
 // target runs out of space, the move stays interrupted until it has some.
+//
+// The package uses these terms:
+//
+//   - A record is what one group knows of one slot: its state and its generation, a version number
+//     that each move increases. The records decide who serves a slot; the map is only a hint.
+//   - A ceded slot is one that its source no longer serves, but keeps unchanged for the target.
+//   - A survey reads the map and the groups' records. Its result is a [Layout].
+//   - The owner of a slot serves it. Its holder is the group to which it was last given, which may
+//     still wait for the data, or may have been restored.
+//   - A restored group suspends its slots, because they may have moved since its snapshot. An
+//     [Adoption] lets it serve those that no other group has.
+//   - The install token is a target's fencing token. The target refuses data with an earlier one.
 package mover
 
 import (
@@ -116,12 +128,16 @@ func (m *Mover) Run(ctx context.Context, plan Planner, groups ...string) error {
 		if err != nil {
 			return err
 		}
+
+		// Only rounds without progress count, so that two movers cannot obstruct each other
+		// forever, and a long run does not fail for occasional conflicts.
 		moved, err := m.step(ctx, l, plan)
 		if moved > 0 {
 			conflicts = 0
 		}
 		conflicts++
 
+		// A conflict only means that l is outdated, which the next survey corrects.
 		isDone := err == nil && moved == 0
 		hasFailed := err != nil && !errors.Is(err, errConflict)
 		if isDone || hasFailed || conflicts > maxConflicts {
@@ -142,6 +158,8 @@ func (m *Mover) Preview(ctx context.Context, plan Planner, groups ...string) (_ 
 	return l.nextMoves(plan)
 }
 
+// nextMoves returns the interrupted moves, or those of plan if there are none. The interrupted ones
+// go first, because their slots may be unavailable.
 func (l *Layout) nextMoves(plan Planner) (moves []Move, interrupted bool, err error) {
 	if err := l.CheckSharded(); err != nil {
 		return nil, false, err
@@ -151,6 +169,7 @@ func (l *Layout) nextMoves(plan Planner) (moves []Move, interrupted bool, err er
 			return nil, false, l.errNotAShard(g)
 		}
 	}
+
 	moves = l.Interrupted()
 	if len(moves) > 0 || plan == nil {
 		return moves, len(moves) > 0, nil
@@ -176,16 +195,22 @@ func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, e
 	if err := m.repairMap(ctx, l); err != nil {
 		return 0, err
 	}
+
 	moved, err = m.moveAll(ctx, l, moves, resumed)
-	if !resumed || !isNoSpace(err) {
+	isStuck := resumed && isNoSpace(err)
+	if !isStuck {
 		return moved, err
 	}
+
+	// An interrupted move cannot go back, and its target is full. Only other moves can make room.
 	if moved > 0 {
 		return moved, nil // these moves may have freed space, so the next step tries the others again
 	}
 	if plan == nil {
 		return 0, err
 	}
+
+	// The plan may take slots away from that target. If it cannot run, report the lack of space.
 	moves, planErr := l.plannedMoves(plan)
 	if errors.Is(planErr, errConflict) { // plan needs the owner of a ceded slot
 		return 0, err
@@ -204,6 +229,7 @@ func (m *Mover) moveAll(ctx context.Context, l *Layout, moves []Move, ceded bool
 	for _, move := range moves {
 		remaining += len(move.Slots)
 	}
+
 	var noSpace error
 	for _, move := range moves {
 		for _, batch := range l.split(move) {
@@ -228,6 +254,8 @@ func (m *Mover) moveAll(ctx context.Context, l *Layout, moves []Move, ceded bool
 func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) error {
 	from := l.Group(b.From)
 	to := l.Group(b.To)
+
+	// Each request names the generation of the move. The record of a ceded slot already has it.
 	slots := make([]*pb.Slot, len(b.Slots))
 	for i, id := range b.Slots {
 		slots[i] = &pb.Slot{Id: uint32(id), Generation: from.Slots[id].GetGeneration()}
@@ -241,6 +269,8 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 			return fmt.Errorf("%s has a later record of slot %d than its owner %s: %w", b.To, id, b.From, errConflict)
 		}
 	}
+
+	// An earlier mover may have crashed after the installation, which leaves only the drop.
 	missing := slices.DeleteFunc(slices.Clone(slots), func(s *pb.Slot) bool { return l.wasInstalled(from, s) })
 	if ceded && len(missing) == 0 {
 		return m.drop(ctx, b.From, slots)
@@ -248,7 +278,9 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 	if err := l.CheckComplete(); err != nil && ceded { // findMissing would only wait for the group again
 		return fmt.Errorf("complete the move of slots from %s to %s: %w", b.From, b.To, err)
 	}
-	// The install token must be older than the proof that no group has the slots.
+
+	// Read the install token before cede or findMissing proves that no group has the slots. An
+	// adoption after that proof then invalidates the token, and the slots get no second owner.
 	target, err := m.getShard(ctx, b.To)
 	if err != nil {
 		return err
@@ -258,11 +290,15 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 			return fmt.Errorf("cede slots: %w", err)
 		}
 	}
+
+	// If an earlier request has ceded the slots, any group may have received them since.
 	if ceded {
 		if missing, err = m.findMissing(ctx, b, missing, target); err != nil {
 			return fmt.Errorf("complete the move of slots from %s to %s: %w", b.From, b.To, err)
 		}
 	}
+
+	// The source may have the only copy until the installation has succeeded.
 	if len(missing) > 0 {
 		if err := m.install(ctx, b, missing, target.GetInstallToken()); err != nil {
 			return err
@@ -342,6 +378,8 @@ func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error 
 func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token uint64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
+	// A slot can have any size, so the attempt has no deadline. It ends when it stalls.
 	received := make(chan int)
 	go func() {
 		defer cancel()
@@ -356,6 +394,9 @@ func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token ui
 	}); err != nil {
 		return err
 	}
+
+	// Keep the source's error apart from the target's. attempt would attribute it to the target,
+	// and the retry would use the source's failed primary again.
 	var exportErr error
 	err := m.attempt(ctx, b.To, func(admin pb.AdminClient) error {
 		install, err := admin.InstallSlots(ctx)
@@ -364,14 +405,18 @@ func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token ui
 			if next, exportErr = export.Recv(); exportErr != nil {
 				return nil
 			}
+
 			select {
 			case received <- len(next.GetChunk().GetData()):
 			case <-ctx.Done():
 			}
+
 			last = next.GetChunk().GetLast()
 			err = install.Send(&pb.InstallSlotsRequest{Group: b.To, Chunk: next.GetChunk(), InstallToken: token})
 		}
-		if err == nil || errors.Is(err, io.EOF) { // the target responds early if it has the slots already
+
+		// Send returns io.EOF if the target has responded early, as when it has the slots already.
+		if err == nil || errors.Is(err, io.EOF) {
 			_, err = install.CloseAndRecv()
 		}
 		return err
@@ -385,6 +430,7 @@ func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token ui
 // repairMap makes the map list the groups of l, and assign each slot to its owner.
 func (m *Mover) repairMap(ctx context.Context, l *Layout) error {
 	return m.updateMap(ctx, func(next *election.ShardMap) error {
+		// Another mover has changed the map since the survey, and l could undo its change.
 		if !next.Equal(l.Map) {
 			return errConflict
 		}
@@ -449,6 +495,7 @@ type temporaryError struct{ error }
 
 func (e temporaryError) Unwrap() error { return e.error }
 
+// storeError marks an error of the store as temporary, unless a retry would fail in the same way.
 func storeError(err error) error {
 	if err == nil || errors.Is(err, election.ErrAccessDenied) || errors.Is(err, format.ErrNewer) ||
 		errors.As(err, new(*election.InvalidError)) {

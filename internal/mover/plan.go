@@ -53,6 +53,7 @@ func Balance(drain ...string) Planner {
 		if err := l.CheckComplete(); err != nil {
 			return nil, err
 		}
+
 		owned := map[*Group][]int{}
 		for id := range election.Slots {
 			g := l.Owner(id)
@@ -65,6 +66,7 @@ func Balance(drain ...string) Planner {
 		if len(stay) == 0 {
 			return nil, fmt.Errorf("no other group of %s can take the slots", l.Service)
 		}
+
 		// The groups with the most slots keep the remainder of the division.
 		slices.SortStableFunc(stay, func(a, b *Group) int { return len(owned[b]) - len(owned[a]) })
 		quota := map[*Group]int{}
@@ -74,6 +76,9 @@ func Balance(drain ...string) Planner {
 				quota[g]++
 			}
 		}
+
+		// Each slot above a group's quota goes to the first group that is below its own. A group
+		// to be drained has the quota 0.
 		for _, from := range l.Groups {
 			if len(drain) > 0 && quota[from] > 0 { // draining takes no slots from the groups that stay
 				continue

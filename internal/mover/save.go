@@ -21,6 +21,8 @@ type SaveFunc func(ctx context.Context, group string, captured func()) error
 func (m *Mover) Save(ctx context.Context, l *Layout, save SaveFunc) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
+
+	// Pause every outbox before the first capture.
 	paused, resume := context.WithCancel(ctx)
 	defer resume()
 	pauses := make([]pb.Admin_PauseOutboxClient, len(l.Groups))
@@ -30,6 +32,7 @@ func (m *Mover) Save(ctx context.Context, l *Layout, save SaveFunc) error {
 			return fmt.Errorf("wait for the one-way calls in flight: %w", err)
 		}
 	}
+
 	var capturing, saving sync.WaitGroup
 	capturing.Add(len(l.Groups))
 	for _, g := range l.Groups {
@@ -42,6 +45,9 @@ func (m *Mover) Save(ctx context.Context, l *Layout, save SaveFunc) error {
 		})
 	}
 	capturing.Wait()
+
+	// A pause ends with its primary's epoch, so a successor may have sent calls between two
+	// captures. The outboxes need not stay paused while the snapshots are written.
 	for i, g := range l.Groups {
 		if err := m.confirmPause(pauses[i], g.Name, resume); err != nil {
 			fail(fmt.Errorf("a primary has changed, so the snapshots may be inconsistent; try again: %w", err))
@@ -52,6 +58,8 @@ func (m *Mover) Save(ctx context.Context, l *Layout, save SaveFunc) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
+
+	// A slot that has moved between two captures could be in both snapshots, or in neither.
 	after, err := m.Survey(ctx, false)
 	if err == nil {
 		err = after.CheckComplete()

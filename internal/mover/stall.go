@@ -23,6 +23,7 @@ func (m *Mover) watchTransfer(ctx context.Context, b Move, received <-chan int) 
 	var total uint64 // unlike b.Bytes, it includes idempotency records
 	progressAt := time.Now()
 	for {
+		// Allow the time in which the slowest link delivers what may be buffered on the way.
 		inFlight := min(max(b.Bytes, total), maxBytesInFlight)
 		timeout := scanTimeout + time.Duration(inFlight/minBytesPerSecond)*time.Second
 		remaining := timeout - time.Since(progressAt)
@@ -32,7 +33,8 @@ func (m *Mover) watchTransfer(ctx context.Context, b Move, received <-chan int) 
 			total += uint64(size)
 			progressAt = time.Now()
 		case <-time.After(min(remaining, scanTimeout)):
-			if remaining <= scanTimeout || m.hasNewPrimary(ctx, b.From) || m.hasNewPrimary(ctx, b.To) {
+			timedOut := remaining <= scanTimeout // this wait has used all of the remaining time
+			if timedOut || m.hasNewPrimary(ctx, b.From) || m.hasNewPrimary(ctx, b.To) {
 				return
 			}
 		case <-ctx.Done():
