@@ -107,12 +107,17 @@ func (g *Store) write(ctx context.Context, op string, before election.State, tra
 func (g *Store) compareEpochs(before Version, s election.State) {
 	g.mu.Lock()
 	last := g.newest
+	isComparable := s.Group.ID == last.Group.ID && !s.Primary.IsZero() && g.checkFenceLocked(s) == nil
+
 	diverged := false
 	switch {
-	case s.Group.ID != last.Group.ID || s.Primary.IsZero() || g.checkFenceLocked(s) != nil:
+	case !isComparable:
+	// s is another group's, has no epoch, or comes from a store that the group has left.
 	case s.Epoch < last.Epoch && before.Epoch == last.Epoch:
+		// The later epoch was known before the read began, so the read was not merely slow: the
+		// store has lost that epoch. planRepair needs to know that if the epoch reappears.
 		g.rolledBackEpoch = last.Epoch
-	case s.Epoch > last.Epoch && s.Epoch != g.divergedEpoch:
+	case s.Epoch > last.Epoch && s.Epoch != g.divergedEpoch: // report each epoch once
 		// An epoch is the store revision of its election. If the new epoch precedes or lacks a
 		// known change of the in-sync set, its primary was elected from a rolled-back store.
 		diverged = s.InSyncRevision < last.InSyncRevision || int64(s.Epoch) <= last.InSyncRevision
@@ -121,6 +126,7 @@ func (g *Store) compareEpochs(before Version, s election.State) {
 		}
 	}
 	g.mu.Unlock()
+
 	if diverged && g.OnDiverged != nil {
 		g.OnDiverged(fmt.Errorf("%w: by %v in epoch %d and by %v in epoch %d", ErrDiverged,
 			last.Primary, last.Epoch, s.Primary, s.Epoch))

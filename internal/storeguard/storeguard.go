@@ -1,6 +1,18 @@
 // Package storeguard detects an election store that was emptied, replaced or restored from a
 // backup. It remembers the latest version of a group's record and rejects older or unrelated ones,
 // so that stale data cannot elect, evict or depose a replica.
+//
+// For example, a replica has seen epoch 20 when etcd is restored to epoch 10. [Store.Read] then
+// returns a [StaleError], until the primary has written its record back with [Store.Reassert].
+//
+// The package uses these terms:
+//
+//   - The known [Version] is the latest that this process has read, or has learned from a peer. It
+//     can therefore be ahead of the last accepted record.
+//   - The in-sync revision is the store's revision at the last change of the in-sync set.
+//   - A group has diverged if it was changed both in the lost data and in the restored data.
+//   - To re-attach a group is to write its record to a new store. That starts a generation, a range
+//     of revisions above all of the old store's. The fence rejects earlier generations.
 package storeguard
 
 import (
@@ -132,12 +144,19 @@ func sameMembership(a, b election.State) bool {
 func (g *Store) Learn(v Version) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if v.Group == 0 || v.Group != g.known.Group ||
-		generationOf(v.InSyncRevision) < generationOf(g.known.InSyncRevision) {
+
+	// The numbers of another group, or of a store that this group has left, say nothing about the
+	// current record, and could make it look stale.
+	isSameGroup := v.Group != 0 && v.Group == g.known.Group
+	isFromOldStore := generationOf(v.InSyncRevision) < generationOf(g.known.InSyncRevision)
+	if !isSameGroup || isFromOldStore {
 		return
 	}
-	if v.Epoch > g.known.Epoch || v.InSyncRevision > g.known.InSyncRevision {
-		g.inSync = nil
+
+	// A store that has lost the newer version sends no event, so the watches must check for it.
+	isNewer := v.Epoch > g.known.Epoch || v.InSyncRevision > g.known.InSyncRevision
+	if isNewer {
+		g.inSync = nil // a Version does not list the members
 		for advanced := range g.watches {
 			select {
 			case advanced <- struct{}{}:
@@ -145,12 +164,15 @@ func (g *Store) Learn(v Version) {
 			}
 		}
 	}
+
 	g.known.Epoch = max(g.known.Epoch, v.Epoch)
 	g.known.InSyncRevision = max(g.known.InSyncRevision, v.InSyncRevision)
 }
 
 // Read is like Election.Read, but returns a *StaleError for a stale record.
 func (g *Store) Read(ctx context.Context) (election.State, error) {
+	// Compare with what was known before the read. A version that arrives during the read may be
+	// newer than the result although the store is intact.
 	before, inSync := g.baseline()
 	s, err := g.Election.Read(ctx)
 	if err != nil {
@@ -316,11 +338,13 @@ func (g *Store) WatchFromLatest(ctx context.Context) <-chan election.State {
 	return g.watch(ctx, out)
 }
 
+// watch starts a goroutine that sends validated States to out, and closes out when ctx ends.
 func (g *Store) watch(ctx context.Context, out chan election.State) <-chan election.State {
 	advanced := make(chan struct{}, 1)
 	g.mu.Lock()
 	g.watches[advanced] = struct{}{}
 	g.mu.Unlock()
+
 	views := g.Election.Watch(ctx)
 	go func() {
 		defer close(out)
@@ -329,10 +353,13 @@ func (g *Store) watch(ctx context.Context, out chan election.State) <-chan elect
 			defer g.mu.Unlock()
 			delete(g.watches, advanced)
 		}()
+
+		// The ticker runs only while the store is suspect, so a healthy one gets no extra reads.
 		w := guardedWatch{guard: g, out: out}
 		ticker := time.NewTicker(recheckInterval)
 		ticker.Stop()
 		defer ticker.Stop()
+
 		for {
 			select {
 			case s, ok := <-views:
@@ -341,6 +368,8 @@ func (g *Store) watch(ctx context.Context, out chan election.State) <-chan elect
 				}
 				w.handle(ctx, s)
 			case <-ticker.C:
+				// Only a read shows whether a stale store was repaired, or whether a version that
+				// a peer has reported is lost or merely late.
 				if w.staleErr != nil || g.isBehind() {
 					w.confirm(ctx)
 				}
@@ -348,6 +377,8 @@ func (g *Store) watch(ctx context.Context, out chan election.State) <-chan elect
 				ticker.Reset(recheckInterval)
 				continue
 			}
+
+			// Do not reset a running ticker, or frequent events would keep postponing it.
 			if w.staleErr == nil {
 				ticker.Stop()
 			} else if !w.ticking {
@@ -442,6 +473,7 @@ func (g *Store) isBehindLocked() bool {
 	return g.newest.Epoch < g.known.Epoch || g.newest.InSyncRevision < g.known.InSyncRevision
 }
 
+// baseline returns the known version, and its in-sync set or nil.
 func (g *Store) baseline() (Version, []election.Member) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -457,24 +489,32 @@ func (g *Store) accept(s election.State) error {
 	if err := g.checkFenceLocked(s); err != nil {
 		return err
 	}
+
+	// Concurrent reads finish in any order. One that was overtaken is no evidence of a stale store,
+	// but must not take the known version back.
 	replaced := g.known.Group != 0 && s.Group.ID != g.known.Group
+	isOlder := s.Revision < g.known.Revision || s.Epoch < g.known.Epoch || s.InSyncRevision < g.known.InSyncRevision
 	switch {
 	case replaced && (!g.known.isReplacedBy(s.Group) || g.newest.Group.HasReplaced(s.Group.ID)):
 		return nil // s belongs to a group that has since been replaced
 	case replaced:
+		// The new group may be in another store, where the old group's revisions mean nothing.
 		g.known = Version{}
 		g.fence = 0
 		g.wroteAfter = 0
 		g.rolledBackEpoch = 0
 		g.divergedEpoch = 0
-	case s.Revision < g.known.Revision || s.Epoch < g.known.Epoch || s.InSyncRevision < g.known.InSyncRevision:
+	case isOlder:
 		return nil
 	}
+
+	// Unrelated writes advance the revision too, and need not wake the callers of Latest.
 	if g.accepted != nil && !sameMembership(g.newest, s) {
 		close(g.accepted)
 		g.accepted = nil
 	}
-	// the caller of Read owns the originals
+
+	// The caller of Read owns the originals, and may modify them.
 	s.InSync = slices.Clone(s.InSync)
 	s.Replicas = slices.Clone(s.Replicas)
 	s.ShardMap = s.ShardMap.Clone()
@@ -492,6 +532,9 @@ func (v Version) check(s election.State, inSync []election.Member) error {
 	staleErr := func(format string, args ...any) error {
 		return &StaleError{Group: v.Group, Reason: fmt.Sprintf(format, args...)}
 	}
+
+	// The record must be that of the known group or of its replacement. An empty store is valid
+	// only for a process that knows no group; any other could start again without the state.
 	replaced := v.isReplacedBy(s.Group)
 	switch {
 	case s.Group.IsZero() && (!s.Primary.IsZero() || len(s.InSync) > 0):
@@ -503,19 +546,32 @@ func (v Version) check(s election.State, inSync []election.Member) error {
 	case v.Group != 0 && s.Group.ID != v.Group && !replaced:
 		return &StaleError{Group: v.Group, Found: s.Group.ID,
 			Reason: fmt.Sprintf("found another group with id %x, which does not replace this one", s.Group.ID)}
+	}
+
+	// Every transaction leaves a primary that is in sync, so such a record was damaged.
+	switch {
 	case s.Primary.IsZero():
 		return staleErr("the group's primary is missing")
 	case !s.IsInSync(s.Primary):
 		return staleErr("primary %v is not in the in-sync set", s.Primary)
-	case replaced || v.Group == 0:
-		return nil
+	}
+
+	if replaced || v.Group == 0 {
+		return nil // nothing is known about this group's past
+	}
+
+	// These numbers only grow, unless the store is rolled back. The revision alone would not show
+	// every rollback, because unrelated writes raise it again.
+	isSameVersion := s.Epoch == v.Epoch && s.InSyncRevision == v.InSyncRevision
+	switch {
 	case s.Epoch < v.Epoch:
 		return staleErr("epoch %d is older than known epoch %d", s.Epoch, v.Epoch)
 	case s.InSyncRevision < v.InSyncRevision:
 		return staleErr("in-sync revision %d is older than known revision %d", s.InSyncRevision, v.InSyncRevision)
 	case s.Revision < v.Revision:
 		return staleErr("revision %d is older than known revision %d", s.Revision, v.Revision)
-	case s.Epoch == v.Epoch && s.InSyncRevision == v.InSyncRevision && inSync != nil && !slices.Equal(s.InSync, inSync):
+	case isSameVersion && inSync != nil && !slices.Equal(s.InSync, inSync):
+		// A member that no primary has added could be elected without the acknowledged writes.
 		return staleErr("the in-sync set was modified externally")
 	}
 	return nil
