@@ -40,6 +40,8 @@ func fieldsOf(d protoreflect.MessageDescriptor) (fields []*pb.FieldSchema) {
 		path, name string
 		types      []protoreflect.MessageDescriptor // from d to this one
 	}
+
+	// The search is breadth-first, so that maxFields cuts off the deepest fields.
 	for queue := []nested{{types: []protoreflect.MessageDescriptor{d}}}; len(queue) > 0; queue = queue[1:] {
 		in := queue[0]
 		last := len(in.types) - 1
@@ -129,8 +131,9 @@ func (s typeSet) files() *descriptorpb.FileDescriptorSet {
 // imports of its imports, because the set omits a file that only forwards to another.
 func appendImports(paths []string, f protoreflect.FileDescriptor, onlyPublic bool) []string {
 	for i := range f.Imports().Len() {
-		if imported := f.Imports().Get(i); (imported.IsPublic || !onlyPublic) &&
-			!slices.Contains(paths, imported.Path()) {
+		imported := f.Imports().Get(i)
+		isVisible := imported.IsPublic || !onlyPublic
+		if isVisible && !slices.Contains(paths, imported.Path()) {
 			paths = appendImports(append(paths, imported.Path()), imported, true)
 		}
 	}

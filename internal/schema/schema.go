@@ -30,6 +30,8 @@ func Merge(record, release *pb.Schema) *pb.Schema {
 	merged := &pb.Schema{Methods: release.GetMethods(), Migrations: record.GetMigrations(), Files: release.GetFiles(),
 		IndexLayouts: release.GetIndexLayouts()}
 	for _, t := range release.GetTables() {
+		// Rows may still hold a field that this release has removed. The record keeps it, so that
+		// no later release reuses its number with another type.
 		fields := union(t.GetFields(), find(record.GetTables(), t.GetName()).GetFields(), (*pb.FieldSchema).GetPath)
 		merged.Tables = append(merged.Tables,
 			&pb.TableSchema{Name: t.GetName(), Message: t.GetMessage(), Fields: fields})
@@ -50,10 +52,12 @@ func Apply(record *pb.Schema, u *pb.SchemaUpdate) *pb.Schema {
 	if u.GetRelease() != nil {
 		record = Merge(record, u.GetRelease())
 	}
+
 	m := u.GetMigration()
 	if m == nil {
 		return record
 	}
+
 	all := slices.Clone(record.GetMigrations())
 	if i := slices.Index(all, FindMigration(record, m.GetName())); i >= 0 {
 		all[i] = m
@@ -233,6 +237,7 @@ func Check(record, release *pb.Schema) *Conflict {
 // therefore complete.
 func CheckState(record, release *pb.Schema) *Conflict {
 	for _, m := range release.GetMigrations() {
+		// A release that declares a migration as done can no longer convert the old rows.
 		if m.GetDone() && !FindMigration(record, m.GetName()).GetDone() {
 			return conflict("migration "+m.GetName(), "finished", "unfinished", "replica: this release requires "+
 				"migration %q, which the group has not finished; first run a release that has its functions",
@@ -250,6 +255,8 @@ func CheckMigration(m *pb.Migration, release *pb.Schema) *Conflict {
 			"%q, which this release lacks; a migration cannot be rolled back, so run a release that declares it",
 			m.GetName())
 	}
+
+	// m lists the tables that have yet to be converted, which any new primary must continue.
 	for _, table := range m.GetTables() {
 		if !slices.Contains(own.GetTables(), table) {
 			return conflict("migration "+m.GetName(), "no function", "running", "replica: migration %q is still "+
@@ -265,12 +272,16 @@ func CanStart(m *pb.Migration, release *pb.Schema) bool {
 	return proto.Equal(m, FindMigration(release, m.GetName()))
 }
 
+// checkTable returns a conflict if a release would lose or misread the rows of a stored table. own
+// is the release's declaration of that table, or nil.
 func checkTable(stored, own *pb.TableSchema) *Conflict {
 	subject := "table " + stored.GetName()
 	if own == nil && stored.GetHasRows() {
 		return conflict(subject, "undeclared", "has rows", "replica: table %q has rows, but this release does not "+
 			"declare it; to drop or rename a table or timer, declare it until its rows are gone", stored.GetName())
 	}
+
+	// A field that the release lacks is no conflict, because rows keep their unknown fields.
 	types := map[string]string{}
 	for _, f := range own.GetFields() {
 		types[f.GetPath()] = f.GetType()
@@ -287,6 +298,7 @@ func checkTable(stored, own *pb.TableSchema) *Conflict {
 
 // CheckMove returns an error unless rows may move between the groups with these records.
 func CheckMove(source, target *pb.Schema) error {
+	// A row does not show whether it was converted, so the target would skip it or do so twice.
 	for _, m := range slices.Concat(source.GetMigrations(), target.GetMigrations()) {
 		if !FindMigration(source, m.GetName()).GetDone() || !FindMigration(target, m.GetName()).GetDone() {
 			return fmt.Errorf("migration %q is not done in both groups", m.GetName())
