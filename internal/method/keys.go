@@ -101,6 +101,8 @@ func stringKey(value string, isPath bool) string {
 // keyFields is one element of a key option: a field, or several that are joined as in "seller/id".
 type keyFields []keyField
 
+// resolveKey validates the key option, and prepares o to extract keys. desc is nil if the program
+// lacks the method's descriptor, and stream is nil for a unary method.
 func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.StreamDesc) error {
 	clientStreams := stream != nil && stream.ClientStreams
 	switch {
@@ -109,11 +111,13 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 	case o.HasKeyInFirstMessage() && !clientStreams:
 		return fmt.Errorf("%s is only for client-streaming methods", firstMessage)
 	case clientStreams && !o.HasKeyInFirstMessage():
+		// The key is in no message, so the descriptor is not needed.
 		return o.resolveMetadataEntry()
 	case desc == nil:
 		return errors.New("the method's protobuf descriptor is not linked into the program")
 	}
 
+	// A descriptor that was loaded at run time has no generated Go type.
 	request, err := protoregistry.GlobalTypes.FindMessageByName(desc.Input().FullName())
 	if err != nil {
 		request = dynamicpb.NewMessageType(desc.Input())
@@ -121,7 +125,10 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 	if err := o.resolveFields(request); err != nil {
 		return err
 	}
-	if stream != nil && !o.ReadOnly && o.IsMultiKey() {
+
+	// The handlers of ordered streams are grouped by their key, which each of their turns locks.
+	isOrderedStream := stream != nil && !o.ReadOnly
+	if isOrderedStream && o.IsMultiKey() {
 		return errors.New("an ordered stream can have at most one key")
 	}
 	return nil
@@ -151,13 +158,17 @@ func (o *Options) resolveFields(request protoreflect.MessageType) error {
 		o.fields = append(o.fields, fields)
 	}
 
+	// The key of a first message travels as the single value of FirstMessageEntry.
 	hasOneKey := len(o.fields) == 1 && !o.IsMultiKey()
 	if o.HasKeyInFirstMessage() && !hasOneKey {
 		return fmt.Errorf("%s needs exactly one key, whose field is not repeated", firstMessage)
 	}
 
+	// The usual key is one top-level string, which scanKey finds without decoding the request. That
+	// would be wrong in a oneof, where a later member clears the field.
 	f := o.fields[0][0].fieldPath[0]
-	if !o.IsMultiKey() && len(o.fields[0]) == 1 && f.Kind() == protoreflect.StringKind && f.ContainingOneof() == nil {
+	isOnlyField := !o.IsMultiKey() && len(o.fields[0]) == 1
+	if isOnlyField && f.Kind() == protoreflect.StringKind && f.ContainingOneof() == nil {
 		o.plain = f.Number()
 	}
 	return nil
@@ -206,17 +217,21 @@ func (o *Options) IsMultiKey() bool {
 	return len(o.fields) > 1
 }
 
+// parseFields parses one element of a key option, such as "seller/item.id", "path..." or
+// "name:projects/{project}/**".
 func parseFields(request protoreflect.MessageDescriptor, element string) (keyFields, error) {
+	// Remove the template first, because its slashes do not join fields.
 	joined, template, hasTemplate := strings.Cut(element, templateSeparator)
 
 	var fields keyFields
 	for part := range strings.SplitSeq(joined, "/") {
+		isSegment := part != joined // the element joins several fields, each with one value
 		dotted, isPath := strings.CutSuffix(part, pathSuffix)
 		path, err := parsePath(request, dotted)
 		switch {
 		case err != nil:
 			return nil, err
-		case part != joined && path.isRepeated():
+		case isSegment && path.isRepeated():
 			return nil, fmt.Errorf("field %q is repeated, so it cannot be a segment of the key %q", dotted, joined)
 		case isPath && path[len(path)-1].Kind() != protoreflect.StringKind:
 			return nil, fmt.Errorf("field %q is not a string, so it cannot hold a path", dotted)
@@ -242,6 +257,7 @@ func (f *keyField) setTemplate(text string) error {
 	return err
 }
 
+// parsePath resolves a name such as "item.id" to a field whose type can be a key.
 func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath, error) {
 	var path fieldPath
 	message := request
@@ -256,9 +272,10 @@ func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath
 		path = append(path, field)
 		message = field.Message()
 		if field.IsMap() {
-			break
+			break // a map has the kind of a message, and is rejected below
 		}
 	}
+
 	switch path[len(path)-1].Kind() {
 	case protoreflect.MessageKind, protoreflect.GroupKind, protoreflect.BoolKind, protoreflect.EnumKind,
 		protoreflect.FloatKind, protoreflect.DoubleKind:
@@ -274,24 +291,30 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 	if o.request == nil {
 		return nil, nil
 	}
+
+	// The fast path handles only valid keys, so that every error comes from the code below.
 	if value, ok := scanKey(request, o.plain); ok {
 		key, err := o.fields[0][0].keyOfString(value)
 		if err == nil && tables.CheckKey(key) == nil {
 			return []string{key}, nil
 		}
 	}
+
 	// Decoding the whole request guarantees that the handler sees the same values, even if the
 	// encoding repeats a field or sets several members of a oneof.
 	m := o.request.New()
 	if proto.Unmarshal(request, m.Interface()) != nil {
 		return nil, invalidKey(fmt.Errorf("the request is not a valid %s", m.Descriptor().FullName()), o.elements...)
 	}
+
 	var keys keySet
 	for i, fields := range o.fields {
 		if err := keys.addFields(protoreflect.ValueOfMessage(m), fields); err != nil {
 			return nil, invalidKey(err, o.elements[i])
 		}
 	}
+
+	// Repeated fields may all be empty. Without keys, the call would lock and access all rows.
 	if len(keys) == 0 {
 		return nil, invalidKey(errors.New("the request has no key"), o.elements...)
 	}
@@ -299,7 +322,8 @@ func (o *Options) Keys(request []byte) ([]string, error) {
 }
 
 // scanKey returns the value of a top-level string field, if it can be a key, without decoding the
-// other fields. As in proto.Unmarshal, the last occurrence counts.
+// other fields. As in proto.Unmarshal, the last occurrence counts. If field is 0 or the request is
+// malformed, ok is false.
 func scanKey(request []byte, field protoreflect.FieldNumber) (key string, ok bool) {
 	var value []byte
 	for field != 0 && len(request) > 0 {
@@ -307,12 +331,17 @@ func scanKey(request []byte, field protoreflect.FieldNumber) (key string, ok boo
 		if size < 0 {
 			return "", false
 		}
+
+		// proto.Unmarshal treats an occurrence with another wire type as an unknown field.
 		if number == field && kind == protowire.BytesType {
 			_, _, tag := protowire.ConsumeTag(request)
 			value, _ = protowire.ConsumeBytes(request[tag:])
 		}
 		request = request[size:]
 	}
+
+	// Leave these to the full decoding, which applies the field's default and its rules for UTF-8.
+	// An oversized value is not worth copying.
 	if len(value) == 0 || len(value) > tables.MaxKey || !utf8.Valid(value) {
 		return "", false
 	}

@@ -1,5 +1,10 @@
 // Package method resolves the options that determine how a method is replicated. They come from
 // the method's protobuf descriptor and from declarations in Go.
+//
+// The key option says where a call's keys are. It is a list of elements, such as "from,to". An
+// element names one request field, which may be nested or repeated ("items.sku"), or joins several
+// into one key ("seller/id"). A client-streaming method has no single request, so its option names
+// a metadata entry, or a field of the first message.
 package method
 
 import (
@@ -45,20 +50,27 @@ type Declarations map[string]Options
 func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Options, error) {
 	desc := descriptor(fullMethod)
 	o := fromDescriptor(desc)
+
 	declared := d[fullMethod]
 	o.ReadOnly = o.ReadOnly || declared.ReadOnly
 	o.OneWay = o.OneWay || declared.OneWay
 	o.Ordered = o.Ordered || declared.Ordered
 	o.Internal = o.Internal || declared.Internal
 	o.PrimaryOnly = o.PrimaryOnly || declared.PrimaryOnly
+
+	// The option of a whole service skips the methods for which validate would reject it.
 	if isUnaryWrite := stream == nil && !o.ReadOnly; isUnaryWrite {
 		o.PrimaryOnly = o.PrimaryOnly || d.allPrimaryOnly(fullMethod, desc)
 	}
+
 	o.Reserve = cmp.Or(declared.Reserve, o.Reserve)
 	if declared.IsKeyed() {
 		o.Key = declared.Key
 	}
+
+	// Replicas compare their options, and "from,to" must equal "to,from".
 	o.Key = slices.Compact(slices.Sorted(slices.Values(o.Key)))
+
 	if err := o.validate(desc, stream != nil); err != nil {
 		return Options{}, err
 	}
@@ -104,19 +116,28 @@ func (d Declarations) allPrimaryOnly(fullMethod string, desc protoreflect.Method
 	return desc != nil && proto.GetExtension(desc.Parent().Options(), pb.E_AllPrimaryOnly).(bool)
 }
 
+// validate returns an error if an option does not suit the method. desc may be nil.
 func (o *Options) validate(desc protoreflect.MethodDescriptor, streaming bool) error {
+	isUnaryWrite := !streaming && !o.ReadOnly
+	isWritingStream := streaming && !o.ReadOnly
+	hasEmptyReply := desc != nil && desc.Output().Fields().Len() == 0
+
 	switch {
-	case o.OneWay && (streaming || o.ReadOnly || desc == nil || desc.Output().Fields().Len() > 0):
+	case o.OneWay && (!isUnaryWrite || !hasEmptyReply):
+		// The caller returns before the handler runs, so it can receive no result.
 		return errors.New("option understudy.v1.one_way: the method must be unary, return a message without " +
 			"fields such as google.protobuf.Empty, and have side effects")
 	case o.Internal && !o.OneWay:
 		return errors.New("option understudy.v1.internal: the method must be one-way, because a handler cannot " +
 			"wait for its own service")
-	case o.PrimaryOnly && (streaming || o.ReadOnly):
+	case o.PrimaryOnly && !isUnaryWrite:
+		// The handler runs as one side effect, whose result holds its writes and its one reply.
 		return errors.New("option understudy.v1.primary_only: the method must be unary and have side effects")
-	case o.Ordered && (!streaming || o.ReadOnly):
+	case o.Ordered && !isWritingStream:
+		// A unary write is always ordered, and a read runs only at the primary.
 		return errors.New("option understudy.v1.ordered: the method must be streaming and not read-only")
 	case o.Reserve != pb.Reserve_RESERVE_UNSPECIFIED && o.ReadOnly:
+		// The reserve is space for growing the state, which a read cannot do.
 		return errors.New("option understudy.v1.reserve: the method must not be read-only")
 	}
 	return nil
