@@ -71,6 +71,7 @@ func protocolStateFromProto(h *pb.CheckpointHeader) (ProtocolState, error) {
 		Starts: wire.StartsFromProto(h.GetStarts()), Absent: map[orderstate.Session]time.Duration{},
 		Store: h.GetStoreVersion(), Schema: h.GetSchema(),
 	}
+
 	index := make(map[orderstate.Session]int, len(h.GetSessions()))
 	for _, p := range h.GetSessions() {
 		n := orderstate.Session(p.GetSession())
@@ -85,6 +86,7 @@ func protocolStateFromProto(h *pb.CheckpointHeader) (ProtocolState, error) {
 		})
 		protocol.Absent[n] = time.Duration(min(p.GetAbsentUs(), maxAbsentUs)) * time.Microsecond
 	}
+
 	for _, p := range h.GetReplies() {
 		i, known := index[orderstate.Session(p.GetSession())]
 		if !known {
@@ -153,8 +155,9 @@ func split(h *pb.CheckpointHeader) []*pb.CheckpointHeader {
 	return parts
 }
 
-// copyFields copies each field, or each item of a list, to the message that part returns for its
-// size.
+// copyFields distributes the fields of from over the parts of a split header. For each field, or
+// each item of a list, it calls part with the approximate encoded size, and copies the value to the
+// message that part returns.
 func copyFields(from protoreflect.Message, part func(bytes int) protoreflect.Message) {
 	const overhead = 8 // of a tag and a length
 	part(overhead)     // an empty message differs from an absent one
@@ -167,6 +170,7 @@ func copyFields(from protoreflect.Message, part func(bytes int) protoreflect.Mes
 	from.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
 		case f.IsList():
+			// Merging concatenates lists, so each item can go to another part.
 			for i := range v.List().Len() {
 				item := v.List().Get(i)
 				size := overhead
@@ -178,6 +182,7 @@ func copyFields(from protoreflect.Message, part func(bytes int) protoreflect.Mes
 				part(size).Mutable(f).List().Append(item)
 			}
 		case f.Message() != nil && !f.IsMap():
+			// Merging also combines nested messages, so their fields can be distributed too.
 			copyFields(v.Message(), func(bytes int) protoreflect.Message { return part(bytes).Mutable(f).Message() })
 		default:
 			part(overhead).Set(f, v)

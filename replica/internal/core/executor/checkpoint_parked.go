@@ -14,21 +14,33 @@ import (
 var errInterrupted = errors.New("a handler has continued without the result of a side effect")
 
 // saveParked adds the parked turns to h. No step may be running.
+//
+// It saves what restoreParked needs to run each handler again: the request, the replicated values
+// as of the turn's entry, and the results that the handler has received.
 func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
+
+	// The state may differ from that of the other replicas, and a checkpoint would spread that.
 	if m.abandoned.Load() {
 		return errInterrupted
 	}
+
 	for _, t := range m.steps.sorted() {
+		// Between steps, an open turn is parked unless it was interrupted. Only a turn on tables
+		// can run again, because its writes are still buffered.
 		if !t.parking.parked || t.scope != scopeKeys {
 			return errInterrupted
 		}
+
 		o := t.entry
 		p := &pb.ParkedTurn{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
 			SeqNum: uint64(o.SeqNum), Time: o.Time, Digest: o.Digest, Wake: t.wake, TimeoutMs: o.TimeoutMs,
 			Step: uint64(t.step.orderNum), EffectsDigest: t.effects.requests, RetentionTime: t.retentionTime,
 			Quota: uint32(o.Quota), IndexLayouts: t.growth.indexes, Discarded: t.discarded, Protocol: t.protocol}
+
+		// Save the keys of a request, because the method's key option may have changed since the
+		// turn began. A timer has no request, and its keys are in Wake.
 		if t.body != nil {
 			p.Method = t.body.Method
 			p.Request = t.body.Payload
@@ -36,10 +48,14 @@ func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 				p.Keys = append(p.Keys, []byte(key))
 			}
 		}
+
+		// A handler without keys sees all slots that the shard owned at its entry. It must see the
+		// same ones again, even if they have been suspended since.
 		if t.owned != nil && t.keys == nil {
 			p.OwnedSlots = t.owned.Set[:]
 			p.UnsettledSlots = t.owned.Unsettled
 		}
+
 		h.ParkedTurns = append(h.ParkedTurns, p)
 		h.ParkedResults = append(h.ParkedResults, t.effects.results...)
 	}
@@ -61,6 +77,7 @@ func (m *Machine) restoreParked(turns []*pb.ParkedTurn, results [][]byte) error 
 		r := decodeCommand(b).result()
 		byTurn[r.GetTurn()] = append(byTurn[r.GetTurn()], r)
 	}
+
 	for _, p := range turns {
 		t := m.turnFromProto(p)
 		t.useEffects().restored = byTurn[p.GetOrderNum()]
@@ -84,10 +101,14 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 		savedKeys := func(*Method, []byte) ([]string, error) { return toStrings(p.GetKeys()), nil }
 		t = m.newRequestTurn(&orderstate.Message{MessageID: o.Message(), Body: body}, savedKeys)
 	}
+
 	t.entry = o
 	t.step.orderNum = orderstate.OrderNum(p.GetStep())
 	t.fromLog = true
 	t.lock.Ordered = true
+
+	// In place of Begin, restore the values as of the turn's entry. Later entries may have changed
+	// the machine's.
 	t.retentionTime = p.GetRetentionTime()
 	t.growth.indexes = p.GetIndexLayouts()
 	t.protocol = p.GetProtocol()
@@ -101,18 +122,28 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 
 // rerun runs a turn from a checkpoint until it parks. It runs outside any step, so it commits
 // nothing and adds nothing to the digests.
+//
+// requests is the digest of the side effects that the original run had started. rerun fails if the
+// handler does not start the same ones.
 func (t *Turn) rerun(requests uint32) error {
 	st := &t.m.steps
 	k := t.entry.OrderNum
-	if t.scope != scopeKeys || t.step.orderNum > t.m.Executed() || k > t.step.orderNum ||
-		st.contains(func(other *Turn) bool { return other.entry.OrderNum == k || t.conflicts(other) }) {
+
+	// A saved turn held keys, and its last step lies between its entry and the checkpoint. All
+	// saved turns were open together, so none can collide with another; Lock would wait forever.
+	hasValidStep := k <= t.step.orderNum && t.step.orderNum <= t.m.Executed()
+	collides := func(other *Turn) bool { return other.entry.OrderNum == k || t.conflicts(other) }
+	if t.scope != scopeKeys || !hasValidStep || st.contains(collides) {
 		return errors.New("the method or its keys do not match the checkpoint; check the service version")
 	}
+
 	if err := t.Lock(context.Background(), context.Background()); err != nil {
 		return err
 	}
 	st.begin(t)
 	go t.runDetached()
+
+	// Wait until the handler has parked or returned.
 	matches := false
 	err := st.await(func() bool {
 		settled := t.parking.parked || st.open[k] == nil
@@ -123,7 +154,7 @@ func (t *Turn) rerun(requests uint32) error {
 		// Later entries hold the results of the original side effects. A handler that has started
 		// other ones would take those results for its own, and this replica would diverge.
 		repeatsEffects := !t.skipped && t.parking.parked && t.effects.requests == requests
-		matches = t.skipped || repeatsEffects
+		matches = t.skipped || repeatsEffects // a handler that an operator has skipped does not run
 		return true
 	})
 	if err == nil && !matches {

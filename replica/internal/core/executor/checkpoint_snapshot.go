@@ -41,6 +41,7 @@ func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	return m.snapshot(protocol, m.streams.states)
 }
 
+// snapshot is like Snapshot, and calls streams to encode the streaming calls.
 func (m *Machine) snapshot(protocol ProtocolState, streams func() ([]*pb.StreamState, error)) (*Snapshot, error) {
 	h, finish, err := m.saveTables(protocol)
 	if err == nil {
@@ -52,8 +53,11 @@ func (m *Machine) snapshot(protocol ProtocolState, streams func() ([]*pb.StreamS
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
+
+	// A restored replica continues the sum of the digests, so that its peers can compare it.
 	_, sums := m.Digests.Newest(false, nil)
 	h.Digest = sums[0]
+
 	write, err := m.app.snapshot()
 	if err != nil {
 		return nil, err
@@ -98,9 +102,12 @@ func (m *Machine) Restore(secret []byte, saved SavedState, state io.Reader) erro
 	executed := orderstate.OrderNum(saved.header.GetExecuted())
 	began := m.app.clock()
 	defer func() { m.restoreTime.Store(int64(m.app.clock() - began)) }()
+
+	// End the old handlers first, or they could modify the new state. A log replay reverses the
+	// order: old handlers cannot reach its new instance, and its failure must change nothing.
 	first := m.endHandlers
 	second := func() error { return m.app.restore(state) }
-	if m.app.replayLog != nil { // old handlers cannot reach the new instance, and a failure must change nothing
+	if m.app.replayLog != nil {
 		first, second = second, first
 	}
 	if err := first(); err != nil {
@@ -109,11 +116,13 @@ func (m *Machine) Restore(secret []byte, saved SavedState, state io.Reader) erro
 	if err := second(); err != nil {
 		return err
 	}
+
 	m.secret = secret
 	callAll(saved.tables) // first the tables, then the parked turns that use them, then the streams
 	m.steps.executed.Store(uint64(executed))
 	m.visible.reset(executed)
 	m.Digests.reset(executed, h.GetDigest())
+
 	defer m.streams.out.reset() // the saved sum already includes restored outputs
 	if err := m.restoreParked(h.GetParkedTurns(), h.GetParkedResults()); err != nil {
 		return err

@@ -66,6 +66,8 @@ func IsRefusal(encoded []byte) bool {
 	if PeekCommand(encoded).GetResult() == nil {
 		return false
 	}
+
+	// Walk over the encoded fields of the result, and decode only its status.
 	_, _, tag := protowire.ConsumeTag(encoded)
 	result, _ := protowire.ConsumeBytes(encoded[tag:])
 	for len(result) > 0 {
@@ -109,6 +111,8 @@ func (m *Machine) Propose(ctx context.Context, c *pb.Command) (orderstate.OrderN
 func (m *Machine) proposeEncoded(ctx context.Context, encoded []byte) (orderstate.OrderNum, error) {
 	c := decodeCommand(encoded) // so that the primary applies the same value as the backups
 	for {
+		// Ordering pauses during a handover, which may be aborted. AwaitEffect waits until ordering
+		// continues, and fails if the epoch ends instead.
 		k, err := m.tryPropose(ctx, c)
 		if !errors.Is(err, ErrPaused) || m.log.AwaitEffect(ctx, 0) != nil {
 			return k, err
@@ -122,6 +126,9 @@ func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNu
 	if err != nil {
 		return 0, err
 	}
+
+	// If c is the result of a side effect, reserve the turn that waits for it. A result without a
+	// turn must not be logged, because the backups would report it as a mismatch.
 	t := m.steps.claim(c.result().turn())
 	if t == nil && c.GetResult() != nil {
 		m.leaveStep(&s)
@@ -131,6 +138,8 @@ func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNu
 	if t != nil {
 		session = t.entry.Session
 	}
+
+	// Apply c while it is appended, so that commands take effect in log order.
 	var finish func()
 	err = m.admitResult(ctx, t, func() error {
 		return m.log.OrderCommand(ctx, session, c.encoded, func(k orderstate.OrderNum) {
@@ -143,6 +152,7 @@ func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNu
 		m.leaveStep(&s)
 		return 0, err
 	}
+
 	if finish != nil {
 		finish()
 		m.OnExecuted()
@@ -158,15 +168,23 @@ func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c 
 	}
 	s.orderNum = k
 	s.replayed = true
+
+	// If c is the result of a side effect, wait until its turn has parked. If there is no such turn
+	// although the primary's checksum shows that one ended in this step, the handlers have
+	// diverged. No handler will run here whose output could reveal that, so report it now.
 	t := m.steps.claim(c.result().turn())
 	mayBeResult := c.GetResult() != nil || c.GetKind() == nil // a malformed result has no case
 	if t == nil && mayBeResult && verify.IsFinal(m.Checksums.Get(k)) {
 		m.Verify(verify.Result{OrderNum: k, Defect: "a side effect that this replica did not request"})
 	}
+
 	if finish := m.applyCommand(t, s, c); finish != nil {
 		finish()
 	}
-	if t != nil && t.locksState() { // so that IsStateLocked is current when Replay returns
+
+	// The result may end a turn that locks the whole state. Wait for its step, so that
+	// IsStateLocked is current when Replay returns.
+	if t != nil && t.locksState() {
 		_ = m.steps.awaitSteps(k) // the entry has started even if the incarnation ends
 	}
 	return nil
@@ -177,6 +195,7 @@ func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c 
 func (c command) awaitsEarlierSteps() bool {
 	switch kind := c.GetKind().(type) {
 	case nil, *pb.Command_Result, *pb.Command_Wake, *pb.Command_TimeStep:
+		// A result and a timer run in a turn, which holds its own keys. The others change no row.
 		return false
 	case *pb.Command_Caller:
 		return len(kind.Caller.GetWrites()) > 0
@@ -191,20 +210,23 @@ func (c command) awaitsEarlierSteps() bool {
 // Every replica calls applyCommand in log order, the primary while it appends the entry, so it must
 // not block. It returns any work that may block as finish, which the caller must then call.
 func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
+	// A service that joins by log replay retains its entries. An empty command changes nothing, and
+	// usually needs no record.
 	if h := m.app.replayLog; h != nil && (len(c.encoded) > 0 || !h.canOmit(s.orderNum)) {
 		h.record(m, orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.Command}, 0,
 			&wire.Body{Payload: c.encoded})
 	}
+
 	switch kind := c.GetKind().(type) {
-	case *pb.Command_Result:
+	case *pb.Command_Result: // of a side effect; that of a nested call closes its ticket
 		m.caller.ApplyResult(kind.Result)
-	case *pb.Command_Caller:
+	case *pb.Command_Caller: // the outbox, sessions and tickets for calls to other groups
 		m.applyWrites(s, kind.Caller.GetWrites())
 		m.caller.ApplyUpdate(kind.Caller)
-	case *pb.Command_Rows:
+	case *pb.Command_Rows: // writes outside any turn, and the bounds on the numbers of lost events
 		m.applyDiscarded(s, kind.Rows.GetDiscarded())
 		m.applyWrites(s, kind.Rows.GetWrites())
-	case *pb.Command_TimeStep:
+	case *pb.Command_TimeStep: // a jump of the group's time, which retention periods exclude
 		m.stepped.sum.Add(kind.TimeStep.GetStepUs())
 	case *pb.Command_Activation:
 		m.applyActivation(s, kind.Activation)
@@ -215,6 +237,9 @@ func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
 		m.beginSchemaUpdate(s.orderNum, kind.Schema)
 		finish = func() { m.finishSchemaUpdate(s, kind.Schema) }
 	}
+
+	// Register the step, and pass the result to t if there is one. The step must end exactly once:
+	// in the resumed turn, in finish, or else here.
 	resumed := m.steps.resume(t, wakeup{step: s, result: c.result()})
 	if !resumed && finish == nil {
 		m.endCommand(s)

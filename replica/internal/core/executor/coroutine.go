@@ -76,6 +76,8 @@ func (s *scheduler) run(c *coroutine) {
 	if s.beforeRun != nil {
 		s.beforeRun(c)
 	}
+
+	// The first run creates the coroutine's goroutine.
 	if f := c.body; f != nil {
 		c.body = nil
 		c.next, c.stop = iter.Pull(func(yield func(struct{}) bool) {
@@ -83,6 +85,7 @@ func (s *scheduler) run(c *coroutine) {
 			s.runBody(c, f)
 		})
 	}
+
 	if c.exiting.Load() { // c exited outside a turn
 		return
 	}
@@ -106,6 +109,9 @@ func (s *scheduler) runBody(c *coroutine, f func()) {
 	returned := false
 	defer func() { // also runs after runtime.Goexit
 		c.exiting.Store(true) // set first, so that a new turn does not wait for c
+
+		// Normally c is still the running coroutine, and the turn holder waits for it. After a
+		// Goexit it yields instead of ending, because iter.Pull would end the holder too.
 		if s.running.CompareAndSwap(c, nil) {
 			c.onExit(true)
 			c.done = true
@@ -115,6 +121,9 @@ func (s *scheduler) runBody(c *coroutine, f func()) {
 			}
 			return
 		}
+
+		// An unmanaged goroutine has parked in place of c, so that turn has continued without c.
+		// onExit changes the stream, and therefore needs the lock.
 		if s.turns.acquire(context.Background()) == nil {
 			defer s.turns.free()
 			c.onExit(false)
@@ -122,6 +131,7 @@ func (s *scheduler) runBody(c *coroutine, f func()) {
 			s.afterLateExit()
 		}
 	}()
+
 	if s.trackIDs {
 		c.goroutineID.Store(replay.GoroutineID())
 	}
@@ -164,15 +174,18 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 	}
 	c.waitReason = reason
 	enqueue()
+
 	for {
 		c.yield(struct{}{})
 		if c.done { // c has exited, so the caller must be a goroutine that user code started with the go statement
 			return false
 		}
+
 		s.running.Store(c) // the turn holder is blocked in c.next
 		if !c.exiting.Load() {
 			return true
 		}
+
 		// c's goroutine exited after the check in run, and is waiting for the turn.
 		if !s.running.CompareAndSwap(c, nil) { // the exit has already returned control
 			return false
@@ -194,9 +207,11 @@ func (s *scheduler) await(c *coroutine, cond func() bool, w *wait) bool {
 	}) {
 		return false
 	}
+
 	c.cond = nil
 	c.wait = nil
 	c.waitSeq = 0
+
 	if p := c.condPanic; p != nil { // re-raise in the goroutine that supplied cond
 		c.condPanic = nil
 		if p == any(errGoexit) {
@@ -215,13 +230,18 @@ func (s *scheduler) assignWaitSeq(c *coroutine) {
 
 // poll evaluates c's condition and reports whether c can resume.
 func (c *coroutine) poll() (runnable bool) {
+	// A coroutine that has ended, or whose condition has panicked, must leave the queue.
 	if c.done || c.condPanic != nil {
 		return true
 	}
+
+	// An abort ends understudy.Wait, but not the wait for a function passed to understudy.Go.
 	if c.wait != nil && c.owner.isAborted() {
 		return true
 	}
 
+	// The condition is user code, but runs on the turn holder's goroutine. Keep a panic for await,
+	// which raises it in c, so that it fails only c's own call.
 	returned := false
 	defer func() {
 		if p := recover(); p != nil {

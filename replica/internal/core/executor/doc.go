@@ -27,6 +27,43 @@
 //
 // A processor is a token of package locks, which limits how many handlers run at the same time.
 //
+// A turn is open from [Turn.Begin] until its handler has returned. Its scope is what it locks:
+// keys of the tables, the whole state of a service without tables, or nothing. A turn or a step is
+// replayed if another primary has ordered its entry. A parked turn is interrupted if it will get no
+// result, for example because the replica replaces its state. Its handler then continues with an
+// error outside any step, and must commit nothing, because no other replica does the same.
+//
+// A primary-only handler runs as one side effect of its turn. The logged result has its writes and
+// its reply, which the backups apply without running the handler.
+//
+// # Streams
+//
+// A stream's inputs are the client's messages, each of which is a log entry. Its outputs are the
+// handler's header, messages and status. Each direction has a flow control window. The handler, and
+// each function that it passes to understudy.Go, is a coroutine. A runtime runs the coroutines of
+// all streams with the same key one at a time, and is idle while no turn uses it. The primary
+// orders a Resume entry to provide a turn when a handler can continue without an input.
+//
+// A checkpoint cannot hold a stack, so a restore starts each handler again. The handler is resuming
+// until it blocks where it did before, and must not repeat its outputs, writes or side effects. If
+// it fails to get there, a replica can keep the stream without a handler, as an unresumed stream.
+//
+// # Verification
+//
+// The output of a step is its messages, status codes, writes and requests for side effects. Live
+// replicas compare its digest, and a replay compares its checksum with the primary's. A defect is a
+// reason why a step cannot match whatever its output, such as a missing method. [Machine.Verify]
+// receives checksums and defects, and a mismatch quarantines the replica.
+//
+// A poison entry is one whose handler crashes the process. The [Guard] records which user code is
+// running, and skips it at an operator's request.
+//
+// # State quota
+//
+// A turn's growth is the bytes that its writes add to the state. Its entry has an allowance, the
+// growth that needs no permission. For more, the turn requests space from the primary, which grants
+// or refuses it. A request is late if it follows a side effect. Package quota has the rules.
+//
 // # Commands
 //
 // An entry that the primary creates itself holds a command, such as the result of a side effect or

@@ -71,21 +71,28 @@ func (t *Turn) useEffects() *turnEffects {
 // perform waits for the logged result of one effect. The handler's other coroutines may run in the
 // meantime.
 func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
+	// Backups remember the called group too, because they must reach it after a takeover.
 	if e.Call != nil {
 		t.m.app.Callees.Add(e.Call.Callee())
 	}
+
 	p, err := t.newEffect(env, e)
 	if err != nil {
 		return turn.EffectResult{}, err
 	}
 	fx := t.effects
 	t.growth.effects++
+
+	// A side effect of a unary handler gets its idempotency key from its name. A second run can
+	// safely repeat the effect if it gets the same key. That requires a name that the handler has
+	// not used before, and a call that keeps its identity across retries.
 	repeatable := false
 	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time
 		earlier := fx.names.use(e.Name)
 		p.key = func() string { return t.effectKey(e.Name, earlier) }
 		repeatable = earlier == 0 && t.hasStableKeys()
 	}
+
 	if !t.awaitResult(ctx, p) {
 		return turn.EffectResult{}, errNoTurn
 	}
@@ -96,6 +103,8 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		fx.unrepeatable = true
 	}
 
+	// A one-way call has not been sent. Its result is the encoded call, which enters the outbox
+	// together with the handler's writes.
 	if p.result.GetOneWay() {
 		t.growth.effects-- // it is only a row, which a refusal discards
 		t.transact(env.Tx, func(tx *tables.Tx) { tx.PutRow(t.outboxRow(p.number, p.result.GetMessage())) })
@@ -112,6 +121,7 @@ func (t *Turn) newEffect(env *turn.Turn, e *turn.Effect) (*pendingEffect, error)
 		return nil, status.Errorf(codes.ResourceExhausted,
 			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, env.Method())
 	}
+
 	fx := t.useEffects()
 	fx.requests = 31*fx.requests + e.Digest + 1
 	t.out.addEffect(e)
@@ -123,6 +133,8 @@ func (t *Turn) newEffect(env *turn.Turn, e *turn.Effect) (*pendingEffect, error)
 func (t *Turn) awaitResult(ctx context.Context, p *pendingEffect) bool {
 	fx := t.effects
 	enqueue := func() { fx.pending = append(fx.pending, p) }
+
+	// A coroutine yields to the goroutine that holds the turn, which will deliver the result.
 	s := t.scheduler.Load()
 	if s != nil {
 		p.waiter = s.running.Load()
@@ -130,6 +142,9 @@ func (t *Turn) awaitResult(ctx context.Context, p *pendingEffect) bool {
 	if p.waiter != nil {
 		return s.park(p.waiter, p.Label, enqueue)
 	}
+
+	// The caller is the unary handler itself, so it must run its coroutines and receive the
+	// results. Afterwards the watchdog must report the method again, instead of the wait.
 	enqueue()
 	t.runUntil(ctx, unaryEffects{t}, func() bool { return p.done })
 	if t.locksState() {
@@ -143,17 +158,22 @@ func (t *Turn) hasPending() bool { return t.effects != nil && len(t.effects.pend
 // runUntil runs owner's coroutines and delivers effect results until cond is true.
 func (t *Turn) runUntil(ctx context.Context, owner coroutineOwner, cond func() bool) {
 	for !cond() {
+		// Let every coroutine block before the turn parks, so that their effects run concurrently.
 		if s := t.scheduler.Load(); s != nil {
 			if c := s.nextOf(owner); c != nil {
 				s.run(c)
 				continue
 			}
 		}
+
+		// No coroutine can run and no result will arrive, so cond can never become true.
 		if !t.hasPending() {
 			t.m.app.logThrottled(slog.LevelError, "deadlock among goroutines started with understudy.Go",
 				*owner.method(), "method", *owner.method())
 			return
 		}
+
+		// This wait blocks the whole service, so let the watchdog name its cause.
 		if t.locksState() {
 			label := *owner.method() + ", waiting for " + t.effects.pending[0].Label
 			t.m.app.turns.setExecuting(&label)
@@ -173,20 +193,29 @@ func (t *Turn) finishPending() {
 	}
 }
 
-// nextResult returns the result of one of the pending effects.
+// nextResult returns the result of one of the pending effects. Unless the outcome is known already,
+// it parks the turn until the log has a result, whose entry begins the turn's next step.
 func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) {
 	switch fx := t.effects; {
 	case fx.interrupted != nil:
+		// An interrupted turn gets no further result.
 		return result, fx.interrupted
 	case len(fx.restored) > 0:
+		// The turn is running again from a checkpoint, which has its earlier results.
 		result = fx.restored[0]
 		fx.restored = fx.restored[1:]
 		return result, nil
-	case t.step.replayed && verify.IsFinal(t.m.Checksums.Get(t.step.orderNum)): // the primary's handler returned here
+	case t.step.replayed && verify.IsFinal(t.m.Checksums.Get(t.step.orderNum)):
+		// The primary's handler returned in this step, so this one would wait forever.
 		return result, errUnexpectedEffect
 	}
-	t.leaveEnv() // only the primary runs the function of a side effect
+
+	// Only the primary runs the function of a side effect. If that drew from the turn's random
+	// sequence through the Env, the replicas would continue with different numbers.
+	t.leaveEnv()
 	w := t.park(ctx)
+
+	// Take back the processor that park has freed. An interrupted turn has no next step.
 	if w.err == nil && t.scope == scopeKeys {
 		_ = t.start(context.Background(), false) // an ordered turn is never shed
 	}
@@ -203,30 +232,46 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 func (t *Turn) park(ctx context.Context) wakeup {
 	m := t.m
 	fx := t.effects
-	if t.reply != nil && t.body != nil && fx.charged == 0 { // the first time
+
+	// The entry is about to count as executed, although it has no reply. Store a placeholder, so
+	// that a retry waits for the reply, and reserve space for the idempotency record. Both happen
+	// only when the turn first parks: chargeResults then sets fx.charged and fx.account.
+	logsReply := t.reply != nil && t.body != nil
+	if logsReply && fx.charged == 0 {
 		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, replies.Placeholder(t.entry.OrderNum))
 	}
 	if t.idempotent != nil && fx.account == nil {
 		m.idempotent.Park(t.idempotent)
 	}
 	t.chargeResults()
+
+	// summarize resets t.out, but these two fields also apply to the next step.
 	method := t.out.method
 	aborted := t.out.aborted
 	summary := t.summarize(true)
 	t.out.method = method
 	t.out.aborted = aborted
+
+	// End the step, which at the primary starts the side effects. Free the processor, unless the
+	// side effect is a primary-only handler, which needs it.
 	m.steps.park(t, summary)
 	m.leaveStep(&t.step)
 	if !t.runsAtPrimaryOnly() {
 		t.stop()
 	}
+
+	// On a backup, this may be the goroutine that dispatches the log, and would then wait for
+	// itself. It must dispatch the result now, or pass the log to a new goroutine. The dispatcher
+	// reports the progress in both cases. A turn from a checkpoint has ended no step to report.
 	if summary.ended && !m.dispatcher.resumeInline(t) && !m.dispatcher.detach(t) {
 		m.OnExecuted()
 	}
+
 	select {
 	case w := <-fx.wake:
 		return w
-	case <-ctx.Done(): // a go statement started the effect
+	case <-ctx.Done():
+		// A goroutine from a go statement has started the effect, and its handler has returned.
 		m.steps.interrupt(errHandlerReturned, func(other *Turn) bool { return other == t })
 		return <-fx.wake
 	}
@@ -241,6 +286,7 @@ func (t *Turn) failPending(err error) {
 	case errors.Is(err, errIncarnationEnded):
 		t.m.Abandon()
 	}
+
 	for t.hasPending() {
 		t.complete(t.effects.pending[0], err)
 	}
@@ -251,17 +297,21 @@ func (t *Turn) deliver(r loggedResult) {
 	fx := t.effects
 	fx.resultBytes += len(r.encoded)
 	t.m.resultBytes.Add(int64(len(r.encoded)))
-	if t.scope == scopeKeys {
+	if t.scope == scopeKeys { // a checkpoint needs the results to run the handler again
 		fx.results = append(fx.results, r.encoded)
 	}
+
 	i := slices.IndexFunc(fx.pending, func(p *pendingEffect) bool { return uint64(p.number) == r.GetEffectIndex() })
 	switch {
 	case i >= 0:
 		fx.pending[i].result = r
 		t.complete(fx.pending[i], nil)
 	case r.GetEffectIndex() <= turn.SkippedEffects && fx.pending[0].number > turn.SkippedEffects:
-		// Ignore the result: it belongs to a poison entry that an operator has skipped.
-	default: // the digest comparison also detects this
+		// The result belongs to a poison entry that an operator has skipped, so ignore it. The
+		// effects that start after a skip have numbers above SkippedEffects.
+	default:
+		// The primary's handler has started an effect that this one has not. Fail a pending effect,
+		// so that the turn ends. The digest comparison also detects this.
 		t.complete(fx.pending[0], errUnexpectedEffect)
 	}
 }
@@ -291,12 +341,16 @@ func (t *Turn) chargeResults() {
 			t.effects.requestSize += t.method.Expansion(t.body.Payload)
 		}
 	}
+
+	// The turn may have parked before, so charge only the difference.
 	size := parkedOverhead + t.effects.requestSize + t.effects.resultBytes
 	t.effects.account = t.m.Ledger.AccountOf(t.principal, uint64(t.entry.Session), t.effects.account)
 	t.effects.account.Parked.Add(size - t.effects.charged)
 	t.effects.charged = size
 }
 
+// freeResults returns the memory and the space for an idempotency record that the turn has held
+// since it first parked. A turn that has never parked has no account.
 func (t *Turn) freeResults() {
 	if fx := t.effects; fx != nil {
 		if fx.account != nil {

@@ -54,20 +54,30 @@ func (t *Turn) effectID(p *pendingEffect) string {
 
 // effectKey returns the idempotency key of a unary handler's side effect. It identifies the call by
 // what the caller repeats, if anything, and otherwise by the log entry.
+//
+// earlier is the number of the handler's previous side effects with this name. The key must be the
+// same in every attempt of one call, or the external system would repeat the action. It must differ
+// between calls, or that system would drop an action as a duplicate.
 func (t *Turn) effectKey(name string, earlier int) string {
 	var entry, call string
 	switch {
 	case t.timer != nil:
+		// A timer keeps its ID and its row across retries and moves.
 		call = fmt.Sprintf("%x %q %q", t.timer.GetId(), t.wake.GetTable(), t.wake.GetKey())
-	case t.idempotent != nil && t.idempotent.IsMessage(): // only one shard executes a message
+	case t.idempotent != nil && t.idempotent.IsMessage():
+		// A call from an outbox keeps its message ID, and only one shard executes it.
 		call = t.idempotent.LockKey()
-	case t.idempotent != nil && t.keys != nil: // the key may have moved to another shard
+	case t.idempotent != nil && t.keys != nil:
+		// The caller's idempotency key is unique only within a slot. Add the row's key rather than
+		// the group, because the slot may move to another shard before the retry.
 		call = fmt.Sprintf("%s %q", t.idempotent.LockKey(), t.keys[0])
-	case t.idempotent != nil: // the caller may name each shard in turn
+	case t.idempotent != nil:
+		// A call without keys may be sent to each shard in turn, with one idempotency key.
 		call = fmt.Sprintf("%s in %q", t.idempotent.LockKey(), t.scanScope.Group())
 	default:
 		entry = turn.EffectID(t.m.group(), t.entry, 0)
 	}
+
 	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %q %q %d", t.m.app.service, t.method.Name, call, name, earlier))
 	if entry != "" { // the entry stays readable, so that an operator can find it
 		return fmt.Sprintf("%s%x", entry, sum[:12])

@@ -96,9 +96,11 @@ func (m *Machine) leadOnce(ctx context.Context, epoch orderstate.Epoch) *leader 
 	return l
 }
 
+// lead makes l perform the side effects from now on, including those that the parked turns await.
 func (m *Machine) lead(l *leader) {
 	l.sender = m.newSender(l)
 	l.largeResult = make(chan struct{}, 1)
+
 	st := &m.steps
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -116,13 +118,18 @@ func (t *Turn) startEffects(l *leader) {
 	if l == nil || l.ctx.Err() != nil {
 		return
 	}
+
 	for _, p := range t.effects.pending {
 		if p.leader == l {
 			continue
 		}
+
+		// The effect may have been performed already: in an earlier epoch, or by a lost group whose
+		// timer this group has inherited.
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, task: t.currentTask()}
 		a.info.Inherited = t.timer.GetMaybeFired()
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
+
 		ctx, cancel := context.WithCancel(l.ctx)
 		p.leader = l
 		p.cancel = cancel
@@ -148,31 +155,44 @@ func (a attempt) run(ctx context.Context) {
 
 	// An external action cannot be undone. If the primary crashed before the step is stable, the
 	// action would remain although the group has lost its cause (the output commit rule). A nested
-	// call waits for its ticket instead, which is a later entry.
+	// call waits for its ticket instead, which is a later entry. A speculative effect, such as a
+	// request for space, has no external action.
 	waitsForTicket := p.Call != nil && !a.leader.recovering
 	if !p.Speculative && !waitsForTicket {
 		if err := m.log.AwaitEffect(ctx, p.step); err != nil {
+			// After a failure of the journal, the handler must not wait forever. Any other error
+			// means that this attempt or the epoch has ended.
 			if errors.Is(err, ErrNotDurable) {
 				a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: err}))
 			}
 			return
 		}
 	}
+
+	// Record that the effect is running, for InSideEffect and so that the Guard can attribute a
+	// crash to this turn.
 	m.steps.mu.Lock()
 	a.t.parking.performed = true
 	m.steps.mu.Unlock()
 	if a.task != "" {
 		m.guard.Resume(a.task)
 	}
+
+	// Open turns retain their results in memory. While those fill the quota, a turn that has a
+	// result already gets no further one. A retry is exempt: an earlier primary may have performed
+	// the effect, so "not performed" could be false.
 	a.quota = m.log.EffectQuota()
 	if p.NoQuota {
 		a.quota = p.MaxBytes
 	}
-	if a.freeQuota() <= 0 && !a.first && !a.info.Retry { // retries are exempt: they may have run already
+	mayRefuse := !a.first && !a.info.Retry
+	if a.freeQuota() <= 0 && mayRefuse {
 		a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: status.Error(codes.ResourceExhausted,
 			"understudy: side effect not performed: the results of this turn exceed the memory quota")}))
 		return
 	}
+
+	// Log a result even after a panic or Goexit, or the turn would stay parked on every replica.
 	returned := false
 	defer func() {
 		if returned {
@@ -184,6 +204,7 @@ func (a attempt) run(ctx context.Context) {
 		a.order(ctx, failedResult(status.Errorf(codes.Internal,
 			"understudy: function passed to %s panicked or called runtime.Goexit", p.Label)))
 	}()
+
 	result := a.perform(ctx)
 	returned = true
 	if result != nil {
@@ -206,6 +227,8 @@ func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 	if a.p.Call == nil {
 		return resultToProto(a.p.Do(ctx, a.info))
 	}
+
+	// A nested call goes through the sender, which logs its ticket if it needs one.
 	id := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}
 	a.info.Track = a.t.m.tracker(&a.t.lock)
 	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
@@ -220,9 +243,12 @@ func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
 	if ctx.Err() != nil {
 		return
 	}
+
 	result.Turn = uint64(a.t.entry.OrderNum)
 	result.EffectIndex = uint64(a.p.number)
 	encoded := encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), maxSmallResult)))
+
+	// The effect has been performed, so keep its result until admitResult accepts it.
 	for errors.Is(a.orderEncoded(ctx, encoded), errNoSpace) {
 		select {
 		case <-time.After(noSpaceInterval):
@@ -235,7 +261,10 @@ func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
 // orderEncoded is like Machine.proposeEncoded, but a large result first waits for space in the log.
 func (a attempt) orderEncoded(ctx context.Context, encoded []byte) error {
 	m := a.t.m
-	if len(encoded) > maxSmallResult && m.HasTables() { // concurrent turns were admitted for their requests only
+
+	// With tables, many turns are open at once, and were admitted for the size of their requests
+	// only. Their large results pass one at a time, or all would rely on the same free space.
+	if len(encoded) > maxSmallResult && m.HasTables() {
 		select {
 		case a.leader.largeResult <- struct{}{}:
 			defer func() { <-a.leader.largeResult }()
@@ -244,6 +273,7 @@ func (a attempt) orderEncoded(ctx context.Context, encoded []byte) error {
 			return ctx.Err()
 		}
 	}
+
 	_, err := m.proposeEncoded(ctx, encoded)
 	return err
 }
@@ -281,6 +311,7 @@ func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
 	default:
 		return b
 	}
+
 	failed := failedResult(err)
 	failed.Turn = p.Turn
 	failed.EffectIndex = p.EffectIndex

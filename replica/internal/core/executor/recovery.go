@@ -51,6 +51,7 @@ func (m *Machine) CompleteTurns(ctx context.Context, epoch orderstate.Epoch) err
 	if err != nil {
 		return err
 	}
+
 	if err := m.LockState(ctx); err != nil { // waits for an entry that is still being ordered
 		return err
 	}
@@ -77,10 +78,12 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 	if err != nil {
 		return err
 	}
+
 	if err := m.LockState(ctx); err != nil {
 		return err
 	}
 	defer m.UnlockState()
+
 	m.origin = protocol
 	callAll(saved.tables)
 	m.steps.executed.Store(uint64(protocol.Executed))
@@ -98,12 +101,17 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 // Overdue timers still fire, because their writes are lost and their side effects keep their keys.
 func (m *Machine) BootstrapRows(now int64, restored bool) {
 	for row := range m.rows.All(tables.IsOutboxTable) {
+		// A restored state has both the sender and the receiver of a call to the own service as of
+		// the same moment. Unless the group is a shard, such a call can therefore be delivered.
 		inCut := restored && m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget())
 		if !inCut || m.app.owned() != nil {
 			row.Value = m.caller.Inherit(row, inCut)
 			_ = m.rows.Apply(row.Writes()) // the table is declared
 		}
 	}
+
+	// Mark the timers that the previous owner may have fired. A TTL has no handler, and so makes no
+	// call.
 	for row := range m.rows.All(func(t string) bool { return tables.IsTimerTable(t) && t != tables.TTLTable }) {
 		if timer := tables.DecodeTimer(row.Value); timer.GetDueUs() <= max(now, m.origin.LastTime) {
 			timer.MaybeFired = true

@@ -80,19 +80,22 @@ func (l *ReplayLog) record(m *Machine, o orderstate.OrderInfo, answeredUpTo orde
 	if l == nil {
 		return
 	}
+
 	e := &pb.ReplayEntry{OrderNum: uint64(o.OrderNum), FirstEpoch: uint64(o.First), Session: uint64(o.Session),
 		SeqNum: uint64(o.SeqNum), Kind: uint32(o.Kind), Time: o.Time, Digest: o.Digest,
 		AnsweredUpTo: uint64(answeredUpTo), Protocol: m.Protocol()}
 	if body != nil {
-		// it may be part of a larger buffer
 		e.Method = body.Method
-		e.Payload = bytes.Clone(body.Payload)
+		e.Payload = bytes.Clone(body.Payload) // it may be part of a larger buffer
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.log.dropped {
 		return
 	}
+
+	// The secret seeds understudy.Rand, so a replay needs it. Store it only where it changes.
 	if !bytes.Equal(m.secret, l.log.secret) {
 		e.Secret = m.secret
 	}
@@ -112,8 +115,11 @@ func (l *ReplayLog) canOmit(k orderstate.OrderNum) bool {
 	if len(l.log.entries) == 0 {
 		return false
 	}
+
+	// A replay needs the entry at which a replaced group restarts its numbers, and rejects a gap of
+	// more than MaxGap entries.
 	last := orderstate.OrderNum(l.log.entries[len(l.log.entries)-1].GetOrderNum())
-	return last < k && k-last < verify.MaxGap // a replay needs the first entry of a replaced group, and limits gaps
+	return last < k && k-last < verify.MaxGap
 }
 
 // minReserve is the least that a log may grow beyond its limit. It covers the last call that
@@ -192,6 +198,8 @@ func (l *ReplayLog) Restore(from io.Reader) error {
 	r.app.Env = l.app.Env
 	r.app.NewestProtocol = l.app.NewestProtocol
 	defer r.closeServices()
+
+	// The user's function creates the new instances, and registers them with r.
 	l.register(r)
 	err := r.bind(l.app.methods)
 	if err == nil {
@@ -200,6 +208,7 @@ func (l *ReplayLog) Restore(from io.Reader) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrReplayFailed, err)
 	}
+
 	r.swap(l.app.methods)
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -79,6 +79,7 @@ func (r *rebuild) bind(methods map[string]*Method) error {
 			ClientStreams: m.ClientStreams, ServerStreams: m.ServerStreams,
 			handle: m.handle, interceptor: m.interceptor, serve: m.serve, request: m.request, reply: m.reply})
 	}
+
 	for name := range r.live.catalog.Timers {
 		if r.app.catalog.Timers[name] == nil {
 			return fmt.Errorf("the function passed to replica.LogReplay does not register %s", tables.TimerTable(name))
@@ -123,6 +124,8 @@ func (r *rebuild) replay(from io.Reader, limit int) error {
 	defer r.stopMachine()
 	buffered := bufio.NewReader(from)
 	decoder := protodelim.UnmarshalOptions{MaxSize: 2 * wire.MaxMessage}
+
+	// Read up to the size at which enforceLimit would drop the log.
 	for r.log.size-limit <= max(limit, minReserve) {
 		e := new(pb.ReplayEntry)
 		if err := decoder.UnmarshalFrom(buffered, e); errors.Is(err, io.EOF) {
@@ -146,7 +149,10 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 	}
 	entry := entryFromProto(e)
 	k := entry.OrderNum
-	if r.machine == nil || k == 1 { // a replaced group keeps only the service's state
+
+	// A later entry with number 1 begins the log of a group that has replaced the previous one.
+	// That group kept only the service's state, so it needs a new machine.
+	if r.machine == nil || k == 1 {
 		r.stopMachine()
 		r.machine = New(r.app, budget.Unbounded())
 		r.machine.BootstrapProtocol(e.GetProtocol())
@@ -154,12 +160,18 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 		r.machine.Verify = r.verify
 	}
 	m := r.machine
+
+	// The log omits entries that change nothing, but only up to MaxGap in a row; see canOmit.
 	if k <= m.Executed() || k-m.Executed() > verify.MaxGap {
 		return fmt.Errorf("entry %d follows entry %d", k, m.Executed())
 	}
+
+	// An entry has the group's secret only if that differs from the previous entry's.
 	if len(e.GetSecret()) > 0 {
 		m.secret = e.GetSecret()
 	}
+
+	// During the step, r.verify compares the output with the checksum in r.entry.
 	r.entry.Store(e)
 	if err := m.Step(context.Background(), entry); err != nil {
 		return err

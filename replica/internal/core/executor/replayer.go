@@ -23,13 +23,16 @@ type replayer struct{ m *Machine }
 // Execute implements replay.Replayer.
 func (r *replayer) Execute(turn replay.Turn) replay.Output {
 	rec := turn.(recordedTurn)
-	if r.m.secret == nil {
+	if r.m.secret == nil { // the first turn starts the group
 		r.m.secret = rec.secret
 		r.m.BootstrapProtocol(rec.protocol)
 		r.m.BootstrapSchema()
 	}
+
 	first := rec.entry
 	_ = r.m.Step(context.Background(), first) // fails only after Close
+
+	// The machine keeps running sums, so the digest of one entry is the difference of two.
 	out := replay.Output{OrderNum: uint64(first.OrderNum)}
 	r.m.Digests.Use(func(sums *verify.Sums) {
 		before, _ := sums.At(first.OrderNum - 1)
@@ -57,11 +60,13 @@ func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	if !other.CanSnapshot() {
 		return false, nil
 	}
+
 	from.BootstrapSchema() // in case it has executed nothing
 	snapshot, err := from.Snapshot(ProtocolState{Executed: from.Executed()})
 	if err != nil {
 		return false, err
 	}
+
 	spool := checkpoint.NewSpool("", 16<<20, nil)
 	defer spool.Close()
 	if err := snapshot.Write(spool); err != nil {
@@ -71,6 +76,7 @@ func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	if err != nil {
 		return false, err
 	}
+
 	_, saved, err := r.m.ReadHeader(ckpt.Header)
 	if err != nil {
 		return false, err

@@ -22,9 +22,10 @@ func (t *Turn) transact(tx *tables.Tx, f func(*tables.Tx)) {
 		f(tx)
 		return
 	}
+
 	tx = t.m.rows.Begin(nil)
 	f(tx)
-	if t.step.running {
+	if t.step.running { // no other replica makes the writes of an interrupted turn
 		t.rowsErr = cmp.Or(t.rowsErr, tx.Err(), t.apply(tx.TakeWrites()))
 	}
 }
@@ -39,6 +40,7 @@ func (r headerRows) Save(h *pb.CheckpointHeader) (finish func(), err error) {
 	rows := r.All(anyTable)
 	return func() {
 		for row := range rows {
+			// Keep the items small, because split cannot divide one between two messages.
 			if len(h.Rows) == 0 || len(h.Rows[len(h.Rows)-1]) >= wire.ChunkSize/2 {
 				h.Rows = append(h.Rows, nil)
 			}

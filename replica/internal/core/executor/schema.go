@@ -84,6 +84,8 @@ func (m *Machine) BootstrapSchema() {
 		m.changeRecord(schema.Merge(record, m.app.Release()))
 		return
 	}
+
+	// A new state has no rows in an old form, so every declared migration counts as done.
 	m.setRecord(schema.New(m.app.Release()))
 	for _, declared := range m.app.catalog.Migrations {
 		_ = m.rows.Apply(tables.MigrationRow(declared.Name, true).Writes()) // the table is declared

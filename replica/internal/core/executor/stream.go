@@ -91,6 +91,8 @@ type streamRuntime struct {
 	resuming atomic.Bool // handleAlarm is waiting for the turn
 }
 
+// newStreamRuntime returns an idle runtime for a service without tables. streams.runtimeFor adapts
+// it to a key of the tables.
 func newStreamRuntime(m *Machine) *streamRuntime {
 	rt := &streamRuntime{m: m, app: m.app, idle: m.newTurn(scopeNone), scheduler: scheduler{
 		turns: &m.app.turns, trackIDs: m.app.hooks.OnUnmanagedGoroutine != nil,
@@ -99,8 +101,13 @@ func newStreamRuntime(m *Machine) *streamRuntime {
 	rt.idle.out = &rt.out
 	rt.current = rt.idle
 	rt.afterLateExit = rt.runHandlers
+
+	// The alarm stays stopped until a handler needs a Resume entry.
 	rt.alarm = time.AfterFunc(math.MaxInt64, rt.handleAlarm)
 	rt.alarm.Stop()
+
+	// Let the Guard skip a handler that has crashed the replicas, and note for the step's checksum
+	// that a streaming handler has run.
 	rt.beforeRun = func(c *coroutine) {
 		rt.current.admitResume(c)
 		rt.current.admitCleanup(c)
@@ -133,18 +140,24 @@ func (rt *streamRuntime) runHandlers() {
 			rt.runHandlers()
 		}
 	}()
+
 	rt.polling.Store(true)
 	rt.runAll()
 	returned = true
 	rt.polling.Store(false)
-	if rt.runsOneMethod() && len(rt.waiting) > 0 { // the conditions of other methods may be stale
+
+	// Schedule the next Resume entry. If this turn has skipped the conditions of other methods (see
+	// wait.needsOwnTurn), one may be due at once. Otherwise only a timeout needs one.
+	if rt.runsOneMethod() && len(rt.waiting) > 0 {
 		rt.resumeAfter(0)
 	} else {
 		rt.setAlarm(func() int64 { return rt.m.log.Now() })
 	}
+
 	if rt.isIdle() { // any other turn leaves its tasks when it ends
 		rt.current.leaveTasks()
 	}
+
 	for i, st := range rt.dirty {
 		st.dirty = false
 		rt.dirty[i] = nil
@@ -186,11 +199,17 @@ func (st *Stream) markDirty() {
 // handleInput processes a client message other than the opening. A protocol violation aborts the
 // call, at the same entry on every replica.
 func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []byte) {
+	// Every input also acknowledges outputs, which frees space in the send window. That applies
+	// even after the handler has returned, but the turn may then not hold the stream's key, and
+	// must change nothing else.
 	wasOverfull := st.out.isOverfull()
-	ok, freed := st.out.recordInput(in, o.OrderNum)
-	if !st.isRunning() { // the turn may not hold the key
+	inSequence, freed := st.out.recordInput(in, o.OrderNum)
+	if !st.isRunning() {
 		return
 	}
+
+	// The new space unblocks Send. It also unblocks a Recv that waits because the handler's last
+	// reply has exceeded the window; see canSend.
 	if freed {
 		st.runtime.wake(st.writers...)
 		st.writers = nil
@@ -198,17 +217,21 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 	if freed && wasOverfull {
 		st.wakeReader()
 	}
+
 	switch {
-	case st.abortErr != nil || st.unresumed != nil: // discard the input
-	case !ok:
+	case st.abortErr != nil || st.unresumed != nil:
+		// No handler will receive the input, so discard it.
+	case !inSequence:
 		st.abort(errBadSequence)
 	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
+		// A credit only acknowledges outputs, so it is valid even after CloseSend.
 	case st.in.closed:
 		st.abort(errSendAfterClose)
 	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
 		st.in.closed = true
 		st.wakeReader()
 	case st.in.window.IsFull():
+		// A client that ignores flow control could otherwise fill the memory of every replica.
 		st.abort(ErrWindowExceeded)
 	case disabled(ruleQueue) && st.in.reader == nil: // mutant: drop the message instead of queueing it
 	default:
@@ -256,6 +279,9 @@ func (st *Stream) abort(cause error) {
 }
 
 // newOutput returns an empty Output attributed to the current entry.
+//
+// The output is marked as OtherSession unless the stream's own client has sent that entry. Only the
+// sender receives the backups' acknowledgements (the cross-session output rule).
 func (st *Stream) newOutput() Output {
 	pos := &st.runtime.position
 	t := st.runtime.current

@@ -32,6 +32,8 @@ func (in *inbox) put(number uint64, message []byte) {
 	in.memory.Add(QueuedSize(message))
 }
 
+// take removes the oldest message, and frees its part of the window and of the memory. The queue
+// must not be empty.
 func (in *inbox) take() queued {
 	next := in.queue[0]
 	in.queue[0] = queued{}
@@ -43,6 +45,7 @@ func (in *inbox) take() queued {
 	default:
 		in.queue = in.queue[:0]
 	}
+
 	in.window.Used -= wire.WindowCost(len(next.message))
 	in.size -= QueuedSize(next.message)
 	in.memory.Add(-QueuedSize(next.message))

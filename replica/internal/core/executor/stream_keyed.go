@@ -51,10 +51,14 @@ func (t *Turn) isInput() bool {
 }
 
 // bindInput decodes a stream message and selects the turn's lock.
+//
+// It leaves t.input nil if the message is invalid, so that the turn reaches no stream.
 func (t *Turn) bindInput() {
+	// With tables, the turn locks nothing unless it finds the key of a stream below.
 	if t.m.HasTables() {
 		t.scope = scopeNone
 	}
+
 	decoded, message, err := wire.ParseInput(t.body.Payload)
 	in := &streamInput{decoded, message}
 	opensUnknownMethod := in.opens() && t.method == nil
@@ -62,9 +66,12 @@ func (t *Turn) bindInput() {
 	case err != nil || opensUnknownMethod: // the server rejects such messages
 		return
 	case !t.m.HasTables():
+		// The turn locks the whole state.
 	case !in.opens():
+		// A later message locks the key with which its stream was opened.
 		t.bindStream(t.streamOf(in))
 	default:
+		// The opening message determines the key.
 		t.keys, t.invalid = t.method.streamKeys(in.Caller, message)
 		if t.invalid != nil {
 			return
@@ -116,6 +123,7 @@ func (ss *streams) runtimeFor(key string) *streamRuntime {
 	if !ss.m.HasTables() {
 		return ss.streamRuntime
 	}
+
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	rt := ss.byKey[key]
@@ -124,7 +132,7 @@ func (ss *streams) runtimeFor(key string) *streamRuntime {
 		rt.hasTables = true
 		rt.key = key
 		rt.turns = &ss.app.steps
-		rt.trackIDs = true
+		rt.trackIDs = true // for isForeignCaller
 		rt.afterRun = afterKeyedRun
 		ss.byKey[rt.key] = rt
 	}
@@ -215,24 +223,32 @@ func (rt *streamRuntime) isForeignCaller() bool {
 // commit applies the handler's buffered writes. After an invalid table operation it
 // aborts the call instead.
 func (st *Stream) commit() {
+	// Without tables, the handler changes the state directly.
 	if !st.runtime.hasTables {
 		return
 	}
-	st.admitWrites()
+
+	st.admitWrites() // drops the writes if they exceed the state quota
 	t := st.runtime.current
 	writes := st.turn.Tx.TakeWrites()
 	err := st.turn.Tx.Err()
+
 	switch {
 	case err != nil:
+		// The writes may rest on the failed operation, so drop them.
 	case st.resume.active && !st.isAborted():
-		if len(writes) > 0 { // the handler may be repeating writes that the checkpoint has
+		// A resuming handler must not write, because it may be repeating writes that the checkpoint
+		// has. Once it is aborted, its writes are a cleanup; see restartForCleanup.
+		if len(writes) > 0 {
 			st.resume.deviated = true
 			err = errUnresumed
 		}
-	case st.runtime.isIdle(): // the handler is being drained
+	case st.runtime.isIdle():
+		// The handler is being drained. No log entry causes these writes, so drop them.
 	default:
 		err = t.apply(writes)
 	}
+
 	if err != nil {
 		st.abort(err)
 	}

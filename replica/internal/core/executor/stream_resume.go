@@ -105,6 +105,7 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		Trailer: wire.MetadataToProto(trailer), Caller: wire.MetadataToProto(st.caller), Waits: st.waitReasons(),
 		Undo: st.undo(), Resumes: st.resumes, Protocol: st.turn.Protocol,
 	}
+
 	for _, c := range st.coroutines {
 		s.WaitsSince = append(s.WaitsSince, c.waitSeq)
 		s.WaitDeadlines = append(s.WaitDeadlines, 0)
@@ -112,6 +113,7 @@ func (st *Stream) state() (*pb.StreamState, error) {
 			s.WaitDeadlines[len(s.WaitDeadlines)-1] = c.wait.deadline
 		}
 	}
+
 	queue := st.in.queue
 	if !st.Method.ClientStreams { // a resumed handler, and the interceptors of a resumed RPC, receive it again
 		queue = st.request
@@ -120,6 +122,8 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		s.Queue = append(s.Queue, q.message)
 		s.QueueNumbers = append(s.QueueNumbers, q.number)
 	}
+
+	// An ended stream needs only its outputs, because a restore starts no handler for it.
 	err := st.out.state(s)
 	if err == nil && !s.Ended {
 		s.Key = []byte(st.runtime.key)
@@ -154,9 +158,11 @@ func (st *Stream) waitReasons() (waits []string) {
 	return waits
 }
 
+// state adds the progress and the unacknowledged outputs to s.
 func (out *sendQueue) state(s *pb.StreamState) (err error) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
+
 	s.Inputs = out.Inputs
 	s.InputsAt = uint64(out.InputsAt)
 	s.Received = out.Received
@@ -164,6 +170,7 @@ func (out *sendQueue) state(s *pb.StreamState) (err error) {
 	s.HeaderSent = out.headerSent
 	s.Ended = out.ended
 	s.LacksOutputs = out.lacksOutputs
+
 	for _, o := range out.outputs {
 		s.Outputs = append(s.Outputs, &pb.Output{Type: o.Type, Message: o.Message, OrderNum: uint64(o.OrderNum),
 			OtherSession: o.OtherSession, Inputs: o.Inputs, InputsAt: uint64(o.InputsAt), Received: o.Received})
@@ -174,8 +181,11 @@ func (out *sendQueue) state(s *pb.StreamState) (err error) {
 	return err
 }
 
+// restore is the inverse of state. The caller must have set out.acked, from which the outputs get
+// their numbers.
 func (out *sendQueue) restore(s *pb.StreamState) error {
 	for _, o := range s.GetOutputs() {
+		// put copies out.Progress to the output, so set it to the value that the output had.
 		out.Progress = Progress{o.GetInputs(), orderstate.OrderNum(o.GetInputsAt()), o.GetReceived(), 0}
 		output := Output{Type: o.GetType(), OrderNum: orderstate.OrderNum(o.GetOrderNum()),
 			OtherSession: o.GetOtherSession(),
@@ -188,6 +198,7 @@ func (out *sendQueue) restore(s *pb.StreamState) error {
 		}
 		out.put(output)
 	}
+
 	out.Progress = Progress{s.GetInputs(), orderstate.OrderNum(s.GetInputsAt()), s.GetReceived(), 0}
 	out.headerSent = s.GetHeaderSent()
 	out.ended = s.GetEnded()
@@ -322,7 +333,7 @@ func (st *Stream) restoreWaits(s *pb.StreamState) error {
 // checkResumed returns an error unless the restarted handler is blocked where s has saved it.
 func (st *Stream) checkResumed(s *pb.StreamState) error {
 	switch waits := st.waitReasons(); {
-	case st.runtime.app.methods[st.Method.Name] != st.Method:
+	case st.runtime.app.methods[st.Method.Name] != st.Method: // streamFromProto has substituted it
 		return errors.New("this release does not have the method")
 	case st.resume.mismatchedType != "":
 		return fmt.Errorf("understudy.StreamState has type %s, but the checkpoint has %s",
@@ -357,14 +368,22 @@ func streamID(s *pb.StreamState) orderstate.MessageID {
 func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	method := ss.app.methods[s.GetMethod()]
 	if method == nil || !method.IsStreaming() {
-		// Only this stream fails, not the checkpoint; see checkResumed.
+		// This release lacks the method. Substitute a handler that fails, so that only this stream
+		// is lost and not the whole checkpoint; see checkResumed.
 		method = &Method{Name: s.GetMethod(), serve: func(any, grpc.ServerStream) error { return errUnresumed }}
 	}
+
+	// The checkpoint comes from a disk or a peer, so validate it. Sequence numbers start at 1.
 	id := streamID(s)
-	if ss.get(id) != nil || id.SeqNum == 0 || len(s.GetQueue()) != len(s.GetQueueNumbers()) {
+	isDuplicate := ss.get(id) != nil
+	hasNumberPerInput := len(s.GetQueue()) == len(s.GetQueueNumbers())
+	if isDuplicate || id.SeqNum == 0 || !hasNumberPerInput {
 		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
+
+	// Only a running handler needs the runtime of its key. The default runtime has no key, so a
+	// saved key is invalid for an ended stream, and in a service without tables.
 	rt := ss.streamRuntime
 	if !s.GetEnded() {
 		rt = ss.runtimeFor(string(s.GetKey()))
@@ -373,6 +392,9 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
 	st := newStream(rt, method, wire.MetadataFromProto(s.GetCaller()), o, s.GetProtocol())
+
+	// Restore the inputs that the handler has yet to receive. For a server-streaming call that is
+	// the request, which the next checkpoint needs too.
 	for i, message := range s.GetQueue() {
 		st.in.put(s.GetQueueNumbers()[i], message)
 	}
@@ -380,12 +402,16 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 		st.request = slices.Clone(st.in.queue)
 	}
 	st.in.closed = s.GetClosed()
+
+	// Prepare what the handler needs to resume. An empty StreamState decodes as nil, which
+	// handler.StreamState would take for a new call. The first wait is that of the main coroutine.
 	st.resume.restored = s.GetLocal()
-	if st.resume.restored == nil { // an empty message
+	if st.resume.restored == nil {
 		st.resume.restored = []byte{}
 	}
 	st.resume.restoredType = s.GetLocalType()
 	st.resume.pastCondition = len(s.GetWaits()) > 0 && s.GetWaits()[0] != waitsForCondition
+
 	st.out.acked = s.GetAccepted()
 	st.resumes = s.GetResumes()
 	return st, st.out.restore(s)

@@ -71,6 +71,7 @@ type sendQueue struct {
 func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
+
 	accepted := in.Accepted
 	if out.lacksOutputs { // the client's numbers would be out of range, or discard the final status
 		accepted = 0
@@ -78,6 +79,7 @@ func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, f
 	if in.Number != out.Inputs+1 || accepted > out.acked+uint64(len(out.outputs)) {
 		return false, false
 	}
+
 	out.Inputs = in.Number
 	out.InputsAt = at
 	if accepted <= out.acked {
@@ -164,11 +166,14 @@ func (out *sendQueue) put(o Output) {
 	out.add(o)
 }
 
+// add is like put, but the caller must hold out.mu. It charges o to the window and to the memory,
+// and adds it to the digest of the running step.
 func (out *sendQueue) add(o Output) {
 	o.Progress = out.Progress
 	o.Number = out.acked + uint64(len(out.outputs)) + 1
 	known := o.known
-	o.known = nil
+	o.known = nil // only the digest needs it, so the queue must not retain it
+
 	out.outputs = append(out.outputs, o)
 	out.addToWindow(o.WindowCost())
 	out.addSize(QueuedSize(o.Message))
@@ -216,6 +221,7 @@ func (out *sendQueue) isHeaderSent() bool {
 	return out.headerSent
 }
 
+// attach implements Stream.Attach. The numbers keep a delayed RPC from replacing a newer one.
 func (out *sendQueue) attach(s Sender, number uint64) (previous Sender, ok bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -242,24 +248,32 @@ func (out *sendQueue) detach(s Sender) {
 	}
 }
 
+// next returns the output that follows number after, or a progress report if there is none.
+// attached is false if to is no longer the sender, as when the client has opened another RPC.
 func (out *sendQueue) next(to Sender, after uint64) (o Output, attached bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
+
 	if out.sender != to {
 		return o, false
 	}
-	if disabled(ruleRetention) {
+	if disabled(ruleRetention) { // mutant: drop outputs once they are sent, not acknowledged
 		out.discardUpTo(max(after, out.acked))
 	}
+
+	// out.outputs begins after the last acknowledged output, which needs no resending.
 	if i := max(after, out.acked) - out.acked; i < uint64(len(out.outputs)) {
 		return out.outputs[i], true
 	}
+
+	// The client of an unresumed stream may have received more outputs than this replica has. It
+	// still needs the final status, and accepts that only under its own next number.
 	if out.lacksOutputs && out.ended && len(out.outputs) > 0 {
-		// The client accepts the final status only under its own next number.
 		end := out.outputs[len(out.outputs)-1]
 		end.Number = after + 1
 		return end, true
 	}
+
 	return Output{
 		Progress: out.Progress, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, OrderNum: out.InputsAt,
 	}, true

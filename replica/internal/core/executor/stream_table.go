@@ -88,11 +88,14 @@ func chargeState(c *coroutine) {
 	if !ok || st.resume.state == nil {
 		return
 	}
+
+	// Estimate the growth: a constant for each run, plus the messages that RecvMsg has counted.
 	r := &st.resume
 	r.untilMeasured -= bytesPerRun
 	if r.untilMeasured > 0 {
 		return
 	}
+
 	encoded, _ := proto.Marshal(r.state) // it returns the part before an invalid field
 	size := len(encoded) + wire.SizerOf(r.state.ProtoReflect().Descriptor()).Expansion(encoded)
 	st.memory.Keep(size - r.size)
@@ -134,7 +137,7 @@ func (ss *streams) route(t *Turn) {
 	switch in := t.input; {
 	case t.entry.Kind == orderstate.Abort, t.entry.Kind == orderstate.Resume:
 		st = ss.get(t.entry.Message())
-	case in == nil:
+	case in == nil: // the entry is not a valid stream message
 	case in.opens():
 		st = newStream(ss.runtimeFor(t.streamKey()), t.method, in.Caller, t.entry, t.protocol)
 		ss.open(st, in.message)
@@ -144,6 +147,7 @@ func (ss *streams) route(t *Turn) {
 			st.handleInput(&in.Input, t.entry, in.message)
 		}
 	}
+
 	if st.isRunning() {
 		t.stream = st
 	}
@@ -152,6 +156,8 @@ func (ss *streams) route(t *Turn) {
 // open adds a stream and schedules its handler. For a server-streaming method, message is the
 // request.
 func (ss *streams) open(st *Stream, message []byte) {
+	// The opening is input 1. It counts as received at once, unless it holds the request, which the
+	// handler must first take from the inbox.
 	st.out.Progress = Progress{Inputs: 1, InputsAt: st.openedAt, Received: 1}
 	if !st.Method.ClientStreams {
 		st.out.Received = 0
@@ -159,6 +165,7 @@ func (ss *streams) open(st *Stream, message []byte) {
 		st.in.closed = true
 		st.request = slices.Clone(st.in.queue)
 	}
+
 	ss.put(st)
 	handler{st}.start()
 }
@@ -218,11 +225,12 @@ func (m *Machine) PruneStreams(
 	ss := m.streams
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
+
 	calls := ss.calls[s]
 	for q, st := range calls {
 		_, isOpen := slices.BinarySearch(open, uint64(q))
 		switch {
-		case q > upTo || isOpen:
+		case q > upTo || isOpen: // the stream is newer than the list, or the client still uses it
 		case st.out.hasEnded():
 			delete(calls, q)
 			st.discharge()
@@ -231,6 +239,7 @@ func (m *Machine) PruneStreams(
 			running = append(running, q)
 		}
 	}
+
 	if len(calls) == 0 {
 		delete(ss.calls, s)
 	}
@@ -295,6 +304,7 @@ func (ss *streams) drain() {
 	}
 }
 
+// drain aborts the handlers of rt, and runs them outside the log so that they return.
 func (rt *streamRuntime) drain() {
 	rt.draining = true
 	defer func() { rt.draining = false }()
@@ -323,6 +333,8 @@ var ErrOverShare = status.Error(codes.ResourceExhausted, "understudy: the caller
 	"of memory; open fewer streams and connections, read their messages, or raise replica.WithMemoryLimit")
 
 // abortError returns the status of a stream that control entry o aborts.
+//
+// The Digest field of an Abort entry holds its orderstate.Cause.
 func abortError(o orderstate.OrderInfo) error {
 	switch {
 	case o.Kind == orderstate.Expire:

@@ -134,19 +134,26 @@ func (t *Turn) abortsLostHandler() bool {
 }
 
 // findUnresumed returns the unresumed streams whose handlers the primary may have run in t.
+//
+// This replica lacks those handlers, so its output may differ; noteUnresumed reports that.
 func (t *Turn) findUnresumed() (found []*unresumed) {
+	// A turn can run only the handlers of one runtime.
 	var candidates []*Stream
 	switch {
 	case !t.fromLog || t.abortsLostHandler():
+		// This replica is the primary, or the primary lacked the handler too.
 	case t.stream != nil:
 		candidates = t.stream.runtime.unresumed
 	case t.locksState():
+		// Without tables, all streams share a runtime, and any turn can end a Wait.
 		candidates = t.m.streams.unresumed
 	}
 
 	for _, st := range candidates {
+		// A handler in Recv or Send runs only for an entry of its own stream, or when its session
+		// expires. After that it may be in Wait, from which any turn of the runtime can wake it.
 		expires := t.entry.Kind == orderstate.Expire && t.entry.Session == st.ID.Session
-		if st == t.stream || expires { // the handler may run, and then block anywhere
+		if st == t.stream || expires {
 			st.unresumed.mayWait = true
 		}
 		if st.unresumed.mayWait && st.isRunning() {
@@ -159,22 +166,31 @@ func (t *Turn) findUnresumed() (found []*unresumed) {
 // noteUnresumed sets r.Unresumed if a handler may have run in the replayed step either only at the
 // primary or only here.
 func (t *Turn) noteUnresumed(r *verify.Result) {
+	// First, the handlers that this replica lacks.
 	for _, u := range t.unresumed {
+		// If the primary's output differs, the handler may have advanced beyond its saved state.
 		u.isOutdated = u.isOutdated || r.Checksum != t.m.Checksums.Get(r.OrderNum)
+
+		// r can name only one stream. Prefer the one that the entry addresses.
 		isAddressed := t.stream != nil && t.stream.unresumed == u
 		if r.Unresumed == "" || isAddressed {
 			r.Unresumed = u.String()
 		}
 	}
+
+	// Second, a handler that the primary lacked, and whose stream it aborts with this entry.
 	if !t.abortsLostHandler() {
 		return
 	}
 
 	t.m.streamsMayDiffer.Store(true)
 	st := t.stream
-	if st == nil { // the handler has returned here, in an entry that the primary replayed without it
+	if st == nil {
+		// The handler has returned here, in an entry that the primary replayed without it. Only the
+		// primary has a status to send now, which must not count as a mismatch.
 		r.Checksum = t.m.Checksums.Get(r.OrderNum)
 	} else if st.unresumed == nil {
+		// The handler is running here, so its cleanup may differ from the primary's.
 		r.Unresumed = fmt.Sprintf("stream %d of %s cannot resume at the primary", st.openedAt, st.Method.Name)
 	}
 }

@@ -36,14 +36,18 @@ const noDeadline = math.MaxInt64
 
 // Wait implements turn.Streaming. It commits the handler's writes, and blocks the calling coroutine
 // until cond is true, the timeout passes or the call is aborted.
+//
+// A timeout of 0 means none, and a negative one has already passed.
 func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 	c := h.commitCurrent()
 	if c == nil {
 		return errNoTurn
 	}
+
 	owner := c.owner.(*Stream)
 	w := &wait{st: owner, cond: cond, timeout: timeout, deadline: noDeadline, timedOut: timeout < 0, dirty: true}
 	defer w.stop()
+
 	// During a restore, cond is not evaluated until all handlers have restarted, unless this one
 	// had passed the Wait before the checkpoint. It must then continue ahead of newer streams.
 	isRestoring := owner.resume.active
@@ -51,6 +55,9 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 	if !isRestoring || hadPassed {
 		w.evaluate()
 	}
+
+	// A true condition takes precedence over an abort and a timeout. While c is parked in await,
+	// later turns call w.poll, which sets w.met and w.timedOut.
 	for !w.met {
 		switch {
 		case owner.abortErr != nil:
@@ -58,8 +65,10 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 		case w.timedOut:
 			return turn.ErrTimeout
 		case !owner.runtime.await(c, w.poll, w):
+			// The caller is a goroutine from a go statement, which cannot park.
 			return errNoTurn
 		case !w.met && owner.isAborted():
+			// An abort wakes c without calling w.poll, but cond may have become true as well.
 			w.evaluate()
 		}
 	}
@@ -69,16 +78,21 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 // now returns the time of the current turn, or 0 outside the log.
 func (rt *streamRuntime) now() int64 { return rt.current.entry.Time }
 
-// poll reports whether the handler must resume.
+// poll reports whether the handler must return from Wait: its condition is true, its call was
+// aborted, or its timeout has passed. The scheduler calls it in each turn of the stream's runtime.
 func (w *wait) poll() bool {
 	if w.needsOwnTurn() {
 		return false
 	}
 
+	// With tables, the condition can change only with the stream's variables (dirty) or with the
+	// rows that it has read. Without tables its reads are unknown, so every poll evaluates it.
 	rt := w.st.runtime
 	if !rt.hasTables || w.dirty || w.hasStaleReads() {
 		w.evaluate()
 	}
+
+	// Use the time of the turn's entry, so that all replicas time out in the same turn.
 	w.timedOut = w.deadline != noDeadline && w.deadline <= rt.now()
 	return w.met || w.st.isAborted() || w.timedOut
 }
@@ -134,18 +148,23 @@ func (w *wait) evaluate() {
 		w.met = w.cond()
 		return
 	}
+
+	// Replace the previous watch, because the condition may read other rows this time.
 	w.stop()
 	w.touched.Store(false)
 	tx.Record()
 	w.met = w.cond()
 	w.dirty = false
 	reads := tx.TakeReads()
+
 	w.st.commit()
 	if !w.met && reads != nil { // cond may have used a table in an invalid way
 		w.watch = rt.app.tables.Watch(reads, w.st.memory, w.handleCommit)
 	}
 }
 
+// handleCommit is called when a commit affects a row that the condition has read. It asks for a
+// Resume entry, unless a turn of the runtime is running and will poll the condition anyway.
 func (w *wait) handleCommit(int) {
 	w.touched.Store(true)
 	if rt := w.st.runtime; !rt.polling.Load() {
@@ -190,11 +209,15 @@ func (st *Stream) rewind(undo tables.Writes) (finish func(), err error) {
 	if len(undo) == 0 || !st.runtime.hasTables {
 		return func() {}, nil
 	}
+
 	current := st.runtime.app.tables
 	past, resume, err := current.Rewind(undo)
 	st.turn.Tx.Use(past) // not a new transaction, which the handler would keep if it blocked in a scan
+
 	return func() {
 		st.turn.Tx.Use(current)
+
+		// The conditions have seen former rows, so the next poll must check them again.
 		for _, c := range st.coroutines {
 			if c.wait != nil && c.wait.watch != nil {
 				resume(c.wait.watch)
@@ -237,22 +260,31 @@ func (rt *streamRuntime) setAlarm(now func() int64) {
 type DueFunc func(now int64) (id orderstate.MessageID, ok bool)
 
 // handleAlarm orders and executes a Resume entry if rt needs one.
+//
+// The alarm fires when a handler in Wait may be able to continue: its timeout has passed, or a row
+// that its condition has read has changed.
 func (rt *streamRuntime) handleAlarm() {
 	const retryInterval = 50 * time.Millisecond
+
+	// Only the primary orders entries. One pending turn is enough, because it checks all handlers.
 	if !rt.m.isLeading() || !rt.resuming.CompareAndSwap(false, true) {
 		return
 	}
+
+	// Lock what any other turn of these streams locks.
 	t := rt.m.newTurn(scopeState)
 	if rt.hasTables {
 		t.scope = scopeKeys
 		t.keys = rt.keys()
 		t.lock.Keys = t.keys
 	}
-	err := rt.m.OrderResume(t, func(now int64) (id orderstate.MessageID, ok bool) {
-		rt.resuming.Store(false)
+
+	// findDue runs once t holds its lock. Another turn may have woken the handlers by then.
+	findDue := func(now int64) (id orderstate.MessageID, ok bool) {
+		rt.resuming.Store(false) // a change after this check needs a new alarm
 		i := slices.IndexFunc(rt.waiting, func(c *coroutine) bool {
 			w := c.wait
-			if w == nil {
+			if w == nil { // c waits for another coroutine
 				return false
 			}
 			return w.deadline <= now || w.hasStaleReads()
@@ -261,14 +293,18 @@ func (rt *streamRuntime) handleAlarm() {
 			rt.setAlarm(func() int64 { return now })
 			return id, false
 		}
+
+		// The turn's allowance under the state quota depends on the method.
 		st := rt.waiting[i].wait.st
 		if rt.hasTables {
 			t.method = st.Method
 			t.name = st.method()
 		}
 		return st.ID, true
-	})
-	if err != nil {
+	}
+
+	// Retry after a failure, because nothing else may ever wake the handler.
+	if err := rt.m.OrderResume(t, findDue); err != nil {
 		rt.resuming.Store(false)
 		rt.resumeAfter(retryInterval)
 	}

@@ -139,6 +139,7 @@ func (tr *Tracer) StepEncoded(e Entry) (replay.Step, error) {
 
 	s := replay.Step{Entry: uint64(e.OrderNum), Call: uint64(e.OrderNum), Time: time.UnixMicro(e.Time).UTC()}
 
+	// Find the turn that a result continues before the step runs, because the step may end it.
 	var resumed *Turn
 	if e.Kind == orderstate.Command {
 		c := decodeCommand(e.Logged.Body.(*wire.Body).Payload)
@@ -211,6 +212,7 @@ func (tr *Tracer) decodeMessages(s *replay.Step, t *Turn) {
 		return
 	}
 
+	// Timers and control entries have no request, and an unknown method has no message types.
 	isCall := t.body != nil && t.method != nil
 	if isCall {
 		if _, request, err := wire.SplitMetadata(t.body.Payload); err == nil {
@@ -218,6 +220,8 @@ func (tr *Tracer) decodeMessages(s *replay.Step, t *Turn) {
 		}
 	}
 
+	// A parked turn has no result yet, and a control entry never has one. A timer has only a
+	// status.
 	isParked := tr.openTurn(t.entry.OrderNum) != nil
 	if isParked || t.reply == nil {
 		return

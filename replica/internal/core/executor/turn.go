@@ -132,6 +132,8 @@ func (m *Machine) newRequestTurn(request *orderstate.Message, keysOf keysFunc) *
 	t.arrival.Session = request.Session
 	t.name = &t.body.Method
 	t.splitPayload()
+
+	// Select what the turn locks. The idempotency key comes last, because it depends on the keys.
 	if t.body.Method != "" {
 		t.bind(m.app.methods[t.body.Method], t.body.Payload, keysOf)
 	}
@@ -170,9 +172,13 @@ func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
 	return m.newTurn(scopeState)
 }
 
-// bind sets the turn's method, and takes its keys from the request.
+// bind sets the turn's method, which is nil if this release lacks it. It narrows the turn's scope,
+// which is initially the whole state, to what the request needs.
 func (t *Turn) bind(method *Method, payload []byte, keysOf keysFunc) {
 	t.method = method
+
+	// These turns run no handler, so they lock nothing. The entry of a read only marks a position
+	// in the log, and the primary runs its handler separately.
 	isUnaryRead := method != nil && method.ReadOnly && !method.IsStreaming()
 	if method == nil || isUnaryRead {
 		t.scope = scopeNone
@@ -180,12 +186,16 @@ func (t *Turn) bind(method *Method, payload []byte, keysOf keysFunc) {
 	}
 	t.name = &method.Name
 	t.lock.Method = method.Name
+
+	// Without tables there are no keys. Those of a stream are left to bindInput.
 	if !t.m.app.HasTables() || method.IsStreaming() {
 		return
 	}
+
+	// The payload may embed metadata, which keysOf skips as an unknown field.
 	t.scope = scopeKeys
 	t.keys, t.invalid = keysOf(method, payload)
-	if t.invalid != nil { // embedded metadata is an unknown field
+	if t.invalid != nil { // the call fails without running its handler
 		t.scope = scopeNone
 	}
 	t.lock.Keys = t.keys
@@ -197,19 +207,28 @@ func (t *Turn) Keys() []string { return t.keys }
 // Check returns the status with which the primary must reject the request instead of ordering it.
 // now is the primary's time in Unix microseconds.
 func (t *Turn) Check(now int64) error {
-	if err := t.m.app.replayLog.checkLimit(); err != nil && t.method != nil && !t.method.ReadOnly {
+	// A full replay log stops new writing calls. Reads and open streams continue.
+	isWritingCall := t.method != nil && !t.method.ReadOnly
+	if err := t.m.app.replayLog.checkLimit(); err != nil && isWritingCall {
 		return err
 	}
+
+	// Reject keys of several slots. A request for another shard's slot is ordered nevertheless, and
+	// gets the reply Moved, after which the client sends it to that shard.
 	if err := t.m.app.checkSlot(t.m.app.owned(), t.slotKeys()); replies.IsMoved(err) {
 		return nil // the reply must be logged, or a delayed copy could run once the slot has arrived
 	} else if err != nil {
 		return err
 	}
+
+	// A call with an idempotency key needs space for its record, or a retry would execute it again.
 	if t.idempotent != nil {
 		if err := t.m.idempotent.Admit(t.idempotent, t.m.RetentionTime(now), t.m.recordLimit()); err != nil {
 			return err
 		}
 	}
+
+	// The message has overtaken its stream's opening, so the handler would run without its key.
 	if t.lacksStreamKey() {
 		return errBadSequence
 	}
@@ -250,6 +269,7 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 	if t.scope == scopeNone {
 		return nil
 	}
+
 	t.epoch = epoch
 	if !t.TryLock() {
 		t.lock.Call = t.call
@@ -259,6 +279,8 @@ func (t *Turn) Lock(ctx, epoch context.Context) error {
 		}
 		t.held.keys = true
 	}
+
+	// A state that the service manages itself has no snapshots for readers, so exclude them too.
 	if t.scope != scopeState {
 		return nil
 	}
@@ -282,6 +304,8 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 	if err = t.start(ctx, !t.fromLog); err != nil {
 		return err
 	}
+
+	// If a checkpoint holds the step lock, wait without the processor, and then queue for it again.
 	t.step.slot, t.step.running = t.m.app.steps.tryAcquireRead(t.name)
 	if !t.step.running {
 		t.stop() // or all turns that have waited for the checkpoint would run at once
@@ -290,6 +314,8 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 			err = t.start(ctx, false)
 		}
 	}
+
+	// A new request that has had to wait may no longer be able to meet its deadline.
 	if err != nil || t.call == nil {
 		return err
 	}
@@ -303,6 +329,9 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.entry = o
 	t.step.orderNum = o.OrderNum
 	t.step.replayed = t.fromLog
+
+	// Capture the replicated values as of this entry. Later commands may change them while the turn
+	// is open, at a different point of the handler on each replica.
 	t.protocol = t.m.Protocol()
 	t.retentionTime = t.m.RetentionTime(o.Time)
 	t.growth.indexes = t.m.app.record.Load().GetIndexLayouts()
@@ -310,9 +339,13 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.owned = t.m.app.owned()
 	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
 	t.m.steps.begin(t)
+
+	// A service that joins by log replay retains its entries, except most of those for reads.
 	if h := t.m.app.replayLog; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
 		h.record(t.m, o, t.answeredUpTo, t.loggedBody())
 	}
+
+	// The next entry may begin before this turn runs, and must find its session and its stream.
 	switch o.Kind {
 	case orderstate.Open:
 		t.m.replies.Open(o.Session, t.nonce)
@@ -338,9 +371,12 @@ func (t *Turn) unlock() {
 		t.m.app.turns.free()
 	}
 	t.stop()
-	if t.call != nil && t.entry.OrderNum != 0 && t.method != nil {
+
+	ranAfterWaiting := t.call != nil && t.entry.OrderNum != 0
+	if ranAfterWaiting && t.method != nil {
 		t.method.observeRunTime(t.m.app.clock() - t.started)
 	}
+
 	if t.held.keys {
 		t.m.app.locks.Free(&t.lock)
 	}
@@ -372,15 +408,20 @@ func (t *Turn) RunIsolated() {
 // still ends but Run does not return.
 func (t *Turn) Run() {
 	t.began = t.m.app.clock()
+
+	// Without tables, any turn can wake streaming handlers. It shares their scheduler, and their
+	// outputs count towards its digest.
 	if ss := t.m.streams; t.scope == scopeState {
 		ss.current = t
 		t.out = &ss.out
 		t.scheduler.Store(&ss.scheduler)
 	}
+
 	t.unresumed = t.findUnresumed()
 	defer t.finish()
 	t.enterEnv()
 	defer t.leaveEnv()
+
 	switch {
 	case t.wake != nil:
 		t.runTimer()
@@ -399,28 +440,33 @@ var errReadNotLogged = status.Error(codes.Unavailable, "understudy: the read-onl
 
 // runRequest runs the handler of a unary request, or sets the error that replaces its reply.
 func (t *Turn) runRequest() {
+	// Invoke supplies the reply at the primary that has received the request.
 	if t.reply == nil {
 		t.reply = new(replies.Reply)
 	}
+
 	switch {
 	case t.fromLog && !t.admitCall(t.body.Method):
+		// An operator has skipped the call, because its handler crashed the replicas.
 		t.reply.SetError(errSkipped)
 		t.out.aborted = true
-	case t.method == nil: // the primary runs a different version of the service
+	case t.method == nil:
+		// The primary runs a different version of the service. The defect quarantines this replica.
 		t.m.app.log.Error("log entry calls an unknown method; check the service version", "method",
 			t.body.Method, "order_num", t.entry.OrderNum)
 		t.out.defect = "this release does not have the method"
 		t.reply.SetError(status.Error(codes.Unimplemented, "unknown method "+t.body.Method))
-	case t.invalid != nil:
+	case t.invalid != nil: // the request has no valid keys
 		t.reply.SetError(t.invalid)
-	case t.moved != nil:
+	case t.moved != nil: // this shard does not own the keys
 		t.reply.SetError(t.moved)
-	case t.method.ReadOnly: // the primary runs the handler separately, as for any other read
+	case t.method.ReadOnly:
+		// The primary runs the handler separately, as for any other read.
 		t.reply.SetError(errReadNotLogged)
 		t.out.aborted = true
-	case t.live != nil:
+	case t.live != nil: // gRPC has decoded the request already
 		t.runOnce(t.live.Caller, t.live)
-	default:
+	default: // the request must be decoded from the entry
 		t.replayed = replayedCall{t.method, t.message}
 		t.runOnce(t.caller, &t.replayed)
 	}
@@ -429,6 +475,9 @@ func (t *Turn) runRequest() {
 // runInput runs the handlers that a stream message has unblocked.
 func (t *Turn) runInput() {
 	t.reply = streamReply(t.body, t.entry.OrderNum)
+
+	// st is nil if the stream has ended or the message is invalid. With tables, the turn then has
+	// no runtime whose handlers it may run.
 	st := t.stream
 	rt := t.m.streams.streamRuntime
 	if st != nil {
@@ -436,6 +485,7 @@ func (t *Turn) runInput() {
 	} else if !t.locksState() {
 		return
 	}
+
 	rt.position.Reset(t.entry, t.m.secret)
 	t.withRuntime(rt, func() {
 		t.admitInput()
@@ -443,7 +493,8 @@ func (t *Turn) runInput() {
 	})
 }
 
-// admitInput aborts the turn's stream if its handler must not receive the message.
+// admitInput aborts the turn's stream if its handler must not receive the message: an operator has
+// skipped it, the shard does not own the stream's key, or it repeats an idempotency key.
 func (t *Turn) admitInput() {
 	if st := t.stream; st != nil {
 		t.out.method = st.method()
@@ -459,9 +510,12 @@ func (t *Turn) admitInput() {
 
 // runControl runs the streaming handlers that a control entry aborts or resumes.
 func (t *Turn) runControl() {
-	t.out.aborted = true
+	t.out.aborted = true // an error from a handler is expected here
+
 	switch {
 	case t.locksState():
+		// Without tables, one runtime has all streams. Attribute the step to the last method that
+		// has run, because the entry names none.
 		t.m.streams.applyControl(t.entry, t.m.secret)
 		t.m.streams.runHandlers()
 		t.out.method = t.m.app.turns.method.Load()
@@ -470,6 +524,7 @@ func (t *Turn) runControl() {
 	case t.stream != nil:
 		t.withRuntime(t.stream.runtime, t.abortKeyed)
 	case t.entry.Kind == orderstate.Expire:
+		// With tables, the primary has aborted the session's streams first; see KeyedStreams.
 		t.m.streams.removeSession(t.entry.Session)
 	}
 }
@@ -478,24 +533,39 @@ func (t *Turn) runControl() {
 func (t *Turn) finish() {
 	m := t.m
 	t.leaveTasks()
+
+	// The reply depends on the results of the turn's side effects, so it must wait for the entry of
+	// the last step, and not only for that of the request.
 	if t.reply != nil && t.reply.OrderNum == 0 {
 		t.reply.OrderNum = t.step.orderNum
 	}
 	t.out.addReply(t.reply)
+
+	// Keep the reply for retries. The fingerprint keeps a caller from obtaining it with another
+	// request under the same sequence number.
 	if t.body != nil {
-		if m.app.BindReplies && t.reply != nil && !t.reply.Discarded {
+		hasContent := t.reply != nil && !t.reply.Discarded
+		if m.app.BindReplies && hasContent {
 			t.reply.Request = idempotency.Fingerprint(t.body.Method, t.body.Payload)
 		}
 		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, t.reply)
 	}
+
+	// The library cannot see the writes of a service without tables, so every later read must
+	// assume that this step has changed the state.
 	if t.scope == scopeState {
 		m.streams.current = m.streams.idle
 		m.visible.mark(t.step.orderNum, nil)
 	}
+
+	// End the step only now: once the entry counts as executed, a retry expects to find its reply.
 	t.freeResults()
 	t.endGrowth()
 	m.steps.finish(t, t.summarize(false))
 	m.leaveStep(&t.step)
+
+	// A barrier marks the entry at which a checkpoint can be taken. The callbacks that take it need
+	// the state lock, of which the turn already holds App.turns.
 	if t.entry.Kind == orderstate.Barrier && m.app.steps.acquire(context.Background()) == nil {
 		defer m.app.steps.free()
 		m.streams.notifyBarrier()

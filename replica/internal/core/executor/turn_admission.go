@@ -73,6 +73,8 @@ func (t *Turn) principalSource() metadata.MD {
 	if t.input == nil {
 		return t.caller
 	}
+
+	// Only the opening message of a stream carries metadata.
 	if st := t.m.streams.get(t.streamOf(t.input)); st != nil && !t.input.opens() {
 		return st.caller
 	}
@@ -97,10 +99,17 @@ func (t *Turn) IsRepeat() bool {
 }
 
 // start waits until the turn's handler may use a processor. An entry that is in the log goes first.
+//
+// usesCredit is set for a call that will add an entry to the log, and therefore also counts against
+// the limit of SetCredit.
 func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
-	if t.method == nil || t.scope == scopeNone || t.token != 0 {
+	needsProcessor := t.method != nil && t.scope != scopeNone
+	hasProcessor := t.token != 0
+	if !needsProcessor || hasProcessor {
 		return nil
 	}
+
+	// Usually a processor is free, and the turn needs no request for the queue.
 	table := t.m.app.locks
 	brief := t.method.cost.IsFast()
 	ordered := t.fromLog || t.entry.OrderNum != 0
@@ -108,6 +117,9 @@ func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
 	if t.token != 0 {
 		return nil
 	}
+
+	// Only a request that is not ordered yet gets a Call, by which the queue may shed it. Every
+	// replica must execute an entry that is in the log.
 	r := &locks.Request{Method: t.method.Name, Keys: t.lock.Keys, Ordered: ordered}
 	if !ordered {
 		t.describe(ctx)
@@ -131,9 +143,11 @@ func (t *Turn) stop() {
 func (t *Turn) wait(ctx context.Context, acquire func(context.Context) error) error {
 	began := time.Now()
 	defer func() { t.waited += time.Since(began) }()
+
 	if t.epoch == nil || t.entry.OrderNum != 0 {
 		return acquire(ctx)
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(t.epoch, cancel)()

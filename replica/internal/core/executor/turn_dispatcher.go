@@ -50,6 +50,7 @@ func (m *Machine) Replay(ctx context.Context, entries *[]Entry, report func([]En
 	d.ctx = ctx
 	d.entries = entries
 	d.report = report
+
 	for began := m.app.clock(); d.started < len(*entries) && ctx.Err() == nil; {
 		e := (*entries)[d.started]
 		t, err := m.dispatch(ctx, &e, d.flush)
@@ -57,9 +58,12 @@ func (m *Machine) Replay(ctx context.Context, entries *[]Entry, report func([]En
 			break
 		}
 		d.started++
+
+		// If the turn has parked or was slow, another goroutine owns the batch by now.
 		if t != nil && !d.run(t) {
 			return false
 		}
+
 		// Report an expiry at once, before the log drops the session.
 		if e.Kind == orderstate.Expire || m.app.clock()-began >= maxBatchTime {
 			break
@@ -106,17 +110,24 @@ func (d *dispatcher) flush() {
 
 // dispatch begins the step of e. It returns the turn to run, or nil if e is a command that starts
 // none. It calls beforeWait if it may have to wait for user code.
+//
+// The dispatcher reports its progress in beforeWait, so that a slow handler does not delay the
+// report of earlier entries.
 func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*Turn, error) {
 	var c command
 	if e.Kind == orderstate.Command {
 		c = decodeCommand(e.Logged.Body.(*wire.Body).Payload)
 	}
+
+	// Some entries must not overlap any earlier step.
 	if k := m.prerequisite(e, c); k > m.Executed() {
 		beforeWait()
 		if err := m.steps.awaitSteps(k); err != nil {
 			return nil, err
 		}
 	}
+
+	// Create the same turn as the primary did. Among the commands, only a timer's Wake has one.
 	var t *Turn
 	switch e.Kind {
 	case orderstate.Command:
@@ -135,10 +146,15 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	}
 	t.fromLog = true
 	t.lock.Ordered = true
+
+	// The primary held these keys when it ordered e, so their earlier holders had ended there. Here
+	// they may still be running. But one that waits for another result has diverged, and would
+	// block the log forever unless it is interrupted.
 	if t.scope != scopeNone && !t.TryLock() {
 		beforeWait()
-		m.steps.interrupt(errUnexpectedEffect, t.conflicts) // those turns had ended at the primary
+		m.steps.interrupt(errUnexpectedEffect, t.conflicts)
 	}
+
 	err := t.Lock(ctx, context.Background())
 	if err == nil {
 		err = t.Enter(ctx)
@@ -162,10 +178,16 @@ func (m *Machine) prerequisite(e *Entry, c command) orderstate.OrderNum {
 
 // run runs or starts a turn, and reports whether the calling goroutine still dispatches.
 func (d *dispatcher) run(t *Turn) (dispatching bool) {
+	// A slow turn gets its own goroutine, so that other keys need not wait. That gains nothing if
+	// the turn locks all keys, or only has to apply the result in the next entry.
 	if t.lock.Keys != nil && t.method.speed.IsSlow() && !d.resultFollows(t) {
 		d.m.workers.Go(t.runDetached)
 		return true
 	}
+
+	// The goroutine that clears d.inline owns the batch. If the handler calls Goexit before any has
+	// done so, detach starts a new dispatcher. A turn that was detached earlier reports its own
+	// end.
 	d.setInline(t)
 	defer func() {
 		t.Unlock()
@@ -201,6 +223,7 @@ func (d *dispatcher) resultFollows(t *Turn) bool {
 // resumeInline dispatches the result that follows a turn that has just parked, and reports whether
 // the turn can continue. It then needs no goroutine of its own.
 func (d *dispatcher) resumeInline(t *Turn) bool {
+	// Take the batch, so that the timer of setInline cannot pass it to another goroutine meanwhile.
 	if !d.inline.CompareAndSwap(t, nil) {
 		return false
 	}
@@ -208,12 +231,13 @@ func (d *dispatcher) resumeInline(t *Turn) bool {
 	if !d.resultFollows(t) {
 		return false
 	}
+
 	e := (*d.entries)[d.started]
 	if _, err := d.m.dispatch(d.ctx, &e, d.flush); err != nil {
 		return false
 	}
 	d.started++
-	return len(t.effects.wake) > 0
+	return len(t.effects.wake) > 0 // the command may not have been for t
 }
 
 // detach leaves the dispatching goroutine to t, reports progress and starts another dispatcher. It

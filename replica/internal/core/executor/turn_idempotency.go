@@ -36,9 +36,11 @@ func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
 // bindIdempotencyKey records the idempotency key or message ID of the turn's
 // request, and adds the key to the turn's locks. A turn without keys already excludes all others.
 func (t *Turn) bindIdempotencyKey() {
-	if t.scope == scopeNone {
+	if t.scope == scopeNone { // no handler will run
 		return
 	}
+
+	// A call from an outbox has a message ID, which serves as its idempotency key if it has none.
 	t.principal = wire.Principal(t.caller)
 	t.idempotent = idempotency.NewCall(t.method.Name, t.caller, t.message)
 	if id := t.caller[wire.MessageKey]; len(id) > 0 && !t.method.IsStreaming() {
@@ -50,13 +52,22 @@ func (t *Turn) bindIdempotencyKey() {
 	if t.idempotent == nil {
 		return
 	}
-	if t.keys == nil && t.scope == scopeKeys {
+
+	// A call without keys addresses one shard, or else the whole service. The stored reply for one
+	// of these must not answer a call for another.
+	locksAllRows := t.keys == nil && t.scope == scopeKeys
+	if locksAllRows {
 		t.isGlobal = scopeOf(t.caller) == "" && !t.isMessage // an outbox keeps such calls with one group
 		t.idempotent.SetScope(scopeOf(t.caller))
 	}
+
+	// The record must move with the call's slot, because a retry goes to the slot's new owner.
 	if keys := t.slotKeys(); keys != nil {
 		t.idempotent.SetSlot(slot.Of(keys[0]))
 	}
+
+	// Two calls may have the same idempotency key but different rows. Without a common lock they
+	// would run in parallel, and the replicas could disagree on which one was first.
 	if key := t.idempotent.LockKey(); t.keys != nil && !slices.Contains(t.keys, key) {
 		t.lock.Keys = append(slices.Clip(t.keys), key)
 	}
@@ -80,6 +91,8 @@ func (t *Turn) runOnce(caller metadata.MD, call handlerCall) {
 		}
 		defer t.storeReply() // also after runtime.Goexit
 	}
+
+	// Deferred calls run in reverse order. The other two depend on what markRetryable decides.
 	defer t.expectReturn()
 	defer t.markRetryable()
 	t.runUnary(caller, call)
@@ -109,24 +122,37 @@ func (t *Turn) isRepeatable() bool {
 	return t.scope == scopeKeys && (t.effects == nil || !t.effects.unrepeatable)
 }
 
-// storeReply records the turn's reply under its idempotency key.
+// storeReply records the turn's reply under its idempotency key, so that a later call with that key
+// receives the reply instead of running the handler.
 func (t *Turn) storeReply() {
 	if !t.step.running { // the turn was interrupted, so this is not its reply in the log
 		return
 	}
+
+	// After a temporary error or RetryOnChange, the writes were rolled back.
 	if t.reply.Retryable || t.reply.WaitMs > 0 { // a retry runs the handler again
 		return
 	}
+
+	// An outbox never resends a call that has taken effect, so a message ID usually needs no
+	// record. But any client can repeat an ID. If the keys of side effects derive from it, a second
+	// run would commit its writes while the external system drops its actions as duplicates.
 	if t.idempotent.IsMessage() && !t.hasUsedEffectKeys() {
 		return
 	}
-	if t.reply.Status != nil { // an automatic retry would receive the same error
+
+	// Disable gRPC's automatic retries, which would only receive the stored error.
+	if t.reply.Status != nil {
 		t.reply.SetTrailer("grpc-retry-pushback-ms", "-1")
 	}
+
+	// Omit the order number, because a repeated reply gets that of the retry.
 	stored := *t.reply
 	stored.OrderNum = 0
 	p, _ := replies.ToProto(orderstate.MessageID{}, &stored) // validated by Sanitize
 	encoded, _ := Marshal(p)
+
+	// If the method's key option has changed during the turn, a retry looks in another slot.
 	call := *t.idempotent
 	if t.hasOutdatedKeys() {
 		call.SetAnySlot()
@@ -143,12 +169,14 @@ func (t *Turn) replayReply(row *idempotency.Row) error {
 	case row.Dropped:
 		return errReplyNotKept
 	}
+
 	var p pb.LoggedReply
 	decodeErr := Unmarshal(row.Reply, &p)
 	stored, err := replies.FromProto(&p)
 	if err := cmp.Or(decodeErr, err); err != nil {
 		return err
 	}
+
 	*t.reply = *stored
 	t.reply.Known = []byte{} // each replica may have stored another encoding
 	t.reply.SetTrailer("idempotent-replayed", "true")

@@ -28,12 +28,15 @@ func (m *Machine) awaitUnlessDeadlocked(
 	if len(chain) == 0 {
 		return wait(ctx)
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer m.Deadlocks.Watch(nested.Wait{Call: chain[len(chain)-1], Method: method,
 		Blockers: func() func(any) bool { return m.blockers(lock) },
 		Abort:    func(err error) { cancel(DeadlockError{err}) },
 	})()
+
+	// If the wait has succeeded despite the cancellation, the caller holds the lock and continues.
 	err := wait(ctx)
 	if deadlock, ok := errors.AsType[DeadlockError](context.Cause(ctx)); ok && err != nil {
 		return deadlock
@@ -62,9 +65,13 @@ func (t *Turn) lockRequest(ctx, epoch context.Context) error {
 	if t.scope == scopeNone {
 		return nil
 	}
+
+	// A request that has waited elsewhere may be too late even if it need not wait here. Enter
+	// checks that through t.call.
 	if t.arrival.Delayed {
 		t.describe(ctx)
 	}
+
 	if t.scope == scopeKeys {
 		// The processor comes first. A call that held its keys at the end of that line would make
 		// other principals wait for as long.
@@ -74,8 +81,11 @@ func (t *Turn) lockRequest(ctx, epoch context.Context) error {
 		t.m.app.locks.Return(t.token)
 		t.token = 0
 	}
+
+	// The metadata shows whether the request is a nested call. Without tables, Lock may have to
+	// wait for readers even if the keys are free.
 	var caller metadata.MD
-	if t.TryLock() { // it may still wait for readers
+	if t.TryLock() {
 		caller = t.caller
 	} else {
 		caller = t.describe(ctx)

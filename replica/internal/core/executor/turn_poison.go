@@ -86,6 +86,7 @@ func (t *Turn) admit(task Task) bool {
 	if run {
 		return true
 	}
+
 	t.skipped = true
 	m.app.replayLog.markSkipped(t.step.orderNum, task)
 	t.out.addMarker() // a replica that ran the task reports a mismatch
@@ -139,10 +140,12 @@ func (t *Turn) skipInput(st *Stream) {
 // admitResume asks the Guard whether a handler may continue in a Resume entry. If not, its call
 // ends without running the handler again.
 func (t *Turn) admitResume(c *coroutine) {
+	// Ask once for each stream and entry. An aborted stream is left to admitCleanup.
 	st, ok := c.owner.(*Stream)
 	if !ok || t.entry.Kind != orderstate.Resume || st.abortErr != nil || st.resumedAt == t.entry.OrderNum {
 		return
 	}
+
 	st.resumes++
 	st.resumedAt = t.entry.OrderNum
 	if !t.admit(Task{Kind: ResumeTask, Method: st.Method.Name, OrderNum: st.openedAt, details: [2]uint64{st.resumes}}) {

@@ -40,13 +40,16 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 			return res
 		}}
 	logged, err := t.perform(context.Background(), &t.env, effect)
+
+	// If the handler has run on this replica, keep what the log lacks: the response for the
+	// server's interceptors, the reads for Attempt, and the statistics.
 	if run := finished.Load(); run != nil {
-		// for the server's interceptors, and for Attempt
 		t.value = run.value
 		t.env.Tx = run.env.Tx
 		t.waited += time.Since(began) - run.took
 		run.reportGrowth(&t.growth)
 	}
+
 	if err == nil {
 		err = t.applyHandlerResult(logged, false)
 	}
@@ -127,6 +130,8 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	if t.live != nil && r.info.Retry { // the first run may have modified the decoded request
 		r.call = &replayedCall{t.method, t.live.Message}
 	}
+
+	// The run has its own environment and transaction, because it can outlive the turn.
 	ctx, cancel = context.WithDeadline(ctx, r.deadline())
 	r.env.Init(t.method.Name, t.entry, t.m.secret)
 	r.env.Protocol = t.protocol
@@ -138,6 +143,7 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 		r.env.Tx = r.tx
 		t.recordReads(r.tx)
 	}
+
 	done := make(chan struct{})
 	t.m.workers.Go(func() {
 		began := time.Now()
@@ -184,13 +190,19 @@ func (t *Turn) TimeoutMs(rpc context.Context) uint32 {
 func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	result = new(pb.HandlerResult)
 	if r.t.keepsWrites(&r.reply) {
 		result.Writes = r.tx.TakeWrites()
 	}
-	if err := cmp.Or(r.panicked, txError(r.tx, r.names, len(r.names) > 0 && !r.t.hasStableKeys())); err != nil {
+
+	// A new call would repeat the side effects, unless they get the same idempotency keys again.
+	unrepeatable := len(r.names) > 0 && !r.t.hasStableKeys()
+	if err := cmp.Or(r.panicked, txError(r.tx, r.names, unrepeatable)); err != nil {
 		return result, err
 	}
+
+	// After RetryOnChange the client would send a new call, and thereby repeat the side effects.
 	if r.performed.Load() {
 		r.reply.WaitMs = 0
 	}
@@ -210,15 +222,21 @@ func (r *primaryRun) encode() ([]byte, error) {
 
 // Perform implements turn.Effects. It does not log the result. It waits until the request is
 // stable, because the idempotency key would change if a failover lost the entry.
+//
+// A new primary may run the whole handler again, so Perform allows only what is safe to repeat.
 func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
+	// The call will be rolled back, which would not undo the effect.
 	if env.Tx != nil && env.Tx.Err() != nil {
 		return res, env.Tx.Err()
 	}
+
 	if err := r.t.m.log.AwaitEffect(r.ctx, r.t.entry.OrderNum); err != nil {
 		return res, err
 	}
 	r.performed.Store(true)
 	info := r.info
+
+	// A side effect gets its idempotency key from its name, which is the same in a second run.
 	if e.Call == nil {
 		if err := r.admitEffect(); err != nil {
 			return res, err
@@ -230,6 +248,8 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 		info.ID = r.t.effectKey(e.Name, 0)
 		return e.Do(r.ctx, info), nil
 	}
+
+	// The effect is a call to another group. Its plan depends on the options of the called method.
 	r.t.m.app.Callees.Add(e.Call.Callee())
 	number := env.NextEffect()
 	info.ID = turn.EffectID(r.t.m.group(), r.t.entry, number)
@@ -237,16 +257,21 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	case err != nil:
 		return res, err
 	case plan.OneWay != nil:
+		// A one-way call is a row of the outbox, which commits only with this run's writes.
 		value, err := nested.EncodeCall(plan.OneWay)
 		if err == nil {
 			r.tx.PutRow(r.t.outboxRow(number, value))
 		}
 		return res, err
-	case plan != turn.Plan{}: // a second run could send another request, and get the first run's reply
+	case plan != turn.Plan{}:
+		// The called group would deduplicate this call. A second run could send another request,
+		// and get the first run's reply.
 		return res, status.Errorf(codes.FailedPrecondition,
 			"understudy: primary-only method %s cannot make a writing call to group %s; "+
 				"use a one-way method, or an understudy.Timer", env.Method(), e.Call.Callee().Name())
 	}
+
+	// The zero plan means that the call is safe to repeat, as a read is.
 	if err := r.admitEffect(); err != nil {
 		return res, err
 	}

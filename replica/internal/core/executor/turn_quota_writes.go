@@ -45,6 +45,7 @@ func (t *Turn) discardAfterEffect(tx *tables.Tx) {
 // allowance. late is set if the call may have had a side effect. Only the request's class can
 // differ between replicas.
 func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Request, needed bool) {
+	// Try the cheap upper bound before the exact growth. A failed transaction commits nothing.
 	if tx == nil || tx.MaxGrowth(t.growth.indexes) <= allowance || tx.Err() != nil {
 		return r, false
 	}
@@ -53,10 +54,15 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 		return r, false
 	}
 
+	// A side effect cannot be undone, so the writes that follow it may use the reserve. The
+	// method's history lets the primary refuse later calls before their side effects.
 	if late {
 		t.method.growth.ObserveLate()
 		r.Class = max(r.Class, quota.Accepted)
 	}
+
+	// This delivery frees a row of the group's own outbox that is at least as large as its writes.
+	// If it were refused, an outbox that has filled the state could never drain.
 	if t.origin == FromOwnOutbox && r.Growth <= tables.OutboxFootprint(len(t.body.Payload)) {
 		r.Class = quota.OwnOutbox
 	}
@@ -65,6 +71,9 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 
 // allowsEffect reports whether a handler with the writes of tx, which may be nil, may start its
 // first side effect.
+//
+// The primary sets StopEffects if later writes may not fit. A handler that has shrunk the state so
+// far is exempt, and one whose transaction has failed keeps that error.
 func (t *Turn) allowsEffect(tx *tables.Tx) bool {
 	return t.flags()&quota.StopEffects == 0 || tx == nil || tx.Err() != nil || tx.Growth(t.growth.indexes) < 0
 }
@@ -78,7 +87,7 @@ func (t *Turn) allowsEffect(tx *tables.Tx) bool {
 // has been granted one.
 func (t *Turn) admitEffect(ctx context.Context, e *turn.Effect) {
 	switch {
-	case t.growth.effects > 0:
+	case t.growth.effects > 0: // it is too late for a harmless refusal
 	case !t.allowsEffect(t.env.Tx):
 		t.refuse()
 	case e.Call == nil || t.growth.granted == 0: // a series of one-way calls needs no request for each
@@ -94,11 +103,14 @@ func (t *Turn) admitWrites(ctx context.Context) {
 		return
 	}
 
+	// With the flag Exceeded, the primary has refused any growth in advance. That does not apply
+	// after a side effect, when the call may use the reserve.
 	mayRequest := late || t.flags()&quota.Exceeded == 0
 	if !mayRequest || !t.requestSpace(ctx, r, late) {
 		t.refuse()
 		return
 	}
+
 	t.growth.granted = r.Growth
 	t.growth.space.reserve(r.Growth) // a backup may take over before the turn ends
 }
@@ -111,6 +123,8 @@ const maxDecision = 2
 
 // requestSpace parks the turn until the primary has logged its decision on r.
 func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (granted bool) {
+	// Replicas measure different sizes, so only the primary decides, as if in a side effect. A
+	// result with any message is a grant.
 	decide := func(ctx context.Context, _ turn.EffectInfo) turn.EffectResult {
 		var ok bool
 		if late {
@@ -124,11 +138,13 @@ func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (gr
 		}
 		return turn.EffectResult{Err: errNotGranted}
 	}
+
 	p, err := t.newEffect(&t.env, &turn.Effect{Label: "space in the state", MaxBytes: maxDecision,
 		Speculative: true, NoQuota: true, Do: decide})
 	if err != nil {
 		return false
 	}
+
 	t.growth.requesting.Add(1)
 	defer t.growth.requesting.Add(-1)
 	return t.awaitResult(ctx, p) && len(p.result.GetMessage()) > 0
@@ -149,7 +165,9 @@ func (t *Turn) refuse() {
 func (r *primaryRun) admitEffect() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !r.hasEffects && !r.info.Retry && (!r.t.allowsEffect(r.env.Tx) || !r.hasSpace()) {
+
+	isFirstEffect := !r.hasEffects && !r.info.Retry
+	if isFirstEffect && (!r.t.allowsEffect(r.env.Tx) || !r.hasSpace()) {
 		r.refuse()
 	}
 	if r.refused {
@@ -169,11 +187,15 @@ func (r *primaryRun) hasSpace() bool {
 	return r.t.flags()&quota.Exceeded == 0 && r.t.grant(request)
 }
 
-// admitWrites is like Turn.admitWrites. The handler must have returned.
+// admitWrites fails the transaction of a primary-only handler unless the state has space for its
+// writes. The handler must have returned.
 func (r *primaryRun) admitWrites(ctx context.Context) {
-	if r.reply.Status != nil {
+	if r.reply.Status != nil { // a failed handler commits nothing
 		return
 	}
+
+	// A refusal promises that nothing was executed. It is too late for that after a side effect,
+	// and in a second run, because the first may have had one.
 	r.mu.Lock()
 	hasEffects := r.hasEffects
 	late := hasEffects || r.info.Retry
@@ -184,11 +206,15 @@ func (r *primaryRun) admitWrites(ctx context.Context) {
 	if !late {
 		return
 	}
+
+	// Late writes may use the reserve.
 	t := r.t
 	request, needed := t.needsSpace(r.env.Tx, t.flags().Allowance(), true)
 	if !needed || t.grant(request) {
 		return
 	}
+
+	// The reserve is full too. Only a run that is known to have had a side effect waits for space.
 	if !hasEffects || !t.awaitGrant(ctx, request) {
 		t.discardAfterEffect(r.env.Tx)
 	}
@@ -213,19 +239,23 @@ func (st *Stream) admitWrites() {
 	t := st.runtime.current
 	f := t.flags()
 	tx := st.turn.Tx
+
+	// A stream cannot park to request space, so all commits of the turn must fit its allowance.
 	bound := tx.MaxGrowth(t.growth.indexes)
 	if bound == 0 || t.growth.streamed+bound <= f.Allowance()/format.UnmeasuredDivisor {
 		t.growth.streamed += bound // far from the limit, the exact growth is not worth measuring
 		return
 	}
-	if tx.Err() != nil {
+	if tx.Err() != nil { // commit drops the writes, and aborts the call with that error
 		return
 	}
+
 	growth := tx.Growth(t.growth.indexes)
 	if growth <= 0 || t.growth.streamed+growth <= f.Allowance() {
 		t.growth.streamed += growth
 		return
 	}
+
 	t.growth.refused = true
 	st.refused = true
 	st.rollback()

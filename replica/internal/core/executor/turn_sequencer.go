@@ -126,6 +126,7 @@ func (q *queue) acquireRead(method *string) (slot int, w *waiter) {
 	return q.addReader(method), nil
 }
 
+// addReader grants shared access, and records the method in a free slot for the watchdog.
 func (q *queue) addReader(method *string) (slot int) {
 	q.readers++
 	if n := len(q.unused); n > 0 {
@@ -223,6 +224,8 @@ func (s *sequencer) anyReader() string {
 	return ""
 }
 
+// watch implements App.WatchTurns. A method is slow if it is running, and none has started since
+// the previous poll.
 func (s *sequencer) watch() (slow func() (method string, ok bool)) {
 	var before uint64
 	return func() (string, bool) {

@@ -48,10 +48,13 @@ type stepSummary struct {
 // summarize completes the digest and the checksum of the running step, if there is one. It verifies
 // a replayed step before Executed changes, so a mismatch is known before the state can be served or
 // copied.
+//
+// parked is set if the step ends because the turn parks, rather than because it has finished.
 func (t *Turn) summarize(parked bool) stepSummary {
 	m := t.m
 	out := t.out
 	defer out.reset()
+
 	s := stepSummary{orderNum: t.step.orderNum, ended: t.step.running, digest: out.digest,
 		method: cmp.Or(out.method, t.name)}
 	r := verify.Result{OrderNum: s.orderNum, Method: *s.method, Checksum: t.checksum(parked),
@@ -59,15 +62,24 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	if t.step.replayed {
 		t.noteUnresumed(&r)
 	}
+
 	switch {
 	case r.Defect != "":
+		// A defect is a mismatch whatever the checksum, even at the primary.
 		m.Verify(r)
-	case !s.ended || m.abandoned.Load(): // the output is not that of the entry
+	case !s.ended || m.abandoned.Load():
+		// The turn was interrupted, is running again from a checkpoint, or has outlived the
+		// incarnation. Its output is not that of the entry, so neither record nor compare it.
 	case !t.step.replayed:
+		// This replica has ordered the entry, so its checksum is the one that replays must match.
 		s.checksum = r.Checksum
-	case !t.skipped || !verify.IsParked(m.Checksums.Get(s.orderNum)): // a poison entry may have crashed in a later step
+	case t.skipped && verify.IsParked(m.Checksums.Get(s.orderNum)):
+	// An operator has skipped a handler that completed this step at the primary, and may have
+	// crashed in a later one. The outputs are expected to differ.
+	default:
 		m.Verify(r)
 	}
+
 	if s.ended {
 		m.app.replayLog.setChecksum(s.orderNum, r.Checksum)
 		t.observeStepTime(*s.method, m.app.clock()-t.began)
@@ -158,13 +170,16 @@ func (st *stepTable) finish(t *Turn, s stepSummary) {
 // endStep advances executed over the steps that have ended. The caller must hold st.mu.
 func (st *stepTable) endStep(s stepSummary) {
 	st.changed.Broadcast()
-	if !s.ended {
+	if !s.ended { // the turn ran outside a step: it was interrupted, or comes from a checkpoint
 		return
 	}
+
 	i, _ := slices.BinarySearchFunc(st.begun, s.orderNum, func(s stepSummary, k orderstate.OrderNum) int {
 		return cmp.Compare(s.orderNum, k)
 	})
 	st.begun[i] = s
+
+	// Publish the steps in log order, up to the first that is still running.
 	n := 0
 	for ; n < len(st.begun) && st.begun[n].ended; n++ {
 		s := &st.begun[n]
@@ -183,6 +198,8 @@ func (st *stepTable) park(t *Turn, s stepSummary) {
 	defer st.mu.Unlock()
 	t.parking.parked = true
 	st.endStep(s)
+
+	// An interruption that arrived while the step was running takes effect now.
 	if err := cmp.Or(st.stopped, t.parking.stop); err != nil {
 		t.interrupt(err)
 	} else {
@@ -246,7 +263,8 @@ func (st *stepTable) interrupt(err error, match func(*Turn) bool) {
 
 func anyTurn(*Turn) bool { return true }
 
-// interrupt requires stepTable.mu.
+// interrupt makes the turn's side effects fail with err: at once if it is parked, and otherwise
+// when it parks. The caller must hold stepTable.mu.
 func (t *Turn) interrupt(err error) {
 	t.parking.stop = err
 	if t.parking.parked {

@@ -49,6 +49,7 @@ func (t *Turn) runOnStorage(caller metadata.MD, call handlerCall) {
 		ended: make(chan struct{}), done: make(chan struct{})}
 	defer close(r.ended)
 	defer t.m.app.Env.storage.CompareAndSwap(r, nil)
+
 	effect := &turn.Effect{Label: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true, NoQuota: true,
 		Do: func(ctx context.Context, info turn.EffectInfo) turn.EffectResult {
 			r.once(func() { r.execute(ctx, info) })
@@ -58,6 +59,9 @@ func (t *Turn) runOnStorage(caller metadata.MD, call handlerCall) {
 	r.once(func() {}) // waits for the handler, or prevents it from starting
 	t.leaveEnv()      // only backups run ApplyWrite
 	defer t.enterEnv()
+
+	// If the log has this replica's own result, the storage has its writes already. If the handler
+	// has written here but the log has another result or none, the storage has diverged.
 	own := r.result != nil && bytes.Equal(r.result, logged.Message)
 	switch {
 	case own:
@@ -66,6 +70,7 @@ func (t *Turn) runOnStorage(caller metadata.MD, call handlerCall) {
 		// The quarantine replaces the state. If the incarnation has ended, the next one does.
 		t.out.defect = "this replica has made writes that were not replicated"
 	}
+
 	if err == nil {
 		err = t.applyHandlerResult(logged, own)
 	}
@@ -88,9 +93,11 @@ func (r *storageRun) execute(ctx context.Context, info turn.EffectInfo) {
 	r.info = info
 	r.env.Writes = turn.NewRecorder(min(quota, maxRecordedBytes))
 	m.app.Env.storage.Store(r)
+
 	done, cancel := r.start(ctx)
 	defer cancel()
 	<-done
+
 	result, err := r.output()
 	result.RecordedWrites = r.env.Writes.Close()
 	if err == nil {
@@ -100,6 +107,8 @@ func (r *storageRun) execute(ctx context.Context, info turn.EffectInfo) {
 		err = status.Errorf(codes.ResourceExhausted,
 			"understudy: the writes of %s were made, but with its reply they exceed %d bytes", *r.t.name, quota)
 	}
+
+	// The storage has changed, so the backups need the writes. Replace only the reply.
 	if err != nil {
 		result.Reply = &pb.LoggedReply{Status: failedResult(err).GetStatus()}
 		r.value = nil

@@ -54,11 +54,12 @@ func (m *Machine) NewTimerTurn(w *pb.Wake) *Turn {
 	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey()))
 	t.wake = w
 	t.method = m.app.timerMethods()[name]
-	if t.method == nil {
+	if t.method == nil { // this release lacks the timer, which runTimer reports
 		t.scope = scopeNone
 		t.name = &w.Table
 		return t
 	}
+
 	t.name = &t.method.Name
 	t.lock.Method = t.method.Name
 	if m.HasTables() {
@@ -99,6 +100,9 @@ func (t *Turn) loggedBody() *wire.Body {
 func (t *Turn) runTimer() {
 	row := tables.Row{Table: t.wake.GetTable(), Key: string(t.wake.GetKey())}
 	t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key))
+
+	// The primary had both the row and the handler when it ordered the entry. A replica that lacks
+	// either has diverged, and the defect quarantines it.
 	if t.timer == nil || t.method == nil {
 		t.m.app.log.Error("log entry fires an unknown timer; check the service version", "timer", *t.name,
 			"order_num", t.entry.OrderNum)
@@ -106,16 +110,22 @@ func (t *Turn) runTimer() {
 		t.out.defect = "this replica does not have the timer or its handler"
 		return
 	}
+
+	// The primary extends a lease whose client could not renew it, as after an outage.
 	if t.wake.GetExtendToUs() != 0 {
 		timers.Extend(t.timer, t.wake, t.entry.Time)
 		row.Value = tables.EncodeTimer(t.timer)
 		_ = t.apply(row.Writes()) // apply records a failure as a defect, and no caller waits
 		return
 	}
+
+	// No client receives this reply. It carries the handler's error to recordFailure.
 	t.reply = new(replies.Reply)
 	defer t.recordFailure(row) // also after runtime.Goexit
 	switch {
 	case row.Table != tables.TTLTable && !t.admitTimer():
+		// An operator has skipped the timer, because it crashed the replicas. A TTL runs no user
+		// code, so it is never skipped.
 		t.reply.SetError(errSkipped)
 	case t.moved != nil: // it was set before the service was sharded, and its keys have several roots
 		t.reply.SetError(t.moved)
@@ -127,6 +137,8 @@ func (t *Turn) runTimer() {
 // timerCall invokes the handler of a turn's timer.
 type timerCall struct{ t *Turn }
 
+// run deletes the timer's row and calls its handler. With tables, the deletion commits with the
+// handler's writes, so the timer fires once.
 func (c timerCall) run(ctx context.Context) (any, error) {
 	t := c.t
 	table := t.wake.GetTable()
@@ -143,7 +155,9 @@ func (t *Turn) recordFailure(row tables.Row) {
 		return
 	}
 
-	// An interruption is not in the log, so the other replicas would not record this failure.
+	// An interruption is not in the log, so the other replicas would not record this failure. An
+	// operator's skip is recorded even outside a step, in a turn from a checkpoint, or the timer
+	// would still be due.
 	if !t.skipped {
 		wasInterrupted := t.effects != nil && t.effects.interrupted != nil
 		if wasInterrupted || !t.step.running {
@@ -151,17 +165,23 @@ func (t *Turn) recordFailure(row tables.Row) {
 		}
 	}
 
-	// Without tables, a handler may have set its timer again before it failed.
-	if current := tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key)); current == nil ||
-		current.GetId() == t.timer.GetId() {
-		if t.growth.refused {
+	// Without tables, a handler may have set its timer again before it failed. That is not rolled
+	// back, and the retry must not overwrite it.
+	current := tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key))
+	wasSetAgain := current != nil && current.GetId() != t.timer.GetId()
+	if !wasSetAgain {
+		if t.growth.refused { // a full state is not the handler's fault, and uses no attempt
 			timers.Postpone(t.timer, t.entry.Time)
 		} else {
-			timers.Fail(t.timer, t.reply.Code(), t.entry.Time, t.isRepeatable() && !t.skipped && t.moved == nil)
+			// The timer becomes a dead letter if a retry would repeat work, crash the replicas
+			// again, or fail again because the shard does not own its keys.
+			mayRetry := t.isRepeatable() && !t.skipped && t.moved == nil
+			timers.Fail(t.timer, t.reply.Code(), t.entry.Time, mayRetry)
 		}
 		row.Value = tables.EncodeTimer(t.timer)
 		err = errors.Join(err, t.apply(row.Writes()))
 	}
+
 	attrs := []any{"timer", *t.name, "key", row.Key, "attempts", t.timer.GetAttempts(), "err", err}
 	if t.timer.GetDead() {
 		t.m.app.logThrottled(slog.LevelError, "timer failed and is a dead letter", *t.name, attrs...)

@@ -92,29 +92,44 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	env.Protocol = t.protocol
 	env.Discarded.Store(t.discarded)
 	env.Effects = unaryEffects{t}
+
+	// In a sharded service, the caller's metadata states which slots a scan must cover. A timer has
+	// no caller, so its row records whether this group's slots suffice.
 	t.scanScope = scopeOf(caller)
 	if t.timer.GetGroupScope() {
 		t.scanScope = ownGroup
 	}
+
+	// Without tables, any handler may make the condition of a stream's Wait true. With tables, the
+	// primary orders a Resume entry for that.
 	if t.locksState() {
 		defer t.runWaiters()
 	}
+
+	// Give the handler its access to the state.
 	switch {
 	case t.method.PrimaryOnly && app.HasTables():
+		// The run at the primary has a transaction of its own.
 		t.runPrimaryOnly(caller, call)
 		return
 	case t.scope == scopeState:
+		// The handler uses the service's own state, and blocks all other calls. Name it for the
+		// watchdog.
 		app.turns.setExecuting(t.name)
 	default:
 		env.Tx = app.tables.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
 		t.recordReads(env.Tx)
 	}
-	if t.method.PrimaryOnly {
+	if t.method.PrimaryOnly { // without tables
 		t.runOnStorage(caller, call)
 		return
 	}
+
+	// endHandler commits the writes. It is deferred so that it also runs after runtime.Goexit.
 	defer t.endHandler()
 	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)
+
+	// The step's digest needs the fields of the response that this release knows.
 	if msg, ok := t.value.(proto.Message); ok {
 		t.reply.Known = knownFields(msg, t.reply.Payload)
 	}
@@ -125,10 +140,14 @@ func (t *Turn) endHandler() {
 	t.fail(t.awaitSpawned())
 	t.fail(t.rowsErr)
 	t.env.End()
+
+	// A request for space may park the turn, so the last step is known only afterwards.
 	if t.reply.Status == nil {
 		t.admitWrites(context.Background())
 	}
 	t.reply.OrderNum = t.step.orderNum // the reply also depends on the effect results
+
+	// A failed table operation fails the call, even if the handler has returned a response.
 	if tx := t.env.Tx; tx != nil {
 		if fx := t.effects; fx != nil {
 			t.fail(txError(tx, fx.names, fx.unrepeatable))
@@ -232,6 +251,8 @@ func (u unaryEffects) Spawn(env *turn.Turn, f func()) (wait func()) {
 	s := u.t.coroutines()
 	c := s.spawn(u, func() { t.m.app.protect(env, &t.panicked, f) }, func(bool) {})
 	t.spawned = append(t.spawned, c)
+
+	// A coroutine waits by yielding. The handler itself is none, and must run the coroutines.
 	isDone := func() bool { return c.done }
 	return func() {
 		if by := s.running.Load(); by != nil {

@@ -18,6 +18,9 @@ func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
 	if !t.yields() {
 		return t.lockRequest(ctx, epoch)
 	}
+
+	// A claim is a woken call's position in the line. An earlier call may be woken while this one
+	// waits for its keys, so check again with the keys held, and free them if that call goes first.
 	call := waiters.Call{Method: t.method.Name, Keys: t.keys, Rank: a.Rank}
 	t.claim = t.m.Waiters.Return(call)
 	for {
@@ -41,6 +44,8 @@ func (t *Turn) yields() bool {
 	if t.scope != scopeKeys || t.method == nil || t.method.IsStreaming() {
 		return false
 	}
+
+	// There is no line to respect if neither this call nor another of its method has waited.
 	if t.arrival.Rank == 0 && !t.method.waits.Load() {
 		return false
 	}

@@ -26,6 +26,9 @@ func (d *stepOutput) add(portable uint32, message []byte, code uint32) {
 	const spread = 0x9e3779b1 // scales the status code, so that a change in message length cannot cancel it out
 	d.failed = d.failed || code != 0
 	d.portable += portable + code*spread
+
+	// The second sum ignores the order of the bytes, so that verify.Reordered can recognize two
+	// listings of one map. The CRC table only serves to map each byte to a scattered value.
 	sum := uint32(len(message)) + code*spread
 	t := castagnoli
 	m := message

@@ -30,12 +30,17 @@ func (d *stepOutput) addReply(r *replies.Reply) {
 	if r == nil {
 		return
 	}
+
 	known := r.Payload
 	if r.Known != nil {
 		known = r.Known
 		r.Known = nil
 	}
+
 	d.addMessage(wire.PortableSum(r.Payload), crc32.Checksum(known, castagnoli), known, r.Code())
+
+	// The status code has the low bits to itself, because releases must agree on it, but may differ
+	// in their metadata and the text of their errors.
 	d.digest.Rest += d.hashStatus(0, r)<<verify.CodeBits + r.Code()
 }
 
@@ -86,11 +91,17 @@ func (d *stepOutput) addOutput(
 	d.scratch = binary.AppendUvarint(d.scratch, uint64(part))
 	position := crc32.Checksum(d.scratch, castagnoli)
 	sum := crc32.Update(position, castagnoli, known)
+
+	// The final status. Its code is weighted by the stream, so that two streams cannot swap their
+	// codes unnoticed.
 	if end != nil {
 		d.add(uint32(openedAt), nil, end.Code())
 		sum = d.hashStatus(sum, end)
 		d.digest.Rest += (end.Code() + 1) * (2*uint32(openedAt) + 1)
 	}
+
+	// Releases must agree on messages. They may differ in metadata and the text of errors, which
+	// therefore go to the bits above the status codes.
 	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 		d.scratch = binary.LittleEndian.AppendUint32(d.scratch[:0], wire.PortableSum(message))
 		d.addMessage(crc32.Update(position, castagnoli, d.scratch), sum, known, 0)

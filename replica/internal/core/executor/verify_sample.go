@@ -89,6 +89,7 @@ func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample,
 		s.fingerprint, err = m.fingerprint()
 		return s, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
 	defer cancel()
 	for i, c := range p {
@@ -98,6 +99,9 @@ func (m *Machine) Sample(ctx context.Context, p ReadCalls, now int64) (s Sample,
 		out := &hashingStream{Turn: t, ctx: metadata.NewIncomingContext(t.ReadContext(ctx), caller),
 			request: c.payload, hash: sha256.New()}
 		m.app.turns.setExecuting(&c.method.Name)
+
+		// A timeout depends on this replica's speed, so it fails the sample. Any other error is a
+		// response, whose code the replicas compare.
 		err := c.invoke(m, out)
 		if ctx.Err() != nil {
 			return s, fmt.Errorf("%s did not end in time (all calls have %v)", p.Describe(i), sampleTimeout)
