@@ -27,6 +27,8 @@ type column struct {
 
 const timestamp, duration protoreflect.FullName = "google.protobuf.Timestamp", "google.protobuf.Duration"
 
+// newColumn returns the column for a field of message. name is a dotted path, with a leading "-"
+// for descending order.
 func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _ error) {
 	name, c.descending = strings.CutPrefix(name, "-")
 	path, err := findField(message, name)
@@ -35,8 +37,11 @@ func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _
 	}
 	c.parents = path[:len(path)-1]
 	c.field = path[len(path)-1]
+
+	// appendField finds the field in an encoded row by its number and its wire type.
 	switch c.field.Kind() {
 	case protoreflect.MessageKind, protoreflect.GroupKind:
+		// Only these two messages have a natural order. A missing one sorts as zero.
 		if m := c.field.Message().FullName(); m != timestamp && m != duration {
 			return c, fmt.Errorf("field %q is a message; name one of its fields", name)
 		}
@@ -52,6 +57,8 @@ func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _
 	default:
 		c.wireType = protowire.VarintType
 	}
+
+	// A row that omits the field must sort like one that has the default value.
 	c.missing, _ = c.appendValue(nil, c.field.Default().Interface())
 	return c, nil
 }
@@ -80,6 +87,7 @@ func messageWireType(f protoreflect.FieldDescriptor) protowire.Type {
 // appendField appends the column of an encoded row. It does not decode the other fields, and treats
 // a field that it cannot parse as missing.
 func (c *column) appendField(b, row []byte) []byte {
+	// Descend to the message that has the field. If a parent is missing, so is the field.
 	for _, parent := range c.parents {
 		_, row, _ = lookup(row, parent.Number(), messageWireType(parent))
 	}
@@ -87,9 +95,10 @@ func (c *column) appendField(b, row []byte) []byte {
 	if !ok {
 		return append(b, c.missing...)
 	}
+
 	start := len(b)
 	switch c.field.Kind() {
-	case protoreflect.MessageKind, protoreflect.GroupKind:
+	case protoreflect.MessageKind, protoreflect.GroupKind: // a Timestamp or a Duration, which have the same fields
 		seconds, _, _ := lookup(data, 1, protowire.VarintType)
 		nanos, _, _ := lookup(data, 2, protowire.VarintType)
 		b = appendTime(b, int64(seconds), int32(nanos))
@@ -100,25 +109,31 @@ func (c *column) appendField(b, row []byte) []byte {
 	case protoreflect.DoubleKind:
 		b = appendFloat(b, math.Float64frombits(n))
 	case protoreflect.EnumKind, protoreflect.Int32Kind, protoreflect.Sfixed32Kind:
-		b = appendInt(b, int64(int32(n)))
+		b = appendInt(b, int64(int32(n))) // extends the sign of a 32-bit value
 	case protoreflect.Int64Kind, protoreflect.Sfixed64Kind:
 		b = appendInt(b, int64(n))
 	case protoreflect.Sint32Kind, protoreflect.Sint64Kind:
 		b = appendInt(b, protowire.DecodeZigZag(n))
-	default:
+	default: // unsigned integers and bool
 		b = binary.BigEndian.AppendUint64(b, n)
 	}
 	return c.orient(b, start)
 }
 
 // lookup returns the last occurrence of a field in an encoded message, as a number or as data.
+//
+// As when protobuf decodes a scalar, the last occurrence wins, and one with another wire type than
+// want is ignored.
 func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint64, data []byte, found bool) {
 	for len(message) > 0 {
 		number, wireType, size := protowire.ConsumeField(message)
-		if size < 0 {
+		if size < 0 { // the rest is malformed
 			break
 		}
+
 		if number == field && wireType == want {
+			// ConsumeField has validated the field, so the value after its tag can be read
+			// unchecked.
 			_, _, tag := protowire.ConsumeTag(message)
 			found = true
 			switch wireType {
@@ -171,6 +186,7 @@ func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
 			v = reflect.ValueOf(float64(v.Int()))
 		}
 		if v.CanFloat() && kind == protoreflect.FloatKind {
+			// Round as the row's field was rounded, or 0.1 would equal no stored value.
 			b = appendFloat(b, float64(float32(v.Float())))
 		} else if v.CanFloat() {
 			b = appendFloat(b, v.Float())
@@ -182,20 +198,21 @@ func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
 	case protoreflect.Uint32Kind, protoreflect.Uint64Kind, protoreflect.Fixed32Kind, protoreflect.Fixed64Kind:
 		if v.CanUint() {
 			b = binary.BigEndian.AppendUint64(b, v.Uint())
-		} else if v.CanInt() && v.Int() >= 0 {
+		} else if v.CanInt() && v.Int() >= 0 { // a negative value would wrap around
 			b = binary.BigEndian.AppendUint64(b, uint64(v.Int()))
 		}
-	default:
+	default: // signed integers and enums
 		if v.CanInt() {
 			b = appendInt(b, v.Int())
-		} else if v.CanUint() && v.Uint() <= math.MaxInt64 {
+		} else if v.CanUint() && v.Uint() <= math.MaxInt64 { // a larger value would wrap around
 			b = appendInt(b, int64(v.Uint()))
 		}
 	}
 	return c.orient(b, start), len(b) > start
 }
 
-// appendTimeValue appends nothing if value has the wrong type.
+// appendTimeValue appends a time or a duration, given as a Go value or as its protobuf message. It
+// appends nothing if value does not have the field's type.
 func (c *column) appendTimeValue(b []byte, value any) []byte {
 	switch v := value.(type) {
 	case time.Time:
@@ -223,6 +240,7 @@ func (c *column) orient(b []byte, start int) []byte {
 
 // skip returns what follows the column at the start of id.
 func (c *column) skip(id string) string {
+	// Every column but text has a fixed length, which is also that of its default.
 	if c.wireType != protowire.BytesType || c.field.Kind() == protoreflect.MessageKind {
 		return id[len(c.missing):]
 	}
@@ -230,6 +248,7 @@ func (c *column) skip(id string) string {
 	return rest
 }
 
+// appendInt flips the sign bit, so that negative numbers sort before positive ones.
 func appendInt(b []byte, n int64) []byte { return binary.BigEndian.AppendUint64(b, uint64(n)^1<<63) }
 
 func appendTime(b []byte, seconds int64, nanos int32) []byte {
@@ -248,6 +267,8 @@ func appendFloat(b []byte, f float64) []byte {
 	}
 }
 
+// appendText escapes each zero byte, and adds a terminator that sorts before any further text. "a"
+// therefore precedes "ab", whatever the next column holds.
 func appendText(b, text []byte) []byte {
 	for _, c := range text {
 		b = append(b, c)

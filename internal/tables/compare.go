@@ -44,11 +44,13 @@ func differencesOf(rows *tree, others func(add func(record))) string {
 	next, stop := iter.Pull2(rows.Scan)
 	defer stop()
 
+	// Merge the two sorted sequences. id is the first of rows that has not been compared yet.
 	id, value, more := next()
 	others(func(r record) {
 		for ; more && id < r.id; id, value, more = next() {
-			list.add(id)
+			list.add(id) // only rows has it
 		}
+
 		found := more && id == r.id
 		if !found || !bytes.Equal(value, r.value) {
 			list.add(r.id)
@@ -57,6 +59,8 @@ func differencesOf(rows *tree, others func(add func(record))) string {
 			id, value, more = next()
 		}
 	})
+
+	// The rest of rows follows the last of the others.
 	for ; more; id, value, more = next() {
 		list.add(id)
 	}

@@ -162,6 +162,9 @@ func (s *DB) Restore(r io.Reader) error {
 func (s *DB) Replace(other *DB) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	// To the feeds, all old rows disappear, and then all new ones appear. Long reads expire,
+	// because they would keep the whole old state in memory without being charged for it.
 	s.publishAll(ownedBy(s.Owned()), noRow)
 	s.expireIf(func(*pin) bool { return true })
 	s.live = other.live
@@ -202,12 +205,16 @@ func (d *decoder) readRows(add func(record)) error {
 		if err != nil {
 			return fmt.Errorf("row %d: %w", i, err)
 		}
+
+		// Encode writes only existing rows, in order. Restore relies on that to build its pages.
 		if r.value == nil || r.id <= previous {
 			return fmt.Errorf("row %d is deleted or out of order", i)
 		}
 		add(r)
 		previous = r.id
 	}
+
+	// If the count were too low, stopping here would silently lose rows.
 	if _, err := d.in.ReadByte(); !errors.Is(err, io.EOF) {
 		return cmp.Or(err, errors.New("data follows the last row"))
 	}

@@ -122,12 +122,18 @@ func (s *DB) publish(r record, old []byte) {
 	if s.onWrite != nil {
 		s.onWrite(Change{r.row(), pages.DetachValue(old)})
 	}
+
+	// Every write passes here, so return early for those that no feed reports. Feeds follow only
+	// the library's tables and the tombstones of topics.
 	if len(s.feeds) == 0 {
 		return
 	}
 	if !strings.HasPrefix(string(r.id), Reserved) && !s.catalog.isTombstone(r) {
 		return
 	}
+
+	// A row of a slot that is still being received is reported when the group gains the slot. Its
+	// timer or call must not run before then.
 	row := r.row()
 	for _, f := range s.feeds {
 		if f.match(row.Table) && row.IsIn(s.Owned()) {
@@ -139,7 +145,7 @@ func (s *DB) publish(r record, old []byte) {
 // publishAll reports which of the current rows appear and disappear.
 func (s *DB) publishAll(before, after func(Row) bool) {
 	for _, f := range s.feeds {
-		s.live.readers++
+		s.live.readers++ // the feed reads these rows later, so writes must preserve them
 		f.push(feedItem{rows: s.live.rows, before: before, after: after})
 	}
 }

@@ -164,6 +164,9 @@ func (c *Catalog) reindex(r record, old []byte, apply func(record)) {
 	for _, x := range c.indexes[table] {
 		was := x.appendEntry(make([]byte, 0, 128), key, old)
 		is := x.appendEntry(make([]byte, 0, 128), key, r.value)
+
+		// Delete the old entry if the row has left its position in the index. Report the new one
+		// even if its ID is the same, because watches of the index must see the row's new value.
 		if len(was) > 0 && !bytes.Equal(was, is) {
 			apply(record{rowID(was), nil})
 		}

@@ -33,7 +33,7 @@ func Join[P ~string](parts []any) P {
 	if len(parts) == 0 {
 		return emptyMark
 	}
-	if name, ok := parts[0].(string); ok && len(parts) == 1 {
+	if name, ok := parts[0].(string); ok && len(parts) == 1 { // a single name needs no buffer
 		return P(NameKey(name))
 	}
 
@@ -51,6 +51,9 @@ func Join[P ~string](parts []any) P {
 	return P(b)
 }
 
+// appendSegment appends one argument of Key, in a form that sorts like its value: an escaped name,
+// an integer of fixed width, or bytes in hexadecimal. For an invalid argument it appends a mark,
+// which CheckKey reports when the key is used.
 func appendSegment(b []byte, part reflect.Value) []byte {
 	switch {
 	case part.Kind() == reflect.String:
@@ -83,16 +86,17 @@ func NameKey(name string) string {
 	if name == "" {
 		return emptyMark
 	}
+
 	var b []byte
 	copied := 0 // b holds the escaped form of name[:copied]
 	for i := range len(name) {
 		var first, second byte
 		switch c := name[i]; {
-		case c == '/':
+		case c == '/': // it would end the segment
 			first, second = '.', '~'
-		case c <= 1:
+		case c <= 1: // a key must not have a zero byte, and 1 is its escape
 			first, second = 1, c+1
-		case c >= '}' && i > 0 && name[i-1] == '.':
+		case c >= '}' && i > 0 && name[i-1] == '.': // it would look like an escape, or sort after a slash
 			first, second = '}', c
 		default:
 			continue
@@ -100,8 +104,9 @@ func NameKey(name string) string {
 		b = append(append(b, name[copied:i]...), first, second)
 		copied = i + 1
 	}
+
 	if copied == 0 {
-		return name
+		return name // nothing was escaped, so nothing was allocated
 	}
 	return string(b) + name[copied:]
 }
@@ -173,7 +178,7 @@ func CheckKey(key string) error {
 		return zeroByteError(key[zero:])
 	case len(key) > MaxKey:
 		return fmt.Errorf("key has %d bytes, the maximum is %d", len(key), MaxKey)
-	case len(key) >= MaxSegments && segments(key) > MaxSegments:
+	case len(key) >= MaxSegments && segments(key) > MaxSegments: // a short key needs no count
 		return fmt.Errorf("key has %d segments, the maximum is %d", segments(key), MaxSegments)
 	}
 	return nil

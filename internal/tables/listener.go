@@ -181,13 +181,17 @@ func (s *DB) removeListener(l *Listener) {
 // DB.mu.
 func (s *DB) queueChange(r record, old []byte) {
 	all := &s.listeners
+
+	// Look for a span that shares a prefix with the ID. One is enough to queue the write, because
+	// the exact comparison is left to wakeListeners.
 	for _, l := range all.lengths {
 		if l.bytes > len(r.id) || all.byPrefix[r.id[:l.bytes]] == nil {
 			continue
 		}
+
 		switch {
-		case isSame(old, r.value):
-		case len(all.changed) == maxChangedIDs:
+		case isSame(old, r.value): // the write has changed nothing
+		case len(all.changed) == maxChangedIDs: // bound the queue; a needless wake-up is harmless
 			s.queueAll()
 		default:
 			all.changed = append(all.changed, r.id)
@@ -216,6 +220,8 @@ func (s *DB) startWaking() {
 func (s *DB) wakeListeners() {
 	all := &s.listeners
 	for {
+		// Take the queue. If it is empty, clear waking under the same lock, so that the next write
+		// starts another goroutine.
 		s.mu.Lock()
 		changed := all.changed
 		allChanged := all.allChanged
@@ -226,6 +232,8 @@ func (s *DB) wakeListeners() {
 		if !allChanged && len(changed) == 0 {
 			return
 		}
+
+		// The delay lets the writes finish before the woken reads compete with them.
 		due := s.takeListeners(changed, allChanged)
 		if delay := all.delay.Load(); delay != nil && len(due) > 0 {
 			(*delay)()
@@ -241,6 +249,7 @@ func (s *DB) takeListeners(changed []rowID, allChanged bool) (due []*Listener) {
 	all := &s.listeners
 	all.mu.Lock()
 	defer all.mu.Unlock()
+
 	take := func(group *listenerGroup) {
 		for group.listeners.Len() > 0 {
 			l := group.listeners.Front().Value.(*Listener)
@@ -248,6 +257,7 @@ func (s *DB) takeListeners(changed []rowID, allChanged bool) (due []*Listener) {
 			due = append(due, l)
 		}
 	}
+
 	if allChanged {
 		for _, groups := range all.byPrefix {
 			for _, group := range groups {
@@ -255,6 +265,7 @@ func (s *DB) takeListeners(changed []rowID, allChanged bool) (due []*Listener) {
 			}
 		}
 	}
+
 	lengths := slices.Clone(all.lengths) // take changes the original
 	for _, id := range changed {
 		for _, l := range lengths {

@@ -41,22 +41,29 @@ func (o *overlay) detach() {
 
 // set records a write to the committed records of db.
 func (o *overlay) set(db *DB, r record) {
+	// A scan must not see the writes made after its start. If it has yet to pass r, it needs a
+	// copy.
 	if o.reader != nil && o.reader.contains(r.id) {
 		o.detach()
 	}
+
 	if r.value != nil {
 		o.puts.Set(r.id, r.value)
 		return
 	}
+
+	// r is a deletion. It cancels a buffered put, and must hide the committed record, if any.
 	o.puts.Delete(r.id)
 	s, exists := db.extent(r.id)
 	if !exists {
 		return
 	}
 	before := o.deletedBefore(r.id)
-	if before.contains(r.id) {
+	if before.contains(r.id) { // it is hidden already
 		return
 	}
+
+	// Merge s with the deleted spans on both sides, so that a scan skips them all in one step.
 	if before.hi == s.lo {
 		s.lo = before.lo
 	}
@@ -94,16 +101,19 @@ func (o *overlay) firstPut(within span, reverse bool) (r record) {
 
 // first is like db.first for the current records as o changes them.
 func (o *overlay) first(db *DB, within span, reverse bool) record {
+	// The result is the first buffered put, unless a committed record that is not deleted precedes
+	// it in the scan's direction.
 	put := o.firstPut(within, reverse)
 	for {
 		r := db.first(nil, within, reverse)
-		if r.id == "" || put.id == r.id {
+		if r.id == "" || put.id == r.id { // no committed record is left, or the put replaces it
 			return put
 		}
 		if putComesFirst := put.id != "" && (put.id < r.id) != reverse; putComesFirst {
 			return put
 		}
 
+		// If the transaction has deleted r, continue beyond all adjacent deletions.
 		switch deleted := o.deletedBefore(r.id); {
 		case !deleted.contains(r.id):
 			return r
@@ -130,7 +140,7 @@ func (s *DB) extent(id rowID) (extent span, exists bool) {
 		exists = true
 		return true
 	})
-	if extent.hi == "" {
+	if extent.hi == "" { // no record follows
 		extent.hi = id + "\x00"
 	}
 	return extent, exists

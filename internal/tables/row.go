@@ -23,11 +23,13 @@ const MaxSegments = format.MaxSegments
 
 // CheckTable returns an error if name is not a valid table name.
 func CheckTable(name string) error {
+	// A reserved name may be longer, because it can consist of a prefix and a name from the user.
 	maxLength := MaxTable
 	if IsReserved(name) {
 		maxLength = format.MaxReservedTable
 	}
 
+	// In a row's ID, a zero byte ends the table's name.
 	hasValidLength := name != "" && len(name) <= maxLength
 	if !hasValidLength || strings.IndexByte(name, 0) >= 0 || !utf8.ValidString(name) {
 		// The copy lets callers keep name on the stack.

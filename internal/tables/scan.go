@@ -45,7 +45,7 @@ func (s span) first(t *tree, reverse bool) (r record) {
 		if s.lo <= id && id < s.hi {
 			r = record{id, value}
 		}
-		return id == s.hi
+		return id == s.hi // a descent may begin at hi, which is outside s; otherwise one record decides
 	}
 	if reverse {
 		t.Descend(s.hi, visit)
@@ -105,39 +105,49 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 	if err := tx.checkScan(q); err != nil {
 		return nil, err
 	}
+
+	// Begin with all IDs that the scan could visit, and then apply the query's bounds.
 	c := &cursor{reverse: q.Reverse}
 	switch {
 	case q.Index != nil:
 		c.index = tx.db.catalog.index(q.Index)
 		c.prefix = c.index.appendPrefix(nil, q.Key)
 		c.span = spanOf(c.prefix)
-	case q.Key != "":
+	case q.Key != "": // the rows below the key, which are all in its slot
 		c.prefix = []byte(firstRowID(q.Table, slot.Of(q.Key)))
 		c.span = spanOf(append(append(c.prefix, q.Key...), '/'))
-	default:
+	default: // the whole table, slot by slot
 		c.prefix = append([]byte(q.Table), 0)
 		c.span = spanOf(c.prefix)
 	}
 	if err := c.narrow(q); err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "understudy: invalid scan: %v", err)
 	}
+
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	tx.scans++
 	c.view = tx.view
 	c.commits = tx.commits
+
+	// The scan sees the writes that the transaction has buffered so far.
 	switch {
-	case tx.size == 0:
+	case tx.size == 0: // there are none
 	case q.Index != nil:
 		tx.entryOverlay().attach(c)
 	default:
 		tx.rowOverlay().attach(c)
 	}
-	if c.view != nil && c.view.pin != nil { // the scan may outlast a Refresh
+
+	// The scan of a long read may outlast a Refresh, which would otherwise drop its rows.
+	if c.view != nil && c.view.pin != nil {
 		tx.db.mu.Lock()
 		c.view.readers++
 		tx.db.mu.Unlock()
 	}
+
+	// In a shard, a scan of all keys skips the slots that the group does not own. It fails if the
+	// caller expects those too, instead of silently returning a part of the rows.
 	if q.Key == "" {
 		c.owned = tx.Owned()
 		if tx.scope != nil {
@@ -167,21 +177,25 @@ func (tx *Tx) close(c *cursor) {
 	}
 }
 
+// checkScan returns a status error unless tx may scan the table, the index and the key of q.
 func (tx *Tx) checkScan(q Query) error {
 	switch x := q.Index; {
 	case x != nil && tx.db.catalog.index(x) == nil:
 		return status.Errorf(codes.FailedPrecondition,
 			"understudy: %v is not registered with the replica; pass it to replica.Tables", x)
-	case q.Key == "" && tx.keys != nil:
+	case q.Key == "" && tx.keys != nil: // it would read rows that the call's keys do not cover
 		return status.Errorf(codes.FailedPrecondition,
 			"understudy: a scan with the empty key requires a method without a key option")
-	case strings.HasSuffix(q.Key, "/"):
+	case strings.HasSuffix(q.Key, "/"): // the scan adds the slash, and would look below an empty segment
 		return status.Errorf(codes.InvalidArgument, "understudy: invalid scan: key %q ends with a slash", q.Key)
 	case q.Key != "":
 		if err := tx.checkRow(q.Table, q.Key); err != nil {
 			return err
 		}
 	}
+
+	// An index sorts the rows below each key of Depth segments separately. It has no range of
+	// entries for a shorter or a longer key.
 	if x := q.Index; x != nil && segments(q.Key) != x.Depth {
 		return status.Errorf(codes.InvalidArgument, "understudy: invalid scan: "+
 			"key %q has %d segments, but the index has depth %d", q.Key, segments(q.Key), x.Depth)
@@ -241,6 +255,8 @@ func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ err
 	if len(values) > len(columns)+1 {
 		return s, false, fmt.Errorf("%d values for %d index fields and the row key", len(values), len(columns))
 	}
+
+	// The leading values belong to the index's columns. Without a row key they form a prefix.
 	id := slices.Clone(c.prefix)
 	ok := false
 	for i, value := range values[:min(len(values), len(columns))] {
@@ -252,6 +268,7 @@ func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ err
 		return spanOf(id), false, nil
 	}
 
+	// The last value is a row key, which completes the ID of a single row or entry.
 	bound := reflect.ValueOf(values[len(columns)])
 	if bound.Kind() != reflect.String {
 		return s, false, fmt.Errorf("the row key has type %T, want understudy.Path", values[len(columns)])
@@ -263,7 +280,7 @@ func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ err
 	case key == "":
 		return spanOf(id), true, nil
 	case scanned == "" && c.index == nil: // the slot precedes the row key
-		s.lo = newRowID(string(id[:len(id)-1]), key)
+		s.lo = newRowID(string(id[:len(id)-1]), key) // id is the table's name and a zero byte
 	default:
 		s.lo = rowID(id) + rowID(key)
 	}
@@ -278,28 +295,34 @@ func (tx *Tx) next(c *cursor) (r record) {
 	if tx.err != nil {
 		return r
 	}
+
+	// Once the transaction has committed its writes, the overlay is outdated, and the committed
+	// rows have its contents.
 	if c.overlay != nil && c.commits == tx.commits {
 		r = c.overlay.first(tx.db, c.span, c.reverse)
 	} else {
 		r = tx.db.first(c.view, c.span, c.reverse)
 	}
-	if tx.failIfExpired(c.view) {
+	if tx.failIfExpired(c.view) { // an expired view is empty, which must not look like the scan's end
 		return record{}
 	}
 
-	// The handler and the recorded reads may retain the ID, so both directions detach it.
+	// Split the span at r, into what the scan has passed and what remains. The handler and the
+	// recorded reads may retain the ID, so both directions detach it.
 	passed := c.span
 	switch {
-	case r.id == "":
+	case r.id == "": // the scan has passed all that remained
 	case c.reverse:
 		r.id = pages.DetachKey(r.id)
 		c.hi = r.id
 		passed.lo = r.id
 	default:
 		c.lo = r.id + "\x00"
-		r.id = c.lo[:len(r.id)]
+		r.id = c.lo[:len(r.id)] // the concatenation has made the copy
 		passed.hi = c.lo
 	}
+
+	// Record the gap before r too, because a row that is inserted there changes the scan's result.
 	if tx.reads != nil {
 		tx.reads.add(passed)
 	}

@@ -31,11 +31,12 @@ const (
 	anySegments = "**" // matches the rest of the name, which may be absent
 )
 
-// ParseTemplate returns the template that text describes.
+// ParseTemplate returns the template that text describes, such as "{project=projects/*}/**". A
+// capture is a part in braces, and may span several segments.
 func ParseTemplate(text string) (Template, error) {
 	var t Template
-	var variables []string
-	capturing := false
+	var variables []string // the names of the captures so far
+	capturing := false     // an earlier segment has opened a capture that is not closed yet
 
 	for part := range strings.SplitSeq(strings.TrimSuffix(text, "/"), "/") {
 		s, variable := parseSegment(part)
@@ -43,7 +44,7 @@ func ParseTemplate(text string) (Template, error) {
 		switch {
 		case !isPattern(s.pattern):
 			return Template{}, fmt.Errorf("segment %q is neither a literal, * nor **", part)
-		case followsAnySegments:
+		case followsAnySegments: // ** leaves nothing for this segment to match
 			return Template{}, errors.New("** must be the last segment")
 		case s.opens && capturing:
 			return Template{}, errors.New("captures cannot be nested")
@@ -68,7 +69,7 @@ func ParseTemplate(text string) (Template, error) {
 	switch {
 	case capturing:
 		return Template{}, errors.New("a capture has no closing brace")
-	case len(variables) == 0:
+	case len(variables) == 0: // every name would have the empty key
 		return Template{}, errors.New("it has no capture, such as {project=projects/*}")
 	}
 	return t, nil
@@ -84,7 +85,7 @@ func parseSegment(part string) (s templateSegment, variable string) {
 	}
 
 	variable, pattern, hasPattern := strings.Cut(part, "=")
-	if !hasPattern && s.closes {
+	if !hasPattern && s.closes { // {name} is short for {name=*}
 		pattern = oneSegment
 	}
 	s.pattern = pattern
@@ -113,31 +114,33 @@ func (t Template) Key(name string) (key string, ok bool) {
 	captureStart := 0
 
 	for _, s := range t.segments {
+		// Match s with the name's next segment.
 		start := min(end+1, len(name))
 		segment, _, _ := strings.Cut(name[start:], "/")
 		switch {
 		case s.pattern == anySegments:
 			segment = name[start:]
-		case segment == "":
+		case segment == "": // the name is too short, or has an empty segment
 			return "", false
-		case s.pattern != oneSegment && s.pattern != segment:
+		case s.pattern != oneSegment && s.pattern != segment: // a literal differs
 			return "", false
 		}
 		end = start + len(segment)
 
+		// A whole capture becomes one segment of the key, because NameKey escapes its slashes.
 		if s.opens {
 			captureStart = start
 		}
 		if !s.closes {
 			continue
 		}
-		if captureStart == end {
+		if captureStart == end { // ** has matched nothing, and a key cannot have an empty name
 			return "", false
 		}
 		b = append(append(b, NameKey(name[captureStart:end])...), '/')
 	}
 
-	if end != len(name) {
+	if end != len(name) { // the name is longer than the template
 		return "", false
 	}
 	return strings.TrimSuffix(string(b), "/"), true
