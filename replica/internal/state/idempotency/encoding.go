@@ -34,6 +34,7 @@ func SizeOf(all []*pb.IdempotentCall) (bytes int) {
 func FromProto(all []*pb.IdempotentCall) ([]*Row, error) {
 	rows := make([]*Row, len(all))
 	for i, p := range all {
+		// The conversions to Hash would panic on a short slice.
 		if n := len(Hash{}); len(p.GetId()) != n || len(p.GetRaw()) != n || len(p.GetCanonical()) != n {
 			return nil, errors.New("replica: checkpoint: malformed idempotency key")
 		}
@@ -42,6 +43,9 @@ func FromProto(all []*pb.IdempotentCall) ([]*Row, error) {
 			Reply: p.Reply, Dropped: p.Dropped, orderNum: orderstate.OrderNum(p.OrderNum), time: p.Time,
 			imported: p.Imported,
 		}
+
+		// An absent field means noSlot, because 0 is a slot. The modulo keeps a malformed number in
+		// range.
 		rows[i].slot = noSlot
 		if p.GetSlot() == anySlot {
 			rows[i].slot = anySlot

@@ -13,6 +13,13 @@
 // The limit on bytes only drops the replies of old rows.
 //
 // All times are the executor's retention time, which no step of a wall clock can advance.
+//
+// # Terms
+//
+//   - A row is settled once all entries up to its own have been executed. Until then it is pending.
+//   - A row is young for format.MinRecordRetention. It must be kept for that long, and counts
+//     towards its principal's quota. To age a row is to remove it from the quota.
+//   - A parked call waits for a side effect. It has been admitted, but has no row yet.
 package idempotency
 
 import (
@@ -95,28 +102,41 @@ func NewTable(log Log) *Table {
 func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// Release the quota of the rows that are no longer young.
 	t.settle()
 	for t.aged < t.settled && t.rows[t.aged].isOlder(format.MinRecordRetention, now) {
 		t.age()
 	}
+
+	// A retry adds no row, and must get its stored reply even if the table is full.
 	if t.lookUp(c) != nil {
 		return nil
 	}
+
+	// Young rows cannot be expired, so only refusing new keys bounds them. A principal's share is
+	// checked before the reply's size is known, and a reply can far exceed a small share. The hard
+	// limit keeps many principals from overfilling the table in that way.
 	own := t.young[c.principal]
 	limit := min(t.limit, maxBytes)
+	hardLimit := limit / 2 * 3
 	u := admission.Usage{Capacity: limit, Own: own, Others: t.youngBytes - own, Users: len(t.young)}
-	fits := u.Fits(format.RecordOverhead) && t.youngBytes < limit/2*3 // a reply can far exceed a minimum share
-	if !fits && (c.principal != anonymous || t.youngBytes >= limit) {
+	fitsShare := u.Fits(format.RecordOverhead) && t.youngBytes < hardLimit
+	fitsAsAnonymous := c.principal == anonymous && t.youngBytes < limit
+	if !fitsShare && !fitsAsAnonymous {
 		return admission.Reject(admission.Keys, time.Second,
 			"idempotency key quota exceeded: in the last %v the principal stored %d bytes and the group %d of %d; "+
 				"retry later", format.MinRecordRetention, own, t.youngBytes, limit)
 	}
+
+	// Parked calls add their rows later, and could then overfill the table for all principals. If
+	// this principal has any, check again as if every parked call had stored the largest row.
 	p := t.parked[c.principal]
 	if p == nil {
 		return nil
 	}
 	const maxRow = format.RecordOverhead + format.MaxRecordedReply
-	u.Capacity = limit / 2 * 3
+	u.Capacity = hardLimit
 	u.Own = own + p.count*maxRow
 	u.Others += (t.totalParked - p.count) * maxRow
 	if u.Fits(maxRow) {
@@ -156,6 +176,8 @@ func (t *Table) Unpark(c *Call) {
 		delete(t.parked, c.principal)
 		return
 	}
+
+	// The space of one row is free, so wake one call that Admit has made wait, if there is any.
 	select {
 	case p.ended <- struct{}{}:
 	default:
@@ -192,10 +214,14 @@ func (t *Table) Get(c *Call, o orderstate.OrderInfo) *Row {
 	r := t.find(c)
 	switch {
 	case r == nil || r.isOlder(format.MaxRecordRetention, o.Time):
+		// An expired row counts as missing, whether or not this replica has removed it yet.
 		return nil
-	case r.IsInAnySlot() && t.isAfter(r, o.OrderNum): // the lock of the key does not delay a move
+	case r.IsInAnySlot() && t.isAfter(r, o.OrderNum):
+		// A move does not wait for the lock of the key, so a later entry may have imported the row
+		// already. Other replicas would not find it at o.
 		return nil
-	case r.isOlder(format.MinRecordRetention, o.Time): // an earlier entry that is still running may expire it
+	case r.isOlder(format.MinRecordRetention, o.Time):
+		// An earlier entry that is still running here may expire the row, so wait and look again.
 		t.log.AwaitExecuted(o.OrderNum - 1)
 		return t.find(c)
 	}
@@ -258,20 +284,28 @@ func (t *Table) charge(r *Row, sign int) {
 func (t *Table) settle() {
 	executed := t.log.Executed()
 	for t.settled < len(t.rows) && t.rows[t.settled].orderNum <= executed {
+		// Settle the next row. Its time serves as the clock, so all replicas expire the same rows.
 		now := t.rows[t.settled].time
 		trims := t.rows[t.settled].trims
 		t.bytes += t.rows[t.settled].size()
 		t.pending -= t.rows[t.settled].size()
 		t.settled++
+
+		// Expire by age. These loops stop at the new row at the latest, whose age is 0.
 		for t.rows[0].isOlder(format.MaxRecordRetention, now) {
 			t.expireOldest()
 		}
+
+		// In a group at its state quota, the new row replaces a few that need not be kept.
 		for n := 0; trims && n < format.MaxTrimmedRecords && t.rows[0].isOlder(format.MinRecordRetention, now); n++ {
 			t.expireOldest()
 		}
+
+		// Expire by number. That reads all rows, so it happens only once per batch of new ones.
 		if t.settled > t.maxRows && t.settled%max(t.maxRows/format.RecordExpiryBatches, 1) == 0 {
 			t.expireFromLargest(now)
 		}
+
 		t.dropReplies(now)
 		t.publishSize()
 	}
@@ -284,6 +318,8 @@ func (t *Table) expireFromLargest(now int64) {
 	for _, r := range t.rows[:t.settled] {
 		counts[r.principal]++
 	}
+
+	// Divide maxRows equally. A principal that needs less leaves the rest to the larger ones.
 	level := 0
 	left := t.maxRows
 	for i, n := range slices.Sorted(maps.Values(counts)) {
@@ -293,6 +329,7 @@ func (t *Table) expireFromLargest(now int64) {
 		}
 		left -= n
 	}
+
 	excess := t.settled - t.maxRows // level is rounded down, to 0 if there are many principals
 	t.deleteSettled(func(r *Row) bool {
 		expire := excess > 0 && r.isOlder(format.MinRecordRetention, now) && counts[r.principal] > level
@@ -306,6 +343,7 @@ func (t *Table) expireFromLargest(now int64) {
 
 // deleteSettled removes the settled rows that match. It asks about the oldest first.
 func (t *Table) deleteSettled(match func(*Row) bool) {
+	// Each of these indexes into t.rows moves down by one for each deleted row before it.
 	settled := t.settled
 	aged := t.aged
 	trimmed := t.trimmed
@@ -313,6 +351,7 @@ func (t *Table) deleteSettled(match func(*Row) bool) {
 		if !match(r) {
 			continue
 		}
+
 		if t.byID[t.keyOf(&r.Call)] == r { // otherwise the key expired and was used again
 			delete(t.byID, t.keyOf(&r.Call))
 		}
@@ -324,7 +363,7 @@ func (t *Table) deleteSettled(match func(*Row) bool) {
 		if i < aged {
 			t.aged--
 		} else {
-			t.charge(r, -1)
+			t.charge(r, -1) // the row still counted towards the quota
 		}
 		t.rows[i] = nil
 	}
@@ -341,9 +380,14 @@ func (t *Table) dropReplies(now int64) {
 		if !r.isOlder(format.MinRecordRetention, now) {
 			return
 		}
+
+		// Release the row's quota first, while it still has the size that was charged.
 		for t.aged <= t.trimmed {
 			t.age()
 		}
+
+		// Rows are immutable, so a copy replaces r. It keeps the key, so that a retry does not run
+		// the handler again.
 		marker := *r
 		marker.Reply = nil
 		marker.Dropped = true
@@ -355,14 +399,17 @@ func (t *Table) dropReplies(now int64) {
 	}
 }
 
+// expireOldest removes the first row, which must be settled.
 func (t *Table) expireOldest() {
-	if t.aged == 0 {
+	if t.aged == 0 { // the row still counts towards the quota
 		t.age()
 	}
+
 	r := t.rows[0]
 	if t.byID[t.keyOf(&r.Call)] == r { // otherwise the key expired and was used again
 		delete(t.byID, t.keyOf(&r.Call))
 	}
+
 	t.rows[0] = nil
 	t.rows = t.rows[1:]
 	t.settled--

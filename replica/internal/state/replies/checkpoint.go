@@ -47,6 +47,8 @@ func (s *sessionReplies) lacksReply(q orderstate.SeqNum) bool {
 // Load decodes the log's section of h, and returns a function that makes it the log's content. The
 // caller must have validated the sessions of h, and that each reply belongs to one.
 func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
+	// Decode into a separate log, so that an error changes nothing. That log has no memory limit,
+	// because store would otherwise replace replies with tombstones.
 	loaded := NewLog(admission.NewLedger(budget.Unbounded()))
 	unknown := loaded.ledger.Account(admission.User{})
 	for _, p := range h.GetSessions() {
@@ -65,6 +67,7 @@ func (l *Log) Load(h *pb.CheckpointHeader) (apply func(), err error) {
 	if err := loaded.expired.fromProto(h.GetExpiredSessions()); err != nil {
 		return nil, err
 	}
+
 	return func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()

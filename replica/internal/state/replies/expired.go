@@ -37,8 +37,10 @@ func (e *expiredSessions) add(record *pb.ExpiredSession) {
 func (e *expiredSessions) setOutcome(id orderstate.MessageID, r *Reply) {
 	record := e.byNumber[id.Session]
 	if record == nil || uint64(id.SeqNum) <= record.GetAnsweredUpTo() {
-		return
+		return // the session is forgotten, or its client has the reply
 	}
+
+	// Bit i of each bitmap stands for the call AnsweredUpTo+1+i.
 	i := uint64(id.SeqNum) - record.GetAnsweredUpTo() - 1
 	if i >= format.MaxExpiredCalls { // the client violated the protocol, so every outcome becomes unknown
 		record.AnsweredUpTo = 1<<64 - 1
@@ -47,11 +49,15 @@ func (e *expiredSessions) setOutcome(id orderstate.MessageID, r *Reply) {
 		record.Retryable = nil
 		return
 	}
+
+	// No handler has run for a Moved reply. A tombstone or a placeholder does not prove a success,
+	// so it counts as a failure.
 	setBit(&record.Executed, i, !r.Moved)
 	setBit(&record.Failed, i, r.Discarded || r.Status != nil)
 	setBit(&record.Retryable, i, r.Retryable)
 }
 
+// setBit sets bit i to value. Missing bytes count as zero, so only a true value grows the bitmap.
 func setBit(bitmap *[]byte, i uint64, value bool) {
 	for value && uint64(len(*bitmap)) <= i/8 {
 		*bitmap = append(*bitmap, 0)

@@ -1,6 +1,17 @@
 // Package replies implements the reply log: the replicated table that keeps each reply until its
 // client acknowledges it, so that a retried call is answered without running again. Package
 // orderstate tracks which requests have been ordered.
+//
+// # Terms
+//
+//   - The low-water mark, answeredUpTo, is the seqNum up to which a client needs no reply. It is
+//     part of each request, so all replicas compact the log at the same entry.
+//   - A client also reports its completed calls outside the order, which frees their replies
+//     sooner. It will not retry those.
+//   - A tombstone records that a request was executed, without the reply's contents.
+//   - A placeholder stands for the reply of a parked turn, which waits for a side effect.
+//   - A retryable reply reports a temporary failure that was rolled back, so the caller may send
+//     the request again as a new call.
 package replies
 
 import (
@@ -121,8 +132,12 @@ func (l *Log) Expire(n orderstate.Session, running []orderstate.SeqNum) {
 	if s == nil {
 		return
 	}
+
 	l.expired.add(&pb.ExpiredSession{Session: uint64(n), Nonce: bytes.Clone(s.nonce[:]),
 		AnsweredUpTo: uint64(max(s.compactedTo, s.completed.upTo))})
+
+	// A running call counts as executed and failed until Put reports its result, so that the client
+	// does not resend it.
 	for _, q := range running {
 		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, Placeholder(0))
 	}
@@ -130,21 +145,29 @@ func (l *Log) Expire(n orderstate.Session, running []orderstate.SeqNum) {
 		l.expired.setOutcome(orderstate.MessageID{Session: n, SeqNum: q}, r)
 		l.remove(s, q)
 	}
+
 	l.notifyFreed()
 	delete(l.sessions, n)
 }
 
 // FirstRetryable returns the lowest order number of a retryable reply to a call of id's session
 // that follows answeredUpTo and precedes id, or 0.
+//
+// The sender will repeat such a call. The executor therefore postpones the one-way call id, which
+// would otherwise overtake it.
 func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.SeqNum) (k orderstate.OrderNum) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	s := l.sessions[id.Session]
-	if s == nil || s.retryable == 0 {
+	if s == nil || s.retryable == 0 { // the usual case needs no search
 		return 0
 	}
+
 	for q, r := range s.replies {
-		if r.Retryable && answeredUpTo < q && q < id.SeqNum && (k == 0 || r.OrderNum < k) {
+		isEarlierCall := answeredUpTo < q && q < id.SeqNum // whose result the sender did not have yet
+		isLowest := k == 0 || r.OrderNum < k
+		if r.Retryable && isEarlierCall && isLowest {
 			k = r.OrderNum
 		}
 	}
@@ -179,6 +202,7 @@ func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *a
 		r = Tombstone(r.OrderNum)
 		size = replyOverhead
 	}
+
 	if r.Retryable {
 		s.retryable++
 	}
@@ -200,18 +224,25 @@ func (l *Log) remove(s *sessionReplies, q orderstate.SeqNum) {
 
 // Discard drops the replies to completed calls, and keeps tombstones for those above upTo. This
 // need not be ordered: it affects neither the state nor duplicate detection.
+//
+// The completed calls are those up to upTo, and upTo+1+i for each bit i that is set in above.
 func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	s := l.sessions[n]
-	if s == nil || upTo < s.completed.upTo {
+	if s == nil || upTo < s.completed.upTo { // the session has expired, or the report is outdated
 		return
 	}
+
+	// A report without a bitmap leaves the previous one valid, which therefore has its own start.
 	s.completed.upTo = upTo
 	if above != nil {
 		s.completed.from = upTo
 		s.completed.above = above
 	}
+
+	// Storing a reply again applies the new set: store drops the reply, or makes it a tombstone.
 	for q, r := range s.replies {
 		needsTombstone := q > upTo && !r.Discarded && s.completed.has(q)
 		if q <= upTo || needsTombstone {
@@ -270,11 +301,15 @@ func (l *Log) hasReplies(n orderstate.Session) bool {
 func (l *Log) AwaitQuota(ctx context.Context, n orderstate.Session, a *admission.Account) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	// The quota is the user's, but a session without replies does not wait: it has nothing that it
+	// could acknowledge to free space.
 	for !l.closed && l.hasReplies(n) && a.Replies.Bytes() > a.BacklogLimit() {
-		if l.freed == nil {
+		if l.freed == nil { // the first waiter creates the channel, and notifyFreed closes it
 			l.freed = make(chan struct{})
 		}
 		freed := l.freed
+
 		l.mu.Unlock()
 		select {
 		case <-freed:
@@ -313,6 +348,9 @@ func (l *Log) compact(s *sessionReplies, upTo orderstate.SeqNum) {
 }
 
 // Await waits for the reply to id. It returns nil if ctx is done or the log is closed first.
+//
+// executed means that this replica has executed the request, so that a missing reply was dropped.
+// The result is then a tombstone.
 func (l *Log) Await(ctx context.Context, id orderstate.MessageID, executed bool) *Reply {
 	reply, w := l.get(id, executed)
 	if w != nil {
@@ -345,16 +383,21 @@ func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, *waiters) {
 	if l.closed {
 		return nil, nil
 	}
+
 	if s := l.sessions[id.Session]; s != nil {
 		if r, ok := s.replies[id.SeqNum]; ok && r.parked {
+			// The entry of a parked turn counts as executed, but its reply is still to come.
 			executed = false
 		} else if ok {
 			return r, nil
 		}
 	}
+
+	// The reply was logged and has been dropped. No Put would end a wait for it.
 	if executed {
 		return Tombstone(0), nil
 	}
+
 	w, ok := l.waiting[id]
 	if !ok {
 		w = &waiters{logged: make(chan struct{})}

@@ -91,9 +91,10 @@ func (r *Reply) SetError(err error) {
 	if !ok {
 		st = status.FromContextError(err)
 	}
-	if st.Code() == codes.OK {
+	if st.Code() == codes.OK { // an error must not reach the client as a success
 		st = status.New(codes.Unknown, st.Message())
 	}
+
 	r.Payload = nil
 	r.Known = nil
 	r.Status = st.Proto()

@@ -21,6 +21,7 @@ import (
 func (r *Reply) Sanitize(method string) {
 	r.Header = withUTF8Keys(r.Header)
 	r.Trailer = withUTF8Keys(r.Trailer)
+
 	if r.Status != nil {
 		r.Status.Message = validUTF8(r.Status.GetMessage())
 		for _, detail := range r.Status.GetDetails() { // the handler may not have marshaled them deterministically
@@ -34,6 +35,7 @@ func (r *Reply) Sanitize(method string) {
 			}
 		}
 	}
+
 	if size := r.Size() - replyOverhead; size > wire.MaxMessage {
 		*r = Reply{OrderNum: r.OrderNum, Status: TooLarge(method, size, wire.MaxMessage).Proto()}
 	}
