@@ -43,21 +43,28 @@ func Process(
 		isRequested := req.GetTable() == "" || req.GetTable() == table
 		return canHaveDeadLetters && isRequested
 	}
+
+	// Normally only the owner of a slot may resolve its dead letters. The adoption after a restore
+	// asks for the inherited calls instead, whose slots are still suspended.
 	selects := func(row tables.Row) bool {
 		if req.GetInherited() {
 			return tables.IsOutboxTable(row.Table) && nested.DecodeCall(row.Value).GetInherited()
 		}
 		return row.IsIn(m.Rows().Owned())
 	}
+
+	// flush sends the page once the rows that it describes, and the last update, are stable. The
+	// operator thus sees nothing that a failover can undo.
 	var last orderstate.OrderNum
 	var page []*pb.DeadLettersResponse
-	flush := func() error { // reports nothing that a failover can undo
+	flush := func() error {
 		err := pr.AwaitStable(ctx, max(last, m.Visible()))
 		for ; err == nil && len(page) > 0; page = page[1:] {
 			err = send(page[0])
 		}
 		return err
 	}
+
 	for row := range m.Rows().All(match) {
 		if !slot.Covers(string(req.GetKey()), row.Key) || !selects(row) {
 			continue

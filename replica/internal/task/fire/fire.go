@@ -8,6 +8,10 @@
 //
 // A scheduler holds the state of one epoch under one mutex. It never calls the member while it
 // holds that mutex.
+//
+// In this package, a lease is a TTL or a lease timer, which a client keeps renewing. It is
+// unrelated to the primary lease. An outage is a time in which a renewal cannot succeed through no
+// fault of the client. A sample is one result of member.Primary.Progress.
 package fire
 
 import (
@@ -43,6 +47,9 @@ func (t *Task) Run(pr *member.Primary, spawn func(func())) {
 	defer s.feed.Close()
 	t.running.Store(s)
 	defer t.running.CompareAndSwap(s, nil) // a later epoch may have begun
+
+	// Start the due timers, and sleep until the next is due, the queue allows another attempt, or a
+	// timer's row changes.
 	alarm := time.NewTimer(0)
 	defer alarm.Stop()
 	for pr.Ctx.Err() == nil {
@@ -126,6 +133,8 @@ func (s *scheduler) update() {
 func (s *scheduler) step(sample member.Progress, untilTick time.Duration) (wait time.Duration, isIdle bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	// The attempts of leases wait on s.resumed for the end of an outage.
 	s.writable = sample.Writable
 	switch {
 	case sample.IsDown && s.resumed == nil:
@@ -134,17 +143,25 @@ func (s *scheduler) step(sample member.Progress, untilTick time.Duration) (wait 
 		close(s.resumed)
 		s.resumed = nil
 	}
+
+	// Every attempt would fail or wait, so start none, and sample again soon.
 	if !s.writable {
 		return retryInterval, false
 	}
 	s.queue.Advance(sample.NowUs, maxBatch)
 	s.startAll()
-	wait = untilTick // the group's time can step
+
+	// Sleep for at most one tick of the member, because the group's time can step forward and make
+	// timers due. During an outage, keep sampling even without timers, to notice its end.
+	wait = untilTick
 	if sample.IsDown {
 		wait = retryInterval
 	} else if s.queue.Pending == 0 {
 		return 0, true
 	}
+
+	// Wake earlier for the next timer. Compare in microseconds, because the time until a distant
+	// timer would overflow a Duration.
 	if next := max(s.queue.Next(), sample.NowUs); next-sample.NowUs < wait.Microseconds() {
 		wait = time.Duration(next-sample.NowUs) * time.Microsecond
 	}
@@ -189,6 +206,9 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 	rows := m.Executor.Rows()
 	timer := tables.DecodeTimer(a.Value)
 	wake := &pb.Wake{Keys: timer.GetKeys(), Table: a.Table, Key: []byte(a.Key)}
+
+	// Retrying cannot help in this release. Done leaves the row, for a primary that has the
+	// handler.
 	turn := m.Executor.NewTimerTurn(wake)
 	if !turn.HasHandler() {
 		m.Log.RateLimited(m.Clock(), slog.LevelError,
@@ -196,6 +216,10 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 			"table", a.Table, "key", a.Key)
 		return timers.Done
 	}
+
+	// A lease must not expire while its client cannot renew it. Wait for the end of an outage and,
+	// if an earlier attempt has met contention, for the delayed calls that may be renewals. No keys
+	// are held yet, so these waits block no call.
 	name, _ := tables.TimerOf(a.Table, a.Key)
 	isLease := rows.Catalog().IsLease(name)
 	if isLease {
@@ -204,6 +228,7 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 	if isLease && a.WaitsForKeys {
 		s.awaitRenewals(a.Row, timer)
 	}
+
 	// The scan of a timer with the empty key would fail while slots are moving or suspended.
 	mustWait := func() bool {
 		owned := rows.Owned()
@@ -212,15 +237,21 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 	if mustWait() || s.awaitWritable() != nil {
 		return timers.Retry
 	}
+
+	// The queue limits the attempts that wait for keys separately, so that busy keys cannot delay
+	// the timers of free ones. KeysHeld moves this timer to those attempts.
 	if !a.WaitsForKeys && !turn.TryLock() {
 		return timers.KeysHeld
 	}
+
+	// The callback runs once the keys are locked, and decides whether to order the entry. The
+	// slots, the row and the outages may all have changed during the waits above.
 	outcome := timers.Retry
 	err := s.pr.ProposeTurn(turn, func(k orderstate.OrderNum, nowUs int64, outages *timers.Outages) bool {
 		if mustWait() {
 			return false
 		}
-		if !rows.IsCurrent(a.Row) {
+		if !rows.IsCurrent(a.Row) { // the timer was replaced, canceled or moved
 			outcome = timers.Done
 			return false
 		}
@@ -264,6 +295,8 @@ func (s *scheduler) countEntry(a *timers.Attempt, k orderstate.OrderNum) {
 		s.previous = s.current
 		s.current = k
 	}
+
+	// The queue limits the attempts that have no entry yet, so Run may now start another.
 	if s.queue.MarkOrdered(a) {
 		select {
 		case s.freed <- struct{}{}:

@@ -57,12 +57,17 @@ func (b *batch) prepare(ctx context.Context, next *pb.Migration, started bool) e
 	if started && !progress.GetDone() {
 		return b.convertRows(ctx)
 	}
+
+	// This step starts or ends the migration. It locks all keys, so that no handler sees the change
+	// in the middle of its turn.
 	b.update.Writes = tables.MigrationRow(progress.GetName(), progress.GetDone()).Writes()
 	_, err := b.lock(ctx, nil)
 	return err
 }
 
 // lock acquires keys, or all keys if they are nil. It waits only if the batch holds none yet.
+//
+// Waiting for more keys could deadlock with a call, so it then returns false if they are busy.
 func (b *batch) lock(ctx context.Context, keys []string) (ok bool, err error) {
 	r := &locks.Request{Method: "migration " + b.update.GetMigration().GetName(), Keys: keys}
 	if len(b.held) == 0 {
@@ -98,7 +103,9 @@ func (b *batch) isFull(buffered int) bool {
 // It adds their writes and the new cursor to b.update, and commits nothing.
 func (b *batch) convertRows(ctx context.Context) error {
 	progress := b.update.GetMigration()
-	if c := schema.CheckMigration(progress, b.app.Release()); c != nil { // an operator has promoted this replica
+
+	// This release may be unable to run the migration, if an operator has promoted the replica.
+	if c := schema.CheckMigration(progress, b.app.Release()); c != nil {
 		return convertError{errors.New(c.Text)}
 	}
 	table := progress.GetTables()[0]
@@ -109,6 +116,8 @@ func (b *batch) convertRows(ctx context.Context) error {
 		progress.Tables = progress.GetTables()[1:]
 		progress.After = nil
 	}
+
+	// Convert one root at a time, each in its own transaction.
 	growth := 0
 	for len(keys) > 0 && !b.isFull(0) {
 		root := slot.Root(keys[0])
@@ -117,7 +126,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 			locked = nil
 		}
 		if ok, err := b.lock(ctx, locked); !ok {
-			return err
+			return err // nil if the root is busy; the batch then ends with the rows so far
 		}
 
 		// Convert at least one row, so that the migration advances, and then the rest of its root.
@@ -134,10 +143,13 @@ func (b *batch) convertRows(ctx context.Context) error {
 			hasSameRoot := len(keys) > 0 && slot.Root(keys[0]) == root
 			more = hasSameRoot && !b.isFull(env.Tx.Size())
 		}
+
+		// A migration is new work, so it may not use the reserve above the state quota.
 		growth += env.Tx.Growth(b.app.Release().GetIndexLayouts())
 		if !b.space.Raise(quota.Add, growth) {
 			return convertError{errMigrationQuota}
 		}
+
 		b.update.Writes = append(b.update.Writes, env.Tx.TakeWrites()...)
 		if locked != nil {
 			b.update.Keys = append(b.update.Keys, []byte(root))

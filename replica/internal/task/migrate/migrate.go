@@ -43,30 +43,38 @@ func (t *Task) Run(pr *member.Primary, guard executor.Guard) {
 	r := &runner{pr: pr, guard: guard}
 	defer t.blocked.Store(nil)
 	defer r.leaveGuard()
+
 	var pause time.Duration
 	for sleep(pr.Ctx, pause) {
 		next, started := nextMigration(m.Executor.App())
 		if next == nil {
 			return
 		}
+
 		err := r.step(next, started)
 		if err == nil {
 			r.leaveGuard()
 			t.blocked.Store(nil)
 			pause = 0
-			if len(next.GetTables()) == 0 {
+			if len(next.GetTables()) == 0 { // no table was left, so this step was the last
 				m.Log.Info("finished migration", "migration", next.GetName(), "rows", next.GetRows())
 			} else if !started {
 				m.Log.Info("started migration", "migration", next.GetName())
 			}
 			continue
 		}
+
+		// Most errors only mean that the step must wait, for example for its keys or for replicas
+		// that lack the migration, or that the epoch has ended. Poll without logging an error.
 		t.blocked.Store(&Status{Name: next.GetName(), Blocked: err.Error()})
 		if !errors.As(err, new(convertError)) || pr.Ctx.Err() != nil {
 			// The batch remains the guard's task, because leaving would reset its count of crashes.
 			pause = member.PollInterval
 			continue
 		}
+
+		// The rows cannot be converted, which usually takes an operator or a new release. Back off,
+		// because each attempt locks keys that calls may need.
 		r.leaveGuard()
 		pause = min(max(2*pause, time.Second), maxRetryInterval)
 		m.Log.During(logs.MigrationFailing).Error(
@@ -111,6 +119,8 @@ type runner struct {
 
 // step performs the next step of a result of nextMigration, and waits until it is stable.
 func (r *runner) step(next *pb.Migration, started bool) error {
+	// The user's function may crash the process. The guard counts such crashes, and lets an
+	// operator skip the batch. A batch that had to wait has entered the guard already.
 	if started && r.guardID == "" {
 		id, run := r.guard.Enter(r.pr.Member().Executor.MigrationTask(next))
 		r.guardID = id
@@ -118,14 +128,18 @@ func (r *runner) step(next *pb.Migration, started bool) error {
 			return errSkipped
 		}
 	}
+
 	if err := r.pr.AwaitWritable(r.pr.Ctx); err != nil {
 		return err
 	}
+
+	// A migration starts only if all replicas declare it, and from then on no other may join.
 	if !started {
 		if err := r.pr.AnnounceMigration(next); err != nil {
 			return err
 		}
 	}
+
 	k, err := r.propose(next, started)
 	if err != nil {
 		return err

@@ -16,7 +16,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/state/slots"
 )
 
-// Export implements Admin.ExportSlots.
+// Export implements Admin.ExportSlots. It captures the data of ceded slots while they are locked,
+// and passes it to send in chunks after unlocking them.
 func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.SlotChunk) error) error {
 	w := chunkWriter{send: send}
 	var write func()
@@ -35,12 +36,16 @@ func (sh *Shard) Export(ctx context.Context, list []*pb.Slot, send func(*pb.Slot
 		}
 		return err
 	})
+
+	// If a failover undid the ceding after the target had the data, the slots would have two
+	// owners.
 	if err == nil {
 		err = sh.awaitDurable(ctx)
 	}
 	if err != nil {
 		return err
 	}
+
 	write()
 	w.flush(true)
 	return w.err
@@ -60,8 +65,8 @@ func (sh *Shard) captureSlots(set *slot.Set, now int64, w *chunkWriter) (write f
 			w.data.Rows = append(w.data.Rows, row...)
 		}
 		for _, call := range idempotency.ToProto(calls) {
-			call.Time -= now
-			w.reserve(proto.Size(call) + 8)
+			call.Time -= now                // send the age, because the target has another clock
+			w.reserve(proto.Size(call) + 8) // with room for the field's tag and length
 			w.data.IdempotentCalls = append(w.data.IdempotentCalls, call)
 		}
 	}

@@ -38,6 +38,8 @@ func (sh *Shard) Install(
 	if err != nil {
 		return err
 	}
+
+	// Store each chunk in an entry of its own. in.slots is empty if nothing is left to install.
 	for chunk := first; len(in.slots) > 0; {
 		if err := in.store(ctx, data); err != nil {
 			return err
@@ -45,6 +47,7 @@ func (sh *Shard) Install(
 		if chunk.GetLast() {
 			break
 		}
+
 		chunk, err = recv()
 		if errors.Is(err, io.EOF) {
 			return errChunk(errors.New("the last one is missing"))
@@ -58,6 +61,8 @@ func (sh *Shard) Install(
 			return err
 		}
 	}
+
+	// Become the owner. The source drops its copy after this call, so the change must be durable.
 	installed := new(pb.ShardUpdate)
 	for _, s := range in.slots {
 		installed.Slots = append(installed.Slots, withState(s, slots.Owned, ""))
@@ -104,6 +109,7 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *p
 		}
 		return withState(want, slots.Receiving, ""), nil
 	})
+
 	if err = cmp.Or(in.checkSharded(), err, in.checkToken(), in.checkSchema()); err != nil {
 		return nil, err
 	}
@@ -197,10 +203,13 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 			chunk.GetIndex(), len(chunk.GetData()), in.index, maxChunk))
 	}
 	in.index++
+
 	var all pb.SlotData
 	if err := proto.Unmarshal(chunk.GetData(), &all); err != nil {
 		return nil, errChunk(err)
 	}
+
+	// Omit the slots that begin has skipped: their data would overwrite newer rows.
 	set, _ := parseSlots(in.slots)
 	rows, rowsErr := tables.Filter(all.GetRows(), set)
 	calls, callsErr := idempotency.FromProto(all.GetIdempotentCalls())
@@ -213,6 +222,8 @@ func (in *installation) decode(chunk *pb.SlotChunk) (*pb.SlotData, error) {
 		}
 		return !r.IsIn(set)
 	})
+
+	// The groups have different clocks, so each record arrives with its age, as a negative time.
 	data := &pb.SlotData{Rows: rows, IdempotentCalls: idempotency.ToProto(calls)}
 	now := in.pr.RetentionTime()
 	for _, call := range data.GetIdempotentCalls() {

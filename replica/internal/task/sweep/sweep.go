@@ -34,10 +34,11 @@ func Run(pr *member.Primary) {
 	if !rows.Catalog().HasTopics() {
 		return
 	}
+
 	s := &sweeper{pr: pr, feed: rows.Follow(rows.Catalog().IsCounterTable), pending: map[counter]struct{}{}}
 	defer s.feed.Close()
 
-	var due <-chan time.Time
+	var due <-chan time.Time // nil unless a removal is scheduled
 	for {
 		select {
 		case <-s.feed.Ready():
@@ -48,6 +49,9 @@ func Run(pr *member.Primary) {
 		case <-pr.Ctx.Done():
 			return
 		}
+
+		// Schedule the removal of new tombstones, or of those that removeAll has left. Do not
+		// restart a running timer, or steady deletions would postpone the removal forever.
 		if due == nil && len(s.pending) > 0 {
 			due = time.After(batchInterval)
 		}
@@ -92,6 +96,8 @@ func (s *sweeper) removeBatch() error {
 		}
 	}
 
+	// The same entry records the highest number of the removed tombstones, so that a key that is
+	// used again repeats no event number.
 	if len(writes) > 0 {
 		update := &pb.RowUpdate{Writes: writes, Discarded: &pb.Discarded{DeletedUpTo: deletedUpTo}}
 		if _, err := s.pr.Propose(s.pr.Ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: update}}); err != nil {
