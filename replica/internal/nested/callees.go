@@ -86,7 +86,11 @@ func (cs *Callees) checkUnique(c turn.Callee) error {
 	if first == nil || first == c {
 		return nil
 	}
-	if a, b := first.Group(), c.Group(); a != b && a != 0 && b != 0 {
+
+	a := first.Group()
+	b := c.Group()
+	areKnown := a != 0 && b != 0 // an unknown ID is no evidence of a second group
+	if areKnown && a != b {
 		return status.Errorf(codes.FailedPrecondition,
 			"understudy: handlers call two different groups named %q (%x and %x); rename one", c.Name(), a, b)
 	}

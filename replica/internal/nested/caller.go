@@ -8,6 +8,20 @@
 //
 // Caller holds the replicated state, Sender makes the calls of one primary, and Detector finds
 // deadlocks between groups.
+//
+// # Terms
+//
+//   - The callee is the called group, or a connection to it. A call's target is the callee's name.
+//   - A ticket is open until its call's result is in the log. A primary inherits the open tickets
+//     of its predecessor.
+//   - A call that is marked as inherited comes from a lost group that this one replaces. That group
+//     may have sent it with a ticket that is lost too, so it must not get a new one.
+//   - A retired session takes no new tickets, and disappears with its last open one.
+//   - A channel carries one session over a connection. A link is a Sender's record of a channel.
+//   - The outbox has a queue for each target. The window is the front of that queue, and a batch
+//     is those of its calls that go to one group together.
+//   - A lane is the calls to a sharded service that must be sent one at a time, usually those of a
+//     slot. The later ones wait outside the queue, as the followers of the first.
 package nested
 
 import (
@@ -127,6 +141,8 @@ func (c *Caller) findSession(nonce []byte) *session {
 	return nil
 }
 
+// addTicket opens a ticket. It replaces the call's previous one, which a call has if it is repeated
+// in another session.
 func (c *Caller) addTicket(p *pb.Ticket) {
 	id := idFromProto(p.GetCall())
 	s := c.findSession(p.GetSession())
@@ -143,6 +159,7 @@ func (c *Caller) addTicket(p *pb.Ticket) {
 	s.last = max(s.last, t.seqNum)
 }
 
+// closeTicket removes the ticket of a call, if it has one.
 func (c *Caller) closeTicket(id CallID) {
 	t := c.tickets[id]
 	if t == nil {
@@ -151,6 +168,8 @@ func (c *Caller) closeTicket(id CallID) {
 	delete(c.tickets, id)
 	s := t.session
 	s.open = slices.DeleteFunc(s.open, func(other *ticket) bool { return other == t })
+
+	// Calls enter a session in ticket order, so later ones would wait forever for an unsent one.
 	if s.link != nil && !t.sent {
 		s.link.channel.Unreserve(s.Session, t.seqNum)
 	}

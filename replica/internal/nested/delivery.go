@@ -83,11 +83,15 @@ type pendingCall struct {
 func (s *Sender) deliver(target string) {
 	d := &delivery{Sender: s, target: target, busy: map[string]bool{}, flying: map[CallID]bool{},
 		routes: map[CallID]turn.Route{}, results: make(chan *batch), limit: maxBatch}
+
 	for s.ctx.Err() == nil {
 		pending := d.pendingCalls()
 		if len(pending) == 0 && len(d.busy) == 0 {
-			return
+			return // the next call for the target starts another delivery
 		}
+
+		// An unsharded target takes one batch at a time, so only that batch's end allows another.
+		// With shards, a slow batch must not delay the calls that arrive for other groups.
 		var poll <-chan time.Time
 		switch sharded, err := d.dispatch(pending); {
 		case err != nil:
@@ -96,6 +100,7 @@ func (s *Sender) deliver(target string) {
 		case sharded:
 			poll = time.After(shardPollInterval)
 		}
+
 		select {
 		case b := <-d.results:
 			d.finish(b)
@@ -105,6 +110,8 @@ func (s *Sender) deliver(target string) {
 	}
 }
 
+// report logs an error that blocks the outbox. The end of the epoch is none, because the next
+// primary continues the delivery.
 func (d *delivery) report(err error) {
 	if d.ctx.Err() == nil && !errors.As(err, new(interruptedError)) {
 		d.log.During(logs.OutboxBlocked).RateLimited(d.cfg.Clock(), slog.LevelWarn,
@@ -118,28 +125,42 @@ func (d *delivery) report(err error) {
 func (d *delivery) pendingCalls() (pending []pendingCall) {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
+
 	e := cmp.Or(d.outbox.queues[d.target], new(list.List)).Front()
-	bytes := 0
+	bytes := 0 // of the selected calls that have no route yet
 	for n := 0; e != nil && n < maxWindowCalls; e = e.Next() {
 		m := e.Value.(*message)
 		p := pendingCall{message: m, failing: m.backoff > 0}
+
+		// A pause withholds only new tickets. A call that has one must still be sent, because the
+		// pause waits for its result.
 		if t := d.caller.tickets[m.id()]; t != nil {
 			p.ticketed = t.session.target
 		} else if d.outbox.isPaused(m) {
 			continue
 		}
 		n++
+
+		// Bound the memory of the decoded calls, but keep looking for calls with tickets, which
+		// must go first.
 		if p.ticketed == "" && bytes >= maxBatchBytes {
 			continue
 		}
+
 		if m.call == nil {
 			m.call = DecodeCall(m.Value)
 		}
 		pending = append(pending, p)
+
+		// A call with a route is left over from an earlier round. If it counted, the large calls
+		// for a failed shard would keep all others out of the window.
 		if d.routes[m.id()] == nil {
 			bytes += len(m.Value)
 		}
 	}
+
+	// Record the stop under the same lock. Otherwise a call could arrive in between, and
+	// startDeliveries would leave it to a goroutine that is about to return.
 	if len(pending) == 0 && len(d.busy) == 0 {
 		delete(d.delivering, d.target)
 	}
@@ -159,9 +180,11 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 	if sharded, err = callee.Connect(d.ctx); err != nil {
 		return false, err
 	}
+
 	var batches []*batch
 	last := map[lane]*message{}
 	for _, p := range pending {
+		// Find the call's group, and whether the call must wait. err persists across iterations.
 		to := callee
 		waits := d.flying[p.id()]
 		if sharded && err == nil {
@@ -169,14 +192,19 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 		} else if sharded { // the slot of an earlier call is unknown, so no later one may pass
 			waits = true
 		}
+
+		// A ticket overrides that choice, even if the slot has moved. Only the ticket's group knows
+		// whether it has executed the call.
 		if p.ticketed != "" {
 			to = cmp.Or(callee.Shard(p.ticketed), callee)
 			waits = d.flying[p.id()]
 		}
+
 		if !waits && !d.busy[to.Name()] {
 			batches = addToBatch(batches, to, p)
 		}
 	}
+
 	for _, b := range batches {
 		d.start(b)
 	}
@@ -200,20 +228,28 @@ func (d *delivery) locate(
 	if err != nil {
 		return nil, true, err
 	}
+
 	l := lane{slot: id}
-	if id < 0 {
+	if id < 0 { // the call has no slot, or its slot is unknown
 		l.group = p.call.GetGroup()
 	}
 	ahead := last[l]
 	flying := d.flying[p.id()]
+
+	// A call that waits for an earlier one of its lane leaves the queue and follows that call. The
+	// backlog of a failed shard would otherwise fill the window, and block the other shards.
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
-	isFinal := id >= 0 || l.group != "" // otherwise a shard may yet report the slot
-	if ahead != nil && isFinal && !flying && p.ticketed == "" && d.outbox.putBehind(ahead, p.message) {
+	isLaneFinal := id >= 0 || l.group != ""  // otherwise a shard may yet report the slot
+	hasStarted := flying || p.ticketed != "" // it must stay in the window, to be finished or resent
+	mayFollow := ahead != nil && isLaneFinal && !hasStarted
+	if mayFollow && d.outbox.putBehind(ahead, p.message) {
 		delete(d.routes, p.id())
 	} else {
 		last[l] = p.message
 	}
+
+	// A route is not due while it backs off after a Moved reply.
 	return to, flying || ahead != nil || !way.IsDue(), nil
 }
 
@@ -261,18 +297,23 @@ func (d *delivery) start(b *batch) {
 	for _, m := range b.calls {
 		d.flying[m.id()] = true
 	}
+
 	go func() {
+		// errOutdated is no failure: the queue has changed, so choose another batch at once.
 		delay, err := d.deliverBatch(b)
 		if err != nil && !errors.Is(err, errOutdated) {
 			d.report(err)
 			delay = deliveryRetryInterval
 		}
+
+		// The group stays busy until deliver receives b, so this wait is the backoff.
 		if delay > 0 {
 			select {
 			case <-time.After(delay):
 			case <-d.ctx.Done():
 			}
 		}
+
 		select {
 		case d.results <- b:
 		case <-d.ctx.Done():
@@ -280,6 +321,8 @@ func (d *delivery) start(b *batch) {
 	}()
 }
 
+// finish lets the group of an ended batch take another one. A call that was answered with Moved
+// keeps its route, which records the redirection and its backoff.
 func (d *delivery) finish(b *batch) {
 	delete(d.busy, b.to.Name())
 	d.limit = nextLimit(d.limit, b.results)
@@ -311,21 +354,30 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 		ids[i] = m.id()
 		calls[i] = m.call
 	}
+
+	// An interrupted batch keeps its tickets, by which the callee recognizes the calls that it has
+	// executed. Any other batch gets new ones.
 	g := s.inherit(b.to, ids...)
 	if len(g.tickets) < len(ids) {
 		open := func(ch turn.Channel) (turn.Session, error) { return ch.Open(s.ctx) }
-		if g, err = s.issue(route{b.to, true}, open, ids...); err != nil {
+		if g, err = s.issue(route{callee: b.to, oneWay: true}, open, ids...); err != nil {
 			return 0, err
 		}
 	}
+
+	// A successor that lacked the tickets would deliver the calls again, with other ones.
 	if err := s.awaitStable(s.ctx, g.loggedBy); err != nil {
 		return 0, err
 	}
+
 	if s.cfg.Sign != nil {
 		for i, call := range calls {
 			calls[i] = s.cfg.Sign(call, b.to, g.tickets[i])
 		}
 	}
+
+	// A call that is rejected before it is ordered is resent with the same ticket, unless the
+	// rejection is final or the call has failed for too long.
 	resend := func(call *pb.OneWayCall, err error) (time.Duration, bool) {
 		if !retry.IsTemporary(status.Code(err), retry.Rejected) {
 			return 0, false
@@ -333,9 +385,13 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 		return s.backOff(b.calls[slices.Index(calls, call)], err)
 	}
 	results := g.tickets[0].Channel.Deliver(calls, g.tickets, resend)
+
+	// The results of a closed channel say nothing about the calls. Leave the tickets open, for
+	// another connection or the next primary.
 	if s.ctx.Err() != nil || g.callee.IsClosed() {
 		return 0, errNoConnection
 	}
+
 	if delay, err = s.finishBatch(g.tickets[0].Session, b.calls, results); err == nil {
 		b.results = results
 	}
@@ -430,7 +486,8 @@ func (s *Sender) reportDeadLetters(k orderstate.OrderNum, deadLetters [][]any) {
 	}
 }
 
-// finalRow returns the row of a call that has ended with err.
+// finalRow returns the row of a call that has ended with err: a deletion after a success, and
+// otherwise a dead letter. It does not recreate a row that is gone.
 func (s *Sender) finalRow(m *message, err error) tables.Row {
 	row := s.readRow(m.Key) // an operator may have dropped its slot
 	if call := DecodeCall(row.Value); err == nil || call == nil {

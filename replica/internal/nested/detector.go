@@ -89,16 +89,18 @@ func (d *Detector) Watch(wait Wait) (done func()) {
 		d.waiting = map[string]*waiter{}
 	}
 	d.waiting[w.Call] = w
+
 	w.timer = time.AfterFunc(w.interval, func() {
 		if p := d.nextProbe(w); p != nil {
 			d.forwardToBlockers(p, w)
 		}
 	})
+
 	return func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		w.timer.Stop()
-		if d.waiting[w.Call] == w {
+		if d.waiting[w.Call] == w { // otherwise another attempt of the call has replaced it
 			delete(d.waiting, w.Call)
 		}
 	}
@@ -108,12 +110,15 @@ func (d *Detector) Watch(wait Wait) (done func()) {
 func (d *Detector) nextProbe(w *waiter) *pb.DeadlockProbe {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.waiting[w.Call] != w {
+	if d.waiting[w.Call] != w { // the wait has ended, or was replaced
 		return nil
 	}
+
 	w.round++
 	w.interval = min(2*w.interval, maxProbeInterval)
 	w.timer.Reset(w.interval)
+
+	// No cycle passes through a group that waits for no other.
 	if len(d.outgoing) == 0 {
 		return nil
 	}
@@ -122,21 +127,28 @@ func (d *Detector) nextProbe(w *waiter) *pb.DeadlockProbe {
 
 // Receive processes a probe from a calling group.
 func (d *Detector) Receive(p *pb.DeadlockProbe) {
+	// A probe comes from the network, and grows with each hop. Drop a malformed or oversized one.
 	groups := p.GetGroups()
 	if p.GetCall() == "" || len(groups) == 0 || proto.Size(p) > maxProbeBytes {
 		return
 	}
+
 	d.mu.Lock()
 	w := d.waiting[p.GetCall()]
 	d.mu.Unlock()
+
 	switch {
-	case w == nil: // the call's handler may be running
+	case w == nil:
+		// The call waits for no lock here, but its handler may be waiting for calls of its own.
 		d.forward(p, func(o *outgoing) bool { return o.Parent == p.GetCall() })
 	case w.origin == p.GetOrigin():
+		// The probe has returned to the call that sent it, so that call waits for itself.
 		w.Abort(status.Errorf(codes.Aborted,
 			"understudy: deadlock between groups %s -> %s: each waits for the next; %s was not executed",
 			groups[len(groups)-1], strings.Join(groups, " -> "), w.Method))
 	case cmp.Or(cmp.Compare(w.since, p.GetSince()), cmp.Compare(w.origin, p.GetOrigin())) < 0:
+		// w began to wait before the probe's sender; the random origin breaks ties. Any other probe
+		// stops here, so that only one call of a cycle is aborted.
 		d.forwardToBlockers(p, w)
 	}
 }
@@ -154,6 +166,8 @@ func (d *Detector) forward(p *pb.DeadlockProbe, selected func(*outgoing) bool) {
 		if !selected(o) || o.forwarded[p.GetOrigin()] >= p.GetRound() {
 			continue
 		}
+
+		// Bound the memory of a long call. Forgetting a probe only lets a copy of it pass again.
 		if o.forwarded == nil || len(o.forwarded) >= maxOrigins {
 			o.forwarded = map[uint64]uint32{}
 		}

@@ -136,17 +136,20 @@ func (o *outbox) add(m *message) {
 	o.byKey[m.Key] = m.in.PushBack(m)
 }
 
-// remove does nothing if m is nil or was replaced.
+// remove takes m out of the index. It does nothing if m is nil or was replaced.
 func (o *outbox) remove(m *message) {
 	if m == nil || o.get(m.Key) != m {
 		return
 	}
-	if m.hasFollowers() { // the first takes its place
+
+	// The first follower takes m's position, and the others now follow that one.
+	if m.hasFollowers() {
 		next := m.followers.Remove(m.followers.Front()).(*message)
 		next.in = m.in
 		next.followers = m.followers
 		o.byKey[next.Key] = m.in.InsertAfter(next, o.byKey[m.Key])
 	}
+
 	m.in.Remove(o.byKey[m.Key])
 	if o.queues[m.target].Len() == 0 {
 		delete(o.queues, m.target)
@@ -193,6 +196,9 @@ func (s *Sender) follow(feed *tables.Feed) {
 		case <-s.ctx.Done():
 			return
 		}
+
+		// The feed reports existing rows in the order of their slots. Queue the calls in the order
+		// in which they were made. The sort is stable, so a row's last change still wins.
 		changes := slices.Collect(feed.Take())
 		slices.SortStableFunc(changes, func(a, b tables.Change) int {
 			return cmp.Compare(positionOf(a.Key), positionOf(b.Key))
@@ -200,25 +206,33 @@ func (s *Sender) follow(feed *tables.Feed) {
 		for _, c := range changes {
 			s.applyChange(c)
 		}
+
 		s.caller.mu.Lock()
 		s.startDeliveries()
 		s.caller.mu.Unlock()
 	}
 }
 
+// applyChange updates the queues and the count of dead letters after a change of one row.
 func (s *Sender) applyChange(c tables.Change) {
-	m := newMessage(c.Row)
+	m := newMessage(c.Row) // nil if the row is gone or a dead letter
 	wasDead := DecodeCall(c.Old).GetDead()
+	isDead := m == nil && c.Value != nil
+
 	s.caller.mu.Lock()
 	defer s.caller.mu.Unlock()
 	if wasDead {
 		s.outbox.dead--
 	}
-	if m == nil && c.Value != nil {
+	if isDead {
 		s.outbox.dead++
 	}
+
+	hasTicket := s.caller.tickets[CallID{row: c.Key}] != nil
 	switch {
-	case s.caller.tickets[CallID{row: c.Key}] != nil && s.outbox.get(c.Key) != nil: // finishBatch decides
+	case hasTicket && s.outbox.get(c.Key) != nil:
+	// Keep the message until finishBatch closes its ticket, even if its row is gone. An open ticket
+	// that nobody sends would delay the later calls of its session.
 	case m != nil:
 		s.outbox.add(m)
 	default:
@@ -245,10 +259,12 @@ func (s *Sender) Pause(ctx context.Context, match func(row tables.Row, target st
 		s.outbox.pauses = slices.DeleteFunc(s.outbox.pauses, func(other *pause) bool { return other == p })
 		s.startDeliveries()
 	}
+
 	err = s.update(func() error { // no ticket is being issued meanwhile
 		s.outbox.pauses = append(s.outbox.pauses, p)
 		return nil
 	})
+
 	for err == nil && s.isSending(p) {
 		select {
 		case <-time.After(shardPollInterval):
@@ -263,6 +279,7 @@ func (s *Sender) Pause(ctx context.Context, match func(row tables.Row, target st
 	return resume, nil
 }
 
+// isSending reports whether a call that p matches still has a ticket.
 func (s *Sender) isSending(p *pause) bool {
 	s.caller.mu.Lock()
 	defer s.caller.mu.Unlock()
@@ -279,13 +296,14 @@ func (s *Sender) isSending(p *pause) bool {
 func (s *Sender) mayIssue(ids []CallID) bool {
 	ok := true
 	for _, id := range ids {
+		// The index lags behind the rows, so the call may have changed or left with its slot.
 		if m := s.outbox.get(id.row); m != nil && !s.cfg.Rows.IsCurrent(m.Row) {
 			s.outbox.remove(m)
 		}
 
 		// The slot of a paused call may be about to move. A ticket stays with this group's session,
 		// so the new owner would deliver the call a second time.
-		if ok && id.row != "" {
+		if ok && id.row != "" { // a nested call has no row, and is never paused
 			m := s.outbox.get(id.row)
 			ok = m != nil && !s.outbox.isPaused(m)
 		}
@@ -300,7 +318,7 @@ func (c *Caller) Inherit(row tables.Row, inCut bool) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch call := DecodeCall(row.Value); {
-	case call.GetDead() && !call.GetInherited():
+	case call.GetDead() && !call.GetInherited(): // an ordinary dead letter stays as it is
 		return row.Value
 	case call.GetDead(): // it was marked for an earlier cut
 		return EncodeDead(call, codes.Unknown)

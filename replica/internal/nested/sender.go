@@ -84,6 +84,8 @@ func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sender = s
+
+	// If this replica was the primary before, its channels have ended with that epoch.
 	for _, t := range c.tickets {
 		t.sent = false
 	}
@@ -93,6 +95,7 @@ func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 			s.resume(sess, callee)
 		}
 	}
+
 	if !cfg.Recovering {
 		s.inheritMessages()
 		go s.follow(cfg.Rows.Follow(tables.IsOutboxTable))
@@ -122,30 +125,39 @@ func (s *Sender) Call(
 	return res, nil
 }
 
+// call implements Call. An error other than an interruptedError means that the call had no effect.
 func (s *Sender) call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (res turn.EffectResult, err error) {
+	// An earlier primary may have sent the call. Only its ticket prevents a second execution.
 	callee := e.Call.Callee()
 	if g := s.inherit(callee, id); len(g.tickets) > 0 && !disabled(ruleInherit) {
 		return s.sendTicketed(ctx, id, e, info, g)
 	}
+
 	plan, err := s.Plan(ctx, e.Call, info)
 	if err != nil {
 		return res, err
 	}
+
+	// The callee need not deduplicate this call, so it gets no ticket. Like any side effect, it
+	// still waits until no failover can undo the entry that has caused it.
 	if plan == (turn.Plan{}) {
 		if err := s.awaitStable(ctx, step); err != nil {
 			return res, err
 		}
 		return e.Do(ctx, info), nil
 	}
+
+	// A one-way call is not sent now. Its result is the row that the turn adds to the outbox.
 	if plan.OneWay != nil {
 		value, err := EncodeCall(plan.OneWay)
-		if err == nil && info.Inherited {
+		if err == nil && info.Inherited { // the replaced group may have sent it, so an operator decides
 			value = EncodeDead(plan.OneWay, codes.Unknown)
 		}
 		return turn.EffectResult{Message: value, OneWay: err == nil, NoEffect: true}, err // a rollback discards it
 	}
+
 	return s.sendTicketed(ctx, id, e, info, grant{})
 }
 
@@ -188,13 +200,17 @@ func (s *Sender) sendTicketed(
 ) (res turn.EffectResult, err error) {
 	open := func(ch turn.Channel) (turn.Session, error) { return e.Call.Open(ctx, ch) }
 	way := e.Call.Route()
+
 	for attempts := 0; attempts < maxSessionAttempts; {
 		if len(g.tickets) == 0 {
-			if info.Inherited || s.cfg.Recovering { // the handler's caller may be gone, so log the error
+			// The callee could not match a new ticket with one that the replaced group has used.
+			// Log the error too, because the handler's caller may be gone.
+			if info.Inherited || s.cfg.Recovering {
 				s.log.Warn("not sending a nested call that the replaced group may have made",
 					"target", e.Call.Callee().Name(), "method", e.Label, "order_num", id.Turn)
 				return turn.EffectResult{Err: errInherited}, nil
 			}
+
 			to, _, err := way.Locate(ctx)
 			if err == nil {
 				g, err = s.issue(route{callee: to}, open, id)
@@ -203,13 +219,18 @@ func (s *Sender) sendTicketed(
 				return turn.EffectResult{}, err
 			}
 		}
+
+		// The callee refuses all further calls of an ended session, so stop issuing tickets in it.
 		if res, err = s.send(ctx, e, info, g); err == nil && res.SessionEnded {
 			err = s.retire(g.tickets[0].Session)
 		}
-		g = grant{}
+		g = grant{} // another attempt needs a new ticket
 		if err != nil || !res.NotExecuted {
 			break
 		}
+
+		// A moving slot may redirect a call many times. The route limits that by time, so it uses
+		// up no attempt.
 		if res.Moved {
 			way.Redirect(res)
 		} else {
@@ -273,12 +294,15 @@ func (s *Sender) dropOrphans() {
 	s.caller.mu.Lock()
 	ids := slices.Collect(maps.Keys(s.caller.tickets))
 	s.caller.mu.Unlock()
+
+	// A ticket is still needed while its turn is open or, for a one-way call, its row exists.
 	ids = slices.DeleteFunc(ids, func(id CallID) bool {
 		if id.row == "" {
 			return s.cfg.Log.IsOpen(id.Turn)
 		}
 		return s.readRow(id.row).Value != nil
 	})
+
 	_ = s.update(func() (err error) { // if the epoch has ended, the next primary closes them
 		u := new(pb.CallerUpdate)
 		for _, id := range ids {

@@ -22,6 +22,7 @@ const (
 	maxSessions   = 32      // with one group, in addition to the outbox's
 )
 
+// isFull reports whether the session is at one of its limits.
 func (s *session) isFull() bool {
 	if len(s.open) >= maxTickets || s.last-s.lowWater() >= maxWindow {
 		return true
@@ -107,6 +108,9 @@ func (s *Sender) connect(r route, open opener) error {
 	if err != nil {
 		return err
 	}
+
+	// If the session has expired meanwhile, the channel has opened another. Retire the old one, so
+	// that it gets no more tickets.
 	if _, err = open(ch); !ch.HasSession(resumed) {
 		return cmp.Or(s.retire(resumed), err)
 	}
@@ -125,9 +129,12 @@ func (s *Sender) withSession(r route, open opener, f func(*session) error) error
 			spare, err = s.spareLink(r)
 			return err
 		})
-		if spare == nil {
+		if spare == nil { // f has run, or no session can be opened
 			return err
 		}
+
+		// Wait for the callee outside an update, so that it cannot delay the calls to other groups.
+		// Then start over, because concurrent calls may fill the new session.
 		opened, err := open(spare.channel)
 		if err != nil {
 			return err
@@ -162,10 +169,12 @@ func (s *Sender) addRetirement(u *pb.CallerUpdate, ended turn.Session) {
 	u.Retired = [][]byte{ended.Nonce[:]}
 }
 
+// issueIn logs tickets with the next seqNums of sess. It must be called within update.
 func (s *Sender) issueIn(sess *session, ids []CallID) (g grant, err error) {
 	if !s.mayIssue(ids) {
 		return g, errOutdated
 	}
+
 	u := new(pb.CallerUpdate)
 	for i, id := range ids {
 		u.Issued = append(u.Issued, &pb.Ticket{Call: id.toProto(), Session: sess.Nonce[:],
@@ -174,6 +183,8 @@ func (s *Sender) issueIn(sess *session, ids []CallID) (g grant, err error) {
 	if g.loggedBy, err = s.append(u); err != nil {
 		return g, err
 	}
+
+	// append has applied the update, so the tickets exist now.
 	for _, id := range ids {
 		t := s.caller.tickets[id]
 		t.issuedOn = sess.link
@@ -211,12 +222,16 @@ func (s *Sender) isStale(sess *session) bool {
 
 // claim assigns a session to callee, or returns false if another connection is using it.
 func (s *Sender) claim(sess *session, callee turn.Callee) bool {
+	// The called group accepts one stream per session, so taking a session would interrupt the
+	// other connection's calls. It has none if Lead has only resumed the session, or if it is
+	// closed.
 	l := sess.link
 	belongsToOther := l != nil && l.callee != callee
 	if belongsToOther && l.used && !l.callee.IsClosed() {
 		return false
 	}
 
+	// The session needs a channel on this connection.
 	if l == nil || belongsToOther {
 		s.resume(sess, callee)
 	}
@@ -233,6 +248,8 @@ func (s *Sender) resume(sess *session, callee turn.Callee) {
 		l.opened = old.opened
 	}
 	sess.link = l
+
+	// The new channel must keep the order of the tickets whose calls have yet to be sent.
 	for _, t := range sess.open {
 		if !t.sent {
 			t.reserve()
@@ -259,6 +276,7 @@ func (s *Sender) spareLink(r route) (*link, error) {
 				"check that it responds, and share one ClientConn among the handlers",
 			n, r.callee.Name())
 	}
+
 	if len(s.spare[r]) == 0 {
 		maps.DeleteFunc(s.spare, func(r route, _ []*link) bool { return r.callee.IsClosed() })
 		s.spare[r] = []*link{s.newLink(r.callee, turn.Session{})}
@@ -272,6 +290,8 @@ func (s *Sender) addSession(r route, spare *link, opened turn.Session) error {
 		return nil
 	}
 	s.spare[r] = s.spare[r][1:]
+
+	// The same entry retires the stale sessions, which would otherwise stay in the state unused.
 	added := session{Session: opened, target: r.callee.Name(), oneWay: r.oneWay}
 	u := &pb.CallerUpdate{Opened: []*pb.GroupSession{added.toProto()}}
 	for _, sess := range s.caller.sessions {
@@ -282,6 +302,7 @@ func (s *Sender) addSession(r route, spare *link, opened turn.Session) error {
 	if _, err := s.append(u); err != nil {
 		return err
 	}
+
 	spare.opened = true
 	spare.used = true
 	s.caller.findSession(opened.Nonce[:]).link = spare
