@@ -26,6 +26,7 @@ func (b *Backoff) Acquire(ctx context.Context, t *Table, r *Request) error {
 	if err := b.checkSlow(t); err != nil {
 		return err
 	}
+
 	granted := make(chan struct{})
 	r.withdraws = true
 	if !t.AcquireFunc(r, func() { close(granted) }) {
@@ -35,10 +36,13 @@ func (b *Backoff) Acquire(ctx context.Context, t *Table, r *Request) error {
 		case <-time.After(b.timeout):
 		case <-ctx.Done():
 		}
+
+		// Whatever has ended the wait, r has its keys unless it is still queued.
 		if b.withdraw(t, r) {
 			return fmt.Errorf("waiting for its keys for more than %v", b.timeout)
 		}
 	}
+
 	*b = Backoff{}
 	return nil
 }

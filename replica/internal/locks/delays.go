@@ -57,11 +57,14 @@ type delay struct {
 	isGranted bool // a call has got the key
 }
 
+// continues reports whether a call still waits, or has given up so recently that its client may be
+// about to retry.
 func (d *delay) continues(now time.Time) bool {
 	awaitsRetry := !d.isGranted && now.Sub(d.end) <= retryTimeout
 	return d.waiters > 0 || awaitsRetry
 }
 
+// isObsolete reports whether d has ended, and is too short or too old to extend a lease.
 func (d *delay) isObsolete(now time.Time) bool {
 	isRelevant := d.end.Sub(d.start) > minDelay && now.Sub(d.end) <= delayRetention
 	return !isRelevant && !d.continues(now)
@@ -120,6 +123,8 @@ func (ds *delays) recordGrant(r *Request) {
 		if d == nil {
 			continue
 		}
+
+		// d is reused below, so keep a copy of a delay that was long enough to extend a lease.
 		if now.Sub(d.start) > minDelay {
 			ds.add(key, &delay{method: d.method, start: d.start, end: now, isGranted: true})
 		}
@@ -131,6 +136,7 @@ func (ds *delays) recordGrant(r *Request) {
 		ds.prune(key, now)
 	}
 
+	// Nothing else removes the delays of a key that no call uses again.
 	if now.Sub(ds.sweptAt) >= sweepInterval {
 		ds.sweptAt = now
 		for key := range ds.byKey {

@@ -58,10 +58,14 @@ type line struct {
 }
 
 // bottleneck returns the resource that r is likely to wait for longest.
+//
+// That is a permit if r cannot get one, and otherwise the key, at or above r's own, with the most
+// requests ahead of r. A request waits in only one line, however many keys it needs.
 func (s *scheduler) bottleneck(r *Request) resource {
 	if !s.permitAvailable(r) {
 		return resource{permitResource, r.Method}
 	}
+
 	busiest := r.keys()[0]
 	most := 0
 	for _, own := range r.keys() {
@@ -69,10 +73,10 @@ func (s *scheduler) bottleneck(r *Request) resource {
 			n := s.node(key)
 			ahead := 0
 			switch {
-			case n == nil:
-			case len(key) == len(own):
+			case n == nil: // nobody holds or awaits the key
+			case len(key) == len(own): // r's own key; the holders below it run together, and count as one
 				ahead = len(n.waitersWithin) + min(n.heldWithin, 1)
-			case n.holder != nil:
+			case n.holder != nil: // above r's key, only the requests for exactly this key conflict
 				ahead = len(n.waiters) + 1
 			default:
 				ahead = len(n.waiters)
@@ -93,31 +97,39 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	r.number = t.s.arrivals
 	r.err = nil
 	arrival := r.arrival + time.Duration(r.number) // distinct even if the clock stands still
+
 	r.place = &admission.Waiter[*Request]{Value: r}
 	var position Position
 	if c := r.Call; c != nil {
+		// A call may wait in several lines, one after another. It keeps its first arrival time, so
+		// that it does not start at the end of each.
 		if c.arrival == 0 {
 			c.arrival = arrival
 		}
 		arrival = c.arrival
+
 		r.place.User = c.User
 		r.place.Sheddable = c.Sheddable
 		if l := t.s.lines[res]; l != nil {
 			position.Queued, position.Deficit = l.Position(c.User, arrival)
 		}
 	}
+
+	// By default users take turns: the deficit moves a call ahead of another user's backlog.
 	r.rank = arrival - position.Deficit
 	switch {
-	case r.Ordered:
+	case r.Ordered: // it is in the log already, so no new call may precede it
 		r.rank = math.MinInt64
 	case r.Penalty != 0:
 		r.rank = arrival + r.Penalty
 	case t.policy != nil:
+		// The policy is the user's code. Its penalty is bounded, so that it can starve no call.
 		t.mu.Unlock()
 		penalty := t.policy(ctx, r, position)
 		t.mu.Lock()
 		r.rank = arrival + min(max(penalty, -MaxPenalty), MaxPenalty)
 	}
+
 	r.place.Due = arrival - position.Deficit
 	r.place.Rank = r.rank
 }
@@ -131,6 +143,7 @@ func (s *scheduler) join(r *Request, res resource) {
 	}
 	r.line = l
 	l.Add(r.place, r.arrival)
+
 	for w := l.Excess(); w != nil; w = l.Excess() {
 		if l.err == nil {
 			l.err = admission.Reject(admission.Overload, admission.TargetDelay,

@@ -114,14 +114,20 @@ func (t *Table) awaitTurn(ctx context.Context, r *Request, res resource) error {
 		t.mu.Unlock()
 		return nil
 	}
+
+	// The replicas lack CPU time, so the call's replication and reply will be slow too. Shed it
+	// earlier, to leave time for those.
 	if c := r.Call; c != nil && !c.Expires.IsZero() {
 		c.Expires = time.Now().Add(admission.MaxBusyDelay(time.Until(c.Expires)))
 	}
+
 	ended := make(chan struct{})
 	t.rank(ctx, r, res)
 	r.state = awaitingStart
 	r.granted = func() { close(ended) }
 	t.s.join(r, res)
+
+	// Blocked handlers may hold all tokens while the processors idle. Only a probe notices that.
 	if res.kind == processorResource && !t.s.probing {
 		t.s.probing = true
 		go t.probe(t.s.barrier)
@@ -170,6 +176,7 @@ func (t *Table) Return(token Token) {
 	}
 }
 
+// stop takes a token back. If the probe has stopped counting it, its capacity is free already.
 func (p *processors) stop(token Token) {
 	if i := slices.IndexFunc(p.running, func(c tokenCost) bool { return c.token == token }); i >= 0 {
 		p.remove(i)

@@ -127,6 +127,8 @@ func (s *scheduler) keysAvailable(r *Request) bool {
 		// A key covers the rows below it. If two turns with overlapping keys ran together, each
 		// replica could interleave them differently, and a failover would change their results.
 		blocked = blocked || n.holder != nil || n.waiters.precedes(r)
+
+		// Look below only at r's own key. Below an ancestor are also unrelated keys.
 		if isOwn && !blocked {
 			blocked = n.heldWithin > 0 || n.waitersWithin.precedes(r)
 		}
@@ -134,6 +136,8 @@ func (s *scheduler) keysAvailable(r *Request) bool {
 	return !blocked
 }
 
+// permitAvailable reports whether the limit of r's method lets r run now, without taking the permit
+// of a better-ranked waiter.
 func (s *scheduler) permitAvailable(r *Request) bool {
 	l := s.limits[r.Method]
 	needsPermit := l != nil && !r.Ordered && !r.hasPermit
@@ -239,8 +243,8 @@ func (s *scheduler) withdraw(r *Request, o admission.Outcome) bool {
 	case awaitingKeys:
 		s.leaveKeyQueues(r)
 		s.returnPermit(r)
-		s.markSuccessors(r)
-	case awaitingStart:
+		s.markSuccessors(r) // even as a waiter, r has blocked those that rank after it
+	case awaitingStart: // r is only in its line, which depart leaves
 	default:
 		return false
 	}
@@ -267,24 +271,31 @@ func (s *scheduler) markSuccessors(r *Request) {
 
 // dispatch grants every request that can proceed.
 func (s *scheduler) dispatch() {
+	// The list grows during the loop. Once it is exhausted, passPermit may add one more candidate.
 	for i := 0; i < len(s.candidates) || s.passPermit(); i++ {
 		r := s.candidates[i]
+
+		// A candidate may be listed twice, or still be blocked by another request.
 		if r.state != awaitingKeys || !s.keysAvailable(r) {
 			continue
 		}
+
 		s.leaveKeyQueues(r)
 		if s.permitAvailable(r) {
 			s.callbacks = append(s.callbacks, r.granted)
 			s.depart(r, admission.Started)
 			s.hold(r)
 		} else {
+			// r reserves no keys while it waits for a permit, so those behind it may proceed.
 			s.queueForPermit(r)
 			s.markSuccessors(r)
 		}
 	}
+
 	clear(s.candidates)
 	s.candidates = s.candidates[:0]
 	s.relieved = nil
+
 	if len(s.lines) > 0 {
 		s.dispatchLines()
 	}
@@ -325,22 +336,34 @@ func (s *scheduler) followsPermit(r *Request, key string) bool {
 }
 
 // predecessors returns the holders and the nearest waiters that block r. Elements may be nil.
+//
+// These are the edges of the graph that blockers searches. It omits the waiters that the search
+// reaches through a nearer one, because a long queue would otherwise take quadratic time.
 func (s *scheduler) predecessors(r *Request) (all []*Request) {
 	switch {
 	case r.state == awaitingPermit:
+		// r waits for whoever has a permit of its method, which includes some waiters for keys.
 		all = append(s.holdersWithin(""), s.root.waitersWithin...)
 		return slices.DeleteFunc(all, func(p *Request) bool { return !p.hasPermit || p.Method != r.Method })
 	case r.state != awaitingKeys:
 		return nil
 	}
+
 	for _, key := range r.keys() {
 		s.visit([]string{key}, func(n *node, isOwn bool) {
-			all = append(all, n.holder)
+			all = append(all, n.holder) // at or above r's key
+
+			// Of the earlier waiters for n's key, the nearest stands for all that rank before it,
+			// at or below that key.
 			below := n.waitersWithin.before(r)
-			if q := n.waiters.before(r); len(q) > 0 { // the last waits for all earlier ones within the key
-				all = append(all, q[len(q)-1])
-				below = below[len(below.before(q[len(q)-1])):]
+			if ahead := n.waiters.before(r); len(ahead) > 0 {
+				nearest := ahead[len(ahead)-1]
+				all = append(all, nearest)
+				below = below[len(below.before(nearest)):]
 			}
+
+			// r also waits for everything below its own key. holdersWithin scans the whole table,
+			// so call it only if it can find a further holder.
 			if isOwn {
 				all = append(all, below...)
 			}

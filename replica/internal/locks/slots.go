@@ -55,6 +55,8 @@ func (t *Table) LockedSlots() (locked slot.Set) {
 	return locked
 }
 
+// addSlotLock queues f, and counts the holders that it must wait for. A holder with several keys
+// counts once, because it frees them together.
 func (s *scheduler) addSlotLock(f *slotLock) {
 	counted := map[*Request]bool{}
 	for _, r := range s.holdersWithin("") {

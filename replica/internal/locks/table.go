@@ -10,6 +10,19 @@
 //
 // A call also needs a [Token] for a processor, and waits for that. At each of these waits, package
 // admission decides its fair place among the calls of other users, and whether it is shed.
+//
+// # Terms
+//
+//   - A holder is a [Request] that has its keys, and a waiter is one that waits for something.
+//   - The rank orders the waiters. The lowest rank is the best.
+//   - A permit is one unit of a method's concurrency limit.
+//   - Credit is the number of entries that handlers may still add to the log. The primary limits
+//     it so that a slow backup can keep up.
+//   - A token is counted against the processors' capacity until its handler seems to be blocked.
+//   - A line holds the calls that wait for one resource: a key, a permit, credit or a processor.
+//     To shed a call is to reject it from its line, unexecuted, because of overload.
+//   - A call's deficit is the head start that it gets so that users take turns in a line.
+//   - A slot lock keeps all requests out of some slots, for a move between shards.
 package locks
 
 import (
@@ -60,11 +73,15 @@ func New(c Config) *Table {
 func (t *Table) TryAcquire(r *Request) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// Assume the worst rank that r could get, so that it overtakes no waiter. An ordered request
+	// ranks behind only the earlier ordered ones.
 	r.rank = math.MaxInt64
 	if r.Ordered {
 		r.rank = math.MinInt64
 		r.number = math.MaxUint64
 	}
+
 	ok := t.s.keysAvailable(r) && t.s.permitAvailable(r)
 	if ok {
 		t.s.hold(r)
@@ -77,13 +94,16 @@ func (t *Table) Acquire(ctx context.Context, r *Request) error {
 	if t.TryAcquire(r) {
 		return nil
 	}
+
 	ended := make(chan struct{})
 	t.mu.Lock()
 	if t.enqueue(ctx, r, func() { close(ended) }) {
 		t.mu.Unlock()
 		return nil
 	}
-	err := t.await(ctx, r, ended)
+	err := t.await(ctx, r, ended) // unlocks t.mu
+
+	// The grant and the cancellation can coincide. Do not start a call that nobody waits for.
 	if err == nil && ctx.Err() != nil {
 		t.Free(r)
 		return ctx.Err()
@@ -109,8 +129,9 @@ func (t *Table) enqueue(ctx context.Context, r *Request, granted func()) (acquir
 	res := t.s.bottleneck(r)
 	t.rank(ctx, r, res)
 	t.s.delays.recordWait(r)
+
 	acquired = t.s.admit(r, granted)
-	if !acquired && r.Call != nil {
+	if !acquired && r.Call != nil { // only clients' calls take turns, and can be shed
 		t.s.join(r, res)
 	}
 	return acquired
@@ -130,6 +151,8 @@ func (t *Table) Free(r *Request) {
 	t.s.freeKeys(r)
 }
 
+// dispatchAndUnlock grants what has become available, unlocks t.mu, and notifies the requests whose
+// wait has ended. Their callbacks run without the mutex, because they may use the table.
 func (t *Table) dispatchAndUnlock() {
 	t.s.dispatch()
 	callbacks := append(make([]func(), 0, 4), t.s.callbacks...)
@@ -163,6 +186,9 @@ func (t *Table) IsAwaited(r *Request) bool {
 
 	isPermitAwaited := r.hasPermit && len(t.s.limits[r.Method].waiters) > 0
 	awaited := t.s.isSlotLocked(r) || isPermitAwaited
+
+	// r blocks the waiters for its own keys, and for the keys above and below them. Waiters that
+	// are merely below one of its ancestors do not conflict with it.
 	t.s.visit(r.keys(), func(n *node, isOwn bool) {
 		hasWaitersBelow := isOwn && len(n.waitersWithin) > 0
 		awaited = awaited || len(n.waiters) > 0 || hasWaitersBelow
@@ -185,9 +211,11 @@ func (t *Table) Blocked() []Blocked {
 	defer t.mu.Unlock()
 	now := time.Since(t.created)
 	var all []Blocked
+
+	// add reports a held key if it has waiters.
 	add := func(key string, holder *Request) {
 		b := Blocked{Key: key, Holder: holder.Method}
-		seen := map[*Request]bool{}
+		seen := map[*Request]bool{} // a waiter with several keys counts once
 		t.s.visit([]string{key}, func(n *node, isOwn bool) {
 			q := n.waiters
 			if isOwn {
@@ -198,6 +226,7 @@ func (t *Table) Blocked() []Blocked {
 				b.Waited = max(b.Waited, now-r.arrival)
 			}
 		})
+
 		if l := t.s.lines[resource{keyResource, key}]; l != nil {
 			b.Shed = l.Shed
 		}
@@ -206,6 +235,7 @@ func (t *Table) Blocked() []Blocked {
 			all = append(all, b)
 		}
 	}
+
 	if holder := t.s.root.holder; holder != nil {
 		add("", holder)
 	}
@@ -214,6 +244,7 @@ func (t *Table) Blocked() []Blocked {
 			add(key, n.holder)
 		}
 	}
+
 	slices.SortFunc(all, func(a, b Blocked) int {
 		return cmp.Or(cmp.Compare(b.Waited, a.Waited), cmp.Compare(a.Key, b.Key))
 	})
@@ -229,8 +260,9 @@ func (t *Table) Blockers(r *Request) []*Request {
 	return t.s.blockers(r)
 }
 
+// blockers implements Table.Blockers, as a breadth-first search from r along the predecessors.
 func (s *scheduler) blockers(r *Request) (holders []*Request) {
-	seen := map[*Request]bool{r: true, nil: true}
+	seen := map[*Request]bool{r: true, nil: true} // predecessors may return nil elements
 	for pending := s.predecessors(r); len(pending) > 0; pending = pending[1:] {
 		if p := pending[0]; !seen[p] {
 			seen[p] = true
