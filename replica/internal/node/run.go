@@ -147,33 +147,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 
 	in.creating.Store(true)
 	defer in.creating.Store(false)
-	epoch, err := in.n.store.Create(in.ctx, group, in.registration())
-
-	// A Create with an unknown outcome may have committed, so ErrExists from a retry may refer to
-	// this replica's own group. If it joined as a backup then, that group would have no primary.
-	isUnresolved := election.IsUnknown(err)
-	for isUnresolved {
-		view, readErr := in.n.store.Read(in.ctx)
-		switch {
-		case readErr != nil:
-			return readErr
-		case view.Group.ID == id:
-			epoch = view.Epoch
-			err = nil
-		case view.Group.IsZero(), view.Group.ID == old: // retry, since the first Create may still commit
-			if err := in.pause(member.PollInterval); err != nil {
-				return err
-			}
-			epoch, err = in.n.store.Create(in.ctx, group, in.registration())
-		default:
-			return nil
-		}
-		isUnresolved = election.IsUnknown(err) || errors.Is(err, election.ErrExists)
-	}
-	if errors.Is(err, election.ErrExists) {
-		return nil
-	}
-	if err != nil {
+	epoch, created, err := in.createGroup(group, old)
+	if !created {
 		return err
 	}
 
@@ -219,6 +194,41 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		return err
 	}
 	return nil
+}
+
+// createGroup writes the record of a new group, with this replica as its primary. old is the ID of
+// the group to replace, or 0. It returns false and no error if another replica was faster.
+func (in *incarnation) createGroup(group election.Group, old uint64) (epoch uint64, created bool, err error) {
+	epoch, err = in.n.store.Create(in.ctx, group, in.registration())
+
+	// A Create with an unknown outcome may have committed, so ErrExists from a retry may refer to
+	// this replica's own group. If it joined as a backup then, that group would have no primary.
+	isUnresolved := election.IsUnknown(err)
+	for isUnresolved {
+		view, readErr := in.n.store.Read(in.ctx)
+		switch {
+		case readErr != nil:
+			return 0, false, readErr
+		case view.Group.ID == group.ID:
+			epoch = view.Epoch
+			err = nil
+		case view.Group.IsZero(), view.Group.ID == old: // retry, since the first Create may still commit
+			if err := in.pause(member.PollInterval); err != nil {
+				return 0, false, err
+			}
+			epoch, err = in.n.store.Create(in.ctx, group, in.registration())
+		default:
+			return 0, false, nil
+		}
+		isUnresolved = election.IsUnknown(err) || errors.Is(err, election.ErrExists)
+	}
+	if errors.Is(err, election.ErrExists) {
+		return 0, false, nil
+	}
+	if err != nil {
+		return 0, false, err
+	}
+	return epoch, true, nil
 }
 
 // startsWithQuorumCommit reports whether a group that this replica creates has quorum commit. It

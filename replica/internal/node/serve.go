@@ -97,19 +97,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		}
 		close(n.stopping)
 		health.end()
-		defer context.AfterFunc(n.aborted, func() { end(reason) })()
-		if n.current() != nil && runCtx.Err() == nil && n.aborted.Err() == nil {
-			n.drainStockClients(s)
-		}
-		if in := n.current(); in != nil && n.aborted.Err() == nil {
-			if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
-				n.awaitSuccessor(in)
-			}
-			n.isLeaving.Store(true)
-			in.leave(n.stopContext(), func() { end(reason) })
-			in.recordFinalWatermark(n.stopContext())
-		}
-		end(reason)
+		n.shutDown(ctx, runCtx, s, func() { end(reason) })
 	}()
 	err = n.runIncarnations(runCtx)
 	end(errStopped)
@@ -127,6 +115,24 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		err = n.stuckHandlerError(drained)
 	}
 	return err
+}
+
+// shutDown takes the replica out of its group gracefully, and calls end, which cancels runCtx, the
+// context of the incarnations. ctx is the context that Stop cancels.
+func (n *Node) shutDown(ctx, runCtx context.Context, s *grpc.Server, end func()) {
+	defer context.AfterFunc(n.aborted, end)()
+	if n.current() != nil && runCtx.Err() == nil && n.aborted.Err() == nil {
+		n.drainStockClients(s)
+	}
+	if in := n.current(); in != nil && n.aborted.Err() == nil {
+		if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
+			n.awaitSuccessor(in)
+		}
+		n.isLeaving.Store(true)
+		in.leave(n.stopContext(), end)
+		in.recordFinalWatermark(n.stopContext())
+	}
+	end()
 }
 
 // runIncarnations runs successive incarnations until ctx is done or an error is fatal.
