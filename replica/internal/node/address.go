@@ -17,12 +17,15 @@ func CheckAddress(addr string) error {
 	if err != nil {
 		return fmt.Errorf("%q is not host:port", addr)
 	}
+
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
 		return fmt.Errorf("%q is not host:port: port must be a number from 1 to 65535", addr)
 	}
 	if host == "" || strings.ContainsAny(host, "/ \t") {
 		return fmt.Errorf("%q is not host:port: missing or invalid host", addr)
 	}
+
+	// A process can listen on 0.0.0.0 or ::, but another host cannot reach it at that address.
 	if ip, err := netip.ParseAddr(host); err == nil && ip.Unmap().IsUnspecified() {
 		return fmt.Errorf("%q: %w", addr, errWildcard)
 	}
@@ -50,10 +53,13 @@ func (n *Node) resolveAddresses(clients, peers net.Addr) error {
 			)
 		}
 	}
+
 	n.peerAddr = n.config.AdvertisePeers
 	if n.peerAddr != "" {
 		return nil
 	}
+
+	// A peer listener on all interfaces can be reached at the host that clients use.
 	n.peerAddr = peers.String()
 	err := CheckAddress(n.peerAddr)
 	if errors.Is(err, errWildcard) {

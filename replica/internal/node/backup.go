@@ -31,20 +31,26 @@ func (in *incarnation) runBackup() error {
 	if err := in.m.FindPrimary(); err != nil {
 		return err
 	}
+
 	for {
 		before := in.m.Status().Epoch
 		err := in.replicate()
 		now := in.m.Status()
+
 		switch {
 		case in.ctx.Err() != nil:
 			return context.Cause(in.ctx)
 		case errors.As(err, new(*IncompatibleError)), errors.Is(err, format.ErrNewer), in.hasJournalFailed():
+			// Another connection would not help, and this replica could not serve if elected.
 			return err
 		case !now.Joined && !in.wasAdmitted(now):
+			// A joiner cannot be elected. The next incarnation starts the join again.
 			return fmt.Errorf("replica: state transfer failed: %w", err)
 		case errors.Is(err, errEvicted) || isDiverged(err):
+			// The state lacks entries, or has some that the group has dropped, so it must rejoin.
 			return err
 		case errors.As(err, new(*orderstate.UnstableError)):
+			// A rejoin would discard what may be the only copy of those entries.
 			in.log.Error("rejected an epoch that is missing stable entries; keeping the state and log", "err", err)
 			if err := in.pause(in.m.Timeouts().Step()); err != nil {
 				return err
@@ -53,6 +59,7 @@ func (in *incarnation) runBackup() error {
 		case now.Epoch > before && before != 0:
 			continue // a new primary has sent Prepare; connect to it
 		}
+
 		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "lost connection to primary", "err", err)
 		won, err := in.campaign(now.Epoch, err)
 		if err != nil {
@@ -61,6 +68,8 @@ func (in *incarnation) runBackup() error {
 		if won == nil {
 			continue
 		}
+
+		// takeOver returns when the epoch ends. Only a handover leaves this replica a backup.
 		if err := in.takeOver(*won); !errors.Is(err, member.ErrHandedOver) {
 			return err
 		}
@@ -98,6 +107,7 @@ func (in *incarnation) replicate() error {
 		return err
 	}
 	defer u.Close()
+
 	peer, err := in.peers.Client(u.Primary.PeerAddr)
 	if err != nil {
 		return err
@@ -108,21 +118,28 @@ func (in *incarnation) replicate() error {
 		return err
 	}
 	go in.watchHeartbeats(ctx, cancel, u)
+
 	u.ReportSessions()
 	in.n.joins.fillHello(u.Hello)
 	if !in.n.unresumed.isEmpty() { // only the primary can abort the streams
 		u.Hello.NeedsPrimaryDonor = true
 	}
 	u.Hello.Protocol = in.n.config.Protocol
+
+	// io.EOF means that the stream has ended. Recv then returns the reason, such as an eviction.
 	err = stream.Send(&pb.ReplicateRequest{Hello: u.Hello})
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
+
 	if u.Hello.GetJoining() {
 		err = in.readJoining(ctx, stream, u)
 	} else {
 		err = in.readPrimary(ctx, stream, u)
 	}
+
+	// If this replica has closed the stream, gRPC reports only a cancellation. The campaign needs
+	// the reason, such as a heartbeat timeout.
 	if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, context.Canceled) {
 		err = cause
 	}
@@ -139,10 +156,14 @@ func (in *incarnation) receiveFrom(stream upstream) (*pb.ReplicateResponse, erro
 		}
 		return nil, err
 	}
+
 	w := resp.GetWelcome()
 	if w == nil {
 		return resp, nil
 	}
+
+	// A release that conflicts with the group's protocol or schema would execute its log
+	// differently.
 	if own := in.n.config.Protocol; !wire.Supports(own, w.GetProtocol()) {
 		return nil, incompatibleProtocol(own, w.GetProtocol())
 	}
@@ -193,14 +214,20 @@ func (in *incarnation) readPrimary(ctx context.Context, stream upstream, u *memb
 var errPrimaryRestarted = errors.New("replica: a new process has the primary's name and address")
 
 // readJoining processes the replication stream of a joiner, and fetches the state concurrently.
+//
+// The primary's welcome starts the transfer. The member spools the entries that arrive meanwhile,
+// and replays them once it has the state.
 func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *member.Upstream) error {
 	var welcome *pb.ReplicateWelcome
 	var start *pb.EpochStart
 	states := make(chan *joinState, 1)
 	failed := make(chan error, 2) // one slot for each goroutine below
-	// replaced when the transfer starts
+
+	// During the transfer, stateCtx also ends if the donor stalls. stop ends that detection.
 	stateCtx := ctx
 	stop := context.CancelFunc(nil)
+
+	// Receive in another goroutine, so that the loop below can also wait for the transfer.
 	responses := make(chan *pb.ReplicateResponse)
 	go func() {
 		for {
@@ -216,26 +243,31 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			}
 		}
 	}()
+
 	for {
 		select {
 		case resp := <-responses:
 			if err := u.Receive(resp); err != nil {
 				return err
 			}
-			if resp.GetWelcome() == nil || welcome != nil {
+			isFirstWelcome := resp.GetWelcome() != nil && welcome == nil
+			if !isFirstWelcome {
 				continue
 			}
+
 			welcome = resp.GetWelcome()
 			start = resp.GetEpochStart()
-			if is := welcome.GetIncarnation(); is != 0 && is != u.Primary.Incarnation {
+			if sender := welcome.GetIncarnation(); sender != 0 && sender != u.Primary.Incarnation {
 				return errPrimaryRestarted // otherwise this replica would mistake the new process for the old primary
 			}
 			in.joinAccepted.Store(true)
+
 			var stallCtx context.Context
 			var timer *transfer.StallTimer
 			stallCtx, timer, stop = transfer.WithStallTimer(ctx, in.m.Timeouts().Transfer(), transfer.ErrStalled)
 			defer stop()
 			stateCtx = stallCtx
+
 			// Use spawn so that the next incarnation waits: both would restore into the same
 			// service.
 			in.spawn(func() {
@@ -273,16 +305,19 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 		interval := in.m.Timeouts().Heartbeat()
 		t := time.NewTimer(in.n.clock.UntilTick(interval))
 		defer t.Stop()
+
 		for send := true; ; {
 			if current := in.m.Timeouts().Heartbeat(); current != interval { // the epoch started after the stream
 				interval = current
 				t.Reset(in.n.clock.UntilTick(interval))
 			}
+
 			if send {
 				if req := u.Next(); req == nil || stream.Send(req) != nil {
 					return // Recv returns the stream's error
 				}
 			}
+
 			select {
 			case <-u.Due():
 				runtime.Gosched() // let more entries arrive, to batch acknowledgements
@@ -335,6 +370,7 @@ func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []o
 	if err != nil {
 		return err
 	}
+
 	for enough := false; !enough; {
 		resp, err := stream.Recv()
 		if errors.Is(err, io.EOF) {

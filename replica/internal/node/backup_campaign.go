@@ -41,11 +41,14 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 		in.m.AwaitEpoch(ctx, epoch+1)
 		cancel()
 	}()
+
 	c := &campaign{in: in, ctx: ctx, began: in.n.clock(), hung: errors.Is(cause, errHeartbeatTimeout),
 		result: electionResult{suspected: time.Now(), reason: in.describeLoss(cause)}}
 	c.Self = in.registration().Replica()
 	c.Epoch = uint64(epoch)
 	c.View = in.m.View()
+
+	// The Candidate asks for one input at a time, until it can decide.
 	for first := true; ; first = false {
 		if err := in.m.UpdateCandidate(&c.Candidate); err != nil {
 			return nil, err
@@ -58,6 +61,8 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 			c.Standing |= membership.Stopping
 		default:
 		}
+
+		// The actions from Reconnect on end the attempt.
 		action, reason := c.Next()
 		if action >= lifecycle.Reconnect {
 			return c.finish(action, reason)
@@ -75,11 +80,16 @@ func (c *campaign) pause(cause error) error {
 // gather obtains an input. If it returns false, the attempt ends with a pause.
 func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error) {
 	in := c.in
+
+	// known names the primary that this backup has followed. The store may already name another.
 	known := in.m.View()
 	known.Primary = c.Acknowledged
 	known.Epoch = c.AcknowledgedEpoch
+
 	switch action {
 	case lifecycle.PingAcknowledged:
+		// A broken stream does not show that the primary has failed. With three or more members, a
+		// peer can be a witness too, so a sample of the clients is enough at first.
 		c.suspicion = in.m.Suspect(c.Acknowledged)
 		if len(c.View.InSync) > 2 { // the clients check the primary while this replica does
 			c.suspicion.Probe(probeSample)
@@ -91,9 +101,11 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 			c.suspicion.ResetWait()
 		}
 	case lifecycle.ReadRecord:
+		// The watch may have missed an election, or this replica's eviction.
 		view, err := in.readWhilePrimaryIsDown(c.ctx, known)
 		if storeguard.IsStale(err) {
 			view.StoreError = err
+
 			in.m.ObserveView(view)
 		}
 		if err != nil {
@@ -106,14 +118,19 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 	case lifecycle.PingRecorded:
 		c.RecordedPing = in.pingPrimary(c.ctx, c.View)
 	case lifecycle.ReplayLog:
+		// Execute another release's entries first. The election may remove the only replicas whose
+		// code can replay them.
 		c.Replayed = !in.m.ReplayBeforeCampaign()
 		return c.Replayed, nil
 	case lifecycle.Yield:
+		// Give a backup that can serve sooner the time to be elected.
 		ctx, cancel := context.WithTimeout(in.ctx, c.Timeouts.Failure())
 		defer cancel()
 		c.Yielded = !in.m.AwaitEpoch(ctx, orderstate.Epoch(c.View.Epoch)+1)
 		return c.Yielded, nil
 	case lifecycle.PollPeers:
+		// A peer that is still connected to the primary vetoes the campaign. Otherwise the clients'
+		// responses count too.
 		query := in.preVoteQuery(c.View.Epoch)
 		voters := c.Voters()
 
@@ -136,14 +153,17 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 // awaitClients waits for witnesses among the clients. The wait is short after a connection reset,
 // so that the backup can reconnect before it is evicted, and longer after a timeout.
 func (c *campaign) awaitClients() {
+	// Without a majority of the replicas, the candidate needs most clients, so it must ask all.
 	if !c.HasMajority() {
 		c.suspicion.Probe(math.MaxInt)
 	}
+
 	reconnect := min(member.RetryInterval, c.Timeouts.Reconnect(0))
 	timeout := reconnect / 2
 	if c.hung || c.in.n.clock()-c.began >= reconnect {
 		timeout = 2 * c.in.m.PreVoteTimeout()
 	}
+
 	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
 	c.Clients = c.suspicion.AwaitWitnesses(ctx, c.PreVote)
@@ -151,25 +171,33 @@ func (c *campaign) awaitClients() {
 }
 
 // finish performs the action that ends the attempt.
+//
+// It returns a result if this replica is now the primary, an error if the incarnation must end, and
+// nil, nil if the backup should replicate again.
 func (c *campaign) finish(action lifecycle.CandidateAction, reason string) (*electionResult, error) {
 	in := c.in
 	epoch := orderstate.Epoch(c.Epoch)
 	switch action {
 	case lifecycle.TakeOver:
+		// The store already names this replica, for example after a handover.
 		return in.electionOutcome(epoch, c.result)
 	case lifecycle.Elect:
 		return c.elect()
 	case lifecycle.Reconnect:
 		return nil, nil
 	case lifecycle.Follow:
+		// Another replica was elected.
 		return nil, in.awaitEpoch(c.View)
 	case lifecycle.Rejoin:
 		return nil, errEvicted
 	case lifecycle.AwaitPromotion:
+		// This replica is quarantined.
 		return nil, in.awaitPromotion(epoch)
 	case lifecycle.Abstain:
 		return nil, c.abstain()
 	}
+
+	// The remaining action is lifecycle.Pause.
 	if reason != "" {
 		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "not campaigning", "reason", reason)
 	}
@@ -178,6 +206,8 @@ func (c *campaign) finish(action lifecycle.CandidateAction, reason string) (*ele
 
 // abstain ends an attempt whose pre-vote has failed.
 func (c *campaign) abstain() error {
+	// A veto shows that the primary is alive, so the time so far must not count towards a campaign
+	// without witnesses.
 	if c.Verdict() == lifecycle.Vetoed {
 		c.suspicion.ResetWait()
 		if err := c.pause(nil); err != nil {
@@ -188,6 +218,7 @@ func (c *campaign) abstain() error {
 			"primary is unreachable but still registered; check this replica's network",
 			"primary", c.View.Primary.String(), "peer_witnesses", len(c.Witnesses()), "clients", c.Clients.Total)
 	}
+
 	if c.suspicion.WithdrawalDue() {
 		return c.in.withdraw(c.View)
 	}
@@ -195,6 +226,8 @@ func (c *campaign) abstain() error {
 }
 
 // elect asks the store for the primary role.
+//
+// Its results are those of finish.
 func (c *campaign) elect() (*electionResult, error) {
 	in := c.in
 	view := c.View
@@ -203,27 +236,39 @@ func (c *campaign) elect() (*electionResult, error) {
 			"campaigning without witnesses: too few peers and clients confirmed the primary's failure in time",
 			"clients", c.Clients.Total)
 	}
+
 	if in.n.store.Check(view) != nil { // usually a peer has just won; the next read shows if the store is stale
 		return nil, c.pause(nil)
 	}
-	if in.acceptedStale.Load() && in.m.IsRecovering() { // the election makes the watermark obsolete
+
+	// An operator has accepted a journal that ends below its watermark. Record that loss first,
+	// because the election makes the watermark, its only evidence, obsolete.
+	if in.acceptedStale.Load() && in.m.IsRecovering() {
 		if err := in.acceptLoss(c.ctx, view.Epoch, view.Epoch+1); err != nil {
 			return nil, c.pause(err)
 		}
 	}
-	if in.soleCopy.Load() && in.m.IsRecovering() { // the copy may lack a move, so its slots must be suspended
+
+	// A copied journal may lack the move of a slot to another shard, and no peer can supply it. A
+	// forced recovery suspends the slots, so that two shards do not serve the same one.
+	if in.soleCopy.Load() && in.m.IsRecovering() {
 		isForced := func(g election.Group) bool { return g.Forced }
 		if err := in.configure(c.ctx, view.Epoch, record.Forced(true), isForced); err != nil {
 			return nil, c.pause(err)
 		}
 	}
+
+	// The former primary stays in-sync if the floor needs it, or if this replica has restarted: the
+	// former primary's journal may then have the longer log.
 	keep := in.m.IsRecovering() || in.mustRetainPrimary(view, append(c.Witnesses(), in.self.Name))
 	if !keep {
 		c.result.Dismissed = view.Primary
 	}
+
 	switch _, err := in.n.store.Elect(c.ctx, in.registration(), view.Epoch, keep); {
 	case err != nil && uint64(in.m.Status().Epoch) > view.Epoch: // another replica has won
 	case err == nil || election.IsUnknown(err):
+		// A request without a response may have committed, so read the result in both cases.
 		return in.electionOutcome(orderstate.Epoch(c.Epoch), c.result)
 	case in.ctx.Err() != nil:
 		return nil, context.Cause(in.ctx)
@@ -289,8 +334,10 @@ type electionResult struct {
 // pingPrimary checks whether the primary of view responds and still acts as primary.
 func (in *incarnation) pingPrimary(ctx context.Context, view election.State) lifecycle.Ping {
 	r, ok := view.Locate(view.Primary)
-	if ok && r.Member != in.self && !in.m.ShouldReplacePrimary() &&
-		in.poll(ctx, in.preVoteQuery(view.Epoch), r)[0].PrimaryConnected {
+
+	// A primary that has lost the store and cannot serve counts as failed, although it responds.
+	mayBeServing := ok && r.Member != in.self && !in.m.ShouldReplacePrimary()
+	if mayBeServing && in.poll(ctx, in.preVoteQuery(view.Epoch), r)[0].PrimaryConnected {
 		return lifecycle.PingAnswered
 	}
 	return lifecycle.PingFailed
@@ -317,15 +364,20 @@ func (in *incarnation) mustRetainPrimary(view election.State, responsive []strin
 // of view. The backup keeps its state and stays in the in-sync set.
 func (in *incarnation) withdraw(view election.State) error {
 	reg := in.registration()
+
+	// Confirm nothing if no primary is waiting, or if this replica knows a later record than view.
 	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Check(view) != nil {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
 	_ = reg.Close(ctx) // ignore a failure to deregister: the next call of withdraw tries again
 	cancel()
 	if !errors.Is(reg.Err(), election.ErrClosed) { // the name was taken first; see setRegistration
 		return nil
 	}
+
+	// Give the primary time to notice. It may evict this replica then.
 	ctx, cancel = context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	in.m.AwaitPrimaryChange(ctx, view)
 	cancel()

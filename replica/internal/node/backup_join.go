@@ -24,6 +24,8 @@ func (in *incarnation) fetchState(
 	if start == nil || len(w.GetSecret()) != secretSize || w.GetGroup() == 0 {
 		return nil, errors.New("replica: malformed welcome from primary")
 	}
+
+	// A join may overwrite the journal, so check that it has no stable entry that the group lacks.
 	contents, err := in.loadJournal()
 	if err != nil {
 		return nil, err
@@ -36,8 +38,12 @@ func (in *incarnation) fetchState(
 		log.Close()
 		return nil, err
 	}
+
+	// Prefer the journal, which saves the transfer of a checkpoint. That is possible only if the
+	// group's log continues it.
 	diverged := compareJournal(log, start)
-	if err = errJournalAhead; diverged.entries == 0 {
+	err = errJournalAhead
+	if diverged.entries == 0 {
 		state, err = in.catchUp(ctx, timer, log, w, start)
 	}
 	log.Close()
@@ -47,10 +53,13 @@ func (in *incarnation) fetchState(
 	case ctx.Err() != nil:
 		return nil, context.Cause(ctx)
 	case errors.Is(err, format.ErrNewer):
+		// Data from a later release is not corrupt, and must not be replaced.
 		return nil, err
 	case !errors.Is(err, errNoUsableJournal):
 		in.log.Info("cannot catch up from journal; fetching a checkpoint", "err", err)
 	}
+
+	// Fetch a checkpoint. It must cover the entries that the primary no longer retains.
 	in.abandonRestart()
 	in.n.joins.avoidDonor(w.GetDonor()) // cleared if the transfer succeeds
 	staged, err := in.fetchCheckpoint(ctx, timer, w.GetDonorAddr(), &pb.FetchCheckpointRequest{
@@ -62,6 +71,7 @@ func (in *incarnation) fetchState(
 	}
 	defer staged.Close()
 	in.n.joins.avoidDonor("")
+
 	state = new(joinState)
 	state.deferred, err = in.install(ctx, staged, installation{
 		secret: w.GetSecret(), timer: timer, joining: true,
@@ -103,13 +113,17 @@ var errNoUsableJournal = errors.New("replica: no usable journal")
 func (in *incarnation) catchUp(
 	ctx context.Context, timer *transfer.StallTimer, log *wal.Log, w *pb.ReplicateWelcome, start *pb.EpochStart,
 ) (*joinState, error) {
+	// After a mismatch, the journal may only reproduce the state that differed.
 	if !in.n.hasJournal() || in.n.quarantine.Pending() {
 		return nil, errNoUsableJournal
 	}
-	// Another attempt would meet the same streams, and only a checkpoint can be measured first.
+
+	// Streams that could not be resumed from the journal would fail again. Additional indexes may
+	// exceed the quota, and only a checkpoint can be measured before it is restored.
 	if !in.n.unresumed.isEmpty() || in.hasAdditionalIndexes() {
 		return nil, errNoUsableJournal
 	}
+
 	if in.n.crashes.isLooping() { // the donor's checkpoint avoids replaying the poison entry
 		in.n.crashes.clearRecord()
 		return nil, errNoUsableJournal
@@ -117,6 +131,8 @@ func (in *incarnation) catchUp(
 	if log.Owner.Group != w.GetGroup() || log.IsEmpty() {
 		return nil, errNoUsableJournal
 	}
+
+	// Restore the journal, and append the donor's later records to its log.
 	donor, err := in.peers.Client(w.GetDonorAddr())
 	if err != nil {
 		return nil, err
@@ -135,6 +151,8 @@ func (in *incarnation) catchUp(
 	if err != nil {
 		return nil, err
 	}
+
+	// The result must reach the entries that the primary sends on the replication stream.
 	backup, absent, err := rec.Join(start, orderstate.OrderNum(w.GetRetainedAbove()))
 	if err != nil {
 		if deferred != nil {
@@ -142,6 +160,7 @@ func (in *incarnation) catchUp(
 		}
 		return nil, err
 	}
+
 	in.log.Info("catching up from journal", "order_num", backup.Last())
 	in.feedPrefix(rec, log)
 	return &joinState{backup, rec.Prefix, deferred, absent}, nil

@@ -20,6 +20,8 @@ func (in *incarnation) refreshLoop() {
 		if !due {
 			continue
 		}
+
+		// After a failure, the next attempt prefers another donor.
 		took, err := in.refresh(donor, req)
 		avoid = ""
 		if err != nil && in.ctx.Err() == nil {
@@ -37,6 +39,7 @@ const transferSpacing = 10
 func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRequest) (took time.Duration, err error) {
 	ctx, timer, stop := transfer.WithStallTimer(in.ctx, in.m.Timeouts().Transfer(), transfer.ErrStalled)
 	defer stop()
+
 	at, _ := in.m.CheckpointDue()
 	req.ExecutedAtLeast = max(req.GetExecutedAtLeast(), uint64(at.Last)) // must cover the records it replaces
 	began := in.n.clock()
@@ -49,6 +52,8 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 		return took, err
 	}
 	defer staged.Close()
+
+	// Check the checkpoint before it replaces any of the log.
 	timer.Reset()
 	c, err := staged.Checkpoint()
 	if err != nil {
@@ -63,12 +68,16 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 			return took, err
 		}
 	}
+
+	// The member owns the checkpoint from now on, unless it refuses it.
 	held := staged.Detach()
 	err = in.m.AdoptCheckpoint(ctx, held, orderstate.OrderNum(c.Header.GetExecuted()), orderstate.Epoch(req.GetEpoch()))
 	if err != nil {
 		_ = held.Close()
 		return took, err
 	}
+
+	// Shorten the journal too, if there is one. A failure loses nothing, because it keeps its log.
 	if staged.Uncommitted != nil {
 		if err := in.commitCheckpoint(in.ctx, staged.Uncommitted, at); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("cannot write checkpoint", "err", err)

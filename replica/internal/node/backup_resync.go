@@ -28,22 +28,28 @@ func (in *incarnation) resolveMismatches() {
 		ended, took time.Duration // of the last attempt
 	)
 	for in.m.AwaitMismatch(in.ctx) == nil {
-		if in.n.clock()-ended >= max(in.m.Timeouts().Step(), took) {
+		// A nondeterministic handler causes another mismatch soon after each replacement. Back off,
+		// or the primary would send checkpoints continuously.
+		wasHealthy := in.n.clock()-ended >= max(in.m.Timeouts().Step(), took)
+		if wasHealthy {
 			failures = 0
 		}
 		if failures > 0 && in.pause(rejoinBackoff(failures)) != nil {
 			return
 		}
+
 		// Each comparison costs the primary a snapshot, so routine ones are spaced out.
 		for !in.m.Quarantined() && in.n.clock()-ended < max(member.PollInterval, transferSpacing*took) {
 			if in.pause(member.RetryInterval/2) != nil {
 				return
 			}
 		}
+
 		began := in.n.clock()
 		replaced, err := in.resync()
 		ended = in.n.clock()
 		took = ended - began
+
 		if replaced || err != nil {
 			failures++
 		} else {
@@ -57,6 +63,8 @@ func (in *incarnation) resolveMismatches() {
 }
 
 // resync replaces this backup's state with the primary's, unless a comparison proves them equal.
+//
+// If a comparison finds a difference, the next round of the loop replaces the state.
 func (in *incarnation) resync() (replaced bool, err error) {
 	for equal := false; !equal && !replaced && err == nil; {
 		var r *member.Resync
@@ -115,6 +123,8 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 		return err
 	}
 	defer staged.Close()
+
+	// k is the checkpoint's last entry. install calls prepare before commit.
 	var k orderstate.OrderNum
 	how := installation{secret: r.Secret, resync: r, prepare: func(past executor.ProtocolState) error {
 		k = past.Executed
@@ -126,6 +136,7 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if _, err := in.install(ctx, staged, how); err != nil {
 		return err
 	}
+
 	r.Replaced(k)
 	in.log.Info("replaced the state with the primary's", "order_num", uint64(k))
 	return nil

@@ -52,6 +52,7 @@ func (in *incarnation) initialProtocol(view election.State) (uint32, error) {
 	case err != nil:
 		return 0, fmt.Errorf("replica: read the protocol of service %s: %w", in.n.config.Service, err)
 	case inherited == 0:
+		// This is the service's first group.
 		return newest, nil
 	case wire.Supports(newest, inherited):
 		return inherited, nil

@@ -51,16 +51,23 @@ type installation struct {
 func (in *incarnation) install(
 	ctx context.Context, s *transfer.Staged, how installation,
 ) (unrestored member.Staged, err error) {
+	// Even a cold backup must restore to take over, to resolve a mismatch, or to restore a group.
 	isNeededNow := how.deferred || how.resync != nil || in.recovering.Load()
 	isCold := in.n.config.Standby == member.Cold && !isNeededNow
+
+	// Validate the checkpoint while the service is still unchanged.
 	c, past, saved, err := in.decodeStaged(s)
 	if err == nil && how.prepare != nil {
 		err = how.prepare(past)
 	}
+
 	restore := func(ctx context.Context) error { return in.restoreMachine(ctx, c, saved, how) }
 	switch {
 	case err != nil:
+		// The checkpoint was refused.
 	case isCold:
+		// No stream is resumed now, so forget earlier failures. Only the size is needed, for the
+		// quota.
 		in.n.unresumed.record(nil)
 		err = in.measureHeld(ctx, how.timer, c)
 	case how.resync != nil:
@@ -68,8 +75,10 @@ func (in *incarnation) install(
 	default:
 		err = in.restoreNow(ctx, how.timer, restore)
 	}
+
 	switch {
 	case err != nil && how.deferred:
+		// The backup has discarded the log before this checkpoint, so it must retry or rejoin.
 		in.handleRestoreError(err)
 	case err == nil && how.commit != nil:
 		err = how.commit()
@@ -77,6 +86,7 @@ func (in *incarnation) install(
 	if err != nil {
 		return nil, err
 	}
+
 	in.m.SetCheckpointSize(c.Size())
 	if !isCold {
 		in.n.loadFailure.Store(nil)
@@ -111,6 +121,8 @@ func (in *incarnation) restoreMachine(
 	}
 }
 
+// decodeStaged decodes the header of a staged checkpoint, and fails if this release must not
+// restore it. It does not change the service.
 func (in *incarnation) decodeStaged(
 	s *transfer.Staged,
 ) (c *checkpoint.Checkpoint, past executor.ProtocolState, saved executor.SavedState, err error) {
@@ -150,6 +162,7 @@ func (in *incarnation) restoreAtEntry(
 ) error {
 	var failure error
 	err := r.AtEntry(ctx, orderstate.OrderNum(h.GetExecuted()), func() {
+		// Remember the old rows, so that the report of the mismatch can name those that differed.
 		for differences := in.machine.Baseline(); in.ctx.Err() == nil; {
 			failure = restore(in.ctx)
 			if failure == nil {
@@ -162,6 +175,9 @@ func (in *incarnation) restoreAtEntry(
 				in.machine.AdoptDigest(h.GetDigest())
 				return
 			}
+
+			// The state may be partly restored, so execution must not resume before a retry
+			// succeeds.
 			in.handleRestoreError(failure)
 		}
 	})
@@ -197,11 +213,14 @@ func (in *incarnation) installJournal(
 	}
 	defer s.Close()
 	progress.setExtent(log)
+
 	how.secret = log.Owner.Secret
 	how.prepare = func(past executor.ProtocolState) (err error) {
 		if rec, err = member.NewRecovery(in.m, log.Owner.Group, log.Owner.Secret, past, view); err != nil {
 			return err
 		}
+
+		// Rebuild the log. No entry is executed yet.
 		for record, err := range s.Log {
 			how.timer.Reset()
 			if err == nil {
@@ -214,12 +233,15 @@ func (in *incarnation) installJournal(
 		if err := extend(rec); err != nil {
 			return err
 		}
+
+		// The log may have changed the schema since the checkpoint, which install has checked.
 		if err := incompatibleSchema(rec.Conflict()); err != nil {
 			return err
 		}
 		in.guard.cover(rec)
 		return nil
 	}
+
 	unrestored, err = in.install(ctx, s, how)
 	progress.loaded.Store(err == nil)
 	return rec, unrestored, err

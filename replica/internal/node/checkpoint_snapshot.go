@@ -21,6 +21,7 @@ func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer)
 	if in == nil {
 		return ErrNotRunning
 	}
+
 	options := member.CaptureOptions{Streams: member.AwaitStreams}
 	primary := in.m.ServingPrimary()
 	if primary != nil {
@@ -29,6 +30,9 @@ func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer)
 		return fmt.Errorf("replica: save snapshot: %w", err)
 	}
 	options.AnyEpoch = primary == nil // it cannot make the start of an epoch durable
+
+	// A stream that cannot be saved blocks the capture. Wait for it to end, unless the operator
+	// allows aborting it.
 	switch blocked := 0; {
 	case !abortStreams:
 		options.OnBlocked = func(method string) error {
@@ -44,6 +48,7 @@ func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer)
 	default:
 		options.OnBlocked = func(string) error { return in.m.AbortStreamsOfLastCopy() }
 	}
+
 	state, err := in.m.Capture(ctx, options)
 	if err != nil {
 		return err

@@ -96,6 +96,9 @@ func (p *primaryLoop) abortUnresumed() {
 			return
 		}
 	}
+
+	// This replica's streams now count as correct, unless it was deposed meanwhile and must take
+	// those of its successor.
 	if !p.primary.Reaper.AcceptStreams() {
 		return
 	}

@@ -86,9 +86,11 @@ func (c *Config) checkCompatible(view election.State) error {
 	case levelErr != nil: // a later release has set it
 		return &IncompatibleError{Field: "level", Local: c.Level.String(), Group: g.Level}
 	case !member.VersionsCompatible(c.Versions.String(), view.Versions):
+		// Its handlers might produce another state from the same log.
 		group, _, _ := strings.Cut(view.Versions, ",")
 		return &IncompatibleError{Field: "version", Local: c.Versions.Own, Group: group}
 	case !record.Durability(durabilityOf(c.Journal)).Satisfies(g.Durability):
+		// Its acknowledgements would promise more than its journal can keep.
 		return &IncompatibleError{Field: "durability", Local: durabilityOf(c.Journal), Group: g.Durability}
 	case g.Development && !c.Development && !view.IsDown(): // an operator may replace a group that is down
 		return &IncompatibleError{Field: "mode", Local: "production", Group: "development",

@@ -85,17 +85,23 @@ func (n *Node) drainStockClients(s *grpc.Server) {
 	if f == nil {
 		return
 	}
+
+	// Leave part of Stop's deadline for the rest of the shutdown.
 	limit := n.config.DrainDelay + drainTimeout
 	if deadline, ok := n.stopContext().Deadline(); ok {
 		limit = max(time.Until(deadline)-stopReserve, time.Until(deadline)/2)
 	}
 	ctx, cancel := context.WithTimeout(n.stopContext(), limit)
 	defer cancel()
+
+	// Hand over first, so that the remaining calls are served by a primary that keeps running.
 	if m := n.current().m; m.ServingPrimary() != nil && len(m.View().InSync) > 1 {
 		handover, cancel := context.WithTimeout(ctx, n.Timeouts().Step())
 		_ = n.Handover(handover, "", election.Group{}) // resign tries again
 		cancel()
 	}
+
+	// Give load balancers time to notice NOT_SERVING.
 	closedWithin(n.config.DrainDelay, ctx.Done())
 	go s.GracefulStop() // sends GOAWAY; drainServer completes it
 

@@ -144,6 +144,7 @@ func (in *incarnation) raiseDurability() {
 			continue
 		}
 
+		// A view of another epoch may list other members than those that this primary waits for.
 		isServing := primary != nil && view.Epoch == uint64(primary.Epoch)
 		if !isServing {
 			continue
@@ -248,9 +249,12 @@ const (
 func (in *incarnation) outliveJournal(cause error) {
 	in.journalErr.Store(&cause)
 	defer in.end(cause)
+
+	// A joiner has no state that the group depends on.
 	if !in.m.Status().Joined {
 		return
 	}
+
 	in.spawn(func() { // a graceful stop can write nothing more
 		select {
 		case <-in.n.stopping:
@@ -258,6 +262,8 @@ func (in *incarnation) outliveJournal(cause error) {
 		case <-in.ctx.Done():
 		}
 	})
+
+	// Stop ordering, but let the clients retry their writes, because a failover is likely.
 	in.m.SetJournalFailed(false)
 
 	// A backup can acknowledge nothing now, so calls and joiners must not wait for it. Leaving the
@@ -273,6 +279,8 @@ func (in *incarnation) outliveJournal(cause error) {
 		if canServe {
 			return
 		}
+
+		// No failover will follow, so refuse the writes.
 		in.m.SetJournalFailed(true)
 		in.logLastCopy(cause, storeErr)
 	}
@@ -367,6 +375,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	if d.entries == 0 && d.unknown == nil {
 		return nil
 	}
+
 	var location string
 	var failure error // ends only this attempt to join: the journal itself is intact
 	if err := journalIO(in.ctx, func() error {
@@ -375,6 +384,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	}); err != nil {
 		return err
 	}
+
 	switch {
 	case failure != nil:
 		return fmt.Errorf("replica: cannot set aside a journal that is ahead of the group: %w; "+

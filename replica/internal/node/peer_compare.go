@@ -24,6 +24,8 @@ import (
 )
 
 // Compare compares the primary's state with that of each in-sync backup.
+//
+// It compares the replies to the given read-only calls, or the snapshots if there are none.
 func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareResponse, error) {
 	in := n.current()
 	if in == nil {
@@ -39,12 +41,15 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 	case len(calls) == 0 && !n.config.hasSnapshot():
 		return nil, errors.New("the service has no snapshots; name read-only calls to compare")
 	}
+
+	// The backups pause their execution meanwhile, so the time must be limited.
 	ctx, cancel := context.WithTimeout(ctx, membership.PauseTimeout)
 	defer cancel()
 	c := comparison{backups: primary.Backups.ListedBackups(), calls: calls, reads: reads}
 	if len(c.backups) == 0 {
 		return nil, errors.New("the group has no in-sync backup")
 	}
+
 	resp, err := in.compare(ctx, primary, c)
 	for _, b := range resp.GetBackups() {
 		if len(b.GetDifferences()) > 0 {
@@ -56,6 +61,8 @@ func (n *Node) Compare(ctx context.Context, calls []*pb.ReadCall) (*pb.CompareRe
 }
 
 // RequestComparison implements pb.PeerServer.
+//
+// A backup calls it after a mismatch, to learn whether its state differs too.
 func (p *peerServer) RequestComparison(
 	ctx context.Context, req *pb.RequestComparisonRequest,
 ) (*pb.RequestComparisonResponse, error) {
@@ -63,11 +70,14 @@ func (p *peerServer) RequestComparison(
 	if err != nil {
 		return nil, err
 	}
+
+	// A new incarnation or epoch may have begun, and only the backup's own primary can answer.
 	in := p.n.current()
 	primary := m.ServingPrimary()
 	if in.m != m || primary == nil || uint64(primary.Epoch) != req.GetEpoch() {
 		return nil, frontend.StatusOf(member.ErrNotPrimary)
 	}
+
 	backup := election.Member{Name: req.GetReplica(), Incarnation: req.GetIncarnation()}
 	resp, err := in.compare(ctx, primary, comparison{backups: []election.Member{backup}, requested: true})
 	if err != nil {
@@ -96,10 +106,13 @@ func (in *incarnation) compare(
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(primary.Ctx, cancel)()
+
 	backups, pausedAt := in.pauseBackups(ctx, primary.Epoch, c.backups)
 	if c.requested && backups[0].err != nil { // a snapshot would block calls for nothing
 		return nil, backups[0].err
 	}
+
+	// A backup cannot undo an entry, so sample no earlier than the last one that any has started.
 	req := &pb.HashStateRequest{Calls: c.calls, Time: in.n.wall().UnixMicro()}
 	var sample executor.Sample
 	err := in.m.Inspect(ctx, primary.Epoch, pausedAt, func() (err error) {
@@ -110,9 +123,13 @@ func (in *incarnation) compare(
 		return nil, err
 	}
 	req.OrderNum = uint64(sample.Executed)
+
+	// The backup adopts the primary's digest, or it would report the same mismatch again.
 	if c.requested {
 		req.Digest = new(sample.Digest)
 	}
+
+	// All replicas hash their samples concurrently.
 	var hashing sync.WaitGroup
 	for _, b := range backups {
 		hashing.Go(func() { b.exchange(req) })
@@ -122,9 +139,13 @@ func (in *incarnation) compare(
 	if err != nil {
 		return nil, err
 	}
+
 	resp := &pb.CompareResponse{OrderNum: req.OrderNum}
 	for _, b := range backups {
 		result := b.result(c.reads, sums)
+
+		// Naming the rows needs another transfer. A requesting backup only needs to know if any
+		// differ.
 		if len(result.Differences) > 0 && sample.Rows != nil && !c.requested {
 			result.Differences[0] += b.describeRows(sample)
 		}
@@ -210,6 +231,9 @@ func (b *comparedBackup) describeRows(own executor.Sample) string {
 }
 
 // HashState implements pb.PeerServer.
+//
+// It is the backup's end of a comparison. The first request pauses execution, the second names the
+// entry at which to hash the state, and an optional third asks for the rows.
 func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	req, err := stream.Recv()
 	if err != nil {
@@ -219,6 +243,7 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 	pause, at, err := m.Pause(ctx, orderstate.Epoch(req.GetEpoch()))
@@ -230,6 +255,7 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	if err := stream.Send(&pb.HashStateResponse{PausedAt: uint64(at)}); err != nil {
 		return err
 	}
+
 	// Recv alone would keep the backup paused after the primary has silently failed.
 	received := make(chan error, 1)
 	req = new(pb.HashStateRequest)
@@ -242,6 +268,7 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	if err != nil {
 		return err
 	}
+
 	sums, sample, err := p.hashAt(ctx, m, pause, req)
 	pause.End()
 	if err != nil { // before the response, which may make this backup replace its state
@@ -250,6 +277,7 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	if err := stream.Send(&pb.HashStateResponse{Sums: sums}); err != nil || sample.Rows == nil || req.Digest != nil {
 		return err
 	}
+
 	if _, err := stream.Recv(); err != nil { // the primary needs no rows
 		return nil
 	}
@@ -266,6 +294,9 @@ func (p *peerServer) hashAt(
 	if err != nil {
 		return nil, executor.Sample{}, err
 	}
+
+	// The primary sends its digest if this backup has requested the comparison after a mismatch.
+	// Adopting it keeps that mismatch from being reported again.
 	var sampleErr error
 	atEntry := pause.Inspect
 	requested := req.Digest != nil
@@ -273,13 +304,16 @@ func (p *peerServer) hashAt(
 		atEntry = pause.AtEntry
 	}
 	err = atEntry(ctx, orderstate.OrderNum(req.GetOrderNum()), func() {
-		if sample, sampleErr = m.Executor.Sample(ctx, reads, req.GetTime()); requested {
+		sample, sampleErr = m.Executor.Sample(ctx, reads, req.GetTime())
+		if requested {
 			m.Executor.AdoptDigest(req.GetDigest())
 		}
 	})
 	if err != nil {
 		return nil, executor.Sample{}, err
 	}
+
+	// Hash only now, so that execution does not wait for it.
 	if sampleErr == nil {
 		sums, sampleErr = sample.Sums(progressWriter(ctx.Err))
 	}

@@ -53,11 +53,16 @@ const maxPeerMessage = member.MaxQueueBytes + wire.MaxMessage + 1<<20
 var ErrNotRunning = status.Error(codes.Unavailable, "understudy: replica is not running")
 
 // PreVote implements pb.PeerServer.
+//
+// It reports this replica's identity, epoch and connection to the primary. The request may also ask
+// it to reject older stores (see Reattach), or to ping the candidate for a handover.
 func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.PreVoteResponse, error) {
 	in := p.n.current()
 	if in == nil {
 		return nil, ErrNotRunning
 	}
+
+	// A fence is permanent, so accept one only from this replica's own group.
 	var generation int64
 	if group := req.GetGroup(); group != 0 && group == p.n.store.Known().Group {
 		// Fence first, so that the response covers every election in the old store that counts.
@@ -67,10 +72,14 @@ func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.P
 		}
 	}
 	resp := in.m.PreVote(req)
-	if successor := req.GetSuccessor(); successor != 0 && in.m.CheckGroup(req.GetGroup()) == nil &&
-		req.GetRecipient() == in.self.Incarnation {
+
+	// A new process at a member's address must not answer for that member.
+	successor := req.GetSuccessor()
+	asksForPing := successor != 0 && in.m.CheckGroup(req.GetGroup()) == nil
+	if asksForPing && req.GetRecipient() == in.self.Incarnation {
 		resp.SuccessorUnreachable = !in.reaches(ctx, successor)
 	}
+
 	resp.GroupName = in.n.group
 	resp.PreviousGeneration = generation
 	return resp, nil
@@ -122,9 +131,12 @@ func (p *peerServer) FetchCheckpoint(
 	if err != nil {
 		return err
 	}
+
+	// A state that may be wrong must not spread to other replicas.
 	if p.n.quarantine.Reason() != "" {
 		return frontend.StatusOf(member.ErrQuarantined)
 	}
+
 	send := func(ctx context.Context, timer *transfer.StallTimer) error {
 		sender := transfer.NewSender(ctx, stream, timer)
 		defer sender.KeepAlive(membership.PauseTimeout, m.Executor.InSnapshotOrRestore)()
@@ -174,6 +186,7 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	if in == nil {
 		return ErrNotRunning
 	}
+
 	ctx, closeStream := context.WithCancelCause(stream.Context())
 	defer closeStream(nil)
 	stop := context.AfterFunc(in.ctx, func() { closeStream(context.Cause(in.ctx)) })
@@ -183,6 +196,7 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 		return frontend.EndStream(stream, err)
 	}
 	defer bs.Close()
+
 	received := make(chan error, 1)
 	go func() { received <- in.receiveFromBackup(bs, stream) }() // exits when this handler returns
 	sent := make(chan error, 1)
@@ -193,6 +207,8 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	case err = <-sent:
 	case <-ctx.Done(): // the sender may be blocked on a backup that has stopped reading
 	}
+
+	// Report why the stream was closed, such as an eviction, instead of the resulting cancellation.
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
 	}

@@ -24,6 +24,7 @@ type primaryLoop struct {
 // returns member.ErrHandedOver if the incarnation continues as a backup. event is the start of the
 // epoch, for the timeline.
 func (p *primaryLoop) run(event *pb.Event, report Failover) error {
+	// These loops start first, because serving may need a lease or the eviction of a failed backup.
 	readDue := make(chan struct{}, 1)
 	checkDue := make(chan struct{}, 1)
 	p.in.spawn(func() { p.leaseLoop(readDue) })
@@ -32,10 +33,12 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	p.in.spawn(func() { p.in.n.timers.Run(p.primary, p.in.spawn) })
 	p.in.spawn(p.timeLoop)
 	p.in.spawn(func() { p.maintenanceLoop(readDue, checkDue) })
+
 	first, before, err := p.startServing()
 	if err != nil {
 		return err
 	}
+
 	if p.in.machine.StreamsMayDiffer() {
 		p.in.spawn(p.abortUnresumed)
 	}
@@ -46,8 +49,9 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	if p.primary.Forced {
 		p.in.spawn(p.finishForcedRecovery)
 	}
+
 	p.primary.RecordStart(event, report.SuspectedAt)
-	if report.Epoch != 0 {
+	if report.Epoch != 0 { // the first primary of a group has no failover to report
 		report.FirstOrderNum = uint64(first)
 		report.ServingAt = time.Now()
 		report.Replayed = before.Turns
@@ -63,6 +67,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 			}()
 		}
 	}
+
 	<-p.primary.Ctx.Done()
 	return context.Cause(p.primary.Ctx)
 }
@@ -110,6 +115,7 @@ func (p *primaryLoop) nullMessageLoop() {
 	defer linger.Stop()
 	idle := time.NewTimer(0)
 	defer idle.Stop()
+
 	for {
 		select {
 		case <-p.primary.NullDue():
@@ -121,8 +127,10 @@ func (p *primaryLoop) nullMessageLoop() {
 		case <-linger.C:
 			p.primary.SendNull()
 		case <-p.primary.Unsent():
+			// The timer runs only while entries are unsent, so that an idle primary does not wake.
 			idle.Reset(0)
 		case <-idle.C:
+			// An entry is sent once two consecutive checks have found it unsent.
 			if p.primary.SendNullIfIdle() {
 				idle.Reset(idleInterval / 2)
 			}
@@ -138,6 +146,9 @@ func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
 	if !bs.AwaitCaughtUp(p.primary.Ctx) {
 		return
 	}
+
+	// Once an outcome is unknown, the joiner may be eligible for election. A later failure must not
+	// count as definite, or the primary would stop waiting for its acknowledgements.
 	var unknown error
 	for {
 		err := p.addInSync(bs.Member)
@@ -150,6 +161,7 @@ func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
 		if bs.FinishAdd(err) {
 			return
 		}
+
 		select {
 		case <-time.After(member.RetryInterval):
 		case <-p.primary.Ctx.Done():
@@ -190,12 +202,13 @@ func (p *primaryLoop) membershipLoop(due <-chan struct{}) {
 
 // evictFailed evicts the failed backups, and cancels the pending evictions of the others.
 func (p *primaryLoop) evictFailed() {
-	// In a gap, wait for contact with the store to resume.
+	// While a read of the store is overdue (a gap), the silent backup may have been elected.
 	if failed := p.primary.Backups.CheckMembers(); len(failed) > 0 && !p.primary.IsInGap() && !p.in.mustKeepMembers() {
 		if err := p.evict(failed); err != nil {
 			p.in.log.During(logs.Outage).Warn("cannot evict backup", "member", failed[0].Member.String(), "err", err)
 		}
 	}
+
 	for _, m := range p.primary.Backups.UnresolvedEvictions() {
 		p.reaffirmInSync(m)
 	}
@@ -230,15 +243,20 @@ func (p *primaryLoop) maintenanceLoop(readDue, checkDue chan struct{}) {
 		if p.primary.Ctx.Err() != nil {
 			return
 		}
+
 		p.primary.Backups.WarnIfUnprotected()
 		p.primary.Backups.WarnIfAlone()
 		if p.primary.StepDownIfStalled() {
 			return
 		}
+
+		// Joiners and clients may be silent only because they have moved to a successor.
 		if p.mayBeDeposed() {
 			continue
 		}
 		p.primary.Backups.DropFailedJoiners()
+
+		// Aborts and expiries may wait for handlers, and must not delay the checks above.
 		if due := p.primary.Reaper.Due(); !due.IsEmpty() {
 			p.in.spawn(func() { p.primary.Reaper.Abort(due, p.in.spawn) })
 		}
@@ -261,6 +279,7 @@ func (p *primaryLoop) evict(failed []member.FailedMember) error {
 		return err
 	}
 	defer unlock()
+
 	if err := p.checkEpoch(); err != nil {
 		return err
 	}
@@ -273,6 +292,7 @@ func (p *primaryLoop) evict(failed []member.FailedMember) error {
 		p.primary.Backups.AwaitHigherFloor(ctx)
 		cancel()
 	}()
+
 	var members []election.Member
 	for _, f := range failed {
 		members = append(members, f.Member)
@@ -281,6 +301,7 @@ func (p *primaryLoop) evict(failed []member.FailedMember) error {
 	if err == nil { // contact with the store may have been interrupted during the request
 		err = p.checkEpoch()
 	}
+
 	switch {
 	case err == nil:
 		for _, f := range failed {

@@ -35,6 +35,9 @@ func (n *Node) Handover(ctx context.Context, to string, raise election.Group) er
 		}
 		return fmt.Errorf("replica: Handover: %s is not the primary (last known primary: %q)", name, known)
 	}
+
+	// The handover runs in its own goroutine, because it must resolve its write to the store even
+	// if the caller stops waiting.
 	done := make(chan error, 1)
 	in.spawn(func() { done <- (&primaryLoop{in, primary}).handOver(ctx, to, raise) })
 	var err error
@@ -45,6 +48,8 @@ func (n *Node) Handover(ctx context.Context, to string, raise election.Group) er
 	case <-in.ctx.Done():
 		err = context.Cause(in.ctx)
 	}
+
+	// Return only once this replica is a ready backup of the new primary.
 	if err == nil {
 		err = n.Ready(ctx)
 	}
@@ -60,6 +65,8 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	if err := p.primary.Handover.CheckClientsSupport(raise.ClientProtocol); err != nil {
 		return err
 	}
+
+	// Choose the successor and validate the handover while calls are still served.
 	defer p.primary.KeepConfirmed()()
 	to, err := p.primary.Handover.AwaitSuccessor(ctx, name, p.pingSuccessors(ctx, name))
 	if err != nil {
@@ -73,6 +80,8 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 		p.primary.Handover.Cancel()
 		return err
 	}
+
+	// Offer blocks calls until every backup has the whole log, so it needs a time limit.
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeoutCause(ctx, p.in.m.Timeouts().Handover(), errHandoverTimeout)
@@ -83,6 +92,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	if err != nil {
 		return err
 	}
+
 	p.in.log.Info("handing over", "to", to.String(), "epoch", uint64(p.primary.Epoch), "first_order_num", uint64(first),
 		"drain_duration", p.in.n.clock()-began)
 	return p.resolveHandover(p.commitHandover(p.primary.Ctx, seen, to, first, false, raise))
@@ -169,6 +179,8 @@ func (p *primaryLoop) blockedClientsLoop() {
 		case <-p.primary.Ctx.Done():
 			return
 		}
+
+		// Ask all clients to ping this primary, and give them time to do so.
 		probed := p.primary.ProbeClients()
 		closedWithin(p.in.m.Timeouts().Failure(), p.primary.Ctx.Done())
 		names, err := p.primary.BetterReached(probed, p.in.n.countStockClients())
@@ -185,6 +197,7 @@ func (p *primaryLoop) blockedClientsLoop() {
 				return
 			}
 		}
+
 		p.primary.RecordRefusal(err)
 		if err != nil {
 			closedWithin(p.in.m.Timeouts().Lease(), p.primary.Ctx.Done())
@@ -216,22 +229,25 @@ func (p *primaryLoop) commitHandover(
 // the outcome is unknown the primary orders nothing, because the successor may own the next order
 // numbers.
 func (p *primaryLoop) resolveHandover(err error) error {
-	for unknown := err; ; {
+	commitErr := err // from the second round on, err is the result of the cancellation below
+	for {
 		switch {
 		case p.primary.Ctx.Err() != nil: // the successor has already announced its epoch
 			return nil
 		case err == nil || errors.Is(err, election.ErrDeposed):
 			p.primary.Handover.StepDown()
 			return nil
-		case !election.IsUnknown(unknown):
+		case !election.IsUnknown(commitErr): // the handover has definitely failed
 			p.primary.Handover.Abort()
 			return err
 		}
+
 		// This no-op write cancels the handover: after it, the delayed transaction cannot commit.
 		if err = p.addInSync(p.in.self); err == nil {
 			p.primary.Handover.Abort()
-			return fmt.Errorf("replica: handover was not committed: %w", unknown)
+			return fmt.Errorf("replica: handover was not committed: %w", commitErr)
 		}
+
 		select {
 		case <-time.After(member.RetryInterval / 2):
 		case <-p.primary.Ctx.Done():
@@ -250,19 +266,26 @@ func (in *incarnation) resign(mayWait func() bool) {
 		return
 	}
 	primary.Handover.MarkStopping()
+
 	var pings membership.Pings
 	if len(primary.Backups.InSyncBackups()) > 1 { // otherwise there is no choice
 		pings = (&primaryLoop{in, primary}).pingSuccessors(in.ctx, "")
 	}
+
 	ctx, cancel := withIdleTimeout(in.ctx, in.m.Timeouts().Step(), func() bool {
 		return mayWait() && in.machine.InSideEffect() && in.m.MayStabilize()
 	})
 	defer cancel()
+
+	// The read gets only half of the time. Even without the store, Offer must give the backups the
+	// whole log, so that the election that follows loses nothing.
 	readCtx, stop := context.WithTimeout(ctx, in.m.Timeouts().Step()/2)
 	defer stop()
 	seen, err := in.n.store.Read(readCtx)
 	first, offerErr := primary.Handover.Offer(ctx, true)
 	to, successorErr := primary.Handover.Successor(pings)
+
+	// The handover removes this replica from the in-sync set, unless the floor needs its journal.
 	isRetained := in.mustRetainPrimary(seen, in.m.Status().InSync)
 	if err = errors.Join(err, offerErr, successorErr); err == nil {
 		err = (&primaryLoop{in, primary}).commitHandover(ctx, seen, to, first, !isRetained, election.Group{})
@@ -271,6 +294,7 @@ func (in *incarnation) resign(mayWait func() bool) {
 		in.log.Info("stopping without handover", "err", err)
 		return
 	}
+
 	in.log.Info("handed over before stopping", "to", to.String())
 	if isRetained { // the successor needs this replica's acknowledgements until its log has ended
 		primary.Handover.StepDown()

@@ -18,6 +18,7 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 	outstanding := make(chan struct{}, maxPendingRenewals)
 	failed := make(chan struct{}, 1)
 	for {
+		// Start a read, but do not let reads accumulate at a store that hangs.
 		select {
 		case outstanding <- struct{}{}:
 		case <-p.primary.Ctx.Done():
@@ -29,6 +30,9 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 				signal(failed)
 			}
 		})
+
+		// Wait one interval, or less after a failure, so that the retry precedes the lease's
+		// expiry.
 		next := time.NewTimer(p.in.m.Timeouts().StorePoll())
 		select {
 		case <-next.C:
@@ -41,6 +45,9 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 		case <-p.primary.Ctx.Done():
 		}
 		next.Stop()
+
+		// A steady group waits longer. When that ends, read at once: an eviction needs a recent
+		// read.
 		if p.primary.IsSteady() {
 			select {
 			case <-time.After(p.in.n.clock.UntilTick(p.in.m.Timeouts().SteadyStorePoll())):
@@ -80,6 +87,7 @@ func (p *primaryLoop) renewLease() bool {
 		return true
 	}
 
+	// Confirm has refused because the reads have lapsed. Ask the peers, and then confirm again.
 	if !p.pollEnoughPeers() && !p.in.pollStoreVersions() {
 		return false
 	}

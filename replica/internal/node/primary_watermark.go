@@ -66,18 +66,23 @@ func (in *incarnation) recordFinalWatermark(ctx context.Context) {
 // recordWatermark writes the end of the journal to the store if no other replica is in-sync.
 func (in *incarnation) recordWatermark(ctx context.Context, view election.State) error {
 	w := election.Watermark{Member: in.self, OrderNum: uint64(in.m.LastDurable())}
-	if !in.n.hasJournal() || !isOnlyInSync(view, in.self) || w.OrderNum == 0 || w == view.Watermark {
+	hasOnlyJournal := in.n.hasJournal() && isOnlyInSync(view, in.self)
+	isNew := w.OrderNum != 0 && w != view.Watermark
+	if !hasOnlyJournal || !isNew {
 		return nil
 	}
 	if view.StoreError != nil {
 		return view.StoreError
 	}
+
+	// A watermark above the synced entries would make an intact journal look stale at a restart.
 	if j := in.n.config.Journal; j.Durability() == journal.Async {
 		// The entries must survive a power failure, however slow the disk is. This forces a sync.
 		if err := journalIO(ctx, func() error { return j.AddIncarnation(in.self.Incarnation) }); err != nil {
 			return err
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
 	defer cancel()
 	return in.n.store.SetWatermark(ctx, w)

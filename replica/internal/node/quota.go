@@ -19,13 +19,16 @@ type quotaWatch struct {
 	warned, full bool // since the state was last well below the quota
 }
 
+// tick logs once when the state approaches the quota, and once when it reaches it.
 func (w *quotaWatch) tick() {
 	w.ticks++
 	if w.ticks%quotaReadTicks == 0 {
 		w.in.n.RefreshStateQuota()
 	}
+
 	switch s := w.in.machine.State(); {
 	case !quota.IsNearlyFull(s.Bytes+s.Bytes/16, s.Quota):
+		// The margin of a sixteenth keeps a size near the threshold from repeating the messages.
 		w.warned = false
 		w.full = false
 	case s.Enforced && s.Bytes >= s.Quota && !w.full:

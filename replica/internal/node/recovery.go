@@ -27,6 +27,7 @@ func (in *incarnation) openJournal(view election.State, contents journal.Content
 			in.abandonRestart()
 		}
 	}()
+
 	log, err := in.readJournal(contents, func() {})
 	if own := in.n.config.Protocol; err != nil && view.Group.Protocol > own {
 		return incompatibleProtocol(own, view.Group.Protocol) // the same error as without a journal
@@ -36,6 +37,8 @@ func (in *incarnation) openJournal(view election.State, contents journal.Content
 	}
 	defer log.Close()
 
+	// A joiner needs these too: its proof can reveal that the group has lost acknowledged writes,
+	// and a restart must not lift a quarantine.
 	in.proof = in.proofOf(log)
 	in.m.LoadQuarantine(log)
 	if step.Action != lifecycle.StartRecover {
@@ -66,6 +69,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 	if err := in.n.config.checkCompatible(view); err != nil {
 		return err
 	}
+
 	began := in.n.clock()
 	rec, state, err := in.installJournal(in.ctx, log, view, installation{commit: in.claimJournal},
 		func(rec *member.Recovery) error { return in.checkWatermark(view, rec.Last()) })
@@ -73,6 +77,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
 	case errors.As(err, new(*IncompatibleError)), errors.As(err, new(journalError)), errors.Is(err, format.ErrNewer):
+		// The journal may be intact, so exit. A join would overwrite it.
 		return err
 	case errors.Is(err, errBelowWatermark):
 		in.staleJournal.Store(true)
@@ -86,11 +91,13 @@ func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of e
 		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
 		return nil
 	}
+
 	if log.Copied {
 		in.log.During(logs.Outage).Warn(
 			"journal is a copy and may be stale; it must be compared with all in-sync replicas")
 		in.soleCopy.Store(len(view.InSync) == 1)
 	}
+
 	rec.Staleness = member.Staleness{Copied: log.Copied, Behind: in.n.behind}
 	in.m.ObserveView(view) // peers can ask for the standing from now on, which depends on the record
 	rec.Start(state)
@@ -119,12 +126,15 @@ var errRecovered = errors.New("replica: old journal replayed; bootstrapping the 
 // that ends the incarnation. executeLoop must be running.
 func (in *incarnation) recoverOldGroup(view election.State) error {
 	old := in.plan.source
+
+	// An operator may have to skip an entry that crashes the replay.
 	in.spawn(func() {
 		for view := range in.n.store.Watch(in.ctx) {
 			in.guard.update(view)
 		}
 	})
 	in.spawn(in.watchdog)
+
 	in.beginRestart()
 	contents, err := old.Load()
 	if err != nil {
@@ -137,6 +147,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	defer log.Close()
 	in.m.LoadQuarantine(log)
 	defer in.offerPromotion(view)()
+
 	rec, _, err := in.installJournal(in.ctx, log, view, installation{},
 		func(*member.Recovery) error { return nil })
 	var recovery *member.GroupRecovery
@@ -156,6 +167,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 		in.n.loadFailure.Store(&err)
 		return startError{fmt.Errorf("replica: recover the group: %w", err)}
 	}
+
 	in.n.recovered = state
 	in.log.Info("replayed the old group's journal", "owner", contents.Owner.String(), "order_num", rec.Last())
 	return errRecovered
@@ -178,6 +190,8 @@ func (n *Node) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (m
 // forceRecover accepts the loss that req names, and returns the replicas that are still missing.
 func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (missing []string, err error) {
 	if req.GetAcceptStale() {
+		// A journal is stale by a peer's proof, or by its own watermark. In the second case it was
+		// not loaded, so another incarnation must load it.
 		if !in.staleJournal.Load() {
 			if err := in.acceptMissing(ctx, in.m.Rollback()); err != nil {
 				return nil, err
@@ -187,6 +201,7 @@ func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverReq
 		in.log.Warn("operator forced recovery from a stale journal; later writes are lost")
 		return nil, in.n.restartWith(ctx, in.m.View().Group.ID, &startPlan{Plan: lifecycle.Plan{AcceptStale: true}})
 	}
+
 	if missing, err = in.m.ForceRecover(req.GetReplica()); err == nil {
 		in.log.Warn("operator forced recovery without a replica; its writes may be lost", "peer", req.GetReplica())
 	}
@@ -210,7 +225,9 @@ func (in *incarnation) configure(
 		view, err := in.n.store.ReadOnce(ctx)
 		switch {
 		case err != nil:
+			// Retry after the pause below.
 		case view.Epoch != epoch:
+			// The setting was decided for one epoch, and may be wrong for the next.
 			return election.ErrDeposed
 		case written && isApplied(view.Group):
 			in.m.ObserveView(view)
@@ -219,6 +236,7 @@ func (in *incarnation) configure(
 			err = in.n.store.Configure(ctx, view, setting)
 			written = err == nil
 		}
+
 		if err != nil && closedWithin(member.RetryInterval, ctx.Done()) {
 			return context.Cause(ctx)
 		}

@@ -126,6 +126,10 @@ func (g *poisonGuard) isSkipped(t executor.Task) bool {
 }
 
 // Enter implements executor.Guard.
+//
+// It records t in the journal, so that the next process can attribute a crash to it, and delays a
+// task that has crashed repeatedly. run is false if an operator has skipped t, or if the
+// incarnation ends during the delay.
 func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	isCall := t.Kind == executor.CallTask
 	switch h := g.history; {
@@ -137,15 +141,21 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
 			e.Crashes = previous.Crashes
 		}
-		if e.Crashes >= poisonCrashes && !g.isSkipped(t) && g.delay(t, e) != nil {
+
+		mustDelay := e.Crashes >= poisonCrashes && !g.isSkipped(t)
+		if mustDelay && g.delay(t, e) != nil {
 			g.in.machine.Abandon() // the incarnation has ended, and its state lacks the task
 			return "", false
 		}
+
+		// Count the crash in advance, because a dying process cannot. Leave removes the record.
 		id = e.ID
 		e.Crashes++
 		g.push(e)
 	}
 
+	// Check only now, because the operator may have skipped t during the delay. The archive lists
+	// the skipped tasks, so that a replay of its log skips them too.
 	if g.isSkipped(t) {
 		g.in.log.Warn("skipped an entry at an operator's request", "entry", t.ID(), "method", t.Method)
 		// A paused migration has no entry, and a restore replays the log of another group.
@@ -209,6 +219,8 @@ func (g *poisonGuard) publish() {
 }
 
 // Resume implements executor.Guard.
+//
+// It attributes a crash to the task that continues, instead of the one that started last.
 func (g *poisonGuard) Resume(id string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -219,9 +231,13 @@ func (g *poisonGuard) Resume(id string) {
 }
 
 // Leave implements executor.Guard.
+//
+// It removes a task from the crash record, because the process has survived it.
 func (g *poisonGuard) Leave(id string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
+	// The early calls share one record, which stays until the last of them has ended.
 	if id == earlyID {
 		g.runningEarly--
 	}
@@ -232,8 +248,12 @@ func (g *poisonGuard) Leave(id string) {
 	if id == earlyID && g.inEarlyPart.Load() {
 		return
 	}
+
 	g.remove(id)
 	g.publish()
+
+	// If this task killed the previous process, the crash loop is over. That does not follow once
+	// the incarnation has ended, which may have interrupted the task.
 	h := g.history
 	if previous := h.previous.Load(); previous != nil && previous.ID == id && g.in.ctx.Err() == nil {
 		h.previous.Store(nil)
@@ -241,6 +261,9 @@ func (g *poisonGuard) Leave(id string) {
 }
 
 // Isolates implements executor.Guard.
+//
+// After a crash, the entries that may have caused it run one at a time, so that the record of the
+// next crash names the right one.
 func (g *poisonGuard) Isolates(time int64) bool {
 	return g.history.crashed && time <= g.history.horizon.Load()
 }

@@ -94,6 +94,7 @@ func (in *incarnation) restartStatus() *RestartStatus {
 	if r == nil || in.ctx.Err() != nil {
 		return nil
 	}
+
 	s := &RestartStatus{Phase: RestartReading, Elapsed: in.n.clock() - r.began, RestoredBytes: r.restored.Load()}
 	if r.refused.Load() {
 		s.Phase = RestartRefused
@@ -105,19 +106,25 @@ func (in *incarnation) restartStatus() *RestartStatus {
 	if e == nil {
 		return s
 	}
+
+	// Count only the journal's log. executed is below it before the restore, and may pass its end.
 	executed := in.machine.Executed()
 	s.CheckpointBytes = e.checkpointBytes
 	s.Entries = uint64(e.last - e.after)
 	s.Replayed = uint64(min(max(executed, e.after), e.last) - e.after)
+
 	switch {
 	case s.Replayed == 0 && in.machine.InSnapshotOrRestore():
+		// Once the replay has begun, the service could only be taking a snapshot.
 		s.Phase = RestartRestoring
 	case !loaded:
+		// The journal is still being read.
 	case executed >= e.last, in.n.notReadyReason() == "": // a passive backup is ready without a replay
 		return nil
 	case s.Replayed > 0 || in.machine.HasOpenTurns():
 		s.Phase = RestartReplaying
 	default:
+		// The replay cannot begin before an election or a join.
 		s.Phase = RestartWaiting
 	}
 	return s
@@ -131,6 +138,7 @@ func (in *incarnation) logRestart(r *restart) {
 	for in.awaitTick(member.PollInterval) == nil && in.restart.Load() == r {
 		s := in.restartStatus()
 		if s == nil {
+			// The restart is complete, unless it was interrupted or another one has replaced it.
 			if in.ctx.Err() != nil || !in.restart.CompareAndSwap(r, nil) {
 				return
 			}
@@ -139,7 +147,9 @@ func (in *incarnation) logRestart(r *restart) {
 			}
 			return
 		}
-		if s.Elapsed >= next && s.Phase != RestartWaiting && s.Phase != RestartRefused {
+
+		isWorking := s.Phase != RestartWaiting && s.Phase != RestartRefused
+		if isWorking && s.Elapsed >= next {
 			in.log.Info("restarting from journal", "phase", string(s.Phase), "elapsed", s.Elapsed,
 				"restored_bytes", s.RestoredBytes, "checkpoint_bytes", s.CheckpointBytes,
 				"replayed", s.Replayed, "entries", s.Entries)

@@ -16,6 +16,9 @@ import (
 )
 
 // Promote lifts the quarantine and makes this node the primary.
+//
+// The operator thereby declares this replica's state correct. Unless force is set, Promote fails if
+// a peer that is not quarantined can serve.
 func (n *Node) Promote(ctx context.Context, force bool) error {
 	in := n.current()
 	reason := n.quarantine.Reason()
@@ -25,20 +28,25 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 	if in == nil || reason == "" {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)
 	}
+
 	if in.recovering.Load() { // during a restore, just let the replay finish; the group is created afterwards
 		defer in.liftQuarantine()()
 		in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
+
+		// This incarnation ends with the replay, and the next one creates the group.
 		for n.current() == in && ctx.Err() == nil && in.pause(member.RetryInterval) == nil {
 			if err := in.checkReplay(); err != nil {
 				return fmt.Errorf("replica: Promote: %w", err)
 			}
 		}
+
 		if err := n.awaitLoaded(ctx); err != nil {
 			return err
 		}
 		n.current().checkpointPromoted(ctx)
 		return nil
 	}
+
 	if err := in.promote(ctx, force); err != nil {
 		return fmt.Errorf("replica: Promote: %w", err)
 	}
@@ -54,6 +62,7 @@ func (in *incarnation) checkpointPromoted(ctx context.Context) {
 		return
 	}
 
+	// The promotion has succeeded, so the checkpoint continues even if the operator stops waiting.
 	done := make(chan struct{})
 	in.spawn(func() {
 		defer close(done)
@@ -76,11 +85,14 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 		return err
 	}
 
+	// A replica that has recovered an in-sync incarnation's journal is eligible in its place.
 	me, _ := view.Replica(in.self.Name)
 	isEligible := me.Member == in.self && view.Eligible(me)
 	if !view.IsInSync(in.self) && !isEligible {
 		return errors.New("the replica is not in-sync and may lack acknowledged requests; promote one that is")
 	}
+
+	// Prefer a peer whose state is not in doubt.
 	if !force {
 		if name := in.findEligiblePeer(ctx, view); name != "" {
 			return fmt.Errorf("%s is in-sync and not quarantined; let it serve, or force the promotion", name)
@@ -95,6 +107,7 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 		if ctx.Err() != nil {
 			return errors.Join(context.Cause(ctx), err, in.m.PromotionDelay())
 		}
+
 		// Without force no request is needed: the replica campaigns, or a quarantined primary hands
 		// over by itself.
 		if force {

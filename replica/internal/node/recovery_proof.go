@@ -31,6 +31,9 @@ func (in *incarnation) proofOf(log *wal.Log) record.Proof {
 }
 
 // proofLoop performs the actions of lifecycle.Rollback. Meanwhile the member does not serve.
+//
+// It acts when a proof shows that the group's log lacks acknowledged writes, as after the rollback
+// of a volume.
 func (in *incarnation) proofLoop() {
 	for {
 		r, err := in.m.AwaitProof(in.ctx)
@@ -47,6 +50,7 @@ func (in *incarnation) proofLoop() {
 
 		switch action {
 		case lifecycle.RecordProof:
+			// The group then stays stopped even if the replica that has the proof exits.
 			in.recordProof(in.ctx, r.View, proof)
 		case lifecycle.Resign:
 			// A primary without a working journal keeps running. Its memory may hold the only copy

@@ -38,15 +38,19 @@ type reattachment struct {
 	claim storeguard.Claim // the record to write
 }
 
+// run fences the members at the next generation, so that they reject the records of every earlier
+// store, and then writes the record to the new one.
 func (r *reattachment) run(ctx context.Context) error {
 	if err := r.readStore(ctx); err != nil {
 		return err
 	}
+
 	// A fence is permanent, so first check without one that the attempt can succeed.
 	current, err := r.poll(ctx, 0)
 	if err != nil {
 		return err
 	}
+
 	unlock, err := r.in.lockRecord(ctx)
 	if err != nil {
 		return err
@@ -56,8 +60,10 @@ func (r *reattachment) run(ctx context.Context) error {
 	case err != nil:
 		return err
 	case previous > current:
+		// Another attempt has fenced a replica since the first poll, perhaps for another store.
 		return storeguard.ErrConcurrentReattach
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
 	if err := r.recordLoss(ctx); err != nil {
@@ -99,6 +105,8 @@ func (r *reattachment) readStore(ctx context.Context) (err error) {
 	if id := r.stale.Group.ID; id != 0 && id != store.Known().Group {
 		return fmt.Errorf("the store holds another group of this name, with id %x", id)
 	}
+
+	// Unlike the read above, this one compares the record with the newest known store version.
 	if _, err = store.Read(ctx); err == nil {
 		return errors.New("the store already has this replica's current record")
 	} else if !storeguard.IsStale(err) {
@@ -122,17 +130,25 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if err != nil {
 		return 0, err
 	}
+
+	// No response may contradict the record that this replica is about to write.
 	for _, resp := range responses {
 		previous = max(previous, resp.Generation)
 		switch m := resp.From; {
 		case !resp.KnowsGroup:
+			// It did not respond, or has no state of this group.
 		case m == view.Primary || resp.Epoch > r.claim.Epoch:
+			// That replica may know a later record, so it must perform the command.
 			return 0, fmt.Errorf("%v is the primary or has a later epoch", m)
 		case !slices.Contains(members, m):
+			// The old store cannot elect it.
 		case slices.Contains(r.without, m.Name):
+			// The operator has declared it stopped, and is mistaken.
 			return 0, fmt.Errorf("%v is still running", m)
 		}
 	}
+
+	// Any one member that is not fenced could become a second primary through the old store.
 	for _, m := range members {
 		if m != in.self && !slices.Contains(r.without, m.Name) && !responses.Confirms(m) {
 			return 0, fmt.Errorf("no confirmation of the epoch from %v; reconnect it, or stop it and pass --without", m)

@@ -75,6 +75,7 @@ func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) erro
 			return err
 		}
 	}
+
 	select {
 	case err := <-p.result:
 		return err
@@ -86,6 +87,8 @@ func (n *Node) restartWith(ctx context.Context, group uint64, p *startPlan) erro
 // submit ends the incarnation and makes p the plan of the next one, if the group is down.
 func (in *incarnation) submit(ctx context.Context, group uint64, p *startPlan) error {
 	view, err := in.n.store.ReadOnce(ctx)
+
+	// A replica that still has a state would discard it to join the restored group.
 	if err == nil && p.Restores {
 		peers := slices.DeleteFunc(slices.Clone(view.Replicas), func(r election.Replica) bool {
 			return r.Name == in.self.Name
@@ -95,10 +98,12 @@ func (in *incarnation) submit(ctx context.Context, group uint64, p *startPlan) e
 	if err != nil {
 		return err
 	}
+
 	in.m.ObserveView(view) // the watch may lag
 	if err := in.checkPlan(group, p.Plan, view); err != nil {
 		return err
 	}
+
 	return in.m.IfDown(group, func() error {
 		if !in.n.command.CompareAndSwap(nil, p) {
 			return errors.New("replica: another recovery is in progress")
@@ -220,12 +225,14 @@ func (n *Node) openArchive(file *io.SectionReader) (*archive.Archive, error) {
 func (c *Config) checkArchive(h *pb.SnapshotHeader) error {
 	switch {
 	case h.GetGroupId() == 0 || len(h.GetSecret()) != secretSize:
+		// Every snapshot file has both, and its log cannot be authenticated without the secret.
 		return archive.ErrCorrupt
 	case h.GetGroup() != c.Group:
 		return fmt.Errorf("replica: restore snapshot: it belongs to group %q, not to %q", h.GetGroup(), c.Group)
 	case h.GetProtocol() > c.Protocol:
 		return incompatibleFormat(format.CheckProtocol("the snapshot's protocol is", h.GetProtocol(), c.Protocol))
 	case h.Versions != nil && !member.VersionsCompatible(c.Versions.String(), h.GetVersions()):
+		// This release might misread the state. A file that names no versions cannot be checked.
 		return fmt.Errorf("replica: restore snapshot: it has the service versions %q, but this replica has %q; "+
 			"run a compatible release", h.GetVersions(), c.Versions.String())
 	}

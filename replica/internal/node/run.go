@@ -18,6 +18,7 @@ import (
 // run runs the incarnation and returns the reason it ended. The caller must then close it, but not
 // in a defer: after a panic, close could deadlock on the member's lock and hide the panic.
 func (in *incarnation) run() error {
+	// Decide whether to create the group, join it, recover the journal or restore a snapshot file.
 	start, err := in.newStarter(in.plan.Plan)
 	if err != nil {
 		return err
@@ -28,10 +29,14 @@ func (in *incarnation) run() error {
 	}
 	view := start.View
 	in.guard.update(view)
+
+	// A restore takes two incarnations. This one replays, and the next one creates the group.
 	if step.Action == lifecycle.StartRestore {
 		in.spawn(in.executeLoop)
 		return in.recoverOldGroup(view)
 	}
+
+	// Open an existing journal first, because the registration names its incarnation and proof.
 	if start.Journal.Group != 0 {
 		if err := in.openJournal(view, start.contents, step); err != nil {
 			return err
@@ -41,6 +46,7 @@ func (in *incarnation) run() error {
 	if err := in.register(view); err != nil {
 		return err
 	}
+
 	in.m.ObserveView(view)
 	in.startJournal()
 	in.m.RecordStoreRead(in.n.clock(), nil) // registering has read the store
@@ -55,21 +61,28 @@ func (in *incarnation) run() error {
 	if in.n.config.Standby != member.SemiActive {
 		in.spawn(in.refreshLoop)
 	}
+
+	// bootstrap blocks for as long as this replica is the new group's primary.
 	if step.Action == lifecycle.StartCreate {
 		if err := in.bootstrap(view, step.Replaces); err != nil {
 			return err
 		}
 	}
+
+	// If the primary fails before it accepts the join, the group may need this journal after all.
 	if in.m.Status().Role == member.RoleJoining {
 		start.contents = journal.Contents{} // the join may replace the journal
 		in.spawn(start.reconsider)
 	}
 	in.n.recovered = nil // another replica is primary, and its state replaces the recovered one
+
+	// An operator's command that is still pending has succeeded only if the journal was recovered.
 	if in.recovery != nil {
 		in.finishCommand(nil)
 	} else {
 		in.finishCommand(in.notRecoveredError())
 	}
+
 	in.awaitRestartingPeers()
 	return in.runBackup()
 }
@@ -145,6 +158,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		group = group.Replacing(old, replaced)
 	}
 
+	// Joiners find this replica as soon as the record exists. admitBackup makes them wait.
 	in.creating.Store(true)
 	defer in.creating.Store(false)
 	epoch, created, err := in.createGroup(group, old)
@@ -152,6 +166,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		return err
 	}
 
+	// Build the initial state, and make it durable before any call is served. After a restore, the
+	// previous incarnation has left the service's state in place, and the library's in recovered.
 	if state := in.n.recovered; state != nil {
 		in.n.recovered = nil
 		if err := in.machine.Import(in.ctx, state); err != nil {
@@ -210,6 +226,7 @@ func (in *incarnation) createGroup(group election.Group, old uint64) (epoch uint
 		case readErr != nil:
 			return 0, false, readErr
 		case view.Group.ID == group.ID:
+			// An earlier attempt has committed.
 			epoch = view.Epoch
 			err = nil
 		case view.Group.IsZero(), view.Group.ID == old: // retry, since the first Create may still commit
@@ -222,6 +239,7 @@ func (in *incarnation) createGroup(group election.Group, old uint64) (epoch uint
 		}
 		isUnresolved = election.IsUnknown(err) || errors.Is(err, election.ErrExists)
 	}
+
 	if errors.Is(err, election.ErrExists) {
 		return 0, false, nil
 	}
@@ -253,10 +271,13 @@ func (in *incarnation) warnIfSettingsDiffer(g election.Group) {
 	if g.IsZero() || g.Reserved {
 		return
 	}
+
 	warn := func(setting string, group, configured any) {
 		in.log.Warn("using the group's setting instead of this replica's option", "setting", setting,
 			"group_value", group, "configured", configured, "remedy", "understudyctl set-"+setting)
 	}
+
+	// A MinInSync or FailureTimeout of zero means that the option was not given.
 	c := &in.n.config
 	if g.Level != c.Level.String() {
 		warn("level", g.Level, c.Level.String())

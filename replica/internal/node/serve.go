@@ -23,22 +23,25 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	parent := ctx
 	ctx, stop := context.WithCancelCause(parent)
 	defer stop(errStopped)
+
+	// A node serves only once. Stop may run first if Serve was started in another goroutine.
 	n.mu.Lock()
-	before := n.serving
+	wasCalled := n.serving
 	stoppedEarly := n.stoppedEarly
-	if !before && !stoppedEarly {
+	if !wasCalled && !stoppedEarly {
 		n.serving = true
 		n.stop = stop
 		n.Server.CloseRegistration(stop)
 	}
 	n.mu.Unlock()
 	switch {
-	case before:
+	case wasCalled:
 		return errors.New("replica: Serve was already called")
 	case stoppedEarly:
 		_ = lis.Close()
 		return nil
 	}
+
 	defer close(n.stopped)
 	defer n.log.Flush(member.PollInterval)
 	defer n.closeResources()
@@ -65,6 +68,8 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		}
 		return err
 	}
+
+	// Start the servers and the tasks that outlive an incarnation.
 	stopArchiver := n.startArchiver()
 	defer stopArchiver()
 	peerServer := newPeerServer(n)
@@ -77,9 +82,13 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	notifier := newNotifyListener(lis)
 	go func() { peersServed <- peerServer.Serve(peerLis) }()
 	go func() { served <- s.Serve(notifier) }()
+
+	// The incarnations outlive ctx, because a graceful stop still needs the replica in its group.
 	runCtx, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer end(errStopped)
 	go n.peerAuth.Monitor(runCtx, n.peerAddr)
+
+	// Wait for a reason to stop, and then leave the group.
 	checkpointed := make(chan struct{})
 	go func() {
 		defer close(checkpointed)
@@ -95,19 +104,25 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 			}
 		case <-runCtx.Done():
 		}
+
 		close(n.stopping)
 		health.end()
 		n.shutDown(ctx, runCtx, s, func() { end(reason) })
 	}()
+
 	err = n.runIncarnations(runCtx)
 	end(errStopped)
-	defer func() { <-checkpointed }()      // the caller closes the journal next
-	if err == nil && notifier.isClosed() { // GracefulStop waits for in-flight RPCs without a timeout
+	defer func() { <-checkpointed }() // the caller closes the journal next
+
+	// If the user has called the server's GracefulStop, let it wait for its RPCs without a timeout.
+	// If the listener has failed, report that error.
+	if err == nil && notifier.isClosed() {
 		select {
 		case err = <-served:
 		case <-ctx.Done():
 		}
 	}
+
 	drained := n.drainServer(s)
 	stopForwarding()
 	peerServer.Stop()
@@ -120,10 +135,14 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 // shutDown takes the replica out of its group gracefully, and calls end, which cancels runCtx, the
 // context of the incarnations. ctx is the context that Stop cancels.
 func (n *Node) shutDown(ctx, runCtx context.Context, s *grpc.Server, end func()) {
+	// A Stop whose context has ended aborts the current step, and skips the others.
 	defer context.AfterFunc(n.aborted, end)()
+
+	// The calls of stock clients can complete only while an incarnation is running.
 	if n.current() != nil && runCtx.Err() == nil && n.aborted.Err() == nil {
 		n.drainStockClients(s)
 	}
+
 	if in := n.current(); in != nil && n.aborted.Err() == nil {
 		if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
 			n.awaitSuccessor(in)
@@ -164,22 +183,32 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 
 		pause := member.RetryInterval
 		final := ctx.Err() != nil || isFatal(err)
-		if !errors.Is(err, errRecovered) && in.finishCommand(err) {
+
+		// An operator's command ends with its incarnation, unless the next one completes a restore.
+		restoreContinues := errors.Is(err, errRecovered)
+		if !restoreContinues && in.finishCommand(err) {
 			final = false // the operator receives the error, and may try again
 		}
-		if !final && !errors.Is(err, errRecovered) && !errors.Is(err, errCommand) {
+
+		// Only a failure is logged, and counts towards the backoff.
+		isPlanned := restoreContinues || errors.Is(err, errCommand)
+		if !final && !isPlanned {
 			pause = n.recordIncarnationEnd(in, err) // before close, which blocks if Restore is stuck
 		}
 
 		in.close()
 		switch {
 		case ctx.Err() != nil && !in.hasJournalFailed():
-			if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, errStopped) &&
-				!errors.Is(cause, context.Canceled) && !errors.Is(cause, context.DeadlineExceeded) {
+			// A stop that the user has requested is not an error of Serve.
+			cause := context.Cause(ctx)
+			isRequested := errors.Is(cause, errStopped) ||
+				errors.Is(cause, context.Canceled) || errors.Is(cause, context.DeadlineExceeded)
+			if cause != nil && !isRequested {
 				return cause
 			}
 			return nil
 		case final || in.hasJournalFailed():
+			// The contents of a failed journal are unknown, so no further incarnation may use it.
 			return err
 		}
 
@@ -212,6 +241,8 @@ func (n *Node) checkStore(ctx context.Context) error {
 	if errors.Is(err, election.ErrAccessDenied) {
 		return fmt.Errorf("replica: %w; check the user, password and role (replica.WithEtcd), or RBAC", err)
 	}
+
+	// A timeout hides its cause, so ask the store for it. That needs a new deadline.
 	if p, ok := n.config.Store.(interface{ Problem(context.Context) error }); ok {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 		defer cancel()

@@ -57,6 +57,8 @@ func (s *starter) decide() (step lifecycle.StartStep, err error) {
 		view, err := in.n.store.Read(in.ctx)
 		switch {
 		case storeguard.IsStale(err):
+			// A stale record could make this replica replace a running group. Wait for the repair,
+			// and do not count that time towards the decision's timeouts.
 			in.m.ObserveView(election.State{StoreError: err})
 			began = in.n.clock()
 		case err != nil:
@@ -82,6 +84,9 @@ func (s *starter) decide() (step lifecycle.StartStep, err error) {
 // report logs what an operator should know about a step, and returns its error.
 func (s *starter) report(step lifecycle.StartStep) error {
 	in := s.in
+	joinsWhileInSync := step.Action == lifecycle.StartJoin && !step.InSync.IsZero()
+	replacesOnCommand := step.Replaces != 0 && s.Plan.Replaces != 0
+
 	switch {
 	case errors.Is(step.Err, lifecycle.ErrForeignJournal):
 		return startError{fmt.Errorf("replica: %w; check the directory, the name and the etcd endpoints; to keep "+
@@ -90,11 +95,13 @@ func (s *starter) report(step lifecycle.StartStep) error {
 			&journal.OwnerError{Has: s.contents.Owner, Wants: in.owner(s.View.Group.ID, nil)})}
 	case step.Err != nil:
 		return startError{step.Err}
-	case step.Action == lifecycle.StartJoin && !step.InSync.IsZero() && !s.contents.IsEmpty() &&
+	case joinsWhileInSync && !s.contents.IsEmpty() &&
 		!slices.Contains(s.Journal.Incarnations, step.InSync.Incarnation):
+		// The in-sync member of this name did not write the journal, which may lack its entries.
 		in.log.During(logs.Outage).Warn("journal is from an earlier incarnation and cannot be used for a takeover",
 			"in_sync", step.InSync.String())
-	case step.Replaces != 0 && s.Plan.Replaces != 0 && !s.View.Group.Reserved:
+	case replacesOnCommand && !s.View.Group.Reserved:
+		// A silent member may only be cut off, and still have the state that is being discarded.
 		for _, r := range s.Poll {
 			if err := r.Inconclusive(); err != nil {
 				in.log.Warn("in-sync replica does not respond; replacing its group assumes that it has stopped",
@@ -110,6 +117,7 @@ func (s *starter) report(step lifecycle.StartStep) error {
 func (s *starter) reconsider() {
 	in := s.in
 	for in.pause(in.m.Timeouts().Failure()) == nil && !in.joinAccepted.Load() {
+		// observe polls the peers, and the primary may accept the join meanwhile.
 		if err := s.observe(in.m.View()).Reconsider(); err != nil && !in.joinAccepted.Load() {
 			in.end(err)
 		}

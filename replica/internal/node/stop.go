@@ -22,6 +22,8 @@ func (n *Node) Stop(ctx context.Context) error {
 	n.stoppedEarly = n.stoppedEarly || !serving
 	n.stopCtx = ctx
 	n.mu.Unlock()
+
+	// Serve will not run, so the first Stop frees the resources in its place.
 	if !serving {
 		if !stoppedEarly {
 			n.closeResources()
@@ -29,14 +31,19 @@ func (n *Node) Stop(ctx context.Context) error {
 		}
 		return nil
 	}
+
+	// The last in-sync replica lets a joiner finish first. If none does and there is no journal,
+	// the state ends with this process.
 	var last error
 	if in := n.current(); in != nil && in.m.AwaitSuccessor(ctx) && !n.hasJournal() {
 		last = ErrLastInSync
 	}
+
 	if ctx.Err() != nil {
 		n.abort()
 	}
 	stop(errStopped)
+
 	select {
 	case <-n.stopped:
 		return last

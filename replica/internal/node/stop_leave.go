@@ -26,6 +26,7 @@ const maxLeaveRounds = 3
 func (in *incarnation) leave(ctx context.Context, end func()) {
 	defer end()
 	in.resign(in.n.stopMayWait)
+
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, stopCheckpointTimeout)
@@ -50,6 +51,8 @@ func (in *incarnation) leave(ctx context.Context, end func()) {
 	case <-ctx.Done():
 		err = context.Cause(ctx)
 	}
+
+	// A replica without a state or a journal had no checkpoint to write.
 	if err != nil && !errors.Is(err, member.ErrNoState) && in.n.hasJournal() {
 		in.log.Warn("stopping without a checkpoint; the next start replays the journal", "err", err)
 	}
@@ -81,6 +84,8 @@ func (in *incarnation) awaitFinalState(ctx context.Context) (finalState, error) 
 		final, err := in.captureFinalState(ctx)
 		in.awaitPeers(ctx)
 
+		// During the wait, the log may have grown, or this replica may have become the primary. The
+		// rounds are limited, because a busy group could otherwise prevent the stop.
 		end, _ := in.m.CheckpointDue()
 		hasLaterEntries := in.n.hasJournal() && end.Last > final.at.Last
 		isOutdated := hasLaterEntries || in.m.ServingPrimary() != nil

@@ -69,6 +69,7 @@ func (n *Node) watchRecord(name string, shards []string) *pacedRecord {
 	d := &n.directories
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	for other, r := range d.watched {
 		if shards != nil && other != n.config.Service && !slices.Contains(shards, other) {
 			r.stop()
@@ -78,6 +79,7 @@ func (n *Node) watchRecord(name string, shards []string) *pacedRecord {
 	if r := d.watched[name]; r != nil {
 		return r.pacedRecord
 	}
+
 	ctx, stop := n.untilStopped()
 	record := n.config.Groups.Open(name, election.Config{RelistInterval: relistInterval(len(shards))})
 	r := &watchedRecord{n.newPacedRecord(storeguard.New(record)), stop}

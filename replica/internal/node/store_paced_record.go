@@ -63,6 +63,8 @@ func (r *pacedRecord) schedule(now time.Duration) *sharedRead {
 	return r.next
 }
 
+// run performs read after delay. It clears r.next first, because a client that asks during the read
+// needs a later one.
 func (r *pacedRecord) run(read *sharedRead, delay time.Duration) {
 	defer close(read.done)
 	ctx, cancel := r.n.untilStopped()

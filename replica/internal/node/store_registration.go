@@ -15,12 +15,14 @@ func (in *incarnation) register(view election.State) error {
 	if err := in.checkLonePrimary(view); err != nil {
 		return err
 	}
+
 	me := election.Replica{Member: in.self, Addr: in.n.addr, PeerAddr: in.n.peerAddr, Host: hostID(),
 		Passive: in.n.config.Standby != member.SemiActive, RecoveredFrom: in.recoveredFrom,
 		Versions: in.n.config.Versions.String(), Durability: durabilityOf(in.n.config.Journal),
 		Protocol: in.n.config.Protocol, Proof: in.proof, SupportsQuorumCommit: true}
+
 	var displaces election.Member
-	var waiting error
+	var waiting error // the last probe's error, so that repetitions are not logged
 	for {
 		reg, err := in.n.store.Register(in.ctx, me, displaces)
 		var taken *election.NameTakenError
@@ -31,6 +33,9 @@ func (in *incarnation) register(view election.State) error {
 		case !errors.As(err, &taken):
 			return err
 		}
+
+		// The holder is usually this replica's crashed predecessor. But two processes may have been
+		// given one name, and would then displace each other endlessly.
 		holder := in.identify(taken.Holder)
 		switch probeErr := holder.Inconclusive(); {
 		case holder.IsAlive():
@@ -48,6 +53,7 @@ func (in *incarnation) register(view election.State) error {
 			}
 			continue
 		}
+
 		in.log.Info("replacing the registration of a stopped predecessor", "predecessor",
 			taken.Holder.Member.String())
 		displaces = taken.Holder.Member
@@ -106,17 +112,21 @@ func (in *incarnation) reregister(self election.Replica) error {
 			in.setRegistration(reg)
 			return nil
 		}
+
 		if taken, ok := errors.AsType[*election.NameTakenError](err); ok {
 			if view, err := in.n.store.ReadOnce(in.ctx); err == nil {
 				if !lifecycle.MayReclaimName(view, self, taken.Holder) {
 					return errNameLost
 				}
+
+				// Retry at once, but only once for each holder, so that the loop cannot spin.
 				if displaces != taken.Holder.Member {
 					displaces = taken.Holder.Member
 					continue
 				}
 			}
 		}
+
 		if err := in.pause(member.PollInterval); err != nil {
 			return err
 		}

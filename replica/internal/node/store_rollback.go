@@ -61,6 +61,8 @@ func (s *storeRepairer) repair() error {
 	if stale.Epoch > uint64(s.primary.Epoch) {
 		return storeguard.ErrDiverged // do not contact the peers: this replica's store version would stop their primary
 	}
+
+	// The new record needs a revision above all that the peers have seen, or they would reject it.
 	claim, members := s.primary.Claim()
 	poll := s.in.poll(ctx, s.in.versionQuery(s.in.m.Timeouts().Step()),
 		s.in.others(stale.Replicas, view.Addressable())...)
@@ -73,6 +75,7 @@ func (s *storeRepairer) repair() error {
 				"understudyctl reattach, or restore the store's latest data if no group in it has continued", m)
 		}
 	}
+
 	if err := store.Reassert(ctx, stale, claim); err != nil {
 		return err
 	}

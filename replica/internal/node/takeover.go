@@ -27,17 +27,21 @@ func (in *incarnation) takeOver(e electionResult) error {
 	if err != nil {
 		return err
 	}
+
 	to := &takeover{in, t, e.Epoch}
 	for _, p := range peers {
 		in.spawn(func() { to.prepareOrEvict(p) })
 	}
 	primary, err := to.reconcile()
+
+	// As also saves the error, so that the next incarnation does not campaign against that peer.
 	if errors.As(err, &in.n.behind) {
 		in.log.During(logs.Outage).Warn("log is stale; yielding to a peer instead of becoming primary", "err", err)
 	}
 	if err != nil {
 		return err
 	}
+
 	return (&primaryLoop{in, primary}).run(e.event(), Failover{
 		Group: in.n.group, From: e.Former.Name, To: in.self.Name, Epoch: uint64(e.Epoch), SuspectedAt: e.suspected,
 		ElectedAt: e.at, PeersAnswered: t.PeersAnswered, SessionsAwaited: t.SessionsAwaited,
@@ -47,6 +51,8 @@ func (in *incarnation) takeOver(e electionResult) error {
 
 // prepareOrEvict sends Prepare to an in-sync peer until it responds, and performs the actions of
 // lifecycle.PeerWait in between.
+//
+// Prepare makes the peer reject older epochs and report its log, which may be longer than this one.
 func (to *takeover) prepareOrEvict(m election.Member) {
 	in := to.in
 	warned := false
@@ -55,18 +61,25 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 		if err == nil {
 			return
 		}
+
 		w := to.t.PeerWait(m)
 		w.Behind = errors.Is(err, member.ErrPeerBehind)
 		w.Waited = in.m.RunTime() - began
-		if w.Waited > w.Timeouts.Recovery() && w.Timeout() > w.Waited && !warned {
+
+		// A wait that continues beyond the usual timeout may need an operator.
+		isLongWait := w.Waited > w.Timeouts.Recovery() && w.Timeout() > w.Waited
+		if isLongWait && !warned {
 			warned = true
 			in.log.During(logs.Outage).Warn(
 				"waiting for an in-sync replica whose journal may be newer", "peer", m.String(), "err", err)
 		}
+
 		switch next := to.act(w, err); {
 		case next.IsZero():
+			// The takeover no longer needs this peer.
 			return
 		case next != m:
+			// The peer has restarted from its journal, and its new incarnation gets a full timeout.
 			m = next
 			began = in.m.RunTime()
 		case in.pauseBeforeRetry(to.epoch, nil) != nil:
@@ -81,16 +94,19 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 	for {
 		switch action := w.Next(); action {
 		case lifecycle.AdoptPeer:
+			// The peer has restarted from its journal, so its new incarnation can supply the log.
 			if recovered, _ := w.Recovered(); to.adopt(w.Peer, recovered) == nil {
 				return recovered
 			}
 			w.AdoptionFailed = true
 		case lifecycle.Force:
+			// An operator has given up the peer's writes. Record that before continuing without
+			// them, because a successor must know of the loss too.
 			to.in.m.MarkForced()
 			w.Forced = to.in.acceptLoss(to.in.ctx, w.Epoch, w.Epoch) == nil
 			if !w.Forced {
 				to.in.end(member.ErrDeposed)
-				return next
+				return election.Member{}
 			}
 		case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
 			// A retained peer is retried until it answers, so that it keeps its state.
@@ -98,7 +114,7 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 				return w.Peer
 			}
 			if to.t.IsComplete() { // the primary evicts failed peers from now on
-				return next
+				return election.Member{}
 			}
 
 			// Until the store has removed the peer, it can be elected. The takeover must keep
@@ -106,13 +122,15 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 			if !to.evict(w, cause) {
 				return w.Peer
 			}
-			return next
+			return election.Member{}
 		case lifecycle.StepDown:
+			// Another replica was elected during the wait.
 			to.in.end(member.ErrDeposed)
-			return next
+			return election.Member{}
 		case lifecycle.ForgetPeer:
-			return next
-		default:
+			// This replica has served, and is no longer the primary.
+			return election.Member{}
+		default: // lifecycle.RetryPeer
 			return w.Peer
 		}
 	}
@@ -165,6 +183,7 @@ func (to *takeover) prepare(m election.Member) error {
 	if err != nil {
 		return err
 	}
+
 	meter := to.in.peers.Meter(r.PeerAddr)
 	ctx, timer, stop := transfer.WithMeteredStallTimer(to.in.ctx, meter, to.in.m.Timeouts().Failure(), errPeerStalled)
 	defer stop()
@@ -172,6 +191,8 @@ func (to *takeover) prepare(m election.Member) error {
 	if err != nil {
 		return err
 	}
+
+	// A response that ends early must not count as the peer's whole log.
 	for done := false; !done; {
 		resp, err := stream.Recv()
 		if errors.Is(err, io.EOF) {

@@ -29,6 +29,7 @@ func (in *incarnation) watchdog() {
 	if methods := in.n.app.KeylessWrites(); len(methods) > 0 {
 		in.log.Info("methods without a key wait for all other calls and block them", "methods", methods)
 	}
+
 	pollTurn := in.n.app.WatchTurns()
 	var previous slowHandler
 	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
@@ -41,10 +42,14 @@ func (in *incarnation) watchdog() {
 
 		state.tick()
 		fault = in.m.AnnounceFault(fault)
+
+		// An empty method tells the clients that the slow handler has returned.
 		slow := in.logSlowHandlers(pollTurn)
 		if slow.method != "" || previous.method != "" {
 			in.m.AnnounceSlowHandler(slow.method)
 		}
+
+		// Only one handler that keeps blocking counts as stuck, not a series of slow ones.
 		if slow != previous {
 			previous = slow
 			blocked = 0
@@ -75,12 +80,14 @@ func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst sl
 		}
 	}
 
+	// A slow read stops the replica only if a write is waiting for it.
 	if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
 		in.log.Warn("slow read-only handler is blocking writes", "methods", methods,
 			"threshold", slowTurnThreshold, "waiting", waiting)
 		worst = slowHandler{method: methods[0], blocksAll: waiting > 0}
 	}
 
+	// Snapshot and Restore take time in proportion to the state, so they never count as stuck.
 	if method, ok := pollTurn(); ok {
 		in.log.Warn("slow handler is blocking other calls", "method", method, "threshold", slowTurnThreshold)
 		worst = slowHandler{method: method, blocksAll: !executor.IsStateTransfer(method)}
