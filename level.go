@@ -7,7 +7,7 @@ import (
 
 // Level determines how the backups learn the order of requests and when a call returns. It is set
 // per group, where the default is Stable, and may be raised per client or call. The zero value is
-// Reflected, the lowest level.
+// invalid, so that an unset variable cannot select a level that may lose writes.
 type Level int
 
 const (
@@ -15,7 +15,7 @@ const (
 	// backups with its next request. A call takes two message delays, as without replication.
 	// Reflected tolerates replica crashes as long as one in-sync replica and the clients survive,
 	// and client crashes as long as the primary survives.
-	Reflected Level = iota
+	Reflected Level = iota + 1
 	// Direct also sends the order from the primary to the backups, concurrently with the reply. A
 	// call takes two message delays. A simultaneous crash of the primary and a client can lose a
 	// call only within one network hop of the reply.

@@ -140,7 +140,7 @@ func TestMultiplexingEligibilityAndStats(t *testing.T) {
 			"grpc.Header":     {opts: []grpc.CallOption{grpc.Header(&metadata.MD{})}},
 			"size limit":      {opts: []grpc.CallOption{grpc.MaxCallRecvMsgSize(1 << 20)}},
 			"WaitForReady":    {opts: []grpc.CallOption{grpc.WaitForReady(true)}},
-			"call level":      {opts: []grpc.CallOption{transport.CallLevel(3)}},
+			"call level":      {opts: []grpc.CallOption{transport.CallLevel(4)}},
 			"a compressor":    {rpcs: 1, opts: []grpc.CallOption{grpc.UseCompressor(gzip.Name)}},
 			"credentials":     {opts: []grpc.CallOption{grpc.PerRPCCredentials(token("x"))}},
 			"grpc.Peer":       {rpcs: 1, opts: []grpc.CallOption{grpc.Peer(new(peer.Peer))}},

@@ -52,6 +52,7 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 		{replica.WithAdvertiseAddr("[::ffff:0.0.0.0]:50051"), []string{"WithAdvertiseAddr", "wildcard address"}},
 		{replica.WithAdvertisePeerAddr("[::]:50051"), []string{"WithAdvertisePeerAddr", "wildcard address"}},
 		{replica.WithLevel(7), []string{"WithLevel", "Level(7)"}},
+		{replica.WithLevel(0), []string{"WithLevel", "Level(0)"}},
 		{replica.WithLevel(-1), []string{"WithLevel"}},
 		{replica.WithVersion("a\nb"), []string{"WithVersion", "unprintable"}},
 		{replica.WithMinInSync(0), []string{"WithMinInSync", "0 replicas"}},

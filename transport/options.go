@@ -117,7 +117,7 @@ func WithStore(s election.Store) Option {
 }
 
 // WithLevel raises the level of every call on the connection. The default is the group's level, and
-// a lower one has no effect. See also [CallLevel].
+// a lower one has no effect. The zero Level is an invalid option. See also [CallLevel].
 func WithLevel(l understudy.Level) Option {
 	return func(c *config) {
 		c.check("WithLevel", l >= understudy.Reflected && l <= understudy.Stable,
@@ -204,7 +204,7 @@ func WithMonitor(m *Monitor) Option {
 }
 
 // CallLevel raises the level of one call. A level below the group's or the connection's has no
-// effect.
+// effect, and neither has the zero Level.
 func CallLevel(l understudy.Level) grpc.CallOption { return levelOption{level: l} }
 
 type levelOption struct {

@@ -27,6 +27,7 @@ func TestInvalidOptionsFailCalls(t *testing.T) {
 		{transport.WithLevel(understudy.Level(7)), []string{"WithLevel", "Level(7)"}},
 		{transport.WithEtcd(nil, "", "secret"), []string{"WithEtcd", "must be set together"}},
 		{transport.WithEtcd(nil, "", ""), []string{"WithEtcd", "cannot be combined with WithStore"}},
+		{transport.WithLevel(0), []string{"WithLevel", "Level(0)"}},
 		{transport.WithLevel(-1), []string{"WithLevel"}},
 		{transport.WithDefaultTimeout(-time.Second), []string{"WithDefaultTimeout", "-1s"}},
 		{transport.WithUnreplicated("/a.B/C"), []string{"WithUnreplicated", "/a.B/C"}},

@@ -208,7 +208,7 @@ func (j holdableJournal) NewCheckpoint() (journal.CheckpointWriter, error) {
 
 // stockSystem returns Understudy with a plain gRPC client that calls a backup.
 func stockSystem(name string, opts ...grpc.DialOption) System {
-	s := understudyIn(mode{stock: true}, name)
+	s := understudyIn(mode{level: understudy.Reflected, stock: true}, name)
 	s.stock = true
 	s.Dial = func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
 		cfg.Servers = cfg.Servers[len(cfg.Servers)-1:] // the primary is first

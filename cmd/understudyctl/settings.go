@@ -46,7 +46,7 @@ This command requires an operator certificate: see --tls.`,
 				if st.Group.Level == level.String() {
 					return nil, fmt.Sprintf("level is already %v", level)
 				}
-				return &pb.HandoverRequest{Level: pb.Level(level + 1)}, fmt.Sprint("level is ", level)
+				return &pb.HandoverRequest{Level: pb.Level(level)}, fmt.Sprint("level is ", level)
 			})
 		},
 	}

@@ -71,7 +71,7 @@ func TestDemoSurvivesPowerCuts(t *testing.T) {
 	}
 	var out strings.Builder
 	ok, err := greeterdemo.New(
-		demo.Config{Duration: 16 * time.Second, Replicas: 3, Scenario: "power-cut"}, 4, "",
+		demo.Config{Duration: 16 * time.Second, Replicas: 3, Scenario: "power-cut", Level: understudy.Reflected}, 4, "",
 	).Run(t.Context(), t.Context(), &out)
 	if err != nil || !ok || !strings.Contains(out.String(), " failed=0 lost=0 duplicated=0 failovers=3 ") {
 		t.Errorf("Run() = %v, %v; want success with 3 failovers", ok, err)

@@ -39,7 +39,7 @@ func TestFlags(t *testing.T) {
 				Level: understudy.Stable}, callers: 16}},
 		{parse: run, args: "--level reflected --replicas 1 --no-kill",
 			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 1,
-				NoKill: true}, callers: 16}},
+				Level: understudy.Reflected, NoKill: true}, callers: 16}},
 		{parse: run, args: "--scenario handover",
 			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
 				Level: understudy.Stable, Scenario: "handover"}, callers: 16}},

@@ -24,7 +24,7 @@ func (s *server) Handover(ctx context.Context, req *pb.HandoverRequest) (*pb.Han
 			"understudy: cannot upgrade to protocol %d from protocol %d", raise.Protocol, m.Status().Protocol)
 	}
 	if req.GetLevel() != pb.Level_LEVEL_UNSPECIFIED {
-		level := understudy.Level(req.GetLevel() - 1)
+		level := understudy.Level(req.GetLevel())
 		if level < understudy.Reflected || level > understudy.Stable {
 			return nil, status.Errorf(codes.InvalidArgument, "understudy: unknown level %v", level)
 		}

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
@@ -140,7 +141,8 @@ func (w *lineWatcher) Write(b []byte) (int, error) {
 }
 
 func singleReplicaDemo() *Runner {
-	return &Runner{Config: Config{Duration: time.Minute, NoKill: true, Replicas: 1}, Group: "counter",
+	config := Config{Duration: time.Minute, NoKill: true, Replicas: 1, Level: understudy.Reflected}
+	return &Runner{Config: config, Group: "counter",
 		Workload: "1 caller", Verify: Verifier(verifyCount)}
 }
 

@@ -343,7 +343,7 @@ func TestFlushReportsDataLoss(t *testing.T) {
 func TestOneWayCallsUnderRandomFaults(t *testing.T) {
 	forEachLevel(t, 2, func(t *testing.T, level understudy.Level, seed int) {
 		r := newOneWayRig(t, understudytest.Level(level))
-		random := rand.New(rand.NewPCG(uint64(seed), uint64(level)))
+		random := rand.New(rand.NewPCG(uint64(seed), uint64(level-understudy.Reflected)))
 		for range 12 {
 			primary := r.Primary()
 			r.send(random.IntN(20))

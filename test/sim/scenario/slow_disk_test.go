@@ -212,7 +212,7 @@ func TestOperationsKeepAWriteThatOneDiskLacks(t *testing.T) {
 			g.Kill(intact)
 		},
 		"lower the level": func(ctx context.Context, g *quorumGroup, _ int) {
-			req := &pb.HandoverRequest{Group: "test", Level: pb.Level(understudy.Reflected + 1)}
+			req := &pb.HandoverRequest{Group: "test", Level: pb.Level(understudy.Reflected)}
 			if _, err := adminOf(g.t, g.Cluster, 0).Handover(ctx, req); err == nil {
 				g.t.Error("the level was lowered although a disk lacks a write")
 			}

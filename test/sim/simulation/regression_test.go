@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -30,6 +31,19 @@ var faultKinds = []string{
 	"store emptied", "store rollback", "keys deleted",
 }
 
+// firstSavedLevel is the level that has the number 0 in a saved plan.
+const firstSavedLevel = understudy.Reflected
+
+// savedForm returns a copy of p whose levels are numbered as in a saved plan.
+func savedForm(p Plan) Plan {
+	p.Level -= firstSavedLevel
+	if p.Second != nil {
+		second := savedForm(*p.Second)
+		p.Second = &second
+	}
+	return p
+}
+
 // decodePlan parses a saved plan. It rejects unknown keys and fault kinds, so that a rename cannot
 // silently change what the plan tests.
 func decodePlan(data []byte) (Plan, error) {
@@ -40,6 +54,7 @@ func decodePlan(data []byte) (Plan, error) {
 		return Plan{}, fmt.Errorf("decode plan: %w", err)
 	}
 	for p := &plan; p != nil; p = p.Second {
+		p.Level += firstSavedLevel
 		for _, f := range p.Faults {
 			if !slices.Contains(faultKinds, f.Kind) {
 				return Plan{}, fmt.Errorf("decode plan: unknown fault kind %q", f.Kind)
@@ -64,9 +79,23 @@ func TestDecodePlanRejectsUnknownNames(t *testing.T) {
 
 func TestDecodePlanAcceptsGeneratedPlans(t *testing.T) {
 	for seed := range uint64(500) {
-		if _, err := decodePlan([]byte(text(Draw(seed, isLivenessSeed(seed))))); err != nil {
+		if _, err := decodePlan([]byte(text(savedForm(Draw(seed, isLivenessSeed(seed)))))); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
+	}
+}
+
+func TestSavedPlanNumbersLevelsFromZero(t *testing.T) {
+	p, err := decodePlan([]byte(`{"Level": 2, "Second": {"Level": 0}}`))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if saved := savedForm(p); saved.Level != 2 || saved.Second.Level != 0 {
+		t.Errorf("saved the levels %d and %d, want 2 and 0", saved.Level, saved.Second.Level)
+	}
+	if p.Level != understudy.Stable || p.Second.Level != understudy.Reflected {
+		t.Errorf("decoded the levels %v and %v, want Stable and Reflected", p.Level, p.Second.Level)
 	}
 }
 
@@ -168,6 +197,7 @@ func TestClientRejectsReplyAfterLeaseExpiry(t *testing.T) {
 	for k := range moments {
 		p := Plan{
 			Seed: uint64(1 + k), Replicas: 3, Clients: 2, Workers: 2, Workload: "register", Scope: Anything,
+			Level:       understudy.Reflected,
 			QuietClient: -1,
 			MinInSync:   1,
 			Load:        6 * time.Second, HealAt: 6 * time.Second, ThinkTime: 20 * time.Millisecond,

@@ -173,7 +173,7 @@ func TestSeed(t *testing.T) {
 	}
 	p := planOf(*seed)
 	if *save != "" {
-		b, err := json.MarshalIndent(p, "", "\t")
+		b, err := json.MarshalIndent(savedForm(p), "", "\t")
 		if err == nil {
 			err = os.WriteFile(*save, append(b, '\n'), 0o666)
 		}

@@ -338,7 +338,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		bk.m.announcedLoss = max(bk.m.announcedLoss, s.GetLostUpTo())
 		bk.replaysEarly = false
 		bk.m.dropSuperseded(bk.history())
-		bk.m.setLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
+		bk.m.setLevel(understudy.Level(s.GetLevel())) // adopt the primary's level without waiting for etcd
 		bk.m.adoptProtocol(s.GetProtocol())
 		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
 		bk.attachAll()

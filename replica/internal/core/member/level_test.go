@@ -27,3 +27,17 @@ func TestBackupLearnsLevelFromPrimary(t *testing.T) {
 		}
 	}
 }
+
+// Replicas and understudyctl convert between the two types without a table.
+func TestLevelsHaveTheirNumbersOnTheWire(t *testing.T) {
+	t.Parallel()
+	for level, want := range map[understudy.Level]pb.Level{
+		understudy.Reflected: pb.Level_LEVEL_REFLECTED,
+		understudy.Direct:    pb.Level_LEVEL_DIRECT,
+		understudy.Stable:    pb.Level_LEVEL_STABLE,
+	} {
+		if got := pb.Level(level); got != want {
+			t.Errorf("%v converts to %v, want %v", level, got, want)
+		}
+	}
+}

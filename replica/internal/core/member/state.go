@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -68,6 +69,7 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *State {
 	c.Journal = cmp.Or(c.Journal, new(wal.Writer))
 	c.NeverPrimary = cmp.Or(c.NeverPrimary, new(atomic.Bool))
 	m := &State{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
+	m.setLevel(understudy.Reflected) // assume no guarantee until the group's level is known
 	m.replay.Build = c.Build
 	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1),
 		journal: make(chan struct{}, 1)}
