@@ -102,13 +102,31 @@ Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 i
 	}
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })
 	a.register(root.PersistentFlags())
-	root.AddCommand(newDev(a), newUI(a), newGroups(a), newHistory(a), newVersion(), newNeverPrimary(a), newForget(a))
-	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a),
-		newSetLevel(a), newFinalizeUpgrade(a), newSkip(a), newPromote(a), newCompare(a))
-	root.AddCommand(newCreate(a), newReattach(a), newSetFailureTimeout(a), newSetMinInSync(a), newSetQuorumCommit(a))
-	root.AddCommand(newSnapshot(a), newBackup(a), newLog(), newShards(a), newDeadLetters(a))
-	root.AddCommand(newTables(a), newGet(a), newScan(a), newCall(a), newInit())
+
+	addHelpGroup(root, "Develop", newInit(), newDev(a), newCall(a))
+	addHelpGroup(root, "Inspect", newGroups(a), newStatus(a), newWatch(a), newUI(a), newHistory(a),
+		newTables(a), newGet(a), newScan(a), newLog(), newCompare(a))
+	addHelpGroup(root, "Operate", newCreate(a), newHandover(a), newNeverPrimary(a), newForget(a),
+		newSetLevel(a), newSetFailureTimeout(a), newSetMinInSync(a), newSetQuorumCommit(a),
+		newFinalizeUpgrade(a), newShards(a), newDeadLetters(a))
+	addHelpGroup(root, "Back up", newBackup(a), newSnapshot(a))
+	addHelpGroup(root, "Recover from an incident", newInspect(), newReattach(a), newSkip(a), newPromote(a),
+		newForceRecover(a), newReplaceGroup(a))
+	root.AddCommand(newVersion()) // listed last, with cobra's help and completion
 	return root
+}
+
+// The help lists commands in the order in which they are added, so that init precedes dev. Cobra
+// has only a global setting for that.
+func init() { cobra.EnableCommandSorting = false }
+
+// addHelpGroup adds commands to root, whose help lists them under the given title.
+func addHelpGroup(root *cobra.Command, title string, commands ...*cobra.Command) {
+	root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
+	for _, cmd := range commands {
+		cmd.GroupID = title
+		root.AddCommand(cmd)
+	}
 }
 
 // usage wraps the errors of an argument validator in usageError.
