@@ -45,7 +45,7 @@ const FirstDirectory = 5
 // ErrOlder is wrapped by every error for data that precedes the first release. Such data is not
 // corrupt: a caller must not skip, move, replace or delete it.
 var ErrOlder = errors.New("it was written by a build of Understudy that precedes the first release; " +
-	"save a snapshot with that build, and convert it by restoring and saving it with revision 84e41c1b")
+	"no release can read it")
 
 // ErrNewer is wrapped by every error for data that only a later build can read. Such data is not
 // corrupt: a caller must not skip, move, replace or delete it.

@@ -259,7 +259,7 @@ func TestOtherFormatsAreRejected(t *testing.T) {
 	line, _, _ := strings.Cut(string(now), "\n")
 	must(t, fs.Remove(d.join(holderName))) // so that the listing shows if Open writes it
 	for other, want := range map[string]string{
-		strings.Replace(line, `"Format":5`, `"Format":4`, 1): "revision 84e41c1b",
+		strings.Replace(line, `"Format":5`, `"Format":4`, 1): "precedes the first release",
 		strings.Replace(line, `"Format":5`, `"Format":6`, 1): "format 6, but this build reads up to 5",
 		`{"Format":6,"Group":{"ID":7}}`:                      "upgrade to that version",
 	} {

@@ -23,8 +23,8 @@ const olderProtocol = format.FirstProtocol - 1
 
 func wantOlderRefusal(t *testing.T, err error) {
 	t.Helper()
-	if err == nil || !strings.Contains(err.Error(), "revision 84e41c1b") {
-		t.Errorf("got %v, want a refusal that names the revision which converts the data", err)
+	if err == nil || !strings.Contains(err.Error(), "precedes the first release") {
+		t.Errorf("got %v, want a refusal of data that precedes the first release", err)
 	}
 }
 
