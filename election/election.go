@@ -16,7 +16,7 @@
 //
 // # How a primary is elected
 //
-// The rest of this package serves the library, its tools and new implementations of Store.
+// The rest of this package serves the library and its tools, and is unstable.
 // [Store.Open] returns the [Election] of one group, which elects at most one primary per epoch and
 // durably records which replicas are eligible. Epochs of different groups are not comparable.
 //
@@ -39,7 +39,7 @@
 // A registration lease is only a liveness hint. Safety depends on the epoch that every message
 // carries and on the primary's lease, which its backups or a read of the record renew.
 //
-// Package electiontest checks the three implementations against the same contract.
+// One conformance suite checks the three implementations against the same contract.
 package election
 
 import (

@@ -25,9 +25,9 @@ import (
 	"k8s.io/client-go/util/flowcontrol"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/election/electiontest"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/testutil/electiontest"
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/understudy-rpc/understudy/election/electiontest"
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/testutil/electiontest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

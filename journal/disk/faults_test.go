@@ -15,8 +15,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/journaltest"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/journal/journaltest"
 )
 
 var testOwner = journal.Owner{Group: 7, Service: "greeter", Replica: "a", Secret: []byte("secret")}

@@ -17,8 +17,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/journaltest"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/journal/journaltest"
 )
 
 func TestRotationErrorFailsJournal(t *testing.T) {

@@ -140,6 +140,8 @@ var layers = []layer{
 	{"internal/testutil/fakedisk", []string{"journal"},
 		"a journal for tests in fake time"},
 	{"internal/testutil/apiserver", []string{"internal/testutil/process"}, "it runs Kubernetes' API server"},
+	{"internal/testutil/electiontest", []string{"election"}, "it tests any store against the contract"},
+	{"internal/testutil/journaltest", []string{"journal"}, "it tests any journal against the contract"},
 	{"internal/testutil/fakestore", []string{"election"}, "it adapts fake elections"},
 	{"internal/testutil/testservice", []string{".", "internal/tables", "proto/understudy/v1"},
 		"test services use the public handler API, and give each replica its own timer handlers"},

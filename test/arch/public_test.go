@@ -14,8 +14,8 @@ import (
 	"testing/fstest"
 )
 
-// userPackages lists the packages whose doc comments may not cite rule numbers. It omits orderstate
-// and electiontest, which are for implementers of the protocol.
+// userPackages lists the packages whose doc comments may not cite rule numbers. It omits
+// orderstate, which is for implementers of the protocol.
 var userPackages = []string{".", "interceptor", "replica", "transport", "understudytest", "understudytest/simnet",
 	"election", "election/memory"}
 

@@ -3,8 +3,8 @@ package fakedisk
 import (
 	"testing"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/journaltest"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/journal/journaltest"
 )
 
 func TestContract(t *testing.T) {

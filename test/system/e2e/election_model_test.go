@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/election/electiontest"
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/testutil/electiontest"
 )
 
 // Tests in virtual time rely on the in-memory store, so it must return the same results as etcd for

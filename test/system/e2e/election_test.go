@@ -17,7 +17,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/election/electiontest"
+	"github.com/understudy-rpc/understudy/internal/testutil/electiontest"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"log"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/journaltest"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/journal/journaltest"
 )
 
 // A Workload detects a journal that loses durable data, as journal.Memory does by design.
