@@ -71,28 +71,14 @@ func (l *Link) Take() []*pb.AttachRequest {
 		ackEpoch = out.ackEpoch
 		out.ackEpoch = 0
 	}
-	orderReq := out.orderRequest
-	completed := out.completed
-	ping := out.ping
-	tick := out.tick
-	streams := out.streams
-	cancelled := out.cancelled
-	witness := out.witness
-	out.witness = 0
-	out.orderRequest = nil
-	out.completed = nil
-	out.ping = false
-	out.tick = false
-	out.streams = false
-	out.cancelled = nil
-	if len(msgs) == 0 && ackEpoch == 0 && orderReq == nil && completed == nil && !ping && !tick && !streams &&
-		len(cancelled) == 0 && witness == 0 && unreachable == 0 && len(out.probes) == 0 &&
-		len(out.discarded) == 0 {
-		return nil
-	}
+
 	if len(msgs) == 0 {
+		if ackEpoch == 0 && unreachable == 0 && !out.hasControl() {
+			return nil
+		}
 		msgs = append(msgs, new(pb.AttachRequest))
 	}
+
 	multiplexed := msgs[0].CallEpoch != 0
 	if !multiplexed { // multiplexed calls go to the primary, which already has the order entries
 		msgs = l.cursor.takeRuns(s.order, msgs)
@@ -104,32 +90,53 @@ func (l *Link) Take() []*pb.AttachRequest {
 		last.KnownEpoch = uint64(s.knownEpoch)
 	}
 	last.AcknowledgedEpoch = uint64(ackEpoch)
-	last.OrderRequest = orderReq
-	last.Completed = completed
-	last.Ping = ping
-	last.Receiving = ping && l.carriesBulk()
-	last.Cancelled = cancelled
-	last.Witness = witness
 	last.UnreachablePrimary = unreachable
-	last.DeadlockProbes = out.probes
-	out.probes = nil
-	last.Discarded = out.discarded
-	out.discarded = nil
+	l.takeControl(last)
+	l.takeTick(last, multiplexed)
+	return msgs
+}
 
-	// A tick is a numbered message from whose arrival the primary counts the lease that it reports.
-	// A new primary has none yet, so one accompanies each epoch acknowledgement.
-	needsTick := tick || ackEpoch != 0
+// takeControl moves the control messages that need not wait for any frame from the sender to msg.
+func (l *Link) takeControl(msg *pb.AttachRequest) {
+	out := &l.sender
+	msg.OrderRequest = out.orderRequest
+	msg.Completed = out.completed
+	msg.Ping = out.ping
+	msg.Receiving = out.ping && l.carriesBulk()
+	msg.Cancelled = out.cancelled
+	msg.Witness = out.witness
+	msg.DeadlockProbes = out.probes
+	msg.Discarded = out.discarded
+	if out.streams {
+		msg.OpenStreams = l.session.openStreams()
+	}
+
+	out.orderRequest = nil
+	out.completed = nil
+	out.ping = false
+	out.cancelled = nil
+	out.witness = 0
+	out.probes = nil
+	out.discarded = nil
+	out.streams = false
+}
+
+// takeTick adds a tick to msg if one is due. A tick is a numbered message from whose arrival the
+// primary counts the lease that it reports in streamed and multiplexed replies.
+func (l *Link) takeTick(msg *pb.AttachRequest, multiplexed bool) {
+	out := &l.sender
+
+	// A new primary has no tick yet, so one accompanies each epoch acknowledgement.
+	needsTick := out.tick || msg.AcknowledgedEpoch != 0
+	out.tick = false
 	if !needsTick && multiplexed {
 		needsTick = l.client.elapsed()-out.lastTick >= tickInterval
 	}
+
 	if needsTick {
 		out.lastTick = l.client.elapsed()
-		last.Tick = l.client.ticks.next(out.lastTick)
+		msg.Tick = l.client.ticks.next(out.lastTick)
 	}
-	if streams {
-		last.OpenStreams = s.openStreams()
-	}
-	return msgs
 }
 
 // MarkSent records that the result of Take is being sent. It starts the acknowledgement timeout,

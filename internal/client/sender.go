@@ -30,6 +30,13 @@ type sender struct {
 	probes       []*pb.DeadlockProbe
 }
 
+// hasControl reports whether a message is pending for Link.takeControl or Link.takeTick.
+func (s *sender) hasControl() bool {
+	hasRequest := s.orderRequest != nil || s.ping || s.tick || len(s.probes) > 0
+	hasEndedCalls := s.completed != nil || s.streams || len(s.cancelled) > 0 || len(s.discarded) > 0
+	return hasRequest || hasEndedCalls || s.witness != 0
+}
+
 func (s *sender) notify() {
 	select {
 	case s.wake <- struct{}{}:

@@ -177,6 +177,26 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		return err
 	}
 	s.client.group.observeVersion(msg.StoreVersion)
+	l.handleHealth(msg)
+	if n.start != nil && s.number == 0 {
+		return errEpochStarted
+	}
+	if err := l.handleProgress(msg, runs); err != nil {
+		return err
+	}
+	if err := l.handleReplies(msg); err != nil {
+		return err
+	}
+	for _, id := range msg.Woken {
+		s.wake(id)
+	}
+	return nil
+}
+
+// handleHealth processes the parts of a message that show whether the replica and its connection
+// work.
+func (l *Link) handleHealth(msg *pb.AttachResponse) {
+	s := l.session
 	if msg.Pong && l.isPrimary() {
 		l.client.keepalive.recordAnswer()
 		l.refusesReads = !msg.ServesReads
@@ -203,9 +223,12 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		l.client.group.leaseExpiredAt = time.Now()
 		l.client.confirmProbes(l)
 	}
-	if n.start != nil && s.number == 0 {
-		return errEpochStarted
-	}
+}
+
+// handleProgress records how far the group has ordered and replicated the session's requests, and
+// releases the frames and the held replies that have waited for that. runs are those of msg.
+func (l *Link) handleProgress(msg *pb.AttachResponse, runs []orderstate.Announcement) error {
+	s := l.session
 	for _, run := range runs {
 		if err := s.announce(run); err != nil {
 			return err
@@ -232,12 +255,6 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		s.settle(msg.Settled)
 	}
 	s.advance()
-	if err := l.handleReplies(msg); err != nil {
-		return err
-	}
-	for _, id := range msg.Woken {
-		s.wake(id)
-	}
 	return nil
 }
 
@@ -250,8 +267,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	switch group := cl.group.id; {
 	case err != nil:
 		return err
-	case w.Session == 0 || w.Token == 0 || w.Group == 0 || member.Validate() != nil || w.Level < 0 ||
-		w.Level > pb.Level_LEVEL_STABLE || len(w.Metadata) > maxKeys:
+	case !isValidWelcome(w, member):
 		return malformed("invalid Welcome from %v: session %d, group %d, level %d", member, w.Session, w.Group, w.Level)
 	case w.Group != group || w.Replica != l.Name:
 		return fmt.Errorf("transport: connect to %s at %s: reached %s of group %x instead of %s of group "+
@@ -289,11 +305,23 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		}
 		cl.oneWay.expired = nil
 	}
+	l.markUp()
+	l.reflect(true)
+	if l.isPrimary() {
+		s.wakeAll()
+	}
+	s.updateBufferLimit()
+	cl.broadcast()
+	return nil
+}
+
+// markUp records that a stream has received its Welcome, and resets the previous stream's state.
+func (l *Link) markUp() {
 	l.up = true
 	l.streamErr = nil
 	l.rejected = false
 	l.sessionUnknown = false
-	l.began = cl.elapsed()
+	l.began = l.client.elapsed()
 	l.relays = false
 	l.refusesReads = false
 	l.grants = map[string]grant{}
@@ -304,14 +332,14 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	out.orderRequest = nil
 	out.queued = 0
 	out.ping = false
-	out.completed = s.report.last
-	l.reflect(true)
-	if l.isPrimary() {
-		s.wakeAll()
-	}
-	s.updateBufferLimit()
-	cl.broadcast()
-	return nil
+	out.completed = l.session.report.last // the previous stream may have lost it
+}
+
+// isValidWelcome reports whether the fields of w, which member has sent, are present and in range.
+func isValidWelcome(w *pb.Welcome, member election.Member) bool {
+	hasIDs := w.Session != 0 && w.Token != 0 && w.Group != 0
+	isKnownLevel := w.Level >= 0 && w.Level <= pb.Level_LEVEL_STABLE
+	return hasIDs && member.Validate() == nil && isKnownLevel && len(w.Metadata) <= maxKeys
 }
 
 // updateBufferLimit sets the retry buffer's limit to the smallest limit of the connected replicas.
