@@ -793,19 +793,10 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 	part, message, err := s.awaitOutput()
 	hasOutput := err == nil || isOmitted(err)
 	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
+	isMessage = err == nil && !isHeader
+
 	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
-		// gRPC sends no header before the status if it has nothing but the content type.
-		if s.isServed() { // until then, an attempt may still write the interceptors' header
-			handlerHasSent := hasOutput || s.oversized.Load()
-			interceptorHasHeader := s.headerIsFinal || hasUserKeys(s.interceptorHeader)
-			if handlerHasSent || interceptorHasHeader {
-				s.header = s.interceptorHeader
-			}
-		}
-		// The entry replica's first send implies the header, unless it exceeds the send limit.
-		if s.c.cfg.forwarding && err == nil && !isHeader && !s.headerIsFinal && !hasUserKeys(s.header) {
-			s.header = nil
-		}
+		s.takeInterceptorHeader(hasOutput, isMessage)
 		if isHeader && !s.headerIsFinal {
 			var handlers metadata.MD
 			handlers, err = wire.UnmarshalMetadata(message)
@@ -822,7 +813,28 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 	if !hasOutput {
 		<-s.finished
 	}
-	return message, err == nil && !isHeader, err
+	return message, isMessage, err
+}
+
+// takeInterceptorHeader sets s.header to the header of the server's interceptors, if a plain gRPC
+// server would have sent it. hasOutput is false if the call has ended without any output. isMessage
+// is set if the first output is a message. The caller holds s.receiving.
+func (s *streamingCall) takeInterceptorHeader(hasOutput, isMessage bool) {
+	// gRPC sends no header before the status if it has nothing but the content type.
+	if s.isServed() { // until then, an attempt may still write the interceptors' header
+		handlerHasSent := hasOutput || s.oversized.Load()
+		interceptorHasHeader := s.headerIsFinal || hasUserKeys(s.interceptorHeader)
+		if handlerHasSent || interceptorHasHeader {
+			s.header = s.interceptorHeader
+		}
+	}
+
+	// An entry replica need not forward an empty header. Sending the first message implies one,
+	// unless that message exceeds the send limit.
+	forwardsMessage := s.c.cfg.forwarding && isMessage
+	if forwardsMessage && !s.headerIsFinal && !hasUserKeys(s.header) {
+		s.header = nil
+	}
 }
 
 // hasUserKeys reports whether a header has keys besides those that gRPC adds.
