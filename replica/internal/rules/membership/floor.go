@@ -83,56 +83,101 @@ func (p *Peer) HasAcknowledgedEpoch() bool { return p.inEpoch }
 // applyFloor returns the failed members to remove from the store's in-sync set, and retains the
 // others. It also ends the retention of members that have resumed.
 func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failures) {
-	responsive := 1
-	for _, p := range tr.Peers {
-		// Only a backup with a recent message justifies the eviction of another. Backups that stall
-		// together are thus retained together.
-		if !tr.isResponsive(p, in.Now) || failed[p] != nil {
-			continue
-		}
-		if p.retained && !p.revoked && p.inEpoch && tr.hasAcknowledged(p, tr.order.First()-1) {
-			p.retained = false
-			r.Peers = true
-			r.add(Resume, p, nil)
-		}
-		if !p.retained && !p.evictionUnknown {
-			responsive++
+	responsive := tr.resumeAndCount(failed, in.Now, r)
+
+	// A member with a slow disk still works, so it is evicted only if no member has failed, and the
+	// floor holds without it.
+	if len(failed) == 0 && !in.Floor.MustRetain(responsive-1) {
+		if p := tr.findFallingBehind(in.Now); p != nil {
+			failed[p] = ErrFallingBehind
 		}
 	}
 
-	if len(failed) == 0 && !in.Floor.MustRetain(responsive-1) { // a slow disk is better than too few
-		for _, p := range tr.Peers {
-			if p.IsAvailable() && tr.isFallingBehind(p, in.Now) && len(failed) == 0 {
-				failed[p] = ErrFallingBehind
-			}
-		}
-	}
 	if !in.Floor.MustRetain(responsive) {
 		return failed
 	}
 
 	// An eviction would now let the waiting replies leave with too few copies, and would bar an
 	// intact replica from election. If the primary then crashed, those writes would be lost.
+	return tr.retainFailed(failed, in, r)
+}
+
+// resumeAndCount ends the retention of the members that have recovered, and returns the number of
+// responsive replicas, including the primary.
+func (tr *Tracker) resumeAndCount(failed failures, now time.Duration, r *Result) (responsive int) {
+	responsive = 1
+	for _, p := range tr.Peers {
+		// Only a backup with a recent message justifies the eviction of another. Backups that stall
+		// together are thus retained together.
+		if !tr.isResponsive(p, now) || failed[p] != nil {
+			continue
+		}
+
+		// The primary may have begun to serve without a retained member, which must first obtain
+		// the entries of earlier epochs. A revoked one has left the store's in-sync set, and must
+		// join again.
+		mayResume := p.retained && !p.revoked
+		if mayResume && p.inEpoch && tr.hasAcknowledged(p, tr.order.First()-1) {
+			p.retained = false
+			r.Peers = true
+			r.add(Resume, p, nil)
+		}
+
+		// An eviction with an unknown outcome may still commit, so the floor cannot rely on that
+		// member.
+		if !p.retained && !p.evictionUnknown {
+			responsive++
+		}
+	}
+	return responsive
+}
+
+// findFallingBehind returns an available member whose disk cannot keep up, or nil.
+func (tr *Tracker) findFallingBehind(now time.Duration) *Peer {
+	for _, p := range tr.Peers {
+		if p.IsAvailable() && tr.isFallingBehind(p, now) {
+			return p
+		}
+	}
+	return nil
+}
+
+// retainFailed retains all failed members. It returns those that must be revoked, which means that
+// they leave the store's in-sync set but stay required.
+func (tr *Tracker) retainFailed(failed failures, in Input, r *Result) (evict failures) {
 	evict = failures{}
+
+	// The floor needs a joiner, whose snapshot waits for a handler, whose side effect waits for the
+	// retained members.
 	deadlocked := in.EffectWaits && tr.isSnapshotOverdue(in)
 	for p, cause := range failed {
 		if !p.retained {
 			tr.retain(p, cause, r)
 		}
-		switch {
-		case !p.stream.open || in.Floor.Stopping:
-		case p.IsLeaving(): // its last acknowledgements let both replicas write a checkpoint
-		case errors.Is(cause, ErrHeartbeatTimeout): // it may still receive heartbeats, and suspect nothing
-			r.add(Reset, p, cause)
-		default:
-			r.add(Expel, p, nil) // it is stuck, and recovers only by joining again
-		}
+		promptRecovery(p, cause, in.Floor, r)
+
+		// The side effect may run once no electable member lacks its request. A member that has the
+		// whole log is no obstacle.
 		if deadlocked && !p.revoked && !tr.hasAcknowledged(p, tr.order.Last()) {
 			evict[p] = ErrBlocksJoiner // FinishEviction revokes it
 		}
 	}
+
 	r.Progress = r.Progress || deadlocked // nothing else signals that the timeout has expired
 	return evict
+}
+
+// promptRecovery closes the stream of a retained member if that helps the member to recover.
+func promptRecovery(p *Peer, cause error, f Floor, r *Result) {
+	switch {
+	case !p.stream.open: // there is nothing to close
+	case f.Stopping: // the primary is about to exit, and needs this member to keep the state
+	case p.IsLeaving(): // its last acknowledgements let both replicas write a checkpoint
+	case errors.Is(cause, ErrHeartbeatTimeout): // it may still receive heartbeats, and suspect nothing
+		r.add(Reset, p, cause)
+	default:
+		r.add(Expel, p, nil) // it is stuck, and recovers only by joining again
+	}
 }
 
 func (tr *Tracker) isResponsive(p *Peer, now time.Duration) bool {
