@@ -115,10 +115,12 @@ func (c *Comparison) UpTo() orderstate.OrderNum { return c.upTo }
 // FindMismatch compares the pending sums with the local ones, and returns a mismatch that it can
 // locate, or nil.
 func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
+	// The peer's sums wait until this replica has executed the same entries.
 	t := c.pending
 	if t == nil || local.Last() < t.last {
 		return nil
 	}
+
 	c.pending = nil
 	if c.newest.sums != nil {
 		c.pending = new(c.newest)
@@ -130,17 +132,33 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 		return nil // the local sum is not kept, or the entry was already compared
 	}
 
+	// An earlier mismatch stays in the running sums, so only a change of their difference is a new
+	// one.
 	offset := c.difference(DecodeDigest(t.sums[len(t.sums)-1]), ours)
 	if offset == c.offset {
 		c.upTo = t.last
 		c.Unlocated = nil
 		return nil
 	}
+
+	// One sum cannot show which entry differs. The caller must ask the peer for its earlier sums.
 	if len(t.sums) == 1 {
 		c.Unlocated = newMismatch(c.upTo+1, t.last, c.difference(offset, c.offset))
 		return nil
 	}
 
+	found := c.locate(t, local)
+	c.upTo = t.last
+	c.offset = offset
+	c.Unlocated = nil
+	return found
+}
+
+// locate compares the peer's sums t with the local ones entry by entry, and returns the merged
+// mismatches after c.upTo, or nil.
+func (c *Comparison) locate(t *peerSums, local *Sums) *Mismatch {
+	// Align both lists at since, the oldest entry from c.upTo on for which both replicas have a
+	// sum.
 	first, own := local.upTo(t.last)
 	since := max(c.upTo, first, t.last+1-orderstate.OrderNum(len(t.sums)))
 	other := t.sums[len(t.sums)-1-int(t.last-since):]
@@ -156,11 +174,6 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	if delta != (Digest{}) && !isBaseline {
 		found = newMismatch(c.upTo+1, since, delta)
 	}
-
-	c.upTo = t.last
-	c.offset = offset
-	c.Unlocated = nil
-
 	for i := range own[1:] {
 		theirs := DecodeDigest(other[i+1]).Minus(DecodeDigest(other[i]))
 		if delta := c.difference(own[i+1].sum.Minus(own[i].sum), theirs); delta != (Digest{}) {

@@ -127,6 +127,13 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 	case !other && Reordered(r.Want, r.Checksum):
 		return Verdict{}, true
 	}
+
+	return r.mismatchVerdict(what, release, other), false
+}
+
+// mismatchVerdict returns the verdict on an entry whose replay differs in the way that what
+// describes. other is set if the entry was accepted by release, and not by this replica's build.
+func (r Replayed) mismatchVerdict(what string, release Release, other bool) Verdict {
 	if other {
 		what += fmt.Sprintf(" (accepted by version %q, build %x)", release.Version, release.Build)
 	}
@@ -136,8 +143,9 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 	d := &Mismatch{
 		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, Detail: what, Significant: true, Replayed: true,
 	}
+
 	// Only a request that was accepted while this replica was running shows that the releases are
 	// incompatible. One read from the journal may be of a kind that clients no longer send.
 	proven := r.Want != NoChecksum || r.Defect != ""
-	return Verdict{Mismatch: d, UpTo: r.Executed, Replace: true, Incompatible: other && proven && !r.FromJournal}, false
+	return Verdict{Mismatch: d, UpTo: r.Executed, Replace: true, Incompatible: other && proven && !r.FromJournal}
 }
