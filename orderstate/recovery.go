@@ -58,11 +58,19 @@ func (b *Backup) SkipStable(k OrderNum) {
 
 // restoreEntry validates a previously ordered entry and appends it.
 func (h *History) restoreEntry(o Ordered, m Message) error {
-	switch {
-	case o.OrderNum != h.Last()+1 || o.check() != nil || !h.canAppend(o.OrderInfo):
+	// A journal can be damaged, and append relies on its input.
+	isNext := o.OrderNum == h.Last()+1
+	if !isNext || o.check() != nil || !h.canAppend(o.OrderInfo) {
 		return fmt.Errorf("orderstate: replay: entry %d cannot be followed by %v", h.Last(), o)
-	case o.Kind.HasMessage() && (m.MessageID != o.Message() || m.Digest != o.Digest):
+	}
+
+	isOwnMessage := m.MessageID == o.Message() && m.Digest == o.Digest
+	if o.Kind.HasMessage() && !isOwnMessage {
 		return fmt.Errorf("orderstate: replay: entry %v does not match message %v", o, m)
+	}
+
+	// Store the message, which append expects to find.
+	switch {
 	case o.Kind == Command:
 		h.messages.add(nil, m)
 	case o.Kind == Open:

@@ -108,20 +108,26 @@ func (o OrderInfo) Message() MessageID { return MessageID{o.Session, o.SeqNum} }
 
 // check validates o's fields for its Kind. A session's entries must come after its Open entry.
 func (o OrderInfo) check() error {
-	switch {
-	case o.Kind == Request && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
-		return nil
-	case o.Kind == Open && o.SeqNum == 0 && OrderNum(o.Session) == o.OrderNum:
-		return nil
-	case o.Kind == Expire && o.SeqNum == 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
-		return nil
-	case (o.Kind == Abort || o.Kind == Resume) && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
-		return nil
-	case o.Kind == Barrier && o.SeqNum == 0 && o.Session == 0:
-		return nil
-	case o.Kind == Command && o.SeqNum == 0 && OrderNum(o.Session) == o.OrderNum:
+	// A session's number is that of its Open entry. A command names its message in the same way.
+	namesItself := OrderNum(o.Session) == o.OrderNum
+	followsOpen := o.Session > 0 && OrderNum(o.Session) < o.OrderNum
+	namesCall := o.SeqNum > 0
+
+	var isValid bool
+	switch o.Kind {
+	case Request, Abort, Resume:
+		isValid = followsOpen && namesCall
+	case Expire:
+		isValid = followsOpen && !namesCall
+	case Open, Command:
+		isValid = namesItself && !namesCall
+	case Barrier:
+		isValid = o.Session == 0 && !namesCall
+	}
+	if isValid {
 		return nil
 	}
+
 	return fmt.Errorf("orderstate: malformed entry: %v, session %d, seqNum %d at orderNum %d", o.Kind, o.Session,
 		o.SeqNum, o.OrderNum)
 }
