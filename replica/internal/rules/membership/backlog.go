@@ -37,6 +37,8 @@ func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.D
 	b := &p.stream.backlog
 	b.wasFull = full
 	done := p.stream.report.Executed
+
+	// Sample once per interval, or at once if the log has filled while there is no window.
 	from := b.last
 	if now-from.at < backlogInterval {
 		if !full || b.window > 0 {
@@ -44,18 +46,24 @@ func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.D
 		}
 		from = b.previous // the last one may be too recent to measure a rate
 	}
+
 	elapsed := (now - from.at).Seconds()
 	if b.window == 0 {
 		b.formerRate = float64(executed-from.executed) / elapsed
 	}
-	switch progress := done - from.done; {
-	case done >= from.executed && !full, !p.isExecuting(), float64(progress)/elapsed <= b.formerRate/4:
+
+	progress := done - from.done
+	keepsUp := done >= from.executed && !full // it is at most one interval behind
+	isFaulty := float64(progress)/elapsed <= b.formerRate/4
+	switch {
+	case keepsUp, !p.isExecuting(), isFaulty:
 		b.window = 0
-	case b.window == 0:
+	case b.window == 0: // allow the present backlog, so that calls slow down but do not stop
 		b.window = max(executed-min(done, executed), progress)
 	default: // shrink it slowly, or the backlog of each checkpoint would add to that of the last
 		b.window = max(b.window-min(b.window, progress/16), progress)
 	}
+
 	b.previous = from
 	b.last = backlogSample{now, done, executed}
 }
@@ -92,6 +100,8 @@ func (tr *Tracker) Credit(executed orderstate.OrderNum, now time.Duration) (call
 		if !p.isPaced(now) {
 			continue
 		}
+
+		// The primary may run one window ahead of p, but must add nothing to a full log.
 		n := int(min(p.stream.report.Executed, executed)+p.stream.backlog.window) - int(executed)
 		if tr.isFull(p) {
 			n = 0

@@ -16,6 +16,8 @@ func (tr *Tracker) BlockedClients(now time.Duration) (n int) {
 	return n
 }
 
+// blockedAt returns the number of blocked clients that p reports, or 0 unless p is in-sync and
+// connected.
 func (tr *Tracker) blockedAt(p *Peer, now time.Duration) int {
 	if p.stage != InSync || !tr.isConnected(p, now) {
 		return 0

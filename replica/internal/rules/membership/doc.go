@@ -8,6 +8,19 @@
 // (the membership order rule). A joiner therefore becomes required before it is added in the store,
 // and a member stops being required only after it was evicted there. See [Stage].
 //
+// A joiner first catches up: it stores the entries that arrive in a buffer, its spool, while it
+// restores a checkpoint, and then replays them. Its receipts for those entries let the primary
+// compact the log, but make nothing stable.
+//
+// # Slow peers
+//
+// A peer's backlog is the entries that it has yet to execute. A peer is paused while the service's
+// Snapshot or Restore runs there. Before the primary gives up on a slow peer, it delays new calls:
+//
+//   - It paces itself to a backup, by limiting the backlog to a window; see [Tracker.Credit].
+//   - It spares a backup whose log is full, and waits until that log has space.
+//   - It throttles calls for a joiner that would otherwise never catch up.
+//
 // # Failure
 //
 // A member has failed if it has stopped, has sent nothing within the failure timeout, has not

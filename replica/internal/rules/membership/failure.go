@@ -47,6 +47,7 @@ func (tr *Tracker) CheckMembers(in Input) (r Result) {
 			failed[p] = err
 		}
 	}
+
 	tr.spareBackups(failed, in.Now, &r)
 	evict := tr.applyFloor(failed, in, &r)
 
@@ -59,6 +60,8 @@ func (tr *Tracker) CheckMembers(in Input) (r Result) {
 			continue
 		}
 		r.add(Evict, p, evict[p])
+
+		// A backup that is still running will probably join again; see ExpectsBackup.
 		if p.stream.open && !p.isStopping() {
 			tr.rejoinBy = in.Now + tr.timeouts.Reconcile()
 		}
@@ -74,10 +77,14 @@ func (tr *Tracker) checkMember(p *Peer, in Input) error {
 	case p.IsLeaving():
 		return ErrLeft
 	case in.Now > tr.deadline(p), !p.stream.open && p.retained:
+		// A retained member stays failed until it has a stream again, whatever its deadline.
 		return ErrHeartbeatTimeout
 	case tr.isReconnectingInVain(p, in.Now):
+		// Each new stream resets the deadline, so the case above would never detect this.
 		return ErrCatchUpStalled
 	case p.IsSkipped() && tr.hasCopiesWithout((*Peer).IsSkipped, in.Floor):
+		// The takeover has left this eviction to the Tracker. Until the other disks hold the log,
+		// the member's journal may be needed, and it has time to connect.
 		return errSkipped
 	}
 	return tr.checkProgress(p, in)
@@ -88,9 +95,9 @@ func (tr *Tracker) deadline(p *Peer) time.Duration {
 	switch {
 	case p.stream.open:
 		return p.stream.lastRecv + tr.timeouts.Failure()
-	case p.lostAt != 0:
+	case p.lostAt != 0: // its stream has broken
 		return p.lostAt + tr.timeouts.Reconnect(p.RTT())
-	default:
+	default: // it has not connected in this epoch
 		return tr.began + tr.timeouts.Failure()
 	}
 }
@@ -111,10 +118,12 @@ func (tr *Tracker) UntilDeadline(now time.Duration) time.Duration {
 // progress passes.
 func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 	s := &p.stream
-	if !s.hasState {
+	if !s.hasState { // it cannot execute before it has restored a checkpoint
 		return nil
 	}
 
+	// The peer may need as long for an entry as the primary did. It gets more time while it takes
+	// or restores a snapshot, which takes longer the larger the state is.
 	limit := tr.timeouts.Stall() + s.turns.longest
 	if s.report.Resyncing {
 		s.resyncedAt = in.Now
@@ -125,14 +134,19 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 		limit += tr.timeouts.Transfer() // it waited for the primary's snapshot
 	}
 
+	// A passive backup is not expected to execute. A peer that has come as far as the primary is
+	// idle, or is blocked in the same handler as the primary.
 	executes := !p.standing.Has(Passive) || s.catchingUp
+	isBehind := s.report.Executed < in.Executed
 	switch {
-	case executes && s.report.Executed < in.Executed && in.Now-s.progressAt > limit:
+	case executes && isBehind && in.Now-s.progressAt > limit:
 		return ErrExecutionStalled
 	case s.catchingUp: // its backlog is in its spool
 		return nil
 	}
 
+	// A full backlog is tolerated while the primary keeps to the peer's pace. Otherwise it would
+	// keep growing.
 	isFull := s.backlog.wasFull || tr.hasTooManyEntries(p, in)
 	if isFull && !p.isPaced(in.Now) {
 		return ErrBacklogFull
@@ -140,6 +154,7 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 	return tr.checkAckLag(p, in)
 }
 
+// hasTooManyEntries reports whether p holds more unexecuted entries than a log may have.
 func (tr *Tracker) hasTooManyEntries(p *Peer, in Input) bool {
 	held, _ := tr.order.Acknowledged(p.ID)
 	return held > p.stream.report.Executed+orderstate.OrderNum(in.MaxLogEntries)
@@ -157,6 +172,9 @@ func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 	target := tr.order.Last()
 	limit := tr.timeouts.FullLogAck()
 	cause := ErrAckTimeout
+
+	// A passive backup that delays the start of serving need only show progress: one more entry
+	// within each timeout.
 	blocking := !in.Serving && p.standing.Has(Passive)
 	if blocking {
 		target = min(held+1, target)
@@ -164,12 +182,13 @@ func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 		cause = ErrCatchUpStalled
 	}
 
+	// Time one entry, ackTarget, until the peer has acknowledged it.
 	switch s := &p.stream; {
-	case p.stage < Required:
+	case p.stage < Required: // the stable point does not wait for it
 		s.ackTarget = 0
 	case !blocking && !tr.isLogNearlyFull(in): // a late acknowledgement does no harm yet
 		s.ackTarget = 0
-	case s.ackTarget == 0 || held >= s.ackTarget:
+	case s.ackTarget == 0 || held >= s.ackTarget: // start timing the next entry
 		s.ackTarget = target
 		s.ackTargetAt = in.Now
 	case s.report.Receiving && !tr.isAtAnyBackup(s.ackTarget):
@@ -200,16 +219,20 @@ func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
 
 // mayNeedChange reports whether p may soon have to enter or leave the in-sync set.
 func (tr *Tracker) mayNeedChange(p *Peer, view record.State, in Input) bool {
+	// A joiner awaits its admission, and a retained or departing member its eviction.
 	isLeaving := p.mayBeEvicted() || !isRegistered(view, p.Member) || p.leaving
 	if !p.IsAvailable() || isLeaving {
 		return true
 	}
 
+	// A member without a working stream is about to fail.
 	s := &p.stream
 	if tr.isReconnectingInVain(p, in.Now) || !s.open {
 		return true
 	}
 
+	// These signs precede the failures of a member that still sends heartbeats. They come early, so
+	// that the primary has the recent read of the store that an eviction needs.
 	stalled := in.Now-s.progressAt > tr.timeouts.Stall()/2 && !p.standing.Has(Passive)
 	hasBacklog := s.report.LogFull || tr.hasTooManyEntries(p, in)
 	acksLate := s.ackTarget != 0 || tr.isLagging(p, in.Now)
@@ -237,11 +260,14 @@ func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 		if paused {
 			delete(failed, p)
 		}
+
+		// Of several such backups, calls wait for the best successor.
 		if spared == nil || tr.compareSuccessors(p, spared, Handover{Clients: tr.order.History().Sessions()}) < 0 {
 			spared = p
 		}
 	}
 
+	// Calls that wait for the previously spared backup may be able to continue.
 	if spared != tr.draining {
 		tr.draining = spared
 		r.Progress = true
@@ -261,6 +287,8 @@ func (tr *Tracker) isBrieflyPaused(p *Peer, now time.Duration) bool {
 // isWorking reports whether a backup with a backlog is expected to reduce it.
 func (tr *Tracker) isWorking(p *Peer, now time.Duration) bool {
 	s := &p.stream
+
+	// A paused or passive backup shows no progress until a whole checkpoint is done.
 	if s.report.Paused || p.standing.Has(Passive) {
 		return now-s.progressAt <= BlockingPauseTimeout
 	}
@@ -275,20 +303,30 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 		if !s.open || !p.IsJoining() {
 			continue
 		}
+
 		limit := tr.timeouts.Stall()
 		if p.stage >= Required {
 			limit = tr.timeouts.Failure()
 		}
+
+		// If several causes apply, the last one below is reported.
 		cause := cmp.Or(tr.checkProgress(p, in), tr.checkPace(p, in, &r))
-		if tr.pinsLog(p, budget.LogLong, in) && in.Now-s.receivedAt > tr.timeouts.Failure() {
+
+		// The primary keeps the entries that the joiner lacks, so its log would fill up and block
+		// calls.
+		stoppedReceiving := in.Now-s.receivedAt > tr.timeouts.Failure()
+		if tr.pinsLog(p, budget.LogLong, in) && stoppedReceiving {
 			cause = ErrPinsLog
 		}
+
+		// Below the floor the group refuses calls, so a slow disk is better than none.
 		if tr.isFallingBehind(p, in.Now) && !tr.IsBelow(in.Floor) {
 			cause = ErrFallingBehind
 		}
 		if in.Now-s.lastRecv > limit {
 			cause = ErrHeartbeatTimeout
 		}
+
 		if cause != nil {
 			r.add(Drop, p, cause)
 			tr.disconnect(p, in.Now, &r)
@@ -300,6 +338,7 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 // pinsLog reports whether the log has reached a level of its limit while this joiner prevents
 // compaction.
 func (tr *Tracker) pinsLog(p *Peer, level budget.LogLevel, in Input) bool {
+	// The primary could not compact beyond this point even without the joiner.
 	if p.stream.received >= min(in.Executed, tr.order.Stable()) {
 		return false
 	}

@@ -180,6 +180,8 @@ func promptRecovery(p *Peer, cause error, f Floor, r *Result) {
 	}
 }
 
+// isResponsive reports whether p is in-sync, and has sent a message within half the failure
+// timeout.
 func (tr *Tracker) isResponsive(p *Peer, now time.Duration) bool {
 	return p.stage == InSync && p.stream.open && now-p.stream.lastRecv <= tr.timeouts.Failure()/2
 }
@@ -270,7 +272,9 @@ func (tr *Tracker) MayRunEffect(k orderstate.OrderNum, isDurable bool, in Input)
 // isSnapshotOverdue reports whether a joiner that the floor needs has waited too long for the
 // primary's handlers to return.
 func (tr *Tracker) isSnapshotOverdue(in Input) bool {
-	return in.SnapshotNeedsHandlers && !in.Floor.Stopping && tr.IsBelow(in.Floor) && tr.Peers.has(func(p *Peer) bool {
-		return p.stage == Empty && p.stream.snapshotAt != 0 && in.Now-p.stream.snapshotAt > blockedSnapshotTimeout
-	})
+	isOverdue := func(p *Peer) bool {
+		awaitsSnapshot := p.stage == Empty && p.stream.snapshotAt != 0
+		return awaitsSnapshot && in.Now-p.stream.snapshotAt > blockedSnapshotTimeout
+	}
+	return in.SnapshotNeedsHandlers && !in.Floor.Stopping && tr.IsBelow(in.Floor) && tr.Peers.has(isOverdue)
 }

@@ -26,6 +26,8 @@ type eviction struct {
 // no repetition.
 func (e evictions) record(process uint64, now, minProbation time.Duration, lasting bool) time.Duration {
 	maps.DeleteFunc(e, func(_ uint64, old eviction) bool { return now-old.at > old.probation+evictionWindow })
+
+	// The probation doubles with each eviction that is still on record.
 	next := eviction{at: now}
 	if last, ok := e[process]; ok || lasting {
 		next.probation = min(max(2*last.probation, minProbation), maxProbation)

@@ -19,6 +19,9 @@ func (tr *Tracker) Quorum() orderstate.OrderNum { return max(tr.quorum, tr.order
 // not while a member is on its way out, because that member's copy would not last.
 func (tr *Tracker) SkipsSlowestDisk(f Floor) bool {
 	isLeaving := func(p *Peer) bool { return p.mayBeEvicted() || p.retained }
+
+	// Without the slowest disk, the others must still make up the floor. With a floor of one, a
+	// single disk could have the only copy of an acknowledged write.
 	return f.JournalsMayLag && f.MinInSync >= 2 && 1+tr.countInSync() > f.MinInSync && !tr.Peers.has(isLeaving)
 }
 
@@ -42,6 +45,8 @@ func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
 		tr.quorum = max(tr.quorum, point)
 	}
 
+	// Replies do not wait for the slowest disk, so only this measurement limits its lag. It omits
+	// peers that do not acknowledge new entries yet.
 	tr.diskLag.observe(tr.order.Durable(), tr.Quorum(), now)
 	for _, p := range tr.Peers {
 		if s := &p.stream; s.open && p.inEpoch && !s.catchingUp {
@@ -92,6 +97,8 @@ func (tr *Tracker) ConfirmedRound(f Floor) orderstate.ReadRound {
 // remain, all must hold the entries, because a recovery then trusts any one journal.
 func (tr *Tracker) hasCopiesWithout(leaves func(*Peer) bool, f Floor) bool {
 	k := max(tr.quorum, tr.order.First()-1) // an earlier primary may have acknowledged all that it left
+
+	// A copy counts only if its member is certain to stay, and has acknowledged it to this primary.
 	remains := func(p *Peer) bool { return p.stage == InSync && !p.revoked && !leaves(p) }
 	copies := tr.Peers.count(func(p *Peer) bool {
 		return remains(p) && !p.evictionUnknown && p.inEpoch && tr.hasAcknowledged(p, k)
@@ -99,6 +106,7 @@ func (tr *Tracker) hasCopiesWithout(leaves func(*Peer) bool, f Floor) bool {
 	if tr.order.Durable() >= k {
 		copies++
 	}
+
 	return copies >= min(1+tr.Peers.count(remains), max(f.MinInSync, 2))
 }
 

@@ -22,6 +22,7 @@ type awaitedAck struct {
 	round orderstate.ReadRound
 }
 
+// awaitedFrom returns the acknowledgement that p owes the primary next.
 func (tr *Tracker) awaitedFrom(p *Peer) awaitedAck {
 	if held, _ := tr.order.Acknowledged(p.ID); held < tr.order.Last() {
 		return awaitedAck{entry: held + 1}
@@ -32,6 +33,8 @@ func (tr *Tracker) awaitedFrom(p *Peer) awaitedAck {
 	return awaitedAck{}
 }
 
+// countReconnect records that p has opened a stream. The count starts again if p has made progress
+// since its last one.
 func (tr *Tracker) countReconnect(p *Peer, now time.Duration) {
 	switch awaited := tr.awaitedFrom(p); {
 	case awaited == awaitedAck{} || !p.inEpoch:

@@ -35,16 +35,21 @@ type Report struct {
 func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, now time.Duration) (r Result) {
 	s := &p.stream
 	last := &p.stream.report
+
+	// A silence that would have evicted a member restarts a joiner's probation.
 	if now-s.lastRecv > tr.timeouts.Failure() {
 		s.lapsedAt = now
 	}
 	s.lastRecv = now
+
+	// The peer can execute only once it has a state, so the time for a stall starts then.
 	if !s.hasState && next.Restored {
 		s.hasState = true
 		s.progressAt = now
 		p.stage = max(p.stage, Restored)
 	}
 
+	// The primary's slowest entry extends that time, until the peer has executed the whole log.
 	s.turns.observe(now, executed, tr.order.Last())
 	if next.Executed >= tr.order.Last() {
 		s.turns.longest = 0
@@ -62,6 +67,7 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	if keepsUp || hasResumed || awaitsState || awaitsRequest {
 		s.progressAt = now
 	}
+
 	if next.Paused {
 		s.pausedAt = now
 	}
@@ -69,6 +75,7 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 		tr.recordReceipt(p, next, &r)
 	}
 
+	// Compare the reports before the new one replaces the last.
 	becameFull := next.LogFull && !last.LogFull
 	r.Peers = becameFull || next.Standing != p.standing || next.Resyncing != last.Resyncing
 
@@ -80,19 +87,29 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	return r
 }
 
+// recordReceipt records how much of the log a joiner has received, and whether it has caught up.
 func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 	s := &p.stream
+
+	// A joiner that has replayed its spool follows the log as a backup does.
 	if s.catchingUp && next.Restored && !next.CatchingUp {
 		s.catchingUp = false
 		s.caughtUpAt = s.lastRecv
 		tr.stopThrottle(p, r)
 		r.add(Stream, p, nil)
 	}
+
+	// The primary compacts its log up to the receipt, which must therefore neither decrease nor
+	// exceed what was sent.
 	received := max(s.received, min(next.Received, next.Sent))
+
+	// CheckJoiners drops a joiner that stops receiving. One that has everything, or is in the
+	// middle of a large request, has not stopped.
 	hasMoreBytes := next.Receiving || next.ReceivedBytes > s.report.ReceivedBytes
 	if received > s.received || received == next.Sent || hasMoreBytes {
 		s.receivedAt = s.lastRecv
 	}
+
 	s.received = received
 	r.Compactable = true
 	r.Progress = true
@@ -110,6 +127,8 @@ func (tr *Tracker) permitPause(p *Peer, r *Result) {
 	}
 }
 
+// isOtherPaused reports whether an in-sync backup other than p is paused or has permission to
+// pause. p may be nil.
 func (tr *Tracker) isOtherPaused(p *Peer) bool {
 	return tr.Peers.has(func(q *Peer) bool {
 		mayBePaused := q.stream.mayPause || q.stream.report.Paused
@@ -133,6 +152,8 @@ type turnTimer struct {
 	longest  time.Duration
 }
 
+// observe records the primary's last executed entry and the end of its log. The timer runs while
+// the primary has entries to execute and finishes none.
 func (t *turnTimer) observe(now time.Duration, executed, last orderstate.OrderNum) {
 	if executed != t.executed || executed >= last || t.since == 0 {
 		t.executed = executed

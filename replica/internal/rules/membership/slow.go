@@ -34,12 +34,16 @@ type Latency struct {
 
 // Observe adds an operation that has just ended.
 func (l *Latency) Observe(took, now time.Duration) {
+	// After a long idle time, the earlier samples no longer describe the present.
 	if now-took-l.last > latencyExpiry {
 		*l = Latency{began: now - took}
 	}
+
 	l.sum += took
 	l.count++
 	l.last = now
+
+	// Close the window, and keep only its mean.
 	if now-l.began >= latencyWindow {
 		*l = Latency{means: [2]time.Duration{l.means[1], l.sum / time.Duration(l.count)}, began: now, last: now}
 	}
@@ -175,17 +179,22 @@ func (tr *Tracker) Slow(primary string, disk time.Duration, f Floor, now time.Du
 		}
 
 		all = append(all, Slowness{p.Member.Name, "disk", p.stream.report.DiskLatency})
+
+		// With quorum commit, calls do not wait for the most distant backup. Its network matters
+		// only if it cannot keep up.
 		if p != skipped || tr.isLagging(p, now) {
 			all = append(all, Slowness{p.Member.Name, "network", p.stream.roundTrips.Value(0, now)})
 		}
 	}
 
+	// The fastest disk sets the limit for the others. A latency of 0 is unknown.
 	for _, s := range all {
 		if s.Cause == "disk" && s.Latency > 0 {
 			diskLimit = min(diskLimit, max(minSlowDisk, slowDiskFactor*min(s.Latency, limit)))
 		}
 	}
 
+	// Keep the measurements that reach their limit.
 	all = slices.DeleteFunc(all, func(s Slowness) bool {
 		isSlowDisk := s.Cause == "disk" && s.Latency >= diskLimit
 		return s.Latency < limit && !isSlowDisk

@@ -53,11 +53,12 @@ func (h Handover) includes(p *Peer) bool { return h.Name == "" || p.Member.Name 
 // Successor returns the best backup to hand over to, or why there is none. A successor is in-sync
 // and connected, its standing lets it lead, and the members and clients can reach it.
 func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err error) {
-	var standing Standing
+	var standing Standing // of all candidates together, to explain a refusal
 	for _, p := range tr.Peers {
 		if !h.includes(p) {
 			continue
 		}
+
 		standing |= p.standing
 		if p.stage != InSync || !p.standing.MayLead() || !tr.isConnected(p, now) {
 			continue
@@ -76,6 +77,8 @@ func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err err
 
 	switch {
 	case best != nil:
+		// Refuse even the best backup if a member or a client cannot reach it, apart from the
+		// clients that are probably at fault themselves.
 		failed := h.Pings[best.Member]
 		detached := tr.countDetached(best, h.Clients)
 		if len(failed)+detached > tr.countExempt(h.Clients) && !h.MustLeave {
@@ -142,7 +145,7 @@ func (tr *Tracker) Donor(view record.State, avoid string, f Floor) (record.Repli
 
 	for _, p := range tr.Peers {
 		canDonate := p.IsMember() && p.stream.open && p.standing.MayDonate()
-		if r, ok := view.Locate(p.Member); ok && canDonate && r.Name != avoid {
+		if r, hasAddress := view.Locate(p.Member); hasAddress && canDonate && r.Name != avoid {
 			return r, true
 		}
 	}
@@ -187,7 +190,7 @@ func (tr *Tracker) HasBackupAhead(executed orderstate.OrderNum) bool {
 func (tr *Tracker) CanFailOver(now time.Duration) (ok bool, reasons []string) {
 	for _, p := range tr.Peers {
 		switch seen := max(tr.began, p.lostAt, p.stream.lastRecv); {
-		case p.stage != InSync:
+		case p.stage != InSync: // a joiner cannot be elected
 		case !p.standing.MayLead():
 			reasons = append(reasons, p.Member.Name+" is "+p.standing.Obstacles().String())
 		case now-seen > tr.timeouts.Step():

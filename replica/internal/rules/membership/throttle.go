@@ -40,25 +40,33 @@ type throttle struct {
 	delayed    bool                // a call had to wait in the current window
 }
 
-// samplePace returns the joiner's current progress.
+// samplePace returns the joiner's current progress, and the activity that limits it.
 func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 	p := pace{at: in.Now, last: tr.order.Last()}
 	s := &joiner.stream
 	timeout := tr.timeouts.Failure()
+
+	// Receiving stays the bottleneck until the log is much shorter than when that began, so that
+	// throttling does not start and stop at one threshold.
 	level := budget.LogGrowing
 	if s.pace.bottleneck == bottleneckReceive {
 		level = budget.LogShort
 	}
 
+	// Delaying calls helps only a joiner that is making progress. For a stuck one, it would stop
+	// the group.
+	isReceiving := in.Now-s.receivedAt <= timeout
+	isReplaying := joiner.stage == Restored && in.Now-s.progressAt <= timeout+s.turns.longest && !s.report.Paused
+
 	switch {
-	case !s.catchingUp:
-	case in.Now-s.receivedAt <= timeout && tr.pinsLog(joiner, level, in):
+	case !s.catchingUp: // it needs no more help
+	case isReceiving && tr.pinsLog(joiner, level, in):
 		p.bottleneck = bottleneckReceive
 		p.done = s.received
 	case s.report.Executed < s.lastAtConnect:
 		// The speed of old entries does not predict that of new ones, and a disconnected joiner
 		// would replay them again.
-	case joiner.stage == Restored && in.Now-s.progressAt <= timeout+s.turns.longest && !s.report.Paused:
+	case isReplaying:
 		p.bottleneck = bottleneckReplay
 		p.done = s.report.Executed
 	}
@@ -71,6 +79,9 @@ func (tr *Tracker) checkPace(p *Peer, in Input, r *Result) error {
 	t := &tr.throttle
 	before := p.stream.pace
 	current := tr.samplePace(p, in)
+
+	// Received and executed entries cannot be compared, so a new bottleneck starts a new
+	// measurement window.
 	if current.bottleneck != before.bottleneck {
 		p.stream.pace = current
 		tr.stopThrottle(p, r)
@@ -79,19 +90,27 @@ func (tr *Tracker) checkPace(p *Peer, in Input, r *Result) error {
 		}
 		return nil
 	}
+
+	// A window spans several of the slowest entries, so that one of them does not decide the rate.
 	elapsed := in.Now - before.at
-	if current.bottleneck == bottleneckNone || elapsed < 4*(tr.timeouts.Failure()+p.stream.turns.longest) {
+	window := 4 * (tr.timeouts.Failure() + p.stream.turns.longest)
+	if current.bottleneck == bottleneckNone || elapsed < window {
 		return nil
 	}
 	p.stream.pace = current
+
+	logHasGrown := current.last > before.last
+	backlogPersists := 10*current.backlog() > 9*before.backlog() // it has shrunk by less than a tenth
 	switch {
 	case t.joiner == p:
+		// The throttle holds the group to half of the joiner's rate. That does harm only if a call
+		// had to wait.
 		if rate := float64(current.done-before.done) / elapsed.Seconds(); t.delayed && rate/2 < t.formerRate/4 {
 			return fmt.Errorf("replica: joiner is too slow: %s processes %.1f entries/s, and the group ordered %.1f",
 				p.Member.Name, rate, t.formerRate)
 		}
 		t.delayed = false
-	case current.last > before.last && 10*current.backlog() > 9*before.backlog():
+	case logHasGrown && backlogPersists:
 		tr.startThrottle(p, before, in, r)
 	}
 	return nil
@@ -129,6 +148,8 @@ func (tr *Tracker) ThrottledBy() *Peer { return cmp.Or(tr.draining, tr.throttle.
 // MustDelay reports whether a new request must wait for the peer that ThrottledBy returns.
 func (tr *Tracker) MustDelay(in Input) bool {
 	if t := &tr.throttle; t.joiner != nil {
+		// Admit one request for every two entries that the joiner has processed since throttling
+		// began.
 		done := max(t.done, tr.samplePace(t.joiner, in).done)
 		if done < in.Executed && tr.admitted(in) >= t.admitted+(done-t.done)/2 {
 			t.delayed = true

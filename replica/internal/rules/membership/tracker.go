@@ -93,6 +93,8 @@ func NewTracker(order *orderstate.Primary, peers Peers, t timeouts.Set, now time
 	tr := &Tracker{Peers: peers, order: order, timeouts: t, began: now, evictions: evictions{}}
 	var r Result
 	for _, p := range peers {
+		// The floor did not need a skipped peer. It was retained only so that the takeover could
+		// continue.
 		p.retained = p.retained && !p.skipped
 		if p.retained {
 			tr.retain(p, ErrHeartbeatTimeout, &r)
@@ -115,11 +117,14 @@ func (tr *Tracker) Connect(h Hello, in Input) *Peer {
 	if p == nil || !p.IsMember() {
 		p = tr.Peers.add(h.Member, Empty)
 	}
+
 	tr.countReconnect(p, in.Now)
 	p.process = h.Process
 	p.standing = h.Standing
 	p.lostAt = 0
 	p.stream = stream{open: true, lastRecv: in.Now}
+
+	// The primary keeps its log above s.received for a joiner; see CompactionLimit.
 	if s := &p.stream; p.IsJoining() {
 		s.received = tr.order.History().CompactedTo()
 		if tr.hasRetained(in.Floor) {
@@ -148,6 +153,7 @@ func (tr *Tracker) disconnect(p *Peer, now time.Duration, r *Result) {
 	r.Compactable = true
 	switch {
 	case p.IsMember():
+		// It can still be elected, so it stays required until it is evicted.
 		p.lostAt = now
 		p.pinged = false
 	case p.stage == Required:
@@ -207,11 +213,19 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 	p.stream.answers.observe(p.held, p.stream.lastRecv)
 
 	if s := &p.stream; p.stage < Required {
-		if s.catchingUp || a.UpTo < s.received || a.UpTo > tr.order.Last() || tr.isOnProbation(p, f) {
+		// The stable point waits for a required joiner, so one that is behind or unreliable would
+		// delay calls. One that is ahead of the primary has entries that are not the group's.
+		isBehind := s.catchingUp || a.UpTo < s.received
+		isAhead := a.UpTo > tr.order.Last()
+		if isBehind || isAhead || tr.isOnProbation(p, f) {
 			return r, nil
 		}
-		if s.lastRecv-s.caughtUpAt < tr.timeouts.Failure() && !a.HasClients {
-			return r, nil // let clients connect to the joiner first, or admitting it would delay their replies
+
+		// Replies to a client that has not connected to the joiner would have to wait for it. Give
+		// the clients one failure timeout to connect.
+		hasJustCaughtUp := s.lastRecv-s.caughtUpAt < tr.timeouts.Failure()
+		if hasJustCaughtUp && !a.HasClients {
+			return r, nil
 		}
 
 		// The joiner is required before the store lists it. In the other order, it could be elected
@@ -282,6 +296,10 @@ func (tr *Tracker) AbandonAdd(p *Peer, mayHaveCommitted bool) (r Result) {
 // returns the probation that the replica's process must serve before it is required again.
 func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duration) (r Result, probation time.Duration) {
 	p := tr.Peers.Get(m)
+
+	// A member that blocked a joiner's snapshot is only revoked. It cannot be elected, so the side
+	// effect may run. But it stays required, or replies would leave with fewer copies than the
+	// floor.
 	if p != nil && errors.Is(cause, ErrBlocksJoiner) {
 		p.revoked = true
 		p.evictionUnknown = false
@@ -291,15 +309,22 @@ func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duratio
 		}
 		return r, 0
 	}
-	// its next incarnation may wait to join
+
+	// Report a change even if the peer is already forgotten: its next incarnation may be waiting to
+	// join.
 	r.Peers = true
 	r.Compactable = true
 	if p == nil {
 		return r, 0
 	}
+
+	// A graceful stop is no failure, and the process of a peer that never connected is unknown. A
+	// slow disk will still be slow after the next join.
 	if p.process != 0 && !errors.Is(cause, ErrLeft) {
-		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation(), errors.Is(cause, ErrFallingBehind))
+		isLasting := errors.Is(cause, ErrFallingBehind)
+		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation(), isLasting)
 	}
+
 	tr.remove(p, &r)
 	return r, probation
 }
