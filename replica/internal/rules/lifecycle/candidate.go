@@ -84,8 +84,12 @@ const (
 )
 
 // Next returns the next action. For Pause it also returns the reason, unless that is routine.
+//
+// Its cases look for a reason why no election is needed. If there is none, stand decides.
 func (c Candidate) Next() (_ CandidateAction, reason string) {
 	view := c.View
+
+	// A cached record from the lost epoch or before can name this replica as a former primary.
 	isCurrent := c.Read || view.Epoch > c.Epoch
 
 	switch {
@@ -101,13 +105,16 @@ func (c Candidate) Next() (_ CandidateAction, reason string) {
 		// The primary has evicted this replica, and may have acknowledged writes without it.
 		return Rejoin, ""
 	case c.AcknowledgedEpoch > c.Epoch:
+		// A successor has prepared this backup since the attempt began.
 		return Reconnect, ""
 	case view.Epoch < c.AcknowledgedEpoch: // the store was replaced or rolled back
 		return Pause, fmt.Sprintf("the store has epoch %d, older than acknowledged epoch %d", view.Epoch,
 			c.AcknowledgedEpoch)
 	case view.Primary != c.Acknowledged, c.RecordedPing == PingAnswered:
+		// The record shows an election whose winner has yet to prepare this backup.
 		return Follow, ""
-	case view.Epoch > c.AcknowledgedEpoch && c.RecordedPing == NotPinged: // it may have failed before it prepared us
+	case view.Epoch > c.AcknowledgedEpoch && c.RecordedPing == NotPinged:
+		// The same primary has a newer epoch, but may have failed before it prepared this backup.
 		return PingRecorded, ""
 	}
 	return c.stand()
@@ -127,11 +134,14 @@ func (c Candidate) stand() (_ CandidateAction, reason string) {
 		// An earlier takeover found that this peer has stable entries which this log lacks.
 		return Pause, ""
 	case c.Standing.IsSlowToServe() && !c.Yielded && slices.ContainsFunc(c.View.Replicas, c.isActiveBackup):
+		// This replica would have to execute its backlog first, so another one can serve sooner.
 		return Yield, ""
 	case !c.Polled:
 		return PollPeers, ""
 	}
 
+	// An isolated backup must not depose a working primary, so it needs witnesses. Clients get one
+	// chance per attempt to respond.
 	switch verdict := c.Verdict(); {
 	case verdict == Pending && !c.Listened:
 		return AwaitClients, ""
@@ -143,6 +153,7 @@ func (c Candidate) stand() (_ CandidateAction, reason string) {
 	return Elect, ""
 }
 
+// isActiveBackup reports whether r is another in-sync backup that is not passive.
 func (c Candidate) isActiveBackup(r record.Replica) bool {
 	return c.View.IsInSync(r.Member) && !r.Passive && r.Member != c.View.Primary && r.Member != c.Self.Member
 }
@@ -151,14 +162,19 @@ func (c Candidate) isActiveBackup(r record.Replica) bool {
 // that have recovered their journals, and that of a process that has taken the primary's name.
 func (c Candidate) Voters() (voters []record.Replica) {
 	for _, m := range c.View.InSync {
+		// A member whose registration has expired may still run at its last known address.
 		r, registered := c.View.Replica(m.Name)
 		if !registered {
 			r, _ = c.View.Locate(m)
 		}
+
+		// The candidate has already pinged the primary itself.
 		if r.IsZero() || m.Name == c.Self.Name || r.Member == c.View.Primary {
 			continue
 		}
 
+		// A process that only shares a backup's name lacks its state. One with the primary's name
+		// shows that the primary has restarted.
 		hasPrimaryName := m == c.View.Primary
 		if r.Is(m) || hasPrimaryName {
 			voters = append(voters, r)

@@ -22,4 +22,11 @@
 // timeout or a refused connection does not show that a replica has stopped.
 //
 // A witness is a replica or a client that responds to a candidate, and has lost the primary too.
+//
+// A proof names an entry that some journal has recorded as stable. A log without that entry is
+// stale: it has lost acknowledged writes.
+//
+// A takeover prepares each in-sync peer: the peer stops accepting older epochs, and shows its log.
+// The takeover adopts a peer that has recovered, by replacing the former incarnation in the in-sync
+// set. It is forced if an operator lets it continue without a log that it needs.
 package lifecycle

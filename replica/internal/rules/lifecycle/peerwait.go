@@ -97,16 +97,21 @@ func (w PeerWait) Next() PeerAction {
 
 	switch {
 	case w.Complete && hasNewerEpoch:
+		// Only the successor may change the in-sync set now.
 		return ForgetPeer
-	case recovered && w.Awaited && !w.AdoptionFailed: // otherwise it has to join
+	case recovered && w.Awaited && !w.AdoptionFailed:
+		// The peer has restarted with its journal, which may have the last writes. Once the
+		// takeover no longer waits for it, it has to join instead.
 		return AdoptPeer
 	case deposed && timeout > w.Timeouts.Failure():
+		// This takeover cannot succeed any more, and the wait for the peer might never end.
 		return StepDown
 	case timedOut && w.Awaited && consented && !w.Forced:
 		// The store must record the loss before the peer is dropped. After a crash in between, the
 		// next primary would not know that writes may be missing.
 		return Force
 	case w.Behind && timedOut:
+		// This replica cannot send the peer what it lacks, so retaining it would not help.
 		return EvictPeer
 	case w.Behind && !w.NeedsSecondJournal() && !w.NeedsAllJournals():
 		// While journals are missing, even a stale peer must stay in-sync. After another crash, a
@@ -169,15 +174,22 @@ func (w PeerWait) Timeout() time.Duration {
 	r, registered := w.View.Replica(w.Peer.Name)
 	switch {
 	case !w.DependsOnPeers(), w.Plan.abandons(w.Peer.Name):
+		// The peer has no acknowledged write that this replica lacks, or an operator accepts the
+		// loss.
 		return w.Timeouts.Failure()
 	case w.NeedsJournals():
+		// The peer may have the only copy of an acknowledged write.
 		return Forever
 	case registered && !r.Is(w.Peer): // it has restarted without its journal
 		return w.Timeouts.Failure()
 	case w.Complete, w.MinInSync <= 1:
-	// With too few replicas the new epoch would allow no write, and would supersede the peer's
-	// entries if this journal is stale. A recovered peer is about to be adopted.
-	case len(w.View.Replicas) < w.MinInSync, registered && r.Member != w.Peer:
+		// The epoch has started, or this replica may serve alone. The limits below apply.
+	case len(w.View.Replicas) < w.MinInSync:
+		// With too few replicas the new epoch would allow no write, and would supersede the peer's
+		// entries if this journal is stale.
+		return Forever
+	case registered && r.Member != w.Peer:
+		// The peer has recovered its journal, and is about to be adopted.
 		return Forever
 	}
 

@@ -49,11 +49,20 @@ const (
 
 // Verdict evaluates the evidence. The table in docs/internals/protocol.md lists the cases.
 func (v PreVote) Verdict() Verdict {
+	// The primary's name is registered by the primary itself, by a process that has replaced it, or
+	// by none.
 	holder, nameHeld := v.View.Replica(v.View.Primary.Name)
 	registered := nameHeld && holder.Member == v.View.Primary
 	restarted := nameHeld && !registered
+
 	c := v.Clients
+
+	// The replicas' view needs a client's confirmation, unless there is no client or the primary
+	// has restarted.
 	isCorroborated := c.Witnesses > 0 || c.Total == 0 || restarted
+
+	// Replies may not have waited for this replica or its disk. Its takeover then needs a peer's
+	// log.
 	diskMayLag := v.Recovering && needsSecondJournal(v.View)
 	needsPeer := diskMayLag || v.View.MembersMayLag()
 
@@ -77,9 +86,12 @@ func (v PreVote) Verdict() Verdict {
 	case c.OnlyGroups && v.outnumbersPrimary():
 		return Witnessed
 
+	// Most clients reach the candidate and not the primary, so the candidate is not the isolated
+	// one.
 	case c.Witnesses > c.Total/2:
 		return Witnessed
 
+	// A new client cannot reach the primary, and there is no other whose writes could be lost.
 	case c.Newcomer && c.Total == 0:
 		return Witnessed
 
@@ -137,6 +149,7 @@ func (v PreVote) isVetoed() bool {
 			continue
 		}
 
+		// A silent peer has the zero Standing, and therefore counts as safer.
 		_, registered := v.View.Replica(r.Asked.Name)
 		safer := v.LogIncomplete && registered && r.Standing.HasGoodCopy() && r.Standing.MayLead()
 		if r.PrimaryConnected || safer {

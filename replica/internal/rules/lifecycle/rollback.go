@@ -17,6 +17,7 @@ type Log struct {
 // refutes reports whether p shows that l has lost a stable entry of group g, without an operator's
 // consent. An epoch assigns each order number once, so the two identify an entry.
 func refutes(p record.Proof, l Log, g record.Group) bool {
+	// A proof is void if it belongs to a replaced group, or precedes a forced recovery.
 	if p.IsZero() || p.Group != g.ID || p.Epoch < g.LossAcceptedBefore {
 		return false
 	}
@@ -88,11 +89,11 @@ func (r Rollback) Next() (RollbackAction, record.Proof) {
 	switch {
 	case len(missing) == 0, deposed && !r.TakingOver: // a former primary lacks its successor's entries
 		return Proceed, record.Proof{}
-	case deposed:
+	case deposed: // the successor's takeover checks the proofs
 		return Resign, missing[0]
-	case r.View.Group.Proof != missing[0]:
+	case r.View.Group.Proof != missing[0]: // the proof must outlast its holder's registration
 		return RecordProof, missing[0]
-	case !r.TakingOver:
+	case !r.TakingOver: // only a takeover can still obtain the entries
 		return Resign, missing[0]
 	}
 	return AwaitEntries, missing[0]

@@ -122,11 +122,14 @@ func MayReclaimName(view record.State, self, holder record.Replica) bool {
 
 // ToPoll returns the registrations whose responses Next needs.
 func (s Start) ToPoll() []record.Replica {
+	// A group must not be replaced while a replica that could serve it is running.
 	if s.mayReplace() {
 		return slices.DeleteFunc(slices.Clone(s.View.Addressable()), func(r record.Replica) bool {
 			return !s.View.Eligible(r)
 		})
 	}
+
+	// The choice between recovering and joining depends on whether the primary serves.
 	_, recoverable := s.inSync()
 	if primary, ok := s.View.Locate(s.View.Primary); ok && recoverable {
 		return []record.Replica{primary}
@@ -134,22 +137,25 @@ func (s Start) ToPoll() []record.Replica {
 	return nil
 }
 
-// Next returns the next step.
+// Next returns the next step. It depends on the group in the record, and on the group that an
+// operator has allowed this replica to replace, if any.
 func (s Start) Next() StartStep {
 	switch g, old := s.View.Group, s.Plan.Replaces; {
 	case g.IsZero() && old == 0:
 		return s.createFirst()
-	case g.IsZero():
+	case g.IsZero(): // the store has lost the group to replace
 		return s.create(old)
 	case s.isDisposable():
 		return s.replaceDisposable()
 	case g.ID == old:
 		return s.replace()
 	case old != 0 && !g.HasReplaced(old):
+		// The operator has named neither this group nor one that it has already replaced.
 		return failStart(fmt.Errorf(
 			"replica: cannot replace group %x: the store has the unrelated group %x",
 			old, g.ID))
 	}
+
 	return s.enter()
 }
 
@@ -171,6 +177,8 @@ func failStart(err error) StartStep { return StartStep{Action: StartFail, Err: e
 
 // createFirst decides for a store that has no group.
 func (s Start) createFirst() StartStep {
+	// A missing record may mean that the store has lost its data. A new, empty group would then
+	// hide the loss, so NoBootstrap requires an operator's permission.
 	switch {
 	case !s.Standing.MayDefineState():
 		return waitToStart("the group does not exist, and this replica may not become primary")
@@ -180,13 +188,15 @@ func (s Start) createFirst() StartStep {
 	case s.NoBootstrap && !s.View.MayCreate:
 		return waitToStart("the group does not exist; if the store has lost it, run understudyctl reattach or " +
 			"snapshot restore; if it is new, run understudyctl create")
-	// That replica is about to create the group, or serves one whose record the store has lost.
 	case slices.ContainsFunc(s.View.Replicas, func(r record.Replica) bool { return r.Name != s.Name }):
+		// That replica is about to create the group, or serves one whose record the store has lost.
 		return waitToStart("the group does not exist, but another replica is registered")
 	}
 	return s.create(0)
 }
 
+// create decides how to create a group in place of the one with the ID replaces, which may be 0. It
+// refuses to overwrite a journal, which may be the last copy of an earlier group's state.
 func (s Start) create(replaces uint64) StartStep {
 	switch {
 	case s.Journal.Group != 0:
@@ -228,12 +238,17 @@ func (s Start) replace() StartStep {
 			running = append(running, r.Asked.Member)
 		}
 	}
+
 	switch down := s.View.IsDown(); {
 	case !down && len(running) == 0 && s.Waited < s.Timeouts.Recovery():
+		// Registrations outlast killed processes for a while.
 		return waitToStart(awaitsExpiry)
 	case !down:
+		// A replica responds, or keeps renewing its registration.
 		return failStart(GroupNotDownError(g.ID, s.View.InSync))
 	case len(running) > 0 && !g.Reserved:
+		// Replicas run without registrations. A reserved group is only a placeholder, and has no
+		// state to lose.
 		return failStart(GroupNotDownError(g.ID, running))
 	}
 	return s.create(g.ID)
