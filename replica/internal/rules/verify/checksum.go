@@ -76,12 +76,16 @@ type Result struct {
 // may have computed. It returns "" if no difference is known.
 func (r Result) Difference(want uint64) string {
 	switch {
+	// The first two cases count even if the checksums agree.
 	case r.Defect != "":
 		return r.Defect
 	case r.IsPromotion:
 		return "an operator promoted a replica here, whose state may not follow from the earlier entries"
 	case want == NoChecksum || equivalent(want, r.Checksum):
+		// There is nothing to compare with, or at most the encoding differs.
 		return ""
+
+	// The checksums differ. The remaining cases choose the most specific explanation.
 	case r.Unresumed != "":
 		return r.Unresumed
 	case IsParked(want) && IsFinal(r.Checksum):
@@ -111,13 +115,16 @@ const MaxGap = 1 << 19
 func (l *ChecksumLog) Put(first orderstate.OrderNum, values ...uint64) {
 	for i, v := range values {
 		k := first + orderstate.OrderNum(i)
-		if k <= l.base {
+		if k <= l.base { // already compacted
 			continue
 		}
+
+		// Start again after a large gap, whose padding could take any amount of memory.
 		if k > l.Last() && k-l.Last() > MaxGap {
 			l.base = k - 1
 			l.values = nil
 		}
+
 		for l.Last() < k {
 			l.values = append(l.values, NoChecksum)
 		}

@@ -77,6 +77,7 @@ func (d *Mismatch) merge(later *Mismatch) *Mismatch {
 		d, later = later, d
 		d.OtherMethods = later.OtherMethods
 	}
+
 	if later.Method != d.Method && !slices.Contains(d.OtherMethods, later.Method) {
 		d.OtherMethods = append(d.OtherMethods, later.Method)
 	}
@@ -97,9 +98,12 @@ func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 	if len(sums) == 0 {
 		return nil
 	}
+
+	// There is at most one sum per entry, and one for the empty log.
 	if len(sums) > MaxDigests || uint64(len(sums)) > uint64(last)+1 {
 		return fmt.Errorf("replica: invalid digests: %d sums for entries up to %d", len(sums), last)
 	}
+
 	if c.pending == nil || len(sums) > 1 {
 		c.pending = &peerSums{last, sums}
 		c.newest = peerSums{}
@@ -164,16 +168,20 @@ func (c *Comparison) locate(t *peerSums, local *Sums) *Mismatch {
 	other := t.sums[len(t.sums)-1-int(t.last-since):]
 	own = own[since-first:]
 
+	// A difference that already exists at since can be located only within a range of entries.
 	var found *Mismatch
 	delta := c.difference(DecodeDigest(other[0]).Minus(own[0].sum), c.offset)
 	if c.upTo == 0 { // other builds may have executed the earlier entries
 		delta = delta.portable()
 	}
+
 	// The first sum is only a baseline, except for a joiner, whose donor may have diverged.
 	isBaseline := c.upTo == 0 && !c.joiner
 	if delta != (Digest{}) && !isBaseline {
 		found = newMismatch(c.upTo+1, since, delta)
 	}
+
+	// The digest of each later entry is the difference of two consecutive sums.
 	for i := range own[1:] {
 		theirs := DecodeDigest(other[i+1]).Minus(DecodeDigest(other[i]))
 		if delta := c.difference(own[i+1].sum.Minus(own[i].sum), theirs); delta != (Digest{}) {

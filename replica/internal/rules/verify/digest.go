@@ -71,11 +71,13 @@ func (d *Sums) Record(k orderstate.OrderNum, digest Digest, method *string) {
 	if k <= d.last {
 		return
 	}
+
 	for d.last < k { // skipped entries had no output
 		sum := d.ring[d.last%MaxDigests].sum
 		d.last++
 		d.ring[d.last%MaxDigests] = prefixSum{sum: sum}
 	}
+
 	d.ring[k%MaxDigests] = prefixSum{d.ring[k%MaxDigests].sum.Plus(digest.weighted(k)), method}
 	d.first = max(d.first, d.last-min(d.last, MaxDigests-1))
 }

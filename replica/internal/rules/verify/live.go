@@ -37,6 +37,7 @@ func (l *Live) CanCompareState() bool { return l.SameBuild() && l.hasSnapshot }
 
 // Receive stores the sums that the primary of epoch e has sent. See Comparison.Receive.
 func (l *Live) Receive(e orderstate.Epoch, last orderstate.OrderNum, sums []uint64) error {
+	// Each primary has its own sums. A replica without an earlier comparison has just joined.
 	if l.with == nil || l.epoch != e {
 		l.epoch = e
 		l.with = NewComparison(l.with == nil)
@@ -96,6 +97,8 @@ func (l *Live) Disconnected(e Evidence) (d *Mismatch) {
 		return nil
 	}
 
+	// Without an earlier comparison, the sums may have differed before this replica became a
+	// backup.
 	hasBaseline := l.with.UpTo() > 0 || l.since == 0
 	mayBeHarmless := l.CanCompareState() && e.anyHarmless
 	if !hasBaseline || mayBeHarmless {

@@ -69,12 +69,19 @@ func (q *Quarantine) Compared(k orderstate.OrderNum, equal bool) {
 		q.harmless = map[string]bool{}
 	}
 	for method, p := range q.pending {
+		// The comparison says nothing about a later mismatch, and cannot resolve one that needs a
+		// new state.
 		if p.Mismatch.First > k || p.Replace {
 			continue
 		}
+
+		// One unequal result ends a method's exemption permanently.
 		if _, known := q.harmless[method]; !known || !equal {
 			q.harmless[method] = equal
 		}
+
+		// A state that differs must be replaced. An equal one resolves the mismatch, unless the
+		// method may have mismatched again after k.
 		p.Replace = !equal
 		q.pending[method] = p
 		if equal && p.UpTo <= k {
@@ -137,12 +144,15 @@ type Evidence struct {
 
 // Evidence returns the current evidence.
 func (q *Quarantine) Evidence() Evidence {
+	// A stateless service has no state to compare or replace, so nothing is pending for it.
 	e := Evidence{Release: q.release, Pending: len(q.pending) > 0 && !q.Stateless, stateless: q.Stateless,
 		promoted: q.Promotions > 0}
 	for method, p := range q.pending {
 		e.Replace = e.Replace || p.Replace
 		e.AwaitsConsent = e.AwaitsConsent || method == consentKey
 
+		// Report the earliest mismatch that may have changed the state. Later ones may only be its
+		// consequences.
 		mayAffectState := p.Replace || !q.harmless[method]
 		if !mayAffectState {
 			continue
@@ -177,6 +187,9 @@ func (e Evidence) Persistent() (state, release *Mismatch) {
 }
 
 // Reason describes why the replica is quarantined, or returns "" if it is not.
+//
+// It names the remedy too. An incompatible release comes first, because a new state would not end
+// that quarantine.
 func (e Evidence) Reason() string {
 	switch {
 	case e.Release != nil:

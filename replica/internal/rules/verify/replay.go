@@ -54,7 +54,7 @@ func (p *Replay) OtherRelease(after, upTo orderstate.OrderNum) (Release, bool) {
 			if r.Build != p.Build {
 				return r, true
 			}
-			upTo = max(r.First, 1) - 1
+			upTo = max(r.First, 1) - 1 // continue with the entries before this release
 		}
 	}
 	return Release{}, false
@@ -94,6 +94,9 @@ type Replayed struct {
 // Judge returns the verdict on a replayed entry. reordered reports a difference that is tolerated:
 // the same release has produced the same bytes in another order.
 func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
+	// The handler of a stream that could not be resumed may have run in only one of the two
+	// executions. If it wrote, the states differ. Checksums can rule that out only with tables,
+	// whose writes they cover.
 	if r.Unresumed != "" && r.Defect == "" {
 		mayHaveWritten := mayHaveStreamWrites(r.Want) || mayHaveStreamWrites(r.Checksum)
 		hasSameWrites := r.HasTables && equivalent(r.Want, r.Checksum)
@@ -107,6 +110,8 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 		}
 	}
 
+	// Decide whether the entry is a mismatch. What is tolerated depends on whether another release
+	// accepted it.
 	release, other := p.OtherRelease(r.OrderNum-1, r.OrderNum)
 	what := "messages, rows or status code"
 	switch {
@@ -118,13 +123,16 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 		// The primary failed before sending the checksum, but may have acknowledged the call.
 		// Report a mismatch only if the call fails here and another release originally ran it.
 		// Reporting every such entry would turn most crashes during an upgrade into an outage.
+		// If that primary's digest is still to come, the live check decides instead.
 		if !other || !r.Failed || r.LiveFollows {
 			return Verdict{}, false
 		}
 		what = "this release rejects a request that may have succeeded"
 	case other && equivalent(r.Want, r.Checksum):
+		// Releases may encode the same message differently.
 		return Verdict{}, false
 	case !other && Reordered(r.Want, r.Checksum):
+		// The handler has probably listed a map, whose order varies between executions.
 		return Verdict{}, true
 	}
 
