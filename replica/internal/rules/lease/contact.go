@@ -50,6 +50,9 @@ func (c *Contact) RecordRead(r Read, t timeouts.Set) {
 		c.lastRead = r.Start
 		c.failedAt = 0
 		c.err = nil
+
+		// Measure from the end of the first read to the start of the last, so that one slow read
+		// does not count as a long time with a working store.
 		if c.primaryStranded {
 			c.strandedFrom = cmp.Or(c.strandedFrom, r.RunTime)
 			c.strandedTo = r.RunTime - (r.End - r.Start)
