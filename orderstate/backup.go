@@ -52,6 +52,7 @@ func NewBackup(h *History, epoch Epoch, start OrderNum) (*Backup, error) {
 		validIn: h.epochs.newest(), executed: h.compacted,
 		attached: map[Session]attachment{}, base: unknownBase,
 	}
+
 	if start != 0 {
 		table, err := h.epochs.with(Start{epoch, start})
 		if err != nil {
@@ -86,12 +87,18 @@ func (b *Backup) Stable() OrderNum { return b.stable }
 // client has already completed or abandoned the call. A stored message that matches the digest in
 // its order entry is never replaced.
 func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
+	// Keep the stored copy if m repeats it, or if the primary has ordered exactly that copy. A
+	// client could otherwise replace it with other bytes.
 	if old, ok := b.h.messages.held[m.MessageID]; ok && (old.Digest == m.Digest || b.IsAnnounced(old)) {
 		return true, Changes{}
 	}
+
+	// The message belongs to an open session, or to one whose Open entry has yet to reach the log.
 	if !b.h.log(m) && !b.logEarly(m) {
 		return false, Changes{}
 	}
+
+	// A pending entry may have been waiting for this message.
 	last := b.Last()
 	// Ignore a DivergedError here: it is recorded, and the next call of Receive returns it.
 	_ = b.advance()
@@ -110,12 +117,14 @@ func (b *Backup) IsAnnounced(m Message) bool {
 	if len(b.pendingDestOrder) == 0 {
 		return false
 	}
+
 	if b.pendingByID == nil {
 		b.pendingByID = make(map[MessageID]OrderNum, len(b.pendingDestOrder))
 		for k, o := range b.pendingDestOrder {
 			b.indexPending(k, o)
 		}
 	}
+
 	o, ok := b.pendingDestOrder[b.pendingByID[m.MessageID]]
 	return ok && o.Kind.HasMessage() && o.Message() == m.MessageID && o.Digest == m.Digest
 }
@@ -146,13 +155,21 @@ func (b *Backup) removePending(o Ordered) {
 
 // logEarly stores a message whose session is not open yet. It returns false if it discards m.
 func (b *Backup) logEarly(m Message) bool {
+	// A session's number is that of its Open entry. If the log has passed it, m is not early.
 	at := OrderNum(m.Session)
 	if at <= b.Last() {
 		return m.SeqNum == 0 && b.h.Known(m.Session) // a duplicate of the opening message
 	}
-	if o, ok := b.pendingDestOrder[at]; m.SeqNum != 0 && (!ok || o.Kind != Open) {
+
+	// Accept a request only if the primary has announced its session. Nothing would free the
+	// requests of a session that never opens.
+	isRequest := m.SeqNum != 0
+	o, isPending := b.pendingDestOrder[at]
+	willOpen := isPending && o.Kind == Open
+	if isRequest && !willOpen {
 		return false
 	}
+
 	if _, ok := b.h.messages.held[m.MessageID]; !ok {
 		b.early[m.Session] = append(b.early[m.Session], m.SeqNum)
 	}
@@ -185,6 +202,7 @@ func (b *Backup) Receive(r Run) (Changes, error) {
 	if err := b.insert(r); err != nil {
 		return Changes{}, err
 	}
+
 	last := b.Last()
 	err := b.advance()
 	return b.changesSince(last), err
@@ -193,21 +211,27 @@ func (b *Backup) Receive(r Run) (Changes, error) {
 // insert adds the entries of r to pendingDestOrder (the outer loop of FIG. 10).
 func (b *Backup) insert(r Run) error {
 	for _, o := range r.Entries {
+		// A later epoch has assigned this order number again.
 		if b.h.epochs.superseded(r.Epoch, o.OrderNum) {
 			continue
 		}
+
 		if mine, ok := b.h.at(o.OrderNum); ok {
-			// A duplicate from the current epoch must be identical.
+			// A duplicate from the current epoch must be identical. One from an older epoch, which
+			// only a takeover merges, does not override the log.
 			if r.Epoch >= b.acknowledged && mine.OrderInfo != o {
 				return b.diverge(o.OrderNum)
 			}
 			continue
 		}
-		if o.OrderNum <= b.Last() {
+		if o.OrderNum <= b.Last() { // already compacted
 			continue
 		}
-		if old, ok := b.pendingDestOrder[o.OrderNum]; ok &&
-			(old.Epoch >= r.Epoch || without(r123Highest)) {
+
+		// Of two entries with one order number, that of the higher epoch wins (the log selection
+		// rule).
+		old, isPending := b.pendingDestOrder[o.OrderNum]
+		if isPending && (old.Epoch >= r.Epoch || without(r123Highest)) {
 			continue
 		}
 		b.addPending(Ordered{o, r.Epoch})
@@ -224,6 +248,8 @@ func (b *Backup) advance() error {
 	return b.appendReady()
 }
 
+// diverge records a conflict with the group's order at entry k, and returns the error for the first
+// such conflict.
 func (b *Backup) diverge(k OrderNum) error {
 	if b.diverged == 0 {
 		b.diverged = k
@@ -231,22 +257,28 @@ func (b *Backup) diverge(k OrderNum) error {
 	return &DivergedError{b.diverged}
 }
 
+// appendReady moves pending entries to the log, until an entry or its message is missing.
 func (b *Backup) appendReady() error {
 	if b.diverged != 0 {
 		return &DivergedError{b.diverged}
 	}
+
 	for {
 		nextOrderNum := b.Last() + 1
 		o, ok := b.pendingDestOrder[nextOrderNum]
 		if !ok {
 			return nil
 		}
+
+		// The primary has appended this entry to its own log. If it does not fit here, the logs
+		// differ.
 		if !b.h.canAppend(o.OrderInfo) {
 			return b.diverge(nextOrderNum)
 		}
 		if !b.present(o.OrderInfo) {
 			return nil
 		}
+
 		b.removePending(o)
 		b.h.append(o)
 		if o.Kind == Expire {
@@ -263,6 +295,7 @@ func (b *Backup) Discard(id MessageID) {
 	if s == nil {
 		return
 	}
+
 	k, held := s.calls[id.SeqNum]
 	if held && k == 0 && !b.IsAnnounced(b.h.messages.held[id]) {
 		b.h.messages.drop(s, id)
@@ -279,13 +312,14 @@ func (b *Backup) resolveEarly(n Session, ordered Kind) {
 		return
 	}
 	delete(b.early, n)
+
 	s := b.h.sessions.open(n)
 	for _, q := range early {
 		switch {
-		case q == 0 && ordered == Command:
-		case s == nil:
+		case q == 0 && ordered == Command: // the entry's own message
+		case s == nil: // the entry has opened no session
 			b.h.messages.drop(nil, MessageID{n, q})
-		case q != 0:
+		case q != 0: // a request, which now waits to be ordered
 			s.calls[q] = 0
 			s.waiting.add(1, b.h.messages.held[MessageID{n, q}].Size)
 		}
@@ -421,9 +455,11 @@ func (b *Backup) Prepare(e Epoch) ([]Ordered, error) {
 		b.acknowledged = e
 		b.started = false
 	}
+
 	if b.diverged != 0 {
 		return nil, &DivergedError{b.diverged}
 	}
+
 	known := slices.Clone(b.h.Above(b.stable))
 	for _, k := range sorted(maps.Keys(b.pendingDestOrder)) {
 		known = append(known, b.pendingDestOrder[k])
@@ -438,6 +474,8 @@ func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error
 	if e < b.acknowledged {
 		return Changes{}, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
 	}
+
+	// Validate the starts on a copy of the table, so that a refusal changes nothing.
 	table, err := b.h.epochs.with(append(slices.Clone(earlier), Start{e, first})...)
 	if err != nil {
 		return Changes{}, err
@@ -445,22 +483,27 @@ func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error
 	if newest := table.newest(); newest > e {
 		return Changes{}, fmt.Errorf("orderstate: start of epoch %d lists the later epoch %d", e, newest)
 	}
-	if e == b.acknowledged && b.started {
+	if e == b.acknowledged && b.started { // a repeated start
 		return Changes{}, nil
 	}
 	if err := b.checkStable(table); err != nil {
 		return Changes{}, err
 	}
+
+	// Fence the older epochs even if this log turns out to have diverged.
 	b.acknowledged = e
 	b.started = false
 	if err := b.adopt(table); err != nil {
 		return Changes{}, err
 	}
 	b.h.prune(b.pendingDestOrder)
+
+	// The new primary treats every session as detached, until this backup attaches it again.
 	b.started = true
 	b.validIn = e
 	b.base = first - 1
 	clear(b.attached)
+
 	last := b.Last()
 	err = b.advance()
 	return b.changesSince(last), err
@@ -502,11 +545,17 @@ func (b *Backup) adopt(table epochTable) error {
 		}
 	}
 	b.dropEarly()
+
+	// Compacted entries no longer have an epoch to check. They were valid in validIn, so only a
+	// later epoch that starts among them replaces any.
 	for _, s := range table.starts {
-		if b.validIn != 0 && s.Epoch > b.validIn && s.First <= b.h.compacted {
+		isLater := b.validIn != 0 && s.Epoch > b.validIn
+		if isLater && s.First <= b.h.compacted {
 			return b.diverge(s.First)
 		}
 	}
+
+	// The application may have executed any entry in the log, and cannot undo it.
 	for _, o := range b.h.Above(b.h.compacted) {
 		if table.superseded(o.Epoch, o.OrderNum) {
 			return b.diverge(o.OrderNum)

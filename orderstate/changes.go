@@ -20,6 +20,13 @@ type Changes struct {
 
 // Merge returns the combined changes of two events.
 func (c Changes) Merge(next Changes) Changes {
-	return Changes{c.Appended + next.Appended, c.Missing || next.Missing, c.Stable || next.Stable, c.Ready ||
-		next.Ready, c.Replies || next.Replies, c.Required || next.Required, c.Push || next.Push}
+	return Changes{
+		Appended: c.Appended + next.Appended,
+		Missing:  c.Missing || next.Missing,
+		Stable:   c.Stable || next.Stable,
+		Ready:    c.Ready || next.Ready,
+		Replies:  c.Replies || next.Replies,
+		Required: c.Required || next.Required,
+		Push:     c.Push || next.Push,
+	}
 }

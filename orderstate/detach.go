@@ -63,6 +63,7 @@ func (b *Backup) Detach(n Session) (number uint64, ok bool) {
 	if !ok || a.confirmed || !b.started {
 		return 0, false
 	}
+
 	if a.number == 0 {
 		b.detachRequests++ // numbers are never reused
 		a = attachment{number: b.detachRequests, confirmed: without(r11Confirmed)}
@@ -101,6 +102,8 @@ func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 		return
 	}
 
+	// The client may have accepted results up to upTo. Until this backup holds those entries, a
+	// takeover must still wait for it; see Detached.
 	if upTo <= b.Last() || without(r11Follows) {
 		delete(b.attached, n)
 		return

@@ -32,12 +32,18 @@ func CountDiverged(own []Start, last OrderNum, group []Start) (uint64, error) {
 	if last > 0 && EpochAt(group, last+1) == 0 {
 		return 0, errors.New("orderstate: the log ends before the oldest epoch that the group has retained")
 	}
+
+	// Step back from the end of the log, one epoch start at a time, until the histories agree.
 	all := slices.Concat(own, group)
 	common := last
 	for common > 0 {
-		if a, b := EpochAt(own, common), EpochAt(group, common); a == b || a == 0 || b == 0 {
+		ownEpoch := EpochAt(own, common)
+		groupEpoch := EpochAt(group, common)
+		isUnknown := ownEpoch == 0 || groupEpoch == 0
+		if ownEpoch == groupEpoch || isUnknown {
 			break
 		}
+
 		first := OrderNum(1) // the highest epoch start in either history that is at most common
 		for _, s := range all {
 			if s.First <= common {

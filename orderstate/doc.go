@@ -2,6 +2,8 @@
 // the patent, plus takeover. It ensures that replicas execute messages at most once, in the same
 // order and without silent loss. See docs/internals/protocol.md for the specification.
 //
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
+//
 // Programs do not import this package. The interceptors of package interceptor drive it, and the
 // comment of that package follows one call through the code. docs/internals/patent-map.md maps the
 // patent's terms and figures.
@@ -21,6 +23,17 @@
 // A [History] passes from Backup to Takeover to Primary, and back to Backup after a handover.
 // Methods return [Changes] that the caller must act on. An entry is stable (committed) once every
 // required backup holds it and its message.
+//
+// These terms recur:
+//
+//   - An entry names a message, such as a request, but travels apart from it. At a backup, an entry
+//     is pending until it can be appended to the log. A message is waiting until its entry is in
+//     the log, and is early if the entry that opens its session is not there yet.
+//   - An epoch's start is the first order number that its primary assigns. That primary inherits
+//     the entries before it. Entries of older epochs from there on are superseded.
+//   - A replica has diverged if its log has a superseded or conflicting entry. It must join again.
+//   - A session's low-water mark is the sequence number up to which its client retries no call.
+//   - To compact an entry is to discard it once the application's state includes its effect.
 //
 // The package has no goroutines, clocks, locks or I/O, so the model checker runs the production
 // code. Callers must serialize access to each value. AppendTo, Clone and Valid exist for tests.

@@ -23,6 +23,7 @@ func (t *epochTable) learn(s Start) error {
 	if s.Epoch == 0 || s.First == 0 {
 		return fmt.Errorf("orderstate: epoch %d cannot start at %d", s.Epoch, s.First)
 	}
+
 	i, found := slices.BinarySearchFunc(t.starts, s.Epoch, func(a Start, e Epoch) int {
 		return cmp.Compare(a.Epoch, e)
 	})
@@ -62,6 +63,8 @@ func (t *epochTable) superseded(a Epoch, k OrderNum) bool {
 // prune drops the epochs that are not needed to validate entries above k. An epoch is dropped if a
 // later one starts at the same or a lower order number, or starts at or below k+1.
 func (t *epochTable) prune(k OrderNum) {
+	// Go from the newest epoch, which always stays, to the oldest. Collect the result in
+	// t.starts[kept:].
 	kept := len(t.starts)
 	var least OrderNum // the lowest start of a later epoch
 	for i := len(t.starts) - 1; i >= 0; i-- {

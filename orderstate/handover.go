@@ -28,6 +28,7 @@ func (p *Primary) Demote() (*Backup, error) {
 		return nil, fmt.Errorf("orderstate: demote: epoch %d has entries up to %d, but is stable only to %d", p.epoch,
 			p.Last(), p.stable)
 	}
+
 	b, err := NewBackup(p.h, p.epoch, p.first)
 	if err != nil {
 		return nil, err
@@ -35,6 +36,8 @@ func (p *Primary) Demote() (*Backup, error) {
 	b.executed = b.Last()
 	b.stable = b.Last()
 	b.stableIn = p.epoch
+
+	// The backup owns the log now. Give p an empty one, so that p cannot change the other.
 	if p.h, err = NewHistory(b.Last(), b.h.lastTime, b.h.epochs.clone().starts, nil); err != nil {
 		return nil, err
 	}
@@ -52,14 +55,20 @@ func (p *Primary) Demote() (*Backup, error) {
 func (b *Backup) AcceptHandover(e Epoch, first OrderNum, peers []Replica) (*Takeover, error) {
 	in := b.acknowledged
 	last := b.Last()
-	if (!b.started || last+1 != first) && !without(r14Stable) {
+
+	// The successor collects no logs, so it must already have exactly the former primary's.
+	hasWholeLog := b.started && last+1 == first
+	if !hasWholeLog && !without(r14Stable) {
 		return nil, fmt.Errorf("orderstate: handover starts epoch %d at %d, but the local log ends at %d",
 			e, first, last)
 	}
+
 	t, err := b.BeginTakeover(e, nil, false)
 	if err != nil {
 		return nil, err
 	}
+
+	// A primary hands over only once its whole log is stable.
 	b.stable = last
 	b.stableIn = in
 	for _, r := range peers {

@@ -106,12 +106,16 @@ func (h *History) Sessions() []Session { return h.sessions.numbers() }
 // clamped to [CompactedTo, Last].
 func (h *History) SessionStates(executed OrderNum) []SessionState {
 	executed = min(max(executed, h.compacted), h.Last())
+
+	// The session table describes the end of the log. A replica that restores the snapshot appends
+	// the later entries again, so their effects must be left out.
 	marks := map[Session]SeqNum{} // each session's highest AnsweredUpTo in the log, up to executed
 	for _, o := range h.order.all()[:executed-h.compacted] {
 		if o.Kind == Request {
 			marks[o.Session] = max(marks[o.Session], h.messages.held[o.Message()].AnsweredUpTo)
 		}
 	}
+
 	var states []SessionState
 	for _, n := range sorted(maps.Keys(h.sessions.known)) {
 		s := h.sessions.known[n]
@@ -123,8 +127,11 @@ func (h *History) SessionStates(executed OrderNum) []SessionState {
 
 		state := SessionState{Session: n, Nonce: s.nonce, AnsweredUpTo: max(s.compactedMark, marks[n]),
 			Ordered: map[SeqNum]OrderNum{}}
+
+		// These calls have been executed, and their client may still retry them.
 		for q, k := range s.calls {
-			if k != 0 && k <= executed && q > state.AnsweredUpTo {
+			isExecuted := k != 0 && k <= executed
+			if isExecuted && q > state.AnsweredUpTo {
 				state.Ordered[q] = k
 			}
 		}
@@ -208,6 +215,8 @@ func (h *History) log(m Message) bool {
 	if s == nil || m.SeqNum <= s.answered {
 		return false
 	}
+
+	// The lookup also yields 0 for an unknown call. Storing 0 marks it as held, but not ordered.
 	if s.calls[m.SeqNum] == 0 {
 		s.calls[m.SeqNum] = 0
 		h.messages.add(s, m)
@@ -218,21 +227,29 @@ func (h *History) log(m Message) bool {
 // canAppend reports whether appending o preserves the History invariants. It does not require the
 // message to be present.
 func (h *History) canAppend(o OrderInfo) bool {
+	// Handlers must never see the time go backwards (H3).
 	if last, ok := h.at(h.Last()); ok && o.Time < last.Time {
 		return false
 	}
+
 	switch s := h.sessions.open(o.Session); o.Kind {
 	case Open:
+		// A client that retries its opening must not get a second session (H4). The nonce is in the
+		// message, so it can be checked only once that is held.
 		m, held := h.messages.held[o.Message()]
 		_, opened := h.sessions.byNonce[m.Nonce]
 		return s == nil && !(held && opened)
 	case Expire, Abort, Resume:
+		// These act on a session, which must be open (H4).
 		return s != nil
 	case Barrier:
 		return true
 	case Command:
+		// Its Session field only identifies its message, and must not collide with a real session.
 		return s == nil
 	default:
+		// A request that its client has finished, or that is already ordered, could execute twice
+		// (H2).
 		return s != nil && o.SeqNum > s.answered && s.calls[o.SeqNum] == 0
 	}
 }
@@ -262,6 +279,7 @@ func (h *History) compact(k OrderNum) {
 	if k <= h.compacted {
 		return
 	}
+
 	n := min(k, h.Last()) - h.compacted
 	for _, o := range h.order.all()[:n] {
 		h.compactedTime = o.Time
@@ -275,6 +293,7 @@ func (h *History) compact(k OrderNum) {
 			s.compact(h.messages.compact(o.Message()).AnsweredUpTo)
 		}
 	}
+
 	h.order.drop(int(n))
 	h.compacted += n
 }
@@ -305,12 +324,15 @@ func (h *History) prune(pending map[OrderNum]Ordered) {
 
 // pruneStarts is the part of prune that considers only order numbers.
 func (h *History) pruneStarts() {
+	// The client of an open session may have accepted any entry since its opening.
 	below := h.compacted
 	for n, s := range h.sessions.known {
 		if s.expired == 0 {
 			below = min(below, OrderNum(n)-1)
 		}
 	}
+
+	// With a journal, also keep the newest starts; see retainedStarts.
 	if h.durable.enabled {
 		h.epochs.prune(0) // epochs without entries do not count toward retainedStarts
 		n := len(h.epochs.starts)

@@ -75,6 +75,7 @@ func NewPrimary(
 		return nil, err
 	}
 	h.prune(nil)
+
 	p := &Primary{
 		h: h, epoch: epoch, first: first, stable: min(stable, h.Last()), max: pendingSourceOrderMax,
 		members: map[Replica]acknowledgement{}, number: 1, reflected: map[Session]OrderNum{},
@@ -84,6 +85,7 @@ func NewPrimary(
 	if without(r123Pending) {
 		p.stable = h.Last()
 	}
+
 	p.pushed = max(p.stable, h.compacted)
 	for _, m := range members {
 		p.members[m] = acknowledgement{}
@@ -93,6 +95,7 @@ func NewPrimary(
 			}
 		}
 	}
+
 	p.effects = h.unstableEffects(p.stable)
 	p.advanceStable()
 	return p, nil
@@ -124,12 +127,15 @@ func (p *Primary) Classify(id MessageID, answeredUpTo SeqNum) Verdict {
 	return v
 }
 
+// classify is Classify without recording the low-water mark.
 func (p *Primary) classify(id MessageID, answeredUpTo SeqNum) Verdict {
 	s := p.h.sessions.open(id.Session)
 	switch {
 	case s == nil:
 		return Unknown
 	case id.SeqNum <= max(s.answered, answeredUpTo), len(p.declared) > 0 && id.SeqNum <= p.declared[id.Session]:
+		// The low-water mark can come from the log, from this request, or from one that was not
+		// ordered.
 		return Answered
 	case s.calls[id.SeqNum] != 0:
 		return Duplicate
@@ -230,6 +236,8 @@ func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	if p.h.holdsReplies(o) {
 		p.effects = append(p.effects, o.OrderNum)
 	}
+
+	// Without backups, no acknowledgement will advance the stable point.
 	if len(p.members) == 0 {
 		p.advanceStable()
 	}
@@ -302,11 +310,17 @@ func (p *Primary) Receive(n Session, heldUpTo OrderNum, destOrderInfo []Envelope
 	if p.h.sessions.open(n) == nil {
 		return
 	}
+
+	// Later replies omit what the client holds. Requests can overtake each other, so keep the
+	// maximum.
 	if heldUpTo > p.held[n] {
 		p.held[n] = heldUpTo
 	}
+
 	for _, e := range destOrderInfo {
-		if e.Epoch == p.epoch && e.check() == nil && e.Last() <= p.Last() && e.Last() > p.reflected[n] {
+		// Clients are not trusted, so count only a run that this primary can have sent.
+		isPlausible := e.Epoch == p.epoch && e.check() == nil && e.Last() <= p.Last()
+		if isPlausible && e.Last() > p.reflected[n] {
 			p.reflected[n] = e.Last()
 			if without(r3OneReflection) { // mutation test: one client's reflection commits the entry (FIG. 9)
 				p.stable = max(p.stable, e.Last())
@@ -333,12 +347,19 @@ func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, erro
 	if k > p.Last() {
 		return Changes{}, fmt.Errorf("orderstate: %s acknowledged entry %d, but the log ends at %d", r, k, p.Last())
 	}
+
+	// Ignore a repetition. The first acknowledgement counts even if k is 0, because it confirms the
+	// epoch's start.
 	if before.started && k <= before.upTo {
 		return Changes{}, nil
 	}
 	p.members[r] = acknowledgement{upTo: k, round: before.round, started: true, joined: before.joined}
+
 	// A backup may acknowledge the epoch's start before it has every earlier entry.
 	wasBehind := !before.started || before.upTo < p.first-1
+
+	// Replies to the sessions that are detached at r wait for r itself, and not for the stable
+	// point.
 	changes := Changes{Replies: p.hasDetached(r), Ready: wasBehind && p.ReadyToServe()}
 	if before.started && before.upTo > p.stable {
 		return changes, nil // another replica is holding back the stable point
@@ -362,6 +383,7 @@ func (p *Primary) advanceStable() bool {
 	if stable <= p.stable {
 		return false
 	}
+
 	p.stable = stable
 	for len(p.effects) > 0 && p.effects[0] <= stable {
 		p.effects = p.effects[1:]
@@ -436,15 +458,22 @@ func (p *Primary) Acknowledged(r Replica) (OrderNum, bool) {
 
 // ReadyToServe reports whether all in-sync peers, and the local disk if any, hold the epoch's start
 // and every earlier entry. It does not wait for replicas that joined later.
+//
+// Until then, a second failure could lose the log that only this primary has assembled (the
+// sync-before-serve rule).
 func (p *Primary) ReadyToServe() bool {
-	if !p.h.durable.hasStart(p.epoch) || p.h.durable.order(p.Last()) < p.first-1 {
+	lastInherited := p.first - 1
+	if !p.h.durable.hasStart(p.epoch) || p.h.durable.order(p.Last()) < lastInherited {
 		return false
 	}
+
 	for _, a := range p.members {
 		if without(r124) {
 			return true
 		}
-		if !a.joined && (!a.started || a.upTo < p.first-1) {
+
+		hasCaughtUp := a.started && a.upTo >= lastInherited
+		if !a.joined && !hasCaughtUp {
 			return false
 		}
 	}

@@ -28,6 +28,7 @@ func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) err
 	for _, m := range messages {
 		byID[m.MessageID] = m
 	}
+
 	for _, o := range order {
 		if o.OrderNum <= h.Last() {
 			if mine, ok := h.at(o.OrderNum); ok && mine.OrderInfo != o.OrderInfo {
@@ -39,9 +40,12 @@ func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) err
 			return err
 		}
 	}
+
 	if err := b.learn(starts...); err != nil {
 		return err
 	}
+
+	// Everything that came from the journal is already on disk.
 	if h.durable.enabled {
 		b.SetDurable(h.epochs.newest(), h.Last())
 	}
@@ -75,12 +79,16 @@ func (h *History) restoreEntry(o Ordered, m Message) error {
 		h.messages.add(nil, m)
 	case o.Kind == Open:
 		h.messages.add(nil, m)
-		if !h.canAppend(o.OrderInfo) { // the nonce already has an open session
+
+		// Only now that the message is held can canAppend see whether its nonce already has a
+		// session.
+		if !h.canAppend(o.OrderInfo) {
 			return fmt.Errorf("orderstate: replay: entry %v opens a session twice", o)
 		}
 	case o.Kind == Request && !h.log(m):
 		return fmt.Errorf("orderstate: replay: entry %v is at or below its session's low-water mark", o)
 	}
+
 	h.append(o)
 	return nil
 }

@@ -37,21 +37,29 @@ type SessionState struct {
 
 // learn adds a session from a snapshot that includes the entries up to executed.
 func (t *sessionTable) learn(s SessionState, executed OrderNum) error {
-	_, opened := t.byNonce[s.Nonce]
-	if s.Session == 0 || OrderNum(s.Session) > executed || opened || t.known[s.Session] != nil {
+	// A snapshot comes from a disk or a peer, and may be malformed. A session's number is that of
+	// its Open entry, which the snapshot must include.
+	isInSnapshot := s.Session != 0 && OrderNum(s.Session) <= executed
+	_, hasNonce := t.byNonce[s.Nonce]
+	isDuplicate := hasNonce || t.known[s.Session] != nil
+	if !isInSnapshot || isDuplicate {
 		return fmt.Errorf("orderstate: invalid or duplicate session %d in snapshot at %d", s.Session,
 			executed)
 	}
+
 	known := &session{number: s.Session, nonce: s.Nonce, answered: s.AnsweredUpTo, compactedMark: s.AnsweredUpTo,
 		calls: make(map[SeqNum]OrderNum, len(s.Ordered))}
 	for q, k := range s.Ordered {
-		if k <= OrderNum(s.Session) || k > executed || q <= s.AnsweredUpTo {
+		// A call lies between its session's opening and the snapshot, which omits finished calls.
+		isInRange := OrderNum(s.Session) < k && k <= executed
+		if !isInRange || q <= s.AnsweredUpTo {
 			return fmt.Errorf("orderstate: invalid message %d/%d with order number %d in snapshot at %d", s.Session, q,
 				k, executed)
 		}
 		known.calls[q] = k
 		known.ordered++
 	}
+
 	t.known[s.Session] = known
 	t.byNonce[s.Nonce] = s.Session
 	return nil
@@ -125,6 +133,7 @@ func (s *session) compact(mark SeqNum) {
 
 // between calls f for each message in (low, high], in O(min(high-low, len(s.calls))) time.
 func (s *session) between(low, high SeqNum, f func(q SeqNum, k OrderNum)) {
+	// A client chooses its sequence numbers, so the range can be huge.
 	if high-low > SeqNum(len(s.calls)) {
 		for q, k := range s.calls {
 			if low < q && q <= high {
@@ -133,6 +142,7 @@ func (s *session) between(low, high SeqNum, f func(q SeqNum, k OrderNum)) {
 		}
 		return
 	}
+
 	for q := low; q < high; {
 		q++
 		if k, ok := s.calls[q]; ok {

@@ -77,14 +77,19 @@ func (s *Source) NewEpoch(e Epoch) bool {
 	if e <= s.epoch {
 		return false
 	}
+
 	s.epoch = e
 	s.started = false
 	s.first = 0
 	if !without(r2HeldFromZero) {
 		s.held = 0
 	}
+
+	// A client that has observed nothing can have lost nothing. Any other must wait for Start.
 	s.verified = len(s.accepted) == 0 && s.stable == 0
 	s.deferredStable = 0
+
+	// The required set and its acknowledgements count only in their own epoch.
 	s.number = 0
 	s.required = nil
 	s.quorum = 0
@@ -102,6 +107,7 @@ func (s *Source) Start(e Epoch, first, stable OrderNum, earlier []Start) error {
 	if e != s.epoch {
 		return &FencedError{Epoch: e, Acknowledged: s.epoch}
 	}
+
 	starts := slices.DeleteFunc(slices.Clone(earlier), func(st Start) bool {
 		return st.Epoch > e || without(i5AnyEpoch)
 	})
@@ -111,6 +117,7 @@ func (s *Source) Start(e Epoch, first, stable OrderNum, earlier []Start) error {
 	if err := s.lost(); err != nil {
 		return err
 	}
+
 	s.verified = true
 	s.LearnStable(e, max(stable, s.deferredStable))
 	s.forgetStable()
@@ -125,6 +132,7 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 	}
 	s.epochs = table
 	s.pendingRemoteOrder.deleteFunc(s.obsolete)
+
 	if !s.started {
 		s.started = true
 		s.first = first
@@ -137,15 +145,20 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 
 // lost returns a LostError if a later epoch has discarded an accepted reply or a committed entry.
 func (s *Source) lost() error {
+	// Report the highest of the lost replies, whatever the order of the map.
 	var lost *LostError
 	for a, k := range s.accepted {
 		if s.epochs.superseded(a, k) && (lost == nil || k > lost.OrderNum) {
 			lost = &LostError{OrderNum: k, Epoch: a}
 		}
 	}
+
+	// s.accepted omits the replies that have become stable, so check the stable point too. Its loss
+	// is the more serious one, and takes precedence.
 	if s.epochs.superseded(s.stableIn, s.stable) && s.stable > 0 && !without(i5Stable) {
 		lost = &LostError{OrderNum: s.stable, Epoch: s.stableIn, Stable: true}
 	}
+
 	if lost == nil {
 		return nil
 	}
@@ -162,6 +175,7 @@ func (s *Source) Receive(a Announcement) error {
 	if err := a.check(); err != nil {
 		return err
 	}
+
 	if s.started {
 		if a.EpochFirst != s.first {
 			return fmt.Errorf("orderstate: run starts epoch %d at %d, but its known start is %d", a.Epoch,
@@ -170,6 +184,8 @@ func (s *Source) Receive(a Announcement) error {
 		s.insert(a)
 		return nil
 	}
+
+	// The announcement has overtaken Start, and carries the epoch's start itself.
 	if err := s.learn(a.EpochFirst, Start{a.Epoch, a.EpochFirst}); err != nil {
 		return err
 	}
@@ -183,13 +199,19 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 	if e != s.epoch || e == 0 || stable <= s.stable {
 		return
 	}
+
+	// This epoch may have given the order number of an accepted reply to another entry. Forgetting
+	// that reply as stable would hide its loss.
 	if !s.verified {
 		s.deferredStable = max(s.deferredStable, stable)
 		return
 	}
+
 	s.stable = stable
 	s.stableIn = e
 	s.forgetStable()
+
+	// Within an epoch the runs are sorted, so the obsolete ones come first.
 	list := s.pendingRemoteOrder.all()
 	n := 0
 	for n < len(list) && s.obsolete(n, list[n]) {
@@ -199,6 +221,8 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 	if n < len(list) && list[n].Epoch != s.epoch { // a run of an older epoch ended the scan; check the rest too
 		s.pendingRemoteOrder.deleteFunc(s.obsolete)
 	}
+
+	// Stable entries count as held, which may close the gap before runs that have already arrived.
 	if s.started && stable > s.held {
 		s.held = stable
 		s.extend(s.base())
@@ -225,12 +249,18 @@ func (s *Source) obsolete(i int, r pendingRun) bool {
 	if r.Last() <= s.stable || s.epochs.superseded(r.Epoch, max(r.First, s.stable+1)) {
 		return true
 	}
+
+	// If the next run starts within or just after the stable entries, it has all unstable entries
+	// of r.
 	list := s.pendingRemoteOrder.all()
 	return i+1 < len(list) && list[i+1].Epoch == r.Epoch && list[i+1].First-1 <= s.stable
 }
 
 // insert adds announcement a to pendingRemoteOrder and drops redundant announcements: those whose
 // entries are all committed or contained in other announcements of the same epoch.
+//
+// The runs of an epoch are sorted and none contains another, so both their first and their last
+// entries ascend. Only the neighbours of the new run therefore need checking.
 func (s *Source) insert(a Announcement) {
 	list := s.pendingRemoteOrder.all()
 	base := s.base()
@@ -242,31 +272,43 @@ func (s *Source) insert(a Announcement) {
 		}
 		return max(s.stable, list[i-1].Last())
 	}
+
+	// Concurrent replies repeat each other's entries, so the new run often adds nothing.
 	isInEarlierRuns := last(at) >= a.Last()
 	isInNextRun := at < len(list) && list[at].First == a.First && list[at].Last() >= a.Last()
 	if isInEarlierRuns || isInNextRun {
 		return
 	}
 
+	// The new run replaces list[at:end]. Begin with the runs that it contains.
 	end := at
-	for end < len(list) && list[end].Last() <= a.Last() { // find the runs that the new one contains
+	for end < len(list) && list[end].Last() <= a.Last() {
 		end++
 	}
+
+	// If it contains none, and there is no gap between its neighbours, those have all of its
+	// entries.
 	if end == at && at < len(list) && list[at].First-1 <= last(at) {
-		return // the neighbouring runs already contain all of the new entries
+		return
 	}
-	if at > base && a.First-1 <= last(at-1) { // the new run makes the previous one redundant
+
+	// A neighbour is redundant if the new run reaches the entries on that neighbour's other side.
+	if at > base && a.First-1 <= last(at-1) {
 		at--
 	}
-	if end+1 < len(list) && list[end+1].First-1 <= a.Last() { // the new run makes the next one redundant
+	if end+1 < len(list) && list[end+1].First-1 <= a.Last() {
 		end++
 	}
+
 	s.arrivals++
 	s.pendingRemoteOrder.replace(at, end, pendingRun{a, s.arrivals, s.arrivals})
+
+	// Multicast searches backwards for new arrivals, and must not stop before it reaches this one.
 	list = s.pendingRemoteOrder.all()
 	for i := at + 1; i < len(list); i++ {
 		list[i].newest = s.arrivals
 	}
+
 	s.extend(at)
 }
 
@@ -318,6 +360,7 @@ func (s *Source) Multicast(reflected uint64) (destOrderInfo []Announcement, now 
 	if n == 0 {
 		return nil, s.arrivals
 	}
+
 	destOrderInfo = make([]Announcement, 0, n)
 	for _, r := range list[from:] {
 		if r.arrival > reflected {
@@ -383,6 +426,7 @@ func (s *Source) Accept(r Reply) Decision {
 		return Wait
 	}
 
+	// Remember the reply until it is stable, so that lost can detect an epoch that omits it.
 	if r.OrderNum > s.stable {
 		s.accepted[r.Epoch] = max(s.accepted[r.Epoch], r.OrderNum)
 	}

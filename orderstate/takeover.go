@@ -36,11 +36,18 @@ func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (
 	if e <= b.acknowledged {
 		return nil, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
 	}
+
+	// A replica that has diverged would serve a state that is not the group's.
 	if b.diverged != 0 {
 		return nil, &DivergedError{b.diverged}
 	}
+
+	// Fence the former primary, and stop executing until the log is selected (the takeover prepare
+	// rule).
 	b.acknowledged = e
 	b.started = false
+
+	// Any peer may have entries that this replica lacks.
 	t := &Takeover{b: b, epoch: e, peers: map[Replica]bool{}, inSync: map[Replica]bool{},
 		sessions: map[Session]bool{}}
 	for _, p := range peers {
@@ -50,6 +57,9 @@ func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (
 		}
 		t.peers[p] = true
 	}
+
+	// So may an attached client. A detached one is listed too, in case one of its requests is
+	// missing.
 	if waitForSessions && !without(r122Sessions) {
 		for _, n := range b.h.Sessions() {
 			if !b.h.IsForwarding(n) { // no reply depends on its unstable requests
@@ -185,6 +195,8 @@ func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) 
 		return nil, nil, fmt.Errorf("orderstate: takeover is still waiting for %d peers and %d sessions",
 			len(peers), len(sessions))
 	}
+
+	// Select the log: drop the superseded entries, and append the others up to the first gap.
 	b := t.b
 	if err := b.adopt(b.h.epochs); err != nil {
 		return nil, nil, err
@@ -192,14 +204,19 @@ func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) 
 	if err := b.appendReady(); err != nil {
 		return nil, nil, err
 	}
+
 	p, err := NewPrimary(b.h, t.epoch, b.stable, sorted(maps.Keys(t.inSync)), pendingSourceOrderMax)
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// Discard the messages that the selected log does not use. No early message has an open session
+	// now.
 	for n := range b.early {
 		b.resolveEarly(n, Open)
 	}
 	p.h.dropWaiting()
+
 	tail := newTail(b.h, b.executed)
 	// the primary owns the history now
 	*b = Backup{}

@@ -187,8 +187,11 @@ func (e Envelope) Last() OrderNum { return e.First + OrderNum(e.Count) - 1 }
 
 // check validates e. It guarantees that First <= Last and that Last+1 does not overflow.
 func (e Envelope) check() error {
-	if e.Epoch == 0 || e.EpochFirst == 0 || e.First == 0 || e.Count < 1 || lastOrderNum-e.First < OrderNum(e.Count)-1 ||
-		e.First > lastOrderNum {
+	// Epochs and order numbers count from 1. The range check subtracts, because a sum could
+	// overflow.
+	isComplete := e.Epoch != 0 && e.EpochFirst != 0 && e.First != 0 && e.Count >= 1
+	isInRange := e.First <= lastOrderNum && OrderNum(e.Count)-1 <= lastOrderNum-e.First
+	if !isComplete || !isInRange {
 		return fmt.Errorf("orderstate: malformed run: count %d, first %d, epoch %d, epoch start %d", e.Count,
 			e.First, e.Epoch, e.EpochFirst)
 	}
@@ -205,6 +208,8 @@ type Run struct {
 	Entries []OrderInfo
 }
 
+// check validates r. Its entries must be those that the envelope names, and none may have been
+// first ordered in a later epoch than the run's.
 func (r Run) check() error {
 	if err := r.Envelope.check(); err != nil {
 		return err
@@ -212,6 +217,7 @@ func (r Run) check() error {
 	if r.Count != len(r.Entries) {
 		return fmt.Errorf("orderstate: run %v has %d entries", r.Envelope, len(r.Entries))
 	}
+
 	for i, o := range r.Entries {
 		if o.OrderNum != r.First+OrderNum(i) || o.First == 0 || o.First > r.Epoch {
 			return fmt.Errorf("orderstate: run %v has invalid entry %v from epoch %d at index %d", r.Envelope, o,

@@ -13,9 +13,11 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 	add := func(ok bool, invariant, format string, args ...any) {
 		errs = append(errs, check(ok, invariant, format, args...))
 	}
+
+	// The log: entries are consecutive, and their times never decrease.
 	add(h.Last() >= h.compacted, "H1", "log ends at %d, before the compaction point %d", h.Last(), h.compacted)
-	seen := map[MessageID]OrderNum{}
-	ended := map[Session]OrderNum{}
+	seen := map[MessageID]OrderNum{} // the entry of each ordered message
+	ended := map[Session]OrderNum{}  // the Expire entry of each session
 	for i, o := range h.order.all() {
 		k := h.compacted + OrderNum(i) + 1
 		add(o.OrderNum == k, "H1", "%v is stored at order number %d", o, k)
@@ -24,6 +26,8 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 			add(o.Time >= h.order.all()[i-1].Time, "H3", "time decreases at %v", o)
 		}
 		add(o.Time <= h.lastTime, "H3", "lastTime is %d, but %v has time %d", h.lastTime, o, o.Time)
+
+		// Each entry lies within its session. Barriers and commands have none.
 		s := h.sessions.known[o.Session]
 		if o.Kind == Barrier {
 			continue
@@ -35,6 +39,9 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		if o.Kind == Expire {
 			ended[o.Session] = k
 		}
+
+		// Its message is held and is ordered only once. The session must list a request, to
+		// recognize a retry.
 		if !o.Kind.HasMessage() {
 			continue
 		}
@@ -49,6 +56,7 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 	}
 	add(h.compactedTime <= h.lastTime, "H3", "compactedTime %d is after lastTime %d", h.compactedTime, h.lastTime)
 
+	// The sessions: each agrees with the log about its opening and its end.
 	waiting := map[MessageID]bool{}
 	for n, s := range h.sessions.known {
 		add(s.number == n, "H6", "session %d is stored under key %d", s.number, n)
@@ -61,6 +69,8 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		}
 		add(s.compactedMark <= s.answered, "H6", "session %d: compactedMark %d exceeds %d", n, s.compactedMark,
 			s.answered)
+
+		// Each call waits to be ordered, is in the log, or was compacted but may still be retried.
 		for q, k := range s.calls {
 			id := MessageID{n, q}
 			switch {
@@ -77,6 +87,8 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 	}
 	open := h.sessions.numbers()
 	add(h.OpenSessions() == len(open), "H5", "%d nonces for the open sessions %v", h.OpenSessions(), open)
+
+	// Early messages wait only for an entry that the log has yet to reach.
 	for n, qs := range early {
 		add(h.sessions.open(n) == nil && OrderNum(n) > h.Last(), "H5", "session %d has leftover early messages", n)
 		for _, q := range qs {
@@ -84,6 +96,9 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 			waiting[MessageID{n, q}] = true
 		}
 	}
+
+	// The messages: a message is held exactly if it is ordered or waiting. Nothing would free any
+	// other.
 	for id := range h.messages.held {
 		add(seen[id] != 0 || waiting[id], "H5", "message %v has leaked", id)
 	}
@@ -92,6 +107,7 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		_, held := h.messages.held[id]
 		add(held, "H5", "unordered message %v is not held", id)
 	}
+
 	// Replaying the log from a snapshot at any point must reproduce the current state.
 	for k := h.compacted; k <= h.Last() && errors.Join(errs...) == nil; k++ {
 		errs = append(errs, h.checkReplay(k))
@@ -103,6 +119,9 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 func (l *messageLog) checkCounters(sessions map[Session]*session, ordered map[MessageID]OrderNum) error {
 	var waiting load
 	logged := 0
+
+	// Count into a scratch copy of each session, first the ordered calls that its client has not
+	// finished.
 	of := map[Session]*session{}
 	for n, s := range sessions {
 		of[n] = &session{}
@@ -112,6 +131,8 @@ func (l *messageLog) checkCounters(sessions map[Session]*session, ordered map[Me
 			}
 		}
 	}
+
+	// Each held message is waiting or logged. One without a session counts only towards the totals.
 	for id, m := range l.held {
 		s := of[id.Session]
 		if s == nil {
@@ -125,6 +146,7 @@ func (l *messageLog) checkCounters(sessions map[Session]*session, ordered map[Me
 			logged += m.Size
 		}
 	}
+
 	errs := []error{check(waiting == l.waiting && logged == l.logged, "H5",
 		"counted %+v waiting and %d bytes logged; stored %+v and %d", waiting, logged, l.waiting, l.logged)}
 	for n, s := range sessions {
@@ -147,6 +169,7 @@ func (h *History) checkReplay(k OrderNum) error {
 			return fmt.Errorf("H6: replay from %d: %w", k, err)
 		}
 	}
+
 	if c.lastTime != h.lastTime {
 		return fmt.Errorf("H6: replay from %d: lastTime = %d, want %d", k, c.lastTime, h.lastTime)
 	}
@@ -164,6 +187,9 @@ func (p *Primary) Valid() error {
 	add := func(ok bool, invariant, format string, args ...any) {
 		errs = append(errs, check(ok, invariant, format, args...))
 	}
+
+	// The stable point and the acknowledgements lie within the log. Without backups, every durable
+	// entry is stable.
 	add(p.stable <= p.Last(), "P1", "stable point %d is beyond the last entry %d", p.stable, p.Last())
 	own := p.h.durable.order(p.Last())
 	add(len(p.members) > 0 || p.stable >= own, "P1", "stable point without backups = %d, want %d", p.stable, own)
@@ -171,23 +197,35 @@ func (p *Primary) Valid() error {
 		add(a.upTo <= p.Last() && (a.started || a.upTo == 0), "P1", "%s: invalid ack %+v, last entry %d", r, a,
 			p.Last())
 	}
+
+	// Once the primary serves, the inherited entries are stable, unless it did not wait for some
+	// backup.
 	joiners := slices.ContainsFunc(slices.Collect(maps.Values(p.members)), func(a acknowledgement) bool {
 		return a.joined
 	})
 	add(!p.ReadyToServe() || joiners || p.stable >= p.first-1, "P1", "serving with stable %d, epoch start %d",
 		p.stable, p.first)
+
+	// Only an inherited checkpoint can be ahead of the stable point.
 	add(p.h.compacted <= max(p.stable, p.first-1), "P2", "stable point is %d, but compacted to %d", p.stable,
 		p.h.compacted)
+
+	// The entries from the epoch's start on, and no others, belong to this epoch.
 	for _, o := range p.h.order.all() {
-		add((o.OrderNum >= p.first) == (o.Epoch == p.epoch) && (o.OrderNum < p.first || o.First == p.epoch) &&
-			o.First <= o.Epoch, "P3", "%v of %d, first ordered in %d: epoch %d "+
-			"starts at %d", o, o.Epoch, o.First, p.epoch, p.first)
+		isOwn := o.OrderNum >= p.first
+		hasRightEpoch := isOwn == (o.Epoch == p.epoch)
+		hasRightOrigin := (!isOwn || o.First == p.epoch) && o.First <= o.Epoch
+		add(hasRightEpoch && hasRightOrigin, "P3", "%v of %d, first ordered in %d: epoch %d starts at %d",
+			o, o.Epoch, o.First, p.epoch, p.first)
 		add(!p.h.epochs.superseded(o.Epoch, o.OrderNum), "P3", "%v of epoch %d is superseded", o, o.Epoch)
 	}
+
 	add(p.pushed <= p.Last(), "push", "pushed %d is beyond the last entry %d", p.pushed, p.Last())
 	effects := p.h.unstableEffects(p.stable)
 	add(slices.Equal(effects, p.effects), "effects", "effects %v are above %d, but tracked are %v", effects, p.stable,
 		p.effects)
+
+	// An expired session must leave nothing behind.
 	for n := range p.reflected {
 		add(p.h.Known(n), "P2", "leftover state for closed session %d", n)
 	}
@@ -212,27 +250,38 @@ func (b *Backup) Valid() error {
 	add := func(ok bool, invariant, format string, args ...any) {
 		errs = append(errs, check(ok, invariant, format, args...))
 	}
+
 	add(b.h.epochs.newest() <= b.acknowledged, "B1", "in epoch %d, but has the start of epoch %d", b.acknowledged,
 		b.h.epochs.newest())
+
+	// Pending entries lie beyond the log, and can still become part of it.
 	for k, o := range b.pendingDestOrder {
 		add(o.OrderNum == k && k > b.Last(), "B2", "%v is pending at %d, but the log ends at %d", o, k, b.Last())
 		add(o.Epoch <= b.acknowledged, "B1", "%v of epoch %d is pending in %d", o, o.Epoch, b.acknowledged)
 		add(!b.h.epochs.superseded(o.Epoch, k), "B2", "pending entry %v of epoch %d is superseded", o, o.Epoch)
 		errs = append(errs, o.check())
 	}
+
+	// A working backup appends the next entry as soon as it has the message.
 	if o, ok := b.pendingDestOrder[b.Last()+1]; ok && b.started && b.diverged == 0 {
 		add(!b.present(o.OrderInfo), "B3", "%v is ready but still pending", o)
 	}
+
+	// A superseded entry in the log must have been noticed as a divergence.
 	for _, o := range b.h.order.all() {
 		add(b.diverged != 0 || !b.h.epochs.superseded(o.Epoch, o.OrderNum), "B5", "%v of epoch %d is superseded", o,
 			o.Epoch)
 	}
 	add(b.stable <= b.Last(), "B4", "stable point %d is beyond the last entry %d", b.stable, b.Last())
+
+	// A confirmation answers a detach request that was made, and only a confirmation sets upTo.
 	for n, a := range b.attached {
-		add(b.h.Known(n) && a.number <= b.detachRequests && (!a.confirmed || a.number != 0) &&
-			(a.confirmed || a.upTo == 0), "attach", "session %d has invalid attachment %+v", n, a)
+		hasValidNumber := a.number <= b.detachRequests && (!a.confirmed || a.number != 0)
+		hasValidUpTo := a.confirmed || a.upTo == 0
+		add(b.h.Known(n) && hasValidNumber && hasValidUpTo, "attach", "session %d has invalid attachment %+v", n, a)
 	}
 	add(!b.started || b.base != unknownBase, "attach", "epoch %d has started without a base", b.acknowledged)
+
 	add(b.h.compacted <= b.executed && b.executed <= b.Last(), "B4", "want compacted %d <= executed %d <= last %d",
 		b.h.compacted, b.executed, b.Last())
 	return errors.Join(errs...)
