@@ -75,7 +75,7 @@ func TestUsageErrors(t *testing.T) {
 	}
 	wantOutput(t, exitFailed, "read group: etcd at 127.0.0.1:1: ", "status", "test", "--etcd", "127.0.0.1:1",
 		"--timeout", "100ms")
-	wantOutput(t, exitOK, "Usage:.*handover.*replace-group.*status.*watch", "--help")
+	wantOutput(t, exitOK, "Usage:.*status.*watch.*handover.*replace-group", "--help")
 	wantOutput(t, exitOK, "bash completion", "completion", "bash")
 }
 
