@@ -72,6 +72,9 @@ func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor
 func (s *Server) interceptForwarded(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
+	// During an upgrade, only one of the two replicas may consider the method read-only. If that is
+	// the entry replica, it has skipped its interceptors, so serveForwardedRead must refuse the
+	// call.
 	c := callFrom(ctx)
 	isRead := c.invocation.Method.ReadOnly || len(c.invocation.Caller[forward.ReaderKey]) > 0
 	if isRead && c.invocation.Method != readIndexMethod {

@@ -21,8 +21,13 @@ func (s *Server) Registrar(gs grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	registered := g.registered()
 	_, connected := registered[pb.Connection_ServiceDesc.ServiceName]
 	g.taken = connected && !s.connected
+
+	// gRPC exits if the Connection service is registered twice. If gs cannot list its services,
+	// assume that it wraps the server of an earlier call.
+	mayBeConnected := connected || (registered == nil && s.connected)
+
 	// Registering in Serve could be too late: gRPC exits if the server already serves a listener.
-	if !connected && (registered != nil || !s.connected) {
+	if !mayBeConnected {
 		gs.RegisterService(&pb.Connection_ServiceDesc, s)
 		s.connected = true
 		if server, ok := gs.(*grpc.Server); ok {
@@ -48,6 +53,8 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		g.s.RegisterService(desc, impl)
 		return
 	}
+
+	// Replace the handlers in a copy, because generated code shares desc among all servers.
 	d := *desc
 	d.Methods = slices.Clone(desc.Methods)
 	inTurn := executor.ChainInterceptors(g.server.config.ReplicatedUnary)
@@ -63,6 +70,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		d.Methods[i].Handler = g.server.wrap(m)
 		g.server.register(m, nil)
 	}
+
 	d.Streams = slices.Clone(desc.Streams)
 	for i := range d.Streams {
 		name := "/" + desc.ServiceName + "/" + desc.Streams[i].StreamName
@@ -73,6 +81,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 			Handler:       g.server.streamHandler(g.server.app.Method(name)),
 			ClientStreams: true, ServerStreams: true}
 	}
+
 	g.server.services[desc.ServiceName] = true
 	g.server.registrars = append(g.server.registrars, g.s)
 	g.s.RegisterService(&d, impl)
@@ -129,12 +138,15 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 	if m.Options, err = s.config.Methods.Resolve(m.Name, stream); err == nil {
 		err = s.checkSupported(m)
 	}
-	if err == nil && m.Ordered && m.ClientStreams && m.IsKeyed() { // backups take the key from the log
+
+	// A client stream has its key in metadata. Backups see only the log, so clients must embed it.
+	if err == nil && m.Ordered && m.ClientStreams && m.IsKeyed() {
 		err = s.config.AddMetadata(m.MetadataEntry())
 	}
 	if err != nil {
 		s.addRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
 	}
+
 	// An existing handler that blocks can only be declared read-only, even if it writes.
 	if m.ReadOnly && m.ClientStreams && s.app.HasReplayLog() {
 		s.log.Warn("client-streaming method is declared read-only; a failover loses any change that it makes",
@@ -155,12 +167,19 @@ var errUndeclaredStream = errors.New("a streaming method must be declared read-o
 
 // checkSupported returns an error if this replica cannot execute a method with m's options.
 func (s *Server) checkSupported(m *executor.Method) error {
-	if (m.ClientStreams || m.ServerStreams) && !m.Ordered && !m.ReadOnly {
+	// Neither default is safe for a stream; the error explains why.
+	isStreaming := m.ClientStreams || m.ServerStreams
+	isDeclared := m.Ordered || m.ReadOnly
+	if isStreaming && !isDeclared {
 		return errUndeclaredStream
 	}
+
+	// Calls with different keys run concurrently, and only tables confine each call to its keys.
 	if m.IsKeyed() && !s.app.HasTables() {
 		return errors.New("keys (option understudy.v1.key) require tables")
 	}
+
+	// Backups do not run a primary-only handler, so they need a way to apply its writes.
 	if m.PrimaryOnly && !s.app.HasTables() && !m.AppliesWrites() {
 		return errors.New("primary-only methods require tables, or a service that implements replica.WriteApplier")
 	}

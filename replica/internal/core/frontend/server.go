@@ -7,6 +7,28 @@
 // passes through call.process, which admits it, and through the user's interceptors to call.turn,
 // which has it ordered and executed. call.respond sends the result.
 //
+// # Terms
+//
+//   - A library client is one that uses package transport, unlike a stock client.
+//   - An attempt is one transmission of a call. All attempts have the same session and seqNum. Only
+//     one is ordered, and the others receive its logged reply. An unordered read has seqNum 0.
+//   - The chain is the list of the gRPC server's interceptors: the user's, and the library's own.
+//     Backups execute the log without it, so it may reject a request but not change it.
+//   - Embedded metadata is the copy of the caller's metadata and principal at the start of a
+//     request. It is logged with the request, so the handlers on all replicas see the same.
+//   - To charge memory is to count it against a user's share; see package admission. A request's
+//     expansion is the memory that decoding adds to it.
+//   - A grant is the primary's permission to multiplex the calls of one method for a short time.
+//   - The client port and the peer listener each have a Server. The latter has Config.forwarded
+//     set, and serves the calls that entry replicas forward.
+//   - An unverified read is a stock client's read that has not passed the chain yet, because the
+//     primary runs the chain for it (stock_read.go).
+//   - A read index confirms that the primary was still current after a forwarded read arrived.
+//   - The inputs of a streaming call are its client's messages, and the outputs are the primary's.
+//     Some carry no user message: for example, a credit lets the other side send more.
+//
+// # Locks
+//
 // The mutexes of this package each guard only the fields of one type. A stream also has a send
 // lock, which keeps its outputs in sequence.
 package frontend
@@ -131,6 +153,8 @@ func (s *Server) awaitState(ctx context.Context) (*member.State, error) {
 		m := s.member.Load()
 		changed := s.memberChanged
 		s.mu.Unlock()
+
+		// An incarnation that has ended cannot serve the session, so wait for the next one.
 		if m != nil && m.AwaitState(ctx) == nil && m.Context().Err() == nil {
 			return m, nil
 		}
@@ -172,6 +196,7 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 // Check verifies the limits, codec, services and interceptors of gs, and reports all problems. It
 // returns the maximum request size in bytes, or 0 if that is unknown.
 func (s *Server) Check(gs *grpc.Server) (int, error) {
+	// Multiplexed calls bypass gRPC's transport, so this package must apply its settings to them.
 	limits := s.prober.ServerLimits(gs)
 	maxRequest, limitsErr := checkLimits(limits)
 	if limits.MaxHeaderListSize < wire.MaxHeaderListSize { // the user has chosen it
@@ -181,12 +206,18 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	s.transport = s.prober.ServerTransport(gs)
 	forced := s.prober.ForcedCodec(gs)
 	s.codecForced.Store(forced != nil)
+
+	// If a chain is only our interceptor, calls can skip the copies and comparisons that protect
+	// against the user's. Go cannot compare functions, so compare their code pointers.
 	s.unaryChain, s.streamChain = s.prober.Interceptors(gs)
 	s.onlyInterceptor.Store(reflect.ValueOf(s.unaryChain).Pointer() == reflect.ValueOf(s.interceptUnary).Pointer())
 	s.onlyStreamInterceptor.Store(
 		reflect.ValueOf(s.streamChain).Pointer() == reflect.ValueOf(s.interceptStream).Pointer())
 	hasOther := slices.ContainsFunc(s.registrars, func(r grpc.ServiceRegistrar) bool { return r != gs })
 	s.knowsInterceptors.Store(s.unaryChain != nil && s.streamChain != nil && !hasOther)
+
+	// If the server can deny a call, a client must not obtain that call's logged reply by sending
+	// an allowed request with the same seqNum; see call.repeat.
 	s.app.BindReplies = !s.onlyInterceptor.Load() || s.config.Principal != nil
 
 	err := errors.Join(limitsErr, checkCodec(forced), s.checkServices(gs), s.checkDeclarations(),

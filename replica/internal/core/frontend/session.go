@@ -41,6 +41,8 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	defer cancel(nil)
+
+	// Charge the stream while it waits for its hello, which a client may never send.
 	arrival, err := s.arrive(ctx, rpcSize(ctx))
 	if err != nil {
 		return err
@@ -49,6 +51,8 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	if err := s.authenticateStream(ctx, cancel); err != nil {
 		return err
 	}
+
+	// After io.EOF, first is nil, and checkFirst reports the missing hello.
 	first, err := stream.Recv()
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
@@ -60,10 +64,15 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	if err := checkFirst(m, first); err != nil {
 		return EndStream(stream, err)
 	}
+
+	// Replicas trust the principals that a forwarding session names, so only the peer listener may
+	// accept one. It accepts no other session.
 	hello := first.GetHello()
 	if orderstate.Nonce(hello.GetNonce()).IsForwarding() != s.config.forwarded {
 		return errWrongListener
 	}
+
+	// From here on, the member charges the stream.
 	arrival.Free()
 	cs, err := m.NewSessionStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
 	if err != nil {
@@ -77,6 +86,7 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
 	defer stop()
 
+	// Start both loops before cs.Attach, which waits for the session.
 	sent := make(chan error, 1)
 	go func() { sent <- sendLoop(ctx, cs, stream) }()
 	received := make(chan error, 1)
@@ -87,14 +97,20 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 		}
 		received <- err
 	}()
+
 	defer cs.Detach()
 	if err := cs.Attach(ctx); err != nil {
 		cancel(err)
+
+		// d.Last tells the client whether its session has expired or was lost in a failover. A
+		// stream allows only one sender at a time, so sendLoop must have exited.
 		if d := new(member.UnknownSessionError); awaitSent(m.Context(), sent) && errors.As(err, &d) {
 			_ = stream.Send(d.Last) // best effort
 		}
 		return EndStream(stream, err)
 	}
+
+	// Serve until either direction ends, or the stream is canceled.
 	select {
 	case err = <-sent:
 	case err = <-received:
@@ -106,6 +122,8 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 		}
 	case <-ctx.Done(): // sendLoop may be blocked by a client that is not reading
 	}
+
+	// Report the first cause. A loop's error may be only a consequence of it.
 	cancel(err)
 	cause := context.Cause(ctx)
 	hasCause := ctx.Err() != nil && cause != nil
@@ -139,12 +157,14 @@ func checkFirst(m *member.State, first *pb.AttachRequest) error {
 			return err
 		}
 	}
+
+	hasMoreThanHello := len(first.GetFrames())+len(first.GetDestOrderInfo()) > 0 ||
+		first.GetAcknowledgedEpoch() != 0 || first.GetOrderRequest() != nil || first.GetPing()
 	switch {
 	case len(hello.GetNonce()) != len(orderstate.Nonce{}):
 		return status.Error(codes.InvalidArgument,
 			"understudy: a session stream must begin with a hello that has a 16-byte nonce")
-	case len(first.GetFrames())+len(first.GetDestOrderInfo()) > 0 || first.GetAcknowledgedEpoch() != 0 ||
-		first.GetOrderRequest() != nil || first.GetPing():
+	case hasMoreThanHello: // serveSession would silently ignore the rest
 		return status.Error(codes.InvalidArgument,
 			"understudy: the first message of a session stream must contain only a hello")
 	}

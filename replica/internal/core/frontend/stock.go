@@ -54,6 +54,9 @@ func (s *Server) describeStock(
 	if names := metadata.ValueFromIncomingContext(ctx, wire.GroupKey); len(names) > 0 {
 		r.Group = names[0]
 	}
+
+	// The principal is known only after the interceptors, so the primary identifies the caller of
+	// an unverified read.
 	if mode != atPrimary {
 		if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
 			return r, err
@@ -62,16 +65,21 @@ func (s *Server) describeStock(
 	if r.Group != "" {
 		r.Caller = withValues(r.Caller, wire.GroupKey, r.Group)
 	}
+
 	if m.ReadOnly {
 		err = s.describeRead(ctx, m, &r, mode, hasValues)
 		return r, err
 	}
+
 	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
 		r.Metadata = withValues(nil, m.MetadataEntry(), r.Caller[m.MetadataEntry()]...)
 	}
 	if m.IsStreaming() { // the primary charges the RPC before its first message arrives
 		r.Metadata = withValues(r.Metadata, wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
 	}
+
+	// A stock client has no session, so only an idempotency key makes the retry of a write safe.
+	// The call ID that another group's handler sends serves as one.
 	key := r.Caller[wire.IdempotencyKey]
 	if len(key) == 0 {
 		key = metadata.ValueFromIncomingContext(ctx, wire.CallIDKey)
@@ -91,6 +99,7 @@ func (s *Server) serveStockUnary(
 	if _, rest, _ := wire.SplitMetadata(request.Bytes); len(rest) != len(request.Bytes) { // could forge a principal
 		return nil, status.Error(codes.InvalidArgument, "understudy: the request begins with a reserved field")
 	}
+
 	expansion, err := s.expansion(m, request.Bytes)
 	if err != nil {
 		return nil, err
@@ -98,6 +107,8 @@ func (s *Server) serveStockUnary(
 	c := &stockCall{server: s, request: request, chain: chain, conn: connectionOf(rpc),
 		size:       overhead + expansion + stockCopies*len(request.Bytes),
 		invocation: executor.Invocation{Method: m, Message: request.Bytes}}
+
+	// The principal is not known yet. stockCall.serve replaces this charge with one to the user.
 	if c.arrival, err = s.arrive(rpc, c.size); err != nil {
 		return nil, err
 	}
@@ -126,6 +137,7 @@ type stockCall struct {
 	invocation executor.Invocation
 }
 
+// runChain passes the decoded request through the interceptors, unless the primary will run them.
 func (c *stockCall) runChain(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler,
 ) (any, error) {
@@ -158,11 +170,13 @@ func (c *stockCall) serveIntercepted(ctx context.Context, req any, mode checkMod
 // serve passes the call to the primary, and returns its reply.
 func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	m := c.invocation.Method
-	hasValues := m.ReadOnly && ctx != c.rpc
+	hasValues := m.ReadOnly && ctx != c.rpc // an interceptor has replaced the context
 	r, err := c.server.describeStock(ctx, m, mode, hasValues)
 	if err != nil {
 		return nil, err
 	}
+
+	// Move the charge to the call's user: its principal, or else its connection.
 	c.arrived.Do(c.arrival.Free)
 	account := c.server.stockAccount(c.conn, r.Principal)
 	if err := account.Admit(c.size); err != nil {
@@ -173,10 +187,15 @@ func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	}
 	account.Calls.Add(c.size)
 	defer account.Calls.Add(-c.size)
-	if r.Retryable && !m.ReadOnly {
+
+	hasIdempotencyKey := r.Retryable && !m.ReadOnly
+	if hasIdempotencyKey {
 		c.addFingerprint(r.Caller)
 	}
 	r.Size = len(c.request.Bytes)
+
+	// Before a late attempt, the forwarder checks the credentials again. Before it repeats a write
+	// that has waited, it also checks that the client is alive.
 	r.Credentials = c
 	if mode == atPrimary {
 		r.Credentials = unverifiedCall{c}
@@ -184,6 +203,7 @@ func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	if !m.ReadOnly {
 		r.ClientAddr = c.conn.Name
 	}
+
 	call, err := c.server.config.Forwarder.Begin(r)
 	if err != nil {
 		return nil, err
@@ -193,7 +213,10 @@ func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	var header, trailer metadata.MD
 	reply := newReply(m, mode)
 	err = call.Invoke(ctx, c.request, reply, grpc.Header(&header), grpc.Trailer(&trailer))
-	if err == nil || len(header) > 1 { // a header with only the content type keeps an error from being trailers-only
+
+	// If a failed call's header has only the content type, the handler has sent an empty header.
+	// Keep that field, or the client would receive no header, and gRPC might retry the call.
+	if err == nil || len(header) > 1 {
 		header = handlerMetadata(header)
 	}
 	setMetadata(ctx, header, handlerMetadata(trailer))
@@ -214,6 +237,7 @@ func (c *stockCall) Verify(principal string) error {
 		return err
 	}
 
+	// admit takes the place of the handler, so that the call is not forwarded a second time.
 	var admitted atomic.Bool // an interceptor may call its handler on another goroutine
 	admit := func(ctx context.Context, _ any) (any, error) {
 		name, err := c.server.config.principal(ctx)
@@ -230,6 +254,8 @@ func (c *stockCall) Verify(principal string) error {
 				return err
 			})
 		})
+
+	// The chain returns an error even if it admits the call, so only the flag shows success.
 	switch {
 	case admitted.Load():
 		return nil

@@ -57,12 +57,14 @@ func (c *serverStream) altersPosition(message, sent []byte) bool {
 	if bytes.Equal(message, sent) {
 		return false
 	}
+
 	before := c.method.NewReply().ProtoReflect()
 	after := c.method.NewReply().ProtoReflect()
 	if proto.Unmarshal(message, before.Interface()) != nil || proto.Unmarshal(sent, after.Interface()) != nil {
 		return false // decodeLast would report the malformed message
 	}
 
+	// A field that only the interceptors have set cannot hold the handler's position.
 	var set, changed []protoreflect.FieldDescriptor
 	for field, value := range before.Range {
 		set = append(set, field)
@@ -71,6 +73,7 @@ func (c *serverStream) altersPosition(message, sent []byte) bool {
 		}
 	}
 
+	// A message with a topic's number field is an event, whose other fields may change freely.
 	if isNumber := c.server.app.Catalog().IsNumberField; slices.ContainsFunc(set, isNumber) {
 		return slices.ContainsFunc(changed, isNumber)
 	}

@@ -111,6 +111,9 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	if !s.onlyInterceptor.Load() {
 		c.setFlag(intercepted)
 	}
+
+	// Invoke decodes the request. A few bytes can decode to a huge message, so such a request must
+	// be charged first.
 	var value any
 	size, tooLarge := s.expansion(c.invocation.Method, message)
 	if tooLarge != nil || size > 0 {
@@ -118,6 +121,9 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	} else {
 		value, err = c.invocation.Method.Invoke(ctx, message, runChain)
 	}
+
+	// An interceptor before ours has rejected the attempt. Serve it with a chain that only returns
+	// that error, so that the client learns whether an earlier attempt was executed.
 	if err != nil && c.isRejectedEarly() && c.readHeader(ctx) == nil {
 		return s.serveAttempt(ctx, c, c.invocation.Req, func(context.Context, any) (any, error) { return nil, err })
 	}
@@ -140,20 +146,26 @@ func (c *call) serveExpanding(ctx context.Context, m *member.State, size int, to
 	if m == nil {
 		return c.respond(ctx, m, result{}, member.ErrNotPrimary)
 	}
+
 	free, known, err := m.Reserve(ctx, &c.header, wire.Principal(c.invocation.Caller), size)
 	if err != nil {
+		// A plain rejection promises that the call had no effect, but an earlier call with this
+		// idempotency key may have been executed.
 		if len(c.invocation.Caller[wire.IdempotencyKey]) > 0 && !c.invocation.Method.ReadOnly {
 			err = c.ambiguous(err)
 		}
 		return c.respond(ctx, m, result{}, err)
 	}
 	defer free()
+
 	if tooLarge != nil {
 		if known { // a primary with a higher limit has ordered it; the client would retry ResourceExhausted
 			tooLarge = errRepeatDenied(status.Error(codes.FailedPrecondition, status.Convert(tooLarge).Message()))
 		}
 		return c.respond(ctx, m, result{}, tooLarge)
 	}
+
+	// Once the request is decoded, call.process charges the expansion in place of the reservation.
 	c.setFlag(expands)
 	return c.invocation.Method.Invoke(ctx, c.invocation.Message,
 		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
@@ -185,11 +197,16 @@ func runChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler 
 func (s *Server) interceptUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
+	// Calls of unreplicated services are only counted. The peer listener has none: its only method
+	// outside the application is readIndexMethod.
 	if s.app.Method(info.FullMethod) == nil && !s.config.forwarded {
 		s.unreplicatedCalls.Add(1)
 		defer s.unreplicatedCalls.Add(-1)
 		return next(ctx, req)
 	}
+
+	// Two kinds of call pass the chain only for the user's interceptors: a stock client's call at
+	// its entry replica, and a forwarded read at the primary.
 	c := callFrom(ctx)
 	if c == nil && s.isStock(ctx) {
 		return next(ctx, req)
@@ -200,6 +217,7 @@ func (s *Server) interceptUnary(
 	if c == nil {
 		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
 	}
+
 	before := c.flags.Or(entered | reached)
 	if before&entered != 0 { // admitting the request again would make it wait for itself
 		return nil, errInstalledTwice
@@ -216,6 +234,9 @@ func (s *Server) serveAttempt(ctx context.Context, c *call, req any, next grpc.U
 	if err := c.readHeader(ctx); err != nil {
 		return nil, err
 	}
+
+	// Calls with one idempotency key can arrive in different sessions. Count those in progress, so
+	// that none is reported as not executed while another may still be; see checkRejection.
 	m := s.member.Load()
 	key, hasKey := idempotency.KeyOf(c.invocation.Caller)
 	hasKey = hasKey && m != nil && !c.invocation.Method.ReadOnly
@@ -223,8 +244,10 @@ func (s *Server) serveAttempt(ctx context.Context, c *call, req any, next grpc.U
 		m.Executor.CountAttempt(key, 1)
 		defer m.Executor.CountAttempt(key, -1)
 	}
+
 	res, err := c.process(ctx, m, req, next)
-	if hasKey && res.reply == nil && err != nil {
+	isRejected := res.reply == nil && err != nil
+	if hasKey && isRejected {
 		err = c.checkRejection(m, err)
 	}
 	return c.respond(ctx, m, res, err)
@@ -268,6 +291,7 @@ func (c *call) process(ctx context.Context, m *member.State, req any, next grpc.
 	case c.isReadOnly() && !method.ReadOnly:
 		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
 	}
+
 	caller := c.invocation.Caller
 	size := c.carrier.size(admission.MetadataSize(caller) + len(payload))
 	if c.flags.Load()&expands != 0 {
@@ -277,54 +301,72 @@ func (c *call) process(ctx context.Context, m *member.State, req any, next grpc.
 	if err != nil {
 		return result{}, err
 	}
+
+	// An earlier attempt is in the log, so the handler must not run again.
 	if orderedAt > 0 {
 		m.Stats.Duplicates.Add(1)
 		return c.repeat(ctx, m, orderedAt, req, next)
 	}
+
+	// Prepare the log's message. call.turn orders it only if the interceptors admit the call.
 	if !c.isReadOnly() {
 		c.req.Message = m.Message(c.req.MessageID, c.req.AnsweredUpTo, method.Name, payload)
 	}
 	value, dropped, err := c.runInterceptors(ctx, req, next)
 	switch served := c.served.Load(); {
-	case served != nil:
+	case served != nil: // the usual case: the interceptors have received the handler's reply
 		return result{served, value}, c.checkOutcome(served, err)
 	case dropped: // an interceptor answered instead of the handler
 		return result{value: value}, err
 	default: // an interceptor returned while the handler is still running
+		// The request is ordered and will take effect, so the client needs its real outcome.
 		return c.repeat(ctx, m, 0, req, next)
 	}
 }
 
 // repeat waits for the logged reply of a request that was ordered, at the given order number if
 // that is known, and passes the reply through the interceptors.
+//
+// The handler does not run again, but the interceptors must. Otherwise a retry would bypass their
+// access checks, and receive the parts of the reply that they remove.
 func (c *call) repeat(
 	ctx context.Context, m *member.State, at orderstate.OrderNum, req any, next grpc.UnaryHandler,
 ) (result, error) {
 	logged := m.Executor.AwaitReply(ctx, c.req.MessageID, at)
 	switch {
-	case logged == nil:
+	case logged == nil: // the attempt or this incarnation has ended
 		return result{}, member.WaitError(ctx)
-	case logged.Discarded:
+	case logged.Discarded: // the call was executed, but the reply log has freed its reply
 		return result{}, member.ErrReplyDiscarded
-	case !logged.Answers(c.invocation.Method.Name, c.request): // the interceptors would judge another call
+	case !logged.Answers(c.invocation.Method.Name, c.request):
+		// The client has reused the seqNum for another request. The interceptors would check that
+		// request, and then release the reply to the original one.
 		return result{}, errRequestChanged
 	}
-	if logged.WaitMs > 0 { // what the handler has read is no longer known
+
+	// The handler has asked the client to wait for a change and then call again. Register the call
+	// as a waiter, with an empty Attempt because what the handler has read is no longer known.
+	if logged.WaitMs > 0 {
 		logged = c.wait(logged, waiters.Attempt{})
 	}
+
+	// With c.logged set, call.turn returns that reply instead of ordering the request. c.served
+	// then shows whether this run of the interceptors has reached call.turn.
 	c.logged.Store(logged)
 	c.served.Store(nil)
 	value, _, err := c.runInterceptors(ctx, req, next)
 	switch served := c.served.Load(); {
-	case served != nil:
+	case served != nil: // the interceptors have admitted the attempt
 		return result{served, value}, c.checkOutcome(served, err)
 	case err == nil: // an interceptor answered instead of the handler
+		// The call has still taken effect, so the client must confirm its order number.
 		return result{&replies.Reply{OrderNum: logged.OrderNum}, value}, nil
-	case c.invocation.Method.ReadOnly:
+	case c.invocation.Method.ReadOnly: // a denied read has no effect to report
 		return result{}, err
 	}
 
-	// The client will report that the call was executed, and will not resend it after a failover.
+	// The attempt is denied, for example because its token has expired, but the write was executed.
+	// The client will report that and never resend the call, so no failover may undo it.
 	if err := c.req.AwaitStable(ctx, logged.OrderNum); err != nil {
 		return result{}, err
 	}
@@ -335,8 +377,8 @@ func (c *call) repeat(
 // executed although the handler has succeeded.
 func (c *call) checkOutcome(served *replies.Reply, err error) error {
 	code := status.Code(err)
-	if (code == codes.Unavailable || code == codes.ResourceExhausted) && served.Err() == nil &&
-		!c.invocation.Method.ReadOnly {
+	promisesNoEffect := code == codes.Unavailable || code == codes.ResourceExhausted
+	if promisesNoEffect && served.Err() == nil && !c.invocation.Method.ReadOnly {
 		return errFailedAfterExecution(err)
 	}
 	return err
@@ -365,23 +407,32 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 
 // turnAs is like turn. i is c.invocation or, for a forwarded read, a copy with the verified caller.
 func (c *call) turnAs(ctx context.Context, req any, i *executor.Invocation) (any, error) {
-	switch {
-	case !c.req.Admitted():
+	if !c.req.Admitted() { // interceptUnary would have admitted it
 		return nil, errMissingInterceptor("Unary")
-	case req != c.invocation.Req,
-		c.flags.Load()&(intercepted|compared) == intercepted && !isUnchanged(req, c.invocation.Message):
+	}
+
+	// Backups execute the client's bytes, so no interceptor may replace or change the request.
+	// Compare it only once: if an interceptor retries, the handler itself may have changed it.
+	isReplaced := req != c.invocation.Req
+	needsComparison := c.flags.Load()&(intercepted|compared) == intercepted
+	if isReplaced || (needsComparison && !isUnchanged(req, c.invocation.Message)) {
 		return nil, errInterceptorChanged(c.invocation.Method.Name)
 	}
 	c.setFlag(compared)
+
+	// The caller's identity is known only now, after the interceptors. Check what the request
+	// claims, and move its charge to the verified principal.
 	if err := c.checkInternal(ctx); err != nil {
 		return nil, err
 	}
 	if err := c.carrier.config().authorize(ctx, c.invocation.Method, c.invocation.Caller); err != nil {
 		return nil, err
 	}
-	if err := c.req.Verified(wire.Principal(i.Caller), c.logged.Load() == nil); err != nil {
+	isNew := c.logged.Load() == nil
+	if err := c.req.Verified(wire.Principal(i.Caller), isNew); err != nil {
 		return nil, err
 	}
+
 	reply, err := c.execute(ctx, i)
 	if err != nil {
 		return nil, err
@@ -394,10 +445,10 @@ func (c *call) turnAs(ctx context.Context, req any, i *executor.Invocation) (any
 	}
 
 	switch {
-	case !c.setFlag(metadataSet):
+	case !c.setFlag(metadataSet): // gRPC appends metadata, so a second run would duplicate it
 	case !c.carrier.config().forwarded, i.Method.ReadOnly: // serveForwardedRead calls forwardMetadata
 		setMetadata(ctx, reply.Header, reply.Trailer)
-	default:
+	default: // a forwarded write
 		if err := forwardMetadata(ctx, reply.Header, reply.Trailer); err != nil {
 			return nil, err
 		}
@@ -434,7 +485,7 @@ func (c *call) execute(ctx context.Context, i *executor.Invocation) (*replies.Re
 		return c.executeForwardedRead(ctx, i)
 	case c.isReadOnly():
 		return c.executeRead(ctx, i)
-	case c.invocation.Method.ReadOnly:
+	case c.invocation.Method.ReadOnly: // a read to which the client has given a seqNum
 		return c.readOrdered(ctx)
 	}
 
@@ -451,6 +502,7 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 	if logged := c.logged.Load(); logged != nil {
 		return logged, nil
 	}
+
 	t, err := c.req.TakeTurn(ctx, uint64(c.header.OrderNum), c.origin(ctx))
 	if err != nil {
 		if postponed, ok := errors.AsType[member.PostponedError](err); ok {
@@ -461,6 +513,7 @@ func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 		}
 		return nil, err
 	}
+
 	reply := new(replies.Reply)
 	defer func() { // even if the handler panics or exits the goroutine
 		c.waited.Store(uint32(min(t.Waited(), time.Hour).Microseconds()))
@@ -524,6 +577,7 @@ func (c *call) respond(ctx context.Context, m *member.State, res result, err err
 			err = c.reject(ctx, m, holdErr)
 		}
 	}
+
 	if err := grpc.SetTrailer(ctx, c.carrier.encode(c)); err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
@@ -541,6 +595,7 @@ func loggedKiB(r *replies.Reply) uint16 {
 
 // reject puts the reason and the current epoch into the reply header, and returns the call's error.
 func (c *call) reject(ctx context.Context, m *member.State, err error) error {
+	// If the primary lacks capacity, tell the client why, and how long to wait before a retry.
 	c.replyHeader = wire.Header{}
 	if e, ok := errors.AsType[*admission.Error](err); ok {
 		c.replyHeader.RejectReason = pb.RejectReason_REJECT_REASON_PUSHBACK
@@ -550,9 +605,11 @@ func (c *call) reject(ctx context.Context, m *member.State, err error) error {
 		c.replyHeader.WaitMs = uint32(e.Pushback.Milliseconds())
 		err = pushBack(m, e, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
+
 	if m != nil {
 		c.replyHeader.SourceEpoch = m.Reject(&c.req)
 	}
+
 	//nolint:errorlint // An interceptor that wraps the rejection has chosen its own error.
 	if r, ok := err.(*member.RejectedError); ok {
 		c.replyHeader.RejectReason = r.Reason

@@ -84,6 +84,8 @@ func (r *batchRunner) add(calls []task) {
 
 // startNext starts the queued calls. The caller must hold r.mu, and no batch may be running.
 func (r *batchRunner) startNext() {
+	// In a batch one slow call delays the others, so start one only if recent calls were fast, and
+	// the backoff after a stall is over.
 	if len(r.queue) > 1 && r.fastCalls.Load() >= minFastCalls && !time.Now().Before(r.retryAt) {
 		b := new(batch)
 		r.current = b
@@ -92,6 +94,8 @@ func (r *batchRunner) startNext() {
 		r.workers.Go(func() { r.run(b) })
 		return
 	}
+
+	// Give each call a goroutine, and count the fast ones to learn when to try a batch.
 	for _, t := range r.queue {
 		r.workers.Go(func() {
 			began := time.Now()
@@ -136,7 +140,7 @@ func (r *batchRunner) check(b *batch) {
 	b.checks++
 	hasProgressed := b.started > b.checked
 	switch {
-	case r.current != b:
+	case r.current != b: // it ended while the timer was firing
 	case hasProgressed && b.checks < maxChecks:
 		b.checked = b.started
 		b.timer.Reset(stallInterval)
@@ -146,6 +150,8 @@ func (r *batchRunner) check(b *batch) {
 		r.served += b.started
 		r.end()
 	default:
+		// The batch has stalled. Its goroutine keeps the slow call, and others take the queue. If
+		// the previous stall was recent, stop batching for a while.
 		if r.served < goodRun {
 			r.retryAt = time.Now().Add(stallBackoff)
 			r.fastCalls.Store(0)

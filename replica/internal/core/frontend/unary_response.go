@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
-// response does for a multiplexed or a local attempt what gRPC's server and HTTP/2 do for an RPC:
+// response does for a multiplexed call or a forwarded read what gRPC's server does for an RPC:
 // it collects the header and the trailer, and encodes them with the message or the status. It is
 // safe for concurrent use.
 type response struct {
@@ -90,19 +90,27 @@ func (r *response) encode(reply *pb.Reply, message []byte, err error) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.closed = true
+
+	// As in an RPC, metadata that HTTP/2 would reject fails the call.
 	hasHeader := r.headerSent || len(r.head) > 0
 	header, trailer, invalid := deliverable(r.head, r.trailer)
 	if invalid != nil {
 		err = invalid
 	}
+
 	if err == nil {
 		reply.Message = message
 	} else {
 		reply.Status = marshalStatus(err)
-		if hasHeader && len(header) == 0 && invalid == nil { // the response is not trailers-only
+
+		// A client takes an error without header fields for a response that has only a trailer. An
+		// RPC would have had a header here, with at least the content type.
+		hasEmptyHeader := hasHeader && len(header) == 0
+		if hasEmptyHeader && invalid == nil {
 			header = metadata.Pairs("content-type", wire.ContentType)
 		}
 	}
+
 	reply.Header = wire.MetadataToProto(header)
 	reply.Trailer = wire.MetadataToProto(trailer)
 	return err
@@ -170,9 +178,11 @@ func deliverableFields(md metadata.MD) (metadata.MD, error) {
 		if len(values) == 0 || wire.IsDroppedKey(key) {
 			continue
 		}
+
+		isBinary := strings.HasSuffix(key, "-bin") // sent in base64, so any value is valid
 		valid := key != "" && !strings.ContainsFunc(key, isInvalidInKey)
 		for _, v := range values {
-			valid = valid && (strings.HasSuffix(key, "-bin") || !strings.ContainsFunc(v, isInvalidInValue))
+			valid = valid && (isBinary || !strings.ContainsFunc(v, isInvalidInValue))
 		}
 		if !valid {
 			return nil, status.Errorf(codes.Internal,
@@ -180,6 +190,7 @@ func deliverableFields(md metadata.MD) (metadata.MD, error) {
 		}
 		fields = withValues(fields, key, values...)
 	}
+
 	if err := checkMetadataSize(fields); err != nil {
 		return nil, err
 	}

@@ -66,12 +66,15 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 			return nil, errMissingInterceptor("Unary")
 		}
 		s.captureChain(interceptor)
+
 		carrier := rpcCarrier{server: s, bytes: rpcSize(ctx)}
 		if current := s.member.Load(); current != nil { // before dec, which waits for the client
 			carrier.arrived = current.Clock()
 		}
 		c := &call{carrier: carrier, invocation: executor.Invocation{Method: m}, chain: interceptor}
 		c.raw.Init(nil)
+
+		// Charge the RPC while dec waits for its request, which a client may never send.
 		arrival, err := s.arrive(ctx, carrier.bytes)
 		if err == nil {
 			err = dec(&c.raw)
@@ -80,6 +83,7 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 		if err != nil {
 			return nil, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 		}
+
 		returned := false
 		defer c.handleGoexit(ctx, &returned)
 		value, err := s.serveRPC(ctx, c)
@@ -88,12 +92,16 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 	}
 }
 
+// serveRPC serves a unary RPC whose request is in c.raw.
 func (s *Server) serveRPC(ctx context.Context, c *call) (any, error) {
 	if s.isStock(ctx) {
 		growStack(0)
 		value, err := s.serveStockUnary(ctx, c.invocation.Method, &c.raw, c.carrier.size(0), c.chain)
 		return value, pushBack(s.member.Load(), err, func(md metadata.MD) { setMetadata(ctx, nil, md) })
 	}
+
+	// A client sends the embedded metadata beside a request that it could push over gRPC's size
+	// limit. Join the two, so that the log has the same bytes either way.
 	c.request = c.raw.Bytes
 	if prefix := metadata.ValueFromIncomingContext(ctx, wire.PrefixKey); len(prefix) > 0 {
 		c.request = slices.Concat([]byte(prefix[0]), c.request)

@@ -26,12 +26,17 @@ type Directory interface {
 var errNoView = status.Error(codes.Unavailable, "understudy: replica is not running")
 
 // View implements pb.ConnectionServer.
+//
+// It streams a group's record to a client that has no access to the store. If the request asks for
+// the slots instead, it sends one digest of those that this group owns.
 func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewResponse]) error {
 	if s.config.forwarded { // a forwarding replica has access to the store
 		return s.UnimplementedConnectionServer.View(stream)
 	}
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
+
+	// The stream stays open like a session's, so it is charged and authenticated like one.
 	account := s.ledger().Account(connectionOf(ctx))
 	size := rpcSize(ctx)
 	if err := account.AdmitOpen(size); err != nil {
@@ -42,20 +47,23 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	if err := s.authenticateStream(ctx, end); err != nil {
 		return err
 	}
+
 	req, err := stream.Recv()
 	m := s.member.Load()
 	switch {
 	case err != nil:
 		return err
-	case ctx.Err() != nil:
+	case ctx.Err() != nil: // the credentials may have expired while Recv waited
 		return StatusOf(context.Cause(ctx))
 	case m == nil:
 		return errNoView
 	case req.GetSlots() && (req.GetGroup() != s.config.Group || m.ServingPrimary() == nil):
+		// Any replica but the group's serving primary may lack the latest move of a slot.
 		return member.ErrNotPrimary.GRPCStatus().Err()
 	case req.GetSlots():
 		return stream.Send(&pb.ViewResponse{Slots: s.app.OwnedSlots().Digest()})
 	}
+
 	reading, cancel := context.WithTimeout(ctx, groupview.ReadTimeout)
 	defer cancel()
 	directory := s.config.Directory(reading, req.GetGroup())
@@ -63,8 +71,11 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 		return status.Errorf(codes.FailedPrecondition,
 			"understudy: the seed belongs to group %q; correct the group's name or the seed", s.config.Group)
 	}
+
+	// If the store is unreachable, the cached record may still lead the client to the replicas.
 	view, err := directory.Read(reading)
-	return sendViews(ctx, stream, directory, view, err != nil, m.Context().Done())
+	cached := err != nil
+	return sendViews(ctx, stream, directory, view, cached, m.Context().Done())
 }
 
 // sendViews sends the record, then its changes and heartbeats. It ends the stream after a cached
@@ -75,12 +86,16 @@ func sendViews(
 ) error {
 	heartbeat := time.NewTicker(groupview.HeartbeatInterval)
 	defer heartbeat.Stop()
+
 	var sent []byte
 	for {
+		// The cache may be behind the record that View has read from the store.
 		latest, changed := directory.Latest()
 		if latest.Revision > view.Revision {
 			view = latest
 		}
+
+		// A wakeup need not change what the client sees, so send only a record that differs.
 		record, err := groupview.Marshal(view)
 		if err == nil && !bytes.Equal(record, sent) {
 			sent = record
@@ -89,9 +104,10 @@ func sendViews(
 		if err != nil || cached {
 			return err
 		}
+
 		select {
 		case <-changed:
-		case <-heartbeat.C:
+		case <-heartbeat.C: // lets the client tell an unchanged record from a dead connection
 			if err := stream.Send(new(pb.ViewResponse)); err != nil {
 				return err
 			}
