@@ -112,6 +112,9 @@ func (c *Conns) CountActive(within time.Duration) (n int) {
 func (c *Conns) update(refusal error) {
 	c.refusal.Store(&refusal)
 	isolated := errors.Is(refusal, errIsolated)
+
+	// Setting a deadline fails only on a closed connection. A connection without a stock call may
+	// be a library client's, which finds the primary by itself, so it stays open.
 	for addr, v := range c.accepted.Range {
 		switch conn := v.(*acceptedConn); {
 		case conn.SetWriteDeadline(time.Time{}) != nil: // closed
@@ -120,11 +123,14 @@ func (c *Conns) update(refusal error) {
 			c.disconnect(conn)
 		}
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.refused, func(_ string, until time.Time) bool { return time.Now().After(until) })
 }
 
+// disconnect closes conn, and refuses its host for refusalPeriod. The client would otherwise
+// reconnect to this replica instead of trying the next address.
 func (c *Conns) disconnect(conn *acceptedConn) {
 	c.mu.Lock()
 	if c.refused == nil {

@@ -46,6 +46,7 @@ func (p *pool) acquire(owner string) (*conn, error) {
 	if p.closed {
 		return nil, ErrStopping
 	}
+
 	c := p.find(owner)
 	if c == nil {
 		cc, err := p.dial()
@@ -55,8 +56,9 @@ func (p *pool) acquire(owner string) (*conn, error) {
 		c = &conn{ClientConn: cc}
 		p.conns = append(p.conns, c)
 	}
+
 	c.calls++
-	if c.calls == 1 {
+	if c.calls == 1 { // a new or idle connection passes to this owner; a busy one is only shared
 		c.owner = owner
 	}
 	p.calls++
@@ -65,7 +67,7 @@ func (p *pool) acquire(owner string) (*conn, error) {
 
 // find returns the connection for a call of owner, or nil if it needs a new one.
 func (p *pool) find(owner string) *conn {
-	var leastBusy *conn
+	var leastBusy *conn // of the dedicated connections
 	dedicated := 0
 	for _, c := range p.conns {
 		if c.retired {
@@ -74,6 +76,9 @@ func (p *pool) find(owner string) *conn {
 		if c.owner == owner && c.calls < maxSessionCalls {
 			return c
 		}
+
+		// A call that needs a dedicated session may fall back on another owner's. It never uses a
+		// common one, where it could delay the small calls of all principals.
 		if owner != "" && c.owner != "" {
 			dedicated++
 			if leastBusy == nil || c.calls < leastBusy.calls {
@@ -81,7 +86,13 @@ func (p *pool) find(owner string) *conn {
 			}
 		}
 	}
-	if leastBusy != nil && (leastBusy.calls == 0 || dedicated >= maxDedicated) {
+	if leastBusy == nil {
+		return nil
+	}
+
+	// Reusing an idle session delays no call. Share a busy one only to bound their number.
+	isIdle := leastBusy.calls == 0
+	if isIdle || dedicated >= maxDedicated {
 		return leastBusy
 	}
 	return nil

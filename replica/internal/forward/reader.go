@@ -65,6 +65,7 @@ func (r Reader) Encode() string {
 
 // DecodeReader is the inverse of Reader.Encode.
 func DecodeReader(encoded string) (Reader, error) {
+	// The first byte is Unverified, and the peer follows it.
 	if encoded == "" {
 		return Reader{}, errMalformedReader
 	}
@@ -73,6 +74,7 @@ func DecodeReader(encoded string) (Reader, error) {
 		return Reader{}, errMalformedReader
 	}
 
+	// The rest is pairs of a key and a value. Two reserved keys stand for flags.
 	r := Reader{Unverified: encoded[0] != 0, Peer: peer, Metadata: metadata.MD{}}
 	for rest != "" {
 		key, afterKey, hasKey := consumeString(rest)
