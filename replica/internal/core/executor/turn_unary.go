@@ -58,7 +58,9 @@ func (r *replayedCall) run(ctx context.Context) (any, error) {
 	return r.method.recordReplyType(r.method.Invoke(ctx, r.payload, r.method.interceptor))
 }
 
-// WithCaller attaches caller to ctx as incoming metadata and as the principal.
+// WithCaller returns the context for a handler. caller is the metadata that its request embeds: the
+// principal, and the keys that handlers may read, which become incoming metadata. Calls can share
+// that map (see wire.SplitMetadata), so WithCaller does not modify it.
 func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	if len(caller) == 0 {
 		return ctx
@@ -70,12 +72,15 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 		return ctx
 	}
 
-	visible, ok := metadata.FromIncomingContext(ctx) // a read-only handler also sees the RPC's
+	// A read-only handler also sees the metadata of its RPC. A replicated handler's context has
+	// none, because backups execute the request without an RPC.
+	visible, ok := metadata.FromIncomingContext(ctx) // a copy
 	if !ok {
 		visible = metadata.MD{}
 	}
 	for key, values := range caller {
-		// A handler that passes its metadata on must not pass on its caller's identity.
+		// These keys identify the caller, its outbox message and its connection. If the handler
+		// copied them to a call of its own, that call would claim the same identity.
 		isIdentity := key == wire.PrincipalKey || key == wire.MessageKey || key == wire.ConnectionKey
 		if !isIdentity {
 			visible[key] = values
