@@ -30,14 +30,19 @@ type admissionWait struct {
 // failing, because a Down error promises the caller that the call was not executed.
 func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err error) {
 	s := cl.session
+
+	// Report a data loss once, to the next call.
 	err = cl.loss
 	cl.loss = nil
 	if err != nil && !cl.forwarding { // a forwarded call has another caller
 		return until, err
 	}
+
+	// A replaced group never returns, so no call waits for it.
 	if err = cl.checkAvailable(); err != nil && (!maybeExecuted || cl.group.replacedErr != nil) {
 		return until, err
 	}
+
 	if !s.isOpen() {
 		return admissionWait{ready: s.begun, changed: cl.changed, rejected: s.openRejected}, cl.checkRejected()
 	}
@@ -61,6 +66,7 @@ func (cl *Client) checkSize(size int) error {
 //
 // The caller must not hold the lock, because the compressor is user code.
 func (cl *Client) measureCompressed(r *Request) {
+	// Compressing is expensive. Do it once, and not for a size that every primary accepts.
 	if r.CompressedSize == nil || r.compressed > 0 || r.size() <= wire.MaxInMessage {
 		return
 	}
@@ -72,6 +78,7 @@ func (cl *Client) measureCompressed(r *Request) {
 	limit := cl.maxRequest()
 	cl.mu.Unlock()
 
+	// checkSize rejects a request above the limit whatever its compressed size.
 	if r.size() <= limit && wire.MaxCompressedSize(r.size()) > limit {
 		r.compressed = int32(min(r.CompressedSize(r.Message[r.PrefixSize:]), math.MaxInt32))
 	}
@@ -88,7 +95,11 @@ func (cl *Client) maxRequest() int {
 // acquire returns the zero admissionWait if a request of size bytes may be sent now. If the session
 // is full or other calls are ahead, it queues the waiter and returns the events to wait for.
 func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissionWait) {
+	// The queue keeps small requests from starving a large one. A read takes no space in the retry
+	// buffer, and the queued calls may themselves be waiting for a suspected poison stream.
 	skipsQueue := kind == kindRead || kind == kindPoisonInput
+
+	// Join the queue of s if necessary, and leave that of an earlier session.
 	if t.session != s {
 		if (skipsQueue || len(s.admissionQueue) == 0) && s.hasCapacity(size, kind) {
 			return until
@@ -100,6 +111,9 @@ func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissio
 	if (skipsQueue || s.admissionQueue[0] == t.wake) && s.hasCapacity(size, kind) {
 		return until
 	}
+
+	// The retry buffer shrinks when the client learns that requests are stable. No reply may be on
+	// its way to report that, so the first waiter polls the primary.
 	until = admissionWait{ready: t.wake, changed: s.ended, full: true}
 	if s.admissionQueue[0] == t.wake && kind != kindRead && s.frames.isFull(size) {
 		s.requestStable()
@@ -121,12 +135,16 @@ func (t *waiter) leave() {
 func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call {
 	c := &call{Request: r, ctx: ctx, session: s, maybeExecuted: r.MaybeExecuted}
 	if r.SeqNum > 0 {
+		// The call's ticket dictates its seqNum.
 		s.frames.skipTo(r.SeqNum)
 		s.client.reserved.enter(s, r.SeqNum)
 	}
 	if r.Level > pb.Level_LEVEL_REFLECTED { // even if the group has that level, which may be lowered
 		c.level = r.Level
 	}
+
+	// Embed the metadata that handlers may read, so that backups execute with the same values. A
+	// call that begins again already has it.
 	if keys := s.client.keys; len(keys) > 0 && !r.prefixed {
 		r.prefixed = true
 		if b := s.client.prefix(ctx, keys, r.Principal); len(b) > 0 {
@@ -134,6 +152,8 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 			r.Message = append(b, r.Message...)
 		}
 	}
+
+	// A read goes to the primary only, so it needs neither a seqNum nor a retained frame.
 	switch {
 	case readOnly && c.stream != nil:
 		c.stream.bind(c)
@@ -142,6 +162,7 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 		s.reads.add(c)
 		return c
 	}
+
 	c.retained = c.enqueue(r.Method, r.Message)
 	c.seqNum = c.retained.frame.SeqNum
 	c.outstanding = c.retained.frame.Outstanding
@@ -177,10 +198,12 @@ func (cl *Client) awaitAdmission(ctx context.Context, until admissionWait, maybe
 	if until.after > 0 {
 		after = time.After(until.after)
 	}
+
 	select {
 	case <-until.ready:
 	case <-until.changed:
 	case <-until.rejected:
+		// Down promises that the call was not executed, so any other call keeps waiting.
 		if !maybeExecuted {
 			return errorf(Down, "understudy: nothing was sent: %s", cl.diagnose())
 		}

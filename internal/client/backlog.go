@@ -74,6 +74,7 @@ func (b *backlog) join() bool {
 func (b *backlog) wait(ctx context.Context, closed <-chan struct{}, timeout, pushback time.Duration) bool {
 	b.waiting.Add(1)
 	defer b.waiting.Add(-1)
+
 	var probed <-chan time.Time
 	for began := time.Now(); ; {
 		b.mu.Lock()
@@ -82,15 +83,18 @@ func (b *backlog) wait(ctx context.Context, closed <-chan struct{}, timeout, pus
 		if left <= 0 {
 			return false
 		}
+
 		select {
 		case <-b.freed:
 			return true
 		case b.probe <- struct{}{}:
+			// No call may be in flight to signal freed, so one waiter retries after its pushback.
 			defer func() { <-b.probe }()
 			probed = time.After(pushback)
 		case <-probed:
 			return true
 		case <-time.After(left):
+			// Check again: a call that has completed meanwhile has postponed b.stalls.
 		case <-ctx.Done():
 			return false
 		case <-closed:
@@ -108,6 +112,8 @@ func (c *call) awaitBacklog(ctx context.Context) bool {
 		return false
 	}
 
+	// Only a call's first rejection counts towards the burst. In an overload, new calls do not
+	// queue.
 	if c.backlogged == 0 && !cl.backlog.join() {
 		return false
 	}

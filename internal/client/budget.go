@@ -43,17 +43,22 @@ func (c *call) awaitPushback(ctx context.Context) bool {
 	if !c.mayResend() {
 		return false
 	}
+
+	// Jitter keeps the calls that were rejected together from returning together.
 	backoff := Backoff{Base: c.pushback, Max: c.pushback, seed: jitterSeed(c.session.nonce, c.id())}
 	delay := backoff.Next() * 5 / 4 // the jitter must not shorten it
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < 3*delay {
 		return false // the retry needs time to wait in the queue too
 	}
+
+	// Without the budget, retries would multiply the load on an overloaded primary.
 	cl.mu.Lock()
 	allowed := cl.budget.take()
 	cl.mu.Unlock()
 	if !allowed {
 		return false
 	}
+
 	select {
 	case <-time.After(delay):
 		cl.Counts.Retries.Add(1)

@@ -29,22 +29,28 @@ type Attempt interface {
 // Call returns.
 func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
+
+	// Each iteration is a new call to the group. call.run makes the retries that keep their seqNum.
 	for mayRead, pushedBack := true, false; ; {
 		c, err := cl.begin(ctx, r, mayRead, &first)
 		if err != nil && r.OneWay != nil && r.MaybeExecuted {
+			// The group may know what became of a former primary's attempt.
 			return cl.resolveInherited(r, err)
 		} else if err != nil {
 			r.NoEffect = !r.MaybeExecuted
 			return err
 		}
+
 		switch v, err := c.run(a, &first); v {
 		case verdictNewSession:
+			// A ticket is valid in one session only, so the calling group must log a new one.
 			if cl.callerEpoch != 0 {
 				return errGroupSessionExpired
 			}
 		case verdictRetryOrdered:
 			mayRead = false
 		default:
+			// A call that the primary had no room for was not executed, so it may begin again.
 			if v == verdictRejected && c.awaitBacklog(ctx) {
 				continue
 			}
@@ -52,6 +58,7 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 				pushedBack = true // a second retry would keep the caller waiting for a likely rejection
 				continue
 			}
+
 			if !r.survivesRecovery(err) {
 				r.Retryable = v == verdictAccept && c.reply.isRetryable() // even if an interceptor hid the error
 
@@ -61,6 +68,8 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 				r.NoEffect = r.Retryable || v == verdictRejected || canceledInTime
 				return err
 			}
+
+			// Repeat the nested call at the recovered group, whose journal may include it.
 			r.MaybeExecuted = r.SeqNum != 0 && c.maybeExecuted
 		}
 	}
@@ -72,9 +81,12 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 // A read-only call has no seqNum and goes to the primary only, unless mayRead is false.
 func (cl *Client) begin(ctx context.Context, r *Request, mayRead bool, first *prepared) (*call, error) {
 	var p waiter
+
+	// One-way calls request admission in the order of their queue.
 	if o := r.OneWay; o != nil && o.predecessorTried != nil {
 		<-o.predecessorTried
 	}
+
 	for {
 		cl.measureCompressed(r)
 		c, until, err := cl.tryBegin(ctx, r, mayRead, &p, first)
@@ -244,6 +256,7 @@ func (c *call) prepare(p *prepared, first bool) {
 
 // canMultiplex reports whether the call can use l, the link to the primary, which may be nil.
 func (c *call) canMultiplex(l *Link) bool {
+	// The transport must have allowed it, and the stream must belong to the call's session.
 	if c.Mux == nil || l == nil || l.session != c.session {
 		return false
 	}
@@ -251,10 +264,15 @@ func (c *call) canMultiplex(l *Link) bool {
 		return false
 	}
 
+	// Check the grant again, because the stream may have changed since UseGrant.
 	isGranted := l.isLocal || l.grants[c.Method] != grant{}
 	fits := len(c.Message) <= wire.MaxMultiplexedSize(l.isLocal)
-	return isGranted && fits && len(c.session.poison) == 0 &&
-		l.sender.ackEpoch == 0 && l.cursor.isFlushed() && c.Credentials.allowMux(l)
+
+	// A suspected poison call must run alone. And the call must not overtake the frames and the
+	// epoch's acknowledgement that Link.reflect has queued.
+	hasSuspects := len(c.session.poison) > 0
+	hasReflected := l.sender.ackEpoch == 0 && l.cursor.isFlushed()
+	return isGranted && fits && !hasSuspects && hasReflected && c.Credentials.allowMux(l)
 }
 
 // prepareMux queues the call's frame on l.
@@ -333,11 +351,15 @@ func (c *call) run(a Attempt, p *prepared) (v verdict, err error) {
 	return v, err
 }
 
+// retryLoop implements run. After each attempt, the verdict passes through the waits that apply to
+// it, each of which may change it.
 func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 	cl := c.session.client
 	backoff := Backoff{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond,
 		seed: jitterSeed(c.session.nonce, c.seqNum)}
+
 	for made := 0; ; c.prepareRetry(p) {
+		// Without a carrier no attempt is possible now. backOff then waits, or ends the call.
 		v := verdictRetry
 		if p.carrier != nil {
 			made++
@@ -351,10 +373,17 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 		if v == verdictWait {
 			v = c.await()
 		}
+
 		held := false // set if a one-way call has waited for earlier ones; it then skips the backoff
-		if (v == verdictRejected || v == verdictUnknown) && c.reply.failed && c.Resend != nil {
+
+		// An outbox may retry an error of gRPC or of an interceptor, which ends any other call.
+		wouldFail := v == verdictRejected || v == verdictUnknown
+		if wouldFail && c.reply.failed && c.Resend != nil {
 			v = c.awaitResend(v)
 		}
+
+		// Delay the retry: behind earlier one-way calls, by the backoff, and, after two primaries
+		// have crashed, until the call can run alone.
 		if v == verdictRetry && c.OneWay != nil {
 			v, held = c.awaitWindow()
 		}
@@ -364,9 +393,12 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 		if v == verdictRetry && len(c.crashes) > 1 {
 			v = c.awaitIsolation()
 		}
+
+		// If a one-way call's session has expired, the group can report whether it was executed.
 		if v == verdictUnknown && c.OneWay != nil {
 			v = c.resolveExpired()
 		}
+
 		switch v {
 		case verdictRetry:
 		case verdictNewSession, verdictRetryOrdered:
@@ -415,8 +447,10 @@ func (c *call) prepareRetry(p *prepared) {
 func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	s := c.session
 	c.notifyQueued()
+
 	select {
 	case <-c.wake:
+		// In the common case the reply was accepted on arrival, and the call needs no lock.
 		if c.delivered {
 			s.client.resuming.add(-1)
 			return verdictAccept
@@ -424,16 +458,22 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	case <-c.ctx.Done():
 	case <-s.client.ctx.Done():
 	}
+
 	s.client.mu.Lock()
 	defer s.client.mu.Unlock()
+
+	// If call.resume has counted this call, the sender waits for it in AwaitCallers.
 	if !c.attempt.blocked {
 		s.client.resuming.add(-1)
 	}
 	c.attempt.blocked = false
+
 	switch l := c.attempt.link; {
 	case c.delivered:
+		// The reply has raced with the cancellation.
 		return verdictAccept
-	case l != nil: // no reply has arrived
+	case l != nil:
+		// The call was canceled before its reply. The primary may skip it if it is not ordered yet.
 		if l.hasSent(c) {
 			l.sender.cancelled = append(l.sender.cancelled, c.id())
 			l.sender.notify()
@@ -458,8 +498,11 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 	cl := s.client
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
 	c.attempt.cancel()
 	c.attempt.cancel = nil
+
+	// One invalid run discredits the whole header, so the result then counts as having none.
 	if result.HeaderErr == nil && result.Header != nil {
 		for _, run := range result.Header.SourceOrderInfo {
 			if result.HeaderErr == nil {
@@ -472,16 +515,22 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 		cl.log.Error("received malformed reply header", "method", c.Method, "replica", from, "err", result.HeaderErr)
 		result.Header = nil
 	}
+
 	if h := result.Header; h != nil {
 		s.order.LearnStable(h.SourceEpoch, h.Stable)
 		s.advance()
+
+		// A deposed primary's grant is not valid at its successor.
 		if h.Granted && h.SourceEpoch == s.order.Epoch() {
 			cl.primaryLink().recordGrant(c.Method, sent)
 		}
 	}
+
 	c.reply = reply{header: result.Header, err: result.Err, sent: sent, size: result.Size}
 	if c.stream != nil {
 		c.stream.carrier = nil
+
+		// A stream can outlast any lease, so its lease counts from a tick and not from its opening.
 		if result.Header != nil && result.Header.OrderNum > 0 {
 			c.reply.sent = cl.ticks.sentAt(result.Header.Tick)
 			c.reply.ticked = true
@@ -509,6 +558,7 @@ func (c *call) decide(now time.Duration) verdict {
 		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: needsBackups && !h.HasQuorum,
 	}) {
 	case orderstate.Accept:
+		// A restored store can renew a deposed primary's lease; see group.minEpoch.
 		if uint64(s.order.Epoch()) >= s.client.group.minEpoch {
 			return verdictAccept
 		}
@@ -516,6 +566,7 @@ func (c *call) decide(now time.Duration) verdict {
 		s.client.Counts.Fenced.Add(1)
 		return verdictRetry
 	}
+
 	if s.endErr != nil { // fail instead of waiting: an ended session receives no more order entries
 		c.reply = reply{err: sessionError(s.number, s.endErr)}
 		return verdictUnknown
@@ -561,9 +612,15 @@ func (c *call) accept() {
 	c.session.client.keepalive.recordAnswer()
 	c.session.client.budget.recordSuccess()
 	c.session.client.backlog.recordSuccess()
-	if h := c.reply.header; h != nil && h.WaitMs > 0 && c.stream == nil && c.reply.err != nil {
+
+	// A handler that returns understudy.RetryOnChange fails the call, and gives a time to wait.
+	h := c.reply.header
+	asksToWait := h != nil && h.WaitMs > 0 && c.reply.err != nil
+	if asksToWait && c.stream == nil {
 		c.beginSleep(time.Duration(h.WaitMs) * time.Millisecond)
 	}
+
+	// A streaming call continues until its final output.
 	if c.stream == nil || !c.stream.acceptOutput(c.reply.header) {
 		c.endLocked(endAccepted)
 	}

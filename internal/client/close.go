@@ -13,11 +13,16 @@ import (
 func (cl *Client) AwaitStable(timeout time.Duration) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
+	// At Stable, each reply has already waited for the backups.
 	s := cl.session
 	target := s.order.Accepted()
 	if target == 0 || cl.level == pb.Level_LEVEL_STABLE {
 		return true
 	}
+
+	// Send the backups every request now, instead of waiting for a batch or for the primary's
+	// relay.
 	s.closing = make(chan struct{}, 1)
 	s.fanOut(s.frames.next()-1, true)
 	for _, l := range cl.links {
@@ -25,6 +30,7 @@ func (cl *Client) AwaitStable(timeout time.Duration) bool {
 			l.sender.flush()
 		}
 	}
+
 	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	var requested orderRequest
@@ -35,12 +41,14 @@ func (cl *Client) AwaitStable(timeout time.Duration) bool {
 		if timedOut || !slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }) {
 			return false
 		}
+
 		// Ask the primary how far the log is replicated. It responds only once per request, so ask
 		// again whenever that position or the epoch changes.
 		if q := (orderRequest{epoch: s.knownEpoch, held: s.order.Stable()}); q != requested &&
 			s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(s.order.Epoch()), Stable: true}) {
 			requested = q
 		}
+
 		cl.mu.Unlock()
 		select {
 		case <-s.closing:

@@ -25,6 +25,7 @@ func (s *session) scheduleReport() {
 	case s.frames.unreported >= promptReportBytes:
 		s.reportCompleted()
 	case s.frames.unreported < lazyReportBytes || t.due || s.endErr != nil:
+		// A report would free too little, is already scheduled, or has no session to refer to.
 	case t.timer == nil:
 		t.due = true
 		t.timer = time.AfterFunc(lazyReportDelay, s.reportLazily)

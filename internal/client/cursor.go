@@ -43,17 +43,25 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 	for _, r := range f.from(c.next) {
 		switch {
 		case !c.isFlushed():
+			// A takeover may need this frame, so it goes to a replica in any role.
 		case toPrimary != nil && len(msgs) > 0:
+			// A message holds either frames to log or multiplexed calls to execute, never both.
 			return msgs, false
 		case toPrimary != nil:
 			return c.takeMux(f, toPrimary)
 		case f.isRelayed(c.next):
+			// The primary sends the backups this frame and all later ones.
 			return msgs, true
 		}
+
+		// Skip a request that no replica needs any more.
 		if r.frame == nil {
 			c.next++
 			continue
 		}
+
+		// The stream limits the size of a message. A frame that does not fit starts the next batch,
+		// and a larger one travels alone, in chunks.
 		size += r.size()
 		if size > wire.ChunkSize && len(msgs) > 0 {
 			return msgs, false
@@ -66,6 +74,7 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 			}
 			return msgs, false
 		}
+
 		if len(msgs) == 0 {
 			msgs = append(msgs, &pb.AttachRequest{Frames: f.newBatch(c.sent)})
 		}
@@ -103,6 +112,7 @@ func newMuxRequest(s *orderstate.Source, calls int) *pb.AttachRequest {
 func addMuxCall(msg *pb.AttachRequest, f *pb.Frame, r *Request) (size int) {
 	msg.Frames = append(msg.Frames, f)
 	size = len(f.Message) + frameOverhead
+
 	var credentials *pb.Credentials
 	if r.Credentials != nil {
 		credentials = r.Credentials.metadata
@@ -119,6 +129,8 @@ func addMuxCall(msg *pb.AttachRequest, f *pb.Frame, r *Request) (size int) {
 			msg.Credentials = append(msg.Credentials, credentials)
 			size += proto.Size(credentials)
 		}
+
+		// The index counts from 1, because 0 means no credentials.
 		md.Credentials = uint32(len(msg.Credentials))
 	}
 	msg.Metadata = append(msg.Metadata, md)

@@ -24,6 +24,7 @@ type grant struct{ renewAt, expiresAt time.Duration }
 
 // recordGrant records a grant for an RPC that was sent at the given time. l may be nil.
 func (l *Link) recordGrant(method string, sent time.Duration) {
+	// Ignore a grant from before the current stream, and one that a later RPC has already renewed.
 	if l != nil && sent >= l.began && sent+grantTimeout > l.grants[method].expiresAt {
 		l.grants[method] = grant{sent + renewalDelay, sent + grantTimeout}
 	}
@@ -44,10 +45,13 @@ func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
 	l := cl.primaryLink()
 	if l != nil && l.isLocal { // needs no grant
 		return nil, true
 	}
+
+	// Only a busy primary gives grants. An RPC carries a large reply with fewer copies.
 	if l == nil || len(l.grants) == 0 || cl.session.reads.large[r.Method] {
 		return nil, false
 	}
@@ -57,11 +61,13 @@ func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) 
 	if o, _ := cl.MethodOptions(r.Method); o.OneWay && r.MayEnqueue { // Call returns ErrOneWay
 		return nil, false
 	}
+
 	switch g, now := l.grants[r.Method], cl.elapsed(); {
 	case now >= g.expiresAt:
 		delete(l.grants, r.Method)
 		return nil, false
 	case now >= g.renewAt:
+		// Only an RPC renews a grant. This call becomes one, while the others stay multiplexed.
 		l.grants[r.Method] = grant{now + renewalInterval, g.expiresAt}
 		return nil, false
 	}

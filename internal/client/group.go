@@ -35,12 +35,16 @@ func (cl *Client) SetGuard(t *storeguard.Store) {
 func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
 	before := cl.group.storeErr
 	cl.group.storeErr = view.StoreError
 	if view.StoreError != nil && view.Group.ID == cl.group.id {
+		// A store that was rolled back can renew a deposed primary's lease, so accept no reply from
+		// an earlier epoch.
 		cl.group.minEpoch = view.Epoch
 	}
 	cl.broadcast()
+
 	switch {
 	case view.StoreError == nil:
 		err = cl.applyView(view)
@@ -48,37 +52,52 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 			cl.log.Info("election store is no longer stale")
 		}
 	case before == nil || before.Error() != view.StoreError.Error():
+		// Log each cause once, and not with every view.
 		cl.log.Error("election store is stale; continuing with the known replicas", "err", view.StoreError)
 	}
 	return view.StoreError == nil, err
 }
 
+// applyView adopts a view of the store that is not stale. If the view has another group ID, it
+// decides whether the client follows the new group.
 func (cl *Client) applyView(view election.State) error {
 	g := &cl.group
 	inherited := g.epoch == 0 // a calling group's session, whose group this client has never seen
 	protocol := cmp.Or(view.Group.ClientProtocol, view.Group.Protocol)
+	maySwitch := g.hadSession && g.replacedErr == nil // the client has used its group, and still makes calls
+
 	switch current := view.Group; {
 	case current.ID == 0:
+		// The store has no group of this name.
 	case !wire.Supports(cl.protocol, protocol) && (current.ID == g.id || !g.hadSession):
+		// This is the client's group, or the one that it would adopt. A client that has used
+		// another group must learn of the replacement instead.
 		return errProtocol(cl.protocol, protocol)
 	case current.ID == g.id:
 	case g.id == 0:
+		// This is the first group that the client sees.
 		g.id = current.ID
-	case current.Development && (g.development || inherited) && g.hadSession && g.replacedErr == nil:
+	case current.Development && (g.development || inherited) && maySwitch:
+		// A development group is expected to restart without its state, so later calls proceed.
 		cl.log.Info("switching to the restarted development group", "group", fmt.Sprintf("%x", current.ID))
 		cl.switchGroup(current.ID, &replacedError{old: g.id, by: current.ID})
 		cl.methods.byName.Store(nil) // the service may have been edited
-	case current.Recovered && g.hadSession && g.replacedErr == nil:
+	case current.Recovered && maySwitch:
 		cl.resume(current.ID)
 	default:
 		cl.handleReplacement(current.ID)
 	}
-	if view.Epoch < g.epoch { // a new group in a new store
+
+	// A new group in a new store has lower epochs, whose timeouts observeTimeout would ignore.
+	if view.Epoch < g.epoch {
 		g.timeoutsEpoch = 0
 	}
 	g.observeTimeout(view.Epoch, view.Group.FailureTimeout)
+
 	g.development = view.Group.Development
 	g.absent = g.id == 0 && !view.ShardMap.IsZero()
+
+	// Addressable lists the registered replicas first.
 	g.unregistered = nil
 	for _, r := range view.Addressable()[len(view.Replicas):] {
 		g.unregistered = append(g.unregistered, r.Name)
@@ -86,6 +105,8 @@ func (cl *Client) applyView(view election.State) error {
 	g.inSync = view.InSync
 	g.epoch = view.Epoch
 	g.primary = view.Primary
+
+	// Keep the time of the first view in which the group was down.
 	switch {
 	case !view.IsDown():
 		g.downSince = time.Time{}
@@ -213,6 +234,7 @@ func (cl *Client) diagnoseLocked() string {
 	if down := cl.checkAvailable(); down != nil {
 		b.WriteString(strings.TrimPrefix(down.Error(), "understudy: ") + "; ")
 	}
+
 	switch {
 	case len(cl.links) == 0:
 		b.WriteString("no replica of this group is registered in the store: check the group name and that " +
@@ -225,6 +247,8 @@ func (cl *Client) diagnoseLocked() string {
 	if cl.group.isLeaseExpired() {
 		b.WriteString("; the primary's lease has expired: it needs either etcd or all in-sync backups")
 	}
+
+	// Replicas supply slowHandler and fault, so the format limits their length.
 	for _, l := range cl.links {
 		if l.up && l.slowHandler != "" {
 			fmt.Fprintf(&b, "; %s is blocked by a slow handler: %.300s", l.Name, l.slowHandler)
@@ -305,18 +329,24 @@ func (cl *Client) UpdateLinks(addrs map[string]Address) (added []*Link) {
 func (cl *Client) RecordDial(name, addr string, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
 	for _, l := range cl.links {
 		if l.Name == name && l.Addr == addr {
 			l.dialErr = err
 			if err == nil {
+				// Let the session's stream use the new connection first; see awaitsNewStream.
 				l.awaitWelcomeUntil = cl.elapsed() + cl.keepaliveInterval()
 			}
 			if err != nil && !l.up {
+				// The replica is unreachable, which a backup may be waiting to learn.
 				cl.confirmProbes(l)
 			}
 		}
 	}
 	cl.refreshHellos()
+
+	// This may have been the last replica that could serve. Waiting calls must then fail; see
+	// checkAvailable.
 	if err != nil && (slices.Contains(cl.group.unregistered, name) || cl.checkRecreated() != nil) {
 		cl.broadcast() // the group may count as down now
 	}

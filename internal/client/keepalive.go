@@ -69,29 +69,39 @@ func (cl *Client) armKeepalive() {
 func (cl *Client) checkKeepalive() {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
 	ka := &cl.keepalive
 	s := cl.session
 	ka.running = false
 	if cl.ctx.Err() != nil {
 		return
 	}
+
 	ka.checks++
 	for _, l := range cl.links {
 		l.countBulkAsPong()
 	}
+
+	// active means that calls wait for the primary, and late that it must show that it is alive.
 	active, late := cl.scanAttempts()
 	if s.calls.ended > 0 {
 		s.reportStreams()
 	}
+
 	all := ka.checkPingAll(s, active, late)
 	if active {
 		s.refreshTick()
 	}
+
+	// An idle stream is never overdue, so ping with each tick to detect a dead connection.
 	if l := cl.primaryLink(); l != nil && len(s.calls.open)+len(s.calls.reads) > 0 {
 		late = late || l.sender.tick // idle streaming calls need a liveness check too
 	}
 	hasReads, needsPing := cl.checkStaleness()
 	late = late || needsPing
+
+	// Count the checks without an answer. Attempts that have ended since the last check count too,
+	// or calls with short deadlines would never reveal a dead connection.
 	active = active || ka.attempted
 	ka.attempted = false
 	ka.awaiting = ka.awaiting || late
@@ -102,10 +112,15 @@ func (cl *Client) checkKeepalive() {
 	if active && ka.unanswered >= unreachableChecks {
 		s.reportUnreachable()
 	}
+
+	// Abandoned requests occupy the retry buffer until the primary settles them.
 	unsettled := len(s.frames.abandoned) > 0
 	if unsettled {
 		s.requestStable()
 	}
+
+	// Ping the primary if a call is overdue. If the primary is silent, ping the backups too,
+	// because the announcement of its successor needs a working connection.
 	ka.running = active || hasReads || unsettled || s.frames.needsPing
 	for _, l := range cl.links {
 		due := all
@@ -118,6 +133,7 @@ func (cl *Client) checkKeepalive() {
 		l.checkPing(due)
 		ka.running = ka.running || l.pingedAt != 0
 	}
+
 	if ka.running {
 		ka.timer.Reset(cl.keepaliveInterval())
 	}
@@ -173,16 +189,21 @@ func (cl *Client) scanAttempts() (active, late bool) {
 	if len(cl.session.sleepers) > 0 {
 		return true, true
 	}
+
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.inFlight {
 			if c.verdict == verdictWait && c.reply.late {
 				return true, true
 			}
 			if c.attempt.cancel == nil && c.attempt.link == nil {
+				// The call has neither an RPC nor a multiplexed attempt in flight.
 				continue
 			}
 			active = true
-			if cl.keepalive.checks-c.attempt.startCheck >= lateChecks && (c.stream == nil || !c.stream.isIdle()) {
+
+			// The primary owes an idle stream no answer, however long it has been open.
+			isOld := cl.keepalive.checks-c.attempt.startCheck >= lateChecks
+			if isOld && (c.stream == nil || !c.stream.isIdle()) {
 				return true, true
 			}
 		}

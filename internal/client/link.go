@@ -46,11 +46,14 @@ func (l *Link) MayLinger() bool {
 func (l *Link) Take() []*pb.AttachRequest {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
+
 	s := l.session
 	out := &l.sender
 	if s == nil || !l.up {
 		return nil
 	}
+
+	// Take one batch of requests. all is set if none remains.
 	var toPrimary *orderstate.Source
 	if l.isPrimary() {
 		toPrimary = s.order
@@ -59,6 +62,9 @@ func (l *Link) Take() []*pb.AttachRequest {
 	if all && len(out.reads) > 0 {
 		msgs, all = l.takeReads(msgs)
 	}
+
+	// The report of an unreachable primary follows the requests, so that it arrives only at backups
+	// that those can reach.
 	unreachable := uint64(0)
 	if all {
 		out.queued = 0
@@ -66,6 +72,9 @@ func (l *Link) Take() []*pb.AttachRequest {
 		unreachable = out.unreachable
 		out.unreachable = 0
 	}
+
+	// Acknowledging an epoch tells a takeover that this client has sent all that it holds. If that
+	// overtook a frame, the new primary could start without a request whose reply was delivered.
 	ackEpoch := orderstate.Epoch(0)
 	if l.cursor.isFlushed() {
 		ackEpoch = out.ackEpoch
@@ -79,12 +88,15 @@ func (l *Link) Take() []*pb.AttachRequest {
 		msgs = append(msgs, new(pb.AttachRequest))
 	}
 
+	// Reflect the order entries that this replica has not received from the client yet.
 	multiplexed := msgs[0].CallEpoch != 0
 	if !multiplexed { // multiplexed calls go to the primary, which already has the order entries
 		msgs = l.cursor.takeRuns(s.order, msgs)
 	} else if l.client.callerEpoch != 0 { // the calling group's next primary may hold fewer entries
 		msgs[0].HeldUpTo = 0
 	}
+
+	// Control fields go in the last message, so that they follow the frames and the order entries.
 	last := msgs[len(msgs)-1]
 	if ackEpoch != 0 {
 		last.KnownEpoch = uint64(s.knownEpoch)

@@ -57,12 +57,13 @@ func (cl *Client) HasMethodOptions() bool { return cl.methods.byName.Load() != n
 // and queued calls keep theirs, which have already determined how they are deduplicated.
 func (cl *Client) applyMethodOptions(r *Request) error {
 	o, known := cl.MethodOptions(r.Method)
+	keepsOptions := r.Nested || r.SeqNum != 0 || r.OneWay != nil
 	switch {
 	case o.OneWay && r.MayEnqueue:
 		return ErrOneWay
 	case r.Method == wire.ReadIndexMethod:
 		r.ReadOnly = true
-	case known && !r.Nested && r.SeqNum == 0 && r.OneWay == nil:
+	case known && !keepsOptions:
 		r.ReadOnly = o.ReadOnly
 	}
 	return nil

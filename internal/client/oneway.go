@@ -93,10 +93,12 @@ func (cl *Client) AwaitFirstSession(ctx context.Context, stop <-chan struct{}) {
 	if accepted > 0 {
 		return
 	}
+
 	timeout := firstSessionTimeout
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, time.Until(deadline)/2)
 	}
+
 	select {
 	case <-begun:
 	case <-stop:
@@ -111,12 +113,15 @@ func (cl *Client) AwaitFirstSession(ctx context.Context, stop <-chan struct{}) {
 func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err error) {
 	const full = "the queue of one-way calls is full; "
 	q := &cl.oneWay
+
+	// One call at a time waits for space, so that small calls cannot starve a large one.
 	select {
 	case q.admission <- struct{}{}:
 		defer func() { <-q.admission }()
 	case <-ctx.Done():
 		return false, errCanceled(false, full+cl.diagnose())
 	}
+
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	fits := cl.awaitOneWay(ctx, func() bool {
@@ -133,6 +138,8 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 	case !fits:
 		return false, errCanceled(false, full+cl.diagnoseLocked())
 	}
+
+	// Each call runs in its own goroutine. Chain them, so that they enter the session in order.
 	o.tried = make(chan struct{})
 	o.markTried = sync.OnceFunc(func() { close(o.tried) })
 	if n := len(q.calls); n > 0 {
@@ -141,6 +148,7 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 	if o.Routed {
 		q.joinLane(o)
 	}
+
 	q.accepted++
 	o.number = q.accepted
 	o.wake = make(chan struct{}, 1)
@@ -154,14 +162,21 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 func (cl *Client) Finish(o *OneWay, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
 	q := &cl.oneWay
+
+	// The next call waits for this signal, even if o has failed before it requested admission.
 	o.markTried()
 	if err != nil {
 		q.failed++
 		q.lastErr = err
 	}
+
+	// An executed call widens the send window, and any other that has begun shrinks it.
 	// The primary may not have ordered a retryable call, so the later ones must not wait for it.
-	if c := o.call; c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0 && !c.reply.isRetryable() {
+	c := o.call
+	hasOrderNum := c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0
+	if hasOrderNum && !c.reply.isRetryable() {
 		q.executedRetries = retryTimer{}
 		q.window = min(q.window+1, maxOneWayWindow)
 		if len(q.calls) == 1 {
@@ -170,6 +185,8 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	} else if c != nil {
 		q.stall(o)
 	}
+
+	// Remove o by shifting the earlier calls, which are few, while the later ones may be thousands.
 	i := q.index(o)
 	if o.Routed {
 		q.leaveLane(o)
@@ -178,6 +195,7 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	q.calls[0] = nil
 	q.calls = q.calls[1:]
 	q.bytes -= o.Size
+
 	// Wake the call queued behind o, and the one or two that have just entered the send window.
 	q.resume(i)
 	q.resume(q.window - 2)
@@ -186,6 +204,8 @@ func (cl *Client) Finish(o *OneWay, err error) {
 		q.window++
 		q.resume(q.window - 1)
 	}
+
+	// Wake Flush, and a call that waits for space in the queue.
 	if q.progress != nil {
 		close(q.progress)
 		q.progress = nil
@@ -402,6 +422,7 @@ func (c *call) awaitResend(final verdict) verdict {
 	if v, held := c.awaitWindow(); held { // the failure is outdated, because earlier calls have finished since
 		return v
 	}
+
 	delay, ok := c.Resend(c.reply.err)
 	if !ok {
 		// The rejection alone would suggest that the call had no effect, and may be made again.
@@ -410,6 +431,7 @@ func (c *call) awaitResend(final verdict) verdict {
 		}
 		return final
 	}
+
 	select {
 	case <-time.After(delay):
 		return verdictRetry
@@ -435,22 +457,31 @@ func (c *call) resolveExpired() verdict {
 // waits for the next session.
 func (s *session) awaitOutcome(seqNum uint64) verdict {
 	cl := s.client
+
+	// The Welcome that opens the next session brings the outcome. A replaced group sends none.
 	for cl.oneWay.expired == s && cl.group.replacedErr == nil {
 		if !cl.awaitSignal(cl.changed) {
 			return verdictCanceled
 		}
 	}
+
+	// The outcome's bitmaps have one bit for each seqNum after AnsweredUpTo, and none for earlier
+	// calls.
 	if s.outcome == nil || seqNum <= s.outcome.GetAnsweredUpTo() {
 		return verdictUnknown
 	}
 	i := seqNum - s.outcome.GetAnsweredUpTo() - 1
 	in := func(bitmap []byte) bool { return i/8 < uint64(len(bitmap)) && bitmap[i/8]&(1<<(i%8)) != 0 }
+
 	switch {
 	case !in(s.outcome.GetExecuted()):
 		return verdictNewSession
-	case in(s.outcome.GetRetryable()) && cl.callerEpoch != 0: // only an outbox's later calls have waited for it
+	case in(s.outcome.GetRetryable()) && cl.callerEpoch != 0:
+		// The call had no effect. Only an outbox can repeat it in order, because only there have
+		// the later calls waited for it.
 		return verdictNewSession
 	case in(s.outcome.GetFailed()):
+		// The call's error has expired with the session.
 		return verdictUnknown
 	}
 	return verdictAccept

@@ -15,9 +15,13 @@ const crashConfirmTimeout = time.Second
 // recordCrash records that the connection to the primary broke during an attempt, once per epoch.
 func (c *call) recordCrash() {
 	cl := c.session.client
+
+	// An idle stream has no pending input that could have caused the crash.
 	if c.stream != nil && c.stream.isIdle() {
 		return
 	}
+
+	// The crash is attributed to cl.primary, so the attempt must have gone to that replica.
 	if cl.primary.IsZero() || c.attempt.epoch != c.session.order.Epoch() {
 		return
 	}

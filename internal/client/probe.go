@@ -21,20 +21,26 @@ type probe struct {
 func (l *Link) startProbe(req *pb.Probe) {
 	cl := l.client
 	l.probe.stamp = req.GetStamp()
+
+	// The client cannot reach a primary whose address it lacks.
 	i := slices.IndexFunc(cl.links, func(other *Link) bool { return other.Name == req.GetPrimary() })
 	if i < 0 {
 		l.confirmProbe()
 		return
 	}
+
 	primary := cl.links[i]
 	l.probe.primary = primary
+	isConnecting := !primary.up && primary.streamErr == nil && primary.dialErr == nil
 	switch {
-	case !primary.up && primary.streamErr == nil && primary.dialErr == nil && cl.session.number == 0:
+	case isConnecting && cl.session.number == 0:
 		// Do not report the primary as unavailable yet. It may be healthy, and be delaying the new
 		// session's Welcome message until it has evicted this backup.
 	case !primary.up || primary.peer.member.Incarnation != req.GetIncarnation():
+		// The client has no stream to the primary, or has one to another incarnation.
 		l.confirmProbe()
 	case !l.probe.pinging:
+		// The stream appears to work, but the primary may hang.
 		l.pingPrimary(primary)
 	}
 }

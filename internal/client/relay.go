@@ -33,16 +33,24 @@ func (c *call) chooseRelay(size int) bool {
 	if cl.forwarding { // the primary sends the backups every request of a session that is not attached
 		return true
 	}
-	if c.FanOut || cl.callerEpoch != 0 || c.level > cl.level || size > wire.MaxInMessage {
+
+	isNested := cl.callerEpoch != 0
+	exceedsGroupLevel := c.level > cl.level
+	if c.FanOut || isNested || exceedsGroupLevel || size > wire.MaxInMessage {
 		return false
 	}
+
+	// Only a busy primary offers to relay, and its offer applies to one stream.
 	if l := cl.primaryLink(); l == nil || l.session != s || !l.relays {
 		return false
 	}
+
+	// An occasional request to the backups reveals a dead connection before a takeover needs it.
 	if now := cl.elapsed(); now-s.frames.probedAt >= probeInterval {
 		s.frames.probedAt = now
 		return false
 	}
+
 	s.frames.needsPing = s.frames.needsPing || c.isStable()
 	return true
 }

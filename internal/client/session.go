@@ -20,9 +20,12 @@ const orderRequestInterval = 20 * time.Millisecond
 func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	cl := s.client
 	before := cl.primary
+
+	// Every replica announces the epoch, and only the first announcement counts.
 	if !s.order.NewEpoch(epoch) {
 		return
 	}
+
 	cl.primary = p
 	cl.keepalive.recordAnswer()
 	s.announced = 0
@@ -31,6 +34,8 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 		cl.Counts.Failovers.Add(1)
 		cl.log.Info("primary changed", "primary", p.String(), "epoch", uint64(epoch), "previous", before.String())
 	}
+
+	// The old primary may hang, and its replies would be dropped anyway.
 	for sess := s; sess != nil; sess = sess.prev {
 		for c := range sess.inFlight {
 			if c.attempt.epoch < epoch {
@@ -39,6 +44,7 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 		}
 	}
 	s.prev = s.prev.pruneDone()
+
 	s.frames.fanOutUpTo = s.frames.next() - 1 // the new primary will not relay earlier requests
 	s.recheckHeld()
 	for _, l := range cl.links {
@@ -58,6 +64,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	if p := e.GetClientProtocol(); p != 0 && !wire.Supports(s.client.protocol, p) { // accept no reply of this epoch
 		return errProtocol(s.client.protocol, p)
 	}
+
 	err := s.order.Start(orderstate.Epoch(e.GetEpoch()), orderstate.OrderNum(e.GetFirstOrderNum()),
 		orderstate.OrderNum(e.GetStable()), earlier)
 	var fenced *orderstate.FencedError
@@ -71,6 +78,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	case errors.As(err, &fenced):
 		return nil // ignore the start of an epoch that has already been superseded
 	case errors.As(err, &lost):
+		// The calls in flight fail with the session. There may be none, so the next call fails too.
 		s.client.Counts.Lost.Add(1)
 		s.client.loss = errLost(lost)
 		s.client.log.Error("session ended with data loss", "session", s.number, "err", err)
@@ -109,8 +117,13 @@ func (s *session) end(cause error) {
 	if s.endErr != nil {
 		return
 	}
+
 	cl := s.client
 	s.endErr = cause
+
+	// Release the calls that wait for the session to open. If it was open and has expired, the next
+	// Hello asks which of its one-way calls were executed. A calling group always asks, because its
+	// former primary may have sent some.
 	if s.number == 0 {
 		close(s.begun)
 	} else if isUnknownSession(cause) && cl.callerEpoch != 0 {
@@ -119,22 +132,33 @@ func (s *session) end(cause error) {
 	} else if isUnknownSession(cause) && len(cl.oneWay.calls) > 0 {
 		cl.oneWay.expired = s
 	}
+
+	// Any cause but expiry may have undone one-way calls that had already finished.
 	if !isUnknownSession(cause) {
 		cl.oneWay.recordLoss(sessionError(s.number, cause))
 	}
+
 	close(s.ended)
 	s.wakeAll()
-	if errors.As(cause, new(*orderstate.LostError)) || errors.As(cause, new(*replacedError)) ||
-		errors.Is(cause, errRecovered) {
+
+	// After a data loss, the calls in flight fail at once. After an expiry, their attempts
+	// continue, because the primary's answer may show that they were not executed.
+	hasLostData := errors.As(cause, new(*orderstate.LostError)) || errors.As(cause, new(*replacedError)) ||
+		errors.Is(cause, errRecovered)
+	if hasLostData {
 		for c := range s.inFlight {
 			c.cancelAttempt()
 		}
 	}
 	s.recheckHeld()
+
+	// The next session inherits the epoch, so that it accepts nothing from a deposed primary.
 	next := newSession(cl)
 	next.prev = s.pruneDone()
 	next.order.NewEpoch(s.order.Epoch())
 	cl.session = next
+
+	// A stream belongs to the session in its Hello.
 	for _, l := range cl.links {
 		l.sessionUnknown = false
 		if l.restart != nil {
@@ -185,8 +209,11 @@ func (s *session) requestOrder(c *call, now time.Duration) {
 		return
 	}
 
+	// Many held replies wait for the same entries, and one request serves them all.
 	q := orderRequest{s.order.Epoch(), held, now}
-	if last := s.lastRequest; q.epoch == last.epoch && q.held == last.held && now-last.at < orderRequestInterval {
+	last := s.lastRequest
+	isRepeat := q.epoch == last.epoch && q.held == last.held
+	if isRepeat && now-last.at < orderRequestInterval {
 		return
 	}
 	if s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(q.epoch), HeldUpTo: uint64(held), Stable: held >= order}) {

@@ -58,18 +58,24 @@ func (l *Link) End(e StreamEnd) {
 	cl := l.client
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
+
 	s := l.session
 	if l.up {
 		if e.Graceful {
 			cl.recordGracefulClose(l.peer.member)
 		}
+
+		// Only this stream may have kept an unregistered replica among the Addresses.
 		cl.refreshAddresses()
 	}
+
+	// Neither acknowledgements nor multiplexed replies can arrive any more.
 	l.cursor.stopAckTimer()
 	if s != nil {
 		l.withdrawCalls(s, e.Graceful)
 		notify(s.closing)
 	}
+
 	l.restart = nil
 	l.session = nil
 	l.up = false
@@ -78,22 +84,33 @@ func (l *Link) End(e StreamEnd) {
 	l.probe.stamp = 0
 	l.sender.witness = 0
 	l.sender.unreachable = 0
+
+	// If this replica is the primary, backups may be waiting to learn that the client has lost it
+	// too.
 	cl.confirmProbes(l)
+
+	// Fail the calls that wait for the session now. Later calls wait for the next try.
 	if e.UnderReplicated && s != nil {
 		close(s.openRejected)
 		s.openRejected = make(chan struct{})
 	}
+
+	// After CloseSession, the link must not reconnect.
 	if l.closed != nil {
 		close(l.closed)
 		l.closed = nil
 		l.stop()
 	}
+
 	if e.SessionUnknown {
 		l.handleUnknownSession(s)
 	}
+
+	// If this was the last replica that could serve, the waiting calls must fail.
 	if cl.checkRejected() != nil || cl.checkRecreated() != nil {
 		cl.broadcast()
 	}
+
 	if bad := new(malformedError); errors.As(e.Err, &bad) {
 		cl.Counts.Malformed.Add(1)
 		cl.log.Error("closed session stream after malformed message", "replica", l.Name, "addr", l.Addr, "err", e.Err)
@@ -143,9 +160,11 @@ func (s *session) isEpochSuperseded() bool { return uint64(s.order.Epoch()) < s.
 
 // Receive processes one message from the replica. After an error the caller must close the stream.
 func (l *Link) Receive(msg *pb.AttachResponse) error {
-	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.ClientProtocol) { // before parsing the rest
+	// Check the version first, or a message of another protocol would be reported as malformed.
+	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.ClientProtocol) {
 		return errProtocol(l.client.protocol, w.ClientProtocol)
 	}
+
 	n, err := parseEpochUpdate(msg.NewEpoch, msg.EpochStart, msg.RequiredSet)
 	if err != nil {
 		return err
@@ -154,14 +173,21 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if err != nil {
 		return malformed("%w", err)
 	}
+
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
+
+	// The end of a session cancels its streams, but messages may still be on their way.
 	s := l.session
 	if s.endErr != nil {
 		return errWrongSession
 	}
+
+	// Any message shows that the connection works, so it counts as the answer to a ping.
 	l.pingedAt = 0
 	l.received++
+
+	// A stream begins with exactly one Welcome, which proves that it has reached the right replica.
 	switch {
 	case msg.Welcome != nil && l.up:
 		return malformed("duplicate Welcome")
@@ -173,14 +199,21 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		}
 		l.awaitWelcomeUntil = 0
 	}
+
+	// Apply the epoch first, because it determines whether the rest comes from the primary.
 	if err := s.applyUpdate(n); err != nil {
 		return err
 	}
 	s.client.group.observeVersion(msg.StoreVersion)
 	l.handleHealth(msg)
+
+	// Only the Welcome of a serving primary opens a session. This stream's came during the
+	// takeover, so the client needs another.
 	if n.start != nil && s.number == 0 {
 		return errEpochStarted
 	}
+
+	// Replies come last, because they may depend on the order entries in the same message.
 	if err := l.handleProgress(msg, runs); err != nil {
 		return err
 	}
@@ -197,6 +230,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 // work.
 func (l *Link) handleHealth(msg *pb.AttachResponse) {
 	s := l.session
+
+	// A backup answers pings too, but that shows neither that calls can proceed nor that reads are
+	// current.
 	if msg.Pong && l.isPrimary() {
 		l.client.keepalive.recordAnswer()
 		l.refusesReads = !msg.ServesReads
@@ -204,21 +240,31 @@ func (l *Link) handleHealth(msg *pb.AttachResponse) {
 	if msg.ServesReads && l.isPrimary() {
 		s.confirmReads()
 	}
+
+	// This client's pings may be waiting behind its own upload, which is no reason to reconnect.
 	if msg.Receiving {
 		l.meter.MarkBulk()
 	}
+
+	// A backup has lost the primary, and asks whether this client has too.
 	if msg.Probe != nil {
 		l.startProbe(msg.Probe)
 	}
+
+	// Each epoch may have another failure timeout, from which the client derives its own timeouts.
 	if start := cmp.Or(msg.EpochStart, msg.Welcome.GetEpochStart()); start != nil {
 		l.client.group.observeTimeout(start.Epoch, time.Duration(start.FailureTimeoutNs))
 	}
+
+	// These texts for error messages last until the replica changes them, or a new stream begins.
 	if msg.SlowHandler != nil || msg.Welcome != nil {
 		l.slowHandler = msg.GetSlowHandler()
 	}
 	if msg.Fault != nil || msg.Welcome != nil {
 		l.fault = msg.GetFault()
 	}
+
+	// A primary without a lease answers pings but cannot serve, so the client supports an election.
 	if msg.LeaseExpired {
 		l.client.group.leaseExpiredAt = time.Now()
 		l.client.confirmProbes(l)
@@ -241,16 +287,20 @@ func (l *Link) handleProgress(msg *pb.AttachResponse, runs []orderstate.Announce
 	if a := msg.Acknowledgement; a != nil {
 		s.order.Acknowledge(l.peer.id, orderstate.Epoch(a.Epoch), orderstate.OrderNum(a.OrderNum))
 	}
+
+	// An acknowledgement beyond the last frame would disable the timeout for the next frames.
 	if msg.FramesUpTo >= s.frames.next() {
 		return malformed("acknowledgement of unsent seqNum %d", msg.FramesUpTo)
 	}
 	l.handleAck(msg.FramesUpTo)
+
 	if msg.Relay != nil {
 		l.relays = *msg.Relay
 		if !l.relays {
 			clear(l.grants) // the primary is no longer busy
 		}
 	}
+
 	if msg.Settled != nil {
 		s.settle(msg.Settled)
 	}
@@ -270,11 +320,15 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	case !isValidWelcome(w, member):
 		return malformed("invalid Welcome from %v: session %d, group %d, level %d", member, w.Session, w.Group, w.Level)
 	case w.Group != group || w.Replica != l.Name:
+		// Another process has the address, and its acknowledgements must not count as this
+		// replica's.
 		return fmt.Errorf("transport: connect to %s at %s: reached %s of group %x instead of %s of group "+
 			"%x; check that each replica advertises its own address", l.Name, l.Addr, w.Replica, w.Group, l.Name, group)
 	case s.number != 0 && w.Session != s.number:
+		// The replica knows another opening of the session; see adopt.
 		return errWrongSession
 	}
+
 	cl.keys = w.Metadata
 	if s.knownEpoch < n.epoch || cl.level == pb.Level_LEVEL_UNSPECIFIED {
 		cl.level = max(cl.level, w.Level) // until an epoch start gives it; a backup's may be outdated
@@ -285,19 +339,25 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	if s.number != 0 && s.token == 0 { // a group recovered from a journal issues a new token for the session
 		s.token = w.Token
 	}
+
 	if n.epoch == s.order.Epoch() && n.primary != member && n.primary != cl.primary {
 		n.epoch = 0 // ignore this backup's conflicting report of the primary, which may be outdated
 	}
 	if err := s.applyUpdate(n); err != nil {
 		return err
 	}
+
 	// Only the current primary can open the session, and only once it is serving.
-	if e := s.order.Epoch(); s.number == 0 && n.primary == member && n.epoch == e && n.start != nil &&
-		orderstate.Epoch(n.start.Epoch) == e {
+	e := s.order.Epoch()
+	isFromPrimary := n.primary == member && n.epoch == e
+	isServing := n.start != nil && orderstate.Epoch(n.start.Epoch) == e
+	if s.number == 0 && isFromPrimary && isServing {
 		s.adopt(w.Session, w.Token)
+
 		// The primary has waited until the opening was stable. If a later epoch lacks it, the group
 		// has lost data, which must not be reported as an expired session.
 		s.order.LearnStable(e, orderstate.OrderNum(w.Session))
+
 		// Record which calls of the expired session were ordered. A failover cannot change that
 		// list, because all in-sync replicas have logged the expiry by now.
 		if old := cl.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
@@ -305,6 +365,9 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		}
 		cl.oneWay.expired = nil
 	}
+
+	// The client cannot know what the previous stream has delivered, so it resends all that it
+	// retains. Notices for sleeping calls may have been lost with that stream too.
 	l.markUp()
 	l.reflect(true)
 	if l.isPrimary() {
@@ -380,6 +443,8 @@ type epochUpdate struct {
 	required  []orderstate.Replica
 }
 
+// parseEpochUpdate validates the epoch information of a message, so that a malformed one changes no
+// state and cannot make the client store unbounded lists. Each argument may be nil.
 func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.RequiredSet) (n epochUpdate, err error) {
 	if newEpoch != nil {
 		n.epoch = orderstate.Epoch(newEpoch.Epoch)
@@ -389,6 +454,7 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 			return n, malformed("invalid NewEpoch: epoch %d, primary %q", n.epoch, newEpoch.Primary)
 		}
 	}
+
 	n.start = start
 	if start != nil {
 		if len(start.Earlier) > maxStarts || start.Epoch == 0 || start.FirstOrderNum == 0 {
@@ -398,6 +464,7 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 		}
 		n.earlier = wire.StartsFromProto(start.Earlier)
 	}
+
 	n.set = set
 	if set != nil {
 		if len(set.Replicas) > maxReplicas {
@@ -418,6 +485,8 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 func (s *session) applyUpdate(n epochUpdate) error {
 	cl := s.client
 	if n.epoch != 0 {
+		// A store that was restored from a backup can elect a replica that lacks acknowledged
+		// writes, or issue an epoch twice. The client must follow neither primary.
 		version := storeguard.Version{Group: cl.group.id, Epoch: uint64(n.epoch), InSyncRevision: n.electedAt}
 		if err := cl.group.guard.CheckElection(version); err != nil {
 			return err
@@ -430,6 +499,7 @@ func (s *session) applyUpdate(n epochUpdate) error {
 		}
 		s.newEpoch(n.epoch, n.primary)
 	}
+
 	if n.start != nil {
 		if err := s.start(n.start, n.earlier); err != nil {
 			return err

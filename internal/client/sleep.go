@@ -23,9 +23,13 @@ func (c *call) id() uint64 { return cmp.Or(c.readID, c.seqNum) }
 // beginSleep handles an accepted reply that asks the call to wait.
 func (c *call) beginSleep(timeout time.Duration) {
 	s := c.session
-	if at := c.reply.header.OrderNum; !c.ReadOnly && (c.rank == 0 || at < c.rank) { // lower after a move
+
+	// A write's rank, the lowest orderNum of its replies, keeps its position in the primary's queue
+	// of waiting calls. A later reply has a lower one if the key has moved to another group.
+	if at := c.reply.header.OrderNum; !c.ReadOnly && (c.rank == 0 || at < c.rank) {
 		c.rank = at
 	}
+
 	if c.MayWait {
 		c.Sleeper = &Sleeper{timeout, s, c.id(), make(chan struct{})}
 	}
@@ -35,6 +39,7 @@ func (c *call) beginSleep(timeout time.Duration) {
 		c.startKeepalive() // no notice arrives on a half-open connection
 		return
 	case c.MayWait:
+		// The notice has overtaken the reply, or may be lost, so Sleep must return at once.
 		close(c.Sleeper.woken)
 	}
 	s.cancelWaiter(c.id())

@@ -39,7 +39,10 @@ func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.calls.reads {
 			st := c.stream
-			if !mayBeDelayed || st.rejection != nil || st.unconfirmed <= tickInterval { // a ping must still become due
+
+			// Stop counting while a confirmation may be delayed, but not before a ping is due to
+			// request one. A stream that the primary rejects has no confirmation on its way.
+			if !mayBeDelayed || st.rejection != nil || st.unconfirmed <= tickInterval {
 				st.unconfirmed += elapsed
 			}
 			hasReads = true
