@@ -83,24 +83,30 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		return client.AttemptResult{Err: creds.Err, Failure: failureOf(creds.Err), Sent: true}
 	}
 
+	// If the previous attempt was multiplexed, the stats handlers have yet to see its end.
 	r.stats.end(nil, nil, errRetriedAsRPC)
 	if r.forwarded {
 		if err := client.AuthorizeAttempt(ctx, false); err != nil {
 			return deniedAttempt(err)
 		}
 	}
+
 	a := new(attempt)
 	a.request = r
 	a.Group = r.group
 	a.Replica = replica
 	a.AnswerKey = wire.HeaderKey
 	a.OnPick = r.Queued
-	if a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
+	if a.OnPick != nil {
+		// Queued runs as soon as gRPC has picked a connection. It must also run if gRPC picks none.
 		defer a.OnPick()
 	}
+
 	var prefix []byte
 	prefix, a.body = r.split()
 	if !r.ReadOnly {
+		// The error for an oversized reply says that the write was executed, so the primary must
+		// know when to delay a reply until the write is stable.
 		h.SetReplyLimit(r.limits.receive)
 	}
 	ctx = withHeader(ctx, &h)
@@ -108,12 +114,14 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		ctx = metadata.AppendToOutgoingContext(ctx, wire.PrefixKey, string(prefix))
 	}
 	a.WithParent(ctx)
+
 	opts := append(slices.Clip(r.opts), attemptMarker{}, grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
 	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Resent: a.Resent(),
 		Size: int(a.size)}
 	readTrailer(&end, a.trailer, &a.received)
 	a.classifySizeError(&end)
+
 	for _, o := range r.opts { // hide the protocol header from the caller
 		switch o := o.(type) {
 		case grpc.HeaderCallOption:
@@ -151,14 +159,19 @@ func (a *attempt) classifySizeError(result *client.AttemptResult) {
 	if result.Failure != client.FailureExhausted {
 		return
 	}
+
 	h := result.Header
 	text := status.Convert(result.Err).Message()
 	sending := grpcprobe.IsSendLimit(text)
 	receiving := grpcprobe.IsReceiveLimit(text)
+
+	// The content type is in the trailer only if the server has sent neither a header nor a reply.
 	trailersOnly := a.trailer["content-type"] != nil
 	switch {
 	case !sending && !receiving:
+		// The error concerns another resource, such as a quota.
 	case h == nil && (sending || trailersOnly):
+		// The request was rejected only if the error names its size.
 		// A proxy fails an oversized reply in the same way, after the call was executed.
 		transmitted := wire.TransmittedSize(a.body, compressorOf(a.request.opts), 0)
 		if grpcprobe.MatchesSize(text, len(a.body), transmitted) {
@@ -168,6 +181,8 @@ func (a *attempt) classifySizeError(result *client.AttemptResult) {
 		// The limit is that of a proxy or a later interceptor. The primary did not know it, so the
 		// write may not be stable, and its outcome is unknown.
 	case h == nil, h.OrderNum > 0 && h.Code == 0:
+		// The error is not the handler's: that has succeeded, or the client has failed before the
+		// trailer.
 		result.Failure = client.FailureReplySize
 		result.Err = statusReplyTooLarge(text)
 	}

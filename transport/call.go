@@ -66,6 +66,9 @@ func (c *serviceConn) invoke(
 			f(err)
 		}
 	}()
+
+	// callerCtx lacks the default timeout, which must limit neither a configured timeout nor the
+	// wait for a change.
 	callerCtx := ctx
 	if from.oneWay == nil { // one-way calls have no timeout: they are retried until the connection closes
 		var stop func()
@@ -75,6 +78,8 @@ func (c *serviceConn) invoke(
 	if err := c.connect(ctx, conn); err != nil {
 		return err
 	}
+
+	// gRPC provides the service config only once it is connected.
 	config := conn.GetMethodConfig(method)
 	if timeout := config.Timeout; timeout != nil && from.oneWay == nil { // one timeout covers all attempts
 		var cancel context.CancelFunc
@@ -82,9 +87,11 @@ func (c *serviceConn) invoke(
 		callerCtx = ctx
 		defer cancel()
 	}
-	// Another connection's stream has other credentials.
+
+	// A ticket's session may belong to another connection, whose stream has other credentials.
 	ownStream := from.ticket == nil || from.ticket.Channel.(*channel).to.c.serviceConn == c
 	multiplex := ownStream && config.RetryPolicy == nil // gRPC retries only RPCs
+
 	r := new(request)
 	r.message = req
 	r.response = resp
@@ -95,6 +102,8 @@ func (c *serviceConn) invoke(
 	r.Level = c.levelOf(opts)
 	r.ReadOnly = from.readOnly || wire.ReadOnly(method)
 	if t := from.ticket; t != nil {
+		// The calling group has logged this identity, so that the callee recognizes a retry by any
+		// of its primaries.
 		r.ReadOnly = false
 		r.SeqNum = t.SeqNum
 		r.LowWater = t.LowWater
@@ -114,6 +123,8 @@ func (c *serviceConn) invoke(
 	if err := r.encode(limitsOf(opts, config.MaxReqSize, config.MaxRespSize)); err != nil {
 		return err
 	}
+
+	// A ticket is valid at one group only. Any other call follows its slot from group to group.
 	if from.ticket == nil {
 		err = c.callOwner(ctx, r, multiplex)
 	} else {
@@ -122,15 +133,20 @@ func (c *serviceConn) invoke(
 		from.result.NoEffect = r.NoEffect
 		from.result.Retryable = r.Retryable
 	}
-	if errors.Is(err, client.ErrOneWay) { // the queued call is counted and finished instead
+
+	// The group has declared the method one-way, and nothing was sent. The caller queues the call,
+	// which is counted and finished then, so subtract it here.
+	if errors.Is(err, client.ErrOneWay) {
 		c.calls.Add(^uint64(0))
 		finish = nil
 		return err
 	}
+
 	if err != nil {
 		err = c.statusOf(ctx, err)
 	}
 	if r.Sleeper != nil {
+		// The handler has returned understudy.RetryOnChange.
 		err = c.retryOnChange(callerCtx, r, multiplex, err)
 	}
 
@@ -171,11 +187,14 @@ func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool)
 	d := newDestination(r.Method, r.opts)
 	d.message = r.Message
 	for oneWay := r.OneWay; ; r.OneWay = oneWay {
-		// A one-way call of an unsharded service is sent from the queue that accepted it.
+		// A one-way call of an unsharded service is sent from the queue that accepted it. Any other
+		// is diverted to its shard's queue, and must not overtake an earlier call of its slot.
 		diverted := oneWay != nil && (d.moves > 0 || c.isSharded())
 		if diverted {
 			c.home.client.AwaitTurn(oneWay, r.Queued)
 		}
+
+		// A one-way call that is not diverted needs locate only to check its CallGroup option.
 		g := c.home
 		if oneWay == nil || diverted || d.group != "" {
 			var err error
@@ -184,12 +203,15 @@ func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool)
 			}
 		}
 		g.markCalled()
+
 		var err error
 		if diverted {
 			err = g.divertOneWay(ctx, r, multiplex)
 		} else {
 			err = g.call(ctx, g.client, r, multiplex)
 		}
+
+		// Only Moved proves that this group will never execute the call, so that another one may.
 		moved, ok := errors.AsType[*client.MovedError](err)
 		if !ok {
 			return err
@@ -236,6 +258,8 @@ func (c *groupConn) divertOneWay(ctx context.Context, r *request, multiplex bool
 // encode marshals the request, and returns a status if it can never be sent.
 func (r *request) encode(l limits) error {
 	r.limits = l
+
+	// Replicas log and decode requests as protobuf.
 	if hasCustomCodec(r.opts) {
 		return statusCodec(r.Method)
 	}
@@ -248,6 +272,8 @@ func (r *request) encode(l limits) error {
 		return statusTooLarge(len(r.Message), wire.MaxMessage)
 	}
 
+	// As in gRPC, the send limit applies after compression. Check it now, because the backups
+	// receive the request before gRPC could reject it.
 	compressor := compressorOf(r.opts)
 	if size := wire.TransmittedSize(r.Message, compressor, l.send); size > l.send {
 		return statusTooLarge(size, l.send)
@@ -276,9 +302,11 @@ func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []f
 
 // statusOf converts a call's error to the status that the application receives.
 func (c *serviceConn) statusOf(ctx context.Context, err error) error {
+	// No group has answered: the target's name has turned out to be that of a sharded service.
 	if moved, ok := errors.AsType[*client.MovedError](err); ok && moved.Status == nil {
 		return errJustSharded
 	}
+
 	if c.cfg.forwarding { // the replica chooses the status for its stock client
 		e, ok := errors.AsType[*client.Error](err)
 		if ok && e.Kind == client.Canceled && errors.Is(context.Cause(ctx), errDefaultTimeout) {
@@ -287,11 +315,14 @@ func (c *serviceConn) statusOf(ctx context.Context, err error) error {
 		}
 		return err
 	}
+
 	if errors.Is(err, client.ErrClosed) {
 		return cmp.Or(c.lifecycle.err(), statusClosing()) // a channel can close before its connection
 	}
+
 	if e, ok := errors.AsType[*client.Error](err); ok {
 		if err = statusOf(ctx, e); e.Kind == client.Canceled || e.Kind == client.Down {
+			// The real cause may be that the group's record no longer reaches this client.
 			return withWatchError(err, c.watchError())
 		}
 	}

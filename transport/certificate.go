@@ -32,6 +32,7 @@ func CertificatePrincipal(cert *x509.Certificate) string {
 	return name
 }
 
+// nameOfCertificate applies the rules of CertificatePrincipal, without the limit on the length.
 func nameOfCertificate(cert *x509.Certificate) string {
 	if slices.Contains(cert.Subject.OrganizationalUnit, "understudy-replica") && len(cert.DNSNames) > 0 {
 		return "DNS:" + escapeName(cert.DNSNames[0])
@@ -39,9 +40,11 @@ func nameOfCertificate(cert *x509.Certificate) string {
 	if len(cert.URIs) == 1 && cert.URIs[0].Scheme == "spiffe" {
 		return cert.URIs[0].String()
 	}
+
 	names := slices.Concat(labelNames("DNS", cert.DNSNames), labelNames("email", cert.EmailAddresses),
 		labelNames("IP", cert.IPAddresses), labelNames("URI", cert.URIs))
 	if len(names) == 0 && cert.Subject.CommonName == "" {
+		// All nameless certificates of one organization would otherwise share a principal.
 		names = append(names, fmt.Sprintf("key:%x", sha256.Sum256(cert.RawSubjectPublicKeyInfo)))
 	}
 	if subject := formatSubject(cert.Subject); subject != "" { // it escapes semicolons too

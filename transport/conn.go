@@ -23,6 +23,10 @@ import (
 // serviceConn connects one ClientConn to the groups of a service and is closed with it. It is safe
 // for concurrent use.
 //
+// The comment of package client defines attempt, link, frame, Welcome and ticket. A chain lists the
+// nested calls that wait for one another. Moved is the answer of a group that does not own a call's
+// slot, and has not executed the call.
+//
 // For each group in use it runs one goroutine that watches the store (replicas.go) and two per
 // replica that receive and send on the session's stream (session_stream.go). Each streaming or
 // one-way call in flight has another. close stops them and waits for them.
@@ -75,6 +79,9 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 	if ready, err := c.lifecycle.bind(conn); ready || err != nil {
 		return err
 	}
+
+	// gRPC starts the resolver lazily. If ours has not run even after Connect, the user has not
+	// installed it, and no list of replicas would ever arrive.
 	if !c.lifecycle.isOpen() {
 		conn.Connect() // calls c.open synchronously, unless the ClientConn is closed
 		if conn.GetState() == connectivity.Shutdown {
@@ -84,6 +91,7 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 			c.lifecycle.fail(route.ErrNoResolver)
 		}
 	}
+
 	// Find out in the background why the store is unreachable, so that a call that times out can
 	// report the cause without overrunning its deadline.
 	problem := make(chan string, 1)
@@ -103,6 +111,9 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 		}
 	})
 	defer diagnosis.Stop()
+
+	// Fail early if waiting cannot help: the record is unreadable, or the seeds have another
+	// service.
 	seedRefusal := c.home.seeds.refusal()
 	select {
 	case err := <-refused:
@@ -114,6 +125,7 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 	case <-ctx.Done():
 		reason := "the store has not returned the list of replicas"
 		if !diagnosis.Stop() {
+			// The diagnosis has started, and ends with ctx.
 			reason += <-problem
 		}
 		return c.statusUnsent(ctx, reason)

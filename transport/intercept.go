@@ -30,6 +30,8 @@ func (c *serviceConn) unary(
 	if slices.Contains(opts, grpc.CallOption(attemptMarker{})) {
 		return errInstalledTwice
 	}
+
+	// This is no call: the replica asks which group the connection leads to.
 	if found := turn.CalleeQuery(ctx); found != nil {
 		to, err := c.asCallee(conn, invoker)
 		if err == nil {
@@ -37,8 +39,12 @@ func (c *serviceConn) unary(
 		}
 		return err
 	}
+
 	principal := c.cfg.principalOf(ctx)
 	ctx = declareScope(ctx, opts)
+
+	// A replicated handler runs on every replica, so its call must go through the log. A read-only
+	// handler calls directly, but its call can still be part of a cycle.
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
 		return c.invokeNested(declarePrincipal(ctx, principal), t, method, req, reply, conn, invoker, opts)
@@ -52,8 +58,10 @@ func (c *serviceConn) unary(
 		defer done()
 		ctx = chained
 	}
+
 	switch {
 	case c.cfg.isUnreplicated(method):
+		// The call is a plain RPC, below.
 	case c.cfg.forwarding: // a stock client waits for one-way methods too
 		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{})
 	case c.isOneWay(method):
@@ -65,6 +73,7 @@ func (c *serviceConn) unary(
 		}
 		return c.invokeOneWay(ctx, principal, method, req, conn, invoker, opts) // the option arrived with the session
 	}
+
 	ctx, err := c.routeUnreplicated(declarePrincipal(ctx, principal), method, conn, opts)
 	if err != nil {
 		return err
@@ -87,19 +96,26 @@ func (c *serviceConn) stream(
 	case slices.Contains(opts, grpc.CallOption(attemptMarker{})):
 		return nil, errInstalledTwice
 	case internal && route.IsChosen(ctx):
+		// The library's own streams pass through this interceptor too, and have chosen their
+		// replica.
 		return streamer(ctx, desc, conn, method, opts...)
 	case internal:
 		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is reserved for internal use", method)
 	}
+
+	// A stream's messages are not logged, so the replicas of a handler that read them would
+	// diverge.
 	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {
 		return nil, statusStreamInTurn(method)
 	} else if t == nil && c.cfg.handlerCallsOnly {
 		return nil, statusNoTurn(method)
 	}
+
 	if !c.cfg.isUnreplicated(method) {
 		ctx = declarePrincipal(ctx, c.cfg.principalOf(ctx))
 		return c.newStream(declareScope(ctx, opts), desc, conn, method, streamer, opts)
 	}
+
 	ctx, err := c.routeUnreplicated(ctx, method, conn, opts)
 	if err != nil {
 		return nil, err

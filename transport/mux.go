@@ -21,7 +21,11 @@ import (
 
 // enableMux marks the call for multiplexing, if the primary has granted that for its method and
 // the call uses no feature of gRPC that needs an RPC.
+//
+// It does for the call what gRPC does for an RPC: it notifies the stats handlers, and collects the
+// metadata and the credentials. Each early return leaves r.Mux nil, so the call is not multiplexed.
 func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Client) {
+	// A call that has moved or waited still has the values of its previous attempt.
 	r.Mux = nil
 	r.Metadata = nil
 	r.Credentials = nil
@@ -35,26 +39,35 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 		// would delay them too. An RPC asks the credentials after that.
 		return
 	}
+
 	on, granted := cl.UseGrant(&r.Request, creds.exist())
 	if !granted {
 		return
 	}
+
+	// A multiplexed call bypasses gRPC, which would silently skip an unknown call option, a feature
+	// of the connection, or an interceptor that follows ours.
 	failFast, multiplex := canMultiplex(r.opts)
-	if !multiplex || c.probed.Obstacle != "" || !c.prober.IsFinalInvoker(r.invoker) {
+	connNeedsRPC := c.probed.Obstacle != ""
+	if !multiplex || connNeedsRPC || !c.prober.IsFinalInvoker(r.invoker) {
 		return
 	}
+
+	// Credentials must not travel on a less secure connection than they require.
 	primary, _ := on.(*peer.Peer)
 	if creds.exist() && !creds.allow(primary) { // let gRPC report the error
 		return
 	}
 
+	// Stats handlers come first, because they may add metadata, such as a trace ID.
 	if handlers := c.probed.Stats; len(handlers) > 0 {
 		ctx = r.stats.begin(ctx, handlers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
 			primary, r.message, len(r.Message))
 	}
+
 	md, _ := metadata.FromOutgoingContext(ctx)
-	delete(md, wire.ChainKey)
-	if len(md) > 0 { // handlers receive the chain in the request itself
+	delete(md, wire.ChainKey) // handlers receive the chain in the request itself
+	if len(md) > 0 {
 		if turn.CheckMetadata(md) != nil { // let gRPC report the error
 			return
 		}
@@ -64,12 +77,14 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 	if creds.exist() {
 		fetched, err := r.fetchCredentials(ctx, creds, c.authority, primary)
 		if err != nil {
+			// Invoke reports the error. An RPC would ask the credentials a second time.
 			r.stats.end(nil, nil, err)
 			r.Credentials = &client.Credentials{Err: err}
 			return
 		}
 		encoded, ok := c.encodeCredentials(fetched)
 		if !ok {
+			// They are too large for the stream, or invalid, which gRPC must report.
 			return
 		}
 		r.Credentials = cl.NewCredentials(encoded, on)

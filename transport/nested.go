@@ -54,23 +54,32 @@ func (g *groupCall) Callee() turn.Callee { return g.to }
 // Plan implements turn.NestedCall.
 func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan, err error) {
 	c := g.to.c.serviceConn
+
+	// Only cancellation counts here. withDeadline applies the handler's timeout.
 	if g.ctx.Err() == context.Canceled {
 		return p, status.FromContextError(context.Canceled).Err()
 	}
+
+	// Only a ready connection knows whether the service is sharded. A closed one yields its error.
 	if !c.lifecycle.isReady() || g.to.IsClosed() {
 		if err := g.whenConnected(ctx, func(context.Context) error { return nil }); err != nil {
 			return p, err
 		}
 	}
 	c.startGroups()
+
+	// The method's options name the key that selects the shard.
 	if c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
 		if err := g.whenConnected(ctx, c.awaitMethods); err != nil {
 			return p, err
 		}
 	}
+
 	switch o, final := g.to.methodOptions(g.method); {
 	case c.cfg.isUnreplicated(g.method), o.ReadOnly:
+		// These calls are not deduplicated, so they need no ticket.
 	case o.OneWay:
+		// The call goes to the outbox. No handler waits for it, so it cannot form a cycle.
 		p.OneWay, err = g.toOneWay(ctx, info.ID)
 		return p, err
 	case !final: // the method may be one-way, and then it cannot form a cycle
@@ -96,15 +105,23 @@ type callRoute struct {
 // Locate implements turn.Route.
 func (r *callRoute) Locate(ctx context.Context) (to turn.Callee, slot int, err error) {
 	c := r.call.to.c.serviceConn
+
+	// In the common case there is only one group to call.
 	if !c.isSharded() && r.moves == 0 && r.group == "" {
 		return r.call.to, slotNone, nil
 	}
+
 	if r.call.ctx.Err() == context.Canceled {
 		return nil, 0, status.FromContextError(context.Canceled).Err()
 	}
+
+	// A slot without an owner would otherwise redirect the call, and block its handler, without
+	// end.
 	if limit := r.movedTimeout(); r.moves > 0 && limit > 0 && time.Since(r.firstMoved) >= limit {
 		return nil, 0, statusSlotUnavailable(ctx, r.method, r.slot)
 	}
+
+	// The keys in the encoded request determine the slot.
 	if r.message == nil {
 		r.message, _ = proto.Marshal(messageOf(r.call.req)) // the call itself reports any error
 	}
@@ -198,36 +215,53 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 }
 
 // send is the call's invokeFunc.
+//
+// It runs on the primary only, and stores the outcome in o, from where it enters the log.
 func (g *groupCall) send(
 	ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
 ) {
 	c := g.to.c
 	conn := g.to.conn
-	o.NoEffect = !info.Ticket.MaybeExecuted // unless the call is sent below
+
+	// A failure before the call is sent has no effect, unless a former primary has sent it.
+	o.NoEffect = !info.Ticket.MaybeExecuted
 	ctx, stop, err := c.connectNested(ctx, conn, g.method)
 	defer stop()
 	o.Err = err
 	if err != nil {
 		return
 	}
+
+	// The chain lists the calls that wait for this one. With it, and with the probes that
+	// info.Track enables, the groups detect calls that wait for each other.
 	calls := newChain(g.ctx, info.ID, g.to)
 	ctx = calls.attach(ctx)
 	opts = append(opts, CallLevel(understudy.Stable)) // a handler cannot recover from DataLoss
+
 	switch ch, _ := info.Ticket.Channel.(*channel); {
 	case ch != nil:
-		if c.isSharded() && !info.Ticket.MaybeExecuted { // Plan may have lacked the group's ID
+		// A write goes through the calling group's session, where its ticket identifies it.
+		//
+		// Plan may have lacked the shard's ID, so check for a cycle again. A call that a former
+		// primary may have sent must learn its result instead.
+		if c.isSharded() && !info.Ticket.MaybeExecuted {
 			o.Err = calls.check(g.method, info.Ticket.Session.Group)
 			if o.Err != nil {
 				return
 			}
 		}
+
 		defer info.Track(calls.outgoing(g.to, ch.client.SendDeadlockProbe))()
 		ch.setResult(o, info.Ticket, c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
 			caller{ticket: &info.Ticket, result: o}))
-		if o.Retryable && g.hasOwnKey() { // the callee's side effects get the same keys only with that key
+
+		// The callee may have performed side effects, whose keys derive from the call's idempotency
+		// key. If the handler ran again with another key, they would be performed twice.
+		if o.Retryable && g.hasOwnKey() {
 			o.NoEffect = false
 		}
 	case c.cfg.isUnreplicated(g.method):
+		// Nothing deduplicates a plain RPC, and its error does not show whether it had an effect.
 		ctx, o.Err = c.routeUnreplicated(ctx, g.method, conn, opts)
 		if o.Err == nil {
 			o.NoEffect = false
@@ -250,29 +284,41 @@ func (g *groupCall) hasOwnKey() bool {
 
 // ExternalDialOptions implements interceptor.ExternalDialOptions, which programs call instead. The
 // options are for a connection on which replicated handlers call an ordinary gRPC server.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func ExternalDialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,
 			invoker grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			// Outside a replicated handler, only this process makes the call, so it needs no
+			// logging.
 			t := turn.FromContext(ctx)
 			if t == nil || t.Effects == nil {
 				return invoker(ctx, method, req, resp, conn, opts...)
 			}
+
+			// As a side effect, the call is made by the primary only, and the backups get its
+			// result.
 			n := nestedCall{ctx: ctx, method: method, req: req, resp: resp, opts: opts}
 			return n.deliver(t.Perform(n.effect(func(ctx context.Context, info turn.EffectInfo, o *turn.EffectResult,
 				resp any, opts []grpc.CallOption) {
 				conn.Connect() // loads the service config
+
+				// A server that hangs must not block the handler's keys without end.
 				if _, ok := ctx.Deadline(); !ok && conn.GetMethodConfig(method).Timeout == nil {
 					var cancel context.CancelFunc
 					ctx, cancel = context.WithTimeout(ctx, nestedCallTimeout)
 					defer cancel()
 				}
+
+				// A new primary may repeat the call. The ID lets the server recognize that.
 				ctx = metadata.AppendToOutgoingContext(ctx, wire.CallIDKey, info.ID)
 				o.Err = invoker(ctx, method, req, resp, conn, opts...)
 			})))
 		}),
 		grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn,
 			method string, streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+			// A stream's messages are not logged, so the replicas would diverge.
 			if t := turn.FromContext(ctx); t != nil && t.Effects != nil {
 				return nil, statusStreamInTurn(method)
 			}
@@ -360,15 +406,20 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 		request, _ = proto.MarshalOptions{Deterministic: true}.Marshal(m) // the call itself reports any error
 		known = wire.KnownFields(m.ProtoReflect().Type(), request)
 	}
+
 	outgoing, _ := metadata.FromOutgoingContext(n.ctx)
 	if deadline, ok := n.ctx.Deadline(); ok {
 		n.remaining.Store(int64(time.Until(deadline)))
 	}
+
+	// The checksums reveal a replica whose handler makes another call than the one in the log.
 	name := cmp.Or(nameOf(n.opts), n.method)
 	digest := crc32.Update(wire.PortableSum(request), crc32.IEEETable, []byte(n.method+name))
 	return &turn.Effect{Label: n.method, Name: name, Digest: digest, CRC: crc32.ChecksumIEEE(known),
 		MaxBytes: wire.MaxMessage,
 		Do: func(ctx context.Context, info turn.EffectInfo) (o turn.EffectResult) {
+			// ctx is not the handler's context, so it needs that one's timeout, cancellation and
+			// metadata.
 			ctx, stop := n.withDeadline(ctx)
 			defer stop()
 			ctx, cancel := context.WithCancel(ctx)
@@ -378,12 +429,18 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 					cancel()
 				}
 			})()
+
+			// AfterFunc runs in another goroutine, too late to keep a canceled call from being
+			// sent.
 			if n.ctx.Err() == context.Canceled {
 				return turn.EffectResult{Err: status.FromContextError(context.Canceled).Err()}
 			}
 			if len(outgoing) > 0 {
 				ctx = metadata.NewOutgoingContext(ctx, outgoing.Copy())
 			}
+
+			// Receive into a scratch message. deliver fills the handler's from the logged result,
+			// so that all replicas see the same.
 			m := messageOf(n.resp)
 			if m == nil {
 				return turn.EffectResult{Err: statusUnmarshal(fmt.Errorf("cannot store the reply of %s in a %T",

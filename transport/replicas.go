@@ -108,6 +108,9 @@ func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]cl
 // watchGroup publishes the group's replicas and keeps a stream from cl to each, until ctx ends.
 func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *storeguard.Store) {
 	defer func() { _ = c.addresses.update(c.id, cl, nil) }()
+
+	// seen is the latest view that was not stale. A stale one could remove replicas that still
+	// serve.
 	var seen election.State
 	var published map[string]client.Address
 	var publishedGroup uint64
@@ -118,6 +121,7 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 			seen = view
 		}
 	}
+
 	views := guard.WatchFromLatest(ctx)
 	for {
 		select {
@@ -127,9 +131,13 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 				continue
 			}
 			if cl == c.home.client {
+				// Only the home group's record has the shard map, and one of its clients suffices
+				// to read it.
 				c.observeMap(view.ShardMap)
 				c.watchShards()
 			}
+
+			// A client that starts while the store is stale would otherwise know no replica at all.
 			if seen.Revision == 0 && view.Revision != 0 && view.StoreError != nil {
 				accepted := view // from before the store became stale
 				accepted.StoreError = nil
@@ -144,6 +152,9 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 			}
 			return
 		}
+
+		// A new group ID counts as a change, because UpdateLinks adds no link until the ID is
+		// known.
 		addrs := cl.Addresses(seen)
 		group := cl.Group()
 		isPublished := published != nil && maps.Equal(addrs, published) && group == publishedGroup
@@ -154,10 +165,14 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 		if err := c.addresses.update(c.id, cl, addrs); err != nil {
 			c.cfg.log.Error("gRPC rejected replica addresses", "err", err)
 		}
+
+		// Publishing has started the balancer. Any other than ours would send calls to arbitrary
+		// replicas.
 		if c == c.home && !c.lifecycle.hasPolicy() {
 			c.lifecycle.fail(errPolicy)
 			continue
 		}
+
 		for _, l := range cl.UpdateLinks(addrs) {
 			c.work.Go(func() {
 				if cl == c.client {

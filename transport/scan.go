@@ -38,6 +38,8 @@ func Scan[T any](ctx context.Context, conn *grpc.ClientConn, after T, compare fu
 			if err = m.run(ctx, groups, yield); err == nil {
 				return
 			}
+
+			// These codes may mean that slots have moved. Continue only if Groups confirms that.
 			if code := status.Code(err); code != codes.FailedPrecondition && code != codes.Unavailable {
 				break
 			}
@@ -72,7 +74,10 @@ func (m *merge[T]) run(ctx context.Context, groups []string, yield func(T, error
 		wg.Go(func() { pages[i], errs[i] = m.page(ctx, m.last, CallGroup(group)) })
 	}
 	wg.Wait()
+
 	for err := cmp.Or(errs...); ; {
+		// Find the page with the smallest first item. An empty page means that its group has no
+		// more.
 		next := -1
 		for i, page := range pages {
 			if len(page) > 0 && (next < 0 || m.compare(page[0], pages[next][0]) < 0) {
@@ -82,6 +87,9 @@ func (m *merge[T]) run(ctx context.Context, groups []string, yield func(T, error
 		if err != nil || next < 0 {
 			return err
 		}
+
+		// Each page starts after the last item, so a wrong order would skip or repeat items
+		// silently.
 		item := pages[next][0]
 		if m.yielded && m.compare(m.last, item) >= 0 {
 			return errPageOrder
@@ -91,6 +99,8 @@ func (m *merge[T]) run(ctx context.Context, groups []string, yield func(T, error
 		if !yield(item, nil) {
 			return nil
 		}
+
+		// Refill an empty page at once, because its group may have the next item too.
 		pages[next] = pages[next][1:]
 		if len(pages[next]) == 0 {
 			pages[next], err = m.page(ctx, item, CallGroup(groups[next]))

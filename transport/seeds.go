@@ -101,11 +101,15 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 			candidates := s.candidates()
 			to := candidates[n%len(candidates)]
 			err := s.follow(ctx, to, "seed/"+strconv.Itoa(n), func(view election.State, cached bool) {
+				// A replica that cannot reach the store sends its cached record. An old one would
+				// look like a rollback of the store.
 				if !cached {
 					backoff.Reset()
 				} else if view.Revision <= newest.Revision {
 					return
 				}
+
+				// The group has been found, so the refusals of other seeds no longer fail calls.
 				if newest.Revision == 0 {
 					s.setRefusal(nil)
 				}
@@ -118,9 +122,12 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 
 			s.setProblem(fmt.Errorf("seed %s: %w", to.addr, err))
 			if newest.Revision == 0 {
+				// Until the first record, calls should fail at once if the seeds have another
+				// service.
 				failures[to.addr] = err
 				s.setRefusal(findRefusal(s.c.cfg.seeds, failures))
 			}
+
 			select {
 			case <-time.After(backoff.Next()):
 			case <-ctx.Done():

@@ -51,6 +51,8 @@ func (c *groupConn) maintainStream(l *client.Link) {
 
 		var err error
 		welcomed, err = c.attach(ctx, l, hello, welcomed)
+
+		// The client cancels ctx when it needs a new stream, as for a new session or connection.
 		restarted := ctx.Err() != nil
 		restart()
 		if l.Ctx.Err() != nil {
@@ -80,9 +82,13 @@ func (c *groupConn) attach(
 ) (welcomed bool, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	var sender sync.WaitGroup
 	var refusal pb.RejectReason // from the replica's trailer; a bare status could come from a proxy
 	unsupported := false        // by a client interceptor
+
+	// Report how the stream has ended. The send loop must stop first, or it could take messages
+	// that are meant for the next stream.
 	defer func() {
 		cancel()
 		sender.Wait()
@@ -110,12 +116,14 @@ func (c *groupConn) attach(
 	to := &route.Choice{Group: c.id, Replica: l.Name, Wait: true}
 	stream, err := c.openSessionStream(ctx, l, to, hello)
 	if status.Code(err) == codes.Unimplemented && !to.Picked() {
+		// No connection was picked, so a client interceptor has refused the stream.
 		unsupported = true
 		return false, statusSessionUnsupported(err)
 	}
 	if err != nil {
 		return false, err
 	}
+
 	receive := func() (*pb.AttachResponse, error) {
 		msg, err := stream.Recv()
 		if err != nil {
@@ -127,9 +135,13 @@ func (c *groupConn) attach(
 		_, err = receive() // Recv returns the actual status
 		return false, err
 	}
+
+	// A half-open connection produces no error. Wait for the header to detect one, because a
+	// healthy replica may delay its Welcome.
 	hung := to.Meter().AfterSilence(l.AckTimeout(), l.Reconnect)
 	_, _ = stream.Header() // replicas send it immediately; Recv reports any error
 	hung.Stop()
+
 	for {
 		msg, err := receive()
 		if err != nil {
@@ -138,6 +150,9 @@ func (c *groupConn) attach(
 		if err := l.Receive(msg); err != nil {
 			return welcomed, err
 		}
+
+		// Receive accepts only a Welcome as the first message. Nothing may be sent before its epoch
+		// is known.
 		if !welcomed {
 			welcomed = true
 			sender.Go(func() { send(ctx, l, stream) })
@@ -194,6 +209,9 @@ func send(ctx context.Context, l *client.Link, stream wire.SessionStream) {
 		case <-ctx.Done():
 			return
 		}
+
+		// Larger batches cost less per frame. Wait for more frames, unless a message is urgent or
+		// the batch is full; either also ends the wait.
 		if l.MayLinger() {
 			timer.Reset(linger)
 			select {
@@ -206,6 +224,7 @@ func send(ctx context.Context, l *client.Link, stream wire.SessionStream) {
 			l.AwaitCallers()
 			runtime.Gosched() // let runnable callers add their frames to this batch
 		}
+
 		for msgs := l.Take(); len(msgs) > 0; msgs = l.Take() {
 			l.MarkSent()
 			for i, msg := range msgs {
@@ -213,10 +232,13 @@ func send(ctx context.Context, l *client.Link, stream wire.SessionStream) {
 					return
 				}
 				if i > 0 {
+					// The replica acknowledges only whole frames, which can take long on a slow
+					// link.
 					l.ExtendAckTimeout()
 				}
 			}
 		}
+
 		if l.IsClosing() {
 			_ = stream.CloseSend() // documented never to fail
 			return

@@ -78,6 +78,7 @@ func declareScope(ctx context.Context, opts []grpc.CallOption) context.Context {
 // default timeout ends. Do not call Groups in a replicated handler, because the result may differ
 // between replicas; pass the list in the request instead.
 func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
+	// Connecting starts the resolver, which adds conn to serviceConns.
 	conn.Connect()
 	found, ok := serviceConns.Load(conn)
 	if conn.GetState() == connectivity.Shutdown {
@@ -85,12 +86,15 @@ func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
 	} else if !ok {
 		return nil, statusMisused(route.ErrNoResolver)
 	}
+
 	c := found.(*serviceConn)
 	ctx, stop := c.withDefaultTimeout(ctx)
 	defer stop()
 	if err := c.connect(ctx, conn); err != nil {
 		return nil, err
 	}
+
+	// While slots move, the groups disagree with the map, and a scan would miss or repeat some.
 	backoff := client.Backoff{Base: minMovedBackoff, Max: maxMovedBackoff}
 	for {
 		t := c.currentTable()
@@ -221,10 +225,13 @@ func newUnshardedTable(home *groupConn) *routingTable {
 func (c *serviceConn) observeMap(m election.ShardMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	old := c.currentTable()
 	if m.IsZero() || m.Equal(old.ShardMap) {
 		return
 	}
+
+	// The new table has no hints. Closing replaced wakes the calls that back off after Moved.
 	next := &shardMap{ShardMap: m, replaced: make(chan struct{})}
 	for i, name := range m.Groups {
 		next.groups = append(next.groups, c.groupLocked(name))
@@ -234,6 +241,9 @@ func (c *serviceConn) observeMap(m election.ShardMap) {
 	}
 	c.table.Store(&routingTable{shardMap: next})
 	close(old.replaced)
+
+	// Retire the groups that have left the map. The home group stays open, because its record holds
+	// the map. A closing connection must start no more work.
 	for name, g := range c.byName {
 		if slices.Contains(m.Groups, name) {
 			continue

@@ -132,6 +132,7 @@ func (c *serviceConn) newStream(
 	if _, ok := ctx.Deadline(); !ok && c.cfg.timeout > 0 { // the timer runs only while no replica serves the call
 		s.timeout = time.AfterFunc(c.cfg.timeout, func() { s.cancel(errDefaultTimeout) })
 	}
+
 	s.request = client.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method),
 		FanOut: c.cfg.fanOut}
 	err := c.connect(s.ctx, conn)
@@ -143,6 +144,9 @@ func (c *serviceConn) newStream(
 	if err == nil && desc.ClientStreams {
 		err = s.learnKeyOption()
 	}
+
+	// The opening needs the first message if that is the only request, or if it holds the call's
+	// key.
 	beginsNow := desc.ClientStreams && s.firstMessageKey == nil
 	if err == nil && beginsNow {
 		err = s.begin(s.ctx, nil)
@@ -151,6 +155,8 @@ func (c *serviceConn) newStream(
 		s.end(err)
 		return nil, s.statusOf(err)
 	}
+
+	// If the caller never sends that message, the finish callbacks must still run.
 	if !beginsNow {
 		context.AfterFunc(s.ctx, func() { s.failBeforeStart(s.c.statusUnsent(s.ctx, "nothing was sent yet")) })
 		return s, nil
@@ -195,16 +201,24 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 			s.timeout = nil
 		}
 	}
+
 	s.takeOptions(opts)
 	s.opts = append(s.opts, grpc.ForceCodecV2(protocodec.Codec{}))
-	if !s.desc.ClientStreams { // otherwise the interceptor refuses the call on a plain connection too
+
+	// A retry interceptor would refuse the attempts, which are bidirectional. With client
+	// streaming, it refuses the call on a plain connection too.
+	if !s.desc.ClientStreams {
 		s.opts = append(s.opts, noStreamRetries)
 	}
+
 	s.limits = limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	s.compressor = compressorOf(opts)
 	if s.c.credentialsOf(s.conn, opts).exist() {
 		s.opened = make(chan error, 1)
 	}
+
+	// Replicas decode only protobuf, and would close the session's stream on an invalid method
+	// name.
 	switch {
 	case hasCustomCodec(opts):
 		return statusCodec(s.request.Method)
@@ -565,6 +579,7 @@ func (s *streamingCall) SendMsg(v any) error {
 	if s.closed {
 		return s.abort(status.Error(codes.Internal, "understudy: SendMsg was called after CloseSend"))
 	}
+
 	m := messageOf(v)
 	if m == nil && v != nil { // as in gRPC, nil is an empty message
 		return s.abort(statusMarshal(errors.New("not a protobuf message")))
@@ -581,6 +596,7 @@ func (s *streamingCall) SendMsg(v any) error {
 		return io.EOF
 	case s.desc.ClientStreams:
 		if s.sendLeg == nil {
+			// The call has waited for this message, which holds its key.
 			if err := s.beginWithFirst(m, message); err != nil {
 				return err
 			}
@@ -591,6 +607,7 @@ func (s *streamingCall) SendMsg(v any) error {
 		}
 		return nil
 	case !s.claimStart():
+		// The method takes one request, and the call has already failed or received it.
 		<-s.begun
 		if s.failed != nil {
 			return s.failed
@@ -598,10 +615,13 @@ func (s *streamingCall) SendMsg(v any) error {
 		return s.abort(status.Errorf(codes.Internal,
 			"understudy: %s takes one message; call SendMsg exactly once", s.request.Method))
 	}
+
+	// The only request travels in the call's opening.
 	err = s.begin(s.ctx, message)
 	if err == nil {
 		return s.awaitCredentials() // generated code returns this error in place of the stream
 	}
+
 	s.end(err)
 	if e, ok := errors.AsType[*client.Error](err); ok && e.Kind == client.TooLarge {
 		return nil // as in gRPC, RecvMsg reports the server's limit
@@ -638,15 +658,22 @@ func (s *streamingCall) Header() (metadata.MD, error) {
 	case <-s.served:
 	case <-s.finished:
 	}
+
+	// A server interceptor has sent the header, so the handler can add nothing to it.
 	if s.isServed() && s.headerIsFinal {
 		return s.interceptorHeader.Copy(), nil
 	}
+
+	// Read the first output here, unless a concurrent RecvMsg does. That may keep the semaphore
+	// long after the header has arrived.
 	select {
 	case <-s.headerReady:
 	case s.receiving <- struct{}{}:
 		s.readHeader()
 		<-s.receiving
 	}
+
+	// Copy would turn nil into an empty header.
 	if s.header == nil {
 		return nil, nil
 	}
@@ -789,6 +816,8 @@ func (s *streamingCall) nextMessage() ([]byte, error) {
 }
 
 // recvOutput reads the next message or header metadata. The caller holds s.receiving.
+//
+// The first output, or the end of the call, also determines the header that the caller sees.
 func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error) {
 	part, message, err := s.awaitOutput()
 	hasOutput := err == nil || isOmitted(err)
@@ -797,11 +826,14 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 
 	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
 		s.takeInterceptorHeader(hasOutput, isMessage)
+
+		// As in gRPC, a handler cannot add to a header that an interceptor has sent.
 		if isHeader && !s.headerIsFinal {
 			var handlers metadata.MD
 			handlers, err = wire.UnmarshalMetadata(message)
 			s.header = metadata.Join(s.header, handlers)
 		}
+
 		for _, to := range s.headerDests {
 			*to = s.header
 		}
@@ -810,6 +842,9 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 			return nil, false, status.Errorf(codes.Internal, "understudy: decode header metadata: %v", err)
 		}
 	}
+
+	// The call has ended. Its finish callbacks must fill a grpc.Trailer destination before the
+	// caller reads it.
 	if !hasOutput {
 		<-s.finished
 	}
@@ -849,6 +884,7 @@ func hasUserKeys(header metadata.MD) bool {
 
 // awaitOutput waits for the call to begin and returns its next output.
 func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte, err error) {
+	// Prefer begun if both are ready: a call that has begun must not report that nothing was sent.
 	select {
 	case <-s.begun:
 	default:
@@ -861,6 +897,8 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 	if s.failed != nil {
 		return part, nil, s.failed
 	}
+
+	// Callers must still recognize io.EOF and an omitted response, so neither becomes a status.
 	part, message, err = s.receiveFromLegs()
 	if err != nil && !errors.Is(err, io.EOF) && !isOmitted(err) {
 		err = s.statusOf(err)

@@ -112,6 +112,7 @@ func (b *replicaBalancer) replace(id replicaID) {
 // handleStateChange reconnects idle connections and updates the picker. gRPC makes a connection
 // idle when it is lost or its backoff ends.
 func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s balancer.SubConnState) {
+	// gRPC may still report on a connection that was dropped or replaced.
 	isInUse := b.conns[id] == conn || b.next[id] == conn
 	if s.ConnectivityState == connectivity.Shutdown || !isInUse {
 		return
@@ -125,6 +126,9 @@ func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s b
 	if s.ConnectionError != nil || conn.state == connectivity.Ready {
 		b.client.OnDial(conn.Address, s.ConnectionError)
 	}
+
+	// gRPC never redials an idle connection itself. The client chooses when to redial a lost one.
+	// After a failed dial, gRPC's backoff has already passed.
 	if conn.state == connectivity.Idle {
 		if before == connectivity.Ready {
 			b.client.OnDisconnect(conn.Addr, conn.sub.Connect)
@@ -133,8 +137,10 @@ func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s b
 		}
 		conn.state = connectivity.Connecting
 	}
+
 	switch {
 	case b.next[id] == conn:
+		// RPCs use the unresponsive connection until this replacement is ready.
 		if conn.state == connectivity.Ready {
 			b.replace(id)
 			b.client.OnReconnect(conn.Address)
@@ -144,6 +150,7 @@ func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s b
 		b.next[id].sub.Shutdown()
 		delete(b.next, id)
 	}
+
 	if conn.state != before || s.ConnectionError != nil { // publish only changes: it wakes all blocked RPCs
 		b.publish()
 	}

@@ -107,12 +107,14 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 			status.Error(codes.Internal, "understudy: the call bypassed the client interceptor; install "+
 				"interceptor.UnaryClientInterceptor and StreamClientInterceptor, or use interceptor.DialOptions")
 	}
+
 	conn, known := p.conns[replicaID{ch.Group, ch.Replica}]
 	switch {
 	case conn.state == connectivity.Ready && known:
 	case ch.Any:
 		return p.pickAny(ch)
 	case ch.Wait:
+		// With this error, gRPC blocks the RPC until the next picker is published.
 		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
 	case !known:
 		return balancer.PickResult{},
