@@ -14,6 +14,8 @@ import (
 // A Backend stores one group's record and registrations. It contains no election rule: [New] adds
 // those of package record. Its methods must be safe for concurrent use. If the group's name is
 // invalid, they return an *InvalidError and Watch never sends.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Backend interface {
 	// Load reads the group linearizably. It may omit the registrations if recordOnly is set. It
 	// logs and omits a malformed registration, and returns the errors of record.Decode.
@@ -38,6 +40,8 @@ type Backend interface {
 }
 
 // Contents is what a Backend holds for a group at one revision. It must not be modified.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Contents struct {
 	// Revision is positive, and increases with every write of the record or a registration.
 	Revision int64
@@ -55,6 +59,8 @@ type Contents struct {
 func (c Contents) State() State { return c.Record.State(c.Revision, c.Replicas) }
 
 // A Commit is a conditional write of a group's record.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Commit struct {
 	// Op names the operation in errors.
 	Op string
@@ -67,10 +73,14 @@ type Commit struct {
 }
 
 // ErrConflict is returned by Backend.Commit if its conditions do not hold. An Election retries.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 var ErrConflict = errors.New("election: concurrent write")
 
 // New returns an Election that applies the transitions of package record to a Backend. Only
 // implementations of [Store] need it.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func New(b Backend) Election { return &election{backend: b} }
 
 type election struct {

@@ -13,6 +13,8 @@ import (
 
 // An EtcdConn is a [Store] in etcd that shares its client with the other EtcdConns of the process
 // that have the same endpoints and credentials. It is safe for concurrent use.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type EtcdConn struct {
 	Store
 	client atomic.Pointer[sharedClient] // written under sharedClients
@@ -34,6 +36,8 @@ type sharedClient struct {
 // Connect is like [Dial] followed by [NewEtcdStore], but reuses the client of an open EtcdConn
 // with equal endpoints and credentials, including the tls pointer. It does not wait for a
 // connection. The caller must close the result after its registrations and watches.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func Connect(endpoints []string, tls *tls.Config, username, password string, opts ...EtcdOption) (*EtcdConn, error) {
 	sharedClients.Lock()
 	defer sharedClients.Unlock()

@@ -53,23 +53,42 @@ import (
 // The types that describe a group are defined in package [record].
 type (
 	// A Member is one incarnation of a replica.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	Member = record.Member
 	// A Replica is a registered member with its addresses and capabilities.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	Replica = record.Replica
 	// A Group holds a group's identity and settings.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	Group = record.Group
 	// A State is a linearizable view of a group at one revision.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	State = record.State
 	// A Watermark is a position that one member's journal has reached.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	Watermark = record.Watermark
 	// A ShardMap assigns the slots of a sharded service to groups.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	ShardMap = record.ShardMap
 	// A MalformedError reports a key in the store whose value cannot be decoded.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	MalformedError = record.MalformedError
 	// An InvalidError reports an invalid argument. Nothing was written to the store.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	InvalidError = record.InvalidError
 )
 
+// Limits of a sharded service.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 const (
 	// Slots is the number of slots into which a sharded service divides its keys.
 	Slots = record.Slots
@@ -79,10 +98,14 @@ const (
 
 // ValidName returns an *InvalidError unless name is a valid replica or group name: 1 to 128 bytes
 // of printable UTF-8 without '/', '?', '#' or '%', which are reserved in target URLs.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func ValidName(name string) error { return record.ValidName(name) }
 
 // ParseEntryID returns the order number in the ID of a poison entry (one that crashes replicas),
 // such as 42 for "call-42-9f3a61c0". It returns an *InvalidError if id has another form.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func ParseEntryID(id string) (orderNum uint64, err error) { return record.ParseEntryID(id) }
 
 // An Election is one process's handle to a group's record in the store. Its methods are safe for
@@ -95,6 +118,8 @@ func ParseEntryID(id string) (orderNum uint64, err error) { return record.ParseE
 //
 // The functions of the same names in package [record] specify what each transaction changes and
 // when it is rejected.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Election interface {
 	// Read returns a linearizable view. A malformed registration or shard map is logged and
 	// omitted. A malformed record results in a *MalformedError, here and in every transaction.
@@ -187,6 +212,8 @@ type Election interface {
 // If the lease expires, for example during a store outage or a process pause, the same incarnation
 // is registered again automatically, with backoff. Until then Create and Elect return
 // ErrNotRegistered.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Registration interface {
 	// Replica returns the registered replica.
 	Replica() Replica
@@ -202,6 +229,8 @@ type Registration interface {
 }
 
 // Errors returned by an Election. Test for them with errors.Is.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 var (
 	// ErrExists means that the group has already been created.
 	ErrExists = record.ErrExists
@@ -221,15 +250,21 @@ var (
 	ErrAlive = record.ErrAlive
 	// ErrOutdated is wrapped by an error that lists the replicas blocking a protocol upgrade.
 	ErrOutdated = record.ErrOutdated
-	// ErrAccessDenied means that a request failed because of the credentials or their permissions.
-	ErrAccessDenied = errors.New("election: the store denied access")
-	// ErrUnsupported means that the server implements only a part of the etcd API.
-	ErrUnsupported = errors.New("election: the store lacks etcd's transactions; kine is not supported, use etcd")
 	// ErrClosed means that the registration was closed.
 	ErrClosed = errors.New("election: registration closed")
 )
 
+// Errors that show a wrong configuration of the store.
+var (
+	// ErrAccessDenied means that a request failed because of the credentials or their permissions.
+	ErrAccessDenied = errors.New("election: the store denied access")
+	// ErrUnsupported means that the server implements only a part of the etcd API.
+	ErrUnsupported = errors.New("election: the store lacks etcd's transactions; kine is not supported, use etcd")
+)
+
 // A NameTakenError reports that another incarnation is registered under the name.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type NameTakenError struct {
 	Holder Replica
 
@@ -242,6 +277,8 @@ func (e *NameTakenError) Error() string {
 }
 
 // An UnknownOutcomeError reports that a transaction may have committed or may commit later.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type UnknownOutcomeError struct {
 	// Op is the method that failed, in lower case.
 	Op  string
@@ -256,6 +293,8 @@ func (e *UnknownOutcomeError) Error() string {
 func (e *UnknownOutcomeError) Unwrap() error { return e.Err }
 
 // IsUnknown reports whether err is or wraps an *UnknownOutcomeError.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func IsUnknown(err error) bool {
 	var unknown *UnknownOutcomeError
 	return errors.As(err, &unknown)

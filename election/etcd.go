@@ -20,6 +20,8 @@ import (
 
 // DefaultTTL is the default lifetime of a registration lease. It is the minimum that etcd grants
 // with its default settings.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 const DefaultTTL = 2 * time.Second
 
 // An EtcdOption configures NewEtcd, NewEtcdStore or Connect.
@@ -32,6 +34,8 @@ type EtcdOption func(*etcd)
 // To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms and twice
 // etcd's recent latency, or a third of its timeout. At most one copy of a transaction commits; if
 // that cannot be confirmed, the outcome is unknown.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election {
 	return openEtcd(func() *clientv3.Client { return client }, group, opts)
 }

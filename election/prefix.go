@@ -14,6 +14,8 @@ import (
 )
 
 // DefaultPrefix is the default prefix of the etcd keys of all groups.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 const DefaultPrefix = "/understudy/"
 
 // WithPrefix stores a group's keys under <prefix><group>/. All replicas and clients of the group
@@ -29,6 +31,8 @@ func WithPrefix(prefix string) EtcdOption {
 
 // ValidPrefix returns an *InvalidError unless prefix is at most 128 bytes of printable UTF-8 that
 // end in '/' and contain none of '?', '#', '%' and '&', which are reserved in target URLs.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func ValidPrefix(prefix string) error {
 	if !strings.HasSuffix(prefix, "/") {
 		return &InvalidError{Field: "prefix", Reason: "does not end in '/'"}

@@ -9,8 +9,11 @@ import (
 // Replica is the part of *replica.Replica that the server interceptors need. It is an interface
 // so that a client, which imports this package too, does not compile the replica.
 type Replica interface {
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	UnaryServerInterceptor() grpc.UnaryServerInterceptor
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	StreamServerInterceptor() grpc.StreamServerInterceptor
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	KeepaliveOptions() []grpc.ServerOption
 }
 

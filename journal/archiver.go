@@ -8,6 +8,8 @@ import (
 
 // Archiver is an optional interface of a [Journal] that copies the log to other storage. Module
 // github.com/understudy-rpc/understudy/journal/archive implements it.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Archiver interface {
 	// Archive copies the log until ctx is done. A replica calls it once, in a goroutine for which
 	// it never waits, and ends ctx when it stops serving.
@@ -17,6 +19,8 @@ type Archiver interface {
 }
 
 // ArchiveSource describes a replica to its [Archiver].
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type ArchiveSource struct {
 	Log      *slog.Logger
 	Versions string // the service's version and its compatible versions, separated by commas
@@ -30,6 +34,8 @@ type ArchiveSource struct {
 }
 
 // ArchiveRole is the part of a replica's status that determines what its [Archiver] uploads.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type ArchiveRole struct {
 	Epoch   uint64
 	Primary bool     // it has started to serve in Epoch, but may have been deposed since

@@ -9,6 +9,8 @@ import (
 
 // Memory is a Journal that stores nothing: records count as durable immediately, and Load always
 // returns empty Contents. The zero value is ready to use.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Memory struct {
 	mu      sync.Mutex
 	last    uint64

@@ -120,16 +120,22 @@ func (r *Replica) Registrar(s grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 }
 
 // UnaryServerInterceptor implements interceptor.UnaryServerInterceptor, which documents it.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (r *Replica) UnaryServerInterceptor() grpc.UnaryServerInterceptor {
 	return r.node.Server.UnaryInterceptor()
 }
 
 // StreamServerInterceptor implements interceptor.StreamServerInterceptor, which documents it.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (r *Replica) StreamServerInterceptor() grpc.StreamServerInterceptor {
 	return r.node.Server.StreamInterceptor()
 }
 
 // KeepaliveOptions implements a part of interceptor.ServerOptions, which documents it.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (r *Replica) KeepaliveOptions() []grpc.ServerOption {
 	return r.node.KeepaliveOptions()
 }

@@ -7,6 +7,8 @@ import (
 )
 
 // Stats holds the measurements for a metrics exporter that are not part of [Status].
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Stats struct {
 	// Evictions counts the failed backups that this process has removed from the in-sync set. It
 	// excludes those that stopped gracefully.
@@ -17,6 +19,8 @@ type Stats struct {
 
 // HandlerStats holds a method's totals since the process started, as a primary and as a backup. A
 // step runs a handler until it returns or waits for a side effect, nested call or stream message.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type HandlerStats struct {
 	Steps int64
 	Time  time.Duration // elapsed during the steps
@@ -24,6 +28,8 @@ type HandlerStats struct {
 
 // Stats returns the current measurements. It may be called at any time, from any goroutine. Unlike
 // [Replica.Status], it may access the journal's disk.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (r *Replica) Stats() Stats {
 	evictions, handlers := r.node.Totals()
 	s := Stats{Evictions: evictions, Handlers: make(map[string]HandlerStats, len(handlers))}

@@ -14,6 +14,8 @@ import (
 // DialOptions implements interceptor.DialOptions, which programs call instead. It returns a
 // resolver, both interceptors and [ConnOptions]. Later options of the same kind override these.
 // Nothing is started until a ClientConn uses them.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func DialOptions(opts ...Option) []grpc.DialOption {
 	s := newConnSet(opts, false)
 	return append(ConnOptions(), grpc.WithResolvers(route.Resolvers(s.routes)...),
@@ -56,8 +58,10 @@ func (c *serviceConn) serviceConfig() string {
 
 // A Resolver resolves targets of the form replicated://host:port[,host:port]/group to the group's
 // replicas, and holds the sessions that the client interceptors share. It implements gRPC's
-// resolver.Builder. It serves any number of ClientConns, each with its own session.
+// resolver.Builder. It serves any number of ClientConns, each with its own session. Pass it to
+// gRPC, but do not call its methods, which are unstable.
 type Resolver struct {
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	builder
 	conns *connSet
 }
@@ -76,9 +80,13 @@ func NewResolver(opts ...Option) *Resolver {
 }
 
 // UnaryInterceptor implements interceptor.UnaryClientInterceptor, which programs call instead.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (r *Resolver) UnaryInterceptor() grpc.UnaryClientInterceptor { return r.connsOrFailed().unary }
 
 // StreamInterceptor implements interceptor.StreamClientInterceptor, which programs call instead.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (r *Resolver) StreamInterceptor() grpc.StreamClientInterceptor { return r.connsOrFailed().stream }
 
 // connsOrFailed returns r's connections. If r is nil or zero, they fail every call.

@@ -88,6 +88,8 @@ func (c *Cluster) Deploy(r Release, replicas ...int) error {
 }
 
 // StartRelease is like [Cluster.Start], but replica i runs r from now on.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (c *Cluster) StartRelease(i int, r Release) {
 	c.t.Helper()
 	c.nodes[i].release = &r

@@ -92,6 +92,8 @@ func (s *Store) Close() { (&http.Client{Transport: s.transport}).CloseIdleConnec
 // A handle removes the group's expired registrations while it has a registration of its own, or
 // keeps calling Register for a name that is taken. If c.TTL is set, as it is by a replica, the
 // handle also does so while it has a watch or keeps calling Read.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) Open(name string, c election.Config) election.Election {
 	return election.New(s.open(name, c))
 }

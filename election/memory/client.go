@@ -16,6 +16,7 @@ import (
 // before the response arrives. A transaction then reports an unknown outcome, even if it never
 // reached the store.
 type Client struct {
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 	election.Election
 
 	store *Store
@@ -35,6 +36,8 @@ type link struct {
 
 // Open implements election.Store for the process that owns c. It returns c for c's own group, and
 // otherwise a new Client that is partitioned and healed together with c. It ignores the Config.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (c *Client) Open(group string, _ election.Config) election.Election {
 	if group == c.name {
 		return c
@@ -43,6 +46,8 @@ func (c *Client) Open(group string, _ election.Config) election.Election {
 }
 
 // ListGroups implements election.Store. It returns immediately, even if the store is unreachable.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (c *Client) ListGroups(ctx context.Context) ([]string, error) { return c.store.ListGroups(ctx) }
 
 // Partition disconnects the client from the store. Operations block until Heal or until their
@@ -64,6 +69,8 @@ func (c *Client) setPartitioned(partitioned bool) {
 
 // HoldNext delays the client's next transaction. Its caller immediately receives an unknown
 // outcome, and the transaction reaches the store when resume is called.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (c *Client) HoldNext() (resume func()) {
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()

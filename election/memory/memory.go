@@ -31,10 +31,14 @@ type Option func(*Store)
 
 // TTL sets how long a registration survives after its client is partitioned. The default is
 // election.DefaultTTL.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func TTL(ttl time.Duration) Option { return func(s *Store) { s.ttl = ttl } }
 
 // Latency sets the one-way delay between a client and the store. An operation takes at least two
 // delays and a watch notification takes one. The default is 0.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func Latency(oneWay time.Duration) Option { return func(s *Store) { s.SetLatency(oneWay) } }
 
 // A Store simulates one etcd cluster. Its methods are safe for concurrent use.
@@ -64,9 +68,13 @@ func NewStore(opts ...Option) *Store {
 func (s *Store) Client(group string) *Client { return s.newClient(group, new(link)) }
 
 // Open implements election.Store. It is like Client, and ignores the Config.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) Open(group string, _ election.Config) election.Election { return s.Client(group) }
 
 // ListGroups implements election.Store. It returns immediately, even if the store is down.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) ListGroups(context.Context) ([]string, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -98,9 +106,13 @@ func (s *Store) SetDown(down bool) {
 }
 
 // SetLatency changes the one-way delay of later messages; see [Latency].
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) SetLatency(oneWay time.Duration) { s.latency.Store(int64(oneWay)) }
 
 // Revision returns the store's newest revision. That of a repaired group is higher.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) Revision() int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -108,6 +120,8 @@ func (s *Store) Revision() int64 {
 }
 
 // State returns a group's current state immediately, even if the store is down.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) State(group string) election.State {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -115,12 +129,16 @@ func (s *Store) State(group string) election.State {
 }
 
 // A Backup is a copy of a store's data, excluding registrations.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Backup struct {
 	rev    int64
 	groups map[string]*group
 }
 
 // Backup returns a copy of the store's current data.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) Backup() *Backup {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -129,6 +147,8 @@ func (s *Store) Backup() *Backup {
 
 // Restore rolls the store's data and revision back to b, or empties the store if b is nil. All
 // leases are dropped, and connected clients re-register immediately.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) Restore(b *Backup) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -152,6 +172,8 @@ func (s *Store) Restore(b *Backup) {
 
 // Delete simulates the accidental deletion of a group's record or, if parts are given, of those
 // parts: any of "id", "primary" and "insync". Registrations are kept and the revision advances.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) Delete(name string, parts ...string) {
 	if len(parts) == 0 {
 		s.mu.Lock()
@@ -181,6 +203,8 @@ func (s *Store) Delete(name string, parts ...string) {
 
 // Tamper simulates an external write to a group's record and advances the revision. change may
 // modify any field but Revision and Replicas. Tamper panics if the result is malformed.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (s *Store) Tamper(name string, change func(*election.State)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,5 +1,7 @@
 // Package record defines a group's record, its encoding, and the rules for changing it.
 //
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
+//
 // The *record* is the one value that a store holds for a group: the group's settings, its primary,
 // its in-sync set, and a few items that replicas and operators share. Beside it, the store holds a
 // *registration* for each running replica, which expires unless the replica renews it. A [State]

@@ -19,7 +19,10 @@ const closeTimeout = 3 * time.Second
 
 // Journal is a journal whose log is also uploaded to a [Store]. It is safe for concurrent use.
 type Journal struct {
-	journal.Journal // the wrapped one
+	// Journal is the wrapped journal.
+	//
+	// Unstable: this serves Understudy's own packages and tests, and may change in any release.
+	journal.Journal
 
 	config config
 	store  Store
@@ -77,6 +80,8 @@ func Wrap(j journal.Journal, s Store, opts ...Option) (*Journal, error) {
 }
 
 // Archive implements journal.Archiver. It uploads until ctx ends. Only the replica calls it.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Archive(ctx context.Context, source journal.ArchiveSource) {
 	u := &uploader{journal: j, source: source, stopped: make(chan struct{})}
 	j.uploader.Store(u)
@@ -84,6 +89,8 @@ func (j *Journal) Archive(ctx context.Context, source journal.ArchiveSource) {
 }
 
 // ArchiveStatus implements journal.Archiver. It returns the zero status unless Archive is running.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) ArchiveStatus() journal.ArchiveStatus {
 	if u := j.uploader.Load(); u != nil {
 		return u.status()
@@ -93,6 +100,8 @@ func (j *Journal) ArchiveStatus() journal.ArchiveStatus {
 
 // UploadedTime returns the group's time at the last entry in the archive. It returns the zero time
 // unless the replica is the primary and has found its timeline. It is safe for concurrent use.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) UploadedTime() time.Time {
 	if u := j.uploader.Load(); u != nil {
 		if r := u.published.Load(); r != nil {
@@ -104,6 +113,8 @@ func (j *Journal) UploadedTime() time.Time {
 
 // Append implements journal.Journal. It also copies the record to the buffer for the upload, and
 // wakes the uploader early if the buffer is filling up. It never waits for the store.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Append(parts ...[]byte) uint64 {
 	// Concat copies the parts. A part can be a slice of a much larger allocation, which the buffer
 	// must not keep alive.
@@ -123,6 +134,8 @@ func (j *Journal) requestUpload() {
 
 // Reset implements journal.Journal. It also empties the buffer, so entries that have not been
 // uploaded yet are left to the other replicas.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.CheckpointWriter) error {
 	// The wrapped journal accepts only its own kind of writer, so unwrap c. origin is the
 	// checkpoint at which the new buffer begins; a nil c leaves it without one.
@@ -142,6 +155,8 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.Check
 
 // NewCheckpoint implements journal.Journal. It also wakes the uploader, and wraps the writer so
 // that the uploader learns of the commit.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	c, err := j.Journal.NewCheckpoint()
 	if err != nil {
@@ -186,6 +201,8 @@ func (j *Journal) Close() error {
 
 // Full reports whether the wrapped journal's disk is full, so that the replica can free space with
 // a checkpoint. It returns false if that journal has no method Full.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Full() bool {
 	inner, ok := j.Journal.(interface{ Full() bool })
 	return ok && inner.Full()
@@ -193,6 +210,8 @@ func (j *Journal) Full() bool {
 
 // SetCrashRecord implements journal.CrashRecorder. It passes record to the wrapped journal, and
 // does nothing if that is no CrashRecorder.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) SetCrashRecord(record []byte) {
 	if inner, ok := j.Journal.(journal.CrashRecorder); ok {
 		inner.SetCrashRecord(record)
@@ -201,6 +220,8 @@ func (j *Journal) SetCrashRecord(record []byte) {
 
 // CrashRecord implements journal.CrashRecorder. It returns the wrapped journal's record, or nil if
 // that journal is no CrashRecorder.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) CrashRecord() []byte {
 	if inner, ok := j.Journal.(journal.CrashRecorder); ok {
 		return inner.CrashRecord()
@@ -209,6 +230,8 @@ func (j *Journal) CrashRecord() []byte {
 }
 
 // Stats implements journal.StatsReporter. It returns those of the wrapped journal, or zero.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Stats() journal.Stats {
 	if inner, ok := j.Journal.(journal.StatsReporter); ok {
 		return inner.Stats()

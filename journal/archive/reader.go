@@ -17,6 +17,8 @@ import (
 )
 
 // The errors of a [Reader] and of [Select] wrap these, or an error of the [Store].
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 var (
 	ErrDamaged     = errors.New("the object is damaged")
 	ErrMissing     = errors.New("the object is missing")
@@ -28,6 +30,8 @@ var (
 
 // Reader reads an archive. It needs neither the service's code nor a running group, and changes
 // nothing. It is safe for concurrent use, also while the group uploads.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Reader struct {
 	Store      Store
 	Identities []age.Identity // the private keys for [WithRecipients], if any
@@ -37,18 +41,24 @@ type Reader struct {
 }
 
 // Progress counts what one operation of a [Reader] has downloaded.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Progress struct {
 	Objects, TotalObjects int // the total can grow
 	Bytes                 int64
 }
 
 // Position identifies an entry of a timeline, and the state after it.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Position struct {
 	Entry uint64    // the order number
 	Time  time.Time // the group's time in UTC; zero for the initial state of a new group
 }
 
 // Release identifies the code of a service.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Release struct {
 	Version string // from replica.WithVersion; may be empty
 	Build   uint64 // a checksum of the executable and the version
@@ -63,6 +73,8 @@ func (r Release) String() string {
 }
 
 // Timeline describes one history of a group.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Timeline struct {
 	Group   string // the group's name
 	Name    string // of the timeline's directory
@@ -86,6 +98,8 @@ type Timeline struct {
 var errUnlisted = errors.New("archive: the timeline's last entry is unknown; get the timeline from Reader.Timelines")
 
 // Point selects an entry of a timeline. The zero Point selects the last. Set at most one field.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Point struct {
 	Before uint64    // the entry that precedes this order number
 	Time   time.Time // the last entry at or before this time
@@ -151,6 +165,8 @@ func (t Timeline) describe() string {
 // Without a name, even a single match is ambiguous in two cases. The first is that p is a time at
 // which a group with another ID may have served. That group's timelines may merely lack the time.
 // The second is that p is at or after the start of an overlap (see [Timeline.Overlaps]).
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func Select(all []Timeline, name string, p Point) (Timeline, error) {
 	if err := p.check(); err != nil {
 		return Timeline{}, err
@@ -331,6 +347,8 @@ func knownPositions(ctx context.Context, d timelineDir) ([]position, error) {
 }
 
 // Descriptors lets a tool decode the requests that one release has accepted.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Descriptors struct {
 	Release Release
 	Methods []*pb.MethodOptions             // with the paths of their keys

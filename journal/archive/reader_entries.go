@@ -15,6 +15,8 @@ import (
 )
 
 // Entry is an entry of the log. Read-only calls have none.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Entry struct {
 	Position
 	Kind            orderstate.Kind // orderstate.Request for a unary call or an input of a stream

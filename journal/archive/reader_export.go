@@ -21,6 +21,8 @@ import (
 )
 
 // ExportOptions selects the content of a snapshot file.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type ExportOptions struct {
 	To Point // the file's last entry
 	// From, if not zero, makes the file start at a base at or before that point, so that a replay
@@ -32,6 +34,8 @@ type ExportOptions struct {
 }
 
 // Exported describes a snapshot file.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Exported struct {
 	Base, Last Position // the file has the state at Base, and the entries from there to Last
 	Release    Release  // the release with which to restore it

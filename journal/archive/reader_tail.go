@@ -15,6 +15,8 @@ import (
 )
 
 // ErrDiscarded means that a timeline has continued from before a position.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 var ErrDiscarded = errors.New("a rollback has discarded the entry")
 
 // TimelineNames returns the sorted names of a group's timelines, with one call of Store.List.
@@ -32,6 +34,8 @@ func (r *Reader) TimelineNames(ctx context.Context, group string) ([]string, err
 // Those fields suffice to read the timeline's bases and entries, even after the retention has
 // deleted some of its objects. [Reader.Export] and [Reader.Verify] refuse the result, because they
 // need the other fields from [Reader.Timelines].
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func NamedTimeline(group, name string) (Timeline, error) {
 	id, ok := parseTimeline(name + "/")
 	if !ok {
@@ -41,6 +45,8 @@ func NamedTimeline(group, name string) (Timeline, error) {
 }
 
 // Base is a checkpoint in a timeline.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Base struct {
 	Position
 	Build uint64 // of the release that has uploaded it; see [Release]
@@ -102,6 +108,8 @@ func skipsIn(names []string) (ids []string) {
 }
 
 // Record holds consecutive entries that one release has accepted, and their checksums.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Record struct {
 	Log     *pb.JournalRecord
 	Release Release

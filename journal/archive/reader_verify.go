@@ -14,6 +14,8 @@ import (
 )
 
 // Report is the result of [Reader.Verify].
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Report struct {
 	Ranges []Range // in log order
 	// ReplayRanges precede Ranges. Slots may have moved after their points, so [Reader.Export]
@@ -30,12 +32,16 @@ type Report struct {
 
 // Range is a part of a timeline in which the state after each entry can be restored, from First to
 // Last inclusive.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Range struct {
 	First, Last Position
 	Releases    []Release // those that its points need, oldest first
 }
 
 // Problem describes an unusable object.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Problem struct {
 	Object string // its name in the store, or its directory if the name is unknown
 	Err    error  // wraps ErrDamaged or ErrMissing

@@ -28,6 +28,8 @@ func (a aside) name() string { return fmt.Sprintf(asideFormat, a.sequence, a.ent
 //
 // At most two copies remain: the new one, and the earlier one with the most entries. Move or rename
 // a copy to keep it indefinitely.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) SetAside(entries uint64) (string, error) {
 	j.head.mu.Lock() // the checkpoint must not change during the copy
 	defer j.head.mu.Unlock()

@@ -29,6 +29,8 @@ type crashFile struct {
 // SetCrashRecord implements journal.CrashRecorder. It overwrites the file EXECUTING with record,
 // which names the entry that the replica is executing. It ignores errors, because a lost record
 // only delays the detection of a crash loop.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) SetCrashRecord(record []byte) {
 	c := &j.crash
 	c.mu.Lock()
@@ -58,6 +60,8 @@ func (j *Journal) SetCrashRecord(record []byte) {
 
 // CrashRecord implements journal.CrashRecorder. It returns the record from the last SetCrashRecord,
 // which may be that of an earlier process, or nil if the file is missing or invalid.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) CrashRecord() []byte {
 	j.crash.mu.Lock()
 	defer j.crash.mu.Unlock()

@@ -15,6 +15,8 @@ import (
 //
 // Inspect calls visit and returns its error. contents is what [Journal.Load] would return, and is
 // valid until visit returns. durability is "async", "sync", or "" if there is no owner yet.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func Inspect(dir string, visit func(contents journal.Contents, durability string) error) error {
 	d := directory{vfs.Default, dir}
 	var visitErr error

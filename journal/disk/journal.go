@@ -59,10 +59,14 @@ type Journal struct {
 }
 
 // Durability implements journal.Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Durability() journal.Durability { return j.head.durability }
 
 // Load implements journal.Journal. It returns the owner, the incarnations, the checkpoint and the
 // records. It first waits until all appended records are durable, so that the result includes them.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Load() (journal.Contents, error) {
 	if err := j.queue.flush(); err != nil {
 		return journal.Contents{}, err
@@ -90,6 +94,8 @@ func (j *Journal) Load() (journal.Contents, error) {
 // Reset implements journal.Journal. It replaces the state with checkpoint and incarnation, and
 // discards all records. checkpoint must be nil or come from j.NewCheckpoint. Reset returns a
 // *journal.OwnerError if the journal has another owner.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint journal.CheckpointWriter) error {
 	if checkpoint == nil {
 		return j.head.reset(owner, incarnation, nil)
@@ -117,21 +123,31 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint jour
 }
 
 // AddIncarnation implements journal.Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) AddIncarnation(incarnation uint64) error { return j.head.addIncarnation(incarnation) }
 
 // Append implements journal.Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Append(parts ...[]byte) uint64 { return j.queue.add(parts) }
 
 // RequestSync implements journal.Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) RequestSync() { j.queue.requestSync() }
 
 // WaitDurable implements journal.Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	return j.queue.waitDurable(ctx, above)
 }
 
 // Synced implements journal.Journal. It returns a number up to which the records survive a power
 // loss.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Synced() uint64 {
 	// A record counts only if it is synced and its file is still in place. The index shows that it
 	// is synced. The queue shows that the guard has checked the file. Either can be ahead of the
@@ -140,6 +156,8 @@ func (j *Journal) Synced() uint64 {
 }
 
 // NewCheckpoint implements journal.Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	if err := j.failure.get(); err != nil {
 		return nil, err
@@ -156,6 +174,8 @@ func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 // Full reports whether the disk filled up and the journal is using its 64 MiB reserve. Committing a
 // checkpoint compacts the log and restores the reserve if possible. If the reserve runs out first,
 // the journal fails.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Full() bool { return j.ballast.freed.Load() }
 
 // start starts the background goroutines, which Close stops.

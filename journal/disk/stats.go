@@ -7,6 +7,8 @@ import (
 )
 
 // Stats implements journal.StatsReporter. It lists the directory, and omits what it cannot read.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (j *Journal) Stats() journal.Stats {
 	usage, _ := j.dir.fs.GetDiskUsage(j.dir.path)
 	return journal.Stats{

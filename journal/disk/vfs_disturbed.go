@@ -9,6 +9,8 @@ import (
 
 // Disturb is a test hook that runs before each file system write and can delay or fail it. Set it
 // before opening a journal. It exists only with the build tag disturbed.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 var Disturb = func() error { return nil }
 
 // newFS returns a file system that calls Disturb before each write.

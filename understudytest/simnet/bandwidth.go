@@ -29,6 +29,8 @@ func (n *Network) SetBandwidth(l Link, bitsPerSecond int) {
 }
 
 // Bytes returns the number of bytes that l has carried, without those that wait for bandwidth.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Bytes(l Link) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -13,6 +13,8 @@ func (n *Network) HalfOpen(a, b string) {
 }
 
 // Dials returns the number of dial attempts on l, successful or not.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Dials(l Link) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()

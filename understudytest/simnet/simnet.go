@@ -52,6 +52,8 @@ func New() *Network {
 // OnWrite sets a hook that runs before each write; nil removes it. f receives the link's write
 // count, including this write, and returns true to drop the write silently. It runs without locks
 // held, so it may inject faults.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) OnWrite(f func(l Link, writes int) (lost bool)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -59,6 +61,8 @@ func (n *Network) OnWrite(f func(l Link, writes int) (lost bool)) {
 }
 
 // Writes returns the number of writes on each link.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Writes() map[Link]int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -71,6 +75,8 @@ func (n *Network) Writes() map[Link]int {
 
 // Kill simulates a crash of host. Earlier writes are delivered and later ones are dropped. Its
 // listeners close, and its peers read EOF after the link latency.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Kill(host string) {
 	n.mu.Lock()
 	n.dead[host] = true
@@ -93,6 +99,8 @@ func (n *Network) Kill(host string) {
 }
 
 // Revive lets a killed host use the network again.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Revive(host string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -126,9 +134,13 @@ func (n *Network) Heal(l Link) {
 
 // Pause holds all traffic to and from host until Resume, without loss. To other hosts it looks like
 // a suspended process, but its goroutines and timers keep running.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Pause(host string) { n.hold(host, true) }
 
 // Resume undoes Pause. Held data arrives after the link latency.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Resume(host string) { n.hold(host, false) }
 
 func (n *Network) hold(host string, held bool) {
@@ -151,6 +163,8 @@ func (n *Network) Slow(l Link, extra time.Duration) {
 }
 
 // Reset closes the connections between two hosts and drops the data in flight.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Reset(a, b string) {
 	n.mu.Lock()
 	var lost []*conn

@@ -25,6 +25,8 @@ const progressInterval = time.Second
 // Export fails with [ErrRelease] if an output differs from the primary's, or if another version has
 // accepted an entry that has no checksum. The file is not encrypted. After an error the caller must
 // discard the output.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func Export(
 	ctx context.Context, w io.Writer, store archive.Store, timeline string, point archive.Point,
 	service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option,

@@ -81,15 +81,23 @@ func ExcludeHistory(names ...string) Option {
 
 // IgnoreMoves lets [Export] write a point of a shard that precedes a move of slots. Such a file is
 // good for reading rows, but not for a restore; see archive.ExportOptions.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func IgnoreMoves() Option { return func(o *options) { o.ignoreMoves = true } }
 
 // WithLogger sets the logger. The default is slog.Default.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func WithLogger(log *slog.Logger) Option { return func(o *options) { o.log = log } }
 
 // WithStatusHook calls f after each commit and each poll. The mirror waits for f to return.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func WithStatusHook(f func(Status)) Option { return func(o *options) { o.onStatus = f } }
 
 // Status describes a running mirror. Its counters start at 0 in each call of [Run].
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type Status struct {
 	Position Position // of the sink
 	// Polled is the start of the last poll that has delivered everything in the archive, or zero.

@@ -53,6 +53,8 @@ func newRelease(name string, kind replica.Kind, register func(grpc.ServiceRegist
 
 // Check returns the error with which [Run] would refuse a service, or else the name of the shard
 // that the options select. The name is empty for an unsharded service.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func Check(service string, kind replica.Kind, opts ...Option) (shard string, err error) {
 	r, err := newRelease(service, kind, nil, newOptions(opts))
 	if err != nil {

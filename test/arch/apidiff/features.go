@@ -178,7 +178,7 @@ func format(t types.Type) string {
 	return singleResult.ReplaceAllString(text, ") $1")
 }
 
-// qualify spells a package as promiseFile does.
+// qualify spells a package as the baseline does.
 func qualify(pkg *types.Package) string {
 	if pkg.Path() == module {
 		return pkg.Name()

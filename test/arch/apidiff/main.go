@@ -4,6 +4,8 @@
 // Like the files in Go's own api directory, the baseline has one line for each feature on which a
 // program can depend, so a change is compatible if it removes no line. The baselines of
 // golang.org/x/exp/cmd/apidiff are compiler output, which a reviewer could not read.
+//
+// The baseline omits the names that a doc comment marks as unstable; see docs/reference/api.md.
 package main
 
 import (
@@ -13,10 +15,8 @@ import (
 	"go/importer"
 	"go/token"
 	"io"
-	"maps"
 	"os"
 	"os/exec"
-	"regexp"
 	"slices"
 	"strings"
 )
@@ -24,7 +24,6 @@ import (
 const (
 	module       = "github.com/understudy-rpc/understudy"
 	baselineFile = "tools/baseline/api.txt"
-	promiseFile  = "docs/reference/api.md"
 )
 
 func main() {
@@ -39,22 +38,19 @@ func main() {
 
 func run(dirs []string, write, add bool) error {
 	var current []string
+	declared := marks{}
 	for _, dir := range dirs {
 		if strings.HasPrefix(dir, "cmd/") { // commands have no API
 			continue
 		}
-		features, err := describeModule(dir)
+		features, err := describeModule(dir, declared)
 		if err != nil {
 			return fmt.Errorf("load %s: %w", dir, err)
 		}
 		current = append(current, features...)
 	}
 
-	page, err := os.ReadFile(promiseFile)
-	if err != nil {
-		return err
-	}
-	covered, err := parsePromise(string(page)).apply(current)
+	covered, err := declared.apply(current)
 	if err != nil {
 		return err
 	}
@@ -76,8 +72,9 @@ func run(dirs []string, write, add bool) error {
 	return os.WriteFile(baselineFile, []byte(strings.Join(covered, "\n")+"\n"), 0o644)
 }
 
-// describeModule returns the features of the public packages of the module in dir.
-func describeModule(dir string) (features []string, err error) {
+// describeModule returns the features of the public packages of the module in dir, and adds their
+// names to declared.
+func describeModule(dir string, declared marks) (features []string, err error) {
 	list := exec.Command("go", "-C", dir, "list", "-export", "-f", "{{.ImportPath}} {{.Export}}", "./...")
 	list.Stderr = os.Stderr
 	out, err := list.Output()
@@ -96,6 +93,11 @@ func describeModule(dir string) (features []string, err error) {
 			return nil, err
 		}
 		features = append(features, describe(pkg)...)
+
+		if err := declared.addDir(qualify(pkg), "."+strings.TrimPrefix(path, module)); err != nil {
+			return nil, err
+		}
+		declared.addPromoted(pkg)
 	}
 	return features, nil
 }
@@ -126,8 +128,8 @@ func checkListed(baseline string, current []string) error {
 		return slices.Contains(listed, feature)
 	})
 	if len(added) > 0 {
-		return fmt.Errorf("these were added; run make generate to promise them, or exclude them in %s:\n\t%s",
-			promiseFile, strings.Join(added, "\n\t"))
+		return fmt.Errorf("these were added; run make generate to promise them, or mark them with %q:\n\t%s",
+			unstableMark, strings.Join(added, "\n\t"))
 	}
 	return nil
 }
@@ -141,74 +143,4 @@ func namesOf(features []string) map[string]bool {
 		}
 	}
 	return names
-}
-
-// A promise has the entries of the table in promiseFile. The value is false for an excluded name.
-type promise map[string]bool
-
-func parsePromise(page string) promise {
-	p := promise{}
-	for line := range strings.Lines(page) {
-		if !strings.HasPrefix(line, "| `") {
-			continue
-		}
-		cells := strings.Split(line, "|")
-		for name := range strings.FieldsSeq(cells[1]) {
-			p[strings.Trim(name, "`,")] = false
-		}
-		for name := range strings.FieldsSeq(cells[2]) {
-			p[strings.Trim(name, "`,")] = true
-		}
-	}
-	return p
-}
-
-// qualifiedName matches the name of a type in a feature.
-var qualifiedName = regexp.MustCompile(`\w[\w./-]*\.[A-Z]\w*`)
-
-// apply returns the features that p covers, sorted. It fails if p is out of date, or
-// if a user of the covered names would depend on an excluded type.
-func (p promise) apply(features []string) (covered []string, _ error) {
-	exported := namesOf(features)
-	var errs []error
-	for _, feature := range features {
-		name, description, _ := strings.Cut(feature, " ")
-		if !p.covers(name) {
-			continue
-		}
-
-		covered = append(covered, feature)
-		for _, mentioned := range qualifiedName.FindAllString(description, -1) {
-			if exported[mentioned] && !p.covers(mentioned) {
-				errs = append(errs, fmt.Errorf("%s is promised, but mentions the excluded type %s", name, mentioned))
-			}
-		}
-	}
-
-	for _, entry := range slices.Sorted(maps.Keys(p)) {
-		prefix := strings.TrimSuffix(entry, ".*") + "."
-		isParent := slices.ContainsFunc(features, func(f string) bool { return strings.HasPrefix(f, prefix) })
-		if !exported[entry] && !isParent {
-			errs = append(errs, fmt.Errorf("%s lists %s, which does not exist", promiseFile, entry))
-		}
-	}
-
-	slices.Sort(covered)
-	return covered, errors.Join(errs...)
-}
-
-// covers applies the longest entry that matches name. A name without an entry is covered.
-func (p promise) covers(name string) bool {
-	if covered, ok := p[name]; ok {
-		return covered
-	}
-
-	dot := strings.LastIndex(name, ".")
-	if dot < 0 {
-		return true
-	}
-	if covered, ok := p[name[:dot]+".*"]; ok {
-		return covered
-	}
-	return p.covers(name[:dot])
 }

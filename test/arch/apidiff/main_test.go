@@ -1,7 +1,6 @@
 package main
 
 import (
-	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -10,10 +9,11 @@ import (
 	"testing"
 )
 
-func featuresOf(t *testing.T, source string) []string {
+// compile type-checks source as the package p.
+func compile(t *testing.T, source string) (*ast.File, *types.Package) {
 	t.Helper()
 	files := token.NewFileSet()
-	file, err := parser.ParseFile(files, "p.go", "package p; "+source, 0)
+	file, err := parser.ParseFile(files, "p.go", source, parser.ParseComments)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -21,6 +21,12 @@ func featuresOf(t *testing.T, source string) []string {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return file, pkg
+}
+
+func featuresOf(t *testing.T, source string) []string {
+	t.Helper()
+	_, pkg := compile(t, "package p; "+source)
 	return describe(pkg)
 }
 
@@ -74,18 +80,6 @@ func TestOnlyIncompatibleChangesFail(t *testing.T) {
 	}
 }
 
-func TestLongestEntryOfThePromiseApplies(t *testing.T) {
-	t.Parallel()
-	p := parsePromise("| `a`, `a.T.*` | `a.T`, `a.T.Close` | Not `b` |\n")
-	for name, want := range map[string]bool{
-		"a.F": false, "a.T": true, "a.T.*": false, "a.T.Open": false, "a.T.Close": true, "a/b.F": true, "b.F": true,
-	} {
-		if got := p.covers(name); got != want {
-			t.Errorf("covers(%q) = %v, want %v", name, got, want)
-		}
-	}
-}
-
 func TestAdditionFailsUntilItIsListed(t *testing.T) {
 	t.Parallel()
 	baseline := strings.Join(featuresOf(t, "func F() {}"), "\n")
@@ -94,23 +88,5 @@ func TestAdditionFailsUntilItIsListed(t *testing.T) {
 	}
 	if err := checkListed(baseline, featuresOf(t, "func F() {}; func G() {}")); err == nil {
 		t.Error("a new function has passed")
-	}
-}
-
-func TestInvalidPromiseIsRejected(t *testing.T) {
-	t.Parallel()
-	p := parsePromise("| `p.X` | | |\n")
-	for source, want := range map[string]string{
-		"type X struct{ A int }; func (X) M(X) {}; func F() {}": "<nil>",
-
-		"type X int; func F(...X) {}":                 "p.F is promised, but mentions the excluded type p.X",
-		"type X int; type T struct{ A map[int][]*X }": "p.T.A is promised",
-		"type X int; type I interface{ M() X }":       "p.I.M is promised",
-		"type X int; const C X = 1":                   "p.C is promised",
-		"type Y int":                                  "p.X, which does not exist",
-	} {
-		if _, err := p.apply(featuresOf(t, source)); !strings.Contains(fmt.Sprint(err), want) {
-			t.Errorf("%.60q: got %v, want %q", source, err, want)
-		}
 	}
 }
