@@ -132,23 +132,35 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 	now := bk.m.Clock()
 	counted := map[orderstate.Session]bool{}
 	for _, id := range ids {
+		// Without a stream there is nothing to penalize, and a relayed client is not expected to
+		// send its requests here.
 		cs := bk.m.clients.bySession[id.Session]
 		if cs == nil || cs.isRelayed(now) {
 			continue
 		}
+
+		// Start the timeout of closeStalledStreams.
 		if cs.fetchingSince == 0 {
 			cs.fetchingSince = bk.m.runTime()
 		}
-		if before[id] || counted[id.Session] || !bk.isAttachable(cs) {
+
+		// Count a session once per fetch, so that one delay of many requests causes no penalty. A
+		// session that cannot attach is already being detached.
+		isCounted := before[id] || counted[id.Session]
+		if isCounted || !bk.isAttachable(cs) {
 			continue
 		}
 		counted[id.Session] = true
+
 		s := bk.penalties[id.Session]
 		if s == nil {
 			s = new(fetchPenalty)
 			bk.penalties[id.Session] = s
 		}
 		s.score += penaltyStep
+
+		// Each penalty is twice as long as the last, so a client that keeps withholding its
+		// requests delays the others less and less often.
 		if s.score >= penaltyThreshold {
 			s.duration = min(max(minPenalty, 2*s.duration), maxPenalty)
 			if cs.isReceiving() { // the link is only slow, and a long penalty would end the client's live reads
@@ -200,6 +212,9 @@ func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 	if ch.Missing {
 		signal(bk.missing)
 	}
+
+	// An opening lets its client's stream attach. Any other entry lowers its session's score, so
+	// that occasional fetches never add up to a penalty.
 	newest := bk.state.History().Newest(ch.Appended)
 	for _, o := range newest {
 		if o.Kind == orderstate.Open {
@@ -213,12 +228,18 @@ func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 			}
 		}
 	}
+
+	// A restarted backup must still have what it has acknowledged, so the write comes first. It may
+	// wait for a batch, unless the primary or a client is waiting.
 	if !bk.m.Journal.Enabled() {
 		bk.acknowledgeRange(bk.state.Last()-orderstate.OrderNum(ch.Appended), bk.state.Last())
 	} else if bk.m.upstream.ackPending() || slices.ContainsFunc(newest, bk.isAwaited) {
 		bk.m.flushJournal()
 	}
-	if ch.Appended > 0 && bk.m.journalsMayLag && bk.m.upstream.ackPending() { // the primary need not wait for the disk
+
+	// Report at once what is in memory too, so that the primary need not wait for this disk (the
+	// disk quorum rule).
+	if ch.Appended > 0 && bk.m.journalsMayLag && bk.m.upstream.ackPending() {
 		bk.m.upstream.scheduleAck()
 	}
 }
@@ -242,20 +263,24 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 		return
 	}
 	bk.m.upstream.maybeScheduleAck(bk.state)
+
 	var acknowledged orderstate.Session // an acknowledgement is cumulative
 	for _, o := range bk.state.History().Between(before, last) {
 		switch {
 		case o.Session == acknowledged || !bk.isAwaited(o):
 		case o.Kind == orderstate.Open:
+			// The primary waits for this entry before it welcomes the client.
 			bk.m.upstream.scheduleAck()
 		case !bk.m.upstream.isCollected(o.OrderNum):
+			// The client collects the acknowledgements itself. isAwaited has found its stream.
 			bk.m.clients.bySession[o.Session].acknowledge(bk.state)
 			acknowledged = o.Session
 		}
 	}
 }
 
-// nextRequest builds the next message to the primary.
+// nextRequest builds the next message to the primary. It is a heartbeat, an acknowledgement, and
+// the report from which the primary decides on evictions, admissions and handovers.
 func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	// To the primary, the replay of a prefix looks like a part of Restore.
 	executed := bk.m.stateOrderNum(bk.m.standby)
@@ -269,12 +294,16 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		Paused:     bk.m.isPaused() || executed < prefixEnd,
 		WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.checkpointing || bk.m.standby.holdsPause(),
 	}
+
+	// A joiner reports what it has spooled, so that the primary can compact its log.
 	if bk.catchingUp {
 		req.CatchingUp = true
 		req.Received = uint64(u.spooled.received)
 		req.ReceivedBytes = u.spooled.receivedBytes
 	}
 
+	// The echo of the primary's stamp renews its lease. The delay lets it compute the round-trip
+	// time.
 	now := bk.m.Clock()
 	req.Receiving = u.isReceiving()
 	req.Echo = int64(u.stamp)
@@ -284,12 +313,16 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
 	u.drainSessionChanges(req)
 
+	// A backup acknowledges nothing until it knows the epoch start, which may supersede its
+	// entries.
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
 		req.Held = uint64(bk.state.Last())
 		req.ReadRound = uint64(u.round)
 		u.acked = k
 	}
+
+	// With asynchronous journals an acknowledgement does not imply a sync; see syncedPoint.
 	if bk.m.syncsLate() {
 		req.Synced = uint64(bk.m.Journal.PollSynced())
 	}
@@ -308,8 +341,10 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		return err
 	}
 	runs := bk.m.verifyRuns(announced)
+
 	bk.m.mu.Lock()
 	defer bk.m.mu.Unlock()
+
 	u.recordRecv()
 	if resp.TurnTimeUs != nil { // set only in the last part of a split message
 		bk.primaryClients = int(min(resp.GetClients(), maxReportedClients))
@@ -319,11 +354,18 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		u.receiveStamp(resp)
 		u.receiveRound(resp)
 	}
+
+	// The message shows that the primary is alive. One that has lost both etcd and its lease still
+	// sends heartbeats, however, and those must not prevent its replacement.
 	if !bk.m.shouldReplacePrimary() {
 		bk.m.suspicion = nil
 	}
+
 	var ch changes
 	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made
+
+	// The epoch start discards the superseded entries, and lets this backup execute and acknowledge
+	// again. Ignore it if a newer primary's Prepare has fenced the sender.
 	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == bk.state.Epoch() {
 		started, err := bk.state.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
 			wire.StartsFromProto(s.GetEarlier()))
@@ -333,6 +375,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		if err != nil {
 			return err
 		}
+
 		ch.Changes = started
 		bk.start = s
 		bk.m.announcedLoss = max(bk.m.announcedLoss, s.GetLostUpTo())
@@ -341,22 +384,30 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		bk.m.setLevel(understudy.Level(s.GetLevel())) // adopt the primary's level without waiting for etcd
 		bk.m.adoptProtocol(s.GetProtocol())
 		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
+
+		// Every session begins an epoch detached, and the primary waits for this backup before it
+		// serves.
 		bk.attachAll()
 		u.scheduleAck()
 		ch.runnable = true
 		ch.state = true
 	}
+
+	// Log the requests before their entries, which would otherwise trigger a fetch.
 	for _, m := range resp.GetMessages() {
 		logged, err := bk.logMessage(&u.incoming, m)
 		if err != nil {
 			return err
 		}
 		ch.Changes = ch.Merge(logged)
+
+		// The primary relays this client's requests, so the client's silent stream is not stalled.
 		if cs := bk.m.clients.bySession[orderstate.Session(m.GetSession())]; cs != nil && bk.isAttachable(cs) {
 			cs.fetchingSince = 0
 			cs.lastRelayAt = bk.m.Clock()
 		}
 	}
+
 	received, err := bk.receive(runs)
 	if err != nil {
 		return err
@@ -364,16 +415,25 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	ch.Changes = ch.Merge(received)
 	ch.Changes = ch.Merge(bk.state.LearnStable(bk.state.Epoch(), orderstate.OrderNum(resp.GetStable())))
 	bk.m.learnSynced(orderstate.OrderNum(resp.GetSynced()))
+
+	// Checksums can be ahead of the log. The limit bounds their memory.
 	bk.m.storeChecksums(resp.GetChecksums(), bk.state.Last()+maxLog)
+
+	// A passive backup starts to execute when it is chosen for a handover. During a catch-up,
+	// advanceCatchUp decides that instead.
 	if !bk.catchingUp && bk.m.standby.update(u, resp) {
 		ch.runnable = true
 	}
+
 	bk.confirmDetached(resp.GetDetached())
 	for _, t := range resp.GetOpenStreams() {
 		if err := bk.m.clients.setOpenStreams(orderstate.Session(t.GetSession()), t); err != nil {
 			return err
 		}
 	}
+
+	// A busy primary collects the acknowledgements in place of the clients. Whatever the primary
+	// waits for must not wait for a batch of the journal.
 	if after := resp.CollectAfter; after != nil {
 		u.collectAfter = orderstate.OrderNum(*after)
 		u.collectUpTo = orderstate.OrderNum(resp.GetAcknowledge())
@@ -381,11 +441,13 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	if u.handleAckRequest(orderstate.OrderNum(resp.GetAcknowledge())) {
 		bk.m.flushJournal()
 	}
+
 	if resp.GetInSync() && !bk.inSync {
 		bk.inSync = true
 		bk.m.Log.Info("joined the in-sync set", "epoch", bk.state.Epoch(), "at", bk.state.Last())
 		ch.state = true
 	}
+
 	ch.compactable = true
 	bk.maybeFinishRecovery()
 	return bk.receiveDigests(u, resp)
@@ -429,6 +491,8 @@ func (bk *backup) logMessage(stream *messageAssembler, p *pb.LoggedMessage) (ch 
 // shouldFetch reports whether a missing request must be fetched because the client's stream is
 // idle, has skipped it, or is too slow. A fetch would only slow down a large request in transit.
 func (bk *backup) shouldFetch(id orderstate.MessageID, since, now time.Duration) bool {
+	// The request has been missing since the time since. It travels apart from its entry, so a
+	// short delay is normal.
 	if now-since < FetchDelay {
 		return false
 	}
@@ -438,6 +502,7 @@ func (bk *backup) shouldFetch(id orderstate.MessageID, since, now time.Duration)
 		return true
 	}
 
+	// A client sends its requests in order, so one that was dropped or passed over will not arrive.
 	isSkipped := cs.dropped || cs.frames >= id.SeqNum
 	isOverdue := now-since >= maxFetchDelay
 	isIdle := now-cs.lastFrameAt >= FetchDelay && !cs.isRelayed(now)

@@ -38,11 +38,14 @@ func (u *Upstream) appendToSpool(resp *pb.ReplicateResponse) error {
 	if err != nil {
 		return err
 	}
+
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
 	u.recordRecv()
 	u.spooled.unread = u.spool.Size()
 	u.lag.head = max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
+
+	// Record what the spool now holds. The receipt lets the primary compact those entries.
 	if w := resp.GetWelcome(); w != nil {
 		u.spooled.base = orderstate.OrderNum(w.GetRetainedAbove())
 	}
@@ -128,18 +131,19 @@ type lagMeter struct {
 	lag    time.Duration // the longer of the previous round and the current one
 }
 
+// observe updates the lag, given the last entry that the backup has executed.
 func (l *lagMeter) observe(now time.Duration, done orderstate.OrderNum) {
 	switch {
-	case done >= l.head:
+	case done >= l.head: // no backlog
 		l.target = l.head
 		l.began = now
 		l.lag = 0
-	case l.target == 0:
+	case l.target == 0: // the first round begins
 		l.target = l.head
 		l.began = now
-	case done >= l.target:
+	case done >= l.target: // a round ends, and the next begins
 		l.target, l.began, l.lag = l.head, now, now-l.began
-	default:
+	default: // an unfinished round counts too, or a stalled backup would show no lag
 		l.lag = max(l.lag, now-l.began)
 	}
 }
@@ -147,6 +151,8 @@ func (l *lagMeter) observe(now time.Duration, done orderstate.OrderNum) {
 // unknownLag is a joiner's lag until it has completed a round.
 const unknownLag = time.Duration(math.MaxInt64)
 
+// measureLag updates the estimate of how far the backup is behind the primary. A passive backup is
+// not expected to execute, so its logged entries count as done, except during Snapshot or Restore.
 func (u *Upstream) measureLag(bk *backup) {
 	done := u.m.Executor.Executed()
 	if u.m.standby.isIdle() && !u.m.isPaused() {

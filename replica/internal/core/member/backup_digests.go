@@ -16,6 +16,9 @@ func (bk *backup) receiveDigests(u *Upstream, resp *pb.ReplicateResponse) error 
 	if err := bk.live.Receive(bk.epoch(), orderstate.OrderNum(resp.GetExecuted()), resp.GetDigests()); err != nil {
 		return err
 	}
+
+	// The first digests show that the primary serves. If it runs this build, then this release is
+	// the group's, and a mismatch with an earlier one no longer counts against it.
 	if !u.serving && len(resp.GetDigests()) > 0 {
 		u.serving = true
 		if bk.live.SameBuild() {
@@ -23,6 +26,7 @@ func (bk *backup) receiveDigests(u *Upstream, resp *pb.ReplicateResponse) error 
 		}
 		bk.m.quarantineChanged()
 	}
+
 	bk.compareDigests()
 	return nil
 }
@@ -35,14 +39,18 @@ func (bk *backup) compareDigests() {
 	if bk.m.Executor.StreamsMayDiffer() { // a resync is due, and a difference would not be the fault of this release
 		return
 	}
+
 	var compared uint64
 	var d *verify.Mismatch
 	wanted := bk.live.NeedsHistory()
 	bk.m.Executor.Digests.Use(func(local *verify.Sums) { compared, d = bk.live.Check(local) })
 	bk.m.Stats.Compared.Add(compared)
+
 	if d != nil {
 		bk.reportMismatch(d)
 	} else if bk.live.NeedsHistory() && !wanted {
+		// The running digests have just begun to differ. Ask the primary for its earlier ones,
+		// which locate the first entry that differs.
 		bk.m.upstream.scheduleAck()
 	}
 }
@@ -58,6 +66,7 @@ func (bk *backup) reportMismatch(d *verify.Mismatch) {
 	m.logThrottled(level, "handler output differs from the primary's; check that the handler is deterministic",
 		"method", d.Method, "order_num", uint64(d.First), "up_to", uint64(d.Last), "mismatch", d.Detail,
 		"different_build", !bk.live.SameBuild())
+
 	v := bk.live.Judge(d)
 	if v.Mismatch == nil {
 		return

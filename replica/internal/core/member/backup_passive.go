@@ -112,15 +112,22 @@ func (m *State) RefreshDue(
 	defer m.mu.Unlock()
 
 	bk := m.backup()
-	s.refreshing = s.refreshing && s.needsRestore()
+	s.refreshing = s.refreshing && s.needsRestore() // after the restore, another backup may pause
+
+	// A checkpoint can be adopted only in a started epoch, and only once the log reaches it.
 	if bk == nil || !bk.state.Started() || bk.catchingUp {
 		return donor, nil, false
 	}
+
+	// Without a backlog a checkpoint gains nothing. It must not replace entries that this backup is
+	// executing.
 	needsLog := s.awake || s.executing
 	if s.backlog(bk.state) == 0 || needsLog {
 		return donor, nil, false
 	}
 
+	// The primary evicts a backup whose log is full. An urgent refresh therefore skips the pauses,
+	// and makes the donor abort the streams that block its checkpoint.
 	urgent := s.isUrgent(bk.state)
 	isRoutine := !urgent && cooledDown && s.isDue(bk.state) && m.beginRoutineRefresh()
 	if !urgent && !isRoutine {
@@ -141,18 +148,23 @@ func (m *State) beginRoutineRefresh() bool {
 	s := m.standby
 	took := m.Executor.RestoreTime()
 	willRestore := s.needsRestore() && m.Standby == Warm
+
 	switch {
 	case s.restoring || willRestore:
+		// The previous checkpoint has yet to be restored.
 		return false
 	case m.Standby == Cold || took <= m.Timeouts().Failure():
+		// No Restore follows, or it is too short to delay a takeover.
 		return true
 	}
 
+	// A backup cannot take over during Restore, so the primary lets only one pause at a time.
 	s.refreshing = m.Clock()-s.restoredAt >= took && m.requestPause()
 	return s.refreshing
 }
 
-// refreshDonor prefers a semi-active backup, because a snapshot blocks calls at the primary.
+// refreshDonor chooses the in-sync replica from which to fetch a checkpoint. A passive backup
+// cannot be one, because it has no current state.
 func (m *State) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	best := 0
 	for _, other := range m.view.InSync {
@@ -162,6 +174,8 @@ func (m *State) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 			continue
 		}
 
+		// The replica named avoid ranks last. Among the others a backup is better than the primary,
+		// where a snapshot blocks calls.
 		rank := 1
 		if r.Name != avoid {
 			rank += 2
@@ -191,6 +205,8 @@ func (m *State) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method stri
 
 // AdoptCheckpoint replaces the backup's checkpoint once the new one is stable, so that no later
 // epoch can replace its entries. It takes ownership of state only on success.
+//
+// The checkpoint ends at entry at, and was captured in epoch in.
 func (m *State) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate.OrderNum, in orderstate.Epoch) error {
 	s := m.standby
 	m.mu.Lock()
@@ -209,15 +225,21 @@ func (m *State) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate
 		return err
 	}
 
+	// During the transfer this replica may have been elected, or begun to execute entries that the
+	// checkpoint would remove from the log. A new epoch may also have superseded its last entries.
 	if bk := m.backup(); bk == nil || s.executing || !bk.state.AdoptCheckpoint(at, in) {
 		return errOutdated
 	}
 
-	if s.restoring && s.superseded == nil { // the log must not grow for as long as Restore takes
+	// Free the previous checkpoint, unless Restore is reading it; EndRestore then does. Waiting for
+	// that instead would let the log grow for as long as Restore takes.
+	if s.restoring && s.superseded == nil {
 		s.superseded = s.state
 	} else if s.state != nil {
 		_ = s.state.Close()
 	}
+
+	// If the service had restored the previous one, Replay must end the handlers of that state.
 	s.obsolete = s.obsolete || s.state == nil
 
 	s.at = at
@@ -236,12 +258,15 @@ func (m *State) BeginRestore() (state Staged, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
+	// Entries that Replay has already taken belong to the current state, and must run on it first.
 	s := m.standby
 	hasInterruptedBatch := len(m.taken) > 0
 	if !s.needsRestore() || hasInterruptedBatch {
 		return nil, nil
 	}
 
+	// A cold backup needs its state for a handover, after its election (bk is nil), and for a
+	// resync. It also retries a restore that has begun and failed.
 	bk := m.backup()
 	needsState := s.awake || bk == nil || bk.resync.paused()
 	if m.Standby == Cold && !s.restoring && !needsState {
@@ -257,6 +282,8 @@ func (m *State) BeginRestore() (state Staged, secret []byte) {
 func (m *State) EndRestore(took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// If a newer checkpoint was adopted during Restore, s.state is that one, and is still needed.
 	s := m.standby
 	if s.superseded == nil {
 		_ = s.state.Close()
@@ -265,6 +292,8 @@ func (m *State) EndRestore(took time.Duration) {
 	s.closeSuperseded()
 	s.restoring = false
 	s.restoredAt = m.Clock()
+
+	// An elected replica has kept calls waiting for this time; see CatchUp.
 	if m.backup() == nil {
 		s.restoreTime += took
 	}

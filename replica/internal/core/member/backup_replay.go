@@ -10,6 +10,9 @@ import (
 // handler exits the goroutine, the executor has started another goroutine to continue the loop.
 func (m *State) Replay() bool {
 	m.mu.Lock()
+
+	// Even a passive backup must finish a turn that it has begun, because the turn locks the state
+	// against Restore. executing keeps AdoptCheckpoint from discarding the entries that it needs.
 	begun := m.standby != nil && m.Executor.IsStateLocked()
 	m.taken = m.takeEntries(m.taken, executor.MaxBatch, begun)
 	if m.standby != nil {
@@ -17,9 +20,13 @@ func (m *State) Replay() bool {
 	}
 	obsolete := m.standby.takeObsolete()
 	m.mu.Unlock()
-	if obsolete { // a cold backup may never call Restore, which would end them
+
+	// End the blocked handlers of a state that a checkpoint has replaced. Restore would do so too,
+	// but a cold backup may never call it.
+	if obsolete {
 		m.Executor.EndHandlers(m.ctx)
 	}
+
 	if len(m.taken) > 0 {
 		return m.Executor.Replay(m.ctx, &m.taken, m.finishReplay)
 	}
@@ -102,6 +109,9 @@ func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []
 func (m *State) finishReplay(turns []executor.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// Track since when each session has had no stream, so that this replica can expire it after a
+	// takeover.
 	for _, t := range turns {
 		switch t.Kind {
 		case orderstate.Open:
@@ -116,6 +126,7 @@ func (m *State) finishReplay(turns []executor.Entry) {
 			delete(m.clients.absent, t.Session)
 		}
 	}
+
 	m.Stats.Turns.Add(uint64(len(turns)))
 	m.notifyExecuted()
 }

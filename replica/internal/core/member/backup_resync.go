@@ -47,6 +47,8 @@ func (m *State) needsResync() bool {
 	return mayDiffer && m.canPause()
 }
 
+// canPause reports whether this replica is a backup that follows a serving primary, and is not
+// already paused for a resync.
 func (m *State) canPause() bool {
 	return m.backup() != nil && m.backup().resync == nil && m.upstream != nil && m.upstream.serving
 }
@@ -81,6 +83,8 @@ func (m *State) BeginResync() (*Resync, error) {
 	if !ok || !m.needsResync() {
 		return nil, errResyncInterrupted
 	}
+
+	// A comparison is pointless if the state is known to need replacing, or cannot be compared.
 	bk := m.backup()
 	e := m.Quarantine.Evidence()
 	r := &Resync{
@@ -91,6 +95,7 @@ func (m *State) BeginResync() (*Resync, error) {
 		bk.resync = r
 		m.Journal.Invalidate()
 	}
+
 	r.Position = m.Journal.End()
 	r.Request = &pb.FetchCheckpointRequest{
 		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.epoch()),
@@ -128,6 +133,8 @@ func (r *Resync) Inspect(ctx context.Context, k orderstate.OrderNum, f func()) e
 	if !sameEpoch || m.Executor.Executed() != k {
 		return errResyncInterrupted
 	}
+
+	// Check the position again under the state lock: f must see the state at exactly entry k.
 	m.Executor.InterruptState()
 	if err := m.Executor.LockState(m.ctx); err != nil {
 		return err
@@ -137,6 +144,7 @@ func (r *Resync) Inspect(ctx context.Context, k orderstate.OrderNum, f func()) e
 		return errResyncInterrupted
 	}
 	f()
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r.resume()

@@ -142,7 +142,12 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 
 	left := limit - u.silence()
 	next = u.m.UntilTick()
-	if limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff() && left > next {
+
+	// Save wakeups while only the timeout can end the stream. A joiner's limit drops when the
+	// primary changes, and a primary without etcd may have to be replaced, so those need every
+	// tick.
+	maySkipTicks := limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff()
+	if maySkipTicks && left > next {
 		next += (left - next).Truncate(u.m.tickInterval()) // the last tick before the timeout
 	}
 	return left < 0, min(left+timerSlack, next)
@@ -175,6 +180,7 @@ func (u *Upstream) Join(
 	for s, since := range absent { // no stream is bound before there is a state
 		m.clients.absent[s] = now - min(since, u.m.Timeouts().Session())
 	}
+
 	m.group = w.GetGroup()
 	m.secret = w.GetSecret()
 	m.seal = wire.NewSeal(w.GetSecret())
@@ -185,12 +191,15 @@ func (u *Upstream) Join(
 	if b.Last() == b.History().CompactedTo() { // the state is a checkpoint, without entries from a journal
 		m.resetChecksums(b.History(), b.Epoch())
 	}
+
 	m.recovered.Store(uint64(b.Last()))
 	m.prefix = prefix
 	m.startBackupJournal(b)
+
 	// A replica with a pending mismatch joins from the primary's checkpoint.
 	m.Quarantine.Use(func(q *verify.Quarantine) { q.Replaced(noLimit) })
 	m.saveQuarantine(true)
+
 	m.standby.reset(prefix.checkpointBefore(b.History()), state)
 	m.notify(changes{state: true})
 	m.mu.Unlock()
@@ -240,18 +249,22 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if ctx.Err() != nil { // a takeover may have consumed the backup's state
 		return nil, ctx.Err()
 	}
+
 	missing := bk.state.Missing(FetchBatch)
 	if len(missing) > 0 {
 		signal(bk.missing) // recheck until they have arrived
 		if bk.isFull() && m.Executor.Executed() < bk.state.Last() {
-			return nil, nil // execute the backlog first
+			return nil, nil // the log has no room for them until the backlog is executed
 		}
 	}
+
+	// Keep the time at which each request was first missed, and forget those that have arrived.
 	now := m.Clock()
 	before := u.missingSince
 	u.missingSince = make(map[orderstate.MessageID]time.Duration, len(missing))
@@ -261,9 +274,12 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 			u.missingSince[id] = at
 		}
 	}
+
 	late := slices.DeleteFunc(missing, func(id orderstate.MessageID) bool {
 		return !bk.shouldFetch(id, u.missingSince[id], now)
 	})
+
+	// Remember the result, so that a slow fetch counts against its session only once.
 	bk.recordFetches(late, u.fetched)
 	u.fetched = make(map[orderstate.MessageID]bool, len(late))
 	for _, id := range late {

@@ -119,9 +119,13 @@ func (s *Suspicion) addWitness(session orderstate.Session, stamp uint64) {
 	if s == nil || stamp == 0 {
 		return
 	}
+
+	// The client returns the stamp, so check it against the probes that were sent. A delayed answer
+	// could otherwise help to depose a primary that has since recovered.
 	sent := time.Duration(stamp)
 	last, ok := s.probed[session]
-	if ok && s.began <= sent && sent <= last && s.m.Clock()-sent <= s.m.Timeouts().Lease() {
+	answersProbe := ok && s.began <= sent && sent <= last
+	if answersProbe && s.m.Clock()-sent <= s.m.Timeouts().Lease() {
 		s.witnesses[session] = sent
 		signal(s.confirmed)
 	}
@@ -153,6 +157,7 @@ func (s *Suspicion) ContinueWait() lifecycle.Clients {
 	return s.evidence()
 }
 
+// evidence summarizes the clients' responses for the pre-vote.
 func (s *Suspicion) evidence() lifecycle.Clients {
 	now := s.m.runTime()
 	c := lifecycle.Clients{Total: s.clients, OnlyGroups: s.onlyGroups, Witnesses: len(s.witnesses),
@@ -161,6 +166,8 @@ func (s *Suspicion) evidence() lifecycle.Clients {
 		return c
 	}
 
+	// A new client cannot open a session without the primary, so it receives no probe. It counts if
+	// its hello names this primary as unreachable.
 	for cs := range s.m.clients.attached {
 		if !cs.bound && cs.mayWitness() && cs.unreachablePrimary == s.primary.Incarnation {
 			c.Newcomer = true

@@ -69,19 +69,26 @@ type Captured struct {
 }
 
 // Capture takes a snapshot between two turns.
+//
+// A snapshot cannot hold a stream that is not resumable. While one is open, Capture polls for a
+// moment without any, or waits for a barrier: an entry that the primary orders after it has aborted
+// them all.
 func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error) {
 	if err := m.AwaitCapturable(ctx, o); err != nil {
 		return nil, err
 	}
+
 	type result struct {
 		captured *Captured
 		err      error
 	}
 	atBarrier := make(chan result, 1)
+
 	for n := 0; ; n++ {
 		if err := m.Executor.LockState(ctx); err != nil {
 			return nil, err
 		}
+
 		method, _ := m.Executor.NonResumableStreams()
 		switch {
 		case method == "":
@@ -91,16 +98,19 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 			m.Executor.UnlockState()
 			return nil, fmt.Errorf("%w: %s", ErrStreamsOpen, method)
 		case n == 0:
+			// Register once, until Capture returns. The capture must run in the barrier's own turn,
+			// because a new stream could open before the next poll.
 			defer m.Executor.OnBarrier(func() {
 				captured, err := m.captureLocked(o)
 				atBarrier <- result{captured, err}
 			})()
 			if o.Streams == AbortStreams {
-				m.addBlockedSnapshots(1)
+				m.addBlockedSnapshots(1) // asks the primary for the barrier
 				defer m.addBlockedSnapshots(-1)
 			}
 		}
 		m.Executor.UnlockState()
+
 		select {
 		case r := <-atBarrier:
 			return r.captured, r.err
@@ -108,7 +118,7 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
-		if n%10 == 9 && o.OnBlocked != nil {
+		if n%10 == 9 && o.OnBlocked != nil { // once per second
 			if err := o.OnBlocked(method); err != nil {
 				return nil, err
 			}
@@ -194,6 +204,7 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 	}
 
 	for {
+		// A closed member is judged by what its last role had confirmed.
 		role := m.role
 		if e, ok := role.(stopped); ok {
 			role = e.role
@@ -270,6 +281,8 @@ func (m *State) protocolState(e orderstate.Epoch) (executor.ProtocolState, error
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
+	// Outside epoch e, the executed entries may not be those of the requester's log. Nor does the
+	// state match any log after AbortStreamsOfLastCopy.
 	mayHaveDrainedStreams := m.refusesWrites && m.servingPrimary() == nil
 	if !inEpoch(m.role, e) || mayHaveDrainedStreams {
 		return executor.ProtocolState{}, errEpochChanged

@@ -13,6 +13,8 @@ func (cm *common) isPaused() bool { return cm.Executor.InSnapshotOrRestore() }
 func (m *State) RequestCheckpoint() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// An overdue checkpoint does not wait for permission, or the journal would keep growing.
 	if pr := m.primary(); pr != nil {
 		m.checkpointing = pr.Backups.tracker.BeginOwnPause(m.Journal.CheckpointOverdue(true))
 	} else {

@@ -106,6 +106,8 @@ func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
 // differ. The executor calls it at the end of the entry's step, without the mutex.
 func (m *State) Verify(r verify.Result) {
+	// The entry records that an operator has promoted a quarantined replica, whose state no replay
+	// can reproduce.
 	if r.IsPromotion {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -113,7 +115,9 @@ func (m *State) Verify(r verify.Result) {
 		return
 	}
 
-	// A backup compares no digests while its streams may differ.
+	// Most entries need no lock: either the digests cover them, or their checksum matches. That is
+	// not enough if the executor has found a defect, or while streams may differ, because a backup
+	// then compares no digests.
 	isRoutine := r.Defect == "" && !m.Executor.StreamsMayDiffer()
 	if isRoutine && !m.shouldVerify(r.OrderNum) {
 		return
@@ -122,9 +126,10 @@ func (m *State) Verify(r verify.Result) {
 	if isRoutine && want == r.Checksum {
 		return
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.ctx.Err() != nil {
+	if m.ctx.Err() != nil { // the end of the incarnation may have interrupted the handler
 		return
 	}
 	if m.needsResync() { // the entry may have set StreamsMayDiffer
@@ -134,6 +139,7 @@ func (m *State) Verify(r verify.Result) {
 		return
 	}
 
+	// Not every difference is a reason for a quarantine; Judge decides.
 	v, reordered := m.replay.Judge(verify.Replayed{Result: r, Want: want, Executed: m.Executor.Executed(),
 		HasTables:   m.Executor.HasTables(),
 		FromJournal: uint64(r.OrderNum) <= m.recovered.Load(), LiveFollows: m.primaryWillCompare(r.OrderNum)})
@@ -145,6 +151,8 @@ func (m *State) Verify(r verify.Result) {
 	if v.Mismatch == nil {
 		return
 	}
+
+	// Log only the first mismatch, because the later ones may merely follow from it.
 	first := false
 	m.Quarantine.Use(func(q *verify.Quarantine) { first = q.Add(v) })
 	if first && r.Unresumed != "" {
@@ -178,6 +186,9 @@ func (m *State) primaryWillCompare(k orderstate.OrderNum) bool {
 func (m *State) ReplayBeforeCampaign() (pending bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// A backup that executes entries as they arrive has nothing to verify, and one that awaits an
+	// operator's consent must not replay yet.
 	bk := m.backup()
 	at := m.stateOrderNum(m.standby)
 	if bk == nil || !m.shouldVerify(at+1) || m.Quarantine.Evidence().AwaitsConsent {
@@ -186,6 +197,7 @@ func (m *State) ReplayBeforeCampaign() (pending bool) {
 	if _, ok := m.replay.OtherRelease(at, bk.state.Last()); !ok {
 		return false
 	}
+
 	bk.replayEarly()
 	return true
 }
@@ -214,6 +226,7 @@ func (m *State) awaitSuccessorReplay(ctx context.Context) {
 	if !passive || ctx.Err() != nil {
 		return
 	}
+
 	pr.Handover.MarkStopping() // it must not evict its last backup while it waits
 	timeout := m.Timeouts().Transfer()
 	if deadline, ok := ctx.Deadline(); ok {

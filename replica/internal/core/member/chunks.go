@@ -16,6 +16,8 @@ func splitMessage(p *pb.LoggedMessage) []*pb.LoggedMessage {
 	if len(p.GetMessage()) <= wire.ChunkSize {
 		return []*pb.LoggedMessage{p}
 	}
+
+	// Only the first chunk identifies the request. Each one states how many bytes follow it.
 	rest := p.GetMessage()
 	var chunks []*pb.LoggedMessage
 	for c := (&pb.LoggedMessage{Session: p.Session, SeqNum: p.SeqNum, Outstanding: p.Outstanding,
@@ -36,6 +38,8 @@ type messageAssembler struct{ partial *pb.LoggedMessage }
 func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 	have := len(p.GetMessage())
 	more := uint64(p.GetRemainingBytes())
+
+	// The first chunk declares the total size. Check it before any memory is held for the rest.
 	if a.partial == nil {
 		switch {
 		case uint64(have)+more > wire.MaxMessage:
@@ -47,10 +51,15 @@ func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 		a.partial = p
 		return nil, nil
 	}
+
+	// A later chunk must advance toward that size, or the request could grow or last without limit.
 	whole := a.partial
-	if p.GetSession() != 0 || have == 0 || uint64(have)+more != uint64(whole.RemainingBytes) {
+	beginsAnother := p.GetSession() != 0 // only a first chunk has an ID
+	changesSize := uint64(have)+more != uint64(whole.RemainingBytes)
+	if beginsAnother || have == 0 || changesSize {
 		return nil, errors.New("replica: chunk does not continue the previous message")
 	}
+
 	whole.Message = append(whole.Message, p.GetMessage()...)
 	whole.RemainingBytes = p.GetRemainingBytes()
 	if more > 0 {

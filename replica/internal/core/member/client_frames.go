@@ -13,11 +13,14 @@ import (
 // charges nothing while there are few frames.
 func (cs *SessionStream) fitsFrame(own, size int) bool {
 	m := cs.m
+
+	// First limit the session by itself, so that one client cannot fill a backup's memory.
 	u := admission.Usage{Capacity: m.Memory.CallerLimit(), Own: own, Others: m.Memory.CallerBytes() - own,
 		Users: m.role.history().OpenSessions()}
 	if !u.FitsBacklog(size) {
 		return false
 	}
+
 	waiting := m.Memory.Waiting.Bytes()
 	if waiting+size <= m.Memory.UnattributedLimit() {
 		return true
@@ -26,6 +29,9 @@ func (cs *SessionStream) fitsFrame(own, size int) bool {
 	if info == nil || info.host == nil || info.forwarding { // an entry replica has charged the callers
 		return true
 	}
+
+	// Then limit its user, who could otherwise gain memory by opening more sessions. Usage counts
+	// all unordered frames as those of others, so move this user's to its own side.
 	a := m.clients.chargeFrames(cs.session, info, own)
 	u = a.Usage()
 	frames := min(a.Frames.Bytes(), waiting) // some may have been ordered since they were charged
@@ -58,6 +64,8 @@ func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 	if held == cs.partial {
 		return
 	}
+
+	// Remove the previous charge, so that the check below does not count those bytes twice.
 	m.clients.partial -= cs.partial
 	cs.partial = 0
 	defer m.clients.updateBudget()
@@ -65,7 +73,10 @@ func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 		return
 	}
 	m.clients.updateBudget()
-	t := m.takeover() // frames resent for a takeover may use the whole log budget
+
+	// Frames that a takeover has asked for may use the whole log budget. Dropping them a second
+	// time could lose an acknowledged write.
+	t := m.takeover()
 	asked := t != nil && t.resending[cs.session] && m.clients.partial+held <= m.Memory.LogLimit()
 	if !asked && !cs.fitsFrame(m.role.history().Usage(cs.session).WaitingBytes, held) {
 		cs.recordDrop(held)
@@ -73,6 +84,7 @@ func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 		frames.Drop()
 		return
 	}
+
 	cs.partial = held
 	m.clients.partial += held
 }
@@ -83,9 +95,11 @@ func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 func (cs *SessionStream) logFrame(msg orderstate.Message) bool {
 	m := cs.m
 	bk := m.role.asBackup()
-	if bk == nil {
+	if bk == nil { // the primary receives its requests as calls
 		return true
 	}
+
+	// A resent request replaces its earlier copy, so it counts only with its additional bytes.
 	h := bk.state.History()
 	old, again := h.Lookup(msg.MessageID)
 	usage := h.Usage(msg.Session)
@@ -98,6 +112,7 @@ func (cs *SessionStream) logFrame(msg orderstate.Message) bool {
 		cs.recordDrop(msg.Size)
 		return false
 	}
+
 	_, logged := bk.state.AddMessage(msg)
 	m.notify(changes{Changes: logged})
 	return true

@@ -15,6 +15,7 @@ import (
 
 // checkCalls validates multiplexed calls. Their metadata must be in the same order as the frames.
 func (cm *common) checkCalls(req *pb.AttachRequest, isLocal bool) error {
+	// A call refers to its credentials by their position in the message, from 1; 0 means none.
 	metadata := req.GetMetadata()
 	for _, md := range metadata {
 		if uint64(md.GetCredentials()) > uint64(len(req.GetCredentials())) {
@@ -22,6 +23,8 @@ func (cm *common) checkCalls(req *pb.AttachRequest, isLocal bool) error {
 		}
 	}
 
+	// A multiplexed call is one whole frame. Not every call has metadata, so walk both lists
+	// together; anything left over belongs to no call.
 	maxSize := wire.MaxMultiplexedSize(isLocal)
 	for _, f := range req.GetFrames() {
 		if f.GetRemainingBytes() > 0 || len(f.GetMessage()) > maxSize || f.GetGroup() != cm.group {
@@ -115,10 +118,15 @@ func (m *State) sendHeld() {
 		needAcks = needAcks || !r.output().isReplicated()
 		return false
 	})
-	if needAcks && !h.needAcks { // a session has been detached, for example
+
+	// A reply that waited only for the journal may now need the backups, for example because its
+	// session has been detached. They acknowledge promptly only on request.
+	if needAcks && !h.needAcks {
 		m.wakeBackups()
 	}
 	h.needAcks = needAcks
+
+	// Wake the senders that wait for the lease, once it is renewed or the primary role has ended.
 	for cs := range h.needLease {
 		if cs.closed || !cs.m.isLeasePending() {
 			signal(cs.out.wake)
@@ -132,13 +140,16 @@ func (m *State) isLeasePending() bool {
 	return errors.Is(pendingOutput{Primary: m.primary()}.checkSend(muxBatch), errPending)
 }
 
+// tryReply finishes a multiplexed call and returns true, unless its reply must still be held.
 func (cs *SessionStream) tryReply(ctx context.Context, r MuxReply) bool {
+	// A reply need not wait if its call was not admitted, it depends on no entry, or nobody will
+	// read it.
 	var decision error
 	if r.Request.primary != nil && r.Reply.OrderNum > 0 && !cs.closed {
 		decision = r.output().checkSend(muxReply)
 	}
 	if errors.Is(decision, errPending) {
-		r.Request.acquire()
+		r.Request.acquire() // a held reply counts against its user's share
 		return false
 	}
 	cs.finishCall(ctx, r, decision)
@@ -226,12 +237,16 @@ func (cs *SessionStream) completeBatch(out *pb.AttachResponse, decision error) (
 		out.Replies.Common = &pb.Header{SourceEpoch: uint64(cs.m.role.epoch())}
 		return r
 	}
+
 	cs.announceRelay(pr)
 	last := orderstate.OrderNum(0)
 	for _, r := range out.Replies.Replies {
 		last = max(last, orderstate.OrderNum(r.OrderNum))
 		pr.Backups.followQuorum(cs, orderstate.OrderNum(r.OrderNum))
 	}
+
+	// The replies share one header, so the lease counts from the client's newest tick, and not from
+	// the arrival of each request.
 	h := wire.Header{OrderNum: last}
 	h.SetLeaseRemaining(pr.lease.Expiry() - cs.ticks.at)
 	p := pr.state
@@ -244,6 +259,8 @@ func (cs *SessionStream) completeBatch(out *pb.AttachResponse, decision error) (
 	}
 	out.Replies.Common = &pb.Header{SourceEpoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()),
 		RequiredSet: p.RequiredVersion(), LeaseRemainingUs: uint64(h.LeaseRemainingUs), Tick: cs.ticks.newest}
+
+	// The client accepts a reply only with all entries up to it (the order-before-reply rule).
 	if last > 0 {
 		r = p.Multicast(cs.session, cs.announced, last, nil)
 	}

@@ -13,15 +13,20 @@ const predecessorTimeout = time.Second
 
 // awaitPredecessor waits until a request has been ordered, or can no longer be. It unlocks mu
 // while it waits.
+//
+// A client does not wait between its one-way calls, so they can arrive out of order. id is the call
+// that must be ordered before the caller's.
 func (pr *Primary) awaitPredecessor(ctx context.Context, id orderstate.MessageID) error {
 	if pr.state.Classify(id, 0) != orderstate.Fresh {
 		return nil
 	}
+
 	pr.wakeSuccessor(id) // wake an earlier attempt of this call, which this one supersedes
 	wake := make(chan struct{})
 	pr.successors[id] = wake
 	timer := time.NewTimer(predecessorTimeout)
 	defer timer.Stop()
+
 	pr.m.mu.Unlock()
 	select {
 	case <-wake:
@@ -30,9 +35,11 @@ func (pr *Primary) awaitPredecessor(ctx context.Context, id orderstate.MessageID
 	case <-pr.Ctx.Done():
 	}
 	pr.m.mu.Lock()
-	if pr.successors[id] == wake {
+	if pr.successors[id] == wake { // a later attempt may have replaced the channel
 		delete(pr.successors, id)
 	}
+
+	// If the predecessor is still missing, the client must retry, or this call would overtake it.
 	if pr.isOver() || pr.state.Classify(id, 0) == orderstate.Fresh {
 		return WaitError(ctx)
 	}

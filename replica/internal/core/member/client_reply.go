@@ -54,6 +54,8 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 	case o.Primary == nil || o.isOver():
 		return ErrNotPrimary
 	case kind != muxBatch && !o.isSafe():
+		// A failover could still lose the result. The replies of a batch passed this check when
+		// they were queued.
 		return errPending
 	case o.round > 0 && o.mayBeStale():
 		return errPending // the round will show whether a backup has taken over
@@ -168,9 +170,13 @@ func (o pendingOutput) awaitSendable(ctx context.Context, kind outputKind, req *
 	if decided() {
 		return decision
 	}
+
 	if req != nil {
 		req.acquire()
 	}
+
+	// Ask the backups to acknowledge only if the output waits for them, and not merely for the
+	// local journal or the lease.
 	if o.m.awaitCopies(ctx, decided, func() bool { return !o.isReplicated() }) != nil {
 		return WaitError(ctx)
 	}
@@ -210,6 +216,8 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 		client.announceRelay(pr)
 		h.Granted = h.Code == 0 && client.grant(r, rpc)
 
+		// Many concurrent replies would repeat each other's entries, so one message on the session
+		// stream carries them instead (the header limit rule).
 		lacksEntries := h.OrderNum > max(client.announced, pr.state.Stable())
 		prefersStream := client.orderDue || r.SeqNum-r.AnsweredUpTo > maxHeaderCalls
 		if lacksEntries && prefersStream {

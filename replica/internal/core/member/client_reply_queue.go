@@ -93,11 +93,16 @@ func (cs *SessionStream) takeReplies() (more bool) {
 	if q.size == 0 {
 		return false
 	}
+
+	// The lease may have expired while the replies were queued. Any other error means that this
+	// replica is no longer the primary, and completeBatch then rejects the calls.
 	decision := pendingOutput{Primary: cs.m.primary()}.checkSend(muxBatch)
 	if errors.Is(decision, errPending) {
 		cs.awaitLease()
 		return false
 	}
+
+	// Take the small replies that fit in one message.
 	n := 0
 	size := 0
 	for n < len(q.small) && size+q.small[n].size <= wire.ChunkSize {
@@ -109,6 +114,9 @@ func (cs *SessionStream) takeReplies() (more bool) {
 		batch[i] = q.small[i].reply
 	}
 	q.small = slices.Delete(q.small, 0, n)
+
+	// Take one chunk of the oldest large reply. The reply itself follows with its last chunk, or at
+	// once if it is to be rejected.
 	out := cs.out.message()
 	if len(q.large) > 0 {
 		r := &q.large[0]
@@ -120,6 +128,7 @@ func (cs *SessionStream) takeReplies() (more bool) {
 			q.large = slices.Delete(q.large, 0, 1)
 		}
 	}
+
 	if len(batch) > 0 {
 		cs.chargeReplies(-size)
 		out.Replies = &pb.Replies{Replies: batch}
@@ -127,7 +136,7 @@ func (cs *SessionStream) takeReplies() (more bool) {
 			cs.announce(run)
 		}
 	}
-	if decision != nil {
+	if decision != nil { // a rejection has no content
 		out.ReplyChunk = nil
 	}
 	return q.size > 0

@@ -59,6 +59,7 @@ func (m *State) Admit(
 	if !r.MidStream { // stream outputs measure the lease from the client's heartbeats instead
 		received = m.Clock()
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if id, answeredUpTo := h.Request(); r.MessageID != id { // avoid a write that races with a running handler
@@ -71,10 +72,13 @@ func (m *State) Admit(
 	r.connection = h.Connection
 	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
 	r.noShed = h.NoShed || r.MidStream // flow control limits the inputs of a stream
+
 	pr, err := r.enter(ctx, m, h, claimed)
 	if err != nil {
 		return 0, err
 	}
+
+	// A one-way call must not overtake its predecessor, whose seqNum is h.After below its own.
 	if h.After != 0 {
 		previous := orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum - orderstate.SeqNum(h.After)}
 		if err := pr.awaitPredecessor(ctx, previous); err != nil {
@@ -82,6 +86,9 @@ func (m *State) Admit(
 			return 0, err
 		}
 	}
+
+	// Only a new request or a duplicate can get a reply. Any other is of an unknown session, or its
+	// client has already finished the call.
 	v, err := r.classify(ctx, pr)
 	if err == nil && v != orderstate.Fresh && v != orderstate.Duplicate {
 		err = verdictError(v)
@@ -90,6 +97,7 @@ func (m *State) Admit(
 		r.free()
 		return 0, err
 	}
+
 	if r.primary != pr { // avoid a write that races with a running handler
 		r.primary = pr
 	}
@@ -147,6 +155,8 @@ func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed s
 		return nil, err
 	}
 
+	// This replica is in a takeover or a handover. Hold the request until that ends, and check the
+	// epoch again, because the wait unlocks mu.
 	if pr == nil {
 		err := m.await(ctx, func() bool {
 			return m.servingPrimary() != nil || !m.isElected()
@@ -175,6 +185,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		return 0, ErrNotPrimary
 	}
 
+	// A read gets no entry, so it is never a duplicate and needs no space in the log.
 	if id.SeqNum == 0 {
 		if !p.History().Known(id.Session) || !pr.isEstablished(id.Session) {
 			return orderstate.Unknown, nil
@@ -199,11 +210,14 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	if err := r.awaitThrottle(ctx, pr); err != nil {
 		return 0, err
 	}
+
+	// Admit one attempt of a write at a time, so that none is refused while another may yet run.
 	for {
 		v := p.Classify(id, r.AnsweredUpTo)
 		if v != orderstate.Fresh {
 			return v, nil
 		}
+
 		done, arriving := pr.arriving[id]
 		if !arriving {
 			break
@@ -224,6 +238,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		}
 	}
 
+	// The request is new, so a refusal correctly tells the client that it had no effect.
 	if !pr.isEstablished(id.Session) {
 		return orderstate.Unknown, nil // no client can have received this session number yet
 	}
@@ -237,6 +252,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		return 0, err
 	}
 
+	// Later attempts now wait in the loop above, until finishArrival.
 	pr.arriving[id] = nil
 	r.stage = requestPending
 	return orderstate.Fresh, nil
@@ -268,6 +284,9 @@ func (r *Request) TakeTurn(ctx context.Context, rank uint64, origin executor.Ori
 	if err := r.chargeKeys(t.Keys()); err != nil {
 		return nil, err
 	}
+
+	// A request that exceeds a quota waits and tries again. It unlocks its keys meanwhile, so that
+	// it does not block other callers.
 	var waiting context.Context
 	for {
 		err := r.lock(ctx, t, rank)
@@ -278,14 +297,21 @@ func (r *Request) TakeTurn(ctx context.Context, rank uint64, origin executor.Ori
 			return t, nil
 		}
 		t.Unlock()
+
+		// Do not shed a call that repeats an idempotency key: its caller would conclude that it was
+		// never executed.
 		if !r.noShed && isShed(err) && t.IsRepeat() {
-			r.noShed = true // the caller would conclude that its call was never executed
+			r.noShed = true
 			continue
 		}
+
+		// Only two errors pass with time: a full idempotency table, and too many unacknowledged
+		// replies.
 		full, isFull := errors.AsType[admission.WaitError](err)
 		if !isFull && !errors.Is(err, errReplyQuota) {
 			return nil, err
 		}
+
 		if waiting == nil { // one timeout covers all iterations
 			var cancel context.CancelFunc
 			waiting, cancel = withQuotaTimeout(ctx, r.primary.m.Timeouts().Reconcile())
@@ -327,7 +353,8 @@ func (m *State) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
 	return a.Principal() != claimed || m.Executor.NewTurn(&orderstate.Message{Body: body}).IsRepeat()
 }
 
-// lock waits until t can begin.
+// lock waits until t has its keys and can begin. It translates a failure into the error for the
+// client, which retries after ErrNotPrimary. The caller must not hold mu.
 func (r *Request) lock(ctx context.Context, t *executor.Turn, rank uint64) error {
 	arrival := r.arrival()
 	arrival.Rank = rank
@@ -344,6 +371,7 @@ func (r *Request) lock(ctx context.Context, t *executor.Turn, rank uint64) error
 	case r.primary.Ctx.Err() != nil:
 		return ErrNotPrimary
 	case isDeadlock(err) || isShed(err):
+		// These concern the call itself, so the client must not take them for a failover.
 		return err
 	}
 	return ErrNotPrimary
@@ -490,6 +518,7 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *repli
 		return nil, status.FromContextError(err).Err()
 	}
 	defer m.Executor.EndRead(slot)
+
 	reader, err := m.Executor.StartRead(ctx, i, r.arrival())
 	if isShed(err) {
 		return nil, err
@@ -498,6 +527,8 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *repli
 	}
 	defer reader.Stop()
 	m.Stats.Reads.Add(1)
+
+	// A handover may have begun during the waits above, and the successor may have newer writes.
 	m.mu.Lock()
 	serving := !pr.isOver() && pr.serving
 	var now int64

@@ -45,6 +45,7 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
+	// A client that cannot reach the primary is evidence for a pre-vote, even without a session.
 	cl.attached[cs] = struct{}{}
 	cs.recordUnreachable(cs.unreachablePrimary)
 	if m.suspicion != nil && cs.unreachablePrimary != 0 {
@@ -54,7 +55,7 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 		return err
 	}
 
-	opening := false
+	opening := false // this stream holds a slot in cl.openings
 	began := m.Clock()
 	defer func() {
 		if opening {
@@ -62,6 +63,8 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 		}
 	}()
 
+	// The client's secret nonce identifies the session. cs.session is the number that it claims, or
+	// 0 if it wants a new session. Each wait unlocks mu, so the loop then looks again.
 	for {
 		s, known := m.role.history().Opened(cs.nonce)
 		pr := m.servingPrimary()
@@ -76,6 +79,8 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 			cs.session = s
 			return cl.welcome(ctx, cs, resumed)
 		case cs.session != 0 && wouldKnow:
+			// Waiting would not help. The epoch start in the Welcome lets the client tell an expiry
+			// from a failover that has lost its writes.
 			cause := errSessionLost("understudy: session %d is unknown: it was never opened, or it expired", cs.session)
 			return &UnknownSessionError{cause,
 				&pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
@@ -94,14 +99,16 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 			}
 			continue
 		case cs.session == 0 && pr != nil:
+			// Order the entry that opens the session. The next iteration finds it.
 			if err := pr.Backups.checkOpen(); err != nil {
 				return err
 			}
+
 			m.mu.Unlock()
 			t := m.Executor.NewOpenTurn(cs.nonce)
 			err := pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
 				o, v, _ := pr.state.Open(cs.nonce, m.seal.DigestOpening(cs.nonce), nil, at)
-				if v != orderstate.Fresh {
+				if v != orderstate.Fresh { // another stream of the client was first
 					return orderstate.OrderInfo{}, false
 				}
 				cl.chargeSession(o.Session, cs)
@@ -111,12 +118,14 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 				return o, false
 			})
 			m.mu.Lock()
-			if err != nil && m.primary() != nil {
+			if err != nil && m.primary() != nil { // otherwise the next primary may open it
 				return err
 			}
 			continue
 		}
 
+		// This replica must wait for a primary's entry. If it has a fault and no primary, tell a
+		// new client the cause at once, rather than let it time out.
 		if err := m.faultError(); err != nil && cs.session == 0 && !m.upstream.isConnected() {
 			return err
 		}
@@ -161,6 +170,8 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 		return err
 	}
 
+	// The session may have expired during the wait. One that must expire to free memory cannot
+	// escape that by reconnecting.
 	if !cl.m.role.history().Known(cs.session) {
 		return errSessionLost("understudy: session %d expired before it was established", cs.session)
 	}
@@ -172,6 +183,10 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 	if err := cl.known[cs.session].fenceCaller(cs); err != nil {
 		return err
 	}
+
+	// The client has reconnected before its old stream was seen to fail. That stream may have lost
+	// requests, so the session stays detached until the client has resent them and acknowledged the
+	// epoch.
 	if old := cl.bySession[cs.session]; old != nil && old != cs {
 		old.out.cancel(status.Error(codes.Aborted,
 			"understudy: the session was attached by another stream, which replaces this one"))
@@ -186,6 +201,7 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 	cs.bound = true
 	cs.activeAt = cl.m.Clock()
 
+	// A backup repeats its acknowledgement, for which calls at Stable may still be waiting.
 	welcome := cl.newWelcome(cs, token)
 	if bk := cl.m.backup(); bk != nil {
 		cs.acknowledge(bk.state)
@@ -291,6 +307,8 @@ func (cl *clients) checkToken(h *wire.Header) error {
 	case !open: // reject at once: an in-sync replica would know the session if it had been confirmed to a client
 		return ErrNotPrimary
 	}
+
+	// Compare both halves in constant time, so that the timing reveals nothing about the token.
 	if d := h.Token ^ cl.token(h.Session, nonce); subtle.ConstantTimeEq(int32(d), 0)&subtle.ConstantTimeEq(int32(d>>32),
 		0) == 0 {
 		if cl.m.primary() == nil { // the takeover may still replace the session's entry
@@ -307,6 +325,8 @@ func (cs *SessionStream) Detach() {
 	cl := &cs.m.clients
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// Free what the stream holds. sendHeld drops the held replies of a closed stream.
 	delete(cl.attached, cs)
 	delete(cl.blocked, cs)
 	cs.closed = true
@@ -324,15 +344,21 @@ func (cs *SessionStream) Detach() {
 		delete(pr.stableWaiters, cs)
 		delete(pr.Backups.quorumWaiters, cs)
 	}
+
+	// The session is not affected if this stream never had it, or a newer stream has taken it over.
 	if !cs.bound || cl.bySession[cs.session] != cs {
 		return
 	}
+
 	cl.unbind(cs.session)
-	cl.absent[cs.session] = m.runTime()
+	cl.absent[cs.session] = m.runTime() // starts the session's timeout
+
 	switch role := m.role.(type) {
 	case *Primary:
+		// The client may have failed before its requests reached the backups.
 		role.Backups.pushSession(cs.session)
 	case *backup:
+		// A takeover by this backup could no longer ask the client for its entries.
 		role.detach(cs.session)
 	case *Takeover:
 		m.notify(changes{state: true}) // the takeover has a shorter timeout for disconnected clients
@@ -351,9 +377,12 @@ func (cs *SessionStream) CloseSession(ctx context.Context) {
 	if pr == nil { // the session will time out
 		return
 	}
+
+	// An expiry locks no keys, so the streams that have keys must be aborted first.
 	for _, id := range m.Executor.KeyedStreams(cs.session) {
 		pr.Reaper.abortKeyed(ctx, id, orderstate.CallerGone)
 	}
+
 	var last orderstate.OrderNum
 	t := m.Executor.NewControlTurn(orderstate.Expire)
 	_ = pr.controlTurn(ctx, t, func(at int64) (orderstate.OrderInfo, bool) {
@@ -368,6 +397,7 @@ func (cs *SessionStream) CloseSession(ctx context.Context) {
 		last = pr.state.Last()
 		return o, true
 	})
+
 	ctx, cancel := context.WithTimeout(ctx, cs.m.Timeouts().Step())
 	defer cancel()
 	m.mu.Lock()

@@ -93,6 +93,9 @@ func (cl *clients) admitCall(r *Request, a *admission.Account) error {
 }
 
 // accountOf returns the account for a call that claims a principal, which may be empty.
+//
+// The claim is not verified yet. If it were trusted, a caller could use up the share of another
+// principal by naming it.
 func (cl *clients) accountOf(r *Request, info *sessionInfo, claimed string) *admission.Account {
 	switch {
 	case info == nil: // the request is about to be rejected
@@ -102,10 +105,13 @@ func (cl *clients) accountOf(r *Request, info *sessionInfo, claimed string) *adm
 	case claimed == "":
 		return info.own
 	case info.verified != nil && info.verified.User.Name == claimed:
+		// The session has proved this identity in an earlier call.
 		return info.verified
 	case info.forwarding:
+		// The entry replica has verified the principal.
 		return cl.verify(r.Session, claimed)
 	default:
+		// The session pays until Request.Verified moves the charge.
 		return info.own
 	}
 }
@@ -132,6 +138,7 @@ func (r *Request) Verified(principal string, isNew bool) error {
 	if r.account.Load().Principal() == principal {
 		return nil
 	}
+
 	m := r.primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -139,6 +146,8 @@ func (r *Request) Verified(principal string, isNew bool) error {
 	charged := r.charged
 	r.free()
 	r.account.Store(a)
+
+	// Never reject a request that is ordered: its client would conclude that it had no effect.
 	if isNew && r.stage == requestPending {
 		if err := m.clients.admitCall(r, a); err != nil {
 			return err
@@ -215,7 +224,10 @@ func (cl *clients) verify(s orderstate.Session, principal string) *admission.Acc
 
 	switch {
 	case info.payer == nil || info.forwarding:
+		// There is no charge to move yet, or the session belongs to a replica and not to its
+		// callers.
 	case info.shared && info.payer != info.host:
+		// A second principal has appeared, so the first stops paying.
 		cl.setPayer(s, info, info.host)
 	case !info.shared && info.payer == info.host && a.Usage().Fits(info.bytes):
 		cl.setPayer(s, info, a)
@@ -304,8 +316,10 @@ func (cl *clients) reclaimSession(s orderstate.Session, info *sessionInfo) (free
 	if pr == nil {
 		return 0
 	}
+
 	switch now, grace := cl.m.runTime(), cl.m.Timeouts().ClientAck(); {
 	case info.reclaimAt == 0 || now > info.reclaimAt+2*grace:
+		// Start the client's time. A deadline that passed long ago is from an earlier shortage.
 		info.reclaimAt = now + grace
 	case now >= info.reclaimAt:
 		pr.overShare[s] = true
@@ -313,6 +327,8 @@ func (cl *clients) reclaimSession(s orderstate.Session, info *sessionInfo) (free
 			cs.out.cancel(executor.ErrOverShare)
 		}
 	}
+
+	// Count the bytes even before the deadline, or the ledger would end other sessions for them.
 	freed = info.bytes + cl.m.Executor.ReplyBytes(s)
 	if cs != nil {
 		freed += cs.out.size

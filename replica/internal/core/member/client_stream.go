@@ -24,6 +24,9 @@ func (cm *common) decodeClientBatch(
 	if req.GetHello() != nil {
 		return b, errors.New("duplicate hello")
 	}
+
+	// With a call epoch, the frames are multiplexed calls, which package frontend executes.
+	// Otherwise they are copies of requests for a backup's log, and may arrive in chunks.
 	frames := req.GetFrames()
 	if req.GetCallEpoch() != 0 {
 		if err = cm.checkCalls(req, isLocal); err != nil {
@@ -39,7 +42,7 @@ func (cm *common) decodeClientBatch(
 		if err != nil {
 			return b, err
 		}
-		if f == nil {
+		if f == nil { // more chunks follow
 			continue
 		}
 		if f.GetGroup() != cm.group {
@@ -49,10 +52,13 @@ func (cm *common) decodeClientBatch(
 		b.stable = b.stable || f.GetLevel() == pb.Level_LEVEL_STABLE
 		b.messages = append(b.messages, cm.Message(id, answeredUpTo, f.GetMethod(), f.GetMessage()))
 	}
+
 	announced, err := wire.RunsFromProto(req.GetDestOrderInfo())
 	if err != nil {
 		return b, err
 	}
+
+	// Clients are not trusted, so bound the memory and the work that one message can cause.
 	bitmap := max(len(req.GetCompleted().GetAbove()), len(req.GetOrderRequest().GetSettle().GetAbove()))
 	if bitmap > maxOutstanding/8 {
 		return b, fmt.Errorf("completed-calls bitmap has %d bytes; the limit is %d", bitmap, maxOutstanding/8)
@@ -63,6 +69,7 @@ func (cm *common) decodeClientBatch(
 	if n := len(req.GetDeadlockProbes()); n > wire.MaxDeadlockProbes {
 		return b, fmt.Errorf("message has %d deadlock probes; the limit is %d", n, wire.MaxDeadlockProbes)
 	}
+
 	b.runs = cm.verifyRuns(announced)
 	// A correct client forwards only order entries that a replica has authenticated.
 	if forged := len(announced) - len(b.runs); forged > 0 {
@@ -85,6 +92,7 @@ func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	for _, p := range req.GetDeadlockProbes() {
 		m.Executor.Deadlocks.Receive(p)
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if cs.closed {
@@ -93,16 +101,22 @@ func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	if !cs.bound {
 		return errors.New("client sent a message before the session was established")
 	}
+
+	// A call epoch marks multiplexed calls, which are acknowledged here but not logged.
 	if req.GetCallEpoch() != 0 {
 		if err := cs.recordCalls(cs.session, req.GetFrames()); err != nil {
 			return err
 		}
 	}
+
 	cs.stable = cs.stable || b.stable
 	if cs.recordProgress(b.messages, assembler) { // duplicates must not postpone a fetch
 		cs.lastFrameAt = m.Clock()
 		cs.fetchingSince = 0
 	}
+
+	// Log the requests. The stream has authenticated only its own session, so a frame of another
+	// could forge that client's request.
 	cs.accountPartial(assembler)
 	for _, msg := range b.messages {
 		if msg.Session != cs.session {
@@ -112,12 +126,17 @@ func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 		cs.frames = max(cs.frames, msg.SeqNum)
 	}
 	cs.discardFrames(req.GetDiscarded())
+
+	// Acknowledge a burst before the next periodic update, to show the client that its stream
+	// works.
 	if cs.frames-cs.framesAcked >= maxUnackedFrames {
 		signal(cs.out.wake)
 	}
+
 	if err := m.clients.receiveReflected(cs, b.runs); err != nil {
 		return err
 	}
+
 	cs.handleControl(req)
 	if pr := m.primary(); pr != nil && req.GetOpenStreams() != nil {
 		pr.Backups.forwardOpenStreams(cs.session)
@@ -133,17 +152,23 @@ func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 	if w := req.GetOrderRequest(); w != nil {
 		cs.handleOrderRequest(w)
 	}
+
+	// Limit the work for frequent reports. sendPeriodicUpdate applies the one that is left over.
 	if e := req.GetCompleted(); e != nil {
 		cs.completed = e
 		if cs.m.Clock()-cs.completedAt >= completedInterval {
 			cs.applyCompleted()
 		}
 	}
+
 	cs.knownEpoch = max(cs.knownEpoch, orderstate.Epoch(req.GetKnownEpoch()))
 	cs.recordUnreachable(req.GetUnreachablePrimary())
 	if req.GetReceiving() {
 		cs.recordReading()
 	}
+
+	// A primary can answer pings although it cannot serve. The pong tells the client so, which lets
+	// it confirm a failure to the backups, and notice that its live reads may be stale.
 	if req.GetPing() {
 		cs.pingedAt = cs.m.Clock()
 		cs.out.enqueue().Pong = true
@@ -151,10 +176,14 @@ func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 		cs.out.enqueue().LeaseExpired = pr != nil && pr.lease.Expiry() <= cs.m.Clock()
 		cs.out.enqueue().ServesReads = pr != nil && pr.servesReads(cs.session)
 	}
+
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
 	if cs.ticks.record(req.GetTick(), cs.m.Clock()) && cs.hasStreamRPCs() {
 		cs.m.notify(changes{state: true}) // wake the stream outputs that wait for a recent client heartbeat
 	}
+
+	// A client acknowledges an epoch after it has sent all that it holds. A takeover can then stop
+	// waiting for it, and a backup can attach it.
 	e := orderstate.Epoch(req.GetAcknowledgedEpoch())
 	if e <= cs.acknowledged {
 		return
@@ -203,6 +232,7 @@ func (cl *clients) receiveReflected(cs *SessionStream, runs []orderstate.Run) er
 			role.state.Receive(cs.session, 0, []orderstate.Envelope{r.Envelope})
 		}
 	case *Takeover:
+		// A takeover collects the log of the earlier epochs only.
 		for _, r := range runs {
 			if r.Epoch >= role.epoch() {
 				continue
@@ -278,6 +308,7 @@ func (cs *SessionStream) handleOrderRequest(w *pb.OrderRequest) {
 	if pr == nil || orderstate.Epoch(w.GetEpoch()) != pr.state.Epoch() {
 		return
 	}
+
 	p := pr.state
 	if w.GetStable() {
 		cs.beginSettlement(p, w.GetSettle())
@@ -290,6 +321,7 @@ func (cs *SessionStream) handleOrderRequest(w *pb.OrderRequest) {
 		}
 		return
 	}
+
 	r := p.Multicast(cs.session, orderstate.OrderNum(w.GetHeldUpTo()), p.Last(), nil)
 	if r.Count > wire.MaxRun {
 		r, _ = splitRun(r, wire.MaxRun)
@@ -401,14 +433,18 @@ func (cs *SessionStream) sendPeriodicUpdate() {
 	if cs.frames > cs.framesAcked {
 		signal(cs.out.wake)
 	}
+
 	pr := cs.m.primary()
 	if pr == nil {
 		return
 	}
 	cs.announceRelay(pr)
+
+	// Send the stable point only once, when it covers the client's last reply.
 	if cs.stableSent >= cs.lastOrder || pr.state.Stable() < cs.lastOrder {
 		return
 	}
+
 	info := cs.m.clients.known[cs.session]
 	// A relayed client that is still active gets the stable point with its next reply instead.
 	if info == nil || info.relayFrom == 0 || cs.checkIdle(cs.m.Clock()) {
@@ -449,6 +485,9 @@ func (cs *SessionStream) Next() *pb.AttachResponse {
 	if !cs.bound || cs.closed {
 		return nil
 	}
+
+	// Acknowledgements, order entries and replies are added only now, so that one message covers
+	// all that have accumulated.
 	if cs.frames > cs.framesAcked {
 		cs.out.message().FramesUpTo = uint64(cs.frames)
 		cs.framesAcked = cs.frames
@@ -459,6 +498,9 @@ func (cs *SessionStream) Next() *pb.AttachResponse {
 	}
 	cs.orderDue = false
 	moreReplies := cs.takeReplies()
+
+	// take frees the charge of the whole queue. remaining counts the bytes that stay queued, which
+	// are charged again below.
 	remaining := cs.replies.size
 	out := cs.out.take()
 	cs.out.clearWake() // the additions above are in out; a wakeup for them would split the next batch
@@ -472,6 +514,8 @@ func (cs *SessionStream) Next() *pb.AttachResponse {
 	if moreReplies {
 		signal(cs.out.wake)
 	}
+
+	// Put back the runs that do not fit, or the message could exceed the client's size limit.
 	if out != nil {
 		now, runs, size := splitBatch(out.SourceOrderInfo, func(r *pb.Run) int { return len(r.Sealed) })
 		out.SourceOrderInfo = now

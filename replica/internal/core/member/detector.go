@@ -41,6 +41,8 @@ func (cm *common) runTime() time.Duration { return cm.runTimeAt(cm.Clock()) }
 func (cm *common) runTimeAt(now time.Duration) time.Duration {
 	c := &cm.run
 	heartbeat := cm.Timeouts().Heartbeat()
+
+	// A tick that is more than a heartbeat overdue shows that the process was paused.
 	if late := now - c.lastTick - heartbeat; c.lastTick != 0 && late > heartbeat {
 		c.lastTick = now
 		c.paused += min(late, now-c.lastRead) // the run time never decreases
@@ -48,6 +50,7 @@ func (cm *common) runTimeAt(now time.Duration) time.Duration {
 			c.resumed = now - c.paused
 		}
 	}
+
 	c.lastRead = now
 	return now - c.paused
 }

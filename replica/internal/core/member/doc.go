@@ -14,6 +14,38 @@
 //
 // The packages under task add entries of their own through the methods in primary_propose.go.
 //
+// # Terms
+//
+// These supplement docs/concepts/glossary.md. A comment that names a rule, such as "the fencing
+// rule", refers to docs/internals/protocol.md and the pages that it lists.
+//
+//   - The epoch start is the first order number that an epoch's primary assigns. It supersedes the
+//     entries of older epochs from there on. Prepare is the request with which a takeover fences a
+//     peer and collects its log.
+//   - The stable point is the last stable entry.
+//   - A view is a copy of the group's record and the registrations, as read from the store.
+//   - A hello is the first message on a stream, and a welcome accepts it.
+//   - A seqNum numbers a request within its session. Retries reuse it, and reads have 0.
+//   - A frame is a request on a session stream: a backup's copy, or a multiplexed call.
+//   - A command is an entry whose message only the primary has, such as a side effect's result.
+//   - A forwarding session carries the calls of stock clients from their entry replica. A calling
+//     group is a client that is itself a replicated group.
+//   - A client's tick is its numbered heartbeat. The primary's heartbeats have a stamp, its clock
+//     reading, which a backup echoes to renew the lease.
+//   - A read round is a number that the backups return, to show that none had taken over when a
+//     read arrived.
+//   - A user is the principal, host or session to which memory is charged, and its share is its
+//     limit; see package admission.
+//   - A witness is a client or a peer that confirms, in a backup's pre-vote, that it has lost the
+//     primary too.
+//   - A proof names a stable entry in some journal. A log without it has lost acknowledged writes,
+//     and is refuted.
+//   - A resync compares a backup's state with the primary's after a mismatch, or replaces it. A
+//     promotion is an operator's decision to make a quarantined replica the primary.
+//   - A joiner's spool holds the primary's messages until the joiner can apply them.
+//   - The prefix is the part of a recovered log that stays on disk until it is executed.
+//   - The run time is a clock that stops while the process is paused.
+//
 // # Files
 //
 // A file's prefix names the role that it serves. The other files are common to all roles.

@@ -66,18 +66,25 @@ var errNotLastCopy = errors.New("this replica is not a serving primary")
 
 // ExecuteLastCopy executes the whole log of a replica that refuses writes because of its journal,
 // even if it is passive. It fails for any other replica, and if the state is quarantined.
+//
+// Such a replica may have the group's only copy of the state, and only in memory. Executing the log
+// lets an operator save all of it in a snapshot.
 func (m *State) ExecuteLastCopy(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
+	// During a takeover, the end of the log is not determined yet.
 	h := m.role.history()
 	if !m.refusesWrites || h == nil || m.takeover() != nil {
 		return errNotLastCopy
 	}
 
+	// A backup would otherwise wait for a primary's epoch start, which may never come.
 	if bk := m.backup(); bk != nil && !m.Quarantined() {
 		bk.replayEarly()
 	}
+
+	// The replay itself can find a mismatch, and the state must then not be saved as correct.
 	err := m.awaitProgress(ctx, func() bool {
 		if m.Quarantined() {
 			return true

@@ -84,6 +84,9 @@ func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []strin
 	tracker := pr.Backups.tracker
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// A client whose pings arrive may still receive no answers, so it counts only if it does not
+	// report that.
 	now := m.runTime()
 	reaching := stock
 	for _, cs := range m.clients.bySession {
@@ -91,6 +94,7 @@ func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []strin
 			reaching++
 		}
 	}
+
 	names = tracker.BetterReached(reaching, now)
 	switch {
 	case pr.isOver() || tracker.BlockedClients(now) == 0:
@@ -98,8 +102,10 @@ func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []strin
 	case m.run.resumed != 0 && now < m.run.resumed+2*m.Timeouts().ClientAck():
 		names = nil // the reports may be about the pause, and their clients may still be reconnecting
 	case len(names) == 0:
+		// A minority of clients with a bad network must not move the primary.
 		err = fmt.Errorf("replica: handover: at least as many clients reach the primary (%d)", reaching)
 	case now < pr.blocked.holdUntil:
+		// Clients that no primary can serve would cause endless handovers.
 		names = nil
 		err = errRecentHandover
 	}

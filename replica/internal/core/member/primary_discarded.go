@@ -35,6 +35,10 @@ func (pr *Primary) announceLoss(recorded uint64) {
 // subscribers have received (the unique positions rule). It unlocks mu meanwhile.
 func (pr *Primary) recordDiscarded() error {
 	m := pr.m
+
+	// New events are numbered above LostUpTo, so that a subscriber cannot mistake one for a lost
+	// event that it has seen. Keep the bound of earlier epochs, and raise it if this one may have
+	// lost writes too.
 	d := &pb.Discarded{LostUpTo: m.announcedLoss}
 	if pr.isPromoted {
 		d.PromotedEpoch = uint64(pr.Epoch)

@@ -10,7 +10,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
-// AwaitEffect implements executor.EffectLog.
+// AwaitEffect implements executor.EffectLog. It waits until this primary may perform a side effect
+// that depends on the entries up to k.
 func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -20,11 +21,14 @@ func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 		return ErrNotPrimary
 	}
 
+	// The tracker must know of the wait, because the handler may block the snapshot of the very
+	// joiner that it waits for.
 	b := pr.Backups
 	b.expedite(k)
 	b.waitingEffects++
 	defer func() { b.waitingEffects-- }()
 
+	// With a failed journal and no successor, entry k cannot become durable.
 	isLost := func() bool { return m.refusesWrites && !m.Journal.IsDurable(k) }
 	err := m.awaitReplication(ctx, func() bool {
 		if pr.isOver() || isLost() {
@@ -59,27 +63,38 @@ func (cm *common) effectWaitError(ctx context.Context) error {
 	return status.Error(codes.Canceled, "understudy: this replica is no longer a member of the group")
 }
 
-// OrderCommand implements executor.EffectLog.
+// OrderCommand implements executor.EffectLog. It appends a command, such as the result of a side
+// effect of session s, and calls apply with its order number while it holds mu.
 func (m *State) OrderCommand(
 	ctx context.Context, s orderstate.Session, payload []byte, apply func(orderstate.OrderNum),
 ) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	pr := m.primary()
 	switch {
 	case pr == nil || pr.Ctx.Err() != nil || ctx.Err() != nil:
 		return ErrNotPrimary
 	case pr.isHoldingResults():
+		// A handover or a stop has fixed the end of the log.
 		return executor.ErrPaused
 	}
+
+	// A step of the group's time takes effect first, so that its own entry has the new time.
 	if step := executor.TimeStep(payload); step != 0 {
 		pr.stepTime(pr.state.Last()+1, step)
 	}
 	o, ch := pr.orderCommand(payload, pr.now())
-	if executor.PeekCommand(payload).GetShard() != nil { // a whole move can fit between two ticks
+
+	// A move blocks its slots, which counts as their outage. The periodic samples could miss it,
+	// because a whole move can fit between two ticks.
+	if executor.PeekCommand(payload).GetShard() != nil {
 		pr.sampleOutages()
 	}
 	apply(o.OrderNum)
+
+	// No client can give the backups a command, so send it now, or with the session's current
+	// batch.
 	ch.Push = !m.clients.bySession[s].deferPush()
 	m.notify(changes{Changes: ch, executed: true})
 	return nil
@@ -142,6 +157,9 @@ func (b *Backups) sendExpedited(bs *BackupStream) {
 
 	bs.expedited = upTo
 	for _, o := range p.History().Between(after, upTo) {
+		// Only the primary has a command, so it always sends that. A request needs a copy only if
+		// the backup expects it from the client; detached and relayed ones were sent already. The
+		// copy merely saves time, so a full queue omits it.
 		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.ID, o.Session) &&
 			!b.m.clients.known[o.Session].shouldRelay(o.SeqNum)
 		sendsCopy := fromClient && !bs.isBacklogged()

@@ -58,6 +58,8 @@ func (b *Backups) apply(r membership.Result) {
 				"backlog", p.Backlog())
 		}
 	}
+
+	// Most results change nothing, and need not pay for notify.
 	ch := changes{Changes: r.Changes, state: r.Peers, acked: r.Progress, compactable: r.Compactable}
 	if ch != (changes{}) {
 		m.notify(ch)
@@ -111,11 +113,14 @@ func (b *Backups) FinishEviction(failed FailedMember) {
 	if b.tracker.Peers.Get(failed.Member) != nil { // it was only revoked
 		return
 	}
+
+	// A graceful stop is no failure, so it does not count as an eviction.
 	if errors.Is(failed.Cause, membership.ErrLeft) {
 		m.Log.Info("removed a member that has stopped gracefully", "member", failed.Member.String())
 		b.lastLoss = failed.Member.Name + " has stopped"
 		return
 	}
+
 	m.Stats.Evictions.Add(1)
 	if probation > 0 {
 		m.Log.During(logs.Outage).Warn(

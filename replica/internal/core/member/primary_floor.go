@@ -68,10 +68,14 @@ func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
 	if !pr.Backups.belowFloor() {
 		return nil
 	}
+
+	// floorError is nil if only this replica's stop has raised the floor.
 	if err := pr.Backups.floorError(); err != nil && !r.MidStream {
 		return err
 	}
-	if pr.m.await(ctx, func() bool { return pr.isOver() || !pr.Backups.belowFloor() }) != nil || pr.isOver() {
+
+	err := pr.m.await(ctx, func() bool { return pr.isOver() || !pr.Backups.belowFloor() })
+	if err != nil || pr.isOver() {
 		return WaitError(ctx)
 	}
 	return nil
@@ -84,6 +88,7 @@ func (r *Request) checkRead(pr *Primary) error {
 		return nil
 	}
 
+	// The read can still be served if no entry that it may see needs a further acknowledgement.
 	last := pr.state.Last()
 	if pr.Backups.floorAllows(last, r.stable) && pr.state.CanReply(r.Session, last) {
 		return nil
@@ -119,24 +124,37 @@ func (m *State) recordSnapshotRequest(req *pb.FetchCheckpointRequest) {
 	m.role.peers().Get(joiner).RecordSnapshotRequest(m.runTime())
 }
 
-// Retain lets the takeover continue without an answer from a peer, if too few others have answered
-// to evict it. It reports whether the peer is retained, also after the takeover has finished.
+// Retain is called for a peer that has not answered Prepare in time. It lets the takeover continue
+// without the answer, but keeps the peer in-sync, if an eviction would leave too few replicas or
+// the group may need the peer's journal.
+//
+// If it returns true, the caller must keep sending Prepare, so that the peer keeps its state when
+// it returns. Otherwise the caller evicts the peer, or leaves that to the primary if the takeover
+// has finished.
 func (t *Takeover) Retain(other election.Member) bool {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
+
 	p := t.members.Get(other)
 	switch {
 	case p == nil || t.m.role.epoch() != t.election.Epoch:
+		// The peer was evicted or replaced, or this replica has acknowledged a later epoch.
 		return false
 	case t.isOver():
+		// This replica is now the primary. With a floor above one it may retain the peer too, and
+		// the peer cannot resume until a Prepare has brought it into the epoch.
 		return t.m.floor().Size() > 1 && !p.HasAcknowledgedEpoch()
 	case p.IsRetained():
 		return true
 	}
+
+	// Only the peers that have answered count toward the floor. The others may have failed too.
 	waiting, _ := t.state.Waiting()
 	if !t.members.RetainUnanswered(p, waiting, t.m.floor()) {
 		return false
 	}
+
+	// Wake Reconcile, which no longer waits for this peer.
 	t.state.FinishPeer(p.ID)
 	t.m.notify(changes{state: true})
 	return true

@@ -22,6 +22,8 @@ func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 		return false
 	}
 
+	// A routine renewal wakes nobody. Replies wait only if the lease has expired. Changes of the
+	// record, such as evictions, wait only if the last read is too old and the group is not steady.
 	awaited := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Confirm(start)
@@ -73,6 +75,8 @@ func (pr *Primary) evidence() lease.Evidence {
 	}
 }
 
+// renewFromEchoes extends the lease as far as the backups' echoes allow, and wakes the replies that
+// were waiting for it.
 func (pr *Primary) renewFromEchoes(now time.Duration) {
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Renew(pr.evidence(), now)

@@ -53,6 +53,10 @@ func (pr *Primary) updateMode(now time.Duration) {
 		current = load.Steady(assumed())
 	}
 	l.mode = l.mode.Next(current)
+
+	// Under high load at Stable, the backups acknowledge once to the primary, and not to each
+	// client. A switch applies only to later entries, because the clients of replies that were
+	// already sent are still waiting for the backups.
 	switch collects := l.mode.CollectsAcks() && pr.m.level() == understudy.Stable; {
 	case collects && !pr.collectsAcks():
 		l.collectAfter = pr.state.Last()
@@ -101,11 +105,13 @@ func (cs *SessionStream) grant(r *Request, rpc RPC) bool {
 	case !r.primary.load.mode.Multiplexes():
 		return false
 	case g.Obstacle != "":
+		// Log the obstacle once, and only when the load makes it matter.
 		cs.m.logThrottled(slog.LevelInfo, "cannot multiplex a client's calls", "session", cs.session,
 			"reason", g.Obstacle)
 		g.Obstacle = ""
 		return false
 	case g.Conn == nil || g.Conn != rpc.Conn:
+		// An RPC on another connection does not show that the stream's path permits the method.
 		return false
 	case g.grantedAt == nil:
 		g.grantedAt = map[string]time.Duration{}

@@ -39,14 +39,20 @@ func (b *Backups) wantsQuorum() bool {
 func (b *Backups) updateQuorum() {
 	tr := b.tracker
 	f := b.m.floor()
-	if !f.JournalsMayLag {
+	if !f.JournalsMayLag { // replies wait for the stable point
 		return
 	}
+
 	before := tr.Quorum()
 	tr.UpdateQuorum(f, b.m.runTime())
+
+	// An eviction may be waiting until enough other disks have the log.
 	if tr.AwaitsCopies() {
 		signal(b.Departures)
 	}
+
+	// Notify a client only if the new point covers another of its replies, and forget it once all
+	// are covered.
 	advanced := tr.Quorum() > before
 	for cs, k := range b.quorumWaiters {
 		if advanced && k.first <= tr.Quorum() {
@@ -58,6 +64,7 @@ func (b *Backups) updateQuorum() {
 			delete(b.quorumWaiters, cs)
 		}
 	}
+
 	if advanced {
 		b.m.notify(changes{acked: true})
 	}

@@ -14,6 +14,8 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 	p := pr.state
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// Below the floor, the round would wait for a failed member. Only an open stream accepts that.
 	if err := pr.Backups.floorError(); err != nil && !midStream {
 		return nil, err
 	}
@@ -21,6 +23,8 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 		return nil, ErrNotPrimary
 	}
 
+	// The read may see any entry ordered so far, and must not return a write that a failover can
+	// undo. The round travels meanwhile.
 	round := pr.beginRound()
 	if last := p.Last(); pr.committed() < last {
 		m.notify(changes{Changes: orderstate.Changes{Push: true}})

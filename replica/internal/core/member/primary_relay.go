@@ -12,10 +12,11 @@ import (
 // setRelay records whether the primary must forward request q to the backups. If the client sent q
 // to them itself, it also sent all earlier requests, so those need no forwarding either.
 func (s *sessionInfo) setRelay(q orderstate.SeqNum, relay bool) {
-	if s == nil || q == 0 {
+	if s == nil || q == 0 { // an unknown session, or a read, which the backups do not need
 		return
 	}
 
+	// Requests can arrive out of order, so move the boundary only if q is on the wrong side of it.
 	isRelayed := s.relayFrom != 0 && q >= s.relayFrom
 	switch {
 	case relay && !isRelayed:

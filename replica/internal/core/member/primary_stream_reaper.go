@@ -47,6 +47,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	m := r.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	elapsed := m.Clock()
 	now := m.runTimeAt(elapsed)
 	if !r.pr.serving || now-r.lastCheck < PollInterval { // there may be thousands of sessions
@@ -54,6 +55,8 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	}
 	r.lastCheck = now
 	clear(r.queued)
+
+	// Skip a call whose abort already waits for its key, or each check would order another.
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
 		for _, q := range calls {
 			if id := (orderstate.MessageID{Session: s, SeqNum: q}); !r.isAborting(id) {
@@ -61,6 +64,9 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 			}
 		}
 	}
+
+	// A connected client loses the calls that it has closed. It loses all of them if its ticks
+	// stop, because its connection may be half-open.
 	for _, cs := range r.selectClients() {
 		add(cs.session, m.clients.pruneAbandoned(cs.session))
 		if cs.ticks.isFresh(elapsed) {
@@ -72,11 +78,17 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 			add(cs.session, run)
 		}
 	}
+
+	// A disconnected client gets time to resume its calls, and that time restarts with each
+	// primary.
 	for s, since := range m.clients.absent {
 		if now-max(since, r.began) > m.Timeouts().OrphanStream() {
 			add(s, m.Executor.RunningStreams(s))
 		}
 	}
+
+	// Streams that cannot be resumed block snapshots. They get time to end, but must not keep a
+	// replica from joining indefinitely.
 	switch {
 	case m.blockedSnapshots == 0 && !r.pr.Backups.wantsBarrier():
 		r.blockedSince = 0
@@ -157,18 +169,24 @@ func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 		}
 		return
 	}
-	all := pr.m.Executor.NewControlTurn(orderstate.Barrier) // keeps new streams from opening before the barrier
+
+	// Lock the whole state, which keeps new streams from opening before the barrier. Errors need no
+	// handling, because the next check, here or at a successor, finds the remaining calls.
+	all := pr.m.Executor.NewControlTurn(orderstate.Barrier)
 	defer all.Unlock()
 	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(due.Calls, orderstate.CallerGone) != nil ||
 		r.abortEach(due.Evicted, orderstate.OverShare) != nil || !due.Join {
 		return
 	}
+
 	method, calls := pr.m.Executor.NonResumableStreams()
 	if r.abortEach(calls, orderstate.ReplicaJoins) != nil {
 		return
 	}
 	pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join; use understudy.StreamState",
 		"method", method, "calls", len(calls))
+
+	// No such stream is open at the barrier, so any replica can take its snapshot there.
 	_ = pr.runTurn(pr.Ctx, all, func(at int64) (orderstate.OrderInfo, bool) {
 		o, _, _ := pr.state.OrderBarrier(at)
 		return o, true

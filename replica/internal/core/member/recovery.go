@@ -57,11 +57,14 @@ func NewRecovery(
 	if err != nil {
 		return nil, err
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.secret = secret
 	m.seal = wire.NewSeal(secret)
 	m.resetChecksums(history, b.Epoch())
+
+	// A group that has replaced the journal's may use another store, with unrelated revisions.
 	if past.Store != nil && view.Group.ID == group {
 		m.recoverStoreVersion(group, past.Store)
 	}
@@ -71,17 +74,26 @@ func NewRecovery(
 
 var errJournalGap = errors.New("replica: the peer's journal does not continue the local journal")
 
-// ReplayRecord adds a record of the replica's own journal to the log.
+// ReplayRecord adds the entries of a journal record to the log in memory, without executing them.
+// The record is from the replica's own journal or, through AddPeerRecord, from a peer's.
 func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	entries, err := record.Open(rec.m.seal)
 	if err != nil {
 		return err
 	}
 	order := entries.Order
-	if record.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
+
+	// Restore what the replica had seen of the store, so that it still detects a rollback of etcd.
+	// A group that has replaced the journal's may use another store, with unrelated revisions.
+	if record.GetStoreVersion() != nil && rec.view.Group.ID == rec.group {
 		rec.m.recoverStoreVersion(rec.group, record.GetStoreVersion())
 	}
-	if len(order) > 0 && rec.localLast != 0 && !rec.overlaps {
+
+	// A peer's first entries must include the last local one, which Replay then compares. The local
+	// log could otherwise end in entries that a takeover has superseded, and this replica would
+	// diverge.
+	needsOverlap := rec.localLast != 0 && !rec.overlaps // localLast is 0 until BeginPeerRecords
+	if len(order) > 0 && needsOverlap {
 		if order[0].OrderNum > rec.localLast || order[len(order)-1].OrderNum < rec.localLast {
 			return errJournalGap
 		}
@@ -90,16 +102,24 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	if err := rec.backup.Replay(entries.Starts, order, entries.Messages); err != nil {
 		return err
 	}
+
+	// The entries after the checkpoint will be executed again. Note the schema and the version
+	// under which they were logged, because this release might execute them differently.
 	for _, o := range order {
 		if o.OrderNum > rec.past.Executed {
 			rec.schemas.add(o.OrderInfo, rec.backup.History())
 		}
 	}
 	rec.checkVersion(record.GetVersion(), order)
+
+	// Verify compares that execution with the original checksums, up to the last recovered entry.
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
 	rec.m.storeChecksums(record.GetChecksums(), rec.Last())
 	rec.m.recovered.Store(uint64(rec.Last()))
+
+	// A long local log need not fit in memory, because Prefix.Feed reads it again. A peer's records
+	// are read only once, so checkJoinable limits their size instead.
 	if !rec.fromPeer {
 		rec.trimLog(orderstate.OrderNum(record.GetStable()))
 	}
@@ -192,19 +212,25 @@ func (rec *Recovery) Start(later Staged) {
 // ExecuteAll executes the whole recovered log without a primary, and waits until that is done. The
 // incarnation cannot join a group afterwards. The service must have restored the checkpoint.
 func (rec *Recovery) ExecuteAll(ctx context.Context) error {
+	// A backup executes nothing until it knows an epoch start, so give it one that keeps all
+	// entries.
 	if _, err := rec.backup.Start(recoveryEpoch, rec.backup.Last()+1, nil); err != nil {
 		return err
 	}
+
 	m := rec.m
 	bk := newBackup(rec.m, rec.backup, nil)
 	bk.inSync = true
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.Journal.Close() // the log is another journal's, and this one may hold a copy of the old group
+
+	// Only an operator may allow the replay of a log that another version wrote.
 	rec.requireConsent()
 	if err := m.await(ctx, func() bool { return !m.Quarantine.Evidence().AwaitsConsent }); err != nil {
 		return err
 	}
+
 	m.role = bk
 	m.group = rec.group
 	m.prefix = rec.Prefix
@@ -213,6 +239,8 @@ func (rec *Recovery) ExecuteAll(ctx context.Context) error {
 		m.standby.awake = true
 	}
 	m.notify(changes{state: true, runnable: true})
+
+	// After a mismatch the state may be wrong, so the wait lasts until an operator accepts it.
 	return m.awaitProgress(ctx, func() bool { return m.Executor.Executed() >= rec.backup.Last() && !m.Quarantined() })
 }
 
@@ -237,6 +265,8 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 // record promises synced journals and this one is not stale.
 func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()) }
 
+// mayLackWrites implements mayBeIncomplete. behind means that a peer's longer log counts as
+// evidence that this journal is stale.
 func (bk *backup) mayLackWrites(behind bool) bool {
 	stale := bk.staleness.Copied || behind || bk.isRefuted()
 	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.HasSyncedJournals()
@@ -255,10 +285,14 @@ func (m *State) ForceRecover(name string) (missing []string, err error) {
 	if p := m.unobtainableProof(); !p.IsZero() { // the operator has not consented to that loss
 		return nil, fmt.Errorf("replica: force recovery: this replica is %s; %s", describeProof(p), ProofRemedy)
 	}
+
 	t := m.takeover()
 	if t == nil || !t.needsJournals() {
 		return nil, errors.New("replica: force recovery: this replica is not waiting for any peer")
 	}
+
+	// Repeating a name is harmless. A new one must be a missing peer, because a peer that has
+	// returned can still supply its writes.
 	if !slices.Contains(t.plan.Without, name) {
 		if !slices.Contains(t.missingJournals(), name) {
 			return nil, fmt.Errorf("replica: force recovery: this replica is not waiting for %q", name)
@@ -278,7 +312,8 @@ func (m *State) MissingJournals() []string {
 	return nil
 }
 
-// hasCompared returns lifecycle.PeerWait.Compared.
+// hasCompared reports whether the takeover has seen a peer's log that is not known to be
+// incomplete, or has no further log to wait for. See lifecycle.PeerWait.Compared.
 func (t *Takeover) hasCompared() bool {
 	for _, trusted := range t.shown {
 		if trusted {
@@ -288,7 +323,7 @@ func (t *Takeover) hasCompared() bool {
 	return !t.hasUnseen()
 }
 
-// hasUnseen returns lifecycle.PeerWait.HasUnseen.
+// hasUnseen reports whether some peer has neither shown its log nor been abandoned by an operator.
 func (t *Takeover) hasUnseen() bool {
 	for _, p := range t.members {
 		if t.isUnseen(p) {
@@ -406,6 +441,8 @@ func (m *State) MarkForced() {
 func (t *Takeover) BeginAdoption(peer election.Member) bool {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
+
+	// The former primary has restarted, so skipDismissed must no longer end the wait for it.
 	if peer == t.dismissed {
 		t.dismissed = election.Member{}
 	}

@@ -55,6 +55,7 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 	var batch []executor.Entry
 	next := p.after + 1
 	size := 0
+
 	for record, err := range records {
 		var entries wal.Entries
 		if err == nil {
@@ -63,14 +64,19 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 		if err != nil {
 			return p.unlessDropped(err)
 		}
+
+		// A record stores the requests apart from their entries, and the executor needs them in
+		// pairs.
 		messages := make(map[orderstate.MessageID]orderstate.Message, len(entries.Messages))
 		for _, m := range entries.Messages {
 			messages[m.MessageID] = m
 		}
+
 		for _, o := range entries.Order {
 			if o.OrderNum != next { // the checkpoint or an earlier record has it
 				continue
 			}
+
 			e := executor.Entry{Ordered: o}
 			if o.Kind.HasMessage() {
 				e.Logged = messages[o.Message()]
@@ -79,7 +85,11 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 			batch = append(batch, e)
 			next++
 			size += e.Logged.Size
-			if o.OrderNum < p.last && size < prefixBatchBytes && len(batch) < executor.MaxBatch {
+
+			// Send a batch when it is full or ends the prefix. send blocks, which bounds the
+			// memory.
+			hasRoom := size < prefixBatchBytes && len(batch) < executor.MaxBatch
+			if o.OrderNum < p.last && hasRoom {
 				continue
 			}
 			if !p.send(batch) || o.OrderNum == p.last {
@@ -89,9 +99,12 @@ func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 			size = 0
 		}
 	}
+
 	return p.unlessDropped(fmt.Errorf("entry %d has disappeared from the log", next))
 }
 
+// send waits until the executor has room for batch. It returns false if the prefix is no longer
+// needed. It does not need mu.
 func (p *Prefix) send(batch []executor.Entry) bool {
 	select {
 	case p.batches <- batch:
@@ -103,6 +116,8 @@ func (p *Prefix) send(batch []executor.Entry) bool {
 	return false
 }
 
+// unlessDropped returns err, or nil if a newer checkpoint has replaced the prefix, whose records
+// then need not be readable any more.
 func (p *Prefix) unlessDropped(err error) error {
 	select {
 	case <-p.dropped:

@@ -24,6 +24,8 @@ func (m *State) Rollback() lifecycle.Rollback {
 	return m.rollback()
 }
 
+// rollback is Rollback for a caller that holds mu. A takeover is judged by the log that it has
+// collected so far, and not only by this replica's own.
 func (m *State) rollback() lifecycle.Rollback {
 	switch role := m.role.(type) {
 	case *Primary:
@@ -70,6 +72,8 @@ func (m *State) unobtainableProof() record.Proof {
 	if !m.lacksStableEntries() {
 		return record.Proof{}
 	}
+
+	// Only a takeover that is still collecting logs can gain the entry of a proof.
 	r := m.rollback()
 	t := m.takeover()
 	for _, p := range r.Log.Missing(r.View) {

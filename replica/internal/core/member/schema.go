@@ -22,18 +22,26 @@ func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
 	if !pr.served { // the state may be outdated
 		record = nil
 	}
+
+	// Include a migration that is announced but not logged yet, or a release that lacks it could
+	// connect in between.
 	if name := pr.starting.GetName(); name != "" && schema.FindMigration(record, name) == nil {
 		record = schema.Apply(record, &pb.SchemaUpdate{Migration: pr.starting})
 	}
+
 	all := schema.Merge(record, pr.m.Release)
 	if !bs.isJoining() {
 		return all
 	}
+
 	for _, other := range pr.Backups.streams {
 		if other.peer.IsMember() {
 			all = schema.Extend(all, other.release)
 		}
 	}
+
+	// Mark what the joiner must not change: the keys of some methods, and the tables that have
+	// rows.
 	return schema.MarkRows(schema.FixKeys(all, bs.release, pr.canChangeKeys), func(table string) bool {
 		return slices.ContainsFunc(record.GetTables(), func(t *pb.TableSchema) bool {
 			return t.GetName() == table && t.GetHasRows()
@@ -119,6 +127,8 @@ func (l *schemaLog) add(o orderstate.OrderInfo, h *orderstate.History) {
 	for (*l)[len(*l)-1].at >= o.OrderNum {
 		*l = (*l)[:len(*l)-1]
 	}
+
+	// A command may begin a new version of the record. Any other entry uses the current one.
 	last := &(*l)[len(*l)-1]
 	if o.Kind != orderstate.Command {
 		last.used = true

@@ -131,6 +131,8 @@ type signals struct {
 // notify schedules the writes and messages that follow from a change, and wakes the waiters.
 func (m *State) notify(ch changes) {
 	pr := m.primary()
+
+	// Once the incarnation has ended, Close writes the rest of the log.
 	if m.Journal.Enabled() && m.ctx.Err() == nil {
 		m.scheduleJournal(pr != nil && !pr.peers().HasMembers())
 	}
@@ -139,6 +141,8 @@ func (m *State) notify(ch changes) {
 	if bk := m.role.asBackup(); bk != nil && logChanged {
 		bk.handleLogGrowth(ch.Changes)
 	}
+
+	// Any change may have made room in a joiner's log for more of its spool.
 	if bk := m.backup(); bk != nil && bk.catchingUp && m.upstream != nil {
 		signal(m.upstream.replayDue)
 	}
@@ -201,6 +205,8 @@ func (m *State) signalWaiters(ch changes) {
 		signal(m.signals.work)
 	}
 
+	// Closing a channel wakes all of its waiters. Skip that if there are none, because this runs
+	// for every call, and a new channel is an allocation.
 	replicated := ch.Stable || ch.Ready || ch.Replies || ch.acked
 	progressed := replicated || ch.executed
 	if m.signals.waiting > 0 && progressed {
@@ -299,9 +305,14 @@ func (m *State) awaitBackups(ctx context.Context, cond func() bool) error {
 // backups' acknowledgements. It omits what the next SendNull does anyway.
 func (m *State) requestCopies(acks bool) {
 	pr := m.primary()
+
+	// The senders request acknowledgements by themselves if the whole log is expedited, or while
+	// the primary collects them for the clients. Waking them would only add messages.
 	if acks && pr != nil && pr.Backups.expedited < pr.state.Last() && !pr.collectsAcks() {
 		m.wakeBackups()
 	}
+
+	// With flushPending, SendNull flushes after it has started the backups' slower writes.
 	if pr == nil || !pr.Backups.flushPending {
 		m.flushJournal()
 	}
@@ -340,6 +351,8 @@ func (m *State) awaitSignal(ctx context.Context, one, other <-chan struct{}) err
 	case <-m.ctx.Done():
 	}
 	m.mu.Lock()
+
+	// If both contexts have ended, report why the incarnation did.
 	if m.ctx.Err() != nil {
 		return context.Cause(m.ctx)
 	}

@@ -71,17 +71,24 @@ const (
 	TransferAdmitting
 )
 
+// transferStatus returns the progress of a joiner, or nil if this replica is not one or has no
+// connection to the primary.
 func (m *State) transferStatus() *Transfer {
 	u := m.upstream
 	bk := m.backup()
 	if u == nil || !u.connected || m.role.wasInSync() {
 		return nil
 	}
+
+	// A joiner becomes a backup once it has restored its checkpoint. Until then bk is nil, and its
+	// backlog begins where its spool does.
 	done := u.spooled.base
 	if bk != nil {
 		done = m.stateOrderNum(m.standby)
 	}
 	t := &Transfer{SpoolBytes: u.spooled.unread, Backlog: uint64(max(u.lag.head, done) - done)}
+
+	// If no case applies, the phase is TransferFetching.
 	switch {
 	case bk == nil && m.isPaused():
 		t.Phase = TransferRestoring
@@ -108,6 +115,7 @@ func (pr *Primary) risks() (risks []string) {
 func (m *State) Status() Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	s := Status{
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
@@ -118,6 +126,7 @@ func (m *State) Status() Status {
 	if t := m.takeover(); t != nil {
 		s.AwaitedLogs = t.awaitedLogs()
 	}
+
 	if h := m.role.history(); h != nil {
 		s.Sessions = h.OpenSessions()
 		s.Ordered = h.Last()
@@ -125,6 +134,8 @@ func (m *State) Status() Status {
 			s.Lag = time.Duration(h.LastTime()-h.TimeAt(next)) * time.Microsecond
 		}
 	}
+
+	// A passive backup reports the time that it would need for its replay.
 	if b := m.standby; b != nil && m.backup() != nil {
 		s.Behind = b.behind
 		s.BlockedBy = b.blockedBy
@@ -133,6 +144,7 @@ func (m *State) Status() Status {
 			s.ColdCheckpoint = b.at
 		}
 	}
+
 	if pr := m.primary(); pr != nil {
 		now := m.runTime()
 		s.Unreachable = pr.describeBlocked()
@@ -146,15 +158,20 @@ func (m *State) Status() Status {
 		for _, info := range m.clients.known {
 			s.Streams += info.countRPCs()
 		}
+
+		// Detached indicates network faults, so it omits the sessions that are detached by design.
 		for _, n := range pr.state.History().Sessions() {
 			if !m.clients.neverAttaches(n) {
 				s.Detached += len(pr.state.DetachedAt(n))
 			}
 		}
 	}
+
 	for _, c := range m.clients.waiters {
 		s.Waiting += c.streams
 	}
+
+	// The store lists a retained member as in-sync, which would hide its failure from an operator.
 	for _, other := range m.view.InSync {
 		if p := m.role.peers().Get(other); p != nil && p.IsRetained() {
 			s.Retained = append(s.Retained, other.Name)
@@ -185,6 +202,9 @@ func (m *State) AwaitState(ctx context.Context) error {
 func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// Faults of any role come first, because the reasons further below may be only their symptoms.
+	// A stale store alone is no reason: the group can keep serving on the backups' echoes.
 	switch {
 	case m.diskHangs && m.ctx.Err() == nil:
 		return "its journal has failed: the disk hangs; it keeps its state in memory until the disk responds " +
@@ -196,6 +216,8 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 	case m.ctx.Err() != nil:
 		return "it is rejoining the group or stopping", !m.role.wasInSync()
 	}
+
+	// A replica that is being promoted still has a reason for its quarantine, so check this first.
 	if err := m.promotionDelay(); err != nil {
 		return err.Error(), false
 	}
@@ -205,12 +227,15 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 	if p := m.unobtainableProof(); !p.IsZero() {
 		return "it is " + describeProof(p) + "; " + ProofRemedy, false
 	}
+
 	switch role := m.role.(type) {
 	case stopped:
 		return "it is rejoining the group or stopping", !role.wasInSync()
 	case joining:
 		return "it is waiting for a primary and a state transfer", true
 	case *backup:
+		// A backup is ready only if it could take over promptly. A rolling restart relies on that
+		// when it stops the next replica.
 		switch {
 		case role.epoch() == recoveryEpoch:
 			return "it is replaying a snapshot or an old journal", false

@@ -19,6 +19,8 @@ func (m *State) endLog(leaver *membership.Peer) orderstate.OrderNum {
 		return 0
 	}
 
+	// The log can still grow in two ways: by new calls, and by the results of open turns' side
+	// effects.
 	hasResigned := m.stopping && !pr.serving
 	admitsCalls := !hasResigned && !pr.Backups.belowFloor()
 

@@ -11,12 +11,15 @@ import (
 func (m *State) RecordStoreRead(start time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	before := m.contact
 	now := m.Clock()
 	if pr := m.primary(); pr != nil && err == nil {
 		pr.lease.RecordRead(now)
 	}
 	m.contact.RecordRead(lease.Read{Start: start, End: now, RunTime: m.runTimeAt(now), Err: err}, m.Timeouts())
+
+	// Log only the start and the end of an outage. ObserveView has already reported a stale store.
 	switch {
 	case before.Err() == nil && m.contact.Err() != nil && m.storeErr == nil:
 		m.Log.During(logs.Outage).Warn("cannot read etcd; do not restart replicas until it is back", "err", err)

@@ -19,25 +19,36 @@ func (m *State) ObserveView(view election.State) {
 	m.mu.Lock()
 	before := m.storeErr
 	m.storeErr = view.StoreError
+
 	if view.StoreError == nil && !isOlder(view, m.view) {
 		m.view = view
-		if orderstate.Epoch(view.Epoch) >= m.role.epoch() || m.protocol() == 0 { // the watch may lag
+
+		// The watch may lag behind an epoch start, whose settings an older record must not undo. A
+		// replica without any settings yet (protocol 0) takes them regardless.
+		if orderstate.Epoch(view.Epoch) >= m.role.epoch() || m.protocol() == 0 {
 			m.applyGroupRecord(view.Group)
 		}
+
+		// This backup has been made the primary, as in a handover. It takes over only once its
+		// stream to the former primary has ended.
 		if view.Primary == m.Self && m.upstream != nil && orderstate.Epoch(view.Epoch) > m.role.epoch() {
 			m.upstream.cancel(errPrimary)
 		}
+
+		// A replica may have registered a proof that this log has lost acknowledged writes.
 		if pr := m.primary(); pr != nil {
 			pr.refuted = m.lacksStableEntries()
 		}
 	}
 
+	// An operator has replaced the group, so this replica's state must no longer be served.
 	if m.group != 0 && !m.view.Group.IsZero() && m.view.Group.ID != m.group {
 		m.end(fmt.Errorf("%w: group %x by %x", errReplaced, m.group, m.view.Group.ID))
 	}
 	m.notify(changes{state: true})
 	m.mu.Unlock()
 
+	// Log only changes, because every view of a stale store repeats the error.
 	switch {
 	case view.StoreError != nil:
 		if before == nil || before.Error() != view.StoreError.Error() {
@@ -128,15 +139,21 @@ func (m *State) FindPrimary() error {
 	if m.role != (joining{}) {
 		return nil
 	}
+
 	for warned := false; ; {
 		if err := m.checkCompatible(); err != nil {
 			return err
 		}
+
+		// The record keeps naming a primary that has failed. Only a registration shows that it
+		// runs.
 		if _, ok := registered(m.view, m.view.Primary); ok && m.view.Primary != m.Self {
 			m.knownPrimary = m.view.Primary
 			m.electedAt = m.view.InSyncRevision
 			return nil
 		}
+
+		// These two waits may need an operator, so log their reason, once.
 		if !warned && m.view.Group.Reserved {
 			warned = true
 			m.Log.Info("waiting for understudyctl snapshot restore")
@@ -144,6 +161,7 @@ func (m *State) FindPrimary() error {
 			warned = true
 			m.logDown()
 		}
+
 		if err := m.awaitSignal(m.ctx, m.signals.changed, nil); err != nil {
 			return err
 		}

@@ -167,6 +167,8 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	mayHoldWrites := !t.wasStable || m.level() != understudy.Stable || e.View.FirstOrderNum != 0
 	waitForSessions := mayHoldWrites || m.HasReadOnly
 
+	// A handover records the epoch start. The whole log was stable then, so nothing has to be
+	// collected.
 	if e.View.FirstOrderNum != 0 {
 		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
 			return nil
@@ -179,6 +181,7 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	}
 	t.skipGroupSessions(mayHoldWrites)
 
+	// The takeover does not wait for a detached session. Log those that are not detached by design.
 	for _, s := range b.History().Sessions() {
 		if waitForSessions && b.Detached(s) && !m.clients.staysDetached(s) {
 			m.logThrottled(slog.LevelInfo, "takeover skips detached session", "session", uint64(s))
@@ -197,9 +200,12 @@ func (t *Takeover) PrepareRequest(peer election.Member) *pb.PrepareRequest {
 
 // Receive processes one part of a peer's Prepare response, and reports whether it was the last.
 func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done bool, err error) {
+	// A peer sends a store version only to refuse the election: it has seen a newer in-sync set
+	// than the store that elected this replica.
 	if resp.GetStoreVersion() != nil {
 		return false, t.m.abandonStaleElection(peer, resp.GetStoreVersion())
 	}
+
 	announced, err := wire.RunsFromProto(resp.GetOrder())
 	if err != nil {
 		return false, err
@@ -211,10 +217,12 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
-	if t.isOver() {
+	if t.isOver() { // a retained peer has answered late, and the epoch start is already fixed
 		return true, nil
 	}
 
+	// A takeover that needs a second log cannot rely on one that may itself lack acknowledged
+	// writes.
 	trusted := !membership.Standing(resp.GetStanding()).Has(membership.LogIncomplete)
 	if err := t.compareLogs(peer, resp); err != nil {
 		if errors.Is(err, ErrPeerBehind) { // it has nothing to add
@@ -263,9 +271,13 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 
+	// If the first fetched request is still missing, no peer has supplied it. Fetching again at
+	// once would loop forever, so first wait for its client, or finish without it.
 	left := t.state.Missing(1)
 	fetchFailed := len(fetched) > 0 && len(left) > 0 && left[0] == fetched[0]
+
 	for {
+		// Find the peers and the clients that have yet to answer. wait is 0 if no client remains.
 		t.skipDismissed()
 		peers, sessions := t.state.Waiting()
 		for s, isAwaited := range t.resending {
@@ -295,6 +307,8 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 			}
 		}
 
+		// The peers may receive a missing request during the wait, so ask them again afterwards.
+		// Only clients time out here: the caller evicts silent peers, and a proof has no timeout.
 		fetchFailed = false
 		if len(peers) > 0 || t.collected {
 			_ = t.m.awaitSignal(t.m.ctx, t.m.signals.changed, nil)

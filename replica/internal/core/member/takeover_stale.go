@@ -96,6 +96,7 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 		t.logs[peer] = lifecycle.Log{Starts: starts, Last: orderstate.OrderNum(next - 1)}
 	}
 
+	// This replica is behind. If it became the primary, the peer's further entries would be lost.
 	if base := t.unobtainable(resp); t.peerWait(peer).MustYield(t.state.Last(), base) {
 		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last(),
 			Obstacles: membership.Standing(resp.GetStanding()).Obstacles()}
@@ -106,11 +107,14 @@ func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) e
 	if resp.GetNextOrderNum() == 0 {
 		return nil
 	}
+
+	// The peer is behind if it lacks entries that this replica no longer sends.
 	last := orderstate.OrderNum(resp.GetNextOrderNum() - 1)
 	if base := t.former.logBase(); last < base {
 		return fmt.Errorf("%w: %d to %d", ErrPeerBehind, last+1, base)
 	}
 
+	// checkCollected later verifies that the takeover has obtained this whole log.
 	log := peerLog{orderstate.EpochAt(starts, last), last}
 	if !slices.Contains(t.peerLogs, log) {
 		t.peerLogs = append(t.peerLogs, log)

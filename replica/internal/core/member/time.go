@@ -121,12 +121,16 @@ func (m *State) recordWall(p *membership.Peer, wall int64) {
 func (pr *Primary) CheckTime() {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
+
+	// Skip the readings of peers that have left or disconnected, which may be outdated.
 	for p, wall := range pr.m.time.peers {
 		if pr.serving && pr.peers()[p.ID] == p && p.HasStream() {
 			pr.m.warnIfAhead(p.Member.Name, pr.m.time.Offset(wall))
 		}
 	}
 
+	// A step may need an entry, which cannot be ordered during a handover or after the log has
+	// ended.
 	if pr.serving && !pr.isOver() && !pr.isHoldingResults() {
 		_ = pr.adjustTime(pr.Ctx) // fails only if the epoch has ended
 	}
@@ -168,6 +172,7 @@ func (pr *Primary) adjustTime(ctx context.Context) error {
 	now := m.readTime()
 	isEmpty := pr.state.History().LastTime() == 0
 	step, isDue := m.time.Poll(pr.walls(), !m.time.isKnown && !isEmpty)
+
 	// An empty log has no timestamps to continue, so a step need not wait until it is due.
 	stepsAtOnce := isEmpty && step.Abs() > clock.Tolerance
 	switch {
@@ -183,6 +188,8 @@ func (pr *Primary) adjustTime(ctx context.Context) error {
 		return nil
 	}
 
+	// A small or backward step needs no entry. A large step forward is logged, so that every
+	// replica can tell it from time that has really passed.
 	step = target.Sub(time.UnixMicro(pr.now()))
 	if step <= clock.Tolerance {
 		m.time.set(target)
