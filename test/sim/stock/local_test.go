@@ -1,6 +1,7 @@
 package stock
 
 import (
+	"context"
 	"strconv"
 	"strings"
 	"sync"
@@ -137,5 +138,24 @@ func TestCallInProcessContinuesAtNextPrimary(t *testing.T) {
 		}
 		expect(t, <-slow, "2")
 		expect(t, linesAt(c, 1), ":a :slow :b")
+	})
+}
+
+// The session's pings use the local stream, so they would not reveal that the network has dropped
+// a connection of the primary to itself.
+func TestHalfOpenPeerAddressDoesNotStallThePrimarysSubscribers(t *testing.T) {
+	run(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, registerJobFeed, understudytest.Tables(jobs),
+			understudytest.ReplicaOptions(replica.WithStockClients()))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		stream, got := subscribeToJobs(ctx, c.DialStock("client", []int{0}), "")
+		if got != "" {
+			t.Fatalf("the subscriber received %s", got)
+		}
+
+		c.Network().HalfOpen("replica0", "replica0")
+		expectDelivery(t, c, []grpc.ClientStream{stream})
 	})
 }
