@@ -18,7 +18,7 @@ const drainTimeout = 10 * time.Second
 func (n *Node) newForwarder() *forward.Forwarder {
 	c := &n.config
 	return forward.New(forward.Config{Service: c.Service, Group: c.Group, Name: c.Name, Store: c.Groups,
-		View: n.latestView, Clock: c.Clock, Creds: n.peerAuth.DialCredentials(), Dial: c.Dial,
+		View: n.latestView, Clock: c.Clock, Creds: n.peerAuth.DialCredentials(), Dial: n.dialForwarding,
 		AttachLocal: func(ctx context.Context) wire.SessionStream {
 			return n.forwarded.AttachLocal(ctx) // n.forwarded is set later
 		}})
