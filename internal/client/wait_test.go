@@ -60,3 +60,21 @@ func TestLateOutputDoesNotKeepAStaleStreamOpen(t *testing.T) {
 		}
 	})
 }
+
+// Each session numbers its calls anew, so the cancellation would name an unrelated call.
+func TestUnsentCancellationDoesNotReachTheNextSession(t *testing.T) {
+	t.Parallel()
+	cl, l := newOpenClient(t)
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	cl.session.cancelWaiter(2)
+
+	l.session = newSession(cl)
+	l.markUp()
+
+	msg := new(pb.AttachRequest)
+	l.takeControl(msg)
+	if len(msg.Cancelled) != 0 {
+		t.Errorf("the new session cancels the calls %v, want none", msg.Cancelled)
+	}
+}
