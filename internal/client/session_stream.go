@@ -392,6 +392,7 @@ func (l *Link) markUp() {
 	l.cursor.sent = 0
 	out := &l.sender
 	out.discarded = nil // they may belong to an earlier session
+	out.cancelled = nil // in a new session, they would name unrelated calls
 	out.orderRequest = nil
 	out.queued = 0
 	out.ping = false
