@@ -289,6 +289,22 @@ func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 	})
 }
 
+func TestOnFinishRunsIfAStreamCannotConnect(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := startPings(t, nil).Dial("client")
+		_ = conn.Close()
+		synctest.Wait()
+
+		var finished []error
+		onFinish := grpc.OnFinish(func(err error) { finished = append(finished, err) })
+		_, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, "/a.B/C", onFinish)
+		if err == nil || len(finished) != 1 || finished[0] == nil {
+			t.Errorf("NewStream = %v, OnFinish received %v; want an error, reported once", err, finished)
+		}
+	})
+}
+
 func TestOnFinishRunsOnceAcrossRetries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
