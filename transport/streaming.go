@@ -140,6 +140,8 @@ func (c *serviceConn) newStream(
 		s.to = newDestination(method, opts)
 		s.to.stream = desc
 		err = s.configure(opts)
+	} else {
+		s.takeOptions(opts) // so that end runs the OnFinish callbacks
 	}
 	if err == nil && desc.ClientStreams {
 		err = s.learnKeyOption()
