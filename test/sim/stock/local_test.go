@@ -146,7 +146,7 @@ func TestCallInProcessContinuesAtNextPrimary(t *testing.T) {
 func TestHalfOpenPeerAddressDoesNotStallThePrimarysSubscribers(t *testing.T) {
 	run(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerJobFeed, understudytest.Tables(jobs),
-			understudytest.ReplicaOptions(replica.WithStockClients()))
+			understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(userOf)))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 
