@@ -61,7 +61,7 @@ func TestLateOutputDoesNotKeepAStaleStreamOpen(t *testing.T) {
 	})
 }
 
-// Each session numbers its calls anew, so the cancellation would name an unrelated call.
+// Call IDs restart in each session, so the cancellation would name an unrelated call.
 func TestUnsentCancellationDoesNotReachTheNextSession(t *testing.T) {
 	t.Parallel()
 	cl, l := newOpenClient(t)
