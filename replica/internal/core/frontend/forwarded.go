@@ -93,7 +93,9 @@ var readIndexMethod = func() *executor.Method {
 	return m
 }()
 
-// executeForwardedRead obtains a read index, and then executes a read-only method.
+// executeForwardedRead obtains a read index, and then executes a read-only method. A read index
+// confirms that this replica was still the primary after the read arrived. A call with the flag
+// indexed shares one with its batch, and readIndexMethod asks only for the index.
 func (c *call) executeForwardedRead(ctx context.Context, i *executor.Invocation) (*replies.Reply, error) {
 	if c.flags.Load()&indexed != 0 {
 		return c.executeRead(ctx, i)
@@ -135,7 +137,8 @@ func (c *serverStream) awaitReadIndex(ctx context.Context) (err error) {
 
 // awaitRequestIndex makes a forwarded read-only stream observe the writes that preceded the request
 // that it has just received. A read index costs a round trip to the backups, so all requests that
-// have already arrived share it.
+// have already arrived share it. Requests are numbered, and the last read index covers those up to
+// c.indexed.
 func (c *serverStream) awaitRequestIndex(ctx context.Context) error {
 	if !c.server.config.forwarded || c.received <= c.indexed {
 		return nil

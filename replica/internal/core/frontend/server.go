@@ -233,7 +233,7 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 }
 
 // hasUserInterceptors reports whether the chain for m's kind of call may have an interceptor
-// besides the library's.
+// besides the library's. Check sets each flag if it finds only the library's.
 func (s *Server) hasUserInterceptors(m *executor.Method) bool {
 	if m.IsStreaming() {
 		return !s.onlyStreamInterceptor.Load()

@@ -151,7 +151,9 @@ func (c *stockCall) runChain(
 	})
 }
 
-// serveIntercepted is the innermost link of the chain.
+// serveIntercepted is the innermost link of the chain. It rejects a request that the user's
+// interceptors, if there are any, have changed. It compares the contents only once, even if an
+// interceptor retries.
 func (c *stockCall) serveIntercepted(ctx context.Context, req any, mode checkMode) (any, error) {
 	m := c.invocation.Method
 
@@ -277,7 +279,8 @@ func (c unverifiedCall) Verify(string) error {
 	return c.server.authenticate(withoutResponse(ctx, c.rpc))
 }
 
-// addFingerprint lets a retry match the call even if it encodes the request differently.
+// addFingerprint lets a retry match the call even if it encodes the request differently. It adds a
+// hash of the canonical encoding to caller, unless the client's bytes are canonical already.
 func (c *stockCall) addFingerprint(caller metadata.MD) {
 	encoded, err := executor.Marshal(c.invocation.Req)
 	if err != nil {
@@ -309,7 +312,8 @@ type noResponseContext struct {
 	rpc context.Context
 }
 
-// Value implements context.Context.
+// Value implements context.Context. It replaces only the stream through which grpc.SetHeader and
+// grpc.SetTrailer reach the response.
 func (c *noResponseContext) Value(key any) any {
 	if !turn.IsStreamKey(key) {
 		return c.Context.Value(key)

@@ -17,7 +17,8 @@ import (
 // its own interceptors, as for a write. It remembers nothing about primaries, because each call may
 // reach another shard or a successor.
 
-// forwardUnverified forwards a unary read whose interceptors the primary should run.
+// forwardUnverified forwards a unary read whose interceptors the primary should run. A primary that
+// has none, as during an upgrade, answers errInterceptorsDiffer. This replica then runs its own.
 func (c *stockCall) forwardUnverified(req any, info *grpc.UnaryServerInfo) (any, error) {
 	reply, err := c.serve(c.rpc, atPrimary)
 	if !errors.Is(err, errInterceptorsDiffer) {
@@ -47,7 +48,9 @@ func (c *stockCall) forwardUnverified(req any, info *grpc.UnaryServerInfo) (any,
 }
 
 // forwardUnverifiedStream forwards a read-only stream whose interceptors the primary should run.
-// chain has all of this server's interceptors.
+// chain has all of this server's interceptors. They run here if a primary without interceptors
+// answers errInterceptorsDiffer. That second attempt needs the requests of the first, which backlog
+// discards once a primary has admitted the call.
 func (s *Server) forwardUnverifiedStream(
 	srv any, ss grpc.ServerStream, m *executor.Method, info *grpc.StreamServerInfo,
 	chain grpc.StreamServerInterceptor,
@@ -92,6 +95,8 @@ func (b *requestBacklog) beginReceiving() (stop func()) {
 	return b.receiving.Done
 }
 
+// add keeps the result of a RecvMsg for a second attempt. None can follow if b is nil, or was
+// discarded because a primary has admitted the call.
 func (b *requestBacklog) add(message []byte, err error) {
 	if b == nil {
 		return
@@ -103,7 +108,8 @@ func (b *requestBacklog) add(message []byte, err error) {
 	}
 }
 
-// discard frees the requests, because a primary has admitted the call.
+// discard frees the requests, because a primary has admitted the call. b is nil for a stream that
+// cannot be repeated.
 func (b *requestBacklog) discard() {
 	if b == nil {
 		return

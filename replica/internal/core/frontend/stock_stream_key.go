@@ -61,7 +61,8 @@ func (c *stockStream) awaitKey(r *forward.Request) error {
 	return nil
 }
 
-// nextRequest returns the next request to forward.
+// nextRequest returns the next request to forward. It begins with c.first, if awaitKey has read
+// ahead to find the stream's key.
 func (c *stockStream) nextRequest() (proto.Message, error) {
 	if first := c.first; first != nil {
 		c.first = nil

@@ -34,7 +34,9 @@ type sendCharge struct {
 	blocked bool // the timer has charged it
 }
 
-// begin charges a send until end is called. The sizes are in bytes.
+// begin charges a send until end is called. The sizes are in bytes. queue estimates gRPC's buffers
+// for a receiver that is not reading. They are charged only if the send blocks, and so is a small
+// message, which saves updates of shared counters.
 func (s *sendCharge) begin(message, queue int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -53,7 +55,8 @@ func (s *sendCharge) begin(message, queue int) {
 	}
 }
 
-// chargeQueue charges the queue, unless the send has returned.
+// chargeQueue runs when a send has taken so long that it counts as blocked, and charges the memory
+// that gRPC has queued for the stream. s.queue is 0 if there is none, or the send has returned.
 func (s *sendCharge) chargeQueue() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -70,7 +73,8 @@ func (s *sendCharge) chargeQueue() {
 	s.queue = 0
 }
 
-// end frees all that the send was charged.
+// end frees all that the send was charged. If chargeQueue has marked the stream as blocked, end
+// clears that mark.
 func (s *sendCharge) end() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

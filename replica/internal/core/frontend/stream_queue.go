@@ -120,7 +120,8 @@ func (q *readQueue) isReadable() bool {
 	return len(q.requests) > 0 || q.closed || q.err != nil
 }
 
-// takeRequest waits for the next request.
+// takeRequest waits for the next request. It returns io.EOF once the client has closed its side and
+// the queue is empty.
 func (q *readQueue) takeRequest() (next queuedRequest, err error) {
 	if err := q.await(func() bool { return len(q.requests) > 0 || q.closed }); err != nil {
 		return next, err
@@ -178,7 +179,9 @@ func (q *readQueue) awaitWindow(waiting int) (free int, err error) {
 	return wire.WindowSize - q.responseWindow.Used, q.err
 }
 
-// recordResponse adds a sent response to the window, unless its credit has already arrived.
+// recordResponse adds a sent response to the window, unless its credit has already arrived. The
+// window limits the responses that the client has not read, and a credit reports that it has read
+// those up to q.credited.
 func (q *readQueue) recordResponse(number uint64, cost int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -188,7 +191,8 @@ func (q *readQueue) recordResponse(number uint64, cost int) {
 	}
 }
 
-// credit removes the responses up to a number from the window.
+// credit removes the responses up to a number from the window. The client has read them, so the
+// handler may send more.
 func (q *readQueue) credit(upTo uint64) error {
 	return q.update(func() error {
 		q.credited = max(q.credited, upTo)

@@ -29,7 +29,8 @@ var (
 )
 
 // checkPromotion returns an error if the call began on a state that a promotion has discarded. The
-// client cannot notice that by itself, because the log is intact.
+// client cannot notice that by itself, because the log is intact. ServedEpoch is 0 for a call that
+// no primary has served yet.
 func (c *serverStream) checkPromotion() error {
 	served := uint64(c.header.ServedEpoch)
 	if served != 0 && served < c.m.Executor.Discarded().GetPromotedEpoch() {
@@ -38,7 +39,9 @@ func (c *serverStream) checkPromotion() error {
 	return nil
 }
 
-// resumptionOf returns the label of a message that the handler is sending.
+// resumptionOf returns the label of a message that the handler is sending. The label tells the next
+// primary who can resume the stream from it: Follow, the handler's own code, or nobody, if the
+// handler has called neither LastDelivered nor Follow (resumes is false).
 func (r *readOnlyStream) resumptionOf(message any) pb.Resumption {
 	switch {
 	case !r.c.resumes.Load():
@@ -95,7 +98,9 @@ func (r *readOnlyStream) LastFollowed(m proto.Message) (resumed bool, err error)
 }
 
 // decodeLast fills m with the client's last message, if it has one. An error ends the call: if the
-// handler started from the beginning instead, the client would receive duplicates.
+// handler started from the beginning instead, the client would receive duplicates. Accepted counts
+// the client's messages, and ALTERED means that an interceptor may have changed the position in the
+// last one.
 func (c *serverStream) decodeLast(m proto.Message) (resumed bool, err error) {
 	c.resumes.Store(true)
 	if c.header.Accepted == 0 {

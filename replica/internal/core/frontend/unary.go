@@ -254,7 +254,8 @@ func (s *Server) serveAttempt(ctx context.Context, c *call, req any, next grpc.U
 }
 
 // checkRejection returns the error of an attempt that has an idempotency key and was not ordered.
-// It replaces the library's ResourceExhausted if another attempt may be executed.
+// It replaces the library's ResourceExhausted if another attempt may be executed. That code
+// promises that the call had no effect, which must hold for all attempts with the key.
 func (c *call) checkRejection(m *member.State, err error) error {
 	if _, ok := errors.AsType[*admission.Error](err); !ok && c.req.Admitted() { // it may be an interceptor's
 		return err
@@ -385,7 +386,8 @@ func (c *call) checkOutcome(served *replies.Reply, err error) error {
 }
 
 // runInterceptors calls the rest of the chain. However that ends, a request that is not ordered by
-// then is dropped.
+// then is dropped. c.served is set once the handler's reply has reached the interceptors, and
+// returned stays false after a panic or runtime.Goexit.
 func (c *call) runInterceptors(
 	ctx context.Context, req any, next grpc.UnaryHandler,
 ) (value any, dropped bool, err error) {
@@ -469,7 +471,8 @@ func isUnchanged(req any, original []byte) bool {
 }
 
 // handlerResult returns the message or the error in reply. Interceptors get a copy that they may
-// keep and change, because the handler's own message may be part of the state.
+// keep and change, because the handler's own message may be part of the state. If the user has no
+// interceptors, the flag intercepted is clear, and the message stays encoded.
 func (c *call) handlerResult(reply *replies.Reply) (any, error) {
 	if c.flags.Load()&intercepted != 0 || reply.Err() != nil {
 		return c.invocation.Method.DecodeReply(reply)
@@ -498,6 +501,8 @@ func (c *call) execute(ctx context.Context, i *executor.Invocation) (*replies.Re
 }
 
 // order orders the request (FIG. 7) and runs the handler, unless an earlier attempt has done so.
+// c.logged then has its reply. A one-way call may be postponed behind an earlier one that has
+// failed. A reply with WaitMs asks the client to wait for a change and call again.
 func (c *call) order(ctx context.Context) (*replies.Reply, error) {
 	if logged := c.logged.Load(); logged != nil {
 		return logged, nil
@@ -536,7 +541,8 @@ func (c *call) wait(reply *replies.Reply, a waiters.Attempt) *replies.Reply {
 	return reply
 }
 
-// executeRead executes a read-only method between turns.
+// executeRead executes a read-only method between turns. If the handler asks to wait for a change,
+// attempt describes what it has read, and the call becomes a waiter.
 func (c *call) executeRead(ctx context.Context, i *executor.Invocation) (*replies.Reply, error) {
 	reply := new(replies.Reply)
 	attempt, err := c.req.Read(ctx, i, reply)
@@ -564,7 +570,9 @@ func (c *call) readOrdered(ctx context.Context) (*replies.Reply, error) {
 	return reply, nil
 }
 
-// respond sends the reply (FIG. 8) or rejects the attempt, and sets the protocol's trailer.
+// respond sends the reply (FIG. 8) or rejects the attempt, and sets the protocol's trailer. An
+// attempt without res.reply has no result of the handler, and counts as rejected. A reply is held
+// until it is safe to send; if that wait fails, the attempt is rejected too.
 func (c *call) respond(ctx context.Context, m *member.State, res result, err error) (any, error) {
 	if res.reply == nil {
 		err = c.reject(ctx, m, err)
@@ -584,7 +592,8 @@ func (c *call) respond(ctx context.Context, m *member.State, res result, err err
 	return res.value, err
 }
 
-// loggedKiB returns Header.logged_kib for a reply.
+// loggedKiB returns Header.logged_kib for a reply. That is its size in the reply log, rounded up,
+// or 0 if it is too small for the client to track.
 func loggedKiB(r *replies.Reply) uint16 {
 	size := r.Size()
 	if size <= wire.SmallReply {

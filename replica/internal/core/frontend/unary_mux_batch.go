@@ -70,7 +70,8 @@ func newBatchRunner(out corker) *batchRunner { return &batchRunner{out: out} }
 // close frees the idle goroutines. Calls that were added are still served.
 func (r *batchRunner) close() { r.workers.Close() }
 
-// add starts or queues calls. It does not block.
+// add starts or queues calls. It does not block. While a batch is running (r.current), its
+// goroutine takes the calls from the queue.
 func (r *batchRunner) add(calls []task) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -114,7 +115,8 @@ func (r *batchRunner) run(b *batch) {
 	}
 }
 
-// next dequeues a call for b, or returns nil when b has ended.
+// next dequeues a call for b, or returns nil when b has ended. b is no longer r.current if check
+// has ended it for being slow. A batch holds back its replies, so maxBatch limits their delay.
 func (r *batchRunner) next(b *batch) task {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -55,7 +55,8 @@ func (r *response) SendHeader(md metadata.MD) error {
 	return nil
 }
 
-// SetTrailer implements grpc.ServerTransportStream.
+// SetTrailer implements grpc.ServerTransportStream. It fails once the attempt was canceled or has
+// ended.
 func (r *response) SetTrailer(md metadata.MD) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -73,7 +74,8 @@ func (r *response) close() {
 	r.closed = true
 }
 
-// take closes r and returns its metadata, in the form that setMetadata accepts.
+// take closes r and returns its metadata, in the form that setMetadata accepts. There,
+// turn.HeaderSentKey records a call of SendHeader.
 func (r *response) take() (header, trailer metadata.MD) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -210,7 +212,8 @@ func isInvalidInValue(r rune) bool {
 // which may filter the metadata. They get copies, because the reply log may hold the originals.
 //
 // The header is lost if an interceptor has already sent one. The handler cannot learn that, because
-// it runs on every replica.
+// it runs on every replica. turn.HeaderSentKey marks a header for which the handler has called
+// SendHeader.
 func setMetadata(ctx context.Context, header, trailer metadata.MD) {
 	if header[turn.HeaderSentKey] != nil {
 		header = header.Copy()
