@@ -93,7 +93,9 @@ func (s *session) lowWater() uint64 {
 }
 
 // ApplyResult closes the ticket of the call that has the result r, if there is one. It and
-// ApplyUpdate must be called for each such command, in log order.
+// ApplyUpdate must be called for each such command, in log order. A ticket is the logged session
+// and sequence number of a call to another group. That group retains the replies, so their size
+// counts towards the session's limit.
 func (c *Caller) ApplyResult(r *pb.EffectResult) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -112,6 +114,8 @@ func (c *Caller) ApplyUpdate(u *pb.CallerUpdate) {
 	c.dropRetired()
 }
 
+// update applies a logged change to the sessions at other groups, and to the tickets, which give
+// each call its sequence number. A retired session takes no new calls. It requires c.mu.
 func (c *Caller) update(u *pb.CallerUpdate) {
 	for _, p := range u.GetOpened() {
 		s := &session{target: p.GetName(), oneWay: p.GetOneWay(), last: p.GetCalls(),
@@ -142,7 +146,8 @@ func (c *Caller) findSession(nonce []byte) *session {
 }
 
 // addTicket opens a ticket. It replaces the call's previous one, which a call has if it is repeated
-// in another session.
+// in another session. A ticket is the session and sequence number by which the called group
+// deduplicates a call.
 func (c *Caller) addTicket(p *pb.Ticket) {
 	id := idFromProto(p.GetCall())
 	s := c.findSession(p.GetSession())
@@ -159,7 +164,8 @@ func (c *Caller) addTicket(p *pb.Ticket) {
 	s.last = max(s.last, t.seqNum)
 }
 
-// closeTicket removes the ticket of a call, if it has one.
+// closeTicket removes the ticket of a call, if it has one. Only a primary that uses the session has
+// a link, whose channel reserves the ticket's sequence number.
 func (c *Caller) closeTicket(id CallID) {
 	t := c.tickets[id]
 	if t == nil {

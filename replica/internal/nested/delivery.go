@@ -40,7 +40,8 @@ var (
 	errHidden       = errors.New("the call was not executed, but a server interceptor removed its error")
 )
 
-// startDeliveries runs deliver for each target that lacks it. The caller must hold caller.mu.
+// startDeliveries runs deliver for each target that lacks it. The caller must hold caller.mu. A
+// target is a called group or service, and s.ctx ends with the epoch.
 func (s *Sender) startDeliveries() {
 	for target := range s.outbox.queues {
 		if !s.delivering[target] && s.ctx.Err() == nil {

@@ -158,7 +158,8 @@ func (d *Detector) forwardToBlockers(p *pb.DeadlockProbe, w *waiter) {
 	d.forward(p, func(o *outgoing) bool { return blocks(o.holder) })
 }
 
-// forward sends p along each selected call, at most once.
+// forward sends p along each selected call, at most once. A waiting call, the origin, numbers its
+// probes by round, so a round that is not higher is a duplicate or outdated.
 func (d *Detector) forward(p *pb.DeadlockProbe, selected func(*outgoing) bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -160,7 +160,8 @@ func (o *outbox) remove(m *message) {
 func (m *message) hasFollowers() bool { return m.followers != nil && m.followers.Len() > 0 }
 
 // putBehind makes m the last follower of ahead. It returns false if m has followers itself, or if
-// either message has left the outbox.
+// either message has left the outbox. Followers wait outside the queue, so that the calls for a
+// failed shard do not block the others. m drops its decoded call meanwhile, to save memory.
 func (o *outbox) putBehind(ahead, m *message) bool {
 	if m.hasFollowers() || o.get(m.Key) != m || o.get(ahead.Key) != ahead {
 		return false
@@ -176,7 +177,8 @@ func (o *outbox) putBehind(ahead, m *message) bool {
 }
 
 // inheritMessages queues the calls that have tickets, whether or not the group still owns them. An
-// open ticket would delay the later calls of its session. The caller must hold caller.mu.
+// open ticket would delay the later calls of its session. The caller must hold caller.mu. A ticket
+// is the logged sequence number with which an earlier primary may have sent the call.
 func (s *Sender) inheritMessages() {
 	for _, sess := range s.caller.sessions {
 		for _, t := range sess.open {
@@ -279,7 +281,8 @@ func (s *Sender) Pause(ctx context.Context, match func(row tables.Row, target st
 	return resume, nil
 }
 
-// isSending reports whether a call that p matches still has a ticket.
+// isSending reports whether a call that p matches still has a ticket. A call has one from before it
+// is sent until its result is in the log.
 func (s *Sender) isSending(p *pause) bool {
 	s.caller.mu.Lock()
 	defer s.caller.mu.Unlock()

@@ -241,7 +241,8 @@ func (s *Sender) sendTicketed(
 }
 
 // send waits until the ticket is stable, because a successor that lacked it would give the seqNum
-// to another call. However the call ends, it stops delaying those with later tickets.
+// to another call. However the call ends, it stops delaying those with later tickets. The ticket is
+// the call's logged session and seqNum. disabled is true only in mutation tests.
 func (s *Sender) send(
 	ctx context.Context, e *turn.Effect, info turn.EffectInfo, g grant,
 ) (turn.EffectResult, error) {

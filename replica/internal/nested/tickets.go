@@ -22,7 +22,8 @@ const (
 	maxSessions   = 32      // with one group, in addition to the outbox's
 )
 
-// isFull reports whether the session is at one of its limits.
+// isFull reports whether the session is at one of its limits. The called group retains all replies
+// from the oldest call without a logged result (s.open[0]) on, so one slow call can fill a session.
 func (s *session) isFull() bool {
 	if len(s.open) >= maxTickets || s.last-s.lowWater() >= maxWindow {
 		return true
@@ -55,7 +56,9 @@ type grant struct {
 	callee   turn.Callee // owns the tickets' channel
 }
 
-// add hands t to its call. The caller must hold caller.mu.
+// add hands t to its call. The caller must hold caller.mu. If t was not issued on the session's
+// current channel (its link), an earlier primary or connection may have sent the call. disabled is
+// true only in mutation tests.
 func (g *grant) add(t *ticket) {
 	if disabled(ruleFixedMark) {
 		t.lowWater = t.session.lowWater()
@@ -68,7 +71,8 @@ func (g *grant) add(t *ticket) {
 		LowWater: t.lowWater, MaybeExecuted: t.issuedOn != l})
 }
 
-// inherit returns the tickets that the given calls already have.
+// inherit returns the tickets that the given calls already have. A ticket is a call's logged
+// session and seqNum. Reusing it lets the callee recognize a call that an earlier primary has sent.
 func (s *Sender) inherit(callee turn.Callee, ids ...CallID) grant {
 	s.caller.mu.Lock()
 	defer s.caller.mu.Unlock()
@@ -159,7 +163,8 @@ func (s *Sender) retire(ended turn.Session) error {
 // The remaining methods require caller.mu.
 
 // addRetirement makes u end a session. The session's channel opens the next one, so that it keeps
-// rejecting calls if the called group was replaced.
+// rejecting calls if the called group was replaced. A session that is gone or retired has passed
+// its channel on already.
 func (s *Sender) addRetirement(u *pb.CallerUpdate, ended turn.Session) {
 	if sess := s.caller.findSession(ended.Nonce[:]); sess != nil && !sess.retired {
 		spare := *sess.link
@@ -169,7 +174,10 @@ func (s *Sender) addRetirement(u *pb.CallerUpdate, ended turn.Session) {
 	u.Retired = [][]byte{ended.Nonce[:]}
 }
 
-// issueIn logs tickets with the next seqNums of sess. It must be called within update.
+// issueIn logs tickets with the next seqNums of sess. It must be called within update. It returns
+// errOutdated if a one-way call was paused, changed or removed since its batch was chosen. Each
+// ticket reserves its seqNum in the session's channel, so that a call with a later one cannot be
+// sent first.
 func (s *Sender) issueIn(sess *session, ids []CallID) (g grant, err error) {
 	if !s.mayIssue(ids) {
 		return g, errOutdated
@@ -201,7 +209,9 @@ func (t *ticket) reserve() {
 	}
 }
 
-// pickSession returns the oldest session that can take a call on r, or nil.
+// pickSession returns the oldest session that can take a call on r, or nil. It skips a stale
+// session, whose next seqNums may have been used by entries that a power failure has lost, and one
+// that another connection is using.
 func (s *Sender) pickSession(r route) *session {
 	for _, sess := range s.caller.sessions {
 		if r.matches(sess) && !s.isStale(sess) && !sess.isFull() && s.claim(sess, r.callee) {
@@ -240,7 +250,8 @@ func (s *Sender) claim(sess *session, callee turn.Callee) bool {
 	return sess.link.callee == callee
 }
 
-// resume attaches a session to a new channel.
+// resume attaches a session to a new channel. A link is this primary's record of a channel. The new
+// one keeps the flag opened, which means that this primary has opened the session.
 func (s *Sender) resume(sess *session, callee turn.Callee) {
 	l := s.newLink(callee, sess.Session)
 	if old := sess.link; old != nil {
@@ -262,7 +273,9 @@ func (s *Sender) newLink(callee turn.Callee, resumed turn.Session) *link {
 	return &link{callee: callee, channel: callee.NewChannel(ctx, s.cfg.Epoch, resumed), close: cancel}
 }
 
-// spareLink returns the link that opens the next session on r. Concurrent calls share it.
+// spareLink returns the link that opens the next session on r. Concurrent calls share it. A link is
+// a channel to the called group, and is spare until its session is in the log. Stale sessions do
+// not count towards the limit, because addSession retires them.
 func (s *Sender) spareLink(r route) (*link, error) {
 	n := 0
 	for _, sess := range s.caller.sessions {
@@ -285,6 +298,7 @@ func (s *Sender) spareLink(r route) (*link, error) {
 }
 
 // addSession logs the session that a spare link has opened, unless a concurrent call has done so.
+// That call has then removed the link from the front of s.spare[r].
 func (s *Sender) addSession(r route, spare *link, opened turn.Session) error {
 	if len(s.spare[r]) == 0 || s.spare[r][0] != spare {
 		return nil
