@@ -58,7 +58,9 @@ func (b *Backoff) withdraw(t *Table, r *Request) bool {
 	return t.s.withdraw(r, admission.Canceled)
 }
 
-// checkSlow reads a request only while it is a holder, because its owner may reuse it afterwards.
+// checkSlow fails if a request that outlasted the previous attempt still holds its key, because
+// waiting for it again would only block other calls. It reads a request only while it is a holder,
+// because its owner may reuse it afterwards.
 func (b *Backoff) checkSlow(t *Table) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -32,7 +32,9 @@ type Delay struct {
 	Length time.Duration // 0 while it continues
 }
 
-// Delays returns the current and the recent delays of the keys that cover key.
+// Delays returns the current and the recent delays of the keys that cover key. A delay is a time in
+// which calls waited for a key without getting it. One of them may have been the renewal of a
+// lease, which must not expire for that reason.
 func (t *Table) Delays(key string) (all []Delay) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -78,7 +80,8 @@ type delays struct {
 	sweptAt time.Time
 }
 
-// recordWait records that r begins to wait. Entries of the log and background work renew no lease.
+// recordWait records that r begins to wait, so that a lease does not expire while its renewal is
+// delayed. Entries of the log (Ordered) and background work (withdraws) renew no lease.
 func (ds *delays) recordWait(r *Request) {
 	if r.Ordered || r.withdraws {
 		return
@@ -95,7 +98,8 @@ func (ds *delays) recordWait(r *Request) {
 	}
 }
 
-// recordDeparture records that r no longer waits, with or without its keys.
+// recordDeparture records that r no longer waits, with or without its keys. r.isDelayed is set only
+// if recordWait has counted r, and then each of its keys has a current delay.
 func (ds *delays) recordDeparture(r *Request) {
 	if !r.isDelayed {
 		return
@@ -160,7 +164,8 @@ func (ds *delays) add(key string, d *delay) {
 	ds.bytes += len(key) + delayOverhead
 }
 
-// prune forgets the delays of key that are obsolete or exceed maxDelayBytes.
+// prune forgets the delays of key that are obsolete or exceed maxDelayBytes. A delay with waiters
+// always stays, because recordDeparture must find it.
 func (ds *delays) prune(key string, now time.Time) {
 	before := ds.byKey[key]
 	kept := slices.DeleteFunc(before, func(d *delay) bool {

@@ -134,7 +134,8 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	r.place.Rank = r.rank
 }
 
-// join adds a ranked request to the line for res, and sheds what exceeds that line.
+// join adds a ranked request to the line for res, and sheds what exceeds that line. To shed a
+// request is to reject it, unexecuted, because of overload.
 func (s *scheduler) join(r *Request, res resource) {
 	l := s.lines[res]
 	if l == nil {
@@ -161,7 +162,8 @@ func (s *scheduler) shed(r *Request, err error) {
 	s.withdraw(r, admission.Shed)
 }
 
-// depart ends the wait of r.
+// depart ends the wait of r. If r is in a line, the fair queue of the calls that wait for one
+// resource, it leaves with outcome o.
 func (s *scheduler) depart(r *Request, o admission.Outcome) {
 	if l := r.line; l != nil {
 		l.Remove(r.place, o)

@@ -60,6 +60,8 @@ type tokenCost struct {
 	cost  int
 }
 
+// issue returns a token, which permits one handler to run, and deducts its cost from the
+// processors' free capacity. A handler that is known to be brief costs less.
 func (p *processors) issue(brief bool) Token {
 	cost := fullCost
 	if brief {
@@ -77,7 +79,8 @@ func (p *processors) remove(i int) {
 }
 
 // TryStart returns a token if that requires no waiting, and otherwise 0. brief says that the
-// handler is expected to return at once, and usesCredit that it adds an entry to the log.
+// handler is expected to return at once, and usesCredit that it adds an entry to the log. A token
+// permits one handler to run. Credit limits new entries, so that a slow backup can keep up.
 func (t *Table) TryStart(brief, usesCredit bool) Token {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -135,7 +138,8 @@ func (t *Table) awaitTurn(ctx context.Context, r *Request, res resource) error {
 	return t.await(ctx, r, ended)
 }
 
-// grant gives r credit or a token, if there is any.
+// grant gives r credit or a token, if there is any. Credit permits one more entry in the log, and a
+// token permits one handler to use a processor.
 func (s *scheduler) grant(r *Request, res resource) bool {
 	switch {
 	case res.kind == creditResource && s.credit > 0:
@@ -148,7 +152,8 @@ func (s *scheduler) grant(r *Request, res resource) bool {
 	return true
 }
 
-// dispatchLines passes the available credit and tokens to the requests that wait for them.
+// dispatchLines passes the available credit and tokens to the requests that wait for them. Credit
+// permits one more entry in the log, and a token permits one handler to run.
 func (s *scheduler) dispatchLines() {
 	for _, res := range [...]resource{{kind: creditResource}, {kind: processorResource}} {
 		for l := s.lines[res]; l != nil && l.Len() > 0 && s.grant(l.First().Value, res); {
@@ -166,7 +171,9 @@ func (t *Table) Stop(token Token) {
 	t.s.stop(token)
 }
 
-// Return is like Stop for a token that was not used, and also returns the credit for it.
+// Return is like Stop for a token that was not used, and also returns the credit for it. Credit
+// counts the entries that handlers may still add to the log. UnlimitedCredit is the largest int,
+// and would overflow.
 func (t *Table) Return(token Token) {
 	t.mu.Lock()
 	defer t.dispatchAndUnlock()
@@ -176,7 +183,8 @@ func (t *Table) Return(token Token) {
 	}
 }
 
-// stop takes a token back. If the probe has stopped counting it, its capacity is free already.
+// stop takes a token back. If the probe has stopped counting it, its capacity is free already. The
+// probe does that for a handler that seems blocked, by removing its token from p.running.
 func (p *processors) stop(token Token) {
 	if i := slices.IndexFunc(p.running, func(c tokenCost) bool { return c.token == token }); i >= 0 {
 		p.remove(i)

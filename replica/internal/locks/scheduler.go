@@ -137,7 +137,8 @@ func (s *scheduler) keysAvailable(r *Request) bool {
 }
 
 // permitAvailable reports whether the limit of r's method lets r run now, without taking the permit
-// of a better-ranked waiter.
+// of a better-ranked waiter. A permit is one unit of that concurrency limit. An ordered request is
+// in the log already, so no limit may delay it.
 func (s *scheduler) permitAvailable(r *Request) bool {
 	l := s.limits[r.Method]
 	needsPermit := l != nil && !r.Ordered && !r.hasPermit
@@ -147,6 +148,7 @@ func (s *scheduler) permitAvailable(r *Request) bool {
 	return l.free > 0 && !l.waiters.precedes(r)
 }
 
+// takePermit counts r towards its method's concurrency limit, if there is one, at most once.
 func (s *scheduler) takePermit(r *Request) {
 	if l := s.limits[r.Method]; l != nil && !r.hasPermit {
 		l.free--
@@ -154,6 +156,7 @@ func (s *scheduler) takePermit(r *Request) {
 	}
 }
 
+// returnPermit undoes takePermit, and notes the limit so that dispatch can serve its next waiter.
 func (s *scheduler) returnPermit(r *Request) {
 	if r.hasPermit {
 		s.relieved = s.limits[r.Method]
@@ -162,7 +165,8 @@ func (s *scheduler) returnPermit(r *Request) {
 	}
 }
 
-// admit grants or queues a request that is ranked.
+// admit grants or queues a request that is ranked. The request needs both its keys and a permit,
+// which is one unit of its method's concurrency limit.
 func (s *scheduler) admit(r *Request, granted func()) (acquired bool) {
 	r.granted = granted
 	switch {
@@ -182,6 +186,8 @@ func (s *scheduler) queueForPermit(r *Request) {
 	s.limits[r.Method].waiters.insert(r)
 }
 
+// queueForKeys makes r a waiter for its keys. Each key's ancestors list r in waitersWithin, so that
+// a request for one of them finds the conflict.
 func (s *scheduler) queueForKeys(r *Request) {
 	r.state = awaitingKeys
 	s.waiters++
@@ -193,6 +199,8 @@ func (s *scheduler) queueForKeys(r *Request) {
 	})
 }
 
+// leaveKeyQueues removes r from the waiters of its own keys, and from waitersWithin of those keys
+// and their ancestors.
 func (s *scheduler) leaveKeyQueues(r *Request) {
 	s.waiters--
 	s.update(r, func(n *node, isOwn bool) {
@@ -203,6 +211,8 @@ func (s *scheduler) leaveKeyQueues(r *Request) {
 	})
 }
 
+// hold gives r its keys, and counts it towards its method's concurrency limit. heldWithin counts
+// the held keys at or below a node, so that a request for an ancestor finds the conflict.
 func (s *scheduler) hold(r *Request) {
 	r.state = holding
 	s.holders++
@@ -216,6 +226,9 @@ func (s *scheduler) hold(r *Request) {
 	})
 }
 
+// freeKeys releases r's keys and its unit of the method's concurrency limit, if r holds them. A
+// move of slots (a slot lock) or other requests may be waiting for that; dispatch grants the
+// latter.
 func (s *scheduler) freeKeys(r *Request) {
 	if r.state != holding {
 		return
@@ -235,7 +248,9 @@ func (s *scheduler) freeKeys(r *Request) {
 	s.markSuccessors(r)
 }
 
-// withdraw ends the wait of r without granting it. It returns false if r does not wait.
+// withdraw ends the wait of r without granting it. It returns false if r does not wait. A request
+// waits for a permit (a unit of its method's concurrency limit), for its keys, or to start its
+// handler.
 func (s *scheduler) withdraw(r *Request, o admission.Outcome) bool {
 	switch r.state {
 	case awaitingPermit:
@@ -252,7 +267,8 @@ func (s *scheduler) withdraw(r *Request, o admission.Outcome) bool {
 	return true
 }
 
-// markSuccessors adds the waiters that r may have blocked to the candidates.
+// markSuccessors adds the waiters that r may have blocked to the candidates. Those are the waiters
+// at, above and below r's keys. dispatch checks which can proceed.
 func (s *scheduler) markSuccessors(r *Request) {
 	if s.waiters == 0 {
 		return
@@ -305,7 +321,8 @@ func (s *scheduler) dispatch() {
 //
 // The waiter keeps the permit while it waits for its keys; otherwise it might never find both free
 // at once. It takes none if it is behind a call of the same method, whose permit it can inherit, so
-// that the calls for one busy key do not use up the limit.
+// that the calls for one busy key do not use up the limit. A permit is one unit of a method's
+// concurrency limit, and s.relieved is the limit that has just regained one.
 func (s *scheduler) passPermit() bool {
 	l := s.relieved
 	if l == nil || l.free <= 0 || len(l.waiters) == 0 {
@@ -321,7 +338,9 @@ func (s *scheduler) passPermit() bool {
 	return true
 }
 
-// followsPermit reports whether a call with a permit for r's method gets key before r.
+// followsPermit reports whether a call with a permit for r's method gets key before r. A permit is
+// one unit of the method's concurrency limit. A holder always has one, so only the waiters need
+// that check.
 func (s *scheduler) followsPermit(r *Request, key string) bool {
 	n := s.node(key)
 	if n == nil {
@@ -375,7 +394,8 @@ func (s *scheduler) predecessors(r *Request) (all []*Request) {
 	return all
 }
 
-// holdersWithin returns each holder of a key that key covers at least once.
+// holdersWithin returns each holder of a key that key covers at least once. The empty key covers
+// all others, so a holder of it is the only one.
 func (s *scheduler) holdersWithin(key string) (holders []*Request) {
 	if key == "" && s.root.holder != nil {
 		return []*Request{s.root.holder}
