@@ -40,6 +40,9 @@ var quorumPatches = []patch{
 		{"orderstate/handover.go", "return p.Last() + 1, allStable",
 			`if MUTANT { allStable = p.DurableAtAllButOne() == p.Last() }`}}},
 
+	{"D12 quorum commit: an abandoned joiner is no third replica", membership,
+		"TestAbandonedJoinerIsNoThirdReplica", []edit{
+			{membership + "/tracker.go", "p.stage = InSync\n\t} else {", `p.evictionUnknown = !MUTANT`}}},
 	{"D12 quorum commit: the second log includes its requests", scenario, peerIsLost, []edit{
 		{member + "/takeover_stale.go", "if !wait.DependsOnPeers() {", `wait.MayLag = wait.MayLag && !MUTANT`}}},
 	{"D12 quorum commit: the former primary can supply the second log", scenario, peerIsLost, []edit{

@@ -46,7 +46,7 @@ type Peer struct {
 	retained        bool
 	revoked         bool // implies retained
 	evicting        bool // the latest CheckMembers selected it for eviction
-	evictionUnknown bool // an eviction with an unknown outcome may still commit
+	evictionUnknown bool // the store may not list it: its eviction or addition had an unknown outcome
 }
 
 // stream is what the primary has learned from a peer's current replication stream.
@@ -197,7 +197,8 @@ func (ps Peers) Members() []record.Member { return ps.list((*Peer).IsMember) }
 // Available returns the in-sync peers that are not retained, sorted by name.
 func (ps Peers) Available() []record.Member { return ps.list((*Peer).IsAvailable) }
 
-// UnresolvedEvictions returns the connected members whose eviction had an unknown outcome.
+// UnresolvedEvictions returns the connected members whose eviction or addition had an unknown
+// outcome.
 func (ps Peers) UnresolvedEvictions() []record.Member {
 	return ps.list(func(p *Peer) bool { return p.evictionUnknown && p.IsMember() && p.stream.open })
 }

@@ -16,7 +16,8 @@ var ErrFallingBehind = errors.New("replica: the disk keeps falling behind those 
 func (tr *Tracker) Quorum() orderstate.OrderNum { return max(tr.quorum, tr.order.Stable()) }
 
 // SkipsSlowestDisk reports whether the quorum point may now advance beyond the stable point. It may
-// not while a member is on its way out, because that member's copy would not last.
+// not while a member is on its way out, or the store may not list it, because a successor might not
+// ask for that member's copy.
 func (tr *Tracker) SkipsSlowestDisk(f Floor) bool {
 	isLeaving := func(p *Peer) bool { return p.mayBeEvicted() || p.retained }
 

@@ -64,3 +64,37 @@ func TestLoweredFloorKeepsMembersUntilThePrimaryHasEveryWrite(t *testing.T) {
 		t.Error("both failed members must leave together")
 	}
 }
+
+// The store may list only the primary and b, and b then takes over without a second log.
+func TestAbandonedJoinerIsNoThirdReplica(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, Floor{MinInSync: 2, JournalsMayLag: true, QuorumCommit: true}, "b")
+	joiner := g.Connect(Hello{Member: member("c")}, g.in)
+	g.order.Require(joiner.ID)
+	g.BeginAdd(joiner)
+	g.write(0, 1, 0)
+	g.Disconnect(joiner, g.in.Now)
+	g.AbandonAdd(joiner, true)
+
+	g.UpdateQuorum(g.in.Floor, g.in.Now)
+	if g.Quorum() != 0 {
+		t.Errorf("Quorum() = %d, but b lacks that entry", g.Quorum())
+	}
+	if g.SkipsSlowestBackup(g.in.Floor) {
+		t.Error("read rounds do not wait for b")
+	}
+	if g.hasCopiesWithout(func(p *Peer) bool { return p != joiner }, g.in.Floor) {
+		t.Error("the joiner's copy justifies the eviction of b")
+	}
+
+	// If the joiner reconnects, the primary repeats the write.
+	g.Connect(Hello{Member: member("c")}, g.in)
+	if !slices.Contains(g.Peers.UnresolvedEvictions(), joiner.Member) {
+		t.Error("the primary does not add the joiner again")
+	}
+	joiner.SetEvictionUnknown(false)
+	g.UpdateQuorum(g.in.Floor, g.in.Now)
+	if g.Quorum() != 1 {
+		t.Errorf("Quorum() = %d after the store has listed the joiner, want 1", g.Quorum())
+	}
+}
