@@ -1,9 +1,11 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/logs"
@@ -161,6 +163,11 @@ func (to *takeover) adopt(m, restarted election.Member) error {
 	}
 
 	err := to.in.n.store.AddInSync(to.in.ctx, uint64(to.epoch), restarted)
+	if election.IsUnknown(err) {
+		pause := func() error { return to.in.pauseBeforeRetry(to.epoch, nil) }
+		err = resolveAdoption(to.in.ctx, to.in.n.store, uint64(to.epoch), restarted, pause)
+	}
+
 	switch {
 	case errors.Is(err, election.ErrDeposed):
 		to.in.end(member.ErrDeposed)
@@ -169,6 +176,38 @@ func (to *takeover) adopt(m, restarted election.Member) error {
 		to.t.Adopt(m, restarted)
 	}
 	return err
+}
+
+// resolveAdoption repeats an addition of m whose outcome is unknown, until the outcome is known or
+// pause fails. It returns nil if the store lists m as in-sync.
+//
+// The takeover must not continue meanwhile. The store could list an incarnation for which the
+// primary never waits, and which could later be elected or supply a second log.
+func resolveAdoption(
+	ctx context.Context, store election.Election, epoch uint64, m election.Member, pause func() error,
+) error {
+	for {
+		err := store.AddInSync(ctx, epoch, m)
+		if err == nil || errors.Is(err, election.ErrDeposed) {
+			return err
+		}
+
+		view, readErr := store.Read(ctx)
+		switch {
+		case readErr != nil: // the outcome is still unknown
+		case view.Epoch != epoch:
+			return election.ErrDeposed
+		case slices.Contains(view.InSync, m):
+			return nil
+		case errors.Is(err, election.ErrNotRegistered):
+			// The registration ended before the read, so no earlier attempt can commit after it.
+			return err
+		}
+
+		if err := pause(); err != nil {
+			return err
+		}
+	}
 }
 
 var errPeerStalled = errors.New("replica: Prepare response stalled")
