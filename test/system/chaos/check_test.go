@@ -207,3 +207,24 @@ func TestEtcdAndClientFaultsSpareReplicas(t *testing.T) {
 		}
 	}
 }
+
+func TestRefusalRequiresTwoImpairedReplicasOfTheGroup(t *testing.T) {
+	t.Parallel()
+	g := &group{replicas: []*node{{host: "a"}, {host: "b"}, {host: "c"}}}
+	refused := ledger.Call{Code: codes.Unavailable, Text: "below MinInSync", Start: 3, End: 4}
+	for _, test := range []struct {
+		impairedAt map[string]time.Duration
+		excused    bool
+	}{
+		{map[string]time.Duration{"a": 1}, false},
+		{map[string]time.Duration{"a": 1, "d": 2}, false},
+		{map[string]time.Duration{"a": 1, "b": 5}, false},
+		{map[string]time.Duration{"a": 1, "b": 2}, true},
+	} {
+		p := phase{w: &world{}, replicaImpaired: true, impairedAt: test.impairedAt}
+		p.w.quorumCommit = true
+		if got := p.isRefusedBelowFloor(g, refused); got != test.excused {
+			t.Errorf("impaired at %v: excused = %v, want %v", test.impairedAt, got, test.excused)
+		}
+	}
+}

@@ -142,8 +142,8 @@ func killAll(_ context.Context, p *phase) (string, error) {
 			r.kill()
 			killed = append(killed, r.host)
 		}
+		p.markReplicaImpaired(r.host)
 	}
-	p.replicaImpaired = true
 	return strings.Join(killed, " "), nil
 }
 
@@ -156,7 +156,7 @@ func fillDisk(ctx context.Context, p *phase) (string, error) {
 	}
 	if p.rng.IntN(2) == 0 {
 		r.diskFaulty = true
-		p.replicaImpaired = true
+		p.markReplicaImpaired(r.host)
 		return r.host, r.fill()
 	}
 	if !p.allowDiskFailure(ctx, r) {
@@ -187,7 +187,7 @@ func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 	r.diskFaulty = true
 	r.diskFaulty = p.allowLoss(ctx, r)
 	if r.diskFaulty {
-		p.replicaImpaired = true
+		p.markReplicaImpaired(r.host)
 		r.diskFailsAt = process.Now()
 	}
 	return r.diskFaulty
@@ -228,7 +228,7 @@ func injectDiskFault(d func(*phase) (ledger.Disk, string)) func(context.Context,
 			return "", nil
 		}
 		r.diskFaulty = true
-		p.replicaImpaired = true
+		p.markReplicaImpaired(r.host)
 		if disk.Hangs {
 			r.diskFailsAt = process.Now() + hungDiskTimeout
 		}

@@ -178,8 +178,8 @@ func (p *phase) killReplica(ctx context.Context, r, client *node) (string, error
 		client.kill()
 		p.clientKilled = true
 	}
+	p.markReplicaImpaired(r.host)
 	r.kill()
-	p.replicaImpaired = true
 	return detail, nil
 }
 
@@ -241,7 +241,20 @@ func (p *phase) markImpaired(host string) {
 	if slices.Contains(clientHosts, host) && p.clientImpairedAt == 0 {
 		p.clientImpairedAt = process.Now()
 	}
-	p.replicaImpaired = p.replicaImpaired || slices.Contains(replicaHosts, host)
+	if slices.Contains(replicaHosts, host) {
+		p.markReplicaImpaired(host)
+	}
+}
+
+// markReplicaImpaired records a fault of the replica on host.
+func (p *phase) markReplicaImpaired(host string) {
+	p.replicaImpaired = true
+	if p.impairedAt == nil {
+		p.impairedAt = map[string]time.Duration{}
+	}
+	if _, ok := p.impairedAt[host]; !ok {
+		p.impairedAt[host] = process.Now()
+	}
 }
 
 // drop discards traffic in the given directions and marks the affected hosts as impaired.
@@ -250,8 +263,10 @@ func (p *phase) drop(pairs []pair) error {
 		if !slices.Contains(etcdHosts, d.from) && !slices.Contains(etcdHosts, d.to) {
 			p.markImpaired(d.from)
 			p.markImpaired(d.to)
-		} else if slices.Contains(replicaHosts, d.from) || slices.Contains(replicaHosts, d.to) {
-			p.replicaImpaired = true
+		} else if slices.Contains(replicaHosts, d.from) {
+			p.markReplicaImpaired(d.from)
+		} else if slices.Contains(replicaHosts, d.to) {
+			p.markReplicaImpaired(d.to)
 		}
 	}
 	p.dropped = append(p.dropped, pairs...)

@@ -90,6 +90,7 @@ func terminate(ctx context.Context, p *phase) (string, error) {
 	if r == nil || !p.allowLoss(ctx, r) {
 		return "", nil
 	}
+	p.markReplicaImpaired(r.host)
 	start := process.Now()
 	if err := r.process.Terminate(); err != nil {
 		return "", err
@@ -106,7 +107,6 @@ func terminate(ctx context.Context, p *phase) (string, error) {
 	case <-ctx.Done():
 		return "", context.Cause(ctx)
 	}
-	p.replicaImpaired = true
 	took := process.Now() - start
 	r.kill()
 	return fmt.Sprintf("%s exited after %v", r.host, took.Round(time.Millisecond)), nil

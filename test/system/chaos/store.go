@@ -219,7 +219,7 @@ func (p *phase) killOutdatedReplicas(g *group) {
 		if slices.Contains(n.lastStatus().InSync, n.host) && !slices.Contains(latest.InSync, n.host) {
 			p.log("%s is killed, because it has missed a change in the restored etcd", n.host)
 			n.kill()
-			p.replicaImpaired = true
+			p.markReplicaImpaired(n.host)
 		}
 	}
 }
