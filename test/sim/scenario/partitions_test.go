@@ -198,10 +198,14 @@ func runPartition(t *testing.T, d topology, delay time.Duration) {
 	c.AwaitInSync(3)
 
 	// With journals, the former primary is still listed as in-sync during a takeover.
-	if primary := c.Replica(c.Primary()).Status(); primary.Name != c.View().Primary.Name {
-		time.Sleep(100 * time.Millisecond)
-		c.AwaitInSync(3)
+	deadline := time.Now().Add(maxPause)
+	for c.Replica(c.Primary()).Status().Name != c.View().Primary.Name {
+		if time.Now().After(deadline) {
+			t.Fatal("the elected replica has not taken over")
+		}
+		time.Sleep(time.Millisecond)
 	}
+	c.AwaitInSync(3)
 	if m := l.call(l.conns[0], "healed"); m.err != nil {
 		t.Errorf("call after the partition: %v", m.err)
 	}
