@@ -179,6 +179,8 @@ func (bk *backup) expirePenalties(all bool) {
 	now := bk.m.Clock()
 	for n, s := range bk.penalties {
 		hasEnded := all || now >= s.until
+
+		// until is 0 for a session that has no current penalty.
 		if s.until != 0 && hasEnded {
 			s.until = 0
 			bk.maybeAttach(bk.m.clients.bySession[n])

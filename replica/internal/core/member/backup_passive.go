@@ -47,10 +47,14 @@ func (s *standby) reset(at orderstate.OrderNum, state Staged) {
 // update records the primary's cumulative execution time and whether this backup is its chosen
 // successor. It reports whether the latter has changed.
 func (s *standby) update(u *Upstream, resp *pb.ReplicateResponse) (changed bool) {
+	// s is nil on a semi-active backup, which has no log to replay later.
 	if s == nil || resp.TurnTimeUs == nil {
 		return false
 	}
 	all := time.Duration(resp.GetTurnTimeUs()) * time.Microsecond
+
+	// The primary's execution time since its last report estimates the additional time for a
+	// replay. A stream's first report only sets the baseline.
 	if u.turnTime > 0 && all > u.turnTime {
 		s.behind += all - u.turnTime
 	}
@@ -311,6 +315,8 @@ func (s *standby) closeSuperseded() {
 func (m *State) HasLastCopy() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// A backup knows of another copy only while it is connected to the primary.
 	if m.backup() != nil {
 		return !m.upstream.isConnected()
 	}

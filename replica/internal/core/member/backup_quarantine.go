@@ -77,6 +77,8 @@ func (m *State) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 // are any and repeat is set. It returns the number of the record, or 0 if it appended none.
 func (m *State) saveQuarantine(repeat bool) uint64 {
 	e := m.Quarantine.Evidence()
+
+	// A replica without a log has no state yet to which a mismatch could refer.
 	if m.role.history() == nil {
 		return 0
 	}
@@ -94,7 +96,8 @@ func (m *State) RetainQuarantine(ctx context.Context) error {
 	return m.Journal.Await(ctx, number)
 }
 
-// LoadQuarantine restores the mismatches saved in a journal.
+// LoadQuarantine restores the mismatches saved in a journal. One may concern the state, and one the
+// release; the latter applies only to the build that saved it.
 func (m *State) LoadQuarantine(log *wal.Log) {
 	saved := log.Quarantine
 	checkpoint := noLimit

@@ -170,6 +170,8 @@ func (r *Resync) abortIfBacklogged() {
 	b := r.bk.state
 	isLong := b.Last()-b.Dispatched() >= maxLog/2 ||
 		b.History().Logged() >= budget.LogLong.Of(r.bk.m.Memory.LogLimit())
+
+	// Execution pauses at r.limit. A backlog before that entry is not caused by the resync.
 	if b.Dispatched() >= r.limit && isLong {
 		r.cancel(errResyncBacklog)
 	}
@@ -201,6 +203,8 @@ func (r *Resync) End() {
 	m := r.bk.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// A repeated call must not unregister a later attempt.
 	if r.bk.resync == r {
 		r.bk.resync = nil
 	}
@@ -217,6 +221,8 @@ func (m *State) Inspect(ctx context.Context, e orderstate.Epoch, k orderstate.Or
 		return err
 	}
 	defer m.Executor.UnlockState()
+
+	// The epoch may have changed during the wait for the lock.
 	if _, err := m.protocolState(e); err != nil {
 		return err
 	}

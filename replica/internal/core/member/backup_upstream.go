@@ -89,6 +89,8 @@ func (m *State) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, er
 	bk := m.backup()
 	m.upstream = newUpstream(m, cancelStream)
 	m.upstream.Primary = r
+
+	// Keep the last stream's estimate, so that reconnecting does not hide a backlog.
 	if bk != nil {
 		m.upstream.lag.lag = bk.lag
 	}
@@ -371,6 +373,7 @@ func (u *Upstream) scheduleAck() {
 
 // maybeScheduleAck triggers an acknowledgement if the primary is waiting or a threshold is reached.
 func (u *Upstream) maybeScheduleAck(b *orderstate.Backup) {
+	// There is no stream to a primary.
 	if u == nil {
 		return
 	}

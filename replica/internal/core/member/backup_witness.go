@@ -69,13 +69,15 @@ func (bk *backup) countClients() int {
 }
 
 // hasOnlyCallingGroups reports whether every session that countClients considers is a calling
-// group's.
+// group's. A calling group is a client that is itself a replicated group.
 func (bk *backup) hasOnlyCallingGroups() bool {
 	for _, s := range bk.history().Sessions() {
 		if !bk.state.Detached(s) && !bk.m.clients.isCallingGroup(s) {
 			return false
 		}
 	}
+
+	// The primary last reported these counts: all its sessions, and those of calling groups.
 	return bk.primaryClients <= bk.primaryCalling
 }
 
@@ -105,6 +107,8 @@ func (cs *SessionStream) mayWitness() bool { return !cs.nonce.IsForwarding() }
 
 // sendProbe asks one client to check the primary. s may be nil.
 func (s *Suspicion) sendProbe(cs *SessionStream) {
+	// Ask only while the current primary is the suspected one, and only a client whose answer
+	// counts as evidence.
 	if s == nil || s.primary != s.m.knownPrimary || !cs.mayWitness() {
 		return
 	}

@@ -39,6 +39,8 @@ func (m *State) requestPause() bool {
 	bk := m.backup()
 	u := m.upstream
 	now := m.Clock()
+
+	// Only an in-sync backup that is connected to a primary needs permission.
 	if bk == nil || !bk.inSync || !u.isConnected() {
 		return true
 	}

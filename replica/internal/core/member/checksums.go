@@ -38,7 +38,8 @@ func (cm *common) compactChecksums(k orderstate.OrderNum) {
 	cm.Executor.Checksums.Use(func(l *verify.ChecksumLog) { cm.replay.Compact(k, l) })
 }
 
-// storeChecksums stores checksums from the primary or a journal, and ignores those after limit.
+// storeChecksums stores checksums from the primary or a journal, and ignores those after limit. It
+// also records which release of the service accepted which entries.
 func (cm *common) storeChecksums(c *pb.Checksums, limit orderstate.OrderNum) {
 	for _, r := range c.GetReleases() {
 		cm.replay.AddRelease(
@@ -92,6 +93,8 @@ func (bs *BackupStream) sendChecksums(resp *pb.ReplicateResponse) {
 	}
 	resp.Checksums = m.nextChecksums(bs.checksummed, math.MaxUint64)
 	bs.checksummed = orderstate.OrderNum(resp.Checksums.First+uint64(len(resp.Checksums.Values))) - 1
+
+	// More checksums may follow a full batch.
 	if len(resp.Checksums.Values) == checksumBatch {
 		signal(bs.out.wake)
 	}
@@ -135,6 +138,10 @@ func (m *State) Verify(r verify.Result) {
 	if m.needsResync() { // the entry may have set StreamsMayDiffer
 		m.notify(changes{state: true})
 	}
+
+	// r.Unresumed names a stream that this replica or the primary restored from a checkpoint
+	// without its handler. That handler may have run on only one of them, so their states may
+	// differ.
 	if r.Unresumed != "" && m.Quarantine.Evidence().IsStateless() { // there are no writes to lose
 		return
 	}

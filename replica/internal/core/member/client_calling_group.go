@@ -41,6 +41,7 @@ func (cl *clients) neverAttaches(s orderstate.Session) bool {
 // reply that depends on that request.
 func (t *Takeover) skipGroupSessions(needsRequests bool) {
 	for s, info := range t.m.clients.known {
+		// callerEpoch is 0 unless the client is itself a replicated group.
 		switch {
 		case info.callerEpoch == 0:
 		case needsRequests:

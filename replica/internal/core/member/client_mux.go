@@ -101,6 +101,9 @@ func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	}
 	m.held.list = append(m.held.list, heldReply{r, ctx, cs})
 	m.held.needAcks = m.held.needAcks || !r.output().isReplicated()
+
+	// The stream is corked during a batch of calls. Uncork then requests replication once for the
+	// whole batch.
 	cs.cork.held = cs.cork.active
 	if !cs.cork.active {
 		m.requestCopies(m.held.needAcks)
@@ -188,12 +191,15 @@ func (cs *SessionStream) Cork() {
 	cs.cork.active = true
 }
 
-// Uncork sends what Cork has held back.
+// Uncork ends a batch of multiplexed calls, and sends the replies and order entries that were
+// delayed so that the batch could share messages.
 func (cs *SessionStream) Uncork() {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
 	signal(cs.out.wake)
 	cs.m.notify(changes{Changes: orderstate.Changes{Push: cs.cork.push}})
+
+	// A reply of the batch still waits for the journal or the backups.
 	if cs.cork.held {
 		cs.m.requestCopies(cs.m.held.needAcks)
 	}

@@ -40,18 +40,24 @@ const maxQueuedReplies = 2 * maxOutstanding
 // IsFull reports whether so many replies wait for the client that new calls must be RPCs.
 func (cs *SessionStream) IsFull() bool { return cs.replies.full.Load() }
 
+// queueReply queues the reply to a multiplexed call. To bound memory, it ends the stream instead if
+// the client has left too many replies unread.
 func (cs *SessionStream) queueReply(r queuedReply) {
 	q := &cs.replies
 	if cs.IsFull() && len(q.small) >= maxQueuedReplies {
 		cs.out.cancel(cs.errNotReading())
 		return
 	}
+
+	// Large replies are sent in chunks from a separate queue, so that they do not delay small ones.
 	if r.chunks == nil {
 		q.small = append(q.small, r)
 	} else {
 		q.large = append(q.large, r)
 	}
 	cs.chargeReplies(r.size)
+
+	// During a batch of calls, Uncork wakes the sender once at the end.
 	if !cs.cork.active {
 		signal(cs.out.wake)
 	}
@@ -64,6 +70,8 @@ func (cs *SessionStream) chargeReplies(bytes int) {
 	cs.out.addSize(bytes)
 
 	isFull := q.size > 0 && q.size > cs.backlogLimit()
+
+	// The timeout for a client that does not read starts when the queue becomes full.
 	if wasFull := q.full.Swap(isFull); isFull && !wasFull {
 		q.polledAt = cs.m.runTime()
 	}
@@ -156,6 +164,9 @@ func (cs *SessionStream) awaitLease() {
 func (cs *SessionStream) checkReader() {
 	q := &cs.replies
 	now := cs.m.runTime()
+
+	// q.polled means that the sender has asked for a message since the last check, so flow control
+	// is not blocking it.
 	switch {
 	case !cs.IsFull():
 	case q.polled:
@@ -176,6 +187,8 @@ func (cs *SessionStream) recordReading() {
 		return
 	}
 	cs.replies.readAt = now
+
+	// Cancel any pending expiry of the session for holding too much memory.
 	if info := cs.m.clients.known[cs.session]; info != nil {
 		info.reclaimAt = 0
 	}

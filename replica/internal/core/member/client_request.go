@@ -558,6 +558,7 @@ func (r *Request) Drop() (dropped bool) {
 
 // IsOrdered reports whether this or another attempt of the request was ordered.
 func (r *Request) IsOrdered() bool {
+	// The request was never admitted.
 	if r.primary == nil {
 		return false
 	}

@@ -223,6 +223,7 @@ func (cl *clients) bind(cs *SessionStream) {
 	cl.bySession[cs.session] = cs
 	cl.known[cs.session].staysDetached = cs.staysDetached
 
+	// Index the sessions of entry replicas, and of clients that are themselves groups.
 	switch {
 	case cs.nonce.IsForwarding():
 		cl.forwarding[cs.session] = struct{}{}

@@ -170,6 +170,8 @@ func (r *Request) chargeKeys(keys []string) error {
 	}
 	r.primary.m.mu.Lock()
 	defer r.primary.m.mu.Unlock()
+
+	// A request that was ordered, dropped or freed meanwhile needs no further charge.
 	if r.stage != requestPending || !r.charged {
 		return nil
 	}
@@ -256,6 +258,8 @@ func (cl *clients) chargeSession(s orderstate.Session, cs *SessionStream) {
 	payer := info.payer
 	info.bytes = cs.bytes
 	info.local = cs.Local
+
+	// A new session is charged to the client's host. One that reconnects keeps its account.
 	if payer == nil {
 		info.host = cl.m.Executor.Ledger.Account(cs.host)
 		payer = info.host
@@ -263,6 +267,7 @@ func (cl *clients) chargeSession(s orderstate.Session, cs *SessionStream) {
 	cl.setPayer(s, info, payer)
 }
 
+// setPayer charges the memory of session s to account a, in place of any previous account.
 func (cl *clients) setPayer(s orderstate.Session, info *sessionInfo, a *admission.Account) {
 	info.discharge()
 	info.payer = a
@@ -270,6 +275,9 @@ func (cl *clients) setPayer(s orderstate.Session, info *sessionInfo, a *admissio
 	if cs := cl.bySession[s]; cs != nil {
 		cs.out.setAccount(&info.reader().Queues)
 	}
+
+	// Let the accounts end the session to reclaim memory. An entry replica's session is exempt,
+	// because it carries the calls of many stock clients.
 	if !info.forwarding {
 		end := func() int { return cl.reclaimSession(s, info) }
 		info.frees = []func(){a.RegisterSession(end), info.own.RegisterSession(end)}
@@ -339,6 +347,8 @@ func (cl *clients) reclaimSession(s orderstate.Session, info *sessionInfo) (free
 // isOverdue reports whether a session that has been disconnected for d must expire. That happens
 // early if its user's sessions leave little of the share for new ones.
 func (pr *Primary) isOverdue(s orderstate.Session, d time.Duration) bool {
+	// overShare marks the sessions that must expire at once to free memory. Any other client gets
+	// at least the ClientAck timeout to reconnect.
 	if t := pr.m.Timeouts(); d > t.Session() || pr.overShare[s] {
 		return true
 	} else if d <= t.ClientAck() {

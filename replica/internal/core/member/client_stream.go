@@ -404,12 +404,19 @@ func (m *State) BeginPeriodicUpdates() (sessions int) {
 // isActive reports whether sendPeriodicUpdate or closeStalledStreams may have work for the stream.
 // pr is nil unless this replica is the primary.
 func (cs *SessionStream) isActive(pr *Primary) bool {
+	// On any replica: a report of completed calls is not applied yet, the reply queue is full, or
+	// received requests are not acknowledged yet.
 	if cs.completed != nil || cs.IsFull() || cs.frames > cs.framesAcked {
 		return true
 	}
+
+	// A backup that is fetching the session's requests from the primary must check whether the
+	// client's stream has stalled.
 	if pr == nil {
 		return cs.fetchingSince != 0
 	}
+
+	// The client has yet to learn that its last reply is stable, or that relaying began or ended.
 	return cs.stableSent < cs.lastOrder || cs.relays != pr.load.mode.Relays()
 }
 
@@ -455,6 +462,7 @@ func (cs *SessionStream) sendPeriodicUpdate() {
 // reportInflow notifies the client while its bulk data is arriving (the slow link rule). The client
 // cannot observe that itself, because a socket also accepts the data for a dead connection.
 func (cs *SessionStream) reportInflow() {
+	// Not every connection counts its received bytes.
 	if cs.TakeInflow == nil {
 		return
 	}

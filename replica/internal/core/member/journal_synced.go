@@ -29,7 +29,8 @@ func (m *State) learnSynced(k orderstate.OrderNum) {
 	}
 }
 
-// updateSynced advances the synced point from the primary's journal and its members' reports.
+// updateSynced advances the synced point from the primary's journal and its members' reports. That
+// is the last stable entry that all of them have synced to disk.
 func (pr *Primary) updateSynced() {
 	if !pr.m.syncsLate() || !pr.m.Journal.Enabled() {
 		return

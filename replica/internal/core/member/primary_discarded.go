@@ -25,6 +25,8 @@ func (m *State) LostUpTo() uint64 {
 func (pr *Primary) announceLoss(recorded uint64) {
 	m := pr.m
 	m.announcedLoss = max(m.announcedLoss, recorded)
+
+	// This primary's own takeover may have lost acknowledged writes too.
 	if pr.mayLackWrites {
 		m.announcedLoss = max(m.announcedLoss, m.LostUpTo())
 	}
@@ -110,6 +112,8 @@ func (m *State) PromotionDelay() error {
 	return m.promotionDelay()
 }
 
+// promotionDelay returns an error that names the blocked handler for which the promotion of this
+// quarantined replica waits, or nil if there is none.
 func (m *State) promotionDelay() error {
 	if pr := m.primary(); pr == nil || !pr.mustRenumber() {
 		return nil

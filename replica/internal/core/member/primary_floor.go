@@ -98,6 +98,7 @@ func (r *Request) checkRead(pr *Primary) error {
 
 // checkOpen rejects a new session while its first entry cannot be committed.
 func (b *Backups) checkOpen() error {
+	// Some journal has proved that this primary's log lacks stable entries.
 	if b.pr.refuted {
 		return b.m.faultError()
 	}

@@ -104,7 +104,8 @@ func (bs *BackupStream) receiveEcho(req *pb.ReplicateRequest, now time.Duration)
 }
 
 // receiveStamp is the backup's side of sendStamp. It echoes about one stamp per heartbeat at once,
-// so that the primary receives the echoes while it is still awake from sending.
+// so that the primary receives the echoes while it is still awake from sending. A stamp is a
+// reading of the primary's clock; its echo renews the primary lease.
 func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
 	u.stamp = time.Duration(resp.GetStamp())
 	u.stampedAt = u.m.Clock()

@@ -82,7 +82,9 @@ func (u *Upstream) receiveRound(resp *pb.ReplicateResponse) {
 	}
 }
 
-// acknowledgeRound processes the read round in a message that acknowledges the primary's epoch.
+// acknowledgeRound processes the read round in a message that acknowledges the primary's epoch. A
+// read round is a number that the backups return, to show that none had taken over when a read
+// arrived.
 func (bs *BackupStream) acknowledgeRound(req *pb.ReplicateRequest) {
 	pr := bs.Primary
 	bs.returnedRound = orderstate.ReadRound(req.GetReadRound())
@@ -94,6 +96,8 @@ func (bs *BackupStream) acknowledgeRound(req *pb.ReplicateRequest) {
 
 	before := pr.confirmedRound()
 	ch := pr.state.AcknowledgeRound(bs.peer.ID, pr.Epoch, bs.returnedRound)
+
+	// Wake the reads that this round confirms.
 	if ch.Replies || pr.confirmedRound() > before {
 		pr.m.notify(changes{acked: true})
 	}

@@ -48,6 +48,9 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
+	// A client's heartbeat (tick) ages in elapsed time, because stream leases are relative to it.
+	// Timeouts use the run time, which excludes pauses of this process, so that a pause does not
+	// make healthy clients look silent.
 	elapsed := m.Clock()
 	now := m.runTimeAt(elapsed)
 	if !r.pr.serving || now-r.lastCheck < PollInterval { // there may be thousands of sessions
@@ -123,6 +126,9 @@ func (r *StreamReaper) selectClients() (selected []*SessionStream) {
 func (r *StreamReaper) abortSoon(s orderstate.Session, calls []orderstate.SeqNum) {
 	for _, q := range calls {
 		id := orderstate.MessageID{Session: s, SeqNum: q}
+
+		// A session repeats its canceled calls in every report. Skip those that were queued since
+		// the last check or are being aborted, or each repetition would add an entry to the log.
 		if !r.queued[id] && !r.isAborting(id) {
 			r.queued[id] = true
 			r.canceled = append(r.canceled, id)
@@ -253,6 +259,8 @@ func (r *StreamReaper) abortKeyed(ctx context.Context, id orderstate.MessageID, 
 	}
 }
 
+// runAbort orders and executes the abort of a streaming call. A stream is unresumed if this replica
+// restored it from a checkpoint without its handler.
 func (r *StreamReaper) runAbort(t *executor.Turn, id orderstate.MessageID, cause orderstate.Cause) error {
 	if r.pr.m.Executor.Stream(id).IsUnresumed() { // a backup that has the handler must learn of the difference
 		cause = orderstate.HandlerLost
@@ -288,6 +296,7 @@ func (t *ticks) isFresh(now time.Duration) bool { return t.newest != 0 && now-t.
 // checkTimeout reports whether an expected heartbeat is so late that the client counts as
 // disconnected. Its connection may be half-open.
 func (t *ticks) checkTimeout(now, timeout time.Duration, expected bool) bool {
+	// t.missed is when the wait for the heartbeat began, or 0 if none is awaited.
 	switch {
 	case !expected:
 		t.missed = 0

@@ -27,6 +27,8 @@ func (m *State) updateCredit() {
 	if pr := m.primary(); pr != nil {
 		calls, limited = pr.Backups.tracker.Credit(m.Executor.Executed(), m.runTime())
 	}
+
+	// Skip the update if there is no limit and the executor already knows that.
 	if limited || !m.creditUnlimited {
 		m.Executor.SetCredit(calls)
 	}

@@ -56,6 +56,8 @@ func (cm *common) checkBackupProtocol(newest uint32) error {
 	return checkSupport("the backup", "protocol", newest, cm.protocol())
 }
 
+// checkSupport returns an error unless subject, whose latest version of the named protocol is
+// newest, supports the group's active version. An active version of 0 is not checked.
 func checkSupport(subject, name string, newest, active uint32) error {
 	if active == 0 || wire.Supports(newest, active) {
 		return nil

@@ -362,6 +362,8 @@ func (t *Takeover) describeWait() string {
 	if names := t.missingJournals(); len(names) > 0 {
 		reason := "it is waiting for in-sync replicas whose journals may be newer: " + strings.Join(names, ", ") +
 			"; start them with their directories or, if those are lost, use understudyctl force-recover"
+
+		// If replies did not wait for every replica, this one may lack the last writes.
 		if lifecycle.MayLag(t.election.View) {
 			reason += ", which can lose the last acknowledged writes, even if their side effects have happened"
 		}
@@ -382,6 +384,8 @@ func (t *Takeover) missingJournals() (names []string) {
 		return nil
 	}
 	for _, p := range t.members {
+		// A peer has returned if its registration is, or has recovered, the in-sync incarnation.
+		// plan.Without lists the peers that an operator has abandoned.
 		r, ok := t.m.view.Replica(p.Member.Name)
 		hasReturned := ok && r.Is(p.Member)
 		if !hasReturned && !slices.Contains(t.plan.Without, p.Member.Name) {
@@ -392,13 +396,16 @@ func (t *Takeover) missingJournals() (names []string) {
 	return names
 }
 
-// absentPeers is like missingJournals, but includes the peers for which the takeover waits because
-// too few replicas are running.
+// absentPeers returns the sorted names of the in-sync peers that have not restarted with their
+// journals, and for which the takeover waits indefinitely.
 func (t *Takeover) absentPeers() (names []string) {
 	for _, p := range t.members {
 		r, ok := t.m.view.Replica(p.Member.Name)
 		w := t.peerWait(p.Member)
 		hasReturned := ok && r.Is(p.Member)
+
+		// The wait has no timeout if the peer's journal may have writes that this replica lacks, or
+		// if too few replicas are running to continue without the peer.
 		if !hasReturned && w.Awaited && w.Timeout() == lifecycle.Forever {
 			names = append(names, p.Member.Name)
 		}

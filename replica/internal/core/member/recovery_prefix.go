@@ -32,7 +32,8 @@ type Prefix struct {
 const prefixBatchBytes = 256 << 10
 
 // trimLog moves stable entries from the log in memory to the prefix. It keeps the newer half,
-// because a takeover may have to supply a peer whose journal ends slightly earlier.
+// because a takeover may have to supply a peer whose journal ends slightly earlier. The prefix is
+// the part of the log that stays on disk, and is read again for execution.
 func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 	h := rec.backup.History()
 	upTo := min(stable, h.CompactedTo()+(h.Last()-h.CompactedTo())/2)

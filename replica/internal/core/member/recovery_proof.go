@@ -85,6 +85,8 @@ func (m *State) unobtainableProof() record.Proof {
 }
 
 // mayObtain reports whether the holder of p is an in-sync peer, or a peer has shown the entry of p.
+// The proof p names a stable entry in its holder's journal, which the new primary's log must
+// include.
 func (t *Takeover) mayObtain(p record.Proof, view election.State) bool {
 	for _, peer := range t.members {
 		if peer.Member.Name == p.Holder {

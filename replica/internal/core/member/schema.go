@@ -144,6 +144,8 @@ func (l *schemaLog) add(o orderstate.OrderInfo, h *orderstate.History) {
 func (rec *Recovery) Conflict() *schema.Conflict {
 	canUseKeys := rec.m.Executor.App().CanUseKeys
 	for _, v := range rec.schemas {
+		// Each v is a version of the schema record. Its method options matter only if entries were
+		// logged under them (v.used).
 		if c := schema.CheckLoggedMethods(v.record, rec.m.Release, canUseKeys); c != nil && v.used {
 			return c
 		}

@@ -16,6 +16,7 @@ func (m *State) Standing() membership.Standing {
 	return m.standing()
 }
 
+// standing returns the conditions that currently limit this replica's roles.
 func (m *State) standing() membership.Standing {
 	s := membership.Quarantined.If(m.Quarantined()) |
 		membership.NeverPrimary.If(m.NeverPrimary.Load()) |
@@ -23,6 +24,7 @@ func (m *State) standing() membership.Standing {
 		membership.Stopping.If(m.stopping) |
 		membership.Passive.If(m.Standby != SemiActive)
 	if bk := m.backup(); bk != nil {
+		// Without a stream to the primary, use the lag that was measured when the last one ended.
 		lag := bk.lag
 		if m.upstream != nil {
 			lag = m.upstream.lag.lag
@@ -44,6 +46,7 @@ func (m *State) SetNeverPrimary(never bool) {
 // fault completes the sentence "The replica is ..." with the reason why it cannot serve without an
 // operator. It returns "" if there is none. A serving primary can have one.
 func (m *State) fault() string {
+	// A journal is known to have had a stable entry that this replica lacks and cannot fetch.
 	if p := m.unobtainableProof(); !p.IsZero() {
 		return describeProof(p)
 	}

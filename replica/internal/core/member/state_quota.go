@@ -24,7 +24,8 @@ func (m *State) SetStateQuota(bytes int) {
 	}
 }
 
-// updateStateQuota must follow each change of a replica's quota or of the expected replicas.
+// updateStateQuota must follow each change of a replica's quota or of the expected replicas. It
+// enforces the lowest quota of any of them, so that the state fits on all. A quota of 0 means none.
 func (m *State) updateStateQuota() {
 	if pr := m.primary(); pr != nil {
 		pr.recordStateQuotas()

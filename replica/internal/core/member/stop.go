@@ -64,6 +64,7 @@ func (m *State) MayFinishCalls() bool {
 		return m.upstream.isConnected()
 	}
 
+	// Below the floor the primary starts no calls, so only those that have begun can finish.
 	hasWork := m.Executor.HasOpenTurns() || !pr.Backups.belowFloor()
 	return hasWork && pr.Backups.tracker.MayStabilize()
 }
@@ -88,6 +89,8 @@ func (m *State) IsTakingOver() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
+		// A primary that only its quarantine keeps from serving (withheld) has finished its
+		// takeover.
 		return !pr.served && !pr.withheld
 	}
 	return m.takeover() != nil

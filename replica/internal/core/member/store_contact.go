@@ -49,6 +49,7 @@ func (m *State) shouldReplacePrimary() bool {
 
 // storeOutageReason returns why the group may be unable to change its members, or "".
 func (m *State) storeOutageReason() string {
+	// storeErr is set while the store answers, but with stale data.
 	switch {
 	case m.storeErr != nil:
 		return m.storeErr.Error()

@@ -91,6 +91,8 @@ func (m *State) UpdateCandidate(c *lifecycle.Candidate) error {
 	c.Recovering = bk != nil && bk.recovering
 	c.Ahead = ""
 	c.LogIncomplete = bk != nil && bk.mayBeIncomplete()
+
+	// An earlier takeover found a peer with entries that this replica lacks.
 	if bk != nil && bk.isBehind() {
 		c.Ahead = bk.staleness.Behind.Peer
 	}
@@ -209,8 +211,9 @@ func (m *State) AwaitEpoch(ctx context.Context, e orderstate.Epoch) bool {
 	return m.await(ctx, func() bool { return m.role.epoch() >= e }) == nil
 }
 
-// AwaitPrimary is like AwaitEpoch for the epoch of view. If no Prepare arrives, it still switches
-// to the view's primary, which rejects the replication stream if this replica was evicted.
+// AwaitPrimary waits until this replica has acknowledged the epoch of view, or ctx ends. If the new
+// primary's Prepare request does not arrive, it still switches to that primary, which rejects the
+// replication stream if this replica was evicted.
 func (m *State) AwaitPrimary(ctx context.Context, view election.State) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

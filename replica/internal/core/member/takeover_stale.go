@@ -145,6 +145,7 @@ func (t *Takeover) checkCollected() error {
 
 	next := t.state.NextOrderNum()
 	for _, log := range t.peerLogs {
+		// A peer's further entries are not needed if a later epoch has replaced them.
 		superseded := orderstate.EpochAt(t.history().Starts(), next) > log.epoch
 		if log.last >= next && !superseded {
 			return fmt.Errorf("replica: takeover: cannot fetch entries %d to %d from a peer", next, log.last)

@@ -39,6 +39,8 @@ func (g *groupTime) set(t time.Time) {
 // readTime returns the group's time, and warns when the wall clock starts to differ from it.
 func (m *State) readTime() time.Time {
 	now, skew := m.time.Now()
+
+	// A difference means nothing until a primary has determined the group's time.
 	isSkewed := skew != 0 && m.time.isKnown
 	if isSkewed && !m.time.isSkewed {
 		m.Log.Warn("wall clock differs from the group's time; ignoring it; check NTP",
@@ -89,7 +91,8 @@ func (pr *Primary) sendTime(resp *pb.ReplicateResponse) {
 	}
 }
 
-// receiveTime is the backup's side of sendTime.
+// receiveTime adopts the group's time from the primary's heartbeat, if resp has one, so that this
+// backup can continue that time after a takeover.
 func (m *State) receiveTime(resp *pb.ReplicateResponse) {
 	if resp.GetTime() == 0 {
 		return
@@ -156,6 +159,7 @@ func (pr *Primary) startTime(ctx context.Context) error {
 // walls returns the wall clocks of the peers that have reported theirs and have not failed.
 func (pr *Primary) walls() (walls []clock.Reading) {
 	for p, wall := range pr.m.time.peers {
+		// Forget a peer that has left or was replaced.
 		if pr.peers()[p.ID] != p {
 			delete(pr.m.time.peers, p)
 		} else if !p.IsRetained() {
