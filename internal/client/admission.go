@@ -28,6 +28,9 @@ type admissionWait struct {
 // admit returns an error if the request must not be sent, or the events to wait for if no session
 // is open. If the group is down, a call that may already have been executed waits instead of
 // failing, because a Down error promises the caller that the call was not executed.
+//
+// cl.loss is a DataLoss error that awaits a caller. cl.forwarding is set if cl forwards the calls
+// of stock clients.
 func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err error) {
 	s := cl.session
 
@@ -94,6 +97,9 @@ func (cl *Client) maxRequest() int {
 
 // acquire returns the zero admissionWait if a request of size bytes may be sent now. If the session
 // is full or other calls are ahead, it queues the waiter and returns the events to wait for.
+//
+// kindPoisonInput marks a message of a suspected poison stream: a streaming call that was in flight
+// when two primaries crashed. The session admits no new call while it retries a suspect alone.
 func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissionWait) {
 	// The queue keeps small requests from starving a large one. A read takes no space in the retry
 	// buffer, and the queued calls may themselves be waiting for a suspected poison stream.
@@ -174,6 +180,9 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 
 // enqueue assigns the next sequence number to a request and queues it for the backups, unless the
 // primary will forward it to them.
+//
+// c.SeqNum is set only for a nested call. Its group has logged that number and the low-water mark,
+// up to which all calls have ended, so that each of its primaries sends the same request.
 func (c *call) enqueue(method string, message []byte) *retained {
 	s := c.session
 	relayed := c.chooseRelay(len(message))

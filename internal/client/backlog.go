@@ -42,6 +42,8 @@ func newBacklog() *backlog {
 // ShareBacklog makes cl, which must not be in use yet, queue its calls with those of other.
 func (cl *Client) ShareBacklog(other *Client) { cl.backlog = other.backlog }
 
+// recordSuccess lets a rejected call retry, because a completed one has freed memory at the
+// primary. Every fourth success releases a second call, so that the concurrency can grow again.
 func (b *backlog) recordSuccess() {
 	if b.waiting.Load() == 0 {
 		return
@@ -57,6 +59,9 @@ func (b *backlog) recordSuccess() {
 }
 
 // join records the first rejection of a call, and reports whether the call may wait.
+//
+// A pause of burstGap starts a new burst. One that outlasts maxBurst is an overload, in which
+// waiting would not help.
 func (b *backlog) join() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

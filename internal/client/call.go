@@ -199,6 +199,9 @@ func (cl *Client) admitRequest(r *Request) (admissionWait, error) {
 }
 
 // checkTicket returns an error if r is a nested call whose ticket is for another session than s.
+//
+// A ticket is the session and the seqNum that the calling group has logged. Without one, r.SeqNum
+// is 0.
 func (r *Request) checkTicket(s *session) error {
 	if r.SeqNum == 0 || s.nonce == r.Session.Nonce {
 		return nil

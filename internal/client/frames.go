@@ -61,6 +61,8 @@ func newFrames() frames { return frames{base: 1, maxBytes: maxRetained} }
 func (f *frames) next() uint64 { return f.base + uint64(len(f.list)) }
 
 // skipTo advances the next seqNum, past those used by another process or by calls that never began.
+//
+// The list is indexed by seqNum, so empty entries fill the gap.
 func (f *frames) skipTo(seqNum uint64) {
 	if len(f.list) == 0 {
 		f.base = seqNum
@@ -83,6 +85,9 @@ func (f *frames) hasSeqNum() bool { return f.next()-f.lowWater <= maxOutstanding
 func (f *frames) isFull(size int) bool { return f.bytes > 0 && f.bytes+size+frameOverhead > f.maxBytes }
 
 // add sets the frame's seqNum and low-water mark, and retains it.
+//
+// The mark tells the replicas up to which seqNum all calls have ended. They then discard those
+// replies, of belowLowWater bytes, without a separate report.
 func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	frame.SeqNum = f.next()
 	frame.Outstanding = frame.SeqNum - f.lowWater
@@ -123,6 +128,9 @@ const (
 )
 
 // end records the outcome of r's call. order is its orderNum if it was accepted.
+//
+// A takeover may need an accepted request until it is stable, and an abandoned one, whose outcome
+// is unknown, until it is stable or can no longer be ordered. Any other is dropped now.
 func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.OrderNum) {
 	r.call = nil
 	r.order = order
@@ -140,6 +148,9 @@ func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.
 }
 
 // advance moves the low-water mark past the calls that have ended.
+//
+// A request's call is nil once it has ended. belowLowWater sums the sizes of the replies that
+// replicas can discard when they learn the new mark.
 func (f *frames) advance() {
 	for _, r := range f.from(f.lowWater + 1) {
 		if r.call != nil {
@@ -152,6 +163,9 @@ func (f *frames) advance() {
 }
 
 // completed returns the set of calls that have ended.
+//
+// It consists of all seqNums up to the low-water mark, and a bitmap of the later requests whose
+// call is nil, which means ended.
 func (f *frames) completed() *pb.CompletedCalls {
 	e := &pb.CompletedCalls{UpTo: f.lowWater}
 	above := f.from(f.lowWater + 1)
@@ -168,6 +182,10 @@ func (f *frames) completed() *pb.CompletedCalls {
 }
 
 // takeCompleted returns a report of the completed calls and marks them as reported.
+//
+// A request's call is nil once it has ended. The report lets the replicas discard the replies, so
+// their sizes must not trigger another. advance has moved the sizes up to the low-water mark into
+// belowLowWater; the later ones are still in replyBytes.
 func (f *frames) takeCompleted() *pb.CompletedCalls {
 	for _, r := range f.from(f.lowWater + 1) {
 		if r.call == nil {
@@ -180,6 +198,9 @@ func (f *frames) takeCompleted() *pb.CompletedCalls {
 }
 
 // sweep drops the requests that the stable point has made unnecessary.
+//
+// These include the abandoned requests up to a stable request's low-water mark, which the group
+// will no longer order.
 func (f *frames) sweep(stable orderstate.OrderNum) {
 	for len(f.accepted) > 0 && f.accepted[0].order <= stable {
 		r := heap.Pop(&f.accepted).(*retained)
@@ -190,6 +211,9 @@ func (f *frames) sweep(stable orderstate.OrderNum) {
 }
 
 // dropAbandoned drops the abandoned requests that are settled, and returns their seqNums.
+//
+// A request is abandoned if its call has ended with an unknown outcome, and settled once it is
+// stable or can no longer be ordered.
 func (f *frames) dropAbandoned(isSettled func(seqNum uint64) bool) (dropped []uint64) {
 	kept := f.abandoned[:0]
 	for _, r := range f.abandoned {

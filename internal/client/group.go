@@ -184,6 +184,8 @@ func (cl *Client) checkAvailable() error {
 // checkRecreated returns an error if the store holds an unrelated group and no replica of the
 // client's group is reachable. Only an operator can change that, so the error asks for no retry.
 // The client still resumes if those replicas return.
+//
+// stale.Found is the ID of the unrelated group, or 0 if there is none.
 func (cl *Client) checkRecreated() error {
 	stale, ok := errors.AsType[*storeguard.StaleError](cl.group.storeErr)
 	mayServe := func(l *Link) bool {
@@ -354,6 +356,8 @@ func (cl *Client) RecordDial(name, addr string, err error) {
 
 // HandleReconnect restarts the stream to a replica whose connection was replaced. If that replica
 // is the primary, it also retries the calls in flight.
+//
+// l.restart is nil without a stream. s.prev leads to ended sessions that still have calls.
 func (cl *Client) HandleReconnect(name string) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()

@@ -142,6 +142,8 @@ func (cl *Client) checkKeepalive() {
 // reportUnreachable tells the replicas that the primary does not answer, so that it can hand over.
 // The report goes only to backups that answer. It follows the requests, and thus arrives only at
 // backups that those can reach.
+//
+// A backup has answered since the last keepalive check if l.received differs from l.checked.
 func (s *session) reportUnreachable() {
 	s.fanOut(s.frames.next()-1, true)
 	for _, l := range s.client.links {
@@ -155,6 +157,8 @@ func (s *session) reportUnreachable() {
 // carriesBulk reports whether the connection has carried bulk data within one keepalive interval.
 func (l *Link) carriesBulk() bool { return l.meter.SinceBulk() < l.client.keepaliveInterval() }
 
+// countBulkAsPong treats a large transfer as the answer to the pending ping, which may be queued
+// behind it. The client would otherwise replace a slow connection that works.
 func (l *Link) countBulkAsPong() {
 	if !l.up || !l.carriesBulk() {
 		return
@@ -168,6 +172,8 @@ func (l *Link) countBulkAsPong() {
 }
 
 // checkPing reconnects if a ping is overdue. If none is pending and due is set, it sends one.
+//
+// Time is counted in keepalive checks. pingedAt is the check that sent the pending ping, or 0.
 func (l *Link) checkPing(due bool) {
 	l.checked = l.received
 	switch checks := l.client.keepalive.checks; {

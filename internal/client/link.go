@@ -168,6 +168,8 @@ func (l *Link) ExtendAckTimeout() {
 	}
 }
 
+// startAckTimer starts the timeout for the replica's acknowledgement, unless it is running, all
+// sent frames are acknowledged, or the stream has ended (l.restart is nil).
 func (l *Link) startAckTimer() {
 	c := &l.cursor
 	switch {

@@ -83,6 +83,9 @@ func (l *Link) handleReply(c *call, h *wire.Header, r *pb.Reply, sent time.Durat
 
 // wakeHeldLater wakes the multiplexed calls whose replies are still held after orderRequestDelay.
 // At Stable most replies are held briefly, and this saves each of them a timer and a wakeup.
+//
+// A held reply is not yet safe to deliver. Once woken, its call asks the primary for what it lacks.
+// attempt.blocked is set until the first wakeup.
 func (s *session) wakeHeldLater() {
 	if s.wakePending {
 		return
@@ -101,6 +104,8 @@ func (s *session) wakeHeldLater() {
 }
 
 // withdrawCalls makes the multiplexed calls of an ended stream retry as RPCs.
+//
+// Unless the replica has closed the stream gracefully, each call that was sent may have crashed it.
 func (l *Link) withdrawCalls(s *session, graceful bool) {
 	for c := range s.inFlight {
 		if c.attempt.link != l {

@@ -296,6 +296,8 @@ func (q *oneWayQueue) resume(i int) {
 
 // stall handles a failed attempt of o. It allows only one call in flight, and cancels the attempts
 // of later calls, which would otherwise wait at the primary for o.
+//
+// next.call is nil if that call has not entered a session, and then no later one has.
 func (q *oneWayQueue) stall(o *OneWay) {
 	q.window = 1
 	for _, next := range q.calls[q.index(o)+1:] {

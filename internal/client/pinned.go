@@ -11,6 +11,9 @@ var ErrPinned = errors.New("a slow call pins the session")
 
 // isPinned reports whether new calls should avoid the session. They leave half of the window to the
 // streams that are already open, which cannot move.
+//
+// The window spans maxOutstanding seqNums from the oldest unfinished request, so one slow call
+// keeps it from advancing.
 func (f *frames) isPinned() bool {
 	used := f.next() - f.lowWater
 	if used <= maxOutstanding/2 {

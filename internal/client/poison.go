@@ -58,6 +58,8 @@ func (c *call) crashedPrimaries() (names []string) {
 
 // checkPoison returns the verdict on a possible poison call. After two crashes the call waits for
 // the session's ordinary calls to end and is retried in isolation. After a third crash it fails.
+//
+// A poison call crashes the primary that executes it. s.poison lists the suspects.
 func (c *call) checkPoison() verdict {
 	s := c.session
 	switch crashed := c.crashedPrimaries(); {

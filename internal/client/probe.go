@@ -67,6 +67,8 @@ func (l *Link) pingPrimary(primary *Link) {
 }
 
 // confirmProbe reports to the backup that the primary is unavailable.
+//
+// The stamp identifies the backup's question, and is 0 if none is unanswered.
 func (l *Link) confirmProbe() {
 	if l.probe.stamp != 0 {
 		l.sender.witness = l.probe.stamp
@@ -98,6 +100,9 @@ func (cl *Client) unreachablePrimary() uint64 {
 
 // refreshHellos notifies the backups that the primary has become reachable or unreachable. Until a
 // session is open a backup reads only a stream's first message (Hello), so streams are restarted.
+//
+// A link that is not up but has a restart function has begun a stream, and probe.reported is what
+// its Hello has said.
 func (cl *Client) refreshHellos() {
 	if cl.session.number != 0 {
 		return

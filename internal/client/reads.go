@@ -26,6 +26,8 @@ func (r *reads) add(c *call) {
 	r.open[c.readID] = c
 }
 
+// remove forgets a read that has ended, and records whether its method has large replies. Such a
+// method is not multiplexed, because an RPC needs fewer copies. A failure does not show the size.
 func (r *reads) remove(c *call) {
 	delete(r.open, c.readID)
 	switch {
@@ -46,6 +48,8 @@ func (l *Link) canMultiplexRead(method string) bool {
 
 // takeReads adds the queued read-only calls to msgs, which is the result of cursor.take. It reports
 // whether none is left to send.
+//
+// A message without a CallEpoch holds frames to log, and cannot also hold calls to execute.
 func (l *Link) takeReads(msgs []*pb.AttachRequest) (_ []*pb.AttachRequest, all bool) {
 	s := l.session
 	queue := l.sender.reads

@@ -36,6 +36,9 @@ func (l *Link) AwaitCallers() {
 }
 
 // resume wakes the call's goroutine because the attempt has a verdict.
+//
+// attempt.blocked is set while a multiplexed call waits. It then counts as resuming until it runs,
+// so that the next batch can wait for its caller's next request.
 func (c *call) resume() {
 	if c.attempt.blocked {
 		c.attempt.blocked = false

@@ -56,6 +56,8 @@ func (s *sender) reportCompleted(completed *pb.CompletedCalls) {
 }
 
 // discard queues a seqNum for AttachRequest.discarded, unless the stream is too far behind.
+//
+// The backup then frees its copy of that request. One wakeup sends the whole list.
 func (s *sender) discard(seqNum uint64) {
 	if len(s.discarded) < maxOutstanding {
 		s.discarded = append(s.discarded, seqNum)

@@ -227,6 +227,9 @@ func (s *session) requestStable() {
 }
 
 // sendOrderRequest queues q for the primary. It returns false if the session has no stream to it.
+//
+// A request for the stable point also asks the primary to settle the abandoned requests, whose
+// calls have ended with an unknown outcome, so that the client can drop them.
 func (s *session) sendOrderRequest(q *pb.OrderRequest) bool {
 	l := s.client.primaryLink()
 	if l == nil || l.session != s {
@@ -256,6 +259,9 @@ func (s *session) envelopes(held orderstate.OrderNum) (runs []orderstate.Announc
 }
 
 // endLocked removes the call from its session.
+//
+// It records the size of the reply that replicas keep for retries, which determines how soon the
+// client tells them to discard it.
 func (c *call) endLocked(outcome callOutcome) {
 	s := c.session
 	if len(s.poison) > 0 { // calls suspected of crashing primaries run alone; wake those that waited for c

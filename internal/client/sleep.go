@@ -74,6 +74,9 @@ func (z *Sleeper) Sleep(ctx context.Context, deadline time.Time, interrupt <-cha
 }
 
 // wake handles a notice. It can precede the call's reply, which travels in an RPC.
+//
+// The notice says that a call whose handler has returned RetryOnChange should run again. c.woken
+// keeps a call that has no reply yet from sleeping.
 func (s *session) wake(id uint64) {
 	if z := s.sleepers[id]; z != nil {
 		close(z.woken)
