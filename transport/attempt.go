@@ -43,6 +43,9 @@ type request struct {
 }
 
 // marshal encodes the message. As in gRPC, nil is an empty message.
+//
+// r.canonical is set if the call has an idempotency key, whose retry by another process must have
+// the same bytes.
 func (r *request) marshal() (err error) {
 	if r.message == nil {
 		r.message = new(emptypb.Empty)

@@ -55,6 +55,8 @@ type caller struct {
 }
 
 // invoke makes a replicated unary call.
+//
+// A ticket is the session and the seqNum that a calling group has logged for a handler's call.
 func (c *serviceConn) invoke(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption, from caller,
@@ -103,7 +105,7 @@ func (c *serviceConn) invoke(
 	r.ReadOnly = from.readOnly || wire.ReadOnly(method)
 	if t := from.ticket; t != nil {
 		// The calling group has logged this identity, so that the callee recognizes a retry by any
-		// of its primaries.
+		// of its primaries. A read would be sent without the seqNum, so the call must be ordered.
 		r.ReadOnly = false
 		r.SeqNum = t.SeqNum
 		r.LowWater = t.LowWater
@@ -119,6 +121,9 @@ func (c *serviceConn) invoke(
 	r.MayEnqueue = from.mayEnqueue
 	r.MayWait = from.ticket == nil && from.oneWay == nil && !from.nested
 	r.forwarded = c.cfg.forwarding
+
+	// Another process may retry with the same idempotency key, and must send the same bytes, so
+	// the encoding must be canonical. A forwarded request arrives here already encoded.
 	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
 	if err := r.encode(limitsOf(opts, config.MaxReqSize, config.MaxRespSize)); err != nil {
 		return err
@@ -223,6 +228,10 @@ func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool)
 }
 
 // call sends r to the group in a session of cl, and retries it there until it ends.
+//
+// Calls are counted so that the connection to a removed shard stays open for them; that to the home
+// group, which has the target's name, always does. ErrPinned means that a slow call blocks the
+// session, so r moves to an additional one.
 func (c *groupConn) call(ctx context.Context, cl *client.Client, r *request, multiplex bool) error {
 	if r.forwarded {
 		if err := client.AuthorizeAttempt(ctx, r.Woken); err != nil {

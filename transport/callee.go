@@ -57,6 +57,9 @@ func (c *serviceConn) asCallee(conn *grpc.ClientConn, invoker grpc.UnaryInvoker)
 
 // methodOptions returns the group's options for a method. Until the group has sent any, it returns
 // those in this program's descriptor, and false.
+//
+// to.informed is the client that last reached the group, or nil. If the group was reached and has
+// not listed the method, the descriptor's options are final.
 func (to *callee) methodOptions(method string) (_ client.MethodOptions, final bool) {
 	own := client.MethodOptions{ReadOnly: wire.ReadOnly(method), OneWay: wire.OneWay(method)}
 	cl := to.informed.Load()
@@ -80,6 +83,9 @@ func (to *callee) Name() string { return to.name }
 func (to *callee) GroupName() string { return to.c.name }
 
 // Shard implements turn.Callee.
+//
+// It returns nil if name belongs to another service. The home callee stands for the service as a
+// whole.
 func (to *callee) Shard(name string) turn.Callee {
 	service, group, isShard := strings.Cut(name, shardSeparator)
 	switch home := to.c.home.callee.Load(); {

@@ -29,6 +29,9 @@ func newChain(handler context.Context, id string, to *callee) chain {
 
 // check fails if the chain is too long or returns to a group that waits for it (the cycle detection
 // rule). called is the ID of the last call's target.
+//
+// Each element is a call's ID, which starts with the ID of the calling group, then a space and the
+// name of its target.
 func (ch chain) check(method string, called uint64) error {
 	prefix := strconv.FormatUint(called, 16) + "-"
 	first := slices.IndexFunc(ch, func(call string) bool { return strings.HasPrefix(call, prefix) })

@@ -134,6 +134,8 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 }
 
 // diagnoseStore returns the reason why the store is unreachable, or "" if it finds none quickly.
+//
+// The guard wraps the store, and is nil until that is opened.
 func (c *serviceConn) diagnoseStore(ctx context.Context) string {
 	c.mu.Lock()
 	guard := c.home.guard
@@ -154,6 +156,8 @@ func (c *serviceConn) diagnoseStore(ctx context.Context) string {
 }
 
 // watchError returns why the record of a group no longer reaches this connection, or nil.
+//
+// A group's guard wraps its store, and is nil until the watch starts.
 func (c *serviceConn) watchError() (err error) {
 	for _, g := range c.openGroups() {
 		c.mu.Lock()
@@ -251,6 +255,9 @@ func (c *serviceConn) sharedRedials() *redials {
 
 // openTarget starts to watch the target's record. publish passes the replicas' addresses to the
 // ClientConn.
+//
+// c.manual is set if the user has installed the resolver separately, so gRPC's idle timeout may be
+// on.
 func (c *serviceConn) openTarget(target, authority string, publish func([]route.Address) error) error {
 	t, err := locator.Parse(route.Scheme, target)
 	if err != nil {

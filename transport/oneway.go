@@ -137,6 +137,9 @@ func (c *serviceConn) invokeOneWay(
 }
 
 // prepareOneWay waits briefly for a first session, and assigns the call to the lane of its slot.
+//
+// The calls of a lane are sent one at a time, so they keep their order when the slot moves. The
+// wait may reveal that the service is sharded.
 func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r *request) error {
 	if !c.isSharded() {
 		c.home.markCalled()

@@ -181,6 +181,9 @@ func (s *seedStore) candidates() (all []candidate) {
 }
 
 // follow connects to a seed and delivers its records. It returns the reason to try another seed.
+//
+// A message without a record is a heartbeat. A cached record shows that the seed cannot reach the
+// store, so another seed may have a newer one.
 func (s *seedStore) follow(
 	ctx context.Context, to candidate, name string, deliver func(election.State, bool),
 ) (err error) {
@@ -221,6 +224,9 @@ func (s *seedStore) follow(
 
 // decode returns the record in a seed's message, or an error if the seed may belong to another
 // deployment; see candidate.
+//
+// listedBy is the group whose record has supplied the address. It is nil for a seed that the user
+// has configured, which is trusted.
 func (s *seedStore) decode(ctx context.Context, from *seed, msg *pb.ViewResponse) (election.State, error) {
 	view, err := groupview.Unmarshal(msg.GetRecord(), msg.GetRevision())
 	if err != nil || from.listedBy == nil {

@@ -324,6 +324,8 @@ const idleGroupTimeout = 10 * time.Second
 
 // closeWhenIdle closes the connection to a group that has left the map. Calls that were sent to the
 // group keep it open, because they must not go elsewhere without its reply.
+//
+// The group is idle once no call has begun for a whole interval, and all calls have ended.
 func (c *groupConn) closeWhenIdle() {
 	for seen := int64(-1); ; {
 		select {

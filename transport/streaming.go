@@ -291,6 +291,9 @@ func (s *streamingCall) begin(ctx context.Context, message []byte) error {
 }
 
 // open begins a leg at the group that owns the call's key.
+//
+// A leg is the part of a call that one group serves. ErrPinned means that a slow call blocks the
+// session, so the leg uses an additional one.
 func (s *streamingCall) open(from client.Position) (*leg, error) {
 	for {
 		g, err := s.to.locate(s.openCtx, s.c)
@@ -324,6 +327,8 @@ func (s *streamingCall) open(from client.Position) (*leg, error) {
 
 // run drives a leg to its end, and ends the call unless another leg follows. It calls done before
 // the finish callbacks, because they may close the ClientConn, which waits for done.
+//
+// A leg is the part of a call that one group serves. Another follows if the call's slot has moved.
 func (s *streamingCall) run(l *leg, done func()) {
 	err := statusExited(s.request.Method) // reported only if an interceptor calls runtime.Goexit
 	defer func() {
@@ -343,6 +348,9 @@ func (s *streamingCall) run(l *leg, done func()) {
 
 // reopen continues the call in a new leg, to which it resends the messages of l. If that fails, it
 // records and returns the error.
+//
+// A leg is the part of a call that one group serves; the group of l does not own the call's slot.
+// l.resent keeps new messages from overtaking the resent ones.
 func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 	l.err = s.c.checkMoved(moved)
 	if !errors.Is(l.err, moved) {
@@ -476,6 +484,9 @@ func (s *streamingCall) recordHeader(header metadata.MD) {
 }
 
 // receive reads and processes one message of an attempt.
+//
+// With BodyFollows, the body is a gRPC message of its own, so that the header does not count
+// against its size limit.
 func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *wire.Raw) error {
 	h := raw.Header
 	raw.Init(nil)
@@ -638,6 +649,9 @@ func (s *streamingCall) abort(err error) error {
 }
 
 // CloseSend implements grpc.ClientStream.
+//
+// With client streaming, sendLeg is nil while the call waits for its first message, which holds its
+// key. Any other call fails here only if its one request was never sent.
 func (s *streamingCall) CloseSend() error {
 	switch {
 	case s.desc.ClientStreams && s.sendLeg == nil:
@@ -909,6 +923,9 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 }
 
 // receiveFromLegs returns the next output, skipping the legs that ended with Moved.
+//
+// A leg is the part of a call that one group serves. Moved means that the group does not own the
+// call's slot.
 func (s *streamingCall) receiveFromLegs() (part pb.StreamMessageType, message []byte, err error) {
 	for ; ; s.recvLeg = s.recvLeg.next.Load() {
 		part, message, err = s.recvLeg.Receive()
