@@ -247,7 +247,8 @@ func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
 	return finish
 }
 
-// applyWrites changes the rows in step s.
+// applyWrites changes the rows in step s. A failure in an entry of another primary (s.replayed) is
+// a mismatch, which quarantines this replica.
 func (m *Machine) applyWrites(s step, writes []byte) {
 	if len(writes) == 0 {
 		return

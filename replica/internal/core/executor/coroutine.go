@@ -196,7 +196,9 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 // waitsForCondition is the waitReason of a coroutine in await.
 const waitsForCondition = "a condition"
 
-// await parks c until cond is true. Every later turn evaluates cond at least once. w may be nil.
+// await parks c until cond is true. Every later turn evaluates cond at least once. w may be nil. It
+// returns false if c could not park. cond may run on another goroutine, which saves a panic in
+// c.condPanic.
 func (s *scheduler) await(c *coroutine, cond func() bool, w *wait) bool {
 	if !s.park(c, waitsForCondition, func() {
 		c.cond = cond

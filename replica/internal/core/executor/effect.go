@@ -316,7 +316,9 @@ func (t *Turn) deliver(r loggedResult) {
 	}
 }
 
-// complete removes p from the pending effects and wakes its waiter.
+// complete removes p from the pending effects and wakes its waiter. p.cancel stops this replica's
+// attempt, if it has started one. p.waiter is nil if the unary handler itself waits, and not a
+// coroutine.
 func (t *Turn) complete(p *pendingEffect, err error) {
 	p.done = true
 	p.err = err
@@ -350,7 +352,8 @@ func (t *Turn) chargeResults() {
 }
 
 // freeResults returns the memory and the space for an idempotency record that the turn has held
-// since it first parked. A turn that has never parked has no account.
+// since it first parked. A turn that has never parked has no account. A turn parks when it waits
+// for the result of a side effect.
 func (t *Turn) freeResults() {
 	if fx := t.effects; fx != nil {
 		if fx.account != nil {

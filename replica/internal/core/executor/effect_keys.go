@@ -42,6 +42,7 @@ func (t *Turn) hasUsedEffectKeys() bool {
 }
 
 // effectID returns the idempotency key with which a primary performs p, or "" if it has none.
+// Unless p has a key of its own, the ID derives from the turn's entry and p's number in that turn.
 func (t *Turn) effectID(p *pendingEffect) string {
 	switch {
 	case p.Speculative: // a failover could change the ID

@@ -83,7 +83,8 @@ func (m *Machine) Lead(ctx context.Context, epoch orderstate.Epoch) {
 // StartEffects is like Lead, but starts no new turn. Lead may follow with the same arguments.
 func (m *Machine) StartEffects(ctx context.Context, epoch orderstate.Epoch) { m.leadOnce(ctx, epoch) }
 
-// leadOnce returns the leader of an epoch. A second one would also deliver the outbox.
+// leadOnce returns the leader of an epoch. A second one would also deliver the outbox. A leader is
+// the state with which a primary performs side effects.
 func (m *Machine) leadOnce(ctx context.Context, epoch orderstate.Epoch) *leader {
 	m.steps.mu.Lock()
 	l := m.steps.leader

@@ -83,7 +83,9 @@ func (l callerLog) IsOpen(turn uint64) bool {
 	return l.m.steps.open[orderstate.OrderNum(turn)] != nil || l.m.Abandoned()
 }
 
-// outboxRow returns the row for a one-way call, which is the given effect of the turn.
+// outboxRow returns the row for a one-way call, which is the given effect of the turn. A slot's
+// generation grows with each move, so it orders the calls that different shards have made for one
+// key.
 func (t *Turn) outboxRow(effect int, value []byte) tables.Row {
 	p := nested.Position{Entry: t.entry, Effect: effect}
 	if t.keys != nil { // the slot cannot move while the turn is open

@@ -27,7 +27,8 @@ type envSource struct {
 // Enable must be called before the first turn. Until then turns do not maintain the Env.
 func (e *Env) Enable() { e.enabled.Store(true) }
 
-// CheckEnv returns an error if the Env is enabled although turns can overlap.
+// CheckEnv returns an error if the Env is enabled although turns can overlap. The Env supplies the
+// time and random numbers of the one running turn, and turns with different keys run concurrently.
 func (a *App) CheckEnv() error {
 	for _, m := range a.methods {
 		if m.IsKeyed() && a.Env.enabled.Load() {
@@ -69,7 +70,9 @@ func (e *Env) Recorder() *turn.Recorder {
 	return nil
 }
 
-// enterEnv makes the Env use the turn's time and random sequence until leaveEnv.
+// enterEnv makes the Env use the turn's time and random sequence until leaveEnv. The Env serves
+// code that has no context. A turn that locks nothing (scopeNone) can overlap with another, whose
+// source it must not replace.
 func (t *Turn) enterEnv() {
 	env := t.m.app.Env
 	if t.scope == scopeNone || !env.enabled.Load() {

@@ -66,7 +66,8 @@ func (l *ReplayLog) Size() int {
 	return l.log.size
 }
 
-// checkLimit returns the status with which the primary rejects new calls if the log is full.
+// checkLimit returns the status with which the primary rejects new calls if the log is full. l is
+// nil unless the service uses replica.LogReplay.
 func (l *ReplayLog) checkLimit() error {
 	if l == nil || l.Size() < l.limit {
 		return nil
@@ -153,7 +154,8 @@ func (l *ReplayLog) markSkipped(k orderstate.OrderNum, task Task) {
 	l.update(k, func(e *pb.ReplayEntry) { e.Skipped = append(e.Skipped, task.ID()) })
 }
 
-// update modifies entry k, whose step is running, unless it was omitted.
+// update modifies entry k, whose step is running, unless it was omitted. l is nil unless the
+// service uses replica.LogReplay. The entries are sorted, so the search stops at k.
 func (l *ReplayLog) update(k orderstate.OrderNum, modify func(*pb.ReplayEntry)) {
 	if l == nil {
 		return

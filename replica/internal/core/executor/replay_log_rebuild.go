@@ -184,7 +184,8 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 }
 
 // verify accepts a reply in another order, as the replay of a journal does: one listing of a map
-// would otherwise prevent all future joins.
+// would otherwise prevent all future joins. It records the first other difference or defect, such
+// as a missing method.
 func (r *rebuild) verify(got verify.Result) {
 	want := r.entry.Load().GetChecksum()
 	differs := want != verify.NoChecksum && !verify.Reordered(want, got.Checksum)
@@ -204,7 +205,8 @@ func (r *rebuild) stopMachine() {
 	}
 }
 
-// checkKnown returns an error if only a later build can execute e.
+// checkKnown returns an error if only a later build can execute e. Resume is the highest kind of
+// entry that this build knows.
 func checkKnown(e *pb.ReplayEntry) error {
 	switch kind := e.GetKind(); {
 	case kind > uint32(orderstate.Resume):

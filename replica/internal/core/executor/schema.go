@@ -123,6 +123,7 @@ func (m *Machine) beginSchemaUpdate(k orderstate.OrderNum, u *pb.SchemaUpdate) {
 }
 
 // finishSchemaUpdate applies the writes of a migration, which no turn can access, and ends step s.
+// If this replica cannot apply them, it reports a defect, which quarantines it.
 func (m *Machine) finishSchemaUpdate(s step, u *pb.SchemaUpdate) {
 	if migration := u.GetMigration(); migration != nil {
 		r := verify.Result{OrderNum: s.orderNum, Method: "migration " + migration.GetName()}

@@ -64,7 +64,9 @@ func haveOtherKeys(a, b *pb.Schema) bool {
 	})
 }
 
-// hasOutdatedKeys reports whether the keys of a unary call have changed while it was parked.
+// hasOutdatedKeys reports whether the keys of a unary call have changed while it was parked. A
+// schema update can change a method's key option while the call waits for a side effect. A turn
+// without effects has never waited.
 func (t *Turn) hasOutdatedKeys() bool {
 	if t.effects == nil || t.scope != scopeKeys {
 		return false

@@ -260,7 +260,8 @@ func (st *Stream) wakeReader() {
 }
 
 // abort fails the call. The handler's blocked and future stream operations return cause, and the
-// client receives cause regardless of the handler's return value.
+// client receives cause regardless of the handler's return value. Only the first cause counts. An
+// unresumed stream is one that was restored from a checkpoint without its handler.
 func (st *Stream) abort(cause error) {
 	if st.abortErr != nil {
 		return

@@ -39,7 +39,8 @@ func (t *Turn) streamOf(in *streamInput) orderstate.MessageID {
 	return orderstate.MessageID{Session: t.arrival.Session, SeqNum: in.Stream}
 }
 
-// isInput reports whether the turn's entry is a message of a streaming call.
+// isInput reports whether the turn's entry is a message of a streaming call. Only an entry for a
+// request has a body, and t.method is nil for an unknown method.
 func (t *Turn) isInput() bool {
 	if t.body == nil {
 		return false
@@ -82,7 +83,9 @@ func (t *Turn) bindInput() {
 	t.input = in
 }
 
-// NewAbortTurn returns the turn for an entry that aborts or resumes a stream.
+// NewAbortTurn returns the turn for an entry that aborts or resumes a stream. Without tables it
+// locks the whole state. With tables it locks the stream's key, or nothing if the handler has
+// returned.
 func (m *Machine) NewAbortTurn(id orderstate.MessageID) *Turn {
 	if !m.HasTables() {
 		return m.newTurn(scopeState)
@@ -118,7 +121,8 @@ func (t *Turn) streamKey() string {
 	return t.keys[0]
 }
 
-// runtimeFor returns the runtime for a new stream with the given key, which may be empty.
+// runtimeFor returns the runtime for a new stream with the given key, which may be empty. A runtime
+// runs the handlers of its streams one at a time. Without tables, all streams share one.
 func (ss *streams) runtimeFor(key string) *streamRuntime {
 	if !ss.m.HasTables() {
 		return ss.streamRuntime
@@ -203,7 +207,8 @@ func (m *Machine) KeyedStreams(s orderstate.Session) (ids []orderstate.MessageID
 }
 
 // isForeignCaller reports whether a handler of another key is calling. Identifying the goroutine is
-// expensive, and necessary only while steps overlap.
+// expensive, and necessary only while steps overlap. Without tables there are no keys. If none of
+// rt's coroutines is running, the caller cannot be one of them.
 func (rt *streamRuntime) isForeignCaller() bool {
 	if !rt.hasTables {
 		return false

@@ -67,7 +67,9 @@ type sendQueue struct {
 }
 
 // recordInput records an input and discards the outputs that it acknowledges. ok is false if the
-// input is out of sequence or acknowledges output that does not exist.
+// input is out of sequence or acknowledges output that does not exist. freed reports whether it has
+// discarded any. lacksOutputs marks a stream that was restored without its handler, so its client
+// may have outputs that this replica never produced.
 func (out *sendQueue) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -125,7 +127,7 @@ func (out *sendQueue) isFull() bool {
 }
 
 // isOverfull reports whether the window would be full even without the last message, which is then
-// a reply; see Stream.canSend.
+// a reply; see Stream.canSend. disabled is true only in mutation tests.
 func (out *sendQueue) isOverfull() bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -197,7 +199,9 @@ func (out *sendQueue) addToWindow(cost int) {
 	}
 }
 
-// setMemory charges the current and future outputs to a new holding, or frees them if h is nil.
+// setMemory charges the current and future outputs to a new holding, or frees them if h is nil. A
+// holding is a stream's memory account. It counts as blocked while the client leaves the window
+// full.
 func (out *sendQueue) setMemory(h *admission.Holding) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -240,6 +244,7 @@ func (out *sendQueue) currentSender() Sender {
 	return out.sender
 }
 
+// detach stops passing outputs to s, unless a newer RPC has already replaced it.
 func (out *sendQueue) detach(s Sender) {
 	out.mu.Lock()
 	defer out.mu.Unlock()

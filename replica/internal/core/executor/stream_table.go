@@ -109,7 +109,9 @@ func (st *Stream) discharge() {
 	st.out.setMemory(nil)
 }
 
-// abortOverShare makes the primary abort a running stream, and reports whether it will.
+// abortOverShare makes the primary abort a running stream, and reports whether it will. It is
+// called when the stream's user exceeds its share of memory. An abort is a log entry, so a backup
+// cannot decide on one.
 func (ss *streams) abortOverShare(st *Stream) bool {
 	if !ss.m.isLeading() || !st.isRunning() {
 		return false
@@ -247,7 +249,8 @@ func (m *Machine) PruneStreams(
 	return running
 }
 
-// removeIfAbandoned removes a stream that has just ended if no client will fetch its outputs.
+// removeIfAbandoned removes a stream that has just ended if no client will fetch its outputs. A
+// stream is abandoned once its client no longer lists it as open.
 func (ss *streams) removeIfAbandoned(st *Stream) {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
@@ -294,7 +297,8 @@ func (m *Machine) DrainStreams() {
 	m.streams.drain()
 }
 
-// drain is like DrainStreams, but the caller must hold the state lock.
+// drain is like DrainStreams, but the caller must hold the state lock. disabled is true only in
+// mutation tests.
 func (ss *streams) drain() {
 	if disabled(ruleDrain) {
 		return

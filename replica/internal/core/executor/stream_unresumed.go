@@ -54,7 +54,8 @@ func (e *ResumeError) Error() string {
 
 // firstCauses omits the failures that the others may have caused. A handler that resumes wrongly
 // can change the state, and thereby end the Wait of a correct one, whose later writes a recovery
-// would then lose. The next restore shows whether an omitted handler fails on its own.
+// would then lose. The next restore shows whether an omitted handler fails on its own. hadCondition
+// marks a handler that was in Wait at the checkpoint.
 func firstCauses(failures []ResumeFailure) []ResumeFailure {
 	independent := slices.DeleteFunc(slices.Clone(failures), func(f ResumeFailure) bool { return f.hadCondition })
 	if len(independent) == 0 {
@@ -111,7 +112,8 @@ func (st *Stream) restartForCleanup(cause error) {
 // IsUnresumed reports whether st is an open stream without a handler. st may be nil.
 func (st *Stream) IsUnresumed() bool { return st.isRunning() && st.unresumed != nil }
 
-// UnresumedStreams returns the unresumed streams that are still open, in opening order.
+// UnresumedStreams returns the unresumed streams that are still open, in opening order. A stream is
+// unresumed if it was restored from a checkpoint without its handler.
 func (m *Machine) UnresumedStreams() (ids []orderstate.MessageID) {
 	for _, st := range m.streams.all() {
 		if st.IsUnresumed() {

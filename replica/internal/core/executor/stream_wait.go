@@ -193,7 +193,8 @@ func afterKeyedRun(c *coroutine) {
 }
 
 // undo returns the writes that restore the rows that the stream's conditions have last read. It is
-// empty unless a Resume entry is due.
+// empty unless a Resume entry is due. c.wait is a coroutine's call of understudy.Wait, and has a
+// watch once its condition has read rows.
 func (st *Stream) undo() (undo tables.Writes) {
 	for _, c := range st.coroutines {
 		if c.wait != nil && c.wait.watch != nil && !c.done {
@@ -240,7 +241,9 @@ func (rt *streamRuntime) resumeAfter(d time.Duration) {
 	}
 }
 
-// setAlarm schedules the earliest timeout. No condition may be stale.
+// setAlarm schedules the earliest timeout. No condition may be stale. The timeouts are those of
+// understudy.Wait. Only the primary needs the alarm, because it orders the entry that wakes the
+// handler on all replicas.
 func (rt *streamRuntime) setAlarm(now func() int64) {
 	first := int64(noDeadline)
 	for _, c := range rt.waiting {
@@ -310,7 +313,8 @@ func (rt *streamRuntime) handleAlarm() {
 	}
 }
 
-// resumeKeyed runs the handlers of the turn's key that can continue.
+// resumeKeyed runs the handlers of the turn's key that can continue. t.moved is set if this shard
+// no longer serves that key.
 func (t *Turn) resumeKeyed() {
 	rt := t.stream.runtime
 	rt.position.Reset(t.entry, t.m.secret)

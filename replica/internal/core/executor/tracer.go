@@ -188,7 +188,8 @@ func (tr *Tracer) openTurn(k orderstate.OrderNum) *Turn {
 	return tr.m.steps.open[k]
 }
 
-// describeTurn adds the call of t to s. The turn is parked or has ended.
+// describeTurn adds the call of t to s. The turn is parked or has ended. A call is identified by
+// its first entry, which for a stream is the opening.
 func describeTurn(s *replay.Step, t *Turn) {
 	s.Call = uint64(t.entry.OrderNum)
 	s.Method = *t.name

@@ -363,7 +363,9 @@ func (t *Turn) Unlock() {
 	t.unlock()
 }
 
-// unlock is like Unlock, but keeps the turn's claim.
+// unlock is like Unlock, but keeps the turn's claim. The claim is its rank among the calls that
+// wait for a change. t.call is set only for a new request that has had to wait, and an order number
+// shows that it then ran.
 func (t *Turn) unlock() {
 	t.freeAllowance()
 	t.m.leaveStep(&t.step)

@@ -57,7 +57,9 @@ func (m *Method) observeRunTime(took time.Duration) {
 	m.runTime.Store(max(int64(took), m.runTime.Load()/8*7))
 }
 
-// describe prepares a request that is not ordered yet for a wait, and returns its metadata.
+// describe prepares a request that is not ordered yet for a wait, and returns its metadata. Entries
+// without a request (no body) and those that another primary has ordered (fromLog) cannot be
+// rejected for overload, and need no description.
 func (t *Turn) describe(ctx context.Context) (caller metadata.MD) {
 	if t.body == nil || t.fromLog {
 		return nil
@@ -139,7 +141,8 @@ func (t *Turn) stop() {
 	}
 }
 
-// wait calls acquire with a context that also ends with the epoch of an unordered turn.
+// wait calls acquire with a context that also ends with the epoch of an unordered turn. A turn that
+// has an order number must run even if this replica stops being the primary.
 func (t *Turn) wait(ctx context.Context, acquire func(context.Context) error) error {
 	began := time.Now()
 	defer func() { t.waited += time.Since(began) }()
@@ -164,7 +167,8 @@ type Reader struct {
 }
 
 // StartRead waits until a read-only handler may run. The error is that of ctx, or an
-// *admission.Error. Otherwise the caller must call Stop.
+// *admission.Error. Otherwise the caller must call Stop. The handler needs a token, which limits
+// how many run at once; 0 means that none was free.
 func (m *Machine) StartRead(ctx context.Context, i *Invocation, from Arrival) (r Reader, err error) {
 	a := m.app
 	brief := i.Method.cost.IsFast()

@@ -92,7 +92,8 @@ func (m *Machine) stepTurn(ctx context.Context, e Entry) (*Turn, error) {
 	return t, m.steps.awaitSteps(e.OrderNum)
 }
 
-// flush reports the entries that have been started.
+// flush reports the entries that have been started. They are the first d.started of the batch, and
+// leave it. Tests record them through OnTurn.
 func (d *dispatcher) flush() {
 	if d.started == 0 {
 		return
@@ -199,7 +200,9 @@ func (d *dispatcher) run(t *Turn) (dispatching bool) {
 	return d.inline.CompareAndSwap(t, nil)
 }
 
-// setInline lets t use the dispatching goroutine, a keyed turn for at most maxInlineTime.
+// setInline lets t use the dispatching goroutine, a keyed turn for at most maxInlineTime. After
+// that, another goroutine continues with the log, so that a slow turn does not delay other keys.
+// d.armed means that a timer is already pending.
 func (d *dispatcher) setInline(t *Turn) {
 	d.inline.Store(t)
 	if t.lock.Keys != nil && d.armed.CompareAndSwap(false, true) { // a timer per turn would cost too much
@@ -211,7 +214,8 @@ func (d *dispatcher) setInline(t *Turn) {
 }
 
 // resultFollows reports whether the next entry is probably the result of a keyed primary-only turn,
-// as it is when the primary has run the handler in a batch. The caller must own the batch.
+// as it is when the primary has run the handler in a batch. The caller must own the batch. A result
+// is a command, but so is a Wake, which fires a timer.
 func (d *dispatcher) resultFollows(t *Turn) bool {
 	if t.lock.Keys == nil || !t.method.PrimaryOnly || d.started >= len(*d.entries) {
 		return false

@@ -161,7 +161,8 @@ func (t *Turn) storeReply() {
 }
 
 // replayReply makes a stored reply the turn's. It keeps the turn's own place in the log, so it is
-// sent no earlier than the original.
+// sent no earlier than the original. It fails if the idempotency key was used for another request,
+// or its record has not kept the reply.
 func (t *Turn) replayReply(row *idempotency.Row) error {
 	switch {
 	case !row.Matches(t.idempotent):

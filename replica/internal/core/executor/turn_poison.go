@@ -75,7 +75,9 @@ func (noGuard) Isolates(int64) bool       { return false }
 var errSkipped = status.Error(codes.Aborted,
 	"understudy: an operator skipped this call because it crashed the replicas; its side effects may have happened")
 
-// admit asks the guard whether to run a task.
+// admit asks the guard whether to run a task. A task is user code that runs again after a restart.
+// The guard records it so that a crash can be attributed, and skips it at an operator's request. An
+// empty id means that it has recorded nothing.
 func (t *Turn) admit(task Task) bool {
 	m := t.m
 	task.secret = m.secret

@@ -59,7 +59,9 @@ func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 // runsAtPrimaryOnly reports whether the turn's handler runs here while the turn is parked.
 func (t *Turn) runsAtPrimaryOnly() bool { return t.method != nil && t.method.PrimaryOnly && !t.fromLog }
 
-// applyHandlerResult commits a result. written is set if the storage already has its writes.
+// applyHandlerResult commits a result. written is set if the storage already has its writes. The
+// result is that of a handler which only the primary runs. If this release cannot apply all of it,
+// the defect quarantines the replica.
 func (t *Turn) applyHandlerResult(res turn.EffectResult, written bool) error {
 	if res.Err != nil {
 		return res.Err
@@ -158,7 +160,8 @@ func (r *primaryRun) start(ctx context.Context) (_ <-chan struct{}, cancel func(
 	return done, cancel
 }
 
-// deadline returns the caller's deadline. A later primary takes it from the log entry.
+// deadline returns the caller's deadline. A later primary takes it from the log entry. TimeoutMs is
+// 0 if the caller has set none, and t.live is set only at the primary that has received the RPC.
 func (r *primaryRun) deadline() time.Time {
 	t := r.t
 	if t.entry.TimeoutMs == 0 {

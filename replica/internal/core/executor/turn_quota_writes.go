@@ -150,7 +150,8 @@ func (t *Turn) requestSpace(ctx context.Context, r quota.Request, late bool) (gr
 	return t.awaitResult(ctx, p) && len(p.result.GetMessage()) > 0
 }
 
-// refuse fails the transaction of a unary handler.
+// refuse fails the transaction of a unary handler. The cause is the state quota. A plain refusal
+// promises that the call had no effect, so it is possible only before the first side effect.
 func (t *Turn) refuse() {
 	if t.growth.effects > 0 {
 		t.discardAfterEffect(t.env.Tx)
@@ -178,7 +179,9 @@ func (r *primaryRun) admitEffect() error {
 }
 
 // hasSpace reports whether the writes of a run without side effects are admitted. Only the result
-// is replicated, so the decision needs no entry.
+// is replicated, so the decision needs no entry. Writes within the entry's allowance need no
+// permission. Larger ones need a grant of space, which an entry that was ordered above the quota
+// (Exceeded) does not get.
 func (r *primaryRun) hasSpace() bool {
 	request, needed := r.t.needsSpace(r.env.Tx, r.t.flags().Allowance(), false)
 	if !needed {

@@ -18,7 +18,8 @@ type sequencer struct {
 	entered atomic.Uint64
 }
 
-// acquire waits for the turn, or until ctx is done.
+// acquire waits for the turn, or until ctx is done. The queue returns no waiter if the turn was
+// free.
 func (s *sequencer) acquire(ctx context.Context) error {
 	s.mu.Lock()
 	w := s.queue.acquire()
@@ -49,7 +50,8 @@ func (s *sequencer) acquireRead(ctx context.Context, method *string) (slot int, 
 	return w.slot, err
 }
 
-// tryAcquireRead is like acquireRead, but fails instead of waiting.
+// tryAcquireRead is like acquireRead, but fails instead of waiting. It does not overtake waiters,
+// because readers could otherwise starve a turn.
 func (s *sequencer) tryAcquireRead(method *string) (slot int, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -165,7 +167,8 @@ func (q *queue) remove(w *waiter) bool {
 	return true
 }
 
-// grant admits the head of the queue: one turn, or all readers before the next turn.
+// grant admits the head of the queue: one turn, or all readers before the next turn. q.busy means
+// that a turn holds the lock exclusively, and only a reader has a readMethod.
 func (q *queue) grant() {
 	for !q.busy && q.waiting.Len() > 0 {
 		w := q.waiting.Front().Value.(*waiter)
@@ -182,7 +185,9 @@ func (q *queue) grant() {
 	}
 }
 
-// slow returns the methods of the readers that were already active at the previous call.
+// slow returns the methods of the readers that were already active at the previous call. An unused
+// slot has no method. since is the number of calls before the read began, so a difference of 2
+// spans a whole interval.
 func (q *queue) slow() (methods []string) {
 	q.polls++
 	for _, p := range q.slots {

@@ -208,7 +208,8 @@ func (st *stepTable) park(t *Turn, s stepSummary) {
 }
 
 // claim waits until turn k is parked, and reserves it for one result. It returns nil if the turn
-// will get no further result.
+// will get no further result. A parked turn waits for the result of a side effect. parking.stop is
+// set if it was interrupted, and st.stopped if the incarnation has ended.
 func (st *stepTable) claim(k orderstate.OrderNum) *Turn {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -372,6 +373,7 @@ type SlowTurn struct {
 }
 
 // SlowTurns returns the turns that already held their keys at the previous call, oldest first.
+// polled marks those that an earlier call has seen.
 func (m *Machine) SlowTurns() (slow []SlowTurn) {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()

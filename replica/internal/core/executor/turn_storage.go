@@ -134,8 +134,10 @@ func (t *Turn) applyRecorded(writes [][]byte) {
 	}
 }
 
-// AwaitOrdered waits until the log has every write that a read-only stream can have seen so far,
-// or until the replica can no longer order them.
+// AwaitOrdered waits until the log has every write that a read-only stream can have seen so far, or
+// until the replica can no longer order them. Only a primary-only handler that writes to the
+// service's own storage exposes writes before they are logged. r is the run of such a handler, if
+// its turn is open.
 func (m *Machine) AwaitOrdered(ctx context.Context) error {
 	r := m.app.Env.storage.Load()
 	if r == nil || !r.env.Writes.Used() {

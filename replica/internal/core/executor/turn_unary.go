@@ -200,7 +200,9 @@ func (t *Turn) fail(err error) {
 // keepsWrites reports whether a handler with the given reply commits. Only tables roll back.
 func (t *Turn) keepsWrites(reply *replies.Reply) bool { return reply.Status == nil || !t.m.HasTables() }
 
-// commit applies the turn's writes, unless they are rolled back.
+// commit applies the turn's writes, unless they are rolled back. A turn is interrupted if its side
+// effect will get no result. It then continues outside any step of the log, and must commit
+// nothing, because no other replica does.
 func (t *Turn) commit(writes tables.Writes) {
 	if t.effects != nil {
 		t.fail(t.effects.interrupted) // even if the handler ignored the error

@@ -52,7 +52,9 @@ func (t *Turn) yields() bool {
 	return len(t.caller[wire.ChainKey]) == 0
 }
 
-// awaitClaim waits until no claim blocks that of the turn, if it has one.
+// awaitClaim waits until no claim blocks that of the turn, if it has one. A claim ranks a call
+// among those that have waited for a change (RetryOnChange), so that a later call does not take
+// what an earlier one has waited for.
 func (t *Turn) awaitClaim(ctx context.Context) error {
 	if !t.claim.IsBlocked() {
 		return nil
@@ -72,6 +74,8 @@ func (t *Turn) recordReads(tx *tables.Tx) {
 }
 
 // expectReturn lets a backup remember a call that waits, which returns to it after a takeover.
+// t.live is set only at the primary that has received the call, and WaitMs only if the handler has
+// returned RetryOnChange.
 func (t *Turn) expectReturn() {
 	if t.live != nil || t.reply.WaitMs == 0 {
 		return
@@ -80,7 +84,9 @@ func (t *Turn) expectReturn() {
 	t.m.Waiters.Expect(waiters.Call{Keys: t.keys}, t.reply.Wait())
 }
 
-// Attempt describes the run of a handler whose reply asks the call to wait.
+// Attempt describes the run of a handler whose reply asks the call to wait. The call's rank among
+// the waiters is the order number of its first attempt, which a repeated request carries in
+// arrival.Rank.
 func (t *Turn) Attempt() waiters.Attempt {
 	a := t.method.attempt(t.env.Tx, t.reply)
 	a.Claim = t.claim
