@@ -46,6 +46,7 @@ type Backup struct {
 // NewBackup returns a backup in the given epoch whose application state includes the compacted
 // entries of h. Those entries are not assumed to be stable. start is the epoch's first order
 // number, or 0 if unknown. It returns a [DivergedError] if the epoch supersedes part of the state.
+// An epoch supersedes the entries of older epochs from its first order number on.
 func NewBackup(h *History, epoch Epoch, start OrderNum) (*Backup, error) {
 	b := &Backup{
 		h: h, acknowledged: epoch, pendingDestOrder: map[OrderNum]Ordered{}, early: map[Session][]SeqNum{},
@@ -113,6 +114,7 @@ func (b *Backup) changesSince(last OrderNum) Changes {
 }
 
 // IsAnnounced reports whether an order entry that is not in the log yet matches m's ID and digest.
+// The index of those pending entries is built on demand.
 func (b *Backup) IsAnnounced(m Message) bool {
 	if len(b.pendingDestOrder) == 0 {
 		return false
@@ -142,6 +144,8 @@ func (b *Backup) addPending(o Ordered) {
 	}
 }
 
+// removePending removes o from the entries that wait to be appended to the log, and from their
+// index, which is nil until IsAnnounced needs it.
 func (b *Backup) removePending(o Ordered) {
 	delete(b.pendingDestOrder, o.OrderNum)
 	switch {
@@ -289,7 +293,8 @@ func (b *Backup) appendReady() error {
 }
 
 // Discard drops an unordered message that its client no longer retains. It keeps a message that is
-// ordered or announced.
+// ordered or announced. A message is announced if its entry has arrived, but is not in the log yet.
+// The order number 0 marks an unordered message.
 func (b *Backup) Discard(id MessageID) {
 	s := b.h.sessions.open(id.Session)
 	if s == nil {
@@ -327,7 +332,8 @@ func (b *Backup) resolveEarly(n Session, ordered Kind) {
 }
 
 // dropEarly discards the requests buffered for unopened sessions that no longer have a pending Open
-// entry. It keeps the messages that open sessions, because the primary may still order them.
+// entry. It keeps the messages that open sessions, because the primary may still order them. Those
+// have the sequence number 0, and a session's number is the order number of its Open entry.
 func (b *Backup) dropEarly() {
 	for n, early := range b.early {
 		if o, ok := b.pendingDestOrder[OrderNum(n)]; ok && o.Kind == Open {
@@ -414,7 +420,9 @@ func (b *Backup) Dispatched() OrderNum { return b.executed }
 // are not stable or that Next has not returned.
 func (b *Backup) Compact(k OrderNum) { b.h.compact(min(k, b.stable, b.executed)) }
 
-// LearnStable records the stable point reported by the primary of the given epoch.
+// LearnStable records the stable point reported by the primary of the given epoch. The report
+// counts only in the current epoch, and once its start is known: before that, the local log may
+// hold entries that the epoch discards.
 func (b *Backup) LearnStable(epoch Epoch, stable OrderNum) Changes {
 	stable = min(stable, b.Last())
 	if epoch != b.acknowledged || !b.started || stable <= b.stable {
@@ -564,7 +572,7 @@ func (b *Backup) adopt(table epochTable) error {
 	return nil
 }
 
-// Clone returns an independent copy.
+// Clone returns an independent copy. The copy rebuilds the index pendingByID on demand.
 func (b *Backup) Clone() *Backup {
 	c := *b
 	c.h = b.h.clone()

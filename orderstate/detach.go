@@ -73,7 +73,8 @@ func (b *Backup) Detach(n Session) (number uint64, ok bool) {
 }
 
 // Attached returns the sorted sessions that are attached or await a detach confirmation. The caller
-// reports them to the primary on a new stream.
+// reports them to the primary on a new stream. It returns none until the epoch's start is known,
+// because the start clears all attachments.
 func (b *Backup) Attached() []Session {
 	if !b.started {
 		return nil

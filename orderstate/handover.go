@@ -51,7 +51,8 @@ func (p *Primary) Demote() (*Backup, error) {
 // AcceptHandover begins a takeover of epoch e, whose start the former primary recorded in etcd. All
 // in-sync peers hold every earlier entry, so [Takeover.Complete] may be called at once. An error
 // changes nothing. The caller can then fall back to BeginTakeover, unless the error is a
-// [FencedError] or [DivergedError].
+// [FencedError] or [DivergedError]. b.started means that the start of the former primary's epoch is
+// known.
 func (b *Backup) AcceptHandover(e Epoch, first OrderNum, peers []Replica) (*Takeover, error) {
 	in := b.acknowledged
 	last := b.Last()

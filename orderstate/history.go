@@ -254,7 +254,9 @@ func (h *History) canAppend(o OrderInfo) bool {
 	}
 }
 
-// append adds o to the log. o must satisfy canAppend, and its message, if any, must be held.
+// append adds o to the log. o must satisfy canAppend, and its message, if any, must be held. A
+// request also advances its session's low-water mark, the sequence number up to which the client
+// retries no call.
 func (h *History) append(o Ordered) {
 	h.order.push(o)
 	h.lastTime = max(h.lastTime, o.Time)
@@ -274,7 +276,9 @@ func (h *History) append(o Ordered) {
 	}
 }
 
-// compact discards the entries up to k and their messages. They must be executed and stable.
+// compact discards the entries up to k and their messages. They must be executed and stable. An
+// expired session is forgotten only with its Expire entry, because a snapshot at an earlier entry
+// must still include it.
 func (h *History) compact(k OrderNum) {
 	if k <= h.compacted {
 		return
@@ -353,7 +357,9 @@ func (h *History) clone() *History {
 	return &c
 }
 
-// unstableEffects returns the entries above stable that hold back replies.
+// unstableEffects returns the entries above stable that hold back replies. These are session
+// openings, commands and forwarded requests, whose messages no client could resend after a
+// failover.
 func (h *History) unstableEffects(stable OrderNum) (effects []OrderNum) {
 	for _, o := range h.Above(stable) {
 		if h.holdsReplies(o.OrderInfo) {

@@ -20,7 +20,8 @@ func (l *load) add(messages, bytes int) {
 
 func (l *messageLog) bytes() int { return l.waiting.bytes + l.logged }
 
-// add stores an unordered message, replacing any with the same ID.
+// add stores an unordered message, replacing any with the same ID. s is its session, or nil if that
+// is unknown. A replacement changes only the count of bytes.
 func (l *messageLog) add(s *session, m Message) {
 	old, held := l.held[m.MessageID]
 	n := 1

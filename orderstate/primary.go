@@ -127,7 +127,9 @@ func (p *Primary) Classify(id MessageID, answeredUpTo SeqNum) Verdict {
 	return v
 }
 
-// classify is Classify without recording the low-water mark.
+// classify is Classify without recording the low-water mark. That mark is the sequence number up to
+// which the client has finished its calls. Their records may be gone, so a late copy must not count
+// as Fresh.
 func (p *Primary) classify(id MessageID, answeredUpTo SeqNum) Verdict {
 	s := p.h.sessions.open(id.Session)
 	switch {
@@ -166,7 +168,9 @@ func (p *Primary) OrderWithTimeout(m Message, now int64, timeoutMs uint32) (o Or
 func (p *Primary) SetQuota(quota uint8) { p.quota = quota }
 
 // Open orders the opening of a session. If n already has an open session, the verdict is Duplicate
-// and o has only its OrderNum, Session and Kind set.
+// and o has only its OrderNum, Session and Kind set. n is the client's random identifier, which
+// makes a retry recognizable. A session's number is the order number of its opening, whose message
+// has the sequence number 0.
 func (p *Primary) Open(n Nonce, digest uint64, body any, now int64) (o OrderInfo, v Verdict, changes Changes) {
 	if known, ok := p.h.sessions.byNonce[n]; ok {
 		return OrderInfo{OrderNum: OrderNum(known), Session: known, Kind: Open}, Duplicate, Changes{}
@@ -415,7 +419,7 @@ func (p *Primary) Require(r Replica) Changes {
 
 // Exempt lets the primary become ready to serve without backup r. Committing an entry still needs
 // r's acknowledgement. Until r has acknowledged the epoch's start, the caller must not send replies
-// for uncommitted entries.
+// for uncommitted entries. r is marked like a joiner, for which ReadyToServe does not wait either.
 func (p *Primary) Exempt(r Replica) Changes {
 	a, ok := p.members[r]
 	if !ok {
@@ -427,7 +431,8 @@ func (p *Primary) Exempt(r Replica) Changes {
 	return Changes{Ready: wasReady != p.ReadyToServe()}
 }
 
-// Remove stops requiring acknowledgements from r. First remove r from the in-sync set in etcd.
+// Remove stops requiring acknowledgements from r. First remove r from the in-sync set in etcd. That
+// may release replies to the clients that are detached at r, which have waited for it.
 func (p *Primary) Remove(r Replica) Changes {
 	if _, ok := p.members[r]; !ok {
 		return Changes{}

@@ -91,7 +91,8 @@ func (t *sessionTable) begin(n Session, nonce Nonce) {
 	t.byNonce[nonce] = n
 }
 
-// end expires session n at entry k and drops its unordered messages.
+// end expires session n at entry k and drops its unordered messages. Those have the order number 0.
+// The session stays in the table until entry k is compacted.
 func (t *sessionTable) end(n Session, k OrderNum, log *messageLog) {
 	s := t.known[n]
 	for q, at := range s.calls {
@@ -106,7 +107,9 @@ func (t *sessionTable) end(n Session, k OrderNum, log *messageLog) {
 	}
 }
 
-// answer advances the low-water mark and drops the unordered messages up to it.
+// answer advances the low-water mark and drops the unordered messages up to it. The client retries
+// no call up to that mark, so those messages (order number 0) will never be ordered. The ordered
+// ones stop counting as outstanding.
 func (s *session) answer(mark SeqNum, log *messageLog) {
 	if mark <= s.answered {
 		return

@@ -124,7 +124,9 @@ func (s *Source) Start(e Epoch, first, stable OrderNum, earlier []Start) error {
 	return nil
 }
 
-// learn records the first order numbers of epochs. starts must include the current epoch.
+// learn records the first order numbers of epochs. starts must include the current epoch. first is
+// that epoch's start. It drops the retained entries that the epochs discard. Stable entries are the
+// same in every epoch, so a new epoch begins with those counted as held.
 func (s *Source) learn(first OrderNum, starts ...Start) error {
 	table, err := s.epochs.with(starts...)
 	if err != nil {
@@ -346,7 +348,9 @@ func (s *Source) PendingRemoteOrder() []Announcement {
 
 // Multicast returns the order entries not yet forwarded to one replica, and a new cursor (FIG. 8,
 // second loop). reflected is the previous cursor for that replica, or 0 on a new stream. Unlike in
-// the figure, forwarded entries stay in pendingRemoteOrder until they are committed.
+// the figure, forwarded entries stay in pendingRemoteOrder until they are committed. The cursor
+// counts batches in order of arrival, but the list is sorted by position. An element's field newest
+// bounds the arrivals up to it, so the backward search can stop early.
 func (s *Source) Multicast(reflected uint64) (destOrderInfo []Announcement, now uint64) {
 	list := s.pendingRemoteOrder.all()
 	from := len(list)
@@ -435,7 +439,7 @@ func (s *Source) Accept(r Reply) Decision {
 
 // acknowledged reports whether every required backup has acknowledged the entry of reply r (the
 // stable acknowledgement rule). It is false if the client's list of those backups is older than
-// r's.
+// r's. s.number is the version of that list, or 0 if none has arrived in this epoch.
 func (s *Source) acknowledged(r Reply) bool {
 	if s.number == 0 || s.number < r.Number {
 		return false

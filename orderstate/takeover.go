@@ -87,7 +87,8 @@ func (t *Takeover) Start(e Epoch, first OrderNum, earlier []Start) (Changes, err
 }
 
 // MergePeer merges epoch starts and entries from a peer. It returns a [FencedError] if a newer
-// epoch exists, or a [DivergedError] if the local log conflicts and the replica cannot take over.
+// epoch exists, or a [DivergedError] if the local log conflicts and the replica cannot take over. A
+// start of this takeover's own epoch is refused too, because only this replica may choose it.
 func (t *Takeover) MergePeer(starts []Start, order []Run) error {
 	for _, s := range starts {
 		if s.Epoch >= t.epoch {
@@ -323,7 +324,7 @@ func (t *Takeover) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 }
 
 // dropWaiting discards all unordered messages. Clients resend them when they retry, and those of
-// abandoned calls would otherwise leak.
+// abandoned calls would otherwise leak. The order number 0 marks such a message.
 func (h *History) dropWaiting() {
 	for _, s := range h.sessions.known {
 		for q, k := range s.calls {

@@ -301,6 +301,7 @@ func (t *Takeover) Valid() error {
 	return errors.Join(errs...)
 }
 
+// valid checks that the epochs ascend, and that epochs and order numbers count from 1.
 func (t *epochTable) valid() error {
 	for i, s := range t.starts {
 		isAscending := i == 0 || t.starts[i-1].Epoch < s.Epoch
