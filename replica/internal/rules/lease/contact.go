@@ -36,7 +36,9 @@ type Read struct {
 	Err        error
 }
 
-// RecordRead records the result of a read. Reads may overlap.
+// RecordRead records the result of a read. Reads may overlap. It also measures for how long this
+// replica's reads have succeeded while the primary was stranded, that is, had neither the store nor
+// a lease. A failure restarts that measurement.
 func (c *Contact) RecordRead(r Read, t timeouts.Set) {
 	switch {
 	case r.Start < c.lastRead: // a later read has succeeded
@@ -76,7 +78,8 @@ func (c *Contact) IsReadDue(now time.Duration) bool {
 }
 
 // ObservePrimary records what the primary reports: whether its reads are failing, and whether its
-// lease has expired. Pass false for both when the primary changes.
+// lease has expired. Pass false for both when the primary changes. A primary with both problems is
+// stranded. If it recovers, the wait to replace it starts again.
 func (c *Contact) ObservePrimary(cutOff, leaseExpired bool) {
 	c.primaryCutOff = cutOff
 	c.primaryStranded = cutOff && leaseExpired
@@ -93,6 +96,8 @@ func (c *Contact) IsPrimaryStranded() bool { return c.primaryStranded }
 
 // ShouldReplacePrimary reports whether the primary counts as failed although it responds. The wait
 // is shorter if clients report that it does not answer them, which a store's outage cannot explain.
+// It measures for how long this replica could read the store while the primary had neither the
+// store nor a lease.
 func (c *Contact) ShouldReplacePrimary(t timeouts.Set, clientsBlocked bool) bool {
 	wait := t.Stranded()
 	if clientsBlocked {

@@ -25,7 +25,9 @@ func (r Return) RoundTrip(now time.Duration, t timeouts.Set) time.Duration {
 }
 
 // Receive records a return, and reports whether it did. It ignores a stamp that was never sent.
-// Under load it also skips most returns, which would add little to the lease.
+// Under load it also skips most returns, which would add little to the lease. A stamp is the
+// primary's clock reading in a message. By returning it, a backup proves that it still followed
+// this primary at that time.
 func (e *Echo) Receive(r Return, now time.Duration, t timeouts.Set) bool {
 	// A stamp from the future would keep renewing the lease after this backup has been elected.
 	if r.Stamp <= 0 || r.Stamp > r.Sent {

@@ -78,6 +78,7 @@ func (l *Lease) Confirm(start time.Duration) {
 // The poll looks for a successor whose election a rollback has erased. Fewer replicas than the
 // floor cannot have served a write by themselves. After a long lapse that proves nothing, because
 // an operator may have lowered the floor or added a replica, and the rollback has erased that too.
+// trustedUntil is 0 if this primary was never confirmed, or has resigned.
 func (l *Lease) MaxSilentPeers(minInSync int, now time.Duration) int {
 	isLongLapse := now-l.trustedUntil > l.timeouts.StoreElection()
 	if l.trustedUntil == 0 || isLongLapse {
@@ -131,7 +132,8 @@ func (e Evidence) suggestsRival() bool {
 }
 
 // Renew renews the lease from the oldest echo of all members, or from now if there are none. A
-// majority would not suffice, because any one member can be elected.
+// majority would not suffice, because any one member can be elected. An echo is a timestamp of this
+// primary that a backup has returned, which proves that the backup still followed it at that time.
 func (l *Lease) Renew(e Evidence, now time.Duration) {
 	from := now
 	if e.members > 0 {
@@ -160,7 +162,9 @@ func (l *Lease) echoesReplaceReads(e Evidence, now time.Duration) bool {
 }
 
 // SteadyFor returns how long the group stays steady if no further echo arrives and the record needs
-// no change. The result is not positive if the primary must read the store frequently now.
+// no change. The result is not positive if the primary must read the store frequently now. In a
+// steady group, all backups promptly return (echo) the primary's timestamps, which renews the lease
+// without the store. e.oldest is 0 if one never has, or if there is no backup.
 func (l *Lease) SteadyFor(e Evidence, now time.Duration) time.Duration {
 	if e.oldest == 0 || e.suggestsRival() || !l.echoesReplaceReads(e, now) {
 		return 0

@@ -71,6 +71,8 @@ func (p Poll) Confirms(m record.Member) bool {
 }
 
 // CountSilent returns how many of the polled incarnations have not reported their store version.
+// That version is the newest state of the store that a replica has seen. Only a replica that knows
+// the group reports one.
 func (p Poll) CountSilent() (n int) {
 	for _, r := range p {
 		if !r.IsAlive() || !r.KnowsGroup {
@@ -81,7 +83,8 @@ func (p Poll) CountSilent() (n int) {
 }
 
 // CheckNoSurvivor returns an error if a polled replica may hold state, for example of a group that
-// the store has lost. It would discard that state to join a restored group.
+// the store has lost. It would discard that state to join a restored group. A replica without state
+// reports the epoch 0.
 func (p Poll) CheckNoSurvivor() error {
 	for _, r := range p {
 		switch {

@@ -160,7 +160,8 @@ func (s Start) Next() StartStep {
 }
 
 // Reconsider is like Next for a replica that is joining, but that no primary has answered yet. It
-// returns why the incarnation must end so that the next one can act differently, or nil.
+// returns why the incarnation must end so that the next one can act differently, or nil. Only a
+// development group that is down can be replaced without being named in the operator's plan.
 func (s Start) Reconsider() error {
 	switch step := s.Next(); {
 	case step.Action == StartRecover:

@@ -32,7 +32,8 @@ type backlogSample struct {
 // no window is evicted.
 //
 // A backup that would hold the group below a quarter of its former rate is faulty rather than
-// overloaded, so it gets no window.
+// overloaded, so it gets no window. The window is the number of entries by which the primary may
+// run ahead of p, or 0 for no limit.
 func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.Duration) {
 	b := &p.stream.backlog
 	b.wasFull = full
@@ -92,7 +93,8 @@ func (p *Peer) isActive() bool {
 }
 
 // Credit returns how many more calls the primary may start before a backup has executed more, and
-// whether there is such a limit. executed is the primary's last executed entry.
+// whether there is such a limit. executed is the primary's last executed entry. Only a paced backup
+// sets a limit: one that has fallen behind, and was given a maximum backlog, its window.
 func (tr *Tracker) Credit(executed orderstate.OrderNum, now time.Duration) (calls int, limited bool) {
 	calls = math.MaxInt
 	tr.slowest = nil

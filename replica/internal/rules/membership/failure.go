@@ -210,6 +210,7 @@ func (tr *Tracker) isAtAnyBackup(k orderstate.OrderNum) bool {
 
 // NeedsChecks reports whether the group's record may have to change soon for a reason other than a
 // late heartbeat. If not, the caller need not call CheckMembers while all echoes are on time.
+// tr.draining is a backup for whose full log new calls are waiting.
 func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
 	if tr.draining != nil || tr.isLogNearlyFull(in) {
 		return true
@@ -284,7 +285,9 @@ func (tr *Tracker) isBrieflyPaused(p *Peer, now time.Duration) bool {
 	return isRecent && isBrief && p.isActive()
 }
 
-// isWorking reports whether a backup with a backlog is expected to reduce it.
+// isWorking reports whether a backup with a backlog is expected to reduce it. It must have made
+// progress recently. It gets extra time for the primary's slowest entry (turns.longest), which may
+// take it as long.
 func (tr *Tracker) isWorking(p *Peer, now time.Duration) bool {
 	s := &p.stream
 

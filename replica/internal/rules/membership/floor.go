@@ -235,6 +235,8 @@ func (tr *Tracker) MustRefuseSessions(f Floor) bool {
 }
 
 // HasUnknownLog reports whether a retained member may hold entries that this primary has not seen.
+// The takeover has continued without the log of a retained or skipped member. That log stays
+// unknown until the member's first acknowledgement in this epoch (inEpoch).
 func (tr *Tracker) HasUnknownLog() bool {
 	return tr.Peers.has(func(p *Peer) bool {
 		isExempt := p.retained || p.skipped
@@ -261,7 +263,9 @@ func (tr *Tracker) MayReply(k orderstate.OrderNum, atStable bool, f Floor) bool 
 
 // MayRunEffect reports whether the step of entry k may run a side effect. Every later primary
 // must have the entry, and MinInSync replicas must have it unless that would deadlock.
-// isDurable reports whether the primary's journal has it.
+// isDurable reports whether the primary's journal has it. The deadlock arises if a joiner's
+// snapshot waits for the handler, which waits for a failed member. That member is then revoked: it
+// can no longer be elected, so it need not have the entry.
 func (tr *Tracker) MayRunEffect(k orderstate.OrderNum, isDurable bool, in Input) bool {
 	if tr.isSnapshotOverdue(in) {
 		return tr.isStableWithout((*Peer).IsRevoked, k, isDurable)
@@ -270,7 +274,8 @@ func (tr *Tracker) MayRunEffect(k orderstate.OrderNum, isDurable bool, in Input)
 }
 
 // isSnapshotOverdue reports whether a joiner that the floor needs has waited too long for the
-// primary's handlers to return.
+// primary's handlers to return. snapshotAt is when the joiner requested the snapshot that those
+// handlers block, or 0.
 func (tr *Tracker) isSnapshotOverdue(in Input) bool {
 	isOverdue := func(p *Peer) bool {
 		awaitsSnapshot := p.stage == Empty && p.stream.snapshotAt != 0

@@ -204,7 +204,8 @@ func (ps Peers) UnresolvedEvictions() []record.Member {
 }
 
 // Electable returns the peers that the store should list as in-sync, by name. The store holds one
-// incarnation per name, so a connected one is preferred.
+// incarnation per name, so a connected one is preferred. A revoked peer is omitted: the primary
+// still waits for it, but has removed it from the store.
 func (ps Peers) Electable() map[string]record.Member {
 	byName := map[string]record.Member{}
 	for _, p := range ps {
@@ -237,7 +238,8 @@ func (ps Peers) Echoes() (all lease.Echoes) {
 }
 
 // RecordPing restarts a disconnected member's time to reopen its stream, once per stream. A backup
-// pings the primary first, which on a slow link uses most of that time.
+// pings the primary first, which on a slow link uses most of that time. lostAt is when that time
+// began, or 0 if the member has not lost a stream.
 func (ps Peers) RecordPing(incarnation uint64, now time.Duration) {
 	for _, p := range ps {
 		if p.Member.Incarnation == incarnation && p.lostAt != 0 && !p.pinged {

@@ -36,7 +36,9 @@ func (e evictions) record(process uint64, now, minProbation time.Duration, lasti
 	return next.probation
 }
 
-// isOnProbation reports whether a joiner must replicate longer before it is required.
+// isOnProbation reports whether a joiner must replicate longer before it is required. Probation
+// keeps a replica that fails repeatedly from delaying calls each time. It runs from when the joiner
+// caught up, or last lapsed by a heartbeat timeout or a lagging disk.
 func (tr *Tracker) isOnProbation(p *Peer, f Floor) bool {
 	s := &p.stream
 	tooEarly := s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < tr.evictions[p.process].probation

@@ -117,7 +117,9 @@ func (tr *Tracker) HasCompleteJournals(f Floor) bool {
 	return f.MinInSync <= 1 && tr.order.Stable() >= max(tr.quorum, tr.order.First()-1)
 }
 
-// AwaitsCopies reports whether the progress of a disk may change the result of CheckMembers.
+// AwaitsCopies reports whether the progress of a disk may change the result of CheckMembers. An
+// eviction waits until enough other disks hold the log. That also applies to a skipped peer, one
+// without whose answer the takeover has continued.
 func (tr *Tracker) AwaitsCopies() bool {
 	return tr.Peers.has(func(p *Peer) bool {
 		awaitsEviction := p.IsSkipped() && !p.retained
@@ -133,6 +135,8 @@ type diskLag struct {
 	began  time.Duration
 }
 
+// observe records the disk's last entry and the quorum point. Once the disk has reached the entry
+// being timed (target), the timing restarts with the current quorum point.
 func (l *diskLag) observe(durable, quorum orderstate.OrderNum, now time.Duration) {
 	switch {
 	case durable >= quorum:

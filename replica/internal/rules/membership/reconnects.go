@@ -34,7 +34,8 @@ func (tr *Tracker) awaitedFrom(p *Peer) awaitedAck {
 }
 
 // countReconnect records that p has opened a stream. The count starts again if p has made progress
-// since its last one.
+// since its last one. Nothing is counted if p owes no acknowledgement, or has yet to send its first
+// one in this epoch (inEpoch is false). See isReconnectingInVain for the use of the count.
 func (tr *Tracker) countReconnect(p *Peer, now time.Duration) {
 	switch awaited := tr.awaitedFrom(p); {
 	case awaited == awaitedAck{} || !p.inEpoch:

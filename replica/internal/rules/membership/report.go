@@ -117,7 +117,8 @@ func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 
 // permitPause lets one replica at a time pause. A paused backup cannot take over promptly, and all
 // replicas see the same log, so they would start their routine checkpoints together. Safety does
-// not depend on the permission.
+// not depend on the permission. To pause is to stop executing for a Snapshot or Restore. ownPause
+// is set while the primary does so.
 func (tr *Tracker) permitPause(p *Peer, r *Result) {
 	if s := &p.stream; !s.report.WantsPause {
 		s.mayPause = false

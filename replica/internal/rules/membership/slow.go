@@ -84,7 +84,9 @@ type answerTimer struct {
 	mean    time.Duration // of the previous window
 }
 
-// observe records a report that the backup holds the entries up to held.
+// observe records a report that the backup holds the entries up to held. target is the entry being
+// timed, or 0. Squaring weights each sample by its duration, because a longer pause delays more
+// calls.
 func (a *answerTimer) observe(held orderstate.OrderNum, now time.Duration) {
 	if a.target != 0 && held >= a.target {
 		took := float64(now - a.askedAt)

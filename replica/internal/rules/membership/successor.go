@@ -153,7 +153,8 @@ func (tr *Tracker) Donor(view record.State, avoid string, f Floor) (record.Repli
 }
 
 // HasBackup reports whether a connected backup is certain to be in-sync, and would therefore keep
-// the state if the primary stopped.
+// the state if the primary stopped. A revoked backup has already been removed from the store's
+// in-sync set.
 func (tr *Tracker) HasBackup(now time.Duration) bool {
 	return tr.Peers.has(func(p *Peer) bool {
 		mayLeave := p.mayBeEvicted() || p.isStopping()

@@ -145,7 +145,8 @@ func (tr *Tracker) admitted(in Input) orderstate.OrderNum {
 // ThrottledBy returns the peer for which new requests may have to wait, or nil.
 func (tr *Tracker) ThrottledBy() *Peer { return cmp.Or(tr.draining, tr.throttle.joiner, tr.slowest) }
 
-// MustDelay reports whether a new request must wait for the peer that ThrottledBy returns.
+// MustDelay reports whether a new request must wait for the peer that ThrottledBy returns. That is
+// a joiner that could not otherwise catch up, or a backup whose log is full (draining).
 func (tr *Tracker) MustDelay(in Input) bool {
 	if t := &tr.throttle; t.joiner != nil {
 		// Admit one request for every two entries that the joiner has processed since throttling

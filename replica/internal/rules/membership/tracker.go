@@ -88,7 +88,9 @@ func (r *Result) add(k Kind, p *Peer, cause error) {
 
 func (r *Result) merge(ch orderstate.Changes) { r.Changes = r.Merge(ch) }
 
-// NewTracker returns the tracker of an epoch that starts now, with the peers of its takeover.
+// NewTracker returns the tracker of an epoch that starts now, with the peers of its takeover. A
+// peer is skipped if the takeover has continued without its answer, and has left its eviction to
+// the tracker.
 func NewTracker(order *orderstate.Primary, peers Peers, t timeouts.Set, now time.Duration) (*Tracker, Result) {
 	tr := &Tracker{Peers: peers, order: order, timeouts: t, began: now, evictions: evictions{}}
 	var r Result
@@ -146,6 +148,8 @@ func (tr *Tracker) Disconnect(p *Peer, now time.Duration) (r Result) {
 	return r
 }
 
+// disconnect implements Disconnect, and adds the changes to r. A member's time to reconnect starts
+// now, and one ping may restart it.
 func (tr *Tracker) disconnect(p *Peer, now time.Duration, r *Result) {
 	p.stream = stream{}
 	tr.stopThrottle(p, r)
@@ -242,7 +246,8 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 }
 
 // Echo records a returned stamp, and reports whether Peers.Echoes has changed. elapsed is the time
-// on the clock of the stamps.
+// on the clock of the stamps. A stamp is the primary's clock reading in a message. Its return
+// renews the lease and measures the round trip.
 func (tr *Tracker) Echo(p *Peer, ret lease.Return, elapsed time.Duration) bool {
 	if !p.echo.Receive(ret, elapsed, tr.timeouts) {
 		return false

@@ -68,7 +68,8 @@ func newMismatch(first, last orderstate.OrderNum, delta Digest) *Mismatch {
 }
 
 // merge combines d, which may be nil, with a later mismatch. The result describes the first
-// significant mismatch, or else the first.
+// significant mismatch, or else the first. A mismatch is significant if messages or status codes
+// differ, not only error texts or metadata. The methods of the other mismatches go to OtherMethods.
 func (d *Mismatch) merge(later *Mismatch) *Mismatch {
 	switch {
 	case d == nil:
@@ -196,7 +197,9 @@ func (c *Comparison) locate(t *peerSums, local *Sums) *Mismatch {
 	return found
 }
 
-// difference returns a minus b, without the part in which the two replicas may differ.
+// difference returns a minus b, without the part in which the two replicas may differ. Another
+// build may encode equal messages differently, so only the bits that do not depend on the encoding
+// count then.
 func (c *Comparison) difference(a, b Digest) Digest {
 	if c.otherBuild {
 		return a.Minus(b).portable()

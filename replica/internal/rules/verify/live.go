@@ -47,6 +47,7 @@ func (l *Live) Receive(e orderstate.Epoch, last orderstate.OrderNum, sums []uint
 
 // RestartAfter records that the replica has adopted the primary's sum at entry k. It keeps the sums
 // that await Check, because they may cover later entries and the primary does not send them again.
+// A sum is the running total of the entries' digests. l.with is nil until a primary has sent one.
 func (l *Live) RestartAfter(k orderstate.OrderNum) {
 	next := NewComparisonAfter(k)
 	if l.with != nil {
@@ -56,7 +57,9 @@ func (l *Live) RestartAfter(k orderstate.OrderNum) {
 	l.with = next
 }
 
-// Covers reports whether the entries up to k need no further comparison with the primary.
+// Covers reports whether the entries up to k need no further comparison with the primary. Entries
+// up to l.since precede this replica's time as a backup. l.with is nil until a primary has sent
+// digests.
 func (l *Live) Covers(k orderstate.OrderNum) bool {
 	if k <= l.since {
 		return true
@@ -112,7 +115,8 @@ func (l *Live) Disconnected(e Evidence) (d *Mismatch) {
 	return d
 }
 
-// Judge returns the verdict on a result of Check or Disconnected.
+// Judge returns the verdict on a result of Check or Disconnected. A mismatch is significant if
+// messages or status codes differ. l.since is the last entry before this replica became a backup.
 func (l *Live) Judge(d *Mismatch) Verdict {
 	if !l.SameBuild() && !d.Significant { // protobuf varies the text of its errors between builds
 		return Verdict{}

@@ -46,7 +46,9 @@ type Quarantine struct {
 }
 
 // Add records a verdict with a mismatch. It reports whether the state was not suspect before; later
-// mismatches may only be consequences of the first.
+// mismatches may only be consequences of the first. Only the first can therefore show that the
+// release is incompatible. Each method keeps its earliest mismatch, and the strictest requirements
+// for resolving it.
 func (q *Quarantine) Add(v Verdict) (first bool) {
 	first = q.Evidence().State == nil
 	if first && v.Incompatible {
@@ -115,7 +117,8 @@ func (q *Quarantine) Clear() {
 
 // Load adds the result of Evidence.Persistent from a journal whose checkpoint ends at the given
 // entry. It drops what a different build recorded, unless the checkpoint includes the mismatched
-// entry and may therefore hold a wrong state.
+// entry and may therefore hold a wrong state. state is the mismatch that made the state suspect,
+// and release the one that made the build incompatible. Either may be nil.
 func (q *Quarantine) Load(state, release *Mismatch, sameBuild bool, checkpoint orderstate.OrderNum) {
 	if state != nil {
 		isInCheckpoint := checkpoint >= state.First && !q.Stateless
