@@ -77,7 +77,8 @@ func (in *incarnation) runBackup() error {
 }
 
 // wasAdmitted checks in etcd whether a joiner that has restored the state is in-sync. The primary
-// may have added it and failed before notifying it. wasAdmitted retries until etcd responds.
+// may have added it and failed before notifying it. wasAdmitted retries until etcd responds. A
+// joiner has RoleBackup once it has the state.
 func (in *incarnation) wasAdmitted(now member.Status) bool {
 	if now.Role != member.RoleBackup {
 		return false
@@ -147,7 +148,8 @@ func (in *incarnation) replicate() error {
 }
 
 // receiveFrom receives a message from the primary and checks its compatibility. Eviction is
-// detected from the trailer, because a proxy could produce any status code.
+// detected from the trailer, because a proxy could produce any status code. Only the welcome, with
+// which the primary accepts the stream, names the protocol and the schema.
 func (in *incarnation) receiveFrom(stream upstream) (*pb.ReplicateResponse, error) {
 	resp, err := stream.Recv()
 	if err != nil {

@@ -77,7 +77,10 @@ func (c *campaign) pause(cause error) error {
 	return c.in.pauseBeforeRetry(orderstate.Epoch(c.Epoch), cause)
 }
 
-// gather obtains an input. If it returns false, the attempt ends with a pause.
+// gather obtains an input. If it returns false, the attempt ends with a pause. A candidate that
+// lacks witnesses of the primary's failure waits long enough for a live primary to evict it.
+// ResetWait restarts that wait whenever the time so far is no evidence of a failure: the primary
+// has answered, or could not have evicted anyone.
 func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error) {
 	in := c.in
 
@@ -134,7 +137,9 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 		query := in.preVoteQuery(c.View.Epoch)
 		voters := c.Voters()
 
-		// The candidate needs this peer, which may be much farther away than the primary.
+		// With quorum commit, the candidate may lack acknowledged entries, and cannot take over
+		// without a second log. Wait longer for the only peer that can supply one, which may be
+		// much farther away than the primary.
 		if c.View.MembersMayLag() && len(voters) == 1 {
 			query.Timeout = c.Timeouts.Failure()
 		}
@@ -151,7 +156,8 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 }
 
 // awaitClients waits for witnesses among the clients. The wait is short after a connection reset,
-// so that the backup can reconnect before it is evicted, and longer after a timeout.
+// so that the backup can reconnect before it is evicted, and longer after a timeout. A witness is a
+// client that has lost the primary too.
 func (c *campaign) awaitClients() {
 	// Without a majority of the replicas, the candidate needs most clients, so it must ask all.
 	if !c.HasMajority() {
@@ -204,7 +210,9 @@ func (c *campaign) finish(action lifecycle.CandidateAction, reason string) (*ele
 	return nil, c.pause(nil)
 }
 
-// abstain ends an attempt whose pre-vote has failed.
+// abstain ends an attempt whose pre-vote has failed. The pre-vote asks peers and clients whether
+// they have lost the primary too, and a peer that has not vetoes it. If pre-votes keep failing, the
+// replica briefly withdraws its registration, for which a live primary may be waiting.
 func (c *campaign) abstain() error {
 	// A veto shows that the primary is alive, so the time so far must not count towards a campaign
 	// without witnesses.

@@ -109,7 +109,9 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	return equal, nil
 }
 
-// replaceState fetches the primary's checkpoint, and restores it once it has arrived in full.
+// replaceState fetches the primary's checkpoint, and restores it once it has arrived in full. With
+// a journal, the checkpoint is staged there (Uncommitted). It is committed only once its entries
+// are stable, because a later epoch could still replace them.
 func (in *incarnation) replaceState(r *member.Resync) error {
 	ctx, timer, stop := transfer.WithStallTimer(r.Ctx, in.m.Timeouts().Transfer(), transfer.ErrStalled)
 	defer stop()

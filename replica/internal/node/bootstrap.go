@@ -10,7 +10,9 @@ import (
 )
 
 // bootstrapState gives a new group its schema record, and makes it a shard without slots if its
-// service is sharded. The group that has the service's own name learns that from the store.
+// service is sharded. The group that has the service's own name learns that from the store. A group
+// that succeeds another also records that events may have been lost, so that its topics do not
+// reuse their numbers.
 func (in *incarnation) bootstrapState(view election.State, group election.Group) error {
 	if err := in.machine.LockState(in.ctx); err != nil {
 		return err
@@ -62,7 +64,8 @@ func (in *incarnation) initialProtocol(view election.State) (uint32, error) {
 }
 
 // serviceProtocol returns the earliest protocol among the groups of this replica's service, or 0 if
-// there is no group. view is the record of the replica's own group.
+// there is no group. view is the record of the replica's own group. It ignores a reserved record,
+// which is a placeholder without state.
 func (in *incarnation) serviceProtocol(view election.State) (uint32, error) {
 	read := func(name string) (election.State, error) {
 		if name == in.n.group {

@@ -247,7 +247,8 @@ func (in *incarnation) installJournal(
 	return rec, unrestored, err
 }
 
-// feedPrefix supplies the part of a recovered log that is not in memory, if there is one.
+// feedPrefix supplies the part of a recovered log that is not in memory, if there is one. That
+// prefix is read from the journal again in the background, for its execution.
 func (in *incarnation) feedPrefix(rec *member.Recovery, log *wal.Log) {
 	if rec.Prefix == nil {
 		return
@@ -260,7 +261,9 @@ func (in *incarnation) feedPrefix(rec *member.Recovery, log *wal.Log) {
 	})
 }
 
-// fetchCheckpoint stages the checkpoint of the donor at addr. See transfer.Stager.Fetch.
+// fetchCheckpoint stages the checkpoint of the donor at addr. See transfer.Stager.Fetch. The
+// request names the streams whose handlers this replica could not resume from an earlier
+// checkpoint, so that the primary aborts them.
 func (in *incarnation) fetchCheckpoint(
 	ctx context.Context, timer *transfer.StallTimer, addr string, req *pb.FetchCheckpointRequest,
 	onBlocked func(method string) error,

@@ -25,7 +25,9 @@ type resumeFailures struct {
 	methods  []string        // of all attempts
 }
 
-// record notes the result of restoring a checkpoint.
+// record notes the result of restoring a checkpoint. failures lists the streams whose handlers
+// could not be resumed from it. The streams are kept for one attempt, and their methods until a
+// restore succeeds.
 func (r *resumeFailures) record(failures []executor.ResumeFailure) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -51,7 +53,9 @@ func (r *resumeFailures) isEmpty() bool {
 	return r.attempts == 0
 }
 
-// fillRequest adds the failures to req, unless that must abort no streams.
+// fillRequest adds the failures to req, unless that must abort no streams. The primary then aborts
+// the streams that this replica could not resume. After repeated failures it excludes their methods
+// too, because clients may keep opening such streams.
 func (r *resumeFailures) fillRequest(req *pb.FetchCheckpointRequest) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -20,7 +20,8 @@ func creationEvent(g election.Group, old uint64) *pb.Event {
 	return e
 }
 
-// event describes the change of the primary.
+// event describes the change of the primary. Only a handover records the epoch's first order number
+// in the store, and a primary that hands over because it stops also leaves the in-sync set.
 func (e electionResult) event() *pb.Event {
 	if e.View.FirstOrderNum == 0 {
 		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: e.reason}

@@ -33,7 +33,9 @@ func (n *Node) KeepaliveOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.KeepaliveParams(forward.Keepalive())}
 }
 
-// startForwarding returns the listener to serve, and a function that ends forwarding.
+// startForwarding returns the listener to serve, and a function that ends forwarding. Without a
+// forwarder, the replica accepts no stock clients. Otherwise a goroutine monitors its readiness on
+// their behalf.
 func (n *Node) startForwarding(lis net.Listener) (_ net.Listener, stop func()) {
 	f := n.forwarder
 	if f == nil {

@@ -106,6 +106,8 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	return in
 }
 
+// close ends the incarnation, releases its connections and registration, and waits for its
+// goroutines.
 func (in *incarnation) close() {
 	in.end(errStopped)
 	in.m.Close()

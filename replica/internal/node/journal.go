@@ -67,7 +67,8 @@ func (in *incarnation) owner(group uint64, secret []byte) journal.Owner {
 	return journal.Owner{Group: group, Service: in.n.group, Replica: in.self.Name, Secret: secret}
 }
 
-// initJournal writes the initial checkpoint of a new group.
+// initJournal writes the initial checkpoint of a new group. No epoch has started yet, so the
+// capture must not require one.
 func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	if !in.n.hasJournal() {
 		return nil
@@ -162,7 +163,9 @@ func (in *incarnation) raiseDurability() {
 }
 
 // clearFloorLowered lets a group with a lowered floor recover from a single journal again, once
-// that is safe. The write fails if the floor has changed since the view was read.
+// that is safe. The write fails if the floor has changed since the view was read. FloorLowered
+// records that a journal may still lack writes that were acknowledged under the higher floor,
+// without waiting for the slowest disk.
 func (in *incarnation) clearFloorLowered() {
 	for in.awaitTick(member.PollInterval) == nil {
 		view := in.m.View()
@@ -370,7 +373,8 @@ func compareJournal(log *wal.Log, start *pb.EpochStart) (d divergence) {
 }
 
 // setAsideIfAhead preserves the journal unless the group is known to have all its entries. It must
-// succeed before the journal is overwritten, and must follow checkJoin.
+// succeed before the journal is overwritten, and must follow checkJoin. d counts the entries that
+// the group lacks, and records whether any of them was stable or why the comparison has failed.
 func (in *incarnation) setAsideIfAhead(d divergence) error {
 	if d.entries == 0 && d.unknown == nil {
 		return nil

@@ -38,6 +38,8 @@ func (n *Node) isCheckpointDueForArchive(t wal.Timing) bool {
 	return n.archiveNeedsCheckpoint.Load() && t.Age >= max(time.Second, 20*t.Attempt)
 }
 
+// archiveRole returns the replica's current role for the archiver, with the operator's skips and
+// promotion, which affect a replay of the archive.
 func (n *Node) archiveRole() journal.ArchiveRole {
 	in := n.current()
 	if in == nil {

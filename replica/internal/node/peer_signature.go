@@ -23,7 +23,8 @@ type signingPeers struct {
 	nextRead atomic.Int64 // the earliest value of n.clock at which Locate reads the store again
 }
 
-// Locate implements signature.Peers.
+// Locate implements signature.Peers. It returns the peer address of the replica that has signed a
+// call. The revision is 0 if this replica has no view of the sender's group.
 func (p *signingPeers) Locate(ctx context.Context, s signature.Sender) (string, error) {
 	view := p.n.latestView(s.Group)
 	if view.Revision == 0 && p.admitRead(s.Group) { // a drained shard still delivers its keyless calls
@@ -42,7 +43,9 @@ func (p *signingPeers) Locate(ctx context.Context, s signature.Sender) (string, 
 	return "", errUnknownSender
 }
 
-// admitRead reports whether Locate may now read the record of a group that is not watched.
+// admitRead reports whether Locate may now read the record of a group that is not watched. The name
+// comes from a signature that may be forged, so it must be that of a shard of this service, and the
+// rate of reads is limited.
 func (p *signingPeers) admitRead(group string) bool {
 	if !strings.HasPrefix(group, p.n.config.Service+".") || election.ValidName(group) != nil {
 		return false

@@ -170,6 +170,7 @@ func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
 	}
 }
 
+// addInSync adds m to the store's in-sync set, and steps down if the store names a successor.
 func (p *primaryLoop) addInSync(m election.Member) error {
 	ctx, cancel := p.whileConfirmed(p.primary.Ctx)
 	defer cancel()
@@ -180,7 +181,9 @@ func (p *primaryLoop) addInSync(m election.Member) error {
 	return err
 }
 
-// membershipLoop evicts failed backups and repairs the store. It may block on the store.
+// membershipLoop evicts failed backups and repairs the store. It may block on the store. An
+// eviction needs a recent read of the store that has confirmed this primary. A lease that only the
+// backups have renewed does not suffice.
 func (p *primaryLoop) membershipLoop(due <-chan struct{}) {
 	repairer := storeRepairer{in: p.in, primary: p.primary}
 	for {
@@ -314,7 +317,8 @@ func (p *primaryLoop) evict(failed []member.FailedMember) error {
 }
 
 // checkFloor returns an error if the floor has risen since the eviction was decided. The write that
-// adds a third member sets the default floor, and the watch may not have delivered it.
+// adds a third member sets the default floor, and the watch may not have delivered it. MinInSync is
+// 0 until then.
 func (p *primaryLoop) checkFloor(ctx context.Context) error {
 	if p.in.m.View().Group.MinInSync == 0 {
 		view, err := p.in.n.store.ReadOnce(ctx)

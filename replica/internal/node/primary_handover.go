@@ -60,6 +60,8 @@ func (n *Node) Handover(ctx context.Context, to string, raise election.Group) er
 }
 
 // handOver transfers the primary role to the named backup, or to any eligible one if name is empty.
+// raise holds the settings of the group that rise with the handover, such as the protocol, or is
+// zero.
 func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.Group) error {
 	raise.ClientProtocol = wire.ClientProtocolOf(raise.Protocol)
 	if err := p.primary.Handover.CheckClientsSupport(raise.ClientProtocol); err != nil {
@@ -207,7 +209,9 @@ func (p *primaryLoop) blockedClientsLoop() {
 
 var errHandoverTimeout = errors.New("replica: timed out waiting for a running handler or for backups to catch up")
 
-// commitHandover records the successor as primary in the store.
+// commitHandover records the successor as primary in the store. seen is the record on which the
+// write is based, and is read again if it is outdated. first is the successor's first order number.
+// leaveInSync removes this replica from the in-sync set. See handOver for raise.
 func (p *primaryLoop) commitHandover(
 	ctx context.Context, seen election.State, to election.Member, first orderstate.OrderNum, leaveInSync bool,
 	raise election.Group,

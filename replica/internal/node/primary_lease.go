@@ -161,7 +161,8 @@ func (p *primaryLoop) pollEnoughPeers() bool {
 }
 
 // pollStoreVersions asks all known replicas for the newest store version they have seen, and
-// reports whether every registered in-sync one responded.
+// reports whether every registered in-sync one responded. A version that is newer than the store's
+// reveals a rollback, which may have erased an election.
 func (in *incarnation) pollStoreVersions() bool {
 	view := in.m.View()
 	var required, others []election.Replica

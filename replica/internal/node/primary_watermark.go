@@ -23,7 +23,8 @@ func isOnlyInSync(view election.State, m election.Member) bool {
 }
 
 // checkWatermark returns errBelowWatermark if the journal of the only in-sync replica, which ends
-// at last, is missing entries that were durable, unless an operator has accepted their loss.
+// at last, is missing entries that were durable, unless an operator has accepted their loss. The
+// watermark is the journal's end as last recorded in the store.
 func (in *incarnation) checkWatermark(view election.State, last orderstate.OrderNum) error {
 	w := view.Watermark
 	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum {

@@ -44,7 +44,8 @@ func (in *incarnation) checkIndexes(size int, record *pb.Schema) error {
 }
 
 // checkStagedIndexes calls checkIndexes for a joiner's checkpoint, before its restore could exhaust
-// the memory.
+// the memory. Only indexes that the primary's release lacks need the check, because the primary's
+// quota covers the others.
 func (in *incarnation) checkStagedIndexes(ctx context.Context, timer *transfer.StallTimer, s *transfer.Staged) error {
 	if !in.hasAdditionalIndexes() {
 		return nil
@@ -62,7 +63,9 @@ func (in *incarnation) checkStagedIndexes(ctx context.Context, timer *transfer.S
 }
 
 // checkBackupIndexes calls checkIndexes for the state of an in-sync backup, which may have
-// restarted from its journal, or have joined when the state was smaller.
+// restarted from its journal, or have joined when the state was smaller. The primary's quota covers
+// only its own indexes, which it lists in its welcome message. in.held is the size of a checkpoint
+// that a cold backup has yet to restore.
 func (in *incarnation) checkBackupIndexes() error {
 	if in.welcome.Load() == nil || !in.hasAdditionalIndexes() || in.m.ServingPrimary() != nil {
 		return nil
@@ -73,7 +76,9 @@ func (in *incarnation) checkBackupIndexes() error {
 	return in.checkIndexes(in.machine.State().Bytes, in.machine.Schema())
 }
 
-// measureHeld measures the checkpoint that a cold backup holds in place of a state.
+// measureHeld measures the checkpoint that a cold backup holds in place of a state. The size is
+// needed only if this release has indexes that the primary lacks, and that its quota therefore does
+// not cover.
 func (in *incarnation) measureHeld(ctx context.Context, timer *transfer.StallTimer, c *checkpoint.Checkpoint) error {
 	if !in.hasAdditionalIndexes() {
 		return nil

@@ -244,7 +244,8 @@ func (in *incarnation) configure(
 }
 
 // finishForcedRecovery clears election.Group.Forced once no successor needs it. If the epoch ends
-// first, the successor suspends the slots again.
+// first, the successor suspends the slots again. The flag means that an operator has accepted a
+// loss of entries, and makes each new primary suspend the group's slots.
 func (p *primaryLoop) finishForcedRecovery() {
 	if p.primary.AwaitSuspended() != nil {
 		return

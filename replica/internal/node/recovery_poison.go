@@ -45,6 +45,8 @@ type crashHistory struct {
 	horizon atomic.Int64
 }
 
+// loadCrashHistory reads which task, if any, the previous process was running when it died. now
+// becomes the horizon: later calls cannot have caused that crash.
 func loadCrashHistory(j journal.Journal, now time.Time) *crashHistory {
 	h := new(crashHistory)
 	h.horizon.Store(now.UnixMicro())
@@ -92,7 +94,8 @@ type poisonGuard struct {
 }
 
 // cover enables crash recording for the calls of a recovered log. The time of its last entry can be
-// in the future if the primary's clock was ahead.
+// in the future if the primary's clock was ahead. Unless the previous process died in a task, all
+// but the last lateEntries share one record, which speeds up the replay.
 func (g *poisonGuard) cover(rec *member.Recovery) {
 	h := g.history
 	h.horizon.Store(max(h.horizon.Load(), rec.LastTime()))
@@ -116,6 +119,8 @@ func (g *poisonGuard) update(view election.State) {
 	g.skipped.Store(&list)
 }
 
+// isSkipped reports whether an operator has chosen to skip t. It looks up the order number first,
+// which is cheaper than computing the ID.
 func (g *poisonGuard) isSkipped(t executor.Task) bool {
 	list := g.skipped.Load()
 	if list == nil {
@@ -167,7 +172,10 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	return id, true
 }
 
-// mustRecord reports whether t needs a crash record of its own while it runs.
+// mustRecord reports whether t needs a crash record of its own while it runs. The record tells the
+// next process which task was running at a crash. Calls after the horizon are too new to have
+// killed the previous process. The early part is the start of a recovered log, whose calls share
+// one record.
 func (g *poisonGuard) mustRecord(t executor.Task) bool {
 	if g.history.recorder == nil {
 		return false
@@ -177,7 +185,9 @@ func (g *poisonGuard) mustRecord(t executor.Task) bool {
 	return t.Kind != executor.CallTask || t.Time <= g.history.horizon.Load() || g.inEarlyPart.Load()
 }
 
-// enterEarly counts an early call. Only the first one writes the crash record.
+// enterEarly counts an early call. Only the first one writes the crash record. Early calls are far
+// from the end of a recovered log, and so are unlikely to crash the process. They share a record to
+// speed up the replay.
 func (g *poisonGuard) enterEarly() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -207,6 +217,8 @@ func (g *poisonGuard) remove(id string) (e PoisonEntry, ok bool) {
 	return e, i >= 0
 }
 
+// publish writes the crash record, which tells the next process what was running if this one dies:
+// the latest task, or else the early calls of a replay, which share one ID.
 func (g *poisonGuard) publish() {
 	switch n := len(g.running); {
 	case n > 0:

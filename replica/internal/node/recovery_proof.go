@@ -20,7 +20,8 @@ import (
 
 var errGroupRolledBack = errors.New("replica: the group's log lacks stable entries")
 
-// proofOf returns the proof that the replica's own journal provides, which may be zero.
+// proofOf returns the proof that the replica's own journal provides, which may be zero. A proof
+// names a stable entry, so a log without that entry has lost acknowledged writes.
 func (in *incarnation) proofOf(log *wal.Log) record.Proof {
 	epoch := orderstate.EpochAt(log.Starts, log.Synced)
 	if log.Err != nil || epoch == 0 {

@@ -157,7 +157,9 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	return previous, in.n.store.CheckClaim(r.stale, r.claim)
 }
 
-// updateClaim sets r.claim and returns the members that the old store could elect.
+// updateClaim sets r.claim and returns the members that the old store could elect. The claim is the
+// record to write to the new store. A serving primary knows it; any other replica uses the last
+// record that it has read, and must be in-sync there.
 func (r *reattachment) updateClaim() (members []election.Member, err error) {
 	if primary := r.in.m.ServingPrimary(); primary != nil {
 		r.claim, members = primary.Claim()

@@ -89,7 +89,9 @@ func (in *incarnation) run() error {
 
 var errRecoverySuperseded = errors.New("replica: the in-sync set lists a later incarnation than the recovered one")
 
-// watchStore passes changes in the store to the member.
+// watchStore passes changes in the store to the member. It ends a recovered incarnation if the
+// in-sync set lists another one of its name than the one that it has recovered, because a takeover
+// would wait for that one.
 func (in *incarnation) watchStore() {
 	self := election.Replica{Member: in.self, RecoveredFrom: in.recoveredFrom}
 	for view := range in.n.store.Watch(in.ctx) {
@@ -119,7 +121,8 @@ func (in *incarnation) lazyUpdateLoop() {
 }
 
 // executeLoop executes the entries of other primaries. If a handler keeps the goroutine, the
-// executor continues the loop in another one.
+// executor continues the loop in another one. A passive backup first restores the checkpoint that
+// it holds, when that is due.
 func (in *incarnation) executeLoop() {
 	for in.ctx.Err() == nil {
 		if state, secret := in.m.BeginRestore(); state != nil {
@@ -250,7 +253,8 @@ func (in *incarnation) createGroup(group election.Group, old uint64) (epoch uint
 }
 
 // startsWithQuorumCommit reports whether a group that this replica creates has quorum commit. It
-// keeps the setting of the group that it replaces, if the store still has that group's record.
+// keeps the setting of the group that it replaces, if the store still has that group's record. A
+// placeholder for a restore (Reserved) or a disposable development group has no setting to keep.
 func (in *incarnation) startsWithQuorumCommit(replaced election.Group) bool {
 	if replaced.IsZero() || replaced.Reserved || replaced.Development {
 		return in.n.config.QuorumCommit

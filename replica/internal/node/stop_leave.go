@@ -168,6 +168,7 @@ func (in *incarnation) awaitPeers(stop context.Context) {
 // The primary evicts the backup, which ends the incarnation, and does not count that as a failure.
 // If the floor needs the backup, the primary stops ordering instead. A backup that left any earlier
 // would leave entries that can never become stable, and so keep the primary from its checkpoint.
+// FinalEntry is the primary's last entry once it has stopped ordering, and otherwise 0.
 func (in *incarnation) askToLeave(ctx context.Context, timeout time.Duration) (isDone bool) {
 	primary, req := in.m.LeaveRequest()
 	if req == nil {

@@ -51,7 +51,8 @@ func (r *pacedRecord) Read(ctx context.Context) (election.State, error) {
 	}
 }
 
-// schedule returns the next read to start.
+// schedule returns the next read to start. All waiting clients share it. Each read moves idleAt one
+// interval ahead, and is delayed by as much as idleAt is more than a whole burst ahead of now.
 func (r *pacedRecord) schedule(now time.Duration) *sharedRead {
 	r.mu.Lock()
 	defer r.mu.Unlock()

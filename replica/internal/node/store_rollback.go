@@ -28,7 +28,8 @@ type storeRepairer struct {
 	next    time.Duration // of the next attempt; 0 while the store is trusted
 }
 
-// poll attempts a repair if one is due.
+// poll attempts a repair if one is due. The first attempt waits for repairDelay, so that all
+// running replicas can register in the restored store. s.next is 0 until the store is found stale.
 func (s *storeRepairer) poll() {
 	switch now := s.in.n.clock(); {
 	case !s.in.m.StoreIsStale():
