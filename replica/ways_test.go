@@ -128,10 +128,11 @@ var ways = []way{
 var checks = map[string]func(*testing.T, way){
 	"handler sees the verified caller": func(t *testing.T, w way) {
 		e := newWayEnv(t, w, policy{})
-		if w.local { // an RPC of the replica to itself would time out
-			e.c.Network().Slow(simnet.Link{From: "replica0", To: "replica0"}, time.Minute)
-		}
+		before := e.c.Replica(0).Status().Counters.Multiplexed
 		e.wantReply(e.call(asUser(t, "ada")), "secret")
+		if w.local && e.c.Replica(0).Status().Counters.Multiplexed == before {
+			t.Error("the primary has not multiplexed its own stock call")
+		}
 		for _, v := range e.visits() {
 			if v.principal != "ada" || v.user != "ada" || v.peer != "" && v.peer != "client" {
 				t.Errorf("the handler saw %+v, want ada at host client", v)

@@ -23,8 +23,7 @@ func TestPrimaryServesUnaryCallsInProcess(t *testing.T) {
 		c := newLedgers(t)
 		conn := c.DialStock("client", []int{0})
 		expect(t, call(conn, "Add", "a"), "1")
-		c.Network().Slow(simnet.Link{From: "replica0", To: "replica0"}, 100*time.Millisecond)
-		began := time.Now()
+		before := c.Replica(0).Status().Counters.Multiplexed
 		var header, trailer metadata.MD
 		err := conn.Invoke(t.Context(), "/stock.Ledger/Add", wrapperspb.String("metadata"), new(wrapperspb.StringValue),
 			grpc.Header(&header), grpc.Trailer(&trailer))
@@ -36,32 +35,25 @@ func TestPrimaryServesUnaryCallsInProcess(t *testing.T) {
 		expect(t, call(conn, "Add", strings.Repeat("x", 1<<20)), "5")
 		expect(t, call(conn, "Count", ""), "5//")
 		expect(t, call(conn, "Count", "", "user", "ada"), "5/ada/ada")
-		if took := time.Since(began); took >= 100*time.Millisecond {
-			t.Errorf("the calls took %v, so one has used the primary's connection to itself", took)
+		if n := c.Replica(0).Status().Counters.Multiplexed - before; n != 6 {
+			t.Errorf("%d of the 6 calls were multiplexed", n)
 		}
 		expect(t, call(conn, "Add", "exit"), "Internal") // a retry obtains the logged reply
 	})
 }
 
-// The replica's stream to itself may be ready before or after its connection to itself.
 func TestFirstCallsAtThePrimaryWaitForNoTimer(t *testing.T) {
-	for _, delay := range []time.Duration{0, 100 * time.Microsecond, time.Millisecond} {
-		t.Run(delay.String(), func(t *testing.T) {
-			run(t, func(t *testing.T) {
-				c := newLedgers(t)
-				c.Network().Slow(simnet.Link{From: "replica0", To: "replica0"}, delay)
-				conn := c.DialStock("client", []int{0})
+	run(t, func(t *testing.T) {
+		conn := newLedgers(t).DialStock("client", []int{0})
 
-				began := time.Now()
-				expect(t, call(conn, "Add", "a"), "1")
-				expect(t, call(conn, "Add", "exit"), "Internal")
-				expect(t, exchange(open(t, conn, "/stock.Ledger/AddEach"), "b"), "3")
-				if took := time.Since(began); took > 50*time.Millisecond {
-					t.Errorf("the first calls took %v", took)
-				}
-			})
-		})
-	}
+		began := time.Now()
+		expect(t, call(conn, "Add", "a"), "1")
+		expect(t, call(conn, "Add", "exit"), "Internal")
+		expect(t, exchange(open(t, conn, "/stock.Ledger/AddEach"), "b"), "3")
+		if took := time.Since(began); took > 50*time.Millisecond {
+			t.Errorf("the first calls took %v", took)
+		}
+	})
 }
 
 // Each request exceeds its user's share, which is allowed only while the user holds nothing else.
