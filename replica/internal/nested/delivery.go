@@ -414,8 +414,8 @@ func (s *Sender) finishBatch(
 	for i, res := range results {
 		m := batch[i]
 
-		// ErrEmptyReply has a temporary code, so the callee has postponed the later calls. But it is
-		// the handler's final answer, and resending the call would block them.
+		// ErrEmptyReply has a temporary code, so the callee has postponed the later calls. But it
+		// is the handler's final answer, and resending the call would block them.
 		if res.EmptyReply {
 			res.Retryable = false
 		}

@@ -98,3 +98,27 @@ func TestAbandonedJoinerIsNoThirdReplica(t *testing.T) {
 		t.Errorf("Quorum() = %d after the store has listed the joiner, want 1", g.Quorum())
 	}
 }
+
+// The joiner would be one of two members, and would take over without a second log.
+func TestLastMembersStayUntilTheJoinerHasEveryWrite(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, Floor{MinInSync: 2, JournalsMayLag: true, QuorumCommit: true}, "b", "c")
+	joiner := g.Connect(Hello{Member: member("d")}, g.in)
+	g.order.Require(joiner.ID)
+	g.BeginAdd(joiner)
+	g.write(0, 0, 0)
+	if g.Quorum() != 1 {
+		t.Fatalf("Quorum() = %d, want 1", g.Quorum())
+	}
+
+	g.in.Floor.MinInSync = 1
+	isMember := func(p *Peer) bool { return p != joiner }
+	if g.hasCopiesWithout(isMember, g.in.Floor) {
+		t.Error("both members may leave, although the joiner lacks an acknowledged write")
+	}
+
+	_, _ = g.Acknowledge(joiner, Ack{UpTo: 1, Held: 1}, g.in.Floor)
+	if !g.hasCopiesWithout(isMember, g.in.Floor) {
+		t.Error("the members must stay, although the joiner has caught up")
+	}
+}
