@@ -290,8 +290,9 @@ func (tr *Tracker) FinishAdd(joiner *Peer) Result {
 // have committed, the joiner stays required until it is evicted.
 func (tr *Tracker) AbandonAdd(p *Peer, mayHaveCommitted bool) (r Result) {
 	if mayHaveCommitted {
-		// As after an eviction with an unknown outcome, the store may not list the peer. A successor
-		// would then not ask for its log, so no quorum and no eviction may rely on its copy.
+		// As after an eviction with an unknown outcome, the store may not list the peer. A
+		// successor would then not ask for its log, so no quorum and no eviction may rely on its
+		// copy.
 		p.evictionUnknown = true
 		p.stage = InSync
 	} else {
