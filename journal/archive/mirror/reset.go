@@ -88,7 +88,14 @@ func remainingTimelines(all []archive.Timeline, at Position, newest archive.Time
 	for _, t := range all {
 		// No operator has accepted a third group, which may be a test restore.
 		isFollowed := t.GroupID == current.GroupID || t.GroupID == newest.GroupID
-		if isFollowed && t.Name != newest.Name && !t.Created.Before(current.Created) {
+		isBetween := t.Name != newest.Name && !t.Created.Before(current.Created)
+
+		// The group may have written t to another archive, and then returned to the sink's
+		// timeline. A reset from t would delete the history since then, which t cannot deliver.
+		isSibling := t.GroupID == current.GroupID && t.Name != current.Name
+		isObsolete := isSibling && t.Last.Time.Before(at.inLog().Time)
+
+		if isFollowed && isBetween && !isObsolete {
 			remaining = append(remaining, t)
 		}
 	}

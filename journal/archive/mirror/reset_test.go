@@ -37,6 +37,32 @@ func TestMovedArchiveLosesAndRepeatsNoHistory(t *testing.T) {
 	})
 }
 
+// During a rolling change of the location, successive primaries can alternate between two archives.
+func TestAbandonedMoveOfTheArchiveLosesNoHistory(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
+		p := w.start()
+		old, next := w.bucket, new(bucket)
+		moveTo := func(b *bucket) {
+			w.kill(0)
+			w.bucket = b
+			w.Start(0)
+			w.add(1)
+			time.Sleep(settle)
+		}
+
+		moveTo(next)
+		moveTo(old)
+		w.addBases(3)
+		w.expectHistory(32, 0)
+		p.stop()
+
+		moveTo(next)
+		w.start().stop()
+		w.expectHistory(33, 0)
+	})
+}
+
 func TestResetTakesTheOldestBaseAfterAHole(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
