@@ -76,10 +76,53 @@ func (c *commit) write(ctx context.Context, tx pgx.Tx) error {
 		writers[p.after.name] = &tableWriter{tx: tx, shard: c.shard, table: p.after, format: p.format}
 	}
 
-	if !c.batch.ReplacesRows() {
-		return c.applyChanges(ctx, tx, writers)
+	if c.batch.ReplacesRows() {
+		err = c.replaceRows(ctx, tx, tables, writers)
+	} else {
+		err = c.applyChanges(ctx, tx, writers)
+	}
+	if err != nil {
+		return err
 	}
 
+	// Check this last, when the locks of the deletions keep anyone from adding a foreign key.
+	return checkForeignKeys(ctx, tx, tables)
+}
+
+// selectCascadingKey finds a foreign key to one of the tables $1 whose ON DELETE is CASCADE,
+// SET NULL or SET DEFAULT. Unlike pg_constraint, pg_trigger has an index on the referenced table.
+const selectCascadingKey = `
+SELECT c.conname::text, c.conrelid::regclass::text, c.confrelid::regclass::text
+FROM pg_trigger t JOIN pg_constraint c ON c.oid = t.tgconstraint
+WHERE t.tgrelid = ANY ($1::regclass[]) AND c.confrelid = t.tgrelid AND c.confdeltype IN ('c', 'n', 'd')`
+
+// checkForeignKeys returns an error if a deletion from one of the tables changes other rows. The
+// sink updates a row by deleting and inserting it, so each update would silently delete or detach
+// the rows that refer to it, even mirrored ones.
+func checkForeignKeys(ctx context.Context, tx pgx.Tx, tables map[string]table) error {
+	var names []string
+	for _, t := range tables {
+		if t.rows.exists() {
+			names = append(names, t.rows.String())
+		}
+	}
+
+	var key, from, to string
+	err := tx.QueryRow(ctx, selectCascadingKey, names).Scan(&key, &from, &to)
+	if errors.Is(err, pgx.ErrNoRows) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("read the foreign keys: %w", err)
+	}
+	return fmt.Errorf("table %s: each update would run the ON DELETE action of the foreign key %s of %s; "+
+		"drop that constraint", to, key, from)
+}
+
+// replaceRows stores a reset or a rewrite. tables must have all tables of the service.
+func (c *commit) replaceRows(
+	ctx context.Context, tx pgx.Tx, tables map[string]table, writers map[string]*tableWriter,
+) error {
 	for _, name := range slices.Sorted(maps.Keys(tables)) {
 		if err := c.clearTable(ctx, tx, tables[name]); err != nil {
 			return err

@@ -140,6 +140,25 @@ func TestForcedPolicyFailsInsteadOfSkippingRows(t *testing.T) {
 	d.expectError(d.rewrite(), "row-level security")
 }
 
+func TestForeignKeyCannotChangeOtherRows(t *testing.T) {
+	for _, action := range []string{"CASCADE", "SET NULL", "SET DEFAULT"} {
+		d := newDatabase(t)
+		d.commit(d.put("a", "cents: 1"))
+		d.query(`CREATE TABLE SERVICE.notes AS SELECT _key, _shard FROM SERVICE.rows`)
+		const addKey = `ALTER TABLE SERVICE.notes
+			ADD CONSTRAINT about FOREIGN KEY (_key, _shard) REFERENCES SERVICE.rows `
+
+		d.query(addKey + "ON DELETE " + action)
+		d.expectError(d.tryCommit(d.put("a", "cents: 2")), "foreign key about of SERVICE.notes")
+		d.expectError(d.rewrite(d.put("a", "cents: 1")), "foreign key about of SERVICE.notes")
+
+		d.query(`ALTER TABLE SERVICE.notes DROP CONSTRAINT about;` + addKey + "DEFERRABLE INITIALLY DEFERRED")
+		d.commit(d.put("a", "cents: 2"))
+		check(t, d.rewrite(d.put("a", "cents: 2")))
+		d.expect(`SELECT _key, cents FROM SERVICE.notes NATURAL JOIN SERVICE.rows`, "a|2")
+	}
+}
+
 func TestTimeoutsOfTheRoleDoNotApply(t *testing.T) {
 	d := newDatabase(t)
 	d.useOwnDatabase()
