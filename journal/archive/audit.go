@@ -23,7 +23,7 @@ type audit struct {
 	// segments still need to be checked for another writer.
 	auditedUntil int64
 	fingerprint  string    // of the primary's recipients
-	promoted     uint64    // the epoch of the latest promotion in its checkpoint, or 0
+	promoted     uint64    // the epoch of the latest promotion in its state, or 0
 	epoch        uint64    // the primary's
 	primarySince time.Time // when it took over
 
@@ -187,7 +187,7 @@ func (a *audit) markIntact(s segment) {
 // isUsable reports whether b is encrypted to the current recipients, and no later promotion has
 // replaced its state.
 //
-// Each field promoted is the epoch of the latest promotion in a checkpoint: that of b, or the
+// Each field promoted is the epoch of the latest promotion in a state: that of b, or the
 // primary's. A lower epoch in b thus means that a promotion has followed b.
 func (a *audit) isUsable(b base) bool {
 	return fingerprintOf(b.name) == a.fingerprint && b.promoted >= a.promoted

@@ -146,7 +146,8 @@ func (m *mirror) releaseError(entry uint64, accepted archive.Release, cause erro
 func (b *batcher) verify(step replay.Step, accepted archive.Release) error {
 	// Without a checksum, only an equal version shows that the mirror computes the primary's rows.
 	// Entries that the sink already has are exempt: an upgraded mirror executes them again to
-	// rebuild its state, but does not deliver them.
+	// rebuild its state, and would otherwise never get past them. A rewrite delivers that state, so
+	// it relies on the rule that successive releases execute the same calls alike.
 	isNew := step.Entry > b.status.Position.Entry
 	isOtherVersion := accepted.Version != b.Version
 	if step.Unverified && isNew && isOtherVersion {
