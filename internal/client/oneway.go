@@ -371,13 +371,15 @@ func (c *call) retryOneWay(f Failure, wasExecuted bool) bool {
 	if o == nil || c.Resend != nil {
 		return false
 	}
-	if f == FailureOther || len(c.Message) > wire.MaxMessage { // another attempt would fail likewise
-		return false
-	}
 
+	// Only the reply shows how an executed call has ended, and a retry may have a new token.
 	cl := c.session.client
 	if wasExecuted {
 		return cl.oneWay.executedRetries.advance(cl.elapsed()) < executedRetryTimeout
+	}
+
+	if f == FailureOther || len(c.Message) > wire.MaxMessage { // another attempt would fail likewise
+		return false
 	}
 	return o.retries.advance(cl.elapsed()) < retry.Timeout
 }
