@@ -502,7 +502,7 @@ func TestEpochsIncreaseAfterRevisionIsLowered(t *testing.T) {
 func TestEveryReplicaFieldIsStored(t *testing.T) {
 	r := election.Replica{Member: election.Member{Name: "a", Incarnation: 1<<64 - 1}, Addr: "a:1", PeerAddr: "a:2",
 		Host: "h", RecoveredFrom: 3, Passive: true, Versions: "v", Protocol: 4, Durability: "sync",
-		Proof: record.Proof{Holder: "a", Group: 1<<64 - 1, Epoch: 5, OrderNum: 6}}
+		Proof: record.Proof{Holder: "a", Group: 1<<64 - 1, Epoch: 5, OrderNum: 6}, SupportsQuorumCommit: true}
 	for field, value := range reflect.ValueOf(r).Fields() {
 		if value.IsZero() {
 			t.Fatalf("add the field %s to this test", field.Name)
