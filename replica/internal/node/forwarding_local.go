@@ -12,13 +12,13 @@ import (
 const localBufferSize = 256 << 10
 
 // serveLocally makes the peer server s accept the forwarder's in-process connections until s stops.
-// n.peerAddr must be final.
-func (n *Node) serveLocally(s *grpc.Server) {
+// addr is the address of the peer listener. n.peerAddr must be final.
+func (n *Node) serveLocally(s *grpc.Server, addr net.Addr) {
 	if n.forwarder == nil {
 		return
 	}
 
-	lis := &localListener{bufconn.Listen(localBufferSize)}
+	lis := &localListener{bufconn.Listen(localBufferSize), addr}
 	n.localListener.Store(lis)
 	go func() { _ = s.Serve(lis) }() // fails only if s has stopped
 }
@@ -39,7 +39,10 @@ func (n *Node) dialForwarding(ctx context.Context, addr string) (net.Conn, error
 }
 
 // localListener creates in-process connections.
-type localListener struct{ *bufconn.Listener }
+type localListener struct {
+	*bufconn.Listener
+	addr net.Addr // of the peer listener
+}
 
 // Accept implements net.Listener.
 func (l *localListener) Accept() (net.Conn, error) {
@@ -47,7 +50,7 @@ func (l *localListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return localConn{conn}, nil
+	return localConn{conn, l.addr}, nil
 }
 
 func (l *localListener) dial(ctx context.Context) (net.Conn, error) {
@@ -55,11 +58,14 @@ func (l *localListener) dial(ctx context.Context) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return localConn{conn}, nil
+	return localConn{conn, l.addr}, nil
 }
 
 // localConn is one end of an in-process connection.
-type localConn struct{ net.Conn }
+type localConn struct {
+	net.Conn
+	addr net.Addr
+}
 
-// RemoteAddr returns a loopback address, because gRPC's local credentials reject that of bufconn.
-func (localConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)} }
+// RemoteAddr returns the address of the peer listener, because credentials may check it.
+func (c localConn) RemoteAddr() net.Addr { return c.addr }

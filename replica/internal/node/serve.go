@@ -73,7 +73,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	stopArchiver := n.startArchiver()
 	defer stopArchiver()
 	peerServer := newPeerServer(n)
-	n.serveLocally(peerServer)
+	n.serveLocally(peerServer, peerLis.Addr())
 	health := n.reportHealth()
 	defer health.end()
 	peersServed := make(chan error, 1)
