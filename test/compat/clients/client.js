@@ -56,7 +56,9 @@ async function runStreams() {
       stream?.cancel();
       client?.close();
       [current, client] = [addrs, dial(addrs)];
-      stream = client.addEach(new grpc.Metadata({ waitForReady: true }));
+      const metadata = new grpc.Metadata({ waitForReady: true });
+      metadata.set('idempotency-key', randomUUID());
+      stream = client.addEach(metadata);
       stream.on('error', () => {}); // the iterator throws it if the stream is used again
       replies = stream[Symbol.asyncIterator]();
     }

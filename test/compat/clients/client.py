@@ -65,7 +65,8 @@ def run_streams():
                 channel.close()
             current, channel, requests = addrs, dial(addrs), queue.Queue()
             add_each = channel.stream_stream("/clients.Ledger/AddEach", *CODEC)
-            replies = add_each(iter(requests.get, None), wait_for_ready=True)
+            metadata = [("idempotency-key", uuid.uuid4().hex)]
+            replies = add_each(iter(requests.get, None), metadata=metadata, wait_for_ready=True)
         text = uuid.uuid4().hex
         requests.put(StringValue(value=text))
         report("streamed", text, next(replies).value)

@@ -114,7 +114,8 @@ func runStreams() error {
 			}
 			defer conn.Close()
 			desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
-			if stream, err = conn.NewStream(context.Background(), desc, "/clients.Ledger/AddEach"); err != nil {
+			ctx := metadata.AppendToOutgoingContext(context.Background(), "idempotency-key", rand.Text())
+			if stream, err = conn.NewStream(ctx, desc, "/clients.Ledger/AddEach"); err != nil {
 				return err
 			}
 		}
