@@ -24,6 +24,9 @@ const (
 	// executedRetryTimeout limits how long a one-way call that was executed delays the later ones,
 	// while the server refuses it the reply. Only the handler's result is still unknown then.
 	executedRetryTimeout = 30 * time.Second
+	// deniedRetryTimeout replaces it if the rejection's code is not temporary. It lets credentials
+	// renew a token. If it were long, the tokens of the queued calls would expire meanwhile.
+	deniedRetryTimeout = 100 * time.Millisecond
 )
 
 // oneWayQueue holds the one-way calls (¶45) that were accepted and have not finished.
@@ -375,7 +378,11 @@ func (c *call) retryOneWay(f Failure, wasExecuted bool) bool {
 	// Only the reply shows how an executed call has ended, and a retry may have a new token.
 	cl := c.session.client
 	if wasExecuted {
-		return cl.oneWay.executedRetries.advance(cl.elapsed()) < executedRetryTimeout
+		timeout := executedRetryTimeout
+		if f == FailureOther {
+			timeout = deniedRetryTimeout
+		}
+		return cl.oneWay.executedRetries.advance(cl.elapsed()) < timeout
 	}
 
 	if f == FailureOther || len(c.Message) > wire.MaxMessage { // another attempt would fail likewise

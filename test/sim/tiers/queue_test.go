@@ -35,7 +35,10 @@ func rejectBad(code codes.Code, allowed int32) understudytest.Option {
 
 func TestRejectedRetryDoesNotBlockTheQueue(t *testing.T) {
 	const bad = 5 // calls, which share one timeout
-	for _, code := range []codes.Code{codes.Unauthenticated, codes.ResourceExhausted} {
+	for code, limit := range map[codes.Code]time.Duration{
+		codes.Unauthenticated:   time.Second,
+		codes.ResourceExhausted: time.Minute, // it may be temporary
+	} {
 		bubble(t, code.String(), func(t *testing.T) {
 			c := release("test", dialWith()).Start(t, 3, rejectBad(code, bad))
 			conn := c.Dial("client")
@@ -52,7 +55,7 @@ func TestRejectedRetryDoesNotBlockTheQueue(t *testing.T) {
 				mustCall(t, conn, "Post", "later")
 			}
 
-			ctx, cancel := context.WithTimeout(t.Context(), 35*time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			defer cancel()
 			err := transport.Flush(ctx, conn)
 			if e, ok := errors.AsType[*transport.FlushError](err); !ok || e.Failed != bad {
