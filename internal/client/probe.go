@@ -102,7 +102,7 @@ func (cl *Client) unreachablePrimary() uint64 {
 // session is open a backup reads only a stream's first message (Hello), so streams are restarted.
 //
 // A link that is not up but has a restart function has begun a stream, and probe.reported is what
-// its Hello has said.
+// its Hello has declared.
 func (cl *Client) refreshHellos() {
 	if cl.session.number != 0 {
 		return
