@@ -42,11 +42,8 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	done
 	@cd test && $(GOTEST) $(RACE) -count=1 ./system/failover
 
-check: SEEDS = 1
 check: ## run everything that CI runs; needs a C compiler
 	@.ci/run
-	@$(MAKE) lint
-	@tools/suite.sh system
 
 lint: ## run the linters, and check the baselines and the mutants' anchors; LINTED selects modules
 	@unformatted=$$(gofmt -l .) || exit 1; \

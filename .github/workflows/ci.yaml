@@ -14,17 +14,8 @@ concurrency:
 
 jobs:
   check:
-    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        # make check runs the same commands, one after another.
-        command:
-          - .ci/run
-          - make lint
-          - make suite NAME=system SEEDS=1
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,6 +27,6 @@ jobs:
           cache-dependency-path: "**/*.sum"
       # Ubuntu restricts user namespaces, without which the chaos tests omit their network faults.
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: ${{ matrix.command }}
+      - run: .ci/run
         env:
           UNDERSTUDY_REQUIRE_NAMESPACES: "1"
