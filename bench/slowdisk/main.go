@@ -8,7 +8,8 @@
 // same links. Understudy has no option other than its journal and the keys of the methods.
 //
 // The standard output has the ratios of the 99th percentiles, each from the scenario in which it is
-// highest. The standard error has the figures of every scenario.
+// highest, and the p99 of a write with one distant backup. The standard error has the figures of
+// every scenario.
 //
 // With -stragglers the disks are steady, one backup is distant or stalls, and Understudy has quorum
 // commit. That is the first part of make bench NAME=stragglers.
@@ -60,11 +61,14 @@ var stragglers = flag.Bool("stragglers", false, "measure slow replicas instead o
 // Package synctest needs a test, so the command runs as one. It exits before PASS is printed.
 func main() {
 	testing.Main(nil, []testing.InternalTest{{Name: "slowdisk", F: func(t *testing.T) {
-		compare := compareSlowDisks
+		var figures string
 		if *stragglers {
-			compare = compareStragglers
+			figures = compareStragglers(t)
+		} else {
+			figures = compareSlowDisks(t) + compareDistantBackup(t)
 		}
-		if figures := compare(t); !t.Failed() {
+
+		if !t.Failed() {
 			fmt.Print(figures)
 			os.Exit(0)
 		}

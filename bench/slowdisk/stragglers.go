@@ -79,6 +79,21 @@ func compareStragglers(t *testing.T) string {
 		calls.write, calls.read, nested.write, subscriber.write)
 }
 
+// compareDistantBackup returns the main README's figures for one slow replica. They include a group
+// without quorum commit, because that is the default.
+func compareDistantBackup(t *testing.T) string {
+	tr := trial{scenario: scenarios[0], rate: 400, fault: distance(30 * time.Millisecond)}
+	tr.name = "30 ms away"
+	raft := tr.measure(t, "raft", raftCalls)
+	byDefault := tr.measure(t, "understudy", libraryCalls)
+
+	tr.quorumCommit = true
+	quorum := tr.measure(t, "quorum", libraryCalls)
+
+	return fmt.Sprintf("distant_write_p99_ms=%.2f\nquorum_distant_write_p99_ms=%.2f\nraft_distant_write_p99_ms=%.2f\n",
+		byDefault.writes.percentile(99), quorum.writes.percentile(99), raft.writes.percentile(99))
+}
+
 func stockCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
 	c := startUnderstudy(t, tr, tableService{},
 		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))

@@ -100,7 +100,9 @@ var tokenLoads = []cpuLoad{atRate(800), manyCallers}
 // The parts of the benchmark, in the order in which they run. The optional ones run only on
 // request.
 var (
-	defaultParts  = []string{"slowdisk", "lone", "rates", "cpu", "tables", "journals", "tokens", "latency", "ycsb"}
+	defaultParts = []string{
+		"slowdisk", "failover", "lone", "rates", "cpu", "tables", "journals", "tokens", "latency", "ycsb",
+	}
 	optionalParts = []string{"disk", "slowest"}
 )
 
@@ -122,7 +124,7 @@ func Defaults(args []string, out, errOut io.Writer) error {
 	err := cli.Parse("defaults", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&only, "only", only, "comma-separated `parts` to measure; disk is only the last step of "+
 			"ycsb, and slowest finds the slowest of 3,000 lone calls")
-		f.IntVar(&d.rounds, "rounds", 12, "number of measurement windows per system and load")
+		f.IntVar(&d.rounds, "rounds", 12, "number of windows per system and load, and of failovers per fault")
 		f.DurationVar(&d.window, "window", 400*time.Millisecond,
 			"duration of one window, except in bursts and YCSB; those of lone calls are five times as long")
 		f.IntVar(&d.records, "records", 100_000, "number of YCSB records; the number of operations is proportional")
@@ -162,6 +164,8 @@ func (d *defaultsRun) run(ctx context.Context) (err error) {
 		}
 	}
 	step("slowdisk", func() error { return runProgram(ctx, d.out, d.progress, "go", "run", "./slowdisk") })
+	step("failover", func() error { return d.measurePauses(ctx, "kill_pause_ms", killed) })
+	step("failover", func() error { return d.measurePauses(ctx, "hang_pause_ms", stopped) })
 	step("lone", func() error { return d.measureLoneCPU(ctx) })
 	for _, l := range cpuLoads {
 		step(l.part, func() error { return d.measureCPU(ctx, l, append([]ratio{toRaft}, l.ratios...)) })
@@ -234,6 +238,31 @@ func (d *defaultsRun) printCPU(l cpuLoad, windows measure.Windows, ratios ...rat
 
 	first := ratios[0]
 	printMedian(d.out, "raft_"+first.prefix+l.name("cpu_us"), windows.Values(cpu, first.baseline))
+}
+
+// measurePauses prints the slowest call of a failover under the given name: for Understudy, for
+// Raft, and for Raft with a short election timeout.
+func (d *defaultsRun) measurePauses(ctx context.Context, name string, fault fleet.Fault) error {
+	for _, s := range []struct {
+		prefix, system string
+		tight          bool
+	}{
+		{"", tableToRaft.system, false},
+		{"raft_", tableToRaft.baseline, false},
+		{"tight_raft_", tableToRaft.baseline, true},
+	} {
+		c := &failoverCase{Fault: fault, system: s.system, tight: s.tight, runs: d.rounds}
+		if err := c.runOn(ctx, d.etcd, d.progress); err != nil {
+			return err
+		}
+
+		pauses, err := c.pauses()
+		if err != nil {
+			return err
+		}
+		printMedian(d.out, s.prefix+name, pauses)
+	}
+	return nil
 }
 
 // loneRate is so low that calls rarely share a message or a sync.

@@ -47,8 +47,8 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 		t.Skip("starts processes")
 	}
 	var output strings.Builder
-	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200",
-		"-only", "lone,rates,cpu,tables,journals,tokens,latency,ycsb"}
+	short := []string{"-rounds", "1", "-window", "40ms", "-records", "200"}
+	t.Chdir("..") // the benchmark runs ./slowdisk
 	if err := Defaults(short, &output, io.Discard); err != nil {
 		t.Fatal(err)
 	}
@@ -68,7 +68,10 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 	}
 	all := parseFigures(output.String())
 	rounded := fmt.Sprintf("| × %.1f |", all.get("table_stock_cpu_x_raft_64"))
-	checkPage(t, filepath.Join(dir, report.ReadmeFile), "before\n", "\nafter", rounded)
+	checkPage(t, filepath.Join(dir, report.ReadmeFile), "before\n", "\nafter", rounded,
+		fmt.Sprintf("--: |\n| Pause after `kill -9` of the primary | %.0f ms |", all.get("kill_pause_ms")),
+		fmt.Sprintf("; %.0f ms with a 100 ms timeout", all.get("tight_raft_hang_pause_ms")),
+		fmt.Sprintf("; %.0f ms with quorum commit", all.get("quorum_distant_write_p99_ms")))
 	checkPage(t, filepath.Join(dir, report.ReferenceFile), "before\n", "\nafter",
 		all.ratio("unique_token_cpu_x_raft_800_per_s"),
 		fmt.Sprintf("%.2f", all.get("fsync_cpu_x_raft_30_per_s")),

@@ -136,10 +136,29 @@ func measurePause(ctx context.Context, name, program string, progress io.Writer)
 	if err := c.run(ctx, progress); err != nil {
 		return 0, err
 	}
-	if len(c.trials) == 0 || c.trials[0].Gap.Failed > 0 {
-		return 0, fmt.Errorf("%s: failover failed: %v %+v", name, c.notes, c.trials)
+
+	pauses, err := c.pauses()
+	if err != nil {
+		return 0, err
 	}
-	return 1000 * c.trials[0].Gap.Slowest.Seconds(), nil
+	return pauses[0], nil
+}
+
+// pauses returns the slowest call of each trial in milliseconds. It returns an error if a trial or
+// a call has failed, because the remaining ones would understate the pause.
+func (c *failoverCase) pauses() ([]float64, error) {
+	if len(c.notes) > 0 {
+		return nil, errors.New(strings.Join(c.notes, "\n"))
+	}
+
+	var pauses []float64
+	for _, t := range c.trials {
+		if t.Gap.Failed > 0 {
+			return nil, fmt.Errorf("%s, %s: %d calls failed", c.Name, c.label(), t.Gap.Failed)
+		}
+		pauses = append(pauses, 1000*t.Gap.Slowest.Seconds())
+	}
+	return pauses, nil
 }
 
 // run runs the trials with an embedded etcd.

@@ -77,13 +77,18 @@ func (all *figures) checkComplete() error {
 	return cli.ErrorIf(len(all.missing) > 0, "the input lacks %s", strings.Join(all.missing, ", "))
 }
 
-// ratio formats a required ratio, with its interval if it has one.
-func (all *figures) ratio(name string) string {
-	text := fmt.Sprintf("× %.2f", all.get(name))
+// estimate formats a required figure, with its interval if it has one.
+func (all *figures) estimate(name string, decimals int) string {
+	text := fmt.Sprintf("%.*f", decimals, all.get(name))
 	if all.has(name + "_low") {
-		text += fmt.Sprintf(" (%.2f–%.2f)", all.get(name+"_low"), all.get(name+"_high"))
+		text += fmt.Sprintf(" (%.*f–%.*f)", decimals, all.get(name+"_low"), decimals, all.get(name+"_high"))
 	}
 	return text
+}
+
+// ratio formats a required ratio, with its interval if it has one.
+func (all *figures) ratio(name string) string {
+	return "× " + all.estimate(name, 2)
 }
 
 // optionalRatio is like ratio, but returns "" for a figure that was not measured.

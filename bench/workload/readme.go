@@ -15,10 +15,18 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/report"
+	"github.com/understudy-rpc/understudy/bench/system"
 )
 
 // A figureRow is a row of a table: the name of a figure, and its meaning.
 type figureRow struct{ name, title string }
+
+// pauseRows begin the README's table. Each name also exists with the prefixes raft_ and
+// tight_raft_.
+var pauseRows = []figureRow{
+	{"kill_pause_ms", "Pause after `kill -9` of the primary"},
+	{"hang_pause_ms", "Pause after it hangs"},
+}
 
 // readmeRows begin with the load that is closest to that of a service in production. They include
 // loads at which Raft wins, so that the selection does not mislead.
@@ -33,7 +41,7 @@ var readmeRows = []figureRow{
 	{"ycsb_a_fsync_x_raft", "Throughput with fsync and 50 % reads"},
 }
 
-// referenceRows are the ratios of the reference, other than those of readmeRows and cpuLoads.
+// referenceRows are the figures of the reference that have no table of their own.
 var referenceRows = []figureRow{
 	{"fsync_cpu_x_raft_30_per_s", "CPU per call at 30 calls/s, with disks"},
 	{"fsync_cpu_x_raft_800_per_s", "The same at 800 calls/s"},
@@ -45,6 +53,9 @@ var referenceRows = []figureRow{
 	{"raft_latency_x_plain", "The same with hashicorp/raft"},
 	{"slow_disk_write_p99_x_raft", "p99 latency of writes with slow disks, in fake time"},
 	{"slow_disk_read_p99_x_raft", "The same for reads"},
+	{"distant_write_p99_ms", "p99 latency of writes in ms with one backup 30 ms away, in fake time"},
+	{"quorum_distant_write_p99_ms", "The same with [quorum commit](#one-slow-replica)"},
+	{"raft_distant_write_p99_ms", "The same with hashicorp/raft"},
 	{"disk_bytes_per_update_byte", "Bytes that a replica writes to its disk per byte of an update"},
 	{"raft_disk_bytes_per_update_byte", "The same with hashicorp/raft"},
 }
@@ -111,11 +122,25 @@ func revisionOf(output string) string {
 	return "unknown"
 }
 
-// readmeSection rounds its figures to one decimal. The reference has their intervals.
+// readmeSection rounds its figures. The reference has their intervals.
 func readmeSection(all *figures) string {
-	rows := [][]string{{"`server.Main` with mutual TLS and a keyed table", "Relative to hashicorp/raft"}}
+	ms := func(name string) string { return fmt.Sprintf("%.0f ms", all.get(name)) }
+
+	rows := [][]string{{"`server.Main` with mutual TLS and a keyed table", "Understudy", "hashicorp/raft"}}
+	for _, r := range pauseRows {
+		raft := fmt.Sprintf("%s; %s with a %d ms timeout",
+			ms("raft_"+r.name), ms("tight_raft_"+r.name), system.TightElection.Milliseconds())
+		rows = append(rows, []string{r.title, ms(r.name), raft})
+	}
+
+	rows = append(rows, []string{
+		"Write p99 with one replica 30 ms away (simulated, no TLS)",
+		fmt.Sprintf("%s; %s with quorum commit", ms("distant_write_p99_ms"), ms("quorum_distant_write_p99_ms")),
+		ms("raft_distant_write_p99_ms"),
+	})
+
 	for _, r := range readmeRows {
-		rows = append(rows, []string{r.title, fmt.Sprintf("× %.1f", all.get(r.name))})
+		rows = append(rows, []string{r.title, fmt.Sprintf("× %.1f", all.get(r.name)), "× 1"})
 	}
 
 	var b strings.Builder
@@ -130,7 +155,16 @@ func readmeSection(all *figures) string {
 func referenceSection(all *figures, revision string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, referenceIntroduction, revision)
-	rows := [][]string{{"With a keyed table", "Name", "Relative to hashicorp/raft"}}
+
+	tight := fmt.Sprintf("With a %d ms election timeout", system.TightElection.Milliseconds())
+	rows := [][]string{{"The slowest call of a failover, in ms", "Name", "Understudy", "hashicorp/raft", tight}}
+	for _, r := range pauseRows {
+		rows = append(rows, []string{r.title, "`" + r.name + "`",
+			all.estimate(r.name, 0), all.estimate("raft_"+r.name, 0), all.estimate("tight_raft_"+r.name, 0)})
+	}
+	report.WriteTable(&b, rows)
+
+	rows = [][]string{{"With a keyed table", "Name", "Relative to hashicorp/raft"}}
 	for _, r := range readmeRows {
 		rows = append(rows, []string{r.title, "`" + r.name + "`", all.ratio(r.name)})
 	}
