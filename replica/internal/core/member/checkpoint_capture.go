@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -72,28 +73,26 @@ type Captured struct {
 //
 // A snapshot cannot hold a stream that is not resumable. While one is open, Capture polls for a
 // moment without any, or waits for a barrier: an entry that the primary orders after it has aborted
-// them all.
+// them all. Once the snapshot has begun, Capture returns it even if ctx ends.
 func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error) {
 	if err := m.AwaitCapturable(ctx, o); err != nil {
 		return nil, err
 	}
 
-	type result struct {
-		captured *Captured
-		err      error
-	}
-	atBarrier := make(chan result, 1)
+	c := &pendingCapture{m: m, options: o}
+	atBarrier := make(chan struct{})
 
 	for n := 0; ; n++ {
 		if err := m.Executor.LockState(ctx); err != nil {
-			return nil, err
+			return c.abandon(err)
 		}
 
 		method, _ := m.Executor.NonResumableStreams()
 		switch {
 		case method == "":
 			defer m.Executor.UnlockState()
-			return m.captureLocked(o)
+			c.take()
+			return c.captured, c.err
 		case o.Streams == FailOnStreams:
 			m.Executor.UnlockState()
 			return nil, fmt.Errorf("%w: %s", ErrStreamsOpen, method)
@@ -101,8 +100,8 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 			// Register once, until Capture returns. The capture must run in the barrier's own turn,
 			// because a new stream could open before the next poll.
 			defer m.Executor.OnBarrier(func() {
-				captured, err := m.captureLocked(o)
-				atBarrier <- result{captured, err}
+				c.take()
+				close(atBarrier)
 			})()
 			if o.Streams == AbortStreams {
 				m.addBlockedSnapshots(1) // asks the primary for the barrier
@@ -112,18 +111,41 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 		m.Executor.UnlockState()
 
 		select {
-		case r := <-atBarrier:
-			return r.captured, r.err
+		case <-atBarrier:
+			return c.captured, c.err
 		case <-time.After(PollInterval):
 		case <-ctx.Done():
-			return nil, context.Cause(ctx)
+			return c.abandon(context.Cause(ctx))
 		}
 		if n%10 == 9 && o.OnBlocked != nil { // once per second
 			if err := o.OnBlocked(method); err != nil {
-				return nil, err
+				return c.abandon(err)
 			}
 		}
 	}
+}
+
+// pendingCapture holds the result of one call of Capture. A barrier can coincide with a poll or a
+// cancellation. Only the first sets the result, because the service could never free a snapshot
+// that Capture does not return.
+type pendingCapture struct {
+	m       *State
+	options CaptureOptions
+
+	once     sync.Once // sets the fields below
+	captured *Captured
+	err      error
+}
+
+// take takes the snapshot, unless c has a result. The caller must hold the state lock.
+func (c *pendingCapture) take() {
+	c.once.Do(func() { c.captured, c.err = c.m.captureLocked(c.options) })
+}
+
+// abandon returns cause. If a barrier has begun the snapshot, it waits for that result instead.
+func (c *pendingCapture) abandon(cause error) (*Captured, error) {
+	c.once.Do(func() { c.err = cause })
+	return c.captured, c.err
 }
 
 // AwaitCapturable waits until the replica has executed the entries that o requires. It is the first

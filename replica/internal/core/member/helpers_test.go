@@ -40,9 +40,17 @@ func (stateless) Restore(io.Reader) error { return nil }
 // newTestMember returns a member without a state, and its application.
 func newTestMember(t testing.TB, name string, c clock.Clock) (*State, *executor.App) {
 	t.Helper()
+	return newTestMemberWithState(t, name, c, stateless{})
+}
+
+// newTestMemberWithState is like newTestMember for an application with the given snapshots.
+func newTestMemberWithState(
+	t testing.TB, name string, c clock.Clock, state executor.Snapshotter,
+) (*State, *executor.App) {
+	t.Helper()
 	log := logs.New(nil)
 	budget := budget.New(memory)
-	app := executor.NewApp(stateless{}, log, c)
+	app := executor.NewApp(state, log, c)
 	ctx, end := context.WithCancelCause(t.Context())
 	machine := executor.New(app, budget)
 	t.Cleanup(func() {
