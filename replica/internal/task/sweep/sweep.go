@@ -2,6 +2,7 @@
 package sweep
 
 import (
+	"context"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/tables"
@@ -20,12 +21,18 @@ const (
 // A counter identifies the row of a topic's key.
 type counter struct{ table, key string }
 
+// newLock returns a request for the row's key.
+func (c counter) newLock() *locks.Request {
+	return &locks.Request{Method: "Topic.Delete", Keys: []string{c.key}}
+}
+
 // sweeper is the state of Run.
 type sweeper struct {
 	pr   *member.Primary
 	feed *tables.Feed
 	// pending holds the rows that were tombstones when the feed reported them.
 	pending map[counter]struct{}
+	backoff locks.Backoff
 }
 
 // Run removes tombstones until the epoch of pr ends. pr must have started serving.
@@ -66,19 +73,21 @@ func (s *sweeper) readFeed() {
 	}
 }
 
-// removeAll removes the pending tombstones. If the primary refuses writes, the rest stay pending.
+// removeAll removes the pending tombstones. If the primary refuses writes, or slow handlers hold
+// their keys, the rest stay pending.
 func (s *sweeper) removeAll() {
 	for len(s.pending) > 0 {
 		if s.pr.AwaitWritable(s.pr.Ctx) != nil || s.removeBatch() != nil {
 			return
 		}
 	}
+	s.backoff = locks.Backoff{} // later tombstones start with the shortest timeout
 }
 
 // removeBatch removes some of the pending tombstones in one entry.
 func (s *sweeper) removeBatch() error {
 	m := s.pr.Member().Executor
-	batch, unlock, err := s.lockBatch()
+	batch, unlock, err := s.lockBatch(s.pr.Ctx, m.App().Locks())
 	if err != nil {
 		return err
 	}
@@ -111,27 +120,38 @@ func (s *sweeper) removeBatch() error {
 }
 
 // lockBatch locks the keys of at least one pending row, which excludes handlers and moves. It waits
-// only for the first key, because waiting while it holds others could deadlock with a call.
-func (s *sweeper) lockBatch() (batch []counter, unlock func(), err error) {
-	table := s.pr.Member().Executor.App().Locks()
-	var held []*locks.Request
-	tried := 0
+// only if it finds no free key, because waiting while it holds others could deadlock with a call.
+// s.pending must not be empty.
+func (s *sweeper) lockBatch(ctx context.Context, table *locks.Table) (batch []counter, unlock func(), err error) {
+	var candidates []counter
 	for c := range s.pending {
-		tried++
-		if tried > maxBatchRows {
+		candidates = append(candidates, c)
+		if len(candidates) == maxBatchRows {
 			break
 		}
+	}
 
-		lock := &locks.Request{Method: "Topic.Delete", Keys: []string{c.key}}
-		if len(held) == 0 {
-			if err := table.Acquire(s.pr.Ctx, lock); err != nil {
-				return nil, nil, err
+	var held []*locks.Request
+	lockFree := func(rows []counter) {
+		for _, c := range rows {
+			if lock := c.newLock(); table.TryAcquire(lock) {
+				held = append(held, lock)
+				batch = append(batch, c)
 			}
-		} else if !table.TryAcquire(lock) {
-			continue
+		}
+	}
+	lockFree(candidates)
+
+	// Keys that are always in use require a wait. It is limited, or a stuck handler would stop the
+	// removal of all tombstones, and block the calls that queue behind this request.
+	if len(held) == 0 {
+		lock := candidates[0].newLock()
+		if err := s.backoff.Acquire(ctx, table, lock); err != nil {
+			return nil, nil, err
 		}
 		held = append(held, lock)
-		batch = append(batch, c)
+		batch = append(batch, candidates[0])
+		lockFree(candidates[1:])
 	}
 
 	return batch, func() {
