@@ -323,6 +323,7 @@ func (p *Primary) Receive(n Session, heldUpTo OrderNum, destOrderInfo []Envelope
 
 	for _, e := range destOrderInfo {
 		// Clients are not trusted, so count only a run that this primary can have sent.
+		// No decision depends on reflected. The checks only keep it within this epoch's log.
 		isPlausible := e.Epoch == p.epoch && e.check() == nil && e.Last() <= p.Last()
 		if isPlausible && e.Last() > p.reflected[n] {
 			p.reflected[n] = e.Last()

@@ -47,3 +47,21 @@ func TestMulticastOmitsEntriesHeldBySession(t *testing.T) {
 		}
 	}
 }
+
+func TestPrimaryCountsOnlyEnvelopesOfItsOwnLog(t *testing.T) {
+	for name, tt := range map[string]struct {
+		envelope Envelope
+		want     OrderNum
+	}{
+		"valid":          {Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 1}, 1},
+		"another epoch":  {Envelope{Epoch: 2, EpochFirst: 1, First: 1, Count: 1}, 0},
+		"empty":          {Envelope{Epoch: 1, EpochFirst: 1, First: 2}, 0},
+		"beyond the log": {Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 2}, 0},
+	} {
+		p := newPrimary(t, []Replica{"S2"}, 'a')
+		p.Receive(1, 0, []Envelope{tt.envelope})
+		if got := p.reflected[1]; got != tt.want {
+			t.Errorf("%s: reflected = %d, want %d", name, got, tt.want)
+		}
+	}
+}

@@ -86,6 +86,8 @@ func (h *History) restoreEntry(o Ordered, m Message) error {
 			return fmt.Errorf("orderstate: replay: entry %v opens a session twice", o)
 		}
 	case o.Kind == Request && !h.log(m):
+		// h.log stores the request. It cannot fail while canAppend rejects the same cases:
+		// a session that is not open, and a call that its client has finished.
 		return fmt.Errorf("orderstate: replay: entry %v is at or below its session's low-water mark", o)
 	}
 

@@ -93,3 +93,17 @@ func TestReplayRejectsInconsistentJournal(t *testing.T) {
 		t.Errorf("Replay of a superseded entry = %v, want DivergedError", err)
 	}
 }
+
+func TestAppendableRequestCanBeLogged(t *testing.T) {
+	t.Parallel()
+	for id, want := range map[MessageID]bool{{1, 1}: false, {1, 2}: false, {1, 3}: true, {2, 3}: false} {
+		h, err := NewHistory(5, 0, nil, []SessionState{{Session: 1, AnsweredUpTo: 2}})
+		must(t, err)
+
+		appendable := h.canAppend(OrderInfo{OrderNum: 6, Session: id.Session, SeqNum: id.SeqNum, Kind: Request})
+		logged := h.log(Message{MessageID: id})
+		if appendable != want || logged != want {
+			t.Errorf("%v: canAppend = %v, log = %v; want both %v", id, appendable, logged, want)
+		}
+	}
+}

@@ -617,6 +617,8 @@ func (c *call) accept() {
 	c.session.client.backlog.recordSuccess()
 
 	// A handler that returns understudy.RetryOnChange fails the call, and gives a time to wait.
+	// A server interceptor may replace that error with a response. The header then still has
+	// WaitMs, but the call has succeeded, and waiting would discard its response and repeat it.
 	h := c.reply.header
 	asksToWait := h != nil && h.WaitMs > 0 && c.reply.err != nil
 	if asksToWait && c.stream == nil {

@@ -127,3 +127,24 @@ func TestOneWayCallIsRetriedForADay(t *testing.T) {
 		}
 	})
 }
+
+// A server interceptor can replace the error of RetryOnChange with a response.
+func TestSuccessfulReplyDoesNotWaitForChange(t *testing.T) {
+	t.Parallel()
+	for _, replyErr := range []error{nil, errors.New("the queue is empty")} {
+		synctest.Test(t, func(t *testing.T) {
+			cl, _ := newOpenClient(t)
+			r := &Request{Method: "/a/b", MayWait: true}
+			err := cl.Call(t.Context(), r, attemptFunc(func(string, wire.Header) AttemptResult {
+				h := &wire.Header{SourceEpoch: 10, OrderNum: 1, LeaseRemainingUs: 1e6, WaitMs: 1000}
+				if replyErr != nil {
+					h.Code = 5 // NotFound
+				}
+				return AttemptResult{Header: h, Err: replyErr, Sent: true}
+			}))
+			if waits := r.Sleeper != nil; waits != (replyErr != nil) {
+				t.Errorf("reply with error %v: Call = %v, waits = %v", replyErr, err, waits)
+			}
+		})
+	}
+}

@@ -40,7 +40,8 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	cl.group.storeErr = view.StoreError
 	if view.StoreError != nil && view.Group.ID == cl.group.id {
 		// A store that was rolled back can renew a deposed primary's lease, so accept no reply from
-		// an earlier epoch.
+		// an earlier epoch. This never lowers minEpoch: with StoreError, view is the newest valid
+		// view, not the store's stale data, and a group's valid views never go back in epoch.
 		cl.group.minEpoch = view.Epoch
 	}
 	cl.broadcast()

@@ -110,6 +110,8 @@ func TestWatchReportsStaleStoreAndRecovery(t *testing.T) {
 		store.Restore(nil)
 		if s := newest(); !storeguard.IsStale(s.StoreError) || s.Group != first.Group || len(s.InSync) != 2 {
 			t.Errorf("state of emptied store = %+v, want the last valid state with StoreError", s)
+		} else if s.Epoch != first.Epoch { // a client accepts no reply from below this epoch
+			t.Errorf("state of emptied store has epoch %d, want %d", s.Epoch, first.Epoch)
 		}
 		if s := newest(); s.Revision != 0 {
 			t.Errorf("stale store was reported twice: %+v", s)

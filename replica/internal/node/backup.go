@@ -57,7 +57,9 @@ func (in *incarnation) runBackup() error {
 			}
 			continue
 		case now.Epoch > before && before != 0:
-			continue // a new primary has sent Prepare; connect to it
+			// A new primary has sent Prepare; connect to it. A rise from 0 is only this replica's
+			// own join. Reconnecting to a hung primary would delay the failover by another timeout.
+			continue
 		}
 
 		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "lost connection to primary", "err", err)
@@ -259,6 +261,9 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 
 			welcome = resp.GetWelcome()
 			start = resp.GetEpochStart()
+
+			// 0 means that the field is absent, which is no evidence of a restart. Every supported
+			// release sets it.
 			if sender := welcome.GetIncarnation(); sender != 0 && sender != u.Primary.Incarnation {
 				return errPrimaryRestarted // otherwise this replica would mistake the new process for the old primary
 			}

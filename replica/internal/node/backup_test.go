@@ -84,10 +84,7 @@ func TestBackupRejectsUnsupportedProtocol(t *testing.T) {
 // context.
 func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		in := newIncarnation(t.Context(), New(t.Context(), Config{
-			Name: "b", Store: memory.NewStore().Client("test"), Journal: new(journal.Memory), MemoryLimit: 16 << 20,
-			Protocol: wire.Protocol, Log: logs.Default(), Clock: clock.System(),
-		}))
+		in := newIncarnation(t.Context(), newTestNode(t))
 		ctx, cancel := context.WithCancelCause(in.ctx)
 		u := joinAsBackup(t, in, cancel)
 		stream := &fakeUpstream{ctx: ctx, responses: make(chan *pb.ReplicateResponse),
@@ -109,8 +106,8 @@ func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 	})
 }
 
-// joinAsBackup makes in a backup with an empty history.
-func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCauseFunc) *member.Upstream {
+// newUpstream prepares a stream to incarnation 1 of primary a.
+func newUpstream(t *testing.T, in *incarnation, closeStream context.CancelCauseFunc) *member.Upstream {
 	t.Helper()
 	primary := election.Replica{Member: election.Member{Name: "a", Incarnation: 1}}
 	in.m.ObserveView(election.State{Primary: primary.Member, Replicas: []election.Replica{primary}})
@@ -121,6 +118,13 @@ func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCause
 	if err != nil {
 		t.Fatal(err)
 	}
+	return u
+}
+
+// joinAsBackup makes in a backup with an empty history.
+func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCauseFunc) *member.Upstream {
+	t.Helper()
+	u := newUpstream(t, in, closeStream)
 	h, err := orderstate.NewHistory(0, 0, nil, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -134,4 +138,34 @@ func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCause
 		t.Fatal(err)
 	}
 	return u
+}
+
+// newTestNode returns a node with an empty store and journal.
+func newTestNode(t *testing.T) *Node {
+	return New(t.Context(), Config{
+		Name: "b", Store: memory.NewStore().Client("test"), Journal: new(journal.Memory), MemoryLimit: 16 << 20,
+		Protocol: wire.Protocol, Log: logs.Default(), Clock: clock.System(),
+	})
+}
+
+func TestJoinerRejectsOnlyWelcomeOfAnotherIncarnation(t *testing.T) {
+	for sender, want := range map[uint64]bool{0: false, 1: false, 2: true} {
+		synctest.Test(t, func(t *testing.T) {
+			in := newIncarnation(t.Context(), newTestNode(t))
+			u := newUpstream(t, in, in.end)
+			defer u.Close()
+			stream := &fakeUpstream{ctx: in.ctx, responses: make(chan *pb.ReplicateResponse, 1),
+				sent: make(chan *pb.ReplicateRequest, 10)}
+			welcome := &pb.ReplicateWelcome{Protocol: wire.Protocol, Incarnation: sender}
+			stream.responses <- &pb.ReplicateResponse{Welcome: welcome}
+
+			// The welcome is incomplete, so an accepted join fails too, in the state transfer.
+			err := in.readJoining(in.ctx, stream, u)
+			if rejected := errors.Is(err, errPrimaryRestarted); rejected != want {
+				t.Errorf("incarnation %d: got %v, want errPrimaryRestarted = %v", sender, err, want)
+			}
+			in.end(errStopped)
+			in.wait()
+		})
+	}
 }

@@ -201,6 +201,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		switch {
 		case ctx.Err() != nil && !in.hasJournalFailed():
 			// A stop that the user has requested is not an error of Serve.
+			// ctx is done, so its cause is never nil.
 			cause := context.Cause(ctx)
 			isRequested := errors.Is(cause, errStopped) ||
 				errors.Is(cause, context.Canceled) || errors.Is(cause, context.DeadlineExceeded)

@@ -172,6 +172,8 @@ func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c 
 	// If c is the result of a side effect, wait until its turn has parked. If there is no such turn
 	// although the primary's checksum shows that one ended in this step, the handlers have
 	// diverged. No handler will run here whose output could reveal that, so report it now.
+	// Without that checksum, the primary may have had no such turn either, as for an empty command,
+	// and a report would quarantine a correct replica.
 	t := m.steps.claim(c.result().turn())
 	mayBeResult := c.GetResult() != nil || c.GetKind() == nil // a malformed result has no case
 	if t == nil && mayBeResult && verify.IsFinal(m.Checksums.Get(k)) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
 func TestPeekCommandReturnsTheCaseOfEveryCommand(t *testing.T) {
@@ -53,5 +54,19 @@ func TestIsRefusalHoldsOnlyForCodesThatPromiseNoExecution(t *testing.T) {
 	}
 	if size := len(failedResult(errNotGranted).GetStatus()); size != maxDecision {
 		t.Errorf("errNotGranted has %d bytes, want %d", size, maxDecision)
+	}
+}
+
+func TestResultWithoutTurnIsDefectOnlyIfPrimaryEndedTurn(t *testing.T) {
+	t.Parallel()
+	for checksum, want := range map[uint64]bool{verify.NoChecksum: false, verify.Checksum(1, 1, false): true} {
+		m := newMachine(new(lineStore))
+		m.Checksums.Use(func(l *verify.ChecksumLog) { l.Put(2, checksum) })
+		hasDefect := false
+		m.Verify = func(r verify.Result) { hasDefect = hasDefect || r.Defect != "" }
+
+		if err := m.Step(t.Context(), result(2, 1, 1, "")); err != nil || hasDefect != want {
+			t.Errorf("checksum %#x: got %v, defect %v; want nil, %v", checksum, err, hasDefect, want)
+		}
 	}
 }

@@ -180,8 +180,9 @@ func (a attempt) run(ctx context.Context) {
 	}
 
 	// Open turns retain their results in memory. While those fill the quota, a turn that has a
-	// result already gets no further one. A retry is exempt: an earlier primary may have performed
-	// the effect, so "not performed" could be false.
+	// result already gets no further one. A turn without a result is exempt, or one call that fills
+	// the quota would fail the side effects of all others. So is a retry: an earlier primary may
+	// have performed the effect, so "not performed" could be false.
 	a.quota = m.log.EffectQuota()
 	if p.NoQuota {
 		a.quota = p.MaxBytes

@@ -68,6 +68,7 @@ func (t *Turn) bindIdempotencyKey() {
 
 	// Two calls may have the same idempotency key but different rows. Without a common lock they
 	// would run in parallel, and the replicas could disagree on which one was first.
+	// A caller may name that lock as a row's key, and the keys of a locks.Request must be distinct.
 	if key := t.idempotent.LockKey(); t.keys != nil && !slices.Contains(t.keys, key) {
 		t.lock.Keys = append(slices.Clip(t.keys), key)
 	}

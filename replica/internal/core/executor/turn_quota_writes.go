@@ -218,6 +218,8 @@ func (r *primaryRun) admitWrites(ctx context.Context) {
 	}
 
 	// The reserve is full too. Only a run that is known to have had a side effect waits for space.
+	// After a failover every open call has a second run. Those without a side effect can safely be
+	// retried, and would otherwise hold their writes in memory for as long as the state is full.
 	if !hasEffects || !t.awaitGrant(ctx, request) {
 		t.discardAfterEffect(r.env.Tx)
 	}

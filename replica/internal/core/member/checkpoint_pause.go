@@ -18,6 +18,8 @@ func (m *State) RequestCheckpoint() bool {
 	if pr := m.primary(); pr != nil {
 		m.checkpointing = pr.Backups.tracker.BeginOwnPause(m.Journal.CheckpointOverdue(true))
 	} else {
+		// An idle passive backup takes no snapshot (see CheckpointOptions), so its checkpoint stays
+		// due. It would keep renewing the only permission, and delay the checkpoints of its peers.
 		m.checkpointing = m.Journal.CheckpointOverdue(false) || m.standby != nil || m.requestPause()
 	}
 	return m.checkpointing

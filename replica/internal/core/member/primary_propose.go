@@ -25,12 +25,16 @@ import (
 // Member returns the member whose role pr is.
 func (pr *Primary) Member() *State { return pr.m }
 
-// AwaitWritable waits until this primary has a lease, no peer needs time to catch up, and the log
-// has space. It returns a status error as soon as CheckWritable would, or if the log stays full.
+// AwaitWritable waits until this primary has a lease or a recent confirmation from the store, no
+// peer needs time to catch up, and the log has space. It returns a status error as soon as
+// CheckWritable would, or if the log stays full.
 func (pr *Primary) AwaitWritable(ctx context.Context) error {
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// With a short failure timeout, the lease can expire between two reads of the store while a
+	// backup sends no echoes. Only replies need the lease, so a recent read suffices for a task.
 	isRefused := func() bool { return pr.checkWritable() != nil }
 	isCurrent := func() bool { return pr.lease.IsValid(m.Clock()) || pr.isConfirmed() }
 	if m.awaitReplication(ctx, func() bool { return isRefused() || isCurrent() }) != nil {

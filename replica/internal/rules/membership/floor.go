@@ -281,5 +281,8 @@ func (tr *Tracker) isSnapshotOverdue(in Input) bool {
 		awaitsSnapshot := p.stage == Empty && p.stream.snapshotAt != 0
 		return awaitsSnapshot && in.Now-p.stream.snapshotAt > blockedSnapshotTimeout
 	}
+
+	// An overdue snapshot revokes the retained members. If a stopping primary did that, and exited
+	// before the joiner is in-sync, no replica could be elected.
 	return in.SnapshotNeedsHandlers && !in.Floor.Stopping && tr.IsBelow(in.Floor) && tr.Peers.has(isOverdue)
 }

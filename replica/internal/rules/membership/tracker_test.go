@@ -195,3 +195,23 @@ func TestPacedBackupMayBeManyEntriesBehind(t *testing.T) {
 		t.Errorf("got %q, want limited calls instead of an eviction", g.check())
 	}
 }
+
+func TestStoppingPrimaryRevokesNoMemberForJoiner(t *testing.T) {
+	t.Parallel()
+	for _, stopping := range []bool{false, true} {
+		g := newGroup(t, Floor{MinInSync: 2, Stopping: stopping}, "b")
+		g.order.Open(orderstate.Nonce{1}, 1, nil, 1) // an entry that b lacks
+		g.in.SnapshotNeedsHandlers = true
+		g.in.EffectWaits = true
+		g.in.Now += time.Second
+		g.check() // retains b
+
+		joiner := g.Connect(Hello{Member: member("c")}, g.in)
+		joiner.RecordSnapshotRequest(g.in.Now)
+		g.in.Now += blockedSnapshotTimeout + ms
+		g.Report(joiner, Report{}, g.in.Executed, g.in.Now)
+		if got := g.check(); strings.Contains(got, "evict b") == stopping {
+			t.Errorf("stopping = %v: got %q, want b evicted only if the primary keeps running", stopping, got)
+		}
+	}
+}
