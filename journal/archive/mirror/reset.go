@@ -107,10 +107,16 @@ func remainingTimelines(all []archive.Timeline, at Position, newest archive.Time
 func (m *mirror) reset(ctx context.Context, timelines []listedTimeline, cause error) error {
 	var err error
 	for _, t := range timelines {
-		err = m.load(ctx, t.Timeline, m.basesForReset(t, cause))
+		err = m.checkRecoverable(ctx, t.Timeline)
+		if err == nil {
+			err = m.load(ctx, t.Timeline, m.basesForReset(t, cause))
+		}
 		if !isDeadEnd(err) {
 			break
 		}
+	}
+	if errors.Is(err, errUnrecoverable) {
+		m.timelines = nil // the next poll must find out whether the timeline has grown
 	}
 	if err != nil {
 		return fmt.Errorf("%s; %w", cause.Error(), err)
@@ -126,6 +132,37 @@ func (m *mirror) reset(ctx context.Context, timelines []listedTimeline, cause er
 	m.pending = m.newBatch(to, m.rowsAsChanges(to))
 	m.pending.Reset = cause.Error()
 	return m.commit(ctx)
+}
+
+// checkRecoverable returns errUnrecoverable if a reset from t could delete changes that only the
+// sink has: t begins before what the archive retains of the sink's timeline, and does not lead to
+// the sink's position.
+//
+// A group that runs from an old copy of the volumes writes such a timeline. It looks like a
+// rollback, but production has not lost those changes, so only an operator may discard them.
+func (m *mirror) checkRecoverable(ctx context.Context, t archive.Timeline) error {
+	at := m.status.Position
+	mayDiscard := t.GroupID == at.GroupID() && t.First.Time.Before(at.inLog().Time)
+	precedesRetainedLog := slices.ContainsFunc(m.timelines, func(current archive.Timeline) bool {
+		return current.Name == at.Timeline && t.First.Time.Before(current.First.Time)
+	})
+	if !mayDiscard || !precedesRetainedLog {
+		return nil
+	}
+
+	hasMore, err := m.peek(ctx, t, at.inLog())
+	if err != nil && !isDeadEnd(err) {
+		return err
+	}
+
+	// If t has the sink's last entry, it delivers the deleted changes again.
+	endsAtPosition := newPosition(at.Timeline, t.Last).isAt(at)
+	isPromotionNext := errors.Is(err, archive.ErrNotArchived)
+	if hasMore || endsAtPosition || isPromotionNext {
+		return nil
+	}
+	return fmt.Errorf("%w; stop any copy of the group's volumes, or force a reset if understudyctl status "+
+		"shows timeline %s", errUnrecoverable, t.Name)
 }
 
 // basesForReset returns the bases of t from which a reset can continue, in the order in which to
@@ -194,11 +231,15 @@ func checkEndOfLog(end Position, newestFirst []archive.Base) error {
 // errEmptySink counts as a dead end, so that an ordinary reset fills an empty sink.
 var errEmptySink = errors.New("the sink has no position")
 
+// errUnrecoverable counts as a dead end, so that a reset tries the next timeline.
+var errUnrecoverable = errors.New("a reset would delete history that the archive no longer has")
+
 // isDeadEnd reports whether err is a dead end: the log does not continue from a position, so the
 // mirror can only proceed from a base.
 func isDeadEnd(err error) bool {
 	causes := []error{
-		archive.ErrMissing, archive.ErrDamaged, archive.ErrNotArchived, archive.ErrDiscarded, errEmptySink,
+		archive.ErrMissing, archive.ErrDamaged, archive.ErrNotArchived, archive.ErrDiscarded,
+		errEmptySink, errUnrecoverable,
 	}
 	return slices.ContainsFunc(causes, func(target error) bool { return errors.Is(err, target) })
 }

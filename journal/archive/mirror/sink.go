@@ -18,6 +18,8 @@
 //     before it continues. Such a rewrite adds nothing to the history.
 //   - It changes to another group ID only with consent, because a test restore looks like a real
 //     one.
+//   - It follows a rollback to before the archive's retention only after a forced reset, because an
+//     old copy of the volumes looks the same, and nothing could deliver the deleted history again.
 //
 // See docs/guides/mirror.md.
 package mirror

@@ -288,9 +288,9 @@ const settle = 15 * time.Second
 
 func (w *world) newCluster() {
 	var disks []*fakedisk.Disk
-	for range w.replicas {
+	for i := range w.replicas {
 		disk := fakedisk.NewUnlimited(journal.Sync, 200*time.Microsecond)
-		w.t.Cleanup(disk.Crash)
+		w.t.Cleanup(func() { disks[i].Crash() }) // a test may replace the disk
 		disks = append(disks, disk)
 	}
 

@@ -161,7 +161,21 @@ func (m *mirrorRun) catchUp() bool {
 			}
 		}
 	}
+
+	if m.needsForcedReset() {
+		m.stop()
+		m.sink.position = mirror.Position{}
+		return m.catchUp()
+	}
 	return true // checkProgress decides whether it may wait
+}
+
+// needsForcedReset reports whether the mirror refuses to delete history, and the operator knows
+// that the group or the bucket has really lost entries. The runbook then forces a reset.
+func (m *mirrorRun) needsForcedReset() bool {
+	isRefused := strings.Contains(fmt.Sprint(m.currentStatus().Err), "a reset would delete history")
+	hasCause := m.mayHaveRolledBack() || m.hasLostObjectIn(m.final.group)
+	return isRefused && hasCause
 }
 
 var (
