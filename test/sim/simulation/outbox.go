@@ -149,7 +149,10 @@ func (v *verifier) checkDeadLetters(from, to *Record) (poisoned int) {
 	for _, f := range from.Coverage.outboxFailures {
 		poison := f.isPoison(to.Plan.Disks)
 		poisoned += boolToInt(poison)
-		if strings.Contains(f.err, rejectionText) || !to.Loss.Possible && !poison {
+
+		wasRejected := strings.Contains(f.err, rejectionText)
+		hasCause := to.Loss.Possible || poison
+		if wasRejected || !hasCause {
 			v.failf("outbox: a call failed: %s", f.err)
 		}
 	}
