@@ -108,13 +108,14 @@ func (tr *Tracker) hasCopiesWithout(leaves func(*Peer) bool, f Floor) bool {
 		copies++
 	}
 
-	// If no backup remains, a required joiner becomes one of two members. It would take over
-	// without a second log, so it must not be the replica that the quorum point has skipped.
+	// If no backup remains, a required joiner becomes one of two members. It would take over or
+	// recover without a second log, so it must not be the replica that the quorum point has
+	// skipped.
 	isLaggingJoiner := func(p *Peer) bool {
 		acknowledged, isRequired := tr.order.Acknowledged(p.ID)
 		return p.stage != InSync && isRequired && acknowledged < k
 	}
-	if f.QuorumCommit && !tr.Peers.has(remains) && tr.Peers.has(isLaggingJoiner) {
+	if !tr.Peers.has(remains) && tr.Peers.has(isLaggingJoiner) {
 		return false
 	}
 

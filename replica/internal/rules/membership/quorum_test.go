@@ -102,11 +102,18 @@ func TestAbandonedJoinerIsNoThirdReplica(t *testing.T) {
 // The joiner would be one of two members, and would take over without a second log.
 func TestLastMembersStayUntilTheJoinerHasEveryWrite(t *testing.T) {
 	t.Parallel()
-	g := newGroup(t, Floor{MinInSync: 2, JournalsMayLag: true, QuorumCommit: true}, "b", "c")
+	t.Run("disk quorum", func(t *testing.T) { testLastMembersStay(t, false) })
+	t.Run("quorum commit", func(t *testing.T) { testLastMembersStay(t, true) })
+}
+
+func testLastMembersStay(t *testing.T, quorumCommit bool) {
+	g := newGroup(t, Floor{MinInSync: 2, JournalsMayLag: true, QuorumCommit: quorumCommit}, "b", "c")
 	joiner := g.Connect(Hello{Member: member("d")}, g.in)
 	g.order.Require(joiner.ID)
 	g.BeginAdd(joiner)
 	g.write(0, 0, 0)
+	_, _ = g.Acknowledge(joiner, Ack{Held: 1}, g.in.Floor) // its disk is slow
+	g.UpdateQuorum(g.in.Floor, g.in.Now)
 	if g.Quorum() != 1 {
 		t.Fatalf("Quorum() = %d, want 1", g.Quorum())
 	}
