@@ -67,7 +67,7 @@ func (w *world) unusedIncarnation(i uint8) uint8 {
 	used := setOf(w.store.inSync[i], w.store.registered[i].incarnation)
 	for j := range w.size {
 		r := &w.replicas[j]
-		used |= setOf(r.peers[i].incarnation) | r.evictions[i]
+		used |= setOf(r.peers[i].incarnation, r.adopting[i]) | r.evictions[i]
 		if r.follows.index == i {
 			used |= setOf(r.follows.incarnation)
 		}

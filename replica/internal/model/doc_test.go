@@ -11,7 +11,7 @@
 // A [scope] bounds the replicas, the writes and the faults. The group runs at Stable with synced
 // journals. A fault is a crash, a power failure of all replicas, a partition of the replicas and
 // the client, the loss of one disk or one machine, or the rollback of one volume. Replicas restart
-// from their journals.
+// from their journals, except after the fault [halt].
 //
 // In every reachable state the tests check that
 //
@@ -30,6 +30,9 @@
 // read round while its successor serves, and that a candidate which reaches no peer deposes no
 // running primary.
 //
+// In some scopes, the write that admits a joiner or adopts a restarted peer has an unknown outcome.
+// The tests then also check that the primary knows every member that the store lists.
+//
 // After a rollback, the checks of the copies give way to these: no epoch starts without an
 // acknowledged write while a running replica's journal proves the rollback, no primary replies
 // while it lacks a stable write of such a journal, and no joiner overwrites one. The group may then
@@ -40,7 +43,8 @@
 //
 // # Simplifications
 //
-//   - Every replica reaches the store, and reads its current record.
+//   - Every replica reaches the store, and reads its current record. Only additions to the
+//     in-sync set can have an unknown outcome.
 //   - A timeout can expire whenever the awaited process is unreachable, and only then.
 //   - A backup receives the primary's whole log in one step, and the primary sees a stream end at
 //     once. An election and an eviction are decided in one step, and commit in a later one.

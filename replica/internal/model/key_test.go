@@ -96,6 +96,7 @@ func (m *model) key(s state) state {
 		for k, j := range order[:m.size] {
 			r.peers[k], r.targets[k], r.evictions[k] = from.peers[j], from.targets[j], rn.set(j, from.evictions[j])
 			r.shown[k] = from.shown[j]
+			r.adopting[k] = rn.incarnation(j, from.adopting[j])
 			r.peers[k].incarnation = rn.incarnation(j, r.peers[k].incarnation)
 		}
 	}

@@ -14,6 +14,7 @@ const (
 	partition
 	diskLoss // of a replica that is down, with or without its machine; at most once
 	rollback // of the volume of a replica that is down, to before the first write; at most once
+	halt     // of an in-sync backup, which keeps its disk but never restarts
 
 	anyFault = crash | power | partition | diskLoss
 )
@@ -39,6 +40,9 @@ type scope struct {
 	quorumCommit      bool // the group starts with it
 	switches          bool // one handover may turn quorum commit on or off
 	lowersFloor       bool // an operator may lower the floor to 1
+	hasSpare          bool // the last replica starts outside the group
+	unknownAdmissions bool // the write that admits a joiner has an unknown outcome
+	unknownAdoptions  bool // so has the write that adopts a restarted peer
 }
 
 func (sc scope) allows(kind fault) bool {
@@ -68,6 +72,12 @@ var scopes = []scope{
 	{name: "quorumoff", size: 3, minInSync: 2, faults: []fault{crash}, writes: 1, quorumCommit: true, switches: true},
 	{name: "quorumfloor", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, quorumCommit: true,
 		lowersFloor: true},
+	{name: "quorumadmit", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 1, quorumCommit: true,
+		hasSpare: true, unknownAdmissions: true},
+	{name: "quorumadopt", size: 3, minInSync: 2, faults: []fault{crash, crash}, expiry: true, quorumCommit: true,
+		unknownAdoptions: true},
+	{name: "quorumjoiner", size: 4, minInSync: 2, faults: []fault{halt, halt}, writes: 1, quorumCommit: true,
+		hasSpare: true, lowersFloor: true},
 }
 
 var largeScopes = []scope{
@@ -82,6 +92,8 @@ var largeScopes = []scope{
 		sideEffect: true},
 	{name: "slowwrites", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 2, slowDisks: true,
 		evictsSlowDisk: true},
+	{name: "slowjoiner", size: 4, minInSync: 2, faults: []fault{halt, halt}, writes: 1, slowDisks: true,
+		hasSpare: true, lowersFloor: true},
 	{name: "four", size: 4, minInSync: 2, faults: []fault{crash | power}, writes: 1, slowDisks: true},
 	{name: "three", size: 3, minInSync: 3, faults: []fault{crash | power, crash, diskLoss}, writes: 1,
 		sideEffect: true},

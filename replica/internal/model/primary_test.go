@@ -122,7 +122,14 @@ func (w *world) primarySteps(i uint8) {
 		case membership.Required:
 			w.try(step{actor: i, name: "add", other: names[m.index]}, func() { w.admit(i, m) })
 		case membership.Adding:
-			w.try(step{actor: i, name: "finish adding", other: names[m.index]}, func() { w.apply(i, finishAdd{m}) })
+			w.try(step{actor: i, name: "finish adding", other: names[m.index]}, func() {
+				if !w.unknownAdmissions || w.addInSync(i, m) == nil {
+					w.apply(i, finishAdd{m})
+				}
+			})
+		}
+		if w.unknownAdmissions {
+			w.unknownAdmissionSteps(i, m)
 		}
 	}
 }
@@ -166,7 +173,10 @@ func (w *world) admit(i uint8, m member) {
 	}
 	r.targets[m.index] = 0
 	w.apply(i, beginAdd{m})
-	if w.store.commit(record.AddInSync(w.view(w.store), uint64(r.acknowledged), m.expand())) != nil {
+	if w.unknownAdmissions {
+		return
+	}
+	if w.addInSync(i, m) != nil {
 		w.stop(i)
 	} else if !w.allows(partition) { // without them, nothing depends on when the primary learns the result
 		w.apply(i, finishAdd{m})

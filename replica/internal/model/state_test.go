@@ -163,6 +163,7 @@ type replica struct {
 	compared  bool                  // a peer has shown its log
 	shown     [maxReplicas]shownLog // including its own; tracked only if the scope has a rollback
 	peers     [maxReplicas]peer     // in a primary, only those that have yet to receive Prepare
+	adopting  [maxReplicas]uint8    // the incarnations whose adoption has an unknown outcome
 
 	// These fields describe a primary.
 	tracker   trackerID

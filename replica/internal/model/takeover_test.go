@@ -65,6 +65,10 @@ func (w *world) skipDismissed(i uint8) {
 
 func (w *world) takeoverSteps(i uint8) {
 	for j := range w.size {
+		if w.replicas[i].adopting[j] != 0 {
+			w.unknownAdoptionSteps(i, j)
+			continue
+		}
 		if p := w.replicas[i].peers[j]; p.incarnation != 0 && p.state != answered {
 			w.try(step{actor: i, name: "prepare", other: names[j]}, func() { w.prepareOrEvict(i, j) })
 		}
@@ -108,6 +112,11 @@ func (w *world) prepareOrEvict(i, j uint8) {
 	switch action := wait.Next(); action {
 	case lifecycle.AdoptPeer:
 		recovered, _ := wait.Recovered()
+		if w.unknownAdoptions {
+			p.state = awaited // see Takeover.BeginAdoption
+			r.adopting[j] = uint8(recovered.Incarnation)
+			return
+		}
 		if err = w.store.commit(record.AddInSync(view, wait.Epoch, recovered)); err == nil {
 			*p = peer{uint8(recovered.Incarnation), awaited}
 		}

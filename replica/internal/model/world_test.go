@@ -59,7 +59,8 @@ type world struct {
 func (m *model) initial() state {
 	w := &world{model: m, state: state{store: store{epoch: 1}, next: 1}}
 	w.store.settings = settings{minInSync: uint8(m.minInSync), quorumCommit: m.quorumCommit}
-	for i := range m.size {
+	members := m.size - bit(m.hasSpare)
+	for i := range members {
 		w.store.inSync[i] = 1
 		w.store.registered[i].incarnation = 1
 		w.replicas[i] = replica{role: backup, registration: w.store.registered[i], acknowledged: 1,
@@ -69,7 +70,7 @@ func (m *model) initial() state {
 		}
 	}
 	w.completeTakeover(0)
-	for i := uint8(1); i < m.size; i++ {
+	for i := uint8(1); i < members; i++ {
 		w.resume(i, 0)
 	}
 	for i := range m.size {
@@ -169,6 +170,12 @@ func (w *world) faultSteps(i uint8) {
 				w.replicas[i] = replica{role: destroyed}
 			})
 		}
+	}
+	if r := &w.replicas[i]; r.role == backup && w.isEligible(i) {
+		inject(halt, "halt", func() {
+			w.stop(i)
+			r.role = destroyed
+		})
 	}
 	if r := &w.replicas[i]; r.role == down && w.rolledBack == 0 && r.disk.writes != 0 {
 		inject(rollback, "roll back the volume", func() { w.rollBack(i) })
@@ -288,6 +295,9 @@ func (w *world) check() {
 			w.violation = "a former primary has a lease"
 		}
 		w.checkReadRound(i)
+	}
+	if w.unknownAdmissions || w.unknownAdoptions {
+		w.checkMembersAreKnown()
 	}
 }
 

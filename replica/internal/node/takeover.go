@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/logs"
@@ -180,9 +179,6 @@ func (to *takeover) adopt(m, restarted election.Member) error {
 
 // resolveAdoption repeats an addition of m whose outcome is unknown, until the outcome is known or
 // pause fails. It returns nil if the store lists m as in-sync.
-//
-// The takeover must not continue meanwhile. The store could list an incarnation for which the
-// primary never waits, and which could later be elected or supply a second log.
 func resolveAdoption(
 	ctx context.Context, store election.Election, epoch uint64, m election.Member, pause func() error,
 ) error {
@@ -192,15 +188,9 @@ func resolveAdoption(
 			return err
 		}
 
-		view, readErr := store.Read(ctx)
-		switch {
-		case readErr != nil: // the outcome is still unknown
-		case view.Epoch != epoch:
-			return election.ErrDeposed
-		case slices.Contains(view.InSync, m):
-			return nil
-		case errors.Is(err, election.ErrNotRegistered):
-			// The registration ended before the read, so no earlier attempt can commit after it.
+		adoption := lifecycle.Adoption{Peer: m, Epoch: epoch, WriteErr: err}
+		adoption.View, adoption.ReadErr = store.Read(ctx)
+		if isKnown, err := adoption.Outcome(); isKnown {
 			return err
 		}
 

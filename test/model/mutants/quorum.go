@@ -7,7 +7,7 @@ func init() {
 
 	// The model skips its large scopes without -full.
 	for _, p := range quorumPatches {
-		if p.test == inScope("quorumcuts") {
+		if p.test == inScope("quorumcuts") || p.test == inScope("slowjoiner") {
 			testFlags[p.rule] = []string{"-full"}
 		}
 	}
@@ -15,7 +15,7 @@ func init() {
 
 const peerIsLost = "TestQuorumTakeoverSurvivesTheLossOfItsPeerAtEveryMessage"
 
-// quorumPatches has the mutants of quorum commit. Scenarios find those in steps that no model has.
+// quorumPatches has the mutants of quorum commit. Other tests cover the steps that no model has.
 var quorumPatches = []patch{
 	{"D12 quorum commit: every takeover needs a second log", model, inScope("quorum"), []edit{
 		{lifecycle + "/peerwait.go", "diskMayLag := w.Recovering", `w.MayLag = w.MayLag && !MUTANT`}}},
@@ -39,10 +39,38 @@ var quorumPatches = []patch{
 	{"D12 quorum commit: it ends only once every member has the log", model, inScope("quorumoff"), []edit{
 		{"orderstate/handover.go", "return p.Last() + 1, allStable",
 			`if MUTANT { allStable = p.DurableAtAllButOne() == p.Last() }`}}},
+	{"D12 quorum commit: an abandoned joiner is no third replica", model, inScope("quorumadmit"), []edit{
+		{membership + "/tracker.go", "p.stage = InSync\n\t} else {", `p.evictionUnknown = !MUTANT`}}},
+	{"D12 quorum commit: a takeover waits for the outcome of an adoption", model, inScope("quorumadopt"), []edit{
+		{lifecycle + "/adoption.go", "case a.ReadErr != nil:",
+			`case MUTANT && a.ReadErr != nil: return true, a.WriteErr`}}},
+	{"D12 quorum commit: a peer that has deregistered may have been adopted", model, inScope("quorumadopt"), []edit{
+		{lifecycle + "/adoption.go", "case a.View.IsInSync(",
+			`case MUTANT && errors.Is(a.WriteErr, record.ErrNotRegistered): return true, a.WriteErr`}}},
+	{"D12 quorum commit: the last backups stay while a joiner lags", model, inScope("quorumjoiner"), []edit{
+		{membership + "/quorum.go", "return p.stage != InSync &&", `if MUTANT { return false }`}}},
+	{"D9 disk quorum: the last backups stay while a joiner's disk lags", model, inScope("slowjoiner"), []edit{
+		{membership + "/quorum.go", "return p.stage != InSync &&", `if MUTANT && !f.QuorumCommit { return false }`}}},
 
-	{"D12 quorum commit: an abandoned joiner is no third replica", membership,
-		"TestAbandonedJoinerIsNoThirdReplica", []edit{
-			{membership + "/tracker.go", "p.stage = InSync\n\t} else {", `p.evictionUnknown = !MUTANT`}}},
+	{"D12 quorum commit: it needs every replica's support", "election/record",
+		"TestQuorumCommitNeedsEveryReplicasSupport", []edit{
+			{"election/record/quorum.go", "if old := s.lacking(", `if MUTANT { return nil }`}}},
+	{"D12 quorum commit: a replica without support stays out", "election/record",
+		"TestQuorumCommitExcludesAReplicaWithoutSupport", []edit{
+			{"election/record/durability.go", "if s.Group.HasQuorumCommit() && !r.", `if MUTANT {} else`}}},
+	{"D12 quorum commit: the level stays Stable", "election/record",
+		"TestQuorumCommitEndsOnlyOnRequestInAHandover", []edit{
+			{"election/record/quorum.go", "if next.HasQuorumCommit() &&", `if MUTANT { return nil }`}}},
+	{"D12 quorum commit: a former primary ignores a later setting", member,
+		"TestQuorumCommitOfALaterEpochDoesNotApply", []edit{
+			{member + "/primary_floor.go", "return membership.Floor{", `if MUTANT { quorumCommit = m.quorumCommit }`}}},
+	{"D12 quorum commit: a takeover yields to a log of another version", member,
+		"TestQuorumTakeoverYieldsToALogThatItCannotObtain", []edit{
+			{member + "/takeover_stale.go", "if resp.LogVersion != nil &&", `if MUTANT {} else`}}},
+	{"D12 quorum commit: a takeover does not skip a peer that it adopts", member,
+		"TestQuorumTakeoverSkipsTheFormerPrimaryOnlyIfItMay", []edit{
+			{member + "/recovery.go", "if peer == t.dismissed {", `if MUTANT {} else`}}},
+
 	{"D12 quorum commit: the second log includes its requests", scenario, peerIsLost, []edit{
 		{member + "/takeover_stale.go", "if !wait.DependsOnPeers() {", `wait.MayLag = wait.MayLag && !MUTANT`}}},
 	{"D12 quorum commit: the former primary can supply the second log", scenario, peerIsLost, []edit{
