@@ -228,3 +228,44 @@ func TestRefusalRequiresTwoImpairedReplicasOfTheGroup(t *testing.T) {
 		}
 	}
 }
+
+func TestCutLinkMakesAtMostOneReplicaUnavailable(t *testing.T) {
+	t.Parallel()
+	g := &group{replicas: []*node{{host: "a"}, {host: "b"}, {host: "c"}}}
+	refused := ledger.Call{Code: codes.Unavailable, Text: "below MinInSync", Start: 3, End: 4}
+	isolate := func(host string, from ...string) []pair {
+		return append(directions([]string{host}, from), directions(from, []string{host})...)
+	}
+
+	for _, test := range []struct {
+		name, killed      string
+		cuts              []pair
+		at                time.Duration
+		failover, excused bool // without a failover, a is the primary
+	}{
+		{name: "one link", cuts: isolate("a", "b")},
+		{name: "one link and a failover", cuts: isolate("a", "b"), failover: true},
+		{name: "isolated backup", cuts: isolate("b", "a", "c", "x", "etcd1")},
+		{name: "isolated client", cuts: isolate("x", "a", "b", "c"), failover: true},
+		{name: "isolated etcd node", cuts: isolate("etcd1", "a", "b", "c")},
+		{name: "isolated replica of another group", cuts: isolate("d", "a", "b", "c"), failover: true},
+		{name: "two faults of one backup", cuts: isolate("a", "b"), killed: "b"},
+		{name: "link between the backups", cuts: isolate("b", "c"), killed: "b"},
+		{name: "cut after the refusal", cuts: isolate("a", "b", "c"), at: 5},
+		{name: "isolated primary", cuts: isolate("a", "b", "c"), excused: true},
+		{name: "one direction of each link", cuts: []pair{{"a", "b"}, {"c", "a"}}, excused: true},
+		{name: "one fault of each backup", cuts: isolate("a", "b"), killed: "c", excused: true},
+		{name: "failover after an eviction", cuts: isolate("a", "b"), killed: "a", failover: true, excused: true},
+	} {
+		p := phase{w: &world{}, impairedAt: map[string]time.Duration{test.killed: 1}}
+		p.w.quorumCommit = true
+		p.recordCuts(test.cuts, test.at)
+		if !test.failover {
+			p.solePrimary = map[*group]string{g: "a"}
+		}
+
+		if got := p.isRefusedBelowFloor(g, refused); got != test.excused {
+			t.Errorf("%s: excused = %v, want %v", test.name, got, test.excused)
+		}
+	}
+}

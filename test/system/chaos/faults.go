@@ -236,7 +236,7 @@ func (p *phase) stopNode(n *node) (string, error) {
 	return n.host + " is stopped", n.stop()
 }
 
-// markImpaired records that a host is suspended or partly unreachable.
+// markImpaired records that a host is suspended, or that its connections are half-open.
 func (p *phase) markImpaired(host string) {
 	if slices.Contains(clientHosts, host) && p.clientImpairedAt == 0 {
 		p.clientImpairedAt = process.Now()
@@ -257,20 +257,27 @@ func (p *phase) markReplicaImpaired(host string) {
 	}
 }
 
-// drop discards traffic in the given directions and marks the affected hosts as impaired.
+// drop discards traffic in the given directions.
 func (p *phase) drop(pairs []pair) error {
-	for _, d := range pairs {
-		if !slices.Contains(etcdHosts, d.from) && !slices.Contains(etcdHosts, d.to) {
-			p.markImpaired(d.from)
-			p.markImpaired(d.to)
-		} else if slices.Contains(replicaHosts, d.from) {
-			p.markReplicaImpaired(d.from)
-		} else if slices.Contains(replicaHosts, d.to) {
-			p.markReplicaImpaired(d.to)
-		}
-	}
+	p.recordCuts(pairs, process.Now())
 	p.dropped = append(p.dropped, pairs...)
 	return p.w.net.drop(pairs)
+}
+
+// recordCuts records the loss of the given directions. It leaves impairedAt alone, because the
+// processes at both ends still work.
+func (p *phase) recordCuts(pairs []pair, at time.Duration) {
+	for _, d := range pairs {
+		p.cuts = append(p.cuts, cut{d, at})
+
+		endsAt := func(hosts []string) bool { return slices.Contains(hosts, d.from) || slices.Contains(hosts, d.to) }
+		if endsAt(replicaHosts) {
+			p.replicaImpaired = true
+		}
+		if endsAt(clientHosts) && !endsAt(etcdHosts) && p.clientImpairedAt == 0 {
+			p.clientImpairedAt = at
+		}
+	}
 }
 
 // partition drops all traffic between two sets of hosts.
