@@ -107,6 +107,9 @@ This command requires an operator certificate: see --tls.`,
 				return usageError{fmt.Errorf("%q is neither on nor off", args[1])}
 			}
 			return flags.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+				if on && isQuorumCommitSuspended(st.Group) {
+					return nil, "quorum commit is already on, but " + suspendedByFloor
+				}
 				if st.Group.HasQuorumCommit() == on {
 					return nil, "quorum commit is already " + args[1]
 				}
@@ -115,6 +118,12 @@ This command requires an operator certificate: see --tls.`,
 		},
 	}
 }
+
+const suspendedByFloor = "suspended while MinInSync is 1"
+
+// isQuorumCommitSuspended reports whether quorum commit is on, but the floor makes calls wait for
+// every in-sync replica.
+func isQuorumCommitSuspended(g election.Group) bool { return g.HasQuorumCommit() && g.Floor() == 1 }
 
 // reportQuorumCommit prints the setting of a group that has just been re-created. It comes from a
 // replica's options if the store has lost the old group's record, and may then have changed.
@@ -138,6 +147,7 @@ group refuses writes. It cannot raise that number above the current size of the 
 
 With 1, the primary evicts the failed members and serves alone, so new writes have only one copy.
 The group keeps that value when replicas return; run this command again to restore 2.
+Until then, quorum commit is suspended, and calls wait for every in-sync replica.
 
 The value is stored in etcd, so the command also works while the group has no primary. It needs an
 etcd user that may write the group's keys.`,
@@ -150,10 +160,22 @@ etcd user that may write the group's keys.`,
 				return usageError{fmt.Errorf("%q is not a positive number of replicas", args[1])}
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				view, err := g.read(ctx)
+				if err != nil {
+					return err
+				}
+
+				// Quorum commit must not prevent a floor of 1. A primary that has lost its backups
+				// needs that floor to serve, and cannot hand over to turn the setting off first.
 				if err := g.configure(ctx, record.MinInSync(n)); err != nil {
 					return err
 				}
 				fmt.Fprintf(cmd.OutOrStdout(), "the group's minimum number of in-sync replicas is %d\n", n)
+
+				if n == 1 && view.Group.HasQuorumCommit() {
+					fmt.Fprintf(cmd.OutOrStdout(), "quorum commit is %s, so calls wait for every in-sync replica\n",
+						suspendedByFloor)
+				}
 				return nil
 			})
 		},

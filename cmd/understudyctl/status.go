@@ -93,6 +93,9 @@ type groupStatus struct {
 	Expected       int
 	Events         []replica.Event // oldest first
 
+	// QuorumCommitSuspended is set if QuorumCommit is, but the group's floor is 1.
+	QuorumCommitSuspended bool `json:",omitempty"`
+
 	reservedFor string // the command that has made the reservation
 }
 
@@ -129,7 +132,7 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, ClientProtocol: view.Group.ClientProtocol,
 		Epoch: view.Epoch, Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped,
 		Development: view.Group.Development, Reserved: view.Group.Reserved, reservedFor: "snapshot restore",
-		QuorumCommit: view.Group.HasQuorumCommit(),
+		QuorumCommit: view.Group.HasQuorumCommit(), QuorumCommitSuspended: isQuorumCommitSuspended(view.Group),
 	}
 	if view.Group.Replaces != "" { // only the reservation of replace-group discards a group
 		s.reservedFor = "replace-group"

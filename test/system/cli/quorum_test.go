@@ -31,6 +31,12 @@ func TestSetQuorumCommit(t *testing.T) {
 	waitForOutput(t, `level Stable with quorum commit`, "status", "test", "--expect", "3")
 	env.invoke(counterAdd, 3)
 
+	wantOutput(t, exitOK, `is 1\nquorum commit is suspended while MinInSync is 1`, "set-min-in-sync", "test", "1")
+	waitForOutput(t, `with quorum commit \(suspended while MinInSync is 1\),`, "status", "test")
+	wantOutput(t, exitOK, `already on, but suspended`, "set-quorum-commit", "test", "on")
+	wantOutput(t, exitOK, `is 2\n$`, "set-min-in-sync", "test", "2")
+	waitForOutput(t, `with quorum commit,`, "status", "test")
+
 	wantOutput(t, exitFailed, `turn it off before you change the level`, "set-level", "test", "direct")
 	waitForOutput(t, `quorum commit is (already )?off`, "set-quorum-commit", "test", "off")
 	env.wantCount(3)
