@@ -52,8 +52,9 @@ type login struct {
 // errLoginAbandoned ends a login whose client was closed. The other clients retry at once.
 var errLoginAbandoned = status.FromContextError(context.Canceled).Err()
 
-// getToken returns the current token, and waits for a login if there is none. clientCtx ends when
-// the caller's client is closed.
+// getToken returns the auth token for an etcd request, and waits for a login if there is none.
+// Several clients share one login, because checking a password is expensive for etcd. clientCtx
+// ends when the caller's client is closed.
 func (a *authenticator) getToken(ctx, clientCtx context.Context, conn *grpc.ClientConn) (string, error) {
 	a.mu.Lock()
 	if a.needsLogin() {
@@ -70,6 +71,7 @@ func (a *authenticator) getToken(ctx, clientCtx context.Context, conn *grpc.Clie
 
 	select {
 	case <-l.done:
+		// The client that started the login was closed. If this one is still open, log in again.
 		if errors.Is(l.err, errLoginAbandoned) && clientCtx.Err() == nil {
 			return a.getToken(ctx, clientCtx, conn)
 		}

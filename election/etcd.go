@@ -182,11 +182,12 @@ func (e *etcd) logMalformed(bad *MalformedError, mod int64) {
 		"key", bad.Key, "err", bad.Reason)
 }
 
-// commit runs a hedged transaction. It returns an *UnknownOutcomeError if the outcome is unknown.
+// commit runs a transaction that performs put if the comparisons ifs hold. It returns an
+// *UnknownOutcomeError if it cannot tell whether etcd has committed it.
 //
-// Each transaction compares the key that it changes, so at most one attempt commits. If one
-// attempt fails its comparisons while another is unresolved, the other may have committed, so the
-// outcome is unknown.
+// The request is hedged: if etcd is slow, further attempts run concurrently. Each compares the key
+// that it changes, so at most one commits. If one attempt fails its comparisons while another is
+// unresolved, the other may have committed, so the outcome is unknown.
 func (e *etcd) commit(
 	ctx context.Context, op string, ifs []clientv3.Cmp, put clientv3.Op,
 ) (*clientv3.TxnResponse, error) {
@@ -219,6 +220,8 @@ func (e *etcd) commit(
 	case isUnsupported(err):
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnsupported, op, err)
 	case isRejected(err) && allRejected:
+		// etcd may return ErrNoSpace for a transaction that has committed. Only comparisons that
+		// still hold prove that it has not.
 		mayHaveCommitted := errors.Is(err, rpctypes.ErrNoSpace) && !e.conditionsHold(ctx, ifs)
 		if !mayHaveCommitted {
 			return nil, fmt.Errorf("election: %s: %w", op, err)

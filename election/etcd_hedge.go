@@ -61,12 +61,16 @@ type attemptCounts struct {
 // hedge sends staggered attempts of request and returns the first success. Otherwise it returns the
 // last failure once no attempt is in flight, the other attempts are overdue after a rejection, or
 // ctx is done.
+//
+// The etcd client spreads requests round-robin, so another attempt avoids a member that hangs.
+// Earlier attempts keep running, in case etcd is merely slow.
 func hedge[T any](
 	ctx context.Context, latency *latencyEstimate,
 	request func(context.Context) (T, error), classify func(T, error) attemptOutcome,
 ) (resp T, counts attemptCounts, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	type result struct {
 		resp      T
 		err       error
@@ -76,16 +80,20 @@ func hedge[T any](
 	results := make(chan result)
 	returned := make(chan struct{})
 	defer close(returned)
+
 	outstanding := 0
-	limit := attemptTimeout
-	delay := latency.hedgeDelay()
-	if deadline, ok := ctx.Deadline(); ok { // let the first attempt run until the deadline: etcd may only be slow
+	limit := attemptTimeout       // of the next attempt
+	delay := latency.hedgeDelay() // until further attempts start
+	if deadline, ok := ctx.Deadline(); ok {
+		// Let the first attempt run until the deadline. Hedge within a third of that time, even if
+		// etcd was slower recently.
 		limit = max(attemptTimeout, time.Until(deadline))
 		delay = max(hedgeDelay, min(delay, time.Until(deadline)/3)) // the estimate may be outdated
 	}
+
 	startAttempt := func() {
 		attemptCtx, abandon := context.WithTimeout(ctx, limit)
-		limit = attemptTimeout
+		limit = attemptTimeout // for all but the first
 		outstanding++
 		counts.started++
 		go func() {
@@ -102,6 +110,7 @@ func hedge[T any](
 			}
 		}()
 	}
+
 	startAttempt()
 	timer := time.NewTimer(jitter(delay))
 	defer timer.Stop()
@@ -123,19 +132,25 @@ func hedge[T any](
 			if r.abandoned { // wait for another attempt
 				continue
 			}
+
 			resp = r.resp
 			err = r.err
 			if v == attemptRejected {
+				// A new attempt would be rejected too. Wait briefly for those in flight, because
+				// one of them may have succeeded.
 				counts.rejected++
-				timer.Reset(r.took + hedgeDelay) // the outcome is known only if the others respond too
+				timer.Reset(r.took + hedgeDelay)
 			}
 			if outstanding == 0 {
 				return resp, counts, err
 			}
 		case <-timer.C:
-			if counts.rejected > 0 {
+			if counts.rejected > 0 { // that brief wait is over
 				return resp, counts, err
 			}
+
+			// Start two, so that one reaches another member. Other requests advance the round-robin
+			// too, so single attempts could all reach the hung one.
 			startAttempt()
 			startAttempt()
 			delay = max(delay, min(2*delay, time.Second))

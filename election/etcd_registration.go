@@ -227,20 +227,23 @@ func (r *registration) loseIfNameTaken(err error) bool {
 // renewalsPerKeyCheck is the number of successful renewals between two reads of the key.
 const renewalsPerKeyCheck = 3
 
-// keepAlive renews the lease until it expires or the key is deleted or taken (*NameTakenError), and
-// returns the cause. It polls the key, because a watch could be stuck on a hung etcd member.
-// The registrations of a process are renewed together, so that their requests share wake-ups.
+// keepAlive renews the etcd lease of a replica's registration until it expires, or the key is
+// deleted or taken (*NameTakenError), and returns the cause.
 func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 	interval := min(l.ttl/3, time.Second).Round(100 * time.Millisecond)
 	now := clock.System()
 	for renewals, start := 1, l.renewed; ; renewals++ {
+		// Sleep until the clock's next tick, so that the registrations of a process wake together.
+		// But start at most one interval after the previous renewal began, even if that was slow.
 		select {
-		case <-time.After(min(now.UntilTick(interval), interval-time.Since(start))): // skip no tick if etcd is slow
+		case <-time.After(min(now.UntilTick(interval), interval-time.Since(start))):
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 		start = time.Now()
-		// A late renewal may still succeed, because etcd received the previous one after l.renewed.
+
+		// Allow the rest of the TTL, and at least half a TTL. A renewal that seems late may still
+		// succeed, because etcd received the previous one only after l.renewed.
 		attempt, done := context.WithTimeout(ctx, max(l.ttl-time.Since(l.renewed), l.ttl/2))
 		err := r.e.renew(attempt, l.id)
 		if err == nil {
@@ -250,6 +253,9 @@ func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 				continue
 			}
 		}
+
+		// After a failure, and after every few renewals, check that the key still has this lease.
+		// Poll it, because a watch could be stuck on a hung etcd member.
 		holder, held, keyErr := r.e.readReplica(attempt, r.key(), r.replica.Name)
 		done()
 		if keyErr == nil {
@@ -263,6 +269,8 @@ func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 		case keyErr != nil:
 			return keyErr
 		}
+
+		// Retry a failed renewal unless etcd has dropped the lease, or a whole TTL has passed.
 		if errors.Is(err, rpctypes.ErrLeaseNotFound) || time.Since(l.renewed) >= l.ttl {
 			return errExpired
 		}

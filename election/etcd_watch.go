@@ -64,11 +64,13 @@ func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 	return w.e.list(ctx, false)
 }
 
-// follow applies every change to all and revision, and sends the resulting states. It returns nil
-// when it is time to relist.
+// follow watches the group's keys in etcd. all holds those keys as listed at revision; follow
+// applies every change to both, and sends the resulting states. After w.e.relist it returns nil, so
+// that the caller lists the keys again, because a watch can stall without an error.
 func (w *watcher) follow(ctx context.Context, all entries, revision *int64) error {
 	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), w.e.relist)
 	defer cancel()
+
 	// A new Watcher opens a new stream, which moves the watch off a hung etcd member.
 	client := w.e.client()
 	watcher := clientv3.NewWatcher(client)
@@ -76,12 +78,14 @@ func (w *watcher) follow(ctx context.Context, all entries, revision *int64) erro
 	if own := client.Watcher; reflect.TypeOf(own) != reflect.TypeOf(watcher) {
 		watcher = own // do not bypass a wrapper, such as that of etcd's namespace package
 	}
+
 	createTimer := time.AfterFunc(watchTimeout, cancel) // Watch blocks until etcd has created the watch
 	watch := watcher.Watch(round, w.e.keys.record(), clientv3.WithRange(w.e.keys.end()),
 		clientv3.WithRev(*revision+1), clientv3.WithPrevKV())
 	if !createTimer.Stop() {
 		return errWatchTimeout
 	}
+
 	for {
 		select {
 		case <-round.Done():
@@ -99,12 +103,16 @@ func (w *watcher) follow(ctx context.Context, all entries, revision *int64) erro
 			if len(resp.Events) == 0 {
 				continue
 			}
+
 			// A response contains only complete revisions, so the resulting view is consistent.
 			for _, event := range resp.Events {
 				*revision = event.Kv.ModRevision
 				key := string(event.Kv.Key)
 				switch relevant := w.e.keys.isRelevant(key); {
 				case relevant && !w.e.keys.matchPrevious(all, event):
+					// The event's previous value is not the one in all. The client has silently
+					// resumed the watch on a replaced store, and mixing the two would produce a
+					// state that never existed.
 					return errStoreReplaced
 				case event.Type == clientv3.EventTypeDelete:
 					delete(all, key)
@@ -112,6 +120,7 @@ func (w *watcher) follow(ctx context.Context, all entries, revision *int64) erro
 					all[key] = w.e.keys.newEntry(event.Kv)
 				}
 			}
+
 			if len(all) > maxKeys {
 				return w.e.tooManyKeysError()
 			}

@@ -59,15 +59,20 @@ func (r *redialer) stream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc
 	return open(ctx, desc, r.pick(conn), method, opts...)
 }
 
-// redial replaces stalled, unless the number of responses has changed by the time a new connection
-// is ready. gRPC itself redials a connection that is not ready.
+// redial runs when an etcd request on the connection stalled is overdue, and moves the client to a
+// new connection. A single endpoint may be a load balancer, behind which the old connection would
+// always reach the same hung member. responses is the client's count of responses when the request
+// began; if that has changed, etcd is responding after all.
 func (r *redialer) redial(stalled *grpc.ClientConn, responses uint64) {
+	// With several endpoints, a retry reaches another member anyway. gRPC itself redials a
+	// connection that is not ready. Only one redial runs at a time.
 	endpoints := r.client.Endpoints()
 	if len(endpoints) != 1 || stalled.GetState() != connectivity.Ready || r.responses.Load() != responses ||
 		!r.dialing.TryLock() {
 		return
 	}
 	defer r.dialing.Unlock()
+
 	conn, err := r.client.Dial(endpoints[0])
 	if err != nil {
 		return
@@ -78,6 +83,7 @@ func (r *redialer) redial(stalled *grpc.ClientConn, responses uint64) {
 		cancel()
 		return
 	}
+
 	if old := r.current.Swap(&replacement{conn, endpoints, cancel}); old != nil {
 		defer old.close()
 	}

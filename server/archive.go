@@ -57,13 +57,14 @@ func (c Config) parseArchive(o options) (archiveConfig, error) {
 		opts = append(opts, archive.WithRecipients(recipients...))
 	}
 
-	if o.openArchive == nil {
+	if o.openArchive == nil { // the program has not passed WithArchive
 		return archiveConfig{}, errors.Join(append(p, errNoArchiveStore)...)
 	}
 	store, err := o.openArchive(c.Archive)
 	p.AddIf(err != nil, "-archive: %w", err)
 
-	// An invalid configuration must not open the real journal, so an empty one tries the options.
+	// Only archive.Wrap validates the options. Give it an empty journal, because the real one must
+	// not be opened until the whole configuration is known to be valid.
 	if len(p) == 0 {
 		_, err = archive.Wrap(new(emptyJournal), store, opts...)
 		p.AddIf(err != nil, "WithArchive: %w", err)

@@ -165,6 +165,8 @@ func (c Config) check() error {
 	p.AddIf(c.Archive == "" && hasArchiveSettings,
 		"the -archive-* settings have no effect without -archive; set it, or remove them")
 	p.AddIf(c.ArchiveRetention < 0, "-archive-retention is negative; remove it to keep everything")
+
+	// Only a replica runs this check, so -mirror is not set.
 	hasMirrorSettings := c.MirrorAccept+c.MirrorExclude+c.MirrorExcludeHistory+c.ArchiveIdentity != "" ||
 		c.MirrorHistory != 0 || c.MirrorInterval != 0
 	p.AddIf(hasMirrorSettings,

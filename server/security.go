@@ -122,15 +122,22 @@ func (c Config) Dial(service string, opts ...client.Option) (*grpc.ClientConn, e
 		}
 	}
 
+	// Without a certificate or a service's name, there is no principal to check.
 	if c.TLS == "" || c.Service == "" {
 		return c.Config.Dial(service, opts...)
 	}
+
 	source, err := certs.Open(c.TLS, "")
 	if err != nil {
 		return nil, fmt.Errorf("server: -tls: %w", err)
 	}
-	if own := source.Leaf(); own != nil && replica.DefaultPeerRole(own) == replica.PeerReplica &&
-		slices.Index(own.DNSNames, c.Service) > 0 {
+
+	// A replica's principal comes from its certificate's first DNS name. If the service's name
+	// comes later (an index above 0), the first may be a host name, which differs between the
+	// replicas. If it is missing (-1), loadCredentials reports that when the replica starts.
+	own := source.Leaf()
+	isReplica := own != nil && replica.DefaultPeerRole(own) == replica.PeerReplica
+	if isReplica && slices.Index(own.DNSNames, c.Service) > 0 {
 		return nil, fmt.Errorf("server: -tls: the first DNS name of tls.crt is %s, but it identifies the caller of "+
 			"nested calls; issue the certificate with %s first", own.DNSNames[0], c.Service)
 	}

@@ -177,6 +177,8 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 		// The flags after the argument were not parsed, so further checks would miss them.
 		exitWithUsage(errors.Join(err, fmt.Errorf("server: unexpected argument %q", flag.Arg(0))))
 	}
+
+	// Pass the errors of parsing to run, which reports them together with all other problems.
 	opts = append(slices.Clip(opts), func(o *options) {
 		o.mainService = service
 		o.banner = os.Stdout
@@ -192,7 +194,8 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 
 	ctx, restoreSignals := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer restoreSignals()
-	context.AfterFunc(ctx, restoreSignals)
+	context.AfterFunc(ctx, restoreSignals) // so that a second signal ends the process
+
 	// The replica's default limits derive from this one, so set it first.
 	if limit, err := memlimit.Set(memlimit.WithRefreshInterval(ctx, time.Second)); err == nil {
 		slog.Debug("memory limit", "bytes", limit)
@@ -256,6 +259,8 @@ func Run(ctx context.Context, c Config, kind replica.Kind, register func(grpc.Se
 	return nil
 }
 
+// run validates the configuration, builds a replica with its gRPC server, and serves until ctx ends
+// or the replica fails.
 func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.ServiceRegistrar), o options) error {
 	// Every check runs, so that the user need not start the replica once for each mistake.
 	creds, credsErr := c.loadCredentials()
@@ -266,7 +271,8 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
 	}
 
-	// The callees use the same settings, so before this point they would repeat the problems above.
+	// Connect to the services that the handlers call. This follows the checks, because each
+	// connection uses the same settings, and would report their problems again.
 	dial := c.Dial
 	if o.dial != nil {
 		dial = o.dial
@@ -281,6 +287,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	if err != nil {
 		return err
 	}
+
 	// The ports open before the journal, which can take longer than a liveness probe waits.
 	lis, err := c.listen()
 	defer lis.close()
@@ -309,6 +316,9 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	if err := m.observer.Replica(r); err != nil {
 		return errors.Join(err, r.Stop(ctx))
 	}
+
+	// A program with an archive and a sink is meant to have a mirror. Export the position that the
+	// mirror should reach.
 	if expectsMirror := archived != nil && o.openSink != nil; expectsMirror {
 		m.registry.MustRegister(newMirrorTarget(r.Status().Group, archived))
 	}

@@ -69,8 +69,10 @@ type contents struct {
 	ignored  []*election.MalformedError
 }
 
-// decodeContents returns a *MalformedError if the revision or the record is invalid. It omits a
-// malformed registration, and ignores unknown keys.
+// decodeContents parses a group's ConfigMap, which holds a count of its writes (the revision), the
+// record, and one key per registration. It returns a *MalformedError if the revision or the record
+// is invalid. It omits a malformed registration or shard map, which it lists in ignored for the
+// log, and skips unknown keys.
 func decodeContents(object configMap) (*contents, error) {
 	c := &contents{object: object, revision: 1}
 	var err error
@@ -79,6 +81,7 @@ func decodeContents(object configMap) (*contents, error) {
 			return nil, &election.MalformedError{Key: object.Name + "/" + revisionKey, Reason: "is out of range"}
 		}
 	}
+
 	if value, ok := object.Data[recordKey]; ok {
 		if c.record, err = record.Decode(object.Name+"/"+recordKey, value); err != nil {
 			return nil, err
@@ -87,6 +90,7 @@ func decodeContents(object configMap) (*contents, error) {
 			c.ignored = append(c.ignored, bad)
 		}
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(object.Data)) {
 		if !strings.HasPrefix(key, replicaPrefix) {
 			continue

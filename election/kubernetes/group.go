@@ -110,12 +110,14 @@ func (c *contents) copyData() map[string]string {
 // The API server keeps the resourceVersion if a PUT changes nothing. The revision makes every write
 // a change, so that it invalidates all delayed ones.
 func (g *group) put(ctx context.Context, op string, base *contents, data map[string]string) error {
+	// The ConfigMap did not exist. Create it empty; the conflict makes the caller read it again.
 	if base.object.UID == "" {
 		if err := g.create(ctx); err != nil {
 			return fmt.Errorf("election: %s: %w", op, err)
 		}
 		return election.ErrConflict
 	}
+
 	object := base.object
 	data[nameKey] = g.name
 	data[revisionKey] = strconv.FormatInt(base.revision+1, 10)
@@ -123,12 +125,14 @@ func (g *group) put(ctx context.Context, op string, base *contents, data map[str
 	object.Labels = maps.Clone(object.Labels)
 	metav1.SetMetaDataLabel(&object.ObjectMeta, managedBy, manager)
 	object.ManagedFields = nil // the API server then keeps them
+
+	// Retry only if the API server has throttled the request.
 	for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {
 		switch err := send(ctx, g.store.request(http.MethodPut, configMaps).Name(g.object).
 			SetHeader("Content-Type", "application/json").Body(encode(object)), nil); {
 		case err == nil:
 			return nil
-		case !isRejected(err):
+		case !isRejected(err): // the write may have been applied, as after a timeout
 			return &election.UnknownOutcomeError{Op: op, Err: err}
 		case apierrors.IsConflict(err) || isMissing(err):
 			return election.ErrConflict

@@ -91,6 +91,9 @@ func (g *group) observeIfDue(ctx context.Context) {
 //
 // An observation counts for one interval however long it took, and a failed one restarts the count.
 // An outage of the API server or a pause of this process therefore expires no registration.
+//
+// Kubernetes expires nothing by itself. A replica's heartbeat changes the version of its Lease, and
+// its registration expires once that version has stayed the same for the TTL.
 func (g *group) observe(ctx context.Context, before map[entry]observation) map[entry]observation {
 	seen := map[entry]observation{}
 	for _, e := range g.monitor.ring() {
@@ -101,6 +104,7 @@ func (g *group) observe(ctx context.Context, before map[entry]observation) map[e
 			}
 			return nil
 		}
+
 		o := observation{version: l.ResourceVersion}
 		last, known := before[e]
 		if known && last.version != o.version && o.version != "" { // a deletion is no heartbeat

@@ -119,6 +119,7 @@ func (reg *registration) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+
 		err := reg.maintain(ctx)
 		if taken, ok := errors.AsType[*election.NameTakenError](err); ok {
 			reg.lose(taken)
@@ -126,6 +127,8 @@ func (reg *registration) run(ctx context.Context) {
 				"replica", reg.replica.Member, "holder", taken.Holder.Member)
 			return
 		}
+
+		// Log only the first of consecutive failures.
 		if err != nil && !failing && ctx.Err() == nil {
 			reg.g.log.During(logs.Outage).Warn("cannot renew the registration; retrying",
 				"replica", reg.replica.Member, "err", err)
@@ -144,21 +147,27 @@ var (
 func (reg *registration) maintain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, reg.g.ttl)
 	defer cancel()
+
 	var written int64
 	err := reg.g.update(ctx, "register", func(c *contents, data map[string]string) error {
 		reg.owner = c.object.UID
 		switch e, held := c.entry(reg.replica.Name); {
-		case e.Token == reg.token:
+		case e.Token == reg.token: // the usual case: the registration is still there
 			written = e.Revision
 			return errUnchanged
 		case held && e.Revision > reg.newest:
+			// Another process has taken the name since this one last wrote it.
 			return &election.NameTakenError{Holder: e.Replica}
 		case held && e.Member != reg.replica.Member:
+			// The entry is no newer than this process's last write, so a restore of the ConfigMap
+			// has brought back an earlier holder. Try again until that has expired.
 			return errOlderHolder
 		}
 		written = reg.addTo(c, data)
 		return nil
 	})
+
+	// The update succeeds only if it had to write the registration again.
 	if err == nil {
 		reg.g.log.During(logs.Outage).Warn("registration lapsed; re-registering",
 			"replica", reg.replica.Member, "err", errExpired)

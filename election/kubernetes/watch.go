@@ -20,25 +20,34 @@ import (
 // stalled on a healthy connection.
 const watchTimeout = 2 * time.Minute
 
-// Watch implements election.Backend.
+// Watch implements election.Backend. It starts a goroutine that passes each version of the group's
+// ConfigMap to send, restarts the watch request whenever that ends, and calls done after ctx ends.
 func (g *group) Watch(ctx context.Context, send func(election.Contents), done func()) {
 	w := &watcher{g: g, deliver: send}
 	go func() {
 		defer done()
-		if g.invalid != nil {
+		if g.invalid != nil { // the group's name is invalid, so there is nothing to watch
 			<-ctx.Done()
 			return
 		}
-		if g.replica { // a new replica may be waiting for dead ones to expire
+
+		// Kubernetes expires no registration, so the replicas monitor each other. One that has not
+		// registered yet must do so too, because it may be waiting for dead ones to expire.
+		if g.replica {
 			defer g.startMonitor("")()
 		}
+
 		for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {
 			start := time.Now()
+
+			// Report only the first failure until a record arrives again.
 			if err := w.watch(ctx); err != nil && ctx.Err() == nil && !w.failing {
 				w.failing = true
 				g.log.During(logs.Outage).Warn("Kubernetes watch failed; restarting", "err", err)
 				send(election.Contents{Err: err})
 			}
+
+			// Back off only while the requests end at once.
 			if time.Since(start) > time.Second {
 				delay = newBackoff()
 			}
@@ -84,6 +93,8 @@ func (w *watcher) watch(parent context.Context) error {
 	return events.Err()
 }
 
+// handle processes one JSON event of the watch on the group's ConfigMap, and delivers the new
+// contents. If it cannot rely on the event, it calls refresh, which reads the ConfigMap instead.
 func (w *watcher) handle(ctx context.Context, line []byte) error {
 	var event struct {
 		Type   watch.EventType `json:"type"`
@@ -96,12 +107,15 @@ func (w *watcher) handle(ctx context.Context, line []byte) error {
 		return fmt.Errorf("error event: %.500s", line)
 	}
 
+	// A malformed or deleted object has no usable contents. Before the first delivery (w.last),
+	// there is nothing to compare the event with.
 	r, err := w.g.decode(event.Object)
 	if err != nil || event.Type == watch.Deleted || w.last == nil {
 		return w.refresh(ctx)
 	}
 
-	// An event can be older than the first read, so confirm anything that looks like a rollback.
+	// Events come from the API server's cache, which can lag behind an earlier read. Only a read
+	// shows whether the ConfigMap was really rolled back or re-created.
 	if r.revision < w.last.revision || r.object.UID != w.last.object.UID {
 		return w.refresh(ctx)
 	}

@@ -99,6 +99,8 @@ func (b backend) Load(ctx context.Context, _ bool) (election.Contents, error) {
 	return contents, err
 }
 
+// Commit implements election.Backend. It writes the record, or returns ErrConflict if the record or
+// one of the registrations in c.Unchanged has changed since c.Base was read.
 func (b backend) Commit(ctx context.Context, c election.Commit) error {
 	base := c.Base.Version.(version)
 	return b.c.do(ctx, c.Op, func(g *group) error {
@@ -121,6 +123,8 @@ func (b backend) IsRegistered(c election.Contents, self election.Registration) (
 	return c.Version.(version).leases[r.replica.Name] == r.lease, nil
 }
 
+// Register implements election.Backend. It registers replica under its name, which must be free, or
+// held by the same incarnation or by displaces. Each c.do simulates one request to the store.
 func (b backend) Register(
 	ctx context.Context, replica election.Replica, displaces election.Member,
 ) (election.Registration, error) {
@@ -142,7 +146,8 @@ func (b backend) Register(
 			if g.registrations[replica.Name] != seen {
 				return election.ErrConflict
 			}
-			// The lease is not renewed until the caller receives the response.
+			// If the response is lost, nobody renews the lease, and it must expire. Until the
+			// response arrives, the registration is therefore an orphan.
 			r.orphan = true
 			r.put(g)
 			return nil
@@ -154,6 +159,9 @@ func (b backend) Register(
 			return nil, err
 		}
 	}
+
+	// The client renews the lease from now on. If the response was slow, the lease may have expired
+	// already, and reregister restores it.
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()
 	r.orphan = false

@@ -455,7 +455,9 @@ func (r *registration) lose(cause error) {
 	})
 }
 
-// updateLeaseTimer runs the expiry timer only while the store is up and no client renews r.
+// updateLeaseTimer simulates the etcd lease of the registration r, without sending renewals. It
+// runs the expiry timer only while r is in the store, the store is up, and no client renews r: r
+// has none (orphan), or its client is cut off.
 func (r *registration) updateLeaseTimer() {
 	s := r.client.store
 	g := s.group(r.client.name)
@@ -464,7 +466,7 @@ func (r *registration) updateLeaseTimer() {
 		r.stopTimer()
 		return
 	}
-	if r.timer != nil {
+	if r.timer != nil { // restarting it would extend the lease
 		return
 	}
 
@@ -473,6 +475,8 @@ func (r *registration) updateLeaseTimer() {
 	r.timer = time.AfterFunc(s.ttl, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
+
+		// The timer may have been stopped or replaced while this callback waited for the mutex.
 		if r.timer != nil && r.generation == generation {
 			r.withdraw(s.group(r.client.name))
 		}

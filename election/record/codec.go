@@ -191,6 +191,8 @@ func (r Record) State(revision int64, registered []Replica) State {
 // they describe something that the transition replaces: a group, a primary, a watermark or the
 // in-sync set. It returns an *InvalidError if Decode rejects the result.
 func (r Record) Update(revision int64, next State) (Record, error) {
+	// The write will have at least the store's revision+1. offset is how far the group's revisions
+	// are ahead of the store's, as they are after the repair of a store that was rolled back.
 	updated := Record{
 		group: next.Group, primary: primary{next.Primary, next.Epoch, next.FirstOrderNum, next.Versions},
 		inSyncRevision: next.InSyncRevision, offset: next.Revision - (revision + 1),
@@ -199,6 +201,8 @@ func (r Record) Update(revision int64, next State) (Record, error) {
 	for _, m := range next.InSync {
 		updated.inSync = append(updated.inSync, next.lastRegistration(m))
 	}
+
+	// Start with the stored JSON, which includes unknown fields, and replace only what has changed.
 	raw := map[string]json.RawMessage{}
 	before := r.fields()
 	maps.Copy(raw, r.raw)
@@ -210,11 +214,15 @@ func (r Record) Update(revision int64, next State) (Record, error) {
 			delete(raw, f.name)
 		case f.value == &updated.group && next.Group.ID == r.group.ID,
 			f.value == &updated.shardMap && r.ignored == nil:
+			// This modifies the same group, or a shard map that was valid, so keep the unknown
+			// fields inside that object too.
 			raw[f.name] = encodeOver(raw[f.name], before[i].value, f.value)
 		default:
 			raw[f.name] = encode(f.value)
 		}
 	}
+
+	// Never store a record that the replicas could not read.
 	updated, err := Decode("", string(encode(raw)))
 	if bad, ok := errors.AsType[*MalformedError](err); ok {
 		return Record{}, &InvalidError{Field: "record", Reason: bad.Reason}

@@ -126,6 +126,9 @@ func (g Group) Validate() error {
 	if err := ValidText("durability", g.Durability, maxName); err != nil || g.Replaces == "" {
 		return err
 	}
+
+	// Replaces lists the earlier groups of this name that an operator has replaced. IDs are
+	// compared as text, so each must have its canonical hexadecimal form.
 	replaces := strings.Split(g.Replaces, ",")
 	if len(replaces) > maxReplaces {
 		return &InvalidError{Field: "replaced groups",

@@ -57,7 +57,8 @@ func (s State) IsDown() bool {
 // in-sync member.
 func (s State) Eligible(r Replica) bool { return slices.ContainsFunc(s.InSync, r.Is) }
 
-// CheckHandover checks the preconditions of [Handover] against s.
+// CheckHandover checks the preconditions of [Handover] against s. to is the successor, first is the
+// first order number of its epoch, and raise has the settings that change with the handover.
 func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	if err := to.Validate(); err != nil {
 		return err
@@ -65,17 +66,18 @@ func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	if err := raise.validateSettings(); err != nil {
 		return err
 	}
+
 	r, ok := s.Replica(to.Name)
 	switch {
 	case first == 0:
 		return &InvalidError{Field: "first order number", Reason: "is 0"}
-	case s.Epoch == 0:
+	case s.Epoch == 0: // the record has no primary
 		return ErrDeposed
 	case to == s.Primary:
 		return ErrPrimary
-	case !s.IsInSync(to):
+	case !s.IsInSync(to): // it may lack acknowledged writes
 		return ErrNotInSync
-	case !ok || r.Member != to:
+	case !ok || r.Member != to: // its registration has expired, or it has restarted
 		return ErrNotRegistered
 	}
 	return cmp.Or(s.checkProtocol(raise.Protocol), s.CheckQuorumChange(raise))
@@ -86,19 +88,25 @@ const maxRevision = 1 << 62
 
 // CheckRepair returns an *InvalidError unless Repair may replace s with want: a valid record of the
 // same group, if s has one, in the same or a later epoch.
+//
+// A primary repairs the record after the store was rolled back or has lost it.
 func (s State) CheckRepair(want State) error {
 	for _, m := range want.InSync {
 		if err := m.Validate(); err != nil {
 			return err
 		}
 	}
+
+	isOtherGroup := !s.Group.IsZero() && want.Group.ID != s.Group.ID
+	isSecondPrimary := want.Epoch == s.Epoch && want.Primary != s.Primary
 	switch {
-	case !s.Group.IsZero() && want.Group.ID != s.Group.ID,
-		want.Epoch < s.Epoch, want.Epoch == s.Epoch && want.Primary != s.Primary:
+	case isOtherGroup, want.Epoch < s.Epoch, isSecondPrimary:
 		return &InvalidError{Field: "record", Reason: "does not follow the one in the store"}
 	case !want.IsInSync(want.Primary), want.Epoch > uint64(max(want.Revision, 0)):
+		// A primary is always in sync, and its epoch is the revision of its election, which cannot
+		// be later than the record's.
 		return &InvalidError{Field: "record", Reason: "is inconsistent"}
-	case want.Revision > maxRevision:
+	case want.Revision > maxRevision: // later revisions could overflow
 		return &InvalidError{Field: "revision", Reason: "is too large"}
 	case !want.ShardMap.IsZero():
 		if err := want.ShardMap.Validate(); err != nil {

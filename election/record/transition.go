@@ -119,6 +119,7 @@ func Create(s State, g Group, self Member) (Change, error) {
 	if err := cmp.Or(g.Validate(), s.checkComplete()); err != nil {
 		return Change{}, err
 	}
+
 	replaced, _, _ := strings.Cut(g.Replaces, ",")
 	r, ok := s.registered(self)
 	switch exists := !s.Group.IsZero(); {
@@ -129,14 +130,18 @@ func Create(s State, g Group, self Member) (Change, error) {
 	case !ok:
 		return Change{}, ErrNotRegistered
 	}
+
+	// The commit must fail if a member of the replaced group registers meanwhile, because that
+	// member may still have the state. Unchanged lists the registrations that the commit compares.
 	c := s.nextInSync(self.Name)
-	for _, former := range s.InSync { // they must not register before the commit
+	for _, former := range s.InSync {
 		if former.Name != self.Name {
 			c.Unchanged = append(c.Unchanged, former.Name)
 		}
 	}
+
 	c.Group = g
-	c.MayCreate = false
+	c.MayCreate = false // an operator's permission to create the group counts once
 	c.InSync = nil
 	c.Unregistered = nil
 	c.add(r)
@@ -168,6 +173,7 @@ func Elect(s State, self Member, seen uint64, keepFormer bool) (Change, error) {
 		// writes.
 		return Change{}, ErrNotInSync
 	case !s.IsInSync(self):
+		// self has restarted from the journal of an in-sync incarnation, and replaces that one.
 		if err := s.checkDurability(r); err != nil { // it may have been raised while self was recovering
 			return Change{}, err
 		}

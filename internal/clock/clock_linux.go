@@ -51,6 +51,9 @@ type bootClock struct {
 // offsets records how far CLOCK_BOOTTIME and the wall clock were ahead of the monotonic clock.
 type offsets struct{ boottime, wall time.Duration }
 
+// elapsed returns CLOCK_BOOTTIME as the monotonic clock plus a cached offset, to save a system
+// call. A suspend changes that offset, and also moves the wall clock against the monotonic one, so
+// elapsed measures the offset again whenever it sees such a move.
 func (c *bootClock) elapsed() time.Duration {
 	elapsed, wall := c.monotonic()
 	last := c.last.Load()

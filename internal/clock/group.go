@@ -60,14 +60,22 @@ func (g *Group) Now() (now time.Time, skew time.Duration) {
 	if g.origin == (Reading{}) {
 		g.Set(wall)
 	}
-	drift := (elapsed - g.readAt) / 8 // covers the protocol's bound of 10% on the elapsed clock's error
+
+	// Extrapolate the group's time with the elapsed clock. drift is how wrong that clock may have
+	// gone since the last reading; an eighth covers the protocol's bound of 10%.
+	drift := (elapsed - g.readAt) / 8
 	now = g.origin.at.Add(elapsed)
 	g.readAt = elapsed
 	skew = wall.Sub(now)
+
+	// Ignore a wall clock that is too far off. g.gained is the sum of its recent steps forward,
+	// which count against Tolerance, or a fast clock could pull the group along in small steps.
 	if skew < -Tolerance-drift || skew > Tolerance+drift-g.gained {
 		g.gained = max(g.gained-drift, 0)
 		return now, skew
 	}
+
+	// The wall clock is plausible, so follow it.
 	g.origin.at = wall.Add(-elapsed)
 	g.gained = max(g.gained+skew-drift, 0)
 	return wall, 0
@@ -77,13 +85,17 @@ func (g *Group) Now() (now time.Time, skew time.Duration) {
 // been delayed.
 func (g *Group) Follow(t time.Time) {
 	now, skew := g.Now()
+
+	// A time slightly in the past is explained by the message's delay, provided that this replica's
+	// wall clock confirms its own estimate (skew is 0). A time in the future is not.
 	if delay := now.Sub(t); skew != 0 || delay < 0 || delay > StepDelay {
 		g.Set(t)
 	}
 }
 
-// Poll returns the result of Vote for this replica's wall clock and those of its peers. isDue
-// reports that it has exceeded Tolerance, with about the same value, for StepDelay.
+// Poll returns the step of the group's time that a majority of the wall clocks, this replica's and
+// its peers', supports; see Vote. isDue reports that it has exceeded Tolerance, with about the same
+// value, for StepDelay. g.dispute is that value, or 0 while the clocks agree with the group.
 func (g *Group) Poll(peers []Reading, restarted bool) (step time.Duration, isDue bool) {
 	var offsets []time.Duration
 	for _, r := range append(peers, g.Reading(g.wall())) {
@@ -107,10 +119,13 @@ func (g *Group) Poll(peers []Reading, restarted bool) (step time.Duration, isDue
 // behind it then loses a tie.
 func Vote(offsets []time.Duration, restarted bool) time.Duration {
 	slices.Sort(offsets)
+
+	// These are the two medians, which are equal for an odd number of clocks. A majority is ahead
+	// by at least low, and a majority by at most high.
 	low := offsets[(len(offsets)-1)/2]
 	high := offsets[len(offsets)/2]
 	if restarted && low < -Tolerance {
 		return high
 	}
-	return max(low, min(high, 0))
+	return max(low, min(high, 0)) // the value between them that is closest to 0
 }

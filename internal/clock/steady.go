@@ -24,6 +24,9 @@ func NewSteady(wall func() time.Time, elapsed Clock) *Steady {
 }
 
 // Next returns the time in Unix microseconds. It is at least floor and at least the last result.
+//
+// While the wall clock is behind those, as after a step back, the result advances at half speed. If
+// it stood still, no timer would become due. At full speed, the wall clock would never catch up.
 func (s *Steady) Next(floor int64) int64 {
 	s.last = max(s.last, floor)
 	wall := s.wall().UnixMicro()
@@ -32,6 +35,8 @@ func (s *Steady) Next(floor int64) int64 {
 		s.behind = false
 		return wall
 	}
+
+	// Remember when the wall clock fell behind, and add half of the time since then.
 	now := s.elapsed()
 	if !s.behind {
 		s.behind = true

@@ -111,7 +111,7 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 	case o.HasKeyInFirstMessage() && !clientStreams:
 		return fmt.Errorf("%s is only for client-streaming methods", firstMessage)
 	case clientStreams && !o.HasKeyInFirstMessage():
-		// The key is in no message, so the descriptor is not needed.
+		// The option names an entry of the call's metadata, so the descriptor is not needed.
 		return o.resolveMetadataEntry()
 	case desc == nil:
 		return errors.New("the method's protobuf descriptor is not linked into the program")
@@ -126,7 +126,8 @@ func (o *Options) resolveKey(desc protoreflect.MethodDescriptor, stream *grpc.St
 		return err
 	}
 
-	// The handlers of ordered streams are grouped by their key, which each of their turns locks.
+	// A stream that may write is ordered: every replica runs its handler. The executor groups those
+	// handlers by a single key, which each of their turns locks.
 	isOrderedStream := stream != nil && !o.ReadOnly
 	if isOrderedStream && o.IsMultiKey() {
 		return errors.New("an ordered stream can have at most one key")
@@ -147,6 +148,9 @@ func (o *Options) resolveMetadataEntry() error {
 }
 
 // resolveFields prepares o to extract keys from messages of the given type.
+//
+// Each element of the key option names the fields of one key: "seller/item.id" joins two. The
+// marker firstMessage is no key; it means that a stream's first message has the fields.
 func (o *Options) resolveFields(request protoreflect.MessageType) error {
 	o.request = request
 	o.elements = slices.DeleteFunc(slices.Clone(o.Key), func(element string) bool { return element == firstMessage })
@@ -158,7 +162,7 @@ func (o *Options) resolveFields(request protoreflect.MessageType) error {
 		o.fields = append(o.fields, fields)
 	}
 
-	// The key of a first message travels as the single value of FirstMessageEntry.
+	// The client copies the key of a stream's first message into a metadata entry with one value.
 	hasOneKey := len(o.fields) == 1 && !o.IsMultiKey()
 	if o.HasKeyInFirstMessage() && !hasOneKey {
 		return fmt.Errorf("%s needs exactly one key, whose field is not repeated", firstMessage)
@@ -166,7 +170,7 @@ func (o *Options) resolveFields(request protoreflect.MessageType) error {
 
 	// The usual key is one top-level string, which scanKey finds without decoding the request. That
 	// would be wrong in a oneof, where a later member clears the field.
-	f := o.fields[0][0].fieldPath[0]
+	f := o.fields[0][0].fieldPath[0] // the top-level field with which the first key begins
 	isOnlyField := !o.IsMultiKey() && len(o.fields[0]) == 1
 	if isOnlyField && f.Kind() == protoreflect.StringKind && f.ContainingOneof() == nil {
 		o.plain = f.Number()
@@ -217,8 +221,10 @@ func (o *Options) IsMultiKey() bool {
 	return len(o.fields) > 1
 }
 
-// parseFields parses one element of a key option, such as "seller/item.id", "path..." or
-// "name:projects/{project}/**".
+// parseFields parses one element of a key option. "seller/item.id" joins two fields, each as one
+// segment of the key. "path..." names a string that holds a path of several segments.
+// "name:projects/{project}/**" applies a template, which extracts the part in braces from the
+// field.
 func parseFields(request protoreflect.MessageDescriptor, element string) (keyFields, error) {
 	// Remove the template first, because its slashes do not join fields.
 	joined, template, hasTemplate := strings.Cut(element, templateSeparator)
@@ -286,13 +292,15 @@ func parsePath(request protoreflect.MessageDescriptor, dotted string) (fieldPath
 }
 
 // Keys returns the sorted, distinct keys in an encoded request, or nil if the method takes no keys
-// from its request. tables.Key formats all fields but paths. Errors have the code InvalidArgument.
+// from its request. It formats each field like tables.Key, unless the field holds a whole path.
+// Errors have the code InvalidArgument.
 func (o *Options) Keys(request []byte) ([]string, error) {
 	if o.request == nil {
 		return nil, nil
 	}
 
-	// The fast path handles only valid keys, so that every error comes from the code below.
+	// If the key is one top-level string, o.plain is its field number, and the request need not be
+	// decoded. An invalid key falls through, so that every error comes from the code below.
 	if value, ok := scanKey(request, o.plain); ok {
 		key, err := o.fields[0][0].keyOfString(value)
 		if err == nil && tables.CheckKey(key) == nil {

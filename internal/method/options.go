@@ -58,7 +58,8 @@ func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Optio
 	o.Internal = o.Internal || declared.Internal
 	o.PrimaryOnly = o.PrimaryOnly || declared.PrimaryOnly
 
-	// The option of a whole service skips the methods for which validate would reject it.
+	// A whole service can be declared primary-only. That applies only to its unary writes, because
+	// the option is invalid for other methods.
 	if isUnaryWrite := stream == nil && !o.ReadOnly; isUnaryWrite {
 		o.PrimaryOnly = o.PrimaryOnly || d.allPrimaryOnly(fullMethod, desc)
 	}

@@ -108,7 +108,9 @@ type query struct {
 	target string
 }
 
-// survey is like Survey, with all the parameters of a query.
+// survey reads the shard map, and asks groups which slots they have: those in the map, those in
+// q.additional and, if q.all is set, all of the service's groups in the store. A group that does
+// not respond has its Err set, which fails the survey only if it is in q.additional.
 func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 	l := &Layout{Service: m.cfg.Service, drained: m.cfg.Drained}
 	for _, name := range q.additional {
@@ -128,7 +130,9 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 		return nil, fmt.Errorf("read the shard map: %w", err)
 	}
 
-	// A drain ends by removing the group from the map. One that is still there may own slots.
+	// The operator has declared these groups drained, that is, emptied of slots, so they need not
+	// respond. But a drain ends by removing the group from the map, so one that is still there may
+	// own slots.
 	for _, name := range l.drained {
 		if slices.Contains(l.Map.Groups, name) {
 			return nil, fmt.Errorf("%s is in the shard map, so it was not drained and must respond", name)
@@ -145,7 +149,7 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 		names = append(names, existing...)
 	}
 
-	// A record may show that a slot went to a group that the map omits. The next round reads that.
+	// A group may report that it gave a slot to one that the map omits. The next round asks that.
 	for ; len(names) > 0; names = l.unsurveyed() {
 		var wg sync.WaitGroup
 		for _, name := range names {
@@ -158,7 +162,7 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 		wg.Wait()
 	}
 
-	// The caller needs the groups that it has named. It decides itself about other silent ones.
+	// The caller needs the groups that it has named.
 	for _, name := range q.additional {
 		if err := l.Group(name).Err; err != nil {
 			return nil, err
@@ -175,6 +179,8 @@ func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 	return l, nil
 }
 
+// readGroup asks the primary of g for its slots, and stores them in g. Measuring their sizes takes
+// a scan. With q.fence, every group but q.target also rejects the moves to it that are in progress.
 func (m *Mover) readGroup(ctx context.Context, g *Group, q query) error {
 	req := &pb.GetShardRequest{Group: g.Name, Sizes: q.sizes, Fence: q.fence && g.Name != q.target}
 	timeout := requestTimeout
@@ -258,6 +264,9 @@ func (l *Layout) isSuperseded(ceded *pb.Slot) bool {
 
 // Holder returns the group to which a slot was last given, whether or not it serves the slot. It
 // returns "" if neither the groups nor the map know the slot.
+//
+// It uses the newest record that any group, g, has of the slot. The source of a move first cedes
+// the slot (stops serving it), and later drops its data. Both records name the target in To.
 func (l *Layout) Holder(id int) string {
 	g, record := l.latest(id)
 	hasMap := !l.Map.IsZero()
@@ -270,10 +279,12 @@ func (l *Layout) Holder(id int) string {
 	case record == nil:
 		return l.Map.Owner(id)
 	case hasMap && slices.Contains(l.drained, record.GetTo()):
-		// The drained group has passed the slot on, and is not asked where to.
+		// The operator has since emptied and removed the target, so only the map knows the holder.
 		return l.Map.Owner(id)
 	case isCeded && l.isSuperseded(record):
-		return g.Name // the source of the later move has lost its record, so g has the newest copy
+		// The target is receiving the slot in a later move, whose source has lost its state. g thus
+		// has the newest complete copy.
+		return g.Name
 	case isCeded, wasDropped:
 		// g was the source of the last move, whose target has not reported a complete copy.
 		return record.GetTo()

@@ -186,7 +186,9 @@ func (l *Layout) plannedMoves(plan Planner) ([]Move, error) {
 	return moves, l.checkRoom(moves)
 }
 
-// step performs the moves that follow from one layout, and returns the number of slots moved.
+// step is one round of Run, and returns the number of slots moved. If l, the groups' report of
+// their slots, shows interrupted moves, step resumes those. Otherwise it performs the moves of
+// plan, which may be nil. It first corrects the shard map to agree with l.
 func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, err error) {
 	moves, resumed, err := l.nextMoves(plan)
 	if err != nil {
@@ -212,7 +214,7 @@ func (m *Mover) step(ctx context.Context, l *Layout, plan Planner) (moved int, e
 
 	// The plan may take slots away from that target. If it cannot run, report the lack of space.
 	moves, planErr := l.plannedMoves(plan)
-	if errors.Is(planErr, errConflict) { // plan needs the owner of a ceded slot
+	if errors.Is(planErr, errConflict) { // plan involves a slot of the stuck move, which has no owner
 		return 0, err
 	}
 	if planErr != nil || len(moves) == 0 {
@@ -250,20 +252,24 @@ func (m *Mover) moveAll(ctx context.Context, l *Layout, moves []Move, ceded bool
 	return moved, noSpace
 }
 
-// moveBatch moves slots that the source owns or, if ceded is set, has already ceded.
+// moveBatch moves slots in three steps: the source cedes them (stops serving them), the target
+// installs their data, and the source drops its copy. ceded means that an interrupted move has done
+// the first step already. l is what the groups have reported about their slots.
 func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) error {
 	from := l.Group(b.From)
 	to := l.Group(b.To)
 
-	// Each request names the generation of the move. The record of a ceded slot already has it.
+	// Each move increases a slot's generation, by which the groups recognize repeated requests.
+	// Ceding a slot has increased it already.
 	slots := make([]*pb.Slot, len(b.Slots))
 	for i, id := range b.Slots {
 		slots[i] = &pb.Slot{Id: uint32(id), Generation: from.Slots[id].GetGeneration()}
 		if ceded {
 			continue
 		}
-		// A target that has seen the generation would report the slot as installed without storing
-		// it.
+
+		// A target that already has this generation would take the move for a repetition, and
+		// report success without storing the data. The source would then drop the only copy.
 		slots[i].Generation++
 		if to.Slots[id].GetGeneration() >= slots[i].Generation {
 			return fmt.Errorf("%s has a later record of slot %d than its owner %s: %w", b.To, id, b.From, errConflict)
@@ -275,12 +281,16 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 	if ceded && len(missing) == 0 {
 		return m.drop(ctx, b.From, slots)
 	}
-	if err := l.CheckComplete(); err != nil && ceded { // findMissing would only wait for the group again
+
+	// Resuming a move needs an answer from every group. If one has just failed to respond, fail now
+	// instead of waiting for it again in findMissing.
+	if err := l.CheckComplete(); err != nil && ceded {
 		return fmt.Errorf("complete the move of slots from %s to %s: %w", b.From, b.To, err)
 	}
 
-	// Read the install token before cede or findMissing proves that no group has the slots. An
-	// adoption after that proof then invalidates the token, and the slots get no second owner.
+	// Read the target's fencing token before cede or findMissing proves that no group serves the
+	// slots. If an operator then gives them to a restored group, the token changes and the
+	// installation fails, so the slots get no second owner.
 	target, err := m.getShard(ctx, b.To)
 	if err != nil {
 		return err
@@ -374,7 +384,9 @@ func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error 
 	})
 }
 
-// transfer makes one attempt to pass the data of ceded slots to the target.
+// transfer makes one attempt to stream the data of slots from the source of a move, which has
+// stopped serving them, to its target. token is the target's fencing token, with which it rejects
+// an outdated move.
 func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token uint64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -14,11 +14,12 @@ const (
 	maxBytesInFlight = 16 << 20
 )
 
-// watchTransfer returns when ctx ends or the transfer of b has stalled. received delivers the size
-// of each chunk that arrives from the source.
+// watchTransfer returns when ctx ends or the transfer of b's slots has stalled; the caller then
+// cancels the transfer. received delivers the size of each chunk that arrives from the source.
 //
-// The mover sees no progress while data drains through a slow link, so it allows time for that. A
-// failed primary must not keep the slots unavailable for as long, and shows in the store.
+// No chunk arrives while buffered data drains through a slow link, so the timeout grows with the
+// size. The slots are unavailable meanwhile, so watchTransfer also checks the store after each
+// scanTimeout, and returns early if either group has had a failover.
 func (m *Mover) watchTransfer(ctx context.Context, b Move, received <-chan int) {
 	var total uint64 // unlike b.Bytes, it includes idempotency records
 	progressAt := time.Now()

@@ -39,7 +39,11 @@ func (g *Store) Reassert(ctx context.Context, stale election.State, c Claim) err
 	return g.write(ctx, "repair", want, func() error { return g.Election.Repair(ctx, stale, want) })
 }
 
-// planRepair returns the record that replaces stale.
+// planRepair returns the record with which a primary overwrites stale, the record in a store that
+// was rolled back, as by a restore of etcd. c has the primary's epoch and in-sync set. g.newest is
+// the last valid record that it has read, and g.known also covers what others have reported. An
+// InSyncRevision is the store's revision at a change of the in-sync set; c's is from the start of
+// the epoch.
 func (g *Store) planRepair(stale election.State, c Claim) (election.State, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -69,8 +73,9 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 	wroteSinceRead := g.wroteAfter >= want.InSyncRevision
 	foreignChange := unreadChange && !wroteSinceRead
 
-	// If a rollback removed this epoch and the store has it again, the operator has switched back
-	// to this primary's copy of the data. That accepts the loss of the other copy's history.
+	// There is one exception. If this process saw the store lose its epoch, and the store now has
+	// it again, the operator has switched back to this primary's copy of the store's data. The
+	// operator has thereby chosen to discard what the second primary did.
 	chosen := g.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
 	if foreignChange && !chosen {
 		return want, ErrDiverged
@@ -102,8 +107,10 @@ func (g *Store) write(ctx context.Context, op string, before election.State, tra
 	return g.confirm(ctx, op, err)
 }
 
-// compareEpochs looks for signs of a rollback in s. before is the version known when the read
-// started.
+// compareEpochs compares s, a record that was just read, with the last accepted one. It notes if
+// the store has lost an epoch, as after a restore of etcd. It calls OnDiverged if a primary was
+// elected from such a store, because that primary may lack acknowledged writes. before is the
+// version known when the read started.
 func (g *Store) compareEpochs(before Version, s election.State) {
 	g.mu.Lock()
 	last := g.newest

@@ -138,15 +138,16 @@ func sameMembership(a, b election.State) bool {
 		slices.Equal(a.Replicas, b.Replicas) && a.ShardMap.Equal(b.ShardMap)
 }
 
-// Learn merges a version reported by a group member, which the caller must have authenticated. It
-// ignores versions of other groups and earlier generations. It also ignores Revision, which
-// unrelated writes advance.
+// Learn raises the known version of the group's record to v, which a group member has reported. A
+// store that returns an older record then counts as rolled back. The caller must have authenticated
+// the member. Learn ignores v.Revision, which unrelated writes advance.
 func (g *Store) Learn(v Version) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	// The numbers of another group, or of a store that this group has left, say nothing about the
-	// current record, and could make it look stale.
+	// current record, and could make it look stale. Each move to a new store starts a higher range
+	// of revisions, a generation.
 	isSameGroup := v.Group != 0 && v.Group == g.known.Group
 	isFromOldStore := generationOf(v.InSyncRevision) < generationOf(g.known.InSyncRevision)
 	if !isSameGroup || isFromOldStore {
@@ -339,6 +340,10 @@ func (g *Store) WatchFromLatest(ctx context.Context) <-chan election.State {
 }
 
 // watch starts a goroutine that sends validated States to out, and closes out when ctx ends.
+//
+// The store is stale if its record is older than one that this process knows, as after a restore of
+// etcd. w.staleErr is set while that lasts. advanced signals that this process has learned of a
+// newer version, which a healthy store delivers soon.
 func (g *Store) watch(ctx context.Context, out chan election.State) <-chan election.State {
 	advanced := make(chan struct{}, 1)
 	g.mu.Lock()
@@ -480,25 +485,29 @@ func (g *Store) baseline() (Version, []election.Member) {
 	return g.known, g.inSync
 }
 
-// accept records a validated State, unless a newer version has become known in the meantime.
-// It checks the fence atomically with that, so a State is either rejected or visible in Known by
-// the time Fence returns.
+// accept makes s, a validated record from the store, the one against which later reads are checked
+// for a rollback. It ignores s if a newer version has become known in the meantime.
 func (g *Store) accept(s election.State) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
+	// Reject a record from a store that the group has left; see Fence. The check shares the lock
+	// with the update, so that no such record is accepted after Fence has returned.
 	if err := g.checkFenceLocked(s); err != nil {
 		return err
 	}
 
 	// Concurrent reads finish in any order. One that was overtaken is no evidence of a stale store,
 	// but must not take the known version back.
-	replaced := g.known.Group != 0 && s.Group.ID != g.known.Group
+	isOtherGroup := g.known.Group != 0 && s.Group.ID != g.known.Group
 	isOlder := s.Revision < g.known.Revision || s.Epoch < g.known.Epoch || s.InSyncRevision < g.known.InSyncRevision
+	isSuccessor := isOtherGroup && g.known.isReplacedBy(s.Group) && !g.newest.Group.HasReplaced(s.Group.ID)
 	switch {
-	case replaced && (!g.known.isReplacedBy(s.Group) || g.newest.Group.HasReplaced(s.Group.ID)):
+	case isOtherGroup && !isSuccessor:
 		return nil // s belongs to a group that has since been replaced
-	case replaced:
-		// The new group may be in another store, where the old group's revisions mean nothing.
+	case isSuccessor:
+		// An operator has replaced the known group. The new one may be in another store, where the
+		// old group's revisions mean nothing.
 		g.known = Version{}
 		g.fence = 0
 		g.wroteAfter = 0
@@ -508,7 +517,7 @@ func (g *Store) accept(s election.State) error {
 		return nil
 	}
 
-	// Unrelated writes advance the revision too, and need not wake the callers of Latest.
+	// Wake the callers of Latest, if any wait, unless only unrelated writes have happened.
 	if g.accepted != nil && !sameMembership(g.newest, s) {
 		close(g.accepted)
 		g.accepted = nil
@@ -526,15 +535,17 @@ func (g *Store) accept(s election.State) error {
 	return nil
 }
 
-// check returns a *StaleError if s is inconsistent, or cannot follow version v with the given
-// in-sync set.
+// check returns a *StaleError if s, a record from the store, is inconsistent or was rolled back. v
+// is the latest version that this process knows, and v.Group is 0 if it knows none. inSync is the
+// in-sync set at v, or nil if that is unknown.
 func (v Version) check(s election.State, inSync []election.Member) error {
 	staleErr := func(format string, args ...any) error {
 		return &StaleError{Group: v.Group, Reason: fmt.Sprintf(format, args...)}
 	}
 
-	// The record must be that of the known group or of its replacement. An empty store is valid
-	// only for a process that knows no group; any other could start again without the state.
+	// The record must be that of the known group, or of one with which an operator has replaced it.
+	// If a process that knows the group accepted an empty store, it could create the group again,
+	// without its state.
 	replaced := v.isReplacedBy(s.Group)
 	switch {
 	case s.Group.IsZero() && (!s.Primary.IsZero() || len(s.InSync) > 0):

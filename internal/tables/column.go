@@ -29,6 +29,9 @@ const timestamp, duration protoreflect.FullName = "google.protobuf.Timestamp", "
 
 // newColumn returns the column for a field of message. name is a dotted path, with a leading "-"
 // for descending order.
+//
+// A column is one field by which an index sorts its rows. It encodes the field's values as bytes
+// that sort in the index's order.
 func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _ error) {
 	name, c.descending = strings.CutPrefix(name, "-")
 	path, err := findField(message, name)
@@ -84,8 +87,9 @@ func messageWireType(f protoreflect.FieldDescriptor) protowire.Type {
 	return protowire.BytesType
 }
 
-// appendField appends the column of an encoded row. It does not decode the other fields, and treats
-// a field that it cannot parse as missing.
+// appendField appends to b, the sort key of an index entry, the value that c's field has in an
+// encoded row. The appended bytes sort like the value. appendField does not decode the other
+// fields, and treats a field that it cannot parse as missing.
 func (c *column) appendField(b, row []byte) []byte {
 	// Descend to the message that has the field. If a parent is missing, so is the field.
 	for _, parent := range c.parents {
@@ -117,7 +121,7 @@ func (c *column) appendField(b, row []byte) []byte {
 	default: // unsigned integers and bool
 		b = binary.BigEndian.AppendUint64(b, n)
 	}
-	return c.orient(b, start)
+	return c.orient(b, start) // inverts the bytes for descending order
 }
 
 // lookup returns the last occurrence of a field in an encoded message, as a number or as data.
@@ -154,10 +158,10 @@ func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint
 	return n, data, found
 }
 
-// appendValue appends the column of a row whose field has the given Go value. It returns false if
-// the field cannot have it.
+// appendValue appends to b, a bound for a scan of an index, the sortable encoding of a Go value for
+// c's field. It returns false if the field cannot have that value.
 //
-// It encodes the bounds of a query, so it must produce the same bytes as appendField.
+// It must produce the same bytes as appendField does for a stored row with that value.
 func (c *column) appendValue(b []byte, value any) (_ []byte, ok bool) {
 	// An enum is an integer to package reflect, so the constant of an unrelated enum would silently
 	// select rows by its number.

@@ -66,6 +66,9 @@ type layout struct {
 	deleted         bool
 }
 
+// parseHeader returns the offsets of the key, the value and the end of the encoded write that b
+// starts with. The header has the lengths of the table's name (1 byte), the key (2) and the value
+// (4). A reserved length marks a deletion.
 func parseHeader(b []byte) (l layout, err error) {
 	if len(b) < headerSize {
 		return l, io.ErrUnexpectedEOF

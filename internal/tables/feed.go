@@ -117,7 +117,9 @@ func (f *Feed) push(item feedItem) {
 	}
 }
 
-// publish reports the change of one row.
+// publish reports that the write r has replaced a row's value old. It informs the OnWrite callback
+// and the feeds, from which the primary's tasks learn of timers, calls in the outbox and deleted
+// keys of topics. The caller must hold s.mu.
 func (s *DB) publish(r record, old []byte) {
 	if s.onWrite != nil {
 		s.onWrite(Change{r.row(), pages.DetachValue(old)})
@@ -132,8 +134,8 @@ func (s *DB) publish(r record, old []byte) {
 		return
 	}
 
-	// A row of a slot that is still being received is reported when the group gains the slot. Its
-	// timer or call must not run before then.
+	// Skip a row that a move is still copying into this group, because its timer or call must not
+	// run yet. The feeds receive it once the group owns its slot.
 	row := r.row()
 	for _, f := range s.feeds {
 		if f.match(row.Table) && row.IsIn(s.Owned()) {

@@ -39,10 +39,12 @@ func (o *overlay) detach() {
 	}
 }
 
-// set records a write to the committed records of db.
+// set adds a transaction's uncommitted write r to o, which lets the transaction's scans see its own
+// writes on top of the committed records of db. o keeps deletions as spans (ranges of IDs), each
+// from a deleted record up to the next committed one that remains.
 func (o *overlay) set(db *DB, r record) {
-	// A scan must not see the writes made after its start. If it has yet to pass r, it needs a
-	// copy.
+	// o.reader is a scan in progress, which must not see the writes made after its start. If it has
+	// yet to pass r, give it its own copy of o before the change.
 	if o.reader != nil && o.reader.contains(r.id) {
 		o.detach()
 	}
@@ -54,7 +56,7 @@ func (o *overlay) set(db *DB, r record) {
 
 	// r is a deletion. It cancels a buffered put, and must hide the committed record, if any.
 	o.puts.Delete(r.id)
-	s, exists := db.extent(r.id)
+	s, exists := db.extent(r.id) // from r up to the next committed record
 	if !exists {
 		return
 	}
@@ -83,14 +85,21 @@ func (o *overlay) deletedBefore(id rowID) (s span) {
 	return s
 }
 
-// firstPut is like span.first for o.puts. An interface for both would make each step allocate.
+// firstPut returns the transaction's uncommitted put with the lowest ID in [within.lo, within.hi),
+// or the highest if reverse is set. The result's ID is empty if there is none.
+//
+// It repeats span.first, because an interface for both trees would make each step allocate.
 func (o *overlay) firstPut(within span, reverse bool) (r record) {
 	visit := func(id rowID, value []byte) bool {
 		if within.contains(id) {
 			r = record{id, value}
 		}
+
+		// The first put decides, so return false to stop. The exception is a put exactly at hi:
+		// Descend starts there although the range excludes it, and must continue to the next.
 		return id == within.hi
 	}
+
 	if reverse {
 		o.puts.Descend(within.hi, visit)
 	} else {
@@ -99,7 +108,9 @@ func (o *overlay) firstPut(within span, reverse bool) (r record) {
 	return r
 }
 
-// first is like db.first for the current records as o changes them.
+// first returns the record with the lowest ID in within, or the highest if reverse is set, as a
+// transaction sees it: o holds its uncommitted puts and deletions, and db the committed records.
+// The result's ID is empty if there is none.
 func (o *overlay) first(db *DB, within span, reverse bool) record {
 	// The result is the first buffered put, unless a committed record that is not deleted precedes
 	// it in the scan's direction.

@@ -100,7 +100,8 @@ func (tx *Tx) Rows(q Query) iter.Seq2[string, []byte] {
 	}
 }
 
-// open validates q and returns a cursor at its start.
+// open validates q and returns a cursor for its scan. The cursor's span is the range of IDs that
+// remain to be visited. A row's ID consists of its table, a zero byte, its slot and its key.
 func (tx *Tx) open(q Query) (*cursor, error) {
 	if err := tx.checkScan(q); err != nil {
 		return nil, err
@@ -139,15 +140,17 @@ func (tx *Tx) open(q Query) (*cursor, error) {
 		tx.rowOverlay().attach(c)
 	}
 
-	// The scan of a long read may outlast a Refresh, which would otherwise drop its rows.
+	// A read-only stream reads a pinned snapshot, which it may replace with a newer one during the
+	// scan. Count the scan as a reader, so that the old snapshot stays until the scan is closed.
 	if c.view != nil && c.view.pin != nil {
 		tx.db.mu.Lock()
 		c.view.readers++
 		tx.db.mu.Unlock()
 	}
 
-	// In a shard, a scan of all keys skips the slots that the group does not own. It fails if the
-	// caller expects those too, instead of silently returning a part of the rows.
+	// In a shard, a scan of all keys skips the slots that the group does not own. tx.scope states
+	// which slots the caller expects. If some are missing, fail instead of silently returning a
+	// part of the rows, such as the sum of only some accounts.
 	if q.Key == "" {
 		c.owned = tx.Owned()
 		if tx.scope != nil {
@@ -204,13 +207,17 @@ func (tx *Tx) checkScan(q Query) error {
 }
 
 // narrow reduces the span of c to the IDs that satisfy q.Equal, q.After and q.Before.
+//
+// Each of these lists values for the index's fields, optionally followed by a row key. For example,
+// with an index on (city, age), Equal {"Oslo"} and After {30} select the people in Oslo over 30.
+// The span includes lo and excludes hi.
 func (c *cursor) narrow(q Query) error {
 	if len(q.Equal) > 0 {
-		equal, isOpen, err := c.match(q.Equal, q.Key)
+		equal, hasEmptyKey, err := c.match(q.Equal, q.Key)
 		if err != nil {
 			return err
 		}
-		if isOpen { // no row has the empty key, so nothing matches
+		if hasEmptyKey { // no row has the empty key, so nothing matches
 			equal.hi = equal.lo
 		}
 		c.span = span{max(c.lo, equal.lo), min(c.hi, equal.hi)}
@@ -219,11 +226,11 @@ func (c *cursor) narrow(q Query) error {
 	// The bounds are exclusive, so the scan starts after the IDs that match After. But an empty row
 	// key is no bound: the rows that match the values before it are then included.
 	if len(q.After) > 0 {
-		bound, isOpen, err := c.match(slices.Concat(q.Equal, q.After), q.Key)
+		bound, hasEmptyKey, err := c.match(slices.Concat(q.Equal, q.After), q.Key)
 		if err != nil {
 			return err
 		}
-		if isOpen {
+		if hasEmptyKey {
 			c.lo = max(c.lo, bound.lo)
 		} else {
 			c.lo = max(c.lo, bound.hi)
@@ -232,11 +239,11 @@ func (c *cursor) narrow(q Query) error {
 
 	// Likewise, the scan ends before the IDs that match Before.
 	if len(q.Before) > 0 {
-		bound, isOpen, err := c.match(slices.Concat(q.Equal, q.Before), q.Key)
+		bound, hasEmptyKey, err := c.match(slices.Concat(q.Equal, q.Before), q.Key)
 		if err != nil {
 			return err
 		}
-		if isOpen {
+		if hasEmptyKey {
 			c.hi = min(c.hi, bound.hi)
 		} else {
 			c.hi = min(c.hi, bound.lo)
@@ -245,9 +252,11 @@ func (c *cursor) narrow(q Query) error {
 	return nil
 }
 
-// match returns the IDs whose sort key starts with the given values. It ignores an empty row key,
-// and reports that as isOpen. scanned is the key of the query.
-func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ error) {
+// match converts a bound of a scan to the range of IDs whose sort key starts with values. A sort
+// key consists of the index's fields, if there is an index, and then the row's key. If values ends
+// with an empty row key, match ignores that and sets hasEmptyKey. scanned is the key below which
+// the query scans, or "" for the whole table.
+func (c *cursor) match(values []any, scanned string) (s span, hasEmptyKey bool, _ error) {
 	var columns []column
 	if c.index != nil {
 		columns = c.index.columns
@@ -279,12 +288,14 @@ func (c *cursor) match(values []any, scanned string) (s span, isOpen bool, _ err
 		return s, false, err
 	case key == "":
 		return spanOf(id), true, nil
-	case scanned == "" && c.index == nil: // the slot precedes the row key
-		s.lo = newRowID(string(id[:len(id)-1]), key) // id is the table's name and a zero byte
+	case scanned == "" && c.index == nil:
+		// A row's ID is its table, a zero byte, its slot and its key. A scan of the whole table has
+		// only the first two in id, so newRowID must add the key's slot.
+		s.lo = newRowID(string(id[:len(id)-1]), key)
 	default:
 		s.lo = rowID(id) + rowID(key)
 	}
-	return span{s.lo, s.lo + "\x00"}, false, nil
+	return span{s.lo, s.lo + "\x00"}, false, nil // exactly one ID
 }
 
 // next advances c and returns the record that it has passed. The record's ID is empty at the end,
@@ -296,19 +307,22 @@ func (tx *Tx) next(c *cursor) (r record) {
 		return r
 	}
 
-	// Once the transaction has committed its writes, the overlay is outdated, and the committed
-	// rows have its contents.
+	// The overlay holds the writes that the transaction had buffered when the scan began. If the
+	// transaction has committed since then, the committed rows include those and may be newer.
 	if c.overlay != nil && c.commits == tx.commits {
 		r = c.overlay.first(tx.db, c.span, c.reverse)
 	} else {
 		r = tx.db.first(c.view, c.span, c.reverse)
 	}
-	if tx.failIfExpired(c.view) { // an expired view is empty, which must not look like the scan's end
+
+	// The snapshot of a long read expires if it retains too much memory. It is then empty, so fail
+	// the transaction, or the handler would take that for the scan's end.
+	if tx.failIfExpired(c.view) {
 		return record{}
 	}
 
-	// Split the span at r, into what the scan has passed and what remains. The handler and the
-	// recorded reads may retain the ID, so both directions detach it.
+	// Split the range of IDs at r, into what the scan has passed and what remains. Copy r.id,
+	// because it points into a page of rows, which a handler that kept the ID would keep in memory.
 	passed := c.span
 	switch {
 	case r.id == "": // the scan has passed all that remained
@@ -322,7 +336,8 @@ func (tx *Tx) next(c *cursor) (r record) {
 		passed.hi = c.lo
 	}
 
-	// Record the gap before r too, because a row that is inserted there changes the scan's result.
+	// A call that may wait for a change records what it reads. Include the gap before r, because a
+	// row that is inserted there changes the scan's result.
 	if tx.reads != nil {
 		tx.reads.add(passed)
 	}

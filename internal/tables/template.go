@@ -106,8 +106,9 @@ func isVariable(s string) bool {
 	return s != "" && strings.Trim(s, allowed) == ""
 }
 
-// Key returns the key that has one name for each capture. It returns false unless the whole name
-// matches and no capture is empty.
+// Key derives a key from a resource name. Each capture, a part of the template in braces, becomes
+// one segment of the key. For example, "projects/{project}/**" turns "projects/p1/jobs/7" into
+// "p1". Key returns false unless the whole name matches and no capture is empty.
 func (t Template) Key(name string) (key string, ok bool) {
 	b := make([]byte, 0, 64)
 	end := -1 // of the last matched segment; a slash or the end of the name is there

@@ -22,6 +22,8 @@ func (w *writeSet) get(id rowID) (value []byte, ok bool) {
 	return nil, false
 }
 
+// set buffers the write r, and returns the earlier write to the same row, if any. The first row is
+// stored in w.only, so that a transaction allocates the tree w.rows only for a second one.
 func (w *writeSet) set(r record) (old []byte, replaced bool) {
 	if w.rows == nil {
 		previous := w.only

@@ -124,6 +124,8 @@ func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 
 	creds := insecure.NewCredentials()
 	if _, isOffline := c.Store.(settings.OfflineStore); isOffline {
+		// This process, such as a mirror, only replays a log. Its handlers get the logged results
+		// of their calls, so the connection never reaches a replica.
 		creds = credentials.NewTLS(nil) // without TLS, gRPC would reject the per-RPC credentials in opts
 
 		// The caller's options may name another store, and none of them affects a replay.
@@ -135,6 +137,7 @@ func (c Config) Dial(service string, opts ...Option) (*grpc.ClientConn, error) {
 		o.transport = slices.Insert(o.transport, 0, transport.WithPrincipal(identity.Principal)) // opts may replace it
 	}
 
+	// Tell the transport how to find the replicas. A later option overrides an earlier one.
 	switch {
 	case location.Seeds != nil:
 		o.transport = append(o.transport, transport.WithSeeds(location.Seeds...))

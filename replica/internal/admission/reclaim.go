@@ -67,9 +67,13 @@ func (a *Account) RegisterSession(expire func() (freed int)) (unregister func())
 	}
 }
 
-// Reclaim reduces the largest users to their shares, but not below an equal part, if the reserve is
-// in use or a much smaller user has been rejected. It returns the first user that has lost streams
-// or sessions, and how many all have lost. Calls must not be concurrent.
+// Reclaim frees memory by ending streams and sessions of the users that hold the most. It acts if
+// users occupy the reserve, the last eighth of the capacity, which is kept for new users, or if a
+// much smaller user was rejected since the last call. It reduces a user to its share, but not below
+// an equal part of the unreserved memory.
+//
+// It returns the first user that has lost streams or sessions, and how many all have lost. Calls
+// must not be concurrent.
 func (l *Ledger) Reclaim() (largest Balance, ended int) {
 	all, total := l.census()
 	capacity := l.Memory.MaxCallerLimit()
@@ -78,8 +82,8 @@ func (l *Ledger) Reclaim() (largest Balance, ended int) {
 		return largest, 0
 	}
 
-	// An aborted stream frees its memory only when its goroutines next run. If that memory counted
-	// meanwhile, each round of a burst would abort further streams for it.
+	// Count again without the streams that are already aborted. They free their memory only when
+	// their goroutines next run, and Reclaim must not abort further streams for the same bytes.
 	total = 0
 	for i, b := range all {
 		all[i].Bytes = b.account.remainingBytes()
@@ -108,7 +112,8 @@ func (l *Ledger) Reclaim() (largest Balance, ended int) {
 		excess, streams := a.abortStreams(target)
 		expiring, sessions := a.expireSessions(excess)
 
-		// The next user must not pay for what this one has freed by itself meanwhile.
+		// Update the total with what this user will still hold. Measure that again, because the
+		// user may also have freed memory by itself, which can spare the next user.
 		total += max(a.remainingBytes()-expiring, 0) - b.Bytes
 		if ended == 0 {
 			largest = b

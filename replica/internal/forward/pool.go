@@ -65,12 +65,15 @@ func (p *pool) acquire(owner string) (*conn, error) {
 	return c, nil
 }
 
-// find returns the connection for a call of owner, or nil if it needs a new one.
+// find returns the connection on which to forward a stock client's call, or nil if it needs a new
+// one. Each connection has one session, with one retry buffer. Small unary calls have the owner "",
+// and use common connections. For a stream or a large request, owner identifies the caller, who
+// gets a dedicated connection, so that it cannot fill the buffer of others.
 func (p *pool) find(owner string) *conn {
 	var leastBusy *conn // of the dedicated connections
 	dedicated := 0
 	for _, c := range p.conns {
-		if c.retired {
+		if c.retired { // it only finishes its calls
 			continue
 		}
 		if c.owner == owner && c.calls < maxSessionCalls {

@@ -63,7 +63,8 @@ func (r Reader) Encode() string {
 	return string(b)
 }
 
-// DecodeReader is the inverse of Reader.Encode.
+// DecodeReader is the inverse of Reader.Encode. The primary uses it to recover the peer and the
+// metadata of a stock client whose read an entry replica has forwarded.
 func DecodeReader(encoded string) (Reader, error) {
 	// The first byte is Unverified, and the peer follows it.
 	if encoded == "" {

@@ -90,7 +90,9 @@ func (s *scheduler) bottleneck(r *Request) resource {
 	return resource{keyResource, busiest}
 }
 
-// rank ranks a request that has to wait for res. It unlocks t.mu while it calls the policy.
+// rank computes the position of r in the line for res, such as a key or a processor. A rank is an
+// adjusted arrival time, and lower ranks go first. The caller must hold t.mu, which rank unlocks
+// while it calls the user's scheduling policy.
 func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	t.s.arrivals++
 	r.arrival = time.Since(t.created)
@@ -100,7 +102,7 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 
 	r.place = &admission.Waiter[*Request]{Value: r}
 	var position Position
-	if c := r.Call; c != nil {
+	if c := r.Call; c != nil { // nil unless r is for a client's call
 		// A call may wait in several lines, one after another. It keeps its first arrival time, so
 		// that it does not start at the end of each.
 		if c.arrival == 0 {
@@ -115,12 +117,13 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 		}
 	}
 
-	// By default users take turns: the deficit moves a call ahead of another user's backlog.
+	// By default users are served round robin, so that one user's backlog does not delay the
+	// others. The deficit is how much earlier the call would have had to arrive for that position.
 	r.rank = arrival - position.Deficit
 	switch {
 	case r.Ordered: // it is in the log already, so no new call may precede it
 		r.rank = math.MinInt64
-	case r.Penalty != 0:
+	case r.Penalty != 0: // background work, such as a live read, which yields to calls
 		r.rank = arrival + r.Penalty
 	case t.policy != nil:
 		// The policy is the user's code. Its penalty is bounded, so that it can starve no call.
@@ -181,6 +184,9 @@ func (s *scheduler) depart(r *Request, o admission.Outcome) {
 // await blocks until the wait of r ends, which closes ended. It returns ctx.Err() or an
 // *admission.Error unless r has been granted its resource. The caller must hold t.mu, which await
 // unlocks.
+//
+// r waits in a line for keys, a processor or another resource. To shed r is to reject it,
+// unexecuted, because of overload. r.Call is nil unless r is for a client's call.
 func (t *Table) await(ctx context.Context, r *Request, ended <-chan struct{}) error {
 	c := r.Call
 	canExpire := c != nil && c.Sheddable && !c.Expires.IsZero()

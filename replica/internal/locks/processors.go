@@ -209,14 +209,18 @@ func (t *Table) SetBarrier(f func()) {
 	t.s.barrier = f
 }
 
-// probe stops counting the tokens of handlers that seem to be blocked, so that waiting requests can
-// use the idle processors. It runs in its own goroutine until no request waits for a token.
+// probe lets more handlers start if the running ones seem to be blocked. It runs in its own
+// goroutine until no request waits for a token.
 //
-// Each round times a yield. A quick one shows that nothing else was runnable, so some handler that
-// holds a token is not computing. The loop does not spin: a round either yields for long, sleeps,
-// or gives up a token.
+// A handler needs a token to run. Tokens are limited, so that heartbeats get CPU time, but a
+// handler that blocks keeps its token while a processor idles. Each round therefore times a yield.
+// If that is quick, nothing else was runnable, so probe uncounts the oldest token: its handler
+// continues, but no longer counts towards the limit. At most maxUncounted tokens are uncounted in
+// this way.
+//
+// The loop does not spin: a round either yields for long, sleeps, or uncounts a token.
 func (t *Table) probe(barrier func()) {
-	var seenStops uint64     // processors.stops when it last changed
+	var seenStops uint64     // the number of returned tokens, as last seen
 	progressAt := time.Now() // when a token was last returned or went uncounted
 	stallTimeout := minStallTimeout
 
@@ -240,8 +244,9 @@ func (t *Table) probe(barrier func()) {
 		switch {
 		case !waiting: // this is the last round
 		case isIdle && isAtLimit:
-			// The handlers may only be waiting for a preempted thread, and would all run at once
-			// when it resumes. So raise the limit a little, and pause before using it.
+			// The handlers may all be waiting for a mutex whose holder the operating system has
+			// preempted. If many more started, they would all run at once when it resumes. So raise
+			// maxUncounted only a little, and pause before using it.
 			p.maxUncounted += 1 + p.maxUncounted/32
 			raisedLimit = true
 		case isIdle:

@@ -120,7 +120,11 @@ func newScheduler(limits map[string]int) scheduler {
 	return s
 }
 
-// keysAvailable reports whether no holder or better-ranked waiter is at, above or below r's keys.
+// keysAvailable reports whether r may lock its keys now. It may not if a move has locked their
+// slot, or if another request holds an overlapping key, or waits for one ahead of r. For example,
+// "a/b" overlaps itself, "a" and "a/b/c", but not "a/x".
+//
+// Keys form a tree. visit passes the node of each of r's keys (isOwn), and those of its ancestors.
 func (s *scheduler) keysAvailable(r *Request) bool {
 	blocked := len(s.slotLocks) > 0 && s.isSlotLocked(r)
 	s.visit(r.keys(), func(n *node, isOwn bool) {
@@ -354,14 +358,17 @@ func (s *scheduler) followsPermit(r *Request, key string) bool {
 	return slices.ContainsFunc(n.waiters.before(r), hasPermit)
 }
 
-// predecessors returns the holders and the nearest waiters that block r. Elements may be nil.
+// predecessors returns the requests for which r waits directly: those that hold an overlapping key,
+// and the nearest that wait for one ahead of r. Elements may be nil. Keys form a tree, and visit
+// passes the node of r's key (isOwn) and those of its ancestors.
 //
-// These are the edges of the graph that blockers searches. It omits the waiters that the search
-// reaches through a nearer one, because a long queue would otherwise take quadratic time.
+// The search for all blockers of r calls predecessors again on each result. If A, B and C wait for
+// one key, C therefore lists only B, which lists A. Listing all would take quadratic time.
 func (s *scheduler) predecessors(r *Request) (all []*Request) {
 	switch {
 	case r.state == awaitingPermit:
-		// r waits for whoever has a permit of its method, which includes some waiters for keys.
+		// r's method is at its concurrency limit. r waits for all requests that count towards it
+		// (hasPermit), whether they hold their keys or still wait for them.
 		all = append(s.holdersWithin(""), s.root.waitersWithin...)
 		return slices.DeleteFunc(all, func(p *Request) bool { return !p.hasPermit || p.Method != r.Method })
 	case r.state != awaitingKeys:
@@ -372,8 +379,9 @@ func (s *scheduler) predecessors(r *Request) (all []*Request) {
 		s.visit([]string{key}, func(n *node, isOwn bool) {
 			all = append(all, n.holder) // at or above r's key
 
-			// Of the earlier waiters for n's key, the nearest stands for all that rank before it,
-			// at or below that key.
+			// below has the waiters ahead of r for n's key or a key under it. Drop those that are
+			// also ahead of the nearest waiter for n's key, because the search reaches them through
+			// that one.
 			below := n.waitersWithin.before(r)
 			if ahead := n.waiters.before(r); len(ahead) > 0 {
 				nearest := ahead[len(ahead)-1]

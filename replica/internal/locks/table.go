@@ -175,8 +175,9 @@ func (t *Table) Len() (held, waiting int) {
 	return t.s.holders, waiting
 }
 
-// IsAwaited reports whether r holds keys, slots or a permit for which another request or a slot
-// lock waits.
+// IsAwaited reports whether the running request r delays anything: a request for an overlapping
+// key, a move that needs its slot, or a call that needs its permit under the method's concurrency
+// limit.
 func (t *Table) IsAwaited(r *Request) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -80,7 +80,8 @@ type pendingCall struct {
 	failing  bool   // the call has failed temporarily
 }
 
-// deliver sends the calls to target, until none is left or the epoch ends.
+// deliver sends the outbox's calls to target, a group or a sharded service, until none is left or
+// the epoch ends. Each group gets one batch at a time, and is in d.busy while that is in flight.
 func (s *Sender) deliver(target string) {
 	d := &delivery{Sender: s, target: target, busy: map[string]bool{}, flying: map[CallID]bool{},
 		routes: map[CallID]turn.Route{}, results: make(chan *batch), limit: maxBatch}
@@ -121,20 +122,23 @@ func (d *delivery) report(err error) {
 	}
 }
 
-// pendingCalls returns the calls of the window, oldest first. If there are none and no batch is in
-// flight, it records that deliver has stopped.
+// pendingCalls returns the oldest calls in the outbox for d.target, from which deliver forms its
+// next batches. If there are none and no batch is in flight, it records that deliver has stopped.
+//
+// A ticket is the logged session and sequence number by which the callee deduplicates a call. A
+// call that has one may have been sent already, for example by an earlier primary.
 func (d *delivery) pendingCalls() (pending []pendingCall) {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
 
 	e := cmp.Or(d.outbox.queues[d.target], new(list.List)).Front()
-	bytes := 0 // of the selected calls that have no route yet
+	bytes := 0 // of the calls that this round selects for the first time
 	for n := 0; e != nil && n < maxWindowCalls; e = e.Next() {
 		m := e.Value.(*message)
 		p := pendingCall{message: m, failing: m.backoff > 0}
 
-		// A pause withholds only new tickets. A call that has one must still be sent, because the
-		// pause waits for its result.
+		// A move or a snapshot of shards pauses calls, and waits for the results of those with
+		// tickets. So skip a paused call only if it has none.
 		if t := d.caller.tickets[m.id()]; t != nil {
 			p.ticketed = t.session.target
 		} else if d.outbox.isPaused(m) {
@@ -153,8 +157,8 @@ func (d *delivery) pendingCalls() (pending []pendingCall) {
 		}
 		pending = append(pending, p)
 
-		// A call with a route is left over from an earlier round. If it counted, the large calls
-		// for a failed shard would keep all others out of the window.
+		// A call is in d.routes if an earlier round has looked up its shard. Do not count it again,
+		// or large calls that are stuck at a failed shard would use up the limit in every round.
 		if d.routes[m.id()] == nil {
 			bytes += len(m.Value)
 		}
@@ -168,11 +172,11 @@ func (d *delivery) pendingCalls() (pending []pendingCall) {
 	return pending
 }
 
-// dispatch starts a batch for each group that has calls and is not busy. The calls of an
-// interrupted batch go first, to the group of their tickets.
+// dispatch divides the outbox's pending calls into batches, and starts one for each group that has
+// none in flight (d.busy). It skips the calls that are in flight (d.flying).
 //
-// A sharded service gets one call of a slot at a time. Otherwise a group that is about to install
-// the slot could answer the first call with Moved and execute the second.
+// A sharded service gets one call of a slot at a time. Otherwise a group that is about to receive
+// the slot could answer the first call with Moved and execute the second, out of order.
 func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 	callee := d.cfg.Callees.find(d.target)
 	if callee == nil {
@@ -183,19 +187,20 @@ func (d *delivery) dispatch(pending []pendingCall) (sharded bool, err error) {
 	}
 
 	var batches []*batch
-	last := map[lane]*message{}
+	last := map[lane]*message{} // the latest call so far of each slot
 	for _, p := range pending {
-		// Find the call's group, and whether the call must wait. err persists across iterations.
+		// Find the call's group, and whether the call must wait. Once a lookup has failed, err
+		// stays set and all later calls wait, because they may have the same slot as that call.
 		to := callee
 		waits := d.flying[p.id()]
 		if sharded && err == nil {
 			to, waits, err = d.locate(callee, p, last)
-		} else if sharded { // the slot of an earlier call is unknown, so no later one may pass
+		} else if sharded {
 			waits = true
 		}
 
-		// A ticket overrides that choice, even if the slot has moved. Only the ticket's group knows
-		// whether it has executed the call.
+		// The call may already have been sent to the group p.ticketed. Resend it there even if its
+		// slot has moved, because only that group knows whether it has executed the call.
 		if p.ticketed != "" {
 			to = cmp.Or(callee.Shard(p.ticketed), callee)
 			waits = d.flying[p.id()]
@@ -219,8 +224,11 @@ type lane struct {
 	group string
 }
 
-// locate returns the shard for a call, or that the call has to wait. last has the latest call of
-// each lane that remains in the queue.
+// locate returns the shard for a call of the outbox, and whether the call has to wait.
+//
+// The calls of a lane are sent one at a time, to keep their order. A lane is a slot or, for calls
+// without one, the group that they name. dispatch passes the calls oldest first, and last has each
+// lane's latest call so far that remains in the queue.
 func (d *delivery) locate(
 	callee turn.Callee, p pendingCall, last map[lane]*message,
 ) (_ turn.Callee, waits bool, _ error) {
@@ -237,12 +245,13 @@ func (d *delivery) locate(
 	ahead := last[l]
 	flying := d.flying[p.id()]
 
-	// A call that waits for an earlier one of its lane leaves the queue and follows that call. The
-	// backlog of a failed shard would otherwise fill the window, and block the other shards.
+	// If an earlier call of the lane is pending, move p from the queue to a list behind that call.
+	// Each round examines only the front of the queue, which the backlog of a failed shard would
+	// otherwise fill, blocking the other shards.
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
-	isLaneFinal := id >= 0 || l.group != ""  // otherwise a shard may yet report the slot
-	hasStarted := flying || p.ticketed != "" // it must stay in the window, to be finished or resent
+	isLaneFinal := id >= 0 || l.group != ""  // otherwise p may turn out to belong to another lane
+	hasStarted := flying || p.ticketed != "" // p may have been sent, and must stay in the queue until it ends
 	mayFollow := ahead != nil && isLaneFinal && !hasStarted
 	if mayFollow && d.outbox.putBehind(ahead, p.message) {
 		delete(d.routes, p.id())
@@ -250,7 +259,7 @@ func (d *delivery) locate(
 		last[l] = p.message
 	}
 
-	// A route is not due while it backs off after a Moved reply.
+	// p waits while it is in flight, is behind another call, or backs off after a Moved reply.
 	return to, flying || ahead != nil || !way.IsDue(), nil
 }
 
@@ -263,6 +272,10 @@ func (d *delivery) routeOf(callee turn.Callee, m *message) turn.Route {
 
 // addToBatch adds p to the batch for the group to, which it creates if necessary. If p does not
 // belong in that batch, it stays in the queue for a later one.
+//
+// A ticket is the logged sequence number by which the callee deduplicates a call. p has one if an
+// earlier delivery was interrupted. A batch whose first call has failed before is a probe: it takes
+// no further call, because the callee would postpone those if the first failed again.
 func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	i := slices.IndexFunc(batches, func(b *batch) bool { return b.to.Name() == to.Name() })
 	if i < 0 {
@@ -281,16 +294,20 @@ func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 		b.calls = []*message{p.message}
 		b.ticketed = true
 	case hasTicket, len(b.calls) == 0, takesNewCalls:
-		// An interrupted batch is resent as a whole, and even a probe takes one call.
+		// The limits apply neither to calls with tickets, which must be resent together, nor to the
+		// first call of a batch.
 		b.calls = append(b.calls, p.message)
 		b.bytes += len(p.Value)
 	}
 	return batches
 }
 
-// start sends a batch in a new goroutine, which delays its result after a failure.
+// start sends a batch of the outbox's calls in a new goroutine, which passes it to d.results when
+// it has ended. Until then its group is busy, and gets no other batch.
 func (d *delivery) start(b *batch) {
-	if !b.ticketed { // calls that have their tickets already must be resent together
+	// Limit only a new batch. An interrupted one has its sequence numbers (tickets) in the log
+	// already, and must be resent as a whole.
+	if !b.ticketed {
 		b.calls = b.calls[:min(len(b.calls), d.limit)]
 	}
 
@@ -347,7 +364,11 @@ func nextLimit(limit int, results []turn.EffectResult) int {
 	return min(2*limit, maxBatch)
 }
 
-// deliverBatch sends a batch and logs its results. It returns the delay before the next batch.
+// deliverBatch sends a batch of the outbox's calls and logs their results. It returns the delay
+// before the next batch.
+//
+// Each call needs a ticket: a session and a sequence number, which this group logs before it sends
+// the call, and by which the callee recognizes a duplicate.
 func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 	ids := make([]CallID, len(b.calls))
 	calls := make([]*pb.OneWayCall, len(b.calls))
@@ -356,8 +377,8 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 		calls[i] = m.call
 	}
 
-	// An interrupted batch keeps its tickets, by which the callee recognizes the calls that it has
-	// executed. Any other batch gets new ones.
+	// Reuse the tickets of a batch that an earlier primary or connection has begun to send. Any
+	// other batch gets new ones.
 	g := s.inherit(b.to, ids...)
 	if len(g.tickets) < len(ids) {
 		open := func(ch turn.Channel) (turn.Session, error) { return ch.Open(s.ctx) }
@@ -366,11 +387,13 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 		}
 	}
 
-	// A successor that lacked the tickets would deliver the calls again, with other ones.
+	// If a failover lost the tickets, the next primary would issue others, and the callee would
+	// execute the calls twice.
 	if err := s.awaitStable(s.ctx, g.loggedBy); err != nil {
 		return 0, err
 	}
 
+	// A signature proves that a call comes from the service itself, as internal methods require.
 	if s.cfg.Sign != nil {
 		for i, call := range calls {
 			calls[i] = s.cfg.Sign(call, b.to, g.tickets[i])
@@ -399,9 +422,14 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 	return delay, err
 }
 
-// finishBatch closes the tickets of a batch. It deletes the rows of the calls that have succeeded,
-// and makes those that have failed finally dead letters. Only the first retryable call uses up its
-// backoff, because the callee postpones the later ones behind it.
+// finishBatch logs the results of a batch of the outbox's calls, and returns the delay before the
+// next batch. It deletes the rows of the calls that have succeeded, makes those that have failed
+// finally dead letters, and leaves the rest to be resent. It closes each call's ticket, the logged
+// sequence number by which the callee deduplicates it.
+//
+// A result is Retryable if the callee has rolled the call back after a temporary failure. The
+// callee then refuses the rest of the batch too, to keep the order, so only the first such call has
+// really failed and backs off.
 func (s *Sender) finishBatch(
 	sess turn.Session, batch []*message, results []turn.EffectResult,
 ) (delay time.Duration, err error) {
@@ -414,13 +442,14 @@ func (s *Sender) finishBatch(
 	for i, res := range results {
 		m := batch[i]
 
-		// ErrEmptyReply has a temporary code, so the callee has postponed the later calls. But it
-		// is the handler's final answer, and resending the call would block them.
+		// The handler has returned ErrEmptyReply, which looks like a temporary failure but is its
+		// final answer. Resending the call would only block the later ones.
 		if res.EmptyReply {
 			res.Retryable = false
 		}
 
-		// Without an error, finalRow would delete the call as delivered, although it had no effect.
+		// A server interceptor has removed the error of a call that was rolled back. Supply one, or
+		// finalRow could delete the call as delivered.
 		if res.Retryable && res.Err == nil {
 			res.Err = errHidden
 		}
@@ -429,7 +458,8 @@ func (s *Sender) finishBatch(
 		// known to have had no effect may be resent; any other could execute twice.
 		resend := res.NotExecuted || res.Retryable
 		if resend && m.call.GetInherited() {
-			// The replaced group may have resent it with a new ticket before it was lost.
+			// This group was restored from a lost one, which may have seen the same result and
+			// resent the call already. Let an operator decide.
 			resend = false
 			res.Err = errInherited
 		} else if resend && i == firstRetryable {
@@ -445,7 +475,7 @@ func (s *Sender) finishBatch(
 		row := s.finalRow(m, res.Err)
 		entry.Writes = append(entry.Writes, row.Writes()...)
 		finished = append(finished, m)
-		if row.Value != nil {
+		if row.Value != nil { // the row stays as a dead letter
 			deadLetters = append(deadLetters, append(m.logAttrs(), "err", res.Err))
 		}
 	}

@@ -125,7 +125,11 @@ func (d *Detector) nextProbe(w *waiter) *pb.DeadlockProbe {
 	return &pb.DeadlockProbe{Origin: w.origin, Since: w.since, Round: w.round}
 }
 
-// Receive processes a probe from a calling group.
+// Receive processes a deadlock probe from a calling group.
+//
+// A nested call that waits for a lock, the origin, sends a probe along the outgoing calls of the
+// lock's holders. Each group forwards it in the same way, so it returns only if the waits form a
+// cycle. p.Call is the call along which it has arrived, and p.Groups is its path so far.
 func (d *Detector) Receive(p *pb.DeadlockProbe) {
 	// A probe comes from the network, and grows with each hop. Drop a malformed or oversized one.
 	groups := p.GetGroups()

@@ -215,7 +215,8 @@ func (s *Sender) follow(feed *tables.Feed) {
 	}
 }
 
-// applyChange updates the queues and the count of dead letters after a change of one row.
+// applyChange updates the primary's queues of calls to deliver, and its count of dead letters,
+// after a row of the outbox has changed.
 func (s *Sender) applyChange(c tables.Change) {
 	m := newMessage(c.Row) // nil if the row is gone or a dead letter
 	wasDead := DecodeCall(c.Old).GetDead()
@@ -233,8 +234,9 @@ func (s *Sender) applyChange(c tables.Change) {
 	hasTicket := s.caller.tickets[CallID{row: c.Key}] != nil
 	switch {
 	case hasTicket && s.outbox.get(c.Key) != nil:
-	// Keep the message until finishBatch closes its ticket, even if its row is gone. An open ticket
-	// that nobody sends would delay the later calls of its session.
+		// The call has a ticket, which reserves a sequence number in a session with the callee.
+		// Keep it queued until its result is logged, even if its row is gone. If nobody sent it,
+		// the session's later calls would wait for that number.
 	case m != nil:
 		s.outbox.add(m)
 	default:

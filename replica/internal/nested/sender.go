@@ -125,11 +125,17 @@ func (s *Sender) Call(
 	return res, nil
 }
 
-// call implements Call. An error other than an interruptedError means that the call had no effect.
+// call makes the call e to another group, which a handler has started at entry step. An
+// interruptedError means that ctx or the epoch has ended. Any other error means that the call had
+// no effect.
+//
+// A ticket is a session and a sequence number, which this group logs before it sends a call, and by
+// which the callee recognizes a duplicate.
 func (s *Sender) call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (res turn.EffectResult, err error) {
-	// An earlier primary may have sent the call. Only its ticket prevents a second execution.
+	// If the call has a ticket, an earlier primary may have sent it, so reuse that ticket. disabled
+	// is true only in mutation tests.
 	callee := e.Call.Callee()
 	if g := s.inherit(callee, id); len(g.tickets) > 0 && !disabled(ruleInherit) {
 		return s.sendTicketed(ctx, id, e, info, g)
@@ -140,8 +146,8 @@ func (s *Sender) call(
 		return res, err
 	}
 
-	// The callee need not deduplicate this call, so it gets no ticket. Like any side effect, it
-	// still waits until no failover can undo the entry that has caused it.
+	// An empty plan means that the callee need not deduplicate the call, so it gets no ticket. Like
+	// any side effect, it still waits until no failover can undo the entry that has caused it.
 	if plan == (turn.Plan{}) {
 		if err := s.awaitStable(ctx, step); err != nil {
 			return res, err
@@ -152,7 +158,9 @@ func (s *Sender) call(
 	// A one-way call is not sent now. Its result is the row that the turn adds to the outbox.
 	if plan.OneWay != nil {
 		value, err := EncodeCall(plan.OneWay)
-		if err == nil && info.Inherited { // the replaced group may have sent it, so an operator decides
+		if err == nil && info.Inherited {
+			// This group was restored from a lost one, which may have sent the call. Store it as a
+			// dead letter, so that an operator decides.
 			value = EncodeDead(plan.OneWay, codes.Unknown)
 		}
 		return turn.EffectResult{Message: value, OneWay: err == nil, NoEffect: true}, err // a rollback discards it
@@ -192,9 +200,10 @@ func (s *Sender) Plan(ctx context.Context, call turn.NestedCall, info turn.Effec
 	return plan, nil
 }
 
-// sendTicketed sends a call with the ticket in g, or with a new one if g is empty. It repeats the
-// call in another session, which may be with another shard, only if the callee is certain never to
-// execute it in this one.
+// sendTicketed sends a handler's call to another group. A ticket is the logged session and sequence
+// number by which the callee deduplicates the call. g has the ticket of an earlier primary, or is
+// empty. sendTicketed retries with a new ticket, perhaps at another shard, only if the callee is
+// certain never to execute the call under the old one (NotExecuted).
 func (s *Sender) sendTicketed(
 	ctx context.Context, id CallID, e *turn.Effect, info turn.EffectInfo, g grant,
 ) (res turn.EffectResult, err error) {
@@ -203,8 +212,9 @@ func (s *Sender) sendTicketed(
 
 	for attempts := 0; attempts < maxSessionAttempts; {
 		if len(g.tickets) == 0 {
-			// The callee could not match a new ticket with one that the replaced group has used.
-			// Log the error too, because the handler's caller may be gone.
+			// This turn began in a lost group, which may have sent the call with a ticket that is
+			// lost too. With a new one, the callee could execute it twice, so fail the call. Log
+			// that too, because the handler's caller may be gone.
 			if info.Inherited || s.cfg.Recovering {
 				s.log.Warn("not sending a nested call that the replaced group may have made",
 					"target", e.Call.Callee().Name(), "method", e.Label, "order_num", id.Turn)

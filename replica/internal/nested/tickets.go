@@ -230,18 +230,20 @@ func (s *Sender) isStale(sess *session) bool {
 	return s.cfg.NewSessions && (sess.link == nil || !sess.link.opened)
 }
 
-// claim assigns a session to callee, or returns false if another connection is using it.
+// claim binds a session with another group to callee, one of this process's connections to that
+// group. It returns false if another connection is using the session. sess.link is the current
+// binding, or nil.
 func (s *Sender) claim(sess *session, callee turn.Callee) bool {
-	// The called group accepts one stream per session, so taking a session would interrupt the
-	// other connection's calls. It has none if Lead has only resumed the session, or if it is
-	// closed.
+	// The called group accepts one stream per session, so taking the session would interrupt the
+	// other connection's calls. That is harmless only if that connection has made no call in the
+	// session, or is closed.
 	l := sess.link
 	belongsToOther := l != nil && l.callee != callee
 	if belongsToOther && l.used && !l.callee.IsClosed() {
 		return false
 	}
 
-	// The session needs a channel on this connection.
+	// Open the session's stream on this connection, which replaces sess.link.
 	if l == nil || belongsToOther {
 		s.resume(sess, callee)
 	}

@@ -103,17 +103,22 @@ func (o *Outages) findStep(s *Sample) {
 	}
 }
 
-// findOutage follows the outages of the whole group, and records one that s ends.
+// findOutage processes s, one of the primary's periodic samples of its own progress. It detects
+// outages, in which the group cannot commit writes, so that clients cannot renew their TTLs and
+// lease timers. When one ends, it records its length, which determines their grace period. o.upAt
+// is the last time at which the group is known to have been able to write.
 func (o *Outages) findOutage(s *Sample, timeout time.Duration) {
 	// A gap between samples means that the process was not running.
 	wasDown := o.isDown || s.At-o.sampleAt > timeout
 
-	// Follow one entry at a time. Its commit proves that the group could write when that entry was
-	// the last. A new epoch starts over, because its log may lack the awaited entry.
+	// o.awaited was the last entry of the log at o.awaitedAt. Its commit proves that the group
+	// could write then, unless a handover or a snapshot has paused all writes. Next, await the
+	// entry that is last now. A new epoch does so too, because its log may lack the old one.
 	provenAt := o.upAt
 	hasCommitted := s.Committed >= o.awaited && !s.Paused
 	if hasCommitted || o.isNewEpoch {
-		// An idle primary has nothing to commit, and notices only later that its backups are gone.
+		// In an idle group the last entry was committed long ago, even if the backups are gone. So
+		// the proof extends only to the last contact with them.
 		provenAt = min(o.awaitedAt, s.ContactAt)
 		o.awaited = s.Last
 		o.awaitedAt = s.At
@@ -133,7 +138,7 @@ func (o *Outages) findOutage(s *Sample, timeout time.Duration) {
 	// The outage has ended. It counts from the last proof that the group could write, because the
 	// primary has noticed it only later, and the grace period would be too short.
 	outage := &Outage{EndUs: s.NowUs}
-	if !o.isStartUnknown {
+	if !o.isStartUnknown { // otherwise it began before the first sample
 		outage.LengthUs = new((s.At - o.upAt).Microseconds())
 	}
 	h := o.edit()

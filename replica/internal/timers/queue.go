@@ -103,6 +103,7 @@ func (q *Queue) Apply(c tables.Change) {
 	}
 }
 
+// remove takes a timer out of the queue, whether it is still in the future or already due.
 func (q *Queue) remove(item Item) {
 	if _, ok := q.future.Delete(item); ok || q.due.Len() == 0 {
 		return
@@ -169,7 +170,8 @@ func (q *Queue) Oldest() (dueUs int64) {
 	return q.Next()
 }
 
-// Advance adds up to limit items that are due at nowUs to their lanes.
+// Advance moves up to limit timers that are due at nowUs to their lanes. A lane holds the due
+// timers with the same keys, which fire one at a time. Only a new lane needs to be scheduled.
 func (q *Queue) Advance(nowUs int64, limit int) {
 	for ; limit > 0 && q.Next() <= nowUs; limit-- {
 		item, _ := q.future.PopMin()

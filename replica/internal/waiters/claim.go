@@ -146,14 +146,19 @@ func (t *Table) Return(call Call) *Claim {
 	return c
 }
 
-// Begin reports whether an attempt that holds its keys may be ordered. If not, the attempt must
-// unlock them and await the returned claim. c is the attempt's claim so far, or nil.
+// Begin reports whether the primary may order an attempt of a writing call, which holds its keys.
+// If not, the attempt must unlock them and await the returned claim. c is its claim so far, or nil.
+//
+// This keeps new calls from starving those that wait with RetryOnChange. For example, a lock is
+// released and its waiter B is woken, but a new call D arrives before B's next attempt. B has a
+// claim, a position in the line for its method and key, so D joins that line behind B.
 func (t *Table) Begin(call Call, c *Claim) (_ *Claim, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	// An attempt that is in no line is a newcomer. It needs a claim only if an earlier call has one
-	// for its keys, or may be about to return after a failover.
+	// An attempt that is in no line may run at once, unless one of its keys has a line, or is being
+	// gathered: a new primary briefly delays calls, so that those that waited at its predecessor
+	// can return first.
 	if c == nil || c.positions == nil {
 		hasLine := func(key string) bool { return t.lines[lineKey{call.Method, key}] != nil }
 		gathers := slices.ContainsFunc(call.lineKeys(), t.isGathering)
@@ -161,16 +166,18 @@ func (t *Table) Begin(call Call, c *Claim) (_ *Claim, ok bool) {
 			return nil, true
 		}
 
-		call.Rank = newcomerRank
+		call.Rank = newcomerRank // behind every call that has waited
 		c = &Claim{table: t, call: call, arrived: t.tick(), gathers: gathers}
 		c.join()
 	}
 
+	// unblocked returns a channel to wait on if an earlier claim or the gathering blocks c.
 	if c.unblocked() != nil {
 		return c, false
 	}
 
-	// The attempt holds its keys, so the queue attributes the next commit to it.
+	// If the call was woken from a queue of waiters, tell that queue that the next commit to its
+	// rows is this call's. The queue then wakes no other waiter until the claim ends.
 	if c.queue != nil {
 		c.queue.running = c
 	}
@@ -299,7 +306,11 @@ func (c *Claim) leave() {
 	close(c.left)
 }
 
-// updateLine drops l if it is empty, and starts or stops its drain timer.
+// updateLine runs after a call has joined or left l. It drops l if it is empty, and starts or stops
+// the timer that dissolves it.
+//
+// A line orders the calls for one key, so that those woken after RetryOnChange run before
+// newcomers, which have not waited yet. Each call's position is a Claim.
 func (t *Table) updateLine(l *line) {
 	first := l.claims.Front()
 	if first == nil {
@@ -316,8 +327,8 @@ func (t *Table) updateLine(l *line) {
 			t.mu.Lock()
 			defer t.mu.Unlock()
 
-			// leave calls updateLine, which clears l.drain with the last claim. l.drain also
-			// differs if this timer was stopped too late.
+			// Release all calls. The loop ends because the last leave calls updateLine, which
+			// clears l.drain. It does not start if this timer was stopped just as it fired.
 			for l.drain == timer {
 				l.claims.Front().Value.(*Claim).leave()
 			}

@@ -47,7 +47,12 @@ type queue struct {
 	postponedAt  time.Time
 }
 
-// queueFor returns the queue for an attempt, with the attempt's reads as its baseline.
+// queueFor returns the queue in which a call waits after its attempt a has returned RetryOnChange.
+//
+// Calls of one method that have read the same rows share a queue. Its baseline is the values that
+// its latest waiter has read, and it is stale while the rows differ from those. mayPostpone holds
+// if a woken waiter has made the last change, as by taking a lock, and the waiters all seem to wait
+// for the same thing. The others would then probably fail as a did.
 func (t *Table) queueFor(key queueKey, a Attempt, account *budget.Account) *queue {
 	q := t.queues[key]
 	var from *queue // the queue from which the call was woken
@@ -55,8 +60,9 @@ func (t *Table) queueFor(key queueKey, a Attempt, account *budget.Account) *queu
 		from = a.Claim.queue
 	}
 
-	// A handoff can change which rows the handler reads, such as the first row of a scan. The other
-	// waiters would read the new rows too, so move their queue instead of waking each of them.
+	// A woken waiter's commit has made this call read other rows than before, such as a new first
+	// row of a scan. The rest of its former queue would read those too, so give that queue the new
+	// key instead of waking each of them.
 	if q == nil && from != nil && from.mayPostpone() && from.watch.IsStale() {
 		q = from
 		delete(t.queues, q.key)
@@ -64,8 +70,9 @@ func (t *Table) queueFor(key queueKey, a Attempt, account *budget.Account) *queu
 		t.queues[key] = q
 	}
 
-	// The rows have changed without satisfying this call. They may satisfy an earlier waiter, which
-	// no commit would wake for them once they are the baseline.
+	// This call has read newer values than the other waiters, which are thus outdated. Those values
+	// may satisfy one of them, but only a further change would wake it. So wake them now or, if
+	// they would probably fail, after a delay.
 	if q != nil && q.watch.IsStale() {
 		q.setBaseline(a.Reads, account)
 		if q.mayPostpone() {
@@ -119,15 +126,19 @@ func (q *queue) wake(n int) {
 	}
 }
 
-// removeClaim records that a woken call no longer has a claim. While the queue is stale and has
-// waiters, some call always has one.
+// removeClaim runs when a call that was woken from q has ended its next attempt, or is too late for
+// it. c is that call's claim, its right to run before later calls.
+//
+// q holds calls that wait for a change of the same rows. A change wakes only some of them, so
+// removeClaim wakes further ones while the rows still differ from what the waiters have read
+// (IsStale). Otherwise they could sleep although, for example, their lock is free.
 func (q *queue) removeClaim(c *Claim) {
 	if q.running == c {
 		q.running = nil
 	}
 
 	// If c has succeeded while an earlier call still waits, the calls wait for different values.
-	// One call's failure then says nothing about the others, so their wake-up cannot be postponed.
+	// Mark q as selective, so that it no longer assumes that all would fail because one has.
 	first := q.waiters.Front()
 	hasOvertaken := first != nil && first.Value.(*waiter).rank() < c.rank()
 	if c.hasWritten && hasOvertaken {
@@ -136,15 +147,17 @@ func (q *queue) removeClaim(c *Claim) {
 
 	switch {
 	case !q.watch.IsStale():
-	// The rows are those on which the latest waiter has failed, so there is nothing to try.
+		// The rows are as the latest waiter has read them, so there is nothing new to try.
 	case !c.hasWritten:
-		// c has not used its wake-up. The number doubles, so that many dead clients delay a live
-		// one only briefly.
+		// c has not used the change, perhaps because its client is dead. Wake two in its place, so
+		// that the number doubles, and many dead clients delay a live one only briefly.
 		q.wake(2)
 	case c.hasRestored && q.claims > 1:
-	// c has taken one of several jobs, and other calls were already woken for the rest.
+		// c has only undone a change, as by taking one of several new jobs. Other calls were
+		// already woken for the rest.
 	case q.handedOff:
-		// The rows satisfy one call after another, as those of a semaphore do.
+		// The previous commit came from a woken call too. The rows may satisfy many waiters, as
+		// those of a semaphore do, so double the number.
 		q.wake(2)
 	default:
 		// Only an attempt can show whether the rows that c has left satisfy the next waiter.

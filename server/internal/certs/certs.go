@@ -44,24 +44,33 @@ func Open(dir, caFile string) (*Source, error) {
 	return s, s.reload()
 }
 
-// reload requires s.mu. It leaves s unchanged after an error.
+// reload reads the three files in s.paths: the CAs, the certificate and its key. It leaves s
+// unchanged after an error. The caller must hold s.mu.
 func (s *Source) reload() error {
+	// A client may have only the CAs. But once a key pair was loaded, a missing or empty file is an
+	// error, so that the process keeps its identity in the middle of a renewal.
+	hadKeyPair := s.current.own != nil
 	var pems [3]string
 	for i, path := range s.paths {
 		b, err := os.ReadFile(path)
-		if optional := i > 0 && s.current.own == nil; err != nil && !(optional && errors.Is(err, fs.ErrNotExist)) {
+		isOmitted := i > 0 && !hadKeyPair && errors.Is(err, fs.ErrNotExist)
+		if err != nil && !isOmitted {
 			return err
 		}
 		pems[i] = string(b)
 	}
+
+	// Skip the parsing if nothing has changed since a successful load.
 	if pems == s.pems && s.current.cas != nil {
 		return nil
 	}
+
 	next := bundle{cas: x509.NewCertPool()}
 	if !next.cas.AppendCertsFromPEM([]byte(pems[0])) {
 		return fmt.Errorf("%s contains no PEM certificate", s.paths[0])
 	}
-	if pems[1] != "" || pems[2] != "" || s.current.own != nil {
+
+	if pems[1] != "" || pems[2] != "" || hadKeyPair {
 		pair, err := tls.X509KeyPair([]byte(pems[1]), []byte(pems[2]))
 		if err == nil && pair.Leaf == nil { // with GODEBUG=x509keypairleaf=0
 			pair.Leaf, err = x509.ParseCertificate(pair.Certificate[0])
@@ -71,6 +80,7 @@ func (s *Source) reload() error {
 		}
 		next.own = []tls.Certificate{pair}
 	}
+
 	s.pems = pems
 	s.current = next
 	return nil

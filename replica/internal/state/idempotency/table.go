@@ -92,18 +92,20 @@ func NewTable(log Log) *Table {
 		byID: map[rowKey]*Row{}, young: map[uint64]int{}, parked: map[uint64]*parkedCalls{}, attempts: map[Hash]int{}}
 }
 
-// Admit returns an *admission.Error if c has a new key and the rows that must be kept fill its
-// principal's share. Anonymous callers together may fill the table. now is the retention time in
-// microseconds, and maxBytes may lower the limit.
+// Admit checks, before the primary orders c, that the table has room for a row with c's idempotency
+// key and reply. It returns an *admission.Error if the key is new and the principal's share is
+// full. Only young rows count: those within format.MinRecordRetention, which must be kept.
+// Anonymous callers together may fill the table. now is the retention time in microseconds, and
+// maxBytes may lower the limit.
 //
-// The rows of parked calls may exceed the limit by half. Their replies are not known yet, so each
-// counts as the largest. If that fills the principal's share, Admit returns an
-// admission.WaitError.
+// A parked call waits for a side effect, and adds its row later. Such rows may exceed the limit by
+// half. If they could fill the principal's share, Admit returns an admission.WaitError.
 func (t *Table) Admit(c *Call, now int64, maxBytes int) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	// Release the quota of the rows that are no longer young.
+	// Stop counting the rows that are no longer young. t.aged is the index of the oldest that
+	// counts. Stop at t.settled, because running turns may still insert rows from there on.
 	t.settle()
 	for t.aged < t.settled && t.rows[t.aged].isOlder(format.MinRecordRetention, now) {
 		t.age()

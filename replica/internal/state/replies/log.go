@@ -76,9 +76,12 @@ func NewLog(ledger *admission.Ledger) *Log {
 		waiting: map[orderstate.MessageID]*waiters{}}
 }
 
-// Put logs r as the reply to id, and removes the replies up to the client's low-water mark
-// answeredUpTo. r is nil for a stream message, which has no reply. principal is the caller's, and
-// may be empty.
+// Put stores r as the reply to the executed request id, for retries. It also removes the session's
+// replies up to answeredUpTo, which the client no longer needs. principal is the caller's, and may
+// be empty.
+//
+// r is nil for a stream message, which has no reply. While a turn is parked, waiting for a side
+// effect, r is a placeholder, which a second Put replaces.
 func (l *Log) Put(id orderstate.MessageID, principal string, answeredUpTo orderstate.SeqNum, r *Reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -96,11 +99,13 @@ func (l *Log) Put(id orderstate.MessageID, principal string, answeredUpTo orders
 			l.expired.setOutcome(id, r)
 		}
 	case r == nil:
-		s.hasStreams = true // so that Save does not take the missing reply for a lost one
+		// A checkpoint must not take the gaps in this session's replies for lost ones.
+		s.hasStreams = true
 	case id.SeqNum <= s.compactedTo:
 	// The client abandoned the call while it ran, and will not ask for the reply.
 	default:
-		// Only the opening of a stream ends with a tombstone. store must keep that one for longer.
+		// Apart from placeholders, only the request that opens a stream gets a reply without
+		// contents (Discarded). Mark it, so that store keeps it for a stream that reconnects.
 		if r.Discarded && !r.parked {
 			r.opening = true
 		}
@@ -150,11 +155,11 @@ func (l *Log) Expire(n orderstate.Session, running []orderstate.SeqNum) {
 	delete(l.sessions, n)
 }
 
-// FirstRetryable returns the lowest order number of a retryable reply to a call of id's session
-// that follows answeredUpTo and precedes id, or 0.
+// FirstRetryable looks for an earlier call of id's session that has failed temporarily and was
+// rolled back. It returns the lowest order number of such a call after answeredUpTo, or 0.
 //
-// The sender will repeat such a call. The executor therefore postpones the one-way call id, which
-// would otherwise overtake it.
+// For example, a sender has the one-way calls 5 and 6 in flight, and 5 fails. The sender will
+// repeat 5, so the executor must postpone 6, which would otherwise overtake it.
 func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.SeqNum) (k orderstate.OrderNum) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -174,15 +179,15 @@ func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.Se
 	return k
 }
 
-// store retains r, or only a tombstone if the client has completed the call or memory is short. A
-// retry that finds a tombstone is rejected as already answered. A retryable reply keeps its status
-// code, so that the caller still learns that it may send the call again.
+// store keeps r as the reply to call q of the session, and charges it to account. If the client has
+// reported the call as completed, or memory is short, it keeps only a tombstone: a reply without
+// contents (Discarded). A retry that finds one is rejected as already answered.
 func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *admission.Account) {
 	l.remove(s, q)
 
-	// Up to completed.upTo, that number stands for the tombstones, so that an idle session holds
-	// none. The exception is a stream's opening: the stream outlives its completion, and the
-	// stream's next RPC waits for that tombstone.
+	// The client has completed all calls up to completed.upTo, so those need no tombstones. The
+	// exception is a request that opened a stream: the stream may still be running, and looks for
+	// that tombstone when it reconnects.
 	if q <= s.completed.upTo && !r.opening {
 		return
 	}
@@ -196,6 +201,8 @@ func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *a
 	// owner.
 	case mayBeRetried && account.FitsReply(size): // the usual case: keep all of r
 	case mayBeRetried && r.Retryable:
+		// Memory is short, but the call has failed temporarily and was rolled back. Keep the code,
+		// so that the caller still learns that it may send the call again.
 		r = &Reply{OrderNum: r.OrderNum, Retryable: true, Status: &spb.Status{Code: r.Status.GetCode()}}
 		size = replyOverhead
 	default:
@@ -222,10 +229,11 @@ func (l *Log) remove(s *sessionReplies, q orderstate.SeqNum) {
 	}
 }
 
-// Discard drops the replies to completed calls, and keeps tombstones for those above upTo. This
-// need not be ordered: it affects neither the state nor duplicate detection.
+// Discard frees the replies to the calls that the client of session n has reported as completed:
+// those up to upTo, and upTo+1+i for each bit i that is set in above. The latter leave tombstones,
+// which are replies without contents (Discarded).
 //
-// The completed calls are those up to upTo, and upTo+1+i for each bit i that is set in above.
+// The report needs no log entry, because it affects neither the state nor duplicate detection.
 func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -235,7 +243,7 @@ func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte
 		return
 	}
 
-	// A report without a bitmap leaves the previous one valid, which therefore has its own start.
+	// If the report has no bitmap, keep the previous one, and the number from which its bits count.
 	s.completed.upTo = upTo
 	if above != nil {
 		s.completed.from = upTo
@@ -296,8 +304,8 @@ func (l *Log) hasReplies(n orderstate.Session) bool {
 	return false
 }
 
-// AwaitQuota waits until OverQuota is false or the log is closed. It returns false if ctx is done
-// first.
+// AwaitQuota delays a new request of session n while the unacknowledged replies of its user, a,
+// exceed their limit, and the log is open. It returns false if ctx is done first.
 func (l *Log) AwaitQuota(ctx context.Context, n orderstate.Session, a *admission.Account) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -375,8 +383,9 @@ func (l *Log) stopWaiting(id orderstate.MessageID, w *waiters) {
 	}
 }
 
-// get returns the reply to id, or adds the caller to its waiters. If executed is set, a missing
-// reply yields a tombstone. A closed log returns nil, nil.
+// get returns the reply to id or, if that is still to come, adds the caller to its waiters.
+// executed means that this replica has executed the request's entry. A missing reply then yields a
+// tombstone, a reply without contents. A closed log returns nil, nil.
 func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, *waiters) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -386,7 +395,8 @@ func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, *waiters) {
 
 	if s := l.sessions[id.Session]; s != nil {
 		if r, ok := s.replies[id.SeqNum]; ok && r.parked {
-			// The entry of a parked turn counts as executed, but its reply is still to come.
+			// r is only a placeholder. The handler waits for a side effect, so its reply is still
+			// to come although its entry counts as executed.
 			executed = false
 		} else if ok {
 			return r, nil

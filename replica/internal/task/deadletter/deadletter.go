@@ -44,8 +44,9 @@ func Process(
 		return canHaveDeadLetters && isRequested
 	}
 
-	// Normally only the owner of a slot may resolve its dead letters. The adoption after a restore
-	// asks for the inherited calls instead, whose slots are still suspended.
+	// Normally only the owner of a slot may resolve its dead letters. The exception follows a
+	// restore, which turns the outbox's calls into "inherited" dead letters, because the lost group
+	// may have sent them. understudyctl shards adopt asks for those before the group owns any slot.
 	selects := func(row tables.Row) bool {
 		if req.GetInherited() {
 			return tables.IsOutboxTable(row.Table) && nested.DecodeCall(row.Value).GetInherited()

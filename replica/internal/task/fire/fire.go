@@ -128,13 +128,15 @@ func (s *scheduler) update() {
 	}
 }
 
-// step records a sample, and starts the timers that are due. It returns when the next step is due,
-// unless a row changes earlier. isIdle reports that none is.
+// step is one round of the primary's loop over its timers: it starts those that are due. sample has
+// the group's time, and whether the group can write. step returns how long the loop may sleep, or
+// isIdle if it may sleep until a timer's row changes.
 func (s *scheduler) step(sample member.Progress, untilTick time.Duration) (wait time.Duration, isIdle bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	// The attempts of leases wait on s.resumed for the end of an outage.
+	// During an outage (IsDown), clients cannot renew their TTLs and lease timers. The goroutines
+	// that would fire those wait for s.resumed, which exists only until the outage ends.
 	s.writable = sample.Writable
 	switch {
 	case sample.IsDown && s.resumed == nil:
@@ -144,7 +146,7 @@ func (s *scheduler) step(sample member.Progress, untilTick time.Duration) (wait 
 		s.resumed = nil
 	}
 
-	// Every attempt would fail or wait, so start none, and sample again soon.
+	// The primary refuses writes, so no timer can fire. Check again soon.
 	if !s.writable {
 		return retryInterval, false
 	}
@@ -199,8 +201,9 @@ func (s *scheduler) finish(a *timers.Attempt, o timers.Outcome) (next *timers.At
 	return next
 }
 
-// fire executes or extends a timer, unless its row has changed or left the group. In both cases the
-// feed reports whatever replaces it.
+// fire makes one attempt to order and execute a due timer. A lease (a TTL or a lease timer) may get
+// a grace period instead. fire returns Done if the queue can forget the timer, Retry to try again
+// after a pause, and KeysHeld to ask for another attempt with a.WaitsForKeys set.
 func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 	m := s.pr.Member()
 	rows := m.Executor.Rows()
@@ -217,9 +220,9 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 		return timers.Done
 	}
 
-	// A lease must not expire while its client cannot renew it. Wait for the end of an outage and,
-	// if an earlier attempt has met contention, for the delayed calls that may be renewals. No keys
-	// are held yet, so these waits block no call.
+	// A lease must not expire while its client cannot renew it, so wait for the end of an outage.
+	// If the first attempt found the keys busy, a renewal may be queued for them, so wait for such
+	// calls too. This goroutine holds no keys yet, and blocks no call.
 	name, _ := tables.TimerOf(a.Table, a.Key)
 	isLease := rows.Catalog().IsLease(name)
 	if isLease {
@@ -229,7 +232,8 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 		s.awaitRenewals(a.Row, timer)
 	}
 
-	// The scan of a timer with the empty key would fail while slots are moving or suspended.
+	// A timer with the empty key may scan all rows, which fails while some of the shard's slots are
+	// moving or suspended (Unsettled). owned is nil without shards.
 	mustWait := func() bool {
 		owned := rows.Owned()
 		return a.Table == tables.GroupTimers && owned != nil && owned.Unsettled
@@ -238,8 +242,8 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 		return timers.Retry
 	}
 
-	// The queue limits the attempts that wait for keys separately, so that busy keys cannot delay
-	// the timers of free ones. KeysHeld moves this timer to those attempts.
+	// A first attempt does not wait for its keys. Attempts that do have a separate concurrency
+	// limit, so that timers with busy keys cannot delay those with free ones.
 	if !a.WaitsForKeys && !turn.TryLock() {
 		return timers.KeysHeld
 	}
@@ -257,7 +261,7 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 		}
 		if isLease {
 			outcome = s.decideLease(wake, a.Row, timer, outages, nowUs)
-			if outcome != timers.Done {
+			if outcome != timers.Done { // the client still cannot renew the lease
 				return false
 			}
 		}
@@ -288,8 +292,11 @@ func (s *scheduler) awaitResumed() {
 	}
 }
 
-// countEntry adds wake entry k of a to the current wakeWindow. The caller must hold s.mu.
+// countEntry records that attempt a has ordered entry k, which fires a timer. The caller must hold
+// s.mu.
 func (s *scheduler) countEntry(a *timers.Attempt, k orderstate.OrderNum) {
+	// Divide these entries into windows of wakeWindow, and remember where the last two ended.
+	// awaitWritable waits for the earlier one, so that timers cannot outrun the backups.
 	s.ordered++
 	if s.ordered%wakeWindow == 0 {
 		s.previous = s.current
@@ -305,14 +312,20 @@ func (s *scheduler) countEntry(a *timers.Attempt, k orderstate.OrderNum) {
 	}
 }
 
-// awaitWritable waits until the previous wakeWindow is stable and the primary may write.
+// awaitWritable waits until the primary may order another timer's entry.
+//
+// If many timers are due at once, their entries could outrun the backups, and every later reply
+// would wait for that backlog. So the entries are counted in windows of wakeWindow, and the last
+// full window but one, which ends at s.previous, must be stable first.
 func (s *scheduler) awaitWritable() error {
+	// Let one goroutine wait at a time, or each acknowledgement of a backup would wake them all.
 	s.pacing <- struct{}{}
 	defer func() { <-s.pacing }()
+
 	s.mu.Lock()
 	previous := s.previous
 	s.mu.Unlock()
-	if previous != 0 {
+	if previous != 0 { // 0 until two windows are full
 		if err := s.pr.AwaitStable(s.pr.Ctx, previous); err != nil {
 			return err
 		}

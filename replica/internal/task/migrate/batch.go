@@ -99,12 +99,13 @@ func (b *batch) isFull(buffered int) bool {
 	return len(b.held) > 0 && b.m.Clock()-b.began >= convertInterval
 }
 
-// convertRows converts the rows that follow the cursor, until the batch is full or a root is busy.
-// It adds their writes and the new cursor to b.update, and commits nothing.
+// convertRows runs a migration's function on the next rows, until the batch is full or a call holds
+// the next root. The cursor in b.update lists the remaining tables, and the last converted key.
+// convertRows advances it and adds the writes to b.update, but commits nothing.
 func (b *batch) convertRows(ctx context.Context) error {
 	progress := b.update.GetMigration()
 
-	// This release may be unable to run the migration, if an operator has promoted the replica.
+	// An operator may have promoted a replica whose release lacks the running migration.
 	if c := schema.CheckMigration(progress, b.app.Release()); c != nil {
 		return convertError{errors.New(c.Text)}
 	}
@@ -122,7 +123,7 @@ func (b *batch) convertRows(ctx context.Context) error {
 	for len(keys) > 0 && !b.isFull(0) {
 		root := slot.Root(keys[0])
 		locked := []string{root}
-		if root == "" { // no key covers such a row
+		if root == "" { // no key covers such a row, so lock all keys
 			locked = nil
 		}
 		if ok, err := b.lock(ctx, locked); !ok {

@@ -36,8 +36,11 @@ type Task struct {
 	blocked atomic.Pointer[Status] // the name of the migration that waits and the reason, or nil
 }
 
-// Run performs the migrations until all are done or the epoch of pr ends. pr must have started
-// serving. guard admits each batch, because the user's function may crash the process.
+// Run performs the migrations, one log entry (a step) at a time, until all are done or the epoch of
+// pr ends. pr must have started serving.
+//
+// The user's function may crash the process. guard counts the crashes between entering and leaving
+// a batch of rows, and lets an operator skip that batch.
 func (t *Task) Run(pr *member.Primary, guard executor.Guard) {
 	m := pr.Member()
 	r := &runner{pr: pr, guard: guard}
@@ -68,7 +71,7 @@ func (t *Task) Run(pr *member.Primary, guard executor.Guard) {
 		// that lack the migration, or that the epoch has ended. Poll without logging an error.
 		t.blocked.Store(&Status{Name: next.GetName(), Blocked: err.Error()})
 		if !errors.As(err, new(convertError)) || pr.Ctx.Err() != nil {
-			// The batch remains the guard's task, because leaving would reset its count of crashes.
+			// Do not leave the guard, which would forget the crashes of this unfinished batch.
 			pause = member.PollInterval
 			continue
 		}

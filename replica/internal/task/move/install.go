@@ -87,10 +87,12 @@ type installation struct {
 var errNoSpace = status.Error(codes.ResourceExhausted,
 	"understudy: the group has no space for the slots; raise its state quota, delete rows, or move other slots away")
 
-// begin selects the slots that the group has yet to install, and marks them as Receiving, which
-// discards the data of any earlier attempt. It returns the data of the first chunk. The slots must
-// be locked.
+// begin handles the first chunk of a move at its target, and returns the chunk's data. It selects
+// the slots that the group has yet to install, and marks them as Receiving, which discards the data
+// of any earlier attempt. The slots must be locked.
 func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *pb.SlotData, err error) {
+	// Compare each slot of the request (want) with this group's record of it (have). A slot's
+	// generation increases with each move. Returning nil, nil skips the slot.
 	in.slots, err = in.plan(first.GetSlots(), func(want *pb.Slot, have slots.Record) (*pb.Slot, error) {
 		switch {
 		case want.GetTo() != in.group:
@@ -119,13 +121,14 @@ func (in *installation) begin(ctx context.Context, first *pb.SlotChunk) (data *p
 		return data, err
 	}
 
-	// The rows may have fields that this group has never stored.
+	// Add the source's row types to the schema record, because the rows may have fields that this
+	// group has never stored.
 	if err := in.m.MergeSchema(ctx, schema.Merge(in.source, in.app.Release())); err != nil {
 		return data, err
 	}
 
-	// The topics' keys must not reuse event numbers that the source has discarded, because a
-	// subscriber may still have such a number as its position.
+	// Take over the highest event numbers that the source's topics have deleted or lost. If this
+	// group used them again, a subscriber with such a position would miss the new events.
 	d := first.GetDiscarded()
 	discarded := &pb.Discarded{LostUpTo: d.GetLostUpTo(), DeletedUpTo: d.GetDeletedUpTo()}
 	if err := in.m.MergeDiscarded(ctx, discarded); err != nil {

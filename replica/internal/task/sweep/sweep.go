@@ -29,6 +29,9 @@ type sweeper struct {
 }
 
 // Run removes tombstones until the epoch of pr ends. pr must have started serving.
+//
+// A tombstone is the row that a deleted key of a topic leaves, with its last event number. Run
+// collects them for batchInterval, so that one log entry removes many.
 func Run(pr *member.Primary) {
 	rows := pr.Member().Executor.Rows()
 	if !rows.Catalog().HasTopics() {
