@@ -84,17 +84,17 @@ func (b *Backup) Started() bool { return b.started }
 // Stable returns the stable point last reported by a primary.
 func (b *Backup) Stable() OrderNum { return b.stable }
 
-// AddMessage stores a message from a client or peer. held is false if the session is unknown or its
-// client has already completed or abandoned the call. A stored message that matches the digest in
-// its order entry is never replaced.
+// AddMessage stores a message, such as a request, from a client or peer. The order entry that names
+// it by ID and digest travels separately, and joins the log once both have arrived. held is false
+// if the session is unknown, or its client has already completed or abandoned the call.
 func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
-	// Keep the stored copy if m repeats it, or if the primary has ordered exactly that copy. A
-	// client could otherwise replace it with other bytes.
+	// Keep the stored copy if m repeats it, or if an order entry has that copy's digest
+	// (IsAnnounced). A client could otherwise replace an ordered request with other bytes.
 	if old, ok := b.h.messages.held[m.MessageID]; ok && (old.Digest == m.Digest || b.IsAnnounced(old)) {
 		return true, Changes{}
 	}
 
-	// The message belongs to an open session, or to one whose Open entry has yet to reach the log.
+	// Store m with its open session (log), or else until its session opens (logEarly).
 	if !b.h.log(m) && !b.logEarly(m) {
 		return false, Changes{}
 	}
@@ -157,16 +157,19 @@ func (b *Backup) removePending(o Ordered) {
 	}
 }
 
-// logEarly stores a message whose session is not open yet. It returns false if it discards m.
+// logEarly stores a message that has reached this backup before the Open entry of its session is in
+// the log. That is the message which opens the session, with sequence number 0, or a request.
+// b.early lists them until the entry is appended. It returns false if it discards m.
 func (b *Backup) logEarly(m Message) bool {
-	// A session's number is that of its Open entry. If the log has passed it, m is not early.
+	// A session's number is the order number of its Open entry. If the log has passed it, m is not
+	// early.
 	at := OrderNum(m.Session)
 	if at <= b.Last() {
 		return m.SeqNum == 0 && b.h.Known(m.Session) // a duplicate of the opening message
 	}
 
-	// Accept a request only if the primary has announced its session. Nothing would free the
-	// requests of a session that never opens.
+	// Accept a request only if the Open entry has arrived, and waits to be appended. Nothing would
+	// free the requests of a session that never opens.
 	isRequest := m.SeqNum != 0
 	o, isPending := b.pendingDestOrder[at]
 	willOpen := isPending && o.Kind == Open
@@ -212,7 +215,9 @@ func (b *Backup) Receive(r Run) (Changes, error) {
 	return b.changesSince(last), err
 }
 
-// insert adds the entries of r to pendingDestOrder (the outer loop of FIG. 10).
+// insert adds the received entries of r to pendingDestOrder, where each waits until its request and
+// all earlier entries have arrived (the outer loop of FIG. 10). It returns a DivergedError if one
+// contradicts the log.
 func (b *Backup) insert(r Run) error {
 	for _, o := range r.Entries {
 		// A later epoch has assigned this order number again.
@@ -221,8 +226,9 @@ func (b *Backup) insert(r Run) error {
 		}
 
 		if mine, ok := b.h.at(o.OrderNum); ok {
-			// A duplicate from the current epoch must be identical. One from an older epoch, which
-			// only a takeover merges, does not override the log.
+			// The log already has this order number. An entry from the current epoch
+			// (b.acknowledged) must be identical. One from an older epoch, which a takeover has
+			// collected from a peer or a client, is ignored.
 			if r.Epoch >= b.acknowledged && mine.OrderInfo != o {
 				return b.diverge(o.OrderNum)
 			}
@@ -542,9 +548,10 @@ func (b *Backup) checkStable(table epochTable) error {
 	return &UnstableError{b.stable, b.stableIn}
 }
 
-// adopt replaces the epoch table and drops the pending entries that a later epoch has discarded. It
-// returns a DivergedError if such an entry is already in the log, or even compacted: entries that
-// came from a snapshot need not be committed.
+// adopt installs a new table of the order numbers at which epochs start. An epoch supersedes the
+// entries of older epochs from its start on: if epoch 7 starts at 100, entry 100 of epoch 5 is
+// void. adopt drops such entries if they still wait to be appended. If one is already in the log or
+// in the state, it returns a DivergedError, and the replica must join again.
 func (b *Backup) adopt(table epochTable) error {
 	b.h.epochs = table
 	for k, o := range b.pendingDestOrder {
@@ -552,10 +559,11 @@ func (b *Backup) adopt(table epochTable) error {
 			b.removePending(o)
 		}
 	}
-	b.dropEarly()
+	b.dropEarly() // frees the requests of sessions whose Open entry was just dropped
 
-	// Compacted entries no longer have an epoch to check. They were valid in validIn, so only a
-	// later epoch that starts among them replaces any.
+	// The entries up to compacted remain only in the state. They can be superseded too, if they
+	// came from a donor's snapshot before they were stable. They were valid in epoch validIn (0 if
+	// unknown), so only a later epoch that starts among them replaces any.
 	for _, s := range table.starts {
 		isLater := b.validIn != 0 && s.Epoch > b.validIn
 		if isLater && s.First <= b.h.compacted {

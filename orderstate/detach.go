@@ -88,16 +88,20 @@ func (b *Backup) Attached() []Session {
 	})
 }
 
-// ConfirmDetach applies the primary's response to Detach. It ignores outdated request numbers.
+// ConfirmDetach completes the detachment of session n, whose client has lost its connection to this
+// backup. The backup has sent the primary a numbered request (see Detach). The primary now confirms
+// that its replies to n wait for this backup, after entry upTo. A takeover then need not wait for
+// that client.
 func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
+	// Ignore a repeated confirmation, and one for a session that is already detached.
 	a, ok := b.attached[n]
 	if !ok || a.confirmed {
 		return
 	}
 
-	// The session may have attached again since an earlier request, so that its replies no longer
-	// wait for this backup. If the primary then crashed, a takeover would skip the client and lose
-	// results that it has accepted.
+	// Only the latest request counts; a.number is 0 if the client has reconnected since. After a
+	// reconnection, the primary again replies without waiting for this backup. With an outdated
+	// confirmation, a takeover would skip the client, and lose results that it has accepted.
 	answersLatest := number != 0 && number == a.number
 	if !answersLatest && !without(r11Number) {
 		return
@@ -205,18 +209,19 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 	})
 }
 
-// CanReply reports whether a reply that depends on the entries up to k may be sent to session n.
-// Every required backup must have the session attached or hold those entries, and all session
-// openings, commands (such as effect results) and forwarded requests among them must be stable.
-// Check again after Acknowledge, Remove and Attach.
+// CanReply reports whether a reply that depends on the entries up to k may be sent to session n. If
+// the primary crashes afterwards, any backup must be able to obtain those entries and their
+// messages, from its own log or from the clients. Check again after Acknowledge, Remove and Attach.
 func (p *Primary) CanReply(n Session, k OrderNum) bool {
-	// No client could supply such an entry's message. If the primary crashed, the new log would end
-	// before it, and omit the result that the client has accepted.
+	// p.effects lists, in order, the unstable entries whose messages no client could resend:
+	// session openings, commands such as effect results, and forwarded requests. After a crash the
+	// new log could end before such an entry, and omit the result that the client has accepted.
 	if len(p.effects) > 0 && p.effects[0] <= k && !without(n2Replies) {
 		return false
 	}
 
-	// A backup at which n is detached would take over without asking the client for its entries.
+	// A backup at which n is detached would take over without asking the client for its entries, so
+	// it must have acknowledged them itself.
 	for r, a := range p.members {
 		if a.upTo < k && !p.AttachedAt(r, n) && !without(r11Replies) {
 			return false

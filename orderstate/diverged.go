@@ -28,7 +28,11 @@ func EpochAt(starts []Start, k OrderNum) Epoch {
 //
 // The count is a lower bound if the histories diverged before the oldest known start. It is an
 // error if the log ends before the oldest start of the group.
+//
+// For example, a returning replica has the entries up to 12 from epoch 1, but the group's epoch 2
+// starts at 10. The count is 3.
 func CountDiverged(own []Start, last OrderNum, group []Start) (uint64, error) {
+	// EpochAt returns 0 for an entry that precedes all the given starts.
 	if last > 0 && EpochAt(group, last+1) == 0 {
 		return 0, errors.New("orderstate: the log ends before the oldest epoch that the group has retained")
 	}

@@ -102,8 +102,10 @@ func (h *History) OrderNumOf(id MessageID) OrderNum {
 // Sessions returns the open sessions, sorted.
 func (h *History) Sessions() []Session { return h.sessions.numbers() }
 
-// SessionStates returns the sorted sessions as of entry executed, for a snapshot. executed is
-// clamped to [CompactedTo, Last].
+// SessionStates returns the sorted sessions as of entry executed, for a snapshot. They let the
+// replica that restores it recognize retries: a client has finished its calls up to the sequence
+// number AnsweredUpTo, and Ordered lists its later ones. executed is clamped to [CompactedTo,
+// Last].
 func (h *History) SessionStates(executed OrderNum) []SessionState {
 	executed = min(max(executed, h.compacted), h.Last())
 
@@ -119,18 +121,21 @@ func (h *History) SessionStates(executed OrderNum) []SessionState {
 	var states []SessionState
 	for _, n := range sorted(maps.Keys(h.sessions.known)) {
 		s := h.sessions.known[n]
+
+		// n is the order number of the session's Open entry, and s.expired that of its end, or 0.
 		opensLater := OrderNum(n) > executed
 		hasExpired := s.expired != 0 && s.expired <= executed
 		if opensLater || hasExpired {
 			continue
 		}
 
+		// compactedMark is the highest AnsweredUpTo of the entries that have left the log.
 		state := SessionState{Session: n, Nonce: s.nonce, AnsweredUpTo: max(s.compactedMark, marks[n]),
 			Ordered: map[SeqNum]OrderNum{}}
 
 		// These calls have been executed, and their client may still retry them.
 		for q, k := range s.calls {
-			isExecuted := k != 0 && k <= executed
+			isExecuted := k != 0 && k <= executed // k is 0 for a request that is not ordered yet
 			if isExecuted && q > state.AnsweredUpTo {
 				state.Ordered[q] = k
 			}
@@ -224,32 +229,35 @@ func (h *History) log(m Message) bool {
 	return true
 }
 
-// canAppend reports whether appending o preserves the History invariants. It does not require the
-// message to be present.
+// canAppend reports whether o is a valid next entry of the log. If not, the log has diverged from
+// the primary's, or a journal is damaged. o's message need not have arrived. H2 to H4 name
+// invariants of History.
 func (h *History) canAppend(o OrderInfo) bool {
 	// Handlers must never see the time go backwards (H3).
 	if last, ok := h.at(h.Last()); ok && o.Time < last.Time {
 		return false
 	}
 
+	// s is nil unless the entry's session is open.
 	switch s := h.sessions.open(o.Session); o.Kind {
 	case Open:
-		// A client that retries its opening must not get a second session (H4). The nonce is in the
-		// message, so it can be checked only once that is held.
+		// A client that retries its opening must not get a second session (H4). A retry has the
+		// same random nonce. That is in the message, so it can be checked only once that is held.
 		m, held := h.messages.held[o.Message()]
 		_, opened := h.sessions.byNonce[m.Nonce]
 		return s == nil && !(held && opened)
 	case Expire, Abort, Resume:
 		// These act on a session, which must be open (H4).
 		return s != nil
-	case Barrier:
+	case Barrier: // a no-op without a session
 		return true
 	case Command:
-		// Its Session field only identifies its message, and must not collide with a real session.
+		// An entry of the primary itself has no session. Its Session field only identifies its
+		// message, and must not collide with a real session.
 		return s == nil
 	default:
-		// A request that its client has finished, or that is already ordered, could execute twice
-		// (H2).
+		// A request could execute twice if its client has already finished the call (up to
+		// s.answered), or if it already has an order number in s.calls (H2).
 		return s != nil && o.SeqNum > s.answered && s.calls[o.SeqNum] == 0
 	}
 }

@@ -306,10 +306,12 @@ func (p *Primary) run(above, upTo OrderNum, into []OrderInfo) Run {
 	return r
 }
 
-// Receive records that session n has reflected destOrderInfo and holds all entries up to heldUpTo
-// (the first loop of FIG. 9). Unlike the figure, it removes nothing from pendingSourceOrder,
-// because the client may crash before the backups receive the entries. Invalid envelopes are
-// ignored. heldUpTo must refer to this epoch or be 0.
+// Receive processes the order information in a request of session n (the first loop of FIG. 9). The
+// client holds all entries up to heldUpTo, which must refer to this epoch or be 0, and has
+// reflected the runs in destOrderInfo to the backups. Invalid runs are ignored.
+//
+// Unlike in the figure, the primary only notes a reflection, and keeps the entries until the
+// backups acknowledge them. The client may crash before the backups receive them.
 func (p *Primary) Receive(n Session, heldUpTo OrderNum, destOrderInfo []Envelope) {
 	if p.h.sessions.open(n) == nil {
 		return
@@ -352,18 +354,19 @@ func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, erro
 		return Changes{}, fmt.Errorf("orderstate: %s acknowledged entry %d, but the log ends at %d", r, k, p.Last())
 	}
 
-	// Ignore a repetition. The first acknowledgement counts even if k is 0, because it confirms the
-	// epoch's start.
+	// Ignore a repetition. started is false until r's first acknowledgement in this epoch. That one
+	// counts even if k is 0, because it confirms that r knows where the epoch starts.
 	if before.started && k <= before.upTo {
 		return Changes{}, nil
 	}
 	p.members[r] = acknowledgement{upTo: k, round: before.round, started: true, joined: before.joined}
 
-	// A backup may acknowledge the epoch's start before it has every earlier entry.
+	// A new primary is ready to serve once its backups have all entries before its own first one.
+	// This acknowledgement can change that only if r had not confirmed them yet.
 	wasBehind := !before.started || before.upTo < p.first-1
 
 	// Replies to the sessions that are detached at r wait for r itself, and not for the stable
-	// point.
+	// point, so the caller must check them again.
 	changes := Changes{Replies: p.hasDetached(r), Ready: wasBehind && p.ReadyToServe()}
 	if before.started && before.upTo > p.stable {
 		return changes, nil // another replica is holding back the stable point
@@ -461,10 +464,9 @@ func (p *Primary) Acknowledged(r Replica) (OrderNum, bool) {
 	return a.upTo, ok
 }
 
-// ReadyToServe reports whether all in-sync peers, and the local disk if any, hold the epoch's start
-// and every earlier entry. It does not wait for replicas that joined later.
-//
-// Until then, a second failure could lose the log that only this primary has assembled (the
+// ReadyToServe reports whether a new primary may begin to serve. Its own disk, if any, and all
+// in-sync backups must have recorded where its epoch starts, and every entry before that. Until
+// then, a second failure could lose the log that only this primary has assembled (the
 // sync-before-serve rule).
 func (p *Primary) ReadyToServe() bool {
 	lastInherited := p.first - 1
@@ -477,6 +479,8 @@ func (p *Primary) ReadyToServe() bool {
 			return true
 		}
 
+		// started means that the backup has acknowledged this epoch. joined exempts one that has
+		// joined since the takeover, or that has failed and is retained.
 		hasCaughtUp := a.started && a.upTo >= lastInherited
 		if !a.joined && !hasCaughtUp {
 			return false

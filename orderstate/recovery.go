@@ -60,7 +60,8 @@ func (b *Backup) SkipStable(k OrderNum) {
 	b.validIn = b.h.epochs.newest()
 }
 
-// restoreEntry validates a previously ordered entry and appends it.
+// restoreEntry validates entry o and its message m, which were read from a journal, and appends
+// them to the log.
 func (h *History) restoreEntry(o Ordered, m Message) error {
 	// A journal can be damaged, and append relies on its input.
 	isNext := o.OrderNum == h.Last()+1
@@ -75,17 +76,18 @@ func (h *History) restoreEntry(o Ordered, m Message) error {
 
 	// Store the message, which append expects to find.
 	switch {
-	case o.Kind == Command:
+	case o.Kind == Command: // an entry of the primary itself, whose message has no session
 		h.messages.add(nil, m)
 	case o.Kind == Open:
 		h.messages.add(nil, m)
 
-		// Only now that the message is held can canAppend see whether its nonce already has a
-		// session.
+		// The message has the client's random identifier, so canAppend can only now see whether
+		// that client already has a session.
 		if !h.canAppend(o.OrderInfo) {
 			return fmt.Errorf("orderstate: replay: entry %v opens a session twice", o)
 		}
 	case o.Kind == Request && !h.log(m):
+		// log stores the request, unless an earlier entry shows that its client had finished it.
 		return fmt.Errorf("orderstate: replay: entry %v is at or below its session's low-water mark", o)
 	}
 

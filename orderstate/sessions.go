@@ -35,7 +35,9 @@ type SessionState struct {
 	Ordered map[SeqNum]OrderNum
 }
 
-// learn adds a session from a snapshot that includes the entries up to executed.
+// learn adds a session from a snapshot that includes the entries up to executed. s.Nonce is its
+// client's random identifier. That client has finished its calls up to the sequence number
+// s.AnsweredUpTo, and s.Ordered maps its later calls to their order numbers.
 func (t *sessionTable) learn(s SessionState, executed OrderNum) error {
 	// A snapshot comes from a disk or a peer, and may be malformed. A session's number is that of
 	// its Open entry, which the snapshot must include.

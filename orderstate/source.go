@@ -145,9 +145,12 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 	return nil
 }
 
-// lost returns a LostError if a later epoch has discarded an accepted reply or a committed entry.
+// lost returns a LostError if a failover has discarded an entry whose reply this client has
+// returned to its caller, or that it knew to be stable. Start calls it for each new epoch. An entry
+// is discarded (superseded) if a later epoch starts at or before its order number.
 func (s *Source) lost() error {
-	// Report the highest of the lost replies, whatever the order of the map.
+	// s.accepted maps each epoch to the order number of its last returned reply. Report the highest
+	// that is lost, whatever the order of the map.
 	var lost *LostError
 	for a, k := range s.accepted {
 		if s.epochs.superseded(a, k) && (lost == nil || k > lost.OrderNum) {
@@ -155,8 +158,8 @@ func (s *Source) lost() error {
 		}
 	}
 
-	// s.accepted omits the replies that have become stable, so check the stable point too. Its loss
-	// is the more serious one, and takes precedence.
+	// s.accepted omits the replies that have become stable, so also check the last stable entry,
+	// which epoch stableIn has reported. Its loss is the more serious one, and takes precedence.
 	if s.epochs.superseded(s.stableIn, s.stable) && s.stable > 0 && !without(i5Stable) {
 		lost = &LostError{OrderNum: s.stable, Epoch: s.stableIn, Stable: true}
 	}
@@ -195,15 +198,17 @@ func (s *Source) Receive(a Announcement) error {
 	return nil
 }
 
-// LearnStable records the stable point reported by the primary and drops the announcements up to
-// it. The update is deferred until Start has verified that the epoch lost nothing.
+// LearnStable records that the primary of epoch e has reported the entries up to stable as stable.
+// A client keeps the runs that it receives in pendingRemoteOrder, in case a takeover needs them,
+// and can now drop those up to that point. It ignores old reports and other epochs; 0 is no epoch.
 func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 	if e != s.epoch || e == 0 || stable <= s.stable {
 		return
 	}
 
-	// This epoch may have given the order number of an accepted reply to another entry. Forgetting
-	// that reply as stable would hide its loss.
+	// Wait until Start has verified that this epoch includes every reply that the client has
+	// accepted. The epoch may have given such a reply's order number to another entry, and
+	// forgetting the reply as stable would hide its loss.
 	if !s.verified {
 		s.deferredStable = max(s.deferredStable, stable)
 		return
@@ -224,7 +229,9 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 		s.pendingRemoteOrder.deleteFunc(s.obsolete)
 	}
 
-	// Stable entries count as held, which may close the gap before runs that have already arrived.
+	// s.held is the entry up to which the client has the order without a gap, once it knows where
+	// the epoch starts. Stable entries count, and may close the gap before runs that it already
+	// has.
 	if s.started && stable > s.held {
 		s.held = stable
 		s.extend(s.base())
@@ -258,14 +265,15 @@ func (s *Source) obsolete(i int, r pendingRun) bool {
 	return i+1 < len(list) && list[i+1].Epoch == r.Epoch && list[i+1].First-1 <= s.stable
 }
 
-// insert adds announcement a to pendingRemoteOrder and drops redundant announcements: those whose
-// entries are all committed or contained in other announcements of the same epoch.
+// insert adds run a, of the current epoch, to the runs that the client keeps for a takeover
+// (pendingRemoteOrder). It keeps no run whose entries are all stable or in other runs of that
+// epoch. For example, adding [3..6] to [1..2] [2..4] [6..8] drops [2..4].
 //
 // The runs of an epoch are sorted and none contains another, so both their first and their last
 // entries ascend. Only the neighbours of the new run therefore need checking.
 func (s *Source) insert(a Announcement) {
 	list := s.pendingRemoteOrder.all()
-	base := s.base()
+	base := s.base() // the index of the current epoch's first run
 	at, _ := slices.BinarySearchFunc(list, a.Envelope, byEpochAndFirst)
 
 	last := func(i int) OrderNum { // the last entry covered by the runs before i
@@ -305,13 +313,15 @@ func (s *Source) insert(a Announcement) {
 	s.arrivals++
 	s.pendingRemoteOrder.replace(at, end, pendingRun{a, s.arrivals, s.arrivals})
 
-	// Multicast searches backwards for new arrivals, and must not stop before it reaches this one.
+	// Runs are numbered by arrival, and newest bounds those numbers up to each element. Multicast
+	// searches backwards for runs to reflect, and stops where newest is one that it has already
+	// sent. It must not stop before it reaches this run.
 	list = s.pendingRemoteOrder.all()
 	for i := at + 1; i < len(list); i++ {
 		list[i].newest = s.arrivals
 	}
 
-	s.extend(at)
+	s.extend(at) // the new run may have closed a gap in the entries that the client holds
 }
 
 // extend advances s.held to the end of the gap-free entries in pendingRemoteOrder, from index i on.
@@ -396,29 +406,30 @@ const (
 
 func (d Decision) String() string { return [...]string{"wait", "accept", "drop"}[d] }
 
-// Accept decides whether r may be returned to the application. That requires all earlier entries
-// and, if r.Stable is set, acknowledgements from the required backups. After Wait, call it again
-// whenever the source changes. A reply with OrderNum 0 never waits.
+// Accept decides whether the client may return reply r to the application. That requires the order
+// of all earlier entries and, at the level Stable (r.Stable), acknowledgements from the required
+// backups. After Wait, call it again whenever s changes. After Drop, retry the call.
 func (s *Source) Accept(r Reply) Decision {
 	// A deposed primary may still reply. This client has reported its entries to the successor, so
 	// the caller would see a result that the new epoch omits (the fencing rule).
 	isFenced := r.Epoch != s.epoch && !without(r9Source)
-	if isFenced || r.Epoch == 0 {
+	if isFenced || r.Epoch == 0 { // no primary has the epoch 0
 		return Drop
 	}
-	if r.OrderNum == 0 {
+	if r.OrderNum == 0 { // the call has no log entry, so there is nothing to wait for
 		return Accept
 	}
 
-	// The reply depends on all earlier entries. If the primary crashed now, this client could not
-	// give them to the successor, which would execute the requests in another order and with other
-	// results (the order-before-reply rule).
+	// The reply depends on all earlier entries, but this client has them only up to s.held. If the
+	// primary crashed now, the client could not give them to the successor, which would execute the
+	// requests in another order and with other results (the order-before-reply rule).
 	if s.held < r.OrderNum && !without(r1) {
 		return Wait
 	}
 
-	// The takeover may have lost a result that this client accepted earlier. The caller must then
-	// receive DataLoss, and not a reply from a state without that write.
+	// Wait until Start has verified that this epoch includes the results that the client accepted
+	// earlier. If one is lost, the caller must receive DataLoss, and not a reply from a state
+	// without that write.
 	if !s.verified {
 		return Wait
 	}

@@ -33,11 +33,13 @@ type Takeover struct {
 // and those whose ordered messages are missing. Other sessions have observed nothing that b does
 // not hold. At level Stable that is true of all sessions, so waitForSessions can be false.
 func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (*Takeover, error) {
+	// This replica already follows that epoch or a later one, so its election is outdated.
 	if e <= b.acknowledged {
 		return nil, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
 	}
 
-	// A replica that has diverged would serve a state that is not the group's.
+	// diverged is the entry at which this log conflicts with the group's, or 0. With a conflict,
+	// this replica would serve a state that is not the group's.
 	if b.diverged != 0 {
 		return nil, &DivergedError{b.diverged}
 	}
@@ -58,11 +60,13 @@ func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (
 		t.peers[p] = true
 	}
 
-	// So may an attached client. A detached one is listed too, in case one of its requests is
-	// missing.
+	// So may an attached client, which is listed as true. A detached one is listed as false: the
+	// takeover waits for it only if one of its requests is missing.
 	if waitForSessions && !without(r122Sessions) {
 		for _, n := range b.h.Sessions() {
-			if !b.h.IsForwarding(n) { // no reply depends on its unstable requests
+			// A replica that forwards the calls of stock clients may have failed with the primary.
+			// Its session is not needed, because replies wait until its requests are stable.
+			if !b.h.IsForwarding(n) {
 				t.sessions[n] = !b.Detached(n)
 			}
 		}

@@ -7,7 +7,12 @@ import (
 	"slices"
 )
 
-// valid checks the History invariants. early is Backup.early, or nil.
+// valid checks the invariants H1 to H6 of History, for tests. early lists the messages that a
+// backup holds for sessions that are not open yet, and is nil at a primary.
+//
+// A session's number is the order number of its Open entry, and expired that of its end, or 0. Its
+// client has finished the calls up to the sequence number answered; compactedMark is that number as
+// of the last compacted entry. calls maps sequence numbers to order numbers, or to 0 if unordered.
 func (h *History) valid(early map[Session][]SeqNum) error {
 	errs := []error{h.epochs.valid()}
 	add := func(ok bool, invariant, format string, args ...any) {
@@ -115,7 +120,9 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 	return errors.Join(errs...)
 }
 
-// checkCounters recomputes the message counters and compares them with the stored ones.
+// checkCounters recomputes the message counters and compares them with the stored ones, for tests.
+// ordered has the order number of each message in the log. Any other message is waiting to be
+// ordered, and has the order number 0.
 func (l *messageLog) checkCounters(sessions map[Session]*session, ordered map[MessageID]OrderNum) error {
 	var waiting load
 	logged := 0
@@ -210,7 +217,8 @@ func (p *Primary) Valid() error {
 	add(p.h.compacted <= max(p.stable, p.first-1), "P2", "stable point is %d, but compacted to %d", p.stable,
 		p.h.compacted)
 
-	// The entries from the epoch's start on, and no others, belong to this epoch.
+	// The entries from the epoch's start on, and no others, belong to this epoch. o.First is the
+	// epoch that first ordered an entry, and o.Epoch the one that sent it, which may be later.
 	for _, o := range p.h.order.all() {
 		isOwn := o.OrderNum >= p.first
 		hasRightEpoch := isOwn == (o.Epoch == p.epoch)
@@ -220,6 +228,8 @@ func (p *Primary) Valid() error {
 		add(!p.h.epochs.superseded(o.Epoch, o.OrderNum), "P3", "%v of epoch %d is superseded", o, o.Epoch)
 	}
 
+	// pushed is the last entry sent directly to the backups. p.effects caches the unstable entries
+	// whose messages no client could resend, and must agree with the log.
 	add(p.pushed <= p.Last(), "push", "pushed %d is beyond the last entry %d", p.pushed, p.Last())
 	effects := p.h.unstableEffects(p.stable)
 	add(slices.Equal(effects, p.effects), "effects", "effects %v are above %d, but tracked are %v", effects, p.stable,
@@ -251,10 +261,12 @@ func (b *Backup) Valid() error {
 		errs = append(errs, check(ok, invariant, format, args...))
 	}
 
+	// The backup knows the start of no epoch after the one that it follows (acknowledged).
 	add(b.h.epochs.newest() <= b.acknowledged, "B1", "in epoch %d, but has the start of epoch %d", b.acknowledged,
 		b.h.epochs.newest())
 
-	// Pending entries lie beyond the log, and can still become part of it.
+	// Pending entries have arrived, but wait for their messages or for earlier entries. They lie
+	// beyond the log, and no later epoch has assigned their order numbers again (superseded them).
 	for k, o := range b.pendingDestOrder {
 		add(o.OrderNum == k && k > b.Last(), "B2", "%v is pending at %d, but the log ends at %d", o, k, b.Last())
 		add(o.Epoch <= b.acknowledged, "B1", "%v of epoch %d is pending in %d", o, o.Epoch, b.acknowledged)
@@ -262,7 +274,8 @@ func (b *Backup) Valid() error {
 		errs = append(errs, o.check())
 	}
 
-	// A working backup appends the next entry as soon as it has the message.
+	// A backup that knows its epoch's start and has not diverged from the group's log appends the
+	// next entry as soon as it has the message.
 	if o, ok := b.pendingDestOrder[b.Last()+1]; ok && b.started && b.diverged == 0 {
 		add(!b.present(o.OrderInfo), "B3", "%v is ready but still pending", o)
 	}
@@ -274,12 +287,15 @@ func (b *Backup) Valid() error {
 	}
 	add(b.stable <= b.Last(), "B4", "stable point %d is beyond the last entry %d", b.stable, b.Last())
 
-	// A confirmation answers a detach request that was made, and only a confirmation sets upTo.
+	// A backup numbers its requests to detach a session from 1. The primary's confirmation answers
+	// a request that was made, and only a confirmation sets upTo.
 	for n, a := range b.attached {
 		hasValidNumber := a.number <= b.detachRequests && (!a.confirmed || a.number != 0)
 		hasValidUpTo := a.confirmed || a.upTo == 0
 		add(b.h.Known(n) && hasValidNumber && hasValidUpTo, "attach", "session %d has invalid attachment %+v", n, a)
 	}
+
+	// base is the last entry before the epoch's start.
 	add(!b.started || b.base != unknownBase, "attach", "epoch %d has started without a base", b.acknowledged)
 
 	add(b.h.compacted <= b.executed && b.executed <= b.Last(), "B4", "want compacted %d <= executed %d <= last %d",

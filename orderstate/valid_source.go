@@ -2,7 +2,9 @@ package orderstate
 
 import "errors"
 
-// Valid checks the invariants of Source, for tests. It does not check past results of Accept.
+// Valid checks the invariants S1 to S4 of Source, a client's ordering state, for tests. Most
+// concern pendingRemoteOrder, the runs that the client keeps in case a takeover needs them. It does
+// not check past results of Accept.
 func (s *Source) Valid() error {
 	errs := []error{s.epochs.valid()}
 	add := func(ok bool, invariant, format string, args ...any) {
@@ -31,7 +33,8 @@ func (s *Source) Valid() error {
 			held = max(held, r.Last())
 		}
 
-		// If a run's bound were too low, Multicast would miss an earlier run in the list.
+		// Runs are numbered by arrival, and r.newest must be at least the highest number up to r.
+		// Multicast searches backwards for runs to reflect, and would otherwise stop too early.
 		newest = max(newest, r.arrival)
 		add(r.newest >= newest && r.arrival <= s.arrivals, "S2", "%v: arrival %d, newest %d, stored bound %d", r,
 			r.arrival, newest, r.newest)

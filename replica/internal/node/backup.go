@@ -44,20 +44,25 @@ func (in *incarnation) runBackup() error {
 			// Another connection would not help, and this replica could not serve if elected.
 			return err
 		case !now.Joined && !in.wasAdmitted(now):
-			// A joiner cannot be elected. The next incarnation starts the join again.
+			// This replica is still a joiner: neither the primary (Joined) nor the store
+			// (wasAdmitted) reports it as in-sync. It cannot be elected, so the next incarnation
+			// starts the join again.
 			return fmt.Errorf("replica: state transfer failed: %w", err)
 		case errors.Is(err, errEvicted) || isDiverged(err):
 			// The state lacks entries, or has some that the group has dropped, so it must rejoin.
 			return err
 		case errors.As(err, new(*orderstate.UnstableError)):
-			// A rejoin would discard what may be the only copy of those entries.
+			// The new primary lacks stable entries that this backup has, for example because etcd
+			// was restored from a backup. A rejoin would discard what may be their only copy.
 			in.log.Error("rejected an epoch that is missing stable entries; keeping the state and log", "err", err)
 			if err := in.pause(in.m.Timeouts().Step()); err != nil {
 				return err
 			}
 			continue
 		case now.Epoch > before && before != 0:
-			continue // a new primary has sent Prepare; connect to it
+			// A new primary has announced its epoch, so connect to it instead of campaigning. A
+			// rise from 0 only means that this replica has joined.
+			continue
 		}
 
 		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "lost connection to primary", "err", err)
@@ -65,7 +70,7 @@ func (in *incarnation) runBackup() error {
 		if err != nil {
 			return err
 		}
-		if won == nil {
+		if won == nil { // this replica was not elected
 			continue
 		}
 
@@ -122,12 +127,16 @@ func (in *incarnation) replicate() error {
 
 	u.ReportSessions()
 	in.n.joins.fillHello(u.Hello)
-	if !in.n.unresumed.isEmpty() { // only the primary can abort the streams
+
+	// If this replica could not resume a streaming handler from its last checkpoint, the next one
+	// must come from the primary. Only the primary can abort that call before it takes a snapshot.
+	if !in.n.unresumed.isEmpty() {
 		u.Hello.NeedsPrimaryDonor = true
 	}
 	u.Hello.Protocol = in.n.config.Protocol
 
-	// io.EOF means that the stream has ended. Recv then returns the reason, such as an eviction.
+	// Hello opens the stream. io.EOF means that the stream has already ended. Recv then returns the
+	// reason, such as an eviction.
 	err = stream.Send(&pb.ReplicateRequest{Hello: u.Hello})
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
@@ -217,8 +226,9 @@ var errPrimaryRestarted = errors.New("replica: a new process has the primary's n
 
 // readJoining processes the replication stream of a joiner, and fetches the state concurrently.
 //
-// The primary's welcome starts the transfer. The member spools the entries that arrive meanwhile,
-// and replays them once it has the state.
+// The primary accepts the stream with a welcome message, which names the donor and starts the
+// transfer. u buffers the entries that arrive meanwhile in its spool, and replays them once the
+// state has arrived. The loop then continues until the stream ends.
 func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *member.Upstream) error {
 	var welcome *pb.ReplicateWelcome
 	var start *pb.EpochStart
@@ -259,8 +269,12 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 
 			welcome = resp.GetWelcome()
 			start = resp.GetEpochStart()
+
+			// The primary may have restarted at the same address since this replica read the store.
+			// The joiner must then look it up again, or it would mistake the new process for the
+			// old one. 0 means that the welcome does not name its sender.
 			if sender := welcome.GetIncarnation(); sender != 0 && sender != u.Primary.Incarnation {
-				return errPrimaryRestarted // otherwise this replica would mistake the new process for the old primary
+				return errPrimaryRestarted
 			}
 			in.joinAccepted.Store(true)
 
@@ -309,12 +323,14 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 		defer t.Stop()
 
 		for send := true; ; {
-			if current := in.m.Timeouts().Heartbeat(); current != interval { // the epoch started after the stream
+			// The group's timeouts can change with an epoch, which may start after this stream.
+			if current := in.m.Timeouts().Heartbeat(); current != interval {
 				interval = current
 				t.Reset(in.n.clock.UntilTick(interval))
 			}
 
 			if send {
+				// req is nil once this replica is no longer a backup or a joiner.
 				if req := u.Next(); req == nil || stream.Send(req) != nil {
 					return // Recv returns the stream's error
 				}
@@ -326,7 +342,7 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 				send = true
 			case <-t.C:
 				t.Reset(in.n.clock.UntilTick(interval))
-				send = u.Tick()
+				send = u.Tick() // false if a recent answer to the primary has served as the heartbeat
 			case <-ctx.Done():
 				return
 			}

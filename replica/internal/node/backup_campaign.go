@@ -77,10 +77,13 @@ func (c *campaign) pause(cause error) error {
 	return c.in.pauseBeforeRetry(orderstate.Epoch(c.Epoch), cause)
 }
 
-// gather obtains an input. If it returns false, the attempt ends with a pause. A candidate that
-// lacks witnesses of the primary's failure waits long enough for a live primary to evict it.
-// ResetWait restarts that wait whenever the time so far is no evidence of a failure: the primary
-// has answered, or could not have evicted anyone.
+// gather performs one step of a backup's attempt to replace its primary, and stores the result in
+// c, from which Candidate.Next chooses the next step. If it returns false, the attempt ends with a
+// pause.
+//
+// Before it runs for election, the backup looks for witnesses: peers and clients that have lost the
+// primary too. With too few, it first waits long enough for a live primary to evict it. c.suspicion
+// times that wait: ContinueWait starts it unless it is running, and ResetWait cancels it.
 func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error) {
 	in := c.in
 
@@ -91,10 +94,11 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 
 	switch action {
 	case lifecycle.PingAcknowledged:
-		// A broken stream does not show that the primary has failed. With three or more members, a
-		// peer can be a witness too, so a sample of the clients is enough at first.
+		// A broken stream does not show that the primary has failed, so ping it, and ask the
+		// clients to do the same (Probe). With three or more members, a peer can be a witness too,
+		// so a sample of the clients is enough at first.
 		c.suspicion = in.m.Suspect(c.Acknowledged)
-		if len(c.View.InSync) > 2 { // the clients check the primary while this replica does
+		if len(c.View.InSync) > 2 {
 			c.suspicion.Probe(probeSample)
 		} else {
 			c.suspicion.Probe(math.MaxInt)
@@ -106,7 +110,7 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 	case lifecycle.ReadRecord:
 		// The watch may have missed an election, or this replica's eviction.
 		view, err := in.readWhilePrimaryIsDown(c.ctx, known)
-		if storeguard.IsStale(err) {
+		if storeguard.IsStale(err) { // etcd was rolled back, so the member must stop trusting it
 			view.StoreError = err
 
 			in.m.ObserveView(view)
@@ -119,14 +123,16 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 		c.View = view
 		c.Read = true
 	case lifecycle.PingRecorded:
-		c.RecordedPing = in.pingPrimary(c.ctx, c.View)
+		c.RecordedPing = in.pingPrimary(c.ctx, c.View) // the primary that the store names
 	case lifecycle.ReplayLog:
-		// Execute another release's entries first. The election may remove the only replicas whose
-		// code can replay them.
+		// Execute the entries that another release has accepted. If this release gets other
+		// results, it must not be elected: that could evict the only replicas with the right code.
+		// The call returns true while the replay is still running.
 		c.Replayed = !in.m.ReplayBeforeCampaign()
 		return c.Replayed, nil
 	case lifecycle.Yield:
-		// Give a backup that can serve sooner the time to be elected.
+		// Give a backup that can serve sooner the time to be elected. Continue only if no new epoch
+		// begins meanwhile.
 		ctx, cancel := context.WithTimeout(in.ctx, c.Timeouts.Failure())
 		defer cancel()
 		c.Yielded = !in.m.AwaitEpoch(ctx, orderstate.Epoch(c.View.Epoch)+1)
@@ -176,7 +182,8 @@ func (c *campaign) awaitClients() {
 	c.Listened = true
 }
 
-// finish performs the action that ends the attempt.
+// finish performs the action with which Candidate.Next ends a backup's attempt to replace its
+// primary. reason explains a pause, and is empty if that is routine.
 //
 // It returns a result if this replica is now the primary, an error if the incarnation must end, and
 // nil, nil if the backup should replicate again.
@@ -200,6 +207,7 @@ func (c *campaign) finish(action lifecycle.CandidateAction, reason string) (*ele
 		// This replica is quarantined.
 		return nil, in.awaitPromotion(epoch)
 	case lifecycle.Abstain:
+		// Too few peers and clients have confirmed the primary's failure.
 		return nil, c.abstain()
 	}
 
@@ -233,9 +241,12 @@ func (c *campaign) abstain() error {
 	return context.Cause(c.in.ctx)
 }
 
-// elect asks the store for the primary role.
+// elect asks the store to make this backup the primary, once the backup has concluded that the
+// primary has failed. It returns a result if it has won, an error if the incarnation must end, and
+// nil, nil if the backup should replicate again.
 //
-// Its results are those of finish.
+// IsRecovering means that this replica has restarted from its journal, and has yet to catch up with
+// a primary.
 func (c *campaign) elect() (*electionResult, error) {
 	in := c.in
 	view := c.View
@@ -245,20 +256,24 @@ func (c *campaign) elect() (*electionResult, error) {
 			"clients", c.Clients.Total)
 	}
 
-	if in.n.store.Check(view) != nil { // usually a peer has just won; the next read shows if the store is stale
+	// Check fails if this replica has learned of a later record than view, usually because a peer
+	// has just won. The next attempt reads the store again.
+	if in.n.store.Check(view) != nil {
 		return nil, c.pause(nil)
 	}
 
-	// An operator has accepted a journal that ends below its watermark. Record that loss first,
-	// because the election makes the watermark, its only evidence, obsolete.
+	// This journal ends before the position that the store has recorded for it (the watermark), and
+	// an operator has accepted the loss. Record that first. The election invalidates the watermark,
+	// so after a crash nothing else would show that writes were lost.
 	if in.acceptedStale.Load() && in.m.IsRecovering() {
 		if err := in.acceptLoss(c.ctx, view.Epoch, view.Epoch+1); err != nil {
 			return nil, c.pause(err)
 		}
 	}
 
-	// A copied journal may lack the move of a slot to another shard, and no peer can supply it. A
-	// forced recovery suspends the slots, so that two shards do not serve the same one.
+	// With soleCopy, the journal's directory is a copy, which may be old, and there is no in-sync
+	// peer to compare it with. It may still list a slot that has since moved to another shard.
+	// Forced makes the group suspend its slots, so that two shards do not serve the same one.
 	if in.soleCopy.Load() && in.m.IsRecovering() {
 		isForced := func(g election.Group) bool { return g.Forced }
 		if err := in.configure(c.ctx, view.Epoch, record.Forced(true), isForced); err != nil {

@@ -16,8 +16,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// fetchState obtains a joiner's state from its own journal, or from the donor that the primary has
-// named. Later entries arrive on the replication stream.
+// fetchState obtains a joiner's state from its own journal, or else from a donor. w is the message
+// with which the primary has accepted the joiner and named the donor, and start lists where the
+// group's epochs begin. timer cancels ctx if the transfer stalls. Later entries arrive on the
+// replication stream.
 func (in *incarnation) fetchState(
 	ctx context.Context, timer *transfer.StallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
 ) (state *joinState, err error) {
@@ -39,8 +41,8 @@ func (in *incarnation) fetchState(
 		return nil, err
 	}
 
-	// Prefer the journal, which saves the transfer of a checkpoint. That is possible only if the
-	// group's log continues it.
+	// Prefer the journal, which saves the transfer of a checkpoint. That is impossible if it ends
+	// with entries that the group has dropped in a failover; diverged counts those.
 	diverged := compareJournal(log, start)
 	err = errJournalAhead
 	if diverged.entries == 0 {
@@ -61,7 +63,9 @@ func (in *incarnation) fetchState(
 
 	// Fetch a checkpoint. It must cover the entries that the primary no longer retains.
 	in.abandonRestart()
-	in.n.joins.avoidDonor(w.GetDonor()) // cleared if the transfer succeeds
+
+	// Assume that this donor fails, so that the next attempt asks for another. Success undoes that.
+	in.n.joins.avoidDonor(w.GetDonor())
 	staged, err := in.fetchCheckpoint(ctx, timer, w.GetDonorAddr(), &pb.FetchCheckpointRequest{
 		Group: w.GetGroup(), Replica: in.self.Name, Incarnation: in.self.Incarnation, Epoch: start.GetEpoch(),
 		ExecutedAtLeast: w.GetRetainedAbove(),
@@ -118,13 +122,16 @@ func (in *incarnation) catchUp(
 		return nil, errNoUsableJournal
 	}
 
-	// Streams that could not be resumed from the journal would fail again. Additional indexes may
-	// exceed the quota, and only a checkpoint can be measured before it is restored.
+	// If an earlier attempt could not resume a streaming handler, the same journal would fail
+	// again. And if this release has indexes that the primary lacks, the state may exceed this
+	// replica's quota. Only a donor's checkpoint can be measured before it is restored.
 	if !in.n.unresumed.isEmpty() || in.hasAdditionalIndexes() {
 		return nil, errNoUsableJournal
 	}
 
-	if in.n.crashes.isLooping() { // the donor's checkpoint avoids replaying the poison entry
+	// One entry of this journal has crashed the process repeatedly. With the donor's checkpoint,
+	// this replica need not execute it.
+	if in.n.crashes.isLooping() {
 		in.n.crashes.clearRecord()
 		return nil, errNoUsableJournal
 	}
@@ -152,7 +159,8 @@ func (in *incarnation) catchUp(
 		return nil, err
 	}
 
-	// The result must reach the entries that the primary sends on the replication stream.
+	// The primary can send only the entries after RetainedAbove, so Join fails if the log ends
+	// earlier. deferred is a checkpoint that a passive backup keeps to restore later, or nil.
 	backup, absent, err := rec.Join(start, orderstate.OrderNum(w.GetRetainedAbove()))
 	if err != nil {
 		if deferred != nil {
@@ -162,7 +170,7 @@ func (in *incarnation) catchUp(
 	}
 
 	in.log.Info("catching up from journal", "order_num", backup.Last())
-	in.feedPrefix(rec, log)
+	in.feedPrefix(rec, log) // reads the entries that are not in memory again, to execute them
 	return &joinState{backup, rec.Prefix, deferred, absent}, nil
 }
 

@@ -38,7 +38,8 @@ func (in *incarnation) resolveMismatches() {
 			return
 		}
 
-		// Each comparison costs the primary a snapshot, so routine ones are spaced out.
+		// Each comparison costs the primary a snapshot, so space them out unless this backup is
+		// quarantined. It is not if the method's earlier mismatches have left the state equal.
 		for !in.m.Quarantined() && in.n.clock()-ended < max(member.PollInterval, transferSpacing*took) {
 			if in.pause(member.RetryInterval/2) != nil {
 				return

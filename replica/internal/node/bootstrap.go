@@ -31,24 +31,31 @@ func (in *incarnation) bootstrapState(view election.State, group election.Group)
 	return nil
 }
 
-// initialProtocol returns the protocol of the group that this replica is about to create in place
-// of view.Group, which may be zero. Only finalize-upgrade may end the chance of a rollback, so it
-// is the newest one only for the first group of a new service.
+// initialProtocol returns the protocol version of the group that this replica is about to create.
+// view.Group is the group that it replaces, or zero.
+//
+// A build supports its newest protocol and the previous one. Once a group uses the newest, the
+// previous release can no longer run it, and only an operator may decide that (finalize-upgrade).
+// So only the first group of a new service chooses the newest protocol by itself.
 func (in *incarnation) initialProtocol(view election.State) (uint32, error) {
 	newest := in.n.config.Protocol
 
-	// A replacement ignores the other shards. One that is already finalized must not finalize this
-	// one, and one whose record is damaged must not prevent a restore.
+	// A group that replaces another, or restores a snapshot (recovered), takes the earliest
+	// protocol that is not below that of its data or of the replaced group. It ignores the other
+	// shards: they may be upgraded already, or have a damaged record that would block the restore.
 	isReplacement := !view.Group.IsZero() || in.n.recovered != nil
 	if isReplacement {
 		protocol := max(wire.EarliestSupported(newest), in.n.recovered.GetProtocol())
-		if !view.Group.Reserved { // a reservation only has the protocol of understudyctl
+
+		// A reserved record is only a placeholder, with the protocol of the tool that wrote it.
+		if !view.Group.Reserved {
 			protocol = max(protocol, min(view.Group.Protocol, newest))
 		}
 		return protocol, nil
 	}
 
-	// With a later protocol than the other shards, this one could never return its slots to them.
+	// A new shard takes the earliest protocol of the other shards. With a later one, it could never
+	// return its slots to them.
 	inherited, err := in.serviceProtocol(view)
 	switch {
 	case err != nil:

@@ -45,13 +45,18 @@ type installation struct {
 	resync   *member.Resync // a backup replaces its state once it has executed the same entries
 }
 
-// install is the only way in which a state reaches the service. It restores the checkpoint before
-// it commits it, so the journal keeps the old state until the new one has proved usable. A cold
-// backup does not restore its first state; install then returns the checkpoint for it to hold.
+// install loads the checkpoint s into the service; no state reaches the service in another way. It
+// validates s (how.prepare), restores it, and only then stores it in the journal (how.commit),
+// which thus keeps the old state until the new one has proved usable.
+//
+// A cold backup is a passive one that postpones the restore until it takes over. For it, install
+// returns the checkpoint to keep. A passive backup restores a kept checkpoint with another call, in
+// which how.deferred is set.
 func (in *incarnation) install(
 	ctx context.Context, s *transfer.Staged, how installation,
 ) (unrestored member.Staged, err error) {
-	// Even a cold backup must restore to take over, to resolve a mismatch, or to restore a group.
+	// Even a cold backup must restore now to take over (deferred), to replace its state after a
+	// mismatch (resync), or to create a group from a snapshot file (recovering).
 	isNeededNow := how.deferred || how.resync != nil || in.recovering.Load()
 	isCold := in.n.config.Standby == member.Cold && !isNeededNow
 
@@ -66,11 +71,12 @@ func (in *incarnation) install(
 	case err != nil:
 		// The checkpoint was refused.
 	case isCold:
-		// No stream is resumed now, so forget earlier failures. Only the size is needed, for the
-		// quota.
+		// Restore nothing, and only measure the checkpoint for the state quota. Also forget the
+		// streaming handlers that an earlier checkpoint has failed to resume.
 		in.n.unresumed.record(nil)
 		err = in.measureHeld(ctx, how.timer, c)
 	case how.resync != nil:
+		// The backup is executing the log, and must first reach the checkpoint's last entry.
 		err = in.restoreAtEntry(ctx, how.resync, c.Header, restore)
 	default:
 		err = in.restoreNow(ctx, how.timer, restore)

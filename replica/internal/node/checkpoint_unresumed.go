@@ -87,8 +87,9 @@ func excludeUnresumed(ctx context.Context, m *member.State, req *pb.FetchCheckpo
 	return m.Executor.ExcludeStreams(req.GetUnresumedMethods())
 }
 
-// abortUnresumed aborts the streams that this primary could not resume. It cannot run before the
-// primary serves, because an inherited turn may hold their keys until its side effect has ended.
+// abortUnresumed aborts the streaming calls whose handlers this new primary could not resume from
+// its checkpoint. It must run after the primary has begun to serve: an abort locks the call's keys,
+// which a handler of the previous epoch may hold until then, waiting for its side effect.
 func (p *primaryLoop) abortUnresumed() {
 	in := p.in
 	for {
@@ -96,19 +97,22 @@ func (p *primaryLoop) abortUnresumed() {
 		if len(in.machine.UnresumedStreams()) == 0 {
 			break
 		}
-		if closedWithin(member.RetryInterval, p.primary.Ctx.Done()) { // a handover is in progress
+
+		// The primary orders no abort during a handover. Retry, unless the epoch ends.
+		if closedWithin(member.RetryInterval, p.primary.Ctx.Done()) {
 			return
 		}
 	}
 
-	// This replica's streams now count as correct, unless it was deposed meanwhile and must take
-	// those of its successor.
+	// The aborts are in the log, so clear the mark that this replica's streams may differ from the
+	// group's. That fails if it was deposed meanwhile, and must take its successor's streams.
 	if !p.primary.Reaper.AcceptStreams() {
 		return
 	}
 	in.n.unresumed.record(nil)
 
-	// A restart from the old checkpoint would need an operator to accept the same loss again.
+	// Replace the checkpoint. After a restart from it, the same handlers would fail to resume, and
+	// an operator might have to accept the loss of their writes again.
 	if in.n.hasJournal() {
 		at, _ := in.m.CheckpointDue()
 		if _, err := in.writeCheckpoint(at, false); err != nil && in.ctx.Err() == nil {

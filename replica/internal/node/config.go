@@ -77,7 +77,9 @@ type Config struct {
 func (c *Config) checkCompatible(view election.State) error {
 	_, levelErr := understudy.ParseLevel(view.Group.Level)
 	switch g := view.Group; {
-	case !g.Reserved && !wire.Supports(c.Protocol, g.Protocol): // a reservation has no state to misread
+	case !g.Reserved && !wire.Supports(c.Protocol, g.Protocol):
+		// This build would misread the group's data. A reserved record is exempt: it is a
+		// placeholder during a restore, and has no data.
 		return incompatibleProtocol(c.Protocol, g.Protocol)
 	case c.Development && !g.Development: // it could become the primary of production's data
 		return &IncompatibleError{Field: "mode", Local: "development", Group: "production",
@@ -92,7 +94,10 @@ func (c *Config) checkCompatible(view election.State) error {
 	case !record.Durability(durabilityOf(c.Journal)).Satisfies(g.Durability):
 		// Its acknowledgements would promise more than its journal can keep.
 		return &IncompatibleError{Field: "durability", Local: durabilityOf(c.Journal), Group: g.Durability}
-	case g.Development && !c.Development && !view.IsDown(): // an operator may replace a group that is down
+	case g.Development && !c.Development && !view.IsDown():
+		// Development replicas discard such a group once it is down, so it must not receive
+		// production data. If it is down already, this replica may start, so that an operator can
+		// use it to replace the group.
 		return &IncompatibleError{Field: "mode", Local: "production", Group: "development",
 			text: "replica: the group was created with WithDevelopment, so its state is disposable; add that option, " +
 				"or stop its replicas and run understudyctl snapshot restore or replace-group"}

@@ -134,8 +134,10 @@ func (in *incarnation) startJournal() {
 	}
 }
 
-// raiseDurability records a stronger durability once all replicas have it. Only a serving primary
-// without retained members knows that their journals also hold every acknowledged entry.
+// raiseDurability runs for the whole incarnation, and raises the durability in the group's record
+// once all replicas have a stronger one, for example after a rolling change from disk.Async to
+// disk.Sync. A recovery then trusts the journals to have every acknowledged write. Only the serving
+// primary knows whether they do, so only it makes the change.
 func (in *incarnation) raiseDurability() {
 	for in.awaitTick(time.Second) == nil {
 		view := in.m.View()
@@ -151,7 +153,7 @@ func (in *incarnation) raiseDurability() {
 			continue
 		}
 
-		// After a power failure, a recovery would trust a journal that lacks acknowledged writes.
+		// A failed journal, or that of a retained member, may lack acknowledged writes.
 		if in.hasJournalFailed() || len(in.m.Status().Retained) > 0 {
 			continue
 		}

@@ -98,8 +98,12 @@ type comparison struct {
 	requested bool               // by the backup, after a mismatch
 }
 
-// compare runs a comparison. The backups pause, the primary samples its state, and the backups
-// execute up to the same entry and sample theirs.
+// compare runs at the primary, and compares its state with that of each backup in c. The backups
+// pause, the primary samples its state, and the backups execute up to the same entry and sample
+// theirs. A sample is a snapshot, or the replies to the read-only calls in c.
+//
+// c.requested means that a single backup has asked for the comparison, after a mismatch. Otherwise
+// an operator has.
 func (in *incarnation) compare(
 	ctx context.Context, primary *member.Primary, c comparison,
 ) (*pb.CompareResponse, error) {
@@ -108,7 +112,9 @@ func (in *incarnation) compare(
 	defer context.AfterFunc(primary.Ctx, cancel)()
 
 	backups, pausedAt := in.pauseBackups(ctx, primary.Epoch, c.backups)
-	if c.requested && backups[0].err != nil { // a snapshot would block calls for nothing
+
+	// If the only backup has failed to pause, a snapshot would block calls for nothing.
+	if c.requested && backups[0].err != nil {
 		return nil, backups[0].err
 	}
 
@@ -144,8 +150,8 @@ func (in *incarnation) compare(
 	for _, b := range backups {
 		result := b.result(c.reads, sums)
 
-		// Naming the rows needs another transfer. A requesting backup only needs to know if any
-		// differ.
+		// For an operator, name the rows that differ, if the sample has tables (Rows). That needs
+		// another transfer, and a requesting backup only needs to know whether any differ.
 		if len(result.Differences) > 0 && sample.Rows != nil && !c.requested {
 			result.Differences[0] += b.describeRows(sample)
 		}
@@ -286,7 +292,9 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	}))
 }
 
-// hashAt samples the state of a paused backup at the requested entry, and resumes execution.
+// hashAt is a backup's part in a comparison with the primary's state. It lets the paused backup
+// execute up to the entry that req names, takes a sample there (a snapshot, or the replies to req's
+// read-only calls), resumes execution, and returns the sample with its hashes.
 func (p *peerServer) hashAt(
 	ctx context.Context, m *member.State, pause *member.Resync, req *pb.HashStateRequest,
 ) (sums [][]byte, sample executor.Sample, _ error) {
@@ -301,7 +309,7 @@ func (p *peerServer) hashAt(
 	atEntry := pause.Inspect
 	requested := req.Digest != nil
 	if requested {
-		atEntry = pause.AtEntry
+		atEntry = pause.AtEntry // like Inspect, but also restarts the comparison of digests
 	}
 	err = atEntry(ctx, orderstate.OrderNum(req.GetOrderNum()), func() {
 		sample, sampleErr = m.Executor.Sample(ctx, reads, req.GetTime())
@@ -317,7 +325,10 @@ func (p *peerServer) hashAt(
 	if sampleErr == nil {
 		sums, sampleErr = sample.Sums(progressWriter(ctx.Err))
 	}
-	if sampleErr != nil && requested && ctx.Err() == nil { // without a hash it differs, and is replaced
+
+	// After a mismatch, a state that cannot be hashed must be replaced. Return no hashes, which the
+	// primary counts as a difference. An error would only make this backup retry the comparison.
+	if sampleErr != nil && requested && ctx.Err() == nil {
 		m.Log.Info("cannot hash the state for a comparison", "err", sampleErr)
 		return nil, executor.Sample{}, nil
 	}

@@ -52,20 +52,21 @@ const maxPeerMessage = member.MaxQueueBytes + wire.MaxMessage + 1<<20
 // ErrNotRunning rejects a call that arrives before Serve has started an incarnation.
 var ErrNotRunning = status.Error(codes.Unavailable, "understudy: replica is not running")
 
-// PreVote implements pb.PeerServer.
-//
-// It reports this replica's identity, epoch and connection to the primary. The request may also ask
-// it to reject older stores (see Reattach), or to ping the candidate for a handover.
+// PreVote implements pb.PeerServer. It answers a peer's poll with this replica's identity, epoch
+// and connection to the primary. The request may also ask for a fence or a ping, described below.
 func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.PreVoteResponse, error) {
 	in := p.n.current()
 	if in == nil {
 		return nil, ErrNotRunning
 	}
 
-	// A fence is permanent, so accept one only from this replica's own group.
+	// When an operator moves the group to a new etcd (see Reattach), that store gets the next
+	// generation number. A fence makes this replica reject the stores of earlier generations; 0
+	// requests none. It is permanent, so accept it only from this replica's own group.
 	var generation int64
 	if group := req.GetGroup(); group != 0 && group == p.n.store.Known().Group {
-		// Fence first, so that the response covers every election in the old store that counts.
+		// Fence before building the response. Otherwise the old store could elect this replica in
+		// between, and the sender would not learn of that epoch.
 		var err error
 		if generation, err = in.m.Fence(ctx, req.GetFenceGeneration()); err != nil {
 			return nil, err
@@ -73,7 +74,8 @@ func (p *peerServer) PreVote(ctx context.Context, req *pb.PreVoteRequest) (*pb.P
 	}
 	resp := in.m.PreVote(req)
 
-	// A new process at a member's address must not answer for that member.
+	// Before a handover, the primary asks each member whether it reaches the successor, given as an
+	// incarnation or 0. A new process at a member's address must not answer for that member.
 	successor := req.GetSuccessor()
 	asksForPing := successor != 0 && in.m.CheckGroup(req.GetGroup()) == nil
 	if asksForPing && req.GetRecipient() == in.self.Incarnation {

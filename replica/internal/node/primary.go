@@ -119,10 +119,12 @@ func (p *primaryLoop) nullMessageLoop() {
 	for {
 		select {
 		case <-p.primary.NullDue():
+			// Entries must be sent now, for example because a reply waits for the backups.
 			runtime.Gosched() // let runnable calls be ordered first, to batch them
 			linger.Stop()
 			p.primary.SendNull()
 		case <-p.primary.Backups.RelayDue:
+			// A request is queued for relay. Wait briefly, so that others can share its message.
 			linger.Reset(relayDelay)
 		case <-linger.C:
 			p.primary.SendNull()
@@ -130,7 +132,9 @@ func (p *primaryLoop) nullMessageLoop() {
 			// The timer runs only while entries are unsent, so that an idle primary does not wake.
 			idle.Reset(0)
 		case <-idle.C:
-			// An entry is sent once two consecutive checks have found it unsent.
+			// Clients normally reflect the entries to the backups, but an idle client does not. The
+			// call sends an entry that two consecutive checks have found unsent, and reports
+			// whether another check is needed.
 			if p.primary.SendNullIfIdle() {
 				idle.Reset(idleInterval / 2)
 			}
@@ -147,8 +151,9 @@ func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
 		return
 	}
 
-	// Once an outcome is unknown, the joiner may be eligible for election. A later failure must not
-	// count as definite, or the primary would stop waiting for its acknowledgements.
+	// A write to the store that got no response (an unknown outcome) may have committed, so that
+	// the joiner can be elected. Keep reporting that error even if a retry fails definitely, or the
+	// primary would stop waiting for the joiner's acknowledgements.
 	var unknown error
 	for {
 		err := p.addInSync(bs.Member)
@@ -158,6 +163,8 @@ func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
 		if err != nil && unknown != nil { // an earlier attempt may have committed
 			err = unknown
 		}
+
+		// FinishAdd returns false if the store has not answered and the joiner is still connected.
 		if bs.FinishAdd(err) {
 			return
 		}
@@ -232,12 +239,14 @@ func (p *primaryLoop) timeLoop() {
 	}
 }
 
-// maintenanceLoop drops failed joiners, aborts abandoned streams and expires sessions, none of
-// which needs the store. While the group is not steady, it runs more often and wakes the loops that
-// do.
+// maintenanceLoop runs for a primary's whole epoch. It drops failed joiners, aborts abandoned
+// streams and expires sessions, none of which needs the store.
 func (p *primaryLoop) maintenanceLoop(readDue, checkDue chan struct{}) {
 	interval := min(member.RetryInterval, p.in.m.Timeouts().Heartbeat()) / 2
 	for {
+		// The group is steady while all backups answer promptly and no change of its members is
+		// pending. Otherwise an eviction may be near, so sleep only briefly, and wake the loops
+		// that read the store (readDue) and evict backups (checkDue).
 		if !p.primary.SleepIfSteady() {
 			signal(readDue)
 			signal(checkDue)

@@ -18,8 +18,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
-// Handover makes another replica the primary. If raise specifies settings, the group switches to
-// them with the handover.
+// Handover transfers the primary role from this replica to the named backup, or to the best one if
+// to is empty. raise holds the group's settings that change with the handover, such as the
+// protocol, or is zero.
 func (n *Node) Handover(ctx context.Context, to string, raise election.Group) error {
 	in := n.current()
 	if in == nil {
@@ -229,9 +230,11 @@ func (p *primaryLoop) commitHandover(
 	}
 }
 
-// resolveHandover steps down or resumes serving, depending on the result of commitHandover. While
-// the outcome is unknown the primary orders nothing, because the successor may own the next order
-// numbers.
+// resolveHandover ends a handover, given the result of the store transaction that names the
+// successor. The primary steps down if that has committed, and resumes serving (Abort) if not.
+//
+// A transaction without a response (an unknown outcome) may still commit. The primary orders
+// nothing until it has ruled that out, because the successor may own the next order numbers.
 func (p *primaryLoop) resolveHandover(err error) error {
 	commitErr := err // from the second round on, err is the result of the cancellation below
 	for {
@@ -246,7 +249,8 @@ func (p *primaryLoop) resolveHandover(err error) error {
 			return err
 		}
 
-		// This no-op write cancels the handover: after it, the delayed transaction cannot commit.
+		// The transaction commits only if the in-sync set has not been written since it was read.
+		// Adding this replica again therefore cancels it, or returns ErrDeposed if it is too late.
 		if err = p.addInSync(p.in.self); err == nil {
 			p.primary.Handover.Abort()
 			return fmt.Errorf("replica: handover was not committed: %w", commitErr)
@@ -259,11 +263,9 @@ func (p *primaryLoop) resolveHandover(err error) error {
 	}
 }
 
-// resign hands over before a primary stops. Even if that fails, the primary orders nothing more,
-// and a backup takes over by election.
-//
-// While mayWait reports true, the timeout is suspended during a side effect: the backups wait for
-// its result too, and a successor would have to repeat it.
+// resign hands over before a primary stops, and does nothing at a backup. Even if the handover
+// fails, the primary orders nothing more, and a backup takes over by election. mayWait reports
+// whether the stop's deadline leaves time to wait for user code.
 func (in *incarnation) resign(mayWait func() bool) {
 	primary := in.m.ServingPrimary()
 	if primary == nil {
@@ -271,11 +273,14 @@ func (in *incarnation) resign(mayWait func() bool) {
 	}
 	primary.Handover.MarkStopping()
 
+	// If there is a choice of successors, find out which ones the other members can reach.
 	var pings membership.Pings
-	if len(primary.Backups.InSyncBackups()) > 1 { // otherwise there is no choice
+	if len(primary.Backups.InSyncBackups()) > 1 {
 		pings = (&primaryLoop{in, primary}).pingSuccessors(in.ctx, "")
 	}
 
+	// Suspend the timeout during a side effect, which a successor would have to repeat. That is
+	// useless if a failed member keeps new entries, such as its result, from becoming stable.
 	ctx, cancel := withIdleTimeout(in.ctx, in.m.Timeouts().Step(), func() bool {
 		return mayWait() && in.machine.InSideEffect() && in.m.MayStabilize()
 	})
@@ -300,7 +305,10 @@ func (in *incarnation) resign(mayWait func() bool) {
 	}
 
 	in.log.Info("handed over before stopping", "to", to.String())
-	if isRetained { // the successor needs this replica's acknowledgements until its log has ended
+
+	// While this replica is in-sync, no entry becomes stable without it. It therefore continues as
+	// a backup, and acknowledges the successor's last entries before it exits.
+	if isRetained {
 		primary.Handover.StepDown()
 	}
 }

@@ -11,9 +11,11 @@ import (
 // maxPendingRenewals limits concurrent renewals. Each times out after one confirmation.
 const maxPendingRenewals = 4
 
-// leaseLoop confirms the primary with linearizable reads of the store. While the group is steady,
-// the backups' echoes renew the lease, and rare reads only detect an outage. Reads may overlap, so
-// that a slow store causes no lapse. A failed read is retried sooner.
+// leaseLoop renews the primary lease by reading the store, until the epoch ends. Reads may overlap,
+// so that a slow store does not let the lease expire.
+//
+// While all backups answer promptly (the group is steady), their answers renew the lease, and rare
+// reads suffice to detect an outage of the store. unsteady signals the end of that state.
 func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 	outstanding := make(chan struct{}, maxPendingRenewals)
 	failed := make(chan struct{}, 1)
@@ -64,11 +66,6 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 // renewLease reads the current primary from the store, and extends the lease or steps down. It
 // returns false if the attempt should be retried. Of overlapping reads, the one that started last
 // determines the lease.
-//
-// After a lapse of these reads that echoes did not cover, the primary may have been deposed, and a
-// rolled-back store could still name it. Any successor is an in-sync replica, so the lease is
-// renewed only after each of those has reported its store version or is no longer registered, or
-// once the silent replicas are too few to have served.
 func (p *primaryLoop) renewLease() bool {
 	start := p.in.n.clock()
 	known := p.in.n.store.Known()
@@ -87,14 +84,21 @@ func (p *primaryLoop) renewLease() bool {
 		return true
 	}
 
-	// Confirm has refused because the reads have lapsed. Ask the peers, and then confirm again.
+	// Confirm has refused, because this primary has been out of contact with the store for too
+	// long. Meanwhile a successor may have been elected, and a restore of etcd may have erased that
+	// election. So ask the peers for the newest record that they have seen. Either the silent peers
+	// must be too few to have served (pollEnoughPeers), or every registered in-sync peer must
+	// respond (pollStoreVersions).
 	if !p.pollEnoughPeers() && !p.in.pollStoreVersions() {
 		return false
 	}
+
+	// The responses update Known. If a peer has seen a later epoch or in-sync set, the read above
+	// may be stale, and must be repeated.
 	if now := p.in.n.store.Known(); now.Epoch != known.Epoch || now.InSyncRevision != known.InSyncRevision {
-		return false // a peer knows a newer version; check the store against it
+		return false
 	}
-	return p.primary.Confirm(start, true)
+	return p.primary.Confirm(start, true) // true: the peers have been asked
 }
 
 // readPrimaryKey reads the primary and its epoch from the store, and records whether that worked.

@@ -64,7 +64,9 @@ func (in *incarnation) recordFinalWatermark(ctx context.Context) {
 	}
 }
 
-// recordWatermark writes the end of the journal to the store if no other replica is in-sync.
+// recordWatermark writes the journal's last order number, the watermark, to the store if no other
+// replica is in-sync. After a restart, such a replica has no peer to compare its log with. The
+// watermark then reveals a journal that was replaced by an older copy.
 func (in *incarnation) recordWatermark(ctx context.Context, view election.State) error {
 	w := election.Watermark{Member: in.self, OrderNum: uint64(in.m.LastDurable())}
 	hasOnlyJournal := in.n.hasJournal() && isOnlyInSync(view, in.self)
@@ -78,7 +80,7 @@ func (in *incarnation) recordWatermark(ctx context.Context, view election.State)
 
 	// A watermark above the synced entries would make an intact journal look stale at a restart.
 	if j := in.n.config.Journal; j.Durability() == journal.Async {
-		// The entries must survive a power failure, however slow the disk is. This forces a sync.
+		// The journal already lists this incarnation, so adding it again only forces a sync.
 		if err := journalIO(ctx, func() error { return j.AddIncarnation(in.self.Incarnation) }); err != nil {
 			return err
 		}

@@ -19,11 +19,12 @@ type quotaWatch struct {
 	warned, full bool // since the state was last well below the quota
 }
 
-// tick logs once when the state approaches the quota, and once when it reaches it.
+// tick logs once when the state approaches the quota, and once when it reaches it; w.warned and
+// w.full record those messages. The watchdog calls it every second.
 func (w *quotaWatch) tick() {
 	w.ticks++
 	if w.ticks%quotaReadTicks == 0 {
-		w.in.n.RefreshStateQuota()
+		w.in.n.RefreshStateQuota() // the memory limit of the process may have changed
 	}
 
 	switch s := w.in.machine.State(); {

@@ -16,9 +16,13 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// openJournal loads the quarantine and the proof from the replica's own journal, and recovers the
-// journal if step says so. It must be called before register.
+// openJournal reads the replica's own journal at the start of an incarnation. If step is
+// StartRecover, it also restores the state, and sets in.recovery if that succeeds.
+//
+// It must precede register, which publishes the journal's proof: its last stable entry. A primary
+// whose log lacks that entry has lost acknowledged writes.
 func (in *incarnation) openJournal(view election.State, contents journal.Contents, step lifecycle.StartStep) error {
+	// Show the progress in the status. The reports continue only if the state is recovered.
 	in.beginRestart()
 	in.startReason.Store(new("it is loading its journal"))
 	defer func() {
@@ -46,6 +50,9 @@ func (in *incarnation) openJournal(view election.State, contents journal.Content
 	}
 
 	err = in.recoverOwnJournal(view, log, step.InSync)
+
+	// If this release cannot use the journal and no other replica can serve, show the cause for a
+	// while before exiting. An operator might otherwise restore a snapshot over intact journals.
 	if errors.As(err, new(*IncompatibleError)) && view.IsDown() {
 		in.reportRefusal(err)
 	}
@@ -216,8 +223,9 @@ func (in *incarnation) acceptLoss(ctx context.Context, epoch, before uint64) err
 	})
 }
 
-// configure applies a setting and reads it back, so that a repair of the store keeps it. It retries
-// until ctx is done or the store has another epoch.
+// configure writes a setting to the group's record, and reads the record until isApplied confirms
+// it. That read matters if etcd is rolled back later: this replica repairs the store from the last
+// record that it has read. configure retries until ctx is done or the store has another epoch.
 func (in *incarnation) configure(
 	ctx context.Context, epoch uint64, setting record.Setting, isApplied func(election.Group) bool,
 ) error {

@@ -130,18 +130,21 @@ func (g *poisonGuard) isSkipped(t executor.Task) bool {
 	return len(ids) > 0 && slices.Contains(ids, t.ID())
 }
 
-// Enter implements executor.Guard.
+// Enter implements executor.Guard. The executor calls it before each task, such as a call, a timer
+// or a migration, and passes id to Leave afterwards, unless it is empty.
 //
-// It records t in the journal, so that the next process can attribute a crash to it, and delays a
-// task that has crashed repeatedly. run is false if an operator has skipped t, or if the
-// incarnation ends during the delay.
+// Enter detects a task that kills every process that runs it. It writes t to the journal's crash
+// record, which the next process reads (h.previous), and delays a task that has crashed repeatedly.
+// run is false if an operator has skipped t, or if the incarnation ends during the delay.
 func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	isCall := t.Kind == executor.CallTask
 	switch h := g.history; {
 	case isCall && uint64(t.OrderNum) <= g.lastEarly.Load():
+		// The call is early: far from the end of a journal that is being replayed. A fatal call is
+		// normally near the end, so the early ones share one record, which speeds up the replay.
 		id = earlyID
 		g.enterEarly()
-	case g.mustRecord(t):
+	case g.mustRecord(t): // normally false for calls that were ordered after the restart
 		e := PoisonEntry{ID: t.ID(), Method: t.Method}
 		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
 			e.Crashes = previous.Crashes
@@ -163,7 +166,8 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	// the skipped tasks, so that a replay of its log skips them too.
 	if g.isSkipped(t) {
 		g.in.log.Warn("skipped an entry at an operator's request", "entry", t.ID(), "method", t.Method)
-		// A paused migration has no entry, and a restore replays the log of another group.
+		// The archive needs no such note for a migration, which logs nothing when it is skipped, or
+		// during a restore (recovering), which replays the log of another group.
 		if t.Kind != executor.MigrationTask && !g.in.recovering.Load() {
 			g.in.n.skipped.add(t.ID())
 		}
@@ -242,18 +246,20 @@ func (g *poisonGuard) Resume(id string) {
 	}
 }
 
-// Leave implements executor.Guard.
-//
-// It removes a task from the crash record, because the process has survived it.
+// Leave implements executor.Guard. The executor calls it when a task has ended, with the id that
+// Enter returned. It removes the task from the journal's crash record, which tells the next process
+// what was running if this one dies.
 func (g *poisonGuard) Leave(id string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	// The early calls share one record, which stays until the last of them has ended.
+	// To speed up the replay of a journal, the calls up to entry lastEarly share one record,
+	// earlyID. It stays (inEarlyPart) until the replay has reached that entry and none of them is
+	// running.
 	if id == earlyID {
 		g.runningEarly--
 	}
-	// Executed does not include the entry of the task yet.
+	// Add 1, because Executed does not include the entry of this task yet.
 	if g.runningEarly == 0 && uint64(g.in.machine.Executed())+1 >= g.lastEarly.Load() {
 		g.inEarlyPart.Store(false)
 	}

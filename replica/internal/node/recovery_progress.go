@@ -88,7 +88,8 @@ func (in *incarnation) countRestored(state io.Reader) io.Reader {
 	return io.TeeReader(state, r)
 }
 
-// restartStatus returns the progress of the restart, or nil if none is in progress.
+// restartStatus returns the progress of a restart from the journal, or nil if none is in progress.
+// A restart reads the journal, restores its checkpoint, waits for its group, and replays the log.
 func (in *incarnation) restartStatus() *RestartStatus {
 	r := in.restart.Load()
 	if r == nil || in.ctx.Err() != nil {
@@ -96,18 +97,21 @@ func (in *incarnation) restartStatus() *RestartStatus {
 	}
 
 	s := &RestartStatus{Phase: RestartReading, Elapsed: in.n.clock() - r.began, RestoredBytes: r.restored.Load()}
-	if r.refused.Load() {
+	if r.refused.Load() { // this release cannot use the journal
 		s.Phase = RestartRefused
 		return s
 	}
 
-	loaded := r.loaded.Load() // first, because it implies that there is an extent
+	// The restart sets extent once it has scanned the journal, and loaded once it has installed the
+	// checkpoint. Read them in the opposite order, so that loaded implies an extent.
+	loaded := r.loaded.Load()
 	e := r.extent.Load()
 	if e == nil {
 		return s
 	}
 
-	// Count only the journal's log. executed is below it before the restore, and may pass its end.
+	// The journal's log has the entries in (e.after, e.last]. executed is below that range before
+	// the restore, and may pass its end later.
 	executed := in.machine.Executed()
 	s.CheckpointBytes = e.checkpointBytes
 	s.Entries = uint64(e.last - e.after)
@@ -115,7 +119,7 @@ func (in *incarnation) restartStatus() *RestartStatus {
 
 	switch {
 	case s.Replayed == 0 && in.machine.InSnapshotOrRestore():
-		// Once the replay has begun, the service could only be taking a snapshot.
+		// Nothing has been replayed, so the service is in Restore and not in Snapshot.
 		s.Phase = RestartRestoring
 	case !loaded:
 		// The journal is still being read.
@@ -130,8 +134,9 @@ func (in *incarnation) restartStatus() *RestartStatus {
 	return s
 }
 
-// logRestart logs the progress of r until it ends. It omits the wait for other replicas, which can
-// take hours and has its own messages.
+// logRestart periodically logs the progress of r, a restart from the journal, and clears in.restart
+// when that is complete. A quick restart logs nothing. Neither does the wait for other replicas,
+// which can take hours and has its own messages.
 func (in *incarnation) logRestart(r *restart) {
 	logged := false
 	next := restartLogInterval

@@ -22,6 +22,9 @@ import (
 func (n *Node) Promote(ctx context.Context, force bool) error {
 	in := n.current()
 	reason := n.quarantine.Reason()
+
+	// A promotion overrides only the quarantine, and no other obstacle such as the never-primary
+	// mark. in is nil before Serve, and reason is empty without a quarantine.
 	if in != nil && !in.m.Standing().MayDefineState() {
 		return membership.IneligibleError{Standing: in.m.Standing()}
 	}
@@ -29,13 +32,15 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)
 	}
 
-	if in.recovering.Load() { // during a restore, just let the replay finish; the group is created afterwards
+	// If the mismatch occurred while restoring a snapshot file, there is no group to take over yet.
+	// Let the file's replay finish, after which this replica creates the group as its primary.
+	if in.recovering.Load() {
 		defer in.liftQuarantine()()
 		in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
 
 		// This incarnation ends with the replay, and the next one creates the group.
 		for n.current() == in && ctx.Err() == nil && in.pause(member.RetryInterval) == nil {
-			if err := in.checkReplay(); err != nil {
+			if err := in.checkReplay(); err != nil { // a new mismatch has quarantined the replica again
 				return fmt.Errorf("replica: Promote: %w", err)
 			}
 		}
@@ -78,7 +83,9 @@ func (in *incarnation) checkpointPromoted(ctx context.Context) {
 	}
 }
 
-// promote suspends the quarantine until this replica serves.
+// promote carries out an operator's promotion of this quarantined replica: it suspends the
+// quarantine, and waits until the replica serves as the primary. With force it does so even if a
+// healthy peer could serve, and asks a running primary to hand over.
 func (in *incarnation) promote(ctx context.Context, force bool) error {
 	view, err := in.n.store.Read(ctx)
 	if err != nil {
@@ -101,11 +108,11 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 
 	defer in.liftQuarantine()()
 	for in.m.ServingPrimary() == nil {
-		if err := in.checkReplay(); err != nil {
+		if err := in.checkReplay(); err != nil { // a new mismatch has quarantined the replica again
 			return err
 		}
 		if ctx.Err() != nil {
-			return errors.Join(context.Cause(ctx), err, in.m.PromotionDelay())
+			return errors.Join(context.Cause(ctx), err, in.m.PromotionDelay()) // err is from requestHandover
 		}
 
 		// Without force no request is needed: the replica campaigns, or a quarantined primary hands

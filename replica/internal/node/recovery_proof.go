@@ -31,10 +31,10 @@ func (in *incarnation) proofOf(log *wal.Log) record.Proof {
 		OrderNum: uint64(log.Synced)}
 }
 
-// proofLoop performs the actions of lifecycle.Rollback. Meanwhile the member does not serve.
-//
-// It acts when a proof shows that the group's log lacks acknowledged writes, as after the rollback
-// of a volume.
+// proofLoop handles the discovery that this replica was elected with a log that lacks acknowledged
+// writes, for example because its volume was restored from a backup. The evidence is a proof: a
+// stable entry that another replica has found in its journal, and has published in the store.
+// AwaitProof blocks until this log lacks such an entry. The member does not serve meanwhile.
 func (in *incarnation) proofLoop() {
 	for {
 		r, err := in.m.AwaitProof(in.ctx)
@@ -54,8 +54,10 @@ func (in *incarnation) proofLoop() {
 			// The group then stays stopped even if the replica that has the proof exits.
 			in.recordProof(in.ctx, r.View, proof)
 		case lifecycle.Resign:
-			// A primary without a working journal keeps running. Its memory may hold the only copy
-			// of the writes since the fork, and an operator has yet to choose a history.
+			// End the incarnation, so that another takeover can wait for the missing entries. But a
+			// primary that has already served may have new writes. Without a working journal, its
+			// memory may be their only copy, so it keeps running until an operator chooses a
+			// history.
 			keepsState := in.n.hasJournal() && !in.m.HasJournalFailed()
 			if r.TakingOver || keepsState {
 				in.end(errGroupRolledBack)

@@ -115,8 +115,13 @@ func (r *reattachment) readStore(ctx context.Context) (err error) {
 	return nil
 }
 
-// poll fences all replicas at the given generation, unless it is 0, and then sets r.claim. It
-// returns the highest generation that any of them had before.
+// poll checks that this replica may write the group's record to a new etcd, and sets r.claim to
+// that record. r.stale is what that etcd holds now, and r.without names the members that the
+// operator has declared stopped.
+//
+// Each store of a group has a higher generation number than the last. poll fences every replica,
+// which then permanently rejects the stores before the given generation. With 0 it is a dry run. It
+// returns the highest generation that any replica had before, which reveals a concurrent attempt.
 func (r *reattachment) poll(ctx context.Context, generation int64) (previous int64, err error) {
 	in := r.in
 	if previous, err = in.m.Fence(ctx, generation); err != nil {
@@ -126,7 +131,7 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	q := in.versionQuery(in.m.Timeouts().Step())
 	q.Request.FenceGeneration = generation
 	responses := in.poll(ctx, q, in.others(r.stale.Replicas, view.Addressable())...)
-	members, err := r.updateClaim()
+	members, err := r.updateClaim() // members are the replicas that the old store could elect
 	if err != nil {
 		return 0, err
 	}

@@ -28,15 +28,18 @@ func (in *incarnation) run() error {
 		return err
 	}
 	view := start.View
-	in.guard.update(view)
+	in.guard.update(view) // loads the entries that an operator has chosen to skip
 
-	// A restore takes two incarnations. This one replays, and the next one creates the group.
+	// Restoring a snapshot file takes two incarnations. This one replays the file, and leaves the
+	// result in n.recovered. The next one creates the group from it.
 	if step.Action == lifecycle.StartRestore {
 		in.spawn(in.executeLoop)
 		return in.recoverOldGroup(view)
 	}
 
-	// Open an existing journal first, because the registration names its incarnation and proof.
+	// An empty journal has the group 0. Open any other before registering, because the registration
+	// names the incarnation that wrote it, and its last stable entry. in.recovery is set if the
+	// journal's state was restored.
 	if start.Journal.Group != 0 {
 		if err := in.openJournal(view, start.contents, step); err != nil {
 			return err
@@ -69,14 +72,17 @@ func (in *incarnation) run() error {
 		}
 	}
 
-	// If the primary fails before it accepts the join, the group may need this journal after all.
+	// A joiner keeps repeating the decision above until a primary accepts it. If the primary fails
+	// first, the next takeover may need this journal, so the replica must recover it instead.
 	if in.m.Status().Role == member.RoleJoining {
 		start.contents = journal.Contents{} // the join may replace the journal
 		in.spawn(start.reconsider)
 	}
 	in.n.recovered = nil // another replica is primary, and its state replaces the recovered one
 
-	// An operator's command that is still pending has succeeded only if the journal was recovered.
+	// An operator's command, such as force-recover, may have started this incarnation and be
+	// waiting for the result. Unless bootstrap has answered it, it has succeeded only if the
+	// journal was recovered.
 	if in.recovery != nil {
 		in.finishCommand(nil)
 	} else {
@@ -136,6 +142,9 @@ func (in *incarnation) executeLoop() {
 // bootstrap creates the group and serves as its first primary. old is the ID of the group to
 // replace, or 0. It returns nil if this replica should continue as a backup, because another one
 // created the group first or after a handover.
+//
+// in.n.recovered is set if the new group gets its state from a snapshot file, which the previous
+// incarnation has replayed.
 func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	protocol, err := in.initialProtocol(view)
 	if err != nil {
@@ -155,7 +164,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if old != 0 {
 		replaced := view.Group
 		if origin := in.plan.origin; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
-			// List the journal's group as replaced too, so that its clients accept the new group.
+			// The snapshot comes from yet another group, origin. List that as replaced too, because
+			// clients accept a new group only if it has replaced the one that they know.
 			replaced = replaced.Replacing(origin, election.Group{})
 		}
 		group = group.Replacing(old, replaced)
@@ -200,11 +210,13 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		in.log.Warn("replaced the group and discarded its state", "replaced",
 			fmt.Sprintf("%x", old), "group_id", fmt.Sprintf("%x", id))
 	}
+
+	// Forget the failures to load an earlier state, and answer the operator's command, if any.
 	in.n.loadFailure.Store(nil)
 	in.n.unresumed.record(nil)
 	in.finishCommand(nil)
 	in.log.Info("bootstrapped the group", "epoch", epoch, "quorum_commit", group.HasQuorumCommit())
-	if group.Durability == "" && !group.Development { // the durability never falls, so this is logged once
+	if group.Durability == "" && !group.Development { // an empty durability means no journals
 		in.log.Warn("group runs without disks; add replica.WithJournal to survive a stop of all replicas")
 	}
 
@@ -272,6 +284,7 @@ func (in *incarnation) startsWithQuorumCommit(replaced election.Group) bool {
 
 // warnIfSettingsDiffer reports the options that an existing group overrides.
 func (in *incarnation) warnIfSettingsDiffer(g election.Group) {
+	// There is no group yet, or only the placeholder that reserves its name during a restore.
 	if g.IsZero() || g.Reserved {
 		return
 	}

@@ -103,7 +103,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 			if cause := context.Cause(ctx); cause != context.Cause(parent) {
 				reason = cause
 			}
-		case <-runCtx.Done():
+		case <-runCtx.Done(): // runIncarnations has returned
 		}
 
 		close(n.stopping)
@@ -136,7 +136,8 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 // shutDown takes the replica out of its group gracefully, and calls end, which cancels runCtx, the
 // context of the incarnations. ctx is the context that Stop cancels.
 func (n *Node) shutDown(ctx, runCtx context.Context, s *grpc.Server, end func()) {
-	// A Stop whose context has ended aborts the current step, and skips the others.
+	// n.aborted ends if the user demands an immediate stop, by calling Stop with a context that has
+	// ended. That interrupts the current step, and skips the others.
 	defer context.AfterFunc(n.aborted, end)()
 
 	// The calls of stock clients can complete only while an incarnation is running.
@@ -145,12 +146,14 @@ func (n *Node) shutDown(ctx, runCtx context.Context, s *grpc.Server, end func())
 	}
 
 	if in := n.current(); in != nil && n.aborted.Err() == nil {
-		if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
+		// The last in-sync replica lets a joiner finish first, so that the state survives. If Stop
+		// has caused this shutdown (errStopped), it has already waited for that.
+		if !errors.Is(context.Cause(ctx), errStopped) {
 			n.awaitSuccessor(in)
 		}
-		n.isLeaving.Store(true)
+		n.isLeaving.Store(true) // no further incarnation may start
 		in.leave(n.stopContext(), end)
-		in.recordFinalWatermark(n.stopContext())
+		in.recordFinalWatermark(n.stopContext()) // lets the next start detect an outdated journal
 	}
 	end()
 }
@@ -158,7 +161,8 @@ func (n *Node) shutDown(ctx, runCtx context.Context, s *grpc.Server, end func())
 // runIncarnations runs successive incarnations until ctx is done or an error is fatal.
 func (n *Node) runIncarnations(ctx context.Context) error {
 	defer func() {
-		if p := n.command.Swap(nil); p != nil { // no incarnation will carry it out
+		// Fail an operator's pending command, such as a restore: no incarnation will carry it out.
+		if p := n.command.Swap(nil); p != nil {
 			p.finish(errStopped)
 		}
 	}()
@@ -169,15 +173,19 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		n.Server.SetMember(in.m)
 		n.forwarded.SetMember(in.m)
 		err := incompatibleFormat(in.run())
+
+		// If the journal has failed, this replica's memory may hold the last copy of the state.
+		// Keep it until outliveJournal has found a peer that can serve, and ends the incarnation.
 		if failure := in.journalErr.Load(); failure != nil {
 			err = *failure
-			<-in.ctx.Done() // even an evicted replica may hold the last copy; see outliveJournal
+			<-in.ctx.Done()
 		}
 
 		// A graceful stop ends with an eviction. A new incarnation would join again, and could
 		// replace the journal while the stop writes its checkpoint.
 		if n.isLeaving.Load() {
-			// The stop would otherwise discard its snapshot, although no later one can follow.
+			// End the incarnation now. If it seemed to be running, the stop could discard its
+			// snapshot in order to take a later one, which is no longer possible.
 			in.end(err)
 			<-ctx.Done()
 		}
@@ -185,13 +193,16 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		pause := member.RetryInterval
 		final := ctx.Err() != nil || isFatal(err)
 
-		// An operator's command ends with its incarnation, unless the next one completes a restore.
+		// If an operator's command has started this incarnation, finishCommand sends it the error
+		// and returns true. errRecovered is no result yet: a snapshot file has been replayed, and
+		// the next incarnation creates the group from it.
 		restoreContinues := errors.Is(err, errRecovered)
 		if !restoreContinues && in.finishCommand(err) {
 			final = false // the operator receives the error, and may try again
 		}
 
-		// Only a failure is logged, and counts towards the backoff.
+		// Only a failure is logged, and counts towards the backoff. errCommand means that an
+		// operator's command has asked for a new incarnation.
 		isPlanned := restoreContinues || errors.Is(err, errCommand)
 		if !final && !isPlanned {
 			pause = n.recordIncarnationEnd(in, err) // before close, which blocks if Restore is stuck

@@ -81,9 +81,14 @@ func (s *starter) decide() (step lifecycle.StartStep, err error) {
 	}
 }
 
-// report logs what an operator should know about a step, and returns its error.
+// report logs what an operator should know about step, the decision how this replica starts, and
+// returns the step's error.
 func (s *starter) report(step lifecycle.StartStep) error {
 	in := s.in
+
+	// step.InSync is an earlier incarnation of this replica that the store still lists as in-sync.
+	// step.Replaces is the ID of the group to discard, and s.Plan.Replaces the one that an operator
+	// has named. Each is zero if there is none.
 	joinsWhileInSync := step.Action == lifecycle.StartJoin && !step.InSync.IsZero()
 	replacesOnCommand := step.Replaces != 0 && s.Plan.Replaces != 0
 
@@ -101,7 +106,8 @@ func (s *starter) report(step lifecycle.StartStep) error {
 		in.log.During(logs.Outage).Warn("journal is from an earlier incarnation and cannot be used for a takeover",
 			"in_sync", step.InSync.String())
 	case replacesOnCommand && !s.View.Group.Reserved:
-		// A silent member may only be cut off, and still have the state that is being discarded.
+		// A silent member may only be cut off, and still have the state that is being discarded. A
+		// reserved group is a placeholder without state, and needs no warning.
 		for _, r := range s.Poll {
 			if err := r.Inconclusive(); err != nil {
 				in.log.Warn("in-sync replica does not respond; replacing its group assumes that it has stopped",

@@ -32,8 +32,8 @@ func (n *Node) Stop(ctx context.Context) error {
 		return nil
 	}
 
-	// The last in-sync replica lets a joiner finish first. If none does and there is no journal,
-	// the state ends with this process.
+	// The last in-sync replica lets a joiner finish first. AwaitSuccessor returns true if this
+	// replica is still the last one afterwards. Without a journal, the state then ends with it.
 	var last error
 	if in := n.current(); in != nil && in.m.AwaitSuccessor(ctx) && !n.hasJournal() {
 		last = ErrLastInSync

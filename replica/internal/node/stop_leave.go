@@ -20,9 +20,10 @@ const stopCheckpointTimeout = 20 * time.Second
 // because it has become the primary meanwhile.
 const maxLeaveRounds = 3
 
-// leave ends this replica's part in the group, and calls end, which stops the incarnation. It
-// leaves the journal with a checkpoint of the final state, so that the next process has nothing to
-// replay. It writes that checkpoint after end. If it fails or ctx ends, the journal keeps its log.
+// leave performs a graceful stop: it hands over if this replica is the primary, captures the final
+// state, and calls end, which stops the incarnation. It then writes that state as a checkpoint, so
+// that the next process has nothing to replay. If that fails or ctx ends, the journal keeps its
+// log.
 func (in *incarnation) leave(ctx context.Context, end func()) {
 	defer end()
 	in.resign(in.n.stopMayWait)
@@ -37,7 +38,7 @@ func (in *incarnation) leave(ctx context.Context, end func()) {
 	go func() { // Snapshot or the disk may hang
 		final, err := in.awaitFinalState(ctx)
 		end()
-		if final.state != nil {
+		if final.state != nil { // nil after an error, or if there is no log to replace
 			err = in.saveCheckpoint(final.state, func(c journal.CheckpointWriter) error {
 				return in.commitCheckpoint(ctx, c, final.at)
 			})
@@ -77,8 +78,9 @@ type closedWriter struct{}
 // Write implements io.Writer.
 func (closedWriter) Write([]byte) (int, error) { return 0, io.ErrClosedPipe }
 
-// awaitFinalState captures the state, and answers the peers until they no longer need this replica
-// (the final checkpoint rule). It captures first, because an eviction ends the incarnation.
+// awaitFinalState captures the state for the checkpoint of a graceful stop. It then stays in the
+// group while its peers need its acknowledgements for their own checkpoints (the final checkpoint
+// rule). It captures first, because the wait may end with an eviction, which ends the incarnation.
 func (in *incarnation) awaitFinalState(ctx context.Context) (finalState, error) {
 	for round := 1; ; round++ {
 		final, err := in.captureFinalState(ctx)

@@ -12,6 +12,8 @@ import (
 // register publishes this incarnation in the store. It displaces an unexpired registration of the
 // same name only if that process has provably stopped.
 func (in *incarnation) register(view election.State) error {
+	// The only in-sync replica may be serving under this name with an expired registration. Its
+	// clients could not find it if this process took the name.
 	if err := in.checkLonePrimary(view); err != nil {
 		return err
 	}

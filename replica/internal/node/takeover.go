@@ -51,10 +51,9 @@ func (in *incarnation) takeOver(e electionResult) error {
 	})
 }
 
-// prepareOrEvict sends Prepare to an in-sync peer until it responds, and performs the actions of
-// lifecycle.PeerWait in between.
-//
-// Prepare makes the peer reject older epochs and report its log, which may be longer than this one.
+// prepareOrEvict runs during a takeover, once for each in-sync peer m. It sends Prepare, which
+// makes the peer reject older epochs and report its log, which may be longer than this one. After
+// each failure, act decides whether to retry or to continue without the peer.
 func (to *takeover) prepareOrEvict(m election.Member) {
 	in := to.in
 	warned := false
@@ -65,7 +64,7 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 		}
 
 		w := to.t.PeerWait(m)
-		w.Behind = errors.Is(err, member.ErrPeerBehind)
+		w.Behind = errors.Is(err, member.ErrPeerBehind) // it lacks entries that this replica no longer has
 		w.Waited = in.m.RunTime() - began
 
 		// A wait that continues beyond the usual timeout may need an operator.
@@ -90,8 +89,9 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 	}
 }
 
-// act returns the member to send Prepare to next, or the zero value if there is none. cause is the
-// error of the last Prepare.
+// act handles an in-sync peer whose Prepare has failed with cause during a takeover, by performing
+// the actions that w chooses. It returns the member to send Prepare to next: the same peer, its new
+// incarnation, or the zero value to stop.
 func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member) {
 	for {
 		switch action := w.Next(); action {
@@ -111,7 +111,9 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 				return election.Member{}
 			}
 		case lifecycle.GiveUpPeer, lifecycle.EvictPeer:
-			// A retained peer is retried until it answers, so that it keeps its state.
+			// GiveUpPeer means that the peer is silent. Retain keeps it in-sync if the group needs
+			// its copy. Prepare is then retried, so that the peer keeps its state when it returns.
+			// EvictPeer means that it is too far behind to catch up, so it is never retained.
 			if action == lifecycle.GiveUpPeer && to.t.Retain(w.Peer) {
 				return w.Peer
 			}
@@ -178,11 +180,12 @@ func (to *takeover) adopt(m, restarted election.Member) error {
 	return err
 }
 
-// resolveAdoption repeats an addition of m whose outcome is unknown, until the outcome is known or
-// pause fails. It returns nil if the store lists m as in-sync.
+// resolveAdoption is called when a takeover has tried to add m, a peer that has restarted from its
+// journal, to the in-sync set, and the store has not responded. It repeats the write until the
+// outcome is known or pause fails. It returns nil if the store lists m as in-sync.
 //
-// The takeover must not continue meanwhile. The store could list an incarnation for which the
-// primary never waits, and which could later be elected or supply a second log.
+// The takeover must not continue meanwhile. If the write committed unnoticed, the primary would not
+// wait for m's acknowledgements, and m could later be elected without the acknowledged writes.
 func resolveAdoption(
 	ctx context.Context, store election.Election, epoch uint64, m election.Member, pause func() error,
 ) error {
@@ -200,7 +203,8 @@ func resolveAdoption(
 		case slices.Contains(view.InSync, m):
 			return nil
 		case errors.Is(err, election.ErrNotRegistered):
-			// The registration ended before the read, so no earlier attempt can commit after it.
+			// The store adds only a registered replica. m's registration ended before the read,
+			// which does not list m, so no delayed attempt can still commit.
 			return err
 		}
 

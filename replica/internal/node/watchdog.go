@@ -64,14 +64,16 @@ func (in *incarnation) watchdog() {
 	}
 }
 
-// logSlowHandlers logs the handlers that were already running at the previous call, and returns the
-// one that blocks the most.
+// logSlowHandlers logs the handlers that have been running since the watchdog's previous tick. It
+// returns the one that blocks the most, with blocksAll set if the whole replica waits for it, or
+// zero. pollTurn reports a slow method that has locked the whole state.
 func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst slowHandler) {
 	if turns := in.machine.SlowTurns(); len(turns) > 0 {
 		in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method, "keys", turns[0].Keys,
 			"in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
 		for _, t := range turns {
-			// A step that does not end prevents checkpoints and log compaction, whatever its keys.
+			// A handler that waits for a side effect (Parked) blocks only its keys, or all keys if
+			// it has none. One that keeps running also prevents checkpoints and log compaction.
 			all := !t.Parked || t.Keys == nil
 			isWorse := all && !worst.blocksAll
 			if worst.method == "" || isWorse {

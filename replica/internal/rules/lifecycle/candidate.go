@@ -83,17 +83,23 @@ const (
 	TakeOver
 )
 
-// Next returns the next action. For Pause it also returns the reason, unless that is routine.
+// Next returns the next action of a backup that has lost the primary of c.Epoch. The caller
+// performs it, records the result in c (such as a ping's outcome, or Read), and asks again. For
+// Pause it also returns the reason, unless that is routine.
 //
-// Its cases look for a reason why no election is needed. If there is none, stand decides.
+// The cases look for a reason why no election is needed. If there is none, stand decides. They
+// compare two primaries: the acknowledged one is the latest that has announced its epoch to this
+// backup, and the recorded one is that of the store's record, c.View.
 func (c Candidate) Next() (_ CandidateAction, reason string) {
 	view := c.View
 
-	// A cached record from the lost epoch or before can name this replica as a former primary.
+	// Until c.Read is set, the view is cached. If it is from the lost epoch or before, it can name
+	// this replica as a former primary.
 	isCurrent := c.Read || view.Epoch > c.Epoch
 
 	switch {
 	case view.Primary == c.Self.Member && isCurrent:
+		// This backup has received a handover, or has won an election whose response was lost.
 		return TakeOver, ""
 	case c.AcknowledgedPing == NotPinged:
 		return PingAcknowledged, ""
@@ -105,33 +111,37 @@ func (c Candidate) Next() (_ CandidateAction, reason string) {
 		// The primary has evicted this replica, and may have acknowledged writes without it.
 		return Rejoin, ""
 	case c.AcknowledgedEpoch > c.Epoch:
-		// A successor has prepared this backup since the attempt began.
+		// A successor has announced its epoch to this backup since the attempt began.
 		return Reconnect, ""
 	case view.Epoch < c.AcknowledgedEpoch: // the store was replaced or rolled back
 		return Pause, fmt.Sprintf("the store has epoch %d, older than acknowledged epoch %d", view.Epoch,
 			c.AcknowledgedEpoch)
 	case view.Primary != c.Acknowledged, c.RecordedPing == PingAnswered:
-		// The record shows an election whose winner has yet to prepare this backup.
+		// The record shows an election whose winner has yet to contact this backup. Wait for it.
 		return Follow, ""
 	case view.Epoch > c.AcknowledgedEpoch && c.RecordedPing == NotPinged:
-		// The same primary has a newer epoch, but may have failed before it prepared this backup.
+		// The same primary has a newer epoch, but may have failed before it could announce that.
 		return PingRecorded, ""
 	}
 	return c.stand()
 }
 
-// stand decides once the record has confirmed that the lost primary has no successor.
+// stand decides whether a backup runs for election, once the record has confirmed that its lost
+// primary has no successor. The caller performs each preparatory action, sets its flag (Replayed,
+// Yielded, Polled or Listened), and asks again.
 func (c Candidate) stand() (_ CandidateAction, reason string) {
 	ahead, registered := c.View.Replica(c.Ahead)
 	switch {
 	case !c.Replayed:
-		// An election may remove the only replica whose release replays the log correctly.
+		// First execute the entries that another release has accepted, to find any mismatch. An
+		// election may evict the only replica whose release executes them correctly.
 		return ReplayLog, ""
 	case c.Standing.Has(membership.Quarantined):
 		// Its output has differed from the primary's, so its state may contradict earlier replies.
 		return AwaitPromotion, ""
 	case registered && c.View.Eligible(ahead):
-		// An earlier takeover found that this peer has stable entries which this log lacks.
+		// An earlier takeover found that the peer named c.Ahead has stable entries which this log
+		// lacks. Leave the election to that peer.
 		return Pause, ""
 	case c.Standing.IsSlowToServe() && !c.Yielded && slices.ContainsFunc(c.View.Replicas, c.isActiveBackup):
 		// This replica would have to execute its backlog first, so another one can serve sooner.
@@ -140,8 +150,9 @@ func (c Candidate) stand() (_ CandidateAction, reason string) {
 		return PollPeers, ""
 	}
 
-	// An isolated backup must not depose a working primary, so it needs witnesses. Clients get one
-	// chance per attempt to respond.
+	// An isolated backup must not depose a working primary, so peers or clients must confirm the
+	// failure. Pending means that too few have, and Vetoed that a peer reaches the primary or is a
+	// safer candidate. Clients get one chance per attempt to respond.
 	switch verdict := c.Verdict(); {
 	case verdict == Pending && !c.Listened:
 		return AwaitClients, ""
@@ -158,8 +169,9 @@ func (c Candidate) isActiveBackup(r record.Replica) bool {
 	return c.View.IsInSync(r.Member) && !r.Passive && r.Member != c.View.Primary && r.Member != c.Self.Member
 }
 
-// Voters returns the registrations to poll: those of the other in-sync backups or of the processes
-// that have recovered their journals, and that of a process that has taken the primary's name.
+// Voters returns the replicas that a backup asks, before it runs for election, whether they have
+// lost the primary too. These are the other in-sync backups or the processes that have recovered
+// their journals, and a process that has taken the primary's name.
 func (c Candidate) Voters() (voters []record.Replica) {
 	for _, m := range c.View.InSync {
 		// A member whose registration has expired may still run at its last known address.
@@ -168,13 +180,14 @@ func (c Candidate) Voters() (voters []record.Replica) {
 			r, _ = c.View.Locate(m)
 		}
 
-		// The candidate has already pinged the primary itself.
+		// Skip a member without an address, this backup, and the primary, which it has just pinged.
 		if r.IsZero() || m.Name == c.Self.Name || r.Member == c.View.Primary {
 			continue
 		}
 
-		// A process that only shares a backup's name lacks its state. One with the primary's name
-		// shows that the primary has restarted.
+		// r.Is(m) means that r is m or has recovered m's journal. A process that only shares a
+		// backup's name lacks its state. One with the primary's name shows that the primary has
+		// restarted.
 		hasPrimaryName := m == c.View.Primary
 		if r.Is(m) || hasPrimaryName {
 			voters = append(voters, r)

@@ -86,12 +86,17 @@ const (
 // Forever is the Timeout of a peer that only an operator can abandon.
 const Forever = time.Duration(math.MaxInt64)
 
-// Next returns the next action.
+// Next decides what a newly elected primary does about an in-sync peer whose log it has just failed
+// to obtain with Prepare. The caller performs the action. After Force or a failed AdoptPeer, it
+// sets Forced or AdoptionFailed and asks again.
+//
+// w.Awaited means that the takeover cannot end without this peer. Retries can outlast the takeover
+// (w.Complete), if that has continued without the peer but has left it in the in-sync set.
 func (w PeerWait) Next() PeerAction {
 	_, recovered := w.Recovered()
 	timeout := w.Timeout()
 	deposed := w.View.Epoch > w.Epoch
-	consented := w.DependsOnPeers() && w.Plan.abandons(w.Peer.Name)
+	consented := w.DependsOnPeers() && w.Plan.abandons(w.Peer.Name) // an operator accepts losing its writes
 	hasNewerEpoch := deposed || w.Acknowledged > w.Epoch
 	timedOut := w.Waited > timeout
 
@@ -100,25 +105,29 @@ func (w PeerWait) Next() PeerAction {
 		// Only the successor may change the in-sync set now.
 		return ForgetPeer
 	case recovered && w.Awaited && !w.AdoptionFailed:
-		// The peer has restarted with its journal, which may have the last writes. Once the
-		// takeover no longer waits for it, it has to join instead.
+		// The peer has restarted with its journal, which may have the last writes, so its new
+		// incarnation replaces the old one in the in-sync set. Once the takeover no longer waits
+		// for it, it has to join instead.
 		return AdoptPeer
 	case deposed && timeout > w.Timeouts.Failure():
-		// This takeover cannot succeed any more, and the wait for the peer might never end.
+		// Another replica was elected, so this takeover cannot succeed. A wait of one failure
+		// timeout ends by itself, but a longer one might never end.
 		return StepDown
 	case timedOut && w.Awaited && consented && !w.Forced:
 		// The store must record the loss before the peer is dropped. After a crash in between, the
 		// next primary would not know that writes may be missing.
 		return Force
 	case w.Behind && timedOut:
-		// This replica cannot send the peer what it lacks, so retaining it would not help.
+		// The peer has responded, but lacks entries that this replica no longer has (Behind). It
+		// can only catch up by joining again.
 		return EvictPeer
 	case w.Behind && !w.NeedsSecondJournal() && !w.NeedsAllJournals():
-		// While journals are missing, even a stale peer must stay in-sync. After another crash, a
-		// takeover of the smaller set would not wait for the journal that has the last writes.
+		// Evict such a peer at once, unless the takeover still needs another peer's journal. After
+		// an eviction and another crash, the next takeover would see a smaller in-sync set, and
+		// would not wait for that journal, which may have the last writes.
 		return EvictPeer
 	case timedOut:
-		return GiveUpPeer
+		return GiveUpPeer // evicts the silent peer, unless the floor retains it
 	}
 	return RetryPeer
 }
@@ -167,9 +176,10 @@ func needsSecondJournal(view record.State) bool {
 	return view.Group.JournalsMayLag() && len(view.InSync) > 2
 }
 
-// Timeout returns how long the takeover waits for the peer. Once a replica that never restarted has
-// every acknowledged write, it waits only as long as for any failure. A recovering one gives the
-// peer time to restart, because the peer's journal may be newer.
+// Timeout returns how long a takeover waits for the log of an in-sync peer that does not respond.
+// That is normally one failure timeout. If this replica has itself restarted from its journal
+// (w.Recovering), as after a power failure, it gives the peer time to restart too, because the
+// peer's journal may be newer.
 func (w PeerWait) Timeout() time.Duration {
 	r, registered := w.View.Replica(w.Peer.Name)
 	switch {
@@ -183,13 +193,14 @@ func (w PeerWait) Timeout() time.Duration {
 	case registered && !r.Is(w.Peer): // it has restarted without its journal
 		return w.Timeouts.Failure()
 	case w.Complete, w.MinInSync <= 1:
-		// The epoch has started, or this replica may serve alone. The limits below apply.
+		// The takeover is over, or this replica may serve alone, so the next two cases do not
+		// apply.
 	case len(w.View.Replicas) < w.MinInSync:
-		// With too few replicas the new epoch would allow no write, and would supersede the peer's
-		// entries if this journal is stale.
+		// Too few replicas are registered to accept a write, so giving up gains nothing. And if
+		// this journal is outdated, the new epoch would discard the peer's later entries.
 		return Forever
 	case registered && r.Member != w.Peer:
-		// The peer has recovered its journal, and is about to be adopted.
+		// The peer has restarted with its journal. The takeover is about to ask that incarnation.
 		return Forever
 	}
 

@@ -110,11 +110,12 @@ func (p Poll) Replacement() string {
 }
 
 // CanServe reports whether one of the polled replicas, which must be eligible for election, can
-// serve the group without an operator. Only then may a replica with a failed journal exit. A
-// takeover may still need that replica's log, or wait for a lost journal.
+// serve the group without an operator. A replica whose journal has failed exits only then, because
+// its memory may hold the last copy of the state.
 func (p Poll) CanServe(view record.State) bool {
 	return slices.ContainsFunc(p, func(r Response) bool {
-		// With quorum commit, a lone backup may lack writes that only the caller still has.
+		// With quorum commit (MembersMayLag), any one backup may lack acknowledged writes. It can
+		// take over only if a second replica with an intact log responds too.
 		isSecondLog := func(other Response) bool {
 			return other.IsAlive() && other.From != r.From && !other.Standing.Has(membership.LogIncomplete)
 		}
@@ -123,6 +124,7 @@ func (p Poll) CanServe(view record.State) bool {
 			return false
 		}
 
+		// An unfinished takeover does not count: it may still need the caller's log.
 		return r.IsAlive() && r.Standing.HasGoodCopy() && r.Standing.MayLead() && !r.TakingOver
 	})
 }

@@ -47,7 +47,15 @@ const (
 	Unopposed
 )
 
-// Verdict evaluates the evidence. The table in docs/internals/protocol.md lists the cases.
+// Verdict decides whether a backup that has lost its primary (the candidate) may run for election.
+// If the candidate is merely cut off, its election would depose a working primary, and lose the
+// last writes of the clients that it cannot reach. It therefore needs witnesses: peers
+// (v.Witnesses) and clients (Clients.Witnesses) that respond, and have lost the primary too.
+//
+// Witnessed and Unopposed permit the election, and Pending means to keep waiting. TimedOut means
+// that a live primary has had time to evict the candidate. outnumbersPrimary means that the
+// candidate and its witnesses reach MinInSync, while the other members do not. The table in
+// docs/internals/protocol.md lists the cases.
 func (v PreVote) Verdict() Verdict {
 	// The primary's name is registered by the primary itself, by a process that has replaced it, or
 	// by none.
@@ -61,17 +69,17 @@ func (v PreVote) Verdict() Verdict {
 	// has restarted.
 	isCorroborated := c.Witnesses > 0 || c.Total == 0 || restarted
 
-	// Replies may not have waited for this replica or its disk. Its takeover then needs a peer's
-	// log.
+	// Replies may skip the slowest disk or, with quorum commit, the slowest backup. If that can
+	// have been the candidate, its takeover needs a peer's log.
 	diskMayLag := v.Recovering && needsSecondJournal(v.View)
 	needsPeer := diskMayLag || v.View.MembersMayLag()
 
 	switch {
-	case v.isVetoed():
+	case v.isVetoed(): // a peer reaches the primary, or is a safer candidate
 		return Vetoed
 
-	// The candidate could not finish its takeover. If it is a former primary that is cut off with
-	// its clients, it would depose each successor before that has evicted it.
+	// No peer responds, so the candidate could not finish its takeover. It would only depose a
+	// primary that may be working.
 	case registered && needsPeer && len(v.Witnesses()) == 0:
 		return Pending
 
@@ -80,9 +88,10 @@ func (v PreVote) Verdict() Verdict {
 	case v.HasMajority() && isCorroborated:
 		return Witnessed
 
-	// A calling group's primary may have failed too, and its backups would wait for this group as
-	// their witness. It can lose nothing, because it accepts only stable replies. And if the
-	// primary is still running, MinInSync forbids it to serve (the calling group rule).
+	// All clients are other replicated groups. Their primaries may have failed too, and each group
+	// would then wait for the other as its witness. Such clients lose nothing, because they accept
+	// only stable replies, and the primary has too few members left to serve (the calling group
+	// rule).
 	case c.OnlyGroups && v.outnumbersPrimary():
 		return Witnessed
 
@@ -138,18 +147,19 @@ func (v PreVote) outnumbersPrimary() bool {
 	return side >= v.MinInSync && len(v.View.InSync)-side < v.MinInSync
 }
 
-// isVetoed reports whether an in-sync peer is connected to the primary. A process that has
-// recovered a member's journal, or has taken the primary's name, has no veto.
-//
-// A candidate whose log may be incomplete also yields to any registered peer whose log may be
-// complete, including one that does not respond: that peer may have compacted the missing entries.
+// isVetoed reports whether a polled peer keeps this backup from running for election. That is so if
+// the peer is still connected to the primary, or is a safer candidate.
 func (v PreVote) isVetoed() bool {
 	for _, r := range v.Peers {
+		// Only the in-sync incarnation has a veto, not a process that has restarted under its name.
 		if !v.View.IsInSync(r.Asked.Member) {
 			continue
 		}
 
-		// A silent peer has the zero Standing, and therefore counts as safer.
+		// This backup may have restarted with a journal that lacks acknowledged writes
+		// (LogIncomplete). A running peer should then win, because it may have those writes only in
+		// a checkpoint, which a takeover cannot fetch. That includes a registered peer that has not
+		// responded, whose zero Standing passes both checks.
 		_, registered := v.View.Replica(r.Asked.Name)
 		safer := v.LogIncomplete && registered && r.Standing.HasGoodCopy() && r.Standing.MayLead()
 		if r.PrimaryConnected || safer {

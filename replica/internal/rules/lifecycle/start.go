@@ -79,7 +79,8 @@ func GroupNotDownError(group uint64, inSync []record.Member) error {
 		group, inSync)
 }
 
-// isDisposable reports whether the group is replaced as soon as it is down.
+// isDisposable reports whether this replica may discard the group without an operator's command,
+// once all its replicas have stopped. Both the replica and the group must be in development mode.
 func (s Start) isDisposable() bool {
 	return s.Development && s.View.Group.Development && s.Plan.Replaces == 0
 }
@@ -137,8 +138,11 @@ func (s Start) ToPoll() []record.Replica {
 	return nil
 }
 
-// Next returns the next step. It depends on the group in the record, and on the group that an
-// operator has allowed this replica to replace, if any.
+// Next decides how a starting replica obtains a state: it creates the group, replaces it, or enters
+// it by joining or by recovering its journal.
+//
+// g is the group in the store, or zero. old is the ID of the group that an operator's command has
+// allowed this replica to discard and replace, and is 0 in an ordinary start.
 func (s Start) Next() StartStep {
 	switch g, old := s.View.Group, s.Plan.Replaces; {
 	case g.IsZero() && old == 0:
@@ -146,6 +150,8 @@ func (s Start) Next() StartStep {
 	case g.IsZero(): // the store has lost the group to replace
 		return s.create(old)
 	case s.isDisposable():
+		// The replica and the group are in development mode. If all of the group's replicas have
+		// stopped, a new group replaces it without a command.
 		return s.replaceDisposable()
 	case g.ID == old:
 		return s.replace()
@@ -176,10 +182,11 @@ func waitToStart(reason string) StartStep { return StartStep{Action: StartWait, 
 
 func failStart(err error) StartStep { return StartStep{Action: StartFail, Err: err} }
 
-// createFirst decides for a store that has no group.
+// createFirst decides whether a starting replica creates the group, if the store has none.
 func (s Start) createFirst() StartStep {
 	// A missing record may mean that the store has lost its data. A new, empty group would then
-	// hide the loss, so NoBootstrap requires an operator's permission.
+	// hide the loss, so the option NoBootstrap requires an operator's permission (MayCreate).
+	// Journal.Group is 0 if the journal is empty.
 	switch {
 	case !s.Standing.MayDefineState():
 		return waitToStart("the group does not exist, and this replica may not become primary")
@@ -193,7 +200,7 @@ func (s Start) createFirst() StartStep {
 		// That replica is about to create the group, or serves one whose record the store has lost.
 		return waitToStart("the group does not exist, but another replica is registered")
 	}
-	return s.create(0)
+	return s.create(0) // replaces no group
 }
 
 // create decides how to create a group in place of the one with the ID replaces, which may be 0. It
@@ -213,8 +220,10 @@ func (s Start) create(replaces uint64) StartStep {
 
 const awaitsExpiry = "the registrations of the group's stopped replicas have yet to expire"
 
-// replaceDisposable replaces a development group once the record and the poll agree that it is
-// down. Registrations outlast killed processes, and they also expire while a laptop sleeps.
+// replaceDisposable decides how a replica starts in a development group, whose state is discarded
+// once all its replicas have stopped. It replaces the group only if no member responds (running)
+// and none is registered (down). Registrations alone can mislead: they outlast killed processes,
+// and they expire while a laptop sleeps.
 func (s Start) replaceDisposable() StartStep {
 	switch running, down := slices.ContainsFunc(s.Poll, Response.IsAlive), s.View.IsDown(); {
 	case running && down:
@@ -229,8 +238,9 @@ func (s Start) replaceDisposable() StartStep {
 	return s.create(s.View.Group.ID)
 }
 
-// replace replaces the group that the plan names, unless it may be running. A group can serve
-// although all of its registrations have expired.
+// replace decides on an operator's command to discard the group and create a new one. It refuses if
+// the group may be running. IsDown only shows that no electable replica is registered. A group can
+// serve with expired registrations, so its replicas were also asked directly (s.Poll).
 func (s Start) replace() StartStep {
 	g := s.View.Group
 	var running []record.Member

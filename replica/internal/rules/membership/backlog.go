@@ -27,19 +27,19 @@ type backlogSample struct {
 	done, executed orderstate.OrderNum // the positions of the backup and of the primary
 }
 
-// sampleBacklog adjusts the window of p. executed is the primary's last executed entry, and full is
-// the result of isFull. That cannot wait for the next sample, because a backup with a full log and
-// no window is evicted.
+// sampleBacklog slows the primary down to the pace of backup p, if p executes more slowly and would
+// otherwise fall behind until it is evicted. It sets p's window: the number of entries by which the
+// primary may run ahead of p, or 0 for no limit.
 //
-// A backup that would hold the group below a quarter of its former rate is faulty rather than
-// overloaded, so it gets no window. The window is the number of entries by which the primary may
-// run ahead of p, or 0 for no limit.
+// It is called for each report from p. executed is the primary's last executed entry, and full
+// means that unexecuted entries have filled p's log.
 func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.Duration) {
 	b := &p.stream.backlog
 	b.wasFull = full
 	done := p.stream.report.Executed
 
-	// Sample once per interval, or at once if the log has filled while there is no window.
+	// Compare both positions with an earlier sample, once per interval. Do so at once if the log is
+	// full and there is no window, because the backup would be evicted in that state.
 	from := b.last
 	if now-from.at < backlogInterval {
 		if !full || b.window > 0 {
@@ -50,9 +50,11 @@ func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.D
 
 	elapsed := (now - from.at).Seconds()
 	if b.window == 0 {
-		b.formerRate = float64(executed-from.executed) / elapsed
+		b.formerRate = float64(executed-from.executed) / elapsed // the primary's rate without a limit
 	}
 
+	// Do not wait for a backup that manages only a quarter of that rate, which is faulty rather
+	// than overloaded, or for one that is not executing, as during a snapshot.
 	progress := done - from.done
 	keepsUp := done >= from.executed && !full // it is at most one interval behind
 	isFaulty := float64(progress)/elapsed <= b.formerRate/4
@@ -61,7 +63,9 @@ func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.D
 		b.window = 0
 	case b.window == 0: // allow the present backlog, so that calls slow down but do not stop
 		b.window = max(executed-min(done, executed), progress)
-	default: // shrink it slowly, or the backlog of each checkpoint would add to that of the last
+	default:
+		// Shrink the window slowly, down to what p executes in one interval. Otherwise p would
+		// never make up the backlog that each of its checkpoints adds.
 		b.window = max(b.window-min(b.window, progress/16), progress)
 	}
 

@@ -69,10 +69,11 @@ func (tr *Tracker) CheckMembers(in Input) (r Result) {
 	return r
 }
 
-// checkMember returns why an in-sync peer has failed, or nil.
+// checkMember returns why the primary must treat in-sync peer p as failed, or nil.
 func (tr *Tracker) checkMember(p *Peer, in Input) error {
 	switch {
-	case p.stage != InSync: // an eviction must not overtake the write that adds the member
+	case p.stage != InSync:
+		// p is still joining. Its eviction could reach the store before the write that adds it.
 		return nil
 	case p.IsLeaving():
 		return ErrLeft
@@ -80,11 +81,13 @@ func (tr *Tracker) checkMember(p *Peer, in Input) error {
 		// A retained member stays failed until it has a stream again, whatever its deadline.
 		return ErrHeartbeatTimeout
 	case tr.isReconnectingInVain(p, in.Now):
-		// Each new stream resets the deadline, so the case above would never detect this.
+		// p keeps opening streams without acknowledging anything, as when the network drops large
+		// packets. Each new stream resets the deadline, so the case above would never detect this.
 		return ErrCatchUpStalled
 	case p.IsSkipped() && tr.hasCopiesWithout((*Peer).IsSkipped, in.Floor):
-		// The takeover has left this eviction to the Tracker. Until the other disks hold the log,
-		// the member's journal may be needed, and it has time to connect.
+		// The takeover has continued without an answer from p (skipped it), and p has not connected
+		// since. Its journal may be needed until enough other disks hold the log, so it fails only
+		// then.
 		return errSkipped
 	}
 	return tr.checkProgress(p, in)
@@ -122,8 +125,10 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 		return nil
 	}
 
-	// The peer may need as long for an entry as the primary did. It gets more time while it takes
-	// or restores a snapshot, which takes longer the larger the state is.
+	// limit is how long the peer may take without finishing an entry. It includes the duration of
+	// the primary's slowest entry (turns.longest). The peer gets more time while it runs Snapshot
+	// or Restore (Paused), catches up as a joiner, or has just been repairing its state after a
+	// mismatch (Resyncing).
 	limit := tr.timeouts.Stall() + s.turns.longest
 	if s.report.Resyncing {
 		s.resyncedAt = in.Now
@@ -141,12 +146,12 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 	switch {
 	case executes && isBehind && in.Now-s.progressAt > limit:
 		return ErrExecutionStalled
-	case s.catchingUp: // its backlog is in its spool
+	case s.catchingUp: // a joiner buffers its backlog outside its log, so the limits below do not apply
 		return nil
 	}
 
-	// A full backlog is tolerated while the primary keeps to the peer's pace. Otherwise it would
-	// keep growing.
+	// Unexecuted entries may fill the peer's log only while the primary slows down to the peer's
+	// pace (isPaced). Otherwise that backlog would keep growing.
 	isFull := s.backlog.wasFull || tr.hasTooManyEntries(p, in)
 	if isFull && !p.isPaced(in.Now) {
 		return ErrBacklogFull
@@ -164,17 +169,18 @@ func (tr *Tracker) isLogNearlyFull(in Input) bool {
 	return tr.order.History().Logged() >= budget.LogNearlyFull.Of(in.MaxLogBytes)
 }
 
-// checkAckLag returns an error if a backup's acknowledgements are overdue while the log is three
-// quarters full. It also detects a passive backup that keeps a new primary from serving: its
-// missing entries may be compacted, and it cannot fetch a checkpoint until serving starts.
+// checkAckLag returns an error if backup p sends heartbeats, but its overdue acknowledgements are
+// about to block the group. The primary must keep each entry until p has acknowledged it, so that
+// is the case once the primary's log is three quarters full.
 func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 	held, _ := tr.order.Acknowledged(p.ID)
 	target := tr.order.Last()
 	limit := tr.timeouts.FullLogAck()
 	cause := ErrAckTimeout
 
-	// A passive backup that delays the start of serving need only show progress: one more entry
-	// within each timeout.
+	// A new primary also waits for p before it serves. A passive backup could block that forever:
+	// it may need a checkpoint to catch up, and cannot fetch one until serving starts. It must
+	// therefore acknowledge at least one more entry within each timeout.
 	blocking := !in.Serving && p.standing.Has(Passive)
 	if blocking {
 		target = min(held+1, target)
@@ -182,9 +188,9 @@ func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 		cause = ErrCatchUpStalled
 	}
 
-	// Time one entry, ackTarget, until the peer has acknowledged it.
+	// Time one entry, ackTarget, until the peer has acknowledged it. 0 stops the timing.
 	switch s := &p.stream; {
-	case p.stage < Required: // the stable point does not wait for it
+	case p.stage < Required: // a joiner for which the primary does not wait yet
 		s.ackTarget = 0
 	case !blocking && !tr.isLogNearlyFull(in): // a late acknowledgement does no harm yet
 		s.ackTarget = 0
@@ -192,7 +198,8 @@ func (tr *Tracker) checkAckLag(p *Peer, in Input) error {
 		s.ackTarget = target
 		s.ackTargetAt = in.Now
 	case s.report.Receiving && !tr.isAtAnyBackup(s.ackTarget):
-		// The links are slow, and no backup does better. Evictions would only remove every copy.
+		// Data is still arriving at p, and no other backup has the entry either. All links are
+		// slow, so restart the timing. Otherwise the primary would evict every backup.
 		s.ackTargetAt = in.Now
 	case in.Now-s.ackTargetAt > limit:
 		return cause
@@ -218,9 +225,13 @@ func (tr *Tracker) NeedsChecks(view record.State, in Input) bool {
 	return tr.Peers.has(func(p *Peer) bool { return tr.mayNeedChange(p, view, in) })
 }
 
-// mayNeedChange reports whether p may soon have to enter or leave the in-sync set.
+// mayNeedChange reports whether p may soon have to enter or leave the in-sync set. Such a change
+// needs a recent read of the store, which the primary of a healthy group reads only rarely. A true
+// result makes it read and check its members frequently.
 func (tr *Tracker) mayNeedChange(p *Peer, view record.State, in Input) bool {
-	// A joiner awaits its admission, and a retained or departing member its eviction.
+	// A peer that is not available is a joiner that awaits its admission, or a retained member. One
+	// whose eviction has begun, or that has lost its registration or is stopping, is about to
+	// leave.
 	isLeaving := p.mayBeEvicted() || !isRegistered(view, p.Member) || p.leaving
 	if !p.IsAvailable() || isLeaving {
 		return true
@@ -232,17 +243,20 @@ func (tr *Tracker) mayNeedChange(p *Peer, view record.State, in Input) bool {
 		return true
 	}
 
-	// These signs precede the failures of a member that still sends heartbeats. They come early, so
-	// that the primary has the recent read of the store that an eviction needs.
+	// A member that still sends heartbeats may be evicted soon if its execution has stalled for
+	// half the limit, it is repairing its state after a mismatch (Resyncing), its log is full, an
+	// acknowledgement is being timed (ackTarget), or its disk lags.
 	stalled := in.Now-s.progressAt > tr.timeouts.Stall()/2 && !p.standing.Has(Passive)
 	hasBacklog := s.report.LogFull || tr.hasTooManyEntries(p, in)
 	acksLate := s.ackTarget != 0 || tr.isLagging(p, in.Now)
 	return stalled || s.report.Resyncing || hasBacklog || acksLate
 }
 
-// spareBackups removes from failed the backups whose logs have filled during their own Snapshot. If
-// no backup would remain otherwise, it also spares one whose log is full only because it is slow or
-// busy with a checkpoint. New calls then wait until the spared backups have space.
+// spareBackups saves backups from eviction, by removing them from failed, if their only fault is a
+// log full of unexecuted entries. It spares all whose log has filled during a short Snapshot
+// (paused). If every backup has failed, it also spares one that is still making progress.
+//
+// It sets tr.draining to one spared backup, or nil. New calls wait until that one's log has space.
 func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 	var spared *Peer
 	allFailed := len(failed) == tr.countInSync()
@@ -268,7 +282,7 @@ func (tr *Tracker) spareBackups(failed failures, now time.Duration, r *Result) {
 		}
 	}
 
-	// Calls that wait for the previously spared backup may be able to continue.
+	// Progress wakes the calls that wait for the previously spared backup.
 	if spared != tr.draining {
 		tr.draining = spared
 		r.Progress = true
@@ -315,14 +329,15 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 		// If several causes apply, the last one below is reported.
 		cause := cmp.Or(tr.checkProgress(p, in), tr.checkPace(p, in, &r))
 
-		// The primary keeps the entries that the joiner lacks, so its log would fill up and block
-		// calls.
+		// The primary cannot discard the entries that the joiner has yet to receive. If those have
+		// filled half of its log (LogLong) and the joiner receives no more, calls would soon block.
 		stoppedReceiving := in.Now-s.receivedAt > tr.timeouts.Failure()
 		if tr.pinsLog(p, budget.LogLong, in) && stoppedReceiving {
 			cause = ErrPinsLog
 		}
 
-		// Below the floor the group refuses calls, so a slow disk is better than none.
+		// Drop a joiner whose disk cannot keep up, unless the group is below its floor. It then
+		// refuses calls, so a slow disk is better than none.
 		if tr.isFallingBehind(p, in.Now) && !tr.IsBelow(in.Floor) {
 			cause = ErrFallingBehind
 		}

@@ -103,7 +103,8 @@ func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failu
 }
 
 // resumeAndCount ends the retention of the members that have recovered, and returns the number of
-// responsive replicas, including the primary.
+// responsive replicas, including the primary. The caller evicts the members in failed only if that
+// number reaches the floor.
 func (tr *Tracker) resumeAndCount(failed failures, now time.Duration, r *Result) (responsive int) {
 	responsive = 1
 	for _, p := range tr.Peers {
@@ -113,9 +114,9 @@ func (tr *Tracker) resumeAndCount(failed failures, now time.Duration, r *Result)
 			continue
 		}
 
-		// The primary may have begun to serve without a retained member, which must first obtain
-		// the entries of earlier epochs. A revoked one has left the store's in-sync set, and must
-		// join again.
+		// A retained member has recovered once it has acknowledged this epoch (inEpoch) and all
+		// entries before it, which it may have missed during the takeover. A revoked one was
+		// removed from the store's in-sync set meanwhile, and must join again.
 		mayResume := p.retained && !p.revoked
 		if mayResume && p.inEpoch && tr.hasAcknowledged(p, tr.order.First()-1) {
 			p.retained = false
@@ -123,8 +124,8 @@ func (tr *Tracker) resumeAndCount(failed failures, now time.Duration, r *Result)
 			r.add(Resume, p, nil)
 		}
 
-		// An eviction with an unknown outcome may still commit, so the floor cannot rely on that
-		// member.
+		// If the store has not answered a request to evict p (evictionUnknown), that may still
+		// commit, so the floor cannot rely on p.
 		if !p.retained && !p.evictionUnknown {
 			responsive++
 		}
@@ -142,19 +143,21 @@ func (tr *Tracker) findFallingBehind(now time.Duration) *Peer {
 	return nil
 }
 
-// retainFailed retains all failed members. It returns those that must be revoked, which means that
-// they leave the store's in-sync set but stay required.
+// retainFailed keeps the failed members in the in-sync set, because evicting them would leave fewer
+// replicas than the floor. It normally returns no member. To break the deadlock below, it returns
+// those to revoke: they leave the store's in-sync set, but replies still wait for them.
 func (tr *Tracker) retainFailed(failed failures, in Input, r *Result) (evict failures) {
 	evict = failures{}
 
-	// The floor needs a joiner, whose snapshot waits for a handler, whose side effect waits for the
-	// retained members.
+	// A handler may run a side effect only once every electable member has its request, so it waits
+	// for the failed members. A joiner could replace those, but needs a snapshot, which in turn
+	// waits for that handler to return.
 	deadlocked := in.EffectWaits && tr.isSnapshotOverdue(in)
 	for p, cause := range failed {
 		if !p.retained {
 			tr.retain(p, cause, r)
 		}
-		promptRecovery(p, cause, in.Floor, r)
+		promptRecovery(p, cause, in.Floor, r) // may close its stream, so that it reconnects or joins again
 
 		// The side effect may run once no electable member lacks its request. A member that has the
 		// whole log is no obstacle.
@@ -163,7 +166,7 @@ func (tr *Tracker) retainFailed(failed failures, in Input, r *Result) (evict fai
 		}
 	}
 
-	r.Progress = r.Progress || deadlocked // nothing else signals that the timeout has expired
+	r.Progress = r.Progress || deadlocked // wakes the side effect, which has no timer of its own
 	return evict
 }
 

@@ -29,10 +29,12 @@ func (tr *Tracker) SkipsSlowestDisk(f Floor) bool {
 // UpdateQuorum advances the quorum point. Call it after an acknowledgement, and after the primary's
 // own journal has advanced.
 func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
+	// With settings under which replies wait for every disk, the quorum point is the stable point.
 	if !f.JournalsMayLag {
 		return
 	}
 
+	// The slowest disk may be skipped only while the others make up the floor and none is leaving.
 	if tr.SkipsSlowestDisk(f) {
 		// A recovery after a power failure compares two journals, so only one disk may lack the
 		// entry.
@@ -46,14 +48,15 @@ func (tr *Tracker) UpdateQuorum(f Floor, now time.Duration) {
 		tr.quorum = max(tr.quorum, point)
 	}
 
-	// Replies do not wait for the slowest disk, so only this measurement limits its lag. It omits
-	// peers that do not acknowledge new entries yet.
+	// Measure how long each disk stays behind the quorum point, so that one that cannot keep up is
+	// evicted. Omit the peers that do not acknowledge new entries yet: those that have not answered
+	// in this epoch, and joiners that are catching up.
 	tr.diskLag.observe(tr.order.Durable(), tr.Quorum(), now)
 	for _, p := range tr.Peers {
 		if s := &p.stream; s.open && p.inEpoch && !s.catchingUp {
 			s.diskLag.observe(s.durable, tr.Quorum(), now)
 			if tr.isLagging(p, now) {
-				s.lapsedAt = now // a probation starts again
+				s.lapsedAt = now // restarts the time for which a joiner must keep up to be admitted
 			}
 		}
 	}
@@ -93,23 +96,30 @@ func (tr *Tracker) ConfirmedRound(f Floor) orderstate.ReadRound {
 	return tr.order.ConfirmedRound()
 }
 
-// hasCopiesWithout reports whether the disks of the other members hold every entry that a client
-// may have seen. Two disks suffice, or as many as the floor if that is higher. If fewer members
-// remain, all must hold the entries, because a recovery then trusts any one journal.
+// hasCopiesWithout reports whether the peers that leaves selects can be evicted without risking an
+// acknowledged write. Replies need not wait for the slowest disk, so a leaving peer may have one of
+// only two durable copies.
+//
+// Two remaining disks must hold every such write, or as many as the floor if that is higher. If
+// fewer members remain, all must, because a recovery then trusts any one journal.
 func (tr *Tracker) hasCopiesWithout(leaves func(*Peer) bool, f Floor) bool {
-	k := max(tr.quorum, tr.order.First()-1) // an earlier primary may have acknowledged all that it left
+	// k is the last entry whose reply a client may have, from this primary or from an earlier one.
+	k := max(tr.quorum, tr.order.First()-1)
 
-	// A copy counts only if its member is certain to stay, and has acknowledged it to this primary.
+	// A copy counts only if its member has acknowledged it to this primary (inEpoch), and is
+	// certain to stay in the store's in-sync set. A revoked member has already been removed there,
+	// and one with evictionUnknown may have been.
 	remains := func(p *Peer) bool { return p.stage == InSync && !p.revoked && !leaves(p) }
 	copies := tr.Peers.count(func(p *Peer) bool {
 		return remains(p) && !p.evictionUnknown && p.inEpoch && tr.hasAcknowledged(p, k)
 	})
-	if tr.order.Durable() >= k {
+	if tr.order.Durable() >= k { // the primary's own disk
 		copies++
 	}
 
-	// If no backup remains, a required joiner becomes one of two members. It would take over
-	// without a second log, so it must not be the replica that the quorum point has skipped.
+	// With quorum commit, replies may have skipped a joiner that is about to become in-sync. If no
+	// other backup remains, it could then take over without consulting another log, so it must have
+	// entry k first.
 	isLaggingJoiner := func(p *Peer) bool {
 		acknowledged, isRequired := tr.order.Acknowledged(p.ID)
 		return p.stage != InSync && isRequired && acknowledged < k

@@ -31,37 +31,41 @@ type Report struct {
 	Sent          orderstate.OrderNum // set by the primary: the last entry that it has sent
 }
 
-// Report records a message from a connected peer. executed is the primary's last executed entry.
+// Report records the status that a backup or joiner sends with each message to the primary. It
+// updates the times from which the primary later detects a silent or stalled peer. executed is the
+// primary's last executed entry.
 func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, now time.Duration) (r Result) {
 	s := &p.stream
 	last := &p.stream.report
 
-	// A silence that would have evicted a member restarts a joiner's probation.
+	// A joiner that was evicted repeatedly must stay healthy for a while before it is admitted. A
+	// long silence restarts that time.
 	if now-s.lastRecv > tr.timeouts.Failure() {
 		s.lapsedAt = now
 	}
 	s.lastRecv = now
 
-	// The peer can execute only once it has a state, so the time for a stall starts then.
+	// A stall is measured from progressAt. The peer can execute only once it has restored a state.
 	if !s.hasState && next.Restored {
 		s.hasState = true
 		s.progressAt = now
 		p.stage = max(p.stage, Restored)
 	}
 
-	// The primary's slowest entry extends that time, until the peer has executed the whole log.
+	// Measure the primary's slowest entry. The peer may take that much longer without counting as
+	// stalled, until it has executed the whole log.
 	s.turns.observe(now, executed, tr.order.Last())
 	if next.Executed >= tr.order.Last() {
 		s.turns.longest = 0
 	}
 
-	// A backup is evicted if its execution stalls. One that has nothing to execute, has just ended
-	// a pause, or waits for a new state has not stalled.
+	// A backup is evicted if its execution stalls. One that has nothing to execute, has just
+	// returned from Snapshot or Restore (Paused), or waits for a new state has not stalled.
 	keepsUp := next.Executed > last.Executed || next.Executed >= executed
 	hasResumed := last.Paused && !next.Paused
 	awaitsState := next.Standing.Has(Quarantined) && next.Resyncing
 
-	// On a slow link, a large request can take longer to arrive than execution may stall.
+	// Nor has one that has executed all that it holds, and is still receiving a large request.
 	held, _ := tr.order.Acknowledged(p.ID)
 	awaitsRequest := next.Receiving && next.Executed >= held
 	if keepsUp || hasResumed || awaitsState || awaitsRequest {
@@ -75,7 +79,7 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 		tr.recordReceipt(p, next, &r)
 	}
 
-	// Compare the reports before the new one replaces the last.
+	// r.Peers wakes the code that waits for a change in a peer's condition.
 	becameFull := next.LogFull && !last.LogFull
 	r.Peers = becameFull || next.Standing != p.standing || next.Resyncing != last.Resyncing
 
@@ -87,11 +91,13 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	return r
 }
 
-// recordReceipt records how much of the log a joiner has received, and whether it has caught up.
+// recordReceipt records, from a joiner's report, how much of the log it has received, and whether
+// it has caught up. A joiner buffers the entries that arrive while it restores a checkpoint, and is
+// catching up until it has executed them.
 func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 	s := &p.stream
 
-	// A joiner that has replayed its spool follows the log as a backup does.
+	// Once it has caught up, stop delaying calls for it, and send it each new entry as to a backup.
 	if s.catchingUp && next.Restored && !next.CatchingUp {
 		s.catchingUp = false
 		s.caughtUpAt = s.lastRecv

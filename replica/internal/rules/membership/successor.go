@@ -55,7 +55,7 @@ func (h Handover) includes(p *Peer) bool { return h.Name == "" || p.Member.Name 
 func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err error) {
 	var standing Standing // of all candidates together, to explain a refusal
 	for _, p := range tr.Peers {
-		if !h.includes(p) {
+		if !h.includes(p) { // the handover names another backup
 			continue
 		}
 
@@ -64,8 +64,9 @@ func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err err
 			continue
 		}
 
-		// The other members may be unable to reach a backup that they have not pinged. Only a
-		// primary that cannot stay takes that risk.
+		// h.Pings has an element for each backup that the members have pinged, which lists those
+		// that got no answer. A backup without one may be unreachable. Only a primary that is
+		// stopping or cannot serve (MustLeave) takes that risk.
 		if _, pinged := h.Pings[p.Member]; !pinged && !h.MustLeave {
 			continue
 		}
@@ -77,8 +78,8 @@ func (tr *Tracker) Successor(h Handover, now time.Duration) (best *Peer, err err
 
 	switch {
 	case best != nil:
-		// Refuse even the best backup if a member or a client cannot reach it, apart from the
-		// clients that are probably at fault themselves.
+		// Refuse even the best backup if a member or a client cannot reach it. A minority of
+		// clients that reach no backup at all is exempt, because they are probably at fault.
 		failed := h.Pings[best.Member]
 		detached := tr.countDetached(best, h.Clients)
 		if len(failed)+detached > tr.countExempt(h.Clients) && !h.MustLeave {

@@ -40,21 +40,25 @@ type throttle struct {
 	delayed    bool                // a call had to wait in the current window
 }
 
-// samplePace returns the joiner's current progress, and the activity that limits it.
+// samplePace returns a joiner's bottleneck, which is either receiving the log or replaying it, and
+// the last entry for which it has done that. The primary uses the samples to delay (throttle) calls
+// for a joiner that would otherwise never catch up. There is no bottleneck if that would not help.
 func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 	p := pace{at: in.Now, last: tr.order.Last()}
 	s := &joiner.stream
 	timeout := tr.timeouts.Failure()
 
-	// Receiving stays the bottleneck until the log is much shorter than when that began, so that
+	// Receiving becomes the bottleneck when the entries that the primary must keep for the joiner
+	// fill a quarter of its log (LogGrowing). It stays so down to a sixteenth (LogShort), so that
 	// throttling does not start and stop at one threshold.
 	level := budget.LogGrowing
 	if s.pace.bottleneck == bottleneckReceive {
 		level = budget.LogShort
 	}
 
-	// Delaying calls helps only a joiner that is making progress. For a stuck one, it would stop
-	// the group.
+	// Delaying calls helps only a joiner that is making progress. For a stuck one, or one that is
+	// in Snapshot or Restore (Paused), it would stop the group. An entry may take the joiner as
+	// long as the slowest one took the primary (turns.longest).
 	isReceiving := in.Now-s.receivedAt <= timeout
 	isReplaying := joiner.stage == Restored && in.Now-s.progressAt <= timeout+s.turns.longest && !s.report.Paused
 
@@ -64,8 +68,9 @@ func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 		p.bottleneck = bottleneckReceive
 		p.done = s.received
 	case s.report.Executed < s.lastAtConnect:
-		// The speed of old entries does not predict that of new ones, and a disconnected joiner
-		// would replay them again.
+		// The joiner is still replaying entries from before it connected. Their speed does not
+		// predict that of new ones, and if it were dropped as too slow, it would only replay them
+		// again.
 	case isReplaying:
 		p.bottleneck = bottleneckReplay
 		p.done = s.report.Executed
@@ -73,19 +78,23 @@ func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 	return p
 }
 
-// checkPace starts and stops throttling for a joiner. It returns an error if the joiner would hold
-// the group below a quarter of its former rate.
+// checkPace is called periodically for joiner p. If p is not catching up, it starts the throttle,
+// which admits one call for every two entries that p processes. It returns an error, for which p is
+// dropped, if that holds the group below a quarter of its former rate.
 func (tr *Tracker) checkPace(p *Peer, in Input, r *Result) error {
 	t := &tr.throttle
 	before := p.stream.pace
 	current := tr.samplePace(p, in)
 
-	// Received and executed entries cannot be compared, so a new bottleneck starts a new
-	// measurement window.
+	// A sample counts the entries that p has received or those that it has executed, whichever is
+	// its bottleneck. The two cannot be compared, so a new bottleneck starts a new measurement.
 	if current.bottleneck != before.bottleneck {
 		p.stream.pace = current
 		tr.stopThrottle(p, r)
-		if current.bottleneck == bottleneckReceive { // the log may fill up within a window
+
+		// The primary keeps what p has yet to receive, so its log could fill up during a
+		// measurement. Throttle at once.
+		if current.bottleneck == bottleneckReceive {
 			tr.startThrottle(p, before, in, r)
 		}
 		return nil
@@ -103,8 +112,8 @@ func (tr *Tracker) checkPace(p *Peer, in Input, r *Result) error {
 	backlogPersists := 10*current.backlog() > 9*before.backlog() // it has shrunk by less than a tenth
 	switch {
 	case t.joiner == p:
-		// The throttle holds the group to half of the joiner's rate. That does harm only if a call
-		// had to wait.
+		// Calls are already throttled for p, to half of its rate. That does harm only if a call had
+		// to wait in this window (t.delayed).
 		if rate := float64(current.done-before.done) / elapsed.Seconds(); t.delayed && rate/2 < t.formerRate/4 {
 			return fmt.Errorf("replica: joiner is too slow: %s processes %.1f entries/s, and the group ordered %.1f",
 				p.Member.Name, rate, t.formerRate)

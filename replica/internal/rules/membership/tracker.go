@@ -200,12 +200,13 @@ type Ack struct {
 	HasClients bool
 }
 
-// Acknowledge records an acknowledgement that arrived with the peer's latest report. It makes a
-// joiner required once that has caught up.
+// Acknowledge records that peer p has the log up to a.Held in memory, and up to a.UpTo durably. If
+// p is a joiner that has caught up, it adds p to the required set, and returns the action Admit, on
+// which the caller adds p to the store's in-sync set.
 func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 	// A member that returns without the stable entries must join again. The primary may no longer
 	// have them to send, and that member's election would lose them.
-	missedTakeover := p.skipped && !p.inEpoch
+	missedTakeover := p.skipped && !p.inEpoch // the takeover continued without it, and this is its first ack
 	wasAbsent := p.retained || missedTakeover
 	if wasAbsent && a.UpTo < max(tr.order.Stable(), tr.order.History().CompactedTo()) {
 		return r, ErrBehind
@@ -217,8 +218,9 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 	p.stream.answers.observe(p.held, p.stream.lastRecv)
 
 	if s := &p.stream; p.stage < Required {
-		// The stable point waits for a required joiner, so one that is behind or unreliable would
-		// delay calls. One that is ahead of the primary has entries that are not the group's.
+		// Calls wait for a required joiner, so it must not be behind, or on probation after
+		// repeated evictions. One that is ahead of the primary has entries that are not the
+		// group's.
 		isBehind := s.catchingUp || a.UpTo < s.received
 		isAhead := a.UpTo > tr.order.Last()
 		if isBehind || isAhead || tr.isOnProbation(p, f) {
@@ -241,7 +243,10 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 
 	ch, err := tr.order.Acknowledge(p.ID, tr.order.Epoch(), a.UpTo)
 	r.merge(ch)
-	r.Progress = p.IsJoining() || tr.hasRetained(f) // the stable point may not have moved
+
+	// An admission or a side effect may be waiting for this acknowledgement. Wake it even if the
+	// stable point has not moved, as when a retained member holds that back.
+	r.Progress = p.IsJoining() || tr.hasRetained(f)
 	return r, err
 }
 
@@ -301,20 +306,22 @@ func (tr *Tracker) AbandonAdd(p *Peer, mayHaveCommitted bool) (r Result) {
 	return r
 }
 
-// FinishEviction records that the store has carried out an Evict action with the given cause. It
-// returns the probation that the replica's process must serve before it is required again.
+// FinishEviction records that the store has removed m from the in-sync set for the given cause, so
+// that the primary can stop waiting for m. It returns m's probation: how long a process that fails
+// repeatedly must keep up as a joiner before it is admitted again.
 func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duration) (r Result, probation time.Duration) {
 	p := tr.Peers.Get(m)
 
-	// A member that blocked a joiner's snapshot is only revoked. It cannot be elected, so the side
-	// effect may run. But it stays required, or replies would leave with fewer copies than the
-	// floor.
+	// ErrBlocksJoiner breaks a deadlock below the floor: a joiner's snapshot waits for a handler,
+	// whose side effect waits until every electable member has its request. m can no longer be
+	// elected (it is revoked), so the side effect may run. But m stays in the required set, or
+	// replies would leave with fewer copies than the floor.
 	if p != nil && errors.Is(cause, ErrBlocksJoiner) {
 		p.revoked = true
 		p.evictionUnknown = false
 		r.add(Revoke, p, nil)
 		if p.stream.open {
-			r.add(Expel, p, nil)
+			r.add(Expel, p, nil) // makes it join again
 		}
 		return r, 0
 	}
@@ -327,8 +334,9 @@ func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duratio
 		return r, 0
 	}
 
-	// A graceful stop is no failure, and the process of a peer that never connected is unknown. A
-	// slow disk will still be slow after the next join.
+	// There is no probation after a graceful stop, or if the peer never connected to name its
+	// process. A slow disk will still be slow after the next join, so it gets one at its first
+	// eviction.
 	if p.process != 0 && !errors.Is(cause, ErrLeft) {
 		isLasting := errors.Is(cause, ErrFallingBehind)
 		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation(), isLasting)

@@ -72,12 +72,13 @@ type Result struct {
 	Rows fmt.Stringer
 }
 
-// Difference describes how r differs from the execution with the checksum want, which any release
-// may have computed. It returns "" if no difference is known.
+// Difference describes how r, the result of replaying an entry, differs from the original
+// execution. want is the checksum of that execution's output, which any release may have computed.
+// It returns "" if no difference is known.
 func (r Result) Difference(want uint64) string {
 	switch {
 	// The first two cases count even if the checksums agree.
-	case r.Defect != "":
+	case r.Defect != "": // the replay could not apply the entry, for example for lack of a migration
 		return r.Defect
 	case r.IsPromotion:
 		return "an operator promoted a replica here, whose state may not follow from the earlier entries"
@@ -86,9 +87,9 @@ func (r Result) Difference(want uint64) string {
 		return ""
 
 	// The checksums differ. The remaining cases choose the most specific explanation.
-	case r.Unresumed != "":
+	case r.Unresumed != "": // a streaming handler could not be resumed from a checkpoint
 		return r.Unresumed
-	case IsParked(want) && IsFinal(r.Checksum):
+	case IsParked(want) && IsFinal(r.Checksum): // only the replayed handler has returned
 		return "the original handler waited for a side effect or a nested call here"
 	default:
 		return "the messages, the rows or the status code"

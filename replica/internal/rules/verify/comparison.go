@@ -117,15 +117,20 @@ func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 // UpTo returns the last compared entry, or 0.
 func (c *Comparison) UpTo() orderstate.OrderNum { return c.upTo }
 
-// FindMismatch compares the pending sums with the local ones, and returns a mismatch that it can
-// locate, or nil.
+// FindMismatch checks that this replica's handlers have produced the same output as a peer's. Each
+// replica keeps a running sum of the digests of its entries. The peer normally sends only its
+// latest sum, and on request the sum at each recent entry.
+//
+// It returns nil if there is no new mismatch after c.upTo, the last compared entry. It also does so
+// if it cannot tell yet which entry differs, and then sets c.Unlocated.
 func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
-	// The peer's sums wait until this replica has executed the same entries.
+	// The peer's sums, which end at entry t.last, wait until this replica has executed that entry.
 	t := c.pending
 	if t == nil || local.Last() < t.last {
 		return nil
 	}
 
+	// A sum that has arrived during that wait (newest) is compared by the next call.
 	c.pending = nil
 	if c.newest.sums != nil {
 		c.pending = new(c.newest)
@@ -137,8 +142,8 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 		return nil // the local sum is not kept, or the entry was already compared
 	}
 
-	// An earlier mismatch stays in the running sums, so only a change of their difference is a new
-	// one.
+	// An earlier mismatch stays in the running sums. There is a new one only if their difference
+	// has changed since the last comparison (c.offset).
 	offset := c.difference(DecodeDigest(t.sums[len(t.sums)-1]), ours)
 	if offset == c.offset {
 		c.upTo = t.last
@@ -159,8 +164,10 @@ func (c *Comparison) FindMismatch(local *Sums) *Mismatch {
 	return found
 }
 
-// locate compares the peer's sums t with the local ones entry by entry, and returns the merged
-// mismatches after c.upTo, or nil.
+// locate finds the entries whose output differs from a peer's, and returns them as one merged
+// mismatch, or nil. t and local hold each replica's running sum of output digests at its recent
+// entries. c.upTo is the last entry that was compared before, or 0 in the first comparison, and
+// c.offset is the difference of the sums there.
 func (c *Comparison) locate(t *peerSums, local *Sums) *Mismatch {
 	// Align both lists at since, the oldest entry from c.upTo on for which both replicas have a
 	// sum.
@@ -172,11 +179,15 @@ func (c *Comparison) locate(t *peerSums, local *Sums) *Mismatch {
 	// A difference that already exists at since can be located only within a range of entries.
 	var found *Mismatch
 	delta := c.difference(DecodeDigest(other[0]).Minus(own[0].sum), c.offset)
-	if c.upTo == 0 { // other builds may have executed the earlier entries
+
+	// Other builds may have executed the entries before the first comparison. Keep only the part of
+	// the digest that does not depend on how a build encodes messages.
+	if c.upTo == 0 {
 		delta = delta.portable()
 	}
 
-	// The first sum is only a baseline, except for a joiner, whose donor may have diverged.
+	// In the first comparison, an older difference is only the baseline for later ones. A joiner
+	// does report it: its donor may have diverged, and it can fetch the correct state at once.
 	isBaseline := c.upTo == 0 && !c.joiner
 	if delta != (Digest{}) && !isBaseline {
 		found = newMismatch(c.upTo+1, since, delta)

@@ -65,7 +65,9 @@ func (q *Quarantine) Add(v Verdict) (first bool) {
 	return first
 }
 
-// Compared records the result of comparing the state with the primary's at entry k.
+// Compared records whether this backup's state was equal to the primary's at entry k. A backup
+// compares them after a mismatch, because a handler may have differed only in its reply. q.pending
+// holds the unresolved mismatches of each method, which lie between Mismatch.First and UpTo.
 func (q *Quarantine) Compared(k orderstate.OrderNum, equal bool) {
 	if q.harmless == nil {
 		q.harmless = map[string]bool{}
@@ -77,7 +79,8 @@ func (q *Quarantine) Compared(k orderstate.OrderNum, equal bool) {
 			continue
 		}
 
-		// One unequal result ends a method's exemption permanently.
+		// A method is harmless if its mismatches have always left the state equal. Its later ones
+		// then cause no quarantine. One unequal result ends that permanently.
 		if _, known := q.harmless[method]; !known || !equal {
 			q.harmless[method] = equal
 		}
@@ -145,17 +148,22 @@ type Evidence struct {
 	anyHarmless         bool // a method is known to mismatch without affecting the state
 }
 
-// Evidence returns the current evidence.
+// Evidence summarizes the unresolved mismatches, which q.pending holds by method. The result shows
+// whether the replica is quarantined, and whether its state must be compared with the primary's
+// (Pending) or replaced.
 func (q *Quarantine) Evidence() Evidence {
 	// A stateless service has no state to compare or replace, so nothing is pending for it.
 	e := Evidence{Release: q.release, Pending: len(q.pending) > 0 && !q.Stateless, stateless: q.Stateless,
 		promoted: q.Promotions > 0}
 	for method, p := range q.pending {
 		e.Replace = e.Replace || p.Replace
+
+		// consentKey is no real method. It marks a journal of another service version, which must
+		// not be replayed without an operator's consent.
 		e.AwaitsConsent = e.AwaitsConsent || method == consentKey
 
 		// Report the earliest mismatch that may have changed the state. Later ones may only be its
-		// consequences.
+		// consequences. A method is harmless if its mismatches have so far left the state equal.
 		mayAffectState := p.Replace || !q.harmless[method]
 		if !mayAffectState {
 			continue
@@ -199,6 +207,7 @@ func (e Evidence) Reason() string {
 		return fmt.Sprintf("this release behaves differently from the primary's (%v); restart the replica with the "+
 			"primary's release, or accept the difference with understudyctl promote", e.Release)
 	case e.State != nil && e.State.Method == consentKey:
+		// Nothing has differed yet, but the journal's log is from another version of the service.
 		return e.State.Detail + "; start a replica with the former version, or accept the replay with " +
 			"understudyctl promote"
 	case e.State != nil && e.stateless:

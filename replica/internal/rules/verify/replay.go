@@ -91,12 +91,14 @@ type Replayed struct {
 	HasTables   bool                // the checksums cover all writes
 }
 
-// Judge returns the verdict on a replayed entry. reordered reports a difference that is tolerated:
-// the same release has produced the same bytes in another order.
+// Judge compares the checksum of a replayed entry's output (r.Checksum) with the one that the
+// primary recorded when it executed the entry (r.Want). A verdict with a mismatch quarantines the
+// replica, and the zero verdict accepts the entry. reordered reports a difference that is
+// tolerated: the same release has produced the same bytes in another order.
 func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
-	// The handler of a stream that could not be resumed may have run in only one of the two
-	// executions. If it wrote, the states differ. Checksums can rule that out only with tables,
-	// whose writes they cover.
+	// r.Unresumed describes a streaming handler that a replica could not resume from a checkpoint,
+	// and that may thus have run in only one of the two executions. If it wrote, the states differ.
+	// Equal checksums rule that out only if the service uses tables, whose writes they cover.
 	if r.Unresumed != "" && r.Defect == "" {
 		mayHaveWritten := mayHaveStreamWrites(r.Want) || mayHaveStreamWrites(r.Checksum)
 		hasSameWrites := r.HasTables && equivalent(r.Want, r.Checksum)
@@ -110,20 +112,19 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 		}
 	}
 
-	// Decide whether the entry is a mismatch. What is tolerated depends on whether another release
-	// accepted it.
+	// What is tolerated depends on whether that primary ran another release than this replica.
 	release, other := p.OtherRelease(r.OrderNum-1, r.OrderNum)
 	what := "messages, rows or status code"
 	switch {
-	case r.Defect != "":
+	case r.Defect != "": // the replay could not apply the entry, for example for lack of a migration
 		what = r.Defect
 	case r.Want == r.Checksum:
 		return Verdict{}, false
 	case r.Want == NoChecksum:
 		// The primary failed before sending the checksum, but may have acknowledged the call.
-		// Report a mismatch only if the call fails here and another release originally ran it.
-		// Reporting every such entry would turn most crashes during an upgrade into an outage.
-		// If that primary's digest is still to come, the live check decides instead.
+		// Reporting every such entry would turn most crashes during an upgrade into an outage, so
+		// report it only if the call fails here and another release originally ran it. With
+		// LiveFollows, that primary is running and will send a digest, which decides instead.
 		if !other || !r.Failed || r.LiveFollows {
 			return Verdict{}, false
 		}
@@ -139,8 +140,9 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 	return r.mismatchVerdict(what, release, other), false
 }
 
-// mismatchVerdict returns the verdict on an entry whose replay differs in the way that what
-// describes. other is set if the entry was accepted by release, and not by this replica's build.
+// mismatchVerdict returns the verdict on an entry whose replay differs from the primary's execution
+// in the way that what describes: the replica must replace its state. other is set if that primary
+// ran another release than this replica, namely release.
 func (r Replayed) mismatchVerdict(what string, release Release, other bool) Verdict {
 	if other {
 		what += fmt.Sprintf(" (accepted by version %q, build %x)", release.Version, release.Build)
@@ -152,8 +154,10 @@ func (r Replayed) mismatchVerdict(what string, release Release, other bool) Verd
 		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, Detail: what, Significant: true, Replayed: true,
 	}
 
-	// Only a request that was accepted while this replica was running shows that the releases are
-	// incompatible. One read from the journal may be of a kind that clients no longer send.
+	// Incompatible keeps the replica quarantined even with a new state. That needs a certain
+	// difference: from the primary's checksum (Want), or an entry that could not be applied
+	// (Defect). It also needs a recent request, because one from the journal may be of a kind that
+	// clients no longer send.
 	proven := r.Want != NoChecksum || r.Defect != ""
 	return Verdict{Mismatch: d, UpTo: r.Executed, Replace: true, Incompatible: other && proven && !r.FromJournal}
 }
