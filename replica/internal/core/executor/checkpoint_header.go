@@ -155,12 +155,14 @@ func split(h *pb.CheckpointHeader) []*pb.CheckpointHeader {
 	return parts
 }
 
-// copyFields distributes the fields of from over the parts of a split header. For each field, or
-// each item of a list, it calls part with the approximate encoded size, and copies the value to the
-// message that part returns.
+// copyFields splits a checkpoint's header, which may be too large for one message, into parts that
+// the reader merges again. For each field of from, or each item of a list, it calls part with the
+// approximate encoded size, and copies the value to the message that part returns.
 func copyFields(from protoreflect.Message, part func(bytes int) protoreflect.Message) {
 	const overhead = 8 // of a tag and a length
-	part(overhead)     // an empty message differs from an absent one
+
+	// Create the message in a part even if it has no fields, or the reader would find it absent.
+	part(overhead)
 
 	// Range skips unknown fields, so the parts would lack what a later build has added.
 	if unknown := from.GetUnknown(); len(unknown) > 0 {

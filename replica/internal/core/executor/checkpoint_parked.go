@@ -13,22 +13,26 @@ import (
 
 var errInterrupted = errors.New("a handler has continued without the result of a side effect")
 
-// saveParked adds the parked turns to h. No step may be running.
+// saveParked adds the parked turns to the checkpoint header h. A turn is parked while its handler
+// waits for the result of a side effect. No handler may be executing.
 //
-// It saves what restoreParked needs to run each handler again: the request, the replicated values
-// as of the turn's entry, and the results that the handler has received.
+// A checkpoint cannot hold a stack, so a restore runs each of these handlers again from its start.
+// saveParked stores what that needs: the request, the replicated values as of the turn's entry, and
+// the results that the handler has received.
 func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
 
-	// The state may differ from that of the other replicas, and a checkpoint would spread that.
+	// A machine is abandoned if the end of its incarnation has cut an entry's execution short. Its
+	// state may differ from that of the other replicas, and a checkpoint would spread that.
 	if m.abandoned.Load() {
 		return errInterrupted
 	}
 
 	for _, t := range m.steps.sorted() {
-		// Between steps, an open turn is parked unless it was interrupted. Only a turn on tables
-		// can run again, because its writes are still buffered.
+		// An unfinished turn that is not parked has given up on its side effect, which the other
+		// replicas have not. And only a turn on tables (scopeKeys) can run again, because its
+		// writes are still buffered. Any other may have changed the state already.
 		if !t.parking.parked || t.scope != scopeKeys {
 			return errInterrupted
 		}
@@ -49,8 +53,9 @@ func (m *Machine) saveParked(h *pb.CheckpointHeader) error {
 			}
 		}
 
-		// A handler without keys sees all slots that the shard owned at its entry. It must see the
-		// same ones again, even if they have been suspended since.
+		// In a sharded service (t.owned is set), a handler without keys sees all slots that the
+		// shard owned at its entry. Its second run must see the same ones, even if the shard has
+		// stopped serving them since.
 		if t.owned != nil && t.keys == nil {
 			p.OwnedSlots = t.owned.Set[:]
 			p.UnsettledSlots = t.owned.Unsettled
@@ -71,6 +76,8 @@ func (m *Machine) discardParked() error {
 // restoreParked recreates the parked turns of a checkpoint. A stack cannot be transferred, so it
 // runs each handler again with the results that it had received. The handler reads the same rows as
 // before, because it has held their keys ever since.
+//
+// A parked turn is one that waits for the result of a side effect.
 func (m *Machine) restoreParked(turns []*pb.ParkedTurn, results [][]byte) error {
 	byTurn := map[uint64][]loggedResult{}
 	for _, b := range results {
@@ -120,8 +127,9 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	return t
 }
 
-// rerun runs a turn from a checkpoint until it parks. It runs outside any step, so it commits
-// nothing and adds nothing to the digests.
+// rerun restores a turn that was parked, that is, waiting for a side effect, when a checkpoint was
+// taken. It runs the handler from its start, with the saved results of earlier side effects, until
+// it parks again. This run commits nothing and adds nothing to the digests.
 //
 // requests is the digest of the side effects that the original run had started. rerun fails if the
 // handler does not start the same ones.
@@ -129,8 +137,9 @@ func (t *Turn) rerun(requests uint32) error {
 	st := &t.m.steps
 	k := t.entry.OrderNum
 
-	// A saved turn held keys, and its last step lies between its entry and the checkpoint. All
-	// saved turns were open together, so none can collide with another; Lock would wait forever.
+	// Reject a turn that no replica could have saved. A saved turn locks keys of the tables
+	// (scopeKeys), and last ran (t.step) between its own entry and the checkpoint. All saved turns
+	// held their keys at the same time, so none can collide with another; Lock would wait forever.
 	hasValidStep := k <= t.step.orderNum && t.step.orderNum <= t.m.Executed()
 	collides := func(other *Turn) bool { return other.entry.OrderNum == k || t.conflicts(other) }
 	if t.scope != scopeKeys || !hasValidStep || st.contains(collides) {

@@ -121,6 +121,9 @@ func (m *Machine) proposeEncoded(ctx context.Context, encoded []byte) (orderstat
 }
 
 // tryPropose orders and applies c, or returns ErrPaused during a handover.
+//
+// c is a command, which is an entry that the primary creates itself. The step s is the execution of
+// that entry, during which no checkpoint is captured.
 func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNum, error) {
 	s, err := m.enterStep(ctx, &resuming)
 	if err != nil {
@@ -160,8 +163,11 @@ func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNu
 	return s.orderNum, nil
 }
 
-// dispatchCommand applies entry k, which another primary has ordered. c must not start a turn.
+// dispatchCommand replays entry k, as on a backup. The entry holds a command: a message that the
+// primary has created itself, such as the result of a side effect. c must not fire a timer, which
+// needs a turn of its own.
 func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c command) error {
+	// The step s is the execution of this entry. No checkpoint is captured until it ends.
 	s, err := m.enterStep(ctx, &resuming)
 	if err != nil {
 		return err
@@ -169,11 +175,14 @@ func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c 
 	s.orderNum = k
 	s.replayed = true
 
-	// If c is the result of a side effect, wait until its turn has parked. If there is no such turn
-	// although the primary's checksum shows that one ended in this step, the handlers have
-	// diverged. No handler will run here whose output could reveal that, so report it now.
+	// If c is the result of a side effect, wait until the handler that started the effect is ready
+	// to receive it. t is the turn of that handler, or nil if there is none.
 	t := m.steps.claim(c.result().turn())
-	mayBeResult := c.GetResult() != nil || c.GetKind() == nil // a malformed result has no case
+
+	// A final checksum means that a handler returned in this entry at the primary. If no handler
+	// waits for the entry here, this replica has diverged. It will produce no output that could
+	// reveal that, so report the mismatch now.
+	mayBeResult := c.GetResult() != nil || c.GetKind() == nil // nil if c is malformed
 	if t == nil && mayBeResult && verify.IsFinal(m.Checksums.Get(k)) {
 		m.Verify(verify.Result{OrderNum: k, Defect: "a side effect that this replica did not request"})
 	}
@@ -182,8 +191,8 @@ func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c 
 		finish()
 	}
 
-	// The result may end a turn that locks the whole state. Wait for its step, so that
-	// IsStateLocked is current when Replay returns.
+	// Without tables, t locks the whole state. A passive backup keeps executing entries for as long
+	// as that lock is held (IsStateLocked), so wait to see whether this result ends the turn.
 	if t != nil && t.locksState() {
 		_ = m.steps.awaitSteps(k) // the entry has started even if the incarnation ends
 	}
@@ -204,21 +213,24 @@ func (c command) awaitsEarlierSteps() bool {
 	}
 }
 
-// applyCommand applies c in step s. t is the claimed turn that waits for c, or nil. A Wake is not
-// applied here, because it is a turn of its own; see NewTimerTurn.
+// applyCommand applies a command: a log entry that the primary has created itself. The step s
+// tracks the execution of that entry. If c is the result of a side effect, t is the turn that waits
+// for it, and otherwise nil. A command that fires a timer is not applied here; see NewTimerTurn.
 //
 // Every replica calls applyCommand in log order, the primary while it appends the entry, so it must
 // not block. It returns any work that may block as finish, which the caller must then call.
 func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
-	// A service that joins by log replay retains its entries. An empty command changes nothing, and
-	// usually needs no record.
-	if h := m.app.replayLog; h != nil && (len(c.encoded) > 0 || !h.canOmit(s.orderNum)) {
+	// A service with replica.LogReplay has no snapshots, and keeps its entries for joiners instead.
+	// An empty command changes nothing, so it is left out unless the replay needs its number.
+	h := m.app.replayLog
+	canOmit := len(c.encoded) == 0 && h.canOmit(s.orderNum)
+	if h != nil && !canOmit {
 		h.record(m, orderstate.OrderInfo{OrderNum: s.orderNum, Kind: orderstate.Command}, 0,
 			&wire.Body{Payload: c.encoded})
 	}
 
 	switch kind := c.GetKind().(type) {
-	case *pb.Command_Result: // of a side effect; that of a nested call closes its ticket
+	case *pb.Command_Result: // of a side effect, or of a call to another group
 		m.caller.ApplyResult(kind.Result)
 	case *pb.Command_Caller: // the outbox, sessions and tickets for calls to other groups
 		m.applyWrites(s, kind.Caller.GetWrites())
@@ -228,18 +240,18 @@ func (m *Machine) applyCommand(t *Turn, s step, c command) (finish func()) {
 		m.applyWrites(s, kind.Rows.GetWrites())
 	case *pb.Command_TimeStep: // a jump of the group's time, which retention periods exclude
 		m.stepped.sum.Add(kind.TimeStep.GetStepUs())
-	case *pb.Command_Activation:
+	case *pb.Command_Activation: // the group switches to a newer protocol version
 		m.applyActivation(s, kind.Activation)
-	case *pb.Command_Shard:
+	case *pb.Command_Shard: // slots change their state, or their data arrives
 		m.beginShardUpdate(s.orderNum, kind.Shard)
 		finish = func() { m.finishShardUpdate(s, kind.Shard) }
-	case *pb.Command_Schema:
+	case *pb.Command_Schema: // a new schema record, or a batch of a migration
 		m.beginSchemaUpdate(s.orderNum, kind.Schema)
 		finish = func() { m.finishSchemaUpdate(s, kind.Schema) }
 	}
 
-	// Register the step, and pass the result to t if there is one. The step must end exactly once:
-	// in the resumed turn, in finish, or else here.
+	// Pass the result to t, if there is one. The entry counts as executed when its step ends, which
+	// must happen exactly once: in the resumed turn, in finish, or else here.
 	resumed := m.steps.resume(t, wakeup{step: s, result: c.result()})
 	if !resumed && finish == nil {
 		m.endCommand(s)

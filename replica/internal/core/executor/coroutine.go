@@ -166,8 +166,9 @@ func (s *scheduler) spawn(owner coroutineOwner, f func(), onExit func(inTurn boo
 // wake makes coroutines runnable in the current turn.
 func (s *scheduler) wake(cs ...*coroutine) { s.ready = append(s.ready, cs...) }
 
-// park calls enqueue and suspends c until a turn resumes it. It returns false if c is not running
-// or exits in the meantime, which means that the caller is an unmanaged goroutine.
+// park calls enqueue and suspends the coroutine c until a turn resumes it. It returns false if c is
+// not running, or exits in the meantime. The caller is then not c itself, but a goroutine that the
+// handler has started with the go statement, which the library cannot schedule.
 func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 	if !s.running.CompareAndSwap(c, nil) {
 		return false
@@ -230,14 +231,16 @@ func (s *scheduler) assignWaitSeq(c *coroutine) {
 	c.waitSeq = s.lastWaitSeq
 }
 
-// poll evaluates c's condition and reports whether c can resume.
+// poll reports whether c, a coroutine that is blocked on a condition, can resume. The goroutine
+// that runs the turn (the turn holder) calls it to find the next coroutine to run.
 func (c *coroutine) poll() (runnable bool) {
 	// A coroutine that has ended, or whose condition has panicked, must leave the queue.
 	if c.done || c.condPanic != nil {
 		return true
 	}
 
-	// An abort ends understudy.Wait, but not the wait for a function passed to understudy.Go.
+	// c.wait is set if c is in understudy.Wait, which returns when the call is aborted. Otherwise c
+	// waits for a function passed to understudy.Go, and keeps waiting until that has returned.
 	if c.wait != nil && c.owner.isAborted() {
 		return true
 	}

@@ -68,8 +68,9 @@ func (t *Turn) useEffects() *turnEffects {
 	return t.effects
 }
 
-// perform waits for the logged result of one effect. The handler's other coroutines may run in the
-// meantime.
+// perform is called on every replica when a handler starts a side effect, or a call to another
+// group (e.Call is set). Only the primary carries it out, and logs the result. perform waits for
+// that result and returns it. The handler's other coroutines may run in the meantime.
 func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (turn.EffectResult, error) {
 	// Backups remember the called group too, because they must reach it after a takeover.
 	if e.Call != nil {
@@ -81,11 +82,12 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		return turn.EffectResult{}, err
 	}
 	fx := t.effects
-	t.growth.effects++
+	t.growth.effects++ // the state quota can no longer refuse the call as not executed
 
-	// A side effect of a unary handler gets its idempotency key from its name. A second run can
-	// safely repeat the effect if it gets the same key. That requires a name that the handler has
-	// not used before, and a call that keeps its identity across retries.
+	// The external system drops a repeated effect only if it has the same idempotency key. In a
+	// unary handler, that key derives from the call and the effect's name. A retry is sure to get
+	// the same key if the name is used only once, and the call keeps its identity (hasStableKeys),
+	// as a timer or a call with an idempotency key does.
 	repeatable := false
 	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time
 		earlier := fx.names.use(e.Name)
@@ -93,12 +95,12 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 		repeatable = earlier == 0 && t.hasStableKeys()
 	}
 
-	if !t.awaitResult(ctx, p) {
+	if !t.awaitResult(ctx, p) { // the caller is a goroutine from a go statement
 		return turn.EffectResult{}, errNoTurn
 	}
 
-	// A rollback does not undo this effect, and its receiver could not recognize a repetition. If
-	// the handler fails now, a retry of the call would perform the effect twice.
+	// If the handler fails later, a retry of the call would perform this effect twice, so record
+	// that the call must not be retried. NoEffect means that the effect was not performed.
 	if !repeatable && !p.result.GetNoEffect() {
 		fx.unrepeatable = true
 	}
@@ -106,7 +108,7 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	// A one-way call has not been sent. Its result is the encoded call, which enters the outbox
 	// together with the handler's writes.
 	if p.result.GetOneWay() {
-		t.growth.effects-- // it is only a row, which a refusal discards
+		t.growth.effects-- // nothing has left the group, so a refusal is still harmless
 		t.transact(env.Tx, func(tx *tables.Tx) { tx.PutRow(t.outboxRow(p.number, p.result.GetMessage())) })
 		return turn.EffectResult{}, nil
 	}
@@ -193,12 +195,13 @@ func (t *Turn) finishPending() {
 	}
 }
 
-// nextResult returns the result of one of the pending effects. Unless the outcome is known already,
-// it parks the turn until the log has a result, whose entry begins the turn's next step.
+// nextResult returns the result of one of the side effects for which the handler waits. Unless the
+// outcome is known already, it parks (suspends) the turn until the log has an entry with a result.
+// The part of the handler that runs for one entry is a step.
 func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) {
 	switch fx := t.effects; {
 	case fx.interrupted != nil:
-		// An interrupted turn gets no further result.
+		// The turn has given up on its results, for example because the replica replaces its state.
 		return result, fx.interrupted
 	case len(fx.restored) > 0:
 		// The turn is running again from a checkpoint, which has its earlier results.
@@ -206,16 +209,19 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 		fx.restored = fx.restored[1:]
 		return result, nil
 	case t.step.replayed && verify.IsFinal(t.m.Checksums.Get(t.step.orderNum)):
-		// The primary's handler returned in this step, so this one would wait forever.
+		// This replica replays the log, and the primary's checksum shows that its handler returned
+		// in this step. The handler here has diverged, and would wait forever for a result.
 		return result, errUnexpectedEffect
 	}
 
-	// Only the primary runs the function of a side effect. If that drew from the turn's random
-	// sequence through the Env, the replicas would continue with different numbers.
+	// replica.Env gives the turn's random numbers to code without a context. Disconnect it during
+	// the wait: only the primary runs the side effect, so if that drew a number, the replicas would
+	// continue with different ones.
 	t.leaveEnv()
 	w := t.park(ctx)
 
-	// Take back the processor that park has freed. An interrupted turn has no next step.
+	// Handlers on tables (scopeKeys) run in parallel, and each needs a token for a processor. Take
+	// back the one that park has freed. w.err means that no result will come, and no step follows.
 	if w.err == nil && t.scope == scopeKeys {
 		_ = t.start(context.Background(), false) // an ordered turn is never shed
 	}
@@ -223,18 +229,20 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 	if w.err == nil {
 		t.step = w.step
 		t.began = t.m.app.clock()
-		t.resumeTask()
+		t.resumeTask() // attributes a crash to this handler again
 	}
 	return w.result, w.err
 }
 
-// park ends the running step and waits for the next one. The turn keeps its keys.
+// park suspends a turn whose handler waits for a side effect, and returns the next logged result,
+// or an error if none will come. The turn keeps its keys. But its step, the work for the current
+// entry, ends here, so that the entry counts as executed while the handler waits.
 func (t *Turn) park(ctx context.Context) wakeup {
 	m := t.m
 	fx := t.effects
 
-	// The entry is about to count as executed, although it has no reply. Store a placeholder, so
-	// that a retry waits for the reply, and reserve space for the idempotency record. Both happen
+	// A client's request has no reply yet. Store a placeholder, so that a retry waits for the
+	// reply. If the call has an idempotency key, also reserve space for its record. Both happen
 	// only when the turn first parks: chargeResults then sets fx.charged and fx.account.
 	logsReply := t.reply != nil && t.body != nil
 	if logsReply && fx.charged == 0 {
@@ -245,24 +253,26 @@ func (t *Turn) park(ctx context.Context) wakeup {
 	}
 	t.chargeResults()
 
-	// summarize resets t.out, but these two fields also apply to the next step.
+	// Compute the step's checksum. That resets t.out, but two of its fields apply to the next step.
 	method := t.out.method
 	aborted := t.out.aborted
 	summary := t.summarize(true)
 	t.out.method = method
 	t.out.aborted = aborted
 
-	// End the step, which at the primary starts the side effects. Free the processor, unless the
-	// side effect is a primary-only handler, which needs it.
+	// End the step, which at the primary starts the side effects. Let another handler use the
+	// processor, unless the method is primary-only: its whole handler now runs as the side effect.
 	m.steps.park(t, summary)
 	m.leaveStep(&t.step)
 	if !t.runsAtPrimaryOnly() {
 		t.stop()
 	}
 
-	// On a backup, this may be the goroutine that dispatches the log, and would then wait for
-	// itself. It must dispatch the result now, or pass the log to a new goroutine. The dispatcher
-	// reports the progress in both cases. A turn from a checkpoint has ended no step to report.
+	// A backup runs fast turns on the goroutine that reads the log. If that goroutine blocked here,
+	// nobody would read the result. So it applies the next entry itself (resumeInline), or passes
+	// the log to a new goroutine (detach). Both report the executed entry; on any other goroutine,
+	// OnExecuted does. ended is false while a checkpoint is being restored, which executes no
+	// entry.
 	if summary.ended && !m.dispatcher.resumeInline(t) && !m.dispatcher.detach(t) {
 		m.OnExecuted()
 	}
@@ -292,7 +302,8 @@ func (t *Turn) failPending(err error) {
 	}
 }
 
-// deliver completes the pending effect that a result names.
+// deliver passes the logged result of a side effect to the part of the handler that waits for it. A
+// turn numbers its effects, and the result names one of those numbers.
 func (t *Turn) deliver(r loggedResult) {
 	fx := t.effects
 	fx.resultBytes += len(r.encoded)
@@ -307,8 +318,9 @@ func (t *Turn) deliver(r loggedResult) {
 		fx.pending[i].result = r
 		t.complete(fx.pending[i], nil)
 	case r.GetEffectIndex() <= turn.SkippedEffects && fx.pending[0].number > turn.SkippedEffects:
-		// The result belongs to a poison entry that an operator has skipped, so ignore it. The
-		// effects that start after a skip have numbers above SkippedEffects.
+		// An operator has skipped the code that started this effect, because it crashed the
+		// replicas. Ignore the result. The effects that start after a skip, as in the handler's
+		// cleanup, have numbers above SkippedEffects.
 	default:
 		// The primary's handler has started an effect that this one has not. Fail a pending effect,
 		// so that the turn ends. The digest comparison also detects this.
@@ -334,9 +346,11 @@ func (t *Turn) complete(p *pendingEffect, err error) {
 // parkedOverhead is the memory charged for a parked turn in addition to its messages.
 const parkedOverhead = 8 << 10
 
-// chargeResults charges the caller with the request and the results that a parked turn
-// retains after the log has dropped them.
+// chargeResults is called whenever a turn begins to wait for a side effect. The turn retains its
+// request and its earlier results even after the log has dropped them, so they count against the
+// caller's share of memory.
 func (t *Turn) chargeResults() {
+	// Measure the request only the first time. The turn of a timer has none (no body).
 	if t.body != nil && t.effects.charged == 0 {
 		t.effects.requestSize = len(t.body.Payload)
 		if t.method != nil {

@@ -53,12 +53,13 @@ func (t *Turn) effectID(p *pendingEffect) string {
 	return turn.EffectID(t.m.group(), t.entry, p.number)
 }
 
-// effectKey returns the idempotency key of a unary handler's side effect. It identifies the call by
-// what the caller repeats, if anything, and otherwise by the log entry.
+// effectKey returns the idempotency key of a unary handler's side effect. earlier is the number of
+// the handler's previous side effects with this name.
 //
-// earlier is the number of the handler's previous side effects with this name. The key must be the
-// same in every attempt of one call, or the external system would repeat the action. It must differ
-// between calls, or that system would drop an action as a duplicate.
+// The key must be the same in every attempt of one call, or the external system would repeat the
+// action. It must differ between calls, or that system would drop an action as a duplicate. So it
+// derives from whatever identifies the call across retries. t.idempotent is set if the caller has
+// sent such an identifier, and LockKey returns it as a string.
 func (t *Turn) effectKey(name string, earlier int) string {
 	var entry, call string
 	switch {
@@ -73,9 +74,11 @@ func (t *Turn) effectKey(name string, earlier int) string {
 		// the group, because the slot may move to another shard before the retry.
 		call = fmt.Sprintf("%s %q", t.idempotent.LockKey(), t.keys[0])
 	case t.idempotent != nil:
-		// A call without keys may be sent to each shard in turn, with one idempotency key.
+		// A call without keys may be sent to each shard in turn, with one idempotency key. Add the
+		// addressed group, so that the effects of the shards differ.
 		call = fmt.Sprintf("%s in %q", t.idempotent.LockKey(), t.scanScope.Group())
 	default:
+		// Nothing but its log entry identifies this call.
 		entry = turn.EffectID(t.m.group(), t.entry, 0)
 	}
 

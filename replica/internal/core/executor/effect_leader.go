@@ -113,15 +113,16 @@ func (m *Machine) lead(l *leader) {
 	}
 }
 
-// startEffects performs each pending effect of a parked turn concurrently, once per leader. l
-// may be nil. The caller must hold stepTable.mu.
+// startEffects starts the side effects for which a turn waits, each in its own goroutine. l is this
+// replica's latest tenure as the primary. On a backup it is nil or has ended, and nothing starts.
+// The caller must hold stepTable.mu.
 func (t *Turn) startEffects(l *leader) {
 	if l == nil || l.ctx.Err() != nil {
 		return
 	}
 
 	for _, p := range t.effects.pending {
-		if p.leader == l {
+		if p.leader == l { // already started in this tenure
 			continue
 		}
 
@@ -149,15 +150,18 @@ type attempt struct {
 	quota  int    // see EffectLog.EffectQuota
 }
 
-// run performs the effect and logs its result. If ctx ends first, the next primary repeats it.
+// run performs one side effect of a handler at the primary, and logs its result, from which the
+// handler continues on every replica. If ctx ends first, the next primary repeats the effect.
 func (a attempt) run(ctx context.Context) {
 	m := a.t.m
 	p := a.p
 
-	// An external action cannot be undone. If the primary crashed before the step is stable, the
-	// action would remain although the group has lost its cause (the output commit rule). A nested
-	// call waits for its ticket instead, which is a later entry. A speculative effect, such as a
-	// request for space, has no external action.
+	// Wait until the entry that started the effect is stable. Otherwise a failover could lose that
+	// entry, although the external action cannot be undone (the output commit rule).
+	//
+	// Two kinds of effect skip this wait. A speculative one, such as a decision of the state quota,
+	// has no external action. A call to another group waits later instead, for the entry that logs
+	// its sequence number (its ticket), except in the recovery of a lost group.
 	waitsForTicket := p.Call != nil && !a.leader.recovering
 	if !p.Speculative && !waitsForTicket {
 		if err := m.log.AwaitEffect(ctx, p.step); err != nil {
@@ -170,8 +174,8 @@ func (a attempt) run(ctx context.Context) {
 		}
 	}
 
-	// Record that the effect is running, for InSideEffect and so that the Guard can attribute a
-	// crash to this turn.
+	// Record that the effect is running. If the crash guard tracks this turn (a.task), tell it too,
+	// so that it blames the turn if the effect kills the process.
 	m.steps.mu.Lock()
 	a.t.parking.performed = true
 	m.steps.mu.Unlock()
@@ -179,13 +183,16 @@ func (a attempt) run(ctx context.Context) {
 		m.guard.Resume(a.task)
 	}
 
-	// Open turns retain their results in memory. While those fill the quota, a turn that has a
-	// result already gets no further one. A retry is exempt: an earlier primary may have performed
-	// the effect, so "not performed" could be false.
+	// Unfinished turns keep their results in memory, up to a common quota. An effect with NoQuota
+	// brings its own limit.
 	a.quota = m.log.EffectQuota()
 	if p.NoQuota {
 		a.quota = p.MaxBytes
 	}
+
+	// If the quota is used up, refuse the effect, unless it would give the turn its first result. A
+	// retry is exempt too: an earlier primary may have performed it, so "not performed" could be
+	// false.
 	mayRefuse := !a.first && !a.info.Retry
 	if a.freeQuota() <= 0 && mayRefuse {
 		a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: status.Error(codes.ResourceExhausted,
@@ -208,7 +215,7 @@ func (a attempt) run(ctx context.Context) {
 
 	result := a.perform(ctx)
 	returned = true
-	if result != nil {
+	if result != nil { // nil leaves the effect to the next primary
 		a.order(ctx, result)
 	}
 }

@@ -141,8 +141,9 @@ func (r *rebuild) replay(from io.Reader, limit int) error {
 	return fmt.Errorf("the group's log far exceeds this replica's limit of %d bytes", limit)
 }
 
-// execute runs the next entry of a replay log. It fails if the entry is out of sequence, or if its
-// output differs from that of the original execution.
+// execute runs the next entry while a replica rebuilds a service that has no snapshots
+// (replica.LogReplay) from all of its past entries. It fails if the entry is out of sequence, or if
+// its output differs from that of the original execution.
 func (r *rebuild) execute(e *pb.ReplayEntry) error {
 	if err := checkKnown(e); err != nil {
 		return err
@@ -150,8 +151,8 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 	entry := entryFromProto(e)
 	k := entry.OrderNum
 
-	// A later entry with number 1 begins the log of a group that has replaced the previous one.
-	// That group kept only the service's state, so it needs a new machine.
+	// The first entry needs a new machine. So does a later one with number 1: there a new group has
+	// replaced a lost one, kept only the service's state, and restarted the numbers.
 	if r.machine == nil || k == 1 {
 		r.stopMachine()
 		r.machine = New(r.app, budget.Unbounded())
@@ -166,7 +167,7 @@ func (r *rebuild) execute(e *pb.ReplayEntry) error {
 		return fmt.Errorf("entry %d follows entry %d", k, m.Executed())
 	}
 
-	// An entry has the group's secret only if that differs from the previous entry's.
+	// The group's secret seeds understudy.Rand. An entry has it only where it changes.
 	if len(e.GetSecret()) > 0 {
 		m.secret = e.GetSecret()
 	}

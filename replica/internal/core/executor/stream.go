@@ -146,15 +146,18 @@ func (rt *streamRuntime) runHandlers() {
 	returned = true
 	rt.polling.Store(false)
 
-	// Schedule the next Resume entry. If this turn has skipped the conditions of other methods (see
-	// wait.needsOwnTurn), one may be due at once. Otherwise only a timeout needs one.
+	// A handler in understudy.Wait can continue only in a turn, which the primary provides with a
+	// Resume entry. If the state quota has limited this turn to the handlers of one method, the
+	// others may need that entry at once. Otherwise only the next timeout needs one.
 	if rt.runsOneMethod() && len(rt.waiting) > 0 {
 		rt.resumeAfter(0)
 	} else {
 		rt.setAlarm(func() int64 { return rt.m.log.Now() })
 	}
 
-	if rt.isIdle() { // any other turn leaves its tasks when it ends
+	// Tell the crash guard that the handlers have stopped. A turn does that when it ends, but in an
+	// idle runtime they have run without one.
+	if rt.isIdle() {
 		rt.current.leaveTasks()
 	}
 
@@ -196,20 +199,20 @@ func (st *Stream) markDirty() {
 	}
 }
 
-// handleInput processes a client message other than the opening. A protocol violation aborts the
-// call, at the same entry on every replica.
+// handleInput applies a logged client message (an input) to an open stream, on every replica. It
+// queues the message and wakes the handler. A protocol violation aborts the call.
 func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []byte) {
-	// Every input also acknowledges outputs, which frees space in the send window. That applies
-	// even after the handler has returned, but the turn may then not hold the stream's key, and
-	// must change nothing else.
+	// Every input also acknowledges messages of the handler (outputs), which frees space in the
+	// flow control window. Once the handler has returned, nothing else may change, because the turn
+	// may no longer lock the stream's key.
 	wasOverfull := st.out.isOverfull()
 	inSequence, freed := st.out.recordInput(in, o.OrderNum)
 	if !st.isRunning() {
 		return
 	}
 
-	// The new space unblocks Send. It also unblocks a Recv that waits because the handler's last
-	// reply has exceeded the window; see canSend.
+	// The new space unblocks Send. The answer to a received message may overfill the window, and
+	// the handler's next Recv then blocks in place of that Send, so unblock it too.
 	if freed {
 		st.runtime.wake(st.writers...)
 		st.writers = nil
@@ -220,7 +223,8 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 
 	switch {
 	case st.abortErr != nil || st.unresumed != nil:
-		// No handler will receive the input, so discard it.
+		// The call was aborted, or its handler could not be restored from a checkpoint. Nobody will
+		// receive the input, so discard it.
 	case !inSequence:
 		st.abort(errBadSequence)
 	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
@@ -233,7 +237,7 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 	case st.in.window.IsFull():
 		// A client that ignores flow control could otherwise fill the memory of every replica.
 		st.abort(ErrWindowExceeded)
-	case disabled(ruleQueue) && st.in.reader == nil: // mutant: drop the message instead of queueing it
+	case disabled(ruleQueue) && st.in.reader == nil: // only in mutation tests: drop the message
 	default:
 		st.in.put(in.Number, message)
 		st.wakeReader()

@@ -51,7 +51,9 @@ func (t *Turn) isInput() bool {
 	return t.method != nil && t.method.IsStreaming()
 }
 
-// bindInput decodes a stream message and selects the turn's lock.
+// bindInput prepares a new turn for a client's message on a stream. It decodes the message, and
+// sets t.scope, which is what the turn will lock: the whole state (the initial value), the stream's
+// key, or nothing.
 //
 // It leaves t.input nil if the message is invalid, so that the turn reaches no stream.
 func (t *Turn) bindInput() {
@@ -225,8 +227,9 @@ func (rt *streamRuntime) isForeignCaller() bool {
 	return overlap && c.goroutineID.Load() != replay.GoroutineID()
 }
 
-// commit applies the handler's buffered writes. After an invalid table operation it
-// aborts the call instead.
+// commit applies a streaming handler's buffered writes to the tables. It runs at each Send, Recv
+// and Wait, and when the handler returns. After an invalid table operation it aborts the call
+// instead.
 func (st *Stream) commit() {
 	// Without tables, the handler changes the state directly.
 	if !st.runtime.hasTables {
@@ -242,14 +245,16 @@ func (st *Stream) commit() {
 	case err != nil:
 		// The writes may rest on the failed operation, so drop them.
 	case st.resume.active && !st.isAborted():
-		// A resuming handler must not write, because it may be repeating writes that the checkpoint
-		// has. Once it is aborted, its writes are a cleanup; see restartForCleanup.
+		// A restore is running the handler again, up to where it was blocked at the checkpoint. A
+		// write on that way may repeat one that the checkpoint has, so it fails the resumption. The
+		// writes of an aborted handler are new: they are its cleanup.
 		if len(writes) > 0 {
 			st.resume.deviated = true
 			err = errUnresumed
 		}
 	case st.runtime.isIdle():
-		// The handler is being drained. No log entry causes these writes, so drop them.
+		// No log entry is running the handler, as when the replica ends it to discard its state. No
+		// other replica makes these writes, so drop them.
 	default:
 		err = t.apply(writes)
 	}

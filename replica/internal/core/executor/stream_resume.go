@@ -364,7 +364,9 @@ func streamID(s *pb.StreamState) orderstate.MessageID {
 	return orderstate.MessageID{Session: orderstate.Session(s.GetSession()), SeqNum: orderstate.SeqNum(s.GetStream())}
 }
 
-// streamFromProto decodes a stream without starting its handler.
+// streamFromProto recreates a streaming call from a checkpoint, with its queued inputs and outputs.
+// The caller then starts the handler again, which uses its saved understudy.StreamState to return
+// to where it was blocked.
 func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	method := ss.app.methods[s.GetMethod()]
 	if method == nil || !method.IsStreaming() {
@@ -382,8 +384,8 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	}
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
 
-	// Only a running handler needs the runtime of its key. The default runtime has no key, so a
-	// saved key is invalid for an ended stream, and in a service without tables.
+	// A runtime schedules the handlers of one key. An ended stream, and any in a service without
+	// tables, gets the default runtime. That has no key, so such a stream must not have saved one.
 	rt := ss.streamRuntime
 	if !s.GetEnded() {
 		rt = ss.runtimeFor(string(s.GetKey()))
@@ -403,13 +405,16 @@ func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	}
 	st.in.closed = s.GetClosed()
 
-	// Prepare what the handler needs to resume. An empty StreamState decodes as nil, which
-	// handler.StreamState would take for a new call. The first wait is that of the main coroutine.
+	// Keep the saved StreamState for the handler. An empty one decodes as nil, which would tell the
+	// handler that its call is new.
 	st.resume.restored = s.GetLocal()
 	if st.resume.restored == nil {
 		st.resume.restored = []byte{}
 	}
 	st.resume.restoredType = s.GetLocalType()
+
+	// Waits[0] is where the handler's main coroutine was blocked. If that was Recv or Send, it had
+	// passed any understudy.Wait on the way there, and must pass it again.
 	st.resume.pastCondition = len(s.GetWaits()) > 0 && s.GetWaits()[0] != waitsForCondition
 
 	st.out.acked = s.GetAccepted()

@@ -253,8 +253,10 @@ func (out *sendQueue) detach(s Sender) {
 	}
 }
 
-// next returns the output that follows number after, or a progress report if there is none.
-// attached is false if to is no longer the sender, as when the client has opened another RPC.
+// next returns what the primary should send next to a stream's client: the handler's output that
+// follows number after or, if there is none, a report of how many inputs have been processed. to is
+// the RPC that asks. attached is false if it no longer carries the call, as when the client has
+// opened another.
 func (out *sendQueue) next(to Sender, after uint64) (o Output, attached bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -262,7 +264,7 @@ func (out *sendQueue) next(to Sender, after uint64) (o Output, attached bool) {
 	if out.sender != to {
 		return o, false
 	}
-	if disabled(ruleRetention) { // mutant: drop outputs once they are sent, not acknowledged
+	if disabled(ruleRetention) { // only in mutation tests: drop outputs once they are sent
 		out.discardUpTo(max(after, out.acked))
 	}
 
@@ -271,8 +273,9 @@ func (out *sendQueue) next(to Sender, after uint64) (o Output, attached bool) {
 		return out.outputs[i], true
 	}
 
-	// The client of an unresumed stream may have received more outputs than this replica has. It
-	// still needs the final status, and accepts that only under its own next number.
+	// lacksOutputs means that this replica could not restore the handler from a checkpoint, so the
+	// client may be ahead: it has 9 outputs from a former primary, say, and the final status here
+	// is number 6. The client would discard that as a duplicate, so send it as number 10.
 	if out.lacksOutputs && out.ended && len(out.outputs) > 0 {
 		end := out.outputs[len(out.outputs)-1]
 		end.Number = after + 1

@@ -135,16 +135,20 @@ func (t *Turn) abortsLostHandler() bool {
 	return t.entry.Kind == orderstate.Abort && t.entry.Digest == uint64(orderstate.HandlerLost)
 }
 
-// findUnresumed returns the unresumed streams whose handlers the primary may have run in t.
+// findUnresumed is called before a turn runs. A stream is unresumed if this replica has restored it
+// from a checkpoint, but could not restart its handler. The primary may still have that handler,
+// and then produces output that this replica does not.
 //
-// This replica lacks those handlers, so its output may differ; noteUnresumed reports that.
+// findUnresumed returns the unresumed streams whose handlers the primary may have run in t, so that
+// a mismatch can be attributed to them.
 func (t *Turn) findUnresumed() (found []*unresumed) {
-	// A turn can run only the handlers of one runtime.
+	// A turn can run only the handlers of one runtime, which has the streams of one key.
 	var candidates []*Stream
 	switch {
 	case !t.fromLog || t.abortsLostHandler():
-		// This replica is the primary, or the primary lacked the handler too.
-	case t.stream != nil:
+		// This replica has ordered the entry itself, or the entry shows that the primary lacked the
+		// handler too. The outputs cannot differ for this reason.
+	case t.stream != nil: // the entry addresses a stream
 		candidates = t.stream.runtime.unresumed
 	case t.locksState():
 		// Without tables, all streams share a runtime, and any turn can end a Wait.
@@ -165,12 +169,15 @@ func (t *Turn) findUnresumed() (found []*unresumed) {
 	return found
 }
 
-// noteUnresumed sets r.Unresumed if a handler may have run in the replayed step either only at the
-// primary or only here.
+// noteUnresumed amends r, the result of replaying an entry, before it is compared with the
+// primary's. A stream is unresumed at a replica that has restored it from a checkpoint, but could
+// not restart its handler. If the entry may have run a handler that only one of the two replicas
+// has, r.Unresumed names that stream as the possible cause of a mismatch.
 func (t *Turn) noteUnresumed(r *verify.Result) {
-	// First, the handlers that this replica lacks.
+	// First, the handlers that this replica lacks, and that the primary may have run in this turn.
 	for _, u := range t.unresumed {
-		// If the primary's output differs, the handler may have advanced beyond its saved state.
+		// If the primary's output differs, its handler may have advanced beyond the checkpoint. The
+		// saved state is then outdated, and must not be used to run the handler's cleanup.
 		u.isOutdated = u.isOutdated || r.Checksum != t.m.Checksums.Get(r.OrderNum)
 
 		// r can name only one stream. Prefer the one that the entry addresses.
@@ -188,8 +195,9 @@ func (t *Turn) noteUnresumed(r *verify.Result) {
 	t.m.streamsMayDiffer.Store(true)
 	st := t.stream
 	if st == nil {
-		// The handler has returned here, in an entry that the primary replayed without it. Only the
-		// primary has a status to send now, which must not count as a mismatch.
+		// Here the handler has returned earlier, so the abort does nothing. At the primary it
+		// produces the stream's final status. That difference is expected, so adopt the primary's
+		// checksum.
 		r.Checksum = t.m.Checksums.Get(r.OrderNum)
 	} else if st.unresumed == nil {
 		// The handler is running here, so its cleanup may differ from the primary's.

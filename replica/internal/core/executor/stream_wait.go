@@ -40,7 +40,7 @@ const noDeadline = math.MaxInt64
 // A timeout of 0 means none, and a negative one has already passed.
 func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 	c := h.commitCurrent()
-	if c == nil {
+	if c == nil { // the caller is not a coroutine of a streaming handler
 		return errNoTurn
 	}
 
@@ -48,8 +48,10 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 	w := &wait{st: owner, cond: cond, timeout: timeout, deadline: noDeadline, timedOut: timeout < 0, dirty: true}
 	defer w.stop()
 
-	// During a restore, cond is not evaluated until all handlers have restarted, unless this one
-	// had passed the Wait before the checkpoint. It must then continue ahead of newer streams.
+	// Normally cond is evaluated at once. But a restore runs all handlers again, oldest first, up
+	// to where they were blocked at the checkpoint. cond may depend on a handler that has not
+	// restarted yet, so it is evaluated later. The exception is a main coroutine that was blocked
+	// beyond this Wait, in Recv or Send: it must get there before newer handlers start.
 	isRestoring := owner.resume.active
 	hadPassed := isRestoring && owner.resume.pastCondition && c == owner.coroutines[0]
 	if !isRestoring || hadPassed {
@@ -78,9 +80,12 @@ func (h handler) Wait(timeout time.Duration, cond func() bool) error {
 // now returns the time of the current turn, or 0 outside the log.
 func (rt *streamRuntime) now() int64 { return rt.current.entry.Time }
 
-// poll reports whether the handler must return from Wait: its condition is true, its call was
-// aborted, or its timeout has passed. The scheduler calls it in each turn of the stream's runtime.
+// poll reports whether a streaming handler must return from understudy.Wait: its condition is true,
+// its call was aborted, or its timeout has passed. The scheduler calls it in each turn that can run
+// the handler, including those of other streams with the same key.
 func (w *wait) poll() bool {
+	// Near the state quota, a turn may be limited to the handlers of one method, so that no other
+	// uses its space. The primary then orders a separate entry to wake this handler.
 	if w.needsOwnTurn() {
 		return false
 	}
@@ -100,11 +105,14 @@ func (w *wait) poll() bool {
 // hasStaleReads reports whether a row has changed since the condition read it.
 func (w *wait) hasStaleReads() bool { return w.touched.Load() && w.watch.IsStale() }
 
-// needsOwnTurn reports whether the handler must wait for a Resume entry, because the allowance of
-// the current turn is for another method. In a full group, a producer could otherwise take a
-// worker's reserve, or a worker be refused in a producer's turn.
+// needsOwnTurn reports whether a handler in understudy.Wait must skip the current turn, and
+// continue in a Resume entry that the primary orders for it. That is so if the state quota has
+// granted the turn's space to another method. In a full group, a method that adds work could
+// otherwise use the reserve of one that finishes work, or the latter be refused in the former's
+// turn.
 func (w *wait) needsOwnTurn() bool {
-	// Only changed rows and timeouts cause a Resume entry, so no other reason to continue can wait.
+	// The primary orders a Resume entry only for changed rows and timeouts. After an abort, or a
+	// change of the stream's own variables (dirty), none would come.
 	if w.dirty || w.st.isAborted() {
 		return false
 	}
@@ -262,19 +270,20 @@ func (rt *streamRuntime) setAlarm(now func() int64) {
 // A DueFunc returns a stream that needs a Resume entry with the given time, if there is one.
 type DueFunc func(now int64) (id orderstate.MessageID, ok bool)
 
-// handleAlarm orders and executes a Resume entry if rt needs one.
-//
-// The alarm fires when a handler in Wait may be able to continue: its timeout has passed, or a row
-// that its condition has read has changed.
+// handleAlarm runs when a streaming handler in understudy.Wait may be able to continue: its timeout
+// has passed, or a row that its condition has read has changed. All replicas must wake it at the
+// same point, so the primary orders a Resume entry, whose turn checks the waiting handlers. rt
+// holds the handlers of one key, or all handlers of a service without tables.
 func (rt *streamRuntime) handleAlarm() {
 	const retryInterval = 50 * time.Millisecond
 
-	// Only the primary orders entries. One pending turn is enough, because it checks all handlers.
+	// Only the primary orders entries. rt.resuming means that a Resume turn already waits for its
+	// lock. One is enough, because it checks all handlers.
 	if !rt.m.isLeading() || !rt.resuming.CompareAndSwap(false, true) {
 		return
 	}
 
-	// Lock what any other turn of these streams locks.
+	// The turn locks the whole state or, with tables, the key of these streams.
 	t := rt.m.newTurn(scopeState)
 	if rt.hasTables {
 		t.scope = scopeKeys
@@ -292,7 +301,7 @@ func (rt *streamRuntime) handleAlarm() {
 			}
 			return w.deadline <= now || w.hasStaleReads()
 		})
-		if i < 0 {
+		if i < 0 { // no handler is due, so order nothing, and wait for the next timeout
 			rt.setAlarm(func() int64 { return now })
 			return id, false
 		}

@@ -203,17 +203,19 @@ func describeTurn(s *replay.Step, t *Turn) {
 	}
 }
 
-// decodeMessages adds the request and the result of t to s. The turn is parked or has ended.
+// decodeMessages adds the decoded request and result of t to s, which describes one replayed log
+// entry to a test. The handler has returned, or is parked: it waits for a side effect.
 func (tr *Tracer) decodeMessages(s *replay.Step, t *Turn) {
-	if t.stream != nil {
+	if t.stream != nil { // the entry belongs to a running stream
 		decodeInput(s, t.stream, t.input)
 		return
 	}
-	if t.isInput() { // its stream has ended
+	if t.isInput() { // a message for a stream that has ended, whose type is unknown
 		return
 	}
 
-	// Timers and control entries have no request, and an unknown method has no message types.
+	// Timers and control entries, such as a session's expiry, have no request (body). A method that
+	// this release lacks has no message types.
 	isCall := t.body != nil && t.method != nil
 	if isCall {
 		if _, request, err := wire.SplitMetadata(t.body.Payload); err == nil {

@@ -172,13 +172,14 @@ func (m *Machine) NewControlTurn(kind orderstate.Kind) *Turn {
 	return m.newTurn(scopeState)
 }
 
-// bind sets the turn's method, which is nil if this release lacks it. It narrows the turn's scope,
-// which is initially the whole state, to what the request needs.
+// bind prepares a new turn for a request. It sets the method, which is nil if this release lacks
+// it. It also narrows t.scope, which is what the turn will lock, from the whole state to the
+// request's keys or to nothing.
 func (t *Turn) bind(method *Method, payload []byte, keysOf keysFunc) {
 	t.method = method
 
-	// These turns run no handler, so they lock nothing. The entry of a read only marks a position
-	// in the log, and the primary runs its handler separately.
+	// These turns run no handler, so they lock nothing. A client may have a read ordered, but only
+	// to confirm that the primary is current. The primary runs its handler outside the turn.
 	isUnaryRead := method != nil && method.ReadOnly && !method.IsStreaming()
 	if method == nil || isUnaryRead {
 		t.scope = scopeNone
@@ -187,7 +188,7 @@ func (t *Turn) bind(method *Method, payload []byte, keysOf keysFunc) {
 	t.name = &method.Name
 	t.lock.Method = method.Name
 
-	// Without tables there are no keys. Those of a stream are left to bindInput.
+	// Without tables, the turn keeps locking the whole state. bindInput finds the key of a stream.
 	if !t.m.app.HasTables() || method.IsStreaming() {
 		return
 	}
@@ -207,16 +208,18 @@ func (t *Turn) Keys() []string { return t.keys }
 // Check returns the status with which the primary must reject the request instead of ordering it.
 // now is the primary's time in Unix microseconds.
 func (t *Turn) Check(now int64) error {
-	// A full replay log stops new writing calls. Reads and open streams continue.
+	// A service with replica.LogReplay keeps all entries in memory. At its limit, new writing calls
+	// are rejected. Reads and open streams continue.
 	isWritingCall := t.method != nil && !t.method.ReadOnly
 	if err := t.m.app.replayLog.checkLimit(); err != nil && isWritingCall {
 		return err
 	}
 
-	// Reject keys of several slots. A request for another shard's slot is ordered nevertheless, and
-	// gets the reply Moved, after which the client sends it to that shard.
+	// Reject keys of several slots. A request for another shard's slot is ordered nevertheless,
+	// with the reply Moved, and the client then sends it to that shard. If the slot later moves
+	// here, the logged reply keeps a delayed copy of the request from executing a second time.
 	if err := t.m.app.checkSlot(t.m.app.owned(), t.slotKeys()); replies.IsMoved(err) {
-		return nil // the reply must be logged, or a delayed copy could run once the slot has arrived
+		return nil // the reply must be logged
 	} else if err != nil {
 		return err
 	}
@@ -228,11 +231,12 @@ func (t *Turn) Check(now int64) error {
 		}
 	}
 
-	// The message has overtaken its stream's opening, so the handler would run without its key.
+	// If a stream's message arrived before the stream was opened, its turn has locked no key. The
+	// stream is open by now, so its handler would run without the lock.
 	if t.lacksStreamKey() {
 		return errBadSequence
 	}
-	return t.invalid
+	return t.invalid // nil unless the request's keys are invalid
 }
 
 var errEarlierMessageFailed = status.Error(codes.Unavailable,
@@ -298,8 +302,9 @@ func (t *Turn) TryLock() bool {
 // Waited returns how long the turn has waited for its keys and for a processor.
 func (t *Turn) Waited() time.Duration { return t.waited }
 
-// Enter waits for a processor and until no checkpoint is being captured, and prevents one until the
-// first step ends. It may return an *admission.Error for a request that is not ordered yet.
+// Enter waits until the turn's handler may run: it needs a processor, and no checkpoint may be
+// being captured. It then prevents a capture until the handler returns or waits for a side effect.
+// It may return an *admission.Error for a request that is not ordered yet.
 func (t *Turn) Enter(ctx context.Context) (err error) {
 	if err = t.start(ctx, !t.fromLog); err != nil {
 		return err
@@ -315,7 +320,8 @@ func (t *Turn) Enter(ctx context.Context) (err error) {
 		}
 	}
 
-	// A new request that has had to wait may no longer be able to meet its deadline.
+	// t.call is set for a new request that has had to wait. Reject that if it can no longer meet
+	// its deadline.
 	if err != nil || t.call == nil {
 		return err
 	}
@@ -340,7 +346,7 @@ func (t *Turn) Begin(o orderstate.OrderInfo) {
 	t.moved = t.m.app.checkSlot(t.owned, t.slotKeys())
 	t.m.steps.begin(t)
 
-	// A service that joins by log replay retains its entries, except most of those for reads.
+	// A service with replica.LogReplay keeps its entries for joiners. Most reads can be left out.
 	if h := t.m.app.replayLog; t.method == nil || !t.method.ReadOnly || !h.canOmit(o.OrderNum) {
 		h.record(t.m, o, t.answeredUpTo, t.loggedBody())
 	}
@@ -441,6 +447,9 @@ func (t *Turn) Run() {
 var errReadNotLogged = status.Error(codes.Unavailable, "understudy: the read-only call was interrupted; retry it")
 
 // runRequest runs the handler of a unary request, or sets the error that replaces its reply.
+//
+// t.fromLog is set if this replica replays the entry, as a backup does. t.out collects the output
+// that replicas compare, and aborted marks an error there as the library's and not the handler's.
 func (t *Turn) runRequest() {
 	// Invoke supplies the reply at the primary that has received the request.
 	if t.reply == nil {
@@ -463,10 +472,11 @@ func (t *Turn) runRequest() {
 	case t.moved != nil: // this shard does not own the keys
 		t.reply.SetError(t.moved)
 	case t.method.ReadOnly:
-		// The primary runs the handler separately, as for any other read.
+		// A read is ordered only to confirm that the primary is current. The primary runs its
+		// handler outside the turn, so the logged reply is a placeholder.
 		t.reply.SetError(errReadNotLogged)
 		t.out.aborted = true
-	case t.live != nil: // gRPC has decoded the request already
+	case t.live != nil: // this primary has received the request, and gRPC has decoded it
 		t.runOnce(t.live.Caller, t.live)
 	default: // the request must be decoded from the entry
 		t.replayed = replayedCall{t.method, t.message}
@@ -531,20 +541,23 @@ func (t *Turn) runControl() {
 	}
 }
 
-// finish logs the reply and ends the turn's last step.
+// finish runs at the end of every turn. It stores the reply for retries, and ends the turn's last
+// step. A step is the work for one log entry: the turn's own, or a later one with the result of a
+// side effect.
 func (t *Turn) finish() {
 	m := t.m
-	t.leaveTasks()
+	t.leaveTasks() // a crash is no longer attributed to this handler
 
-	// The reply depends on the results of the turn's side effects, so it must wait for the entry of
-	// the last step, and not only for that of the request.
+	// The primary holds a reply until the entry reply.OrderNum is replicated. Unless that is set,
+	// use the last step's, because the reply depends on the results of the side effects too.
 	if t.reply != nil && t.reply.OrderNum == 0 {
 		t.reply.OrderNum = t.step.orderNum
 	}
 	t.out.addReply(t.reply)
 
-	// Keep the reply for retries. The fingerprint keeps a caller from obtaining it with another
-	// request under the same sequence number.
+	// Only a client's request (body) can be retried. If the server checks access (BindReplies),
+	// store the request's hash too. A caller could otherwise obtain this reply by sending another,
+	// permitted request with the same sequence number.
 	if t.body != nil {
 		hasContent := t.reply != nil && !t.reply.Discarded
 		if m.app.BindReplies && hasContent {
@@ -553,8 +566,8 @@ func (t *Turn) finish() {
 		m.replies.Put(t.entry.Message(), t.principal, t.answeredUpTo, t.reply)
 	}
 
-	// The library cannot see the writes of a service without tables, so every later read must
-	// assume that this step has changed the state.
+	// The library cannot see the writes of a service without tables (scopeState), so every later
+	// read must assume that this step has changed the state.
 	if t.scope == scopeState {
 		m.streams.current = m.streams.idle
 		m.visible.mark(t.step.orderNum, nil)
@@ -566,8 +579,8 @@ func (t *Turn) finish() {
 	m.steps.finish(t, t.summarize(false))
 	m.leaveStep(&t.step)
 
-	// A barrier marks the entry at which a checkpoint can be taken. The callbacks that take it need
-	// the state lock, of which the turn already holds App.turns.
+	// A barrier is an entry at which all open streams can be saved. Run the callbacks that wait to
+	// take a checkpoint there, and hold app.steps so that no other entry executes meanwhile.
 	if t.entry.Kind == orderstate.Barrier && m.app.steps.acquire(context.Background()) == nil {
 		defer m.app.steps.free()
 		m.streams.notifyBarrier()

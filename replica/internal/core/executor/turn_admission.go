@@ -100,12 +100,13 @@ func (t *Turn) IsRepeat() bool {
 		t.m.app.owned() != owned
 }
 
-// start waits until the turn's handler may use a processor. An entry that is in the log goes first.
+// start waits until the turn has a token for a processor. The tokens limit how many handlers run at
+// once. An entry that is in the log goes first.
 //
-// usesCredit is set for a call that will add an entry to the log, and therefore also counts against
-// the limit of SetCredit.
+// usesCredit is set for a call that will add an entry to the log. It also waits for credit, which
+// limits new entries so that a slow backup can keep up.
 func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
-	needsProcessor := t.method != nil && t.scope != scopeNone
+	needsProcessor := t.method != nil && t.scope != scopeNone // otherwise no handler runs
 	hasProcessor := t.token != 0
 	if !needsProcessor || hasProcessor {
 		return nil
@@ -120,8 +121,8 @@ func (t *Turn) start(ctx context.Context, usesCredit bool) (err error) {
 		return nil
 	}
 
-	// Only a request that is not ordered yet gets a Call, by which the queue may shed it. Every
-	// replica must execute an entry that is in the log.
+	// Join the queue. Under overload, it may reject a request whose r.Call gives its user and
+	// deadline. An ordered request gets no Call, because every replica must execute it.
 	r := &locks.Request{Method: t.method.Name, Keys: t.lock.Keys, Ordered: ordered}
 	if !ordered {
 		t.describe(ctx)

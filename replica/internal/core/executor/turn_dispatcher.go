@@ -109,18 +109,20 @@ func (d *dispatcher) flush() {
 	d.started = 0
 }
 
-// dispatch begins the step of e. It returns the turn to run, or nil if e is a command that starts
-// none. It calls beforeWait if it may have to wait for user code.
+// dispatch starts to replay a log entry, as on a backup. It returns the entry's turn with its keys
+// locked, for the caller to run. A command, which is an entry that the primary has created itself,
+// usually has no turn; dispatch then applies it and returns nil.
 //
-// The dispatcher reports its progress in beforeWait, so that a slow handler does not delay the
-// report of earlier entries.
+// dispatch calls beforeWait if it may have to wait for user code. The caller reports its progress
+// there, so that a slow handler does not delay the report of earlier entries.
 func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*Turn, error) {
 	var c command
 	if e.Kind == orderstate.Command {
 		c = decodeCommand(e.Logged.Body.(*wire.Body).Payload)
 	}
 
-	// Some entries must not overlap any earlier step.
+	// Entries normally execute in parallel, but some wait for all earlier ones. For example, a
+	// command changes rows without locking them, so a slower handler could overwrite its changes.
 	if k := m.prerequisite(e, c); k > m.Executed() {
 		beforeWait()
 		if err := m.steps.awaitSteps(k); err != nil {
@@ -148,9 +150,10 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 	t.fromLog = true
 	t.lock.Ordered = true
 
-	// The primary held these keys when it ordered e, so their earlier holders had ended there. Here
-	// they may still be running. But one that waits for another result has diverged, and would
-	// block the log forever unless it is interrupted.
+	// The primary held these keys when it ordered e, so the earlier turns on them had ended there.
+	// Here such a turn may still be running, and Lock waits for it. But if it waits for a side
+	// effect, it has diverged, because the log has no further result for it. Fail that wait, or it
+	// would block the log forever.
 	if t.scope != scopeNone && !t.TryLock() {
 		beforeWait()
 		m.steps.interrupt(errUnexpectedEffect, t.conflicts)
@@ -177,7 +180,9 @@ func (m *Machine) prerequisite(e *Entry, c command) orderstate.OrderNum {
 	return 0
 }
 
-// run runs or starts a turn, and reports whether the calling goroutine still dispatches.
+// run executes a replayed turn, usually on the calling goroutine, which is the one that dispatches
+// the log. If the turn blocks or is slow, a new goroutine takes over the log, and run returns
+// false.
 func (d *dispatcher) run(t *Turn) (dispatching bool) {
 	// A slow turn gets its own goroutine, so that other keys need not wait. That gains nothing if
 	// the turn locks all keys, or only has to apply the result in the next entry.
@@ -186,9 +191,10 @@ func (d *dispatcher) run(t *Turn) (dispatching bool) {
 		return true
 	}
 
-	// The goroutine that clears d.inline owns the batch. If the handler calls Goexit before any has
-	// done so, detach starts a new dispatcher. A turn that was detached earlier reports its own
-	// end.
+	// d.inline holds t until some goroutine clears it, and thereby takes the log. Normally this one
+	// does, after Run. If the handler calls Goexit first, detach starts a new dispatcher. If
+	// another goroutine has taken the log, it does not see the turn end, so OnExecuted reports
+	// that.
 	d.setInline(t)
 	defer func() {
 		t.Unlock()

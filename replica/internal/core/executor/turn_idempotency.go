@@ -33,8 +33,9 @@ func (l executionLog) AwaitExecuted(k orderstate.OrderNum) {
 	_ = l.steps.awaitSteps(k) // fails only if the incarnation has ended
 }
 
-// bindIdempotencyKey records the idempotency key or message ID of the turn's
-// request, and adds the key to the turn's locks. A turn without keys already excludes all others.
+// bindIdempotencyKey prepares a new turn for deduplication. If the request has an idempotency key,
+// it sets t.idempotent, which identifies the record that stores the call's reply for retries.
+// t.keys are different: they are the keys of the rows that the turn locks, or nil for all rows.
 func (t *Turn) bindIdempotencyKey() {
 	if t.scope == scopeNone { // no handler will run
 		return
@@ -53,11 +54,13 @@ func (t *Turn) bindIdempotencyKey() {
 		return
 	}
 
-	// A call without keys addresses one shard, or else the whole service. The stored reply for one
-	// of these must not answer a call for another.
+	// A call without row keys names one shard in its metadata (its scope), or else addresses the
+	// whole service. Record the scope, so that the reply for one never answers a call for another.
+	// A call to the whole service is global: its record belongs to the slot of the empty key. A
+	// call from an outbox needs no slot, because its retries go to the same group.
 	locksAllRows := t.keys == nil && t.scope == scopeKeys
 	if locksAllRows {
-		t.isGlobal = scopeOf(t.caller) == "" && !t.isMessage // an outbox keeps such calls with one group
+		t.isGlobal = scopeOf(t.caller) == "" && !t.isMessage
 		t.idempotent.SetScope(scopeOf(t.caller))
 	}
 
@@ -66,8 +69,9 @@ func (t *Turn) bindIdempotencyKey() {
 		t.idempotent.SetSlot(slot.Of(keys[0]))
 	}
 
-	// Two calls may have the same idempotency key but different rows. Without a common lock they
-	// would run in parallel, and the replicas could disagree on which one was first.
+	// Lock the idempotency key too, unless the turn locks all rows anyway. Two calls with that key
+	// but different rows would otherwise run in parallel, and the replicas could disagree on which
+	// one was first.
 	if key := t.idempotent.LockKey(); t.keys != nil && !slices.Contains(t.keys, key) {
 		t.lock.Keys = append(slices.Clip(t.keys), key)
 	}
@@ -106,8 +110,9 @@ func (t *Turn) markRetryable() {
 		evidence = retry.RolledBack
 	}
 
-	// After a wait, the client sends the request as a new call, which would perform the side
-	// effects a second time. A primary-only run decides for itself.
+	// WaitMs is set after RetryOnChange, and makes the client wait and then send a new call. That
+	// would perform the side effects a second time, so clear it. A call from an outbox (isMessage)
+	// never waits. For a primary-only handler, primaryRun.output has decided already.
 	hasEffects := t.effects != nil && !t.method.PrimaryOnly
 	if t.isMessage || hasEffects {
 		t.reply.WaitMs = 0
@@ -125,7 +130,9 @@ func (t *Turn) isRepeatable() bool {
 // storeReply records the turn's reply under its idempotency key, so that a later call with that key
 // receives the reply instead of running the handler.
 func (t *Turn) storeReply() {
-	if !t.step.running { // the turn was interrupted, so this is not its reply in the log
+	// No log entry is running a turn that has given up on a side effect, as when the replica
+	// replaces its state. The other replicas do not have this reply.
+	if !t.step.running {
 		return
 	}
 
@@ -134,9 +141,10 @@ func (t *Turn) storeReply() {
 		return
 	}
 
-	// An outbox never resends a call that has taken effect, so a message ID usually needs no
-	// record. But any client can repeat an ID. If the keys of side effects derive from it, a second
-	// run would commit its writes while the external system drops its actions as duplicates.
+	// A call from an outbox may have only a message ID as its key. The outbox never resends a call
+	// that has taken effect, so the record is usually unnecessary. It is needed if side effects
+	// have derived their keys from the ID: should a client repeat that ID, the handler would commit
+	// again, while the external system drops its actions as duplicates.
 	if t.idempotent.IsMessage() && !t.hasUsedEffectKeys() {
 		return
 	}
@@ -152,7 +160,8 @@ func (t *Turn) storeReply() {
 	p, _ := replies.ToProto(orderstate.MessageID{}, &stored) // validated by Sanitize
 	encoded, _ := Marshal(p)
 
-	// If the method's key option has changed during the turn, a retry looks in another slot.
+	// A record belongs to the slot of its call's row key. If an upgrade has changed the method's
+	// key option during the turn, a retry has another slot, so let the record match any.
 	call := *t.idempotent
 	if t.hasOutdatedKeys() {
 		call.SetAnySlot()

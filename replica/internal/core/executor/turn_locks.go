@@ -53,28 +53,27 @@ func (m *Machine) blockers(lock *locks.Request) func(holder any) bool {
 	return func(holder any) bool { return slices.Contains(holders, holder.(*locks.Request)) }
 }
 
-// lockRequest is the part of LockRequest that waits for a processor and the keys. It gives the
-// processor back if the keys are taken, so that other calls can run during the wait. As in Lock,
-// epoch is the context of the primary's epoch.
+// lockRequest locks the keys of a new request at the primary, before it is ordered. It gives up
+// when ctx or epoch, the context of the primary's epoch, ends.
 //
-// A request that must wait needs t.call, by which package locks schedules and sheds it; describe
-// sets that field. A nested call may wait for a key that its own caller holds, so the wait runs
-// under awaitUnlessDeadlocked.
+// If the request must wait, describe records its user and deadline in t.call, by which the queues
+// schedule it, and reject it under overload.
 func (t *Turn) lockRequest(ctx, epoch context.Context) error {
 	t.call = nil
-	if t.scope == scopeNone {
+	if t.scope == scopeNone { // no handler will run
 		return nil
 	}
 
-	// A request that has waited elsewhere may be too late even if it need not wait here. Enter
-	// checks that through t.call.
+	// A request that was throttled on arrival may be too late for its deadline even if it need not
+	// wait here. Enter checks that through t.call.
 	if t.arrival.Delayed {
 		t.describe(ctx)
 	}
 
 	if t.scope == scopeKeys {
-		// The processor comes first. A call that held its keys at the end of that line would make
-		// other principals wait for as long.
+		// With tables, wait for a processor first. A call that held its keys in that queue would
+		// make other users of those keys wait for as long. If the keys turn out to be taken, give
+		// the processor back, so that other calls can run during the wait.
 		if err := t.start(ctx, true); err != nil || t.TryLock() {
 			return err
 		}
@@ -82,14 +81,16 @@ func (t *Turn) lockRequest(ctx, epoch context.Context) error {
 		t.token = 0
 	}
 
-	// The metadata shows whether the request is a nested call. Without tables, Lock may have to
-	// wait for readers even if the keys are free.
+	// Lock is needed even if the keys are free, because without tables it also waits for readers.
 	var caller metadata.MD
 	if t.TryLock() {
 		caller = t.caller
 	} else {
 		caller = t.describe(ctx)
 	}
+
+	// If the metadata shows that another handler has made this call, the holder of the keys may in
+	// turn be waiting for that handler. The wait then fails instead of deadlocking.
 	return t.m.awaitUnlessDeadlocked(ctx, *t.name, caller, &t.lock, func(ctx context.Context) error {
 		return t.Lock(ctx, epoch)
 	})

@@ -139,8 +139,9 @@ func (t *Turn) skipInput(st *Stream) {
 	}
 }
 
-// admitResume asks the Guard whether a handler may continue in a Resume entry. If not, its call
-// ends without running the handler again.
+// admitResume is called before a coroutine runs. In a Resume entry, which wakes streaming handlers
+// from understudy.Wait, it asks the Guard whether an operator has skipped this run because it
+// crashed the replicas. If so, the call ends without running the handler again.
 func (t *Turn) admitResume(c *coroutine) {
 	// Ask once for each stream and entry. An aborted stream is left to admitCleanup.
 	st, ok := c.owner.(*Stream)
@@ -157,9 +158,12 @@ func (t *Turn) admitResume(c *coroutine) {
 	}
 }
 
-// admitCleanup asks the Guard, once per aborted streaming call, whether the handler may resume to
-// clean up. If not, the call ends without running the handler again.
+// admitCleanup is called before a coroutine runs. The handler of an aborted stream normally
+// continues, so that it can clean up. admitCleanup asks the Guard whether an operator has skipped
+// that cleanup because it crashed the replicas. If so, the call ends without running the handler
+// again.
 func (t *Turn) admitCleanup(c *coroutine) {
+	// Ask only for an aborted stream whose handler has not returned, and only once (st.cleaning).
 	st, ok := c.owner.(*Stream)
 	if !ok || st.abortErr == nil || st.cleaning || st.out.hasEnded() {
 		return

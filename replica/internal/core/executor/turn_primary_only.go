@@ -223,16 +223,21 @@ func (r *primaryRun) encode() ([]byte, error) {
 	return Marshal(result)
 }
 
-// Perform implements turn.Effects. It does not log the result. It waits until the request is
-// stable, because the idempotency key would change if a failover lost the entry.
+// Perform implements turn.Effects for a primary-only handler. It carries out a side effect, or a
+// call to another group (e.Call is set).
 //
-// A new primary may run the whole handler again, so Perform allows only what is safe to repeat.
+// Only the handler's writes and reply are logged, and not the result of each effect. After a
+// failover, the new primary may thus run the whole handler a second time, so Perform allows only
+// what is safe to repeat.
 func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
-	// The call will be rolled back, which would not undo the effect.
+	// A table operation has failed, so the call will be rolled back. That would not undo the
+	// effect.
 	if env.Tx != nil && env.Tx.Err() != nil {
 		return res, env.Tx.Err()
 	}
 
+	// Wait until the request is stable. The effect's idempotency key may derive from the request's
+	// entry, and would change if a failover lost that.
 	if err := r.t.m.log.AwaitEffect(r.ctx, r.t.entry.OrderNum); err != nil {
 		return res, err
 	}
@@ -240,11 +245,14 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	info := r.info
 
 	// A side effect gets its idempotency key from its name, which is the same in a second run.
+	// admitEffect lets the state quota refuse the call while that is still harmless.
 	if e.Call == nil {
 		if err := r.admitEffect(); err != nil {
 			return res, err
 		}
-		if r.useName(e.Name) > 0 { // the order of the two could differ in a second run
+
+		// Numbering two effects of one name would not do, because a second run could swap them.
+		if r.useName(e.Name) > 0 {
 			return res, status.Errorf(codes.FailedPrecondition, "understudy: primary-only method %s has two side "+
 				"effects named %.100q; name each differently, or use transport.CallName", env.Method(), e.Name)
 		}
@@ -267,8 +275,8 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 		}
 		return res, err
 	case plan != turn.Plan{}:
-		// The called group would deduplicate this call. A second run could send another request,
-		// and get the first run's reply.
+		// This is a write, which the called group would deduplicate. A second run could send
+		// another request, and get the first run's reply.
 		return res, status.Errorf(codes.FailedPrecondition,
 			"understudy: primary-only method %s cannot make a writing call to group %s; "+
 				"use a one-way method, or an understudy.Timer", env.Method(), e.Call.Callee().Name())
@@ -278,7 +286,7 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	if err := r.admitEffect(); err != nil {
 		return res, err
 	}
-	info.Track = r.t.m.tracker(&r.t.lock)
+	info.Track = r.t.m.tracker(&r.t.lock) // for the deadlock detector
 	return e.Do(r.ctx, info), nil
 }
 

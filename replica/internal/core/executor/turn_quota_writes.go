@@ -41,9 +41,12 @@ func (t *Turn) discardAfterEffect(tx *tables.Tx) {
 		"the writes of %s were discarded; delete rows, or give the replicas more memory", t.method.Name))
 }
 
-// needsSpace returns the request for the writes of tx, which may be nil, unless they fit the
-// allowance. late is set if the call may have had a side effect. Only the request's class can
-// differ between replicas.
+// needsSpace reports whether the writes of tx need the primary's permission under the state quota,
+// and returns the request for it. They do if they grow the state by more than allowance bytes. tx
+// is nil without tables, and late is set if the call may have had a side effect.
+//
+// The request's class decides how much of the reserve it may use; a higher class gets more. Only
+// the class can differ between replicas.
 func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Request, needed bool) {
 	// Try the cheap upper bound before the exact growth. A failed transaction commits nothing.
 	if tx == nil || tx.MaxGrowth(t.growth.indexes) <= allowance || tx.Err() != nil {
@@ -54,15 +57,16 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 		return r, false
 	}
 
-	// A side effect cannot be undone, so the writes that follow it may use the reserve. The
-	// method's history lets the primary refuse later calls before their side effects.
+	// A side effect cannot be undone, so the writes that follow it may use the reserve. Remember
+	// that the method writes late, so that the primary can refuse later calls before their side
+	// effects.
 	if late {
 		t.method.growth.ObserveLate()
 		r.Class = max(r.Class, quota.Accepted)
 	}
 
-	// This delivery frees a row of the group's own outbox that is at least as large as its writes.
-	// If it were refused, an outbox that has filled the state could never drain.
+	// A call from the group's own outbox frees its row there once it succeeds. Favor it if it adds
+	// no more than that. If it were refused, an outbox that has filled the state could never drain.
 	if t.origin == FromOwnOutbox && r.Growth <= tables.OutboxFootprint(len(t.body.Payload)) {
 		r.Class = quota.OwnOutbox
 	}
@@ -96,6 +100,9 @@ func (t *Turn) admitEffect(ctx context.Context, e *turn.Effect) {
 }
 
 // admitWrites fails the transaction of a unary handler unless the state has space for its writes.
+//
+// The turn may add the bytes that its entry allows, or that it was granted earlier. For more, it
+// requests space under the state quota, and waits until the primary has logged its decision.
 func (t *Turn) admitWrites(ctx context.Context) {
 	late := t.growth.effects > 0
 	r, needed := t.needsSpace(t.env.Tx, max(t.flags().Allowance(), t.growth.granted), late)
@@ -161,15 +168,19 @@ func (t *Turn) refuse() {
 	t.env.Tx.Fail(quotaError{t.method.Name})
 }
 
-// admitEffect is like Turn.admitEffect, but returns the error. It spares a second run, because the
-// first may have had side effects.
+// admitEffect applies the state quota before a side effect of a primary-only handler. A refusal
+// promises that nothing was executed, so it is possible only before the first effect, and not in a
+// second run after a failover (Retry). Once a call is refused, all its effects fail.
 func (r *primaryRun) admitEffect() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	isFirstEffect := !r.hasEffects && !r.info.Retry
-	if isFirstEffect && (!r.t.allowsEffect(r.env.Tx) || !r.hasSpace()) {
-		r.refuse()
+	if isFirstEffect {
+		fitsQuota := r.t.allowsEffect(r.env.Tx) && r.hasSpace()
+		if !fitsQuota {
+			r.refuse()
+		}
 	}
 	if r.refused {
 		return quotaError{r.t.method.Name}
@@ -190,15 +201,15 @@ func (r *primaryRun) hasSpace() bool {
 	return r.t.flags()&quota.Exceeded == 0 && r.t.grant(request)
 }
 
-// admitWrites fails the transaction of a primary-only handler unless the state has space for its
-// writes. The handler must have returned.
+// admitWrites applies the state quota after a primary-only handler, which backups do not run, has
+// returned. It fails the handler's transaction unless the state has space for its writes.
 func (r *primaryRun) admitWrites(ctx context.Context) {
 	if r.reply.Status != nil { // a failed handler commits nothing
 		return
 	}
 
 	// A refusal promises that nothing was executed. It is too late for that after a side effect,
-	// and in a second run, because the first may have had one.
+	// and in a second run after a failover (Retry), because the first may have had one.
 	r.mu.Lock()
 	hasEffects := r.hasEffects
 	late := hasEffects || r.info.Retry
@@ -210,14 +221,16 @@ func (r *primaryRun) admitWrites(ctx context.Context) {
 		return
 	}
 
-	// Late writes may use the reserve.
+	// Late writes may use the reserve. Those within the entry's allowance need no grant of space.
 	t := r.t
 	request, needed := t.needsSpace(r.env.Tx, t.flags().Allowance(), true)
 	if !needed || t.grant(request) {
 		return
 	}
 
-	// The reserve is full too. Only a run that is known to have had a side effect waits for space.
+	// The reserve is full too. A run that is known to have had a side effect waits for space, so
+	// that the effect is not left without its writes. If it is not, or the wait fails, drop the
+	// writes.
 	if !hasEffects || !t.awaitGrant(ctx, request) {
 		t.discardAfterEffect(r.env.Tx)
 	}
@@ -243,7 +256,9 @@ func (st *Stream) admitWrites() {
 	f := t.flags()
 	tx := st.turn.Tx
 
-	// A stream cannot park to request space, so all commits of the turn must fit its allowance.
+	// The turn's entry has an allowance: the bytes that it may add to the state. A stream cannot
+	// wait for more, so all commits of the turn (growth.streamed) must fit. Try a cheap upper bound
+	// first.
 	bound := tx.MaxGrowth(t.growth.indexes)
 	if bound == 0 || t.growth.streamed+bound <= f.Allowance()/format.UnmeasuredDivisor {
 		t.growth.streamed += bound // far from the limit, the exact growth is not worth measuring

@@ -45,11 +45,12 @@ type stepSummary struct {
 	method   *string
 }
 
-// summarize completes the digest and the checksum of the running step, if there is one. It verifies
-// a replayed step before Executed changes, so a mismatch is known before the state can be served or
-// copied.
+// summarize is called at the end of a step, which is the part of a handler that runs for one log
+// entry. parked is set if the handler now waits for a side effect, rather than having returned.
 //
-// parked is set if the step ends because the turn parks, rather than because it has finished.
+// It returns the hashes of the step's output. A replica that replays the entry also passes the
+// checksum to Verify, which compares it with the primary's and quarantines on a mismatch. That
+// happens before the entry counts as executed, so a diverged state is not served or copied first.
 func (t *Turn) summarize(parked bool) stepSummary {
 	m := t.m
 	out := t.out
@@ -60,46 +61,48 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	r := verify.Result{OrderNum: s.orderNum, Method: *s.method, Checksum: t.checksum(parked),
 		Failed: out.failed && !out.aborted, Defect: out.defect, Rows: out}
 	if t.step.replayed {
-		t.noteUnresumed(&r)
+		t.noteUnresumed(&r) // names a streaming handler that only one of the replicas has
 	}
 
 	switch {
 	case r.Defect != "":
-		// A defect is a mismatch whatever the checksum, even at the primary.
+		// The entry could not be executed properly, for example because this release lacks its
+		// method. That is a mismatch whatever the checksum, even at the primary.
 		m.Verify(r)
 	case !s.ended || m.abandoned.Load():
-		// The turn was interrupted, is running again from a checkpoint, or has outlived the
-		// incarnation. Its output is not that of the entry, so neither record nor compare it.
+		// There is nothing to record or compare. Either no entry was running the handler, as in the
+		// restore of a checkpoint, or the end of the incarnation has cut an execution short.
 	case !t.step.replayed:
 		// This replica has ordered the entry, so its checksum is the one that replays must match.
 		s.checksum = r.Checksum
 	case t.skipped && verify.IsParked(m.Checksums.Get(s.orderNum)):
-	// An operator has skipped a handler that completed this step at the primary, and may have
-	// crashed in a later one. The outputs are expected to differ.
+		// An operator has skipped the handler here, because it crashed the replicas. At the primary
+		// it had run as far as a side effect, so the outputs are expected to differ.
 	default:
 		m.Verify(r)
 	}
 
 	if s.ended {
-		m.app.replayLog.setChecksum(s.orderNum, r.Checksum)
+		m.app.replayLog.setChecksum(s.orderNum, r.Checksum) // only with replica.LogReplay
 		t.observeStepTime(*s.method, m.app.clock()-t.began)
 	}
 	return s
 }
 
-// observeStepTime adds the duration of a step to the statistics, and to the predictions by which
-// later turns of the method are scheduled.
+// observeStepTime records how long a handler has run for one log entry (a step). It updates the
+// statistics, and the predictions by which later turns of the method are scheduled.
 func (t *Turn) observeStepTime(method string, took time.Duration) {
 	t.m.turnTime.Add(int64(took))
 	t.recordStep(method, took)
 
-	// A primary-only handler runs between the steps, so primaryRun.start measures its cost.
+	// cost predicts how long the handler holds a processor. A primary-only handler runs on a
+	// separate goroutine, outside this duration, so primaryRun.start measures it instead.
 	if t.method != nil && !t.runsAtPrimaryOnly() {
 		t.method.cost.Observe(took)
 	}
 
-	// The speed decides whether a backup gives a keyed turn its own goroutine. A turn that parks
-	// needs one, however short its steps are.
+	// speed decides whether a backup gives a turn on tables (scopeKeys) its own goroutine. A turn
+	// with side effects needs one however short its steps are, because it blocks for their results.
 	if t.scope != scopeKeys {
 		return
 	}
@@ -147,7 +150,9 @@ func (st *stepTable) init(d *Digests, checksums *ChecksumLog) {
 	st.changed.L = &st.mu
 }
 
-// begin opens t and records its first step. A turn from a checkpoint has no running step.
+// begin registers t as unfinished (open), and its entry as being executed. The latter does not
+// apply to a turn that is restored from a checkpoint (step.running is false), because the
+// checkpoint already counts its entry as executed.
 func (st *stepTable) begin(t *Turn) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -157,7 +162,8 @@ func (st *stepTable) begin(t *Turn) {
 	}
 }
 
-// finish ends the last step of t, which is nil if the step belongs to no turn.
+// finish records that the work for one log entry, the step s, has ended, and with it the turn t. t
+// is nil for an entry that runs no handler.
 func (st *stepTable) finish(t *Turn, s stepSummary) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -167,10 +173,15 @@ func (st *stepTable) finish(t *Turn, s stepSummary) {
 	st.endStep(s)
 }
 
-// endStep advances executed over the steps that have ended. The caller must hold st.mu.
+// endStep records that a step, the work for one log entry, has ended. Steps end in any order, but
+// st.executed advances only without gaps: if 5 and 7 have ended, it stays at 5 until 6 ends too.
+// st.begun lists the steps above it. The caller must hold st.mu.
 func (st *stepTable) endStep(s stepSummary) {
 	st.changed.Broadcast()
-	if !s.ended { // the turn ran outside a step: it was interrupted, or comes from a checkpoint
+
+	// No entry was running the handler, as in the restore of a checkpoint, so begun has no step for
+	// it.
+	if !s.ended {
 		return
 	}
 
@@ -183,7 +194,7 @@ func (st *stepTable) endStep(s stepSummary) {
 	n := 0
 	for ; n < len(st.begun) && st.begun[n].ended; n++ {
 		s := &st.begun[n]
-		if s.checksum != verify.NoChecksum {
+		if s.checksum != verify.NoChecksum { // set only if this replica has ordered the entry
 			st.checksums.Use(func(l *verify.ChecksumLog) { l.Put(s.orderNum, s.checksum) })
 		}
 		st.digests.Use(func(sums *verify.Sums) { sums.Record(s.orderNum, s.digest, s.method) })
@@ -192,14 +203,17 @@ func (st *stepTable) endStep(s stepSummary) {
 	st.begun = slices.Delete(st.begun, 0, n)
 }
 
-// park ends a step of t. Exactly one wakeup follows.
+// park records that the handler of t now waits for side effects, which ends s, its work for the
+// current log entry. At the primary, it starts those effects. The turn then receives exactly one
+// wakeup, with a result or an error.
 func (st *stepTable) park(t *Turn, s stepSummary) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	t.parking.parked = true
 	st.endStep(s)
 
-	// An interruption that arrived while the step was running takes effect now.
+	// If the machine or this turn was stopped while the handler was running, no result will come.
+	// Fail the wait now, or it would last forever.
 	if err := cmp.Or(st.stopped, t.parking.stop); err != nil {
 		t.interrupt(err)
 	} else {
@@ -207,15 +221,16 @@ func (st *stepTable) park(t *Turn, s stepSummary) {
 	}
 }
 
-// claim waits until turn k is parked, and reserves it for one result. It returns nil if the turn
-// will get no further result. A parked turn waits for the result of a side effect. parking.stop is
-// set if it was interrupted, and st.stopped if the incarnation has ended.
+// claim is called before the result of a side effect is applied. It waits until the turn that entry
+// k has started is parked, that is, ready for a result, and returns it. It also reserves the turn,
+// because several of its effects may finish at once, and it takes one result at a time.
 func (st *stepTable) claim(k orderstate.OrderNum) *Turn {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	for {
 		switch t := st.open[k]; {
 		case t == nil || t.parking.stop != nil || st.stopped != nil:
+			// The turn has ended or has given up on its effects, or the incarnation has ended.
 			return nil
 		case t.parking.parked && !t.parking.claimed:
 			t.parking.claimed = true
@@ -225,7 +240,8 @@ func (st *stepTable) claim(k orderstate.OrderNum) *Turn {
 	}
 }
 
-// unclaim undoes claim. t may be nil.
+// unclaim frees a turn that was reserved for the result of a side effect, after the primary has
+// failed to log that result. Another result can then claim it. t is nil if no turn was reserved.
 func (st *stepTable) unclaim(t *Turn) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -235,12 +251,14 @@ func (st *stepTable) unclaim(t *Turn) {
 	}
 }
 
-// resume begins the step of a result and passes it to t. If it returns false, no turn waits for the
-// result and the caller must finish the step.
+// resume registers the log entry of w as being executed, and wakes t with the side effect's result
+// that it holds. If it returns false, no handler will run, and the caller must finish the entry.
 func (st *stepTable) resume(t *Turn, w wakeup) bool {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	st.begun = append(st.begun, stepSummary{orderNum: w.step.orderNum})
+
+	// The entry is not for a turn, or that turn has been woken with an error since it was claimed.
 	if t == nil || !t.parking.parked {
 		return false
 	}
@@ -250,7 +268,8 @@ func (st *stepTable) resume(t *Turn, w wakeup) bool {
 	return true
 }
 
-// interrupt fails the pending and future side effects of the open turns that match.
+// interrupt makes the pending and future side effects of the unfinished turns that match fail with
+// err. It is for handlers that would otherwise wait forever, because they will get no result.
 func (st *stepTable) interrupt(err error, match func(*Turn) bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -333,7 +352,8 @@ func (st *stepTable) sorted() []*Turn {
 // HasOpenTurns reports whether any turn is running or parked.
 func (m *Machine) HasOpenTurns() bool { return m.steps.contains(anyTurn) }
 
-// ParkedMethod returns the method of the oldest parked turn, or "" if there is none.
+// ParkedMethod returns the method of the oldest turn that waits for a side effect, or "" if there
+// is none.
 func (m *Machine) ParkedMethod() string {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
@@ -372,8 +392,9 @@ type SlowTurn struct {
 	Parked   bool     // it waits for a side effect or nested call
 }
 
-// SlowTurns returns the turns that already held their keys at the previous call, oldest first.
-// polled marks those that an earlier call has seen.
+// SlowTurns returns the turns that have held keys of the tables (scopeKeys) since the previous
+// call, oldest first. The watchdog calls it periodically. Each call marks the unfinished turns as
+// polled, so a turn that has the mark already has lasted a whole interval.
 func (m *Machine) SlowTurns() (slow []SlowTurn) {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()

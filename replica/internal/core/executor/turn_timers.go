@@ -95,8 +95,8 @@ func (t *Turn) loggedBody() *wire.Body {
 	return &wire.Body{Payload: t.EncodeCommand()}
 }
 
-// runTimer applies a Wake command: it runs the timer's handler, or only postpones the timer if the
-// command extends it.
+// runTimer executes the log entry (t.wake) that the primary orders when a timer is due. It runs the
+// timer's handler, or only postpones the timer if the entry has a new time for it.
 func (t *Turn) runTimer() {
 	row := tables.Row{Table: t.wake.GetTable(), Key: string(t.wake.GetKey())}
 	t.timer = tables.DecodeTimer(t.m.rows.Get(row.Table, row.Key))
@@ -111,7 +111,7 @@ func (t *Turn) runTimer() {
 		return
 	}
 
-	// The primary extends a lease whose client could not renew it, as after an outage.
+	// The primary gives a grace period to a lease that its client could not renew, as in an outage.
 	if t.wake.GetExtendToUs() != 0 {
 		timers.Extend(t.timer, t.wake, t.entry.Time)
 		row.Value = tables.EncodeTimer(t.timer)
@@ -127,7 +127,9 @@ func (t *Turn) runTimer() {
 		// An operator has skipped the timer, because it crashed the replicas. A TTL runs no user
 		// code, so it is never skipped.
 		t.reply.SetError(errSkipped)
-	case t.moved != nil: // it was set before the service was sharded, and its keys have several roots
+	case t.moved != nil:
+		// This shard cannot serve the timer's keys. That happens if the timer was set before the
+		// service was sharded, with keys that now belong to different slots.
 		t.reply.SetError(t.moved)
 	default:
 		t.runUnary(nil, timerCall{t})
@@ -148,16 +150,17 @@ func (c timerCall) run(ctx context.Context) (any, error) {
 	return nil, t.method.instance().(tables.TimerFunc)(ctx, key)
 }
 
-// recordFailure stores the retry or the dead letter of a timer whose handler has failed.
+// recordFailure runs after a timer's handler. If that has failed, it updates the timer's row, so
+// that the timer is retried later or becomes a dead letter.
 func (t *Turn) recordFailure(row tables.Row) {
 	err := t.reply.Err()
 	if err == nil {
 		return
 	}
 
-	// An interruption is not in the log, so the other replicas would not record this failure. An
-	// operator's skip is recorded even outside a step, in a turn from a checkpoint, or the timer
-	// would still be due.
+	// Ignore a failure that only this replica sees: it has interrupted the handler's side effect,
+	// as when it replaces its state, or no log entry is running the handler, as in a restore. But
+	// always record that an operator has skipped the handler, or the timer would still be due.
 	if !t.skipped {
 		wasInterrupted := t.effects != nil && t.effects.interrupted != nil
 		if wasInterrupted || !t.step.running {

@@ -89,7 +89,9 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	return metadata.NewIncomingContext(ctx, visible)
 }
 
-// runUnary runs a unary handler, its coroutines, and the streaming handlers that it unblocks.
+// runUnary runs the handler of a unary call or of a timer, leaves its result in t.reply, and
+// commits its writes. env is what the handler's context gives it: the time, random numbers, side
+// effects and the transaction.
 func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	app := t.m.app
 	env := &t.env
@@ -98,15 +100,16 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	env.Discarded.Store(t.discarded)
 	env.Effects = unaryEffects{t}
 
-	// In a sharded service, the caller's metadata states which slots a scan must cover. A timer has
-	// no caller, so its row records whether this group's slots suffice.
+	// A table scan in a shard sees only that shard's rows. The caller's metadata states whether it
+	// expects just those, or the whole service. A timer has no caller, so its row states that.
 	t.scanScope = scopeOf(caller)
 	if t.timer.GetGroupScope() {
 		t.scanScope = ownGroup
 	}
 
-	// Without tables, any handler may make the condition of a stream's Wait true. With tables, the
-	// primary orders a Resume entry for that.
+	// Without tables, the turn locks the whole state, and may change what a streaming handler
+	// awaits in understudy.Wait. Check those handlers afterwards. With tables, a separate entry
+	// wakes them.
 	if t.locksState() {
 		defer t.runWaiters()
 	}
@@ -114,7 +117,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	// Give the handler its access to the state.
 	switch {
 	case t.method.PrimaryOnly && app.HasTables():
-		// The run at the primary has a transaction of its own.
+		// Only the primary runs the handler, in a transaction of its own, and logs its writes.
 		t.runPrimaryOnly(caller, call)
 		return
 	case t.scope == scopeState:
@@ -125,7 +128,9 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 		env.Tx = app.tables.BeginIn(t.keys, t.owned).WithScope(t.scanScope)
 		t.recordReads(env.Tx)
 	}
-	if t.method.PrimaryOnly { // without tables
+
+	// Without tables, a primary-only handler records its writes to its own storage for the backups.
+	if t.method.PrimaryOnly {
 		t.runOnStorage(caller, call)
 		return
 	}
@@ -134,7 +139,7 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 	defer t.endHandler()
 	t.value = app.call(WithCaller(env.Context(), caller), env, t.reply, call)
 
-	// The step's digest needs the fields of the response that this release knows.
+	// Replicas compare a digest of the response, over the fields that this release knows.
 	if msg, ok := t.value.(proto.Message); ok {
 		t.reply.Known = knownFields(msg, t.reply.Payload)
 	}
@@ -146,7 +151,8 @@ func (t *Turn) endHandler() {
 	t.fail(t.rowsErr)
 	t.env.End()
 
-	// A request for space may park the turn, so the last step is known only afterwards.
+	// Apply the state quota to a successful handler. That may wait for the primary's decision,
+	// which is another log entry, so the turn's last entry (t.step) is known only afterwards.
 	if t.reply.Status == nil {
 		t.admitWrites(context.Background())
 	}

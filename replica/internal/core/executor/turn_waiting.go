@@ -38,17 +38,21 @@ func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
 	}
 }
 
-// yields reports whether the request must let woken calls go first. A nested call does not: its
-// caller may hold a key that they need, and the deadlock detector does not see claims.
+// yields reports whether a new request must queue behind the calls that have waited for a change
+// (RetryOnChange) and were woken, so that it does not take what they have waited for.
 func (t *Turn) yields() bool {
+	// Only unary calls on tables can wait for a change.
 	if t.scope != scopeKeys || t.method == nil || t.method.IsStreaming() {
 		return false
 	}
 
-	// There is no line to respect if neither this call nor another of its method has waited.
+	// There is no queue if neither this call (it has no Rank) nor another of its method has waited.
 	if t.arrival.Rank == 0 && !t.method.waits.Load() {
 		return false
 	}
+
+	// A call from another handler (wire.ChainKey) does not yield. That handler may hold a key that
+	// the woken calls need, and the deadlock detector does not see this queue.
 	return len(t.caller[wire.ChainKey]) == 0
 }
 

@@ -18,13 +18,17 @@ import (
 // Registrar returns a registrar that registers replicated services on gs.
 func (s *Server) Registrar(gs grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	g := &registrar{server: s, s: gs}
+
+	// The library's Connection service carries the sessions. If gs has it although s has never
+	// registered it (s.connected), gs is taken by another replica.
 	registered := g.registered()
 	_, connected := registered[pb.Connection_ServiceDesc.ServiceName]
 	g.taken = connected && !s.connected
 
 	// gRPC exits if the Connection service is registered twice. If gs cannot list its services,
 	// assume that it wraps the server of an earlier call.
-	mayBeConnected := connected || (registered == nil && s.connected)
+	mayWrapEarlierServer := registered == nil && s.connected
+	mayBeConnected := connected || mayWrapEarlierServer
 
 	// Registering in Serve could be too late: gRPC exits if the server already serves a listener.
 	if !mayBeConnected {
@@ -139,7 +143,8 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 		err = s.checkSupported(m)
 	}
 
-	// A client stream has its key in metadata. Backups see only the log, so clients must embed it.
+	// The key of a client-streaming call is in its metadata. Backups see only the log, so make
+	// clients copy that entry into the logged opening message.
 	if err == nil && m.Ordered && m.ClientStreams && m.IsKeyed() {
 		err = s.config.AddMetadata(m.MetadataEntry())
 	}
@@ -147,7 +152,8 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 		s.addRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
 	}
 
-	// An existing handler that blocks can only be declared read-only, even if it writes.
+	// replica.LogReplay is for existing services. Their streaming handlers often block in ways that
+	// an ordered one must not, which tempts users to declare one read-only although it writes.
 	if m.ReadOnly && m.ClientStreams && s.app.HasReplayLog() {
 		s.log.Warn("client-streaming method is declared read-only; a failover loses any change that it makes",
 			"method", m.Name)
@@ -167,7 +173,8 @@ var errUndeclaredStream = errors.New("a streaming method must be declared read-o
 
 // checkSupported returns an error if this replica cannot execute a method with m's options.
 func (s *Server) checkSupported(m *executor.Method) error {
-	// Neither default is safe for a stream; the error explains why.
+	// Neither default is safe for a stream. As read-only, its writes would not be replicated. As
+	// ordered, a handler that blocks on a channel would stall the group.
 	isStreaming := m.ClientStreams || m.ServerStreams
 	isDeclared := m.Ordered || m.ReadOnly
 	if isStreaming && !isDeclared {

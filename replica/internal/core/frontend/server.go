@@ -146,7 +146,8 @@ func (s *Server) SetMember(m *member.State) {
 	s.memberChanged = make(chan struct{})
 }
 
-// awaitState waits for a member that has a state to which a session can attach.
+// awaitState blocks a new session stream until this replica has joined the group and has a state.
+// It returns the member of the current incarnation.
 func (s *Server) awaitState(ctx context.Context) (*member.State, error) {
 	for ctx.Err() == nil {
 		s.mu.Lock()
@@ -154,7 +155,8 @@ func (s *Server) awaitState(ctx context.Context) (*member.State, error) {
 		changed := s.memberChanged
 		s.mu.Unlock()
 
-		// An incarnation that has ended cannot serve the session, so wait for the next one.
+		// m is nil before the first incarnation, and its context ends with its own. In both cases,
+		// wait for the next one.
 		if m != nil && m.AwaitState(ctx) == nil && m.Context().Err() == nil {
 			return m, nil
 		}
@@ -252,14 +254,17 @@ func (s *Server) checkServices(gs *grpc.Server) error {
 				"nor declared with replica.WithUnreplicated", name))
 		}
 	}
-	if len(s.services) == 0 {
+	if len(s.services) == 0 { // nothing is replicated, so the rest is not needed
 		return errors.Join(errs...)
 	}
 
+	// Registrar adds the library's Connection service to the server that it is given.
 	if _, connected := services[pb.Connection_ServiceDesc.ServiceName]; !connected {
 		errs = append(errs, errors.New(
 			"replica: the services are registered on another server; pass the same server to Registrar and Serve"))
 	}
+
+	// The flags record that the user has asked for each interceptor. Otherwise gs cannot have it.
 	if !s.hasUnary.Load() {
 		errs = append(errs, errors.New("replica: "+missingInterceptor("Unary")))
 	}

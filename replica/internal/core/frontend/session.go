@@ -37,12 +37,14 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	return s.serveSession(stream, false)
 }
 
-// serveSession serves a session stream until it ends. The caller must then cancel its context.
+// serveSession serves a client's session stream (Attach) until it ends. The caller must then cancel
+// its context. The first message, the hello, identifies the session. isLocal is set if the client
+// is this replica itself, which forwards the calls of stock clients without a socket.
 func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	defer cancel(nil)
 
-	// Charge the stream while it waits for its hello, which a client may never send.
+	// Count the stream's memory while it waits for its hello, which a client may never send.
 	arrival, err := s.arrive(ctx, rpcSize(ctx))
 	if err != nil {
 		return err
@@ -65,8 +67,8 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 		return EndStream(stream, err)
 	}
 
-	// Replicas trust the principals that a forwarding session names, so only the peer listener may
-	// accept one. It accepts no other session.
+	// An entry replica's forwarding session names the principals of stock clients, and is trusted.
+	// So only the peer port (config.forwarded) may accept one. That port accepts no other session.
 	hello := first.GetHello()
 	if orderstate.Nonce(hello.GetNonce()).IsForwarding() != s.config.forwarded {
 		return errWrongListener
@@ -80,9 +82,11 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	}
 	cs.Local = isLocal
 	if !isLocal {
-		cs.TakeInflow = s.prober.Inflow(ctx).Take
+		cs.TakeInflow = s.prober.Inflow(ctx).Take // tells a slow connection from a dead one
 	}
 	calls := newMuxServer(ctx, s, cs, hello)
+
+	// The stream ends with the incarnation.
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
 	defer stop()
 
@@ -130,7 +134,9 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	if err == nil || hasCause {
 		err = cause
 	}
-	if m.Context().Err() != nil { // the trailer shows the client that the process has not crashed
+
+	// The incarnation has ended. The trailer shows the client that the process has not crashed.
+	if m.Context().Err() != nil {
 		stream.SetTrailer(RejectTrailer(pb.RejectReason_REJECT_REASON_NOT_PRIMARY))
 		return StatusOf(err)
 	}
@@ -148,8 +154,9 @@ func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 	return false
 }
 
-// checkFirst validates the first message of a session stream. It checks the protocol version first,
-// because the meaning of the other fields depends on it.
+// checkFirst validates the first message of a session stream. It must be a hello, whose random
+// nonce identifies the session. checkFirst checks the protocol version first, because the meaning
+// of the other fields depends on it.
 func checkFirst(m *member.State, first *pb.AttachRequest) error {
 	hello := first.GetHello()
 	if hello != nil {

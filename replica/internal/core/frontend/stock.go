@@ -43,20 +43,25 @@ func (s *Server) admitStock(ctx context.Context, conn admission.User) error {
 	return s.config.Forwarder.Conns.Admit(conn.Name)
 }
 
-// describeStock collects what the handler needs to know about a stock call. ctx is the context
-// after the server's interceptors, unless the call is an unverified read. For hasValues, see
-// describeRead.
+// describeStock builds the request with which an entry replica forwards a stock client's call.
+// r.Caller is the metadata for the handler, which travels inside the request. r.Metadata is that of
+// the RPC to the primary.
+//
+// ctx has passed the user's interceptors, unless mode is atPrimary: the call is then a read for
+// which the primary runs them. hasValues reports whether they may have added context values.
 func (s *Server) describeStock(
 	ctx context.Context, m *executor.Method, mode checkMode, hasValues bool,
 ) (r forward.Request, err error) {
 	r.Method = m.Name
 	r.Retryable = m.ReadOnly
+
+	// The client may address one shard by the name of its group.
 	if names := metadata.ValueFromIncomingContext(ctx, wire.GroupKey); len(names) > 0 {
 		r.Group = names[0]
 	}
 
-	// The principal is known only after the interceptors, so the primary identifies the caller of
-	// an unverified read.
+	// The principal is known only after the interceptors, so whoever runs them identifies the
+	// caller.
 	if mode != atPrimary {
 		if r.Principal, r.Caller, err = s.config.identify(ctx); err != nil {
 			return r, err
@@ -71,10 +76,12 @@ func (s *Server) describeStock(
 		return r, err
 	}
 
-	if m.ClientStreams && m.IsKeyed() { // the forwarding client finds the shard by the RPC's metadata
+	// A stream's RPC opens before its first message, so its metadata needs the key, which selects
+	// the shard, and the principal, to whom the primary charges the stream's memory.
+	if m.ClientStreams && m.IsKeyed() {
 		r.Metadata = withValues(nil, m.MetadataEntry(), r.Caller[m.MetadataEntry()]...)
 	}
-	if m.IsStreaming() { // the primary charges the RPC before its first message arrives
+	if m.IsStreaming() {
 		r.Metadata = withValues(r.Metadata, wire.PrincipalKey, r.Caller[wire.PrincipalKey]...)
 	}
 
@@ -169,7 +176,9 @@ func (c *stockCall) serveIntercepted(ctx context.Context, req any, mode checkMod
 	return c.serve(ctx, mode)
 }
 
-// serve passes the call to the primary, and returns its reply.
+// serve forwards a stock client's unary call from its entry replica to the primary, and returns the
+// reply. The user's interceptors have admitted the call, unless mode is atPrimary: it is then a
+// read for which the primary runs them.
 func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	m := c.invocation.Method
 	hasValues := m.ReadOnly && ctx != c.rpc // an interceptor has replaced the context
@@ -178,7 +187,8 @@ func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 		return nil, err
 	}
 
-	// Move the charge to the call's user: its principal, or else its connection.
+	// The call's memory was counted on arrival, before its user was known. Now count it against the
+	// share of that user: its principal, or else its connection.
 	c.arrived.Do(c.arrival.Free)
 	account := c.server.stockAccount(c.conn, r.Principal)
 	if err := account.Admit(c.size); err != nil {
@@ -192,16 +202,19 @@ func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 
 	hasIdempotencyKey := r.Retryable && !m.ReadOnly
 	if hasIdempotencyKey {
-		c.addFingerprint(r.Caller)
+		c.addFingerprint(r.Caller) // lets a retry match even if it is encoded differently
 	}
 	r.Size = len(c.request.Bytes)
 
-	// Before a late attempt, the forwarder checks the credentials again. Before it repeats a write
-	// that has waited, it also checks that the client is alive.
+	// The forwarder may resend the call much later, as after a failover, and then checks that the
+	// credentials are still valid. In mode atPrimary, that check omits the interceptors.
 	r.Credentials = c
 	if mode == atPrimary {
 		r.Credentials = unverifiedCall{c}
 	}
+
+	// A write that has waited for a change (RetryOnChange) must not commit after its client has
+	// died. The address lets the forwarder check that.
 	if !m.ReadOnly {
 		r.ClientAddr = c.conn.Name
 	}
@@ -216,8 +229,9 @@ func (c *stockCall) serve(ctx context.Context, mode checkMode) (any, error) {
 	reply := newReply(m, mode)
 	err = call.Invoke(ctx, c.request, reply, grpc.Header(&header), grpc.Trailer(&trailer))
 
-	// If a failed call's header has only the content type, the handler has sent an empty header.
-	// Keep that field, or the client would receive no header, and gRPC might retry the call.
+	// Remove the fields that gRPC has added between the replicas. But if a failed call's header has
+	// just one, the content type, the handler has sent an empty header. Keep that field, or the
+	// client would receive no header, and gRPC might retry the call.
 	if err == nil || len(header) > 1 {
 		header = handlerMetadata(header)
 	}

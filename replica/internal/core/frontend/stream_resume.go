@@ -56,6 +56,9 @@ func (r *readOnlyStream) resumptionOf(message any) pb.Resumption {
 // altersPosition reports whether the interceptors, in turning the handler's message into sent, have
 // changed a field that may hold the position. In an event of a topic that is the number. In another
 // message it is any field that the handler has set.
+//
+// After a failover, a read-only handler continues from the position in the client's last message.
+// If that was changed, the stream must fail rather than skip or repeat messages.
 func (c *serverStream) altersPosition(message, sent []byte) bool {
 	if bytes.Equal(message, sent) {
 		return false

@@ -100,7 +100,8 @@ func callFrom(ctx context.Context) *call {
 // isReadOnly reports whether the request is served without being ordered.
 func (c *call) isReadOnly() bool { return c.header.SeqNum == 0 }
 
-// serveUnary decodes c.request and runs the call through the interceptor chain.
+// serveUnary serves one attempt of a library client's unary call. It splits the caller's metadata
+// from c.request, decodes the rest, and runs the server's interceptors, which end in the handler.
 func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	caller, message, err := wire.SplitMetadata(c.request)
 	if err != nil {
@@ -108,12 +109,12 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	}
 	c.invocation.Caller = caller
 	c.invocation.Message = message
-	if !s.onlyInterceptor.Load() {
+	if !s.onlyInterceptor.Load() { // the user has interceptors besides the library's
 		c.setFlag(intercepted)
 	}
 
-	// Invoke decodes the request. A few bytes can decode to a huge message, so such a request must
-	// be charged first.
+	// Invoke decodes the request. A few bytes can decode to a huge message, so if decoding adds
+	// much memory (size > 0), serveExpanding first reserves it, or rejects the request.
 	var value any
 	size, tooLarge := s.expansion(c.invocation.Method, message)
 	if tooLarge != nil || size > 0 {
@@ -122,8 +123,9 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 		value, err = c.invocation.Method.Invoke(ctx, message, runChain)
 	}
 
-	// An interceptor before ours has rejected the attempt. Serve it with a chain that only returns
-	// that error, so that the client learns whether an earlier attempt was executed.
+	// An interceptor before the library's, such as a rate limiter, has rejected the attempt. The
+	// client still needs the library's trailer, to learn whether an earlier attempt was executed.
+	// So serve the attempt with a handler that only returns that error.
 	if err != nil && c.isRejectedEarly() && c.readHeader(ctx) == nil {
 		return s.serveAttempt(ctx, c, c.invocation.Req, func(context.Context, any) (any, error) { return nil, err })
 	}
@@ -193,50 +195,63 @@ func runChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler 
 	return c.chain(ctx, req, info, c.turn)
 }
 
-// interceptUnary is the library's link in the server's interceptor chain.
+// interceptUnary is the library's unary interceptor. It serves an attempt of a replicated call, and
+// passes all other calls on. The client port and the peer port each have a Server; the latter has
+// config.forwarded set, and receives the calls that entry replicas forward.
 func (s *Server) interceptUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
-	// Calls of unreplicated services are only counted. The peer listener has none: its only method
-	// outside the application is readIndexMethod.
+	// The calls of unreplicated services are only counted, so that a graceful stop waits for them.
+	// The peer port has no such service: an unknown method there is the library's readIndexMethod.
 	if s.app.Method(info.FullMethod) == nil && !s.config.forwarded {
 		s.unreplicatedCalls.Add(1)
 		defer s.unreplicatedCalls.Add(-1)
 		return next(ctx, req)
 	}
 
-	// Two kinds of call pass the chain only for the user's interceptors: a stock client's call at
-	// its entry replica, and a forwarded read at the primary.
+	// The handler that Registrar installs puts c into the context, except for a stock client's
+	// call. That only passes the user's interceptors here, and is then forwarded to the primary.
 	c := callFrom(ctx)
 	if c == nil && s.isStock(ctx) {
 		return next(ctx, req)
 	}
-	if c != nil && c.carrier.config().forwarded && !s.config.forwarded { // the peer listener has admitted the read
+
+	// The peer port has admitted a forwarded read already, and now runs the client port's
+	// interceptors for it.
+	if c != nil && c.carrier.config().forwarded && !s.config.forwarded {
 		return next(ctx, req)
 	}
 	if c == nil {
 		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
 	}
 
+	// entered is set while this function runs. If it is set already, the chain has this interceptor
+	// twice, and admitting the request again would make it wait for itself.
 	before := c.flags.Or(entered | reached)
-	if before&entered != 0 { // admitting the request again would make it wait for itself
+	if before&entered != 0 {
 		return nil, errInstalledTwice
 	}
 	defer c.flags.And(^uint32(entered)) // an earlier interceptor may retry
-	if before&rejected != 0 {           // an earlier interceptor has returned, but still calls its handler
+
+	// An earlier interceptor has returned an error, as after a timeout, but still calls its handler
+	// on another goroutine. The client may have learned that the call was not executed, so it must
+	// not run.
+	if before&rejected != 0 {
 		return nil, status.FromContextError(context.Canceled).Err()
 	}
 	return s.serveAttempt(ctx, c, req, next)
 }
 
-// serveAttempt admits an attempt, passes it to next, and responds.
+// serveAttempt admits one attempt of a unary call, passes it to next, which runs the remaining
+// interceptors and the handler, and responds.
 func (s *Server) serveAttempt(ctx context.Context, c *call, req any, next grpc.UnaryHandler) (any, error) {
 	if err := c.readHeader(ctx); err != nil {
 		return nil, err
 	}
 
-	// Calls with one idempotency key can arrive in different sessions. Count those in progress, so
-	// that none is reported as not executed while another may still be; see checkRejection.
+	// Two writes with one idempotency key can arrive in different sessions. If one is rejected for
+	// overload while the other may execute, its error must not promise that nothing was executed.
+	// So count those in progress, for checkRejection. m is nil while the replica starts.
 	m := s.member.Load()
 	key, hasKey := idempotency.KeyOf(c.invocation.Caller)
 	hasKey = hasKey && m != nil && !c.invocation.Method.ReadOnly
@@ -257,7 +272,9 @@ func (s *Server) serveAttempt(ctx context.Context, c *call, req any, next grpc.U
 // It replaces the library's ResourceExhausted if another attempt may be executed. That code
 // promises that the call had no effect, which must hold for all attempts with the key.
 func (c *call) checkRejection(m *member.State, err error) error {
-	if _, ok := errors.AsType[*admission.Error](err); !ok && c.req.Admitted() { // it may be an interceptor's
+	// After admission, only an admission.Error is known to be the library's. Keep any other error,
+	// which may be an interceptor's.
+	if _, ok := errors.AsType[*admission.Error](err); !ok && c.req.Admitted() {
 		return err
 	}
 	body := &wire.Body{Method: c.invocation.Method.Name, Payload: c.request}
@@ -275,27 +292,34 @@ func (c *call) ambiguous(err error) error {
 	return admission.Ambiguous(err, codes.Unknown)
 }
 
-// process admits the request (FIG. 9). It passes every attempt down the chain to turn.
+// process admits one attempt of a unary call (FIG. 9), and returns its outcome. next runs the
+// user's interceptors and then call.turn, which orders and executes the request.
 //
 // If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is
 // lost.
 func (c *call) process(ctx context.Context, m *member.State, req any, next grpc.UnaryHandler) (result, error) {
 	method := c.invocation.Method
 	payload := c.request
+
+	// c.isReadOnly is the client's claim: it has sent no seqNum, so the request will not be
+	// ordered.
 	switch {
-	case m == nil:
+	case m == nil: // the replica is still starting
 		return result{}, member.ErrNotPrimary
 	case len(payload) > wire.MaxMessage: // too large to send between replicas
 		return result{}, errRequestTooLarge(len(payload))
 	case !c.isReadOnly() && method == readIndexMethod:
+		// With this method an entry replica only confirms that the primary is current. It has no
+		// handler that a backup could run.
 		return result{}, errHeader(errors.New("a read index cannot be ordered"))
-	case c.isReadOnly() && !method.ReadOnly:
+	case c.isReadOnly() && !method.ReadOnly: // the write would not be replicated
 		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
 	}
 
+	// Admit counts the request's memory against its caller's share.
 	caller := c.invocation.Caller
 	size := c.carrier.size(admission.MetadataSize(caller) + len(payload))
-	if c.flags.Load()&expands != 0 {
+	if c.flags.Load()&expands != 0 { // the request takes much more memory once it is decoded
 		size += method.Expansion(c.invocation.Message)
 	}
 	orderedAt, err := m.Admit(ctx, &c.req, &c.header, wire.Principal(caller), size)
@@ -325,8 +349,9 @@ func (c *call) process(ctx context.Context, m *member.State, req any, next grpc.
 	}
 }
 
-// repeat waits for the logged reply of a request that was ordered, at the given order number if
-// that is known, and passes the reply through the interceptors.
+// repeat answers an attempt whose request is in the log already, as after a retry. It waits for the
+// logged reply, and passes it through the user's interceptors (next). at is the request's order
+// number, or 0 if that is unknown.
 //
 // The handler does not run again, but the interceptors must. Otherwise a retry would bypass their
 // access checks, and receive the parts of the reply that they remove.
@@ -407,23 +432,28 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	return c.turnAs(ctx, req, &c.invocation)
 }
 
-// turnAs is like turn. i is c.invocation or, for a forwarded read, a copy with the verified caller.
+// turnAs is what the user's interceptors call as the handler of a unary call. It authorizes the
+// request, has it executed or finds its logged reply, and returns that reply to them. i is
+// c.invocation or, for a read that an entry replica has forwarded, a copy with the verified caller.
 func (c *call) turnAs(ctx context.Context, req any, i *executor.Invocation) (any, error) {
-	if !c.req.Admitted() { // interceptUnary would have admitted it
+	if !c.req.Admitted() { // the library's interceptor has not run
 		return nil, errMissingInterceptor("Unary")
 	}
 
 	// Backups execute the client's bytes, so no interceptor may replace or change the request.
-	// Compare it only once: if an interceptor retries, the handler itself may have changed it.
+	// Compare it only if the user has interceptors (intercepted), and only once: if one of them
+	// retries, the handler itself may have changed it.
 	isReplaced := req != c.invocation.Req
-	needsComparison := c.flags.Load()&(intercepted|compared) == intercepted
-	if isReplaced || (needsComparison && !isUnchanged(req, c.invocation.Message)) {
+	needsComparison := !isReplaced && c.flags.Load()&(intercepted|compared) == intercepted
+	isModified := needsComparison && !isUnchanged(req, c.invocation.Message)
+	if isReplaced || isModified {
 		return nil, errInterceptorChanged(c.invocation.Method.Name)
 	}
 	c.setFlag(compared)
 
-	// The caller's identity is known only now, after the interceptors. Check what the request
-	// claims, and move its charge to the verified principal.
+	// The caller's identity is known only now, after the interceptors. Check that it may call the
+	// method and is who the request claims. Then count the request's memory against its share,
+	// which can reject only a new request, and not the retry of an executed one.
 	if err := c.checkInternal(ctx); err != nil {
 		return nil, err
 	}
@@ -439,18 +469,25 @@ func (c *call) turnAs(ctx context.Context, req any, i *executor.Invocation) (any
 	if err != nil {
 		return nil, err
 	}
-	if !c.served.CompareAndSwap(nil, reply) { // an interceptor invoked the handler twice
+
+	// If an interceptor calls its handler twice, it gets the first reply both times.
+	if !c.served.CompareAndSwap(nil, reply) {
 		reply = cmp.Or(c.served.Load(), reply)
 	}
 	if err := checkMetadataSize(reply.Header, reply.Trailer); err != nil {
 		return nil, err
 	}
 
+	// Pass the handler's header and trailer to gRPC.
 	switch {
-	case !c.setFlag(metadataSet): // gRPC appends metadata, so a second run would duplicate it
-	case !c.carrier.config().forwarded, i.Method.ReadOnly: // serveForwardedRead calls forwardMetadata
+	case !c.setFlag(metadataSet):
+		// An earlier run has done so. gRPC appends metadata, so it would be duplicated.
+	case !c.carrier.config().forwarded, i.Method.ReadOnly:
+		// The client is connected directly, or ctx collects the metadata of a forwarded read.
 		setMetadata(ctx, reply.Header, reply.Trailer)
-	default: // a forwarded write
+	default:
+		// The reply to a forwarded write goes to the entry replica, which sets the metadata in
+		// turn.
 		if err := forwardMetadata(ctx, reply.Header, reply.Trailer); err != nil {
 			return nil, err
 		}

@@ -135,7 +135,10 @@ func (r *batchRunner) next(b *batch) task {
 	return t
 }
 
-// check ends b if it has started no call since the previous check, or takes too long overall.
+// check is the periodic timer of a batch, in which one goroutine serves multiplexed calls one after
+// another, and holds back their replies to send them together. A slow call delays all the others,
+// so check ends b if it has started no call since the previous check, or takes too long overall.
+// Ending it sends the replies, and passes the queued calls to other goroutines.
 func (r *batchRunner) check(b *batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -147,13 +150,13 @@ func (r *batchRunner) check(b *batch) {
 		b.checked = b.started
 		b.timer.Reset(stallInterval)
 	case hasProgressed && b.started >= minTimedOutCalls:
-		// Fast calls can use up the time before the batch is full. A backoff would give each of
-		// them a goroutine, just when the load is highest.
+		// The time is up, but the batch has served many calls, so they are fast. Do not count that
+		// as a stall, which could turn batching off just when the load is highest.
 		r.served += b.started
 		r.end()
 	default:
-		// The batch has stalled. Its goroutine keeps the slow call, and others take the queue. If
-		// the previous stall was recent, stop batching for a while.
+		// The batch has stalled. r.served counts the calls since the previous stall. If they are
+		// few, stalls are frequent, so give each call its own goroutine for a while.
 		if r.served < goodRun {
 			r.retryAt = time.Now().Add(stallBackoff)
 			r.fastCalls.Store(0)

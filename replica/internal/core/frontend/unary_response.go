@@ -86,8 +86,9 @@ func (r *response) take() (header, trailer metadata.MD) {
 	return r.head, r.trailer
 }
 
-// encode closes r and puts its metadata into reply, with the message or the status of err. It
-// returns the error that the client receives.
+// encode completes the reply to a multiplexed call, as gRPC's server would for an RPC. It adds the
+// header and the trailer that r has collected, and the message or the status of err. It returns the
+// error that the client receives. r accepts no metadata afterwards.
 func (r *response) encode(reply *pb.Reply, message []byte, err error) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -105,8 +106,9 @@ func (r *response) encode(reply *pb.Reply, message []byte, err error) error {
 	} else {
 		reply.Status = marshalStatus(err)
 
-		// A client takes an error without header fields for a response that has only a trailer. An
-		// RPC would have had a header here, with at least the content type.
+		// gRPC treats an error after a header differently from one without: it retries only the
+		// latter. If the handler's header has no fields, add the content type, as an RPC would, so
+		// that the client can tell that there was one.
 		hasEmptyHeader := hasHeader && len(header) == 0
 		if hasEmptyHeader && invalid == nil {
 			header = metadata.Pairs("content-type", wire.ContentType)
@@ -172,8 +174,9 @@ func deliverable(header, trailer metadata.MD) (_, _ metadata.MD, err error) {
 	return header, trailer, err
 }
 
-// deliverableFields returns md without the keys that gRPC drops. It fails if HTTP/2 rejects a field
-// (RFC 9113, section 8.2.1), which is more lenient than turn.CheckMetadata.
+// deliverableFields returns the part of the response metadata md that an RPC would deliver, for a
+// reply that bypasses gRPC's transport. It omits the keys that gRPC drops, and fails if HTTP/2
+// would reject a field (RFC 9113, section 8.2.1). That is more lenient than turn.CheckMetadata.
 func deliverableFields(md metadata.MD) (metadata.MD, error) {
 	var fields metadata.MD
 	for key, values := range md {
@@ -184,7 +187,8 @@ func deliverableFields(md metadata.MD) (metadata.MD, error) {
 		isBinary := strings.HasSuffix(key, "-bin") // sent in base64, so any value is valid
 		valid := key != "" && !strings.ContainsFunc(key, isInvalidInKey)
 		for _, v := range values {
-			valid = valid && (isBinary || !strings.ContainsFunc(v, isInvalidInValue))
+			isValidValue := isBinary || !strings.ContainsFunc(v, isInvalidInValue)
+			valid = valid && isValidValue
 		}
 		if !valid {
 			return nil, status.Errorf(codes.Internal,

@@ -30,7 +30,7 @@ var errNoView = status.Error(codes.Unavailable, "understudy: replica is not runn
 // It streams a group's record to a client that has no access to the store. If the request asks for
 // the slots instead, it sends one digest of those that this group owns.
 func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewResponse]) error {
-	if s.config.forwarded { // a forwarding replica has access to the store
+	if s.config.forwarded { // the peer port serves only replicas, which can read the store
 		return s.UnimplementedConnectionServer.View(stream)
 	}
 	ctx, end := context.WithCancelCause(stream.Context())
@@ -55,17 +55,22 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 		return err
 	case ctx.Err() != nil: // the credentials may have expired while Recv waited
 		return StatusOf(context.Cause(ctx))
-	case m == nil:
+	case m == nil: // the replica is still starting
 		return errNoView
-	case req.GetSlots() && (req.GetGroup() != s.config.Group || m.ServingPrimary() == nil):
-		// Any replica but the group's serving primary may lack the latest move of a slot.
-		return member.ErrNotPrimary.GRPCStatus().Err()
 	case req.GetSlots():
+		// Any replica but the group's serving primary may lack the latest move of a slot.
+		isGroupPrimary := req.GetGroup() == s.config.Group && m.ServingPrimary() != nil
+		if !isGroupPrimary {
+			return member.ErrNotPrimary.GRPCStatus().Err()
+		}
 		return stream.Send(&pb.ViewResponse{Slots: s.app.OwnedSlots().Digest()})
 	}
 
 	reading, cancel := context.WithTimeout(ctx, groupview.ReadTimeout)
 	defer cancel()
+
+	// There is no directory for a group of another service. The client has then been given the
+	// wrong replica as its first contact (its seed).
 	directory := s.config.Directory(reading, req.GetGroup())
 	if directory == nil {
 		return status.Errorf(codes.FailedPrecondition,
@@ -78,8 +83,9 @@ func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewRes
 	return sendViews(ctx, stream, directory, view, cached, m.Context().Done())
 }
 
-// sendViews sends the record, then its changes and heartbeats. It ends the stream after a cached
-// record, so that the client looks for a replica that can reach the store.
+// sendViews sends the group's record (view) to a client that has no access to the store, and then
+// its changes and heartbeats. cached means that this replica could not reach the store either. It
+// then sends its last known record and ends the stream, so that the client tries another replica.
 func sendViews(
 	ctx context.Context, stream pb.Connection_ViewServer, directory Directory, view election.State, cached bool,
 	stopped <-chan struct{},
