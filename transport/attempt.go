@@ -76,24 +76,32 @@ type attempt struct {
 	trailer  metadata.MD
 }
 
-// Invoke implements client.Attempt.
+// Invoke implements client.Attempt. It sends the unary call to the named replica as one gRPC RPC,
+// with the protocol header h in its metadata, and reads the replica's header from the trailer.
 func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
-	r.muxReply = nil
+	r.muxReply = nil // discard the reply to an earlier, multiplexed attempt
 	if creds := r.Credentials; creds != nil && creds.Err != nil {
-		// gRPC asks the credentials after it has picked a connection, so the result is that of an
-		// RPC that may have been sent.
+		// The call was to be multiplexed, but its per-RPC credentials returned an error. Report
+		// that as this attempt's result, instead of letting gRPC ask them again. Sent is set
+		// because the same failure in an RPC sets it: gRPC asks only after it has picked a
+		// connection.
 		r.Credentials = nil
 		return client.AttemptResult{Err: creds.Err, Failure: failureOf(creds.Err), Sent: true}
 	}
 
 	// If the previous attempt was multiplexed, the stats handlers have yet to see its end.
 	r.stats.end(nil, nil, errRetriedAsRPC)
+
+	// The primary trusts the calls that an entry replica forwards. Check here that the stock
+	// client's credentials have not been revoked while the call was waiting or retrying.
 	if r.forwarded {
 		if err := client.AuthorizeAttempt(ctx, false); err != nil {
 			return deniedAttempt(err)
 		}
 	}
 
+	// a serves as the RPC's context, from which our balancer reads the replica. It is also the
+	// RPC's codec, so that every attempt sends the same bytes as the backups have received.
 	a := new(attempt)
 	a.request = r
 	a.Group = r.group
@@ -101,15 +109,19 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	a.AnswerKey = wire.HeaderKey
 	a.OnPick = r.Queued
 	if a.OnPick != nil {
-		// Queued runs as soon as gRPC has picked a connection. It must also run if gRPC picks none.
+		// The caller of a one-way method blocks until r.Queued reports that gRPC has the call.
+		// Release it even if gRPC fails before it picks a connection.
 		defer a.OnPick()
 	}
 
+	// The request may begin with embedded metadata. If that could push it over a size limit, the
+	// prefix travels in the RPC's metadata instead.
 	var prefix []byte
 	prefix, a.body = r.split()
 	if !r.ReadOnly {
-		// The error for an oversized reply says that the write was executed, so the primary must
-		// know when to delay a reply until the write is stable.
+		// If the reply exceeds our receive limit, gRPC discards it with its order entries, yet the
+		// caller learns that the write was executed. Declare the limit, so that the primary sends
+		// such a reply only once the write is stable.
 		h.SetReplyLimit(r.limits.receive)
 	}
 	ctx = withHeader(ctx, &h)
@@ -156,36 +168,40 @@ func (r *request) split() (prefix, body []byte) {
 	return r.Message[:r.PrefixSize], r.Message[r.PrefixSize:]
 }
 
-// classifySizeError determines whether gRPC has failed an RPC because of the size of its request
-// or of its reply. A handler or an interceptor can return such an error too, from its own call.
+// classifySizeError refines a ResourceExhausted result. gRPC uses that code both for an oversized
+// request, which was not executed, and for an oversized reply, whose call was. A handler may also
+// return such an error from a call of its own. The result stays unchanged unless the error's text
+// and the trailer identify one of the first two cases.
 func (a *attempt) classifySizeError(result *client.AttemptResult) {
 	if result.Failure != client.FailureExhausted {
 		return
 	}
 
-	h := result.Header
+	h := result.Header // nil unless the replica's trailer has arrived
 	text := status.Convert(result.Err).Message()
 	sending := grpcprobe.IsSendLimit(text)
 	receiving := grpcprobe.IsReceiveLimit(text)
 
 	// The content type is in the trailer only if the server has sent neither a header nor a reply.
 	trailersOnly := a.trailer["content-type"] != nil
+	mayBeRequest := sending || trailersOnly
 	switch {
 	case !sending && !receiving:
 		// The error concerns another resource, such as a quota.
-	case h == nil && (sending || trailersOnly):
-		// The request was rejected only if the error names its size.
-		// A proxy fails an oversized reply in the same way, after the call was executed.
+	case h == nil && mayBeRequest:
+		// A proxy fails an oversized reply in the same way, after the call was executed. Blame the
+		// request only if the size in the text is the request's.
 		transmitted := wire.TransmittedSize(a.body, compressorOf(a.request.opts), 0)
 		if grpcprobe.MatchesSize(text, len(a.body), transmitted) {
 			result.Failure = client.FailureRequestSize
 		}
 	case h == nil && !a.request.ReadOnly && !grpcprobe.MatchesLimit(text, a.request.limits.receive):
-		// The limit is that of a proxy or a later interceptor. The primary did not know it, so the
-		// write may not be stable, and its outcome is unknown.
+		// A write's reply has exceeded another limit than ours, such as a proxy's. The primary
+		// makes a write stable first only if its reply exceeds ours. A failover could still undo
+		// this one, so do not report it as executed.
 	case h == nil, h.OrderNum > 0 && h.Code == 0:
-		// The error is not the handler's: that has succeeded, or the client has failed before the
-		// trailer.
+		// The reply was too large: either gRPC has given up before the trailer, or the trailer
+		// shows that the handler ran and returned OK.
 		result.Failure = client.FailureReplySize
 		result.Err = statusReplyTooLarge(text)
 	}

@@ -54,9 +54,12 @@ type caller struct {
 	result     *turn.EffectResult // receives NoEffect, Retryable and EmptyReply, if the call has a ticket
 }
 
-// invoke makes a replicated unary call.
+// invoke makes a replicated unary call: it applies the timeouts, encodes req, sends it to the right
+// group with retries, and fills resp.
 //
-// A ticket is the session and the seqNum that a calling group has logged for a handler's call.
+// from.oneWay is set if the call comes from the one-way queue. from.ticket is set for a handler's
+// write to another group. It is the session and the seqNum that the calling group has logged for
+// the call.
 func (c *serviceConn) invoke(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption, from caller,
@@ -69,8 +72,8 @@ func (c *serviceConn) invoke(
 		}
 	}()
 
-	// callerCtx lacks the default timeout, which must limit neither a configured timeout nor the
-	// wait for a change.
+	// Keep the context without our default timeout. A timeout in the service config may be longer,
+	// and so may a wait after understudy.RetryOnChange.
 	callerCtx := ctx
 	if from.oneWay == nil { // one-way calls have no timeout: they are retried until the connection closes
 		var stop func()
@@ -90,7 +93,8 @@ func (c *serviceConn) invoke(
 		defer cancel()
 	}
 
-	// A ticket's session may belong to another connection, whose stream has other credentials.
+	// A multiplexed call travels on its session's stream. A ticket's session may have been opened
+	// through another ClientConn, and the call must not run with that one's credentials.
 	ownStream := from.ticket == nil || from.ticket.Channel.(*channel).to.c.serviceConn == c
 	multiplex := ownStream && config.RetryPolicy == nil // gRPC retries only RPCs
 
@@ -140,7 +144,7 @@ func (c *serviceConn) invoke(
 	}
 
 	// The group has declared the method one-way, and nothing was sent. The caller queues the call,
-	// which is counted and finished then, so subtract it here.
+	// which then passes through invoke again. Undo the count, and leave the callbacks for then.
 	if errors.Is(err, client.ErrOneWay) {
 		c.calls.Add(^uint64(0))
 		finish = nil
@@ -155,6 +159,8 @@ func (c *serviceConn) invoke(
 		err = c.retryOnChange(callerCtx, r, multiplex, err)
 	}
 
+	// Decode a multiplexed reply into resp; for an RPC, gRPC has done so. A handler's
+	// understudy.ErrEmptyReply becomes a success with an empty response.
 	err = r.unpack(err)
 	if from.ticket != nil {
 		from.result.EmptyReply = turn.IsEmptyReply(err)
@@ -187,13 +193,18 @@ func (r *request) replaceEmptyReply(err error) error {
 	return nil
 }
 
-// callOwner sends r in this process's session with the group that owns its keys.
+// callOwner sends r to the group that owns its keys, and follows it to another group each time one
+// answers that their slot has moved. c.home is the group with the dial target's name, which is the
+// only group of an unsharded service.
 func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool) error {
 	d := newDestination(r.Method, r.opts)
 	d.message = r.Message
+
+	// Diverting a one-way call replaces r.OneWay, so each iteration restores it.
 	for oneWay := r.OneWay; ; r.OneWay = oneWay {
-		// A one-way call of an unsharded service is sent from the queue that accepted it. Any other
-		// is diverted to its shard's queue, and must not overtake an earlier call of its slot.
+		// All one-way calls wait in the home group's queue. If the service is sharded, or a group
+		// has redirected the call, it is diverted: it passes through its shard's queue too. It
+		// first waits for the earlier calls of its slot, which it could overtake if the slot moved.
 		diverted := oneWay != nil && (d.moves > 0 || c.isSharded())
 		if diverted {
 			c.home.client.AwaitTurn(oneWay, r.Queued)
@@ -207,7 +218,7 @@ func (c *serviceConn) callOwner(ctx context.Context, r *request, multiplex bool)
 				return err
 			}
 		}
-		g.markCalled()
+		g.markCalled() // the first call opens the session
 
 		var err error
 		if diverted {
@@ -311,12 +322,14 @@ func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []f
 
 // statusOf converts a call's error to the status that the application receives.
 func (c *serviceConn) statusOf(ctx context.Context, err error) error {
-	// No group has answered: the target's name has turned out to be that of a sharded service.
+	// A MovedError without a group's status comes from this client: the call was waiting for a
+	// group whose name has turned out to be that of a sharded service.
 	if moved, ok := errors.AsType[*client.MovedError](err); ok && moved.Status == nil {
 		return errJustSharded
 	}
 
-	if c.cfg.forwarding { // the replica chooses the status for its stock client
+	// An entry replica chooses the status for its stock client itself, so keep the error's type.
+	if c.cfg.forwarding {
 		e, ok := errors.AsType[*client.Error](err)
 		if ok && e.Kind == client.Canceled && errors.Is(context.Cause(ctx), errDefaultTimeout) {
 			return fmt.Errorf("call without a deadline timed out after %v; set a longer deadline (%w)",
@@ -326,7 +339,9 @@ func (c *serviceConn) statusOf(ctx context.Context, err error) error {
 	}
 
 	if errors.Is(err, client.ErrClosed) {
-		return cmp.Or(c.lifecycle.err(), statusClosing()) // a channel can close before its connection
+		// Prefer the connection's own error. It has none if only the client for nested calls has
+		// closed, as when this replica stops being the primary.
+		return cmp.Or(c.lifecycle.err(), statusClosing())
 	}
 
 	if e, ok := errors.AsType[*client.Error](err); ok {

@@ -32,11 +32,16 @@ func CertificatePrincipal(cert *x509.Certificate) string {
 	return name
 }
 
-// nameOfCertificate applies the rules of CertificatePrincipal, without the limit on the length.
+// nameOfCertificate returns the principal of a certificate's holder, of any length. It prefers
+// names to the public key, so that a renewal keeps the principal.
 func nameOfCertificate(cert *x509.Certificate) string {
+	// The replicas of a service retry each other's nested calls, and so need the same principal.
+	// They share their first DNS name.
 	if slices.Contains(cert.Subject.OrganizationalUnit, "understudy-replica") && len(cert.DNSNames) > 0 {
 		return "DNS:" + escapeName(cert.DNSNames[0])
 	}
+
+	// A SPIFFE ID is a complete identity by itself.
 	if len(cert.URIs) == 1 && cert.URIs[0].Scheme == "spiffe" {
 		return cert.URIs[0].String()
 	}

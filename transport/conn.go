@@ -74,16 +74,18 @@ func newServiceConn(opts ...Option) *serviceConn {
 	return c
 }
 
-// connect binds c to conn and waits for the first list of replicas. Only ctx limits the wait.
+// connect runs before every call. The first time, it starts the resolver of conn, and waits until
+// that has read the list of replicas from the store. Later it returns at once. Only ctx limits the
+// wait.
 func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 	if ready, err := c.lifecycle.bind(conn); ready || err != nil {
 		return err
 	}
 
-	// gRPC starts the resolver lazily. If ours has not run even after Connect, the user has not
-	// installed it, and no list of replicas would ever arrive.
+	// gRPC starts the resolver lazily, and isOpen reports whether ours has run. A user who installs
+	// the pieces by hand (c.manual) may have omitted it, and no list of replicas would ever arrive.
 	if !c.lifecycle.isOpen() {
-		conn.Connect() // calls c.open synchronously, unless the ClientConn is closed
+		conn.Connect() // starts the resolver synchronously, unless the ClientConn is closed
 		if conn.GetState() == connectivity.Shutdown {
 			return statusClosing()
 		}
@@ -112,8 +114,8 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 	})
 	defer diagnosis.Stop()
 
-	// Fail early if waiting cannot help: the record is unreadable, or the seeds have another
-	// service.
+	// Fail early if waiting cannot help: this client may not or cannot read the record, or the
+	// addresses given to WithSeeds belong to another service.
 	seedRefusal := c.home.seeds.refusal()
 	select {
 	case err := <-refused:

@@ -22,16 +22,20 @@ type attemptMarker struct{ grpc.EmptyCallOption }
 var errInstalledTwice = status.Error(codes.FailedPrecondition,
 	"understudy: a client interceptor is installed twice; interceptor.DialOptions already includes both")
 
-// unary is a grpc.UnaryClientInterceptor.
+// unary is the grpc.UnaryClientInterceptor through which every unary call enters the library. It
+// makes the call as a handler's nested call, a one-way call, an ordinary replicated call, or a
+// plain RPC.
 func (c *serviceConn) unary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
+	// Only RPCs that this interceptor has issued carry the marker.
 	if slices.Contains(opts, grpc.CallOption(attemptMarker{})) {
 		return errInstalledTwice
 	}
 
-	// This is no call: the replica asks which group the connection leads to.
+	// gRPC offers no way from a ClientConn to its interceptors except a call. A replica therefore
+	// makes a dummy call to learn which group conn leads to. Nothing is sent.
 	if found := turn.CalleeQuery(ctx); found != nil {
 		to, err := c.asCallee(conn, invoker)
 		if err == nil {
@@ -41,16 +45,18 @@ func (c *serviceConn) unary(
 	}
 
 	principal := c.cfg.principalOf(ctx)
-	ctx = declareScope(ctx, opts)
+	ctx = declareScope(ctx, opts) // puts the option CallGroup into the metadata
 
-	// A replicated handler runs on every replica, so its call must go through the log. A read-only
-	// handler calls directly, but its call can still be part of a cycle.
+	// t is nil unless a handler makes the call.
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
+		// The handler runs on every replica. Only the primary sends the call, and logs its result.
 		return c.invokeNested(declarePrincipal(ctx, principal), t, method, req, reply, conn, invoker, opts)
 	} else if t == nil && c.cfg.handlerCallsOnly {
 		return statusNoTurn(method)
 	} else if t != nil && t.Group != 0 {
+		// A read-only unary handler runs on the primary alone, and calls directly. But it can block
+		// its group's writes meanwhile, so register the call for deadlock detection.
 		chained, done, err := c.beginReadCall(ctx, t, method, conn, invoker)
 		if err != nil {
 			return err
@@ -71,7 +77,9 @@ func (c *serviceConn) unary(
 		if err := c.invoke(ctx, method, req, reply, conn, invoker, opts, from); !errors.Is(err, client.ErrOneWay) {
 			return err
 		}
-		return c.invokeOneWay(ctx, principal, method, req, conn, invoker, opts) // the option arrived with the session
+
+		// The client has learned only on opening its session that the method is one-way.
+		return c.invokeOneWay(ctx, principal, method, req, conn, invoker, opts)
 	}
 
 	ctx, err := c.routeUnreplicated(declarePrincipal(ctx, principal), method, conn, opts)
@@ -87,13 +95,16 @@ func (c *serviceConn) isOneWay(method string) bool {
 	return o.OneWay || wire.OneWay(method)
 }
 
-// stream is a grpc.StreamClientInterceptor.
+// stream is the grpc.StreamClientInterceptor through which every streaming call enters the library.
+// It returns a stream that survives failovers, or a plain one for an unreplicated service such as
+// gRPC's health check.
 func (c *serviceConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
 	switch internal := method == pb.Connection_Attach_FullMethodName || method == pb.Connection_View_FullMethodName; {
 	case slices.Contains(opts, grpc.CallOption(attemptMarker{})):
+		// Only RPCs that this interceptor has issued carry the marker.
 		return nil, errInstalledTwice
 	case internal && route.IsChosen(ctx):
 		// The library's own streams pass through this interceptor too, and have chosen their
@@ -103,8 +114,8 @@ func (c *serviceConn) stream(
 		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is reserved for internal use", method)
 	}
 
-	// A stream's messages are not logged, so the replicas of a handler that read them would
-	// diverge.
+	// t is nil outside a handler, and has Effects if the handler runs on every replica. Such a
+	// handler must not open a stream: its messages are not logged, so the replicas would diverge.
 	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {
 		return nil, statusStreamInTurn(method)
 	} else if t == nil && c.cfg.handlerCallsOnly {

@@ -29,14 +29,15 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 	r.Mux = nil
 	r.Metadata = nil
 	r.Credentials = nil
-	if c.cfg.fanOut {
+	if c.cfg.fanOut { // the user has disabled multiplexing with WithFanOut
 		return
 	}
 
 	creds := c.credentialsOf(r.conn, r.opts)
 	if creds.exist() && r.SeqNum != 0 {
-		// The calls with later tickets wait until this one has begun, so credentials that block
-		// would delay them too. An RPC asks the credentials after that.
+		// This is a nested call with a logged seqNum, and those with later ones cannot begin before
+		// it. Fetching its credentials here could block them all. An RPC fetches them after the
+		// call has begun.
 		return
 	}
 
@@ -77,7 +78,8 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 	if creds.exist() {
 		fetched, err := r.fetchCredentials(ctx, creds, c.authority, primary)
 		if err != nil {
-			// Invoke reports the error. An RPC would ask the credentials a second time.
+			// Save the error, which the call's first attempt returns. A real RPC would ask the
+			// credentials a second time.
 			r.stats.end(nil, nil, err)
 			r.Credentials = &client.Credentials{Err: err}
 			return

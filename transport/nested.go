@@ -51,22 +51,27 @@ type groupCall struct {
 // Callee implements turn.NestedCall.
 func (g *groupCall) Callee() turn.Callee { return g.to }
 
-// Plan implements turn.NestedCall.
+// Plan implements turn.NestedCall. The primary calls it before it sends a handler's call to another
+// group, to learn how: directly (the zero Plan), through the outbox, or with a ticket. A ticket is
+// a logged session and seqNum, with which the callee recognizes a retry by the next primary. Plan
+// fails if the call would return to a group that is waiting for it, a cycle that could deadlock.
 func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan, err error) {
 	c := g.to.c.serviceConn
 
-	// Only cancellation counts here. withDeadline applies the handler's timeout.
+	// g.ctx is the handler's context. Ignore its deadline, which may have passed while this replica
+	// was a backup. whenConnected applies the timeout instead.
 	if g.ctx.Err() == context.Canceled {
 		return p, status.FromContextError(context.Canceled).Err()
 	}
 
-	// Only a ready connection knows whether the service is sharded. A closed one yields its error.
+	// Wait for the callee's record, which shows whether it is sharded. On a closed connection, this
+	// returns the error for the call.
 	if !c.lifecycle.isReady() || g.to.IsClosed() {
 		if err := g.whenConnected(ctx, func(context.Context) error { return nil }); err != nil {
 			return p, err
 		}
 	}
-	c.startGroups()
+	c.startGroups() // reads the groups' IDs, for the cycle check
 
 	// The method's options name the key that selects the shard.
 	if c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
@@ -82,7 +87,9 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 		// The call goes to the outbox. No handler waits for it, so it cannot form a cycle.
 		p.OneWay, err = g.toOneWay(ctx, info.ID)
 		return p, err
-	case !final: // the method may be one-way, and then it cannot form a cycle
+	case !final:
+		// The callee has not sent its options yet, and may declare the method one-way. Skip the
+		// cycle check; the primary plans again once it has a session.
 		return turn.Plan{Tentative: true}, nil
 	default:
 		p.NeedsTicket = true
@@ -102,7 +109,9 @@ type callRoute struct {
 	firstMoved time.Time
 }
 
-// Locate implements turn.Route.
+// Locate implements turn.Route. It returns the group that should receive a handler's call, and the
+// call's slot. The primary calls it again whenever a group answers that the slot has moved. r.moves
+// counts those answers, and r.group is the argument of the option CallGroup, or "".
 func (r *callRoute) Locate(ctx context.Context) (to turn.Callee, slot int, err error) {
 	c := r.call.to.c.serviceConn
 
@@ -111,12 +120,15 @@ func (r *callRoute) Locate(ctx context.Context) (to turn.Callee, slot int, err e
 		return r.call.to, slotNone, nil
 	}
 
+	// Ignore the handler's deadline, which may have passed while this replica was a backup.
+	// whenConnected applies the timeout instead.
 	if r.call.ctx.Err() == context.Canceled {
 		return nil, 0, status.FromContextError(context.Canceled).Err()
 	}
 
-	// A slot without an owner would otherwise redirect the call, and block its handler, without
-	// end.
+	// If a move is stuck, every group redirects the call. Give up eventually, because the handler
+	// holds its keys meanwhile. limit is 0 if the handler's own timeout does that, or the user has
+	// disabled timeouts.
 	if limit := r.movedTimeout(); r.moves > 0 && limit > 0 && time.Since(r.firstMoved) >= limit {
 		return nil, 0, statusSlotUnavailable(ctx, r.method, r.slot)
 	}
@@ -214,9 +226,12 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 	return call, nil
 }
 
-// send is the call's invokeFunc.
+// send makes a handler's call to another group. It runs on the primary only, and stores the outcome
+// in o, from where it enters the log. o.NoEffect promises that the call has changed nothing at the
+// callee, so that it is safe to run the handler again.
 //
-// It runs on the primary only, and stores the outcome in o, from where it enters the log.
+// A write has a ticket: a logged session and seqNum, with which the callee recognizes a retry by
+// this group's next primary.
 func (g *groupCall) send(
 	ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
 ) {
@@ -240,10 +255,11 @@ func (g *groupCall) send(
 
 	switch ch, _ := info.Ticket.Channel.(*channel); {
 	case ch != nil:
-		// A write goes through the calling group's session, where its ticket identifies it.
+		// The call has a ticket, and ch is the connection of its session.
 		//
-		// Plan may have lacked the shard's ID, so check for a cycle again. A call that a former
-		// primary may have sent must learn its result instead.
+		// The earlier check for a cycle of calls may have run before the shard's group ID was
+		// known, so repeat it. But do not fail a call that a former primary may have sent, because
+		// the callee may have executed it.
 		if c.isSharded() && !info.Ticket.MaybeExecuted {
 			o.Err = calls.check(g.method, info.Ticket.Session.Group)
 			if o.Err != nil {
@@ -255,8 +271,9 @@ func (g *groupCall) send(
 		ch.setResult(o, info.Ticket, c.invoke(ctx, g.method, g.req, resp, conn, g.invoker, opts,
 			caller{ticket: &info.Ticket, result: o}))
 
-		// The callee may have performed side effects, whose keys derive from the call's idempotency
-		// key. If the handler ran again with another key, they would be performed twice.
+		// The callee has rolled the call back, but may have performed side effects, which are
+		// deduplicated by the call's idempotency key. If this handler has made up that key, a
+		// second run might choose another, and the side effects would happen twice.
 		if o.Retryable && g.hasOwnKey() {
 			o.NoEffect = false
 		}
@@ -399,7 +416,9 @@ func (n *nestedCall) withDeadline(ctx context.Context) (context.Context, func())
 // message, not the handler's.
 type invokeFunc func(ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption)
 
-// effect wraps the call as a side effect of the handler.
+// effect wraps a handler's outgoing call as a side effect. Every replica builds it, but only the
+// primary runs its Do function, which sends the call with invoke. The result enters the log, from
+// which the handler receives it on every replica.
 func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 	var request, known []byte
 	if m := messageOf(n.req); m != nil {
@@ -413,6 +432,7 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 	}
 
 	// The checksums reveal a replica whose handler makes another call than the one in the log.
+	// Digest is comparable between releases. CRC is stricter, but only comparable within one.
 	name := cmp.Or(nameOf(n.opts), n.method)
 	digest := crc32.Update(wire.PortableSum(request), crc32.IEEETable, []byte(n.method+name))
 	return &turn.Effect{Label: n.method, Name: name, Digest: digest, CRC: crc32.ChecksumIEEE(known),
@@ -451,12 +471,14 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 			opts := append(withoutResultOptions(others), grpc.Header(&o.Header), grpc.Trailer(&o.Trailer))
 			invoke(ctx, info, &o, m, opts)
 
-			// A server may echo or renew the caller's token, and the result enters the log.
+			// A server may echo or renew the caller's token, which must not be stored in the log.
 			o.Header.Delete(wire.AuthorizationKey)
 			o.Trailer.Delete(wire.AuthorizationKey)
 
 			if o.Err == nil {
-				o.Message, o.Err = wire.MarshalInput(m) // a backup may copy its unknown fields too
+				// Encode the reply with sorted fields. A replica of another release cannot sort
+				// those that it does not know, and may copy them into a row.
+				o.Message, o.Err = wire.MarshalInput(m)
 			}
 			return o
 		}}

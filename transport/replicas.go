@@ -107,12 +107,15 @@ func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]cl
 	return p.publishAll()
 }
 
-// watchGroup publishes the group's replicas and keeps a stream from cl to each, until ctx ends.
+// watchGroup follows the group's record in the store until ctx ends. Whenever the replicas change,
+// it publishes their addresses to gRPC's balancer, and starts a session stream from cl to each new
+// one. cl is the group's main client, c.client, or an additional one, such as that for nested
+// calls.
 func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *storeguard.Store) {
 	defer func() { _ = c.addresses.update(c.id, cl, nil) }()
 
-	// seen is the latest view that was not stale. A stale one could remove replicas that still
-	// serve.
+	// seen is the latest trusted view; its Revision is 0 before the first. A stale store, such as
+	// one restored from a backup, could omit replicas that still serve.
 	var seen election.State
 	var published map[string]client.Address
 	var publishedGroup uint64
@@ -133,15 +136,16 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 				continue
 			}
 			if cl == c.home.client {
-				// Only the home group's record has the shard map, and one of its clients suffices
-				// to read it.
+				// The shard map is in the record of the home group, which has the dial target's
+				// name. One of that group's clients suffices to read it.
 				c.observeMap(view.ShardMap)
 				c.watchShards()
 			}
 
-			// A client that starts while the store is stale would otherwise know no replica at all.
+			// While the store is stale, a view holds the last trusted state and a StoreError. A
+			// client that starts then must adopt that state, or it would know no replica at all.
 			if seen.Revision == 0 && view.Revision != 0 && view.StoreError != nil {
-				accepted := view // from before the store became stale
+				accepted := view
 				accepted.StoreError = nil
 				observe(accepted)
 			}
@@ -178,8 +182,10 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, guard *st
 		for _, l := range cl.UpdateLinks(addrs) {
 			c.work.Go(func() {
 				if cl == c.client {
+					// The stream opens a session, and a takeover may wait even for an unused one.
+					// Delay it until the first call. Additional clients exist only on demand.
 					select {
-					case <-c.called: // wait for a call: even an unused session can delay a failover
+					case <-c.called:
 					case <-l.Ctx.Done():
 						return
 					}

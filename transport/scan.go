@@ -65,7 +65,8 @@ var errPageOrder = status.Error(codes.Internal,
 	"understudy: Scan: a page is not in the order of the comparison function, or repeats an item; "+
 		"scan an index of depth 0, and compare its fields and then the row key")
 
-// run yields the items that follow m.last. It returns nil at their end, and if yield returns false.
+// run merges the sorted pages of all groups, and yields the items that follow m.last in order. It
+// returns nil at their end, and if yield returns false.
 func (m *merge[T]) run(ctx context.Context, groups []string, yield func(T, error) bool) error {
 	pages := make([][]T, len(groups))
 	errs := make([]error, len(groups))

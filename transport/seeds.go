@@ -89,12 +89,15 @@ type seed struct {
 	abandon context.CancelCauseFunc
 }
 
-// Watch implements election.Election. It tries the seeds and the known replicas in rotation.
+// Watch implements election.Election for a client without access to the store. It streams the
+// group's record from one replica at a time, and moves to the next when that fails. The candidates
+// are the seeds, which are the addresses that the user has configured, and the replicas learned
+// since.
 func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 	out := make(chan election.State)
 	go func() {
 		defer close(out)
-		var newest election.State
+		var newest election.State      // its Revision is 0 until the first record arrives
 		failures := map[string]error{} // of each seed, until the first record arrives
 		backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 		for n := 0; ctx.Err() == nil; n++ {
@@ -109,7 +112,7 @@ func (s *seedStore) Watch(ctx context.Context) <-chan election.State {
 					return
 				}
 
-				// The group has been found, so the refusals of other seeds no longer fail calls.
+				// The group has been found, so clear the error that may have been set below.
 				if newest.Revision == 0 {
 					s.setRefusal(nil)
 				}

@@ -36,15 +36,19 @@ const (
 // that the library opens, because they are all bidirectional. The library retries them itself.
 var noStreamRetries grpc.CallOption = retry.Disable()
 
-// maintainStream keeps a stream to one replica, reconnecting with backoff until l.Ctx ends.
+// maintainStream keeps a session stream open to l's replica, reconnecting with backoff until l.Ctx
+// ends. hello is each stream's first message, and welcomed is set if the replica has accepted the
+// last stream.
 func (c *groupConn) maintainStream(l *client.Link) {
 	backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 	for welcomed := false; l.Ctx.Err() == nil; {
 		ctx, restart := context.WithCancel(l.Ctx)
 		hello := l.Begin(restart)
 
-		// Once handlers use the connection, this process may fail together with the called group's
-		// primary, whose successor must not wait for it (the calling group rule).
+		// If handlers use this connection, this process is a replica, and may share a machine with
+		// the called group's primary. Stay detached, so that a takeover after the loss of that
+		// machine does not wait for this client (the calling group rule). The session for a group's
+		// nested writes need not ask, because takeovers already exempt it.
 		isGroupSession := hello.SourceEpoch != 0
 		isUsedByHandlers := c.home.callee.Load() != nil
 		hello.StaysDetached = isUsedByHandlers && !isGroupSession
@@ -59,7 +63,8 @@ func (c *groupConn) maintainStream(l *client.Link) {
 			break
 		}
 
-		// After a restart on a new connection, the calls wait only briefly for the next stream.
+		// Back off further only if the replica keeps refusing streams. After a reconnection, calls
+		// wait only briefly for the new stream, so it must open promptly.
 		if welcomed || restarted {
 			backoff.Reset()
 		}
@@ -73,10 +78,9 @@ func (c *groupConn) maintainStream(l *client.Link) {
 	}
 }
 
-// attach runs one stream until it ends, and reports whether the replica sent a valid Welcome.
-//
-// If the replica accepted the previous stream and rejects this one, the connection's certificate
-// may have expired. The rejection then counts only if it recurs on a new connection.
+// attach runs one session stream to l's replica until it ends. It sends hello, passes each received
+// message to l, and starts the send loop once the replica has accepted the stream with a Welcome.
+// It reports whether that happened. accepted is the same result for the previous stream.
 func (c *groupConn) attach(
 	ctx context.Context, l *client.Link, hello *pb.Hello, accepted bool,
 ) (welcomed bool, err error) {
@@ -92,10 +96,13 @@ func (c *groupConn) attach(
 	defer func() {
 		cancel()
 		sender.Wait()
+
+		// If the replica accepted the previous stream and denies this one, the certificate of the
+		// connection may have expired. Reconnect, and count the denial only if it recurs.
 		renew := accepted && !welcomed && isRejection(err)
 
-		// The replica may belong to another group, and have received an address to which a stale
-		// DNS record still led. Only a new connection resolves the name again.
+		// A FailedPrecondition without a reason may come from another group's replica, to which an
+		// outdated DNS record has led. Only a new connection resolves the name again.
 		hasReason := unsupported || refusal != pb.RejectReason_REJECT_REASON_UNSPECIFIED
 		mayBeMisdirected := !welcomed && !hasReason && status.Code(err) == codes.FailedPrecondition
 		if renew || mayBeMisdirected {
@@ -136,8 +143,8 @@ func (c *groupConn) attach(
 		return false, err
 	}
 
-	// A half-open connection produces no error. Wait for the header to detect one, because a
-	// healthy replica may delay its Welcome.
+	// A dead connection may produce no error, so reconnect if the replica stays silent. Time its
+	// gRPC header and not its Welcome, which even a healthy replica may delay.
 	hung := to.Meter().AfterSilence(l.AckTimeout(), l.Reconnect)
 	_, _ = stream.Header() // replicas send it immediately; Recv reports any error
 	hung.Stop()
@@ -221,8 +228,10 @@ func send(ctx context.Context, l *client.Link, stream wire.SessionStream) {
 				return
 			}
 		} else {
+			// Callers that have just received replies are likely to call again at once. Let them
+			// run first, so that their requests join this batch.
 			l.AwaitCallers()
-			runtime.Gosched() // let runnable callers add their frames to this batch
+			runtime.Gosched()
 		}
 
 		for msgs := l.Take(); len(msgs) > 0; msgs = l.Take() {
@@ -232,8 +241,8 @@ func send(ctx context.Context, l *client.Link, stream wire.SessionStream) {
 					return
 				}
 				if i > 0 {
-					// The replica acknowledges only whole frames, which can take long on a slow
-					// link.
+					// These are the chunks of a large request, which the replica acknowledges only
+					// as a whole. Restart the timeout, or a slow link would count as dead.
 					l.ExtendAckTimeout()
 				}
 			}

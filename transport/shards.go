@@ -231,7 +231,8 @@ func (c *serviceConn) observeMap(m election.ShardMap) {
 		return
 	}
 
-	// The new table has no hints. Closing replaced wakes the calls that back off after Moved.
+	// Replace the routing table, including the moves learned from redirections. m.Owners has the
+	// index of each slot's group. Closing old.replaced wakes the calls that wait for a moving slot.
 	next := &shardMap{ShardMap: m, replaced: make(chan struct{})}
 	for i, name := range m.Groups {
 		next.groups = append(next.groups, c.groupLocked(name))
@@ -242,8 +243,9 @@ func (c *serviceConn) observeMap(m election.ShardMap) {
 	c.table.Store(&routingTable{shardMap: next})
 	close(old.replaced)
 
-	// Retire the groups that have left the map. The home group stays open, because its record holds
-	// the map. A closing connection must start no more work.
+	// Close the groups that have left the map once their calls have ended. The home group, which
+	// has the dial target's name, stays open, because its record holds the map. A connection that
+	// is closing must start no more goroutines.
 	for name, g := range c.byName {
 		if slices.Contains(m.Groups, name) {
 			continue

@@ -117,8 +117,8 @@ func newRecvState() recvState {
 	return recvState{served: make(chan struct{}), headerReady: make(chan struct{}), finished: make(chan struct{})}
 }
 
-// newStream creates a streaming call. If it needs its first message to open, it begins only in
-// SendMsg.
+// newStream creates a streaming call that survives failovers. It opens the call at once if it can.
+// If the opening needs the caller's first message, SendMsg opens it later.
 func (c *serviceConn) newStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts []grpc.CallOption,
@@ -144,7 +144,7 @@ func (c *serviceConn) newStream(
 		s.takeOptions(opts) // so that end runs the OnFinish callbacks
 	}
 	if err == nil && desc.ClientStreams {
-		err = s.learnKeyOption()
+		err = s.learnKeyOption() // sets s.firstMessageKey if the method's key is in its first message
 	}
 
 	// The opening needs the first message if that is the only request, or if it holds the call's
@@ -164,6 +164,7 @@ func (c *serviceConn) newStream(
 		return s, nil
 	}
 
+	// As in gRPC, an error from per-RPC credentials fails the creation of the stream.
 	if err := s.awaitCredentials(); err != nil {
 		return nil, err
 	}
@@ -207,8 +208,8 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 	s.takeOptions(opts)
 	s.opts = append(s.opts, grpc.ForceCodecV2(protocodec.Codec{}))
 
-	// A retry interceptor would refuse the attempts, which are bidirectional. With client
-	// streaming, it refuses the call on a plain connection too.
+	// go-grpc-middleware's retry interceptor refuses client streaming, and our attempts are always
+	// bidirectional. Disable it for a server-streaming call, which it would accept in plain gRPC.
 	if !s.desc.ClientStreams {
 		s.opts = append(s.opts, noStreamRetries)
 	}
@@ -216,7 +217,7 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 	s.limits = limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	s.compressor = compressorOf(opts)
 	if s.c.credentialsOf(s.conn, opts).exist() {
-		s.opened = make(chan error, 1)
+		s.opened = make(chan error, 1) // lets the caller wait for an error from the per-RPC credentials
 	}
 
 	// Replicas decode only protobuf, and would close the session's stream on an invalid method
@@ -609,18 +610,23 @@ func (s *streamingCall) SendMsg(v any) error {
 		return io.EOF
 	case s.desc.ClientStreams:
 		if s.sendLeg == nil {
-			// The call has waited for this message, which holds its key.
+			// The call is not open yet, because its key, which selects the shard, is in this first
+			// message.
 			if err := s.beginWithFirst(m, message); err != nil {
 				return err
 			}
 		}
+
+		// A leg is the part of the call that one group serves. send moves on to the next leg if the
+		// call was redirected to another shard.
 		s.sendLeg, err = s.sendLeg.send(func(st *client.Stream) error { return st.Send(s.ctx, message) })
 		if err != nil {
 			return io.EOF
 		}
 		return nil
 	case !s.claimStart():
-		// The method takes one request, and the call has already failed or received it.
+		// The method takes one request, which opens the call. But an earlier SendMsg has opened it
+		// already, or it has failed before opening.
 		<-s.begun
 		if s.failed != nil {
 			return s.failed
@@ -669,19 +675,23 @@ func (s *streamingCall) CloseSend() error {
 
 // Header implements grpc.ClientStream. It waits for the handler's first output, which a concurrent
 // RecvMsg may read. It returns nil if the call ends without a header, and leaves errors to RecvMsg.
+//
+// The header has two parts. That of the server's interceptors arrives when a replica admits the
+// call, which closes s.served. The handler's part is replicated, and arrives as its first output.
 func (s *streamingCall) Header() (metadata.MD, error) {
 	select {
 	case <-s.served:
 	case <-s.finished:
 	}
 
-	// A server interceptor has sent the header, so the handler can add nothing to it.
+	// headerIsFinal means that an interceptor has called SendHeader. As in gRPC, the handler can
+	// then add nothing, so do not wait for it.
 	if s.isServed() && s.headerIsFinal {
 		return s.interceptorHeader.Copy(), nil
 	}
 
-	// Read the first output here, unless a concurrent RecvMsg does. That may keep the semaphore
-	// long after the header has arrived.
+	// Only the holder of s.receiving may read the first output. If a concurrent RecvMsg has it,
+	// wait for the header alone, because RecvMsg keeps it until a message arrives.
 	select {
 	case <-s.headerReady:
 	case s.receiving <- struct{}{}:
@@ -831,26 +841,30 @@ func (s *streamingCall) nextMessage() ([]byte, error) {
 	}
 }
 
-// recvOutput reads the next message or header metadata. The caller holds s.receiving.
+// recvOutput reads the handler's next output, which is a message or its header metadata. The caller
+// holds the semaphore s.receiving.
 //
-// The first output, or the end of the call, also determines the header that the caller sees.
+// The first output, or the end of the call, also completes the header that the caller sees: the
+// metadata of the server's interceptors, plus the handler's if the output is that.
 func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error) {
 	part, message, err := s.awaitOutput()
-	hasOutput := err == nil || isOmitted(err)
+	hasOutput := err == nil || isOmitted(err) // the primary omits a message that exceeds the receive limit
 	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
 	isMessage = err == nil && !isHeader
 
-	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
+	// Do this once. A read-only handler restarts after a failover, and sends its header again.
+	if !s.hasHeader() {
 		s.takeInterceptorHeader(hasOutput, isMessage)
 
-		// As in gRPC, a handler cannot add to a header that an interceptor has sent.
+		// headerIsFinal means that an interceptor has called SendHeader. As in gRPC, the handler
+		// can then add nothing.
 		if isHeader && !s.headerIsFinal {
 			var handlers metadata.MD
 			handlers, err = wire.UnmarshalMetadata(message)
 			s.header = metadata.Join(s.header, handlers)
 		}
 
-		for _, to := range s.headerDests {
+		for _, to := range s.headerDests { // from grpc.Header options
 			*to = s.header
 		}
 		close(s.headerReady)
@@ -871,8 +885,10 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 // server would have sent it. hasOutput is false if the call has ended without any output. isMessage
 // is set if the first output is a message. The caller holds s.receiving.
 func (s *streamingCall) takeInterceptorHeader(hasOutput, isMessage bool) {
-	// gRPC sends no header before the status if it has nothing but the content type.
-	if s.isServed() { // until then, an attempt may still write the interceptors' header
+	// A replica sends a header whenever it admits a call (isServed). A plain server sends one only
+	// if the handler has sent something, even a message that was too large to receive, or if an
+	// interceptor has called SendHeader (headerIsFinal) or has set metadata.
+	if s.isServed() {
 		handlerHasSent := hasOutput || s.oversized.Load()
 		interceptorHasHeader := s.headerIsFinal || hasUserKeys(s.interceptorHeader)
 		if handlerHasSent || interceptorHasHeader {
@@ -880,8 +896,8 @@ func (s *streamingCall) takeInterceptorHeader(hasOutput, isMessage bool) {
 		}
 	}
 
-	// An entry replica need not forward an empty header. Sending the first message implies one,
-	// unless that message exceeds the send limit.
+	// An entry replica should not send its stock client an empty header explicitly. gRPC adds one
+	// to the first message, and sends none if that message exceeds the send limit.
 	forwardsMessage := s.c.cfg.forwarding && isMessage
 	if forwardsMessage && !s.headerIsFinal && !hasUserKeys(s.header) {
 		s.header = nil
@@ -898,7 +914,9 @@ func hasUserKeys(header metadata.MD) bool {
 	return false
 }
 
-// awaitOutput waits for the call to begin and returns its next output.
+// awaitOutput returns the handler's next output: a message or its header metadata. It first waits
+// for s.begun, because a call may open only with the caller's first SendMsg. s.failed is set if it
+// could not open.
 func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte, err error) {
 	// Prefer begun if both are ready: a call that has begun must not report that nothing was sent.
 	select {
@@ -914,7 +932,8 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 		return part, nil, s.failed
 	}
 
-	// Callers must still recognize io.EOF and an omitted response, so neither becomes a status.
+	// Convert errors to a status, except two that callers test for: io.EOF, and the marker for a
+	// message that the primary has omitted because it exceeds the receive limit.
 	part, message, err = s.receiveFromLegs()
 	if err != nil && !errors.Is(err, io.EOF) && !isOmitted(err) {
 		err = s.statusOf(err)

@@ -25,24 +25,25 @@ type admissionWait struct {
 	full           bool          // the session is open but has no capacity
 }
 
-// admit returns an error if the request must not be sent, or the events to wait for if no session
-// is open. If the group is down, a call that may already have been executed waits instead of
-// failing, because a Down error promises the caller that the call was not executed.
-//
-// cl.loss is a DataLoss error that awaits a caller. cl.forwarding is set if cl forwards the calls
-// of stock clients.
+// admit runs before a call with a request of size bytes is first sent. It returns an error if the
+// call must fail, or the events to wait for if no session is open yet. maybeExecuted is set if the
+// call was sent before, for example by a former primary of the calling group.
 func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err error) {
 	s := cl.session
 
-	// Report a data loss once, to the next call.
+	// If the group has lost writes that this client had accepted, the next call reports that, once.
+	// An entry replica drops the error, because its next call is for an unrelated stock client.
 	err = cl.loss
 	cl.loss = nil
-	if err != nil && !cl.forwarding { // a forwarded call has another caller
+	if err != nil && !cl.forwarding {
 		return until, err
 	}
 
-	// A replaced group never returns, so no call waits for it.
-	if err = cl.checkAvailable(); err != nil && (!maybeExecuted || cl.group.replacedErr != nil) {
+	// The error for a group that is down promises that the call was not executed, so a call that
+	// may have been executed waits instead. That is pointless once an operator has replaced the
+	// group.
+	waitsForGroup := maybeExecuted && cl.group.replacedErr == nil
+	if err = cl.checkAvailable(); err != nil && !waitsForGroup {
 		return until, err
 	}
 
@@ -69,11 +70,15 @@ func (cl *Client) checkSize(size int) error {
 //
 // The caller must not hold the lock, because the compressor is user code.
 func (cl *Client) measureCompressed(r *Request) {
-	// Compressing is expensive. Do it once, and not for a size that every primary accepts.
+	// CompressedSize is nil for an uncompressed call. It is expensive, so run it only once, and not
+	// for a size that every primary accepts.
 	if r.CompressedSize == nil || r.compressed > 0 || r.size() <= wire.MaxInMessage {
 		return
 	}
-	if r.MaybeExecuted { // a rejection would promise that the call was not executed
+
+	// Another process may have sent this call before. The size error would then wrongly promise
+	// that it was not executed.
+	if r.MaybeExecuted {
 		return
 	}
 
@@ -95,35 +100,40 @@ func (cl *Client) maxRequest() int {
 	return math.MaxInt
 }
 
-// acquire returns the zero admissionWait if a request of size bytes may be sent now. If the session
-// is full or other calls are ahead, it queues the waiter and returns the events to wait for.
-//
-// kindPoisonInput marks a message of a suspected poison stream: a streaming call that was in flight
-// when two primaries crashed. The session admits no new call while it retries a suspect alone.
+// acquire asks for room in session s for a request of size bytes. Room is limited by the retry
+// buffer, s.frames, which keeps each write until it is stable. If the request may be sent now,
+// acquire returns the zero admissionWait. Otherwise it puts t into the session's queue, and returns
+// the events after which to call it again.
 func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissionWait) {
-	// The queue keeps small requests from starving a large one. A read takes no space in the retry
-	// buffer, and the queued calls may themselves be waiting for a suspected poison stream.
+	// Calls enter in arrival order, so that small requests cannot starve a large one. A read is
+	// exempt, because it takes no room. So is a message of a stream that is suspected of crashing
+	// primaries (kindPoisonInput): the queued calls wait for that stream, which would deadlock
+	// behind them.
 	skipsQueue := kind == kindRead || kind == kindPoisonInput
 
-	// Join the queue of s if necessary, and leave that of an earlier session.
+	// t is not in the queue of s yet. It may still be in that of an ended session.
 	if t.session != s {
-		if (skipsQueue || len(s.admissionQueue) == 0) && s.hasCapacity(size, kind) {
+		isNext := skipsQueue || len(s.admissionQueue) == 0
+		if isNext && s.hasCapacity(size, kind) {
 			return until
 		}
 		t.leave()
 		*t = waiter{s, make(chan struct{}, 1)}
 		s.admissionQueue = append(s.admissionQueue, t.wake)
 	}
-	if (skipsQueue || s.admissionQueue[0] == t.wake) && s.hasCapacity(size, kind) {
+
+	isFirst := s.admissionQueue[0] == t.wake
+	isNext := skipsQueue || isFirst
+	if isNext && s.hasCapacity(size, kind) {
 		return until
 	}
 
-	// The retry buffer shrinks when the client learns that requests are stable. No reply may be on
-	// its way to report that, so the first waiter polls the primary.
+	// Replies normally tell the client which requests are stable and can leave the buffer. A full
+	// buffer stops new calls and thus new replies, so the first waiter polls the primary instead.
 	until = admissionWait{ready: t.wake, changed: s.ended, full: true}
-	if s.admissionQueue[0] == t.wake && kind != kindRead && s.frames.isFull(size) {
+	if isFirst && kind != kindRead && s.frames.isFull(size) {
 		s.requestStable()
-		s.client.expectAnswer() // no attempt can start that would reveal an unreachable primary
+		s.client.expectAnswer() // starts the keepalive, which detects an unreachable primary
 		until.after = orderRequestInterval
 	}
 	return until
@@ -137,15 +147,20 @@ func (t *waiter) leave() {
 	}
 }
 
-// newCall registers an admitted call with the session.
+// newCall registers a call for which the session has room. A write gets its seqNum here, and its
+// request is kept for resending and queued for the backups. c.stream is nil for a unary call.
 func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call {
 	c := &call{Request: r, ctx: ctx, session: s, maybeExecuted: r.MaybeExecuted}
 	if r.SeqNum > 0 {
-		// The call's ticket dictates its seqNum.
+		// This is a handler's call to another group. The calling group has logged its seqNum, so
+		// use that number, and let the call with the next one proceed.
 		s.frames.skipTo(r.SeqNum)
 		s.client.reserved.enter(s, r.SeqNum)
 	}
-	if r.Level > pb.Level_LEVEL_REFLECTED { // even if the group has that level, which may be lowered
+
+	// Reflected is the lowest level, and need not be requested. Record any higher one even if it
+	// equals the group's, because a handover may lower the group's level during the call.
+	if r.Level > pb.Level_LEVEL_REFLECTED {
 		c.level = r.Level
 	}
 
@@ -201,7 +216,9 @@ func (c *call) enqueue(method string, message []byte) *retained {
 	return r
 }
 
-// awaitAdmission blocks until one of the events in until occurs, or the call is canceled.
+// awaitAdmission blocks a call that cannot begin, because its session is full or not open yet. It
+// returns nil when an event in until has occurred, and the caller should try again. maybeExecuted
+// is set if the call was sent before, for example by a former primary of the calling group.
 func (cl *Client) awaitAdmission(ctx context.Context, until admissionWait, maybeExecuted bool) error {
 	var after <-chan time.Time
 	if until.after > 0 {
@@ -212,7 +229,8 @@ func (cl *Client) awaitAdmission(ctx context.Context, until admissionWait, maybe
 	case <-until.ready:
 	case <-until.changed:
 	case <-until.rejected:
-		// Down promises that the call was not executed, so any other call keeps waiting.
+		// The primary has too few replicas to open a session. The error Down promises that the call
+		// was not executed, so a call that may have been keeps waiting.
 		if !maybeExecuted {
 			return errorf(Down, "understudy: nothing was sent: %s", cl.diagnose())
 		}

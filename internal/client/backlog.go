@@ -74,8 +74,12 @@ func (b *backlog) join() bool {
 	return now.Sub(b.began) < maxBurst
 }
 
-// wait reports whether a call may retry. It returns false after the timeout, if no call completes,
-// or if ctx or closed is done.
+// wait blocks a call that the primary has rejected because its user's other calls hold too much
+// memory. It returns true when the call should retry, normally because one of those has completed.
+// pushback is the delay that the primary has asked for.
+//
+// It returns false after the timeout, if ctx or closed is done, or at the time b.stalls, which is
+// reached only if calls have stopped completing.
 func (b *backlog) wait(ctx context.Context, closed <-chan struct{}, timeout, pushback time.Duration) bool {
 	b.waiting.Add(1)
 	defer b.waiting.Add(-1)
@@ -93,7 +97,8 @@ func (b *backlog) wait(ctx context.Context, closed <-chan struct{}, timeout, pus
 		case <-b.freed:
 			return true
 		case b.probe <- struct{}{}:
-			// No call may be in flight to signal freed, so one waiter retries after its pushback.
+			// If this client has no call in flight, nothing signals b.freed. The one waiter that
+			// holds the semaphore b.probe therefore also retries after its pushback.
 			defer func() { <-b.probe }()
 			probed = time.After(pushback)
 		case <-probed:
@@ -108,22 +113,26 @@ func (b *backlog) wait(ctx context.Context, closed <-chan struct{}, timeout, pus
 	}
 }
 
-// awaitBacklog queues a rejected call if it has exceeded its user's share, and reports whether to
-// resend the request. A quarter of the call's time remains for that.
+// awaitBacklog is called after the primary has rejected c. If the reason is that the user's calls
+// exceed their share of the primary's memory, it waits until another call completes, so that a
+// short burst of calls causes no errors. It reports whether to resend the request.
 func (c *call) awaitBacklog(ctx context.Context) bool {
 	cl := c.session.client
+
+	// c.backlogged counts the call's waits. The limit ends those of a request that never fits.
 	mayQueue := c.mayResend() && c.reply.header.RejectReason == pb.RejectReason_REJECT_REASON_SHARE
 	if !mayQueue || c.backlogged == maxBacklogWaits {
 		return false
 	}
 
-	// Only a call's first rejection counts towards the burst. In an overload, new calls do not
-	// queue.
+	// join fails if new calls have been rejected for seconds on end. That is an overload, in which
+	// waiting would not help. A call that has waited before may continue to do so.
 	if c.backlogged == 0 && !cl.backlog.join() {
 		return false
 	}
 	c.backlogged++
 
+	// Leave a quarter of the call's remaining time for the retry itself.
 	timeout := time.Duration(math.MaxInt64)
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) / 4 * 3

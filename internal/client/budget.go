@@ -36,19 +36,19 @@ func (c *call) mayResend() bool {
 	return c.pushback > 0 && !c.session.client.forwarding && c.SeqNum == 0 && !c.Nested
 }
 
-// awaitPushback waits as long as the primary has asked after rejecting c, and reports whether to
-// resend the request.
+// awaitPushback is called after the primary has rejected c. An overloaded primary names a delay,
+// the pushback. awaitPushback waits that long, and reports whether to resend the request.
 func (c *call) awaitPushback(ctx context.Context) bool {
 	cl := c.session.client
-	if !c.mayResend() {
+	if !c.mayResend() { // there is no pushback, or the call is forwarded or nested
 		return false
 	}
 
 	// Jitter keeps the calls that were rejected together from returning together.
 	backoff := Backoff{Base: c.pushback, Max: c.pushback, seed: jitterSeed(c.session.nonce, c.id())}
-	delay := backoff.Next() * 5 / 4 // the jitter must not shorten it
+	delay := backoff.Next() * 5 / 4 // the jitter is ±20%, so this is at least the pushback
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < 3*delay {
-		return false // the retry needs time to wait in the queue too
+		return false // too little time would remain for the retry's wait at the primary
 	}
 
 	// Without the budget, retries would multiply the load on an overloaded primary.

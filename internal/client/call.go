@@ -27,14 +27,20 @@ type Attempt interface {
 // nil if the last attempt's response may be delivered. Otherwise it returns that attempt's error,
 // an *Error, a *MovedError or ErrClosed. r.Message must never be modified: it may be resent after
 // Call returns.
+//
+// Call also sets r.NoEffect if the call has changed nothing and never will, so that it is safe to
+// repeat.
 func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
 
-	// Each iteration is a new call to the group. call.run makes the retries that keep their seqNum.
+	// Each iteration is a new call to the group. Retries that keep their seqNum, as after a
+	// failover, happen within c.run.
 	for mayRead, pushedBack := true, false; ; {
 		c, err := cl.begin(ctx, r, mayRead, &first)
 		if err != nil && r.OneWay != nil && r.MaybeExecuted {
-			// The group may know what became of a former primary's attempt.
+			// This call is from a group's outbox, and that group's former primary may have sent it.
+			// If its session has expired since, the called group can report whether it was
+			// executed.
 			return cl.resolveInherited(r, err)
 		} else if err != nil {
 			r.NoEffect = !r.MaybeExecuted
@@ -43,11 +49,13 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 
 		switch v, err := c.run(a, &first); v {
 		case verdictNewSession:
-			// A ticket is valid in one session only, so the calling group must log a new one.
-			if cl.callerEpoch != 0 {
+			// The session ended before the call was executed, so begin again in the next one. A
+			// calling group must first log the call's new session and seqNum, so it gets an error.
+			if isCallingGroup := cl.callerEpoch != 0; isCallingGroup {
 				return errGroupSessionExpired
 			}
 		case verdictRetryOrdered:
+			// The primary cannot rule out a stale read unless it orders the call like a write.
 			mayRead = false
 		default:
 			// A call that the primary had no room for was not executed, so it may begin again.
@@ -59,8 +67,12 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 				continue
 			}
 
+			// The result is final, unless an operator has recovered the group from a journal during
+			// a nested call.
 			if !r.survivesRecovery(err) {
-				r.Retryable = v == verdictAccept && c.reply.isRetryable() // even if an interceptor hid the error
+				// Retryable means that the call failed temporarily and was rolled back. Take that
+				// from the reply's header, because an interceptor may have hidden the error.
+				r.Retryable = v == verdictAccept && c.reply.isRetryable()
 
 				// Canceling does not undo an attempt that has reached the primary. A caller that
 				// repeated such a call would execute it twice.
@@ -69,7 +81,8 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 				return err
 			}
 
-			// Repeat the nested call at the recovered group, whose journal may include it.
+			// Repeat the nested call at the recovered group. A write keeps its logged r.SeqNum, and
+			// the recovered journal may already include it.
 			r.MaybeExecuted = r.SeqNum != 0 && c.maybeExecuted
 		}
 	}
@@ -104,24 +117,31 @@ func (cl *Client) begin(ctx context.Context, r *Request, mayRead bool, first *pr
 	}
 }
 
-// tryBegin is the non-blocking step of begin. It returns the call, or the events to wait for.
+// tryBegin starts a call if that is possible without waiting: it registers r with the session, and
+// prepares its first attempt in first. Otherwise it returns a nil call, with an error or with the
+// events after which to try again. p keeps r's position in the queue of a full session between
+// tries. If mayRead is false, even a read-only request is ordered.
 func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *waiter, first *prepared) (
 	c *call, until admissionWait, err error,
 ) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 
-	// A call that already waits in a live session was admitted by an earlier step.
+	// If the call is already queued in a session that has not ended, it has passed these checks.
 	s := p.session
 	if s == nil || s.endErr != nil {
 		s = cl.session
 
-		// One-way calls must get their seqNums in the order of their queue.
+		// One-way calls must execute in the order in which they were made, but each has its own
+		// goroutine. mayEnter holds this one back until the previous one has its seqNum in s, and
+		// while too many are in flight.
 		isOneWay := r.OneWay != nil && !r.Nested && r.stream == nil
 		if isOneWay && !cl.oneWay.mayEnter(r.OneWay, s) {
 			return nil, admissionWait{ready: r.OneWay.wake}, nil
 		}
 
+		// Fail if the group is down, if the request is too large, or if a calling group has logged
+		// the call for a session that has ended.
 		if until, err = cl.admitRequest(r); err != nil {
 			return nil, until, err
 		}
@@ -144,13 +164,16 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		return nil, until, errTooMany()
 	}
 
-	// Concurrent handlers arrive here in any order, but a session sends its frames in seqNum order.
-	// If a later ticket began first, the call with the earlier one could never be sent.
+	// r.SeqNum is 0, except in a nested call, for which the calling group has logged it. Concurrent
+	// handlers arrive here in any order, but a session sends seqNums in increasing order: if 8
+	// began before 7, then 7 could never be sent.
 	if wake := cl.reserved.blocked(s, r.SeqNum); wake != nil {
 		return nil, admissionWait{ready: wake, changed: s.ended, full: true}, nil
 	}
 
-	// One slow call keeps the window of seqNums from advancing, and would block all later calls.
+	// A session can get only a limited number of seqNums ahead of its oldest unfinished call, so
+	// one slow call would eventually block all writes. Before that happens, divert returns
+	// ErrPinned, and the caller sends r in an additional session.
 	if r.MayMove && !readOnly && s.frames.isPinned() {
 		p.leave()
 		*p = waiter{}
@@ -158,6 +181,7 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *wai
 		return nil, until, err
 	}
 
+	// Wait for room in the buffer that keeps requests for resending. A read needs none.
 	kind := kindCall
 	if readOnly {
 		kind = kindRead
@@ -246,20 +270,24 @@ func (c *call) prepare(p *prepared, first bool) {
 		p.carrier = mux{}
 		c.prepareMux(l)
 	case c.session.endErr != nil || cl.primary.IsZero():
+		// The session has ended or no primary is known, so no attempt is possible.
 		p.carrier = nil
 	case cl.maySendToPrimary():
 		p.carrier = rpc{}
 		c.prepareRPC(p)
 	default:
+		// The primary has yet to accept the session's stream, which must precede the attempt.
 		p.carrier = nil
 		c.attempt.refused = false // the call must back off
 		cl.expectAnswer()         // so that an unreachable primary is still reported
 	}
 }
 
-// canMultiplex reports whether the call can use l, the link to the primary, which may be nil.
+// canMultiplex reports whether the call's first attempt can travel on l, the session stream to the
+// primary, instead of as an RPC of its own. l is nil if there is no such stream.
 func (c *call) canMultiplex(l *Link) bool {
-	// The transport must have allowed it, and the stream must belong to the call's session.
+	// c.Mux is nil if package transport has already chosen an RPC, for example because of a call
+	// option. A stream that is left from an earlier session cannot carry the call either.
 	if c.Mux == nil || l == nil || l.session != c.session {
 		return false
 	}
@@ -267,13 +295,17 @@ func (c *call) canMultiplex(l *Link) bool {
 		return false
 	}
 
-	// Check the grant again, because the stream may have changed since UseGrant.
+	// A grant is the primary's permission to multiplex one method on one stream. Package transport
+	// has checked it, but the stream may have been replaced since. A replica's stream to itself
+	// needs none.
 	isGranted := l.isLocal || l.grants[c.Method] != grant{}
 	fits := len(c.Message) <= wire.MaxMultiplexedSize(l.isLocal)
 
-	// A suspected poison call must run alone. And the call must not overtake the frames and the
-	// epoch's acknowledgement that Link.reflect has queued.
+	// A call that is suspected of crashing primaries must run alone.
 	hasSuspects := len(c.session.poison) > 0
+
+	// On a new stream or in a new epoch, the client first resends its requests and then
+	// acknowledges the epoch. A new call must not overtake either.
 	hasReflected := l.sender.ackEpoch == 0 && l.cursor.isFlushed()
 	return isGranted && fits && !hasSuspects && hasReflected && c.Credentials.allowMux(l)
 }
@@ -354,15 +386,17 @@ func (c *call) run(a Attempt, p *prepared) (v verdict, err error) {
 	return v, err
 }
 
-// retryLoop implements run. After each attempt, the verdict passes through the waits that apply to
-// it, each of which may change it.
+// retryLoop makes attempts, starting with p, until the call succeeds, fails, or must begin again as
+// a new call. Each attempt yields a verdict, which is what to do next. Each wait that follows may
+// change the verdict, for example to verdictCanceled.
 func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 	cl := c.session.client
 	backoff := Backoff{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond,
 		seed: jitterSeed(c.session.nonce, c.seqNum)}
 
 	for made := 0; ; c.prepareRetry(p) {
-		// Without a carrier no attempt is possible now. backOff then waits, or ends the call.
+		// p has no carrier if no attempt is possible now, as while the primary is unknown. That
+		// counts as a failed attempt.
 		v := verdictRetry
 		if p.carrier != nil {
 			made++
@@ -373,26 +407,33 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 		} else {
 			c.notifyQueued()
 		}
+
+		// A reply has arrived, but a failover could still undo it. Wait until it is safe.
 		if v == verdictWait {
 			v = c.await()
 		}
 
 		held := false // set if a one-way call has waited for earlier ones; it then skips the backoff
 
-		// An outbox may retry an error of gRPC or of an interceptor, which ends any other call.
+		// An error from gRPC or an interceptor (c.reply.failed) normally ends the call. A call from
+		// an outbox has no caller to return it to, so its Resend callback decides.
 		wouldFail := v == verdictRejected || v == verdictUnknown
 		if wouldFail && c.reply.failed && c.Resend != nil {
 			v = c.awaitResend(v)
 		}
 
-		// Delay the retry: behind earlier one-way calls, by the backoff, and, after two primaries
-		// have crashed, until the call can run alone.
+		// One-way calls execute in order, so let the earlier ones retry first.
 		if v == verdictRetry && c.OneWay != nil {
 			v, held = c.awaitWindow()
 		}
+
+		// No backoff is needed if the primary has merely refused multiplexing and asked for an RPC.
 		if v == verdictRetry && !c.attempt.refused && !held {
 			v = c.backOff(&backoff)
 		}
+
+		// Two primaries have crashed during this call, which may be the cause. Retry it alone, so
+		// that a third crash identifies it.
 		if v == verdictRetry && len(c.crashes) > 1 {
 			v = c.awaitIsolation()
 		}
@@ -409,10 +450,10 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 			return v, nil
 		case verdictAccept:
 			return v, c.reply.result()
-		case verdictRejected:
+		case verdictRejected: // the call was not executed
 			c.end(endRejected)
 			return v, c.reply.err
-		case verdictUnknown:
+		case verdictUnknown: // the call may have been executed
 			c.end(endAbandoned)
 			return v, c.reply.err
 		case verdictCanceled:
@@ -446,7 +487,12 @@ func (c *call) prepareRetry(p *prepared) {
 	c.prepare(p, false)
 }
 
-// roundTrip blocks until Link.handleReply has processed the call's reply, or the call is canceled.
+// roundTrip waits for the result of a multiplexed attempt, whose request is already queued on the
+// session stream. The stream's receiving goroutine decides on the reply, and signals c.wake.
+//
+// client.resuming counts the calls that have been woken but have not run yet. The stream's sender
+// waits until it is zero, so that their callers' next requests share a batch. Each counted call
+// must therefore subtract itself.
 func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	s := c.session
 	c.notifyQueued()
@@ -465,7 +511,7 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	s.client.mu.Lock()
 	defer s.client.mu.Unlock()
 
-	// If call.resume has counted this call, the sender waits for it in AwaitCallers.
+	// The receiving goroutine clears blocked when it counts this call in resuming.
 	if !c.attempt.blocked {
 		s.client.resuming.add(-1)
 	}
@@ -476,7 +522,8 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 		// The reply has raced with the cancellation.
 		return verdictAccept
 	case l != nil:
-		// The call was canceled before its reply. The primary may skip it if it is not ordered yet.
+		// The attempt is still on the stream, so the call was canceled before its reply. Tell the
+		// primary, which can skip the request if it has not ordered it yet.
 		if l.hasSent(c) {
 			l.sender.cancelled = append(l.sender.cancelled, c.id())
 			l.sender.notify()
@@ -496,6 +543,8 @@ func (rpc) roundTrip(c *call, a Attempt, p prepared) verdict {
 
 // handleResult stores the order entries in an RPC's reply (FIG. 9), even if the reply is then
 // dropped, and decides whether to deliver the reply, delay it, retry the call or fail it.
+//
+// sent is when the RPC began, and from names the replica that it went to.
 func (c *call) handleResult(result AttemptResult, sent time.Duration, from string) verdict {
 	s := c.session
 	cl := s.client
@@ -523,7 +572,8 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 		s.order.LearnStable(h.SourceEpoch, h.Stable)
 		s.advance()
 
-		// A deposed primary's grant is not valid at its successor.
+		// The primary permits multiplexing this method. Ignore that if it has been deposed since,
+		// or the client would apply the permission to its successor.
 		if h.Granted && h.SourceEpoch == s.order.Epoch() {
 			cl.primaryLink().recordGrant(c.Method, sent)
 		}
@@ -531,9 +581,11 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 
 	c.reply = reply{header: result.Header, err: result.Err, sent: sent, size: result.Size}
 	if c.stream != nil {
-		c.stream.carrier = nil
+		c.stream.carrier = nil // the RPC has ended, so no more messages can be sent on it
 
-		// A stream can outlast any lease, so its lease counts from a tick and not from its opening.
+		// A handler's result, which has an orderNum, states how long the primary's lease lasts. For
+		// a unary call that counts from the request. A stream may be hours old, so it counts from a
+		// tick: a numbered message that the client sends every few seconds.
 		if result.Header != nil && result.Header.OrderNum > 0 {
 			c.reply.sent = cl.ticks.sentAt(result.Header.Tick)
 			c.reply.ticked = true
@@ -542,9 +594,13 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 	return c.apply(c.classify(&result))
 }
 
-// decide accepts, holds or retries a reply. Accepting requires the current epoch (the fencing
-// rule) and all earlier order entries (the order-before-reply rule). At Stable, or once the reply's
-// lease has expired (the primary lease rule), every required backup must also hold those entries.
+// decide determines whether c.reply may go to the caller now (verdictAccept), must wait, or must be
+// dropped. It runs when the reply arrives, and again while the reply waits.
+//
+// The reply must be of the current epoch (the fencing rule). The client must have all order entries
+// up to the reply's, so that it can give them to a new primary (the order-before-reply rule). At
+// Stable, every required backup must have them too. The same applies to a late reply, one that has
+// outlasted the primary lease stated in it (the primary lease rule).
 func (c *call) decide(now time.Duration) verdict {
 	h := c.reply.header
 	s := c.session
@@ -553,19 +609,21 @@ func (c *call) decide(now time.Duration) verdict {
 		s.client.Counts.Expired.Add(1)
 	}
 
-	// After the lease, a takeover may have stopped waiting for this client, and omitted the reply's
-	// entry. No takeover omits an entry that the backups hold. A retry would not help on a slow
-	// link, where the same reply would be late again.
+	// A takeover waits for a silent client only until the lease has ended, and may then omit an
+	// entry that no backup has. A late reply therefore waits for the backups. A retry would not
+	// help on a slow link, where the reply would be late again. With HasQuorum, the primary has
+	// already collected enough acknowledgements.
 	needsBackups := c.isStable() || c.reply.late
 	switch s.order.Accept(orderstate.Reply{
 		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: needsBackups && !h.HasQuorum,
 	}) {
 	case orderstate.Accept:
-		// A restored store can renew a deposed primary's lease; see group.minEpoch.
+		// A store that was restored from a backup can renew a deposed primary's lease. minEpoch is
+		// the newest epoch known from before such a rollback, so keep waiting in an older one.
 		if uint64(s.order.Epoch()) >= s.client.group.minEpoch {
 			return verdictAccept
 		}
-	case orderstate.Drop:
+	case orderstate.Drop: // the reply is from a deposed primary
 		s.client.Counts.Fenced.Add(1)
 		return verdictRetry
 	}
@@ -578,12 +636,13 @@ func (c *call) decide(now time.Duration) verdict {
 		return verdictWait
 	}
 
-	// A deposed or unreachable primary never confirms the reply. Stop waiting if no stream can
-	// bring the confirmation, or if the call must fail as stale.
+	// A late reply waits for the primary to report that the backups have its entry. Give up if
+	// there is no stream to the primary, or if this is a read-only stream that has timed out for
+	// lack of such confirmations.
 	if s.client.primaryLink() == nil || c.isStale() {
 		return verdictRetry
 	}
-	s.client.armKeepalive() // it may have stopped when the attempt ended
+	s.client.armKeepalive() // detects a connection that dies during the wait
 	return verdictWait
 }
 
@@ -591,9 +650,14 @@ func (c *call) decide(now time.Duration) verdict {
 // interceptor produced without running the handler has neither a lease nor an orderNum.
 func (r *reply) isLeaseExpired(now time.Duration) bool {
 	left := time.Duration(r.header.LeaseRemainingUs) * time.Microsecond
+
+	// A streamed or multiplexed reply counts its lease from a tick, a message that the client sends
+	// every few seconds. Over so long a time the two clocks can drift apart. Shorten the lease, so
+	// that a slow clock here does not extend it.
 	if r.ticked {
-		left -= left / driftDivisor // allow for clock drift since the tick was sent
+		left -= left / driftDivisor
 	}
+
 	hasLease := left > 0 || r.header.OrderNum > 0
 	return hasLease && now-r.sent >= left
 }
@@ -610,13 +674,17 @@ func (c *call) apply(v verdict) verdict {
 	return v
 }
 
-// accept delivers the pending reply, or the pending output of a streaming call.
+// accept delivers c.reply once that is safe. For a unary call (c.stream is nil) it ends the call.
+// For a stream, c.reply is one message from the handler, or the final status.
 func (c *call) accept() {
+	// The primary is alive and completes calls, so calls that it has rejected for overload may
+	// retry.
 	c.session.client.keepalive.recordAnswer()
 	c.session.client.budget.recordSuccess()
 	c.session.client.backlog.recordSuccess()
 
-	// A handler that returns understudy.RetryOnChange fails the call, and gives a time to wait.
+	// The handler has returned understudy.RetryOnChange. This call ends, but registers for the
+	// primary's notice of a change, so that the caller can then repeat it.
 	h := c.reply.header
 	asksToWait := h != nil && h.WaitMs > 0 && c.reply.err != nil
 	if asksToWait && c.stream == nil {

@@ -14,7 +14,8 @@ func (cl *Client) AwaitStable(timeout time.Duration) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 
-	// At Stable, each reply has already waited for the backups.
+	// target is the last delivered entry that is not known to be stable, or 0 if there is none. At
+	// Stable, each reply has already waited for the backups.
 	s := cl.session
 	target := s.order.Accepted()
 	if target == 0 || cl.level == pb.Level_LEVEL_STABLE {
@@ -51,7 +52,7 @@ func (cl *Client) AwaitStable(timeout time.Duration) bool {
 
 		cl.mu.Unlock()
 		select {
-		case <-s.closing:
+		case <-s.closing: // the stable point may have advanced, or a stream has ended
 		case <-s.ended:
 		case <-timer.C:
 			timedOut = true

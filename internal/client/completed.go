@@ -16,12 +16,16 @@ const (
 	lazyReportDelay = time.Second
 )
 
-// scheduleReport reports completed calls to the replicas, now or after a delay, once the replies
-// that they could then discard are large enough.
+// scheduleReport runs when a call ends. Replicas keep each reply for retries until the client
+// reports the call as completed. The next request usually does that, so a separate report depends
+// on frames.unreported, the bytes that it would free: it is sent at once for many, after a delay
+// for some, and not at all for few.
 func (s *session) scheduleReport() {
 	t := &s.report
 	switch {
-	case s.client.callerEpoch != 0: // do not report nested calls: the caller's next primary may need the reply
+	case s.client.callerEpoch != 0:
+		// The client is the primary of a calling group. Its successor may repeat the call, and then
+		// needs the reply.
 	case s.frames.unreported >= promptReportBytes:
 		s.reportCompleted()
 	case s.frames.unreported < lazyReportBytes || t.due || s.endErr != nil:

@@ -34,16 +34,20 @@ func (c *cursor) rewind(f *frames, all bool) {
 // isFlushed reports whether every frame that rewind scheduled has been handed to the send loop.
 func (c *cursor) isFlushed() bool { return c.next > c.flushTo }
 
-// take returns the next batch of frames, or the chunks of one large frame, and whether none is left
-// to send. toPrimary is non-nil on the stream to the primary. That stream carries only the frames
-// that rewind scheduled and multiplexed calls; other requests reach the primary as RPCs.
+// take returns the next messages for the session stream to one replica, and whether nothing is left
+// to send. f holds the session's requests (frames) by seqNum, and c.next is the first that this
+// stream has not sent.
+//
+// A backup gets the requests to log. The primary normally gets them as RPCs, so its stream, for
+// which toPrimary is not nil, takes only multiplexed calls.
 func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	size := 0
-	c.next = max(c.next, f.base)
+	c.next = max(c.next, f.base) // the frames before f.base have been dropped
 	for _, r := range f.from(c.next) {
 		switch {
 		case !c.isFlushed():
-			// A takeover may need this frame, so it goes to a replica in any role.
+			// The client is resending its requests, because the stream or the epoch is new. A
+			// takeover may need them, so every replica gets them, even the primary.
 		case toPrimary != nil && len(msgs) > 0:
 			// A message holds either frames to log or multiplexed calls to execute, never both.
 			return msgs, false

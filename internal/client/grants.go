@@ -40,30 +40,36 @@ func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 	l.cursor.ackTimer = nil // End has stopped it, and it watches the previous meter
 }
 
-// UseGrant reports whether r may be multiplexed, and on which connection. After false the caller
-// must send r as an RPC, because that may be the one that renews the grant.
+// UseGrant reports whether r may be multiplexed, and on which connection. That needs a grant: a
+// busy primary's permission to multiplex one method for a second, which arrives in the reply to an
+// RPC. After false the caller must send r as an RPC, because that may be the one that renews the
+// grant.
 func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 
 	l := cl.primaryLink()
-	if l != nil && l.isLocal { // needs no grant
+	if l != nil && l.isLocal { // a primary that forwards calls to itself needs no grant
 		return nil, true
 	}
 
-	// Only a busy primary gives grants. An RPC carries a large reply with fewer copies.
+	// Even with a grant, avoid the stream if the method is a read whose last reply was large. An
+	// RPC carries such a reply with fewer copies.
 	if l == nil || len(l.grants) == 0 || cl.session.reads.large[r.Method] {
 		return nil, false
 	}
 	if hasCredentials && !l.peer.acceptsCredentials { // an older replica would ignore them
 		return nil, false
 	}
-	if o, _ := cl.MethodOptions(r.Method); o.OneWay && r.MayEnqueue { // Call returns ErrOneWay
+
+	// The call will not be sent now, but moved to the one-way queue. It must not use up the renewal
+	// below.
+	if o, _ := cl.MethodOptions(r.Method); o.OneWay && r.MayEnqueue {
 		return nil, false
 	}
 
 	switch g, now := l.grants[r.Method], cl.elapsed(); {
-	case now >= g.expiresAt:
+	case now >= g.expiresAt: // also if the method has no grant
 		delete(l.grants, r.Method)
 		return nil, false
 	case now >= g.renewAt:
@@ -71,5 +77,5 @@ func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) 
 		l.grants[r.Method] = grant{now + renewalInterval, g.expiresAt}
 		return nil, false
 	}
-	return l.conn, len(r.Message) <= wire.MaxInMessage
+	return l.conn, len(r.Message) <= wire.MaxInMessage // a large request would delay the stream's other calls
 }

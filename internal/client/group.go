@@ -32,6 +32,9 @@ func (cl *Client) SetGuard(t *storeguard.Store) {
 
 // ObserveView updates the client from a snapshot of the election store, or returns false if that is
 // stale. It returns an error if the group uses an unsupported protocol version.
+//
+// The store is stale if it has lost updates, as after a restore from a backup. view.StoreError is
+// then set, and the rest of view is the last state that was trusted.
 func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -43,7 +46,7 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 		// an earlier epoch.
 		cl.group.minEpoch = view.Epoch
 	}
-	cl.broadcast()
+	cl.broadcast() // waiting calls check again whether the group is available
 
 	switch {
 	case view.StoreError == nil:
@@ -58,18 +61,26 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	return view.StoreError == nil, err
 }
 
-// applyView adopts a view of the store that is not stale. If the view has another group ID, it
-// decides whether the client follows the new group.
+// applyView updates the client from the group's record in a store that is not stale. A group that
+// is re-created under the same name gets a new ID. If the view's ID differs from g.id, applyView
+// decides whether the client follows the new group or fails its calls.
 func (cl *Client) applyView(view election.State) error {
 	g := &cl.group
-	inherited := g.epoch == 0 // a calling group's session, whose group this client has never seen
+
+	// g.epoch is 0 until the first view. A client that has a group ID by then has inherited it,
+	// with its session, from the former primary of a calling group. It cannot know whether that ID
+	// was a development group's, and assumes so.
+	inherited := g.epoch == 0
+	wasDevelopment := g.development || inherited
+
 	protocol := cmp.Or(view.Group.ClientProtocol, view.Group.Protocol)
+	wouldCall := view.Group.ID == g.id || !g.hadSession
 	maySwitch := g.hadSession && g.replacedErr == nil // the client has used its group, and still makes calls
 
 	switch current := view.Group; {
 	case current.ID == 0:
 		// The store has no group of this name.
-	case !wire.Supports(cl.protocol, protocol) && (current.ID == g.id || !g.hadSession):
+	case wouldCall && !wire.Supports(cl.protocol, protocol):
 		// This is the client's group, or the one that it would adopt. A client that has used
 		// another group must learn of the replacement instead.
 		return errProtocol(cl.protocol, protocol)
@@ -77,14 +88,16 @@ func (cl *Client) applyView(view election.State) error {
 	case g.id == 0:
 		// This is the first group that the client sees.
 		g.id = current.ID
-	case current.Development && (g.development || inherited) && maySwitch:
+	case current.Development && wasDevelopment && maySwitch:
 		// A development group is expected to restart without its state, so later calls proceed.
 		cl.log.Info("switching to the restarted development group", "group", fmt.Sprintf("%x", current.ID))
 		cl.switchGroup(current.ID, &replacedError{old: g.id, by: current.ID})
 		cl.methods.byName.Store(nil) // the service may have been edited
 	case current.Recovered && maySwitch:
+		// An operator has rebuilt the group from a journal, so it still has the sessions.
 		cl.resume(current.ID)
 	default:
+		// The old state is gone. If the client has used it, all further calls fail.
 		cl.handleReplacement(current.ID)
 	}
 
@@ -95,9 +108,13 @@ func (cl *Client) applyView(view election.State) error {
 	g.observeTimeout(view.Epoch, view.Group.FailureTimeout)
 
 	g.development = view.Group.Development
+
+	// A record with a shard map but no group means that the name is only that of a sharded service.
+	// Calls must go to a shard, and not wait for this group to appear.
 	g.absent = g.id == 0 && !view.ShardMap.IsZero()
 
-	// Addressable lists the registered replicas first.
+	// In-sync replicas whose registration has expired may still serve. Addressable lists them after
+	// the registered ones.
 	g.unregistered = nil
 	for _, r := range view.Addressable()[len(view.Replicas):] {
 		g.unregistered = append(g.unregistered, r.Name)
@@ -160,11 +177,12 @@ func (cl *Client) checkAvailable() error {
 	if g.replacedErr != nil {
 		return g.replacedErr
 	}
-	if g.absent {
+	if g.absent { // the name is only that of a sharded service, so the call must go to a shard
 		return errNoGroup
 	}
 
-	// A stale store cannot show whether the group is down.
+	// The store is stale, as after a restore from a backup, and cannot show whether the group is
+	// down. Fail only if it now holds an unrelated group, and none of our replicas answers.
 	if g.storeErr != nil {
 		return cl.checkRecreated()
 	}
@@ -336,21 +354,26 @@ func (cl *Client) RecordDial(name, addr string, err error) {
 		if l.Name == name && l.Addr == addr {
 			l.dialErr = err
 			if err == nil {
-				// Let the session's stream use the new connection first; see awaitsNewStream.
+				// Hold calls back briefly, until the replica has accepted the session stream. On a
+				// slow link, that stream would otherwise time out behind a large request.
 				l.awaitWelcomeUntil = cl.elapsed() + cl.keepaliveInterval()
 			}
 			if err != nil && !l.up {
-				// The replica is unreachable, which a backup may be waiting to learn.
+				// If a backup has asked whether this client has also lost that replica, answer yes.
+				// The backup needs such witnesses to start an election.
 				cl.confirmProbes(l)
 			}
 		}
 	}
+
+	// A client without a session reports an unreachable primary in the first message of each
+	// stream. Restart the streams whose report is now outdated.
 	cl.refreshHellos()
 
-	// This may have been the last replica that could serve. Waiting calls must then fail; see
-	// checkAvailable.
+	// If the store no longer lists the replica, or holds another group, calls wait only as long as
+	// some replica may be reachable. This may have been the last, so wake them to check.
 	if err != nil && (slices.Contains(cl.group.unregistered, name) || cl.checkRecreated() != nil) {
-		cl.broadcast() // the group may count as down now
+		cl.broadcast()
 	}
 }
 

@@ -64,8 +64,11 @@ func (cl *Client) armKeepalive() {
 	}
 }
 
-// checkKeepalive is the timer's callback. It re-arms the timer while calls, pings or abandoned
-// requests are pending.
+// checkKeepalive runs periodically while the client waits for anything from the group. It detects
+// connections that drop all data without an error, as after a NAT timeout. The client escalates: it
+// pings the primary if a call is overdue, then pings the backups, replaces each connection whose
+// ping is unanswered, and finally reports the primary as unreachable. The same timer drives the
+// session's other periodic messages.
 func (cl *Client) checkKeepalive() {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -77,26 +80,33 @@ func (cl *Client) checkKeepalive() {
 		return
 	}
 
+	// Time is counted in checks. A large transfer counts as a pong, which may be queued behind it.
 	ka.checks++
 	for _, l := range cl.links {
 		l.countBulkAsPong()
 	}
 
-	// active means that calls wait for the primary, and late that it must show that it is alive.
+	// active means that calls wait for the primary. late means that the primary needs a ping, at
+	// this point because one of them is overdue.
 	active, late := cl.scanAttempts()
 	if s.calls.ended > 0 {
-		s.reportStreams()
+		s.reportStreams() // lets the replicas free the streaming calls that have ended
 	}
 
-	all := ka.checkPingAll(s, active, late)
+	// While the primary relays the requests, only pings test the connections to the backups.
+	pingAll := ka.checkPingAll(s, active, late)
+
+	// With streaming calls open, the client sends the primary a tick every few seconds, from which
+	// their leases count. An idle stream is never overdue, so ping whenever a tick is queued.
 	if active {
 		s.refreshTick()
 	}
 
-	// An idle stream is never overdue, so ping with each tick to detect a dead connection.
 	if l := cl.primaryLink(); l != nil && len(s.calls.open)+len(s.calls.reads) > 0 {
-		late = late || l.sender.tick // idle streaming calls need a liveness check too
+		late = late || l.sender.tick
 	}
+
+	// An idle read-only stream needs pongs as proof that its primary has not been deposed.
 	hasReads, needsPing := cl.checkStaleness()
 	late = late || needsPing
 
@@ -113,7 +123,8 @@ func (cl *Client) checkKeepalive() {
 		s.reportUnreachable()
 	}
 
-	// Abandoned requests occupy the retry buffer until the primary settles them.
+	// The client keeps the request of a canceled call until the primary confirms that it is stable
+	// or will never be ordered. Ask for that confirmation.
 	unsettled := len(s.frames.abandoned) > 0
 	if unsettled {
 		s.requestStable()
@@ -123,7 +134,7 @@ func (cl *Client) checkKeepalive() {
 	// because the announcement of its successor needs a working connection.
 	ka.running = active || hasReads || unsettled || s.frames.needsPing
 	for _, l := range cl.links {
-		due := all
+		due := pingAll
 		if l.isPrimary() {
 			due = due || late || silent
 		} else if l.cursor.sent <= l.cursor.acked {
@@ -131,7 +142,7 @@ func (cl *Client) checkKeepalive() {
 			due = due || silent
 		}
 		l.checkPing(due)
-		ka.running = ka.running || l.pingedAt != 0
+		ka.running = ka.running || l.pingedAt != 0 // a ping is still unanswered
 	}
 
 	if ka.running {
@@ -189,16 +200,21 @@ func (l *Link) checkPing(due bool) {
 	}
 }
 
-// scanAttempts reports whether any attempt is in flight, and whether one is overdue. A Sleeper
-// counts as both, and so does a late reply that the primary has yet to confirm.
+// scanAttempts tells the periodic keepalive check whether any call waits for the primary (active),
+// and whether one has waited so long that the client should ping the primary (late).
 func (cl *Client) scanAttempts() (active, late bool) {
+	// These calls wait for the primary's notice of a change (understudy.RetryOnChange). Only a ping
+	// can tell a dead connection from the absence of changes.
 	if len(cl.session.sleepers) > 0 {
 		return true, true
 	}
 
+	// s.prev leads to ended sessions that still have calls.
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.inFlight {
 			if c.verdict == verdictWait && c.reply.late {
+				// The reply has outlasted the primary's lease, and waits for the primary to confirm
+				// that the backups have it.
 				return true, true
 			}
 			if c.attempt.cancel == nil && c.attempt.link == nil {
@@ -209,7 +225,8 @@ func (cl *Client) scanAttempts() (active, late bool) {
 
 			// The primary owes an idle stream no answer, however long it has been open.
 			isOld := cl.keepalive.checks-c.attempt.startCheck >= lateChecks
-			if isOld && (c.stream == nil || !c.stream.isIdle()) {
+			isIdleStream := c.stream != nil && c.stream.isIdle()
+			if isOld && !isIdleStream {
 				return true, true
 			}
 		}

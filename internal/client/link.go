@@ -41,19 +41,20 @@ func (l *Link) MayLinger() bool {
 	return !l.sender.urgent && l.sender.queued < maxBatch
 }
 
-// Take returns the next messages to send (FIG. 8, second loop). Call it until it returns none, and
-// call MarkSent before sending each result.
+// Take returns the next messages for the session stream to l's replica (FIG. 8, second loop): a
+// batch of requests, then order entries, then control fields such as pings. The stream's send loop
+// calls it until it returns none, and calls MarkSent before sending each result.
 func (l *Link) Take() []*pb.AttachRequest {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 
 	s := l.session
 	out := &l.sender
-	if s == nil || !l.up {
+	if s == nil || !l.up { // the replica has not accepted a stream
 		return nil
 	}
 
-	// Take one batch of requests. all is set if none remains.
+	// Take one batch of writes, and then the multiplexed reads. all is set if no request remains.
 	var toPrimary *orderstate.Source
 	if l.isPrimary() {
 		toPrimary = s.order
@@ -63,8 +64,9 @@ func (l *Link) Take() []*pb.AttachRequest {
 		msgs, all = l.takeReads(msgs)
 	}
 
-	// The report of an unreachable primary follows the requests, so that it arrives only at backups
-	// that those can reach.
+	// A report that the primary is unreachable can make it hand over to the backup that receives
+	// the report. Send it after all requests, so that it arrives only if requests can reach that
+	// backup too.
 	unreachable := uint64(0)
 	if all {
 		out.queued = 0
@@ -92,7 +94,9 @@ func (l *Link) Take() []*pb.AttachRequest {
 	multiplexed := msgs[0].CallEpoch != 0
 	if !multiplexed { // multiplexed calls go to the primary, which already has the order entries
 		msgs = l.cursor.takeRuns(s.order, msgs)
-	} else if l.client.callerEpoch != 0 { // the calling group's next primary may hold fewer entries
+	} else if l.client.callerEpoch != 0 {
+		// HeldUpTo lets the primary omit the entries that this client has. But this client is a
+		// calling group's primary, whose successor continues the session without those entries.
 		msgs[0].HeldUpTo = 0
 	}
 

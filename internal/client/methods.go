@@ -53,15 +53,19 @@ func (cl *Client) MethodOptions(fullMethod string) (o MethodOptions, known bool)
 // HasMethodOptions reports whether a replica has sent the options of its methods.
 func (cl *Client) HasMethodOptions() bool { return cl.methods.byName.Load() != nil }
 
-// applyMethodOptions overrides the options from the caller's descriptor with the group's. Nested
-// and queued calls keep theirs, which have already determined how they are deduplicated.
+// applyMethodOptions runs before r is first sent. The caller has classified r by its own proto
+// descriptor, but a replica can also declare methods as read-only or one-way in Go, so the options
+// that the group has sent take precedence.
 func (cl *Client) applyMethodOptions(r *Request) error {
 	o, known := cl.MethodOptions(r.Method)
+
+	// A handler's call (Nested, or with a logged SeqNum) and a queued one-way call keep their
+	// options, which have already determined how they are deduplicated.
 	keepsOptions := r.Nested || r.SeqNum != 0 || r.OneWay != nil
 	switch {
 	case o.OneWay && r.MayEnqueue:
-		return ErrOneWay
-	case r.Method == wire.ReadIndexMethod:
+		return ErrOneWay // the caller moves the call to the one-way queue
+	case r.Method == wire.ReadIndexMethod: // the library's own method, which has no descriptor
 		r.ReadOnly = true
 	case known && !keepsOptions:
 		r.ReadOnly = o.ReadOnly

@@ -149,6 +149,7 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 		o.predecessorTried = q.calls[n-1].tried
 	}
 	if o.Routed {
+		// The call goes to a shard, and must wait for the previous call of its slot (its lane).
 		q.joinLane(o)
 	}
 
@@ -157,35 +158,41 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 	o.wake = make(chan struct{}, 1)
 	q.calls = append(q.calls, o)
 	q.bytes += o.Size
-	q.resume(len(q.calls) - 1)
+	q.resume(len(q.calls) - 1) // starts o.Send, unless too many calls are in flight
 	return o.started, nil
 }
 
-// Finish removes a call from the queue. A non-nil err is counted, and reported by Flush.
+// Finish removes a one-way call that has ended from the queue, and lets later calls proceed. A
+// non-nil err is counted, and reported by Flush.
+//
+// It also adjusts the send window, which resembles TCP's: only the first q.window calls of the
+// queue may be in flight.
 func (cl *Client) Finish(o *OneWay, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 
 	q := &cl.oneWay
 
-	// The next call waits for this signal, even if o has failed before it requested admission.
+	// The next call waits until o has tried to enter a session. Release it if o has failed earlier.
 	o.markTried()
 	if err != nil {
 		q.failed++
 		q.lastErr = err
 	}
 
-	// An executed call widens the send window, and any other that has begun shrinks it.
-	// The primary may not have ordered a retryable call, so the later ones must not wait for it.
+	// An executed call widens the window by one, or fully if it empties the queue. c is nil if o
+	// has never entered a session.
 	c := o.call
 	hasOrderNum := c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0
 	if hasOrderNum && !c.reply.isRetryable() {
-		q.executedRetries = retryTimer{}
+		q.executedRetries = retryTimer{} // replies arrive again, so restart the time limit for fetching them
 		q.window = min(q.window+1, maxOneWayWindow)
 		if len(q.calls) == 1 {
 			q.window = maxOneWayWindow
 		}
 	} else if c != nil {
+		// The primary may never order o, and the later calls in flight wait for it there. Cancel
+		// their attempts so that they retry, and shrink the window to one.
 		q.stall(o)
 	}
 
@@ -203,7 +210,10 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	q.resume(i)
 	q.resume(q.window - 2)
 	q.resume(q.window - 1)
-	for o.Routed && q.window < maxOneWayWindow { // each shard has its own window
+
+	// A routed call was sent through a shard's queue, which has its own window. Open this one
+	// fully, so that it does not limit the other shards.
+	for o.Routed && q.window < maxOneWayWindow {
 		q.window++
 		q.resume(q.window - 1)
 	}
@@ -366,16 +376,18 @@ func (c *call) predecessor() uint64 {
 	return 0
 }
 
-// retryOneWay records a rejection, and reports whether c is a call of the client's own queue that
-// should be retried. Such a call has no deadline, so it would block the queue without end unless
-// a timeout ended its retries. For a call from an outbox, Request.Resend decides instead.
+// retryOneWay is called when a replica or a server interceptor has rejected an attempt. It reports
+// whether c is a one-way call that should retry. Such a call has no deadline and blocks the queue,
+// so its retries have a time limit, counted from the first rejection. f is FailureOther if the
+// error is not temporary, such as PermissionDenied.
 func (c *call) retryOneWay(f Failure, wasExecuted bool) bool {
 	o := c.OneWay
-	if o == nil || c.Resend != nil {
+	if o == nil || c.Resend != nil { // for a call from an outbox, Resend decides instead
 		return false
 	}
 
-	// Only the reply shows how an executed call has ended, and a retry may have a new token.
+	// An earlier attempt was executed, so a retry only fetches its result. Even a permanent error
+	// gets a brief retry, because the credentials may renew an expired token.
 	cl := c.session.client
 	if wasExecuted {
 		timeout := executedRetryTimeout
@@ -427,16 +439,20 @@ func (c *call) awaitWindow() (v verdict, held bool) {
 	}
 }
 
-// awaitResend holds a call that gRPC or an interceptor has failed until it may retry. It returns
-// final if Request.Resend gives up. The call keeps its seqNum, so later calls cannot overtake it.
+// awaitResend is called when gRPC or an interceptor has failed an attempt of a call from an outbox.
+// It asks the outbox, through c.Resend, whether and when to retry, and waits until then. It returns
+// final if the outbox gives up. The call keeps its seqNum, so later calls cannot overtake it.
 func (c *call) awaitResend(final verdict) verdict {
-	if v, held := c.awaitWindow(); held { // the failure is outdated, because earlier calls have finished since
+	// Only failures of the oldest call count. If c first has to wait for earlier calls, its error
+	// is outdated by then, so it retries without asking.
+	if v, held := c.awaitWindow(); held {
 		return v
 	}
 
 	delay, ok := c.Resend(c.reply.err)
 	if !ok {
-		// The rejection alone would suggest that the call had no effect, and may be made again.
+		// An earlier attempt was executed, and an interceptor has rejected only the retry. Say so,
+		// or the error would suggest that the call had no effect and may be made again.
 		if h := c.reply.header; h != nil && h.RejectReason == pb.RejectReason_REJECT_REASON_REPEAT_DENIED {
 			c.reply.err = errRepeatDenied(c.reply.err)
 		}
@@ -464,12 +480,15 @@ func (c *call) resolveExpired() verdict {
 	return v
 }
 
-// awaitOutcome returns the verdict on a call of a session that has ended. It unlocks mu while it
-// waits for the next session.
+// awaitOutcome finds out what became of a one-way call that was in flight when s ended. It returns
+// verdictAccept if the call succeeded, verdictNewSession if it had no effect and should be sent
+// again, and otherwise verdictUnknown. It unlocks mu while it waits, and returns verdictCanceled if
+// the client closes meanwhile.
 func (s *session) awaitOutcome(seqNum uint64) verdict {
 	cl := s.client
 
-	// The Welcome that opens the next session brings the outcome. A replaced group sends none.
+	// The primary reports on an expired session when it opens the next one. That sets s.outcome and
+	// clears oneWay.expired. A replaced group never does so.
 	for cl.oneWay.expired == s && cl.group.replacedErr == nil {
 		if !cl.awaitSignal(cl.changed) {
 			return verdictCanceled
@@ -488,8 +507,9 @@ func (s *session) awaitOutcome(seqNum uint64) verdict {
 	case !in(s.outcome.GetExecuted()):
 		return verdictNewSession
 	case in(s.outcome.GetRetryable()) && cl.callerEpoch != 0:
-		// The call had no effect. Only an outbox can repeat it in order, because only there have
-		// the later calls waited for it.
+		// The call failed temporarily and was rolled back. A calling group's outbox (callerEpoch is
+		// set) can repeat it, because its later calls have waited. Those of an ordinary client may
+		// have been executed, so a repeat would be out of order.
 		return verdictNewSession
 	case in(s.outcome.GetFailed()):
 		// The call's error has expired with the session.

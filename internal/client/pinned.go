@@ -23,6 +23,7 @@ func (f *frames) isPinned() bool {
 		return true
 	}
 
+	// More than half of the window is used. Leave early only if a unary call holds it back.
 	oldest := f.callOf(f.lowWater + 1)
 	return oldest != nil && oldest.stream == nil
 }
@@ -31,6 +32,8 @@ func (f *frames) isPinned() bool {
 // one-way call waits until its predecessor has finished, because sessions are not mutually ordered.
 func (cl *Client) divert(r *Request) (admissionWait, error) {
 	if o, q := r.OneWay, &cl.oneWay; o != nil {
+		// Wait while o is beyond the limit of calls in flight, or while the call that was made just
+		// before it is still queued.
 		if i := q.index(o); i > 0 && (i >= q.window || q.calls[i-1].number == o.number-1) {
 			return admissionWait{ready: o.wake}, nil
 		}

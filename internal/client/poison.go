@@ -13,6 +13,9 @@ import (
 const crashConfirmTimeout = time.Second
 
 // recordCrash records that the connection to the primary broke during an attempt, once per epoch.
+//
+// The client counts these crashes to detect a poison call: one that crashes each primary that
+// executes it, and whose retries would destroy the group.
 func (c *call) recordCrash() {
 	cl := c.session.client
 
@@ -36,6 +39,9 @@ func (c *call) recordCrash() {
 
 // crashedPrimaries returns the primaries that crashed during this call. It excludes those that are
 // connected again or closed their stream gracefully, as on shutdown, eviction or deposition.
+//
+// c.crashes lists each primary whose connection broke during an attempt. After three real crashes,
+// the client takes the call for their cause and fails it.
 func (c *call) crashedPrimaries() (names []string) {
 	cl := c.session.client
 	for i, d := range c.crashes {
@@ -44,8 +50,8 @@ func (c *call) crashedPrimaries() (names []string) {
 			continue
 		}
 
-		// A third crash fails the call, so a connection that was merely reset must get time to
-		// return.
+		// A reset connection looks like a crash at first. Count the third, which fails the call,
+		// only once a new epoch has begun or the primary has had time to reconnect.
 		isLatest := i == len(c.crashes)-1 && d.epoch == c.session.order.Epoch()
 		isUnconfirmed := isLatest && cl.elapsed()-d.at < crashConfirmTimeout
 		if isUnconfirmed && i >= 2 {

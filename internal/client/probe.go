@@ -17,10 +17,12 @@ type probe struct {
 	reported uint64 // the primary that this stream's Hello reported as unreachable, by incarnation; 0 if none
 }
 
-// startProbe checks the primary on behalf of the backup at the other end of l.
+// startProbe handles a question from the backup at the other end of l: it has lost the primary, and
+// asks whether this client has too. confirmProbe answers yes, which supports the backup's election.
+// If the primary works, the client does not answer.
 func (l *Link) startProbe(req *pb.Probe) {
 	cl := l.client
-	l.probe.stamp = req.GetStamp()
+	l.probe.stamp = req.GetStamp() // the answer echoes it
 
 	// The client cannot reach a primary whose address it lacks.
 	i := slices.IndexFunc(cl.links, func(other *Link) bool { return other.Name == req.GetPrimary() })
@@ -34,8 +36,8 @@ func (l *Link) startProbe(req *pb.Probe) {
 	isConnecting := !primary.up && primary.streamErr == nil && primary.dialErr == nil
 	switch {
 	case isConnecting && cl.session.number == 0:
-		// Do not report the primary as unavailable yet. It may be healthy, and be delaying the new
-		// session's Welcome message until it has evicted this backup.
+		// The client has no session yet, and its first stream has not failed. Do not answer: a
+		// healthy primary delays opening a session until it has evicted the disconnected backup.
 	case !primary.up || primary.peer.member.Incarnation != req.GetIncarnation():
 		// The client has no stream to the primary, or has one to another incarnation.
 		l.confirmProbe()

@@ -23,17 +23,21 @@ type relay struct {
 
 func (r *relay) isRelayed(seqNum uint64) bool { return seqNum > r.fanOutUpTo }
 
-// chooseRelay reports whether the primary, not the client, should send this request to the backups.
-// Nested calls are never relayed, because a crash could lose both the request and its sender. Nor
-// are calls with a higher level than the group's default, because the backups would not learn that
-// they must acknowledge them at once.
+// chooseRelay reports whether the primary, not the client, should send this request of size bytes
+// to the backups. A busy primary offers that, because batching small requests costs less CPU.
 func (c *call) chooseRelay(size int) bool {
 	s := c.session
 	cl := c.session.client
-	if cl.forwarding { // the primary sends the backups every request of a session that is not attached
+
+	// An entry replica's session is always detached, so the primary sends the backups its requests
+	// in any case.
+	if cl.forwarding {
 		return true
 	}
 
+	// A nested call's sender may crash together with the primary, and no copy of the request would
+	// remain. If a call's level is above the group's, only the client's own copy tells the backups
+	// to acknowledge it at once. c.FanOut is the user's option WithFanOut.
 	isNested := cl.callerEpoch != 0
 	exceedsGroupLevel := c.level > cl.level
 	if c.FanOut || isNested || exceedsGroupLevel || size > wire.MaxInMessage {
@@ -51,6 +55,8 @@ func (c *call) chooseRelay(size int) bool {
 		return false
 	}
 
+	// At Stable the call waits for acknowledgements from the backups, but sends them nothing that
+	// would reveal a dead connection. Ask the keepalive check to ping them.
 	s.frames.needsPing = s.frames.needsPing || c.isStable()
 	return true
 }

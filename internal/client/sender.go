@@ -30,7 +30,9 @@ type sender struct {
 	probes       []*pb.DeadlockProbe
 }
 
-// hasControl reports whether a message is pending for Link.takeControl or Link.takeTick.
+// hasControl reports whether the session stream has anything to send besides requests and order
+// entries: a query or a periodic message, a report of calls that have ended, or the answer to a
+// backup that this client has lost the primary too (witness).
 func (s *sender) hasControl() bool {
 	hasRequest := s.orderRequest != nil || s.ping || s.tick || len(s.probes) > 0
 	hasEndedCalls := s.completed != nil || s.streams || len(s.cancelled) > 0 || len(s.discarded) > 0

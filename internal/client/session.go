@@ -27,15 +27,16 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	}
 
 	cl.primary = p
-	cl.keepalive.recordAnswer()
-	s.announced = 0
-	s.wakeAll()
+	cl.keepalive.recordAnswer() // the old primary's silence must not count against p
+	s.announced = 0             // no order entry of this epoch has arrived
+	s.wakeAll()                 // p does not know the calls that wait for a change, so repeat them
 	if !before.IsZero() && before != p {
 		cl.Counts.Failovers.Add(1)
 		cl.log.Info("primary changed", "primary", p.String(), "epoch", uint64(epoch), "previous", before.String())
 	}
 
-	// The old primary may hang, and its replies would be dropped anyway.
+	// Cancel the attempts at the old primary, which may hang, so that their calls retry at p.
+	// sess.prev leads to ended sessions that still have calls.
 	for sess := s; sess != nil; sess = sess.prev {
 		for c := range sess.inFlight {
 			if c.attempt.epoch < epoch {
@@ -45,11 +46,16 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	}
 	s.prev = s.prev.pruneDone()
 
-	s.frames.fanOutUpTo = s.frames.next() - 1 // the new primary will not relay earlier requests
-	s.recheckHeld()
+	// The old primary may have failed before it relayed some requests, so send them to the backups
+	// directly.
+	s.frames.fanOutUpTo = s.frames.next() - 1
+	s.recheckHeld() // drops the old primary's undelivered replies
+
+	// Send each replica the unsent requests and the order entries, and then acknowledge the epoch.
+	// The old primary gets all requests, because its stream has skipped those that were RPCs.
 	for _, l := range cl.links {
 		if l.session == s && l.up {
-			l.reflect(l.peer.member == before) // resend all frames to the old primary, which received only RPCs
+			l.reflect(l.peer.member == before)
 		}
 	}
 	cl.broadcast()
@@ -57,11 +63,17 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 
 // start records the log position at which the current epoch begins. It ends the session with
 // DataLoss if the new primary's log lacks an entry that a delivered reply depended on.
+//
+// It is called when a replica reports that a takeover has finished. earlier lists the starts of
+// previous epochs, which the client may have missed.
 func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	if e.GetLevel() < 0 || e.GetLevel() > pb.Level_LEVEL_STABLE {
 		return malformed("epoch %d has invalid level %d", e.GetEpoch(), e.GetLevel())
 	}
-	if p := e.GetClientProtocol(); p != 0 && !wire.Supports(s.client.protocol, p) { // accept no reply of this epoch
+
+	// An upgrade can raise the protocol with a new epoch. A client that is too old must stop before
+	// it accepts any reply of that epoch.
+	if p := e.GetClientProtocol(); p != 0 && !wire.Supports(s.client.protocol, p) {
 		return errProtocol(s.client.protocol, p)
 	}
 
@@ -72,7 +84,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	switch {
 	case err == nil:
 		s.knownEpoch = orderstate.Epoch(e.GetEpoch())
-		s.client.level = cmp.Or(e.GetLevel(), s.client.level) // it must apply to the epoch's first reply
+		s.client.level = cmp.Or(e.GetLevel(), s.client.level) // a handover may have changed the group's level
 		s.advance()
 		return nil
 	case errors.As(err, &fenced):
@@ -112,7 +124,8 @@ func (s *session) advance() {
 	s.recheckHeld()
 }
 
-// end ends the session and starts to open a new one.
+// end ends the session and starts to open a new one. The cause is either that the session has
+// expired at the group (isUnknownSession), or that the group has lost data.
 func (s *session) end(cause error) {
 	if s.endErr != nil {
 		return
@@ -121,15 +134,16 @@ func (s *session) end(cause error) {
 	cl := s.client
 	s.endErr = cause
 
-	// Release the calls that wait for the session to open. If it was open and has expired, the next
-	// Hello asks which of its one-way calls were executed. A calling group always asks, because its
-	// former primary may have sent some.
 	if s.number == 0 {
+		// The session has never opened. Release the calls that wait for that.
 		close(s.begun)
 	} else if isUnknownSession(cause) && cl.callerEpoch != 0 {
+		// This is a calling group's session. Its former primary may have sent one-way calls, so ask
+		// which were executed when the next session opens, even if none is queued here.
 		cl.oneWay.expired = s
 		cl.lastExpired = s
 	} else if isUnknownSession(cause) && len(cl.oneWay.calls) > 0 {
+		// Ask which of the queued one-way calls were executed, so that the others can be resent.
 		cl.oneWay.expired = s
 	}
 
@@ -139,7 +153,7 @@ func (s *session) end(cause error) {
 	}
 
 	close(s.ended)
-	s.wakeAll()
+	s.wakeAll() // the calls that wait for a change get no more notices in this session
 
 	// After a data loss, the calls in flight fail at once. After an expiry, their attempts
 	// continue, because the primary's answer may show that they were not executed.
@@ -150,15 +164,15 @@ func (s *session) end(cause error) {
 			c.cancelAttempt()
 		}
 	}
-	s.recheckHeld()
+	s.recheckHeld() // fails the calls whose replies still wait for order entries
 
 	// The next session inherits the epoch, so that it accepts nothing from a deposed primary.
 	next := newSession(cl)
-	next.prev = s.pruneDone()
+	next.prev = s.pruneDone() // the ended sessions that still have calls
 	next.order.NewEpoch(s.order.Epoch())
 	cl.session = next
 
-	// A stream belongs to the session in its Hello.
+	// Each stream to a replica names its session when it opens, so the next session needs new ones.
 	for _, l := range cl.links {
 		l.sessionUnknown = false
 		if l.restart != nil {
@@ -195,15 +209,17 @@ func (s *session) wakeNext() {
 	}
 }
 
-// requestOrder asks the primary for what the held reply of c is waiting for: order entries,
-// or else the stable point, which replaces the acknowledgement of a backup that cannot reach this
-// client.
+// requestOrder is called periodically while c has a reply that is not yet safe to deliver. If the
+// client lacks order entries up to the reply's, it asks the primary for them. Otherwise the reply
+// waits for the backups, and the client asks how far the log is stable. That answer replaces the
+// acknowledgement of a backup that cannot reach this client.
 func (s *session) requestOrder(c *call, now time.Duration) {
 	order := c.reply.header.OrderNum
-	held := s.order.HeldUpTo()
+	held := s.order.HeldUpTo() // the client has all entries up to here
 
-	// At Stable an acknowledgement gets more time, because it may be waiting for a disk. At a lower
-	// level none is on its way: the primary does not know that its reply has outlasted the lease.
+	// At Stable the backups acknowledge without being asked, so give their disks some time. At a
+	// lower level a reply waits for them only because it has outlasted the primary's lease. No
+	// replica knows that, so ask at once.
 	expectsAcks := held >= order && c.isStable()
 	if expectsAcks && now-c.heldAt < orderRequestInterval {
 		return

@@ -53,27 +53,29 @@ type StreamEnd struct {
 	UnderReplicated bool // the primary has too few replicas to open a session
 }
 
-// End records that the current stream has ended.
+// End is called when the session stream to l's replica has ended. It resets l for the next stream,
+// and informs the calls that depended on this one.
 func (l *Link) End(e StreamEnd) {
 	cl := l.client
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 
 	s := l.session
-	if l.up {
+	if l.up { // the replica had accepted the stream
 		if e.Graceful {
+			// The interrupted calls must not be suspected of having crashed the replica.
 			cl.recordGracefulClose(l.peer.member)
 		}
 
-		// Only this stream may have kept an unregistered replica among the Addresses.
+		// The client keeps a replica whose registration has expired only while it has a stream.
 		cl.refreshAddresses()
 	}
 
 	// Neither acknowledgements nor multiplexed replies can arrive any more.
 	l.cursor.stopAckTimer()
 	if s != nil {
-		l.withdrawCalls(s, e.Graceful)
-		notify(s.closing)
+		l.withdrawCalls(s, e.Graceful) // they retry as RPCs
+		notify(s.closing)              // wakes AwaitStable
 	}
 
 	l.restart = nil
@@ -89,13 +91,14 @@ func (l *Link) End(e StreamEnd) {
 	// too.
 	cl.confirmProbes(l)
 
-	// Fail the calls that wait for the session now. Later calls wait for the next try.
+	// The primary has refused to open the session, because the group is below its floor. Fail the
+	// calls that wait for it now. Later calls get a new channel, and wait for the next stream.
 	if e.UnderReplicated && s != nil {
 		close(s.openRejected)
 		s.openRejected = make(chan struct{})
 	}
 
-	// After CloseSession, the link must not reconnect.
+	// CloseSession has asked for this end and waits on l.closed. The link must not reconnect.
 	if l.closed != nil {
 		close(l.closed)
 		l.closed = nil
@@ -158,7 +161,9 @@ func (l *Link) handleUnknownSession(s *session) {
 // calling group's new primary resumes such a session without having seen its opening.
 func (s *session) isEpochSuperseded() bool { return uint64(s.order.Epoch()) < s.client.group.epoch }
 
-// Receive processes one message from the replica. After an error the caller must close the stream.
+// Receive processes one message on the session stream from l's replica. The first must be a
+// Welcome, with which the replica accepts the stream; it sets l.up. After an error the caller must
+// close the stream.
 func (l *Link) Receive(msg *pb.AttachResponse) error {
 	// Check the version first, or a message of another protocol would be reported as malformed.
 	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.ClientProtocol) {
@@ -197,7 +202,7 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		if err := l.handleWelcome(s, msg.Welcome); err != nil {
 			return err
 		}
-		l.awaitWelcomeUntil = 0
+		l.awaitWelcomeUntil = 0 // calls need no longer wait for this stream
 	}
 
 	// Apply the epoch first, because it determines whether the rest comes from the primary.
@@ -207,8 +212,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	s.client.group.observeVersion(msg.StoreVersion)
 	l.handleHealth(msg)
 
-	// Only the Welcome of a serving primary opens a session. This stream's came during the
-	// takeover, so the client needs another.
+	// A takeover has just finished, and the session is not open yet (it has no number). Only the
+	// Welcome of a serving primary opens it, and this stream's Welcome came too early. Close the
+	// stream to get a new one.
 	if n.start != nil && s.number == 0 {
 		return errEpochStarted
 	}
@@ -220,6 +226,8 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if err := l.handleReplies(msg); err != nil {
 		return err
 	}
+
+	// These calls wait after understudy.RetryOnChange, and should now run again.
 	for _, id := range msg.Woken {
 		s.wake(id)
 	}
@@ -231,8 +239,8 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 func (l *Link) handleHealth(msg *pb.AttachResponse) {
 	s := l.session
 
-	// A backup answers pings too, but that shows neither that calls can proceed nor that reads are
-	// current.
+	// Only the primary's pong shows that calls can proceed. With ServesReads, it also confirms that
+	// no backup has taken over, so idle read-only streams have missed nothing and may stay open.
 	if msg.Pong && l.isPrimary() {
 		l.client.keepalive.recordAnswer()
 		l.refusesReads = !msg.ServesReads
@@ -241,7 +249,8 @@ func (l *Link) handleHealth(msg *pb.AttachResponse) {
 		s.confirmReads()
 	}
 
-	// This client's pings may be waiting behind its own upload, which is no reason to reconnect.
+	// The replica is receiving a large upload from this client. Pings may be queued behind it, so
+	// count it as a sign of life instead of reconnecting.
 	if msg.Receiving {
 		l.meter.MarkBulk()
 	}
@@ -271,8 +280,9 @@ func (l *Link) handleHealth(msg *pb.AttachResponse) {
 	}
 }
 
-// handleProgress records how far the group has ordered and replicated the session's requests, and
-// releases the frames and the held replies that have waited for that. runs are those of msg.
+// handleProgress records what a replica's message says about ordering and replication. It then
+// frees the requests that need no more resending, and delivers the replies that have become safe.
+// runs are the decoded order entries of msg. Each part of msg is optional.
 func (l *Link) handleProgress(msg *pb.AttachResponse, runs []orderstate.Announcement) error {
 	s := l.session
 	for _, run := range runs {
@@ -288,19 +298,22 @@ func (l *Link) handleProgress(msg *pb.AttachResponse, runs []orderstate.Announce
 		s.order.Acknowledge(l.peer.id, orderstate.Epoch(a.Epoch), orderstate.OrderNum(a.OrderNum))
 	}
 
-	// An acknowledgement beyond the last frame would disable the timeout for the next frames.
+	// The replica has received the requests up to this seqNum. If it could acknowledge unsent ones,
+	// the client would not notice when those are lost on a dead connection.
 	if msg.FramesUpTo >= s.frames.next() {
 		return malformed("acknowledgement of unsent seqNum %d", msg.FramesUpTo)
 	}
 	l.handleAck(msg.FramesUpTo)
 
+	// The primary relays requests and permits multiplexing (grants) only while it is busy.
 	if msg.Relay != nil {
 		l.relays = *msg.Relay
 		if !l.relays {
-			clear(l.grants) // the primary is no longer busy
+			clear(l.grants)
 		}
 	}
 
+	// These canceled calls are stable or will never be ordered, so their requests can be dropped.
 	if msg.Settled != nil {
 		s.settle(msg.Settled)
 	}
@@ -308,8 +321,10 @@ func (l *Link) handleProgress(msg *pb.AttachResponse, runs []orderstate.Announce
 	return nil
 }
 
-// handleWelcome processes a stream's first message. It applies the epoch information before the
-// client sends anything more on the stream.
+// handleWelcome processes the Welcome, the first message with which a replica accepts a session
+// stream. It checks the replica's identity, and adopts the group's settings and epoch before the
+// client sends anything more. The primary's Welcome also opens the session; until then s.number is
+// 0.
 func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	cl := l.client
 	member := election.Member{Name: w.Replica, Incarnation: w.Incarnation}
@@ -325,14 +340,19 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		return fmt.Errorf("transport: connect to %s at %s: reached %s of group %x instead of %s of group "+
 			"%x; check that each replica advertises its own address", l.Name, l.Addr, w.Replica, w.Group, l.Name, group)
 	case s.number != 0 && w.Session != s.number:
-		// The replica knows another opening of the session; see adopt.
+		// A failover has lost the session's first opening, and it was opened again under another
+		// number. This replica and the client disagree on that number.
 		return errWrongSession
 	}
 
-	cl.keys = w.Metadata
+	cl.keys = w.Metadata // the metadata keys to embed in requests
+
+	// The start of an epoch states the group's level. Until the client has seen it, use the highest
+	// level that any replica reports, because a backup's may be outdated.
 	if s.knownEpoch < n.epoch || cl.level == pb.Level_LEVEL_UNSPECIFIED {
-		cl.level = max(cl.level, w.Level) // until an epoch start gives it; a backup's may be outdated
+		cl.level = max(cl.level, w.Level)
 	}
+
 	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting, w.AcceptsCredentials}
 	l.number = w.Session
 	cl.methods.merge(w.Methods)
@@ -340,8 +360,10 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		s.token = w.Token
 	}
 
+	// A backup names another primary for the current epoch than the client knows. Its view may be
+	// outdated, so ignore that part, which applyUpdate would reject as an epoch with two primaries.
 	if n.epoch == s.order.Epoch() && n.primary != member && n.primary != cl.primary {
-		n.epoch = 0 // ignore this backup's conflicting report of the primary, which may be outdated
+		n.epoch = 0
 	}
 	if err := s.applyUpdate(n); err != nil {
 		return err
@@ -354,20 +376,20 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	if s.number == 0 && isFromPrimary && isServing {
 		s.adopt(w.Session, w.Token)
 
-		// The primary has waited until the opening was stable. If a later epoch lacks it, the group
-		// has lost data, which must not be reported as an expired session.
+		// A session's number is the orderNum of its opening, which is stable by now. Record that,
+		// so that a later epoch without this entry counts as data loss, and not as an expiry.
 		s.order.LearnStable(e, orderstate.OrderNum(w.Session))
 
-		// Record which calls of the expired session were ordered. A failover cannot change that
-		// list, because all in-sync replicas have logged the expiry by now.
+		// If the previous session expired with one-way calls in flight, the Welcome lists those
+		// that were executed. A failover cannot change that list, because the expiry is stable too.
 		if old := cl.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
 			old.outcome = w.Expired
 		}
 		cl.oneWay.expired = nil
 	}
 
-	// The client cannot know what the previous stream has delivered, so it resends all that it
-	// retains. Notices for sleeping calls may have been lost with that stream too.
+	// The previous stream may have lost messages in both directions. Resend all retained requests
+	// and order entries, and repeat the calls that wait for the primary's notice of a change.
 	l.markUp()
 	l.reflect(true)
 	if l.isPrimary() {
@@ -481,8 +503,9 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 	return n, nil
 }
 
-// applyUpdate applies the NewEpoch, EpochStart and RequiredSet messages in n. They must be applied
-// in that sequence.
+// applyUpdate applies what a replica has announced about an epoch. Each part is optional, and
+// depends on the one before: the epoch and its primary, the log position at which it starts, and
+// its required set.
 func (s *session) applyUpdate(n epochUpdate) error {
 	cl := s.client
 	if n.epoch != 0 {

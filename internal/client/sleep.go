@@ -20,28 +20,37 @@ type Sleeper struct {
 // id identifies the call in notices and cancellations.
 func (c *call) id() uint64 { return cmp.Or(c.readID, c.seqNum) }
 
-// beginSleep handles an accepted reply that asks the call to wait.
+// beginSleep is called when the handler has returned understudy.RetryOnChange. The primary has then
+// queued the call as a waiter, and sends a notice when its rows change. beginSleep sets c.Sleeper,
+// on which the caller waits for that notice before it repeats the call.
 func (c *call) beginSleep(timeout time.Duration) {
 	s := c.session
 
-	// A write's rank, the lowest orderNum of its replies, keeps its position in the primary's queue
-	// of waiting calls. A later reply has a lower one if the key has moved to another group.
-	if at := c.reply.header.OrderNum; !c.ReadOnly && (c.rank == 0 || at < c.rank) {
+	// Waiting writes are served in arrival order. Each repeat carries the call's first orderNum,
+	// its rank, so that it keeps its position. If the key has moved to a group with a shorter log,
+	// that group's lower number replaces it.
+	at := c.reply.header.OrderNum
+	isLowest := c.rank == 0 || at < c.rank
+	if !c.ReadOnly && isLowest {
 		c.rank = at
 	}
 
+	// MayWait is false for a nested or one-way call, and once the handler's timeout has passed.
 	if c.MayWait {
 		c.Sleeper = &Sleeper{timeout, s, c.id(), make(chan struct{})}
 	}
 	switch {
 	case c.MayWait && !c.woken:
 		s.sleepers[c.id()] = c.Sleeper
-		c.startKeepalive() // no notice arrives on a half-open connection
+		c.startKeepalive() // detects a dead connection, on which no notice would arrive
 		return
 	case c.MayWait:
-		// The notice has overtaken the reply, or may be lost, so Sleep must return at once.
+		// c.woken is set: the notice has arrived before this reply, or may have been lost with a
+		// stream. The caller must repeat the call at once.
 		close(c.Sleeper.woken)
 	}
+
+	// The call will not wait, so the primary should wake another one in its place.
 	s.cancelWaiter(c.id())
 }
 

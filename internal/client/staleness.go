@@ -27,12 +27,16 @@ func (s *session) confirmReads() {
 
 // checkStaleness runs once per keepalive check, and ends the read-only streams whose confirmation
 // is overdue. It reports whether any stream is open, and whether one needs a ping of the primary.
+//
+// A silent stream may be idle, or its primary may be deposed and miss new writes. A confirmation
+// rules out the latter: it is a message on the stream, or a pong from a primary that may still
+// serve reads. It resets st.unconfirmed.
 func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
 	// Count checks instead of reading the clock, so that a pause of this process ends no stream.
 	elapsed := cl.keepaliveInterval()
 
-	// A confirmation may be waiting behind bulk data. A deposed primary can receive such data too,
-	// but its pongs then show that it confirms nothing.
+	// On a slow link, a confirmation may be queued behind a large transfer. That is no excuse if
+	// the primary's last pong said that it cannot serve reads.
 	l := cl.primaryLink()
 	mayBeDelayed := l != nil && l.carriesBulk() && !l.refusesReads
 
@@ -40,9 +44,10 @@ func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
 		for c := range s.calls.reads {
 			st := c.stream
 
-			// Stop counting while a confirmation may be delayed, but not before a ping is due to
-			// request one. A stream that the primary rejects has no confirmation on its way.
-			if !mayBeDelayed || st.rejection != nil || st.unconfirmed <= tickInterval {
+			// Pause the count only if a confirmation can be on its way. The client pings for one
+			// after tickInterval, and a stream that the primary has refused to resume gets none.
+			expectsConfirmation := st.rejection == nil && st.unconfirmed > tickInterval
+			if !mayBeDelayed || !expectsConfirmation {
 				st.unconfirmed += elapsed
 			}
 			hasReads = true

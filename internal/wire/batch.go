@@ -50,16 +50,20 @@ func cutFrame(b []byte) (frame, rest []byte, ok bool) {
 	return frame, b[1+n:], true
 }
 
-// decodeFrame returns false if b is malformed or has a field that is not listed here. Chunks are
-// left out on purpose: an Assembler retains them. method is the previous frame's.
+// decodeFrame is a fast path that decodes the common fields of a pb.Frame from b into f. It returns
+// false if b is malformed or has any other field, and the caller then uses package proto. method is
+// the previous frame's method, whose string is reused if it is equal.
+//
+// The field that marks a chunk of a large request is left out on purpose. f shares one allocation
+// with its whole batch, which a chunk would keep alive until its request is complete.
 func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 	const varint, fixed, delimited = byte(protowire.VarintType), byte(protowire.Fixed64Type), byte(protowire.BytesType)
 	var name, message []byte
 	var level, relay uint64
 	for len(b) > 0 {
-		tag := b[0]
+		tag := b[0] // the field's number<<3 | its wire type; all of these fit in one byte
 		value := b[1:]
-		n := -1
+		n := -1 // the size of the value; stays negative for any other tag
 		switch tag {
 		case 1<<3 | fixed:
 			f.Group, n = protowire.ConsumeFixed64(value)
@@ -94,6 +98,8 @@ func decodeFrame(f *pb.Frame, b []byte, method string) bool {
 		}
 		b = value[n:]
 	}
+
+	// Copy the message, because the caller reuses b.
 	f.Message = bytes.Clone(message)
 	f.Level = pb.Level(level)
 	f.Relay = protowire.DecodeBool(relay)

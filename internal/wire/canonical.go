@@ -108,8 +108,9 @@ func (l *layout) field(n protowire.Number) *layout {
 	return layoutOf(d)
 }
 
-// sort orders the fields of b by number at every depth, and keeps the order of a repeated field. It
-// leaves a malformed message unsorted.
+// sort reorders the fields of the encoded message b by number, in place, so that equal messages
+// have equal bytes. l describes b's type. It also sorts submessages, down to depth levels, and
+// keeps the order of a repeated field. It leaves a malformed message unsorted.
 func (l *layout) sort(b []byte, depth int) {
 	var previous protowire.Number
 	var inner *layout
@@ -119,26 +120,34 @@ func (l *layout) sort(b []byte, depth int) {
 		if size < 0 {
 			return
 		}
+
+		// inner is nil unless the field is a message. Look it up once for a repeated field.
 		if number != previous {
 			inner = l.field(number)
 		}
 		if inner != nil && depth > 0 {
 			inner.sort(content, depth-1)
 		}
+
 		sorted = sorted && previous <= number
 		previous = number
 		rest = rest[size:]
 	}
+
 	if !sorted {
 		sortFields(b)
 	}
 }
 
-// isFullyKnown reports whether b is well-formed, and contains only declared fields and no Any.
+// isFullyKnown reports whether the encoded message b is well-formed, and contains only fields that
+// its type l declares, at every level. The caller then need not re-encode it to remove unknown
+// fields, so false is always safe.
 func (l *layout) isFullyKnown(b []byte, depth int) bool {
+	// Give up on deep nesting, and on a google.protobuf.Any, whose bytes may hide unknown fields.
 	if depth == 0 || l.desc.FullName() == anyName {
 		return false
 	}
+
 	var previous protowire.Number
 	var inner *layout
 	for len(b) > 0 {
@@ -146,6 +155,8 @@ func (l *layout) isFullyKnown(b []byte, depth int) bool {
 		if size < 0 {
 			return false
 		}
+
+		// inner is nil unless the field is a message. Look it up once for a repeated field.
 		if number != previous {
 			if l.desc.Fields().ByNumber(number) == nil {
 				return false

@@ -50,9 +50,13 @@ func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	m, ok := v.(proto.Message)
 	size := data.Len()
+
+	// These two types have handwritten decoders that allocate less, and need contiguous bytes.
 	chunk, isChunk := v.(*pb.FetchCheckpointResponse)
 	req, isRequest := v.(*pb.AttachRequest)
 	needsOwnBuffer := size > pooledByGRPC || isChunk || isRequest
+
+	// A very large message would leave a buffer of its size in the pool.
 	if !ok || !needsOwnBuffer || size > maxPooled {
 		return c.standard.Unmarshal(data, v)
 	}
@@ -61,6 +65,7 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	defer buffers.Put(buf)
 	*buf = slices.Grow((*buf)[:0], size)[:size]
 	data.CopyTo(*buf)
+
 	if isRequest {
 		return unmarshalRequest(req, *buf)
 	}

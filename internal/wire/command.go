@@ -25,12 +25,17 @@ func CheckHandlerResult(encoded []byte) error {
 	return checkFields((*pb.HandlerResult)(nil).ProtoReflect().Descriptor(), encoded)
 }
 
-// checkFields checks an encoded message. Its type must not be recursive, so that the input cannot
-// exhaust the stack, and must have no list of enums.
+// checkFields returns an error if an encoded part of a log entry has a field or an enum value that
+// this build does not know, at any depth. A newer release has written it, and a replica that
+// ignored it would diverge.
+//
+// The message's type must not be recursive, so that the input cannot exhaust the stack, and must
+// have no list of enums.
 func checkFields(message protoreflect.MessageDescriptor, encoded []byte) error {
 	for len(encoded) > 0 {
 		number, wireType, size := protowire.ConsumeField(encoded)
 		if size < 0 {
+			// No replica applies a malformed command, so it cannot make them diverge.
 			return nil
 		}
 		_, _, tagSize := protowire.ConsumeTag(encoded)

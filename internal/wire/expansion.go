@@ -42,17 +42,25 @@ func SizerOf(d protoreflect.MessageDescriptor) *Sizer {
 	return s.(*Sizer)
 }
 
+// newSizer builds the table with which a Sizer estimates the memory needed to decode a message of
+// type d. For each field, it records the bytes that the decoder allocates per value, apart from the
+// contents of strings. seen holds the types visited so far, so that a recursive type terminates.
 func newSizer(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]*Sizer) *Sizer {
 	if s := seen[d.FullName()]; s != nil {
 		return s
 	}
 	s := &Sizer{fields: map[protowire.Number]fieldCost{}}
 	seen[d.FullName()] = s
+
 	add := func(f protoreflect.FieldDescriptor) {
 		var c fieldCost
-		if f.IsMap() { // it allocates a value that is omitted too
+		if f.IsMap() {
+			// Each entry costs the map's overhead and its value's struct, which the decoder
+			// allocates even if the entry omits the value.
 			c.bytes = 64 + structSize(f.MapValue().Message())
 		} else if !d.IsMapEntry() {
+			// A submessage costs its struct, and a scalar nothing. Within a map's entry, the case
+			// above has already counted the value.
 			c.bytes = structSize(f.Message())
 		}
 		if f.IsList() {
@@ -63,14 +71,18 @@ func newSizer(d protoreflect.MessageDescriptor, seen map[protoreflect.FullName]*
 		if f.Message() != nil {
 			c.message = newSizer(f.Message(), seen)
 		}
-		if c != (fieldCost{}) {
+		if c != (fieldCost{}) { // most scalars allocate nothing
 			s.fields[f.Number()] = c
 		}
 	}
+
 	for i := range d.Fields().Len() {
 		add(d.Fields().Get(i))
 	}
-	var extensions []protoreflect.FieldDescriptor // add must not run under the registry's lock
+
+	// Collect the extensions first. The registry is locked during the callback, and add uses it
+	// too.
+	var extensions []protoreflect.FieldDescriptor
 	protoregistry.GlobalTypes.RangeExtensionsByMessage(d.FullName(), func(x protoreflect.ExtensionType) bool {
 		extensions = append(extensions, x.TypeDescriptor())
 		return true
@@ -126,7 +138,12 @@ func (s *Sizer) Expansion(b []byte) int {
 	return int(min(size, maxExpansion))
 }
 
-// measure returns the expansion of the fields up to the end of b or of a group, and what follows.
+// measure estimates how many bytes decoding b would allocate for submessages, lists and maps. That
+// can be a hundred times len(b). It stops at malformed input and below depth levels of nesting,
+// where the decoder fails too.
+//
+// A proto2 group is a submessage with an end tag instead of a length. Inside one, measure stops at
+// that tag, and returns the bytes after it as rest.
 func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 	for len(b) > 0 && depth >= 0 {
 		number, kind, n := protowire.ConsumeTag(b)
@@ -137,6 +154,9 @@ func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 		if kind == protowire.EndGroupType {
 			return size, b
 		}
+
+		// c.bytes is the cost of one value of this field, and c.message measures a submessage's own
+		// fields. Both are zero for a field that allocates nothing.
 		c := s.fields[number]
 		inner := int64(0)
 		if kind == protowire.StartGroupType && c.message != nil {
@@ -144,6 +164,7 @@ func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 			size += int64(c.bytes) + inner
 			continue
 		}
+
 		n = protowire.ConsumeFieldValue(number, kind, b)
 		if n < 0 {
 			break
@@ -152,8 +173,10 @@ func (s *Sizer) measure(b []byte, depth int) (size int64, rest []byte) {
 			content, _ := protowire.ConsumeBytes(b)
 			inner, _ = c.message.measure(content, depth-1)
 		} else if kind == protowire.BytesType && c.packed {
+			// Count the numbers in a packed list. Each varint has exactly one byte whose high bit
+			// is clear, and ^x>>7 is 1 for that byte.
 			for _, x := range b[:n] {
-				inner += int64(c.bytes) * int64(^x>>7) // the last byte of a varint
+				inner += int64(c.bytes) * int64(^x>>7)
 			}
 		}
 		size += int64(c.bytes) + inner

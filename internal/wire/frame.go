@@ -127,9 +127,11 @@ func (a *Assembler) Drop() {
 	}
 }
 
-// Add appends a chunk. It returns the frame once it is complete, and nil until then. After an error
-// the caller must close the stream.
+// Add takes the next frame from a session stream. A large request arrives as consecutive chunks,
+// each of which states how many bytes remain. Add returns the whole frame once it is complete, and
+// nil until then. After an error the caller must close the stream.
 func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
+	// No request is in progress, so f is a whole one or a first chunk.
 	if a.partial == nil {
 		if err := CheckFrame(f); err != nil {
 			return nil, err
@@ -140,11 +142,16 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 		a.partial = f
 		return nil, nil
 	}
+
+	// Only a first chunk has a method and a session. A later one must add bytes, and agree with the
+	// size that the previous one has announced.
 	p := a.partial
 	if f.GetMethod() != "" || f.GetSession() != 0 || len(f.GetMessage()) == 0 ||
 		uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()) != uint64(p.RemainingBytes) {
 		return nil, errors.New("wire: chunk does not continue the current frame")
 	}
+
+	// The caller has discarded this request with Drop. Skip its remaining chunks.
 	if a.dropped {
 		p.RemainingBytes = f.GetRemainingBytes()
 		if p.RemainingBytes == 0 {
@@ -153,6 +160,7 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 		}
 		return nil, nil
 	}
+
 	if whole := len(p.Message) + int(p.RemainingBytes); cap(p.Message)-len(p.Message) < len(f.GetMessage()) {
 		// The declared size is untrusted, so grow only in proportion to the bytes received.
 		p.Message = append(make([]byte, 0, min(whole, maxGrowth*(len(p.Message)+len(f.GetMessage())))), p.Message...)
@@ -166,14 +174,19 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 	return p, nil
 }
 
-// CheckFrame validates a frame or its first chunk.
+// CheckFrame validates a frame, which is a client's request on a session stream, or the first chunk
+// of a large one.
 func CheckFrame(f *pb.Frame) error {
 	switch {
 	case f.GetSession() == 0 || f.GetSeqNum() == 0:
 		return errors.New("wire: frame needs a session and a seqNum")
 	case f.GetOutstanding() == 0 || f.GetOutstanding() > f.GetSeqNum():
+		// SeqNum minus Outstanding is the seqNum up to which all calls have ended. It must be below
+		// this call's, and must not underflow.
 		return fmt.Errorf("wire: seqNum %d cannot have %d outstanding calls", f.GetSeqNum(), f.GetOutstanding())
 	case f.GetMethod() == "" && !hasHeader(f.GetMessage()):
+		// Only the later messages of a streaming call omit the method. They begin with a header
+		// that names their stream.
 		return errors.New("wire: frame without a method is not a stream input")
 	case len(f.GetMethod()) > MaxMethod:
 		return fmt.Errorf("wire: method name of %d bytes is too long", len(f.GetMethod()))

@@ -303,15 +303,20 @@ func (h *Header) SetLeaseRemaining(left time.Duration) {
 var errMalformedHeader = errors.New("wire: malformed header")
 
 // Parse decodes a request or reply header, skipping unknown fields. It does not retain b. After an
-// error h is invalid. A parsed Header must not be copied.
+// error h is invalid. A parsed Header must not be copied, because it may point into itself.
 func (h *Header) Parse(b []byte) error {
 	if len(b) > maxHeaderRead {
 		return fmt.Errorf("wire: header of %d bytes exceeds the limit of %d", len(b), maxHeaderRead)
 	}
+
+	// Reset h. A caller that wants the fields of streaming calls has allocated StreamFields.
 	*h = Header{StreamFields: h.StreamFields}
 	if h.StreamFields != nil {
 		*h.StreamFields = StreamFields{}
 	}
+
+	// All fields are numbers, except two lists of runs: those that the sender's group has ordered
+	// (Source), and those that are reflected to the receiver's group (Dest).
 	return rangeFields(b, func(field protowire.Number, v uint64) {
 		h.set(field, v)
 	}, func(field protowire.Number, v []byte) error {
@@ -323,7 +328,7 @@ func (h *Header) Parse(b []byte) error {
 		case field == fieldDestOrderInfo:
 			h.DestOrderInfo = append(h.DestOrderInfo, a)
 		case len(h.SourceOrderInfo) == 0:
-			h.Announce(a)
+			h.Announce(a) // stores the first run inside h, which saves an allocation
 		default:
 			h.SourceOrderInfo = append(h.SourceOrderInfo, a)
 		}
@@ -331,6 +336,8 @@ func (h *Header) Parse(b []byte) error {
 	})
 }
 
+// set stores the decoded value of a numeric field of header.proto, and ignores an unknown field.
+// Where Header has a narrower type than the proto, a value that is too large saturates.
 func (h *Header) set(field protowire.Number, v uint64) {
 	switch field {
 	case fieldSession:
@@ -393,6 +400,8 @@ func (h *Header) set(field protowire.Number, v uint64) {
 	}
 }
 
+// set stores the decoded value of a field of header.proto that only streaming calls use. It ignores
+// any other field.
 func (s *StreamFields) set(field protowire.Number, v uint64) {
 	switch field {
 	case fieldType:
@@ -538,8 +547,12 @@ func CheckRequest(h *Header) error {
 	case h.Session == 0:
 		return errors.New("wire: request needs a session")
 	case (h.Outstanding == 0) != (h.SeqNum == 0) || h.Outstanding > h.SeqNum:
+		// SeqNum minus Outstanding is the seqNum up to which all calls have ended. For a write it
+		// must be below SeqNum, and must not underflow. A read has neither number.
 		return fmt.Errorf("wire: seqNum %d cannot have %d outstanding calls", h.SeqNum, h.Outstanding)
 	case h.After != 0 && orderstate.SeqNum(h.After) >= h.Outstanding:
+		// A one-way call asks to be ordered after the call with SeqNum minus After. That call must
+		// not be among those that have ended.
 		return fmt.Errorf("wire: the predecessor of seqNum %d is not outstanding", h.SeqNum)
 	case h.Level < 0 || h.Level > pb.Level_LEVEL_STABLE:
 		return fmt.Errorf("wire: unknown level %d", h.Level)

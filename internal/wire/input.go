@@ -50,8 +50,9 @@ func (in *Input) Wrap(message []byte) []byte {
 	return append(append(appendPrefix(b, len(h)), h...), message...)
 }
 
-// ParseInput decodes and validates the prefix of b. The returned message aliases b, unless the
-// prefix is large: queues count only the message, so it must not keep much more memory alive.
+// ParseInput decodes and validates what a client has sent on a streaming call. b consists of the
+// caller's metadata (optional), a header that gives the input's type, stream and number, and the
+// application's message. The returned message may alias b.
 func ParseInput(b []byte) (in Input, message []byte, err error) {
 	size := len(b)
 	caller, b, err := SplitMetadata(b)
@@ -62,19 +63,22 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 	if err != nil {
 		return in, nil, err
 	}
-	carried := header != nil
+
+	hasInputHeader := header != nil
 	var h StreamFields
 	if err := rangeFields(header, h.set, func(protowire.Number, []byte) error { return nil }); err != nil {
 		return in, nil, err
 	}
 	in = Input{Type: h.Type, Stream: h.Stream, Number: h.Number, Accepted: h.Accepted, Caller: caller}
+
+	// A client may send only these types.
 	opens := in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN
 	switch in.Type {
 	case pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE,
 		pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT,
 		pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST:
 	default:
-		carried = false
+		hasInputHeader = false
 	}
 
 	// The opening is the first input. It alone has the caller's metadata, and names no stream.
@@ -82,10 +86,13 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 	if opens {
 		isConsistent = in.Number == 1 && in.Stream == 0
 	}
-	if !carried || !isConsistent {
+	if !hasInputHeader || !isConsistent {
 		return in, nil, fmt.Errorf("wire: invalid stream input: type %v, number %d, stream %d", in.Type,
 			in.Number, in.Stream)
 	}
+
+	// Memory limits count only the message, but a slice of b keeps all of b alive. Copy the message
+	// if the rest of b is large in comparison.
 	if prefix := size - len(message); prefix > maxInputSize+len(message)/8 {
 		message = bytes.Clone(message)
 	}

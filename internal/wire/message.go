@@ -48,10 +48,14 @@ func (s *Seal) MessageFromProto(p *pb.LoggedMessage) (orderstate.Message, error)
 	return m, nil
 }
 
-// MessageWithoutDigest is like Seal.MessageFromProto, but leaves the digest 0. It is for a request
-// that has been compared with its order entry before.
+// MessageWithoutDigest validates and converts the message of a log entry from a peer or a journal.
+// It leaves the digest 0, so the caller must compute that, unless the message has been compared
+// with its order entry before.
 func MessageWithoutDigest(p *pb.LoggedMessage) (orderstate.Message, error) {
 	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
+
+	// Two kinds of message have no seqNum: a command of the primary, and the opening of a session,
+	// whose content is the client's random nonce.
 	if id.SeqNum == 0 && p.GetIsCommand() {
 		return newMessage(id, 0, "", p.GetMessage()), CheckCommand(p.GetMessage())
 	}
@@ -63,6 +67,9 @@ func MessageWithoutDigest(p *pb.LoggedMessage) (orderstate.Message, error) {
 		}
 		return orderstate.Message{MessageID: id, Nonce: orderstate.Nonce(p.GetMessage()), Size: MessageOverhead}, nil
 	}
+
+	// This is a client's request. All calls of its session up to SeqNum minus Outstanding have
+	// ended. That number must be below SeqNum, and must not underflow.
 	if p.GetOutstanding() == 0 || p.GetOutstanding() > p.GetSeqNum() {
 		return orderstate.Message{}, fmt.Errorf("wire: message %v has an invalid outstanding count %d",
 			id, p.GetOutstanding())

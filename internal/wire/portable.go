@@ -89,8 +89,9 @@ type fieldSum struct {
 	packed  []byte // the numbers, as a packed field would contain them
 }
 
-// consume adds the value at the start of b, and returns its size, or a negative one if it is
-// malformed.
+// consume adds one value of the protobuf field f.number to the field's hash, which must not depend
+// on the encoder's choices. b starts after the value's tag, whose wire type is kind. depth limits
+// the nesting. It returns the value's size, or a negative one if it is malformed.
 func (f *fieldSum) consume(kind protowire.Type, b []byte, depth int) (size int) {
 	switch kind {
 	case protowire.BytesType:
@@ -98,6 +99,7 @@ func (f *fieldSum) consume(kind protowire.Type, b []byte, depth int) (size int) 
 		f.add(sumValue(contents, depth))
 		return size
 	case protowire.StartGroupType:
+		// A proto2 group is a submessage that ends with a tag of the same field number.
 		v, size := sumMessage(b, depth)
 		if size < 0 {
 			return size
@@ -109,9 +111,12 @@ func (f *fieldSum) consume(kind protowire.Type, b []byte, depth int) (size int) 
 		}
 		return size + endSize
 	}
+
+	// The value is a number. An encoder may write a list of numbers one by one, or packed into one
+	// value. Collect them in the packed form, to be hashed later, so that both get the same hash.
 	size = protowire.ConsumeFieldValue(f.number, kind, b)
 	if size > 0 && f.packed == nil {
-		f.packed = b[:size:size] // most fields have one number, which needs no copy
+		f.packed = b[:size:size] // avoids a copy; the capacity keeps append from overwriting b
 	} else if size > 0 {
 		f.packed = append(f.packed, b[:size]...)
 	}

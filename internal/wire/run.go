@@ -189,21 +189,26 @@ func (t *table) add(s orderstate.Session) int {
 	return i
 }
 
+// pack appends the compact encoding of a run's order entries to b. It is the inverse of unpack.
+// Each entry begins with a byte that has its kind, and flags for the fields that are omitted or
+// abbreviated because they have their usual value.
 func pack(b []byte, r orderstate.Run) []byte {
-	var t table
-	var time int64
+	var t table    // the run's recent sessions, with the last seqNum of each
+	var time int64 // of the previous entry; only the difference is stored
 	for _, o := range r.Entries {
+		// The kind has two bits. All control entries, such as a stream's abort, share the value
+		// kindControl, and a second byte tells them apart.
 		flags := min(byte(o.Kind), kindControl)
 		i, known := t.find(o.Session)
 		if known {
-			flags |= flagKnown
+			flags |= flagKnown // an index into t replaces the session's number
 		} else {
 			i = t.add(o.Session)
 		}
 		if o.SeqNum == t.last[i]+1 {
 			flags |= flagNext
 		}
-		if o.First == r.Epoch {
+		if o.First == r.Epoch { // the entry was first ordered in this epoch, and not inherited
 			flags |= flagFirst
 		}
 		if o.TimeoutMs != 0 {
@@ -212,6 +217,7 @@ func pack(b []byte, r orderstate.Run) []byte {
 		if o.Quota != 0 {
 			flags |= flagQuota
 		}
+
 		b = append(b, flags)
 		if o.Kind.IsControl() {
 			b = append(b, byte(o.Kind-orderstate.Abort)+1)
@@ -236,31 +242,43 @@ func pack(b []byte, r orderstate.Run) []byte {
 		}
 		b = append(b, byte(o.Digest>>40), byte(o.Digest>>32), byte(o.Digest>>24), byte(o.Digest>>16), byte(o.Digest>>8),
 			byte(o.Digest))
+
 		t.last[i] = o.SeqNum
 		time = o.Time
 	}
 	return b
 }
 
+// unpack decodes the order entries that pack has encoded in b. e gives their epoch, first orderNum
+// and count. Each entry begins with a byte that has its kind, and flags for the fields that are
+// omitted or abbreviated because they have their usual value.
 func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
+	// Check the count before it determines the size of an allocation.
 	if e.Count < 0 || e.Count > MaxRun || e.Count > len(b)/minEntry {
 		return orderstate.Run{}, fmt.Errorf("wire: run %v cannot have %d entries in %d bytes", e, e.Count, len(b))
 	}
+
 	r := orderstate.Run{Envelope: e, Entries: make([]orderstate.OrderInfo, e.Count)}
-	var t table
-	var time int64
-	rd := reader{b: b}
+	var t table        // the run's recent sessions, with the last seqNum of each
+	var time int64     // of the previous entry; only the difference is stored
+	rd := reader{b: b} // past the end, it returns zeros and sets rd.short
 	for n := range r.Entries {
 		flags := rd.byte()
 		o := orderstate.OrderInfo{OrderNum: e.First + orderstate.OrderNum(n), Kind: orderstate.Kind(flags & flagKind),
 			First: e.Epoch}
+
+		// A control entry, such as a stream's abort, has its exact kind in a second byte. An
+		// unknown one comes from a newer release; truncated input is reported below instead.
 		if o.Kind == kindControl {
 			sub := rd.byte()
-			if !rd.short && (sub == 0 || sub > lastControl) {
+			isUnknown := sub == 0 || sub > lastControl
+			if isUnknown && !rd.short {
 				return orderstate.Run{}, fmt.Errorf("kind %d, entry %d of run %v: %w", sub, n, e, ErrUnknownControl)
 			}
 			o.Kind = orderstate.Abort + orderstate.Kind(sub) - 1
 		}
+
+		// A session that has occurred before is stored as its index in t.
 		var i int
 		if flags&flagKnown != 0 {
 			at := rd.uvarint()
@@ -273,12 +291,13 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 			o.Session = orderstate.Session(rd.uvarint())
 			i = t.add(o.Session)
 		}
+
 		if flags&flagNext != 0 {
 			o.SeqNum = t.last[i] + 1
 		} else {
 			o.SeqNum = orderstate.SeqNum(rd.uvarint())
 		}
-		if flags&flagFirst == 0 {
+		if flags&flagFirst == 0 { // the entry was first ordered in an earlier epoch
 			o.First = orderstate.Epoch(rd.uvarint())
 		}
 		o.Time = time + rd.varint()
@@ -291,6 +310,7 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		for range digestSize {
 			o.Digest = o.Digest<<8 | uint64(rd.byte())
 		}
+
 		if rd.short {
 			return orderstate.Run{}, fmt.Errorf("wire: run %v is malformed at entry %d", e, n)
 		}
@@ -298,6 +318,7 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		time = o.Time
 		r.Entries[n] = o
 	}
+
 	if len(rd.b) != 0 {
 		return orderstate.Run{}, fmt.Errorf("wire: run %v has %d trailing bytes", e, len(rd.b))
 	}
@@ -364,6 +385,8 @@ func RunFromProto(r *pb.Run) (orderstate.Announcement, error) {
 	return a, checkRun(a)
 }
 
+// checkRun validates the bounds of a run from the network, but not its seal. Epochs and order
+// numbers start at 1, and a run is never empty.
 func checkRun(a orderstate.Announcement) error {
 	switch {
 	case a.Epoch == 0 || a.EpochFirst == 0 || a.First == 0 || a.Count == 0:

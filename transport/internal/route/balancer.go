@@ -111,6 +111,9 @@ func (b *replicaBalancer) replace(id replicaID) {
 
 // handleStateChange reconnects idle connections and updates the picker. gRPC makes a connection
 // idle when it is lost or its backoff ends.
+//
+// b.conns[id] is the connection that RPCs to a replica use. If that seems dead, the balancer dials
+// a replacement, b.next[id], beside it. conn may be either.
 func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s balancer.SubConnState) {
 	// gRPC may still report on a connection that was dropped or replaced.
 	isInUse := b.conns[id] == conn || b.next[id] == conn
@@ -127,8 +130,9 @@ func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s b
 		b.client.OnDial(conn.Address, s.ConnectionError)
 	}
 
-	// gRPC never redials an idle connection itself. The client chooses when to redial a lost one.
-	// After a failed dial, gRPC's backoff has already passed.
+	// gRPC never redials an idle connection itself. OnDisconnect may delay the redial of a lost
+	// one, so that thousands of ClientConns do not dial a crashed replica at once. After a failed
+	// dial, gRPC's backoff has already passed.
 	if conn.state == connectivity.Idle {
 		if before == connectivity.Ready {
 			b.client.OnDisconnect(conn.Addr, conn.sub.Connect)

@@ -100,6 +100,9 @@ type replicaConn struct {
 // picker is one immutable view of the connections.
 type picker struct{ conns map[replicaID]replicaConn }
 
+// Pick implements balancer.Picker. It returns the connection to the replica that our interceptor
+// has named in the RPC's context. If that is not ready, the Choice there determines whether the RPC
+// uses any other replica, waits, or fails.
 func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	ch := choiceOf(info.Ctx)
 	if ch == nil {
