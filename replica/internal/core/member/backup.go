@@ -126,8 +126,12 @@ const (
 	maxPenalty       = time.Minute
 )
 
-// recordFetches counts, per session, the requests that this backup must fetch from the primary, and
-// temporarily detaches a session that causes too many. The IDs in before were already counted.
+// recordFetches is called before this backup fetches the requests ids from the primary, because
+// their clients have not delivered them in time. The IDs in before were counted by the last call.
+//
+// Each fetch delays all later entries. A session that causes too many therefore gets a penalty: it
+// is detached for a while, so that the primary sends its requests here and only its own replies
+// wait.
 func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstate.MessageID]bool) {
 	now := bk.m.Clock()
 	counted := map[orderstate.Session]bool{}
@@ -139,7 +143,8 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 			continue
 		}
 
-		// Start the timeout of closeStalledStreams.
+		// Note when the fetches began. closeStalledStreams closes the client's stream if it keeps
+		// delivering nothing.
 		if cs.fetchingSince == 0 {
 			cs.fetchingSince = bk.m.runTime()
 		}
@@ -163,7 +168,10 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 		// requests delays the others less and less often.
 		if s.score >= penaltyThreshold {
 			s.duration = min(max(minPenalty, 2*s.duration), maxPenalty)
-			if cs.isReceiving() { // the link is only slow, and a long penalty would end the client's live reads
+
+			// If data is arriving from the client, its link is only slow. Keep the penalty short,
+			// because a client that stays detached loses its live reads.
+			if cs.isReceiving() {
 				s.duration = minPenalty
 			}
 			s.score = 0
@@ -208,15 +216,17 @@ func (bk *backup) closeStalledStreams() {
 	}
 }
 
-// handleLogGrowth triggers a fetch of missing requests and acknowledges new entries. With a
-// journal, SetDurable sends the acknowledgement instead.
+// handleLogGrowth is called when a backup's log has grown by ch.Appended entries, or cannot grow
+// because an entry's request is missing. It triggers the fetch of that request, and acknowledges
+// the new entries. With a journal, SetDurable acknowledges them after their write instead.
 func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 	if ch.Missing {
 		signal(bk.missing)
 	}
 
-	// An opening lets its client's stream attach. Any other entry lowers its session's score, so
-	// that occasional fetches never add up to a penalty.
+	// An entry that opens a session wakes the client's stream, which waits for it in Attach. Any
+	// other entry lowers its session's penalty score. That score rises when this backup must fetch
+	// the session's requests, and occasional fetches must not add up until the session is detached.
 	newest := bk.state.History().Newest(ch.Appended)
 	for _, o := range newest {
 		if o.Kind == orderstate.Open {
@@ -231,16 +241,17 @@ func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 		}
 	}
 
-	// A restarted backup must still have what it has acknowledged, so the write comes first. It may
-	// wait for a batch, unless the primary or a client is waiting.
+	// With a journal, write before acknowledging: a restarted backup must still have what it has
+	// acknowledged. Writes are batched, unless the primary (ackPending) or a client is waiting.
 	if !bk.m.Journal.Enabled() {
 		bk.acknowledgeRange(bk.state.Last()-orderstate.OrderNum(ch.Appended), bk.state.Last())
 	} else if bk.m.upstream.ackPending() || slices.ContainsFunc(newest, bk.isAwaited) {
 		bk.m.flushJournal()
 	}
 
-	// Report at once what is in memory too, so that the primary need not wait for this disk (the
-	// disk quorum rule).
+	// With journalsMayLag, the primary may reply once an entry is in every memory and on all disks
+	// but one. So report the entries before they are written too, in case this disk is the slowest
+	// (the disk quorum rule).
 	if ch.Appended > 0 && bk.m.journalsMayLag && bk.m.upstream.ackPending() {
 		bk.m.upstream.scheduleAck()
 	}
@@ -284,7 +295,12 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 // nextRequest builds the next message to the primary. It is a heartbeat, an acknowledgement, and
 // the report from which the primary decides on evictions, admissions and handovers.
 func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
-	// To the primary, the replay of a prefix looks like a part of Restore.
+	// The prefix is the part of a long recovered log that is executed straight from disk. Report it
+	// like a checkpoint that is being restored: its entries count as executed, and this backup
+	// counts as paused until they are.
+	//
+	// A backup is otherwise paused during Snapshot or Restore. WantsPause asks for permission to
+	// run those, or keeps it, because the primary lets only one replica pause at a time.
 	executed := bk.m.stateOrderNum(bk.m.standby)
 	prefixEnd := bk.m.prefix.end()
 	req := &pb.ReplicateRequest{
@@ -297,15 +313,16 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.checkpointing || bk.m.standby.holdsPause(),
 	}
 
-	// A joiner reports what it has spooled, so that the primary can compact its log.
+	// A joiner buffers the primary's messages in a spool until it can apply them. It reports what
+	// the spool has received, so that the primary can drop those entries from its log.
 	if bk.catchingUp {
 		req.CatchingUp = true
 		req.Received = uint64(u.spooled.received)
 		req.ReceivedBytes = u.spooled.receivedBytes
 	}
 
-	// The echo of the primary's stamp renews its lease. The delay lets it compute the round-trip
-	// time.
+	// Return the newest clock reading (stamp) that the primary has sent, which renews the primary
+	// lease. The primary subtracts the stamp's time here to compute the round-trip time.
 	now := bk.m.Clock()
 	req.Receiving = u.isReceiving()
 	req.Echo = int64(u.stamp)
@@ -315,8 +332,8 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
 	u.drainSessionChanges(req)
 
-	// A backup acknowledges nothing until it knows the epoch start, which may supersede its
-	// entries.
+	// ok is false until this backup knows the first order number of the epoch. It acknowledges
+	// nothing before that, because the new primary may have dropped its last entries.
 	if e, k, ok := bk.state.Acknowledgement(); ok {
 		req.Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
 		req.Held = uint64(bk.state.Last())
@@ -324,7 +341,8 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		u.acked = k
 	}
 
-	// With asynchronous journals an acknowledgement does not imply a sync; see syncedPoint.
+	// An asynchronous journal acknowledges entries before it syncs them, so report separately which
+	// ones would survive a power failure.
 	if bk.m.syncsLate() {
 		req.Synced = uint64(bk.m.Journal.PollSynced())
 	}
@@ -336,7 +354,9 @@ func (bk *backup) isFull() bool {
 	return bk.m.Memory.Log.Bytes() >= budget.LogNearlyFull.Of(bk.m.Memory.LogLimit())
 }
 
-// handleResponse processes one message from the primary. It acquires mu.
+// handleResponse applies one message of the primary's replication stream u at a backup. A message
+// is a heartbeat, and may also carry the start of an epoch, requests, order entries and digests. It
+// acquires mu.
 func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error {
 	announced, err := wire.RunsFromProto(resp.GetSourceOrderInfo())
 	if err != nil {
@@ -348,7 +368,10 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	defer bk.m.mu.Unlock()
 
 	u.recordRecv()
-	if resp.TurnTimeUs != nil { // set only in the last part of a split message
+
+	// A large message arrives in parts, and only the last has TurnTimeUs and the other fields of
+	// the heartbeat. The zeros in an earlier part must not overwrite their values.
+	if resp.TurnTimeUs != nil {
 		bk.primaryClients = int(min(resp.GetClients(), maxReportedClients))
 		bk.primaryCalling = int(min(resp.GetCallingGroups(), maxReportedClients))
 		u.mayPause = resp.GetMayPause()
@@ -357,8 +380,9 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		u.receiveRound(resp)
 	}
 
-	// The message shows that the primary is alive. One that has lost both etcd and its lease still
-	// sends heartbeats, however, and those must not prevent its replacement.
+	// The primary is alive, so discard the evidence that this backup has collected of its failure.
+	// The exception is a primary that has lost both etcd and its lease: it still sends heartbeats,
+	// but cannot serve and must be replaced.
 	if !bk.m.shouldReplacePrimary() {
 		bk.m.suspicion = nil
 	}
@@ -366,13 +390,16 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	var ch changes
 	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made
 
-	// The epoch start discards the superseded entries, and lets this backup execute and acknowledge
-	// again. Ignore it if a newer primary's Prepare has fenced the sender.
+	// The epoch start is the first order number that this primary assigns. The backup drops its
+	// older entries from there on, and may then execute and acknowledge again. The epochs differ if
+	// this backup already follows a newer primary, and must ignore the sender.
 	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == bk.state.Epoch() {
 		started, err := bk.state.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
 			wire.StartsFromProto(s.GetEarlier()))
 		if errors.As(err, new(*orderstate.DivergedError)) {
-			bk.m.end(err) // before the conflicting epoch start can be journaled
+			// This backup's history conflicts with the new epoch. End the incarnation before the
+			// journal records the epoch start, which would make the dropped entries unrecoverable.
+			bk.m.end(err)
 		}
 		if err != nil {
 			return err
@@ -387,8 +414,8 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		bk.m.adoptProtocol(s.GetProtocol())
 		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
 
-		// Every session begins an epoch detached, and the primary waits for this backup before it
-		// serves.
+		// Every session begins an epoch detached, so report the connected ones again. Acknowledge
+		// the epoch at once, because the primary does not serve until then.
 		bk.attachAll()
 		u.scheduleAck()
 		ch.runnable = true
@@ -421,8 +448,8 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	// Checksums can be ahead of the log. The limit bounds their memory.
 	bk.m.storeChecksums(resp.GetChecksums(), bk.state.Last()+maxLog)
 
-	// A passive backup starts to execute when it is chosen for a handover. During a catch-up,
-	// advanceCatchUp decides that instead.
+	// A passive backup (standby) starts to execute when the primary chooses it for a handover. A
+	// passive joiner may be executing to make room in its log, and update must not stop that.
 	if !bk.catchingUp && bk.m.standby.update(u, resp) {
 		ch.runnable = true
 	}
@@ -434,12 +461,14 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		}
 	}
 
-	// A busy primary collects the acknowledgements in place of the clients. Whatever the primary
-	// waits for must not wait for a batch of the journal.
+	// CollectAfter means that a busy primary collects the acknowledgements of the later entries, so
+	// this backup need not send them to the clients.
 	if after := resp.CollectAfter; after != nil {
 		u.collectAfter = orderstate.OrderNum(*after)
 		u.collectUpTo = orderstate.OrderNum(resp.GetAcknowledge())
 	}
+
+	// If the primary waits for an entry, write it now rather than with the journal's next batch.
 	if u.handleAckRequest(orderstate.OrderNum(resp.GetAcknowledge())) {
 		bk.m.flushJournal()
 	}
@@ -467,6 +496,8 @@ func (bk *backup) receive(runs []orderstate.Run) (ch orderstate.Changes, err err
 	for _, r := range runs {
 		received, err := bk.state.Receive(r)
 		if err != nil {
+			// UnstableError means that the sender's epoch would drop stable entries, so the sender
+			// is at fault and this backup keeps its state. After any other error it must rejoin.
 			if !errors.As(err, new(*orderstate.UnstableError)) {
 				bk.m.end(err)
 			}
@@ -490,8 +521,9 @@ func (bk *backup) logMessage(stream *messageAssembler, p *pb.LoggedMessage) (ch 
 	return ch, err
 }
 
-// shouldFetch reports whether a missing request must be fetched because the client's stream is
-// idle, has skipped it, or is too slow. A fetch would only slow down a large request in transit.
+// shouldFetch is called for a request that this backup lacks although it has the order entry. It
+// reports whether to fetch the request from the primary, rather than keep waiting for the client's
+// copy. A needless fetch would only slow down a large request in transit.
 func (bk *backup) shouldFetch(id orderstate.MessageID, since, now time.Duration) bool {
 	// The request has been missing since the time since. It travels apart from its entry, so a
 	// short delay is normal.
@@ -501,12 +533,18 @@ func (bk *backup) shouldFetch(id orderstate.MessageID, since, now time.Duration)
 
 	cs := bk.m.clients.bySession[id.Session]
 	if cs == nil {
+		// The client has no stream to this backup.
 		return true
 	}
 
-	// A client sends its requests in order, so one that was dropped or passed over will not arrive.
+	// The copy may never arrive if this backup has dropped a request of the stream for lack of
+	// memory. Nor will it if the stream is past it: a client sends in order, and cs.frames is the
+	// highest sequence number received.
 	isSkipped := cs.dropped || cs.frames >= id.SeqNum
 	isOverdue := now-since >= maxFetchDelay
+
+	// On a silent stream nothing is in transit. But a relayed client is silent by design, and its
+	// request comes from the primary without a fetch.
 	isIdle := now-cs.lastFrameAt >= FetchDelay && !cs.isRelayed(now)
 	return isSkipped || isOverdue || isIdle
 }

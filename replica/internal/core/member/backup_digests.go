@@ -31,24 +31,31 @@ func (bk *backup) receiveDigests(u *Upstream, resp *pb.ReplicateResponse) error 
 	return nil
 }
 
-// compareDigests compares the output of the entries executed so far with the primary's.
+// compareDigests detects handlers that are not deterministic, by comparing this backup's digests
+// (running hashes of its output) with the primary's. It is called when the primary's digests
+// arrive, and when this backup has executed entries.
 func (bk *backup) compareDigests() {
-	if !bk.live.HasReceived() || bk.resync.paused() { // a resync resets the local digests
+	// Skip the comparison if the primary has sent no digest, or during a resync, which compares or
+	// replaces the whole state and then resets the local digests.
+	if !bk.live.HasReceived() || bk.resync.paused() {
 		return
 	}
-	if bk.m.Executor.StreamsMayDiffer() { // a resync is due, and a difference would not be the fault of this release
+
+	// This backup or a primary could not resume a stream from a checkpoint, so their outputs may
+	// differ although the handlers are correct. The backup will take the primary's state anyway.
+	if bk.m.Executor.StreamsMayDiffer() {
 		return
 	}
 
 	var compared uint64
-	var d *verify.Mismatch
-	wanted := bk.live.NeedsHistory()
-	bk.m.Executor.Digests.Use(func(local *verify.Sums) { compared, d = bk.live.Check(local) })
+	var mismatch *verify.Mismatch
+	alreadyDiffered := bk.live.NeedsHistory()
+	bk.m.Executor.Digests.Use(func(local *verify.Sums) { compared, mismatch = bk.live.Check(local) })
 	bk.m.Stats.Compared.Add(compared)
 
-	if d != nil {
-		bk.reportMismatch(d)
-	} else if bk.live.NeedsHistory() && !wanted {
+	if mismatch != nil {
+		bk.reportMismatch(mismatch)
+	} else if bk.live.NeedsHistory() && !alreadyDiffered {
 		// The running digests have just begun to differ. Ask the primary for its earlier ones,
 		// which locate the first entry that differs.
 		bk.m.upstream.scheduleAck()

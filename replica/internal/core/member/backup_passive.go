@@ -105,9 +105,12 @@ func (s *standby) isDue(b *orderstate.Backup) bool {
 		b.History().Logged() >= min(checkpointBytes, budget.LogGrowing.Of(s.Memory.LogLimit()))
 }
 
-// RefreshDue reports whether this passive backup should fetch a checkpoint now, and returns the
-// donor and the request. cooledDown means that the pause after the previous transfer is over. The
-// replica named avoid is the donor of last resort.
+// RefreshDue is polled by a passive backup, which does not execute its log and so can shorten it
+// only by a refresh: fetching a newer checkpoint. It reports whether to do so now, and returns the
+// donor and the request.
+//
+// cooledDown means that the delay after the previous transfer is over. The replica named avoid is
+// the donor of last resort.
 func (m *State) RefreshDue(
 	cooledDown bool, avoid string,
 ) (donor election.Replica, req *pb.FetchCheckpointRequest, due bool) {
@@ -116,22 +119,27 @@ func (m *State) RefreshDue(
 	defer m.mu.Unlock()
 
 	bk := m.backup()
-	s.refreshing = s.refreshing && s.needsRestore() // after the restore, another backup may pause
 
-	// A checkpoint can be adopted only in a started epoch, and only once the log reaches it.
+	// The primary lets one backup at a time pause for Restore, and s.refreshing holds that
+	// permission. Give it up once the last checkpoint has been restored.
+	s.refreshing = s.refreshing && s.needsRestore()
+
+	// Only a backup that knows where its epoch starts can tell whether a checkpoint matches its
+	// log. The log must also reach the checkpoint, which that of a joiner may not.
 	if bk == nil || !bk.state.Started() || bk.catchingUp {
 		return donor, nil, false
 	}
 
-	// Without a backlog a checkpoint gains nothing. It must not replace entries that this backup is
-	// executing.
+	// Without unexecuted entries a checkpoint gains nothing. It must not replace the entries while
+	// this backup executes them, to prepare for a handover (awake) or to finish a turn.
 	needsLog := s.awake || s.executing
 	if s.backlog(bk.state) == 0 || needsLog {
 		return donor, nil, false
 	}
 
-	// The primary evicts a backup whose log is full. An urgent refresh therefore skips the pauses,
-	// and makes the donor abort the streams that block its checkpoint.
+	// A refresh is urgent once the log is half full, because the primary evicts a backup whose log
+	// is full. It then waits for neither the delay nor a permission, and makes the donor abort the
+	// streams that block its checkpoint.
 	urgent := s.isUrgent(bk.state)
 	isRoutine := !urgent && cooledDown && s.isDue(bk.state) && m.beginRoutineRefresh()
 	if !urgent && !isRoutine {
@@ -139,15 +147,16 @@ func (m *State) RefreshDue(
 	}
 
 	donor, due = m.refreshDonor(avoid)
-	s.before = s.behind
+	s.before = s.behind // the estimated replay time that the new checkpoint will save
 	return donor, &pb.FetchCheckpointRequest{
 		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.state.Epoch()),
 		ExecutedAtLeast: uint64(m.stateOrderNum(s)) + 1, WaitForStreams: !urgent,
 	}, due
 }
 
-// beginRoutineRefresh reports whether a refresh that is not urgent may start now. If Restore is
-// slow, warm backups take turns, and spend at most half of their time in it.
+// beginRoutineRefresh reports whether this passive backup may now fetch a newer checkpoint that it
+// does not need urgently. A warm backup passes each checkpoint to the service's Restore, during
+// which it cannot take over. A cold backup only stores it.
 func (m *State) beginRoutineRefresh() bool {
 	s := m.standby
 	took := m.Executor.RestoreTime()
@@ -162,7 +171,9 @@ func (m *State) beginRoutineRefresh() bool {
 		return true
 	}
 
-	// A backup cannot take over during Restore, so the primary lets only one pause at a time.
+	// Restore is slow. Wait as long as the last one took, so that this backup can take over at
+	// least half of the time. Also ask the primary, which lets only one backup pause at a time.
+	// s.refreshing keeps that permission until the restore has ended.
 	s.refreshing = m.Clock()-s.restoredAt >= took && m.requestPause()
 	return s.refreshing
 }
@@ -207,17 +218,16 @@ func (m *State) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method stri
 	return nil
 }
 
-// AdoptCheckpoint replaces the backup's checkpoint once the new one is stable, so that no later
-// epoch can replace its entries. It takes ownership of state only on success.
-//
-// The checkpoint ends at entry at, and was captured in epoch in.
+// AdoptCheckpoint is called when a passive backup has fetched the checkpoint state, which ends at
+// entry at and was captured in epoch in. It replaces the backup's previous checkpoint and its log
+// up to that entry. It takes ownership of state only on success.
 func (m *State) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate.OrderNum, in orderstate.Epoch) error {
 	s := m.standby
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// If the primary crashed now, its successor could reassign the unstable order numbers. This
-	// backup could not undo them in a checkpoint, and would have discarded the log before them.
+	// Wait until entry at is stable, or the role or the epoch changes. A new primary can drop
+	// unstable entries, and this backup could not remove their effects from a checkpoint.
 	err := m.awaitProgress(ctx, func() bool {
 		bk := m.backup()
 		if bk == nil || bk.state.Epoch() > in {
@@ -235,29 +245,31 @@ func (m *State) AdoptCheckpoint(ctx context.Context, state Staged, at orderstate
 		return errOutdated
 	}
 
-	// Free the previous checkpoint, unless Restore is reading it; EndRestore then does. Waiting for
-	// that instead would let the log grow for as long as Restore takes.
+	// Free the previous checkpoint, s.state. If Restore is reading it, keep it in s.superseded for
+	// EndRestore to free. If s.superseded is already set, Restore is reading that older one.
 	if s.restoring && s.superseded == nil {
 		s.superseded = s.state
 	} else if s.state != nil {
 		_ = s.state.Close()
 	}
 
-	// If the service had restored the previous one, Replay must end the handlers of that state.
+	// s.state is nil if the service has restored the previous checkpoint. That state is now
+	// obsolete, so Replay must end the handlers that are still blocked in it.
 	s.obsolete = s.obsolete || s.state == nil
 
 	s.at = at
 	s.state = state
 	s.since = m.Clock()
 	s.blockedBy = ""
-	s.behind -= s.before
+	s.behind -= s.before // the estimated replay time, less the part that the checkpoint covers
 	m.dropPrefix()
 	m.notify(changes{runnable: true})
 	return nil
 }
 
-// BeginRestore returns the checkpoint to restore now, or nil, and the group's secret. A cold backup
-// restores only to become primary. Only the goroutine that calls Replay may call it.
+// BeginRestore returns the checkpoint that a passive backup should now restore into the service, or
+// nil, and the group's secret. A warm backup restores each checkpoint that it fetches, and a cold
+// one only when it needs the state. Only the goroutine that calls Replay may call it.
 func (m *State) BeginRestore() (state Staged, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -269,15 +281,16 @@ func (m *State) BeginRestore() (state Staged, secret []byte) {
 		return nil, nil
 	}
 
-	// A cold backup needs its state for a handover, after its election (bk is nil), and for a
-	// resync. It also retries a restore that has begun and failed.
+	// The state is needed if the replica was chosen for a handover (awake), has been elected (bk is
+	// nil), or is repairing a mismatch (resync). s.restoring is still set if the last Restore
+	// failed, and even a cold backup then retries.
 	bk := m.backup()
 	needsState := s.awake || bk == nil || bk.resync.paused()
 	if m.Standby == Cold && !s.restoring && !needsState {
 		return nil, nil
 	}
 
-	s.closeSuperseded() // after a failed attempt
+	s.closeSuperseded() // an older checkpoint that a failed Restore was reading
 	s.restoring = true
 	return s.state, m.secret
 }

@@ -11,8 +11,10 @@ import (
 func (m *State) Replay() bool {
 	m.mu.Lock()
 
-	// Even a passive backup must finish a turn that it has begun, because the turn locks the state
-	// against Restore. executing keeps AdoptCheckpoint from discarding the entries that it needs.
+	// m.standby is set at a passive backup, which normally executes nothing. But it must finish a
+	// turn that it has begun, for example as the primary before a handover, because the turn locks
+	// the state against Restore. Setting executing keeps a new checkpoint from replacing the
+	// entries that the turn needs.
 	begun := m.standby != nil && m.Executor.IsStateLocked()
 	m.taken = m.takeEntries(m.taken, executor.MaxBatch, begun)
 	if m.standby != nil {
@@ -21,8 +23,9 @@ func (m *State) Replay() bool {
 	obsolete := m.standby.takeObsolete()
 	m.mu.Unlock()
 
-	// End the blocked handlers of a state that a checkpoint has replaced. Restore would do so too,
-	// but a cold backup may never call it.
+	// obsolete means that a passive backup has fetched a checkpoint that replaces the service's
+	// state. End the handlers that are blocked in the old state. Restore would do so too, but a
+	// cold backup does not call it until it takes over.
 	if obsolete {
 		m.Executor.EndHandlers(m.ctx)
 	}
@@ -37,9 +40,15 @@ func (m *State) Replay() bool {
 	return true
 }
 
-// takeEntries appends executable entries to turns, up to a length of capacity. A primary takes only
-// entries of earlier epochs. An idle passive backup takes entries only if begun is set, which means
-// that a parked turn needs them before a checkpoint can be restored.
+// takeEntries appends to turns the next entries of the log that Replay may execute, up to a length
+// of capacity.
+//
+// A passive backup (m.standby) is idle, and takes none, unless it is about to become primary. There
+// are two exceptions. begun means that one of its handlers waits for a later entry, such as a side
+// effect's result. And a resync, which compares the state with the primary's or replaces it, needs
+// the backup to execute up to the entry resync.limit and pause there.
+//
+// m.prefix is the first part of a long recovered log, which is read from disk rather than memory.
 func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
 	// The log continues from a checkpoint that the service has yet to restore. Its entries would
 	// run on an older state, and this replica would diverge.
@@ -55,9 +64,9 @@ func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []
 			return turns
 		}
 
-		// A resync needs the state at exactly its limit: equal replicas would seem to differ if
-		// they were compared at different entries. An idle passive backup takes one entry at a
-		// time, so that it stops when the parked turn ends.
+		// Stop exactly at a resync's limit: equal replicas would seem to differ if they were
+		// compared at different entries. An idle passive backup takes one entry at a time, so that
+		// it stops when its handler has returned.
 		if role.resync.paused() && m.prefix.remaining() == 0 { // the limit is never within the prefix
 			allowed := role.resync.limit - min(role.resync.limit, role.state.Dispatched())
 			capacity = min(capacity, len(turns)+int(min(allowed, executor.MaxBatch)))
@@ -65,23 +74,25 @@ func (m *State) takeEntries(turns []executor.Entry, capacity int, begun bool) []
 			capacity = 1
 		}
 
-		// After an election, Next returns nothing until the epoch start is known. The new primary
-		// may drop the last entries, and a backup cannot undo what it has executed. An early replay
-		// has no primary to wait for.
+		// After an election, Next returns nothing until the new primary has announced where its
+		// epoch starts: it may drop the last entries, and a backup cannot undo what it has
+		// executed. NextHeld does not wait. It serves a backup that must execute its log without a
+		// primary, for example to verify it before it campaigns.
 		next = role.state.Next
 		if role.replaysEarly {
 			next = role.state.NextHeld
 		}
 
-		// The prefix is stable, so executing it early would lose nothing. It waits like a short
-		// log, because a handler that crashes the process would otherwise keep this replica from
-		// answering the peers that recover the group.
+		// The prefix waits for the epoch start too, although no primary can drop its entries. If
+		// one of its handlers crashed the process earlier, this replica could never answer the
+		// peers that need its log to recover the group.
 		awaitsEpochStart := !role.replaysEarly && !role.state.Started()
 		if awaitsEpochStart && m.prefix.remaining() > 0 {
 			return turns
 		}
 	case *Primary:
-		// The primary's own entries run where they are ordered, and must not run again here.
+		// tail holds the entries that a primary has inherited from earlier epochs. Its own entries
+		// run where they are ordered, and must not run again here.
 		if role.tail == nil {
 			return turns
 		}

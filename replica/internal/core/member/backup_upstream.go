@@ -145,9 +145,10 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 	left := limit - u.silence()
 	next = u.m.UntilTick()
 
-	// Save wakeups while only the timeout can end the stream. A joiner's limit drops when the
-	// primary changes, and a primary without etcd may have to be replaced, so those need every
-	// tick.
+	// The next check is normally at the next tick of the process's periodic timer. To save wakeups,
+	// skip the ticks before the timeout, unless the backup may have to act earlier: a joiner's
+	// longer limit ends when the primary changes, and a primary that is cut off from etcd may have
+	// to be replaced although its heartbeats arrive.
 	maySkipTicks := limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff()
 	if maySkipTicks && left > next {
 		next += (left - next).Truncate(u.m.tickInterval()) // the last tick before the timeout
@@ -241,8 +242,9 @@ func (u *Upstream) Tick() (heartbeatDue bool) {
 	return u.m.Clock()-u.promptedAt >= u.m.Timeouts().Heartbeat()
 }
 
-// AwaitLate waits until ordered requests are missing, and returns those to fetch now (¶47). The
-// result is empty if all of them may still be in transit from their clients.
+// AwaitLate waits until this backup has order entries whose requests it lacks, and returns the
+// requests to fetch from the primary now (¶47). The result is empty if all of them may still be in
+// transit from their clients. The fetching goroutine calls it in a loop.
 func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error) {
 	bk := u.backup
 	m := u.m
@@ -254,7 +256,10 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if ctx.Err() != nil { // a takeover may have consumed the backup's state
+
+	// If the stream has ended meanwhile, this replica may have taken over, and bk.state is then no
+	// longer valid.
+	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
 
@@ -281,7 +286,8 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 		return !bk.shouldFetch(id, u.missingSince[id], now)
 	})
 
-	// Remember the result, so that a slow fetch counts against its session only once.
+	// recordFetches detaches a session that causes too many fetches. Remember these IDs, so that a
+	// request that is still missing at the next call does not count twice.
 	bk.recordFetches(late, u.fetched)
 	u.fetched = make(map[orderstate.MessageID]bool, len(late))
 	for _, id := range late {

@@ -117,15 +117,20 @@ func (s *Suspicion) sendProbe(cs *SessionStream) {
 	cs.out.enqueue().Probe = &pb.Probe{Stamp: uint64(now), Primary: s.primary.Name, Incarnation: s.primary.Incarnation}
 }
 
-// addWitness records a client's confirmation that the primary is down. stamp is when the client was
-// asked; the reply is ignored if that is too long ago or outside this suspicion. s may be nil.
+// addWitness records a client's confirmation that it cannot reach the primary either. A backup that
+// suspects the primary collects such witnesses before it campaigns, in case only its own network
+// has failed. It sends each client a probe with its clock reading, which the client returns as
+// stamp.
+//
+// It is called for every message of a client. stamp is 0 if the message confirms nothing, and s is
+// nil if the primary is not suspected.
 func (s *Suspicion) addWitness(session orderstate.Session, stamp uint64) {
 	if s == nil || stamp == 0 {
 		return
 	}
 
-	// The client returns the stamp, so check it against the probes that were sent. A delayed answer
-	// could otherwise help to depose a primary that has since recovered.
+	// Accept only a recent stamp, from between the start of this suspicion and the client's last
+	// probe. A delayed answer could otherwise help to depose a primary that has since recovered.
 	sent := time.Duration(stamp)
 	last, ok := s.probed[session]
 	answersProbe := ok && s.began <= sent && sent <= last

@@ -89,6 +89,7 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 			return nil, err
 		}
 
+		// method names an open stream that is not resumable, or is empty if there is none.
 		method, _ := m.Executor.NonResumableStreams()
 		switch {
 		case method == "":
@@ -98,8 +99,9 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 			m.Executor.UnlockState()
 			return nil, fmt.Errorf("%w: %s", ErrStreamsOpen, method)
 		case n == 0:
-			// Register once, until Capture returns. The capture must run in the barrier's own turn,
-			// because a new stream could open before the next poll.
+			// On the first attempt, register a callback for the barrier; the deferred call removes
+			// it. The capture must run in the barrier's own turn, because a new stream could open
+			// before the next poll.
 			defer m.Executor.OnBarrier(func() {
 				captured, err := m.captureLocked(o)
 				atBarrier <- result{captured, err}
@@ -186,38 +188,45 @@ func (m *State) capturedProtocolState(o CaptureOptions) (executor.ProtocolState,
 	return m.executedProtocolState(), nil
 }
 
-// AwaitConfirmed waits for the confirmation that the options of Capture require, and fails after a
-// mismatch. It polls, because a wake-up after each digest comparison would slow down replication.
+// AwaitConfirmed waits until a captured snapshot is known to be correct, so that the caller may
+// commit it to the journal or let a peer use it. A checkpoint replaces the log, from which a wrong
+// state could otherwise be rebuilt.
+//
+// At a backup, the output of all entries in the snapshot must have matched the primary's digests.
+// AwaitConfirmed fails after a mismatch. It polls, because a wake-up after each comparison would
+// slow down replication.
 func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 	m := c.m
-	stable := orderstate.OrderNum(0)
+	minStable := orderstate.OrderNum(0)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	switch c.confirm {
 	case ConfirmOtherBuild:
+		// A donor waits only if it is a backup that runs another binary than the primary.
 		if bk := m.backup(); bk == nil || bk.live.SameBuild() {
 			return nil
 		}
 	case ConfirmStable:
-		stable = c.Executed()
+		// The entries must also be stable, so that no new primary can drop them.
+		minStable = c.Executed()
 	}
 
 	for {
-		// A closed member is judged by what its last role had confirmed.
+		// If the incarnation has ended, use what its last role had confirmed.
 		role := m.role
 		if e, ok := role.(stopped); ok {
 			role = e.role
 		}
 
-		// A checkpoint replaces the log, which is the only way back from an entry that a new
-		// primary drops, or that this backup has executed differently.
+		// Only a backup has a primary to compare its output with.
 		bk, isBackup := role.(*backup)
 		isCompared := !isBackup || bk.live.Covers(c.Executed())
 		switch {
 		case m.Quarantine.Evidence().State != nil:
+			// A mismatch has shown that the state may be wrong.
 			return ErrQuarantined
-		case role.stable() >= stable && isCompared:
+		case role.stable() >= minStable && isCompared:
 			return nil
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
@@ -275,20 +284,24 @@ func (m *State) addBlockedSnapshots(n int) {
 	m.blockedSnapshots += n
 }
 
-// protocolState is like executedProtocolState, but fails outside epoch e and for a quarantined
-// state. It acquires mu.
+// protocolState returns the library's part of a checkpoint, such as the sessions, as of the last
+// executed entry. It fails unless this replica's state is known to be the result of the log of
+// epoch e, with which the checkpoint's user will continue. It acquires mu.
 func (m *State) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// Outside epoch e, the executed entries may not be those of the requester's log. Nor does the
-	// state match any log after AbortStreamsOfLastCopy.
+	// In another epoch, the same order numbers may mean other entries. And if this replica's
+	// journal has failed (refusesWrites) and it does not serve, an operator's snapshot may have
+	// aborted its streams without log entries; see AbortStreamsOfLastCopy.
 	mayHaveDrainedStreams := m.refusesWrites && m.servingPrimary() == nil
 	if !inEpoch(m.role, e) || mayHaveDrainedStreams {
 		return executor.ProtocolState{}, errEpochChanged
 	}
 
 	// A state that may have diverged must not spread to the replica that restores this checkpoint.
+	// That applies after a mismatch, and to a backup whose streams may differ from the primary's
+	// because one of the two could not resume a stream.
 	if m.Quarantine.Evidence().State != nil {
 		return executor.ProtocolState{}, ErrQuarantined
 	}

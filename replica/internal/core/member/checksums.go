@@ -106,11 +106,13 @@ func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
 	return cm.Standby != SemiActive || uint64(k) <= cm.recovered.Load()
 }
 
-// Verify compares a replayed entry with the primary's execution, and quarantines the state if they
-// differ. The executor calls it at the end of the entry's step, without the mutex.
+// Verify compares the checksum of a replayed entry's output with the one that the primary recorded,
+// and quarantines this replica if they differ. That detects, for example, a new release that
+// computes other results from an old journal. The executor calls it, without mu, after it has
+// executed the entry.
 func (m *State) Verify(r verify.Result) {
-	// The entry records that an operator has promoted a quarantined replica, whose state no replay
-	// can reproduce.
+	// The entry records that an operator has made a quarantined replica the primary. The log does
+	// not lead to that replica's state, so this one is quarantined until it has fetched the state.
 	if r.IsPromotion {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -118,9 +120,12 @@ func (m *State) Verify(r verify.Result) {
 		return
 	}
 
-	// Most entries need no lock: either the digests cover them, or their checksum matches. That is
-	// not enough if the executor has found a defect, or while streams may differ, because a backup
-	// then compares no digests.
+	// Return without locking in the two common cases: this backup executes entries as they arrive
+	// and compares digests instead (shouldVerify is false), or the checksums match.
+	//
+	// Neither suffices if the executor already knows why the replay is wrong (r.Defect), or if a
+	// replica has failed to resume a stream (StreamsMayDiffer), after which no digests are
+	// compared.
 	isRoutine := r.Defect == "" && !m.Executor.StreamsMayDiffer()
 	if isRoutine && !m.shouldVerify(r.OrderNum) {
 		return
@@ -135,7 +140,10 @@ func (m *State) Verify(r verify.Result) {
 	if m.ctx.Err() != nil { // the end of the incarnation may have interrupted the handler
 		return
 	}
-	if m.needsResync() { // the entry may have set StreamsMayDiffer
+
+	// The entry may have revealed such a stream. Wake the goroutine that then fetches the primary's
+	// state.
+	if m.needsResync() {
 		m.notify(changes{state: true})
 	}
 
@@ -146,7 +154,8 @@ func (m *State) Verify(r verify.Result) {
 		return
 	}
 
-	// Not every difference is a reason for a quarantine; Judge decides.
+	// Judge tolerates some differences, such as the same bytes in another order. v.Mismatch is then
+	// nil.
 	v, reordered := m.replay.Judge(verify.Replayed{Result: r, Want: want, Executed: m.Executor.Executed(),
 		HasTables:   m.Executor.HasTables(),
 		FromJournal: uint64(r.OrderNum) <= m.recovered.Load(), LiveFollows: m.primaryWillCompare(r.OrderNum)})

@@ -34,7 +34,8 @@ func splitMessage(p *pb.LoggedMessage) []*pb.LoggedMessage {
 // messageAssembler reassembles the chunked requests of one stream. The zero value is ready to use.
 type messageAssembler struct{ partial *pb.LoggedMessage }
 
-// add appends a chunk. It returns the request once it is complete, and nil before.
+// add appends a chunk of a request that another replica is sending. It returns the request once it
+// is complete, and nil before. a.partial holds the chunks so far, and is nil between requests.
 func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 	have := len(p.GetMessage())
 	more := uint64(p.GetRemainingBytes())

@@ -36,9 +36,12 @@ func (cl *clients) neverAttaches(s orderstate.Session) bool {
 	return cl.m.role.history().IsForwarding(s) || cl.staysDetached(s)
 }
 
-// skipGroupSessions stops waiting for the answers of group sessions. If needsRequests is set, the
-// takeover still waits for one whose request is missing, because another client may have accepted a
-// reply that depends on that request.
+// skipGroupSessions stops the takeover from waiting for clients that are themselves replicated
+// groups. Such a client may have lost its own primary in the same failure. It accepts only replies
+// to stable entries, so it cannot hold the only copy of an acknowledged write.
+//
+// If needsRequests is set, the takeover still waits for one whose ordered request is missing,
+// because another client may have accepted a reply that depends on that request.
 func (t *Takeover) skipGroupSessions(needsRequests bool) {
 	for s, info := range t.m.clients.known {
 		// callerEpoch is 0 unless the client is itself a replicated group.

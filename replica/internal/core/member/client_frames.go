@@ -8,9 +8,11 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
-// fitsFrame reports whether a session whose unordered frames have own bytes may add size more. If
-// so, it charges them to the session's user, whose share limits the frames of all its sessions. It
-// charges nothing while there are few frames.
+// fitsFrame reports whether a backup has room for size more bytes of this session's frames: the
+// copies of requests that the client has sent, and whose order has not arrived. The session already
+// holds own bytes of them.
+//
+// If they fit, it may charge them to the session's user: its principal, or else its host.
 func (cs *SessionStream) fitsFrame(own, size int) bool {
 	m := cs.m
 
@@ -21,17 +23,21 @@ func (cs *SessionStream) fitsFrame(own, size int) bool {
 		return false
 	}
 
+	// While the frames of all sessions together need little memory, skip the accounting by user.
 	waiting := m.Memory.Waiting.Bytes()
 	if waiting+size <= m.Memory.UnattributedLimit() {
 		return true
 	}
+
+	// The session may have no account to charge. That of an entry replica (forwarding) needs none,
+	// because that replica has charged its stock clients.
 	info := m.clients.known[cs.session]
 	if info == nil || info.host == nil || info.forwarding { // an entry replica has charged the callers
 		return true
 	}
 
-	// Then limit its user, who could otherwise gain memory by opening more sessions. Usage counts
-	// all unordered frames as those of others, so move this user's to its own side.
+	// Then limit the user, who could otherwise gain memory by opening more sessions. a.Usage counts
+	// all frames under Others, so move this user's frames to Own.
 	a := m.clients.chargeFrames(cs.session, info, own)
 	u = a.Usage()
 	frames := min(a.Frames.Bytes(), waiting) // some may have been ordered since they were charged
@@ -56,8 +62,10 @@ func (cl *clients) chargeFrames(s orderstate.Session, info *sessionInfo, bytes i
 	return a
 }
 
-// accountPartial charges an incomplete frame to the session's quota, or drops it if it is too
-// large.
+// accountPartial is called after each message of a client. A large copy of a request (a frame)
+// arrives in chunks, which frames buffers until the last one. accountPartial charges those bytes to
+// the session, or drops the frame if they exceed its quota; a backup can fetch the request later.
+// cs.partial is the number of bytes charged so far.
 func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 	m := cs.m
 	held := frames.Buffered()
@@ -74,13 +82,14 @@ func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 	}
 	m.clients.updateBudget()
 
-	// Frames that a takeover has asked for may use the whole log budget. Dropping them a second
-	// time could lose an acknowledged write.
+	// During a takeover, this replica asks a client to resend an ordered request that it has
+	// dropped and no peer has. That frame may use the log's whole budget, because dropping it again
+	// could lose an acknowledged write.
 	t := m.takeover()
 	asked := t != nil && t.resending[cs.session] && m.clients.partial+held <= m.Memory.LogLimit()
 	if !asked && !cs.fitsFrame(m.role.history().Usage(cs.session).WaitingBytes, held) {
 		cs.recordDrop(held)
-		cs.frames = max(cs.frames, frames.PendingSeqNum())
+		cs.frames = max(cs.frames, frames.PendingSeqNum()) // acknowledge it, and stop waiting for it
 		frames.Drop()
 		return
 	}
@@ -99,16 +108,17 @@ func (cs *SessionStream) logFrame(msg orderstate.Message) bool {
 		return true
 	}
 
-	// A resent request replaces its earlier copy, so it counts only with its additional bytes.
+	// The quota limits both the number and the bytes of the session's requests that wait for their
+	// order. A resent request replaces its earlier copy, so only its additional bytes count.
 	h := bk.state.History()
-	old, again := h.Lookup(msg.MessageID)
+	old, isResent := h.Lookup(msg.MessageID)
 	usage := h.Usage(msg.Session)
 	more := msg.Size - old.Size
-	withinQuota := again || usage.Waiting < maxOutstanding
+	withinQuota := isResent || usage.Waiting < maxOutstanding
 	if more > 0 {
 		withinQuota = withinQuota && cs.fitsFrame(usage.WaitingBytes+cs.partial-old.Size, more)
 	}
-	if !withinQuota && !bk.state.IsAnnounced(msg) {
+	if !withinQuota && !bk.state.IsAnnounced(msg) { // announced: its order entry has arrived
 		cs.recordDrop(msg.Size)
 		return false
 	}

@@ -110,7 +110,10 @@ func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	}
 }
 
-// sendHeld queues the held replies that may now be sent, and drops those of closed streams.
+// sendHeld checks the replies to multiplexed calls that the primary is holding back until the
+// backups or its journal have their entries. It queues those that may now be sent, and drops those
+// of closed streams. It is called when replication advances, the role or the lease changes, or a
+// stream closes.
 func (m *State) sendHeld() {
 	h := &m.held
 	needAcks := false
@@ -129,7 +132,8 @@ func (m *State) sendHeld() {
 	}
 	h.needAcks = needAcks
 
-	// Wake the senders that wait for the lease, once it is renewed or the primary role has ended.
+	// needLease has the streams whose queued replies could not be sent because the primary lease
+	// had expired. Wake their senders once it is renewed or the primary role has ended.
 	for cs := range h.needLease {
 		if cs.closed || !cs.m.isLeasePending() {
 			signal(cs.out.wake)

@@ -17,11 +17,14 @@ const predecessorTimeout = time.Second
 // A client does not wait between its one-way calls, so they can arrive out of order. id is the call
 // that must be ordered before the caller's.
 func (pr *Primary) awaitPredecessor(ctx context.Context, id orderstate.MessageID) error {
+	// Fresh means that the predecessor is not ordered yet, and still can be.
 	if pr.state.Classify(id, 0) != orderstate.Fresh {
 		return nil
 	}
 
-	pr.wakeSuccessor(id) // wake an earlier attempt of this call, which this one supersedes
+	// Register the channel that is closed when id is ordered. There is only one for each id, so
+	// first wake any earlier attempt of this call that is still waiting.
+	pr.wakeSuccessor(id)
 	wake := make(chan struct{})
 	pr.successors[id] = wake
 	timer := time.NewTimer(predecessorTimeout)

@@ -49,7 +49,17 @@ var errPending = errors.New("replica: the reply cannot be sent yet to the client
 // checkSend decides whether an output may be sent to its client now. Every reply and stream output
 // passes through it. It returns nil, errPending, or the rejection to send instead. The caller must
 // hold the member's mutex.
+//
+// A multiplexed reply is checked twice: as muxReply before it is queued, and as part of a muxBatch
+// when the queue is sent.
+//
+// A read may be stale if its session is detached at a backup. That backup would take over without
+// waiting for this client, and could accept writes that the read misses. A read round rules that
+// out: the primary sends the backups a number (o.round, or 0 if none), and each returns it only if
+// it has not taken over.
 func (o pendingOutput) checkSend(kind outputKind) error {
+	isRead := o.needsStable // for a unary reply
+
 	switch {
 	case o.Primary == nil || o.isOver():
 		return ErrNotPrimary
@@ -58,8 +68,8 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 		// they were queued.
 		return errPending
 	case o.round > 0 && o.mayBeStale():
-		return errPending // the round will show whether a backup has taken over
-	case kind == muxReply && o.needsStable && o.mayBeStale():
+		return errPending // the backups have yet to return the round
+	case kind == muxReply && isRead && o.mayBeStale():
 		return errRetryOrdered // as for an RPC, below
 	case kind == muxReply:
 		return nil // the lease is checked once per batch
@@ -73,17 +83,19 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 		// read a value that the successor has overwritten. If not, the lease will be renewed.
 		return errPending
 	case streams && !o.m.clients.hasFreshTick(o.session, now):
-		// Wait for a recent client heartbeat, from which the client measures the primary's lease.
+		// A stream output states the remaining lease relative to the client's last heartbeat
+		// (tick), so it needs a recent one.
 		return errPending
 	case kind == readOnlyOutput && !o.serving:
 		// A handover may already have committed, and its successor does not wait for the lease.
 		return errPending
 	case kind == readOnlyOutput && o.mayBeStale():
-		// A backup where the session is detached would take over without waiting for this client,
-		// which would then miss the new primary's writes.
+		// The output of a read-only stream waits for a read round, or until the session is
+		// attached.
 		return errPending
-	case kind == rpcReply && o.needsStable && o.mayBeStale():
-		// Make the client retry the read: a backup that it cannot reach could take over unnoticed.
+	case kind == rpcReply && isRead && o.mayBeStale():
+		// A unary read is retried with a log entry, and its reply then waits until that backup has
+		// acknowledged the entry.
 		return errRetryOrdered
 	}
 	return nil
@@ -122,17 +134,20 @@ func (o pendingOutput) isSafe() bool {
 	return !o.stable || o.m.Journal.IsDurable(o.k)
 }
 
-// isReplicated reports whether the backups have acknowledged enough for the output to be sent.
+// isReplicated reports whether the backups have acknowledged enough for the primary to send a reply
+// or a stream output. The output depends on the entries up to o.k, and o.stable means that its call
+// has the level Stable.
 func (o pendingOutput) isReplicated() bool {
-	// This replica is ending, and has not executed some entry as the backups do. The client would
-	// see a result that the next primary does not have.
+	// The incarnation is ending, and the executor has abandoned an entry that the backups execute
+	// in full. The client could see a result that the next primary does not have.
 	if o.m.Executor.Abandoned() {
 		return false
 	}
 
-	// If the primary crashes after the reply, its successor gets the missing entries from the
-	// clients. But it does not wait for a detached session, and no client can supply an opening, a
-	// command or a forwarded request. Unless the backups have those, the accepted result is lost.
+	// If the primary crashes after the reply, its successor collects missing entries from the
+	// clients. CanReply requires the backups to have what it could not collect: everything that a
+	// detached client has seen, and the entries that no client would resend, such as the opening of
+	// a session, a command or a stock client's request.
 	if !o.state.CanReply(o.session, o.k) {
 		return false
 	}
@@ -148,18 +163,22 @@ func (o pendingOutput) isReplicated() bool {
 		return true
 	}
 
-	// At Stable the entry must survive a crash of both the primary and the client. The output may
-	// leave early only if the client can wait for the backups' acknowledgements itself. It receives
-	// none for a read, while the primary collects them, or from a backup where it is detached.
-	// In those cases its call would stall, so the primary waits for the backups instead.
+	// At Stable the entry must survive a crash of both the primary and the client. The primary may
+	// still send the output now, if the backups acknowledge the entry to the client, which then
+	// waits for them itself. They do not for a read or another session's entry (needsStable), while
+	// a busy primary collects the acknowledgements (mayLackAcks), or if the session is detached.
 	return !o.needsStable && !o.mayLackAcks(o.k) && o.state.Attached(o.session)
 }
 
-// awaitSendable blocks until the output may be sent to the client (nil) or must be rejected (an
-// error). During the wait, req counts against its user's share. It is nil for a stream output.
+// awaitSendable blocks until a reply or a stream output may be sent to the client (nil) or must be
+// rejected (an error). req is the reply's request, whose memory stays charged to its caller during
+// the wait. It is nil for a stream output.
 func (o pendingOutput) awaitSendable(ctx context.Context, kind outputKind, req *Request) (decision error) {
 	decided := func() bool {
-		// A slow upload detaches its session for a second, which must not pause its live reads.
+		// A live read may be stale while its session is detached at a backup, which could take over
+		// without the client's knowledge. Waiting for the session to attach can take a second or
+		// more. So begin one read round (o.round is 0 until then), in which the backups confirm
+		// that they have not taken over.
 		if kind == readOnlyOutput && o.round == 0 && !o.isOver() && o.mayBeStale() {
 			o.round = o.beginRound()
 		}

@@ -93,11 +93,12 @@ func (cs *SessionStream) cancelReplies(callIDs []uint64) {
 	})
 }
 
-// takeReplies moves a batch of small replies and one chunk into the next message, with the order
-// entries that they depend on. It reports whether another message should follow at once.
+// takeReplies moves queued replies to multiplexed calls into the stream's next message, with the
+// order entries that they depend on. A large reply is sent one chunk per message, so that it does
+// not delay the small ones. It reports whether another message should follow at once.
 func (cs *SessionStream) takeReplies() (more bool) {
 	q := &cs.replies
-	q.polled = true
+	q.polled = true // shows checkReader that the client is still reading
 	if q.size == 0 {
 		return false
 	}

@@ -48,13 +48,21 @@ const (
 	requestDropped                     // abandoned by the caller; will never be ordered
 )
 
-// Admit waits until the primary is serving and has capacity for a call that holds bytes. h must
-// have passed wire.CheckRequest, and is rejected unless it names this primary's epoch. Admit
-// returns the order number of a duplicate request, whose reply is logged, or 0 for a new request.
-// claimed is the principal that the request names, or "".
+// Admit is the first step of a call or a stream message at the primary. It fills in r from the
+// header h, which must have passed wire.CheckRequest, and waits until the primary is serving and
+// has room for the request's bytes. claimed is the unverified principal that the request names, or
+// "".
+//
+// It returns 0 for a new request. For a retry of an ordered request, it returns the order number,
+// and the caller sends the logged reply.
+//
+// A server interceptor may repeat a call, so Admit can run again for r while its handler is
+// running. It therefore assigns the fields that the handler reads only if they change.
 func (m *State) Admit(
 	ctx context.Context, r *Request, h *wire.Header, claimed string, bytes int,
 ) (before orderstate.OrderNum, err error) {
+	// A reply states the remaining primary lease relative to its request's arrival. A message of an
+	// open stream (MidStream) needs no such time, because streams use the client's heartbeats.
 	received := time.Duration(0)
 	if !r.MidStream { // stream outputs measure the lease from the client's heartbeats instead
 		received = m.Clock()
@@ -66,7 +74,7 @@ func (m *State) Admit(
 		r.MessageID = id
 		r.AnsweredUpTo = answeredUpTo
 	}
-	r.free() // an interceptor may repeat the call
+	r.free() // the memory that an earlier Admit of r has charged
 	r.received = received
 	r.bytes = uint32(bytes)
 	r.connection = h.Connection
@@ -78,7 +86,8 @@ func (m *State) Admit(
 		return 0, err
 	}
 
-	// A one-way call must not overtake its predecessor, whose seqNum is h.After below its own.
+	// A one-way call must not overtake the client's previous one. h.After is the difference between
+	// their sequence numbers, or 0 if there is no call to wait for.
 	if h.After != 0 {
 		previous := orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum - orderstate.SeqNum(h.After)}
 		if err := pr.awaitPredecessor(ctx, previous); err != nil {
@@ -127,11 +136,13 @@ func (m *State) Reserve(
 	}, r.SeqNum != 0 && pr.isKnown(r), nil
 }
 
-// enter checks the request's epoch and token, charges it to its user, waits until the
-// primary is serving, and applies the order entries that the client reflects (FIG. 9).
+// enter performs the first steps of admission, which unary and streaming calls share. It checks the
+// epoch and the session's token in the header h, charges the request's memory to its caller, waits
+// until this replica serves as the primary, and applies the order entries that the client reflects
+// (FIG. 9). claimed is the unverified principal that the request names.
 func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed string) (*Primary, error) {
-	// What a client holds is valid only in its own epoch, because a takeover can reassign order
-	// numbers (the fencing rule).
+	// The order numbers in h are valid only in the epoch that the client has addressed, because a
+	// takeover can reassign them (the fencing rule).
 	if !m.isElected() || h.DestEpoch != m.role.epoch() {
 		return nil, ErrNotPrimary
 	}
@@ -143,13 +154,15 @@ func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed s
 	info := m.clients.known[h.Session]
 	info.setRelay(r.SeqNum, h.Relay)
 	if err := m.clients.admit(r, info, claimed); err != nil {
-		// The client takes a rejection to mean that its call had no effect. If another attempt may
-		// have run, it must retry instead, or its caller could repeat the write as a new call.
+		// The caller has too much memory in use. But err would tell it that the call had no effect,
+		// and it might then repeat the write as a new call. If another attempt may be executed,
+		// return ErrNotPrimary instead, after which the client retries with the same sequence
+		// number.
 		isWrite := r.SeqNum != 0
 		if isWrite && pr == nil {
-			return nil, ErrNotPrimary // the inherited log may have it
+			return nil, ErrNotPrimary // not serving yet: an earlier primary may have ordered it
 		}
-		if isWrite && pr.isKnown(r) {
+		if isWrite && pr.isKnown(r) { // another attempt is ordered or pending
 			return nil, ErrNotPrimary
 		}
 		return nil, err
@@ -173,19 +186,23 @@ func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed s
 	return pr, nil
 }
 
-// classify determines whether a request is new. If so, it waits for MinInSync and for log space.
+// classify determines for Admit whether a request is new (Fresh), already ordered (Duplicate),
+// finished by its client (Answered), or of an Unknown session. For a new write, it also waits until
+// the group can accept another entry.
 func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict, error) {
 	m := pr.m
 	p := pr.state
 	id := r.MessageID
 
-	// Another journal proves that this log has lost acknowledged writes. A read would miss them,
-	// and a write would fork the history (the rollback proof rule).
+	// A primary is refuted if another replica's journal has a stable entry that its own log lacks.
+	// A read would miss acknowledged writes, and a write would fork the history (the rollback proof
+	// rule).
 	if pr.refuted {
 		return 0, ErrNotPrimary
 	}
 
-	// A read gets no entry, so it is never a duplicate and needs no space in the log.
+	// A read has sequence number 0. It gets no entry, so it is never a duplicate and needs no space
+	// in the log.
 	if id.SeqNum == 0 {
 		if !p.History().Known(id.Session) || !pr.isEstablished(id.Session) {
 			return orderstate.Unknown, nil
@@ -194,13 +211,17 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 			return 0, err
 		}
 
-		// Below the floor, the round would wait for a failed member until the call's deadline.
+		// A backup where the session is detached could take over without this client's knowledge,
+		// which would make the read stale. A client that is itself a replicated group always stays
+		// detached, so its reply waits for a read round, in which the backups confirm that they
+		// have not taken over. Below the floor, fail now: the round would wait for a failed member.
 		r.needsRound = !r.streaming && m.clients.staysDetached(id.Session)
 		if r.needsRound {
 			return orderstate.Fresh, pr.Backups.floorError()
 		}
 
-		// checkSend would refuse the reply, and the retry would run the handler a second time.
+		// Any other detached client must retry the read with a log entry. Tell it now, rather than
+		// run the handler for a reply that checkSend would refuse.
 		if !r.streaming && (pendingOutput{Primary: pr, session: id.Session}).mayBeStale() {
 			return 0, errRetryOrdered
 		}
@@ -211,7 +232,9 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		return 0, err
 	}
 
-	// Admit one attempt of a write at a time, so that none is refused while another may yet run.
+	// Admit one attempt of a write at a time. The checks below could otherwise tell the client that
+	// its call had no effect, while another attempt is about to run. pr.arriving has the admitted
+	// attempts, each with a channel that is nil until a retry waits for it.
 	for {
 		v := p.Classify(id, r.AnsweredUpTo)
 		if v != orderstate.Fresh {
@@ -275,9 +298,11 @@ func (pr *Primary) finishArrival(id orderstate.MessageID) {
 // Admitted reports whether Admit has succeeded.
 func (r *Request) Admitted() bool { return r.primary != nil }
 
-// TakeTurn locks the request's keys and orders it (FIG. 7). On success the caller must run the turn
-// and call EndTurn, even if ctx ends, because the backups execute it too. rank is that of a call
-// that has waited for a change, or 0.
+// TakeTurn locks an admitted request's keys and orders it (FIG. 7). On success the caller must run
+// the turn and call EndTurn, even if ctx ends, because the backups execute it too.
+//
+// rank is 0, unless the call is being repeated after it has waited for a change of the state. It is
+// then the call's position among the waiting calls.
 func (r *Request) TakeTurn(ctx context.Context, rank uint64, origin executor.Origin) (*executor.Turn, error) {
 	t := r.primary.m.Executor.NewTurn(&r.Message)
 	t.SetOrigin(origin)
@@ -298,8 +323,8 @@ func (r *Request) TakeTurn(ctx context.Context, rank uint64, origin executor.Ori
 		}
 		t.Unlock()
 
-		// Do not shed a call that repeats an idempotency key: its caller would conclude that it was
-		// never executed.
+		// An overloaded primary sheds (rejects) calls that wait for their keys. Exempt one whose
+		// idempotency key was used before: its caller would conclude that it was never executed.
 		if !r.noShed && isShed(err) && t.IsRepeat() {
 			r.noShed = true
 			continue
@@ -353,8 +378,9 @@ func (m *State) MayRepeat(r *Request, claimed string, body *wire.Body) bool {
 	return a.Principal() != claimed || m.Executor.NewTurn(&orderstate.Message{Body: body}).IsRepeat()
 }
 
-// lock waits until t has its keys and can begin. It translates a failure into the error for the
-// client, which retries after ErrNotPrimary. The caller must not hold mu.
+// lock waits until the request's turn t has locked its keys and can begin. It translates a failure
+// into the error for the client, which retries after ErrNotPrimary. rank is the position of a call
+// that has already waited for a change of the state, or 0. The caller must not hold mu.
 func (r *Request) lock(ctx context.Context, t *executor.Turn, rank uint64) error {
 	arrival := r.arrival()
 	arrival.Rank = rank
@@ -371,7 +397,8 @@ func (r *Request) lock(ctx context.Context, t *executor.Turn, rank uint64) error
 	case r.primary.Ctx.Err() != nil:
 		return ErrNotPrimary
 	case isDeadlock(err) || isShed(err):
-		// These concern the call itself, so the client must not take them for a failover.
+		// The call would deadlock, or was rejected because of overload. The client must see that
+		// error, and not retry as after a failover.
 		return err
 	}
 	return ErrNotPrimary
@@ -407,31 +434,35 @@ func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
 	}
 }
 
-// order assigns the request its order number (FIG. 7) and begins t. It acquires mu.
+// order appends the request to the primary's log (FIG. 7) and begins its turn t, which has locked
+// its keys. That wait may have been long, so it first checks that the request may still be ordered.
+// It acquires mu.
 func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 	pr := r.primary
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 
-	// A handover may have begun while the request waited for its keys. The successor starts at the
-	// end of the log as it was offered, and would supersede a further entry.
+	// A handover may have begun. It fixes where the successor's epoch starts, so a further entry
+	// would be dropped.
 	if pr.isOver() || !pr.serving {
 		return ErrNotPrimary
 	}
 
-	// Likewise the last backup may have stopped, and the entry would prevent a final checkpoint.
+	// The primary may have promised a stopping backup that the log ends here. No backup would
+	// acknowledge a further entry, and the primary could not write its checkpoint when it stops.
 	if pr.hasLogEnded() {
 		return ErrNotPrimary
 	}
 
-	// Drop has promised that this attempt never runs, so the client may already have an error which
+	// The RPC has abandoned this attempt (see Drop), so the client may already have an error which
 	// implies that the call had no effect.
 	if r.stage == requestDropped {
 		return ErrNotPrimary
 	}
 
-	// The client and the backups discard their copies of a settled request. If the primary ordered
-	// it now and crashed, the successor's log would end before it, and lose the later writes too.
+	// A request is settled if its client has abandoned it, and the primary has promised not to
+	// order it. The client and the backups then discard their copies. If the primary ordered it now
+	// and crashed, the successor's log would end before it, and lose the later writes too.
 	if pr.isSettled(r.MessageID) {
 		return verdictError(orderstate.Answered)
 	}
@@ -447,15 +478,17 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		return err
 	}
 
-	// A call from an outbox must not overtake an earlier one that has failed and will be resent. If
-	// it is already in the log, a retryable answer would make the sender run it a second time.
+	// A call from an outbox is postponed if an earlier one has failed and will be resent: the reply
+	// asks the sender to resend this one too, which keeps their order. That applies only to a call
+	// that is not in the log (Fresh), or it would run twice.
 	if reply := t.Postponed(r.MessageID); reply != nil && pr.state.Classify(r.MessageID, 0) == orderstate.Fresh {
 		r.stage = requestDropped
 		pr.finishArrival(r.MessageID)
 		return PostponedError{reply}
 	}
 
-	// The decision on the quota is part of the entry, so that all replicas refuse the same writes.
+	// Record in the entry whether the state quota lets the turn grow the state, so that all
+	// replicas refuse the same writes.
 	pr.state.SetQuota(t.DecideQuota())
 	o, v, ch := pr.state.OrderWithTimeout(r.Message, now, timeoutMs)
 	push := ch.Push || r.stable
@@ -464,12 +497,16 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		r.stage = requestOrdered
 		t.Begin(o)
 		pr.m.clients.chargeLog(r.account.Load(), o.OrderNum, r.Size)
-		if !pr.m.Executor.HasTables() { // with tables a session can have many open turns, which outlast the log
+
+		// The request's memory is now charged as part of the log. With tables, keep its own charge
+		// too: a session can have many unfinished turns, which hold their requests after the log
+		// has dropped them.
+		if !pr.m.Executor.HasTables() {
 			r.free() // now charged to the log
 		}
 
-		// The client may not reach a backup where it is detached, and the reply waits until that
-		// backup has the request. Push is always set in that case.
+		// Send the request to the backups where its client is detached, because the reply waits
+		// until they have it. ch.Push is always set if there are any.
 		if ch.Push {
 			pr.Backups.sendToDetached(r.MessageID)
 		}
@@ -481,8 +518,9 @@ func (r *Request) order(t *executor.Turn, timeoutMs uint32) error {
 		pr.finishArrival(r.MessageID)
 	}
 
-	// A call at Stable waits for the backups and the journal, so neither may wait for a batch to
-	// fill. The multiplexed calls of one message share a push.
+	// A push sends the entry to the backups now, rather than in a batch. A call at Stable needs
+	// that, and a flush of the journal, because it waits for both. deferPush lets the multiplexed
+	// calls of one message share a push.
 	push = push && !pr.m.clients.bySession[r.Session].deferPush()
 	// A change of the stable point is signalled when the turn ends.
 	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})

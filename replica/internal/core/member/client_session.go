@@ -37,15 +37,18 @@ func (m *State) NewSessionStream(
 	}, nil
 }
 
-// Attach binds the stream to a new or existing session and queues the Welcome. It waits until the
-// session is open here, and rejects an unknown session. Detach must follow, even after an error.
+// Attach is called when a client opens its session stream to this replica. It binds the stream to
+// the client's session, and queues the Welcome message that confirms it. The primary opens a new
+// session with a log entry; any other replica waits for that entry. Detach must follow, even after
+// an error.
 func (cs *SessionStream) Attach(ctx context.Context) error {
 	m := cs.m
 	cl := &cs.m.clients
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// A client that cannot reach the primary is evidence for a pre-vote, even without a session.
+	// The client's first message may name a primary that it cannot reach (otherwise 0). If this
+	// backup suspects the primary too, wake it: the report may allow it to campaign.
 	cl.attached[cs] = struct{}{}
 	cs.recordUnreachable(cs.unreachablePrimary)
 	if m.suspicion != nil && cs.unreachablePrimary != 0 {
@@ -79,8 +82,9 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 			cs.session = s
 			return cl.welcome(ctx, cs, resumed)
 		case cs.session != 0 && wouldKnow:
-			// Waiting would not help. The epoch start in the Welcome lets the client tell an expiry
-			// from a failover that has lost its writes.
+			// This replica has the entry that would have opened the session, so waiting would not
+			// help. Still send a Welcome: it names the start of the epoch, from which the client
+			// can tell whether its session has expired or a failover has lost its writes.
 			cause := errSessionLost("understudy: session %d is unknown: it was never opened, or it expired", cs.session)
 			return &UnknownSessionError{cause,
 				&pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
@@ -124,12 +128,13 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 			continue
 		}
 
-		// This replica must wait for a primary's entry. If it has a fault and no primary, tell a
-		// new client the cause at once, rather than let it time out.
+		// This replica must wait for a primary to open the session. If it has no primary, and a
+		// fault that needs an operator, tell a new client the cause at once, rather than let it
+		// time out.
 		if err := m.faultError(); err != nil && cs.session == 0 && !m.upstream.isConnected() {
 			return err
 		}
-		if m.Clock()-began > cs.m.Timeouts().Reconcile() { // free the slot; the session may never be opened
+		if m.Clock()-began > cs.m.Timeouts().Reconcile() { // the session may never be opened
 			return cmp.Or(m.faultError(),
 				status.Error(codes.Unavailable, "understudy: this replica does not know the session yet"))
 		}
@@ -139,10 +144,15 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 	}
 }
 
-// welcome confirms the session to the client. The primary first waits until every in-sync backup
-// knows the session, so that no takeover can overlook it (the session tracking rule).
+// welcome is the last step of Attach. It makes cs the stream of its open session, and queues the
+// Welcome message, after which the client may send calls. resumed means that the client is
+// reconnecting to a session that it already had.
+//
+// The primary first waits until the entry that opened the session is stable, so that no takeover
+// can overlook the client (the session tracking rule). That entry's order number is the session's
+// number.
 func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool) error {
-	var fault error
+	var fault error // why this primary cannot serve without an operator
 	err := cl.m.awaitProgress(ctx, func() bool {
 		switch role := cl.m.role.(type) {
 		case *backup, *Takeover:
@@ -156,8 +166,9 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 				return false
 			}
 
-			// A failed member can keep an inherited opening unstable, which must not lock out a
-			// client that an earlier primary has welcomed.
+			// Do not wait again for a session that an earlier primary has confirmed. While a failed
+			// member is retained, its entry may not become stable in this epoch, and the client
+			// would be locked out.
 			if resumed && role.isEstablished(cs.session) {
 				return true
 			}
@@ -170,8 +181,8 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 		return err
 	}
 
-	// The session may have expired during the wait. One that must expire to free memory cannot
-	// escape that by reconnecting.
+	// The session may have expired during the wait. Or the primary may be about to expire it for
+	// holding too much memory (overShare), which the client must not escape by reconnecting.
 	if !cl.m.role.history().Known(cs.session) {
 		return errSessionLost("understudy: session %d expired before it was established", cs.session)
 	}
@@ -180,6 +191,8 @@ func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool)
 	}
 
 	token := cl.token(cs.session, cs.nonce)
+
+	// If the client is itself a replicated group, reject a stream from its deposed primary.
 	if err := cl.known[cs.session].fenceCaller(cs); err != nil {
 		return err
 	}
@@ -320,7 +333,8 @@ func (cl *clients) checkToken(h *wire.Header) error {
 	return nil
 }
 
-// Detach unregisters the stream after it has ended.
+// Detach unregisters a client's session stream after it has ended. The session stays open, so that
+// the client can reconnect until it times out.
 func (cs *SessionStream) Detach() {
 	m := cs.m
 	cl := &cs.m.clients
@@ -359,7 +373,8 @@ func (cs *SessionStream) Detach() {
 		// The client may have failed before its requests reached the backups.
 		role.Backups.pushSession(cs.session)
 	case *backup:
-		// A takeover by this backup could no longer ask the client for its entries.
+		// A takeover by this backup could no longer ask the client for its entries. Ask the primary
+		// to hold the client's replies until this backup has them.
 		role.detach(cs.session)
 	case *Takeover:
 		m.notify(changes{state: true}) // the takeover has a shorter timeout for disconnected clients

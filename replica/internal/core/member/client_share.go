@@ -92,15 +92,19 @@ func (cl *clients) admitCall(r *Request, a *admission.Account) error {
 	return a.Admit(int(r.bytes))
 }
 
-// accountOf returns the account for a call that claims a principal, which may be empty.
+// accountOf returns the account to which the memory of request r is charged when it is admitted.
+// info describes its session, and info.own is the session's own account. claimed is the principal
+// that the request names, or "".
 //
-// The claim is not verified yet. If it were trusted, a caller could use up the share of another
+// The claim is not verified yet. If it were trusted, a caller could use up the memory of another
 // principal by naming it.
 func (cl *clients) accountOf(r *Request, info *sessionInfo, claimed string) *admission.Account {
 	switch {
-	case info == nil: // the request is about to be rejected
+	case info == nil: // the session is unknown, so the request is about to be rejected
 		return cl.ownAccount(0)
 	case claimed == "" && r.SeqNum == 0, claimed == "" && r.streaming:
+		// A read or a stream. Stock clients share their entry replica's session, so each of their
+		// connections gets an account; one of them could otherwise use up the memory of all.
 		return cl.connectionAccount(info, r.connection)
 	case claimed == "":
 		return info.own
@@ -208,9 +212,12 @@ func (cl *clients) freeLog(k orderstate.OrderNum) {
 	}
 }
 
-// verify records that a call of session s comes from principal, and returns that one's account.
-// A session's only principal pays for it in place of the host, if it has room. The host pays for a
-// shared session, so that reclaiming from one principal does not end the calls of the others.
+// verify is called once the server has verified that a call of session s comes from principal. It
+// returns the account to which that principal's memory is charged.
+//
+// It also decides which account pays for the memory of the session itself (info.payer). At first
+// that is the client's host. An account that exceeds its limit can lose its sessions, so a
+// principal pays only for a session that no other principal has used.
 func (cl *clients) verify(s orderstate.Session, principal string) *admission.Account {
 	ledger := cl.m.Executor.Ledger
 	info := cl.known[s]
@@ -226,12 +233,13 @@ func (cl *clients) verify(s orderstate.Session, principal string) *admission.Acc
 
 	switch {
 	case info.payer == nil || info.forwarding:
-		// There is no charge to move yet, or the session belongs to a replica and not to its
-		// callers.
+		// No stream has attached the session yet, so there is no charge to move. Or it belongs to
+		// an entry replica, and not to the stock clients whose calls it carries.
 	case info.shared && info.payer != info.host:
 		// A second principal has appeared, so the first stops paying.
 		cl.setPayer(s, info, info.host)
 	case !info.shared && info.payer == info.host && a.Usage().Fits(info.bytes):
+		// The session's only principal has room, so it takes over the charge from the host.
 		cl.setPayer(s, info, a)
 	}
 	return a
@@ -315,9 +323,12 @@ func (cs *SessionStream) backlogLimit() int {
 	return max(a.BacklogLimit()-max(a.Queues.Bytes()-cs.out.size, 0), admission.Overhead)
 }
 
-// reclaimSession makes the primary expire a session, and returns how many bytes that will free. The
-// calls in progress would end with Unknown, so the client first gets time to read and acknowledge:
-// reclaimSession acts only if it is called again after Set.ClientAck.
+// reclaimSession is called repeatedly while memory is short and the account that pays for session s
+// exceeds its share. It makes the primary expire the session, and returns how many bytes that will
+// free.
+//
+// The session's calls would end with Unknown. So the first call only sets a deadline,
+// info.reclaimAt, until which the client can free memory by reading and acknowledging its replies.
 func (cl *clients) reclaimSession(s orderstate.Session, info *sessionInfo) (freed int) {
 	pr := cl.m.servingPrimary()
 	cs := cl.bySession[s]
@@ -327,16 +338,17 @@ func (cl *clients) reclaimSession(s orderstate.Session, info *sessionInfo) (free
 
 	switch now, grace := cl.m.runTime(), cl.m.Timeouts().ClientAck(); {
 	case info.reclaimAt == 0 || now > info.reclaimAt+2*grace:
-		// Start the client's time. A deadline that passed long ago is from an earlier shortage.
+		// There is no deadline yet, or it passed long ago and belongs to an earlier shortage.
 		info.reclaimAt = now + grace
 	case now >= info.reclaimAt:
-		pr.overShare[s] = true
+		pr.overShare[s] = true // expires the session, and keeps its client from reconnecting
 		if cs != nil {
 			cs.out.cancel(executor.ErrOverShare)
 		}
 	}
 
-	// Count the bytes even before the deadline, or the ledger would end other sessions for them.
+	// Report the bytes even before the deadline, or the caller would end further sessions to free
+	// the same amount.
 	freed = info.bytes + cl.m.Executor.ReplyBytes(s)
 	if cs != nil {
 		freed += cs.out.size

@@ -17,16 +17,20 @@ type clientBatch struct {
 	runs     []orderstate.Run     // order entries that the client forwards from the primary
 }
 
-// decodeClientBatch performs the checks that do not depend on the role. It does not need mu.
+// decodeClientBatch validates one message of a client's session stream, and returns the copies of
+// requests and the reflected order entries in it. assembler holds the chunks of an incomplete
+// request between messages. isLocal marks the stream on which a replica forwards calls to itself.
+// It does not need mu.
 func (cm *common) decodeClientBatch(
 	req *pb.AttachRequest, assembler *wire.Assembler, isLocal bool,
 ) (b clientBatch, err error) {
-	if req.GetHello() != nil {
+	if req.GetHello() != nil { // only the stream's first message has one, and it does not come here
 		return b, errors.New("duplicate hello")
 	}
 
-	// With a call epoch, the frames are multiplexed calls, which package frontend executes.
-	// Otherwise they are copies of requests for a backup's log, and may arrive in chunks.
+	// Each frame holds a request. If the client has set CallEpoch, they are multiplexed calls to
+	// that epoch's primary, which package frontend executes. Otherwise they are copies for a
+	// backup's log, and may arrive in chunks.
 	frames := req.GetFrames()
 	if req.GetCallEpoch() != 0 {
 		if err = cm.checkCalls(req, isLocal); err != nil {
@@ -80,8 +84,9 @@ func (cm *common) decodeClientBatch(
 	return b, nil
 }
 
-// Receive logs the requests in a client's message and applies its order entries (FIG. 10). Only the
-// stream's receiving goroutine may call it.
+// Receive processes one message of a client's session stream. It logs the copies of requests
+// (frames), and applies the order entries that the client reflects (FIG. 10). Only the stream's
+// receiving goroutine may call it.
 func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	m := cs.m
 	assembler := &cs.assembler
@@ -95,14 +100,17 @@ func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// gRPC can deliver a buffered message after Detach, and nothing would free its memory.
 	if cs.closed {
-		return errors.New("the stream has ended") // a message buffered by gRPC must not leak state
+		return errors.New("the stream has ended")
 	}
 	if !cs.bound {
 		return errors.New("client sent a message before the session was established")
 	}
 
-	// A call epoch marks multiplexed calls, which are acknowledged here but not logged.
+	// If CallEpoch is set, the frames are multiplexed calls, which package frontend executes. Only
+	// record their receipt.
 	if req.GetCallEpoch() != 0 {
 		if err := cs.recordCalls(cs.session, req.GetFrames()); err != nil {
 			return err
@@ -110,7 +118,10 @@ func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	}
 
 	cs.stable = cs.stable || b.stable
-	if cs.recordProgress(b.messages, assembler) { // duplicates must not postpone a fetch
+
+	// While a stream delivers new data, a backup waits for its missing requests rather than fetch
+	// them. Duplicates do not count, or a client could delay the fetch by repeating them.
+	if cs.recordProgress(b.messages, assembler) {
 		cs.lastFrameAt = m.Clock()
 		cs.fetchingSince = 0
 	}
@@ -127,8 +138,8 @@ func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	}
 	cs.discardFrames(req.GetDiscarded())
 
-	// Acknowledge a burst before the next periodic update, to show the client that its stream
-	// works.
+	// cs.frames is the highest sequence number received. It is acknowledged periodically, but at
+	// once after a burst, to show the client that its stream works.
 	if cs.frames-cs.framesAcked >= maxUnackedFrames {
 		signal(cs.out.wake)
 	}
@@ -138,6 +149,9 @@ func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	}
 
 	cs.handleControl(req)
+
+	// The client lists its open streaming calls, so that replicas can free the outputs of the
+	// others. The primary forwards the list, because the client may not reach every backup.
 	if pr := m.primary(); pr != nil && req.GetOpenStreams() != nil {
 		pr.Backups.forwardOpenStreams(cs.session)
 	}
@@ -153,7 +167,8 @@ func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 		cs.handleOrderRequest(w)
 	}
 
-	// Limit the work for frequent reports. sendPeriodicUpdate applies the one that is left over.
+	// A report of completed calls frees their logged replies. Apply at most one per interval, to
+	// limit the work; sendPeriodicUpdate applies the one that is left over.
 	if e := req.GetCompleted(); e != nil {
 		cs.completed = e
 		if cs.m.Clock()-cs.completedAt >= completedInterval {
@@ -163,7 +178,7 @@ func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 
 	cs.knownEpoch = max(cs.knownEpoch, orderstate.Epoch(req.GetKnownEpoch()))
 	cs.recordUnreachable(req.GetUnreachablePrimary())
-	if req.GetReceiving() {
+	if req.GetReceiving() { // the client is still reading replies, so its link is slow and not stalled
 		cs.recordReading()
 	}
 
@@ -177,13 +192,17 @@ func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 		cs.out.enqueue().ServesReads = pr != nil && pr.servesReads(cs.session)
 	}
 
+	// If this backup suspects the primary, the client may confirm that it cannot reach it either.
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
+
+	// Stream outputs are sent only while the client's last heartbeat (tick) is recent. record
+	// returns true if the previous one was too old, so outputs may be waiting.
 	if cs.ticks.record(req.GetTick(), cs.m.Clock()) && cs.hasStreamRPCs() {
-		cs.m.notify(changes{state: true}) // wake the stream outputs that wait for a recent client heartbeat
+		cs.m.notify(changes{state: true})
 	}
 
-	// A client acknowledges an epoch after it has sent all that it holds. A takeover can then stop
-	// waiting for it, and a backup can attach it.
+	// A client acknowledges an epoch after it has sent all requests and order entries that it
+	// holds. A takeover can then stop waiting for it, and a backup can attach it.
 	e := orderstate.Epoch(req.GetAcknowledgedEpoch())
 	if e <= cs.acknowledged {
 		return
@@ -432,8 +451,10 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 	}
 }
 
-// sendPeriodicUpdate acknowledges new frames, and sends an idle client the stable point so that it
-// can free its retry buffer.
+// sendPeriodicUpdate does the work for a session stream that is not urgent enough for a message of
+// its own after each call. It acknowledges the requests (frames) received since the last update.
+// The primary also sends the last stable order number, because the client keeps each request for a
+// retry until it learns that the entry is stable.
 func (cs *SessionStream) sendPeriodicUpdate() {
 	cs.applyCompleted()
 	cs.checkReader()
@@ -447,14 +468,18 @@ func (cs *SessionStream) sendPeriodicUpdate() {
 	}
 	cs.announceRelay(pr)
 
-	// Send the stable point only once, when it covers the client's last reply.
+	// cs.lastOrder is the entry of the client's last reply. Send nothing if the client already
+	// knows that it is stable, or if it is not stable yet.
 	if cs.stableSent >= cs.lastOrder || pr.state.Stable() < cs.lastOrder {
 		return
 	}
 
 	info := cs.m.clients.known[cs.session]
-	// A relayed client that is still active gets the stable point with its next reply instead.
-	if info == nil || info.relayFrom == 0 || cs.checkIdle(cs.m.Clock()) {
+
+	// A busy primary, which relays the client's requests, saves this message: the next reply has
+	// the same information. Send it only if that client has become idle.
+	isRelayed := info != nil && info.relayFrom != 0
+	if !isRelayed || cs.checkIdle(cs.m.Clock()) {
 		cs.sendStable(pr.state)
 	}
 }
@@ -485,35 +510,41 @@ func (cs *SessionStream) isReceiving() bool { return cs.inflow.SinceBulk() < tim
 // Ready returns a channel that is signalled when Next may have a message.
 func (cs *SessionStream) Ready() <-chan struct{} { return cs.out.wake }
 
-// Next dequeues the next message, or returns nil. Its runs and its small replies are each limited
-// to wire.ChunkSize.
+// Next returns the next message for the goroutine that sends on a client's session stream, or nil
+// if there is none. The message's runs and its small replies are each limited to wire.ChunkSize.
 func (cs *SessionStream) Next() *pb.AttachResponse {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
-	if !cs.bound || cs.closed {
+	if !cs.bound || cs.closed { // the stream has no session yet, or has ended
 		return nil
 	}
 
 	// Acknowledgements, order entries and replies are added only now, so that one message covers
 	// all that have accumulated.
-	if cs.frames > cs.framesAcked {
+	if cs.frames > cs.framesAcked { // requests have arrived since the last acknowledgement
 		cs.out.message().FramesUpTo = uint64(cs.frames)
 		cs.framesAcked = cs.frames
 	}
-	if pr := cs.m.primary(); pr != nil && cs.orderDue {
+	if pr := cs.m.primary(); pr != nil && cs.orderDue { // replies have left their order entries to this stream
 		cs.announce(pr.state.Multicast(cs.session, cs.announced, pr.state.Last(), nil))
 		cs.sendStable(pr.state)
 	}
 	cs.orderDue = false
 	moreReplies := cs.takeReplies()
 
-	// take frees the charge of the whole queue. remaining counts the bytes that stay queued, which
-	// are charged again below.
+	// take resets the queue's memory accounting to 0. remaining counts the bytes that stay queued,
+	// which are added back below.
 	remaining := cs.replies.size
 	out := cs.out.take()
-	cs.out.clearWake() // the additions above are in out; a wakeup for them would split the next batch
 
-	if woken := cs.waiters.TakeWoken(); woken != nil { // after clearWake: they signal without mu
+	// The additions above have signalled the sender, but are already in out. Withdraw the signal,
+	// or the sender would return at once for a needlessly small message.
+	cs.out.clearWake()
+
+	// Tell the client which of its calls that wait for a change of the state it should repeat.
+	// Those calls signal the sender without mu, so take them after clearWake, or a signal could be
+	// lost.
+	if woken := cs.waiters.TakeWoken(); woken != nil {
 		if out == nil {
 			out = new(pb.AttachResponse)
 		}

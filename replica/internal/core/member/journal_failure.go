@@ -73,13 +73,15 @@ func (m *State) ExecuteLastCopy(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// During a takeover, the end of the log is not determined yet.
+	// A replica without a log (h is nil) has nothing to save. During a takeover, the end of the log
+	// is not determined yet.
 	h := m.role.history()
 	if !m.refusesWrites || h == nil || m.takeover() != nil {
 		return errNotLastCopy
 	}
 
-	// A backup would otherwise wait for a primary's epoch start, which may never come.
+	// Make a backup execute now. It normally waits until a primary has announced where the epoch
+	// starts, but there may never be another primary.
 	if bk := m.backup(); bk != nil && !m.Quarantined() {
 		bk.replayEarly()
 	}

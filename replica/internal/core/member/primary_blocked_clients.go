@@ -76,17 +76,21 @@ func (pr *Primary) ProbeClients() (began time.Duration) {
 	return m.Clock()
 }
 
-// BetterReached compares the blocked clients with those that have answered ProbeClients, and the
-// given number of stock clients that reach the primary. It returns the backups to hand over to,
-// best first, or the reason not to. Both are nil if no client is known to be blocked.
+// BetterReached decides whether the primary should hand over because clients cannot reach it. It
+// returns the backups that report more blocked clients than the primary has clients that reach it,
+// best first, or the reason not to hand over. Both are nil if no client is known to be blocked.
+//
+// probed is when ProbeClients asked all clients to ping the primary. stock is the number of stock
+// clients that have recently called it.
 func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []string, err error) {
 	m := pr.m
 	tracker := pr.Backups.tracker
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// A client whose pings arrive may still receive no answers, so it counts only if it does not
-	// report that.
+	// Count the clients that have pinged since then, unless they report that no answers arrive.
+	// mayWitness excludes the sessions of entry replicas, which say nothing about the clients'
+	// network.
 	now := m.runTime()
 	reaching := stock
 	for _, cs := range m.clients.bySession {
@@ -100,12 +104,15 @@ func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []strin
 	case pr.isOver() || tracker.BlockedClients(now) == 0:
 		names = nil
 	case m.run.resumed != 0 && now < m.run.resumed+2*m.Timeouts().ClientAck():
-		names = nil // the reports may be about the pause, and their clients may still be reconnecting
+		// This process has just resumed from a long pause. The reports may be about that pause
+		// rather than the network, so give the clients time to reconnect.
+		names = nil
 	case len(names) == 0:
 		// A minority of clients with a bad network must not move the primary.
 		err = fmt.Errorf("replica: handover: at least as many clients reach the primary (%d)", reaching)
 	case now < pr.blocked.holdUntil:
-		// Clients that no primary can serve would cause endless handovers.
+		// This primary has itself just received a handover because of blocked clients. Clients that
+		// no primary can serve would otherwise cause endless handovers.
 		names = nil
 		err = errRecentHandover
 	}

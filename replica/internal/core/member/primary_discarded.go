@@ -33,14 +33,16 @@ func (pr *Primary) announceLoss(recorded uint64) {
 	pr.start.LostUpTo = m.announcedLoss
 }
 
-// recordDiscarded logs, before a new primary serves, that its state may differ from what
-// subscribers have received (the unique positions rule). It unlocks mu meanwhile.
+// recordDiscarded keeps topics from reusing the numbers of lost events (the unique positions rule).
+// If a subscriber has seen event 7 and the group loses it, the subscriber would skip a new event 7.
+// So before a new primary serves, it logs a bound, LostUpTo, above which new events are numbered.
+// It unlocks mu meanwhile.
 func (pr *Primary) recordDiscarded() error {
 	m := pr.m
 
-	// New events are numbered above LostUpTo, so that a subscriber cannot mistake one for a lost
-	// event that it has seen. Keep the bound of earlier epochs, and raise it if this one may have
-	// lost writes too.
+	// Keep the bound of earlier epochs. Raise it if this epoch may have lost writes too: an
+	// operator has promoted this replica despite its quarantine or has forced its recovery, or its
+	// takeover lacked a client or a complete journal.
 	d := &pb.Discarded{LostUpTo: m.announcedLoss}
 	if pr.isPromoted {
 		d.PromotedEpoch = uint64(pr.Epoch)
@@ -49,7 +51,9 @@ func (pr *Primary) recordDiscarded() error {
 		d.LostUpTo = max(d.LostUpTo, m.LostUpTo())
 	}
 
-	// A parked turn keeps the bound of its own entry, and only a promotion renumbers its events.
+	// A handler that began earlier and is parked, waiting for a side effect or a nested call, still
+	// uses the old bound. A promotion renumbers its events afterwards. Otherwise the primary can
+	// only warn.
 	raisesBound := d.LostUpTo > m.Executor.Discarded().GetLostUpTo()
 	if method := m.Executor.ParkedMethod(); method != "" && raisesBound && !pr.isPromoted {
 		m.Log.Warn("an unfinished call may give its events the numbers of lost ones", "method", method)

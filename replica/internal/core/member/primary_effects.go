@@ -21,14 +21,16 @@ func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 		return ErrNotPrimary
 	}
 
-	// The tracker must know of the wait, because the handler may block the snapshot of the very
-	// joiner that it waits for.
+	// Replicate the entries at once, and count the wait so that the membership tracker can break a
+	// deadlock: below the floor this handler waits for a joiner, whose snapshot may in turn wait
+	// for this handler to return.
 	b := pr.Backups
 	b.expedite(k)
 	b.waitingEffects++
 	defer func() { b.waitingEffects-- }()
 
-	// With a failed journal and no successor, entry k cannot become durable.
+	// refusesWrites means that the journal has failed and no other replica can take over. Entry k
+	// then cannot become durable, so stop waiting.
 	isLost := func() bool { return m.refusesWrites && !m.Journal.IsDurable(k) }
 	err := m.awaitReplication(ctx, func() bool {
 		if pr.isOver() || isLost() {
@@ -76,25 +78,27 @@ func (m *State) OrderCommand(
 	case pr == nil || pr.Ctx.Err() != nil || ctx.Err() != nil:
 		return ErrNotPrimary
 	case pr.isHoldingResults():
-		// A handover or a stop has fixed the end of the log.
+		// The primary has promised a successor or a stopping backup that the log ends here.
 		return executor.ErrPaused
 	}
 
-	// A step of the group's time takes effect first, so that its own entry has the new time.
+	// The command may move the group's time forward, to follow the replicas' wall clocks. Do that
+	// first, so that its own entry has the new time.
 	if step := executor.TimeStep(payload); step != 0 {
 		pr.stepTime(pr.state.Last()+1, step)
 	}
 	o, ch := pr.orderCommand(payload, pr.now())
 
-	// A move blocks its slots, which counts as their outage. The periodic samples could miss it,
-	// because a whole move can fit between two ticks.
+	// A shard command may block or unblock slots for a move. Clients cannot renew TTLs in a blocked
+	// slot, so that time counts as an outage, which earns a grace period. Record it now, because a
+	// whole move can fit between two periodic samples.
 	if executor.PeekCommand(payload).GetShard() != nil {
 		pr.sampleOutages()
 	}
 	apply(o.OrderNum)
 
-	// No client can give the backups a command, so send it now, or with the session's current
-	// batch.
+	// No client has a copy of a command, so push it to the backups now. If the session is in a
+	// batch of multiplexed calls, deferPush does so once at the end of the batch.
 	ch.Push = !m.clients.bySession[s].deferPush()
 	m.notify(changes{Changes: ch, executed: true})
 	return nil
@@ -146,9 +150,14 @@ func (b *Backups) expedite(k orderstate.OrderNum) {
 	}
 }
 
-// sendExpedited queues the messages of the expedited entries whose order the backup was sent.
+// sendExpedited sends a backup the requests and commands of the entries up to b.expedited. Those
+// entries must become stable quickly, for example because a side effect waits for them, and clients
+// delay their own copies to batch them. It is called after the order entries up to bs.sent have
+// been queued.
 func (b *Backups) sendExpedited(bs *BackupStream) {
 	p := b.pr.state
+
+	// Skip the entries that an earlier call has covered (bs.expedited), and the stable ones.
 	after := max(bs.expedited, p.Stable())
 	upTo := min(b.expedited, bs.sent)
 	if after >= upTo || bs.isJoining() { // a joiner receives all messages anyway

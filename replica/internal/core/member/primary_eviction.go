@@ -25,24 +25,28 @@ func (b *Backups) input() membership.Input {
 	}
 }
 
-// apply carries out the tracker's actions and wakes the waiters. It leaves Admit and Evict, which
-// write to the store, to its caller.
+// apply carries out the decisions of the membership tracker, which judges the primary's backups and
+// joiners but does no I/O. It leaves Admit and Evict, which write to the store, to its caller.
 func (b *Backups) apply(r membership.Result) {
 	m := b.m
 	for _, a := range r.Actions {
 		switch p, name := a.Peer, a.Peer.Member.String(); a.Kind {
 		case membership.Admit, membership.Evict:
 		case membership.Expel:
+			// This error makes the peer join again.
 			b.closeStream(p, errEvicted)
 		case membership.Reset:
+			// A retained member must reconnect, or campaign if it cannot.
 			b.closeStream(p, a.Cause)
 		case membership.Drop:
 			b.failedJoiner = p.Member.Name
 			m.Log.During(logs.JoinFailing).Warn("disconnected joiner", "joiner", name, "err", a.Cause)
 			b.closeStream(p, a.Cause)
 		case membership.Stream:
+			// A joiner has caught up, and is sent each new entry from now on.
 			b.catchUp(b.streamOf(p))
 		case membership.PermitPause:
+			// The next message tells the backup that it may pause for Snapshot or Restore.
 			signal(b.streamOf(p).out.wake)
 		case membership.Retain:
 			m.Log.During(logs.Outage).Warn(

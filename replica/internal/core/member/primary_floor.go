@@ -69,7 +69,8 @@ func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
 		return nil
 	}
 
-	// floorError is nil if only this replica's stop has raised the floor.
+	// A stopping primary raises its floor to two. floorError is nil if the group is below only that
+	// floor and not MinInSync. The call then waits, and the client retries it at the next primary.
 	if err := pr.Backups.floorError(); err != nil && !r.MidStream {
 		return err
 	}
@@ -125,13 +126,14 @@ func (m *State) recordSnapshotRequest(req *pb.FetchCheckpointRequest) {
 	m.role.peers().Get(joiner).RecordSnapshotRequest(m.runTime())
 }
 
-// Retain is called for a peer that has not answered Prepare in time. It lets the takeover continue
-// without the answer, but keeps the peer in-sync, if an eviction would leave too few replicas or
-// the group may need the peer's journal.
+// Retain is called for a peer that has not answered Prepare, the request with which a takeover
+// announces its epoch and collects the peer's log. If an eviction would leave too few replicas, or
+// the group may need the peer's journal, Retain keeps the peer in-sync and lets the takeover
+// continue without the answer.
 //
-// If it returns true, the caller must keep sending Prepare, so that the peer keeps its state when
-// it returns. Otherwise the caller evicts the peer, or leaves that to the primary if the takeover
-// has finished.
+// If it returns true, the caller must keep sending Prepare: a peer that returns can keep its state
+// only by answering it. Otherwise the caller evicts the peer, or leaves that to the primary if the
+// takeover has finished.
 func (t *Takeover) Retain(other election.Member) bool {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
@@ -142,8 +144,8 @@ func (t *Takeover) Retain(other election.Member) bool {
 		// The peer was evicted or replaced, or this replica has acknowledged a later epoch.
 		return false
 	case t.isOver():
-		// This replica is now the primary. With a floor above one it may retain the peer too, and
-		// the peer cannot resume until a Prepare has brought it into the epoch.
+		// The takeover has finished, so the primary now decides whether to evict the peer. With a
+		// floor above one it may retain it, so keep sending Prepare until the peer has answered.
 		return t.m.floor().Size() > 1 && !p.HasAcknowledgedEpoch()
 	case p.IsRetained():
 		return true

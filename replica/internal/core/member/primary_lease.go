@@ -8,30 +8,36 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
 )
 
-// Confirm renews the lease from start, the beginning of a read of the store that named this
-// primary. It returns false if the primary's trust in the store has lapsed and peersPolled is not
-// set.
+// Confirm is called after a read of the store has named this replica as the primary. It renews the
+// primary lease from start, the time at which the read began.
+//
+// After a long time without a successful read, one read is not enough, and Confirm returns false.
+// The caller must then ask the peers whether they know a later epoch, and if none does, call it
+// again with peersPolled set.
 func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 
-	// During the lapse a successor may have been elected, and a restore of the store may have
-	// erased that. If this read alone renewed the lease, two primaries would serve.
+	// While this primary could not read the store, a successor may have been elected, and the store
+	// may then have been restored from an older backup. If this read alone renewed the lease, two
+	// primaries would serve.
 	now := pr.m.Clock()
 	if !pr.lease.TrustsStore(now) && !peersPolled {
 		return false
 	}
 
-	// A routine renewal wakes nobody. Replies wait only if the lease has expired. Changes of the
-	// record, such as evictions, wait only if the last read is too old and the group is not steady.
-	awaited := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
+	// Wake only what may be waiting for this read. Replies wait if the lease has expired. Changes
+	// of the record, such as evictions, wait if the previous read is too old (ConfirmedFor). None
+	// is pending while the group is steady, which means that all its backups are in-sync and
+	// healthy.
+	changesMayWait := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Confirm(start)
-	if awaited || expired {
+	if changesMayWait || expired {
 		pr.m.notify(changes{state: true})
 	}
-	if awaited {
-		signal(pr.Backups.Departures)
+	if changesMayWait {
+		signal(pr.Backups.Departures) // wakes the loop that evicts members
 	}
 	return true
 }

@@ -45,23 +45,26 @@ func (pr *Primary) countBatch(r orderstate.Run) {
 	clear(pr.load.batch)
 }
 
-// updateMode switches to the mode that suits the load.
+// updateMode selects the primary's mode from its load. The mode determines whether clients
+// multiplex their calls, and whether the primary relays requests and collects acknowledgements. It
+// is called for each call, and periodically.
 func (pr *Primary) updateMode(now time.Duration) {
 	l := &pr.load
 	current := l.meter.Load(now)
-	if assumed := pr.m.AssumedLoad; assumed != nil {
+	if assumed := pr.m.AssumedLoad; assumed != nil { // set only in tests
 		current = load.Steady(assumed())
 	}
 	l.mode = l.mode.Next(current)
 
-	// Under high load at Stable, the backups acknowledge once to the primary, and not to each
-	// client. A switch applies only to later entries, because the clients of replies that were
-	// already sent are still waiting for the backups.
+	// At Stable, backups normally acknowledge each entry to its client. Under high load the primary
+	// collects the acknowledgements instead, for the entries in (collectAfter, collectUpTo]. That
+	// range opens and closes at the current end of the log, because the clients of earlier replies
+	// are still waiting for the backups.
 	switch collects := l.mode.CollectsAcks() && pr.m.level() == understudy.Stable; {
 	case collects && !pr.collectsAcks():
 		l.collectAfter = pr.state.Last()
 		l.collectUpTo = math.MaxUint64
-		pr.m.wakeBackups() // to request the acknowledgements of earlier entries; see requestCopies
+		pr.m.wakeBackups() // replies to earlier entries now wait for acknowledgements too
 	case !collects && pr.collectsAcks():
 		l.collectUpTo = pr.state.Last()
 	}

@@ -35,24 +35,30 @@ func (b *Backups) wantsQuorum() bool {
 	return isDemanded && b.tracker.SkipsSlowestDisk(b.m.floor())
 }
 
-// updateQuorum advances the quorum point, and wakes everything that waits for it.
+// updateQuorum advances the quorum point, and wakes everything that waits for it. The primary calls
+// it after a backup's acknowledgement, and after a write of its own journal.
 func (b *Backups) updateQuorum() {
 	tr := b.tracker
 	f := b.m.floor()
-	if !f.JournalsMayLag { // replies wait for the stable point
+
+	// Only some settings let a reply skip the slowest disk. With any other, replies wait until
+	// their entries are stable.
+	if !f.JournalsMayLag {
 		return
 	}
 
 	before := tr.Quorum()
 	tr.UpdateQuorum(f, b.m.runTime())
 
-	// An eviction may be waiting until enough other disks have the log.
+	// A failed member is evicted only once enough other disks have the acknowledged entries. Wake
+	// the loop that evicts members, so that it checks again.
 	if tr.AwaitsCopies() {
 		signal(b.Departures)
 	}
 
-	// Notify a client only if the new point covers another of its replies, and forget it once all
-	// are covered.
+	// Each of these clients has received replies for entries from k.first to k.last, and waits for
+	// the quorum point to accept them. Notify it only if the new point reaches that range, and
+	// forget it once the whole range is covered.
 	advanced := tr.Quorum() > before
 	for cs, k := range b.quorumWaiters {
 		if advanced && k.first <= tr.Quorum() {

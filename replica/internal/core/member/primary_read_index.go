@@ -7,15 +7,21 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// readIndex waits until the entries ordered so far are committed and a new [orderstate.ReadRound]
-// is confirmed, and returns the last committed entry (the read index rule). It acquires mu.
+// readIndex makes a read that an entry replica has forwarded linearizable, as in Raft (the read
+// index rule). It waits until the entries ordered so far are committed, and until the backups have
+// confirmed that this replica is still the primary. They do so by returning a new number, the read
+// round.
+//
+// It returns the last committed entry. midStream marks a read of a stream that is already open. It
+// acquires mu.
 func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowledgement, error) {
 	m := pr.m
 	p := pr.state
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// Below the floor, the round would wait for a failed member. Only an open stream accepts that.
+	// Below the floor, the round would wait for a failed member. Refuse a new call, but let an open
+	// stream wait rather than end it.
 	if err := pr.Backups.floorError(); err != nil && !midStream {
 		return nil, err
 	}
@@ -33,9 +39,9 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 		}
 	}
 
-	// A takeover does not wait for forwarding sessions, so a successor can acknowledge writes
-	// during this primary's lease. The read would miss them. A backup that returns the round had
-	// not taken over when the read arrived.
+	// The primary lease is not enough here. A takeover does not wait for the sessions of entry
+	// replicas, so a successor can acknowledge writes before the lease ends, and the read would
+	// miss them. A backup that returns the round had not taken over when the read arrived.
 	err := m.awaitBackups(ctx, func() bool { return pr.isOver() || pr.confirmedRound() >= round })
 	if err != nil || pr.isOver() {
 		return nil, WaitError(ctx)

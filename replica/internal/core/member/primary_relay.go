@@ -9,8 +9,12 @@ import (
 // The clients of a busy primary send their requests only to it, and it relays them to the backups
 // together with their order. This saves each client one write for each backup.
 
-// setRelay records whether the primary must forward request q to the backups. If the client sent q
-// to them itself, it also sent all earlier requests, so those need no forwarding either.
+// setRelay is called when the session's request q reaches the primary. relay means that the client
+// has not sent it to the backups, so the primary must.
+//
+// One boundary records that for all requests: the primary relays those from s.relayFrom on, or none
+// if that is 0. This suffices because a client that sends q to the backups has also sent them all
+// earlier requests.
 func (s *sessionInfo) setRelay(q orderstate.SeqNum, relay bool) {
 	if s == nil || q == 0 { // an unknown session, or a read, which the backups do not need
 		return

@@ -42,22 +42,24 @@ type StreamAborts struct {
 	Join    bool
 }
 
-// Due returns the calls to abort now.
+// Due returns the streaming calls that the primary should abort now because their clients have
+// closed them or disappeared. It sets due.Join if the streams that block a snapshot must be aborted
+// too. The primary calls it periodically.
 func (r *StreamReaper) Due() (due StreamAborts) {
 	m := r.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// A client's heartbeat (tick) ages in elapsed time, because stream leases are relative to it.
-	// Timeouts use the run time, which excludes pauses of this process, so that a pause does not
-	// make healthy clients look silent.
+	// A client with streams sends heartbeats (ticks), whose age is measured in elapsed time. The
+	// timeouts below use the run time, which excludes pauses of this process, so that a pause does
+	// not make healthy clients look silent.
 	elapsed := m.Clock()
 	now := m.runTimeAt(elapsed)
-	if !r.pr.serving || now-r.lastCheck < PollInterval { // there may be thousands of sessions
+	if !r.pr.serving || now-r.lastCheck < PollInterval { // limit the scans of thousands of sessions
 		return due
 	}
 	r.lastCheck = now
-	clear(r.queued)
+	clear(r.queued) // lets abortSoon queue its calls again
 
 	// Skip a call whose abort already waits for its key, or each check would order another.
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
@@ -94,8 +96,10 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	// replica from joining indefinitely.
 	switch {
 	case m.blockedSnapshots == 0 && !r.pr.Backups.wantsBarrier():
+		// No snapshot is blocked, here or at a backup.
 		r.blockedSince = 0
 	case r.blockedSince == 0:
+		// A snapshot has become blocked since the last check.
 		r.blockedSince = now
 	case now-r.blockedSince > streamDrainTimeout,
 		r.pr.Backups.belowFloor(): // no call can finish until the joiner is in-sync
@@ -161,11 +165,16 @@ func (r *StreamReaper) isAborting(id orderstate.MessageID) bool {
 // IsEmpty reports whether there is nothing to abort.
 func (d StreamAborts) IsEmpty() bool { return len(d.Calls)+len(d.Evicted) == 0 && !d.Join }
 
-// Abort orders the aborts, followed by a checkpoint barrier if due.Join. Each handler finishes its
-// cleanup before the next abort is ordered, because a backup executes the entries in that order.
-// With tables, spawn starts a goroutine for each abort, so that a busy key delays no other.
+// Abort ends streaming calls on all replicas, by ordering an abort entry for each: due.Calls, whose
+// clients are gone, and due.Evicted, whose callers hold too much memory.
+//
+// due.Join means that a joiner needs a snapshot, which cannot hold streams that are not resumable.
+// Abort then ends all of those too, and orders a barrier: an entry at which none is open.
 func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 	pr := r.pr
+
+	// With tables, an abort locks only its stream's key. spawn starts a goroutine for each, so that
+	// a busy key delays no other.
 	if pr.m.Executor.HasTables() && !due.Join {
 		for _, id := range due.Calls {
 			spawn(func() { r.abortKeyed(pr.Ctx, id, orderstate.CallerGone) })
@@ -176,8 +185,10 @@ func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 		return
 	}
 
-	// Lock the whole state, which keeps new streams from opening before the barrier. Errors need no
-	// handling, because the next check, here or at a successor, finds the remaining calls.
+	// Otherwise lock the whole state, which also keeps new streams from opening before the barrier.
+	// Each handler finishes its cleanup before the next abort is ordered, as it will at a backup.
+	// Errors need no handling: the next periodic check, here or at a successor, finds the remaining
+	// calls.
 	all := pr.m.Executor.NewControlTurn(orderstate.Barrier)
 	defer all.Unlock()
 	if all.Lock(pr.Ctx, pr.Ctx) != nil || r.abortEach(due.Calls, orderstate.CallerGone) != nil ||

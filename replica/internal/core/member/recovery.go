@@ -74,8 +74,9 @@ func NewRecovery(
 
 var errJournalGap = errors.New("replica: the peer's journal does not continue the local journal")
 
-// ReplayRecord adds the entries of a journal record to the log in memory, without executing them.
-// The record is from the replica's own journal or, through AddPeerRecord, from a peer's.
+// ReplayRecord adds the entries of a journal record to the log in memory, without executing them. A
+// restarting replica calls it for each record of its own journal. If it then joins a running group,
+// it may continue with a peer's records, for the entries that it has missed.
 func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	entries, err := record.Open(rec.m.seal)
 	if err != nil {
@@ -83,16 +84,17 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	}
 	order := entries.Order
 
-	// Restore what the replica had seen of the store, so that it still detects a rollback of etcd.
-	// A group that has replaced the journal's may use another store, with unrelated revisions.
+	// Restore the newest revision of etcd that the replica had seen, so that it still detects a
+	// rollback of etcd. Skip that if etcd now holds another group than the journal's, because their
+	// revisions may be unrelated.
 	if record.GetStoreVersion() != nil && rec.view.Group.ID == rec.group {
 		rec.m.recoverStoreVersion(rec.group, record.GetStoreVersion())
 	}
 
-	// A peer's first entries must include the last local one, which Replay then compares. The local
-	// log could otherwise end in entries that a takeover has superseded, and this replica would
-	// diverge.
-	needsOverlap := rec.localLast != 0 && !rec.overlaps // localLast is 0 until BeginPeerRecords
+	// The peer's first entries must include the last one of the local journal, so that Replay can
+	// compare the two. The local log could otherwise end in entries that a later primary has
+	// dropped, and this replica would diverge.
+	needsOverlap := rec.localLast != 0 && !rec.overlaps // localLast is 0 while the local journal is read
 	if len(order) > 0 && needsOverlap {
 		if order[0].OrderNum > rec.localLast || order[len(order)-1].OrderNum < rec.localLast {
 			return errJournalGap
@@ -112,14 +114,14 @@ func (rec *Recovery) ReplayRecord(record wal.Record) error {
 	}
 	rec.checkVersion(record.GetVersion(), order)
 
-	// Verify compares that execution with the original checksums, up to the last recovered entry.
+	// Keep the checksums of the entries' original output, against which that execution is verified.
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
 	rec.m.storeChecksums(record.GetChecksums(), rec.Last())
 	rec.m.recovered.Store(uint64(rec.Last()))
 
-	// A long local log need not fit in memory, because Prefix.Feed reads it again. A peer's records
-	// are read only once, so checkJoinable limits their size instead.
+	// A long local log need not fit in memory: trimLog drops older stable entries, which are read
+	// from disk again for their execution. A peer's records are read only once, so they must stay.
 	if !rec.fromPeer {
 		rec.trimLog(orderstate.OrderNum(record.GetStable()))
 	}
@@ -265,9 +267,12 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 // record promises synced journals and this one is not stale.
 func (bk *backup) mayBeIncomplete() bool { return bk.mayLackWrites(bk.isBehind()) }
 
-// mayLackWrites implements mayBeIncomplete. behind means that a peer's longer log counts as
-// evidence that this journal is stale.
+// mayLackWrites reports whether this backup has restarted from a journal that may lack acknowledged
+// writes, and has not caught up with a primary since. Its takeover must then wait for the journals
+// of all in-sync peers.
 func (bk *backup) mayLackWrites(behind bool) bool {
+	// The journal may be an old copy if its files were copied, if the caller knows of a peer with a
+	// longer log (behind), or if another journal has a stable entry that this one lacks (refuted).
 	stale := bk.staleness.Copied || behind || bk.isRefuted()
 	synced := bk.m.Journal.SurvivesPowerLoss() && bk.m.view.Group.HasSyncedJournals()
 

@@ -50,8 +50,12 @@ func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 	rec.Prefix.size += before - h.Logged()
 }
 
-// Feed passes the entries of the prefix to the executor as fast as that takes them. records must be
-// those from which the log was recovered. Feed returns nil when they are no longer needed.
+// Feed reads the prefix from the journal, and passes its entries to the executor in batches. The
+// prefix is the first part of a recovered log that was too long to keep in memory: the entries
+// after p.after, up to p.last. records must be those from which the log was recovered.
+//
+// Feed returns nil after the last entry, or as soon as the prefix is no longer needed, because the
+// incarnation has ended or a newer checkpoint has replaced (dropped) it.
 func (p *Prefix) Feed(records iter.Seq2[wal.Record, error]) error {
 	var batch []executor.Entry
 	next := p.after + 1

@@ -12,36 +12,40 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 )
 
-// schemaFor returns the record against which a backup must check its release. For a joiner it has
-// the declarations of the other backups too, which during an upgrade may exceed the primary's.
-//
-// Only a joiner learns which tables have rows. An in-sync backup that lacks such a table is
-// quarantined instead, because its acknowledgements may be needed.
+// schemaFor returns the schema record that the primary sends to a backup or a joiner when it
+// connects. The peer checks its release against it, so that it does not execute a log whose tables,
+// methods or migrations it lacks.
 func (pr *Primary) schemaFor(bs *BackupStream) *pb.Schema {
 	record := pr.m.Executor.Schema()
-	if !pr.served { // the state may be outdated
+
+	// Until this primary has served, it may not have executed its whole log, and its record may be
+	// outdated. Use only the declarations of its release then.
+	if !pr.served {
 		record = nil
 	}
 
-	// Include a migration that is announced but not logged yet, or a release that lacks it could
-	// connect in between.
+	// pr.starting is a migration that all replicas were found to declare. Include it even before it
+	// is logged, or a replica whose release lacks it could connect in between.
 	if name := pr.starting.GetName(); name != "" && schema.FindMigration(record, name) == nil {
 		record = schema.Apply(record, &pb.SchemaUpdate{Migration: pr.starting})
 	}
 
+	// The stricter checks below apply only to a joiner. The group may need the acknowledgements of
+	// an in-sync backup, so one that lacks a table is quarantined rather than refused.
 	all := schema.Merge(record, pr.m.Release)
 	if !bs.isJoining() {
 		return all
 	}
 
+	// During an upgrade, the other backups may already declare more than the primary.
 	for _, other := range pr.Backups.streams {
 		if other.peer.IsMember() {
 			all = schema.Extend(all, other.release)
 		}
 	}
 
-	// Mark what the joiner must not change: the keys of some methods, and the tables that have
-	// rows.
+	// Mark the methods whose keys the joiner must not change, and the tables that it must declare
+	// because they have rows.
 	return schema.MarkRows(schema.FixKeys(all, bs.release, pr.canChangeKeys), func(table string) bool {
 		return slices.ContainsFunc(record.GetTables(), func(t *pb.TableSchema) bool {
 			return t.GetName() == table && t.GetHasRows()

@@ -128,32 +128,37 @@ type signals struct {
 	journal    chan struct{} // capacity 1; see JournalDue
 }
 
-// notify schedules the writes and messages that follow from a change, and wakes the waiters.
+// notify must follow every change of the protocol state, with mu held. ch describes the change.
+// notify schedules the journal writes and the messages that follow from it, and wakes the waiters.
 func (m *State) notify(ch changes) {
 	pr := m.primary()
 
-	// Once the incarnation has ended, Close writes the rest of the log.
+	// A primary without backups has the only copy of its entries, so it writes them at once rather
+	// than in batches. Once the incarnation has ended, Close writes the rest of the log.
 	if m.Journal.Enabled() && m.ctx.Err() == nil {
 		m.scheduleJournal(pr != nil && !pr.peers().HasMembers())
 	}
 
+	// A backup acknowledges new entries, and fetches the requests that are missing.
 	logChanged := ch.Appended > 0 || ch.Missing
 	if bk := m.role.asBackup(); bk != nil && logChanged {
 		bk.handleLogGrowth(ch.Changes)
 	}
 
-	// Any change may have made room in a joiner's log for more of its spool.
+	// A joiner buffers the primary's messages until its log has room for them, which any change may
+	// have made.
 	if bk := m.backup(); bk != nil && bk.catchingUp && m.upstream != nil {
 		signal(m.upstream.replayDue)
 	}
 
-	// A client at Stable waits for every required backup. With an outdated set, it would keep
-	// waiting for one that was evicted.
+	// Send the clients a changed required set. A client at Stable would otherwise keep waiting for
+	// the acknowledgement of a backup that was evicted.
 	if ch.Required && pr != nil {
 		pr.broadcastRequired()
 	}
 
-	// Admission reads the budget, and would otherwise delay calls for memory that is free again.
+	// Drop the entries that are now both executed and stable, and publish the memory usage. New
+	// calls would otherwise wait for memory that is no longer needed.
 	if ch.executed || ch.Stable || ch.compactable {
 		m.compactLog()
 	}
@@ -162,8 +167,8 @@ func (m *State) notify(ch changes) {
 	if pr != nil {
 		pr.scheduleMessages(ch)
 
-		// StartServing or a handover may be waiting for the backups. The former listens only for
-		// changes of state, so the group would stay unavailable although the backups are ready.
+		// A new primary waits in StartServing until the backups have its log, and only ch.state
+		// wakes it. Without this, the group would stay unavailable although the backups are ready.
 		backupsAdvanced := ch.Stable || ch.Ready
 		if backupsAdvanced && !pr.serving {
 			ch.state = true
@@ -172,7 +177,7 @@ func (m *State) notify(ch changes) {
 
 	m.signalWaiters(ch)
 	if ch.state && pr != nil {
-		pr.signalDepartures()
+		pr.signalDepartures() // a backup that has announced its stop is evicted promptly
 	}
 }
 
@@ -200,6 +205,11 @@ func (pr *Primary) scheduleMessages(ch changes) {
 }
 
 // signalWaiters resumes the goroutines and the held replies that a change may have unblocked.
+//
+// Each kind of waiter has its own channel, so that frequent changes wake few goroutines. work wakes
+// the goroutine that executes the log. progress wakes those that wait for execution or replication,
+// and replicated those that wait only for replication. changed announces rare events (ch.state),
+// such as a new role, lease or member.
 func (m *State) signalWaiters(ch changes) {
 	if ch.runnable || ch.Appended > 0 {
 		signal(m.signals.work)
@@ -215,7 +225,7 @@ func (m *State) signalWaiters(ch changes) {
 	}
 
 	backupsChanged := replicated || ch.Required
-	if m.signals.replicated != nil && backupsChanged {
+	if m.signals.replicated != nil && backupsChanged { // nil until a waiter creates it
 		close(m.signals.replicated)
 		m.signals.replicated = nil
 	}
@@ -301,18 +311,20 @@ func (m *State) awaitBackups(ctx context.Context, cond func() bool) error {
 	return nil
 }
 
-// requestCopies flushes the journal and, if acks is set, wakes the senders that request the
-// backups' acknowledgements. It omits what the next SendNull does anyway.
+// requestCopies is called when something begins to wait for entries to be stored. Writes and
+// acknowledgements are normally batched. It flushes the journal now and, if acks is set, makes the
+// primary ask the backups to acknowledge at once.
 func (m *State) requestCopies(acks bool) {
 	pr := m.primary()
 
-	// The senders request acknowledgements by themselves if the whole log is expedited, or while
-	// the primary collects them for the clients. Waking them would only add messages.
+	// The primary asks anyway if all entries are already marked as urgent (expedited), or while it
+	// collects the acknowledgements in place of the clients. Asking again would only add messages.
 	if acks && pr != nil && pr.Backups.expedited < pr.state.Last() && !pr.collectsAcks() {
 		m.wakeBackups()
 	}
 
-	// With flushPending, SendNull flushes after it has started the backups' slower writes.
+	// flushPending means that SendNull is about to send the entries to the backups, and then flush.
+	// Keep that order, because the backups' writes take longer.
 	if pr == nil || !pr.Backups.flushPending {
 		m.flushJournal()
 	}

@@ -80,8 +80,9 @@ func (m *State) transferStatus() *Transfer {
 		return nil
 	}
 
-	// A joiner becomes a backup once it has restored its checkpoint. Until then bk is nil, and its
-	// backlog begins where its spool does.
+	// The backlog is the entries between done and the last one that the primary has executed
+	// (lag.head). Until the joiner has restored its checkpoint, bk is nil, and the backlog begins
+	// with the spool, in which the joiner buffers the primary's messages.
 	done := u.spooled.base
 	if bk != nil {
 		done = m.stateOrderNum(m.standby)
@@ -90,11 +91,11 @@ func (m *State) transferStatus() *Transfer {
 
 	// If no case applies, the phase is TransferFetching.
 	switch {
-	case bk == nil && m.isPaused():
+	case bk == nil && m.isPaused(): // the service's Restore is running
 		t.Phase = TransferRestoring
 	case bk != nil && bk.catchingUp:
 		t.Phase = TransferReplaying
-	case bk != nil:
+	case bk != nil: // it has caught up, and waits to be added to the in-sync set
 		t.Phase = TransferAdmitting
 	}
 	return t
@@ -204,7 +205,8 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 	defer m.mu.Unlock()
 
 	// Faults of any role come first, because the reasons further below may be only their symptoms.
-	// A stale store alone is no reason: the group can keep serving on the backups' echoes.
+	// m.ctx ends with the incarnation. Stale data in the store (storeErr) is no reason by itself,
+	// because the backups' heartbeats can keep renewing the primary lease.
 	switch {
 	case m.diskHangs && m.ctx.Err() == nil:
 		return "its journal has failed: the disk hangs; it keeps its state in memory until the disk responds " +
@@ -217,13 +219,17 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 		return "it is rejoining the group or stopping", !m.role.wasInSync()
 	}
 
-	// A replica that is being promoted still has a reason for its quarantine, so check this first.
+	// An operator may be promoting this quarantined replica to primary. Report what that waits for,
+	// rather than the quarantine.
 	if err := m.promotionDelay(); err != nil {
 		return err.Error(), false
 	}
 	if reason := m.Quarantine.Reason(); reason != "" {
 		return "it is quarantined: " + reason, !m.role.wasInSync()
 	}
+
+	// Another replica's journal proves that this log lacks acknowledged writes, and no in-sync peer
+	// can supply them.
 	if p := m.unobtainableProof(); !p.IsZero() {
 		return "it is " + describeProof(p) + "; " + ProofRemedy, false
 	}
@@ -241,11 +247,12 @@ func (m *State) NotReadyReason() (waitsFor string, joins bool) {
 			return "it is replaying a snapshot or an old journal", false
 		case !role.inSync:
 			return "it is catching up and is not in-sync yet", false
-		case !m.upstream.isConnected() && role.isBehind():
+		case !m.upstream.isConnected() && role.isBehind(): // it has left the takeover to a peer with a longer log
 			return role.staleness.Behind.describeWait(), false
 		case !m.upstream.isConnected():
 			return "it is not connected to the primary", false
 		case m.standby == nil && uint64(m.Executor.Executed()) < m.recovered.Load():
+			// A passive backup (standby) is exempt, because it executes its log only at a takeover.
 			return "it is replaying its journal", false
 		case m.Executor.StreamsMayDiffer():
 			return "a stream could not resume, so it is waiting for the primary's checkpoint", false

@@ -10,22 +10,26 @@ import (
 // A checkpoint needs entries that the peers have confirmed. Replicas that stop together therefore
 // answer each other until the log has ended (the final checkpoint rule).
 
-// endLog promises a leaving backup that this primary orders nothing more unless another replica
-// starts, and returns the last entry. It returns 0 if it cannot promise that yet, or if leaver is
-// nil.
+// endLog is called when the backup leaver announces its graceful stop. That backup wants its final
+// checkpoint to cover the whole log, so that its next release has nothing to replay.
+//
+// If the log can grow no further, endLog returns the last entry, and promises that this primary
+// orders nothing more until another replica starts. It returns 0 if it cannot promise that yet, or
+// if leaver is nil because the primary does not know the backup.
 func (m *State) endLog(leaver *membership.Peer) orderstate.OrderNum {
 	pr := m.primary()
 	if pr == nil || !pr.served || leaver == nil {
 		return 0
 	}
 
-	// The log can still grow in two ways: by new calls, and by the results of open turns' side
-	// effects.
+	// New calls make the log grow, unless this primary is stopping too, or the group is below its
+	// floor.
 	hasResigned := m.stopping && !pr.serving
 	admitsCalls := !hasResigned && !pr.Backups.belowFloor()
 
-	// The backup waits for only one step. With tables, a checkpoint can hold the turns that are
-	// still open, and the next start repeats their side effects, as a successor would.
+	// So do the results of unfinished turns' side effects, unless the primary already holds those
+	// back. The backup waits only for the Step timeout, so with tables, give up on the turns after
+	// half of it. A checkpoint can hold them, and the next start repeats their side effects.
 	mayLeaveTurns := m.Executor.HasTables() && leaver.LeavingFor(m.runTime()) > m.Timeouts().Step()/2
 	expectsResults := m.Executor.HasOpenTurns() && !pr.isHoldingResults() && !mayLeaveTurns
 	if admitsCalls || expectsResults {

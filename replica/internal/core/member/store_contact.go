@@ -7,7 +7,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lease"
 )
 
-// RecordStoreRead records the result of a read of the store that began at start.
+// RecordStoreRead records the result of a read of the store that began at start. From these results
+// m.contact decides whether the store has an outage, during which its Err is not nil.
 func (m *State) RecordStoreRead(start time.Duration, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -19,7 +20,8 @@ func (m *State) RecordStoreRead(start time.Duration, err error) {
 	}
 	m.contact.RecordRead(lease.Read{Start: start, End: now, RunTime: m.runTimeAt(now), Err: err}, m.Timeouts())
 
-	// Log only the start and the end of an outage. ObserveView has already reported a stale store.
+	// Log only the start and the end of an outage. If storeErr is set, the store responds but with
+	// stale data, which ObserveView has already logged.
 	switch {
 	case before.Err() == nil && m.contact.Err() != nil && m.storeErr == nil:
 		m.Log.During(logs.Outage).Warn("cannot read etcd; do not restart replicas until it is back", "err", err)

@@ -14,34 +14,40 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
-// ObserveView applies a view of the store. If the view is stale, it records only the error.
+// ObserveView is called with each view of the store: a copy of the group's record and the
+// registrations, from a read or from the watch. view.StoreError is set if the store's data is
+// stale, for example after a restore from a backup. ObserveView then records only that error.
 func (m *State) ObserveView(view election.State) {
 	m.mu.Lock()
 	before := m.storeErr
 	m.storeErr = view.StoreError
 
+	// Reads and the watch can overtake each other, so ignore a view that precedes the current one.
 	if view.StoreError == nil && !isOlder(view, m.view) {
 		m.view = view
 
-		// The watch may lag behind an epoch start, whose settings an older record must not undo. A
-		// replica without any settings yet (protocol 0) takes them regardless.
+		// A backup also learns the group's settings from each new primary, and the record of an
+		// earlier epoch must not undo those. A replica without any settings yet (protocol 0) takes
+		// them regardless.
 		if orderstate.Epoch(view.Epoch) >= m.role.epoch() || m.protocol() == 0 {
 			m.applyGroupRecord(view.Group)
 		}
 
-		// This backup has been made the primary, as in a handover. It takes over only once its
-		// stream to the former primary has ended.
+		// This backup has been made the primary, as in a handover. Close its stream to the former
+		// primary (upstream), because it begins the takeover only when that has ended.
 		if view.Primary == m.Self && m.upstream != nil && orderstate.Epoch(view.Epoch) > m.role.epoch() {
 			m.upstream.cancel(errPrimary)
 		}
 
-		// A replica may have registered a proof that this log has lost acknowledged writes.
+		// Each registration names a stable entry in that replica's journal. A primary whose log
+		// lacks one has lost acknowledged writes. It is then refuted, and admits no more calls.
 		if pr := m.primary(); pr != nil {
 			pr.refuted = m.lacksStableEntries()
 		}
 	}
 
-	// An operator has replaced the group, so this replica's state must no longer be served.
+	// If the store has another group than the one whose state this replica holds (0 if none), an
+	// operator has replaced the group. The old state must no longer be served.
 	if m.group != 0 && !m.view.Group.IsZero() && m.view.Group.ID != m.group {
 		m.end(fmt.Errorf("%w: group %x by %x", errReplaced, m.group, m.view.Group.ID))
 	}
@@ -133,8 +139,8 @@ func registered(view election.State, other election.Member) (election.Replica, b
 	return r, ok && r.Member == other
 }
 
-// FindPrimary waits until the store names a registered primary, and records it. It returns
-// immediately if the member has a state.
+// FindPrimary waits until the store names a running primary that this replica can join, and records
+// it. It returns at once if the replica is past joining, because it then knows its primary.
 func (m *State) FindPrimary() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -155,7 +161,8 @@ func (m *State) FindPrimary() error {
 			return nil
 		}
 
-		// These two waits may need an operator, so log their reason, once.
+		// Two waits may need an operator, so log their reason, once: the group's name is reserved
+		// for a restore from a snapshot, or no in-sync replica is running.
 		if !warned && m.view.Group.Reserved {
 			warned = true
 			m.Log.Info("waiting for understudyctl snapshot restore")

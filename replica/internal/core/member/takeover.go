@@ -154,22 +154,29 @@ func (t *Takeover) skipDismissed() {
 	t.state.FinishPeer(p.ID)
 }
 
-// begin initializes the takeover. After a handover it waits for neither peers nor clients.
+// begin is called when this backup has been elected or has received a handover. It creates t.state,
+// which tracks whose answers the takeover needs before the new epoch can start: those of the
+// in-sync peers, and possibly those of the clients.
 func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	m := t.m
 	b := t.former.state
 	e := t.election
+	isHandover := e.View.FirstOrderNum != 0 // only a handover records where the next epoch starts
 
-	// At Stable the peers have every acknowledged write. Clients still matter if they could accept
-	// a stale read from the old primary, or if a handover may just have changed the level.
+	// Below Stable, a client may hold the only copy of an acknowledged write, so the takeover must
+	// ask the clients. Assume that unless the level is Stable both before and after the new record
+	// is applied. Also assume it for a handover: that can change the level, and this replica may
+	// have seen the change already.
 	t.wasStable = m.level() == understudy.Stable
 	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
-	mayHoldWrites := !t.wasStable || m.level() != understudy.Stable || e.View.FirstOrderNum != 0
-	waitForSessions := mayHoldWrites || m.HasReadOnly
+	clientsMayHoldWrites := !t.wasStable || m.level() != understudy.Stable || isHandover
 
-	// A handover records the epoch start. The whole log was stable then, so nothing has to be
-	// collected.
-	if e.View.FirstOrderNum != 0 {
+	// With read-only methods, wait for the clients at any level. Until a client knows of the new
+	// epoch, it could accept a stale read from the old primary.
+	waitForSessions := clientsMayHoldWrites || m.HasReadOnly
+
+	// A primary hands over only when its whole log is stable, so nothing has to be collected.
+	if isHandover {
 		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
 			return nil
 		}
@@ -179,9 +186,14 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	if t.state, err = b.BeginTakeover(e.Epoch, peers, waitForSessions); err != nil {
 		return err
 	}
-	t.skipGroupSessions(mayHoldWrites)
 
-	// The takeover does not wait for a detached session. Log those that are not detached by design.
+	// Do not wait for clients that are themselves replicated groups: their own primary may have
+	// failed too, and they accept only stable replies. Below Stable, one is still awaited if its
+	// ordered request is missing here.
+	t.skipGroupSessions(clientsMayHoldWrites)
+
+	// Nor does the takeover wait for a detached session, whose replies have waited for this replica
+	// instead. Log it as a sign of a network fault, unless its client has asked to stay detached.
 	for _, s := range b.History().Sessions() {
 		if waitForSessions && b.Detached(s) && !m.clients.staysDetached(s) {
 			m.logThrottled(slog.LevelInfo, "takeover skips detached session", "session", uint64(s))
@@ -198,7 +210,9 @@ func (t *Takeover) PrepareRequest(peer election.Member) *pb.PrepareRequest {
 	}
 }
 
-// Receive processes one part of a peer's Prepare response, and reports whether it was the last.
+// Receive merges one part of a peer's log into the log with which this newly elected replica will
+// start its epoch. The parts are the peer's response to Prepare, the request that announces the
+// epoch. It reports whether the part was the last.
 func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done bool, err error) {
 	// A peer sends a store version only to refuse the election: it has seen a newer in-sync set
 	// than the store that elected this replica.
@@ -221,11 +235,12 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 		return true, nil
 	}
 
-	// A takeover that needs a second log cannot rely on one that may itself lack acknowledged
-	// writes.
+	// If this replica's log may lack the last writes, as after a restart, the takeover must see a
+	// second log. t.shown records the peers that have shown theirs, and whether each counts: it
+	// does not if the peer reports that it may lack writes too.
 	trusted := !membership.Standing(resp.GetStanding()).Has(membership.LogIncomplete)
 	if err := t.compareLogs(peer, resp); err != nil {
-		if errors.Is(err, ErrPeerBehind) { // it has nothing to add
+		if errors.Is(err, ErrPeerBehind) { // its log is too short to merge, but it has been seen
 			t.shown[peer] = trusted
 		}
 		return false, err
@@ -236,6 +251,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	err = t.state.MergePeer(wire.StartsFromProto(resp.GetStarts()), runs)
 	switch {
 	case errors.As(err, new(*orderstate.UnstableError)):
+		// The peer's log would drop stable entries, so the peer is at fault.
 		return false, err // this replica's state is kept; the peer is asked again, or evicted
 	case err != nil:
 		t.m.end(err) // the logs conflict, so continuing would be unsafe
@@ -261,10 +277,12 @@ func (t *Takeover) FinishEviction(peer election.Member) {
 	t.m.notify(changes{state: true})
 }
 
-// Reconcile waits for peers and clients (the takeover wait rule) and makes this replica the
-// primary. It also waits while the log lacks a stable entry (the rollback proof rule). If ordered
-// requests are missing, it returns their IDs instead. The caller must fetch them from the peers
-// (¶47) and call Reconcile again with those IDs.
+// Reconcile waits until the peers and the clients have sent this elected replica their entries of
+// earlier epochs (the takeover wait rule), and then makes it the primary.
+//
+// If it has order entries without their requests, it returns those IDs as missing instead. The
+// caller must try to fetch them from the peers (¶47), and call Reconcile again with them as
+// fetched.
 func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 	pr *Primary, missing []orderstate.MessageID, err error,
 ) {
@@ -277,7 +295,9 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 	fetchFailed := len(fetched) > 0 && len(left) > 0 && left[0] == fetched[0]
 
 	for {
-		// Find the peers and the clients that have yet to answer. wait is 0 if no client remains.
+		// Find the peers and the clients that have yet to answer. The failed primary is skipped
+		// unless its journal is needed. t.resending has the clients that were asked to resend a
+		// request which this replica had dropped for lack of memory.
 		t.skipDismissed()
 		peers, sessions := t.state.Waiting()
 		for s, isAwaited := range t.resending {
@@ -286,29 +306,35 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 			}
 		}
 		t.awaited = len(sessions)
-		wait := t.timeOutSessions(sessions)
+		wait := t.timeOutSessions(sessions) // until the next client times out; 0 if none remains
 
-		// Fetch missing requests from peers now: that can end the wait for a disconnected client.
+		// Once all peers have answered, fetch the missing requests from them. That can end the wait
+		// for a disconnected client, which would otherwise have to supply its request.
 		if len(peers) == 0 && !fetchFailed {
 			if missing := t.state.Missing(FetchBatch); len(missing) > 0 {
 				return nil, missing, nil
 			}
 		}
 
-		// A client may hold the only copy of an entry whose reply it has accepted. If the epoch
-		// started without its answer, that write would be lost, and the client would get DataLoss.
+		// The log is collected once no peer or client remains, and no client must be asked to
+		// resend. Starting earlier could lose an acknowledged write of which a client holds the
+		// only copy.
 		t.collected = len(peers) == 0 && wait == 0 && !t.requestResend()
 		if t.collected {
 			if err := t.checkCollected(); err != nil {
 				return nil, nil, err
 			}
+
+			// If some replica's journal has a stable entry that this log lacks, keep waiting, for
+			// that entry or for an operator (the rollback proof rule).
 			if !t.m.lacksStableEntries() {
 				break
 			}
 		}
 
 		// The peers may receive a missing request during the wait, so ask them again afterwards.
-		// Only clients time out here: the caller evicts silent peers, and a proof has no timeout.
+		// Only the wait for clients needs a timer: the caller evicts silent peers, and the wait for
+		// a stable entry has no limit.
 		fetchFailed = false
 		if len(peers) > 0 || t.collected {
 			_ = t.m.awaitSignal(t.m.ctx, t.m.signals.changed, nil)

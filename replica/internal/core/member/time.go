@@ -118,8 +118,11 @@ func (m *State) recordWall(p *membership.Peer, wall int64) {
 	}
 }
 
-// CheckTime warns of a peer's wall clock that is ahead, and steps the group's time if most wall
-// clocks have contradicted it for long enough. It may wait for a checkpoint, and must not be called
+// CheckTime compares the group's time, with which the primary stamps entries, with the replicas'
+// wall clocks. It warns of a peer's clock that is ahead, and corrects the group's time if most
+// clocks have contradicted it for long enough.
+//
+// The primary calls it periodically. It may wait for a checkpoint, and must not be called
 // concurrently.
 func (pr *Primary) CheckTime() {
 	pr.m.mu.Lock()
@@ -132,8 +135,8 @@ func (pr *Primary) CheckTime() {
 		}
 	}
 
-	// A step may need an entry, which cannot be ordered during a handover or after the log has
-	// ended.
+	// A correction may need an entry. None can be ordered once the primary has promised a successor
+	// or a stopping backup that the log ends here (isHoldingResults).
 	if pr.serving && !pr.isOver() && !pr.isHoldingResults() {
 		_ = pr.adjustTime(pr.Ctx) // fails only if the epoch has ended
 	}
@@ -169,15 +172,19 @@ func (pr *Primary) walls() (walls []clock.Reading) {
 	return walls
 }
 
-// adjustTime polls the wall clocks, and follows them at once if the group has no time to continue.
-// It unlocks mu while it orders a step.
+// adjustTime corrects the group's time, with which the primary stamps entries, by the step that
+// most replicas' wall clocks support. So that a brief clock error cannot fire timers early, a step
+// is normally due only after the clocks have agreed on it for clock.StepDelay. It unlocks mu while
+// it logs a step.
 func (pr *Primary) adjustTime(ctx context.Context) error {
 	m := pr.m
 	now := m.readTime()
 	isEmpty := pr.state.History().LastTime() == 0
-	step, isDue := m.time.Poll(pr.walls(), !m.time.isKnown && !isEmpty)
+	hasRestarted := !m.time.isKnown && !isEmpty // no primary has sent this replica the time
+	step, isDue := m.time.Poll(pr.walls(), hasRestarted)
 
-	// An empty log has no timestamps to continue, so a step need not wait until it is due.
+	// A step need not be due if there is no time to continue: the log has no timestamps yet, or the
+	// group's time is unknown, as after a restart of all replicas.
 	stepsAtOnce := isEmpty && step.Abs() > clock.Tolerance
 	switch {
 	case isDue:
@@ -193,11 +200,14 @@ func (pr *Primary) adjustTime(ctx context.Context) error {
 	}
 
 	// A small or backward step needs no entry. A large step forward is logged, so that every
-	// replica can tell it from time that has really passed.
+	// replica can tell it from time that has really passed, and expires no idempotency keys early.
 	step = target.Sub(time.UnixMicro(pr.now()))
 	if step <= clock.Tolerance {
 		m.time.set(target)
-		pr.now() // after a step back, half speed begins with the first reading
+
+		// Timestamps never decrease. After a step back they advance at half speed until the group's
+		// time has caught up with them. This reading starts that period.
+		pr.now()
 		return nil
 	}
 
