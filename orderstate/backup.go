@@ -307,6 +307,7 @@ func (b *Backup) Discard(id MessageID) {
 		return
 	}
 
+	// The backup must execute an ordered or announced message, and its client cannot resend it.
 	k, held := s.calls[id.SeqNum]
 	if held && k == 0 && !b.IsAnnounced(b.h.messages.held[id]) {
 		b.h.messages.drop(s, id)
@@ -449,6 +450,9 @@ func (b *Backup) Acknowledgement() (Epoch, OrderNum, bool) {
 	if without(r121Acknowledged) {
 		return b.acknowledged, b.Last(), true
 	}
+
+	// The primary takes an acknowledgement as proof that the backup has the same entries. A
+	// diverged log has others. So may a log without the epoch's start, also after a restart.
 	known := b.started && b.diverged == 0 && b.h.durable.hasStart(b.acknowledged)
 	return b.acknowledged, b.h.durable.order(b.Last()), known
 }

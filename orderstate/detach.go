@@ -43,9 +43,12 @@ const unknownBase = lastOrderNum + 1
 
 // Attach records that session n is connected and has resent its retained messages, so a takeover
 // must wait for it. If it returns true, the caller notifies the primary, and does so again on each
-// new stream. It returns false if the session is not open or the epoch has not started, and for a
-// forwarding session.
+// new stream. The primary then replies to n without waiting for this backup.
 func (b *Backup) Attach(n Session) bool {
+	// The primary must not rely on a client that a takeover would skip. A takeover skips a session
+	// that is not open, and one that attached before the epoch's start, which clears all
+	// attachments. It also skips a forwarding session, through which a replica forwards the calls
+	// of stock clients, because that replica may fail together with the primary.
 	if b.h.sessions.open(n) == nil || !b.started || b.h.IsForwarding(n) {
 		return false
 	}
@@ -64,6 +67,7 @@ func (b *Backup) Detach(n Session) (number uint64, ok bool) {
 		return 0, false
 	}
 
+	// A repeated request keeps its number, so that a confirmation in transit still matches.
 	if a.number == 0 {
 		b.detachRequests++ // numbers are never reused
 		a = attachment{number: b.detachRequests, confirmed: without(r11Confirmed)}

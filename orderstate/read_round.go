@@ -24,6 +24,8 @@ func (p *Primary) LastRound() ReadRound { return p.round }
 // epoch. It ignores other epochs, replicas outside the required set, and rounds that have not
 // begun. Changes.Replies is set if ConfirmedRound has advanced.
 func (p *Primary) AcknowledgeRound(r Replica, epoch Epoch, round ReadRound) Changes {
+	// A round must prove that a backup which could be elected still followed this primary after a
+	// read arrived. An answer in another epoch, or to a round that has not begun, does not.
 	a, isRequired := p.members[r]
 	isNew := a.round < round && round <= p.round
 	if !isRequired || epoch != p.epoch || !isNew {

@@ -241,6 +241,7 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 // forgetStable stops tracking accepted replies and epoch starts for entries that are now committed.
 // It does nothing until Start has verified that the current epoch lost none of them.
 func (s *Source) forgetStable() {
+	// Start needs the accepted replies to detect a loss.
 	if !s.verified {
 		return
 	}
@@ -452,6 +453,7 @@ func (s *Source) Accept(r Reply) Decision {
 // stable acknowledgement rule). It is false if the client's list of those backups is older than
 // r's. s.number is the version of that list, or 0 if none has arrived in this epoch.
 func (s *Source) acknowledged(r Reply) bool {
+	// An older list may omit a new member, which could be elected without the entry.
 	if s.number == 0 || s.number < r.Number {
 		return false
 	}

@@ -130,8 +130,12 @@ func (p *Prober) ServerTransport(s *grpc.Server) Transport {
 	return p.transport(s, "opts.statsHandlers", "opts.inTapHandle", "opts.cp")
 }
 
-// ClientTransport returns the options of conn that concern its transport. A header limit is an
-// obstacle only if it is below minHeaderLimit bytes.
+// ClientTransport reads the options of conn that gRPC applies to each RPC, from gRPC's private
+// fields. Multiplexed calls share one stream, so the library must apply those options to each call
+// itself. The result's Obstacle names an option that it cannot apply, and that therefore prevents
+// multiplexing: a legacy compressor, or a header limit below the library's own, which is
+// minHeaderLimit bytes. A field that gRPC has changed prevents it too, because it may hide an
+// option.
 func (p *Prober) ClientTransport(conn *grpc.ClientConn, minHeaderLimit uint32) Transport {
 	t := p.transport(conn, "dopts.copts.StatsHandlers", "dopts.compressorV0")
 

@@ -107,6 +107,9 @@ func (cl *clients) accountOf(r *Request, info *sessionInfo, claimed string) *adm
 		// connections gets an account; one of them could otherwise use up the memory of all.
 		return cl.connectionAccount(info, r.connection)
 	case claimed == "":
+		// A unary write. Its logged request names no connection, so the replicas charge its stored
+		// reply to the session, and admission must check that account. The entry replica has
+		// already charged a stock client's write to its connection.
 		return info.own
 	case info.verified != nil && info.verified.User.Name == claimed:
 		// The session has proved this identity in an earlier call.

@@ -45,6 +45,7 @@ func (m Mode) Next(l Load) Mode {
 	case l.SessionsPerBatch >= crowdedSessionsPerBatch:
 		return Crowded
 	case m == Crowded && l.SessionsPerBatch >= crowdedSessionsPerBatch/2:
+		// With a single threshold, a load near it would change the mode with every sample.
 		return Crowded
 	}
 	return Busy

@@ -242,6 +242,8 @@ func (ps Peers) Echoes() (all lease.Echoes) {
 // began, or 0 if the member has not lost a stream.
 func (ps Peers) RecordPing(incarnation uint64, now time.Duration) {
 	for _, p := range ps {
+		// Only the first ping counts, or a member that pings but never reconnects could postpone
+		// its eviction forever.
 		if p.Member.Incarnation == incarnation && p.lostAt != 0 && !p.pinged {
 			p.lostAt = now
 			p.pinged = true

@@ -346,7 +346,9 @@ func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duratio
 	return r, probation
 }
 
-// CompactionLimit returns the entry above which joiners need the log.
+// CompactionLimit returns the last entry that every connected joiner has received. The primary must
+// keep the later entries even if they are stable, because the stable point does not wait for a
+// joiner that is catching up.
 func (tr *Tracker) CompactionLimit() orderstate.OrderNum {
 	limit := orderstate.OrderNum(math.MaxUint64)
 	for _, p := range tr.Peers {

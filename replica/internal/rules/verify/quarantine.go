@@ -123,6 +123,8 @@ func (q *Quarantine) Clear() {
 // entry and may therefore hold a wrong state. state is the mismatch that made the state suspect,
 // and release the one that made the build incompatible. Either may be nil.
 func (q *Quarantine) Load(state, release *Mismatch, sameBuild bool, checkpoint orderstate.OrderNum) {
+	// The same build would repeat the mismatch in its replay. Another build may have fixed the
+	// fault, but its replay cannot correct what is already in the checkpoint.
 	if state != nil {
 		isInCheckpoint := checkpoint >= state.First && !q.Stateless
 		if sameBuild || isInCheckpoint {
