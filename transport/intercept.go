@@ -50,7 +50,8 @@ func (c *serviceConn) unary(
 	// t is nil unless a handler makes the call.
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
-		// The handler runs on every replica. Only the primary sends the call, and logs its result.
+		// The handler may write, so its call is a side effect, which only the primary performs.
+		// Unless the method is primary-only, the backups take the result from the log.
 		return c.invokeNested(declarePrincipal(ctx, principal), t, method, req, reply, conn, invoker, opts)
 	} else if t == nil && c.cfg.handlerCallsOnly {
 		return statusNoTurn(method)
@@ -114,8 +115,8 @@ func (c *serviceConn) stream(
 		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is reserved for internal use", method)
 	}
 
-	// t is nil outside a handler, and has Effects if the handler runs on every replica. Such a
-	// handler must not open a stream: its messages are not logged, so the replicas would diverge.
+	// t is nil outside a handler, and has Effects if the handler may write. Such a handler must not
+	// open a stream: its messages are not logged, so replicas that run the handler would diverge.
 	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {
 		return nil, statusStreamInTurn(method)
 	} else if t == nil && c.cfg.handlerCallsOnly {

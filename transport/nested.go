@@ -416,9 +416,9 @@ func (n *nestedCall) withDeadline(ctx context.Context) (context.Context, func())
 // message, not the handler's.
 type invokeFunc func(ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption)
 
-// effect wraps a handler's outgoing call as a side effect. Every replica builds it, but only the
-// primary runs its Do function, which sends the call with invoke. The result enters the log, from
-// which the handler receives it on every replica.
+// effect wraps a handler's outgoing call as a side effect. Every replica that runs the handler
+// builds it, but only the primary runs its Do function, which sends the call with invoke. The
+// others take the result from the log.
 func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 	var request, known []byte
 	if m := messageOf(n.req); m != nil {

@@ -241,8 +241,8 @@ func send(ctx context.Context, l *client.Link, stream wire.SessionStream) {
 					return
 				}
 				if i > 0 {
-					// These are the chunks of a large request, which the replica acknowledges only
-					// as a whole. Restart the timeout, or a slow link would count as dead.
+					// These may be the chunks of a large request, which the replica acknowledges
+					// only as a whole. Restart the timeout, or a slow link would count as dead.
 					l.ExtendAckTimeout()
 				}
 			}

@@ -39,7 +39,7 @@ func (c *cursor) isFlushed() bool { return c.next > c.flushTo }
 // stream has not sent.
 //
 // A backup gets the requests to log. The primary normally gets them as RPCs, so its stream, for
-// which toPrimary is not nil, takes only multiplexed calls.
+// which toPrimary is not nil, takes only multiplexed calls and resent requests.
 func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	size := 0
 	c.next = max(c.next, f.base) // the frames before f.base have been dropped

@@ -93,7 +93,7 @@ func (cl *Client) checkKeepalive() {
 		s.reportStreams() // lets the replicas free the streaming calls that have ended
 	}
 
-	// While the primary relays the requests, only pings test the connections to the backups.
+	// A relayed call at Stable waits for the backups, but does not test the connections to them.
 	pingAll := ka.checkPingAll(s, active, late)
 
 	// With streaming calls open, the client sends the primary a tick every few seconds, from which

@@ -67,7 +67,8 @@ func (l *Link) End(e StreamEnd) {
 			cl.recordGracefulClose(l.peer.member)
 		}
 
-		// The client keeps a replica whose registration has expired only while it has a stream.
+		// The client keeps a replica that is neither registered nor in sync only while it has a
+		// stream.
 		cl.refreshAddresses()
 	}
 
@@ -305,7 +306,7 @@ func (l *Link) handleProgress(msg *pb.AttachResponse, runs []orderstate.Announce
 	}
 	l.handleAck(msg.FramesUpTo)
 
-	// The primary relays requests and permits multiplexing (grants) only while it is busy.
+	// The primary offers to relay requests and permits multiplexing (grants) only while it is busy.
 	if msg.Relay != nil {
 		l.relays = *msg.Relay
 		if !l.relays {

@@ -109,8 +109,9 @@ type query struct {
 }
 
 // survey reads the shard map, and asks groups which slots they have: those in the map, those in
-// q.additional and, if q.all is set, all of the service's groups in the store. A group that does
-// not respond has its Err set, which fails the survey only if it is in q.additional.
+// q.additional and, if q.all is set, all of the service's groups in the store except the drained
+// ones. It also asks those to which they have given slots. A group that does not respond has its
+// Err set, which fails the survey only if it is in q.additional.
 func (m *Mover) survey(ctx context.Context, q query) (*Layout, error) {
 	l := &Layout{Service: m.cfg.Service, drained: m.cfg.Drained}
 	for _, name := range q.additional {
