@@ -81,7 +81,18 @@ func (m *State) Admit(
 	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
 	r.noShed = h.NoShed || r.MidStream // flow control limits the inputs of a stream
 
-	pr, err := r.enter(ctx, m, h, claimed)
+	if err := r.checkAndCharge(m, h, claimed); err != nil {
+		return 0, err
+	}
+
+	// Register the attempt before the first wait, because waiting attempts wake in any order.
+	var attempt uint64
+	if r.SeqNum != 0 {
+		attempt = m.clients.attempts.begin(r.MessageID)
+		defer m.clients.attempts.end(r.MessageID, attempt)
+	}
+
+	pr, err := r.awaitPrimary(ctx, m, h)
 	if err != nil {
 		return 0, err
 	}
@@ -98,7 +109,7 @@ func (m *State) Admit(
 
 	// Only a new request or a duplicate can get a reply. Any other is of an unknown session, or its
 	// client has already finished the call.
-	v, err := r.classify(ctx, pr)
+	v, err := r.classify(ctx, pr, attempt)
 	if err == nil && v != orderstate.Fresh && v != orderstate.Duplicate {
 		err = verdictError(v)
 	}
@@ -136,18 +147,24 @@ func (m *State) Reserve(
 	}, r.SeqNum != 0 && pr.isKnown(r), nil
 }
 
-// enter performs the first steps of admission, which unary and streaming calls share. It checks the
-// epoch and the session's token in the header h, charges the request's memory to its caller, waits
-// until this replica serves as the primary, and applies the order entries that the client reflects
-// (FIG. 9). claimed is the unverified principal that the request names.
+// enter performs the first steps of Admit for a caller that does not order the request itself.
 func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed string) (*Primary, error) {
+	if err := r.checkAndCharge(m, h, claimed); err != nil {
+		return nil, err
+	}
+	return r.awaitPrimary(ctx, m, h)
+}
+
+// checkAndCharge checks the epoch and the session's token in the header h, and charges the
+// request's memory to its caller. claimed is the unverified principal that the request names.
+func (r *Request) checkAndCharge(m *State, h *wire.Header, claimed string) error {
 	// The order numbers in h are valid only in the epoch that the client has addressed, because a
 	// takeover can reassign them (the fencing rule).
 	if !m.isElected() || h.DestEpoch != m.role.epoch() {
-		return nil, ErrNotPrimary
+		return ErrNotPrimary
 	}
 	if err := m.clients.checkToken(h); err != nil {
-		return nil, err
+		return err
 	}
 
 	pr := m.servingPrimary()
@@ -160,13 +177,20 @@ func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed s
 		// number.
 		isWrite := r.SeqNum != 0
 		if isWrite && pr == nil {
-			return nil, ErrNotPrimary // not serving yet: an earlier primary may have ordered it
+			return ErrNotPrimary // not serving yet: an earlier primary may have ordered it
 		}
 		if isWrite && pr.isKnown(r) { // another attempt is ordered or pending
-			return nil, ErrNotPrimary
+			return ErrNotPrimary
 		}
-		return nil, err
+		return err
 	}
+	return nil
+}
+
+// awaitPrimary waits until this replica serves as the primary, and applies the order entries that
+// the client reflects in h (FIG. 9). If it fails, it frees the request's memory.
+func (r *Request) awaitPrimary(ctx context.Context, m *State, h *wire.Header) (*Primary, error) {
+	pr := m.servingPrimary()
 
 	// This replica is in a takeover or a handover. Hold the request until that ends, and check the
 	// epoch again, because the wait unlocks mu.
@@ -188,8 +212,8 @@ func (r *Request) enter(ctx context.Context, m *State, h *wire.Header, claimed s
 
 // classify determines for Admit whether a request is new (Fresh), already ordered (Duplicate),
 // finished by its client (Answered), or of an Unknown session. For a new write, it also waits until
-// the group can accept another entry.
-func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict, error) {
+// the group can accept another entry. attempt is the write's number from waitingAttempts.begin.
+func (r *Request) classify(ctx context.Context, pr *Primary, attempt uint64) (orderstate.Verdict, error) {
 	m := pr.m
 	p := pr.state
 	id := r.MessageID
@@ -261,17 +285,18 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		}
 	}
 
-	// The request is new, so a refusal correctly tells the client that it had no effect.
 	if !pr.isEstablished(id.Session) {
 		return orderstate.Unknown, nil // no client can have received this session number yet
 	}
-	if err := r.checkJournal(pr); err != nil {
-		return 0, err
+	err := r.awaitWritable(ctx, pr)
+
+	// A newer attempt may have arrived during any wait. If that one was refused, this one must not
+	// run. If that one can still run, this one must not report that the call had no effect. A
+	// client that still waits for this attempt retries after WaitError.
+	if !m.clients.attempts.isNewest(id, attempt) {
+		return 0, WaitError(ctx)
 	}
-	if err := r.awaitFloor(ctx, pr); err != nil {
-		return 0, err
-	}
-	if err := pr.awaitLogSpace(ctx, r.account.Load()); err != nil {
+	if err != nil {
 		return 0, err
 	}
 
@@ -281,8 +306,25 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	return orderstate.Fresh, nil
 }
 
-// isKnown reports whether the request was ordered or another attempt of it is pending.
+// awaitWritable waits until the group can accept an entry for the request, or returns the reason
+// to refuse it. It unlocks mu while it waits.
+func (r *Request) awaitWritable(ctx context.Context, pr *Primary) error {
+	if err := r.checkJournal(pr); err != nil {
+		return err
+	}
+	if err := r.awaitFloor(ctx, pr); err != nil {
+		return err
+	}
+	return pr.awaitLogSpace(ctx, r.account.Load())
+}
+
+// isKnown reports whether an attempt of the request was ordered, or still can be.
 func (pr *Primary) isKnown(r *Request) bool {
+	return pr.m.clients.attempts.contains(r.MessageID) || pr.hasAdmitted(r)
+}
+
+// hasAdmitted reports whether an attempt of the request was ordered, or is admitted and pending.
+func (pr *Primary) hasAdmitted(r *Request) bool {
 	_, arriving := pr.arriving[r.MessageID]
 	return arriving || pr.state.Classify(r.MessageID, r.AnsweredUpTo) != orderstate.Fresh
 }

@@ -7,9 +7,9 @@ import (
 
 // awaitThrottle delays a new request while a joiner or the last backup needs time to catch up.
 func (r *Request) awaitThrottle(ctx context.Context, pr *Primary) error {
-	// A retry of a known request adds nothing to the log, so delaying it would not help the peer.
+	// A retry of an admitted request adds nothing to the log, so a delay would not help the peer.
 	// The wait also ends with the primary role (isOver), and the client then retries elsewhere.
-	admissible := func() bool { return pr.isOver() || !pr.isThrottled() || pr.isKnown(r) }
+	admissible := func() bool { return pr.isOver() || !pr.isThrottled() || pr.hasAdmitted(r) }
 	if admissible() && !pr.isOver() {
 		return nil
 	}
