@@ -478,6 +478,23 @@ func TestStreamMessageOnOtherMethodsRPCIsRejected(t *testing.T) {
 	})
 }
 
+func TestRPCForOtherMethodsCallFreesItsMemory(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileChatEnv(t)
+		c := s.openCall(talk, "")
+		time.Sleep(time.Second)
+		before := s.c.Replica(0).Status().Memory
+
+		s.startRPC(count, s.header(c.seqNum)).wantEnd("an RPC for another method's call", codes.InvalidArgument,
+			"does not belong to method /test.Chat/Count")
+		synctest.Wait()
+		if after := s.c.Replica(0).Status().Memory; after.Used() > before.Used() {
+			t.Errorf("memory grew from %+v to %+v", before, after)
+		}
+	})
+}
+
 // The message arrives before its call exists, and waits for the opening on another method's RPC.
 func TestStreamMessageCannotAwaitOtherMethodsCall(t *testing.T) {
 	t.Parallel()
