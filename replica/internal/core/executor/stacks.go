@@ -7,8 +7,10 @@ import (
 )
 
 var (
-	// handlerFrame matches the functions that call handlers, conditions and side effects.
-	handlerFrame = regexp.MustCompile(`/executor\.\(\*\w+\)\.(call|protect|poll|runEffect)\b`)
+	// handlerFrame matches the functions that call handlers, conditions, side effects and
+	// callbacks such as ApplyWrite.
+	handlerFrame = regexp.MustCompile(
+		`/executor\.(\(\*\w+\)\.(call|protect|poll)|attempt\.run|\(\*App\)\.RunIsolated\.func\d+)\b`)
 	// idleFrame matches the functions under which a handler blocks nobody.
 	idleFrame = regexp.MustCompile(`/executor\.\(\*\w+\)\.(park|ServeReadStream)\b`)
 )
