@@ -67,6 +67,9 @@ func (in *incarnation) watchdog() {
 // logSlowHandlers logs the handlers that have been running since the watchdog's previous tick. It
 // returns the one that blocks the most, with blocksAll set if the whole replica waits for it, or
 // zero. pollTurn reports a slow method that has locked the whole state.
+//
+// It keeps the first handler with blocksAll, because a different result would restart the
+// watchdog's timer, and readiness would pass although that handler is stuck.
 func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst slowHandler) {
 	if turns := in.machine.SlowTurns(); len(turns) > 0 {
 		in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method, "keys", turns[0].Keys,
@@ -86,13 +89,17 @@ func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst sl
 	if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
 		in.log.Warn("slow read-only handler is blocking writes", "methods", methods,
 			"threshold", slowTurnThreshold, "waiting", waiting)
-		worst = slowHandler{method: methods[0], blocksAll: waiting > 0}
+		if !worst.blocksAll {
+			worst = slowHandler{method: methods[0], blocksAll: waiting > 0}
+		}
 	}
 
 	// Snapshot and Restore take time in proportion to the state, so they never count as stuck.
 	if method, ok := pollTurn(); ok {
 		in.log.Warn("slow handler is blocking other calls", "method", method, "threshold", slowTurnThreshold)
-		worst = slowHandler{method: method, blocksAll: !executor.IsStateTransfer(method)}
+		if !worst.blocksAll {
+			worst = slowHandler{method: method, blocksAll: !executor.IsStateTransfer(method)}
+		}
 	}
 	return worst
 }
