@@ -104,6 +104,46 @@ func TestErrorKindAfterPossibleExecution(t *testing.T) {
 	}
 }
 
+// A delayed attempt can reach the primary after it has refused the retry, as for a full log.
+func TestRefusalAfterUnansweredAttemptIsUnknown(t *testing.T) {
+	t.Parallel()
+	broken := errors.New("broken")
+	refusal := AttemptResult{
+		Header: &wire.Header{SourceEpoch: 10}, Err: errors.New("log full"), Failure: FailureExhausted, Sent: true,
+	}
+	resent := refusal
+	resent.Resent = true
+	notPrimary := &wire.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
+
+	for name, tt := range map[string]struct {
+		first       AttemptResult
+		wantUnknown bool
+	}{
+		"unanswered":     {AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}, true},
+		"resent by gRPC": {resent, true},
+		"never sent":     {AttemptResult{Err: broken, Failure: FailureUnavailable}, false},
+		"answered":       {AttemptResult{Header: notPrimary, Err: broken, Sent: true}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cl, _ := newOpenClient(t)
+				next := tt.first
+				r := &Request{Method: "/a/b"}
+				err := cl.Call(t.Context(), r, attemptFunc(func(string, wire.Header) AttemptResult {
+					result := next
+					next = refusal
+					return result
+				}))
+
+				e, ok := errors.AsType[*Error](err)
+				if isUnknown := ok && e.Kind == Unknown; isUnknown != tt.wantUnknown {
+					t.Errorf("Call = %v, want an unknown outcome: %v", err, tt.wantUnknown)
+				}
+			})
+		})
+	}
+}
+
 func TestOneWayCallIsRetriedForADay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

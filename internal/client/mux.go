@@ -61,11 +61,9 @@ func (l *Link) handleReplies(msg *pb.AttachResponse) error {
 // handleReply classifies the reply to a multiplexed call and wakes its caller.
 func (l *Link) handleReply(c *call, h *wire.Header, r *pb.Reply, sent time.Duration) {
 	if r.GetNeedsRpc() {
-		// The primary has not executed this attempt, although withdrawMux counts it as sent.
-		before := c.maybeExecuted
+		// The primary has not executed this attempt, and asks for a separate RPC instead.
 		c.attempt.refused = true
 		c.session.withdrawMux(c)
-		c.maybeExecuted = before
 		return
 	}
 
