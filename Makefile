@@ -6,8 +6,11 @@ MAKEFLAGS += --no-print-directory
 
 # The modules that users install. They are released together, under one version.
 export PUBLIC_MODULES := . election/kubernetes journal/disk journal/archive understudyotel server cmd/understudyctl cmd/understudyvet
+# The modules that CI tests and lints.
+CI_MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/etcdapi
+# The others need OpenFGA, three Raft libraries and Prometheus, so they are checked nightly.
 # test/compat/conformance only builds with code that its suite generates, so that suite lints it.
-MODULES := $(PUBLIC_MODULES) examples test test/system/examples test/compat/etcdapi test/compat/services bench tools
+MODULES := $(CI_MODULES) test/compat/services bench tools
 
 # The module that understudyctl init writes.
 export TEMPLATE := cmd/understudyctl/internal/scaffold/_template

@@ -16,5 +16,6 @@ jobs:
       # Each run takes new seeds, and make simulate SEED=k replays one that has failed.
       commands: |
         make simulate SEEDS=1000 SIMULATEFLAGS="-first $((GITHUB_RUN_NUMBER * 1000))"
+        make lint
         make mutants
         make vulncheck
