@@ -117,9 +117,14 @@ func TestConcurrentCallsKeepTheirTokensThroughFaults(t *testing.T) {
 				conn := c.Dial("client", tt.dial)
 				var values []string
 				for _, fault := range []func(*understudytest.Cluster){breakConnection, killPrimary} {
-					timer := time.AfterFunc(50*time.Millisecond, func() { fault(c) })
-					defer timer.Stop()
-					values = append(values, callAsUsers(t, conn, 200*time.Millisecond, tt.call)...)
+					var callers sync.WaitGroup
+					callers.Go(func() {
+						values = append(values, callAsUsers(t, conn, 200*time.Millisecond, tt.call)...)
+					})
+
+					time.Sleep(50 * time.Millisecond) // in fake time, so that the fault hits calls in flight
+					fault(c)
+					callers.Wait()
 				}
 
 				c.AwaitInSync(2)
