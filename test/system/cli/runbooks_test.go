@@ -30,6 +30,7 @@ var incidents = map[string]func(*incident){
 	`^understudyctl inspect`:         (*incident).inspect,
 	`^understudyctl promote`:         (*incident).promote,
 	`^understudyctl set-min-in-sync`: (*incident).serveAlone,
+	`never-primary.*--undo`:          (*incident).allowPrimary,
 	`^understudyctl skip`:            (*incident).skip,
 	`^understudyctl dead-letters`:    (*incident).deadLetters,
 	`^understudyctl reattach`:        (*incident).reattach,
@@ -227,6 +228,17 @@ func (in *incident) promote() {
 	stop()
 	in.command = strings.ReplaceAll(in.command, "REPLICA", "b")
 	in.run(`b is the primary`)
+}
+
+// allowPrimary leaves only a replica that is marked never-primary.
+func (in *incident) allowPrimary() {
+	stop := in.start("a")
+	in.start("c", replica.WithNeverPrimary())
+	in.awaitStatus(`c +backup.* yes`)
+	stop()
+
+	in.run(``)
+	in.awaitStatus(`c +primary`)
 }
 
 // skip only checks that the entry is recorded. TestCrashLoopIsReportedAndSkipped covers its effect.
