@@ -360,6 +360,22 @@ func TestArchiveSettingsReachTheReplicas(t *testing.T) {
 	}
 }
 
+func TestQuorumCommitReachesTheReplicas(t *testing.T) {
+	c := newCluster(t)
+	render := func(values ...string) []string { return append([]string{"helm", "template"}, release(values)...) }
+	const setting = `UNDERSTUDY_QUORUM_COMMIT, value: "true"`
+
+	if strings.Contains(c.run(render()...), setting) {
+		t.Error("quorum commit is on by default")
+	}
+	if !strings.Contains(c.run(render("quorumCommit=true")...), setting) {
+		t.Errorf("the manifests lack %s", setting)
+	}
+	if _, err := c.try(c.admin, render("quorumCommit=true", "journal.enabled=false")...); err == nil {
+		t.Error("the chart accepted quorum commit without journals")
+	}
+}
+
 var mirrorValues = append([]string{twoShards, `networkPolicy.enabled=true`, `mirror.secretName="sql"`,
 	`mirror.image="greeter:0"`, `mirror.identitySecretName="age"`, `mirror.accept={"greeter.s1": "4f1c"}`,
 }, archiveValues...)
