@@ -105,7 +105,7 @@ func TestErrorKindAfterPossibleExecution(t *testing.T) {
 }
 
 // A delayed attempt can reach the primary after it has refused the retry, as for a full log.
-func TestRefusalAfterUnansweredAttemptIsUnknown(t *testing.T) {
+func TestRefusalAfterUnansweredAttemptIsRetried(t *testing.T) {
 	t.Parallel()
 	broken := errors.New("broken")
 	refusal := AttemptResult{
@@ -116,8 +116,8 @@ func TestRefusalAfterUnansweredAttemptIsUnknown(t *testing.T) {
 	notPrimary := &wire.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
 
 	for name, tt := range map[string]struct {
-		first       AttemptResult
-		wantUnknown bool
+		first     AttemptResult
+		wantRetry bool
 	}{
 		"unanswered":     {AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}, true},
 		"resent by gRPC": {resent, true},
@@ -127,17 +127,20 @@ func TestRefusalAfterUnansweredAttemptIsUnknown(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cl, _ := newOpenClient(t)
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+
 				next := tt.first
 				r := &Request{Method: "/a/b"}
-				err := cl.Call(t.Context(), r, attemptFunc(func(string, wire.Header) AttemptResult {
+				err := cl.Call(ctx, r, attemptFunc(func(string, wire.Header) AttemptResult {
 					result := next
 					next = refusal
 					return result
 				}))
 
 				e, ok := errors.AsType[*Error](err)
-				if isUnknown := ok && e.Kind == Unknown; isUnknown != tt.wantUnknown {
-					t.Errorf("Call = %v, want an unknown outcome: %v", err, tt.wantUnknown)
+				if timedOut := ok && e.Kind == Canceled && e.Sent; timedOut != tt.wantRetry {
+					t.Errorf("Call = %v, want retries until the deadline: %v", err, tt.wantRetry)
 				}
 			})
 		})

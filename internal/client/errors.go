@@ -206,11 +206,6 @@ func errExternal(err error, repeated bool) error {
 	return &Error{Kind: External, Sent: repeated, Cause: err, text: err.Error()}
 }
 
-func errRetryRefused(err error) error {
-	return errorf(Unknown, "understudy: the outcome is unknown: an attempt got no answer, and the server refused "+
-		"its retry: %v", err)
-}
-
 func errRepeatDenied(err error) error {
 	return errorf(Unknown, "understudy: the call was executed, but the server rejected the attempt to fetch its "+
 		"reply: %v", err)
