@@ -5,8 +5,11 @@ import (
 	"slices"
 	"testing"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
@@ -101,5 +104,24 @@ func TestSenderSkipsOnlyMessagesThatThePeerHas(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// An acknowledgement can arrive between the end of a handover and the end of its stream. A backup
+// that believed itself evicted would restart, and leave the successor below its floor.
+func TestLateMessageDoesNotEvictBackup(t *testing.T) {
+	t.Parallel()
+	for name, end := range map[string]func(*State, *BackupStream){
+		"role has ended":     func(m *State, _ *BackupStream) { m.role = new(backup) },
+		"stream was removed": func(_ *State, bs *BackupStream) { bs.Primary.Backups.discard(bs) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := newTestPrimary(t)
+			bs := addBackupStream(m, "backup", membership.InSync, func(error) {})
+			end(m, bs)
+
+			_, err := bs.Receive(new(pb.ReplicateRequest))
+			wantCode(t, err, codes.Unavailable)
+		})
 	}
 }
