@@ -57,7 +57,7 @@ var scopes = []scope{
 	{name: "floor", size: 3, minInSync: 2, faults: []fault{crash, crash, diskLoss}, writes: 1},
 	{name: "isolation", size: 3, minInSync: 2, faults: []fault{partition}, writes: 2},
 	{name: "caller", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 1, callingGroup: true},
-	{name: "callerlow", size: 3, minInSync: 1, faults: []fault{partition}, writes: 1, callingGroup: true},
+	{name: "callerlow", size: 3, minInSync: 1, faults: []fault{partition, partition}, writes: 1, callingGroup: true},
 	{name: "race", size: 3, minInSync: 2, faults: []fault{partition, partition}, maxElections: 1, allDisks: true},
 	{name: "effect", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, sideEffect: true},
 	{name: "power", size: 3, minInSync: 2, faults: []fault{power, diskLoss}, writes: 1, slowDisks: true},
