@@ -197,9 +197,14 @@ func runPartition(t *testing.T, d topology, delay time.Duration) {
 	l.finish()
 	c.AwaitInSync(3)
 
-	// With journals, the former primary is still listed as in-sync during a takeover.
+	// With journals, the former primary is still listed as in-sync during a takeover. Its successor
+	// has the role of primary before it knows which members have failed, so wait until it is ready.
+	hasTakenOver := func() bool {
+		s := c.Replica(c.Primary()).Status()
+		return s.Name == c.View().Primary.Name && s.NotReadyReason == ""
+	}
 	deadline := time.Now().Add(maxPause)
-	for c.Replica(c.Primary()).Status().Name != c.View().Primary.Name {
+	for !hasTakenOver() {
 		if time.Now().After(deadline) {
 			t.Fatal("the elected replica has not taken over")
 		}
