@@ -241,15 +241,16 @@ func (d *defaultsRun) printCPU(l cpuLoad, windows measure.Windows, ratios ...rat
 }
 
 // measurePauses prints the slowest call of a failover under the given name: for Understudy, for
-// Raft, and for Raft with a short election timeout.
+// Raft, and for Raft with a short election timeout. The state is a Go map, because a table's
+// replica counts only the calls that it has executed itself, and cannot be checked after a rejoin.
 func (d *defaultsRun) measurePauses(ctx context.Context, name string, fault fleet.Fault) error {
 	for _, s := range []struct {
 		prefix, system string
 		tight          bool
 	}{
-		{"", tableToRaft.system, false},
-		{"raft_", tableToRaft.baseline, false},
-		{"tight_raft_", tableToRaft.baseline, true},
+		{"", toRaft.system, false},
+		{"raft_", toRaft.baseline, false},
+		{"tight_raft_", toRaft.baseline, true},
 	} {
 		c := &failoverCase{Fault: fault, system: s.system, tight: s.tight, runs: d.rounds}
 		if err := c.runOn(ctx, d.etcd, d.progress); err != nil {

@@ -69,7 +69,7 @@ func TestDefaultsOutputBecomesTheReadme(t *testing.T) {
 	all := parseFigures(output.String())
 	rounded := fmt.Sprintf("| × %.1f |", all.get("table_stock_cpu_x_raft_64"))
 	checkPage(t, filepath.Join(dir, report.ReadmeFile), "before\n", "\nafter", rounded,
-		fmt.Sprintf("--: |\n| Pause after `kill -9` of the primary | %.0f ms |", all.get("kill_pause_ms")),
+		fmt.Sprintf("--: |\n| %s | %.0f ms |", pauseRows[0].title, all.get("kill_pause_ms")),
 		fmt.Sprintf("; %.0f ms with a 100 ms timeout", all.get("tight_raft_hang_pause_ms")),
 		fmt.Sprintf("; %.0f ms with quorum commit", all.get("quorum_distant_write_p99_ms")))
 	checkPage(t, filepath.Join(dir, report.ReferenceFile), "before\n", "\nafter",

@@ -24,8 +24,8 @@ type figureRow struct{ name, title string }
 // pauseRows begin the README's table. Each name also exists with the prefixes raft_ and
 // tight_raft_.
 var pauseRows = []figureRow{
-	{"kill_pause_ms", "Pause after `kill -9` of the primary"},
-	{"hang_pause_ms", "Pause after it hangs"},
+	{"kill_pause_ms", "Pause after `kill -9` of the primary (state in a Go map)"},
+	{"hang_pause_ms", "The same after a hang"},
 }
 
 // readmeRows begin with the load that is closest to that of a service in production. They include
