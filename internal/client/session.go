@@ -283,7 +283,6 @@ func (c *call) endLocked(outcome callOutcome) {
 	if len(s.poison) > 0 { // calls suspected of crashing primaries run alone; wake those that waited for c
 		c.clearPoison()
 		s.client.broadcast()
-		defer s.wakeNext()
 	}
 	switch {
 	case c.isReadOnly():
