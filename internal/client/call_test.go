@@ -71,11 +71,13 @@ func TestErrorKindAfterPossibleExecution(t *testing.T) {
 	refusal := func(r pb.RejectReason) AttemptResult {
 		return AttemptResult{Header: &wire.Header{SourceEpoch: 10, RejectReason: r}, Err: broken, Sent: true}
 	}
+	denied := AttemptResult{Header: &wire.Header{SourceEpoch: 10}, Err: errors.New("denied"), Sent: true}
 	for name, tt := range map[string]struct {
 		end  AttemptResult
 		kind Kind
 	}{
 		"error without header":       {AttemptResult{Err: broken, Sent: true}, External},
+		"denied by an interceptor":   {denied, External},
 		"response without header":    {AttemptResult{Sent: true}, ProtocolViolation},
 		"reply discarded":            {refusal(pb.RejectReason_REJECT_REASON_ANSWERED), ProtocolViolation},
 		"session expired":            {refusal(pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION), Unknown},
@@ -167,6 +169,68 @@ func TestOneWayCallIsRetriedForADay(t *testing.T) {
 		}
 		if v := reject(); v != verdictRejected {
 			t.Errorf("after a day the verdict is %d, want a rejection", v)
+		}
+	})
+}
+
+// A one-way call cannot retry until a deadline, so its error must admit that it may still run.
+func TestOneWayRefusalAfterUnansweredAttemptHasUnknownOutcome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		c := &call{Request: &Request{OneWay: new(OneWay)}, ctx: t.Context(), session: cl.session, seqNum: 1}
+		c.attempt.epoch = 10
+		c.recordUnanswered()
+
+		refuse := func() verdict {
+			cl.mu.Lock()
+			defer cl.mu.Unlock()
+			c.reply = reply{header: &wire.Header{SourceEpoch: 10}, err: errors.New("quota")}
+			return c.classify(&AttemptResult{Failure: FailureExhausted, Sent: true})
+		}
+		if v := refuse(); v != verdictRetry {
+			t.Fatalf("the first verdict is %d, want a retry", v)
+		}
+
+		time.Sleep(24 * time.Hour)
+		v := refuse()
+		e, ok := errors.AsType[*Error](c.reply.err)
+		if v != verdictUnknown || !ok || !e.Sent {
+			t.Errorf("after a day the verdict is %d with the error %v, want an unknown outcome", v, c.reply.err)
+		}
+	})
+}
+
+// An operator who took the dead letter for a call without effect would send it a second time.
+func TestOutboxGivesUpWithUnknownOutcomeAfterUnansweredAttempt(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		denied := errors.New("denied")
+		r := &Request{Method: "/a/b", OneWay: new(OneWay)}
+		r.Resend = func(err error) (time.Duration, bool) {
+			if _, isWrapped := errors.AsType[*Error](err); isWrapped {
+				t.Errorf("Resend got %#v, want the interceptor's own error", err)
+			}
+			return 0, false
+		}
+
+		next := AttemptResult{Err: errors.New("broken"), Failure: FailureUnavailable, Sent: true}
+		r.OneWay.Send = func() {
+			err := cl.Call(t.Context(), r, attemptFunc(func(string, wire.Header) AttemptResult {
+				result := next
+				next = AttemptResult{Header: &wire.Header{SourceEpoch: 10}, Err: denied, Sent: true}
+				return result
+			}))
+			cl.Finish(r.OneWay, err)
+		}
+		if _, err := cl.Enqueue(t.Context(), r.OneWay); err != nil {
+			t.Fatal(err)
+		}
+
+		_, err := cl.Flush(t.Context())
+		if e, ok := errors.AsType[*Error](err); !ok || !e.Sent || r.NoEffect {
+			t.Errorf("Flush = %#v with NoEffect = %v, want an unknown outcome", err, r.NoEffect)
 		}
 	})
 }
