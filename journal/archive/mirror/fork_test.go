@@ -110,6 +110,27 @@ func TestHistoryIsRecoverableAfterACopyOfTheVolumes(t *testing.T) {
 	})
 }
 
+// The restarted primary starts a timeline after the copy's, so its audits find no other writer.
+// The gap is then the only alert that leads an operator to the mirror's lost history.
+func TestRestartAfterACopyOfTheVolumesReportsAGap(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
+		w.add(5)
+		runCopy := w.copyVolumes()
+		w.addBases(3)
+
+		runCopy()
+		w.kill(0)
+		w.Start(0)
+		w.add(1)
+		time.Sleep(auditInterval)
+
+		if s := w.Replica(0).Status().Archive; s.Gaps != 1 {
+			t.Errorf("the archive's status is %+v, want one gap", s)
+		}
+	})
+}
+
 func TestAcceptedLossWithinTheRetentionNeedsNoOperator(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
