@@ -35,7 +35,8 @@ var incidents = map[string]func(*incident){
 	`^understudyctl dead-letters`:    (*incident).deadLetters,
 	`^understudyctl reattach`:        (*incident).reattach,
 	`^understudyctl replace-group`:   (*incident).replace,
-	`force-recover.*--without`:       (*incident).loseDisk,
+	`force-recover.*--without \w+$`:  (*incident).loseDisk,
+	`force-recover.*--without a,b`:   (*incident).loseTwoDisks,
 	`force-recover.*--accept`:        (*incident).acceptStale,
 	`snapshot (save|status)`:         (*incident).save,
 	`^understudyctl backup`:          (*incident).backUp,
@@ -282,6 +283,14 @@ func (in *incident) loseDisk() {
 	in.startOnDisk("a", "old/a")
 	in.awaitStatus(`a +taking.over`)
 	in.run(`a is the primary`)
+	in.wantCount(3)
+}
+
+func (in *incident) loseTwoDisks() {
+	in.boot("c", "a", "b")()
+	in.startOnDisk("c", "old/c")
+	in.awaitStatus(`c +taking.over`)
+	in.run(`c is the primary`)
 	in.wantCount(3)
 }
 
