@@ -451,16 +451,10 @@ func (c *call) awaitResend(final verdict) verdict {
 
 	delay, ok := c.Resend(c.reply.err)
 	if !ok {
-		// An earlier attempt was executed or still may be, and an interceptor has rejected only the
-		// retry. Say so, or the error would suggest that the call had no effect and may be made
-		// again.
-		switch h := c.reply.header; {
-		case h == nil: // classifyHeaderless has wrapped the error
-		case h.RejectReason == pb.RejectReason_REJECT_REASON_REPEAT_DENIED:
+		// An earlier attempt was executed, and an interceptor has rejected only the retry. Say so,
+		// or the error would suggest that the call had no effect and may be made again.
+		if h := c.reply.header; h != nil && h.RejectReason == pb.RejectReason_REJECT_REASON_REPEAT_DENIED {
 			c.reply.err = errRepeatDenied(c.reply.err)
-		case c.mayStillExecute():
-			c.reply.err = errExternal(c.reply.err, true)
-			return verdictUnknown
 		}
 		return final
 	}
