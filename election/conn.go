@@ -3,7 +3,6 @@ package election
 import (
 	"crypto/tls"
 	"net"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -47,7 +46,7 @@ func Connect(endpoints []string, tls *tls.Config, username, password string, opt
 	}
 	c := new(EtcdConn)
 	c.client.Store(client)
-	c.Store = &etcdStore{func() *clientv3.Client { return c.client.Load().Client }, slices.Clip(opts)}
+	c.Store = newEtcdStore(func() *clientv3.Client { return c.client.Load().Client }, opts)
 	return c, nil
 }
 

@@ -52,7 +52,7 @@ func openEtcd(client func() *clientv3.Client, group string, opts []EtcdOption) E
 
 func newEtcd(client func() *clientv3.Client, opts []EtcdOption) *etcd {
 	e := &etcd{client: client, prefix: DefaultPrefix, ttl: DefaultTTL, relist: defaultRelistInterval,
-		log: logs.New(nil)}
+		log: logs.New(nil), watchHedges: make(chan struct{}, maxWatchHedges)}
 	for _, opt := range opts {
 		opt(e)
 	}
@@ -71,6 +71,8 @@ type etcd struct {
 	log     *logs.Logger
 	invalid error // non-nil if the group name or the prefix is invalid
 
+	watchHedges chan struct{} // semaphore for maxWatchHedges; the groups of a Store share it
+
 	reported struct {
 		sync.Mutex
 		mods map[string]int64 // malformed keys, so that each is logged once per ModRevision
@@ -81,7 +83,7 @@ func (e *etcd) Load(ctx context.Context, recordOnly bool) (Contents, error) {
 	if e.invalid != nil {
 		return Contents{}, e.invalid
 	}
-	all, revision, err := e.list(ctx, recordOnly)
+	all, revision, err := e.list(ctx, e.get, recordOnly)
 	if isAccessDenied(err) {
 		return Contents{}, fmt.Errorf("%w to %s: %w", ErrAccessDenied, e.keys.prefix, err)
 	}
@@ -132,13 +134,16 @@ func (e *etcd) IsRegistered(c Contents, self Registration) (bool, error) {
 	return c.Version.(entries)[r.key()].lease == int64(r.leaseID()), nil
 }
 
+// A getFunc performs a linearizable read.
+type getFunc func(ctx context.Context, key string, opts ...clientv3.OpOption) (*clientv3.GetResponse, error)
+
 // list reads the record and, unless recordOnly is set, the registrations, linearizably.
-func (e *etcd) list(ctx context.Context, recordOnly bool) (entries, int64, error) {
+func (e *etcd) list(ctx context.Context, get getFunc, recordOnly bool) (entries, int64, error) {
 	var opts []clientv3.OpOption
 	if !recordOnly {
 		opts = append(opts, clientv3.WithRange(e.keys.end()), clientv3.WithLimit(maxKeys))
 	}
-	resp, err := e.get(ctx, e.keys.record(), opts...)
+	resp, err := get(ctx, e.keys.record(), opts...)
 	if err != nil {
 		return nil, 0, err
 	}

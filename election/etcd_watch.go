@@ -5,6 +5,7 @@ import (
 	"errors"
 	"maps"
 	"reflect"
+	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -21,6 +22,11 @@ const (
 	listTimeout  = 5 * time.Second
 	watchTimeout = time.Second
 )
+
+// maxWatchHedges limits the hedged attempts that all watches of a Store have in flight. It is about
+// as many as one request can have. Every replica watches every shard, so without a shared limit the
+// hedges keep a slow etcd overloaded, and all leases expire.
+const maxWatchHedges = 16
 
 func (e *etcd) Watch(ctx context.Context, send func(Contents), done func()) {
 	go func() {
@@ -61,7 +67,24 @@ func (w *watcher) run(ctx context.Context) {
 func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
-	return w.e.list(ctx, false)
+	return w.e.list(ctx, w.get, false)
+}
+
+// get is like etcd.get, but each attempt after the first waits while maxWatchHedges are in flight.
+func (w *watcher) get(ctx context.Context, key string, opts ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+	var attempts atomic.Int32
+	return hedgeIdempotent(ctx, w.e, func(ctx context.Context) (*clientv3.GetResponse, error) {
+		if isHedge := attempts.Add(1) > 1; isHedge {
+			select {
+			case w.e.watchHedges <- struct{}{}:
+				defer func() { <-w.e.watchHedges }()
+			case <-ctx.Done():
+				return nil, ctx.Err()
+			}
+		}
+
+		return w.e.client().Get(ctx, key, opts...)
+	})
 }
 
 // follow watches the group's keys in etcd. all holds those keys as listed at revision; follow

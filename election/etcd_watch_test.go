@@ -1,8 +1,15 @@
 package election
 
 import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -33,4 +40,65 @@ func TestWatchDetectsEventsFromReplacedStore(t *testing.T) {
 			t.Errorf("%s: matchPrevious = %v, want %v", test.name, !test.valid, test.valid)
 		}
 	}
+}
+
+// A hangingKV leaves the reads unanswered for which hangs returns true. They are numbered from 1.
+type hangingKV struct {
+	clientv3.KV
+	hangs func(read int64) bool
+	reads atomic.Int64
+}
+
+func (kv *hangingKV) Get(ctx context.Context, _ string, _ ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+	if kv.hangs(kv.reads.Add(1)) {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	return &clientv3.GetResponse{Header: new(pb.ResponseHeader)}, nil
+}
+
+// Every replica watches every shard, so unlimited hedges would keep a slow etcd overloaded.
+func TestWatchesShareLimitOnHedges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const watches = 64
+		var isHung atomic.Bool
+		isHung.Store(true)
+		kv := &hangingKV{hangs: func(int64) bool { return isHung.Swap(true) }}
+		store := NewEtcdStore(&clientv3.Client{KV: kv})
+		for i := range watches {
+			store.Open(fmt.Sprint("g", i), Config{}).Watch(t.Context())
+		}
+
+		time.Sleep(listTimeout - time.Second)
+		if got, want := kv.reads.Load(), int64(watches+maxWatchHedges); got != want {
+			t.Fatalf("%d watches have sent %d reads, want %d", watches, got, want)
+		}
+
+		// The limit must not delay other requests, such as those of an election.
+		ctx, cancel := context.WithTimeout(t.Context(), 2*hedgeDelay)
+		defer cancel()
+		time.AfterFunc(hedgeDelay/2, func() { isHung.Store(false) })
+		if _, err := store.Open("g0", Config{}).Read(ctx); err != nil {
+			t.Errorf("Read beside the watches: %v, want its hedge to succeed", err)
+		}
+	})
+}
+
+func TestManyWatchesAvoidHungMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		kv := &hangingKV{hangs: func(read int64) bool { return read%3 == 0 }}
+		w := &watcher{e: newEtcd(func() *clientv3.Client { return &clientv3.Client{KV: kv} }, nil)}
+		ctx, cancel := context.WithTimeout(t.Context(), 4*hedgeDelay)
+		defer cancel()
+
+		var lists sync.WaitGroup
+		for range 256 {
+			lists.Go(func() {
+				if _, _, err := w.list(ctx); err != nil {
+					t.Errorf("list with one of three members hung: %v", err)
+				}
+			})
+		}
+		lists.Wait()
+	})
 }

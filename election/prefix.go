@@ -46,12 +46,20 @@ func ValidPrefix(prefix string) error {
 // NewEtcdStore returns a Store that opens groups with [NewEtcd]. The caller owns client.
 // ListGroups needs read permission on the whole prefix.
 func NewEtcdStore(client *clientv3.Client, opts ...EtcdOption) Store {
-	return &etcdStore{func() *clientv3.Client { return client }, slices.Clip(opts)}
+	return newEtcdStore(func() *clientv3.Client { return client }, opts)
 }
 
 type etcdStore struct {
 	client func() *clientv3.Client
 	opts   []EtcdOption
+}
+
+func newEtcdStore(client func() *clientv3.Client, opts []EtcdOption) *etcdStore {
+	watchHedges := make(chan struct{}, maxWatchHedges)
+	opts = append(slices.Clone(opts), func(e *etcd) { e.watchHedges = watchHedges })
+
+	// Concurrent calls of Open append to opts, so it must have no spare capacity.
+	return &etcdStore{client: client, opts: slices.Clip(opts)}
 }
 
 func (s *etcdStore) Open(group string, c Config) Election {

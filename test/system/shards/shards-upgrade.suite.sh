@@ -1,6 +1,6 @@
-# Suite: Upgrades SHARDS (16) shards under load, and prints their costs as name=value lines.
+# Suite: Upgrades SHARDS (16) shards under load, suspends their etcd, and prints the costs as name=value lines.
 # Duration: minutes
 # Needs: Linux
 # Runs: weekly
 
-test/system/shards/run.sh 'TestUpgrade'
+test/system/shards/run.sh 'TestUpgrade|TestEtcdHang'

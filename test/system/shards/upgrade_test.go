@@ -20,7 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-var shardCount = flag.Int("shards", 16, "number of groups in TestUpgrade, at least 2")
+var shardCount = flag.Int("shards", 16, "number of groups in TestUpgrade and TestEtcdHang, at least 2")
 
 const (
 	// batchSize is the number of groups that TestUpgrade upgrades at the same time.
@@ -29,14 +29,12 @@ const (
 	idleWindow = 20 * time.Second
 )
 
-// TestUpgrade measures an idle service of many shards with journals. It then upgrades the service
-// under load as docs/operations/upgrades.md describes, and moves slots between the two releases
-// while primaries and the mover are killed.
-func TestUpgrade(t *testing.T) {
+// startShards starts a service of -shards groups with journals, and returns their names.
+func startShards(t *testing.T) (c *deployment, groups []string) {
 	dataDir := t.TempDir() // before newDeployment, so that it is removed after the replicas have exited
-	c := newDeployment(t)
+	c = newDeployment(t)
 	c.dataDir = dataDir
-	var groups []string
+
 	for i := range *shardCount {
 		groups = append(groups, fmt.Sprintf("bank.s%02d", i+1))
 	}
@@ -44,7 +42,34 @@ func TestUpgrade(t *testing.T) {
 	for batch := range slices.Chunk(groups, batchSize) {
 		c.startGroups(batch...)
 	}
+
 	c.want(0, "", "shards init bank --yes")
+	return c, groups
+}
+
+// TestEtcdHang suspends etcd until every watch is retrying. Those retries must not keep etcd
+// overloaded after it has resumed.
+func TestEtcdHang(t *testing.T) {
+	c, groups := startShards(t)
+	c.awaitWatches(len(groups) * len(replicaNames) * (len(groups) + 1))
+	before := c.etcdMetrics()
+
+	c.Etcd.Stop()
+	time.Sleep(idleWindow + 5*time.Second)
+	c.Etcd.Continue()
+
+	start := time.Now()
+	c.awaitInSync(groups...)
+	c.readEveryKey(c.Dial("bank"))
+	report("etcd_hang_recovery_s", time.Since(start).Seconds())
+	report("etcd_hang_reads", c.etcdMetrics()[etcdRanges]-before[etcdRanges])
+}
+
+// TestUpgrade measures an idle service of many shards with journals. It then upgrades the service
+// under load as docs/operations/upgrades.md describes, and moves slots between the two releases
+// while primaries and the mover are killed.
+func TestUpgrade(t *testing.T) {
+	c, groups := startShards(t)
 	report("shards", float64(len(groups)))
 	conn := c.measureIdle(groups)
 	for _, args := range []string{"groups", "status bank", "shards list bank"} {
