@@ -30,6 +30,9 @@ type sharedClient struct {
 	*clientv3.Client
 	account account
 	users   int // guarded by sharedClients
+
+	// A client of a sharded service has an EtcdConn for each shard, so they must share this lock.
+	watchHedging sync.Mutex
 }
 
 // Connect is like [Dial] followed by [NewEtcdStore], but reuses the client of an open EtcdConn
@@ -46,7 +49,7 @@ func Connect(endpoints []string, tls *tls.Config, username, password string, opt
 	}
 	c := new(EtcdConn)
 	c.client.Store(client)
-	c.Store = newEtcdStore(func() *clientv3.Client { return c.client.Load().Client }, opts)
+	c.Store = newEtcdStore(func() *clientv3.Client { return c.client.Load().Client }, &client.watchHedging, opts)
 	return c, nil
 }
 

@@ -52,7 +52,7 @@ func openEtcd(client func() *clientv3.Client, group string, opts []EtcdOption) E
 
 func newEtcd(client func() *clientv3.Client, opts []EtcdOption) *etcd {
 	e := &etcd{client: client, prefix: DefaultPrefix, ttl: DefaultTTL, relist: defaultRelistInterval,
-		log: logs.New(nil), watchHedges: make(chan struct{}, maxWatchHedges)}
+		log: logs.New(nil), watchHedging: new(sync.Mutex)}
 	for _, opt := range opts {
 		opt(e)
 	}
@@ -71,7 +71,7 @@ type etcd struct {
 	log     *logs.Logger
 	invalid error // non-nil if the group name or the prefix is invalid
 
-	watchHedges chan struct{} // semaphore for maxWatchHedges; the groups of a Store share it
+	watchHedging *sync.Mutex // held by the one watch that may hedge; see watcher.get
 
 	reported struct {
 		sync.Mutex
@@ -200,7 +200,7 @@ func (e *etcd) commit(
 		return nil, fmt.Errorf("election: %s: %w", op, err) // nothing was sent
 	}
 
-	resp, counts, err := hedge(ctx, &e.latency, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+	resp, counts, err := hedge(ctx, &e.latency, alwaysHedge, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return e.client().Txn(ctx).If(ifs...).Then(put).Commit()
 	}, func(resp *clientv3.TxnResponse, err error) attemptOutcome {
 		switch {

@@ -63,9 +63,10 @@ type attemptCounts struct {
 // ctx is done.
 //
 // The etcd client spreads requests round-robin, so another attempt avoids a member that hangs.
-// Earlier attempts keep running, in case etcd is merely slow.
+// Earlier attempts keep running, in case etcd is merely slow. A hedge that is due is skipped if
+// mayHedge, which runs in the caller's goroutine, returns false.
 func hedge[T any](
-	ctx context.Context, latency *latencyEstimate,
+	ctx context.Context, latency *latencyEstimate, mayHedge func() bool,
 	request func(context.Context) (T, error), classify func(T, error) attemptOutcome,
 ) (resp T, counts attemptCounts, err error) {
 	ctx, cancel := context.WithCancel(ctx)
@@ -151,13 +152,17 @@ func hedge[T any](
 
 			// Start two, so that one reaches another member. Other requests advance the round-robin
 			// too, so single attempts could all reach the hung one.
-			startAttempt()
-			startAttempt()
+			if mayHedge() {
+				startAttempt()
+				startAttempt()
+			}
 			delay = max(delay, min(2*delay, time.Second))
 			timer.Reset(jitter(delay))
 		}
 	}
 }
+
+func alwaysHedge() bool { return true }
 
 // maxLearnerRetries limits the immediate retries of a request that keeps reaching a learner.
 const maxLearnerRetries = 16
@@ -176,17 +181,19 @@ func skipLearners(request func() error) error {
 
 // hedgeIdempotent hedges a request that is safe to repeat.
 func hedgeIdempotent[T any](ctx context.Context, e *etcd, request func(context.Context) (T, error)) (T, error) {
-	resp, _, err := hedge(ctx, &e.latency, request, func(_ T, err error) attemptOutcome {
-		switch {
-		case err == nil:
-			return attemptSucceeded
-		case isRejected(err):
-			return attemptRejected
-		default:
-			return attemptInconclusive
-		}
-	})
+	resp, _, err := hedge(ctx, &e.latency, alwaysHedge, request, classifyIdempotent)
 	return resp, err
+}
+
+func classifyIdempotent[T any](_ T, err error) attemptOutcome {
+	switch {
+	case err == nil:
+		return attemptSucceeded
+	case isRejected(err):
+		return attemptRejected
+	default:
+		return attemptInconclusive
+	}
 }
 
 // get performs a linearizable read.

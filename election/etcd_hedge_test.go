@@ -50,7 +50,8 @@ func runHedge(
 		}
 		return m.outcome, errAttempt
 	}
-	resp, counts, err = hedge(ctx, latency, request, func(v attemptOutcome, _ error) attemptOutcome { return v })
+	classify := func(v attemptOutcome, _ error) attemptOutcome { return v }
+	resp, counts, err = hedge(ctx, latency, alwaysHedge, request, classify)
 	return resp, counts, time.Since(start), err
 }
 

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"maps"
 	"reflect"
-	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -22,11 +21,6 @@ const (
 	listTimeout  = 5 * time.Second
 	watchTimeout = time.Second
 )
-
-// maxWatchHedges limits the hedged attempts that all watches of a Store have in flight. It is about
-// as many as one request can have. Every replica watches every shard, so without a shared limit the
-// hedges keep a slow etcd overloaded, and all leases expire.
-const maxWatchHedges = 16
 
 func (e *etcd) Watch(ctx context.Context, send func(Contents), done func()) {
 	go func() {
@@ -70,21 +64,25 @@ func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 	return w.e.list(ctx, w.get, false)
 }
 
-// get is like etcd.get, but each attempt after the first waits while maxWatchHedges are in flight.
+// get is like etcd.get, but hedges only while no other watch of the etcd client does. Every replica
+// watches every shard, so the hedges of all watches would keep a slow etcd overloaded until the
+// leases expire. If only one member hangs, a hedge succeeds at once, and the next watch can follow.
 func (w *watcher) get(ctx context.Context, key string, opts ...clientv3.OpOption) (*clientv3.GetResponse, error) {
-	var attempts atomic.Int32
-	return hedgeIdempotent(ctx, w.e, func(ctx context.Context) (*clientv3.GetResponse, error) {
-		if isHedge := attempts.Add(1) > 1; isHedge {
-			select {
-			case w.e.watchHedges <- struct{}{}:
-				defer func() { <-w.e.watchHedges }()
-			case <-ctx.Done():
-				return nil, ctx.Err()
-			}
+	isHedging := false
+	mayHedge := func() bool {
+		isHedging = isHedging || w.e.watchHedging.TryLock()
+		return isHedging
+	}
+	defer func() {
+		if isHedging {
+			w.e.watchHedging.Unlock()
 		}
+	}()
 
+	resp, _, err := hedge(ctx, &w.e.latency, mayHedge, func(ctx context.Context) (*clientv3.GetResponse, error) {
 		return w.e.client().Get(ctx, key, opts...)
-	})
+	}, classifyIdempotent)
+	return resp, err
 }
 
 // follow watches the group's keys in etcd. all holds those keys as listed at revision; follow

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -46,7 +47,7 @@ func ValidPrefix(prefix string) error {
 // NewEtcdStore returns a Store that opens groups with [NewEtcd]. The caller owns client.
 // ListGroups needs read permission on the whole prefix.
 func NewEtcdStore(client *clientv3.Client, opts ...EtcdOption) Store {
-	return newEtcdStore(func() *clientv3.Client { return client }, opts)
+	return newEtcdStore(func() *clientv3.Client { return client }, new(sync.Mutex), opts)
 }
 
 type etcdStore struct {
@@ -54,9 +55,9 @@ type etcdStore struct {
 	opts   []EtcdOption
 }
 
-func newEtcdStore(client func() *clientv3.Client, opts []EtcdOption) *etcdStore {
-	watchHedges := make(chan struct{}, maxWatchHedges)
-	opts = append(slices.Clone(opts), func(e *etcd) { e.watchHedges = watchHedges })
+// newEtcdStore returns a store whose groups share watchHedging.
+func newEtcdStore(client func() *clientv3.Client, watchHedging *sync.Mutex, opts []EtcdOption) *etcdStore {
+	opts = append(slices.Clone(opts), func(e *etcd) { e.watchHedging = watchHedging })
 
 	// Concurrent calls of Open append to opts, so it must have no spare capacity.
 	return &etcdStore{client: client, opts: slices.Clip(opts)}
