@@ -130,8 +130,15 @@ func (s *subscriber) run(ctx context.Context, stop <-chan struct{}) {
 		conn = r.dialStock(s.d)
 		defer conn.Close()
 	}
+	wasOutOfRange := false
 	for k := 0; ctx.Err() == nil; k++ {
-		if !r.clients[0].pause(s.d.between(time.Millisecond, retryInterval), ctx.Done()) {
+		// Expired events can leave hundreds of gaps, and each ends a subscription. With a backoff
+		// after each, the subscriber's own pauses would exceed recoveryTimeout.
+		backoff := s.d.between(time.Millisecond, retryInterval)
+		if wasOutOfRange && isClosed(stop) {
+			backoff = min(backoff, retryInterval/20)
+		}
+		if !r.clients[0].pause(backoff, ctx.Done()) {
 			return
 		}
 		if s.client != nil {
@@ -161,6 +168,7 @@ func (s *subscriber) run(ctx context.Context, stop <-chan struct{}) {
 		sub.Err = s.follow(open, conn, &sub, stop)
 		sub.Ended = r.elapsed()
 		cancel()
+		wasOutOfRange = status.Code(sub.Err) == codes.OutOfRange
 		s.handleOutOfRange(&sub)
 		r.recordSubscription(sub)
 	}
