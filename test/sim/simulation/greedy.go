@@ -21,7 +21,7 @@ const (
 )
 
 // drawGreedy adds a greedy principal to some plans with a stock client. The other clients' requests
-// are then small, so that they always fit their shares.
+// are then mostly small, so that they fit their shares. Unread outputs may not; see checkReclaimed.
 func (p *Plan) drawGreedy() {
 	p.Greedy = p.Stock && p.ReadPct > 0 && newRNG(p.Seed, 2903).percent(50)
 	if p.Greedy {
@@ -76,5 +76,34 @@ func (v *verifier) checkShares() {
 		if v.rec.Plan.Greedy && isOverShare(c.Err) && !strings.HasPrefix(c.Request.ID, greedyID) {
 			v.failf("shares: %v was rejected because of the greedy principal", c)
 		}
+	}
+}
+
+// wasReclaimed reports whether the primary has ended a stream to free its memory.
+func wasReclaimed(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "holds more than its share of memory")
+}
+
+// checkReclaimed verifies that a stream was ended for its memory only under the small limit, and
+// only if the outputs that its caller has not read amount to a quarter of that limit.
+func (v *verifier) checkReclaimed(t StreamCall) {
+	if !wasReclaimed(t.Err) {
+		return
+	}
+
+	// The primary keeps an output until it learns that the caller has read it. So count from the
+	// last one that the caller has waited for; the status arrived after it, like the buffered ones.
+	read := max(len(t.Received)-1, 0)
+	for read > 0 && t.Received[read].Buffered {
+		read--
+	}
+
+	ledger := v.ledgerOf(t.Cell)
+	unread := 0
+	for _, e := range ledger[min(t.From+read, len(ledger)):] {
+		unread += e.Request.ReplySize
+	}
+	if !v.rec.Plan.Greedy || unread < greedyMemory/4 {
+		v.failf("shares: %v was ended with only %d bytes of large outputs unread", t, unread)
 	}
 }

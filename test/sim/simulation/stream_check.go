@@ -17,6 +17,7 @@ func (v *verifier) checkStreams() {
 		v.checkSent(t)
 		v.checkStreamEnd(t)
 		v.checkRowHasMoved(t)
+		v.checkReclaimed(t)
 	}
 	for _, e := range v.order {
 		if strings.HasPrefix(e.Request.ID, goneID) {

@@ -280,6 +280,9 @@ func (s *activeStream) finish() {
 			c.Overrun = true // checkRowHasMoved requires a move
 		case isQuotaError(s.Err): // the stream keeps its earlier commits
 			c.Outcome = Unknown
+		case wasReclaimed(s.Err): // likewise
+			c.Outcome = Unknown
+			c.Overrun = true // checkReclaimed requires a backlog
 		// A joining replica aborts the streams that it cannot resume.
 		case c.Code == codes.Aborted && (s.Method == "Upload" || s.r.plan.LogReplay):
 			c.Outcome = Unknown
