@@ -36,6 +36,9 @@ type CaptureOptions struct {
 	Streams   StreamPolicy
 	OnBlocked func(method string) error // called every second while streams block Capture; may be nil
 	Confirm   Confirmation
+
+	// LockWait, if not nil, accumulates the time for which Capture waits for running handlers.
+	LockWait *time.Duration
 }
 
 // StreamPolicy determines what Capture does while non-resumable streaming calls are open.
@@ -83,8 +86,12 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 	atBarrier := make(chan struct{})
 
 	for n := 0; ; n++ {
+		began := m.Clock()
 		if err := m.Executor.LockState(ctx); err != nil {
 			return c.abandon(err)
+		}
+		if o.LockWait != nil {
+			*o.LockWait += m.Clock() - began
 		}
 
 		// method names an open stream that is not resumable, or is empty if there is none.
