@@ -149,6 +149,38 @@ func TestRefusalAfterUnansweredAttemptIsRetried(t *testing.T) {
 	}
 }
 
+// The attempt of the calling group's former primary can arrive after the rejection. If the call
+// reported NoEffect, its handler could run again, and the callee would execute the write twice.
+func TestRejectionOfInheritedCallPromisesNothing(t *testing.T) {
+	t.Parallel()
+	for name, failure := range map[string]Failure{
+		"exhausted":   FailureExhausted,
+		"unavailable": FailureUnavailable,
+		"denied":      FailureOther,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cl, _ := newOpenClient(t)
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+
+				rejection := AttemptResult{
+					Header: &wire.Header{SourceEpoch: 10}, Err: errors.New(name), Failure: failure, Sent: true,
+				}
+				r := &Request{Method: "/a/b", MaybeExecuted: true}
+				err := cl.Call(ctx, r, attemptFunc(func(string, wire.Header) AttemptResult { return rejection }))
+
+				if r.NoEffect {
+					t.Error("the call reports that it had no effect")
+				}
+				if e, ok := errors.AsType[*Error](err); !ok || !e.Sent {
+					t.Errorf("Call = %v, want an unknown outcome", err)
+				}
+			})
+		})
+	}
+}
+
 func TestOneWayCallIsRetriedForADay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -233,8 +233,8 @@ type Failure uint8
 const (
 	FailureOther       Failure = iota
 	FailureCanceled            // the attempt was canceled or timed out
-	FailureUnavailable         // connection or replica lost; not executed if the replica returned it
-	FailureExhausted           // a limit was reached; not executed if the replica returned it
+	FailureUnavailable         // connection or replica lost; from a replica, this attempt was not executed
+	FailureExhausted           // a limit was reached; from a replica, this attempt was not executed
 	FailureRequestSize         // gRPC has rejected the request for its size, before any handler
 	FailureReplySize           // gRPC has rejected the reply for its size
 )
