@@ -32,8 +32,8 @@ type EtcdOption func(*etcd)
 // method returns an *InvalidError and Watch never sends.
 //
 // To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms and twice
-// etcd's recent latency, or a third of its timeout. At most one copy of a transaction commits; if
-// that cannot be confirmed, the outcome is unknown.
+// etcd's recent latency, or a third of its timeout. Only one watch does so at a time. At most one
+// copy of a transaction commits; if that cannot be confirmed, the outcome is unknown.
 //
 // Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election {

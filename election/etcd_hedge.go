@@ -150,12 +150,16 @@ func hedge[T any](
 				return resp, counts, err
 			}
 
+			// A skipped hedge adds no load, so a backoff would only prolong the stall.
+			if !mayHedge() {
+				timer.Reset(jitter(delay))
+				continue
+			}
+
 			// Start two, so that one reaches another member. Other requests advance the round-robin
 			// too, so single attempts could all reach the hung one.
-			if mayHedge() {
-				startAttempt()
-				startAttempt()
-			}
+			startAttempt()
+			startAttempt()
 			delay = max(delay, min(2*delay, time.Second))
 			timer.Reset(jitter(delay))
 		}

@@ -45,13 +45,20 @@ func TestWatchDetectsEventsFromReplacedStore(t *testing.T) {
 // A hangingKV leaves the reads unanswered for which hangs returns true. They are numbered from 1.
 type hangingKV struct {
 	clientv3.KV
-	hangs func(read int64) bool
-	reads atomic.Int64
+	hangs   func(read int64) bool
+	latency time.Duration // of the other reads
+	reads   atomic.Int64
 }
 
 func (kv *hangingKV) Get(ctx context.Context, _ string, _ ...clientv3.OpOption) (*clientv3.GetResponse, error) {
 	if kv.hangs(kv.reads.Add(1)) {
 		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+
+	select {
+	case <-time.After(kv.latency):
+	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 	return &clientv3.GetResponse{Header: new(pb.ResponseHeader)}, nil
@@ -109,4 +116,28 @@ func TestManyWatchesAvoidHungMember(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A watch that backed off while it waited for its turn would leave the lock idle, and stay stalled.
+func TestWatchesTakeTurnsWithoutBackoff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const watches = 64
+		kv := &hangingKV{hangs: func(read int64) bool { return read <= watches }, latency: 30 * time.Millisecond}
+		w := &watcher{e: newEtcd(func() *clientv3.Client { return &clientv3.Client{KV: kv} }, nil)}
+		start := time.Now()
+
+		var lists sync.WaitGroup
+		for range watches {
+			lists.Go(func() {
+				if _, _, err := w.list(t.Context()); err != nil {
+					t.Errorf("list: %v", err)
+				}
+			})
+		}
+		lists.Wait()
+
+		if got, limit := time.Since(start), 2*watches*kv.latency; got > limit {
+			t.Errorf("the lists took %v of fake time, want at most %v", got, limit)
+		}
+	})
 }
