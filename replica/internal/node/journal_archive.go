@@ -33,7 +33,8 @@ func (n *Node) startArchiver() (stop func()) {
 }
 
 // isCheckpointDueForArchive reports whether to grant the archiver's request now. A store that keeps
-// failing keeps causing requests, so their checkpoints may take only a twentieth of the time.
+// failing keeps causing requests, so their checkpoints may take only a twentieth of the time, apart
+// from the waits that writeCheckpoint reports.
 func (n *Node) isCheckpointDueForArchive(t wal.Timing) bool {
 	return n.archiveNeedsCheckpoint.Load() && t.Age >= max(time.Second, 20*t.Attempt)
 }

@@ -102,7 +102,7 @@ func (w *Writer) exceeds(small, large float64) bool {
 type Timing struct {
 	Age       time.Duration // since the attempt ended, or since the log was last empty
 	Execution time.Duration // the total time of the handlers that have run meanwhile
-	Attempt   time.Duration // the attempt's duration without its waits for peers, or 0
+	Attempt   time.Duration // the attempt's duration without waits for peers or slow handlers, or 0
 }
 
 // CheckpointDueByTime reports whether the age of the log or its execution time calls for a
