@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 
@@ -128,8 +129,9 @@ func (v *verifier) checkCallerIsNotAwaited() {
 	}
 }
 
-// brokeDeadlock reports whether c is a nested call that the groups have failed, without executing
-// it, because each waited for the other.
+// brokeDeadlock reports whether c is a nested call that the groups have failed because each waited
+// for the other. Its code is Unknown if an earlier attempt may still arrive.
 func (c Call) brokeDeadlock() bool {
-	return c.Code == codes.Aborted && strings.Contains(c.Err.Error(), "deadlock between groups")
+	hasCode := c.Code == codes.Aborted || c.Code == codes.Unknown
+	return hasCode && strings.Contains(fmt.Sprint(c.Err), "deadlock between groups")
 }

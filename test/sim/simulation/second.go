@@ -214,7 +214,7 @@ func (c *Call) setResult(result MoveResult) {
 		c.Err = err
 	}
 
-	if c.brokeDeadlock() { // checkMutual requires a cause
+	if c.Code == codes.Aborted && c.brokeDeadlock() { // checkMutual requires a cause
 		c.Outcome = Rejected
 	}
 }
