@@ -81,7 +81,7 @@ func (c *serviceConn) invoke(
 		defer stop()
 	}
 	if err := c.connect(ctx, conn); err != nil {
-		return err
+		return statusUnsentTicket(from.ticket, err)
 	}
 
 	// gRPC provides the service config only once it is connected.
@@ -130,7 +130,7 @@ func (c *serviceConn) invoke(
 	// the encoding must be canonical. A forwarded request arrives here already encoded.
 	r.canonical = !c.cfg.forwarding && hasIdempotencyKey(ctx)
 	if err := r.encode(limitsOf(opts, config.MaxReqSize, config.MaxRespSize)); err != nil {
-		return err
+		return statusUnsentTicket(from.ticket, err)
 	}
 
 	// A ticket is valid at one group only. Any other call follows its slot from group to group.

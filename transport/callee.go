@@ -228,7 +228,7 @@ func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket, resend
 		}
 		sending.Add(1)
 		if _, err := ch.client.Enqueue(ch.ctx, entry); err != nil { // closed, or the group was replaced
-			ch.setResult(res, tickets[i], errSessionExpired)
+			ch.setResult(res, tickets[i], statusUnsentTicket(&tickets[i], errSessionExpired))
 			sending.Done()
 		}
 	}

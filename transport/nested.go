@@ -51,6 +51,12 @@ type groupCall struct {
 // Callee implements turn.NestedCall.
 func (g *groupCall) Callee() turn.Callee { return g.to }
 
+// IsReadOnly implements turn.NestedCall.
+func (g *groupCall) IsReadOnly() bool {
+	options, _ := g.to.methodOptions(g.method)
+	return options.ReadOnly
+}
+
 // Plan implements turn.NestedCall. The primary calls it before it sends a handler's call to another
 // group, to learn how: directly (the zero Plan), through the outbox, or with a ticket. A ticket is
 // a logged session and seqNum, with which the callee recognizes a retry by the next primary. Plan
@@ -242,8 +248,8 @@ func (g *groupCall) send(
 	o.NoEffect = !info.Ticket.MaybeExecuted
 	ctx, stop, err := c.connectNested(ctx, conn, g.method)
 	defer stop()
-	o.Err = err
 	if err != nil {
+		o.Err = statusUnsentTicket(&info.Ticket, err)
 		return
 	}
 

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -159,6 +160,17 @@ func (c *serviceConn) statusUnsent(ctx context.Context, reason string) error {
 		return status.Error(codes.Unavailable, status.Convert(err).Message())
 	}
 	return err
+}
+
+// statusUnsentTicket returns the error for a call that has failed with err before this process sent
+// it. If a former primary may have sent the ticket t, the error must not suggest that the call was
+// not executed, or the handler would repeat or refund it. t is nil if the call has no ticket.
+func statusUnsentTicket(t *turn.Ticket, err error) error {
+	if t == nil || !t.MaybeExecuted {
+		return err
+	}
+	return status.Errorf(codes.Unknown,
+		"understudy: the outcome is unknown: the call may have been sent before, and its retry failed: %v", err)
 }
 
 // statusExternal converts an error that did not come from a replica's middleware. It replaces codes

@@ -37,14 +37,8 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	// failover, happen within c.run.
 	for mayRead, pushedBack := true, false; ; {
 		c, err := cl.begin(ctx, r, mayRead, &first)
-		if err != nil && r.OneWay != nil && r.MaybeExecuted {
-			// This call is from a group's outbox, and that group's former primary may have sent it.
-			// If its session has expired since, the called group can report whether it was
-			// executed.
-			return cl.resolveInherited(r, err)
-		} else if err != nil {
-			r.NoEffect = !r.MaybeExecuted
-			return err
+		if err != nil {
+			return cl.failUnsent(r, err)
 		}
 
 		switch v, err := c.run(a, &first); v {
@@ -86,6 +80,24 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 			r.MaybeExecuted = r.SeqNum != 0 && c.maybeExecuted
 		}
 	}
+}
+
+// failUnsent returns the result of a call that has failed to begin with err, and sets r.NoEffect.
+func (cl *Client) failUnsent(r *Request, err error) error {
+	r.NoEffect = !r.MaybeExecuted
+	isInherited := r.SeqNum != 0 && r.MaybeExecuted
+	if !isInherited {
+		return err
+	}
+
+	// The calling group's former primary may have sent the call, so the error must not deny that.
+	err = errUnsentRetry(err)
+
+	// If the session of an outbox has expired, the called group can report what it has executed.
+	if r.OneWay != nil {
+		return cl.resolveInherited(r, err)
+	}
+	return err
 }
 
 // begin waits for an open session with capacity, queues the call's frame for the backups, and

@@ -181,6 +181,20 @@ func TestRejectionOfInheritedCallPromisesNothing(t *testing.T) {
 	}
 }
 
+// A gRPC retry policy has repeated an RPC that may have been executed, and a proxy rejects it.
+func TestHeaderlessRejectionOfResentWriteHasUnknownOutcome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		err := cl.Call(t.Context(), &Request{Method: "/a/b"}, attemptFunc(func(string, wire.Header) AttemptResult {
+			return AttemptResult{Err: errors.New("denied"), Sent: true, Resent: true}
+		}))
+		if e, ok := errors.AsType[*Error](err); !ok || !e.Sent {
+			t.Errorf("Call = %v, want an unknown outcome", err)
+		}
+	})
+}
+
 func TestOneWayCallIsRetriedForADay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -206,6 +206,25 @@ func errExternal(err error, repeated bool) error {
 	return &Error{Kind: External, Sent: repeated, Cause: err, text: err.Error()}
 }
 
+// errUnsentRetry returns the error for a call that may have been executed, and whose retry has
+// failed to begin with err. It replaces the kinds that mean "not executed".
+func errUnsentRetry(err error) error {
+	e, ok := errors.AsType[*Error](err)
+	if !ok {
+		return err
+	}
+
+	const format = "understudy: the outcome is unknown: the call may have been sent before, and its retry failed: %v"
+	switch e.Kind {
+	case Rejected:
+		return errorf(Unknown, format, e.Cause)
+	case Down, TooLarge, ProtocolMismatch, Replaced:
+		return errorf(Unknown, format, e)
+	default:
+		return err
+	}
+}
+
 func errRepeatDenied(err error) error {
 	return errorf(Unknown, "understudy: the call was executed, but the server rejected the attempt to fetch its "+
 		"reply: %v", err)

@@ -14,6 +14,8 @@ import (
 type NestedCall interface {
 	// Callee returns the connection that the handler used.
 	Callee() Callee
+	// IsReadOnly reports whether the method is known to be read-only. It does not connect.
+	IsReadOnly() bool
 	// Plan decides at the primary how to make the call. After an error nothing is sent.
 	Plan(ctx context.Context, info EffectInfo) (Plan, error)
 	// Route returns the call's route. Its Locate waits for IsDue, within the call's timeout.

@@ -116,18 +116,36 @@ func (s *Sender) Call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (turn.EffectResult, error) {
 	res, err := s.call(ctx, id, step, e, info)
+	if err == nil {
+		return res, nil
+	}
 	if interrupted, ok := errors.AsType[interruptedError](err); ok {
 		return res, interrupted.error
-	} else if err != nil { // no ticket of the call can be executed
-		res.Err = err
-		res.NoEffect = true
 	}
+
+	// A lost group may have made the call, so the error must not invite a retry or a refund. A read
+	// is exempt, or a callee's outage would make its timer a dead letter.
+	isInherited := info.Inherited || s.cfg.Recovering
+	if isInherited && !e.Call.IsReadOnly() {
+		return s.withhold(id, e, "err", err), nil
+	}
+
+	res.Err = err
+	res.NoEffect = true // no ticket of the call can be executed
 	return res, nil
 }
 
+// withhold returns the result of a call that a lost group may have made. It logs the call with the
+// additional attributes attrs, because the handler's caller may be gone.
+func (s *Sender) withhold(id CallID, e *turn.Effect, attrs ...any) turn.EffectResult {
+	attrs = append([]any{"target", e.Call.Callee().Name(), "method", e.Label, "order_num", id.Turn}, attrs...)
+	s.log.Warn("not sending a nested call that the replaced group may have made", attrs...)
+	return turn.EffectResult{Err: errInherited}
+}
+
 // call makes the call e to another group, which a handler has started at entry step. An
-// interruptedError means that ctx or the epoch has ended. Any other error means that the call had
-// no effect.
+// interruptedError means that ctx or the epoch has ended. Any other error means that this
+// group's attempts had no effect.
 //
 // A ticket is a session and a sequence number, which this group logs before it sends a call, and by
 // which the callee recognizes a duplicate.
@@ -213,12 +231,9 @@ func (s *Sender) sendTicketed(
 	for attempts := 0; attempts < maxSessionAttempts; {
 		if len(g.tickets) == 0 {
 			// This turn began in a lost group, which may have sent the call with a ticket that is
-			// lost too. With a new one, the callee could execute it twice, so fail the call. Log
-			// that too, because the handler's caller may be gone.
+			// lost too. With a new one, the callee could execute it twice, so fail the call.
 			if info.Inherited || s.cfg.Recovering {
-				s.log.Warn("not sending a nested call that the replaced group may have made",
-					"target", e.Call.Callee().Name(), "method", e.Label, "order_num", id.Turn)
-				return turn.EffectResult{Err: errInherited}, nil
+				return s.withhold(id, e), nil
 			}
 
 			to, _, err := way.Locate(ctx)

@@ -133,6 +133,7 @@ func (c fakeCall) Callee() turn.Callee                                          
 func (c fakeCall) Plan(context.Context, turn.EffectInfo) (turn.Plan, error)      { return c.plan, nil }
 func (fakeCall) Open(ctx context.Context, ch turn.Channel) (turn.Session, error) { return ch.Open(ctx) }
 
+func (fakeCall) IsReadOnly() bool                                   { return false }
 func (c fakeCall) Route() turn.Route                                { return c }
 func (c fakeCall) Locate(context.Context) (turn.Callee, int, error) { return c.callee, -1, nil }
 func (fakeCall) Redirect(turn.EffectResult)                         {}
@@ -186,6 +187,41 @@ func TestSuccessorResendsTheSameTickets(t *testing.T) {
 		next.wantSent(20, sentAs{1, 2, 0})
 		next.wantSent(40, sentAs{1, 4, 1})
 	})
+}
+
+// An unreachableCall fails before the primary knows whether it needs a ticket.
+type unreachableCall struct {
+	fakeCall
+	readOnly bool
+}
+
+func (c unreachableCall) IsReadOnly() bool { return c.readOnly }
+
+func (unreachableCall) Plan(context.Context, turn.EffectInfo) (turn.Plan, error) {
+	return turn.Plan{}, status.Error(codes.Unavailable, "the callee is down")
+}
+
+func TestCallOfLostGroupToUnreachableCalleeHasUnknownOutcome(t *testing.T) {
+	for name, tt := range map[string]struct {
+		inherited, recovering, readOnly bool
+		want                            codes.Code
+	}{
+		"new call":        {want: codes.Unavailable},
+		"inherited timer": {inherited: true, want: codes.Unknown},
+		"inherited read":  {inherited: true, readOnly: true, want: codes.Unavailable},
+		"unfinished turn": {recovering: true, want: codes.Unknown},
+	} {
+		p := lead(t, nil)
+		p.sender.cfg.Recovering = tt.recovering
+		effect := &turn.Effect{Call: unreachableCall{fakeCall{callee: p}, tt.readOnly}}
+		info := turn.EffectInfo{Inherited: tt.inherited}
+
+		res, err := p.sender.Call(t.Context(), CallID{Turn: 1, Effect: 1}, 0, effect, info)
+		wantNoEffect := tt.want != codes.Unknown
+		if err != nil || status.Code(res.Err) != tt.want || res.NoEffect != wantNoEffect {
+			t.Errorf("%s: Call = %+v, %v, want %v and NoEffect = %v", name, res, err, tt.want, wantNoEffect)
+		}
+	}
 }
 
 func TestUnstableTicketIsNotSent(t *testing.T) {

@@ -605,6 +605,64 @@ func TestRetriedNestedCallWaitsForDownGroup(t *testing.T) {
 	})
 }
 
+// An expiredToken fails every RPC before it is sent.
+type expiredToken struct{}
+
+func (expiredToken) RequireTransportSecurity() bool { return false }
+
+func (expiredToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return nil, status.Error(codes.Unauthenticated, "the token has expired")
+}
+
+// The called group has executed a nested call, and the caller's new primary cannot send the retry.
+// The code of that failure would tell the handler that the call was not executed.
+func TestUnsentRetryOfNestedCallHasUnknownOutcome(t *testing.T) {
+	for cause, obstacle := range map[string]grpc.DialOption{
+		"send limit":        grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(1000)),
+		"token has expired": grpc.WithPerRPCCredentials(expiredToken{}),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			back := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+			started := 0
+			front := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+				var opts []grpc.DialOption
+				if started > 0 {
+					opts = append(opts, obstacle)
+				}
+				p := &forwarder{ledger: &ledger{}, other: back.Dial(fmt.Sprint("front", started), opts...)}
+				started++
+				r.RegisterService(&counterDesc, p)
+				return p
+			}, understudytest.Logger(verbose))
+
+			conn := front.Dial("client")
+			if _, err := add(t.Context(), conn, "before"); err != nil {
+				t.Fatal(err)
+			}
+			for i := range 3 {
+				back.Network().Slow(simnet.Link{From: fmt.Sprint("replica", i), To: "front0"}, time.Minute)
+			}
+
+			ended := make(chan error)
+			go func() {
+				_, err := add(t.Context(), conn, strings.Repeat("x", 2000))
+				ended <- err
+			}()
+			time.Sleep(10 * time.Millisecond)
+			front.Crash(0)
+			back.Network().Kill("front0")
+
+			if err := <-ended; status.Code(err) != codes.Unknown || !strings.Contains(err.Error(), cause) {
+				t.Errorf("the call returned %v, want Unknown with the cause %q", err, cause)
+			}
+			if got := len(back.State(back.Primary()).(*ledger).all()); got != 2 {
+				t.Errorf("the called group has executed %d calls, want 2", got)
+			}
+			front.Reap(0)
+		})
+	}
+}
+
 // The called group has executed a nested call, and the caller has no primary until its session
 // expires. The new primary cannot learn the outcome, so it returns Unknown instead of retrying in a
 // new session. Later calls succeed.

@@ -43,10 +43,20 @@ type EffectLog interface {
 var ErrPaused = errors.New("replica: ordering is paused")
 
 // ErrNotDurable is returned by EffectLog.AwaitEffect if the entry is not durable, and the journal
-// has failed or its disk hangs. The handler receives it, because a waiting one could block the
-// snapshot that rescues the state.
+// has failed or its disk hangs. The handler then receives an error, because a waiting one could
+// block the snapshot that rescues the state.
 var ErrNotDurable = status.Error(codes.Unavailable,
 	"understudy: side effect not performed: the primary's journal has failed")
+
+// effectError returns the handler's error for a side effect whose AwaitEffect has failed with err.
+func effectError(err error, info turn.EffectInfo) error {
+	// An earlier primary may have performed the effect, so "not performed" could be false.
+	if info.Retry && errors.Is(err, ErrNotDurable) {
+		return status.Error(codes.Unknown,
+			"understudy: a former primary may have performed the side effect, and this one's journal has failed")
+	}
+	return err
+}
 
 // SetEffectLog sets the log for side effect results. It must be called before the first turn.
 func (m *Machine) SetEffectLog(log EffectLog) { m.log = log }
@@ -168,7 +178,7 @@ func (a attempt) run(ctx context.Context) {
 			// After a failure of the journal, the handler must not wait forever. Any other error
 			// means that this attempt or the epoch has ended.
 			if errors.Is(err, ErrNotDurable) {
-				a.order(ctx, resultToProto(turn.EffectResult{NoEffect: true, Err: err}))
+				a.order(ctx, resultToProto(turn.EffectResult{NoEffect: !a.info.Retry, Err: effectError(err, a.info)}))
 			}
 			return
 		}

@@ -239,7 +239,7 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	// Wait until the request is stable. The effect's idempotency key may derive from the request's
 	// entry, and would change if a failover lost that.
 	if err := r.t.m.log.AwaitEffect(r.ctx, r.t.entry.OrderNum); err != nil {
-		return res, err
+		return res, effectError(err, r.info)
 	}
 	r.performed.Store(true)
 	info := r.info
