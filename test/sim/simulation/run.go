@@ -466,12 +466,26 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		}
 		return drop
 	})
-	r.started.signal()
+	r.beginPlan()
+}
+
+// beginPlan sets the time to which the plan's times are relative, and returns at that time.
+//
+// The first group sets it for the second one too. Its handlers read the second group's clock, and
+// would race with a later change.
+func (r *run) beginPlan() {
 	if r.first != nil {
+		r.started.signal()
 		<-r.first.started.reached
-		time.Sleep(secondGroupDelay) // stagger the two groups
+		time.Sleep(time.Until(r.began))
+		return
 	}
-	r.began = time.Now() // the plan's times are relative to this
+
+	r.began = time.Now()
+	if r.second != nil {
+		r.second.began = r.began.Add(secondGroupDelay) // stagger the two groups
+	}
+	r.started.signal()
 }
 
 // register creates and registers the service of a starting replica, or of a log replay.
