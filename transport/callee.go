@@ -228,7 +228,10 @@ func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket, resend
 		}
 		sending.Add(1)
 		if _, err := ch.client.Enqueue(ch.ctx, entry); err != nil { // closed, or the group was replaced
-			ch.setResult(res, tickets[i], statusUnsentTicket(&tickets[i], errSessionExpired))
+			if !tickets[i].MaybeExecuted {
+				err = errSessionExpired // the outbox may send the call in another session
+			}
+			ch.setResult(res, tickets[i], statusUnsentTicket(&tickets[i], err))
 			sending.Done()
 		}
 	}

@@ -169,8 +169,7 @@ func statusUnsentTicket(t *turn.Ticket, err error) error {
 	if t == nil || !t.MaybeExecuted {
 		return err
 	}
-	return status.Errorf(codes.Unknown,
-		"understudy: the outcome is unknown: the call may have been sent before, and its retry failed: %v", err)
+	return status.Errorf(codes.Unknown, client.UnsentRetryFormat, err)
 }
 
 // statusExternal converts an error that did not come from a replica's middleware. It replaces codes

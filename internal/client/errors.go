@@ -206,6 +206,11 @@ func errExternal(err error, repeated bool) error {
 	return &Error{Kind: External, Sent: repeated, Cause: err, text: err.Error()}
 }
 
+// UnsentRetryFormat describes a call that may have been executed, and whose retry has failed to
+// begin. Its operand is that failure.
+const UnsentRetryFormat = "understudy: the outcome is unknown: the call may have been sent before, so check the " +
+	"called service before you repeat or undo it; its retry failed: %v"
+
 // errUnsentRetry returns the error for a call that may have been executed, and whose retry has
 // failed to begin with err. It replaces the kinds that mean "not executed".
 func errUnsentRetry(err error) error {
@@ -214,12 +219,11 @@ func errUnsentRetry(err error) error {
 		return err
 	}
 
-	const format = "understudy: the outcome is unknown: the call may have been sent before, and its retry failed: %v"
 	switch e.Kind {
 	case Rejected:
-		return errorf(Unknown, format, e.Cause)
+		return errorf(Unknown, UnsentRetryFormat, e.Cause)
 	case Down, TooLarge, ProtocolMismatch, Replaced:
-		return errorf(Unknown, format, e)
+		return errorf(Unknown, UnsentRetryFormat, e)
 	default:
 		return err
 	}
