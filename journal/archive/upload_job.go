@@ -42,9 +42,9 @@ func (j *job) start(ctx context.Context, t *openTimeline, work func(context.Cont
 	go func() { done <- work(ctx) }()
 }
 
-// collect takes the job's result if the job has ended, and never blocks. After a success it runs
-// the job's apply function. After a failure it schedules a retry: the first at once, and later ones
-// after a pause that doubles from minBackoff to maxBackoff.
+// collect takes the job's result if the job has ended, without waiting for it. After a success it
+// runs the job's apply function. After a failure it schedules a retry: the first at once, and later
+// ones after a pause that doubles from minBackoff to maxBackoff.
 //
 // t is the uploader's current timeline, or nil. collect cancels a job for any other timeline.
 func (j *job) collect(t *openTimeline, minBackoff, maxBackoff time.Duration) {

@@ -6,6 +6,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // isStart reports whether a request has stored the empty segment that starts a timeline.
@@ -138,6 +140,65 @@ func TestDeposedPrimaryStartsNoTimeline(t *testing.T) {
 		w.expectOneHistory()
 		w.expectOneDirectory()
 	})
+}
+
+// shortInterval lets an uploader take several steps within the primary's lease.
+const shortInterval = 100 * time.Millisecond
+
+// Seed 9700456 of the simulation found this case.
+func TestDeposedPrimaryWithLeaseStartsNoTimeline(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		b := new(bucket)
+		b.inject(refuse)
+		w := newWorldWith(t, b, 3, frequentAudits, WithInterval(shortInterval))
+		w.add(3, time.Second)
+
+		deposed := w.deposeSilently()
+		b.inject(func(_ context.Context, op, _ string) error {
+			if op == "put" { // both primaries act on their listings before either start arrives
+				time.Sleep(2 * shortInterval)
+			}
+			return nil
+		})
+		w.add(3, time.Second)
+
+		w.kill(deposed)
+		w.expectOneHistory()
+		w.expectOneDirectory()
+	})
+}
+
+func TestDeposedPrimaryWithLeaseDoesNotBlameItsSuccessor(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		w := newWorld(t, 3, WithInterval(shortInterval), WithAuditInterval(shortInterval))
+		w.add(3, time.Second)
+
+		deposed := w.deposeSilently()
+		w.add(3, time.Second)
+		if s := w.journals[deposed].ArchiveStatus(); s.FailedAudits != 0 {
+			t.Errorf("the deposed primary reports: %s", s.LastFailedAudit)
+		}
+
+		w.kill(deposed)
+		w.expectOneHistory()
+		w.expectOneDirectory()
+	})
+}
+
+// deposeSilently cuts the primary off from everything but the bucket, and returns its index once a
+// successor serves. The other hosts see refused connections, so they do not wait for its lease.
+func (w *world) deposeSilently() int {
+	w.t.Helper()
+	primary := w.Primary()
+	name := w.Replica(primary).Status().Name
+	w.Link(primary).Partition()
+	for _, host := range []string{"client", "replica0", "replica1", "replica2"} {
+		w.Network().Refuse(simnet.Link{From: host, To: name})
+		w.Network().Refuse(simnet.Link{From: name, To: host})
+	}
+
+	w.add(1, 0)
+	return primary
 }
 
 func (w *world) handOver() {

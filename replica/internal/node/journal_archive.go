@@ -27,7 +27,8 @@ func (n *Node) startArchiver() (stop func()) {
 	go archiver.Archive(ctx, journal.ArchiveSource{
 		Log:      n.log.During(logs.ArchiveFailing).Logger,
 		Versions: n.config.Versions.String(), Build: n.config.Build, Schema: release,
-		Role: n.archiveRole, RequestCheckpoint: func() { n.archiveNeedsCheckpoint.Store(true) },
+		Role: n.archiveRole, RenewLease: n.renewLease,
+		RequestCheckpoint: func() { n.archiveNeedsCheckpoint.Store(true) },
 	})
 	return stop
 }
@@ -55,6 +56,17 @@ func (n *Node) archiveRole() journal.ArchiveRole {
 		Skipped:  n.skipped.list(),
 		Promoted: in.m.Executor.Discarded().GetPromotedEpoch(),
 	}
+}
+
+// renewLease implements journal.ArchiveSource.RenewLease.
+func (n *Node) renewLease(ctx context.Context) bool {
+	in := n.current()
+	if in == nil {
+		return false
+	}
+
+	primary := in.m.ServingPrimary()
+	return primary != nil && primary.RenewLease(ctx)
 }
 
 // skippedTasks holds the IDs of the tasks that this process has skipped. The store's list would not

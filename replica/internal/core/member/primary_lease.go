@@ -1,6 +1,7 @@
 package member
 
 import (
+	"context"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/timeouts"
@@ -33,6 +34,7 @@ func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	changesMayWait := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Confirm(start)
+	signal(pr.renewed)
 	if changesMayWait || expired {
 		pr.m.notify(changes{state: true})
 	}
@@ -63,6 +65,36 @@ func (pr *Primary) MaxSilentPeers() int {
 // HasLease reports whether this primary may send replies.
 func (pr *Primary) HasLease() bool { return pr.copyLease().IsValid(pr.m.Clock()) }
 
+// RenewLease reports whether no successor had taken over when it was called. It waits until echoes
+// or a read of the store prove that, and returns false if the lease, the role or ctx ends first.
+// Calls must not overlap. It acquires mu.
+//
+// HasLease cannot tell: a successor serves during the lease if all clients have moved to it.
+func (pr *Primary) RenewLease(ctx context.Context) bool {
+	pr.m.mu.Lock()
+	began := pr.m.Clock()
+	if !pr.isOver() {
+		pr.beginRound()           // the backups echo a round's stamp without waiting for a heartbeat
+		pr.renewFromEchoes(began) // suffices if there are no backups
+	}
+	pr.m.mu.Unlock()
+
+	for !pr.copyLease().RulesOutSuccessorAt(began) {
+		if !pr.HasLease() {
+			return false
+		}
+
+		select {
+		case <-pr.renewed: // at least once per tick
+		case <-pr.Ctx.Done():
+			return false
+		case <-ctx.Done():
+			return false
+		}
+	}
+	return true
+}
+
 // IsInGap reports whether a read of the store is overdue, and echoes have not replaced it.
 func (pr *Primary) IsInGap() bool { return pr.copyLease().IsInGap(pr.m.Clock()) }
 
@@ -86,6 +118,7 @@ func (pr *Primary) evidence() lease.Evidence {
 func (pr *Primary) renewFromEchoes(now time.Duration) {
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Renew(pr.evidence(), now)
+	signal(pr.renewed)
 	if expired && pr.lease.IsValid(now) {
 		pr.m.notify(changes{state: true})
 	}

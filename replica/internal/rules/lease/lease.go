@@ -57,6 +57,10 @@ func (l *Lease) Expiry() time.Duration { return l.expiry }
 // IsValid reports whether the primary may reply.
 func (l *Lease) IsValid(now time.Duration) bool { return now < l.expiry }
 
+// RulesOutSuccessorAt reports whether the lease counts from t or later, which proves that no
+// successor had seen its election at t. A lease that is merely valid at t does not prove that.
+func (l *Lease) RulesOutSuccessorAt(t time.Duration) bool { return l.expiry >= t+l.timeouts.Lease() }
+
 // ConfirmedFor returns how long the primary may still change the group's record. The result is not
 // positive if it may not.
 func (l *Lease) ConfirmedFor(now time.Duration) time.Duration { return l.confirmedUntil - now }
