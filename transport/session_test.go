@@ -511,14 +511,13 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 		t.Parallel()
 		runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 			c := newCluster(t, "a", "b")
-			tries := 0
+			var isReconnecting bool
 			var wrong *stream
 			c.hello = func(s *stream, h *pb.Hello) bool {
 				w := s.replica.welcome(h)
 				if s.replica.member.Name == "b" && h.Session != 0 {
 					c.set(func() {
-						tries++
-						if tries == 1 {
+						if isReconnecting && wrong == nil {
 							w.Session = 99
 							wrong = s
 						}
@@ -529,7 +528,11 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 			}
 			conn := c.dial()
 			wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
-			c.stream("b").kill(nil)
+
+			// Spare b's first stream. Its hello names the session too if a has answered first.
+			first := c.stream("b")
+			c.set(func() { isReconnecting = true })
+			first.kill(nil)
 			time.Sleep(time.Second)
 			c.mu.Lock()
 			of := wrong
