@@ -28,11 +28,11 @@ type ArchiveSource struct {
 	Schema   []byte // the release's declarations, as an encoded understudy.v1.Schema
 	// Role returns the replica's current role. It must not be called from a method of the Journal.
 	Role func() ArchiveRole
-	// RenewLease reports whether the replica was the primary, and had no successor, when it was
-	// called. Role cannot tell, because a successor may serve before the lease ends. RenewLease
-	// normally takes one round trip to the backups, and returns false if the lease or ctx ends
-	// first. Calls must not overlap, or come from a method of the Journal.
-	RenewLease func(ctx context.Context) bool
+	// VerifyPrimary reports whether the replica was the primary, and had no successor, when it was
+	// called. Role cannot tell, because a successor may serve before the lease ends. VerifyPrimary
+	// normally takes one round trip to the backups. It returns false if ctx ends, or if neither
+	// they nor etcd answer in time (1 s by default). No method of the Journal may call it.
+	VerifyPrimary func(ctx context.Context) bool
 	// RequestCheckpoint makes the replica attempt a checkpoint soon. It does not block. The replica
 	// limits the rate of such attempts, so repeat the request until the journal has the checkpoint.
 	RequestCheckpoint func()

@@ -31,8 +31,8 @@
 //	group ID     tells apart the groups of one name (Owner.Group, or a uint64 group); a restore
 //	             creates a group with the same name and a new ID
 //	epoch        numbers a primary's term; a primary is deposed once a later epoch has begun
-//	lease        a primary's right to reply for a limited time; a deposed primary may still have
-//	             its lease, but cannot renew it
+//	lease        a primary's right to reply for a limited time; a deposed primary may still have it
+//	verified     describes a primary whose backups or etcd have just shown that it has no successor
 //	record       what a journal appends: entries, checksums of their outputs, or the stable point
 //	seal         computes and checks the MACs of entries and messages, with the group's secret
 //	stable       describes an entry that survives a failover; the stable point is the last one

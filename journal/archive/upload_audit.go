@@ -112,10 +112,10 @@ func (u *uploader) startAudit(ctx context.Context) {
 		// Discard the result in two cases. The audit then stays due, and runs again.
 		//
 		// First, the audit may have listed the store just before a new base arrived, and so found
-		// no base. Second, a primary that cannot renew its lease may have a successor, whose uploads
+		// no base. Second, a primary that is not verified may have a successor, whose uploads
 		// would look like those of another writer.
 		mayHaveMissedBase := !a.reachesBase && hasNewBase
-		mayBeDeposed := a.conflict != nil && !u.renewLease(ctx)
+		mayBeDeposed := a.conflict != nil && !u.verifyPrimary(ctx)
 		if mayHaveMissedBase || mayBeDeposed {
 			return
 		}
@@ -130,14 +130,14 @@ func (u *uploader) startAudit(ctx context.Context) {
 	})
 }
 
-// renewLease reports whether the replica is still the primary of u.role.Epoch, and no other replica
-// had taken over when it was called. It blocks for at most the rest of the lease.
-func (u *uploader) renewLease(ctx context.Context) bool {
-	if !u.source.RenewLease(ctx) {
+// verifyPrimary reports whether the replica is still the primary of u.role.Epoch, and no other
+// replica had taken over when it was called. It blocks as journal.ArchiveSource.VerifyPrimary does.
+func (u *uploader) verifyPrimary(ctx context.Context) bool {
+	if !u.source.VerifyPrimary(ctx) {
 		return false
 	}
 
-	// u.role dates from the beginning of the step, so the lease may be that of a later epoch.
+	// u.role dates from the beginning of the step, so the replica may have verified a later epoch.
 	now := u.source.Role()
 	return now.Primary && now.Ready && now.Epoch == u.role.Epoch
 }

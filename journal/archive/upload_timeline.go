@@ -69,7 +69,7 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 	}
 
 	// A timeline that has only its first, empty segment may be the late upload of a deposed
-	// primary. It is not safe to extend until a primary with a lease has seen it; see confirm.
+	// primary. It is not safe to extend until a verified primary has seen it; see confirm.
 	if latest != nil && hasOnlyStart(latest.bases, latest.extent) {
 		if err := u.confirm(ctx, latest); err != nil {
 			return err
@@ -108,12 +108,12 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 // Suppose that primary A is deposed, and its segment arrives after its successor B has listed the
 // store. B then starts another timeline, and entries in both would look like two histories.
 //
-// A primary that renews its lease after seeing t rules this out, because every later primary
+// A primary that is verified after seeing t rules this out, because every later primary
 // will see t too. That primary marks t as confirmed by uploading its release's descriptors. It does
 // so even if its own log does not continue t, because the backups flush the missing entries only to
 // a confirmed timeline.
 //
-// confirm returns errNoLease if t is unconfirmed and this replica cannot renew the primary's lease.
+// confirm returns errNoLease if t is unconfirmed and this replica is not a verified primary.
 func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 	if t.meta, err = t.dir.meta(ctx); err != nil {
 		return err
@@ -122,7 +122,7 @@ func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 		return nil
 	}
 
-	if !u.renewLease(ctx) {
+	if !u.verifyPrimary(ctx) {
 		return errNoLease
 	}
 	return u.putRelease(ctx, t)
@@ -219,12 +219,12 @@ type timelineStart struct {
 
 // startTimeline creates a timeline, and makes it the one that the uploader extends. It uploads an
 // empty segment, so that the entries need not wait for the first base. previous is the timeline
-// that the new one supersedes, or nil. It returns errNoLease unless the replica renews the primary's
-// lease both before and after the upload.
+// that the new one supersedes, or nil. It returns errNoLease unless the replica is a verified
+// primary both before and after the upload.
 func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) error {
-	// A successor may have taken over while the caller listed the store. A deposed primary's timeline
-	// could supersede that of the new primary.
-	if !u.renewLease(ctx) {
+	// A successor may have taken over while the caller listed the store. A deposed primary's
+	// timeline could supersede that of the new primary.
+	if !u.verifyPrimary(ctx) {
 		return errNoLease
 	}
 
@@ -259,9 +259,9 @@ func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) er
 		return err
 	}
 
-	// If a successor has taken over during the upload, that successor may have missed this timeline
+	// If a successor has taken over during the upload, it may have missed this timeline
 	// and started its own. Entries in both would look like two histories.
-	if !u.renewLease(ctx) {
+	if !u.verifyPrimary(ctx) {
 		return errNoLease
 	}
 

@@ -185,6 +185,21 @@ func TestDeposedPrimaryWithLeaseDoesNotBlameItsSuccessor(t *testing.T) {
 	})
 }
 
+// The group cannot evict its only backup, so only etcd can verify the primary.
+func TestPrimaryBelowTheFloorStartsATimeline(t *testing.T) {
+	inFakeTime(t, func(t *testing.T) {
+		b := new(bucket)
+		b.inject(refuse)
+		w := newWorldWith(t, b, 2)
+		w.add(3, time.Second)
+
+		w.kill(1 - w.Primary())
+		b.inject(nil)
+		time.Sleep(repairTime)
+		w.restore(w.timelines(1)[0], Point{}, w.count)
+	})
+}
+
 // deposeSilently cuts the primary off from everything but the bucket, and returns its index once a
 // successor serves. The other hosts see refused connections, so they do not wait for its lease.
 func (w *world) deposeSilently() int {

@@ -46,7 +46,12 @@ func (s *server) Inspect(ctx context.Context, req *pb.InspectRequest) (resp *pb.
 			if err != nil {
 				return err
 			}
-			return pr.AwaitStable(ctx, machine.Visible()) // so that no failover can undo the rows
+
+			// No failover may undo the rows, and no successor may have changed them.
+			if err := pr.AwaitStable(ctx, machine.Visible()); err != nil {
+				return err
+			}
+			return pr.Verify(ctx)
 		})
 		return resp, err
 	}

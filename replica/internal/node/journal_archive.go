@@ -27,7 +27,7 @@ func (n *Node) startArchiver() (stop func()) {
 	go archiver.Archive(ctx, journal.ArchiveSource{
 		Log:      n.log.During(logs.ArchiveFailing).Logger,
 		Versions: n.config.Versions.String(), Build: n.config.Build, Schema: release,
-		Role: n.archiveRole, RenewLease: n.renewLease,
+		Role: n.archiveRole, VerifyPrimary: n.verifyPrimary,
 		RequestCheckpoint: func() { n.archiveNeedsCheckpoint.Store(true) },
 	})
 	return stop
@@ -58,15 +58,19 @@ func (n *Node) archiveRole() journal.ArchiveRole {
 	}
 }
 
-// renewLease implements journal.ArchiveSource.RenewLease.
-func (n *Node) renewLease(ctx context.Context) bool {
+// verifyPrimary implements journal.ArchiveSource.VerifyPrimary.
+func (n *Node) verifyPrimary(ctx context.Context) bool {
 	in := n.current()
 	if in == nil {
 		return false
 	}
 
+	// An isolated primary gets no answer, and its archiver must go on uploading and reporting.
+	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Confirmation())
+	defer cancel()
+
 	primary := in.m.ServingPrimary()
-	return primary != nil && primary.RenewLease(ctx)
+	return primary != nil && primary.Verify(ctx) == nil
 }
 
 // skippedTasks holds the IDs of the tasks that this process has skipped. The store's list would not

@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"sync"
 	"testing"
 	"time"
 
@@ -395,4 +396,66 @@ func TestSlotsReplacedFirstShardOwnsNothing(t *testing.T) {
 			}, understudytest.Journals(disks.Sync))
 		})
 	}
+}
+
+// deposeSilently cuts the primary off from its two backups and the store, but not from the
+// operator. It returns once a backup serves, which is long before the former primary's lease ends.
+func (s shard) deposeSilently() {
+	s.t.Helper()
+	primary := s.Primary()
+	s.Link(primary).Partition()
+
+	var backups []pb.AdminClient
+	for _, i := range []int{(primary + 1) % 3, (primary + 2) % 3} {
+		backups = append(backups, adminOf(s.t, s.Cluster, i))
+		refuseBoth(s.Cluster, s.Replica(primary).Status().Name, s.Replica(i).Status().Name)
+	}
+
+	for attempt := range 50 {
+		if _, err := backups[attempt%2].GetShard(s.t.Context(), &pb.GetShardRequest{Group: s.name}); err == nil {
+			return
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+	s.t.Fatal("no backup serves within half a lease")
+}
+
+// The successor's outbox is not paused. A save that trusted the deposed primary could have a call
+// both in its sender's outbox and executed at its receiver, and a restore would repeat that call.
+func TestDeposedPrimaryWithLeaseConfirmsNothing(t *testing.T) {
+	withShards(t, func(t *testing.T, a, _ shard) {
+		a.Start(a.AddReplica())
+		a.AwaitInSync(3)
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+		defer cancel()
+
+		admin := a.admin()
+		pause, err := admin.PauseOutbox(ctx)
+		mustSucceed(t, err)
+		confirmPause := func() error {
+			_ = pause.Send(&pb.PauseOutboxRequest{Group: a.name}) // Recv has the error
+			_, err := pause.Recv()
+			return err
+		}
+		mustSucceed(t, confirmPause())
+
+		a.deposeSilently()
+		var calls sync.WaitGroup
+		calls.Go(func() {
+			if confirmPause() == nil {
+				t.Error("the deposed primary has confirmed that the outbox is paused")
+			}
+		})
+		calls.Go(func() {
+			if _, err := admin.GetShard(ctx, &pb.GetShardRequest{Group: a.name, Fence: true}); err == nil {
+				t.Error("the deposed primary has confirmed a fence")
+			}
+		})
+		calls.Go(func() {
+			if _, err := admin.Inspect(ctx, &pb.InspectRequest{Group: a.name}); err == nil {
+				t.Error("the deposed primary has reported its rows as current")
+			}
+		})
+		calls.Wait()
+	})
 }

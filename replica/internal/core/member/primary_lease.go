@@ -1,7 +1,6 @@
 package member
 
 import (
-	"context"
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/timeouts"
@@ -30,12 +29,11 @@ func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	// Wake only what may be waiting for this read. Replies wait if the lease has expired. Changes
 	// of the record, such as evictions, wait if the previous read is too old (ConfirmedFor). None
 	// is pending while the group is steady, which means that all its backups are in-sync and
-	// healthy.
+	// healthy. Verify waits if a backup does not answer.
 	changesMayWait := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Confirm(start)
-	signal(pr.renewed)
-	if changesMayWait || expired {
+	if changesMayWait || expired || pr.verifications > 0 {
 		pr.m.notify(changes{state: true})
 	}
 	if changesMayWait {
@@ -65,36 +63,6 @@ func (pr *Primary) MaxSilentPeers() int {
 // HasLease reports whether this primary may send replies.
 func (pr *Primary) HasLease() bool { return pr.copyLease().IsValid(pr.m.Clock()) }
 
-// RenewLease reports whether no successor had taken over when it was called. It waits until echoes
-// or a read of the store prove that, and returns false if the lease, the role or ctx ends first.
-// Calls must not overlap. It acquires mu.
-//
-// HasLease cannot tell: a successor serves during the lease if all clients have moved to it.
-func (pr *Primary) RenewLease(ctx context.Context) bool {
-	pr.m.mu.Lock()
-	began := pr.m.Clock()
-	if !pr.isOver() {
-		pr.beginRound()           // the backups echo a round's stamp without waiting for a heartbeat
-		pr.renewFromEchoes(began) // suffices if there are no backups
-	}
-	pr.m.mu.Unlock()
-
-	for !pr.copyLease().RulesOutSuccessorAt(began) {
-		if !pr.HasLease() {
-			return false
-		}
-
-		select {
-		case <-pr.renewed: // at least once per tick
-		case <-pr.Ctx.Done():
-			return false
-		case <-ctx.Done():
-			return false
-		}
-	}
-	return true
-}
-
 // IsInGap reports whether a read of the store is overdue, and echoes have not replaced it.
 func (pr *Primary) IsInGap() bool { return pr.copyLease().IsInGap(pr.m.Clock()) }
 
@@ -118,7 +86,6 @@ func (pr *Primary) evidence() lease.Evidence {
 func (pr *Primary) renewFromEchoes(now time.Duration) {
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Renew(pr.evidence(), now)
-	signal(pr.renewed)
 	if expired && pr.lease.IsValid(now) {
 		pr.m.notify(changes{state: true})
 	}

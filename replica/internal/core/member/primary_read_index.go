@@ -49,6 +49,33 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 	return &pb.Acknowledgement{Epoch: uint64(p.Epoch()), OrderNum: uint64(pr.committed())}, nil
 }
 
+// Verify returns nil if no successor had begun to serve when it was called. A valid lease does not
+// show that, because a successor serves as soon as all clients have moved to it.
+//
+// Verify normally takes one read round. If a backup does not answer, it waits for the next read of
+// the store instead. It returns ErrNotPrimary if ctx or the epoch ends first. It acquires mu.
+func (pr *Primary) Verify(ctx context.Context) error {
+	m := pr.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if pr.isOver() {
+		return ErrNotPrimary
+	}
+
+	pr.verifications++
+	defer func() { pr.verifications-- }()
+
+	began := m.Clock()
+	round := pr.beginRound()
+	err := m.awaitBackups(ctx, func() bool {
+		return pr.isOver() || pr.confirmedRound() >= round || pr.lease.RulesOutSuccessorAt(began)
+	})
+	if err != nil || pr.isOver() {
+		return ErrNotPrimary
+	}
+	return nil
+}
+
 func (pr *Primary) committed() orderstate.OrderNum { return pr.Backups.tracker.Committed(pr.m.floor()) }
 
 func (pr *Primary) confirmedRound() orderstate.ReadRound {
