@@ -43,6 +43,8 @@ func newSnapshotSave(flags *globalFlags) *cobra.Command {
 		Long: `save copies the primary's state while the group serves. The snapshot includes every call that was
 acknowledged before the command started. That requires an operator certificate: see --tls.
 
+With --from ADDR, it trusts you that this replica is the latest primary, and does not ask etcd.
+
 With --from ARCHIVE, it saves a past state instead: the latest one, or the one that --before,
 --through or --at selects. The file has a checkpoint and the entries after it, which snapshot restore
 or understudytest.ReplayFile executes. The command names the release that a restore needs. If several
@@ -125,6 +127,12 @@ func (s *saver) save(cmd *cobra.Command, name, path string) (info *snapshotInfo,
 	})
 	if err == nil && info.IsShard {
 		fmt.Fprintln(cmd.ErrOrStderr(), "this is one shard of a service; shards save backs up all of them")
+	}
+
+	// The replica cannot verify itself here: it may hold the last copy, without etcd or backups.
+	if err == nil && isAddress {
+		fmt.Fprintln(cmd.ErrOrStderr(), "etcd was not asked which replica is the primary; if another one has "+
+			"taken over, this snapshot lacks its calls, so check the other replicas before you stop them")
 	}
 	return info, err
 }

@@ -12,7 +12,8 @@ import (
 // continues. Meanwhile another replica may upload the entries that this one lacks.
 const maxMisses = 10
 
-var errNoLease = fmt.Errorf("archive: %w; waiting for a primary with a lease", errDiscontinuous)
+var errNotVerified = fmt.Errorf("archive: %w; waiting for a primary that reaches its backups or etcd",
+	errDiscontinuous)
 
 // openTimeline is an uploader's knowledge of the timeline that it extends.
 type openTimeline struct {
@@ -80,12 +81,12 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 		return u.continueTimeline(ctx, latest)
 	}
 
-	// The group has no timeline, or this log does not continue it. Only a primary with a lease may
-	// start one. Without a lease it may have been replaced, and the timeline may merely be ahead of
-	// its log.
+	// The group has no timeline, or this log does not continue it. Only a verified primary may
+	// start one, because the timeline may merely be ahead of a deposed primary's log. Verification
+	// needs a lease, so do not attempt it without one.
 	u.misses++
 	if !u.role.Primary || !u.role.Ready {
-		return errNoLease
+		return errNotVerified
 	}
 
 	// A new timeline means a gap, so first give a backup time to flush the missing entries.
@@ -113,7 +114,7 @@ func (u *uploader) openTimeline(ctx context.Context) error {
 // so even if its own log does not continue t, because the backups flush the missing entries only to
 // a confirmed timeline.
 //
-// confirm returns errNoLease if t is unconfirmed and this replica is not a verified primary.
+// confirm returns errNotVerified if t is unconfirmed and this replica is not a verified primary.
 func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 	if t.meta, err = t.dir.meta(ctx); err != nil {
 		return err
@@ -123,7 +124,7 @@ func (u *uploader) confirm(ctx context.Context, t *openTimeline) (err error) {
 	}
 
 	if !u.verifyPrimary(ctx) {
-		return errNoLease
+		return errNotVerified
 	}
 	return u.putRelease(ctx, t)
 }
@@ -219,13 +220,13 @@ type timelineStart struct {
 
 // startTimeline creates a timeline, and makes it the one that the uploader extends. It uploads an
 // empty segment, so that the entries need not wait for the first base. previous is the timeline
-// that the new one supersedes, or nil. It returns errNoLease unless the replica is a verified
-// primary both before and after the upload.
+// that the new one supersedes, or nil. It returns errNotVerified unless the replica is a
+// verified primary both before and after the upload.
 func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) error {
 	// A successor may have taken over while the caller listed the store. A deposed primary's
 	// timeline could supersede that of the new primary.
 	if !u.verifyPrimary(ctx) {
-		return errNoLease
+		return errNotVerified
 	}
 
 	// Start at the journal's checkpoint, which becomes the first base. The archive must have only
@@ -262,7 +263,7 @@ func (u *uploader) startTimeline(ctx context.Context, previous *openTimeline) er
 	// If a successor has taken over during the upload, it may have missed this timeline
 	// and started its own. Entries in both would look like two histories.
 	if !u.verifyPrimary(ctx) {
-		return errNoLease
+		return errNotVerified
 	}
 
 	u.source.Log.Info("started a timeline in the archive", "timeline", id.String(), "order_num", start.entry)

@@ -51,7 +51,7 @@ func (s *server) Inspect(ctx context.Context, req *pb.InspectRequest) (resp *pb.
 			if err := pr.AwaitStable(ctx, machine.Visible()); err != nil {
 				return err
 			}
-			return pr.Verify(ctx)
+			return pr.VerifyPrimary(ctx)
 		})
 		return resp, err
 	}

@@ -70,7 +70,7 @@ func (n *Node) verifyPrimary(ctx context.Context) bool {
 	defer cancel()
 
 	primary := in.m.ServingPrimary()
-	return primary != nil && primary.Verify(ctx) == nil
+	return primary != nil && primary.VerifyPrimary(ctx) == nil
 }
 
 // skippedTasks holds the IDs of the tasks that this process has skipped. The store's list would not

@@ -51,7 +51,9 @@ var patches = []patch{
 	{"keys: a write preserves the rows of open reads", "internal/tables", "TestKeyedReadIgnoresLaterWrites", []edit{
 		{"internal/tables/db.go", "if s.live.readers > 0 {", `if MUTANT { s.live.readers = 0 }`}}},
 	{"inspection: it returns only stable rows", scenario, "TestInspectReturnsNoRowThatAFailoverCanLose", []edit{
-		{"replica/internal/admin/inspect.go", "if err := pr.AwaitStable(", `if MUTANT { return nil }`}}},
+		{"replica/internal/admin/inspect.go", "if err := pr.AwaitStable(", `if MUTANT {} else`}}},
+	{"inspection: the primary verifies itself", scenario, "TestDeposedPrimaryWithLeaseConfirmsNothing", []edit{
+		{member + "/primary_read_index.go", "pr.verifications++", `if MUTANT { return nil }`}}},
 	{"inspection: it checks the slots", scenario, "TestInspectFailsWhereRowsAreMissing", []edit{
 		{"internal/inspect/inspect.go", "return nil, errSlots", `if MUTANT { break }`}}},
 	{"indexes: a restore rebuilds them", scenario, "TestIndexSurvives/cold", []edit{

@@ -44,6 +44,8 @@ var slotPatches = []patch{
 	{"shards: M5 durable move: Cede is stable", scenario, "TestSlotsCallsWaitForTheBackups/cede", []edit{
 		{moves, "return sh.pr.AwaitStable(ctx, sh.m.LastShardUpdate())",
 			`if MUTANT && sh.app.ShardStatus().Ceded > 0 { return nil }`}}},
+	{"shards: M5 durable move: Get is stable", scenario, "TestSlotsCallsWaitForTheBackups/get", []edit{
+		{moves, "if err := sh.awaitDurable(ctx); err != nil {", `if MUTANT {} else`}}},
 	{"shards: M5 durable move: Install is stable", scenario, "TestSlotsCallsWaitForTheBackups/install", []edit{
 		{installs, "if _, err := in.proceed(ctx, installed);",
 			`if MUTANT { _, err := in.proceed(ctx, installed); return err }`}}},

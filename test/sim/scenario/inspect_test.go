@@ -16,7 +16,7 @@ import (
 )
 
 func (g *rowGroup) inspect(replica int, req *pb.InspectRequest) (*pb.InspectResponse, error) {
-	ctx, cancel := context.WithTimeout(g.t.Context(), 50*time.Millisecond)
+	ctx, cancel := context.WithTimeout(g.t.Context(), afterStoreRead)
 	defer cancel()
 	req.Group, req.Table = g.Group(), rowTable.Name()
 	return adminOf(g.t, g.Cluster, replica).Inspect(ctx, req)

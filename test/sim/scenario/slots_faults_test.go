@@ -2,6 +2,8 @@ package scenario
 
 import (
 	"context"
+	"errors"
+	"io"
 	"sync"
 	"testing"
 	"time"
@@ -101,6 +103,10 @@ func (s shard) isolateBackup() (links []simnet.Link) {
 	return links
 }
 
+// afterStoreRead is long enough for a primary to verify itself with the store, and too short for it
+// to evict a silent backup. A call that exceeds it has therefore waited for that backup.
+const afterStoreRead = 380 * time.Millisecond
+
 func TestSlotsCallsWaitForTheBackups(t *testing.T) {
 	const beforeEviction = 50 * time.Millisecond
 	t.Run("cede", func(t *testing.T) {
@@ -129,6 +135,22 @@ func TestSlotsCallsWaitForTheBackups(t *testing.T) {
 				wantStatus(t, call(ctx), codes.DeadlineExceeded)
 				cancel()
 			}
+		})
+	})
+	t.Run("get", func(t *testing.T) {
+		withShards(t, func(t *testing.T, a, b shard) {
+			admin := a.admin()
+			a.isolateBackup()
+			ctx, cancel := context.WithTimeout(t.Context(), afterStoreRead)
+			defer cancel()
+
+			ceding, stop := context.WithTimeout(ctx, 10*time.Millisecond)
+			defer stop()
+			_, err := admin.CedeSlots(ceding, &pb.CedeSlotsRequest{Group: a.name, Slots: slotsOf("k", 2), To: b.name})
+			wantStatus(t, err, codes.DeadlineExceeded)
+
+			_, err = admin.GetShard(ctx, &pb.GetShardRequest{Group: a.name})
+			wantStatus(t, err, codes.DeadlineExceeded)
 		})
 	})
 	t.Run("install", func(t *testing.T) {
@@ -454,6 +476,15 @@ func TestDeposedPrimaryWithLeaseConfirmsNothing(t *testing.T) {
 		calls.Go(func() {
 			if _, err := admin.Inspect(ctx, &pb.InspectRequest{Group: a.name}); err == nil {
 				t.Error("the deposed primary has reported its rows as current")
+			}
+		})
+		calls.Go(func() {
+			letters, err := admin.DeadLetters(ctx, &pb.DeadLettersRequest{Group: a.name})
+			if err == nil {
+				_, err = letters.Recv()
+			}
+			if errors.Is(err, io.EOF) {
+				t.Error("the deposed primary has reported that there are no dead letters")
 			}
 		})
 		calls.Wait()

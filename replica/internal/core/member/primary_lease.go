@@ -29,7 +29,7 @@ func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	// Wake only what may be waiting for this read. Replies wait if the lease has expired. Changes
 	// of the record, such as evictions, wait if the previous read is too old (ConfirmedFor). None
 	// is pending while the group is steady, which means that all its backups are in-sync and
-	// healthy. Verify waits if a backup does not answer.
+	// healthy. VerifyPrimary waits if a backup does not answer.
 	changesMayWait := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Confirm(start)

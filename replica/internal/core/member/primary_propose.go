@@ -125,7 +125,7 @@ func (pr *Primary) ProposeTurn(
 
 // AwaitStable waits until no failover can lose entry k or an entry of an earlier epoch, and the
 // lease is valid. It returns ErrNotPrimary if ctx or the epoch ends first. A successor may exist
-// nevertheless; call Verify to rule that out.
+// nevertheless; call VerifyPrimary to rule that out.
 //
 // A stable ShardUpdate also survives a power failure, because a replica acknowledges it only after
 // it has synced its journal.

@@ -49,12 +49,13 @@ func (pr *Primary) readIndex(ctx context.Context, midStream bool) (*pb.Acknowled
 	return &pb.Acknowledgement{Epoch: uint64(p.Epoch()), OrderNum: uint64(pr.committed())}, nil
 }
 
-// Verify returns nil if no successor had begun to serve when it was called. A valid lease does not
-// show that, because a successor serves as soon as all clients have moved to it.
+// VerifyPrimary returns nil if no successor had begun to serve when it was called. A valid lease
+// does not show that, because a successor serves as soon as all clients have moved to it. Callers
+// must check the lease too: only the lease accounts for a rival that a stale store has elected.
 //
-// Verify normally takes one read round. If a backup does not answer, it waits for the next read of
-// the store instead. It returns ErrNotPrimary if ctx or the epoch ends first. It acquires mu.
-func (pr *Primary) Verify(ctx context.Context) error {
+// It normally takes one read round. If a backup does not answer, it waits for the next read of the
+// store instead. It returns ErrNotPrimary if ctx or the epoch ends first. It acquires mu.
+func (pr *Primary) VerifyPrimary(ctx context.Context) error {
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -54,6 +54,11 @@ func Process(
 		return row.IsIn(m.Rows().Owned())
 	}
 
+	// A deposed primary would report success although it has missed its successor's dead letters.
+	if err := pr.VerifyPrimary(ctx); err != nil {
+		return err
+	}
+
 	// flush sends the page once the rows that it describes, and the last update, are stable. The
 	// operator thus sees nothing that a failover can undo.
 	var last orderstate.OrderNum
