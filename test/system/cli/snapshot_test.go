@@ -83,6 +83,25 @@ func groupID() string {
 	return now.ID
 }
 
+// A deposed primary would answer too, so the operator must learn what the command has assumed.
+func TestSaveFromAnAddressWarnsOfASuccessor(t *testing.T) {
+	env := newTestEnv(t)
+	env.setEnv()
+	env.stateful = true
+	env.start("a")
+	env.invoke(counterAdd, 1)
+
+	var now struct{ Replicas []struct{ PeerAddr string } }
+	_, out, _ := ctl("status", "test", "--output", "json")
+	if err := json.Unmarshal([]byte(out), &now); err != nil || len(now.Replicas) != 1 {
+		t.Fatalf("got the status %s, %v; want one replica", out, err)
+	}
+
+	file := filepath.Join(t.TempDir(), "test.snap")
+	wantOutput(t, exitOK, `checksum .*if another one has taken over`,
+		"snapshot", "save", "test", file, "--from", now.Replicas[0].PeerAddr)
+}
+
 // A group in memory is restored into a new cluster with disks, and then from its journal.
 func TestSnapshotCommands(t *testing.T) {
 	env := newTestEnv(t)
