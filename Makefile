@@ -83,13 +83,15 @@ mutants: ## disable each protocol rule and check that a test detects it; RULE="R
 chaos: ## kill, pause and partition real processes for DURATION (2m); SEED=k repeats a fault schedule
 	@go -C test run ./system/chaos/cmd/chaos -duration $(DURATION) $(if $(SEED),-seed $(SEED)) $(CHAOSFLAGS)
 
+# By default, Go minimizes each new input for up to a minute, which leaves a short run no time to fuzz.
 fuzz: ## run each fuzz target for FUZZTIME (10m); make test runs only the saved corpus
 	@set -eo pipefail; for m in $(PUBLIC_MODULES); do \
 		go -C $$m test -list '^Fuzz' ./... \
 		| awk '/^Fuzz/ {name[n++] = $$1} /^ok/ {for (i = 0; i < n; i++) print $$2, name[i]; n = 0}' \
 		| while read -r pkg name; do \
 			echo "fuzz: $$pkg $$name"; \
-			go -C $$m test -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) "$$pkg" </dev/null; \
+			go -C $$m test -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) \
+				-fuzzminimizetime 100x "$$pkg" </dev/null; \
 		done; \
 	done
 
