@@ -127,13 +127,31 @@ func TestUpgrade(t *testing.T) {
 	report("upgrade_s", time.Since(start).Seconds())
 	report("upgrade_etcd_writes_per_group", (c.etcdMetrics()[etcdWrites]-before[etcdWrites])/float64(len(groups)-1))
 	report("pause_upgrade_ms", milliseconds(max(upgradePause, l.takeSlowest())))
-	c.want(0, strings.Repeat(healthyRow("2"), len(groups)), "groups")
+	c.wantHealthy("2", groups)
 	c.want(0, "", "shards move bank "+second+" --key alice")
 	l.stop()
 
 	c.reportMemory("upgraded", groups)
 	c.measureForwarding(first)
 	l.check(conn, k)
+}
+
+// wantHealthy checks that all groups are healthy and run the given versions. After a failure it
+// logs the status of each degraded group, because the command groups gives no reason.
+func (c *deployment) wantHealthy(versions string, groups []string) {
+	c.t.Helper()
+	defer func() {
+		if !c.t.Failed() {
+			return
+		}
+		for _, group := range groups {
+			if out, code := c.run("status " + group); code != 0 {
+				c.t.Log(out)
+			}
+		}
+	}()
+
+	c.want(0, strings.Repeat(healthyRow(versions), len(groups)), "groups")
 }
 
 // healthyRow matches a line of understudyctl groups.
