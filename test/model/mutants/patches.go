@@ -54,6 +54,11 @@ var patches = []patch{
 		{"replica/internal/admin/inspect.go", "if err := pr.AwaitStable(", `if MUTANT {} else`}}},
 	{"inspection: the primary verifies itself", scenario, "TestDeposedPrimaryWithLeaseConfirmsNothing", []edit{
 		{member + "/primary_read_index.go", "pr.verifications++", `if MUTANT { return nil }`}}},
+	{"inspection: a read of the store ends the verification", scenario, "TestPrimaryVerifiesItself", []edit{
+		{member + "/primary_lease.go", "pr.verifications > 0", `!MUTANT &&`}}},
+	{"inspection: it reports only stable dead letters", scenario, "TestDeadLettersAreReportedOnlyOnceStable", []edit{
+		{"replica/internal/task/deadletter/deadletter.go", "err := pr.AwaitStable(",
+			`if MUTANT { return send(page[0]) }`}}},
 	{"inspection: it checks the slots", scenario, "TestInspectFailsWhereRowsAreMissing", []edit{
 		{"internal/inspect/inspect.go", "return nil, errSlots", `if MUTANT { break }`}}},
 	{"indexes: a restore rebuilds them", scenario, "TestIndexSurvives/cold", []edit{

@@ -61,7 +61,7 @@ func TestDeadLettersAreReportedOnlyOnceStable(t *testing.T) {
 		time.Sleep(time.Second)
 		wantErrorText(t, shard{g, "test"}.adopt(everySlot()), "dead-letters")
 		g.Network().Partition(simnet.Link{From: "replica0", To: "replica1"})
-		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), afterStoreRead)
 		defer cancel()
 		stream, err := adminOf(t, g.Cluster, 0).DeadLetters(ctx,
 			&pb.DeadLettersRequest{Group: "test", Action: discardAction})
