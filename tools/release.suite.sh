@@ -66,6 +66,7 @@ make publish VERSION=$version
 [ "$(git tag | wc -l)" = "$(wc -w <<<"$PUBLIC_MODULES")" ] || fail "not every module has a tag"
 [ -z "$(git status --porcelain)" ] || fail "the release has left changes in the working tree"
 grep -q "^## $version " CHANGELOG.md || fail "the changelog does not list the release"
+grep -qi "no production use is known yet" README.md || fail "the release has removed the warning from the status"
 
 echo "release suite: every file is uploaded, and has a checksum"
 files=("understudy-${version#v}.tgz")
