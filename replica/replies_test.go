@@ -139,6 +139,37 @@ func TestDeliveredRepliesAreFreed(t *testing.T) {
 	})
 }
 
+// The replies fill their quota several times over, so most calls wait until the client has reported
+// earlier ones as completed. No replica may leave those reports for its periodic update.
+func TestBurstAboveTheReplyQuotaWaitsForNoTimer(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, registerLarge, understudytest.ReplicaOptions(replica.WithMemoryLimit(16<<20)))
+		conn := c.Dial("client")
+		get := func() {
+			err := conn.Invoke(t.Context(), large, wrapperspb.Int64(64<<10), new(wrapperspb.BytesValue))
+			if err != nil {
+				t.Error(err)
+			}
+		}
+		get() // opens the session
+
+		began := time.Now()
+		var calls sync.WaitGroup
+		for range 160 {
+			calls.Go(get)
+		}
+		calls.Wait()
+
+		if took := time.Since(began); took > 50*time.Millisecond {
+			t.Errorf("the burst took %v of fake time", took)
+		}
+
+		time.Sleep(5 * time.Millisecond) // in fake time; the client batches for 3 ms what it sends to backups
+		wantReplyBytes(t, "after the burst", c, 0, 1<<20)
+	})
+}
+
 // A connection does not limit its concurrent calls, because slow calls would delay the others. The
 // burst fits its share of the memory, so every call succeeds.
 func TestBurstOfCallsRunsConcurrently(t *testing.T) {

@@ -168,11 +168,14 @@ func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 	}
 
 	// A report of completed calls frees their logged replies. Apply at most one per interval, to
-	// limit the work; sendPeriodicUpdate applies the one that is left over.
+	// limit the work; sendPeriodicUpdate applies the one that is left over. Large replies are freed
+	// in between, or a burst would wait for that update whenever it has filled its quota.
 	if e := req.GetCompleted(); e != nil {
 		cs.completed = e
 		if cs.m.Clock()-cs.completedAt >= completedInterval {
 			cs.applyCompleted()
+		} else {
+			cs.m.Executor.TryDiscardReplies(cs.session, orderstate.SeqNum(e.GetUpTo()), e.GetAbove())
 		}
 	}
 

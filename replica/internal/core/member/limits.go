@@ -12,7 +12,7 @@ const (
 	maxFetchDelay   = 10 * FetchDelay        // the same wait if the request is in transit
 	relayTimeout    = 15 * time.Second       // exceeds the 10 s between a relayed client's direct sends
 	idleStableDelay = 5 * time.Second        // an idle relayed client then receives the stable point
-	// completedInterval limits how often a client's reports of finished calls free logged replies.
+	// completedInterval limits how often a client's reports of finished calls free small replies.
 	completedInterval   = 20 * time.Millisecond
 	streamDrainTimeout  = 10 * time.Second // non-resumable streams that block a join this long are aborted
 	maxTickAge          = 8 * time.Second  // stream outputs need a client heartbeat newer than this

@@ -53,6 +53,7 @@ type sessionReplies struct {
 	completed   completedSet
 	retryable   int  // the number of replies with Retryable
 	hasStreams  bool // the session has sent stream messages, which have no replies
+	sweepCredit int  // in bytes; see TryDiscard
 }
 
 // completedSet is the set of calls that a client has reported as completed.
@@ -68,6 +69,22 @@ func (c *completedSet) has(q orderstate.SeqNum) bool {
 	}
 	i := q - c.from - 1
 	return q > c.from && i/8 < orderstate.SeqNum(len(c.above)) && c.above[i/8]>>(i%8)&1 != 0
+}
+
+// update records a client's report, whose form Log.Discard describes. It returns false, and changes
+// nothing, if the report is outdated.
+func (c *completedSet) update(upTo orderstate.SeqNum, above []byte) bool {
+	if upTo < c.upTo {
+		return false
+	}
+
+	// If the report has no bitmap, keep the previous one, and the number from which its bits count.
+	c.upTo = upTo
+	if above != nil {
+		c.from = upTo
+		c.above = above
+	}
+	return true
 }
 
 // NewLog returns an empty log that charges each reply to its caller.
@@ -210,6 +227,11 @@ func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *a
 		size = replyOverhead
 	}
 
+	// A sweep stores tombstones again. If they earned credit, one sweep could pay for the next.
+	if !r.Discarded {
+		s.sweepCredit = min(s.sweepCredit+size, maxSweepCredit)
+	}
+
 	if r.Retryable {
 		s.retryable++
 	}
@@ -239,16 +261,41 @@ func (l *Log) Discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte
 	defer l.mu.Unlock()
 
 	s := l.sessions[n]
-	if s == nil || upTo < s.completed.upTo { // the session has expired, or the report is outdated
+	if s == nil || !s.completed.update(upTo, above) { // the session has expired, or the report is outdated
+		return
+	}
+	l.sweep(s)
+}
+
+const (
+	// sweepCost is the credit that TryDiscard spends, in bytes. A client reports once per MiB of
+	// replies, so it does not run out.
+	sweepCost = 256 << 10
+	// maxSweepCredit keeps an old session from saving up for a long series of sweeps.
+	maxSweepCredit = 256 * sweepCost
+)
+
+// TryDiscard is like Discard, but may be called as often as a client likes. It always records the
+// report, so that a lagging backup spends no memory on completed calls. It frees the stored replies
+// only if the session has credit, to which each stored reply adds its size.
+func (l *Log) TryDiscard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	s := l.sessions[n]
+	if s == nil || !s.completed.update(upTo, above) {
 		return
 	}
 
-	// If the report has no bitmap, keep the previous one, and the number from which its bits count.
-	s.completed.upTo = upTo
-	if above != nil {
-		s.completed.from = upTo
-		s.completed.above = above
+	if s.sweepCredit >= sweepCost {
+		s.sweepCredit -= sweepCost
+		l.sweep(s)
 	}
+}
+
+// sweep visits all of a session's replies, and frees those of completed calls.
+func (l *Log) sweep(s *sessionReplies) {
+	upTo := s.completed.upTo
 
 	// Storing a reply again applies the new set: store drops the reply, or makes it a tombstone.
 	for q, r := range s.replies {

@@ -141,3 +141,35 @@ func TestCanceledWaiterLeavesNoEntry(t *testing.T) {
 		}
 	})
 }
+
+func TestTryDiscardSweepsOnlyWithCredit(t *testing.T) {
+	t.Parallel()
+	l := NewLog(admission.NewLedger(budget.New(64 << 20)))
+	l.Open(1, orderstate.Nonce{1})
+	s := l.sessions[1]
+	put := func(q orderstate.SeqNum, size int) {
+		l.Put(orderstate.MessageID{Session: 1, SeqNum: q}, "ada", 0,
+			&Reply{OrderNum: orderstate.OrderNum(q), Payload: make([]byte, size)})
+	}
+
+	put(1, 100)
+	l.TryDiscard(1, 2, nil)
+	if s.replies[1] == nil {
+		t.Error("a report without credit has caused a sweep")
+	}
+
+	put(2, sweepCost) // as at a lagging backup
+	if s.replies[2] != nil {
+		t.Error("the log has stored the reply to a completed call")
+	}
+
+	put(4, sweepCost)
+	before := s.sweepCredit
+	l.TryDiscard(1, 2, []byte{0b10})
+	if got := l.Bytes(1); got != replyOverhead {
+		t.Errorf("after a report with credit, the log has %d bytes, want one tombstone", got)
+	}
+	if spent := before - s.sweepCredit; spent != sweepCost {
+		t.Errorf("the sweep has cost %d bytes of credit, want %d", spent, sweepCost)
+	}
+}
