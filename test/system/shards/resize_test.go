@@ -36,7 +36,8 @@ func TestResize(t *testing.T) {
 	for _, r := range c.Read("bank").Replicas {
 		seeds = append(seeds, r.Addr)
 	}
-	l := startLoad(t, 2*time.Millisecond, c.Dial("bank"), c.Dial("bank", transport.WithFanOut()),
+	pause := func(time.Duration) time.Duration { return 2 * time.Millisecond }
+	l := startLoad(t, pause, c.Dial("bank"), c.Dial("bank", transport.WithFanOut()),
 		c.Dial("bank", transport.WithSeeds(seeds...)))
 	defer l.stop()
 	var k kills
@@ -139,8 +140,9 @@ var listModel = porcupine.Model{
 
 func keyName(i int) string { return "key" + strconv.Itoa(i) }
 
-// startLoad starts callers that each wait for pause between calls, to leave CPU for the joins.
-func startLoad(t *testing.T, pause time.Duration, conns ...*grpc.ClientConn) *load {
+// startLoad starts callers that pause between calls, to leave CPU for the joins. pause receives the
+// duration of the caller's last call.
+func startLoad(t *testing.T, pause func(time.Duration) time.Duration, conns ...*grpc.ClientConn) *load {
 	l := &load{t: t, perCaller: make([]atomic.Int64, len(conns)*callersPerConn)}
 	var stopped atomic.Bool
 	var wg sync.WaitGroup
@@ -152,8 +154,10 @@ func startLoad(t *testing.T, pause time.Duration, conns ...*grpc.ClientConn) *lo
 				if n%4 != 0 {
 					word = fmt.Sprintf("%d-%d", caller, n)
 				}
+
+				began := time.Now()
 				l.record(conns[caller%len(conns)], caller, rand.N(keyCount), word, start)
-				time.Sleep(pause)
+				time.Sleep(pause(time.Since(began)))
 			}
 		})
 	}

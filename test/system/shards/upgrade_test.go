@@ -80,7 +80,7 @@ func TestUpgrade(t *testing.T) {
 	for _, group := range groups {
 		seeds = append(seeds, c.Read(group).Replicas[0].Addr)
 	}
-	l := startLoad(t, 50*time.Millisecond, conn, c.Dial("bank", transport.WithFanOut()),
+	l := startLoad(t, upgradeLoadPause, conn, c.Dial("bank", transport.WithFanOut()),
 		c.Dial("bank", transport.WithSeeds(seeds...)))
 	defer l.stop()
 	l.takeSlowest() // the clients have connected
@@ -134,6 +134,13 @@ func TestUpgrade(t *testing.T) {
 	c.reportMemory("upgraded", groups)
 	c.measureForwarding(first)
 	l.check(conn, k)
+}
+
+// upgradeLoadPause returns how long a caller of TestUpgrade pauses after a call. Slow calls lower
+// the load, because all replicas share one machine. If it were saturated, they would miss
+// heartbeats and report slow disks, with or without an upgrade.
+func upgradeLoadPause(took time.Duration) time.Duration {
+	return min(max(20*took, 50*time.Millisecond), time.Second)
 }
 
 // wantHealthy checks that all groups are healthy and run the given versions. After a failure it
