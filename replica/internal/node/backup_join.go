@@ -188,25 +188,39 @@ func (in *incarnation) retainedIncarnation() (uint64, bool) {
 // joinAttempts tracks the failed joins since the replica was last in-sync. It is safe for
 // concurrent use.
 type joinAttempts struct {
-	mu     sync.Mutex // guards the fields below
-	failed int
-	cause  string
-	avoid  string // the donor of the last failed transfer
+	mu       sync.Mutex // guards the fields below
+	failed   int
+	accepted int // the failed joins that a primary had accepted
+	cause    string
+	avoid    string // the donor of the last failed transfer
 }
 
-// record notes how an incarnation ended, and returns the number of consecutive failed joins.
-func (j *joinAttempts) record(joined bool, cause error) int {
+// reset forgets the failed joins.
+func (j *joinAttempts) reset() {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	if joined {
-		j.failed = 0
-		j.cause = ""
-		j.avoid = ""
-		return 0
-	}
+	j.failed = 0
+	j.accepted = 0
+	j.cause = ""
+	j.avoid = ""
+}
+
+// recordFailure notes a failed join, and returns the number of consecutive ones and the pause
+// before the next. wasAccepted is set if a primary had accepted the joiner.
+func (j *joinAttempts) recordFailure(cause error, wasAccepted bool) (failed int, pause time.Duration) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
 	j.failed++
 	j.cause = cause.Error()
-	return j.failed
+
+	// The group has spent no snapshot and no log on this attempt. After a long pause, it would lack
+	// a copy long after the cause has ended, and stop writing if another replica failed meanwhile.
+	if !wasAccepted {
+		return j.failed, min(rejoinBackoff(j.failed), maxUnacceptedJoinPause)
+	}
+
+	j.accepted++
+	return j.failed, rejoinBackoff(j.accepted)
 }
 
 // failure returns the cause of the last failed join.

@@ -146,4 +146,8 @@ const (
 	slowTurnThreshold    = time.Second            // the watchdog logs handlers that run longer
 	maxBackoffDoublings  = 8                      // caps the rejoin backoff at 12.8 s
 	joinErrorThreshold   = 5                      // failed joins before logging at Error instead of Warn
+
+	// maxUnacceptedJoinPause caps the backoff after a join that no primary has accepted. Such a
+	// join still registers in the store.
+	maxUnacceptedJoinPause = 800 * time.Millisecond
 )

@@ -266,16 +266,15 @@ func (n *Node) checkStore(ctx context.Context) error {
 	return fmt.Errorf("replica: election store is unreachable: %w; check its address, and that it is running", err)
 }
 
-// recordIncarnationEnd logs why an incarnation ended and returns the pause before the next one. The
-// pause doubles with each consecutive failure to join.
+// recordIncarnationEnd logs why an incarnation ended and returns the pause before the next one.
 func (n *Node) recordIncarnationEnd(in *incarnation, cause error) (pause time.Duration) {
-	joined := in.m.Status().Joined
-	failed := n.joins.record(joined, cause)
-	pause = rejoinBackoff(failed)
-	if joined {
+	if in.m.Status().Joined {
+		n.joins.reset()
 		in.log.Info("rejoining as a new incarnation", "err", cause)
-		return pause
+		return member.RetryInterval
 	}
+
+	failed, pause := n.joins.recordFailure(cause, in.joinAccepted.Load())
 	level := slog.LevelWarn
 	if failed >= joinErrorThreshold {
 		level = slog.LevelError

@@ -18,6 +18,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // floodLog makes calls whose total size exceeds the log's memory limit.
@@ -280,4 +281,42 @@ func TestDonorWithSlowSnapshotIsNotEvicted(t *testing.T) {
 		}
 		l.finish()
 	})
+}
+
+// Joins that never reach the primary cost the group nothing, so they must not delay the next one.
+// The group would otherwise lack a copy long after the network has healed.
+func TestCutOffBackupRejoinsPromptly(t *testing.T) {
+	t.Parallel()
+	for name, cut := range map[string]func(*simnet.Network, simnet.Link){
+		"dropped": (*simnet.Network).Partition,
+		"refused": (*simnet.Network).Refuse,
+	} {
+		for _, outage := range []time.Duration{22 * time.Second, 30 * time.Second} {
+			t.Run(fmt.Sprint(name, "/", outage), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					log := &logRecorder{}
+					c := understudytest.New(t, 3, registerLedger, log.option())
+					for _, peer := range []string{"replica0", "replica1"} {
+						cut(c.Network(), simnet.Link{From: "replica2", To: peer})
+					}
+					time.Sleep(outage)
+					log.want(t, "level=ERROR", "cannot join the group")
+
+					// Each attempt registers in the store, so they must not follow without a pause.
+					dials := c.Network().Dials(simnet.Link{From: "replica2", To: "replica0"})
+					if limit := 20 * int(outage.Seconds()); dials > limit {
+						t.Errorf("the backup dialed the primary %d times, want at most %d", dials, limit)
+					}
+
+					healLink(c, "replica2", "replica0")
+					healLink(c, "replica2", "replica1")
+					healed := time.Now()
+					c.AwaitInSync(3)
+					if took := time.Since(healed); took > 1500*time.Millisecond {
+						t.Errorf("the backup was in-sync %v after the healing, want at most 1.5s", took)
+					}
+				})
+			})
+		}
+	}
 }
