@@ -44,14 +44,28 @@ func (s Set) Lease() time.Duration { return 2 * s.Failure() }
 // LeaseMargin is a successor's allowance for clock drift during one lease.
 func (s Set) LeaseMargin() time.Duration { return s.Failure() / 5 }
 
-// PreVote is the wait for the response to a pre-vote, given the round-trip time.
+// PreVote is the wait for the response to a pre-vote, given the round-trip time. The request may
+// need a new connection.
 func (s Set) PreVote(rtt time.Duration) time.Duration {
-	return min(max(s.Failure()/5, 4*rtt), s.Failure())
+	const request, margin = 1, 1
+	return max(s.Failure()/5, s.roundTrips(handshakeRoundTrips+request+margin, rtt))
 }
 
-// Reconnect is the time for a backup to reopen a broken stream, given the round-trip time.
+// Reconnect is the time for a backup to reopen a broken stream, given the round-trip time. The
+// backup pings the primary on a new connection, as for a pre-vote, and then opens the stream.
 func (s Set) Reconnect(rtt time.Duration) time.Duration {
-	return min(max(s.Failure()/10, 4*rtt), s.Failure())
+	const ping, stream, margin = 1, 1, 1
+	return max(s.Failure()/10, s.roundTrips(handshakeRoundTrips+ping+stream+margin, rtt))
+}
+
+// handshakeRoundTrips precede the first request on a connection: one each for TCP, TLS and the
+// preface of HTTP/2, and another if the server asks for a different key share (RFC 8446, 4.1.4).
+const handshakeRoundTrips = 4
+
+// roundTrips returns the duration of n round trips. A group's failure timeout must span at least
+// five, so a longer rtt is due to queueing, and must not postpone the detection of a failure.
+func (s Set) roundTrips(n int, rtt time.Duration) time.Duration {
+	return time.Duration(n) * min(rtt, s.Failure()/5)
 }
 
 // Witness is a backup's minimum wait to campaign if no client confirms the primary's failure. By
