@@ -39,6 +39,9 @@ type Effect struct {
 	MaxBytes int    // a larger result is replaced by an error
 	// Speculative is set if Do may run for a request that a failover can still lose.
 	Speculative bool
+	// HasEffects reports whether a speculative Do, which has returned, has performed side effects
+	// of its own. It is nil if Do cannot.
+	HasEffects func() bool
 	// NoQuota is set if Do observes the memory quota itself, because its result must not be lost.
 	NoQuota bool
 	// Do performs the effect. Successive primaries may call it with the same ID. When the replica

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -194,6 +195,73 @@ func TestNestedCallHonorsContextAndCallOptions(t *testing.T) {
 		}
 		if all := back.State(0).(*ledger).all(); len(all) != 5 {
 			t.Errorf("the called group has entries %v, want 5", all)
+		}
+	})
+}
+
+// ResourceExhausted tells a caller that a retry is safe, unless the message says "was executed".
+func TestOversizedResultReportsExecution(t *testing.T) {
+	t.Parallel()
+	const limit = 64 << 10
+	longText := strings.Repeat("x", limit)
+	for name, tt := range map[string]struct {
+		result []byte
+		err    error
+		want   codes.Code
+	}{
+		"at the limit":    {result: make([]byte, limit), want: codes.OK},
+		"above the limit": {result: make([]byte, limit+1), want: codes.ResourceExhausted},
+		"large error":     {err: status.Error(codes.NotFound, longText), want: codes.ResourceExhausted},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
+					h.handle = func(ctx context.Context, _ string) (int64, error) {
+						_, err := understudy.SideEffect(ctx, "charge", func(context.Context) ([]byte, error) {
+							return tt.result, tt.err
+						})
+						return 0, err
+					}
+				}), understudytest.Logger(verbose))
+
+				_, err := add(t.Context(), c.Dial("client"), "x")
+				if status.Code(err) != tt.want {
+					t.Fatalf("add() returned %v, want %v", err, tt.want)
+				}
+				if err != nil && !strings.Contains(err.Error(), "was executed") {
+					t.Errorf("add() returned %v, which suggests that nothing was executed", err)
+				}
+			})
+		})
+	}
+}
+
+// The result of a primary-only handler holds its reply and its writes, which are then discarded.
+func TestOversizedPrimaryOnlyResultReportsItsSideEffects(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const method = "/test.Large/Do"
+		rows := understudy.NewTable[*wrapperspb.BytesValue]("rows")
+		handle := func(_ any, ctx context.Context, hasEffect *wrapperspb.BoolValue) (*wrapperspb.BytesValue, error) {
+			if hasEffect.GetValue() {
+				if _, err := slowEffect(ctx, time.Millisecond); err != nil {
+					return nil, err
+				}
+			}
+			return wrapperspb.Bytes(make([]byte, 20<<20)), nil
+		}
+		desc := testservice.Describe("test.Large", testservice.Unary("Do", handle))
+		c := understudytest.New(t, 1, func(r grpc.ServiceRegistrar) { r.RegisterService(&desc, struct{}{}) },
+			understudytest.Tables(rows), understudytest.Logger(verbose),
+			understudytest.ReplicaOptions(replica.WithPrimaryOnly(method), replica.WithMemoryLimit(64<<20)))
+
+		conn := c.Dial("client")
+		for _, hasEffect := range []bool{false, true} {
+			err := conn.Invoke(t.Context(), method, wrapperspb.Bool(hasEffect), new(wrapperspb.BytesValue))
+			reportsExecution := strings.Contains(fmt.Sprint(err), "was executed")
+			if status.Code(err) != codes.ResourceExhausted || reportsExecution != hasEffect {
+				t.Errorf("side effect %v: got %v", hasEffect, err)
+			}
 		}
 	})
 }

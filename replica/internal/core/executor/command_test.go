@@ -41,7 +41,7 @@ func TestIsRefusalHoldsOnlyForCodesThatPromiseNoExecution(t *testing.T) {
 		result := resultToProto(turn.EffectResult{Message: []byte("reply"), Err: status.Error(code, "text")})
 		result.Turn = 300
 		result.EffectIndex = 1
-		encoded := encodeResult(result, 100)
+		encoded := encodeResult(result, 100, new(turn.Effect))
 		want := code == codes.ResourceExhausted || code == codes.Unavailable
 		if got := IsRefusal(encoded); got != want {
 			t.Errorf("IsRefusal of a result with the code %v = %v, want %v", code, got, want)

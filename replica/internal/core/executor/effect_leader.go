@@ -264,7 +264,7 @@ func (a attempt) order(ctx context.Context, result *pb.EffectResult) {
 
 	result.Turn = uint64(a.t.entry.OrderNum)
 	result.EffectIndex = uint64(a.p.number)
-	encoded := encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), maxSmallResult)))
+	encoded := encodeResult(result, min(a.p.MaxBytes, max(a.freeQuota(), maxSmallResult)), a.p.Effect)
 
 	// The effect has been performed, so keep its result until admitResult accepts it.
 	for errors.Is(a.orderEncoded(ctx, encoded), errNoSpace) {
@@ -317,15 +317,22 @@ func resultToProto(res turn.EffectResult) *pb.EffectResult {
 	return p
 }
 
-// encodeResult encodes a result as a command, or an error in its place if it exceeds maxBytes.
-func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
+// encodeResult encodes the result of e as a command, or an error in its place if it exceeds
+// maxBytes.
+func encodeResult(p *pb.EffectResult, maxBytes int, e *turn.Effect) []byte {
 	b, err := Marshal(&pb.Command{Kind: &pb.Command_Result{Result: p}})
 	switch size := len(p.Message) + len(p.Status); {
 	case err != nil:
 		err = status.Errorf(codes.Internal, "understudy: marshal side effect response metadata: %v", err)
+	case size > maxBytes && hasLeftGroup(e, p):
+		// The handler may return this error. Its code alone would tell the caller that a retry is
+		// safe, so say otherwise, as replies.TooLarge does.
+		err = status.Errorf(codes.ResourceExhausted,
+			"understudy: a side effect was executed, but the result of %s has %d bytes (limit %d)",
+			e.Label, size, maxBytes)
 	case size > maxBytes:
 		err = status.Errorf(codes.ResourceExhausted,
-			"understudy: side effect result has %d bytes (limit %d)", size, maxBytes)
+			"understudy: the result of %s has %d bytes (limit %d)", e.Label, size, maxBytes)
 	default:
 		return b
 	}
@@ -335,6 +342,14 @@ func encodeResult(p *pb.EffectResult, maxBytes int) []byte {
 	failed.EffectIndex = p.EffectIndex
 	b, _ = Marshal(&pb.Command{Kind: &pb.Command_Result{Result: failed}}) // contains no strings
 	return b
+}
+
+// hasLeftGroup reports whether e, which has returned p, has done anything that no rollback undoes.
+func hasLeftGroup(e *turn.Effect, p *pb.EffectResult) bool {
+	if e.Speculative {
+		return e.HasEffects != nil && e.HasEffects()
+	}
+	return !p.GetNoEffect() && !p.GetOneWay() // a one-way call only enters the outbox
 }
 
 // loggedResult is the result of a side effect, with the encoded command that has it.

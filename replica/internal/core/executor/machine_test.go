@@ -106,7 +106,8 @@ func (m *Machine) runCall(
 
 // result returns entry k, which is the result of side effect index of the turn at entry of.
 func result(k, of orderstate.OrderNum, index uint64, value string) Entry {
-	payload := encodeResult(&pb.EffectResult{Turn: uint64(of), EffectIndex: index, Message: []byte(value)}, 100)
+	result := &pb.EffectResult{Turn: uint64(of), EffectIndex: index, Message: []byte(value)}
+	payload := encodeResult(result, 100, new(turn.Effect))
 	e := Entry{Logged: orderstate.Message{Body: &wire.Body{Payload: payload}}}
 	e.OrderInfo = orderstate.OrderInfo{OrderNum: k, Session: orderstate.Session(k), Kind: orderstate.Command}
 	return e

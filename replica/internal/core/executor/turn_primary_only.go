@@ -29,11 +29,14 @@ const primaryOnlyTimeout = 10 * time.Second
 // reply. Every replica commits that result. A new primary that finds none runs the handler again.
 func (t *Turn) runPrimaryOnly(caller metadata.MD, call handlerCall) {
 	var finished atomic.Pointer[primaryRun]
+	var hasEffects atomic.Bool
 	began := time.Now()
 	effect := &turn.Effect{Label: "a primary-only handler", MaxBytes: wire.MaxMessage, Speculative: true,
+		HasEffects: hasEffects.Load,
 		Do: func(ctx context.Context, info turn.EffectInfo) (res turn.EffectResult) {
 			run := &primaryRun{t: t, info: info, caller: caller, call: call}
 			res.Message, res.Err = run.execute(ctx)
+			hasEffects.Store(run.hasStartedEffects())
 			if res.Err == nil {
 				finished.Store(run)
 			}
@@ -288,6 +291,14 @@ func (r *primaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) 
 	}
 	info.Track = r.t.m.tracker(&r.t.lock) // for the deadlock detector
 	return e.Do(r.ctx, info), nil
+}
+
+// hasStartedEffects reports whether the handler has started a side effect or a nested call, other
+// than a one-way call.
+func (r *primaryRun) hasStartedEffects() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.hasEffects
 }
 
 func (r *primaryRun) useName(name string) (earlier int) {

@@ -105,7 +105,7 @@ func (r *storageRun) execute(ctx context.Context, info turn.EffectInfo) {
 	}
 	if len(r.result) > quota {
 		err = status.Errorf(codes.ResourceExhausted,
-			"understudy: the writes of %s were made, but with its reply they exceed %d bytes", *r.t.name, quota)
+			"understudy: %s was executed, but its writes and its reply exceed %d bytes", *r.t.name, quota)
 	}
 
 	// The storage has changed, so the backups need the writes. Replace only the reply.
