@@ -43,7 +43,7 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 
 		switch v, err := c.run(a, &first); v {
 		case verdictNewSession:
-			// The session ended before the call was executed, so begin again in the next one. A
+			// The session ended before the call had any effect, so begin again in the next one. A
 			// calling group must first log the call's new session and seqNum, so it gets an error.
 			if isCallingGroup := cl.callerEpoch != 0; isCallingGroup {
 				return errGroupSessionExpired
@@ -385,7 +385,7 @@ func (c *call) prepareRPC(p *prepared) {
 }
 
 // run makes attempts, starting with the prepared one, until the verdict is final. After
-// verdictNewSession or verdictRetryOrdered the call was not executed and must begin again.
+// verdictNewSession or verdictRetryOrdered the call has had no effect and must begin again.
 func (c *call) run(a Attempt, p *prepared) (v verdict, err error) {
 	returned := false
 	defer func() { // user code may panic in Invoke, and the application may recover
@@ -455,6 +455,11 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 			v = c.resolveExpired()
 		}
 
+		// A read changes nothing, so its outcome does not matter: the next session can repeat it.
+		if v == verdictUnknown && c.ReadOnly && c.mayRepeatRead() {
+			v = verdictNewSession
+		}
+
 		switch v {
 		case verdictRetry:
 		case verdictNewSession, verdictRetryOrdered:
@@ -476,6 +481,17 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 			return v, errCanceled(c.maybeExecuted, c.diagnose())
 		}
 	}
+}
+
+// mayRepeatRead reports whether the session of a read has expired, and the next one may repeat it.
+//
+// A stream that a primary has served cannot move. Only its own session could tell the caller that
+// the group has since lost what the stream has delivered.
+func (c *call) mayRepeatRead() bool {
+	c.session.client.mu.Lock()
+	defer c.session.client.mu.Unlock()
+	wasServed := c.stream != nil && c.stream.wasServed()
+	return isUnknownSession(c.session.endErr) && !wasServed && !c.isStale()
 }
 
 // diagnose describes what the call was waiting for.

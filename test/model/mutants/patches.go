@@ -16,7 +16,11 @@ const (
 // neverWaits makes the reply to a keyed read depend on no write.
 var neverWaits = []edit{{executor + "/visibility.go", "k := max(v.keyless.Load(), 1)", `if MUTANT { return 1 }`}}
 
-// patches has the mutants of the primary lease, of concurrent turns and of routing.
+// repeatsNoRead makes a read fail with its session.
+var repeatsNoRead = []edit{{"internal/client/call.go", "wasServed := c.stream != nil", `if MUTANT { return false }`}}
+
+// patches has the mutants of the primary lease, of expired sessions, of concurrent turns and of
+// routing.
 // modelcheck.Tested has six more for tickets.
 var patches = []patch{
 	{"R10 primary lease: every member must echo", member, "TestLeaseNeedsEchoOfEveryMember", []edit{
@@ -32,6 +36,13 @@ var patches = []patch{
 		{lease + "/lease.go", "return e.members > 0 &&", `if MUTANT { return true }`}}},
 	{"R10 primary lease: a successor waits for the group's lease", member, "TestSuccessorUsesGroupTimeout", []edit{
 		{lease + "/lease.go", "t := timeouts.From(", `if MUTANT { g.FailureTimeout = timeouts.Min }`}}},
+	{"expired session: a read is repeated", scenario, "TestReadSucceedsAfterAThaw", repeatsNoRead},
+	{"expired session: a forwarded read is repeated", scenario, "TestForwardedReadSucceedsAfterAThaw", repeatsNoRead},
+	{"expired session: a write is not repeated", scenario, "TestWriteHasAnUnknownOutcomeAfterAThaw", []edit{
+		{"internal/client/call.go", "c.ReadOnly && c.mayRepeatRead() {",
+			`MUTANT && c.mayRepeatRead() || v == verdictUnknown &&`}}},
+	{"expired session: a stream that was served is not repeated", scenario, "TestLiveReadEndsWithItsSession", []edit{
+		{"internal/client/call.go", "return isUnknownSession(c.session.endErr)", `if MUTANT { wasServed = false }`}}},
 	{"keys: writes are buffered", scenario, "TestKeysFailedCallRollsBackAllButSideEffects", []edit{
 		{executor + "/effect.go", "m.steps.park(t, summary)",
 			`if MUTANT && t.env.Tx != nil { _ = m.app.tables.Apply(t.env.Tx.TakeWrites()) }`}}},

@@ -37,9 +37,10 @@ var subscriberPatches = []patch{
 				`if MUTANT && c.isReadOnly() { h.OrderNum = 1 }`}}},
 	{"subscribers: lost updates: a subscription reports a restore", simulation,
 		savedPlan + "subscribers-outlive-a-restore", []edit{
-			{clientStream, "if v == verdictNewSession || v == verdictRetryOrdered {",
-				`if MUTANT && st.request.ReadOnly && errors.Is(err, errRecovered) {
-					st.client.mu.Lock(); st.client.loss = nil; st.client.mu.Unlock(); v = verdictNewSession }`}}},
+			{clientStream, "case v == verdictNewSession && st.call.isReadOnly():",
+				`case MUTANT && st.request.ReadOnly && errors.Is(err, errRecovered):
+					st.client.mu.Lock(); st.client.loss = nil; st.client.mu.Unlock()
+					return errorf(Down, "understudy: the session has ended")`}}},
 	{"subscribers: unique positions: numbers jump after a loss", scenario, "TestPositionOfALostEventIsRefused", []edit{
 		{"internal/numbering/numbering.go", "if c.Value == 0 {", `if MUTANT { used = 0 }`}}},
 	{"subscribers: staleness: a primary without a lease confirms nothing", scenario,
