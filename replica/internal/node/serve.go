@@ -79,9 +79,11 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	peersServed := make(chan error, 1)
 	served := make(chan error, 1)
 	go n.watchShards()
-	lis, stopForwarding := n.startForwarding(lis)
+	clientHandshakes := &handshakeListener{Listener: lis}
+	peerHandshakes := &handshakeListener{Listener: peerLis}
+	lis, stopForwarding := n.startForwarding(clientHandshakes)
 	notifier := newNotifyListener(lis)
-	go func() { peersServed <- peerServer.Serve(peerLis) }()
+	go func() { peersServed <- peerServer.Serve(peerHandshakes) }()
 	go func() { served <- s.Serve(notifier) }()
 
 	// The incarnations outlive ctx, because a graceful stop still needs the replica in its group.
@@ -124,8 +126,9 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		}
 	}
 
-	drained := n.drainServer(s)
+	drained := n.drainServer(s, clientHandshakes)
 	stopForwarding()
+	peerHandshakes.abort()
 	peerServer.Stop()
 	if err == nil {
 		err = n.stuckHandlerError(drained)

@@ -129,7 +129,7 @@ func (n *notifyListener) Close() error {
 // drainServer stops s gracefully, so that pending replies are sent, and then forcibly. It returns
 // false if a stuck handler prevents both. Its timeouts start when no handler is running, or when
 // Stop has no time left.
-func (n *Node) drainServer(s *grpc.Server) bool {
+func (n *Node) drainServer(s *grpc.Server, handshakes *handshakeListener) bool {
 	done := make(chan struct{})
 	go func() {
 		s.GracefulStop()
@@ -144,6 +144,7 @@ func (n *Node) drainServer(s *grpc.Server) bool {
 		return true
 	}
 
+	handshakes.abort()
 	go s.Stop() // may wait for handlers, too
 	return closedWithin(n.Timeouts().Step(), done)
 }
