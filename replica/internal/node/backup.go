@@ -36,6 +36,7 @@ func (in *incarnation) runBackup() error {
 		before := in.m.Status().Epoch
 		err := in.replicate()
 		now := in.m.Status()
+		before = max(before, in.joinEpoch) // this replica's own join raises its epoch too
 
 		switch {
 		case in.ctx.Err() != nil:
@@ -60,8 +61,8 @@ func (in *incarnation) runBackup() error {
 			}
 			continue
 		case now.Epoch > before && before != 0:
-			// A new primary has sent Prepare; connect to it. A rise from 0 is only this replica's
-			// own join. Reconnecting to a hung primary would delay the failover by another timeout.
+			// A new primary has sent Prepare; connect to it. Reconnecting to the same primary would
+			// delay the failover by another timeout if that primary hangs.
 			continue
 		}
 
@@ -269,6 +270,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 
 			welcome = resp.GetWelcome()
 			start = resp.GetEpochStart()
+			in.joinEpoch = orderstate.Epoch(start.GetEpoch())
 
 			// The primary may have restarted at the same address since this replica read the store.
 			// The joiner must then look it up again, or it would mistake the new process for the

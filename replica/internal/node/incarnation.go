@@ -64,6 +64,8 @@ type incarnation struct {
 
 	welcome atomic.Pointer[pb.ReplicateWelcome] // of the latest primary, or nil
 	held    atomic.Pointer[measuredState]       // see measureHeld
+
+	joinEpoch orderstate.Epoch // of the primary that accepted the last join; only runBackup's goroutine uses it
 }
 
 func newIncarnation(ctx context.Context, n *Node) *incarnation {
