@@ -64,12 +64,15 @@ func (c Contents) State() State { return c.Record.State(c.Revision, c.Replicas) 
 type Commit struct {
 	// Op names the operation in errors.
 	Op string
-	// Base is the result of the Load on which the write is based.
+	// Base is the result of the Load, or of the Commit, on which the write is based.
 	Base Contents
 	// Unchanged lists the names whose registration, or its absence, must be the same as in Base.
 	Unchanged []string
 	// Record is the record to write.
 	Record record.Record
+	// OnCommit, if not nil, receives the Version of Base with the written record, so that another
+	// Commit can follow without a Load. A Backend may call it before Commit returns nil, or never.
+	OnCommit func(version any)
 }
 
 // ErrConflict is returned by Backend.Commit if its conditions do not hold. An Election retries.
@@ -121,11 +124,11 @@ func (e *election) apply(ctx context.Context, op string, t transition) (epoch ui
 }
 
 func (e *election) commit(ctx context.Context, op string, base Contents, c record.Change) (epoch uint64, err error) {
-	updated, err := base.Record.Update(base.Revision, c.State)
+	commit, err := newCommit(op, base, c)
 	if err != nil {
 		return 0, err
 	}
-	if err := e.backend.Commit(ctx, Commit{op, base, c.Unchanged, updated}); err != nil {
+	if err := e.backend.Commit(ctx, commit); err != nil {
 		return 0, err
 	}
 	return c.Epoch, nil
@@ -137,11 +140,9 @@ func (e *election) update(ctx context.Context, op string, t func(State) (record.
 	return err
 }
 
-// applyAs is apply for a transition that makes self the primary, which requires its current lease.
-func (e *election) applyAs(
-	ctx context.Context, op string, self Registration, t func(State, Member) (record.Change, error),
-) (epoch uint64, err error) {
-	return e.apply(ctx, op, func(c Contents) (record.Change, error) {
+// promotion returns a transition that makes self the primary, which requires its current lease.
+func (e *election) promotion(self Registration, t func(State, Member) (record.Change, error)) transition {
+	return func(c Contents) (record.Change, error) {
 		registered, err := e.backend.IsRegistered(c, self)
 		if err != nil {
 			return record.Change{}, err
@@ -151,7 +152,7 @@ func (e *election) applyAs(
 			err = cmp.Or(err, ErrNotRegistered)
 		}
 		return change, err
-	})
+	}
 }
 
 func (e *election) Read(ctx context.Context) (State, error) {
@@ -160,6 +161,9 @@ func (e *election) Read(ctx context.Context) (State, error) {
 		return State{}, err
 	}
 	e.read.Store(&c)
+	if cursor := cursorIn(ctx); cursor != nil && cursor.owner == nil {
+		*cursor = Cursor{owner: e, contents: c}
+	}
 	return c.State(), nil
 }
 
@@ -195,15 +199,23 @@ func (e *election) AllowCreate(ctx context.Context) error {
 }
 
 func (e *election) Create(ctx context.Context, g Group, self Registration) (uint64, error) {
-	return e.applyAs(ctx, "create", self, func(s State, m Member) (record.Change, error) {
+	return e.apply(ctx, "create", e.promotion(self, func(s State, m Member) (record.Change, error) {
 		return record.Create(s, g, m)
-	})
+	}))
 }
 
 func (e *election) Elect(ctx context.Context, self Registration, seen uint64, keepFormer bool) (uint64, error) {
-	return e.applyAs(ctx, "elect", self, func(s State, m Member) (record.Change, error) {
+	const op = "elect"
+	elect := e.promotion(self, func(s State, m Member) (record.Change, error) {
 		return record.Elect(s, m, seen, keepFormer)
 	})
+
+	if cursor := cursorIn(ctx); cursor != nil {
+		if epoch, err := e.applyAt(ctx, cursor, op, elect); !errors.Is(err, ErrConflict) {
+			return epoch, err
+		}
+	}
+	return e.apply(ctx, op, elect)
 }
 
 func (e *election) AddInSync(ctx context.Context, epoch uint64, m Member) error {
@@ -211,9 +223,21 @@ func (e *election) AddInSync(ctx context.Context, epoch uint64, m Member) error 
 }
 
 func (e *election) RemoveInSync(ctx context.Context, epoch uint64, members ...Member) error {
-	return e.update(ctx, "remove in sync", func(s State) (record.Change, error) {
-		return record.RemoveInSync(s, epoch, members...)
-	})
+	const op = "remove in sync"
+	remove := func(c Contents) (record.Change, error) { return record.RemoveInSync(c.State(), epoch, members...) }
+
+	cursor := cursorIn(ctx)
+	if cursor == nil {
+		_, err := e.apply(ctx, op, remove)
+		return err
+	}
+
+	// The caller has validated only the cursor's record. Another may come from a rolled-back store.
+	_, err := e.applyAt(ctx, cursor, op, remove)
+	if errors.Is(err, ErrConflict) {
+		return ErrStaleView
+	}
+	return err
 }
 
 func (e *election) Handover(

@@ -153,7 +153,7 @@ type Election interface {
 	// After an unknown outcome, call Read. Barring a later election, the transaction has committed
 	// if and only if self is the primary of an epoch above seen. Otherwise it may still commit.
 	// Retrying with the same seen is safe: at most one attempt commits. Read again on
-	// ErrElectionLost.
+	// ErrElectionLost. A [Cursor] saves a request.
 	Elect(ctx context.Context, self Registration, seen uint64, keepFormer bool) (epoch uint64, err error)
 
 	// AddInSync adds m to the in-sync set if epoch is current. It is idempotent.
@@ -162,7 +162,8 @@ type Election interface {
 	AddInSync(ctx context.Context, epoch uint64, m Member) error
 
 	// RemoveInSync removes exactly the given incarnations from the in-sync set, all at once, if
-	// epoch is current. After an unknown outcome, treat them as in sync; see AddInSync.
+	// epoch is current. After an unknown outcome, treat them as in sync; see AddInSync. A [Cursor]
+	// saves a request.
 	RemoveInSync(ctx context.Context, epoch uint64, members ...Member) error
 
 	// Handover makes `to` the primary and returns the new epoch. It takes one request if the record

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"strings"
 	"sync"
 	"time"
@@ -120,10 +121,19 @@ func (e *etcd) Commit(ctx context.Context, c Commit) error {
 			clientv3.Compare(clientv3.LeaseValue(key), "=", all[key].lease))
 	}
 	resp, err := e.commit(ctx, c.Op, conditions, clientv3.OpPut(key, c.Record.Encoded()))
-	if err == nil && !resp.Succeeded {
+	if err != nil {
+		return err
+	}
+	if !resp.Succeeded {
 		return ErrConflict
 	}
-	return err
+
+	if c.OnCommit != nil {
+		written := maps.Clone(all)
+		written[key] = entry{value: c.Record.Encoded(), mod: resp.Header.GetRevision()}
+		c.OnCommit(written)
+	}
+	return nil
 }
 
 func (e *etcd) IsRegistered(c Contents, self Registration) (bool, error) {

@@ -92,7 +92,7 @@ func (g *group) update(ctx context.Context, op string, change func(c *contents, 
 		if err := change(c, data); err != nil {
 			return err
 		}
-		if err := g.put(ctx, op, c, data); !errors.Is(err, election.ErrConflict) {
+		if err := g.put(ctx, op, c, data, nil); !errors.Is(err, election.ErrConflict) {
 			return err
 		}
 	}
@@ -106,10 +106,11 @@ func (c *contents) copyData() map[string]string {
 
 // put replaces the ConfigMap's data if it still has the resourceVersion and UID of base, and
 // otherwise returns election.ErrConflict. That includes a missing ConfigMap, which put creates.
+// If written is not nil, put decodes the API server's response into it.
 //
 // The API server keeps the resourceVersion if a PUT changes nothing. The revision makes every write
 // a change, so that it invalidates all delayed ones.
-func (g *group) put(ctx context.Context, op string, base *contents, data map[string]string) error {
+func (g *group) put(ctx context.Context, op string, base *contents, data map[string]string, written any) error {
 	// The ConfigMap did not exist. Create it empty; the conflict makes the caller read it again.
 	if base.object.UID == "" {
 		if err := g.create(ctx); err != nil {
@@ -129,7 +130,7 @@ func (g *group) put(ctx context.Context, op string, base *contents, data map[str
 	// Retry only if the API server has throttled the request.
 	for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {
 		switch err := send(ctx, g.store.request(http.MethodPut, configMaps).Name(g.object).
-			SetHeader("Content-Type", "application/json").Body(encode(object)), nil); {
+			SetHeader("Content-Type", "application/json").Body(encode(object)), written); {
 		case err == nil:
 			return nil
 		case !isRejected(err): // the write may have been applied, as after a timeout
@@ -160,7 +161,20 @@ func (g *group) Commit(ctx context.Context, c election.Commit) error {
 	base := c.Base.Version.(*contents)
 	data := base.copyData()
 	data[recordKey] = c.Record.Encoded()
-	return g.put(ctx, c.Op, base, data)
+	if c.OnCommit == nil {
+		return g.put(ctx, c.Op, base, data, nil)
+	}
+
+	var object configMap
+	if err := g.put(ctx, c.Op, base, data, &object); err != nil {
+		return err
+	}
+
+	// An admission webhook may have changed the data, which only a read would show to the caller.
+	if written, err := decodeContents(object); err == nil && maps.Equal(object.Data, data) {
+		c.OnCommit(written)
+	}
+	return nil
 }
 
 // Problem sends one request and returns its error, for use in diagnostics.

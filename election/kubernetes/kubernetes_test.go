@@ -37,7 +37,39 @@ func TestContract(t *testing.T) {
 		with := func(ttl time.Duration) func(*testing.T, string) electiontest.Client {
 			return func(_ *testing.T, group string) electiontest.Client { return e.client(group, ttl) }
 		}
-		return electiontest.Factory{Client: with(longTTL), ShortLeaseClient: with(shortTTL), SetDown: e.outage.set}
+		return electiontest.Factory{Client: with(longTTL), ShortLeaseClient: with(shortTTL), SetDown: e.outage.set,
+			Backup: e.backup}
+	})
+}
+
+// backup implements electiontest.Factory.Backup. The restore also takes the revision back.
+func (e *env) backup(_ *testing.T, group string) (restore func()) {
+	g := e.client(group, longTTL).group
+	saved, err := g.load(e.ctx)
+	e.check(err)
+	return func() {
+		current, err := g.load(e.ctx)
+		e.check(err)
+		current.revision = saved.revision - 1
+		e.check(g.put(e.ctx, "restore", current, saved.copyData(), nil))
+	}
+}
+
+func TestFailoverMakesThreeRequests(t *testing.T) {
+	run(t, func(t *testing.T, e *env) {
+		a, b, epoch := e.bootstrap(longTTL)
+		ctx := election.WithCursor(e.ctx, new(election.Cursor))
+		b.takeRequests()
+
+		_, err := b.Read(ctx)
+		e.check(err)
+		epoch, err = b.Elect(ctx, b.self, epoch, true)
+		e.check(err)
+		e.check(b.RemoveInSync(ctx, epoch, a.self.Replica().Member))
+
+		if requests := b.takeRequests(); len(requests) != 3 {
+			t.Errorf("requests = %q, want one GET and two PUTs", requests)
+		}
 	})
 }
 

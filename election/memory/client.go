@@ -103,14 +103,21 @@ func (b backend) Load(ctx context.Context, _ bool) (election.Contents, error) {
 // one of the registrations in c.Unchanged has changed since c.Base was read.
 func (b backend) Commit(ctx context.Context, c election.Commit) error {
 	base := c.Base.Version.(version)
-	return b.c.do(ctx, c.Op, func(g *group) error {
+	var written int64
+	err := b.c.do(ctx, c.Op, func(g *group) error {
 		if g.written != base.written || g.record.Encoded() != c.Base.Record.Encoded() ||
 			slices.ContainsFunc(c.Unchanged, func(name string) bool { return g.lease(name) != base.leases[name] }) {
 			return election.ErrConflict
 		}
 		b.c.store.write(g, c.Record)
+		written = g.written
 		return nil
 	})
+
+	if err == nil && c.OnCommit != nil {
+		c.OnCommit(version{written, base.leases})
+	}
+	return err
 }
 
 func (b backend) IsRegistered(c election.Contents, self election.Registration) (bool, error) {

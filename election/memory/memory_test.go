@@ -19,6 +19,10 @@ func factory(opts ...memory.Option) func(*testing.T) electiontest.Factory {
 		return electiontest.Factory{
 			Client:  func(_ *testing.T, group string) electiontest.Client { return store.Client(group) },
 			SetDown: store.SetDown,
+			Backup: func(*testing.T, string) func() {
+				backup := store.Backup()
+				return func() { store.Restore(backup) }
+			},
 		}
 	}
 }

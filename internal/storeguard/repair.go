@@ -89,10 +89,15 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 	return want, nil
 }
 
-// write runs a transaction that changes the in-sync set. On success it records at once that
-// InSyncRevision exceeds before.Revision, to detect even a rollback before the next read.
+// write runs a transaction that changes the in-sync set, and validates the store afterwards.
 func (g *Store) write(ctx context.Context, op string, before election.State, transaction func() error) error {
-	err := transaction()
+	return g.confirm(ctx, op, g.recordWrite(op, before, transaction()))
+}
+
+// recordWrite returns the outcome of a change of the in-sync set that has returned err. On success
+// it records at once that InSyncRevision exceeds before.Revision, to detect even a rollback before
+// the next read.
+func (g *Store) recordWrite(op string, before election.State, err error) error {
 	if err == nil || election.IsUnknown(err) {
 		g.mu.Lock()
 		g.wroteAfter = max(g.wroteAfter, before.Revision)
@@ -104,7 +109,7 @@ func (g *Store) write(ctx context.Context, op string, before election.State, tra
 	if fenced := g.checkFence(before); err == nil && fenced != nil { // the new store may lack the write
 		return &election.UnknownOutcomeError{Op: op, Err: fenced}
 	}
-	return g.confirm(ctx, op, err)
+	return err
 }
 
 // compareEpochs compares s, a record that was just read, with the last accepted one. It notes if

@@ -102,6 +102,9 @@ type Store struct {
 	staleErr error                      // set by Watch
 	watches  map[chan struct{}]struct{} // one per Watch, capacity 1; signaled when Learn gets a newer version
 
+	lastRead     timedCursor // the last Read that was valid
+	lastElection timedCursor // the result of ElectWithResult
+
 	fence           int64  // see Fence
 	wroteAfter      int64  // the revision that preceded this process's last possible write
 	rolledBackEpoch uint64 // the latest epoch that a rollback removed from the store
@@ -175,7 +178,8 @@ func (g *Store) Read(ctx context.Context) (election.State, error) {
 	// Compare with what was known before the read. A version that arrives during the read may be
 	// newer than the result although the store is intact.
 	before, inSync := g.baseline()
-	s, err := g.Election.Read(ctx)
+	read := timedCursor{began: time.Now()}
+	s, err := g.Election.Read(election.WithCursor(ctx, &read.cursor))
 	if err != nil {
 		return election.State{}, err
 	}
@@ -186,6 +190,10 @@ func (g *Store) Read(ctx context.Context) (election.State, error) {
 	if err := g.accept(s); err != nil {
 		return election.State{}, err
 	}
+
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.lastRead = read
 	return s, nil
 }
 
@@ -194,13 +202,6 @@ func (g *Store) ReadOnce(ctx context.Context) (election.State, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
 	defer cancel()
 	return g.Read(ctx)
-}
-
-// Elect implements election.Election. Like the changes of the in-sync set, it has its own deadline.
-func (g *Store) Elect(ctx context.Context, self election.Registration, seen uint64, keepFormer bool) (uint64, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeouts.StoreRequest)
-	defer cancel()
-	return g.Election.Elect(ctx, self, seen, keepFormer)
 }
 
 // CheckElection returns an error if v's epoch was started from stale data. A valid election is
@@ -262,9 +263,14 @@ func (g *Store) AddInSync(ctx context.Context, epoch uint64, m election.Member) 
 	return g.change(ctx, "add in sync", func(ctx context.Context) error { return g.Election.AddInSync(ctx, epoch, m) })
 }
 
-// RemoveInSync implements election.Election.
+const opRemove = "remove in sync"
+
+// RemoveInSync implements election.Election. Just after ElectWithResult it takes one request.
 func (g *Store) RemoveInSync(ctx context.Context, epoch uint64, members ...election.Member) error {
-	return g.change(ctx, "remove in sync", func(ctx context.Context) error {
+	if err := g.removeAfterElection(ctx, epoch, members); !errors.Is(err, election.ErrStaleView) {
+		return err
+	}
+	return g.change(ctx, opRemove, func(ctx context.Context) error {
 		return g.Election.RemoveInSync(ctx, epoch, members...)
 	})
 }

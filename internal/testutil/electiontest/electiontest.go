@@ -27,6 +27,9 @@ type Factory struct {
 	ShortLeaseClient func(t *testing.T, group string) Client
 	// SetDown starts or ends an outage for all clients.
 	SetDown func(down bool)
+	// Backup saves a group's record, and returns a function that rolls the store back to it. The
+	// cases that need it are skipped if it is nil.
+	Backup func(t *testing.T, group string) (restore func())
 	// Put writes raw keys and values. Only RunMalformed needs it.
 	Put func(t *testing.T, values map[string]string)
 }

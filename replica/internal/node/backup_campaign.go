@@ -288,7 +288,10 @@ func (c *campaign) elect() (*electionResult, error) {
 		c.result.Dismissed = view.Primary
 	}
 
-	switch _, err := in.n.store.Elect(c.ctx, in.registration(), view.Epoch, keep); {
+	began := in.n.clock()
+	switch elected, err := in.n.store.ElectWithResult(c.ctx, in.registration(), view.Epoch, keep); {
+	case elected.Primary == in.self:
+		return in.completeElection(c.result, elected, began), nil
 	case err != nil && uint64(in.m.Status().Epoch) > view.Epoch: // another replica has won
 	case err == nil || election.IsUnknown(err):
 		// A request without a response may have committed, so read the result in both cases.
@@ -322,8 +325,8 @@ func (in *incarnation) readWhilePrimaryIsDown(ctx context.Context, view election
 }
 
 // electionOutcome reads the store to learn whether this replica won. The read is needed even after
-// a successful election: the earlier view may miss a joiner that the old primary added at the last
-// moment. The wait for the old primary's lease to expire also starts at this read.
+// a successful election, unless that has returned the record: the earlier view may miss a joiner
+// that the old primary added at the last moment.
 func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult) (*electionResult, error) {
 	for {
 		began := in.n.clock()
@@ -332,18 +335,25 @@ func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult)
 			if view.Primary != in.self {
 				return nil, in.pauseBeforeRetry(epoch, nil)
 			}
-			in.m.RecordStoreRead(began, nil)
-			e.Epoch = orderstate.Epoch(view.Epoch)
-			e.View = view
-			e.ReadAt = began
-			e.ObservedAt = in.n.clock()
-			e.at = time.Now()
-			return &e, nil
+			return in.completeElection(e, view, began), nil
 		}
 		if err := in.pauseBeforeRetry(epoch, err); err != nil {
 			return nil, err
 		}
 	}
+}
+
+// completeElection completes e with view, a record that names this replica as the primary. began is
+// the start of the request that has returned view. The wait for the old primary's lease to expire
+// starts now, because that primary could renew it until the election committed.
+func (in *incarnation) completeElection(e electionResult, view election.State, began time.Duration) *electionResult {
+	in.m.RecordStoreRead(began, nil)
+	e.Epoch = orderstate.Epoch(view.Epoch)
+	e.View = view
+	e.ReadAt = began
+	e.ObservedAt = in.n.clock()
+	e.at = time.Now()
+	return &e
 }
 
 // electionResult describes an election that this replica won.

@@ -3,6 +3,7 @@ package node
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -109,9 +110,10 @@ func (in *incarnation) watchStore() {
 	}
 }
 
-// lazyUpdateLoop sends periodic updates to the sessions, and prunes unused peer connections. It
+// lazyUpdateLoop sends periodic updates to the sessions, and maintains the peer connections. It
 // spreads the updates over the interval if there are many active sessions.
 func (in *incarnation) lazyUpdateLoop() {
+	var backups []election.Member
 	step := lazyUpdateInterval
 	for in.awaitTick(step) == nil {
 		batches := min(1+in.m.BeginPeriodicUpdates()/lazyUpdateBatch, maxLazyUpdateBatches)
@@ -122,8 +124,38 @@ func (in *incarnation) lazyUpdateLoop() {
 			}
 			in.m.SendPeriodicUpdates(orderstate.Session(i), orderstate.Session(batches))
 		}
-		in.peers.Prune(in.m.View())
+
+		view := in.m.View()
+		in.peers.Prune(view)
+		backups = in.connectToBackups(view, backups)
 	}
+}
+
+// connectToBackups keeps a backup connected to the other backups, so that neither its pre-vote nor
+// its Prepare waits for the handshakes of TCP, TLS and HTTP/2. It returns those backups. known is
+// the result of the previous call.
+func (in *incarnation) connectToBackups(view election.State, known []election.Member) (backups []election.Member) {
+	isBackup := func(m election.Member) bool { return m != view.Primary && view.IsInSync(m) }
+	if !isBackup(in.self) {
+		return nil
+	}
+
+	for _, r := range view.Replicas {
+		if r.Member == in.self || !isBackup(r.Member) {
+			continue
+		}
+		backups = append(backups, r.Member)
+		if cc, err := in.peers.Conn(r.PeerAddr); err == nil { // a pre-vote would report the error
+			cc.Connect()
+		}
+
+		// The connection may still lead to a lost machine that had this address. The pool closes it
+		// only when a request times out, which must not be the pre-vote.
+		if !slices.Contains(known, r.Member) {
+			in.spawn(func() { in.peers.Poll(in.ctx, identityQuery(in.m.Timeouts().Step()), r.PeerAddr) })
+		}
+	}
+	return backups
 }
 
 // executeLoop executes the entries of other primaries. If a handler keeps the goroutine, the

@@ -114,7 +114,7 @@ var lifecyclePatches = []patch{
 	{"lifecycle: reattach: members are fenced", model, "TestReattach", []edit{
 		{storeguard + "/fence.go", "g.fence = max(", `if MUTANT { return previous }`}}},
 	{"lifecycle: reattach: the fence is checked when a read returns", model, "TestReattach", []edit{
-		{storeguard + "/storeguard.go", "s, err := g.Election.Read(ctx)", `generation := g.Generation()`},
+		{storeguard + "/storeguard.go", "s, err := g.Election.Read(", `generation := g.Generation()`},
 		{storeguard + "/storeguard.go", "g.compareEpochs(before, s)\n\tif err := before.check(",
 			`if fence := g.fence; MUTANT { g.fence = generation; defer g.Fence(fence) }`}}},
 	{"lifecycle: reattach: silence is no confirmation", model, "TestReattach", []edit{

@@ -157,6 +157,18 @@ func openEtcd(t *testing.T) electiontest.Factory {
 				}
 			}
 		},
+		Backup: func(t *testing.T, group string) func() {
+			key := election.DefaultPrefix + group + "/record"
+			saved, err := direct.Get(t.Context(), key)
+			if err != nil || len(saved.Kvs) != 1 {
+				t.Fatalf("Get(%q) = %v, %v", key, saved, err)
+			}
+			return func() {
+				if _, err := direct.Put(t.Context(), key, string(saved.Kvs[0].Value)); err != nil {
+					t.Fatal(err)
+				}
+			}
+		},
 		Put: func(t *testing.T, values map[string]string) {
 			t.Helper()
 			var puts []clientv3.Op
