@@ -34,8 +34,8 @@ const streamWorkers = 64
 
 // The directories of a fleet's certificates.
 const (
-	replicaTLSDir = "replica-tls"
-	clientTLSDir  = "client-tls"
+	ReplicaTLSDir = "replica-tls"
+	ClientTLSDir  = "client-tls"
 )
 
 // deployment describes how a production system differs from the default one.
@@ -53,7 +53,7 @@ type deployment struct {
 func mainSystem(name string, d deployment) System {
 	return System{
 		Name: name, Replicated: true, Production: true, Disk: d.journal, stock: d.stock,
-		Prepare: prepareDeployment, Dial: d.dial,
+		Prepare: PrepareDeployment, Dial: d.dial,
 		server: func(cfg serverConfig, app *adder, _ *meter.Meter) (server, error) { return d.start(cfg, app) },
 	}
 }
@@ -81,11 +81,11 @@ func productionRaft(name string, starter nodeStarter, t tokens) System {
 	return s
 }
 
-// prepareDeployment issues the certificates, and does what understudyctl create does.
-func prepareDeployment(ctx context.Context, t Target) error {
+// PrepareDeployment issues the certificates, and does what understudyctl create does.
+func PrepareDeployment(ctx context.Context, t Target) error {
 	ofReplica := newCertificate("understudy-replica", t.Group)
 	ofClient := newCertificate("bench", "client")
-	for dir, own := range map[string]tls.Certificate{replicaTLSDir: ofReplica, clientTLSDir: ofClient} {
+	for dir, own := range map[string]tls.Certificate{ReplicaTLSDir: ofReplica, ClientTLSDir: ofClient} {
 		if err := writeCertificates(filepath.Join(t.Dir, dir), own, ofReplica, ofClient); err != nil {
 			return err
 		}
@@ -105,7 +105,7 @@ func (d deployment) dial(t Target, m *meter.Meter) (*grpc.ClientConn, error) {
 		options = append(options, grpc.WithUnaryInterceptor(addIdempotencyKey))
 	}
 	if !d.stock {
-		config := client.Config{Etcd: t.Etcd, TLS: filepath.Join(t.Dir, clientTLSDir)}
+		config := client.Config{Etcd: t.Etcd, TLS: filepath.Join(t.Dir, ClientTLSDir)}
 		return config.Dial(t.Group, client.WithDialOptions(options...))
 	}
 
@@ -142,7 +142,7 @@ func (d deployment) start(cfg serverConfig, app *adder) (server, error) {
 		storage = "-journal=" + filepath.Join(cfg.dir, cfg.name)
 	}
 	os.Args = []string{os.Args[0], storage, "-name", cfg.name, "-etcd", cfg.etcd,
-		"-tls", filepath.Join(cfg.dir, replicaTLSDir), "-listen", addr, "-peers", cfg.peers,
+		"-tls", filepath.Join(cfg.dir, ReplicaTLSDir), "-listen", addr, "-peers", cfg.peers,
 		"-monitoring", control.AnyPort}
 	if d.quorum {
 		os.Args = append(os.Args, "-quorum-commit")

@@ -5,9 +5,12 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/internal/benchtest"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/pausenode"
 	"github.com/understudy-rpc/understudy/bench/rownode"
 )
 
 func TestMain(m *testing.M) {
-	benchtest.Main(m, map[string]cli.Command{"job-replica": JobReplica, rownode.Name: rownode.Main})
+	benchtest.Main(m, map[string]cli.Command{
+		"job-replica": JobReplica, pausenode.Name: pausenode.Main, rownode.Name: rownode.Main,
+	})
 }

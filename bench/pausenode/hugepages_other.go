@@ -1,0 +1,7 @@
+//go:build !linux
+
+package pausenode
+
+import "errors"
+
+func useHugePages() error { return errors.ErrUnsupported }

@@ -1,0 +1,132 @@
+package workload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/bench/fleet"
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/pausenode"
+	"github.com/understudy-rpc/understudy/bench/system"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+)
+
+const pauseReplicas = 3
+
+type pauseNode = process.Child[pausenode.Command, pausenode.Report]
+
+// A pauseFleet is the processes of one trial of the pause benchmark.
+type pauseFleet struct {
+	program string
+	target  system.Target
+	all     []*pauseNode // the replicas, and then the clients
+	primary *pauseNode
+	backups []*pauseNode
+}
+
+// startPauseFleet forms a new group. The caller must call stop even if it returns an error.
+func startPauseFleet(ctx context.Context, program, etcd string) (g *pauseFleet, err error) {
+	g = &pauseFleet{program: program, target: system.Target{Etcd: etcd}}
+	if g.target.Dir, err = os.MkdirTemp("", "bench-pause-"); err != nil {
+		return g, err
+	}
+	g.target.Group = filepath.Base(g.target.Dir)
+	if err := system.PrepareDeployment(ctx, g.target); err != nil {
+		return g, err
+	}
+
+	for i := range pauseReplicas {
+		listen, listenErr := process.FreeAddr()
+		peers, peersErr := process.FreeAddr()
+		if err := errors.Join(listenErr, peersErr); err != nil {
+			return g, err
+		}
+
+		name := fmt.Sprint("r", i)
+		journal := filepath.Join(g.target.Dir, name)
+		_, err := g.startNode(name, system.ReplicaTLSDir, "-journal", journal, "-listen", listen, "-peers", peers)
+		if err != nil {
+			return g, err
+		}
+	}
+	return g, g.awaitFormed(ctx)
+}
+
+func (g *pauseFleet) startNode(name, tlsDir string, args ...string) (*pauseNode, error) {
+	common := []string{pausenode.Name, "-etcd", g.target.Etcd, "-group", g.target.Group, "-name", name,
+		"-tls", filepath.Join(g.target.Dir, tlsDir)}
+	spec := process.Spec{Name: name, Program: g.program, Args: slices.Concat(common, args)}
+	p, err := process.StartChild[pausenode.Command](spec, func(pausenode.Report) {})
+	if err == nil {
+		g.all = append(g.all, p)
+	}
+	return p, err
+}
+
+// awaitFormed waits until all replicas are in-sync and ready, and notes their roles.
+func (g *pauseFleet) awaitFormed(ctx context.Context) error {
+	return process.Poll(ctx, fleet.StartTimeout, func() error {
+		g.primary = nil
+		g.backups = nil
+		for _, p := range g.all[:pauseReplicas] {
+			switch r, err := askPauseNode(ctx, p, pausenode.Command{Do: pausenode.DoStatus}); {
+			case err != nil:
+				return err
+			case !r.Ready:
+				return fmt.Errorf("%s is not ready", p.Name)
+			case r.IsPrimary && r.InSync == pauseReplicas:
+				g.primary = p
+			default:
+				g.backups = append(g.backups, p)
+			}
+		}
+		return cli.ErrorIf(g.primary == nil, "no primary has %d in-sync replicas", pauseReplicas)
+	})
+}
+
+// startClient starts a client process, which has yet to make a call.
+func (g *pauseFleet) startClient(sessions int) (*pauseNode, error) {
+	return g.startNode(fmt.Sprintf("client%d-", len(g.all)), system.ClientTLSDir, "-sessions", fmt.Sprint(sessions))
+}
+
+// startLoad starts a client, and returns it once its load is steady. do is DoWrite or DoRead.
+func (g *pauseFleet) startLoad(ctx context.Context, do string, sessions int) (*pauseNode, error) {
+	client, err := g.startClient(sessions)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := askPauseNode(ctx, client, pausenode.Command{Do: do}); err != nil {
+		return nil, err
+	}
+
+	// The sessions connect to the backups in the background.
+	if err := cli.Pause(ctx, 400*time.Millisecond+time.Duration(sessions)*2*time.Millisecond); err != nil {
+		return nil, err
+	}
+	return client, g.awaitFormed(ctx)
+}
+
+// stop kills all processes, and removes their files.
+func (g *pauseFleet) stop() {
+	for _, p := range g.all {
+		p.Kill()
+	}
+	for _, p := range g.all {
+		<-p.Done
+	}
+	_ = os.RemoveAll(g.target.Dir) // it is temporary
+}
+
+// askPauseNode sends a command. Its error includes the process's log.
+func askPauseNode(ctx context.Context, p *pauseNode, c pausenode.Command) (pausenode.Report, error) {
+	r, err := p.Call(ctx, c)
+	if err != nil {
+		return r, fmt.Errorf("%w\n%s", err, p.Log())
+	}
+	return r, nil
+}

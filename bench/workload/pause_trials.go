@@ -1,0 +1,149 @@
+package workload
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/pausenode"
+)
+
+// readWindow is longer than the failure timeout and the primary's lease.
+const readWindow = 1500 * time.Millisecond
+
+// A pauseTrial disturbs a new group, and returns its figures. Their names end with the unit.
+type pauseTrial func(context.Context, *pauseFleet) (map[string]float64, error)
+
+// A disturbance returns once the primary has lost its role.
+type disturbance func(context.Context, *pauseFleet) error
+
+func killPrimary(_ context.Context, g *pauseFleet) error {
+	g.primary.KillAndWait()
+	return nil
+}
+
+func handOver(ctx context.Context, g *pauseFleet) error {
+	_, err := askPauseNode(ctx, g.primary, pausenode.Command{Do: pausenode.DoHandover})
+	return err
+}
+
+func inMilliseconds(d time.Duration) float64 { return d.Seconds() * 1e3 }
+
+// endLoad ends a client's load, and returns the latencies of the calls that have ended after since.
+func endLoad(ctx context.Context, client *pauseNode, since time.Time) (pausenode.Report, error) {
+	return askPauseNode(ctx, client, pausenode.Command{Do: pausenode.DoEndLoad, Since: since})
+}
+
+// measureDisturbance returns the slowest call of a client's load, as the figure name_pause_ms.
+func measureDisturbance(
+	ctx context.Context, g *pauseFleet, client *pauseNode, name string, disturb disturbance,
+) (map[string]float64, error) {
+	at := time.Now()
+	if err := disturb(ctx, g); err != nil {
+		return nil, err
+	}
+	r, err := endLoad(ctx, client, at)
+	return map[string]float64{name + "_pause_ms": inMilliseconds(r.Slowest)}, err
+}
+
+// writeTrial measures a disturbance under a load of writes.
+func writeTrial(name string, sessions int, disturb disturbance) pauseTrial {
+	return func(ctx context.Context, g *pauseFleet) (map[string]float64, error) {
+		client, err := g.startLoad(ctx, pausenode.DoWrite, sessions)
+		if err != nil {
+			return nil, err
+		}
+		return measureDisturbance(ctx, g, client, name, disturb)
+	}
+}
+
+// frozenClientTrial kills the primary while a second client, which has been reading, is stopped.
+func frozenClientTrial(ctx context.Context, g *pauseFleet) (map[string]float64, error) {
+	reader, err := g.startLoad(ctx, pausenode.DoRead, 1)
+	if err != nil {
+		return nil, err
+	}
+	return writeTrial("frozen_client", fewSessions, func(ctx context.Context, g *pauseFleet) error {
+		return errors.Join(reader.Stop(), killPrimary(ctx, g))
+	})(ctx, g)
+}
+
+// rowsTrial kills a primary that has mib of rows.
+func rowsTrial(name string, mib int, hugePages bool) pauseTrial {
+	return func(ctx context.Context, g *pauseFleet) (map[string]float64, error) {
+		filler, err := g.startClient(1)
+		if err != nil {
+			return nil, err
+		}
+		if _, err := askPauseNode(ctx, filler, pausenode.Command{Do: pausenode.DoFill, MiB: mib}); err != nil {
+			return nil, err
+		}
+
+		if hugePages {
+			if err := g.awaitFormed(ctx); err != nil {
+				return nil, err
+			}
+			if _, err := askPauseNode(ctx, g.primary, pausenode.Command{Do: pausenode.DoHugePages}); err != nil {
+				return nil, err
+			}
+		}
+
+		// Reading the totals walks the page tables, so it must not overlap with the load.
+		memory, err := askPauseNode(ctx, g.primary, pausenode.Command{Do: pausenode.DoMemory})
+		if err != nil {
+			return nil, err
+		}
+
+		values, err := writeTrial(name, fewSessions, killPrimary)(ctx, g)
+		if err != nil {
+			return nil, err
+		}
+		values[name+"_resident_mib"] = float64(memory.ResidentMiB)
+		values[name+"_in_huge_pages_mib"] = float64(memory.HugeMiB)
+		return values, nil
+	}
+}
+
+// readsTrial measures reads while one backup after another hangs. The primary evicts the first. It
+// retains the second, because the group is then below its floor.
+func readsTrial(ctx context.Context, g *pauseFleet) (map[string]float64, error) {
+	client, err := g.startLoad(ctx, pausenode.DoRead, fewSessions)
+	if err != nil {
+		return nil, err
+	}
+
+	values := map[string]float64{}
+	for _, step := range []struct {
+		name   string
+		hangs  *pauseNode
+		settle time.Duration
+	}{
+		{name: "healthy_read"},
+		{name: "hung_backup_read", hangs: g.backups[0]},
+		{name: "below_floor_read", hangs: g.backups[1], settle: readWindow},
+	} {
+		since := time.Now().Add(step.settle)
+		if step.hangs != nil {
+			if err := step.hangs.Stop(); err != nil {
+				return nil, err
+			}
+		}
+		if err := cli.Pause(ctx, step.settle+readWindow); err != nil {
+			return nil, err
+		}
+
+		r, err := endLoad(ctx, client, since)
+		if err != nil {
+			return nil, err
+		}
+		values[step.name+"_p50_ms"] = inMilliseconds(r.P50)
+		values[step.name+"_p99_ms"] = inMilliseconds(r.P99)
+		values[step.name+"_slowest_ms"] = inMilliseconds(r.Slowest)
+
+		if _, err := askPauseNode(ctx, client, pausenode.Command{Do: pausenode.DoRead}); err != nil {
+			return nil, err
+		}
+	}
+	return values, nil
+}
