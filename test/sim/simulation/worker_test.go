@@ -89,7 +89,7 @@ func runWorkers(t *testing.T, n int) {
 				"-test.run=^TestSimulate$",
 				fmt.Sprint("-first=", *first+uint64(i)), fmt.Sprint("-seeds=", *seeds-i),
 				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-worker.count=", n),
-				fmt.Sprint("-sharded=", *sharded), "-only="+*only,
+				fmt.Sprint("-sharded=", *sharded), fmt.Sprint("-quorum=", *quorum), "-only="+*only,
 				"-worker.file="+file)
 			worker.Stdout = os.Stdout
 			worker.Stderr = os.Stderr
