@@ -22,8 +22,10 @@ var progressPatches = []patch{
 			{installs, "if !space.Raise(", `if MUTANT {} else`}}},
 	{"progress: order of waiters: a newcomer yields", simulation, savedPlan + "waiters-are-overtaken", []edit{
 		{waitClaim, "hasLine := func(", `if MUTANT { return nil, true }`}}},
-	{"progress: order of waiters: a rank survives a takeover", simulation, savedPlan + "waiters-are-overtaken", []edit{
-		{"internal/client/sleep.go", "if c.MayWait {", `if MUTANT { c.rank = 0 }`}}},
+	// The first waiter's client is cut off until the others have asked the new primary. If all
+	// asked at once, the scheduler could keep their order without any rank.
+	{"progress: order of waiters: a rank survives a takeover", simulation, savedPlan + "first-waiter-returns-last",
+		[]edit{{"internal/client/sleep.go", "if c.MayWait {", `if MUTANT { c.rank = 0 }`}}},
 	{"progress: renewal: a lease is extended after an outage", simulation,
 		savedPlan + "renewed-rows-expire-below-the-floor", []edit{
 			{"replica/internal/timers/grace.go", "setUs := afterSteps(", `if MUTANT { return 0, false }`}}},
