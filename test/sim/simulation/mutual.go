@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 	"slices"
 	"strings"
@@ -11,6 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
@@ -204,7 +207,7 @@ func (r *run) dialMutual(host string) *grpc.ClientConn {
 		transport.WithStore(link), transport.WithClock(to.clock(host)),
 		transport.WithLogger(log.With("client", host)))...)
 	opts = append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(to.cluster.Network().Dialer(host)))
+		grpc.WithContextDialer(to.cluster.Network().Dialer(host)), grpc.WithStatsHandler(lostAttempts{to}))
 
 	conn, err := grpc.NewClient("replicated://store:1/"+group, append(opts, r.dialOptions()...)...)
 	if err != nil {
@@ -213,6 +216,38 @@ func (r *run) dialMutual(host string) *grpc.ClientConn {
 	r.t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
+
+// lostAttempts is a stats.Handler that fills Record.LostAttempts of the called group.
+type lostAttempts struct{ to *run }
+
+// isCallKey marks the context of an RPC that carries a call, rather than a session's stream.
+type isCallKey struct{}
+
+// TagRPC implements stats.Handler.
+func (lostAttempts) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
+	return context.WithValue(ctx, isCallKey{}, !strings.HasPrefix(info.FullMethodName, "/understudy."))
+}
+
+// HandleRPC implements stats.Handler.
+func (h lostAttempts) HandleRPC(ctx context.Context, s stats.RPCStats) {
+	end, ok := s.(*stats.End)
+	if !ok || ctx.Value(isCallKey{}) != true {
+		return
+	}
+
+	// The connection has broken, or the client has given up the attempt.
+	if code := status.Code(end.Error); code == codes.Unavailable || code == codes.Canceled {
+		h.to.mu.Lock()
+		defer h.to.mu.Unlock()
+		h.to.lostAttempts = append(h.to.lostAttempts, h.to.elapsed())
+	}
+}
+
+// TagConn implements stats.Handler.
+func (lostAttempts) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+
+// HandleConn implements stats.Handler.
+func (lostAttempts) HandleConn(context.Context, stats.ConnStats) {}
 
 // storeLinkOf returns the link that dialMutual has created for host.
 func (r *run) storeLinkOf(host string) *memory.Client {

@@ -4,11 +4,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 const (
@@ -68,7 +70,27 @@ func (v *verifier) checkMutual() {
 		if !two.Plan.hasLookups() {
 			v.failf("deadlock: no handler of the second group waits for the first: %v", c)
 		}
+		if c.Code == codes.Unknown && !v.mayHaveEarlierAttempt(c) {
+			v.failf("deadlock: the outcome is unknown, although no earlier attempt can have written: %v", c)
+		}
 	}
+}
+
+// mayHaveEarlierAttempt reports whether c is a write of the first group that may have had an
+// attempt without an answer: one that was lost, or one of that group's former primary.
+func (v *verifier) mayHaveEarlierAttempt(c Call) bool {
+	two := v.rec.Second
+	if c.Worker == lookupWorker { // the other nested calls that wait are the first group's moves
+		return false
+	}
+
+	wasLost := slices.ContainsFunc(two.LostAttempts, func(at time.Duration) bool {
+		return c.Began <= at && at <= c.Ended
+	})
+	wasInherited := slices.ContainsFunc(v.rec.Failovers, func(f replica.Failover) bool {
+		return c.Began <= f.ServingAt.Sub(two.Began) && f.ElectedAt.Sub(two.Began) <= c.Ended
+	})
+	return wasLost || wasInherited
 }
 
 // checkCallbacks checks that every committed callback was executed, and those of one cell in order.
@@ -114,10 +136,7 @@ func (v *verifier) checkCallerIsNotAwaited() {
 		v.rec.Coverage.add(tookOverForGroup, 1)
 
 		// A journal does not record which sessions belong to calling groups.
-		hasRestarted := slices.ContainsFunc(two.Disconnects, func(d disconnect) bool {
-			return d.host == f.To && d.peer == "" && two.Began.Add(d.at).Before(f.ServingAt)
-		})
-		if hasRestarted && two.Plan.Disks != journal.InMemory {
+		if two.followsRecovery(f) && two.Plan.Disks != journal.InMemory {
 			continue
 		}
 
@@ -129,8 +148,28 @@ func (v *verifier) checkCallerIsNotAwaited() {
 	}
 }
 
+// followsRecovery reports whether f is the first takeover of a process that has recovered its
+// journal instead of joining.
+func (r *Record) followsRecovery(f replica.Failover) bool {
+	if !slices.Contains(r.Recovered, f.Epoch) {
+		return false
+	}
+
+	var crashed time.Time // the last crash of the new primary
+	for _, d := range r.Disconnects {
+		if at := r.Began.Add(d.at); d.host == f.To && d.peer == "" && at.Before(f.ServingAt) {
+			crashed = at
+		}
+	}
+
+	return !crashed.IsZero() && !slices.ContainsFunc(r.Failovers, func(other replica.Failover) bool {
+		return other.Epoch < f.Epoch && other.To == f.To && other.ServingAt.After(crashed)
+	})
+}
+
 // brokeDeadlock reports whether c is a nested call that the groups have failed because each waited
-// for the other. Its code is Unknown if an earlier attempt may still arrive.
+// for the other. Its code is Unknown if an earlier attempt may still arrive, which checkMutual
+// verifies.
 func (c Call) brokeDeadlock() bool {
 	hasCode := c.Code == codes.Aborted || c.Code == codes.Unknown
 	return hasCode && strings.Contains(fmt.Sprint(c.Err), "deadlock between groups")

@@ -7,7 +7,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -96,6 +99,10 @@ func TestChecksOfMutualCallsFindPlantedFaults(t *testing.T) {
 		t.Fatalf("got %d callbacks and %d nested reads, want at least 2 of each", len(callbacks), len(reads))
 	}
 
+	// The first move ends before the crashes.
+	firstMove := slices.IndexFunc(rec.Replicas[0].Ledger, func(e Entry) bool { return e.Request.Op == "move" })
+	unknownDeadlock := MoveResult{codes.Unknown, "deadlock between groups"}
+
 	callback := func(r *Record, k int) *Request { return &r.Replicas[0].Ledger[callbacks[k]].Request }
 	for _, tt := range []struct {
 		want  string
@@ -109,6 +116,14 @@ func TestChecksOfMutualCallsFindPlantedFaults(t *testing.T) {
 		}},
 		{"dead letters", func(r *Record) { r.Second.DeadCalls++ }},
 		{"sessions of the first group", func(r *Record) { r.Second.Failovers[0].SessionsAwaited++ }},
+		{"sessions of the first group", func(r *Record) { // the new primary has restarted and joined
+			f := &r.Second.Failovers[0]
+			f.SessionsAwaited++
+			r.Second.Plan.Disks = journal.Sync
+			r.Second.Disconnects = append(slices.Clip(r.Second.Disconnects), disconnect{host: f.To})
+		}},
+		{"no earlier attempt", func(r *Record) { r.Second.Calls[reads[0]].setResult(unknownDeadlock) }},
+		{"no earlier attempt", func(r *Record) { r.Replicas[0].Ledger[firstMove].Move = unknownDeadlock }},
 		{"real-time order", func(r *Record) {
 			last := &r.Second.Calls[reads[len(reads)-1]]
 			stale := *r.Second.Calls[reads[0]].Reply

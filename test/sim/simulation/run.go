@@ -47,6 +47,8 @@ type Record struct {
 	Disaster       span          // when the plan's Disaster was in progress
 	Discarded      span          // a restore may have discarded the writes of the calls that overlap it
 	Disconnects    []disconnect
+	Recovered      []uint64        // the epochs whose primary had recovered its journal instead of joining
+	LostAttempts   []time.Duration // when an attempt of the other group's calls ended without an answer
 	Ownership      ownership
 	Loss           Loss
 	LeakedHandlers int // stream handlers still running after all callers finished
@@ -140,6 +142,8 @@ type run struct {
 	moves         map[string]move
 
 	disconnects   []disconnect
+	recovered     []uint64        // see Record
+	lostAttempts  []time.Duration // see Record
 	subscriptions []Subscription
 	ownership     ownership
 
@@ -632,9 +636,17 @@ func (r *run) failover(f replica.Failover) {
 	if f.SessionsTimedOut > 0 {
 		r.recordAbandonedSessions(f.To, f.ServingAt.Sub(f.ElectedAt))
 	}
+
+	// A fault of the store may have removed the registration, which leaves both cases possible.
+	self, isRegistered := r.cluster.View().Replica(f.To)
+	hasJoined := isRegistered && self.RecoveredFrom == 0
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.failovers = append(r.failovers, f)
+	if !hasJoined {
+		r.recovered = append(r.recovered, f.Epoch)
+	}
 }
 
 // recordPartition records that a partition separates side from all other hosts, including clients.
@@ -771,6 +783,8 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.QuotaLifted = r.lifted
 	rec.Moves = maps.Clone(r.moves)
 	rec.Disconnects = r.disconnects
+	rec.Recovered = r.recovered
+	rec.LostAttempts = slices.Clone(r.lostAttempts)
 	rec.Ownership = r.ownership
 	return rec
 }
