@@ -15,5 +15,6 @@ jobs:
       when: weekly
       commands: |
         make explore
-        make chaos DURATION=10m
+        make chaos DURATION=5m
+        make chaos DURATION=5m CHAOSFLAGS=-default-floor
         make fuzz FUZZTIME=5m

@@ -3,6 +3,7 @@
 package chaos
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -222,7 +223,12 @@ func TestRefusalRequiresTwoImpairedReplicasOfTheGroup(t *testing.T) {
 		{map[string]time.Duration{"a": 1, "b": 2}, true},
 	} {
 		p := phase{w: &world{}, replicaImpaired: true, impairedAt: test.impairedAt}
-		p.w.quorumCommit = true
+		p.primaries = map[*group][]string{g: {"a"}}
+		if p.isRefusedBelowFloor(g, refused) {
+			t.Errorf("impaired at %v: a refusal is excused with a floor of 1", test.impairedAt)
+		}
+
+		p.w.defaultFloor = true
 		if got := p.isRefusedBelowFloor(g, refused); got != test.excused {
 			t.Errorf("impaired at %v: excused = %v, want %v", test.impairedAt, got, test.excused)
 		}
@@ -238,31 +244,33 @@ func TestCutLinkMakesAtMostOneReplicaUnavailable(t *testing.T) {
 	}
 
 	for _, test := range []struct {
-		name, killed      string
-		cuts              []pair
-		at                time.Duration
-		failover, excused bool // without a failover, a is the primary
+		name, killed string
+		cuts         []pair
+		at           time.Duration
+		successor    string // of the first primary, a; empty without a failover
+		excused      bool
 	}{
 		{name: "one link", cuts: isolate("a", "b")},
-		{name: "one link and a failover", cuts: isolate("a", "b"), failover: true},
+		{name: "one link and a failover", cuts: isolate("a", "b"), successor: "b"},
 		{name: "isolated backup", cuts: isolate("b", "a", "c", "x", "etcd1")},
-		{name: "isolated client", cuts: isolate("x", "a", "b", "c"), failover: true},
+		{name: "isolated client", cuts: isolate("x", "a", "b", "c"), successor: "b"},
 		{name: "isolated etcd node", cuts: isolate("etcd1", "a", "b", "c")},
-		{name: "isolated replica of another group", cuts: isolate("d", "a", "b", "c"), failover: true},
+		{name: "isolated replica of another group", cuts: isolate("d", "a", "b", "c"), successor: "b"},
 		{name: "two faults of one backup", cuts: isolate("a", "b"), killed: "b"},
 		{name: "link between the backups", cuts: isolate("b", "c"), killed: "b"},
 		{name: "cut after the refusal", cuts: isolate("a", "b", "c"), at: 5},
 		{name: "isolated primary", cuts: isolate("a", "b", "c"), excused: true},
 		{name: "one direction of each link", cuts: []pair{{"a", "b"}, {"c", "a"}}, excused: true},
 		{name: "one fault of each backup", cuts: isolate("a", "b"), killed: "c", excused: true},
-		{name: "failover after an eviction", cuts: isolate("a", "b"), killed: "a", failover: true, excused: true},
+		{name: "failover after an eviction", cuts: isolate("a", "b"), killed: "a", successor: "c", excused: true},
+		{name: "isolated backup and a failover", cuts: isolate("b", "a", "c", "etcd1"), successor: "c"},
+		{name: "isolated successor", cuts: isolate("b", "a", "c"), successor: "b", excused: true},
 	} {
 		p := phase{w: &world{}, impairedAt: map[string]time.Duration{test.killed: 1}}
 		p.w.quorumCommit = true
 		p.recordCuts(test.cuts, test.at)
-		if !test.failover {
-			p.solePrimary = map[*group]string{g: "a"}
-		}
+		p.primaries = map[*group][]string{g: {"a", cmp.Or(test.successor, "a")}}
+		p.failedOver = map[*group]bool{g: test.successor != ""}
 
 		if got := p.isRefusedBelowFloor(g, refused); got != test.excused {
 			t.Errorf("%s: excused = %v, want %v", test.name, got, test.excused)

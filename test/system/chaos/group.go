@@ -64,6 +64,18 @@ func (g *group) primary() (*node, error) {
 	return primary, nil
 }
 
+// formerPrimaries returns the hosts that have been primary since forgetRoles.
+func (g *group) formerPrimaries() (primaries []string) {
+	g.w.mu.Lock()
+	defer g.w.mu.Unlock()
+	for _, r := range g.replicas {
+		if r.wasPrimary {
+			primaries = append(primaries, r.host)
+		}
+	}
+	return primaries
+}
+
 // checkHealthy returns an error unless the current processes of all replicas are in sync, with one
 // as the primary and the others as its backups.
 func (g *group) checkHealthy(ctx context.Context) error {

@@ -55,6 +55,8 @@ type Config struct {
 	// QuorumCommit replaces each level and disk mode with Stable and Sync, and gives the groups a
 	// floor of 2 and quorum commit.
 	QuorumCommit bool
+	// DefaultFloor leaves the groups the library's floor, which is 2. Otherwise their floor is 1.
+	DefaultFloor bool
 }
 
 // A Report summarizes a run.
@@ -107,6 +109,7 @@ type scenario struct {
 	dir    string // of its logs and data, in Config.Dir
 
 	quorumCommit bool
+	defaultFloor bool
 }
 
 func (s scenario) String() string {
@@ -122,6 +125,8 @@ func (s scenario) String() string {
 	}
 	if s.quorumCommit {
 		text += ", quorum commit"
+	} else if s.defaultFloor {
+		text += ", the default floor"
 	}
 	return fmt.Sprintf("%s, at %v", text, s.level)
 }
@@ -133,7 +138,7 @@ func (c Config) scenarios(rng *rand.Rand) (all []scenario) {
 	disks := rng.Perm(3)
 	for i, level := range c.Levels {
 		s := scenario{level: level, second: c.Groups == 2 || c.Groups == 0 && seconds[i%3] > 0, disks: c.Disks,
-			tables: c.Tables && (c.Seed+uint64(i))%3 > 0, dir: level.String()}
+			tables: c.Tables && (c.Seed+uint64(i))%3 > 0, dir: level.String(), defaultFloor: c.DefaultFloor}
 		switch s.disks {
 		case "":
 			s.disks = []string{"", "Async", "Sync"}[disks[i%3]]

@@ -44,6 +44,14 @@ const (
 // callTimeout is long enough that only a hang exceeds it.
 const callTimeout = 30 * time.Second
 
+// The race detector multiplies the CPU time of each call and of each byte. If the load saturates
+// the machine, a joiner gets no more CPU time than the primary, and replays its backlog hardly
+// faster than that grows. Its return then takes tens of seconds. These constants lighten the load.
+const (
+	racePauseFactor    = 4
+	raceBytesPerSecond = 1 << 20 // of one caller's padding
+)
+
 // drawLoad returns a random workload for one phase. On average it does not saturate two cores.
 func drawLoad(rng *rand.Rand) ledger.Load {
 	l := ledger.Load{Callers: 1 + rng.IntN(8), Pause: time.Duration(1+rng.IntN(30)) * time.Millisecond,
@@ -53,6 +61,10 @@ func drawLoad(rng *rand.Rand) ledger.Load {
 		l.Padding = rng.IntN(20_000)
 	case 1: // large enough to be sent in several chunks
 		l.Callers, l.Padding = 1, rng.IntN(600_000)
+	}
+
+	if process.HasRaceDetector {
+		l.Pause = racePauseFactor*l.Pause + time.Duration(l.Padding)*time.Second/raceBytesPerSecond
 	}
 	return l
 }
@@ -74,9 +86,10 @@ type node struct {
 	diskFault
 
 	// Guarded by world.mu:
-	status replica.Status  // replicas only
-	ledger *cluster.Ledger // clients only: the current process's history
-	reads  []ledger.Call   // clients only
+	status     replica.Status  // replicas only
+	wasPrimary bool            // at some time since forgetRoles
+	ledger     *cluster.Ledger // clients only: the current process's history
+	reads      []ledger.Call   // clients only
 }
 
 // A world is the cluster for one scenario: etcd and one or two groups with their clients.
@@ -318,6 +331,8 @@ func (n *node) launch() error {
 		argv = append(argv, slices.Concat(n.diskArguments("journal"), n.args)...)
 		if n.w.quorumCommit {
 			argv = append(argv, "-min", "2", "-quorum-commit")
+		} else if n.w.defaultFloor {
+			argv = append(argv, "-min", "0")
 		}
 		if n.w.tables {
 			argv = append(argv, "-tables")
@@ -369,8 +384,16 @@ func (n *node) setStatus(s *replica.Status) {
 	if s != nil {
 		n.w.mu.Lock()
 		n.status = *s
+		n.wasPrimary = n.wasPrimary || s.Role == replica.RolePrimary
 		n.w.mu.Unlock()
 	}
+}
+
+// forgetRoles forgets the roles that a replica had before its present one.
+func (n *node) forgetRoles() {
+	n.w.mu.Lock()
+	defer n.w.mu.Unlock()
+	n.wasPrimary = n.status.Role == replica.RolePrimary
 }
 
 func (n *node) lastStatus() replica.Status {

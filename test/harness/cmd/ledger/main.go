@@ -58,7 +58,7 @@ func run() error {
 	switch os.Args[1] {
 	case "replica":
 		levelName := flags.String("level", "Reflected", "replication level of the group")
-		minInSync := flags.Int("min", 1, "minimum number of in-sync replicas required to accept calls")
+		minInSync := flags.Int("min", 1, "in-sync replicas required to accept calls; 0 for the library's default")
 		host := flags.String("host", "127.0.0.1",
 			"address to listen on; without -peer-tls, peers are not authenticated")
 		port := flags.Int("port", 0, "port for clients; 0 picks a free one")

@@ -64,9 +64,12 @@ func (m *member) serve(
 		return err
 	}
 	options := []replica.Option{
-		replica.WithName(name), replica.WithLevel(level), replica.WithMinInSync(minInSync), replica.WithLogger(log),
+		replica.WithName(name), replica.WithLevel(level), replica.WithLogger(log),
 		replica.WithPeerListener(peers, client, server), replica.WithPeerDialer(m.dialled.Track(netfault.DialTCP)),
 		replica.WithFailoverHook(func(f replica.Failover) { m.link.Notify(ledger.Event{Failover: &f}) }),
+	}
+	if minInSync != 0 {
+		options = append(options, replica.WithMinInSync(minInSync))
 	}
 	options = append(options, m.options...)
 	if m.tlsDir == "" && !net.ParseIP(m.host).IsLoopback() {

@@ -35,6 +35,7 @@ func main() {
 	flag.BoolVar(&c.Clocks, "clocks", true, "inject wall-clock jumps into replicas and clients")
 	flag.BoolVar(&c.Tables, "tables", true, "use tables and keys at two of every three levels")
 	flag.BoolVar(&c.QuorumCommit, "quorum-commit", false, "use quorum commit, and so always Stable and Sync")
+	flag.BoolVar(&c.DefaultFloor, "default-floor", false, "use the library's default MinInSync instead of 1")
 	flag.StringVar(&c.Bin, "bin", "", "directory with prebuilt ledger and etcd binaries (default: build them)")
 	without := flag.String("without", "", "protocol rule to disable, as named by make mutants; the run should fail")
 	levels := flag.String("levels", "Reflected,Direct,Stable", "comma-separated levels to run in sequence")
@@ -105,7 +106,7 @@ func buildAndRun(c chaos.Config, without string) error {
 			"-seed", fmt.Sprint(c.Seed), "-duration", c.Duration.String(), "-dir", c.Dir, "-bin", c.Bin,
 			"-clocks=" + fmt.Sprint(c.Clocks), "-levels", levelNames(c.Levels), "-groups", fmt.Sprint(c.Groups),
 			"-disks", c.Disks, "-tables=" + fmt.Sprint(c.Tables), "-quorum-commit=" + fmt.Sprint(c.QuorumCommit),
-			"-faults", strings.Join(c.Faults, ";"),
+			"-default-floor=" + fmt.Sprint(c.DefaultFloor), "-faults", strings.Join(c.Faults, ";"),
 		}, os.Stdout)
 	}
 	if err != nil {
