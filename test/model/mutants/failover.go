@@ -31,9 +31,9 @@ var failoverPatches = []patch{
 		{cursorRules, "if err == nil && g.acceptWritten(at) {", `if MUTANT { return err }`}}},
 	{"store requests: an eviction commits only on the cursor", memoryStore, "TestContract/failover", []edit{
 		{"election/backend.go", "if cursor == nil {", `if MUTANT { cursor = nil }`}}},
-	{"store requests: a conflict leaves no result", memoryStore, "TestContract/failover", []edit{
+	{"store requests: a conflict leaves no result", memoryStore, "TestContract/a_join_precedes", []edit{
 		{"election/cursor.go", "if err := e.backend.Commit(ctx, commit);", `if MUTANT {
-			*cursor = Cursor{e, Contents{Revision: base.Revision + 1, Record: commit.Record, Replicas: base.Replicas}}
+			*cursor = Cursor{e, Contents{base.Revision + 1, commit.Record, base.Replicas, base.Version, nil}}
 			_ = e.backend.Commit(ctx, commit)
 			return change.Epoch, nil
 		}`}}},
