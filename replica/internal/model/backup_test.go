@@ -89,28 +89,53 @@ func (w *world) joinerSteps(i uint8) {
 	r := &w.replicas[i]
 	to := w.store.primaryMember()
 	if r.connected {
-		w.try(step{actor: i, name: "restore the snapshot"}, func() { w.restore(i) })
+		w.try(step{actor: i, name: "restore the snapshot"}, func() { w.restore(i, r.follows.index) })
 		return
 	}
 	if w.start(i).Reconsider() != nil {
 		w.try(step{actor: i, name: "give up joining"}, func() { w.stop(i) })
 	}
-	if w.isPrimaryFor(i, to) && !w.tracker(to.index).Peers.HasFormerIncarnation(w.member(i).expand()) {
-		w.try(step{actor: i, name: "join", other: names[to.index]}, func() {
+	if !w.isPrimaryFor(i, to) || w.tracker(to.index).Peers.HasFormerIncarnation(w.member(i).expand()) {
+		return
+	}
+
+	for donor := range w.size {
+		if donor != to.index && !w.backupDonors {
+			continue
+		}
+		w.try(step{actor: i, name: "join with the state of", other: names[donor]}, func() {
 			r.follows = to
 			r.connected = true
 			w.apply(to.index, connect{w.member(i)})
-			w.restore(i)
+			if w.mayDonate(donor, i) {
+				w.restore(i, donor)
+			}
 		})
 	}
 }
 
-// restore installs the primary's snapshot, unless a handler blocks it. See node.resetJournal.
-func (w *world) restore(i uint8) {
+// mayDonate reports whether joiner i can obtain its state from replica j now. See Primary.addStream
+// in package member, and incarnation.fetchState in package node.
+func (w *world) mayDonate(j, i uint8) bool {
+	p := w.replicas[i].follows.index
+	if j == p {
+		return true
+	}
+
+	// A group of three has at most one such backup, so the choice of Donor is deterministic.
+	tr := w.tracker(p)
+	donor, ok := tr.Donor(w.view(w.store), "", tr.floor)
+	isNamed := ok && donor.Member == w.member(j).expand()
+	hasEnough := w.replicas[j].log.last() >= tr.peer(w.member(i)).Received()
+	return isNamed && hasEnough && w.reaches(i, j)
+}
+
+// restore installs a donor's snapshot, unless a handler blocks it. See node.resetJournal.
+func (w *world) restore(i, donor uint8) {
 	r := &w.replicas[i]
 	if p := r.follows.index; !w.inTurn(p) && w.checkJoin(i, p) {
 		r.role = backup
-		r.log = w.replicas[p].log
+		r.log = w.replicas[donor].log
 		r.acknowledged = w.replicas[p].acknowledged
 		r.disk = journal{r.log, r.log.writes, 0, setOf(r.incarnation, w.store.inSync[i])}
 	}
@@ -149,7 +174,9 @@ func (w *world) resume(i, p uint8) {
 		r.connected = true
 		r.recovering = false
 		w.apply(p, connect{w.member(i)})
-		w.receive(i)
+		if !w.backupDonors {
+			w.receive(i)
+		}
 	}
 }
 

@@ -48,6 +48,7 @@
 //   - A timeout can expire whenever the awaited process is unreachable, and only then.
 //   - A backup receives the primary's whole log in one step, and the primary sees a stream end at
 //     once. An election and an eviction are decided in one step, and commit in a later one.
+//   - A joiner copies the primary's state, or in some scopes that of a backup.
 //   - A primary renews its lease, runs side effects and replies as early as it may.
 //
 // The flag -full selects the larger scopes, as make explore does. The mutants are in

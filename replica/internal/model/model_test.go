@@ -40,6 +40,7 @@ type scope struct {
 	quorumCommit      bool // the group starts with it
 	switches          bool // one handover may turn quorum commit on or off
 	lowersFloor       bool // an operator may lower the floor to 1
+	backupDonors      bool // a joiner may copy a backup, which may have connected but not caught up
 	hasSpare          bool // the last replica starts outside the group
 	unknownAdmissions bool // the write that admits a joiner has an unknown outcome
 	unknownAdoptions  bool // so has the write that adopts a restarted peer
@@ -111,6 +112,8 @@ var largeScopes = []scope{
 		quorumCommit: true},
 	{name: "quorumcaller", size: 3, minInSync: 2, faults: []fault{crash | partition}, writes: 1, callingGroup: true,
 		quorumCommit: true},
+	{name: "quorumdonor", size: 3, minInSync: 2, faults: []fault{crash, diskLoss, partition}, writes: 1,
+		maxElections: 1, quorumCommit: true, lowersFloor: true, backupDonors: true},
 	{name: "quorumfour", size: 4, minInSync: 2, faults: []fault{crash | power}, writes: 1, quorumCommit: true},
 	{name: "quorumchanges", size: 3, minInSync: 2, faults: []fault{crash, crash}, writes: 1, quorumCommit: true,
 		switches: true, lowersFloor: true},

@@ -58,6 +58,9 @@ var lifecyclePatches = []patch{
 	{"lifecycle: membership: a side effect waits until members are revoked", model, inScope("effect"), []edit{
 		{membership + "/floor.go", "return tr.isStableWithout((*Peer).IsRevoked,",
 			`if MUTANT { return tr.isStableWithout((*Peer).IsRetained, k, isDurable) }`}}},
+	{"lifecycle: membership: calls wait for a retained member's log at any floor", scenario,
+		"TestPrimaryRefusesNoCallThatARetainedMemberMayHaveLogged", []edit{
+			{member + "/primary_floor.go", "if mayOrder() {", `if MUTANT && !pr.Backups.belowFloor() { return nil }`}}},
 
 	{"lifecycle: start: stopped-replica-is-mistaken-for-primary", model, inScope("restart"), []edit{
 		{lifecycle + "/start.go", "return asked && r.IsAlive() &&", `if MUTANT { return asked && r.IsAlive() }`}}},

@@ -7,7 +7,7 @@ func init() {
 
 	// The model skips its large scopes without -full.
 	for _, p := range quorumPatches {
-		if p.test == inScope("quorumcuts") || p.test == inScope("slowjoiner") {
+		if p.test == inScope("quorumcuts") || p.test == inScope("slowjoiner") || p.test == inScope("quorumdonor") {
 			testFlags[p.rule] = []string{"-full"}
 		}
 	}
@@ -36,6 +36,9 @@ var quorumPatches = []patch{
 	{"D12 quorum commit: a lowered floor still needs a second log", model, inScope("quorumfloor"), []edit{
 		{"election/record/quorum.go", "return s.Group.HasQuorumCommit() &&",
 			`if MUTANT { s.Group.FloorLowered = false }`}}},
+	{"D12 quorum commit: a retained member's replacement has every write at any floor", model,
+		inScope("quorumdonor"), []edit{
+			{membership + "/tracker.go", "if tr.hasRetained() {", `if MUTANT && in.Floor.Size() == 1 {} else`}}},
 	{"D12 quorum commit: it ends only once every member has the log", model, inScope("quorumoff"), []edit{
 		{"orderstate/handover.go", "return p.Last() + 1, allStable",
 			`if MUTANT { allStable = p.DurableAtAllButOne() == p.Last() }`}}},

@@ -31,6 +31,20 @@ type quorumGroup struct {
 	disks    [3]*fakedisk.Disk
 	conn     *grpc.ClientConn
 	accepted int64
+
+	// onReset, if set, is called before a replica that starts from now on replaces its journal.
+	onReset func()
+}
+
+// resetJournal calls a function before its contents are replaced.
+type resetJournal struct {
+	*fakedisk.Journal
+	onReset func()
+}
+
+func (j resetJournal) Reset(owner journal.Owner, incarnation uint64, c journal.CheckpointWriter) error {
+	j.onReset()
+	return j.Journal.Reset(owner, incarnation, c)
 }
 
 func newQuorumGroup(t *testing.T, opts ...understudytest.Option) *quorumGroup {
@@ -41,7 +55,11 @@ func newQuorumGroup(t *testing.T, opts ...understudytest.Option) *quorumGroup {
 	}
 	g.Cluster = understudytest.New(t, 3, registerCounter, append(opts, understudytest.Logger(verbose),
 		understudytest.EachReplica(func(host string) []replica.Option {
-			return []replica.Option{replica.WithJournal(g.disks[host[len(host)-1]-'0'].Open())}
+			j := g.disks[host[len(host)-1]-'0'].Open()
+			if g.onReset != nil {
+				return []replica.Option{replica.WithJournal(resetJournal{j, g.onReset})}
+			}
+			return []replica.Option{replica.WithJournal(j)}
 		}))...)
 	g.conn = g.Dial("client")
 	g.write()

@@ -65,7 +65,11 @@ func (b *Backups) floorError() error {
 // awaitFloor returns nil once the group may order a request. It refuses a new call below MinInSync.
 // A message of an open stream waits instead, and so does a call to a stopping primary.
 func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
-	if !pr.Backups.belowFloor() {
+	// An operator may have lowered the floor while a retained member has a log that this primary has
+	// not seen. That log may hold an earlier attempt of the call. If an interceptor or a quota
+	// refused the call now, that member could still be elected, and execute it.
+	mayOrder := func() bool { return !pr.Backups.belowFloor() && !pr.Backups.tracker.HasUnknownLog() }
+	if mayOrder() {
 		return nil
 	}
 
@@ -75,7 +79,7 @@ func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
 		return err
 	}
 
-	err := pr.m.await(ctx, func() bool { return pr.isOver() || !pr.Backups.belowFloor() })
+	err := pr.m.await(ctx, func() bool { return pr.isOver() || mayOrder() })
 	if err != nil || pr.isOver() {
 		return WaitError(ctx)
 	}
@@ -144,9 +148,9 @@ func (t *Takeover) Retain(other election.Member) bool {
 		// The peer was evicted or replaced, or this replica has acknowledged a later epoch.
 		return false
 	case t.isOver():
-		// The takeover has finished, so the primary now decides whether to evict the peer. With a
-		// floor above one it may retain it, so keep sending Prepare until the peer has answered.
-		return t.m.floor().Size() > 1 && !p.HasAcknowledgedEpoch()
+		// The takeover has finished, so the primary now decides whether to evict the peer. Until it
+		// has, a higher floor can make it retain the peer, which then needs Prepare to return.
+		return !p.HasAcknowledgedEpoch()
 	case p.IsRetained():
 		return true
 	}

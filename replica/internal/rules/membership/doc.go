@@ -49,6 +49,9 @@
 //     member is evicted.
 //   - A joiner with the member's name is admitted, and takes its place in the in-sync set.
 //
+// A lower floor ends retention only through that eviction. Until it commits, the member can be
+// elected, so whatever protects the member's copy must ignore the present floor.
+//
 // Retention can deadlock: a joiner's snapshot waits for a handler, whose side effect waits for a
 // retained member. After two seconds that member is revoked: it is removed from the store's in-sync
 // set, so that the side effect may run, but stays required, so that the reply still waits.

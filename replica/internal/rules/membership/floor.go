@@ -226,7 +226,9 @@ func (tr *Tracker) HasStoppingBackup(now time.Duration) bool {
 	return tr.Peers.has(func(p *Peer) bool { return p.stage == InSync && p.isStopping() && tr.isConnected(p, now) })
 }
 
-func (tr *Tracker) hasRetained(f Floor) bool { return f.Size() > 1 && tr.Peers.has((*Peer).IsRetained) }
+// hasRetained reports whether a member is retained. That does not depend on the present floor: after
+// an operator has lowered it, the member can still be elected until its eviction commits.
+func (tr *Tracker) hasRetained() bool { return tr.Peers.has((*Peer).IsRetained) }
 
 // MustRefuseCalls reports whether new calls fail. Below a floor that only a stop has raised, they
 // wait for the successor instead.
@@ -234,7 +236,7 @@ func (tr *Tracker) MustRefuseCalls(f Floor) bool { return tr.IsBelow(Floor{MinIn
 
 // MustRefuseSessions reports whether the entry that opens a session could not become stable.
 func (tr *Tracker) MustRefuseSessions(f Floor) bool {
-	return tr.hasRetained(f) && tr.MustRefuseCalls(f)
+	return tr.hasRetained() && tr.MustRefuseCalls(f)
 }
 
 // HasUnknownLog reports whether a retained member may hold entries that this primary has not seen.
@@ -250,10 +252,6 @@ func (tr *Tracker) HasUnknownLog() bool {
 // MayReply reports whether the floor permits a reply that depends on the entries up to k. atStable
 // reports whether the call uses the level Stable.
 func (tr *Tracker) MayReply(k orderstate.OrderNum, atStable bool, f Floor) bool {
-	if f.Size() == 1 {
-		return true
-	}
-
 	// At Stable the client waits for acknowledgements from all required replicas. That suffices
 	// unless the epoch started with too few members, or the floor has risen.
 	if atStable && 1+tr.countInSync() < f.Size() {
@@ -261,7 +259,7 @@ func (tr *Tracker) MayReply(k orderstate.OrderNum, atStable bool, f Floor) bool 
 	}
 
 	// A retained member can be elected if the primary crashes, so it must have the entry too.
-	return !tr.hasRetained(f) || tr.order.Stable() >= k
+	return !tr.hasRetained() || tr.order.Stable() >= k
 }
 
 // MayRunEffect reports whether the step of entry k may run a side effect. Every later primary

@@ -129,9 +129,10 @@ func (tr *Tracker) Connect(h Hello, in Input) *Peer {
 	// The primary keeps its log above s.received for a joiner; see CompactionLimit.
 	if s := &p.stream; p.IsJoining() {
 		s.received = tr.order.History().CompactedTo()
-		if tr.hasRetained(in.Floor) {
-			// Start the joiner at the log's end. It may overwrite a failed member's journal, so it
-			// needs every acknowledged write.
+		if tr.hasRetained() {
+			// The joiner may overwrite a retained member's journal, and then passes for that member
+			// in a recovery. Start it at the log's end, or the checkpoint of a lagging donor could
+			// replace one of the only two copies of an acknowledged write.
 			s.received = tr.order.Last()
 		}
 		s.catchingUp = !p.IsMember()
@@ -246,7 +247,7 @@ func (tr *Tracker) Acknowledge(p *Peer, a Ack, f Floor) (r Result, err error) {
 
 	// An admission or a side effect may be waiting for this acknowledgement. Wake it even if the
 	// stable point has not moved, as when a retained member holds that back.
-	r.Progress = p.IsJoining() || tr.hasRetained(f)
+	r.Progress = p.IsJoining() || tr.hasRetained()
 	return r, err
 }
 
