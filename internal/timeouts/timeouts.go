@@ -44,6 +44,15 @@ func (s Set) Lease() time.Duration { return 2 * s.Failure() }
 // LeaseMargin is a successor's allowance for clock drift during one lease.
 func (s Set) LeaseMargin() time.Duration { return s.Failure() / 5 }
 
+// ReadLease is how long a backup's echo lets a primary at Stable answer reads at once, given the
+// round-trip time. It covers two heartbeats, so that a healthy backup renews it in time.
+func (s Set) ReadLease(rtt time.Duration) time.Duration {
+	return min(s.Failure()/2+2*rtt, s.Lease())
+}
+
+// SharedStoreRead is the minimum interval between the reads of etcd that replace a read lease.
+func (s Set) SharedStoreRead() time.Duration { return s.Failure() / 20 }
+
 // PreVote is the wait for the response to a pre-vote, given the round-trip time. The request may
 // need a new connection.
 func (s Set) PreVote(rtt time.Duration) time.Duration {

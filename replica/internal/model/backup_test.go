@@ -224,7 +224,7 @@ func (w *world) campaign(i uint8, waited time.Duration) {
 			w.stop(i)
 			return
 		case lifecycle.Elect:
-			w.checkCampaign(waited)
+			w.checkCampaign()
 			w.checkReachesSecondLog(i)
 			if w.maxElections > 0 {
 				if w.elections == w.maxElections {
@@ -248,14 +248,20 @@ func (w *world) ping(i uint8, m record.Member, epoch uint64) lifecycle.Ping {
 	return lifecycle.PingFailed
 }
 
+// checkLateElection reports an election that deposes a live primary which no pre-vote has judged.
+func (w *world) checkLateElection() {
+	if p := w.store.primaryMember(); w.member(p.index) == p && w.reachesClient(p.index) {
+		w.violation = "a live primary is deposed without a pre-vote"
+	}
+}
+
 // checkCampaign reports an election that deposes a primary which could serve the client.
-func (w *world) checkCampaign(waited time.Duration) {
+func (w *world) checkCampaign() {
 	p := w.store.primaryMember()
 	side := w.count(func(i uint8, _ *replica) bool { return w.store.inSync[i] != 0 && w.reaches(p.index, i) })
 	isLive := w.member(p.index) == p && w.reachesClient(p.index)
 	canServe := side >= w.floor().MinInSync
-	isEarly := waited == 0 && !w.callingGroup // the calling group rule has no delay
-	if isLive && (canServe || isEarly) {
+	if isLive && canServe {
 		w.violation = "a live primary is deposed"
 	}
 }

@@ -39,7 +39,8 @@
 // wait for an operator, but only if no intact replica can be elected.
 //
 // TestReattach explores a second state space, in which the store is lost instead; see
-// [reattachState].
+// [reattachState]. TestReadLease explores a third, with clocks and messages in transit; see
+// [readLeaseState].
 //
 // # Simplifications
 //

@@ -125,7 +125,8 @@ func (e encoder) string(tr *tracker) string { return string(e.append(nil, reflec
 
 // ignoredFields influence no decision in the model, and would only multiply the trackers.
 var ignoredFields = []string{"number", "pushed", "starts", "rejoinBy", "pace", "lastAtConnect", "roundTrips",
-	"report", "receivedAt", "lostAt", "turns", "checkedAt", "trustedUntil", "reconnects", "answers"}
+	"report", "receivedAt", "lostAt", "turns", "checkedAt", "trustedUntil", "reconnects", "answers",
+	"readsUntil"}
 
 func (e encoder) append(b []byte, v reflect.Value) []byte {
 	switch kind := v.Kind(); {

@@ -10,7 +10,7 @@ func (w *world) elect(i uint8) {
 	r := &w.replicas[i]
 	c, err := record.Elect(w.view(w.store), w.member(i).expand(), uint64(r.campaign), r.keepFormer)
 	if err == nil && r.campaign != w.store.epoch { // no pre-vote has judged this primary
-		w.checkCampaign(0)
+		w.checkLateElection()
 	}
 	former := w.store.primary
 	isDismissed := !r.keepFormer

@@ -3,6 +3,7 @@ package node
 import (
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -31,6 +32,24 @@ func (e electionResult) event() *pb.Event {
 		reason = "the primary was shut down"
 	}
 	return &pb.Event{Kind: member.EventHandover, From: e.Former.Name, Reason: reason}
+}
+
+// minReportedWait is the shortest wait for clients that the history reports. A healthy client
+// answers a takeover at about the same time as the peers.
+const minReportedWait = 20 * time.Millisecond
+
+// describeSessionWait returns what to append to the reason for a failover whose takeover is t.
+func describeSessionWait(t *member.Takeover) string {
+	waited := t.SessionWait.Round(time.Millisecond)
+	switch {
+	case waited < minReportedWait:
+		return ""
+	case t.SessionsTimedOut == 0:
+		return fmt.Sprintf("; the takeover waited %v for a slow client", waited)
+	case t.SessionsTimedOut == 1:
+		return fmt.Sprintf("; the takeover waited %v for 1 silent client", waited)
+	}
+	return fmt.Sprintf("; the takeover waited %v for %d silent clients", waited, t.SessionsTimedOut)
 }
 
 // describeLoss returns the reason for a failover, given the error that ended replication.

@@ -28,6 +28,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover) error {
 	readDue := make(chan struct{}, 1)
 	checkDue := make(chan struct{}, 1)
 	p.in.spawn(func() { p.leaseLoop(readDue) })
+	p.in.spawn(p.sharedReadLoop)
 	p.in.spawn(func() { p.membershipLoop(checkDue) })
 	p.in.spawn(p.nullMessageLoop)
 	p.in.spawn(func() { p.in.n.timers.Run(p.primary, p.in.spawn) })

@@ -63,6 +63,25 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 	}
 }
 
+// sharedReadLoop reads the store for the reads of clients that have no read lease, until the epoch
+// ends. All reads that are waiting share one request. If it fails, leaseLoop's reads serve them.
+func (p *primaryLoop) sharedReadLoop() {
+	for {
+		select {
+		case <-p.primary.StoreReadDue():
+		case <-p.primary.Ctx.Done():
+			return
+		}
+
+		// Every degraded group does this, so pace the requests, or they could overload the store.
+		next := p.in.n.clock() + p.in.m.Timeouts().SharedStoreRead()
+		p.renewLease()
+		if closedWithin(next-p.in.n.clock(), p.primary.Ctx.Done()) {
+			return
+		}
+	}
+}
+
 // renewLease reads the current primary from the store, and extends the lease or steps down. It
 // returns false if the attempt should be retried. Of overlapping reads, the one that started last
 // determines the lease.

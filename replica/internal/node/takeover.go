@@ -43,7 +43,9 @@ func (in *incarnation) takeOver(e electionResult) error {
 		return err
 	}
 
-	return (&primaryLoop{in, primary}).run(e.event(), Failover{
+	event := e.event()
+	event.Reason += describeSessionWait(t)
+	return (&primaryLoop{in, primary}).run(event, Failover{
 		Group: in.n.group, From: e.Former.Name, To: in.self.Name, Epoch: uint64(e.Epoch), SuspectedAt: e.suspected,
 		ElectedAt: e.at, PeersAnswered: t.PeersAnswered, SessionsAwaited: t.SessionsAwaited,
 		SessionsTimedOut: t.SessionsTimedOut,

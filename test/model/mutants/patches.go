@@ -64,9 +64,10 @@ var patches = []patch{
 	{"inspection: it returns only stable rows", scenario, "TestInspectReturnsNoRowThatAFailoverCanLose", []edit{
 		{"replica/internal/admin/inspect.go", "if err := pr.AwaitStable(", `if MUTANT {} else`}}},
 	{"inspection: the primary verifies itself", scenario, "TestDeposedPrimaryWithLeaseConfirmsNothing", []edit{
-		{member + "/primary_read_index.go", "pr.verifications++", `if MUTANT { return nil }`}}},
+		{member + "/primary_read_index.go", "v := verification{at:", `if MUTANT { return nil }`}}},
 	{"inspection: a read of the store ends the verification", scenario, "TestPrimaryVerifiesItself", []edit{
-		{member + "/primary_lease.go", "pr.verifications > 0", `!MUTANT &&`}}},
+		{member + "/primary_lease.go", "pr.m.notify(changes{state: changesMayWait",
+			`if MUTANT && !changesMayWait && !expired { return true }`}}},
 	{"inspection: it reports only stable dead letters", scenario, "TestDeadLettersAreReportedOnlyOnceStable", []edit{
 		{"replica/internal/task/deadletter/deadletter.go", "err := pr.AwaitStable(",
 			`if MUTANT { return send(page[0]) }`}}},

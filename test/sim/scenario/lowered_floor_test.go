@@ -21,8 +21,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// A retained member can be elected until it is evicted. In these tests, an operator lowers the floor
-// in between.
+// A retained member can be elected until it is evicted. In these tests, an operator lowers the
+// floor in between.
 
 // Replica 2 is behind a thin link, and lacks a write. Replica 1 has that write, loses its disk, and
 // is retained. Its empty replacement passes for the lost journal, so it must not copy replica 2.

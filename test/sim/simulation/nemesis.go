@@ -155,6 +155,8 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		return n.drop(f.Mode, hosts[:1], hosts[1:])
 	case isolate:
 		return n.isolate(f.Mode, hosts[:f.K], hosts[f.K:])
+	case isolateWithReader:
+		return n.isolateWithReader(f.Mode, hosts[0], hosts[1])
 	case isolateWithCaller:
 		return n.isolateWithCaller(hosts[0], hosts[1])
 	case "slow":

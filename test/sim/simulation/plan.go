@@ -128,7 +128,7 @@ func (f Fault) String() string {
 		s += fmt.Sprintf(" k=%d before=%v", f.K, f.Before)
 	case "slow", "clock jump", "store slow", "store rollback", staleDirectory, slowDisk, distant:
 		s += fmt.Sprintf(" by %v", f.Extra)
-	case "keys deleted", "handover":
+	case "keys deleted", "handover", isolateWithReader:
 		s += " " + f.Mode
 	case lowBandwidth:
 		s += fmt.Sprintf(" %s %d Mbit/s", f.Mode, f.K)
@@ -491,6 +491,9 @@ func (p Plan) thinkTime(d rng, now time.Duration, client, calls int) time.Durati
 		return p.burstPause(d, now, client)
 	}
 	rest := d.between(p.ThinkTime/2, p.ThinkTime*3/2)
+	if pause, isNear := p.thinkTimeOfDeposedReader(d, now, rest); isNear {
+		return pause
+	}
 	if client == p.QuietClient {
 		return 10 * rest
 	}

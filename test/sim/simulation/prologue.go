@@ -31,6 +31,8 @@ func (p *Plan) drawPrologue() {
 		p.prependBacklog(d)
 	case p.Scope == Anything && d.percent(15):
 		p.prependSilentClient(d)
+	case p.Scope == Anything && d.percent(40):
+		p.prependDeposedReader(d)
 	}
 }
 

@@ -151,6 +151,7 @@ var Rare = slices.Concat([]string{
 	adopted,
 	"fault: " + staleDirectory,
 	"fault: " + slowDisk,
+	"fault: " + isolateWithReader,
 	fellBehind,
 	caughtUp,
 	moved,

@@ -25,7 +25,7 @@ import (
 // faultKinds lists the values of Fault.Kind that nemesis.inject supports.
 var faultKinds = []string{
 	"crash", "crash at message", "stop", "pause", "handover", "clock jump", "client crash", "client close",
-	"partition", "drop", "slow", "reset", isolate, isolateWithCaller, lowBandwidth,
+	"partition", "drop", "slow", "reset", isolate, isolateWithCaller, isolateWithReader, lowBandwidth,
 	"power cut", "disk lost", "disk fails", "disk hangs", "disk full", slowDisk, staleDirectory,
 	"store down", "store partition", "store slow", "store hangs", "late commit",
 	"store emptied", "store rollback", "keys deleted",

@@ -3,6 +3,7 @@ package frontend
 import (
 	"io"
 	"sync"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
@@ -22,10 +23,11 @@ type readQueue struct {
 
 	requests      []queuedRequest
 	requestWindow wire.Window
-	newest        uint64 // the number of the last request that has arrived
-	closed        bool   // the client has called CloseSend
-	last          []byte // see understudy.LastDelivered
-	lastSize      int    // as charged
+	newest        uint64        // the number of the last request that has arrived
+	closed        bool          // the client has called CloseSend
+	closedAt      time.Duration // when that arrived
+	last          []byte        // see understudy.LastDelivered
+	lastSize      int           // as charged
 	hasLast       bool
 
 	responses      []sentResponse
@@ -36,6 +38,7 @@ type readQueue struct {
 type queuedRequest struct {
 	number  uint64
 	message []byte
+	arrived time.Duration // on the member's clock
 }
 
 type sentResponse struct {
@@ -85,15 +88,15 @@ func (q *readQueue) stop(err error) {
 }
 
 // putRequest queues a request. It fails if the client has exceeded its window.
-func (q *readQueue) putRequest(number uint64, message []byte) error {
+func (q *readQueue) putRequest(r queuedRequest) error {
 	return q.update(func() error {
 		if q.requestWindow.IsFull() {
 			return executor.ErrWindowExceeded
 		}
-		q.requests = append(q.requests, queuedRequest{number, message})
-		q.newest = number
-		q.requestWindow.Used += wire.WindowCost(len(message))
-		q.memory.Add(executor.QueuedSize(message))
+		q.requests = append(q.requests, r)
+		q.newest = r.number
+		q.requestWindow.Used += wire.WindowCost(len(r.message))
+		q.memory.Add(executor.QueuedSize(r.message))
 		return nil
 	})
 }
@@ -106,9 +109,10 @@ func (q *readQueue) newestRequest() uint64 {
 }
 
 // closeRequests makes takeRequest return io.EOF after the queued requests.
-func (q *readQueue) closeRequests() error {
+func (q *readQueue) closeRequests(now time.Duration) error {
 	return q.update(func() error {
 		q.closed = true
+		q.closedAt = now
 		return nil
 	})
 }
@@ -121,13 +125,14 @@ func (q *readQueue) isReadable() bool {
 }
 
 // takeRequest waits for the next request. It returns io.EOF once the client has closed its side and
-// the queue is empty.
+// the queue is empty. next then has only the time at which that arrived.
 func (q *readQueue) takeRequest() (next queuedRequest, err error) {
 	if err := q.await(func() bool { return len(q.requests) > 0 || q.closed }); err != nil {
 		return next, err
 	}
 	err = q.update(func() error {
 		if len(q.requests) == 0 {
+			next.arrived = q.closedAt
 			return io.EOF
 		}
 		next = q.requests[0]

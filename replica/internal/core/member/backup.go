@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"time"
@@ -326,6 +327,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	now := bk.m.Clock()
 	req.Receiving = u.isReceiving()
 	req.Echo = int64(u.stamp)
+	req.ReadLeaseNs = int64(u.readLease)
 	req.EchoDelayNs = int64(now - u.stampedAt)
 	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))
 	req.SlowWrite = bk.m.isWriteSlow
@@ -368,6 +370,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	defer bk.m.mu.Unlock()
 
 	u.recordRecv()
+	u.epoch = cmp.Or(resp.GetEpochStart().GetEpoch(), u.epoch)
 
 	// A large message arrives in parts, and only the last has TurnTimeUs and the other fields of
 	// the heartbeat. The zeros in an earlier part must not overwrite their values.

@@ -35,6 +35,8 @@ type Upstream struct {
 	turnTime   time.Duration // the primary's cumulative execution time
 	stamp      time.Duration // the primary's newest stamp
 	stampedAt  time.Duration // when that arrived
+	readLease  time.Duration // granted for that stamp, or 0
+	epoch      uint64        // the primary's; 0 until its epoch start has arrived
 	promptedAt time.Duration // when a stamp last triggered a message to the primary
 
 	reportStamp  time.Duration // the primary's stamp on its last OutageReport

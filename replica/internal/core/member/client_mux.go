@@ -59,14 +59,14 @@ type MuxReply struct {
 	Request *Request
 	Reply   *pb.Reply
 
-	chunks []*pb.ReplyChunk     // the content of a large reply
-	size   int                  // the memory that the reply holds, in bytes
-	round  orderstate.ReadRound // see Request.beginRound
+	chunks []*pb.ReplyChunk // the content of a large reply
+	size   int              // the memory that the reply holds, in bytes
+	waits  readWaits
 }
 
 func (r MuxReply) output() pendingOutput {
 	o := r.Request.output(orderstate.OrderNum(r.Reply.OrderNum))
-	o.round = r.round
+	o.readWaits = r.waits
 	return o
 }
 
@@ -95,7 +95,9 @@ func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	m := cs.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r.round = r.Request.beginRound()
+	if r.Reply.OrderNum > 0 { // otherwise no handler has read the state
+		r.waits = r.Request.beginReadWaits()
+	}
 	if cs.tryReply(ctx, r) {
 		return
 	}

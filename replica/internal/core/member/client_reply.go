@@ -16,7 +16,13 @@ type pendingOutput struct {
 	k                   orderstate.OrderNum
 	stable, needsStable bool
 
-	round orderstate.ReadRound // one that began after a read-only output was computed, or 0
+	readWaits
+}
+
+// readWaits holds what a computed read waits for, apart from its entries.
+type readWaits struct {
+	round        orderstate.ReadRound // for a detached session, one that began after the read; or 0
+	verification verification         // in place of the read lease; see verifyRead
 }
 
 // output describes the reply to r, which depends on the entries up to k.
@@ -24,12 +30,17 @@ func (r *Request) output(k orderstate.OrderNum) pendingOutput {
 	return pendingOutput{Primary: r.primary, session: r.Session, k: k, stable: r.stable, needsStable: r.SeqNum == 0}
 }
 
-// beginRound returns the read round that the reply to r must wait for, or 0 if it needs none.
-func (r *Request) beginRound() orderstate.ReadRound {
-	if !r.needsRound || r.primary == nil || r.primary.isOver() {
-		return 0
+// beginReadWaits starts what the reply to r must wait for if r is a read. Call it after the
+// handler.
+func (r *Request) beginReadWaits() readWaits {
+	pr := r.primary
+	switch {
+	case r.SeqNum != 0 || pr == nil || pr.isOver():
+		return readWaits{}
+	case r.needsRound:
+		return readWaits{round: pr.beginRound()}
 	}
-	return r.primary.beginRound()
+	return readWaits{verification: pr.verifyRead(r.Session, pr.m.Clock())}
 }
 
 // outputKind identifies the point at which an output is checked.
@@ -69,6 +80,9 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 		return errPending
 	case o.round > 0 && o.mayBeStale():
 		return errPending // the backups have yet to return the round
+	case !o.isVerified(o.verification):
+		// A read lease has ended, so a successor may have stopped waiting for this client.
+		return errPending
 	case kind == muxReply && isRead && o.mayBeStale():
 		return errRetryOrdered // as for an RPC, below
 	case kind == muxReply:
@@ -220,7 +234,7 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	m := r.primary.m
 	m.mu.Lock()
 	output := r.output(h.OrderNum)
-	output.round = r.beginRound()
+	output.readWaits = r.beginReadWaits()
 	err := output.awaitSendable(ctx, rpcReply, r)
 	r.free()
 	if err != nil {

@@ -65,8 +65,8 @@ func (b *Backups) floorError() error {
 // awaitFloor returns nil once the group may order a request. It refuses a new call below MinInSync.
 // A message of an open stream waits instead, and so does a call to a stopping primary.
 func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
-	// An operator may have lowered the floor while a retained member has a log that this primary has
-	// not seen. That log may hold an earlier attempt of the call. If an interceptor or a quota
+	// An operator may have lowered the floor while a retained member has a log that this primary
+	// has not seen. That log may hold an earlier attempt of the call. If an interceptor or a quota
 	// refused the call now, that member could still be elected, and execute it.
 	mayOrder := func() bool { return !pr.Backups.belowFloor() && !pr.Backups.tracker.HasUnknownLog() }
 	if mayOrder() {

@@ -29,13 +29,11 @@ func (pr *Primary) Confirm(start time.Duration, peersPolled bool) bool {
 	// Wake only what may be waiting for this read. Replies wait if the lease has expired. Changes
 	// of the record, such as evictions, wait if the previous read is too old (ConfirmedFor). None
 	// is pending while the group is steady, which means that all its backups are in-sync and
-	// healthy. VerifyPrimary waits if a backup does not answer.
+	// healthy. A verification waits if a backup does not answer, like a reply for the backups.
 	changesMayWait := pr.lease.ConfirmedFor(now) <= 0 && pr.steadyFor(now) <= 0
 	expired := !pr.lease.IsValid(now)
 	pr.lease.Confirm(start)
-	if changesMayWait || expired || pr.verifications > 0 {
-		pr.m.notify(changes{state: true})
-	}
+	pr.m.notify(changes{state: changesMayWait || expired, acked: true})
 	if changesMayWait {
 		signal(pr.Backups.Departures) // wakes the loop that evicts members
 	}
@@ -97,13 +95,17 @@ func (bs *BackupStream) sendStamp(resp *pb.ReplicateResponse) {
 	bs.stamp = pr.m.Clock()
 	resp.Stamp = int64(bs.stamp)
 	resp.RttNs = int64(bs.peer.RTT())
+	bs.requestReadLease(resp)
 	resp.StoreUnavailable = pr.m.contact.Err() != nil
 	resp.LeaseExpired = !pr.lease.IsValid(bs.stamp) || pr.shouldYield()
 }
 
 // receiveEcho processes the echo in a message that acknowledges the primary's epoch.
 func (bs *BackupStream) receiveEcho(req *pb.ReplicateRequest, now time.Duration) {
-	ret := lease.Return{Stamp: time.Duration(req.GetEcho()), Held: time.Duration(req.GetEchoDelayNs()), Sent: bs.stamp}
+	ret := lease.Return{
+		Stamp: time.Duration(req.GetEcho()), Held: time.Duration(req.GetEchoDelayNs()), Sent: bs.stamp,
+		ReadLease: time.Duration(req.GetReadLeaseNs()),
+	}
 	if pr := bs.Primary; pr.Backups.tracker.Echo(bs.peer, ret, now) {
 		pr.renewFromEchoes(now)
 	}
@@ -115,6 +117,8 @@ func (bs *BackupStream) receiveEcho(req *pb.ReplicateRequest, now time.Duration)
 func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
 	u.stamp = time.Duration(resp.GetStamp())
 	u.stampedAt = u.m.Clock()
+	u.grantReadLease(resp)
+
 	if u.stampedAt-u.promptedAt >= u.m.Timeouts().Heartbeat()*3/4 {
 		u.promptedAt = u.stampedAt
 		signal(u.due)

@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -63,18 +64,23 @@ func (pr *Primary) VerifyPrimary(ctx context.Context) error {
 		return ErrNotPrimary
 	}
 
-	pr.verifications++
-	defer func() { pr.verifications-- }()
-
-	began := m.Clock()
-	round := pr.beginRound()
-	err := m.awaitBackups(ctx, func() bool {
-		return pr.isOver() || pr.confirmedRound() >= round || pr.lease.RulesOutSuccessorAt(began)
-	})
+	v := verification{at: m.Clock(), round: pr.beginRound()}
+	err := m.awaitBackups(ctx, func() bool { return pr.isOver() || pr.isVerified(v) })
 	if err != nil || pr.isOver() {
 		return ErrNotPrimary
 	}
 	return nil
+}
+
+// A verification waits for a proof that no successor was serving at a given time: a read round, or
+// a read of the store, that began at that time or later. The zero value waits for nothing.
+type verification struct {
+	at    time.Duration
+	round orderstate.ReadRound
+}
+
+func (pr *Primary) isVerified(v verification) bool {
+	return v.round == 0 || pr.confirmedRound() >= v.round || pr.lease.RulesOutSuccessorAt(v.at)
 }
 
 func (pr *Primary) committed() orderstate.OrderNum { return pr.Backups.tracker.Committed(pr.m.floor()) }

@@ -32,7 +32,8 @@ type State struct {
 	time     groupTime
 	outages  timers.Outages
 
-	rtt time.Duration // round-trip time to the primary
+	rtt       time.Duration // round-trip time to the primary
+	readGrant lease.Grant   // the read leases that this incarnation has granted as a backup
 
 	knownPrimary election.Member // of the acknowledged epoch
 	electedAt    int64           // in-sync revision that the primary read after its election
@@ -112,7 +113,7 @@ type changes struct {
 	orderstate.Changes
 	state       bool // infrequent: role, epoch, serving, lease, membership, store view or a takeover's progress
 	executed    bool // entries were executed
-	acked       bool // a joiner acknowledged entries, or the quorum point or a read round advanced
+	acked       bool // a joiner acknowledged entries, or the quorum point or a verification advanced
 	runnable    bool // entries already in the log may now be executed
 	compactable bool // less of the log must be retained
 }

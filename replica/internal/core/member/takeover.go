@@ -22,6 +22,8 @@ import (
 type Takeover struct {
 	// These statistics are valid once the takeover is complete.
 	PeersAnswered, SessionsAwaited, SessionsTimedOut int
+	// SessionWait is how long the takeover has waited for clients after all peers had answered.
+	SessionWait time.Duration
 
 	m         *State
 	former    *backup // holds the log
@@ -36,6 +38,7 @@ type Takeover struct {
 	collected bool                              // it waits for no peer, and has fetched what they can supply
 	forced    bool                              // see MarkForced
 	wasStable bool                              // the previous epoch had the level Stable
+	readsEnd  time.Duration                     // at Stable, when clients no longer matter; 0 if they may hold writes
 	resending map[orderstate.Session]bool       // sessions asked to resend their requests; false once done
 	awaited   int                               // session acknowledgements left before Reconcile is woken
 }
@@ -171,9 +174,14 @@ func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
 	clientsMayHoldWrites := !t.wasStable || m.level() != understudy.Stable || isHandover
 
-	// With read-only methods, wait for the clients at any level. Until a client knows of the new
-	// epoch, it could accept a stale read from the old primary.
-	waitForSessions := clientsMayHoldWrites || m.HasReadOnly
+	// With read-only methods, wait for the clients at Stable too. Until a client knows of the new
+	// epoch, it could accept a stale read from the old primary. That primary stops answering reads
+	// when the read lease ends, which has usually happened if its heartbeat has timed out.
+	waitForSessions := clientsMayHoldWrites
+	if !clientsMayHoldWrites {
+		t.readsEnd = m.readGrant.ReadsEnd(uint64(b.Epoch()), e.ObservedAt, e.View.Group)
+		waitForSessions = m.HasReadOnly && m.Clock() <= t.readsEnd
+	}
 
 	// A primary hands over only when its whole log is stable, so nothing has to be collected.
 	if isHandover {
@@ -339,7 +347,9 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 		if len(peers) > 0 || t.collected {
 			_ = t.m.awaitSignal(t.m.ctx, t.m.signals.changed, nil)
 		} else {
+			began := t.m.Clock()
 			_ = t.m.awaitChange(t.m.ctx, max(wait, time.Millisecond))
+			t.SessionWait += t.m.Clock() - began
 		}
 		if t.m.ctx.Err() != nil {
 			return nil, nil, context.Cause(t.m.ctx)
@@ -378,18 +388,13 @@ func (t *Takeover) Peers() (peers []election.Replica) {
 }
 
 // timeOutSessions abandons overdue sessions, and returns the time until the next timeout, or 0 if
-// no session remains. A disconnected client is awaited until the old primary's lease has certainly
-// expired, after which it accepts no old replies. A connected client has longer.
+// no session remains.
 func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration {
-	passed := t.m.Clock() - t.election.ObservedAt
+	now := t.m.Clock()
 	var wait time.Duration
 	for _, s := range sessions {
-		limit := t.m.Timeouts().Reconcile()
-		hasStream := t.m.clients.bySession[s] != nil
-		if !hasStream {
-			limit = lease.SuccessorWait(t.election.View.Group)
-		}
-		if passed > limit {
+		deadline := t.deadline(s)
+		if now > deadline {
 			t.m.logThrottled(slog.LevelInfo, "takeover timed out waiting for session",
 				t.m.clients.logAttrs(s)...)
 			t.SessionsTimedOut++
@@ -397,11 +402,26 @@ func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration 
 			t.markAnswered(s)
 			continue
 		}
-		if left := limit - passed + time.Millisecond; wait == 0 || left < wait {
+		if left := deadline - now + time.Millisecond; wait == 0 || left < wait {
 			wait = left
 		}
 	}
 	return wait
+}
+
+// deadline returns the time until which the takeover waits for a client.
+func (t *Takeover) deadline(s orderstate.Session) time.Duration {
+	switch {
+	case t.readsEnd != 0 && !t.resending[s]:
+		// The client has nothing that the takeover needs, and matters only as a reader.
+		return t.readsEnd
+	case t.m.clients.bySession[s] == nil:
+		// The client accepts no reply of the old primary once that one's lease has expired.
+		return t.election.ObservedAt + lease.SuccessorWait(t.election.View.Group)
+	}
+
+	// A connected client may still be sending its requests.
+	return t.election.ObservedAt + t.m.Timeouts().Reconcile()
 }
 
 // markAcknowledged stops waiting for clients that have already acknowledged the new epoch.

@@ -10,6 +10,8 @@ import (
 type Echo struct {
 	stamp time.Duration
 	rtt   time.Duration
+
+	readsUntil time.Duration // the end of the backup's read lease
 }
 
 // A Return is a backup's answer to a stamp, in a message that acknowledges the primary's epoch.
@@ -17,6 +19,8 @@ type Return struct {
 	Stamp time.Duration // as the backup returned it
 	Held  time.Duration // how long the backup kept the stamp before it answered
 	Sent  time.Duration // the newest stamp that the primary has sent on this stream
+
+	ReadLease time.Duration // that the backup has granted for Stamp, or 0
 }
 
 // RoundTrip returns the time that the stamp and its return spent in transit.
@@ -33,6 +37,9 @@ func (e *Echo) Receive(r Return, now time.Duration, t timeouts.Set) bool {
 	if r.Stamp <= 0 || r.Stamp > r.Sent {
 		return false
 	}
+
+	// The read lease is short, so even a return that is skipped below must renew it.
+	e.readsUntil = r.readsUntil()
 	if e.stamp != 0 && r.Stamp-e.stamp < t.Heartbeat()/2 {
 		return false
 	}
@@ -54,6 +61,8 @@ func (e Echo) RTT() time.Duration { return e.rtt }
 type Echoes struct {
 	members int
 	oldest  time.Duration // 0 if a member has not echoed
+
+	readsUntil time.Duration // when the first read lease ends
 }
 
 // Oldest returns the newest stamp that all members have echoed, or now if there are no members.
@@ -69,5 +78,8 @@ func (all *Echoes) Add(e Echo) {
 	all.members++
 	if all.members == 1 || e.stamp < all.oldest {
 		all.oldest = e.stamp
+	}
+	if all.members == 1 || e.readsUntil < all.readsUntil {
+		all.readsUntil = e.readsUntil
 	}
 }

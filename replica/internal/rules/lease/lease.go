@@ -1,5 +1,7 @@
 // Package lease decides until when a primary may reply, and until when it may change the group's
-// record. It implements the primary lease rule.
+// record. It implements the primary lease rule and the read lease rule.
+//
+// # The primary lease
 //
 // A successor abandons no client until one lease after it has seen its own election. The primary
 // may therefore reply for one lease after any time at which no successor had seen an election. It
@@ -19,6 +21,17 @@
 //
 // A group is steady while echoes arrive on time and prevent gaps, and nothing suggests that the
 // record must change. The primary then reads the store rarely.
+//
+// # The read lease
+//
+// At Stable, a successor waits for a silent client only because the old primary could answer that
+// client's reads. The read lease shortens that wait. The primary requests one with each stamp, and
+// a backup grants it with the echo: if that backup is elected, it waits for silent clients until
+// the read lease has ended; see [Grant]. The primary answers a read at once only while it has a
+// read lease from every member; see [Echoes.CoverRead]. The store cannot renew a read lease,
+// because a successor does not know when the primary has last read the store.
+//
+// # Purity
 //
 // The package is pure: it uses no clock, lock, goroutine or I/O. Unless stated otherwise, times are
 // readings of a clock that keeps running while the process is paused.

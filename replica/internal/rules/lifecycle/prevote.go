@@ -88,6 +88,12 @@ func (v PreVote) Verdict() Verdict {
 	case v.HasMajority() && isCorroborated:
 		return Witnessed
 
+	// The primary may be running and reach its clients, but MinInSync forbids it to acknowledge a
+	// write, and these replicas have all that it has acknowledged. They need no client as a
+	// witness, so a silent one delays nothing.
+	case v.Stable && v.outnumbersPrimary():
+		return Witnessed
+
 	// All clients are other replicated groups. Their primaries may have failed too, and each group
 	// would then wait for the other as its witness. Such clients lose nothing, because they accept
 	// only stable replies, and the primary has too few members left to serve (the calling group
@@ -106,10 +112,6 @@ func (v PreVote) Verdict() Verdict {
 
 	// At Stable, a takeover cannot lose the acknowledged writes of the other clients.
 	case c.Newcomer && v.TimedOut() && v.Stable:
-		return Witnessed
-
-	// The primary may be running and reach its clients, but MinInSync forbids it to serve them.
-	case v.TimedOut() && v.Stable && v.outnumbersPrimary():
 		return Witnessed
 
 	// A live primary normally evicts the candidate during the wait, but not if its writes to the

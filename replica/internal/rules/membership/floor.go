@@ -226,8 +226,8 @@ func (tr *Tracker) HasStoppingBackup(now time.Duration) bool {
 	return tr.Peers.has(func(p *Peer) bool { return p.stage == InSync && p.isStopping() && tr.isConnected(p, now) })
 }
 
-// hasRetained reports whether a member is retained. That does not depend on the present floor: after
-// an operator has lowered it, the member can still be elected until its eviction commits.
+// hasRetained reports whether a member is retained. That does not depend on the present floor:
+// after an operator has lowered it, the member can still be elected until its eviction commits.
 func (tr *Tracker) hasRetained() bool { return tr.Peers.has((*Peer).IsRetained) }
 
 // MustRefuseCalls reports whether new calls fail. Below a floor that only a stop has raised, they
