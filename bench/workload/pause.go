@@ -157,10 +157,9 @@ func (b *pauseBench) measure(ctx context.Context, s pauseSeries) error {
 			if err != nil {
 				return fmt.Errorf("%s, %s: %w", s.part, rowsRevisions[revision], err)
 			}
-			fmt.Fprintf(b.progress, "%s %d, %s: %.1f\n", s.part, round+1, rowsRevisions[revision],
-				valuesByName(values))
-			for name, value := range values {
-				samples[revision][name] = append(samples[revision][name], value)
+			for _, name := range slices.Sorted(maps.Keys(values)) {
+				fmt.Fprintf(b.progress, "round %d, %s: %s %.1f\n", round+1, rowsRevisions[revision], name, values[name])
+				samples[revision][name] = append(samples[revision][name], values[name])
 			}
 		}
 	}
@@ -169,14 +168,6 @@ func (b *pauseBench) measure(ctx context.Context, s pauseSeries) error {
 		b.print(name, samples[atTree][name], samples[atBase][name])
 	}
 	return nil
-}
-
-// valuesByName returns the values, in the order of their names.
-func valuesByName(values map[string]float64) (sorted []float64) {
-	for _, name := range slices.Sorted(maps.Keys(values)) {
-		sorted = append(sorted, values[name])
-	}
-	return sorted
 }
 
 func (b *pauseBench) runTrial(ctx context.Context, trial pauseTrial, revision int) (map[string]float64, error) {
