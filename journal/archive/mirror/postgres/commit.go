@@ -134,17 +134,17 @@ func (c *commit) replaceRows(
 	return c.recordReset(ctx, tx)
 }
 
-// deleteDiscarded is mirror.Batch.Discards in SQL, for shard $1 and the position $2 to $4. The
-// second part of a timeline's name is its group ID.
-const deleteDiscarded = `DELETE FROM %v
-WHERE _shard = $1 AND split_part(_timeline, '-', 2) = split_part($2, '-', 2) AND _entry > $3 AND _time >= $4`
+// isDiscarded is mirror.Batch.Discards in SQL, for shard $1 and the position $2 to $4. The second
+// part of a timeline's name is its group ID.
+const isDiscarded = `_shard = $1 AND split_part(_timeline, '-', 2) = split_part($2, '-', 2)
+AND _entry > $3 AND _time >= $4`
 
 // clearTable deletes the shard's rows from t, and the changes that the batch discards from its
 // history. An administrator may have dropped a table that the release does not need.
 func (c *commit) clearTable(ctx context.Context, tx pgx.Tx, t table) error {
 	if t.rows.exists() {
-		if _, err := tx.Exec(ctx, fmt.Sprintf(`DELETE FROM %v WHERE _shard = $1`, t.rows), c.shard); err != nil {
-			return t.rows.wrap(err)
+		if err := deleteIfAny(ctx, tx, t.rows, `_shard = $1`, c.shard); err != nil {
+			return err
 		}
 	}
 
@@ -152,9 +152,24 @@ func (c *commit) clearTable(ctx context.Context, tx pgx.Tx, t table) error {
 		return nil
 	}
 	to := c.batch.To
-	_, err := tx.Exec(ctx, fmt.Sprintf(deleteDiscarded, t.history),
-		c.shard, to.Timeline, to.Entry, time.UnixMicro(to.UnixMicro))
-	return t.history.wrap(err)
+	return deleteIfAny(ctx, tx, t.history, isDiscarded, c.shard, to.Timeline, to.Entry, time.UnixMicro(to.UnixMicro))
+}
+
+// deleteIfAny deletes the rows of r that match a condition, and sends no DELETE if there are none.
+// A publication, a revoked privilege or a trigger can refuse even a DELETE that matches no row,
+// which would stop the mirror at a release.
+func deleteIfAny(ctx context.Context, tx pgx.Tx, r relation, condition string, args ...any) error {
+	matches := fmt.Sprintf(`FROM %v WHERE %s`, r, condition)
+
+	// Count the rows instead of asking for the first. The planner would expect to find that one
+	// early, and so read a whole history instead of its index.
+	var count int64
+	if err := tx.QueryRow(ctx, `SELECT count(*) `+matches, args...).Scan(&count); err != nil || count == 0 {
+		return r.wrap(err)
+	}
+
+	_, err := tx.Exec(ctx, `DELETE `+matches, args...)
+	return r.wrap(err)
 }
 
 // insertAllRows streams the rows of a reset or a rewrite, with one COPY for each run of rows of the

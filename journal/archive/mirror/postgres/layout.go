@@ -19,8 +19,13 @@ const (
 	// setWriterTimeout is for the locks that block no reader. It exceeds the default
 	// deadlock_timeout, after which PostgreSQL cancels an autovacuum that holds the lock.
 	setWriterTimeout = `SET LOCAL lock_timeout = '3s'`
-	// setReaderTimeout is for the locks that block readers.
-	setReaderTimeout = `SET LOCAL lock_timeout = '250ms'`
+	// setReaderTimeout is for the locks that block readers. Queries that always overlap outlast a
+	// short timeout at every attempt, so an administrator's lock_timeout takes precedence. Unlike
+	// the current value, reset_val is not affected by setWriterTimeout.
+	setReaderTimeout = `SELECT set_config(name, coalesce(nullif(reset_val, '0'), '` + defaultReaderTimeout + `'), true)
+	FROM pg_settings WHERE name = 'lock_timeout'`
+
+	defaultReaderTimeout = "250ms"
 )
 
 // The SQLSTATE codes of the errors that have a remedy.
@@ -58,7 +63,9 @@ func (c *commit) changeLayout(ctx context.Context, conn *pgx.Conn) error {
 	})
 	switch {
 	case hasCode(err, lockNotAvailable):
-		return fmt.Errorf("change the layout: %w; wait for the transaction that holds the lock, or end it", err)
+		return fmt.Errorf("change the layout: %w; wait for the transaction that holds the lock, or end it; "+
+			"to outlast queries, set lock_timeout for the mirror's role, without which it waits only %s for them",
+			err, defaultReaderTimeout)
 	case hasCode(err, duplicateTable):
 		return fmt.Errorf("change the layout: %w; understudy.tables does not list it, so rename or drop it", err)
 	case err != nil:

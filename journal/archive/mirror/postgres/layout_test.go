@@ -7,6 +7,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"os"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -76,11 +77,131 @@ func TestChangeOfTheLayoutYieldsToAReport(t *testing.T) {
 	d.restart()
 	check(t, d.rewrite(d.put("a", "balance: 1")))
 	d.declare("cents int64")
-	d.expectError(d.rewrite(d.put("a", "cents: 1")), "the transaction that holds the lock")
+	err := d.rewrite(d.put("a", "cents: 1"))
+	d.expectError(err, "the transaction that holds the lock")
+	d.expectError(err, "lock_timeout")
 
 	d.query(`COMMIT`)
 	check(t, d.rewrite(d.put("a", "cents: 1")))
 	d.expect(`SELECT cents FROM SERVICE.rows`, "1")
+}
+
+// Queries that overlap without a pause outlast any attempt that is shorter than they are.
+func TestChangeOfTheLayoutUsesTheLockTimeoutOfTheRole(t *testing.T) {
+	for setting, want := range map[string]string{"DEFAULT": "250ms", "0": "250ms", "'100ms'": "100ms", "'9s'": "9s"} {
+		d := newDatabase(t)
+		d.useOwnDatabase()
+		d.declare("balance int64")
+		d.commit()
+		d.query(`ALTER ROLE SERVICE SET lock_timeout = ` + setting + `;
+			CREATE TABLE timeouts (value text);
+			CREATE FUNCTION record() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+				AS 'BEGIN INSERT INTO public.timeouts SELECT current_setting(''lock_timeout''); END';
+			CREATE EVENT TRIGGER record ON ddl_command_start EXECUTE FUNCTION record()`)
+
+		d.restart()
+		d.declare("cents int64", "frozen bool")
+		check(t, d.rewrite())
+		d.expect(`SELECT DISTINCT value FROM timeouts`, want)
+	}
+}
+
+// Each of these additions refuses a DELETE even if it matches no row.
+func TestOnlyAForcedResetDeletesFromAHistory(t *testing.T) {
+	for addition, want := range map[string]string{
+		`CREATE PUBLICATION p FOR TABLE SERVICE_history.rows (_id, _key)`:    "does not cover the replica identity",
+		`REVOKE DELETE ON SERVICE_history.rows, SERVICE.unused FROM SERVICE`: "permission denied",
+		`CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''append only''; END';
+			CREATE TRIGGER refuse BEFORE DELETE ON SERVICE_history.rows EXECUTE FUNCTION refuse()`: "append only",
+	} {
+		d := newDatabase(t)
+		d.useOwnDatabase()
+		d.declare("cents int64")
+		d.tables["unused"] = d.tables["rows"]
+		d.commit()
+		base := d.at
+		d.query(addition)
+		d.commit(d.put("a", "cents: 1"))
+
+		d.declare("cents int64", "frozen bool")
+		check(t, d.rewrite(d.put("a", "cents: 1")))
+
+		afterGap := d.at
+		afterGap.Entry += 10
+		afterGap.UnixMicro += 10
+		check(t, d.commitBatch(mirror.Batch{From: d.at, To: afterGap, Reset: "a gap"}))
+		d.expect(`SELECT count(*) FROM SERVICE_history.rows`, "1")
+
+		d.query(`DELETE FROM understudy.positions`)
+		d.expectError(d.commitBatch(mirror.Batch{To: base, Reset: "empty"}), want)
+	}
+}
+
+// The mirror logs its errors, and the log must not show what a policy hides.
+func TestErrorsHaveNoDataOfARow(t *testing.T) {
+	for _, addition := range []string{
+		`ALTER TABLE SERVICE.rows ADD CHECK (email = '')`,
+		`CREATE UNIQUE INDEX ON SERVICE.rows (email)`,
+		`CREATE FUNCTION SERVICE.refuse() RETURNS trigger LANGUAGE plpgsql
+			AS 'BEGIN RAISE insufficient_privilege USING DETAIL = NEW::text; END';
+			CREATE TRIGGER refuse BEFORE INSERT ON SERVICE.rows FOR EACH ROW EXECUTE FUNCTION SERVICE.refuse()`,
+	} {
+		d := newDatabase(t)
+		d.declare("email string")
+		d.commit()
+		d.query(addition)
+
+		err := d.tryCommit(d.put("a", `email: "secret"`), d.put("b", `email: "secret"`))
+		if err == nil || strings.Contains(err.Error(), "secret") {
+			t.Errorf("%s: got the error %v, want one without the row", addition, err)
+		}
+	}
+}
+
+// New changes reuse the pages that a pruning has freed. A summary with only one minimum and one
+// maximum would then span the whole retention.
+func TestPruningKeepsTheTimeIndexSelective(t *testing.T) {
+	const retainedDays, changesPerDay = 20, 1000
+	d := newDatabase(t)
+	d.commit()
+	d.query(`ALTER TABLE SERVICE_history.rows SET (autovacuum_enabled = off);
+		ALTER INDEX SERVICE_history."understudy.rows.time" SET (pages_per_range = 4);
+		REINDEX INDEX SERVICE_history."understudy.rows.time"`)
+
+	timeOf := func(id int) string { return fmt.Sprintf("to_timestamp(%d)", id) }
+	for day := range 2 * retainedDays {
+		first := day * changesPerDay
+		d.query(`SELECT understudy.prune_history('SERVICE', ` + timeOf(first-retainedDays*changesPerDay) + `)`)
+		d.vacuum("SERVICE_history.rows")
+		d.query(fmt.Sprintf(`INSERT INTO SERVICE_history.rows
+			SELECT i, i, i, to_timestamp(i), false, 't', '', '', 'a', '{a}', '' FROM generate_series(%d, %d) i`,
+			first, first+changesPerDay-1))
+	}
+	d.vacuum("SERVICE_history.rows")
+
+	total, err := strconv.Atoi(d.query(`SELECT pg_relation_size('SERVICE_history.rows') / 8192`))
+	check(t, err)
+	first := retainedDays * changesPerDay
+	last := first + changesPerDay
+	for _, condition := range []string{
+		fmt.Sprintf("_time BETWEEN %s AND %s", timeOf(first), timeOf(last)),
+		fmt.Sprintf("_id BETWEEN %d AND %d", first, last),
+	} {
+		plan := d.query(`SET enable_seqscan = off; SET enable_indexscan = off;
+			EXPLAIN (ANALYZE) SELECT count(cents) FROM SERVICE_history.rows WHERE ` + condition)
+
+		var pages int
+		_, rest, _ := strings.Cut(plan, "lossy=")
+		if _, err := fmt.Sscan(rest, &pages); err != nil || pages > total/4 {
+			t.Errorf("a query for one of %d days has read %d of %d pages:\n%s", retainedDays, pages, total, plan)
+		}
+	}
+}
+
+// vacuum needs a request of its own, because it cannot run in a transaction.
+func (d *database) vacuum(table string) {
+	_, err := d.conn.Exec(d.t.Context(), "VACUUM "+strings.ReplaceAll(table, "SERVICE", d.service))
+	check(d.t, err)
 }
 
 // Otherwise the earlier release would find its own schema after a rollback, and keep the new names.

@@ -66,6 +66,11 @@ const (
 	_id bigint NOT NULL, _entry bigint NOT NULL, _call bigint NOT NULL, _time timestamptz NOT NULL,
 	_deleted boolean NOT NULL, _timeline text NOT NULL, _method text NOT NULL, _principal text NOT NULL,
 	_key text COLLATE "C" NOT NULL, _names text[] NOT NULL, _shard text NOT NULL, _old__raw bytea, _raw bytea)`
+
+	// New changes reuse the pages that a pruning has freed. With the default operator classes, the
+	// summary of such a page would span all values from its pruned changes to its new ones.
+	createTimeIndex = `CREATE INDEX %s ON %v USING brin (
+	_time timestamptz_minmax_multi_ops, _id int8_minmax_multi_ops)`
 )
 
 // createRelations creates the missing relations, with only the mirror's own columns.
@@ -83,7 +88,7 @@ func (p *plan) createRelations() {
 		p.addStatement(`CREATE SCHEMA IF NOT EXISTS %s`, quote(t.history.id[0]))
 		p.addStatement(createHistory, t.history)
 		p.addStatement(`CREATE INDEX %s ON %v (_key, _time)`, index("key"), t.history)
-		p.addStatement(`CREATE INDEX %s ON %v USING brin (_time, _id)`, index("time"), t.history)
+		p.addStatement(createTimeIndex, index("time"), t.history)
 
 		// A history has no primary key, whose index the mirror would never read. Without another
 		// identity, PostgreSQL refuses deletions once an administrator publishes the table.

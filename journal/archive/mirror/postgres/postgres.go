@@ -15,9 +15,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 )
@@ -75,9 +78,40 @@ func (s *sink) use(ctx context.Context, f func(*pgx.Conn) error) (err error) {
 	}
 	if err != nil {
 		_ = s.Close() // the first error is the cause
-		return fmt.Errorf("postgres: %w", err)
+		return fmt.Errorf("postgres: %w", withDetail(err))
 	}
 	return nil
+}
+
+// classesWithoutData has the classes of SQLSTATE codes whose details describe the schema, the
+// privileges or the server. Others, such as those of constraints, can quote a row.
+var classesWithoutData = []string{
+	"0A", // feature not supported
+	"28", // invalid authorization
+	"2B", // dependent objects
+	"40", // transaction rollback
+	"42", // syntax error or access rule violation
+	"53", // insufficient resources
+	"54", // program limit exceeded
+	"55", // object not in prerequisite state
+	"57", // operator intervention
+}
+
+// withDetail adds the server's detail to err, because pgx omits it and it often has the cause. The
+// mirror logs its errors, so withDetail omits a detail that could contain a row's data.
+func withDetail(err error) error {
+	serverErr, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok || serverErr.Detail == "" {
+		return err
+	}
+
+	// An error from a trigger has a context, and can combine any code with any detail.
+	hasContext := serverErr.Where != ""
+	isInClass := func(class string) bool { return strings.HasPrefix(serverErr.Code, class) }
+	if hasContext || !slices.ContainsFunc(classesWithoutData, isInClass) {
+		return err
+	}
+	return fmt.Errorf("%w (detail: %s)", err, serverErr.Detail)
 }
 
 // connect sets s.conn, checks the database's encoding, and creates the catalog if it does not
