@@ -253,11 +253,10 @@ func (b *mirrorBench) deposit(account, asset string, amount int) {
 	})
 }
 
-// historyBytes is the size of the history with its indexes, per change. Revision 166e54c1 has it in
-// understudy.changes.
+// historyBytes is the size of the history with its indexes, per change.
 const historyBytes = `
 SELECT sum(pg_total_relation_size(oid)) / sum(reltuples) FROM pg_class
-WHERE relkind = 'r' AND (relnamespace = 'exchange_history'::regnamespace OR oid = to_regclass('understudy.changes'))`
+WHERE relkind = 'r' AND relnamespace = 'exchange_history'::regnamespace`
 
 // measureHistory compares the sizes of the two histories, which have the same changes.
 func (b *mirrorBench) measureHistory(ctx context.Context) error {
