@@ -123,16 +123,47 @@ type Record struct {
 // [ErrDamaged], [ErrDiscarded] or, at a promotion, [ErrNotArchived]. ErrMissing can be temporary,
 // because a listing may omit a segment that arrives meanwhile.
 func (r *Reader) Tail(ctx context.Context, t Timeline, after Position) iter.Seq2[Record, error] {
-	at := position{entry: after.Entry}
-	if !after.Time.IsZero() { // the initial state has the time 0, but the zero Time is negative
-		at.time = after.Time.UnixMicro()
-	}
-
+	at := after.private()
 	return func(yield func(Record, error) bool) {
 		if err := r.newDownload(t).tail(ctx, at, func(r Record) bool { return yield(r, nil) }); err != nil {
 			yield(Record{}, err)
 		}
 	}
+}
+
+// HasEntry reports whether the log of t has the entry at p, or starts directly after it. An entry
+// with the same order number but another time belongs to another history, and does not count.
+//
+// HasEntry downloads at most one segment. If that fails, its error can wrap [ErrMissing] or
+// [ErrDamaged].
+func (r *Reader) HasEntry(ctx context.Context, t Timeline, p Position) (bool, error) {
+	at := p.private()
+	d := r.newDownload(t)
+	all, err := d.segmentsSince(ctx, at.time)
+	if err != nil {
+		return false, err
+	}
+
+	for _, s := range chain(all) {
+		if s.after == at || s.last == at {
+			return true, nil
+		}
+
+		isInside := s.after.entry < at.entry && at.entry < s.last.entry
+		if isInside {
+			loaded := d.load(ctx, s)
+			return slices.ContainsFunc(loaded.log, func(e logEntry) bool { return e.position() == at }), loaded.err
+		}
+	}
+	return false, nil
+}
+
+// private is the inverse of position.public.
+func (p Position) private() position {
+	if p.Time.IsZero() { // the initial state has the time 0, but the zero Time is negative
+		return position{entry: p.Entry}
+	}
+	return position{entry: p.Entry, time: p.Time.UnixMicro()}
 }
 
 // tail implements [Reader.Tail]. It passes the entries after the position at to yield, as records,

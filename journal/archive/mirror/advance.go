@@ -38,8 +38,8 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 	}
 
 	if m.state == nil {
-		// Look ahead before rebuilding the state. At a dead end such as a promotion, a reset
-		// replaces the state anyway, and this release may be unable to execute the old entries.
+		// Look ahead before rebuilding the state. At a dead end such as a promotion, the mirror
+		// needs another base anyway, and this release may be unable to execute the old entries.
 		hasMore, err := m.peek(ctx, t, m.status.Position.inLog())
 		if err != nil {
 			return err

@@ -241,7 +241,7 @@ func (m *mirrorRun) checkCommits() {
 		var file bytes.Buffer
 		exported, err := reader.Export(m.t.Context(), &file, t, p.exportOptions())
 		if err != nil || !p.isLastOf(exported) {
-			if !m.mayHaveRolledBack() {
+			if !m.mayHaveRolledBack() && !m.isLoggedBeforeFirstBase(reader, t, s.at) {
 				m.failf("the archive lacks its position %+v: %v", s.at, err)
 			}
 			continue
@@ -265,6 +265,19 @@ func (m *mirrorRun) checkCommits() {
 	if m.sink.resets > 0 && !mayReset {
 		m.failf("needless reset: %s", m.sink.lastReason)
 	}
+}
+
+// isLoggedBeforeFirstBase reports whether t has the entry at a position, but no base from which to
+// export it. A mirror reaches such an entry with the state that it has from an earlier timeline.
+func (m *mirrorRun) isLoggedBeforeFirstBase(reader *archive.Reader, t archive.Timeline, at mirror.Position) bool {
+	bases, err := reader.Bases(m.t.Context(), t)
+	if err != nil || slices.ContainsFunc(bases, func(b archive.Base) bool { return b.Entry <= at.Entry }) {
+		return false
+	}
+
+	p := archive.Position{Entry: at.Entry, Time: time.UnixMicro(at.UnixMicro)}
+	hasEntry, err := reader.HasEntry(m.t.Context(), t, p)
+	return hasEntry && err == nil
 }
 
 // compareRows compares a state of the sink with the result of a snapshot file.
@@ -356,6 +369,10 @@ func (s *mirrorSink) Position(context.Context) (mirror.Position, error) { return
 func (s *mirrorSink) Commit(_ context.Context, b mirror.Batch) error {
 	if b.From != s.position {
 		s.violations = append(s.violations, fmt.Sprintf("it commits from %+v, but is at %+v", b.From, s.position))
+	}
+	goesBack := b.To.Entry < b.From.Entry || b.To.UnixMicro < b.From.UnixMicro
+	if goesBack && b.To.GroupID() == b.From.GroupID() {
+		s.violations = append(s.violations, fmt.Sprintf("it goes back by itself, from %+v to %+v", b.From, b.To))
 	}
 	if s.random.percent(15) {
 		return errSinkFailed

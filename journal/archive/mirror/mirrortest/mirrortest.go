@@ -31,6 +31,7 @@ func Run(t *testing.T, open func(*testing.T) (mirror.Sink, Contents)) {
 	}{
 		{"AppliesChangesInOrder", testChanges},
 		{"KeepsThePositionExactly", testPosition},
+		{"ContinuesInAnotherTimeline", testOtherTimeline},
 		{"RefusesABatchFromAnotherPosition", testOtherPosition},
 		{"ResetReplacesAllRows", testReset},
 		{"RewriteFollowsARelease", testRewrite},
@@ -72,6 +73,21 @@ func testPosition(h *harness) {
 	b.To = mirror.Position{Timeline: "20260301T140000Z-4f1c06d4b8a3e57a-2-9", Schema: h.at.Schema}
 	h.commit(b)
 	h.commit(h.batch(put("a", "1")))
+}
+
+// testOtherTimeline checks that an ordinary batch can change only the timeline, as after a move of
+// the archive. The rows and the history must stay.
+func testOtherTimeline(h *harness) {
+	h.commit(h.batch(put("a", "3")))
+	stale := h.batch(put("a", "wrong"))
+
+	move := h.batch()
+	move.To = h.at
+	move.To.Timeline = "20260301T160000Z-4f1c06d4b8a3e57a-1-9"
+	h.commit(move)
+
+	h.refuse(stale)
+	h.commit(h.batch(put("a", "4")))
 }
 
 // testOtherPosition checks that a sink refuses a repeated batch, and a batch whose From differs
@@ -132,8 +148,8 @@ func testHistoryAfterReset(h *harness) {
 
 	for _, timeline := range []string{
 		base.Timeline,                           // after a forced reset
-		"20260301T150000Z-4f1c06d4b8a3e57a-2-9", // after an accepted loss
-		"20260301T160000Z-4f1c06d4b8a3e57a-1-9", // in a moved archive
+		"20260301T150000Z-4f1c06d4b8a3e57a-2-9", // the same after an accepted loss
+		"20260301T160000Z-4f1c06d4b8a3e57a-1-9", // the same in a moved archive
 		"20260301T170000Z-0000000000000777-1-1", // after a restore, which deletes nothing
 	} {
 		h.commit(h.batch(put("later", "1")))

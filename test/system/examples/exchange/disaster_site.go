@@ -39,14 +39,70 @@ type site struct {
 	release  string // if not empty, the processes run this argument of serve instead of exchange
 }
 
-func newSite(dir string) (s *site, err error) {
+// newSite returns the site that understudyctl uses.
+func newSite(dir string) (*site, error) {
+	s, err := newSideSite(dir)
+	if err != nil {
+		return nil, err
+	}
+	return s, os.Setenv("UNDERSTUDY_ETCD", s.addrs["etcd"])
+}
+
+// newSideSite returns a site with addresses of its own, and leaves the environment unchanged.
+func newSideSite(dir string) (s *site, err error) {
 	s = &site{dir: dir, archive: archiveURL, addrs: map[string]string{}, replicas: map[string]*process.Process{}}
 	for _, name := range append([]string{"etcd"}, replicaNames...) {
 		if s.addrs[name], err = process.FreeAddr(); err != nil {
 			return nil, err
 		}
 	}
-	return s, os.Setenv("UNDERSTUDY_ETCD", s.addrs["etcd"])
+	return s, nil
+}
+
+// copyTo stops the site, copies the disks of etcd and of the replicas to dir, and starts the site
+// again. It returns the copy, which is not running, and has the same archive.
+func (s *site) copyTo(ctx context.Context, dir string) (*site, error) {
+	for _, p := range s.replicas {
+		if err := p.Terminate(); err != nil {
+			return nil, err
+		}
+	}
+	for _, p := range s.replicas {
+		<-p.Done
+	}
+	err := s.etcd.Stop()
+	s.etcd = nil
+	if err != nil {
+		return nil, err
+	}
+
+	if err := os.CopyFS(dir, os.DirFS(s.dir)); err != nil {
+		return nil, err
+	}
+
+	// A registration can outlast its replica, and would lead the copy's clients to this site.
+	for _, name := range replicaNames {
+		if s.addrs[name], err = process.FreeAddr(); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.startEtcd(ctx); err != nil {
+		return nil, err
+	}
+	if err := s.startReplicas(replicaNames...); err != nil {
+		return nil, err
+	}
+	if _, err := awaitHealthy(ctx); err != nil {
+		return nil, err
+	}
+
+	copied, err := newSideSite(dir)
+	if err != nil {
+		return nil, err
+	}
+	copied.archive = s.archive
+	copied.release = s.release
+	return copied, nil
 }
 
 func (s *site) startEtcd(ctx context.Context) (err error) {
@@ -57,7 +113,8 @@ func (s *site) startEtcd(ctx context.Context) (err error) {
 func (s *site) startReplicas(names ...string) error {
 	for _, name := range names {
 		p, err := s.start(name, "-name", name, "-insecure", "-listen", s.addrs[name], "-peers", "127.0.0.1:0",
-			"-monitoring", "off", "-journal", filepath.Join(s.dir, "journals", name), "-archive", s.archive)
+			"-etcd", s.addrs["etcd"], "-monitoring", "off", "-journal", filepath.Join(s.dir, "journals", name),
+			"-archive", s.archive)
 		if err != nil {
 			return err
 		}

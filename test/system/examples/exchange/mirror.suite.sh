@@ -1,4 +1,4 @@
-# Suite: Mirrors the exchange to PostgreSQL through kills, upgrades and a restore; fuzzes the sink for FUZZTIME (20s).
+# Suite: Mirrors the exchange to PostgreSQL through kills, a copy, upgrades and a restore; fuzzes for FUZZTIME (20s).
 # Duration: 5 minutes
 # Needs: Linux, micromamba, pgbouncer
 # Runs: weekly
