@@ -123,9 +123,7 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	switch {
 	case r.Ordered: // it is in the log already, so no new call may precede it
 		r.rank = math.MinInt64
-	case r.Penalty != 0: // background work, such as a live read, which yields to calls
-		r.rank = arrival + r.Penalty
-	case t.policy != nil:
+	case t.policy != nil && !r.Preferred:
 		// The policy is the user's code. Its penalty is bounded, so that it can starve no call.
 		t.mu.Unlock()
 		penalty := t.policy(ctx, r, position)
@@ -173,6 +171,9 @@ func (s *scheduler) depart(r *Request, o admission.Outcome) {
 		if l.Len() == 0 {
 			delete(s.lines, l.resource)
 		}
+	}
+	if r.Preferred {
+		s.preferredWaiters.remove(r)
 	}
 	s.delays.recordDeparture(r)
 	r.state = idle

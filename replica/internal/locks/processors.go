@@ -43,39 +43,56 @@ const UnlimitedCredit = math.MaxInt
 
 // processors is the part of the scheduler that issues tokens.
 type processors struct {
-	free    int // the capacity, less the cost of running; may be negative
-	running []tokenCost
-	last    Token
-	stops   uint64
-	probing bool
-	barrier func() // see SetBarrier
+	capacity int
+	free     int // the capacity, less the cost of running; may be negative
+	running  []tokenCost
+	last     Token
+	stops    uint64
+	probing  bool
+	barrier  func() // see SetBarrier
 
 	uncounted, maxUncounted int // tokens that are no longer in running
+
+	preferredCost    int   // of the tokens in running that went to preferred requests
+	preferredWaiters queue // they are also in the line for a processor
 
 	credit int // see SetCredit
 }
 
 type tokenCost struct {
-	token Token
-	cost  int
+	token       Token
+	cost        int
+	isPreferred bool
 }
 
 // issue returns a token, which permits one handler to run, and deducts its cost from the
 // processors' free capacity. A handler that is known to be brief costs less.
-func (p *processors) issue(brief bool) Token {
+func (p *processors) issue(brief, isPreferred bool) Token {
 	cost := fullCost
 	if brief {
 		cost = briefCost
 	}
 	p.last++
 	p.free -= cost
-	p.running = append(p.running, tokenCost{p.last, cost})
+	if isPreferred {
+		p.preferredCost += cost
+	}
+	p.running = append(p.running, tokenCost{p.last, cost, isPreferred})
 	return p.last
 }
 
 func (p *processors) remove(i int) {
 	p.free += p.running[i].cost
+	if p.running[i].isPreferred {
+		p.preferredCost -= p.running[i].cost
+	}
 	p.running = slices.Delete(p.running, i, i+1)
+}
+
+// mayOvertake reports whether r gets a token although none is free. The limit keeps slow preferred
+// handlers from taking every token before the calls that have waited longer.
+func (p *processors) mayOvertake(r *Request) bool {
+	return r.Preferred && p.preferredCost < p.capacity/2
 }
 
 // TryStart returns a token if that requires no waiting, and otherwise 0. brief says that the
@@ -94,11 +111,11 @@ func (t *Table) TryStart(brief, usesCredit bool) Token {
 	if usesCredit {
 		t.s.credit--
 	}
-	return t.s.issue(brief)
+	return t.s.issue(brief, false)
 }
 
 // Start is like TryStart, but waits. r describes the call, and must not be one that holds keys.
-// The error is ctx.Err() or an *admission.Error.
+// A preferred request must not use credit. The error is ctx.Err() or an *admission.Error.
 func (t *Table) Start(ctx context.Context, r *Request, brief, usesCredit bool) (Token, error) {
 	r.brief = brief
 	if usesCredit {
@@ -128,6 +145,9 @@ func (t *Table) awaitTurn(ctx context.Context, r *Request, res resource) error {
 	t.rank(ctx, r, res)
 	r.state = awaitingStart
 	r.granted = func() { close(ended) }
+	if r.Preferred {
+		t.s.preferredWaiters.insert(r)
+	}
 	t.s.join(r, res)
 
 	// Blocked handlers may hold all tokens while the processors idle. Only a probe notices that.
@@ -144,8 +164,8 @@ func (s *scheduler) grant(r *Request, res resource) bool {
 	switch {
 	case res.kind == creditResource && s.credit > 0:
 		s.credit--
-	case res.kind == processorResource && s.free > 0:
-		r.token = s.issue(r.brief)
+	case res.kind == processorResource && (s.free > 0 || s.mayOvertake(r)):
+		r.token = s.issue(r.brief, r.Preferred)
 	default:
 		return false
 	}
@@ -155,6 +175,13 @@ func (s *scheduler) grant(r *Request, res resource) bool {
 // dispatchLines passes the available credit and tokens to the requests that wait for them. Credit
 // permits one more entry in the log, and a token permits one handler to run.
 func (s *scheduler) dispatchLines() {
+	for len(s.preferredWaiters) > 0 && s.mayOvertake(s.preferredWaiters[0]) {
+		r := s.preferredWaiters[0]
+		r.token = s.issue(r.brief, true)
+		s.callbacks = append(s.callbacks, r.granted)
+		s.depart(r, admission.Started)
+	}
+
 	for _, res := range [...]resource{{kind: creditResource}, {kind: processorResource}} {
 		for l := s.lines[res]; l != nil && l.Len() > 0 && s.grant(l.First().Value, res); {
 			r := l.First().Value

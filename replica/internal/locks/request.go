@@ -19,8 +19,10 @@ type Request struct {
 	// Ordered marks a call that is already in the log. It precedes all other waiters, and it counts
 	// towards its method's limit without being subject to it.
 	Ordered bool
-	// Penalty, unless it is 0, ranks the request instead of the Policy.
-	Penalty time.Duration
+	// Preferred lets Table.Start issue a token even if none is free, as long as preferred requests
+	// hold less than half of the processors' capacity. Otherwise the request waits in order of
+	// arrival, whatever the Policy. The caller must limit the number of such requests.
+	Preferred bool
 
 	state     state
 	arrival   time.Duration // since the creation of the table

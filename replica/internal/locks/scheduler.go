@@ -111,7 +111,8 @@ type limit struct {
 func newScheduler(limits map[string]int) scheduler {
 	s := scheduler{nodes: map[string]*node{}, limits: map[string]*limit{}, lines: map[resource]*line{}}
 	s.delays.byKey = map[string][]*delay{}
-	s.free = processorCapacity * runtime.GOMAXPROCS(0)
+	s.capacity = processorCapacity * runtime.GOMAXPROCS(0)
+	s.free = s.capacity
 	s.credit = UnlimitedCredit
 	s.barrier = func() {}
 	for method, n := range limits {
