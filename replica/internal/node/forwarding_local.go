@@ -69,3 +69,7 @@ type localConn struct {
 
 // RemoteAddr returns the address of the peer listener, because credentials may check it.
 func (c localConn) RemoteAddr() net.Addr { return c.addr }
+
+// LocalAddr returns the same address, because gRPC's package authz rejects every call on a
+// connection whose address has no port.
+func (c localConn) LocalAddr() net.Addr { return c.addr }

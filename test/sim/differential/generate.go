@@ -20,6 +20,7 @@ func Generate(seed uint64, attempt int) Script {
 		g.drawCalls()
 	}
 	g.drawOptions()
+	g.drawPlugins()
 	return g.script
 }
 

@@ -140,8 +140,11 @@ func (s Script) serverOptions() []grpc.ServerOption {
 	}
 	for i, name := range s.ServerInterceptors {
 		newInterceptor := serverInterceptors[name]
-		if name == generatedInterceptor {
+		switch name {
+		case generatedInterceptor:
 			newInterceptor = s.programInterceptor
+		case authzInterceptor:
+			newInterceptor = newAuthz
 		}
 		interceptor := newInterceptor()
 		unary := selector.UnaryServerInterceptor(interceptor.unary, scriptedMethods)

@@ -32,12 +32,14 @@ type Script struct {
 	MaxRecv int  `json:",omitempty"` // grpc.MaxRecvMsgSize; 0 for the default
 	MaxSend int  `json:",omitempty"` // grpc.MaxSendMsgSize; 0 for the default
 
-	// ServerInterceptors are keys of serverInterceptors. With OuterServer, the first is installed
-	// by grpc.UnaryInterceptor and grpc.StreamInterceptor, which run before all chained ones.
+	// ServerInterceptors are keys of serverInterceptors, or "authz". With OuterServer, the first is
+	// installed by grpc.UnaryInterceptor and grpc.StreamInterceptor, which precede all chained ones.
 	ServerInterceptors []string `json:",omitempty"`
 	OuterServer        bool     `json:",omitempty"`
 	// Program runs where ServerInterceptors has the name "program".
 	Program Program `json:",omitzero"`
+	// Telemetry adds gRPC's OpenTelemetry plugin to the server, after those interceptors.
+	Telemetry bool `json:",omitempty"`
 	// ClientInterceptor is a key of clientInterceptors. It runs before the library's interceptors,
 	// or with InnerClient after them.
 	ClientInterceptor string `json:",omitempty"`

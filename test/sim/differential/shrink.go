@@ -38,7 +38,7 @@ func simplifications(s *Script) []func() {
 		reset(&s.Kill), reset(&s.Journals), reset(&s.SmallMemory), reset(&s.Cold), reset(&s.MaxRecv), reset(&s.MaxSend),
 		reset(&s.OuterServer), reset(&s.ClientInterceptor), reset(&s.InnerClient), reset(&s.Level),
 		reset(&s.Bandwidth.Up), reset(&s.Bandwidth.Down), reset(&s.Bandwidth.Peers),
-		reset(&s.Credentials), reset(&s.Secure), reset(&s.Principals),
+		reset(&s.Credentials), reset(&s.Secure), reset(&s.Principals), reset(&s.Telemetry),
 		func() { s.Way = Quiet },
 		func() {
 			s.Tables = false

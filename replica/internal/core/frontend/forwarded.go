@@ -64,6 +64,7 @@ func (s *Server) describeForwarded(d *grpc.ServiceDesc, name string, m *executor
 	chain := s.interceptForwarded
 	d.Methods = append(d.Methods, grpc.MethodDesc{MethodName: name,
 		Handler: func(srv any, ctx context.Context, dec func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+			s.captureContext(ctx)
 			return handle(srv, ctx, dec, chain)
 		}})
 }

@@ -94,6 +94,8 @@ type Server struct {
 	public  *Server // set by NewForwarded to the server of the client port
 	peers   forward.PeerCodec
 
+	rpcContext atomic.Pointer[context.Context] // see captureContext
+
 	arrivals sync.Map // see arriveStock; by the Done channel of the RPC
 
 	// All interceptors of the gRPC server, or nil if they are unknown. Constant after Check.

@@ -48,6 +48,32 @@ func (s *Server) AttachLocal(ctx context.Context) *LocalStream {
 	return l
 }
 
+// captureContext saves the context of the peer port's first unary RPC, for the reads of a
+// LocalStream. The user's interceptors and stats handlers run for those, and may need values that
+// only gRPC can create: its package authz needs the connection, and its OpenTelemetry plugin the
+// server. A read that another replica forwards has those of the peer port too.
+func (s *Server) captureContext(rpc context.Context) {
+	if s.rpcContext.Load() == nil {
+		s.rpcContext.Store(new(context.WithoutCancel(rpc)))
+	}
+}
+
+// localReadContext is the parent context of a read on a LocalStream. It takes the values that it
+// lacks from the context that captureContext has saved. The read has its own metadata and response,
+// and Server.beginRead adds its client's peer, so it sees nothing of that RPC's caller.
+type localReadContext struct {
+	context.Context
+	rpc context.Context
+}
+
+// Value implements context.Context.
+func (c *localReadContext) Value(key any) any {
+	if value := c.Context.Value(key); value != nil {
+		return value
+	}
+	return c.rpc.Value(key)
+}
+
 // Send passes a message to the replica. It returns io.EOF if the stream has ended.
 func (l *LocalStream) Send(req *pb.AttachRequest) error {
 	select {
