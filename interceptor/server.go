@@ -47,7 +47,8 @@ func StreamServerInterceptor(r Replica) grpc.StreamServerInterceptor {
 //
 // With replica.WithStockClients, it also makes the server ping a client that has sent nothing for
 // 1 s, so that the waiting calls of a dead client take nothing. A later grpc.KeepaliveParams
-// replaces that setting; give it a Time of 1 s and a Timeout of 5 minutes.
+// replaces that setting; give it a Time of 1 s and a Timeout of 5 minutes. Clients may then ping
+// the server every 5 s, unless a later grpc.KeepaliveEnforcementPolicy says otherwise.
 func ServerOptions(r Replica) []grpc.ServerOption {
 	opts := []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(UnaryServerInterceptor(r)), grpc.ChainStreamInterceptor(StreamServerInterceptor(r)),

@@ -13,8 +13,12 @@ import (
 // FailedPrecondition. Those calls wait in a replicated outbox, and any primary must be able to
 // deliver them before a handler has run. With package server, use server.WithCallees instead.
 //
-// Each connection must have interceptor.DialOptions, or New returns an error. Interceptors that
-// precede Understudy's see one canceled call, which is not sent. The replica does not close conns.
+// Each connection must have interceptor.DialOptions with valid options, or New returns an error.
+// Unless it has transport.WithLogger, it uses the replica's logger, and adds the called service
+// under the key "target". The replica does not close conns.
+//
+// Interceptors that precede Understudy's see one canceled call, which is not sent. They do not see
+// the deliveries from the outbox, which have the context values of that call.
 func WithCallees(conns ...*grpc.ClientConn) Option {
 	return func(c *config) {
 		for _, conn := range conns {

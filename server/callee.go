@@ -48,7 +48,10 @@ func NewCallee(service string, opts ...client.Option) *Callee {
 
 // WithCallees connects the callees before the services are registered, and closes them after the
 // replica has stopped. The replica delivers its one-way calls through them. A called service need
-// not be running yet.
+// not be running yet. The callees use the replica's logger, unless they have their own.
+//
+// The configuration is invalid if a callee can never work: if one of its options is invalid, or if
+// it is the program's own service and Config.ClientCA lacks the CA of the replicas.
 func WithCallees(callees ...*Callee) Option {
 	return func(o *options) { o.callees = append(o.callees, callees...) }
 }
@@ -120,12 +123,7 @@ func (c Config) connectCallee(callee *Callee, o *options, dial dialFunc) (*grpc.
 		return nil, errors.New("a callee is nil; create it with NewCallee")
 	}
 
-	// A copy of the service under another name must call itself, and not the original.
-	service := callee.service
-	if o.mainService != "" && service == o.mainService {
-		service = c.Service
-	}
-
+	service := c.serviceOf(callee, o)
 	opts := []client.Option{client.WithTransportOptions(transport.WithHandlerCallsOnly())}
 	if o.kubernetes != nil {
 		opts = append(opts, client.WithKubernetes(o.kubernetes))
@@ -141,4 +139,26 @@ func (c Config) connectCallee(callee *Callee, o *options, dial dialFunc) (*grpc.
 		return nil, fmt.Errorf("another Run is using the callee %q; call NewCallee for each", service)
 	}
 	return conn, nil
+}
+
+// serviceOf returns the name under which callee is dialed. A copy of the program's service under
+// another name must call itself, and not the original.
+func (c Config) serviceOf(callee *Callee, o *options) string {
+	if o.mainService != "" && callee.service == o.mainService {
+		return c.Service
+	}
+	return callee.service
+}
+
+// checkAnonymousCallees completes the check of Config.Dial for a replica with anonymous clients. If
+// it does not accept its own certificate, its calls to itself are anonymous. Unless options say
+// otherwise, they still declare the certificate's principal, and would all be denied.
+func (c Config) checkAnonymousCallees(o *options) error {
+	needsCertificate := func(callee *Callee) bool {
+		return c.serviceOf(callee, o) == c.Service && len(callee.options) == 0
+	}
+	if c.AnonymousClients && slices.ContainsFunc(o.callees, needsCertificate) {
+		return c.checkOwnClient()
+	}
+	return nil
 }

@@ -3,6 +3,11 @@ package server_test
 import (
 	"context"
 	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -13,6 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 	"github.com/understudy-rpc/understudy/server/client"
+	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
+	"github.com/understudy-rpc/understudy/transport"
 )
 
 // secureToken is per-RPC credentials that, like real ones, refuse a connection without TLS.
@@ -97,6 +104,81 @@ func TestMisusedCalleeNamesTheRemedy(t *testing.T) {
 	// Each replica would have the principal of its host.
 	c.TLS = d.ca.Issue(t.TempDir(), "replica", "a.example.com", "counter")
 	wantMentions(t, run(server.NewCallee("ledger")), "with counter first")
+}
+
+func TestCalleeThatCanNeverWorkIsRefused(t *testing.T) {
+	t.Parallel()
+	d := newDeployment(t)
+	c := d.config("a")
+
+	// A replica that accepts its configuration stops at once.
+	run := func(callee *server.Callee) error {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		return server.Run(ctx, c, replica.Tables(totals), register, server.WithCallees(callee),
+			server.WithStartHook(func(*replica.Replica, *grpc.Server) { cancel() }))
+	}
+	wantAccepted := func(callee *server.Callee) {
+		t.Helper()
+		if err := run(callee); strings.Contains(fmt.Sprint(err), "WithCallees") {
+			t.Errorf("Run = %v, want it to accept the callee", err)
+		}
+	}
+
+	invalid := server.NewCallee("ledger", client.WithTransportOptions(transport.WithDefaultTimeout(-1)))
+	wantMentions(t, fmt.Sprint(run(invalid)), "invalid configuration", "WithDefaultTimeout")
+
+	clients := certstest.NewCA(t)
+	c.ClientCA = filepath.Join(t.TempDir(), "clients.crt")
+	check(t, os.WriteFile(c.ClientCA, clients.PEM, 0o600))
+	for _, c.AnonymousClients = range []bool{false, true} {
+		wantMentions(t, fmt.Sprint(run(server.NewCallee("counter"))), "invalid configuration", "-client-ca", "add")
+	}
+
+	// Another service has its own -client-ca, and an anonymous caller may identify itself by a token.
+	wantAccepted(server.NewCallee("ledger"))
+	wantAccepted(server.NewCallee("counter", client.WithDialOptions(grpc.WithPerRPCCredentials(secureToken{}))))
+
+	c.AnonymousClients = false
+	check(t, os.WriteFile(c.ClientCA, slices.Concat(clients.PEM, d.ca.PEM), 0o600))
+	wantAccepted(server.NewCallee("counter"))
+}
+
+// logLines is an io.Writer that passes on each line of a log, unless its buffer is full.
+type logLines chan string
+
+func (l logLines) Write(line []byte) (int, error) {
+	select {
+	case l <- string(line):
+	default:
+	}
+	return len(line), nil
+}
+
+func TestCalleeLogsThatItsCertificateIsRejected(t *testing.T) {
+	t.Parallel()
+	d := newDeployment(t)
+	called := d.config("a")
+	called.ClientCA = filepath.Join(t.TempDir(), "clients.crt")
+	check(t, os.WriteFile(called.ClientCA, certstest.NewCA(t).PEM, 0o600))
+	d.create("counter")
+	d.start(called)
+
+	c := d.config("b")
+	c.Service = "doubler"
+	c.TLS = d.ca.Issue(t.TempDir(), "replica", "doubler")
+	d.create(c.Service)
+	lines := make(logLines, 1000)
+	d.startDoubler(c, server.WithReplicaOptions(replica.WithLogger(slog.New(slog.NewTextHandler(lines, nil)))))
+
+	timeout := time.After(time.Minute)
+	for line := ""; !strings.Contains(line, "target=counter") || !strings.Contains(line, "tls: certificate required"); {
+		select {
+		case line = <-lines:
+		case <-timeout:
+			t.Fatal("no line of the log names the cause")
+		}
+	}
 }
 
 func TestMirrorDialsWithoutStoreOrCertificates(t *testing.T) {

@@ -104,7 +104,7 @@ var principals sync.Map
 
 // Dial is like [client.Config.Dial], for nested calls. It also fails if the replica's certificate
 // would not give it the principal of its service. A new primary could then not retry the calls of
-// the previous one.
+// the previous one. For the replica's own service, it fails if ClientCA rejects that certificate.
 //
 // A standalone replica finds its own service at Listen, and another one at Seeds. A mirror sends no
 // calls, so its connection needs neither a store nor certificates.
@@ -141,7 +141,31 @@ func (c Config) Dial(service string, opts ...client.Option) (*grpc.ClientConn, e
 		return nil, fmt.Errorf("server: -tls: the first DNS name of tls.crt is %s, but it identifies the caller of "+
 			"nested calls; issue the certificate with %s first", own.DNSNames[0], c.Service)
 	}
+
+	// With anonymous clients, opts may identify the caller by a token instead.
+	if service == c.Service && isReplica && !c.AnonymousClients {
+		if err := c.checkOwnClient(); err != nil {
+			return nil, err
+		}
+	}
 	return c.Config.Dial(service, opts...)
+}
+
+// checkOwnClient returns an error if the client port would reject the replica's own certificate.
+func (c Config) checkOwnClient() error {
+	if c.ClientCA == "" { // loadCredentials checks ca.crt
+		return nil
+	}
+
+	clients, err := certs.Open(c.TLS, c.ClientCA)
+	if err != nil {
+		return fmt.Errorf("server: -client-ca: %w", err)
+	}
+	if err := clients.CheckClient(); err != nil {
+		return fmt.Errorf("server: -client-ca: the service calls itself, but would reject its own certificate: %w; "+
+			"add the CA of the replicas to %s", err, c.ClientCA)
+	}
+	return nil
 }
 
 // peerRole is like replica.DefaultPeerRole, but gives the replicas of other services no role.

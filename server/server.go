@@ -39,7 +39,6 @@ import (
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"google.golang.org/grpc"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -279,6 +278,9 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 	}
 	disconnect, err := c.connectCallees(&o, dial)
 	defer disconnect()
+	if err == nil && len(o.callees) > 0 { // replica.New checks the options of their connections
+		err = errors.Join(c.checkAnonymousCallees(&o), c.checkReplica(kind, o, location, true))
+	}
 	if err != nil {
 		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
 	}
@@ -323,11 +325,7 @@ func (c Config) run(ctx context.Context, kind replica.Kind, register func(grpc.S
 		m.registry.MustRegister(newMirrorTarget(r.Status().Group, archived))
 	}
 
-	// Stock clients need keepalive to leave a frozen replica, and grpc-go's default policy
-	// disconnects a client that pings more than once in 5 minutes.
-	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}
-	options := append(interceptor.ServerOptions(r), grpc.KeepaliveEnforcementPolicy(pings))
-	options = append(options, grpc.NumStreamWorkers(streamWorkers))
+	options := append(interceptor.ServerOptions(r), grpc.NumStreamWorkers(streamWorkers))
 	s := grpc.NewServer(append(append(options, o.grpc...), grpc.Creds(creds.clients))...)
 	register(r.Registrar(s))
 	if _, ok := s.GetServiceInfo()[healthpb.Health_ServiceDesc.ServiceName]; !ok {

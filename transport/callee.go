@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/locator"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -53,6 +54,26 @@ func (c *serviceConn) asCallee(conn *grpc.ClientConn, invoker grpc.UnaryInvoker)
 	c.home.callee.CompareAndSwap(nil,
 		&callee{c: c.home, name: target.Prefix + target.Group, conn: conn, invoker: invoker})
 	return c.home.callee.Load(), nil
+}
+
+// declareCallee answers the call with which a replica finds the callee of a connection; see
+// turn.WithCalleeQuery. It fails if the connection is misconfigured, because the outbox would keep
+// its calls forever.
+func (c *serviceConn) declareCallee(
+	ctx context.Context, conn *grpc.ClientConn, invoker grpc.UnaryInvoker, found *turn.Callee,
+) error {
+	to, err := c.asCallee(conn, invoker)
+	if err != nil {
+		return err
+	}
+	if err := c.lifecycle.failure(); err != nil {
+		return err
+	}
+
+	values := turn.WithCalleeQuery(context.WithoutCancel(ctx), nil) // a later call is no query
+	c.declared.Store(&values)
+	*found = to
+	return nil
 }
 
 // methodOptions returns the group's options for a method. Until the group has sent any, it returns
@@ -164,6 +185,29 @@ func (to *callee) IsClosed() bool {
 	return to.c.ctx.Err() != nil || to.conn.GetState() == connectivity.Shutdown
 }
 
+// SetDefaultLogger implements turn.Callee.
+func (to *callee) SetDefaultLogger(log *logs.Logger) {
+	to.c.cfg.log.RelayTo(log, "target", to.c.home.callee.Load().name)
+}
+
+// Diagnose implements turn.Callee.
+func (to *callee) Diagnose(ctx context.Context) error {
+	if !to.c.lifecycle.isReady() {
+		return errors.New(reasonNoReplicas + to.c.diagnoseStore(ctx))
+	}
+
+	for _, g := range to.c.openGroups() {
+		for _, cl := range g.clients() {
+			// The group's own client has no streams before its first call, which is no obstacle.
+			isUnused := cl == g.client && !g.wasCalled()
+			if cause := cl.DiagnosePrimary(); cause != "" && !isUnused {
+				return errors.Join(errors.New(cause), to.c.watchError())
+			}
+		}
+	}
+	return nil
+}
+
 // NewChannel implements turn.Callee.
 func (to *callee) NewChannel(epochCtx context.Context, epoch uint64, s turn.Session) turn.Channel {
 	c := to.c
@@ -242,9 +286,36 @@ func (ch *channel) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket, resend
 func (ch *channel) send(call *pb.OneWayCall, from caller) error {
 	req := new(emptypb.Empty)
 	req.ProtoReflect().SetUnknown(call.GetMessage()) // marshals to the same bytes in every release
-	ctx := metadata.NewOutgoingContext(ch.ctx, wire.MetadataFromProto(call.GetMetadata()))
+	ctx := metadata.NewOutgoingContext(ch.to.c.outboxContext(ch.ctx), wire.MetadataFromProto(call.GetMetadata()))
 	return ch.to.c.invoke(ctx, call.GetMethod(), req, new(emptypb.Empty), ch.to.conn, ch.to.invoker,
 		[]grpc.CallOption{CallLevel(understudy.Stable)}, from)
+}
+
+// outboxContext returns the context of a call from the outbox, which ends with ctx.
+//
+// The interceptors before ours have seen the handler's call, and do not run for its delivery. But a
+// stats handler may depend on their context values: gRPC's OpenTelemetry plugin panics without
+// them, and would do so on one primary after another. So supply the values that those interceptors
+// added when the connection was declared.
+func (c *serviceConn) outboxContext(ctx context.Context) context.Context {
+	if declared := c.declared.Load(); declared != nil {
+		return contextWithValues{ctx, *declared}
+	}
+	return ctx
+}
+
+// contextWithValues is a context that takes the values that it lacks from another.
+type contextWithValues struct {
+	context.Context
+	values context.Context
+}
+
+// Value implements context.Context.
+func (c contextWithValues) Value(key any) any {
+	if value := c.Context.Value(key); value != nil {
+		return value
+	}
+	return c.values.Value(key)
 }
 
 // setResult records the error of the call with ticket t, and whether its session has ended.

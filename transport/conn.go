@@ -43,6 +43,7 @@ type serviceConn struct {
 
 	authority       string // of the ClientConn; set before the connection is ready
 	lastCredentials atomic.Pointer[encodedCredentials]
+	declared        atomic.Pointer[context.Context] // see outboxContext; nil until declareCallee
 
 	// home is the group that has the target's name. Its record holds the shard map and its client
 	// queues the one-way calls, so a sharded service needs it even if no such group exists.
@@ -73,6 +74,9 @@ func newServiceConn(opts ...Option) *serviceConn {
 	}
 	return c
 }
+
+// reasonNoReplicas is why calls wait until a connection is ready.
+const reasonNoReplicas = "the store has not returned the list of replicas"
 
 // connect runs before every call. The first time, it starts the resolver of conn, and waits until
 // that has read the list of replicas from the store. Later it returns at once. Only ctx limits the
@@ -125,7 +129,7 @@ func (c *serviceConn) connect(ctx context.Context, conn *grpc.ClientConn) error 
 	case <-c.lifecycle.ready:
 	case <-c.lifecycle.ctx.Done():
 	case <-ctx.Done():
-		reason := "the store has not returned the list of replicas"
+		reason := reasonNoReplicas
 		if !diagnosis.Stop() {
 			// The diagnosis has started, and ends with ctx.
 			reason += <-problem
@@ -225,6 +229,9 @@ func (c *serviceConn) routes() *route.Client {
 					cl.RecordDial(a.Name, a.Addr, err)
 				}
 			}
+		},
+		OnUnreachable: func(a route.Address, err error) {
+			c.cfg.log.Warn("cannot connect to a replica; retrying", "replica", a.Name, "addr", a.Addr, "err", err)
 		},
 		OnReconnect: func(a route.Address) {
 			if g := c.groupByID(a.Group); g != nil {

@@ -72,6 +72,16 @@ func (c *serviceConn) addGroup() *groupConn {
 	return g
 }
 
+// wasCalled reports whether markCalled has been called.
+func (c *groupConn) wasCalled() bool {
+	select {
+	case <-c.called:
+		return true
+	default:
+		return false
+	}
+}
+
 // watchStore opens the group's record. It keeps the latest record of a shard in c.guard, so that
 // the shard can be used for the first time while the store is down.
 func (c *groupConn) watchStore() error {

@@ -37,11 +37,7 @@ func (c *serviceConn) unary(
 	// gRPC offers no way from a ClientConn to its interceptors except a call. A replica therefore
 	// makes a dummy call to learn which group conn leads to. Nothing is sent.
 	if found := turn.CalleeQuery(ctx); found != nil {
-		to, err := c.asCallee(conn, invoker)
-		if err == nil {
-			*found = to
-		}
-		return err
+		return c.declareCallee(ctx, conn, invoker, found)
 	}
 
 	principal := c.cfg.principalOf(ctx)

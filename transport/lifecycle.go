@@ -162,3 +162,10 @@ func (l *lifecycle) err() error {
 	}
 	return nil
 }
+
+// failure is like err, but returns nil for a client that was only closed.
+func (l *lifecycle) failure() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.failed
+}

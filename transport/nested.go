@@ -445,8 +445,9 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 		MaxBytes: wire.MaxMessage,
 		Do: func(ctx context.Context, info turn.EffectInfo) (o turn.EffectResult) {
 			// ctx is not the handler's context, so it needs that one's timeout, cancellation and
-			// metadata.
-			ctx, stop := n.withDeadline(ctx)
+			// metadata. It also needs the values of the interceptors before ours, without which a
+			// stats handler such as gRPC's OpenTelemetry plugin panics.
+			ctx, stop := n.withDeadline(contextWithValues{ctx, turn.Detach(n.ctx)})
 			defer stop()
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()

@@ -53,7 +53,7 @@ func newConfig(opts []Option) config {
 	cfg := config{
 		timeout:      defaultCallTimeout,
 		unreplicated: method.UnreplicatedServices(),
-		log:          logs.New(nil),
+		log:          logs.NewRelay(),
 		elapsed:      clock.System(),
 		monitor:      new(Monitor),
 	}
@@ -171,8 +171,9 @@ func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 // another context, such as context.Background: every replica would make that call.
 func WithHandlerCallsOnly() Option { return func(c *config) { c.handlerCallsOnly = true } }
 
-// WithLogger sets the logger for failovers, stream errors and malformed messages. By default
-// nothing is logged. The handler runs in its own goroutine and may block; if it falls behind,
+// WithLogger sets the logger for failovers, failing connections, stream errors and malformed
+// messages. By default nothing is logged, except that a connection for nested calls uses its
+// replica's logger. The handler runs in its own goroutine and may block; if it falls behind,
 // records are dropped and their number is logged.
 func WithLogger(log *slog.Logger) Option {
 	return func(c *config) {

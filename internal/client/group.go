@@ -246,6 +246,16 @@ func (cl *Client) checkRejected() error {
 	return errRejected(cl.links[len(cl.links)-1].streamErr)
 }
 
+// DiagnosePrimary describes why the client has no stream to a primary, or returns "" if it has one.
+func (cl *Client) DiagnosePrimary() string {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	if cl.primaryLink() != nil {
+		return ""
+	}
+	return cl.diagnoseLocked()
+}
+
 // diagnoseLocked describes why calls are blocked, including each unreachable replica.
 func (cl *Client) diagnoseLocked() string {
 	var b strings.Builder

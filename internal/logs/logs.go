@@ -7,6 +7,7 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -42,6 +43,28 @@ func New(user *slog.Logger) *Logger {
 	return &Logger{Logger: slog.New(h), queue: h.queue, warning: h.warning, limiter: &rateLimiter{}}
 }
 
+// NewRelay returns a Logger that discards records until RelayTo is called.
+func NewRelay() *Logger {
+	h := &handler{warning: &lastWarning{}, relay: new(atomic.Pointer[handler])}
+	return &Logger{Logger: slog.New(h), warning: h.warning, limiter: &rateLimiter{}}
+}
+
+// RelayTo makes l and the Loggers that derive from it forward their records to the user's logger of
+// to. The records get the attributes args, and not those of to. They do not count for its
+// LastWarning. RelayTo does nothing unless l is from NewRelay.
+func (l *Logger) RelayTo(to *Logger, args ...any) {
+	relay := l.Handler().(*handler).relay
+	if relay == nil {
+		return
+	}
+
+	root := to.Handler().(*handler)
+	for root.parent != nil {
+		root = root.parent
+	}
+	relay.Store(slog.New(root).With(args...).Handler().(*handler))
+}
+
 // Default returns a Logger that forwards to slog.Default().
 func Default() *Logger { return New(slog.Default()) }
 
@@ -69,7 +92,8 @@ func (l *Logger) Flush(timeout time.Duration) {
 // handler queues records for the user's handler. It applies WithAttrs and WithGroup lazily, because
 // they run user code too.
 type handler struct {
-	queue   *queue // nil if records are discarded
+	queue   *queue                   // nil if records are discarded
+	relay   *atomic.Pointer[handler] // see RelayTo; nil unless the root handler is from NewRelay
 	warning *lastWarning
 	fault   Fault    // see During
 	parent  *handler // nil for the root handler
@@ -79,14 +103,35 @@ type handler struct {
 
 // Enabled implements slog.Handler. The user's handler is consulted later, in emit.
 func (h *handler) Enabled(_ context.Context, l slog.Level) bool {
-	return h.queue != nil || l >= slog.LevelWarn
+	return h.queue != nil || l >= slog.LevelWarn || h.relayTarget() != nil
+}
+
+// relayTarget returns the handler that RelayTo has set, or nil.
+func (h *handler) relayTarget() *handler {
+	if h.relay == nil {
+		return nil
+	}
+	return h.relay.Load()
+}
+
+// rebase returns a handler that adds the attributes and groups of h to those of base.
+func (h *handler) rebase(base *handler) *handler {
+	if h.parent == nil {
+		return base
+	}
+	return h.parent.rebase(base).derived(h.derive)
 }
 
 // Handle implements slog.Handler.
 func (h *handler) Handle(_ context.Context, r slog.Record) error {
 	h.warning.record(h.fault, r)
-	if h.queue != nil {
-		h.queue.add(line{h, r.Clone(), 0})
+
+	target := h
+	if base := h.relayTarget(); base != nil {
+		target = h.rebase(base)
+	}
+	if target.queue != nil {
+		target.queue.add(line{target, r.Clone(), 0})
 	}
 	return nil
 }
@@ -102,7 +147,7 @@ func (h *handler) WithGroup(name string) slog.Handler {
 }
 
 func (h *handler) derived(with func(slog.Handler) slog.Handler) *handler {
-	return &handler{queue: h.queue, warning: h.warning, fault: h.fault, parent: h, derive: with}
+	return &handler{queue: h.queue, relay: h.relay, warning: h.warning, fault: h.fault, parent: h, derive: with}
 }
 
 // userHandler returns the user's handler with h's attributes and groups applied.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -60,6 +61,11 @@ type Callee interface {
 	Group() uint64
 	// IsClosed reports whether the connection is closed.
 	IsClosed() bool
+	// SetDefaultLogger makes the connection log to a replica's logger, unless it has its own.
+	SetDefaultLogger(log *logs.Logger)
+	// Diagnose returns why the connection cannot reach the store or the primary of a group in use,
+	// or nil if it knows of no obstacle.
+	Diagnose(ctx context.Context) error
 	// NewChannel resumes session s, or opens a session if s is zero. epoch is the calling group's.
 	// The channel is closed when ctx ends.
 	NewChannel(ctx context.Context, epoch uint64, s Session) Channel

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -17,6 +18,8 @@ import (
 // Callees is the set of a replica's connections to other groups. The zero value is empty, and it is
 // safe for concurrent use.
 type Callees struct {
+	Log *logs.Logger // the replica's, for the connections that have none; constant
+
 	declared []string // the names of the groups of replica.WithCallees
 
 	mu  sync.Mutex
@@ -60,6 +63,7 @@ func (cs *Callees) Add(c turn.Callee) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	if !slices.Contains(cs.all, c) {
+		c.SetDefaultLogger(cs.Log)
 		cs.all = append(slices.DeleteFunc(cs.all, turn.Callee.IsClosed), c)
 	}
 }

@@ -3,6 +3,7 @@ package nested
 import (
 	"cmp"
 	"container/list"
+	"context"
 	"errors"
 	"log/slog"
 	"slices"
@@ -30,6 +31,8 @@ const (
 	maxWindowCalls = 2 * slot.Count
 	// deliveryRetryInterval is the delay after the outbox has found no connection or no session.
 	deliveryRetryInterval = 250 * time.Millisecond
+	// diagnosisInterval is how often a delivery that makes no progress logs the cause.
+	diagnosisInterval = 5 * time.Second
 	// shardPollInterval is how often the outbox looks for calls to other shards while one is busy.
 	shardPollInterval = 10 * time.Millisecond
 )
@@ -52,7 +55,7 @@ func (s *Sender) startDeliveries() {
 }
 
 // A delivery sends the calls to one target. It has at most one batch in flight per group.
-// Only the goroutine that runs deliver uses it.
+// Only the goroutine that runs deliver uses its maps and its limit.
 type delivery struct {
 	*Sender
 	target  string
@@ -86,6 +89,13 @@ func (s *Sender) deliver(target string) {
 	d := &delivery{Sender: s, target: target, busy: map[string]bool{}, flying: map[CallID]bool{},
 		routes: map[CallID]turn.Route{}, results: make(chan *batch), limit: maxBatch}
 
+	// A connection retries silently, in dispatch and in a batch, so another goroutine must report it.
+	stalled := time.NewTicker(diagnosisInterval)
+	defer stalled.Stop()
+	ctx, cancel := context.WithCancel(s.ctx)
+	defer cancel()
+	go d.reportStalls(ctx, stalled.C)
+
 	for s.ctx.Err() == nil {
 		pending := d.pendingCalls()
 		if len(pending) == 0 && len(d.busy) == 0 {
@@ -106,8 +116,28 @@ func (s *Sender) deliver(target string) {
 		select {
 		case b := <-d.results:
 			d.finish(b)
+			stalled.Reset(diagnosisInterval)
 		case <-poll:
 		case <-s.ctx.Done():
+		}
+	}
+}
+
+// reportStalls logs why the target cannot be reached, for each tick of stalled, until ctx ends.
+func (d *delivery) reportStalls(ctx context.Context, stalled <-chan time.Time) {
+	for {
+		select {
+		case <-stalled:
+		case <-ctx.Done():
+			return
+		}
+
+		callee := d.cfg.Callees.find(d.target)
+		if callee == nil { // deliver reports that
+			continue
+		}
+		if err := callee.Diagnose(ctx); err != nil {
+			d.report(err)
 		}
 	}
 }

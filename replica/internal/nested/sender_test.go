@@ -76,6 +76,9 @@ func (*fakePrimary) Group() uint64                { return 1 }
 func (*fakePrimary) IsClosed() bool               { return false }
 func (*fakePrimary) HasSession(turn.Session) bool { return true }
 
+func (*fakePrimary) SetDefaultLogger(*logs.Logger)  {}
+func (*fakePrimary) Diagnose(context.Context) error { return nil }
+
 func (p *fakePrimary) Shard(string) turn.Callee              { return p }
 func (*fakePrimary) Connect(context.Context) (bool, error)   { return false, nil }
 func (p *fakePrimary) RouteOneWay(*pb.OneWayCall) turn.Route { return fakeCall{callee: p} }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -24,13 +25,17 @@ func (n *Node) newForwarder() *forward.Forwarder {
 		}})
 }
 
-// KeepaliveOptions returns the options that let the replica notice dead stock clients, if it
-// accepts such clients.
+// KeepaliveOptions returns the options that let the replica and its stock clients notice each
+// other's death, if it accepts such clients.
 func (n *Node) KeepaliveOptions() []grpc.ServerOption {
 	if n.forwarder == nil {
 		return nil
 	}
-	return []grpc.ServerOption{grpc.KeepaliveParams(forward.Keepalive())}
+
+	// Stock clients need keepalive to leave a frozen replica, and grpc-go's default policy
+	// disconnects a client that pings more than once in 5 minutes.
+	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}
+	return []grpc.ServerOption{grpc.KeepaliveParams(forward.Keepalive()), grpc.KeepaliveEnforcementPolicy(pings)}
 }
 
 // startForwarding returns the listener to serve, and a function that ends forwarding. Without a

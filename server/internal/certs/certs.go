@@ -102,12 +102,20 @@ func (s *Source) load() bundle {
 
 // CheckOwn returns an error unless the CAs accept tls.crt for name, as a server and as a client.
 func (s *Source) CheckOwn(name string) error {
+	return s.check(name, x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth)
+}
+
+// CheckClient returns an error unless the CAs accept tls.crt as a client.
+func (s *Source) CheckClient() error { return s.check("", x509.ExtKeyUsageClientAuth) }
+
+// check verifies tls.crt for each of the usages, and for name unless that is empty.
+func (s *Source) check(name string, usages ...x509.ExtKeyUsage) error {
 	b := s.load()
 	if b.own == nil {
 		return fmt.Errorf("%s does not exist", s.paths[1])
 	}
 	chain, err := x509.ParseCertificates(slices.Concat(b.own[0].Certificate...))
-	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
+	for _, usage := range usages {
 		if err == nil {
 			err = b.verify(chain, name, usage)
 		}

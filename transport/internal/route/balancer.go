@@ -2,6 +2,7 @@ package route
 
 import (
 	"errors"
+	"time"
 
 	"google.golang.org/grpc/balancer"
 	"google.golang.org/grpc/connectivity"
@@ -128,6 +129,9 @@ func (b *replicaBalancer) handleStateChange(id replicaID, conn *replicaConn, s b
 	}
 	if s.ConnectionError != nil || conn.state == connectivity.Ready {
 		b.client.OnDial(conn.Address, s.ConnectionError)
+		if conn.outage.recordDial(s.ConnectionError, time.Now()) {
+			b.client.OnUnreachable(conn.Address, s.ConnectionError)
+		}
 	}
 
 	// gRPC never redials an idle connection itself. OnDisconnect may delay the redial of a lost

@@ -91,10 +91,11 @@ func choiceOf(ctx context.Context) *Choice {
 // replicaConn is the connection to one replica.
 type replicaConn struct {
 	Address
-	sub   balancer.SubConn
-	meter *traffic.Meter
-	state connectivity.State
-	err   error // most recent dial error
+	sub    balancer.SubConn
+	meter  *traffic.Meter
+	state  connectivity.State
+	err    error // most recent dial error
+	outage outage
 }
 
 // picker is one immutable view of the connections.
