@@ -135,7 +135,7 @@ func TestCalleeThatCanNeverWorkIsRefused(t *testing.T) {
 		wantMentions(t, fmt.Sprint(run(server.NewCallee("counter"))), "invalid configuration", "-client-ca", "add")
 	}
 
-	// Another service has its own -client-ca, and an anonymous caller may identify itself by a token.
+	// Another service has its own -client-ca, and an anonymous caller may have a token.
 	wantAccepted(server.NewCallee("ledger"))
 	wantAccepted(server.NewCallee("counter", client.WithDialOptions(grpc.WithPerRPCCredentials(secureToken{}))))
 

@@ -89,7 +89,7 @@ func (s *Sender) deliver(target string) {
 	d := &delivery{Sender: s, target: target, busy: map[string]bool{}, flying: map[CallID]bool{},
 		routes: map[CallID]turn.Route{}, results: make(chan *batch), limit: maxBatch}
 
-	// A connection retries silently, in dispatch and in a batch, so another goroutine must report it.
+	// dispatch and the batches block while the connection retries, so another goroutine reports it.
 	stalled := time.NewTicker(diagnosisInterval)
 	defer stalled.Stop()
 	ctx, cancel := context.WithCancel(s.ctx)

@@ -33,7 +33,7 @@ type Script struct {
 	MaxSend int  `json:",omitempty"` // grpc.MaxSendMsgSize; 0 for the default
 
 	// ServerInterceptors are keys of serverInterceptors, or "authz". With OuterServer, the first is
-	// installed by grpc.UnaryInterceptor and grpc.StreamInterceptor, which precede all chained ones.
+	// installed by grpc.UnaryInterceptor and grpc.StreamInterceptor, before all chained ones.
 	ServerInterceptors []string `json:",omitempty"`
 	OuterServer        bool     `json:",omitempty"`
 	// Program runs where ServerInterceptors has the name "program".

@@ -3,8 +3,8 @@ package route
 import "time"
 
 const (
-	// unreachableTimeout is how long attempts to connect must fail before the first report. A replica
-	// that only restarts causes none.
+	// unreachableTimeout is how long attempts to connect must fail before the first report. A
+	// replica that only restarts causes none.
 	unreachableTimeout = 3 * time.Second
 	// maxReportInterval limits the time between two reports, which doubles.
 	maxReportInterval = time.Minute

@@ -30,7 +30,7 @@ type Client struct {
 	OnDisconnect func(addr string, connect func())
 	// OnDial reports the result of a connection attempt.
 	OnDial func(a Address, err error)
-	// OnUnreachable is called, at growing intervals, while all attempts to connect to a replica fail.
+	// OnUnreachable is called, at growing intervals, while all dials of a replica fail.
 	OnUnreachable func(a Address, err error)
 	// OnReconnect is called once a new connection, requested through Address.Generation, is in use.
 	OnReconnect func(a Address)
