@@ -50,7 +50,8 @@ type Origin struct {
 }
 
 // A StreamObserver follows a forwarded streaming call, even while nothing reads its messages. If
-// the call moves to another group, it begins and ends once in each.
+// the call moves to another group, it begins and ends once in each. A read-only call begins again
+// if it is repeated in a new session.
 type StreamObserver interface {
 	// Began receives the ID of the group, the call's session there, and its wire.Header.CallID.
 	Began(group, session, call uint64)

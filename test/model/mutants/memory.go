@@ -10,6 +10,6 @@ var memoryPatches = []patch{
 		{frontend + "/stream_queue.go", "q.memory.Add(-executor.QueuedSize(next.message))",
 			`if MUTANT { return nil }`}}},
 	{"memory: a request is charged before it is freed", simulation, slowBackup, []edit{
-		{frontend + "/stream_queue.go", "q.memory.Add(executor.QueuedSize(message))",
+		{frontend + "/stream_queue.go", "q.memory.Add(executor.QueuedSize(r.message))",
 			`if MUTANT { q.memory.Add(-1 << 20); q.memory.Add(1 << 20) }`}}},
 }

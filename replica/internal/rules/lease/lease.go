@@ -3,9 +3,10 @@
 //
 // # The primary lease
 //
-// A successor abandons no client until one lease after it has seen its own election. The primary
-// may therefore reply for one lease after any time at which no successor had seen an election. It
-// has two proofs of such a time:
+// Below Stable, a successor abandons no client until one lease after it has seen its own election.
+// The primary may therefore reply for one lease after any time at which no successor had seen an
+// election. At Stable, a read also needs the read lease below. The primary has two proofs of such a
+// time:
 //
 //   - A confirmation: a read of the store that started then still named this primary.
 //   - An echo from every replica that could be elected. The primary stamps its messages with its
