@@ -70,10 +70,10 @@ func CheckSharedReads(t *testing.T, open Opener) {
 	got := requests.Load() - before
 	elapsed := time.Since(began)
 
-	// Without reads, the primary polls the store. Its registration and its watch need fewer
-	// requests than that.
+	// Without reads, the primary polls the store. In Kubernetes, it needs as many requests again
+	// for the heartbeats of the registrations, and a few more to expire the backup's.
 	shared := int64(elapsed/sharedReadInterval) + 1
-	regular := 2 * (int64(elapsed/pollInterval) + 1)
+	regular := 3 * (int64(elapsed/pollInterval) + 1)
 	t.Logf("%d reads took %v and %d requests; the limit is %d shared and %d regular ones",
 		readers*readsPerReader, elapsed.Round(time.Millisecond), got, shared, regular)
 	if got > shared+regular {
