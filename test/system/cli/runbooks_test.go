@@ -296,7 +296,11 @@ func (in *incident) loseTwoDisks() {
 
 func (in *incident) acceptStale() {
 	stop := in.boot("a")
-	in.must("cp -Rp old/a stale", ``)
+
+	// The replica may still be writing. A copy whose files are from different moments is corrupt,
+	// and not merely stale.
+	in.await("rm -rf stale && cp -Rp old/a stale && diff -r old/a stale && echo copied", `copied`)
+
 	in.invoke(counterAdd, 1)
 	_ = in.last.Stop(in.t.Context()) // only a graceful stop records the watermark
 	stop()
