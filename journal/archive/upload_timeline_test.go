@@ -62,6 +62,24 @@ func (w *world) delayStarts(n int) []chan struct{} {
 	return arrivals
 }
 
+// delayPuts returns a fault that delays each upload, so that two primaries act on their listings
+// before either start arrives. An upload ends with its context: one that slept through the end of
+// the test would outlive the fake clock.
+func delayPuts(delay time.Duration) func(ctx context.Context, op, name string) error {
+	return func(ctx context.Context, op, _ string) error {
+		if op != "put" {
+			return nil
+		}
+
+		select {
+		case <-time.After(delay):
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
 // expectOneHistory checks that neither the status nor a restore shows a trace of a second timeline.
 func (w *world) expectOneHistory() {
 	w.t.Helper()
@@ -130,12 +148,7 @@ func TestDeposedPrimaryStartsNoTimeline(t *testing.T) {
 
 		w.handOver()
 		w.add(2, time.Second)
-		w.bucket.inject(func(_ context.Context, op, _ string) error {
-			if op == "put" { // both primaries act on their listings before either start arrives
-				time.Sleep(time.Millisecond)
-			}
-			return nil
-		})
+		w.bucket.inject(delayPuts(time.Millisecond))
 		close(answered)
 		w.expectOneHistory()
 		w.expectOneDirectory()
@@ -154,12 +167,7 @@ func TestDeposedPrimaryWithLeaseStartsNoTimeline(t *testing.T) {
 		w.add(3, time.Second)
 
 		deposed := w.deposeSilently()
-		b.inject(func(_ context.Context, op, _ string) error {
-			if op == "put" { // both primaries act on their listings before either start arrives
-				time.Sleep(2 * shortInterval)
-			}
-			return nil
-		})
+		b.inject(delayPuts(2 * shortInterval))
 		w.add(3, time.Second)
 
 		w.kill(deposed)
