@@ -48,8 +48,11 @@ func hanging(i int) func(*testing.T, *understudytest.Cluster) {
 
 // stopPrimary returns when the primary has begun its handover.
 func stopPrimary(t *testing.T, c *understudytest.Cluster) {
-	stopped := make(chan error, 1)
-	go func() { stopped <- c.Replica(0).Stop(t.Context()) }()
+	stopped := make(chan struct{})
+	go func() {
+		defer close(stopped)
+		_ = c.Replica(0).Stop(t.Context()) // the end of the test may interrupt the stop
+	}()
 	t.Cleanup(func() { <-stopped })
 
 	for c.View().Primary.Name == hostOf(0) {
