@@ -35,9 +35,9 @@ func Spread(values []float64) (mid, lo, hi float64) {
 	return Median(values), slices.Min(values), slices.Max(values)
 }
 
-// Median returns the median of values, which it sorts in place.
+// Median returns the median of values, or 0 if there are none.
 func Median(values []float64) float64 {
-	slices.Sort(values)
+	values = slices.Sorted(slices.Values(values))
 	n := len(values)
 	if n == 0 {
 		return 0
@@ -53,10 +53,10 @@ const MinSamples = 6
 
 // MedianInterval returns a distribution-free confidence interval for the median. The number of
 // samples below the true median is binomial, so the interval from the kth smallest to the kth
-// largest sample misses it with probability 2*P(fewer than k are below). It sorts values, which
-// must have at least MinSamples elements.
+// largest sample misses it with probability 2*P(fewer than k are below). There must be at least
+// MinSamples values.
 func MedianInterval(values []float64) (low, high float64) {
-	slices.Sort(values)
+	values = slices.Sorted(slices.Values(values))
 	n := len(values)
 	k := 0
 	below := 0.0 // probability that at most k samples are below the median

@@ -2,6 +2,7 @@ package stats
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 )
@@ -15,6 +16,20 @@ func TestMedian(t *testing.T) {
 		if got := Median(c.values); got != c.want {
 			t.Errorf("median %v, want %v", got, c.want)
 		}
+	}
+}
+
+// Callers pair two series by index after they have taken the medians. Sorted series would pair the
+// fastest trials with each other, and make the interval of their ratios far too narrow.
+func TestMediansKeepTheOrderOfTheValues(t *testing.T) {
+	t.Parallel()
+	want := []float64{6, 2, 5, 1, 4, 3}
+	values := slices.Clone(want)
+
+	Median(values)
+	MedianInterval(values)
+	if !slices.Equal(values, want) {
+		t.Errorf("the values are %v, want %v", values, want)
 	}
 }
 
