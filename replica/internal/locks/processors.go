@@ -164,12 +164,17 @@ func (s *scheduler) grant(r *Request, res resource) bool {
 	switch {
 	case res.kind == creditResource && s.credit > 0:
 		s.credit--
-	case res.kind == processorResource && (s.free > 0 || s.mayOvertake(r)):
+	case res.kind == processorResource && s.hasTokenFor(r):
 		r.token = s.issue(r.brief, r.Preferred)
 	default:
 		return false
 	}
 	return true
+}
+
+// hasTokenFor reports whether a processor is free, or r may run without waiting for one.
+func (s *scheduler) hasTokenFor(r *Request) bool {
+	return s.free > 0 || s.mayOvertake(r)
 }
 
 // dispatchLines passes the available credit and tokens to the requests that wait for them. Credit

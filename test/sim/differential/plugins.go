@@ -36,7 +36,7 @@ func newAuthz() serverInterceptor {
 		"paths": ["/` + serviceName + `/*"], "headers": [{"key": "` + passwordHeader + `", "values": ["good"]}]}}]}`
 	a, err := authz.NewStatic(policy)
 	if err != nil {
-		panic(err)
+		panic(err) // the policy is a constant
 	}
 	return serverInterceptor{a.UnaryInterceptor, a.StreamInterceptor}
 }

@@ -167,7 +167,7 @@ func readAtDeposedPrimary(t *testing.T, c *understudytest.Cluster, reader *grpc.
 	time.Sleep(70 * time.Millisecond)
 
 	// Each reader stops at its first read that waits, so start a new one every few milliseconds.
-	// All streams are open before the cut.
+	// The readers open their streams before the partition begins.
 	var acknowledged, served atomic.Int64
 	var readers sync.WaitGroup
 	ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)

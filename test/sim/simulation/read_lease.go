@@ -71,8 +71,8 @@ func (p Plan) thinkTimeOfDeposedReader(d rng, now, rest time.Duration) (_ time.D
 		switch {
 		case f.Kind != isolateWithReader:
 		case now < f.At && now+rest > f.At-quietTime:
-			// A write that is in flight at the cut never becomes stable at the old primary, which
-			// would then hold back the reads for that reason alone.
+			// Start no write just before the partition. It would never become stable at the old
+			// primary, whose reads would then wait for it and never test the read lease.
 			return f.At - now + d.between(time.Millisecond, 5*time.Millisecond), true
 		case now >= f.At && now < f.At+timeouts.From(0).Lease()/2:
 			return d.between(10*time.Millisecond, 40*time.Millisecond), true
