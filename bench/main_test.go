@@ -19,6 +19,7 @@ func TestCommandLine(t *testing.T) {
 		"failover -runs -1", "failover -peers paxos", "defaults -only cpu,more", "stock -only more",
 		"revisions -base=", "revisions -rounds 5", "revisions -callers x", "revisions -limit 0", "revisions -kills 5",
 		"pause -only more", "pause -kills 0", "rows -base=", "rows -base x -rows 1000",
+		"slow-primary -only more", "slow-primary -runs 0",
 		"server", "server paxos", "server plain -groups 0",
 		"client", "client plain", "client plain -servers x -sessions 0",
 	} {

@@ -29,25 +29,36 @@ func (f *Fleet) Burst(ctx context.Context, callers int, d time.Duration) (contro
 	return f.generate(ctx, Load{Callers: callers}, d)
 }
 
-// generate is Burst for either kind of load.
-func (f *Fleet) generate(ctx context.Context, l Load, d time.Duration) (control.LoadReport, View, error) {
+// Call generates l's kind of load for d, and returns as soon as the client has its replies. It asks
+// no server, so a slow one cannot delay the next load.
+func (f *Fleet) Call(ctx context.Context, l Load, d time.Duration) (control.LoadReport, error) {
 	e, err := f.Client.Request(ctx, control.Command{Do: control.DoLoad, Callers: l.Callers, Rate: l.Rate, For: d},
 		d+LoadTimeout)
 	if err != nil {
-		return control.LoadReport{}, nil, err
+		return control.LoadReport{}, err
 	}
 	if e.Load == nil || e.Load.Calls == 0 {
-		return control.LoadReport{}, nil, fmt.Errorf("%s: the callers made no call", f.Client.Name)
+		return control.LoadReport{}, fmt.Errorf("%s: the callers made no call", f.Client.Name)
 	}
 	if !f.System.Workload.ReadOnly {
 		f.Expect.Adds += uint64(e.Load.Calls)
 		f.Expect.Sum += e.Load.Sum
 	}
+	return *e.Load, nil
+}
+
+// generate is Burst for either kind of load.
+func (f *Fleet) generate(ctx context.Context, l Load, d time.Duration) (control.LoadReport, View, error) {
+	r, err := f.Call(ctx, l, d)
+	if err != nil {
+		return r, nil, err
+	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("servers did not catch up"))
 	defer cancel()
 	if f.System.External {
 		v, err := f.View(ctx)
-		return *e.Load, v, err
+		return r, v, err
 	}
 	if f.System.Raft && f.cfg.Attempt > 0 {
 		v, err := f.Await(ctx, func(v View) error {
@@ -57,12 +68,12 @@ func (f *Fleet) generate(ctx context.Context, l Load, d time.Duration) (control.
 			f.Expect.Adds = v[0].State.Adds
 			f.Expect.Sum = v[0].State.Sum
 		}
-		return *e.Load, v, err
+		return r, v, err
 	}
 	v, err := f.Await(ctx, func(v View) error {
 		return errors.Join(v.CheckFormed(), v.checkExecuted(f.Expect.Adds, f.System.Passive))
 	})
-	return *e.Load, v, err
+	return r, v, err
 }
 
 // Window holds the measurements of one burst of calls.

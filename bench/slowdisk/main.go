@@ -11,8 +11,8 @@
 // highest, and the p99 of a write with one distant backup. The standard error has the figures of
 // every scenario.
 //
-// With -stragglers the disks are steady, one backup is distant or stalls, and Understudy has quorum
-// commit. That is the first part of make bench NAME=stragglers.
+// With -stragglers the disks are steady, one backup or the primary is distant or stalls, and
+// Understudy has quorum commit. That is the first part of make bench NAME=stragglers.
 package main
 
 import (
@@ -34,7 +34,6 @@ import (
 )
 
 const (
-	seconds  = 5    // of load
 	diskRate = 1000 // operations per second while the disks are slow
 	records  = 100_000
 	syncTime = time.Millisecond
@@ -63,7 +62,7 @@ func main() {
 	testing.Main(nil, []testing.InternalTest{{Name: "slowdisk", F: func(t *testing.T) {
 		var figures string
 		if *stragglers {
-			figures = compareStragglers(t)
+			figures = compareStragglers(t) + compareSlowPrimaries(t)
 		} else {
 			figures = compareSlowDisks(t) + compareDistantBackup(t)
 		}
@@ -79,7 +78,7 @@ func main() {
 func compareSlowDisks(t *testing.T) string {
 	var worst ratios
 	for _, s := range scenarios {
-		tr := trial{scenario: s, rate: diskRate}
+		tr := trial{scenario: s, schedule: brief, rate: diskRate}
 		worst.add(tr.measure(t, "understudy", libraryCalls), tr.measure(t, "raft", raftCalls))
 	}
 	return fmt.Sprintf("slow_disk_write_p99_x_raft=%.2f\nslow_disk_read_p99_x_raft=%.2f\n", worst.write, worst.read)
@@ -102,12 +101,19 @@ func (l latencies) percentile(p int) float64 {
 
 type result struct{ reads, writes latencies }
 
+// A schedule divides a trial's load. Only the operations that start after the warm-up are measured.
+type schedule struct{ warmUp, duration time.Duration }
+
+var brief = schedule{warmUp: time.Second, duration: 5 * time.Second}
+
 // A trial is one run of a system under load.
 type trial struct {
 	scenario
-	rate         int   // operations per second
-	fault        fault // of each group's network; may be nil
-	evicts       bool  // the fault outlasts the failure timeout
+	schedule
+	rate         int    // operations per second
+	fault        fault  // of each group's network; may be nil
+	victim       string // the host that the fault slows down
+	changesGroup bool   // the fault may cause an eviction or a handover
 	quorumCommit bool
 }
 
@@ -121,25 +127,25 @@ func (tr trial) measure(t *testing.T, name string, start system) (r result) {
 		defer faults.Wait()
 		for _, n := range networks {
 			if tr.fault != nil {
-				faults.Go(func() { tr.fault(n) })
+				faults.Go(func() { tr.fault(n, tr.victim, tr.duration) })
 			}
 		}
-		r = offerLoad(t, client, tr.rate)
+		r = tr.offerLoad(t, client)
 	})
 	fmt.Fprintf(os.Stderr, "%-27s %-10s read p50 %5.2f p99 %5.2f ms, write p50 %5.2f p99 %5.2f ms\n", tr.name, name,
 		r.reads.percentile(50), r.reads.percentile(99), r.writes.percentile(50), r.writes.percentile(99))
 	return r
 }
 
-// offerLoad starts operations in an open loop. The first fifth of them only warms the system up.
-func offerLoad(t *testing.T, client kv.KVClient, rate int) (r result) {
-	operations := seconds * rate
-	interval := time.Second / time.Duration(rate)
+// offerLoad starts operations in an open loop.
+func (tr trial) offerLoad(t *testing.T, client kv.KVClient) (r result) {
+	loadBegan := time.Now()
+	interval := time.Second / time.Duration(tr.rate)
 	random := rand.New(rand.NewSource(1))
 	keys := generator.NewScrambledZipfian(0, records-1, generator.ZipfianConstant)
 	var mu sync.Mutex
 	var wg sync.WaitGroup
-	for i := range operations {
+	for time.Since(loadBegan) < tr.duration {
 		time.Sleep(time.Duration(random.ExpFloat64() * float64(interval)))
 		key := fmt.Sprint(keys.Next(random))
 		isRead := random.Intn(2) == 0
@@ -151,7 +157,7 @@ func offerLoad(t *testing.T, client kv.KVClient, rate int) (r result) {
 			mu.Lock()
 			defer mu.Unlock()
 			switch took := time.Since(began); {
-			case i < operations/5:
+			case began.Sub(loadBegan) < tr.warmUp:
 			case isRead:
 				r.reads = append(r.reads, took)
 			default:

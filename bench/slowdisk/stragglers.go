@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -18,52 +19,67 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-const straggler = "replica2"
+// The hosts that a fault slows down. The first replica is the first primary or leader.
+var (
+	firstPrimary = replicas[0]
+	straggler    = replicas[2]
+)
 
-// A fault slows the straggler down. It runs beside the load.
-type fault func(*simnet.Network)
+// A fault slows the victim down for the given time. It runs beside the load.
+type fault func(n *simnet.Network, victim string, lasts time.Duration)
 
-// distance adds a delay to each direction of the straggler's links.
+// distance adds a delay to each direction of the victim's links.
 func distance(delay time.Duration) fault {
-	return func(n *simnet.Network) {
-		for _, other := range []string{replicas[0], replicas[1], client} {
-			n.Slow(simnet.Link{From: straggler, To: other}, delay)
-			n.Slow(simnet.Link{From: other, To: straggler}, delay)
+	return func(n *simnet.Network, victim string, _ time.Duration) {
+		for _, other := range append(slices.Clip(replicas), client) {
+			if other != victim {
+				n.Slow(simnet.Link{From: victim, To: other}, delay)
+				n.Slow(simnet.Link{From: other, To: victim}, delay)
+			}
 		}
 	}
 }
 
-// stalls holds the straggler's traffic at the end of each period.
+// stalls holds the victim's traffic at the end of each period.
 func stalls(stall, period time.Duration) fault {
-	return func(n *simnet.Network) {
-		for range seconds * time.Second / period {
+	return func(n *simnet.Network, victim string, lasts time.Duration) {
+		for range lasts / period {
 			time.Sleep(period - stall)
-			n.Pause(straggler)
+			n.Pause(victim)
 			time.Sleep(stall)
-			n.Resume(straggler)
+			n.Resume(victim)
 		}
 	}
 }
 
-var stragglerFaults = []struct {
+// A namedFault's name is a part of the names of its figures.
+type namedFault struct {
 	name   string
 	fault  fault
-	evicts bool
-}{
-	{name: "steady"},
-	{name: "5 ms away", fault: distance(5 * time.Millisecond)},
-	{name: "30 ms away", fault: distance(30 * time.Millisecond)},
-	{name: "stalls 50 of 100 ms", fault: stalls(50*time.Millisecond, 100*time.Millisecond)},
-	{name: "stalls 400 ms in 2 s", fault: stalls(400*time.Millisecond, 2*time.Second)},
-	{name: "hangs", fault: stalls(3*time.Second, 5*time.Second), evicts: true},
+	evicts bool // the fault outlasts the failure timeout
 }
+
+// slowdowns are the faults that a replica survives without being evicted or replaced as failed.
+var slowdowns = []namedFault{
+	{name: "5_ms_away", fault: distance(5 * time.Millisecond)},
+	{name: "30_ms_away", fault: distance(30 * time.Millisecond)},
+	{name: "stalls_50_ms", fault: stalls(50*time.Millisecond, 100*time.Millisecond)},
+	{name: "stalls_400_ms", fault: stalls(400*time.Millisecond, 2*time.Second)},
+}
+
+var stragglerFaults = slices.Concat(
+	[]namedFault{{name: "steady"}},
+	slowdowns,
+	[]namedFault{{name: "hangs", fault: stalls(3*time.Second, 5*time.Second), evicts: true}},
+)
 
 // compareStragglers returns the lines of the standard output.
 func compareStragglers(t *testing.T) string {
 	var calls, nested, subscriber ratios
 	for _, rate := range []int{50, 400} {
 		for _, f := range stragglerFaults {
-			tr := trial{scenario: scenarios[0], rate: rate, fault: f.fault, evicts: f.evicts, quorumCommit: true}
+			tr := trial{scenario: scenarios[0], schedule: brief, rate: rate, fault: f.fault, victim: straggler,
+				changesGroup: f.evicts, quorumCommit: true}
 			tr.name = fmt.Sprintf("%s, %d/s", f.name, rate)
 
 			raft := tr.measure(t, "raft", raftCalls)
@@ -82,7 +98,8 @@ func compareStragglers(t *testing.T) string {
 // compareDistantBackup returns the main README's figures for one slow replica. They include a group
 // without quorum commit, because that is the default.
 func compareDistantBackup(t *testing.T) string {
-	tr := trial{scenario: scenarios[0], rate: 400, fault: distance(30 * time.Millisecond)}
+	tr := trial{scenario: scenarios[0], schedule: brief, rate: 400, fault: distance(30 * time.Millisecond),
+		victim: straggler}
 	tr.name = "30 ms away"
 	raft := tr.measure(t, "raft", raftCalls)
 	byDefault := tr.measure(t, "understudy", libraryCalls)
@@ -94,9 +111,11 @@ func compareDistantBackup(t *testing.T) string {
 		byDefault.writes.percentile(99), quorum.writes.percentile(99), raft.writes.percentile(99))
 }
 
+var withStockClients = understudytest.ReplicaOptions(
+	replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
+
 func stockCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
-	c := startUnderstudy(t, tr, tableService{},
-		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)))
+	c := startUnderstudy(t, tr, tableService{}, withStockClients)
 	return kv.NewKVClient(c.DialStock(client, []int{0})), []*simnet.Network{c.Network()}
 }
 
@@ -240,7 +259,7 @@ func (p *publisher) Put(ctx context.Context, _ *kv.Record, _ ...grpc.CallOption)
 	select {
 	case <-received:
 		return new(kv.PutReply), nil
-	case <-time.After(seconds * time.Second):
+	case <-time.After(brief.duration):
 		return nil, fmt.Errorf("the subscriber has not received event %d", id)
 	}
 }

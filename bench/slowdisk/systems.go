@@ -88,7 +88,7 @@ func startUnderstudy(
 	t.Cleanup(func() {
 		after := c.View()
 		hasChanged := after.Epoch != before.Epoch || after.InSyncRevision != before.InSyncRevision
-		if hasChanged && !tr.evicts {
+		if hasChanged && !tr.changesGroup {
 			t.Errorf("%s: the in-sync set changed from %v to %v", tr.name, before.InSync, after.InSync)
 		}
 	})

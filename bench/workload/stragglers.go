@@ -18,7 +18,7 @@ import (
 // quorumToOff compares a healthy group that has quorum commit with one that does not.
 var quorumToOff = ratio{"quorum_", "main-quorum", "main-journal"}
 
-// Stragglers prints what quorum commit gains with a slow backup, in fake time, and then what it
+// Stragglers prints what quorum commit gains with a slow replica, in fake time, and then what it
 // costs real processes. README.md describes the name=value lines.
 func Stragglers(args []string, out, errOut io.Writer) error {
 	d := &defaultsRun{out: out, progress: errOut}

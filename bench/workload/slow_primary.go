@@ -1,0 +1,190 @@
+package workload
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/bench/fleet"
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/measure"
+	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/bench/system"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
+)
+
+// slowPrimaryBase is a commit whose backups do not detect a slow primary.
+const slowPrimaryBase = "81cb1ce8"
+
+// revisionPrefixes begin the names of each revision's figures.
+var revisionPrefixes = [2]string{atBase: "before_", atTree: ""}
+
+// slowPrimaryBench is one run of the benchmark slow-primary. README.md defines its figures.
+type slowPrimaryBench struct {
+	only   []string // the names of the parts
+	base   string
+	system string
+	runs   int
+	window time.Duration
+
+	handoverTimeout, recovery time.Duration // of the part suspend
+	saturation                time.Duration
+	callers                   int // of the part saturate
+	longIdle                  time.Duration
+
+	programs      [2]string
+	etcd          string
+	out, progress io.Writer
+}
+
+// A benchPart is a measurement that the flag -only can select.
+type benchPart struct {
+	name    string
+	measure func(context.Context) error
+}
+
+func (b *slowPrimaryBench) parts() []benchPart {
+	return []benchPart{{"suspend", b.measureSuspension}, {"saturate", b.measureSaturation}, {"cpu", b.measureCPU}}
+}
+
+// SlowPrimary prints how soon a real primary hands over when it is slow, and what the detection
+// costs a healthy group. It compares the working tree with a base revision, in name=value lines.
+func SlowPrimary(args []string, out, errOut io.Writer) error {
+	b := &slowPrimaryBench{out: out, progress: errOut}
+	if err := b.parse(args); err != nil {
+		return err
+	}
+
+	ctx, cancel := cli.Interruptible(time.Hour + 2*b.saturation)
+	defer cancel()
+	dir, err := os.MkdirTemp("", "bench-slow-primary-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	if b.programs, err = buildSystems(ctx, dir, b.base, []string{b.system}); err != nil {
+		return err
+	}
+
+	cond := meter.Observe(ctx)
+	err = b.run(ctx)
+	cond.End(ctx)
+	_, printErr := fmt.Fprintf(out, "# compared with %s; %v\n", b.base, cond)
+	return errors.Join(err, printErr)
+}
+
+func (b *slowPrimaryBench) parse(args []string) error {
+	var only string
+	return cli.Parse("slow-primary", args, b.progress, func(f *flag.FlagSet) {
+		f.StringVar(&b.base, "base", cmp.Or(os.Getenv("BASE"), slowPrimaryBase), baseUsage)
+		f.StringVar(&only, "only", strings.Join(partNames(b.parts()), ","), "comma-separated `parts` to run")
+		f.StringVar(&b.system, "system", "main-quorum", "the `name` of the system")
+		f.IntVar(&b.runs, "runs", 3, "number of new groups in the parts suspend and cpu")
+		f.DurationVar(&b.window, "window", 5*time.Second, "duration of one window in the parts suspend and cpu")
+		f.DurationVar(&b.handoverTimeout, "handover-timeout", 45*time.Second, "longest wait for the handover")
+		f.DurationVar(&b.recovery, "recovery", 30*time.Second, "duration of the load after the handover")
+		f.DurationVar(&b.saturation, "saturation", 5*time.Minute, "duration of the part saturate, per revision")
+		f.IntVar(&b.callers, "callers", 256, "number of callers in the part saturate")
+		f.DurationVar(&b.longIdle, "long-idle", 70*time.Second, "time without calls before the figures long_idle_")
+	}, func() (err error) {
+		b.only, err = parseParts(only, b.parts())
+		shortest := min(b.window, b.handoverTimeout, b.recovery, b.saturation, b.longIdle)
+		return errors.Join(err, system.Check(b.system),
+			cli.ErrorIf(b.base == "", "-base must not be empty"),
+			cli.ErrorIf(min(b.runs, b.callers) < 1 || shortest <= 0, "every number and duration must be positive"))
+	})
+}
+
+func partNames(parts []benchPart) (names []string) {
+	for _, p := range parts {
+		names = append(names, p.name)
+	}
+	return names
+}
+
+// parseParts splits the value of the flag -only, and returns an error if it names an unknown part.
+func parseParts(only string, parts []benchPart) (names []string, err error) {
+	names = strings.Split(only, ",")
+	for _, name := range names {
+		err = errors.Join(err, cli.ErrorIf(!slices.Contains(partNames(parts), name), "unknown part %q", name))
+	}
+	return names, err
+}
+
+// run measures the selected parts. If one fails, the others still run.
+func (b *slowPrimaryBench) run(ctx context.Context) (err error) {
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, etcd.Stop()) }()
+	b.etcd = etcd.Addr
+
+	for _, p := range b.parts() {
+		if slices.Contains(b.only, p.name) && ctx.Err() == nil {
+			err = errors.Join(err, p.measure(ctx))
+		}
+	}
+	return errors.Join(err, context.Cause(ctx))
+}
+
+// start starts a group of one revision. The caller must stop it even after an error.
+func (b *slowPrimaryBench) start(ctx context.Context, revision int) (*fleet.Fleet, error) {
+	s, _ := system.Find(b.system)
+	cfg := fleet.DefaultConfig()
+	cfg.Program = b.programs[revision]
+	return fleet.Start(ctx, s, cfg, b.etcd)
+}
+
+// measureSaturation loads one revision after the other. Alternating windows would give each group a
+// rest, in which a wrong verdict about its primary could expire.
+func (b *slowPrimaryBench) measureSaturation(ctx context.Context) error {
+	return errors.Join(b.saturate(ctx, atTree), b.saturate(ctx, atBase))
+}
+
+func (b *slowPrimaryBench) saturate(ctx context.Context, revision int) error {
+	f, err := b.start(ctx, revision)
+	defer f.Stop()
+	if err != nil {
+		return err
+	}
+	before, err := f.Await(ctx, fleet.View.CheckFormed)
+	if err != nil {
+		return err
+	}
+
+	r, err := f.Call(ctx, fleet.Load{Callers: b.callers}, b.saturation)
+	if err != nil {
+		return err
+	}
+	changes, err := b.finish(ctx, f, before)
+	if err != nil {
+		return err
+	}
+
+	prefix := revisionPrefixes[revision] + "saturated_"
+	fmt.Fprintf(b.out, "%sprimary_changes=%d\n", prefix, changes)
+	fmt.Fprintf(b.out, "%scalls_per_s=%.0f\n", prefix, measure.CallRate.Value(fleet.Window{LoadReport: r}))
+	fmt.Fprintf(b.out, "%sp99_ms=%.1f\n", prefix, inMilliseconds(r.P99))
+	return nil
+}
+
+// finish checks that every replica has executed each call once, and returns the number of changes
+// of the primary since the view before. It copies the replicas' logs, which give the reasons.
+func (b *slowPrimaryBench) finish(ctx context.Context, f *fleet.Fleet, before fleet.View) (uint64, error) {
+	_, after, err := f.Burst(ctx, 1, 0)
+	for _, p := range f.Servers {
+		fmt.Fprintf(b.progress, "log of %s:\n%s\n", p.Name, p.Log())
+	}
+	if err != nil {
+		return 0, err
+	}
+	return after.Primary().Status.Epoch - before.Primary().Status.Epoch, f.Check(ctx)
+}
