@@ -1,4 +1,4 @@
-# Suite: Injects a crash or a partition at every message of each scenario.
+# Suite: Injects a crash or a partition at every message of each scenario, and runs 1,524 network topologies.
 # Duration: 15 minutes
 # Needs: Go
 # Runs: weekly

@@ -130,7 +130,7 @@ func oneWayTopologies(n int) (sample []topology) {
 // At Stable with MinInSync 2, no partition loses or repeats a call, and the group recovers when it
 // heals. If two replicas, the store and the client all reach each other, calls resume within 5 s
 // although the partition lasts. Otherwise the status shows a problem.
-// make suite NAME=partitions runs all cases.
+// make suite NAME=faults runs all cases.
 func TestPartitionsLoseNothingAndCallsResume(t *testing.T) {
 	// Only about a hundred topologies must serve, so those always run.
 	var serving, others []topology
