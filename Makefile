@@ -31,14 +31,19 @@ MEM       ?= 4096
 DURATION  ?= 2m
 LINTED    ?= $(MODULES)
 
-.PHONY: help test check lint generate simulate explore mutants chaos fuzz suite bench vulncheck release publish
+.PHONY: help style test check lint generate simulate explore mutants chaos fuzz suite bench vulncheck release publish
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "%-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
+style: ## check the formatting, the line lengths, the imports and the documentation, in seconds
+	@unformatted=$$(gofmt -l .) || exit 1; \
+	if [ -n "$$unformatted" ]; then printf 'run gofmt -w on these files:\n%s\n' "$$unformatted"; exit 1; fi
+	@cd test && $(GOTEST) -count=1 ./arch
+
 # Go's test cache does not track files in other modules, or binaries that a test builds, so only the
 # root module uses it. By default the race detector delays the exit of every test binary by a second.
-test: ## test every public package and one failover of real processes; RACE=-race detects data races
+test: style ## check the style, and test every public package and one failover of real processes; RACE=-race detects data races
 	@GORACE=atexit_sleep_ms=0 $(GOTEST) $(RACE) ./...
 	@for m in $(filter-out .,$(PUBLIC_MODULES)); do \
 		(cd $$m && $(GOTEST) $(RACE) -count=1 ./...) || exit 1; \
@@ -49,8 +54,6 @@ check: ## run everything that CI runs; needs a C compiler
 	@.ci/run
 
 lint: ## run the linters, and check the baselines and the mutants' anchors; LINTED selects modules
-	@unformatted=$$(gofmt -l .) || exit 1; \
-	if [ -n "$$unformatted" ]; then printf 'run gofmt -w on these files:\n%s\n' "$$unformatted"; exit 1; fi
 	@failed=0; for m in $(LINTED); do \
 		echo "lint: $$m"; \
 		(cd $$m && "$(GOLANGCI_LINT)" run ./...) || failed=1; \
