@@ -139,13 +139,14 @@ func (tr trial) measure(t *testing.T, name string, start system) (r result) {
 
 // offerLoad starts operations in an open loop.
 func (tr trial) offerLoad(t *testing.T, client kv.KVClient) (r result) {
+	operations := int(tr.duration.Seconds()) * tr.rate
 	loadBegan := time.Now()
 	interval := time.Second / time.Duration(tr.rate)
 	random := rand.New(rand.NewSource(1))
 	keys := generator.NewScrambledZipfian(0, records-1, generator.ZipfianConstant)
 	var mu sync.Mutex
 	var wg sync.WaitGroup
-	for time.Since(loadBegan) < tr.duration {
+	for range operations {
 		time.Sleep(time.Duration(random.ExpFloat64() * float64(interval)))
 		key := fmt.Sprint(keys.Next(random))
 		isRead := random.Intn(2) == 0
