@@ -129,11 +129,7 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 
 	// Report the first cause. A loop's error may be only a consequence of it.
 	cancel(err)
-	cause := context.Cause(ctx)
-	hasCause := ctx.Err() != nil && cause != nil
-	if err == nil || hasCause {
-		err = cause
-	}
+	err = context.Cause(ctx)
 
 	// The incarnation has ended. The trailer shows the client that the process has not crashed.
 	if m.Context().Err() != nil {
