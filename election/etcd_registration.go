@@ -236,7 +236,7 @@ func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 		// Sleep until the clock's next tick, so that the registrations of a process wake together.
 		// But start at most one interval after the previous renewal began, even if that was slow.
 		select {
-		case <-time.After(min(now.UntilTick(interval), interval-time.Since(start))):
+		case <-time.After(min(now.UntilNextPeriod(interval), interval-time.Since(start))):
 		case <-ctx.Done():
 			return ctx.Err()
 		}

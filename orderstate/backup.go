@@ -161,8 +161,7 @@ func (b *Backup) removePending(o Ordered) {
 // the log. That is the message which opens the session, with sequence number 0, or a request.
 // b.early lists them until the entry is appended. It returns false if it discards m.
 func (b *Backup) logEarly(m Message) bool {
-	// A session's number is the order number of its Open entry. If the log has passed it, m is not
-	// early.
+	// If the log has passed the session's Open entry, m is not early.
 	at := OrderNum(m.Session)
 	if at <= b.Last() {
 		return m.SeqNum == 0 && b.h.Known(m.Session) // a duplicate of the opening message
@@ -340,7 +339,7 @@ func (b *Backup) resolveEarly(n Session, ordered Kind) {
 
 // dropEarly discards the requests buffered for unopened sessions that no longer have a pending Open
 // entry. It keeps the messages that open sessions, because the primary may still order them. Those
-// have the sequence number 0, and a session's number is the order number of its Open entry.
+// have the sequence number 0.
 func (b *Backup) dropEarly() {
 	for n, early := range b.early {
 		if o, ok := b.pendingDestOrder[OrderNum(n)]; ok && o.Kind == Open {

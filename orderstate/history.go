@@ -263,8 +263,7 @@ func (h *History) canAppend(o OrderInfo) bool {
 }
 
 // append adds o to the log. o must satisfy canAppend, and its message, if any, must be held. A
-// request also advances its session's low-water mark, the sequence number up to which the client
-// retries no call.
+// request also advances its session's low-water mark.
 func (h *History) append(o Ordered) {
 	h.order.push(o)
 	h.lastTime = max(h.lastTime, o.Time)

@@ -169,8 +169,7 @@ func (p *Primary) SetQuota(quota uint8) { p.quota = quota }
 
 // Open orders the opening of a session. If n already has an open session, the verdict is Duplicate
 // and o has only its OrderNum, Session and Kind set. n is the client's random identifier, which
-// makes a retry recognizable. A session's number is the order number of its opening, whose message
-// has the sequence number 0.
+// makes a retry recognizable. The opening's message has the sequence number 0.
 func (p *Primary) Open(n Nonce, digest uint64, body any, now int64) (o OrderInfo, v Verdict, changes Changes) {
 	if known, ok := p.h.sessions.byNonce[n]; ok {
 		return OrderInfo{OrderNum: OrderNum(known), Session: known, Kind: Open}, Duplicate, Changes{}

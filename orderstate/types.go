@@ -109,9 +109,9 @@ func (o OrderInfo) Message() MessageID { return MessageID{o.Session, o.SeqNum} }
 // check returns an error if o's Session and SeqNum do not fit its Kind. Entries come from the
 // network or a disk, and may be malformed.
 func (o OrderInfo) check() error {
-	// A session's number is the order number of its Open entry, and its calls count from 1. A
-	// Command, which the primary adds itself, has no session, and uses its own order number there
-	// to identify its message. A Barrier is a no-op with neither a session nor a message.
+	// An Open entry has its own order number as its Session, whose calls count from 1. A Command,
+	// which the primary adds itself, has no session, and uses its own order number there to
+	// identify its message. A Barrier is a no-op with neither a session nor a message.
 	namesItself := OrderNum(o.Session) == o.OrderNum
 	followsOpen := o.Session > 0 && OrderNum(o.Session) < o.OrderNum
 	namesCall := o.SeqNum > 0

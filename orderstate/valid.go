@@ -10,9 +10,9 @@ import (
 // valid checks the invariants H1 to H6 of History, for tests. early lists the messages that a
 // backup holds for sessions that are not open yet, and is nil at a primary.
 //
-// A session's number is the order number of its Open entry, and expired that of its end, or 0. Its
-// client has finished the calls up to the sequence number answered; compactedMark is that number as
-// of the last compacted entry. calls maps sequence numbers to order numbers, or to 0 if unordered.
+// In a session, expired is the order number of its end, or 0. Its client has finished the calls up
+// to the sequence number answered; compactedMark is that number as of the last compacted entry.
+// calls maps sequence numbers to order numbers, or to 0 if unordered.
 func (h *History) valid(early map[Session][]SeqNum) error {
 	errs := []error{h.epochs.valid()}
 	add := func(ok bool, invariant, format string, args ...any) {

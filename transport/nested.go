@@ -58,9 +58,8 @@ func (g *groupCall) IsReadOnly() bool {
 }
 
 // Plan implements turn.NestedCall. The primary calls it before it sends a handler's call to another
-// group, to learn how: directly (the zero Plan), through the outbox, or with a ticket. A ticket is
-// a logged session and seqNum, with which the callee recognizes a retry by the next primary. Plan
-// fails if the call would return to a group that is waiting for it, a cycle that could deadlock.
+// group, to learn how: directly (the zero Plan), through the outbox, or with a ticket. Plan fails
+// if the call would return to a group that is waiting for it, a cycle that could deadlock.
 func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan, err error) {
 	c := g.to.c.serviceConn
 
@@ -236,8 +235,7 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 // in o, from where it enters the log. o.NoEffect promises that the call has changed nothing at the
 // callee, so that it is safe to run the handler again.
 //
-// A write has a ticket: a logged session and seqNum, with which the callee recognizes a retry by
-// this group's next primary.
+// A write has a ticket, so that the callee recognizes a retry by this group's next primary.
 func (g *groupCall) send(
 	ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
 ) {

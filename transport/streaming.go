@@ -293,8 +293,7 @@ func (s *streamingCall) begin(ctx context.Context, message []byte) error {
 
 // open begins a leg at the group that owns the call's key.
 //
-// A leg is the part of a call that one group serves. ErrPinned means that a slow call blocks the
-// session, so the leg uses an additional one.
+// ErrPinned means that a slow call blocks the session, so the leg uses an additional one.
 func (s *streamingCall) open(from client.Position) (*leg, error) {
 	for {
 		g, err := s.to.locate(s.openCtx, s.c)
@@ -329,7 +328,7 @@ func (s *streamingCall) open(from client.Position) (*leg, error) {
 // run drives a leg to its end, and ends the call unless another leg follows. It calls done before
 // the finish callbacks, because they may close the ClientConn, which waits for done.
 //
-// A leg is the part of a call that one group serves. Another follows if the call's slot has moved.
+// Another leg follows if the call's slot has moved.
 func (s *streamingCall) run(l *leg, done func()) {
 	err := statusExited(s.request.Method) // reported only if an interceptor calls runtime.Goexit
 	defer func() {
@@ -350,8 +349,8 @@ func (s *streamingCall) run(l *leg, done func()) {
 // reopen continues the call in a new leg, to which it resends the messages of l. If that fails, it
 // records and returns the error.
 //
-// A leg is the part of a call that one group serves; the group of l does not own the call's slot.
-// l.resent keeps new messages from overtaking the resent ones.
+// The group of l does not own the call's slot. l.resent keeps new messages from overtaking the
+// resent ones.
 func (s *streamingCall) reopen(l *leg, moved *client.MovedError) error {
 	l.err = s.c.checkMoved(moved)
 	if !errors.Is(l.err, moved) {
@@ -617,8 +616,7 @@ func (s *streamingCall) SendMsg(v any) error {
 			}
 		}
 
-		// A leg is the part of the call that one group serves. send moves on to the next leg if the
-		// call was redirected to another shard.
+		// send moves on to the next leg if the call was redirected to another shard.
 		s.sendLeg, err = s.sendLeg.send(func(st *client.Stream) error { return st.Send(s.ctx, message) })
 		if err != nil {
 			return io.EOF
@@ -914,9 +912,8 @@ func hasUserKeys(header metadata.MD) bool {
 	return false
 }
 
-// awaitOutput returns the handler's next output: a message or its header metadata. It first waits
-// for s.begun, because a call may open only with the caller's first SendMsg. s.failed is set if it
-// could not open.
+// awaitOutput returns the handler's next output. It first waits for s.begun, because a call may
+// open only with the caller's first SendMsg. s.failed is set if it could not open.
 func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte, err error) {
 	// Prefer begun if both are ready: a call that has begun must not report that nothing was sent.
 	select {
@@ -942,9 +939,6 @@ func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte
 }
 
 // receiveFromLegs returns the next output, skipping the legs that ended with Moved.
-//
-// A leg is the part of a call that one group serves. Moved means that the group does not own the
-// call's slot.
 func (s *streamingCall) receiveFromLegs() (part pb.StreamMessageType, message []byte, err error) {
 	for ; ; s.recvLeg = s.recvLeg.next.Load() {
 		part, message, err = s.recvLeg.Receive()

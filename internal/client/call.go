@@ -236,8 +236,7 @@ func (cl *Client) admitRequest(r *Request) (admissionWait, error) {
 
 // checkTicket returns an error if r is a nested call whose ticket is for another session than s.
 //
-// A ticket is the session and the seqNum that the calling group has logged. Without one, r.SeqNum
-// is 0.
+// Without a ticket, r.SeqNum is 0.
 func (r *Request) checkTicket(s *session) error {
 	if r.SeqNum == 0 || s.nonce == r.Session.Nonce {
 		return nil
@@ -307,9 +306,8 @@ func (c *call) canMultiplex(l *Link) bool {
 		return false
 	}
 
-	// A grant is the primary's permission to multiplex one method on one stream. Package transport
-	// has checked it, but the stream may have been replaced since. A replica's stream to itself
-	// needs none.
+	// Package transport has checked the grant, but it applies to one stream, which may have been
+	// replaced since. A replica's stream to itself needs none.
 	isGranted := l.isLocal || l.grants[c.Method] != grant{}
 	fits := len(c.Message) <= wire.MaxMultiplexedSize(l.isLocal)
 
@@ -399,8 +397,8 @@ func (c *call) run(a Attempt, p *prepared) (v verdict, err error) {
 }
 
 // retryLoop makes attempts, starting with p, until the call succeeds, fails, or must begin again as
-// a new call. Each attempt yields a verdict, which is what to do next. Each wait that follows may
-// change the verdict, for example to verdictCanceled.
+// a new call. Each attempt yields a verdict. Each wait that follows may change the verdict, for
+// example to verdictCanceled.
 func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 	cl := c.session.client
 	backoff := Backoff{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond,
@@ -613,7 +611,7 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 
 		// A handler's result, which has an orderNum, states how long the primary's lease lasts. For
 		// a unary call that counts from the request. A stream may be hours old, so it counts from a
-		// tick: a numbered message that the client sends every few seconds.
+		// tick.
 		if result.Header != nil && result.Header.OrderNum > 0 {
 			c.reply.sent = cl.ticks.sentAt(result.Header.Tick)
 			c.reply.ticked = true
@@ -679,9 +677,9 @@ func (c *call) decide(now time.Duration) verdict {
 func (r *reply) isLeaseExpired(now time.Duration) bool {
 	left := time.Duration(r.header.LeaseRemainingUs) * time.Microsecond
 
-	// A streamed or multiplexed reply counts its lease from a tick, a message that the client sends
-	// every few seconds. Over so long a time the two clocks can drift apart. Shorten the lease, so
-	// that a slow clock here does not extend it.
+	// A streamed or multiplexed reply counts its lease from a tick, which may be seconds old. Over
+	// so long a time the two clocks can drift apart. Shorten the lease, so that a slow clock here
+	// does not extend it.
 	if r.ticked {
 		left -= left / driftDivisor
 	}

@@ -2,9 +2,9 @@ package client
 
 import "time"
 
-// Replicas keep a reply until they learn that its call has completed. Each request carries a
-// low-water mark, the seqNum up to which all calls have completed. An explicit report is needed if
-// the client goes idle, or if one slow call keeps the low-water mark from advancing.
+// Replicas keep a reply until they learn that its call has completed. Each request carries the
+// low-water mark. An explicit report is needed if the client goes idle, or if one slow call keeps
+// the low-water mark from advancing.
 
 const (
 	// The client reports completed calls once the replies that replicas still keep for them reach

@@ -35,8 +35,8 @@ func (c *cursor) rewind(f *frames, all bool) {
 func (c *cursor) isFlushed() bool { return c.next > c.flushTo }
 
 // take returns the next messages for the session stream to one replica, and whether nothing is left
-// to send. f holds the session's requests (frames) by seqNum, and c.next is the first that this
-// stream has not sent.
+// to send. f holds the session's frames by seqNum, and c.next is the first that this stream has not
+// sent.
 //
 // A backup gets the requests to log. The primary normally gets them as RPCs, so its stream, for
 // which toPrimary is not nil, takes only multiplexed calls and resent requests.

@@ -211,9 +211,6 @@ func (f *frames) sweep(stable orderstate.OrderNum) {
 }
 
 // dropAbandoned drops the abandoned requests that are settled, and returns their seqNums.
-//
-// A request is abandoned if its call has ended with an unknown outcome, and settled once it is
-// stable or can no longer be ordered.
 func (f *frames) dropAbandoned(isSettled func(seqNum uint64) bool) (dropped []uint64) {
 	kept := f.abandoned[:0]
 	for _, r := range f.abandoned {

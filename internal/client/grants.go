@@ -40,10 +40,8 @@ func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 	l.cursor.ackTimer = nil // End has stopped it, and it watches the previous meter
 }
 
-// UseGrant reports whether r may be multiplexed, and on which connection. That needs a grant: a
-// busy primary's permission to multiplex one method for a second, which arrives in the reply to an
-// RPC. After false the caller must send r as an RPC, because that may be the one that renews the
-// grant.
+// UseGrant reports whether r may be multiplexed, and on which connection. That needs a grant. After
+// false the caller must send r as an RPC, because that may be the one that renews the grant.
 func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()

@@ -137,8 +137,7 @@ func (l *Link) takeControl(msg *pb.AttachRequest) {
 	out.streams = false
 }
 
-// takeTick adds a tick to msg if one is due. A tick is a numbered message from whose arrival the
-// primary counts the lease that it reports in streamed and multiplexed replies.
+// takeTick adds a tick to msg if one is due.
 func (l *Link) takeTick(msg *pb.AttachRequest, multiplexed bool) {
 	out := &l.sender
 

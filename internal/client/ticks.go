@@ -6,16 +6,16 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// tickInterval is how often a streaming client sends a tick, the message from which the primary
-// counts its remaining lease. The client shortens that lease by 1/driftDivisor for clock drift.
+// tickInterval is how often a streaming client sends a tick. The client shortens that lease by
+// 1/driftDivisor for clock drift.
 const (
 	tickInterval = 5 * time.Second
 	driftDivisor = 12
 )
 
-// ticks lets the client check the primary's lease on streamed responses, which have no request to
-// measure time from (the output lease rule). The client sends numbered messages, called ticks, and
-// records their send times. Each response carries the number of the last tick that the primary
+// ticks lets the client check the primary's lease on streamed and multiplexed responses, which have
+// no request to measure time from (the output lease rule). A tick is a numbered message whose send
+// time the client records. Each response carries the number of the last tick that the primary
 // received, and how long the lease lasts from that tick's arrival.
 type ticks struct {
 	n  uint64

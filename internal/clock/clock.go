@@ -8,11 +8,11 @@ import "time"
 // same Clock is meaningful. It is safe for concurrent use.
 type Clock func() time.Duration
 
-// UntilTick returns the time until the clock next reads a multiple of period. Periodic tasks that
-// sleep for this long wake together, and an idle process spends most of its CPU time on wake-ups.
-// A tick that is less than an eighth of the period away is skipped, because a timer that runs
-// slightly faster than the clock would otherwise reach the same tick twice.
-func (c Clock) UntilTick(period time.Duration) time.Duration {
+// UntilNextPeriod returns the time until the clock next reads a multiple of period. Periodic tasks
+// that sleep for this long wake together, and an idle process spends most of its CPU time on
+// wake-ups. A multiple that is less than an eighth of the period away is skipped, because a timer
+// that runs slightly faster than the clock would otherwise reach the same multiple twice.
+func (c Clock) UntilNextPeriod(period time.Duration) time.Duration {
 	d := period - c()%period
 	if d < period/8 {
 		d += period

@@ -36,7 +36,7 @@ func System() Clock {
 	return func() time.Duration { return c.elapsed() + phase }
 }
 
-// phase keeps the processes of a host from all contacting etcd and their peers at the same tick.
+// phase keeps the processes of a host from all contacting etcd and their peers at the same moment.
 var phase = rand.N(2 * time.Second)
 
 const tolerance = time.Millisecond

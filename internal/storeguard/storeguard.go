@@ -392,10 +392,10 @@ func (g *Store) watch(ctx context.Context, out chan election.State) <-chan elect
 			// Do not reset a running ticker, or frequent events would keep postponing it.
 			if w.staleErr == nil {
 				ticker.Stop()
-			} else if !w.ticking {
+			} else if !w.rechecking {
 				ticker.Reset(recheckInterval)
 			}
-			w.ticking = w.staleErr != nil
+			w.rechecking = w.staleErr != nil
 		}
 	}()
 	return out
@@ -403,11 +403,11 @@ func (g *Store) watch(ctx context.Context, out chan election.State) <-chan elect
 
 // guardedWatch is the state of one Watch call, owned by its goroutine.
 type guardedWatch struct {
-	guard    *Store
-	out      chan election.State // capacity 1
-	staleErr error
-	ticking  bool
-	revision int64 // last revision from the underlying watch
+	guard      *Store
+	out        chan election.State // capacity 1
+	staleErr   error
+	rechecking bool
+	revision   int64 // last revision from the underlying watch
 }
 
 // handle validates a State from the underlying watch. A watch can lag behind reads, so a State that

@@ -14,9 +14,9 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// A column is one field of an index. It encodes the field's values so that their byte order is
-// their natural order, and none is a prefix of another. A number takes 8 bytes, and a time two
-// numbers. Text has 0xff after each zero byte, and ends with the bytes 0 and 1.
+// A column encodes its field's values so that their byte order is their natural order, and none is
+// a prefix of another. A number takes 8 bytes, and a time two numbers. Text has 0xff after each
+// zero byte, and ends with the bytes 0 and 1.
 type column struct {
 	field      protoreflect.FieldDescriptor
 	parents    []protoreflect.FieldDescriptor // the messages that lead from the row to the field
@@ -29,9 +29,6 @@ const timestamp, duration protoreflect.FullName = "google.protobuf.Timestamp", "
 
 // newColumn returns the column for a field of message. name is a dotted path, with a leading "-"
 // for descending order.
-//
-// A column is one field by which an index sorts its rows. It encodes the field's values as bytes
-// that sort in the index's order.
 func newColumn(message protoreflect.MessageDescriptor, name string) (c column, _ error) {
 	name, c.descending = strings.CutPrefix(name, "-")
 	path, err := findField(message, name)

@@ -27,7 +27,7 @@ type Query struct {
 	Reverse       bool
 }
 
-// A span is the IDs from lo up to, but not including, hi.
+// A span includes lo, and excludes hi.
 type span struct{ lo, hi rowID }
 
 // spanOf returns the IDs that start with prefix, which must have a byte below 0xff.
@@ -100,8 +100,8 @@ func (tx *Tx) Rows(q Query) iter.Seq2[string, []byte] {
 	}
 }
 
-// open validates q and returns a cursor for its scan. The cursor's span is the range of IDs that
-// remain to be visited. A row's ID consists of its table, a zero byte, its slot and its key.
+// open validates q and returns a cursor for its scan. The cursor's span covers the IDs that remain
+// to be visited. A row's ID consists of its table, a zero byte, its slot and its key.
 func (tx *Tx) open(q Query) (*cursor, error) {
 	if err := tx.checkScan(q); err != nil {
 		return nil, err

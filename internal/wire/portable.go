@@ -99,7 +99,7 @@ func (f *fieldSum) consume(kind protowire.Type, b []byte, depth int) (size int) 
 		f.add(sumValue(contents, depth))
 		return size
 	case protowire.StartGroupType:
-		// A proto2 group is a submessage that ends with a tag of the same field number.
+		// A proto2 group ends with a tag of the same field number.
 		v, size := sumMessage(b, depth)
 		if size < 0 {
 			return size

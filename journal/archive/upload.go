@@ -95,8 +95,9 @@ func (u *uploader) run(ctx context.Context) {
 	}
 }
 
-// await waits until the next step is due: at the next tick, or when the journal requests an upload.
-func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
+// await waits until the next step is due: when interval fires, or when the journal requests an
+// upload.
+func (u *uploader) await(ctx context.Context, interval <-chan time.Time) {
 	// Ignore the journal's requests if the last step has failed, or has found no timeline that this
 	// log continues (a miss). A busy journal would otherwise cause rapid retries. A new primary
 	// would then use up its maxMisses and accept a gap, before a backup has had time to flush the
@@ -107,7 +108,7 @@ func (u *uploader) await(ctx context.Context, tick <-chan time.Time) {
 	}
 
 	select {
-	case <-tick:
+	case <-interval:
 	case <-wake:
 	case <-ctx.Done():
 	}

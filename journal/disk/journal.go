@@ -286,13 +286,14 @@ func (j *Journal) flushLoop() {
 // repeat calls task every checkInterval until the journal is closed or fails, even if the journal
 // is idle. An error from task fails the journal.
 func (j *Journal) repeat(task func() error) {
-	// UntilTick aligns the timer with the process's other periodic tasks, which saves wake-ups.
+	// UntilNextPeriod aligns the timer with the process's other periodic tasks, which saves
+	// wake-ups.
 	systemClock := clock.System()
-	timer := time.NewTimer(systemClock.UntilTick(checkInterval))
+	timer := time.NewTimer(systemClock.UntilNextPeriod(checkInterval))
 	defer timer.Stop()
 
 	for j.await(timer) {
-		timer.Reset(systemClock.UntilTick(checkInterval))
+		timer.Reset(systemClock.UntilNextPeriod(checkInterval))
 		j.fail(task())
 	}
 }

@@ -129,6 +129,70 @@ func checkDefinitions(t *testing.T, fsys fs.FS, terms []string) (found []string)
 	return found
 }
 
+func TestPackagesDefineEachTermOnce(t *testing.T) {
+	t.Parallel()
+	for _, v := range checkRepeatedDefinitions(t, os.DirFS("../..")) {
+		t.Error(v)
+	}
+}
+
+func TestRepetitionCheckDetectsSecondDefinitions(t *testing.T) {
+	t.Parallel()
+	const first = "// Terms:\n//   - A ticket is the logged number of a call.\npackage x\n"
+	for _, c := range []struct {
+		file, comment string
+		reported      int
+	}{
+		{"x/b.go", "f logs a ticket. A ticket is open until the call ends.", 0},
+		{"x/b.go", "f logs it. A ticket\n// is a number.", 1},
+		{"x/b.go", "The ticket is the call's number.", 1},
+		{"x/b.go", "The result is a number. The result is a name.", 0},
+		{"x/b_test.go", "A ticket is a number.", 0},
+		{"y/b.go", "A ticket is a number.", 0},
+	} {
+		tree := fstest.MapFS{"x/a.go": {Data: []byte(first)}, c.file: {Data: []byte("package x\n// " + c.comment)}}
+		if got := checkRepeatedDefinitions(t, tree); len(got) != c.reported {
+			t.Errorf("%q in %s: %q, want %d", c.comment, c.file, got, c.reported)
+		}
+	}
+}
+
+// definition matches a sentence such as "A ticket is the ...". A term has one or two words.
+var definition = regexp.MustCompile(`(\bAn?|- The|\bThe) ([a-z-]{3,}(?: [a-z-]{3,})?) is (?:an?|the|one|what) `)
+
+// checkRepeatedDefinitions reports the terms that the comments of a shipped package define more
+// than once, because such definitions drift apart. It recognizes only the usual wording.
+func checkRepeatedDefinitions(t *testing.T, fsys fs.FS) (found []string) {
+	t.Helper()
+	type term struct{ dir, name string }
+	definedAt := map[term][]string{}
+	isTerm := map[term]bool{}
+
+	for _, f := range parse(t, fsys, true) {
+		if !isShipped(f.name) || ast.IsGenerated(f.syntax) {
+			continue
+		}
+		for _, group := range f.syntax.Comments {
+			text := strings.Join(strings.Fields(group.Text()), " ")
+			for _, m := range definition.FindAllStringSubmatch(text, -1) {
+				key := term{f.dir, m[2]}
+				definedAt[key] = append(definedAt[key], fmt.Sprintf("%s:%d", f.name, f.set.Position(group.Pos()).Line))
+
+				// Outside a list of terms, "The default is a ..." only describes a value.
+				isTerm[key] = isTerm[key] || m[1] != "The"
+			}
+		}
+	}
+
+	for key, places := range definedAt {
+		if isTerm[key] && len(places) > 1 {
+			found = append(found, fmt.Sprintf("%q is defined at %s; keep one definition", key.name, list(places)))
+		}
+	}
+	slices.Sort(found)
+	return found
+}
+
 func TestDocumentedTimeoutsMatchCode(t *testing.T) {
 	t.Parallel()
 	for _, v := range checkTimeouts(t, os.DirFS("../..")) {

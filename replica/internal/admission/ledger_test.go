@@ -168,7 +168,7 @@ func TestSessionExpiresIfAnAbortFreesNothing(t *testing.T) {
 		if expired != (period == markPeriods) {
 			t.Fatalf("expired = %v in period %d", expired, period)
 		}
-		l.Tick()
+		l.BeginPeriod()
 	}
 	wantAborts(t, []*testStream{healthy}, 0)
 }

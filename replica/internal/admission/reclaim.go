@@ -6,18 +6,18 @@ import (
 	"slices"
 )
 
-// markPeriods is for how many calls of Tick an aborted stream counts as being freed. One that is
-// still open afterwards counts again: a handover has prevented its abort, or its client does not
-// fetch its outputs and must lose its session.
+// markPeriods is for how many calls of BeginPeriod an aborted stream counts as being freed. One
+// that is still open afterwards counts again: a handover has prevented its abort, or its client
+// does not fetch its outputs and must lose its session.
 const markPeriods = 10
 
-// censusPeriods is the number of calls of Tick between two rounds of Reclaim while memory is
+// censusPeriods is the number of calls of BeginPeriod between two rounds of Reclaim while memory is
 // plentiful. Such a round visits every account, only to forget the users that have left.
 const censusPeriods = 10
 
-// Tick must be called periodically. It expires the marks of aborted streams, and reports whether
-// the caller must call Reclaim.
-func (l *Ledger) Tick() (mustReclaim bool) {
+// BeginPeriod must be called periodically. It expires the marks of aborted streams, and reports
+// whether the caller must call Reclaim.
+func (l *Ledger) BeginPeriod() (mustReclaim bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.period++

@@ -26,15 +26,14 @@ const (
 	sweepInterval = time.Second
 )
 
-// A Delay is a time in which calls have waited for a key, and none of their method has got it.
+// Delay describes one delay of a key.
 type Delay struct {
 	Age    time.Duration // the time since its start
 	Length time.Duration // 0 while it continues
 }
 
-// Delays returns the current and the recent delays of the keys that cover key. A delay is a time in
-// which calls waited for a key without getting it. One of them may have been the renewal of a
-// lease, which must not expire for that reason.
+// Delays returns the current and the recent delays of the keys that cover key. One of the delayed
+// calls may have been the renewal of a lease, which must not expire for that reason.
 func (t *Table) Delays(key string) (all []Delay) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

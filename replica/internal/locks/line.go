@@ -49,8 +49,8 @@ func (r resource) String() string {
 	return [...]string{"its keys", "its method's concurrency limit", "a backup to catch up", "a processor"}[r.kind]
 }
 
-// A line holds the requests that wait for a resource. For credit and processors it determines who
-// is next. For keys and permits the scheduler does, because a request can need several.
+// For credit and processors, the line determines who is next. For keys and permits the scheduler
+// does, because a request can need several.
 type line struct {
 	admission.Queue[*Request]
 	resource resource
@@ -118,7 +118,7 @@ func (t *Table) rank(ctx context.Context, r *Request, res resource) {
 	}
 
 	// By default users are served round robin, so that one user's backlog does not delay the
-	// others. The deficit is how much earlier the call would have had to arrive for that position.
+	// others. The call is ranked as if it had arrived earlier by its deficit.
 	r.rank = arrival - position.Deficit
 	switch {
 	case r.Ordered: // it is in the log already, so no new call may precede it
@@ -163,8 +163,7 @@ func (s *scheduler) shed(r *Request, err error) {
 	s.withdraw(r, admission.Shed)
 }
 
-// depart ends the wait of r. If r is in a line, the fair queue of the calls that wait for one
-// resource, it leaves with outcome o.
+// depart ends the wait of r. If r is in a line, it leaves with outcome o.
 func (s *scheduler) depart(r *Request, o admission.Outcome) {
 	if l := r.line; l != nil {
 		l.Remove(r.place, o)

@@ -142,8 +142,7 @@ func (s *scheduler) keysAvailable(r *Request) bool {
 }
 
 // permitAvailable reports whether the limit of r's method lets r run now, without taking the permit
-// of a better-ranked waiter. A permit is one unit of that concurrency limit. An ordered request is
-// in the log already, so no limit may delay it.
+// of a better-ranked waiter. An ordered request is in the log already, so no limit may delay it.
 func (s *scheduler) permitAvailable(r *Request) bool {
 	l := s.limits[r.Method]
 	needsPermit := l != nil && !r.Ordered && !r.hasPermit
@@ -170,8 +169,7 @@ func (s *scheduler) returnPermit(r *Request) {
 	}
 }
 
-// admit grants or queues a request that is ranked. The request needs both its keys and a permit,
-// which is one unit of its method's concurrency limit.
+// admit grants or queues a request that is ranked. The request needs both its keys and a permit.
 func (s *scheduler) admit(r *Request, granted func()) (acquired bool) {
 	r.granted = granted
 	switch {
@@ -254,8 +252,7 @@ func (s *scheduler) freeKeys(r *Request) {
 }
 
 // withdraw ends the wait of r without granting it. It returns false if r does not wait. A request
-// waits for a permit (a unit of its method's concurrency limit), for its keys, or to start its
-// handler.
+// waits for a permit, for its keys, or to start its handler.
 func (s *scheduler) withdraw(r *Request, o admission.Outcome) bool {
 	switch r.state {
 	case awaitingPermit:
@@ -326,8 +323,8 @@ func (s *scheduler) dispatch() {
 //
 // The waiter keeps the permit while it waits for its keys; otherwise it might never find both free
 // at once. It takes none if it is behind a call of the same method, whose permit it can inherit, so
-// that the calls for one busy key do not use up the limit. A permit is one unit of a method's
-// concurrency limit, and s.relieved is the limit that has just regained one.
+// that the calls for one busy key do not use up the limit. s.relieved is the limit that has just
+// regained a permit.
 func (s *scheduler) passPermit() bool {
 	l := s.relieved
 	if l == nil || l.free <= 0 || len(l.waiters) == 0 {
@@ -343,9 +340,8 @@ func (s *scheduler) passPermit() bool {
 	return true
 }
 
-// followsPermit reports whether a call with a permit for r's method gets key before r. A permit is
-// one unit of the method's concurrency limit. A holder always has one, so only the waiters need
-// that check.
+// followsPermit reports whether a call with a permit for r's method gets key before r. A holder
+// always has one, so only the waiters need that check.
 func (s *scheduler) followsPermit(r *Request, key string) bool {
 	n := s.node(key)
 	if n == nil {

@@ -1,10 +1,9 @@
 // Package nested makes a group's calls to other groups exactly-once (FIG. 1).
 //
 // Concurrent handlers reach their calls in a different order on each replica, so replicas cannot
-// count seqNums themselves. The primary logs a ticket with the session and the seqNum, and sends
-// the call once the ticket is stable. Its successor resends the call with the same ticket, and the
-// callee deduplicates it. One-way calls wait in the outbox, a table, and get tickets when they
-// leave.
+// count seqNums themselves. The primary logs a ticket for each call, and sends the call once the
+// ticket is stable. Its successor resends the call with the same ticket, and the callee
+// deduplicates it. One-way calls wait in the outbox, a table, and get tickets when they leave.
 //
 // Caller holds the replicated state, Sender makes the calls of one primary, and Detector finds
 // deadlocks between groups.
@@ -12,8 +11,9 @@
 // # Terms
 //
 //   - The callee is the called group, or a connection to it. A call's target is the callee's name.
-//   - A ticket is open until its call's result is in the log. A primary inherits the open tickets
-//     of its predecessor.
+//   - A ticket is the session and the seqNum that this group logs for a call, and by which the
+//     callee recognizes a duplicate. It is open until the call's result is in the log. A primary
+//     inherits the open tickets of its predecessor.
 //   - A call that is marked as inherited comes from a lost group that this one replaces. That group
 //     may have sent it with a ticket that is lost too, so it must not get a new one.
 //   - A retired session takes no new tickets, and disappears with its last open one.
@@ -71,7 +71,7 @@ type session struct {
 	replyBytes int   // total size of the replies
 }
 
-// ticket is the identity of a call whose result is not in the log.
+// ticket is the state of an open ticket.
 type ticket struct {
 	id               CallID
 	session          *session
@@ -93,9 +93,8 @@ func (s *session) lowWater() uint64 {
 }
 
 // ApplyResult closes the ticket of the call that has the result r, if there is one. It and
-// ApplyUpdate must be called for each such command, in log order. A ticket is the logged session
-// and sequence number of a call to another group. That group retains the replies, so their size
-// counts towards the session's limit.
+// ApplyUpdate must be called for each such command, in log order. The callee retains the replies,
+// so their size counts towards the session's limit.
 func (c *Caller) ApplyResult(r *pb.EffectResult) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -146,8 +145,7 @@ func (c *Caller) findSession(nonce []byte) *session {
 }
 
 // addTicket opens a ticket. It replaces the call's previous one, which a call has if it is repeated
-// in another session. A ticket is the session and sequence number by which the called group
-// deduplicates a call.
+// in another session.
 func (c *Caller) addTicket(p *pb.Ticket) {
 	id := idFromProto(p.GetCall())
 	s := c.findSession(p.GetSession())

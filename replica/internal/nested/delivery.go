@@ -43,8 +43,8 @@ var (
 	errHidden       = errors.New("the call was not executed, but a server interceptor removed its error")
 )
 
-// startDeliveries runs deliver for each target that lacks it. The caller must hold caller.mu. A
-// target is a called group or service, and s.ctx ends with the epoch.
+// startDeliveries runs deliver for each target that lacks it. The caller must hold caller.mu. s.ctx
+// ends with the epoch.
 func (s *Sender) startDeliveries() {
 	for target := range s.outbox.queues {
 		if !s.delivering[target] && s.ctx.Err() == nil {
@@ -66,7 +66,7 @@ type delivery struct {
 	limit   int // calls in a new batch; see nextLimit
 }
 
-// A batch is a list of calls to one group that get their tickets together.
+// The calls of a batch get their tickets together.
 type batch struct {
 	to       turn.Callee
 	calls    []*message
@@ -123,7 +123,7 @@ func (s *Sender) deliver(target string) {
 	}
 }
 
-// reportStalls logs why the target cannot be reached, for each tick of stalled, until ctx ends.
+// reportStalls logs why the target cannot be reached, whenever stalled fires, until ctx ends.
 func (d *delivery) reportStalls(ctx context.Context, stalled <-chan time.Time) {
 	for {
 		select {
@@ -155,8 +155,7 @@ func (d *delivery) report(err error) {
 // pendingCalls returns the oldest calls in the outbox for d.target, from which deliver forms its
 // next batches. If there are none and no batch is in flight, it records that deliver has stopped.
 //
-// A ticket is the logged session and sequence number by which the callee deduplicates a call. A
-// call that has one may have been sent already, for example by an earlier primary.
+// A call that has a ticket may have been sent already, for example by an earlier primary.
 func (d *delivery) pendingCalls() (pending []pendingCall) {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
@@ -256,9 +255,9 @@ type lane struct {
 
 // locate returns the shard for a call of the outbox, and whether the call has to wait.
 //
-// The calls of a lane are sent one at a time, to keep their order. A lane is a slot or, for calls
-// without one, the group that they name. dispatch passes the calls oldest first, and last has each
-// lane's latest call so far that remains in the queue.
+// Each slot has a lane, to keep the order of its calls. Calls without a slot use the lane of the
+// group that they name. dispatch passes the calls oldest first, and last has each lane's latest
+// call so far that remains in the queue.
 func (d *delivery) locate(
 	callee turn.Callee, p pendingCall, last map[lane]*message,
 ) (_ turn.Callee, waits bool, _ error) {
@@ -303,9 +302,9 @@ func (d *delivery) routeOf(callee turn.Callee, m *message) turn.Route {
 // addToBatch adds p to the batch for the group to, which it creates if necessary. If p does not
 // belong in that batch, it stays in the queue for a later one.
 //
-// A ticket is the logged sequence number by which the callee deduplicates a call. p has one if an
-// earlier delivery was interrupted. A batch whose first call has failed before is a probe: it takes
-// no further call, because the callee would postpone those if the first failed again.
+// p has a ticket if an earlier delivery was interrupted. A batch whose first call has failed before
+// is a probe: it takes no further call, because the callee would postpone those if the first failed
+// again.
 func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 	i := slices.IndexFunc(batches, func(b *batch) bool { return b.to.Name() == to.Name() })
 	if i < 0 {
@@ -335,8 +334,8 @@ func addToBatch(batches []*batch, to turn.Callee, p pendingCall) []*batch {
 // start sends a batch of the outbox's calls in a new goroutine, which passes it to d.results when
 // it has ended. Until then its group is busy, and gets no other batch.
 func (d *delivery) start(b *batch) {
-	// Limit only a new batch. An interrupted one has its sequence numbers (tickets) in the log
-	// already, and must be resent as a whole.
+	// Limit only a new batch. An interrupted one has its tickets in the log already, and must be
+	// resent as a whole.
 	if !b.ticketed {
 		b.calls = b.calls[:min(len(b.calls), d.limit)]
 	}
@@ -396,9 +395,6 @@ func nextLimit(limit int, results []turn.EffectResult) int {
 
 // deliverBatch sends a batch of the outbox's calls and logs their results. It returns the delay
 // before the next batch.
-//
-// Each call needs a ticket: a session and a sequence number, which this group logs before it sends
-// the call, and by which the callee recognizes a duplicate.
 func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 	ids := make([]CallID, len(b.calls))
 	calls := make([]*pb.OneWayCall, len(b.calls))
@@ -454,8 +450,7 @@ func (s *Sender) deliverBatch(b *batch) (delay time.Duration, err error) {
 
 // finishBatch logs the results of a batch of the outbox's calls, and returns the delay before the
 // next batch. It deletes the rows of the calls that have succeeded, makes those that have failed
-// finally dead letters, and leaves the rest to be resent. It closes each call's ticket, the logged
-// sequence number by which the callee deduplicates it.
+// finally dead letters, and leaves the rest to be resent. It closes each call's ticket.
 //
 // A result is Retryable if the callee has rolled the call back after a temporary failure. The
 // callee then refuses the rest of the batch too, to keep the order, so only the first such call has

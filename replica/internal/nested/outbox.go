@@ -177,8 +177,7 @@ func (o *outbox) putBehind(ahead, m *message) bool {
 }
 
 // inheritMessages queues the calls that have tickets, whether or not the group still owns them. An
-// open ticket would delay the later calls of its session. The caller must hold caller.mu. A ticket
-// is the logged sequence number with which an earlier primary may have sent the call.
+// open ticket would delay the later calls of its session. The caller must hold caller.mu.
 func (s *Sender) inheritMessages() {
 	for _, sess := range s.caller.sessions {
 		for _, t := range sess.open {

@@ -146,9 +146,6 @@ func (s *Sender) withhold(id CallID, e *turn.Effect, attrs ...any) turn.EffectRe
 // call makes the call e to another group, which a handler has started at entry step. An
 // interruptedError means that ctx or the epoch has ended. Any other error means that this
 // group's attempts had no effect.
-//
-// A ticket is a session and a sequence number, which this group logs before it sends a call, and by
-// which the callee recognizes a duplicate.
 func (s *Sender) call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (res turn.EffectResult, err error) {
@@ -218,9 +215,8 @@ func (s *Sender) Plan(ctx context.Context, call turn.NestedCall, info turn.Effec
 	return plan, nil
 }
 
-// sendTicketed sends a handler's call to another group. A ticket is the logged session and sequence
-// number by which the callee deduplicates the call. g has the ticket of an earlier primary, or is
-// empty. sendTicketed retries with a new ticket, perhaps at another shard, only if the callee is
+// sendTicketed sends a handler's call to another group. g has the ticket of an earlier primary, or
+// is empty. sendTicketed retries with a new ticket, perhaps at another shard, only if the callee is
 // certain never to execute the call under the old one (NotExecuted).
 func (s *Sender) sendTicketed(
 	ctx context.Context, id CallID, e *turn.Effect, info turn.EffectInfo, g grant,
@@ -266,8 +262,8 @@ func (s *Sender) sendTicketed(
 }
 
 // send waits until the ticket is stable, because a successor that lacked it would give the seqNum
-// to another call. However the call ends, it stops delaying those with later tickets. The ticket is
-// the call's logged session and seqNum. disabled is true only in mutation tests.
+// to another call. However the call ends, it stops delaying those with later tickets. disabled is
+// true only in mutation tests.
 func (s *Sender) send(
 	ctx context.Context, e *turn.Effect, info turn.EffectInfo, g grant,
 ) (turn.EffectResult, error) {

@@ -71,8 +71,8 @@ func (g *grant) add(t *ticket) {
 		LowWater: t.lowWater, MaybeExecuted: t.issuedOn != l})
 }
 
-// inherit returns the tickets that the given calls already have. A ticket is a call's logged
-// session and seqNum. Reusing it lets the callee recognize a call that an earlier primary has sent.
+// inherit returns the tickets that the given calls already have. Reusing them lets the callee
+// recognize a call that an earlier primary has sent.
 func (s *Sender) inherit(callee turn.Callee, ids ...CallID) grant {
 	s.caller.mu.Lock()
 	defer s.caller.mu.Unlock()
@@ -252,8 +252,8 @@ func (s *Sender) claim(sess *session, callee turn.Callee) bool {
 	return sess.link.callee == callee
 }
 
-// resume attaches a session to a new channel. A link is this primary's record of a channel. The new
-// one keeps the flag opened, which means that this primary has opened the session.
+// resume attaches a session to a new channel. The new link keeps the flag opened, which means that
+// this primary has opened the session.
 func (s *Sender) resume(sess *session, callee turn.Callee) {
 	l := s.newLink(callee, sess.Session)
 	if old := sess.link; old != nil {
@@ -276,8 +276,8 @@ func (s *Sender) newLink(callee turn.Callee, resumed turn.Session) *link {
 }
 
 // spareLink returns the link that opens the next session on r. Concurrent calls share it. A link is
-// a channel to the called group, and is spare until its session is in the log. Stale sessions do
-// not count towards the limit, because addSession retires them.
+// spare until its session is in the log. Stale sessions do not count towards the limit, because
+// addSession retires them.
 func (s *Sender) spareLink(r route) (*link, error) {
 	n := 0
 	for _, sess := range s.caller.sessions {

@@ -321,14 +321,14 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member.Upstream) {
 	in.spawn(func() {
 		interval := in.m.Timeouts().Heartbeat()
-		t := time.NewTimer(in.n.clock.UntilTick(interval))
+		t := time.NewTimer(in.n.clock.UntilNextPeriod(interval))
 		defer t.Stop()
 
 		for send := true; ; {
 			// The group's timeouts can change with an epoch, which may start after this stream.
 			if current := in.m.Timeouts().Heartbeat(); current != interval {
 				interval = current
-				t.Reset(in.n.clock.UntilTick(interval))
+				t.Reset(in.n.clock.UntilNextPeriod(interval))
 			}
 
 			if send {
@@ -343,8 +343,8 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 				runtime.Gosched() // let more entries arrive, to batch acknowledgements
 				send = true
 			case <-t.C:
-				t.Reset(in.n.clock.UntilTick(interval))
-				send = u.Tick() // false if a recent answer to the primary has served as the heartbeat
+				t.Reset(in.n.clock.UntilNextPeriod(interval))
+				send = u.RunPeriodicChecks() // false if a recent answer to the primary has served as the heartbeat
 			case <-ctx.Done():
 				return
 			}

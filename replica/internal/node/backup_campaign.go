@@ -162,8 +162,7 @@ func (c *campaign) gather(action lifecycle.CandidateAction) (ok bool, err error)
 }
 
 // awaitClients waits for witnesses among the clients. The wait is short after a connection reset,
-// so that the backup can reconnect before it is evicted, and longer after a timeout. A witness is a
-// client that has lost the primary too.
+// so that the backup can reconnect before it is evicted, and longer after a timeout.
 func (c *campaign) awaitClients() {
 	// Without a majority of the replicas, the candidate needs most clients, so it must ask all.
 	if !c.HasMajority() {
@@ -262,9 +261,9 @@ func (c *campaign) elect() (*electionResult, error) {
 		return nil, c.pause(nil)
 	}
 
-	// This journal ends before the position that the store has recorded for it (the watermark), and
-	// an operator has accepted the loss. Record that first. The election invalidates the watermark,
-	// so after a crash nothing else would show that writes were lost.
+	// This journal ends before the watermark, and an operator has accepted the loss. Record that
+	// first. The election invalidates the watermark, so after a crash nothing else would show that
+	// writes were lost.
 	if in.acceptedStale.Load() && in.m.IsRecovering() {
 		if err := in.acceptLoss(c.ctx, view.Epoch, view.Epoch+1); err != nil {
 			return nil, c.pause(err)

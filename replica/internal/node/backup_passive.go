@@ -15,7 +15,7 @@ import (
 func (in *incarnation) refreshLoop() {
 	var notBefore time.Duration // the earliest time for a routine refresh
 	avoid := ""
-	for in.awaitTick(member.PollInterval) == nil {
+	for in.awaitNextPeriod(member.PollInterval) == nil {
 		donor, req, due := in.m.RefreshDue(in.n.clock() >= notBefore, avoid)
 		if !due {
 			continue

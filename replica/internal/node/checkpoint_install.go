@@ -49,9 +49,8 @@ type installation struct {
 // validates s (how.prepare), restores it, and only then stores it in the journal (how.commit),
 // which thus keeps the old state until the new one has proved usable.
 //
-// A cold backup is a passive one that postpones the restore until it takes over. For it, install
-// returns the checkpoint to keep. A passive backup restores a kept checkpoint with another call, in
-// which how.deferred is set.
+// For a cold backup, install returns the checkpoint to keep. A passive backup restores a kept
+// checkpoint with another call, in which how.deferred is set.
 func (in *incarnation) install(
 	ctx context.Context, s *transfer.Staged, how installation,
 ) (unrestored member.Staged, err error) {

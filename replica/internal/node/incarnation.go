@@ -177,10 +177,10 @@ func (in *incarnation) pauseBeforeRetry(epoch orderstate.Epoch, err error) error
 	return nil
 }
 
-// awaitTick sleeps until the next multiple of period, so that the periodic tasks of the process
-// wake together. It returns an error if the incarnation ends first.
-func (in *incarnation) awaitTick(period time.Duration) error {
-	return in.pause(in.n.clock.UntilTick(period))
+// awaitNextPeriod sleeps until the next multiple of period, so that the periodic tasks of the
+// process wake together. It returns an error if the incarnation ends first.
+func (in *incarnation) awaitNextPeriod(period time.Duration) error {
+	return in.pause(in.n.clock.UntilNextPeriod(period))
 }
 
 // pause sleeps for d. It returns an error if the incarnation ends first.

@@ -139,7 +139,7 @@ func (in *incarnation) startJournal() {
 // disk.Sync. A recovery then trusts the journals to have every acknowledged write. Only the serving
 // primary knows whether they do, so only it makes the change.
 func (in *incarnation) raiseDurability() {
-	for in.awaitTick(time.Second) == nil {
+	for in.awaitNextPeriod(time.Second) == nil {
 		view := in.m.View()
 		primary := in.m.ServingPrimary()
 		d := view.CommonDurability()
@@ -169,13 +169,13 @@ func (in *incarnation) raiseDurability() {
 // records that a journal may still lack writes that were acknowledged under the higher floor,
 // without waiting for the slowest disk.
 func (in *incarnation) clearFloorLowered() {
-	for in.awaitTick(member.PollInterval) == nil {
+	for in.awaitNextPeriod(member.PollInterval) == nil {
 		view := in.m.View()
 		if !view.Group.FloorLowered {
 			continue
 		}
 		if p := in.m.ServingPrimary(); p != nil && view.Epoch == uint64(p.Epoch) && p.Backups.HasCompleteJournals() {
-			_ = in.n.store.Configure(p.Ctx, view, record.JournalsComplete{}) // the next tick retries
+			_ = in.n.store.Configure(p.Ctx, view, record.JournalsComplete{}) // retried in the next period
 		}
 	}
 }
@@ -336,7 +336,7 @@ var errDiskStalled = errors.New("replica: journal write timed out: the disk is s
 // can, this replica's memory may hold the last copy, and its journal counts as failed until the
 // write completes. A primary then admits joiners without waiting for its own disk.
 func (in *incarnation) diskWatchdog() {
-	for in.awaitTick(member.PollInterval) == nil {
+	for in.awaitNextPeriod(member.PollInterval) == nil {
 		if !in.m.CheckDiskStall() {
 			continue
 		}
@@ -347,7 +347,7 @@ func (in *incarnation) diskWatchdog() {
 			in.end(errDiskStalled)
 		case in.m.SetDiskHung():
 			in.logLastCopy(errDiskStalled, storeErr)
-			_ = in.pause(lastCopyInterval) // spare the store; awaitTick returns the error
+			_ = in.pause(lastCopyInterval) // spare the store; awaitNextPeriod returns the error
 		}
 	}
 }

@@ -20,8 +20,7 @@ import (
 )
 
 // poll sends q to the replicas, learns their store versions, and returns their responses in order.
-// A store version is the newest state of the store that a replica has seen. It reveals a store that
-// was rolled back.
+// Those versions reveal a store that was rolled back.
 func (in *incarnation) poll(ctx context.Context, q peer.Query, replicas ...election.Replica) (p lifecycle.Poll) {
 	if len(replicas) == 0 {
 		return nil

@@ -283,14 +283,14 @@ func (in *incarnation) sendToBackup(
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
 	interval := in.m.Timeouts().Heartbeat()
-	t := time.NewTimer(in.n.clock.UntilTick(interval))
+	t := time.NewTimer(in.n.clock.UntilNextPeriod(interval))
 	defer t.Stop()
 	for {
 		select {
 		case <-bs.Ready():
 			runtime.Gosched() // let more entries arrive, to batch them
 		case <-t.C:
-			t.Reset(in.n.clock.UntilTick(interval))
+			t.Reset(in.n.clock.UntilNextPeriod(interval))
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}

@@ -233,7 +233,7 @@ func (p *primaryLoop) mayBeDeposed() bool {
 // timeLoop compares the group's time with the wall clocks, about once a second and together with
 // the other periodic tasks.
 func (p *primaryLoop) timeLoop() {
-	for !closedWithin(p.in.n.clock.UntilTick(time.Second), p.primary.Ctx.Done()) {
+	for !closedWithin(p.in.n.clock.UntilNextPeriod(time.Second), p.primary.Ctx.Done()) {
 		if !p.mayBeDeposed() {
 			p.primary.CheckTime()
 		}
@@ -245,9 +245,8 @@ func (p *primaryLoop) timeLoop() {
 func (p *primaryLoop) maintenanceLoop(readDue, checkDue chan struct{}) {
 	interval := min(member.RetryInterval, p.in.m.Timeouts().Heartbeat()) / 2
 	for {
-		// The group is steady while all backups answer promptly and no change of its members is
-		// pending. Otherwise an eviction may be near, so sleep only briefly, and wake the loops
-		// that read the store (readDue) and evict backups (checkDue).
+		// Unless the group is steady, an eviction may be near, so sleep only briefly, and wake the
+		// loops that read the store (readDue) and evict backups (checkDue).
 		if !p.primary.SleepIfSteady() {
 			signal(readDue)
 			signal(checkDue)

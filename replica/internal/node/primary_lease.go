@@ -52,7 +52,7 @@ func (p *primaryLoop) leaseLoop(unsteady <-chan struct{}) {
 		// read.
 		if p.primary.IsSteady() {
 			select {
-			case <-time.After(p.in.n.clock.UntilTick(p.in.m.Timeouts().SteadyStorePoll())):
+			case <-time.After(p.in.n.clock.UntilNextPeriod(p.in.m.Timeouts().SteadyStorePoll())):
 			case <-unsteady:
 			case <-p.primary.Ctx.Done():
 			}
@@ -133,12 +133,13 @@ func (in *incarnation) readPrimaryKey(ctx context.Context) (election.Member, uin
 	return primary, epoch, err
 }
 
-// tickLoop calls Member.Tick. It does no I/O, so it is late only if the process is not running. It
-// also starts a backup's checks of its access to the store; a watch would not report an outage.
-func (in *incarnation) tickLoop() {
+// periodLoop calls State.BeginPeriod. It does no I/O, so it is late only if the process is not
+// running. It also starts a backup's checks of its access to the store; a watch would not report an
+// outage.
+func (in *incarnation) periodLoop() {
 	var checking atomic.Bool
-	for in.pause(in.m.UntilTick()) == nil {
-		in.m.Tick()
+	for in.pause(in.m.UntilNextPeriod()) == nil {
+		in.m.BeginPeriod()
 		if in.m.StoreCheckDue() && !checking.Swap(true) {
 			in.spawn(func() {
 				defer checking.Store(false)

@@ -23,8 +23,7 @@ func isOnlyInSync(view election.State, m election.Member) bool {
 }
 
 // checkWatermark returns errBelowWatermark if the journal of the only in-sync replica, which ends
-// at last, is missing entries that were durable, unless an operator has accepted their loss. The
-// watermark is the journal's end as last recorded in the store.
+// at last, is missing entries that were durable, unless an operator has accepted their loss.
 func (in *incarnation) checkWatermark(view election.State, last orderstate.OrderNum) error {
 	w := view.Watermark
 	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum {
@@ -46,7 +45,7 @@ func (in *incarnation) maintainWatermark() {
 		isPrimary bool
 	}
 	var recorded membership
-	for in.awaitTick(member.PollInterval) == nil {
+	for in.awaitNextPeriod(member.PollInterval) == nil {
 		view := in.m.View()
 		current := membership{view.Epoch, view.InSyncRevision, in.m.ServingPrimary() != nil}
 		if current != recorded && in.recordWatermark(in.ctx, view) == nil {

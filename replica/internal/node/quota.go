@@ -9,21 +9,22 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
-// quotaReadTicks is the number of the watchdog's ticks between reads of the process's memory limit.
-const quotaReadTicks = 10
+// quotaReadPeriods is the number of the watchdog's periods between reads of the process's memory
+// limit.
+const quotaReadPeriods = 10
 
 // quotaWatch follows the replica's quota, and logs when the state approaches it.
 type quotaWatch struct {
 	in           *incarnation
-	ticks        int
+	periods      int
 	warned, full bool // since the state was last well below the quota
 }
 
-// tick logs once when the state approaches the quota, and once when it reaches it; w.warned and
+// check logs once when the state approaches the quota, and once when it reaches it; w.warned and
 // w.full record those messages. The watchdog calls it every second.
-func (w *quotaWatch) tick() {
-	w.ticks++
-	if w.ticks%quotaReadTicks == 0 {
+func (w *quotaWatch) check() {
+	w.periods++
+	if w.periods%quotaReadPeriods == 0 {
 		w.in.n.RefreshStateQuota() // the memory limit of the process may have changed
 	}
 

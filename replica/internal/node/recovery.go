@@ -19,7 +19,7 @@ import (
 // openJournal reads the replica's own journal at the start of an incarnation. If step is
 // StartRecover, it also restores the state, and sets in.recovery if that succeeds.
 //
-// It must precede register, which publishes the journal's proof: its last stable entry. A primary
+// It must precede register, which publishes the proof of the journal's last stable entry. A primary
 // whose log lacks that entry has lost acknowledged writes.
 func (in *incarnation) openJournal(view election.State, contents journal.Contents, step lifecycle.StartStep) error {
 	// Show the progress in the status. The reports continue only if the state is recovered.

@@ -140,7 +140,7 @@ func (in *incarnation) restartStatus() *RestartStatus {
 func (in *incarnation) logRestart(r *restart) {
 	logged := false
 	next := restartLogInterval
-	for in.awaitTick(member.PollInterval) == nil && in.restart.Load() == r {
+	for in.awaitNextPeriod(member.PollInterval) == nil && in.restart.Load() == r {
 		s := in.restartStatus()
 		if s == nil {
 			// The restart is complete, unless it was interrupted or another one has replaced it.

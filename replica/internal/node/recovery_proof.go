@@ -20,8 +20,7 @@ import (
 
 var errGroupRolledBack = errors.New("replica: the group's log lacks stable entries")
 
-// proofOf returns the proof that the replica's own journal provides, which may be zero. A proof
-// names a stable entry, so a log without that entry has lost acknowledged writes.
+// proofOf returns the proof that the replica's own journal provides, which may be zero.
 func (in *incarnation) proofOf(log *wal.Log) record.Proof {
 	epoch := orderstate.EpochAt(log.Starts, log.Synced)
 	if log.Err != nil || epoch == 0 {
@@ -32,9 +31,9 @@ func (in *incarnation) proofOf(log *wal.Log) record.Proof {
 }
 
 // proofLoop handles the discovery that this replica was elected with a log that lacks acknowledged
-// writes, for example because its volume was restored from a backup. The evidence is a proof: a
-// stable entry that another replica has found in its journal, and has published in the store.
-// AwaitProof blocks until this log lacks such an entry. The member does not serve meanwhile.
+// writes, for example because its volume was restored from a backup. The evidence is a proof that
+// another replica has published in the store. AwaitProof blocks until this log lacks the entry of
+// such a proof. The member does not serve meanwhile.
 func (in *incarnation) proofLoop() {
 	for {
 		r, err := in.m.AwaitProof(in.ctx)

@@ -126,9 +126,9 @@ func (in *incarnation) checkPlan(group uint64, plan lifecycle.Plan, view electio
 	return start.observe(view).Next().Err
 }
 
-// finishCommand sends the result of the incarnation's plan to the operator. It returns false if
-// the plan is not from a command, or already has a result. A plan holds the operator's consent to a
-// recovery. The state that a restore has kept for the next incarnation (n.recovered) ends with it.
+// finishCommand sends the result of the incarnation's plan to the operator. It returns false if the
+// plan is not from a command, or already has a result. The state that a restore has kept for the
+// next incarnation (n.recovered) ends with it.
 func (in *incarnation) finishCommand(err error) bool {
 	if !in.n.command.CompareAndSwap(in.plan, nil) {
 		return false

@@ -56,7 +56,7 @@ func (in *incarnation) run() error {
 	in.m.RecordStoreRead(in.n.clock(), nil) // registering has read the store
 	in.warnIfSettingsDiffer(view.Group)
 	in.spawn(in.watchStore)
-	in.spawn(in.tickLoop)
+	in.spawn(in.periodLoop)
 	in.spawn(in.executeLoop)
 	in.spawn(in.watchdog)
 	in.spawn(in.lazyUpdateLoop)
@@ -115,11 +115,11 @@ func (in *incarnation) watchStore() {
 func (in *incarnation) lazyUpdateLoop() {
 	var backups []election.Member
 	step := lazyUpdateInterval
-	for in.awaitTick(step) == nil {
+	for in.awaitNextPeriod(step) == nil {
 		batches := min(1+in.m.BeginPeriodicUpdates()/lazyUpdateBatch, maxLazyUpdateBatches)
 		step = lazyUpdateInterval / time.Duration(batches)
 		for i := range batches {
-			if i > 0 && in.awaitTick(step) != nil {
+			if i > 0 && in.awaitNextPeriod(step) != nil {
 				return
 			}
 			in.m.SendPeriodicUpdates(orderstate.Session(i), orderstate.Session(batches))

@@ -12,8 +12,8 @@ import (
 // stuckTurnThreshold is how long a handler may block the replica before readiness fails.
 const stuckTurnThreshold = 5 * time.Second
 
-// warningPruneTicks is the number of watchdog ticks between two calls of PruneWarnings.
-const warningPruneTicks = 30
+// warningPrunePeriods is the number of watchdog periods between two calls of PruneWarnings.
+const warningPrunePeriods = 30
 
 // slowHandler identifies a handler that blocks other calls. The zero value means that none does.
 type slowHandler struct {
@@ -32,15 +32,15 @@ func (in *incarnation) watchdog() {
 
 	pollTurn := in.n.app.WatchTurns()
 	var previous slowHandler
-	var blocked time.Duration // counted in ticks, so that a pause of the process does not add to it
+	var blocked time.Duration // counted in periods, so that a pause of the process does not add to it
 	var fault string
 	state := quotaWatch{in: in}
-	for tick := 1; in.awaitTick(slowTurnThreshold) == nil; tick++ {
-		if tick%warningPruneTicks == 0 {
+	for period := 1; in.awaitNextPeriod(slowTurnThreshold) == nil; period++ {
+		if period%warningPrunePeriods == 0 {
 			in.log.PruneWarnings(in.n.config.CurrentFaults())
 		}
 
-		state.tick()
+		state.check()
 		fault = in.m.AnnounceFault(fault)
 
 		// An empty method tells the clients that the slow handler has returned.
@@ -64,7 +64,7 @@ func (in *incarnation) watchdog() {
 	}
 }
 
-// logSlowHandlers logs the handlers that have been running since the watchdog's previous tick. It
+// logSlowHandlers logs the handlers that have been running since the watchdog's previous check. It
 // returns the one that blocks the most, with blocksAll set if the whole replica waits for it, or
 // zero. pollTurn reports a slow method that has locked the whole state.
 //

@@ -7,7 +7,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A lease is a TTL, or a timer that is declared as one. Two things can take time from its holder:
+// Two things can take time from the holder of a lease:
 //
 //   - In an outage, the group cannot write the lease's row, so the holder cannot renew it. The
 //     lease does not end during the outage, or during the grace period that follows it.

@@ -34,7 +34,7 @@ type Claim struct {
 	left      chan struct{} // closed when it leaves them
 	queue     *queue        // that the call was woken from; may be nil
 	failures  failures
-	arrived   uint64 // the tick at which the attempt arrived
+	arrived   uint64 // the event at which the attempt arrived
 	gathers   bool   // the attempt must wait for the end of the gathering, if there is one
 
 	// What the attempt has done.
@@ -49,7 +49,7 @@ type Claim struct {
 	charge  admission.Charge
 }
 
-// failures holds the ticks of a call's last two failed attempts, or 0.
+// failures holds the event numbers of a call's last two failed attempts, or 0.
 type failures struct{ previous, last uint64 }
 
 type lineKey struct{ method, key string }
@@ -59,11 +59,11 @@ type absentKey struct {
 	rank uint64
 }
 
-// A line holds the claims on one key.
+// A line keeps its claims in the order of their ranks.
 type line struct {
 	key    lineKey
 	claims list.List   // of *Claim, by rank
-	served uint64      // the tick at which the first call in the line last ended without failing
+	served uint64      // the event at which the first call in the line last ended without failing
 	drain  *time.Timer // nil unless the line has only newcomers
 }
 
@@ -84,9 +84,9 @@ func (c Call) lineKeys() []string {
 
 func (c Call) absentKey() absentKey { return absentKey{lineKey{c.Method, c.lineKeys()[0]}, c.Rank} }
 
-func (t *Table) tick() uint64 {
-	t.ticks++
-	return t.ticks
+func (t *Table) nextEvent() uint64 {
+	t.events++
+	return t.events
 }
 
 // awaitReturn gives a claim to a waiter that is being woken.
@@ -139,7 +139,7 @@ func (t *Table) Return(call Call) *Claim {
 		c.endAbsence()
 	}
 
-	c.arrived = t.tick()
+	c.arrived = t.nextEvent()
 	if c.positions == nil { // the claim is new, or has expired
 		c.join()
 	}
@@ -151,7 +151,7 @@ func (t *Table) Return(call Call) *Claim {
 //
 // This keeps new calls from starving those that wait with RetryOnChange. For example, a lock is
 // released and its waiter B is woken, but a new call D arrives before B's next attempt. B has a
-// claim, a position in the line for its method and key, so D joins that line behind B.
+// claim, so D joins the line behind B.
 func (t *Table) Begin(call Call, c *Claim) (_ *Claim, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -167,7 +167,7 @@ func (t *Table) Begin(call Call, c *Claim) (_ *Claim, ok bool) {
 		}
 
 		call.Rank = newcomerRank // behind every call that has waited
-		c = &Claim{table: t, call: call, arrived: t.tick(), gathers: gathers}
+		c = &Claim{table: t, call: call, arrived: t.nextEvent(), gathers: gathers}
 		c.join()
 	}
 
@@ -238,7 +238,7 @@ func (c *Claim) recordFailure() failures {
 		return failures{}
 	}
 	c.hasFailed = true
-	return failures{previous: c.failures.last, last: c.table.tick()}
+	return failures{previous: c.failures.last, last: c.table.nextEvent()}
 }
 
 // RecordWrites records that the attempt commits writes. c may be nil.
@@ -263,7 +263,7 @@ func (c *Claim) End() {
 	// wait for something else; see blocker.
 	for _, p := range c.positions {
 		if !c.hasFailed && c.rank() != newcomerRank && p.element.Prev() == nil {
-			p.line.served = c.table.tick()
+			p.line.served = c.table.nextEvent()
 		}
 	}
 	if c.positions != nil {

@@ -19,17 +19,15 @@ type queueKey struct {
 	slot          int // negative for calls without keys
 }
 
-// A queue holds the waiters of one method that have read the same rows. Its baseline is what the
-// latest of them has read. It is stale while the rows differ from the baseline, and a waiter is
-// outdated if it has read an earlier baseline.
+// A queue holds the waiters of one method that have read the same rows. A waiter is outdated if it
+// has read an earlier baseline.
 //
 // A commit wakes the first waiter for each row that it makes differ, so one job wakes one worker,
 // and the worker that takes the job wakes nobody. All waiters of a read-only method wake at once,
 // because none of them can undo the change.
 //
-// A handoff is a commit by a call that was woken from the queue, as when it takes a lock. If the
-// next waiter then fails, the outdated ones would probably fail too, so they are woken only if no
-// further handoff follows. A lock thus costs the same for any number of waiters.
+// If the next waiter fails after a handoff, the outdated ones would probably fail too, so they are
+// woken only if no further handoff follows. A lock thus costs the same for any number of waiters.
 type queue struct {
 	table    *Table
 	key      queueKey
@@ -49,10 +47,9 @@ type queue struct {
 
 // queueFor returns the queue in which a call waits after its attempt a has returned RetryOnChange.
 //
-// Calls of one method that have read the same rows share a queue. Its baseline is the values that
-// its latest waiter has read, and it is stale while the rows differ from those. mayPostpone holds
-// if a woken waiter has made the last change, as by taking a lock, and the waiters all seem to wait
-// for the same thing. The others would then probably fail as a did.
+// Calls of one method that have read the same rows share a queue. mayPostpone holds if a woken
+// waiter has made the last change, as by taking a lock, and the waiters all seem to wait for the
+// same thing. The others would then probably fail as a did.
 func (t *Table) queueFor(key queueKey, a Attempt, account *budget.Account) *queue {
 	q := t.queues[key]
 	var from *queue // the queue from which the call was woken
@@ -127,7 +124,7 @@ func (q *queue) wake(n int) {
 }
 
 // removeClaim runs when a call that was woken from q has ended its next attempt, or is too late for
-// it. c is that call's claim, its right to run before later calls.
+// it. c is that call's claim.
 //
 // q holds calls that wait for a change of the same rows. A change wakes only some of them, so
 // removeClaim wakes further ones while the rows still differ from what the waiters have read

@@ -61,7 +61,7 @@ type Table struct {
 	queues map[queueKey]*queue
 	lines  map[lineKey]*line
 	absent map[absentKey]*Claim // of the woken calls that have not returned
-	ticks  uint64               // orders the events that Claim.blocker compares
+	events uint64               // numbers the events that Claim.blocker compares
 
 	expected expectations
 	gathered chan struct{} // closed when the gathering ends; nil if there is none

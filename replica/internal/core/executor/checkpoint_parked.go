@@ -13,8 +13,7 @@ import (
 
 var errInterrupted = errors.New("a handler has continued without the result of a side effect")
 
-// saveParked adds the parked turns to the checkpoint header h. A turn is parked while its handler
-// waits for the result of a side effect. No handler may be executing.
+// saveParked adds the parked turns to the checkpoint header h. No handler may be executing.
 //
 // A checkpoint cannot hold a stack, so a restore runs each of these handlers again from its start.
 // saveParked stores what that needs: the request, the replicated values as of the turn's entry, and
@@ -127,9 +126,9 @@ func (m *Machine) turnFromProto(p *pb.ParkedTurn) (t *Turn) {
 	return t
 }
 
-// rerun restores a turn that was parked, that is, waiting for a side effect, when a checkpoint was
-// taken. It runs the handler from its start, with the saved results of earlier side effects, until
-// it parks again. This run commits nothing and adds nothing to the digests.
+// rerun restores a turn that was parked when a checkpoint was taken. It runs the handler from its
+// start, with the saved results of earlier side effects, until it parks again. This run commits
+// nothing and adds nothing to the digests.
 //
 // requests is the digest of the side effects that the original run had started. rerun fails if the
 // handler does not start the same ones.

@@ -15,8 +15,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
-// A command is the message of an entry that the primary creates itself; see pb.Command. The primary
-// applies it in Propose, and a backup in dispatchCommand. Both call applyCommand.
+// The primary applies a command (pb.Command) in Propose, and a backup in dispatchCommand. Both call
+// applyCommand.
 
 // command is a decoded pb.Command.
 type command struct {
@@ -122,8 +122,7 @@ func (m *Machine) proposeEncoded(ctx context.Context, encoded []byte) (orderstat
 
 // tryPropose orders and applies c, or returns ErrPaused during a handover.
 //
-// c is a command, which is an entry that the primary creates itself. The step s is the execution of
-// that entry, during which no checkpoint is captured.
+// No checkpoint is captured during s, the step of c's entry.
 func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNum, error) {
 	s, err := m.enterStep(ctx, &resuming)
 	if err != nil {
@@ -163,11 +162,10 @@ func (m *Machine) tryPropose(ctx context.Context, c command) (orderstate.OrderNu
 	return s.orderNum, nil
 }
 
-// dispatchCommand replays entry k, as on a backup. The entry holds a command: a message that the
-// primary has created itself, such as the result of a side effect. c must not fire a timer, which
-// needs a turn of its own.
+// dispatchCommand replays entry k, which holds the command c, as on a backup. c must not fire a
+// timer, which needs a turn of its own.
 func (m *Machine) dispatchCommand(ctx context.Context, k orderstate.OrderNum, c command) error {
-	// The step s is the execution of this entry. No checkpoint is captured until it ends.
+	// No checkpoint is captured until the entry's step ends.
 	s, err := m.enterStep(ctx, &resuming)
 	if err != nil {
 		return err
@@ -214,9 +212,9 @@ func (c command) awaitsEarlierSteps() bool {
 	}
 }
 
-// applyCommand applies a command: a log entry that the primary has created itself. The step s
-// tracks the execution of that entry. If c is the result of a side effect, t is the turn that waits
-// for it, and otherwise nil. A command that fires a timer is not applied here; see NewTimerTurn.
+// applyCommand applies the command c in the step s. If c is the result of a side effect, t is the
+// turn that waits for it, and otherwise nil. A command that fires a timer is not applied here; see
+// NewTimerTurn.
 //
 // Every replica calls applyCommand in log order, the primary while it appends the entry, so it must
 // not block. It returns any work that may block as finish, which the caller must then call.

@@ -235,8 +235,8 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 }
 
 // park suspends a turn whose handler waits for a side effect, and returns the next logged result,
-// or an error if none will come. The turn keeps its keys. But its step, the work for the current
-// entry, ends here, so that the entry counts as executed while the handler waits.
+// or an error if none will come. The turn keeps its keys. But its step ends here, so that the entry
+// counts as executed while the handler waits.
 func (t *Turn) park(ctx context.Context) wakeup {
 	m := t.m
 	fx := t.effects

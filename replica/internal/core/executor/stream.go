@@ -199,12 +199,12 @@ func (st *Stream) markDirty() {
 	}
 }
 
-// handleInput applies a logged client message (an input) to an open stream, on every replica. It
-// queues the message and wakes the handler. A protocol violation aborts the call.
+// handleInput applies a logged input to an open stream, on every replica. It queues the message and
+// wakes the handler. A protocol violation aborts the call.
 func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []byte) {
-	// Every input also acknowledges messages of the handler (outputs), which frees space in the
-	// flow control window. Once the handler has returned, nothing else may change, because the turn
-	// may no longer lock the stream's key.
+	// Every input also acknowledges outputs, which frees space in the flow control window. Once the
+	// handler has returned, nothing else may change, because the turn may no longer lock the
+	// stream's key.
 	wasOverfull := st.out.isOverfull()
 	inSequence, freed := st.out.recordInput(in, o.OrderNum)
 	if !st.isRunning() {

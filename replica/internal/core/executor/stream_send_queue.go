@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
 )
 
-// Progress reports how far a stream has processed the client's messages (inputs).
+// Progress reports how far a stream has processed its inputs.
 type Progress struct {
 	Inputs   uint64              // number of inputs ordered
 	InputsAt orderstate.OrderNum // order number of the last input

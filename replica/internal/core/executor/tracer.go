@@ -204,7 +204,7 @@ func describeTurn(s *replay.Step, t *Turn) {
 }
 
 // decodeMessages adds the decoded request and result of t to s, which describes one replayed log
-// entry to a test. The handler has returned, or is parked: it waits for a side effect.
+// entry to a test. The handler has returned, or is parked.
 func (tr *Tracer) decodeMessages(s *replay.Step, t *Turn) {
 	if t.stream != nil { // the entry belongs to a running stream
 		decodeInput(s, t.stream, t.input)

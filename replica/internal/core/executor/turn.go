@@ -542,8 +542,7 @@ func (t *Turn) runControl() {
 }
 
 // finish runs at the end of every turn. It stores the reply for retries, and ends the turn's last
-// step. A step is the work for one log entry: the turn's own, or a later one with the result of a
-// side effect.
+// step.
 func (t *Turn) finish() {
 	m := t.m
 	t.leaveTasks() // a crash is no longer attributed to this handler
@@ -579,8 +578,8 @@ func (t *Turn) finish() {
 	m.steps.finish(t, t.summarize(false))
 	m.leaveStep(&t.step)
 
-	// A barrier is an entry at which all open streams can be saved. Run the callbacks that wait to
-	// take a checkpoint there, and hold app.steps so that no other entry executes meanwhile.
+	// Run the callbacks that wait to take a checkpoint at a barrier, and hold app.steps so that no
+	// other entry executes meanwhile.
 	if t.entry.Kind == orderstate.Barrier && m.app.steps.acquire(context.Background()) == nil {
 		defer m.app.steps.free()
 		m.streams.notifyBarrier()

@@ -110,8 +110,8 @@ func (d *dispatcher) flush() {
 }
 
 // dispatch starts to replay a log entry, as on a backup. It returns the entry's turn with its keys
-// locked, for the caller to run. A command, which is an entry that the primary has created itself,
-// usually has no turn; dispatch then applies it and returns nil.
+// locked, for the caller to run. A command usually has no turn; dispatch then applies it and
+// returns nil.
 //
 // dispatch calls beforeWait if it may have to wait for user code. The caller reports its progress
 // there, so that a slow handler does not delay the report of earlier entries.

@@ -258,9 +258,8 @@ func (st *Stream) admitWrites() {
 	f := t.flags()
 	tx := st.turn.Tx
 
-	// The turn's entry has an allowance: the bytes that it may add to the state. A stream cannot
-	// wait for more, so all commits of the turn (growth.streamed) must fit. Try a cheap upper bound
-	// first.
+	// A stream cannot wait for more than the allowance of the turn's entry, so all commits of the
+	// turn (growth.streamed) must fit. Try a cheap upper bound first.
 	bound := tx.MaxGrowth(t.growth.indexes)
 	if bound == 0 || t.growth.streamed+bound <= f.Allowance()/format.UnmeasuredDivisor {
 		t.growth.streamed += bound // far from the limit, the exact growth is not worth measuring

@@ -13,8 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
-// step is the work that one log entry causes: a handler runs from its request, or from the result
-// of a side effect, until it parks or returns.
+// A step begins with a request, or with the result of a side effect.
 type step struct {
 	orderNum orderstate.OrderNum
 	slot     int  // in App.steps
@@ -45,8 +44,8 @@ type stepSummary struct {
 	method   *string
 }
 
-// summarize is called at the end of a step, which is the part of a handler that runs for one log
-// entry. parked is set if the handler now waits for a side effect, rather than having returned.
+// summarize is called at the end of a step. parked is set if the handler now waits for a side
+// effect, rather than having returned.
 //
 // It returns the hashes of the step's output. A replica that replays the entry also passes the
 // checksum to Verify, which compares it with the primary's and quarantines on a mismatch. That
@@ -89,8 +88,8 @@ func (t *Turn) summarize(parked bool) stepSummary {
 	return s
 }
 
-// observeStepTime records how long a handler has run for one log entry (a step). It updates the
-// statistics, and the predictions by which later turns of the method are scheduled.
+// observeStepTime records how long a handler has run in one step. It updates the statistics, and
+// the predictions by which later turns of the method are scheduled.
 func (t *Turn) observeStepTime(method string, took time.Duration) {
 	t.m.turnTime.Add(int64(took))
 	t.recordStep(method, took)
@@ -173,9 +172,9 @@ func (st *stepTable) finish(t *Turn, s stepSummary) {
 	st.endStep(s)
 }
 
-// endStep records that a step, the work for one log entry, has ended. Steps end in any order, but
-// st.executed advances only without gaps: if 5 and 7 have ended, it stays at 5 until 6 ends too.
-// st.begun lists the steps above it. The caller must hold st.mu.
+// endStep records that a step has ended. Steps end in any order, but st.executed advances only
+// without gaps: if 5 and 7 have ended, it stays at 5 until 6 ends too. st.begun lists the steps
+// above it. The caller must hold st.mu.
 func (st *stepTable) endStep(s stepSummary) {
 	st.changed.Broadcast()
 
@@ -222,8 +221,8 @@ func (st *stepTable) park(t *Turn, s stepSummary) {
 }
 
 // claim is called before the result of a side effect is applied. It waits until the turn that entry
-// k has started is parked, that is, ready for a result, and returns it. It also reserves the turn,
-// because several of its effects may finish at once, and it takes one result at a time.
+// k has started is parked, and returns it. It also reserves the turn, because several of its
+// effects may finish at once, and it takes one result at a time.
 func (st *stepTable) claim(k orderstate.OrderNum) *Turn {
 	st.mu.Lock()
 	defer st.mu.Unlock()

@@ -19,8 +19,8 @@ func (t *Turn) LockRequest(ctx, epoch context.Context, a Arrival) error {
 		return t.lockRequest(ctx, epoch)
 	}
 
-	// A claim is a woken call's position in the line. An earlier call may be woken while this one
-	// waits for its keys, so check again with the keys held, and free them if that call goes first.
+	// An earlier call may be woken while this one waits for its keys, so check the claim again with
+	// the keys held, and free them if that call goes first.
 	call := waiters.Call{Method: t.method.Name, Keys: t.keys, Rank: a.Rank}
 	t.claim = t.m.Waiters.Return(call)
 	for {

@@ -296,9 +296,8 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 // nextRequest builds the next message to the primary. It is a heartbeat, an acknowledgement, and
 // the report from which the primary decides on evictions, admissions and handovers.
 func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
-	// The prefix is the part of a long recovered log that is executed straight from disk. Report it
-	// like a checkpoint that is being restored: its entries count as executed, and this backup
-	// counts as paused until they are.
+	// Report the prefix like a checkpoint that is being restored: its entries count as executed,
+	// and this backup counts as paused until they are.
 	//
 	// A backup is otherwise paused during Snapshot or Restore. WantsPause asks for permission to
 	// run those, or keeps it, because the primary lets only one replica pause at a time.
@@ -322,8 +321,8 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		req.ReceivedBytes = u.spooled.receivedBytes
 	}
 
-	// Return the newest clock reading (stamp) that the primary has sent, which renews the primary
-	// lease. The primary subtracts the stamp's time here to compute the round-trip time.
+	// Return the newest stamp that the primary has sent, which renews the primary lease. The
+	// primary subtracts the stamp's time here to compute the round-trip time.
 	now := bk.m.Clock()
 	req.Receiving = u.isReceiving()
 	req.Echo = int64(u.stamp)
@@ -369,6 +368,62 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	bk.m.mu.Lock()
 	defer bk.m.mu.Unlock()
 
+	bk.receiveHeartbeat(u, resp)
+
+	var ch changes
+	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made
+
+	// The epochs differ if this backup already follows a newer primary, and must ignore the sender.
+	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == bk.state.Epoch() {
+		if ch.Changes, err = bk.startEpoch(u, s); err != nil {
+			return err
+		}
+		ch.runnable = true
+		ch.state = true
+	}
+
+	// Log the requests before their entries, which would otherwise trigger a fetch.
+	logged, err := bk.logRequests(u, resp.GetMessages())
+	ch.Changes = ch.Merge(logged)
+	if err != nil {
+		return err
+	}
+
+	received, err := bk.receive(runs)
+	if err != nil {
+		return err
+	}
+	ch.Changes = ch.Merge(received)
+	ch.Changes = ch.Merge(bk.state.LearnStable(bk.state.Epoch(), orderstate.OrderNum(resp.GetStable())))
+	bk.m.learnSynced(orderstate.OrderNum(resp.GetSynced()))
+
+	// Checksums can be ahead of the log. The limit bounds their memory.
+	bk.m.storeChecksums(resp.GetChecksums(), bk.state.Last()+maxLog)
+
+	// A passive backup (standby) starts to execute when the primary chooses it for a handover. A
+	// passive joiner may be executing to make room in its log, and update must not stop that.
+	if !bk.catchingUp && bk.m.standby.update(u, resp) {
+		ch.runnable = true
+	}
+
+	if err := bk.updateSessions(resp); err != nil {
+		return err
+	}
+	bk.receiveAckRequest(u, resp)
+
+	if resp.GetInSync() && !bk.inSync {
+		bk.inSync = true
+		bk.m.Log.Info("joined the in-sync set", "epoch", bk.state.Epoch(), "at", bk.state.Last())
+		ch.state = true
+	}
+
+	ch.compactable = true
+	bk.maybeFinishRecovery()
+	return bk.receiveDigests(u, resp)
+}
+
+// receiveHeartbeat records that the primary is alive, and what resp says about it.
+func (bk *backup) receiveHeartbeat(u *Upstream, resp *pb.ReplicateResponse) {
 	u.recordRecv()
 	u.epoch = cmp.Or(resp.GetEpochStart().GetEpoch(), u.epoch)
 
@@ -389,49 +444,46 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	if !bk.m.shouldReplacePrimary() {
 		bk.m.suspicion = nil
 	}
+}
 
-	var ch changes
-	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made
-
-	// The epoch start is the first order number that this primary assigns. The backup drops its
-	// older entries from there on, and may then execute and acknowledge again. The epochs differ if
-	// this backup already follows a newer primary, and must ignore the sender.
-	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == bk.state.Epoch() {
-		started, err := bk.state.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
-			wire.StartsFromProto(s.GetEarlier()))
-		if errors.As(err, new(*orderstate.DivergedError)) {
-			// This backup's history conflicts with the new epoch. End the incarnation before the
-			// journal records the epoch start, which would make the dropped entries unrecoverable.
-			bk.m.end(err)
-		}
-		if err != nil {
-			return err
-		}
-
-		ch.Changes = started
-		bk.start = s
-		bk.m.announcedLoss = max(bk.m.announcedLoss, s.GetLostUpTo())
-		bk.replaysEarly = false
-		bk.m.dropSuperseded(bk.history())
-		bk.m.setLevel(understudy.Level(s.GetLevel())) // adopt the primary's level without waiting for etcd
-		bk.m.adoptProtocol(s.GetProtocol())
-		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
-
-		// Every session begins an epoch detached, so report the connected ones again. Acknowledge
-		// the epoch at once, because the primary does not serve until then.
-		bk.attachAll()
-		u.scheduleAck()
-		ch.runnable = true
-		ch.state = true
+// startEpoch applies s, the start of the epoch that this backup has acknowledged. The backup drops
+// its superseded entries, and may then execute and acknowledge again.
+func (bk *backup) startEpoch(u *Upstream, s *pb.EpochStart) (orderstate.Changes, error) {
+	started, err := bk.state.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
+		wire.StartsFromProto(s.GetEarlier()))
+	if errors.As(err, new(*orderstate.DivergedError)) {
+		// This backup's history conflicts with the new epoch. End the incarnation before the
+		// journal records the epoch start, which would make the dropped entries unrecoverable.
+		bk.m.end(err)
+	}
+	if err != nil {
+		return orderstate.Changes{}, err
 	}
 
-	// Log the requests before their entries, which would otherwise trigger a fetch.
-	for _, m := range resp.GetMessages() {
+	bk.start = s
+	bk.m.announcedLoss = max(bk.m.announcedLoss, s.GetLostUpTo())
+	bk.replaysEarly = false
+	bk.m.dropSuperseded(bk.history())
+	bk.m.setLevel(understudy.Level(s.GetLevel())) // adopt the primary's level without waiting for etcd
+	bk.m.adoptProtocol(s.GetProtocol())
+	bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
+
+	// Every session begins an epoch detached, so report the connected ones again. Acknowledge the
+	// epoch at once, because the primary does not serve until then.
+	bk.attachAll()
+	u.scheduleAck()
+	return started, nil
+}
+
+// logRequests logs the requests that the primary has sent on u. After an error, ch has the changes
+// made until then.
+func (bk *backup) logRequests(u *Upstream, chunks []*pb.LoggedMessage) (ch orderstate.Changes, err error) {
+	for _, m := range chunks {
 		logged, err := bk.logMessage(&u.incoming, m)
 		if err != nil {
-			return err
+			return ch, err
 		}
-		ch.Changes = ch.Merge(logged)
+		ch = ch.Merge(logged)
 
 		// The primary relays this client's requests, so the client's silent stream is not stalled.
 		if cs := bk.m.clients.bySession[orderstate.Session(m.GetSession())]; cs != nil && bk.isAttachable(cs) {
@@ -439,31 +491,23 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 			cs.lastRelayAt = bk.m.Clock()
 		}
 	}
+	return ch, nil
+}
 
-	received, err := bk.receive(runs)
-	if err != nil {
-		return err
-	}
-	ch.Changes = ch.Merge(received)
-	ch.Changes = ch.Merge(bk.state.LearnStable(bk.state.Epoch(), orderstate.OrderNum(resp.GetStable())))
-	bk.m.learnSynced(orderstate.OrderNum(resp.GetSynced()))
-
-	// Checksums can be ahead of the log. The limit bounds their memory.
-	bk.m.storeChecksums(resp.GetChecksums(), bk.state.Last()+maxLog)
-
-	// A passive backup (standby) starts to execute when the primary chooses it for a handover. A
-	// passive joiner may be executing to make room in its log, and update must not stop that.
-	if !bk.catchingUp && bk.m.standby.update(u, resp) {
-		ch.runnable = true
-	}
-
+// updateSessions records which sessions the primary has detached from this backup, and which
+// streaming calls their clients still have open.
+func (bk *backup) updateSessions(resp *pb.ReplicateResponse) error {
 	bk.confirmDetached(resp.GetDetached())
 	for _, t := range resp.GetOpenStreams() {
 		if err := bk.m.clients.setOpenStreams(orderstate.Session(t.GetSession()), t); err != nil {
 			return err
 		}
 	}
+	return nil
+}
 
+// receiveAckRequest records which acknowledgements the primary waits for.
+func (bk *backup) receiveAckRequest(u *Upstream, resp *pb.ReplicateResponse) {
 	// CollectAfter means that a busy primary collects the acknowledgements of the later entries, so
 	// this backup need not send them to the clients.
 	if after := resp.CollectAfter; after != nil {
@@ -475,16 +519,6 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	if u.handleAckRequest(orderstate.OrderNum(resp.GetAcknowledge())) {
 		bk.m.flushJournal()
 	}
-
-	if resp.GetInSync() && !bk.inSync {
-		bk.inSync = true
-		bk.m.Log.Info("joined the in-sync set", "epoch", bk.state.Epoch(), "at", bk.state.Last())
-		ch.state = true
-	}
-
-	ch.compactable = true
-	bk.maybeFinishRecovery()
-	return bk.receiveDigests(u, resp)
 }
 
 // maybeFinishRecovery ends recovery once the backup has all entries that precede the current epoch.

@@ -145,15 +145,15 @@ func (u *Upstream) CheckTimeout() (timedOut bool, next time.Duration) {
 	}
 
 	left := limit - u.silence()
-	next = u.m.UntilTick()
+	next = u.m.UntilNextPeriod()
 
-	// The next check is normally at the next tick of the process's periodic timer. To save wakeups,
-	// skip the ticks before the timeout, unless the backup may have to act earlier: a joiner's
-	// longer limit ends when the primary changes, and a primary that is cut off from etcd may have
-	// to be replaced although its heartbeats arrive.
-	maySkipTicks := limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff()
-	if maySkipTicks && left > next {
-		next += (left - next).Truncate(u.m.tickInterval()) // the last tick before the timeout
+	// The next check is normally at the start of the next period. To save wakeups, skip the periods
+	// before the timeout, unless the backup may have to act earlier: a joiner's longer limit ends
+	// when the primary changes, and a primary that is cut off from etcd may have to be replaced
+	// although its heartbeats arrive.
+	maySkipPeriods := limit == u.m.Timeouts().Failure() && !u.m.contact.IsPrimaryCutOff()
+	if maySkipPeriods && left > next {
+		next += (left - next).Truncate(u.m.period()) // the last period that begins before the timeout
 	}
 	return left < 0, min(left+timerSlack, next)
 }
@@ -229,10 +229,10 @@ func (u *Upstream) Next() *pb.ReplicateRequest {
 	return nil
 }
 
-// Tick closes stalled client streams, reattaches sessions whose suspension for late requests has
-// ended, and aborts a resync if the log is half full. Call it once per heartbeat. It reports
-// whether a heartbeat is due, because the primary's own have not triggered one.
-func (u *Upstream) Tick() (heartbeatDue bool) {
+// RunPeriodicChecks closes stalled client streams, reattaches sessions whose suspension for late
+// requests has ended, and aborts a resync if the log is half full. Call it once per heartbeat. It
+// reports whether a heartbeat is due, because the primary's own have not triggered one.
+func (u *Upstream) RunPeriodicChecks() (heartbeatDue bool) {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
 	if bk := u.m.backup(); bk != nil {

@@ -69,7 +69,7 @@ func (bk *backup) countClients() int {
 }
 
 // hasOnlyCallingGroups reports whether every session that countClients considers is a calling
-// group's. A calling group is a client that is itself a replicated group.
+// group's.
 func (bk *backup) hasOnlyCallingGroups() bool {
 	for _, s := range bk.history().Sessions() {
 		if !bk.state.Detached(s) && !bk.m.clients.isCallingGroup(s) {

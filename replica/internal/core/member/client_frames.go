@@ -8,11 +8,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
-// fitsFrame reports whether a backup has room for size more bytes of this session's frames: the
-// copies of requests that the client has sent, and whose order has not arrived. The session already
-// holds own bytes of them.
+// fitsFrame reports whether a backup has room for size more bytes of this session's frames whose
+// order has not arrived. The session already holds own bytes of them.
 //
-// If they fit, it may charge them to the session's user: its principal, or else its host.
+// If they fit, it may charge them to the session's user.
 func (cs *SessionStream) fitsFrame(own, size int) bool {
 	m := cs.m
 
@@ -62,10 +61,10 @@ func (cl *clients) chargeFrames(s orderstate.Session, info *sessionInfo, bytes i
 	return a
 }
 
-// accountPartial is called after each message of a client. A large copy of a request (a frame)
-// arrives in chunks, which frames buffers until the last one. accountPartial charges those bytes to
-// the session, or drops the frame if they exceed its quota; a backup can fetch the request later.
-// cs.partial is the number of bytes charged so far.
+// accountPartial is called after each message of a client. A large frame arrives in chunks, which
+// frames buffers until the last one. accountPartial charges those bytes to the session, or drops
+// the frame if they exceed its quota; a backup can fetch the request later. cs.partial is the
+// number of bytes charged so far.
 func (cs *SessionStream) accountPartial(frames *wire.Assembler) {
 	m := cs.m
 	held := frames.Buffered()

@@ -65,9 +65,8 @@ var errPending = errors.New("replica: the reply cannot be sent yet to the client
 // when the queue is sent.
 //
 // A read may be stale if its session is detached at a backup. That backup would take over without
-// waiting for this client, and could accept writes that the read misses. A read round rules that
-// out: the primary sends the backups a number (o.round, or 0 if none), and each returns it only if
-// it has not taken over.
+// waiting for this client, and could accept writes that the read misses. A read round (o.round, or
+// 0 if none) rules that out.
 func (o pendingOutput) checkSend(kind outputKind) error {
 	isRead := o.needsStable // for a unary reply
 
@@ -97,8 +96,8 @@ func (o pendingOutput) checkSend(kind outputKind) error {
 		// read a value that the successor has overwritten. If not, the lease will be renewed.
 		return errPending
 	case streams && !o.m.clients.hasFreshTick(o.session, now):
-		// A stream output states the remaining lease relative to the client's last heartbeat
-		// (tick), so it needs a recent one.
+		// A stream output states the remaining lease relative to the client's last tick, so it
+		// needs a recent one.
 		return errPending
 	case kind == readOnlyOutput && !o.serving:
 		// A handover may already have committed, and its successor does not wait for the lease.

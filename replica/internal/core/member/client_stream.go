@@ -84,9 +84,9 @@ func (cm *common) decodeClientBatch(
 	return b, nil
 }
 
-// Receive processes one message of a client's session stream. It logs the copies of requests
-// (frames), and applies the order entries that the client reflects (FIG. 10). Only the stream's
-// receiving goroutine may call it.
+// Receive processes one message of a client's session stream. It logs the frames, and applies the
+// order entries that the client reflects (FIG. 10). Only the stream's receiving goroutine may call
+// it.
 func (cs *SessionStream) Receive(req *pb.AttachRequest) error {
 	m := cs.m
 	assembler := &cs.assembler
@@ -198,8 +198,8 @@ func (cs *SessionStream) handleControl(req *pb.AttachRequest) {
 	// If this backup suspects the primary, the client may confirm that it cannot reach it either.
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
 
-	// Stream outputs are sent only while the client's last heartbeat (tick) is recent. record
-	// returns true if the previous one was too old, so outputs may be waiting.
+	// Stream outputs are sent only while the client's last tick is recent. record returns true if
+	// the previous one was too old, so outputs may be waiting.
 	if cs.ticks.record(req.GetTick(), cs.m.Clock()) && cs.hasStreamRPCs() {
 		cs.m.notify(changes{state: true})
 	}
@@ -405,7 +405,7 @@ func (m *State) BeginPeriodicUpdates() (sessions int) {
 		pr.updateMode(m.Clock())
 	}
 
-	if mustReclaim := m.Executor.Ledger.Tick(); mustReclaim || cl.hasFrameCharges {
+	if mustReclaim := m.Executor.Ledger.BeginPeriod(); mustReclaim || cl.hasFrameCharges {
 		m.reclaim()
 	}
 	m.reportNegativeAccount()
@@ -455,9 +455,9 @@ func (m *State) SendPeriodicUpdates(part, parts orderstate.Session) {
 }
 
 // sendPeriodicUpdate does the work for a session stream that is not urgent enough for a message of
-// its own after each call. It acknowledges the requests (frames) received since the last update.
-// The primary also sends the last stable order number, because the client keeps each request for a
-// retry until it learns that the entry is stable.
+// its own after each call. It acknowledges the frames received since the last update. The primary
+// also sends the last stable order number, because the client keeps each request for a retry until
+// it learns that the entry is stable.
 func (cs *SessionStream) sendPeriodicUpdate() {
 	cs.applyCompleted()
 	cs.checkReader()

@@ -2,15 +2,15 @@ package member
 
 import "time"
 
-// Tick must be called at least once per heartbeat interval; a longer gap counts as a pause of this
-// process. It also renews the lease of a primary that has no backups to do so, and samples a
-// primary's ability to write.
-func (m *State) Tick() {
+// BeginPeriod must be called at least once per heartbeat interval; a longer gap counts as a pause
+// of this process. It also renews the lease of a primary that has no backups to do so, and samples
+// a primary's ability to write.
+func (m *State) BeginPeriod() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
 	m.runTimeAt(now)
-	m.run.lastTick = now
+	m.run.periodBegan = now
 	m.updateCredit()
 	if pr := m.primary(); pr != nil {
 		pr.renewFromEchoes(now)
@@ -19,19 +19,20 @@ func (m *State) Tick() {
 	}
 }
 
-// UntilTick returns the time until the next tick, at which the periodic tasks of the process run.
-func (cm *common) UntilTick() time.Duration { return cm.Clock.UntilTick(cm.tickInterval()) }
+// UntilNextPeriod returns the time until the next period begins, when the periodic tasks of the
+// process run.
+func (cm *common) UntilNextPeriod() time.Duration { return cm.Clock.UntilNextPeriod(cm.period()) }
 
-func (cm *common) tickInterval() time.Duration { return min(cm.Timeouts().Heartbeat(), PollInterval) }
+func (cm *common) period() time.Duration { return min(cm.Timeouts().Heartbeat(), PollInterval) }
 
 // runClock derives the run time from Config.Clock. The run time stops while this process is paused.
 // Failure detectors use it, because the messages of peers and clients may be waiting after a pause.
 // Leases, and a successor's wait for the old one, use Config.Clock, because they must count pauses.
 type runClock struct {
-	lastTick time.Duration // 0 until Tick is first called
-	lastRead time.Duration
-	paused   time.Duration // total duration of the detected pauses
-	resumed  time.Duration // the run time of the last pause that exceeded the failure timeout; 0 if none
+	periodBegan time.Duration // 0 until BeginPeriod is first called
+	lastRead    time.Duration
+	paused      time.Duration // total duration of the detected pauses
+	resumed     time.Duration // the run time of the last pause that exceeded the failure timeout; 0 if none
 }
 
 // runTime returns the current run time. The caller must hold mu.
@@ -42,9 +43,9 @@ func (cm *common) runTimeAt(now time.Duration) time.Duration {
 	c := &cm.run
 	heartbeat := cm.Timeouts().Heartbeat()
 
-	// A tick that is more than a heartbeat overdue shows that the process was paused.
-	if late := now - c.lastTick - heartbeat; c.lastTick != 0 && late > heartbeat {
-		c.lastTick = now
+	// A period that is more than a heartbeat overdue shows that the process was paused.
+	if late := now - c.periodBegan - heartbeat; c.periodBegan != 0 && late > heartbeat {
+		c.periodBegan = now
 		c.paused += min(late, now-c.lastRead) // the run time never decreases
 		if late > cm.Timeouts().Failure() {
 			c.resumed = now - c.paused

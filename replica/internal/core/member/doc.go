@@ -30,7 +30,7 @@
 //   - A command is an entry whose message only the primary has, such as a side effect's result.
 //   - A forwarding session carries the calls of stock clients from their entry replica. A calling
 //     group is a client that is itself a replicated group.
-//   - A client's tick is its numbered heartbeat. The primary's heartbeats have a stamp, its clock
+//   - A tick is a client's numbered heartbeat. The primary's heartbeats have a stamp, its clock
 //     reading, which a backup echoes to renew the lease.
 //   - A read round is a number that the backups return, to show that none had taken over when a
 //     read arrived.

@@ -15,7 +15,7 @@ const (
 	// completedInterval limits how often a client's reports of finished calls free small replies.
 	completedInterval   = 20 * time.Millisecond
 	streamDrainTimeout  = 10 * time.Second // non-resumable streams that block a join this long are aborted
-	maxTickAge          = 8 * time.Second  // stream outputs need a client heartbeat newer than this
+	maxTickAge          = 8 * time.Second  // stream outputs need a tick newer than this
 	sessionPollInterval = time.Second      // how often a stream rechecks for its session
 	checkpointInterval  = 10 * time.Second // maximum age of a passive backup's checkpoint
 	checkpointReplay    = time.Second      // maximum estimated replay time of a passive backup

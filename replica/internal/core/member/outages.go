@@ -74,7 +74,7 @@ func (bs *BackupStream) sendOutages(resp *pb.ReplicateResponse) {
 	if !hasChanged {
 		resp.Outages.History = nil
 	}
-	bs.outages = sentOutages{nextAt: bs.stamp + m.tickInterval()/2, history: m.outages.History()}
+	bs.outages = sentOutages{nextAt: bs.stamp + m.period()/2, history: m.outages.History()}
 }
 
 // receiveOutages is the backup's side of sendOutages. It acquires mu.

@@ -112,8 +112,7 @@ func (bs *BackupStream) receiveEcho(req *pb.ReplicateRequest, now time.Duration)
 }
 
 // receiveStamp is the backup's side of sendStamp. It echoes about one stamp per heartbeat at once,
-// so that the primary receives the echoes while it is still awake from sending. A stamp is a
-// reading of the primary's clock; its echo renews the primary lease.
+// so that the primary receives the echoes while it is still awake from sending.
 func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
 	u.stamp = time.Duration(resp.GetStamp())
 	u.stampedAt = u.m.Clock()
@@ -129,7 +128,7 @@ func (u *Upstream) receiveStamp(resp *pb.ReplicateResponse) {
 
 // steadyFor returns how long the group stays steady (see package lease) if no further echo arrives.
 // The result is not positive if it is not steady now. Code that ends the steady state should signal
-// changes.state; otherwise it takes effect at the next tick.
+// changes.state; otherwise it takes effect in the next period.
 func (pr *Primary) steadyFor(now time.Duration) time.Duration {
 	m := pr.m
 	if !pr.serving || m.view.Primary != m.Self {
@@ -152,7 +151,7 @@ func (pr *Primary) IsSteady() bool {
 }
 
 // SleepIfSteady returns false at once if the group is not steady. Otherwise it returns true after
-// the next tick, or as soon as the group may have stopped being steady.
+// the next period, or as soon as the group may have stopped being steady.
 func (pr *Primary) SleepIfSteady() bool {
 	pr.m.mu.Lock()
 	left := pr.steadyFor(pr.m.Clock())
@@ -161,7 +160,7 @@ func (pr *Primary) SleepIfSteady() bool {
 	if left <= 0 || pr.Ctx.Err() != nil {
 		return false
 	}
-	timer := time.NewTimer(min(left, pr.m.UntilTick()))
+	timer := time.NewTimer(min(left, pr.m.UntilNextPeriod()))
 	defer timer.Stop()
 	select {
 	case <-timer.C:

@@ -112,14 +112,14 @@ func TestSuccessorUsesGroupTimeout(t *testing.T) {
 func TestPauseCountsAgainstLeaseButNotPeers(t *testing.T) {
 	g, pr := newExpiredGroup(t)
 	g.run("send b, ack b, send c, ack c")
-	pr.m.Tick()
+	pr.m.BeginPeriod()
 	g.now += 2 * time.Second
 	if failed := pr.Backups.CheckMembers(); len(failed) > 0 || pr.HasLease() {
 		t.Errorf("after a pause: failed members %v, lease %v; want neither", failed, pr.HasLease())
 	}
 	for range 5 {
 		g.now += defaults.Heartbeat()
-		pr.m.Tick()
+		pr.m.BeginPeriod()
 	}
 	if failed := pr.Backups.CheckMembers(); len(failed) != 2 {
 		t.Errorf("failed members %v, want both silent backups", failed)

@@ -122,9 +122,7 @@ func (u *Upstream) receiveRound(resp *pb.ReplicateResponse) {
 	}
 }
 
-// acknowledgeRound processes the read round in a message that acknowledges the primary's epoch. A
-// read round is a number that the backups return, to show that none had taken over when a read
-// arrived.
+// acknowledgeRound processes the read round in a message that acknowledges the primary's epoch.
 func (bs *BackupStream) acknowledgeRound(req *pb.ReplicateRequest) {
 	pr := bs.Primary
 	bs.returnedRound = orderstate.ReadRound(req.GetReadRound())

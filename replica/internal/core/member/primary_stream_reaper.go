@@ -50,9 +50,9 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// A client with streams sends heartbeats (ticks), whose age is measured in elapsed time. The
-	// timeouts below use the run time, which excludes pauses of this process, so that a pause does
-	// not make healthy clients look silent.
+	// A client with streams sends ticks, whose age is measured in elapsed time. The timeouts below
+	// use the run time, which excludes pauses of this process, so that a pause does not make
+	// healthy clients look silent.
 	elapsed := m.Clock()
 	now := m.runTimeAt(elapsed)
 	if !r.pr.serving || now-r.lastCheck < PollInterval { // limit the scans of thousands of sessions
@@ -169,7 +169,7 @@ func (d StreamAborts) IsEmpty() bool { return len(d.Calls)+len(d.Evicted) == 0 &
 // clients are gone, and due.Evicted, whose callers hold too much memory.
 //
 // due.Join means that a joiner needs a snapshot, which cannot hold streams that are not resumable.
-// Abort then ends all of those too, and orders a barrier: an entry at which none is open.
+// Abort then ends all of those too, and orders a barrier.
 func (r *StreamReaper) Abort(due StreamAborts, spawn func(func())) {
 	pr := r.pr
 
@@ -282,8 +282,8 @@ func (r *StreamReaper) runAbort(t *executor.Turn, id orderstate.MessageID, cause
 	})
 }
 
-// ticks tracks the numbered heartbeats that a client sends while it has streaming calls. The lease
-// in a stream output is relative to the newest tick.
+// ticks records the newest tick of a client that has streaming calls. The lease in a stream output
+// is relative to it.
 type ticks struct {
 	newest uint64
 	at     time.Duration // when the newest heartbeat arrived

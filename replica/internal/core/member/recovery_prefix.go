@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// A Prefix is the first part of a recovered log that is too long to hold in memory. Its entries are
+// A Prefix exists only for a recovered log that is too long to hold in memory. Its entries are
 // stable, so the protocol treats them like a part of the checkpoint. The replica reads them from
 // the journal a second time while it executes them.
 type Prefix struct {
@@ -32,8 +32,7 @@ type Prefix struct {
 const prefixBatchBytes = 256 << 10
 
 // trimLog moves stable entries from the log in memory to the prefix. It keeps the newer half,
-// because a takeover may have to supply a peer whose journal ends slightly earlier. The prefix is
-// the part of the log that stays on disk, and is read again for execution.
+// because a takeover may have to supply a peer whose journal ends slightly earlier.
 func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 	h := rec.backup.History()
 	upTo := min(stable, h.CompactedTo()+(h.Last()-h.CompactedTo())/2)
@@ -50,9 +49,9 @@ func (rec *Recovery) trimLog(stable orderstate.OrderNum) {
 	rec.Prefix.size += before - h.Logged()
 }
 
-// Feed reads the prefix from the journal, and passes its entries to the executor in batches. The
-// prefix is the first part of a recovered log that was too long to keep in memory: the entries
-// after p.after, up to p.last. records must be those from which the log was recovered.
+// Feed reads the prefix from the journal, and passes its entries to the executor in batches. Those
+// are the entries after p.after, up to p.last. records must be those from which the log was
+// recovered.
 //
 // Feed returns nil after the last entry, or as soon as the prefix is no longer needed, because the
 // incarnation has ended or a newer checkpoint has replaced (dropped) it.

@@ -51,7 +51,7 @@ func (m *sessionTest) fill(host string) (all []*SessionStream) {
 	}
 }
 
-func (m *sessionTest) tick() {
+func (m *sessionTest) runPeriod() {
 	time.Sleep(200 * time.Millisecond)
 	m.BeginPeriodicUpdates()
 	m.SendPeriodicUpdates(0, 1)
@@ -72,7 +72,7 @@ func TestSessionsOfTheLargestHostAreExpired(t *testing.T) {
 		before := len(m.fill("ada"))
 		for range 10 {
 			m.fill("ada")
-			m.tick()
+			m.runPeriod()
 		}
 		known := func(cs *SessionStream) bool { return m.role.history().Known(cs.session) }
 		if !known(largest[0]) || known(largest[len(largest)-1]) || !known(second[len(second)-1]) {
@@ -96,7 +96,7 @@ func TestReconnectingGainsNothing(t *testing.T) {
 			t.Errorf("opened %d more sessions after disconnecting, want 0", n)
 		}
 		for range 6 {
-			m.tick()
+			m.runPeriod()
 		}
 		if len(m.fill("noisy")) == 0 || !m.role.history().Known(ada.session) {
 			t.Error("want only the sessions of the large host to expire early")
@@ -156,7 +156,7 @@ func TestSharedSessionIsNotExpiredWithOnePrincipal(t *testing.T) {
 		m.mu.Unlock()
 		noisy.Streams.Add(memory)
 		for range 10 {
-			m.tick()
+			m.runPeriod()
 		}
 		if !m.role.history().Known(gateway.session) {
 			t.Error("the session was expired")
@@ -189,7 +189,7 @@ func TestSendThatOutlastsItsRPCAbortsNoOtherStream(t *testing.T) {
 			t.Fatal("the stream that exceeds the limit was not aborted")
 		}
 		newer.Close()
-		m.tick()
+		m.runPeriod()
 		if older.Ctx.Err() != nil {
 			t.Errorf("the older stream was aborted: %v", context.Cause(older.Ctx))
 		}

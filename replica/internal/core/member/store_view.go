@@ -14,9 +14,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/lifecycle"
 )
 
-// ObserveView is called with each view of the store: a copy of the group's record and the
-// registrations, from a read or from the watch. view.StoreError is set if the store's data is
-// stale, for example after a restore from a backup. ObserveView then records only that error.
+// ObserveView is called with each view of the store, from a read or from the watch. view.StoreError
+// is set if the store's data is stale, for example after a restore from a backup. ObserveView then
+// records only that error.
 func (m *State) ObserveView(view election.State) {
 	m.mu.Lock()
 	before := m.storeErr

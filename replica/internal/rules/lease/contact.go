@@ -37,8 +37,8 @@ type Read struct {
 }
 
 // RecordRead records the result of a read. Reads may overlap. It also measures for how long this
-// replica's reads have succeeded while the primary was stranded, that is, had neither the store nor
-// a lease. A failure restarts that measurement.
+// replica's reads have succeeded while the primary was stranded. A failure restarts that
+// measurement.
 func (c *Contact) RecordRead(r Read, t timeouts.Set) {
 	switch {
 	case r.Start < c.lastRead: // a later read has succeeded

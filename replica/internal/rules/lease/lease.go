@@ -150,8 +150,8 @@ func (e Evidence) suggestsRival() bool {
 }
 
 // Renew renews the lease from the oldest echo of all members, or from now if there are none. A
-// majority would not suffice, because any one member can be elected. An echo is a timestamp of this
-// primary that a backup has returned, which proves that the backup still followed it at that time.
+// majority would not suffice, because any one member can be elected. An echo proves that the backup
+// still followed this primary at the time of the stamp.
 func (l *Lease) Renew(e Evidence, now time.Duration) {
 	from := now
 	if e.members > 0 {
@@ -181,8 +181,8 @@ func (l *Lease) echoesReplaceReads(e Evidence, now time.Duration) bool {
 
 // SteadyFor returns how long the group stays steady if no further echo arrives and the record needs
 // no change. The result is not positive if the primary must read the store frequently now. In a
-// steady group, all backups promptly return (echo) the primary's timestamps, which renews the lease
-// without the store. e.oldest is 0 if one never has, or if there is no backup.
+// steady group, all backups promptly echo the primary's stamps, which renews the lease without the
+// store. e.oldest is 0 if one never has, or if there is no backup.
 func (l *Lease) SteadyFor(e Evidence, now time.Duration) time.Duration {
 	if e.oldest == 0 || e.suggestsRival() || !l.echoesReplaceReads(e, now) {
 		return 0

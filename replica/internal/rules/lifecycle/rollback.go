@@ -31,7 +31,7 @@ func refutes(p record.Proof, l Log, g record.Group) bool {
 }
 
 // Missing returns the proofs in view whose entries l lacks, newest first. It omits those whose loss
-// an operator has accepted. A proof names an entry that some journal has recorded as stable.
+// an operator has accepted.
 func (l Log) Missing(view record.State) (missing []record.Proof) {
 	if refutes(view.Group.Proof, l, view.Group) {
 		missing = append(missing, view.Group.Proof)

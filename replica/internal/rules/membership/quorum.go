@@ -11,7 +11,7 @@ import (
 // the cause can also be its network.
 var ErrFallingBehind = errors.New("replica: the disk keeps falling behind those of the other replicas")
 
-// Quorum returns the quorum point: the last entry that a reply at Stable may depend on. It is at
+// Quorum returns the quorum point, up to which a reply at Stable may depend on entries. It is at
 // least the stable point. See the package comment.
 func (tr *Tracker) Quorum() orderstate.OrderNum { return max(tr.quorum, tr.order.Stable()) }
 

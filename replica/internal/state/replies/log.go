@@ -197,8 +197,8 @@ func (l *Log) FirstRetryable(id orderstate.MessageID, answeredUpTo orderstate.Se
 }
 
 // store keeps r as the reply to call q of the session, and charges it to account. If the client has
-// reported the call as completed, or memory is short, it keeps only a tombstone: a reply without
-// contents (Discarded). A retry that finds one is rejected as already answered.
+// reported the call as completed, or memory is short, it keeps only a tombstone (Discarded). A
+// retry that finds one is rejected as already answered.
 func (l *Log) store(s *sessionReplies, q orderstate.SeqNum, r *Reply, account *admission.Account) {
 	l.remove(s, q)
 
@@ -432,7 +432,7 @@ func (l *Log) stopWaiting(id orderstate.MessageID, w *waiters) {
 
 // get returns the reply to id or, if that is still to come, adds the caller to its waiters.
 // executed means that this replica has executed the request's entry. A missing reply then yields a
-// tombstone, a reply without contents. A closed log returns nil, nil.
+// tombstone. A closed log returns nil, nil.
 func (l *Log) get(id orderstate.MessageID, executed bool) (*Reply, *waiters) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

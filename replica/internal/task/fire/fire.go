@@ -54,7 +54,7 @@ func (t *Task) Run(pr *member.Primary, spawn func(func())) {
 	defer alarm.Stop()
 	for pr.Ctx.Err() == nil {
 		s.update()
-		if wait, isIdle := s.step(pr.Progress(), m.UntilTick()); isIdle {
+		if wait, isIdle := s.step(pr.Progress(), m.UntilNextPeriod()); isIdle {
 			alarm.Stop()
 		} else {
 			alarm.Reset(wait)
@@ -131,7 +131,7 @@ func (s *scheduler) update() {
 // step is one round of the primary's loop over its timers: it starts those that are due. sample has
 // the group's time, and whether the group can write. step returns how long the loop may sleep, or
 // isIdle if it may sleep until a timer's row changes.
-func (s *scheduler) step(sample member.Progress, untilTick time.Duration) (wait time.Duration, isIdle bool) {
+func (s *scheduler) step(sample member.Progress, untilNextPeriod time.Duration) (wait time.Duration, isIdle bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -153,9 +153,9 @@ func (s *scheduler) step(sample member.Progress, untilTick time.Duration) (wait 
 	s.queue.Advance(sample.NowUs, maxBatch)
 	s.startAll()
 
-	// Sleep for at most one tick of the member, because the group's time can step forward and make
-	// timers due. During an outage, keep sampling even without timers, to notice its end.
-	wait = untilTick
+	// Sleep until the member's next period at most, because the group's time can step forward and
+	// make timers due. During an outage, keep sampling even without timers, to notice its end.
+	wait = untilNextPeriod
 	if sample.IsDown {
 		wait = retryInterval
 	} else if s.queue.Pending == 0 {
