@@ -1,14 +1,17 @@
-# Suite: Installs a trial release of the working tree from a local proxy, and cross-compiles it.
-# Duration: minutes
+# Suite: Installs a trial release of the working tree, and follows its README and its quickstart.
+# Duration: 12 minutes
 # Needs: git
 # Runs: nightly
 #
 # It releases PUBLIC_MODULES in a temporary repository, serves the tags from a file:// module proxy,
-# runs each install command in an empty directory, and tests the module of understudyctl init. Then
-# it executes the steps of that module's Dockerfile, and cross-compiles the modules for PLATFORMS, a
-# list of GOOS/GOARCH pairs. An empty list skips both, because each compiles all dependencies again.
+# installs each module in an empty directory, and tests the module of understudyctl init. Then it
+# runs the commands of the release's README and quickstart.
+#
+# PLATFORMS is a list of GOOS/GOARCH pairs, for which it also cross-compiles the modules, after it
+# has executed the steps of init's Dockerfile. Each of those compiles all dependencies again, so
+# only the weekly workflow sets the variable.
 
-platforms=${PLATFORMS-darwin/arm64 windows/amd64}
+platforms=${PLATFORMS:-}
 root=$(go list -m)
 cache=$(go env GOMODCACHE)
 tmp=$(mktemp -d)
@@ -89,20 +92,20 @@ for module in "${modules[@]}"; do
 done
 
 # resolve_documented checks that a module can import the library if its go.mod consists of the
-# first $1 blocks of the compatibility page, with the version $2.
+# first $1 blocks of the compatibility page in the checkout $2.
 resolve_documented() {
 	awk -v blocks="$1" '/^```$/ {copy = 0} copy; /^```go.mod$/ {copy = ++n <= blocks}' \
-		"$tmp/repo/docs/reference/compatibility.md" | sed "s/ v0\.1\.0\$/ $2/" >go.mod
+		"$2/docs/reference/compatibility.md" >go.mod
 	printf 'package service\n\nimport _ "%s/server"\n' "$root" >service.go
 	run go mod tidy
 	run go list -deps .
 }
 cd "$(mktemp -d "$tmp/user.XXXXXX")"
-resolve_documented 1 "$version"
+resolve_documented 1 "$tmp/repo"
 cd "$(mktemp -d "$tmp/user.XXXXXX")"
 mkdir -p third_party/understudy
 git -C "$tmp/repo" archive HEAD~1 | tar -x -C third_party/understudy # the commit before the release
-resolve_documented 2 v0.1.0
+resolve_documented 2 third_party/understudy
 
 # The module of a release's init requires that release, and needs no checkout.
 cd "$(mktemp -d "$tmp/user.XXXXXX")"
@@ -115,6 +118,24 @@ run go test ./...
 if [ -n "$platforms" ]; then
 	run "$tmp/repo/tools/run-dockerfile.sh" "$PWD" "$tmp/docker"
 fi
+
+# The pages have these commands in their text. Each runs in a new module, without a checkout.
+installs=$(grep -Eoh '`go (install|get) [^`]+`' "$tmp/repo/README.md" "$tmp/repo/docs/quickstart.md" | tr -d '`')
+while read -r -a words; do
+	cd "$(mktemp -d "$tmp/user.XXXXXX")"
+	go mod init example.com/user 2>/dev/null
+	run "${words[@]}" </dev/null
+done <<<"$installs"
+
+run go -C "$checkout/test" test -count=1 -timeout 30m -run '^TestQuickstart$' ./system/quickstart -release "$tmp/repo"
+
+# The README's first block has the demo and the tests, which run in a checkout of the release. The
+# suite clients runs its grpcurl command.
+cd "$tmp/repo"
+first_block=$(awk '/^```$/ && copy {exit} copy; /^```sh$/ {copy = 1}' README.md)
+while read -r line; do
+	run bash -c "$line" </dev/null
+done <<<"$first_block"
 
 # One module requires all of them here, so that shared dependencies compile once per platform.
 if [ -n "$platforms" ]; then

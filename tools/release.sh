@@ -85,10 +85,7 @@ for dir in $PUBLIC_MODULES; do
 	done
 done
 rewrite charts/understudy/Chart.yaml '^version: .*' "version: ${version#v}"
-rewrite README.md '^\*\*Status: [^*]*\*\*' "**Status: $version.**"
-rewrite CHANGELOG.md '^## Unreleased$' "&\\
-\\
-## $version ($(date -u +%F))"
+(cd "$tree" && tools/release-docs.sh "$root" "$version")
 if [ -n "${TARGETS-all}" ]; then
 	# Later changes must keep what this release has added.
 	(cd "$tree" && tools/suite.sh breaking apidiff freeze)

@@ -1,5 +1,5 @@
 # Suite: Builds a trial release of HEAD, and publishes it to a local remote.
-# Duration: 20 minutes
+# Duration: 40 minutes
 # Needs: Linux, git, micromamba
 # Runs: weekly
 #

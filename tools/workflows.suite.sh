@@ -6,5 +6,5 @@
 tools=$(tools/conda.sh actionlint=1.7.12 shellcheck=0.11.0)
 PATH=$tools:$PATH
 actionlint .github/workflows/*.yaml
-shellcheck .ci/run tools/conda.sh tools/release.sh tools/publish.sh
+shellcheck .ci/run tools/conda.sh tools/release.sh tools/release-docs.sh tools/publish.sh
 echo "workflows: ok"

@@ -18,3 +18,4 @@ jobs:
         make chaos DURATION=5m
         make chaos DURATION=5m CHAOSFLAGS=-default-floor
         make fuzz FUZZTIME=5m
+        make suite NAME=check-install PLATFORMS="darwin/arm64 windows/amd64"

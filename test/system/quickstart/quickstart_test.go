@@ -5,6 +5,7 @@ package quickstart
 
 import (
 	"bufio"
+	"cmp"
 	"flag"
 	"fmt"
 	"io"
@@ -24,7 +25,11 @@ import (
 
 const commandTimeout = 10 * time.Minute // allows for a build with an empty cache
 
-var full = flag.Bool("full", false, "also follow the tutorial, and execute the steps of the Dockerfile")
+var (
+	full    = flag.Bool("full", false, "also follow the tutorial, and execute the steps of the Dockerfile")
+	release = flag.String("release", "",
+		"follow the pages of the release in this `directory`, and install it from GOPROXY")
+)
 
 // codeBlock captures the file that the line before a fenced block names, if any, and the block's
 // language and content.
@@ -74,7 +79,7 @@ mkdir copy
 type block struct{ file, language, content string }
 
 func readBlocks(t *testing.T, page string) (blocks []block) {
-	text, err := os.ReadFile(filepath.Join("../../../docs", page))
+	text, err := os.ReadFile(filepath.Join(cmp.Or(*release, "../../.."), "docs", page))
 	check(t, err)
 	for _, m := range codeBlock.FindAllStringSubmatch(string(text), -1) {
 		blocks = append(blocks, block{m[1], m[2], m[3]})
@@ -90,8 +95,8 @@ type reader struct {
 	pids       map[string]string // by the ID in the page
 }
 
-// newReader installs understudyctl with the first block of the quickstart, which runs in the
-// checkout. It returns a reader in an empty directory outside the checkout.
+// newReader installs understudyctl, and returns a reader in an empty directory outside the
+// checkout.
 func newReader(t *testing.T) *reader {
 	checkout, err := filepath.Abs("../../..")
 	check(t, err)
@@ -103,8 +108,22 @@ func newReader(t *testing.T) *reader {
 	sh := startShell(t, t.TempDir(), "CHECKOUT="+checkout, "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"),
 		"TMPDIR="+t.TempDir(), "UNDERSTUDYCTL_LISTEN=127.0.0.1:0", "UNDERSTUDYCTL_PORT=0",
 		"UNDERSTUDYCTL_TIMEOUT=1m")
-	sh.run(`(cd "$CHECKOUT"` + "\n" + readBlocks(t, "quickstart.md")[0].content + ")\n")
+	sh.run(installCommand(t))
 	return &reader{shell: sh, etcd: etcd, standalone: standalone, pids: map[string]string{}}
+}
+
+// installCommand returns the command that installs the understudyctl under test.
+func installCommand(t *testing.T) string {
+	printed := readBlocks(t, "quickstart.md")[0].content
+	switch {
+	case *release != "":
+		return printed
+	case strings.HasPrefix(printed, "go install "):
+		// The page installs the latest release, which lacks the changes in the working tree.
+		return `go -C "$CHECKOUT/cmd/understudyctl" install .` + "\n"
+	default:
+		return `(cd "$CHECKOUT"` + "\n" + printed + ")\n"
+	}
 }
 
 // follow writes or edits each named file, runs each sh block, and waits for the lines of each text
