@@ -1,5 +1,5 @@
 # Suite: Tests the benchmarks' own code, with short runs.
-# Duration: minutes
+# Duration: 6 minutes
 # Needs: Linux
 # Runs: nightly
 

@@ -9,6 +9,8 @@
 #	# Needs: Linux
 #	# Runs: weekly
 #
+# The duration is "seconds" or a measured number of minutes or hours, on two cores. It assumes that
+# the suite's tools are installed, and that Go has compiled the dependencies.
 # The last line is ci (make check includes it), nightly, weekly, or "manual, because" and a reason.
 #
 # It runs in the repository's root under bash -euo pipefail. Its environment has the variables of

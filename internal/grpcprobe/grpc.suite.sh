@@ -1,5 +1,5 @@
 # Suite: Tests the probes of grpc-go's private names with the version GRPC (latest), as a user would.
-# Duration: 1 minute
+# Duration: seconds
 # Needs: Go
 # Runs: nightly
 

@@ -1,5 +1,5 @@
 # Suite: Tests the disk journal against every power failure, I/O error and bit flip.
-# Duration: 2 minutes
+# Duration: 1 minute
 # Needs: Go
 # Runs: weekly
 

@@ -36,6 +36,7 @@ func TestMakeCheckDetectsUnknownCommands(t *testing.T) {
 		{"CHANGELOG.md", "`make old`", 0},
 		{"b.suite.sh", header, 0},
 		{"b.suite.sh", "# Suite: Tests.\n", 1},
+		{"b.suite.sh", strings.Replace(header, "1 minute", "minutes", 1), 1},
 		{"other/ui.suite.sh", header, 1},
 	} {
 		tree := fstest.MapFS{
@@ -52,7 +53,7 @@ func TestMakeCheckDetectsUnknownCommands(t *testing.T) {
 
 var (
 	makeTarget  = regexp.MustCompile(`(?m)^([a-z-]+):`)
-	suiteHeader = regexp.MustCompile(`^# Suite: .+\n# Duration: .+\n# Needs: .+\n`)
+	suiteHeader = regexp.MustCompile(`^# Suite: .+\n# Duration: (seconds|\d+ (minute|hour)s?)\n# Needs: .+\n`)
 
 	// markdownTargets matches the targets of a command in a code span or a code block.
 	markdownTargets = regexp.MustCompile("(?m)(?:`|^)make((?: [a-z][a-z-]*)+)")

@@ -1,5 +1,5 @@
 # Suite: Runs the tests with real processes that need only Go, and the examples, as CI does.
-# Duration: 8 minutes
+# Duration: 9 minutes
 # Needs: a C compiler
 # Runs: ci
 #

@@ -1,5 +1,5 @@
 # Suite: Tests the alerts and the dashboard in docs/monitoring.
-# Duration: minutes
+# Duration: 1 minute
 # Needs: Go
 # Runs: nightly
 

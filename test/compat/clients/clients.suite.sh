@@ -1,5 +1,5 @@
 # Suite: Kills 20 replicas under stock Go, Python and Node clients, nginx and HAProxy.
-# Duration: minutes
+# Duration: 1 minute
 # Needs: Debian 12, npm, micromamba
 # Runs: weekly
 #

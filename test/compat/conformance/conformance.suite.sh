@@ -1,5 +1,5 @@
 # Suite: Runs the Connect conformance suite against a replicated service.
-# Duration: 2 minutes
+# Duration: 3 minutes
 # Needs: Go
 # Runs: weekly
 

@@ -1,5 +1,5 @@
 # Suite: Tests the election contract, passwords, learners and gateways against each supported etcd.
-# Duration: 10 minutes
+# Duration: 8 minutes
 # Needs: Go
 # Runs: nightly
 #

@@ -1,5 +1,5 @@
 # Suite: Tests the Kubernetes store and the Helm chart against a real API server.
-# Duration: minutes
+# Duration: 5 minutes
 # Needs: Linux, micromamba
 # Runs: weekly
 #

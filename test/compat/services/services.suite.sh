@@ -1,5 +1,5 @@
 # Suite: Runs unmodified OpenFGA, bttest and a health server through kills and restarts.
-# Duration: minutes
+# Duration: 2 minutes
 # Needs: Go
 # Runs: nightly
 

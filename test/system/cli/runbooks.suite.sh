@@ -1,5 +1,5 @@
 # Suite: Runs the commands in the runbooks.
-# Duration: minutes
+# Duration: 1 minute
 # Needs: jq, OpenSSL 3
 # Runs: weekly
 #

@@ -1,5 +1,5 @@
 # Suite: Runs the availability drills with real processes.
-# Duration: minutes
+# Duration: 4 minutes
 # Needs: Go
 # Runs: weekly
 #

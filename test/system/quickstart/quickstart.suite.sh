@@ -1,5 +1,5 @@
 # Suite: Follows the quickstart and the tutorial, and executes the steps of init's Dockerfile.
-# Duration: 5 minutes
+# Duration: 6 minutes
 # Needs: git, OpenSSL 3
 # Runs: weekly
 #

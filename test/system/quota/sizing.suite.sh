@@ -1,5 +1,5 @@
 # Suite: Runs the example of docs/operations/sizing.md in its container and disk, and kills replicas.
-# Duration: 2 minutes
+# Duration: 3 minutes
 # Needs: Linux, 6 GiB of memory
 # Runs: weekly
 

@@ -1,5 +1,5 @@
 # Suite: Upgrades SHARDS (16) shards under load, suspends their etcd, and prints the costs as name=value lines.
-# Duration: minutes
+# Duration: 5 minutes
 # Needs: Linux
 # Runs: weekly
 

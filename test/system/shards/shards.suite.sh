@@ -1,5 +1,5 @@
 # Suite: Grows a service to 4 shards and shrinks it to 2, while primaries and the mover are killed.
-# Duration: minutes
+# Duration: 1 minute
 # Needs: Go
 # Runs: weekly
 

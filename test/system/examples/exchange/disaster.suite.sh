@@ -1,5 +1,5 @@
 # Suite: Makes a bad call to the exchange, repairs it, destroys every disk, and restores it, all with the runbooks.
-# Duration: 2 minutes
+# Duration: 1 minute
 # Needs: micromamba
 # Runs: weekly
 

@@ -1,5 +1,5 @@
 # Suite: Mirrors the exchange to PostgreSQL through kills, a copy, upgrades and a restore; fuzzes for FUZZTIME (20s).
-# Duration: 5 minutes
+# Duration: 4 minutes
 # Needs: Linux, micromamba, pgbouncer
 # Runs: weekly
 
