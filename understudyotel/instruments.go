@@ -66,6 +66,11 @@ var replicaMetrics = []metricDef[replica.Status]{
 				emit(int64(b.AckLag), peerKey.String(b.Name))
 			}
 		}},
+	{"understudy.replica.primary.slow", gauge, "", "1 while this replica is the primary, and its backups find it slow.",
+		scalar(func(s replica.Status) int64 {
+			isPrimarySlow := func(m replica.SlowMember) bool { return m.Name == s.Name && m.Cause == "network" }
+			return boolToInt(slices.ContainsFunc(s.Slow, isPrimarySlow))
+		})},
 	{"understudy.replica.takeover.waiting", gauge, "", "1 while this replica's takeover waits for a peer's log.",
 		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
 			for _, peer := range slices.Concat(s.InSync, s.Retained) {

@@ -44,7 +44,7 @@ func (s *groupStatus) assess() {
 		}
 		s.assessSlots(newest.Shard)
 		for _, slow := range newest.Slow {
-			s.addProblem(describeSlow(slow))
+			s.addProblem(describeSlow(slow, newest.Primary))
 		}
 		for _, m := range newest.Migrations {
 			if m.Started && m.Blocked != "" {
@@ -79,10 +79,14 @@ func (s *groupStatus) assess() {
 	}
 }
 
-func describeSlow(m replica.SlowMember) string {
+func describeSlow(m replica.SlowMember, primary string) string {
 	took := m.Latency.Round(time.Millisecond)
 	if m.Cause == "disk" {
 		return fmt.Sprintf("%s is slow: a write to its disk takes %v", m.Name, took)
+	}
+	if m.Name == primary {
+		return fmt.Sprintf("the primary %s is slow: it takes %v to answer its backups; check its network and CPU, "+
+			"or run understudyctl handover", m.Name, took)
 	}
 	return fmt.Sprintf("%s is slow: a round trip from the primary takes %v; check its network and CPU", m.Name, took)
 }

@@ -20,6 +20,8 @@ func TestHealth(t *testing.T) {
 	}{
 		{[]st{{}, {}}, `healthy: 2 of 2`},
 		{[]st{{Expected: []string{"a", "b", "c"}}}, `degraded: 1 of 3.*b is missing.*c is missing`},
+		{[]st{{Primary: "a", Slow: []replica.SlowMember{{Name: "a", Cause: "network", Latency: 60e6}}}, {}},
+			`degraded: 2 of 2.*the primary a is slow: it takes 60ms to answer its backups`},
 		{[]st{{Slow: []replica.SlowMember{{Name: "b", Cause: "disk", Latency: 250e6}}}, {}},
 			`degraded: 2 of 2.*b is slow: a write to its disk takes 250ms`},
 		{[]st{{Unreachable: "1 of the clients cannot reach"}, {}}, `degraded: 2 of 2.*1 of the clients cannot reach`},

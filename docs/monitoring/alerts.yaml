@@ -184,6 +184,13 @@ groups:
         annotations:
           summary: Group {{ $labels.understudy_group }} keeps evicting backups.
           runbook: docs/operations/runbooks/replica-lagging.md
+      - alert: UnderstudySlowPrimary
+        expr: max without (instance, pod, node, understudy_replica_name) (understudy_replica_primary_slow) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The primary of group {{ $labels.understudy_group }} answers much more slowly than its backups.
+          runbook: docs/operations/runbooks/replica-lagging.md
       - alert: UnderstudySlowHandler
         expr: >-
           rate(understudy_replica_handler_time_seconds_total[5m])

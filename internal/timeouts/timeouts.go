@@ -67,6 +67,27 @@ func (s Set) Reconnect(rtt time.Duration) time.Duration {
 	return max(s.Failure()/10, s.roundTrips(handshakeRoundTrips+ping+stream+margin, rtt))
 }
 
+// SuccessorPing is the time for a member to reach a candidate for a handover, given the round-trip
+// time. It detects no failure, so it allows for a primary whose network has become far too slow:
+// that primary needs the handover most.
+func (s Set) SuccessorPing(rtt time.Duration) time.Duration {
+	const request, margin = 1, 1
+	return max(s.Step(), (handshakeRoundTrips+request+margin)*min(rtt, s.Failure()))
+}
+
+// PeerConnect limits an attempt to connect to a peer. It covers the handshake at any round-trip
+// time below the failure timeout.
+func (s Set) PeerConnect() time.Duration { return handshakeRoundTrips * s.Step() }
+
+// OpenStream is how long a backup waits for the connection of a new replication stream.
+func (s Set) OpenStream() time.Duration { return 2 * s.Step() }
+
+// Race limits the pings with which a backup compares the primary and the other backups.
+func (s Set) Race() time.Duration { return 2 * s.Step() }
+
+// SlowHandoverRetry is a slow primary's wait after its handover has failed.
+func (s Set) SlowHandoverRetry() time.Duration { return 60 * s.Step() }
+
 // handshakeRoundTrips precede the first request on a connection: one each for TCP, TLS and the
 // preface of HTTP/2, and another if the server asks for a different key share (RFC 8446, 4.1.4).
 const handshakeRoundTrips = 4

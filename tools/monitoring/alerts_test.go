@@ -43,7 +43,7 @@ func healthy() map[string]string {
 			"state_size_bytes": "100x120", "state_quota_bytes": "1000x120",
 			"journal_size_bytes": "100x120", "journal_free_bytes": "1000x120",
 			"archive_lag_seconds": "1x120", "archive_failing": "0x120", "archive_gaps_total": "1x120",
-			"archive_failed_audits_total": "1x120",
+			"archive_failed_audits_total": "1x120", "primary_slow": "0x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values
 		}
@@ -103,6 +103,7 @@ func TestAlerts(t *testing.T) {
 		"UnderstudyMemoryHigh":        {"understudy_replica_memory_limit_bytes" + a: "600x120"},
 		"UnderstudyEtcdUnreachable":   {"understudy_replica_store_degraded" + a: "1x120"},
 		"UnderstudyFrequentEvictions": {"understudy_replica_evictions_total" + a: "0x90 4x30"},
+		"UnderstudySlowPrimary":       {"understudy_replica_primary_slow" + a: "1x120"},
 		"UnderstudySlowHandler":       {"understudy_replica_handler_time_seconds_total" + a: "0+5x120"},
 		"UnderstudyOverloaded":        {shed: "0+50x120"},
 		"UnderstudySlowDisk":          {"understudy_replica_journal_sync_time_seconds_total" + a: "0+5x120"},

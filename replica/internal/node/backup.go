@@ -120,9 +120,13 @@ func (in *incarnation) replicate() error {
 		return err
 	}
 	u.SetMeter(in.peers.Meter(u.Primary.PeerAddr))
+
+	// A hung primary must not delay the campaign for as long as a connection attempt may last.
+	timeout := time.AfterFunc(in.m.Timeouts().OpenStream(), func() { cancel(errOpenTimeout) })
 	stream, err := peer.Replicate(ctx)
+	timeout.Stop()
 	if err != nil {
-		return err
+		return cmp.Or(context.Cause(ctx), err)
 	}
 	go in.watchHeartbeats(ctx, cancel, u)
 
@@ -184,6 +188,8 @@ func (in *incarnation) receiveFrom(stream upstream) (*pb.ReplicateResponse, erro
 	return resp, incompatibleSchema(cmp.Or(methods, schema.Check(w.GetSchema(), in.m.Release)))
 }
 
+var errOpenTimeout = errors.New("replica: connecting to the primary timed out")
+
 var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")
 
 var errPrimaryStranded = errors.New("replica: the primary has lost etcd, and a backup or its clients")
@@ -218,6 +224,7 @@ func (in *incarnation) readPrimary(ctx context.Context, stream upstream, u *memb
 		if first { // startAcks must follow the first response
 			in.startAcks(ctx, stream, u)
 			in.spawn(func() { in.fetchLoop(ctx, u) })
+			in.spawn(func() { in.raceLoop(ctx, u) })
 		}
 	}
 }
@@ -303,6 +310,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 				return err
 			}
 			in.spawn(func() { in.fetchLoop(ctx, u) })
+			in.spawn(func() { in.raceLoop(ctx, u) })
 		case <-u.ReplayDue():
 			if err := u.ReplaySpool(); err != nil {
 				return err

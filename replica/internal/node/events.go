@@ -21,14 +21,22 @@ func creationEvent(g election.Group, old uint64) *pb.Event {
 	return e
 }
 
-// event describes the change of the primary. Only a handover records the epoch's first order number
-// in the store, and a primary that hands over because it stops also leaves the in-sync set.
-func (e electionResult) event() *pb.Event {
-	if e.View.FirstOrderNum == 0 {
+// isHandover reports whether the former primary has named this replica as its successor. Only a
+// handover records the epoch's first order number in the store.
+func (e electionResult) isHandover() bool { return e.View.FirstOrderNum != 0 }
+
+// event describes the change of the primary. A primary that hands over because it stops also leaves
+// the in-sync set.
+func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
+	if !e.isHandover() {
 		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: e.reason}
 	}
+
 	reason := "the primary stepped down"
-	if !e.View.IsInSync(e.Former) {
+	switch {
+	case succeedsSlowPrimary:
+		reason = "the primary was slow"
+	case !e.View.IsInSync(e.Former):
 		reason = "the primary was shut down"
 	}
 	return &pb.Event{Kind: member.EventHandover, From: e.Former.Name, Reason: reason}

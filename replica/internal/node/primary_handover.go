@@ -147,7 +147,7 @@ func (in *incarnation) reaches(ctx context.Context, successor uint64) bool {
 		in.m.PrepareToSucceed()
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Step())
+	ctx, cancel := context.WithTimeout(ctx, in.m.SuccessorPingTimeout())
 	defer cancel()
 	for { // the watch may not have delivered the registration yet, or the connection may be broken
 		for _, r := range in.m.View().Addressable() {
@@ -168,7 +168,9 @@ func (in *incarnation) askAboutSuccessor(ctx context.Context, m election.Member,
 	if !ok {
 		return nil
 	}
-	q := peer.Query{Request: in.m.PreVoteRequest(0), Timeout: 2 * in.m.Timeouts().Step()} // m may wait one step
+
+	// The request must first reach m, which then has its own timeout for the successor.
+	q := peer.Query{Request: in.m.PreVoteRequest(0), Timeout: 2 * in.m.SuccessorPingTimeout()}
 	q.Request.Successor = successor
 	q.Request.Recipient = m.Incarnation
 	return in.peers.Poll(ctx, q, r.PeerAddr)[r.PeerAddr].Response

@@ -100,7 +100,7 @@ func (p *Pool) Conn(addr string) (*grpc.ClientConn, error) {
 				BaseDelay: minBackoff, Multiplier: 1.6,
 				MaxDelay: min(p.cfg.Timeouts().Failure(), timeouts.Default) / 2,
 			},
-			MinConnectTimeout: 2 * p.cfg.Timeouts().Step(),
+			MinConnectTimeout: p.cfg.Timeouts().PeerConnect(),
 		}),
 		grpc.WithNoProxy(), grpc.WithDefaultCallOptions(grpc.ForceCodecV2(wire.Codec{})),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {

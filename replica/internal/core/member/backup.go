@@ -331,6 +331,7 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req.DiskLatencyNs = int64(bk.m.diskLatency(bk.m.runTimeAt(now)))
 	req.SlowWrite = bk.m.isWriteSlow
 	req.BlockedClients = uint32(bk.m.clients.countBlocked(u.Primary.Incarnation))
+	req.VerdictNs = int64(u.races.Verdict())
 	u.drainSessionChanges(req)
 
 	// ok is false until this backup knows the first order number of the epoch. It acknowledges
@@ -436,6 +437,7 @@ func (bk *backup) receiveHeartbeat(u *Upstream, resp *pb.ReplicateResponse) {
 		u.lag.head = max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
 		u.receiveStamp(resp)
 		u.receiveRound(resp)
+		u.receiveRaceRequest(resp)
 	}
 
 	// The primary is alive, so discard the evidence that this backup has collected of its failure.

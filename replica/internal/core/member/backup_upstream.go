@@ -15,8 +15,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
-// Upstream is a backup's end of the replication stream. Three goroutines use it: one receives, one
-// sends, and one fetches missing requests.
+// Upstream is a backup's end of the replication stream. Four goroutines use it: one receives, one
+// sends, one fetches missing requests, and one races.
 type Upstream struct {
 	Primary election.Replica
 	Hello   *pb.ReplicateHello
@@ -47,6 +47,7 @@ type Upstream struct {
 	replayDue       chan struct{} // capacity 1
 	wantsPauseUntil time.Duration // see requestPause
 	mayPause        bool
+	races           races
 
 	due    chan struct{}        // capacity 1; signalled when an acknowledgement is due
 	acked  orderstate.OrderNum  // last acknowledgement sent
@@ -71,7 +72,7 @@ func newUpstream(m *State, cancelStream context.CancelCauseFunc) *Upstream {
 	ctx, end := context.WithCancelCause(m.ctx)
 	return &Upstream{
 		m: m, backup: m.backup(), replayDue: make(chan struct{}, 1), cancel: cancelStream, lastRecv: m.runTime(),
-		ctx: ctx, end: end,
+		ctx: ctx, end: end, races: races{requested: make(chan struct{}, 1)},
 		spool: checkpoint.NewQueue(m.SpoolDir, m.Memory.BacklogSpoolLimit(), &m.Memory.Transfer),
 		due:   make(chan struct{}, 1), attach: map[orderstate.Session]bool{}, detach: map[orderstate.Session]uint64{},
 	}

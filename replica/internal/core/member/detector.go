@@ -67,9 +67,21 @@ func (m *State) RunTime() time.Duration {
 func (m *State) PreVoteTimeout() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	return m.Timeouts().PreVote(m.longestRTT())
+}
+
+// SuccessorPingTimeout returns how long a member may take to reach a candidate for a handover.
+func (m *State) SuccessorPingTimeout() time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.Timeouts().SuccessorPing(m.longestRTT())
+}
+
+// longestRTT returns the longest round-trip time of this replica's replication streams.
+func (m *State) longestRTT() time.Duration {
 	rtt := m.rtt
 	for _, p := range m.role.peers() {
 		rtt = max(rtt, p.RTT())
 	}
-	return m.Timeouts().PreVote(rtt)
+	return rtt
 }

@@ -27,6 +27,7 @@ type loadState struct {
 // countCall counts a call or a stream message.
 func (pr *Primary) countCall() {
 	now := pr.m.Clock()
+	pr.slow.lastCallAt = now
 	pr.load.meter.AddCall(now)
 	pr.updateMode(now)
 }

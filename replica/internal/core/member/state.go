@@ -32,8 +32,10 @@ type State struct {
 	time     groupTime
 	outages  timers.Outages
 
-	rtt       time.Duration // round-trip time to the primary
-	readGrant lease.Grant   // the read leases that this incarnation has granted as a backup
+	rtt time.Duration // round-trip time to the primary
+
+	slowPrimaryEpoch orderstate.Epoch // see HasSlowPrimary; 0 if there is none
+	readGrant        lease.Grant      // the read leases that this incarnation has granted as a backup
 
 	knownPrimary election.Member // of the acknowledged epoch
 	electedAt    int64           // in-sync revision that the primary read after its election

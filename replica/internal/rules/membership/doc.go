@@ -21,6 +21,14 @@
 //   - It spares a backup whose log is full, and waits until that log has space.
 //   - It throttles calls for a joiner that would otherwise never catch up.
 //
+// # A slow primary
+//
+// The primary is one end of every link that it measures, so it cannot tell that it is the slow one.
+// The backups can (the slow primary rule). In a race, a backup pings the primary and the other
+// backups, its rivals, at the same moment. If the primary keeps losing, the backup's verdict blames
+// it; see [Races]. The primary is slow if a majority of the in-sync replicas blames it. With quorum
+// commit it then hands over, unless a [Hold] shows that this does not help.
+//
 // # Failure
 //
 // A member has failed if it has stopped, has sent nothing within the failure timeout, has not

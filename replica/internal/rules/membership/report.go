@@ -18,7 +18,8 @@ type Report struct {
 	DiskLatency  time.Duration       // of its journal writes; 0 if unknown
 	Synced       orderstate.OrderNum // the last entry that its journal has synced; only at journal.Async
 
-	BlockedClients int // see Tracker.BlockedClients
+	BlockedClients int           // see Tracker.BlockedClients
+	Verdict        time.Duration // see Races.Verdict
 
 	Paused     bool // the service's Snapshot or Restore is running, so it executes nothing
 	WantsPause bool // it asks for permission to run a routine one

@@ -123,6 +123,9 @@ type BackupLag struct {
 // the group has the level Stable; calls at the other levels wait for no backup.
 func (tr *Tracker) Lags(atStable bool, f Floor, now time.Duration) (lags []BackupLag) {
 	skipped := tr.skippedBackup(f)
+
+	// A slow primary lengthens the round trip to every backup, which is no fault of theirs.
+	blamesBackups := atStable && !tr.IsPrimarySlow()
 	for _, p := range tr.Peers {
 		s := &p.stream
 		if !p.IsAvailable() || !s.open {
@@ -134,7 +137,7 @@ func (tr *Tracker) Lags(atStable bool, f Floor, now time.Duration) (lags []Backu
 			Name:        p.Member.Name,
 			RoundTrip:   roundTrip,
 			AckLag:      max(roundTrip+s.report.DiskLatency, s.diskLag.age(now)),
-			DelaysCalls: atStable && p != skipped && roundTrip >= minDelay,
+			DelaysCalls: blamesBackups && p != skipped && roundTrip >= minDelay,
 		})
 	}
 
@@ -169,12 +172,14 @@ type Slowness struct {
 // name. primary and disk are the primary's name and the latency of its journal.
 //
 // A write or a round trip is slow if it takes a heartbeat interval. A disk is also slow if another
-// member's is much faster. That does not apply to round trips, because distance is no fault.
+// member's is much faster. That does not apply to a backup's round trips, because distance is no
+// fault. The backups' verdicts decide whether the primary's are slow.
 func (tr *Tracker) Slow(primary string, disk time.Duration, f Floor, now time.Duration) []Slowness {
 	all := []Slowness{{primary, "disk", disk}}
 	limit := tr.timeouts.Heartbeat()
 	diskLimit := limit
 	skipped := tr.skippedBackup(f)
+	isPrimarySlow := tr.IsPrimarySlow()
 	for _, p := range tr.Peers {
 		if !p.IsAvailable() || !p.stream.open {
 			continue
@@ -183,8 +188,9 @@ func (tr *Tracker) Slow(primary string, disk time.Duration, f Floor, now time.Du
 		all = append(all, Slowness{p.Member.Name, "disk", p.stream.report.DiskLatency})
 
 		// With quorum commit, calls do not wait for the most distant backup. Its network matters
-		// only if it cannot keep up.
-		if p != skipped || tr.isLagging(p, now) {
+		// only if it cannot keep up. A slow primary lengthens the round trips to all backups.
+		delaysCalls := p != skipped || tr.isLagging(p, now)
+		if delaysCalls && !isPrimarySlow {
 			all = append(all, Slowness{p.Member.Name, "network", p.stream.roundTrips.Value(0, now)})
 		}
 	}
@@ -201,6 +207,10 @@ func (tr *Tracker) Slow(primary string, disk time.Duration, f Floor, now time.Du
 		isSlowDisk := s.Cause == "disk" && s.Latency >= diskLimit
 		return s.Latency < limit && !isSlowDisk
 	})
+	if isPrimarySlow {
+		all = append(all, Slowness{primary, "network", tr.primaryLatency()})
+	}
+
 	slices.SortFunc(all, func(a, b Slowness) int {
 		return cmp.Or(strings.Compare(a.Name, b.Name), strings.Compare(a.Cause, b.Cause))
 	})

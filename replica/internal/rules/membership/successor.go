@@ -100,13 +100,15 @@ func (tr *Tracker) IsAdding(name string) bool {
 }
 
 // compareSuccessors returns a negative number if p is a better successor than q. It prefers, in
-// order: fewer members and fewer clients that cannot reach the backup, not being passive, and more
-// executed entries.
+// order: fewer members and fewer clients that cannot reach the backup, not being passive, blaming
+// the primary, and more executed entries. A backup that does not blame a slow primary is itself
+// slow or distant.
 func (tr *Tracker) compareSuccessors(p, q *Peer, h Handover) int {
 	return cmp.Or(
 		cmp.Compare(len(h.Pings[p.Member]), len(h.Pings[q.Member])),
 		cmp.Compare(tr.countDetached(p, h.Clients), tr.countDetached(q, h.Clients)),
 		cmp.Compare(p.standing&Passive, q.standing&Passive),
+		cmp.Compare(q.countBlame(), p.countBlame()),
 		cmp.Compare(q.stream.report.Executed, p.stream.report.Executed),
 		cmp.Compare(p.ID, q.ID),
 	)

@@ -1,0 +1,75 @@
+package node
+
+import (
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+var errRoleCircles = errors.New("replica: its last handover did not help, because the role came back from " +
+	"another slow primary; reduce the load, or add CPU")
+
+// slowPrimaryLoop hands over if the backups find this primary slow, and quorum commit lets calls
+// skip it as a backup (the slow primary rule).
+func (p *primaryLoop) slowPrimaryLoop(succeedsSlowPrimary bool) {
+	hold := p.in.n.slowHandover.load().Inherit(succeedsSlowPrimary)
+	for {
+		select {
+		case <-p.primary.Blamed():
+		case <-p.primary.Ctx.Done():
+			return
+		}
+		if !p.primary.ShouldResignAsSlow() {
+			continue
+		}
+
+		err := errRoleCircles
+		if isHeld := hold.Extend(p.in.n.clock()); !isHeld {
+			err = p.resignAsSlow()
+		}
+		if err == nil || p.primary.Ctx.Err() != nil {
+			return
+		}
+
+		// A handover that fails may have blocked calls, so do not repeat it soon.
+		p.in.log.RateLimited(p.in.n.clock(), slog.LevelWarn, "the primary is slow, but keeps its role", "err", err)
+		closedWithin(p.in.m.Timeouts().SlowHandoverRetry(), p.primary.Ctx.Done())
+	}
+}
+
+// resignAsSlow hands over to the best backup. A passive one first replays its log, while this
+// primary still serves.
+func (p *primaryLoop) resignAsSlow() error {
+	p.primary.SetResigningAsSlow(true)
+	defer p.primary.SetResigningAsSlow(false)
+
+	if err := p.handOver(p.primary.Ctx, "", election.Group{}); err != nil {
+		return err
+	}
+
+	p.in.n.slowHandover.start(p.in.n.clock())
+	p.in.log.Warn("handed over because this replica is slow; check its network and CPU")
+	return nil
+}
+
+// sharedHold keeps a membership.Hold across the epochs and incarnations of a process.
+type sharedHold struct {
+	mu   sync.Mutex // guards hold
+	hold membership.Hold
+}
+
+func (s *sharedHold) load() membership.Hold {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.hold
+}
+
+func (s *sharedHold) start(now time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.hold.Start(now)
+}
