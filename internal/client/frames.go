@@ -3,6 +3,7 @@ package client
 import (
 	"container/heap"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -12,7 +13,7 @@ const (
 	maxOutstanding = 8192
 	// maxRetained bounds a session's retry buffer, in bytes. A replica with little memory can lower
 	// the bound, but not below minRetained.
-	maxRetained = 16 << 20
+	maxRetained = wire.MaxRetryBuffer
 	minRetained = 1 << 20
 	// frameOverhead is the number of bytes charged for a frame in addition to its message.
 	frameOverhead = 256

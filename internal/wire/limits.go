@@ -7,6 +7,8 @@ const (
 	MinMessageLimit = 1 << 20
 	// DefaultReceiveLimit is gRPC's default limit for a received message, in bytes.
 	DefaultReceiveLimit = 4 << 20
+	// MaxRetryBuffer limits the requests that a client keeps until they are stable, in bytes.
+	MaxRetryBuffer = 16 << 20
 
 	// MaxHeaderListSize limits a header or a trailer on each connection that the library makes or
 	// serves, in bytes. grpc-go has announced a default of 8 KiB, above which the receiver may

@@ -15,6 +15,12 @@ func init() {
 
 const peerIsLost = "TestQuorumTakeoverSurvivesTheLossOfItsPeerAtEveryMessage"
 
+// The tests of thin links in package membership.
+const (
+	pacesThinLink   = "TestOnlyASkippedThinLinkIsNotPaced"
+	throttlesJoiner = "TestJoinerIsThrottledForItsLinkOnlyIfNeeded"
+)
+
 // quorumPatches has the mutants of quorum commit. Other tests cover the steps that no model has.
 var quorumPatches = []patch{
 	{"D12 quorum commit: every takeover needs a second log", model, inScope("quorum"), []edit{
@@ -83,4 +89,25 @@ var quorumPatches = []patch{
 	{"D12 quorum commit: a log without a stable entry is no second log", scenario,
 		"TestQuorumTakeoverDistrustsARolledBackVolume", []edit{
 			{lifecycle + "/peerwait.go", "return lacksStable ||", `lacksStable = lacksStable && !MUTANT`}}},
+
+	{"D12 thin link: the skipped backup is not paced", membership, pacesThinLink, []edit{
+		{membership + "/backlog.go", "progress := done - from.done", `hasThinLink = hasThinLink && !MUTANT`}}},
+	{"D12 thin link: a backup that replies need is paced", membership, pacesThinLink, []edit{
+		{membership + "/backlog.go", "hasThinLink := isSkipped", `isSkipped = isSkipped || MUTANT`}}},
+	{"D12 thin link: a backup that executes slowly is paced", membership, pacesThinLink, []edit{
+		{membership + "/backlog.go", "progress := done - from.done", `if MUTANT { hasThinLink = isSkipped }`}}},
+	{"D12 thin link: the eviction names the network", membership, pacesThinLink, []edit{
+		{membership + "/quorum.go", "hasThinLink := in.Floor", `lacksEntries = lacksEntries && !MUTANT`}}},
+	{"D12 thin link: the eviction precedes a full retry buffer", scenario, "TestThinLinkFillsNoRetryBuffer", []edit{
+		{membership + "/quorum.go", "fillsBuffer := fills", `fillsRetryBuffer = fillsRetryBuffer && !MUTANT`}}},
+	{"D12 thin link: a joiner's receipts start no throttle", membership, throttlesJoiner, []edit{
+		{membership + "/throttle.go", "isReceiving := in.Now", `if MUTANT { in.Floor.QuorumCommit = false }`}}},
+	{"D12 thin link: a joiner's replay starts no throttle", membership, throttlesJoiner, []edit{
+		{membership + "/throttle.go", "switch {\n\tcase awaitsLink", `awaitsLink = awaitsLink && !MUTANT`}}},
+	{"D12 thin link: a joiner on a good link is throttled for", membership, throttlesJoiner, []edit{
+		{membership + "/throttle.go", "switch {\n\tcase awaitsLink", `awaitsLink = awaitsLink || MUTANT`}}},
+	{"D12 thin link: a joiner is dropped before the log is full", membership, throttlesJoiner, []edit{
+		{membership + "/report.go", "if s.catchingUp {\n\t\ts.diskLag", `if MUTANT {} else`}}},
+	{"D12 thin link: a joiner that lags is not required", membership, "TestJoinerBehindAThinLinkIsNotRequired", []edit{
+		{membership + "/probation.go", "if f.QuorumCommit &&", `if MUTANT {} else`}}},
 }

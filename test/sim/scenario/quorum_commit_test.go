@@ -260,13 +260,7 @@ func TestQuorumCommitEvictsABackupThatKeepsFallingBehind(t *testing.T) {
 		g.conn = g.DialStock("stock", []int{0})
 		for i := range 300 {
 			g.Network().Slow(link, min(time.Duration(i)*50*time.Millisecond, 3*time.Second))
-
-			// Until the eviction, the primary paces the calls for a backup that is far behind.
-			limit := undelayed
-			if i >= 8 && len(g.View().InSync) == 3 {
-				limit = 500 * time.Millisecond
-			}
-			if took := g.write(); took > limit {
+			if took := g.write(); took > undelayed {
 				t.Fatalf("write %d took %v", i, took)
 			}
 			if i > 150 && len(g.View().InSync) != 2 {

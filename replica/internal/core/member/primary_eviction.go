@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
@@ -19,7 +20,8 @@ func (b *Backups) input() membership.Input {
 	return membership.Input{
 		Now: m.runTime(), Floor: m.floor(), Serving: b.pr.serving, Executed: m.Executor.Executed(),
 		Arriving: len(b.pr.arriving), MaxLogBytes: m.Memory.LogLimit(), MaxLogEntries: maxLog,
-		EffectWaits: b.waitingEffects > 0,
+		RetryBufferBytes: min(m.Memory.RetryBufferLimit(), wire.MaxRetryBuffer),
+		EffectWaits:      b.waitingEffects > 0,
 		// With tables, only a snapshot that needs a barrier or an abort waits for keys.
 		SnapshotNeedsHandlers: !m.Executor.HasTables() || m.blockedSnapshots > 0 || m.abortingSnapshots > 0,
 	}

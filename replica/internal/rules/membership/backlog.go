@@ -31,10 +31,10 @@ type backlogSample struct {
 // otherwise fall behind until it is evicted. It sets p's window: the number of entries by which the
 // primary may run ahead of p, or 0 for no limit.
 //
-// It is called for each report from p. executed is the primary's last executed entry, and full
-// means that unexecuted entries have filled p's log.
-func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.Duration) {
+// It is called for each report from p. executed is the primary's last executed entry.
+func (tr *Tracker) sampleBacklog(p *Peer, executed orderstate.OrderNum, now time.Duration) {
 	b := &p.stream.backlog
+	full := tr.isFull(p)
 	b.wasFull = full
 	done := p.stream.report.Executed
 
@@ -53,13 +53,19 @@ func (p *Peer) sampleBacklog(executed orderstate.OrderNum, full bool, now time.D
 		b.formerRate = float64(executed-from.executed) / elapsed // the primary's rate without a limit
 	}
 
+	// With quorum commit, replies may skip one backup before it has received their entries. Do not
+	// wait for that one if it is behind because of its link. That would slow the group down to the
+	// link, and keep the lag below the limit at which checkLag evicts the backup.
+	isSkipped := p.held < tr.quorum
+	hasThinLink := isSkipped && isMostlyInTransit(done, p.held, executed)
+
 	// Do not wait for a backup that manages only a quarter of that rate, which is faulty rather
 	// than overloaded, or for one that is not executing, as during a snapshot.
 	progress := done - from.done
 	keepsUp := done >= from.executed && !full // it is at most one interval behind
 	isFaulty := float64(progress)/elapsed <= b.formerRate/4
 	switch {
-	case keepsUp, !p.isExecuting(), isFaulty:
+	case keepsUp, hasThinLink, !p.isExecuting(), isFaulty:
 		b.window = 0
 	case b.window == 0: // allow the present backlog, so that calls slow down but do not stop
 		b.window = max(executed-min(done, executed), progress)

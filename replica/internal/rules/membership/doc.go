@@ -21,6 +21,9 @@
 //   - It spares a backup whose log is full, and waits until that log has space.
 //   - It throttles calls for a joiner that would otherwise never catch up.
 //
+// With quorum commit, it does none of that for a thin link, which carries less than the group
+// writes, as long as replies and the floor can do without that peer. It evicts or drops the peer.
+//
 // # A slow primary
 //
 // The primary is one end of every link that it measures, so it cannot tell that it is the slow one.
@@ -77,8 +80,8 @@
 // entry. The quorum point stands still meanwhile. A takeover cannot count disks, so it skips a peer
 // that it would otherwise evict, and leaves the eviction to the Tracker.
 //
-// A member whose disk keeps falling behind is evicted if the floor permits it. It is required again
-// only after it has kept up for a probation.
+// A member whose disk or link keeps falling behind is evicted if the floor permits it. It is
+// required again only after it has kept up for a probation.
 //
 // # Purity
 //

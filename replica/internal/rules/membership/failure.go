@@ -336,10 +336,10 @@ func (tr *Tracker) CheckJoiners(in Input) (r Result) {
 			cause = ErrPinsLog
 		}
 
-		// Drop a joiner whose disk cannot keep up, unless the group is below its floor. It then
-		// refuses calls, so a slow disk is better than none.
-		if tr.isFallingBehind(p, in.Now) && !tr.IsBelow(in.Floor) {
-			cause = ErrFallingBehind
+		// Drop a joiner whose disk or link cannot keep up, unless the group is below its floor. It
+		// then refuses calls, so a slow replica is better than none.
+		if err := tr.checkLag(p, in); err != nil && !tr.IsBelow(in.Floor) {
+			cause = err
 		}
 		if in.Now-s.lastRecv > limit {
 			cause = ErrHeartbeatTimeout
@@ -360,7 +360,11 @@ func (tr *Tracker) pinsLog(p *Peer, level budget.LogLevel, in Input) bool {
 	if p.stream.received >= min(in.Executed, tr.order.Stable()) {
 		return false
 	}
+	return tr.logReaches(level, in)
+}
 
+// logReaches reports whether the log has reached a level of its limit, in entries or in bytes.
+func (tr *Tracker) logReaches(level budget.LogLevel, in Input) bool {
 	h := tr.order.History()
 	return int(h.Last()-h.CompactedTo()) >= level.Of(in.MaxLogEntries) || h.Logged() >= level.Of(in.MaxLogBytes)
 }

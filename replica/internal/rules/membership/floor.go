@@ -85,11 +85,11 @@ func (p *Peer) HasAcknowledgedEpoch() bool { return p.inEpoch }
 func (tr *Tracker) applyFloor(failed failures, in Input, r *Result) (evict failures) {
 	responsive := tr.resumeAndCount(failed, in.Now, r)
 
-	// A member with a slow disk still works, so it is evicted only if no member has failed, and the
-	// floor holds without it.
+	// A member with a slow disk or a thin link still works, so it is evicted only if no member has
+	// failed, and the floor holds without it.
 	if len(failed) == 0 && !in.Floor.MustRetain(responsive-1) {
-		if p := tr.findFallingBehind(in.Now); p != nil {
-			failed[p] = ErrFallingBehind
+		if p, cause := tr.findFallingBehind(in); p != nil {
+			failed[p] = cause
 		}
 	}
 
@@ -133,14 +133,14 @@ func (tr *Tracker) resumeAndCount(failed failures, now time.Duration, r *Result)
 	return responsive
 }
 
-// findFallingBehind returns an available member whose disk cannot keep up, or nil.
-func (tr *Tracker) findFallingBehind(now time.Duration) *Peer {
+// findFallingBehind returns an available member that cannot keep up and the cause, or nil.
+func (tr *Tracker) findFallingBehind(in Input) (_ *Peer, cause error) {
 	for _, p := range tr.Peers {
-		if p.IsAvailable() && tr.isFallingBehind(p, now) {
-			return p
+		if err := tr.checkLag(p, in); err != nil && p.IsAvailable() {
+			return p, err
 		}
 	}
-	return nil
+	return nil, nil
 }
 
 // retainFailed keeps the failed members in the in-sync set, because evicting them would leave fewer

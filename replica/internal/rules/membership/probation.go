@@ -11,6 +11,10 @@ import (
 const (
 	evictionWindow = time.Minute // evictions further apart than this are unrelated
 	maxProbation   = time.Minute
+
+	// thinLinkFactor lengthens the probation after ErrThinLink. A link that carries 97% of the
+	// writes needs that long to fall noticeably behind, and its admission would delay calls.
+	thinLinkFactor = 4
 )
 
 // evictions has the recent evictions by this primary, by process ID. A restarted process starts
@@ -41,7 +45,15 @@ func (e evictions) record(process uint64, now, minProbation time.Duration, lasti
 // caught up, or last lapsed by a heartbeat timeout or a lagging disk.
 func (tr *Tracker) isOnProbation(p *Peer, f Floor) bool {
 	s := &p.stream
-	tooEarly := s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < tr.evictions[p.process].probation
+	probation := tr.evictions[p.process].probation
+
+	// Behind a thin link, a joiner that has replayed all that it has received may still lack the
+	// writes of many seconds, and calls would wait for those. Give isLagging the time to notice.
+	if f.QuorumCommit && s.report.Receiving && s.durable < tr.Quorum() {
+		probation = max(probation, tr.timeouts.DiskLag()/2)
+	}
+
+	tooEarly := s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < probation
 	isUnproven := tooEarly || tr.isLagging(p, s.lastRecv)
 
 	// Below the floor the group refuses calls, so an unreliable member is better than none.

@@ -4,12 +4,16 @@ import (
 	"errors"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// ErrFallingBehind means that a replica's disk cannot keep up with the others. With quorum commit,
-// the cause can also be its network.
-var ErrFallingBehind = errors.New("replica: the disk keeps falling behind those of the other replicas")
+// The causes for which a replica that replies do not wait for cannot keep up with the others. Only
+// quorum commit skips a replica with a thin link: one that carries less than the group writes.
+var (
+	ErrFallingBehind = errors.New("replica: the disk keeps falling behind those of the other replicas")
+	ErrThinLink      = errors.New("replica: the network cannot carry the writes to this replica")
+)
 
 // Quorum returns the quorum point, up to which a reply at Stable may depend on entries. It is at
 // least the stable point. See the package comment.
@@ -181,8 +185,39 @@ func (tr *Tracker) isLagging(p *Peer, now time.Duration) bool {
 	return p.stream.diskLag.exceeds(tr.timeouts.DiskLag()/4, now)
 }
 
-func (tr *Tracker) isFallingBehind(p *Peer, now time.Duration) bool {
-	return p.stream.diskLag.exceeds(tr.timeouts.DiskLag(), now)
+// checkLag returns ErrFallingBehind or ErrThinLink if p is so far behind the quorum point that the
+// group should continue without it. The caller decides whether the floor allows that.
+func (tr *Tracker) checkLag(p *Peer, in Input) error {
+	s := &p.stream
+
+	// A joiner may be far behind for as long as its checkpoint shares the link with the log.
+	isOverdue := !s.catchingUp && s.diskLag.exceeds(tr.timeouts.DiskLag(), in.Now)
+
+	// The primary keeps the entries that p lacks, and so do their clients if p is required. Act
+	// before those buffers are full. Calls would then wait, which would also keep p from falling
+	// further behind, so it would slow the group for good.
+	fillsRetryBuffer := p.stage >= Required && tr.order.History().Logged() >= in.RetryBufferBytes/2
+	fillsBuffer := fillsRetryBuffer || tr.logReaches(budget.LogGrowing, in)
+	blocksSoon := fillsBuffer && tr.isLagging(p, in.Now)
+
+	lacksEntries := s.catchingUp || isMostlyInTransit(s.durable, p.held, tr.Quorum())
+	hasThinLink := in.Floor.QuorumCommit && lacksEntries
+	switch {
+	case hasThinLink && (isOverdue || blocksSoon):
+		return ErrThinLink
+	case isOverdue:
+		return ErrFallingBehind
+	}
+	return nil
+}
+
+// isMostlyInTransit reports whether a peer waits for its network rather than for its own work. It
+// has processed the entries up to done, has received those up to arrived, and needs those up to
+// last.
+func isMostlyInTransit(done, arrived, last orderstate.OrderNum) bool {
+	inTransit := last - min(arrived, last)
+	unprocessed := arrived - min(done, arrived)
+	return inTransit > unprocessed
 }
 
 // IsPrimaryFallingBehind reports whether the primary should give up its role because of its disk.

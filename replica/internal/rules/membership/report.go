@@ -87,7 +87,7 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	next.Executed = max(next.Executed, last.Executed)
 	s.report = next
 	p.standing = next.Standing
-	p.sampleBacklog(executed, tr.isFull(p), now)
+	tr.sampleBacklog(p, executed, now)
 	tr.permitPause(p, &r)
 	return r
 }
@@ -102,6 +102,7 @@ func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 	if s.catchingUp && next.Restored && !next.CatchingUp {
 		s.catchingUp = false
 		s.caughtUpAt = s.lastRecv
+		s.diskLag = diskLag{} // UpdateQuorum times its acknowledgements from now on
 		tr.stopThrottle(p, r)
 		r.add(Stream, p, nil)
 	}
@@ -115,6 +116,11 @@ func (tr *Tracker) recordReceipt(p *Peer, next Report, r *Result) {
 	hasMoreBytes := next.Receiving || next.ReceivedBytes > s.report.ReceivedBytes
 	if received > s.received || received == next.Sent || hasMoreBytes {
 		s.receivedAt = s.lastRecv
+	}
+
+	// A joiner that is catching up acknowledges nothing, so only its receipts reveal a thin link.
+	if s.catchingUp {
+		s.diskLag.observe(received, tr.Quorum(), s.lastRecv)
 	}
 
 	s.received = received

@@ -64,7 +64,7 @@ func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 
 	switch {
 	case !s.catchingUp: // it needs no more help
-	case isReceiving && tr.pinsLog(joiner, level, in):
+	case isReceiving && tr.pinsLog(joiner, level, in) && tr.waitsForLinks(in.Floor):
 		p.bottleneck = bottleneckReceive
 		p.done = s.received
 	case s.report.Executed < s.lastAtConnect:
@@ -77,6 +77,11 @@ func (tr *Tracker) samplePace(joiner *Peer, in Input) pace {
 	}
 	return p
 }
+
+// waitsForLinks reports whether the primary throttles calls for a joiner that receives too slowly.
+// With quorum commit it does so only below the floor. Otherwise checkLag drops such a joiner, which
+// would fall behind again as soon as the throttle ends.
+func (tr *Tracker) waitsForLinks(f Floor) bool { return !f.QuorumCommit || tr.IsBelow(f) }
 
 // checkPace is called periodically for joiner p. If p is not catching up, it starts the throttle,
 // which admits one call for every two entries that p processes. It returns an error, for which p is
@@ -110,7 +115,11 @@ func (tr *Tracker) checkPace(p *Peer, in Input, r *Result) error {
 
 	logHasGrown := current.last > before.last
 	backlogPersists := 10*current.backlog() > 9*before.backlog() // it has shrunk by less than a tenth
+	awaitsLink := isMostlyInTransit(current.done, p.stream.received, current.last)
 	switch {
+	case awaitsLink && !tr.waitsForLinks(in.Floor):
+		// The joiner replays the entries as fast as they arrive, so its backlog is due to its link.
+		tr.stopThrottle(p, r)
 	case t.joiner == p:
 		// Calls are already throttled for p, to half of its rate. That does harm only if a call had
 		// to wait in this window (t.delayed).

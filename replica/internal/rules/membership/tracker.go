@@ -40,6 +40,7 @@ type Input struct {
 	Arriving int                 // requests that it has admitted but not finished
 
 	MaxLogBytes, MaxLogEntries int
+	RetryBufferBytes           int // a client waits once this many of its bytes are not stable
 
 	EffectWaits           bool // a side effect waits for MayRunEffect
 	SnapshotNeedsHandlers bool // the primary cannot take a snapshot until its handlers have returned
@@ -336,11 +337,16 @@ func (tr *Tracker) FinishEviction(m record.Member, cause error, now time.Duratio
 	}
 
 	// There is no probation after a graceful stop, or if the peer never connected to name its
-	// process. A slow disk will still be slow after the next join, so it gets one at its first
-	// eviction.
+	// process. A slow disk or a thin link will still be slow after the next join, so it gets one at
+	// its first eviction.
 	if p.process != 0 && !errors.Is(cause, ErrLeft) {
+		least := tr.timeouts.Probation()
 		isLasting := errors.Is(cause, ErrFallingBehind)
-		probation = tr.evictions.record(p.process, now, tr.timeouts.Probation(), isLasting)
+		if errors.Is(cause, ErrThinLink) {
+			least *= thinLinkFactor
+			isLasting = true
+		}
+		probation = tr.evictions.record(p.process, now, least, isLasting)
 	}
 
 	tr.remove(p, &r)
