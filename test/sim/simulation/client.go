@@ -165,6 +165,7 @@ func (c *client) runWorker(worker int, stop <-chan struct{}) {
 	last := int64(0)
 	for k := 0; ; k++ {
 		r := p.vary(d, p.request(d, fmt.Sprintf("w%d.%d", worker, k), last))
+		r = p.padSteadily(r, c.r.elapsed())
 		stable := d.percent(p.StablePct)
 		m, ok := c.call(Call{Worker: worker, Request: r, Stable: stable}, p.deadline(d), stop)
 		if !ok {

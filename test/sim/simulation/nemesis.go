@@ -21,6 +21,8 @@ type nemesis struct {
 	injected        int
 	storePartitions []int // per replica, the active faults that disconnect it from the store
 
+	paused sync.Map // has the hosts that a fault "pause" holds
+
 	*sharedFaults                          // its mu guards the fields below
 	crashed       []bool                   // by replica index
 	gone          map[election.Member]bool // crashed incarnations, which the store may still list
@@ -139,12 +141,14 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 	case "crash at message":
 		return n.crashAt(f, simnet.Link{From: hosts[0], To: hosts[1]}, n.host("primary"))
 	case "pause":
+		n.paused.Store(hosts[0], true)
 		c.Network().Pause(hosts[0])
 		nested := n.r.nestedClientOf(hosts[0])
 		nested.inject((*simnet.Network).Pause)
 		disconnect, reconnect := n.storePartition(hosts[:1])
 		disconnect()
 		return func() {
+			n.paused.Delete(hosts[0])
 			c.Network().Resume(hosts[0])
 			nested.inject((*simnet.Network).Resume)
 			reconnect()
@@ -165,6 +169,8 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		return func() { c.Network().Slow(link, 0) }
 	case distant:
 		return n.moveAway(hosts[0], f.Extra)
+	case stalls:
+		return n.stallRepeatedly(f, hosts[0])
 	case switchQuorum:
 		return n.switchQuorumCommit()
 	case lowBandwidth:

@@ -92,6 +92,9 @@ type Plan struct {
 	Archive *Archive `json:",omitempty"`
 	// Quorum gives the group quorum commit, or is nil. It requires Stable, Sync and a floor.
 	Quorum *Quorum `json:",omitempty"`
+	// Steady sets the calls while a slow primary or a thin link precedes the other faults, or is
+	// nil.
+	Steady *Steady `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -110,7 +113,7 @@ type Fault struct {
 	At, For time.Duration
 	Kind    string
 	Hosts   []string      // the affected roles; for a link, sender and receiver
-	K       int           // "crash at message": its number; "isolate": how many of Hosts; "bandwidth": Mbit/s
+	K       int           // a message's number, how many of Hosts are isolated, Mbit/s, or see stalls
 	Before  bool          // "crash at message": crash before that message is sent
 	Extra   time.Duration // a delay, a clock offset, or the age of a restored copy
 	Mode    string        // a direction ("both", "out", "in"), an isolation mode, a store key or a successor
@@ -130,6 +133,8 @@ func (f Fault) String() string {
 		s += fmt.Sprintf(" by %v", f.Extra)
 	case "keys deleted", "handover", isolateWithReader:
 		s += " " + f.Mode
+	case stalls:
+		s += fmt.Sprintf(" for %v of every %v", f.Extra, f.Extra*time.Duration(f.K+1))
 	case lowBandwidth:
 		s += fmt.Sprintf(" %s %d Mbit/s", f.Mode, f.K)
 	case isolate:
@@ -195,6 +200,9 @@ func (p Plan) String() string {
 	}
 	if p.Quorum != nil {
 		fmt.Fprintf(&b, "  quorum commit %+v\n", *p.Quorum)
+	}
+	if p.Steady != nil {
+		fmt.Fprintf(&b, "  steady calls %+v\n", *p.Steady)
 	}
 	if p.hasRaces() {
 		b.WriteString("  reads that race with keyed writes\n")
@@ -295,6 +303,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawSizes()
 	p.drawBandwidth()
 	p.drawQuorum()
+	p.drawSlowReplica()
 	return p
 }
 
@@ -489,6 +498,9 @@ func (p Plan) thinkTime(d rng, now time.Duration, client, calls int) time.Durati
 	const around, few = 3 * time.Millisecond, 60
 	if now < p.BurstUntil {
 		return p.burstPause(d, now, client)
+	}
+	if p.Steady.covers(now) {
+		return p.steadyPause(d, now)
 	}
 	rest := d.between(p.ThinkTime/2, p.ThinkTime*3/2)
 	if pause, isNear := p.thinkTimeOfDeposedReader(d, now, rest); isNear {

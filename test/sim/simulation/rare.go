@@ -151,6 +151,7 @@ var Rare = slices.Concat([]string{
 	adopted,
 	"fault: " + staleDirectory,
 	"fault: " + slowDisk,
+	"fault: " + stalls,
 	"fault: " + isolateWithReader,
 	fellBehind,
 	caughtUp,
@@ -226,13 +227,16 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 			if a.Key == "err" && strings.Contains(a.Value.String(), "falling behind") {
 				h.c.add(fellBehind, 1)
 			}
+			if a.Key == "err" && strings.Contains(a.Value.String(), "cannot carry the writes") {
+				h.c.add(thinLinkEvicted, 1)
+			}
 			return true
 		})
 	case "outbox call failed and is a dead letter":
 		h.c.recordOutboxFailure(r)
 	case quotaDiscarded:
 		h.c.recordDiscard(r)
-	case mismatched, negativeAccount, gapLogged, auditLogged, activated:
+	case mismatched, negativeAccount, gapLogged, auditLogged, activated, slowHandedOver:
 		h.c.add(r.Message, 1)
 	case "recovered state from journal":
 		h.c.add(recovered, 1)

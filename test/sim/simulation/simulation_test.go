@@ -124,7 +124,7 @@ func TestSimulate(t *testing.T) {
 		events = shardEvents
 	}
 	if *quorum {
-		events = []string{quorumSwitched, memberLagged}
+		events = []string{quorumSwitched, memberLagged, thinLinkEvicted, slowHandedOver}
 	}
 	for _, event := range events {
 		if summary.Coverage[event] == 0 {
