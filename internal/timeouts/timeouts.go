@@ -79,6 +79,9 @@ func (s Set) SuccessorPing(rtt time.Duration) time.Duration {
 // time below the failure timeout.
 func (s Set) PeerConnect() time.Duration { return handshakeRoundTrips * s.Step() }
 
+// PeerDial limits the part of that attempt that precedes the handshake.
+func (s Set) PeerDial() time.Duration { return 2 * s.Step() }
+
 // OpenStream is how long a backup waits for the connection of a new replication stream.
 func (s Set) OpenStream() time.Duration { return 2 * s.Step() }
 

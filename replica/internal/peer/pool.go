@@ -104,6 +104,12 @@ func (p *Pool) Conn(addr string) (*grpc.ClientConn, error) {
 		}),
 		grpc.WithNoProxy(), grpc.WithDefaultCallOptions(grpc.ForceCodecV2(wire.Codec{})),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			// Only the handshake gets the longer PeerConnect. A dial into a partition must end
+			// sooner, or it would keep this replica from the peer long after the partition has
+			// healed.
+			ctx, cancel := context.WithTimeout(ctx, p.cfg.Timeouts().PeerDial())
+			defer cancel()
+
 			conn, err := dial(ctx, addr)
 			if err != nil {
 				return nil, err
