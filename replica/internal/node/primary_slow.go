@@ -16,7 +16,7 @@ var errRoleCircles = errors.New("replica: its last handover did not help, becaus
 // slowPrimaryLoop hands over if the backups find this primary slow, and quorum commit lets calls
 // skip it as a backup (the slow primary rule).
 func (p *primaryLoop) slowPrimaryLoop(succeedsSlowPrimary bool) {
-	hold := p.in.n.slowHandover.load().Inherit(succeedsSlowPrimary)
+	cooldown := p.in.n.slowHandover.load().Inherit(succeedsSlowPrimary)
 	for {
 		select {
 		case <-p.primary.Blamed():
@@ -28,7 +28,7 @@ func (p *primaryLoop) slowPrimaryLoop(succeedsSlowPrimary bool) {
 		}
 
 		err := errRoleCircles
-		if isHeld := hold.Extend(p.in.n.clock()); !isHeld {
+		if mustStay := cooldown.Extend(p.in.n.clock()); !mustStay {
 			err = p.resignAsSlow()
 		}
 		if err == nil || p.primary.Ctx.Err() != nil {
@@ -56,20 +56,20 @@ func (p *primaryLoop) resignAsSlow() error {
 	return nil
 }
 
-// sharedHold keeps a membership.Hold across the epochs and incarnations of a process.
-type sharedHold struct {
-	mu   sync.Mutex // guards hold
-	hold membership.Hold
+// sharedCooldown keeps a membership.Cooldown across the epochs and incarnations of a process.
+type sharedCooldown struct {
+	mu       sync.Mutex // guards cooldown
+	cooldown membership.Cooldown
 }
 
-func (s *sharedHold) load() membership.Hold {
+func (s *sharedCooldown) load() membership.Cooldown {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.hold
+	return s.cooldown
 }
 
-func (s *sharedHold) start(now time.Duration) {
+func (s *sharedCooldown) start(now time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.hold.Start(now)
+	s.cooldown.Start(now)
 }

@@ -30,7 +30,7 @@
 // The backups can (the slow primary rule). In a race, a backup pings the primary and the other
 // backups, its rivals, at the same moment. If the primary keeps losing, the backup's verdict blames
 // it; see [Races]. The primary is slow if a majority of the in-sync replicas blames it. With quorum
-// commit it then hands over, unless a [Hold] shows that this does not help.
+// commit it then hands over, unless a [Cooldown] shows that this does not help.
 //
 // # Failure
 //

@@ -22,8 +22,8 @@ const (
 	// raceIdleTimeout is the time without a call after which the backups stop racing.
 	raceIdleTimeout = time.Minute
 
-	// holdTimeout is how long a Hold lasts.
-	holdTimeout = 10 * time.Minute
+	// cooldownTimeout is how long a Cooldown lasts.
+	cooldownTimeout = 10 * time.Minute
 )
 
 // A race holds the durations of two pings that a backup has sent at the same moment.
@@ -150,30 +150,31 @@ func (tr *Tracker) ShouldReplaceSlowPrimary(f Floor) bool {
 	return tr.IsPrimarySlow() && tr.SkipsSlowestBackup(f)
 }
 
-// A Hold keeps the primary role from circling. If a replica hands over because it is slow, and soon
-// gets the role back for the same reason, the role itself makes a replica slow, for example by its
-// load. That replica then keeps the role until it has not been slow for ten minutes. The zero value
-// prevents no handover.
-type Hold struct{ until time.Duration }
+// A Cooldown keeps the primary role from circling. If a replica hands over because it is slow, and
+// soon gets the role back for the same reason, the role itself makes a replica slow, for example by
+// its load. That replica then keeps the role until it has not been slow for ten minutes. The zero
+// value prevents no handover.
+type Cooldown struct{ until time.Duration }
 
 // Start records that the primary hands over because it is slow.
-func (h *Hold) Start(now time.Duration) { h.until = now + holdTimeout }
+func (h *Cooldown) Start(now time.Duration) { h.until = now + cooldownTimeout }
 
-// Inherit returns the hold with which the same process begins an epoch as the primary. A role that
-// has returned for another reason, such as a restart, shows nothing about the earlier handover.
-func (h Hold) Inherit(succeedsSlowPrimary bool) Hold {
+// Inherit returns the cooldown with which the same process begins an epoch as the primary. A role
+// that has returned for another reason, such as a restart, shows nothing about the earlier
+// handover.
+func (h Cooldown) Inherit(succeedsSlowPrimary bool) Cooldown {
 	if !succeedsSlowPrimary {
-		return Hold{}
+		return Cooldown{}
 	}
 	return h
 }
 
 // Extend records that the primary is slow, and reports whether it must keep its role.
-func (h *Hold) Extend(now time.Duration) (isHeld bool) {
+func (h *Cooldown) Extend(now time.Duration) (mustStay bool) {
 	if now >= h.until {
 		return false
 	}
 
-	h.until = now + holdTimeout
+	h.until = now + cooldownTimeout
 	return true
 }

@@ -70,28 +70,28 @@ func TestPrimaryIsSlowIfAMajorityBlamesIt(t *testing.T) {
 	}
 }
 
-func TestHoldLastsWhileThePrimaryIsSlow(t *testing.T) {
+func TestCooldownLastsWhileThePrimaryIsSlow(t *testing.T) {
 	t.Parallel()
-	var started Hold
+	var started Cooldown
 	if started.Extend(time.Second) {
-		t.Error("the zero Hold prevents a handover")
+		t.Error("the zero Cooldown prevents a handover")
 	}
 	started.Start(time.Minute)
 
 	if h := started.Inherit(false); h.Extend(2 * time.Minute) {
-		t.Error("a hold outlasts a change of the primary for another reason")
+		t.Error("a cooldown outlasts a change of the primary for another reason")
 	}
 	if h := started.Inherit(true); h.Extend(11 * time.Minute) {
-		t.Error("a hold lasts longer than ten minutes")
+		t.Error("a cooldown lasts longer than ten minutes")
 	}
 
 	h := started.Inherit(true)
 	for now := 10 * time.Minute; now < time.Hour; now += 9 * time.Minute {
 		if !h.Extend(now) {
-			t.Errorf("the hold has ended at %v, although the primary has been slow throughout", now)
+			t.Errorf("the cooldown has ended at %v, although the primary has been slow throughout", now)
 		}
 	}
 	if h.Extend(2 * time.Hour) {
-		t.Error("the hold outlasts the slowness")
+		t.Error("the cooldown outlasts the slowness")
 	}
 }
