@@ -27,18 +27,25 @@ func (p *primaryLoop) slowPrimaryLoop(succeedsSlowPrimary bool) {
 			continue
 		}
 
-		err := errRoleCircles
-		if mustStay := cooldown.Extend(p.in.n.clock()); !mustStay {
-			err = p.resignAsSlow()
+		if mustStay := cooldown.Extend(p.in.n.clock()); mustStay {
+			p.keepRole(errRoleCircles, membership.CooldownInterval)
+			continue
 		}
+
+		err := p.resignAsSlow()
 		if err == nil || p.primary.Ctx.Err() != nil {
 			return
 		}
 
 		// A handover that fails may have blocked calls, so do not repeat it soon.
-		p.in.log.RateLimited(p.in.n.clock(), slog.LevelWarn, "the primary is slow, but keeps its role", "err", err)
-		closedWithin(p.in.m.Timeouts().SlowHandoverRetry(), p.primary.Ctx.Done())
+		p.keepRole(err, p.in.m.Timeouts().SlowHandoverRetry())
 	}
+}
+
+// keepRole logs why this slow primary does not hand over, and waits for d or the end of its epoch.
+func (p *primaryLoop) keepRole(reason error, d time.Duration) {
+	p.in.log.RateLimited(p.in.n.clock(), slog.LevelWarn, "the primary is slow, but keeps its role", "err", reason)
+	closedWithin(d, p.primary.Ctx.Done())
 }
 
 // resignAsSlow hands over to the best backup. A passive one first replays its log, while this

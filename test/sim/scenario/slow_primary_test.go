@@ -275,24 +275,32 @@ func TestNoHandoverUnlessOnlyThePrimaryIsSlow(t *testing.T) {
 
 // The delay follows the role, as it does if the primary is slow only because it has the most work.
 func TestRoleDoesNotCircle(t *testing.T) {
-	t.Parallel()
-	runSlowGroup(t, 3, func(t *testing.T, g *slowGroup) {
-		g.setPause(5 * time.Second)
-		for range 25 * 60 {
-			g.distance(0, 0, 1, 2)
-			g.distance(10*time.Millisecond, g.Primary())
-			time.Sleep(time.Second)
-		}
+	// With the longest failure timeout, the wait after a failed handover outlasts a cooldown.
+	for failureTimeout, period := range map[time.Duration]time.Duration{
+		500 * time.Millisecond: 25 * time.Minute,
+		30 * time.Second:       35 * time.Minute,
+	} {
+		t.Run(failureTimeout.String(), func(t *testing.T) {
+			t.Parallel()
+			runSlowGroup(t, 3, func(t *testing.T, g *slowGroup) {
+				g.setPause(5 * time.Second)
+				for range period / time.Second {
+					g.distance(0, 0, 1, 2)
+					g.distance(10*time.Millisecond, g.Primary())
+					time.Sleep(time.Second)
+				}
 
-		from := g.slowHandovers()
-		if len(from) == 0 || len(from) > 3 {
-			t.Errorf("slow handovers from %v, want at most one from each replica", from)
-		}
-		g.wantBlamed(g.Primary())
-		if w := g.Replica(g.Primary()).Status().LastWarning.Text; !strings.Contains(w, "did not help") {
-			t.Errorf("LastWarning = %q", w)
-		}
-	}, withQuorumCommit)
+				from := g.slowHandovers()
+				if len(from) == 0 || len(from) > 3 {
+					t.Errorf("slow handovers from %v, want at most one from each replica", from)
+				}
+				g.wantBlamed(g.Primary())
+				if w := g.Replica(g.Primary()).Status().LastWarning.Text; !strings.Contains(w, "did not help") {
+					t.Errorf("LastWarning = %q", w)
+				}
+			}, withQuorumCommit, understudytest.ReplicaOptions(replica.WithFailureTimeout(failureTimeout)))
+		})
+	}
 }
 
 func TestNextSlowPrimaryHandsOverToo(t *testing.T) {
@@ -323,6 +331,37 @@ func TestSlowPrimaryHandsOverAgainAfterAnOperator(t *testing.T) {
 
 		if from := g.slowHandovers(); !slices.Equal(from, []string{"replica0", "replica0"}) {
 			t.Errorf("slow handovers from %v", from)
+		}
+	}, withQuorumCommit)
+}
+
+func TestFailedSlowHandoverIsNotTheReasonForALaterOne(t *testing.T) {
+	runSlowGroup(t, 3, func(t *testing.T, g *slowGroup) {
+		// The handover fails, because the client reaches no successor.
+		links := []simnet.Link{{From: "client0", To: "replica1"}, {From: "client0", To: "replica2"}}
+		for _, l := range links {
+			g.Network().Refuse(l)
+		}
+		g.distance(5*time.Millisecond, 0)
+		time.Sleep(10 * time.Second)
+		g.wantBlamed(0)
+
+		g.distance(0, 0)
+		for _, l := range links {
+			g.Network().Heal(l)
+		}
+		g.setPause(time.Hour) // the group is about to refuse writes
+		time.Sleep(time.Minute)
+
+		g.Stop(2)
+		time.Sleep(time.Second)
+		g.Stop(0)
+		g.Start(0)
+		g.Start(2)
+		g.AwaitInSync(3)
+
+		if from := g.slowHandovers(); len(from) > 0 {
+			t.Errorf("slow handovers from %v, want none", from)
 		}
 	}, withQuorumCommit)
 }

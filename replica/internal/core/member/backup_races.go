@@ -22,9 +22,14 @@ func (u *Upstream) receiveRaceRequest(resp *pb.ReplicateResponse) {
 	u.races.isRequested = resp.GetNeedsRaces()
 	if u.races.isRequested {
 		signal(u.races.requested)
-	} else {
-		u.races.Races = membership.Races{}
+		return
 	}
+
+	u.races.Races = membership.Races{}
+
+	// A primary that stops with only one backup sends no ping, so the reason for an earlier, failed
+	// handover would enter the history.
+	u.m.slowPrimaryEpoch = 0
 }
 
 // AwaitRaceRequest waits until the primary requests races. It returns false if ctx ends first.

@@ -24,6 +24,10 @@ const (
 
 	// cooldownTimeout is how long a Cooldown lasts.
 	cooldownTimeout = 10 * time.Minute
+
+	// CooldownInterval is the time between a slow primary's calls of Cooldown.Extend. It does not
+	// grow with the failure timeout, or the cooldown could end between two calls.
+	CooldownInterval = 30 * time.Second
 )
 
 // A race holds the durations of two pings that a backup has sent at the same moment.
