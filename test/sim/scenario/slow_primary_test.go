@@ -366,6 +366,29 @@ func TestFailedSlowHandoverIsNotTheReasonForALaterOne(t *testing.T) {
 	}, withQuorumCommit)
 }
 
+func TestRepairedSlowPrimaryDoesNotLengthenItsSuccessorsStop(t *testing.T) {
+	runSlowGroup(t, 3, func(t *testing.T, g *slowGroup) {
+		g.distance(200*time.Millisecond, 0)
+		time.Sleep(verdictTimeout)
+		g.distance(0, 0)
+		g.setPause(time.Hour) // the group is about to refuse writes
+		time.Sleep(5 * time.Second)
+
+		// The stopping primary waits for its ping of the hung backup to time out.
+		successor := g.Primary()
+		g.Network().Pause("replica0")
+		began := time.Now()
+		g.Stop(successor)
+		if took := time.Since(began); took > time.Second {
+			t.Errorf("the stop took %v", took)
+		}
+
+		g.Network().Resume("replica0")
+		g.Start(successor)
+		g.AwaitInSync(3)
+	}, withQuorumCommit)
+}
+
 func onReplicas(opt replica.Option, hosts ...string) understudytest.Option {
 	return understudytest.EachReplica(func(host string) []replica.Option {
 		if slices.Contains(hosts, host) {

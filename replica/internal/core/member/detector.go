@@ -67,19 +67,24 @@ func (m *State) RunTime() time.Duration {
 func (m *State) PreVoteTimeout() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.Timeouts().PreVote(m.longestRTT())
+	return m.Timeouts().PreVote(max(m.rtt, m.longestPeerRTT()))
 }
 
 // SuccessorPingTimeout returns how long a member may take to reach a candidate for a handover.
 func (m *State) SuccessorPingTimeout() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.Timeouts().SuccessorPing(m.longestRTT())
+
+	// At a primary, m.rtt is left from its predecessor, which may have been slow. That would
+	// lengthen a graceful stop beside a hung backup.
+	if m.primary() != nil {
+		return m.Timeouts().SuccessorPing(m.longestPeerRTT())
+	}
+	return m.Timeouts().SuccessorPing(m.rtt)
 }
 
-// longestRTT returns the longest round-trip time of this replica's replication streams.
-func (m *State) longestRTT() time.Duration {
-	rtt := m.rtt
+// longestPeerRTT returns the longest round-trip time to this replica's backups, or 0 without any.
+func (m *State) longestPeerRTT() (rtt time.Duration) {
 	for _, p := range m.role.peers() {
 		rtt = max(rtt, p.RTT())
 	}
