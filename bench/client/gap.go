@@ -9,7 +9,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/control"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
-	"github.com/understudy-rpc/understudy/bench/internal/stats"
 )
 
 // gapTracker is the client's state while it measures the service interruption caused by a fault.
@@ -64,7 +63,6 @@ func (l *load) gap(ctx context.Context, callers int, bound time.Duration) contro
 	wg.Wait()
 	if faultAt := l.gaps.faultAt.Load(); faultAt != nil {
 		total.Slowest, total.FirstReply = gapOf(all, *faultAt)
-		total.P99Before = p99Before(all, *faultAt)
 	}
 	return total
 }
@@ -101,17 +99,6 @@ func (l *load) callThrough(ctx context.Context, c *caller, callers int) (control
 		}
 	}
 	return r, all
-}
-
-func p99Before(all []callSpan, faultAt time.Time) time.Duration {
-	var took []time.Duration
-	for _, c := range all {
-		if c.ended.Before(faultAt) {
-			took = append(took, c.ended.Sub(c.started))
-		}
-	}
-	slices.Sort(took)
-	return stats.Quantile(took, 0.99)
 }
 
 // gapOf returns the highest latency after the fault and the time until replies resumed. To skip

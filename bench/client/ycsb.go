@@ -39,7 +39,7 @@ type operation struct {
 	intended time.Time // when it should start
 }
 
-// ycsbClientMain is Main for the systems in ycsbSystems.
+// ycsbClientMain is Main for the systems with the KV service.
 func ycsbClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Writer) error {
 	m := meter.New(cfg.delay)
 	conn, err := s.Dial(cfg.target, m)

@@ -23,9 +23,6 @@ type Config struct {
 	Archive   string        `json:"-"` // where servers with a journal upload it; empty for no archive
 	Program   string        `json:"-"` // executable of the child processes; empty for this one
 	NoBallast bool          `json:"-"` // set where memory is measured; see meter.NewBallast
-	// Restarts must be set with Program if the servers will be restarted. Older revisions do not
-	// support it.
-	Restarts bool `json:"-"`
 }
 
 // DefaultConfig returns the configuration that the benchmarks start from.

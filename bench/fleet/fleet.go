@@ -115,7 +115,7 @@ func appendFlag[T comparable](args []string, flag string, value T) []string {
 func (f *Fleet) startServer(i int) (*control.Child, error) {
 	name := nameOf(i)
 	args := []string{"server", f.System.Name, "-name", name, "-folder", f.Dir}
-	if f.cfg.Program == "" || f.cfg.Restarts { // older revisions lack -peers, which only restarts need
+	if f.cfg.Program == "" { // older revisions lack -peers, which only restarts need
 		args = append(args, "-peers", f.peers[i])
 	}
 	if f.cfg.Tight {

@@ -12,10 +12,9 @@ import (
 
 // Fault describes how a trial makes the primary fail.
 type Fault struct {
-	Name       string
-	Stop       bool // use SIGSTOP until calls resume, instead of SIGKILL
-	KillClient bool // also kill a second client that has calls in flight
-	Sessions   int  // sessions of the surviving client
+	Name     string
+	Stop     bool // use SIGSTOP until calls resume, instead of SIGKILL
+	Sessions int  // of the client
 }
 
 // Trial holds the measurements of one failover.
@@ -48,30 +47,13 @@ func (f *Fleet) Trial(ctx context.Context, k Fault) (t Trial, err error) {
 		return t, err
 	}
 	leader := before.Leader()
-	var victim *control.Child
-	if k.KillClient {
-		if victim, err = f.startClient("victim"); err != nil {
-			return t, err
-		}
-		answer := f.BeginGap(ctx, victim)
-		defer func() {
-			victim.KillAndWait()
-			answer()
-		}()
-		if err := AwaitCalls(ctx, victim); err != nil {
-			return t, err
-		}
-	}
-	end := f.BeginGap(ctx, f.Client)
+	end := f.beginGap(ctx, f.Client)
 	defer end()
-	if err := AwaitCalls(ctx, f.Client); err != nil {
+	if err := awaitCalls(ctx, f.Client); err != nil {
 		return t, err
 	}
 
 	at := time.Now()
-	if victim != nil {
-		victim.Kill()
-	}
 	if k.Stop {
 		err = f.Servers[leader].Stop()
 		defer f.resume(leader)
@@ -93,23 +75,23 @@ func (f *Fleet) Trial(ctx context.Context, k Fault) (t Trial, err error) {
 	if err := f.revive(k, leader); err != nil {
 		return t, err
 	}
-	return t, f.FinishTrial(ctx, k, leader, at, &t)
+	return t, f.finishTrial(ctx, k, leader, at, &t)
 }
 
-// BeginGap makes client generate load and measure how long a fault interrupts it. The returned
+// beginGap makes client generate load and measure how long a fault interrupts it. The returned
 // function waits for the result and may be called more than once.
-func (f *Fleet) BeginGap(ctx context.Context, client *control.Child) func() GapResult {
-	answered := make(chan GapResult, 1)
+func (f *Fleet) beginGap(ctx context.Context, client *control.Child) func() gapResult {
+	answered := make(chan gapResult, 1)
 	go func() {
 		e, err := client.Request(ctx, control.Command{Do: control.DoGap, Callers: GapCallers, For: GapBound},
 			GapBound+control.RequestTimeout)
 		if err == nil && e.Gap == nil {
 			err = errors.New("client did not report the service interruption")
 		}
-		answered <- GapResult{e, err}
+		answered <- gapResult{e, err}
 	}()
-	var a *GapResult
-	return func() GapResult {
+	var a *gapResult
+	return func() gapResult {
 		if a == nil {
 			got := <-answered
 			a = &got
@@ -118,14 +100,14 @@ func (f *Fleet) BeginGap(ctx context.Context, client *control.Child) func() GapR
 	}
 }
 
-// GapResult is a client's reply to [control.DoGap], or the error of that command.
-type GapResult struct {
+// gapResult is a client's reply to [control.DoGap], or the error of that command.
+type gapResult struct {
 	control.Event
 	Err error
 }
 
-// AwaitCalls waits until client has completed MinCallsBeforeFault calls.
-func AwaitCalls(ctx context.Context, client *control.Child) error {
+// awaitCalls waits until client has completed MinCallsBeforeFault calls.
+func awaitCalls(ctx context.Context, client *control.Child) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("timed out waiting for replies"))
 	defer cancel()
 	for {
@@ -160,17 +142,9 @@ func (f *Fleet) revive(k Fault, leader int) error {
 	return err
 }
 
-// FinishTrial waits for the live servers to converge, verifies their state, and fills in t's phases
+// finishTrial waits for the live servers to converge, verifies their state, and fills in t's phases
 // and duplicates.
-func (f *Fleet) FinishTrial(ctx context.Context, k Fault, leader int, at time.Time, t *Trial) error {
-	if f.System.External {
-		f.Expect.Adds += uint64(t.Gap.Calls)
-		f.Expect.Sum += t.Gap.Sum
-		if t.Gap.Failed > 0 { // their outcome is unknown
-			return nil
-		}
-		return f.checkTotals(ctx, (leader+1)%len(f.Servers))
-	}
+func (f *Fleet) finishTrial(ctx context.Context, k Fault, leader int, at time.Time, t *Trial) error {
 	live := f
 	accept := View.CheckFormed
 	if f.System.Raft && !k.Stop {
@@ -195,7 +169,7 @@ func (f *Fleet) FinishTrial(ctx context.Context, k Fault, leader int, at time.Ti
 	}
 	now := v[0].State
 	t.Duplicates = int64(now.Adds) - int64(known)
-	exactly := !f.System.Raft && !k.KillClient && t.Gap.Failed == 0 // expect exactly-once execution
+	exactly := !f.System.Raft && t.Gap.Failed == 0 // expect exactly-once execution
 	if exactly && (t.Duplicates != 0 || now.Sum != f.Expect.Sum+t.Gap.Sum) {
 		return fmt.Errorf("%w: state is %+v after %d successful calls", errStateMismatch, now, known)
 	}

@@ -109,26 +109,6 @@ func (m Metric) Ratios(rounds []Round) (ratios []float64) {
 	return ratios
 }
 
-// RelativeRatio returns the median ratio between two systems measured in the same rounds. Each
-// value is first normalized by its adjacent plain gRPC windows.
-func RelativeRatio(m Metric, rounds, others []Round) float64 {
-	return stats.Median(RelativeRatios(m, rounds, others))
-}
-
-// RelativeRatios returns the ratios whose median is [RelativeRatio].
-func RelativeRatios(m Metric, rounds, others []Round) (ratios []float64) {
-	for _, r := range rounds {
-		for _, o := range others {
-			ratio := m.ratio(r)
-			otherRatio := m.ratio(o)
-			if r.Number == o.Number && r.Window.Callers == o.Window.Callers && otherRatio > 0 {
-				ratios = append(ratios, ratio/otherRatio)
-			}
-		}
-	}
-	return ratios
-}
-
 // ratio divides the window's value by the mean of the plain gRPC windows before and after it. It
 // returns 0 if that mean is 0.
 func (m Metric) ratio(r Round) float64 {

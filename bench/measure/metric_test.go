@@ -29,21 +29,3 @@ func TestFigureUsesAdjacentWindows(t *testing.T) {
 }
 
 // Two systems are compared by their ratios to plain gRPC in the same round.
-func TestRelativeRatio(t *testing.T) {
-	t.Parallel()
-	at := func(number int, plain, system time.Duration) Round {
-		used := func(d time.Duration) fleet.Window {
-			return fleet.Window{Callers: 4, LoadReport: control.LoadReport{Calls: 1},
-				Client: meter.Usage{User: d * time.Microsecond}}
-		}
-		return Round{number, used(plain), used(system), used(plain)}
-	}
-	ours := []Round{at(0, 100, 200), at(1, 300, 600)} // 2 times plain
-	theirs := []Round{at(0, 200, 800), at(1, 100, 400), at(7, 1, 1)}
-	if got := RelativeRatio(FindMetric("cpu"), ours, theirs); got != 0.5 {
-		t.Errorf("relativeRatio = %v, want 0.5", got)
-	}
-	if got := RelativeRatio(FindMetric("cpu"), ours, theirs[2:]); got != 0 {
-		t.Errorf("relativeRatio without a common round = %v, want 0", got)
-	}
-}

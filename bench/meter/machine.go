@@ -51,9 +51,9 @@ func ThisMachine() Machine {
 	}
 	if out, err := exec.Command("git", "describe", "--always").Output(); err == nil {
 		m.Revision = strings.TrimSpace(string(out))
-		// Changes to documentation and plots do not make the revision dirty.
+		// Changes to documentation and results do not make the revision dirty.
 		if out, err := exec.Command("git", "status", "--porcelain", "--", ":/", ":(exclude,top)*.md",
-			":(exclude,top)*.svg", ":(exclude,top)bench/plots").Output(); err != nil || len(out) > 0 {
+			":(exclude,top)*.svg", ":(exclude,top)bench/results").Output(); err != nil || len(out) > 0 {
 			m.Revision += "-dirty"
 		}
 	}
@@ -62,24 +62,25 @@ func ThisMachine() Machine {
 
 // String returns a one-line description.
 func (m Machine) String() string {
-	s := fmt.Sprintf("%s, %d CPUs, %s %s, %s", cmp.Or(m.CPU, "unknown CPU"), m.CPUs, m.OS, m.Kernel, m.Go)
+	s := fmt.Sprintf("%s (%s), %d CPUs, %s %s, %s",
+		cmp.Or(m.CPU, "unknown CPU"), describeSHA(), m.CPUs, m.OS, m.Kernel, m.Go)
 	for _, name := range slices.Sorted(maps.Keys(m.Modules)) {
 		s += fmt.Sprintf(", %s %s", strings.TrimPrefix(name, "github.com/"), m.Modules[name])
 	}
 	return s + "; revision " + cmp.Or(m.Revision, "unknown")
 }
 
-// DescribeSHA tells whether the processor has SHA-256 instructions, as the end of the sentence "The
-// processor ...". They make the digest of a large request several times faster.
-func DescribeSHA() string {
+// describeSHA tells whether the processor has SHA-256 instructions. They make the digest of a large
+// request several times faster.
+func describeSHA() string {
 	features := strings.Fields(cmp.Or(firstLine("/proc/cpuinfo", "flags"), firstLine("/proc/cpuinfo", "Features")))
 	switch {
 	case len(features) == 0:
-		return "may or may not have SHA instructions"
+		return "SHA instructions unknown"
 	case slices.Contains(features, "sha_ni"), slices.Contains(features, "sha2"):
-		return "has SHA instructions"
+		return "with SHA instructions"
 	}
-	return "has no SHA instructions"
+	return "no SHA instructions"
 }
 
 // LoadAverage returns the 1, 5 and 15 minute load averages, which include the benchmark's own load.
@@ -161,7 +162,7 @@ func sampleBackgroundLoad(ctx context.Context, d time.Duration) float64 {
 	return readCPUTime().others(before)
 }
 
-// String formats the conditions for RESULTS.md.
+// String formats the conditions as one line.
 func (c *Conditions) String() string {
 	return fmt.Sprintf("%v. %s, duration %v. Load average %s before and %s after; cores used by other "+
 		"processes: %.2f before, %.2f during, %.2f after.",

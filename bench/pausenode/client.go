@@ -21,7 +21,7 @@ import (
 	serverclient "github.com/understudy-rpc/understudy/server/client"
 )
 
-// The load is that of the failover benchmark.
+// The load equals that of a trial of package fleet, in which hashicorp/raft is measured.
 const (
 	callers      = 16
 	think        = 2 * time.Millisecond

@@ -1,8 +1,5 @@
 // Package pausenode implements the processes of the pause benchmark: replicas under server.Main,
 // and their clients.
-//
-// The benchmark copies this directory into the base revision and builds it there too, so it may use
-// only what both revisions have.
 package pausenode
 
 import (
@@ -47,8 +44,9 @@ type Report struct {
 
 type config struct {
 	etcd, group, tls, name string
-	journal, listen, peers string // of a replica
-	sessions               int    // of a client
+	journal, listen, peers string        // of a replica
+	failureTimeout         time.Duration // of a replica; 0 means the default
+	sessions               int           // of a client
 }
 
 // Main runs a process until stdin is closed.
@@ -61,6 +59,7 @@ func Main(args []string, out, errOut io.Writer) error {
 		f.StringVar(&cfg.journal, "journal", "", "the `directory` of the replica's journal; a client has none")
 		f.StringVar(&cfg.listen, "listen", "", "the `address` of the replica's client port")
 		f.StringVar(&cfg.peers, "peers", "", "the `address` of the replica's peer port")
+		f.DurationVar(&cfg.failureTimeout, "failure-timeout", 0, "the group's failure timeout; 0 is the default")
 		f.IntVar(&cfg.sessions, "sessions", 1, cli.SessionsUsage)
 	}, func() error { return cli.ErrorIf(cfg.sessions < 1, "-sessions must be positive") }); err != nil {
 		return err

@@ -24,10 +24,15 @@ func runReplica(cfg config, out io.Writer) {
 		os.Exit(0)
 	}
 
+	options := append(Options(), replica.WithStateQuota(math.MaxInt/4))
+	if cfg.failureTimeout > 0 {
+		options = append(options, replica.WithFailureTimeout(cfg.failureTimeout))
+	}
+
 	os.Args = []string{os.Args[0], "-name", cfg.name, "-etcd", cfg.etcd, "-tls", cfg.tls, "-journal", cfg.journal,
 		"-listen", cfg.listen, "-peers", cfg.peers, "-monitoring", "off"}
 	server.Main(cfg.group, replica.Tables(Tables()...), Register,
-		server.WithReplicaOptions(append(Options(), replica.WithStateQuota(math.MaxInt/4))...),
+		server.WithReplicaOptions(options...),
 		server.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { go serveCommands(r) }))
 }
 

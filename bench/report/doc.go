@@ -1,2 +1,3 @@
-// Package report formats measurements as tables, plots, and sections of RESULTS.md.
+// Package report formats measurements as tables and plots, and writes the generated sections of
+// pages.
 package report

@@ -403,7 +403,7 @@ func (s *soak) formatMemory(ctx context.Context) (text string) {
 }
 
 func (s *soak) chart() report.Chart {
-	c := report.Chart{Steps: true, X: "minutes", Y: "MiB",
+	c := report.Chart{X: "minutes", Y: "MiB",
 		Title: fmt.Sprintf("replica memory with a limit of %d MiB each", cgroupLimit>>20)}
 	for _, r := range s.replicas {
 		c.Lines = append(c.Lines, report.Line{Name: r.name, Points: r.curve})

@@ -12,7 +12,6 @@ import (
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
@@ -66,7 +65,7 @@ func (a *adder) countWrite() {
 	a.summary.Adds++
 }
 
-// kvNode is a consensusNode that stores records. Both methods are linearizable.
+// kvNode is a consensusNode that stores records.
 type kvNode interface {
 	get(ctx context.Context, key string) (*kv.Record, error)
 	put(ctx context.Context, records []*kv.Record) error
@@ -143,7 +142,8 @@ func (n *hashicorpKV) put(_ context.Context, records []*kv.Record) error {
 
 // get does not use the log. One barrier per term applies the writes of earlier leaders, and this
 // leader replies to a write only after applying it. Concurrent calls of VerifyLeader share a round
-// of heartbeats.
+// of heartbeats. It can succeed on a reply that was sent before the call, so a leader that has just
+// been replaced can return a stale record.
 func (n *hashicorpKV) get(_ context.Context, key string) (*kv.Record, error) {
 	term := n.raft.CurrentTerm()
 	if n.caughtUp.Load() != term {
@@ -238,35 +238,6 @@ func (n *hashicorpKV) Restore(snapshot io.ReadCloser) error {
 	n.records = records
 	n.summary.Adds = writes
 	return nil
-}
-
-// etcdKV maps the KV service to etcd's own Get and Put.
-type etcdKV struct{ *etcdMember }
-
-func (n etcdKV) get(ctx context.Context, key string) (*kv.Record, error) {
-	resp, err := n.client.Get(ctx, key)
-	if err != nil || len(resp.Kvs) == 0 {
-		return nil, err
-	}
-	return &kv.Record{Key: key, Value: resp.Kvs[0].Value}, nil
-}
-
-func (n etcdKV) put(ctx context.Context, records []*kv.Record) error {
-	ops := make([]clientv3.Op, len(records))
-	for i, r := range records {
-		ops[i] = clientv3.OpPut(r.GetKey(), string(r.GetValue()))
-	}
-	op := ops[0]
-	if len(ops) > 1 {
-		op = clientv3.OpTxn(nil, ops, nil)
-	}
-	_, err := n.client.Do(ctx, op)
-	return err
-}
-
-// state counts the writing calls. Each adds one revision to the initial one.
-func (n etcdKV) state() control.State {
-	return control.State{Adds: uint64(n.etcd.Server.KV().Rev() - 1)}
 }
 
 const (

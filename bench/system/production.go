@@ -26,7 +26,7 @@ import (
 )
 
 // The production systems are set up as the guides say: the replicas run server.Main with mutual
-// TLS, and so with a principal. Raft's servers get the same TLS, tokens, stream workers and
+// TLS, and so with a principal. Raft's servers get the same TLS, stream workers and
 // headroom for the heap. No process has ballast.
 
 // streamWorkers equals the number that server.Main passes to grpc.NumStreamWorkers.
@@ -40,13 +40,10 @@ const (
 
 // deployment describes how a production system differs from the default one.
 type deployment struct {
-	tokens  tokens
+	token   bool // each call has a bearer token
 	journal bool // otherwise -in-memory
 	quorum  bool // -quorum-commit
-	rpcs    bool // never multiplex
 	stock   bool // the client is a plain gRPC connection to the primary
-
-	idempotent bool // each call has a new idempotency key
 }
 
 // mainSystem returns a system whose replicas run server.Main.
@@ -64,8 +61,8 @@ func tableSystem(name string, d deployment) System {
 }
 
 // productionRaft returns a Raft system with the settings of a mainSystem.
-func productionRaft(name string, starter nodeStarter, t tokens) System {
-	s := raftSystem(name, starter, append(t.serverOptions(), grpc.NumStreamWorkers(streamWorkers))...)
+func productionRaft(name string, starter nodeStarter) System {
+	s := raftSystem(name, starter, grpc.NumStreamWorkers(streamWorkers))
 	s.Production = true
 
 	newServer := s.server
@@ -76,7 +73,7 @@ func productionRaft(name string, starter nodeStarter, t tokens) System {
 	}
 	s.Dial = func(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
 		cfg.tls = true
-		return dialServer(cfg, m, t.dialOptions()...)
+		return dialServer(cfg, m)
 	}
 	return s
 }
@@ -100,9 +97,9 @@ func PrepareDeployment(ctx context.Context, t Target) error {
 }
 
 func (d deployment) dial(t Target, m *meter.Meter) (*grpc.ClientConn, error) {
-	options := append(d.tokens.dialOptions(), grpc.WithContextDialer(m.Dial))
-	if d.idempotent {
-		options = append(options, grpc.WithUnaryInterceptor(addIdempotencyKey))
+	options := []grpc.DialOption{grpc.WithContextDialer(m.Dial)}
+	if d.token {
+		options = append(options, withToken)
 	}
 	if !d.stock {
 		config := client.Config{Etcd: t.Etcd, TLS: filepath.Join(t.Dir, ClientTLSDir)}
@@ -151,18 +148,17 @@ func (d deployment) start(cfg serverConfig, app *adder) (server, error) {
 	s := &mainServer{adder: app, addr: addr, logged: new(eventLog), stopped: make(chan struct{})}
 	kind, options := app.replication()
 	options = append(options, replica.WithLogger(slog.New(slog.NewTextHandler(s.logged, nil))))
-	if d.tokens != noTokens {
+	var serverOptions []grpc.ServerOption
+	if d.token {
 		options = append(options, replica.WithSessionAuth(checkToken))
-	}
-	if d.rpcs {
-		options = append(options, replica.WithoutMultiplexing())
+		serverOptions = requireToken
 	}
 
 	started := make(chan *replica.Replica, 1)
 	go func() {
 		defer close(s.stopped)
 		mainserver.Main(cfg.group, kind, app.register, mainserver.WithReplicaOptions(options...),
-			mainserver.WithServerOptions(d.tokens.serverOptions()...),
+			mainserver.WithServerOptions(serverOptions...),
 			mainserver.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { started <- r }))
 	}()
 	s.replica = <-started // Main ends the process if it fails

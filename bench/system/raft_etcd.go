@@ -93,9 +93,6 @@ func newEtcdMember(cfg serverConfig, app *adder, m *meter.Meter, fsync bool) (st
 		select {
 		case <-n.etcd.Server.ReadyNotify():
 			n.client = v3client.New(n.etcd.Server)
-			if app.KV {
-				return etcdKV{n}, nil
-			}
 			return n, nil
 		case err = <-n.etcd.Err():
 		case <-n.etcd.Server.StopNotify():

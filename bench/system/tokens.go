@@ -2,9 +2,7 @@ package system
 
 import (
 	"context"
-	"strconv"
 	"strings"
-	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -12,51 +10,26 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// tokens tells which bearer tokens a client sends as per-RPC credentials.
-type tokens int
-
-const (
-	noTokens     tokens = iota
-	sharedToken         // the same with every call
-	uniqueTokens        // another with every call
-)
-
-// bearer has a token of 800 bytes, like a JWT with a few claims. A unique token adds a number.
+// bearer has a token of 800 bytes, like a JWT with a few claims.
 var bearer = "Bearer " + strings.Repeat("abcDEF0123", 80)
 
-func (t tokens) dialOptions() []grpc.DialOption {
-	if t == noTokens {
-		return nil
-	}
-	return []grpc.DialOption{grpc.WithPerRPCCredentials(&tokenSource{isUnique: t == uniqueTokens})}
+// withToken makes a client send the token with every call.
+var withToken = grpc.WithPerRPCCredentials(tokenSource{})
+
+// requireToken has the interceptors of docs/guides/middleware.md.
+var requireToken = []grpc.ServerOption{
+	grpc.ChainUnaryInterceptor(authenticate), grpc.ChainStreamInterceptor(authenticateStream),
 }
 
-// serverOptions returns the interceptors of docs/guides/middleware.md.
-func (t tokens) serverOptions() []grpc.ServerOption {
-	if t == noTokens {
-		return nil
-	}
-	return []grpc.ServerOption{
-		grpc.ChainUnaryInterceptor(authenticate), grpc.ChainStreamInterceptor(authenticateStream),
-	}
-}
-
-type tokenSource struct {
-	isUnique bool
-	issued   atomic.Uint64
-}
+type tokenSource struct{}
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
-func (s *tokenSource) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	token := bearer
-	if s.isUnique {
-		token += strconv.FormatUint(s.issued.Add(1), 10)
-	}
-	return map[string]string{"authorization": token}, nil
+func (tokenSource) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"authorization": bearer}, nil
 }
 
 // RequireTransportSecurity implements credentials.PerRPCCredentials.
-func (*tokenSource) RequireTransportSecurity() bool { return true }
+func (tokenSource) RequireTransportSecurity() bool { return true }
 
 // checkToken verifies no signature. That cost would be equal in all systems, and hide theirs.
 func checkToken(ctx context.Context) error {

@@ -1,13 +1,12 @@
 package workload
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
 	"fmt"
 	"io"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/control"
@@ -15,351 +14,177 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/measure"
-	"github.com/understudy-rpc/understudy/bench/meter"
 	"github.com/understudy-rpc/understudy/bench/report"
-	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// A ratio is a figure of one system, divided by that of another.
-type ratio struct{ prefix, system, baseline string }
-
-var (
-	toRaft        = ratio{"", "main", "hashicorp-tls"}
-	stockToRaft   = ratio{"stock_", "main-stock", "hashicorp-tls"}
-	fsyncToRaft   = ratio{"fsync_", "main-journal", "hashicorp-tls-disk"}
-	ycsbToRaft    = ratio{"", "kv-main", "kv-hashicorp-tls"}
-	libraryToRaft = ratio{"library_", "default", "hashicorp"}
-
-	// Raft has neither the token nor the idempotency key of this stock client.
-	stockKeyToRaft = ratio{"stock_key_", "main-stock-key", "hashicorp-tls"}
-
-	// The systems with table_ keep their counters in a keyed table, and all others in a Go map.
-	tableToRaft = ratio{"table_", "main-table", "hashicorp-tls"}
-	tableRatios = []ratio{
-		tableToRaft,
-		{"table_token_", "main-table-token", "hashicorp-token"},
-		{"table_stock_", "main-table-stock", "hashicorp-tls"},
-		{"table_stock_key_", "main-table-stock-key", "hashicorp-tls"},
-	}
-	journalRatios = []ratio{fsyncToRaft, {"table_fsync_", "main-table-journal", "hashicorp-tls-disk"}}
-
-	// The ratios with rpc_ show what multiplexing gains.
-	tokenRatios = []ratio{
-		{"token_", "main-token", "hashicorp-token"},
-		{"rpc_token_", "main-token-rpc", "hashicorp-token"},
-		{"unique_token_", "main-unique-token", "hashicorp-unique-token"},
-		{"rpc_unique_token_", "main-unique-token-rpc", "hashicorp-unique-token"},
-	}
-
-	// These systems have the bare library, because the ports of server.Main cannot have a delay.
-	latencyRatios = []ratio{
-		{"reflected_", "reflected", "plain"}, {"stable_", "default", "plain"}, {"raft_", "hashicorp", "plain"},
-	}
+// The production systems, with mutual TLS and synced logs.
+const (
+	productionSystem = "main-table-journal"
+	productionRaft   = "hashicorp-tls-disk"
+	productionKV     = "kv-main"
+	productionRaftKV = "kv-hashicorp-tls"
 )
+
+// loneRate is so low that calls rarely share a message or a sync.
+const loneRate = 30
+
+const windowUsage = "duration of one window; those at 30 calls/s are four times as long"
 
 // A cpuLoad is a load on the counter service, under which the CPU time per call is compared.
 type cpuLoad struct {
-	part     string // for the -only flag
-	pattern  string // turns a quantity, such as cpu_x_raft, into the name of a figure
-	title    string
-	load     fleet.Load // without durations, unless the load depends on them
-	sessions int
-	ratios   []ratio // in addition to toRaft
+	name, title string
+	load        fleet.Load // without durations
+	sessions    int        // 0 means 1
+	request     int        // in bytes; 0 means the default
+	streams     bool
+	system      string // replaces productionSystem
 }
 
-// name returns the name of a figure under this load.
-func (l cpuLoad) name(quantity string) string { return fmt.Sprintf(l.pattern, quantity) }
-
-func atRate(rate int) cpuLoad {
-	return cpuLoad{part: "rates", pattern: fmt.Sprintf("%%s_%d_per_s", rate), ratios: []ratio{tableToRaft},
-		title: fmt.Sprintf("%d calls/s with Poisson arrivals", rate), load: fleet.Load{Rate: float64(rate)}}
-}
-
-// burstLoad rests for longer than a primary needs to leave the busy mode.
-var burstLoad = fleet.Load{
-	Callers: 16, WarmUp: time.Millisecond, Rest: 1100 * time.Millisecond, For: 200 * time.Millisecond,
-}
-
-var manyCallers = cpuLoad{
-	"cpu", "%s_64", "64 callers on one connection", fleet.Load{Callers: 64}, 1,
-	[]ratio{stockToRaft, stockKeyToRaft, libraryToRaft},
-}
-
+// cpuLoads include the loads at which Raft is cheaper, so that the selection does not mislead.
 var cpuLoads = []cpuLoad{
-	atRate(100), atRate(400), atRate(800), atRate(2000), atRate(4000),
-	{"cpu", "burst_%s", "16 callers for 200 ms, after a rest", burstLoad, 1, nil},
-	{"cpu", "%s_2", "2 callers", fleet.Load{Callers: 2}, 1, nil},
-	manyCallers,
-	{"cpu", "%s_64_connections", "64 callers on 64 connections", fleet.Load{Callers: 64}, 64, nil},
+	{name: "30_per_s", title: "30 calls/s", load: fleet.Load{Rate: loneRate}},
+	{name: "800_per_s", title: "800 calls/s", load: fleet.Load{Rate: 800}},
+	{name: "64_callers", title: "64 callers on one connection", load: fleet.Load{Callers: 64}},
+	{name: "64_connections", title: "64 callers on 64 connections", load: fleet.Load{Callers: 64}, sessions: 64},
+	{name: "stock", title: "64 callers of a [stock client](../guides/stock-clients.md)",
+		load: fleet.Load{Callers: 64}, system: "main-table-journal-stock"},
+	{name: "large", title: "16 callers with requests of 16 KiB", load: fleet.Load{Callers: 16}, request: 16 << 10},
+	// The service has its streaming methods only with a Go map as its state.
+	{name: "streams", title: "16 [streams](../guides/streaming.md), per message", load: fleet.Load{Callers: 16},
+		streams: true, system: "main-journal"},
 }
 
-// tokenLoads are the loads under which tokenRatios are measured.
-var tokenLoads = []cpuLoad{atRate(800), manyCallers}
+// A ycsbWorkload is one of YCSB's core workloads.
+type ycsbWorkload struct {
+	name  string
+	reads float64 // the fraction of the operations
+}
 
-// The parts of the benchmark, in the order in which they run. The optional ones run only on
-// request.
-var (
-	defaultParts = []string{
-		"slowdisk", "failover", "lone", "rates", "cpu", "tables", "journals", "tokens", "latency", "ycsb",
-	}
-	optionalParts = []string{"disk", "slowest"}
-)
+var ycsbWorkloads = []ycsbWorkload{{"a", 0.5}, {"b", 0.95}}
 
 // defaultsRun is a run of the defaults benchmark.
 type defaultsRun struct {
-	parts           []string
 	rounds, records int
 	window          time.Duration
 	etcd            string
 	out, progress   io.Writer
 }
 
-// Defaults prints the name=value lines that README.md describes, and a last line with the
-// conditions of the run. If a measurement fails, it takes the others and then returns the error.
+func (d *defaultsRun) parts() (parts []benchPart) {
+	for _, l := range cpuLoads {
+		parts = append(parts, benchPart{l.name, func(ctx context.Context) error {
+			return d.measureCPU(ctx, l, cmp.Or(l.system, productionSystem), productionRaft)
+		}})
+	}
+	return append(parts, benchPart{"ycsb", d.measureYCSB})
+}
+
+// Defaults compares the CPU time and the throughput of the production setup with hashicorp/raft's.
+// It prints the name=value lines that README.md describes.
 func Defaults(args []string, out, errOut io.Writer) error {
 	d := &defaultsRun{out: out, progress: errOut}
-	known := slices.Concat(defaultParts, optionalParts)
-	only := strings.Join(defaultParts, ",")
+	var only string
+	var parts []benchPart
 	err := cli.Parse("defaults", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&only, "only", only, "comma-separated `parts` to measure; disk is only the last step of "+
-			"ycsb, and slowest finds the slowest of 3,000 lone calls")
-		f.IntVar(&d.rounds, "rounds", 12, "number of windows per system and load, and of failovers per fault")
-		f.DurationVar(&d.window, "window", 400*time.Millisecond,
-			"duration of one window, except in bursts and YCSB; those of lone calls are five times as long")
+		onlyVar(f, &only, d.parts())
+		f.IntVar(&d.rounds, "rounds", 12, "number of windows per system and load")
+		f.DurationVar(&d.window, "window", 500*time.Millisecond, windowUsage)
 		f.IntVar(&d.records, "records", 100_000, "number of YCSB records; the number of operations is proportional")
-	}, func() error {
-		d.parts = strings.Split(only, ",")
-		unknown := slices.ContainsFunc(d.parts, func(part string) bool { return !slices.Contains(known, part) })
-		return errors.Join(cli.ErrorIf(unknown, "-only must list some of %s", strings.Join(known, ", ")),
-			cli.ErrorIf(d.rounds < 1 || d.window <= 0 || d.records < d.rounds,
-				"-rounds and -window must be positive, and -records at least -rounds"))
+	}, func() (err error) {
+		parts, err = selectParts(only, d.parts())
+		return errors.Join(err, cli.ErrorIf(d.rounds < 1 || d.window <= 0 || d.records < d.rounds,
+			"-rounds and -window must be positive, and -records at least -rounds"))
 	})
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := cli.Interruptible(time.Hour)
 	defer cancel()
-	cond := meter.Observe(ctx)
-	err = d.run(ctx)
-	cond.End(ctx)
-	_, printErr := fmt.Fprintf(out, "# %v\n", cond)
-	return errors.Join(err, printErr)
+	return observe(ctx, out, func(etcd string) error {
+		d.etcd = etcd
+		return runParts(ctx, parts)
+	})
 }
 
-func (d *defaultsRun) run(ctx context.Context) (err error) {
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	d.etcd = etcd.Addr
-	step := func(part string, take func() error) {
-		if !slices.Contains(d.parts, part) || ctx.Err() != nil {
-			return
-		}
-		if stepErr := take(); stepErr != nil {
-			fmt.Fprintf(d.progress, "%s failed: %v\n", part, stepErr)
-			err = errors.Join(err, fmt.Errorf("%w\nrepeat this part with -only %s", stepErr, part))
-		}
-	}
-	step("slowdisk", func() error { return runProgram(ctx, d.out, d.progress, "go", "run", "./slowdisk") })
-	step("failover", func() error { return d.measurePauses(ctx, "kill_pause_ms", killed) })
-	step("failover", func() error { return d.measurePauses(ctx, "hang_pause_ms", stopped) })
-	step("lone", func() error { return d.measureLoneCPU(ctx) })
-	for _, l := range cpuLoads {
-		step(l.part, func() error { return d.measureCPU(ctx, l, append([]ratio{toRaft}, l.ratios...)) })
-	}
-	step("tables", func() error { return d.measureCPU(ctx, manyCallers, tableRatios) })
-	step("journals", func() error { return d.measureCPU(ctx, atRate(800), journalRatios) })
-	for _, l := range tokenLoads {
-		step("tokens", func() error { return d.measureCPU(ctx, l, tokenRatios) })
-	}
-	step("latency", func() error { return d.measureLatency(ctx) })
-	step("ycsb", func() error { return d.measureYCSB(ctx, ycsbWorkloads, ycsbToRaft) })
-	step("disk", func() error { return d.measureYCSB(ctx, nil, ycsbToRaft) })
-	step("slowest", func() error { return d.measureSlowestCall(ctx) })
-	return errors.Join(err, context.Cause(ctx))
-}
-
-// start starts the systems that the ratios need. The caller must stop the lineup even after an
-// error.
-func (d *defaultsRun) start(ctx context.Context, ratios []ratio, cfg fleet.Config) (*measure.Lineup, error) {
-	var names []string
-	for _, r := range ratios {
-		for _, name := range []string{r.system, r.baseline} {
-			if !slices.Contains(names, name) {
-				names = append(names, name)
-			}
-		}
-	}
-	return measure.StartLineup(ctx, names, cfg, d.etcd, d.progress)
-}
-
-// measureCounter returns the windows of each system that the ratios need.
-func (d *defaultsRun) measureCounter(
-	ctx context.Context, ratios []ratio, cfg fleet.Config, l fleet.Load,
-) (measure.Windows, error) {
-	lineup, err := d.start(ctx, ratios, cfg)
-	defer lineup.Stop()
-	if err != nil {
-		return nil, err
-	}
-	if l.For == 0 {
-		l.For = d.window
-		l.WarmUp = d.window * 2 / 3 // a primary needs time to notice the load
-	}
-	windows, err := lineup.Measure(ctx, d.rounds, l)
-	for _, note := range lineup.Notes {
-		fmt.Fprintf(d.out, "# %s\n", note)
-	}
-	return windows, err
-}
-
-func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad, ratios []ratio) error {
+// measureCPU prints the CPU time per call of a system and of a baseline, and their ratio.
+func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad, system, baseline string) error {
 	fmt.Fprintln(d.progress, l.title)
 	cfg := fleet.DefaultConfig()
 	cfg.Sessions = l.sessions
-	windows, err := d.measureCounter(ctx, ratios, cfg, l.load)
+	cfg.Request = cmp.Or(l.request, cfg.Request)
+	cfg.Streams = l.streams
+	lineup, err := measure.StartLineup(ctx, []string{system, baseline}, cfg, d.etcd, d.progress)
+	defer lineup.Stop()
 	if err != nil {
 		return err
 	}
-	d.printCPU(l, windows, ratios...)
-	return nil
-}
 
-// printCPU prints the ratios, and the absolute figures of their systems and of the first baseline.
-func (d *defaultsRun) printCPU(l cpuLoad, windows measure.Windows, ratios ...ratio) {
+	load := l.load
+	load.WarmUp = d.window * 2 / 3 // a primary needs time to notice the load
+	load.For = d.window
+	if load.Rate == loneRate {
+		load.For *= 4 // includes the work that a replica does once a second
+	}
+	windows, err := lineup.Measure(ctx, d.rounds, load)
+	for _, note := range lineup.Notes {
+		fmt.Fprintf(d.out, "# %s\n", note)
+	}
+	if err != nil {
+		return err
+	}
+
 	cpu := measure.FindMetric("cpu")
-	for _, r := range ratios {
-		printMedian(d.out, r.prefix+l.name("cpu_x_raft"), windows.Ratios(cpu, r.system, r.baseline))
-		printMedian(d.out, r.prefix+l.name("cpu_us"), windows.Values(cpu, r.system))
-	}
-
-	first := ratios[0]
-	printMedian(d.out, "raft_"+first.prefix+l.name("cpu_us"), windows.Values(cpu, first.baseline))
-}
-
-// measurePauses prints the slowest call of a failover under the given name: for Understudy, for
-// Raft, and for Raft with a short election timeout. The state is a Go map, because a table's
-// replica counts only the calls that it has executed itself, and cannot be checked after a rejoin.
-func (d *defaultsRun) measurePauses(ctx context.Context, name string, fault fleet.Fault) error {
-	for _, s := range []struct {
-		prefix, system string
-		tight          bool
-	}{
-		{"", toRaft.system, false},
-		{"raft_", toRaft.baseline, false},
-		{"tight_raft_", toRaft.baseline, true},
-	} {
-		c := &failoverCase{Fault: fault, system: s.system, tight: s.tight, runs: d.rounds}
-		if err := c.runOn(ctx, d.etcd, d.progress); err != nil {
-			return err
-		}
-
-		pauses, err := c.pauses()
-		if err != nil {
-			return err
-		}
-		printMedian(d.out, s.prefix+name, pauses)
-	}
+	printMedian(d.out, "cpu_us_"+l.name, windows.Values(cpu, system))
+	printMedian(d.out, "baseline_cpu_us_"+l.name, windows.Values(cpu, baseline))
+	printMedian(d.out, "cpu_x_baseline_"+l.name, windows.Ratios(cpu, system, baseline))
 	return nil
 }
 
-// loneRate is so low that calls rarely share a message or a sync.
-const loneRate = 30
-
-// measureLoneCPU compares the systems with disks. Its windows are long enough to include the work
-// that a replica does once a second.
-func (d *defaultsRun) measureLoneCPU(ctx context.Context) error {
-	l := atRate(loneRate)
-	l.load.WarmUp = d.window / 2
-	l.load.For = 5 * d.window
-	fmt.Fprintln(d.progress, l.title+", with disks")
-
-	windows, err := d.measureCounter(ctx, []ratio{fsyncToRaft}, fleet.DefaultConfig(), l.load)
-	if err != nil {
-		return err
-	}
-	d.printCPU(l, windows, fsyncToRaft)
-	return nil
-}
-
-// measureSlowestCall shows whether any lone call waits for a timer, which a median would hide.
-func (d *defaultsRun) measureSlowestCall(ctx context.Context) error {
-	const calls = 3000
-	lineup, err := measure.StartLineup(ctx, []string{fsyncToRaft.system}, fleet.DefaultConfig(), d.etcd, d.progress)
+// measureYCSB gives both systems the same operations, and compares their total times. A median of
+// the windows would hide the checkpoints.
+func (d *defaultsRun) measureYCSB(ctx context.Context) error {
+	names := []string{productionKV, productionRaftKV}
+	lineup, err := measure.StartLineup(ctx, names, fleet.DefaultConfig(), d.etcd, d.progress)
 	defer lineup.Stop()
 	if err != nil {
 		return err
 	}
 
-	load := fleet.Load{Rate: loneRate, WarmUp: time.Second, For: calls * time.Second / loneRate}
-	w, err := lineup.Fleets[0].Measure(ctx, load)
-	if err != nil {
-		return err
-	}
-	fmt.Fprintf(d.out, "lone_p50_ms=%.2f\nlone_p99_ms=%.2f\nlone_slowest_ms=%.2f\n",
-		w.P50.Seconds()*1e3, w.P99.Seconds()*1e3, w.Max.Seconds()*1e3)
-	return nil
-}
-
-// latencyRate is well below the threshold of the busy mode. One caller in a closed loop would be
-// near it, and would measure either mode.
-const latencyRate = 100
-
-func (d *defaultsRun) measureLatency(ctx context.Context) error {
-	cfg := fleet.DefaultConfig()
-	cfg.Delay = time.Millisecond
-	windows, err := d.measureCounter(ctx, latencyRatios, cfg,
-		fleet.Load{Rate: latencyRate, WarmUp: d.window / 8, For: d.window})
-	if err != nil {
-		return err
-	}
-	for _, r := range latencyRatios {
-		printMedian(d.out, r.prefix+"latency_x_plain", windows.Ratios(measure.FindMetric("p50"), r.system, r.baseline))
-	}
-	return nil
-}
-
-// measureYCSB gives every system the same operations, and compares their total times. A median of
-// the windows would hide the checkpoints. It also gives the disk figures.
-func (d *defaultsRun) measureYCSB(ctx context.Context, workloads []ycsbWorkload, r ratio) error {
-	lineup, err := d.start(ctx, []ratio{r}, fleet.DefaultConfig())
-	defer lineup.Stop()
-	if err != nil {
-		return err
-	}
-	var disks []diskMeter
+	fill := control.Command{Do: control.DoFill, YCSB: control.YCSBLoad{Records: d.records}}
 	for _, f := range lineup.Fleets {
-		if _, err := f.YCSB(ctx,
-			control.Command{Do: control.DoFill, YCSB: control.YCSBLoad{Records: d.records}}); err != nil {
+		if _, err := f.YCSB(ctx, fill); err != nil {
 			return err
 		}
-		u, err := f.AwaitIdle(ctx)
-		if err != nil {
+		if _, err := f.AwaitIdle(ctx); err != nil {
 			return err
 		}
-		disks = append(disks, diskMeter{f, u.DiskBytes, f.Expect.Adds})
 	}
-	for _, w := range workloads {
+
+	for _, w := range ycsbWorkloads {
 		times, err := d.ycsbRounds(ctx, lineup, w)
 		if err != nil {
 			return err
 		}
-		ours := times[r.system]
-		theirs := times[r.baseline]
+
+		ours := times[productionKV]
+		theirs := times[productionRaftKV]
 		low, high := stats.RatioInterval(theirs, ours)
-		printEstimate(d.out, r.prefix+"ycsb_"+w.name+"_fsync_x_raft", stats.Sum(theirs)/stats.Sum(ours), low, high)
+		fmt.Fprintf(d.out, "ycsb_%s_per_s=%.0f\n", w.name, perSecond(ours))
+		fmt.Fprintf(d.out, "baseline_ycsb_%s_per_s=%.0f\n", w.name, perSecond(theirs))
+		printEstimate(d.out, "ycsb_"+w.name+"_x_baseline", perSecond(ours)/perSecond(theirs), low, high)
 	}
-	err = errors.Join(d.writeAmplification(ctx, "", disks[0]), d.writeAmplification(ctx, "raft_", disks[1]))
+
 	for _, f := range lineup.Fleets {
 		if f.Rejoined {
 			fmt.Fprintf(d.out, "# The figures of %s include an eviction or a failover.\n", f.System.Name)
 		}
 	}
-	return err
+	return nil
 }
+
+// perSecond returns the throughput over rounds of equal size, from their µs per operation.
+func perSecond(times []float64) float64 { return 1e6 * float64(len(times)) / stats.Sum(times) }
 
 // ycsbRounds returns the microseconds per operation of each system in each round.
 func (d *defaultsRun) ycsbRounds(
@@ -399,28 +224,4 @@ func (d *defaultsRun) ycsbWindow(ctx context.Context, f *fleet.Fleet, load contr
 		_, err = f.AwaitIdle(ctx)
 	}
 	return stats.Microseconds(r.Elapsed) / float64(r.Calls), err
-}
-
-// A diskMeter holds a fleet's counters from the start of a measurement.
-type diskMeter struct {
-	fleet         *fleet.Fleet
-	bytes, writes uint64
-}
-
-// writeAmplification prints the bytes written to disk per byte of update and server. It first adds
-// updates until they total four times the state, so that they span whole checkpoint cycles.
-func (d *defaultsRun) writeAmplification(ctx context.Context, prefix string, since diskMeter) error {
-	f := since.fleet
-	missing := max(1, 4*d.records-int(f.Expect.Adds-since.writes))
-	_, err := f.YCSB(ctx, control.Command{Do: control.DoLoad,
-		YCSB: control.YCSBLoad{Records: d.records, Limit: missing}, For: time.Hour})
-	if err != nil {
-		return err
-	}
-	u, err := f.AwaitIdle(ctx)
-	if err == nil && u.DiskBytes > since.bytes {
-		updated := float64(f.Expect.Adds-since.writes) * system.RecordSize * float64(len(f.Servers))
-		fmt.Fprintf(d.out, "%sdisk_bytes_per_update_byte=%.2f\n", prefix, float64(u.DiskBytes-since.bytes)/updated)
-	}
-	return err
 }

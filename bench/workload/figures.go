@@ -1,7 +1,6 @@
 package workload
 
 import (
-	"flag"
 	"fmt"
 	"io"
 	"slices"
@@ -10,7 +9,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
-	"github.com/understudy-rpc/understudy/bench/report"
 )
 
 // printEstimate prints a figure and the bounds of its confidence interval as name=value lines.
@@ -28,28 +26,16 @@ func printMedian(out io.Writer, name string, values []float64) {
 	printEstimate(out, name, mid, low, high)
 }
 
-// referenceVar declares the flag that names the page in which a benchmark replaces its section.
-func referenceVar(f *flag.FlagSet, file *string) {
-	f.StringVar(file, "reference", report.ReferenceFile, "`page` whose section is replaced; empty to write none")
-}
-
-// publish replaces a section of the reference, unless file is empty.
-func publish(file, section, body string) error {
-	if file == "" {
-		return nil
-	}
-	return report.ReplaceSection(file, section, body)
-}
-
 // figures holds the values of name=value lines, and records the names that were needed but absent.
 type figures struct {
+	text    string // all lines
 	values  map[string]float64
 	missing []string
 }
 
 // parseFigures ignores all other lines. A later value replaces an earlier one.
 func parseFigures(text string) *figures {
-	all := &figures{values: map[string]float64{}}
+	all := &figures{text: text, values: map[string]float64{}}
 	for line := range strings.Lines(text) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), "=")
 		if v, err := strconv.ParseFloat(value, 64); err == nil {
@@ -86,15 +72,5 @@ func (all *figures) estimate(name string, decimals int) string {
 	return text
 }
 
-// ratio formats a required ratio, with its interval if it has one.
-func (all *figures) ratio(name string) string {
-	return "× " + all.estimate(name, 2)
-}
-
-// optionalRatio is like ratio, but returns "" for a figure that was not measured.
-func (all *figures) optionalRatio(name string) string {
-	if !all.has(name) {
-		return ""
-	}
-	return all.ratio(name)
-}
+// rounded formats a required figure as a whole number, without its interval.
+func (all *figures) rounded(name string) string { return fmt.Sprintf("%.0f", all.get(name)) }

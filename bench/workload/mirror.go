@@ -1,6 +1,7 @@
 package workload
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
@@ -22,7 +23,7 @@ func Mirror(args []string, out, errOut io.Writer) error {
 	var callers, rows int
 	var window time.Duration
 	err := cli.Parse("mirror", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&base, "base", "81cb1ce8", "the `commit` to compare with")
+		f.StringVar(&base, "base", cmp.Or(os.Getenv("BASE"), "HEAD"), baseUsage)
 		f.IntVar(&callers, "callers", 32, "number of concurrent callers while the CPU time is measured")
 		f.IntVar(&rows, "rows", 1_000_000, "number of rows of the first filling; 0 omits it")
 		f.DurationVar(&window, "window", 20*time.Second, "duration of the load for the lag, and of that for the CPU")

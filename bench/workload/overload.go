@@ -6,19 +6,12 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"path/filepath"
-	"slices"
-	"strings"
 	"time"
-
-	"gonum.org/v1/plot/plotter"
 
 	"github.com/understudy-rpc/understudy/bench/control"
 	"github.com/understudy-rpc/understudy/bench/fleet"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
-	"github.com/understudy-rpc/understudy/bench/report"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // The offered loads, as multiples of a system's capacity.
@@ -28,126 +21,114 @@ const (
 	quietLoad = 0.1 // of the quiet principal
 )
 
-// bottlenecks maps the workloads of the overload benchmark to the titles of their plots.
-var bottlenecks = map[string]string{
-	"key": "The handler waits for 5 ms on one key",
-	"cpu": "The handler computes, on many keys",
+// bottlenecks are the workloads of the overload benchmark.
+var bottlenecks = []figureRow{
+	{"key", "The handler waits for 5 ms on one key"},
+	{"cpu", "The handler computes, on 1,024 keys"},
 }
 
-// overloadRun holds the settings of the overload benchmark, and the worst figures so far.
+var overloadedSystems = []string{"understudy", "plain", "hashicorp"}
+
+func goodputName(bottleneck, system string) string {
+	return bottleneck + "_" + system + "_goodput_x_capacity"
+}
+
+// overloadRun holds the settings of the overload benchmark, and Understudy's worst figures so far.
 type overloadRun struct {
 	window   time.Duration
-	loads    []float64
 	etcd     string
 	progress io.Writer
 
-	goodput, wasted, quiet, rejectedWhenLight float64
-	disruptions                               uint64
+	wasted, quiet, rejectedWhenLight float64
+	disruptions                      uint64
 }
 
-// Overload plots goodput against open-loop load, and prints
-// Understudy's figures as name=value lines.
-func Overload(args []string, out, errOut io.Writer) (err error) {
-	r := overloadRun{loads: []float64{lightLoad, 1.2, 2, overload}, progress: errOut, goodput: overload, quiet: 1}
-	names := "key,cpu"
-	path := filepath.Join(report.PlotsDir, "overload.svg")
-	short := false
-	err = cli.Parse("overload", args, errOut, func(f *flag.FlagSet) {
-		f.DurationVar(&r.window, "window", 4*time.Second, "duration of each load; twice that at 3 times the capacity")
-		f.StringVar(&names, "bottlenecks", names, "comma-separated `names`: key, cpu")
-		f.StringVar(&path, "plot", path, "`file` for the plot")
-		f.BoolVar(&short, "short", false, "measure only what the printed figures need, and plot nothing")
-	}, func() error {
-		unknown := slices.ContainsFunc(strings.Split(names, ","), func(n string) bool { return bottlenecks[n] == "" })
-		return cli.ErrorIf(r.window <= 0 || unknown, "-window must be positive, and -bottlenecks must list key or cpu")
-	})
+// Overload prints the goodput at three times the capacity as name=value lines.
+func Overload(args []string, out, errOut io.Writer) error {
+	r := overloadRun{progress: errOut, quiet: 1}
+	err := cli.Parse("overload", args, errOut, func(f *flag.FlagSet) {
+		f.DurationVar(&r.window, "window", 4*time.Second, "duration of the light load; the overload takes twice that")
+	}, func() error { return cli.ErrorIf(r.window <= 0, "-window must be positive") })
 	if err != nil {
 		return err
 	}
-	ctx, cancel := cli.Interruptible(time.Minute + 100*r.window)
+
+	ctx, cancel := cli.Interruptible(5*time.Minute + 100*r.window)
 	defer cancel()
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	compared := []string{"understudy", "plain", "hashicorp"}
-	r.etcd = etcd.Addr
-	if short {
-		compared = compared[:1]
-		r.loads = []float64{lightLoad, overload}
-	}
-	var charts []report.Chart
-	for bottleneck := range strings.SplitSeq(names, ",") {
-		c := report.Chart{Title: bottlenecks[bottleneck], X: "offered load / capacity", Y: "goodput / capacity"}
-		for _, name := range compared {
-			s, _ := system.Find(bottleneck + "-" + name)
-			points, err := r.sweep(ctx, s)
+	return observe(ctx, out, func(etcd string) error {
+		r.etcd = etcd
+		return r.run(ctx, out)
+	})
+}
+
+func (r *overloadRun) run(ctx context.Context, out io.Writer) error {
+	for _, b := range bottlenecks {
+		for _, name := range overloadedSystems {
+			s, _ := system.Find(b.name + "-" + name)
+			goodput, err := r.measure(ctx, s)
 			if err != nil {
 				return err
 			}
-			c.Lines = append(c.Lines, report.Line{Name: name, Points: points})
+			fmt.Fprintf(out, "%s=%.2f\n", goodputName(b.name, name), goodput)
 		}
-		charts = append(charts, c)
 	}
-	fmt.Fprintf(out, "goodput_x_capacity_3x=%.2f\nexecuted_but_failed_share_3x=%.4f\nelections_and_evictions_3x=%d\n"+
+
+	_, err := fmt.Fprintf(out, "executed_but_failed_share_3x=%.4f\nelections_and_evictions_3x=%d\n"+
 		"quiet_principal_success_share=%.4f\nrejected_share_0.7x=%.4f\n",
-		r.goodput, r.wasted, r.disruptions, r.quiet, r.rejectedWhenLight)
-	if short {
-		return nil
-	}
-	return report.WriteGrid(path, len(charts), charts)
+		r.wasted, r.disruptions, r.quiet, r.rejectedWhenLight)
+	return err
 }
 
-// sweep measures a system's capacity in a closed loop, and returns its goodput at each load.
-func (r *overloadRun) sweep(ctx context.Context, s system.System) (points plotter.XYs, err error) {
+// measure finds a system's capacity in a closed loop, and returns its goodput under overload,
+// relative to that capacity.
+func (r *overloadRun) measure(ctx context.Context, s system.System) (goodput float64, _ error) {
 	const callers = 8
 	f, err := fleet.Start(ctx, s, fleet.Config{Replicas: 3, Request: 100, Deadline: time.Second, Sessions: 2}, r.etcd)
 	defer f.Stop()
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
 	if _, _, err := f.Burst(ctx, callers, r.window/16); err != nil { // warms up
-		return nil, err
+		return 0, err
 	}
+
 	began := time.Now()
 	closed, _, err := f.Burst(ctx, callers, r.window/2)
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
 	capacity := float64(closed.Calls) / time.Since(began).Seconds() // includes the work of the backups
-	points = plotter.XYs{{}}
-	for _, load := range r.loads {
-		l := control.OpenLoad{Rate: load * capacity, For: r.window}
-		if load == overload {
-			l.For *= 2
-		}
-		step, err := offer(ctx, f, l, s.Workload.Tables || load != overload)
-		if err != nil {
-			return nil, err
-		}
-		goodput := float64(step.Main.InTime) / l.For.Seconds() / capacity
-		fmt.Fprintf(r.progress, "%s at %.1f times %.0f calls/s: goodput %.2f, %+v\n", s.Name, load, capacity,
-			goodput, step)
-		points = append(points, plotter.XY{X: load, Y: goodput})
-		switch {
-		case !s.Workload.Tables:
-		case load == lightLoad:
-			r.rejectedWhenLight = max(r.rejectedWhenLight, float64(step.rejected)/float64(step.Main.Offered))
-		case load == overload:
-			r.goodput = min(r.goodput, goodput)
-			r.wasted = max(r.wasted, 1-float64(step.Main.Succeeded)/float64(max(step.executed, 1)))
-			l.QuietRate = quietLoad * capacity
-			beside, err := offer(ctx, f, l, true)
-			if err != nil {
-				return nil, err
-			}
-			fmt.Fprintf(r.progress, "%s with a quiet principal: %+v\n", s.Name, beside)
-			r.quiet = min(r.quiet, float64(beside.Quiet.Succeeded)/float64(max(beside.Quiet.Offered, 1)))
-			r.disruptions = max(r.disruptions, step.disruptions+beside.disruptions)
-		}
+
+	light, err := offer(ctx, f, control.OpenLoad{Rate: lightLoad * capacity, For: r.window}, true)
+	if err != nil {
+		return 0, err
 	}
-	return points, nil
+
+	// The other systems would need a long time to work off their queues.
+	isUnderstudy := s.Workload.Tables
+	l := control.OpenLoad{Rate: overload * capacity, For: 2 * r.window}
+	heavy, err := offer(ctx, f, l, isUnderstudy)
+	if err != nil {
+		return 0, err
+	}
+	fmt.Fprintf(r.progress, "%s at %d times %.0f calls/s: %v\n", s.Name, overload, capacity, heavy)
+	goodput = float64(heavy.Main.InTime) / l.For.Seconds() / capacity
+	if !isUnderstudy {
+		return goodput, nil
+	}
+
+	l.QuietRate = quietLoad * capacity
+	beside, err := offer(ctx, f, l, true)
+	if err != nil {
+		return 0, err
+	}
+	fmt.Fprintf(r.progress, "%s with a quiet principal: %v\n", s.Name, beside)
+
+	r.rejectedWhenLight = max(r.rejectedWhenLight, float64(light.rejected)/float64(light.Main.Offered))
+	r.wasted = max(r.wasted, 1-float64(heavy.Main.Succeeded)/float64(max(heavy.executed, 1)))
+	r.quiet = min(r.quiet, float64(beside.Quiet.Succeeded)/float64(max(beside.Quiet.Offered, 1)))
+	r.disruptions = max(r.disruptions, heavy.disruptions+beside.disruptions)
+	return goodput, nil
 }
 
 // loadStep is the result of one open-loop load. The servers report the unexported fields.

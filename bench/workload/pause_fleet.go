@@ -22,16 +22,16 @@ type pauseNode = process.Child[pausenode.Command, pausenode.Report]
 
 // A pauseFleet is the processes of one trial of the pause benchmark.
 type pauseFleet struct {
-	program string
 	target  system.Target
 	all     []*pauseNode // the replicas, and then the clients
 	primary *pauseNode
 	backups []*pauseNode
 }
 
-// startPauseFleet forms a new group. The caller must call stop even if it returns an error.
-func startPauseFleet(ctx context.Context, program, etcd string) (g *pauseFleet, err error) {
-	g = &pauseFleet{program: program, target: system.Target{Etcd: etcd}}
+// startPauseFleet forms a new group. A failureTimeout of 0 means the default. The caller must call
+// stop even if it returns an error.
+func startPauseFleet(ctx context.Context, etcd string, failureTimeout time.Duration) (g *pauseFleet, err error) {
+	g = &pauseFleet{target: system.Target{Etcd: etcd}}
 	if g.target.Dir, err = os.MkdirTemp("", "bench-pause-"); err != nil {
 		return g, err
 	}
@@ -49,7 +49,8 @@ func startPauseFleet(ctx context.Context, program, etcd string) (g *pauseFleet, 
 
 		name := fmt.Sprint("r", i)
 		journal := filepath.Join(g.target.Dir, name)
-		_, err := g.startNode(name, system.ReplicaTLSDir, "-journal", journal, "-listen", listen, "-peers", peers)
+		_, err := g.startNode(name, system.ReplicaTLSDir, "-journal", journal, "-listen", listen, "-peers", peers,
+			"-failure-timeout", failureTimeout.String())
 		if err != nil {
 			return g, err
 		}
@@ -60,7 +61,7 @@ func startPauseFleet(ctx context.Context, program, etcd string) (g *pauseFleet, 
 func (g *pauseFleet) startNode(name, tlsDir string, args ...string) (*pauseNode, error) {
 	common := []string{pausenode.Name, "-etcd", g.target.Etcd, "-group", g.target.Group, "-name", name,
 		"-tls", filepath.Join(g.target.Dir, tlsDir)}
-	spec := process.Spec{Name: name, Program: g.program, Args: slices.Concat(common, args)}
+	spec := process.Spec{Name: name, Args: slices.Concat(common, args)}
 	p, err := process.StartChild[pausenode.Command](spec, func(pausenode.Report) {})
 	if err == nil {
 		g.all = append(g.all, p)

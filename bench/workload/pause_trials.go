@@ -3,6 +3,7 @@ package workload
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
@@ -15,12 +16,21 @@ const readWindow = 1500 * time.Millisecond
 // A pauseTrial disturbs a new group, and returns its figures. Their names end with the unit.
 type pauseTrial func(context.Context, *pauseFleet) (map[string]float64, error)
 
-// A disturbance returns once the primary has lost its role.
+// A disturbance takes the primary out of service.
 type disturbance func(context.Context, *pauseFleet) error
 
 func killPrimary(_ context.Context, g *pauseFleet) error {
 	g.primary.KillAndWait()
 	return nil
+}
+
+func suspendPrimary(ctx context.Context, g *pauseFleet) error {
+	// Every trial has the same timing up to here. Without a random wait, all hangs could begin at
+	// the same time after a heartbeat, which shifts the pause.
+	if err := cli.Pause(ctx, rand.N(250*time.Millisecond)); err != nil {
+		return err
+	}
+	return g.primary.Stop()
 }
 
 func handOver(ctx context.Context, g *pauseFleet) error {

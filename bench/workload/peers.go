@@ -6,7 +6,6 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -16,24 +15,24 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/measure"
 	"github.com/understudy-rpc/understudy/bench/meter"
-	"github.com/understudy-rpc/understudy/bench/report"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // A peer is a row of the table: a system and its samples.
 type peer struct {
 	system, title string
 
-	latency                 fleet.Window // with peerDelay
-	cpuAtRate, cpuSaturated []float64    // µs per call
-	throughput              []float64    // calls per second
-	pauses                  []float64    // ms
-	failed, duplicates      int          // in all failovers
+	cpu        []float64 // µs per call at peerRate
+	throughput []float64 // calls per second
 }
 
-// allPeers returns the systems of the table. Each replies once two of its three servers have synced
-// the call to their disks.
+// figure returns the name of one of the peer's figures.
+func (p *peer) figure(quantity string) string {
+	return strings.ReplaceAll(p.system, "-", "_") + "_" + quantity
+}
+
+// allPeers returns the systems of the table. Each replicated one replies once two of its three
+// servers have synced the call to their disks.
 func allPeers() []*peer {
 	return []*peer{
 		{system: "sync", title: "Understudy"},
@@ -42,6 +41,7 @@ func allPeers() []*peer {
 		{system: "dragonboat-disk", title: "dragonboat"},
 		{system: "etcd-disk", title: "etcd"},
 		{system: "restate", title: "Restate " + system.RestateVersion},
+		{system: "plain", title: "One plain gRPC server without a disk"},
 	}
 }
 
@@ -51,47 +51,43 @@ const (
 	peerRate    = 30
 	peerCallers = 64
 	peerDelay   = time.Millisecond
-	// peerLatencyWindows is the length of the latency measurement, because p99 needs many calls.
-	peerLatencyWindows = 12
+	// peerLatencyWindows is the length of the latency measurement.
+	peerLatencyWindows = 8
 )
 
 // peersRun is a run of the peers benchmark.
 type peersRun struct {
 	peers         []*peer
 	rounds        int
-	bound, window time.Duration
+	window        time.Duration
 	etcd          string
-	progress      io.Writer
-	notes         []string
+	out, progress io.Writer
 }
 
-// Peers prints one table that compares Understudy with all other systems at equal durability. If
-// the table is complete, Peers also writes it to the benchmark reference and the results file.
+// Peers compares Understudy with all other systems at equal durability, in name=value lines.
 func Peers(args []string, out, errOut io.Writer) error {
-	r := &peersRun{peers: allPeers(), progress: errOut}
+	r := &peersRun{peers: allPeers(), out: out, progress: errOut}
 	var known []string
 	for _, p := range r.peers {
 		known = append(known, p.system)
 	}
-	var dir, list string
+	var list string
 	var names []string
 	err := cli.Parse("peers", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&dir, "folder", ".", "`directory` of "+report.ResultsFile+"; its parent has the documentation")
 		f.StringVar(&list, "systems", strings.Join(known, ","), "comma-separated systems to measure")
-		f.IntVar(&r.rounds, "rounds", 15, "maximum number of rounds, each of which has one failover per system")
-		f.DurationVar(&r.bound, "bound", 6*time.Minute, "time budget, which may reduce the number of rounds")
+		f.IntVar(&r.rounds, "rounds", stats.MinSamples, "number of new clusters per system")
 		f.DurationVar(&r.window, "window", time.Second, "duration of one measurement window")
 	}, func() error {
 		names = strings.Split(list, ",")
 		unknown := slices.ContainsFunc(names, func(name string) bool { return !slices.Contains(known, name) })
 		return errors.Join(cli.ErrorIf(unknown, "-systems must list some of %s", strings.Join(known, ", ")),
-			cli.ErrorIf(r.rounds < 1 || r.bound <= 0 || r.window <= 0, "-rounds, -bound and -window must be positive"))
+			cli.ErrorIf(r.rounds < 1 || r.window <= 0, "-rounds and -window must be positive"))
 	})
 	if err != nil {
 		return err
 	}
 	r.peers = slices.DeleteFunc(r.peers, func(p *peer) bool { return !slices.Contains(names, p.system) })
-	ctx, cancel := cli.Interruptible(r.bound + time.Hour)
+	ctx, cancel := cli.Interruptible(time.Hour)
 	defer cancel()
 	if slices.Contains(names, "restate") {
 		if err := system.InstallRestate(ctx, errOut); err != nil {
@@ -102,63 +98,61 @@ func Peers(args []string, out, errOut io.Writer) error {
 	if err != nil {
 		return err
 	}
-	cond := meter.Observe(ctx)
-	err = r.run(ctx)
-	cond.End(ctx)
-	fmt.Fprintf(out, "%s%v\n", r.table(), cond)
-	if err = errors.Join(err, r.checkComplete()); err != nil || len(r.peers) < len(known) {
-		return err
-	}
-	return r.write(dir, cond, sync)
+	fmt.Fprintf(out, "fsync_us=%.0f\n", stats.Microseconds(sync))
+	return observe(ctx, out, func(etcd string) error {
+		r.etcd = etcd
+		return r.run(ctx)
+	})
 }
 
 // run measures one system at a time, because the timers of an idle one would disturb the others.
 func (r *peersRun) run(ctx context.Context) (err error) {
-	deadline := time.Now().Add(r.bound)
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	r.etcd = etcd.Addr
 	for _, p := range r.peers {
-		r.withCluster(ctx, p, peerDelay, r.measureLatency)
+		err = errors.Join(err, r.withCluster(ctx, p, peerDelay, r.measureLatency))
 	}
+
 	order := slices.Clone(r.peers)
 	for range r.rounds {
-		began := time.Now()
 		for _, p := range order {
-			r.withCluster(ctx, p, 0, r.measureRound)
+			err = errors.Join(err, r.withCluster(ctx, p, 0, r.measureRound))
 		}
 		slices.Reverse(order) // cancels a drift of the machine's speed
-		if ctx.Err() != nil || time.Until(deadline) < time.Since(began) {
-			break
+	}
+
+	for _, p := range r.peers {
+		if len(p.cpu) > 0 {
+			printMedian(r.out, p.figure("cpu_us"), p.cpu)
+			printMedian(r.out, p.figure("calls_per_s"), p.throughput)
 		}
 	}
-	return context.Cause(ctx)
+	return err
 }
 
-// withCluster calls take with a new cluster of p. After an error it adds a note, and retries once.
+// withCluster calls take with a new cluster of p. After an error it prints a note, and retries
+// once.
 func (r *peersRun) withCluster(
 	ctx context.Context, p *peer, delay time.Duration, take func(context.Context, *peer, *fleet.Fleet) error,
-) {
+) (err error) {
 	s, _ := system.Find(p.system)
-	// After kill -9 a connection fails at once, so an attempt needs no timeout of its own.
-	cfg := fleet.Config{Replicas: 3, Request: 100, Deadline: fleet.GapBound, Attempt: fleet.GapBound, Delay: delay}
-	for attempt := 0; attempt < 2 && ctx.Err() == nil; attempt++ {
-		began := time.Now()
-		f, err := fleet.Start(ctx, s, cfg, r.etcd)
+	cfg := fleet.DefaultConfig()
+	cfg.Delay = delay
+	for range 2 {
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+
+		var f *fleet.Fleet
+		f, err = fleet.Start(ctx, s, cfg, r.etcd)
 		if err == nil {
-			fmt.Fprintf(r.progress, "%s: started in %.1f s\n", p.system, time.Since(began).Seconds())
 			err = take(ctx, p, f)
 		}
 		f.Stop()
 		if err == nil {
-			return
+			return nil
 		}
-		fmt.Fprintf(r.progress, "%s: %v\n", p.system, err)
-		r.notes = append(r.notes, strings.ReplaceAll(fmt.Sprintf("%s: %.300v", p.title, err), "\n", " "))
+		fmt.Fprintf(r.out, "# Discarded an attempt of %s: %.300q\n", p.system, err)
 	}
+	return err
 }
 
 func (r *peersRun) measureLatency(ctx context.Context, p *peer, f *fleet.Fleet) error {
@@ -166,81 +160,25 @@ func (r *peersRun) measureLatency(ctx context.Context, p *peer, f *fleet.Fleet) 
 	if err = errors.Join(err, f.Check(ctx)); err != nil {
 		return err
 	}
-	p.latency = w
-	fmt.Fprintf(r.progress, "%s: p50 %v, p99 %v\n", p.system, w.P50, w.P99)
-	return nil
+	_, err = fmt.Fprintf(r.out, "%s=%.2f\n", p.figure("p50_ms"), inMilliseconds(w.P50))
+	return err
 }
 
-// measureRound measures the CPU time under both loads, and then kills the leader.
+// measureRound takes one sample of the CPU time, and one of the throughput.
 func (r *peersRun) measureRound(ctx context.Context, p *peer, f *fleet.Fleet) error {
 	atRate, err := f.Measure(ctx, fleet.Load{Rate: peerRate, WarmUp: r.window / 2, For: r.window * 3 / 2})
 	if err != nil {
 		return err
 	}
 	saturated, err := f.Measure(ctx, fleet.Load{Callers: peerCallers, WarmUp: r.window / 2, For: r.window})
-	if err != nil {
+	if err = errors.Join(err, f.Check(ctx)); err != nil {
 		return err
 	}
-	t, err := f.Trial(ctx, killed)
-	if err != nil {
-		return err
-	}
-	if !t.Gap.Recovered {
-		return fmt.Errorf("the calls did not resume within %v of a failover", fleet.GapBound)
-	}
-	cpu := measure.FindMetric("cpu")
-	p.cpuAtRate = append(p.cpuAtRate, cpu.Value(atRate))
-	p.cpuSaturated = append(p.cpuSaturated, cpu.Value(saturated))
-	p.throughput = append(p.throughput, measure.CallRate.Value(saturated))
-	p.pauses = append(p.pauses, 1000*t.Gap.Slowest.Seconds())
-	p.failed += t.Gap.Failed
-	p.duplicates += int(t.Duplicates)
-	fmt.Fprintf(r.progress, "%s: %.0f and %.0f µs of CPU per call, pause %v\n", p.system, cpu.Value(atRate),
-		cpu.Value(saturated), t.Gap.Slowest)
+
+	cpu := measure.FindMetric("cpu").Value(atRate)
+	throughput := measure.CallRate.Value(saturated)
+	p.cpu = append(p.cpu, cpu)
+	p.throughput = append(p.throughput, throughput)
+	fmt.Fprintf(r.progress, "%s: %.0f µs of CPU per call, %.0f calls/s\n", p.system, cpu, throughput)
 	return nil
-}
-
-// checkComplete returns nil if every cell of the table has a sample.
-func (r *peersRun) checkComplete() (err error) {
-	for _, p := range r.peers {
-		err = errors.Join(err,
-			cli.ErrorIf(p.latency.Calls == 0 || len(p.pauses) == 0, "%s lacks a measurement", p.title))
-	}
-	return err
-}
-
-// spreadCell formats the median and the range of values.
-func spreadCell(values []float64) string {
-	mid, low, high := stats.Spread(values)
-	return fmt.Sprintf("%.0f (%.0f–%.0f)", mid, low, high)
-}
-
-func (r *peersRun) table() string {
-	rows := [][]string{{"System", fmt.Sprintf("CPU per call at %d calls/s, µs", peerRate),
-		fmt.Sprintf("With %d callers", peerCallers), "Their calls/s", "p50, ms", "p99, ms",
-		"Pause after `kill -9`, ms", "Kills", "Failed calls", "Repeated calls"}}
-	for _, p := range r.peers {
-		rows = append(rows, []string{p.title, spreadCell(p.cpuAtRate), spreadCell(p.cpuSaturated),
-			fmt.Sprintf("%.0f", stats.Median(p.throughput)), report.Milliseconds(p.latency.P50),
-			report.Milliseconds(p.latency.P99), spreadCell(p.pauses), fmt.Sprint(len(p.pauses)), fmt.Sprint(p.failed),
-			fmt.Sprint(p.duplicates)})
-	}
-	var b strings.Builder
-	report.WriteTable(&b, rows)
-	return b.String()
-}
-
-// write replaces the section peers of the reference and of the results file.
-func (r *peersRun) write(dir string, cond *meter.Conditions, sync time.Duration) error {
-	text := fmt.Sprintf("`make bench NAME=peers`, at revision %s. Cells show the median and the range over new "+
-		"clusters, one for each kill.\nThe latencies are those of %d calls at %d calls/s, with %v per network hop. "+
-		"An fsync took %v.\n\n%s", revisionOf(cond.String()), r.peers[0].latency.Calls, peerRate, peerDelay,
-		sync.Round(10*time.Microsecond), r.table())
-	results := fmt.Sprintf("## Peers\n\n%v\n\nSee the [method](README.md#peers).\n\n%s", cond, text)
-	if len(r.notes) > 0 {
-		results += "These attempts were discarded:\n\n- " + strings.Join(r.notes, "\n- ")
-		text += fmt.Sprintf("Discarded attempts: %d; see the [full run](../../bench/RESULTS.md#peers).", len(r.notes))
-	}
-	return errors.Join(report.WriteSection(dir, "peers", results),
-		report.ReplaceSection(filepath.Join(dir, report.ReferenceFile), "peers", text))
 }

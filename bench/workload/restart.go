@@ -3,7 +3,6 @@ package workload
 import (
 	"cmp"
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"io"
@@ -17,7 +16,6 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // minFullLog is the size in bytes up to which a replica lets a log grow, whatever the state.
@@ -25,12 +23,9 @@ const minFullLog = 96 << 20
 
 // restartConfig holds the flags of the restart benchmark.
 type restartConfig struct {
-	base        string
-	baseProgram string
-	records     int
-	replicas    int
-	rounds      int
-	profiles    string // a directory, or empty
+	records  int
+	rounds   int
+	profiles string // a directory, or empty
 }
 
 // longestLog returns the number of updates at which a replica aborts streams to compact its log.
@@ -40,68 +35,45 @@ func (cfg restartConfig) longestLog() int {
 	return max(cfg.records, minFullLog/system.RecordSize)
 }
 
-// restartSample describes one restart of all replicas.
+// restartSample describes one restart.
 type restartSample struct {
-	elapsed, cpu time.Duration
-	memoryUsed   float64 // the highest part of the memory limit
-	peakMiB      uint64
+	elapsed    time.Duration
+	memoryUsed float64 // the highest part of the memory limit
+	peakMiB    uint64
 }
 
-// Restart kills all replicas of the YCSB service when they have the longest log that the checkpoint
-// policy allows, in the working tree and at a base commit in turn. It prints the time until they
-// serve again, and their memory use, as name=value lines.
-func Restart(args []string, out, errOut io.Writer) (err error) {
-	cfg, err := parseRestart(args, errOut)
+// Restart kills one backup of the YCSB service, and then all replicas, when they have the longest
+// log that the checkpoint policy allows. It prints the time until they serve again, and their
+// memory use, as name=value lines.
+func Restart(args []string, out, errOut io.Writer) error {
+	var cfg restartConfig
+	err := cli.Parse("restart", args, errOut, func(f *flag.FlagSet) {
+		f.IntVar(&cfg.records, "records", 100_000, "size of the state, as a number of records of 1 KB")
+		f.IntVar(&cfg.rounds, "rounds", stats.MinSamples, "number of restarts of each kind")
+		f.StringVar(&cfg.profiles, "profiles", "", "profile one replica in each restart into this `directory`")
+	}, func() error {
+		return cli.ErrorIf(min(cfg.records, cfg.rounds) < 1, "-records and -rounds must be positive")
+	})
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := cli.Interruptible(time.Hour)
 	defer cancel()
-	programs := [2]string{atBase: cfg.baseProgram}
-	if cfg.baseProgram == "" {
-		dir, err := os.MkdirTemp("", "bench-restart-")
+	return observe(ctx, out, func(etcd string) error {
+		s, _ := system.Find("kv-journal")
+		f, err := fleet.Start(ctx, s, fleet.Config{Replicas: 3, Request: 100, Deadline: time.Minute, NoBallast: true},
+			etcd)
+		defer f.Stop()
 		if err != nil {
 			return err
 		}
-		defer os.RemoveAll(dir)
-		if programs, err = buildBoth(ctx, dir, cfg.base); err != nil {
-			return err
-		}
-	}
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	var fleets [2]*fleet.Fleet
-	for i, program := range programs {
-		started, err := fleet.StartAll(ctx, []string{"kv-journal"}, fleet.Config{Replicas: cfg.replicas, Request: 100,
-			Deadline: time.Minute, NoBallast: true, Program: program, Restarts: true}, etcd.Addr)
-		defer fleet.StopAll(started)
-		if err != nil {
-			return err
-		}
-		fleets[i] = started[0]
-		if err := growLog(ctx, fleets[i], cfg.records, cfg.longestLog()); err != nil {
+
+		if err := growLog(ctx, f, cfg.records, cfg.longestLog()); err != nil {
 			return fmt.Errorf("grow the log: %w", err)
 		}
-	}
-	return compareRestarts(ctx, cfg, fleets, out, errOut)
-}
-
-func parseRestart(args []string, errOut io.Writer) (cfg restartConfig, err error) {
-	err = cli.Parse("restart", args, errOut, func(f *flag.FlagSet) {
-		f.IntVar(&cfg.records, "records", 100_000, "size of the state, as a number of records of 1 KB")
-		f.IntVar(&cfg.replicas, "replicas", 3, "number of replicas")
-		f.IntVar(&cfg.rounds, "rounds", 3, "number of restarts per revision")
-		f.StringVar(&cfg.base, "base", cmp.Or(os.Getenv("BASE"), "HEAD"), baseUsage)
-		f.StringVar(&cfg.baseProgram, "base-program", "", "a bench `binary` to use instead of building -base")
-		f.StringVar(&cfg.profiles, "profiles", "", "profile the first replica's restarts into this `directory`")
-	}, func() error {
-		return cli.ErrorIf(min(cfg.records, cfg.replicas, cfg.rounds) < 1,
-			"-records, -replicas and -rounds must be positive")
+		return measureRestarts(ctx, cfg, f, out, errOut)
 	})
-	return cfg, err
 }
 
 // growLog leaves each journal with a checkpoint of all records, followed by the given number of
@@ -152,55 +124,56 @@ func checkCheckpoints(f *fleet.Fleet, records int) error {
 	return cli.ErrorIf(len(files) != len(f.Servers), "the servers have %d checkpoints", len(files))
 }
 
-// compareRestarts restarts the fleets in turn, and prints the medians.
-func compareRestarts(ctx context.Context, cfg restartConfig, fleets [2]*fleet.Fleet, out, progress io.Writer) error {
-	serving, err := fleets[atTree].PeakMiB(ctx)
+// measureRestarts prints the medians of both kinds of restart.
+func measureRestarts(ctx context.Context, cfg restartConfig, f *fleet.Fleet, out, progress io.Writer) error {
+	serving, err := f.PeakMiB(ctx)
 	if err != nil {
 		return err
 	}
-	samples := make([][2]restartSample, cfg.rounds)
-	for round := range samples {
-		for _, i := range revisionOrder(round) {
-			name := fmt.Sprintf("%s-%d", [2]string{atBase: "base", atTree: "tree"}[i], round+1)
-			s, err := measureRestart(ctx, cfg, fleets[i], name)
-			if err != nil {
-				return fmt.Errorf("%s: %w", name, err)
-			}
-			fmt.Fprintf(progress, "%s: %d entries, %.1f s, %.1f s of CPU\n", name, cfg.longestLog(),
-				s.elapsed.Seconds(), s.cpu.Seconds())
-			samples[round][i] = s
+
+	var backupSeconds, allSeconds, memoryUsed, peakMiB []float64
+	for round := range cfg.rounds {
+		v, err := f.Await(ctx, fleet.View.CheckFormed)
+		if err != nil {
+			return err
 		}
-	}
-	figure := func(format string, value func(base, tree restartSample) float64) {
-		var values []float64
-		for _, s := range samples {
-			values = append(values, value(s[atBase], s[atTree]))
+		backup := (v.Leader() + 1) % len(f.Servers)
+		one, err := measureRestart(ctx, cfg, f, []int{backup}, fmt.Sprint("backup-", round+1))
+		if err != nil {
+			return fmt.Errorf("restart a backup: %w", err)
 		}
-		fmt.Fprintf(out, format+"\n", stats.Median(values))
+		all, err := measureRestart(ctx, cfg, f, []int{0, 1, 2}, fmt.Sprint("all-", round+1))
+		if err != nil {
+			return fmt.Errorf("restart all replicas: %w", err)
+		}
+		fmt.Fprintf(progress, "round %d: a backup took %v, and all replicas %v\n", round+1, one.elapsed, all.elapsed)
+
+		backupSeconds = append(backupSeconds, one.elapsed.Seconds())
+		allSeconds = append(allSeconds, all.elapsed.Seconds())
+		memoryUsed = append(memoryUsed, all.memoryUsed)
+		peakMiB = append(peakMiB, float64(all.peakMiB))
 	}
-	figure("restart_x_before=%.2f", func(b, t restartSample) float64 { return float64(t.elapsed) / float64(b.elapsed) })
-	figure("restart_cpu_x_before=%.2f", func(b, t restartSample) float64 { return float64(t.cpu) / float64(b.cpu) })
-	figure("restart_seconds=%.1f", func(_, t restartSample) float64 { return t.elapsed.Seconds() })
-	figure("restart_before_seconds=%.1f", func(b, _ restartSample) float64 { return b.elapsed.Seconds() })
-	figure("restart_memory_x_limit=%.2f", func(_, t restartSample) float64 { return t.memoryUsed })
-	figure("restart_peak_mib=%.0f", func(_, t restartSample) float64 { return float64(t.peakMiB) })
-	_, err = fmt.Fprintf(out, "serving_peak_mib=%d\n", serving)
+
+	printMedian(out, "backup_restart_seconds", backupSeconds)
+	printMedian(out, "restart_seconds", allSeconds)
+	_, err = fmt.Fprintf(out, "restart_memory_x_limit=%.2f\nrestart_peak_mib=%.0f\nserving_peak_mib=%d\n",
+		stats.Median(memoryUsed), stats.Median(peakMiB), serving)
 	return err
 }
 
-// measureRestart kills and restarts all servers, and then checks that they have the records. name
-// is the prefix of the profiles.
-func measureRestart(ctx context.Context, cfg restartConfig, f *fleet.Fleet, name string) (s restartSample, err error) {
-	var all []int
-	for i, p := range f.Servers {
-		p.Kill()
-		all = append(all, i)
+// measureRestart kills and restarts the victims, and then checks that the group has the records.
+// name is the prefix of the profiles.
+func measureRestart(
+	ctx context.Context, cfg restartConfig, f *fleet.Fleet, victims []int, name string,
+) (s restartSample, err error) {
+	for _, i := range victims {
+		f.Servers[i].Kill()
 	}
-	for _, p := range f.Servers {
-		<-p.Done
+	for _, i := range victims {
+		<-f.Servers[i].Done
 	}
 	began := time.Now()
-	if err := f.Restart(all); err != nil {
+	if err := f.Restart(victims); err != nil {
 		return s, err
 	}
 	profile := func(do string) error {
@@ -208,7 +181,7 @@ func measureRestart(ctx context.Context, cfg restartConfig, f *fleet.Fleet, name
 			return nil
 		}
 		c := control.Command{Do: do, Path: filepath.Join(cfg.profiles, name)}
-		_, err := f.Servers[0].Request(ctx, c, control.RequestTimeout)
+		_, err := f.Servers[victims[0]].Request(ctx, c, control.RequestTimeout)
 		return err
 	}
 	if err := profile(control.DoStartProfile); err != nil {
@@ -224,13 +197,6 @@ func measureRestart(ctx context.Context, cfg restartConfig, f *fleet.Fleet, name
 		return s, err
 	}
 	s.elapsed = time.Since(began)
-	usage, err := f.Usage(ctx)
-	if err != nil {
-		return s, err
-	}
-	for _, u := range usage.Servers {
-		s.cpu += u.CPU()
-	}
 	if s.peakMiB, err = f.PeakMiB(ctx); err != nil {
 		return s, err
 	}

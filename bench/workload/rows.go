@@ -8,14 +8,10 @@ import (
 	"io"
 	"math"
 	"os"
-	"path/filepath"
 	"time"
-
-	"gonum.org/v1/plot/plotter"
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
-	"github.com/understudy-rpc/understudy/bench/report"
 	"github.com/understudy-rpc/understudy/bench/rownode"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
@@ -28,7 +24,6 @@ type rowsBench struct {
 	window      time.Duration
 	restarts    int
 	memoryLimit string
-	dir         string // of the plots
 
 	programs      [2]string
 	etcd          string
@@ -44,7 +39,7 @@ type rowsSample struct {
 }
 
 // Rows compares tables of up to ten million small rows in the working tree and a base revision. It
-// prints name=value lines, and plots the p99 and the memory.
+// prints name=value lines.
 func Rows(args []string, out, errOut io.Writer) error {
 	b := &rowsBench{out: out, progress: errOut}
 	var base string
@@ -56,7 +51,6 @@ func Rows(args []string, out, errOut io.Writer) error {
 		f.DurationVar(&b.window, "window", 24*time.Second, "the shortest load for p99_x_before; other sizes get 1/6")
 		f.IntVar(&b.restarts, "restarts", 2, "number of restarts per revision")
 		f.StringVar(&b.memoryLimit, "gomemlimit", "1GiB", "the `limit` from which the default quota derives")
-		f.StringVar(&b.dir, "folder", ".", "output `directory` for "+report.PlotsDir)
 	}, func() error {
 		return errors.Join(cli.ErrorIf(base == "", "set BASE or -base"),
 			cli.ErrorIf(rows <= 0 || rows%1_000_000 != 0, "-rows must be a positive multiple of 1000000"),
@@ -113,7 +107,7 @@ func (b *rowsBench) run(ctx context.Context) (err error) {
 		perRow[i] = (last.heapMiB[i] - first.heapMiB[i]) * (1 << 20) / float64(last.rows-first.rows)
 	}
 	b.print("heap_per_row", "_bytes", perRow)
-	return b.plot(samples)
+	return nil
 }
 
 // print prints the ratio of a figure, and its value in each revision.
@@ -205,24 +199,4 @@ func (b *rowsBench) compareRestarts(ctx context.Context, groups [2]*rowFleet) er
 	}
 	b.print("restart", "_seconds", [2]float64{stats.Median(seconds[0]), stats.Median(seconds[1])})
 	return nil
-}
-
-func (b *rowsBench) plot(samples []rowsSample) error {
-	chart := func(title, unit string, values func(rowsSample) [2]float64) report.Chart {
-		c := report.Chart{Title: title, X: "Millions of rows of 42 bytes", Y: unit, LogX: true, FromZero: true,
-			Lines: []report.Line{{Name: rowsRevisions[0]}, {Name: rowsRevisions[1]}}}
-		for _, s := range samples {
-			millions := float64(s.rows) / 1e6
-			c.XTicks = append(c.XTicks, millions)
-			for i, value := range values(s) {
-				c.Lines[i].Points = append(c.Lines[i].Points, plotter.XY{X: millions, Y: value})
-			}
-		}
-		return c
-	}
-
-	return report.WriteGrid(filepath.Join(b.dir, report.PlotsDir, "rows.svg"), 2, []report.Chart{
-		chart(fmt.Sprintf("p99 at %.0f updates/s", b.rate), "ms", func(s rowsSample) [2]float64 { return s.p99Ms }),
-		chart("Live heap of a replica", "MiB", func(s rowsSample) [2]float64 { return s.heapMiB }),
-	})
 }

@@ -3,12 +3,9 @@ package workload
 import (
 	"io"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
-
-	"github.com/understudy-rpc/understudy/bench/report"
 )
 
 // Runs the rows benchmark end to end with small sizes, and this program as both revisions.
@@ -18,7 +15,7 @@ func TestRows(t *testing.T) {
 	}
 	var out strings.Builder
 	b := &rowsBench{sizes: []int{1000, 5000}, tailSize: 1000, rate: 500, window: time.Second / 2, restarts: 1,
-		memoryLimit: "64MiB", dir: t.TempDir(), programs: [2]string{os.Args[0], os.Args[0]},
+		memoryLimit: "64MiB", programs: [2]string{os.Args[0], os.Args[0]},
 		out: &out, progress: io.Discard}
 	if err := b.run(t.Context()); err != nil {
 		t.Fatal(err)
@@ -29,9 +26,6 @@ func TestRows(t *testing.T) {
 		all.get(name + "_x_before")
 	}
 	if err := all.checkComplete(); err != nil {
-		t.Error(err)
-	}
-	if _, err := os.Stat(filepath.Join(b.dir, report.PlotsDir, "rows.svg")); err != nil {
 		t.Error(err)
 	}
 }

@@ -8,16 +8,12 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/fleet"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/measure"
-	"github.com/understudy-rpc/understudy/bench/meter"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // slowPrimaryBase is a commit whose backups do not detect a slow primary.
@@ -28,11 +24,11 @@ var revisionPrefixes = [2]string{atBase: "before_", atTree: ""}
 
 // slowPrimaryBench is one run of the benchmark slow-primary. README.md defines its figures.
 type slowPrimaryBench struct {
-	only   []string // the names of the parts
-	base   string
-	system string
-	runs   int
-	window time.Duration
+	selected []benchPart
+	base     string
+	system   string
+	runs     int
+	window   time.Duration
 
 	handoverTimeout, recovery time.Duration // of the part suspend
 	saturation                time.Duration
@@ -42,12 +38,6 @@ type slowPrimaryBench struct {
 	programs      [2]string
 	etcd          string
 	out, progress io.Writer
-}
-
-// A benchPart is a measurement that the flag -only can select.
-type benchPart struct {
-	name    string
-	measure func(context.Context) error
 }
 
 func (b *slowPrimaryBench) parts() []benchPart {
@@ -73,18 +63,15 @@ func SlowPrimary(args []string, out, errOut io.Writer) error {
 		return err
 	}
 
-	cond := meter.Observe(ctx)
-	err = b.run(ctx)
-	cond.End(ctx)
-	_, printErr := fmt.Fprintf(out, "# compared with %s; %v\n", b.base, cond)
-	return errors.Join(err, printErr)
+	fmt.Fprintf(out, "# compared with %s\n", b.base)
+	return b.run(ctx)
 }
 
 func (b *slowPrimaryBench) parse(args []string) error {
 	var only string
 	return cli.Parse("slow-primary", args, b.progress, func(f *flag.FlagSet) {
 		f.StringVar(&b.base, "base", cmp.Or(os.Getenv("BASE"), slowPrimaryBase), baseUsage)
-		f.StringVar(&only, "only", strings.Join(partNames(b.parts()), ","), "comma-separated `parts` to run")
+		onlyVar(f, &only, b.parts())
 		f.StringVar(&b.system, "system", "main-quorum", "the `name` of the system")
 		f.IntVar(&b.runs, "runs", 3, "number of new groups in the parts suspend and cpu")
 		f.DurationVar(&b.window, "window", 5*time.Second, "duration of one window in the parts suspend and cpu")
@@ -94,7 +81,7 @@ func (b *slowPrimaryBench) parse(args []string) error {
 		f.IntVar(&b.callers, "callers", 256, "number of callers in the part saturate")
 		f.DurationVar(&b.longIdle, "long-idle", 70*time.Second, "time without calls before the figures long_idle_")
 	}, func() (err error) {
-		b.only, err = parseParts(only, b.parts())
+		b.selected, err = selectParts(only, b.parts())
 		shortest := min(b.window, b.handoverTimeout, b.recovery, b.saturation, b.longIdle)
 		return errors.Join(err, system.Check(b.system),
 			cli.ErrorIf(b.base == "", "-base must not be empty"),
@@ -102,37 +89,11 @@ func (b *slowPrimaryBench) parse(args []string) error {
 	})
 }
 
-func partNames(parts []benchPart) (names []string) {
-	for _, p := range parts {
-		names = append(names, p.name)
-	}
-	return names
-}
-
-// parseParts splits the value of the flag -only, and returns an error if it names an unknown part.
-func parseParts(only string, parts []benchPart) (names []string, err error) {
-	names = strings.Split(only, ",")
-	for _, name := range names {
-		err = errors.Join(err, cli.ErrorIf(!slices.Contains(partNames(parts), name), "unknown part %q", name))
-	}
-	return names, err
-}
-
-// run measures the selected parts. If one fails, the others still run.
-func (b *slowPrimaryBench) run(ctx context.Context) (err error) {
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	b.etcd = etcd.Addr
-
-	for _, p := range b.parts() {
-		if slices.Contains(b.only, p.name) && ctx.Err() == nil {
-			err = errors.Join(err, p.measure(ctx))
-		}
-	}
-	return errors.Join(err, context.Cause(ctx))
+func (b *slowPrimaryBench) run(ctx context.Context) error {
+	return observe(ctx, b.out, func(etcd string) error {
+		b.etcd = etcd
+		return runParts(ctx, b.selected)
+	})
 }
 
 // start starts a group of one revision. The caller must stop it even after an error.

@@ -27,13 +27,13 @@ var suspendLoad = fleet.Load{Rate: 100}
 func (b *slowPrimaryBench) measureSuspension(ctx context.Context) (err error) {
 	for run := range b.runs {
 		fmt.Fprintf(b.out, "# run %d\n", run+1)
-		err = errors.Join(err, b.suspendPrimary(ctx, atTree))
+		err = errors.Join(err, b.runSuspension(ctx, atTree))
 	}
-	return errors.Join(err, b.suspendPrimary(ctx, atBase))
+	return errors.Join(err, b.runSuspension(ctx, atBase))
 }
 
-// suspendPrimary runs one trial, and prints its figures.
-func (b *slowPrimaryBench) suspendPrimary(ctx context.Context, revision int) error {
+// runSuspension runs one trial, and prints its figures.
+func (b *slowPrimaryBench) runSuspension(ctx context.Context, revision int) error {
 	prefix := revisionPrefixes[revision]
 	f, err := b.start(ctx, revision)
 	defer f.Stop()

@@ -6,7 +6,6 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/control"
@@ -25,7 +24,6 @@ type streamsConfig struct {
 	system       string
 	rounds, runs int
 	window       time.Duration
-	reference    string
 }
 
 const (
@@ -37,13 +35,11 @@ const (
 // streamsPeer is the Raft system beside which messages are measured.
 const streamsPeer = "hashicorp"
 
-// Streams compares streaming calls with those of plain gRPC and hashicorp/raft. It prints a table,
-// and writes that into the reference.
+// Streams compares streaming calls with those of plain gRPC and hashicorp/raft. It prints a table.
 func Streams(args []string, out, errOut io.Writer) error {
 	cfg := streamsConfig{}
 	err := cli.Parse("streams", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.system, "system", "stable", "`name` of the system to measure")
-		referenceVar(f, &cfg.reference)
 		f.IntVar(&cfg.rounds, "rounds", 7, "number of windows per measurement")
 		f.IntVar(&cfg.runs, "runs", 5, "number of runs for the memory and failover measurements")
 		f.DurationVar(&cfg.window, "window", 250*time.Millisecond, "duration of one measurement window")
@@ -71,13 +67,9 @@ func Streams(args []string, out, errOut io.Writer) error {
 	}
 	cond.End(ctx)
 
-	var b strings.Builder
-	fmt.Fprintf(&b, "`make bench NAME=streams`, at revision %s, with the system `%s`. Each caller sends %d bytes and "+
-		"awaits the echo.\nCells show the median and the range, and × marks a ratio to plain gRPC.\n\n",
-		meter.ThisMachine().Revision, cfg.system, cfg.load().Request)
-	report.WriteTable(&b, rows)
-	fmt.Fprintf(out, "%s# %v\n", &b, cond)
-	return publish(cfg.reference, "streams", b.String())
+	fmt.Fprintf(out, "Cells show the median and the range, and × marks a ratio to plain gRPC.\n\n")
+	_, err = fmt.Fprintf(out, "%s# %v\n", report.Table(rows), cond)
+	return err
 }
 
 // spread formats the median and the range of values, each with the given format.

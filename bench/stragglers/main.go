@@ -1,23 +1,18 @@
-// Command slowdisk compares the latency of Understudy and hashicorp/raft when disks are slow.
+// Command stragglers compares the latency of Understudy and hashicorp/raft when one replica is
+// slow. It is the first part of make bench NAME=stragglers.
 //
-//	go -C bench run ./slowdisk
+//	go -C bench run ./stragglers
 //
 // It runs in fake time, where each of three replicas has a disk of its own and CPU time is free, so
 // the load of the machine does not affect the result. A hop takes 200 to 300 µs and a sync 1 ms.
-// The load is YCSB's workload A at 1,000 operations per second. Both systems serve gRPC over the
-// same links. Understudy has no option other than its journal and the keys of the methods.
+// The load is YCSB's workload A. Both systems serve gRPC over the same links.
 //
-// The standard output has the ratios of the 99th percentiles, each from the scenario in which it is
-// highest, and the p99 of a write with one distant backup. The standard error has the figures of
-// every scenario.
-//
-// With -stragglers the disks are steady, one backup or the primary is distant or stalls, and
-// Understudy has quorum commit. That is the first part of make bench NAME=stragglers.
+// The standard output has the name=value lines that ../README.md describes. The standard error has
+// the latencies of every trial.
 package main
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"math/rand"
 	"os"
@@ -34,54 +29,46 @@ import (
 )
 
 const (
-	diskRate = 1000 // operations per second while the disks are slow
 	records  = 100_000
 	syncTime = time.Millisecond
 )
 
-// A scenario gives the duration of a sync that begins now on the disk of replica i. Replica 0 is
-// the primary or leader.
-type scenario struct {
-	name string
-	sync func(i int) time.Duration
-}
-
-var scenarios = []scenario{
-	{"steady", func(int) time.Duration { return syncTime }},
-	{"one backup syncs in 10 ms", func(i int) time.Duration { return []time.Duration{1, 1, 10}[i] * syncTime }},
-	{"each stalls 20 ms a second", func(i int) time.Duration {
-		phase := (time.Duration(time.Now().UnixNano()) + time.Duration(i)*time.Second/3) % time.Second
-		return syncTime + max(0, 20*time.Millisecond-phase)
-	}},
-}
-
-var stragglers = flag.Bool("stragglers", false, "measure slow replicas instead of slow disks")
-
 // Package synctest needs a test, so the command runs as one. It exits before PASS is printed.
 func main() {
-	testing.Main(nil, []testing.InternalTest{{Name: "slowdisk", F: func(t *testing.T) {
-		var figures string
-		if *stragglers {
-			figures = compareStragglers(t) + compareSlowPrimaries(t)
-		} else {
-			figures = compareSlowDisks(t) + compareDistantBackup(t)
-		}
+	testing.Main(nil, []testing.InternalTest{{Name: "stragglers", F: func(t *testing.T) {
+		compareSlowBackups(t)
+		compareSlowPrimaries(t)
+		compareSlowDisks(t)
 
 		if !t.Failed() {
-			fmt.Print(figures)
 			os.Exit(0)
 		}
 	}}}, nil, nil)
 }
 
-// compareSlowDisks returns the lines of the standard output.
-func compareSlowDisks(t *testing.T) string {
-	var worst ratios
-	for _, s := range scenarios {
-		tr := trial{scenario: s, schedule: brief, rate: diskRate}
-		worst.add(tr.measure(t, "understudy", libraryCalls), tr.measure(t, "raft", raftCalls))
+// compareSlowDisks prints the figures of a slow disk, at a backup and at the primary.
+func compareSlowDisks(t *testing.T) {
+	// At a higher rate, Raft's reads fill a channel while its leader syncs. A goroutine then waits
+	// for a mutex whose holder waits for that sync, and fake time does not advance past a mutex.
+	const rate = 50
+	long := schedule{warmUp: time.Second, duration: 30 * time.Second}
+
+	for _, at := range []struct{ role, host string }{{"backup", straggler}, {"primary", firstPrimary}} {
+		tr := trial{name: at.role + "_slow_disk", schedule: long, rate: rate, victim: at.host,
+			slowSync: 50 * time.Millisecond, quorumCommit: true}
+		tr.printWrites(t, tr.measure(t, "library", libraryCalls), tr.measure(t, "raft", raftCalls))
 	}
-	return fmt.Sprintf("slow_disk_write_p99_x_raft=%.2f\nslow_disk_read_p99_x_raft=%.2f\n", worst.write, worst.read)
+}
+
+// printWrites prints the p99 of a write in each system, under the trial's name. It also measures a
+// group without quorum commit, because that is the default.
+func (tr trial) printWrites(t *testing.T, quorum, raft result) {
+	tr.quorumCommit = false
+	byDefault := tr.measure(t, "default", libraryCalls)
+
+	fmt.Printf("%s_p99_ms=%.2f\n", tr.name, byDefault.writes.percentile(99))
+	fmt.Printf("quorum_%s_p99_ms=%.2f\n", tr.name, quorum.writes.percentile(99))
+	fmt.Printf("raft_%s_p99_ms=%.2f\n", tr.name, raft.writes.percentile(99))
 }
 
 // ratios holds the highest ratios of Understudy's 99th percentiles to Raft's.
@@ -108,13 +95,22 @@ var brief = schedule{warmUp: time.Second, duration: 5 * time.Second}
 
 // A trial is one run of a system under load.
 type trial struct {
-	scenario
+	name string
 	schedule
-	rate         int    // operations per second
-	fault        fault  // of each group's network; may be nil
-	victim       string // the host that the fault slows down
-	changesGroup bool   // the fault may cause an eviction or a handover
+	rate         int           // operations per second
+	victim       string        // the host that is slow
+	fault        fault         // of each group's network; may be nil
+	slowSync     time.Duration // of the victim's disk; 0 for a healthy one
+	changesGroup bool          // the fault may cause an eviction or a handover
 	quorumCommit bool
+}
+
+// syncTimeAt returns the duration of a sync on a replica's disk.
+func (tr trial) syncTimeAt(host string) time.Duration {
+	if host == tr.victim {
+		return max(syncTime, tr.slowSync)
+	}
+	return syncTime
 }
 
 // A system starts its groups, and returns a client and the network of each group.
@@ -132,7 +128,8 @@ func (tr trial) measure(t *testing.T, name string, start system) (r result) {
 		}
 		r = tr.offerLoad(t, client)
 	})
-	fmt.Fprintf(os.Stderr, "%-27s %-10s read p50 %5.2f p99 %5.2f ms, write p50 %5.2f p99 %5.2f ms\n", tr.name, name,
+	fmt.Fprintf(os.Stderr, "%-21s %3d/s %-10s read p50 %5.2f p99 %5.2f ms, write p50 %5.2f p99 %5.2f ms\n",
+		tr.name, tr.rate, name,
 		r.reads.percentile(50), r.reads.percentile(99), r.writes.percentile(50), r.writes.percentile(99))
 	return r
 }

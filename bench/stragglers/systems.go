@@ -39,14 +39,14 @@ func lengthenLinks(n *simnet.Network) {
 // slowJournal discards its records, and takes the time of a sync to confirm them.
 type slowJournal struct {
 	journal.Memory
-	sync func() time.Duration
+	syncTime time.Duration
 }
 
 func (*slowJournal) Durability() journal.Durability { return journal.Sync }
 
 func (j *slowJournal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	n, err := j.Memory.WaitDurable(ctx, above)
-	time.Sleep(j.sync())
+	time.Sleep(j.syncTime)
 	return n, err
 }
 
@@ -73,7 +73,7 @@ func startUnderstudy(
 	t *testing.T, tr trial, service kv.KVServer, opts ...understudytest.Option,
 ) *understudytest.Cluster {
 	options := func(host string) []replica.Option {
-		disk := &slowJournal{sync: func() time.Duration { return tr.sync(slices.Index(replicas, host)) }}
+		disk := &slowJournal{syncTime: tr.syncTimeAt(host)}
 		return []replica.Option{replica.WithJournal(disk), replica.WithReadOnly(kv.KV_Get_FullMethodName),
 			replica.WithKey(kv.KV_Put_FullMethodName, "key"), replica.WithKey(kv.KV_Get_FullMethodName, "key")}
 	}
@@ -105,11 +105,11 @@ func register(r grpc.ServiceRegistrar, service kv.KVServer) {
 
 type slowStore struct {
 	*raft.InmemStore
-	sync func() time.Duration
+	syncTime time.Duration
 }
 
 func (s slowStore) StoreLogs(logs []*raft.Log) error {
-	time.Sleep(s.sync())
+	time.Sleep(s.syncTime)
 	return s.InmemStore.StoreLogs(logs)
 }
 
@@ -148,12 +148,12 @@ func check(t *testing.T, err error) {
 }
 
 func raftCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
-	conn, n := startRaft(t, tr.scenario, func(s raftService) kv.KVServer { return s })
+	conn, n := startRaft(t, tr, func(s raftService) kv.KVServer { return s })
 	return kv.NewKVClient(conn), []*simnet.Network{n}
 }
 
 // startRaft returns a connection to the leader, which serves the result of extend.
-func startRaft(t *testing.T, s scenario, extend func(raftService) kv.KVServer) (*grpc.ClientConn, *simnet.Network) {
+func startRaft(t *testing.T, tr trial, extend func(raftService) kv.KVServer) (*grpc.ClientConn, *simnet.Network) {
 	n := simnet.New()
 	lengthenLinks(n)
 	t.Cleanup(func() { time.Sleep(time.Minute) }) // until Raft's goroutines have timed out
@@ -168,7 +168,7 @@ func startRaft(t *testing.T, s scenario, extend func(raftService) kv.KVServer) (
 	}
 	var nodes []*raft.Raft
 	for i := range replicas {
-		nodes = append(nodes, startRaftNode(t, s, i, n, listeners[i], members))
+		nodes = append(nodes, startRaftNode(t, tr, i, n, listeners[i], members))
 	}
 	time.Sleep(3 * time.Second) // until replica 0 is the leader
 	lis, err := n.Listen(replicas[0])
@@ -186,7 +186,7 @@ func startRaft(t *testing.T, s scenario, extend func(raftService) kv.KVServer) (
 
 // startRaftNode uses the settings of the YCSB benchmark.
 func startRaftNode(
-	t *testing.T, s scenario, i int, n *simnet.Network, lis net.Listener, members raft.Configuration,
+	t *testing.T, tr trial, i int, n *simnet.Network, lis net.Listener, members raft.Configuration,
 ) *raft.Raft {
 	host := replicas[i]
 	transport := raft.NewNetworkTransport(streamLayer{lis, n.Dialer(host)}, 3, 10*time.Second, io.Discard)
@@ -199,7 +199,7 @@ func startRaftNode(
 	store := raft.NewInmemStore()
 	snapshots := raft.NewInmemSnapshotStore()
 	check(t, raft.BootstrapCluster(c, store, store, snapshots, transport, members))
-	log := slowStore{store, func() time.Duration { return s.sync(i) }}
+	log := slowStore{store, tr.syncTimeAt(host)}
 	node, err := raft.NewRaft(c, emptyFSM{}, log, store, snapshots, transport)
 	check(t, err)
 	t.Cleanup(func() {

@@ -23,26 +23,26 @@ const (
 // settled leaves a group the time to hand over before its latency is measured.
 var settled = schedule{warmUp: 40 * time.Second, duration: time.Minute}
 
-// compareSlowPrimaries returns the lines of the standard output.
-func compareSlowPrimaries(t *testing.T) string {
+// compareSlowPrimaries prints the figures of each fault, and then the worst ones.
+func compareSlowPrimaries(t *testing.T) {
 	var worst ratios
 	var latest time.Duration
 	for _, f := range slowdowns {
-		tr := trial{scenario: scenarios[0], schedule: settled, rate: slowPrimaryRate, fault: f.fault,
-			victim: firstPrimary, changesGroup: true, quorumCommit: true}
-		tr.name = "primary " + f.name
+		tr := trial{name: "primary_" + f.name, schedule: settled, rate: slowPrimaryRate, victim: firstPrimary,
+			fault: f.fault, changesGroup: true, quorumCommit: true}
 
 		raft := tr.measure(t, "raft", raftCalls)
 		library, libraryHandover := tr.measureHandover(t, "library", dialLibrary)
 		stock, stockHandover := tr.measureHandover(t, "stock", dialHealthyBackup)
+		tr.printWrites(t, library, raft)
 
 		worst.add(library, raft)
 		worst.add(stock, raft)
 		latest = max(latest, libraryHandover, stockHandover)
 	}
 
-	return fmt.Sprintf("slow_primary_write_p99_x_raft=%.2f\nslow_primary_handover_s=%s\n",
-		worst.write, formatSeconds(latest))
+	fmt.Printf("slow_primary_write_p99_x_raft=%.2f\n", worst.write)
+	fmt.Printf("slow_primary_handover_s=%s\n", formatSeconds(latest))
 }
 
 func formatSeconds(d time.Duration) string {

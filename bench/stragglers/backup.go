@@ -73,42 +73,33 @@ var stragglerFaults = slices.Concat(
 	[]namedFault{{name: "hangs", fault: stalls(3*time.Second, 5*time.Second), evicts: true}},
 )
 
-// compareStragglers returns the lines of the standard output.
-func compareStragglers(t *testing.T) string {
+// publishedRate is the load, in operations per second, whose latencies have names of their own.
+const publishedRate = 400
+
+// compareSlowBackups prints the figures of each fault, and then the worst ratios to Raft.
+func compareSlowBackups(t *testing.T) {
 	var calls, nested, subscriber ratios
-	for _, rate := range []int{50, 400} {
+	for _, rate := range []int{50, publishedRate} {
 		for _, f := range stragglerFaults {
-			tr := trial{scenario: scenarios[0], schedule: brief, rate: rate, fault: f.fault, victim: straggler,
+			tr := trial{name: "backup_" + f.name, schedule: brief, rate: rate, victim: straggler, fault: f.fault,
 				changesGroup: f.evicts, quorumCommit: true}
-			tr.name = fmt.Sprintf("%s, %d/s", f.name, rate)
 
 			raft := tr.measure(t, "raft", raftCalls)
-			calls.add(tr.measure(t, "library", libraryCalls), raft)
+			library := tr.measure(t, "library", libraryCalls)
+			if rate == publishedRate {
+				tr.printWrites(t, library, raft)
+			}
+
+			calls.add(library, raft)
 			calls.add(tr.measure(t, "stock", stockCalls), raft)
 			nested.add(tr.measure(t, "nested", nestedCalls), tr.measure(t, "raft pair", raftNestedCalls))
 			subscriber.add(tr.measure(t, "feed", subscription), tr.measure(t, "raft feed", raftSubscription))
 		}
 	}
 
-	return fmt.Sprintf("straggler_write_p99_x_raft=%.2f\nstraggler_read_p99_x_raft=%.2f\n"+
-		"straggler_nested_p99_x_raft=%.2f\nstraggler_subscriber_p99_x_raft=%.2f\n",
-		calls.write, calls.read, nested.write, subscriber.write)
-}
-
-// compareDistantBackup returns the main README's figures for one slow replica. They include a group
-// without quorum commit, because that is the default.
-func compareDistantBackup(t *testing.T) string {
-	tr := trial{scenario: scenarios[0], schedule: brief, rate: 400, fault: distance(30 * time.Millisecond),
-		victim: straggler}
-	tr.name = "30 ms away"
-	raft := tr.measure(t, "raft", raftCalls)
-	byDefault := tr.measure(t, "understudy", libraryCalls)
-
-	tr.quorumCommit = true
-	quorum := tr.measure(t, "quorum", libraryCalls)
-
-	return fmt.Sprintf("distant_write_p99_ms=%.2f\nquorum_distant_write_p99_ms=%.2f\nraft_distant_write_p99_ms=%.2f\n",
-		byDefault.writes.percentile(99), quorum.writes.percentile(99), raft.writes.percentile(99))
+	fmt.Printf("straggler_write_p99_x_raft=%.2f\nstraggler_read_p99_x_raft=%.2f\n", calls.write, calls.read)
+	fmt.Printf("straggler_nested_p99_x_raft=%.2f\n", nested.write)
+	fmt.Printf("straggler_subscriber_p99_x_raft=%.2f\n", subscriber.write)
 }
 
 var withStockClients = understudytest.ReplicaOptions(
@@ -156,7 +147,7 @@ func (s callingRaftService) Put(ctx context.Context, r *kv.Record) (*kv.PutReply
 
 func raftNestedCalls(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
 	callee, networks := raftCalls(t, tr)
-	conn, n := startRaft(t, tr.scenario, func(s raftService) kv.KVServer { return callingRaftService{s, callee} })
+	conn, n := startRaft(t, tr, func(s raftService) kv.KVServer { return callingRaftService{s, callee} })
 	return kv.NewKVClient(conn), append(networks, n)
 }
 
@@ -213,7 +204,7 @@ func (s raftFeed) Subscribe(_ *feed.Position, stream feed.Feed_SubscribeServer) 
 }
 
 func raftSubscription(t *testing.T, tr trial) (kv.KVClient, []*simnet.Network) {
-	conn, n := startRaft(t, tr.scenario, func(s raftService) kv.KVServer {
+	conn, n := startRaft(t, tr, func(s raftService) kv.KVServer {
 		return raftFeed{raftService: s, events: make(chan *feed.Event, maxEvents)}
 	})
 	return newPublisher(t, conn), []*simnet.Network{n}

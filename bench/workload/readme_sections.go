@@ -1,0 +1,201 @@
+package workload
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/bench/report"
+)
+
+// A section is a generated part of a hand-written page.
+type section struct {
+	page, name string
+	benchmarks []string // whose figures it shows
+	format     func(*figures) string
+}
+
+var sections = []section{
+	{report.ReadmeFile, "performance", []string{"pause", "peers", "stragglers", "defaults"}, formatReadme},
+	{report.ReferenceFile, "conditions", []string{"pause", "defaults", "stragglers", "peers", "overload", "restart"},
+		formatConditions},
+	{report.ReferenceFile, "failover", []string{"pause"}, formatFailover},
+	{report.ReferenceFile, "cpu", []string{"defaults"}, formatCPU},
+	{report.ReferenceFile, "throughput", []string{"defaults"}, formatThroughput},
+	{report.ReferenceFile, "slow-replica", []string{"stragglers"}, formatSlowReplica},
+	{report.ReferenceFile, "quorum-cpu", []string{"stragglers"}, formatQuorumCPU},
+	{report.ReferenceFile, "peers", []string{"peers"}, formatPeers},
+	{report.ReferenceFile, "overload", []string{"overload"}, formatOverload},
+	{report.ReferenceFile, "restarts", []string{"restart"}, formatRestarts},
+}
+
+// notMeasured replaces a section that lacks a figure. The old text would show another revision.
+const notMeasured = "This revision has not been measured."
+
+// render returns the text of the section, given the output of each benchmark that has run. It also
+// returns an error if all of its benchmarks have run, but have not printed all of its figures.
+func (s section) render(results map[string]string) (string, error) {
+	var outputs []string
+	for _, name := range s.benchmarks {
+		output, ok := results[name]
+		if !ok {
+			return notMeasured, nil
+		}
+		outputs = append(outputs, output)
+	}
+
+	all := parseFigures(strings.Join(outputs, "\n"))
+	body := s.format(all)
+	if err := all.checkComplete(); err != nil {
+		return notMeasured, fmt.Errorf("section %s: %w", s.name, err)
+	}
+	return strings.TrimSpace(body), nil
+}
+
+// formatReadme rounds its figures. The reference has their intervals. Lower is better in every row.
+func formatReadme(all *figures) string {
+	ms := func(name string) string { return fmt.Sprintf("%.0f ms", all.get(name)) }
+	latency := func(name string) string { return fmt.Sprintf("%.1f ms", all.get(name)) }
+	us := func(name string) string { return fmt.Sprintf("%.0f µs", all.get(name)) }
+	withTight := func(prefix, fault string) string {
+		return ms(prefix+fault+"_pause_ms") + "; " + ms(prefix+"tight_"+fault+"_pause_ms") + " with a 100 ms timeout"
+	}
+	withQuorum := func(name string) string { return ms(name) + "; " + ms("quorum_"+name) + " with quorum commit" }
+
+	return report.Table([][]string{
+		{"Three replicas with synced disks; lower is better", "Understudy", "hashicorp/raft"},
+		{"Pause after `kill -9` of the primary",
+			ms("kill_pause_ms") + "; " + ms("rows_pause_ms") + " with 1 GiB of state", withTight("raft_", "kill")},
+		{"Pause after the primary hangs", withTight("", "hang"), withTight("raft_", "hang")},
+		{"Median write latency with 1 ms per network hop (no TLS)",
+			latency("sync_p50_ms"), latency("hashicorp_disk_p50_ms")},
+		{"Write p99 once the primary has been 30 ms away for 40 s (simulated)",
+			withQuorum("primary_30_ms_away_p99_ms"), ms("raft_primary_30_ms_away_p99_ms")},
+		{"Write p99 with one backup 30 ms away (simulated)",
+			withQuorum("backup_30_ms_away_p99_ms"), ms("raft_backup_30_ms_away_p99_ms")},
+		{"CPU per call at 800 calls/s", us("cpu_us_800_per_s"), us("baseline_cpu_us_800_per_s")},
+		{"CPU per call with 64 callers of a stock gRPC client", us("cpu_us_stock"), us("baseline_cpu_us_stock")},
+	})
+}
+
+// conditionsPattern matches the machine and the revision in a line that observe prints.
+var conditionsPattern = regexp.MustCompile(`(?m)^# (.+); revision ([\w.-]+)\. `)
+
+// formatConditions names every revision and machine of the runs, so that a mixture cannot hide.
+func formatConditions(all *figures) string {
+	var lines []string
+	for _, m := range conditionsPattern.FindAllStringSubmatch(all.text, -1) {
+		line := fmt.Sprintf("- Revision %s, on: %s.\n", m[2], m[1])
+		if !slices.Contains(lines, line) {
+			lines = append(lines, line)
+		}
+	}
+	return strings.Join(lines, "") + fmt.Sprintf("- An fsync took %.0f µs.\n", all.get("fsync_us"))
+}
+
+func formatFailover(all *figures) string {
+	pause := func(name string) string { return all.estimate(name+"_pause_ms", 0) }
+	beside := func(title, name string) []string { return []string{title, pause(name), pause("raft_" + name)} }
+
+	return report.Table([][]string{
+		{"Pause in ms", "Understudy", "hashicorp/raft"},
+		beside("`kill -9` of the primary, with default timeouts", "kill"),
+		beside("`kill -9` of the primary, with a timeout of 100 ms", "tight_kill"),
+		beside("The primary hangs, with default timeouts", "hang"),
+		beside("The primary hangs, with a timeout of 100 ms", "tight_hang"),
+	}) + report.Table([][]string{
+		{"Pause in ms, with default timeouts", "Understudy"},
+		{"A handover, as in a graceful stop", pause("handover")},
+		{"`kill -9` of a primary with 1 GiB of rows", pause("rows")},
+		{"`kill -9` of a primary with 1 GiB of rows in huge pages", pause("huge_rows")},
+		{"`kill -9` of a primary with 1,000 library clients", pause("sessions")},
+	})
+}
+
+// cpuTable has a row for each load. The titles name the system and the baseline.
+func cpuTable(all *figures, loads []cpuLoad, system, baseline string) string {
+	rows := [][]string{{"CPU per call in µs", system, baseline, "Ratio"}}
+	for _, l := range loads {
+		rows = append(rows, []string{l.title, all.rounded("cpu_us_" + l.name), all.rounded("baseline_cpu_us_" + l.name),
+			all.estimate("cpu_x_baseline_"+l.name, 2)})
+	}
+	return report.Table(rows)
+}
+
+func formatCPU(all *figures) string { return cpuTable(all, cpuLoads, "Understudy", "hashicorp/raft") }
+
+func formatQuorumCPU(all *figures) string {
+	return cpuTable(all, quorumLoads, "With quorum commit", "Without")
+}
+
+func formatThroughput(all *figures) string {
+	rows := [][]string{{"Operations per second; higher is better", "Understudy", "hashicorp/raft", "Ratio"}}
+	for _, w := range ycsbWorkloads {
+		name := "ycsb_" + w.name
+		rows = append(rows, []string{fmt.Sprintf("YCSB %s: %.0f %% reads", strings.ToUpper(w.name), 100*w.reads),
+			all.rounded(name + "_per_s"), all.rounded("baseline_" + name + "_per_s"),
+			all.estimate(name+"_x_baseline", 2)})
+	}
+	return report.Table(rows)
+}
+
+// A figureRow is a row of a table: a part of the names of its figures, and its meaning.
+type figureRow struct{ name, title string }
+
+var slowReplicaRows = []figureRow{
+	{"backup_steady", "No replica is slow"},
+	{"backup_5_ms_away", "A backup is 5 ms away"},
+	{"backup_30_ms_away", "A backup is 30 ms away"},
+	{"backup_stalls_50_ms", "A backup stalls for 50 ms of every 100"},
+	{"backup_stalls_400_ms", "A backup stalls for 400 ms every 2 s"},
+	{"backup_hangs", "A backup hangs"},
+	{"backup_slow_disk", "A backup's disk takes 50 ms to sync"},
+	{"primary_5_ms_away", "The primary is 5 ms away"},
+	{"primary_30_ms_away", "The primary is 30 ms away"},
+	{"primary_stalls_50_ms", "The primary stalls for 50 ms of every 100"},
+	{"primary_stalls_400_ms", "The primary stalls for 400 ms every 2 s"},
+	{"primary_slow_disk", "The primary's disk takes 50 ms to sync"},
+}
+
+func formatSlowReplica(all *figures) string {
+	rows := [][]string{{"p99 of a write in ms", "Understudy", "With quorum commit", "hashicorp/raft"}}
+	for _, r := range slowReplicaRows {
+		name := r.name + "_p99_ms"
+		rows = append(rows,
+			[]string{r.title, all.estimate(name, 1), all.estimate("quorum_"+name, 1), all.estimate("raft_"+name, 1)})
+	}
+	return report.Table(rows) +
+		fmt.Sprintf("With quorum commit, a distant or stalling primary handed over after at most %.1f s.\n",
+			all.get("slow_primary_handover_s"))
+}
+
+func formatPeers(all *figures) string {
+	rows := [][]string{{"System", "Median latency in ms, with 1 ms per hop", "CPU per call in µs, at 30 calls/s",
+		"Calls per second of 64 callers; higher is better"}}
+	for _, p := range allPeers() {
+		rows = append(rows, []string{p.title, all.estimate(p.figure("p50_ms"), 1), all.estimate(p.figure("cpu_us"), 0),
+			all.estimate(p.figure("calls_per_s"), 0)})
+	}
+	return report.Table(rows)
+}
+
+func formatOverload(all *figures) string {
+	rows := [][]string{{"Goodput / capacity; higher is better", "Understudy", "Plain gRPC", "hashicorp/raft"}}
+	for _, b := range bottlenecks {
+		row := []string{b.title}
+		for _, system := range overloadedSystems {
+			row = append(row, all.estimate(goodputName(b.name, system), 2))
+		}
+		rows = append(rows, row)
+	}
+	return report.Table(rows)
+}
+
+func formatRestarts(all *figures) string {
+	return report.Table([][]string{
+		{"Killed and restarted", "Seconds until all are ready"},
+		{"One backup", all.estimate("backup_restart_seconds", 1)},
+		{"All three replicas", all.estimate("restart_seconds", 1)},
+	})
+}
