@@ -164,7 +164,12 @@ func TestShardsCallsFollowAMoveThatTheMapLacks(t *testing.T) {
 	withRouting(t, func(t *testing.T, g *rowGroup, a, b shard) {
 		g.want(rowsRun, "a", "add:1", "1")
 		install := a.cedeKey("a", b)
-		err := g.conn.Invoke(t.Context(), rowsRun, &rowScript{Name: "add:lost", Oneofs: []string{"a"}}, new(script))
+
+		// A timeout during an attempt leaves the outcome unknown. This one falls into the backoff
+		// of 64 ms, whatever the jitter.
+		understudytest.ClientOptions(transport.WithDefaultTimeout(95 * time.Millisecond))(g.Cluster)
+		lost := &rowScript{Name: "add:lost", Oneofs: []string{"a"}}
+		err := g.Dial("impatient").Invoke(t.Context(), rowsRun, lost, new(script))
 		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "was not executed") {
 			t.Errorf("a call for the ceded slot: %v", err)
 		}
