@@ -22,8 +22,8 @@ type primaryLoop struct {
 
 // run starts serving once the in-sync backups have caught up, and blocks until the epoch ends. It
 // returns member.ErrHandedOver if the incarnation continues as a backup. event is the start of the
-// epoch, for the timeline.
-func (p *primaryLoop) run(event *pb.Event, report Failover, succeedsSlowPrimary bool) error {
+// epoch, for the timeline. See slowPrimaryLoop for slowPredecessor.
+func (p *primaryLoop) run(event *pb.Event, report Failover, slowPredecessor string) error {
 	// These loops start first, because serving may need a lease or the eviction of a failed backup.
 	readDue := make(chan struct{}, 1)
 	checkDue := make(chan struct{}, 1)
@@ -44,7 +44,7 @@ func (p *primaryLoop) run(event *pb.Event, report Failover, succeedsSlowPrimary 
 		p.in.spawn(p.abortUnresumed)
 	}
 	p.in.spawn(p.blockedClientsLoop)
-	p.in.spawn(func() { p.slowPrimaryLoop(succeedsSlowPrimary) })
+	p.in.spawn(func() { p.slowPrimaryLoop(slowPredecessor) })
 	p.in.spawn(p.reclaimLoop)
 	p.in.spawn(func() { p.in.n.migrations.Run(p.primary, p.in.guard) })
 	p.in.spawn(func() { sweep.Run(p.primary) })

@@ -14,9 +14,10 @@ var errRoleCircles = errors.New("replica: its last handover did not help, becaus
 	"another slow primary; reduce the load, or add CPU")
 
 // slowPrimaryLoop hands over if the backups find this primary slow, and quorum commit lets calls
-// skip it as a backup (the slow primary rule).
-func (p *primaryLoop) slowPrimaryLoop(succeedsSlowPrimary bool) {
-	cooldown := p.in.n.slowHandover.load().Inherit(succeedsSlowPrimary)
+// skip it as a backup (the slow primary rule). slowPredecessor names the former primary if that has
+// handed over for the same reason.
+func (p *primaryLoop) slowPrimaryLoop(slowPredecessor string) {
+	cooldown := p.in.n.slowHandover.load().Inherit(slowPredecessor != "")
 	for {
 		select {
 		case <-p.primary.Blamed():
@@ -32,7 +33,7 @@ func (p *primaryLoop) slowPrimaryLoop(succeedsSlowPrimary bool) {
 			continue
 		}
 
-		err := p.resignAsSlow()
+		err := p.resignAsSlow(slowPredecessor)
 		if err == nil || p.primary.Ctx.Err() != nil {
 			return
 		}
@@ -50,9 +51,9 @@ func (p *primaryLoop) keepRole(reason error, d time.Duration) {
 
 // resignAsSlow hands over to the best backup. A passive one first replays its log, while this
 // primary still serves.
-func (p *primaryLoop) resignAsSlow() error {
-	p.primary.SetResigningAsSlow(true)
-	defer p.primary.SetResigningAsSlow(false)
+func (p *primaryLoop) resignAsSlow(slowPredecessor string) error {
+	p.primary.BeginSlowHandover(slowPredecessor)
+	defer p.primary.EndSlowHandover()
 
 	if err := p.handOver(p.primary.Ctx, "", election.Group{}); err != nil {
 		return err

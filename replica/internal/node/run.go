@@ -252,7 +252,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		in.log.Warn("group runs without disks; add replica.WithJournal to survive a stop of all replicas")
 	}
 
-	err = (&primaryLoop{in, primary}).run(creationEvent(group, old), Failover{}, false)
+	err = (&primaryLoop{in, primary}).run(creationEvent(group, old), Failover{}, "")
 	if !errors.Is(err, member.ErrHandedOver) {
 		return err
 	}

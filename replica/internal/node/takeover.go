@@ -24,7 +24,12 @@ type takeover struct {
 // takeOver collects the order from peers and clients, selects the log, and serves as primary.
 func (in *incarnation) takeOver(e electionResult) error {
 	in.log.Info("elected", "epoch", e.Epoch, "from", e.Former.String())
-	succeedsSlowPrimary := e.isHandover() && in.m.HasSlowPrimary()
+
+	var slowPredecessor string
+	if e.isHandover() && in.m.HasSlowPrimary() {
+		slowPredecessor = e.Former.Name
+	}
+
 	t, peers, err := in.m.BeginTakeover(e.Election)
 	if err != nil {
 		return err
@@ -44,13 +49,13 @@ func (in *incarnation) takeOver(e electionResult) error {
 		return err
 	}
 
-	event := e.event(succeedsSlowPrimary)
+	event := e.event(slowPredecessor != "")
 	event.Reason += describeSessionWait(t)
 	return (&primaryLoop{in, primary}).run(event, Failover{
 		Group: in.n.group, From: e.Former.Name, To: in.self.Name, Epoch: uint64(e.Epoch), SuspectedAt: e.suspected,
 		ElectedAt: e.at, PeersAnswered: t.PeersAnswered, SessionsAwaited: t.SessionsAwaited,
 		SessionsTimedOut: t.SessionsTimedOut,
-	}, succeedsSlowPrimary)
+	}, slowPredecessor)
 }
 
 // prepareOrEvict runs during a takeover, once for each in-sync peer m. It sends Prepare, which

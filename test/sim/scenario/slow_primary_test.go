@@ -320,6 +320,23 @@ func TestNextSlowPrimaryHandsOverToo(t *testing.T) {
 	}, withQuorumCommit)
 }
 
+// The cooldown of the first primary would keep the role on it for as long as it is slow.
+func TestRoleDoesNotReturnToASlowPredecessor(t *testing.T) {
+	runSlowGroup(t, 3, func(t *testing.T, g *slowGroup) {
+		g.distance(5*time.Millisecond, 0)
+		time.Sleep(verdictTimeout)
+
+		second := g.Primary()
+		g.distance(40*time.Millisecond, second)
+		time.Sleep(verdictTimeout)
+
+		g.distance(0, second)
+		g.distance(5*time.Millisecond, 0)
+		time.Sleep(verdictTimeout)
+		g.wantPromptFor(5 * time.Second)
+	}, withQuorumCommit)
+}
+
 func TestSlowPrimaryHandsOverAgainAfterAnOperator(t *testing.T) {
 	runSlowGroup(t, 3, func(t *testing.T, g *slowGroup) {
 		g.distance(30*time.Millisecond, 0)

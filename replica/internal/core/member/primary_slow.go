@@ -9,7 +9,8 @@ import (
 type slowness struct {
 	blamed      chan struct{} // capacity 1; see Blamed
 	lastCallAt  time.Duration // on Config.Clock; 0 before the first call
-	isResigning bool          // see SetResigningAsSlow
+	isResigning bool          // see BeginSlowHandover
+	predecessor string        // likewise
 }
 
 // needsRaces reports whether the backups should compare this primary with each other.
@@ -31,10 +32,19 @@ func (pr *Primary) ShouldResignAsSlow() bool {
 	return !pr.isOver() && pr.Backups.tracker.ShouldReplaceSlowPrimary(pr.m.floor())
 }
 
-// SetResigningAsSlow sets whether the pings of a handover name this primary's slowness as its
-// reason.
-func (pr *Primary) SetResigningAsSlow(isResigning bool) {
+// BeginSlowHandover makes the pings of a handover name this primary's slowness as its reason, until
+// EndSlowHandover. See membership.Handover for slowPredecessor.
+func (pr *Primary) BeginSlowHandover(slowPredecessor string) {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
-	pr.slow.isResigning = isResigning
+	pr.slow.isResigning = true
+	pr.slow.predecessor = slowPredecessor
+}
+
+// EndSlowHandover undoes BeginSlowHandover.
+func (pr *Primary) EndSlowHandover() {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	pr.slow.isResigning = false
+	pr.slow.predecessor = ""
 }

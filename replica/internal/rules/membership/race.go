@@ -128,8 +128,10 @@ func (tr *Tracker) primaryLatency() (latency time.Duration) {
 		}
 
 		replicas++
-		blaming += p.countBlame()
-		latency = max(latency, p.stream.report.Verdict)
+		if p.blamesPrimary() {
+			blaming++
+			latency = max(latency, p.stream.report.Verdict)
+		}
 	}
 
 	// A slow backup blames nobody, so a unanimous verdict would let it hide a slow primary. And
@@ -140,13 +142,7 @@ func (tr *Tracker) primaryLatency() (latency time.Duration) {
 	return latency
 }
 
-// countBlame returns 1 if the peer blames the primary, and otherwise 0.
-func (p *Peer) countBlame() int {
-	if p.stream.report.Verdict > 0 {
-		return 1
-	}
-	return 0
-}
+func (p *Peer) blamesPrimary() bool { return p.stream.report.Verdict > 0 }
 
 // ShouldReplaceSlowPrimary reports whether the primary is slow, and a handover would end the delay.
 // Without quorum commit, writes would wait for the same replica as a backup.

@@ -26,6 +26,9 @@ type Handover struct {
 	// MustLeave is set if the primary is stopping or cannot serve. An unreachable successor is then
 	// better than none, because it keeps the state.
 	MustLeave bool
+	// SlowPredecessor names the replica that has handed over to this primary because it was slow,
+	// or is empty. If it got the role back, its Cooldown could leave the role on a slow machine.
+	SlowPredecessor string
 }
 
 // Pings lists, for each candidate that the members have pinged, the names of those that got no
@@ -100,18 +103,29 @@ func (tr *Tracker) IsAdding(name string) bool {
 }
 
 // compareSuccessors returns a negative number if p is a better successor than q. It prefers, in
-// order: fewer members and fewer clients that cannot reach the backup, not being passive, blaming
-// the primary, and more executed entries. A backup that does not blame a slow primary is itself
-// slow or distant.
+// order: fewer members and fewer clients that cannot reach the backup, not being passive, fewer
+// signs of being slow, and more executed entries.
 func (tr *Tracker) compareSuccessors(p, q *Peer, h Handover) int {
 	return cmp.Or(
 		cmp.Compare(len(h.Pings[p.Member]), len(h.Pings[q.Member])),
 		cmp.Compare(tr.countDetached(p, h.Clients), tr.countDetached(q, h.Clients)),
 		cmp.Compare(p.standing&Passive, q.standing&Passive),
-		cmp.Compare(q.countBlame(), p.countBlame()),
+		cmp.Compare(h.countSlowSigns(p), h.countSlowSigns(q)),
 		cmp.Compare(q.stream.report.Executed, p.stream.report.Executed),
 		cmp.Compare(p.ID, q.ID),
 	)
+}
+
+// countSlowSigns counts the reasons to expect that a backup would be a slow primary itself. Only
+// the difference between two backups matters.
+func (h Handover) countSlowSigns(p *Peer) (n int) {
+	if !p.blamesPrimary() { // beside a slow primary, it is itself slow or distant
+		n++
+	}
+	if p.Member.Name == h.SlowPredecessor {
+		n++
+	}
+	return n
 }
 
 // countDetached returns the number of clients that are not attached to a backup.
