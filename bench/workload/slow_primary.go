@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"sync"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/fleet"
@@ -121,31 +122,62 @@ func (b *slowPrimaryBench) saturate(ctx context.Context, revision int) error {
 		return err
 	}
 
+	countChanges := watchPrimaries(ctx, f, before)
+	defer countChanges()
+
 	r, err := f.Call(ctx, fleet.Load{Callers: b.callers}, b.saturation)
 	if err != nil {
 		return err
 	}
-	changes, err := b.finish(ctx, f, before)
-	if err != nil {
+	if err := b.finish(ctx, f); err != nil {
 		return err
 	}
 
 	prefix := revisionPrefixes[revision] + "saturated_"
-	fmt.Fprintf(b.out, "%sprimary_changes=%d\n", prefix, changes)
+	fmt.Fprintf(b.out, "%sprimary_changes=%d\n", prefix, countChanges())
 	fmt.Fprintf(b.out, "%scalls_per_s=%.0f\n", prefix, measure.CallRate.Value(fleet.Window{LoadReport: r}))
 	fmt.Fprintf(b.out, "%sp99_ms=%.1f\n", prefix, inMilliseconds(r.P99))
 	return nil
 }
 
-// finish checks that every replica has executed each call once, and returns the number of changes
-// of the primary since the view before. It copies the replicas' logs, which give the reasons.
-func (b *slowPrimaryBench) finish(ctx context.Context, f *fleet.Fleet, before fleet.View) (uint64, error) {
-	_, after, err := f.Burst(ctx, 1, 0)
+// watchPrimaries polls the group, because epochs are not consecutive and so cannot be subtracted.
+// The returned function ends that, and returns the number of epochs that followed the view before.
+// It may be called more than once.
+func watchPrimaries(ctx context.Context, f *fleet.Fleet, before fleet.View) (countChanges func() int) {
+	const interval = 500 * time.Millisecond
+	epochs := map[uint64]bool{before.Primary().Status.Epoch: true}
+	poll := func() {
+		// A poll fails only if a server has exited or hangs, which the trial's last check reports.
+		if v, err := f.View(ctx); err == nil && v.Leader() >= 0 {
+			epochs[v.Primary().Status.Epoch] = true
+		}
+	}
+
+	watching, stop := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	running.Go(func() {
+		for cli.Pause(watching, interval) == nil {
+			poll()
+		}
+		poll() // sees a change within the last interval
+	})
+
+	return func() int {
+		stop()
+		running.Wait()
+		return len(epochs) - 1
+	}
+}
+
+// finish checks that every replica has executed each call once. It copies the ends of the replicas'
+// logs, which give the reason for a change of the primary.
+func (b *slowPrimaryBench) finish(ctx context.Context, f *fleet.Fleet) error {
+	_, _, err := f.Burst(ctx, 1, 0)
 	for _, p := range f.Servers {
 		fmt.Fprintf(b.progress, "log of %s:\n%s\n", p.Name, p.Log())
 	}
 	if err != nil {
-		return 0, err
+		return err
 	}
-	return after.Primary().Status.Epoch - before.Primary().Status.Epoch, f.Check(ctx)
+	return f.Check(ctx)
 }

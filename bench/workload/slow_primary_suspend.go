@@ -54,6 +54,8 @@ func (b *slowPrimaryBench) runSuspension(ctx context.Context, revision int) erro
 	if err != nil {
 		return err
 	}
+	countChanges := watchPrimaries(ctx, f, before)
+	defer countChanges()
 	stopSuspending := keepSuspending(ctx, f.Servers[before.Leader()])
 	defer stopSuspending()
 
@@ -68,11 +70,10 @@ func (b *slowPrimaryBench) runSuspension(ctx context.Context, revision int) erro
 	}
 
 	stopSuspending()
-	changes, err := b.finish(ctx, f, before)
-	if err != nil {
+	if err := b.finish(ctx, f); err != nil {
 		return err
 	}
-	fmt.Fprintf(b.out, "%sprimary_changes=%d\n", prefix, changes)
+	fmt.Fprintf(b.out, "%sprimary_changes=%d\n", prefix, countChanges())
 	return nil
 }
 
