@@ -188,7 +188,7 @@ func TestIdleGroupRacesOnlyIfEveryBackupSeemsSlow(t *testing.T) {
 		g := &slowGroup{Cluster: c, load: &load{t: t}, hosts: []string{"replica0", "replica1", "replica2"}}
 		conn := c.Dial("client0")
 		g.call(conn, "the last call")
-		time.Sleep(61 * time.Second)
+		time.Sleep(18 * time.Second)
 
 		c.Network().OnWrite(func(l simnet.Link, _ int) bool {
 			if l.From == "replica1" && l.To == "replica2" {

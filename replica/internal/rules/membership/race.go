@@ -19,8 +19,9 @@ const (
 	minLostRaces    = 4
 	lostRacesFactor = 4
 
-	// raceIdleTimeout is the time without a call after which the backups stop racing.
-	raceIdleTimeout = time.Minute
+	// raceIdleTimeout is the time without a call after which the backups stop racing. It
+	// lets one call yield a verdict. Races would add noticeably to the CPU time of an idle group.
+	raceIdleTimeout = raceWindow * RaceInterval
 
 	// cooldownTimeout is how long a Cooldown lasts.
 	cooldownTimeout = 10 * time.Minute
