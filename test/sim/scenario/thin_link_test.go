@@ -268,7 +268,7 @@ func TestThinLinkSlowsAGroupThatNeedsIt(t *testing.T) {
 				return nil
 			})
 			awaitStatus(t, g.Cluster, 0, 8*time.Second, func(s replica.Status) bool { return s.ThrottledBy != "" })
-			<-written
+			mustSucceed(t, <-written)
 			g.wantEvictions(0)
 			g.wantRejoined(3)
 		})
