@@ -18,6 +18,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
+// handoverTimeout applies unless --timeout is set. A handover takes about 14 round trips to the
+// primary, including two TLS handshakes, and a primary with a slow network needs it most.
+const handoverTimeout = 10 * time.Second
+
 func newHandover(flags *globalFlags) *cobra.Command {
 	turns := uint64(0)
 	cmd := &cobra.Command{
@@ -26,7 +30,8 @@ func newHandover(flags *globalFlags) *cobra.Command {
 		Long: `handover makes REPLICA the primary, or by default the in-sync backup that has executed the most. No
 call fails; new calls wait a few milliseconds. The former primary becomes an in-sync backup and may
 then be stopped. If the command fails, the primary is unchanged, unless the error reports that the
-operation may still complete.
+operation may still complete. The timeout defaults to 10 s. Calls can wait that long for a handover
+that a stuck handler prevents.
 
 Use --verify-turns to test a new version of the service first. The command waits, without a timeout,
 until REPLICA has compared N turns (handler executions) with the primary since it started. On a
@@ -55,8 +60,14 @@ This command requires an operator certificate: see --tls.`,
 			if err := g.verifyTurns(cmd.Context(), to, turns, cmd.ErrOrStderr()); err != nil {
 				return err
 			}
-			ctx, cancel := context.WithTimeout(cmd.Context(), flags.timeout)
+
+			timeout := handoverTimeout
+			if cmd.Flags().Changed("timeout") {
+				timeout = flags.timeout
+			}
+			ctx, cancel := context.WithTimeout(cmd.Context(), timeout)
 			defer cancel()
+
 			view, err := g.read(ctx)
 			if err != nil {
 				return err

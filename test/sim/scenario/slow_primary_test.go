@@ -13,7 +13,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
@@ -471,15 +473,11 @@ func selfSignedTLS(t *testing.T) credentials.TransportCredentials {
 
 // The first primary has never connected to its backups, so its pings need a handshake too.
 func TestHandoverWithRoundTripsOf400ms(t *testing.T) {
-	creds := selfSignedTLS(t)
-	for _, hasTLS := range []bool{false, true} {
+	for _, creds := range []credentials.TransportCredentials{insecure.NewCredentials(), selfSignedTLS(t)} {
 		synctest.Test(t, func(t *testing.T) {
 			var c *understudytest.Cluster
 			c = understudytest.New(t, 0, registerLedger, understudytest.Logger(verbose),
 				understudytest.EachReplica(func(host string) []replica.Option {
-					if !hasTLS {
-						return nil
-					}
 					lis, _ := c.Network().Listen(host) // the host is alive
 					return []replica.Option{replica.WithPeerListener(lis, creds, creds)}
 				}))
@@ -489,18 +487,22 @@ func TestHandoverWithRoundTripsOf400ms(t *testing.T) {
 			}
 			g := loadSlowGroup(t, c, 3)
 			g.distance(200*time.Millisecond, 0)
+			c.Store().SetLatency(200 * time.Millisecond) // for all replicas, which is worse than the fault
 			time.Sleep(10 * time.Second)
+
+			r, _ := c.View().Replica("replica0")
+			conn, err := grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds),
+				grpc.WithContextDialer(c.Network().Dialer("operator")))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer conn.Close()
 
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second) // as understudyctl does
 			defer cancel()
-			var err error
-			if hasTLS {
-				err = c.Replica(0).Handover(ctx, "")
-			} else {
-				_, err = adminOf(t, c, 0).Handover(ctx, &pb.HandoverRequest{Group: c.Group()})
-			}
+			_, err = pb.NewAdminClient(conn).Handover(ctx, &pb.HandoverRequest{Group: c.Group()})
 			if err != nil || c.Primary() == 0 {
-				t.Errorf("TLS %v: Handover() = %v, and replica %d is the primary", hasTLS, err, c.Primary())
+				t.Errorf("%s: got %v, and the primary %d", creds.Info().SecurityProtocol, err, c.Primary())
 			}
 			g.wantNoFailedCall()
 		})
