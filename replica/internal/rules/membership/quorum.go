@@ -202,8 +202,9 @@ func (tr *Tracker) checkLag(p *Peer, in Input) error {
 
 	lacksEntries := s.catchingUp || isMostlyInTransit(s.durable, p.held, tr.Quorum())
 	hasThinLink := in.Floor.QuorumCommit && lacksEntries
+	isTooFarBehind := isOverdue || blocksSoon
 	switch {
-	case hasThinLink && (isOverdue || blocksSoon):
+	case hasThinLink && isTooFarBehind:
 		return ErrThinLink
 	case isOverdue:
 		return ErrFallingBehind

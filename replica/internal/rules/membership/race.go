@@ -111,8 +111,13 @@ func (tr *Tracker) NeedsRaces(idle time.Duration) bool {
 	}
 
 	const minBackups = 2 // a race needs a rival
+	if backups < minBackups {
+		return false
+	}
+
 	isActive := idle < raceIdleTimeout
-	return backups >= minBackups && (isActive || slow == backups)
+	allSeemSlow := slow == backups
+	return isActive || allSeemSlow
 }
 
 // IsPrimarySlow reports whether the backups that blame the primary are a majority of the in-sync
