@@ -48,9 +48,10 @@ func (tr *Tracker) isOnProbation(p *Peer, f Floor) bool {
 	probation := tr.evictions[p.process].probation
 
 	// Behind a thin link, a joiner that has replayed all that it has received may still lack the
-	// writes of many seconds, and calls would wait for those. Give isLagging the time to notice.
-	if f.QuorumCommit && s.report.Receiving && s.durable < tr.Quorum() {
-		probation = max(probation, tr.timeouts.DiskLag()/2)
+	// writes of many seconds, and calls would wait for those. Its first rounds are short, so give
+	// them the time to grow until isLagging notices.
+	if f.QuorumCommit && s.durable < tr.Quorum() {
+		probation = max(probation, tr.timeouts.DiskLag())
 	}
 
 	tooEarly := s.lastRecv-max(s.caughtUpAt, s.lapsedAt) < probation

@@ -70,7 +70,7 @@ func (g *flow) step() (actions []Action) {
 		at.cpu = min(at.cpu+g.rates[name].cpu, at.link)
 		g.positions[name] = at
 
-		report := Report{Restored: true, Executed: at.cpu, Received: at.link, Sent: last, Receiving: true,
+		report := Report{Restored: true, Executed: at.cpu, Received: at.link, Sent: last,
 			CatchingUp: g.catchingUp && name == "c"}
 		g.Report(g.peer(name), report, g.in.Executed, g.in.Now)
 		r, _ := g.Acknowledge(g.peer(name), Ack{UpTo: at.disk, Held: at.link, HasClients: true}, g.in.Floor)
@@ -190,6 +190,25 @@ func TestJoinerBehindAThinLinkIsNotRequired(t *testing.T) {
 		g.rates["c"] = link
 		if a, _ := g.firstAction(time.Minute); a == nil || a.Kind != want {
 			t.Errorf("%+v: got %+v, want the action %d", link, a, want)
+		}
+	}
+}
+
+// A joiner with a small state catches up at once. Its rounds are then short at first, and grow.
+func TestJoinerThatFallsBehindDelaysCallsAtMostOneSecond(t *testing.T) {
+	t.Parallel()
+	for link := orderstate.OrderNum(1); link < stepEntries; link++ {
+		g := newJoin(t, quorumCommit, rates{link, 100, 100})
+		g.catchingUp = false
+		if a, _ := g.firstAction(time.Minute); a == nil || a.Kind != Admit {
+			continue
+		}
+
+		lacking := g.order.Last() - g.positions["c"].link
+		wait := time.Duration(lacking) * stepInterval / time.Duration(link)
+		carriesTwoThirds := 3*link >= 2*stepEntries
+		if !carriesTwoThirds || wait > time.Second {
+			t.Errorf("a joiner that receives %d of %d entries is required, and calls wait %v", link, stepEntries, wait)
 		}
 	}
 }
