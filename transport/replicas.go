@@ -81,7 +81,7 @@ func (p *addressPublisher) remove(id int) {
 // update publishes cl's addresses, each with the highest generation that any client of its group
 // has requested. A nil addrs unregisters cl.
 //
-// A client raises an address's generation to replace an unresponsive connection.
+// A client raises an address's generation to replace an unresponsive or failed connection.
 func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]client.Address) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

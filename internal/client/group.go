@@ -122,6 +122,9 @@ func (cl *Client) applyView(view election.State) error {
 	}
 	g.inSync = view.InSync
 	g.epoch = view.Epoch
+	if view.Primary != g.primary {
+		cl.redialIfFailed(view.Primary.Name)
+	}
 	g.primary = view.Primary
 
 	// Keep the time of the first view in which the group was down.
@@ -132,6 +135,17 @@ func (cl *Client) applyView(view election.State) error {
 		g.downSince = time.Now()
 	}
 	return nil
+}
+
+// redialIfFailed requests a new connection to the named replica if its latest dial has failed. The
+// replica may have restarted since then, and calls would otherwise wait for gRPC's backoff.
+func (cl *Client) redialIfFailed(name string) {
+	for _, l := range cl.links {
+		if l.Name == name && l.dialErr != nil {
+			l.generation++
+			cl.refreshAddresses()
+		}
+	}
 }
 
 // handleReplacement handles a group that an operator re-created without its state. A client that

@@ -65,6 +65,8 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 			b.drop(id, old)
 		case old.Generation == a.Generation:
 			return nil
+		case old.state == connectivity.TransientFailure: // only a new connection skips gRPC's backoff
+			b.drop(id, old)
 		case b.next[id] != nil || old.state != connectivity.Ready: // already connecting
 			old.Generation = a.Generation
 			return nil
