@@ -26,6 +26,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudyotel"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 func TestMain(m *testing.M) { os.Exit(hang.Run(m)) }
@@ -179,6 +180,44 @@ func TestHandlerEvictionAndStoreMetrics(t *testing.T) {
 				name, primary))
 			if got[key] != want {
 				t.Errorf("%s = %v, want %v", key, got[key], want)
+			}
+		}
+	})
+}
+
+func TestSlowPrimaryMetricFollowsTheVerdict(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		collect := metric.NewManualReader()
+		observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(collect)),
+			nooptrace.NewTracerProvider())
+		if err != nil {
+			t.Fatal(err)
+		}
+		c := understudytest.New(t, 3, register)
+		if err := observer.Replica(c.Replica(0)); err != nil {
+			t.Fatal(err)
+		}
+		conn := c.Dial("client")
+
+		for _, step := range []struct {
+			delay time.Duration // of the primary's messages
+			want  float64
+		}{{30 * time.Millisecond, 1}, {0, 0}} {
+			for _, backup := range []string{"replica1", "replica2"} {
+				c.Network().Slow(simnet.Link{From: "replica0", To: backup}, step.delay)
+			}
+
+			for range 30 {
+				hello := wrapperspb.String("hello")
+				if err := conn.Invoke(t.Context(), "/test.Echo/Say", hello, hello); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(time.Second)
+			}
+
+			const key = "understudy.replica.primary.slow understudy.group=test,understudy.replica.name=replica0"
+			if got, ok := collectValues(t, collect)[key]; !ok || got != step.want {
+				t.Errorf("with a delay of %v, %s = %v (present: %v), want %v", step.delay, key, got, ok, step.want)
 			}
 		}
 	})
