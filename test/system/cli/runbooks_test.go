@@ -26,7 +26,8 @@ var runRunbooks = flag.Bool("runbooks", false, "run the runbooks; needs etcdctl,
 var incidents = map[string]func(*incident){
 	`^understudyctl status`:          (*incident).status,
 	`^understudyctl watch`:           (*incident).watch,
-	`^understudyctl handover`:        (*incident).handOver,
+	`^understudyctl handover \w+$`:   (*incident).handOver,
+	`^understudyctl handover \w+ c$`: (*incident).handOverToNamed,
 	`^understudyctl inspect`:         (*incident).inspect,
 	`^understudyctl promote`:         (*incident).promote,
 	`^understudyctl set-min-in-sync`: (*incident).serveAlone,
@@ -194,6 +195,11 @@ func (in *incident) watch() {
 func (in *incident) handOver() {
 	in.boot("a", "b")
 	in.run(`b is the primary`)
+}
+
+func (in *incident) handOverToNamed() {
+	in.boot("a", "b", "c")
+	in.run(`c is the primary`)
 }
 
 func (in *incident) serveAlone() {
