@@ -54,6 +54,7 @@ func TestFailoverNeedsNoNewConnectionBetweenBackups(t *testing.T) {
 					return g.Network().Dials(simnet.Link{From: "replica1", To: "replica2"}) +
 						g.Network().Dials(simnet.Link{From: "replica2", To: "replica1"})
 				}
+				time.Sleep(time.Minute) // after a call, the backups' races would reconnect them too
 				disconnect(g)
 				time.Sleep(5 * time.Second)
 

@@ -303,7 +303,7 @@ func TestFailoverDoesNotWaitForTheFormerPrimaryOrItsDisk(t *testing.T) {
 	})
 }
 
-// The former primary is still in-sync during the takeover, which waits for the client.
+// The former primary is still in-sync during the takeover, which waits for the backups' disks.
 func TestFormerPrimaryThatIsCutOffWithItsClientStaysDeposed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newQuorumGroup(t)
@@ -313,6 +313,11 @@ func TestFormerPrimaryThatIsCutOffWithItsClientStaysDeposed(t *testing.T) {
 				g.Network().Partition(simnet.Link{From: b, To: a})
 			}
 		}
+		for _, disk := range g.disks[1:] {
+			disk.Hang(true)
+			time.AfterFunc(3*time.Second, func() { disk.Hang(false) })
+		}
+
 		epochs := map[uint64]bool{}
 		for range 200 {
 			epochs[g.View().Epoch] = true
