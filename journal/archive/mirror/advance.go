@@ -65,6 +65,18 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 	if m.pending == nil {
 		err = cmp.Or(b.flush(ctx), err)
 	}
+
+	// A hole has stopped the rebuilding of the state. A base between the hole and the sink's
+	// position may have arrived since, and no reset would use it.
+	isRebuilding := m.state != nil && m.executed.Entry < m.status.Position.Entry
+	if isRebuilding && isDeadEnd(err) {
+		switch loadErr := m.loadEarlierBase(ctx, t); {
+		case loadErr == nil:
+			return m.advance(ctx, newest)
+		case !isDeadEnd(loadErr):
+			return loadErr
+		}
+	}
 	return cmp.Or(err, superseded)
 }
 
@@ -268,7 +280,8 @@ func (m *mirror) rowsAsChanges(at Position) iter.Seq[Change] {
 	}
 }
 
-// loadEarlierBase loads the newest base from which the log leads to the sink's position.
+// loadEarlierBase loads the newest base from which the log leads to the sink's position. If the
+// mirror has a state, only a base that is ahead of that state qualifies.
 func (m *mirror) loadEarlierBase(ctx context.Context, t archive.Timeline) error {
 	bases, err := m.reader.Bases(ctx, t)
 	if err != nil {
@@ -281,7 +294,9 @@ func (m *mirror) loadEarlierBase(ctx context.Context, t archive.Timeline) error 
 	candidates := slices.DeleteFunc(bases, func(b archive.Base) bool {
 		isEarlier := b.Entry < at.Entry && !b.Time.After(at.inLog().Time)
 		isAtPosition := newPosition(t.Name, b.Position).isAt(at)
-		return !isEarlier && !isAtPosition
+		leadsToPosition := isEarlier || isAtPosition
+		isExecuted := m.state != nil && b.Entry <= m.executed.Entry
+		return !leadsToPosition || isExecuted
 	})
 	return m.load(ctx, t, candidates)
 }
