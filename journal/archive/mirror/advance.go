@@ -66,10 +66,11 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 		err = cmp.Or(b.flush(ctx), err)
 	}
 
-	// A hole has stopped the rebuilding of the state. A base between the hole and the sink's
-	// position may have arrived since, and no reset would use it.
+	// A hole, or the deleted end of the log, has stopped the rebuilding of the state. A base
+	// between that and the sink's position may have arrived since, and no reset would use it.
 	isRebuilding := m.state != nil && m.executed.Entry < m.status.Position.Entry
-	if isRebuilding && isDeadEnd(err) {
+	hasLogEnded := err == nil || isDeadEnd(err)
+	if isRebuilding && hasLogEnded {
 		switch loadErr := m.loadEarlierBase(ctx, t); {
 		case loadErr == nil:
 			return m.advance(ctx, newest)
