@@ -1,6 +1,7 @@
 package scenario
 
 import (
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,29 +16,47 @@ import (
 // become the primary during that wait.
 func TestClientDialsANewPrimaryWithoutBackoff(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerLedger)
-		conn := c.Dial("client", grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: time.Minute, Multiplier: 1, MaxDelay: time.Minute},
-			MinConnectTimeout: time.Second,
-		}))
-		_, err := add(t.Context(), conn, "before")
-		mustSucceed(t, err)
 
-		// Restart both backups, so that either successor is one that the client has failed to dial.
-		for _, i := range []int{1, 2} {
-			c.Kill(i)
-			time.Sleep(time.Second)
-			c.Start(i)
-			c.AwaitInSync(3)
-		}
+	// After a power cut the client's connection is half-open, and it is the dial of a replacement
+	// that fails.
+	for name, isHalfOpen := range map[string]bool{"crash": false, "power cut": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 3, registerLedger)
+				conn := c.Dial("client", grpc.WithConnectParams(grpc.ConnectParams{
+					Backoff:           backoff.Config{BaseDelay: time.Minute, Multiplier: 1, MaxDelay: time.Minute},
+					MinConnectTimeout: time.Second,
+				}))
+				_, err := add(t.Context(), conn, "before")
+				mustSucceed(t, err)
 
-		began := time.Now()
-		c.Kill(0)
-		_, err = add(t.Context(), conn, "after")
-		mustSucceed(t, err)
-		if took, limit := time.Since(began), time.Second; took > limit {
-			t.Errorf("the call took %v, want at most %v", took, limit)
-		}
-	})
+				// Restart both backups, so that the client has failed to dial either successor.
+				for _, i := range []int{1, 2} {
+					host := fmt.Sprint("replica", i)
+					if isHalfOpen {
+						c.Network().HalfOpen("client", host)
+					}
+					c.Kill(i)
+					_, err = add(t.Context(), conn, "without "+host)
+					mustSucceed(t, err)
+
+					// The client notices a half-open connection after 1 s. Much later, it would
+					// forget the replica, whose registration expires.
+					time.Sleep(1100 * time.Millisecond)
+					c.Start(i)
+					c.AwaitInSync(3)
+				}
+
+				began := time.Now()
+				c.Crash(0) // Kill would block, and hide the duration of the failover
+				defer c.Reap(0)
+
+				_, err = add(t.Context(), conn, "after")
+				mustSucceed(t, err)
+				if took, limit := time.Since(began), 50*time.Millisecond; took > limit {
+					t.Errorf("the call took %v, want at most %v", took, limit)
+				}
+			})
+		})
+	}
 }

@@ -60,6 +60,7 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 	id := replicaID{a.Group, a.Name}
 	in := b.conns
 	if old := b.conns[id]; old != nil {
+		next := b.next[id]
 		switch {
 		case old.Addr != a.Addr:
 			b.drop(id, old)
@@ -67,7 +68,12 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 			return nil
 		case old.state == connectivity.TransientFailure: // only a new connection skips gRPC's backoff
 			b.drop(id, old)
-		case b.next[id] != nil || old.state != connectivity.Ready: // already connecting
+		case next != nil && next.state == connectivity.TransientFailure: // the same for a replacement
+			next.sub.Shutdown()
+			delete(b.next, id)
+			old.Generation = a.Generation
+			in = b.next
+		case next != nil || old.state != connectivity.Ready: // already connecting
 			old.Generation = a.Generation
 			return nil
 		default:
