@@ -197,6 +197,7 @@ func TestJoinerBehindAThinLinkIsNotRequired(t *testing.T) {
 // A joiner with a small state catches up at once. Its rounds are then short at first, and grow.
 func TestJoinerThatFallsBehindDelaysCallsAtMostOneSecond(t *testing.T) {
 	t.Parallel()
+	var longestWait time.Duration
 	for link := orderstate.OrderNum(1); link < stepEntries; link++ {
 		g := newJoin(t, quorumCommit, rates{link, 100, 100})
 		g.catchingUp = false
@@ -206,10 +207,16 @@ func TestJoinerThatFallsBehindDelaysCallsAtMostOneSecond(t *testing.T) {
 
 		lacking := g.order.Last() - g.positions["c"].link
 		wait := time.Duration(lacking) * stepInterval / time.Duration(link)
+		longestWait = max(longestWait, wait)
+
 		carriesTwoThirds := 3*link >= 2*stepEntries
 		if !carriesTwoThirds || wait > time.Second {
 			t.Errorf("a joiner that receives %d of %d entries is required, and calls wait %v", link, stepEntries, wait)
 		}
+	}
+
+	if longestWait == 0 {
+		t.Error("no joiner was admitted while it lacked entries, so the test has checked no wait")
 	}
 }
 
