@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -47,6 +48,61 @@ func TestStatusRequestUsesCommandTimeout(t *testing.T) {
 	}
 	if left := time.Until(<-operator.deadline); left < time.Hour/2 {
 		t.Errorf("request deadline is in %v, want about one hour", left)
+	}
+}
+
+// The command has one deadline for all its requests, so its first request to etcd shows it.
+func TestHandoverTimeoutDefaultsToTenSeconds(t *testing.T) {
+	for name, tt := range map[string]struct {
+		flags    []string
+		variable string
+		want     time.Duration
+	}{
+		"default":  {want: 10 * time.Second},
+		"flag":     {flags: []string{"--timeout", "5s"}, want: 5 * time.Second}, // the other commands' default
+		"variable": {variable: "20s", want: 20 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv("UNDERSTUDYCTL_TIMEOUT", tt.variable)
+			etcd, latestDeadline := startRefusingServer(t)
+
+			began := time.Now()
+			wantOutput(t, exitFailed, "refused by the test",
+				append([]string{"handover", "test", "--etcd", etcd}, tt.flags...)...)
+			took := time.Since(began)
+
+			if got := latestDeadline().Sub(began); got < tt.want || got > tt.want+took {
+				t.Errorf("the deadline is %v after the start, want %v", got, tt.want)
+			}
+		})
+	}
+}
+
+// startRefusingServer starts a gRPC server that fails every request. It returns the server's
+// address, and a function that returns the latest deadline of those requests.
+func startRefusingServer(t *testing.T) (addr string, latestDeadline func() time.Time) {
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var mu sync.Mutex // guards latest
+	var latest time.Time
+	s := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		mu.Lock()
+		defer mu.Unlock()
+		if deadline, _ := stream.Context().Deadline(); deadline.After(latest) {
+			latest = deadline
+		}
+		return status.Error(codes.PermissionDenied, "refused by the test")
+	}))
+	go func() { _ = s.Serve(lis) }()
+	t.Cleanup(s.Stop)
+
+	return lis.Addr().String(), func() time.Time {
+		mu.Lock()
+		defer mu.Unlock()
+		return latest
 	}
 }
 
