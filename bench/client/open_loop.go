@@ -64,9 +64,9 @@ func (l *load) runAtRate(ctx context.Context, rate float64, d time.Duration) (co
 // offer applies o, and waits for all of its calls.
 func (l *load) offer(ctx context.Context, o control.OpenLoad) (r control.OpenReport) {
 	var principals sync.WaitGroup
-	principals.Go(func() { r.Main = l.offerAs(ctx, "main", l.clients[0], o.Rate, o.For) })
+	principals.Go(func() { r.Main = l.offerAs(ctx, "main", l.clients[0], o.Rate, o) })
 	if o.QuietRate > 0 {
-		principals.Go(func() { r.Quiet = l.offerAs(ctx, "quiet", l.clients[1], o.QuietRate, o.For) })
+		principals.Go(func() { r.Quiet = l.offerAs(ctx, "quiet", l.clients[1], o.QuietRate, o) })
 	}
 	principals.Wait()
 	return r
@@ -74,16 +74,17 @@ func (l *load) offer(ctx context.Context, o control.OpenLoad) (r control.OpenRep
 
 // offerAs counts each deadline from the scheduled arrival, so a delay does not ease the load.
 func (l *load) offerAs(
-	ctx context.Context, principal string, client counter.CounterClient, rate float64, d time.Duration,
+	ctx context.Context, principal string, client counter.CounterClient, rate float64, open control.OpenLoad,
 ) (o control.Outcomes) {
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	ctx, end := metadata.AppendToOutgoingContext(ctx, system.PrincipalKey, principal), time.Now().Add(d)
+	ctx = metadata.AppendToOutgoingContext(ctx, system.PrincipalKey, principal)
+	end := time.Now().Add(open.For)
 	for at := time.Now(); at.Before(end); at = at.Add(time.Duration(rand.ExpFloat64() / rate * float64(time.Second))) {
 		time.Sleep(time.Until(at))
 		arrival := at
 		calls.Go(func() {
-			ctx, cancel := context.WithDeadline(ctx, arrival.Add(l.deadline))
+			ctx, cancel := context.WithDeadline(ctx, arrival.Add(open.Timeout))
 			defer cancel()
 			_, err := client.Add(ctx,
 				&counter.AddRequest{Key: l.keyOf(rand.IntN(system.Keys)), Delta: 1, Padding: l.padding})

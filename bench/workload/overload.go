@@ -21,6 +21,10 @@ const (
 	quietLoad = 0.1 // of the quiet principal
 )
 
+// offeredTimeout is the timeout of the offered calls. The closed loop has a longer one, because a
+// single rejection fails it, and a slow machine needs most of this time to serve its callers.
+const offeredTimeout = time.Second
+
 // bottlenecks are the workloads of the overload benchmark.
 var bottlenecks = []figureRow{
 	{"key", "The handler waits for 5 ms on one key"},
@@ -83,7 +87,8 @@ func (r *overloadRun) run(ctx context.Context, out io.Writer) error {
 // relative to that capacity.
 func (r *overloadRun) measure(ctx context.Context, s system.System) (goodput float64, _ error) {
 	const callers = 8
-	f, err := fleet.Start(ctx, s, fleet.Config{Replicas: 3, Request: 100, Deadline: time.Second, Sessions: 2}, r.etcd)
+	cfg := fleet.Config{Replicas: 3, Request: 100, Deadline: 10 * time.Second, Sessions: 2}
+	f, err := fleet.Start(ctx, s, cfg, r.etcd)
 	defer f.Stop()
 	if err != nil {
 		return 0, err
@@ -99,14 +104,15 @@ func (r *overloadRun) measure(ctx context.Context, s system.System) (goodput flo
 	}
 	capacity := float64(closed.Calls) / time.Since(began).Seconds() // includes the work of the backups
 
-	light, err := offer(ctx, f, control.OpenLoad{Rate: lightLoad * capacity, For: r.window}, true)
+	l := control.OpenLoad{Rate: lightLoad * capacity, For: r.window, Timeout: offeredTimeout}
+	light, err := offer(ctx, f, l, true)
 	if err != nil {
 		return 0, err
 	}
 
 	// The other systems would need a long time to work off their queues.
 	isUnderstudy := s.Workload.Tables
-	l := control.OpenLoad{Rate: overload * capacity, For: 2 * r.window}
+	l = control.OpenLoad{Rate: overload * capacity, For: 2 * r.window, Timeout: offeredTimeout}
 	heavy, err := offer(ctx, f, l, isUnderstudy)
 	if err != nil {
 		return 0, err
