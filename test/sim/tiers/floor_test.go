@@ -28,7 +28,7 @@ func TestCalleeBelowItsFloorRefusesANestedCall(t *testing.T) {
 			}
 			wantMentions(t, err.Error(), "too few replicas are in-sync")
 
-			// Neither group may keep the refused call, and execute it once the callee has recovered.
+			// The refused call must not execute once the callee has recovered.
 			p.back.Start(1)
 			p.back.Start(2)
 			p.back.AwaitInSync(3)
