@@ -39,6 +39,8 @@ type CaptureOptions struct {
 
 	// LockWait, if not nil, accumulates the time for which Capture waits for running handlers.
 	LockWait *time.Duration
+	// StreamWait, if not nil, accumulates the time for which it waits for streams to end.
+	StreamWait *time.Duration
 }
 
 // StreamPolicy determines what Capture does while non-resumable streaming calls are open.
@@ -123,6 +125,9 @@ func (m *State) Capture(ctx context.Context, o CaptureOptions) (*Captured, error
 		case <-atBarrier:
 			return c.captured, c.err
 		case <-time.After(PollInterval):
+			if o.StreamWait != nil {
+				*o.StreamWait += PollInterval
+			}
 		case <-ctx.Done():
 			return c.abandon(context.Cause(ctx))
 		}
