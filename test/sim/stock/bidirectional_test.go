@@ -342,6 +342,27 @@ func TestRejectedRequestFollowsTheEarlierAnswers(t *testing.T) {
 	}
 }
 
+// gRPC cancels a stock client's RPC at an oversized request, so the handler may see that
+// cancellation and not the error. It must end in either case.
+func TestOversizedRequestEndsTheHandler(t *testing.T) {
+	run(t, func(t *testing.T) {
+		const limit = 1 << 20
+		for way := range 3 {
+			c := newBoards(t, board{}, understudytest.ServerOptions(grpc.MaxRecvMsgSize(limit)))
+			conn := dialEachWay(c)[way]
+			expect(t, invoke(t.Context(), conn, boardPost, wrapperspb.String("a")), "0")
+
+			s := openBriefly(t, conn, boardAwait)
+			expect(t, exchange(s, "a"), "a")
+			watcher := openBriefly(t, conn, boardWatch)
+			expect(t, exchange(watcher, "z"), "")
+
+			expect(t, exchange(s, strings.Repeat("x", limit)), "ResourceExhausted")
+			expect(t, outcome(testservice.Receive(watcher)), "z")
+		}
+	})
+}
+
 func countAnswers(s grpc.ClientStream) (int, error) {
 	for answers := 0; ; answers++ {
 		if _, err := testservice.Receive(s); err != nil {
