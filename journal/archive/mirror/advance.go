@@ -3,6 +3,7 @@ package mirror
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -76,6 +77,9 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 			return m.advance(ctx, newest)
 		case !isDeadEnd(loadErr):
 			return loadErr
+		case errors.Is(loadErr, archive.ErrDamaged):
+			// Name the base. Without an error, each poll would also download it again at once.
+			err = errors.Join(err, loadErr)
 		}
 	}
 	return cmp.Or(err, superseded)

@@ -1,8 +1,11 @@
 package mirror
 
 import (
+	"context"
+	"io"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -73,6 +76,7 @@ func TestRebuildWaitsForAnIntactBaseAfterTheLastHole(t *testing.T) {
 		p.expectWait(holes[1])
 		addSecond()
 		p.expectWait(holes[1])
+		p.expectWait(bases[1])
 		w.expectHistory(20, 0)
 
 		w.bucket.damage(bases[1]) // repairs it
@@ -102,4 +106,118 @@ func TestRewriteContinuesFromABaseAfterTheEndOfTheLog(t *testing.T) {
 		time.Sleep(2 * baseCheckInterval)
 		w.expectHistory(10, 1)
 	})
+}
+
+// countingStore counts the downloads of one object.
+type countingStore struct {
+	archive.Store
+	name      string
+	downloads atomic.Int64
+}
+
+func (s *countingStore) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if name == s.name {
+		s.downloads.Add(1)
+	}
+	return s.Store.Get(ctx, name)
+}
+
+// Without an error there would be no backoff, and each poll would download the whole base again.
+func TestDamagedBaseAfterTheEndOfTheLogIsReported(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
+		p := w.start()
+		known := len(w.bucket.bases())
+		segments := w.addBase()
+		p.stop()
+		w.kill(0)
+
+		w.bucket.hide(segments...)
+		base := w.bucket.bases()[known]
+		w.bucket.damage(base)
+		store := &countingStore{Store: w.bucket, name: base}
+		p = w.startWith(store, w.service.release("1"), ExcludeTables("counts"))
+
+		const polls = 120
+		time.Sleep(polls * defaultInterval)
+		if got := store.downloads.Load(); got > polls/3 {
+			t.Errorf("the mirror has downloaded the base %d times in %d intervals", got, polls)
+		}
+		p.expectWait(base)
+		w.expectHistory(10, 0)
+
+		w.bucket.damage(base) // repairs it
+		time.Sleep(settle)
+		w.expectHistory(10, 1)
+		if err := p.status.Load().Err; err != nil {
+			t.Errorf("the mirror still reports %v", err)
+		}
+	})
+}
+
+// A restored group has bases of its own, which must not end a rebuild without the operator's
+// consent.
+func TestRestoreDuringARebuildNeedsConsent(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
+		p := w.start()
+		known := len(w.bucket.bases())
+		w.add(3)
+		file, err := w.SaveSnapshot()
+		check(t, err)
+		segments := w.addBase()
+		p.stop()
+
+		w.bucket.refusePut.Store(true) // so that the group repairs nothing
+		w.bucket.hide(segments...)
+		addBases := w.bucket.hide(w.bucket.bases()[known:]...)
+		p = w.start()
+		time.Sleep(settle)
+
+		w.restore(file)
+		w.bucket.refusePut.Store(false)
+		w.add(1)
+		time.Sleep(settle)
+		p.expectExit(ErrReplaced, "-mirror-accept")
+		w.expectHistory(13, 0)
+
+		addBases()
+		w.start().expectExit(ErrReplaced, "-mirror-accept")
+		w.start(WithAcceptedGroup(w.View().Group.ID))
+		w.expect(1)
+	})
+}
+
+// A copy of the volumes writes entries with lower numbers than the sink's position. They belong to
+// another history, so a rewrite must not deliver their rows.
+func TestRebuildIgnoresACopyOfTheVolumes(t *testing.T) {
+	// The copy starts a timeline if the archive has entries that it lacks. Otherwise it continues
+	// that of production.
+	for name, keptSegments := range map[string]int{"own timeline": 2, "same timeline": 0} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
+				w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
+				p := w.start()
+				runCopy := w.copyVolumes()
+				known := len(w.bucket.bases())
+				segments := w.addBase()
+				p.stop()
+				w.kill(0)
+
+				w.bucket.hide(segments[keptSegments:]...)
+				addBase := w.bucket.hide(w.bucket.bases()[known:]...)
+				p = w.start(ExcludeTables("events"))
+				runCopy()
+				w.expectHistory(10, 0)
+
+				addBase()
+				time.Sleep(2 * baseCheckInterval)
+				w.expect(0)
+				if keptSegments > 0 {
+					p.expectWait(refusal)
+					w.expectHistory(10, 1)
+				}
+			})
+		})
+	}
 }
