@@ -82,7 +82,18 @@ func (m *mirror) advance(ctx context.Context, newest archive.Timeline) error {
 			err = errors.Join(err, loadErr)
 		}
 	}
-	return cmp.Or(err, superseded)
+	return cmp.Or(err, superseded, m.checkRewrite())
+}
+
+// checkRewrite returns a dead end if a rewrite is still due at the end of the log. Without it, the
+// sink would keep the rows of an excluded table while the mirror looks healthy.
+func (m *mirror) checkRewrite() error {
+	at := m.status.Position
+	if at.Schema == m.schema.hash {
+		return nil
+	}
+	return fmt.Errorf("%w: cannot rewrite the sink, because the log ends at entry %d, before the sink's entry %d",
+		archive.ErrMissing, m.executed.Entry, at.Entry)
 }
 
 // peek reports whether the log has an entry that follows p. It returns an error if p is a dead end,

@@ -85,8 +85,8 @@ func TestRebuildWaitsForAnIntactBaseAfterTheLastHole(t *testing.T) {
 	})
 }
 
-// A log whose end has been deleted stops the rebuilding too, but causes no error. In an idle group,
-// the sink would keep an excluded table while the mirror looks healthy.
+// A log whose end has been deleted stops the rebuilding too, although the reader finds no hole. In
+// an idle group, the sink must not keep an excluded table while the mirror looks healthy.
 func TestRewriteContinuesFromABaseAfterTheEndOfTheLog(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
@@ -98,13 +98,16 @@ func TestRewriteContinuesFromABaseAfterTheEndOfTheLog(t *testing.T) {
 
 		w.bucket.hide(segments...)
 		addBase := w.bucket.hide(w.bucket.bases()[known:]...)
-		w.start(ExcludeTables("counts"))
-		time.Sleep(settle)
+		p = w.start(ExcludeTables("counts"))
+		p.expectWait("cannot rewrite the sink")
 		w.expectHistory(10, 0)
 
 		addBase()
 		time.Sleep(2 * baseCheckInterval)
 		w.expectHistory(10, 1)
+		if err := p.status.Load().Err; err != nil {
+			t.Errorf("the mirror still reports %v", err)
+		}
 	})
 }
 
@@ -216,6 +219,9 @@ func TestRebuildIgnoresACopyOfTheVolumes(t *testing.T) {
 				if keptSegments > 0 {
 					p.expectWait(refusal)
 					w.expectHistory(10, 1)
+				} else {
+					p.expectWait("cannot rewrite the sink")
+					w.expectHistory(10, 0)
 				}
 			})
 		})
