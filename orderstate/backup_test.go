@@ -86,6 +86,37 @@ func TestOrderedOpenMessageIsNotOverwritten(t *testing.T) {
 	}
 }
 
+// A primary can fail after it has sent the messages of commands, and before their entries. The
+// backup holds each until the successor has used its order number, and must never execute one.
+func TestCommandsOfAFailedPrimaryAreFreedByLaterEntries(t *testing.T) {
+	p := newPrimary(t, []Replica{"S2"}, 'a')
+	b := newBackup(t)
+	feed(t, b, p, 0)
+
+	const size = 1000
+	for _, n := range []Session{2, 3} {
+		b.AddMessage(Message{MessageID: MessageID{n, 0}, Digest: digest("old"), Size: size})
+	}
+	unordered := func() int { return b.h.Bytes() - b.h.Logged() }
+
+	successor, err := NewPrimary(p.h, 2, 0, []Replica{"S2"}, 32)
+	must(t, err)
+	mustChange(t)(b.Start(2, successor.First(), nil))
+	if got := unordered(); got != 2*size {
+		t.Errorf("the idle backup holds %d bytes, want %d", got, 2*size)
+	}
+
+	successor.OrderCommand(digest("new"), nil, size, 1)
+	order(t, successor, message(1, 1, 0))
+	feed(t, b, successor, 1)
+	if m, _ := b.h.Lookup(MessageID{2, 0}); b.Last() != 3 || m.Digest != digest("new") {
+		t.Errorf("the log ends at %d, and entry 2 has the message %v", b.Last(), m)
+	}
+	if got := unordered(); got != 0 {
+		t.Errorf("the backup still holds %d bytes", got)
+	}
+}
+
 func TestNextReturnsEntriesWithoutMessages(t *testing.T) {
 	p := newPrimary(t, []Replica{"S2"}, 'a')
 	b := newBackup(t)
