@@ -242,10 +242,26 @@ func (d *disaster) destroy(ctx context.Context) error {
 	if err := await(ctx, d.load.checkCaughtUp); err != nil {
 		return err
 	}
+	if err := awaitArchivedRepair(ctx); err != nil {
+		return err
+	}
 
 	fmt.Println("destroying the replicas, etcd and their disks")
 	d.tally = d.load.Tally()
 	return d.site.destroy()
+}
+
+// awaitArchivedRepair waits until the bucket has the repair, which is the last call. The primary
+// uploads once a second, so an earlier disaster would rightly lose it, and undoRestore expects it.
+func awaitArchivedRepair(ctx context.Context) error {
+	began := time.Now()
+	err := await(ctx, func() error {
+		calls, err := shell(ctx, "understudyctl log exchange "+archiveURL+" --since 2h --method Withdraw")
+		hasRepair := strings.Contains(calls, fmt.Sprintf(`"amount":"%d"`, badAmount))
+		return errors.Join(err, demo.ErrorIf(!hasRepair, "the archive lacks the repair"))
+	})
+	fmt.Printf("waited %v for the archive to have the repair\n", time.Since(began).Round(time.Millisecond))
+	return err
 }
 
 // findBadCall follows the steps of the runbook that need only the bucket.
