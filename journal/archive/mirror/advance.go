@@ -92,8 +92,8 @@ func (m *mirror) checkRewrite() error {
 	if at.Schema == m.schema.hash {
 		return nil
 	}
-	return fmt.Errorf("%w: cannot rewrite the sink, because the log ends at entry %d, before the sink's entry %d",
-		archive.ErrMissing, m.executed.Entry, at.Entry)
+	return fmt.Errorf("%w: cannot rewrite the sink, because the log ends at entry %d, before the sink's entry %d; "+
+		"copy the deleted objects back to the archive", archive.ErrMissing, m.executed.Entry, at.Entry)
 }
 
 // peek reports whether the log has an entry that follows p. It returns an error if p is a dead end,

@@ -111,6 +111,30 @@ func TestRewriteContinuesFromABaseAfterTheEndOfTheLog(t *testing.T) {
 	})
 }
 
+// The error names this remedy, which needs no base and no reset.
+func TestRewriteContinuesWhenTheEndOfTheLogReturns(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newWorld(t, 1, archive.WithBaseInterval(2*time.Second))
+		p := w.start()
+		known := len(w.bucket.bases())
+		segments := w.addBase()
+		p.stop()
+		w.kill(0)
+
+		copyBack := w.bucket.hide(segments...)
+		w.bucket.hide(w.bucket.bases()[known:]...)
+		p = w.start(ExcludeTables("counts"))
+		p.expectWait("copy the deleted objects back")
+
+		copyBack()
+		time.Sleep(settle)
+		w.expectHistory(10, 1)
+		if s := p.status.Load(); s.Err != nil || s.Resets != 0 {
+			t.Errorf("got the status %+v, want neither an error nor a reset", s)
+		}
+	})
+}
+
 // countingStore counts the downloads of one object.
 type countingStore struct {
 	archive.Store
