@@ -6,12 +6,14 @@ import (
 	"context"
 	"errors"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
 	"testing"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/namespace"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -87,6 +89,84 @@ func TestChangedPasswordIsReportedAndRetriedWithBackoff(t *testing.T) {
 		!strings.Contains(err.Error(), "authentication failed") {
 		t.Errorf("a call without a primary returned %v, want the store's rejection", err)
 	}
+}
+
+// The steps are those of "Rotate a password" in docs/operations/etcd.md.
+func TestPasswordIsRotatedThroughASecondUser(t *testing.T) {
+	e := newEnv(t)
+	etcd := e.startCluster(1)[0]
+	e.enableAuth(etcd)
+	target := etcd.addr + "/g"
+
+	admin := e.dialAs("root", "secret", etcd.addr)
+	e.must(admin.RoleAdd(e.ctx, "g"))
+	e.must(admin.RoleGrantPermission(e.ctx, "g", "/understudy/g/", clientv3.GetPrefixRangeEnd("/understudy/g/"),
+		clientv3.PermissionType(clientv3.PermReadWrite)))
+	addUser := func(user string) {
+		e.must(admin.UserAdd(e.ctx, user, user+"-password"))
+		e.must(admin.UserGrantRole(e.ctx, user, "g"))
+	}
+
+	names := []string{"a", "b", "c"}
+	replicas := map[string]*replica.Replica{}
+	start := func(name, user string) {
+		replicas[name], _ = e.serve(target, name, replica.WithEtcd(nil, user, user+"-password"))
+		e.check(replicas[name].Ready(e.ctx))
+	}
+
+	addUser("old")
+	for _, name := range names {
+		start(name, "old")
+	}
+	call := e.connect(target, transport.WithEtcd(nil, "root", "secret"))
+	call()
+
+	addUser("new")
+	for _, name := range slices.Backward(names) {
+		e.check(replicas[name].Stop(e.ctx))
+		call()
+		start(name, "new")
+		call()
+	}
+	e.must(admin.UserDelete(e.ctx, "old"))
+
+	// An election shows that the replicas can still write to etcd.
+	primary := slices.IndexFunc(names, func(name string) bool {
+		return replicas[name].Status().Role == replica.RolePrimary
+	})
+	if primary < 0 {
+		t.Fatal("the group has no primary")
+	}
+	e.check(replicas[names[primary]].Stop(e.ctx))
+	call()
+
+	if strings.Contains(e.logged(), "authentication failed") {
+		t.Error("etcd has rejected a login")
+	}
+}
+
+func TestGroupRecoversWhenTheOldPasswordReturns(t *testing.T) {
+	e := newEnv(t)
+	etcd := e.startCluster(1)[0]
+	e.enableAuth(etcd)
+	target := etcd.addr + "/g"
+	a, _ := e.serve(target, "a", replica.WithEtcd(nil, "root", "secret"))
+	call := e.connect(target, transport.WithEtcd(nil, "root", "secret"))
+	call()
+
+	e.must(e.dialAs("root", "secret", etcd.addr).UserChangePassword(e.ctx, "root", "other"))
+	rejected := regexp.MustCompile("re-registration failed.*process=a.*authentication failed")
+	e.await("a rejected login", func() bool { return rejected.MatchString(e.logged()) })
+	e.await("the outage", func() bool { return a.Status().StoreOutage != "" })
+
+	e.must(e.dialAs("root", "other", etcd.addr).UserChangePassword(e.ctx, "root", "secret"))
+	e.await("the end of the outage", func() bool { return a.Status().StoreOutage == "" })
+
+	// A join and a handover each need a write to etcd.
+	b, _ := e.serve(target, "b", replica.WithEtcd(nil, "root", "secret"))
+	e.check(b.Ready(e.ctx))
+	e.check(a.Stop(e.ctx))
+	call()
 }
 
 func TestClientLogsInToReplacedCluster(t *testing.T) {
