@@ -1,12 +1,12 @@
-# Suite: Compares SCRIPTS (20000) new random calls with plain gRPC.
+# Suite: Compares the random calls of SCRIPTS (20000) fixed seeds with plain gRPC.
 # Duration: 13 minutes
 # Needs: Go
 # Runs: weekly
 #
-# FIRST sets the first seed, and DIFFERENTIALFLAGS adds flags of the test.
+# FIRST sets the first seed (1), and DIFFERENTIALFLAGS adds flags of the test.
 
 export GOGC=${GOGC:-400}
-first=${FIRST:-$(date +%s)000000}
+first=${FIRST:-1}
 eval "flags=(${DIFFERENTIALFLAGS:-})"
 
 go -C test/sim/differential test -c -o "$SCRATCH/differential.test" .

@@ -87,6 +87,32 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 	}
 }
 
+func TestOnlyStarvedConnectionsMakeASlowLinkInvalid(t *testing.T) {
+	for _, test := range []struct {
+		name    string
+		change  func(*Script)
+		isValid bool
+	}{
+		{"ten connections on 1 Mbit/s", func(*Script) {}, false},
+		{"three connections", func(s *Script) { s.Calls[0].Copies = 3 }, true},
+		{"3 Mbit/s", func(s *Script) { s.Bandwidth.Peers = 3 }, true},
+		{"one principal", func(s *Script) { s.Principals = false }, true},
+		{"small requests", func(s *Script) { s.Calls[0].Request = 4 * KiB }, true},
+		{"no entry replica", func(s *Script) { s.Way = StockPrimary }, true},
+		{"a library client", func(s *Script) { s.Way = Quiet }, true},
+	} {
+		s := Script{
+			Way: StockBackup, Principals: true, Bandwidth: Bandwidth{Peers: 1},
+			Calls: []Call{{Kind: Unary, Class: Ordered, Copies: 10, Request: 32 * KiB}},
+		}
+		test.change(&s)
+
+		if got := s.isValid(); got != test.isValid {
+			t.Errorf("%s: got valid = %t, want %t", test.name, got, test.isValid)
+		}
+	}
+}
+
 // Limits are tested to the byte, so a message must have exactly the size that its script names.
 func TestPadReachesEverySize(t *testing.T) {
 	for size := minNumbered; size < 17*KiB; size++ {

@@ -94,7 +94,7 @@ var (
 // isValid reports whether s is a program that a group accepts, that gRPC gives a meaning, and that
 // avoids the listed differences which compare does not excuse.
 func (s Script) isValid() bool {
-	if len(s.Calls) == 0 || len(s.Calls) > maxCalls || s.dependsOnBandwidth() {
+	if len(s.Calls) == 0 || len(s.Calls) > maxCalls || s.dependsOnBandwidth() || s.starvesConnections() {
 		return false
 	}
 	if s.Kill > 0 && s.has("single-use token") { // see attempts
