@@ -1,7 +1,10 @@
 package determinism
 
 import (
+	"go/build"
 	"os"
+	"path/filepath"
+	"slices"
 	"testing"
 
 	"golang.org/x/tools/go/analysis/analysistest"
@@ -21,5 +24,13 @@ func TestAnalyzer(t *testing.T) {
 	if err := os.CopyFS(dir, files); err != nil {
 		t.Fatal(err)
 	}
+
+	// Since Go 1.27, the stand-in would make the import of uuid ambiguous.
+	if slices.Contains(build.Default.ReleaseTags, "go1.27") {
+		if err := os.Remove(filepath.Join(dir, "uuid", "uuid.go")); err != nil {
+			t.Fatal(err)
+		}
+	}
+
 	analysistest.Run(t, dir, Analyzer, "shop")
 }

@@ -12,6 +12,7 @@ const (
 	rootPackage    = "github.com/understudy-rpc/understudy"
 	replicaPackage = rootPackage + "/replica"
 	grpcPackage    = "google.golang.org/grpc"
+	protobufModule = "google.golang.org/protobuf"
 	followFunc     = rootPackage + ".Follow"
 )
 
@@ -19,14 +20,15 @@ const (
 type kind string
 
 const (
-	clock      kind = "clock"
-	timer      kind = "timer"
-	randomness kind = "randomness"
-	goroutine  kind = "goroutine"
-	wait       kind = "blocking wait"
-	mapOrder   kind = "map order"
-	liveRead   kind = "live read"
-	write      kind = "write" // the only hazard of a read, and none in a replicated method
+	clock        kind = "clock"
+	timer        kind = "timer"
+	randomness   kind = "randomness"
+	goroutine    kind = "goroutine"
+	wait         kind = "blocking wait"
+	mapOrder     kind = "map order"
+	unstableText kind = "unstable text" // its spacing depends on a hash of the binary
+	liveRead     kind = "live read"
+	write        kind = "write" // the only hazard of a read, and none in a replicated method
 )
 
 var remedies = map[kind]string{
@@ -38,6 +40,9 @@ var remedies = map[kind]string{
 	mapOrder:   "iterate over slices.Sorted(maps.Keys(m)), or sort the result",
 	liveRead:   "declare the method read-only instead of ordered",
 	write:      "move the write to a method that is not read-only, or to the handler of an understudy.Timer",
+
+	unstableText: "its spacing differs between builds; use the message itself, or pass JSON through json.Compact " +
+		"and add " + ignoreDirective,
 }
 
 // sources classifies functions of trusted packages by full name.
@@ -48,7 +53,7 @@ var sources = map[string]kind{
 	"time.After": timer, "time.AfterFunc": timer, "time.NewTimer": timer, "time.NewTicker": timer,
 	"time.Tick": timer, "time.Sleep": timer,
 
-	"hash/maphash.MakeSeed": randomness,
+	"hash/maphash.MakeSeed": randomness, "uuid.New": randomness, "uuid.NewV4": randomness, "uuid.NewV7": randomness,
 
 	"(*sync.WaitGroup).Go": goroutine, "context.AfterFunc": goroutine,
 
@@ -70,12 +75,25 @@ func sourceKind(obj types.Object) kind {
 		within(obj.Pkg().Path(), "math/rand") && !strings.HasPrefix(obj.Name(), "New") {
 		return randomness
 	}
+	if encodesText(obj) {
+		return unstableText
+	}
 	switch name := nameOf(obj); name {
 	case "crypto/rand.Reader", "crypto/rand.Read", "crypto/rand.Text":
 		return randomness
 	default:
 		return sources[name]
 	}
+}
+
+// encodesText reports whether obj is a function or method of protojson or prototext that encodes a
+// message.
+func encodesText(obj types.Object) bool {
+	f, isFunc := obj.(*types.Func)
+	if !isFunc || !slices.Contains([]string{"Format", "Marshal", "MarshalAppend"}, f.Name()) {
+		return false
+	}
+	return within(f.Pkg().Path(), protobufModule+"/encoding/protojson", protobufModule+"/encoding/prototext")
 }
 
 // telemetry lists packages whose inputs reach neither a reply nor the state.
@@ -92,7 +110,7 @@ func isTrusted(pass *analysis.Pass) bool {
 	if path == grpcPackage+"/health" { // a service, unlike the rest of gRPC
 		return false
 	}
-	return slices.Contains([]string{rootPackage, grpcPackage, "google.golang.org/protobuf",
+	return slices.Contains([]string{rootPackage, grpcPackage, protobufModule,
 		"github.com/golang/protobuf"}, pass.Module.Path) || within(path, telemetry...)
 }
 
