@@ -265,6 +265,7 @@ func TestLargeReplyIsMultiplexed(t *testing.T) {
 // Each round makes 100 concurrent calls whose replies do not fit in one message. All calls must
 // succeed, although the replies of all rounds add up to more than the send queue's limit.
 func TestMultiplexedRepliesAreSplitIntoBatches(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newMuxEnv(t, nil)

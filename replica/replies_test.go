@@ -83,6 +83,7 @@ func TestUnacknowledgedRepliesAreLimitedByQuota(t *testing.T) {
 
 // Delivered replies are freed even if the client goes idle or an earlier call is still pending.
 func TestDeliveredRepliesAreFreed(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		held := make(chan struct{})

@@ -53,6 +53,7 @@ func checkExpiry(ctx context.Context) error {
 }
 
 func TestRotatingCredentialsKeepSessionAndFailNoCall(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	for name, credential := range map[string]grpc.DialOption{
 		"token": grpc.WithPerRPCCredentials(freshToken{}), "certificate": grpc.EmptyDialOption{},

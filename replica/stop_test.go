@@ -207,6 +207,7 @@ func TestStoppedPrimaryHandsOver(t *testing.T) {
 
 // At Stable, calls stop waiting for a backup as soon as it has stopped gracefully.
 func TestStoppedBackupDoesNotDelayCalls(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	for name, stop := range stopFuncs {
 		t.Run(name, func(t *testing.T) {

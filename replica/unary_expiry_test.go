@@ -37,6 +37,7 @@ var refuse = grpc.ChainUnaryInterceptor(
 // The failed writes exceed both the client's retry buffer and the session's quota at the backups.
 // An older call stays in flight, so that the session's low-water mark cannot advance.
 func TestFailedWritesFreeTheirMemory(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	padding := strings.Repeat("x", 512<<10)
 	for _, tt := range []struct {

@@ -29,6 +29,7 @@ import (
 
 // The replies of a burst exceed the quotas of the reply log and of the stream's queue.
 func TestBurstOfLargeRepliesLosesNone(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	for _, tt := range []struct {
 		way         unaryWay
@@ -244,6 +245,7 @@ func requestForReply(size int) *unaryRequest {
 
 // Each call has metadata that the library's client embeds in its request.
 func TestUnarySizeLimitsMatchPlainGRPC(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	const serverLimit, limit = 1 << 20, 1000
 	const config = `{"methodConfig": [{"name": [{"service": "test.Unary"}], ` +

@@ -355,6 +355,7 @@ var checks = map[string]func(*testing.T, way){
 }
 
 func TestEveryWayAppliesEveryCheck(t *testing.T) {
+	skipIfShort(t)
 	t.Parallel()
 	for name, check := range checks {
 		for _, w := range ways {
