@@ -14,15 +14,15 @@ type Message struct {
 	proto.Message
 
 	Account, Channel, Customer, Name, Queue, Seat, Symbol string
-	Mailbox, Text                                         string
+	Holder, Mailbox, Text                                 string
 	PageToken, NextPageToken                              string
 
 	After, Count, Credit, Id, LastId       uint64
 	Amount, Balance, Cents, Dollars, Value int64
 
-	Due, Updated   *timestamppb.Timestamp
-	Letter         *Message
-	Accounts, Jobs []*Message
+	Due, Updated          *timestamppb.Timestamp
+	Letter                *Message
+	Accounts, Jobs, Locks []*Message
 
 	LastPosting, Number uint64
 	Postings, Unposted  []*Message
@@ -36,6 +36,7 @@ func (*Message) GetName() string     { return "" }
 type (
 	Account          = Message
 	Article          = Message
+	Batch            = Message
 	Counts           = Message
 	DepositRequest   = Message
 	Depth            = Message
@@ -43,6 +44,7 @@ type (
 	Hold             = Message
 	Job              = Message
 	Letter           = Message
+	Lock             = Message
 	Market           = Message
 	Page             = Message
 	PostRequest      = Message
@@ -54,6 +56,8 @@ type (
 	TakeRequest      = Message
 	User             = Message
 )
+
+type UnimplementedLocksServer struct{}
 
 type ListAllRequest struct{ After *Job }
 
@@ -106,4 +110,4 @@ type Client interface {
 var NewGreeterClient, NewLedgerClient, NewNewsClient func(grpc.ClientConnInterface) Client
 
 var RegisterBankServer, RegisterGreeterServer, RegisterGuestBookServer func(grpc.ServiceRegistrar, any)
-var RegisterMailServer func(grpc.ServiceRegistrar, any)
+var RegisterLocksServer, RegisterMailServer func(grpc.ServiceRegistrar, any)

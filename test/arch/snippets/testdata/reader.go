@@ -72,12 +72,15 @@ var counts *understudy.Table[*wrapperspb.UInt64Value]
 var fees *understudy.Migration
 var holdEnd *understudy.Timer
 var jobs *understudy.Table[*pb.Job]
+var jobStart *understudy.Timer
 var lastIDs *understudy.Table[*wrapperspb.UInt64Value]
 var letters *understudy.Table[*pb.Letter]
+var lockEnd *understudy.Timer
+var locks *understudy.Table[*pb.Lock]
 var tables []understudy.Declaration
 
 var (
-	approvals, customers, locks, sessions, users *understudy.Table[*pb.Message]
+	approvals, customers, sessions, users *understudy.Table[*pb.Message]
 
 	lines              *understudy.Topic[*pb.Message]
 	planEnd, trialEnd  *understudy.Timer
@@ -95,6 +98,8 @@ type (
 	news     struct{}
 	queue    struct{}
 )
+
+type lockServer struct{}
 
 func (g *greeter) Snapshot() (func(io.Writer) error, error) { return nil, nil }
 func (g *greeter) Restore(io.Reader) error                  { return nil }
