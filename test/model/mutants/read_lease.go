@@ -34,7 +34,12 @@ var readLeasePatches = []patch{
 	{"R19 read lease: a multiplexed read needs one", scenario, noStaleRead + "multiplexed", []edit{
 		{member + "/client_mux.go", "o.readWaits = r.waits", `if MUTANT { r.waits.verification = verification{} }`}}},
 	{"R19 read lease: a stream needs one", scenario, noStaleRead + "new_stream", []edit{
-		{member + "/client_streaming.go", "if kind == readOnlyOutput {", `if MUTANT {} else`}}},
+		{member + "/client_streaming.go", "if err := output.awaitSendable(",
+			`if MUTANT { output.verification = verification{} }`}}},
+	{"R19 read lease: a read round does not replace it", scenario,
+		"TestDeposedPrimaryServesNoStaleReadOnASharedConnection", []edit{
+			{member + "/client_reply.go", "waits.round = pr.beginRound()",
+				`if MUTANT { waits.verification = verification{} }`}}},
 	{"R19 read lease: each request of a stream needs one", scenario, noStaleRead + "open_stream", []edit{
 		{frontend + "/stream_readonly.go", "if err == nil || errors.Is(err, io.EOF) {", `if MUTANT {} else`}}},
 	{"R19 read lease: a waiting read asks the store", scenario, "TestReadsStayFastWithoutTheBackups", []edit{

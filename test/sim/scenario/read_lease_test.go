@@ -159,6 +159,25 @@ func TestDeposedPrimaryServesNoStaleRead(t *testing.T) {
 	}
 }
 
+// A connection that a handler has used asks to stay detached on its later streams. If only the
+// primary has such a stream, the session is still attached at the backups, and needs the read lease.
+func TestDeposedPrimaryServesNoStaleReadOnASharedConnection(t *testing.T) {
+	forEachReadPath(t, func(t *testing.T, path readPath) {
+		c, reader := newSumsGroup(t, path)
+		caller := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+			service := &callingCounter{callee: reader}
+			s.RegisterService(&counterDesc, service)
+			return service
+		}, understudytest.Name("caller"), understudytest.Beside(c))
+		_, err := add(t.Context(), caller.Dial("user"), "x")
+		mustSucceed(t, err)
+
+		c.SetMinInSync(1) // or the primary would refuse these reads once it has lost its backups
+		c.Network().Reset("reader", "replica0")
+		readAtDeposedPrimary(t, c, reader, path)
+	})
+}
+
 func readAtDeposedPrimary(t *testing.T, c *understudytest.Cluster, reader *grpc.ClientConn, path readPath) {
 	writer := c.Dial("writer")
 	time.Sleep(2 * time.Second)
