@@ -48,6 +48,9 @@ var quorumPatches = []patch{
 	{"D12 quorum commit: it ends only once every member has the log", model, inScope("quorumoff"), []edit{
 		{"orderstate/handover.go", "return p.Last() + 1, allStable",
 			`if MUTANT { allStable = p.DurableAtAllButOne() == p.Last() }`}}},
+	{"D12 quorum commit: a committed eviction is not forgotten", scenario, "TestDeposedPrimaryRemembersItsEviction",
+		[]edit{{"replica/internal/node/primary.go", "if err == nil || election.IsUnknown(err) {",
+			`if MUTANT && err == nil { return nil }`}}},
 	{"D12 quorum commit: an abandoned joiner is no third replica", model, inScope("quorumadmit"), []edit{
 		{membership + "/tracker.go", "p.stage = InSync\n\t} else {", `p.evictionUnknown = !MUTANT`}}},
 	{"D12 quorum commit: a takeover waits for the outcome of an adoption", model, inScope("quorumadopt"), []edit{

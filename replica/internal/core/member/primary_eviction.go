@@ -137,7 +137,7 @@ func (b *Backups) FinishEviction(failed FailedMember) {
 	b.lastLoss = fmt.Sprintf("%s was evicted: %v", failed.Member.Name, failed.Cause)
 }
 
-// MarkEvictionUnknown records that an attempt to evict a member had an unknown outcome.
+// MarkEvictionUnknown records that the store may no longer list a member that is not evicted yet.
 func (m *State) MarkEvictionUnknown(other election.Member) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
