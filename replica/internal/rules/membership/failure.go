@@ -129,7 +129,7 @@ func (tr *Tracker) checkProgress(p *Peer, in Input) error {
 	// the primary's slowest entry (turns.longest). The peer gets more time while it runs Snapshot
 	// or Restore (Paused), catches up as a joiner, or has just been repairing its state after a
 	// mismatch (Resyncing).
-	limit := tr.timeouts.Stall() + s.turns.longest
+	limit := tr.timeouts.Stall() + s.turns.longest()
 	if s.report.Resyncing {
 		s.resyncedAt = in.Now
 	}
@@ -309,7 +309,7 @@ func (tr *Tracker) isWorking(p *Peer, now time.Duration) bool {
 	if s.report.Paused || p.standing.Has(Passive) {
 		return now-s.progressAt <= BlockingPauseTimeout
 	}
-	return now-s.progressAt <= tr.timeouts.Failure()+s.turns.longest
+	return now-s.progressAt <= tr.timeouts.Failure()+s.turns.longest()
 }
 
 // CheckJoiners drops the joiners that are silent, stalled or too slow, and throttles calls for one

@@ -54,11 +54,9 @@ func (tr *Tracker) Report(p *Peer, next Report, executed orderstate.OrderNum, no
 	}
 
 	// Measure the primary's slowest entry. The peer may take that much longer without counting as
-	// stalled, until it has executed the whole log.
+	// stalled, until it has executed that entry.
 	s.turns.observe(now, executed, tr.order.Last())
-	if next.Executed >= tr.order.Last() {
-		s.turns.longest = 0
-	}
+	s.turns.forget(next.Executed, tr.order.Last())
 
 	// A backup is evicted if its execution stalls. One that has nothing to execute, has just
 	// returned from Snapshot or Restore (Paused), or waits for a new state has not stalled.
@@ -160,10 +158,32 @@ func (tr *Tracker) BeginOwnPause(overdue bool) bool {
 func (tr *Tracker) EndOwnPause() { tr.ownPause = false }
 
 // turnTimer measures the primary's slowest entry. A backup may need as long for the same entry.
+//
+// A busy group's backup never reaches the end of the log, so the timer forgets in rounds. A round
+// ends when the backup has executed the entry that was the last at its start.
 type turnTimer struct {
 	executed orderstate.OrderNum
 	since    time.Duration // when executed last advanced, or the primary was idle
-	longest  time.Duration
+
+	target  orderstate.OrderNum // the entry that ends the current round
+	current time.Duration       // the slowest entry of the current round
+	earlier time.Duration       // the slowest entry of the previous round
+}
+
+// longest returns the duration of the slowest entry that the backup may not have executed.
+func (t *turnTimer) longest() time.Duration { return max(t.current, t.earlier) }
+
+// forget drops the measurements of entries that the backup has executed, which are those up to
+// done. last is the end of the log.
+func (t *turnTimer) forget(done, last orderstate.OrderNum) {
+	if done >= last {
+		t.current = 0
+	}
+	if done >= t.target {
+		t.earlier = t.current
+		t.current = 0
+		t.target = last
+	}
 }
 
 // observe records the primary's last executed entry and the end of its log. The timer runs while
@@ -173,5 +193,5 @@ func (t *turnTimer) observe(now time.Duration, executed, last orderstate.OrderNu
 		t.executed = executed
 		t.since = now
 	}
-	t.longest = max(t.longest, now-t.since)
+	t.current = max(t.current, now-t.since)
 }

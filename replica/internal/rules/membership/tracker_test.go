@@ -215,3 +215,37 @@ func TestStoppingPrimaryRevokesNoMemberForJoiner(t *testing.T) {
 		}
 	}
 }
+
+// A backup gets as much time for an entry as the primary has needed. That allowance must end even
+// if the backup is always one entry behind, as under load.
+func TestAllowanceForASlowEntryEndsUnderLoad(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, Floor{}, "b")
+	order := func() { g.order.Open(orderstate.Nonce{byte(g.order.Last()), 1}, 1, nil, 1) }
+	report := func(d time.Duration, executed orderstate.OrderNum) {
+		for end := g.in.Now + d; g.in.Now < end; g.in.Now += 100 * ms {
+			g.heartbeat("b", Report{Executed: executed})
+		}
+	}
+
+	// The primary needs a minute for entry 1, and the backup then needs as long.
+	order()
+	report(time.Minute, 0)
+	g.in.Executed++
+	order()
+	g.in.Executed++
+	report(time.Minute, 0)
+	if got := g.check(); got != "" {
+		t.Fatalf("during the slow entry: got %q, want no action", got)
+	}
+
+	for range 5 {
+		order()
+		g.in.Executed++
+		report(100*ms, g.in.Executed-1)
+	}
+	report(6*time.Second, g.in.Executed-1)
+	if got := g.check(); got != "evict b" {
+		t.Errorf("after 6 s without progress: got %q, want an eviction", got)
+	}
+}
