@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"sync"
 	"testing"
@@ -173,4 +174,62 @@ func TestPrimaryWithHungHandlerStepsDown(t *testing.T) {
 		c.AwaitInSync(3)
 		c.AwaitExecuted()
 	})
+}
+
+// keepBusy writes to other keys than "a" until stop is called. The writes overlap, because replica
+// 2 is far away, so the primary's log is never stable to its end.
+func (g *rowGroup) keepBusy() (stop func()) {
+	moveAway(g.Cluster, 2, 40*time.Millisecond)
+	ctx, cancel := context.WithCancel(g.t.Context())
+	var writers sync.WaitGroup
+	writers.Go(func() {
+		for i := 0; ctx.Err() == nil; i++ {
+			writers.Go(func() { g.want(rowsRun, fmt.Sprint("key", i), "add:1", "1") })
+			time.Sleep(20 * time.Millisecond)
+		}
+	})
+
+	return func() {
+		cancel()
+		writers.Wait()
+	}
+}
+
+// A handler hangs only on the primary, while calls with other keys continue.
+func TestBusyPrimaryWithHungHandler(t *testing.T) {
+	for _, tc := range []struct {
+		name      string
+		option    understudytest.Option
+		stepsDown bool
+	}{
+		{"Stable", understudytest.Level(understudy.Stable), true},
+		{"quorum commit", func(c *understudytest.Cluster) {
+			understudytest.Level(understudy.Stable)(c)
+			withQuorumCommit(c)
+		}, true},
+
+		// The primary has the only logged copy of the latest acknowledged writes.
+		{"Reflected", understudytest.Level(understudy.Reflected), false},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newRowGroup(t, 3, tc.option)
+				defer g.release()
+				g.conn = g.Dial("client")
+				mustSucceed(t, g.Replica(0).Handover(t.Context(), "replica1"))
+				stop := g.keepBusy()
+
+				wait := g.start(rowsRun, "a", "on1:block add:1", "1")
+				time.Sleep(7 * time.Second)
+				if hasSteppedDown := g.Primary() != 1; hasSteppedDown != tc.stepsDown {
+					t.Errorf("the primary is replica %d; want that replica 1 has stepped down: %v",
+						g.Primary(), tc.stepsDown)
+				}
+
+				// At every level, the primary steps down once the load ends.
+				stop()
+				wait()
+			})
+		})
+	}
 }
