@@ -43,6 +43,7 @@ func (s *groupStatus) assess() {
 			s.addProblem("the state has reached its quota, so calls that grow it fail; delete rows, or add memory")
 		}
 		s.assessSlots(newest.Shard)
+		s.assessTimers(newest)
 		for _, slow := range newest.Slow {
 			s.addProblem(describeSlow(slow, newest.Primary))
 		}
@@ -108,6 +109,23 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 		s.addProblem(fmt.Sprintf("%d slots are suspended after a restore or recovery; see understudyctl shards adopt",
 			shard.Suspended))
 	}
+}
+
+// assessTimers reports the timers whose work stays undone. Dead letters count too, or a timer that
+// keeps failing would look healthy again after its last attempt.
+func (s *groupStatus) assessTimers(st *replica.Status) {
+	if st.Timers.Failing > 0 {
+		s.addProblem(fmt.Sprintf("%d timers have been failing for minutes; search the log of %s for \"timer failed\"",
+			st.Timers.Failing, st.Name))
+	}
+	if st.Timers.Dead > 0 {
+		s.addProblem(s.describeDeadLetters(st))
+	}
+}
+
+func (s *groupStatus) describeDeadLetters(st *replica.Status) string {
+	return fmt.Sprintf("%d timers and %d one-way calls have failed; run understudyctl dead-letters list %s",
+		st.Timers.Dead, st.Outbox.Dead, s.Group)
 }
 
 func (s *groupStatus) addProblem(text string) {

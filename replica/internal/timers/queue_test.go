@@ -162,3 +162,32 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 		}
 	}
 }
+
+func TestCountsFollowATimerUntilItIsADeadLetter(t *testing.T) {
+	q := NewQueue()
+	row := timerRow("a", "k", "k", 0)
+	q.Apply(tables.Change{Row: row})
+
+	timer := tables.DecodeTimer(row.Value)
+	for attempts := 1; !timer.GetDead(); attempts++ {
+		old := row.Value
+		Fail(timer, 0, timer.GetDueUs(), true)
+		row.Value = tables.EncodeTimer(timer)
+		q.Apply(tables.Change{Row: row, Old: old})
+
+		want := Counts{Pending: 1, Retrying: 1}
+		if timer.GetDead() {
+			want = Counts{Dead: 1}
+		} else if attempts >= minFailingAttempts {
+			want.Failing = 1
+		}
+		if q.Counts != want {
+			t.Errorf("after %d attempts, the counts are %+v, want %+v", attempts, q.Counts, want)
+		}
+	}
+
+	q.Apply(deletion(row))
+	if q.Counts != (Counts{}) {
+		t.Errorf("without rows, the counts are %+v", q.Counts)
+	}
+}
