@@ -17,6 +17,10 @@ import (
 // Pass both credentials or neither. With TLS, each end must verify the other's certificate, and the
 // replica's own must have the role [PeerReplica]; see [WithPeerRoles]. Plaintext requires a
 // loopback address. Otherwise Serve returns an error, unless [WithInsecurePeers] is set.
+//
+// TLS credentials that reload their files can report a renewal that they have refused. If server
+// has the method ReloadError() error, the replica calls it every minute, and reports the result in
+// [CertificateStatus].
 func WithPeerListener(lis net.Listener, client, server credentials.TransportCredentials) Option {
 	return func(c *config) {
 		c.check("WithPeerListener", lis != nil, "listener is nil")
@@ -74,4 +78,7 @@ type CertificateStatus struct {
 	// Expiring is set once one of them has less than a quarter of its lifetime left, and less than
 	// 30 days.
 	Expiring bool
+	// Error is why the credentials have refused a renewal, or why other replicas would reject the
+	// certificate in use. It is empty otherwise. Replace the files before the replica restarts.
+	Error string `json:",omitempty"`
 }

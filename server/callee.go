@@ -150,14 +150,15 @@ func (c Config) serviceOf(callee *Callee, o *options) string {
 	return callee.service
 }
 
-// checkAnonymousCallees completes the check of Config.Dial for a replica with anonymous clients. If
-// it does not accept its own certificate, its calls to itself are anonymous. Unless options say
-// otherwise, they still declare the certificate's principal, and would all be denied.
-func (c Config) checkAnonymousCallees(o *options) error {
+// checkOwnCallees returns an error if the service calls itself, but does not accept its own
+// certificate. With anonymous clients, those calls would be anonymous. Unless options say
+// otherwise, they would still declare the certificate's principal, and all be denied.
+func (c Config) checkOwnCallees(o *options) error {
 	needsCertificate := func(callee *Callee) bool {
-		return c.serviceOf(callee, o) == c.Service && len(callee.options) == 0
+		mayHaveToken := c.AnonymousClients && len(callee.options) > 0
+		return c.serviceOf(callee, o) == c.Service && !mayHaveToken
 	}
-	if c.AnonymousClients && slices.ContainsFunc(o.callees, needsCertificate) {
+	if slices.ContainsFunc(o.callees, needsCertificate) {
 		return c.checkOwnClient()
 	}
 	return nil

@@ -71,6 +71,10 @@ func (s *groupStatus) assess() {
 		if r.Status != nil && r.Status.StoreOutage != "" {
 			s.addProblem(fmt.Sprintf("%s is unsafe to restart: %s", r.Name, r.Status.StoreOutage))
 		}
+		if r.Status != nil && r.Status.Certificate != nil && r.Status.Certificate.Error != "" {
+			s.addProblem(fmt.Sprintf("%s has unusable certificates; replace them before it restarts: %s",
+				r.Name, r.Status.Certificate.Error))
+		}
 	}
 	canTakeOver := func(r replicaStatus) bool {
 		return r.Ready && r.Status.Role == replica.RoleBackup && r.Status.Ineligible == ""

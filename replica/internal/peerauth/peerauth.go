@@ -45,6 +45,8 @@ type Guard struct {
 
 	open atomic.Bool              // identities without a role count as replicas; set by Check
 	own  atomic.Pointer[validity] // of this replica's certificates; nil if unknown
+
+	problem atomic.Pointer[string] // the error of Monitor's latest check; nil if there was none
 }
 
 // New returns a Guard, which denies identities without a role unless Check finds otherwise.

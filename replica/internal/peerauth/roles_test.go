@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"net/url"
 	"path"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -78,5 +79,26 @@ func TestReplicaWarnsBeforeItsCertificateExpires(t *testing.T) {
 		cert.Store(ca.issue("replica0", year, replicaUnit))
 		check(7*time.Minute, caLifetime, false, 1)
 		check(11*time.Minute, caLifetime, true, 2)
+	})
+}
+
+func TestStatusShowsAnUnusableCertificateUntilItIsReplaced(t *testing.T) {
+	run(t, func(t *testing.T) {
+		ca := newAuthority(year)
+		var cert atomic.Pointer[tls.Certificate]
+		cert.Store(ca.issue("replica0", year, replicaUnit))
+		g := newGroup(t, 1, func(string) *tls.Config { return ca.renewing(cert.Load) })
+
+		cert.Store(ca.issue("replica0", year, observerUnit))
+		time.Sleep(time.Minute + time.Second)
+		if got := g.Replica(0).Status().Certificate; !strings.Contains(got.Error, "lacks the role replica") {
+			t.Errorf("with an observer's certificate, the status is %+v", got)
+		}
+
+		cert.Store(ca.issue("replica0", year, replicaUnit))
+		time.Sleep(time.Minute)
+		if got := g.Replica(0).Status().Certificate; got.Error != "" {
+			t.Errorf("after the repair, the status is %+v", got)
+		}
 	})
 }

@@ -3,12 +3,16 @@ package peerauth
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/credentials"
+
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 const (
@@ -70,9 +74,12 @@ func (g *Guard) Monitor(ctx context.Context, addr string) {
 		if err == nil {
 			err = checkOwnRoles(asClient, asServer)
 		}
-		switch own, now := g.Certificate(), g.clock(); {
-		case ctx.Err() != nil:
+		if ctx.Err() != nil {
 			return
+		}
+		g.recordProblem(errors.Join(g.reloadError(), err))
+
+		switch own, now := g.Certificate(), g.clock(); {
 		case err == nil && (own == nil || !own.Expiring):
 			quietUntil = 0
 		case now < quietUntil:
@@ -91,20 +98,50 @@ func (g *Guard) Monitor(ctx context.Context, addr string) {
 	}
 }
 
+// reloadError returns why the credentials have refused a renewal. A handshake cannot reveal that,
+// because they still present the previous certificate.
+func (g *Guard) reloadError() error {
+	if reloader, ok := g.config.Server.(interface{ ReloadError() error }); ok {
+		return reloader.ReloadError()
+	}
+	return nil
+}
+
+func (g *Guard) recordProblem(err error) {
+	if err == nil {
+		g.problem.Store(nil)
+		return
+	}
+
+	// The status is a protobuf message, whose strings must be valid UTF-8.
+	g.problem.Store(new(strings.ToValidUTF8(logs.Truncate(err.Error()), "")))
+}
+
 // CertificateStatus converts to replica.CertificateStatus, which documents the fields.
 type CertificateStatus struct {
 	NotAfter time.Time
 	Expiring bool
+	Error    string
 }
 
-// Certificate describes the replica's own certificates as of their last successful handshake. It
-// returns nil if there was none.
+// Certificate describes the replica's own certificates as of their last successful handshake, and
+// the error of their last check. It returns nil if there is neither.
 func (g *Guard) Certificate() *CertificateStatus {
 	v := g.own.Load()
-	if v == nil {
+	problem := g.problem.Load()
+	if v == nil && problem == nil {
 		return nil
 	}
-	return &CertificateStatus{NotAfter: v.notAfter, Expiring: !time.Now().Before(v.warnAt)}
+
+	s := new(CertificateStatus)
+	if v != nil {
+		s.NotAfter = v.notAfter
+		s.Expiring = !time.Now().Before(v.warnAt)
+	}
+	if problem != nil {
+		s.Error = *problem
+	}
+	return s
 }
 
 // identifySelf connects the client credentials to the server credentials in memory, because

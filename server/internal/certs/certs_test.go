@@ -34,7 +34,7 @@ func handshake(t *testing.T, client credentials.TransportCredentials, authority 
 		conn, err := lis.Accept()
 		if err == nil {
 			defer conn.Close()
-			_, _, err = server.ServerCredentials(tls.RequireAndVerifyClientCert, nil).ServerHandshake(conn)
+			_, _, err = server.ServerCredentials(server, tls.RequireAndVerifyClientCert, nil).ServerHandshake(conn)
 		}
 		accepted <- err
 	}()
@@ -78,7 +78,8 @@ func TestCertificatesAndCAsAreReloaded(t *testing.T) {
 				write(clientDir, "ca.crt", old.PEM)
 			}, false},
 			{"the client trusts both", func() { write(clientDir, "ca.crt", append(old.PEM, next.PEM...)) }, true},
-			{"the server trusts only the old CA", func() { write(serverDir, "ca.crt", old.PEM) }, false},
+			{"the server refuses CAs that reject itself", func() { write(serverDir, "ca.crt", old.PEM) }, true},
+			{"the server returns to the old CA", func() { old.Issue(serverDir, "replica", "bank") }, false},
 		} {
 			step.change()
 			if err := handshake(t, client, "bank:1", server); (err == nil) != step.ok {

@@ -182,6 +182,8 @@ type Location struct {
 	Store          election.Store
 	TLS            *tls.Config
 	User, Password string
+	// Certificates is the source of TLS, or nil.
+	Certificates *certs.Source
 }
 
 // HasCredentials reports whether the settings configure TLS or a user for etcd. Only then may they
@@ -234,6 +236,7 @@ func (c Common) locateEtcd(l *Location) (p Problems) {
 		p.AddIf(err != nil, "-etcd-tls: %w", err)
 		if err == nil {
 			l.TLS = source.ClientConfig(c.etcdHosts())
+			l.Certificates = source
 		}
 	}
 

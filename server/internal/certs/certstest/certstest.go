@@ -2,6 +2,7 @@
 package certstest
 
 import (
+	"cmp"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -34,7 +35,14 @@ func NewCA(t *testing.T) *CA {
 // Issue writes ca.crt, tls.crt and tls.key to dir, and returns dir. Each name is a DNS name or an
 // IP address.
 func (ca *CA) Issue(dir, role string, names ...string) string {
-	c := &x509.Certificate{Subject: pkix.Name{OrganizationalUnit: []string{"understudy-" + role}}}
+	return ca.IssueFrom(x509.Certificate{}, dir, role, names...)
+}
+
+// IssueFrom is like Issue, and takes the key usages and the validity period from template. By
+// default a certificate allows every usage, and is valid for an hour.
+func (ca *CA) IssueFrom(template x509.Certificate, dir, role string, names ...string) string {
+	c := &template
+	c.Subject = pkix.Name{OrganizationalUnit: []string{"understudy-" + role}}
 	for _, name := range names {
 		if ip := net.ParseIP(name); ip != nil {
 			c.IPAddresses = append(c.IPAddresses, ip)
@@ -59,8 +67,8 @@ func (ca *CA) sign(c *x509.Certificate) ([]byte, *ecdsa.PrivateKey) {
 	if signer == nil {
 		signer = key
 	}
-	c.NotBefore = time.Now().Add(-time.Minute)
-	c.NotAfter = time.Now().Add(time.Hour)
+	c.NotBefore = cmp.Or(c.NotBefore, time.Now().Add(-time.Minute))
+	c.NotAfter = cmp.Or(c.NotAfter, time.Now().Add(time.Hour))
 	der, err := x509.CreateCertificate(rand.Reader, c, ca.cert, key.Public(), signer)
 	ca.check(err)
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), key
