@@ -43,6 +43,10 @@ func TestMain(m *testing.M) {
 		ExampleMain()
 		return
 	}
+	if os.Getenv(runOpeningFiles) != "" {
+		mainOpeningFiles()
+		return
+	}
 	m.Run()
 }
 
