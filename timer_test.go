@@ -2,6 +2,8 @@ package understudy_test
 
 import (
 	"context"
+	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -51,6 +53,30 @@ func TestTTLOfCopiesATTLOrItsAbsence(t *testing.T) {
 		target.Put(ctx, "copy", row, source.TTLOf(ctx, understudy.Path(key)))
 		if got, ok := target.Expiry(ctx, "copy"); !got.Equal(want) || ok == want.IsZero() {
 			t.Errorf("the copy of %q expires at %v, %v; want %v", key, got, ok, want)
+		}
+	}
+}
+
+func TestRefusedAccessSaysThatTheTimerHasInheritedItsKeys(t *testing.T) {
+	rows := understudy.NewTable[*wrapperspb.StringValue]("rows")
+	timer := understudy.NewTimer("timer")
+	for name, access := range map[string]func(context.Context){
+		"a scan": func(ctx context.Context) {
+			for range rows.ScanKeys(ctx, "") {
+				t.Error("the scan has found a row")
+			}
+		},
+		"another row": func(ctx context.Context) { rows.Get(ctx, "b") },
+	} {
+		ctx := understudytest.Context(t, rows, timer.Handle(func(ctx context.Context, _ understudy.Path) error {
+			access(ctx)
+			return nil
+		}))
+		timer.Set(understudytest.RestrictToKeys(ctx, "a"), "a", understudy.Now(ctx))
+
+		const want = `the timer has inherited the keys ["a"] from the call that set it`
+		if err := understudytest.FireTimers(ctx, time.Second); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: FireTimers = %v, want %q", name, err, want)
 		}
 	}
 }

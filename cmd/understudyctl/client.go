@@ -183,7 +183,9 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 	case view.Group.IsZero() && !view.ShardMap.IsZero():
 		return view, &shardedError{g.name, view.ShardMap.Groups}
 	case view.Group.IsZero():
-		return view, fmt.Errorf("%w: the store has no group %q", errNoPrimary, g.name)
+		// A lost group looks like a new one, so name the remedy that preserves data first.
+		return view, fmt.Errorf("%w: the store has no group %q; if the store has lost it, run understudyctl reattach "+
+			"or snapshot restore; if it is new, run understudyctl create %[2]s", errNoPrimary, g.name)
 	}
 	return view, nil
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"regexp"
 	"strings"
 	"testing"
@@ -9,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -88,6 +90,22 @@ func TestStatusNamesARefusedJournalInsteadOfARestore(t *testing.T) {
 	s.table(&out)
 	if got := out.String(); !strings.Contains(got, "method options differ") || strings.Contains(got, "restore") {
 		t.Errorf("want the mismatch, and no advice to restore the group:\n%s", got)
+	}
+}
+
+func TestStatusNamesCreateBeforeTheGroupExists(t *testing.T) {
+	g := &group{name: "bank", store: memory.NewStore().Client("bank")}
+	_, err := new(statusQuery).run(t.Context(), g)
+	if !errors.Is(err, errNoPrimary) || !strings.Contains(err.Error(), "if it is new, run understudyctl create bank") {
+		t.Errorf("before create: %v, want that command", err)
+	}
+
+	if err := g.store.AllowCreate(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	_, err = new(statusQuery).run(t.Context(), g)
+	if !errors.Is(err, errNoPrimary) || !strings.HasSuffix(err.Error(), "start its replicas") {
+		t.Errorf("after create: %v, want the next step", err)
 	}
 }
 

@@ -94,8 +94,14 @@ func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst sl
 		}
 	}
 
-	// Snapshot and Restore take time in proportion to the state, so they never count as stuck.
-	if method, ok := pollTurn(); ok {
+	// Snapshot and Restore take time in proportion to the state, so they never count as stuck. With
+	// tables they are the library's code, and a warning would send the user looking for a handler.
+	method, isSlow := pollTurn()
+	switch {
+	case !isSlow:
+	case executor.IsStateTransfer(method) && in.n.app.HasTables():
+		in.log.Info("still saving or restoring the tables", "operation", method)
+	default:
 		in.log.Warn("slow handler is blocking other calls", "method", method, "threshold", slowTurnThreshold)
 		if !worst.blocksAll {
 			worst = slowHandler{method: method, blocksAll: !executor.IsStateTransfer(method)}
