@@ -1,0 +1,7 @@
+//go:build !linux
+
+package fleetnode
+
+import "errors"
+
+func useSchedIdle() error { return errors.ErrUnsupported }

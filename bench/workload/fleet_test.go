@@ -1,0 +1,82 @@
+package workload
+
+import (
+	"context"
+	"errors"
+	"os"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+)
+
+// newSmallFleetBench returns a benchmark with ten clients, and with this program as both revisions.
+func newSmallFleetBench(t *testing.T, out *strings.Builder) *fleetBench {
+	t.Helper()
+	if testing.Short() || runtime.GOOS != "linux" {
+		t.Skip("starts etcd and many processes, and reads /proc")
+	}
+
+	b := &fleetBench{programs: [2]string{os.Args[0], os.Args[0]}, out: out, progress: t.Output()}
+	small := "-workers 10 -idle 10 -rows 1000 -runs 1 -handovers 1 -window 100ms -term 3s -outage 1s"
+	if err := b.parse(strings.Fields(small)); err != nil {
+		t.Fatal(err)
+	}
+	return b
+}
+
+func TestFleet(t *testing.T) {
+	var out strings.Builder
+	if err := newSmallFleetBench(t, &out).run(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	all := parseFigures(out.String())
+	for _, name := range []string{
+		"fleet_lost_leases", "fleet_return_x_stock", "before_fleet_return_x_stock", "stock_fleet_outage_cpu_percent",
+		"fleet_backup_kib_per_client", "seeds_kill_failed_calls", "etcd_roll_slowest_ms",
+		"idle_handover_x_before", "before_idle_first_write_ms", "idle_first_read_ms", "idle_primary_cpu_percent",
+	} {
+		all.get(name)
+	}
+	if err := all.checkComplete(); err != nil {
+		t.Error(err)
+	}
+}
+
+// The benchmark's main figure should be 0, which it would also be if it counted nothing.
+func TestFleetCountsTheLeasesOfSuspendedWorkers(t *testing.T) {
+	var out strings.Builder
+	b := newSmallFleetBench(t, &out)
+	ctx := t.Context()
+
+	err := observe(ctx, &out, func(etcd string) error {
+		b.etcd = etcd
+		f, err := b.startWorkers(ctx, workerKind{revision: atTree}, false)
+		defer f.stop()
+		if err != nil {
+			return err
+		}
+
+		return b.measureRestart(ctx, f, "", func(ctx context.Context) error {
+			if err := f.workers.Stop(); err != nil {
+				return err
+			}
+			err := process.Poll(ctx, fleetTimeout, func() error {
+				n, err := f.countLosses(ctx, time.Now())
+				return errors.Join(err, cli.ErrorIf(n < b.workers, "only %d leases have expired", n))
+			})
+			return errors.Join(err, f.workers.Continue())
+		})
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if got := parseFigures(out.String()).get("lost_leases"); got < float64(b.workers) {
+		t.Errorf("lost_leases = %v, want at least %d", got, b.workers)
+	}
+}
