@@ -34,6 +34,7 @@ var locals = map[string]string{
 	"errors-and-retries.md": "var bank pb.Client",
 	"overload.md":           "var bank pb.Client",
 	"shards.md":             "var client pb.Client",
+	"timers.md":             "var scheduler pb.Client",
 }
 
 var (

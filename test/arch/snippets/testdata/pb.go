@@ -96,6 +96,7 @@ type (
 )
 
 type Client interface {
+	Heartbeat(context.Context, *Message, ...grpc.CallOption) (*Message, error)
 	ListAll(context.Context, *ListAllRequest, ...grpc.CallOption) (*Page, error)
 	Post(context.Context, *Message, ...grpc.CallOption) (*Message, error)
 	Publish(context.Context, *Message, ...grpc.CallOption) (*Message, error)
