@@ -110,9 +110,9 @@ func (s lateStore) Watch(ctx context.Context) <-chan election.State {
 	return views
 }
 
-// Replica 0 evicts replica 2. Before the store answers, replica 1 is elected in the remaining set of
-// two, so it needs no second log. Replica 2 then recovers. If replica 0 counted its copy, it would
-// acknowledge writes that replica 1 never sees.
+// Replica 0 evicts replica 2. Before the store answers, replica 1 is elected in the remaining set
+// of two, so it needs no second log. Replica 2 then recovers. If replica 0 counted its copy, it
+// would acknowledge writes that replica 1 never sees.
 func TestDeposedPrimaryRemembersItsEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var g *quorumGroup

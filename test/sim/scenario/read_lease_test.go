@@ -160,7 +160,8 @@ func TestDeposedPrimaryServesNoStaleRead(t *testing.T) {
 }
 
 // A connection that a handler has used asks to stay detached on its later streams. If only the
-// primary has such a stream, the session is still attached at the backups, and needs the read lease.
+// primary has such a stream, the session is still attached at the backups, and needs the read
+// lease.
 func TestDeposedPrimaryServesNoStaleReadOnASharedConnection(t *testing.T) {
 	forEachReadPath(t, func(t *testing.T, path readPath) {
 		c, reader := newSumsGroup(t, path)
