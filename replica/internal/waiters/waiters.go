@@ -218,6 +218,16 @@ func (c *Client) remove(id uint64) {
 	}
 }
 
+// IsEmpty reports whether the client has no waiter.
+func (c *Client) IsEmpty() bool {
+	if c == nil {
+		return true
+	}
+	c.table.mu.Lock()
+	defer c.table.mu.Unlock()
+	return len(c.waiting)+len(c.woken) == 0
+}
+
 // Cancel removes the waiters of the given calls, if there are any.
 func (c *Client) Cancel(ids []uint64) {
 	if c == nil || len(ids) == 0 {

@@ -95,6 +95,8 @@ type Plan struct {
 	// Steady sets the calls while a slow primary or a thin link precedes the other faults, or is
 	// nil.
 	Steady *Steady `json:",omitempty"`
+	// Paced makes a new primary inform its idle clients one by one, as it does with a large fleet.
+	Paced bool `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -304,6 +306,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawBandwidth()
 	p.drawQuorum()
 	p.drawSlowReplica()
+	p.Paced = newRNG(seed, 11200).percent(50)
 	return p
 }
 

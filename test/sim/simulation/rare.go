@@ -86,9 +86,12 @@ func (c Coverage) Counts() map[string]int {
 	return maps.Clone(c.n)
 }
 
+const pacedClients = "informed idle clients of the epoch"
+
 // Rare lists the events that must each occur at least once in a run of many seeds.
 var Rare = slices.Concat([]string{
 	"took over",
+	pacedClients,
 	"a takeover waited for sessions",
 	"a takeover timed out on a disconnected session",
 	"a takeover timed out on a connected session",
@@ -236,7 +239,7 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 		h.c.recordOutboxFailure(r)
 	case quotaDiscarded:
 		h.c.recordDiscard(r)
-	case mismatched, negativeAccount, gapLogged, auditLogged, activated, slowHandedOver:
+	case mismatched, negativeAccount, gapLogged, auditLogged, activated, slowHandedOver, pacedClients:
 		h.c.add(r.Message, 1)
 	case "recovered state from journal":
 		h.c.add(recovered, 1)

@@ -422,6 +422,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.Load(p.load()),
 		understudytest.ClientOptions(p.clientOptions()...),
 	}
+	if p.Paced {
+		opts = append(opts, understudytest.PaceIdleClients(10*time.Millisecond))
+	}
 	if p.Quorum != nil && p.Quorum.StartsOn {
 		opts = append(opts, understudytest.ReplicaOptions(replica.WithQuorumCommit()))
 	}

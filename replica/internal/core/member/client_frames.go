@@ -104,6 +104,10 @@ func (cs *SessionStream) logFrame(msg orderstate.Message) bool {
 	m := cs.m
 	bk := m.role.asBackup()
 	if bk == nil { // the primary receives its requests as calls
+		pr := m.primary()
+		if pr != nil && pr.Handover.offered {
+			cs.hasUnloggedFrame = true
+		}
 		return true
 	}
 

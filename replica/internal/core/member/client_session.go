@@ -344,6 +344,7 @@ func (cs *SessionStream) Detach() {
 	// Free what the stream holds. sendHeld drops the held replies of a closed stream.
 	delete(cl.attached, cs)
 	delete(cl.blocked, cs)
+	delete(cl.uninformed, cs)
 	cs.closed = true
 	cs.charge.Free()
 	cs.waiters.Close()

@@ -36,6 +36,7 @@ type Config struct {
 	CheckCompatible func(election.State) error // returns an error if this replica cannot join the group
 
 	AssumedLoad func() (callsPerSecond, sessionsPerBatch int) // replaces the measured load in tests; may be nil
+	Pacing      Pacing
 
 	Clock        clock.Clock
 	Wall         func() time.Time
