@@ -156,6 +156,14 @@ func (g *fleetGroup) findPrimary(ctx context.Context) (int, fleetnode.ReplicaSta
 	return 0, fleetnode.ReplicaStatus{}, errors.New("no primary is ready")
 }
 
+// awaitPrimary waits until a primary is ready.
+func (g *fleetGroup) awaitPrimary(ctx context.Context) error {
+	return process.Poll(ctx, fleetTimeout, func() error {
+		_, _, err := g.findPrimary(ctx)
+		return err
+	})
+}
+
 // isFormed reports whether all replicas are in-sync, and every session is attached to the backups.
 func isFormed(primary fleetnode.ReplicaStatus) bool {
 	return primary.InSync == fleetReplicas && primary.Detached == 0

@@ -37,7 +37,7 @@ func TestFleet(t *testing.T) {
 	all := parseFigures(out.String())
 	for _, name := range []string{
 		"fleet_lost_leases", "fleet_return_x_stock", "before_fleet_return_x_stock", "stock_fleet_outage_cpu_percent",
-		"fleet_backup_kib_per_client", "seeds_kill_failed_calls", "etcd_roll_slowest_ms",
+		"fleet_resume_x_stock", "fleet_backup_kib_per_client", "seeds_kill_failed_calls", "etcd_roll_slowest_ms",
 		"idle_handover_x_before", "before_idle_first_write_ms", "idle_first_read_ms", "idle_primary_cpu_percent",
 	} {
 		all.get(name)
