@@ -10,6 +10,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
+
+	"github.com/understudy-rpc/understudy/internal/dial"
 )
 
 // redialDelay is how long a connection may leave all requests unanswered before another is dialed.
@@ -64,14 +66,22 @@ func (r *redialer) stream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc
 // always reach the same hung member. responses is the client's count of responses when the request
 // began; if that has changed, etcd is responding after all.
 func (r *redialer) redial(stalled *grpc.ClientConn, responses uint64) {
-	// With several endpoints, a retry reaches another member anyway. gRPC itself redials a
-	// connection that is not ready. Only one redial runs at a time.
+	// With several endpoints, a retry reaches another member anyway. One redial runs at a time.
 	endpoints := r.client.Endpoints()
-	if len(endpoints) != 1 || stalled.GetState() != connectivity.Ready || r.responses.Load() != responses ||
-		!r.dialing.TryLock() {
+	if len(endpoints) != 1 || r.responses.Load() != responses || !r.dialing.TryLock() {
 		return
 	}
 	defer r.dialing.Unlock()
+
+	// gRPC itself redials a connection that is not ready. But it waits long for a handshake, in
+	// case etcd is busy, and that handshake too may have reached a hung member.
+	timeout := 2 * redialDelay
+	if stalled.GetState() != connectivity.Ready {
+		timeout = dial.ConnectTimeout
+		if awaitReady(r.client.Ctx(), stalled, timeout) {
+			return
+		}
+	}
 
 	conn, err := r.client.Dial(endpoints[0])
 	if err != nil {
@@ -79,7 +89,7 @@ func (r *redialer) redial(stalled *grpc.ClientConn, responses uint64) {
 	}
 	ctx, cancel := context.WithCancel(r.client.Ctx())
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
-	if !awaitReady(ctx, conn) || r.responses.Load() != responses {
+	if !awaitReady(ctx, conn, timeout) || r.responses.Load() != responses {
 		cancel()
 		return
 	}
@@ -93,9 +103,9 @@ func (r *redialer) redial(stalled *grpc.ClientConn, responses uint64) {
 	}
 }
 
-// awaitReady reports whether conn promptly completes its handshake, which a hung member does not.
-func awaitReady(ctx context.Context, conn *grpc.ClientConn) bool {
-	ctx, cancel := context.WithTimeout(ctx, 2*redialDelay)
+// awaitReady reports whether conn completes its handshake in time, which a hung member does not.
+func awaitReady(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn.Connect()
 	for state := conn.GetState(); state != connectivity.Ready; state = conn.GetState() {

@@ -6,6 +6,11 @@ import (
 	"io"
 	"net"
 	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
 
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
@@ -69,4 +74,41 @@ func TestClientKeepsTheEtcdCredentialsOfAnOption(t *testing.T) {
 	defer conn.Close()
 	conn.Connect()
 	wantTLS(t, etcd)
+}
+
+// The caller's connection settings take effect, but its credentials do not.
+func TestClientAppliesConnectionSettings(t *testing.T) {
+	t.Parallel()
+	lis := listenAsEtcd(t) // stands in for a seed
+	timeouts := make(chan time.Duration, 1)
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		deadline, _ := ctx.Deadline()
+		select {
+		case timeouts <- time.Until(deadline):
+		default:
+		}
+		return new(net.Dialer).DialContext(ctx, "tcp", addr)
+	}
+
+	c := client.Config{Seeds: lis.Addr().String(), Insecure: true}
+	conn, err := c.Dial("counter", client.WithDialOptions(grpc.WithContextDialer(dial),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: time.Hour}),
+		grpc.WithTransportCredentials(credentials.NewTLS(nil))))
+	check(t, err)
+	defer conn.Close()
+	conn.Connect()
+
+	if got := <-timeouts; got < time.Minute {
+		t.Errorf("an attempt to connect has %v, want an hour", got)
+	}
+
+	accepted, err := lis.Accept()
+	check(t, err)
+	defer accepted.Close()
+	preface := make([]byte, 3)
+	_, err = io.ReadFull(accepted, preface)
+	check(t, err)
+	if string(preface) != "PRI" {
+		t.Errorf("the connection begins with %q, want HTTP/2 in plaintext", preface)
+	}
 }

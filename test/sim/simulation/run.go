@@ -574,7 +574,7 @@ func (r *run) dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, MaxDelay: time.Second},
-			MinConnectTimeout: time.Second,
+			MinConnectTimeout: 2 * time.Second,
 		}),
 		grpc.WithStatsHandler(&r.coverage.headers),
 	}
