@@ -14,6 +14,23 @@ type Backoff struct {
 	seed            uint64 // jitter state; 0 selects a random seed
 }
 
+// The longest delays between the attempts of a call.
+const (
+	maxRetryDelay       = 100 * time.Millisecond
+	maxCutOffRetryDelay = time.Second
+)
+
+// maxRetryDelay returns the longest delay before the next attempt of a call. No attempt can succeed
+// while the client is cut off, and the first new connection ends the delay.
+func (cl *Client) maxRetryDelay() time.Duration {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	if cl.isCutOff() {
+		return maxCutOffRetryDelay
+	}
+	return maxRetryDelay
+}
+
 // jitterSeed returns a seed that differs between clients and calls, but is reproducible in a
 // simulation with fixed nonces.
 func jitterSeed(nonce orderstate.Nonce, seqNum uint64) uint64 {

@@ -56,6 +56,7 @@ func (cl *Client) checkStaleness() (hasReads, needsPing bool) {
 			if timeout := cl.stalenessTimeout(); st.unconfirmed >= timeout {
 				st.staleErr = errStale(c.Method, timeout, c.diagnoseLocked())
 				c.cancelAttempt()
+				cl.broadcast() // the call may be waiting to retry
 			}
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -62,27 +63,70 @@ func (pr *Primary) holdIfHandedOver(e Election) {
 // ClientsBlocked returns a channel that is signalled while backups report blocked clients.
 func (pr *Primary) ClientsBlocked() <-chan struct{} { return pr.blocked.reported }
 
+// A ClientProbe finds out which clients reach a primary. Its fields are guarded by the member's mu.
+type ClientProbe struct {
+	m     *State
+	began time.Duration
+
+	// heard has the clients that have sent anything since then. The value is true after a ping.
+	heard map[orderstate.Session]bool
+}
+
 // ProbeClients asks every client to ping this primary, because an idle one sends nothing that shows
 // whether it can. It returns the argument for BetterReached.
-func (pr *Primary) ProbeClients() (began time.Duration) {
+func (pr *Primary) ProbeClients() *ClientProbe {
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, cs := range m.clients.bySession {
 		if cs.mayWitness() {
-			cs.out.enqueue().Probe = &pb.Probe{Primary: m.Self.Name, Incarnation: m.Self.Incarnation}
+			cs.requestPing()
 		}
 	}
-	return m.Clock()
+	return &ClientProbe{m: m, began: m.Clock(), heard: map[orderstate.Session]bool{}}
+}
+
+func (cs *SessionStream) requestPing() {
+	cs.out.enqueue().Probe = &pb.Probe{Primary: cs.m.Self.Name, Incarnation: cs.m.Self.Incarnation}
+}
+
+// Poll reports whether a client's first message or first ping has arrived since the last poll. The
+// clients that a network lets through all answer within a round trip. If more keep arriving, they
+// are queueing for a busy primary, and those that report it as unreachable may be next.
+func (p *ClientProbe) Poll() (hasProgress bool) {
+	m := p.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	for session, cs := range m.clients.bySession {
+		isActive := max(cs.activeAt, cs.lastFrameAt, cs.pingedAt) >= p.began
+		if !isActive || !cs.mayWitness() || cs.isBlocked(m.Self.Incarnation) {
+			continue
+		}
+
+		// Each client counts at most twice, so that a busy minority cannot prolong the probe.
+		hasPinged := cs.pingedAt >= p.began
+		hadPinged, wasHeard := p.heard[session]
+		if hadPinged || (wasHeard && !hasPinged) {
+			continue
+		}
+		p.heard[session] = hasPinged
+		hasProgress = true
+
+		if !hasPinged { // its stream may have opened after the probe began
+			cs.requestPing()
+		}
+	}
+	return hasProgress
 }
 
 // BetterReached decides whether the primary should hand over because clients cannot reach it. It
 // returns the backups that report more blocked clients than the primary has clients that reach it,
 // best first, or the reason not to hand over. Both are nil if no client is known to be blocked.
 //
-// probed is when ProbeClients asked all clients to ping the primary. stock is the number of stock
-// clients that have recently called it.
-func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []string, err error) {
+// probe has asked all clients to ping the primary. stock is the number of stock clients that have
+// recently called it.
+func (pr *Primary) BetterReached(probe *ClientProbe, stock int) (names []string, err error) {
 	m := pr.m
 	tracker := pr.Backups.tracker
 	m.mu.Lock()
@@ -94,7 +138,7 @@ func (pr *Primary) BetterReached(probed time.Duration, stock int) (names []strin
 	now := m.runTime()
 	reaching := stock
 	for _, cs := range m.clients.bySession {
-		if cs.mayWitness() && cs.pingedAt >= probed && !cs.isBlocked(m.Self.Incarnation) {
+		if cs.mayWitness() && cs.pingedAt >= probe.began && !cs.isBlocked(m.Self.Incarnation) {
 			reaching++
 		}
 	}
