@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
@@ -334,6 +335,22 @@ func TestSlowDialerConnects(t *testing.T) {
 			}
 		}))
 		g.wantCall(conn, "Add", "slow")
+	})
+}
+
+// One attempt follows another at once, which must not keep the connection in state Connecting.
+func TestConnectionFailsWhileItsDialsTimeOut(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 1, registerLedger)
+		partition(c, "client", "replica0")
+		conn := c.Dial("client")
+		conn.Connect()
+
+		time.Sleep(2500 * time.Millisecond)
+		if got := conn.GetState(); got != connectivity.TransientFailure {
+			t.Errorf("got state %v, want %v", got, connectivity.TransientFailure)
+		}
 	})
 }
 
