@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -53,6 +55,11 @@ func importBatch(_ any, ctx context.Context, req *wrapperspb.BytesValue) (*empty
 	last, _ := imported.Get(ctx, understudy.Key("last"))
 	if b.Number <= last.Value {
 		return new(emptypb.Empty), nil
+	}
+
+	// After a gap, the missing batch would count as a repetition, and its rows would be lost.
+	if b.Number != last.Value+1 {
+		return nil, status.Errorf(codes.FailedPrecondition, "send batch %d first", last.Value+1)
 	}
 	imported.Put(ctx, understudy.Key("last"), wrapperspb.UInt64(b.Number))
 
@@ -113,13 +120,20 @@ func ExampleTable_import() {
 			{"future", time.Date(2101, time.January, 1, 0, 0, 0, 0, time.UTC)},
 		}},
 	}
+	send := func(b batch) error {
+		encoded, err := json.Marshal(b)
+		must(err)
+		return conn.Invoke(ctx, "/example.Importer/Import", wrapperspb.Bytes(encoded), new(emptypb.Empty))
+	}
 	sendAll := func() {
 		for _, b := range batches {
-			encoded, err := json.Marshal(b)
-			must(err)
-			must(conn.Invoke(ctx, "/example.Importer/Import", wrapperspb.Bytes(encoded), new(emptypb.Empty)))
+			must(send(b))
 		}
 	}
+
+	// A batch that overtakes another is refused.
+	fmt.Println(status.Convert(send(batches[1])).Message())
+
 	sendAll()
 	fmt.Println("started", <-started)
 
@@ -133,6 +147,7 @@ func ExampleTable_import() {
 	}
 	fmt.Println(len(started), "more jobs have started")
 	// Output:
+	// send batch 1 first
 	// started overdue
 	// printer held by ada for about 30m0s
 	// scanner held by bob for about 30m0s
