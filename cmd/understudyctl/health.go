@@ -119,7 +119,8 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 // keeps failing would look healthy again after its last attempt.
 func (s *groupStatus) assessTimers(st *replica.Status) {
 	if st.Timers.Failing > 0 {
-		s.addProblem(fmt.Sprintf("%d timers have been failing for minutes; search the log of %s for \"timer failed\"",
+		s.addProblem(fmt.Sprintf(
+			"timers have been failing for minutes (%d now); search the log of %s for \"timer failed\"",
 			st.Timers.Failing, st.Name))
 	}
 	if st.Timers.Dead > 0 {

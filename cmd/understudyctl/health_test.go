@@ -33,7 +33,7 @@ func TestHealth(t *testing.T) {
 			`degraded.*migration m is failing: row x.*migration m has converted 7 rows`},
 		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2}}, {}}, `healthy.*2 of 9 pending timers are being`},
 		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2, Failing: 1}}, {}},
-			`degraded.*1 timers have been failing for minutes`},
+			`degraded.*timers have been failing for minutes \(1 now\)`},
 		{[]st{{Timers: replica.TimerStatus{Dead: 1}}, {}}, `degraded.*1 timers and 0 one-way calls have failed`},
 		{[]st{{Outbox: replica.OutboxStatus{Dead: 1}}, {}}, `healthy.*0 timers and 1 one-way calls have failed`},
 		{[]st{{}, {Certificate: &replica.CertificateStatus{Error: "not yet valid"}}},

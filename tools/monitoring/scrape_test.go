@@ -20,8 +20,10 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// The greeter declares no migration and has no mirror. Package server tests the latter's metrics.
+// The greeter declares no migration, has no mirror, and does not use server.Main. Package server
+// tests the metrics of the last two.
 var absent = []string{
+	"understudy_server_refused_connections_total",
 	"understudy_replica_migration_failing", "understudy_replica_mirror_target_timestamp_seconds",
 	"understudy_mirror_position_timestamp_seconds", "understudy_mirror_last_poll_timestamp_seconds",
 }
