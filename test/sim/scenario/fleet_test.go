@@ -322,6 +322,32 @@ func TestClientsStartAtARandomSeed(t *testing.T) {
 	})
 }
 
+// The only configured seed leads to a replica that freezes, and the next candidate is that
+// replica's own address.
+func TestClientSkipsAFrozenSeedAfterOneThatHasAnswered(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			return g.Network().Dialer("seeded")(ctx, strings.Replace(addr, "service", "replica0", 1))
+		}
+		conn := dialPlaintext(t, "replicated:///test", append(
+			interceptor.DialOptions(transport.WithSeeds("service:1"), transport.WithClock(clock.Monotonic()),
+				transport.WithLogger(verbose)),
+			grpc.WithContextDialer(dial))...)
+		g.wantCall(conn, "Add", "before")
+
+		g.Link(0).Partition()
+		g.Network().Pause("replica0")
+		defer g.Network().Resume("replica0")
+		g.Start(g.AddReplica())
+
+		time.Sleep(10 * time.Second)
+		if g.Network().Dials(simnet.Link{From: "seeded", To: "replica3"}) == 0 {
+			t.Error("the client has not learned of a new replica within 10s")
+		}
+	})
+}
+
 // A user's dialer may need longer than the limit on a TCP connection, as for a tunnel.
 func TestSlowDialerConnects(t *testing.T) {
 	t.Parallel()
