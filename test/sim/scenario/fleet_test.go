@@ -348,6 +348,41 @@ func TestClientSkipsAFrozenSeedAfterOneThatHasAnswered(t *testing.T) {
 	})
 }
 
+// A forgottenConn leads to a host that has accepted it, and has then rebooted. That host resets the
+// connection once it receives a keepalive probe.
+type forgottenConn struct{ net.Conn }
+
+func (c forgottenConn) SetKeepAliveConfig(config net.KeepAliveConfig) error {
+	if config.Idle > 0 {
+		time.AfterFunc(config.Idle, func() { _ = c.Close() }) // the test sees whether it has closed
+	}
+	return nil
+}
+
+func (forgottenConn) Write(b []byte) (int, error) { return len(b), nil }
+
+func TestClientNoticesARebootDuringAHandshake(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 1, registerLedger)
+		var hasRebooted atomic.Bool
+		conn := c.Dial("client", grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			if hasRebooted.Swap(true) {
+				return c.Network().Dialer("client")(ctx, addr)
+			}
+			silent, _ := net.Pipe()
+			return forgottenConn{silent}, nil
+		}))
+
+		began := time.Now()
+		_, err := add(t.Context(), conn, "write")
+		mustSucceed(t, err)
+		if took, limit := time.Since(began), 3*time.Second; took > limit {
+			t.Errorf("the call took %v, want at most %v", took, limit)
+		}
+	})
+}
+
 // A user's dialer may need longer than the limit on a TCP connection, as for a tunnel.
 func TestSlowDialerConnects(t *testing.T) {
 	t.Parallel()
