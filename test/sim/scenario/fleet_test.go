@@ -399,6 +399,26 @@ func TestSlowDialerConnects(t *testing.T) {
 	})
 }
 
+func TestSlowDialerConnectsToASeed(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			select {
+			case <-time.After(2500 * time.Millisecond):
+				return g.Network().Dialer("tunnel")(ctx, addr)
+			case <-ctx.Done():
+				return nil, ctx.Err()
+			}
+		}
+		conn := dialPlaintext(t, "replicated:///test", append(
+			interceptor.DialOptions(transport.WithSeeds("replica0:1", "replica1:1"),
+				transport.WithClock(clock.Monotonic()), transport.WithLogger(verbose)),
+			grpc.WithContextDialer(dial))...)
+		_, err := add(t.Context(), conn, "slow")
+		mustSucceed(t, err)
+	})
+}
+
 // One attempt follows another at once, which must not keep the connection in state Connecting.
 func TestConnectionFailsWhileItsDialsTimeOut(t *testing.T) {
 	t.Parallel()
