@@ -27,7 +27,7 @@ func TestThreePrincipalsShareASlowLink(t *testing.T) {
 // More connections get less than that rate, so they count as dead, and calls fail. The retries must
 // find each acknowledged call, and repeat none.
 func TestTooManyPrincipalsOnASlowLinkLoseNothing(t *testing.T) {
-	for _, tc := range []struct{ principals, size int }{{10, 64 << 10}, {32, 8 << 10}} {
+	for _, tc := range []struct{ principals, size int }{{10, 256 << 10}, {32, 64 << 10}} {
 		t.Run(fmt.Sprint(tc.principals), func(t *testing.T) {
 			run(t, func(t *testing.T) {
 				c := newLedgers(t)
