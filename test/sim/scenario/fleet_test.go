@@ -314,7 +314,7 @@ func TestClientsStartAtARandomSeed(t *testing.T) {
 			call := inBackground(func() error { _, err := get(t.Context(), conn); return err })
 			first[<-dialed] = true
 			mustSucceed(t, conn.Close())
-			<-call
+			_ = <-call // Close has ended it
 		}
 		if len(first) == 1 {
 			t.Errorf("every client has started at %v", first)

@@ -34,6 +34,7 @@ var incidents = map[string]func(*incident){
 	`never-primary.*--undo`:          (*incident).allowPrimary,
 	`^understudyctl skip`:            (*incident).skip,
 	`^understudyctl dead-letters`:    (*incident).deadLetters,
+	`^understudyctl scan.*attempts`:  (*incident).failedTimers,
 	`^understudyctl reattach`:        (*incident).reattach,
 	`^understudyctl replace-group`:   (*incident).replace,
 	`force-recover.*--without \w+$`:  (*incident).loseDisk,
@@ -261,6 +262,14 @@ func (in *incident) deadLetters() {
 	in.awaitStatus(`3 timers and 0 one-way calls have failed`)
 	in.command = strings.NewReplacer("bank", "test", "payment-due", "add", "alice", "b").Replace(in.command)
 	in.run(`understudy.timer.add +b +NotFound`)
+}
+
+func (in *incident) failedTimers() {
+	in.start("a")
+	in.invoke("/test.Counter/AddLater", 1)
+	in.awaitStatus(`3 timers and 0 one-way calls have failed`)
+	in.command = strings.NewReplacer("bank", "test", "payment-due", "add").Replace(in.command)
+	in.run(`"attempts": 1`)
 }
 
 func (in *incident) reattach() {

@@ -103,7 +103,7 @@ func TestFailoverWhileTheFirstAddressOfEtcdIsDead(t *testing.T) {
 		r, ended := serveInProcess(t, ctx, etcd, name)
 		stops[r] = sync.OnceFunc(func() {
 			cancel()
-			<-ended
+			_ = <-ended // the test stops the replica on purpose
 		})
 		defer stops[r]()
 	}
