@@ -22,10 +22,10 @@ import (
 // with [archive.OpenDir]. The option has no effect unless -archive is set. A setting of [Config]
 // overrides the corresponding one of opts. See docs/operations/archive.md.
 func WithArchive(open func(location string) (archive.Store, error), opts ...archive.Option) Option {
-	return func(o *options) {
+	return newOption(func(o *options) {
 		o.openArchive = open
 		o.archive = append(o.archive, opts...)
-	}
+	})
 }
 
 // archiveConfig holds the arguments of archive.Wrap. store is nil if there is no archive.

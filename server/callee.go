@@ -53,7 +53,7 @@ func NewCallee(service string, opts ...client.Option) *Callee {
 // The configuration is invalid if a callee can never work: if one of its options is invalid, or if
 // it is the program's own service and Config.ClientCA lacks the CA of the replicas.
 func WithCallees(callees ...*Callee) Option {
-	return func(o *options) { o.callees = append(o.callees, callees...) }
+	return newOption(func(o *options) { o.callees = append(o.callees, callees...) })
 }
 
 // Invoke implements grpc.ClientConnInterface.
