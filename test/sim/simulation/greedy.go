@@ -3,6 +3,7 @@ package simulation
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -70,13 +71,29 @@ func (r *run) runGreedy(stop <-chan struct{}) {
 
 func isOverShare(err error) bool { return err != nil && strings.Contains(err.Error(), overShare) }
 
-// checkShares verifies that only the greedy principal runs out of memory.
+// checkShares verifies that the greedy principal makes no other caller run out of memory.
 func (v *verifier) checkShares() {
+	if !v.rec.Plan.Greedy {
+		return
+	}
+
 	for _, c := range v.rec.Calls {
-		if v.rec.Plan.Greedy && isOverShare(c.Err) && !strings.HasPrefix(c.Request.ID, greedyID) {
+		isGreedy := strings.HasPrefix(c.Request.ID, greedyID)
+		if isOverShare(c.Err) && !isGreedy && !v.overlapsOwnLargeReply(c) {
 			v.failf("shares: %v was rejected because of the greedy principal", c)
 		}
 	}
+}
+
+// overlapsOwnLargeReply reports whether the client of c was waiting for a reply near its receive
+// limit. The primary holds such a reply until the backups have the write. Under the small memory
+// limit, that reply alone can exceed the client's share; see docs/operations/sizing.md#shares.
+func (v *verifier) overlapsOwnLargeReply(c Call) bool {
+	return slices.ContainsFunc(v.rec.Calls, func(other Call) bool {
+		overlaps := other.Began <= c.Ended && c.Began <= other.Ended
+		hasLargeReply := other.hasReplyNearLimit() && !isOverShare(other.Err)
+		return other.Host == c.Host && overlaps && hasLargeReply
+	})
 }
 
 // wasReclaimed reports whether the primary has ended a stream to free its memory.
