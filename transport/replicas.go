@@ -52,22 +52,12 @@ func (p *addressPublisher) publishAll() error {
 	return p.publish(all)
 }
 
-// setSeed replaces the connection on which a group's record arrives.
-func (p *addressPublisher) setSeed(a route.Address) error {
+// setSeed replaces a group's connection to a seed. Without an address, it closes that connection.
+func (p *addressPublisher) setSeed(id int, seed ...route.Address) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.group(a.Group).seed = []route.Address{a}
+	p.group(id).seed = seed
 	return p.publishAll()
-}
-
-// replicaAddrs returns the published addresses of the replicas of all groups.
-func (p *addressPublisher) replicaAddrs() (addrs []route.Address) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, id := range slices.Sorted(maps.Keys(p.groups)) {
-		addrs = append(addrs, p.groups[id].replicas...)
-	}
-	return addrs
 }
 
 // remove closes the connections to a group.

@@ -1,6 +1,8 @@
 package client
 
 import (
+	"time"
+
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/traffic"
@@ -18,6 +20,7 @@ type cursor struct {
 	sent        uint64         // the seqNum of the last frame that was taken for sending
 	acked       uint64         // the replica has acknowledged frames up to here
 	awaitingAck bool           // ackTimer is running
+	awaitedAt   time.Duration  // when ackTimer was last started
 	ackTimer    *traffic.Timer // shared by all frames; created on first use
 }
 

@@ -38,6 +38,11 @@ func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 	l.conn = conn
 	l.meter = meter
 	l.cursor.ackTimer = nil // End has stopped it, and it watches the previous meter
+
+	// A link can be younger than its connection, and has then missed the handshake.
+	if l.accepted == nil && l.dialErr == nil {
+		l.accepted = meter
+	}
 }
 
 // UseGrant reports whether r may be multiplexed, and on which connection. That needs a grant. After

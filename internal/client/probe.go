@@ -51,8 +51,7 @@ func (l *Link) startProbe(req *pb.Probe) {
 // unless a message arrives in time. The backup pings concurrently, so this delays no failover.
 func (l *Link) pingPrimary(primary *Link) {
 	l.probe.pinging = true
-	primary.sender.ping = true
-	primary.sender.flush()
+	primary.ping()
 	received := primary.received
 	time.AfterFunc(l.client.group.timeouts.PreVote(0), func() {
 		l.client.mu.Lock()

@@ -4,6 +4,9 @@
 // of its connection. Failure detectors therefore count bulk data as a sign of life: at least 4 KiB
 // within 250 ms, which is 131 kbit/s. Less does not count, because gRPC still sends a few bytes for
 // a replica that hangs, and so does a connection that has failed in the other direction.
+//
+// A silent connection may still lead to a peer that is only busy. The kernel knows whether the
+// peer's host answers; see [Meter.HostAnswers].
 package traffic
 
 import (
@@ -18,13 +21,16 @@ const (
 	bulkInterval = 250 * time.Millisecond
 )
 
-// A Meter records when a connection last carried bulk data. It is safe for concurrent use. The zero
-// value has seen none.
+// A Meter holds a connection's signs of life: when it last carried bulk data, and whether its host
+// answers. It is safe for concurrent use. The zero value has seen none.
 type Meter struct {
 	mu     sync.Mutex // guards the fields below
 	bytes  int        // received since began
 	began  time.Time
 	bulkAt time.Time
+
+	socket      net.Conn    // see SetSocket
+	hostAnswers func() bool // nil if socket gives no evidence
 }
 
 // Add records that n bytes have just arrived.

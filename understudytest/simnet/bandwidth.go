@@ -84,6 +84,9 @@ func (s *shaper) finishPacket(size int) {
 
 	c := s.waiting[0]
 	s.waiting = s.waiting[1:]
+	if !c.isAcknowledged() {
+		c.recordLoss(retransmitTimeout)
+	}
 	if c.isCutOff() || !c.transmit(c.unsent.Next(size)) {
 		c.unsent.Reset()
 	}

@@ -133,7 +133,8 @@ func (n *Network) Heal(l Link) {
 }
 
 // Pause holds all traffic to and from host until Resume, without loss. To other hosts it looks like
-// a suspended process, but its goroutines and timers keep running.
+// a suspended process, whose kernel still acknowledges data. But its goroutines and timers keep
+// running.
 //
 // Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (n *Network) Pause(host string) { n.hold(host, true) }
@@ -332,6 +333,10 @@ type conn struct {
 	closed   bool
 	halfOpen bool
 	unsent   bytes.Buffer // waits for bandwidth
+
+	// Guarded by n.mu; see HostAnswers.
+	noticesLossAt time.Time   // zero unless a packet went unacknowledged
+	nextProbe     *time.Timer // nil without keepalive probes
 }
 
 func (c *conn) link() Link { return Link{c.local, c.remote} }
@@ -359,6 +364,9 @@ func (c *conn) Write(b []byte) (int, error) {
 	if !lost && !c.isCutOff() {
 		c.send(b)
 	}
+	if lost || !c.isAcknowledged() {
+		c.recordLoss(retransmitTimeout)
+	}
 	return len(b), nil
 }
 
@@ -384,6 +392,7 @@ func (c *conn) Close() error {
 	defer c.n.mu.Unlock()
 	delete(c.n.conns, c)
 	c.closed = true
+	c.stopProbes()
 	c.sendEOFIfDue()
 	c.in.abandon()
 	return nil

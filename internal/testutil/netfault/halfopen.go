@@ -2,10 +2,12 @@ package netfault
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 )
 
@@ -78,6 +80,39 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 		return len(b), nil
 	}
 	return c.Conn.Write(b)
+}
+
+// SyscallConn exposes the socket, so that a client can ask the kernel whether the host answers.
+func (c *trackedConn) SyscallConn() (syscall.RawConn, error) {
+	socket, ok := c.Conn.(syscall.Conn)
+	if !ok {
+		return nil, errors.ErrUnsupported
+	}
+	raw, err := socket.SyscallConn()
+	return trackedSocket{raw, c}, err
+}
+
+// SetKeepAliveConfig configures the keepalive probes of the socket.
+func (c *trackedConn) SetKeepAliveConfig(config net.KeepAliveConfig) error {
+	socket, ok := c.Conn.(*net.TCPConn)
+	if !ok {
+		return errors.ErrUnsupported
+	}
+	return socket.SetKeepAliveConfig(config)
+}
+
+type trackedSocket struct {
+	syscall.RawConn
+	conn *trackedConn
+}
+
+// Control fails once the connection is half-open. The kernel knows nothing of the discarded writes,
+// and would report that the host answers.
+func (s trackedSocket) Control(f func(fd uintptr)) error {
+	if s.conn.halfOpen.Load() {
+		return net.ErrClosed
+	}
+	return s.RawConn.Control(f)
 }
 
 // Close leaves the socket of a half-open connection open, so that the peer receives no FIN.

@@ -239,38 +239,6 @@ func TestOverloadedPrimaryKeepsItsRole(t *testing.T) {
 	}
 }
 
-func TestClientWaitsLongerAfterGivingUp(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		processors := newSlowProcessors(t)
-		c := understudytest.New(t, 1, registerLedger, understudytest.ServerOptions(grpc.Creds(processors)))
-		conn := c.Dial("client")
-		_, err := add(t.Context(), conn, "before")
-		mustSucceed(t, err)
-
-		// A call now takes over a second, and a ping waits behind it.
-		processors.slowDown(costs{perByte: 5 * time.Millisecond}, "replica0")
-		for i := range 10 {
-			_, err = add(t.Context(), conn, fmt.Sprint(i, strings.Repeat("x", 200)))
-			mustSucceed(t, err)
-		}
-		if n := processors.countHandshakes("replica0"); n == 0 || n > 3 {
-			t.Errorf("the client has reconnected %d times, want 1 to 3", n)
-		}
-
-		// After a healthy period, it detects a dead connection as promptly as at first.
-		processors.slowDown(costs{}, "replica0")
-		time.Sleep(11 * time.Second)
-		c.Network().HalfOpen("client", "replica0")
-		began := time.Now()
-		_, err = add(t.Context(), conn, "after")
-		mustSucceed(t, err)
-		if took, limit := time.Since(began), 1300*time.Millisecond; took > limit {
-			t.Errorf("the call on a half-open connection took %v, want at most %v", took, limit)
-		}
-	})
-}
-
 func TestCallsRetryRarelyWhileTheGroupIsDown(t *testing.T) {
 	t.Parallel()
 	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {

@@ -1,0 +1,302 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// A clientHost is the machine of one client, and counts its connections.
+type clientHost struct {
+	network *simnet.Network
+	name    string
+
+	// isProxied puts a proxy before every replica, which accepts and acknowledges everything.
+	isProxied atomic.Bool
+
+	opened, open atomic.Int32
+}
+
+type hostConn struct {
+	net.Conn
+	host     *clientHost
+	isClosed atomic.Bool
+}
+
+func (h *clientHost) dial(ctx context.Context, addr string) (net.Conn, error) {
+	attempt := ctx
+	if h.isProxied.Load() {
+		var cancel context.CancelFunc
+		attempt, cancel = context.WithTimeout(ctx, 10*time.Millisecond)
+		defer cancel()
+	}
+
+	conn, err := h.network.Dialer(h.name)(attempt, addr)
+	if err != nil && attempt.Err() != nil && ctx.Err() == nil { // the proxy cannot reach the replica
+		silent, _ := net.Pipe()
+		conn, err = unforwardedConn{silent}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	h.opened.Add(1)
+	h.open.Add(1)
+	return &hostConn{Conn: conn, host: h}, nil
+}
+
+type unforwardedConn struct{ net.Conn }
+
+func (unforwardedConn) Write(b []byte) (int, error) { return len(b), nil }
+
+func (c *hostConn) HostAnswers() bool {
+	if c.host.isProxied.Load() {
+		return !c.isClosed.Load()
+	}
+	return c.Conn.(interface{ HostAnswers() bool }).HostAnswers()
+}
+
+func (c *hostConn) Close() error {
+	if !c.isClosed.Swap(true) {
+		c.host.open.Add(-1)
+	}
+	return c.Conn.Close()
+}
+
+// dialSeed connects a client whose only seed is a name that leads to addr.
+func (h *clientHost) dialSeed(t *testing.T, addr string) *grpc.ClientConn {
+	dial := func(ctx context.Context, to string) (net.Conn, error) {
+		return h.dial(ctx, strings.Replace(to, "service:1", addr, 1))
+	}
+	return dialPlaintext(t, "replicated:///test", append(
+		interceptor.DialOptions(transport.WithSeeds("service:1"), transport.WithClock(clock.Monotonic()),
+			transport.WithLogger(verbose)),
+		grpc.WithContextDialer(dial))...)
+}
+
+func (h *clientHost) wantConns(t *testing.T, opened, open int32) {
+	t.Helper()
+	if gotOpened, gotOpen := h.opened.Swap(0), h.open.Load(); gotOpened != opened || gotOpen != open {
+		t.Errorf("the client has opened %d connections and has %d, want %d and %d", gotOpened, gotOpen, opened, open)
+	}
+}
+
+func wantAddWithin(t *testing.T, conn *grpc.ClientConn, limit time.Duration) {
+	t.Helper()
+	began := time.Now()
+	_, err := add(t.Context(), conn, "timed")
+	mustSucceed(t, err)
+	if took := time.Since(began); took > limit {
+		t.Errorf("the call took %v, want at most %v", took, limit)
+	}
+}
+
+func TestClientWaitsForABusyReplica(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		processors := newSlowProcessors(t)
+		c := understudytest.New(t, 1, registerLedger, understudytest.ServerOptions(grpc.Creds(processors)))
+		conn := c.Dial("client")
+		wantAddWithin(t, conn, time.Second)
+
+		// A call now takes over a second, and a ping waits behind it.
+		processors.slowDown(costs{perByte: 5 * time.Millisecond}, "replica0")
+		for i := range 10 {
+			_, err := add(t.Context(), conn, fmt.Sprint(i, strings.Repeat("x", 200)))
+			mustSucceed(t, err)
+		}
+		if n := processors.countHandshakes("replica0"); n > 0 {
+			t.Errorf("the client has reconnected %d times, want never", n)
+		}
+
+		// The busy period does not delay the detection of a dead connection.
+		processors.slowDown(costs{}, "replica0")
+		wantAddWithin(t, conn, 5*time.Second)
+		c.Network().HalfOpen("client", "replica0")
+		wantAddWithin(t, conn, 1300*time.Millisecond)
+	})
+}
+
+// The host has acknowledged everything that the client has sent, so the kernel sees no fault.
+func TestClientNoticesThatABusyReplicasConnectionHasDied(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 1, registerLedger)
+		conn := c.Dial("client")
+		wantAddWithin(t, conn, time.Second)
+
+		c.Network().Pause("replica0")
+		time.AfterFunc(3*time.Second, func() {
+			c.Network().HalfOpen("client", "replica0")
+		})
+		link := simnet.Link{From: "client", To: "replica0"}
+		dials := c.Network().Dials(link)
+		call := inBackground(func() error { _, err := add(t.Context(), conn, "write"); return err })
+
+		time.Sleep(4100 * time.Millisecond)
+		if got := c.Network().Dials(link) - dials; got != 1 {
+			t.Errorf("the client has dialed %d times by 1.1 s after the fault, want once", got)
+		}
+		c.Network().Resume("replica0")
+		mustSucceed(t, <-call)
+	})
+}
+
+func TestWaitBehindAProxyEnds(t *testing.T) {
+	t.Parallel()
+	for name, fail := range map[string]func(c *understudytest.Cluster){
+		"its connection is dead": func(c *understudytest.Cluster) { c.Network().HalfOpen("client", "replica0") },
+		"it cannot reach the primary": func(c *understudytest.Cluster) {
+			partition(c, "client", "replica0")
+		},
+		"it closes the connection, and cannot reach the primary": func(c *understudytest.Cluster) {
+			c.Network().Reset("client", "replica0")
+			partition(c, "client", "replica0")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+				host := &clientHost{network: c.Network(), name: "client"}
+				host.isProxied.Store(true)
+				conn := c.Dial(host.name, grpc.WithContextDialer(host.dial))
+				wantAddWithin(t, conn, time.Second)
+				time.Sleep(time.Second)
+
+				fail(c)
+				wantAddWithin(t, conn, 11*time.Second)
+			})
+		})
+	}
+}
+
+// The backups have not seen the client for so long that the successor gives it only SessionGrace.
+func TestClientBehindAProxyKeepsItsSessionThroughATakeover(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		host := &clientHost{network: c.Network(), name: "client"}
+		host.isProxied.Store(true)
+		conn := c.Dial(host.name, grpc.WithContextDialer(host.dial))
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(time.Second)
+
+		c.Network().ResetEnd("replica1", "client")
+		c.Network().ResetEnd("replica2", "client")
+		time.Sleep(25 * time.Second)
+		c.Kill(0)
+
+		wantAddWithin(t, conn, 11*time.Second)
+		if n := c.Monitor("client").Stats().Expired; n > 0 {
+			t.Errorf("%d sessions have expired, want none", n)
+		}
+	})
+}
+
+// runSeeded runs test with a client that has made a call, and has had time to leave its seed.
+func runSeeded(t *testing.T, name string, test func(*testing.T, floorGroup, *clientHost, *grpc.ClientConn)) {
+	runFloor(t, name, 3, registerLedger, func(t *testing.T, g floorGroup) {
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "replica0:1")
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(3 * time.Second)
+		host.wantConns(t, 4, 3)
+
+		test(t, g, host, conn)
+	})
+}
+
+func TestSeededClientNeedsOneConnectionPerReplica(t *testing.T) {
+	t.Parallel()
+
+	runSeeded(t, "restarts", func(t *testing.T, g floorGroup, host *clientHost, conn *grpc.ClientConn) {
+		for i := range 3 {
+			g.Kill(i)
+			wantAddWithin(t, conn, time.Second)
+			g.Start(i)
+			g.AwaitInSync(3)
+			time.Sleep(5 * time.Second)
+			host.wantConns(t, 1, 3)
+		}
+	})
+
+	runSeeded(t, "the store is down", func(t *testing.T, g floorGroup, host *clientHost, conn *grpc.ClientConn) {
+		g.Store().SetDown(true)
+		defer g.Store().SetDown(false)
+
+		// A stream that is already open would not notice the outage.
+		for i := range 3 {
+			g.Network().Reset(host.name, fmt.Sprint("replica", i))
+			time.Sleep(time.Second)
+		}
+		time.Sleep(30 * time.Second)
+		wantAddWithin(t, conn, time.Second)
+		host.wantConns(t, 3, 3)
+	})
+
+	runSeeded(t, "all replicas are busy", func(t *testing.T, g floorGroup, host *clientHost, conn *grpc.ClientConn) {
+		g.Network().Pause(host.name)
+		time.AfterFunc(8*time.Second, func() { g.Network().Resume(host.name) })
+		wantAddWithin(t, conn, 9*time.Second)
+		time.Sleep(5 * time.Second)
+		host.wantConns(t, 0, 3)
+	})
+}
+
+func TestIdleSeededClientReplacesDeadConnections(t *testing.T) {
+	t.Parallel()
+	for name, isProxied := range map[string]bool{"direct": false, "behind a proxy": true} {
+		runSeeded(t, name, func(t *testing.T, g floorGroup, host *clientHost, _ *grpc.ClientConn) {
+			host.isProxied.Store(isProxied)
+			for i := range 3 {
+				g.Network().HalfOpen(host.name, fmt.Sprint("replica", i))
+			}
+			g.Start(g.AddReplica())
+
+			time.Sleep(20 * time.Second)
+			if g.Network().Dials(simnet.Link{From: host.name, To: "replica3"}) == 0 {
+				t.Error("the client has not learned of a new replica")
+			}
+			if got := host.open.Load(); got != 4 {
+				t.Errorf("the client has %d connections, want one to each of 4 replicas", got)
+			}
+		})
+	}
+}
+
+func TestUnusedShardNeedsNoConnection(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g, a, b := newShardedDeployment(t)
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		client := g.withConn(host.dialSeed(t, "a-replica0:1"))
+		client.want(rowsRun, "a", "add:1", "1")
+		time.Sleep(5 * time.Second)
+		if got, want := int(host.open.Load()), len(a.View().Replicas); got != want {
+			t.Errorf("the client has %d connections, want %d", got, want)
+		}
+
+		// The client has followed the other shard, so it needs no store to find the new primary.
+		b.Start(b.AddReplica())
+		b.AwaitInSync(3)
+		b.Kill(b.Primary())
+		b.AwaitInSync(2)
+		time.Sleep(5 * time.Second)
+		g.Store().SetDown(true)
+		defer g.Store().SetDown(false)
+		client.want(rowsRun, "b", "add:1", "1")
+	})
+}

@@ -1,0 +1,396 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/dial"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
+	"github.com/understudy-rpc/understudy/internal/traffic"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/transport/internal/route"
+)
+
+const (
+	// seedTimeout is how long a source may be silent before the client tries the next one.
+	seedTimeout = 3 * time.Second
+	// seedPingInterval is how long before that timeout the client sends something, so that the
+	// kernel knows by then whether the host answers. The source's heartbeat must be due earlier.
+	seedPingInterval = 500 * time.Millisecond
+	// maxReplicaSources limits the replicas that the client asks before a seed. A sharded service
+	// can have hundreds, each of which would take seedTimeout in a partition.
+	maxReplicaSources = 7
+)
+
+// errSuperseded ends a watch that works, because the client should use another connection.
+var errSuperseded = errors.New("the watch is moving to another connection")
+
+// A recordWatch streams a group's record over a connection that the client has to a replica anyway,
+// so that moving to another replica costs no handshake. It connects to a seed only for the first
+// contact, and while no known replica answers. One goroutine owns it.
+type recordWatch struct {
+	*seedStore
+	out     chan<- election.State
+	newest  election.State // its Revision is 0 until the first record arrives
+	backoff client.Backoff
+
+	lastReplica route.Address // the last that was asked
+	waitBegan   time.Time     // when a replica last answered, or no replica's host did
+
+	seed          *source          // the connection to a seed; nil if there is none
+	hasSeedFailed bool             // seed must be replaced
+	nextSeed      int              // counts the seeds that were dialed, from a random start
+	unanswered    int              // the seeds that were dialed since a source last answered
+	hasSkipped    bool             // a seed was skipped for its slow handshake
+	failures      map[string]error // of each seed, until the first record arrives
+}
+
+func newRecordWatch(s *seedStore, out chan<- election.State) *recordWatch {
+	return &recordWatch{
+		seedStore: s,
+		out:       out,
+		backoff:   client.Backoff{Base: 10 * time.Millisecond, Max: time.Second},
+		waitBegan: time.Now(),
+		nextSeed:  rand.IntN(len(s.c.cfg.seeds)), // spreads a fleet over the seeds
+		failures:  map[string]error{},
+	}
+}
+
+func (w *recordWatch) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		if needsSeed := w.followReplicas(ctx); needsSeed && ctx.Err() == nil {
+			w.followSeed(ctx)
+		}
+
+		select {
+		case <-time.After(w.backoff.Next()):
+		case <-ctx.Done():
+		}
+	}
+}
+
+// followReplicas asks the connected replicas in turn, and follows the first that has the current
+// record until it fails. It reports whether the client needs a seed, because no replica has
+// answered and none is busy (the busy replica rule of package client).
+//
+// A cached record counts as an answer. A fleet would otherwise dial its seeds throughout an outage
+// of the store.
+func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
+	hasCached := false
+	hostAnswers := false
+	for _, from := range w.replicaSources() {
+		if !from.IsReady { // its handshake may be in progress
+			hostAnswers = hostAnswers || from.Meter.HostAnswers()
+			continue
+		}
+
+		w.lastReplica = from.Address
+		answered, err := w.follow(ctx, from)
+		w.reconnectIfDead(from, answered, err)
+
+		// A replica that is starting refuses the stream. Any other error may come from another
+		// deployment at its address, so the client must not wait for it.
+		isLate := errors.Is(err, errSeedSilent) || status.Code(err) == codes.Unavailable
+		switch {
+		case errors.Is(err, errSeedCached): // the next replica may reach the store
+			hasCached = true
+		case answered:
+			return false
+		case isLate && from.Meter.HostAnswers():
+			hostAnswers = true
+		}
+	}
+
+	if hasCached {
+		return false
+	}
+	if !hostAnswers { // an outage must not use up the wait
+		w.waitBegan = time.Now()
+		return true
+	}
+
+	isSeedConnected := w.seed != nil && !w.hasSeedFailed
+	return isSeedConnected || time.Since(w.waitBegan) >= w.busyTimeout()
+}
+
+// busyTimeout limits the wait for a busy replica.
+func (w *recordWatch) busyTimeout() time.Duration {
+	return timeouts.From(w.newest.Group.FailureTimeout).BusyReplica()
+}
+
+// replicaSources returns connections to replicas in the order in which to ask them. It is random,
+// so that a fleet spreads its watches, but prefers connected replicas of the group itself. Any
+// replica of a sharded service supplies the record of any of its groups.
+func (w *recordWatch) replicaSources() (sources []source) {
+	conns := slices.DeleteFunc(w.c.router.Load().Conns(), isSeed)
+	rand.Shuffle(len(conns), func(i, j int) { conns[i], conns[j] = conns[j], conns[i] })
+
+	rank := func(conn route.Conn) int {
+		switch {
+		case !conn.IsReady:
+			return 3
+		case conn.Group == w.lastReplica.Group && conn.Name == w.lastReplica.Name: // it has just failed
+			return 2
+		case conn.Group != w.c.id:
+			return 1
+		}
+		return 0
+	}
+	slices.SortStableFunc(conns, func(a, b route.Conn) int { return rank(a) - rank(b) })
+
+	for _, conn := range conns[:min(len(conns), maxReplicaSources)] {
+		if g := w.c.groupByID(conn.Group); g != nil {
+			sources = append(sources, source{Conn: conn, listedBy: g})
+		}
+	}
+	return sources
+}
+
+// reconnectIfDead replaces a replica's connection if err shows that it is unusable. An idle client
+// has nothing else that would notice.
+func (w *recordWatch) reconnectIfDead(from source, answered bool, err error) {
+	isBusy := from.Meter.HostAnswers() && time.Since(w.waitBegan) < w.busyTimeout()
+	isDead := errors.Is(err, errSeedSilent) && !isBusy
+	mayHaveExpired := answered && isRejection(err) // the certificate of the connection
+
+	if (isDead || mayHaveExpired) && !w.isSuperseded(from) {
+		from.listedBy.client.Reconnect(from.Name)
+	}
+}
+
+// isSuperseded reports whether the watch should leave a source. It leaves a seed once a replica is
+// connected. It leaves a replica's connection once that was replaced or dropped, because gRPC
+// closes a connection only after its RPCs have ended.
+func (w *recordWatch) isSuperseded(from source) bool {
+	conns := w.c.router.Load().Conns()
+	if isSeed(from.Conn) {
+		return slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.IsReady && !isSeed(conn) })
+	}
+	return !slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.Meter == from.Meter })
+}
+
+// followSeed follows a seed until it fails or is superseded. A superseded seed stays connected
+// until a replica answers, because the replicas' addresses may belong to another deployment.
+func (w *recordWatch) followSeed(ctx context.Context) {
+	if w.seed == nil || w.hasSeedFailed {
+		w.dialSeed()
+	}
+
+	_, err := w.follow(ctx, *w.seed)
+	w.hasSeedFailed = !errors.Is(err, errSuperseded)
+	w.hasSkipped = w.hasSkipped || errors.Is(err, dial.ErrSlowHandshake)
+
+	// Until the first record, calls should fail at once if the seeds have another service.
+	if w.newest.Revision == 0 {
+		w.failures[w.seed.Addr] = err
+		w.setRefusal(findRefusal(w.c.cfg.seeds, w.failures))
+	}
+}
+
+// dialSeed replaces the connection to a seed with one to the next.
+func (w *recordWatch) dialSeed() {
+	seeds := w.seedSources()
+	seed := seeds[w.nextSeed%len(seeds)]
+	seed.Group = w.c.id
+	seed.Name = seedPrefix + strconv.Itoa(w.nextSeed)
+	seed.skipsSlowHandshake = w.newest.Revision == 0 && !w.hasSkipped
+	seed.awaitsSlowDial = w.unanswered >= len(seeds)
+
+	w.seed = &seed
+	w.hasSeedFailed = false
+	w.nextSeed++
+	w.unanswered++
+}
+
+// seedSources returns the configured seeds, and then the group's replicas that the client is not
+// dialing anyway, as for a shard that it has never used.
+func (w *recordWatch) seedSources() (sources []source) {
+	add := func(addr string, listedBy *groupConn) {
+		if !slices.ContainsFunc(sources, func(s source) bool { return s.Addr == addr }) {
+			sources = append(sources, source{Conn: route.Conn{Address: route.Address{Addr: addr}}, listedBy: listedBy})
+		}
+	}
+	for _, addr := range w.c.cfg.seeds {
+		add(addr, nil)
+	}
+
+	conns := slices.DeleteFunc(w.c.router.Load().Conns(), isSeed)
+	for _, r := range w.c.acceptedRecord().Addressable() {
+		if !slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.Addr == r.Addr }) {
+			add(r.Addr, w.c)
+		}
+	}
+	return sources
+}
+
+// follow delivers the records of a source. It reports whether there was one, and returns the reason
+// to try another source.
+func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, err error) {
+	call := &viewCall{source: from}
+	call.ctx, call.abandon = context.WithCancelCause(ctx)
+
+	var monitoring sync.WaitGroup
+	defer func() {
+		call.abandon(err)
+		monitoring.Wait()
+
+		err = context.Cause(call.ctx)
+		if !errors.Is(err, errSuperseded) {
+			w.setProblem(fmt.Errorf("seed %s: %w", from.Addr, err))
+		}
+	}()
+
+	// The call must be current before the dial begins, or recordDial could miss its failure.
+	w.setCurrent(call)
+	if isSeed(from.Conn) {
+		if from.Meter, err = w.connectSeed(from.Address); err != nil {
+			return false, err
+		}
+	}
+
+	progress := make(chan pb.Connection_ViewClient, 1)
+	maxSilence := w.maxSilence(from)
+	monitoring.Go(func() { call.abandon(awaitSilence(call.ctx, from.Meter, progress, maxSilence)) })
+
+	stream, err := w.open(call.ctx, from, w.c.name)
+	if err != nil {
+		return false, err
+	}
+	for {
+		select {
+		case progress <- stream:
+		default:
+		}
+
+		msg, err := stream.Recv()
+		if err != nil {
+			return answered, err
+		}
+
+		isHeartbeat := len(msg.GetRecord()) == 0
+		if !isHeartbeat {
+			view, err := w.decode(call.ctx, from, msg)
+			if err != nil {
+				return false, err
+			}
+			w.deliver(ctx, view, msg.GetCached())
+			answered = true
+		}
+		if answered {
+			w.recordAnswer(from)
+		}
+
+		switch {
+		case msg.GetCached(): // the stream has ended
+			return answered, errSeedCached
+		case isHeartbeat && w.isSuperseded(from):
+			return answered, errSuperseded
+		}
+	}
+}
+
+// connectSeed dials a seed, unless it is connected, and returns the meter of that connection.
+func (w *recordWatch) connectSeed(seed route.Address) (*traffic.Meter, error) {
+	if err := w.c.addresses.setSeed(w.c.id, seed); err != nil {
+		return nil, err
+	}
+	for _, conn := range w.c.router.Load().Conns() {
+		if conn.Address == seed {
+			return conn.Meter, nil
+		}
+	}
+	return nil, nil // gRPC has yet to start the balancer, or has another
+}
+
+// maxSilence returns how long a source may be silent while its host answers. Asking another replica
+// costs nothing, but another seed costs a handshake.
+func (w *recordWatch) maxSilence(from source) time.Duration {
+	if isSeed(from.Conn) {
+		return w.busyTimeout()
+	}
+	return seedTimeout
+}
+
+// recordAnswer records that a source has answered. If it is a replica, the client needs no seed.
+func (w *recordWatch) recordAnswer(from source) {
+	w.unanswered = 0
+	if isSeed(from.Conn) {
+		return
+	}
+
+	w.waitBegan = time.Now()
+	if w.seed != nil {
+		w.seed = nil
+		_ = w.c.addresses.setSeed(w.c.id) // the next update reports an error
+	}
+}
+
+// deliver passes a record to the caller of Watch.
+func (w *recordWatch) deliver(ctx context.Context, view election.State, isCached bool) {
+	// A replica that cannot reach the store sends its cached record. An old one would look like a
+	// rollback of the store.
+	if !isCached {
+		w.backoff.Reset()
+	} else if view.Revision <= w.newest.Revision {
+		return
+	}
+
+	// The group has been found, so clear the error that followSeed may have set.
+	if w.newest.Revision == 0 {
+		w.setRefusal(nil)
+	}
+
+	w.newest = view
+	select {
+	case w.out <- cloneState(view):
+	case <-ctx.Done():
+	}
+}
+
+// awaitSilence returns errSeedSilent once a source has been silent for seedTimeout, or for
+// maxSilence while its host answers. progress delivers the stream when it opens, and after each
+// message. conn may be nil.
+func awaitSilence(
+	ctx context.Context, conn *traffic.Meter, progress <-chan pb.Connection_ViewClient, maxSilence time.Duration,
+) error {
+	const firstPing = seedTimeout - seedPingInterval
+	timer := time.NewTimer(firstPing)
+	defer timer.Stop()
+
+	var stream pb.Connection_ViewClient
+	for progressAt := time.Now(); ; {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case stream = <-progress:
+			progressAt = time.Now()
+			timer.Reset(firstPing)
+			continue
+		case <-timer.C:
+		}
+
+		// A heartbeat may be waiting behind the bulk data of a call.
+		silence := min(time.Since(progressAt), conn.SinceBulk())
+		isBusy := silence < maxSilence && conn.HostAnswers()
+		if silence >= seedTimeout && !isBusy {
+			return errSeedSilent
+		}
+
+		// The replica reads only the first request, so this one concerns only the kernels.
+		if stream != nil && silence >= firstPing {
+			_ = stream.Send(new(pb.ViewRequest)) // Recv returns the status
+		}
+		timer.Reset(seedPingInterval)
+	}
+}
