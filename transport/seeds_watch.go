@@ -45,8 +45,9 @@ type recordWatch struct {
 	newest  election.State // its Revision is 0 until the first record arrives
 	backoff client.Backoff
 
-	lastReplica route.Address // the last that was asked
-	waitBegan   time.Time     // when a replica last answered, or no replica's host did
+	lastReplica     route.Address // the last that was asked
+	hasLastAnswered bool          // lastReplica has supplied a record
+	waitBegan       time.Time     // when a replica last answered, or no replica's host did
 
 	seed          *source          // the connection to a seed; nil if there is none
 	hasSeedFailed bool             // seed must be replaced
@@ -95,9 +96,10 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 			continue
 		}
 
-		w.lastReplica = from.Address
 		answered, err := w.follow(ctx, from)
 		w.reconnectIfDead(from, answered, err)
+		w.lastReplica = from.Address
+		w.hasLastAnswered = answered
 
 		// A replica that is starting refuses the stream. Any other error may come from another
 		// deployment at its address, so the client must not wait for it.
@@ -162,7 +164,10 @@ func (w *recordWatch) replicaSources() (sources []source) {
 func (w *recordWatch) reconnectIfDead(from source, answered bool, err error) {
 	isBusy := from.Meter.HostAnswers() && time.Since(w.waitBegan) < w.busyTimeout()
 	isDead := errors.Is(err, errSeedSilent) && !isBusy
-	mayHaveExpired := answered && isRejection(err) // the certificate of the connection
+
+	// If the previous stream was accepted and a new one is denied, the certificate of the
+	// connection may have expired. An expired token needs only the new stream.
+	mayHaveExpired := w.hasLastAnswered && !answered && isRejection(err)
 
 	if (isDead || mayHaveExpired) && !w.isSuperseded(from) {
 		from.listedBy.client.Reconnect(from.Name)

@@ -11,9 +11,13 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
@@ -77,14 +81,13 @@ func (c *hostConn) Close() error {
 }
 
 // dialSeed connects a client whose only seed is a name that leads to addr.
-func (h *clientHost) dialSeed(t *testing.T, addr string) *grpc.ClientConn {
+func (h *clientHost) dialSeed(t *testing.T, addr string, opts ...grpc.DialOption) *grpc.ClientConn {
 	dial := func(ctx context.Context, to string) (net.Conn, error) {
 		return h.dial(ctx, strings.Replace(to, "service:1", addr, 1))
 	}
-	return dialPlaintext(t, "replicated:///test", append(
-		interceptor.DialOptions(transport.WithSeeds("service:1"), transport.WithClock(clock.Monotonic()),
-			transport.WithLogger(verbose)),
-		grpc.WithContextDialer(dial))...)
+	own := interceptor.DialOptions(transport.WithSeeds("service:1"), transport.WithClock(clock.Monotonic()),
+		transport.WithLogger(verbose))
+	return dialPlaintext(t, "replicated:///test", append(append(own, opts...), grpc.WithContextDialer(dial))...)
 }
 
 func (h *clientHost) wantConns(t *testing.T, opened, open int32) {
@@ -253,6 +256,41 @@ func TestSeededClientNeedsOneConnectionPerReplica(t *testing.T) {
 		wantAddWithin(t, conn, 9*time.Second)
 		time.Sleep(5 * time.Second)
 		host.wantConns(t, 0, 3)
+	})
+}
+
+// clockToken is a token that holds the time of its issue.
+type clockToken struct{}
+
+func (clockToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"issued": time.Now().Format(time.RFC3339)}, nil
+}
+
+func (clockToken) RequireTransportSecurity() bool { return false }
+
+func TestExpiredTokenCostsASeededClientNoConnection(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var denials atomic.Int32
+		checkToken := func(ctx context.Context) error {
+			issued, err := time.Parse(time.RFC3339, strings.Join(metadata.ValueFromIncomingContext(ctx, "issued"), ""))
+			if err != nil || time.Since(issued) > 10*time.Second {
+				denials.Add(1)
+				return status.Error(codes.Unauthenticated, "the token has expired")
+			}
+			return nil
+		}
+		c := understudytest.New(t, 3, registerLedger, understudytest.ReplicaOptions(replica.WithSessionAuth(checkToken)))
+
+		host := &clientHost{network: c.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "replica0:1", grpc.WithPerRPCCredentials(clockToken{}))
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(70 * time.Second)
+
+		if denials.Load() == 0 {
+			t.Error("no token has expired")
+		}
+		host.wantConns(t, 4, 3)
 	})
 }
 

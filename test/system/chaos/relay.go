@@ -15,6 +15,9 @@ import (
 // relays is the network for machines that do not allow namespaces. Each host is a loopback address
 // and dials through its own proxy, which holds back partitioned traffic until the network heals.
 // etcd nodes connect to each other directly and cannot be partitioned.
+//
+// A proxy acknowledges what it holds back, so a library client takes a partition for a busy
+// replica. The same checks of the results apply, because they begin once the network has healed.
 type relays struct {
 	hosts   []string
 	routers map[string]*netfault.Proxy

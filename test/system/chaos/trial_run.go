@@ -209,12 +209,12 @@ func (r *trialRun) checkPauses(t Trial, from, to time.Duration, res *TrialResult
 		pause := longestPause(n.succeeded(), from, to)
 		res.Pauses += fmt.Sprintf(" %s=%.1fs", n.host, pause.Seconds())
 		switch {
-		case pause <= maxPause(n.host):
+		case pause <= t.maxPause(n.host):
 		case slices.Contains(t.blocked, n.host):
-			blocked = blocked || longestPause(n.succeeded(), to-maxPause(hostGo), to) == maxPause(hostGo)
+			blocked = blocked || longestPause(n.succeeded(), to-t.maxPause(hostGo), to) == t.maxPause(hostGo)
 		default:
 			res.failf("client %s paused for %v, want at most %v",
-				n.host, pause.Round(time.Millisecond), maxPause(n.host))
+				n.host, pause.Round(time.Millisecond), t.maxPause(n.host))
 		}
 	}
 	return blocked
@@ -340,6 +340,55 @@ func (r *trialRun) reboot(host string, down time.Duration, newAddress bool) {
 		}
 		return nil
 	}))
+}
+
+// connections returns the source ports of the library clients' connections to a replica, as matches
+// for nft(8).
+func (r *trialRun) connections(replica string) (matches []string) {
+	for _, client := range libraryClients {
+		args := append(r.hosts.on(client), "ss", "-Htn", "state", "established",
+			"dst", net.JoinHostPort(r.hosts.addr(replica), replicaPort))
+		out, err := exec.Command(args[0], args[1:]...).Output()
+		r.try(err)
+
+		for line := range strings.Lines(string(out)) {
+			columns := strings.Fields(line) // two queues, the source and the destination
+			ip, port, err := net.SplitHostPort(columns[len(columns)-2])
+			r.try(err)
+			matches = append(matches, fmt.Sprintf("ip saddr %s tcp sport %s", ip, port))
+		}
+	}
+
+	if len(matches) == 0 {
+		r.try(fmt.Errorf("no library client is connected to %s", replica))
+	}
+	slices.Sort(matches)
+	return matches
+}
+
+// dropConnections drops what the library clients send on their connections to the primary, like a
+// firewall that has lost its state. New connections work.
+func (r *trialRun) dropConnections() {
+	rules := ""
+	for _, match := range r.connections(hostP) {
+		rules += dropRule("", hostP, match)
+	}
+	r.nft(rules)
+}
+
+// suspend stops a replica's process for a while. Its host answers, so the library clients must keep
+// their connections to it.
+func (r *trialRun) suspend(host string, d time.Duration) {
+	before := r.connections(host)
+	r.try(r.node(host).stop())
+	r.sleep(d)
+	r.try(r.node(host).resume())
+	r.awaitHealthy()
+	r.awaitCalls()
+
+	if after := r.connections(host); !slices.Equal(after, before) {
+		r.try(fmt.Errorf("the clients had the connections %q to %s, and now have %q", before, host, after))
+	}
 }
 
 // starve lets a replica run for 2 ms in every 200 ms.

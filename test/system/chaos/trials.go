@@ -3,6 +3,7 @@
 package chaos
 
 import (
+	"cmp"
 	"slices"
 	"time"
 )
@@ -19,8 +20,9 @@ const (
 )
 
 var (
-	trialReplicas = []string{hostP, hostB, hostC}
-	trialClients  = []string{hostGo, hostReader, hostFanOut, hostStock}
+	trialReplicas  = []string{hostP, hostB, hostC}
+	trialClients   = []string{hostGo, hostReader, hostFanOut, hostStock}
+	libraryClients = []string{hostGo, hostReader, hostFanOut}
 )
 
 // A Trial is one scripted fault in a group of three replicas at Stable with MinInSync 2.
@@ -35,6 +37,8 @@ type Trial struct {
 	blocked  []string        // clients that need not be served; a status must then give a reason
 	reported bool            // a status must report the fault although the group serves
 	onlyB    bool            // C is never-primary
+
+	maxLibraryPause time.Duration // if not 0, it replaces maxPause for the library's clients
 }
 
 // Packet matches in the syntax of nft(8).
@@ -90,6 +94,11 @@ var Trials = []Trial{
 		r.isolate(hostB, "")
 	}},
 
+	// A new connection takes about 1 s, and a handover would take over 2 s.
+	{Name: "dead-connections", maxLibraryPause: 2 * time.Second, inject: (*trialRun).dropConnections},
+	{Name: "primary-stopped", inject: func(r *trialRun) { r.suspend(hostP, 3*time.Second) }},
+	{Name: "backup-stopped", inject: func(r *trialRun) { r.suspend(hostB, 3*time.Second) }},
+
 	{Name: "loss-1", inject: func(r *trialRun) { r.drop("", "", percent+"1") }},
 	{Name: "loss-2", inject: func(r *trialRun) { r.drop("", "", percent+"2") }},
 	{Name: "loss-5", inject: func(r *trialRun) { r.drop("", "", percent+"5") }},
@@ -107,9 +116,9 @@ var Trials = []Trial{
 }
 
 // maxPause returns the longest time for which a client may go without a successful call.
-func maxPause(client string) time.Duration {
+func (t Trial) maxPause(client string) time.Duration {
 	if client == hostStock {
 		return 15 * time.Second
 	}
-	return 5 * time.Second
+	return cmp.Or(t.maxLibraryPause, 5*time.Second)
 }
