@@ -131,11 +131,16 @@ func (w *recordWatch) busyTimeout() time.Duration {
 	return timeouts.From(w.newest.Group.FailureTimeout).BusyReplica()
 }
 
+// replicaConns returns the client's connections to the replicas of all groups.
+func (w *recordWatch) replicaConns() []route.Conn {
+	return slices.DeleteFunc(w.c.router.Load().Conns(), func(conn route.Conn) bool { return conn.IsSeed })
+}
+
 // replicaSources returns connections to replicas in the order in which to ask them. It is random,
 // so that a fleet spreads its watches, but prefers connected replicas of the group itself. Any
 // replica of a sharded service supplies the record of any of its groups.
 func (w *recordWatch) replicaSources() (sources []source) {
-	conns := slices.DeleteFunc(w.c.router.Load().Conns(), isSeed)
+	conns := w.replicaConns()
 	rand.Shuffle(len(conns), func(i, j int) { conns[i], conns[j] = conns[j], conns[i] })
 
 	rank := func(conn route.Conn) int {
@@ -178,9 +183,9 @@ func (w *recordWatch) reconnectIfDead(from source, answered bool, err error) {
 // connected. It leaves a replica's connection once that was replaced or dropped, because gRPC
 // closes a connection only after its RPCs have ended.
 func (w *recordWatch) isSuperseded(from source) bool {
-	conns := w.c.router.Load().Conns()
-	if isSeed(from.Conn) {
-		return slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.IsReady && !isSeed(conn) })
+	conns := w.replicaConns()
+	if from.IsSeed {
+		return slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.IsReady })
 	}
 	return !slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.Meter == from.Meter })
 }
@@ -208,7 +213,8 @@ func (w *recordWatch) dialSeed() {
 	seeds := w.seedSources()
 	seed := seeds[w.nextSeed%len(seeds)]
 	seed.Group = w.c.id
-	seed.Name = seedPrefix + strconv.Itoa(w.nextSeed)
+	seed.Name = "seed/" + strconv.Itoa(w.nextSeed) // unique, and not a valid replica name
+	seed.IsSeed = true
 	seed.skipsSlowHandshake = w.newest.Revision == 0 && !w.hasSkipped
 	seed.awaitsSlowDial = w.unanswered >= len(seeds)
 
@@ -230,7 +236,7 @@ func (w *recordWatch) seedSources() (sources []source) {
 		add(addr, nil)
 	}
 
-	conns := slices.DeleteFunc(w.c.router.Load().Conns(), isSeed)
+	conns := w.replicaConns()
 	for _, r := range w.c.acceptedRecord().Addressable() {
 		if !slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.Addr == r.Addr }) {
 			add(r.Addr, w.c)
@@ -258,7 +264,7 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 
 	// The call must be current before the dial begins, or recordDial could miss its failure.
 	w.setCurrent(call)
-	if isSeed(from.Conn) {
+	if from.IsSeed {
 		if from.Meter, err = w.connectSeed(from.Address); err != nil {
 			return false, err
 		}
@@ -321,7 +327,7 @@ func (w *recordWatch) connectSeed(seed route.Address) (*traffic.Meter, error) {
 // maxSilence returns how long a source may be silent while its host answers. Asking another replica
 // costs nothing, but another seed costs a handshake.
 func (w *recordWatch) maxSilence(from source) time.Duration {
-	if isSeed(from.Conn) {
+	if from.IsSeed {
 		return w.busyTimeout()
 	}
 	return seedTimeout
@@ -330,7 +336,7 @@ func (w *recordWatch) maxSilence(from source) time.Duration {
 // recordAnswer records that a source has answered. If it is a replica, the client needs no seed.
 func (w *recordWatch) recordAnswer(from source) {
 	w.unanswered = 0
-	if isSeed(from.Conn) {
+	if from.IsSeed {
 		return
 	}
 

@@ -158,6 +158,50 @@ func TestClientNoticesThatABusyReplicasConnectionHasDied(t *testing.T) {
 	})
 }
 
+// The replica loses its registration, and ends its streams when it rejoins as a new incarnation.
+func TestStoppedReplicaCostsNoConnection(t *testing.T) {
+	t.Parallel()
+	for name, i := range map[string]int{"primary": 0, "backup": 1} {
+		runFloor(t, name, 3, registerLedger, func(t *testing.T, g floorGroup) {
+			host := &clientHost{network: g.Network(), name: "counted"}
+			conn := g.Dial(host.name, grpc.WithContextDialer(host.dial))
+			wantAddWithin(t, conn, time.Second)
+			host.wantConns(t, 3, 3)
+
+			g.Link(i).Partition()
+			g.Network().Pause(fmt.Sprint("replica", i))
+			wantAddWithin(t, conn, time.Second)
+			time.Sleep(3 * time.Second)
+			g.Network().Resume(fmt.Sprint("replica", i))
+			g.Link(i).Heal()
+
+			g.AwaitInSync(3)
+			time.Sleep(15 * time.Second)
+			wantAddWithin(t, conn, time.Second)
+			host.wantConns(t, 0, 3)
+		})
+	}
+}
+
+// The client has made no call, so no stream keeps the replica in its list.
+func TestConnectionToAnUnlistedReplicaIsKeptBriefly(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		host := &clientHost{network: g.Network(), name: "counted"}
+		g.Dial(host.name, grpc.WithContextDialer(host.dial)).Connect()
+		time.Sleep(time.Second)
+		host.wantConns(t, 3, 3)
+
+		g.Link(2).Partition()
+		g.Network().Pause("replica2")
+		defer g.Network().Resume("replica2")
+		time.Sleep(5 * time.Second)
+		host.wantConns(t, 0, 3)
+		time.Sleep(10 * time.Second)
+		host.wantConns(t, 0, 2)
+	})
+}
+
 func TestWaitBehindAProxyEnds(t *testing.T) {
 	t.Parallel()
 	for name, fail := range map[string]func(c *understudytest.Cluster){
