@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"strings"
 	"time"
@@ -35,7 +36,7 @@ const (
 
 // DialStock returns a stock gRPC client with the settings of docs/guides/clients-and-proxies.md.
 // seeds lists the replicas' addresses, separated by commas.
-func DialStock(seeds, group, tlsDir string) (*grpc.ClientConn, error) {
+func DialStock(seeds, group, tlsDir string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	tlsConfig, err := loadClientTLS(tlsDir)
 	if err != nil {
 		return nil, err
@@ -50,12 +51,13 @@ func DialStock(seeds, group, tlsDir string) (*grpc.ClientConn, error) {
 
 	delays := backoff.DefaultConfig
 	delays.MaxDelay = time.Second
-	return grpc.NewClient("replicas:///"+group,
+	return grpc.NewClient("replicas:///"+group, append([]grpc.DialOption{
 		grpc.WithResolvers(replicas),
 		grpc.WithTransportCredentials(credentials.NewTLS(tlsConfig)),
 		grpc.WithDefaultServiceConfig(stockServiceConfig),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: delays, MinConnectTimeout: 5 * time.Second}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}))
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+	}, opts...)...)
 }
 
 // clients is the state of a client process. Each client has its own connection and certificate.
@@ -127,10 +129,27 @@ func (c *clients) forEach(ctx context.Context, f func(i int) error) error {
 
 func (c *clients) dial(i int) (*grpc.ClientConn, error) {
 	tlsDir := ClientTLSDir(c.dir, c.first+i)
+	dialer := grpc.WithContextDialer(c.connect)
 	if c.stock {
-		return DialStock(c.seeds, c.group, tlsDir)
+		return DialStock(c.seeds, c.group, tlsDir, dialer)
 	}
-	return serverclient.Config{Etcd: c.etcd, Seeds: c.seeds, TLS: tlsDir}.Dial(c.group)
+
+	cfg := serverclient.Config{Etcd: c.etcd, Seeds: c.seeds, TLS: tlsDir}
+	return cfg.Dial(c.group, serverclient.WithDialOptions(dialer))
+}
+
+// connect opens a connection to a replica, and counts the handshake that gRPC then begins. A stats
+// handler would miss the handshakes that a client abandons. The socket is not wrapped, because a
+// library client inspects it.
+func (c *clients) connect(ctx context.Context, addr string) (net.Conn, error) {
+	dialer := net.Dialer{KeepAlive: -1} // gRPC's own dialer sends no probe for hours
+	conn, err := dialer.DialContext(ctx, "tcp", addr)
+	if err != nil {
+		return nil, err
+	}
+
+	c.tracker.recordHandshake()
+	return conn, nil
 }
 
 // call makes one call with client i. do is DoWrite or DoRead.

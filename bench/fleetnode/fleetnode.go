@@ -65,6 +65,7 @@ type Window struct {
 	Ended      int       // subscriptions that have ended or were refused
 	LastError  string
 	Slowest    time.Duration // of all calls, including the failed ones
+	Handshakes int           // with replicas, including those that a client has abandoned
 
 	// IsSteady is true if every worker has its subscription, and has renewed its lease with a call
 	// that began after Command.Since and after the last error of any worker.

@@ -52,6 +52,13 @@ func (t *tracker) recordCall(worker int, began, ended time.Time, err error) {
 	}
 }
 
+func (t *tracker) recordHandshake() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	t.window.Handshakes++
+}
+
 func (t *tracker) recordMessage(worker int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

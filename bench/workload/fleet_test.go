@@ -39,11 +39,20 @@ func TestFleet(t *testing.T) {
 		"fleet_lost_leases", "fleet_return_x_stock", "before_fleet_return_x_stock", "stock_fleet_outage_cpu_percent",
 		"fleet_resume_x_stock", "fleet_backup_kib_per_client", "seeds_kill_failed_calls", "etcd_roll_slowest_ms",
 		"idle_handover_x_before", "before_idle_first_write_ms", "idle_first_read_ms", "idle_primary_cpu_percent",
+		"fleet_return_x_before", "seeds_kill_failed_x_before", "seeds_kill_slowest_x_before", "stock_roll_lost_leases",
 	} {
 		all.get(name)
 	}
 	if err := all.checkComplete(); err != nil {
 		t.Error(err)
+	}
+
+	// Each client must connect to the restarted replica.
+	for _, kind := range kindNames() {
+		name := kind + "_kill_handshakes_per_client"
+		if got := all.get(name); got < 1 {
+			t.Errorf("%s = %v, want at least 1", name, got)
+		}
 	}
 }
 
@@ -53,15 +62,16 @@ func TestFleetCountsTheLeasesOfSuspendedWorkers(t *testing.T) {
 	b := newSmallFleetBench(t, &out)
 	ctx := t.Context()
 
+	var r recovery
 	err := observe(ctx, &out, func(etcd string) error {
 		b.etcd = etcd
-		f, err := b.startWorkers(ctx, workerKind{revision: atTree}, false)
+		f, err := b.startWorkers(ctx, seedWorkers, false)
 		defer f.stop()
 		if err != nil {
 			return err
 		}
 
-		return b.measureRestart(ctx, f, "", func(ctx context.Context) error {
+		r, err = b.measureRestart(ctx, f, func(_ *fleetGroup, ctx context.Context) error {
 			if err := f.workers.Stop(); err != nil {
 				return err
 			}
@@ -71,12 +81,13 @@ func TestFleetCountsTheLeasesOfSuspendedWorkers(t *testing.T) {
 			})
 			return errors.Join(err, f.workers.Continue())
 		})
+		return err
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if got := parseFigures(out.String()).get("lost_leases"); got < float64(b.workers) {
-		t.Errorf("lost_leases = %v, want at least %d", got, b.workers)
+	if r.lostLeases < b.workers || !r.IsSteady {
+		t.Errorf("got %+v, want steady workers that have lost at least %d leases", r, b.workers)
 	}
 }
