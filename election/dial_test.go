@@ -43,11 +43,7 @@ func TestDialToleratesSlowHandshakes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				lis := bufconn.Listen(1 << 16)
-				server := grpc.NewServer()
-				pb.RegisterKVServer(server, new(emptyKV))
-				go func() { _ = server.Serve(lis) }() // fails only after Stop
-				defer server.Stop()
+				connect := serveEmptyKV(t)
 
 				var dials atomic.Int32
 				dialer := &dial.Dialer{Connect: func(ctx context.Context, _ string) (net.Conn, error) {
@@ -58,21 +54,68 @@ func TestDialToleratesSlowHandshakes(t *testing.T) {
 					handshake, cancel := context.WithTimeout(t.Context(), delay)
 					t.Cleanup(cancel)
 
-					conn, err := lis.DialContext(ctx)
+					conn, err := connect(ctx)
 					return delayedConn{conn, handshake.Done()}, err
 				}}
-				client, err := dialWith(dialer, []string{"10.0.0.1:2379"}, nil, "", "")
-				if err != nil {
-					t.Fatal(err)
-				}
-				defer client.Close()
-
-				ctx, cancel := context.WithTimeout(t.Context(), tt.want+time.Millisecond)
-				defer cancel()
-				if _, err := NewEtcdStore(client).Open("g", Config{}).Read(ctx); err != nil {
-					t.Errorf("no read within %v: %v", tt.want, err)
-				}
+				wantRead(t, dialer, "10.0.0.1:2379", tt.want)
 			})
 		})
 	}
+}
+
+// serveEmptyKV returns a function that connects to a new etcd without keys.
+func serveEmptyKV(t *testing.T) func(context.Context) (net.Conn, error) {
+	lis := bufconn.Listen(1 << 16)
+	server := grpc.NewServer()
+	pb.RegisterKVServer(server, new(emptyKV))
+	go func() { _ = server.Serve(lis) }() // fails only after Stop
+	t.Cleanup(server.Stop)
+	return lis.DialContext
+}
+
+// wantRead fails the test unless a new client of the endpoint reads a record in time.
+func wantRead(t *testing.T, dialer *dial.Dialer, endpoint string, timeout time.Duration) {
+	t.Helper()
+	client, err := dialWith(dialer, []string{endpoint}, nil, "", "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+
+	ctx, cancel := context.WithTimeout(t.Context(), timeout+time.Millisecond)
+	defer cancel()
+	if _, err := NewEtcdStore(client).Open("g", Config{}).Read(ctx); err != nil {
+		t.Errorf("no read within %v: %v", timeout, err)
+	}
+}
+
+func TestDialSkipsAHungMemberOfAName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		connect := serveEmptyKV(t)
+		wantRead(t, &dial.Dialer{
+			LookupHost: func(context.Context, string) ([]string, error) { return []string{"10.0.0.1", "10.0.0.2"}, nil },
+			Connect: func(ctx context.Context, addr string) (net.Conn, error) {
+				conn, err := connect(ctx)
+				if addr == "10.0.0.1:2379" {
+					handshake, cancel := context.WithTimeout(t.Context(), time.Minute)
+					t.Cleanup(cancel)
+					return delayedConn{conn, handshake.Done()}, err
+				}
+				return conn, err
+			},
+		}, "etcd:2379", 2*time.Second)
+	})
+}
+
+func TestDialAcceptsAnAddressWithAZone(t *testing.T) {
+	const endpoint = "[fe80::1%eth0]:2379"
+	synctest.Test(t, func(t *testing.T) {
+		connect := serveEmptyKV(t)
+		wantRead(t, &dial.Dialer{Connect: func(ctx context.Context, addr string) (net.Conn, error) {
+			if addr != endpoint {
+				t.Errorf("dialed %s, want %s", addr, endpoint)
+			}
+			return connect(ctx)
+		}}, endpoint, time.Second)
+	})
 }

@@ -23,6 +23,7 @@ const redialDelay = 200 * time.Millisecond
 // merely slow.
 type redialer struct {
 	client    *clientv3.Client
+	dialer    *dial.Dialer
 	responses atomic.Uint64
 	current   atomic.Pointer[replacement] // nil while the client's own connection is used
 	dialing   sync.Mutex                  // held by the one redial that is running
@@ -82,6 +83,9 @@ func (r *redialer) redial(stalled *grpc.ClientConn, responses uint64) {
 			return
 		}
 	}
+
+	// The endpoint may also be a name for several members, of which the last one dialed has hung.
+	r.dialer.DemoteLastWorked(addressOf(endpoints[0]))
 
 	conn, err := r.client.Dial(endpoints[0])
 	if err != nil {

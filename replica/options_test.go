@@ -230,9 +230,16 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 	}
 }
 
-// IPv6 addresses need brackets when they are used in a URL.
+// In a URL, an IPv6 address needs brackets, and its zone must be escaped.
 func TestIPv6AddressesWork(t *testing.T) {
 	t.Parallel()
+	for _, host := range []string{"::1", "::1%lo"} {
+		t.Run(host, func(t *testing.T) { failOverAt(t, host) })
+	}
+}
+
+// failOverAt forms a group that listens on ::1 and advertises host, and stops its primary.
+func failOverAt(t *testing.T, host string) {
 	store := memory.NewStore()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -243,9 +250,10 @@ func TestIPv6AddressesWork(t *testing.T) {
 		if err != nil {
 			t.Skip(err)
 		}
+		_, port, _ := net.SplitHostPort(lis.Addr().String())
 		j := &recorder{}
 		r, err := replica.New(ctx, "etcd:///test", replica.State(j), replica.WithName(name),
-			replica.WithStore(store.Client("test")))
+			replica.WithStore(store.Client("test")), replica.WithAdvertiseAddr(net.JoinHostPort(host, port)))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -56,6 +56,7 @@ func (p *addressPublisher) publishAll() error {
 func (p *addressPublisher) setSeed(a route.Address) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	a.IsSeed = true
 	p.group(a.Group).seed = []route.Address{a}
 	return p.publishAll()
 }

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/dial"
 	"github.com/understudy-rpc/understudy/internal/inspect"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -109,7 +110,7 @@ func (g *group) reflectMethod(
 	if err := g.checkPlaintext(r, r.Addr); err != nil {
 		return nil, err
 	}
-	conn, err := grpc.NewClient("passthrough:///"+r.Addr, grpc.WithTransportCredentials(g.clientCredentials()),
+	conn, err := grpc.NewClient(dial.Target(r.Addr), grpc.WithTransportCredentials(g.clientCredentials()),
 		grpc.WithAuthority(g.name), grpc.WithNoProxy(), grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize),
 		g.dialOption(r))
 	if err != nil {

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/dial"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -216,6 +217,7 @@ func (g *group) verifyReplica(chain []*x509.Certificate, addr string) error {
 		return err
 	}
 	host, _, _ := net.SplitHostPort(addr)
+	host, _, _ = strings.Cut(host, "%")                     // a certificate has an IPv6 address without its zone
 	service := strings.TrimSuffix(g.name, path.Ext(g.name)) // a shard's group is SERVICE.SHARD
 	isValidFor := func(name string) bool { return chain[0].VerifyHostname(name) == nil }
 	if !slices.ContainsFunc([]string{host, g.name, service}, isValidFor) {
@@ -249,7 +251,7 @@ func (g *group) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
 		}
 		creds = credentials.NewTLS(config)
 	}
-	return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy(),
+	return grpc.NewClient(dial.Target(r.PeerAddr), grpc.WithTransportCredentials(creds), grpc.WithNoProxy(),
 		grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize), g.dialOption(r))
 }
 
