@@ -31,6 +31,7 @@ type addressPublisher struct {
 
 type groupAddresses struct {
 	all            map[*client.Client]map[string]client.Address
+	generations    map[string]int  // by replica; counts the requests of all clients
 	replicas, seed []route.Address // as last published
 }
 
@@ -39,7 +40,9 @@ func (p *addressPublisher) group(id int) *groupAddresses {
 		p.groups = map[int]*groupAddresses{}
 	}
 	if p.groups[id] == nil {
-		p.groups[id] = &groupAddresses{all: map[*client.Client]map[string]client.Address{}}
+		p.groups[id] = &groupAddresses{
+			all: map[*client.Client]map[string]client.Address{}, generations: map[string]int{},
+		}
 	}
 	return p.groups[id]
 }
@@ -79,10 +82,11 @@ func (p *addressPublisher) remove(id int) {
 	_ = p.publishAll() // the next update reports an error
 }
 
-// update publishes cl's addresses, each with the highest generation that any client of its group
-// has requested. A nil addrs unregisters cl.
+// update publishes cl's addresses. A nil addrs unregisters cl.
 //
-// A client raises an address's generation to replace an unresponsive or failed connection.
+// A client raises an address's generation to replace an unresponsive or failed connection. The
+// group's clients share that connection but count separately, so the published generation counts
+// the requests of all. With the highest, a client could replace nothing until it had caught up.
 func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]client.Address) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -91,16 +95,24 @@ func (p *addressPublisher) update(id int, cl *client.Client, addrs map[string]cl
 		delete(g.all, cl)
 		return nil
 	}
-	g.all[cl] = addrs
+
 	g.replicas = nil
 	for name, a := range addrs {
-		for _, others := range g.all {
-			if b := others[name]; b.Addr == a.Addr {
-				a.Generation = max(a.Generation, b.Generation)
-			}
+		isRequest := a.Generation != 0 && a.Generation != g.all[cl][name].Generation
+		if isRequest {
+			g.generations[name]++
 		}
-		g.replicas = append(g.replicas, route.Address{Group: id, Name: name, Addr: a.Addr, Generation: a.Generation})
+		g.replicas = append(g.replicas,
+			route.Address{Group: id, Name: name, Addr: a.Addr, Generation: g.generations[name]})
 	}
+	g.all[cl] = addrs
+
+	// The balancer closes the connection to a replica that is not published.
+	maps.DeleteFunc(g.generations, func(name string, _ int) bool {
+		_, isPublished := addrs[name]
+		return !isPublished
+	})
+
 	slices.SortFunc(g.replicas, func(a, b route.Address) int { return cmp.Compare(a.Name, b.Name) })
 	if id == homeID { // a call needs the shard map before it can be routed
 		p.hasReplicas.Store(true)
