@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -61,6 +62,30 @@ func TestPrimaryThatNoClientReachesHandsOver(t *testing.T) {
 			}, understudytest.Level(level), minInSync(1))
 		}
 	}
+}
+
+// One host still reaches the primary, and keeps starting short jobs. Their sessions are no sign
+// that the other clients are queueing for a busy primary.
+func TestNewClientsDoNotPostponeAHandover(t *testing.T) {
+	runFloor(t, "a job every 200 ms", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		clients := append(dialWitnesses(t, g.Cluster, 8), "client")
+
+		ctx, stop := context.WithCancel(t.Context())
+		var jobs sync.WaitGroup
+		defer jobs.Wait()
+		defer stop()
+		jobs.Go(func() {
+			for ctx.Err() == nil {
+				conn := g.Dial("jobs")
+				_, _ = add(ctx, conn, "job") // only its session matters
+				time.Sleep(200 * time.Millisecond)
+				_ = conn.Close()
+			}
+		})
+
+		linkFault(partition).between(g.Cluster, clients, []string{"replica0"})
+		g.wantCall(g.conn, "Add", "write")
+	}, minInSync(1))
 }
 
 // A client reports a paused primary, and the backups relay that once they resume. The partition

@@ -63,18 +63,21 @@ func (pr *Primary) holdIfHandedOver(e Election) {
 // ClientsBlocked returns a channel that is signalled while backups report blocked clients.
 func (pr *Primary) ClientsBlocked() <-chan struct{} { return pr.blocked.reported }
 
-// A ClientProbe finds out which clients reach a primary. Its fields are guarded by the member's mu.
-type ClientProbe struct {
+// A RollCall finds out which clients reach a primary. Its fields are guarded by the member's mu.
+type RollCall struct {
 	m     *State
 	began time.Duration
+	// lastSession is the highest number that a session could have then. A session's number is the
+	// order number of the entry that has opened it.
+	lastSession orderstate.Session
 
 	// heard has the clients that have sent anything since then. The value is true after a ping.
 	heard map[orderstate.Session]bool
 }
 
-// ProbeClients asks every client to ping this primary, because an idle one sends nothing that shows
-// whether it can. It returns the argument for BetterReached.
-func (pr *Primary) ProbeClients() *ClientProbe {
+// StartRollCall asks every client to ping this primary, because an idle one sends nothing that
+// shows whether it can. It returns the argument for BetterReached.
+func (pr *Primary) StartRollCall() *RollCall {
 	m := pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -83,37 +86,45 @@ func (pr *Primary) ProbeClients() *ClientProbe {
 			cs.requestPing()
 		}
 	}
-	return &ClientProbe{m: m, began: m.Clock(), heard: map[orderstate.Session]bool{}}
+	return &RollCall{
+		m: m, began: m.Clock(), lastSession: orderstate.Session(pr.state.Last()), heard: map[orderstate.Session]bool{},
+	}
 }
 
 func (cs *SessionStream) requestPing() {
 	cs.out.enqueue().Probe = &pb.Probe{Primary: cs.m.Self.Name, Incarnation: cs.m.Self.Incarnation}
 }
 
-// Poll reports whether a client's first message or first ping has arrived since the last poll. The
-// clients that a network lets through all answer within a round trip. If more keep arriving, they
-// are queueing for a busy primary, and those that report it as unreachable may be next.
-func (p *ClientProbe) Poll() (hasProgress bool) {
-	m := p.m
+// Poll reports whether the first message or first ping of a session that is older than the roll
+// call has arrived since the last poll. The clients that a network lets through all answer within a
+// round trip. If more keep arriving, they are queueing for a busy primary, and those that report it
+// as unreachable may be next.
+func (r *RollCall) Poll() (hasProgress bool) {
+	m := r.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	for session, cs := range m.clients.bySession {
-		isActive := max(cs.activeAt, cs.lastFrameAt, cs.pingedAt) >= p.began
+		isActive := max(cs.activeAt, cs.lastFrameAt, cs.pingedAt) >= r.began
 		if !isActive || !cs.mayWitness() || cs.isBlocked(m.Self.Incarnation) {
 			continue
 		}
 
-		// Each client counts at most twice, so that a busy minority cannot prolong the probe.
-		hasPinged := cs.pingedAt >= p.began
-		hadPinged, wasHeard := p.heard[session]
+		// Each client counts at most twice, so that a busy minority cannot prolong the roll call.
+		hasPinged := cs.pingedAt >= r.began
+		hadPinged, wasHeard := r.heard[session]
 		if hadPinged || (wasHeard && !hasPinged) {
 			continue
 		}
-		p.heard[session] = hasPinged
-		hasProgress = true
+		r.heard[session] = hasPinged
 
-		if !hasPinged { // its stream may have opened after the probe began
+		// A new client has not been queueing. A host that keeps starting short jobs would otherwise
+		// postpone the handover for all others.
+		if session <= r.lastSession {
+			hasProgress = true
+		}
+
+		if !hasPinged { // its stream may have opened after the roll call began
 			cs.requestPing()
 		}
 	}
@@ -124,9 +135,9 @@ func (p *ClientProbe) Poll() (hasProgress bool) {
 // returns the backups that report more blocked clients than the primary has clients that reach it,
 // best first, or the reason not to hand over. Both are nil if no client is known to be blocked.
 //
-// probe has asked all clients to ping the primary. stock is the number of stock clients that have
-// recently called it.
-func (pr *Primary) BetterReached(probe *ClientProbe, stock int) (names []string, err error) {
+// rollCall has asked all clients to ping the primary. stock is the number of stock clients that
+// have recently called it.
+func (pr *Primary) BetterReached(rollCall *RollCall, stock int) (names []string, err error) {
 	m := pr.m
 	tracker := pr.Backups.tracker
 	m.mu.Lock()
@@ -138,7 +149,7 @@ func (pr *Primary) BetterReached(probe *ClientProbe, stock int) (names []string,
 	now := m.runTime()
 	reaching := stock
 	for _, cs := range m.clients.bySession {
-		if cs.mayWitness() && cs.pingedAt >= probe.began && !cs.isBlocked(m.Self.Incarnation) {
+		if cs.mayWitness() && cs.pingedAt >= rollCall.began && !cs.isBlocked(m.Self.Incarnation) {
 			reaching++
 		}
 	}
