@@ -93,7 +93,9 @@ func TestDialSkipsAHungMemberOfAName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		connect := serveEmptyKV(t)
 		wantRead(t, &dial.Dialer{
-			LookupHost: func(context.Context, string) ([]string, error) { return []string{"10.0.0.1", "10.0.0.2"}, nil },
+			LookupHost: func(context.Context, string) ([]string, error) {
+				return []string{"10.0.0.1", "10.0.0.2"}, nil
+			},
 			Connect: func(ctx context.Context, addr string) (net.Conn, error) {
 				conn, err := connect(ctx)
 				if addr == "10.0.0.1:2379" {
