@@ -26,6 +26,7 @@ const (
 	goroutine    kind = "goroutine"
 	wait         kind = "blocking wait"
 	mapOrder     kind = "map order"
+	marshaledMap kind = "marshaled map" // protobuf encodes the entries in a random order
 	unstableText kind = "unstable text" // its spacing depends on a hash of the binary
 	liveRead     kind = "live read"
 	write        kind = "write" // the only hazard of a read, and none in a replicated method
@@ -41,6 +42,7 @@ var remedies = map[kind]string{
 	liveRead:   "declare the method read-only instead of ordered",
 	write:      "move the write to a method that is not read-only, or to the handler of an understudy.Timer",
 
+	marshaledMap: "use proto.MarshalOptions{Deterministic: true}; for an Any, pass those to anypb.MarshalFrom",
 	unstableText: "its spacing differs between builds; use the message itself, or pass JSON through json.Compact " +
 		"and add " + ignoreDirective,
 }
@@ -101,6 +103,11 @@ var telemetry = []string{"log", "expvar", "go.uber.org/zap", "github.com/sirupse
 	"github.com/go-logr/logr", "github.com/golang/glog", "k8s.io/klog", "go.opentelemetry.io", "go.opencensus.io",
 	"github.com/prometheus/client_golang", grpcPackage + "/grpclog"}
 
+// trustedModules lists gRPC, protobuf and Understudy's libraries.
+var trustedModules = []string{grpcPackage, protobufModule, "github.com/golang/protobuf",
+	rootPackage, rootPackage + "/election/kubernetes", rootPackage + "/journal/archive", rootPackage + "/journal/disk",
+	rootPackage + "/server", rootPackage + "/understudyotel"}
+
 // isTrusted reports whether the package's code is assumed to be deterministic, apart from sources.
 func isTrusted(pass *analysis.Pass) bool {
 	path := pass.Pkg.Path()
@@ -110,9 +117,11 @@ func isTrusted(pass *analysis.Pass) bool {
 	if path == grpcPackage+"/health" { // a service, unlike the rest of gRPC
 		return false
 	}
-	return slices.Contains([]string{rootPackage, grpcPackage, protobufModule,
-		"github.com/golang/protobuf"}, pass.Module.Path) || within(path, telemetry...)
+	return slices.Contains(trustedModules, pass.Module.Path) || within(path, telemetry...)
 }
+
+// isOwn reports whether the package is in the user's module or workspace. Any other has a version.
+func isOwn(pass *analysis.Pass) bool { return pass.Module == nil || pass.Module.Version == "" }
 
 // within reports whether a package is one of roots, or below one.
 func within(path string, roots ...string) bool {
