@@ -19,12 +19,14 @@ import (
 )
 
 // Replay checks that a service is deterministic for a given workload. It runs calls against a
-// group, records the log, and re-executes it three times: on one processor, a second later on
-// eight, and with a snapshot restored after every turn. understudy.Now and understudy.Rand repeat
-// their values; time.Now and map iteration order do not. Replay fails the test if
+// group, records the log, and re-executes it: on one processor, a second later on eight, with a
+// snapshot restored after every turn, and on an instance that has executed it before and has then
+// restored the first snapshot. understudy.Now and understudy.Rand repeat their values; time.Now and
+// map iteration order do not. Replay fails the test if
 //
 //   - a turn produces a different reply, error, metadata or stream message;
 //   - the final snapshots differ (unless Snapshot's encoding itself varies);
+//   - Restore keeps a part of the state that it should replace;
 //   - a streaming handler cannot resume from its understudy.StreamState, after a turn or while
 //     a client that does not read blocks one of its Sends; or
 //   - a stream is used in a goroutine that was not started with understudy.Go.
@@ -60,6 +62,9 @@ func Replay[R Register](
 			one, r.run(turns, modeRacing))
 		r.compare("after restoring a snapshot; check that Snapshot and Restore cover all state that the handler uses",
 			one, r.run(turns, modeRestoring))
+		if !t.Failed() { // a nondeterministic handler would make Restore look faulty
+			r.restoreIntoUsedInstance(turns, one)
+		}
 		if !t.Failed() {
 			r.blockEachSend(turns)
 		}
@@ -159,17 +164,56 @@ func (r *replayer) run(turns []replay.Turn, mode replayMode) (p replayResult) {
 		}
 	}
 	synctest.Wait()
+	p.state, p.varies = r.snapshot(exec)
+	return p
+}
+
+// snapshot returns the service's snapshot, and whether its encoding varies between calls.
+func (r *replayer) snapshot(exec replay.Replayer) (state []byte, varies bool) {
+	r.t.Helper()
 	for i := range 3 {
-		state, err := exec.State()
+		next, err := exec.State()
 		if err != nil {
 			r.t.Errorf("Snapshot: %v", err)
 		}
-		if i > 0 && !bytes.Equal(state, p.state) {
-			p.varies = true
+		if i > 0 && !bytes.Equal(next, state) {
+			varies = true
 		}
-		p.state = state
+		state = next
 	}
-	return p
+	return state, varies
+}
+
+// restoreIntoUsedInstance checks that Restore discards the state that it finds. A replica whose
+// store has outlived its process relies on that, because it restores a checkpoint and executes the
+// later turns again. want is the result of turns on a fresh instance.
+func (r *replayer) restoreIntoUsedInstance(turns []replay.Turn, want replayResult) {
+	r.t.Helper()
+	const when = "after restoring the first snapshot into a used instance; check that Restore replaces the whole state"
+
+	fresh := r.newExecutor()
+	defer fresh.Close()
+	used := r.newExecutor()
+	defer used.Close()
+
+	executeAll(used, turns)
+	if _, err := used.RestoreFrom(fresh); err != nil {
+		r.t.Errorf("restore the first snapshot into a used instance: %v", err)
+		return
+	}
+
+	// The turns may overwrite whatever Restore has kept, so compare the states before them too.
+	var first, restored replayResult
+	first.state, first.varies = r.snapshot(fresh)
+	restored.state, restored.varies = r.snapshot(used)
+	if !want.varies {
+		r.compare(when, first, restored)
+	}
+
+	var again replayResult
+	again.outputs = executeAll(used, turns)
+	again.state, again.varies = r.snapshot(used)
+	r.compare(when, want, again)
 }
 
 // maxBlockedSends limits the Sends that Replay blocks between two snapshots, because each one costs
@@ -230,11 +274,12 @@ func (r *replayer) resumeFromSend(base replay.Replayer, turns []replay.Turn, n i
 	return err
 }
 
-func executeAll(exec replay.Replayer, turns []replay.Turn) {
+func executeAll(exec replay.Replayer, turns []replay.Turn) (outputs []replay.Output) {
 	for _, turn := range turns {
-		exec.Execute(turn)
+		outputs = append(outputs, exec.Execute(turn))
 		synctest.Wait()
 	}
+	return outputs
 }
 
 // compare reports the first difference between two runs.

@@ -2,6 +2,7 @@ package understudytest_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -178,6 +179,78 @@ func TestReplayDetectsNondeterminism(t *testing.T) {
 			test := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestReplayDetectsNondeterminism$")
 			test.Env = append(os.Environ(), how+"="+fault)
 			out, err := test.CombinedOutput()
+			if err == nil || !strings.Contains(string(out), words) {
+				t.Errorf("subprocess returned %v, want a failure containing %q; output:\n%s", err, words, out)
+			}
+		})
+	}
+}
+
+// mergingSet is a set of names whose Restore keeps the existing ones, as the bulk loader of a
+// database does.
+type mergingSet struct {
+	names     map[string]bool
+	snapshots int // if it is positive, it counts the snapshots and varies their bytes
+}
+
+var setDesc = testservice.Describe("test.Set", testservice.Unary("Add", (*mergingSet).add),
+	testservice.Unary("Put", (*mergingSet).put))
+
+// add reports whether the name is new.
+func (s *mergingSet) add(_ context.Context, name *wrapperspb.StringValue) (*wrapperspb.BoolValue, error) {
+	isNew := !s.names[name.Value]
+	s.names[name.Value] = true
+	return wrapperspb.Bool(isNew), nil
+}
+
+// put has the same reply in every state.
+func (s *mergingSet) put(_ context.Context, name *wrapperspb.StringValue) (*wrapperspb.BoolValue, error) {
+	s.names[name.Value] = true
+	return wrapperspb.Bool(true), nil
+}
+
+func (s *mergingSet) Snapshot() (func(io.Writer) error, error) {
+	encoded, err := json.Marshal(s.names)
+	if s.snapshots > 0 {
+		encoded = append(encoded, strings.Repeat(" ", s.snapshots)...)
+		s.snapshots++
+	}
+	return func(w io.Writer) error {
+		_, err := w.Write(encoded)
+		return err
+	}, err
+}
+
+func (s *mergingSet) Restore(r io.Reader) error { return json.NewDecoder(r).Decode(&s.names) }
+
+// Only the snapshot reveals the rows that Put leaves behind. If its bytes vary, only a reply does.
+func TestReplayDetectsRestoreThatMerges(t *testing.T) {
+	const how = "UNDERSTUDY_TEST_METHOD"
+	if method := os.Getenv(how); method != "" {
+		understudytest.Replay(t, func(r grpc.ServiceRegistrar) replica.Snapshotter {
+			s := &mergingSet{names: map[string]bool{}}
+			if method == "Add" {
+				s.snapshots = 1
+			}
+			r.RegisterService(&setDesc, s)
+			return s
+		}, func(ctx context.Context, conn *grpc.ClientConn) {
+			err := conn.Invoke(ctx, "/test.Set/"+method, wrapperspb.String("ada"), new(wrapperspb.BoolValue))
+			if err != nil {
+				t.Error(err)
+			}
+		})
+		return
+	}
+
+	for _, method := range []string{"Add", "Put"} {
+		t.Run(method, func(t *testing.T) {
+			t.Parallel()
+			test := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestReplayDetectsRestoreThatMerges$")
+			test.Env = append(os.Environ(), how+"="+method)
+			out, err := test.CombinedOutput()
+
+			const words = "check that Restore replaces the whole state"
 			if err == nil || !strings.Contains(string(out), words) {
 				t.Errorf("subprocess returned %v, want a failure containing %q; output:\n%s", err, words, out)
 			}

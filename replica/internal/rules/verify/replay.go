@@ -147,6 +147,11 @@ func (r Replayed) mismatchVerdict(what string, release Release, other bool) Verd
 	if other {
 		what += fmt.Sprintf(" (accepted by version %q, build %x)", release.Version, release.Build)
 	}
+
+	// A replay begins with a Restore. One that merges leaves the effects of the entries to replay.
+	if mayBeRestore := !r.HasTables && !other && r.Defect == ""; mayBeRestore {
+		what += "; with replica.State, check that Restore replaces the whole state"
+	}
 	if r.Rows != nil && r.Rows.String() != "" {
 		what += fmt.Sprint("; the replay wrote ", r.Rows)
 	}

@@ -2,6 +2,7 @@ package verify
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -41,6 +42,21 @@ func TestReplayJudgesByChecksumAndRelease(t *testing.T) {
 		if (v.Mismatch != nil) != c.mismatch || v.Replace != c.mismatch || v.Incompatible != c.incompatible ||
 			reordered != c.reordered {
 			t.Errorf("%s: Judge = %+v, %v", c.name, v, reordered)
+		}
+	}
+}
+
+// A Restore that keeps the old state makes the same build differ, but only if the service has one.
+func TestReplayMismatchWithoutTablesNamesRestore(t *testing.T) {
+	t.Parallel()
+	for _, hasTables := range []bool{false, true} {
+		r := Replayed{Want: Checksum(2, 2, false), HasTables: hasTables}
+		r.OrderNum = 1
+		r.Checksum = Checksum(1, 1, false)
+
+		v, _ := new(Replay).Judge(r)
+		if namesRestore := strings.Contains(v.Mismatch.Detail, "Restore"); namesRestore == hasTables {
+			t.Errorf("with HasTables = %t, the mismatch is %q", hasTables, v.Mismatch.Detail)
 		}
 	}
 }
