@@ -91,6 +91,12 @@ func printComparison(w io.Writer, resp *pb.CompareResponse) (err error) {
 			fmt.Fprintf(w, "%s differs from the primary at entry %d: %s\n", b.GetName(), resp.GetOrderNum(),
 				strings.Join(b.GetDifferences(), ", "))
 			err = errors.New("the replicas have diverged")
+
+			// With tables, the difference also names rows.
+			if b.GetDifferences()[0] == "snapshot" {
+				err = errors.New("the replicas have diverged, or Snapshot encodes equal states as different bytes; " +
+					"to tell which, compare the responses of read-only methods with --call")
+			}
 		default:
 			fmt.Fprintf(w, "%s equals the primary at entry %d\n", b.GetName(), resp.GetOrderNum())
 		}

@@ -14,10 +14,11 @@ import (
 func newCreate(flags *globalFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "create GROUP...",
-		Short: "Create new, empty groups",
+		Short: "Create new groups",
 		Long: `create records that a group is new. The first of its replicas to read that creates the group, with its
-own options and an empty state. The replicas may be started before or after this command. A shard's
-group is named SERVICE.SHARD. The command does not change a group that exists.
+own options and state. Tables start empty. If the service keeps its own state, load the same data into
+every replica. The replicas may be started before or after this command. A shard's group is named
+SERVICE.SHARD. The command does not change a group that exists.
 
 Run it once, and never from a start script. A group whose record etcd has lost looks like a new one,
 and needs reattach or snapshot restore instead. This command needs write access to etcd.`,
