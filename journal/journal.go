@@ -146,7 +146,13 @@ type OwnerError struct {
 }
 
 func (e *OwnerError) Error() string {
-	return fmt.Sprintf("journal: wrong owner: it belongs to %v, not to %v", e.Has, e.Wants)
+	text := fmt.Sprintf("journal: wrong owner: it belongs to %v, not to %v", e.Has, e.Wants)
+
+	// A replica's name defaults to that of its host.
+	if e.Has.Service == e.Wants.Service && e.Has.Replica != e.Wants.Replica {
+		text += "; if the host's name has changed, start with -name " + e.Has.Replica
+	}
+	return text
 }
 
 // Contents is the state stored in a journal.

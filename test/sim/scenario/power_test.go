@@ -407,6 +407,9 @@ func TestJournalOfAnotherReplicaIsRejected(t *testing.T) {
 		if owner := new(disks.OwnerError); !errors.As(err, &owner) || owner.Has.Replica != "replica1" {
 			t.Errorf("Serve returned %v, want an OwnerError that names replica1", err)
 		}
+		if !strings.Contains(fmt.Sprint(err), "start with -name replica1") {
+			t.Errorf("Serve returned %v, want the remedy for a host whose name has changed", err)
+		}
 		journals["replica1"].Crash()
 		journals["replica1"] = fakedisk.New(disks.Async, 0)
 		c.Start(1)
