@@ -28,12 +28,12 @@ var offPath = []struct {
 	{
 		regexp.MustCompile(`(?i)\b(with|without|no)\s+tables\b|Snapshotter|replica\.(State|RegisterTimers)\b`),
 		"assume tables, and describe the difference in snapshots.md",
-		[]string{"snapshots.md", "existing-services.md", "migrate-a-service.md"},
+		[]string{"snapshots.md", "existing-services.md", "move-from-raft.md"},
 	},
 	{
 		regexp.MustCompile("replica\\.New\\b|[Ww]ithout\\s+`server\\.Main`"),
 		"assume server.Main, and describe the difference in operations/checklist.md",
-		[]string{"migrate-a-service.md"},
+		[]string{"server.md"},
 	},
 	{
 		regexp.MustCompile(`\b(Stable|Reflected|Direct)\b|Level\b|(?i:[\s\[]level\b|fan-?out|\brelay|\bepoch)`),

@@ -122,10 +122,12 @@ func isolatingPrimaryFrom(hosts ...string) func(*testing.T, *pauseGroup) {
 	}
 }
 
-func hangDiskOfBackup(t *testing.T, g *pauseGroup) {
-	disk := g.disks[hostOf(1)]
-	disk.Hang(true)
-	t.Cleanup(func() { disk.Hang(false) })
+func hangingDisk(i int) func(*testing.T, *pauseGroup) {
+	return func(t *testing.T, g *pauseGroup) {
+		disk := g.disks[hostOf(i)]
+		disk.Hang(true)
+		t.Cleanup(func() { disk.Hang(false) })
+	}
 }
 
 func breakDiskOfPrimary(t *testing.T, g *pauseGroup) {
@@ -208,13 +210,18 @@ var failures = map[string]failure{
 	"The primary is killed, below `Stable`.": {
 		options: []understudytest.Option{understudytest.Level(understudy.Reflected)}, inject: killing(0)},
 
-	"A backup's disk hangs.":                                 {inject: hangDiskOfBackup},
-	"A backup's disk hangs, and the call has a side effect.": {inject: hangDiskOfBackup, call: writing("effect")},
-	"A backup's disk hangs, and a stock client reads.":       {inject: hangDiskOfBackup, call: readAfterWrite},
-	"A backup's disk hangs, and the client is new.":          {inject: hangDiskOfBackup, call: writeFromNewClient},
+	"A backup's disk hangs.":                                 {inject: hangingDisk(1)},
+	"A backup's disk hangs, and the call has a side effect.": {inject: hangingDisk(1), call: writing("effect")},
+	"A backup's disk hangs, and a stock client reads.":       {inject: hangingDisk(1), call: readAfterWrite},
+	"A backup's disk hangs, and the client is new.":          {inject: hangingDisk(1), call: writeFromNewClient},
 	"A write to the primary's disk fails.":                   {inject: breakDiskOfPrimary},
 	"A handler blocks, but only at the primary.":             {call: writing("hang")},
 	"The primary loses its clients, but no backup.":          {inject: isolatingPrimaryFrom("client", "silent")},
+
+	"The primary's disk hangs.":                                 {inject: hangingDisk(0)},
+	"The primary's disk hangs, and the call has a side effect.": {inject: hangingDisk(0), call: writing("effect")},
+	"The primary's disk hangs, and a stock client reads.":       {inject: hangingDisk(0), call: readAfterWrite},
+	"The primary's disk hangs, and the client is new.":          {inject: hangingDisk(0), call: writeFromNewClient},
 
 	"The primary loses both backups, but no client.": {inject: isolatingPrimaryFrom(hostOf(1), hostOf(2))},
 	"A stock client's entry replica loses the primary, and the call fails.": {

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"database/sql"
 	"encoding/json"
@@ -14,10 +15,12 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net"
+	"os"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -177,3 +180,9 @@ var guests struct {
 	NewMemoryStore func() guestStore
 	NewServer      func(guestStore) any
 }
+
+// A service that keeps its FSM.
+var (
+	openFSM    func() raft.FSM
+	newGreeter func(adapter any) greeter
+)
