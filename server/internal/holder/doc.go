@@ -1,0 +1,23 @@
+// Package holder makes Linux close the sockets of a crashed replica before it frees the memory.
+//
+// Backups notice a crash when the primary's connections close. But a process that ends first frees
+// its memory, which takes over 100 ms per GiB, and closes its files only afterwards. The failover
+// of a large state would wait for that.
+//
+// Linux frees an address space only when the last process that uses it ends. [Start] therefore
+// clones a second process, the holder, which shares the replica's address space (CLONE_VM). It
+// copies no memory. It closes all its files except the read end of a pipe, and sleeps on that:
+//
+//	replica:  dies, leaves the memory, closes its sockets and the pipe's write end
+//	holder:   sleeps ............................................. wakes, exits, frees the memory
+//
+// QEMU's option async-teardown works the same way. The holder sends nothing and decides nothing, so
+// it cannot cause a failover. If it is killed together with the replica, as by the OOM killer, the
+// sockets close as late as without it.
+//
+// The holder must run no Go code. The runtime does not know of it, and it starts with the stack
+// pointer of the thread that has cloned it, which keeps using that stack. So a loop of assembly
+// makes a list of system calls that Start has prepared, and uses only registers.
+//
+// The holder needs Linux 5.9, on amd64 or arm64, and no privilege.
+package holder
