@@ -51,7 +51,7 @@ type timedCall struct{ began, ended time.Time }
 func runClient(cfg config, out io.Writer) error {
 	c := new(client)
 	for range cfg.sessions {
-		conn, err := serverclient.Config{Etcd: cfg.etcd, TLS: cfg.tls}.Dial(cfg.group)
+		conn, err := dial(cfg)
 		if err != nil {
 			return err
 		}
@@ -66,6 +66,13 @@ func runClient(cfg config, out io.Writer) error {
 		}
 	}
 	return process.NewLink[Command, Report](out).Serve(context.Background(), os.Stdin, c.handle)
+}
+
+func dial(cfg config) (*grpc.ClientConn, error) {
+	if cfg.stock != "" {
+		return dialStock(cfg)
+	}
+	return serverclient.Config{Etcd: cfg.etcd, TLS: cfg.tls}.Dial(cfg.group)
 }
 
 func (c *client) handle(ctx context.Context, cmd Command) (Report, error) {

@@ -17,6 +17,7 @@ const Name = "pause-node"
 const (
 	DoStatus    = "status"    // replica: report IsPrimary, Ready and InSync
 	DoHandover  = "handover"  // replica
+	DoPanic     = "panic"     // replica: crash, without a reply
 	DoHugePages = "hugepages" // replica: move the heap to huge pages
 	DoMemory    = "memory"    // replica: report ResidentMiB and HugeMiB
 	DoFill      = "fill"      // client: create MiB of rows
@@ -47,6 +48,7 @@ type config struct {
 	journal, listen, peers string        // of a replica
 	failureTimeout         time.Duration // of a replica; 0 means the default
 	sessions               int           // of a client
+	stock                  string        // the addresses of a stock client; empty for a library client
 }
 
 // Main runs a process until stdin is closed.
@@ -60,6 +62,7 @@ func Main(args []string, out, errOut io.Writer) error {
 		f.StringVar(&cfg.listen, "listen", "", "the `address` of the replica's client port")
 		f.StringVar(&cfg.peers, "peers", "", "the `address` of the replica's peer port")
 		f.DurationVar(&cfg.failureTimeout, "failure-timeout", 0, "the group's failure timeout; 0 is the default")
+		f.StringVar(&cfg.stock, "stock", "", "makes the client a stock client, which tries these `addresses` in order")
 		f.IntVar(&cfg.sessions, "sessions", 1, cli.SessionsUsage)
 	}, func() error { return cli.ErrorIf(cfg.sessions < 1, "-sessions must be positive") }); err != nil {
 		return err

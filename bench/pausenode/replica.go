@@ -44,6 +44,8 @@ func handleAtReplica(ctx context.Context, r *replica.Replica, c Command) (Report
 		return Report{IsPrimary: isPrimary, Ready: s.NotReadyReason == "", InSync: len(s.InSync)}, nil
 	case DoHandover:
 		return Report{}, r.Handover(ctx, "")
+	case DoPanic:
+		panic("the benchmark has requested a crash")
 	case DoHugePages:
 		return Report{}, useHugePages()
 	case DoMemory:

@@ -1,12 +1,14 @@
 package workload
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
 	"fmt"
 	"io"
 	"maps"
+	"os"
 	"slices"
 	"time"
 
@@ -22,6 +24,11 @@ const pauseTrialTimeout = 3 * time.Minute
 type pauseBench struct {
 	runs, slowRuns int
 	mib, sessions  int
+
+	kills    int       // per revision, in each comparison with base
+	base     string    // a commit
+	dir      string    // holds the programs
+	programs [2]string // see buildRevisions
 
 	etcd          string
 	out, progress io.Writer
@@ -44,6 +51,10 @@ func (b *pauseBench) parts() []benchPart {
 		}}
 	}
 
+	rows := func(name string, hugePages bool, disturb disturbance) pauseSeries {
+		return pauseSeries{withRows(name, b.mib, hugePages, writeTrial(name, fewSessions, disturb)), b.slowRuns, 0}
+	}
+
 	return []benchPart{
 		{"fake", func(ctx context.Context) error { return runProgram(ctx, b.out, b.progress, "go", "run", "./pause") }},
 		part("kill",
@@ -55,8 +66,11 @@ func (b *pauseBench) parts() []benchPart {
 		{"raft", b.measureRaft},
 		part("handover", pauseSeries{writeTrial("handover", fewSessions, handOver), b.runs, 0}),
 		part("rows",
-			pauseSeries{rowsTrial("rows", b.mib, false), b.slowRuns, 0},
-			pauseSeries{rowsTrial("huge_rows", b.mib, true), b.slowRuns, 0}),
+			rows("rows", false, killPrimary), rows("rows_both", false, killBoth), rows("huge_rows", true, killBoth)),
+		b.crashPart("crash-kill", "rows", writeTrial("rows", fewSessions, killPrimary)),
+		b.crashPart("crash-stock", "rows_stock", stockTrial("rows_stock")),
+		b.crashPart("crash-panic", "rows_panic", writeTrial("rows_panic", fewSessions, panicPrimary)),
+		b.crashPart("crash-both", "rows_both", writeTrial("rows_both", fewSessions, killBoth)),
 		part("sessions", pauseSeries{writeTrial("sessions", b.sessions, killPrimary), b.slowRuns, 0}),
 		part("frozen", pauseSeries{frozenClientTrial, b.slowRuns, 0}),
 		part("reads", pauseSeries{readsTrial, 1, 0}),
@@ -73,18 +87,26 @@ func Pause(args []string, out, errOut io.Writer) error {
 		onlyVar(f, &only, b.parts())
 		f.IntVar(&b.runs, "runs", 16, "number of trials per figure in the parts kill, hang, raft and handover")
 		f.IntVar(&b.slowRuns, "slow-runs", stats.MinSamples, "the same in the parts rows, sessions and frozen")
-		f.IntVar(&b.mib, "mib", 1024, "size of the rows in the part rows, in MiB")
+		f.IntVar(&b.mib, "mib", 1024, "size of the rows in the parts rows and crash-*, in MiB")
+		f.IntVar(&b.kills, "kills", 7, "number of trials per revision in the parts crash-*")
+		f.StringVar(&b.base, "base", cmp.Or(os.Getenv("BASE"), beforeHolder), baseUsage)
 		f.IntVar(&b.sessions, "sessions", manySessions, "number of sessions in the part sessions")
 	}, func() (err error) {
 		parts, err = selectParts(only, b.parts())
 		return errors.Join(err,
-			cli.ErrorIf(min(b.runs, b.slowRuns, b.mib, b.sessions) < 1, "every number must be positive"))
+			cli.ErrorIf(min(b.runs, b.slowRuns, b.kills, b.mib, b.sessions) < 1, "every number must be positive"))
 	})
 	if err != nil {
 		return err
 	}
 
-	ctx, cancel := cli.Interruptible(time.Hour)
+	b.dir, err = os.MkdirTemp("", "bench-pause-programs-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(b.dir)
+
+	ctx, cancel := cli.Interruptible(2 * time.Hour)
 	defer cancel()
 	return observe(ctx, out, func(etcd string) error {
 		b.etcd = etcd
@@ -96,7 +118,7 @@ func Pause(args []string, out, errOut io.Writer) error {
 func (b *pauseBench) measure(ctx context.Context, s pauseSeries) error {
 	samples := map[string][]float64{}
 	for run := range s.runs {
-		values, err := b.runTrial(ctx, s)
+		values, err := b.runTrial(ctx, "", s.trial, s.failureTimeout)
 		if err != nil {
 			return err
 		}
@@ -112,16 +134,19 @@ func (b *pauseBench) measure(ctx context.Context, s pauseSeries) error {
 	return nil
 }
 
-func (b *pauseBench) runTrial(ctx context.Context, s pauseSeries) (map[string]float64, error) {
+// runTrial runs a trial with a new group. An empty program means this one.
+func (b *pauseBench) runTrial(
+	ctx context.Context, program string, trial pauseTrial, failureTimeout time.Duration,
+) (map[string]float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, pauseTrialTimeout)
 	defer cancel()
 
-	g, err := startPauseFleet(ctx, b.etcd, s.failureTimeout)
+	g, err := startPauseFleet(ctx, program, b.etcd, failureTimeout)
 	defer g.stop()
 	if err != nil {
 		return nil, err
 	}
-	return s.trial(ctx, g)
+	return trial(ctx, g)
 }
 
 // measureRaft prints the figures of the parts kill and hang for hashicorp/raft.

@@ -22,16 +22,20 @@ type pauseNode = process.Child[pausenode.Command, pausenode.Report]
 
 // A pauseFleet is the processes of one trial of the pause benchmark.
 type pauseFleet struct {
+	program string // of all processes; empty for this one
 	target  system.Target
-	all     []*pauseNode // the replicas, and then the clients
+	addrs   map[*pauseNode]string // the replicas' client ports
+	all     []*pauseNode          // the replicas, and then the clients
 	primary *pauseNode
 	backups []*pauseNode
 }
 
 // startPauseFleet forms a new group. A failureTimeout of 0 means the default. The caller must call
 // stop even if it returns an error.
-func startPauseFleet(ctx context.Context, etcd string, failureTimeout time.Duration) (g *pauseFleet, err error) {
-	g = &pauseFleet{target: system.Target{Etcd: etcd}}
+func startPauseFleet(
+	ctx context.Context, program, etcd string, failureTimeout time.Duration,
+) (g *pauseFleet, err error) {
+	g = &pauseFleet{program: program, target: system.Target{Etcd: etcd}, addrs: map[*pauseNode]string{}}
 	if g.target.Dir, err = os.MkdirTemp("", "bench-pause-"); err != nil {
 		return g, err
 	}
@@ -49,11 +53,12 @@ func startPauseFleet(ctx context.Context, etcd string, failureTimeout time.Durat
 
 		name := fmt.Sprint("r", i)
 		journal := filepath.Join(g.target.Dir, name)
-		_, err := g.startNode(name, system.ReplicaTLSDir, "-journal", journal, "-listen", listen, "-peers", peers,
+		p, err := g.startNode(name, system.ReplicaTLSDir, "-journal", journal, "-listen", listen, "-peers", peers,
 			"-failure-timeout", failureTimeout.String())
 		if err != nil {
 			return g, err
 		}
+		g.addrs[p] = listen
 	}
 	return g, g.awaitFormed(ctx)
 }
@@ -61,7 +66,7 @@ func startPauseFleet(ctx context.Context, etcd string, failureTimeout time.Durat
 func (g *pauseFleet) startNode(name, tlsDir string, args ...string) (*pauseNode, error) {
 	common := []string{pausenode.Name, "-etcd", g.target.Etcd, "-group", g.target.Group, "-name", name,
 		"-tls", filepath.Join(g.target.Dir, tlsDir)}
-	spec := process.Spec{Name: name, Args: slices.Concat(common, args)}
+	spec := process.Spec{Name: name, Program: g.program, Args: slices.Concat(common, args)}
 	p, err := process.StartChild[pausenode.Command](spec, func(pausenode.Report) {})
 	if err == nil {
 		g.all = append(g.all, p)
@@ -91,13 +96,14 @@ func (g *pauseFleet) awaitFormed(ctx context.Context) error {
 }
 
 // startClient starts a client process, which has yet to make a call.
-func (g *pauseFleet) startClient(sessions int) (*pauseNode, error) {
-	return g.startNode(fmt.Sprintf("client%d-", len(g.all)), system.ClientTLSDir, "-sessions", fmt.Sprint(sessions))
+func (g *pauseFleet) startClient(sessions int, args ...string) (*pauseNode, error) {
+	args = append(args, "-sessions", fmt.Sprint(sessions))
+	return g.startNode(fmt.Sprintf("client%d-", len(g.all)), system.ClientTLSDir, args...)
 }
 
 // startLoad starts a client, and returns it once its load is steady. do is DoWrite or DoRead.
-func (g *pauseFleet) startLoad(ctx context.Context, do string, sessions int) (*pauseNode, error) {
-	client, err := g.startClient(sessions)
+func (g *pauseFleet) startLoad(ctx context.Context, do string, sessions int, args ...string) (*pauseNode, error) {
+	client, err := g.startClient(sessions, args...)
 	if err != nil {
 		return nil, err
 	}
@@ -114,11 +120,20 @@ func (g *pauseFleet) startLoad(ctx context.Context, do string, sessions int) (*p
 
 // stop kills all processes, and removes their files.
 func (g *pauseFleet) stop() {
+	var holders []int
 	for _, p := range g.all {
+		if holder := process.FindHolder(p.PID()); holder != 0 {
+			holders = append(holders, holder)
+		}
 		p.Kill()
 	}
 	for _, p := range g.all {
 		<-p.Done
+	}
+
+	// A holder that still frees its replica's memory would compete with the next trial.
+	for _, holder := range holders {
+		_ = process.AwaitExit(context.Background(), holder) // the next trial does not depend on it
 	}
 	_ = os.RemoveAll(g.target.Dir) // it is temporary
 }

@@ -79,8 +79,8 @@ func frozenClientTrial(ctx context.Context, g *pauseFleet) (map[string]float64, 
 	})(ctx, g)
 }
 
-// rowsTrial kills a primary that has mib of rows.
-func rowsTrial(name string, mib int, hugePages bool) pauseTrial {
+// withRows creates mib of rows, and then runs trial. It adds the primary's memory to the figures.
+func withRows(name string, mib int, hugePages bool, trial pauseTrial) pauseTrial {
 	return func(ctx context.Context, g *pauseFleet) (map[string]float64, error) {
 		filler, err := g.startClient(1)
 		if err != nil {
@@ -105,7 +105,7 @@ func rowsTrial(name string, mib int, hugePages bool) pauseTrial {
 			return nil, err
 		}
 
-		values, err := writeTrial(name, fewSessions, killPrimary)(ctx, g)
+		values, err := trial(ctx, g)
 		if err != nil {
 			return nil, err
 		}
