@@ -3,11 +3,14 @@
 #define SYS_clone 56
 #define SYS_exit 60
 
+// NEXT points to the next call of the child.
+#define NEXT R12
+
 // func clone(flags uintptr, first *call) int
 TEXT ·clone(SB), NOSPLIT, $0-24
 	MOVQ flags+0(FP), DI
-	MOVQ first+8(FP), R12 // the child inherits the registers
-	MOVQ $0, SI           // it gets no stack of its own
+	MOVQ first+8(FP), NEXT // the child inherits the registers
+	MOVQ $0, SI            // it gets no stack of its own
 	MOVQ $SYS_clone, AX
 	SYSCALL
 	CMPQ AX, $0
@@ -15,14 +18,14 @@ TEXT ·clone(SB), NOSPLIT, $0-24
 	MOVQ AX, ret+16(FP)
 	RET
 
-	// Make the call at R12, and continue with the next one unless it has failed.
+	// Make the call at NEXT, and continue with the next one unless it has failed.
 child:
-	MOVQ 0(R12), AX
-	MOVQ 8(R12), DI
-	MOVQ 16(R12), SI
-	MOVQ 24(R12), DX
+	MOVQ 0(NEXT), AX
+	MOVQ 8(NEXT), DI
+	MOVQ 16(NEXT), SI
+	MOVQ 24(NEXT), DX
 	SYSCALL
-	ADDQ $32, R12
+	ADDQ $32, NEXT
 	CMPQ AX, $0
 	JGE  child
 

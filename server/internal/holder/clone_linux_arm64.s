@@ -3,25 +3,28 @@
 #define SYS_clone 220
 #define SYS_exit 93
 
+// NEXT points to the next call of the child.
+#define NEXT R9
+
 // func clone(flags uintptr, first *call) int
 TEXT ·clone(SB), NOSPLIT, $0-24
 	MOVD flags+0(FP), R0
-	MOVD first+8(FP), R9 // the child inherits the registers
-	MOVD $0, R1          // it gets no stack of its own
+	MOVD first+8(FP), NEXT // the child inherits the registers
+	MOVD $0, R1            // it gets no stack of its own
 	MOVD $SYS_clone, R8
 	SVC
 	CBZ  R0, child
 	MOVD R0, ret+16(FP)
 	RET
 
-	// Make the call at R9, and continue with the next one unless it has failed.
+	// Make the call at NEXT, and continue with the next one unless it has failed.
 child:
-	MOVD 0(R9), R8
-	MOVD 8(R9), R0
-	MOVD 16(R9), R1
-	MOVD 24(R9), R2
+	MOVD 0(NEXT), R8
+	MOVD 8(NEXT), R0
+	MOVD 16(NEXT), R1
+	MOVD 24(NEXT), R2
 	SVC
-	ADD  $32, R9
+	ADD  $32, NEXT
 	CMP  $0, R0
 	BGE  child
 
