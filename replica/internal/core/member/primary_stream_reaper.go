@@ -77,8 +77,11 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		if cs.ticks.isFresh(elapsed) {
 			continue
 		}
+
+		// A tick may be waiting behind an upload. A client that this primary has not yet informed
+		// of its epoch still sends its ticks to the former one.
 		run := m.Executor.RunningStreams(cs.session)
-		expectsTick := len(run) > 0 && !cs.isReceiving() // a tick may be waiting behind an upload
+		expectsTick := len(run) > 0 && !cs.isReceiving() && cs.isInformed()
 		if cs.ticks.checkTimeout(now, m.Timeouts().OrphanStream(), expectsTick) {
 			add(cs.session, run)
 		}
