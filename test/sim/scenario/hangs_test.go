@@ -233,3 +233,51 @@ func TestBusyPrimaryWithHungHandler(t *testing.T) {
 		})
 	}
 }
+
+// Without etcd, no backup can be elected, so a primary that stepped down would block all keys.
+func TestStalledPrimaryServesOtherKeysUntilEtcdReturns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newRowGroup(t, 3, understudytest.Level(understudy.Stable))
+		defer g.release()
+		g.conn = g.Dial("client")
+		mustSucceed(t, g.Replica(0).Handover(t.Context(), "replica1"))
+		g.want(rowsRun, "b", "add:1", "1") // the client needs etcd to find the group
+
+		g.Store().SetDown(true)
+		wait := g.start(rowsRun, "a", "on1:block add:1", "1")
+		time.AfterFunc(12*time.Second, func() { g.Store().SetDown(false) })
+		for i := range 10 {
+			time.Sleep(time.Second)
+			began := time.Now()
+			g.want(rowsRun, fmt.Sprint("key", i), "add:1", "1")
+			if took := time.Since(began); took > time.Second {
+				t.Fatalf("a write to another key took %v", took)
+			}
+		}
+
+		wait()
+		if g.Primary() == 1 {
+			t.Error("the stalled replica is still the primary")
+		}
+	})
+}
+
+// The primary cannot tell this from an outage of etcd, so the backups must decide.
+func TestStalledPrimaryThatAloneHasLostEtcdIsReplaced(t *testing.T) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+		g := newRowGroup(t, 3, understudytest.Level(level))
+		defer g.release()
+		g.conn = g.Dial("client")
+		mustSucceed(t, g.Replica(0).Handover(t.Context(), "replica1"))
+
+		g.Link(1).Partition()
+		began := time.Now()
+		g.want(rowsRun, "a", "on1:block add:1", "1")
+		if took := time.Since(began); took > 10*time.Second {
+			t.Errorf("the call took %v, want at most 10s", took)
+		}
+		if name := g.View().Primary.Name; name == "replica1" {
+			t.Error("the stalled replica is still the primary")
+		}
+	})
+}

@@ -171,12 +171,16 @@ func (pr *Primary) RecordRefusal(err error) {
 	pr.blocked.refusal = err
 }
 
-// shouldYield reports whether the backups should elect another primary if this one cannot hand over
-// for lack of the store. Below Stable, that could lose the writes of clients that do reach it.
+// shouldYield reports whether the backups should elect another primary if this one lacks the store,
+// and therefore neither hands over nor steps down.
 func (pr *Primary) shouldYield() bool {
-	return pr.blocked.outnumbered && pr.m.level() == understudy.Stable &&
-		pr.Backups.tracker.BlockedClients(pr.m.runTime()) > 0
+	blocksClients := pr.blocked.outnumbered && pr.Backups.tracker.BlockedClients(pr.m.runTime()) > 0
+	return pr.mayYield() && (blocksClients || pr.isStalled)
 }
+
+// mayYield reports whether the backups may replace this primary while it serves. Below Stable, that
+// could lose the writes that it has acknowledged meanwhile.
+func (pr *Primary) mayYield() bool { return pr.m.level() == understudy.Stable }
 
 // describeBlocked returns Status.Unreachable.
 func (pr *Primary) describeBlocked() string {
