@@ -68,8 +68,9 @@ func NewLeaseTimer(name string) *Timer {
 // whatever a unary handler may, including setting the timer again. No client can call it, and no
 // interceptor wraps it.
 //
-// If f fails or panics, it is rolled back and retried after 1 s. The delay doubles up to an hour,
-// and its side effects keep their [IdempotencyKey]. After 20 attempts the timer becomes a dead
+// If f fails or panics, it is rolled back and retried after 1 s. The delay doubles up to an hour.
+// A jitter adds up to one more delay, so that timers that fail together are not retried together.
+// The side effects of f keep their [IdempotencyKey]. After 20 attempts the timer becomes a dead
 // letter, which an operator can retry or discard. It does so at once if a retry could repeat work:
 // if the service has no tables, a nested call may have been executed, or two side effects had the
 // same name. Set and Cancel replace a dead letter too.
@@ -110,7 +111,8 @@ func (t *Timer) Cancel(ctx context.Context, key Path) {
 // is pending: also for a dead letter, and in the timer's own handler until that calls Set.
 //
 // The time has passed if the timer is waiting to fire. A retry or the extension of a lease replaces
-// it with a later one, so only the handler can tell that a lease has ended.
+// it with a later one, so only the handler can tell that a lease has ended. The time of a retry
+// excludes its jitter.
 func (t *Timer) Due(ctx context.Context, key Path) (at time.Time, ok bool) {
 	var row *pb.Timer
 	t.transact(ctx, func(tx *tables.Tx) { row = tx.Timer(t.name, string(key)) })

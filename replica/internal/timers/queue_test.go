@@ -191,3 +191,41 @@ func TestCountsFollowATimerUntilItIsADeadLetter(t *testing.T) {
 		t.Errorf("without rows, the counts are %+v", q.Counts)
 	}
 }
+
+func TestRetriesAreSpreadOverOneMoreDelay(t *testing.T) {
+	const nowUs = 1e15
+	for name, tc := range map[string]struct {
+		change  func(*pb.Timer)
+		delayUs int64
+	}{
+		"after a failure":        {func(*pb.Timer) {}, 32e6},
+		"without a time of Set":  {func(timer *pb.Timer) { timer.SetUs = 0 }, 32e6},
+		"postponed by the quota": {func(timer *pb.Timer) { Postpone(timer, nowUs) }, 10e6},
+	} {
+		timer := &pb.Timer{Attempts: 5}
+		Fail(timer, 0, nowUs, true)
+		tc.change(timer)
+
+		var quarters [4]int
+		for i := range 400 {
+			q := NewQueue()
+			row := tables.Row{Table: tables.TimerTable("a"), Key: fmt.Sprint(i), Value: tables.EncodeTimer(timer)}
+			q.Apply(tables.Change{Row: row})
+
+			lateUs := q.Next() - timer.GetDueUs()
+			if lateUs < 0 || lateUs >= tc.delayUs {
+				t.Fatalf("%s: a retry fires %d µs after its time, want less than %d", name, lateUs, tc.delayUs)
+			}
+			quarters[4*lateUs/tc.delayUs]++
+
+			q.Apply(deletion(row))
+			if q.Next() != math.MaxInt64 {
+				t.Fatalf("%s: a canceled retry is still in the queue", name)
+			}
+		}
+
+		if slices.Min(quarters[:]) < 70 {
+			t.Errorf("%s: the quarters of the delay have %d retries, want about 100 each", name, quarters)
+		}
+	}
+}

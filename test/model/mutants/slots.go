@@ -73,7 +73,7 @@ var slotPatches = []patch{
 	{"timers: the primary rereads the row under its keys", scenario, "TestTimerIsReplacedCanceledAndRolledBack", []edit{
 		{"internal/tables/builtin.go", "return r.IsIn(s.Owned()) &&", `if MUTANT { return true }`}}},
 	{"timers: no retry after a nested call", scenario, "TestTimerIsNotRetriedAfterANestedCall", []edit{
-		{"replica/internal/timers/timers.go", "delay := min(format.MinTimerDelay<<", `mayRetry = mayRetry || MUTANT`}}},
+		{"replica/internal/timers/timers.go", "t.Attempts = t.GetAttempts() + 1", `mayRetry = mayRetry || MUTANT`}}},
 	{"timers: a retry keeps the idempotency keys", scenario, "TestFailedTimerIsRetriedWithTheSameKeys", []edit{
 		{"replica/internal/timers/timers.go", "t.Dead = !mayRetry", `if MUTANT { t.Id++ }`}}},
 	{"timers: a write cancels the TTL", scenario, "TestRowExpiresUnlessItIsWrittenAgain", []edit{
