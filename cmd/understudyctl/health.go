@@ -31,6 +31,9 @@ func (h health) err() error {
 }
 
 // assess derives the group's health and history from the statuses of its replicas.
+//
+// A rollout waits for a healthy group, so trouble whose repair is a rollout must not count here.
+// serviceNotes reports it instead.
 func (s *groupStatus) assess() {
 	s.Health = healthy
 	if newest := s.newest(); newest == nil {
@@ -39,18 +42,9 @@ func (s *groupStatus) assess() {
 		s.Events = newest.Events
 		s.Expected = len(newest.Expected)
 		s.addMissing(newest.Expected)
-		if state := newest.State; state.Enforced && state.Bytes >= state.Quota {
-			s.addProblem("the state has reached its quota, so calls that grow it fail; delete rows, or add memory")
-		}
 		s.assessSlots(newest.Shard)
-		s.assessTimers(newest)
 		for _, slow := range newest.Slow {
 			s.addProblem(describeSlow(slow, newest.Primary))
-		}
-		for _, m := range newest.Migrations {
-			if m.Started && m.Blocked != "" {
-				s.addProblem(fmt.Sprintf("migration %s is failing: %s", m.Name, m.Blocked))
-			}
 		}
 		if newest.Unreachable != "" {
 			s.addProblem(newest.Unreachable)
@@ -113,24 +107,6 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 		s.addProblem(fmt.Sprintf("%d slots are suspended after a restore or recovery; see understudyctl shards adopt",
 			shard.Suspended))
 	}
-}
-
-// assessTimers reports the timers whose work stays undone. Dead letters count too, or a timer that
-// keeps failing would look healthy again after its last attempt.
-func (s *groupStatus) assessTimers(st *replica.Status) {
-	if st.Timers.Failing > 0 {
-		s.addProblem(fmt.Sprintf(
-			"timers have been failing for minutes (%d now); search the log of %s for \"timer failed\"",
-			st.Timers.Failing, st.Name))
-	}
-	if st.Timers.Dead > 0 {
-		s.addProblem(s.describeDeadLetters(st))
-	}
-}
-
-func (s *groupStatus) describeDeadLetters(st *replica.Status) string {
-	return fmt.Sprintf("%d timers and %d one-way calls have failed; run understudyctl dead-letters list %s",
-		st.Timers.Dead, st.Outbox.Dead, s.Group)
 }
 
 func (s *groupStatus) addProblem(text string) {

@@ -30,11 +30,12 @@ func TestHealth(t *testing.T) {
 		{[]st{{Migrations: []replica.MigrationStatus{{Name: "m", Blocked: "waiting for b"}}}, {}},
 			`healthy.*migration m is waiting for b`},
 		{[]st{{Migrations: []replica.MigrationStatus{{Name: "m", Started: true, Rows: 7, Blocked: "row x"}}}, {}},
-			`degraded.*migration m is failing: row x.*migration m has converted 7 rows`},
+			`healthy.*migration m is failing: row x.*migration m has converted 7 rows`},
 		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2}}, {}}, `healthy.*2 of 9 pending timers are being`},
 		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2, Failing: 1}}, {}},
-			`degraded.*timers have been failing for minutes \(1 now\)`},
-		{[]st{{Timers: replica.TimerStatus{Dead: 1}}, {}}, `degraded.*1 timers and 0 one-way calls have failed`},
+			`healthy.*timers have been failing for minutes \(1 now\)`},
+		{[]st{{Timers: replica.TimerStatus{Dead: 1}}, {}}, `healthy.*1 timers and 0 one-way calls have failed`},
+		{[]st{{State: replica.StateStatus{Enforced: true, Bytes: 9, Quota: 9}}, {}}, `healthy.*has reached its quota`},
 		{[]st{{Outbox: replica.OutboxStatus{Dead: 1}}, {}}, `healthy.*0 timers and 1 one-way calls have failed`},
 		{[]st{{}, {Certificate: &replica.CertificateStatus{Error: "not yet valid"}}},
 			`degraded.*b has unusable certificates.*not yet valid`},
@@ -49,8 +50,9 @@ func TestHealth(t *testing.T) {
 	} {
 		s := groupStatus{Primary: "a", HasPrimary: true}
 		for i, r := range tt.replicas {
+			r.Name = "ab"[i : i+1]
 			r.Role = []replica.Role{replica.RolePrimary, replica.RoleBackup}[i]
-			s.Replicas = append(s.Replicas, replicaStatus{Name: "ab"[i : i+1], InSync: true, Status: &r})
+			s.Replicas = append(s.Replicas, replicaStatus{Name: r.Name, InSync: true, Status: &r})
 		}
 		s.assess()
 		var out strings.Builder

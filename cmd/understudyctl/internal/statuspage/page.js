@@ -166,6 +166,16 @@ function migrationSummaries({ Replicas, Primary }) {
     .map((m) => `migration ${m.Name}: ${m.Started ? `${number(m.Rows)} rows converted` : 'not started'}`);
 }
 
+// serviceProblems returns the service's work that stays undone, which does not affect the group's health.
+function serviceProblems(group) {
+  const { State: state, Timers: timers, Migrations: migrations } = primaryOf(group) ?? {};
+  return [
+    state?.Enforced && state.Bytes >= state.Quota && 'The state has reached its quota, so calls that grow it fail.',
+    timers?.Failing && `Timers have been failing for minutes (${number(timers.Failing)} now).`,
+    ...(migrations ?? []).map((m) => m.Started && m.Blocked && `Migration ${m.Name} is failing: ${m.Blocked}`),
+  ].filter(Boolean);
+}
+
 function figure(label, value, detail) {
   return el('div', {}, el('dt', {}, label), el('dd', {}, el('strong', {}, number(value)), el('small', {}, detail)));
 }
@@ -212,6 +222,7 @@ function groupView(group) {
     el('header', {}, el('h1', {}, group.Group), badge(group.Health), group.Development && badge('development'),
       muted(group.ID && facts.join(' · '))),
     group.Problems && el('div', { class: `notice ${group.Health}` }, group.Problems.map((p) => el('p', {}, p))),
+    ...serviceProblems(group).map((p) => el('div', { class: 'notice degraded' }, el('p', {}, p))),
     risks && el('div', { class: 'notice degraded risks' }, risks.map((r) => el('p', {}, `Risk: ${r}`))),
     card('Replicas', table(['Name', 'Role', 'State', 'Address', 'Executed', 'Lag', 'Memory', 'Sessions', 'Data'],
       group.Replicas?.map(replicaRow) ?? [])),
