@@ -78,8 +78,8 @@ func (e *exporter) options(cmd *cobra.Command) (archive.ExportOptions, error) {
 	return o, nil
 }
 
-// export writes a verified snapshot of the group from the archive at location to path.
-func (e *exporter) export(cmd *cobra.Command, group, location, path string) (info *snapshotInfo, _ error) {
+// export writes a verified snapshot of the group from the archive at location.
+func (e *exporter) export(cmd *cobra.Command, group, location string, to destination) (info *snapshotInfo, _ error) {
 	options, err := e.options(cmd)
 	if err != nil {
 		return nil, usageError{err}
@@ -95,7 +95,7 @@ func (e *exporter) export(cmd *cobra.Command, group, location, path string) (inf
 			return err
 		}
 
-		return writeAtomically(path, func(f *os.File) error {
+		return to(func(f *os.File) error {
 			exported, err := r.Export(ctx, f, timeline, options)
 			if err != nil {
 				return err

@@ -63,7 +63,7 @@ This command requires an operator certificate: see --tls.`,
 				}
 				name += ".snap"
 				req := &pb.SaveSnapshotRequest{Group: service, AbortStreams: abortStreams}
-				info, err := g.saveSnapshot(ctx, "", req, filepath.Join(dir, name), io.Discard)
+				info, err := g.saveSnapshot(ctx, "", req, toFile(filepath.Join(dir, name)), io.Discard)
 				if err == nil && info.IsShard {
 					return errors.Join(fmt.Errorf("%s is only one shard, and the store has no shard map under that "+
 						"name; pass the service's name, or run shards init", service),

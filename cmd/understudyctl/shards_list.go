@@ -215,7 +215,7 @@ func (r *shardsRun) save(ctx context.Context, dir string, abortStreams bool) err
 	path := func(name string) string { return filepath.Join(partial, name+".snap") }
 	err = r.Save(ctx, before, func(ctx context.Context, name string, captured func()) error {
 		req := &pb.SaveSnapshotRequest{Group: name, AbortStreams: abortStreams}
-		_, err := r.service.group(name).saveSnapshot(ctx, "", req, path(name), onWrite(captured))
+		_, err := r.service.group(name).saveSnapshot(ctx, "", req, toFile(path(name)), onWrite(captured))
 		return err
 	})
 	if err != nil {

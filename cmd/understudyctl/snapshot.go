@@ -78,39 +78,50 @@ type saver struct {
 }
 
 func (s *saver) run(cmd *cobra.Command, name, file string) error {
-	path := file
+	to := toFile(file)
 	summary := cmd.OutOrStdout()
+	var buffer *os.File
 	if file == stdio {
 		if isTerminal(cmd.OutOrStdout()) {
 			return usageError{errors.New("a snapshot is binary; redirect the standard output")}
 		}
-		dir, err := os.MkdirTemp("", "understudy-snapshot-")
+		f, release, err := newBuffer()
 		if err != nil {
 			return err
 		}
-		defer os.RemoveAll(dir)
-		path = filepath.Join(dir, "snapshot")
+		defer release()
+
+		buffer = f
+		to = func(write func(*os.File) error) error { return write(buffer) }
 		summary = cmd.ErrOrStderr()
 	}
 
-	info, err := s.save(cmd, name, path)
+	info, err := s.save(cmd, name, to)
 	if err != nil {
 		return err
 	}
 
 	if file == stdio {
-		if err := copyFile(cmd.OutOrStdout(), path); err != nil {
+		if _, err := io.Copy(cmd.OutOrStdout(), io.NewSectionReader(buffer, 0, info.Bytes)); err != nil {
 			return err
 		}
 	}
 	return (&printer{output: "table"}).write(summary, info, "")
 }
 
-// save writes a verified snapshot of the named group to path.
-func (s *saver) save(cmd *cobra.Command, name, path string) (info *snapshotInfo, err error) {
+// A destination calls write with an empty file, and keeps what it writes unless it fails.
+type destination func(write func(*os.File) error) error
+
+// toFile returns the destination that replaces path atomically.
+func toFile(path string) destination {
+	return func(write func(*os.File) error) error { return writeAtomically(path, write) }
+}
+
+// save writes a verified snapshot of the named group.
+func (s *saver) save(cmd *cobra.Command, name string, to destination) (info *snapshotInfo, err error) {
 	isAddress := strings.Contains(s.from, ":") && !isArchive(s.from)
 	if s.from != "" && !isAddress {
-		return s.exporter.export(cmd, name, s.from, path)
+		return s.exporter.export(cmd, name, s.from, to)
 	}
 
 	// To ignore --before would save the damaged state in a file that the operator takes for good.
@@ -122,7 +133,7 @@ func (s *saver) save(cmd *cobra.Command, name, path string) (info *snapshotInfo,
 		bar := newProgressBar(cmd.ErrOrStderr(), "saving", -1)
 		defer bar.Close()
 		req := &pb.SaveSnapshotRequest{Group: name, AbortStreams: s.abortStreams}
-		info, err = g.saveSnapshot(ctx, s.from, req, path, bar)
+		info, err = g.saveSnapshot(ctx, s.from, req, to, bar)
 		return err
 	})
 	if err == nil && info.IsShard {
@@ -137,16 +148,16 @@ func (s *saver) save(cmd *cobra.Command, name, path string) (info *snapshotInfo,
 	return info, err
 }
 
-// saveSnapshot writes a verified snapshot to path, and a copy to progress.
+// saveSnapshot writes a verified snapshot, and a copy to progress.
 // from is as for snapshotSource.
 func (g *group) saveSnapshot(
-	ctx context.Context, from string, req *pb.SaveSnapshotRequest, path string, progress io.Writer,
+	ctx context.Context, from string, req *pb.SaveSnapshotRequest, to destination, progress io.Writer,
 ) (info *snapshotInfo, err error) {
 	source, err := g.snapshotSource(ctx, from)
 	if err != nil {
 		return nil, err
 	}
-	err = writeAtomically(path, func(f *os.File) (err error) {
+	err = to(func(f *os.File) (err error) {
 		if err = g.download(ctx, source, req, io.MultiWriter(f, progress)); err == nil {
 			info, err = readSnapshotInfo(f)
 		}
@@ -191,41 +202,56 @@ timeline, with their releases. If objects are damaged or missing, it names them 
 // stdio is the file name that stands for the standard input or output.
 const stdio = "-"
 
-func copyFile(w io.Writer, path string) error {
-	f, err := os.Open(path)
+// newBuffer returns a temporary file for a snapshot. It unlinks the file at once, so that a killed
+// command leaves no unencrypted data behind. Windows allows that only in release.
+func newBuffer() (_ *os.File, release func(), _ error) {
+	f, err := os.CreateTemp("", "understudy-snapshot-")
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
-	defer f.Close()
-	_, err = io.Copy(w, f)
-	return err
+
+	isUnlinked := os.Remove(f.Name()) == nil
+	return f, func() {
+		_ = f.Close() // its contents are no longer needed
+		if !isUnlinked {
+			_ = os.Remove(f.Name()) // the command's result does not depend on it
+		}
+	}, nil
 }
 
 // withSnapshotFile verifies the snapshot at path, and calls use. It buffers the standard input in a
 // temporary file, because the checksum is at the end.
 func withSnapshotFile(path string, stdin io.Reader, use func(*os.File, *snapshotInfo) error) error {
-	if path == stdio {
-		buffer, err := os.CreateTemp("", "understudy-stdin-")
+	verifyAndUse := func(f *os.File) error {
+		info, err := readSnapshotInfo(f)
 		if err != nil {
 			return err
 		}
-		defer os.Remove(buffer.Name())
-		_, err = io.Copy(buffer, stdin)
-		if err := errors.Join(err, buffer.Close()); err != nil {
+		return use(f, info)
+	}
+
+	if path != stdio {
+		f, err := os.Open(path)
+		if err != nil {
 			return err
 		}
-		path = buffer.Name()
+		defer f.Close()
+		return verifyAndUse(f)
 	}
-	f, err := os.Open(path)
+
+	buffer, release, err := newBuffer()
 	if err != nil {
 		return err
 	}
-	defer f.Close()
-	info, err := readSnapshotInfo(f)
-	if err != nil {
+	defer release()
+
+	if _, err := io.Copy(buffer, stdin); err != nil {
 		return err
 	}
-	return use(f, info)
+	if _, err := buffer.Seek(0, io.SeekStart); err != nil {
+		return err
+	}
+	return verifyAndUse(buffer)
 }
 
 // withTransfer is like withGroup, but the command's timeout defaults to transferTimeout.
