@@ -43,6 +43,25 @@ func TestReplicaKeepsItsCertificateAfterAnUnusableRenewal(t *testing.T) {
 	d.awaitReady(b)
 }
 
+// The connection for nested calls opens the replica's directory again.
+func TestNestedCallsKeepTheCertificateThatThePortsKeep(t *testing.T) {
+	t.Parallel()
+	d := newDeployment(t)
+	c := d.config("a")
+	d.create("counter")
+	d.start(c)
+	d.awaitReady(c)
+
+	conn, err := c.Dial("counter")
+	check(t, err)
+	defer conn.Close()
+
+	// A client would adopt this certificate, because its ca.crt need not have issued it.
+	certstest.NewCA(t).Issue(c.TLS, "replica", "counter")
+	check(t, os.WriteFile(filepath.Join(c.TLS, "ca.crt"), d.ca.PEM, 0o600))
+	wantTotal(t, conn, 1)
+}
+
 func TestStatusReportsUnusableFiles(t *testing.T) {
 	t.Parallel()
 	ca := certstest.NewCA(t)

@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -130,6 +131,9 @@ func (flags *globalFlags) connect() (*cluster, error) {
 }
 
 func (c *cluster) connectEtcd() (err error) {
+	if err := locator.CheckEndpoints(c.etcd); err != nil {
+		return fmt.Errorf("--etcd: %w", err)
+	}
 	if err := election.ValidPrefix(c.prefix); err != nil {
 		return err
 	}

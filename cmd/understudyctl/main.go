@@ -88,7 +88,7 @@ The flags that a replica has too use the same environment variables: --tls is UN
 Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary, 4 it is degraded.`,
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
-			err := fromEnvironment(cmd.Flags())
+			err := errors.Join(fromEnvironment(cmd.Flags()), trimLists(cmd.Flags()))
 			if err == nil && a.namespace != "" && cmd.Flags().Changed("etcd") {
 				return usageError{errors.New("--etcd and --kubernetes are mutually exclusive")}
 			}
@@ -157,6 +157,23 @@ func fromEnvironment(flags *pflag.FlagSet) (errs error) {
 				errs = errors.Join(errs, usageError{fmt.Errorf("%s: %w", name, err)})
 			}
 		}
+	})
+	return errs
+}
+
+// trimLists trims the elements of comma-separated flags, whose white space pflag keeps.
+func trimLists(flags *pflag.FlagSet) (errs error) {
+	flags.Visit(func(f *pflag.Flag) {
+		list, ok := f.Value.(pflag.SliceValue)
+		if !ok || f.Value.Type() != "stringSlice" { // a repeated flag, such as a key, may need spaces
+			return
+		}
+
+		var trimmed []string
+		for _, element := range list.GetSlice() {
+			trimmed = append(trimmed, strings.TrimSpace(element))
+		}
+		errs = errors.Join(errs, list.Replace(trimmed))
 	})
 	return errs
 }

@@ -54,6 +54,7 @@ func TestUsageErrors(t *testing.T) {
 		{"status test --tls none", "--tls: open none"},
 		{"status test --etcd-tls main.go", "name a directory with ca.crt"},
 		{"status test --etcd-user a", "etcd username and password must be set together"},
+		{"status test --etcd http://a:1", "without http:// or https://"},
 		{"status test --timeout 0", "--timeout must be positive"},
 		{"call test Watch --timeout -1s", "--timeout must be positive"},
 		{"call -help", "Run 'understudyctl call --help' for usage."},
@@ -92,6 +93,13 @@ func TestSharedFlagsUseTheVariablesOfPackageServer(t *testing.T) {
 	wantOutput(t, exitUsage, "--tls: open from-flag", "status", "test", "--tls", "from-flag")
 	t.Setenv("UNDERSTUDYCTL_ETCD", "127.0.0.1:2")
 	wantOutput(t, exitUsage, "has no effect; set UNDERSTUDY_ETCD\n", "status", "test")
+}
+
+func TestListsMayContainSpaces(t *testing.T) {
+	const want = "etcd at 127.0.0.1:1, 127.0.0.1:2: "
+	wantOutput(t, exitFailed, want, "status", "test", "--timeout", "100ms", "--etcd", " 127.0.0.1:1 ,  127.0.0.1:2")
+	t.Setenv("UNDERSTUDY_ETCD", "127.0.0.1:1, 127.0.0.1:2")
+	wantOutput(t, exitFailed, want, "status", "test", "--timeout", "100ms")
 }
 
 func TestPlaintextRequiresLoopback(t *testing.T) {

@@ -3,9 +3,11 @@ package locator
 
 import (
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
+	"unicode"
 
 	"github.com/understudy-rpc/understudy/election"
 )
@@ -32,6 +34,9 @@ func Parse(scheme, text string) (Target, error) {
 	}
 	rest, query, hasQuery := strings.Cut(rest, "?")
 	hosts, group, _ := strings.Cut(rest, "/")
+	if strings.HasSuffix(hosts, ":") && strings.HasPrefix(group, "/") { // cut within "://"
+		return Target{}, fmt.Errorf("target %q: %w", text, errScheme)
+	}
 	if err := election.ValidName(group); err != nil {
 		return Target{}, fmt.Errorf("target %q names no group: %w; use %s", text, err, scheme+form)
 	}
@@ -48,13 +53,39 @@ func Parse(scheme, text string) (Target, error) {
 			t.Prefix = prefix
 		}
 	}
-	if hosts != "" {
-		t.Endpoints = strings.Split(hosts, ",")
-	}
-	for _, e := range t.Endpoints {
-		if _, port, err := net.SplitHostPort(e); err != nil || port == "" {
-			return Target{}, fmt.Errorf("target %q: %q is not host:port", text, e)
-		}
+	t.Endpoints = SplitList(hosts)
+	if err := CheckEndpoints(t.Endpoints); err != nil {
+		return Target{}, fmt.Errorf("target %q: %w", text, err)
 	}
 	return t, nil
+}
+
+// SplitList returns the elements of a comma-separated list, or nil if it is empty. It trims their
+// white space, because an address that begins with a space never connects, and nobody would notice
+// until the first address fails.
+func SplitList(list string) (elements []string) {
+	if list == "" {
+		return nil
+	}
+	for e := range strings.SplitSeq(list, ",") {
+		elements = append(elements, strings.TrimSpace(e))
+	}
+	return elements
+}
+
+var errScheme = errors.New("an endpoint is a URL; write host:port, without http:// or https://")
+
+// CheckEndpoints returns an error unless each endpoint has the form host:port.
+func CheckEndpoints(endpoints []string) error {
+	for _, e := range endpoints {
+		if strings.Contains(e, "://") {
+			return errScheme
+		}
+
+		_, port, err := net.SplitHostPort(e)
+		if err != nil || port == "" || strings.ContainsFunc(e, unicode.IsSpace) {
+			return fmt.Errorf("%q is not host:port", e)
+		}
+	}
+	return nil
 }

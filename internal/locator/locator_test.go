@@ -13,6 +13,8 @@ func TestParseTarget(t *testing.T) {
 	for text, want := range map[string]Target{
 		"replicated://127.0.0.1:2379/greeter":          {Endpoints: []string{"127.0.0.1:2379"}, Group: "greeter"},
 		"replicated://a:1,b:2/greeter":                 {Endpoints: []string{"a:1", "b:2"}, Group: "greeter"},
+		"replicated:// a:1 ,\tb:2\n/greeter":           {Endpoints: []string{"a:1", "b:2"}, Group: "greeter"},
+		"replicated://a:1,b b:2/greeter":               {},
 		"replicated://[::1]:1,[::2]:2/g":               {Endpoints: []string{"[::1]:1", "[::2]:2"}, Group: "g"},
 		"replicated:///greeter":                        {Group: "greeter"},
 		"replicated:///g?prefix=/a/b/":                 {Group: "g", Prefix: "/a/b/"},
@@ -35,6 +37,16 @@ func TestParseTarget(t *testing.T) {
 		if (err == nil) != (want.Group != "") || got.Group != want.Group || got.Prefix != want.Prefix ||
 			!slices.Equal(got.Endpoints, want.Endpoints) {
 			t.Errorf("Parse(%q) = %+v, %v: unexpected result", text, got, err)
+		}
+	}
+}
+
+func TestEndpointWithASchemeNamesTheRemedy(t *testing.T) {
+	t.Parallel()
+	for _, hosts := range []string{"http://a:1", "a:1,https://b:2"} {
+		_, err := Parse("etcd", "etcd://"+hosts+"/greeter")
+		if err == nil || !strings.Contains(err.Error(), "without http:// or https://") {
+			t.Errorf("Parse with %s = %v, want an error that names the scheme", hosts, err)
 		}
 	}
 }

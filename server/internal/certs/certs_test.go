@@ -57,6 +57,7 @@ func TestCertificatesAndCAsAreReloaded(t *testing.T) {
 		serverDir := old.Issue(t.TempDir(), "replica", "bank")
 		clientDir := old.Issue(t.TempDir(), "none", "app")
 		server := open(t, serverDir)
+		server.ExpectReplica("bank")
 		client := credentialsOf(open(t, clientDir))
 		write := func(dir, file string, content []byte) {
 			if err := os.WriteFile(filepath.Join(dir, file), content, 0o600); err != nil {

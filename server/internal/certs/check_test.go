@@ -3,6 +3,7 @@ package certs
 import (
 	"crypto/x509"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -71,16 +72,20 @@ func TestUnusableRenewalIsRefused(t *testing.T) {
 				t.Fatal(err)
 			}
 			nestedCalls := open(t, replicaDir)
+			nestedCalls.ExpectReplica("bank")
 			previous := ports.Leaf()
 			c.renew(replicaDir)
 			wantRenewal(t, ports, previous, c.replica)
 			wantRenewal(t, nestedCalls, previous, c.replica)
 
-			clientDir := ca.Issue(t.TempDir(), "none", "app")
-			client := open(t, clientDir)
-			previous = client.Leaf()
-			c.renew(clientDir)
-			wantRenewal(t, client, previous, c.client)
+			// A client's directory may hold a replica's certificate at first.
+			for _, role := range []string{"none", "replica"} {
+				clientDir := ca.Issue(t.TempDir(), role, "bank")
+				client := open(t, clientDir)
+				previous = client.Leaf()
+				c.renew(clientDir)
+				wantRenewal(t, client, previous, c.client)
+			}
 		})
 	}
 }
@@ -91,6 +96,9 @@ func TestRefusedRenewalIsAdoptedInTime(t *testing.T) {
 			ca := certstest.NewCA(t)
 			dir := ca.Issue(t.TempDir(), role, "bank")
 			s := open(t, dir)
+			if role == "replica" {
+				s.ExpectReplica("bank")
+			}
 
 			// The renewal becomes valid.
 			previous := s.Leaf()
@@ -111,12 +119,42 @@ func TestRefusedRenewalIsAdoptedInTime(t *testing.T) {
 	}
 }
 
+// A stalledLog blocks every record until its channel is closed.
+type stalledLog chan struct{}
+
+func (l stalledLog) Write(p []byte) (int, error) {
+	<-l
+	return len(p), nil
+}
+
+// A handshake reloads the files, and must not wait for the reader of the log.
+func TestRefusalDoesNotWaitForTheLog(t *testing.T) {
+	defer slog.SetDefault(slog.Default())
+	synctest.Test(t, func(t *testing.T) {
+		stalled := make(stalledLog)
+		defer close(stalled)
+		slog.SetDefault(slog.New(slog.NewTextHandler(stalled, nil)))
+
+		dir := certstest.NewCA(t).Issue(t.TempDir(), "none", "app")
+		s := open(t, dir)
+		writeCAs(t, dir)
+
+		refused := make(chan error, 1)
+		go func() { refused <- s.ReloadError() }()
+		synctest.Wait()
+		if len(refused) == 0 {
+			t.Error("ReloadError waits for the log")
+		}
+	})
+}
+
 // These are the steps that the server's guide gives.
 func TestReplicaFollowsAChangeOfItsCA(t *testing.T) {
 	old := certstest.NewCA(t)
 	next := certstest.NewCA(t)
 	dir := old.Issue(t.TempDir(), "replica", "bank")
 	s := open(t, dir)
+	s.ExpectReplica("bank")
 	oldPeer := old.Issue(t.TempDir(), "replica", "bank")
 	writeCAs(t, oldPeer, old.PEM, next.PEM)
 

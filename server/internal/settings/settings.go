@@ -13,8 +13,12 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/grpc"
+
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/server/internal/certs"
+	"github.com/understudy-rpc/understudy/transport"
 )
 
 // Variable returns the name of a flag's environment variable.
@@ -142,12 +146,9 @@ func (c Common) hasEtcdSettings() bool {
 	return c.EtcdPrefix+c.EtcdTLS+c.EtcdUser+c.EtcdPasswordFile != "" || c.EtcdInsecure
 }
 
-func (c Common) seeds() []string {
-	if c.Seeds == "" {
-		return nil
-	}
-	return strings.Split(strings.ReplaceAll(c.Seeds, " ", ""), ",")
-}
+func (c Common) seeds() []string { return locator.SplitList(c.Seeds) }
+
+func (c Common) etcdEndpoints() []string { return locator.SplitList(cmp.Or(c.Etcd, devEtcd)) }
 
 // HasRemoteEtcd reports whether an endpoint of etcd is not a loopback address.
 func (c Common) HasRemoteEtcd() bool {
@@ -155,7 +156,7 @@ func (c Common) HasRemoteEtcd() bool {
 }
 
 func (c Common) etcdHosts() (hosts []string) {
-	for endpoint := range strings.SplitSeq(cmp.Or(c.Etcd, devEtcd), ",") {
+	for _, endpoint := range c.etcdEndpoints() {
 		hosts = append(hosts, Host(endpoint))
 	}
 	return hosts
@@ -193,6 +194,15 @@ func (l Location) HasCredentials() bool { return l.TLS != nil || l.User != "" }
 // An OfflineStore is the empty store of a client that never connects to a replica.
 type OfflineStore struct{ election.Store }
 
+// ClientOptions holds the options of package client. It is declared here so that package server can
+// set Replica, which has no public option.
+type ClientOptions struct {
+	Transport  []transport.Option
+	GRPC       []grpc.DialOption
+	Kubernetes Connector
+	Replica    string // the service whose replica dials, for its nested calls; empty for a client
+}
+
 // A Connector returns the store in a Kubernetes namespace.
 type Connector func(namespace string) (election.Store, error)
 
@@ -226,7 +236,10 @@ func (c Common) Locate(service string, kubernetes Connector) (Location, error) {
 
 // locateEtcd adds the endpoints and the credentials of etcd to l.
 func (c Common) locateEtcd(l *Location) (p Problems) {
-	l.Target = cmp.Or(c.Etcd, devEtcd) + l.Target
+	err := locator.CheckEndpoints(c.etcdEndpoints())
+	p.AddIf(err != nil, "-etcd: %w", err)
+
+	l.Target = strings.Join(c.etcdEndpoints(), ",") + l.Target
 	if c.EtcdPrefix != "" {
 		l.Target += "?prefix=" + c.EtcdPrefix
 	}
