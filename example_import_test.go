@@ -1,7 +1,9 @@
 package understudy_test
 
 import (
+	"bytes"
 	"context"
+	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"time"
@@ -24,7 +26,7 @@ var (
 	lockEnd  = understudy.NewLeaseTimer("lock-end")
 	jobs     = understudy.NewTable[*timestamppb.Timestamp]("jobs") // the start of each job
 	jobStart = understudy.NewTimer("job-start")
-	imported = understudy.NewTable[*wrapperspb.UInt64Value]("imported") // the number of the last batch
+	imported = understudy.NewTable[*wrapperspb.BytesValue]("imported") // the checksum of each batch
 )
 
 // firstTerm must outlast the import, the check and the restart of the clients.
@@ -51,17 +53,19 @@ func importBatch(_ any, ctx context.Context, req *wrapperspb.BytesValue) (*empty
 		return nil, err
 	}
 
-	// A repeated batch would overwrite newer rows, and set timers that have already fired.
-	last, _ := imported.Get(ctx, understudy.Key("last"))
-	if b.Number <= last.Value {
+	// For a batch that is a message, hash the result of proto.MarshalOptions{Deterministic: true}.
+	checksum := sha256.Sum256(req.Value)
+	if stored, isRepeated := imported.Get(ctx, understudy.Key(b.Number)); isRepeated {
+		// Skipping a batch that has other rows than the first time would lose those rows.
+		if !bytes.Equal(stored.Value, checksum[:]) {
+			return nil, status.Errorf(codes.FailedPrecondition,
+				"batch %d had other rows before; send the same file in sorted order, or use a new group", b.Number)
+		}
+
+		// Storing it again would overwrite newer rows, and set timers that have already fired.
 		return new(emptypb.Empty), nil
 	}
-
-	// After a gap, the missing batch would count as a repetition, and its rows would be lost.
-	if b.Number != last.Value+1 {
-		return nil, status.Errorf(codes.FailedPrecondition, "send batch %d first", last.Value+1)
-	}
-	imported.Put(ctx, understudy.Key("last"), wrapperspb.UInt64(b.Number))
+	imported.Put(ctx, understudy.Key(b.Number), wrapperspb.Bytes(checksum[:]))
 
 	for _, lock := range b.Locks {
 		locks.Put(ctx, understudy.Key(lock.Name), wrapperspb.String(lock.Holder))
@@ -111,13 +115,14 @@ func ExampleTable_import() {
 	defer stop()
 	defer conn.Close()
 
+	// The rows are sorted, so that every run forms the same batches; a range over a map would not.
 	// The jobs come last, because one that is overdue starts at once.
 	ctx := context.Background()
 	batches := []batch{
 		{Number: 1, Locks: []oldLock{{"printer", "ada"}, {"scanner", "bob"}}},
 		{Number: 2, Jobs: []oldJob{
-			{"overdue", time.Date(2001, time.January, 1, 0, 0, 0, 0, time.UTC)},
 			{"future", time.Date(2101, time.January, 1, 0, 0, 0, 0, time.UTC)},
+			{"overdue", time.Date(2001, time.January, 1, 0, 0, 0, 0, time.UTC)},
 		}},
 	}
 	send := func(b batch) error {
@@ -131,14 +136,14 @@ func ExampleTable_import() {
 		}
 	}
 
-	// A batch that overtakes another is refused.
-	fmt.Println(status.Convert(send(batches[1])).Message())
-
 	sendAll()
 	fmt.Println("started", <-started)
 
 	// After an error, the importer would begin again. The overdue job must not start twice.
 	sendAll()
+
+	// A batch that returns with other rows is refused.
+	fmt.Println(status.Code(send(batch{Number: 1, Locks: []oldLock{{"plotter", "eve"}}})))
 
 	for _, name := range []string{"printer", "scanner", "overdue", "future"} {
 		row := new(wrapperspb.StringValue)
@@ -147,8 +152,8 @@ func ExampleTable_import() {
 	}
 	fmt.Println(len(started), "more jobs have started")
 	// Output:
-	// send batch 1 first
 	// started overdue
+	// FailedPrecondition
 	// printer held by ada for about 30m0s
 	// scanner held by bob for about 30m0s
 	// overdue is not pending
