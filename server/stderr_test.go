@@ -40,7 +40,7 @@ func TestReplicaOutlivesTheReaderOfItsLog(t *testing.T) {
 }
 
 // A supervisor restarts a replica only once it has exited.
-func TestFailedReplicaExitsAlthoughNobodyReadsItsLog(t *testing.T) {
+func TestFailedReplicaExitsAlthoughItsLogIsStalled(t *testing.T) {
 	t.Parallel()
 	r, w, err := os.Pipe()
 	check(t, err)
