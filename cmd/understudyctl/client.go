@@ -22,6 +22,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/dial"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -131,6 +132,9 @@ func (flags *globalFlags) connect() (*cluster, error) {
 }
 
 func (c *cluster) connectEtcd() (err error) {
+	if err := locator.CheckEndpoints(c.etcd); err != nil {
+		return fmt.Errorf("--etcd: %w", err)
+	}
 	if err := election.ValidPrefix(c.prefix); err != nil {
 		return err
 	}
