@@ -110,12 +110,19 @@ func TestDialSkipsAHungMemberOfAName(t *testing.T) {
 }
 
 func TestDialAcceptsAnAddressWithAZone(t *testing.T) {
-	const endpoint = "[fe80::1%eth0]:2379"
+	wantDial(t, "[fe80::1%eth0]:2379", "[fe80::1%eth0]:2379")
+}
+
+// strings.Split leaves such a space in "a:1, b:1".
+func TestDialTrimsItsEndpoints(t *testing.T) { wantDial(t, " 127.0.0.1:2379", "127.0.0.1:2379") }
+
+// wantDial fails the test unless a client with the endpoint connects to want.
+func wantDial(t *testing.T, endpoint, want string) {
 	synctest.Test(t, func(t *testing.T) {
 		connect := serveEmptyKV(t)
 		wantRead(t, &dial.Dialer{Connect: func(ctx context.Context, addr string) (net.Conn, error) {
-			if addr != endpoint {
-				t.Errorf("dialed %s, want %s", addr, endpoint)
+			if addr != want {
+				t.Errorf("dialed %q, want %q", addr, want)
 			}
 			return connect(ctx)
 		}}, endpoint, time.Second)

@@ -46,6 +46,16 @@ func TestSeededClientOutlivesAllOriginalReplicas(t *testing.T) {
 	})
 }
 
+// strings.Split leaves such a space in "a:1, b:1".
+func TestSeedsAreTrimmed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newReflected(t, 1, registerTurnstile)
+		seeds := transport.WithSeeds("nowhere:1", " "+c.View().Replicas[0].Addr)
+		wantTurnstile(t, dialGroup(t, "test", simulatedDialOptions(c, seeds)...), "Pass", "1")
+	})
+}
+
 func TestSeededClientSkipsSilentSeed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
