@@ -60,8 +60,8 @@ func Replay[R Register](
 		runtime.GOMAXPROCS(8)
 		r.compare("on eight processors, a second later; check the handler for time.Now, map iteration and goroutines",
 			one, r.run(turns, modeRacing))
-		r.compare("after restoring a snapshot; check that Snapshot and Restore cover all state that the handler uses",
-			one, r.run(turns, modeRestoring))
+		r.compare("after restoring a snapshot; check that Snapshot and Restore cover all state that the handler uses, "+
+			"and that equal states have equal bytes", one, r.run(turns, modeRestoring))
 		if !t.Failed() { // a nondeterministic handler would make Restore look faulty
 			r.restoreIntoUsedInstance(turns, one)
 		}

@@ -36,6 +36,7 @@ func exitOnPanic() {
 // would leave the store's transaction open, or may run beside another, which Persist does not
 // expect.
 func (a *adapter) Snapshot() (func(io.Writer) error, error) {
+	defer exitOnPanic()
 	snapshot, err := a.fsm.Snapshot()
 	if err != nil {
 		return nil, err
@@ -51,7 +52,10 @@ func (a *adapter) Snapshot() (func(io.Writer) error, error) {
 }
 
 // Restore replaces the FSM's whole state.
-func (a *adapter) Restore(r io.Reader) error { return a.fsm.Restore(io.NopCloser(r)) }
+func (a *adapter) Restore(r io.Reader) error {
+	defer exitOnPanic()
+	return a.fsm.Restore(io.NopCloser(r))
+}
 
 // A sink is a raft.SnapshotSink in memory.
 type sink struct{ bytes.Buffer }

@@ -9,7 +9,6 @@ import (
 	"context"
 	"flag"
 	"fmt"
-	"log"
 	"os"
 
 	"github.com/hashicorp/raft"
@@ -51,7 +50,9 @@ func serve(open func(path string) (raft.FSM, error)) {
 			err = importFile(a.fsm, *old)
 		}
 		if err != nil {
-			log.Fatal(err)
+			// Main logs the output of package log at INFO, which -log-level may hide.
+			fmt.Fprintln(os.Stderr, "open the store:", err)
+			os.Exit(1)
 		}
 
 		helloworld.RegisterGreeterServer(s, greeter{adapter: a})
