@@ -13,13 +13,22 @@ func isAcknowledged(socket syscall.RawConn) bool {
 	err := socket.Control(func(fd uintptr) {
 		info, infoErr = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
 	})
-	if err != nil || infoErr != nil || info.State != unix.BPF_TCP_ESTABLISHED {
+	return err == nil && infoErr == nil && showsNoLoss(info)
+}
+
+// showsNoLoss reports whether info describes an open connection that is not losing packets.
+func showsNoLoss(info *unix.TCPInfo) bool {
+	if info.State != unix.BPF_TCP_ESTABLISHED {
 		return false
 	}
 
 	// Any acknowledgement resets both counters. If a local firewall drops the data, the kernel
-	// counts probes instead of retransmissions. A single keepalive probe may still be in flight.
-	cannotSend := info.Probes > 0 && info.Notsent_bytes > 0
+	// counts probes instead of retransmissions.
+	cannotSend := info.Probes > 0 && info.Notsent_bytes > 0 && info.Snd_wnd > 0
+
+	// A single other probe proves nothing. A keepalive probe may still be in flight, and a host
+	// whose window is full ignores the second window probe, because Linux answers at most one in
+	// 500 ms (tcp_invalid_ratelimit).
 	hasLostProbe := info.Probes > 1
 	return info.Retransmits == 0 && !cannotSend && !hasLostProbe
 }

@@ -6,6 +6,8 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // The suite network shows the other half, for which packets must be dropped.
@@ -46,5 +48,24 @@ func TestHostAnswersAlthoughItsProcessDoesNot(t *testing.T) {
 	}
 	if m.HostAnswers() {
 		t.Error("the host answers although it has reset the connection")
+	}
+}
+
+func TestOneIgnoredProbeOfAFullWindowIsNoLoss(t *testing.T) {
+	for name, test := range map[string]struct {
+		info unix.TCPInfo
+		want bool
+	}{
+		"the window is full":              {unix.TCPInfo{Notsent_bytes: 1}, true},
+		"one window probe is ignored":     {unix.TCPInfo{Notsent_bytes: 1, Probes: 1}, true},
+		"two window probes are lost":      {unix.TCPInfo{Notsent_bytes: 1, Probes: 2}, false},
+		"a keepalive probe is in flight":  {unix.TCPInfo{Snd_wnd: 1, Probes: 1}, true},
+		"a local firewall drops the data": {unix.TCPInfo{Snd_wnd: 1, Notsent_bytes: 1, Probes: 1}, false},
+		"the network drops the data":      {unix.TCPInfo{Snd_wnd: 1, Retransmits: 1}, false},
+	} {
+		test.info.State = unix.BPF_TCP_ESTABLISHED
+		if got := showsNoLoss(&test.info); got != test.want {
+			t.Errorf("%s: got %v, want %v", name, got, test.want)
+		}
 	}
 }
