@@ -359,6 +359,62 @@ func TestIdleSeededClientReplacesDeadConnections(t *testing.T) {
 	}
 }
 
+// The old hosts have vanished without a reset, so gRPC counts their connections as ready. Three of
+// the four seeds are those hosts.
+func TestDeadConnectionsDoNotDelayTheSeeds(t *testing.T) {
+	t.Parallel()
+	for _, outage := range []time.Duration{20 * time.Second, 30 * time.Second, 40 * time.Second} {
+		runFloor(t, outage.String(), 3, registerLedger, func(t *testing.T, g floorGroup) {
+			var hasMoved atomic.Bool
+			dial := func(ctx context.Context, addr string) (net.Conn, error) {
+				if hasMoved.Load() {
+					addr = strings.Replace(addr, "service:1", "replica3:1", 1)
+				}
+				return g.Network().Dialer("seeded")(ctx, addr)
+			}
+			opts := interceptor.DialOptions(transport.WithSeeds("replica0:1", "replica1:1", "replica2:1", "service:1"),
+				transport.WithClock(clock.Monotonic()), transport.WithLogger(verbose))
+			conn := dialPlaintext(t, "replicated:///test", append(opts, grpc.WithContextDialer(dial))...)
+			wantAddWithin(t, conn, 2*time.Second)
+			time.Sleep(3 * time.Second)
+
+			for i := range 3 {
+				g.Network().HalfOpen("seeded", fmt.Sprint("replica", i))
+				partition(g.Cluster, "seeded", fmt.Sprint("replica", i))
+			}
+			for i := range 3 {
+				g.Start(g.AddReplica())
+				g.AwaitInSync(4)
+				g.Stop(i)
+				g.AwaitInSync(3)
+			}
+			time.Sleep(outage)
+			hasMoved.Store(true)
+
+			// Each silent seed costs seedTimeout and a delay of up to 1.2 s.
+			time.Sleep(15 * time.Second)
+			if g.Network().Dials(simnet.Link{From: "seeded", To: "replica4"}) == 0 {
+				t.Error("the client has not found the new replicas within one round of its seeds")
+			}
+		})
+	}
+}
+
+// The session, the watch of the record and the call each need a stream on the only connection.
+func TestMaxConcurrentStreamsOfThreeSufficesWithSeeds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 1, registerLedger, understudytest.ServerOptions(grpc.MaxConcurrentStreams(3)))
+		host := &clientHost{network: c.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "replica0:1")
+		wantAddWithin(t, conn, time.Second)
+
+		time.Sleep(time.Minute) // the grant expires, so the next call is an RPC
+		host.wantConns(t, 2, 1)
+		wantAddWithin(t, conn, time.Second)
+	})
+}
+
 func TestUnusedShardNeedsNoConnection(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
