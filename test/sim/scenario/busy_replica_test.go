@@ -324,7 +324,8 @@ func TestExpiredTokenCostsASeededClientNoConnection(t *testing.T) {
 			}
 			return nil
 		}
-		c := understudytest.New(t, 3, registerLedger, understudytest.ReplicaOptions(replica.WithSessionAuth(checkToken)))
+		auth := understudytest.ReplicaOptions(replica.WithSessionAuth(checkToken))
+		c := understudytest.New(t, 3, registerLedger, auth)
 
 		host := &clientHost{network: c.Network(), name: "seeded"}
 		conn := host.dialSeed(t, "replica0:1", grpc.WithPerRPCCredentials(clockToken{}))
