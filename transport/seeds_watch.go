@@ -47,7 +47,8 @@ type recordWatch struct {
 
 	lastReplica     route.Address // the last that was asked
 	hasLastAnswered bool          // lastReplica has supplied a record
-	waitBegan       time.Time     // when a replica last answered, or no replica's host did
+	waitBegan       time.Time     // when a replica last answered or connected, or no replica's host answered
+	wasConnected    bool          // at the last call of followReplicas, a replica was connected
 
 	seed          *source          // the connection to a seed; nil if there is none
 	hasSeedFailed bool             // seed must be replaced
@@ -88,9 +89,19 @@ func (w *recordWatch) run(ctx context.Context) {
 // A cached record counts as an answer. A fleet would otherwise dial its seeds throughout an outage
 // of the store.
 func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
+	sources := w.replicaSources()
+
+	// After an outage, the handshakes can take most of the wait. The client must not give up on a
+	// connection that has only just become ready.
+	isConnected := slices.ContainsFunc(sources, func(from source) bool { return from.IsReady })
+	if isConnected && !w.wasConnected {
+		w.waitBegan = time.Now()
+	}
+	w.wasConnected = isConnected
+
 	hasCached := false
 	hostAnswers := false
-	for _, from := range w.replicaSources() {
+	for _, from := range sources {
 		if !from.IsReady { // its handshake may be in progress
 			hostAnswers = hostAnswers || from.Meter.HostAnswers()
 			continue
@@ -194,7 +205,11 @@ func (w *recordWatch) isSuperseded(from source) bool {
 // until a replica answers, because the replicas' addresses may belong to another deployment.
 func (w *recordWatch) followSeed(ctx context.Context) {
 	if w.seed == nil || w.hasSeedFailed {
-		w.dialSeed()
+		seeds := w.seedSources()
+		if len(seeds) == 0 {
+			return
+		}
+		w.replaceSeed(seeds)
 	}
 
 	_, err := w.follow(ctx, *w.seed)
@@ -208,9 +223,8 @@ func (w *recordWatch) followSeed(ctx context.Context) {
 	}
 }
 
-// dialSeed replaces the connection to a seed with one to the next.
-func (w *recordWatch) dialSeed() {
-	seeds := w.seedSources()
+// replaceSeed selects the next of seeds, which follow then dials.
+func (w *recordWatch) replaceSeed(seeds []source) {
 	seed := seeds[w.nextSeed%len(seeds)]
 	seed.Group = w.c.id
 	seed.Name = "seed/" + strconv.Itoa(w.nextSeed) // unique, and not a valid replica name
@@ -224,19 +238,22 @@ func (w *recordWatch) dialSeed() {
 	w.unanswered++
 }
 
-// seedSources returns the configured seeds, and then the group's replicas that the client is not
-// dialing anyway, as for a shard that it has never used.
+// seedSources returns the configured seeds, and then the group's replicas, to which the client has
+// no connection if it has never used that shard. It omits the addresses that the client is dialing
+// anyway. At the end of an outage, they would cost the replicas a second handshake.
 func (w *recordWatch) seedSources() (sources []source) {
+	conns := w.replicaConns()
 	add := func(addr string, listedBy *groupConn) {
-		if !slices.ContainsFunc(sources, func(s source) bool { return s.Addr == addr }) {
+		isListed := slices.ContainsFunc(sources, func(s source) bool { return s.Addr == addr })
+		isDialing := slices.ContainsFunc(conns, func(c route.Conn) bool { return c.Addr == addr && !c.IsReady })
+		if !isListed && !isDialing {
 			sources = append(sources, source{Conn: route.Conn{Address: route.Address{Addr: addr}}, listedBy: listedBy})
 		}
 	}
+
 	for _, addr := range w.c.cfg.seeds {
 		add(addr, nil)
 	}
-
-	conns := w.replicaConns()
 	for _, r := range w.c.acceptedRecord().Addressable() {
 		if !slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.Addr == r.Addr }) {
 			add(r.Addr, w.c)

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -336,6 +337,57 @@ func TestExpiredTokenCostsASeededClientNoConnection(t *testing.T) {
 			t.Error("no token has expired")
 		}
 		host.wantConns(t, 4, 3)
+	})
+}
+
+// The handshakes after an outage take most of the wait, and the first stream the rest.
+func TestSlowHandshakeDoesNotUseUpTheWaitForTheRecord(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 1, registerLedger)
+		host := &clientHost{network: c.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "replica0:1")
+		conn.Connect()
+		time.Sleep(3 * time.Second)
+		host.wantConns(t, 2, 1)
+
+		c.Network().Reset(host.name, "replica0")
+		c.Network().Pause(host.name)
+		time.Sleep(9 * time.Second)
+		c.Network().Resume(host.name)
+		for state := conn.GetState(); state != connectivity.Ready; state = conn.GetState() {
+			conn.WaitForStateChange(t.Context(), state)
+		}
+		c.Network().Pause(host.name)
+		host.opened.Store(0)
+		time.Sleep(8 * time.Second)
+		c.Network().Resume(host.name)
+
+		time.Sleep(5 * time.Second)
+		host.wantConns(t, 0, 1)
+	})
+}
+
+func TestSeedThatIsAReplicaCostsNoHandshakeAfterAnOutage(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		conn := dialSeeds(t, host.dial)
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(3 * time.Second)
+		host.wantConns(t, 4, 3)
+
+		for range 10 { // the dials of a seed and of the replicas begin in a random order
+			for i := range 3 {
+				g.Network().Refuse(simnet.Link{From: host.name, To: fmt.Sprint("replica", i)})
+			}
+			time.Sleep(5 * time.Second)
+			for i := range 3 {
+				g.Network().Heal(simnet.Link{From: host.name, To: fmt.Sprint("replica", i)})
+			}
+			time.Sleep(5 * time.Second)
+			host.wantConns(t, 3, 3)
+		}
 	})
 }
 
