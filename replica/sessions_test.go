@@ -132,7 +132,7 @@ func TestBackupWaitsForUnknownSessionToOpen(t *testing.T) {
 }
 
 // A session expires 30 s after its client disconnects, and failovers do not restart that timeout. A
-// new primary grants at least 10 s, because the client may have been connected to another replica.
+// new primary grants at least 15 s, because the client may have been connected to another replica.
 func TestSessionExpiresAcrossFailovers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -149,10 +149,11 @@ func TestSessionExpiresAcrossFailovers(t *testing.T) {
 			c.c.Start(i % 2)
 			c.c.AwaitInSync(2)
 		}
+		time.Sleep(12 * time.Second)
 		if n := c.c.Replica(c.c.Primary()).Sessions(); n != 1 {
-			t.Fatalf("got %d sessions right after a takeover, want 1", n)
+			t.Fatalf("got %d sessions shortly before the end of the grace period, want 1", n)
 		}
-		time.Sleep(11 * time.Second)
+		time.Sleep(4 * time.Second)
 		if n := c.c.Replica(c.c.Primary()).Sessions(); n != 0 {
 			t.Errorf("got %d sessions after the grace period, want 0", n)
 		}
