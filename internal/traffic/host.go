@@ -52,3 +52,15 @@ func (m *Meter) HostAnswers() bool {
 
 	return hostAnswers != nil && hostAnswers()
 }
+
+// IsClosed reports whether either end has closed or reset the connection. The kernel knows that
+// before a busy process has read it. Without evidence the result is false, as for HostAnswers.
+func (m *Meter) IsClosed() bool {
+	conn, ok := m.Socket().(syscall.Conn)
+	if !ok {
+		return false
+	}
+
+	raw, err := conn.SyscallConn()
+	return err == nil && isClosed(raw)
+}

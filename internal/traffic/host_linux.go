@@ -1,6 +1,8 @@
 package traffic
 
 import (
+	"errors"
+	"net"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -8,12 +10,26 @@ import (
 
 // isAcknowledged reports whether socket is an open TCP connection that is not losing packets.
 func isAcknowledged(socket syscall.RawConn) bool {
+	info, err := readTCPInfo(socket)
+	return err == nil && showsNoLoss(info)
+}
+
+// isClosed reports whether this process has closed socket, or its TCP connection has ended.
+func isClosed(socket syscall.RawConn) bool {
+	info, err := readTCPInfo(socket)
+	if err != nil {
+		return errors.Is(err, net.ErrClosed)
+	}
+	return info.State != unix.BPF_TCP_ESTABLISHED
+}
+
+func readTCPInfo(socket syscall.RawConn) (*unix.TCPInfo, error) {
 	var info *unix.TCPInfo
 	var infoErr error
 	err := socket.Control(func(fd uintptr) {
 		info, infoErr = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
 	})
-	return err == nil && infoErr == nil && showsNoLoss(info)
+	return info, errors.Join(err, infoErr)
 }
 
 // showsNoLoss reports whether info describes an open connection that is not losing packets.
