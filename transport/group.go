@@ -111,14 +111,17 @@ func (c *groupConn) watchStore() error {
 	return nil
 }
 
+// storeGuard returns the guard of the group's record, or nil until watch is called.
+func (c *groupConn) storeGuard() *storeguard.Store {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.guard
+}
+
 // acceptedRecord returns the latest record that the guard has accepted, or zero if there is none.
 // The caller must not modify it.
 func (c *groupConn) acceptedRecord() (view election.State) {
-	c.mu.Lock()
-	guard := c.guard
-	c.mu.Unlock()
-
-	if guard != nil {
+	if guard := c.storeGuard(); guard != nil {
 		view, _ = guard.Latest()
 	}
 	return view

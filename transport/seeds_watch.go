@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -33,7 +34,7 @@ const (
 	maxReplicaSources = 7
 )
 
-// errSuperseded ends a watch that works, because the client should use another connection.
+// errSuperseded ends a watch that works, because the client needs another connection or stream.
 var errSuperseded = errors.New("the watch is moving to another connection")
 
 // A recordWatch streams a group's record over a connection that the client has to a replica anyway,
@@ -42,7 +43,6 @@ var errSuperseded = errors.New("the watch is moving to another connection")
 type recordWatch struct {
 	*seedStore
 	out     chan<- election.State
-	newest  election.State // its Revision is 0 until the first record arrives
 	backoff client.Backoff
 
 	lastReplica     route.Address // the last that was asked
@@ -139,7 +139,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 
 // busyTimeout limits the wait for a busy replica.
 func (w *recordWatch) busyTimeout() time.Duration {
-	return timeouts.From(w.newest.Group.FailureTimeout).BusyReplica()
+	return timeouts.From(w.latestView().Group.FailureTimeout).BusyReplica()
 }
 
 // replicaConns returns the client's connections to the replicas of all groups.
@@ -217,7 +217,7 @@ func (w *recordWatch) followSeed(ctx context.Context) {
 	w.hasSkipped = w.hasSkipped || errors.Is(err, dial.ErrSlowHandshake)
 
 	// Until the first record, calls should fail at once if the seeds have another service.
-	if w.newest.Revision == 0 {
+	if w.latestView().Revision == 0 {
 		w.failures[w.seed.Addr] = err
 		w.setRefusal(findRefusal(w.c.cfg.seeds, w.failures))
 	}
@@ -229,7 +229,7 @@ func (w *recordWatch) replaceSeed(seeds []source) {
 	seed.Group = w.c.id
 	seed.Name = "seed/" + strconv.Itoa(w.nextSeed) // unique, and not a valid replica name
 	seed.IsSeed = true
-	seed.skipsSlowHandshake = w.newest.Revision == 0 && !w.hasSkipped
+	seed.skipsSlowHandshake = w.latestView().Revision == 0 && !w.hasSkipped
 	seed.awaitsSlowDial = w.unanswered >= len(seeds)
 
 	w.seed = &seed
@@ -265,22 +265,21 @@ func (w *recordWatch) seedSources() (sources []source) {
 // follow delivers the records of a source. It reports whether there was one, and returns the reason
 // to try another source.
 func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, err error) {
-	call := &viewCall{source: from}
-	call.ctx, call.abandon = context.WithCancelCause(ctx)
+	streaming, abandon := context.WithCancelCause(ctx)
 
 	var monitoring sync.WaitGroup
 	defer func() {
-		call.abandon(err)
+		abandon(err)
 		monitoring.Wait()
 
-		err = context.Cause(call.ctx)
+		err = context.Cause(streaming)
 		if !errors.Is(err, errSuperseded) {
 			w.setProblem(fmt.Errorf("seed %s: %w", from.Addr, err))
 		}
 	}()
 
 	// The call must be current before the dial begins, or recordDial could miss its failure.
-	w.setCurrent(call)
+	w.setCurrent(&viewCall{from, abandon})
 	if from.IsSeed {
 		if from.Meter, err = w.connectSeed(from.Address); err != nil {
 			return false, err
@@ -288,10 +287,13 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 	}
 
 	progress := make(chan pb.Connection_ViewClient, 1)
-	maxSilence := w.maxSilence(from)
-	monitoring.Go(func() { call.abandon(awaitSilence(call.ctx, from.Meter, progress, maxSilence)) })
+	var hasRecord atomic.Bool
+	maxSilence := func() time.Duration { return w.maxSilence(from, hasRecord.Load()) }
+	monitoring.Go(func() { abandon(awaitSilence(streaming, from.Meter, progress, maxSilence)) })
 
-	stream, err := w.open(call.ctx, from, w.c.name)
+	guard := w.c.storeGuard()
+	known := guard.Known()
+	stream, err := w.open(streaming, from, w.c.name)
 	if err != nil {
 		return false, err
 	}
@@ -308,13 +310,15 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 
 		isHeartbeat := len(msg.GetRecord()) == 0
 		if !isHeartbeat {
-			view, err := w.decode(call.ctx, from, msg)
+			view, err := w.decode(streaming, from, msg)
 			if err != nil {
 				return false, err
 			}
-			w.deliver(ctx, view, msg.GetCached())
-			answered = true
+			w.deliver(ctx, watchedRecord{view, msg.GetCached(), known})
+			hasRecord.Store(true)
 		}
+
+		answered = hasRecord.Load()
 		if answered {
 			w.recordAnswer(from)
 		}
@@ -323,6 +327,10 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 		case msg.GetCached(): // the stream has ended
 			return answered, errSeedCached
 		case isHeartbeat && w.isSuperseded(from):
+			return answered, errSuperseded
+		case isHeartbeat && guard.Check(w.latestView()) != nil:
+			// The source has nothing more to send, but the client knows of a later record. The
+			// source may have lost the store, or the store its data. A new stream shows which.
 			return answered, errSuperseded
 		}
 	}
@@ -341,10 +349,12 @@ func (w *recordWatch) connectSeed(seed route.Address) (*traffic.Meter, error) {
 	return nil, nil // gRPC has yet to start the balancer, or has another
 }
 
-// maxSilence returns how long a source may be silent while its host answers. Asking another replica
-// costs nothing, but another seed costs a handshake.
-func (w *recordWatch) maxSilence(from source) time.Duration {
-	if from.IsSeed {
+// maxSilence returns how long a source may be silent while its host answers. Asking a replica costs
+// nothing, but another seed costs a handshake, so the client waits longer for a seed that it still
+// needs. Any goroutine may call maxSilence.
+func (w *recordWatch) maxSilence(from source, hasRecord bool) time.Duration {
+	isNeeded := !hasRecord || !w.isSuperseded(from)
+	if from.IsSeed && isNeeded {
 		return w.busyTimeout()
 	}
 	return seedTimeout
@@ -364,24 +374,26 @@ func (w *recordWatch) recordAnswer(from source) {
 	}
 }
 
-// deliver passes a record to the caller of Watch.
-func (w *recordWatch) deliver(ctx context.Context, view election.State, isCached bool) {
+// deliver passes a record to the callers of Watch and Read.
+func (w *recordWatch) deliver(ctx context.Context, record watchedRecord) {
+	previous := w.latestView()
+
 	// A replica that cannot reach the store sends its cached record. An old one would look like a
 	// rollback of the store.
-	if !isCached {
+	if !record.isCached {
 		w.backoff.Reset()
-	} else if view.Revision <= w.newest.Revision {
+	} else if record.Revision <= previous.Revision {
 		return
 	}
 
 	// The group has been found, so clear the error that followSeed may have set.
-	if w.newest.Revision == 0 {
+	if previous.Revision == 0 {
 		w.setRefusal(nil)
 	}
 
-	w.newest = view
+	w.setLatest(record)
 	select {
-	case w.out <- cloneState(view):
+	case w.out <- cloneState(record.State):
 	case <-ctx.Done():
 	}
 }
@@ -390,7 +402,8 @@ func (w *recordWatch) deliver(ctx context.Context, view election.State, isCached
 // maxSilence while its host answers. progress delivers the stream when it opens, and after each
 // message. conn may be nil.
 func awaitSilence(
-	ctx context.Context, conn *traffic.Meter, progress <-chan pb.Connection_ViewClient, maxSilence time.Duration,
+	ctx context.Context, conn *traffic.Meter, progress <-chan pb.Connection_ViewClient,
+	maxSilence func() time.Duration,
 ) error {
 	const firstPing = seedTimeout - seedPingInterval
 	timer := time.NewTimer(firstPing)
@@ -410,7 +423,7 @@ func awaitSilence(
 
 		// A heartbeat may be waiting behind the bulk data of a call.
 		silence := min(time.Since(progressAt), conn.SinceBulk())
-		isBusy := silence < maxSilence && conn.HostAnswers()
+		isBusy := silence < maxSilence() && conn.HostAnswers()
 		if silence >= seedTimeout && !isBusy {
 			return errSeedSilent
 		}

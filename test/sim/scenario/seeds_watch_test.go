@@ -1,0 +1,111 @@
+package scenario
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// viewStreams observes the streams on which a client asks for the record.
+type viewStreams struct {
+	opened     atomic.Int32
+	heartbeats chan struct{} // signals a test that is waiting
+	isNextLate atomic.Bool   // the next record arrives a second late
+}
+
+func (v *viewStreams) intercept(
+	ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer,
+	opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	stream, err := open(ctx, desc, cc, method, opts...)
+	if err != nil || method != pb.Connection_View_FullMethodName {
+		return stream, err
+	}
+
+	v.opened.Add(1)
+	return viewStream{stream, v}, nil
+}
+
+type viewStream struct {
+	grpc.ClientStream
+	all *viewStreams
+}
+
+func (s viewStream) RecvMsg(msg any) error {
+	if err := s.ClientStream.RecvMsg(msg); err != nil {
+		return err
+	}
+
+	isHeartbeat := len(msg.(*pb.ViewResponse).GetRecord()) == 0
+	if isHeartbeat {
+		select {
+		case s.all.heartbeats <- struct{}{}:
+		default:
+		}
+	} else if s.all.isNextLate.Swap(false) {
+		time.Sleep(time.Second)
+	}
+	return nil
+}
+
+// The primary announces a new in-sync set before the watch delivers its record.
+func TestLateRecordCostsASeededClientNoRequest(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		views := &viewStreams{heartbeats: make(chan struct{})}
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "replica0:1", grpc.WithChainStreamInterceptor(views.intercept))
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(3 * time.Second) // the watch moves to one of the first three replicas
+
+		added := g.AddReplica()
+		g.Start(added)
+		g.AwaitInSync(4)
+		<-views.heartbeats
+		views.opened.Store(0)
+
+		views.isNextLate.Store(true)
+		g.Kill(added)
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(10 * time.Second)
+		if n := views.opened.Load(); n > 0 {
+			t.Errorf("the client has asked for the record %d times, want only its watch", n)
+		}
+	})
+}
+
+// A stream that is already open keeps sending heartbeats, although its record is outdated. The
+// client notices that once the primary reports an eviction.
+func TestSeededClientLeavesAReplicaThatHasLostTheStore(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 1, registerLedger, func(t *testing.T, g floorGroup) {
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "replica0:1")
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(3 * time.Second) // the watch moves to the only replica
+
+		g.Start(g.AddReplica())
+		g.Start(g.AddReplica())
+		g.AwaitInSync(3)
+		mustSucceed(t, g.Replica(0).Handover(t.Context(), "replica1"))
+		time.Sleep(time.Second)
+
+		g.Link(0).Partition()
+		defer g.Link(0).Heal()
+		g.Start(g.AddReplica())
+		time.Sleep(5 * time.Second)
+		wantAddWithin(t, conn, time.Second)
+
+		g.Kill(2)
+		time.Sleep(3 * time.Second) // includes a heartbeat
+		if g.Network().Dials(simnet.Link{From: host.name, To: "replica3"}) == 0 {
+			t.Error("the client has not learned of the new replica")
+		}
+	}, minInSync(1))
+}
