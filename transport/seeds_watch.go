@@ -34,7 +34,7 @@ const (
 	maxReplicaSources = 7
 )
 
-// errSuperseded ends a watch that works, because the client needs another connection or stream.
+// errSuperseded ends a watch that works, because the client should use another connection.
 var errSuperseded = errors.New("the watch is moving to another connection")
 
 // A recordWatch streams a group's record over a connection that the client has to a replica anyway,
@@ -326,11 +326,11 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 		switch {
 		case msg.GetCached(): // the stream has ended
 			return answered, errSeedCached
-		case isHeartbeat && w.isSuperseded(from):
-			return answered, errSuperseded
 		case isHeartbeat && guard.Check(w.latestView()) != nil:
-			// The source has nothing more to send, but the client knows of a later record. The
-			// source may have lost the store, or the store its data. A new stream shows which.
+			// The source has nothing more to send, so its record is not merely late. The source may
+			// have lost the store, or belong to another deployment.
+			return answered, errSeedStale
+		case isHeartbeat && w.isSuperseded(from):
 			return answered, errSuperseded
 		}
 	}

@@ -480,7 +480,7 @@ func TestUnusedShardNeedsNoConnection(t *testing.T) {
 			t.Errorf("the client has %d connections, want %d", got, want)
 		}
 
-		// The client has followed the other shard, so it needs no store to find the new primary.
+		// The replicas follow the other shard, so the client needs no store to find its primary.
 		b.Start(b.AddReplica())
 		b.AwaitInSync(3)
 		b.Kill(b.Primary())

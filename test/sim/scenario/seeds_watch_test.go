@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -108,4 +109,25 @@ func TestSeededClientLeavesAReplicaThatHasLostTheStore(t *testing.T) {
 			t.Error("the client has not learned of the new replica")
 		}
 	}, minInSync(1))
+}
+
+// The seed's name leads to another deployment, until the operator points it at the restored group.
+func TestSeededClientLeavesASeedOfAnUnrelatedGroup(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		production := newRowGroup(t, 2, survivesPowerCut...)
+		plan := &addressPlan{owner: production, seed: production, seedAddr: "replica0:1"}
+		client := production.withConn(plan.connect(t))
+		client.want(rowsRun, "k", "add:1", "1")
+		restored := restoredCopy(t, production)
+
+		plan.set(nil, newRowGroup(t, 2))
+		production.PowerCut(0, 1)
+		time.Sleep(10 * time.Second)
+
+		plan.set(restored, restored)
+		time.Sleep(20 * time.Second)
+		_, _ = client.call(time.Minute, rowsRun, "other", "") // may report the loss
+		client.want(rowsRun, "k", "add:2", "12")
+	})
 }

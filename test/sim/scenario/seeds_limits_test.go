@@ -1,0 +1,111 @@
+package scenario
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// The seed's name leads to another deployment while the client's own group is down.
+func TestSeededClientRejectsAnUnrelatedGroupAndRecovers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		production := newRowGroup(t, 2, survivesPowerCut...)
+		unrelated := newRowGroup(t, 2)
+		plan := &addressPlan{owner: production, seed: production, seedAddr: "replica0:1"}
+		client := production.withConn(plan.connect(t))
+		client.want(rowsRun, "k", "add:1", "1")
+
+		plan.set(production, unrelated)
+		production.PowerCut(0, 1)
+		time.Sleep(10 * time.Second)
+
+		_, err := client.call(time.Second, rowsGet, "k", "")
+		if want := "the group was re-created"; !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("the call returned %v, want an error that contains %q", err, want)
+		}
+
+		// The seed still leads to the other deployment, so the client must leave it.
+		production.Start(0)
+		production.Start(1)
+		time.Sleep(10 * time.Second)
+		client.want(rowsRun, "k", "add:2", "12")
+	})
+}
+
+// The client knows only replica 0, whose answers keep it from asking its seed.
+func TestSeededClientRecoversOnceACutOffReplicaIsStopped(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := newRowGroup(t, 2, minInSync(1))
+		plan := &addressPlan{owner: g, seed: g, seedAddr: "replica1:1"}
+		client := g.withConn(plan.connect(t))
+		client.want(rowsRun, "k", "add:1", "1")
+
+		// Replica 1 takes over, and cannot tell the client that replica 2 then replaces it.
+		g.Link(0).Partition()
+		partition(g.Cluster, "replica0", "replica1")
+		partition(g.Cluster, "replica0", "replica2")
+		partition(g.Cluster, "seeded", "replica1")
+		time.Sleep(10 * time.Second)
+
+		g.Start(g.AddReplica())
+		g.AwaitInSync(2)
+		g.Stop(1)
+
+		plan.mu.Lock()
+		plan.seedAddr = "replica2:1"
+		plan.mu.Unlock()
+
+		_, err := client.call(30*time.Second, rowsGet, "k", "")
+		if status.Code(err) != codes.DeadlineExceeded {
+			t.Errorf("the call returned %v, want DeadlineExceeded as docs/guides/server.md states", err)
+		}
+
+		g.Kill(0)
+		time.Sleep(10 * time.Second)
+		client.want(rowsRun, "k", "add:2", "12")
+	})
+}
+
+// Only one shard keeps running, so a single connection carries the session, the call, the watch of
+// the shard map and the watch of each shard that the client has called.
+func TestSeededClientNeedsOneMoreStreamPerShard(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const shards = 3
+		g := newRowGroup(t, 0, minInSync(1), understudytest.ServerOptions(grpc.MaxConcurrentStreams(3+shards)))
+		a := g.AddShard("a", 1)
+		b := g.AddShard("b", 1)
+		c := g.AddShard("c", 1)
+		g.InitShards()
+
+		a.TakeKeys("k")
+		b.TakeKeys("b")
+		c.TakeKeys("c")
+
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		client := g.withConn(host.dialSeed(t, "a-replica0:1"))
+		client.want(rowsRun, "k", "add:1", "1")
+		client.want(rowsRun, "b", "add:1", "1")
+		client.want(rowsRun, "c", "add:1", "1")
+
+		b.Kill(0)
+		c.Kill(0)
+		time.Sleep(time.Minute) // the grant expires, so the next call is an RPC
+		if got := host.open.Load(); got != 1 {
+			t.Errorf("the client has %d connections, want 1", got)
+		}
+
+		client.want(rowsGet, "k", "", "1")
+		client.want(rowsRun, "k", "add:2", "12")
+	})
+}
