@@ -108,7 +108,8 @@ func formatFailover(all *figures) string {
 		{"Pause in ms, with default timeouts", "Understudy"},
 		{"A handover, as in a graceful stop", pause("handover")},
 		{"`kill -9` of a primary with 1 GiB of rows", pause("rows")},
-		{"`kill -9` of a primary with 1 GiB of rows in huge pages", pause("huge_rows")},
+		{"`kill -9` of both its processes, as in an OOM kill", pause("rows_both")},
+		{"`kill -9` of both its processes, with the rows in huge pages", pause("huge_rows")},
 		{"`kill -9` of a primary with 1,000 library clients", pause("sessions")},
 	})
 }
