@@ -88,6 +88,54 @@ func TestNewClientsDoNotPostponeAHandover(t *testing.T) {
 	}, minInSync(1))
 }
 
+// A narrowConn has a path that drops large packets. TCP delivers nothing after the first of them.
+type narrowConn struct {
+	net.Conn
+	isStuck atomic.Bool
+}
+
+func (c *narrowConn) Write(b []byte) (int, error) {
+	if len(b) > 1400 {
+		c.isStuck.Store(true)
+	}
+	if c.isStuck.Load() {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
+func (c *narrowConn) HostAnswers() bool { return !c.isStuck.Load() }
+
+// Each client keeps opening a new stream, which then loses its large request again. The trial
+// mtu-primary of the suite network shows this with real packets.
+func TestReconnectingClientsDoNotPostponeAHandover(t *testing.T) {
+	runFloor(t, "large packets are lost", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		var callers sync.WaitGroup
+		defer callers.Wait()
+
+		for i := range 8 {
+			host := fmt.Sprint("caller", i)
+			conn := g.Dial(host, grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+				conn, err := g.Network().Dialer(host)(ctx, addr)
+				if err != nil || addr != "replica0:1" {
+					return conn, err
+				}
+				return &narrowConn{Conn: conn}, nil
+			}))
+			g.wantCall(conn, "Add", "small")
+
+			callers.Go(func() {
+				time.Sleep(time.Second + time.Duration(i)*20*time.Millisecond)
+				ctx, cancel := context.WithTimeout(t.Context(), 2400*time.Millisecond)
+				defer cancel()
+				if _, err := add(ctx, conn, strings.Repeat("x", 2000)); err != nil {
+					t.Errorf("%s: %v", host, err)
+				}
+			})
+		}
+	})
+}
+
 // A client reports a paused primary, and the backups relay that once they resume. The partition
 // stands for the pause, and for the time that the client then needs to reconnect.
 func TestReportsFromAPauseCauseNoHandover(t *testing.T) {

@@ -3,6 +3,7 @@ package member
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"time"
 
 	"github.com/understudy-rpc/understudy"
@@ -71,6 +72,8 @@ type RollCall struct {
 	// order number of the entry that has opened it.
 	lastSession orderstate.Session
 
+	// asked has the streams that were open then.
+	asked map[orderstate.Session]*SessionStream
 	// heard has the clients that have sent anything since then. The value is true after a ping.
 	heard map[orderstate.Session]bool
 }
@@ -87,7 +90,8 @@ func (pr *Primary) StartRollCall() *RollCall {
 		}
 	}
 	return &RollCall{
-		m: m, began: m.Clock(), lastSession: orderstate.Session(pr.state.Last()), heard: map[orderstate.Session]bool{},
+		m: m, began: m.Clock(), lastSession: orderstate.Session(pr.state.Last()),
+		asked: maps.Clone(m.clients.bySession), heard: map[orderstate.Session]bool{},
 	}
 }
 
@@ -120,7 +124,13 @@ func (r *RollCall) Poll() (hasProgress bool) {
 
 		// A new client has not been queueing. A host that keeps starting short jobs would otherwise
 		// postpone the handover for all others.
-		if session <= r.lastSession {
+		isNew := session > r.lastSession
+
+		// Nor has a client that has only replaced its stream, because it would have waited for a
+		// busy primary. If the network drops large packets, all clients keep doing that.
+		asked := r.asked[session]
+		hasOnlyReconnected := asked != nil && asked != cs && !hasPinged
+		if !isNew && !hasOnlyReconnected {
 			hasProgress = true
 		}
 
