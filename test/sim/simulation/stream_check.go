@@ -88,6 +88,9 @@ func (v *verifier) checkSent(t StreamCall) {
 // mayDisconnectClient reports whether the fault can separate a client from the primary for long
 // enough to expire its streams.
 func (f Fault) mayDisconnectClient() bool {
-	return f.affectsClients() || f.For > 2*time.Second &&
-		slices.Contains([]string{"pause", "partition", "drop"}, f.Kind)
+	cutsOffClients := slices.Contains([]string{"pause", "partition", "drop", isolateWithCaller}, f.Kind)
+
+	// A stream expires after 3 s, of which the client's next dial can take one.
+	isLong := f.For > 2*time.Second
+	return f.affectsClients() || (cutsOffClients && isLong)
 }
