@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -490,4 +491,31 @@ func TestUnusedShardNeedsNoConnection(t *testing.T) {
 		defer g.Store().SetDown(false)
 		client.want(rowsRun, "b", "add:1", "1")
 	})
+}
+
+// After a GOAWAY, the client has a second connection to the replica, but its streams stay on the
+// first. That the host answers on the second is no evidence about the first.
+func TestSubscriberNoticesThatADrainingConnectionHasDied(t *testing.T) {
+	t.Parallel()
+	const maxAge = 20 * time.Second
+	sendsGoAway := understudytest.ServerOptions(grpc.KeepaliveParams(keepalive.ServerParameters{
+		MaxConnectionAge: maxAge,
+		Time:             time.Second,
+		Timeout:          5 * time.Minute,
+	}))
+
+	runFeeds(t, 3, func(t *testing.T, g *feedGroup) {
+		g.set("a", 1)
+		s := g.subscribe(g.Dial("reader"), feedLatest, &feedItem{Name: "a"})
+		s.want(1)
+		time.Sleep(maxAge + 5*time.Second)
+
+		g.Network().HalfOpen("reader", "replica0")
+		began := time.Now()
+		g.set("a", 2)
+		s.want(2)
+		if took := time.Since(began); took > 6*time.Second {
+			t.Errorf("the event took %v, want at most 6s, as without a GOAWAY", took)
+		}
+	}, sendsGoAway)
 }
