@@ -310,7 +310,7 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 
 		isHeartbeat := len(msg.GetRecord()) == 0
 		if !isHeartbeat {
-			view, err := w.decode(streaming, from, msg)
+			view, err := w.decode(streaming, from, msg, !hasRecord.Load())
 			if err != nil {
 				return false, err
 			}

@@ -1,6 +1,7 @@
 package scenario
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -107,5 +109,68 @@ func TestSeededClientNeedsOneMoreStreamPerShard(t *testing.T) {
 
 		client.want(rowsGet, "k", "", "1")
 		client.want(rowsRun, "k", "add:2", "12")
+	})
+}
+
+// No session reports the version of the shard map, so the client cannot tell that its own is old.
+func TestSeededClientHasAnOldMapWhileItsReplicaIsCutOff(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := newRowGroup(t, 0, minInSync(1))
+		a := g.AddShard("a", 1)
+		b := g.AddShard("b", 1)
+		g.InitShards()
+		a.TakeKeys("a", "m")
+		b.TakeKeys("b")
+
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "a-replica0:1")
+		client := g.withConn(conn)
+		client.want(rowsRun, "m", "add:1", "1")
+		time.Sleep(3 * time.Second) // the watch moves to the only replica
+
+		a.Start(a.AddReplica())
+		a.AwaitInSync(2)
+		mustSucceed(t, a.Replica(0).Handover(t.Context(), ""))
+		a.Link(0).Partition()
+		time.Sleep(10 * time.Second)
+
+		b.TakeKeys("m")
+		client.want(rowsRun, "m", "add:2", "12")
+
+		listGroups := func() error {
+			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+			defer cancel()
+
+			_, err := transport.Groups(ctx, conn)
+			return err
+		}
+		if err := listGroups(); status.Code(err) != codes.Unavailable {
+			t.Errorf("Groups returned %v, want Unavailable", err)
+		}
+
+		a.Link(0).Heal()
+		time.Sleep(5 * time.Second)
+		mustSucceed(t, listGroups())
+	})
+}
+
+// The client has no connection to a replica, and the next seed might reach the store.
+func TestIdleShardedClientTriesItsSeedsWhileTheStoreIsDown(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g, _, _ := newShardedDeployment(t)
+		g.Store().SetDown(true)
+		defer g.Store().SetDown(false)
+
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		conn := host.dialSeed(t, "a-replica0:1")
+		conn.Connect()
+		time.Sleep(time.Minute)
+		if n := host.opened.Load(); n > 60 {
+			t.Errorf("the client has opened %d connections in a minute, want at most 60", n)
+		}
+
+		g.withConn(conn).want(rowsRun, "a", "add:1", "1")
 	})
 }

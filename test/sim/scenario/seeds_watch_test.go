@@ -131,3 +131,26 @@ func TestSeededClientLeavesASeedOfAnUnrelatedGroup(t *testing.T) {
 		client.want(rowsRun, "k", "add:2", "12")
 	})
 }
+
+// The shard map has no group ID, so the client asks its source which deployment it belongs to. Once
+// per stream is enough.
+func TestMovesCostASeededClientNoRequest(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g, _, b := newShardedDeployment(t)
+		views := new(viewStreams)
+		host := &clientHost{network: g.Network(), name: "seeded"}
+		client := g.withConn(host.dialSeed(t, "a-replica0:1", grpc.WithChainStreamInterceptor(views.intercept)))
+		client.want(rowsRun, "a", "add:1", "1")
+		client.want(rowsRun, "b", "add:1", "1")
+		time.Sleep(10 * time.Second) // the watches move to replicas
+		views.opened.Store(0)
+
+		b.Drain()
+		time.Sleep(time.Second)
+		if n := views.opened.Load(); n > 0 {
+			t.Errorf("the client has asked for a record %d times, want only its watches", n)
+		}
+		client.want(rowsRun, "b", "add:2", "12")
+	})
+}
