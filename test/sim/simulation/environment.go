@@ -215,14 +215,32 @@ type originalStore struct {
 }
 
 // isSuperseded reports whether the damaged store has a newer record of a group than the original.
-// The group has then continued, because the damage left its record alone or went undetected.
+// The group has then continued, because the damage left its record alone or went undetected. The
+// nemeses' mu must be held.
 func (o *originalStore) isSuperseded(g *run) bool {
 	now := g.cluster.View()
 	original := o.views[g]
+
+	// A rollback between a candidate's read and its write puts a new epoch into the old record. The
+	// replicas reject that for its in-sync set, so the group waits for its operator.
+	if now.InSyncRevision < original.InSyncRevision && g.nemesis.reportsStaleStore() {
+		return false
+	}
+
 	if now.Epoch != original.Epoch {
 		return now.Epoch > original.Epoch
 	}
 	return now.InSyncRevision > original.InSyncRevision
+}
+
+// reportsStaleStore reports whether a running replica rejects the record. n.mu must be held.
+func (n *nemesis) reportsStaleStore() bool {
+	for i := range n.r.plan.Replicas {
+		if !n.crashed[i] && n.r.cluster.Replica(i).Status().StoreError != "" {
+			return true
+		}
+	}
+	return false
 }
 
 // storeBackup is an earlier copy of the store, for a rollback.
