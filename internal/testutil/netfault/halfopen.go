@@ -107,10 +107,11 @@ type trackedSocket struct {
 }
 
 // Control fails once the connection is half-open. The kernel knows nothing of the discarded writes,
-// and would report that the host answers.
+// and would report that the host answers. The error must not be net.ErrClosed, because a client
+// requests no replacement for a closed connection.
 func (s trackedSocket) Control(f func(fd uintptr)) error {
 	if s.conn.halfOpen.Load() {
-		return net.ErrClosed
+		return errors.ErrUnsupported
 	}
 	return s.RawConn.Control(f)
 }
