@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -48,7 +49,8 @@ type steadyConfig struct {
 	last     []replica.Option // for the last replica
 	all      []replica.Option
 
-	restoreTime time.Duration
+	restoreTime  time.Duration
+	keepsPrimary bool // marks the backups as never-primary, which prevents a handover
 }
 
 func runSteady(t *testing.T, name string, config steadyConfig, test func(*testing.T, *steadyGroup)) {
@@ -77,10 +79,14 @@ func newSteadyGroup(t *testing.T, config steadyConfig) *steadyGroup {
 		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)),
 		understudytest.ReplicaOptions(smallMemory), understudytest.ReplicaOptions(config.all...),
 		understudytest.EachReplica(func(host string) []replica.Option {
-			if host == fmt.Sprint("replica", replicas-1) {
-				return config.last
+			var options []replica.Option
+			if config.keepsPrimary && host != "replica0" {
+				options = append(options, replica.WithNeverPrimary())
 			}
-			return nil
+			if host == fmt.Sprint("replica", replicas-1) {
+				options = append(options, config.last...)
+			}
+			return options
 		}))
 	watchMemory(t, g.Cluster, 1)
 
@@ -136,15 +142,20 @@ func (g *steadyGroup) limitLink(i int, ratio float64) {
 	g.Network().SetBandwidth(simnet.Link{To: fmt.Sprint("replica", i)}, int(ratio*steadyBandwidth))
 }
 
-// wantEvictions fails the test unless the history has n evictions, all for a thin link.
-func (g *steadyGroup) wantEvictions(n int) {
-	g.t.Helper()
-	var reasons []string
+// evictions returns the reason of each eviction in the group's history.
+func (g *steadyGroup) evictions() (reasons []string) {
 	for _, e := range g.Replica(0).Status().Events {
 		if e.Kind == "eviction" {
 			reasons = append(reasons, e.Reason)
 		}
 	}
+	return reasons
+}
+
+// wantEvictions fails the test unless the history has n evictions, all for a thin link.
+func (g *steadyGroup) wantEvictions(n int) {
+	g.t.Helper()
+	reasons := g.evictions()
 	if len(reasons) != n || strings.Count(fmt.Sprint(reasons), thinLinkReason) != n {
 		g.t.Errorf("got the evictions %q, want %d that name the network", reasons, n)
 	}
@@ -247,30 +258,107 @@ func TestThinLinkFillsNoRetryBuffer(t *testing.T) {
 	}
 }
 
+// overload writes for 8 s, and fails the test unless the primary slows the writes down.
+func (g *steadyGroup) overload() {
+	g.t.Helper()
+	const duration = 8 * time.Second
+
+	written := inBackground(func() error {
+		g.writeFor(duration)
+		return nil
+	})
+	awaitStatus(g.t, g.Cluster, 0, duration, func(s replica.Status) bool { return s.ThrottledBy != "" })
+	mustSucceed(g.t, <-written)
+}
+
+// watchLag measures, from outside the primary, how long the slowest of three replicas lacks an
+// entry that both others have executed. It measures until the first eviction, or until the caller
+// calls the returned function, which returns the longest such time.
+func (g *steadyGroup) watchLag() (stop func() time.Duration) {
+	const interval = 10 * time.Millisecond
+
+	var longest time.Duration
+	var watching sync.WaitGroup
+	ctx, cancel := context.WithCancel(g.t.Context())
+	watching.Go(func() {
+		// Each sample adds the last entry that two replicas have executed. It stays here until the
+		// third has executed it too, so the length of the slice gives the age of the oldest one.
+		var lacking []uint64
+		for ctx.Err() == nil && len(g.View().InSync) == 3 {
+			var executed []uint64
+			for i := range 3 {
+				executed = append(executed, g.Replica(i).Status().Executed)
+			}
+			slices.Sort(executed)
+
+			lacking = append(lacking, executed[1])
+			lacking = slices.DeleteFunc(lacking, func(k uint64) bool { return k <= executed[0] })
+			longest = max(longest, time.Duration(len(lacking))*interval)
+			time.Sleep(interval)
+		}
+	})
+
+	return func() time.Duration {
+		cancel()
+		watching.Wait()
+		return longest
+	}
+}
+
 // Replies need the backup behind the thin link, so the primary keeps to its pace.
 func TestThinLinkSlowsAGroupThatNeedsIt(t *testing.T) {
 	t.Parallel()
-	for name, tc := range map[string]struct {
-		floor int
-		thin  []int
-	}{
-		"floor of three": {3, []int{2}},
-		"two thin links": {2, []int{1, 2}},
-	} {
-		config := steadyConfig{stock: true, all: []replica.Option{replica.WithMinInSync(tc.floor)}}
-		runSteady(t, name, config, func(t *testing.T, g *steadyGroup) {
-			for _, i := range tc.thin {
-				g.limitLink(i, 0.75)
-			}
 
-			written := inBackground(func() error {
-				g.writeFor(8 * time.Second)
-				return nil
-			})
-			awaitStatus(t, g.Cluster, 0, 8*time.Second, func(s replica.Status) bool { return s.ThrottledBy != "" })
-			mustSucceed(t, <-written)
-			g.wantEvictions(0)
+	config := steadyConfig{stock: true, all: []replica.Option{replica.WithMinInSync(3)}}
+	runSteady(t, "floor of three", config, func(_ *testing.T, g *steadyGroup) {
+		g.limitLink(2, 0.75)
+		g.overload()
+		g.wantEvictions(0)
+		g.wantRejoined(3)
+	})
+
+	config = steadyConfig{stock: true, keepsPrimary: true}
+	runSteady(t, "the better of two thin links", config, func(t *testing.T, g *steadyGroup) {
+		g.limitLink(1, 0.75)
+		g.limitLink(2, 0.25)
+		g.overload()
+		g.wantEvictions(1)
+		if !inSync(g.Cluster, "replica1") {
+			t.Errorf("the in-sync set is %v, and lacks the backup with the better link", g.View().InSync)
+		}
+
+		g.limitLink(2, 0)
+		g.wantRejoined(3)
+	})
+}
+
+// The group needs only one of two thin links, and equal links do not keep the backups level. The
+// primary may send them a burst in different batches, or look slow and hand over to one of them.
+// It may then evict a backup, but only one that has fallen behind the other replicas.
+func TestEqualThinLinksCostOnlyABackupThatLags(t *testing.T) {
+	t.Parallel()
+
+	// The shortest lag that causes an eviction, less the error of watchLag's samples.
+	const minLag = 500*time.Millisecond - 20*time.Millisecond
+
+	for _, keepsPrimary := range []bool{false, true} {
+		config := steadyConfig{stock: true, keepsPrimary: keepsPrimary}
+		runSteady(t, fmt.Sprint("keepsPrimary=", keepsPrimary), config, func(_ *testing.T, g *steadyGroup) {
+			g.limitLink(1, 0.75)
+			g.limitLink(2, 0.75)
+			stop := g.watchLag()
+			g.overload()
+
+			g.limitLink(1, 0)
+			g.limitLink(2, 0)
 			g.wantRejoined(3)
+
+			lag := stop()
+			if lag >= minLag && len(g.evictions()) > 0 {
+				g.wantEvictions(1)
+			} else {
+				g.wantEvictions(0)
+			}
 		})
 	}
 }
