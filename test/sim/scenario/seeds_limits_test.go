@@ -115,6 +115,18 @@ func TestSeededClientNeedsOneMoreStreamPerShard(t *testing.T) {
 // No session reports the version of the shard map, so the client cannot tell that its own is old.
 func TestSeededClientHasAnOldMapWhileItsReplicaIsCutOff(t *testing.T) {
 	t.Parallel()
+	for name, remedy := range map[string]func(*understudytest.Cluster){
+		"the replica reaches the store": func(a *understudytest.Cluster) { a.Link(0).Heal() },
+		"the replica stops":             func(a *understudytest.Cluster) { a.Kill(0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			testOldMap(t, remedy)
+		})
+	}
+}
+
+func testOldMap(t *testing.T, remedy func(*understudytest.Cluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		g := newRowGroup(t, 0, minInSync(1))
 		a := g.AddShard("a", 1)
@@ -149,7 +161,7 @@ func TestSeededClientHasAnOldMapWhileItsReplicaIsCutOff(t *testing.T) {
 			t.Errorf("Groups returned %v, want Unavailable", err)
 		}
 
-		a.Link(0).Heal()
+		remedy(a)
 		time.Sleep(5 * time.Second)
 		mustSucceed(t, listGroups())
 	})
@@ -167,8 +179,8 @@ func TestIdleShardedClientTriesItsSeedsWhileTheStoreIsDown(t *testing.T) {
 		conn := host.dialSeed(t, "a-replica0:1")
 		conn.Connect()
 		time.Sleep(time.Minute)
-		if n := host.opened.Load(); n > 60 {
-			t.Errorf("the client has opened %d connections in a minute, want at most 60", n)
+		if n := host.opened.Load(); n < 30 || n > 60 {
+			t.Errorf("the client has opened %d connections in a minute, want 30 to 60", n)
 		}
 
 		g.withConn(conn).want(rowsRun, "a", "add:1", "1")
