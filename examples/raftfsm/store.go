@@ -19,7 +19,9 @@ var bucket = []byte("counts")
 type store struct{ db *bbolt.DB }
 
 func openStore(path string) (raft.FSM, error) {
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: time.Second})
+	// The previous process keeps bbolt's lock until its memory is freed, which can take seconds
+	// after its exit. A short timeout would fail a restart; see docs/operations/memory-holder.md.
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: time.Minute})
 	if err != nil {
 		return nil, err
 	}

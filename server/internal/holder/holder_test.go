@@ -12,6 +12,7 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"runtime"
 	"strings"
 	"syscall"
@@ -23,6 +24,7 @@ import (
 
 const (
 	runReplica = "HOLDER_TEST_RUN_REPLICA" // makes the test binary stand in for a replica
+	lockedDir  = "HOLDER_TEST_LOCKED_DIR"  // makes the replica call lockFiles
 	stateBytes = 64 << 20
 	timeout    = time.Minute // only ends a test that has failed
 )
@@ -52,6 +54,12 @@ func serve() error {
 	state := bytes.Repeat([]byte{1}, stateBytes)
 	defer runtime.KeepAlive(state)
 
+	if dir := os.Getenv(lockedDir); dir != "" {
+		if err := lockFiles(dir); err != nil {
+			return err
+		}
+	}
+
 	fmt.Println(lis.Addr())
 	conn, err := lis.Accept()
 	if err != nil {
@@ -67,6 +75,33 @@ func serve() error {
 	select {}
 }
 
+// lockFiles locks two files in dir until the process ends. It maps one into memory, as bbolt does.
+func lockFiles(dir string) error {
+	if _, err := lock(filepath.Join(dir, "plain")); err != nil {
+		return err
+	}
+
+	fd, err := lock(filepath.Join(dir, "mapped"))
+	if err != nil {
+		return err
+	}
+	_, err = syscall.Mmap(fd, 0, os.Getpagesize(), syscall.PROT_READ, syscall.MAP_SHARED)
+	return err
+}
+
+// lock opens or creates a file, and locks it. It returns EWOULDBLOCK if the file is locked already.
+func lock(path string) (fd int, _ error) {
+	fd, err := syscall.Open(path, syscall.O_RDWR|syscall.O_CREAT|syscall.O_CLOEXEC, 0o600)
+	if err != nil {
+		return 0, err
+	}
+
+	if err := syscall.Flock(fd, syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
+		return 0, errors.Join(err, syscall.Close(fd))
+	}
+	return fd, nil
+}
+
 // A replica is a process that runs serve.
 type replica struct {
 	t      *testing.T
@@ -80,7 +115,13 @@ type replica struct {
 // startReplica returns once the replica has a connection, and its holder has only one file.
 func startReplica(t *testing.T, attributes syscall.SysProcAttr) *replica {
 	t.Helper()
-	r := &replica{t: t, cmd: exec.Command("/proc/self/exe")} // another user cannot reach os.Args[0]
+	return startBinary(t, "/proc/self/exe", attributes) // another user cannot reach os.Args[0]
+}
+
+// startBinary is like startReplica, but runs the test binary at path.
+func startBinary(t *testing.T, path string, attributes syscall.SysProcAttr) *replica {
+	t.Helper()
+	r := &replica{t: t, cmd: exec.Command(path)}
 	r.cmd.Env = append(os.Environ(), runReplica+"=1")
 	r.cmd.SysProcAttr = &attributes
 
@@ -204,6 +245,42 @@ func TestSocketsCloseBeforeTheMemoryIsFreed(t *testing.T) {
 			check(t, process.AwaitExit(t.Context(), r.holder))
 		})
 	}
+}
+
+// The holder closes every file, but a mapping keeps its file open for as long as the memory exists.
+func TestOnlyMappedFilesWaitForTheHolder(t *testing.T) {
+	dir := t.TempDir()
+	t.Setenv(lockedDir, dir)
+	tryLock := func(name string) error {
+		fd, err := lock(filepath.Join(dir, name))
+		if err != nil {
+			return err
+		}
+		return syscall.Close(fd)
+	}
+
+	code, err := os.ReadFile("/proc/self/exe")
+	check(t, err)
+	binary := filepath.Join(dir, "replica")
+	check(t, os.WriteFile(binary, code, 0o700))
+
+	r := startBinary(t, binary, syscall.SysProcAttr{})
+	r.stopHolder()
+	check(t, r.cmd.Process.Kill())
+	r.wantSocketsClosed()
+
+	check(t, tryLock("plain"))
+	if err := tryLock("mapped"); !errors.Is(err, syscall.EWOULDBLOCK) {
+		t.Errorf("a lock of the mapped file returned %v, want EWOULDBLOCK", err)
+	}
+	if err := os.WriteFile(binary, code, 0o700); !errors.Is(err, syscall.ETXTBSY) {
+		t.Errorf("a write to the binary returned %v, want ETXTBSY", err)
+	}
+
+	check(t, syscall.Kill(r.holder, syscall.SIGCONT))
+	check(t, process.AwaitExit(t.Context(), r.holder))
+	check(t, tryLock("mapped"))
+	check(t, os.WriteFile(binary, code, 0o700))
 }
 
 // When PID 1 dies, Linux closes its files, and then kills the rest of its namespace.
