@@ -271,37 +271,56 @@ func (g *steadyGroup) overload() {
 	mustSucceed(g.t, <-written)
 }
 
-// watchLag measures, from outside the primary, how long the slowest of three replicas lacks an
-// entry that both others have executed. It measures until the first eviction, or until the caller
-// calls the returned function, which returns the longest such time.
-func (g *steadyGroup) watchLag() (stop func() time.Duration) {
-	const interval = 10 * time.Millisecond
+// watchLag measures, from outside the primary, how long each of three replicas lacks an entry that
+// both others have executed. It measures until the first eviction, or until the caller calls the
+// returned function. That returns the names of the replicas whose lag has justified an eviction.
+func (g *steadyGroup) watchLag() (stop func() map[string]bool) {
+	const (
+		interval    = 10 * time.Millisecond
+		sampleError = 2 * interval
 
-	var longest time.Duration
+		// The limits of docs/internals/protocol/load.md.
+		maxLag           = 2*time.Second - sampleError
+		maxLagWithBuffer = 500*time.Millisecond - sampleError
+		halfRetryBuffer  = 2 << 20 // with smallMemory
+	)
+
+	tooFarBehind := map[string]bool{}
 	var watching sync.WaitGroup
 	ctx, cancel := context.WithCancel(g.t.Context())
 	watching.Go(func() {
-		// Each sample adds the last entry that two replicas have executed. It stays here until the
-		// third has executed it too, so the length of the slice gives the age of the oldest one.
-		var lacking []uint64
+		// Each sample adds the last entry that two replicas have executed. It stays in a replica's
+		// slice until that has executed it too, so the length gives the age of the oldest one.
+		var lacking [3][]uint64
 		for ctx.Err() == nil && len(g.View().InSync) == 3 {
 			var executed []uint64
-			for i := range 3 {
-				executed = append(executed, g.Replica(i).Status().Executed)
+			fillsBuffer := false
+			for i := range lacking {
+				s := g.Replica(i).Status()
+				executed = append(executed, s.Executed)
+				if s.Name == s.Primary {
+					fillsBuffer = s.Memory.Log >= halfRetryBuffer
+				}
 			}
-			slices.Sort(executed)
+			median := slices.Sorted(slices.Values(executed))[1]
 
-			lacking = append(lacking, executed[1])
-			lacking = slices.DeleteFunc(lacking, func(k uint64) bool { return k <= executed[0] })
-			longest = max(longest, time.Duration(len(lacking))*interval)
+			for i := range lacking {
+				lacking[i] = append(lacking[i], median)
+				lacking[i] = slices.DeleteFunc(lacking[i], func(k uint64) bool { return k <= executed[i] })
+
+				lag := time.Duration(len(lacking[i])) * interval
+				if lag >= maxLag || (fillsBuffer && lag >= maxLagWithBuffer) {
+					tooFarBehind[fmt.Sprint("replica", i)] = true
+				}
+			}
 			time.Sleep(interval)
 		}
 	})
 
-	return func() time.Duration {
+	return func() map[string]bool {
 		cancel()
 		watching.Wait()
-		return longest
+		return tooFarBehind
 	}
 }
 
@@ -337,13 +356,9 @@ func TestThinLinkSlowsAGroupThatNeedsIt(t *testing.T) {
 // It may then evict a backup, but only one that has fallen behind the other replicas.
 func TestEqualThinLinksCostOnlyABackupThatLags(t *testing.T) {
 	t.Parallel()
-
-	// The shortest lag that causes an eviction, less the error of watchLag's samples.
-	const minLag = 500*time.Millisecond - 20*time.Millisecond
-
 	for _, keepsPrimary := range []bool{false, true} {
 		config := steadyConfig{stock: true, keepsPrimary: keepsPrimary}
-		runSteady(t, fmt.Sprint("keepsPrimary=", keepsPrimary), config, func(_ *testing.T, g *steadyGroup) {
+		runSteady(t, fmt.Sprint("keepsPrimary=", keepsPrimary), config, func(t *testing.T, g *steadyGroup) {
 			g.limitLink(1, 0.75)
 			g.limitLink(2, 0.75)
 			stop := g.watchLag()
@@ -353,11 +368,14 @@ func TestEqualThinLinksCostOnlyABackupThatLags(t *testing.T) {
 			g.limitLink(2, 0)
 			g.wantRejoined(3)
 
-			lag := stop()
-			if lag >= minLag && len(g.evictions()) > 0 {
+			tooFarBehind := stop()
+			for _, e := range g.Replica(0).Status().Events {
+				if e.Kind == "eviction" && !tooFarBehind[e.Replica] {
+					t.Errorf("the primary has evicted %s, which was not too far behind: %s", e.Replica, e.Reason)
+				}
+			}
+			if len(g.evictions()) > 0 {
 				g.wantEvictions(1)
-			} else {
-				g.wantEvictions(0)
 			}
 		})
 	}
