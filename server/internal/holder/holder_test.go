@@ -277,10 +277,17 @@ func TestOnlyMappedFilesWaitForTheHolder(t *testing.T) {
 		t.Errorf("a write to the binary returned %v, want ETXTBSY", err)
 	}
 
+	// An upgrade may rename another file over the binary. The link keeps the busy one reachable.
+	previous := binary + ".previous"
+	next := binary + ".next"
+	check(t, os.Link(binary, previous))
+	check(t, os.WriteFile(next, code, 0o700))
+	check(t, os.Rename(next, binary))
+
 	check(t, syscall.Kill(r.holder, syscall.SIGCONT))
 	check(t, process.AwaitExit(t.Context(), r.holder))
 	check(t, tryLock("mapped"))
-	check(t, os.WriteFile(binary, code, 0o700))
+	check(t, os.WriteFile(previous, code, 0o700))
 }
 
 // When PID 1 dies, Linux closes its files, and then kills the rest of its namespace.
