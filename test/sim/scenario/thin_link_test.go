@@ -309,7 +309,9 @@ func (g *steadyGroup) watchLag() (stop func() map[string]bool) {
 				lacking[i] = slices.DeleteFunc(lacking[i], func(k uint64) bool { return k <= executed[i] })
 
 				lag := time.Duration(len(lacking[i])) * interval
-				if lag >= maxLag || (fillsBuffer && lag >= maxLagWithBuffer) {
+				isOverdue := lag >= maxLag
+				blocksSoon := fillsBuffer && lag >= maxLagWithBuffer
+				if isOverdue || blocksSoon {
 					tooFarBehind[fmt.Sprint("replica", i)] = true
 				}
 			}
