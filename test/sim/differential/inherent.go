@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/understudy-rpc/understudy/test/harness/sizes"
 )
 
@@ -18,7 +20,7 @@ type Difference struct {
 // Inherent lists the differences that follow from this form of replication.
 var Inherent = []Difference{
 	deterministicHandler, replicatedContext, writesComplete, writesTakeTurns, changedWrite, failedAfterWrite,
-	readAhead, attempts, restart, entryReplica, waitForReady, overload, unstoredReply, sharedHeader,
+	failedAfterStep, readAhead, attempts, restart, entryReplica, waitForReady, overload, unstoredReply, sharedHeader,
 }
 
 var (
@@ -50,6 +52,12 @@ var (
 		"If a server interceptor fails a successful write with `Unavailable` or `ResourceExhausted`, the " +
 			"caller receives `Unknown`.",
 		"Those codes promise that a call was not executed.",
+	}
+	failedAfterStep = Difference{
+		"A handler's `Unavailable`, `ResourceExhausted` or `Aborted` " +
+			"[becomes `Unknown`](../guides/errors-and-retries.md#2-decide-by-status-code) if a retry could " +
+			"repeat its side effect or nested write.",
+		"A rollback does not undo those steps.",
 	}
 	readAhead = Difference{
 		"Server interceptors check a message of an ordered stream when it arrives, not when the handler " +
@@ -193,6 +201,14 @@ func countUnnumbered(steps []Step) int {
 		}
 	}
 	return count
+}
+
+// invitesRetry reports whether the code of r tells a caller that nothing was executed. See
+// failedAfterStep.
+func (r Result) invitesRetry() bool {
+	code := codes.Code(r.Code)
+	isListed := code == codes.Unavailable || code == codes.ResourceExhausted || code == codes.Aborted
+	return isListed && !r.Panic && !r.Plain
 }
 
 func hasOp(steps []Step, op Op) bool {

@@ -293,8 +293,8 @@ func TestCrossingCalls(t *testing.T) {
 			}
 		}
 		began := time.Now()
-		errs := cross("call b", "call a")
-		if len(errs) != 1 || status.Code(errs[0]) != codes.Aborted || !strings.Contains(errs[0].Error(), "x -> y") ||
+		errs := cross("call b", "call a") // Aborted becomes Unknown, because "wait" is a side effect
+		if len(errs) != 1 || status.Code(errs[0]) != codes.Unknown || !strings.Contains(errs[0].Error(), "x -> y") ||
 			time.Since(began) > 200*time.Millisecond {
 			t.Errorf("deadlock ended after %v with %v, want one error that names both groups", time.Since(began), errs)
 		}

@@ -144,9 +144,11 @@ func TestSideEffectResultsOfOneCallAreLimited(t *testing.T) {
 		for _, call := range []struct {
 			name string
 			want codes.Code
-		}{{"before", codes.OK}, {"much", codes.ResourceExhausted}, {"after", codes.OK}} {
+		}{{"before", codes.OK}, {"much", codes.Unknown}, {"after", codes.OK}} {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			if _, err := add(ctx, conn, call.name); status.Code(err) != call.want {
+			_, err := add(ctx, conn, call.name)
+			lacksCause := err != nil && !strings.Contains(err.Error(), "memory quota")
+			if status.Code(err) != call.want || lacksCause {
 				t.Errorf("call %q returned %v, want %v", call.name, err, call.want)
 			}
 			cancel()
@@ -199,7 +201,8 @@ func TestNestedCallHonorsContextAndCallOptions(t *testing.T) {
 	})
 }
 
-// ResourceExhausted tells a caller that a retry is safe, unless the message says "was executed".
+// The handler receives ResourceExhausted. If it returns that code, its caller must not take a retry
+// for safe.
 func TestOversizedResultReportsExecution(t *testing.T) {
 	t.Parallel()
 	const limit = 64 << 10
@@ -210,8 +213,8 @@ func TestOversizedResultReportsExecution(t *testing.T) {
 		want   codes.Code
 	}{
 		"at the limit":    {result: make([]byte, limit), want: codes.OK},
-		"above the limit": {result: make([]byte, limit+1), want: codes.ResourceExhausted},
-		"large error":     {err: status.Error(codes.NotFound, longText), want: codes.ResourceExhausted},
+		"above the limit": {result: make([]byte, limit+1), want: codes.Unknown},
+		"large error":     {err: status.Error(codes.NotFound, longText), want: codes.Unknown},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -408,12 +408,12 @@ func TestTemporaryErrorIsStoredOnlyIfRerunIsUnsafe(t *testing.T) {
 		conn := x.DialStock("client", []int{1})
 		for word, want := range map[string]codes.Code{
 			"callee rolls back": codes.OK, "one-way call": codes.OK,
-			"callee commits": codes.Unavailable, "callee has a side effect": codes.Unavailable,
-			"name is repeated": codes.Unavailable,
+			"callee commits": codes.Unknown, "callee has a side effect": codes.Unknown,
+			"name is repeated": codes.Unknown,
 		} {
 			own.start(codes.Unavailable)
 			atCallee.start(codes.Unavailable)
-			wantCode(t, word, callWithKey(t.Context(), conn, methodRun, word, word), codes.Unavailable)
+			wantCode(t, word, callWithKey(t.Context(), conn, methodRun, word, word), cmp.Or(want, codes.Unavailable))
 			y.AwaitExecuted()
 			own.Store(nil)
 			atCallee.Store(nil)
@@ -439,9 +439,9 @@ func TestRerunDoesNotRepeatTheSideEffectOfACallee(t *testing.T) {
 			return callWithKey(ctx, toY, methodRun, key, word)
 		})
 		conn := x.Dial("client")
-		for word, want := range map[string]codes.Code{"passed": codes.OK, "random": codes.Unavailable} {
+		for word, want := range map[string]codes.Code{"passed": codes.OK, "random": codes.Unknown} {
 			o.start(codes.Unavailable)
-			wantCode(t, word, callWithKey(t.Context(), conn, methodRun, word, word), codes.Unavailable)
+			wantCode(t, word, callWithKey(t.Context(), conn, methodRun, word, word), cmp.Or(want, codes.Unavailable))
 			o.Store(nil)
 			wantCode(t, word+": the retry", callWithKey(t.Context(), conn, methodRun, word, word), want)
 		}

@@ -202,11 +202,11 @@ func (r *primaryRun) output() (result *pb.HandlerResult, err error) {
 		result.Writes = r.tx.TakeWrites()
 	}
 
-	// A new call would repeat the side effects, unless they get the same idempotency keys again.
-	unrepeatable := len(r.names) > 0 && !r.t.hasStableKeys()
-	if err := cmp.Or(r.panicked, txError(r.tx, r.names, unrepeatable)); err != nil {
+	risk := r.repeatRisk()
+	if err := cmp.Or(r.panicked, risk.report(fromTable, r.tx.Err())); err != nil {
 		return result, err
 	}
+	risk.correct(&r.reply)
 
 	// After RetryOnChange the client would send a new call, and thereby repeat the side effects.
 	if r.performed.Load() {

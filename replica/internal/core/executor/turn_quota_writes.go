@@ -29,8 +29,8 @@ func (e quotaError) GRPCStatus() *status.Status {
 		"an outbox whose deliveries add more calls than they free", e.method)
 }
 
-// discardAfterEffect fails the transaction of a call that lacks space after a side effect. txError
-// turns the code into Unknown if a retry could repeat the side effect.
+// discardAfterEffect fails the transaction of a call that lacks space after a side effect. The
+// caller receives Unknown if a retry could repeat the side effect.
 func (t *Turn) discardAfterEffect(tx *tables.Tx) {
 	// The caller may have timed out while the call waited for space. This warning is then the only
 	// trace of a side effect without its writes, so it is not rate limited.
@@ -231,8 +231,8 @@ func (r *primaryRun) admitWrites(ctx context.Context) {
 	// The reserve is full too. A run that is known to have had a side effect waits for space, so
 	// that the effect is not left without its writes. If it is not, or the wait fails, drop the
 	// writes.
-	// After a failover every open call has a second run. Those without a side effect can safely be
-	// retried, and would otherwise hold their writes in memory for as long as the state is full.
+	// After a failover every open call has a second run. Those without a side effect do not wait,
+	// because they would hold their writes in memory for as long as the state is full.
 	if !hasEffects || !t.awaitGrant(ctx, request) {
 		t.discardAfterEffect(r.env.Tx)
 	}

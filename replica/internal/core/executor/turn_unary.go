@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"errors"
 	"slices"
 
 	"google.golang.org/grpc"
@@ -148,6 +147,12 @@ func (t *Turn) runUnary(caller metadata.MD, call handlerCall) {
 // endHandler waits for the coroutines of a handler that has returned, and commits its writes.
 func (t *Turn) endHandler() {
 	t.fail(t.awaitSpawned())
+
+	// A timer has no caller to mislead. Its dead letter keeps the handler's code for the operator.
+	risk := t.repeatRisk()
+	if t.timer == nil {
+		risk.correct(t.reply)
+	}
 	t.fail(t.rowsErr)
 	t.env.End()
 
@@ -160,39 +165,9 @@ func (t *Turn) endHandler() {
 
 	// A failed table operation fails the call, even if the handler has returned a response.
 	if tx := t.env.Tx; tx != nil {
-		if fx := t.effects; fx != nil {
-			t.fail(txError(tx, fx.names, fx.unrepeatable))
-		} else {
-			t.fail(tx.Err())
-		}
+		t.fail(risk.report(fromTable, tx.Err()))
 		t.commit(tx.TakeWrites())
 	}
-}
-
-// txError returns the error of a transaction. A code that tells the caller that nothing was
-// executed becomes Unknown if a new call could repeat one of the handler's effects. Only after
-// Unavailable can the caller keep its idempotency key, and thereby the keys of the named side
-// effects. A quotaError only precedes the first effect.
-func txError(tx *tables.Tx, names effectNames, unrepeatable bool) error {
-	err := tx.Err()
-	if _, isRefusal := errors.AsType[quotaError](err); isRefusal {
-		return err
-	}
-
-	mayRepeatEffect := false
-	switch status.Code(err) {
-	case codes.Unavailable:
-		mayRepeatEffect = unrepeatable
-	case codes.FailedPrecondition, codes.ResourceExhausted:
-		mayRepeatEffect = unrepeatable || len(names) > 0
-	}
-
-	if mayRepeatEffect {
-		return status.Errorf(codes.Unknown,
-			"understudy: a table operation failed after a side effect or nested call, which is not rolled back: %v",
-			err)
-	}
-	return err
 }
 
 // fail replaces the reply with err, unless err is nil.
