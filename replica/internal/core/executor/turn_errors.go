@@ -12,7 +12,7 @@ import (
 // A repeatRisk states whether a new call could repeat an effect of a failed unary handler, which a
 // rollback does not undo: a side effect or a nested write.
 type repeatRisk struct {
-	// onRetry is set if the same request could repeat an effect, even with the call's idempotency key.
+	// onRetry is set if the same request could, even with the call's idempotency key.
 	onRetry bool
 
 	// onNewKey is set if a request with another idempotency key could.
