@@ -266,9 +266,18 @@ func (c *cluster) dialer() grpc.DialOption {
 		if r == nil {
 			return nil, io.EOF
 		}
-		return r.lis.DialContext(ctx)
+		conn, err := r.lis.DialContext(ctx)
+		return fakeSocket{conn, c}, err
 	})
 }
+
+// A fakeSocket reports missing acknowledgements as a kernel reports lost packets.
+type fakeSocket struct {
+	net.Conn
+	c *cluster
+}
+
+func (s fakeSocket) HostAnswers() bool { return !s.c.noAcks }
 
 // dial connects a client, which is closed with the test.
 func (c *cluster) dial(opts ...transport.Option) *grpc.ClientConn {

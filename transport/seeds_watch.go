@@ -39,7 +39,7 @@ var errSuperseded = errors.New("the watch is moving to another connection")
 
 // A recordWatch streams a group's record over a connection that the client has to a replica anyway,
 // so that moving to another replica costs no handshake. It connects to a seed only for the first
-// contact, and while no known replica answers. One goroutine owns it.
+// contact, and while no known replica has the current record. One goroutine owns it.
 type recordWatch struct {
 	*seedStore
 	out     chan<- election.State
@@ -47,7 +47,7 @@ type recordWatch struct {
 
 	lastReplica     route.Address // the last that was asked
 	hasLastAnswered bool          // lastReplica has supplied a record
-	waitBegan       time.Time     // when a replica last answered or connected, or no replica's host answered
+	waitBegan       time.Time     // of the wait for a replica's current record; see followReplicas
 	wasConnected    bool          // at the last call of followReplicas, a replica was connected
 
 	seed          *source          // the connection to a seed; nil if there is none
@@ -86,8 +86,9 @@ func (w *recordWatch) run(ctx context.Context) {
 // record until it fails. It reports whether the client needs a seed, because no replica has
 // answered and none is busy (the busy replica rule of package client).
 //
-// A cached record counts as an answer. A fleet would otherwise dial its seeds throughout an outage
-// of the store.
+// A replica that has only a cached record counts as busy. The client must still ask a seed now and
+// then, because the other replicas may have moved. But it must not do so at once, or a fleet would
+// dial its seeds throughout an outage of the store.
 func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 	sources := w.replicaSources()
 
@@ -125,16 +126,19 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		}
 	}
 
-	if hasCached {
+	hasWaited := time.Since(w.waitBegan) >= w.busyTimeout()
+	if hasCached && !hasWaited {
 		return false
 	}
-	if !hostAnswers { // an outage must not use up the wait
+
+	// Restart the wait, because an outage of the store or of the network must not use it up.
+	if hasCached || !hostAnswers {
 		w.waitBegan = time.Now()
 		return true
 	}
 
 	isSeedConnected := w.seed != nil && !w.hasSeedFailed
-	return isSeedConnected || time.Since(w.waitBegan) >= w.busyTimeout()
+	return isSeedConnected || hasWaited
 }
 
 // busyTimeout limits the wait for a busy replica.
@@ -320,7 +324,7 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 
 		answered = hasRecord.Load()
 		if answered {
-			w.recordAnswer(from)
+			w.recordAnswer(from, msg.GetCached())
 		}
 
 		switch {
@@ -361,13 +365,15 @@ func (w *recordWatch) maxSilence(from source, hasRecord bool) time.Duration {
 }
 
 // recordAnswer records that a source has answered. If it is a replica, the client needs no seed.
-func (w *recordWatch) recordAnswer(from source) {
+func (w *recordWatch) recordAnswer(from source, isCached bool) {
 	w.unanswered = 0
 	if from.IsSeed {
 		return
 	}
 
-	w.waitBegan = time.Now()
+	if !isCached {
+		w.waitBegan = time.Now()
+	}
 	if w.seed != nil {
 		w.seed = nil
 		_ = w.c.addresses.setSeed(w.c.id) // the next update reports an error

@@ -101,6 +101,9 @@ type meteredConn struct {
 	flow *flow
 }
 
+// NetConn lets a library client inspect the socket, as it does without a meter.
+func (c *meteredConn) NetConn() net.Conn { return c.Conn }
+
 func (c *meteredConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	c.flow.in.Add(uint64(n))

@@ -8,22 +8,23 @@ import (
 // A simulatedSocket has no kernel, and reports the same evidence itself.
 type simulatedSocket interface{ HostAnswers() bool }
 
+// Unwrap returns the socket below conn, as far as its wrappers have the method NetConn, like
+// [crypto/tls.Conn].
+func Unwrap(conn net.Conn) net.Conn {
+	for {
+		wrapper, ok := conn.(interface{ NetConn() net.Conn })
+		if !ok {
+			return conn
+		}
+		conn = wrapper.NetConn()
+	}
+}
+
 // SetSocket sets the dialed connection that [Meter.HostAnswers] examines.
 func (m *Meter) SetSocket(conn net.Conn) {
-	var hostAnswers func() bool
-	switch conn := conn.(type) {
-	case simulatedSocket:
-		hostAnswers = conn.HostAnswers
-	case syscall.Conn:
-		if raw, err := conn.SyscallConn(); err == nil {
-			hostAnswers = func() bool { return isAcknowledged(raw) }
-		}
-	}
-
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.socket = conn
-	m.hostAnswers = hostAnswers
 }
 
 // Socket returns the connection that was last set, or nil. m may be nil.
@@ -40,21 +41,26 @@ func (m *Meter) Socket() net.Conn {
 // acknowledges what is sent on it. Its kernel does both even if the process is busy or stopped. A
 // loss shows only once TCP retransmits, which is at least 200 ms after the write.
 //
-// Without evidence the result is false: on other systems than Linux, if the connection hides its
-// TCP socket, and if m is nil. It does not block.
+// Only Linux reports losses, and only for a TCP socket. Any other connection counts as answering,
+// as behind a proxy, because a client that gave up on it would never reach an overloaded replica.
+//
+// The result is false if m is nil or has no socket. HostAnswers does not block.
 func (m *Meter) HostAnswers() bool {
-	if m == nil {
+	switch conn := m.Socket().(type) {
+	case nil:
 		return false
+	case simulatedSocket:
+		return conn.HostAnswers()
+	case syscall.Conn:
+		raw, err := conn.SyscallConn()
+		return err != nil || !reportsLoss(raw)
+	default:
+		return true
 	}
-	m.mu.Lock()
-	hostAnswers := m.hostAnswers
-	m.mu.Unlock()
-
-	return hostAnswers != nil && hostAnswers()
 }
 
 // IsClosed reports whether either end has closed or reset the connection. The kernel knows that
-// before a busy process has read it. Without evidence the result is false, as for HostAnswers.
+// before a busy process has read it. Without the kernel's evidence the result is false.
 func (m *Meter) IsClosed() bool {
 	conn, ok := m.Socket().(syscall.Conn)
 	if !ok {

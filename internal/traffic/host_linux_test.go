@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net"
 	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -36,8 +37,11 @@ func TestHostAnswersAlthoughItsProcessDoesNot(t *testing.T) {
 
 	var hidden Meter
 	hidden.SetSocket(struct{ net.Conn }{conn})
-	if hidden.HostAnswers() || new(Meter).HostAnswers() || (*Meter)(nil).HostAnswers() {
-		t.Error("the host answers although there is no socket to ask")
+	if !hidden.HostAnswers() {
+		t.Error("the host does not answer although the hidden socket has reported no loss")
+	}
+	if new(Meter).HostAnswers() || (*Meter)(nil).HostAnswers() {
+		t.Error("the host answers although it has accepted no connection")
 	}
 
 	// Closing the listener resets the connection.
@@ -48,6 +52,30 @@ func TestHostAnswersAlthoughItsProcessDoesNot(t *testing.T) {
 	}
 	if m.HostAnswers() {
 		t.Error("the host answers although it has reset the connection")
+	}
+}
+
+func TestUnixSocketAnswersUntilItIsClosed(t *testing.T) {
+	lis, err := net.Listen("unix", filepath.Join(t.TempDir(), "socket"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer lis.Close()
+
+	conn, err := net.Dial("unix", lis.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var m Meter
+	m.SetSocket(conn)
+	if !m.HostAnswers() {
+		t.Error("the host does not answer although the kernel has reported no loss")
+	}
+
+	_ = conn.Close()
+	if m.HostAnswers() {
+		t.Error("the host answers although the socket is closed")
 	}
 }
 

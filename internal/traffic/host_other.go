@@ -4,8 +4,8 @@ package traffic
 
 import "syscall"
 
-// isAcknowledged reports false, because only Linux supplies the evidence.
-func isAcknowledged(syscall.RawConn) bool { return false }
+// reportsLoss reports false, because only Linux supplies the evidence.
+func reportsLoss(syscall.RawConn) bool { return false }
 
 // isClosed reports false for the same reason.
 func isClosed(syscall.RawConn) bool { return false }

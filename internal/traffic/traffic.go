@@ -29,8 +29,7 @@ type Meter struct {
 	began  time.Time
 	bulkAt time.Time
 
-	socket      net.Conn    // see SetSocket
-	hostAnswers func() bool // nil if socket gives no evidence
+	socket net.Conn // see SetSocket
 }
 
 // Add records that n bytes have just arrived.

@@ -143,6 +143,7 @@ var layers = []layer{
 	{"internal/testutil/electiontest", []string{"election", "internal/storeguard"},
 		"it tests any store against the contract, and with the detection of rollbacks"},
 	{"internal/testutil/journaltest", []string{"journal"}, "it tests any journal against the contract"},
+	{"internal/testutil/netfault", []string{"internal/traffic"}, "its connections pass on the kernel's evidence"},
 	{"internal/testutil/storeload", []string{".", "election", "interceptor", "replica", "transport",
 		"internal/testutil/netfault", "internal/testutil/process", "internal/testutil/testservice"},
 		"it runs a group on any store"},

@@ -45,6 +45,9 @@ func Delay(conn net.Conn, d time.Duration) net.Conn {
 	return c
 }
 
+// NetConn lets a client ask the kernel whether packets are lost.
+func (c *delayed) NetConn() net.Conn { return c.Conn }
+
 // Write queues a copy of b. It blocks only if the queue is full.
 func (c *delayed) Write(b []byte) (int, error) {
 	c.mu.Lock()

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/traffic"
 )
 
 // A ConnSet tracks dialed connections so that they can be made half-open, as when a NAT drops its
@@ -82,7 +84,15 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// SyscallConn exposes the socket, so that a client can ask the kernel whether the host answers.
+// HostAnswers reports the loss once the connection is half-open, because the kernel knows nothing
+// of the discarded writes; see package traffic.
+func (c *trackedConn) HostAnswers() bool {
+	var kernel traffic.Meter
+	kernel.SetSocket(c.Conn)
+	return !c.halfOpen.Load() && kernel.HostAnswers()
+}
+
+// SyscallConn exposes the socket, so that a client can ask the kernel whether it is closed.
 func (c *trackedConn) SyscallConn() (syscall.RawConn, error) {
 	socket, ok := c.Conn.(syscall.Conn)
 	if !ok {
@@ -106,9 +116,8 @@ type trackedSocket struct {
 	conn *trackedConn
 }
 
-// Control fails once the connection is half-open. The kernel knows nothing of the discarded writes,
-// and would report that the host answers. The error must not be net.ErrClosed, because a client
-// requests no replacement for a closed connection.
+// Control fails once the connection is half-open, because the peer's FIN must be lost too. The
+// error must not be net.ErrClosed: a client requests no replacement for a closed connection.
 func (s trackedSocket) Control(f func(fd uintptr)) error {
 	if s.conn.halfOpen.Load() {
 		return errors.ErrUnsupported

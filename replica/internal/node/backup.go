@@ -33,6 +33,7 @@ func (in *incarnation) runBackup() error {
 	}
 
 	for {
+		began := in.n.clock()
 		before := in.m.Status().Epoch
 		err := in.replicate()
 		now := in.m.Status()
@@ -72,6 +73,11 @@ func (in *incarnation) runBackup() error {
 			return err
 		}
 		if won == nil { // this replica was not elected
+			// Every stream may fail at once although the ping succeeds, for example if the
+			// primary's address leads to another backup. Do not retry in a tight loop.
+			if in.n.clock()-began < retryPause {
+				_ = in.pauseBeforeRetry(now.Epoch, nil) // the next round notices the incarnation's end
+			}
 			continue
 		}
 

@@ -34,8 +34,27 @@ func (in *incarnation) poll(ctx context.Context, q peer.Query, replicas ...elect
 		result := results[r.PeerAddr]
 		in.m.ObserveStoreVersion(result.Response.GetStoreVersion())
 		p = append(p, toResponse(in.n.group, r, *result))
+
+		if result.Err == nil && in.isMisdirected(r, result.Response) {
+			in.peers.Redial(r.PeerAddr)
+		}
 	}
 	return p
+}
+
+// isMisdirected reports whether the connection to a replica has led to another one, as after a
+// stale answer of a nameserver.
+func (in *incarnation) isMisdirected(asked election.Replica, resp *pb.PreVoteResponse) bool {
+	if resp.GetGroupName() != in.n.group {
+		return true
+	}
+	if resp.GetReplica() == asked.Name {
+		return false
+	}
+
+	// A new replica may have taken over the address. Its streams use the same connection.
+	responder, isRegistered := in.m.View().Replica(resp.GetReplica())
+	return !isRegistered || responder.PeerAddr != asked.PeerAddr
 }
 
 // toResponse converts the result from the address of a replica of the named group.

@@ -152,6 +152,34 @@ func TestStrandedPrimaryIsReplaced(t *testing.T) {
 	}
 }
 
+// The primary and one backup cannot reach the store, which is harmless until the primary stalls.
+// That backup cannot tell whether the store is down, but must not veto the other's election.
+func TestBackupWithoutTheStoreDoesNotProtectAStrandedPrimary(t *testing.T) {
+	t.Parallel()
+	stallsAtFirstPrimary := registerHooked(func(h *hooked) {
+		h.handle = func(ctx context.Context, name string) (int64, error) {
+			if name == "slow" && h.host == 0 {
+				time.Sleep(9 * time.Second)
+			}
+			return h.ledger.add(ctx, name)
+		}
+	})
+
+	runFloor(t, "", 3, stallsAtFirstPrimary, func(t *testing.T, g floorGroup) {
+		for i := range 2 {
+			g.Link(i).Partition()
+			defer g.Link(i).Heal()
+		}
+		time.Sleep(5 * time.Second)
+		wantAddWithin(t, g.conn, time.Second)
+
+		slow := inBackground(func() error { _, err := add(t.Context(), g.conn, "slow"); return err })
+		time.Sleep(10 * time.Second)
+		wantAddWithin(t, g.conn, 5*time.Second)
+		mustSucceed(t, <-slow)
+	}, survivesPowerCut[0])
+}
+
 func TestServingGroupCannotBeReplaced(t *testing.T) {
 	runDrill(t, 1, func(t *testing.T, d drill) {
 		d.Link(0).Partition()

@@ -135,6 +135,104 @@ func TestClientWaitsForABusyReplica(t *testing.T) {
 	})
 }
 
+// As on macOS, or with a dialer that wraps the socket, the kernel can report no loss.
+func TestClientWithAHiddenSocketWaitsForABusyReplica(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		processors := newSlowProcessors(t)
+		c := understudytest.New(t, 1, registerLedger, understudytest.ServerOptions(grpc.Creds(processors)))
+		conn := c.Dial("client", grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := c.Network().Dialer("client")(ctx, addr)
+			return struct{ net.Conn }{conn}, err
+		}))
+		wantAddWithin(t, conn, time.Second)
+
+		processors.slowDown(costs{perByte: 5 * time.Millisecond}, "replica0")
+		for i := range 10 {
+			_, err := add(t.Context(), conn, fmt.Sprint(i, strings.Repeat("x", 200)))
+			mustSucceed(t, err)
+		}
+		if n := processors.countHandshakes("replica0"); n > 0 {
+			t.Errorf("the client has reconnected %d times, want never", n)
+		}
+
+		// The price is that a dead connection takes as long as behind a proxy.
+		processors.slowDown(costs{}, "replica0")
+		wantAddWithin(t, conn, 5*time.Second)
+		c.Network().HalfOpen("client", "replica0")
+		wantAddWithin(t, conn, 11*time.Second)
+	})
+}
+
+// A lateConn delivers what it receives in bursts, 1.5 s late, while isLate is set.
+type lateConn struct {
+	net.Conn
+	isLate    *atomic.Bool
+	stopped   <-chan struct{}
+	lastBurst time.Time
+}
+
+func (c *lateConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if c.isLate.Load() && time.Now().After(c.lastBurst) {
+		select {
+		case c.lastBurst = <-time.After(1500 * time.Millisecond):
+		case <-c.stopped:
+		}
+	}
+	return n, err
+}
+
+func (c *lateConn) NetConn() net.Conn { return c.Conn }
+
+// A backup forwards the calls of a stock client as a library client, on a connection of its own.
+// Both the backup and the test wrap its socket.
+func TestEntryReplicaWaitsForABusyPrimary(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var c *understudytest.Cluster
+		var isForwarding, isLate atomic.Bool
+		var opened atomic.Int32
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := c.Network().Dialer(hostOf(2))(ctx, addr)
+			if err != nil || !isForwarding.Load() || !strings.HasPrefix(addr, hostOf(0)) {
+				return conn, err
+			}
+			opened.Add(1)
+			return &lateConn{Conn: conn, isLate: &isLate, stopped: t.Context().Done()}, nil
+		}
+		c = understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose),
+			understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)),
+			understudytest.EachReplica(func(host string) []replica.Option {
+				if host != hostOf(2) {
+					return nil
+				}
+				return []replica.Option{replica.WithPeerDialer(dial)}
+			}))
+		c.Start(c.AddReplica())
+		c.AwaitInSync(3)
+		time.Sleep(time.Second)
+
+		isForwarding.Store(true)
+		conn := c.DialStock("stock", []int{2})
+		wantAddWithin(t, conn, time.Second)
+
+		isLate.Store(true)
+		for range 5 {
+			wantAddWithin(t, conn, 5*time.Second)
+		}
+		isLate.Store(false)
+		if n := opened.Load(); n != 1 {
+			t.Errorf("the backup has opened %d connections for forwarding, want 1", n)
+		}
+
+		// The wrappers do not hide a loss.
+		time.Sleep(5 * time.Second)
+		c.Network().HalfOpen(hostOf(2), hostOf(0))
+		wantAddWithin(t, conn, 3*time.Second)
+	})
+}
+
 // The host has acknowledged everything that the client has sent, so the kernel sees no fault.
 func TestClientNoticesThatABusyReplicasConnectionHasDied(t *testing.T) {
 	t.Parallel()
@@ -232,6 +330,22 @@ func TestWaitBehindAProxyEnds(t *testing.T) {
 	}
 }
 
+// A long failure timeout allows for pauses of a process, and says nothing about a replica's queue.
+func TestWaitBehindAProxyBarelyGrowsWithTheFailureTimeout(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, registerLedger, failureTimeout(2*time.Second))
+		host := &clientHost{network: c.Network(), name: "client"}
+		host.isProxied.Store(true)
+		conn := c.Dial(host.name, grpc.WithContextDialer(host.dial))
+		wantAddWithin(t, conn, time.Second)
+		time.Sleep(2 * time.Second)
+
+		c.Network().HalfOpen("client", "replica0")
+		wantAddWithin(t, conn, 15100*time.Millisecond)
+	})
+}
+
 // The backups have not seen the client for so long that the successor gives it only SessionGrace.
 func TestClientBehindAProxyKeepsItsSessionThroughATakeover(t *testing.T) {
 	t.Parallel()
@@ -291,9 +405,21 @@ func TestSeededClientNeedsOneConnectionPerReplica(t *testing.T) {
 			g.Network().Reset(host.name, fmt.Sprint("replica", i))
 			time.Sleep(time.Second)
 		}
-		time.Sleep(30 * time.Second)
 		wantAddWithin(t, conn, time.Second)
 		host.wantConns(t, 3, 3)
+
+		// The client asks its seed every 10 s, because that may lead to a replica with the store.
+		time.Sleep(time.Minute)
+		wantAddWithin(t, conn, time.Second)
+		if n := host.opened.Load(); n < 4 || n > 6 {
+			t.Errorf("the client has opened %d connections in a minute, want 4 to 6", n)
+		}
+
+		g.Store().SetDown(false)
+		time.Sleep(3 * time.Second)
+		host.opened.Store(0)
+		time.Sleep(time.Minute)
+		host.wantConns(t, 0, 3)
 	})
 
 	runSeeded(t, "all replicas are busy", func(t *testing.T, g floorGroup, host *clientHost, conn *grpc.ClientConn) {

@@ -3,7 +3,9 @@ package scenario
 import (
 	"context"
 	"fmt"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,6 +14,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -43,8 +47,8 @@ func TestSeededClientRejectsAnUnrelatedGroupAndRecovers(t *testing.T) {
 	})
 }
 
-// The client knows only replica 0, whose answers keep it from asking its seed.
-func TestSeededClientRecoversOnceACutOffReplicaIsStopped(t *testing.T) {
+// Of the running replicas the client knows only replica 0, which answers with its cached record.
+func TestCutOffReplicaDoesNotKeepAClientFromItsSeed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := newRowGroup(t, 2, minInSync(1))
@@ -67,14 +71,44 @@ func TestSeededClientRecoversOnceACutOffReplicaIsStopped(t *testing.T) {
 		plan.seedAddr = "replica2:1"
 		plan.mu.Unlock()
 
-		_, err := client.call(30*time.Second, rowsGet, "k", "")
-		if status.Code(err) != codes.DeadlineExceeded {
-			t.Errorf("the call returned %v, want DeadlineExceeded as docs/guides/server.md states", err)
+		_, err := client.call(15*time.Second, rowsGet, "k", "")
+		mustSucceed(t, err)
+		client.want(rowsRun, "k", "add:2", "12")
+		g.Kill(0)
+	})
+}
+
+// The seed first leads to a replica that has lost the store. All others have been replaced since.
+func TestNewClientLeavesASeedThatHasLostTheStore(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		g.Link(2).Partition()
+		for _, host := range hostNames("replica", 5) {
+			partition(g.Cluster, hostOf(2), host)
+		}
+		defer g.Kill(2)
+		g.AwaitInSync(2)
+		for i := range 2 {
+			g.Start(g.AddReplica())
+			g.AwaitInSync(3)
+			g.Stop(i)
+			g.AwaitInSync(2)
 		}
 
-		g.Kill(0)
-		time.Sleep(10 * time.Second)
-		client.want(rowsRun, "k", "add:2", "12")
+		var hasDialed atomic.Bool
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			if addr == "service:1" {
+				addr = "replica3:1"
+				if !hasDialed.Swap(true) {
+					addr = "replica2:1"
+				}
+			}
+			return g.Network().Dialer("seeded")(ctx, addr)
+		}
+		opts := interceptor.DialOptions(transport.WithSeeds("service:1"), transport.WithClock(clock.Monotonic()),
+			transport.WithLogger(verbose))
+		conn := dialPlaintext(t, "replicated:///test", append(opts, grpc.WithContextDialer(dial))...)
+		wantAddWithin(t, conn, 15*time.Second)
 	})
 }
 

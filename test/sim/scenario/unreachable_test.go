@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // wantCall fails the test unless a call succeeds within 5 s.
@@ -86,6 +87,52 @@ func TestNewClientsDoNotPostponeAHandover(t *testing.T) {
 		linkFault(partition).between(g.Cluster, clients, []string{"replica0"})
 		g.wantCall(g.conn, "Add", "write")
 	}, minInSync(1))
+}
+
+// Every call ends before a keepalive check finds it overdue, and most checks find no call at all.
+func TestClientWithShortDeadlinesReportsAnUnreachablePrimary(t *testing.T) {
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		partition(g.Cluster, "client", "replica0")
+
+		for began := time.Now(); ; time.Sleep(time.Second) {
+			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+			_, err := get(ctx, g.conn)
+			cancel()
+			if err == nil {
+				return
+			}
+			if time.Since(began) > 5*time.Second {
+				t.Fatalf("calls still fail after 5s: %v", err)
+			}
+		}
+	})
+}
+
+// The client keeps checking after a call has ended without an answer, but only until it gets one.
+func TestClientFallsSilentAfterAnUnansweredCall(t *testing.T) {
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		countWrites := func() (n int) {
+			for i := range 3 {
+				n += g.Network().Writes()[simnet.Link{From: "client", To: hostOf(i)}]
+			}
+			return n
+		}
+
+		g.Network().Pause("client")
+		ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+		defer cancel()
+		if _, err := get(ctx, g.conn); err == nil {
+			t.Fatal("the call of a paused client has succeeded")
+		}
+		g.Network().Resume("client")
+
+		time.Sleep(2 * time.Second)
+		before := countWrites()
+		time.Sleep(10 * time.Second)
+		if n := countWrites() - before; n > 0 {
+			t.Errorf("the idle client has written %d times, want never", n)
+		}
+	})
 }
 
 // A narrowConn has a path that drops large packets. TCP delivers nothing after the first of them.
@@ -201,28 +248,13 @@ func TestCallsArePromptIfOnlyABackupsPacketsToTheClientAreDropped(t *testing.T) 
 	}, understudytest.Level(understudy.Stable))
 }
 
-// mtuConn delivers nothing from the first write that exceeds the path's MTU, as TCP does when large
-// packets are dropped.
-type mtuConn struct {
-	net.Conn
-	stalled atomic.Bool
-}
-
-func (c *mtuConn) Write(p []byte) (int, error) {
-	if len(p) > 1400 || c.stalled.Load() {
-		c.stalled.Store(true)
-		return len(p), nil
-	}
-	return c.Conn.Write(p)
-}
-
 // dialWithMTU connects a client whose large packets are dropped on the way to the hosts with a
 // prefix.
 func (g floorGroup) dialWithMTU(prefix string) *grpc.ClientConn {
 	conn := g.Dial("mtu", grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 		c, err := g.Network().Dialer("mtu")(ctx, addr)
 		if err == nil && strings.HasPrefix(addr, prefix) {
-			c = &mtuConn{Conn: c}
+			c = &narrowConn{Conn: c}
 		}
 		return c, err
 	}))
