@@ -45,7 +45,7 @@ type ArchiveRole struct {
 	Epoch   uint64
 	Primary bool     // it has started to serve in Epoch, but may have been deposed since
 	Ready   bool     // it is a primary with a valid lease, or a connected in-sync backup
-	Skipped []string // the IDs of the tasks that this process has skipped at an operator's request
+	Skipped []string // the IDs of the executions that this process has skipped at an operator's request
 	// Promoted is the epoch of the latest promotion in the replica's state, or 0 if there is none.
 	Promoted uint64
 }

@@ -440,7 +440,7 @@ func TestReplayFileSkipsWhatAnOperatorHasSkipped(t *testing.T) {
 	// A call that has crashed the primary has no checksum.
 	file := recordShop(t, "Sell", "Add").edit(func(r *pb.JournalRecord) { r.Checksums = nil })
 	const sale = 2 // the first entry opens the session
-	file.skipped = []string{file.taskID(t, sale)}
+	file.skipped = []string{file.executionID(t, sale)}
 
 	s := newShop(t)
 	steps := slices.Collect(understudytest.ReplayFile(t, file.save(t), s.register, s.options()...))
@@ -449,8 +449,8 @@ func TestReplayFileSkipsWhatAnOperatorHasSkipped(t *testing.T) {
 	}
 }
 
-// taskID returns the ID with which understudyctl skip names the call in an entry.
-func (r recording) taskID(t *testing.T, entry orderstate.OrderNum) (id string) {
+// executionID returns the ID with which understudyctl skip names the call in an entry.
+func (r recording) executionID(t *testing.T, entry orderstate.OrderNum) (id string) {
 	t.Helper()
 	find := func(record *pb.JournalRecord) {
 		runs, _ := wire.RunsFromProto(record.GetOrder()) // a replica has written them

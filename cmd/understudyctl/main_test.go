@@ -31,14 +31,14 @@ func wantOutput(t *testing.T, code int, pattern string, args ...string) {
 	}
 }
 
-func TestHelpGroupsCommandsByTask(t *testing.T) {
+func TestHelpGroupsCommandsByPurpose(t *testing.T) {
 	t.Parallel()
 	wantOutput(t, exitOK, `\[command\]\n\nDevelop:\n  init [^\n]+\n  dev `, "--help")
 	wantOutput(t, exitOK, `\nInspect:\n.*\nOperate:\n.*\nBack up:\n.*\nRecover from an incident:\n`, "--help")
 
 	for _, cmd := range newRoot().Commands() {
 		if cmd.GroupID == "" && cmd.Name() != "version" {
-			t.Errorf("the help lists %s under no task", cmd.Name())
+			t.Errorf("the help lists %s under no heading", cmd.Name())
 		}
 	}
 }

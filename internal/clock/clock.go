@@ -8,7 +8,7 @@ import "time"
 // same Clock is meaningful. It is safe for concurrent use.
 type Clock func() time.Duration
 
-// UntilNextPeriod returns the time until the clock next reads a multiple of period. Periodic tasks
+// UntilNextPeriod returns the time until the clock next reads a multiple of period. Periodic loops
 // that sleep for this long wake together, and an idle process spends most of its CPU time on
 // wake-ups. A multiple that is less than an eighth of the period away is skipped, because a timer
 // that runs slightly faster than the clock would otherwise reach the same multiple twice.

@@ -77,6 +77,6 @@ type State struct {
 	// The remaining fields describe the step's turn, if it has one.
 	Reply      *pb.LoggedReply // nil while the turn is parked
 	EffectKeys []string        // the idempotency keys of the side effects that it waits for
-	Tasks      []string        // the IDs by which an operator could skip its handlers
+	Executions []string        // the IDs by which an operator could skip its handlers
 	Admitted   int             // the bytes that it was granted, or has counted in a stream's allowance
 }

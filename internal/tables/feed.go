@@ -118,7 +118,7 @@ func (f *Feed) push(item feedItem) {
 }
 
 // publish reports that the write r has replaced a row's value old. It informs the OnWrite callback
-// and the feeds, from which the primary's tasks learn of timers, calls in the outbox and deleted
+// and the feeds, from which the primary's duties learn of timers, calls in the outbox and deleted
 // keys of topics. The caller must hold s.mu.
 func (s *DB) publish(r record, old []byte) {
 	if s.onWrite != nil {

@@ -43,7 +43,7 @@
 //	promotion    an operator's order that the group adopt the state of a replica that has
 //	             diverged; replaying the log does not yield that state, so later points need a
 //	             later base
-//	skip         an operator's order not to run a task (an entry's handler) that crashes replicas
+//	skip         an operator's order not to run an execution (an entry's handler) that crashes replicas
 //	shard        a group that owns some of a service's slots (hash buckets of keys)
 //	move         an entry with which a shard gains or loses slots; a shard that is restored to an
 //	             earlier point disagrees with the other shards about who owns those slots

@@ -139,7 +139,7 @@ func sortBases(all []base) {
 }
 
 // meta returns the full names of the timeline's meta objects: the descriptors of releases, oldest
-// first, and then the skipped tasks.
+// first, and then the skipped executions.
 func (d timelineDir) meta(ctx context.Context) ([]string, error) {
 	dir := d.path + metaDir
 	return list(ctx, d.store, dir, func(child string) (string, bool) {

@@ -22,7 +22,7 @@ import (
 //	    log/HOUR/ENTRY-TIME-ENTRY-TIME-MOVE.RANDOM              a segment
 //	    base/NUMBER-ENTRY-TIME-UPLOADED-BUILD-PROMOTED.RANDOM   a base
 //	    meta/release-CREATED-BUILD.RANDOM                       the descriptors of a release
-//	    meta/skip-ID.RANDOM                                     a skipped task
+//	    meta/skip-ID.RANDOM                                     a skipped execution
 //
 // In the name of an encrypted object, RANDOM ends with a dash and the fingerprint of the
 // recipients.
@@ -206,8 +206,9 @@ func parseBase(name string) (b base, ok bool) {
 // isRelease reports whether the named object holds the descriptors of a release.
 func isRelease(name string) bool { return strings.HasPrefix(path.Base(name), releasePrefix) }
 
-// parseSkip parses the name of an object that records a task which an operator has skipped. It
-// returns the task's ID, and the entry that has created the task. ok is false for any other name.
+// parseSkip parses the name of an object that records an execution which an operator has skipped.
+// It returns the execution's ID, and the entry that has created the execution. ok is false for any
+// other name.
 func parseSkip(name string) (id string, entry uint64, ok bool) {
 	id, ok = strings.CutPrefix(path.Base(stem(name)), skipPrefix)
 	entry, err := record.ParseEntryID(id)

@@ -119,7 +119,7 @@ type export struct {
 }
 
 // plan decides the content of the snapshot file, and returns the base at which the file starts. It
-// stores the file's last entry, that entry's release and the skipped tasks in x.result.
+// stores the file's last entry, that entry's release and the skipped executions in x.result.
 func (x *export) plan(ctx context.Context) (base, error) {
 	bases, err := x.basesBeforePoint(ctx)
 	if err != nil {
@@ -317,9 +317,9 @@ func (x *export) lastOrderNum(ctx context.Context, lastKnown uint64) (uint64, er
 	return 0, x.missing("", lastKnown, x.timeline.Last.Entry)
 }
 
-// findSkips sets x.result.Skipped to the IDs of the tasks that an operator has skipped. Without
-// those IDs, the restored group would crash in the same tasks again. It omits the tasks that were
-// created after x.result.Last, where the export ends.
+// findSkips sets x.result.Skipped to the IDs of the executions that an operator has skipped.
+// Without those IDs, the restored group would crash in the same executions again. It omits the
+// executions that were created after x.result.Last, where the export ends.
 func (x *export) findSkips(ctx context.Context) error {
 	names, err := x.meta(ctx)
 	for _, name := range names {

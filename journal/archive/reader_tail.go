@@ -66,8 +66,8 @@ func (r *Reader) Bases(ctx context.Context, t Timeline) ([]Base, error) {
 	return bases, err
 }
 
-// WriteBase writes b as a snapshot file that has no entries. The file's header lists all tasks that
-// an operator has skipped in t. After an error the caller must discard the output.
+// WriteBase writes b as a snapshot file that has no entries. The file's header lists all executions
+// that an operator has skipped in t. After an error the caller must discard the output.
 func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base) error {
 	d := r.newDownload(t)
 	meta, err := d.meta(ctx)
@@ -96,8 +96,8 @@ func (r *Reader) WriteBase(ctx context.Context, w io.Writer, t Timeline, b Base)
 	return writeErr
 }
 
-// skipsIn returns the IDs of the skipped tasks that the named objects record. It ignores the names
-// of other objects.
+// skipsIn returns the IDs of the skipped executions that the named objects record. It ignores the
+// names of other objects.
 func skipsIn(names []string) (ids []string) {
 	for _, name := range names {
 		if id, _, ok := parseSkip(name); ok {

@@ -199,7 +199,7 @@ func (u *uploader) finish(ctx context.Context) error {
 		return nil
 	}
 
-	u.role.Skipped = u.source.Role().Skipped // a task may have been skipped after the last step
+	u.role.Skipped = u.source.Role().Skipped // an execution may have been skipped after the last step
 
 	// A stopping replica must not start a timeline, because it would never upload that timeline's
 	// base. Only a replica that is Ready starts one.
@@ -353,10 +353,10 @@ func ownVersion(versions string) string {
 	return own
 }
 
-// putSkips uploads a meta object for each skipped task that the timeline does not name yet.
-// Otherwise only etcd would know of the skip, and a restore without that etcd would run the task
-// and crash. A skip cannot be part of the task's segment, because that segment may have been
-// uploaded long before the operator skips the task.
+// putSkips uploads a meta object for each skipped execution that the timeline does not name yet.
+// Otherwise only etcd would know of the skip, and a restore without that etcd would run the
+// execution and crash. A skip cannot be part of the execution's segment, because that segment may
+// have been uploaded long before the operator skips the execution.
 func (u *uploader) putSkips(ctx context.Context) error {
 	// u.role has only the skips of this process. Add those that the timeline had when it was
 	// opened, so that they too are uploaded again if someone deletes their objects.

@@ -185,7 +185,7 @@ func (j *Journal) start() {
 	j.running.Go(j.writeLoop)
 	j.running.Go(j.flushLoop)
 
-	// Each periodic task has its own goroutine, or a slow sync of the index would delay the
+	// Each periodic loop has its own goroutine, or a slow sync of the index would delay the
 	// detection of a changed file.
 	j.running.Go(func() { j.repeat(j.guard.checkAll) })
 	j.running.Go(func() { j.repeat(j.index.sync) })
@@ -283,10 +283,10 @@ func (j *Journal) flushLoop() {
 	}
 }
 
-// repeat calls task every checkInterval until the journal is closed or fails, even if the journal
-// is idle. An error from task fails the journal.
-func (j *Journal) repeat(task func() error) {
-	// UntilNextPeriod aligns the timer with the process's other periodic tasks, which saves
+// repeat calls check every checkInterval until the journal is closed or fails, even if the journal
+// is idle. An error from check fails the journal.
+func (j *Journal) repeat(check func() error) {
+	// UntilNextPeriod aligns the timer with the process's other periodic loops, which saves
 	// wake-ups.
 	systemClock := clock.System()
 	timer := time.NewTimer(systemClock.UntilNextPeriod(checkInterval))
@@ -294,7 +294,7 @@ func (j *Journal) repeat(task func() error) {
 
 	for j.await(timer) {
 		timer.Reset(systemClock.UntilNextPeriod(checkInterval))
-		j.fail(task())
+		j.fail(check())
 	}
 }
 

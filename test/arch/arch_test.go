@@ -70,9 +70,9 @@ var layers = []layer{
 		"internal/method", "internal/tables", "internal/procmem"},
 		"a replica is also a client for nested calls"},
 	{"replica/internal/admin", []string{".", "proto", "election", "internal/archive", "replica/internal/node",
-		"replica/internal/task", "replica/internal/core/member", "replica/internal/rules/membership",
+		"replica/internal/duty", "replica/internal/core/member", "replica/internal/rules/membership",
 		"replica/internal/transfer"},
-		"it converts an operator's requests to calls of the node and the tasks"},
+		"it converts an operator's requests to calls of the node and the duties"},
 	{"replica/internal/node", []string{"internal/archive", ".", "proto", "orderstate", "journal", "internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/schema", "internal/turn", "internal/replay", "election",
 		"internal/live", "replica/internal"},
@@ -91,14 +91,14 @@ var layers = []layer{
 		"replica/internal/admission", "replica/internal/signature", "internal/replay", "internal/live",
 		"internal/numbering"},
 		"execution is independent of roles, elections and peers"},
-	task("fire", "replica/internal/locks", "replica/internal/timers"),
-	task("migrate", "internal/schema", "internal/turn", "replica/internal/locks", "replica/internal/state/slots",
+	duty("fire", "replica/internal/locks", "replica/internal/timers"),
+	duty("migrate", "internal/schema", "internal/turn", "replica/internal/locks", "replica/internal/state/slots",
 		"replica/internal/quota"),
-	task("move", "internal/schema", "internal/wire", "replica/internal/state/idempotency",
+	duty("move", "internal/schema", "internal/wire", "replica/internal/state/idempotency",
 		"replica/internal/state/slots", "replica/internal/quota"),
-	task("sweep", "replica/internal/locks"),
-	task("deadletter", "replica/internal/locks", "replica/internal/nested"),
-	{"replica/internal/task", nil, "each task needs its own row"},
+	duty("sweep", "replica/internal/locks"),
+	duty("deadletter", "replica/internal/locks", "replica/internal/nested"),
+	{"replica/internal/duty", nil, "each duty needs its own row"},
 	{"replica/internal/state/replies", []string{"proto", "orderstate", "internal/wire",
 		"replica/internal/state/idempotency", "replica/internal/admission"},
 		"it is a replicated table, and runs no handler"},
@@ -174,12 +174,12 @@ var layers = []layer{
 		"helpers are leaf packages; a package with dependencies needs its own row"},
 }
 
-// task returns the layer of a primary's task, which may import the core and the listed packages.
-func task(name string, allowed ...string) layer {
+// duty returns the layer of a primary's duty, which may import the core and the listed packages.
+func duty(name string, allowed ...string) layer {
 	core := []string{"proto", "orderstate", "internal/tables", "replica/internal/core/member",
 		"replica/internal/core/executor"}
-	return layer{"replica/internal/task/" + name, append(core, allowed...),
-		"a task uses the core and no other task, so that each can be read and removed on its own"}
+	return layer{"replica/internal/duty/" + name, append(core, allowed...),
+		"a duty uses the core and no other duty, so that each can be read and removed on its own"}
 }
 
 // ban forbids a set of imports.

@@ -969,7 +969,7 @@ type SnapshotHeader struct {
 	// The service's version and its compatible versions, separated by commas.
 	Versions *string `protobuf:"bytes,6,opt,name=versions,proto3,oneof" json:"versions,omitempty"`
 	Protocol uint32  `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// The IDs of the tasks that an operator has skipped. A replay of the file's log skips them too.
+	// The IDs of the executions that an operator has skipped. A replay of the file's log skips them too.
 	Skipped       []string `protobuf:"bytes,8,rep,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -39,7 +39,7 @@ type ReplayEntry struct {
 	Checksum uint64 `protobuf:"fixed64,11,opt,name=checksum,proto3" json:"checksum,omitempty"`
 	// The group secret, if it differs from the previous entry's.
 	Secret []byte `protobuf:"bytes,12,opt,name=secret,proto3" json:"secret,omitempty"`
-	// The IDs of the entry's tasks that an operator has skipped.
+	// The IDs of the entry's executions that an operator has skipped.
 	Skipped []string `protobuf:"bytes,13,rep,name=skipped,proto3" json:"skipped,omitempty"`
 	// The protocol of the entry.
 	Protocol      uint32 `protobuf:"varint,14,opt,name=protocol,proto3" json:"protocol,omitempty"`

@@ -2,7 +2,7 @@
 // admin.proto documents the calls, and package peerauth authorizes them.
 //
 // A handler checks that the request names this replica's group, calls package node, the member or a
-// task, and converts the error to a status. The handlers are grouped by subject:
+// duty, and converts the error to a status. The handlers are grouped by subject:
 //
 //	inspect.go    reading the status and the rows, and comparing replicas
 //	roles.go      handovers, promotions and membership

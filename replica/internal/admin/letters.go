@@ -7,7 +7,7 @@ import (
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
-	"github.com/understudy-rpc/understudy/replica/internal/task/deadletter"
+	"github.com/understudy-rpc/understudy/replica/internal/duty/deadletter"
 )
 
 // DeadLetters implements pb.AdminServer.

@@ -73,14 +73,15 @@ func (n *Node) verifyPrimary(ctx context.Context) bool {
 	return primary != nil && primary.VerifyPrimary(ctx) == nil
 }
 
-// skippedTasks holds the IDs of the tasks that this process has skipped. The store's list would not
-// do for an archive, because an operator can withdraw a skip before or after it takes effect.
-type skippedTasks struct {
+// skippedExecutions holds the IDs of the executions that this process has skipped. The store's list
+// would not do for an archive, because an operator can withdraw a skip before or after it takes
+// effect.
+type skippedExecutions struct {
 	mu  sync.Mutex // guards ids
 	ids []string
 }
 
-func (s *skippedTasks) add(id string) {
+func (s *skippedExecutions) add(id string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !slices.Contains(s.ids, id) {
@@ -88,7 +89,7 @@ func (s *skippedTasks) add(id string) {
 	}
 }
 
-func (s *skippedTasks) list() []string {
+func (s *skippedExecutions) list() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.ids)

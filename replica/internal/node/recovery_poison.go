@@ -16,12 +16,12 @@ import (
 )
 
 // A poison entry kills every process that executes it. To find one, a replica records in its
-// journal which task it is running, and the next process reads that record. The record cannot
+// journal which execution it is running, and the next process reads that record. The record cannot
 // distinguish a crash from kill -9, so the replica only reports the entry and delays the next
 // attempt. Skipping is an operator's decision. It is stored in etcd, so it also applies to replicas
 // that are down, are passive, or replay the entry much later.
 const (
-	poisonCrashes  = 2           // consecutive crashes in one task before it is reported
+	poisonCrashes  = 2           // consecutive crashes in one execution before it is reported
 	minPoisonDelay = time.Second // the delay quadruples with each further crash
 	maxPoisonDelay = time.Minute
 )
@@ -37,16 +37,16 @@ const (
 // crashHistory is a process's access to the crash record of one journal.
 type crashHistory struct {
 	recorder journal.CrashRecorder       // nil if the journal has none
-	crashed  bool                        // the previous process died during a task
-	previous atomic.Pointer[PoisonEntry] // the task in which the previous process died, until it completes
+	crashed  bool                        // the previous process died during an execution
+	previous atomic.Pointer[PoisonEntry] // the execution in which the previous process died, until it completes
 
 	// horizon is the time, in microseconds since 1970, after which calls get no crash record. Later
 	// calls cannot have killed the previous process, and recording would slow them down.
 	horizon atomic.Int64
 }
 
-// loadCrashHistory reads which task, if any, the previous process was running when it died. now
-// becomes the horizon: later calls cannot have caused that crash.
+// loadCrashHistory reads which execution, if any, the previous process was running when it died.
+// now becomes the horizon: later calls cannot have caused that crash.
 func loadCrashHistory(j journal.Journal, now time.Time) *crashHistory {
 	h := new(crashHistory)
 	h.horizon.Store(now.UnixMicro())
@@ -62,7 +62,8 @@ func loadCrashHistory(j journal.Journal, now time.Time) *crashHistory {
 	return h
 }
 
-// record saves the running task's ID and the crash count to report if the process dies during it.
+// record saves the running execution's ID and the crash count to report if the process dies during
+// it.
 func (h *crashHistory) record(id string, crashes int) {
 	h.recorder.SetCrashRecord(fmt.Appendf(nil, "%s %d", id, crashes))
 }
@@ -89,13 +90,13 @@ type poisonGuard struct {
 	inEarlyPart atomic.Bool   // from the first early call until the last has ended; written under mu
 
 	mu           sync.Mutex    // guards the fields below and the crash record
-	running      []PoisonEntry // the recorded tasks; the crash record names the last
+	running      []PoisonEntry // the recorded executions; the crash record names the last
 	runningEarly int           // the early calls that have not ended
 }
 
 // cover enables crash recording for the calls of a recovered log. The time of its last entry can be
-// in the future if the primary's clock was ahead. Unless the previous process died in a task, all
-// but the last lateEntries share one record, which speeds up the replay.
+// in the future if the primary's clock was ahead. Unless the previous process died in an execution,
+// all but the last lateEntries share one record, which speeds up the replay.
 func (g *poisonGuard) cover(rec *member.Recovery) {
 	h := g.history
 	h.horizon.Store(max(h.horizon.Load(), rec.LastTime()))
@@ -104,7 +105,8 @@ func (g *poisonGuard) cover(rec *member.Recovery) {
 	}
 }
 
-// skipList holds the IDs of tasks to skip, by order number, which is cheaper to check than an ID.
+// skipList holds the IDs of executions to skip, by order number, which is cheaper to check than an
+// ID.
 type skipList map[uint64][]string
 
 // update loads the entries that an operator has chosen to skip, from a view of the store and from
@@ -121,7 +123,7 @@ func (g *poisonGuard) update(view election.State) {
 
 // isSkipped reports whether an operator has chosen to skip t. It looks up the order number first,
 // which is cheaper than computing the ID.
-func (g *poisonGuard) isSkipped(t executor.Task) bool {
+func (g *poisonGuard) isSkipped(t executor.Execution) bool {
 	list := g.skipped.Load()
 	if list == nil {
 		return false
@@ -130,14 +132,15 @@ func (g *poisonGuard) isSkipped(t executor.Task) bool {
 	return len(ids) > 0 && slices.Contains(ids, t.ID())
 }
 
-// Enter implements executor.Guard. The executor calls it before each task, such as a call, a timer
-// or a migration, and passes id to Leave afterwards, unless it is empty.
+// Enter implements executor.Guard. The executor calls it before each execution, such as a call, a
+// timer or a migration, and passes id to Leave afterwards, unless it is empty.
 //
-// Enter detects a task that kills every process that runs it. It writes t to the journal's crash
-// record, which the next process reads (h.previous), and delays a task that has crashed repeatedly.
-// run is false if an operator has skipped t, or if the incarnation ends during the delay.
-func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
-	isCall := t.Kind == executor.CallTask
+// Enter detects an execution that kills every process that runs it. It writes t to the journal's
+// crash record, which the next process reads (h.previous), and delays an execution that has crashed
+// repeatedly. run is false if an operator has skipped t, or if the incarnation ends during the
+// delay.
+func (g *poisonGuard) Enter(t executor.Execution) (id string, run bool) {
+	isCall := t.Kind == executor.CallExecution
 	switch h := g.history; {
 	case isCall && uint64(t.OrderNum) <= g.lastEarly.Load():
 		// The call is early: far from the end of a journal that is being replayed. A fatal call is
@@ -152,7 +155,7 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 
 		mustDelay := e.Crashes >= poisonCrashes && !g.isSkipped(t)
 		if mustDelay && g.delay(t, e) != nil {
-			g.in.machine.Abandon() // the incarnation has ended, and its state lacks the task
+			g.in.machine.Abandon() // the incarnation has ended, and its state lacks the execution
 			return "", false
 		}
 
@@ -163,12 +166,12 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 	}
 
 	// Check only now, because the operator may have skipped t during the delay. The archive lists
-	// the skipped tasks, so that a replay of its log skips them too.
+	// the skipped executions, so that a replay of its log skips them too.
 	if g.isSkipped(t) {
 		g.in.log.Warn("skipped an entry at an operator's request", "entry", t.ID(), "method", t.Method)
 		// The archive needs no such note for a migration, which logs nothing when it is skipped, or
 		// during a restore (recovering), which replays the log of another group.
-		if t.Kind != executor.MigrationTask && !g.in.recovering.Load() {
+		if t.Kind != executor.MigrationExecution && !g.in.recovering.Load() {
 			g.in.n.skipped.add(t.ID())
 		}
 		return id, false
@@ -177,16 +180,17 @@ func (g *poisonGuard) Enter(t executor.Task) (id string, run bool) {
 }
 
 // mustRecord reports whether t needs a crash record of its own while it runs. The record tells the
-// next process which task was running at a crash. Calls after the horizon are too new to have
+// next process which execution was running at a crash. Calls after the horizon are too new to have
 // killed the previous process. The early part is the start of a recovered log, whose calls share
 // one record.
-func (g *poisonGuard) mustRecord(t executor.Task) bool {
+func (g *poisonGuard) mustRecord(t executor.Execution) bool {
 	if g.history.recorder == nil {
 		return false
 	}
 
-	// The log may have ended without a task, so a new call must be able to end the early part.
-	return t.Kind != executor.CallTask || t.Time <= g.history.horizon.Load() || g.inEarlyPart.Load()
+	// The log may have ended without an execution, so a new call must be able to end the early
+	// part.
+	return t.Kind != executor.CallExecution || t.Time <= g.history.horizon.Load() || g.inEarlyPart.Load()
 }
 
 // enterEarly counts an early call. Only the first one writes the crash record. Early calls are far
@@ -202,7 +206,7 @@ func (g *poisonGuard) enterEarly() {
 	}
 }
 
-// push makes e the task that a crash is attributed to.
+// push makes e the execution that a crash is attributed to.
 func (g *poisonGuard) push(e PoisonEntry) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -222,7 +226,7 @@ func (g *poisonGuard) remove(id string) (e PoisonEntry, ok bool) {
 }
 
 // publish writes the crash record, which tells the next process what was running if this one dies:
-// the latest task, or else the early calls of a replay, which share one ID.
+// the latest execution, or else the early calls of a replay, which share one ID.
 func (g *poisonGuard) publish() {
 	switch n := len(g.running); {
 	case n > 0:
@@ -236,7 +240,7 @@ func (g *poisonGuard) publish() {
 
 // Resume implements executor.Guard.
 //
-// It attributes a crash to the task that continues, instead of the one that started last.
+// It attributes a crash to the execution that continues, instead of the one that started last.
 func (g *poisonGuard) Resume(id string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -246,9 +250,9 @@ func (g *poisonGuard) Resume(id string) {
 	}
 }
 
-// Leave implements executor.Guard. The executor calls it when a task has ended, with the id that
-// Enter returned. It removes the task from the journal's crash record, which tells the next process
-// what was running if this one dies.
+// Leave implements executor.Guard. The executor calls it when an execution has ended, with the id
+// that Enter returned. It removes the execution from the journal's crash record, which tells the
+// next process what was running if this one dies.
 func (g *poisonGuard) Leave(id string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -259,7 +263,7 @@ func (g *poisonGuard) Leave(id string) {
 	if id == earlyID {
 		g.runningEarly--
 	}
-	// Add 1, because Executed does not include the entry of this task yet.
+	// Add 1, because Executed does not include the entry of this execution yet.
 	if g.runningEarly == 0 && uint64(g.in.machine.Executed())+1 >= g.lastEarly.Load() {
 		g.inEarlyPart.Store(false)
 	}
@@ -270,8 +274,8 @@ func (g *poisonGuard) Leave(id string) {
 	g.remove(id)
 	g.publish()
 
-	// If this task killed the previous process, the crash loop is over. That does not follow once
-	// the incarnation has ended, which may have interrupted the task.
+	// If this execution killed the previous process, the crash loop is over. That does not follow
+	// once the incarnation has ended, which may have interrupted the execution.
 	h := g.history
 	if previous := h.previous.Load(); previous != nil && previous.ID == id && g.in.ctx.Err() == nil {
 		h.previous.Store(nil)
@@ -288,7 +292,7 @@ func (g *poisonGuard) Isolates(time int64) bool {
 
 // delay reports a poison entry and waits until an operator skips it or the next attempt is due. It
 // returns an error if the incarnation ends first.
-func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
+func (g *poisonGuard) delay(t executor.Execution, e PoisonEntry) error {
 	wait := minPoisonDelay
 	for n := poisonCrashes; n < e.Crashes && wait < maxPoisonDelay; n++ {
 		wait = min(4*wait, maxPoisonDelay)
@@ -308,7 +312,7 @@ func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 }
 
 func (g *poisonGuard) remedy(e PoisonEntry) string {
-	if strings.HasPrefix(e.ID, string(executor.MigrationTask)) {
+	if strings.HasPrefix(e.ID, string(executor.MigrationExecution)) {
 		return fmt.Sprintf("deploy a corrected function; to pause the migration until then, "+
 			"run: understudyctl skip %s %s --force", g.in.n.group, e.ID)
 	}

@@ -23,7 +23,8 @@ type startPlan struct {
 	source journal.Journal // the state that the plan restores, or nil
 	origin uint64          // the ID of the group that wrote source
 	result chan error      // capacity 1; nil unless the plan comes from a command
-	// skipped lists the tasks that the group of source has skipped. The store may have lost them.
+	// skipped lists the executions that the group of source has skipped. The store may have lost
+	// them.
 	skipped []string
 	// free, if not nil, frees source. That may happen after the command has returned, because a
 	// quarantined restore still continues if an operator promotes the replica.

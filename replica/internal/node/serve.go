@@ -69,7 +69,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		return err
 	}
 
-	// Start the servers and the tasks that outlive an incarnation.
+	// Start the servers and the goroutines that outlive an incarnation.
 	stopArchiver := n.startArchiver()
 	defer stopArchiver()
 	peerServer := newPeerServer(n)

@@ -1,5 +1,5 @@
-// Package work reduces the cost of goroutines for small tasks: it reuses them, and predicts which
-// tasks need none of their own.
+// Package work reduces the cost of goroutines for small jobs: it reuses them, and predicts which
+// jobs need none of their own.
 package work
 
 import "sync"

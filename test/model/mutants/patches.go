@@ -69,7 +69,7 @@ var patches = []patch{
 		{member + "/primary_lease.go", "pr.m.notify(changes{state: changesMayWait",
 			`if MUTANT && !changesMayWait && !expired { return true }`}}},
 	{"inspection: it reports only stable dead letters", scenario, "TestDeadLettersAreReportedOnlyOnceStable", []edit{
-		{"replica/internal/task/deadletter/deadletter.go", "err := pr.AwaitStable(",
+		{"replica/internal/duty/deadletter/deadletter.go", "err := pr.AwaitStable(",
 			`if MUTANT { return send(page[0]) }`}}},
 	{"inspection: it checks the slots", scenario, "TestInspectFailsWhereRowsAreMissing", []edit{
 		{"internal/inspect/inspect.go", "return nil, errSlots", `if MUTANT { break }`}}},

@@ -4,7 +4,7 @@ package main
 
 const (
 	checks  = "internal/schema/schema.go"
-	migrate = "replica/internal/task/migrate/batch.go"
+	migrate = "replica/internal/duty/migrate/batch.go"
 
 	incompatible = "TestSchemaIncompatibleReleaseIsRefused"
 	noRollback   = "TestMigrationCannotBeRolledBack"

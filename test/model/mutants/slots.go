@@ -3,9 +3,9 @@
 package main
 
 const (
-	moves    = "replica/internal/task/move/move.go"
-	exports  = "replica/internal/task/move/export.go"
-	installs = "replica/internal/task/move/install.go"
+	moves    = "replica/internal/duty/move/move.go"
+	exports  = "replica/internal/duty/move/export.go"
+	installs = "replica/internal/duty/move/install.go"
 
 	ownerServes  = "TestSlotsAreServedOnlyByTheirOwner"
 	earlierMoves = "TestSlotsIgnoreCallsOfEarlierMoves"

@@ -81,8 +81,8 @@ var requiredEvents = map[string]event{
 	"a full window":  blocksIn("send window"),
 	"a blocked Recv": blocksIn("a message"),
 	"a blocked Wait": blocksIn("a condition"),
-	"a cleanup":      runsTask("cleanup-"),
-	"a Resume entry": runsTask("resume-"),
+	"a cleanup":      runsExecution("cleanup-"),
+	"a Resume entry": runsExecution("resume-"),
 
 	"exactly a stream's allowance":   func(s tracedStep) bool { return s.state.Admitted == smallQuota/2 },
 	"a byte over a call's allowance": func(s tracedStep) bool { return s.state.Admitted == smallQuota/128+1 },
@@ -208,8 +208,8 @@ func blocksIn(reason string) event {
 	}
 }
 
-func runsTask(prefix string) event {
-	return func(s tracedStep) bool { return anyHasPrefix(s.state.Tasks, prefix) }
+func runsExecution(prefix string) event {
+	return func(s tracedStep) bool { return anyHasPrefix(s.state.Executions, prefix) }
 }
 
 // An eventSet holds the names of the events that have occurred.

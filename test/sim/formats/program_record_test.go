@@ -39,7 +39,7 @@ type program struct {
 	memory   int             // the memory limit in bytes, or 0 for the default
 	upgrades bool            // the group starts with the release before the latest
 	edits    map[string]edit // each has a trace of its own; see recorder.beginEdits
-	skips    bool            // likewise for a skip of each task
+	skips    bool            // likewise for a skip of each execution
 }
 
 const (

@@ -243,13 +243,13 @@ func (r replayer) bases(dir string) (entries []uint64) {
 // replayVariants traces a snapshot file as it is, and then with each edit and each skip.
 func (r replayer) replayVariants(name string, file []byte) error {
 	var calls []int64
-	var tasks []string
+	var executions []string
 	err := r.emitTrace(name, file, func(s tracedStep) error {
 		if s.Request != nil {
 			calls = append(calls, s.Time.UnixMicro())
 		}
 		if r.skips {
-			tasks = append(tasks, s.state.Tasks...)
+			executions = append(executions, s.state.Executions...)
 		}
 		return rejectMismatch(s)
 	})
@@ -261,7 +261,7 @@ func (r replayer) replayVariants(name string, file []byte) error {
 	for suffix, change := range r.edits {
 		variants[suffix] = func(_ *pb.SnapshotHeader, h *pb.CheckpointHeader) { change(h, calls) }
 	}
-	for _, id := range tasks {
+	for _, id := range executions {
 		variants["skip-"+id] = func(h *pb.SnapshotHeader, _ *pb.CheckpointHeader) { h.Skipped = []string{id} }
 	}
 	for _, suffix := range slices.Sorted(maps.Keys(variants)) {

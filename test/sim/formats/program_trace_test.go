@@ -120,7 +120,7 @@ func describeState(s replay.State) map[string]string {
 		"cost":     fmt.Sprint(s.RowsCost),
 		"admitted": fmt.Sprint(s.Admitted),
 		"output":   checksum(fmt.Append(encode(withoutText(s.Reply)), s.Digest)),
-		"ids":      checksum(fmt.Append(nil, s.EffectKeys, s.Tasks)),
+		"ids":      checksum(fmt.Append(nil, s.EffectKeys, s.Executions)),
 	}
 
 	for field, value := range s.Header.ProtoReflect().Range {

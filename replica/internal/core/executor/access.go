@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/state/slots"
 )
 
-// The primary's tasks read the replicated state and lock its keys through the methods below. They
+// The primary's duties read the replicated state and lock its keys through the methods below. They
 // change that state only by proposing a command.
 
 // App returns the service that m runs.

@@ -68,7 +68,7 @@
 //
 // An entry that the primary creates itself holds a command, such as the result of a side effect or
 // an update of the slots. Every replica applies it in applyCommand (command.go). The packages under
-// task decide when to propose most commands, and read the state through access.go.
+// duty decide when to propose most commands, and read the state through access.go.
 //
 // # Locks
 //

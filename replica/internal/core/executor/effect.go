@@ -229,7 +229,7 @@ func (t *Turn) nextResult(ctx context.Context) (result loggedResult, err error) 
 	if w.err == nil {
 		t.step = w.step
 		t.began = t.m.app.clock()
-		t.resumeTask() // attributes a crash to this handler again
+		t.resumeExecution() // attributes a crash to this handler again
 	}
 	return w.result, w.err
 }

@@ -138,7 +138,7 @@ func (t *Turn) startEffects(l *leader) {
 
 		// The effect may have been performed already: in an earlier epoch, or by a lost group whose
 		// timer this group has inherited.
-		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, task: t.currentTask()}
+		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, execution: t.currentExecution()}
 		a.info.Inherited = t.timer.GetMaybeFired()
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
 
@@ -151,13 +151,13 @@ func (t *Turn) startEffects(l *leader) {
 
 // attempt is one primary's execution of a side effect.
 type attempt struct {
-	t      *Turn
-	p      *pendingEffect
-	leader *leader
-	info   turn.EffectInfo
-	first  bool   // the turn has no result yet
-	task   string // the turn's task at the Guard
-	quota  int    // see EffectLog.EffectQuota
+	t         *Turn
+	p         *pendingEffect
+	leader    *leader
+	info      turn.EffectInfo
+	first     bool   // the turn has no result yet
+	execution string // the turn's execution at the Guard
+	quota     int    // see EffectLog.EffectQuota
 }
 
 // run performs one side effect of a handler at the primary, and logs its result, from which the
@@ -184,13 +184,13 @@ func (a attempt) run(ctx context.Context) {
 		}
 	}
 
-	// Record that the effect is running. If the crash guard tracks this turn (a.task), tell it too,
-	// so that it blames the turn if the effect kills the process.
+	// Record that the effect is running. If the crash guard tracks this turn (a.execution), tell it
+	// too, so that it blames the turn if the effect kills the process.
 	m.steps.mu.Lock()
 	a.t.parking.performed = true
 	m.steps.mu.Unlock()
-	if a.task != "" {
-		m.guard.Resume(a.task)
+	if a.execution != "" {
+		m.guard.Resume(a.execution)
 	}
 
 	// Unfinished turns keep their results in memory, up to a common quota. An effect with NoQuota

@@ -150,8 +150,8 @@ func (l *ReplayLog) setChecksum(k orderstate.OrderNum, checksum uint64) {
 	l.update(k, func(e *pb.ReplayEntry) { e.Checksum = checksum })
 }
 
-func (l *ReplayLog) markSkipped(k orderstate.OrderNum, task Task) {
-	l.update(k, func(e *pb.ReplayEntry) { e.Skipped = append(e.Skipped, task.ID()) })
+func (l *ReplayLog) markSkipped(k orderstate.OrderNum, execution Execution) {
+	l.update(k, func(e *pb.ReplayEntry) { e.Skipped = append(e.Skipped, execution.ID()) })
 }
 
 // update modifies entry k, whose step is running, unless it was omitted. l is nil unless the

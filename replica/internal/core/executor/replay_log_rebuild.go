@@ -52,10 +52,10 @@ func (r *rebuild) Env() *Env { return r.app.Env }
 // Catalog implements the lookup of replica.RegisterTimers.
 func (r *rebuild) Catalog() *tables.Catalog { return r.app.catalog }
 
-// Enter implements Guard. It skips the tasks that the original execution skipped.
-func (r *rebuild) Enter(task Task) (id string, run bool) {
+// Enter implements Guard. It skips the executions that the original execution skipped.
+func (r *rebuild) Enter(execution Execution) (id string, run bool) {
 	skipped := r.entry.Load().GetSkipped()
-	return "", len(skipped) == 0 || !slices.Contains(skipped, task.ID())
+	return "", len(skipped) == 0 || !slices.Contains(skipped, execution.ID())
 }
 
 func (m *Method) serviceName() string { return m.Name[1:strings.LastIndex(m.Name, "/")] }

@@ -142,9 +142,9 @@ func (m *Machine) finishSchemaUpdate(s step, u *pb.SchemaUpdate) {
 // Baseline calls tables.DB.Baseline.
 func (m *Machine) Baseline() (differences func() string) { return m.rows.Baseline() }
 
-// MigrationTask returns the Guard's task for the batch that follows the cursor of next.
-func (m *Machine) MigrationTask(next *pb.Migration) Task {
+// MigrationExecution returns the Guard's execution for the batch that follows the cursor of next.
+func (m *Machine) MigrationExecution(next *pb.Migration) Execution {
 	name := crc32.Checksum([]byte(next.GetName()), castagnoli)
-	return Task{Kind: MigrationTask, Method: "migration " + next.GetName(), secret: m.secret,
+	return Execution{Kind: MigrationExecution, Method: "migration " + next.GetName(), secret: m.secret,
 		details: [2]uint64{uint64(name)<<32 | uint64(len(next.GetTables())), next.GetRows()}}
 }

@@ -158,7 +158,7 @@ func (rt *streamRuntime) runHandlers() {
 	// Tell the crash guard that the handlers have stopped. A turn does that when it ends, but in an
 	// idle runtime they have run without one.
 	if rt.isIdle() {
-		rt.current.leaveTasks()
+		rt.current.leaveExecutions()
 	}
 
 	for i, st := range rt.dirty {

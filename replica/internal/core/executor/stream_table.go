@@ -316,7 +316,7 @@ func (rt *streamRuntime) drain() {
 		st.abort(errIncarnationEnded)
 	}
 	rt.runAll()
-	rt.current.leaveTasks()
+	rt.current.leaveExecutions()
 }
 
 // reset removes all streams. Their handlers must have returned.

@@ -34,7 +34,7 @@ type Tracer struct {
 	changes    []replay.Change
 	difference string
 	unverified bool
-	tasks      []Task
+	executions []Execution
 }
 
 // NewTracer restores c into app, which must not be serving. h is the header of its snapshot file.
@@ -46,7 +46,7 @@ func NewTracer(app *App, h *pb.SnapshotHeader, c *checkpoint.Checkpoint) (*Trace
 
 	tr := &Tracer{m: New(app, budget.Unbounded())}
 	tr.m.Verify = tr.compare
-	tr.m.SetGuard(skipListGuard{ids: h.GetSkipped(), onEnter: tr.addTask})
+	tr.m.SetGuard(skipListGuard{ids: h.GetSkipped(), onEnter: tr.addExecution})
 	if err := tr.restore(h.GetSecret(), c); err != nil {
 		tr.Close()
 		return nil, err
@@ -57,15 +57,15 @@ func NewTracer(app *App, h *pb.SnapshotHeader, c *checkpoint.Checkpoint) (*Trace
 	return tr, nil
 }
 
-// skipListGuard skips the tasks that an operator has skipped in the original execution.
+// skipListGuard skips the executions that an operator has skipped in the original execution.
 type skipListGuard struct {
 	noGuard
 	ids     []string
-	onEnter func(Task)
+	onEnter func(Execution)
 }
 
 // Enter implements Guard.
-func (g skipListGuard) Enter(t Task) (id string, run bool) {
+func (g skipListGuard) Enter(t Execution) (id string, run bool) {
 	g.onEnter(t)
 	return "", len(g.ids) == 0 || !slices.Contains(g.ids, t.ID())
 }
@@ -88,7 +88,7 @@ func (tr *Tracer) restore(secret []byte, c *checkpoint.Checkpoint) error {
 	}
 }
 
-// AddSkips adds to the tasks that an operator has skipped. No step may be running.
+// AddSkips adds to the executions that an operator has skipped. No step may be running.
 func (tr *Tracer) AddSkips(ids []string) {
 	guard := tr.m.guard.(skipListGuard)
 	guard.ids = slices.Compact(slices.Sorted(slices.Values(slices.Concat(guard.ids, ids))))
@@ -151,7 +151,7 @@ func (tr *Tracer) StepEncoded(e Entry) (replay.Step, error) {
 		return s, err
 	}
 
-	tr.tasks = nil // no handler is running
+	tr.executions = nil // no handler is running
 	started, err := tr.m.stepTurn(context.Background(), e)
 	if err != nil {
 		return s, err
@@ -271,10 +271,10 @@ func (tr *Tracer) addChange(c tables.Change) {
 	tr.changes = append(tr.changes, replay.Change{Table: c.Table, Key: c.Key, Before: c.Old, After: c.Value})
 }
 
-func (tr *Tracer) addTask(t Task) {
+func (tr *Tracer) addExecution(t Execution) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
-	tr.tasks = append(tr.tasks, t)
+	tr.executions = append(tr.executions, t)
 }
 
 // takeOutput moves the results of compare and addChange to s.

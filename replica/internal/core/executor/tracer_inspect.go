@@ -67,8 +67,8 @@ func (tr *Tracer) header() (*pb.CheckpointHeader, error) {
 // inspectTurn adds t to s. The turn is parked or has ended.
 func (tr *Tracer) inspectTurn(s *replay.State, t *Turn) (err error) {
 	s.Admitted = t.growth.granted + t.growth.streamed
-	for _, task := range tr.tasks {
-		s.Tasks = append(s.Tasks, task.ID())
+	for _, execution := range tr.executions {
+		s.Executions = append(s.Executions, execution.ID())
 	}
 
 	if t.hasPending() {

@@ -69,15 +69,15 @@ type Turn struct {
 	call    *locks.Call    // nil unless the turn is a new request that has had to wait
 	started time.Duration  // when such a request has stopped waiting
 
-	env      turn.Turn       // what a unary handler sees
-	live     *Invocation     // the decoded request, at the primary that received it
-	replayed replayedCall    // the request, if live is nil
-	rpc      context.Context // of live; supplies the deadline of a primary-only handler
-	reply    *replies.Reply
-	value    any      // the response message
-	rowsErr  error    // the first invalid use of a timer in a service without tables
-	tasks    []string // recorded by the Guard
-	skipped  bool     // the Guard skipped a task
+	env        turn.Turn       // what a unary handler sees
+	live       *Invocation     // the decoded request, at the primary that received it
+	replayed   replayedCall    // the request, if live is nil
+	rpc        context.Context // of live; supplies the deadline of a primary-only handler
+	reply      *replies.Reply
+	value      any      // the response message
+	rowsErr    error    // the first invalid use of a timer in a service without tables
+	executions []string // recorded by the Guard
+	skipped    bool     // the Guard skipped an execution
 
 	step    step          // the running step, or the last one while the turn is parked
 	began   time.Duration // when the step began to run
@@ -545,7 +545,7 @@ func (t *Turn) runControl() {
 // step.
 func (t *Turn) finish() {
 	m := t.m
-	t.leaveTasks() // a crash is no longer attributed to this handler
+	t.leaveExecutions() // a crash is no longer attributed to this handler
 
 	// The primary holds a reply until the entry reply.OrderNum is replicated. Unless that is set,
 	// use the last step's, because the reply depends on the results of the side effects too.

@@ -12,119 +12,122 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// TaskKind is the origin of a Task.
-type TaskKind string
+// ExecutionKind is the origin of an Execution.
+type ExecutionKind string
 
-// The kinds of task. The ID of a timer or cleanup does not depend on the entry that triggers it,
-// because a crash can lose that entry and the next primary then orders a different one.
+// The kinds of execution. The ID of a timer or cleanup does not depend on the entry that triggers
+// it, because a crash can lose that entry and the next primary then orders a different one.
 const (
-	CallTask    TaskKind = "call"    // a logged request, or a logged message of a streaming call
-	TimerTask   TaskKind = "timer"   // the handler of a timer
-	CleanupTask TaskKind = "cleanup" // the rest of a streaming handler after its call was aborted
-	ResumeTask  TaskKind = "resume"  // a streaming handler that continues in a Resume entry
-	// MigrationTask is the batch of a migration that follows its cursor. It has no order number.
-	MigrationTask TaskKind = "migration"
+	CallExecution    ExecutionKind = "call"    // a logged request, or a logged message of a streaming call
+	TimerExecution   ExecutionKind = "timer"   // the handler of a timer
+	CleanupExecution ExecutionKind = "cleanup" // the rest of a streaming handler after its call was aborted
+	ResumeExecution  ExecutionKind = "resume"  // a streaming handler that continues in a Resume entry
+	// MigrationExecution is the batch of a migration that follows its cursor. It has no order
+	// number.
+	MigrationExecution ExecutionKind = "migration"
 )
 
-// Task is user code that a replica runs again after a restart, without a client that retries. A
-// task that kills the process therefore causes a crash loop.
-type Task struct {
-	Kind   TaskKind
+// Execution is user code that a replica runs again after a restart, without a client that retries.
+// An execution that kills the process therefore causes a crash loop.
+type Execution struct {
+	Kind   ExecutionKind
 	Method string
-	// OrderNum is the log position of the request (CallTask), of the entry that set the timer
-	// (TimerTask), or of the message that opened the stream (CleanupTask and ResumeTask).
+	// OrderNum is the log position of the request (CallExecution), of the entry that set the timer
+	// (TimerExecution), or of the message that opened the stream (CleanupExecution and
+	// ResumeExecution).
 	OrderNum orderstate.OrderNum
 	Time     int64 // when a call was ordered, in microseconds since 1970
 
-	details [2]uint64 // distinguish tasks with the same order number
+	details [2]uint64 // distinguish executions with the same order number
 	secret  []byte    // distinguishes groups
 }
 
-// ID returns the task's name, which is the same on all replicas: kind, order number and checksum,
-// as in "call-42-9f3a61c0". Because of the checksum a mistyped ID matches no task.
-func (t Task) ID() string {
-	mac := hmac.New(sha256.New, t.secret)
-	fmt.Fprintf(mac, "task %s %d %d", t.Kind, t.OrderNum, t.details)
-	return fmt.Sprintf("%s-%d-%x", t.Kind, t.OrderNum, mac.Sum(nil)[:4])
+// ID returns the execution's name, which is the same on all replicas: kind, order number and
+// checksum, as in "call-42-9f3a61c0". Because of the checksum a mistyped ID matches no execution.
+func (e Execution) ID() string {
+	mac := hmac.New(sha256.New, e.secret)
+	fmt.Fprintf(mac, "task %s %d %d", e.Kind, e.OrderNum, e.details)
+	return fmt.Sprintf("%s-%d-%x", e.Kind, e.OrderNum, mac.Sum(nil)[:4])
 }
 
-// Guard supervises tasks. It must be safe for concurrent use.
+// Guard supervises executions. It must be safe for concurrent use.
 type Guard interface {
-	// Enter is called before a task, and may block. The task is skipped unless run is set. If id is
-	// not empty, it is passed to Resume and Leave.
-	Enter(Task) (id string, run bool)
-	// Resume is called when a task continues after other tasks may have run.
+	// Enter is called before an execution, and may block. The execution is skipped unless run is
+	// set. If id is not empty, it is passed to Resume and Leave.
+	Enter(Execution) (id string, run bool)
+	// Resume is called when an execution continues after other executions may have run.
 	Resume(id string)
-	// Leave is called when a task has ended or was skipped.
+	// Leave is called when an execution has ended or was skipped.
 	Leave(id string)
 	// Isolates reports whether an entry ordered at the given time, in microseconds since 1970, must
 	// not run concurrently with earlier ones, so that a crash can be attributed.
 	Isolates(time int64) bool
 }
 
-// SetGuard installs g before the first turn. By default every task runs.
+// SetGuard installs g before the first turn. By default every execution runs.
 func (m *Machine) SetGuard(g Guard) { m.guard = g }
 
 type noGuard struct{}
 
-func (noGuard) Enter(Task) (string, bool) { return "", true }
-func (noGuard) Resume(string)             {}
-func (noGuard) Leave(string)              {}
-func (noGuard) Isolates(int64) bool       { return false }
+func (noGuard) Enter(Execution) (string, bool) { return "", true }
+func (noGuard) Resume(string)                  {}
+func (noGuard) Leave(string)                   {}
+func (noGuard) Isolates(int64) bool            { return false }
 
 var errSkipped = status.Error(codes.Aborted,
 	"understudy: an operator skipped this call because it crashed the replicas; its side effects may have happened")
 
-// admit asks the guard whether to run a task. A task is user code that runs again after a restart.
-// The guard records it so that a crash can be attributed, and skips it at an operator's request. An
-// empty id means that it has recorded nothing.
-func (t *Turn) admit(task Task) bool {
+// admit asks the guard whether to run an execution. An execution is user code that runs again after
+// a restart. The guard records it so that a crash can be attributed, and skips it at an operator's
+// request. An empty id means that it has recorded nothing.
+func (t *Turn) admit(execution Execution) bool {
 	m := t.m
-	task.secret = m.secret
-	id, run := m.guard.Enter(task)
+	execution.secret = m.secret
+	id, run := m.guard.Enter(execution)
 	if id != "" {
-		t.tasks = append(t.tasks, id)
+		t.executions = append(t.executions, id)
 	}
 	if run {
 		return true
 	}
 
 	t.skipped = true
-	m.app.replayLog.markSkipped(t.step.orderNum, task)
-	t.out.addMarker() // a replica that ran the task reports a mismatch
+	m.app.replayLog.markSkipped(t.step.orderNum, execution)
+	t.out.addMarker() // a replica that ran the execution reports a mismatch
 	return false
 }
 
-// currentTask returns the ID of the turn's newest task, or "" if the Guard does not track it.
-func (t *Turn) currentTask() string {
-	if len(t.tasks) == 0 {
+// currentExecution returns the ID of the turn's newest execution, or "" if the Guard does not track
+// it.
+func (t *Turn) currentExecution() string {
+	if len(t.executions) == 0 {
 		return ""
 	}
-	return t.tasks[len(t.tasks)-1]
+	return t.executions[len(t.executions)-1]
 }
 
-func (t *Turn) resumeTask() {
-	if id := t.currentTask(); id != "" {
+func (t *Turn) resumeExecution() {
+	if id := t.currentExecution(); id != "" {
 		t.m.guard.Resume(id)
 	}
 }
 
-func (t *Turn) leaveTasks() {
-	for _, id := range t.tasks {
+func (t *Turn) leaveExecutions() {
+	for _, id := range t.executions {
 		t.m.guard.Leave(id)
 	}
-	t.tasks = nil
+	t.executions = nil
 }
 
 func (t *Turn) admitCall(method string) bool {
 	o := &t.entry
-	return t.admit(Task{Kind: CallTask, Method: method, OrderNum: o.OrderNum, Time: o.Time,
+	return t.admit(Execution{Kind: CallExecution, Method: method, OrderNum: o.OrderNum, Time: o.Time,
 		details: [2]uint64{uint64(o.First), o.Digest}})
 }
 
 func (t *Turn) admitTimer() bool {
 	row := crc32.Update(crc32.Checksum([]byte(t.wake.GetTable()), castagnoli), castagnoli, t.wake.GetKey())
-	return t.admit(Task{Kind: TimerTask, Method: *t.name, OrderNum: orderstate.OrderNum(t.timer.GetSetBy()),
+	return t.admit(Execution{Kind: TimerExecution, Method: *t.name, OrderNum: orderstate.OrderNum(t.timer.GetSetBy()),
 		details: [2]uint64{t.timer.GetId() + uint64(row), uint64(t.timer.GetDueUs())}})
 }
 
@@ -151,7 +154,8 @@ func (t *Turn) admitResume(c *coroutine) {
 
 	st.resumes++
 	st.resumedAt = t.entry.OrderNum
-	if !t.admit(Task{Kind: ResumeTask, Method: st.Method.Name, OrderNum: st.openedAt, details: [2]uint64{st.resumes}}) {
+	if !t.admit(Execution{Kind: ResumeExecution, Method: st.Method.Name, OrderNum: st.openedAt,
+		details: [2]uint64{st.resumes}}) {
 		st.runtime.position.SkipEffects()
 		st.abort(errSkipped)
 		st.abandon()
@@ -169,7 +173,7 @@ func (t *Turn) admitCleanup(c *coroutine) {
 		return
 	}
 	st.cleaning = true
-	if !t.admit(Task{Kind: CleanupTask, Method: st.Method.Name, OrderNum: st.openedAt,
+	if !t.admit(Execution{Kind: CleanupExecution, Method: st.Method.Name, OrderNum: st.openedAt,
 		details: [2]uint64{uint64(st.ID.Session), uint64(st.ID.SeqNum)}}) {
 		st.runtime.position.SkipEffects()
 		st.abandon()

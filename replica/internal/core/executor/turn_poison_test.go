@@ -10,13 +10,13 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// skipGuard skips the task of each kind that has the given order number.
-type skipGuard map[TaskKind]orderstate.OrderNum
+// skipGuard skips the execution of each kind that has the given order number.
+type skipGuard map[ExecutionKind]orderstate.OrderNum
 
-func (g skipGuard) Enter(t Task) (string, bool) { return "", g[t.Kind] != t.OrderNum }
-func (skipGuard) Resume(string)                 {}
-func (skipGuard) Leave(string)                  {}
-func (skipGuard) Isolates(int64) bool           { return false }
+func (g skipGuard) Enter(t Execution) (string, bool) { return "", g[t.Kind] != t.OrderNum }
+func (skipGuard) Resume(string)                      {}
+func (skipGuard) Leave(string)                       {}
+func (skipGuard) Isolates(int64) bool                { return false }
 
 func TestSkippingPoisonEntryEndsStreamingCall(t *testing.T) {
 	handler := func(r *chatState, stream grpc.ServerStream) error {
@@ -39,10 +39,10 @@ func TestSkippingPoisonEntryEndsStreamingCall(t *testing.T) {
 		lines []string
 		code  string
 	}{
-		{"opening", skipGuard{CallTask: 3}, nil, "Aborted"},
-		{"message", skipGuard{CallTask: 4}, []string{"start", "cleanup"}, "Aborted"},
-		{"cleanup", skipGuard{CleanupTask: 3}, []string{"start", "message"}, "Canceled"},
-		{"message and cleanup", skipGuard{CallTask: 4, CleanupTask: 3}, []string{"start"}, "Aborted"},
+		{"opening", skipGuard{CallExecution: 3}, nil, "Aborted"},
+		{"message", skipGuard{CallExecution: 4}, []string{"start", "cleanup"}, "Aborted"},
+		{"cleanup", skipGuard{CleanupExecution: 3}, []string{"start", "message"}, "Canceled"},
+		{"message and cleanup", skipGuard{CallExecution: 4, CleanupExecution: 3}, []string{"start"}, "Aborted"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			s := newScript(t, true, handler)

@@ -186,7 +186,7 @@ func TestSkippingParkedTurnFreesItsKey(t *testing.T) {
 		m := newKeyedMachine(t, parkOnKey)
 		restarted := newKeyedMachine(t, parkOnKey)
 		dispatchAll(m, request(t, 1, "park"))
-		restarted.SetGuard(skipGuard{CallTask: 2})
+		restarted.SetGuard(skipGuard{CallExecution: 2})
 		if _, err := (&replayer{restarted}).RestoreFrom(&replayer{m}); err != nil {
 			t.Fatal(err)
 		}

@@ -115,7 +115,7 @@ func (c *call) executeForwardedRead(ctx context.Context, i *executor.Invocation)
 
 // startForwardedReads obtains one read index for multiplexed reads that have arrived together, and
 // then starts them. If each waited for its own, it would need a goroutine, or stall its batch.
-func (s *muxServer) startForwardedReads(reads []task) {
+func (s *muxServer) startForwardedReads(reads []batchedCall) {
 	// After an error each read tries again, and reports the reason.
 	if index, err := s.stream.ReadIndex(s.ctx); err == nil {
 		for _, read := range reads {

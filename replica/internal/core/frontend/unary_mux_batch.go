@@ -18,7 +18,7 @@ const (
 	maxChecks = 3
 	// minTimedOutCalls is how many calls a batch must have started at that limit. With fewer, they
 	// are slow on average, and the batch counts as stalled.
-	minTimedOutCalls = int(maxChecks * stallInterval / work.SlowTask)
+	minTimedOutCalls = int(maxChecks * stallInterval / work.SlowJob)
 	// goodRun is the number of batched calls that outweigh a stall. Occasional stalls usually mean
 	// that the operating system has preempted the thread.
 	goodRun = 256
@@ -30,8 +30,8 @@ const (
 	minFastCalls = 24
 )
 
-// task is a multiplexed call.
-type task interface {
+// batchedCall is a multiplexed call.
+type batchedCall interface {
 	// serve returns how long other calls delayed the call. It may block or call runtime.Goexit.
 	serve() (waited time.Duration)
 }
@@ -50,8 +50,8 @@ type batchRunner struct {
 	workers   work.Pool
 	fastCalls atomic.Int64 // concurrent calls since the last backoff
 
-	mu      sync.Mutex // guards the fields below and the batches; acquired before the corker's lock
-	queue   []task     // empty if current is nil
+	mu      sync.Mutex    // guards the fields below and the batches; acquired before the corker's lock
+	queue   []batchedCall // empty if current is nil
 	current *batch
 	served  int       // calls of the batches since the last stall
 	retryAt time.Time // no batch starts earlier
@@ -72,7 +72,7 @@ func (r *batchRunner) close() { r.workers.Close() }
 
 // add starts or queues calls. It does not block. While a batch is running (r.current), its
 // goroutine takes the calls from the queue.
-func (r *batchRunner) add(calls []task) {
+func (r *batchRunner) add(calls []batchedCall) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.current != nil {
@@ -101,7 +101,7 @@ func (r *batchRunner) startNext() {
 		r.workers.Go(func() {
 			began := time.Now()
 			waited := t.serve() // a batch would have avoided the contention
-			if time.Since(began)-waited <= work.SlowTask {
+			if time.Since(began)-waited <= work.SlowJob {
 				r.fastCalls.Add(1)
 			}
 		})
@@ -117,7 +117,7 @@ func (r *batchRunner) run(b *batch) {
 
 // next dequeues a call for b, or returns nil when b has ended. b is no longer r.current if check
 // has ended it for being slow. A batch holds back its replies, so maxBatch limits their delay.
-func (r *batchRunner) next(b *batch) task {
+func (r *batchRunner) next(b *batch) batchedCall {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.current != b {

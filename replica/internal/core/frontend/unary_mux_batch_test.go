@@ -12,9 +12,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
 
-type taskFunc func()
+type callFunc func()
 
-func (f taskFunc) serve() time.Duration { f(); return 0 }
+func (f callFunc) serve() time.Duration { f(); return 0 }
 
 // batchTrace records calls as dots, and batches as brackets.
 type batchTrace struct {
@@ -54,7 +54,7 @@ func warmRunner(t *testing.T) (*batchRunner, *batchTrace) {
 // warm serves as many fast calls as a runner needs before it tries a batch.
 func warm(r *batchRunner) {
 	for range minFastCalls {
-		r.add([]task{taskFunc(func() {})})
+		r.add([]batchedCall{callFunc(func() {})})
 	}
 	synctest.Wait()
 }
@@ -62,7 +62,7 @@ func warm(r *batchRunner) {
 func TestFastCallsRunInBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		r.add(slices.Repeat([]task{trace}, maxBatch+2))
+		r.add(slices.Repeat([]batchedCall{trace}, maxBatch+2))
 		trace.want(t, "["+strings.Repeat(".", maxBatch)+"][..]")
 	})
 }
@@ -75,12 +75,12 @@ func TestStalledCallEndsItsBatch(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r, trace := warmRunner(t)
-				stalled := taskFunc(func() { stall(t) })
-				r.add([]task{trace, stalled, stalled, trace})
-				r.add([]task{trace})
+				stalled := callFunc(func() { stall(t) })
+				r.add([]batchedCall{trace, stalled, stalled, trace})
+				r.add([]batchedCall{trace})
 				time.Sleep(2 * stallInterval)
 				trace.want(t, "[.]..")
-				r.add([]task{stalled, trace}) // now runs concurrently
+				r.add([]batchedCall{stalled, trace}) // now runs concurrently
 				trace.want(t, "[.]...")
 			})
 		})
@@ -90,13 +90,13 @@ func TestStalledCallEndsItsBatch(t *testing.T) {
 func TestBatchesBackOffAfterStall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		r.add([]task{taskFunc(runtime.Goexit), trace})
+		r.add([]batchedCall{callFunc(runtime.Goexit), trace})
 		time.Sleep(2*stallInterval + stallBackoff - time.Nanosecond)
 		warm(r)
-		r.add([]task{trace, trace})
+		r.add([]batchedCall{trace, trace})
 		trace.want(t, "[]...")
 		time.Sleep(time.Nanosecond)
-		r.add([]task{trace, trace})
+		r.add([]batchedCall{trace, trace})
 		trace.want(t, "[]...[..]")
 	})
 }
@@ -104,10 +104,10 @@ func TestBatchesBackOffAfterStall(t *testing.T) {
 func TestOccasionalStallDoesNotEndBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		r.add(slices.Repeat([]task{taskFunc(func() {})}, goodRun))
+		r.add(slices.Repeat([]batchedCall{callFunc(func() {})}, goodRun))
 		want := strings.Repeat("[]", goodRun/maxBatch)
 		trace.want(t, want)
-		r.add([]task{taskFunc(runtime.Goexit), trace, trace})
+		r.add([]batchedCall{callFunc(runtime.Goexit), trace, trace})
 		time.Sleep(2 * stallInterval)
 		trace.want(t, want+"[][..]")
 	})
@@ -116,13 +116,13 @@ func TestOccasionalStallDoesNotEndBatches(t *testing.T) {
 func TestSlowCallsEndBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		slow := taskFunc(func() { time.Sleep(2 * work.SlowTask) })
-		r.add(append(slices.Repeat([]task{slow}, maxBatch-1), trace))
+		slow := callFunc(func() { time.Sleep(2 * work.SlowJob) })
+		r.add(append(slices.Repeat([]batchedCall{slow}, maxBatch-1), trace))
 		time.Sleep(2 * stallBackoff)
 		trace.want(t, "[].")
-		r.add(slices.Repeat([]task{slow}, 2*minFastCalls))
+		r.add(slices.Repeat([]batchedCall{slow}, 2*minFastCalls))
 		time.Sleep(2 * stallBackoff)
-		r.add([]task{trace, trace})
+		r.add([]batchedCall{trace, trace})
 		trace.want(t, "[]...")
 	})
 }
@@ -130,8 +130,8 @@ func TestSlowCallsEndBatches(t *testing.T) {
 func TestFastCallsContinueInANewBatchAfterTheTimeLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, trace := warmRunner(t)
-		fast := taskFunc(func() { time.Sleep(work.SlowTask * 7 / 10) })
-		r.add(slices.Repeat([]task{fast}, maxBatch))
+		fast := callFunc(func() { time.Sleep(work.SlowJob * 7 / 10) })
+		r.add(slices.Repeat([]batchedCall{fast}, maxBatch))
 
 		time.Sleep(3 * time.Millisecond)
 		trace.want(t, "[][")
@@ -148,19 +148,19 @@ func TestDelayedCallsDoNotPreventBatches(t *testing.T) {
 		r := newBatchRunner(trace)
 		defer r.close()
 		for range minFastCalls {
-			r.add([]task{taskFunc(func() { time.Sleep(5 * stallInterval) })})
-			r.add([]task{taskFunc(func() {})})
+			r.add([]batchedCall{callFunc(func() { time.Sleep(5 * stallInterval) })})
+			r.add([]batchedCall{callFunc(func() {})})
 			time.Sleep(10 * stallInterval)
 		}
-		r.add([]task{trace, trace})
+		r.add([]batchedCall{trace, trace})
 		trace.want(t, "[..]")
 	})
 }
 
-// contendedTask spends all of its time waiting for its keys.
-type contendedTask time.Duration
+// contendedCall spends all of its time waiting for its keys.
+type contendedCall time.Duration
 
-func (d contendedTask) serve() time.Duration {
+func (d contendedCall) serve() time.Duration {
 	time.Sleep(time.Duration(d))
 	return time.Duration(d)
 }
@@ -171,7 +171,7 @@ func TestContendedCallsCountAsFast(t *testing.T) {
 		r := newBatchRunner(new(batchTrace))
 		defer r.close()
 		for i := range 64 {
-			r.add([]task{contendedTask(time.Duration(i+1) * time.Millisecond)})
+			r.add([]batchedCall{contendedCall(time.Duration(i+1) * time.Millisecond)})
 		}
 		time.Sleep(time.Second)
 		if r.fastCalls.Load() < minFastCalls {

@@ -19,7 +19,7 @@ func (m *State) BeginPeriod() {
 	}
 }
 
-// UntilNextPeriod returns the time until the next period begins, when the periodic tasks of the
+// UntilNextPeriod returns the time until the next period begins, when the periodic loops of the
 // process run.
 func (cm *common) UntilNextPeriod() time.Duration { return cm.Clock.UntilNextPeriod(cm.period()) }
 

@@ -12,7 +12,7 @@
 //	Takeover      an elected backup, until its epoch starts   takeover.go
 //	Primary       the primary of one epoch                    primary.go, primary_backups.go
 //
-// The packages under task add entries of their own through the methods in primary_propose.go.
+// The packages under duty add entries of their own through the methods in primary_propose.go.
 //
 // # Terms
 //
@@ -67,7 +67,7 @@
 // call's level allows it to be sent (client_reply.go).
 //
 // Request.classify decides whether the primary may order a new request now.
-// [Primary.AwaitWritable] decides that for a task.
+// [Primary.AwaitWritable] decides that for a duty.
 //
 // # The lock
 //

@@ -34,7 +34,7 @@ func (pr *Primary) AwaitWritable(ctx context.Context) error {
 	defer m.mu.Unlock()
 
 	// With a short failure timeout, the lease can expire between two reads of the store while a
-	// backup sends no echoes. Only replies need the lease, so a recent read suffices for a task.
+	// backup sends no echoes. Only replies need the lease, so a recent read suffices for a duty.
 	isRefused := func() bool { return pr.checkWritable() != nil }
 	isCurrent := func() bool { return pr.lease.IsValid(m.Clock()) || pr.isConfirmed() }
 	if m.awaitReplication(ctx, func() bool { return isRefused() || isCurrent() }) != nil {

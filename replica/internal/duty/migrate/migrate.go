@@ -1,6 +1,6 @@
 // Package migrate runs the migrations of a release at the primary.
 //
-// [Task.Run] performs one step at a time (migrate.go). A step locks keys as a turn does, and
+// [Duty.Run] performs one step at a time (migrate.go). A step locks keys as a turn does, and
 // proposes one SchemaUpdate (batch.go). The start and the end of a migration lock all keys, so that
 // no handler sees them happen. Each step between them converts a batch of rows: it locks their
 // roots, and logs their writes together with the cursor.
@@ -30,9 +30,9 @@ const maxRetryInterval = time.Minute
 // errSkipped is the error of a batch that an operator has skipped.
 var errSkipped = convertError{errors.New("an operator has skipped the batch; see understudyctl skip --undo")}
 
-// Task runs a replica's migrations whenever it is the primary. The zero value is ready to use, and
+// Duty runs a replica's migrations whenever it is the primary. The zero value is ready to use, and
 // it is safe for concurrent use.
-type Task struct {
+type Duty struct {
 	blocked atomic.Pointer[Status] // the name of the migration that waits and the reason, or nil
 }
 
@@ -41,10 +41,10 @@ type Task struct {
 //
 // The user's function may crash the process. guard counts the crashes between entering and leaving
 // a batch of rows, and lets an operator skip that batch.
-func (t *Task) Run(pr *member.Primary, guard executor.Guard) {
+func (d *Duty) Run(pr *member.Primary, guard executor.Guard) {
 	m := pr.Member()
 	r := &runner{pr: pr, guard: guard}
-	defer t.blocked.Store(nil)
+	defer d.blocked.Store(nil)
 	defer r.leaveGuard()
 
 	var pause time.Duration
@@ -57,7 +57,7 @@ func (t *Task) Run(pr *member.Primary, guard executor.Guard) {
 		err := r.step(next, started)
 		if err == nil {
 			r.leaveGuard()
-			t.blocked.Store(nil)
+			d.blocked.Store(nil)
 			pause = 0
 			if len(next.GetTables()) == 0 { // no table was left, so this step was the last
 				m.Log.Info("finished migration", "migration", next.GetName(), "rows", next.GetRows())
@@ -69,7 +69,7 @@ func (t *Task) Run(pr *member.Primary, guard executor.Guard) {
 
 		// Most errors only mean that the step must wait, for example for its keys or for replicas
 		// that lack the migration, or that the epoch has ended. Poll without logging an error.
-		t.blocked.Store(&Status{Name: next.GetName(), Blocked: err.Error()})
+		d.blocked.Store(&Status{Name: next.GetName(), Blocked: err.Error()})
 		if !errors.As(err, new(convertError)) || pr.Ctx.Err() != nil {
 			// Do not leave the guard, which would forget the crashes of this unfinished batch.
 			pause = member.PollInterval
@@ -125,7 +125,7 @@ func (r *runner) step(next *pb.Migration, started bool) error {
 	// The user's function may crash the process. The guard counts such crashes, and lets an
 	// operator skip the batch. A batch that had to wait has entered the guard already.
 	if started && r.guardID == "" {
-		id, run := r.guard.Enter(r.pr.Member().Executor.MigrationTask(next))
+		id, run := r.guard.Enter(r.pr.Member().Executor.MigrationExecution(next))
 		r.guardID = id
 		if !run {
 			return errSkipped
@@ -165,7 +165,7 @@ func (r *runner) propose(next *pb.Migration, started bool) (orderstate.OrderNum,
 	return r.pr.Propose(ctx, &pb.Command{Kind: &pb.Command_Schema{Schema: b.update}})
 }
 
-// leaveGuard ends the guard's task, if there is one.
+// leaveGuard ends the guard's execution, if there is one.
 func (r *runner) leaveGuard() {
 	if r.guardID != "" {
 		r.guard.Leave(r.guardID)
@@ -183,10 +183,10 @@ type Status struct {
 }
 
 // Status describes the migrations that the release of app declares, in any role.
-func (t *Task) Status(app *executor.App) []Status {
+func (d *Duty) Status(app *executor.App) []Status {
 	var all []Status
 	record := app.SchemaRecord()
-	blocked := t.blocked.Load()
+	blocked := d.blocked.Load()
 	for _, declared := range app.Catalog().Migrations {
 		m := schema.FindMigration(record, declared.Name)
 		s := Status{Name: declared.Name, Started: m != nil, Done: m.GetDone(), Rows: m.GetRows()}

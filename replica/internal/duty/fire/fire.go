@@ -1,6 +1,6 @@
 // Package fire fires the group's timers at the primary.
 //
-// A timer is a row. [Task.Run] follows the changes of those rows, and keeps them in a queue
+// A timer is a row. [Duty.Run] follows the changes of those rows, and keeps them in a queue
 // (package timers), which decides when each may start. Every attempt has a goroutine, so a timer
 // that waits delays no other key. The attempt proposes a Wake command, and package executor runs
 // the turn of that command on every replica. After an outage or a step of the group's time, the
@@ -27,14 +27,14 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// Task fires a replica's timers whenever it is the primary. The zero value is ready to use, and it
+// Duty fires a replica's timers whenever it is the primary. The zero value is ready to use, and it
 // is safe for concurrent use.
-type Task struct {
+type Duty struct {
 	running atomic.Pointer[scheduler] // nil between epochs
 }
 
 // Run fires the timers until the epoch of pr ends. spawn runs a function in a new goroutine.
-func (t *Task) Run(pr *member.Primary, spawn func(func())) {
+func (d *Duty) Run(pr *member.Primary, spawn func(func())) {
 	m := pr.Member()
 	s := &scheduler{
 		pr:     pr,
@@ -45,8 +45,8 @@ func (t *Task) Run(pr *member.Primary, spawn func(func())) {
 		queue:  timers.NewQueue(),
 	}
 	defer s.feed.Close()
-	t.running.Store(s)
-	defer t.running.CompareAndSwap(s, nil) // a later epoch may have begun
+	d.running.Store(s)
+	defer d.running.CompareAndSwap(s, nil) // a later epoch may have begun
 
 	// Start the due timers, and sleep until the next is due, the queue allows another attempt, or a
 	// timer's row changes.
@@ -76,8 +76,8 @@ type Status struct {
 }
 
 // Status describes the timers. It is zero unless this replica is the primary.
-func (t *Task) Status() Status {
-	s := t.running.Load()
+func (d *Duty) Status() Status {
+	s := d.running.Load()
 	if s == nil || s.pr.Ctx.Err() != nil {
 		return Status{}
 	}
