@@ -14,6 +14,8 @@ const (
 	grpcPackage    = "google.golang.org/grpc"
 	protobufModule = "google.golang.org/protobuf"
 	followFunc     = rootPackage + ".Follow"
+	timerHandle    = "(*" + rootPackage + ".Timer).Handle"
+	taskHandle     = "(*" + rootPackage + ".Task[Q, R]).Handle"
 )
 
 // kind is a class of hazards.
@@ -36,7 +38,7 @@ var remedies = map[kind]string{
 	clock:      "use understudy.Now, or declare the method primary-only or read-only",
 	timer:      "use an understudy.Timer",
 	randomness: "use understudy.Rand, or declare the method primary-only or read-only",
-	goroutine:  "use understudy.Go, or an understudy.Timer for background work",
+	goroutine:  "use understudy.Go, or an understudy.Task or Timer for background work",
 	wait:       "use understudy.Wait in a streaming method or understudy.SideEffect, or declare the method read-only",
 	mapOrder:   "iterate over slices.Sorted(maps.Keys(m)), or sort the result",
 	liveRead:   "declare the method read-only instead of ordered",
@@ -67,6 +69,7 @@ var sources = map[string]kind{
 	"(*" + rootPackage + ".Table[V]).Put": write, "(*" + rootPackage + ".Table[V]).Delete": write,
 	"(*" + rootPackage + ".Timer).Set": write, "(*" + rootPackage + ".Timer).Cancel": write,
 	"(*" + rootPackage + ".Topic[V]).Append": write, "(*" + rootPackage + ".Topic[V]).Delete": write,
+	"(*" + rootPackage + ".Task[Q, R]).Start": write,
 
 	"(*" + rootPackage + ".Topic[V]).Follow": liveRead,
 }
