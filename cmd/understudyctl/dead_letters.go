@@ -1,7 +1,9 @@
 package main
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -17,10 +19,13 @@ import (
 func newDeadLetters(flags *globalFlags) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dead-letters",
-		Short: "List, retry and discard timers and one-way calls that have failed",
-		Long: `A dead letter is a timer or a handler's one-way call that has failed finally, or whose outcome is
-unknown. It stays in the replicated state until it is retried or discarded. The primary's log has the
+		Short: "List, retry and discard timers, tasks and one-way calls that have failed",
+		Long: `A dead letter is a timer, a task or a handler's one-way call that has failed finally, or whose outcome
+is unknown. It stays in the replicated state until it is retried or discarded. The primary's log has the
 text of its error.
+
+A task is listed under the table of its timer, with its idempotency key and its request. A discarded task
+counts as ended: its request is deleted, its function done does not run, and its key stays in use.
 
 SERVICE is a group, or a sharded service with all its groups. Each command prints the dead letters to
 which it applied, also if it fails halfway. --timeout defaults to one hour. These commands require an
@@ -99,6 +104,36 @@ type deadLetter struct {
 	Time              time.Time // of a timer's last attempt, or when a call was made
 	Attempts          uint32    `json:",omitempty"`
 	Target, Method    string    `json:",omitempty"`
+
+	Task, IdempotencyKey string          `json:",omitempty"`
+	Request              json.RawMessage `json:",omitempty"` // of a task, unless it is too large
+}
+
+func newDeadLetter(group string, r *pb.DeadLettersResponse) deadLetter {
+	// Compact removes the spaces that protobuf adds at random.
+	var request bytes.Buffer
+	_ = json.Compact(&request, []byte(r.GetRequestJson())) // without valid JSON, the request stays empty
+
+	return deadLetter{
+		Group: group, Table: r.GetTable(), Key: string(r.GetKey()),
+		Code: codes.Code(r.GetCode()).String(), Time: time.UnixMicro(r.GetTimeUs()).UTC(),
+		Attempts: r.GetAttempts(), Target: r.GetTarget(), Method: r.GetMethod(),
+		Task: r.GetTask(), IdempotencyKey: r.GetIdempotencyKey(), Request: request.Bytes(),
+	}
+}
+
+// detail returns the last column of the dead letter's row.
+func (d deadLetter) detail() string {
+	switch {
+	case d.Method != "":
+		return d.Target + " " + d.Method
+	case d.Task == "":
+		return fmt.Sprint("attempt ", d.Attempts)
+	case len(d.Request) == 0:
+		return fmt.Sprintf("attempt %d, idempotency key %s; understudyctl get shows its request in table %s",
+			d.Attempts, d.IdempotencyKey, d.Task)
+	}
+	return fmt.Sprintf("attempt %d, idempotency key %s, request %s", d.Attempts, d.IdempotencyKey, d.Request)
 }
 
 // collect sends req to the group's primary, and appends the results.
@@ -112,8 +147,7 @@ func (l *deadLetters) collect(ctx context.Context, g *group, req *pb.DeadLetters
 		for err == nil {
 			var r *pb.DeadLettersResponse
 			if r, err = stream.Recv(); err == nil {
-				*l = append(*l, deadLetter{g.name, r.GetTable(), string(r.GetKey()), codes.Code(r.GetCode()).String(),
-					time.UnixMicro(r.GetTimeUs()).UTC(), r.GetAttempts(), r.GetTarget(), r.GetMethod()})
+				*l = append(*l, newDeadLetter(g.name, r))
 			}
 		}
 		if errors.Is(err, io.EOF) {
@@ -130,11 +164,7 @@ func (l deadLetters) table(w *strings.Builder) {
 	}
 	rows := [][]string{{"GROUP", "TABLE", "KEY", "CODE", "TIME", "DETAIL"}}
 	for _, d := range l {
-		detail := d.Target + " " + d.Method
-		if d.Method == "" {
-			detail = fmt.Sprint("attempt ", d.Attempts)
-		}
-		rows = append(rows, []string{d.Group, d.Table, d.Key, d.Code, d.Time.Format(time.RFC3339), detail})
+		rows = append(rows, []string{d.Group, d.Table, d.Key, d.Code, d.Time.Format(time.RFC3339), d.detail()})
 	}
 	align(w, rows)
 }

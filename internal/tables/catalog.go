@@ -29,7 +29,8 @@ type Catalog struct {
 	Timers     map[string]TimerFunc
 	Migrations []*Migration // in the order in which they run
 
-	leases          []string // the names of the timers that are leases
+	leases          []string         // the names of the timers that are leases
+	tasks           map[string]*Task // by the table of their timers
 	declaredIndexes []*Index
 	indexes         map[string][]*index // by table name
 

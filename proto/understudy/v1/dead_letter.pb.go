@@ -26,8 +26,9 @@ type DeadLetterAction int32
 const (
 	// Change nothing.
 	DeadLetterAction_DEAD_LETTER_ACTION_UNSPECIFIED DeadLetterAction = 0
-	// Fire the timer or send the call again, now.
-	DeadLetterAction_DEAD_LETTER_ACTION_RETRY   DeadLetterAction = 1
+	// Fire the timer, run the task or send the call again, now.
+	DeadLetterAction_DEAD_LETTER_ACTION_RETRY DeadLetterAction = 1
+	// Delete the dead letter. A task counts as ended.
 	DeadLetterAction_DEAD_LETTER_ACTION_DISCARD DeadLetterAction = 2
 )
 
@@ -150,7 +151,7 @@ func (x *DeadLettersRequest) GetInherited() bool {
 	return false
 }
 
-// DeadLettersResponse describes one timer or one-way call that has failed finally.
+// DeadLettersResponse describes one timer, task or one-way call that has failed finally.
 type DeadLettersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Table string                 `protobuf:"bytes,1,opt,name=table,proto3" json:"table,omitempty"`
@@ -159,11 +160,16 @@ type DeadLettersResponse struct {
 	Code uint32 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
 	// When the timer last failed or the call was made, in Unix microseconds.
 	TimeUs int64 `protobuf:"varint,4,opt,name=time_us,json=timeUs,proto3" json:"time_us,omitempty"`
-	// Only for a timer.
+	// Only for a timer or a task.
 	Attempts uint32 `protobuf:"varint,5,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// Only for a call: the called group and the method.
-	Target        string `protobuf:"bytes,6,opt,name=target,proto3" json:"target,omitempty"`
-	Method        string `protobuf:"bytes,7,opt,name=method,proto3" json:"method,omitempty"`
+	Target string `protobuf:"bytes,6,opt,name=target,proto3" json:"target,omitempty"`
+	Method string `protobuf:"bytes,7,opt,name=method,proto3" json:"method,omitempty"`
+	// Only for a task, whose timer is the row: its name, and the key that its receiver has seen.
+	Task           string `protobuf:"bytes,8,opt,name=task,proto3" json:"task,omitempty"`
+	IdempotencyKey string `protobuf:"bytes,9,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// The task's request in protobuf's JSON format. It is empty if it is too large or malformed.
+	RequestJson   string `protobuf:"bytes,10,opt,name=request_json,json=requestJson,proto3" json:"request_json,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -247,6 +253,27 @@ func (x *DeadLettersResponse) GetMethod() string {
 	return ""
 }
 
+func (x *DeadLettersResponse) GetTask() string {
+	if x != nil {
+		return x.Task
+	}
+	return ""
+}
+
+func (x *DeadLettersResponse) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *DeadLettersResponse) GetRequestJson() string {
+	if x != nil {
+		return x.RequestJson
+	}
+	return ""
+}
+
 var File_understudy_v1_dead_letter_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_dead_letter_proto_rawDesc = "" +
@@ -257,7 +284,7 @@ const file_understudy_v1_dead_letter_proto_rawDesc = "" +
 	"\x06action\x18\x02 \x01(\x0e2\x1f.understudy.v1.DeadLetterActionR\x06action\x12\x14\n" +
 	"\x05table\x18\x03 \x01(\tR\x05table\x12\x10\n" +
 	"\x03key\x18\x04 \x01(\fR\x03key\x12\x1c\n" +
-	"\tinherited\x18\x05 \x01(\bR\tinherited\"\xb6\x01\n" +
+	"\tinherited\x18\x05 \x01(\bR\tinherited\"\x96\x02\n" +
 	"\x13DeadLettersResponse\x12\x14\n" +
 	"\x05table\x18\x01 \x01(\tR\x05table\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x12\n" +
@@ -265,7 +292,11 @@ const file_understudy_v1_dead_letter_proto_rawDesc = "" +
 	"\atime_us\x18\x04 \x01(\x03R\x06timeUs\x12\x1a\n" +
 	"\battempts\x18\x05 \x01(\rR\battempts\x12\x16\n" +
 	"\x06target\x18\x06 \x01(\tR\x06target\x12\x16\n" +
-	"\x06method\x18\a \x01(\tR\x06method*t\n" +
+	"\x06method\x18\a \x01(\tR\x06method\x12\x12\n" +
+	"\x04task\x18\b \x01(\tR\x04task\x12'\n" +
+	"\x0fidempotency_key\x18\t \x01(\tR\x0eidempotencyKey\x12!\n" +
+	"\frequest_json\x18\n" +
+	" \x01(\tR\vrequestJson*t\n" +
 	"\x10DeadLetterAction\x12\"\n" +
 	"\x1eDEAD_LETTER_ACTION_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18DEAD_LETTER_ACTION_RETRY\x10\x01\x12\x1e\n" +

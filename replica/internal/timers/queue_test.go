@@ -56,7 +56,7 @@ func distinctRows(name string, n int) (rows []tables.Row) {
 }
 
 func TestFullPoolDelaysOnlyItsDeclarationAndItsKeys(t *testing.T) {
-	q := NewQueue()
+	q := NewQueue(tables.NewCatalog())
 	slow := distinctRows("slow", maxRunning+2)
 	addDue(q, slow...)
 	running := startAll(q)
@@ -73,7 +73,7 @@ func TestFullPoolDelaysOnlyItsDeclarationAndItsKeys(t *testing.T) {
 }
 
 func TestTimersThatWaitForKeysDelayNoneWhoseKeysAreFree(t *testing.T) {
-	q := NewQueue()
+	q := NewQueue(tables.NewCatalog())
 	addDue(q, distinctRows("a", 2*maxRunning+1)...)
 	waiting := 0
 	for a := q.Start(); a != nil; a = q.Start() {
@@ -91,7 +91,7 @@ func TestTimersThatWaitForKeysDelayNoneWhoseKeysAreFree(t *testing.T) {
 }
 
 func TestFewTimersOfADeclarationCompeteForProcessors(t *testing.T) {
-	q := NewQueue()
+	q := NewQueue(tables.NewCatalog())
 	addDue(q, distinctRows("a", 2*maxStarting)...)
 	var started []*Attempt
 	for a := q.Start(); a != nil; a = q.Start() {
@@ -103,7 +103,7 @@ func TestFewTimersOfADeclarationCompeteForProcessors(t *testing.T) {
 }
 
 func TestLaneKeepsItsOrderAndATimerThatIsSetAgain(t *testing.T) {
-	q := NewQueue()
+	q := NewQueue(tables.NewCatalog())
 	first := timerRow("b", "first", "k", 1)
 	addDue(q, timerRow("a", "second", "k", 2), first)
 	fire := func(key string, o Outcome, meanwhile func()) {
@@ -136,7 +136,7 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 			}
 			allocations = testing.AllocsPerRun(1, func() {
 				comparisons = 0
-				q := newQueue(func(a, b Item) bool {
+				q := newQueue(tables.NewCatalog(), func(a, b Item) bool {
 					comparisons++
 					return isEarlier(a, b)
 				})
@@ -164,7 +164,7 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 }
 
 func TestCountsFollowATimerUntilItIsADeadLetter(t *testing.T) {
-	q := NewQueue()
+	q := NewQueue(tables.NewCatalog())
 	row := timerRow("a", "k", "k", 0)
 	q.Apply(tables.Change{Row: row})
 
@@ -208,7 +208,7 @@ func TestRetriesAreSpreadOverOneMoreDelay(t *testing.T) {
 
 		var quarters [4]int
 		for i := range 400 {
-			q := NewQueue()
+			q := NewQueue(tables.NewCatalog())
 			row := tables.Row{Table: tables.TimerTable("a"), Key: fmt.Sprint(i), Value: tables.EncodeTimer(timer)}
 			q.Apply(tables.Change{Row: row})
 

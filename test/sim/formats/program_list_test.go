@@ -68,6 +68,7 @@ var programs = []program{
 	{name: "ended-session", quota: largeQuota, run: runEndedSession},
 	{name: "changed-keys", quota: largeQuota, run: runChangedKeys, upgrades: true, edits: keyEdits},
 	{name: "nanoseconds", quota: largeQuota, run: runNanoseconds},
+	{name: "tasks", quota: smallQuota, run: runTasks, hasTasks: true, skips: true},
 }
 
 // around has the offsets that reach both sides of a threshold.

@@ -90,6 +90,8 @@ func (h *handler) execute(ctx context.Context, o *op) error {
 		h.scan(ctx, verb, o)
 	case "timer":
 		h.useTimer(ctx, verb, o)
+	case "task":
+		h.useTask(ctx, verb, o)
 	case "topic":
 		h.useTopic(ctx, verb, o)
 	case "turn":

@@ -38,6 +38,7 @@ type program struct {
 
 	memory   int             // the memory limit in bytes, or 0 for the default
 	upgrades bool            // the group starts with the release before the latest
+	hasTasks bool            // the service declares tasks, which the earlier programs lack
 	edits    map[string]edit // each has a trace of its own; see recorder.beginEdits
 	skips    bool            // likewise for a skip of each execution
 }
@@ -109,6 +110,7 @@ func (r *recorder) start() {
 // release returns a release with tables.
 func (r *recorder) release(isLatest bool) understudytest.Release {
 	s := newInterpreter(inTables, r.callee)
+	s.hasTasks = r.program.hasTasks
 	options := append(interpreterOptions(inTables, isLatest), replica.WithStateQuota(r.program.quota))
 	if r.program.memory > 0 {
 		options = append(options, replica.WithMemoryLimit(r.program.memory))

@@ -99,6 +99,8 @@ type interpreter struct {
 	// own is the state of a service without tables, and otherwise nil.
 	own *row
 	env *replica.Env // nil with tables
+	// hasTasks is the field of the program.
+	hasTasks bool
 	// evaluations counts the calls of Wait's conditions. A real one may count them in a variable.
 	evaluations atomic.Int64
 }
@@ -250,6 +252,9 @@ func (s *interpreter) declarations(isLatest bool) []understudy.Declaration {
 	all := []understudy.Declaration{rowTables[plainTable], rowTables[indexedTable], rowTables[oddTable], timerScripts,
 		topics[shortTopic], topics[longTopic], timers[plainTimer].Handle(s.fire), timers[leaseTimer].Handle(s.fire),
 		indexes[0].Index}
+	if s.hasTasks {
+		all = append(all, s.taskDeclarations()...)
+	}
 	if !isLatest {
 		return all
 	}

@@ -157,7 +157,7 @@ func (p program) replay(t *testing.T, b *bucket, seen eventSet, emit func(trace,
 // replayTimeline replays from each base to the next, so that every checkpoint is restored too.
 func (r replayer) replayTimeline(timeline archive.Timeline) error {
 	if timeline.Group == calleeGroup {
-		r.program = program{kind: inTables}
+		r.program = program{kind: inTables, hasTasks: r.hasTasks}
 	}
 	dir := path.Join(timeline.Group, timeline.Name)
 	if timeline.Superseded {
@@ -274,7 +274,7 @@ func (r replayer) replayVariants(name string, file []byte) error {
 }
 
 func (r replayer) emitTrace(name string, file []byte, visit func(tracedStep) error) error {
-	err := trace(r.t, r.kind, file, func(s tracedStep) error {
+	err := r.trace(r.t, file, func(s tracedStep) error {
 		r.seen.add(s)
 		if err := errors.Join(r.emit(name, s.line), visit(s)); err != nil {
 			return fmt.Errorf("entry %d: %w\nrequest: %.1000s\nerror: %s\nwrites: %.1000s",

@@ -40,9 +40,10 @@ type tracedStep struct {
 
 // trace replays a snapshot file, until visit returns an error. It cannot run in a synctest bubble,
 // because the goroutine of a skipped streaming handler never ends.
-func trace(t *testing.T, kind stateKind, file []byte, visit func(tracedStep) error) error {
-	s := newInterpreter(kind, dialCallee(t, 0))
-	f, err := openOffline(t, s, kind, file)
+func (p program) trace(t *testing.T, file []byte, visit func(tracedStep) error) error {
+	s := newInterpreter(p.kind, dialCallee(t, 0))
+	s.hasTasks = p.hasTasks
+	f, err := openOffline(t, s, p.kind, file)
 	if err != nil {
 		return err
 	}

@@ -1,5 +1,5 @@
-// Package deadletter lists, retries and discards dead letters at the primary: the timers and
-// one-way calls that have failed for good.
+// Package deadletter lists, retries and discards dead letters at the primary: the timers, tasks
+// and one-way calls that have failed for good.
 //
 // A dead letter is a row. [Process] selects the rows. For each that an operator retries or
 // discards, resolve locks the key and proposes a RowUpdate, which package executor applies on every
@@ -10,21 +10,30 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
-// pageSize is how many dead letters become durable together.
-const pageSize = 256
+const (
+	// pageSize is how many dead letters become durable together.
+	pageSize = 256
+	// maxListedRequest is the encoded size in bytes of the largest request of a task that a
+	// description includes. It bounds the memory of a page.
+	maxListedRequest = 16 << 10
+)
 
 // Process implements Admin.DeadLetters. It applies the action of req to each dead letter that req
 // selects, and passes a description of each to send. ctx must be derived from pr.Ctx.
@@ -79,6 +88,9 @@ func Process(
 		if letter == nil { // the timer or the call is still pending
 			continue
 		}
+		if task := m.Rows().Catalog().TaskOf(row.Table); task != nil {
+			describeTask(letter, m, task) // now, because a discard deletes the request
+		}
 
 		if !onlyLists {
 			k, err := resolve(ctx, pr, row, retry, selects)
@@ -115,6 +127,26 @@ func describe(row tables.Row) *pb.DeadLettersResponse {
 	return nil
 }
 
+// describeTask adds to the description of a task's timer what an operator needs to find the
+// operation at its receiver.
+func describeTask(letter *pb.DeadLettersResponse, m *executor.Machine, task *tables.Task) {
+	key := string(letter.GetKey())
+	letter.Task = task.Name
+	letter.IdempotencyKey = m.App().TaskKey(task, key)
+
+	encoded := m.Rows().Get(task.Name, key)
+	if encoded == nil || len(encoded) > maxListedRequest {
+		return
+	}
+	request := m.Rows().Catalog().Tables[task.Name].New().Interface()
+	if proto.Unmarshal(encoded, request) != nil {
+		return
+	}
+	if text, err := protojson.Marshal(request); err == nil {
+		letter.RequestJson = string(text)
+	}
+}
+
 // resolve orders the retry or the deletion of a dead letter, and returns that entry. It returns 0
 // if the row has changed or moved meanwhile.
 func resolve(
@@ -145,7 +177,18 @@ func resolve(
 	if !selects(row) || !bytes.Equal(m.Rows().Get(row.Table, row.Key), row.Value) {
 		return 0, nil
 	}
-	return pr.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Writes: next.Writes()}}})
+
+	// A discarded task may have been executed, so it counts as ended. If its key were free at once,
+	// the receiver could drop the next operation with that key as a duplicate.
+	tx := m.Rows().Begin(nil)
+	tx.PutRow(next)
+	if task := m.Rows().Catalog().TaskOf(row.Table); task != nil && !retry {
+		tx.EndTask(task.Name, row.Key, time.UnixMicro(pr.Member().Now()), task.Keep)
+	}
+	if err := tx.Err(); err != nil {
+		return 0, err
+	}
+	return pr.Propose(ctx, &pb.Command{Kind: &pb.Command_Rows{Rows: &pb.RowUpdate{Writes: tx.TakeWrites()}}})
 }
 
 // pendingValue returns the value that turns a dead letter into a call or a timer that is due now.

@@ -4,7 +4,8 @@
 // (package timers), which decides when each may start. Every attempt has a goroutine, so a timer
 // that waits delays no other key. The attempt proposes a Wake command, and package executor runs
 // the turn of that command on every replica. After an outage or a step of the group's time, the
-// Wake of a lease extends it instead (lease.go).
+// Wake of a lease extends it instead (lease.go). Before the timer of a task fires, the primary
+// calls the task's function (task.go).
 //
 // A scheduler holds the state of one epoch under one mutex. It never calls the member while it
 // holds that mutex.
@@ -42,7 +43,7 @@ func (d *Duty) Run(pr *member.Primary, spawn func(func())) {
 		feed:   m.Executor.Rows().Follow(tables.IsTimerTable),
 		freed:  make(chan struct{}, 1),
 		pacing: make(chan struct{}, 1),
-		queue:  timers.NewQueue(),
+		queue:  timers.NewQueue(m.Executor.Rows().Catalog()),
 	}
 	defer s.feed.Close()
 	d.running.Store(s)
@@ -174,12 +175,19 @@ func (s *scheduler) step(sample member.Progress, untilNextPeriod time.Duration) 
 	return wait, false
 }
 
-// startAll starts every attempt that the queue allows. The caller must hold s.mu.
+// startAll starts every attempt and every run of a task that the queue allows. The caller must hold
+// s.mu.
 func (s *scheduler) startAll() {
 	for a := s.queue.Start(); a != nil; a = s.queue.Start() {
 		s.spawn(func() { s.run(a) })
 	}
+	for r := s.queue.StartRun(); r != nil; r = s.queue.StartRun() {
+		s.spawn(func() { s.runTask(r) })
+	}
 }
+
+// mayStart reports whether a new attempt could succeed. The caller must hold s.mu.
+func (s *scheduler) mayStart() bool { return s.writable && s.pr.Ctx.Err() == nil }
 
 // run makes an attempt, and then those that its end allows.
 func (s *scheduler) run(a *timers.Attempt) {
@@ -197,7 +205,7 @@ func (s *scheduler) finish(a *timers.Attempt, o timers.Outcome) (next *timers.At
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.queue.Finish(a, o)
-	if !s.writable || s.pr.Ctx.Err() != nil {
+	if !s.mayStart() {
 		return nil
 	}
 	next = s.queue.Start()
@@ -223,6 +231,7 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 			"table", a.Table, "key", a.Key)
 		return timers.Done
 	}
+	turn.SetTaskAttempt(a.TaskAttempt())
 
 	// A lease must not expire while its client cannot renew it, so wait for the end of an outage.
 	// If the first attempt found the keys busy, a renewal may be queued for them, so wait for such

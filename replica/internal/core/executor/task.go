@@ -1,0 +1,76 @@
+package executor
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// An attempt of a task has two parts. The primary calls RunTask outside any turn, so that no call
+// waits for the receiver. It then fires the task's timer, whose handler logs the outcome.
+
+// taskTimeout limits one attempt of a task.
+const taskTimeout = time.Minute
+
+var errTaskTimeout = status.Errorf(codes.DeadlineExceeded,
+	"understudy: the function run of the task has not returned within %v", taskTimeout)
+
+// TaskKey returns the idempotency key of the task with the given key.
+func (a *App) TaskKey(task *tables.Task, key string) string {
+	return task.IdempotencyKey(a.service, key)
+}
+
+// RunTask makes one attempt of a task. request is the task's row, or nil if it has none. RunTask
+// returns when ctx ends or after taskTimeout, even if the user's function is still running.
+func (a *App) RunTask(ctx context.Context, task *tables.Task, key string, request []byte) *tables.TaskAttempt {
+	// An earlier release had an ordinary timer of this name. The receiver must not get an empty
+	// request that no call has made.
+	if request == nil {
+		return &tables.TaskAttempt{Err: status.Errorf(codes.FailedPrecondition,
+			"understudy: task %q has a timer but no request; a task needs a name that no timer has had", task.Name)}
+	}
+
+	ctx, cancel := context.WithTimeoutCause(ctx, taskTimeout, errTaskTimeout)
+	defer cancel()
+
+	var result []byte // may be read only if the function has returned
+	err := a.RunIsolated(ctx, "task "+task.Name, func() (err error) {
+		result, err = task.Run(ctx, a.TaskKey(task, key), request)
+		return shortStatus(err) // the methods of an error are user code too
+	})
+
+	switch {
+	case IsAbnormalExit(err):
+		err = status.Errorf(codes.Internal,
+			"understudy: the function run of task %q panicked or called runtime.Goexit", task.Name)
+	case err == nil && len(result) > tables.MaxTaskResult:
+		err = status.Errorf(codes.ResourceExhausted,
+			"understudy: task %q was executed, but its result has %d bytes (limit %d); return less from run",
+			task.Name, len(result), tables.MaxTaskResult)
+	}
+	if err != nil {
+		return &tables.TaskAttempt{Err: err}
+	}
+	return &tables.TaskAttempt{Result: result}
+}
+
+// shortStatus returns the code of err with the start of its text, or nil if err is nil. Only the
+// replicas' log messages use the text, which may contain a whole response of the receiver.
+func shortStatus(err error) error {
+	if err == nil {
+		return nil
+	}
+
+	var reply replies.Reply
+	reply.SetError(err)
+	return status.Error(codes.Code(reply.Code()), logs.Truncate(reply.Status.GetMessage()))
+}
+
+// SetTaskAttempt passes the result of RunTask to the turn that fires the task's timer.
+func (t *Turn) SetTaskAttempt(attempt *tables.TaskAttempt) { t.env.TaskAttempt = attempt }

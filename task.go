@@ -1,0 +1,227 @@
+package understudy
+
+import (
+	"context"
+	"fmt"
+	"hash/crc32"
+	"strconv"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+)
+
+// A Task acts on the outside world after a call has committed: it makes a payment, sends a mail or
+// calls a webhook. Every attempt has the same request and the same idempotency key, and no call
+// waits for an attempt. Q is the type of the request and R the type of the result. Both must be
+// pointers to generated message types.
+//
+//	var payout = understudy.NewTask[*pb.Payout, *pb.Receipt]("payout", 48*time.Hour)
+//	var tables = []understudy.Declaration{accounts, payout.Handle(pay, refundIfDeclined)}
+//
+//	payout.Start(ctx, understudy.Key(req.Account, req.Id), &pb.Payout{Cents: req.Cents})
+//
+// A task is attempted at least once, so the operation happens once only if its receiver
+// deduplicates by the idempotency key. Tasks have no order, and cannot be canceled.
+//
+// A pending task is a row of a [Table] and a [Timer], so it survives failovers, and moves with its
+// key between shards. Only a service with tables can declare one. The Task itself holds no data, is
+// usually a package variable, and is safe for concurrent use. Start and IsPending accept the same
+// contexts and keys as the methods of a Table, and fail the call in the same ways.
+type Task[Q, R proto.Message] struct {
+	requests *Table[Q]
+	ended    *Table[*emptypb.Empty]
+	timer    *Timer
+	keep     time.Duration
+}
+
+// NewTask declares a task. Its requests are in the table name, the keys of ended tasks are in the
+// table name + ".ended", and its timer is named name. The name must stay the same across versions
+// of the service.
+//
+// [Task.Start] refuses the key of an ended task for the time keep. That time must be at least as
+// long as the receiver remembers an idempotency key, or the receiver would drop a new operation as
+// a duplicate. Use 0 if keys never repeat, for example because they come from [Rand]. A release may
+// change keep. The primary's value applies to the tasks that end from then on.
+//
+// NewTask panics if keep is negative, or if [NewTable] rejects one of the two names.
+func NewTask[Q, R proto.Message](name string, keep time.Duration) *Task[Q, R] {
+	if keep < 0 {
+		panic(fmt.Sprintf("understudy: NewTask: keep is %v, and must not be negative", keep))
+	}
+
+	endedName := tables.EndedTable(name)
+	if name == "" || tables.CheckTable(endedName) != nil || tables.IsReserved(endedName) {
+		panic(fmt.Sprintf("understudy: NewTask: %q and %q must both be valid names; see NewTable", name, endedName))
+	}
+
+	return &Task[Q, R]{
+		requests: NewTable[Q](name),
+		ended:    NewTable[*emptypb.Empty](endedName),
+		timer:    NewTimer(name),
+		keep:     keep,
+	}
+}
+
+// Start stores a copy of request. The task commits or rolls back with the call's other writes, and
+// runs once no failover can lose them.
+//
+// key names this one operation, and determines its idempotency key. In a call, build it from an ID
+// that the client has chosen, or from [Rand]. In a periodic timer, build it from the step, as in
+// Key(plan, month). Never number a client's operations with a counter: after a restore the numbers
+// repeat, and the receiver drops the new operations.
+//
+// If the task of key is pending, or has ended less than keep ago, the call fails with
+// AlreadyExists, whatever the handler returns.
+func (t *Task[Q, R]) Start(ctx context.Context, key Path, request Q) {
+	isPending := t.IsPending(ctx, key)
+	_, hasEnded := t.ended.Get(ctx, key)
+
+	// The receiver would take a second operation with this key for a duplicate, and drop it.
+	if isPending || hasEnded {
+		t.requests.tx(ctx).Fail(status.Errorf(codes.AlreadyExists,
+			"understudy: task %q was already started with the key %q; give each operation its own key",
+			t.timer.name, key))
+		return
+	}
+
+	t.requests.Put(ctx, key, request)
+	t.timer.Set(ctx, key, Now(ctx))
+}
+
+// IsPending reports whether the task of key was started and has not ended. A dead letter is
+// pending. In the task's own done function, the task has ended.
+func (t *Task[Q, R]) IsPending(ctx context.Context, key Path) bool {
+	return t.requests.tx(ctx).IsTaskPending(t.timer.name, string(key))
+}
+
+// Handle returns the declaration of the task's two functions. Pass it to replica.Tables.
+//
+// run makes one attempt. It must pass idempotencyKey to the receiver. The key has 32 hexadecimal
+// digits, and depends only on the name of the service, the name of the task and the key given to
+// Start. It therefore stays the same across failovers, moves, upgrades and restores.
+//
+// Only the primary calls run, so run need not be deterministic, and a release may change it. It
+// holds no keys, and cannot use tables. Up to 2,000 calls of it run concurrently. Its context ends
+// after a minute, or when the replica stops being the primary; a later result is ignored.
+//
+// Every error of run means "try again", and so do a panic and a result of more than 64 KiB. Return
+// a refusal, such as a declined card, as a result. A nil result is an empty message. Retries follow
+// the schedule of [Timer.Handle]. After 20 attempts the task becomes a dead letter, which an
+// operator can retry or discard. done does not run for a discarded task.
+//
+// done commits once, with the result. It runs on every replica as the handler of a timer does, with
+// the keys of the call that started the task, and may start further tasks. If done fails, the
+// attempt has failed, and the next one calls run again. done may be nil.
+func (t *Task[Q, R]) Handle(
+	run func(ctx context.Context, idempotencyKey string, request Q) (R, error),
+	done func(ctx context.Context, key Path, request Q, result R) error,
+) Declaration {
+	runEncoded := func(ctx context.Context, id string, encoded []byte) ([]byte, error) {
+		request, err := decode[Q](encoded)
+		if err != nil {
+			return nil, err
+		}
+
+		result, err := run(context.WithValue(ctx, idempotencyKey{}, id), id, request)
+		if err != nil {
+			return nil, err
+		}
+		return proto.Marshal(result)
+	}
+
+	// The primary fires the task's timer after each attempt.
+	finish := func(ctx context.Context, key Path) error {
+		request, _ := t.requests.Get(ctx, key) // without a request, the attempt has failed
+		result, keep, err := t.replicateAttempt(ctx)
+		if err != nil {
+			return err
+		}
+
+		t.requests.tx(ctx).EndTask(t.timer.name, string(key), Now(ctx), keep)
+		if done == nil {
+			return nil
+		}
+		return done(ctx, key, request, result)
+	}
+
+	return declaration(func(c *tables.Catalog) error {
+		if run == nil {
+			return fmt.Errorf("the function run of task %q is nil", t.timer.name)
+		}
+		c.AddTask(&tables.Task{Name: t.timer.name, Keep: t.keep, Run: runEncoded})
+		return tables.DeclareIn[Declaration](c, t.requests, t.ended, t.timer.Handle(finish))
+	})
+}
+
+// These names are in the log, and so can never change.
+const (
+	// attemptEffect is the side effect that logs the result of an attempt.
+	attemptEffect = "understudy.Task"
+	// keepHeader is the primary's value of keep in that result, in nanoseconds. Without it,
+	// releases with different values would write different TTLs.
+	keepHeader = "keep"
+)
+
+// replicateAttempt returns, on every replica, the result of the attempt for which the primary has
+// fired the task's timer, and the primary's value of keep.
+func (t *Task[Q, R]) replicateAttempt(ctx context.Context) (result R, keep time.Duration, err error) {
+	current := turn.FromContext(ctx)
+	report := func(context.Context, turn.EffectInfo) turn.EffectResult {
+		// This replica has inherited the turn from a primary that did not log the result. Calling
+		// run here would block the turn's keys, so leave that to the next attempt.
+		attempt := current.TaskAttempt
+		if attempt == nil {
+			return turn.EffectResult{Err: status.Error(codes.Unavailable,
+				"understudy: the primary changed before it had logged the result of the task")}
+		}
+		return turn.EffectResult{Message: attempt.Result, Err: attempt.Err,
+			Header: metadata.Pairs(keepHeader, strconv.FormatInt(int64(t.keep), 10))}
+	}
+
+	// The effect is speculative, because report does nothing that a failover would have to undo.
+	// The turn thus holds its keys without waiting for the backups.
+	logged, err := current.Perform(&turn.Effect{Label: attemptEffect, Name: attemptEffect,
+		Digest: crc32.ChecksumIEEE([]byte(attemptEffect)), MaxBytes: tables.MaxTaskResult, Speculative: true,
+		Do: report})
+	if err != nil {
+		return result, 0, err
+	}
+	if logged.Err != nil {
+		return result, 0, logged.Err
+	}
+
+	keep, err = parseKeep(logged.Header)
+	if err != nil {
+		return result, 0, err
+	}
+	result, err = decode[R](logged.Message)
+	return result, keep, err
+}
+
+// parseKeep returns the value of keepHeader.
+func parseKeep(header metadata.MD) (time.Duration, error) {
+	if values := header[keepHeader]; len(values) == 1 {
+		if keep, err := strconv.ParseInt(values[0], 10, 64); err == nil {
+			return time.Duration(keep), nil
+		}
+	}
+	return 0, status.Error(codes.Internal, "understudy: the logged result of a task is malformed")
+}
+
+// decode omits protobuf's error text, which varies between binaries, from the replicated error.
+func decode[M proto.Message](encoded []byte) (M, error) {
+	var zero M
+	m := zero.ProtoReflect().Type().New().Interface()
+	if proto.Unmarshal(encoded, m) != nil {
+		return zero, status.Errorf(codes.Internal, "understudy: a task has a message that is not a valid %s; "+
+			"roll back the release that changed the type", proto.MessageName(m))
+	}
+	return m.(M), nil
+}
