@@ -103,7 +103,7 @@ func (c *client) name() string {
 func (c *client) dial() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.conn = c.r.cluster.Dial(c.name(), c.r.dialOptions()...)
+	c.conn = c.r.dial(c.name())
 	c.hasSession = false
 	if c.redialed != nil {
 		close(c.redialed)

@@ -102,7 +102,7 @@ func (r *run) startLoads(stop <-chan struct{}) {
 		case <-ctx.Done():
 		}
 	})
-	conn := r.cluster.Dial("resumer", r.dialOptions()...)
+	conn := r.dial("resumer")
 	r.group.Go(func() { r.holdWrongStreams(ctx, conn) })
 	for _, g := range r.groups {
 		r.group.Go(func() { g.acceptUnresumed(r.ctx) })

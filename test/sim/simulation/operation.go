@@ -134,7 +134,7 @@ func (r *run) startReplica(i int) {
 // replaceGroup destroys a group that has executed a call, and replaces it. The workload then runs
 // on the replacement, whose ledger must not contain that call.
 func (r *run) replaceGroup() {
-	conn := r.cluster.Dial("former", r.dialOptions()...)
+	conn := r.dial("former")
 	defer conn.Close()
 	call := func() error {
 		ctx, cancel := context.WithTimeout(r.ctx, recoveryTimeout)

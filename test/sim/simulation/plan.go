@@ -97,6 +97,8 @@ type Plan struct {
 	Steady *Steady `json:",omitempty"`
 	// Paced makes a new primary inform its idle clients one by one, as it does with a large fleet.
 	Paced bool `json:",omitempty"`
+	// DialsSeeds makes most library clients find the group through its replicas; see run.dial.
+	DialsSeeds bool `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -161,6 +163,9 @@ func (p Plan) String() string {
 		p.HealAt, p.ThinkTime, p.QuietClient, p.MinInSync, p.ReadPct, p.Reader, p.StablePct, p.ShortDeadlinePct,
 		p.LargePct, p.IdleTime, p.Hostile,
 		p.StreamWorkers, p.SlowRecvPct, p.CancelPct, p.Passive, p.Disks)
+	if p.DialsSeeds {
+		b.WriteString("  clients dial seeds\n")
+	}
 	for _, h := range p.hosts() {
 		if d := p.Drift[h]; d != 0 {
 			fmt.Fprintf(&b, "  %s's clock is off by %+.1f %%\n", h, 100*d)
@@ -307,6 +312,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawQuorum()
 	p.drawSlowReplica()
 	p.Paced = newRNG(seed, 11200).percent(50)
+	p.DialsSeeds = newRNG(seed, 12600).percent(40)
 	return p
 }
 

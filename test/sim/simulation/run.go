@@ -569,6 +569,20 @@ func (r *run) clock(host string) func() time.Duration {
 	return func() time.Duration { return time.Duration(float64(elapsed()) * rate) }
 }
 
+// dial connects a library client. If the plan has clients dial seeds, their seeds are the replicas
+// that the group begins with. Client 1 always reads the store, so that a history has both kinds.
+func (r *run) dial(host string) *grpc.ClientConn {
+	if !r.plan.DialsSeeds || strings.HasPrefix(host, "client1") {
+		return r.cluster.Dial(host, r.dialOptions()...)
+	}
+
+	var seeds []string
+	for i := range r.plan.Replicas {
+		seeds = append(seeds, r.replicaHost(i)+":1")
+	}
+	return r.cluster.DialSeeds(host, seeds, r.dialOptions()...)
+}
+
 // dialOptions disables reconnect jitter, so that runs are reproducible, and measures header sizes.
 func (r *run) dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{

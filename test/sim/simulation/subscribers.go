@@ -305,7 +305,7 @@ const (
 func (r *run) strandSubscriber() {
 	const host = "stranded"
 	r.awaitInSync()
-	conn := r.cluster.Dial(host, r.dialOptions()...)
+	conn := r.dial(host)
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(r.ctx, maxStaleness+recoveryTimeout)
 	defer cancel()
@@ -421,7 +421,7 @@ func (r *run) findLostPosition(old Subscription) (_ Subscription, ok bool) {
 
 // reopen runs a subscription on a new connection for at most a second.
 func (r *run) reopen(sub Subscription) {
-	conn := r.cluster.Dial(sub.Host, r.dialOptions()...)
+	conn := r.dial(sub.Host)
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(r.ctx, time.Second)
 	defer cancel()

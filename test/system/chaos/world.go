@@ -33,6 +33,9 @@ var (
 	clientHosts  = []string{"x", "y", "z"}                // z calls the second group, if there is one
 )
 
+// seededHost is the client that finds its group through seeds. The others read etcd.
+const seededHost = "y"
+
 func allHosts() []string { return slices.Concat(etcdHosts, replicaHosts, clientHosts) }
 
 // Ports are fixed, so that a restarted replica keeps its addresses.
@@ -196,6 +199,15 @@ func (w *world) assignGroups() {
 	}
 }
 
+// seeds returns the client addresses of the group's replicas, separated by commas.
+func (g *group) seeds() string {
+	var addrs []string
+	for _, n := range g.replicas {
+		addrs = append(addrs, g.w.net.addr(n.host)+":"+replicaPort)
+	}
+	return strings.Join(addrs, ",")
+}
+
 func (w *world) nodes(g *group, hosts []string) (nodes []*node) {
 	for _, h := range hosts {
 		nodes = append(nodes, &node{w: w, group: g, host: h})
@@ -349,6 +361,9 @@ func (n *node) launch() error {
 		n.w.mu.Unlock()
 		argv = append(argv, binary("ledger"), "client", "-etcd", n.w.endpoints(), "-via", n.w.net.via(n.host),
 			"-group", n.group.name, "-name", history.Client)
+		if n.host == seededHost {
+			argv = append(argv, "-seeds", n.group.seeds())
+		}
 		return n.startChild(spec(history.Client, append(argv, n.args...), log), func(e ledger.Event) {
 			n.w.mu.Lock()
 			defer n.w.mu.Unlock()

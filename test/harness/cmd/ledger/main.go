@@ -14,6 +14,7 @@ import (
 	"log/slog"
 	"os"
 	"strconv"
+	"strings"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
@@ -111,18 +112,23 @@ func run() error {
 		return r.serve(ctx, *etcd, *name, level, *minInSync, log)
 	case "client":
 		stock := flags.String("stock", "", "comma-separated addresses of replicas to call without the library")
+		seeds := flags.String("seeds", "", "comma-separated addresses of replicas to ask instead of etcd")
 		flags.BoolFunc("fan-out", "send every request to all replicas", func(string) error {
 			clientOptions = append(clientOptions, transport.WithFanOut())
 			return nil
 		})
 		_ = flags.Parse(os.Args[2:])
 		c := newClient(*name, *relay, link)
+		clientOptions = append(clientOptions, transport.WithLogger(log), transport.WithMonitor(&c.monitor))
 		var err error
-		if *stock != "" {
+		switch {
+		case *stock != "":
 			c.conn, err = connectStock(*stock)
-		} else {
-			c.conn, err = connect(*etcd, *group, *relay, c.dial,
-				append(clientOptions, transport.WithLogger(log), transport.WithMonitor(&c.monitor))...)
+		case *seeds != "":
+			clientOptions = append(clientOptions, transport.WithSeeds(strings.Split(*seeds, ",")...))
+			c.conn, err = connect("", *group, "", c.dial, clientOptions...)
+		default:
+			c.conn, err = connect(*etcd, *group, *relay, c.dial, clientOptions...)
 		}
 		if err != nil {
 			return err
