@@ -11,9 +11,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/dial"
@@ -113,15 +110,13 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		w.lastReplica = from.Address
 		w.hasLastAnswered = answered
 
-		// A replica that is starting refuses the stream. Any other error may come from another
-		// deployment at its address, so the client must not wait for it.
-		isLate := errors.Is(err, errSeedSilent) || status.Code(err) == codes.Unavailable
+		// Wait only for a silent replica. An error may come from another deployment at its address.
 		switch {
 		case errors.Is(err, errSeedCached): // the next replica may reach the store
 			hasCached = true
 		case answered:
 			return false
-		case isLate && from.Meter.HostAnswers():
+		case errors.Is(err, errSeedSilent) && from.Meter.HostAnswers():
 			hostAnswers = true
 		}
 	}
@@ -190,7 +185,7 @@ func (w *recordWatch) reconnectIfDead(from source, answered bool, err error) {
 	mayHaveExpired := w.hasLastAnswered && !answered && isRejection(err)
 
 	if (isDead || mayHaveExpired) && !w.isSuperseded(from) {
-		from.listedBy.client.Reconnect(from.Name)
+		from.listedBy.client.Reconnect(from.Name, err.Error())
 	}
 }
 
@@ -209,7 +204,7 @@ func (w *recordWatch) isSuperseded(from source) bool {
 // until a replica answers, because the replicas' addresses may belong to another deployment.
 func (w *recordWatch) followSeed(ctx context.Context) {
 	if w.seed == nil || w.hasSeedFailed {
-		seeds := w.seedSources()
+		seeds := w.usableSeeds()
 		if len(seeds) == 0 {
 			return
 		}
@@ -228,8 +223,9 @@ func (w *recordWatch) followSeed(ctx context.Context) {
 }
 
 // replaceSeed selects the next of seeds, which follow then dials.
-func (w *recordWatch) replaceSeed(seeds []source) {
-	seed := seeds[w.nextSeed%len(seeds)]
+func (w *recordWatch) replaceSeed(seeds []string) {
+	var seed source
+	seed.Addr = seeds[w.nextSeed%len(seeds)]
 	seed.Group = w.c.id
 	seed.Name = "seed/" + strconv.Itoa(w.nextSeed) // unique, and not a valid replica name
 	seed.IsSeed = true
@@ -242,28 +238,13 @@ func (w *recordWatch) replaceSeed(seeds []source) {
 	w.unanswered++
 }
 
-// seedSources returns the configured seeds, and then the group's replicas, to which the client has
-// no connection if it has never used that shard. It omits the addresses that the client is dialing
-// anyway. At the end of an outage, they would cost the replicas a second handshake.
-func (w *recordWatch) seedSources() (sources []source) {
+// usableSeeds returns the configured seeds, without the addresses that the client is dialing
+// anyway. At the end of an outage, those would cost the replicas a second handshake.
+func (w *recordWatch) usableSeeds() []string {
 	conns := w.replicaConns()
-	add := func(addr string, listedBy *groupConn) {
-		isListed := slices.ContainsFunc(sources, func(s source) bool { return s.Addr == addr })
-		isDialing := slices.ContainsFunc(conns, func(c route.Conn) bool { return c.Addr == addr && !c.IsReady })
-		if !isListed && !isDialing {
-			sources = append(sources, source{Conn: route.Conn{Address: route.Address{Addr: addr}}, listedBy: listedBy})
-		}
-	}
-
-	for _, addr := range w.c.cfg.seeds {
-		add(addr, nil)
-	}
-	for _, r := range w.c.acceptedRecord().Addressable() {
-		if !slices.ContainsFunc(conns, func(conn route.Conn) bool { return conn.Addr == r.Addr }) {
-			add(r.Addr, w.c)
-		}
-	}
-	return sources
+	return slices.DeleteFunc(slices.Clone(w.c.cfg.seeds), func(addr string) bool {
+		return slices.ContainsFunc(conns, func(c route.Conn) bool { return c.Addr == addr && !c.IsReady })
+	})
 }
 
 // follow delivers the records of a source. It reports whether there was one, and returns the reason
@@ -399,7 +380,7 @@ func (w *recordWatch) deliver(ctx context.Context, record watchedRecord) {
 
 	w.setLatest(record)
 	select {
-	case w.out <- cloneState(record.State):
+	case w.out <- record.Clone():
 	case <-ctx.Done():
 	}
 }

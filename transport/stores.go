@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"slices"
 	"strings"
 	"sync"
 
@@ -139,7 +138,7 @@ func (s *store) Watch(ctx context.Context) <-chan election.State {
 	if w := s.shared; w == nil {
 		s.shared = s.watch()
 	} else if w.newest.Revision != 0 {
-		out <- cloneState(w.newest)
+		out <- w.newest.Clone()
 	}
 	context.AfterFunc(ctx, func() { s.unwatch(out) })
 	return out
@@ -171,7 +170,7 @@ func (s *store) broadcast(w *sharedWatch, view election.State) {
 		case <-out:
 		default:
 		}
-		out <- cloneState(view)
+		out <- view.Clone()
 	}
 }
 
@@ -191,12 +190,4 @@ func (s *store) unwatch(out chan election.State) {
 		<-w.ended
 	}
 	close(out)
-}
-
-// cloneState returns a copy that a watcher may modify.
-func cloneState(s election.State) election.State {
-	s.InSync = slices.Clone(s.InSync)
-	s.Replicas = slices.Clone(s.Replicas)
-	s.Unregistered = slices.Clone(s.Unregistered)
-	return s
 }

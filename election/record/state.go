@@ -47,6 +47,16 @@ type State struct {
 	StoreError error
 }
 
+// Clone returns a copy of s that shares no memory with it, so that each can have its own owner.
+func (s State) Clone() State {
+	s.InSync = slices.Clone(s.InSync)
+	s.Replicas = slices.Clone(s.Replicas)
+	s.Unregistered = slices.Clone(s.Unregistered)
+	s.Skipped = slices.Clone(s.Skipped)
+	s.ShardMap = s.ShardMap.Clone()
+	return s
+}
+
 // IsDown reports whether the group exists but no registered replica is eligible for election.
 // Members that cannot reach the store may still be serving; see Unregistered.
 func (s State) IsDown() bool {

@@ -461,11 +461,7 @@ var errUnconfirmed = errors.New("election: store unavailable")
 
 // send replaces the buffered State with a copy of s, which the receiver owns.
 func (w *guardedWatch) send(s election.State) {
-	s.InSync = slices.Clone(s.InSync)
-	s.Replicas = slices.Clone(s.Replicas)
-	s.Unregistered = slices.Clone(s.Unregistered)
-	s.Skipped = slices.Clone(s.Skipped)
-	s.ShardMap = s.ShardMap.Clone()
+	s = s.Clone()
 	select {
 	case <-w.out:
 	default:
@@ -529,11 +525,7 @@ func (g *Store) accept(s election.State) error {
 		g.accepted = nil
 	}
 
-	// The caller of Read owns the originals, and may modify them.
-	s.InSync = slices.Clone(s.InSync)
-	s.Replicas = slices.Clone(s.Replicas)
-	s.ShardMap = s.ShardMap.Clone()
-	g.newest = s
+	g.newest = s.Clone() // the caller of Read owns s, and may modify it
 	g.staleErr = nil
 	g.known = Version{Group: s.Group.ID, Revision: s.Revision, Epoch: s.Epoch, InSyncRevision: s.InSyncRevision,
 		development: s.Group.Development}

@@ -14,8 +14,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -105,9 +103,7 @@ func TestNewClientLeavesASeedThatHasLostTheStore(t *testing.T) {
 			}
 			return g.Network().Dialer("seeded")(ctx, addr)
 		}
-		opts := interceptor.DialOptions(transport.WithSeeds("service:1"), transport.WithClock(clock.Monotonic()),
-			transport.WithLogger(verbose))
-		conn := dialPlaintext(t, "replicated:///test", append(opts, grpc.WithContextDialer(dial))...)
+		conn := g.DialSeeds("seeded", []string{"service:1"}, grpc.WithContextDialer(dial))
 		wantAddWithin(t, conn, 15*time.Second)
 	})
 }

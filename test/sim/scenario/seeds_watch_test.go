@@ -2,14 +2,19 @@ package scenario
 
 import (
 	"context"
+	"net"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
@@ -129,6 +134,44 @@ func TestSeededClientLeavesASeedOfAnUnrelatedGroup(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		_, _ = client.call(time.Minute, rowsRun, "other", "") // may report the loss
 		client.want(rowsRun, "k", "add:2", "12")
+	})
+}
+
+// A connection keeps the certificate of its handshake. The client makes no call, so no session
+// stream notices the expiry, and its seed is gone.
+func TestIdleSeededClientReplacesAConnectionWhoseCertificateHasExpired(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var lastHandshake atomic.Pointer[time.Time] // with replica 0
+		checkCertificate := func(context.Context) error {
+			if time.Since(*lastHandshake.Load()) > 10*time.Second {
+				return status.Error(codes.Unauthenticated, "the certificate has expired")
+			}
+			return nil
+		}
+		c := understudytest.New(t, 1, registerLedger,
+			understudytest.ReplicaOptions(replica.WithSessionAuth(checkCertificate)))
+
+		var isSeedGone atomic.Bool
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			if addr == "service:1" && !isSeedGone.Load() {
+				addr = "replica0:1"
+			}
+			if addr == "replica0:1" {
+				lastHandshake.Store(new(time.Now()))
+			}
+			return c.Network().Dialer("seeded")(ctx, addr)
+		}
+		c.DialSeeds("seeded", []string{"service:1"}, grpc.WithContextDialer(dial)).Connect()
+		time.Sleep(3 * time.Second) // the watch moves to the only replica
+		isSeedGone.Store(true)
+
+		time.Sleep(70 * time.Second)
+		c.Start(c.AddReplica())
+		time.Sleep(3 * time.Second)
+		if c.Network().Dials(simnet.Link{From: "seeded", To: "replica1"}) == 0 {
+			t.Error("the client has not learned of the new replica")
+		}
 	})
 }
 
