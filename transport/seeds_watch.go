@@ -81,11 +81,11 @@ func (w *recordWatch) run(ctx context.Context) {
 
 // followReplicas asks the connected replicas in turn, and follows the first that has the current
 // record until it fails. It reports whether the client needs a seed, because no replica has
-// answered and none is busy (the busy replica rule of package client).
+// answered and none is overloaded (the overloaded replica rule of package client).
 //
-// A replica that has only a cached record counts as busy. The client must still ask a seed now and
-// then, because the other replicas may have moved. But it must not do so at once, or a fleet would
-// dial its seeds throughout an outage of the store.
+// A replica that has only a cached record counts as overloaded. The client must still ask a seed
+// now and then, because the other replicas may have moved. But it must not do so at once, or a
+// fleet would dial its seeds throughout an outage of the store.
 func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 	sources := w.replicaSources()
 
@@ -121,7 +121,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		}
 	}
 
-	hasWaited := time.Since(w.waitBegan) >= w.busyTimeout()
+	hasWaited := time.Since(w.waitBegan) >= w.overloadTimeout()
 	if hasCached && !hasWaited {
 		return false
 	}
@@ -136,9 +136,9 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 	return isSeedConnected || hasWaited
 }
 
-// busyTimeout limits the wait for a busy replica.
-func (w *recordWatch) busyTimeout() time.Duration {
-	return timeouts.From(w.latestView().Group.FailureTimeout).BusyReplica()
+// overloadTimeout limits the wait for an overloaded replica.
+func (w *recordWatch) overloadTimeout() time.Duration {
+	return timeouts.From(w.latestView().Group.FailureTimeout).OverloadedReplica()
 }
 
 // replicaConns returns the client's connections to the replicas of all groups.
@@ -177,8 +177,8 @@ func (w *recordWatch) replicaSources() (sources []source) {
 // reconnectIfDead replaces a replica's connection if err shows that it is unusable. An idle client
 // has nothing else that would notice.
 func (w *recordWatch) reconnectIfDead(from source, answered bool, err error) {
-	isBusy := from.Meter.HostAnswers() && time.Since(w.waitBegan) < w.busyTimeout()
-	isDead := errors.Is(err, errSeedSilent) && !isBusy
+	isOverloaded := from.Meter.HostAnswers() && time.Since(w.waitBegan) < w.overloadTimeout()
+	isDead := errors.Is(err, errSeedSilent) && !isOverloaded
 
 	// If the previous stream was accepted and a new one is denied, the certificate of the
 	// connection may have expired. An expired token needs only the new stream.
@@ -340,7 +340,7 @@ func (w *recordWatch) connectSeed(seed route.Address) (*traffic.Meter, error) {
 func (w *recordWatch) maxSilence(from source, hasRecord bool) time.Duration {
 	isNeeded := !hasRecord || !w.isSuperseded(from)
 	if from.IsSeed && isNeeded {
-		return w.busyTimeout()
+		return w.overloadTimeout()
 	}
 	return seedTimeout
 }
@@ -410,8 +410,8 @@ func awaitSilence(
 
 		// A heartbeat may be waiting behind the bulk data of a call.
 		silence := min(time.Since(progressAt), conn.SinceBulk())
-		isBusy := silence < maxSilence() && conn.HostAnswers()
-		if silence >= seedTimeout && !isBusy {
+		isOverloaded := silence < maxSilence() && conn.HostAnswers()
+		if silence >= seedTimeout && !isOverloaded {
 			return errSeedSilent
 		}
 

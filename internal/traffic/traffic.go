@@ -5,8 +5,8 @@
 // within 250 ms, which is 131 kbit/s. Less does not count, because gRPC still sends a few bytes for
 // a replica that hangs, and so does a connection that has failed in the other direction.
 //
-// A silent connection may still lead to a peer that is only busy. The kernel knows whether the
-// peer's host answers; see [Meter.HostAnswers].
+// A silent connection may still lead to a peer that is only overloaded. The kernel knows whether
+// the peer's host answers; see [Meter.HostAnswers].
 package traffic
 
 import (

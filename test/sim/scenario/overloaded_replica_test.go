@@ -109,7 +109,7 @@ func wantAddWithin(t *testing.T, conn *grpc.ClientConn, limit time.Duration) {
 	}
 }
 
-func TestClientWaitsForABusyReplica(t *testing.T) {
+func TestClientWaitsForAnOverloadedReplica(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		processors := newSlowProcessors(t)
@@ -127,7 +127,7 @@ func TestClientWaitsForABusyReplica(t *testing.T) {
 			t.Errorf("the client has reconnected %d times, want never", n)
 		}
 
-		// The busy period does not delay the detection of a dead connection.
+		// The overload does not delay the detection of a dead connection.
 		processors.slowDown(costs{}, "replica0")
 		wantAddWithin(t, conn, 5*time.Second)
 		c.Network().HalfOpen("client", "replica0")
@@ -136,7 +136,7 @@ func TestClientWaitsForABusyReplica(t *testing.T) {
 }
 
 // As on macOS, or with a dialer that wraps the socket, the kernel can report no loss.
-func TestClientWithAHiddenSocketWaitsForABusyReplica(t *testing.T) {
+func TestClientWithAHiddenSocketWaitsForAnOverloadedReplica(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		processors := newSlowProcessors(t)
@@ -187,7 +187,7 @@ func (c *lateConn) NetConn() net.Conn { return c.Conn }
 
 // A backup forwards the calls of a stock client as a library client, on a connection of its own.
 // Both the backup and the test wrap its socket.
-func TestEntryReplicaWaitsForABusyPrimary(t *testing.T) {
+func TestEntryReplicaWaitsForAnOverloadedPrimary(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var c *understudytest.Cluster
@@ -234,7 +234,7 @@ func TestEntryReplicaWaitsForABusyPrimary(t *testing.T) {
 }
 
 // The host has acknowledged everything that the client has sent, so the kernel sees no fault.
-func TestClientNoticesThatABusyReplicasConnectionHasDied(t *testing.T) {
+func TestClientNoticesThatAnOverloadedReplicasConnectionHasDied(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 1, registerLedger)
@@ -422,7 +422,7 @@ func TestSeededClientNeedsOneConnectionPerReplica(t *testing.T) {
 		host.wantConns(t, 0, 3)
 	})
 
-	runSeeded(t, "all replicas are busy", func(t *testing.T, g floorGroup, host *clientHost, conn *grpc.ClientConn) {
+	runSeeded(t, "all replicas are late", func(t *testing.T, g floorGroup, host *clientHost, conn *grpc.ClientConn) {
 		g.Network().Pause(host.name)
 		time.AfterFunc(8*time.Second, func() { g.Network().Resume(host.name) })
 		wantAddWithin(t, conn, 9*time.Second)
