@@ -87,7 +87,7 @@ func (m *Migration) progress(ctx context.Context) (started, done bool) {
 	tx := turn.TxFromContext(ctx)
 	if tx == nil {
 		panic(fmt.Sprintf("understudy: migration %q needs the context of a handler in a service with tables; "+
-			"in a unit test, use understudytest.Context", m.name))
+			"in a test, use understudytest.Context or Unit.Context", m.name))
 	}
 	return tx.Migration(m.name)
 }

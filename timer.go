@@ -23,7 +23,7 @@ import (
 // key. That timer belongs to the group, and never moves to another shard.
 //
 // Set, Cancel and Due panic unless ctx derives from the context of a handler or from
-// understudytest.Context. Without tables they also panic in a read-only method.
+// a context of understudytest. Without tables they also panic in a read-only method.
 type Timer struct {
 	name    string
 	isLease bool
@@ -97,6 +97,8 @@ func (t *Timer) Set(ctx context.Context, key Path, at time.Time) {
 	if current := turn.FromContext(ctx); current != nil {
 		row.SetBy = uint64(current.OrderNum())
 		row.Id = current.ID()
+	} else { // a test sets the timer, whose side effects need their own idempotency keys too
+		row.Id = Rand(ctx).Uint64()
 	}
 	t.transact(ctx, func(tx *tables.Tx) { tx.SetTimer(t.name, string(key), row) })
 }
@@ -133,7 +135,7 @@ func (t *Timer) transact(ctx context.Context, f func(*tables.Tx)) {
 		current.Effects.Transact(f)
 	} else {
 		panic(fmt.Sprintf("understudy: timer %q needs the context of a handler that may write; "+
-			"in a unit test, use understudytest.Context", t.name))
+			"in a test, use understudytest.Context or Unit.Context", t.name))
 	}
 }
 

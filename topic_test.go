@@ -82,31 +82,35 @@ func (m modelTopic) at(after uint64, keep int, now time.Time) (result string, fi
 }
 
 func TestTopicMatchesAModel(t *testing.T) {
-	keys := []understudy.Path{"a", "ab", "a/b", understudy.Key("a", 1), understudy.Key("a", 2, 1), understudy.Key("a/")}
-	for _, keep := range []int{1, 2, 5, math.MaxInt} {
-		random := rand.New(rand.NewPCG(1, uint64(keep)))
-		topic := newTopic(keep)
-		all := understudytest.Context(t, topic)
-		models := map[string]modelTopic{}
-		for step := range 400 {
-			key := keys[random.IntN(len(keys))]
-			ctx := understudytest.RestrictToKeys(all, key)
-			e := &event{Name: fmt.Sprint("step ", step), Rows: 99}
-			switch ttl := time.Duration(1+random.IntN(20)) * time.Second; random.IntN(8) {
-			case 0, 1, 2:
-				if err := understudytest.FireTimers(all, time.Second); err != nil {
-					t.Fatal(err)
+	synctest.Test(t, func(t *testing.T) {
+		keys := []understudy.Path{"a", "ab", "a/b",
+			understudy.Key("a", 1), understudy.Key("a", 2, 1), understudy.Key("a/")}
+		for _, keep := range []int{1, 2, 5, math.MaxInt} {
+			random := rand.New(rand.NewPCG(1, uint64(keep)))
+			topic := newTopic(keep)
+			u := newUnit(t, topic)
+			models := map[string]modelTopic{}
+			for step := range 400 {
+				key := keys[random.IntN(len(keys))]
+				ctx := understudytest.RestrictToKeys(u.Context(), key)
+				e := &event{Name: fmt.Sprint("step ", step), Rows: 99}
+				switch ttl := time.Duration(1+random.IntN(20)) * time.Second; random.IntN(8) {
+				case 0, 1, 2:
+					if err := u.Advance(time.Second); err != nil {
+						t.Fatal(err)
+					}
+				case 3:
+					topic.Append(ctx, key, e)
+					models[string(key)] = append(models[string(key)], modelEvent{payload: e.GetName()})
+				default:
+					topic.Append(ctx, key, e, understudy.TTL(ttl))
+					expires := understudy.Now(ctx).Add(ttl)
+					models[string(key)] = append(models[string(key)], modelEvent{e.GetName(), expires})
 				}
-			case 3:
-				topic.Append(ctx, key, e)
-				models[string(key)] = append(models[string(key)], modelEvent{payload: e.GetName()})
-			default:
-				topic.Append(ctx, key, e, understudy.TTL(ttl))
-				models[string(key)] = append(models[string(key)], modelEvent{e.GetName(), understudy.Now(ctx).Add(ttl)})
+				models[string(key)].check(ctx, t, topic, string(key), keep)
 			}
-			models[string(key)].check(ctx, t, topic, string(key), keep)
 		}
-	}
+	})
 }
 
 func (m modelTopic) check(ctx context.Context, t *testing.T, topic *understudy.Topic[*event], key string, keep int) {
@@ -197,24 +201,27 @@ func checkPositions(
 }
 
 func TestTopicStatesTheKeptRangeInItsErrors(t *testing.T) {
-	topic := newTopic(2)
-	ctx := understudytest.Context(t, topic)
-	for range 4 {
-		topic.Append(ctx, "a", new(event), understudy.TTL(time.Second))
-	}
-	want := func(after uint64, text string) {
-		t.Helper()
-		if _, err := topic.Next(ctx, "a", after); status.Convert(err).Message() != "understudy: "+text {
-			t.Errorf("Next(%d): %v, want %q", after, err, text)
+	synctest.Test(t, func(t *testing.T) {
+		topic := newTopic(2)
+		u := newUnit(t, topic)
+		ctx := u.Context()
+		for range 4 {
+			topic.Append(ctx, "a", new(event), understudy.TTL(time.Second))
 		}
-	}
-	want(1, "events after position 1 have expired; the kept range is 3 to 4; resume at position 2")
-	want(5, "position 5 is in the future; the kept range is 3 to 4; resume at position 2")
-	if err := understudytest.FireTimers(ctx, time.Second); err != nil {
-		t.Fatal(err)
-	}
-	want(3, "events after position 3 have expired; no later event is kept, and the newest number is 4; "+
-		"resume at position 4")
+		want := func(after uint64, text string) {
+			t.Helper()
+			if _, err := topic.Next(ctx, "a", after); status.Convert(err).Message() != "understudy: "+text {
+				t.Errorf("Next(%d): %v, want %q", after, err, text)
+			}
+		}
+		want(1, "events after position 1 have expired; the kept range is 3 to 4; resume at position 2")
+		want(5, "position 5 is in the future; the kept range is 3 to 4; resume at position 2")
+		if err := u.Advance(time.Second); err != nil {
+			t.Fatal(err)
+		}
+		want(3, "events after position 3 have expired; no later event is kept, and the newest number is 4; "+
+			"resume at position 4")
+	})
 }
 
 func TestTopicDeletesExcessEventsAfterKeepIsLowered(t *testing.T) {

@@ -71,6 +71,7 @@ func Beside(other *Cluster) Option {
 		c.net = other.net
 		c.store = other.store
 		c.services = other.services
+		c.units = other.units
 	}
 }
 

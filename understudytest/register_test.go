@@ -50,9 +50,9 @@ func checkRegisterIsCalled[R understudytest.Register](t *testing.T, f R, calls *
 	synctest.Test(t, func(t *testing.T) {
 		*calls = 0
 		understudytest.New(t, 2, f, understudytest.Tables(pages))
-		understudytest.Dial(understudytest.Context(t, pages), f)
+		understudytest.NewUnit(t, f, understudytest.Tables(pages))
 		if *calls != 3 {
-			t.Errorf("%T was called %d times, want once for each of two replicas and once for Dial", f, *calls)
+			t.Errorf("%T was called %d times, want once for each of two replicas and once for the unit", f, *calls)
 		}
 	})
 }
@@ -62,7 +62,7 @@ func TestInvalidRegisterFailsTheTest(t *testing.T) {
 		const want = "pass a func(grpc.ServiceRegistrar)"
 		var f func(grpc.ServiceRegistrar)
 		wantPanic(t, want, func() { understudytest.New(fatalPanics{t}, 1, f, understudytest.Tables(pages)) })
-		wantPanic(t, want, func() { understudytest.Dial(understudytest.Context(fatalPanics{t}, pages), f) })
+		wantPanic(t, want, func() { understudytest.NewUnit(fatalPanics{t}, f, understudytest.Tables(pages)) })
 		wantPanic(t, want, func() { understudytest.Release{}.Start(fatalPanics{t}, 1) })
 
 		both := understudytest.Release{
@@ -88,6 +88,6 @@ func TestRegisterTimersRejectsServiceWithTables(t *testing.T) {
 			wantPanic(t, "to replica.Tables", func() { replica.RegisterTimers(s, handler) })
 		}
 		understudytest.New(t, 1, register, understudytest.Tables(pages))
-		understudytest.Dial(understudytest.Context(t, pages), register)
+		understudytest.NewUnit(t, register, understudytest.Tables(pages))
 	})
 }

@@ -35,8 +35,11 @@ type Release struct {
 func (r Release) Start(t testing.TB, n int, opts ...Option) *Cluster {
 	t.Helper()
 	var unused registration // every replica runs a release
-	return New(t, n, unused, append(slices.Clip(opts), func(c *Cluster) { c.release = &r })...)
+	return New(t, n, unused, append(slices.Clip(opts), r.apply)...)
 }
+
+// apply is the option that makes a cluster run r.
+func (r *Release) apply(c *Cluster) { c.release = r }
 
 // options returns the replica options of r. All releases list the empty version, which makes them
 // compatible with each other.

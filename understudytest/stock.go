@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"slices"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -30,9 +31,9 @@ func (c *Cluster) DialStock(host string, replicas []int, opts ...grpc.DialOption
 		}
 		return nil, errors.New("no replica accepts connections")
 	}
-	conn, err := grpc.NewClient("passthrough:///"+group, append([]grpc.DialOption{
+	conn, err := grpc.NewClient("passthrough:///"+group, slices.Concat([]grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dial),
-	}, opts...)...)
+	}, c.outer, opts)...)
 	if err != nil {
 		c.t.Fatal(err)
 	}

@@ -147,7 +147,7 @@ func TestListenerGetsOutOfRangeAfterLinesExpire(t *testing.T) {
 		s := &fakeStream{ctx: ctx}
 		err := Service{}.Listen(&chatpb.ListenRequest{Room: "lobby", After: after}, s)
 		if errors.Is(err, understudy.ErrTimeout) && len(s.sent) == maxLines && s.sent[0].Number == 3 {
-			err = nil // in a unit test, Follow returns instead of waiting
+			err = nil // called directly, Follow returns instead of waiting
 		}
 		if status.Code(err) != want {
 			t.Errorf("Listen after %d sent %d lines, and returned %v; want %v", after, len(s.sent), err, want)

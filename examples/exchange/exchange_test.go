@@ -41,10 +41,9 @@ type market struct {
 	ctx context.Context
 }
 
-// newMarket returns a market without a cluster.
+// newMarket returns a market on one replica.
 func newMarket(t *testing.T) market {
-	ctx := understudytest.Context(t, Tables...)
-	return fund(ctx, t, understudytest.Dial(ctx, release.Register))
+	return fund(t.Context(), t, release.StartUnit(t).Dial("client"))
 }
 
 func fund(ctx context.Context, t *testing.T, conn grpc.ClientConnInterface) market {
@@ -122,115 +121,134 @@ func (m market) wantTrades(made []*pb.Trade, want string) {
 }
 
 func TestBuyerGetsTheLowestPriceAndThenTheOldestOrder(t *testing.T) {
-	m := newMarket(t)
-	m.place(sell(5, 101), sell(5, 100), sell(5, 100), sell(5, 103))
-	m.wantTrades(m.place(buy(2, 100)), "1: 2@100 with order 2")
-	m.wantTrades(m.place(buy(20, 102)), "2: 3@100 with order 2, 3: 5@100 with order 3, 4: 5@101 with order 1")
-	m.wantDepth("7@102 | 5@103")
-	m.wantBalance("ada", Cash, cash-1505-7*102, 7*102)
-	m.wantBalance("ada", symbol, 15, 0)
-	m.wantBalance("bob", Cash, 1505, 0)
-	m.wantBalance("bob", symbol, shares-20, 5)
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		m.place(sell(5, 101), sell(5, 100), sell(5, 100), sell(5, 103))
+		m.wantTrades(m.place(buy(2, 100)), "1: 2@100 with order 2")
+		m.wantTrades(m.place(buy(20, 102)), "2: 3@100 with order 2, 3: 5@100 with order 3, 4: 5@101 with order 1")
+		m.wantDepth("7@102 | 5@103")
+		m.wantBalance("ada", Cash, cash-1505-7*102, 7*102)
+		m.wantBalance("ada", symbol, 15, 0)
+		m.wantBalance("bob", Cash, 1505, 0)
+		m.wantBalance("bob", symbol, shares-20, 5)
+	})
 }
 
 func TestSellerGetsTheHighestPriceAndThenTheOldestOrder(t *testing.T) {
-	m := newMarket(t)
-	m.place(buy(5, 99), buy(5, 100), buy(5, 100), buy(5, 9))
-	m.wantDepth("10@100 5@99 5@9 |")
-	m.wantTrades(m.place(sell(12, 1)), "1: 5@100 with order 2, 2: 5@100 with order 3, 3: 2@99 with order 1")
-	m.wantBalance("ada", Cash, cash-1540, 3*99+5*9)
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		m.place(buy(5, 99), buy(5, 100), buy(5, 100), buy(5, 9))
+		m.wantDepth("10@100 5@99 5@9 |")
+		m.wantTrades(m.place(sell(12, 1)), "1: 5@100 with order 2, 2: 5@100 with order 3, 3: 2@99 with order 1")
+		m.wantBalance("ada", Cash, cash-1540, 3*99+5*9)
+	})
 }
 
 func TestTradingWithOneselfChangesNoBalance(t *testing.T) {
-	m := newMarket(t)
-	m.place(sell(10, 100), buy(10, 100))
-	own := sell(10, 50)
-	own.Account = "ada"
-	m.wantTrades(m.place(buy(10, 60), own), "2: 10@60 with order 3")
-	m.wantBalance("ada", Cash, cash-1000, 0)
-	m.wantBalance("ada", symbol, 10, 0)
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		m.place(sell(10, 100), buy(10, 100))
+		own := sell(10, 50)
+		own.Account = "ada"
+		m.wantTrades(m.place(buy(10, 60), own), "2: 10@60 with order 3")
+		m.wantBalance("ada", Cash, cash-1000, 0)
+		m.wantBalance("ada", symbol, 10, 0)
+	})
 }
 
 func TestOnlyItsOwnerCancelsAnOrder(t *testing.T) {
-	m := newMarket(t)
-	m.place(buy(10, 100), sell(4, 100))
-	_, err := m.Cancel(m.ctx, &pb.CancelRequest{Account: "bob", Symbol: symbol, Id: 1})
-	m.wantCode(err, codes.NotFound)
-	req := &pb.CancelRequest{Account: "ada", Symbol: symbol, Id: 1}
-	if order, err := m.Cancel(m.ctx, req); order.GetRemaining() != 6 {
-		t.Errorf("Cancel() = %v, %v; want 6 remaining", order, err)
-	}
-	_, err = m.Cancel(m.ctx, req)
-	m.wantCode(err, codes.NotFound)
-	m.wantDepth("|")
-	m.wantBalance("ada", Cash, cash-400, 0)
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		m.place(buy(10, 100), sell(4, 100))
+		_, err := m.Cancel(m.ctx, &pb.CancelRequest{Account: "bob", Symbol: symbol, Id: 1})
+		m.wantCode(err, codes.NotFound)
+		req := &pb.CancelRequest{Account: "ada", Symbol: symbol, Id: 1}
+		if order, err := m.Cancel(m.ctx, req); order.GetRemaining() != 6 {
+			t.Errorf("Cancel() = %v, %v; want 6 remaining", order, err)
+		}
+		_, err = m.Cancel(m.ctx, req)
+		m.wantCode(err, codes.NotFound)
+		m.wantDepth("|")
+		m.wantBalance("ada", Cash, cash-400, 0)
+	})
 }
 
 func TestExpiredOrderDoesNotTradeEvenIfItsTimerIsLate(t *testing.T) {
-	m := newMarket(t)
-	order := sell(5, 100)
-	order.Ttl = durationpb.New(time.Minute)
-	m.place(order, order, buy(1, 100))
-	expiry.Cancel(m.ctx, understudy.Key(symbol, 2))
-	m.wantCode(understudytest.FireTimers(m.ctx, time.Minute), codes.OK)
-	m.wantDepth("| 5@100")
-	m.wantTrades(m.place(buy(1, 100)), "")
-	m.wantDepth("1@100 |")
-	m.wantBalance("bob", symbol, shares-1, 0)
+	synctest.Test(t, func(t *testing.T) {
+		u := release.StartUnit(t)
+		m := fund(t.Context(), t, u.Dial("client"))
+		order := sell(5, 100)
+		order.Ttl = durationpb.New(time.Minute)
+		m.place(order, order, buy(1, 100))
+		expiry.Cancel(u.Context(), understudy.Key(symbol, 2))
+		m.wantCode(u.Advance(time.Minute), codes.OK)
+		m.wantDepth("| 5@100")
+		m.wantTrades(m.place(buy(1, 100)), "")
+		m.wantDepth("1@100 |")
+		m.wantBalance("bob", symbol, shares-1, 0)
+	})
 }
 
 func TestOrderWithTooManyTradesIsRolledBack(t *testing.T) {
-	m := newMarket(t)
-	for range maxTrades + 1 {
-		m.place(sell(1, 1))
-	}
-	_, err := m.Place(m.ctx, buy(maxTrades+1, 1))
-	m.wantCode(err, codes.FailedPrecondition)
-	m.wantBalance("ada", Cash, cash, 0)
-	m.place(buy(maxTrades, 1))
-	m.wantDepth("| 1@1")
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		for range maxTrades + 1 {
+			m.place(sell(1, 1))
+		}
+		_, err := m.Place(m.ctx, buy(maxTrades+1, 1))
+		m.wantCode(err, codes.FailedPrecondition)
+		m.wantBalance("ada", Cash, cash, 0)
+		m.place(buy(maxTrades, 1))
+		m.wantDepth("| 1@1")
+	})
 }
 
 func TestInvalidOrdersAreRejected(t *testing.T) {
-	m := newMarket(t)
-	for name, spoil := range map[string]func(*pb.PlaceRequest){
-		"no account":        func(r *pb.PlaceRequest) { r.Account = "" },
-		"a long symbol":     func(r *pb.PlaceRequest) { r.Symbol = strings.Repeat("x", maxNameBytes+1) },
-		"cash":              func(r *pb.PlaceRequest) { r.Symbol = Cash },
-		"an unknown side":   func(r *pb.PlaceRequest) { r.Side = 3 },
-		"a negative price":  func(r *pb.PlaceRequest) { r.Price = -1 },
-		"no quantity":       func(r *pb.PlaceRequest) { r.Quantity = 0 },
-		"a value of 2^64":   func(r *pb.PlaceRequest) { r.Price = 1 << 62 },
-		"a TTL of zero":     func(r *pb.PlaceRequest) { r.Ttl = durationpb.New(0) },
-		"a TTL of 2^63 - 1": func(r *pb.PlaceRequest) { r.Ttl = &durationpb.Duration{Seconds: math.MaxInt64} },
-	} {
-		req := buy(4, 100)
-		spoil(req)
-		if _, err := m.Place(m.ctx, req); status.Code(err) != codes.InvalidArgument {
-			t.Errorf("%s: got %v, want InvalidArgument", name, err)
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		for name, spoil := range map[string]func(*pb.PlaceRequest){
+			"no account":        func(r *pb.PlaceRequest) { r.Account = "" },
+			"a long symbol":     func(r *pb.PlaceRequest) { r.Symbol = strings.Repeat("x", maxNameBytes+1) },
+			"cash":              func(r *pb.PlaceRequest) { r.Symbol = Cash },
+			"an unknown side":   func(r *pb.PlaceRequest) { r.Side = 3 },
+			"a negative price":  func(r *pb.PlaceRequest) { r.Price = -1 },
+			"no quantity":       func(r *pb.PlaceRequest) { r.Quantity = 0 },
+			"a value of 2^64":   func(r *pb.PlaceRequest) { r.Price = 1 << 62 },
+			"a TTL of zero":     func(r *pb.PlaceRequest) { r.Ttl = durationpb.New(0) },
+			"a TTL of 2^63 - 1": func(r *pb.PlaceRequest) { r.Ttl = &durationpb.Duration{Seconds: math.MaxInt64} },
+		} {
+			req := buy(4, 100)
+			spoil(req)
+			if _, err := m.Place(m.ctx, req); status.Code(err) != codes.InvalidArgument {
+				t.Errorf("%s: got %v, want InvalidArgument", name, err)
+			}
 		}
-	}
+	})
 }
 
 func TestReservedAssetsCannotBeSpentTwice(t *testing.T) {
-	m := newMarket(t)
-	m.place(buy(cash, 1), sell(shares, 2))
-	_, err := m.Place(m.ctx, buy(1, 1))
-	m.wantCode(err, codes.FailedPrecondition)
-	_, err = m.Place(m.ctx, sell(1, 2))
-	m.wantCode(err, codes.FailedPrecondition)
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		m.place(buy(cash, 1), sell(shares, 2))
+		_, err := m.Place(m.ctx, buy(1, 1))
+		m.wantCode(err, codes.FailedPrecondition)
+		_, err = m.Place(m.ctx, sell(1, 2))
+		m.wantCode(err, codes.FailedPrecondition)
+	})
 }
 
 func TestSupplyCannotOverflow(t *testing.T) {
-	m := newMarket(t)
-	deposit := func(amount int64) error {
-		_, err := m.Deposit(m.ctx, &pb.DepositRequest{Account: "bob", Asset: Cash, Amount: amount})
-		return err
-	}
-	m.wantCode(deposit(-1), codes.InvalidArgument)
-	m.wantCode(deposit(math.MaxInt64), codes.FailedPrecondition)
-	m.wantCode(deposit(maxAmount-cash), codes.OK)
-	m.wantCode(deposit(1), codes.FailedPrecondition)
+	synctest.Test(t, func(t *testing.T) {
+		m := newMarket(t)
+		deposit := func(amount int64) error {
+			_, err := m.Deposit(m.ctx, &pb.DepositRequest{Account: "bob", Asset: Cash, Amount: amount})
+			return err
+		}
+		m.wantCode(deposit(-1), codes.InvalidArgument)
+		m.wantCode(deposit(math.MaxInt64), codes.FailedPrecondition)
+		m.wantCode(deposit(maxAmount-cash), codes.OK)
+		m.wantCode(deposit(1), codes.FailedPrecondition)
+	})
 }
 
 // The first failover happens while the depth is an empty message.

@@ -33,18 +33,20 @@ func TestGreeterSurvives(t *testing.T) {
 }
 
 func TestSayHelloCountsEachName(t *testing.T) {
-	ctx := understudytest.Context(t, counts)
-	client := helloworld.NewGreeterClient(understudytest.Dial(ctx, register))
-	for _, name := range []string{"ann", "ben", "ann"} {
-		if _, err := client.SayHello(ctx, &helloworld.HelloRequest{Name: name}); err != nil {
-			t.Fatal(err)
+	synctest.Test(t, func(t *testing.T) {
+		u := understudytest.NewUnit(t, register, understudytest.Tables(counts))
+		client := helloworld.NewGreeterClient(u.Dial("client"))
+		for _, name := range []string{"ann", "ben", "ann"} {
+			if _, err := client.SayHello(t.Context(), &helloworld.HelloRequest{Name: name}); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	for name, want := range map[string]uint64{"ann": 2, "ben": 1} {
-		if got, _ := counts.Get(ctx, understudy.Key(name)); got.Value != want {
-			t.Errorf("count of %s = %d, want %d", name, got.Value, want)
+		for name, want := range map[string]uint64{"ann": 2, "ben": 1} {
+			if got, _ := counts.Get(u.Context(), understudy.Key(name)); got.Value != want {
+				t.Errorf("count of %s = %d, want %d", name, got.Value, want)
+			}
 		}
-	}
+	})
 }
 
 func TestGreeterIsDeterministic(t *testing.T) {

@@ -38,30 +38,35 @@ func wantCode(t *testing.T, err error, want codes.Code) {
 }
 
 func TestLockIsHeldUntilItsRenewedLeaseEnds(t *testing.T) {
-	ctx := understudytest.Context(t, Tables...)
-	s := pb.NewLocksClient(understudytest.Dial(ctx, release.Register, release.Options...))
-	_, err := s.Acquire(ctx, acquire("", time.Second))
-	wantCode(t, err, codes.InvalidArgument)
-	first, err := s.Acquire(ctx, acquire("ada", time.Second))
-	wantCode(t, err, codes.OK)
-	renew := &pb.RenewRequest{Name: name, Token: first.GetToken(), Lease: durationpb.New(3 * time.Second)}
-	_, err = s.Renew(ctx, renew)
-	wantCode(t, err, codes.OK)
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		u := release.StartUnit(t)
+		s := pb.NewLocksClient(u.Dial("client"))
+		_, err := s.Acquire(ctx, acquire("", time.Second))
+		wantCode(t, err, codes.InvalidArgument)
+		first, err := s.Acquire(ctx, acquire("ada", time.Second))
+		wantCode(t, err, codes.OK)
+		renew := &pb.RenewRequest{Name: name, Token: first.GetToken(), Lease: durationpb.New(3 * time.Second)}
+		_, err = s.Renew(ctx, renew)
+		wantCode(t, err, codes.OK)
 
-	wantCode(t, understudytest.FireTimers(ctx, 2*time.Second), codes.OK)
-	_, err = s.Acquire(ctx, acquire("bob", time.Second))
-	wantCode(t, err, codes.Aborted)
+		wantCode(t, u.Advance(2*time.Second), codes.OK)
+		impatient := acquire("bob", time.Second)
+		impatient.Wait = nil
+		_, err = s.Acquire(ctx, impatient)
+		wantCode(t, err, codes.Aborted)
 
-	wantCode(t, understudytest.FireTimers(ctx, 2*time.Second), codes.OK)
-	_, err = s.Renew(ctx, renew)
-	wantCode(t, err, codes.FailedPrecondition)
-	_, err = s.Acquire(ctx, acquire("bob", time.Second))
-	wantCode(t, err, codes.OK)
-	_, err = s.Release(ctx, &pb.ReleaseRequest{Name: name, Token: first.GetToken()})
-	wantCode(t, err, codes.FailedPrecondition)
-	if lock, err := s.Get(ctx, &pb.GetRequest{Name: name}); lock.GetOwner() != "bob" || lock.GetToken() != 2 {
-		t.Errorf("Get() = %v, %v; want bob with token 2", lock, err)
-	}
+		wantCode(t, u.Advance(2*time.Second), codes.OK)
+		_, err = s.Renew(ctx, renew)
+		wantCode(t, err, codes.FailedPrecondition)
+		_, err = s.Acquire(ctx, acquire("bob", time.Second))
+		wantCode(t, err, codes.OK)
+		_, err = s.Release(ctx, &pb.ReleaseRequest{Name: name, Token: first.GetToken()})
+		wantCode(t, err, codes.FailedPrecondition)
+		if lock, err := s.Get(ctx, &pb.GetRequest{Name: name}); lock.GetOwner() != "bob" || lock.GetToken() != 2 {
+			t.Errorf("Get() = %v, %v; want bob with token 2", lock, err)
+		}
+	})
 }
 
 // The first holder never releases the lock, and the primary fails while the others wait.

@@ -44,61 +44,69 @@ func ack(j *pb.Job) *pb.AckRequest {
 	return &pb.AckRequest{Queue: j.Queue, Id: j.Id, Attempt: j.Attempt}
 }
 
-// newUnit returns a client whose calls commit or roll back as in a group, but need no replicas.
-func newUnit(t *testing.T) (context.Context, pb.QueueClient) {
-	r := newRelease("1", Service{}, Release1)
-	ctx := understudytest.Context(t, r.Tables...)
-	return ctx, pb.NewQueueClient(understudytest.Dial(ctx, r.Register, r.Options...))
+// newUnit starts one replica of release 1.
+func newUnit(t *testing.T) (*understudytest.Unit, pb.QueueClient) {
+	u := newRelease("1", Service{}, Release1).StartUnit(t)
+	return u, pb.NewQueueClient(u.Dial("client"))
 }
 
 func TestJobsAreLeasedByPriorityAndThenByAge(t *testing.T) {
-	ctx, s := newUnit(t)
-	for _, priority := range []int32{0, 5, -1, 5} {
-		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Priority: priority}))
-	}
-	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "other", Priority: 9}))
-	for _, want := range []uint64{2, 4, 1, 3} {
-		if j := must(s.Dequeue(ctx, dequeue)); j.Id != want {
-			t.Errorf("Dequeue() = %v, want job %d", j, want)
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		_, s := newUnit(t)
+		for _, priority := range []int32{0, 5, -1, 5} {
+			must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Priority: priority}))
 		}
-	}
-	_, err := s.Dequeue(ctx, dequeue)
-	wantCode(t, err, codes.NotFound)
-	_, err = s.Dequeue(ctx, &pb.DequeueRequest{Queue: "other"})
-	wantCode(t, err, codes.InvalidArgument)
+		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "other", Priority: 9}))
+		for _, want := range []uint64{2, 4, 1, 3} {
+			if j := must(s.Dequeue(ctx, dequeue)); j.Id != want {
+				t.Errorf("Dequeue() = %v, want job %d", j, want)
+			}
+		}
+		_, err := s.Dequeue(ctx, &pb.DequeueRequest{Queue: "q", Lease: dequeue.Lease}) // it does not wait
+		wantCode(t, err, codes.NotFound)
+		_, err = s.Dequeue(ctx, &pb.DequeueRequest{Queue: "other"})
+		wantCode(t, err, codes.InvalidArgument)
+	})
 }
 
 func TestLeasesAndFinishedJobsExpire(t *testing.T) {
-	ctx, s := newUnit(t)
-	must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
-	stale := must(s.Dequeue(ctx, dequeue))
-	must(0, understudytest.FireTimers(ctx, time.Second))
-	current := must(s.Dequeue(ctx, dequeue))
-	_, err := s.Ack(ctx, ack(stale))
-	wantCode(t, err, codes.FailedPrecondition)
-	must(s.Ack(ctx, ack(current)))
-	if page := must(s.List(ctx, &pb.ListRequest{Queue: "q"})); len(page.Jobs) != 1 {
-		t.Errorf("List() = %v, want the finished job", page)
-	}
-	must(0, understudytest.FireTimers(ctx, keepFinished))
-	if page := must(s.List(ctx, &pb.ListRequest{Queue: "q"})); len(page.Jobs) != 0 {
-		t.Errorf("List() = %v, want no job", page)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		u, s := newUnit(t)
+		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q"}))
+		stale := must(s.Dequeue(ctx, dequeue))
+		must(0, u.Advance(time.Second))
+		current := must(s.Dequeue(ctx, dequeue))
+		_, err := s.Ack(ctx, ack(stale))
+		wantCode(t, err, codes.FailedPrecondition)
+		must(s.Ack(ctx, ack(current)))
+		if page := must(s.List(ctx, &pb.ListRequest{Queue: "q"})); len(page.Jobs) != 1 {
+			t.Errorf("List() = %v, want the finished job", page)
+		}
+		must(0, u.Advance(keepFinished))
+		if page := must(s.List(ctx, &pb.ListRequest{Queue: "q"})); len(page.Jobs) != 0 {
+			t.Errorf("List() = %v, want no job", page)
+		}
+	})
 }
 
 var owners = []string{"ada", "bob"}
 
 func TestListPagesThroughOneOwnersJobs(t *testing.T) {
-	ctx, s := newUnit(t)
-	for i := range 2*pageSize + 2 {
-		must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2]}))
-	}
-	page := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1]}))
-	last := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1], PageToken: page.NextPageToken}))
-	if len(page.Jobs) != pageSize || len(last.Jobs) != 1 || last.Jobs[0].Id != 2*pageSize+2 ||
-		last.NextPageToken != "" {
-		t.Errorf("got %d jobs and then %v, want a full page and then the last job", len(page.Jobs), last)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		_, s := newUnit(t)
+		for i := range 2*pageSize + 2 {
+			must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2]}))
+		}
+		page := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1]}))
+		last := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1], PageToken: page.NextPageToken}))
+		if len(page.Jobs) != pageSize || len(last.Jobs) != 1 || last.Jobs[0].Id != 2*pageSize+2 ||
+			last.NextPageToken != "" {
+			t.Errorf("got %d jobs and then %v, want a full page and then the last job", len(page.Jobs), last)
+		}
+	})
 }
 
 func newRelease(version string, s pb.QueueServer, tables []understudy.Declaration) understudytest.Release {

@@ -2,19 +2,18 @@ package turn
 
 import (
 	"context"
-	"sync/atomic"
+	"time"
 )
 
 type clockKey struct{}
 
-// WithClock returns a context in which understudy.Now, outside a turn, reads nowUs. Its unit is
-// microseconds since the Unix epoch.
-func WithClock(ctx context.Context, nowUs *atomic.Int64) context.Context {
-	return context.WithValue(ctx, clockKey{}, nowUs)
+// WithClock returns a context in which understudy.Now, outside a turn, calls now.
+func WithClock(ctx context.Context, now func() time.Time) context.Context {
+	return context.WithValue(ctx, clockKey{}, now)
 }
 
 // ClockFromContext returns the clock from WithClock, or nil.
-func ClockFromContext(ctx context.Context) *atomic.Int64 {
-	nowUs, _ := ctx.Value(clockKey{}).(*atomic.Int64)
-	return nowUs
+func ClockFromContext(ctx context.Context) func() time.Time {
+	now, _ := ctx.Value(clockKey{}).(func() time.Time)
+	return now
 }

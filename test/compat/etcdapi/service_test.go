@@ -114,42 +114,46 @@ func TestKeepAliveContinuesThroughAFailover(t *testing.T) {
 
 func TestCompactionKeepsOnlyReadableVersions(t *testing.T) {
 	t.Parallel()
-	ctx := understudytest.Context(t, Tables...)
-	c := newClient(t, understudytest.Dial(ctx, Register, Options...))
+	synctest.Test(t, func(t *testing.T) {
+		u := understudytest.NewUnit(t, Register, understudytest.Tables(Tables...),
+			understudytest.ReplicaOptions(Options...))
+		ctx := u.Context()
+		c := newClient(t, u.Dial("client"))
 
-	for _, key := range []string{"deleted", "kept"} {
-		c.put(key, "", noLease)
-		c.delete(key)
-	}
-	for range pruneBatch + 1 {
-		c.put("kept", "", noLease)
-	}
-	c.put("deleted-last", "", noLease)
-	revision := c.delete("deleted-last")
+		for _, key := range []string{"deleted", "kept"} {
+			c.put(key, "", noLease)
+			c.delete(key)
+		}
+		for range pruneBatch + 1 {
+			c.put("kept", "", noLease)
+		}
+		c.put("deleted-last", "", noLease)
+		revision := c.delete("deleted-last")
 
-	_, err := c.Compact(c.ctx, &pb.CompactionRequest{Revision: revision})
-	check(t, err)
-	check(t, understudytest.FireTimers(ctx, time.Second))
+		_, err := c.Compact(c.ctx, &pb.CompactionRequest{Revision: revision})
+		check(t, err)
+		check(t, u.Advance(time.Second))
 
-	var rows []string
-	for _, version := range versionsByKey.Scan(ctx, "") {
-		rows = append(rows, "version "+string(version.Key))
-	}
-	for _, head := range headsByKey.Scan(ctx, "") {
-		rows = append(rows, "head "+string(head.Key))
-	}
-	want := []string{"version deleted-last", "version kept", "head deleted-last", "head kept"}
-	if !slices.Equal(rows, want) {
-		t.Errorf("the rows are %q, want %q", rows, want)
-	}
+		var rows []string
+		for _, version := range versionsByKey.Scan(ctx, "") {
+			rows = append(rows, "version "+string(version.Key))
+		}
+		for _, head := range headsByKey.Scan(ctx, "") {
+			rows = append(rows, "head "+string(head.Key))
+		}
+		want := []string{"version deleted-last", "version kept", "head deleted-last", "head kept"}
+		if !slices.Equal(rows, want) {
+			t.Errorf("the rows are %q, want %q", rows, want)
+		}
 
-	stream := c.openWatch()
-	c.addWatcher(stream, "deleted-last", revision)
-	c.expectEvents(stream, fmt.Sprint("DELETE deleted-last ", revision))
-	c.addWatcher(stream, "kept", revision-1)
-	if resp := c.receive(stream); !resp.Canceled || resp.CompactRevision != revision {
-		t.Errorf("got %v, want a cancellation with the compacted revision %d", resp, revision)
-	}
+		stream := c.openWatch()
+		c.addWatcher(stream, "deleted-last", revision)
+		c.expectEvents(stream, fmt.Sprint("DELETE deleted-last ", revision))
+		c.addWatcher(stream, "kept", revision-1)
+		if resp := c.receive(stream); !resp.Canceled || resp.CompactRevision != revision {
+			t.Errorf("got %v, want a cancellation with the compacted revision %d", resp, revision)
+		}
+	})
 }
 
 func TestFullGroupCanDeleteAndCompact(t *testing.T) {

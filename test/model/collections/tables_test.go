@@ -2,10 +2,15 @@ package collections
 
 import (
 	"context"
+	"fmt"
 	"iter"
+	"maps"
 	"math"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -27,26 +32,38 @@ func TestTablesMatchASortedSlice(t *testing.T) {
 		program := []call{fill(rapid.SampledFrom([]int{0, 12, 150}).Draw(rt, "rows"))}
 		program = append(program, rapid.SliceOfN(calls, 1, 20).Draw(rt, "calls")...)
 		program = append(program, call{Sleep: 10})
-		s := newService(t)
-		m := new(model)
-		for i, c := range program {
-			var want trace
-			m.runCall(&want, c)
-			m.runCall(&want, listAll)
-			m.sleep(&want, c.Sleep)
-			m.runCall(&want, listAll)
-			s.trace = nil
-			s.runCall(c)
-			s.runCall(listAll)
-			if err := understudytest.FireTimers(s.ctx, time.Duration(c.Sleep)*time.Second); err != nil {
-				rt.Fatal(err)
-			}
-			s.runCall(listAll)
-			if strings.Join(s.trace, "\n") != strings.Join(want, "\n") {
-				rt.Fatalf("call %d differs (-model +tables):\n%s", i, cmp.Diff(want, s.trace))
-			}
+
+		// A failure of the bubble's t would end the test before rapid has shrunk the program.
+		var difference string
+		synctest.Test(t, func(t *testing.T) { difference = compare(newService(t), program) })
+		if difference != "" {
+			rt.Fatal(difference)
 		}
 	})
+}
+
+// compare runs a program on s and on the model, and describes the first difference, if any.
+func compare(s *service, program []call) string {
+	m := new(model)
+	for i, c := range program {
+		var want trace
+		m.runCall(&want, c)
+		m.runCall(&want, listAll)
+		m.sleep(&want, c.Sleep)
+		m.runCall(&want, listAll)
+
+		s.trace = nil
+		s.sleepAt = understudy.Now(s.unit.Context()).Add(callTime)
+		s.runCall(c)
+		s.runCall(listAll)
+		s.sleep(c.Sleep)
+		s.runCall(listAll)
+
+		if strings.Join(s.trace, "\n") != strings.Join(want, "\n") {
+			return fmt.Sprintf("call %d differs (-model +tables):\n%s", i, cmp.Diff(want, s.trace))
+		}
+	}
+	return ""
 }
 
 // listAll observes the committed rows, and the entries of an index.
@@ -61,11 +78,16 @@ type service struct {
 	indexes [][]*understudy.Index[*typepb.Field] // by table and depth
 	timer   *understudy.Timer
 
-	ctx   context.Context
-	conn  grpc.ClientConnInterface
-	start time.Time
-	call  call // the running one
-	trace trace
+	unit    *understudytest.Unit
+	conn    grpc.ClientConnInterface
+	start   time.Time
+	now     int       // in seconds since start, as in the model
+	sleepAt time.Time // when the next sleep begins
+	call    call      // the running one
+	trace   trace
+
+	mu    sync.Mutex       // guards fired
+	fired map[string]trace // the timers of the current sleep, by their time and key
 }
 
 var serviceDesc = testservice.Describe("collections.Program",
@@ -89,11 +111,14 @@ func newService(t *testing.T) *service {
 			declared = append(declared, index)
 		}
 	}
-	s.ctx = understudytest.Context(t, declared...)
-	s.start = understudy.Now(s.ctx)
-	s.conn = understudytest.Dial(s.ctx, func(r grpc.ServiceRegistrar) {
+
+	s.unit = understudytest.NewUnit(t, func(r grpc.ServiceRegistrar) {
 		r.RegisterService(&serviceDesc, s)
-	}, replica.WithKey(servicePath+"WriteKeyed", "value"), replica.WithKey(servicePath+"ReadKeyed", "value"))
+	}, understudytest.Tables(declared...), understudytest.ReplicaOptions(
+		replica.WithKey(servicePath+"WriteKeyed", "value"), replica.WithKey(servicePath+"ReadKeyed", "value")))
+	s.conn = s.unit.Dial("client")
+	s.start = understudy.Now(s.unit.Context())
+	s.fired = map[string]trace{}
 	return s
 }
 
@@ -106,7 +131,7 @@ func (s *service) runCall(c call) {
 		name += "Keyed"
 	}
 	s.call = c
-	err := s.conn.Invoke(s.ctx, servicePath+name, wrapperspb.String(c.Key), new(wrapperspb.StringValue))
+	err := s.conn.Invoke(s.unit.Context(), servicePath+name, wrapperspb.String(c.Key), new(wrapperspb.StringValue))
 	s.trace.add("call returns %v", status.Code(err))
 }
 
@@ -118,9 +143,58 @@ func (s *service) handle(ctx context.Context, req *wrapperspb.StringValue) (*wra
 	return req, nil
 }
 
+// In the model, calls take no time, and nothing becomes due outside a sleep. The real times leave
+// room for that. All steps of a program fit into one second.
+const (
+	callTime = 20 * time.Millisecond // for the calls before a sleep
+	tick     = time.Millisecond      // separates what the model orders within one second
+)
+
+// dueTime returns the real time of a timer or a TTL that the running call sets.
+func (s *service) dueTime(o op) time.Time {
+	due := s.start.Add(time.Duration(s.now+o.Seconds) * time.Second)
+	if o.Seconds <= 0 {
+		due = s.sleepAt.Add(time.Duration(o.Seconds+1) * 2 * tick)
+	}
+
+	// A timer and a TTL with the same time would run concurrently.
+	if o.Kind == putTTL {
+		return due.Add(tick)
+	}
+	return due
+}
+
+// sleep advances the clock, and adds the timers that have fired to the trace.
+func (s *service) sleep(seconds int) {
+	s.now += seconds
+	end := s.sleepAt
+	if seconds > 0 {
+		end = s.start.Add(time.Duration(s.now) * time.Second)
+	}
+	if err := s.unit.Advance(end.Add(4 * tick).Sub(understudy.Now(s.unit.Context()))); err != nil {
+		s.trace.add("%v", err)
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, id := range slices.Sorted(maps.Keys(s.fired)) {
+		s.trace = append(s.trace, s.fired[id]...)
+	}
+	clear(s.fired)
+}
+
+// fire has a trace of its own, because timers with the same time and different keys run
+// concurrently.
 func (s *service) fire(ctx context.Context, key understudy.Path) error {
-	s.trace.add("timer %q fires at %d", key, understudy.Now(ctx).Sub(s.start)/time.Second)
-	s.trace.run(handler{s, ctx}, timerOps(string(key)), "")
+	var own trace
+	elapsed := understudy.Now(ctx).Sub(s.start)
+	own.add("timer %q fires at %d", key, elapsed/time.Second)
+	own.run(handler{s, ctx}, timerOps(string(key)), "")
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	id := fmt.Sprintf("%020d %s", elapsed, key)
+	s.fired[id] = append(s.fired[id], own...)
 	return nil
 }
 
@@ -133,20 +207,19 @@ type handler struct {
 func (h handler) perform(o op) (v value, found bool) {
 	table := h.tables[o.Table]
 	field := &typepb.Field{Name: o.Value.Name, Number: o.Value.Number}
-	delay := time.Duration(o.Seconds) * time.Second
 	switch o.Kind {
 	case get:
 		field, found = table.Get(h.ctx, understudy.Path(o.Key))
 	case put:
 		table.Put(h.ctx, understudy.Path(o.Key), field)
 	case putTTL:
-		table.Put(h.ctx, understudy.Path(o.Key), field, understudy.TTL(delay))
+		table.Put(h.ctx, understudy.Path(o.Key), field, understudy.TTL(h.dueTime(o).Sub(understudy.Now(h.ctx))))
 	case putKeepTTL:
 		table.Put(h.ctx, understudy.Path(o.Key), field, understudy.KeepTTL())
 	case remove:
 		table.Delete(h.ctx, understudy.Path(o.Key))
 	case setTimer:
-		h.timer.Set(h.ctx, understudy.Path(o.Key), understudy.Now(h.ctx).Add(delay))
+		h.timer.Set(h.ctx, understudy.Path(o.Key), h.dueTime(o))
 	case cancelTimer:
 		h.timer.Cancel(h.ctx, understudy.Path(o.Key))
 	}

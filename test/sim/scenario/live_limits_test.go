@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -291,31 +292,37 @@ func TestStalledSubscriberDoesNotDelayAStop(t *testing.T) {
 
 func TestFollowRunsInAUnitTest(t *testing.T) {
 	t.Parallel()
-	ctx := understudytest.Context(t, feedItems, feedCounts, feedValues)
-	g := &feedGroup{t: t}
-	conn := understudytest.Dial(ctx, func(r grpc.ServiceRegistrar) {
-		r.RegisterService(&feedDesc, g)
-	}, replica.WithKey(feedEvents, "name"))
-	events := g.subscribe(conn, feedEvents, &feedItem{Name: "a"})
-	loop := g.subscribe(conn, feedLoop, &feedItem{Name: "a"})
-	latest := g.subscribe(conn, feedLatest, &feedItem{Name: "a"})
-	latest.want(0)
-	for n := range int32(3) {
-		mustSucceed(t, conn.Invoke(ctx, feedAppend, &feedItem{Name: "a", Number: 2}, new(feedItem)))
-		events.wantUpTo(2*n + 2)
-		loop.wantUpTo(2*n + 2)
-		mustSucceed(t, conn.Invoke(ctx, feedSet, &feedItem{Name: "a", Number: n}, new(feedItem)))
-	}
-	latest.want(2)
-	feedValues.Put(ctx, "a", &feedItem{Number: -1})
-	events.wantEnd(codes.PermissionDenied, "revoked")
-	g.subscribe(conn, feedEvents, new(feedItem)).wantEnd(codes.InvalidArgument, "key")
+	synctest.Test(t, func(t *testing.T) {
+		g := &feedGroup{t: t}
+		u := understudytest.NewUnit(t, func(r grpc.ServiceRegistrar) {
+			r.RegisterService(&feedDesc, g)
+		}, understudytest.Tables(feedItems, feedCounts, feedValues),
+			understudytest.ReplicaOptions(replica.WithKey(feedEvents, "name")))
+		ctx := u.Context()
+		conn := u.Dial("client")
+		events := g.subscribe(conn, feedEvents, &feedItem{Name: "a"})
+		loop := g.subscribe(conn, feedLoop, &feedItem{Name: "a"})
+		latest := g.subscribe(conn, feedLatest, &feedItem{Name: "a"})
+		latest.want(0)
+		for n := range int32(3) {
+			mustSucceed(t, conn.Invoke(ctx, feedAppend, &feedItem{Name: "a", Number: 2}, new(feedItem)))
+			events.wantUpTo(2*n + 2)
+			loop.wantUpTo(2*n + 2)
+			mustSucceed(t, conn.Invoke(ctx, feedSet, &feedItem{Name: "a", Number: n}, new(feedItem)))
+			if n > 0 {
+				latest.want(n)
+			}
+		}
+		feedValues.Put(ctx, "a", &feedItem{Number: -1})
+		events.wantEnd(codes.PermissionDenied, "revoked")
+		g.subscribe(conn, feedEvents, new(feedItem)).wantEnd(codes.InvalidArgument, "key")
 
-	direct := &recordingStream{ctx: ctx}
-	err := g.serveLatest(&feedItem{Name: "a"}, direct)
-	if !errors.Is(err, understudy.ErrTimeout) || len(direct.sent) != 1 {
-		t.Errorf("called directly, Follow sent %v and returned %v", direct.sent, err)
-	}
+		direct := &recordingStream{ctx: ctx}
+		err := g.serveLatest(&feedItem{Name: "a"}, direct)
+		if !errors.Is(err, understudy.ErrTimeout) || len(direct.sent) != 1 {
+			t.Errorf("called directly, Follow sent %v and returned %v", direct.sent, err)
+		}
+	})
 }
 
 type recordingStream struct {

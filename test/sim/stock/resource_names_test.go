@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -210,19 +211,22 @@ func TestStreamWithoutValidFirstMessageFails(t *testing.T) {
 }
 
 func TestFirstMessageInUnitTest(t *testing.T) {
-	ctx := understudytest.Context(t, counterRows)
-	conn := understudytest.Dial(ctx, registerCounters, counterOptions()...)
-	desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		conn := understudytest.NewUnit(t, registerCounters, understudytest.Tables(counterRows),
+			understudytest.ReplicaOptions(counterOptions()...)).Dial("client")
+		desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
 
-	stream, _ := conn.NewStream(ctx, desc, incrementEach)
-	expect(t, exchange(stream, farCounter), "+")
-	expect(t, exchange(stream, nearCounter), "FailedPrecondition")
+		stream, _ := conn.NewStream(ctx, desc, incrementEach)
+		expect(t, exchange(stream, farCounter), "+")
+		expect(t, exchange(stream, nearCounter), "FailedPrecondition")
 
-	stream, _ = conn.NewStream(ctx, desc, readEach)
-	_ = stream.CloseSend()
-	expect(t, outcome(testservice.Receive(stream)), "InvalidArgument")
+		stream, _ = conn.NewStream(ctx, desc, readEach)
+		_ = stream.CloseSend()
+		expect(t, outcome(testservice.Receive(stream)), "InvalidArgument")
 
-	expect(t, invoke(ctx, conn, claim, wrapperspb.String(nearCounter)), "")
+		expect(t, invoke(ctx, conn, claim, wrapperspb.String(nearCounter)), "")
+	})
 }
 
 // countingStream counts the messages that it receives.

@@ -86,9 +86,10 @@ type streamRuntime struct {
 
 	unresumed []*Stream // restored without their handlers; some may have ended
 
-	alarm    *time.Timer // calls handleAlarm; runs only at the primary
-	polling  atomic.Bool // runHandlers is running, and will notice any change
-	resuming atomic.Bool // handleAlarm is waiting for the turn
+	alarm    *time.Timer  // calls handleAlarm; runs only at the primary
+	timeout  atomic.Int64 // the deadline for which alarm is set, or 0; see NextTimeout
+	polling  atomic.Bool  // runHandlers is running, and will notice any change
+	resuming atomic.Bool  // handleAlarm is waiting for the turn
 }
 
 // newStreamRuntime returns an idle runtime for a service without tables. streams.runtimeFor adapts

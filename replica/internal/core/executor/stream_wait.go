@@ -260,11 +260,36 @@ func (rt *streamRuntime) setAlarm(now func() int64) {
 		}
 	}
 	if first == noDeadline || !rt.m.isLeading() {
+		rt.timeout.Store(0)
 		rt.alarm.Stop()
 		return
 	}
+
+	rt.timeout.Store(first)
 	const maxDelay = time.Hour // keeps the duration from overflowing
 	rt.alarm.Reset(time.Duration(min(first-now(), maxDelay.Microseconds())) * time.Microsecond)
+}
+
+// withTimeouts returns the runtimes whose alarm is set for a timeout.
+func (ss *streams) withTimeouts() []*streamRuntime {
+	return slices.DeleteFunc(ss.runtimes(), func(rt *streamRuntime) bool { return rt.timeout.Load() == 0 })
+}
+
+// NextTimeout returns the group's time at which the primary next ends a call of understudy.Wait, or
+// MaxInt64. A unit test must not skip that time.
+func (m *Machine) NextTimeout() (deadlineUs int64) {
+	deadlineUs = noDeadline
+	for _, rt := range m.streams.withTimeouts() {
+		deadlineUs = min(deadlineUs, rt.timeout.Load())
+	}
+	return deadlineUs
+}
+
+// CheckTimeouts sets the alarms again after a unit test has skipped some of the group's time.
+func (m *Machine) CheckTimeouts() {
+	for _, rt := range m.streams.withTimeouts() {
+		rt.resumeAfter(0)
+	}
 }
 
 // A DueFunc returns a stream that needs a Resume entry with the given time, if there is one.

@@ -121,6 +121,7 @@ func (t *Turn) runTimer() {
 
 	// No client receives this reply. It carries the handler's error to recordFailure.
 	t.reply = new(replies.Reply)
+	defer t.reportTimer(row)
 	defer t.recordFailure(row) // also after runtime.Goexit
 	switch {
 	case row.Table != tables.TTLTable && !t.admitTimer():
@@ -134,6 +135,18 @@ func (t *Turn) runTimer() {
 	default:
 		t.runUnary(nil, timerCall{t})
 	}
+}
+
+// reportTimer passes the result of a named timer to a unit test. A handler that was interrupted,
+// for example by the end of the test, has no result.
+func (t *Turn) reportTimer(row tables.Row) {
+	onTimer := t.m.app.hooks.OnTimer
+	wasInterrupted := t.effects != nil && t.effects.interrupted != nil
+	if onTimer == nil || wasInterrupted || row.Table == tables.TTLTable {
+		return
+	}
+	name, key := tables.TimerOf(row.Table, row.Key)
+	onTimer(name, key, t.reply.Err())
 }
 
 // timerCall invokes the handler of a turn's timer.

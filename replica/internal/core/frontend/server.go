@@ -81,6 +81,7 @@ type Config struct {
 	Service, Group string
 	Keyring        *signature.Keyring
 	Directory      func(ctx context.Context, name string) Directory // nil if the name is not the service's
+	AllowsInternal bool                                             // only in a unit test; see replay.Hooks
 }
 
 // Server serves a replica's clients, across all its incarnations.

@@ -225,3 +225,18 @@ func (pr *Primary) stepTime(k orderstate.OrderNum, step time.Duration) {
 	pr.m.time.set(time.UnixMicro(pr.now()).Add(step))
 	pr.steppedAt = k
 }
+
+// SkipTime makes the group's time follow a wall clock that a unit test has just advanced by d. The
+// time counts as having passed, so unlike a step or an outage it extends no lease. The group must
+// have only this replica.
+func (m *State) SkipTime(d time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.time.Set(m.Wall())
+
+	now := m.Clock()
+	if report := m.outages.Report(now); report != nil {
+		report.SampleUs += d.Microseconds()
+		m.outages.Follow(report, now)
+	}
+}

@@ -17,6 +17,7 @@ package fire
 
 import (
 	"log/slog"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -344,4 +345,17 @@ func (s *scheduler) awaitWritable() error {
 		}
 	}
 	return s.pr.AwaitWritable(s.pr.Ctx)
+}
+
+// Schedule returns the time of the next timer that is not due yet, or MaxInt64 if there is none.
+// hasDue reports that another is waiting or running.
+func (d *Duty) Schedule() (nextUs int64, hasDue bool) {
+	s := d.running.Load()
+	if s == nil {
+		return math.MaxInt64, false
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.queue.Next(), s.queue.HasDue()
 }

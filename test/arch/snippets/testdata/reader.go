@@ -15,6 +15,8 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"testing"
 	"testing/synctest"
@@ -102,6 +104,15 @@ type (
 	news     struct{}
 	queue    struct{}
 )
+
+// The receiver of a webhook.
+type inMemory http.HandlerFunc
+
+func (inMemory) RoundTrip(*http.Request) (*http.Response, error) {
+	return httptest.NewRecorder().Result(), nil
+}
+
+var httpClient *http.Client
 
 type lockServer struct{}
 

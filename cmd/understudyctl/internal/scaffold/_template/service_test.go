@@ -11,17 +11,19 @@ import (
 	"{{.Path}}/pb"
 )
 
-// A unit test runs the handlers on tables in memory, without replicas.
+// A unit test runs one real replica in this process, in fake time.
 func TestEachNameHasItsOwnCount(t *testing.T) {
-	ctx := understudytest.Context(t, declarations...)
-	client := pb.NewGreeterClient(understudytest.Dial(ctx, register))
+	synctest.Test(t, func(t *testing.T) {
+		unit := understudytest.NewUnit(t, register, understudytest.Tables(declarations...))
+		client := pb.NewGreeterClient(unit.Dial("client"))
 
-	wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 1")
-	wantHello(ctx, t, client, "Ada", "Hello Ada, greeting 2")
-	wantHello(ctx, t, client, "Bob", "Hello Bob, greeting 1")
+		wantHello(t.Context(), t, client, "Ada", "Hello Ada, greeting 1")
+		wantHello(t.Context(), t, client, "Ada", "Hello Ada, greeting 2")
+		wantHello(t.Context(), t, client, "Bob", "Hello Bob, greeting 1")
+	})
 }
 
-// A failover test runs three real replicas in this process, on a simulated network and fake time.
+// A failover test runs three replicas, on a simulated network.
 func TestCountAndStreamSurviveFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := understudytest.New(t, 3, register, understudytest.Tables(declarations...))

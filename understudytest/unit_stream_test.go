@@ -35,6 +35,7 @@ var editorDesc = testservice.Describe("understudytest.Editor",
 	testservice.Streaming[editor, pageName, pageName]("Edit", true, true, editor.edit),
 	testservice.Streaming[editor, pageName, pageName]("EditOne", true, true, editor.edit),
 	testservice.Streaming[editor, pageName, pageName]("Await", true, true, editor.await),
+	testservice.Streaming[editor, pageName, pageName]("Hourly", true, true, editor.hourly),
 	testservice.Streaming[editor, pageName, pageName]("Watch", true, true, editor.await).ReadOnly())
 
 func (editor) edit(s grpc.ServerStream) error {
@@ -85,6 +86,21 @@ func (editor) await(s grpc.ServerStream) error {
 		return err
 	}
 	return testservice.Send(s, fmt.Sprint(names))
+}
+
+// hourly reports how long each of its waits for an hour has taken.
+func (editor) hourly(s grpc.ServerStream) error {
+	ctx := s.Context()
+	for {
+		began := understudy.Now(ctx)
+		err := understudy.Wait(ctx, time.Hour, func() bool { return false })
+		if !errors.Is(err, understudy.ErrTimeout) {
+			return err
+		}
+		if err := testservice.Send(s, understudy.Now(ctx).Sub(began).String()); err != nil {
+			return err
+		}
+	}
 }
 
 // checkEditor uses streams that end in every way. advance lets time pass.
@@ -138,19 +154,55 @@ func checkEditor(t *testing.T, conn grpc.ClientConnInterface, advance func(time.
 	expect(late, "DeadlineExceeded")
 }
 
-func TestDialRunsStreamsAsAGroupDoes(t *testing.T) {
-	register := func(s grpc.ServiceRegistrar) { s.RegisterService(&editorDesc, editor{}) }
-	key := replica.WithKey(editorPath+"EditOne", "page")
+func TestUnitRunsStreamsAsAGroupDoes(t *testing.T) {
+	release := understudytest.Release{
+		Register: func(s grpc.ServiceRegistrar) { s.RegisterService(&editorDesc, editor{}) },
+		Tables:   []understudy.Declaration{pages},
+		Options:  []replica.Option{replica.WithKey(editorPath+"EditOne", "page")},
+	}
 	synctest.Test(t, func(t *testing.T) {
-		ctx := understudytest.Context(t, pages)
-		checkEditor(t, understudytest.Dial(ctx, register, key), func(d time.Duration) {
-			if err := understudytest.FireTimers(ctx, d); err != nil {
-				t.Fatal(err)
-			}
-		})
+		u := release.StartUnit(t)
+		checkEditor(t, u.Dial("client"), func(d time.Duration) { advance(t, u, d) })
 	})
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 2, register, understudytest.Tables(pages), understudytest.ReplicaOptions(key))
-		checkEditor(t, c.Dial("client"), time.Sleep)
+		checkEditor(t, release.Start(t, 2).Dial("client"), time.Sleep)
+	})
+}
+
+// openEditor opens a stream of a new unit, and sends one request.
+func openEditor(t *testing.T, method, request string) (*understudytest.Unit, grpc.ClientStream) {
+	u := understudytest.NewUnit(t, func(s grpc.ServiceRegistrar) { s.RegisterService(&editorDesc, editor{}) },
+		understudytest.Tables(pages))
+	desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
+	s, err := u.Dial("client").NewStream(t.Context(), desc, editorPath+method)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_ = testservice.Send(s, request) // Receive returns the status
+	return u, s
+}
+
+func TestWriteOfAUnitsContextWakesAStream(t *testing.T) {
+	for _, method := range []string{"Await", "Watch"} {
+		synctest.Test(t, func(t *testing.T) {
+			u, s := openEditor(t, method, "a")
+			advance(t, u, time.Second)
+			pages.Put(u.Context(), "a", wrapperspb.String(""))
+			if got, err := testservice.Receive(s); got != "[a]" {
+				t.Errorf("%s sent %q, %v; want the page", method, got, err)
+			}
+		})
+	}
+}
+
+func TestAdvanceDoesNotSkipTheTimeoutOfAnOrderedStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		u, s := openEditor(t, "Hourly", "")
+		advance(t, u, 3*time.Hour+time.Second)
+		for range 3 {
+			if got, err := testservice.Receive(s); got != "1h0m0s" {
+				t.Errorf("the handler has waited for %q, %v; want an hour", got, err)
+			}
+		}
 	})
 }

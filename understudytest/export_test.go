@@ -1,0 +1,4 @@
+package understudytest
+
+// CheckRetries lets a test record the errors of Retries.
+var CheckRetries = checkRetries

@@ -1,0 +1,216 @@
+package understudytest_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+const month = 30 * 24 * time.Hour
+
+var tick = understudy.NewTimer("tick")
+
+// newUnit starts a service that has the table pages, and no methods.
+func newUnit(t testing.TB, declared ...understudy.Declaration) *understudytest.Unit {
+	return understudytest.NewUnit(t, func(grpc.ServiceRegistrar) {}, understudytest.Tables(append(declared, pages)...))
+}
+
+func advance(t testing.TB, u *understudytest.Unit, d time.Duration) {
+	t.Helper()
+	mustSucceed(t, u.Advance(d))
+}
+
+func mustSucceed(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAdvanceRunsEachTimerAtItsTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		rows := understudy.NewTable[*wrapperspb.StringValue]("a/b")
+		var fired []string
+		var start time.Time
+		u := newUnit(t, rows, tick.Handle(func(ctx context.Context, key understudy.Path) error {
+			fired = append(fired, fmt.Sprint(key, "@", understudy.Now(ctx).Sub(start).Minutes()))
+			tick.Cancel(ctx, "canceled")
+			if key == "repeated" {
+				tick.Set(ctx, key, understudy.Now(ctx).Add(29*time.Minute))
+				rows.Put(ctx, "short", wrapperspb.String(""), understudy.TTL(0))
+			}
+			return nil
+		}))
+
+		ctx := u.Context()
+		start = understudy.Now(ctx)
+		for key, minutes := range map[string]time.Duration{"past": -1, "repeated": 2, "": 3, "a": 40, "b": 40,
+			"canceled": 4, "late": 61} {
+			tick.Set(ctx, understudy.Path(key), start.Add(minutes*time.Minute))
+		}
+		rows.Put(ctx, "long", wrapperspb.String(""), understudy.TTL(2*time.Hour))
+
+		advance(t, u, time.Hour)
+		want := []string{"past@0", "repeated@2", "@3", "repeated@31", "a@40", "b@40", "repeated@60"}
+		if !slices.Equal(fired, want) {
+			t.Errorf("Advance fired %q, want %q", fired, want)
+		}
+		for key, want := range map[string]bool{"short": false, "long": true} {
+			if _, found := rows.Get(ctx, understudy.Path(key)); found != want {
+				t.Errorf("row %q exists: %v, want %v", key, found, want)
+			}
+		}
+
+		fired = nil
+		advance(t, u, 2*time.Minute)
+		elapsed := understudy.Now(ctx).Sub(start)
+		if !slices.Equal(fired, []string{"late@61"}) || elapsed != 62*time.Minute {
+			t.Errorf("the second Advance fired %q and ended after %v", fired, elapsed)
+		}
+	})
+}
+
+// A skip must look neither like an outage nor like a step of the clock, which both extend leases.
+func TestAdvanceEndsATTLExactlyOnTime(t *testing.T) {
+	for _, ttl := range []time.Duration{time.Second, time.Minute, time.Minute + 100*time.Millisecond, month} {
+		synctest.Test(t, func(t *testing.T) {
+			u := teller{put: func(ctx context.Context) (string, error) {
+				balances.Put(ctx, account, wrapperspb.Int64(1), understudy.TTL(ttl))
+				return "", nil
+			}}.release().StartUnit(t)
+			ctx := u.Context()
+			conn := u.Dial("client")
+
+			for range 2 {
+				put(ctx, conn)
+				end, _ := balances.Expiry(ctx, account)
+				advance(t, u, end.Sub(understudy.Now(ctx))-time.Microsecond)
+				_, existsBefore := balances.Get(ctx, account)
+				advance(t, u, time.Microsecond)
+				if _, existsAfter := balances.Get(ctx, account); !existsBefore || existsAfter {
+					t.Errorf("TTL %v: the row exists before its end: %v, after: %v", ttl, existsBefore, existsAfter)
+				}
+			}
+		})
+	}
+}
+
+// The CPU time of a test grows with the time that it sleeps.
+func TestAdvanceSkipsMostOfAMonth(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		days := 0
+		u := newUnit(t, tick.Handle(func(ctx context.Context, key understudy.Path) error {
+			days++
+			tick.Set(ctx, key, understudy.Now(ctx).Add(24*time.Hour))
+			return nil
+		}))
+		tick.Set(u.Context(), "a", understudy.Now(u.Context()).Add(24*time.Hour))
+
+		began := time.Now()
+		advance(t, u, month)
+		if slept := time.Since(began); days != 30 || slept > 70*time.Second {
+			t.Errorf("Advance has fired %d timers and slept for %v, want 30 in little more than a minute", days, slept)
+		}
+	})
+}
+
+func TestAdvanceReturnsTheErrorOfATimerThatIsRolledBackAndRetried(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		result := status.Error(codes.NotFound, "no such page")
+		u := newUnit(t, tick.Handle(func(ctx context.Context, key understudy.Path) error {
+			pages.Put(ctx, key, wrapperspb.String(""))
+			return result
+		}))
+		ctx := u.Context()
+		tick.Set(ctx, "a", understudy.Now(ctx))
+
+		err := u.Advance(0)
+		_, found := pages.Get(ctx, "a")
+		if !errors.Is(err, result) || !strings.Contains(err.Error(), `"tick" of key "a"`) || found {
+			t.Errorf("Advance returned %v; the row exists: %v", err, found)
+		}
+
+		result = nil
+		advance(t, u, 2*time.Second)
+		if _, found := pages.Get(ctx, "a"); !found {
+			t.Error("the timer was not retried")
+		}
+	})
+}
+
+func TestFailedTimerFailsATestThatDoesNotAdvance(t *testing.T) {
+	r := new(recorder)
+	synctest.Test(t, func(t *testing.T) {
+		r.TB = t
+		u := teller{put: setReminder, timer: func(context.Context) error { return errDeclined }}.release().StartUnit(r)
+		put(t.Context(), u.Dial("client"))
+		time.Sleep(time.Millisecond)
+	})
+	r.wantError(t, `"reminder" of key "ann"`, errDeclined.Error(), "Unit.Advance")
+}
+
+func TestAdvanceReportsAnEndlessSeriesOfFirings(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		u := newUnit(t, tick.Handle(func(ctx context.Context, key understudy.Path) error {
+			tick.Set(ctx, key, understudy.Now(ctx))
+			return nil
+		}))
+		tick.Set(u.Context(), "a", understudy.Now(u.Context()).Add(time.Minute))
+		if err := u.Advance(month); !strings.Contains(fmt.Sprint(err), "keeps the clock from advancing") {
+			t.Errorf("Advance returned %v", err)
+		}
+	})
+}
+
+func TestAdvanceDoesNotPayForLaterTimers(t *testing.T) {
+	allocations := func(timers int) (n float64) {
+		synctest.Test(t, func(t *testing.T) {
+			u := newUnit(t)
+			for i := range timers {
+				ttl := understudy.TTL(time.Duration(i+1) * time.Hour)
+				pages.Put(u.Context(), understudy.Key(i), wrapperspb.String(""), ttl)
+			}
+			n = testing.AllocsPerRun(1, func() { advance(t, u, 40*time.Hour) })
+		})
+		return n
+	}
+	if few, many := allocations(100), allocations(4000); many > 2*few {
+		t.Errorf("40 expiries take %v allocations beside 100 timers, and %v beside 4000", few, many)
+	}
+}
+
+func TestTimerInheritsTheKeysOfARestrictedContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		u := newUnit(t, tick.Handle(func(ctx context.Context, _ understudy.Path) error {
+			pages.Get(ctx, "timer")
+			return nil
+		}))
+		ctx := u.Context()
+		pages.Put(ctx, "a/1", wrapperspb.String("x"))
+
+		call := understudytest.RestrictToKeys(ctx, "a")
+		row, _ := pages.Get(call, "a/1")
+		pages.Put(call, "a/2", row)
+		tick.Set(call, "a", understudy.Now(ctx))
+
+		if row, _ := pages.Get(ctx, "a/2"); row.Value != "x" {
+			t.Errorf("the copy is %v", row)
+		}
+		if err := u.Advance(0); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("Advance returned %v for a timer that reads outside its keys", err)
+		}
+	})
+}
