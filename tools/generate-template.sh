@@ -9,7 +9,7 @@ template=$1
 check_pin() {
 	local version
 	version=$(go -C tools list -modfile="$1" -m -f '{{.Version}}' "$2")
-	if ! grep -qwF "$3@$version" "$template/main.go" "$template/buf.gen.yaml"; then
+	if ! grep -qwF "$3@$version" "$template/generate.go" "$template/buf.gen.yaml"; then
 		echo "generate-template: $template must run $3@$version, as tools/$1 does" >&2
 		exit 1
 	fi

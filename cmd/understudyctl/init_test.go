@@ -46,6 +46,7 @@ func TestOnlyACheckoutYieldsReplaceDirectives(t *testing.T) {
 		for name, want := range map[string]string{
 			"go.mod":          "understudy/server " + m.Version + "\n",
 			"Dockerfile":      "-t my-shop-v2 .\n",
+			"generate.go":     "\n//go:generate ",
 			"main.go":         `server.Main("my-shop-v2"`,
 			"service.go":      m.Path + "/pb",
 			"service_test.go": m.Path + "/pb",
