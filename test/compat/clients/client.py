@@ -1,44 +1,21 @@
-"""A stock grpcio client. main.go describes its arguments, input and output."""
+"""A stock grpcio client with round robin. doc.go describes its arguments, input and output."""
 
 import os
 import queue
 import sys
 import threading
-import time
 import uuid
 
 import grpc
 from google.protobuf.wrappers_pb2 import StringValue
 
-Code = grpc.StatusCode
-RETRYABLE = {Code.UNAVAILABLE, Code.UNKNOWN, Code.INTERNAL, Code.CANCELLED, Code.ABORTED, Code.DEADLINE_EXCEEDED}
-MAX_ATTEMPTS = 10
+from round_robin import OPTIONS, call_with_retries
+
 CODEC = (StringValue.SerializeToString, StringValue.FromString)
 
 
 def dial(addrs):
-    with open("service-config.json") as config:
-        return grpc.insecure_channel("ipv4:" + addrs, [
-            ("grpc.service_config", config.read()),
-            ("grpc.per_rpc_retry_buffer_size", 5 << 20),
-            ("grpc.max_reconnect_backoff_ms", 1000),  # the default outlasts the grace period of a lease
-            ("grpc.keepalive_time_ms", 10000),
-            ("grpc.keepalive_timeout_ms", 5000),
-            ("grpc.http2.ping_timeout_ms", 5000),
-            ("grpc.http2.max_pings_without_data", 0),  # a subscriber sends no data
-        ])
-
-
-def call_with_retries(method, request):
-    """Begin a lease's renewal 8 s before its end: an isolated replica holds a call for about 6 s."""
-    metadata = [("idempotency-key", uuid.uuid4().hex)]  # the same for all attempts
-    for attempt in range(1, MAX_ATTEMPTS + 1):
-        try:
-            return method.with_call(request, metadata=metadata, timeout=10)
-        except grpc.RpcError as error:
-            if error.code() not in RETRYABLE or attempt == MAX_ATTEMPTS:
-                raise
-        time.sleep(0.1 * attempt)
+    return grpc.insecure_channel("ipv4:" + addrs, OPTIONS)
 
 
 def report(*fields):

@@ -6,7 +6,6 @@ import (
 	"bufio"
 	"context"
 	"crypto/rand"
-	_ "embed"
 	"fmt"
 	"os"
 	"slices"
@@ -23,10 +22,9 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
-)
 
-//go:embed service-config.json
-var serviceConfig string
+	"github.com/understudy-rpc/understudy/test/harness/stock"
+)
 
 var retryable = []codes.Code{
 	codes.Unavailable, codes.Unknown, codes.Internal, codes.Canceled, codes.Aborted, codes.DeadlineExceeded,
@@ -46,7 +44,7 @@ func dial(addrs string) (*grpc.ClientConn, error) {
 	reconnect.MaxDelay = time.Second // the default outlasts the grace period of a lease
 	return grpc.NewClient("replicas:///localhost", grpc.WithResolvers(replicas),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultServiceConfig(serviceConfig),
+		grpc.WithDefaultServiceConfig(stock.ServiceConfig),
 		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(5<<20)),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),

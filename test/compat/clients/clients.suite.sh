@@ -1,27 +1,21 @@
-# Suite: Kills 20 replicas under stock Go, Python and Node clients, nginx and HAProxy.
-# Duration: 1 minute
-# Needs: Debian 12, npm, micromamba
+# Suite: Runs the Node and Python clients of examples/ through faults, and round robin behind nginx and HAProxy.
+# Duration: 4 minutes
+# Needs: Debian 12, micromamba
 # Runs: weekly
 #
-# It installs the clients and proxies in the user's cache directory.
+# It installs the clients and proxies in the user's cache directory. RUN=regexp selects tests.
 
 cd "$(dirname "$0")"
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/understudy-clients
 
-conda=(grpcio=1.83.1 protobuf=7.35.1 grpcurl=1.9.3)
-npm=(@grpc/grpc-js@1.14.7 @grpc/proto-loader@0.8.1)
 debian=(nginx haproxy liblua5.3-0 libopentracing-c-wrapper0 libopentracing1)
-packages="${conda[*]} ${npm[*]} ${debian[*]}"
+packages=${debian[*]}
 
 install_tools() (
-  for program in apt-get npm micromamba; do
-    command -v $program >/dev/null || { echo "make suite NAME=clients needs $program" >&2; exit 1; }
-  done
+  command -v apt-get >/dev/null || { echo "make suite NAME=clients needs apt-get" >&2; exit 1; }
   rm -rf "$tools"
   mkdir -p "$tools/lists/partial"
   cd "$tools"
-  micromamba create -y -q -p "$tools/conda" -c conda-forge "${conda[@]}"
-  npm install --silent --ignore-scripts --prefix . "${npm[@]}"
   if ! apt-get download -qq "${debian[@]}"; then # the system's package lists are missing or stale
     apt=(apt-get -qq -o "Dir::State::Lists=$tools/lists" -o "Dir::Cache=$tools")
     "${apt[@]}" update
@@ -44,17 +38,24 @@ check_grpcurl() (
 )
 
 if [ "$(cat "$tools/installed" 2>/dev/null)" != "$packages" ]; then install_tools; fi
+../../harness/stock/install.sh "$SCRATCH"
+grpcurl=$(../../../tools/conda.sh grpcurl=1.9.3)
 go test -c -o "$tools/clients" .
 go -C ../../../examples build -o "$tools/httpjson" ./httpjson
 
-export PATH=$tools/conda/bin:$tools/debian/usr/sbin:$PATH NODE_PATH=$tools/node_modules
+export PATH=$SCRATCH:$grpcurl:$tools/debian/usr/sbin:$PATH
+export NODE_PATH=$SCRATCH:$SCRATCH/node_modules PYTHONPATH=$SCRATCH
 export LD_LIBRARY_PATH=$tools/debian/usr/lib/$(uname -m)-linux-gnu
 unset http_proxy https_proxy grpc_proxy HTTP_PROXY HTTPS_PROXY
 logs=$(mktemp -d)
 echo "logs (kept after a failure): $logs"
-echo "${conda[*]} ${npm[*]}"
 nginx -v
 haproxy -v | sed -n 1p
 check_grpcurl
-"$tools/clients" -test.v -test.timeout 15m -logs "$logs"
+"$tools/clients" -test.v -test.timeout 20m -test.run "${RUN:-}" -logs "$logs" -clients "$SCRATCH"
 rm -rf "$logs"
+
+# These packages stand in for the pip install of the README. They are also the oldest that we test.
+python=$(../../../tools/conda.sh grpcio-tools=1.78.1 python=3.10)
+unset NODE_PATH PYTHONPATH
+PATH=$python:$PATH go test -count=1 -timeout 30m -run "${RUN:-ReadmeOfClient}" ../../system/quickstart -clients

@@ -29,6 +29,8 @@ func TestMain(m *testing.M) {
 	switch args := os.Args[1:]; {
 	case len(args) == 6 && args[0] == "replica":
 		err = runReplica(args[1], args[2], args[3], args[4], args[5])
+	case len(args) > 0 && args[0] == logReplica:
+		err = runLogReplica(args[1:])
 	case len(args) == 2 && args[0] == "client":
 		err = runClient(args[1])
 	default:

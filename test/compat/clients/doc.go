@@ -1,7 +1,12 @@
-// Package clients kills replicas while stock Go, Python and Node clients call them, directly and
-// through nginx and HAProxy. Run it with make suite NAME=clients, which installs those programs.
+// Package clients tests stock gRPC clients against real replicas. Run it with make suite
+// NAME=clients, which installs the other programs.
 //
-// Each client takes comma-separated addresses, and makes unary calls until stdin is closed. For
-// each address on stdin it also exchanges a message on a stream, which it keeps while the address
-// is the same. It prints "ok|replayed|streamed TEXT POSITION" or "failed REASON" for each result.
+// examples_test.go runs the Node and Python clients of examples/ through faults, with the help of
+// test/harness/stock. clients_test.go kills replicas while Go, Python and Node clients call them
+// with round robin, directly and through nginx and HAProxy.
+//
+// Each of the latter takes comma-separated addresses, and makes unary calls until stdin is closed.
+// For each address on stdin it also exchanges a message on a stream, which it keeps while the
+// address is the same. It prints "ok|replayed|streamed TEXT POSITION" or "failed REASON" for each
+// result.
 package clients

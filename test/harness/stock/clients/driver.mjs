@@ -1,0 +1,117 @@
+// Executes the commands of client.go with replicas.ts, or with round_robin.js.
+import { EventEmitter, once } from 'node:events';
+import { createInterface } from 'node:readline';
+import grpc from '@grpc/grpc-js';
+import { loadSync } from '@grpc/proto-loader';
+import { CallTimeoutError, Replicas, loadTls } from './replicas.ts';
+import roundRobin from './round_robin.js';
+
+const definition = loadSync(`${import.meta.dirname}/log.proto`, { longs: Number, defaults: true });
+const { Log } = grpc.loadPackageDefinition(definition).stock;
+
+// RoundRobin has those methods of Replicas that the benchmark uses.
+class RoundRobin {
+  constructor({ addresses, credentials, serverName }) {
+    const options = { 'grpc.ssl_target_name_override': serverName };
+    this.stub = roundRobin.dial(Log, `ipv4:${addresses.join(',')}`, credentials, options);
+  }
+
+  async call(method, request) {
+    const { reply } = await roundRobin.callWithRetries(this.stub[method.originalName].bind(this.stub), request);
+    return reply;
+  }
+
+  subscribe(method, nextRequest) {
+    return roundRobin.follow((last) => this.stub[method.originalName](nextRequest(last)));
+  }
+
+  close() {
+    this.stub.close();
+  }
+}
+
+let client;
+// Its event tick follows each tick of the client's timer, which has the same interval.
+const clock = new EventEmitter();
+let ticker;
+
+const commands = {
+  connect({ addresses, tls, serverName, roundRobin }) {
+    client?.close();
+    const Client = roundRobin ? RoundRobin : Replicas;
+    client = new Client({ addresses, credentials: loadTls(tls), serverName });
+    clearInterval(ticker);
+    ticker = setInterval(() => clock.emit('tick'), 250);
+  },
+
+  close() {
+    client.close();
+  },
+
+  append({ text, padding = 0, workMs }, options) {
+    return client.call(Log.service.Append, { text, padding: Buffer.alloc(padding), workMs }, options);
+  },
+
+  fail({ code }, options) {
+    return client.call(Log.service.Fail, { code }, options);
+  },
+
+  'wait-fail'({ code }, options) {
+    return client.waitFor(Log.service.Fail, { code }, options);
+  },
+
+  take({ waitMs, code }, options) {
+    return client.waitFor(Log.service.Take, { waitMs, code }, { ...options, emptyCode: code });
+  },
+
+  'take-once'({ waitMs }, options) {
+    return client.call(Log.service.Take, { waitMs }, options);
+  },
+
+  async subscribe({ subscriber, after = 0 }, options) {
+    const nextRequest = (last) => ({ after: last?.number ?? after });
+    for await (const entry of client.subscribe(Log.service.Subscribe, nextRequest, options)) {
+      send({ subscriber, ...entry });
+    }
+  },
+
+  async block({ waitMs }) {
+    // This is the worst moment: the client has started a health check, but has not sent it yet.
+    await once(clock, 'tick');
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, waitMs);
+  },
+};
+
+function callOptions({ timeoutMs, key, token, abortAfterMs }) {
+  const options = { timeoutMs, key };
+  if (token) {
+    options.metadata = new grpc.Metadata();
+    options.metadata.set('token', token);
+  }
+  if (abortAfterMs) {
+    options.signal = AbortSignal.timeout(abortAfterMs);
+  }
+  return options;
+}
+
+function send(event) {
+  console.log(JSON.stringify(event));
+}
+
+async function execute(command) {
+  const { id } = command;
+  try {
+    send({ id, ...(await commands[command.do](command, callOptions(command))) });
+  } catch (error) {
+    if (error instanceof CallTimeoutError || error.metadata) {
+      send({ id, code: error.code, message: error.message, key: error.key });
+    } else {
+      send({ id, error: error.stack });
+    }
+  }
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  void execute(JSON.parse(line));
+}
+process.exit();

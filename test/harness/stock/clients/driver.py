@@ -1,0 +1,115 @@
+"""Executes the commands of client.go with replicas.py, or with round_robin.py."""
+
+import ctypes
+import json
+import os
+import sys
+import threading
+import traceback
+
+import grpc
+
+import round_robin
+from log_pb2 import AppendRequest, FailRequest, SubscribeRequest, TakeRequest
+from log_pb2_grpc import LogStub
+from replicas import Replicas, load_tls
+
+CODES = {code.value[0]: code for code in grpc.StatusCode}
+
+
+class RoundRobin:
+    """Has those methods of Replicas that the benchmark uses."""
+
+    def __init__(self, stub_class, addresses, credentials, server_name):
+        options = [*round_robin.OPTIONS, ("grpc.ssl_target_name_override", server_name)]
+        self.channel = grpc.secure_channel("ipv4:" + ",".join(addresses), credentials, options)
+        self.stub = stub_class(self.channel)
+
+    def call(self, method, request):
+        reply, _ = round_robin.call_with_retries(getattr(self.stub, method), request)
+        return reply
+
+    def subscribe(self, method, next_request):
+        return round_robin.follow(lambda last: getattr(self.stub, method)(next_request(last)))
+
+    def close(self):
+        self.channel.close()
+
+
+class Driver:
+    client = None
+
+    def connect(self, c):
+        if self.client:
+            self.client.close()
+        kind = RoundRobin if c.get("roundRobin") else Replicas
+        self.client = kind(LogStub, c["addresses"], credentials=load_tls(c["tls"]), server_name=c["serverName"])
+
+    def close(self, _):
+        self.client.close()
+
+    def append(self, c):
+        request = AppendRequest(text=c["text"], padding=bytes(c.get("padding", 0)), work_ms=c.get("workMs"))
+        return self.client.call("Append", request, **call_options(c))
+
+    def fail(self, c):
+        return self.client.call("Fail", FailRequest(code=c.get("code")), **call_options(c))
+
+    def wait_fail(self, c):
+        return self.client.wait_for("Fail", FailRequest(code=c.get("code")))
+
+    def take(self, c):
+        options = call_options(c)
+        if "code" in c:
+            options["empty_code"] = CODES[c["code"]]
+        return self.client.wait_for("Take", TakeRequest(wait_ms=c["waitMs"], code=c.get("code")), **options)
+
+    def take_once(self, c):
+        return self.client.call("Take", TakeRequest(wait_ms=c["waitMs"]))
+
+    def subscribe(self, c):
+        def next_request(last):
+            return SubscribeRequest(after=last.number if last else c.get("after"))
+
+        for entry in self.client.subscribe("Subscribe", next_request, **call_options(c)):
+            send(subscriber=c["subscriber"], **fields(entry))
+
+    def block(self, c):
+        # A function of a PyDLL keeps the interpreter's lock, so no other thread runs.
+        ctypes.PyDLL(None).usleep(c["waitMs"] * 1000)
+
+
+def call_options(command):
+    options = {}
+    if "timeoutMs" in command:
+        options["timeout"] = command["timeoutMs"] / 1000
+    if "key" in command:
+        options["key"] = command["key"]
+    if "token" in command:
+        options["metadata"] = [("token", command["token"])]
+    return options
+
+
+def fields(entry):
+    return {"number": entry.number, "text": entry.text, "replica": entry.replica} if entry else {}
+
+
+def send(**event):
+    os.write(1, (json.dumps(event) + "\n").encode())
+
+
+def execute(driver, command):
+    try:
+        handler = getattr(driver, command["do"].replace("-", "_"))
+        send(id=command["id"], **fields(handler(command)))
+    except grpc.RpcError as error:
+        send(id=command["id"], code=error.code().value[0], message=error.details(), key=getattr(error, "key", ""))
+    except Exception:
+        send(id=command["id"], error=traceback.format_exc())
+
+
+if __name__ == "__main__":
+    driver = Driver()
+    for line in sys.stdin:
+        threading.Thread(target=execute, args=(driver, json.loads(line)), daemon=True).start()
+    os._exit(0)
