@@ -1,6 +1,6 @@
 # Suite: Tests the benchmarks' own code, with short runs.
-# Duration: 6 minutes
-# Needs: Linux
+# Duration: 7 minutes
+# Needs: Linux, micromamba
 # Runs: nightly
 
 cd bench

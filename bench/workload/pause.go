@@ -74,6 +74,7 @@ func (b *pauseBench) parts() []benchPart {
 		part("sessions", pauseSeries{writeTrial("sessions", b.sessions, killPrimary), b.slowRuns, 0}),
 		part("frozen", pauseSeries{frozenClientTrial, b.slowRuns, 0}),
 		part("reads", pauseSeries{readsTrial, 1, 0}),
+		{"clients", b.measureClients},
 	}
 }
 
@@ -86,7 +87,7 @@ func Pause(args []string, out, errOut io.Writer) error {
 	err := cli.Parse("pause", args, errOut, func(f *flag.FlagSet) {
 		onlyVar(f, &only, b.parts())
 		f.IntVar(&b.runs, "runs", 16, "number of trials per figure in the parts kill, hang, raft and handover")
-		f.IntVar(&b.slowRuns, "slow-runs", stats.MinSamples, "the same in the parts rows, sessions and frozen")
+		f.IntVar(&b.slowRuns, "slow-runs", stats.MinSamples, "the same in the parts rows, sessions, frozen and clients")
 		f.IntVar(&b.mib, "mib", 1024, "size of the rows in the parts rows and crash-*, in MiB")
 		f.IntVar(&b.kills, "kills", 7, "number of trials per revision in the parts crash-*")
 		f.StringVar(&b.base, "base", cmp.Or(os.Getenv("BASE"), beforeHolder), baseUsage)

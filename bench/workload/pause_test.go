@@ -16,6 +16,7 @@ func TestPause(t *testing.T) {
 	for _, name := range []string{
 		"silent_client_pause_ms", "frozen_client_pause_ms", "below_floor_read_p99_ms", "hung_backup_read_slowest_ms",
 		"rows_pause_x_before", "rows_stock_pause_x_before", "rows_panic_pause_x_before", "rows_both_pause_x_before",
+		"node_hang_x_round_robin", "python_hang_x_round_robin", "node_kill_extra_ms", "python_restart_extra_ms",
 	} {
 		all.get(name)
 	}
