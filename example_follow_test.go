@@ -105,6 +105,48 @@ func ExampleTopic() {
 	// 3 "sun"
 }
 
+// A caller reads a topic in pages. The last number of a page is the position for the next.
+func ExampleTopic_Next() {
+	const pageSize = 2
+
+	n := serveNews(func(req *newspb.SubscribeRequest, s newspb.News_SubscribeServer) error {
+		page, err := readPage(s.Context(), req.Channel, req.After, pageSize)
+		for i := 0; err == nil && i < len(page); i++ {
+			err = s.Send(page[i])
+		}
+		return err
+	}, "alone")
+	defer n.stop()
+	n.publish("rain", "wind", "sun")
+
+	firstPage := n.subscribe(0)
+	printArticle(firstPage.Recv())
+	last, err := firstPage.Recv()
+	printArticle(last, err)
+	_, err = firstPage.Recv()
+	fmt.Println(err)
+
+	printArticle(n.subscribe(last.Number).Recv())
+	// Output:
+	// 1 "rain"
+	// 2 "wind"
+	// EOF
+	// 3 "sun"
+}
+
+func readPage(ctx context.Context, channel string, after uint64, size int) ([]*newspb.Article, error) {
+	var page []*newspb.Article
+	for len(page) < size {
+		article, err := articles.Next(ctx, understudy.Key(channel), after)
+		if err != nil || article == nil {
+			return page, err
+		}
+		page = append(page, article)
+		after = article.Number // numbers can jump, so do not add 1
+	}
+	return page, nil
+}
+
 // A deleted key frees its space. Its positions stay invalid, even if the key is used again.
 func ExampleTopic_Delete() {
 	n := serveNews(everyArticle, "alone")
