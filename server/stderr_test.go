@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -37,6 +38,22 @@ func TestReplicaOutlivesTheReaderOfItsLog(t *testing.T) {
 
 	check(t, cmd.Process.Signal(os.Interrupt))
 	check(t, cmd.Wait())
+}
+
+// If understudyctl dev is killed, only the end of its pipes tells its replicas to free their ports.
+func TestReplicaOfADevelopmentGroupEndsWithTheReaderOfItsLog(t *testing.T) {
+	t.Parallel()
+	r, w, err := os.Pipe()
+	check(t, err)
+	defer w.Close()
+	check(t, r.Close())
+
+	cmd := mainWithStderr(t, w, "-dev", "-etcd", "127.0.0.1:1", "-listen", freeAddr(t), "-peers", freeAddr(t),
+		"-monitoring", freeAddr(t))
+	err = cmd.Run()
+	if status, ok := cmd.ProcessState.Sys().(syscall.WaitStatus); !ok || status.Signal() != syscall.SIGPIPE {
+		t.Errorf("the process has ended with %v, want SIGPIPE", err)
+	}
 }
 
 // A supervisor restarts a replica only once it has exited.
