@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -93,6 +95,44 @@ func TestMirrorNeedsOnlyTheArchive(t *testing.T) {
 		for _, name := range names {
 			check(t, get(m.Monitoring, "/metrics", 200, name+`{understudy_group="`+c.Service+`"}`))
 		}
+	}
+}
+
+// A stalledLog accepts no record until the test ends.
+type stalledLog struct {
+	onWrite func()
+	ended   <-chan struct{}
+}
+
+func (l stalledLog) Write(p []byte) (int, error) {
+	l.onWrite()
+	<-l.ended
+	return len(p), nil
+}
+
+// The test replaces the default logger, so it must not run in parallel with others.
+func TestMirrorStopsAlthoughItsLogIsStalled(t *testing.T) {
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+
+	// The first record says that the archive is empty, and stands for the time of a SIGTERM.
+	defer log.SetOutput(log.Writer())
+	defer slog.SetDefault(slog.Default())
+	slog.SetDefault(slog.New(slog.NewTextHandler(stalledLog{stop, t.Context().Done()}, nil)))
+
+	c := server.Config{Service: "counter", Archive: t.TempDir(), Mirror: "memory", Monitoring: freeAddr(t)}
+	kind := replica.Tables(understudy.NewTable[*wrapperspb.Int64Value]("users"))
+	stopped := make(chan error, 1)
+	go func() {
+		stopped <- server.Run(ctx, c, kind, register, server.WithArchive(archive.OpenDir),
+			server.WithMirror(new(totalSink).open))
+	}()
+
+	select {
+	case err := <-stopped:
+		check(t, err)
+	case <-time.After(30 * time.Second):
+		t.Error("the mirror has not stopped")
 	}
 }
 
