@@ -31,6 +31,7 @@ func TestInvalidOptionsFailCalls(t *testing.T) {
 		{transport.WithLevel(-1), []string{"WithLevel"}},
 		{transport.WithDefaultTimeout(-time.Second), []string{"WithDefaultTimeout", "-1s"}},
 		{transport.WithUnreplicated("/a.B/C"), []string{"WithUnreplicated", "/a.B/C"}},
+		{transport.WithSeeds(`"a:1`, `b:2"`), []string{"WithSeeds", "not host:port"}},
 		{transport.WithLogger(nil), []string{"WithLogger", "nil"}},
 		{transport.WithClock(nil), []string{"WithClock", "nil"}},
 		{transport.WithMonitor(nil), []string{"WithMonitor", "nil"}},

@@ -25,6 +25,7 @@ func TestParseTarget(t *testing.T) {
 		"replicated://127.0.0.1:2379":                  {},
 		"replicated://127.0.0.1/greeter":               {},
 		"replicated://127.0.0.1:/greeter":              {},
+		`replicated://"a:1,b:2"/greeter`:               {},
 		"replicated://a:1,/greeter":                    {},
 		"replicated://a:1/greeter/more":                {},
 		"etcd://127.0.0.1:2379/greeter":                {},
