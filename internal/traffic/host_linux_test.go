@@ -55,18 +55,23 @@ func TestHostAnswersAlthoughItsProcessDoesNot(t *testing.T) {
 	}
 }
 
-func TestUnixSocketAnswersUntilItIsClosed(t *testing.T) {
+func dialUnix(t *testing.T) (net.Listener, net.Conn) {
 	lis, err := net.Listen("unix", filepath.Join(t.TempDir(), "socket"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer lis.Close()
+	t.Cleanup(func() { _ = lis.Close() })
 
 	conn, err := net.Dial("unix", lis.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(func() { _ = conn.Close() })
+	return lis, conn
+}
 
+func TestUnixSocketAnswersUntilItIsClosed(t *testing.T) {
+	_, conn := dialUnix(t)
 	var m Meter
 	m.SetSocket(conn)
 	if !m.HostAnswers() {
@@ -76,6 +81,30 @@ func TestUnixSocketAnswersUntilItIsClosed(t *testing.T) {
 	_ = conn.Close()
 	if m.HostAnswers() {
 		t.Error("the host answers although the socket is closed")
+	}
+}
+
+// TCP_INFO describes only the first subflow of Multipath TCP, so IsClosed must not depend on it. A
+// Unix socket has none.
+func TestIsClosedNeedsNoTCPInfo(t *testing.T) {
+	lis, conn := dialUnix(t)
+	var m Meter
+	m.SetSocket(conn)
+
+	accepted, err := lis.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := accepted.Write([]byte("unread")); err != nil {
+		t.Fatal(err)
+	}
+	if m.IsClosed() {
+		t.Error("the connection counts as closed although it is open")
+	}
+
+	_ = accepted.Close()
+	if !m.IsClosed() {
+		t.Error("the connection counts as open although the other end has closed it")
 	}
 }
 
