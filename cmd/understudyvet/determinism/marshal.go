@@ -7,26 +7,19 @@ import (
 	"slices"
 )
 
-const (
-	protoPackage = protobufModule + "/proto"
-	anyPackage   = protobufModule + "/types/known/anypb"
-)
+const protoPackage = protobufModule + "/proto"
 
-// marshaledMessage returns the message that call encodes without sorting its maps, or nil.
+// marshaledMessage returns the value that call encodes without sorting its maps, or nil. Packing a
+// message into an Any does not count, because the replicas' digests ignore the order of its maps.
 func (s *scanner) marshaledMessage(call *ast.CallExpr) ast.Expr {
 	switch calleeName(s.Pass, call) {
 	case protoPackage + ".Marshal", "github.com/golang/protobuf/proto.Marshal",
-		anyPackage + ".New", "(*" + anyPackage + ".Any).MarshalFrom":
+		protobufModule + "/encoding/protodelim.MarshalTo", "(*encoding/gob.Encoder).Encode":
 		return call.Args[len(call.Args)-1]
 
 	case "(" + protoPackage + ".MarshalOptions).Marshal", "(" + protoPackage + ".MarshalOptions).MarshalAppend":
 		if method, ok := call.Fun.(*ast.SelectorExpr); ok && isUnsorted(method.X) {
 			return call.Args[len(call.Args)-1]
-		}
-
-	case anyPackage + ".MarshalFrom":
-		if len(call.Args) == 3 && isUnsorted(call.Args[2]) {
-			return call.Args[1]
 		}
 	}
 	return nil
@@ -46,7 +39,7 @@ func isUnsorted(options ast.Expr) bool {
 	})
 }
 
-// hasMap reports whether a generated message of type t can contain a map field, at any depth.
+// hasMap reports whether the encoding of a value of type t can contain a map, at any depth.
 // visited ends the search in a recursive message.
 func hasMap(t types.Type, visited map[types.Type]bool) bool {
 	t = t.Underlying()
@@ -69,12 +62,12 @@ func hasMap(t types.Type, visited map[types.Type]bool) bool {
 }
 
 // encodedTypes returns the types of a message's fields, and of the cases of its oneofs. It omits
-// the fields without a tag, in which protobuf keeps its own state.
+// the unexported fields without a tag, which gob skips, and in which protobuf keeps its own state.
 func encodedTypes(message *types.Struct) (found []types.Type) {
 	for i := range message.NumFields() {
 		field := message.Field(i)
 		tag := reflect.StructTag(message.Tag(i))
-		if tag.Get("protobuf") != "" {
+		if field.Exported() || tag.Get("protobuf") != "" {
 			found = append(found, field.Type())
 		}
 

@@ -28,7 +28,7 @@ const (
 	goroutine    kind = "goroutine"
 	wait         kind = "blocking wait"
 	mapOrder     kind = "map order"
-	marshaledMap kind = "marshaled map" // protobuf encodes the entries in a random order
+	marshaledMap kind = "marshaled map" // protobuf and gob encode the entries in a random order
 	unstableText kind = "unstable text" // its spacing depends on a hash of the binary
 	liveRead     kind = "live read"
 	write        kind = "write" // the only hazard of a read, and none in a replicated method
@@ -44,7 +44,7 @@ var remedies = map[kind]string{
 	liveRead:   "declare the method read-only instead of ordered",
 	write:      "move the write to a method that is not read-only, or to the handler of an understudy.Timer",
 
-	marshaledMap: "use proto.MarshalOptions{Deterministic: true}; for an Any, pass those to anypb.MarshalFrom",
+	marshaledMap: "use proto.MarshalOptions{Deterministic: true}; with gob, encode a sorted slice instead",
 	unstableText: "its spacing differs between builds; use the message itself, or pass JSON through json.Compact " +
 		"and add " + ignoreDirective,
 }
