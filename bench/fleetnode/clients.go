@@ -139,8 +139,7 @@ func (c *clients) dial(i int) (*grpc.ClientConn, error) {
 }
 
 // connect opens a connection to a replica, and counts the handshake that gRPC then begins. A stats
-// handler would miss the handshakes that a client abandons. The socket is not wrapped, because a
-// library client inspects it.
+// handler would miss the handshakes that a client abandons.
 func (c *clients) connect(ctx context.Context, addr string) (net.Conn, error) {
 	dialer := net.Dialer{KeepAlive: -1} // gRPC's own dialer sends no probe for hours
 	conn, err := dialer.DialContext(ctx, "tcp", addr)
@@ -149,6 +148,9 @@ func (c *clients) connect(ctx context.Context, addr string) (net.Conn, error) {
 	}
 
 	c.tracker.recordHandshake()
+	if c.hidesSocket { // a library client would ask the kernel about lost packets
+		return struct{ net.Conn }{conn}, nil
+	}
 	return conn, nil
 }
 

@@ -77,7 +77,7 @@ type config struct {
 	name, journal, listen, peers string // of a replica
 	seeds                        string
 	first, clients               int
-	stock                        bool
+	stock, hidesSocket           bool
 }
 
 // Main runs a process until stdin is closed.
@@ -94,6 +94,7 @@ func Main(args []string, out, errOut io.Writer) error {
 		f.IntVar(&cfg.first, "first", 0, "the number of the first client's certificate")
 		f.IntVar(&cfg.clients, "clients", 1, "number of clients")
 		f.BoolVar(&cfg.stock, "stock", false, "use stock gRPC clients, which need -seeds")
+		f.BoolVar(&cfg.hidesSocket, "hide-socket", false, "wrap the sockets, so that clients cannot inspect them")
 	}, func() error { return cli.ErrorIf(cfg.clients < 1, "-clients must be positive") }); err != nil {
 		return err
 	}

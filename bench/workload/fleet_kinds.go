@@ -17,6 +17,8 @@ type workerKind struct {
 	revision int // of the workers and the replicas
 	isStock  bool
 	usesEtcd bool // instead of seeds
+
+	hidesSocket bool // so that the kernel reports no loss, as on macOS
 }
 
 var (
@@ -25,8 +27,9 @@ var (
 	seedWorkers     = workerKind{name: "seeds", revision: atTree}
 	baseEtcdWorkers = workerKind{name: "before_etcd", revision: atBase, usesEtcd: true}
 	etcdWorkers     = workerKind{name: "etcd", revision: atTree, usesEtcd: true}
+	hiddenWorkers   = workerKind{name: "hidden", revision: atTree, hidesSocket: true}
 
-	workerKinds = []workerKind{stockWorkers, baseSeedWorkers, seedWorkers, baseEtcdWorkers, etcdWorkers}
+	workerKinds = []workerKind{stockWorkers, baseSeedWorkers, seedWorkers, hiddenWorkers, baseEtcdWorkers, etcdWorkers}
 
 	// baseKinds maps the library clients of the working tree to those of the base revision.
 	baseKinds = map[workerKind]workerKind{seedWorkers: baseSeedWorkers, etcdWorkers: baseEtcdWorkers}

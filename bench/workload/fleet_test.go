@@ -40,6 +40,7 @@ func TestFleet(t *testing.T) {
 		"fleet_resume_x_stock", "fleet_backup_kib_per_client", "seeds_kill_failed_calls", "etcd_roll_slowest_ms",
 		"idle_handover_x_before", "before_idle_first_write_ms", "idle_first_read_ms", "idle_primary_cpu_percent",
 		"fleet_return_x_before", "seeds_kill_failed_x_before", "seeds_kill_slowest_x_before", "stock_roll_lost_leases",
+		"hidden_kill_failed_calls", "hidden_roll_lost_leases", "hidden_fleet_lost_leases",
 	} {
 		all.get(name)
 	}
