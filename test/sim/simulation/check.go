@@ -63,6 +63,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkProgress()
 	if rec.Plan.Keys != nil {
 		v.checkTables()
+		v.checkTasks()
 		v.checkConflictOrder(slices.Concat(kept, v.outputs))
 	} else {
 		v.checkRealTime(slices.Concat(kept, v.outputs))
@@ -160,6 +161,9 @@ func (v *verifier) checkLedger() {
 		v.state = append(v.state, cells)
 		if e.Request.Timer > 0 {
 			sent[e.Request.timer().ID] = e.Request.timer()
+		}
+		if e.Request.Task {
+			sent[e.Request.task().ID] = e.Request.task()
 		}
 	}
 }

@@ -20,6 +20,7 @@ type Keys struct {
 	PrimaryOnlyPct int           // percentage of keyed calls with a primary-only handler
 	EffectPct      int           // percentage of calls with side effects
 	TimerPct       int           // percentage of calls that schedule a timer
+	TaskPct        int           `json:",omitempty"` // percentage of calls that start a task
 	QuotaStep      int           `json:",omitempty"` // bytes by which a small state quota rises; 0 for none
 
 	Templates     bool   `json:",omitempty"` // path templates select the keys of the ledger's methods
@@ -35,6 +36,7 @@ type Variant struct {
 	Nested   string        `json:",omitempty"` // the Method of a move's call to the second group
 	Effects  int           `json:",omitempty"` // number of consecutive side effects
 	Timer    time.Duration `json:",omitempty"` // delay of a timer for the same cell
+	Task     bool          `json:",omitempty"` // starts a task for the same cell
 	Delay    time.Duration `json:",omitempty"` // longest time for which a replica delays the handler
 	Rollback bool          `json:",omitempty"` // the handler fails after its writes
 }
@@ -79,6 +81,7 @@ func (p *Plan) useKeys(d rng) {
 	p.Keys.PrimaryOnlyPct, p.Keys.EffectPct = oneOf(d, 0, 10, 30), oneOf(d, 0, 10, 30)
 	if behind, ahead := p.clockOffsets(); behind == 0 && ahead == 0 { // a jump can delay timers
 		p.Keys.TimerPct = oneOf(d, 0, 10)
+		p.Keys.TaskPct = oneOf(newRNG(p.Seed, 2802), 0, 5, 15)
 	}
 }
 
@@ -186,6 +189,8 @@ func (p Plan) vary(d rng, r Request) Request {
 	if d.percent(k.TimerPct) {
 		r.Timer = d.between(1, oneOf(d, 5*time.Millisecond, maxTimerDelay))
 	}
+	// A saved plan without tasks must draw the same numbers as when it was saved.
+	r.Task = k.TaskPct > 0 && d.percent(k.TaskPct)
 	r.Rollback = d.percent(8) && (r.Op != "move" || r.Nested == oneWay) // other nested calls cannot be undone
 	return r
 }
@@ -230,7 +235,7 @@ func (r Request) timer() Request {
 		Variant: Variant{Method: keyedDo, Effects: r.Effects}}
 }
 
-// awaitBackground waits until all timers have fired and the outbox is empty.
+// awaitBackground waits until all timers have fired, all tasks have ended and the outbox is empty.
 func (r *run) awaitBackground() {
 	for until := r.elapsed() + recoveryTimeout; r.elapsed() < until; time.Sleep(20 * time.Millisecond) {
 		if !slices.ContainsFunc(r.groups, func(g *run) bool {
@@ -240,7 +245,7 @@ func (r *run) awaitBackground() {
 			break
 		}
 	}
-	if r.plan.Keys.TimerPct > 0 {
+	if r.plan.Keys.TimerPct > 0 || r.plan.Keys.TaskPct > 0 {
 		time.Sleep(maxTimerDelay + 10*maxEffectTime)
 	}
 }

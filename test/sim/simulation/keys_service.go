@@ -113,6 +113,9 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	if r.Timer > 0 {
 		setTimers(ctx, r)
 	}
+	if r.Task {
+		startTask(ctx, e)
+	}
 	for i := range r.Effects {
 		took := d.between(0, maxEffectTime)
 		result, err := understudy.SideEffect(ctx, fmt.Sprint("effect ", i), func(context.Context) ([]byte, error) {

@@ -32,6 +32,8 @@ type counts struct {
 	outboxFailures []outboxFailure
 	effects        map[string]bool // the requests that have started a side effect
 
+	provider provider // has its own lock
+
 	nestedCalls map[string][]uint64 // by request, the order numbers at which it made a nested call
 	discarded   map[uint64]bool     // the order numbers in the warning quotaDiscarded
 }
@@ -163,6 +165,8 @@ var Rare = slices.Concat([]string{
 	callRolledBack,
 	timerFired,
 	timerRetried,
+	taskEnded,
+	taskRepeated,
 	quotaRefused,
 	quotaResumed,
 	waiterWoken,
