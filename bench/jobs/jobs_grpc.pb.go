@@ -26,6 +26,7 @@ const (
 	Jobs_Lock_FullMethodName      = "/understudy.bench.jobs.Jobs/Lock"
 	Jobs_Unlock_FullMethodName    = "/understudy.bench.jobs.Jobs/Unlock"
 	Jobs_SetTimers_FullMethodName = "/understudy.bench.jobs.Jobs/SetTimers"
+	Jobs_Pay_FullMethodName       = "/understudy.bench.jobs.Jobs/Pay"
 	Jobs_Fired_FullMethodName     = "/understudy.bench.jobs.Jobs/Fired"
 )
 
@@ -49,7 +50,9 @@ type JobsClient interface {
 	Unlock(ctx context.Context, in *Queue, opts ...grpc.CallOption) (*Reply, error)
 	// SetTimers sets or replaces a queue's timers.
 	SetTimers(ctx context.Context, in *Timers, opts ...grpc.CallOption) (*Reply, error)
-	// Fired returns the tally of a queue's timers that have fired.
+	// Pay starts payouts for a queue, which stands for an account.
+	Pay(ctx context.Context, in *Payouts, opts ...grpc.CallOption) (*Reply, error)
+	// Fired returns the tally of a queue's timers that have fired, or of its payouts that have ended.
 	Fired(ctx context.Context, in *Queue, opts ...grpc.CallOption) (*Tally, error)
 }
 
@@ -131,6 +134,16 @@ func (c *jobsClient) SetTimers(ctx context.Context, in *Timers, opts ...grpc.Cal
 	return out, nil
 }
 
+func (c *jobsClient) Pay(ctx context.Context, in *Payouts, opts ...grpc.CallOption) (*Reply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Reply)
+	err := c.cc.Invoke(ctx, Jobs_Pay_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *jobsClient) Fired(ctx context.Context, in *Queue, opts ...grpc.CallOption) (*Tally, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Tally)
@@ -161,7 +174,9 @@ type JobsServer interface {
 	Unlock(context.Context, *Queue) (*Reply, error)
 	// SetTimers sets or replaces a queue's timers.
 	SetTimers(context.Context, *Timers) (*Reply, error)
-	// Fired returns the tally of a queue's timers that have fired.
+	// Pay starts payouts for a queue, which stands for an account.
+	Pay(context.Context, *Payouts) (*Reply, error)
+	// Fired returns the tally of a queue's timers that have fired, or of its payouts that have ended.
 	Fired(context.Context, *Queue) (*Tally, error)
 	mustEmbedUnimplementedJobsServer()
 }
@@ -193,6 +208,9 @@ func (UnimplementedJobsServer) Unlock(context.Context, *Queue) (*Reply, error) {
 }
 func (UnimplementedJobsServer) SetTimers(context.Context, *Timers) (*Reply, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTimers not implemented")
+}
+func (UnimplementedJobsServer) Pay(context.Context, *Payouts) (*Reply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Pay not implemented")
 }
 func (UnimplementedJobsServer) Fired(context.Context, *Queue) (*Tally, error) {
 	return nil, status.Error(codes.Unimplemented, "method Fired not implemented")
@@ -344,6 +362,24 @@ func _Jobs_SetTimers_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Jobs_Pay_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Payouts)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobsServer).Pay(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Jobs_Pay_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobsServer).Pay(ctx, req.(*Payouts))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Jobs_Fired_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(Queue)
 	if err := dec(in); err != nil {
@@ -396,6 +432,10 @@ var Jobs_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetTimers",
 			Handler:    _Jobs_SetTimers_Handler,
+		},
+		{
+			MethodName: "Pay",
+			Handler:    _Jobs_Pay_Handler,
 		},
 		{
 			MethodName: "Fired",

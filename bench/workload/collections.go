@@ -45,7 +45,8 @@ type collections struct {
 	started                int
 }
 
-// Collections prints the cost of waiting calls, scans, indexes and timers as name=value lines.
+// Collections prints the cost of waiting calls, scans, indexes, timers and tasks as name=value
+// lines.
 func Collections(args []string, out, errOut io.Writer) (err error) {
 	c := &collections{out: out, progress: errOut}
 	only := ""
@@ -53,10 +54,11 @@ func Collections(args []string, out, errOut io.Writer) (err error) {
 		f.IntVar(&c.workers, "workers", 900, "number of waiting calls")
 		f.IntVar(&c.timers, "timers", 1_000_000, "number of timers; a multiple of 1000")
 		f.IntVar(&c.calls, "calls", 100_000, "number of measured calls per group; thrice as many beside timers")
-		f.StringVar(&only, "only", "", "measure only this `part`: waiters, runs, index, timers, pop or lock")
+		f.StringVar(&only, "only", "",
+			"measure only this `part`: waiters, runs, index, timers, pop, lock or tasks")
 	}, func() error {
 		return cli.ErrorIf(c.workers < 1 || c.timers < 1 || c.timers%timersPerQueue != 0 || c.calls < 100 ||
-			!slices.Contains([]string{"", "waiters", "runs", "index", "timers", "pop", "lock"}, only),
+			!slices.Contains([]string{"", "waiters", "runs", "index", "timers", "pop", "lock", "tasks"}, only),
 			"a flag is out of range")
 	}); err != nil {
 		return err
@@ -79,6 +81,7 @@ func Collections(args []string, out, errOut io.Writer) (err error) {
 		{"index", c.measureIndex},
 		{"pop", c.measurePopLoop},
 		{"lock", c.measureLock},
+		{"tasks", c.measureTasks},
 	} {
 		if only != "" && only != part.name {
 			continue

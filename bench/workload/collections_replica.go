@@ -90,15 +90,17 @@ type jobReport struct {
 	Executed       uint64
 	Dequeues       int64
 	CPU            time.Duration
+	StateBytes     int // as the quota counts them
 }
 
 // JobReplica runs one replica of the collections benchmark until stdin is closed.
 func JobReplica(args []string, out, errOut io.Writer) error {
-	var name, target string
+	var name, target, provider string
 	var indexed bool
 	if err := cli.Parse("job-replica", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&name, "name", "", "the replica's `name`")
 		f.StringVar(&target, "target", "", "the group's `target`")
+		f.StringVar(&provider, "provider", "", "the `URL` that receives payouts")
 		f.BoolVar(&indexed, "index", false, "declare an index of the jobs")
 	}, func() error { return nil }); err != nil {
 		return err
@@ -119,6 +121,9 @@ func JobReplica(args []string, out, errOut io.Writer) error {
 	if indexed {
 		tables = append(tables, jobsByRank)
 	}
+	if provider != "" {
+		tables = append(tables, payoutDeclarations(provider)...)
+	}
 	opts := []replica.Option{replica.WithName(name), replica.WithPeerListener(peers, nil, nil),
 		replica.WithLogger(slog.New(slog.NewTextHandler(errOut, nil)))}
 	for _, m := range jobs.Jobs_ServiceDesc.Methods {
@@ -138,7 +143,7 @@ func JobReplica(args []string, out, errOut io.Writer) error {
 		now := r.Status()
 		u, err := meter.ReadUsage(nil)
 		return jobReport{now.Role == replica.RolePrimary, len(now.InSync), now.Timers.Pending, now.Executed,
-			service.dequeues.Load(), u.CPU()}, err
+			service.dequeues.Load(), u.CPU(), now.State.Bytes}, err
 	})
 	cancel()
 	return errors.Join(err, <-served)
