@@ -1,7 +1,7 @@
 // Package bank shows handlers that call other services. A replicated accounts service records each
-// transfer in a replicated ledger, and reports it to an unreplicated notifier. The ledger calls
-// back to settle the transfer. Failovers in either group, or in both, neither lose nor duplicate a
-// transfer. The directory cmd has a command for each of the three services.
+// transfer in a replicated ledger, and reports it to an unreplicated notifier in a task. The ledger
+// calls back to settle the transfer. Failovers in either group, or in both, neither lose nor
+// duplicate a transfer. The directory cmd has a command for each of the three services.
 package bank
 
 import (
@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -21,8 +22,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Accounts is the replicated service that holds the balances. Its handlers use generated gRPC
-// clients to call the ledger, which is replicated, and the notifier, which is not.
+// Accounts is the replicated service that holds the balances. It uses generated gRPC clients
+// to call the ledger, which is replicated, and the notifier, which is not.
 type Accounts struct {
 	bankpb.UnimplementedAccountsServer
 	ledger   bankpb.LedgerClient
@@ -33,6 +34,10 @@ type Accounts struct {
 var (
 	AccountTable = understudy.NewTable[*bankpb.Account]("accounts")     // by owner
 	OrderTable   = understudy.NewTable[*bankpb.StandingOrder]("orders") // by memo
+
+	postingDue = understudy.NewTimer("posting-due") // by payer
+	// The ID of a posting is never used again, so the task need not keep its keys.
+	notice = understudy.NewTask[*bankpb.Notice, *emptypb.Empty]("notice", 0) // by payer and ID
 )
 
 // AccountKeys lets calls for different accounts run concurrently.
@@ -43,9 +48,10 @@ var AccountKeys = []replica.Option{
 	replica.WithKey(bankpb.Accounts_Settle_FullMethodName, "from"),
 }
 
-// Tables returns the declarations of the service's tables and its timer.
+// Tables returns the declarations of the service's tables, its timers and its task.
 func (a *Accounts) Tables() []understudy.Declaration {
-	return []understudy.Declaration{AccountTable, OrderTable, paymentDue.Handle(a.pay)}
+	return []understudy.Declaration{AccountTable, OrderTable,
+		paymentDue.Handle(a.pay), postingDue.Handle(a.post), notice.Handle(a.notify, nil)}
 }
 
 // Register adds the service to a replica.
@@ -61,9 +67,12 @@ const (
 	maxMemo         = 140 // bytes
 	maxEntries      = 200 // per account; every transfer decodes and encodes them
 	statementLength = 20  // number of recent entries in a statement
+
+	postingRetryInterval = 10 * time.Second
 )
 
-// NewAccounts returns a service whose handlers call the given connections.
+// NewAccounts returns a service that calls the given connections. The notifier's is an ordinary
+// one.
 func NewAccounts(ledger, notifier grpc.ClientConnInterface) *Accounts {
 	return &Accounts{ledger: bankpb.NewLedgerClient(ledger), notifier: bankpb.NewNotifierClient(notifier)}
 }
@@ -77,26 +86,55 @@ func GetAccount(ctx context.Context, owner string) *bankpb.Account {
 	return account
 }
 
-// Transfer runs on every replica. Only the primary sends the nested calls; the backups receive the
-// recorded results. While it waits for them, it blocks only its two accounts.
+// Transfer runs on every replica. Only the primary sends the nested call; the backups receive the
+// recorded result. While it waits for the ledger, it blocks only its two accounts.
 func (a *Accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, error) {
-	p, payer, err := move(ctx, req)
+	return a.transfer(ctx, req, newID(ctx))
+}
+
+func newID(ctx context.Context) string { return fmt.Sprintf("%016x", understudy.Rand(ctx).Uint64()) }
+
+// transfer makes the transfer whose posting has the given ID.
+func (a *Accounts) transfer(ctx context.Context, req *bankpb.TransferRequest, id string) (*bankpb.Posting, error) {
+	p, err := move(ctx, req, id)
 	if err != nil {
 		return nil, err
 	}
 
-	// The ledger executes this call once, even across a failover in either group. After a timeout
-	// its outcome is unknown, so the payer's next transfer resends the postings, and the ledger
-	// recognizes them by their numbers.
-	if _, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted}); err == nil {
-		payer.Unposted = nil
-		AccountTable.Put(ctx, understudy.Key(req.GetFrom()), payer)
+	payer := understudy.Key(p.From)
+	notice.Start(ctx, understudy.Key(payer, id), &bankpb.Notice{Text: Describe(p)})
+	if err := a.post(ctx, payer); err != nil {
+		return nil, err
 	}
-
-	// The notifier may receive this call more than once. Notification is best effort, so an error
-	// does not fail the transfer.
-	_, _ = a.notifier.Notify(ctx, &bankpb.Notice{Text: Describe(p)})
 	return p, nil
+}
+
+// post sends a payer's unacknowledged postings to the ledger. It also handles the timer postingDue.
+func (a *Accounts) post(ctx context.Context, key understudy.Path) error {
+	payer, _ := AccountTable.Get(ctx, key)
+
+	// The ledger executes this call once, even across a failover in either group.
+	_, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: payer.Unposted})
+	switch status.Code(err) {
+	case codes.OK:
+		payer.Unposted = nil
+		AccountTable.Put(ctx, key, payer)
+		postingDue.Cancel(ctx, key)
+	case codes.FailedPrecondition:
+		// The ledger has recorded nothing, and never will: a restore has left it with other
+		// postings.
+		return err
+	default:
+		// The ledger is down, or the outcome is unknown. The timer resends the postings, even if
+		// the payer makes no further transfer, and the ledger skips those that it has.
+		postingDue.Set(ctx, key, understudy.Now(ctx).Add(postingRetryInterval))
+	}
+	return nil
+}
+
+// notify runs only on the primary, and again after each error.
+func (a *Accounts) notify(ctx context.Context, idempotencyKey string, n *bankpb.Notice) (*emptypb.Empty, error) {
+	return a.notifier.Notify(metadata.AppendToOutgoingContext(ctx, "idempotency-key", idempotencyKey), n)
 }
 
 // Settle is the ledger's callback. The ledger's outbox delivers it once for each posting, so the
@@ -122,28 +160,28 @@ func checkTransfer(req *bankpb.TransferRequest) error {
 	return nil
 }
 
-// move updates both accounts, and returns the new posting and the payer's account.
-func move(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, *bankpb.Account, error) {
+// move updates both accounts, and returns the new posting.
+func move(ctx context.Context, req *bankpb.TransferRequest, id string) (*bankpb.Posting, error) {
 	if err := checkTransfer(req); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	from := GetAccount(ctx, req.GetFrom())
 	to := GetAccount(ctx, req.GetTo())
 	amount := req.GetAmount()
 	if from.Balance < amount {
-		return nil, nil, status.Errorf(codes.FailedPrecondition, "%s has %d and cannot pay %d", req.GetFrom(),
+		return nil, status.Errorf(codes.FailedPrecondition, "%s has %d and cannot pay %d", req.GetFrom(),
 			from.Balance, amount)
 	}
 	from.LastPosting++ // a counter for the whole bank would be a key that every transfer needs
 	p := &bankpb.Posting{Number: from.LastPosting, At: timestamppb.New(understudy.Now(ctx)), From: req.GetFrom(),
-		To: req.GetTo(), Amount: amount, Memo: req.GetMemo()}
+		To: req.GetTo(), Amount: amount, Memo: req.GetMemo(), Id: id}
 	from.Unposted = append(from.Unposted, p)
 	from.UnsettledAmount += amount
 	addEntry(from, p, -amount)
 	addEntry(to, p, amount)
 	AccountTable.Put(ctx, understudy.Key(req.GetFrom()), from)
 	AccountTable.Put(ctx, understudy.Key(req.GetTo()), to)
-	return p, from, nil
+	return p, nil
 }
 
 // addEntry records one side of a posting in an account.

@@ -19,7 +19,6 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
@@ -56,7 +55,7 @@ func newBank(t *testing.T) *bank {
 	return b
 }
 
-// startNotifier starts a notifier that writes to out, and returns the handlers' connection to it.
+// startNotifier starts a notifier that writes to out, and returns a connection to it.
 func startNotifier(t *testing.T, out *bytes.Buffer) *grpc.ClientConn {
 	net := simnet.New()
 	lis, err := net.Listen("notifier")
@@ -67,8 +66,8 @@ func startNotifier(t *testing.T, out *bytes.Buffer) *grpc.ClientConn {
 	bankpb.RegisterNotifierServer(server, NewNotifier(out))
 	go func() { _ = server.Serve(lis) }()
 	t.Cleanup(server.Stop)
-	notifier, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(interceptor.ExternalDialOptions(),
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(net.Dialer("accounts")))...)
+	notifier, err := grpc.NewClient("passthrough:///"+lis.Addr().String(),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(net.Dialer("accounts")))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,13 +79,17 @@ func (b *bank) transfer(t *testing.T, amount int64, memo string) (*bankpb.Postin
 	return b.client.Transfer(t.Context(), &bankpb.TransferRequest{From: "ada", To: "ben", Amount: amount, Memo: memo})
 }
 
-// awaitCallbacks waits until the ledger has delivered its outbox.
+// awaitCallbacks waits until the ledger has delivered its outbox, and the accounts their notices.
 func (b *bank) awaitCallbacks(t *testing.T) {
 	t.Helper()
 	deadline := time.Now().Add(time.Minute)
-	for b.ledger.Replica(b.ledger.Primary()).Status().Outbox.Calls > 0 {
+	isDelivering := func() bool {
+		return b.ledger.Replica(b.ledger.Primary()).Status().Outbox.Calls > 0 ||
+			b.accounts.Replica(b.accounts.Primary()).Status().Timers.Pending > 0
+	}
+	for isDelivering() {
 		if time.Now().After(deadline) {
-			t.Fatal("the ledger's outbox is stuck")
+			t.Fatal("the ledger's outbox or a notice is stuck")
 		}
 		time.Sleep(time.Millisecond)
 	}
@@ -114,6 +117,7 @@ func (b *bank) expectPayments(t *testing.T, amount int64, memos []string, live .
 		}
 	}
 	notices := strings.Split(strings.TrimSpace(b.notices.String()), "\n")
+	slices.Sort(notices) // tasks have no order
 	if len(notices) != len(memos) {
 		t.Fatalf("notices = %q, want one for each of %q", notices, memos)
 	}
@@ -251,7 +255,7 @@ func TestNotifierDeliversEachCallOnce(t *testing.T) {
 	var delivered strings.Builder
 	n := NewNotifier(&delivered)
 	for _, id := range []string{"1", "2", "1"} {
-		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("understudy-call-id", id))
+		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("idempotency-key", id))
 		if _, err := n.Notify(ctx, &bankpb.Notice{Text: id}); err != nil {
 			t.Fatal(err)
 		}

@@ -43,11 +43,15 @@ func (l *Ledger) Register(s grpc.ServiceRegistrar) { bankpb.RegisterLedgerServer
 func (l *Ledger) Post(ctx context.Context, req *bankpb.PostRequest) (*emptypb.Empty, error) {
 	for _, p := range req.GetPostings() {
 		payer, _ := PayerTable.Get(ctx, understudy.Key(p.GetFrom()))
+		recorded, isRecorded := PostingTable.Get(ctx, understudy.Key(p.GetFrom(), p.GetNumber()))
 		switch next := payer.LastPosting + 1; {
-		case p.GetNumber() < next:
+		case isRecorded && recorded.Id == p.Id:
 			payer.Duplicates++
-		case p.GetNumber() > next:
-			return nil, status.Errorf(codes.FailedPrecondition, "posting %d is missing before %d", next, p.GetNumber())
+		case p.GetNumber() != next:
+			// One of the two groups was restored to an earlier point than the other. If the ledger
+			// took a reused number for a duplicate, it would drop the transfer silently.
+			return nil, status.Errorf(codes.FailedPrecondition, "the ledger expects posting %d of %s, not a new "+
+				"posting %d; restore both groups to the same transfer", next, p.GetFrom(), p.GetNumber())
 		default:
 			payer.LastPosting = next
 			PostingTable.Put(ctx, understudy.Key(p.GetFrom(), next), p)

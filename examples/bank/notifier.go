@@ -14,33 +14,33 @@ import (
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 )
 
-// Notifier is a plain gRPC service. A failover in the calling group can redeliver a call, so it
-// deduplicates by call ID. A real one would store the IDs durably, and expire them.
+// Notifier is a plain gRPC service. A task can deliver a call more than once, so it
+// deduplicates by idempotency key. A real one would store the keys durably, and expire them.
 type Notifier struct {
 	bankpb.UnimplementedNotifierServer
 
 	mu        sync.Mutex // guards the fields below
 	out       io.Writer
-	delivered map[string]bool // by call ID
+	delivered map[string]bool // by idempotency key
 }
 
 // NewNotifier returns a notifier that writes each notice to out, as one line.
 func NewNotifier(out io.Writer) *Notifier { return &Notifier{out: out, delivered: map[string]bool{}} }
 
-// Notify delivers the notice, unless an earlier call with the same ID has done so.
+// Notify delivers the notice, unless an earlier call with the same key has done so.
 func (n *Notifier) Notify(ctx context.Context, notice *bankpb.Notice) (*emptypb.Empty, error) {
-	ids := metadata.ValueFromIncomingContext(ctx, "understudy-call-id")
-	if len(ids) == 0 {
-		return nil, status.Error(codes.InvalidArgument, "the call has no understudy-call-id")
+	keys := metadata.ValueFromIncomingContext(ctx, "idempotency-key")
+	if len(keys) == 0 {
+		return nil, status.Error(codes.InvalidArgument, "the call has no idempotency-key")
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.delivered[ids[0]] {
+	if n.delivered[keys[0]] {
 		return &emptypb.Empty{}, nil
 	}
 	if _, err := fmt.Fprintln(n.out, notice.GetText()); err != nil {
 		return nil, err
 	}
-	n.delivered[ids[0]] = true
+	n.delivered[keys[0]] = true
 	return &emptypb.Empty{}, nil
 }

@@ -28,6 +28,7 @@ func (a *Accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb
 	if err := checkTransfer(nextPayment(o)); err != nil {
 		return nil, err
 	}
+	o.Id = newID(ctx)
 	schedulePayment(ctx, o)
 	return &emptypb.Empty{}, nil
 }
@@ -43,14 +44,21 @@ func schedulePayment(ctx context.Context, o *bankpb.StandingOrder) {
 func (a *Accounts) pay(ctx context.Context, key understudy.Path) error {
 	o, _ := OrderTable.Get(ctx, key)
 	t := nextPayment(o)
+
+	// A restore repeats the payment with this ID, so the ledger and the notifier skip it.
+	id := fmt.Sprint(o.Id, "-", o.Times)
 	o.Times--
 	if o.Times == 0 {
 		OrderTable.Delete(ctx, key)
 	} else {
 		schedulePayment(ctx, o)
 	}
-	_, _ = a.Transfer(ctx, t) // skip a payment that lacks funds; an error would retry it
-	return nil
+
+	if GetAccount(ctx, t.From).Balance < t.Amount {
+		return nil // skip this payment; an error would retry it
+	}
+	_, err := a.transfer(ctx, t, id)
+	return err
 }
 
 func nextPayment(o *bankpb.StandingOrder) *bankpb.TransferRequest {

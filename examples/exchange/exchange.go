@@ -32,13 +32,16 @@ const (
 // The methods have no keys, because an order trades with accounts that its request cannot name.
 // Each call therefore runs alone, and may use every row.
 var (
-	Balances = understudy.NewTable[*pb.Balance]("balances")            // account/asset
-	supply   = understudy.NewTable[*wrapperspb.Int64Value]("supply")   // asset
-	lastID   = understudy.NewTable[*wrapperspb.UInt64Value]("last-id") // symbol
-	Orders   = understudy.NewTable[*pb.Order]("orders")                // symbol/id
-	levels   = understudy.NewTable[*pb.Level]("levels")                // symbol/side/price
+	Balances = understudy.NewTable[*pb.Balance]("balances")          // account/asset
+	supply   = understudy.NewTable[*wrapperspb.Int64Value]("supply") // asset
+	Orders   = understudy.NewTable[*pb.Order]("orders")              // symbol/id
+	levels   = understudy.NewTable[*pb.Level]("levels")              // symbol/side/price
 	trades   = understudy.NewTopic[*pb.Trade]("trades", "number", keepTrades)
 	expiry   = understudy.NewTimer("expiry") // symbol/id
+
+	// The numbers of a topic jump ahead after a restore. A counter would repeat its IDs, and a
+	// trader would cancel the wrong order.
+	lastID = understudy.NewTopic[*wrapperspb.UInt64Value]("last-id", "value", 1) // symbol
 
 	// An index sorts equal prices by the row's key, so the oldest order comes first.
 	highestFirst = understudy.NewIndex(Orders, 1, "side", "-price")
@@ -135,9 +138,8 @@ func expire(ctx context.Context, key understudy.Path) error {
 
 // newOrder gives a request the next ID of its market.
 func newOrder(ctx context.Context, req *pb.PlaceRequest) *pb.Order {
-	id, _ := lastID.Get(ctx, understudy.Key(req.Symbol))
-	id.Value++
-	lastID.Put(ctx, understudy.Key(req.Symbol), id)
+	id := new(wrapperspb.UInt64Value)
+	lastID.Append(ctx, understudy.Key(req.Symbol), id) // sets id.Value
 	order := &pb.Order{
 		Symbol:    req.Symbol,
 		Id:        id.Value,

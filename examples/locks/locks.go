@@ -14,13 +14,16 @@ import (
 )
 
 var (
-	// Locks keeps the row of a free lock too, so that its token never decreases.
+	// Locks holds the owner and the latest token of each lock.
 	Locks = understudy.NewTable[*pb.Lock]("locks")
+	// The numbers of a topic are the tokens, because they jump ahead after a restore. A counter
+	// would go back, and two holders would get one token.
+	grants = understudy.NewTopic[*pb.Lock]("grants", "token", 1)
 	// The lease is not part of the row, so renewing it wakes no waiting call.
 	leaseEnd = understudy.NewLeaseTimer("lease-end")
 
 	// Tables lists the state of the service.
-	Tables = []understudy.Declaration{Locks, leaseEnd.Handle(free)}
+	Tables = []understudy.Declaration{Locks, grants, leaseEnd.Handle(free)}
 )
 
 // MethodOptions makes the lock's name every call's key, so each lock has its own line of waiters.
@@ -50,7 +53,7 @@ func (Service) Acquire(ctx context.Context, req *pb.AcquireRequest) (*pb.Lock, e
 		return nil, understudy.RetryOnChange(errHeld, req.Wait.AsDuration())
 	}
 	lock.Owner = req.Owner
-	lock.Token++
+	grants.Append(ctx, key, lock) // sets lock.Token
 	Locks.Put(ctx, key, lock)
 	leaseEnd.Set(ctx, key, understudy.Now(ctx).Add(req.Lease.AsDuration()))
 	return lock, nil

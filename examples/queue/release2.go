@@ -14,7 +14,7 @@ var (
 	limitAttempts = understudy.NewMigration("limit-attempts")
 
 	// Release2 lists the state of the second release.
-	Release2 = []understudy.Declaration{Counters, Jobs, Events, byState, byOwner, leaseEnd.Handle(requeueOrFail),
+	Release2 = []understudy.Declaration{lastID, Jobs, Events, byState, byOwner, leaseEnd.Handle(requeueOrFail),
 		Jobs.Migrate(limitAttempts, limit)}
 )
 

@@ -100,7 +100,9 @@ type StandingOrder struct {
 	Transfer *TransferRequest     `protobuf:"bytes,1,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	Every    *durationpb.Duration `protobuf:"bytes,2,opt,name=every,proto3" json:"every,omitempty"`
 	// The number of remaining payments.
-	Times         uint32 `protobuf:"varint,3,opt,name=times,proto3" json:"times,omitempty"`
+	Times uint32 `protobuf:"varint,3,opt,name=times,proto3" json:"times,omitempty"`
+	// The service sets it. Unlike the memo, it is never used for a later order.
+	Id            string `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -156,6 +158,13 @@ func (x *StandingOrder) GetTimes() uint32 {
 	return 0
 }
 
+func (x *StandingOrder) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
 type StandingOrders struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Orders        []*StandingOrder       `protobuf:"bytes,1,rep,name=orders,proto3" json:"orders,omitempty"`
@@ -204,12 +213,14 @@ func (x *StandingOrders) GetOrders() []*StandingOrder {
 type Posting struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Consecutive for each payer, starting at 1.
-	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	At            *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
-	From          string                 `protobuf:"bytes,3,opt,name=from,proto3" json:"from,omitempty"`
-	To            string                 `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"`
-	Amount        int64                  `protobuf:"varint,5,opt,name=amount,proto3" json:"amount,omitempty"`
-	Memo          string                 `protobuf:"bytes,6,opt,name=memo,proto3" json:"memo,omitempty"`
+	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	At     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
+	From   string                 `protobuf:"bytes,3,opt,name=from,proto3" json:"from,omitempty"`
+	To     string                 `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"`
+	Amount int64                  `protobuf:"varint,5,opt,name=amount,proto3" json:"amount,omitempty"`
+	Memo   string                 `protobuf:"bytes,6,opt,name=memo,proto3" json:"memo,omitempty"`
+	// Unlike the number, it is not used again after a restore.
+	Id            string `protobuf:"bytes,7,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -282,6 +293,13 @@ func (x *Posting) GetAmount() int64 {
 func (x *Posting) GetMemo() string {
 	if x != nil {
 		return x.Memo
+	}
+	return ""
+}
+
+func (x *Posting) GetId() string {
+	if x != nil {
+		return x.Id
 	}
 	return ""
 }
@@ -632,20 +650,22 @@ const file_bankpb_bank_proto_rawDesc = "" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x16\n" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
-	"\x04memo\x18\x04 \x01(\tR\x04memo\"\x89\x01\n" +
+	"\x04memo\x18\x04 \x01(\tR\x04memo\"\x99\x01\n" +
 	"\rStandingOrder\x121\n" +
 	"\btransfer\x18\x01 \x01(\v2\x15.bank.TransferRequestR\btransfer\x12/\n" +
 	"\x05every\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12\x14\n" +
-	"\x05times\x18\x03 \x01(\rR\x05times\"=\n" +
+	"\x05times\x18\x03 \x01(\rR\x05times\x12\x0e\n" +
+	"\x02id\x18\x04 \x01(\tR\x02id\"=\n" +
 	"\x0eStandingOrders\x12+\n" +
-	"\x06orders\x18\x01 \x03(\v2\x13.bank.StandingOrderR\x06orders\"\x9d\x01\n" +
+	"\x06orders\x18\x01 \x03(\v2\x13.bank.StandingOrderR\x06orders\"\xad\x01\n" +
 	"\aPosting\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\tR\x04from\x12\x0e\n" +
 	"\x02to\x18\x04 \x01(\tR\x02to\x12\x16\n" +
 	"\x06amount\x18\x05 \x01(\x03R\x06amount\x12\x12\n" +
-	"\x04memo\x18\x06 \x01(\tR\x04memo\"8\n" +
+	"\x04memo\x18\x06 \x01(\tR\x04memo\x12\x0e\n" +
+	"\x02id\x18\a \x01(\tR\x02id\"8\n" +
 	"\vPostRequest\x12)\n" +
 	"\bpostings\x18\x01 \x03(\v2\r.bank.PostingR\bpostings\",\n" +
 	"\x10StatementRequest\x12\x18\n" +

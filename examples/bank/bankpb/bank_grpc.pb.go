@@ -301,7 +301,8 @@ const (
 //
 // Ledger keeps a permanent record of all transfers.
 type LedgerClient interface {
-	// Post appends postings, skipping those already recorded. Only the accounts service may call it.
+	// Post appends postings, skipping those already recorded. It fails with FailedPrecondition if a number is
+	// missing or belongs to another posting. Only the accounts service may call it.
 	Post(ctx context.Context, in *PostRequest, opts ...grpc.CallOption) (*emptypb.Empty, error)
 }
 
@@ -329,7 +330,8 @@ func (c *ledgerClient) Post(ctx context.Context, in *PostRequest, opts ...grpc.C
 //
 // Ledger keeps a permanent record of all transfers.
 type LedgerServer interface {
-	// Post appends postings, skipping those already recorded. Only the accounts service may call it.
+	// Post appends postings, skipping those already recorded. It fails with FailedPrecondition if a number is
+	// missing or belongs to another posting. Only the accounts service may call it.
 	Post(context.Context, *PostRequest) (*emptypb.Empty, error)
 	mustEmbedUnimplementedLedgerServer()
 }

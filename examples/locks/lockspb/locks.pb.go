@@ -27,7 +27,7 @@ type Lock struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Empty while the lock is free.
 	Owner string `protobuf:"bytes,1,opt,name=owner,proto3" json:"owner,omitempty"`
-	// The fencing token: the number of times that the lock has been acquired.
+	// The fencing token, which is higher for each grant of the lock.
 	Token         uint64 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

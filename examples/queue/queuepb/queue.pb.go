@@ -600,51 +600,6 @@ func (x *Event) GetState() State {
 	return State_STATE_UNSPECIFIED
 }
 
-// Counters is the row of a queue.
-type Counters struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	LastJob       uint64                 `protobuf:"varint,1,opt,name=last_job,json=lastJob,proto3" json:"last_job,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Counters) Reset() {
-	*x = Counters{}
-	mi := &file_queuepb_queue_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Counters) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Counters) ProtoMessage() {}
-
-func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_queuepb_queue_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Counters.ProtoReflect.Descriptor instead.
-func (*Counters) Descriptor() ([]byte, []int) {
-	return file_queuepb_queue_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *Counters) GetLastJob() uint64 {
-	if x != nil {
-		return x.LastJob
-	}
-	return 0
-}
-
 var File_queuepb_queue_proto protoreflect.FileDescriptor
 
 const file_queuepb_queue_proto_rawDesc = "" +
@@ -688,9 +643,7 @@ const file_queuepb_queue_proto_rawDesc = "" +
 	"\x05Event\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12\"\n" +
-	"\x05state\x18\x03 \x01(\x0e2\f.queue.StateR\x05state\"%\n" +
-	"\bCounters\x12\x19\n" +
-	"\blast_job\x18\x01 \x01(\x04R\alastJob*K\n" +
+	"\x05state\x18\x03 \x01(\x0e2\f.queue.StateR\x05state*K\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\t\n" +
 	"\x05READY\x10\x01\x12\n" +
@@ -721,7 +674,7 @@ func file_queuepb_queue_proto_rawDescGZIP() []byte {
 }
 
 var file_queuepb_queue_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_queuepb_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_queuepb_queue_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_queuepb_queue_proto_goTypes = []any{
 	(State)(0),                  // 0: queue.State
 	(*Job)(nil),                 // 1: queue.Job
@@ -732,14 +685,13 @@ var file_queuepb_queue_proto_goTypes = []any{
 	(*Page)(nil),                // 6: queue.Page
 	(*WatchRequest)(nil),        // 7: queue.WatchRequest
 	(*Event)(nil),               // 8: queue.Event
-	(*Counters)(nil),            // 9: queue.Counters
-	(*durationpb.Duration)(nil), // 10: google.protobuf.Duration
-	(*emptypb.Empty)(nil),       // 11: google.protobuf.Empty
+	(*durationpb.Duration)(nil), // 9: google.protobuf.Duration
+	(*emptypb.Empty)(nil),       // 10: google.protobuf.Empty
 }
 var file_queuepb_queue_proto_depIdxs = []int32{
 	0,  // 0: queue.Job.state:type_name -> queue.State
-	10, // 1: queue.DequeueRequest.lease:type_name -> google.protobuf.Duration
-	10, // 2: queue.DequeueRequest.wait:type_name -> google.protobuf.Duration
+	9,  // 1: queue.DequeueRequest.lease:type_name -> google.protobuf.Duration
+	9,  // 2: queue.DequeueRequest.wait:type_name -> google.protobuf.Duration
 	1,  // 3: queue.Page.jobs:type_name -> queue.Job
 	0,  // 4: queue.Event.state:type_name -> queue.State
 	2,  // 5: queue.Queue.Enqueue:input_type -> queue.EnqueueRequest
@@ -749,7 +701,7 @@ var file_queuepb_queue_proto_depIdxs = []int32{
 	7,  // 9: queue.Queue.Watch:input_type -> queue.WatchRequest
 	1,  // 10: queue.Queue.Enqueue:output_type -> queue.Job
 	1,  // 11: queue.Queue.Dequeue:output_type -> queue.Job
-	11, // 12: queue.Queue.Ack:output_type -> google.protobuf.Empty
+	10, // 12: queue.Queue.Ack:output_type -> google.protobuf.Empty
 	6,  // 13: queue.Queue.List:output_type -> queue.Page
 	8,  // 14: queue.Queue.Watch:output_type -> queue.Event
 	10, // [10:15] is the sub-list for method output_type
@@ -770,7 +722,7 @@ func file_queuepb_queue_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_queuepb_queue_proto_rawDesc), len(file_queuepb_queue_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   9,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

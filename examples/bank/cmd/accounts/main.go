@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/examples/bank"
-	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror/postgres"
 	"github.com/understudy-rpc/understudy/journal/archive/s3"
 	"github.com/understudy-rpc/understudy/replica"
@@ -21,8 +20,7 @@ import (
 func main() {
 	// gRPC connects at the first call, so a mirror or an export never contacts the notifier.
 	notifierAddr := cmp.Or(os.Getenv("BANK_NOTIFIER"), "127.0.0.1:50070")
-	notifier, err := grpc.NewClient(notifierAddr,
-		append(interceptor.ExternalDialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	notifier, err := grpc.NewClient(notifierAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		log.Fatal(err)
 	}

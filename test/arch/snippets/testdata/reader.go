@@ -62,7 +62,7 @@ var (
 	key    understudy.Path
 	b      bank
 	audit  pb.Client
-	cfg    struct{ notifier string }
+	cfg    struct{ rates string }
 	fee    int64
 	events []*pb.Message
 
@@ -81,6 +81,9 @@ var jobs *understudy.Table[*pb.Job]
 var jobStart *understudy.Timer
 var lastIDs *understudy.Table[*wrapperspb.UInt64Value]
 var letters *understudy.Table[*pb.Letter]
+var postingDue *understudy.Timer
+var postings *understudy.Table[*pb.Message]
+var quote func(context.Context) ([]byte, error)
 var lockEnd *understudy.Timer
 var locks *understudy.Table[*pb.Lock]
 var tables []understudy.Declaration

@@ -18,9 +18,9 @@ type notifier struct {
 	bankpb.UnimplementedNotifierServer
 
 	mu          sync.Mutex        // guards the fields below
-	notices     map[string]string // notification text by call ID
+	notices     map[string]string // notification text by idempotency key
 	redelivered int               // number of duplicate calls
-	verdict     demo.Verdict      // records call IDs reused with a different text
+	verdict     demo.Verdict      // records keys reused with a different text
 }
 
 func newNotifier() *notifier { return &notifier{notices: map[string]string{}} }
@@ -28,7 +28,7 @@ func newNotifier() *notifier { return &notifier{notices: map[string]string{}} }
 // Notify records the notice.
 func (n *notifier) Notify(ctx context.Context, notice *bankpb.Notice) (*emptypb.Empty, error) {
 	id := ""
-	if ids := metadata.ValueFromIncomingContext(ctx, "understudy-call-id"); len(ids) > 0 {
+	if ids := metadata.ValueFromIncomingContext(ctx, "idempotency-key"); len(ids) > 0 {
 		id = ids[0]
 	}
 	n.mu.Lock()
@@ -41,7 +41,7 @@ func (n *notifier) Notify(ctx context.Context, notice *bankpb.Notice) (*emptypb.
 		n.redelivered++
 	default:
 		n.verdict.Duplicated++
-		n.verdict.Addf("notifications %q and %q have the same call ID %q", text, notice.GetText(), id)
+		n.verdict.Addf("notifications %q and %q have the same key %q", text, notice.GetText(), id)
 	}
 	return &emptypb.Empty{}, nil
 }

@@ -64,6 +64,11 @@ func (s *site) awaitCallbacks() {
 				return fmt.Errorf("the ledger's table %s has %d rows", t.Table, t.Rows)
 			}
 		}
+		for _, t := range readLines[table](s, "tables", "accounts") {
+			if t.Table == "notice" && t.Rows > 0 {
+				return fmt.Errorf("%d notices are pending", t.Rows)
+			}
+		}
 		return nil
 	}))
 }
