@@ -67,3 +67,15 @@ func TestKeyErrorNamesOneCauseAndNoTable(t *testing.T) {
 		}
 	}
 }
+
+// A migration has no key option that its author could change.
+func TestKeyErrorOfAMigrationNamesItsOwnRemedy(t *testing.T) {
+	s, err := indexedDB(text(""))
+	must(t, err)
+	tx := s.Begin([]string{"a"})
+	tx.IsMigration = true
+	tx.Delete("t", "b")
+	if got := status.Convert(tx.Err()).Message(); !strings.Contains(got, "move them in a method without keys") {
+		t.Errorf("got %q", got)
+	}
+}

@@ -185,7 +185,7 @@ func (b *batch) newTurn(locked []string) *turn.Turn {
 	env.Discarded.Store(b.m.Executor.Discarded())
 
 	env.Tx = b.m.Executor.Rows().Begin(locked)
-	env.Tx.KeepsTTL = true // rewriting a row must not cancel its expiry
+	env.Tx.IsMigration = true // rewriting a row must not cancel its expiry
 	return env
 }
 

@@ -308,7 +308,8 @@ func timerRemedy(row tables.Row) string {
 	if tables.DecodeTimer(row.Value).GetDead() {
 		return fmt.Sprintf("retry or discard the timer %q in %s with understudyctl dead-letters", row.Key, row.Table)
 	}
-	return fmt.Sprintf("wait until the timer %q in %s has fired", row.Key, row.Table)
+	return fmt.Sprintf("wait until the timer %q in %s has fired; a periodic timer keeps its keys, so set it again, "+
+		"for example in a migration", row.Key, row.Table)
 }
 
 // Cede implements Admin.CedeSlots. It makes the group stop serving the slots, and keeps their data
