@@ -521,3 +521,17 @@ func TestSlotsFirstShardKeepsItsData(t *testing.T) {
 		b.want(rowsGet, "k", "", "123")
 	})
 }
+
+// Waiting would not end a periodic timer, which keeps the keys of the call that first set it.
+func TestSlotsAreNotAdoptedWhileATimerHoldsTwoRoots(t *testing.T) {
+	withRows(t, func(t *testing.T, g *rowGroup) {
+		_, err := g.call(time.Minute, rowsRun, "a,b", "timerin:1h")
+		mustSucceed(t, err)
+
+		err = shard{g, g.Group()}.adopt(allSlots(1))
+		wantStatus(t, err, codes.FailedPrecondition)
+		if !strings.Contains(status.Convert(err).Message(), "a periodic timer keeps its keys, so set it again") {
+			t.Errorf("the error lacks the remedy: %v", err)
+		}
+	})
+}
