@@ -57,9 +57,10 @@ const (
 // that its backlog can drain. Do not declare a method that adds new work: it would take the space
 // that the others need. A call that does not grow the state needs no declaration.
 //
-// A name is either a method, "/package.Service/Method", or the name of an [understudy.Timer]. An
-// undeclared timer has less space than a claiming method, and a lease timer always counts as
-// finishing. Serve returns an error if a name is not registered, or if a method is read-only.
+// A name is either a method, "/package.Service/Method", or the name of an [understudy.Timer] or an
+// [understudy.Task]. An undeclared timer has less space than a claiming method, and a lease timer
+// always counts as finishing. Serve returns an error if a name is not registered, or if a method is
+// read-only.
 //
 // Only the primary reads the option, so a rolling upgrade may add, change or remove it. It has no
 // effect in a service without [Tables].

@@ -37,6 +37,12 @@ var locals = map[string]string{
 	"timers.md":             "var scheduler pb.Client",
 }
 
+// executed lists the pages whose blocks, up to a heading, are excerpts of an example. The example's
+// tests execute them.
+var executed = map[string]struct{ dir, until string }{
+	"side-effects.md": {"examples/wallet", "\n## 4. "},
+}
+
 var (
 	codeBlock    = regexp.MustCompile("(?ms)^ *```(go|diff)\n(.*?)^ *```")
 	omission     = regexp.MustCompile(`(?m)^\s*\.\.\.$`)
@@ -80,6 +86,16 @@ func TestCheckDetectsOutdatedSnippets(t *testing.T) {
 	}
 }
 
+func TestCheckDetectsOutdatedExcerpts(t *testing.T) {
+	t.Parallel()
+	const source = "a\nb\nc\n"
+	for code, want := range map[string]bool{"a\nc\n": true, "c\n\na\n": true, "c\na\n": false, "a\nx\n": false} {
+		if got := isExcerpt(code, source); got != want {
+			t.Errorf("isExcerpt(%q) = %t", code, got)
+		}
+	}
+}
+
 // A name from a request would skip understudy.Key, and could reach the rows of another user.
 func TestStringVariableIsNotAKey(t *testing.T) {
 	t.Parallel()
@@ -109,11 +125,19 @@ type checker struct {
 	compiled types.Importer
 	pb       *types.Package
 	reader   *ast.File
-	imports  string // the import declaration of reader
+	imports  string            // the import declaration of reader
+	examples map[string]string // the source of each directory in executed
 }
 
 func newChecker(t *testing.T) *checker {
-	c := &checker{files: token.NewFileSet()}
+	c := &checker{files: token.NewFileSet(), examples: map[string]string{}}
+	for _, excerpts := range executed {
+		names, _ := filepath.Glob(root + excerpts.dir + "/*.go") // the pattern is valid
+		for _, name := range names {
+			c.examples[excerpts.dir] += readFile(t, name)
+		}
+	}
+
 	parse := func(name string) *ast.File {
 		file, err := parser.ParseFile(c.files, name, nil, parser.SkipObjectResolution)
 		if err != nil {
@@ -186,9 +210,30 @@ func (c *checker) checkPage(page, text string) (errs []error) {
 		}
 
 		line := strings.Count(text[:match[4]], "\n") + 1
+		if excerpts, ok := executed[filepath.Base(page)]; ok && !strings.Contains(text[:match[4]], excerpts.until) {
+			if !isExcerpt(code, c.examples[excerpts.dir]) {
+				errs = append(errs, fmt.Errorf("%s:%d: the block is no excerpt of %s", page, line, excerpts.dir))
+			}
+			continue
+		}
 		errs = append(errs, c.check(page, line, code)...)
 	}
 	return errs
+}
+
+// isExcerpt reports whether each paragraph of code consists of lines of source, in their order.
+func isExcerpt(code, source string) bool {
+	for paragraph := range strings.SplitSeq(code, "\n\n") {
+		rest := strings.Split(source, "\n")
+		for line := range strings.SplitSeq(strings.TrimSuffix(paragraph, "\n"), "\n") {
+			i := slices.Index(rest, line)
+			if i < 0 {
+				return false
+			}
+			rest = rest[i+1:]
+		}
+	}
+	return true
 }
 
 // check returns the errors in code, which begins at the given line of a page. A snippet is an

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"runtime"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -71,6 +72,44 @@ func checkHungRun(t *testing.T, method string) {
 		t.Errorf("three primaries have called run %d times", calls)
 	}
 	g.wantPending(payout, "ann/1", true)
+}
+
+// The guide states this limit, and it is a reason to prefer a task.
+func TestSideEffectDelaysAHandoverAndAStop(t *testing.T) {
+	for name, leave := range map[string]func(*group){
+		"handover": func(g *group) { _ = g.Replica(g.Primary()).Handover(g.t.Context(), "") }, // it times out
+		"stop":     func(g *group) { g.Stop(g.Primary()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
+				g := start(t, nil)
+				g.do("bob", func(context.Context) {})
+
+				var calls sync.WaitGroup
+				defer calls.Wait()
+				calls.Go(func() {
+					_, _ = g.call(keyed, "ann", func(ctx context.Context) (string, error) { // only its delay matters
+						_, err := understudy.SideEffect(ctx, "slow", func(context.Context) ([]byte, error) {
+							time.Sleep(5 * time.Second)
+							return nil, nil
+						})
+						return "", err
+					})
+				})
+				calls.Go(func() {
+					time.Sleep(200 * time.Millisecond)
+					began := time.Now()
+					err := g.try(keyed, "bob", func(context.Context) {})
+					if took := time.Since(began); err != nil || took < 100*time.Millisecond || took > time.Second {
+						t.Errorf("a call with another key took %v: %v", took, err)
+					}
+				})
+
+				time.Sleep(100 * time.Millisecond)
+				leave(g)
+			})
+		})
+	}
 }
 
 func TestFaultyRunCostsOnlyOneAttemptOfItsTask(t *testing.T) {

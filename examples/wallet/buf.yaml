@@ -1,0 +1,6 @@
+# A separate buf module, exempt from the library's lint and wire compatibility checks.
+version: v2
+modules:
+  - path: .
+    excludes: [include]
+  - path: include # links to the library's options.proto

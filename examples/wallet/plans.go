@@ -1,0 +1,62 @@
+package main
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+	pb "github.com/understudy-rpc/understudy/examples/wallet/walletpb"
+)
+
+var (
+	plans      = understudy.NewTable[*pb.Plan]("plans")
+	monthly    = understudy.NewTimer("monthly")
+	instalment = understudy.NewTask[*pb.Payment, *pb.Receipt]("instalment", 48*time.Hour)
+)
+
+// Subscribe stores a plan, and sets the timer for its first instalment.
+func (wallet) Subscribe(ctx context.Context, plan *pb.Plan) (*pb.Plan, error) {
+	if err := checkAmount(plan.Cents); err != nil {
+		return nil, err
+	}
+	if plan.Instalments == 0 || plan.Started != 0 {
+		return nil, status.Error(codes.InvalidArgument, "a new plan needs instalments, and has started none")
+	}
+
+	// A finished plan keeps its row, or a second plan with its ID would repeat its tasks' keys.
+	key := understudy.Key(plan.Account, plan.Id)
+	if _, exists := plans.Get(ctx, key); exists {
+		return nil, status.Errorf(codes.AlreadyExists, "plan %q already exists", plan.Id)
+	}
+
+	plans.Put(ctx, key, plan)
+	monthly.Set(ctx, key, understudy.Now(ctx))
+	return plan, nil
+}
+
+// startInstalment handles the timer. The step names the task, so a restore charges no step twice.
+func startInstalment(ctx context.Context, key understudy.Path) error {
+	plan, _ := plans.Get(ctx, key)
+	plan.Started++
+	plans.Put(ctx, key, plan)
+	instalment.Start(ctx, understudy.Key(key, plan.Started), &pb.Payment{Account: plan.Account, Cents: plan.Cents})
+
+	if plan.Started < plan.Instalments {
+		monthly.Set(ctx, key, understudy.Now(ctx).AddDate(0, 1, 0))
+	}
+	return nil
+}
+
+func chargeCard(ctx context.Context, idempotencyKey string, p *pb.Payment) (*pb.Receipt, error) {
+	return pay(ctx, *providerURL+"/charges", idempotencyKey, p)
+}
+
+func creditUnlessDeclined(ctx context.Context, _ understudy.Path, p *pb.Payment, receipt *pb.Receipt) error {
+	if !receipt.Declined {
+		credit(ctx, p.Account, p.Cents)
+	}
+	return nil
+}

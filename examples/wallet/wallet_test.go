@@ -1,0 +1,158 @@
+package main
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/understudy-rpc/understudy/examples/wallet/walletpb"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+const month = 31 * 24 * time.Hour
+
+// inMemory is a transport that calls a handler. A real socket would stop the test's fake time.
+type inMemory http.HandlerFunc
+
+func (serve inMemory) RoundTrip(req *http.Request) (*http.Response, error) {
+	w := httptest.NewRecorder()
+	serve(w, req)
+	return w.Result(), nil
+}
+
+// A fixture is the service with a receiver that records its requests.
+type fixture struct {
+	*understudytest.Unit
+	t      *testing.T
+	client pb.WalletClient
+
+	mu       sync.Mutex
+	received []string // the path and the body of each request
+}
+
+// newFixture gives ada 15 dollars. The receiver answers with the given codes, and then with OK.
+func newFixture(t *testing.T, answers ...int) *fixture {
+	f := &fixture{t: t, Unit: understudytest.NewUnit(t, register, understudytest.Tables(declarations...))}
+	f.client = pb.NewWalletClient(f.Dial("client"))
+	httpClient.Transport = inMemory(func(w http.ResponseWriter, req *http.Request) {
+		body, _ := io.ReadAll(req.Body) // it is in memory
+		f.mu.Lock()
+		defer f.mu.Unlock()
+
+		if n := len(f.received); n < len(answers) {
+			w.Header().Set("Location", "/elsewhere")
+			w.WriteHeader(answers[n])
+		}
+		f.received = append(f.received, req.URL.Path+" "+string(body))
+	})
+
+	f.must(f.client.Deposit(t.Context(), &pb.Amount{Account: "ada", Cents: 1500}))
+	return f
+}
+
+func (f *fixture) must(_ any, err error) {
+	f.t.Helper()
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+func (f *fixture) want(cents int64, received ...string) {
+	f.t.Helper()
+	account, err := f.client.Get(f.t.Context(), &pb.GetRequest{Account: "ada"})
+	if err != nil || account.Cents != cents {
+		f.t.Errorf("the account is %v, %v; want %d cents", account, err, cents)
+	}
+
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !slices.Equal(f.received, received) {
+		f.t.Errorf("the receiver has %q, want %q", f.received, received)
+	}
+}
+
+func TestAlertIsSentWhenTheBalanceFallsBelowTheThreshold(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		for range 4 {
+			f.must(f.client.Spend(t.Context(), &pb.Amount{Account: "ada", Cents: 250}))
+		}
+		f.must(nil, f.Advance(time.Second))
+		f.want(500, `/alerts {"account":"ada","cents":750}`)
+	})
+}
+
+func TestAlertIsRepeatedAfterAnErrorOrARedirect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, http.StatusBadGateway, http.StatusFound)
+		f.must(f.client.Spend(t.Context(), &pb.Amount{Account: "ada", Cents: 1000}))
+		if err := f.Advance(time.Minute); err == nil {
+			t.Error("no attempt has failed")
+		}
+		f.want(500, slices.Repeat([]string{`/alerts {"account":"ada","cents":500}`}, 3)...)
+	})
+}
+
+func TestOnlyADeclinedPayoutIsRefunded(t *testing.T) {
+	const request = `/payouts {"account":"ada","cents":100}`
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, http.StatusPaymentRequired, http.StatusGatewayTimeout)
+		f.must(f.client.Withdraw(t.Context(), &pb.Payment{Account: "ada", Id: "1", Cents: 100}))
+		f.must(nil, f.Advance(time.Second))
+		f.want(1500, request)
+
+		second := &pb.Payment{Account: "ada", Id: "2", Cents: 100}
+		f.must(f.client.Withdraw(t.Context(), second))
+		if err := f.Advance(time.Minute); err == nil {
+			t.Error("the timeout has not failed the attempt")
+		}
+
+		if _, err := f.client.Withdraw(t.Context(), second); status.Code(err) != codes.AlreadyExists {
+			t.Errorf("a repeated ID: got %v, want AlreadyExists", err)
+		}
+		overdraft := &pb.Payment{Account: "ada", Id: "3", Cents: 5000}
+		if _, err := f.client.Withdraw(t.Context(), overdraft); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("an overdraft: got %v, want FailedPrecondition", err)
+		}
+		f.must(nil, f.Advance(time.Second))
+		f.want(1400, request, request, request)
+	})
+}
+
+func TestPlanChargesEachMonthOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, http.StatusOK, http.StatusPaymentRequired)
+		f.must(f.client.Subscribe(t.Context(), &pb.Plan{Account: "ada", Id: "top-up", Cents: 100, Instalments: 6}))
+		f.must(nil, f.Advance(12*month))
+		f.want(2000, slices.Repeat([]string{`/charges {"account":"ada","cents":100}`}, 6)...)
+	})
+}
+
+// Retries loses the first answer to each request, changes the balance, and restores a snapshot.
+func TestEveryRetryIsUnchanged(t *testing.T) {
+	understudytest.Retries(t, func(send understudytest.Send) understudytest.Release {
+		httpClient.Transport = inMemory(func(w http.ResponseWriter, req *http.Request) {
+			body, _ := io.ReadAll(req.Body) // it is in memory
+			if send(req.Header.Get("Idempotency-Key"), req.URL.Path, string(body)) != nil {
+				w.WriteHeader(http.StatusGatewayTimeout)
+			}
+		})
+		return understudytest.Release{Register: register, Tables: declarations}
+	}, func(ctx context.Context, conn *grpc.ClientConn) {
+		f := &fixture{t: t, client: pb.NewWalletClient(conn)}
+		f.must(f.client.Deposit(ctx, &pb.Amount{Account: "ada", Cents: 1500}))
+		f.must(f.client.Spend(ctx, &pb.Amount{Account: "ada", Cents: 600}))
+		f.must(f.client.Withdraw(ctx, &pb.Payment{Account: "ada", Id: "1", Cents: 100}))
+		f.must(f.client.Subscribe(ctx, &pb.Plan{Account: "ada", Id: "top-up", Cents: 100, Instalments: 6}))
+	}, 7*month)
+}

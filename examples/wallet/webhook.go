@@ -1,0 +1,70 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"net/http"
+
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/understudy-rpc/understudy"
+	pb "github.com/understudy-rpc/understudy/examples/wallet/walletpb"
+)
+
+// The types are those of the request and of the result. 0 means that no key is used twice.
+var lowBalance = understudy.NewTask[*pb.Alert, *emptypb.Empty]("low-balance", 0)
+
+// Spend starts the task if the balance falls below 10 dollars.
+func (wallet) Spend(ctx context.Context, req *pb.Amount) (*pb.Account, error) {
+	account, err := debit(ctx, req.Account, req.Cents) // your own code
+	if err != nil {
+		return nil, err
+	}
+
+	const threshold = 1000
+	if account.Cents < threshold && account.Cents+req.Cents >= threshold {
+		key := understudy.Key(req.Account, understudy.Rand(ctx).Uint64()) // names this one alert
+		lowBalance.Start(ctx, key, &pb.Alert{Account: req.Account, Cents: account.Cents})
+	}
+	return account, nil
+}
+
+var webhookURL = flag.String("webhook", "http://127.0.0.1:9000/alerts", "the URL that receives alerts")
+
+// sendAlert runs only on the primary, and again after each error.
+func sendAlert(ctx context.Context, idempotencyKey string, alert *pb.Alert) (*emptypb.Empty, error) {
+	code, err := post(ctx, *webhookURL, idempotencyKey, map[string]any{"account": alert.Account, "cents": alert.Cents})
+	if err == nil && code >= 300 {
+		err = fmt.Errorf("the webhook has answered with status %d", code)
+	}
+	return nil, err
+}
+
+// A redirect would turn the POST into a GET, whose success would hide the loss of the alert.
+var httpClient = &http.Client{
+	CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+}
+
+// post sends fields as JSON, and returns the status code of the answer.
+func post(ctx context.Context, url, idempotencyKey string, fields map[string]any) (int, error) {
+	body, err := json.Marshal(fields)
+	if err != nil {
+		return 0, err
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
+	if err != nil {
+		return 0, err
+	}
+	req.Header.Set("Content-Type", "application/json")
+	req.Header.Set("Idempotency-Key", idempotencyKey)
+
+	resp, err := httpClient.Do(req)
+	if err != nil {
+		return 0, err
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode, nil
+}

@@ -1,0 +1,2 @@
+// Package wallet tests examples/wallet with real processes, etcd and an HTTP receiver.
+package wallet
