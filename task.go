@@ -108,8 +108,10 @@ func (t *Task[Q, R]) IsPending(ctx context.Context, key Path) bool {
 // Start. It therefore stays the same across failovers, moves, upgrades and restores.
 //
 // Only the primary calls run, so run need not be deterministic, and a release may change it. It
-// holds no keys, and cannot use tables. Up to 2,000 calls of it run concurrently. Its context ends
-// after a minute, or when the replica stops being the primary; a later result is ignored.
+// holds no keys, and cannot use tables. Up to 2,000 attempts run concurrently, for all keys
+// together. An attempt and its context end after a minute, or when the replica stops being the
+// primary. A call of run that ignores its context then keeps its goroutine, and its result is
+// ignored.
 //
 // Every error of run means "try again", and so do a panic and a result of more than 64 KiB. Return
 // a refusal, such as a declined card, as a result. A nil result is an empty message. Retries follow
@@ -118,7 +120,8 @@ func (t *Task[Q, R]) IsPending(ctx context.Context, key Path) bool {
 //
 // done commits once, with the result. It runs on every replica as the handler of a timer does, with
 // the keys of the call that started the task, and may start further tasks. If done fails, the
-// attempt has failed, and the next one calls run again. done may be nil.
+// attempt has failed, and the next one calls run again. As for a timer, a failure after a writing
+// nested call makes a dead letter at once, so prefer a one-way call in done. done may be nil.
 func (t *Task[Q, R]) Handle(
 	run func(ctx context.Context, idempotencyKey string, request Q) (R, error),
 	done func(ctx context.Context, key Path, request Q, result R) error,
@@ -176,20 +179,19 @@ func (t *Task[Q, R]) replicateAttempt(ctx context.Context) (result R, keep time.
 	report := func(context.Context, turn.EffectInfo) turn.EffectResult {
 		// This replica has inherited the turn from a primary that did not log the result. Calling
 		// run here would block the turn's keys, so leave that to the next attempt.
-		attempt := current.TaskAttempt
-		if attempt == nil {
+		outcome := current.TaskOutcome
+		if outcome == nil {
 			return turn.EffectResult{Err: status.Error(codes.Unavailable,
 				"understudy: the primary changed before it had logged the result of the task")}
 		}
-		return turn.EffectResult{Message: attempt.Result, Err: attempt.Err,
+		return turn.EffectResult{Message: outcome.Result, Err: outcome.Err,
 			Header: metadata.Pairs(keepHeader, strconv.FormatInt(int64(t.keep), 10))}
 	}
 
 	// The effect is speculative, because report does nothing that a failover would have to undo.
 	// The turn thus holds its keys without waiting for the backups.
-	logged, err := current.Perform(&turn.Effect{Label: attemptEffect, Name: attemptEffect,
-		Digest: crc32.ChecksumIEEE([]byte(attemptEffect)), MaxBytes: tables.MaxTaskResult, Speculative: true,
-		Do: report})
+	logged, err := current.Perform(&turn.Effect{Label: attemptEffect, Digest: crc32.ChecksumIEEE([]byte(attemptEffect)),
+		MaxBytes: tables.MaxTaskResult, Speculative: true, OnlyReports: true, Do: report})
 	if err != nil {
 		return result, 0, err
 	}

@@ -68,7 +68,8 @@ const (
 	maxEntries      = 200 // per account; every transfer decodes and encodes them
 	statementLength = 20  // number of recent entries in a statement
 
-	postingRetryInterval = 10 * time.Second
+	minPostingDelay = 10 * time.Second
+	maxPostingDelay = time.Hour
 )
 
 // NewAccounts returns a service that calls the given connections. The notifier's is an ordinary
@@ -127,9 +128,15 @@ func (a *Accounts) post(ctx context.Context, key understudy.Path) error {
 	default:
 		// The ledger is down, or the outcome is unknown. The timer resends the postings, even if
 		// the payer makes no further transfer, and the ledger skips those that it has.
-		postingDue.Set(ctx, key, understudy.Now(ctx).Add(postingRetryInterval))
+		postingDue.Set(ctx, key, nextPosting(understudy.Now(ctx), payer.Unposted[0]))
 	}
 	return nil
+}
+
+// nextPosting returns when to resend a payer's postings. An attempt blocks two accounts until the
+// ledger answers or the call times out, so the delay grows with the age of the oldest posting.
+func nextPosting(now time.Time, oldest *bankpb.Posting) time.Time {
+	return now.Add(min(max(now.Sub(oldest.At.AsTime()), minPostingDelay), maxPostingDelay))
 }
 
 // notify runs only on the primary, and again after each error.

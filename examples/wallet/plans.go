@@ -37,7 +37,7 @@ func (wallet) Subscribe(ctx context.Context, plan *pb.Plan) (*pb.Plan, error) {
 	return plan, nil
 }
 
-// startInstalment handles the timer. The step names the task, so a restore charges no step twice.
+// startInstalment handles the timer. The step names the task, so its key survives a restore.
 func startInstalment(ctx context.Context, key understudy.Path) error {
 	plan, _ := plans.Get(ctx, key)
 	plan.Started++

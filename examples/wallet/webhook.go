@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"net/http"
+	"time"
 
 	"google.golang.org/protobuf/types/known/emptypb"
 
@@ -43,8 +44,10 @@ func sendAlert(ctx context.Context, idempotencyKey string, alert *pb.Alert) (*em
 	return nil, err
 }
 
-// A redirect would turn the POST into a GET, whose success would hide the loss of the alert.
 var httpClient = &http.Client{
+	// A receiver that hangs must not occupy the task's limit of concurrent attempts for long.
+	Timeout: 10 * time.Second,
+	// A redirect would turn the POST into a GET, whose success would hide the loss of the alert.
 	CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 }
 

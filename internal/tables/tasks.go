@@ -26,8 +26,8 @@ type Task struct {
 	Run func(ctx context.Context, idempotencyKey string, request []byte) (result []byte, err error)
 }
 
-// A TaskAttempt is the outcome of one call of Task.Run.
-type TaskAttempt struct {
+// A TaskOutcome is what has become of one call of Task.Run.
+type TaskOutcome struct {
 	Result []byte
 	Err    error
 }

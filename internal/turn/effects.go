@@ -39,6 +39,9 @@ type Effect struct {
 	MaxBytes int    // a larger result is replaced by an error
 	// Speculative is set if Do may run for a request that a failover can still lose.
 	Speculative bool
+	// OnlyReports is set if Do only returns the outcome of work outside the turn. A retry of the
+	// turn repeats nothing, so the effect needs no key, and changes no code of a later error.
+	OnlyReports bool
 	// HasEffects reports whether a speculative Do, which has returned, has performed side effects
 	// of its own. It is nil if Do cannot.
 	HasEffects func() bool

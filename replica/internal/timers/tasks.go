@@ -30,7 +30,7 @@ type Run struct {
 	item    *dueItem
 	pool    *runPool
 	element *list.Element       // in pool.waiting; nil once the run has started
-	outcome *tables.TaskAttempt // nil until the run has finished
+	outcome *tables.TaskOutcome // nil until the run has finished
 }
 
 // addRun makes the due timer of a task wait for its run.
@@ -73,7 +73,7 @@ func (q *Queue) StartRun() *Run {
 
 // FinishRun ends a run. The task's timer then fires with outcome. A nil outcome means that the
 // timer needs no attempt, unless its row changes. Further runs and timers may then start.
-func (q *Queue) FinishRun(r *Run, outcome *tables.TaskAttempt) {
+func (q *Queue) FinishRun(r *Run, outcome *tables.TaskOutcome) {
 	// The timer may have left with its slot during the run. If the slot has also returned, an equal
 	// item has a run of its own.
 	current, _ := q.inRun.Get(r.item)

@@ -21,7 +21,7 @@ func TestTaskJoinsItsLaneOnlyAfterItsRun(t *testing.T) {
 	timers := startAll(q)
 	wantKeys(t, timers, "second")
 
-	outcome := new(tables.TaskAttempt)
+	outcome := new(tables.TaskOutcome)
 	q.FinishRun(run, outcome)
 	wantKeys(t, startAll(q))
 	q.Finish(timers[0], Done)
@@ -29,7 +29,7 @@ func TestTaskJoinsItsLaneOnlyAfterItsRun(t *testing.T) {
 	// The outcome survives attempts that order no entry, so the task does not run again.
 	for _, o := range []Outcome{KeysHeld, Retry, Done} {
 		a := q.Start()
-		if a.TaskAttempt() != outcome || q.StartRun() != nil {
+		if a.TaskOutcome() != outcome || q.StartRun() != nil {
 			t.Fatalf("before the outcome %d, the result of the run is lost", o)
 		}
 		q.Finish(a, o)
@@ -40,7 +40,7 @@ func TestTaskJoinsItsLaneOnlyAfterItsRun(t *testing.T) {
 // eventually stop the task for good.
 func TestRemovedTaskFreesItsPlace(t *testing.T) {
 	row := timerRow("task", "k", "k", 1)
-	outcome := new(tables.TaskAttempt)
+	outcome := new(tables.TaskOutcome)
 	for stage, leave := range map[string]func(*Queue){
 		"waiting": func(q *Queue) { q.Apply(deletion(row)) },
 		"without an outcome": func(q *Queue) {
@@ -57,11 +57,11 @@ func TestRemovedTaskFreesItsPlace(t *testing.T) {
 			q.Apply(deletion(row))
 			addDue(q, row)
 			current := q.StartRun()
-			q.FinishRun(old, new(tables.TaskAttempt))
+			q.FinishRun(old, new(tables.TaskOutcome))
 			q.FinishRun(current, outcome)
 
 			a := q.Start()
-			if a.TaskAttempt() != outcome {
+			if a.TaskOutcome() != outcome {
 				t.Error("the timer fires with the outcome of the earlier run")
 			}
 			q.Finish(a, Done)

@@ -133,6 +133,8 @@ var patches = []patch{
 		{executor + "/turn_primary_only.go", "case plan != turn.Plan{}:", `case MUTANT:`}}},
 	{"keys: a primary-only effect waits for its request", scenario, "TestKeysPrimaryOnlyEffectWaitsForRequest", []edit{
 		{executor + "/turn_primary_only.go", "if err := r.t.m.log.AwaitEffect(", `if MUTANT {} else`}}},
+	{"tasks: a task waits for its start", "test/sim/tasks", "TestStartThatOnlyThePrimaryHasDoesNotRun", []edit{
+		{"replica/internal/duty/fire/task.go", "if err := m.AwaitTask(", `if MUTANT {} else`}}},
 	{"shards: M4 a call stays with its group", scenario, "TestShardsCallStaysWithItsGroup", []edit{
 		{"transport/call.go", "if diverted {\n\t\t\terr = g.divertOneWay(", `if MUTANT && d.table != nil {
 			attempt, cancel := context.WithCancel(ctx)

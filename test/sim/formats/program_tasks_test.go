@@ -84,6 +84,7 @@ func runTasks(r *recorder) {
 	// These attempts fail. A nested write makes a dead letter at once.
 	r.run(start("a/fails"), start("a/too large"), start("a/done fails", failWith(codes.Unavailable)))
 	r.run(start("a/dead", do("effect.call", "Run", 0), failWith(codes.NotFound)))
+	r.run(start("a/uncovered", r.write("b")))
 	r.run(start("a/above the quota", do("row.fill", "a/large", 2*smallQuota)))
 	time.Sleep(time.Second)
 	r.run(start("a/dead"))

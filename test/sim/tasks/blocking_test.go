@@ -203,9 +203,15 @@ func TestReleaseThatRefusesTheRequestEndsACrashLoop(t *testing.T) {
 			t.Fatal("the task has reached the last replica")
 		}
 
-		// The survivor may call its old function once more, when the others are back.
+		// The survivor calls its old function once more, when the others are back, and dies.
+		survivor := g.Primary()
 		refuse := func(context.Context, string, *text) (*text, error) { return wrapperspb.String("refused"), nil }
-		g.must(g.Deploy(g.release(payout.Handle(refuse, record))))
+		repaired := g.release(payout.Handle(refuse, record))
+		g.must(g.Deploy(repaired, (survivor+1)%3, (survivor+2)%3))
+		<-crashes
+		g.Kill(survivor)
+
+		g.must(g.Deploy(repaired, survivor))
 		time.Sleep(time.Second)
 		g.wantRow("ann/1", "refused;")
 		wantEqualReplicas(t, g.Cluster)

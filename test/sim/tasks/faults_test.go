@@ -13,10 +13,10 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
-	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 var (
@@ -205,40 +205,42 @@ func checkShop(t *testing.T, option understudytest.Option, strike fault) {
 	}
 }
 
-// Some of these kills fall between the entry that fires the task's timer and the entry with the
-// result. The successor then inherits an open turn, and must not call run while it holds the keys.
-func TestKillAtEveryMessageOfTheResult(t *testing.T) {
-	t.Parallel()
-	for k := 1; k <= 6; k++ {
-		for _, before := range []bool{true, false} {
-			t.Run(fmt.Sprint(k, before), func(t *testing.T) {
-				inBubble(t, func(t *testing.T) { killAtMessage(t, k, before) })
-			})
+// The primary dies between the entry that fires the task's timer and the entry with the result. Its
+// successor inherits an open turn, and must not call run while that turn holds the keys.
+func TestSuccessorFailsAnInheritedAttempt(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		const delay = 5 * time.Second
+		p := newProvider(t, delay)
+
+		// The two entries normally travel together, so pause the timer's handler between them.
+		paused := tables.DeclareFunc(func(c *tables.Catalog) error {
+			finish := c.Timers["payout"]
+			c.Timers["payout"] = func(ctx context.Context, key string) error {
+				time.Sleep(100 * time.Millisecond)
+				return finish(ctx, key)
+			}
+			return nil
+		})
+		g := start(t, declare(payout.Handle(p.run("payout"), record), paused))
+		g.must(g.startTask(payout, "ann/1"))
+		time.Sleep(delay + 50*time.Millisecond)
+
+		i := g.Primary()
+		g.Crash(i)
+		time.Sleep(500 * time.Millisecond)
+		g.wantPrompt("a call with the task's key", func() { g.do("ann", func(context.Context) {}) })
+		if retrying := g.timers().Retrying; retrying != 1 {
+			t.Errorf("%d tasks are being retried, want 1", retrying)
 		}
-	}
-}
+		p.wantAttempts(1)
 
-func killAtMessage(t *testing.T, k int, before bool) {
-	const delay = 5 * time.Second
-	p := newProvider(t, delay)
-	g := start(t, declare(payout.Handle(p.run("payout"), record)))
-	g.must(g.startTask(payout, "ann/1"))
-	time.Sleep(delay - time.Millisecond)
-
-	i := g.Primary()
-	link := simnet.Link{From: fmt.Sprint("replica", i), To: fmt.Sprint("replica", (i+1)%3)}
-	g.KillWhen(i, link, g.Network().Writes()[link]+k, before)
-	time.Sleep(2 * time.Second)
-	g.Reap(i)
-
-	g.do("bob", func(context.Context) {})
-	g.wantPrompt("a call with the task's key", func() { g.do("ann", func(context.Context) {}) })
-
-	g.Start(i)
-	time.Sleep(2 * delay)
-	g.wantRow("ann/1", "payout ann/1;")
-	p.wantExecuted("payout ann/1")
-	wantEqualReplicas(t, g.Cluster)
+		g.Reap(i)
+		g.Start(i)
+		time.Sleep(2 * delay)
+		g.wantRow("ann/1", "payout ann/1;")
+		p.wantExecuted("payout ann/1")
+		wantEqualReplicas(t, g.Cluster)
+	})
 }
 
 // A deposed primary receives its answer after the successor has ended the task.

@@ -104,6 +104,50 @@ func TestFailedDoneIsRolledBackAndRepeatsTheAttempt(t *testing.T) {
 	})
 }
 
+// A retry would repeat the nested write.
+func TestDoneThatFailsAfterANestedWriteIsADeadLetterAtOnce(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		ledger := start(t, nil, understudytest.Name("ledger"))
+		post := ledger.request("ann", func(ctx context.Context) (string, error) {
+			put(ctx, "ann", get(ctx, "ann")+"posted;")
+			return "", nil
+		})
+
+		p := newProvider(t, 0)
+		g := &group{service: new(service), t: t}
+		g.Cluster = understudytest.Calling(func(process *understudytest.Process) understudytest.Release {
+			conn := process.Dial("ledger")
+			done := func(ctx context.Context, _ understudy.Path, _, _ *text) error {
+				return errors.Join(conn.Invoke(ctx, keyed, post, new(text)), errors.New("injected"))
+			}
+			return g.release(payout.Handle(p.run("payout"), done))
+		}).Start(t, 3, understudytest.Beside(ledger.Cluster))
+		g.conn = g.Dial("another client")
+
+		g.must(g.startTask(payout, "ann/1"))
+		time.Sleep(10 * time.Second)
+		p.wantAttempts(1)
+		ledger.wantRow("ann", "posted;")
+		if dead := g.timers().Dead; dead != 1 {
+			t.Errorf("got %d dead letters, want 1", dead)
+		}
+	})
+}
+
+// The logged outcome of an attempt is no side effect that could turn the code into Unknown.
+func TestUncoveredKeyInDoneKeepsItsCode(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		done := func(ctx context.Context, _ understudy.Path, request, result *text) error {
+			return record(ctx, "bob", request, result)
+		}
+		s := new(service)
+		u := s.release(payout.Handle(newProvider(t, 0).run("payout"), done)).StartUnit(t)
+		g := &group{Cluster: u.Cluster, service: s, t: t, conn: u.Dial("client")}
+		g.must(g.startTask(payout, "ann/1"))
+		g.wantCode(u.Advance(500*time.Millisecond), codes.FailedPrecondition)
+	})
+}
+
 func TestResultHasAtMost64KiB(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		const largest = 64<<10 - 4 // the tag and the length take the rest

@@ -88,8 +88,8 @@ func (t *Turn) perform(ctx context.Context, env *turn.Turn, e *turn.Effect) (tur
 	// unary handler, that key derives from the call and the effect's name. A retry is sure to get
 	// the same key if the name is used only once, and the call keeps its identity (hasStableKeys),
 	// as a timer or a call with an idempotency key does.
-	repeatable := false
-	if e.Call == nil && env.Streaming() == nil { // a stream's handler never runs a second time
+	repeatable := e.OnlyReports
+	if e.Call == nil && env.Streaming() == nil && !e.OnlyReports { // a stream's handler never runs a second time
 		earlier := fx.names.use(e.Name)
 		p.key = func() string { return t.effectKey(e.Name, earlier) }
 		repeatable = earlier == 0 && t.hasStableKeys()

@@ -28,11 +28,11 @@ func (a *App) TaskKey(task *tables.Task, key string) string {
 
 // RunTask makes one attempt of a task. request is the task's row, or nil if it has none. RunTask
 // returns when ctx ends or after taskTimeout, even if the user's function is still running.
-func (a *App) RunTask(ctx context.Context, task *tables.Task, key string, request []byte) *tables.TaskAttempt {
+func (a *App) RunTask(ctx context.Context, task *tables.Task, key string, request []byte) *tables.TaskOutcome {
 	// An earlier release had an ordinary timer of this name. The receiver must not get an empty
 	// request that no call has made.
 	if request == nil {
-		return &tables.TaskAttempt{Err: status.Errorf(codes.FailedPrecondition,
+		return &tables.TaskOutcome{Err: status.Errorf(codes.FailedPrecondition,
 			"understudy: task %q has a timer but no request; a task needs a name that no timer has had", task.Name)}
 	}
 
@@ -55,9 +55,9 @@ func (a *App) RunTask(ctx context.Context, task *tables.Task, key string, reques
 			task.Name, len(result), tables.MaxTaskResult)
 	}
 	if err != nil {
-		return &tables.TaskAttempt{Err: err}
+		return &tables.TaskOutcome{Err: err}
 	}
-	return &tables.TaskAttempt{Result: result}
+	return &tables.TaskOutcome{Result: result}
 }
 
 // shortStatus returns the code of err with the start of its text, or nil if err is nil. Only the
@@ -72,5 +72,5 @@ func shortStatus(err error) error {
 	return status.Error(codes.Code(reply.Code()), logs.Truncate(reply.Status.GetMessage()))
 }
 
-// SetTaskAttempt passes the result of RunTask to the turn that fires the task's timer.
-func (t *Turn) SetTaskAttempt(attempt *tables.TaskAttempt) { t.env.TaskAttempt = attempt }
+// SetTaskOutcome passes the result of RunTask to the turn that fires the task's timer.
+func (t *Turn) SetTaskOutcome(outcome *tables.TaskOutcome) { t.env.TaskOutcome = outcome }

@@ -13,6 +13,16 @@ import (
 // AwaitEffect implements executor.EffectLog. It waits until this primary may perform a side effect
 // that depends on the entries up to k.
 func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
+	return m.awaitEffect(ctx, k, true)
+}
+
+// AwaitTask is like AwaitEffect for a task, which has no open turn. No snapshot waits for a task,
+// so its wait must not make the primary revoke a retained member.
+func (m *State) AwaitTask(ctx context.Context, k orderstate.OrderNum) error {
+	return m.awaitEffect(ctx, k, false)
+}
+
+func (m *State) awaitEffect(ctx context.Context, k orderstate.OrderNum, isInTurn bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -26,8 +36,10 @@ func (m *State) AwaitEffect(ctx context.Context, k orderstate.OrderNum) error {
 	// for this handler to return.
 	b := pr.Backups
 	b.expedite(k)
-	b.waitingEffects++
-	defer func() { b.waitingEffects-- }()
+	if isInTurn {
+		b.waitingEffects++
+		defer func() { b.waitingEffects-- }()
+	}
 
 	// refusesWrites means that the journal has failed and no other replica can take over. Entry k
 	// then cannot become durable, so stop waiting.

@@ -39,12 +39,13 @@ type Duty struct {
 func (d *Duty) Run(pr *member.Primary, spawn func(func())) {
 	m := pr.Member()
 	s := &scheduler{
-		pr:     pr,
-		spawn:  spawn,
-		feed:   m.Executor.Rows().Follow(tables.IsTimerTable),
-		freed:  make(chan struct{}, 1),
-		pacing: make(chan struct{}, 1),
-		queue:  timers.NewQueue(m.Executor.Rows().Catalog()),
+		pr:         pr,
+		spawn:      spawn,
+		feed:       m.Executor.Rows().Follow(tables.IsTimerTable),
+		freed:      make(chan struct{}, 1),
+		pacing:     make(chan struct{}, 1),
+		taskPacing: make(chan struct{}, 1),
+		queue:      timers.NewQueue(m.Executor.Rows().Catalog()),
 	}
 	defer s.feed.Close()
 	d.running.Store(s)
@@ -93,7 +94,8 @@ type scheduler struct {
 	feed  *tables.Feed
 	freed chan struct{} // capacity 1; signalled when another timer may start
 
-	pacing chan struct{} // a semaphore, so that an acknowledgement wakes only one attempt
+	pacing     chan struct{} // a semaphore, so that an acknowledgement wakes only one attempt
+	taskPacing chan struct{} // likewise for the runs of tasks
 
 	mu       sync.Mutex // guards the fields below; the member may hold its own, in ProposeTurn
 	queue    *timers.Queue
@@ -232,7 +234,7 @@ func (s *scheduler) fire(a *timers.Attempt) timers.Outcome {
 			"table", a.Table, "key", a.Key)
 		return timers.Done
 	}
-	turn.SetTaskAttempt(a.TaskAttempt())
+	turn.SetTaskOutcome(a.TaskOutcome())
 
 	// A lease must not expire while its client cannot renew it, so wait for the end of an outage.
 	// If the first attempt found the keys busy, a renewal may be queued for them, so wait for such

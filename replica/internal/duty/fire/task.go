@@ -22,7 +22,7 @@ func (s *scheduler) runTask(r *timers.Run) {
 
 // callTask returns the outcome of one attempt of the task whose timer is in row. It returns nil
 // without calling the task's function if the timer is no longer current, or if the epoch ends.
-func (s *scheduler) callTask(row tables.Row) *tables.TaskAttempt {
+func (s *scheduler) callTask(row tables.Row) *tables.TaskOutcome {
 	m := s.pr.Member()
 	for s.awaitSafeStart() != nil {
 		select {
@@ -45,10 +45,16 @@ func (s *scheduler) callTask(row tables.Row) *tables.TaskAttempt {
 
 // awaitSafeStart waits until the primary may act on the tasks that it has seen so far.
 func (s *scheduler) awaitSafeStart() error {
+	// Let one goroutine wait at a time, or each acknowledgement of a backup would wake them all.
+	// Take the entry first, so that the wait of one task covers those that queue behind it.
+	m := s.pr.Member()
+	last := m.LastEntry()
+	s.taskPacing <- struct{}{}
+	defer func() { <-s.taskPacing }()
+
 	// A payment cannot be undone, so no failover may lose the call that has started it (the output
 	// commit rule).
-	m := s.pr.Member()
-	if err := m.AwaitEffect(s.pr.Ctx, m.LastEntry()); err != nil {
+	if err := m.AwaitTask(s.pr.Ctx, last); err != nil {
 		return err
 	}
 

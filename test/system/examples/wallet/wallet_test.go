@@ -17,8 +17,6 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// awaitTimeout is below the minute after which a task's attempt ends. Whatever waited for the
-// webhook would therefore fail the test.
 const awaitTimeout = 30 * time.Second
 
 func TestHungWebhookDelaysNothingElse(t *testing.T) {
