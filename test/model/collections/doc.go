@@ -4,5 +4,5 @@
 //
 // To run more programs than the default of 100:
 //
-//	go -C test test ./model/collections -rapid.checks=100000
+//	go -C test test ./model/collections -timeout 2h -rapid.checks=100000
 package collections
