@@ -8,6 +8,7 @@ import (
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
@@ -54,4 +55,71 @@ func ExampleTask() {
 	// Output:
 	// paid 100
 	// ada/order-1: receipt 7
+}
+
+var (
+	holds   = understudy.NewTable[*wrapperspb.StringValue]("holds")
+	holdEnd = understudy.NewTimer("hold-end")
+)
+
+// A seat is freed unless its holder pays in time.
+func ExampleTimer() {
+	freed := make(chan string)
+	free := func(ctx context.Context, seat understudy.Path) error {
+		holds.Delete(ctx, seat)
+		freed <- understudy.SplitKey(seat)[0] // only for this example: a handler must not block
+		return nil
+	}
+	hold := func(_ any, ctx context.Context, _ *testpb.PingRequest) (*testpb.PingResponse, error) {
+		for _, seat := range []string{"1A", "1B"} {
+			holds.Put(ctx, understudy.Key(seat), wrapperspb.String("ada"))
+			holdEnd.Set(ctx, understudy.Key(seat), understudy.Now(ctx).Add(10*time.Millisecond))
+		}
+		holdEnd.Cancel(ctx, understudy.Key("1A")) // paid
+		return new(testpb.PingResponse), nil
+	}
+	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping", hold))
+	g := group{etcd: memory.NewStore(),
+		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
+	stop := g.joinWith("alone", replica.Tables(holds, holdEnd.Handle(free)))
+	conn := g.dial()
+	defer stop()
+	defer conn.Close()
+
+	_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), new(testpb.PingRequest))
+	must(err)
+	fmt.Println("freed", <-freed)
+	// Output: freed 1B
+}
+
+// A handler's call to a one-way method enters a replicated outbox. The handler does not wait, and
+// the other group executes the call once.
+func Example_outbox() {
+	mail := make(chan string)
+	mailer := testservice.Describe("example.Mailer", testservice.Unary("Send",
+		func(_ any, _ context.Context, text *wrapperspb.StringValue) (*emptypb.Empty, error) {
+			mail <- text.Value
+			return new(emptypb.Empty), nil
+		}).OneWay())
+	mailers := group{etcd: memory.NewStore(),
+		register: func(r grpc.ServiceRegistrar) { r.RegisterService(&mailer, struct{}{}) }}
+	defer mailers.joinWith("mailer", replica.Stateless())()
+	toMailer := mailers.dial()
+	defer func() { must(toMailer.Close()) }()
+
+	shop := &service{ping: func(ctx context.Context, req *testpb.PingRequest) {
+		receipt := wrapperspb.String("receipt for " + req.Value)
+		must(toMailer.Invoke(ctx, "/example.Mailer/Send", receipt, new(emptypb.Empty)))
+	}}
+	shops := group{etcd: memory.NewStore(), register: shop.register}
+	defer shops.joinWith("shop", replica.Stateless(), pingStreams, replica.WithCallees(toMailer))()
+	toShop := shops.dial()
+	defer func() { must(toShop.Close()) }()
+
+	_, err := testpb.NewTestServiceClient(toShop).Ping(context.Background(), &testpb.PingRequest{Value: "tea"})
+	fmt.Println("ordered:", err == nil)
+	fmt.Println(<-mail)
+	// Output:
+	// ordered: true
+	// receipt for tea
 }
