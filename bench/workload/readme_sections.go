@@ -58,24 +58,20 @@ func formatReadme(all *figures) string {
 	ms := func(name string) string { return fmt.Sprintf("%.0f ms", all.get(name)) }
 	latency := func(name string) string { return fmt.Sprintf("%.1f ms", all.get(name)) }
 	us := func(name string) string { return fmt.Sprintf("%.0f µs", all.get(name)) }
+
+	// Raft's default timeout is long, so its pauses alone would flatter Understudy.
 	withTight := func(prefix, fault string) string {
-		return ms(prefix+fault+"_pause_ms") + "; " + ms(prefix+"tight_"+fault+"_pause_ms") + " with a 100 ms timeout"
+		return fmt.Sprintf("%s (%s if tuned)", ms(prefix+fault+"_pause_ms"), ms(prefix+"tight_"+fault+"_pause_ms"))
 	}
-	withQuorum := func(name string) string { return ms(name) + "; " + ms("quorum_"+name) + " with quorum commit" }
 
 	return report.Table([][]string{
-		{"Three replicas with synced disks; lower is better", "Understudy", "hashicorp/raft"},
-		{"Pause after `kill -9` of the primary",
-			ms("kill_pause_ms") + "; " + ms("rows_pause_ms") + " with 1 GiB of state", withTight("raft_", "kill")},
-		{"Pause after the primary hangs", withTight("", "hang"), withTight("raft_", "hang")},
-		{"Median write latency with 1 ms per network hop (no TLS)",
-			latency("sync_p50_ms"), latency("hashicorp_disk_p50_ms")},
-		{"Write p99 once the primary has been 30 ms away for 40 s (simulated)",
-			withQuorum("primary_30_ms_away_p99_ms"), ms("raft_primary_30_ms_away_p99_ms")},
-		{"Write p99 with one backup 30 ms away (simulated)",
-			withQuorum("backup_30_ms_away_p99_ms"), ms("raft_backup_30_ms_away_p99_ms")},
-		{"CPU per call at 800 calls/s", us("cpu_us_800_per_s"), us("baseline_cpu_us_800_per_s")},
-		{"CPU per call with 64 callers of a stock gRPC client", us("cpu_us_stock"), us("baseline_cpu_us_stock")},
+		{"Three replicas with disks; lower is better", "Understudy", "hashicorp/raft"},
+		{"Pause when the primary crashes", ms("kill_pause_ms"), withTight("raft_", "kill")},
+		{"Pause when the primary hangs", withTight("", "hang"), withTight("raft_", "hang")},
+		{"A typical write, with 1 ms between machines", latency("sync_p50_ms"), latency("hashicorp_disk_p50_ms")},
+		{"The slowest 1 % of writes, with one backup 30 ms away",
+			ms("backup_30_ms_away_p99_ms"), ms("raft_backup_30_ms_away_p99_ms")},
+		{"CPU time per call, at 800 calls/s", us("cpu_us_800_per_s"), us("baseline_cpu_us_800_per_s")},
 	})
 }
 
