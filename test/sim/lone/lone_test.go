@@ -270,3 +270,40 @@ func TestRollbackProofDoesNotWaitForAHeartbeat(t *testing.T) {
 		}
 	})
 }
+
+// messagesPerCall returns how many messages all hosts send per call, including their heartbeats.
+func (g *group) messagesPerCall(call func() time.Duration) float64 {
+	const calls = 100
+	count := func() (n int) {
+		for _, writes := range g.Network().Writes() {
+			n += int(writes)
+		}
+		return n
+	}
+
+	before := count()
+	for range calls {
+		call()
+		time.Sleep(5 * time.Millisecond)
+	}
+	return float64(count()-before) / calls
+}
+
+// A forwarding session never attaches, so only the primary needs the backups' acknowledgements.
+// Sending those to the session too, or requesting them separately, adds messages.
+func TestBackupsAcknowledgeAStockCallOnlyToThePrimary(t *testing.T) {
+	for _, c := range []struct {
+		name  string
+		entry int
+		want  float64
+	}{{"at the primary", 0, 11}, {"at a backup", 1, 13}} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newGroup(t)
+				if n := g.messagesPerCall(g.caller(kind{"Write", []int{c.entry}})); n > c.want {
+					t.Errorf("%.1f messages per call, want at most %.0f", n, c.want)
+				}
+			})
+		})
+	}
+}
