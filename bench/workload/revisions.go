@@ -19,7 +19,6 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/measure"
 	"github.com/understudy-rpc/understudy/bench/meter"
-	"github.com/understudy-rpc/understudy/bench/report"
 	"github.com/understudy-rpc/understudy/bench/system"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
@@ -31,12 +30,20 @@ type revisionsConfig struct {
 	base        string  // the commit to compare with
 	limit       float64 // highest acceptable CPU ratio
 	limitAllocs float64
-	withMain    bool // also compare mainFigures
+	withMain    bool // also compare mainFigures, and pacedSystem
+	onlyPaced   bool
 }
 
 // plans returns the comparisons, which run one after the other.
 func (cfg revisionsConfig) plans() []measure.Plan {
-	if !cfg.withMain {
+	ofPaced := cfg.Plan
+	ofPaced.Systems = []string{pacedSystem}
+	ofPaced.Callers = []int{paced}
+
+	switch {
+	case cfg.onlyPaced:
+		return []measure.Plan{ofPaced}
+	case !cfg.withMain:
 		return []measure.Plan{cfg.Plan}
 	}
 
@@ -46,7 +53,7 @@ func (cfg revisionsConfig) plans() []measure.Plan {
 	for _, f := range mainFigures {
 		ofMain.Systems = append(ofMain.Systems, f.system)
 	}
-	return []measure.Plan{cfg.Plan, ofMain}
+	return []measure.Plan{cfg.Plan, ofMain, ofPaced}
 }
 
 const baseUsage = "the `commit` that the working tree is compared with; $BASE sets the default"
@@ -118,7 +125,8 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 		f.IntVar(&cfg.kills, "kills", 0,
 			"compare the failover time instead, in this many kills per revision and system")
 		f.StringVar(&systems, "systems", "", "comma-separated `names` of systems (default reflected and stable, "+
-			"and then server.Main with 64 callers)")
+			"and then server.Main with 64 callers and at 800 calls/s)")
+		f.BoolVar(&cfg.onlyPaced, "paced", false, "compare only a stock client at 800 calls/s, with journals")
 		f.StringVar(&callers, "callers", callers, cli.CallersUsage)
 		f.IntVar(&cfg.Rounds, "rounds", 20,
 			"number of measurement windows per revision, system and caller count")
@@ -132,6 +140,7 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 		cfg.withMain = systems == "" && cfg.kills == 0 && !cfg.Streams
 		cfg.Systems, err = system.ParseNames(cmp.Or(systems, "reflected,stable"))
 		return errors.Join(err, parseCallers(&cfg.Plan, callers),
+			cli.ErrorIf(cfg.onlyPaced && !cfg.withMain, "-paced excludes -systems, -kills and -streams"),
 			cli.ErrorIf(cfg.base == "", "-base must not be empty"),
 			cli.ErrorIf(cfg.kills != 0 && cfg.kills < stats.MinSamples, "-kills must be 0, or at least %d",
 				stats.MinSamples),
@@ -287,7 +296,7 @@ func (c *sideBySide) stop() {
 
 // round measures one system in both revisions.
 func (c *sideBySide) round(ctx context.Context, number, system, callers int) error {
-	label := fmt.Sprintf("round %d: %s, %s", number+1, c.cfg.Systems[system], report.Callers(callers))
+	label := fmt.Sprintf("round %d: %s, %s", number+1, c.cfg.Systems[system], describeLoad(callers))
 	for range 1 + measure.MaxRetries {
 		p, err := c.measure(ctx, number, system, callers)
 		switch {
@@ -309,9 +318,14 @@ func (c *sideBySide) round(ctx context.Context, number, system, callers int) err
 }
 
 func (c *sideBySide) measure(ctx context.Context, number, system, callers int) (p windowPair, err error) {
+	load := fleet.Load{Callers: callers, WarmUp: c.cfg.WarmUp, For: c.cfg.Window}
+	if callers == paced {
+		load.Rate = pacedRate
+	}
+
 	p.number = number
 	for _, i := range revisionOrder(number) {
-		if p.windows[i], err = c.fleets[i][system].Window(ctx, callers, c.cfg.WarmUp, c.cfg.Window); err != nil {
+		if p.windows[i], err = c.fleets[i][system].Measure(ctx, load); err != nil {
 			return p, err
 		}
 	}

@@ -48,10 +48,10 @@ func (r ratios) evaluate(out io.Writer, limit, limitAllocs float64) (err error) 
 			pairs := r.pairsFor(s, callers)
 			if len(pairs) < stats.MinSamples {
 				err = errors.Join(err, fmt.Errorf("%s: only %d valid rounds at %s, out of %d; the machine is too busy",
-					s, len(pairs), report.Callers(callers), r.cfg.Rounds))
+					s, len(pairs), describeLoad(callers), r.cfg.Rounds))
 				continue
 			}
-			fmt.Fprintf(out, "\n%s, %s, %d rounds\n", s, report.Callers(callers), len(pairs))
+			fmt.Fprintf(out, "\n%s, %s, %d rounds\n", s, describeLoad(callers), len(pairs))
 			err = errors.Join(err, evaluateMetric(out, revisionCPU, pairs, limit))
 			for _, m := range revisionAllocs {
 				err = errors.Join(err, evaluateMetric(out, m, pairs, limitAllocs))
@@ -80,7 +80,7 @@ func evaluateMetric(out io.Writer, m measure.Metric, pairs []windowPair, limit f
 		verdict = fmt.Sprintf("  more than × %.3g", limit)
 		w := pairs[0].windows[atTree]
 		err = fmt.Errorf("%w: %s, %s: %s × %.3f (%.3f-%.3f)",
-			errRegression, w.System, report.Callers(w.Callers), m.Name, stats.Median(all), low, high)
+			errRegression, w.System, describeLoad(w.Callers), m.Name, stats.Median(all), low, high)
 	}
 	fmt.Fprintf(out, "  %-20s %8s → %-8s × %.3f (%.3f-%.3f)%s\n    rounds:%s\n", m.Name,
 		report.Number(stats.Median(values[atBase])), report.Number(stats.Median(values[atTree])), stats.Median(all),
@@ -107,17 +107,39 @@ var mainFigures = []struct{ prefix, system string }{
 	{"token_", "main-token"}, {"table_", "main-table"}, {"stock_", "main-stock"},
 }
 
-// printMainFigures prints a name=value line for each ratio of mainFigures that r has measured.
+// At a moderate rate, calls rarely share a message or a sync, so each pays for all of its own.
+const (
+	pacedSystem = "main-table-journal-stock"
+	pacedRate   = 800 // calls per second
+	// paced is the number of callers in a window with that rate, as in fleet.Window.
+	paced = 0
+)
+
+func describeLoad(callers int) string {
+	if callers == paced {
+		return fmt.Sprintf("%d calls/s", pacedRate)
+	}
+	return report.Callers(callers)
+}
+
+// printMainFigures prints a name=value line for each named ratio that r has measured.
 func (r ratios) printMainFigures(out io.Writer) {
 	for _, f := range mainFigures {
-		for _, metric := range []string{"cpu", "p99"} {
-			var all []float64
-			for _, p := range r.pairsFor(f.system, mainCallers) {
-				all = append(all, p.ratio(measure.FindMetric(metric)))
-			}
-			if len(all) > 0 {
-				printMedian(out, f.prefix+metric+"_x_before", all)
-			}
+		printRatios(out, f.prefix, r.pairsFor(f.system, mainCallers))
+	}
+	printRatios(out, "stock_paced_", r.pairsFor(pacedSystem, paced))
+}
+
+func printRatios(out io.Writer, prefix string, pairs []windowPair) {
+	if len(pairs) == 0 {
+		return
+	}
+
+	for _, metric := range []string{"cpu", "p99"} {
+		var all []float64
+		for _, p := range pairs {
+			all = append(all, p.ratio(measure.FindMetric(metric)))
 		}
+		printMedian(out, prefix+metric+"_x_before", all)
 	}
 }

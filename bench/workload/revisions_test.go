@@ -102,7 +102,9 @@ func TestDefaultComparisonNamesTheRatiosOfServerMain(t *testing.T) {
 
 	var out strings.Builder
 	r.printMainFigures(&out)
-	for _, name := range []string{"token_cpu_x_before", "table_cpu_x_before", "stock_cpu_x_before"} {
+	for _, name := range []string{
+		"token_cpu_x_before", "table_cpu_x_before", "stock_cpu_x_before", "stock_paced_cpu_x_before",
+	} {
 		if got := parseFigures(out.String()).get(name); got != 0.5 {
 			t.Errorf("%s = %v, want 0.5", name, got)
 		}
