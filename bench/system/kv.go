@@ -109,18 +109,13 @@ type hashicorpKV struct {
 	records   map[string]*kv.Record
 }
 
-// startKV starts the node with the library's options for throughput: batched writes, and a cache of
-// recent entries in front of the log.
+// startKV starts the node with the library's options for throughput, which batch the writes.
 func (n *hashicorp) startKV(
-	c *raft.Config, self control.Peer, store hashicorpStore, snapshots raft.SnapshotStore,
-) (consensusNode, error) {
+	c *raft.Config, self control.Peer, log raft.LogStore, store raft.StableStore, snapshots raft.SnapshotStore,
+) (_ consensusNode, err error) {
 	c.SnapshotThreshold = math.MaxUint64 // see snapshotIfDue
 	c.BatchApplyCh = true
 	c.MaxAppendEntries = YCSBWorkers
-	log, err := raft.NewLogCache(2*YCSBWorkers, store)
-	if err != nil {
-		return nil, err
-	}
 	node := &hashicorpKV{hashicorp: n, records: map[string]*kv.Record{},
 		snapshotRatio: 1 + float64(self.ID)/float64(n.nodes)} // so that the nodes take turns
 	n.raft, err = raft.NewRaft(c, node, log, store, snapshots, n.transport)

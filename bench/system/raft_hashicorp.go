@@ -21,7 +21,7 @@ import (
 )
 
 // hashicorp is a hashicorp/raft node with its own TCP transport, and default settings except for
-// snapshots. It stores everything in memory, or uses raft-wal and snapshot files.
+// snapshots. It stores everything in memory, or uses raft-wal with a cache, and snapshot files.
 type hashicorp struct {
 	*adder
 	raft      *raft.Raft
@@ -37,6 +37,9 @@ const (
 	// snapshotEntries is how often an Understudy replica checkpoints a small state. By default
 	// hashicorp/raft takes no snapshot in its first two minutes, and its log only grows.
 	snapshotEntries = 1 << 16
+	// logCacheEntries is the size of the cache in front of a log on disk. Without one, a node reads
+	// each entry back from the disk to replicate and to apply it.
+	logCacheEntries = 2 * YCSBWorkers
 )
 
 func startHashicorp(cfg serverConfig, app *adder, m *meter.Meter) (string, startNode, error) {
@@ -94,12 +97,20 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter.Meter, onDisk bool) (st
 			return nil, err
 		}
 		n.nodes = len(all)
+
+		entries := raft.LogStore(store)
+		if onDisk {
+			if entries, err = raft.NewLogCache(logCacheEntries, store); err != nil {
+				return nil, err
+			}
+		}
+
 		if app.KV {
-			return n.startKV(c, self, store, snapshots)
+			return n.startKV(c, self, entries, store, snapshots)
 		}
 		c.SnapshotThreshold = snapshotEntries
 		c.SnapshotInterval = time.Second
-		n.raft, err = raft.NewRaft(c, hashicorpFSM{app}, store, store, snapshots, n.transport)
+		n.raft, err = raft.NewRaft(c, hashicorpFSM{app}, entries, store, snapshots, n.transport)
 		return n, err
 	}, nil
 }
