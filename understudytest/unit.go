@@ -110,13 +110,14 @@ const (
 // times, tasks run, TTLs end, one-way calls arrive, and ordered streams time out in
 // understudy.Wait. When it returns, every goroutine of the bubble is blocked.
 //
-// It returns the first error of a timer or a task since the previous Advance, or nil. A failure
-// does not stop the clock, so the group retries as usual. A timer that fires 10,000 times at one
-// instant counts as failed.
+// It returns the first error of a timer or a task since the previous Advance, or nil, and drops the
+// later errors. A failure does not stop the clock, so the group retries as usual. A timer that
+// fires 10,000 times at one instant counts as failed.
 //
 // For the first minute, Advance sleeps. It then skips the time in which nothing is due, so a month
 // costs little more. Skipped time passes for understudy.Now, but not for package time, and hence
-// not for deadlines, understudy.RetryOnChange and live reads. Use time.Sleep for those.
+// not for deadlines, understudy.RetryOnChange, live reads and a [Cluster] that is no unit. Use
+// time.Sleep for those, and for a side effect that takes more than a minute.
 func (u *Unit) Advance(d time.Duration) error {
 	s := u.Cluster.units
 	for _, unit := range s.all {
@@ -127,9 +128,7 @@ func (u *Unit) Advance(d time.Duration) error {
 	s.sleep(min(d, settleTime))
 	for s.now().Before(end) {
 		s.settle(end)
-		next := s.nextStop(end)
-		s.skip(next.Sub(s.now()) - skipMargin)
-		s.sleep(next.Sub(s.now()))
+		s.goToNextStop(end)
 	}
 
 	var err error
@@ -181,15 +180,45 @@ func (s *units) nextStop(end time.Time) time.Time {
 	return time.UnixMicro(nextUs)
 }
 
+// goToNextStop lets the time until nextStop pass, and skips most of it.
+func (s *units) goToNextStop(end time.Time) {
+	next := s.nextStop(end)
+	s.skip(next.Sub(s.now()) - skipMargin)
+	s.sleep(next.Sub(s.now()))
+}
+
 // settle sleeps while the units are busy, because their work may set a timer that a skip would
-// pass. It gives up after settleTime, because a callee may be down for the rest of the test.
+// pass. It gives up once they have executed nothing for settleTime, because a callee may be down
+// for the rest of the test.
 func (s *units) settle(end time.Time) {
-	for waited := time.Duration(0); waited <= settleTime && s.now().Before(end); waited += skipMargin {
+	var executed uint64
+	var giveUpAt time.Time
+	for s.now().Before(end) {
 		if _, isBusy := s.schedule(); !isBusy {
 			return
 		}
+
+		if s.now().After(giveUpAt) {
+			previous := executed
+			executed = s.countExecuted()
+			if !giveUpAt.IsZero() && executed == previous {
+				return
+			}
+			giveUpAt = s.now().Add(settleTime)
+		}
 		s.sleep(min(skipMargin, end.Sub(s.now())))
 	}
+}
+
+// countExecuted returns the total number of log entries that the units have executed. It omits a
+// unit whose timer fires without end, or settle would sleep through a whole month.
+func (s *units) countExecuted() (n uint64) {
+	for _, u := range s.all {
+		if !u.failures.hasEndless() {
+			n += u.Cluster.Replica(0).Status().Executed
+		}
+	}
+	return n
 }
 
 // skip advances the clock by d, if that is positive. All other goroutines must be blocked.
@@ -244,6 +273,13 @@ func (f *timerFailures) add(id timerID, err error) (isEndless bool) {
 		f.first = fmt.Errorf("understudytest: timer or task %q of key %q has failed: %w", id.name, id.key, err)
 	}
 	return f.endless == id
+}
+
+// hasEndless reports whether a timer has reached maxFirings.
+func (f *timerFailures) hasEndless() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.endless != timerID{}
 }
 
 // take returns the first failure since its last call, or nil.

@@ -214,3 +214,21 @@ func TestTimerInheritsTheKeysOfARestrictedContext(t *testing.T) {
 		}
 	})
 }
+
+func TestAdvanceSkipsTimeWhileACalleeIsDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		callee := teller{}.release().StartUnit(t, understudytest.Name("callee"))
+		u := understudytest.Calling(func(p *understudytest.Process) understudytest.Release {
+			conn := p.Dial("callee")
+			return teller{put: func(ctx context.Context) (string, error) { return "", post(ctx, conn, 1) }}.release()
+		}).StartUnit(t, understudytest.Beside(callee.Cluster))
+		callee.Cluster.Kill(0)
+		put(t.Context(), u.Dial("client"))
+
+		began := time.Now()
+		advance(t, u, time.Hour)
+		if slept := time.Since(began); slept > 3*time.Minute {
+			t.Errorf("Advance has slept for %v, want little more than two minutes", slept)
+		}
+	})
+}

@@ -122,3 +122,30 @@ func TestPendingTaskDoesNotFailATest(t *testing.T) {
 		advance(t, u, time.Second)
 	})
 }
+
+// The unit is busy for ten minutes without a pause, although each task ends within its timeout.
+func TestAdvanceDoesNotSkipASeriesOfSlowTasks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const steps = 15
+		slow := func(ctx context.Context, _ string, _ *wrapperspb.Int64Value) (*emptypb.Empty, error) {
+			select {
+			case <-time.After(40 * time.Second):
+			case <-ctx.Done():
+			}
+			return nil, ctx.Err()
+		}
+		startNext := func(ctx context.Context, _ understudy.Path, _ *wrapperspb.Int64Value, _ *emptypb.Empty) error {
+			if step := deposit(ctx, 1); step < steps {
+				payment.Start(ctx, understudy.Key(account, step), wrapperspb.Int64(step))
+			}
+			return nil
+		}
+		u := newUnit(t, balances, payment.Handle(slow, startNext))
+		payment.Start(u.Context(), account, wrapperspb.Int64(0))
+
+		advance(t, u, 30*time.Minute)
+		if ended, _ := balances.Get(u.Context(), account); ended.Value != steps {
+			t.Errorf("%d tasks have ended, want %d", ended.Value, steps)
+		}
+	})
+}
