@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"sync"
@@ -35,11 +36,16 @@ type Send func(idempotencyKey string, arguments ...any) error
 //   - each primary-only handler of a service with tables runs twice, as in a failover; and
 //   - all unary calls are made again as new ones, to change the state before a timer is retried.
 //
-// Finally it restores a snapshot from the end of the calls, and advances the clock by d again.
+// It then restores a snapshot from the end of the calls, and advances the clock by d again.
+//
+// If some keys were first sent after the calls, as by a later timer, Retries calls build and calls
+// a second time, for a new unit. There it makes the unary calls again between the first attempt of
+// such a key and its retry, up to 20 times.
 //
 // The test fails if a key is empty, comes with other arguments or is never retried, if the restore
 // causes a new key, or if nothing is sent. Every operation must therefore end within d, with a few
-// seconds for its retry, and none may be best-effort. Retries covers only one service.
+// seconds for its retry, and none may be best-effort. Retries covers only one service. It ignores
+// the errors of timers and tasks, so check their results in a unit test.
 func Retries(t *testing.T, build func(Send) Release, calls func(context.Context, *grpc.ClientConn), d time.Duration,
 	opts ...Option,
 ) {
@@ -51,28 +57,95 @@ func Retries(t *testing.T, build func(Send) Release, calls func(context.Context,
 func checkRetries(t testing.TB, build func(Send) Release, calls func(context.Context, *grpc.ClientConn),
 	d time.Duration, opts []Option,
 ) {
-	p := &lossyProvider{t: t, arguments: map[string]string{}, unanswered: map[string]bool{}}
-	u := build(p.send).StartUnit(t, append(slices.Clip(opts), Journals(journal.Sync), runTwice)...)
-	client := &retryingClient{provider: p}
-	calls(t.Context(), u.Dial("client", grpc.WithUnaryInterceptor(client.intercept)))
+	start := func() *retryRun {
+		p := &lossyProvider{t: t, arguments: map[string]string{}, unanswered: map[string]bool{}}
+		u := build(p.send).StartUnit(t, append(slices.Clip(opts), Journals(journal.Sync), runTwice)...)
+		r := &retryRun{t: t, unit: u, provider: p, client: &retryingClient{provider: p}}
+		calls(t.Context(), u.Dial("client", grpc.WithUnaryInterceptor(r.client.intercept)))
+		r.advance(firstAttemptTime)
+		return r
+	}
 
-	// The timers that are due make their first attempts, but no retries yet. Each lost answer fails
-	// a timer, so the errors of Advance are expected.
-	_ = u.Advance(100 * time.Millisecond)
-	client.repeatAll(t.Context())
-	snapshot, err := u.Cluster.SaveSnapshot()
+	// A restore would lose the calls that follow its snapshot, and so change the arguments of a
+	// correct service. Those calls therefore need a unit of their own.
+	first := start()
+	if hasLaterKeys := first.checkRestore(d); hasLaterKeys && !t.Failed() {
+		first.unit.Cluster.Kill(0) // the two units may share a fake, such as a global HTTP client
+		first.advance(0)           // drops the errors of the timers that Kill has interrupted
+		start().checkLaterKeys(d)
+	}
+}
+
+const (
+	// firstAttemptTime lets the timers that are due make their first attempts, but no retries.
+	firstAttemptTime = 100 * time.Millisecond
+	// maxRepeats limits checkLaterKeys, because each repeated call may start another operation.
+	maxRepeats = 20
+)
+
+// A retryRun is a unit that has received the calls of a test.
+type retryRun struct {
+	t        testing.TB
+	unit     *Unit
+	provider *lossyProvider
+	client   *retryingClient
+}
+
+// advance ignores the error of Unit.Advance, because each lost answer fails a timer.
+func (r *retryRun) advance(d time.Duration) { _ = r.unit.Advance(d) }
+
+// checkRestore repeats the calls, and lets d pass before and after a restore. It reports whether
+// any key was first sent after the repeated calls.
+func (r *retryRun) checkRestore(d time.Duration) (hasLaterKeys bool) {
+	c := r.unit.Cluster
+	r.client.repeatAll(r.t.Context())
+	snapshot, err := c.SaveSnapshot()
 	if err != nil {
-		t.Fatal(err)
+		r.t.Fatal(err)
 	}
-	_ = u.Advance(d)
 
-	u.Cluster.PowerCut(0)
-	u.Cluster.LoseDisk(0)
-	p.beginRestore()
-	if err := u.Cluster.RestoreSnapshot(0, snapshot)(); err != nil {
-		t.Fatal(err)
+	keys := r.provider.countKeys()
+	r.advance(d)
+	hasLaterKeys = r.provider.countKeys() > keys
+
+	// The replica logs that its group is down, which the user would take for a fault of the test.
+	r.unit.logLevel.Set(slog.LevelError + 1)
+	c.PowerCut(0)
+	c.LoseDisk(0)
+	r.provider.beginRestore()
+	if err := c.RestoreSnapshot(0, snapshot)(); err != nil {
+		r.t.Fatal(err)
 	}
-	_ = u.Advance(d)
+	r.unit.logLevel.Set(slog.LevelError)
+
+	r.advance(d)
+	return hasLaterKeys
+}
+
+// checkLaterKeys lets d pass, and repeats the calls whenever a timer has sent a new key. A timer
+// that computes its arguments from the rows then retries with other ones.
+func (r *retryRun) checkLaterKeys(d time.Duration) {
+	s := r.unit.Cluster.units
+	end := s.now().Add(d)
+	keys := r.provider.countKeys()
+	for repeats := 0; repeats < maxRepeats && s.now().Before(end) && !r.t.Failed(); {
+		s.settle(end)
+		if r.provider.countKeys() == keys {
+			s.goToNextStop(end)
+			continue
+		}
+
+		r.client.repeatAll(r.t.Context())
+		r.advance(firstAttemptTime)
+		keys = r.provider.countKeys()
+		repeats++
+	}
+
+	// The repeated calls have started operations that may end at any time, so check only the keys
+	// that are waiting for a retry now.
+	lost := r.provider.listUnanswered()
+	r.advance(d)
+	r.provider.checkRetried(lost)
 }
 
 func runTwice(c *Cluster) { c.runsTwice = true }
@@ -139,6 +212,8 @@ func (p *lossyProvider) countKeys() int {
 
 // beginRestore checks that all operations have ended. From now on, every key must be known.
 func (p *lossyProvider) beginRestore() {
+	p.checkRetried(p.listUnanswered())
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.isRestored = true
@@ -146,7 +221,24 @@ func (p *lossyProvider) beginRestore() {
 	if len(p.arguments) == 0 {
 		p.t.Errorf("understudytest: the service has sent nothing; call Send from the fake of the outside system")
 	}
-	for _, key := range slices.Sorted(maps.Keys(p.unanswered)) {
+}
+
+// listUnanswered returns the keys that have not been retried.
+func (p *lossyProvider) listUnanswered() []string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Sorted(maps.Keys(p.unanswered))
+}
+
+// checkRetried fails the test for each of the keys that has not been retried.
+func (p *lossyProvider) checkRetried(keys []string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	for _, key := range keys {
+		if !p.unanswered[key] {
+			continue
+		}
 		p.t.Errorf("understudytest: the answer to idempotency key %q with the arguments %s was lost, and the key "+
 			"was never sent again; an operation must be retried with its key, so start an understudy.Task, and "+
 			"return the error from its run function", key, p.arguments[key])

@@ -2,7 +2,9 @@ package understudytest_test
 
 import (
 	"context"
+	"io"
 	"math/rand/v2"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -68,6 +70,16 @@ func instalments(pay func(ctx context.Context, step int64) error, more ...unders
 	}}.release(append(more, steps)...)
 }
 
+// remindTomorrow sets the timer. If that is pending, remindTomorrow replaces it only if it may.
+func remindTomorrow(mayReplace bool) func(context.Context) (string, error) {
+	return func(ctx context.Context) (string, error) {
+		if _, isSet := reminder.Due(ctx, account); mayReplace || !isSet {
+			reminder.Set(ctx, account, understudy.Now(ctx).Add(24*time.Hour))
+		}
+		return "", nil
+	}
+}
+
 func depositAndPut(ctx context.Context, conn *grpc.ClientConn) {
 	_, _ = credit(ctx, conn, 100)
 	put(ctx, conn)
@@ -99,6 +111,14 @@ func TestRetriesFailsWrongHandlers(t *testing.T) {
 				return teller{put: setOnce, timer: payOut}.release()
 			},
 		},
+		"a later timer reads a balance": {want: changedArguments, build: func(send send) release {
+			payOut := func(ctx context.Context) error { return charge(ctx, send, takeBalance(ctx)) }
+			return teller{put: remindTomorrow(false), timer: payOut}.release()
+		}},
+		"a later timer is set again": {want: neverRetried, build: func(send send) release {
+			payOut := func(ctx context.Context) error { return charge(ctx, send, takeBalance(ctx)) }
+			return teller{put: remindTomorrow(true), timer: payOut}.release()
+		}},
 		"a call drops the error": {want: neverRetried, build: func(send send) release {
 			return teller{put: func(ctx context.Context) (string, error) { return say(charge(ctx, send, 1)) }}.release()
 		}},
@@ -164,6 +184,15 @@ func TestRetriesPassesRightHandlers(t *testing.T) {
 				return "", nil
 			}}.release(handlePayment(send))
 		},
+		"a later timer starts a task": func(send send) release {
+			return teller{put: remindTomorrow(true), timer: func(ctx context.Context) error {
+				step, _ := pages.Get(ctx, account)
+				step.Value += "i"
+				pages.Put(ctx, account, step)
+				payment.Start(ctx, understudy.Key(account, step.Value), wrapperspb.Int64(takeBalance(ctx)))
+				return nil
+			}}.release(pages, handlePayment(send))
+		},
 		"instalments are tasks": func(send send) release {
 			return instalments(func(ctx context.Context, step int64) error {
 				payment.Start(ctx, understudy.Key(account, step), wrapperspb.Int64(step))
@@ -173,6 +202,27 @@ func TestRetriesPassesRightHandlers(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { understudytest.Retries(t, build, depositAndPut, 6*month) })
 	}
+}
+
+// outputRecorder records the output of a test.
+type outputRecorder struct {
+	testing.TB
+	output strings.Builder
+}
+
+func (r *outputRecorder) Output() io.Writer { return &r.output }
+
+func TestRetriesLogsNoErrorForARightHandler(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := &outputRecorder{TB: t}
+		understudytest.CheckRetries(r, func(send send) release {
+			return teller{put: charging(send, func(context.Context) int64 { return 7 })}.release()
+		}, depositAndPut, time.Second, nil)
+
+		if r.output.Len() > 0 {
+			t.Errorf("Retries has logged %s", &r.output)
+		}
+	})
 }
 
 func TestRetriesKeepsTheMetadataOfACall(t *testing.T) {

@@ -37,6 +37,7 @@ type Unit struct {
 	hooks    replay.Hooks
 	rows     testRows
 	failures timerFailures
+	logLevel slog.LevelVar // of the default logger
 }
 
 // NewUnit is like [New] for one replica, with two other defaults: all callers have the principal
@@ -53,9 +54,10 @@ func NewUnit[R Register](t testing.TB, register R, opts ...Option) *Unit {
 		}
 	})
 
+	u.logLevel.Set(slog.LevelError)
 	defaults := []Option{
 		ReplicaOptions(replica.WithPrincipal(replica.Anonymous)),
-		Logger(slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelError}))),
+		Logger(slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: &u.logLevel}))),
 	}
 	c := New(t, 1, register, slices.Concat(defaults, opts, []Option{u.attach})...)
 	c.await("the replica to be ready", func() bool { return c.Replica(0).Status().NotReadyReason == "" })
