@@ -17,7 +17,7 @@ var counts = understudy.NewTable[*pb.Count]("counts")
 // A topic numbers the events of each key. This one keeps the newest 100.
 var greetings = understudy.NewTopic[*pb.Greeting]("greetings", "number", 100)
 
-// declarations lists every table, index, topic, timer and migration. main and the tests share it.
+// declarations lists all tables, indexes, topics, timers, tasks and migrations, for main and tests.
 var declarations = []understudy.Declaration{counts, greetings}
 
 // register registers the gRPC services. main and the tests share it.
