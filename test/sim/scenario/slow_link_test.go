@@ -23,6 +23,9 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
+// reconnected is what a client logs when it replaces a connection.
+const reconnected = "reconnecting to a replica"
+
 // Each method of test.Bulk answers a request with Number bytes.
 const (
 	bulkWrite, bulkRead        = "/test.Bulk/Write", "/test.Bulk/Read"
@@ -114,7 +117,7 @@ func (g bulkGroup) limitReplicas(bandwidth int) {
 func (g bulkGroup) expectNoSuspicion() (check func()) {
 	before := map[string]int{}
 	for _, event := range []string{
-		"unresponsive", "session stream ended", "lost connection", "evicted", "cannot fetch", "cannot join",
+		reconnected, "session stream ended", "lost connection", "evicted", "cannot fetch", "cannot join",
 		"cannot catch up",
 	} {
 		before[event] = len(g.log.lines(event))
@@ -248,7 +251,7 @@ func TestSlowUploadCompletesAfterAReconnection(t *testing.T) {
 					time.AfterFunc(time.Second, func() { interrupt(g.Network(), sender, "replica0") })
 					g.exchange(conn, method, 500_000, 0)
 
-					if lines := g.log.lines("unresponsive"); len(lines) > 1 {
+					if lines := g.log.lines(reconnected); len(lines) > 1 {
 						t.Errorf("a client reconnected %d times, want at most once", len(lines))
 					}
 				})
@@ -403,7 +406,7 @@ func TestSlowLinkDelaysNoFailureDetection(t *testing.T) {
 			within      time.Duration
 		}{
 			{"hung primary", "elected", func(n *simnet.Network) { n.Pause("replica0") }, 650 * time.Millisecond},
-			{"half-open", "unresponsive", func(n *simnet.Network) { n.HalfOpen("writer", "replica0") }, time.Second},
+			{"half-open", reconnected, func(n *simnet.Network) { n.HalfOpen("writer", "replica0") }, time.Second},
 		} {
 			runBulk(t, name+"/"+f.name, func(t *testing.T, g bulkGroup) {
 				g.Network().SetBandwidth(simnet.Link{From: "writer"}, simnet.Mbit)
