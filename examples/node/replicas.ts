@@ -23,6 +23,8 @@ const DEFAULT_CHECK_INTERVAL_MS = 250;
 // In a failover no replica is ready for some milliseconds, so a failed check is repeated soon.
 const MIN_RECHECK_DELAY_MS = 10;
 const CHECK_TIMEOUT_MS = 10_000;
+// A search outlives its calls, or a client with short timeouts would never leave a frozen replica.
+const IDLE_SEARCH_MS = 2_000;
 // A timer that fires later than this shows that the event loop was blocked.
 const MAX_TIMER_LAG_MS = 50;
 
@@ -78,7 +80,7 @@ export interface ReplicasOptions {
 }
 
 export interface SubscribeOptions {
-  /** Metadata to send with each attempt. */
+  /** Metadata to send with each attempt. It must not contain an idempotency key. */
   metadata?: Metadata;
   /** Cancels the operation, which then throws the signal's reason. A write may still execute. */
   signal?: AbortSignal;
@@ -96,7 +98,10 @@ export interface WaitOptions extends CallOptions {
   emptyCode?: status;
 }
 
-/** A call has run out of time. It may have been executed; repeat it with `key` to find out. */
+/**
+ * A call has run out of time. It may have been executed. To find out, repeat it with `key`, and
+ * finish within 2 minutes of its start, because the key may then expire.
+ */
 export class CallTimeoutError extends Error {
   override readonly name = 'CallTimeoutError';
   readonly code = status.DEADLINE_EXCEEDED;
@@ -146,6 +151,8 @@ export class Replicas {
   readonly #open = new Set<Operation>();
   /** Set while the client waits for the answer to a health check. */
   #search: AbortController | undefined;
+  /** The time at which the search ends, unless a call needs a replica again. */
+  #searchDeadline = 0;
   #isClosed = false;
 
   constructor(options: ReplicasOptions) {
@@ -174,7 +181,8 @@ export class Replicas {
    * Makes a unary call, and retries it with one idempotency key, so that it executes at most once.
    *
    * It throws {@link CallTimeoutError} when the time is up. It throws gRPC's `ServiceError` at once
-   * for an error that a retry cannot or should not fix, such as `RESOURCE_EXHAUSTED`.
+   * for an error that a retry cannot or should not fix, such as `RESOURCE_EXHAUSTED`. An earlier
+   * attempt may still have been executed, so pass your own `key` if you will repeat the call.
    */
   async call<Request, Reply>(
     method: Method<Request, Reply>,
@@ -191,6 +199,7 @@ export class Replicas {
    *
    * Do not write this loop with {@link call} and a new key each time. An attempt at a frozen replica
    * can take a job when that replica continues, and only a call with the same key receives that job.
+   * For the same reason, pass your own `key` if you will wait again after an error.
    */
   async waitFor<Request, Reply>(
     method: Method<Request, Reply>,
@@ -240,6 +249,7 @@ export class Replicas {
       const untrack = this.#track(stream, signal);
       try {
         for await (const bytes of stream) {
+          this.#throwIfStopped(signal); // a canceled stream still delivers what it has buffered
           last = method.responseDeserialize(bytes);
           backoffMs = MIN_BACKOFF_MS;
           yield last;
@@ -287,7 +297,9 @@ export class Replicas {
     }
 
     const metadata = options.metadata?.clone() ?? new Metadata();
-    metadata.set('idempotency-key', key);
+    // If the caller's metadata has a key too, the replica rejects the call. Replacing that key
+    // would let the caller's own retry execute again.
+    metadata.add('idempotency-key', key);
     const deadline = Date.now() + timeoutMs;
     let backoffMs = MIN_BACKOFF_MS;
 
@@ -389,7 +401,7 @@ export class Replicas {
   #tick(): void {
     if (this.#open.size > 0) {
       void this.#checkHealth();
-    } else {
+    } else if (performance.now() > this.#searchDeadline) {
       // An idle client sends nothing, and lets its process exit.
       this.#search?.abort();
     }
@@ -397,6 +409,7 @@ export class Replicas {
 
   /** Moves to another replica unless the current one is serving. */
   async #checkHealth(): Promise<void> {
+    this.#searchDeadline = performance.now() + this.#checkIntervalMs + IDLE_SEARCH_MS;
     if (this.#search) {
       return;
     }

@@ -78,7 +78,11 @@ _CHANNEL_OPTIONS: dict[str, int | str] = {
 
 
 class CallTimeoutError(grpc.RpcError):
-    """A call has run out of time. It may have been executed; repeat it with `key` to find out."""
+    """A call has run out of time. It may have been executed.
+
+    To find out, repeat it with `key`, and finish within 2 minutes of its start, because the key
+    may then expire.
+    """
 
     def __init__(self, method: str, key: str, last: grpc.Call) -> None:
         super().__init__(
@@ -164,12 +168,13 @@ class Replicas:
             request: The request message.
             timeout: The seconds for all attempts together, at most 100.
             key: The idempotency key. Defaults to a random one. Never use a key for two requests.
-            metadata: Metadata to send with each attempt.
+            metadata: Metadata to send with each attempt. It must not contain an idempotency key.
 
         Raises:
             CallTimeoutError: The time is up.
             grpc.RpcError: At once, for an error that a retry cannot or should not fix, such as
-                RESOURCE_EXHAUSTED.
+                RESOURCE_EXHAUSTED. An earlier attempt may still have been executed, so pass your
+                own key if you will repeat the call.
         """
         key = key or str(uuid.uuid4())
         return self._retry(method, request, timeout, key, metadata).result()
@@ -192,6 +197,7 @@ class Replicas:
 
         Do not write this loop with `call` and a new key each time. An attempt at a frozen replica
         can take a job when that replica continues, and only a call with the same key receives it.
+        For the same reason, pass your own key if you will wait again after an error.
         """
         key = key or str(uuid.uuid4())
 
@@ -448,8 +454,12 @@ def _has_passed(check: grpc.Future) -> bool:
     return check.code() in _REJECTED_CHECK_CODES
 
 
-def _is_stored(attempt: grpc.Call) -> bool:
+def _is_stored(attempt: grpc.Future) -> bool:
     """Reports whether the group has stored an attempt's result, so that a retry would repeat it."""
+    # A move can cancel an attempt just as its result arrives, which leaves only the trailer.
+    if attempt.cancelled():
+        return False
+
     trailer = dict(attempt.trailing_metadata() or ())
     return "idempotent-replayed" in trailer or trailer.get("grpc-retry-pushback-ms") == "-1"
 

@@ -154,6 +154,23 @@ func TestExamplesLeaveAReplicaIfAllRejectHealthChecks(t *testing.T) {
 	}
 }
 
+// Each call ends before the replica's time to answer a health check is up.
+func TestExamplesLeaveAFrozenReplicaBetweenShortCalls(t *testing.T) {
+	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
+		const entry = 1
+		ctx := t.Context()
+		g.check(g.SetPrimary(ctx, 0))
+		c := g.connect(kind, g.Addrs(), entry)
+
+		g.check(g.Replica(entry).Stop())
+		g.check(process.Poll(ctx, stepTimeout, func() error {
+			time.Sleep(600 * time.Millisecond) // the client is idle for two check intervals
+			_, err := c.Do(ctx, stock.Command{Do: stock.DoAppend, Text: rand.Text(), TimeoutMs: 150})
+			return err
+		}))
+	})
+}
+
 // Each worker abandons an attempt at a frozen replica, and then takes one job. More jobs are in the
 // queue when that replica continues. The workers with new keys show that the attempts take those.
 func TestExampleWorkersMissNoJobWhenAFrozenReplicaContinues(t *testing.T) {
@@ -456,6 +473,56 @@ func TestClosingAnExampleEndsItsCallsAndSubscriptions(t *testing.T) {
 	})
 }
 
+// An attempt can be canceled just as its replayed result arrives. It then has the trailer of a
+// final result, but no result. A move cancels attempts in the same way as closing does.
+func TestExamplesDoNotReturnACanceledAttempt(t *testing.T) {
+	const (
+		rounds  = 20
+		callers = 16
+	)
+
+	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
+		ctx := t.Context()
+		c := g.connect(kind, g.Addrs(), 0)
+		replayed := stock.Command{Do: stock.DoAppend, Text: "once", Key: "once"}
+
+		for range rounds {
+			g.check(c.Connect(ctx, g.Addrs()[:1], 0))
+			var started, calling sync.WaitGroup
+			started.Add(callers)
+			for range callers {
+				calling.Go(func() {
+					_, err := c.Do(ctx, replayed)
+					started.Done()
+					for err == nil {
+						_, err = c.Do(ctx, replayed)
+					}
+					if !strings.Contains(err.Error(), "closed") {
+						t.Errorf("got %v, want the error of a closed client", err)
+					}
+				})
+			}
+
+			started.Wait()
+			_, err := c.Do(ctx, stock.Command{Do: stock.DoClose})
+			g.check(err)
+			calling.Wait()
+		}
+	})
+}
+
+// If a client replaced that key with a random one, the caller's own retry would execute again.
+func TestExamplesDoNotReplaceAKeyInTheMetadata(t *testing.T) {
+	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
+		c := g.connect(kind, g.Addrs(), 0)
+
+		_, err := c.Do(t.Context(), stock.Command{Do: stock.DoAppend, Text: "a", MetadataKey: "mine"})
+		if status.Code(err) != codes.InvalidArgument {
+			t.Errorf("got %v, want InvalidArgument", err)
+		}
+	})
+}
+
 func TestExamplesSendTheCallersMetadata(t *testing.T) {
 	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
 		c := g.connect(kind, g.Addrs(), 0)
@@ -484,5 +551,15 @@ func TestSignalEndsACallOfTheNodeExample(t *testing.T) {
 		if _, err := c.Do(ctx, command); err == nil || !strings.Contains(err.Error(), "operation was aborted") {
 			t.Errorf("%s: got %v, want the reason of the signal", command, err)
 		}
+	}
+
+	for range 5 {
+		_, err := c.Append(ctx)
+		g.check(err)
+	}
+	yielded, err := c.Do(ctx, stock.Command{Do: stock.DoAbortReading})
+	g.check(err)
+	if yielded.Number != 1 {
+		t.Errorf("the subscription has yielded %d messages after the signal", yielded.Number-1)
 	}
 }

@@ -42,6 +42,10 @@ const (
 	DoBlock     = "block"     // blocks the event loop, or all threads: WaitMs
 	DoClose     = "close"     // closes the client, but does not end the process
 
+	// DoAbortReading aborts a subscription at its first message, and replies with the Number of
+	// messages that it has yielded. Only Node has it.
+	DoAbortReading = "abort-reading"
+
 	doConnect = "connect"
 )
 
@@ -61,6 +65,7 @@ type Command struct {
 
 	// These apply to every call and subscription.
 	Token        string `json:"token,omitempty"`        // sent as metadata
+	MetadataKey  string `json:"metadataKey,omitempty"`  // sent as the metadata idempotency-key, instead of Token
 	AbortAfterMs int    `json:"abortAfterMs,omitempty"` // only in Node
 
 	Addresses  []string `json:"addresses,omitempty"`

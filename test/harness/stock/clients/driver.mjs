@@ -75,6 +75,25 @@ const commands = {
     }
   },
 
+  async 'abort-reading'() {
+    const controller = new AbortController();
+    let number = 0;
+    const entries = client.subscribe(Log.service.Subscribe, () => ({}), { signal: controller.signal });
+    try {
+      for await (const _ of entries) {
+        number++;
+        // The stream buffers further entries during this call.
+        await client.call(Log.service.Append, { text: `read ${number}` });
+        controller.abort();
+      }
+    } catch (error) {
+      if (error !== controller.signal.reason) {
+        throw error;
+      }
+    }
+    return { number };
+  },
+
   async block({ waitMs }) {
     // This is the worst moment: the client has started a health check, but has not sent it yet.
     await once(clock, 'tick');
@@ -82,11 +101,15 @@ const commands = {
   },
 };
 
-function callOptions({ timeoutMs, key, token, abortAfterMs }) {
+function callOptions({ timeoutMs, key, token, metadataKey, abortAfterMs }) {
   const options = { timeoutMs, key };
   if (token) {
     options.metadata = new grpc.Metadata();
     options.metadata.set('token', token);
+  }
+  if (metadataKey) {
+    options.metadata = new grpc.Metadata();
+    options.metadata.set('idempotency-key', metadataKey);
   }
   if (abortAfterMs) {
     options.signal = AbortSignal.timeout(abortAfterMs);

@@ -87,6 +87,8 @@ def call_options(command):
         options["key"] = command["key"]
     if "token" in command:
         options["metadata"] = [("token", command["token"])]
+    if "metadataKey" in command:
+        options["metadata"] = [("idempotency-key", command["metadataKey"])]
     return options
 
 
