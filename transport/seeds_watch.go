@@ -44,7 +44,8 @@ type recordWatch struct {
 
 	lastReplica     route.Address // the last that was asked
 	hasLastAnswered bool          // lastReplica has supplied a record
-	waitBegan       time.Time     // of the wait for a replica's current record; see followReplicas
+	waitBegan       time.Time     // of the wait for an overloaded replica
+	currentAt       time.Time     // when a replica last had the current record, or a seed was due
 	wasConnected    bool          // at the last call of followReplicas, a replica was connected
 
 	seed          *source          // the connection to a seed; nil if there is none
@@ -61,6 +62,7 @@ func newRecordWatch(s *seedStore, out chan<- election.State) *recordWatch {
 		out:       out,
 		backoff:   client.Backoff{Base: 10 * time.Millisecond, Max: time.Second},
 		waitBegan: time.Now(),
+		currentAt: time.Now(),
 		nextSeed:  rand.IntN(len(s.c.cfg.seeds)), // spreads a fleet over the seeds
 		failures:  map[string]error{},
 	}
@@ -94,6 +96,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 	isConnected := slices.ContainsFunc(sources, func(from source) bool { return from.IsReady })
 	if isConnected && !w.wasConnected {
 		w.waitBegan = time.Now()
+		w.currentAt = w.waitBegan
 	}
 	w.wasConnected = isConnected
 
@@ -121,19 +124,19 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		}
 	}
 
-	hasWaited := time.Since(w.waitBegan) >= w.overloadTimeout()
-	if hasCached && !hasWaited {
+	if hasCached && time.Since(w.currentAt) < w.overloadTimeout() {
 		return false
 	}
 
 	// Restart the wait, because an outage of the store or of the network must not use it up.
 	if hasCached || !hostAnswers {
 		w.waitBegan = time.Now()
+		w.currentAt = w.waitBegan
 		return true
 	}
 
 	isSeedConnected := w.seed != nil && !w.hasSeedFailed
-	return isSeedConnected || hasWaited
+	return isSeedConnected || time.Since(w.waitBegan) >= w.overloadTimeout()
 }
 
 // overloadTimeout limits the wait for an overloaded replica.
@@ -352,8 +355,9 @@ func (w *recordWatch) recordAnswer(from source, isCached bool) {
 		return
 	}
 
+	w.waitBegan = time.Now()
 	if !isCached {
-		w.waitBegan = time.Now()
+		w.currentAt = w.waitBegan
 	}
 	if w.seed != nil {
 		w.seed = nil

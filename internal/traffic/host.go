@@ -38,8 +38,8 @@ func (m *Meter) Socket() net.Conn {
 }
 
 // HostAnswers reports whether the host at the other end has accepted the connection, and
-// acknowledges what is sent on it. Its kernel does both even if the process is busy or stopped. A
-// loss shows only once TCP retransmits, which is at least 200 ms after the write.
+// acknowledges what is sent on it. Its kernel does both even if the process is overloaded or
+// stopped. A loss shows only once TCP retransmits, which is at least 200 ms after the write.
 //
 // Only Linux reports losses, and only for a TCP socket. Any other connection counts as answering,
 // as behind a proxy, because a client that gave up on it would never reach an overloaded replica.
@@ -60,7 +60,7 @@ func (m *Meter) HostAnswers() bool {
 }
 
 // IsClosed reports whether either end has closed or reset the connection. The kernel knows that
-// before a busy process has read it. Without the kernel's evidence the result is false.
+// before an overloaded process has read it. Without the kernel's evidence the result is false.
 func (m *Meter) IsClosed() bool {
 	conn, ok := m.Socket().(syscall.Conn)
 	if !ok {

@@ -627,6 +627,8 @@ type Hello struct {
 	// The client is a replica whose handlers call this group, so it may fail together with the primary. Backups do not
 	// attach its session, and the primary confirms each of its reads with a read round.
 	StaysDetached bool `protobuf:"varint,11,opt,name=stays_detached,json=staysDetached,proto3" json:"stays_detached,omitempty"`
+	// The name of the replica that the client has dialed. Any other replica rejects the stream. May be empty.
+	Replica       string `protobuf:"bytes,12,opt,name=replica,proto3" json:"replica,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -736,6 +738,13 @@ func (x *Hello) GetStaysDetached() bool {
 		return x.StaysDetached
 	}
 	return false
+}
+
+func (x *Hello) GetReplica() string {
+	if x != nil {
+		return x.Replica
+	}
+	return ""
 }
 
 // StoreVersion identifies a state of the group's record in etcd. Replicas sign the versions that
@@ -2415,7 +2424,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\asession\x18\x03 \x01(\x04R\asession\";\n" +
 	"\x0eCompletedCalls\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x14\n" +
-	"\x05above\x18\x02 \x01(\fR\x05above\"\x98\x03\n" +
+	"\x05above\x18\x02 \x01(\fR\x05above\"\xb2\x03\n" +
 	"\x05Hello\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -2430,7 +2439,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
 	"local_addr\x18\n" +
 	" \x01(\tR\tlocalAddr\x12%\n" +
-	"\x0estays_detached\x18\v \x01(\bR\rstaysDetached\"\x9c\x01\n" +
+	"\x0estays_detached\x18\v \x01(\bR\rstaysDetached\x12\x18\n" +
+	"\areplica\x18\f \x01(\tR\areplica\"\x9c\x01\n" +
 	"\fStoreVersion\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12(\n" +

@@ -135,6 +135,28 @@ func TestClientFallsSilentAfterAnUnansweredCall(t *testing.T) {
 	})
 }
 
+// Other clients reach the primary, so it neither answers this one nor hands over.
+func TestIdleClientStopsReportingAnUnreachablePrimary(t *testing.T) {
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		dialWitnesses(t, g.Cluster, 2)
+		partition(g.Cluster, "client", "replica0")
+
+		ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+		defer cancel()
+		if _, err := get(ctx, g.conn); err == nil {
+			t.Fatal("a call has reached the primary through the partition")
+		}
+
+		time.Sleep(40 * time.Second)
+		toBackup := simnet.Link{From: "client", To: hostOf(1)}
+		before := g.Network().Writes()[toBackup]
+		time.Sleep(10 * time.Second)
+		if n := g.Network().Writes()[toBackup] - before; n > 0 {
+			t.Errorf("the idle client has written %d times to a backup, want never", n)
+		}
+	})
+}
+
 // A narrowConn has a path that drops large packets. TCP delivers nothing after the first of them.
 type narrowConn struct {
 	net.Conn

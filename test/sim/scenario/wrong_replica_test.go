@@ -59,6 +59,19 @@ func TestClientLeavesAConnectionToTheWrongReplica(t *testing.T) {
 	})
 }
 
+// A backup cannot open a session, so this client gets no Welcome that names the replica.
+func TestNewClientLeavesAConnectionToTheWrongReplica(t *testing.T) {
+	t.Parallel()
+	runFloor(t, "", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		dialWitnesses(t, g.Cluster, 2)
+		resolver := &staleResolver{network: g.Network(), host: "misdirected"}
+		resolver.staleAnswers.Store(1)
+
+		conn := g.Dial(resolver.host, grpc.WithContextDialer(resolver.dial))
+		wantAddWithin(t, conn, time.Second)
+	})
+}
+
 // startMisdirectedBackup returns a group of three, and the resolver of replica 2.
 func startMisdirectedBackup(t *testing.T) (*understudytest.Cluster, *staleResolver) {
 	resolver := &staleResolver{host: hostOf(2)}

@@ -24,7 +24,7 @@ var errWrongListener = status.Error(codes.PermissionDenied,
 // Only replicas may call it, so it trusts their description of a stock client. It needs its own
 // calls of SetMember.
 func (s *Server) NewForwarded() *Server {
-	config := Config{forwarded: true, Metadata: []string{wire.PrincipalKey}}
+	config := Config{forwarded: true, Metadata: []string{wire.PrincipalKey}, Replica: s.config.Replica}
 	f := New(config, s.app, s.log, s.stopped)
 	f.public = s
 	f.onlyInterceptor.Store(true)

@@ -79,6 +79,7 @@ type Config struct {
 
 	// Set by the node.
 	Service, Group string
+	Replica        string // the name of this replica
 	Keyring        *signature.Keyring
 	Directory      func(ctx context.Context, name string) Directory // nil if the name is not the service's
 	AllowsInternal bool                                             // only in a unit test; see replay.Hooks

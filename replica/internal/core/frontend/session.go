@@ -59,6 +59,14 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
+
+	// An outdated DNS record can lead a client to the wrong replica. A new client would wait there
+	// for good, because only the primary opens sessions. The error makes it connect again.
+	if dialed := first.GetHello().GetReplica(); dialed != "" && dialed != s.config.Replica {
+		return status.Errorf(codes.FailedPrecondition, "understudy: reached replica %q instead of %.64q; "+
+			"check that each replica advertises its own address", s.config.Replica, dialed)
+	}
+
 	m, err := s.awaitState(ctx)
 	if err != nil {
 		return err

@@ -101,8 +101,8 @@ func (cs *SessionStream) requestPing() {
 
 // Poll reports whether the first message or first ping of a session that is older than the roll
 // call has arrived since the last poll. The clients that a network lets through all answer within a
-// round trip. If more keep arriving, they are queueing for a busy primary, and those that report it
-// as unreachable may be next.
+// round trip. If more keep arriving, they are queueing for an overloaded primary, and those that
+// report it as unreachable may be next.
 func (r *RollCall) Poll() (hasProgress bool) {
 	m := r.m
 	m.mu.Lock()
@@ -114,7 +114,8 @@ func (r *RollCall) Poll() (hasProgress bool) {
 			continue
 		}
 
-		// Each client counts at most twice, so that a busy minority cannot prolong the roll call.
+		// Each client counts at most twice, so that an active minority cannot prolong the roll
+		// call.
 		hasPinged := cs.pingedAt >= r.began
 		hadPinged, wasHeard := r.heard[session]
 		if hadPinged || (wasHeard && !hasPinged) {
@@ -126,8 +127,8 @@ func (r *RollCall) Poll() (hasProgress bool) {
 		// postpone the handover for all others.
 		isNew := session > r.lastSession
 
-		// Nor has a client that has only replaced its stream, because it would have waited for a
-		// busy primary. If the network drops large packets, all clients keep doing that.
+		// Nor has a client that has only replaced its stream, because it would have waited for an
+		// overloaded primary. If the network drops large packets, all clients keep doing that.
 		asked := r.asked[session]
 		hasOnlyReconnected := asked != nil && asked != cs && !hasPinged
 		if !isNew && !hasOnlyReconnected {
