@@ -17,8 +17,8 @@ require (
 	github.com/understudy-rpc/understudy v0.0.0-00010101000000-000000000000
 	github.com/understudy-rpc/understudy/server v0.0.0-00010101000000-000000000000
 	github.com/understudy-rpc/understudy/test v0.0.0-00010101000000-000000000000
-	go.etcd.io/etcd/api/v3 v3.7.3
-	go.etcd.io/etcd/client/v3 v3.7.3
+	go.etcd.io/etcd/api/v3 v3.7.4
+	go.etcd.io/etcd/client/v3 v3.7.4
 	golang.org/x/sync v0.24.0
 	google.golang.org/grpc v1.85.0
 	google.golang.org/protobuf v1.36.12
@@ -61,7 +61,7 @@ require (
 	github.com/understudy-rpc/understudy/journal/archive v0.0.0-00010101000000-000000000000 // indirect
 	github.com/understudy-rpc/understudy/journal/disk v0.0.0-00010101000000-000000000000 // indirect
 	github.com/understudy-rpc/understudy/understudyotel v0.0.0-00010101000000-000000000000 // indirect
-	go.etcd.io/etcd/client/pkg/v3 v3.7.3 // indirect
+	go.etcd.io/etcd/client/pkg/v3 v3.7.4 // indirect
 	go.opentelemetry.io/auto/sdk v1.2.2 // indirect
 	go.opentelemetry.io/otel v1.48.0 // indirect
 	go.opentelemetry.io/otel/exporters/prometheus v0.67.0 // indirect
@@ -73,7 +73,7 @@ require (
 	go.uber.org/multierr v1.11.0 // indirect
 	go.uber.org/zap v1.27.1 // indirect
 	golang.org/x/crypto v0.58.0 // indirect
-	golang.org/x/net v0.61.0 // indirect
+	golang.org/x/net v0.62.0 // indirect
 	golang.org/x/sys v0.49.0 // indirect
 	golang.org/x/text v0.43.0 // indirect
 	google.golang.org/genproto/googleapis/api v0.0.0-20260817212433-ac3dfec99bb1 // indirect
