@@ -3,11 +3,15 @@ package cli
 import (
 	"context"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 )
 
 var addLater = understudy.NewTimer("add")
@@ -19,6 +23,21 @@ func (c *counter) fire(context.Context, understudy.Path) error {
 	}
 	c.Add(10)
 	return nil
+}
+
+// hooks is a service whose only task stays pending.
+type hooks struct{}
+
+var notify = understudy.NewTask[*wrapperspb.StringValue, *emptypb.Empty]("notify", time.Hour)
+
+var hooksDesc = testservice.Describe("test.Hooks",
+	testservice.Unary("Notify", func(_ *hooks, ctx context.Context, in *emptypb.Empty) (*emptypb.Empty, error) {
+		notify.Start(ctx, "alice", wrapperspb.String("order shipped"))
+		return in, nil
+	}))
+
+func failNotification(context.Context, string, *wrapperspb.StringValue) (*emptypb.Empty, error) {
+	return nil, status.Error(codes.Unavailable, "the receiver is down")
 }
 
 func TestDeadLetterCommands(t *testing.T) {

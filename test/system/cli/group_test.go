@@ -43,6 +43,7 @@ type testEnv struct {
 	peerAddr string   // of the replica that started last
 	state    *counter // of the replica that started last, if stateful is set
 	stateful bool
+	hasTasks bool // the replicas serve hooksDesc; excludes stateful
 	last     *replica.Replica
 	query    string // appended to the targets
 }
@@ -155,6 +156,9 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 		env.state = new(counter)
 		kind = replica.State(env.state)
 	}
+	if env.hasTasks {
+		kind = replica.Tables(notify.Handle(failNotification, nil))
+	}
 	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test"+env.query, kind,
 		append(opts, replica.WithName(name), replica.WithEtcd(env.tls, "", ""),
 			replica.WithPeerListener(peers, creds, creds))...)
@@ -167,6 +171,9 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 	if env.stateful {
 		r.Registrar(s).RegisterService(&counterDesc, env.state)
 		replica.RegisterTimers(r.Registrar(s), addLater.Handle(env.state.fire))
+	}
+	if env.hasTasks {
+		r.Registrar(s).RegisterService(&hooksDesc, new(hooks))
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- r.Serve(context.WithoutCancel(env.t.Context()), s, listen()) }()

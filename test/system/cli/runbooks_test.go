@@ -35,6 +35,7 @@ var incidents = map[string]func(*incident){
 	`^understudyctl skip`:            (*incident).skip,
 	`^understudyctl dead-letters`:    (*incident).deadLetters,
 	`^understudyctl scan.*attempts`:  (*incident).failedTimers,
+	`(get|scan) bank NAME`:           (*incident).pendingTask,
 	`^understudyctl reattach`:        (*incident).reattach,
 	`^understudyctl replace-group`:   (*incident).replace,
 	`force-recover.*--without \w+$`:  (*incident).loseDisk,
@@ -270,6 +271,16 @@ func (in *incident) failedTimers() {
 	in.awaitStatus(`3 timers and 0 one-way calls have failed`)
 	in.command = strings.NewReplacer("bank", "test", "payment-due", "add").Replace(in.command)
 	in.run(`"attempts": 1`)
+}
+
+func (in *incident) pendingTask() {
+	in.stateful = false
+	in.hasTasks = true
+	in.start("a")
+	in.invoke("/test.Hooks/Notify", 1)
+
+	in.command = strings.NewReplacer("bank", "test", "NAME", "notify", "KEY", "alice").Replace(in.command)
+	in.run(`order shipped`)
 }
 
 func (in *incident) reattach() {
