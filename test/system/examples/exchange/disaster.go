@@ -103,6 +103,9 @@ func (d *disaster) start(ctx context.Context) error {
 	if err := d.site.create(ctx); err != nil {
 		return err
 	}
+	if err := awaitFirstBase(ctx); err != nil {
+		return err
+	}
 
 	conn, err := d.site.dial()
 	if err != nil {
@@ -249,6 +252,16 @@ func (d *disaster) destroy(ctx context.Context) error {
 	fmt.Println("destroying the replicas, etcd and their disks")
 	d.tally = d.load.Tally()
 	return d.site.destroy()
+}
+
+// awaitFirstBase waits until the archive is restorable, as its guide tells operators to check. If
+// the kills came first, the first base could be later than the bad call.
+func awaitFirstBase(ctx context.Context) error {
+	return await(ctx, func() error {
+		status, err := shell(ctx, "understudyctl snapshot status "+archiveURL)
+		isRestorable := strings.Contains(status, "restorable  entry")
+		return errors.Join(err, demo.ErrorIf(!isRestorable, "the archive has no base: %s", status))
+	})
 }
 
 // awaitArchivedRepair waits until the bucket has the repair, which is the last call. The primary
