@@ -24,6 +24,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/archive"
@@ -260,7 +261,7 @@ func (r *randomRun) restartMirror(s *randomShard, release modelRelease) {
 	opened, err := Open("", r.service, s.name)
 	check(r.t, err)
 	discard := slog.New(slog.DiscardHandler)
-	opened.(*sink).log = discard
+	opened.(*sink).log = logs.New(nil)
 
 	built := release.build(r.t)
 	ctx, cancel := context.WithCancel(context.Background())
