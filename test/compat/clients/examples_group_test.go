@@ -5,6 +5,7 @@ package clients
 import (
 	"context"
 	"flag"
+	"fmt"
 	"net"
 	"os"
 	"os/signal"
@@ -22,6 +23,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
@@ -122,6 +124,25 @@ func (g *logGroup) received() stock.Received {
 	received, err := g.Received(g.t.Context())
 	g.check(err)
 	return received
+}
+
+// awaitTakes waits until the sum of some replicas' counts satisfies isReached.
+func (g *logGroup) awaitTakes(replicas []int, isReached func(stock.Takes) bool) {
+	g.t.Helper()
+	g.check(process.Poll(g.t.Context(), stepTimeout, func() error {
+		var sum stock.Takes
+		for _, i := range replicas {
+			takes, err := g.Takes(g.t.Context(), i)
+			g.check(err)
+			sum.Open += takes.Open
+			sum.Ended += takes.Ended
+		}
+
+		if !isReached(sum) {
+			return fmt.Errorf("the calls of Take at the replicas %v are still at %+v", replicas, sum)
+		}
+		return nil
+	}))
 }
 
 // finish ends a load, and checks its history.
@@ -235,7 +256,7 @@ func runLogReplica(args []string) error {
 	}
 
 	agent := new(stock.Agent)
-	options := slices.Concat(interceptor.ServerOptions(r), agent.ServerOptions())
+	options := slices.Concat([]grpc.ServerOption{agent.TakeGate()}, interceptor.ServerOptions(r), agent.ServerOptions())
 	s := grpc.NewServer(append(options, grpc.Creds(creds))...)
 	stock.Register(r.Registrar(s))
 	healthpb.RegisterHealthServer(s, readiness)

@@ -204,7 +204,7 @@ func (g *logGroup) countMissedJobs(kind stock.Kind, take string) int {
 	c := g.connect(kind, g.startProxies(func(i int) *netfault.Link { return &links[i] }), entry)
 	g.drainJobs(c)
 
-	g.check(g.Replica(entry).Stop())
+	g.check(g.HoldTakes(ctx, entry, true))
 	var working sync.WaitGroup
 	for range workers {
 		working.Go(func() {
@@ -218,13 +218,14 @@ func (g *logGroup) countMissedJobs(kind stock.Kind, take string) int {
 		})
 	}
 
-	// The requests reach the replica's socket, but their cancellations are late, as when a paused
-	// machine drops packets. The client needs at least 250 ms to cancel.
-	time.Sleep(150 * time.Millisecond)
+	// The replica freezes with the requests in its memory. Their cancellations are late, as when a
+	// paused machine drops packets.
+	g.awaitTakes([]int{entry}, func(takes stock.Takes) bool { return takes.Open == workers })
 	links[entry].Stall()
+	g.check(g.Replica(entry).Stop())
 
 	// Let the first waits at the next replica end with nothing.
-	time.Sleep(1500 * time.Millisecond)
+	g.awaitTakes([]int{0, 2}, func(takes stock.Takes) bool { return takes.Ended >= workers })
 	for range jobs {
 		_, err := c.Append(ctx)
 		g.check(err)
@@ -233,6 +234,8 @@ func (g *logGroup) countMissedJobs(kind stock.Kind, take string) int {
 
 	g.check(g.Replica(entry).Continue())
 	g.awaitReady()
+	g.check(g.HoldTakes(ctx, entry, false))
+	g.awaitTakes([]int{entry}, func(takes stock.Takes) bool { return takes.Open == 0 })
 	links[entry].Resume()
 
 	missed := jobs - workers - g.drainJobs(c)

@@ -157,6 +157,19 @@ func (g *Group) SetCheckFault(ctx context.Context, i int, f CheckFault) error {
 	return err
 }
 
+// HoldTakes makes a replica hold new calls of Take, or lets them continue. Calls with true and false
+// must alternate, and begin with true.
+func (g *Group) HoldTakes(ctx context.Context, i int, hold bool) error {
+	_, err := g.replicas[i].Call(ctx, replicaCommand{HoldTakes: &hold})
+	return err
+}
+
+// Takes returns the counts of a replica's current process.
+func (g *Group) Takes(ctx context.Context, i int) (Takes, error) {
+	report, err := g.replicas[i].Call(ctx, replicaCommand{})
+	return report.Takes, err
+}
+
 // Received returns the sum over the replicas' current processes.
 func (g *Group) Received(ctx context.Context) (sum Received, _ error) {
 	for _, r := range g.replicas {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"os"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -28,6 +29,7 @@ type CheckFault struct {
 type replicaCommand struct {
 	HandOverTo string
 	CheckFault *CheckFault
+	HoldTakes  *bool
 }
 
 func (replicaCommand) String() string { return "report" }
@@ -37,6 +39,13 @@ type replicaReport struct {
 	InSync         int
 	NotReadyReason string
 	Received       Received
+	Takes          Takes
+}
+
+// Takes counts the calls of Take that clients have sent to one replica.
+type Takes struct {
+	Open  int64 // held or executing
+	Ended int64
 }
 
 // Received counts the RPCs that have arrived at client ports.
@@ -52,6 +61,37 @@ type Agent struct {
 	checkFault atomic.Pointer[CheckFault]
 
 	checks, calls, withToken atomic.Int64
+
+	takeGate              sync.RWMutex // write-locked while calls of Take are held
+	openTakes, endedTakes atomic.Int64
+}
+
+// TakeGate returns the option that [Group.HoldTakes] and [Group.Takes] need. Pass it before the
+// replica's options, so that the replica does not see a call while the call is held.
+func (a *Agent) TakeGate() grpc.ServerOption { return grpc.ChainUnaryInterceptor(a.gateTake) }
+
+func (a *Agent) gateTake(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
+	if info.FullMethod != logpb.Log_Take_FullMethodName {
+		return next(ctx, req)
+	}
+
+	a.openTakes.Add(1)
+	defer a.openTakes.Add(-1)
+	defer a.endedTakes.Add(1)
+
+	a.takeGate.RLock()
+	defer a.takeGate.RUnlock()
+	return next(ctx, req)
+}
+
+func (a *Agent) holdTakes(hold bool) {
+	if hold {
+		a.takeGate.Lock()
+	} else {
+		a.takeGate.Unlock()
+	}
 }
 
 // ServerOptions returns the options for the replica's gRPC server.
@@ -100,6 +140,9 @@ func (a *Agent) Start(r *replica.Replica, out io.Writer) {
 		if c.CheckFault != nil {
 			a.checkFault.Store(c.CheckFault)
 		}
+		if c.HoldTakes != nil {
+			a.holdTakes(*c.HoldTakes)
+		}
 		if c.HandOverTo != "" {
 			err = r.Handover(ctx, c.HandOverTo)
 		}
@@ -108,6 +151,7 @@ func (a *Agent) Start(r *replica.Replica, out io.Writer) {
 		return replicaReport{
 			IsPrimary: s.Role == replica.RolePrimary, InSync: len(s.InSync), NotReadyReason: s.NotReadyReason,
 			Received: Received{Calls: a.calls.Load(), Checks: a.checks.Load(), WithToken: a.withToken.Load()},
+			Takes:    Takes{Open: a.openTakes.Load(), Ended: a.endedTakes.Load()},
 		}, err
 	}
 
