@@ -157,8 +157,8 @@ func (g *Group) SetCheckFault(ctx context.Context, i int, f CheckFault) error {
 	return err
 }
 
-// HoldTakes makes a replica hold new calls of Take, or lets them continue. Calls with true and false
-// must alternate, and begin with true.
+// HoldTakes makes a replica hold new calls of Take, or lets them continue. Calls with true and
+// false must alternate, and begin with true.
 func (g *Group) HoldTakes(ctx context.Context, i int, hold bool) error {
 	_, err := g.replicas[i].Call(ctx, replicaCommand{HoldTakes: &hold})
 	return err

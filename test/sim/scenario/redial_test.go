@@ -60,3 +60,42 @@ func TestClientDialsANewPrimaryWithoutBackoff(t *testing.T) {
 		})
 	}
 }
+
+// A client with seeds needs a connection to learn of a new primary. It does not dial an address
+// twice at once, so if all its seeds are replicas that it has failed to dial, it waits for a
+// redial.
+func TestSeededClientWaitsAtMostItsRedialDelayForANewPrimary(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const redialDelay = 5 * time.Second
+
+		c := understudytest.New(t, 3, registerLedger)
+		conn := c.DialSeeds("client", []string{"replica0:1", "replica1:1", "replica2:1"},
+			grpc.WithConnectParams(grpc.ConnectParams{
+				Backoff:           backoff.Config{BaseDelay: redialDelay, Multiplier: 1, MaxDelay: redialDelay},
+				MinConnectTimeout: time.Second,
+			}))
+		_, err := add(t.Context(), conn, "before")
+		mustSucceed(t, err)
+
+		for _, i := range []int{1, 2} {
+			c.Kill(i)
+			_, err = add(t.Context(), conn, fmt.Sprint("without replica", i))
+			mustSucceed(t, err)
+			c.Start(i)
+			c.AwaitInSync(3)
+		}
+
+		began := time.Now()
+		c.Crash(0)
+		defer c.Reap(0)
+
+		_, err = add(t.Context(), conn, "after")
+		mustSucceed(t, err)
+
+		// The watch of the record pauses for up to 1.2 s between its rounds.
+		if took, limit := time.Since(began), redialDelay+1200*time.Millisecond; took > limit {
+			t.Errorf("the call took %v, want at most %v", took, limit)
+		}
+	})
+}
