@@ -109,12 +109,11 @@ type hashicorpKV struct {
 	records   map[string]*kv.Record
 }
 
-// startKV starts the node with the library's options for throughput, which batch the writes.
+// startKV starts the node with batches that can hold a write of every worker.
 func (n *hashicorp) startKV(
 	c *raft.Config, self control.Peer, log raft.LogStore, store raft.StableStore, snapshots raft.SnapshotStore,
 ) (_ consensusNode, err error) {
 	c.SnapshotThreshold = math.MaxUint64 // see snapshotIfDue
-	c.BatchApplyCh = true
 	c.MaxAppendEntries = YCSBWorkers
 	node := &hashicorpKV{hashicorp: n, records: map[string]*kv.Record{},
 		snapshotRatio: 1 + float64(self.ID)/float64(n.nodes)} // so that the nodes take turns

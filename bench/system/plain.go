@@ -19,9 +19,16 @@ type plain struct {
 
 func newPlain(_ serverConfig, app *adder, _ *meter.Meter) (server, error) { return servePlain(app) }
 
-// newWindows returns a plain gRPC server with the static flow-control windows that Understudy uses.
+// staticWindows are the flow-control windows of Understudy's servers. They save CPU time, because
+// they disable the pings with which gRPC estimates the bandwidth.
+var staticWindows = []grpc.ServerOption{
+	grpc.StaticStreamWindowSize(wire.StreamWindow),
+	grpc.StaticConnWindowSize(wire.ConnWindow),
+}
+
+// newWindows returns a plain gRPC server with staticWindows.
 func newWindows(_ serverConfig, app *adder, _ *meter.Meter) (server, error) {
-	return servePlain(app, grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow))
+	return servePlain(app, staticWindows...)
 }
 
 func servePlain(app *adder, opts ...grpc.ServerOption) (server, error) {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"slices"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -47,17 +48,18 @@ type nodeStarter func(cfg serverConfig, app *adder, m *meter.Meter) (addr string
 
 type startNode func(ctx context.Context, self control.Peer, all []control.Peer) (consensusNode, error)
 
-// raftSystem returns a system whose nodes are created by starter.
+// raftSystem returns a system whose nodes are created by starter. Its servers and its client have
+// Understudy's flow-control windows, which any gRPC service can set.
 func raftSystem(name string, starter nodeStarter, opts ...grpc.ServerOption) System {
 	return System{
-		Name: name, Replicated: true, Raft: true, Dial: dialPlain,
+		Name: name, Replicated: true, Raft: true, Dial: dialWindows,
 		server: func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
 			addr, start, err := starter(cfg, app, m)
 			if err != nil {
 				return nil, err
 			}
 			s := &consensusServer{adder: app, name: cfg.name, addr: addr, start: start}
-			s.server = grpc.NewServer(append(serverCredentials(cfg.tls), opts...)...)
+			s.server = grpc.NewServer(slices.Concat(serverCredentials(cfg.tls), staticWindows, opts)...)
 			counter.RegisterCounterServer(s.server, s)
 			counter.RegisterStreamsServer(s.server, s)
 			if app.KV {

@@ -72,6 +72,7 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter.Meter, onDisk bool) (st
 		c := raft.DefaultConfig()
 		c.LocalID = raft.ServerID(self.Name)
 		c.Logger = log
+		c.BatchApplyCh = true // larger batches save CPU time under load
 		if cfg.tight {
 			c.HeartbeatTimeout = TightElection
 			c.ElectionTimeout = TightElection
