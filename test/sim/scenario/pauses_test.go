@@ -263,6 +263,25 @@ func (f failure) pause(t *testing.T, isStock, hasSilentClient bool, phase time.D
 	return took
 }
 
+// longestPause returns the longest pause of one round, which has both clients and three phases.
+func (f failure) longestPause(t *testing.T, hasSilentClient bool) (longest time.Duration) {
+	for _, phase := range []time.Duration{0, 33 * time.Millisecond, 67 * time.Millisecond} {
+		library := f.pause(t, false, hasSilentClient, phase)
+		stock := f.pause(t, true, hasSilentClient, phase)
+		longest = max(longest, library, stock)
+		t.Logf("silent client %v: library client %v, stock client %v", hasSilentClient, library, stock)
+	}
+	return longest
+}
+
+// maxPauseRounds limits the search for a row's worst case, which 1 round in 100 misses.
+const maxPauseRounds = 10
+
+// isTooHigh reports whether a long figure of the table exceeds the longest pause by over a quarter.
+func isTooHigh(stated, longest time.Duration) bool {
+	return stated > 100*time.Millisecond && stated > longest+longest/4
+}
+
 // pauseRow matches a row of the table: the failure, and the longest waits without and with a silent
 // client.
 var pauseRow = regexp.MustCompile(`(?m)^\| (.+\.) \| ([\d.]+ m?s) \| ([\d.]+ m?s) \|$`)
@@ -287,16 +306,14 @@ func TestCallsWaitAsLongAsDocumented(t *testing.T) {
 				stated, err := time.ParseDuration(strings.ReplaceAll(row[2+column], " ", ""))
 				mustSucceed(t, err)
 
-				var longest time.Duration
-				for _, phase := range []time.Duration{0, 33 * time.Millisecond, 67 * time.Millisecond} {
-					library := f.pause(t, false, hasSilentClient, phase)
-					stock := f.pause(t, true, hasSilentClient, phase)
-					longest = max(longest, library, stock)
-					t.Logf("silent client %v: library client %v, stock client %v", hasSilentClient, library, stock)
+				// Timers that are due at the same instant fire in a random order, so a run can miss
+				// the worst case. Only many runs show that a figure is too high.
+				longest := f.longestPause(t, hasSilentClient)
+				for round := 1; round < maxPauseRounds && isTooHigh(stated, longest); round++ {
+					longest = max(longest, f.longestPause(t, hasSilentClient))
 				}
 
-				isTooHigh := stated > 100*time.Millisecond && stated > longest+longest/4
-				if longest > stated || isTooHigh {
+				if longest > stated || isTooHigh(stated, longest) {
 					t.Errorf("silent client %v: calls wait up to %v, and the table says %v",
 						hasSilentClient, longest, stated)
 				}
