@@ -238,7 +238,7 @@ func (c cluster) clientCredentials() credentials.TransportCredentials {
 	if c.tls == nil {
 		return insecure.NewCredentials()
 	}
-	return credentials.NewTLS(c.tls)
+	return dial.ReportAlerts(credentials.NewTLS(c.tls))
 }
 
 // dialPeer returns a connection to the peer port of r.
@@ -253,7 +253,7 @@ func (g *group) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
 		config.VerifyConnection = func(state tls.ConnectionState) error {
 			return g.verifyReplica(state.PeerCertificates, r.PeerAddr)
 		}
-		creds = credentials.NewTLS(config)
+		creds = dial.ReportAlerts(credentials.NewTLS(config))
 	}
 	return grpc.NewClient(dial.Target(r.PeerAddr), grpc.WithTransportCredentials(creds), grpc.WithNoProxy(),
 		grpc.WithMaxHeaderListSize(wire.MaxHeaderListSize), g.dialOption(r))
