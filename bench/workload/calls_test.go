@@ -19,10 +19,15 @@ func TestBench(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts etcd and six processes")
 	}
+
+	// By default a busy primary relays the requests, and a client may then send the backups nothing
+	// for seconds. Only with fan-out does every metric have a positive value.
+	const name = "stable-fan-out"
+
 	dir := t.TempDir()
 	cfg := measure.Plan{
 		Config:  fleet.DefaultConfig(),
-		Systems: []string{"reflected"}, Callers: []int{2}, Rounds: 2, Window: 100 * time.Millisecond,
+		Systems: []string{name}, Callers: []int{2}, Rounds: 2, Window: 100 * time.Millisecond,
 		WarmUp:  20 * time.Millisecond,
 		Profile: dir, ProfileFor: 100 * time.Millisecond,
 	}
@@ -34,9 +39,9 @@ func TestBench(t *testing.T) {
 		t.Errorf("%d rounds, want %d", n, cfg.Rounds)
 	}
 	for _, r := range result.Rounds {
-		if r.Before.System != "plain" || r.Window.System != "reflected" || r.After.System != "plain" {
-			t.Errorf("round has windows %s, %s, %s; want plain, reflected, plain",
-				r.Before.System, r.Window.System, r.After.System)
+		if r.Before.System != "plain" || r.Window.System != name || r.After.System != "plain" {
+			t.Errorf("round has windows %s, %s, %s; want plain, %s, plain",
+				r.Before.System, r.Window.System, r.After.System, name)
 		}
 	}
 	var text, asJSON bytes.Buffer
