@@ -397,6 +397,9 @@ func TestSeededClientNeedsOneConnectionPerReplica(t *testing.T) {
 	})
 
 	runSeeded(t, "the store is down", func(t *testing.T, g floorGroup, host *clientHost, conn *grpc.ClientConn) {
+		// The wait for a seed must count from the last current record, not from the first.
+		time.Sleep(time.Minute)
+
 		g.Store().SetDown(true)
 		defer g.Store().SetDown(false)
 
