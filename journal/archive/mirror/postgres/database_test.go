@@ -22,6 +22,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -187,6 +188,19 @@ func TestTablesHaveTypedColumns(t *testing.T) {
 		`3|/bank.Bank/Close|ops|-5|`)
 	d.expect(`SELECT _key, time IS NULL FROM SERVICE.rows WHERE cents = 0`, `zero|t`)
 	d.expect(`SELECT _key, value - 1 FROM SERVICE."last-id"`, `ACME|18446744073709551614`)
+}
+
+// The name of the table has a dot, and its rows have no fields.
+func TestKeysOfEndedTasksGetATable(t *testing.T) {
+	d := newDatabase(t)
+	d.tables["payout.ended"] = new(emptypb.Empty).ProtoReflect().Type()
+
+	d.commit(mirror.Change{Table: "payout.ended", Key: "old", After: []byte{}},
+		mirror.Change{Table: "payout.ended", Key: "new", After: []byte{}})
+	d.commit(mirror.Change{Table: "payout.ended", Key: "old", Before: []byte{}})
+
+	d.expect(`SELECT _key FROM SERVICE."payout.ended"`, "new")
+	d.expect(`SELECT _key, _deleted FROM SERVICE_history."payout.ended" ORDER BY _id`, "old|f\nnew|f\nold|t")
 }
 
 func TestLastInstantOfADayKeepsItsDate(t *testing.T) {

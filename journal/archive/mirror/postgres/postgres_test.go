@@ -36,3 +36,25 @@ func TestCloseWaitsForTheLog(t *testing.T) {
 		}
 	})
 }
+
+// blockedWriter returns from a write only after done is closed, like a pipe that nobody reads.
+type blockedWriter struct{ done <-chan struct{} }
+
+func (w blockedWriter) Write(p []byte) (int, error) {
+	<-w.done
+	return len(p), nil
+}
+
+func TestBlockedLogDelaysCloseOnlyBriefly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		out := blockedWriter{done: t.Context().Done()}
+		s := &sink{log: logs.New(slog.New(slog.NewTextHandler(out, nil)))}
+		s.log.Warn("the last warning")
+
+		began := time.Now()
+		check(t, s.Close())
+		if took := time.Since(began); took != closeTimeout {
+			t.Errorf("Close took %v, want %v", took, closeTimeout)
+		}
+	})
+}
