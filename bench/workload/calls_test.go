@@ -20,10 +20,13 @@ func TestBench(t *testing.T) {
 		t.Skip("starts etcd and six processes")
 	}
 
-	// By default a busy primary relays the requests, and a client may then send the backups nothing
-	// for seconds. Only with fan-out does every metric have a positive value.
-	const name = "stable-fan-out"
+	t.Run("reflected", func(t *testing.T) { testBench(t, "reflected", false) })
+	t.Run("stable-fan-out", func(t *testing.T) { testBench(t, "stable-fan-out", true) })
+}
 
+// testBench measures the system name. alwaysFansOut says whether its client sends each request to
+// the backups itself.
+func testBench(t *testing.T, name string, alwaysFansOut bool) {
 	dir := t.TempDir()
 	cfg := measure.Plan{
 		Config:  fleet.DefaultConfig(),
@@ -57,7 +60,10 @@ func TestBench(t *testing.T) {
 	for _, f := range back.Figures {
 		switch f.Metric {
 		case "cpu_backups", "allocs_backups", "alloc_bytes_backups", "bytes_backups", "bytes_servers":
-			if f.Value <= 0 || f.Plain != 0 || f.Ratio != 0 {
+			// While a busy primary relays, a client sends the backups nothing for seconds.
+			mayBeZero := f.Metric == "bytes_backups" && !alwaysFansOut
+			hasValue := f.Value > 0 || (mayBeZero && f.Value == 0)
+			if !hasValue || f.Plain != 0 || f.Ratio != 0 {
 				t.Errorf("got %+v, want a value without a baseline", f)
 			}
 		default:
