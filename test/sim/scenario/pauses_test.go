@@ -306,8 +306,8 @@ func TestCallsWaitAsLongAsDocumented(t *testing.T) {
 				stated, err := time.ParseDuration(strings.ReplaceAll(row[2+column], " ", ""))
 				mustSucceed(t, err)
 
-				// Timers that are due at the same instant fire in a random order, so a run can miss
-				// the worst case. Only many runs show that a figure is too high.
+				// Timers that are due at the same instant fire in a random order, so a round can
+				// miss the worst case. Only many rounds show that a figure is too high.
 				longest := f.longestPause(t, hasSilentClient)
 				for round := 1; round < maxPauseRounds && isTooHigh(stated, longest); round++ {
 					longest = max(longest, f.longestPause(t, hasSilentClient))
