@@ -10,7 +10,8 @@ import (
 )
 
 // ReportAlerts returns credentials that behave like creds, except that a connection which the
-// server rejects fails with the server's TLS alert, such as "tls: certificate required".
+// server rejects fails with the server's TLS alert, such as "tls: certificate required". It
+// does not change connections without TLS.
 //
 // In TLS 1.3 the client's handshake ends before the server has checked the client's certificate.
 // gRPC then writes its preface while it waits for the server's. If the server has already closed
@@ -33,7 +34,9 @@ func (c alertCredentials) ClientHandshake(
 		return nil, nil, err
 	}
 
-	if _, isTLS := info.(credentials.TLSInfo); !isTLS {
+	// Only TLS has alerts. The type of info cannot tell, because SPIFFE libraries wrap a TLSInfo.
+	isTLS := info != nil && info.AuthType() == "tls"
+	if !isTLS {
 		return conn, info, nil
 	}
 	return &alertConn{Conn: conn, attemptEnded: ctx.Done(), hasRead: make(chan struct{})}, info, nil
@@ -72,8 +75,9 @@ func (c *alertConn) Write(b []byte) (int, error) {
 		return n, nil
 	}
 
-	// gRPC reads in another goroutine, and a read of a broken socket returns at once. If only the
-	// writes of a connection fail, the end of the attempt keeps this one from waiting forever.
+	// Wait for the first read, which may return the alert. gRPC reads in another goroutine, and a
+	// read of a broken socket returns at once. If only writes fail, the end of the attempt keeps
+	// this write from waiting forever.
 	select {
 	case <-c.hasRead:
 		if isAlert(c.firstReadErr) {
