@@ -24,8 +24,8 @@ func TestBench(t *testing.T) {
 	t.Run("stable-fan-out", func(t *testing.T) { testBench(t, "stable-fan-out", true) })
 }
 
-// testBench measures the system name. alwaysFansOut says whether its client sends each request to
-// the backups itself.
+// testBench measures the named system and checks every metric. Set alwaysFansOut if the system's
+// client sends each request to the backups itself.
 func testBench(t *testing.T, name string, alwaysFansOut bool) {
 	dir := t.TempDir()
 	cfg := measure.Plan{
@@ -62,7 +62,8 @@ func testBench(t *testing.T, name string, alwaysFansOut bool) {
 		case "cpu_backups", "allocs_backups", "alloc_bytes_backups", "bytes_backups", "bytes_servers":
 			// While a busy primary relays, a client sends the backups nothing for seconds.
 			mayBeZero := f.Metric == "bytes_backups" && !alwaysFansOut
-			hasValue := f.Value > 0 || (mayBeZero && f.Value == 0)
+			isExpectedZero := mayBeZero && f.Value == 0
+			hasValue := f.Value > 0 || isExpectedZero
 			if !hasValue || f.Plain != 0 || f.Ratio != 0 {
 				t.Errorf("got %+v, want a value without a baseline", f)
 			}
