@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/testutil/newspb"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -140,7 +141,7 @@ func TestTopicAcceptsOnlyThePositionsOfKeptEvents(t *testing.T) {
 		random := rand.New(rand.NewPCG(2, uint64(keep)))
 		topic := newTopic(keep)
 		env := turn.New("test", orderstate.OrderInfo{}, nil)
-		env.Tx = newTopicDB(t, topic).Begin(nil)
+		env.Tx = newTopicDB(t, topic).Begin(wire.Protocol, nil)
 		ctx := env.Context()
 		topic.Append(ctx, "a/b", new(event))
 
@@ -312,7 +313,7 @@ func newTopicDB(t *testing.T, topic understudy.Declaration) topicDB {
 
 // commit runs f as a call with the given keys, and returns the error of an invalid operation.
 func (db topicDB) commit(f func(context.Context), keys ...string) error {
-	tx := db.Begin(keys)
+	tx := db.Begin(wire.Protocol, keys)
 	f(turn.WithTx(context.Background(), tx))
 	if err := tx.Err(); err != nil {
 		return err

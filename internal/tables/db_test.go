@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 var text = wrapperspb.String
@@ -29,7 +31,7 @@ func must(t testing.TB, err error) {
 // newStore returns a DB in which the tables t and tt map each key to itself.
 func newStore(t testing.TB, keys ...string) *DB {
 	s := filledStore(t, 0, "t", "tt")
-	tx := s.Begin(nil)
+	tx := s.Begin(wire.Protocol, nil)
 	for _, key := range keys {
 		tx.Put("t", key, text(key))
 		tx.Put("tt", key, text(key))
@@ -60,7 +62,7 @@ func TestTransactionsMatchMap(t *testing.T) {
 	committed := map[string]string{"a": "a"}
 	random := rand.New(rand.NewPCG(1, 1))
 	for range 100 {
-		tx := s.Begin(nil)
+		tx := s.Begin(wire.Protocol, nil)
 		pending := maps.Clone(committed)
 		view := s.BeginRead(nil)
 		viewed := committed
@@ -85,14 +87,14 @@ func TestTransactionsMatchMap(t *testing.T) {
 		}
 		checkRows(t, view, viewed)
 		must(t, s.Restore(bytes.NewReader(encode(t, s))))
-		checkRows(t, s.Begin(nil), committed)
+		checkRows(t, s.Begin(wire.Protocol, nil), committed)
 	}
 }
 
 func TestKeyedReadIgnoresLaterWrites(t *testing.T) {
 	s := newStore(t, "a")
 	read := s.BeginRead([]string{"a"})
-	tx := s.Begin(nil)
+	tx := s.Begin(wire.Protocol, nil)
 	tx.Delete("tt", "a")
 	must(t, s.Apply(tx.TakeWrites()))
 	if !read.Get("tt", "a", newText()) {
@@ -102,8 +104,8 @@ func TestKeyedReadIgnoresLaterWrites(t *testing.T) {
 
 func TestConcurrentWritesEncodeDeterministically(t *testing.T) {
 	s := newStore(t)
-	serial := s.Begin(nil)
-	concurrent := s.Begin(nil)
+	serial := s.Begin(wire.Protocol, nil)
+	concurrent := s.Begin(wire.Protocol, nil)
 	var wg sync.WaitGroup
 	for i := range 20 {
 		serial.Put("t", fmt.Sprint(19-i), text("v"))
@@ -119,24 +121,25 @@ func TestInvalidOperationFailsTransaction(t *testing.T) {
 	s := newStore(t, "a")
 	large := strings.Repeat("x", MaxValue)
 	const invalid, precondition = codes.InvalidArgument, codes.FailedPrecondition
+	begin := func(keys ...string) *Tx { return s.Begin(wire.Protocol, keys) }
 	for want, c := range map[string]struct {
 		code codes.Code
 		tx   *Tx
 		do   func(*Tx)
 	}{
-		"key is empty":   {invalid, s.Begin(nil), func(tx *Tx) { tx.Get("t", "", newText()) }},
-		"key has 1025":   {invalid, s.Begin(nil), func(tx *Tx) { tx.Delete("t", large[:MaxKey+1]) }},
-		"too large":      {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", text(large)) }},
-		"invalid UTF-8":  {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", text("\xff")) }},
-		"value is nil":   {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", (*wrapperspb.StringValue)(nil)) }},
-		"not registered": {precondition, s.Begin(nil), func(tx *Tx) { tx.Delete("u", "a") }},
-		"not covered":    {precondition, s.Begin([]string{"a"}), func(tx *Tx) { tx.Get("t", "b", newText()) }},
+		"key is empty":   {invalid, begin(), func(tx *Tx) { tx.Get("t", "", newText()) }},
+		"key has 1025":   {invalid, begin(), func(tx *Tx) { tx.Delete("t", large[:MaxKey+1]) }},
+		"too large":      {invalid, begin(), func(tx *Tx) { tx.Put("t", "a", text(large)) }},
+		"invalid UTF-8":  {invalid, begin(), func(tx *Tx) { tx.Put("t", "a", text("\xff")) }},
+		"value is nil":   {invalid, begin(), func(tx *Tx) { tx.Put("t", "a", (*wrapperspb.StringValue)(nil)) }},
+		"not registered": {precondition, begin(), func(tx *Tx) { tx.Delete("u", "a") }},
+		"not covered":    {precondition, begin("a"), func(tx *Tx) { tx.Get("t", "b", newText()) }},
 		"read-only":      {precondition, s.BeginRead(nil), func(*Tx) {}},
-		"stored value": {codes.Internal, s.Begin(nil), func(tx *Tx) {
+		"stored value": {codes.Internal, begin(), func(tx *Tx) {
 			tx.Put("t", "a", wrapperspb.Bytes([]byte{0xff}))
 			tx.Get("t", "a", newText())
 		}},
-		"writes exceed": {codes.ResourceExhausted, s.Begin(nil), func(tx *Tx) {
+		"writes exceed": {codes.ResourceExhausted, begin(), func(tx *Tx) {
 			for i := range 17 {
 				tx.Put("t", fmt.Sprint(i), text(large[8:]))
 			}
@@ -190,7 +193,7 @@ func FuzzApply(f *testing.F) {
 }
 
 func TestDeletingAMissingRowIsNoWrite(t *testing.T) {
-	tx := newStore(t, "a").Begin(nil)
+	tx := newStore(t, "a").Begin(wire.Protocol, nil)
 	tx.Put("t", "b", text("b"))
 	for _, key := range []string{"a", "b", "c"} {
 		tx.Delete("t", key)

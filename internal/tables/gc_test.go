@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // BenchmarkGarbageCollection times one collection of a heap that holds a table. With -cpu 1 that is
@@ -16,7 +18,7 @@ func BenchmarkGarbageCollection(b *testing.B) {
 			s := filledStore(b, 0, "t")
 			value := wrapperspb.Bytes(make([]byte, c.valueSize))
 			for i := range c.rows {
-				tx := s.Begin(nil)
+				tx := s.Begin(wire.Protocol, nil)
 				tx.Put("t", fmt.Sprintf("%012d", i*7919%c.rows), value) // scatters the rows over the heap
 				must(b, s.Apply(tx.TakeWrites()))
 			}

@@ -7,6 +7,8 @@ import (
 	"unicode/utf8"
 
 	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // awkwardNames returns all names of up to four characters from those around the escapes, in order.
@@ -60,7 +62,7 @@ func TestKeyErrorNamesOneCauseAndNoTable(t *testing.T) {
 		{"b", `key "b" is not covered by the call's keys ["a"]; ` +
 			"build it with understudy.Key, or change the method's key option"},
 	} {
-		tx := s.Begin([]string{"a"})
+		tx := s.Begin(wire.Protocol, []string{"a"})
 		tx.Delete("t", c.key)
 		if got := status.Convert(tx.Err()).Message(); got != "understudy: "+c.want {
 			t.Errorf("key %.20q: got %q, want %q", c.key, got, c.want)
@@ -72,7 +74,7 @@ func TestKeyErrorNamesOneCauseAndNoTable(t *testing.T) {
 func TestKeyErrorOfAMigrationNamesItsOwnRemedy(t *testing.T) {
 	s, err := indexedDB(text(""))
 	must(t, err)
-	tx := s.Begin([]string{"a"})
+	tx := s.Begin(wire.Protocol, []string{"a"})
 	tx.IsMigration = true
 	tx.Delete("t", "b")
 	if got := status.Convert(tx.Err()).Message(); !strings.Contains(got, "move them in a method without keys") {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/typepb"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // isWoken reports whether l has been woken, once the DB's goroutine has finished.
@@ -61,7 +62,7 @@ func TestListenersWakeExactlyIfTheirReadsWouldDiffer(t *testing.T) {
 			}
 			early := r.IntN(len(readers))
 			listen(readers[:early])
-			tx := db.Begin(nil)
+			tx := db.Begin(wire.Protocol, nil)
 			if r.IntN(3) == 0 {
 				tx.Delete("t", key())
 			} else {
@@ -71,7 +72,7 @@ func TestListenersWakeExactlyIfTheirReadsWouldDiffer(t *testing.T) {
 			listen(readers[early:])
 			for i, l := range readers {
 				woken := isWoken(l.Listener)
-				if now := l.read(db.Begin(nil)); woken != (now != l.found) {
+				if now := l.read(db.Begin(wire.Protocol, nil)); woken != (now != l.found) {
 					t.Fatalf("step %d: reader %d woke: %v, after %q became %q", step, i, woken, l.found, now)
 				}
 			}
@@ -102,7 +103,7 @@ func TestAllListenersWakeIfSlotsOrTooManyRowsChange(t *testing.T) {
 				}
 			})
 			other := listen(func(*Tx) {})
-			tx := db.Begin(nil)
+			tx := db.Begin(wire.Protocol, nil)
 			for i := range rows {
 				tx.Put("t", fmt.Sprint("a/", i), text("x"))
 			}

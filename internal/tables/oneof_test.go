@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -26,7 +27,7 @@ func TestPutReplacesAnUnknownMemberOfAOneof(t *testing.T) {
 	for _, v := range list.Values {
 		v.ProtoReflect().SetUnknown(both)
 	}
-	tx := db.Begin(nil)
+	tx := db.Begin(wire.Protocol, nil)
 	tx.Put("lists", "a", list)
 	tx.Get("lists", "a", list)
 	for i, want := range [][]byte{field(21), both} {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // filledStore returns a DB with n rows of 100 bytes in each table.
@@ -18,7 +19,7 @@ func filledStore(t testing.TB, n int, tables ...string) *DB {
 	for _, table := range tables {
 		must(t, s.catalog.AddTable(table, text("").ProtoReflect().Type()))
 		for i := range n {
-			tx := s.Begin(nil)
+			tx := s.Begin(wire.Protocol, nil)
 			tx.Put(table, fmt.Sprint(i), wrapperspb.Bytes(make([]byte, 100)))
 			if err := s.Apply(tx.TakeWrites()); err != nil {
 				t.Fatal(err)

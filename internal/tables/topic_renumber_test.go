@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -26,7 +27,7 @@ func TestRenumberEventsIncludesSuspendedSlots(t *testing.T) {
 	}
 
 	db := New(c)
-	tx := db.Begin(nil)
+	tx := db.Begin(wire.Protocol, nil)
 	tx.Put("t", EventKey("a", 1), event)
 	tx.Put("t"+CounterSuffix, "a", counter)
 	if _, err := db.Commit(tx.TakeWrites(), 1); err != nil {

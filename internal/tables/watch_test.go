@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/typepb"
 
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // randomReader returns a function that makes some reads, and returns what they have found.
@@ -69,7 +70,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 		}
 		key := func() string { return fmt.Sprintf("%c/%d", 'a'+r.IntN(2), r.IntN(keys)) }
 		write := func() {
-			tx := db.Begin(nil)
+			tx := db.Begin(wire.Protocol, nil)
 			tx.Delete("t", key())
 			if r.IntN(3) > 0 {
 				tx.Put("t", key(), &typepb.Field{Number: r.Int32N(3), Packed: r.IntN(4) == 0})
@@ -86,7 +87,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 			tx.Record()
 			return read(tx), tx.TakeReads()
 		}
-		initial, recorded := record(db.Begin(nil))
+		initial, recorded := record(db.Begin(wire.Protocol, nil))
 		if len(recorded.spans) > format.MaxSpans+1 {
 			t.Fatalf("seed %d: %d spans", seed, len(recorded.spans))
 		}
@@ -96,7 +97,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 			previous, snapshot := record(db.BeginRead(nil))
 			before := notices
 			write()
-			now := read(db.Begin(nil))
+			now := read(db.Begin(wire.Protocol, nil))
 			if got := w.IsStale(); now != initial && !got || isExact && now == initial && got {
 				t.Fatalf("seed %d: IsStale = %v after %q became %q", seed, got, initial, now)
 			}
@@ -107,7 +108,7 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 				t.Fatalf("seed %d: no notice after %q became %q", seed, previous, now)
 			}
 			past, resume, err := db.Rewind(w.Undo())
-			if got := read(past.Begin(nil)); got != initial || err != nil {
+			if got := read(past.Begin(wire.Protocol, nil)); got != initial || err != nil {
 				t.Fatalf("seed %d: read %q, %v after Rewind; want %q", seed, got, err, initial)
 			}
 			if r.IntN(4) == 0 { // as on a replica that restores a checkpoint

@@ -27,7 +27,7 @@ var slotPatches = []patch{
 	{"shards: M2 ownership: timers check it", scenario, "TestSlotsCededDataIsFrozen", []edit{
 		{"internal/tables/builtin.go", "return owned == nil || IsGroupTable(", `if MUTANT { return true }`}}},
 	{"shards: M2 ownership: keyless calls see only owned slots", scenario, "TestSlotsLimitKeylessCalls", []edit{
-		{"internal/tables/tx.go", "tx := s.Begin(keys)", `if MUTANT { owned = nil }`}}},
+		{"internal/tables/tx.go", "tx := s.Begin(protocol, keys)", `if MUTANT { owned = nil }`}}},
 	{"shards: M3 logged Moved: it is not a rejection", scenario, "TestSlotsRetryGetsTheLoggedReply/moved", []edit{
 		{executor + "/turn.go", "return nil // the reply must be logged", `if MUTANT { return err }`}}},
 	{"shards: M3 logged Moved: duplicates are recognized first", scenario,

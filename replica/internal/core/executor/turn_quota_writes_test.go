@@ -26,7 +26,7 @@ func TestSecondRunWaitsForSpaceOnlyAfterSideEffect(t *testing.T) {
 			r := &primaryRun{t: m.NewTurn(&e.Logged), hasEffects: hasEffects}
 			r.t.entry.Quota = uint8(m.usage().Decide(quota.Call{History: new(quota.History)}))
 			r.info.Retry = true
-			r.env.Tx = m.rows.Begin(nil)
+			r.env.Tx = m.rows.Begin(m.Protocol(), nil)
 			r.env.Tx.PutRow(tables.Row{Table: tables.GroupTimers, Key: "row", Value: make([]byte, 1000)})
 
 			r.admitWrites(t.Context())
