@@ -153,7 +153,7 @@ var layers = []layer{
 		"test services use the public handler API, and give each replica its own timer handlers"},
 	{"internal/tables", []string{"proto", "internal/wire", "internal/numbering", "internal/pages"},
 		"it holds rows, independently of how they are replicated"},
-	{"internal/schema", []string{"proto"}, "its decisions depend only on their arguments"},
+	{"internal/schema", []string{"proto", "internal/tables"}, "its decisions depend only on their arguments"},
 	{"internal/inspect", []string{"proto", "internal/tables"}, "replicas and understudyctl read rows in the same way"},
 	{"internal/method", []string{"proto", "internal/tables"}, "it only interprets options and requests"},
 	{"replica/internal/peerauth", []string{"proto"}, "it decides by certificate and method name alone"},

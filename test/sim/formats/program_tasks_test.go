@@ -23,8 +23,8 @@ const keptFor = 20 * time.Second
 // The request of a task is the script of its function done. Its name selects what run returns.
 var tasks = []*understudy.Task[*script, *row]{
 	understudy.NewTask[*script, *row]("kept/é", keptFor),
-	understudy.NewTask[*script, *row]("unkept", 0),
-	understudy.NewTask[*script, *row]("undeclared task", 0),
+	understudy.NewTask[*script, *row]("unkept", understudy.UniqueKeys),
+	understudy.NewTask[*script, *row]("undeclared task", understudy.UniqueKeys),
 }
 
 func (s *interpreter) taskDeclarations() []understudy.Declaration {

@@ -22,7 +22,7 @@ import (
 func TestKeyIsRefusedWhilePendingAndForKeep(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		kept := understudy.NewTask[*text, *text]("kept", 10*time.Second)
-		unkept := understudy.NewTask[*text, *text]("unkept", 0)
+		unkept := understudy.NewTask[*text, *text]("unkept", understudy.UniqueKeys)
 		p := newProvider(t, time.Second)
 		g := start(t, declare(kept.Handle(p.run("kept"), nil), unkept.Handle(p.run("unkept"), nil)))
 		for _, of := range []*task{kept, unkept} {
@@ -248,7 +248,8 @@ func TestReleaseMayChangeRunAndKeep(t *testing.T) {
 		g.do("ann", func(ctx context.Context) { monthly.Set(ctx, "ann", understudy.Now(ctx)) })
 
 		other := func(context.Context, string, *text) (*text, error) { return wrapperspb.String("other"), nil }
-		next := g.release(understudy.NewTask[*text, *text]("mail", 0).Handle(other, record), monthly.Handle(tick))
+		unkept := understudy.NewTask[*text, *text]("mail", understudy.UniqueKeys)
+		next := g.release(unkept.Handle(other, record), monthly.Handle(tick))
 		upgraded := (g.Primary() + 1) % 3
 		g.must(g.Deploy(next, upgraded))
 		time.Sleep(time.Second)
@@ -286,16 +287,65 @@ func TestMigrationStartsTasksButDoesNotRunThem(t *testing.T) {
 	})
 }
 
-// The receiver must not get a request that no call has made.
+// startWithTimer starts a group with a pending timer that has the name of the task payout.
+func startWithTimer(t *testing.T) *group {
+	timer := understudy.NewTimer("payout")
+	g := start(t, declare(timer.Handle(func(context.Context, understudy.Path) error { return nil })))
+	g.do("ann", func(ctx context.Context) { timer.Set(ctx, "ann/1", understudy.Now(ctx).Add(20*time.Second)) })
+	return g
+}
+
+func TestTaskCannotTakeTheNameOfAPendingTimer(t *testing.T) {
+	for name, prepare := range map[string]func(g *group){
+		"rolling upgrade": func(*group) {},
+		"empty disk": func(g *group) {
+			g.Stop(1)
+			g.LoseDisk(1)
+		},
+		"all stopped": func(g *group) {
+			g.Stop(0)
+			g.Stop(2)
+			g.Stop(1)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
+				g := startWithTimer(t)
+				prepare(g)
+				err := g.Deploy(g.release(payout.Handle(newProvider(t, 0).run("payout"), record)), 1)
+				if !strings.Contains(fmt.Sprint(err), "give the task another name") {
+					t.Errorf("the deployment has returned %v", err)
+				}
+			})
+		})
+	}
+}
+
+func TestTaskMayTakeTheNameOfATimerWithoutRows(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := startWithTimer(t)
+		time.Sleep(25 * time.Second)
+		g.must(g.Deploy(g.release(payout.Handle(newProvider(t, 0).run("payout"), record))))
+		g.must(g.startTask(payout, "ann/1"))
+		time.Sleep(time.Second)
+		g.wantRow("ann/1", "payout ann/1;")
+	})
+}
+
+// No checkpoint has the timer when the power fails, so the release is accepted. Its data must open
+// from then on, and the receiver must not get a request that no call has made.
 func TestTimerOfAnEarlierReleaseDoesNotRunAsATask(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
-		timer := understudy.NewTimer("payout")
-		g := start(t, declare(timer.Handle(func(context.Context, understudy.Path) error { return nil })))
-		g.do("ann", func(ctx context.Context) { timer.Set(ctx, "ann/1", understudy.Now(ctx).Add(20*time.Second)) })
-
+		g := startWithTimer(t)
 		p := newProvider(t, 0)
-		g.must(g.Deploy(g.release(payout.Handle(p.run("payout"), record))))
+		next := g.release(payout.Handle(p.run("payout"), record))
+		g.PowerCut(0, 1, 2)
+		g.must(g.Deploy(next))
 		time.Sleep(25 * time.Second)
+
+		g.PowerCut(0, 1, 2)
+		g.must(g.Deploy(next))
+		g.must(g.Deploy(next)) // one replica at a time
 		p.wantAttempts(0)
 		if retrying := g.timers().Retrying; retrying != 1 {
 			t.Errorf("%d timers are being retried, want 1", retrying)
