@@ -1,4 +1,4 @@
-package forward
+package dial
 
 import (
 	"errors"
@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// setTCPUserTimeout makes the kernel close conn if data that it has sent stays unacknowledged.
-func setTCPUserTimeout(conn *net.TCPConn, timeout time.Duration) error {
+// SetTCPUserTimeout makes the kernel close conn if data that it has sent stays unacknowledged.
+func SetTCPUserTimeout(conn *net.TCPConn, timeout time.Duration) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return err

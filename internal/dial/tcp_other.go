@@ -1,6 +1,6 @@
 //go:build !linux
 
-package forward
+package dial
 
 import (
 	"errors"
@@ -8,4 +8,5 @@ import (
 	"time"
 )
 
-func setTCPUserTimeout(*net.TCPConn, time.Duration) error { return errors.ErrUnsupported }
+// SetTCPUserTimeout fails, because only Linux has that option.
+func SetTCPUserTimeout(*net.TCPConn, time.Duration) error { return errors.ErrUnsupported }
