@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"time"
 
@@ -16,7 +15,6 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/apimachinery/pkg/util/wait"
 	"k8s.io/client-go/rest"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -24,8 +22,6 @@ import (
 )
 
 const (
-	connectTimeout = 3 * time.Second // for TCP, and again for TLS
-	pingTimeout    = 2 * time.Second
 	// maxResponse limits a response or a watch event. A ConfigMap holds at most 1 MiB, and a page
 	// of a list has 20.
 	maxResponse = 32 << 20
@@ -83,11 +79,8 @@ func (s *Store) initClient(config *rest.Config) error {
 		config.UserAgent = manager
 	}
 	var err error
-	s.transport = config.Transport
-	if s.transport == nil {
-		if s.transport, err = newTransport(config); err != nil {
-			return err
-		}
+	if s.transport, err = newTransport(config); err != nil {
+		return err
 	}
 	authenticated, err := rest.HTTPWrappersForConfig(config, s.transport)
 	if err != nil {
@@ -95,31 +88,6 @@ func (s *Store) initClient(config *rest.Config) error {
 	}
 	s.client, err = rest.UnversionedRESTClientForConfigAndClient(config, &http.Client{Transport: authenticated})
 	return err
-}
-
-// newTransport replaces client-go's transport, which takes 45 s to detect a hung connection and can
-// be tuned only through environment variables.
-func newTransport(config *rest.Config) (*http.Transport, error) {
-	tls, err := rest.TLSConfigFor(config)
-	if err != nil {
-		return nil, err
-	}
-	t := &http.Transport{
-		Proxy:               config.Proxy,
-		DialContext:         config.Dial,
-		TLSClientConfig:     tls,
-		TLSHandshakeTimeout: connectTimeout,
-		IdleConnTimeout:     90 * time.Second,
-		ForceAttemptHTTP2:   true,
-		HTTP2:               &http.HTTP2Config{SendPingTimeout: pingTimeout, PingTimeout: pingTimeout},
-	}
-	if t.Proxy == nil {
-		t.Proxy = http.ProxyFromEnvironment
-	}
-	if t.DialContext == nil {
-		t.DialContext = (&net.Dialer{Timeout: connectTimeout}).DialContext
-	}
-	return t, nil
 }
 
 // request returns a request that client-go does not retry. By default it repeats even a PUT after
@@ -189,7 +157,7 @@ func isTransient(err error) bool { return !isRejected(err) || apierrors.IsTooMan
 // retry calls f until it succeeds, its error is not retryable, or ctx is done.
 func retry(ctx context.Context, retryable func(error) bool, f func() error) error {
 	var last error
-	for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {
+	for delay := newBackoff(); ctx.Err() == nil; delay.pause(ctx, last) {
 		err := f()
 		if err == nil {
 			return nil
@@ -206,10 +174,6 @@ func retry(ctx context.Context, retryable func(error) bool, f func() error) erro
 		return fmt.Errorf("%w; last error: %w", ctx.Err(), last)
 	}
 	return ctx.Err()
-}
-
-func newBackoff() *wait.Backoff {
-	return &wait.Backoff{Duration: 50 * time.Millisecond, Factor: 2, Jitter: 0.2, Steps: 10, Cap: time.Second}
 }
 
 // sleep waits for d and returns true, or returns false once ctx is done.

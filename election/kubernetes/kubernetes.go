@@ -73,6 +73,10 @@ func Connect(namespace string) (*Store, error) {
 // The Store pings a connection after 2 s without data and replaces it if the ping is unanswered for
 // 2 s, so that a hung API server behind a load balancer does not block it. That requires HTTP/2,
 // and does not apply if config.Transport is set.
+//
+// The Store follows changes of config.CAFile, unless config.CAData or config.Transport is set. It
+// delays a retry as the API server's Retry-After asks, by at most 8 s and half of the time that is
+// left until the context's deadline.
 func New(config *rest.Config, namespace string) (*Store, error) {
 	if problems := validation.IsDNS1123Label(namespace); problems != nil {
 		return nil, &election.InvalidError{Field: "namespace", Reason: problems[0]}

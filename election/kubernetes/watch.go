@@ -37,11 +37,12 @@ func (g *group) Watch(ctx context.Context, send func(election.Contents), done fu
 			defer g.startMonitor("")()
 		}
 
-		for delay := newBackoff(); ctx.Err() == nil; sleep(ctx, delay.Step()) {
+		for delay := newBackoff(); ctx.Err() == nil; {
 			start := time.Now()
+			err := w.watch(ctx)
 
 			// Report only the first failure until a record arrives again.
-			if err := w.watch(ctx); err != nil && ctx.Err() == nil && !w.failing {
+			if err != nil && ctx.Err() == nil && !w.failing {
 				w.failing = true
 				g.log.During(logs.Outage).Warn("Kubernetes watch failed; restarting", "err", err)
 				send(election.Contents{Err: err})
@@ -51,6 +52,7 @@ func (g *group) Watch(ctx context.Context, send func(election.Contents), done fu
 			if time.Since(start) > time.Second {
 				delay = newBackoff()
 			}
+			delay.pause(ctx, err)
 		}
 	}()
 }
