@@ -10,7 +10,7 @@ import (
 // Memory is a Journal that stores nothing: records count as durable immediately, and Load always
 // returns empty Contents. The zero value is ready to use.
 //
-// Unstable: this serves Understudy's own packages and tests, and may change in any release.
+// Pass new(Memory) to replica.WithJournal to accept that the state is lost when all replicas stop.
 type Memory struct {
 	mu      sync.Mutex
 	last    uint64
@@ -21,12 +21,18 @@ type Memory struct {
 var errClosed = errors.New("journal: closed")
 
 // Durability implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (*Memory) Durability() Durability { return InMemory }
 
 // Load implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (*Memory) Load() (Contents, error) { return Contents{}, nil }
 
 // Reset implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (m *Memory) Reset(_ Owner, _ uint64, checkpoint CheckpointWriter) error {
 	if checkpoint != nil {
 		return checkpoint.Commit(0)
@@ -35,12 +41,18 @@ func (m *Memory) Reset(_ Owner, _ uint64, checkpoint CheckpointWriter) error {
 }
 
 // AddIncarnation implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (m *Memory) AddIncarnation(uint64) error { return m.err() }
 
 // SetAside implements Journal. There is no state to copy.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (m *Memory) SetAside(uint64) (string, error) { return "", m.err() }
 
 // Append implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (m *Memory) Append(...[]byte) uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -50,12 +62,18 @@ func (m *Memory) Append(...[]byte) uint64 {
 }
 
 // RequestSync implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (*Memory) RequestSync() {}
 
 // Synced implements Journal. No record survives a power failure.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (*Memory) Synced() uint64 { return 0 }
 
 // WaitDurable implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (m *Memory) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		m.mu.Lock()
@@ -81,6 +99,8 @@ func (m *Memory) WaitDurable(ctx context.Context, above uint64) (uint64, error) 
 }
 
 // NewCheckpoint implements Journal.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (m *Memory) NewCheckpoint() (CheckpointWriter, error) {
 	return &memoryCheckpoint{journal: m}, m.err()
 }

@@ -27,6 +27,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -246,6 +247,7 @@ func (env *serverEnv) newReplica(
 		replica.WithName(host), replica.WithStore(env.store.Client("lab")), replica.WithClock(env.clock),
 		replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
 		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
+		replica.WithJournal(new(journal.Memory)),
 	}, opts...)...)
 	if err != nil {
 		env.t.Fatal(err)

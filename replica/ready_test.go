@@ -17,6 +17,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -198,7 +199,7 @@ func TestNotServingBeforeListenerCloses(t *testing.T) {
 			t.Fatal(err)
 		}
 		r, err := replica.New(t.Context(), "etcd:///test", replica.State(&recorder{}), replica.WithName("a"),
-			replica.WithStore(p.store.Client("test")),
+			replica.WithStore(p.store.Client("test")), replica.WithJournal(new(journal.Memory)),
 			replica.WithClock(p.clock), replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
 			replica.WithHealthServer(h))
 		if err != nil {

@@ -73,7 +73,7 @@ func parseReplica(args []string, errOut io.Writer) (cfg replicaConfig, err error
 		f.StringVar(&cfg.health, "health", "", "`host:port` for probes (grpc.health.v1, in plaintext); none by default")
 		metricsVar(f, &cfg.metrics)
 		f.BoolVar(&cfg.noBootstrap, "no-bootstrap", false, "fail if the group does not exist, instead of creating it")
-		f.StringVar(&cfg.journal, "journal", "", "journal `directory` (default: state is in memory only)")
+		f.StringVar(&cfg.journal, "journal", "", "journal `directory` (default: memory, on loopback only)")
 		f.BoolVar(&cfg.async, "async", false, "reply without waiting for the journal to sync")
 		tlsVars(f, &cfg.tls, &cfg.etcdTLS)
 	}, cfg.Check)

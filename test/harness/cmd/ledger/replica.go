@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
@@ -65,6 +66,7 @@ func (m *member) serve(
 	}
 	options := []replica.Option{
 		replica.WithName(name), replica.WithLevel(level), replica.WithLogger(log),
+		replica.WithJournal(new(journal.Memory)),
 		replica.WithPeerListener(peers, client, server), replica.WithPeerDialer(m.dialled.Track(netfault.DialTCP)),
 		replica.WithFailoverHook(func(f replica.Failover) { m.link.Notify(ledger.Event{Failover: &f}) }),
 	}
