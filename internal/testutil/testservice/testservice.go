@@ -88,6 +88,12 @@ func (m Method) ReadOnly() Method {
 	return m
 }
 
+// Idempotent returns m with the idempotency level IDEMPOTENT.
+func (m Method) Idempotent() Method {
+	m.options = &descriptorpb.MethodOptions{IdempotencyLevel: descriptorpb.MethodOptions_IDEMPOTENT.Enum()}
+	return m
+}
+
 // OneWay returns m with the one_way option set.
 func (m Method) OneWay() Method {
 	m.options = &descriptorpb.MethodOptions{}

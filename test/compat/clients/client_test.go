@@ -33,7 +33,7 @@ var retryable = []codes.Code{
 const maxAttempts = 10
 
 // dial returns a stock grpc-go connection to comma-separated addresses.
-func dial(addrs string) (*grpc.ClientConn, error) {
+func dial(addrs string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	var state resolver.State
 	for addr := range strings.SplitSeq(addrs, ",") {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: addr})
@@ -42,13 +42,15 @@ func dial(addrs string) (*grpc.ClientConn, error) {
 	replicas.InitialState(state)
 	reconnect := backoff.DefaultConfig
 	reconnect.MaxDelay = time.Second // the default outlasts the grace period of a lease
-	return grpc.NewClient("replicas:///localhost", grpc.WithResolvers(replicas),
+	return grpc.NewClient("replicas:///localhost", append([]grpc.DialOption{
+		grpc.WithResolvers(replicas),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultServiceConfig(stock.ServiceConfig),
-		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(5<<20)),
+		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(5 << 20)),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
-		grpc.WithUnaryInterceptor(callWithRetries))
+		grpc.WithUnaryInterceptor(callWithRetries),
+	}, opts...)...)
 }
 
 // callWithRetries sends all attempts of a call with the same idempotency key. Begin a lease's

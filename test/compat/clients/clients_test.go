@@ -77,8 +77,8 @@ func run(ctx context.Context, g *group) error {
 // startClients checks each route, and starts a client in each language for it. The direct ones come
 // first.
 func startClients(ctx context.Context, g *group) (clients []*client, err error) {
-	nginx, nginxErr := g.startProxy("nginx", "-p", g.dir, "-c")
-	haproxy, haproxyErr := g.startProxy("haproxy", "-f")
+	nginx, nginxErr := g.startProxy("nginx")
+	haproxy, haproxyErr := g.startProxy("haproxy")
 	_, _, err = g.awaitReady(ctx, query{})
 	if err := errors.Join(nginxErr, haproxyErr, err); err != nil {
 		return nil, err

@@ -59,8 +59,8 @@ func (g *group) startReplica(i int) error {
 	return nil
 }
 
-// startProxy runs a program with args and the path of its configuration, and returns its address.
-func (g *group) startProxy(program string, args ...string) (addr string, err error) {
+// startProxy runs nginx or haproxy with its configuration, and returns its address.
+func (g *group) startProxy(program string) (addr string, err error) {
 	template, err := os.ReadFile(program + ".conf")
 	if err != nil {
 		return "", err
@@ -74,7 +74,8 @@ func (g *group) startProxy(program string, args ...string) (addr string, err err
 	if err := os.WriteFile(path, []byte(config), 0o600); err != nil {
 		return "", err
 	}
-	g.launcher.Start(process.Spec{Name: program, Program: program, Args: append(args, path)})
+	args := map[string][]string{"nginx": {"-p", g.dir, "-c", path}, "haproxy": {"-f", path}}
+	g.launcher.Start(process.Spec{Name: program, Program: program, Args: args[program]})
 	return addr, nil
 }
 

@@ -35,6 +35,7 @@ type service struct {
 }
 
 var serviceDesc = testservice.Describe("clients.Ledger", testservice.Unary("Add", (*service).add),
+	testservice.Unary("AddOnce", (*service).addOnce).Idempotent(),
 	testservice.Unary("Reject", (*service).reject).ReadOnly(),
 	testservice.Streaming[*service, text, text]("AddEach", true, true, (*service).addEach))
 
@@ -43,6 +44,13 @@ func (s *service) add(_ context.Context, in text) (text, error) {
 	defer s.mu.Unlock()
 	s.lines = append(s.lines, in.Value)
 	return wrapperspb.String(strconv.Itoa(len(s.lines) - 1)), nil
+}
+
+func (s *service) addOnce(ctx context.Context, in text) (text, error) {
+	if i := slices.Index(s.all(), in.Value); i >= 0 {
+		return wrapperspb.String(strconv.Itoa(i)), nil
+	}
+	return s.add(ctx, in)
 }
 
 func (s *service) addEach(stream grpc.ServerStream) (err error) {
@@ -104,7 +112,7 @@ func runReplica(target, tlsDir, name, addr, peerAddr string) error {
 	state := new(service)
 	r, err := replica.New(ctx, target, replica.State(state), replica.WithName(name),
 		replica.WithPeerListener(peers, clientCreds, serverCreds), replica.WithMinInSync(2),
-		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous), replica.WithRequiredIdempotencyKey())
+		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
 	if err != nil {
 		return err
 	}

@@ -217,7 +217,8 @@ func TestForwardingContinuesInAReplacedGroup(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(4 * time.Second)
-		expect(t, invoke(t.Context(), conn, "/stock.Ledger/Add", wrapperspb.String("b"), grpc.WaitForReady(true)), "1")
+		ctx := withMetadata(key, "k") // the first attempt fails
+		expect(t, invoke(ctx, conn, "/stock.Ledger/Add", wrapperspb.String("b"), grpc.WaitForReady(true)), "1")
 	})
 }
 
