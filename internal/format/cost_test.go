@@ -2,6 +2,15 @@ package format
 
 import "testing"
 
+func TestCostOfAShortTTLIsFrozen(t *testing.T) {
+	for size, want := range map[int]int{0: 66, 52: 132, 484: 672, 1000: 1252} {
+		if got := ShortTTLCost(size); got != want {
+			t.Errorf("a TTL with an ID of %d bytes costs %d, want %d; another cost needs a new protocol",
+				size, got, want)
+		}
+	}
+}
+
 func TestCostsAreFrozen(t *testing.T) {
 	for size, want := range map[int][3]int{
 		0:    {16, 176, 224},

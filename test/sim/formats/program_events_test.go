@@ -127,6 +127,13 @@ var requiredEvents = map[string]event{
 		return len(s.state.Header.GetCaller().GetRetired()) > 0
 	},
 
+	"a short TTL": replacesTTL(func(_, after *pb.Timer) bool { return after.GetKeys() == nil }),
+	"a TTL that becomes short": replacesTTL(func(before, after *pb.Timer) bool {
+		return before.GetKeys() != nil && after.GetKeys() == nil
+	}),
+	"a row that is too deep": func(s tracedStep) bool { return hasLabel(s, "too deep") && s.Err != nil },
+	"a held task":            writes(tables.IsHeldBack),
+
 	"a retried timer":        revives((*pb.Timer).GetDead),
 	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
 }
@@ -158,6 +165,15 @@ func revives[M proto.Message](isDead func(M) bool) event {
 		before, existed := w.Before.(M)
 		after, exists := w.After.(M)
 		return existed && exists && isDead(before) && !isDead(after)
+	})
+}
+
+// replacesTTL matches a write of a TTL. before is nil if the row had none.
+func replacesTTL(match func(before, after *pb.Timer) bool) event {
+	return hasWrite(func(w replay.Write) bool {
+		before, _ := w.Before.(*pb.Timer)
+		after, exists := w.After.(*pb.Timer)
+		return w.Table == tables.TTLTable && exists && match(before, after)
 	})
 }
 

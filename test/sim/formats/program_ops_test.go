@@ -116,6 +116,8 @@ func (h *handler) useRow(ctx context.Context, verb string, o *op) {
 		table.Put(ctx, understudy.Path(key), o.GetRow())
 	case "fill":
 		table.Put(ctx, understudy.Path(key), &row{Data: make([]byte, o.GetN())})
+	case "nest": // the row has n levels
+		table.Put(ctx, understudy.Path(key), nest(int(o.GetN())-1, func(inner *row) *row { return &row{Child: inner} }))
 	case "notes":
 		table.Put(ctx, understudy.Path(key), &row{Number: uint64(crc32.ChecksumIEEE(h.progress.GetNotes()))})
 	case "ttl":

@@ -83,13 +83,13 @@ func TestQuarantinedReleaseNeedsPromotion(t *testing.T) {
 }
 
 func TestFinalizeUpgrade(t *testing.T) {
+	defer func(newest uint32) { wire.Protocol = newest }(wire.Protocol)
+	wire.Protocol = 2
 	env := newTestEnv(t)
 	env.setEnv()
 	stop := env.start("a")
 	waitForOutput(t, "a +primary +yes +(yes|no)", "status", "test")
-	was := wire.Protocol
-	wire.Protocol = was + 1
-	defer func() { wire.Protocol = was }()
+	wire.Protocol = 3
 	env.start("b")
 	waitForOutput(t, `b +backup +yes +yes`, "status", "test")
 	wantOutput(t, exitFailed, `replicas do not support protocol 3 or are not registered: a`, "finalize-upgrade", "test")
@@ -141,7 +141,7 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitFailed, `want 1 to 3 while 3 replicas are in-sync`, "set-min-in-sync", "test", "4")
 	wantOutput(t, exitOK, `in-sync replicas is 1\n$`, "set-min-in-sync", "test", "1")
 	waitForOutput(t, `"MinInSync": 1`, "status", "test", "--output", "json")
-	wantOutput(t, exitOK, `^the group's protocol is 2, the newest that its replicas support\n$`, "finalize-upgrade",
+	wantOutput(t, exitOK, `^the group's protocol is 3, the newest that its replicas support\n$`, "finalize-upgrade",
 		"test")
 	env.call(1)
 	waitForOutput(t, `level Direct.*a +backup +yes +yes`, "status", "test")

@@ -1,0 +1,24 @@
+package tables
+
+import (
+	"google.golang.org/grpc/codes"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// HeldBackReason explains to an operator why a task was held back.
+const HeldBackReason = "not attempted: a handler that may have run before a restore has started this task after " +
+	"it used Rand, so the receiver may have executed the operation under another key"
+
+// HoldBackTask turns t, a new timer of the given name, into a dead letter if it is that of a task.
+func (tx *Tx) HoldBackTask(name string, t *pb.Timer) {
+	if tx.db.catalog.TaskOf(TimerTable(name)) != nil {
+		t.Dead = true
+		t.Code = uint32(codes.Unknown)
+	}
+}
+
+// IsHeldBack reports whether t is a result of HoldBackTask: a dead letter without a failed attempt.
+func IsHeldBack(t *pb.Timer) bool {
+	return t.GetDead() && t.GetAttempts() == 0 && t.GetCode() == uint32(codes.Unknown)
+}

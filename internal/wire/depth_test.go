@@ -1,0 +1,73 @@
+package wire
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+)
+
+// nestedValue returns lists and structs with at least the given levels, and at most two more. A
+// list adds two levels, and a struct three, because the entry of a map is a message.
+func nestedValue(r *rand.Rand, levels int) *structpb.Value {
+	v := new(structpb.Value)
+	for levels--; levels > 0; {
+		if r.IntN(2) == 0 {
+			values := []*structpb.Value{v, structpb.NewBoolValue(true)}
+			r.Shuffle(len(values), func(i, j int) { values[i], values[j] = values[j], values[i] })
+			v = structpb.NewListValue(&structpb.ListValue{Values: values})
+			levels -= 2
+		} else {
+			v = structpb.NewStructValue(&structpb.Struct{Fields: map[string]*structpb.Value{"k": v}})
+			levels -= 3
+		}
+	}
+	return v
+}
+
+func TestMessageIsTooDeepIfAndOnlyIfItCannotBeDecoded(t *testing.T) {
+	r := rand.New(rand.NewPCG(1, 2))
+	seen := map[bool]bool{}
+	for i := range 24 {
+		v := nestedValue(r, format.MaxRowDepth-3+i%6)
+		encoded, err := proto.Marshal(v)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		err = proto.Unmarshal(encoded, new(structpb.Value))
+		got := IsTooDeep(v, encoded)
+		if got != (err != nil) {
+			t.Errorf("value %d: IsTooDeep() = %t, but Unmarshal() = %v", i, got, err)
+		}
+		seen[got] = true
+	}
+	if len(seen) != 2 {
+		t.Error("the values do not reach both sides of the limit")
+	}
+}
+
+func BenchmarkDepthCheck(b *testing.B) {
+	for _, items := range []int{10, 10_000} {
+		list := new(structpb.ListValue)
+		for range items {
+			list.Values = append(list.Values, structpb.NewStringValue("an ordinary item"))
+		}
+		encoded, _ := proto.Marshal(list) // the strings are valid
+		b.Run(fmt.Sprint("check/", items), func(b *testing.B) {
+			for b.Loop() {
+				IsTooDeep(list, encoded)
+			}
+		})
+		b.Run(fmt.Sprint("encode/", items), func(b *testing.B) {
+			for b.Loop() {
+				encoded, _ := deterministic.Marshal(list) // likewise
+				Canonical(list, encoded)
+			}
+		})
+	}
+}

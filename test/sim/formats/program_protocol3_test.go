@@ -1,0 +1,91 @@
+package formats
+
+import (
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+)
+
+// The programs in this file reach what protocol 3 has changed.
+
+// runActivation writes TTLs in every way, before and after the activation of protocol 3.
+func runActivation(r *recorder) {
+	const minute = 60_000
+	ttl := func(key string) *op { return at(indexedTable, do("row.ttl", key, 2*minute)) }
+	writeTTLs := func(parent string) {
+		key := func(name string) string { return fmt.Sprint(parent, "/", name) }
+		r.run(ttl(key("unary")), ttl(key("renewed")), at(indexedTable, do("row.copy", key("unary"), 0)))
+		r.run(at(shortTopic, do("topic.ttl", key("topic"), 2*minute)))
+		r.call("Decide", onA(ttl(key("decided"))))
+		r.stream("Serve", onA(ttl(key("streamed")), send))
+		r.run(do("timer.set", key("timer"), 1, ttl(key("fired"))))
+		r.run(do("task.start", key("ended"), 0))
+		r.run(do("task.start", key("dead"), 0, do("effect.call", "Run", 0), failWith(codes.NotFound)))
+		time.Sleep(time.Second)
+		r.resolveDeadLetters(discardLetters)
+	}
+
+	// This call and this stream keep protocol 2.
+	writeTTLs("a/old")
+	r.background(func() { r.call("Run", on("p", do("effect.do", "slow", 20_000), ttl("p/parked"))) })
+	old := r.open(r.callContext(10*time.Minute), "Chat", onA(ttl("a/lease"), send))
+	r.activate()
+
+	writeTTLs("a/new")
+	r.run(ttl("a/old/renewed"), at(indexedTable, do("row.keep", "a/old/unary", 0)))
+	old.send(onA(ttl("a/lease"), ttl("a/new/renewed"), ttl("a/of the old stream"), send))
+	old.finish()
+
+	// Both forms pass through a migration, a grace period and a restore, and then end.
+	r.awaitUpload()
+	check(r.t, r.Deploy(r.release(true)))
+	time.Sleep(40 * time.Second)
+	snapshot, err := r.SaveSnapshot()
+	check(r.t, err)
+	r.restore(snapshot)
+	time.Sleep(3 * time.Minute)
+	r.run(at(indexedTable, do("scan.keys", "a", 0)))
+}
+
+// runRowDepth stores a row that cannot be read, which only protocol 2 accepts.
+func runRowDepth(r *recorder) {
+	putAll := func(parent string) {
+		for _, d := range around {
+			key := fmt.Sprint(parent, "/", d)
+			put := onA(at(indexedTable, do("row.nest", key, format.MaxRowDepth+d)))
+			if d > 0 {
+				put.Id = []byte("too deep")
+			}
+			r.call("Run", put)
+			r.run(at(indexedTable, do("scan.table", parent, 0)))
+		}
+	}
+
+	putAll("a/old")
+	r.activate()
+	putAll("a/new")
+	r.run(at(indexedTable, do("row.delete", "a/old/1", 0)))
+	r.run(at(indexedTable, do("scan.table", "a", 0)))
+}
+
+// runHeldTasks restores timers and tasks that then start tasks, with and without random numbers.
+func runHeldTasks(r *recorder) {
+	start := func(key string, done ...*op) *op { return do("task.start", key, 0, done...) }
+	useRand := observe
+
+	r.run(do("timer.set", "a/random", 1000, start("a/before"), useRand, start("a/after")))
+	r.run(do("timer.set", "a/named", 1000, start("a/named")))
+	r.run(do("timer.set", "a/chain", 1000, useRand, do("timer.set", "a/second", 1, useRand, start("a/second"))))
+	r.run(do("timer.set", "a/fails", 1000, useRand, start("a/fails"), start("b/uncovered")))
+	r.run(do("timer.set", "a/later", 30_000, useRand, start("a/later")))
+	r.run(start("a/first", do("effect.do", "slow", 500), useRand, start("a/done")))
+	snapshot, err := r.SaveSnapshot()
+	check(r.t, err)
+
+	r.restore(snapshot)
+	time.Sleep(40 * time.Second)
+	r.run(useRand, start("a/call"), do("task.pending", "a/after", 0))
+}
