@@ -1,4 +1,4 @@
-package tables
+package tables_test
 
 import (
 	"bytes"
@@ -8,18 +8,19 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 func TestPutReplacesAnUnknownMemberOfAOneof(t *testing.T) {
-	c := NewCatalog()
+	c := tables.NewCatalog()
 	_ = c.AddTable("lists", new(structpb.ListValue).ProtoReflect().Type())
 	release := schema.Describe(c.Tables)
 	later := schema.Describe(c.Tables)
 	later.Tables[0].Fields = append(later.Tables[0].Fields,
 		&pb.FieldSchema{Path: "1.20", Type: "bool", Oneof: "google.protobuf.Value.kind"})
-	db := New(c)
+	db := tables.New(c)
 	db.SetUnknownMembers(schema.UnknownMembers(schema.Merge(later, release), release))
 	field := func(n protowire.Number) []byte { return append(protowire.AppendTag(nil, n, protowire.VarintType), 1) }
 	both := append(field(20), field(21)...)
