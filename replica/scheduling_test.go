@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -120,6 +121,15 @@ func TestConcurrencyLimit(t *testing.T) {
 			t.Errorf("limit %d: order = %s, want %s", limit, got, want)
 		}
 	}
+}
+
+func TestConcurrencyLimitOfAnUnknownTaskIsRejected(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r, lis := newServerEnv(t).newReplica("replica0", new(ping), replica.WithConcurrencyLimit("payuot", 8))
+		s := grpc.NewServer(interceptor.ServerOptions(r)...)
+		wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), "WithConcurrencyLimit", `"payuot"`)
+	})
 }
 
 func TestOneWayOrderOverridesPolicy(t *testing.T) {

@@ -56,25 +56,25 @@ func distinctRows(name string, n int) (rows []tables.Row) {
 }
 
 func TestFullPoolDelaysOnlyItsDeclarationAndItsKeys(t *testing.T) {
-	q := NewQueue(tables.NewCatalog())
-	slow := distinctRows("slow", maxRunning+2)
+	q := NewQueue(tables.NewCatalog(), nil)
+	slow := distinctRows("slow", maxFiring+2)
 	addDue(q, slow...)
 	running := startAll(q)
-	if len(running) != maxRunning {
-		t.Fatalf("started %d timers, want %d", len(running), maxRunning)
+	if len(running) != maxFiring {
+		t.Fatalf("started %d timers, want %d", len(running), maxFiring)
 	}
-	waiting := slow[maxRunning]
+	waiting := slow[maxFiring]
 	addDue(q, timerRow("quick", "free", "free", 5000), timerRow("quick", "behind", waiting.Key, 5000))
 	wantKeys(t, startAll(q), "free")
 	q.Apply(deletion(waiting))
 	wantKeys(t, startAll(q), "behind")
 	q.Finish(running[0], Done)
-	wantKeys(t, startAll(q), slow[maxRunning+1].Key)
+	wantKeys(t, startAll(q), slow[maxFiring+1].Key)
 }
 
 func TestTimersThatWaitForKeysDelayNoneWhoseKeysAreFree(t *testing.T) {
-	q := NewQueue(tables.NewCatalog())
-	addDue(q, distinctRows("a", 2*maxRunning+1)...)
+	q := NewQueue(tables.NewCatalog(), nil)
+	addDue(q, distinctRows("a", 2*maxFiring+1)...)
 	waiting := 0
 	for a := q.Start(); a != nil; a = q.Start() {
 		if a.WaitsForKeys {
@@ -83,15 +83,15 @@ func TestTimersThatWaitForKeysDelayNoneWhoseKeysAreFree(t *testing.T) {
 			q.Finish(a, KeysHeld)
 		}
 	}
-	if waiting != maxRunning {
-		t.Errorf("%d attempts wait for their keys, want %d", waiting, maxRunning)
+	if waiting != maxFiring {
+		t.Errorf("%d attempts wait for their keys, want %d", waiting, maxFiring)
 	}
 	addDue(q, timerRow("a", "free", "free", 5000))
 	wantKeys(t, startAll(q), "free")
 }
 
 func TestFewTimersOfADeclarationCompeteForProcessors(t *testing.T) {
-	q := NewQueue(tables.NewCatalog())
+	q := NewQueue(tables.NewCatalog(), nil)
 	addDue(q, distinctRows("a", 2*maxStarting)...)
 	var started []*Attempt
 	for a := q.Start(); a != nil; a = q.Start() {
@@ -103,7 +103,7 @@ func TestFewTimersOfADeclarationCompeteForProcessors(t *testing.T) {
 }
 
 func TestLaneKeepsItsOrderAndATimerThatIsSetAgain(t *testing.T) {
-	q := NewQueue(tables.NewCatalog())
+	q := NewQueue(tables.NewCatalog(), nil)
 	first := timerRow("b", "first", "k", 1)
 	addDue(q, timerRow("a", "second", "k", 2), first)
 	fire := func(key string, o Outcome, meanwhile func()) {
@@ -136,7 +136,7 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 			}
 			allocations = testing.AllocsPerRun(1, func() {
 				comparisons = 0
-				q := newQueue(tables.NewCatalog(), func(a, b Item) bool {
+				q := newQueue(tables.NewCatalog(), nil, func(a, b Item) bool {
 					comparisons++
 					return isEarlier(a, b)
 				})
@@ -164,7 +164,7 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 }
 
 func TestCountsFollowATimerUntilItIsADeadLetter(t *testing.T) {
-	q := NewQueue(tables.NewCatalog())
+	q := NewQueue(tables.NewCatalog(), nil)
 	row := timerRow("a", "k", "k", 0)
 	q.Apply(tables.Change{Row: row})
 
@@ -208,7 +208,7 @@ func TestRetriesAreSpreadOverOneMoreDelay(t *testing.T) {
 
 		var quarters [4]int
 		for i := range 400 {
-			q := NewQueue(tables.NewCatalog())
+			q := NewQueue(tables.NewCatalog(), nil)
 			row := tables.Row{Table: tables.TimerTable("a"), Key: fmt.Sprint(i), Value: tables.EncodeTimer(timer)}
 			q.Apply(tables.Change{Row: row})
 

@@ -1,0 +1,201 @@
+package timers
+
+import (
+	"cmp"
+	"math"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+)
+
+// maxTaskLimit exceeds what any process can run, and keeps a share from overflowing.
+const maxTaskLimit = math.MaxInt32 / 4
+
+// A backlog holds the due timers of one task until they get one of its places, and shares those
+// among the roots. The root with the fewest places goes next, unless it holds three quarters of
+// what the others leave. A receiver that hangs thus cannot take the last places.
+//
+// Each timer may have a root of its own, and format.TimerOverhead must cover its memory. So a root
+// that holds no place is only a position in byRoot.
+type backlog struct {
+	limit   int
+	taken   int // the sum of takenBy
+	takenBy map[root]int
+
+	byRoot tree[*waiter] // all timers, by their roots and then by their times
+	byAge  tree[*waiter] // all timers
+	firsts tree[*waiter] // the first timer of each root; see goesBefore
+	turns  uint64        // the last turn that a root has drawn
+}
+
+// A root names the timers whose keys have the same first segment, such as a tenant's. Retries are
+// apart, because the tasks of a receiver that hangs need not have a segment of their own. Their
+// retries would then fill all places.
+type root struct {
+	name    string
+	isRetry bool
+}
+
+// A waiter is a timer in a backlog.
+type waiter struct {
+	key     string
+	value   []byte
+	dueUs   int64 // of its Item
+	sinceUs int64 // when it began to wait; before dueUs if it was hastened
+	isRetry bool
+
+	// These describe its root, and are valid only while it is in firsts.
+	taken int32
+	turn  uint64
+}
+
+func newWaiter(item Item) *waiter {
+	isRetry := tables.DecodeTimer(item.Value).GetAttempts() > 0
+	return &waiter{key: item.Key, value: item.Value, dueUs: item.DueUs, isRetry: isRetry}
+}
+
+func (w *waiter) root() root { return root{slot.Root(w.key), w.isRetry} }
+
+// goesBefore prefers the root with fewer places, and then first attempts. Equal roots take turns.
+func (w *waiter) goesBefore(other *waiter) bool {
+	if w.taken != other.taken {
+		return w.taken < other.taken
+	}
+	if w.isRetry != other.isRetry {
+		return other.isRetry
+	}
+	return w.turn < other.turn
+}
+
+func (w *waiter) isBeforeByRoot(other *waiter) bool {
+	if w.isRetry != other.isRetry {
+		return other.isRetry
+	}
+	if order := strings.Compare(slot.Root(w.key), slot.Root(other.key)); order != 0 {
+		return order < 0
+	}
+	return cmp.Or(cmp.Compare(w.dueUs, other.dueUs), strings.Compare(w.key, other.key)) < 0
+}
+
+func (w *waiter) isOlder(other *waiter) bool {
+	return cmp.Or(cmp.Compare(w.sinceUs, other.sinceUs), strings.Compare(w.key, other.key)) < 0
+}
+
+func newBacklog(limit int) *backlog {
+	return &backlog{
+		limit:   min(limit, maxTaskLimit),
+		takenBy: map[root]int{},
+		byRoot:  newTree((*waiter).isBeforeByRoot),
+		byAge:   newTree((*waiter).isOlder),
+		firsts:  newTree((*waiter).goesBefore),
+	}
+}
+
+// add adds a timer that has been waiting since sinceUs.
+func (b *backlog) add(item Item, sinceUs int64) {
+	w := newWaiter(item)
+	w.sinceUs = sinceUs
+	b.changeRoot(w.root(), func() {
+		b.byRoot.Set(w)
+		b.byAge.Set(w)
+	})
+}
+
+// remove removes a timer, if b has it.
+func (b *backlog) remove(item Item) {
+	if w, ok := b.byRoot.Get(newWaiter(item)); ok {
+		b.changeRoot(w.root(), func() { b.forget(w) })
+	}
+}
+
+func (b *backlog) forget(w *waiter) {
+	b.byRoot.Delete(w)
+	b.byAge.Delete(w)
+}
+
+// mayStart reports whether the first timer may take a place. If it may not, no other may, because
+// its root has the fewest.
+func (b *backlog) mayStart() bool {
+	first, ok := b.firsts.Min()
+	if !ok || b.taken >= b.limit {
+		return false
+	}
+	takenByOthers := b.taken - int(first.taken)
+	return b.isFirstWithin(b.limit - takenByOthers)
+}
+
+// isFirstWithin reports whether there is a first timer, and its root holds less than its share of
+// the given places. As in admission.Usage.Share, that is three quarters of them.
+func (b *backlog) isFirstWithin(places int) bool {
+	first, ok := b.firsts.Min()
+	return ok && int(first.taken) < max(places*3/4, 1)
+}
+
+// takeFirst removes the first timer, which must exist, and gives its root a place.
+func (b *backlog) takeFirst() *waiter {
+	w, _ := b.firsts.Min()
+	b.changeRoot(w.root(), func() {
+		b.forget(w)
+		b.taken++
+		b.takenBy[w.root()]++
+	})
+	return w
+}
+
+// release frees a place of r.
+func (b *backlog) release(r root) {
+	b.changeRoot(r, func() {
+		b.taken--
+		b.takenBy[r]--
+		if b.takenBy[r] == 0 {
+			delete(b.takenBy, r)
+		}
+	})
+}
+
+// changeRoot calls change, which may change the timers or the places of r, and updates b.firsts.
+func (b *backlog) changeRoot(r root, change func()) {
+	before := b.firstOf(r)
+	if before != nil {
+		b.firsts.Delete(before)
+	}
+
+	change()
+
+	first := b.firstOf(r)
+	if first == nil {
+		return
+	}
+
+	// A root goes to the end of the line whenever it takes or frees a place. Otherwise it keeps its
+	// turn, or a root that keeps adding timers would never reach the front.
+	taken := int32(b.takenBy[r])
+	if before != nil && before.taken == taken {
+		first.turn = before.turn
+	} else {
+		b.turns++
+		first.turn = b.turns
+	}
+	first.taken = taken
+	b.firsts.Set(first)
+}
+
+// firstOf returns the earliest timer of r, or nil if it has none.
+func (b *backlog) firstOf(r root) (first *waiter) {
+	b.byRoot.Ascend(&waiter{key: r.name, isRetry: r.isRetry, dueUs: math.MinInt64}, func(w *waiter) bool {
+		if w.root() == r {
+			first = w
+		}
+		return false
+	})
+	return first
+}
+
+// oldest returns the time since which the oldest timer has waited, or MaxInt64 if there is none.
+func (b *backlog) oldest() (sinceUs int64) {
+	if w, ok := b.byAge.Min(); ok {
+		return w.sinceUs
+	}
+	return math.MaxInt64
+}
