@@ -9,7 +9,6 @@ import (
 	"flag"
 	"fmt"
 	"net"
-	"os"
 	"slices"
 	"strings"
 
@@ -17,36 +16,10 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/locator"
+	"github.com/understudy-rpc/understudy/internal/usertext"
 	"github.com/understudy-rpc/understudy/server/internal/certs"
 	"github.com/understudy-rpc/understudy/transport"
 )
-
-// Variable returns the name of a flag's environment variable.
-func Variable(flagName string) string {
-	return "UNDERSTUDY_" + strings.ToUpper(strings.ReplaceAll(flagName, "-", "_"))
-}
-
-// FromEnvironment sets each flag whose environment variable is not empty.
-func FromEnvironment(flags *flag.FlagSet) (errs error) {
-	flags.VisitAll(func(f *flag.Flag) {
-		if value := os.Getenv(Variable(f.Name)); value != "" {
-			if err := f.Value.Set(value); err != nil {
-				errs = errors.Join(errs, fmt.Errorf("%s=%s: %w", Variable(f.Name), value, err))
-			}
-		}
-	})
-	return errs
-}
-
-// SetVariables returns the names of the environment variables that FromEnvironment would use.
-func SetVariables(flags *flag.FlagSet) (names []string) {
-	flags.VisitAll(func(f *flag.Flag) {
-		if name := Variable(f.Name); os.Getenv(name) != "" {
-			names = append(names, name)
-		}
-	})
-	return names
-}
 
 // Common has the fields of client.Config, which documents them.
 type Common struct {
@@ -70,15 +43,14 @@ func (c *Common) Declare(f *flag.FlagSet) {
 		"development mode: plaintext on loopback, and no state is saved; without -etcd, one process serves alone")
 	f.StringVar(&c.Etcd, "etcd", c.Etcd, "comma-separated `host:port` list of etcd")
 	f.StringVar(&c.EtcdPrefix, "etcd-prefix", c.EtcdPrefix, "`prefix` of the keys in etcd (default /understudy/)")
-	f.StringVar(&c.EtcdTLS, "etcd-tls", c.EtcdTLS,
-		"`directory` with ca.crt for etcd, and optionally tls.crt and tls.key")
+	PathVar(f, &c.EtcdTLS, "etcd-tls", "`directory` with ca.crt for etcd, and optionally tls.crt and tls.key")
 	f.StringVar(&c.EtcdUser, "etcd-user", c.EtcdUser, "`name` of the etcd user")
-	f.StringVar(&c.EtcdPasswordFile, "etcd-password-file", c.EtcdPasswordFile, "`file` with the etcd user's password")
+	PathVar(f, &c.EtcdPasswordFile, "etcd-password-file", "`file` with the etcd user's password")
 	f.BoolVar(&c.EtcdInsecure, "etcd-insecure", c.EtcdInsecure, "allow plaintext to an etcd on another host")
 	f.StringVar(&c.Kubernetes, "kubernetes", c.Kubernetes, "use the Kubernetes API in this `namespace` instead of etcd")
 	f.StringVar(&c.Seeds, "seeds", c.Seeds,
 		"comma-separated `host:port` list of replicas, through which a client finds a service without a store")
-	f.StringVar(&c.TLS, "tls", c.TLS, "`directory` with ca.crt, tls.crt and tls.key, which may be replaced at any time")
+	PathVar(f, &c.TLS, "tls", "`directory` with ca.crt, tls.crt and tls.key, which may be replaced at any time")
 	f.BoolVar(&c.Insecure, "insecure", c.Insecure,
 		"use plaintext instead of -tls; anyone who can connect can read and change the state")
 }
@@ -171,7 +143,9 @@ func Host(addr string) string {
 }
 
 // IsLoopback reports whether host is reachable only from this machine.
-func IsLoopback(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
+func IsLoopback(host string) bool {
+	return strings.EqualFold(host, "localhost") || net.ParseIP(host).IsLoopback()
+}
 
 // A Location tells a replica or a client where to find a service's groups.
 type Location struct {
@@ -254,9 +228,8 @@ func (c Common) locateEtcd(l *Location) (p Problems) {
 	}
 
 	if c.EtcdPasswordFile != "" {
-		password, err := os.ReadFile(c.EtcdPasswordFile)
+		l.Password, err = usertext.ReadPassword(c.EtcdPasswordFile)
 		p.AddIf(err != nil, "-etcd-password-file: %w", err)
-		l.Password = strings.TrimRight(string(password), "\r\n")
 	}
 	return p
 }
