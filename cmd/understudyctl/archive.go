@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/internal/timetext"
+	"github.com/understudy-rpc/understudy/internal/usertext"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/s3"
 )
@@ -74,12 +75,7 @@ func (a *archiveFlags) readIdentities() ([]age.Identity, error) {
 	if a.identityFile == "" {
 		return nil, nil
 	}
-	f, err := os.Open(a.identityFile)
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	return age.ParseIdentities(f)
+	return usertext.ReadAgeKeys(a.identityFile, age.ParseIdentities)
 }
 
 // withArchiveRemedy adds the flag or the command that resolves an error of package archive.

@@ -23,6 +23,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/dial"
 	"github.com/understudy-rpc/understudy/internal/locator"
+	"github.com/understudy-rpc/understudy/internal/usertext"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -142,19 +143,24 @@ func (c *cluster) connectEtcd() (err error) {
 	if err != nil {
 		return fmt.Errorf("--etcd-tls: %w", err)
 	}
-	var password []byte
-	if c.passwordFile != "" {
-		if password, err = os.ReadFile(c.passwordFile); err != nil {
-			return err
-		}
+	password, err := c.readPassword()
+	if err != nil {
+		return fmt.Errorf("--etcd-password-file: %w", err)
 	}
-	client, err := election.Dial(c.etcd, etcdTLS, c.user, strings.TrimRight(string(password), "\r\n"))
+	client, err := election.Dial(c.etcd, etcdTLS, c.user, password)
 	if err != nil {
 		return err
 	}
 	c.groups = election.NewEtcdStore(client, election.WithPrefix(c.prefix))
 	c.close = func() { _ = client.Close() }
 	return nil
+}
+
+func (flags *globalFlags) readPassword() (string, error) {
+	if flags.passwordFile == "" {
+		return "", nil
+	}
+	return usertext.ReadPassword(flags.passwordFile)
 }
 
 // errReadGroup means that the store did not return a group's record.
@@ -289,7 +295,7 @@ func (g *group) mutate(ctx context.Context, r election.Replica, do func(pb.Admin
 
 func isLoopback(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
-	return host == "localhost" || net.ParseIP(host).IsLoopback()
+	return strings.EqualFold(host, "localhost") || net.ParseIP(host).IsLoopback()
 }
 
 // withGroup connects to a group and calls f, within the command's timeout.

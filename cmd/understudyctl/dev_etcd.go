@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"net/url"
+	"strings"
 
 	"go.etcd.io/etcd/server/v3/embed"
 	"go.uber.org/zap"
@@ -20,7 +21,7 @@ func startEmbeddedEtcd(ctx context.Context, addr, dir string) (endpoint string, 
 	config.AutoCompactionRetention = "1h"
 	config.EnableGRPCGateway = false // any web page could post to it
 	config.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-	config.ListenClientUrls = []url.URL{{Scheme: "http", Host: addr}}
+	config.ListenClientUrls = []url.URL{{Scheme: "http", Host: strings.ToLower(addr)}} // etcd refuses LOCALHOST
 	config.AdvertiseClientUrls = config.ListenClientUrls
 	config.ListenPeerUrls = nil // a single member has no peers
 	server, err := embed.StartEtcd(config)

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/usertext"
 )
 
 // loadTLS reads a directory as package server does: ca.crt is required, and tls.crt and tls.key are
@@ -24,28 +25,39 @@ func loadTLS(dir string) (config *tls.Config, _ error) {
 		return config, nil
 	}
 	caFile := filepath.Join(dir, "ca.crt")
-	cas, err := os.ReadFile(caFile)
+	text, err := usertext.ReadFile(caFile)
 	if err != nil {
 		return nil, fmt.Errorf("%w; name a directory with ca.crt, tls.crt and tls.key", err)
 	}
-	config = &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: x509.NewCertPool()}
-	if !config.RootCAs.AppendCertsFromPEM(cas) {
-		return nil, fmt.Errorf("%s contains no PEM certificate", caFile)
+	cas, err := usertext.ParseCAs(caFile, text)
+	if err != nil {
+		return nil, err
 	}
+	config = &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: cas}
+
 	certFile := filepath.Join(dir, "tls.crt")
 	keyFile := filepath.Join(dir, "tls.key")
 	if isMissing(certFile) && isMissing(keyFile) {
 		return config, nil
 	}
-	own, err := tls.LoadX509KeyPair(certFile, keyFile)
-	if err == nil && own.Leaf == nil { // with GODEBUG=x509keypairleaf=0
-		own.Leaf, err = x509.ParseCertificate(own.Certificate[0])
-	}
+	own, err := loadKeyPair(certFile, keyFile)
 	if err != nil {
 		return nil, fmt.Errorf("load %s and %s: %w", certFile, keyFile, err)
 	}
 	config.Certificates = []tls.Certificate{own}
 	return config, nil
+}
+
+func loadKeyPair(certFile, keyFile string) (tls.Certificate, error) {
+	chain, err := usertext.ReadFile(certFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	key, err := usertext.ReadFile(keyFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	return usertext.ParseKeyPair(chain, key)
 }
 
 func isMissing(file string) bool {
