@@ -37,6 +37,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/usertext"
 )
 
 // A Store keeps groups in one namespace. Its methods are safe for concurrent use, and all of its
@@ -53,6 +54,11 @@ var _ election.Store = (*Store)(nil)
 // one exists, and otherwise from the pod's service account. An empty namespace selects that of the
 // current context or of the pod. Connect sends no request.
 func Connect(namespace string) (*Store, error) {
+	// client-go skips a file that does not exist, and may then use the pod's own cluster instead.
+	if err := usertext.CheckVariables(clientcmd.RecommendedConfigPathEnvVar); err != nil {
+		return nil, fmt.Errorf("election: %w", err)
+	}
+
 	loader := clientcmd.NewNonInteractiveDeferredLoadingClientConfig(clientcmd.NewDefaultClientConfigLoadingRules(),
 		&clientcmd.ConfigOverrides{})
 	config, err := loader.ClientConfig()

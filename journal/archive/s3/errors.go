@@ -49,8 +49,9 @@ func remedyFor(err error) string {
 
 	switch {
 	case errors.Is(err, errNoCredentials):
-		return "repair the source that is configured; without one, set AWS_ACCESS_KEY_ID and " +
-			"AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give the process a role"
+		return "repair the source that is configured (a profile is in AWS_SHARED_CREDENTIALS_FILE or " +
+			"AWS_CONFIG_FILE, by default in ~/.aws, in UTF-8 with keys in lower case); without one, " +
+			"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give the process a role"
 	case errors.As(err, new(*tls.CertificateVerificationError)):
 		return "set AWS_CA_BUNDLE to the server's CA, and use a host name of its certificate"
 	case errors.Is(err, errNoETag), errors.Is(err, io.EOF), errors.As(err, new(*xml.SyntaxError)):
