@@ -256,7 +256,8 @@ func runLogReplica(args []string) error {
 	}
 
 	agent := new(stock.Agent)
-	options := slices.Concat([]grpc.ServerOption{agent.TakeGate()}, interceptor.ServerOptions(r), agent.ServerOptions())
+	outermost := []grpc.ServerOption{grpc.ChainUnaryInterceptor(new(attemptScripts).intercept), agent.TakeGate()}
+	options := slices.Concat(outermost, interceptor.ServerOptions(r), agent.ServerOptions())
 	s := grpc.NewServer(append(options, grpc.Creds(creds))...)
 	stock.Register(r.Registrar(s))
 	healthpb.RegisterHealthServer(s, readiness)

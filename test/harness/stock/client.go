@@ -85,7 +85,7 @@ type Reply struct {
 
 	Code    codes.Code
 	Message string
-	Key     string // of a call that has run out of time
+	Key     string // of a call that may have been executed
 
 	Subscriber int
 }

@@ -3,7 +3,7 @@ import { EventEmitter, once } from 'node:events';
 import { createInterface } from 'node:readline';
 import grpc from '@grpc/grpc-js';
 import { loadSync } from '@grpc/proto-loader';
-import { CallTimeoutError, Replicas, loadTls } from './replicas.ts';
+import { Replicas, UnknownOutcomeError, loadTls } from './replicas.ts';
 import roundRobin from './round_robin.js';
 
 const definition = loadSync(`${import.meta.dirname}/log.proto`, { longs: Number, defaults: true });
@@ -16,8 +16,8 @@ class RoundRobin {
     this.stub = roundRobin.dial(Log, `ipv4:${addresses.join(',')}`, credentials, options);
   }
 
-  async call(method, request) {
-    const { reply } = await roundRobin.callWithRetries(this.stub[method.originalName].bind(this.stub), request);
+  async call(method, request, { key }) {
+    const { reply } = await roundRobin.callWithRetries(this.stub[method.originalName].bind(this.stub), request, key);
     return reply;
   }
 
@@ -126,7 +126,7 @@ async function execute(command) {
   try {
     send({ id, ...(await commands[command.do](command, callOptions(command))) });
   } catch (error) {
-    if (error instanceof CallTimeoutError || error.metadata) {
+    if (error instanceof UnknownOutcomeError || error.metadata) {
       send({ id, code: error.code, message: error.message, key: error.key });
     } else {
       send({ id, error: error.stack });

@@ -25,8 +25,8 @@ class RoundRobin:
         self.channel = grpc.secure_channel("ipv4:" + ",".join(addresses), credentials, options)
         self.stub = stub_class(self.channel)
 
-    def call(self, method, request):
-        reply, _ = round_robin.call_with_retries(getattr(self.stub, method), request)
+    def call(self, method, request, key=None):
+        reply, _ = round_robin.call_with_retries(getattr(self.stub, method), request, key)
         return reply
 
     def subscribe(self, method, next_request):

@@ -21,16 +21,17 @@ function dial(Stub, target, credentials, options) {
   });
 }
 
+// After any error the call may have been executed, so repeat it only with that error's key.
 // Begin a lease's renewal 8 s before its end: an isolated replica holds a call for about 6 s.
-async function callWithRetries(method, request) {
+async function callWithRetries(method, request, key = randomUUID()) {
   const metadata = new grpc.Metadata();
-  metadata.set('idempotency-key', randomUUID()); // the same for all attempts
+  metadata.set('idempotency-key', key); // the same for all attempts
   for (let attempt = 1; ; attempt++) {
     let error, reply;
     const call = method(request, metadata, { deadline: Date.now() + 10000 }, (...args) => ([error, reply] = args));
     const [status] = await once(call, 'status');
     if (!error) return { reply, trailer: status.metadata };
-    if (!retryable.includes(grpc.status[error.code]) || attempt === maxAttempts) throw error;
+    if (!retryable.includes(grpc.status[error.code]) || attempt === maxAttempts) throw Object.assign(error, { key });
     await sleep(100 * attempt);
   }
 }

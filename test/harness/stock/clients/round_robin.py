@@ -25,14 +25,19 @@ OPTIONS = [
 ]
 
 
-def call_with_retries(method, request):
-    """Begin a lease's renewal 8 s before its end: an isolated replica holds a call for about 6 s."""
-    metadata = [("idempotency-key", uuid.uuid4().hex)]  # the same for all attempts
+def call_with_retries(method, request, key=None):
+    """After any error the call may have been executed, so repeat it only with that error's key.
+
+    Begin a lease's renewal 8 s before its end: an isolated replica holds a call for about 6 s.
+    """
+    key = key or uuid.uuid4().hex
+    metadata = [("idempotency-key", key)]  # the same for all attempts
     for attempt in range(1, MAX_ATTEMPTS + 1):
         try:
             return method.with_call(request, metadata=metadata, timeout=10)
         except grpc.RpcError as error:
             if error.code() not in RETRYABLE or attempt == MAX_ATTEMPTS:
+                error.key = key
                 raise
         time.sleep(0.1 * attempt)
 
