@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/durable"
 	"github.com/understudy-rpc/understudy/internal/timetext"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
@@ -85,24 +86,14 @@ func (x *exportCommand) run(
 		source.options = append(source.options, mirror.IgnoreMoves())
 	}
 
-	// A failure must not destroy an earlier file. Only the owner can read a temporary one.
-	file, err := os.CreateTemp(filepath.Dir(x.out), "."+filepath.Base(x.out)+"-*")
-	if err != nil {
-		return fmt.Errorf("export: %w", err)
-	}
-	defer os.Remove(file.Name())
-	defer file.Close()
-
-	exported, err := mirror.Export(ctx, file, source.store, x.timeline, x.point, c.Service, kind, register,
-		source.options...)
+	var exported archive.Exported
+	err = durable.WriteFile(x.out, func(file *os.File) (err error) {
+		exported, err = mirror.Export(ctx, file, source.store, x.timeline, x.point, c.Service, kind, register,
+			source.options...)
+		return err
+	})
 	if err != nil {
 		return withRemedy(err)
-	}
-	if err = file.Sync(); err == nil {
-		err = os.Rename(file.Name(), x.out)
-	}
-	if err != nil {
-		return fmt.Errorf("export: %w", err)
 	}
 
 	fmt.Fprintf(o.banner, "wrote %s with the state after entry %d (%s)\n", x.out, exported.Last.Entry,

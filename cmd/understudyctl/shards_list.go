@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/durable"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -226,7 +227,7 @@ func (r *shardsRun) save(ctx context.Context, dir string, abortStreams bool) err
 			fmt.Fprintf(r.out, "saved %s (%s)\n", g.Name, formatBytes(uint64(info.Size())))
 		}
 	}
-	return renameDurably(partial, dir)
+	return durable.Rename(partial, dir)
 }
 
 // onWrite is an io.Writer that calls itself for each write, and discards the data.

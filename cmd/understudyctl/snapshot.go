@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
-	"runtime"
 	"strings"
 	"time"
 
@@ -18,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/durable"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -114,7 +113,7 @@ type destination func(write func(*os.File) error) error
 
 // toFile returns the destination that replaces path atomically.
 func toFile(path string) destination {
-	return func(write func(*os.File) error) error { return writeAtomically(path, write) }
+	return func(write func(*os.File) error) error { return durable.WriteFile(path, write) }
 }
 
 // save writes a verified snapshot of the named group.
@@ -294,33 +293,6 @@ func (g *group) download(ctx context.Context, from election.Replica, req *pb.Sav
 		}
 		return archive.ReceiveChunks(w, stream.Recv)
 	})
-}
-
-// writeAtomically durably replaces path with a private file, unless write fails.
-func writeAtomically(path string, write func(*os.File) error) error {
-	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("%s is not a regular file", path)
-	}
-	f, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*.part")
-	if err != nil {
-		return err
-	}
-	defer os.Remove(f.Name())
-	if err := errors.Join(write(f), f.Sync(), f.Close()); err != nil {
-		return err
-	}
-	return renameDurably(f.Name(), path)
-}
-
-func renameDurably(old, path string) error {
-	if err := os.Rename(old, path); err != nil || runtime.GOOS == "windows" { // Windows cannot sync a directory
-		return err
-	}
-	dir, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }
 
 // newProgressBar returns a writer that shows its progress on w, if that is a terminal. size is -1

@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/durable"
 )
 
 const (
@@ -141,11 +143,7 @@ func (d dirStore) createTemp() (*os.File, error) {
 func (d dirStore) syncParents(name string) error {
 	for name != "." {
 		name = path.Dir(name)
-		dir, err := os.Open(d.file(name))
-		if err != nil {
-			return err
-		}
-		if err := errors.Join(dir.Sync(), dir.Close()); err != nil {
+		if err := durable.SyncDir(d.file(name)); err != nil {
 			return err
 		}
 	}
