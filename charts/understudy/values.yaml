@@ -22,6 +22,11 @@ createGroups: true
 # one, run understudyctl set-min-in-sync GROUP 1.
 replicas: 3
 
+# With RollingUpdate, Kubernetes replaces the pods after a change, and helm upgrade fails if that
+# would stop a ready pod while another one is unready. With OnDelete, you delete the pods yourself,
+# and the chart checks nothing. See docs/operations/runbooks/rollout.md.
+updateStrategy: RollingUpdate
+
 # New groups reply without waiting for their slowest backup; see docs/operations/placement.md. For a
 # group that exists, also run understudyctl set-quorum-commit. It needs journal.enabled.
 quorumCommit: false

@@ -94,7 +94,10 @@ step_install() {
 }
 
 step_rollouts() {
-	for _ in 1 2 3 4 5; do guide 'rollout restart'; done
+	for _ in 1 2 3 4 5; do
+		await 120 is_healthy # the guide restarts only a healthy group
+		guide 'rollout restart'
+	done
 }
 
 step_upgrade() {

@@ -3,7 +3,7 @@
 # Needs: Linux, micromamba
 # Runs: weekly
 #
-# It installs kube-apiserver, kubectl and helm from conda-forge in the user's cache directory.
+# It installs Kubernetes' servers, kubectl and helm from conda-forge in the user's cache directory.
 # KUBERNETESFLAGS adds flags of go test.
 
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/understudy-kubernetes
