@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
 
 const exportUsage = `Usage: %s export -archive LOCATION -out FILE [-before ENTRY | -at TIME] [flags]
@@ -40,7 +41,7 @@ type exportCommand struct {
 func declareExport(flags *flag.FlagSet) *exportCommand {
 	x := new(exportCommand)
 	own := new(flag.FlagSet)
-	own.StringVar(&x.out, "out", "", "the snapshot `file` to write")
+	settings.PathVar(own, &x.out, "out", "the snapshot `file` to write")
 	own.Uint64Var(&x.point.Before, "before", 0, "save the state just before this `entry`")
 	own.Func("at", "save the state at this `time`: 2026-03-01T14:00 or 14:00 in UTC, or a duration before now",
 		func(text string) (err error) {
@@ -50,7 +51,7 @@ func declareExport(flags *flag.FlagSet) *exportCommand {
 	own.StringVar(&x.timeline, "timeline", "", "the timeline's `name`, if several have the point")
 	own.BoolVar(&x.ignoreMoves, "ignore-moves", false,
 		"allow a point of a shard before a move of its slots; do not restore such a file")
-	own.VisitAll(func(f *flag.Flag) { flags.Var(f.Value, f.Name, f.Usage) })
+	settings.AddFlags(flags, own)
 
 	flags.Usage = func() {
 		shared := new(flag.FlagSet)

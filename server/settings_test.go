@@ -226,6 +226,37 @@ func TestBlankVariableKeepsTheDefault(t *testing.T) {
 	}
 }
 
+func TestFlagsOfExportAreReadAsPeopleWriteThem(t *testing.T) {
+	t.Parallel()
+	parse := func(args ...string) (exportCommand, *flag.FlagSet, error) {
+		flags := flag.NewFlagSet("", flag.ContinueOnError)
+		flags.SetOutput(io.Discard)
+		x := declareExport(flags)
+		err := flags.Parse(args)
+		return *x, flags, err
+	}
+	values := map[string]string{
+		"at": "2026-03-01T14:00", "before": "7", "ignore-moves": "true", "out": "a.snap", "timeline": "t",
+	}
+
+	_, flags, _ := parse()
+	flags.VisitAll(func(f *flag.Flag) {
+		clean, ok := values[f.Name]
+		want, _, err := parse("-" + f.Name + "=" + clean)
+		if !ok || err != nil {
+			t.Errorf("-%s has no valid row: %v", f.Name, err)
+		}
+		for variant, value := range typed.Values(clean) {
+			got, _, err := parse("-" + f.Name + "=" + value)
+			if f.Name == "out" {
+				wantError(t, err, "-out", "write the value without white space")
+			} else if got != want || err != nil {
+				t.Errorf("-%s with a %s sets %+v, %v; want %+v", f.Name, variant, got, err, want)
+			}
+		}
+	})
+}
+
 func TestHelpOmitsZeroDefaults(t *testing.T) {
 	t.Parallel()
 	_, flags, _ := parseAsMain()
