@@ -25,8 +25,10 @@ func startController(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	controller, err := process.Start(process.Spec{Name: "controller", Program: "kube-controller-manager", Args: []string{
-		"--kubeconfig", kubeconfig, "--controllers=statefulset-controller", "--secure-port=0", "--leader-elect=false"}})
+	args := []string{
+		"--kubeconfig", kubeconfig, "--controllers=statefulset-controller", "--secure-port=0", "--leader-elect=false",
+	}
+	controller, err := process.Start(process.Spec{Name: "controller", Program: "kube-controller-manager", Args: args})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,8 +58,8 @@ func (r rollout) setReady(ordinals ...int) {
 	}
 }
 
-// expect waits until the controller has seen the last upgrade, and the pods are as in want. That has
-// the tag of each pod's image, with a plus if the pod is ready.
+// expect waits until the controller has seen the last upgrade, and the pods are as in want, which
+// has the tag of each pod's image, with a plus if the pod is ready.
 func (r rollout) expect(want string) {
 	r.t.Helper()
 	r.poll(func() error {

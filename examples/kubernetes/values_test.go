@@ -114,7 +114,8 @@ func TestReleaseWithAMistypedValueCanBeCorrected(t *testing.T) {
 		t.Error("the upgrade has kept the mistyped value")
 	}
 
-	values := strings.ReplaceAll(c.run("helm", "get", "values", service, "-o", "yaml"), "networkpolicy", "networkPolicy")
+	values := c.run("helm", "get", "values", service, "-o", "yaml")
+	values = strings.ReplaceAll(values, "networkpolicy", "networkPolicy")
 	file := filepath.Join(c.dir, "values.yaml")
 	c.check(os.WriteFile(file, []byte(values), 0o600))
 	c.run("helm", "upgrade", service, chart, "--reset-values", "-f", file)

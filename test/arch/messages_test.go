@@ -51,6 +51,7 @@ func f(in *incarnation, level slog.Level, why error) error {
 		{"error listed as a log message", code, logs + "| `was late` | x |\n", errs, 1},
 		{"message below Warn", code, logs + "| `chat` | x |\n", errs, 1},
 		{"error only in a comment", code, logs, errs + "| `is a comment` | x |\n", 1},
+		{"error of the chart", code, logs, errs + "| `chart refuses` | x |\n", 0},
 		{"error only in a test", code, logs, errs + "| `only in a test` | x |\n", 1},
 		{"non-constant log message", code + "func g() { log.Warn(line) }\n", logs, errs, 1},
 		{"unreachable runbook", code, logs, strings.ReplaceAll(errs, "late.md", "other.md"), 1},
@@ -58,6 +59,7 @@ func f(in *incarnation, level slog.Level, why error) error {
 		tree := fstest.MapFS{
 			"replica/a.go":                     {Data: []byte(c.code)},
 			"replica/a_test.go":                {Data: []byte("package replica\nconst s = `only in a test`\n")},
+			"charts/a/templates/a.yaml":        {Data: []byte(`{{ fail "the chart refuses" }}`)},
 			logPage:                            {Data: []byte(c.logs)},
 			errorPage:                          {Data: []byte(c.errs)},
 			"docs/operations/runbooks/late.md": {},
@@ -78,8 +80,13 @@ func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 		return f.test || !isLibrary
 	})
 	warnings, found := warningsOf(files)
+	errs := stringsOf(files)
+	for _, template := range glob(t, fsys, "charts/*/templates/*") { // helm prints the chart's errors
+		errs = append(errs, readFile(t, fsys, template))
+	}
+
 	links := ""
-	for page, messages := range map[string][]string{logPage: warnings, errorPage: stringsOf(files)} {
+	for page, messages := range map[string][]string{logPage: warnings, errorPage: errs} {
 		doc := readFile(t, fsys, page)
 		links += doc
 		for _, part := range tableKeys(doc) {
