@@ -2,8 +2,11 @@ package main
 
 import (
 	"encoding/json"
+	"regexp"
 	"strings"
 	"testing"
+
+	"google.golang.org/grpc/codes"
 
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -25,5 +28,21 @@ func TestDeadTaskShowsItsKeyAndItsRequest(t *testing.T) {
 		if encoded, err := json.Marshal(letters); err != nil || !strings.Contains(string(encoded), want.json) {
 			t.Errorf("got %s, %v; want %s in it", encoded, err, want.json)
 		}
+	}
+}
+
+func TestPendingTaskShowsItsErrorAsText(t *testing.T) {
+	letters := deadLetters{
+		newDeadLetter("bank", &pb.DeadLettersResponse{Key: []byte("ada/1"), Task: "payout", Running: true}),
+		newDeadLetter("bank", &pb.DeadLettersResponse{Key: []byte("ada/2"), Task: "payout", Attempts: 3,
+			Code: uint32(codes.Unknown), Error: "503\n\x1b[2Jbank"}),
+	}
+	var table strings.Builder
+	letters.table(&table)
+
+	want := regexp.MustCompile(`^GROUP.*\n.*ada/1 +- .* running, .*\n` +
+		`.*ada/2 +Unknown .* attempt 3, error "503\\n\\x1b\[2Jbank", .*\n$`)
+	if !want.MatchString(table.String()) {
+		t.Errorf("got the table:\n%s", &table)
 	}
 }

@@ -76,6 +76,7 @@ var flagRows = map[string]flagRow{
 	"module":             {"example.com/shop", trimmed},
 	"move":               {"localhost:1", trimmed},
 	"output":             {"json", trimmed},
+	"pending":            {"true", trimmed},
 	"port":               {"7", trimmed},
 	"principal":          {"alice", kept},
 	"replaces":           {"1f", trimmed},

@@ -5,6 +5,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -34,6 +35,12 @@ func TestHealth(t *testing.T) {
 		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2}}, {}}, `healthy.*2 of 9 pending timers are being`},
 		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2, Failing: 1}}, {}},
 			`healthy.*timers have been failing for minutes \(1 now\)`},
+		{[]st{{Tasks: []replica.TaskStatus{{Name: "mail", Running: 2, Waiting: 7, Lag: time.Hour}}}, {}},
+			`healthy.*task mail: 2 running, 7 waiting, 0 being retried, up to 1h0m0s late`},
+		{[]st{{Timers: replica.TimerStatus{Retrying: 2, Failing: 1}, Tasks: []replica.TaskStatus{{Retrying: 2}}}, {}},
+			`healthy.*tasks have been failing for minutes \(1 now\); run .* dead-letters list \S* --pending`},
+		{[]st{{Timers: replica.TimerStatus{Retrying: 3, Failing: 1}, Tasks: []replica.TaskStatus{{Retrying: 2}}}, {}},
+			`healthy.*timers or tasks have been failing .* --pending, and search the log`},
 		{[]st{{Timers: replica.TimerStatus{Dead: 1}}, {}}, `healthy.*1 timers and 0 one-way calls have failed`},
 		{[]st{{State: replica.StateStatus{Enforced: true, Bytes: 9, Quota: 9}}, {}}, `healthy.*has reached its quota`},
 		{[]st{{Outbox: replica.OutboxStatus{Dead: 1}}, {}}, `healthy.*0 timers and 1 one-way calls have failed`},

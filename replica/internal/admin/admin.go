@@ -9,7 +9,7 @@
 //	recovery.go   recovering from the loss of replicas or of the store
 //	snapshot.go   saving and restoring snapshot files
 //	shard.go      moving slots; see package move
-//	letters.go    dead letters; see package deadletter
+//	letters.go    dead letters and pending tasks; see package deadletter
 package admin
 
 import (

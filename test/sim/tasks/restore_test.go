@@ -2,13 +2,13 @@ package tasks
 
 import (
 	"context"
+	"strings"
 	"testing"
 	"time"
 
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // The handler runs before the restore and again after it, when Rand returns other numbers.
@@ -45,7 +45,9 @@ func TestRestoreHoldsBackATaskWithARandomKey(t *testing.T) {
 					t.Errorf("the timers are %+v, want one dead letter", got)
 				}
 
-				g.deadLetters(pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, "ann")
+				if l := g.wantOperated(1, retryDead, "", "ann")[0]; !strings.HasPrefix(l.GetError(), "not attempted") {
+					t.Errorf("the dead letter is %v", l)
+				}
 				time.Sleep(time.Second)
 				p.wantExecuted("payout named", "payout random", "payout random")
 				wantEqualReplicas(t, g.Cluster)

@@ -144,7 +144,12 @@ func TestTokenInAFailedURLIsNeitherStoredNorShown(t *testing.T) {
 			return err
 		}
 		run := func(ctx context.Context, _ string, way *text) (*text, error) { return nil, failures[way.Value](ctx) }
-		remind := func(ctx context.Context, key understudy.Path) error { return ask(ctx, string(key)) }
+		remind := func(ctx context.Context, key understudy.Path) error {
+			if key == "dead" { // a repeated name of a side effect rules out a retry
+				return errors.Join(ask(ctx, "plain"), ask(ctx, "wrapped"))
+			}
+			return ask(ctx, string(key))
+		}
 		declared := declare(payout.Handle(run, nil), monthly.Handle(remind))
 
 		var replicaLog, mirrorLog logbook
@@ -181,6 +186,7 @@ func TestTokenInAFailedURLIsNeitherStoredNorShown(t *testing.T) {
 			// A handler may store the text too.
 			g.do(way, func(ctx context.Context) { put(ctx, key, ask(ctx, way).Error()) })
 		}
+		g.do("dead", func(ctx context.Context) { monthly.Set(ctx, "dead", understudy.Now(ctx)) })
 		time.Sleep(30 * time.Second)
 
 		snapshot, err := g.SaveSnapshot()
@@ -190,7 +196,9 @@ func TestTokenInAFailedURLIsNeitherStoredNorShown(t *testing.T) {
 		places := map[string]string{
 			"the journals": readAll(t, journals), "the archive": readAll(t, bucket), "the snapshot": string(snapshot),
 			"the replicas' log": replicaLog.String(), "the mirror's log": mirrorLog.String(),
-			"the replies": fmt.Sprint(replies),
+			"the replies":       fmt.Sprint(replies),
+			"the pending tasks": fmt.Sprint(g.wantOperated(len(failures), listPending, "", "")),
+			"the dead letters":  fmt.Sprint(g.wantOperated(1, listDead, "", "")),
 		}
 		var statuses string
 		for i := range 3 {

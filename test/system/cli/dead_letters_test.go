@@ -58,3 +58,27 @@ func TestDeadLetterCommands(t *testing.T) {
 	env.wantCount(21)
 	wantOutput(t, exitNoPrimary, `missing`, "dead-letters", "list", "missing")
 }
+
+func TestPendingTaskCommands(t *testing.T) {
+	env := newTestEnv(t)
+	env.setEnv()
+	env.hasTasks = true
+	env.start("a")
+	waitForOutput(t, `^no pending tasks\n`, "dead-letters", "list", "test", "--pending")
+	env.invoke("/test.Hooks/Notify", 1)
+	waitForOutput(t, `task notify: 0 running, 0 waiting, 1 being retried; run understudyctl dead-letters list test`,
+		"status", "test")
+
+	const row = `test +understudy.timer.notify +alice +Unavailable .* error "the receiver is down", .*order shipped`
+	wantOutput(t, exitOK, row, "dead-letters", "list", "test", "--pending", "--table", "notify")
+	wantOutput(t, exitOK, `"Error": "the receiver is down"`, "dead-letters", "list", "test", "--pending", "-o", "json")
+	wantOutput(t, exitFailed, `no task or timer "notfy"`, "dead-letters", "list", "test", "--table", "notfy")
+	waitForOutput(t, row, "dead-letters", "retry", "test", "--pending", "--all")
+
+	wantOutput(t, exitOK, `^no dead letters`, "dead-letters", "discard", "test", "--all")
+	wantOutput(t, exitUsage, `--all is refused`, "dead-letters", "discard", "test", "--pending", "--all")
+	wantOutput(t, exitUsage, `--table or --key`, "dead-letters", "discard", "test", "--pending")
+	wantOutput(t, exitOK, row, "dead-letters", "discard", "test", "--pending", "--key", "alice")
+	wantOutput(t, exitOK, `^no pending tasks with a delay`, "dead-letters", "retry", "test", "--pending", "--all")
+	wantOutput(t, exitOK, `^\[\]`, "dead-letters", "list", "test", "--pending", "-o", "json")
+}

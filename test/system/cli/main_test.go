@@ -39,6 +39,11 @@ type statusOutput struct {
 var binary string
 
 func TestMain(m *testing.M) {
+	if len(os.Args) == 4 && os.Args[1] == "bank" {
+		serveBank(os.Args[2], os.Args[3])
+		return
+	}
+
 	dir, err := os.MkdirTemp("", "understudy-cli-")
 	if err != nil {
 		log.Fatal(err)

@@ -258,6 +258,11 @@ func (in *incident) skip() {
 }
 
 func (in *incident) deadLetters() {
+	if strings.Contains(in.command, "--pending") {
+		in.failingTask()
+		return
+	}
+
 	in.start("a")
 	in.invoke("/test.Counter/AddLater", 1)
 	in.awaitStatus(`3 timers and 0 one-way calls have failed`)
@@ -273,12 +278,26 @@ func (in *incident) failedTimers() {
 	in.run(`"attempts": 1`)
 }
 
-func (in *incident) pendingTask() {
+// failingTask runs a command with --pending. TestOperatorDiscardsATaskThatKillsItsProcess runs
+// those of the crash loop in their real situation.
+func (in *incident) failingTask() {
+	in.startTask()
+	in.awaitStatus(`task notify: .* 1 being retried`)
+
+	in.command = strings.NewReplacer("bank", "test", "payout", "notify", "alice/42", "alice",
+		"may have been running", "is down").Replace(in.command)
+	in.await(in.command, `the receiver is down`) // retry prints nothing during an attempt
+}
+
+func (in *incident) startTask() {
 	in.stateful = false
 	in.hasTasks = true
 	in.start("a")
 	in.invoke("/test.Hooks/Notify", 1)
+}
 
+func (in *incident) pendingTask() {
+	in.startTask()
 	in.command = strings.NewReplacer("bank", "test", "NAME", "notify", "KEY", "alice").Replace(in.command)
 	in.run(`order shipped`)
 }
