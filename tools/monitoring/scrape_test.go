@@ -20,10 +20,10 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// The greeter declares no migration, has no mirror, and does not use server.Main. Package server
-// tests the metrics of the last two.
+// The greeter declares no migration or task, has no mirror, and does not use server.Main. Package
+// server tests the metrics of the last two.
 var absent = []string{
-	"understudy_server_refused_connections_total",
+	"understudy_server_refused_connections_total", "understudy_replica_tasks_lag_seconds",
 	"understudy_replica_migration_failing", "understudy_replica_mirror_target_timestamp_seconds",
 	"understudy_mirror_position_timestamp_seconds", "understudy_mirror_last_poll_timestamp_seconds",
 }
