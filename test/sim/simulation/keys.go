@@ -21,6 +21,7 @@ type Keys struct {
 	EffectPct      int           // percentage of calls with side effects
 	TimerPct       int           // percentage of calls that schedule a timer
 	TaskPct        int           `json:",omitempty"` // percentage of calls that start a task
+	SteersTasks    bool          `json:",omitempty"` // an operator retries and discards pending tasks
 	QuotaStep      int           `json:",omitempty"` // bytes by which a small state quota rises; 0 for none
 
 	Templates     bool   `json:",omitempty"` // path templates select the keys of the ledger's methods
@@ -82,6 +83,7 @@ func (p *Plan) useKeys(d rng) {
 	if behind, ahead := p.clockOffsets(); behind == 0 && ahead == 0 { // a jump can delay timers
 		p.Keys.TimerPct = oneOf(d, 0, 10)
 		p.Keys.TaskPct = oneOf(newRNG(p.Seed, 2802), 0, 5, 15)
+		p.Keys.SteersTasks = p.Keys.TaskPct > 0 && newRNG(p.Seed, 2803).percent(70)
 	}
 }
 
@@ -247,5 +249,6 @@ func (r *run) awaitBackground() {
 	}
 	if r.plan.Keys.TimerPct > 0 || r.plan.Keys.TaskPct > 0 {
 		time.Sleep(maxTimerDelay + 10*maxEffectTime)
+		r.takenPlaces = r.findTakenPlaces()
 	}
 }

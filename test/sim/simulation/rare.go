@@ -32,7 +32,8 @@ type counts struct {
 	outboxFailures []outboxFailure
 	effects        map[string]bool // the requests that have started a side effect
 
-	provider provider // has its own lock
+	provider provider   // has its own lock
+	discards discardLog // has its own lock
 
 	nestedCalls map[string][]uint64 // by request, the order numbers at which it made a nested call
 	discarded   map[uint64]bool     // the order numbers in the warning quotaDiscarded
@@ -167,6 +168,9 @@ var Rare = slices.Concat([]string{
 	timerRetried,
 	taskEnded,
 	taskRepeated,
+	taskHastened,
+	taskDiscarded,
+	runningTaskDiscarded,
 	quotaRefused,
 	quotaResumed,
 	waiterWoken,

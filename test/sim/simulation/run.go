@@ -63,6 +63,7 @@ type Record struct {
 	Moves          map[string]move // timing of the other group's nested calls
 
 	StreamMemory     []string // the replicas that hold memory for streams after all have ended
+	TakenPlaces      []string // the tasks that run or wait after all have ended
 	NegativeAccounts int      // how often a replica has logged negativeAccount
 }
 
@@ -148,6 +149,7 @@ type run struct {
 	ownership     ownership
 
 	streamMemory []string // see Record.StreamMemory
+	takenPlaces  []string // see Record.TakenPlaces
 }
 
 // disconnect records that a fault closed the connections between two hosts. If peer is empty, host
@@ -250,6 +252,9 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	}
 	for _, g := range r.groups {
 		r.group.Go(func() { g.nemesis.watchLostDisks(ctx) })
+		if p.Keys != nil && p.Keys.SteersTasks {
+			r.group.Go(func() { r.steerTasks(g, stop) })
+		}
 	}
 	crashMovers := r.startMovers()
 	defer crashMovers()
@@ -795,6 +800,7 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.Coverage = r.coverage
 	rec.LeakedHandlers = r.leaked
 	rec.StreamMemory = r.streamMemory
+	rec.TakenPlaces = r.takenPlaces
 	rec.NegativeAccounts = r.coverage.Counts()[negativeAccount]
 	rec.Alive = r.alive
 	rec.QuotaLifted = r.lifted

@@ -24,12 +24,16 @@ const maxTaskTime = 300 * time.Millisecond
 
 // The request of a payment holds in Name the Request that its function done executes, and in
 // Edition the time of the call that started it. The result is that Name.
-var payment = understudy.NewTask[*typepb.Type, *wrapperspb.StringValue]("payment", maxTimerDelay)
+var payment = understudy.NewTask[*typepb.Type, *wrapperspb.StringValue](paymentName, maxTimerDelay)
+
+const paymentName = "payment"
 
 // task returns the request that the function done of r's task executes.
 func (r Request) task() Request {
 	return Request{ID: "task of " + r.ID, Op: "read", Cell: r.Cell, Variant: Variant{Method: keyedDo}}
 }
+
+func (r Request) taskKey() string { return keyOf(r.Cell) + "/" + r.ID }
 
 // A charge is the arguments of a payment. An entry that is lost and executed again has other ones.
 type charge struct{ request, startedAt string }
@@ -38,8 +42,7 @@ func chargeOf(e Entry) charge { return charge{text(e.Request.task()), text(e.Now
 
 func startTask(ctx context.Context, e Entry) {
 	c := chargeOf(e)
-	key := understudy.Path(keyOf(e.Request.Cell) + "/" + e.Request.ID)
-	payment.Start(ctx, key, &typepb.Type{Name: c.request, Edition: c.startedAt})
+	payment.Start(ctx, understudy.Path(e.Request.taskKey()), &typepb.Type{Name: c.request, Edition: c.startedAt})
 }
 
 // runTask calls the provider, which loses a third of its first answers.
@@ -103,21 +106,33 @@ func (v *verifier) checkTasks() {
 		}
 	}
 
+	// Only what may lose a reply at Stable may lose the start of a task that has run, or a discard.
+	loss := v.rec.Loss
+	lostPower := loss.Possible && loss.Damaged && v.rec.Plan.Disks == journal.Async
+	mayLoseEntries := lostPower || v.rec.Discarded != (span{})
+
 	for _, e := range v.order {
 		if !e.Request.Task {
 			continue
 		}
-		v.rec.Coverage.add(taskEnded, 1)
-		if !received[chargeOf(e)] || v.index[e.Request.task().ID] == 0 {
-			v.failf("tasks: the task of %+v has not run, or has not ended", e)
+		hasCommitted := v.index[e.Request.task().ID] != 0
+		mayBeDiscarded, isDiscarded := v.rec.Coverage.discards.find(e.Request.taskKey())
+		v.rec.Coverage.add(taskEnded, boolToInt(hasCommitted))
+		switch {
+		case hasCommitted && !received[chargeOf(e)]:
+			v.failf("tasks: the task of %+v has ended, but has not run", e)
+		case hasCommitted && isDiscarded && !mayLoseEntries:
+			v.failf("tasks: done has committed for %+v, although an operator has discarded its task", e)
+		case !hasCommitted && !mayBeDiscarded:
+			v.failf("tasks: the task of %+v has not ended", e)
 		}
 		delete(received, chargeOf(e))
 	}
+	for _, taken := range v.rec.TakenPlaces {
+		v.failf("tasks: %s after all tasks have ended", taken)
+	}
 
-	// Only what may lose a reply at Stable may lose the start of a task that has run.
-	loss := v.rec.Loss
-	lostPower := loss.Possible && loss.Damaged && v.rec.Plan.Disks == journal.Async
-	if lostPower || v.rec.Discarded != (span{}) {
+	if mayLoseEntries {
 		return
 	}
 	for c := range received {
